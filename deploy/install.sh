@@ -29,7 +29,7 @@ main() {
   [ -n "$(checksum "$machine")" ] ||
     fail "this machine is $machine, and $FROM has binaries for $(echo "$PROGRAMS" | sed 's/.* //' | tr '\n' ' ')only"
   [ "$(id -u)" = 0 ] || command -v sudo >/dev/null || fail "the installation requires root, and sudo is not available. Run this command as root."
-  # A node is on the local network, so do not download from it through a proxy.
+  # If the binaries come from a node, bypass any proxy, because the node is on the local network.
   case $FROM in */-/program) unset http_proxy all_proxy ALL_PROXY ;; esac
   directory=$(mktemp -d) && cd "$directory" || exit
   trap 'rm -r "$directory"' EXIT
@@ -42,7 +42,8 @@ main() {
     *GLIBC_*) fail "the binary needs a newer C library than this system has. Binaries built by deploy/release need only glibc 2.17. Details: $why" ;;
     *) fail "the binary cannot run on this machine. If $directory is mounted noexec, set TMPDIR to another directory. Details: $why" ;;
   esac
-  # The node serves the binaries for other architectures to its clients. It works without them.
+  # Also download the binaries for other architectures, which the new node serves to its clients. A failure is not
+  # fatal, because the node itself does not need them.
   for other in $(echo "$PROGRAMS" | sed -e 's/.* //' -e "/^$machine\$/d"); do
     get "$FROM/imirror-$other" "imirror-$other" && matches_checksum "$other" "imirror-$other" && continue
     rm -f "imirror-$other"

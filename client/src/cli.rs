@@ -23,7 +23,7 @@ enum ClientCommand {
     #[command(flatten)]
     Tools(crate::tools::commands::ToolCommand),
     #[command(flatten)]
-    Nodes(crate::nodes::Command),
+    Nodes(crate::nodes::NodeCommand),
     /// Run the local proxy for container tools, pip and Flatpak.
     ///
     /// The proxy gets content from a node, verifies its digest, and falls back to the origin. systemd starts it when a

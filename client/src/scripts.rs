@@ -11,11 +11,11 @@ macro_rules! sources {
 }
 
 /// The beginning of the setup script, with its `#!` line.
-const FRAME: &str = sources!("setup/frame.sh");
+const SETUP_SCRIPT_START: &str = sources!("setup/frame.sh");
 
 /// The other parts of the setup script. They only define functions and variables. Package managers are set up in this
 /// order.
-const SETUP_PARTS: &str = sources!(
+const SETUP_SCRIPT_PARTS: &str = sources!(
     "setup/options.sh",
     "setup/package.sh",
     "setup/messages.sh",
@@ -68,13 +68,14 @@ pub const PROGRAMS: &[(&str, &str)] = &[
 /// Returns the setup script, which is identical for all copies of a binary. Only its last line starts the setup, so a
 /// truncated download changes nothing.
 pub fn setup_script() -> &'static str {
-    static SCRIPT: LazyLock<String> =
-        LazyLock::new(|| [FRAME, &program_function(), SETUP_PARTS, "\n{ main \"$@\"; }\n"].concat());
+    static SCRIPT: LazyLock<String> = LazyLock::new(|| {
+        [SETUP_SCRIPT_START, &generate_program_shell_function(), SETUP_SCRIPT_PARTS, "\n{ main \"$@\"; }\n"].concat()
+    });
     &SCRIPT
 }
 
 /// Generates the shell function `program`, which prints one of [`PROGRAMS`] by name.
-fn program_function() -> String {
+fn generate_program_shell_function() -> String {
     let mut function = String::from("\n# === The programs that this script installs\n\n");
     function.push_str("# Prints the text of a program.\nprogram() { # NAME\n  case $1 in\n");
     for (name, text) in PROGRAMS {

@@ -1,8 +1,9 @@
-# deploy/packages builds this spec. It prepares the file tree and passes in its path.
+# deploy/packages builds this spec. That script prepares the file tree and passes the path as `imirror_tree`.
 %global debug_package %{nil}
 %global _build_id_links none
 %global __os_install_post %{nil}
-# Each hook runs only where its package manager, and therefore its interpreter, is installed.
+# Do not require the interpreters of the hooks. Each hook runs only where its package manager, and therefore its
+# interpreter, is installed.
 %global __requires_exclude_from ^/usr/lib/imirror-client/scripts/
 
 Name: imirror-client
@@ -13,7 +14,7 @@ License: MIT OR Apache-2.0
 URL: https://example.org/imirror
 Requires: (curl or wget)
 Requires: coreutils, findutils, grep, sed
-# The setup cannot install this plugin itself while rpm is running.
+# imirror-setup cannot install this dnf5 plugin itself, because it runs inside the rpm transaction.
 Recommends: (libdnf5-plugin-actions if dnf5)
 
 %description
@@ -25,11 +26,11 @@ the site in /etc/imirror-client.conf. Removing the package undoes the setup.
 cp -a %{imirror_tree}/. %{buildroot}
 
 %posttrans
-# A failed setup changes nothing, so it does not fail the installation.
+# If imirror-setup fails, it leaves the machine unchanged, so the package installation still succeeds.
 /usr/sbin/imirror-setup --no-install </dev/null || :
 
 %preun
-# If a setting cannot be reverted, the package stays installed, because that setting still needs its files.
+# If --undo cannot revert a setting, the removal fails, because that setting still refers to the package's files.
 [ "$1" -ne 0 ] || /usr/sbin/imirror-setup --undo </dev/null
 
 %files

@@ -1,8 +1,8 @@
-# deploy/packages builds this spec. It prepares the file tree and passes in its path.
+# deploy/packages builds this spec. That script prepares the file tree and passes the path as `imirror_tree`.
 %global debug_package %{nil}
 %global _build_id_links none
 %global __os_install_post %{nil}
-# The binaries for other architectures are only served to clients.
+# The binaries for other architectures are only served to clients, so do not generate dependencies from them.
 %global __requires_exclude_from ^/usr/lib/imirror/
 %global __provides_exclude_from ^/usr/lib/imirror/
 
@@ -52,7 +52,8 @@ fi
 
 %preun
 if [ "$1" -eq 0 ] && [ -x /usr/bin/systemctl ]; then
-    # Otherwise the other nodes would list this one as stopped. The command fails if the node is not running.
+    # Remove this node from its site (cluster), or the other nodes would keep listing it as stopped. The command fails
+    # if the node is not running, which is ignored.
     imirror nodes remove --self >/dev/null 2>&1 || :
     systemctl --no-reload disable imirror.socket imirror.service || :
     [ ! -d /run/systemd/system ] || systemctl stop imirror.socket imirror.service || :

@@ -1,4 +1,5 @@
-//! Measures the time and memory needed to parse a Fedora-sized package index into a catalogue.
+//! Measures the time and memory needed to parse a Fedora-sized package index into a catalogue, the format in which a
+//! node stores a package index.
 //!
 //!     cargo bench -p imirror --bench catalogue
 //!
@@ -20,10 +21,10 @@ fn main() -> io::Result<()> {
     let dir = tempfile::tempdir()?;
     let (gz, zst) = (dir.path().join("primary.xml.gz"), dir.path().join("primary.xml.zst"));
     let mut encoder = flate2::write::GzEncoder::new(BufWriter::new(File::create(&gz)?), flate2::Compression::default());
-    let expanded = write_primary(&mut encoder)?;
+    let expanded = write_primary_xml(&mut encoder)?;
     encoder.finish()?.flush()?;
     let mut encoder = zstd::stream::write::Encoder::new(BufWriter::new(File::create(&zst)?), 3)?;
-    write_primary(&mut encoder)?;
+    write_primary_xml(&mut encoder)?;
     encoder.finish()?.flush()?;
     println!("{PACKAGE_COUNT} packages, {} MB of XML", expanded / 1_000_000);
 
@@ -31,7 +32,7 @@ fn main() -> io::Result<()> {
         let catalogue = list.with_extension("list");
         let (idle, start) = (reset_peak_memory()?, cpu_seconds());
         Catalogue::write(Family::Rpm, File::open(list)?, &catalogue)?;
-        let (seconds, peak) = (cpu_seconds() - start, peak_memory()?.saturating_sub(idle));
+        let (seconds, peak) = (cpu_seconds() - start, peak_memory_kib()?.saturating_sub(idle));
         let length = |path: &Path| path.metadata().map(|metadata| metadata.len() / 1_000_000);
         let name = list.file_name().unwrap_or_default().display();
         println!(
@@ -45,7 +46,7 @@ fn main() -> io::Result<()> {
     let catalogue = Catalogue::open(&gz.with_extension("list"))?;
     println!("opened in {:.3} s", cpu_seconds() - start);
     let start = cpu_seconds();
-    let found = resolve(&CatalogueSet(vec![&catalogue]), catalogue.metadata(), None, &["package-590*"]);
+    let found = resolve(&CatalogueSet(vec![&catalogue]), catalogue.metadata_format(), None, &["package-590*"]);
     println!(
         "{} packages for a pattern, {} needs not met, in {:.2} s",
         found.packages.len(),
@@ -64,17 +65,17 @@ fn cpu_seconds() -> f64 {
 /// Resets the peak memory counter and returns the current memory use, in KiB.
 fn reset_peak_memory() -> io::Result<u64> {
     std::fs::write("/proc/self/clear_refs", "5")?;
-    peak_memory()
+    peak_memory_kib()
 }
 
-fn peak_memory() -> io::Result<u64> {
+fn peak_memory_kib() -> io::Result<u64> {
     let status = std::fs::read_to_string("/proc/self/status")?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
     line.and_then(|line| line.split_ascii_whitespace().next()?.parse().ok()).ok_or_else(|| io::Error::other("no VmHWM"))
 }
 
 /// Writes the generated `primary.xml` and returns its length in bytes.
-fn write_primary(out: &mut impl Write) -> io::Result<u64> {
+fn write_primary_xml(out: &mut impl Write) -> io::Result<u64> {
     let mut length = 0;
     let mut text = String::new();
     text.push_str(r#"<?xml version="1.0" encoding="UTF-8"?><metadata xmlns="http://linux.duke.edu/metadata/common" xmlns:rpm="http://linux.duke.edu/metadata/rpm" packages="60000">"#);

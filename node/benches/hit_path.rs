@@ -29,8 +29,9 @@ fn main() {
     divan::main();
 }
 
-/// The object sizes: one that is held in memory, one that fits in a single hash group, and one that is memory-mapped.
-const SIZES: [u64; 3] = [4 * 1024, 20 * 1024, 1024 * 1024];
+/// The object sizes: an object that is held in memory, an object that fits in a single 64 KiB hash group, and an object
+/// that is memory-mapped.
+const OBJECT_SIZES: [u64; 3] = [4 * 1024, 20 * 1024, 1024 * 1024];
 
 /// A node without an HTTP server, with one cached object of each size.
 struct BenchNode {
@@ -62,7 +63,7 @@ static NODE: LazyLock<BenchNode> = LazyLock::new(|| {
     let handles = Services::new(options, store, upstreams, Site::standalone(), telemetry, clock.clone()).unwrap();
     let proxy = Proxy::new(handles);
     let node = BenchNode { runtime, proxy, clock, dir: folder };
-    for size in SIZES {
+    for size in OBJECT_SIZES {
         node.put(size);
         // A request on the normal path creates the fast path entry.
         node.respond(size);
@@ -98,7 +99,7 @@ impl BenchNode {
     fn respond(&self, size: u64) -> ProxyResponse {
         let url = url(size);
         let (method, uri, headers) = request(size);
-        let line = RequestLineRef::from_request(&method, &uri, &headers).map(RequestLineRef::to_line);
+        let line = RequestLineRef::from_request(&method, &uri, &headers).map(RequestLineRef::to_owned_request_line);
         let asked = ClientRequest {
             method,
             key: cache_key(&url),
@@ -138,7 +139,7 @@ fn request(size: u64) -> (Method, Uri, HeaderMap) {
     (Method::GET, url_text(size).parse().unwrap(), headers)
 }
 
-#[divan::bench(args = SIZES)]
+#[divan::bench(args = OBJECT_SIZES)]
 fn fast_path_lookup_and_response(bencher: Bencher<'_, '_>, size: u64) {
     let node = &*NODE;
     let (method, uri, headers) = request(size);
@@ -154,7 +155,7 @@ fn fast_path_lookup_and_response(bencher: Bencher<'_, '_>, size: u64) {
 }
 
 /// Measures a cache hit through the whole fast path, excluding the connection.
-#[divan::bench(args = SIZES)]
+#[divan::bench(args = OBJECT_SIZES)]
 fn plain_hit_on_the_fast_path(bencher: Bencher<'_, '_>, size: u64) {
     let node = &*NODE;
     let agent = "Debian APT-HTTP/1.3 (2.6.1)";
@@ -167,13 +168,13 @@ fn plain_hit_on_the_fast_path(bencher: Bencher<'_, '_>, size: u64) {
         let line = RequestLineRef::from_parts(request.method.unwrap(), request.path.unwrap(), headers).unwrap();
         let now = node.clock.now();
         let found = node.proxy.fast_path_hit(line, [192, 0, 2, 1].into(), now).unwrap();
-        assert!(found.hot.blob.ready_bytes_in(&(0..size), now).is_some());
+        assert!(found.hot.blob.locate_ready_bytes(&(0..size), now).is_some());
         node.proxy.try_record_hit(&found, now);
         found
     });
 }
 
-#[divan::bench(args = SIZES)]
+#[divan::bench(args = OBJECT_SIZES)]
 fn hit_on_the_normal_path(bencher: Bencher<'_, '_>, size: u64) {
     let node = &*NODE;
     bencher.bench(|| {
@@ -186,7 +187,7 @@ fn hit_on_the_normal_path(bencher: Bencher<'_, '_>, size: u64) {
 #[divan::bench]
 fn range_request_on_the_normal_path(bencher: Bencher<'_, '_>) {
     let node = &*NODE;
-    let size = SIZES[2];
+    let size = OBJECT_SIZES[2];
     bencher.bench(|| {
         let (method, _, mut headers) = request(size);
         headers.insert(RANGE, HeaderValue::from_static("bytes=1000-1999"));
@@ -217,12 +218,12 @@ fn parse_classify_and_key() -> (Url, KeyHash) {
 
 #[divan::bench]
 fn look_up_hot(bencher: Bencher<'_, '_>) {
-    let (store, key) = (&NODE.proxy.services().store, NODE.key(SIZES[1]));
+    let (store, key) = (&NODE.proxy.services().store, NODE.key(OBJECT_SIZES[1]));
     bencher.bench(|| store.lookup_hot(black_box(&key)).unwrap());
 }
 
-/// Measures the lookup of an object that is not in the hot set but is in the index's page cache, including the round
-/// trip to a blocking thread.
+/// Measures the lookup of an object that is not among the store's open objects but is in the index's page cache,
+/// including the round trip to a blocking thread.
 #[divan::bench]
 fn look_up_in_the_index(bencher: Bencher<'_, '_>) {
     let node = &*NODE;
@@ -230,7 +231,7 @@ fn look_up_in_the_index(bencher: Bencher<'_, '_>) {
     bencher.bench(|| node.runtime.block_on(node.proxy.services().store.lookup(black_box(absent))).unwrap());
 }
 
-#[divan::bench(args = SIZES)]
+#[divan::bench(args = OBJECT_SIZES)]
 fn read_bytes_of_a_hot_object(bencher: Bencher<'_, '_>, size: u64) {
     let hot = NODE.proxy.services().store.lookup_hot(&NODE.key(size)).unwrap();
     bencher.bench(|| hot.blob.ready_bytes(black_box(0..size), NODE.clock.now()).unwrap());
@@ -240,9 +241,12 @@ fn read_bytes_of_a_hot_object(bencher: Bencher<'_, '_>, size: u64) {
 fn select_ranges(bencher: Bencher<'_, '_>, count: u64) {
     let specs: Vec<_> = (0..count).map(|i| format!("{}-{}", i * 4000, i * 4000 + 999)).collect();
     let header = format!("bytes={}", specs.join(","));
-    bencher.bench(|| match range::parse_range_header(black_box(&header), SIZES[2]) {
+    bencher.bench(|| match range::parse_range_header(black_box(&header), OBJECT_SIZES[2]) {
         range::RequestedRanges::Several(ranges) => {
-            range::multipart_body(&ranges, SIZES[2], Some("application/zip"), b"seed").unwrap().1.remaining()
+            range::multipart_body(&ranges, OBJECT_SIZES[2], Some("application/zip"), b"seed")
+                .unwrap()
+                .1
+                .remaining_bytes()
         }
         range::RequestedRanges::One(range) => Some(range.end - range.start),
         other => panic!("{other:?}"),
@@ -261,7 +265,7 @@ fn count_and_log_a_request(bencher: Bencher<'_, '_>, with_access_log: bool) {
         method: "GET",
         url: "http://example.org/debian/pool/main/p/package/package_1.0-1_amd64.deb",
         status: 200,
-        bytes: SIZES[1],
+        bytes: OBJECT_SIZES[1],
         outcome: Outcome::Hit,
         subject: Subject::Package,
         from: None,

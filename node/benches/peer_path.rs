@@ -93,7 +93,7 @@ async fn measure(dir: &Path, server: SocketAddr, size: u64, rounds: u64) {
             let (own, theirs) = (cpu_time() - own, server_cpu_time(&connection).await - theirs);
             let gb = size as f64 / 1e9;
             println!(
-                "{round} {:8} {:.2} GB/s; processor seconds per GB: {:.2} to send, {:.2} to receive",
+                "{round} {:8} {:.2} GB/s; CPU seconds per GB: {:.2} to send, {:.2} to receive",
                 if kind == RAW_STREAM { "bare" } else { "transfer" },
                 gb / took,
                 theirs.as_secs_f64() / gb,
@@ -101,11 +101,11 @@ async fn measure(dir: &Path, server: SocketAddr, size: u64, rounds: u64) {
             );
         }
     }
-    first_bytes(dir, &connection).await;
+    measure_small_object_latency(dir, &connection).await;
     connection.close(0u32.into(), b"");
 }
 
-async fn first_bytes(dir: &Path, connection: &Connection) {
+async fn measure_small_object_latency(dir: &Path, connection: &Connection) {
     let (store, _) = store(dir, SMALL_OBJECT_BYTES);
     let (mut bare, mut peer, mut own) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..REQUEST_COUNT {
@@ -121,7 +121,7 @@ async fn first_bytes(dir: &Path, connection: &Connection) {
         own.push(begun.elapsed());
         assert_eq!(bytes.len() as u64, SMALL_OBJECT_BYTES);
     }
-    for (name, mut times) in [("bare question", bare), ("object at a peer", peer), ("object here", own)] {
+    for (name, mut times) in [("raw round trip", bare), ("object at a peer", peer), ("local cache hit", own)] {
         times.sort_unstable();
         println!("{name:16} {:?} (p50), {:?} (p99)", times[REQUEST_COUNT / 2], times[REQUEST_COUNT * 99 / 100]);
     }
@@ -205,7 +205,7 @@ async fn handle_stream(kind: u8, mut stream: Stream, service: PeerService, size:
 
 fn service(dir: &Path, size: u64) -> PeerService {
     let (store, clock) = store(dir, size);
-    put(&store, SMALL_OBJECT_BYTES);
+    store_object_of_size(&store, SMALL_OBJECT_BYTES);
     let upstream = config::Upstream { proxy: None, no_proxy: Vec::new(), allow: Vec::new(), rate_limit: None };
     let upstreams = Upstreams::new(&upstream, ListenAddress { port: 1, addresses: Vec::new() }, clock.clone());
     let telemetry = Telemetry::new(None);
@@ -228,11 +228,11 @@ fn store(directory: &Path, size: u64) -> (Store, Clock) {
     let (dir, room) = (directory.join("cache"), CacheSize::Bytes(4 * size + (1 << 30)));
     let options = StoreOptions { dir, size: room, memory_size: 16 << 20, open_files: 16, clock: clock.clone() };
     let store = Store::open(options).unwrap();
-    put(&store, size);
+    store_object_of_size(&store, size);
     (store, clock)
 }
 
-fn put(store: &Store, size: u64) {
+fn store_object_of_size(store: &Store, size: u64) {
     let head = Head { status: StatusCode::OK, headers: HeaderMap::new() };
     let (url, total) = (url(size), Some(size));
     let key = url.key_hash();
@@ -242,7 +242,7 @@ fn put(store: &Store, size: u64) {
     for at in (0..size).step_by(piece.len()) {
         partial.write_at(at, &piece[..piece.len().min((size - at) as usize)]).unwrap();
     }
-    partial.hash_available().unwrap();
+    partial.hash_received_groups().unwrap();
     partial.seal(size).unwrap();
     partial.publish().unwrap();
 }

@@ -214,7 +214,7 @@ impl Fault {
     }
 
     /// Returns a short title for the error page, or `None` if the HTTP status describes the fault well enough.
-    pub fn headline(&self) -> Option<&'static str> {
+    pub fn error_page_title(&self) -> Option<&'static str> {
         use Cause::*;
         Some(match &self.cause {
             NameNotFound { .. } => "Name not resolved",
@@ -276,7 +276,7 @@ impl fmt::Display for Cause {
                 write!(f, "{host} did not respond within {waited_ms} ms")
             }
             Stalled { host, waited_ms } => write!(f, "{host} sent nothing for {waited_ms} ms"),
-            TooSlow { host } => write!(f, "{host} is sending too slowly"),
+            TooSlow { host } => write!(f, "{host} is sending the response too slowly"),
             Truncated { host, detail } => write!(f, "{host} interrupted the transfer: {detail}"),
             Malformed { host, detail } => write!(f, "{host} sent a malformed response: {detail}"),
             Status { host, status: 508, .. } => {

@@ -12,11 +12,12 @@ use crate::message::Message;
 use crate::outbox::Outbox;
 use crate::time::Instant;
 
-/// The maximum number of upstreams tracked at the same time.
-const UPSTREAMS_MAX: usize = 64;
+/// The maximum number of rate-limiting upstream servers whose backoff periods are tracked at the same time.
+const BACKOFF_UPSTREAMS_MAX: usize = 64;
 
-/// A backoff is recorded and announced only if it extends the current one by more than this.
-const EXTENSION_MIN: Duration = Duration::from_secs(2);
+/// A new backoff period is recorded and announced to peers only if it ends more than this much later than the
+/// upstream's current backoff period.
+const BACKOFF_EXTENSION_MIN: Duration = Duration::from_secs(2);
 
 /// The end of the backoff period for each rate-limiting upstream.
 #[derive(Clone, Debug, Default)]
@@ -31,21 +32,21 @@ impl Backoffs {
         peers: impl Iterator<Item = NodeId>,
         out: &mut Outbox,
     ) {
-        if self.record(now, upstream, time) {
-            peers.for_each(|peer| out.send(peer, Message::BackOff(upstream, seconds(time))));
+        if self.extend_backoff(now, upstream, time) {
+            peers.for_each(|peer| out.send(peer, Message::BackOff(upstream, seconds_rounded_up(time))));
         }
     }
 
     /// Sends the active backoff periods to a newly connected peer.
     pub(crate) fn peer_connected(&self, now: Instant, peer: NodeId, out: &mut Outbox) {
         for (upstream, until) in self.0.iter().filter(|(_, until)| **until > now) {
-            out.send(peer, Message::BackOff(*upstream, seconds(until.since(now))));
+            out.send(peer, Message::BackOff(*upstream, seconds_rounded_up(until.since(now))));
         }
     }
 
     /// Records a backoff period that a peer reported.
-    pub(crate) fn handle_report(&mut self, now: Instant, upstream: Key, seconds: u32) {
-        self.record(now, upstream, Duration::from_secs(seconds.into()));
+    pub(crate) fn record_peer_backoff(&mut self, now: Instant, upstream: Key, seconds: u32) {
+        self.extend_backoff(now, upstream, Duration::from_secs(seconds.into()));
     }
 
     /// Returns the remaining backoff time for `upstream`.
@@ -54,10 +55,10 @@ impl Backoffs {
     }
 
     /// Records a backoff period. Returns whether it ends significantly later than the upstream's current backoff.
-    fn record(&mut self, now: Instant, upstream: Key, time: Duration) -> bool {
+    fn extend_backoff(&mut self, now: Instant, upstream: Key, time: Duration) -> bool {
         self.0.retain(|_, until| *until > now);
-        let is_news = time > self.remaining(now, upstream) + EXTENSION_MIN;
-        if is_news && (self.0.len() < UPSTREAMS_MAX || self.0.contains_key(&upstream)) {
+        let is_news = time > self.remaining(now, upstream) + BACKOFF_EXTENSION_MIN;
+        if is_news && (self.0.len() < BACKOFF_UPSTREAMS_MAX || self.0.contains_key(&upstream)) {
             self.0.insert(upstream, now + time);
         }
         is_news
@@ -65,7 +66,7 @@ impl Backoffs {
 }
 
 /// Converts to seconds, rounding up, because waiting slightly too long is harmless.
-fn seconds(time: Duration) -> u32 {
+fn seconds_rounded_up(time: Duration) -> u32 {
     u32::try_from(time.as_micros().div_ceil(1_000_000)).unwrap_or(u32::MAX)
 }
 
@@ -98,10 +99,10 @@ mod tests {
     #[test]
     fn longest_reported_backoff_wins_and_the_table_is_bounded() {
         let mut left_alone = Backoffs::default();
-        left_alone.handle_report(at(0), UPSTREAM, 30);
-        left_alone.handle_report(at(0), UPSTREAM, 10);
+        left_alone.record_peer_backoff(at(0), UPSTREAM, 30);
+        left_alone.record_peer_backoff(at(0), UPSTREAM, 10);
         assert_eq!(left_alone.remaining(at(0), UPSTREAM), Duration::from_secs(30));
-        (0..200).for_each(|number| left_alone.handle_report(at(0), Key([number; 16]), 9));
-        assert_eq!(left_alone.0.len(), UPSTREAMS_MAX);
+        (0..200).for_each(|number| left_alone.record_peer_backoff(at(0), Key([number; 16]), 9));
+        assert_eq!(left_alone.0.len(), BACKOFF_UPSTREAMS_MAX);
     }
 }

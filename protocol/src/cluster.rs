@@ -1,8 +1,9 @@
-//! The state machine of a node. It combines all protocol components and is the only interface that a driver uses.
+//! The protocol state machine of one node. It combines all protocol components and does no I/O itself. The code that
+//! runs the state machine and does its I/O is called the I/O driver, and uses no other interface.
 //!
-//! A driver passes each event to [`Cluster::handle`], calls [`Cluster::poll_output`] until it returns `None`, and then
-//! sleeps until [`Cluster::poll_deadline`] or the next event. No call can fail; a peer's misbehaviour is reported as an
-//! output. Each call uses bounded time and memory, and the same seed and inputs always produce the same outputs.
+//! The I/O driver passes each event to [`Cluster::handle`], calls [`Cluster::poll_output`] until it returns `None`, and
+//! then sleeps until [`Cluster::poll_deadline`] or the next event. No call can fail; a peer's misbehaviour is reported
+//! as an output. Each call uses bounded time and memory, and the same seed and inputs always produce the same outputs.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -14,16 +15,18 @@ use core::time::Duration;
 use crate::backoff::Backoffs;
 use crate::dialling::Dialler;
 use crate::freshness::Revalidations;
-use crate::heads::Heads;
+use crate::heads::StatusSummaries;
 use crate::health::PeerHealth;
 use crate::identity::{Incarnation, Key, NodeId};
 use crate::inventory::Inventory;
 use crate::leases::{LeaseContext, Leases};
 use crate::membership::{Contact, Membership};
-use crate::message::{ADDRESSES_MAX, Head, Message, Scope, TopRequests, VERSION, VERSION_OLDEST, ZoneReport};
+use crate::message::{
+    ADVERTISED_ADDRESSES_MAX, Head, Message, Scope, TopRequests, VERSION, VERSION_OLDEST, ZoneReport,
+};
 use crate::outbox::Outbox;
 use crate::output::Output;
-use crate::popularity::{DecayingCounter, NAME_HALF_LIFE, Popularity};
+use crate::popularity::{DecayingCounter, PACKAGE_COUNTER_HALF_LIFE, Popularity};
 use crate::purge::Purges;
 use crate::random::Random;
 use crate::replicas::InventoryReplicas;
@@ -50,29 +53,33 @@ pub use query::{MemberStatus, Status};
 pub use zones::NodeDetails;
 
 use peers::Peers;
-use placements::Placements;
+use placements::ClientAssignments;
 use profile::Profile;
 use routing::LeaseRequest;
 use self_connection::SelfConnections;
 
-/// The housekeeping interval.
-const TICK_INTERVAL: Duration = Duration::from_secs(1);
-/// The minimum interval between timer-driven checks for due dials and inventory requests.
-const RECHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// Events that can trigger dials or inventory requests are batched for this long. Each check of all peers costs CPU
-/// time, and at a cold start such events arrive constantly.
-const BATCH_DELAY: Duration = Duration::from_millis(5);
-/// A newly started node waits up to this long for its known peers before it downloads from upstream, because they may
-/// have the object.
-const STARTUP_GRACE: Duration = Duration::from_secs(1);
-/// Housekeeping that runs this late indicates that the node was suspended. If peers have declared the node dead, it
-/// learns of that within `RESUME_GRACE`, and holds back its lease requests until then.
-const SUSPEND_THRESHOLD: Duration = Duration::from_millis(700);
-const RESUME_GRACE: Duration = Duration::from_millis(50);
-/// The maximum number of lease requests held back after a start or a suspension.
+/// The interval at which the state machine runs its periodic tasks, such as expiring download leases.
+const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
+/// The minimum interval between two timer-driven checks for peers that must be dialled, or whose inventory of cached
+/// keys must be requested.
+const PEER_CHECK_INTERVAL_MIN: Duration = Duration::from_millis(50);
+/// After an event that may require dialling a peer or requesting its inventory of cached keys, further events are
+/// collected for up to this long before all peers are checked. Each check costs CPU time, and such events arrive
+/// constantly when a whole site starts at once.
+const PEER_CHECK_BATCH_DELAY: Duration = Duration::from_millis(5);
+/// A newly started node waits up to this long to connect to its known peers before it downloads an object from
+/// upstream, because a peer may already have the object.
+const STARTUP_WAIT_FOR_PEERS: Duration = Duration::from_secs(1);
+/// If the housekeeping timer fires this late, the node assumes that its process or machine was suspended.
+const SUSPEND_DETECTION_DELAY: Duration = Duration::from_millis(700);
+/// After a suspension, the node delays its requests for download leases for this long. If its peers have declared the
+/// node dead in the meantime, the node learns of that within this time.
+const LEASE_DELAY_AFTER_SUSPEND: Duration = Duration::from_millis(50);
+/// The maximum number of download lease requests that a node delays while it waits for its peers, just after it has
+/// started or resumed from a suspension.
 const HELD_LEASE_REQUESTS_MAX: usize = 1024;
 /// The maximum number of package names for which requests are counted.
-const NAMES_MAX: usize = 8192;
+const COUNTED_PACKAGE_NAMES_MAX: usize = 8192;
 
 /// Settings of a node that do not change while it runs.
 #[derive(Clone, Debug)]
@@ -92,8 +99,8 @@ pub struct Config {
     /// The maximum number of copies of an object that the site creates automatically. A value of 1 disables
     /// replication.
     pub copies_max: usize,
-    /// The memory limit for the copies of all peers' inventories, in bytes. Each key of each peer takes about 2.5
-    /// bytes.
+    /// The memory limit in bytes for this node's copies of the peers' inventories, which list the keys that each peer
+    /// has cached. Each key of each peer takes about 2.5 bytes.
     pub mirrors_bytes_max: usize,
     /// The protocol versions that this node supports. Only tests change the default.
     pub versions: RangeInclusive<u16>,
@@ -122,42 +129,46 @@ pub struct Cluster {
     now: Instant,
     random: Random,
     out: Outbox,
-    /// Reports of peer misbehaviour from the components, which are counted as offences before they go to the driver.
+    /// A temporary queue for the protocol violations that are found while copying the peers' inventories. Each
+    /// violation is counted towards a ban of the peer before it is output.
     suspicions: Outbox,
 
     peers: Peers,
     dialling: Dialler,
     dial_at: Instant,
-    /// When due dials were last checked.
+    /// When this node last checked whether any peer address must be dialled.
     dialled_at: Instant,
     membership: Membership,
-    /// The nodes that can be coordinators, sorted: all live, connected members and this node, except those that are
-    /// draining.
+    /// The nodes that can act as coordinators, which grant download leases, sorted by ID. These are this node and all
+    /// live, connected members, except the nodes that are draining.
     coordinators: Vec<NodeId>,
-    /// Former members and when they left. Their inventories are kept for a while in case they return.
+    /// The nodes that have left the site, and when each one left. This node keeps its copy of a former member's
+    /// inventory of cached keys for a while, in case the member returns.
     departed: BTreeMap<NodeId, Instant>,
     /// Names of the other nodes, and the addresses at which they serve clients.
     profiles: BTreeMap<NodeId, Profile>,
     /// The node assigned to each client that was set up through this node.
-    placements: Placements,
+    placements: ClientAssignments,
     /// Connections on which the peer presented this node's own certificate.
     self_connections: SelfConnections,
-    /// Counts how often peers have reported a higher incarnation of this node than its current one.
+    /// Counts how often peers have reported a higher incarnation (run number) for this node than its current one.
+    /// Frequent reports mean that another node has the same identity.
     usurped: DecayingCounter,
-    /// The number of bytes of member lists that this node can still send under its rate limit.
+    /// The remaining allowance, in bytes, of the rate limit for sending member lists to peers.
     lists: usize,
 
     inventory: Inventory,
     /// The status summary that this node advertises.
     head: Head,
-    /// When to publish the next `Head`, if there are unpublished changes.
+    /// When to publish this node's next status summary (`Head`), or `None` if nothing has changed since the last
+    /// summary.
     head_at: Option<Instant>,
-    /// When the last `Head` was published.
+    /// When this node last published its status summary (`Head`).
     head_sent_at: Instant,
-    heads: Heads,
+    heads: StatusSummaries,
     replicas: InventoryReplicas,
     request_at: Instant,
-    /// When due inventory requests were last checked.
+    /// When this node last checked whether any peer's inventory of cached keys must be requested.
     requested_at: Instant,
     health: PeerHealth,
 
@@ -165,18 +176,20 @@ pub struct Cluster {
     /// When to regroup the peers into zones, or `None` if nothing has changed.
     zones_due_at: Option<Instant>,
     zones_refreshed_at: Instant,
-    /// The zone report that this node last sent to its peers. `zone_report_at` is the earliest time for the next
-    /// report.
+    /// The description of its zone and capacity that this node last sent to its peers.
     zone_report: ZoneReport,
+    /// The earliest time at which this node can send its next zone report.
     zone_report_at: Instant,
 
     site_leases: Leases,
     zone_leases: Leases,
     lease_requests: BTreeMap<Key, LeaseRequest>,
-    /// The lease requests held back after a start or a suspension, until `starting_until` at the latest.
+    /// The download lease requests that are delayed because this node has just started or resumed from a suspension.
+    /// They are sent at `starting_until` at the latest.
     held: Vec<(Key, Option<NodeId>, LeaseDetails)>,
     starting_until: Instant,
-    /// Whether this node has received a member list, or has found that its own member list matches a peer's.
+    /// Whether this node knows the site's members: it has received a peer's member list, or has found that its own
+    /// member list matches a peer's.
     introduced: bool,
     revalidations: Revalidations,
     purges: Purges,
@@ -185,7 +198,7 @@ pub struct Cluster {
     replication: Replication,
     /// The objects that this node is copying, each with the node that requested the copy.
     copying: BTreeMap<Key, NodeId>,
-    /// The objects that this node is handing over while it drains.
+    /// The objects that this node has asked other nodes to take over, because this node is draining.
     offers: BTreeMap<Key, copies::Offer>,
     names: Popularity<Vec<u8>>,
     /// The most requested packages on other nodes, with the time of each report.
@@ -200,7 +213,7 @@ impl Cluster {
     /// Creates a node that knows no peers yet. `incarnation` must be higher than in the node's previous run, for
     /// example the wall-clock time in milliseconds. `seed` is used for choosing peers and for jitter.
     pub fn new(mut config: Config, own: NodeId, incarnation: Incarnation, seed: u64, now: Instant) -> Self {
-        config.addresses.truncate(ADDRESSES_MAX);
+        config.addresses.truncate(ADVERTISED_ADDRESSES_MAX);
         config.seeds.truncate(256);
         let incarnation = incarnation.min(Incarnation::MAX);
         let mut random = Random::seeded(seed);
@@ -220,9 +233,9 @@ impl Cluster {
             bytes: 0,
         };
         // Peers receive the initial `Head` when they connect, so only later versions need to be gossiped.
-        let mut heads = Heads::default();
+        let mut heads = StatusSummaries::default();
         heads.record(now, head, 0);
-        let tick_at = now + random.jitter(TICK_INTERVAL / 2);
+        let tick_at = now + random.jitter(HOUSEKEEPING_INTERVAL / 2);
         let mut cluster = Self {
             own,
             now,
@@ -236,7 +249,7 @@ impl Cluster {
             coordinators: alloc::vec![own],
             departed: BTreeMap::new(),
             profiles: BTreeMap::new(),
-            placements: Placements::default(),
+            placements: ClientAssignments::default(),
             self_connections: SelfConnections::default(),
             usurped: DecayingCounter::new(now),
             lists: members::MEMBER_LIST_BURST_BYTES,
@@ -258,7 +271,7 @@ impl Cluster {
             zone_leases: Leases::new(Scope::Zone),
             lease_requests: BTreeMap::new(),
             held: Vec::new(),
-            starting_until: now + STARTUP_GRACE,
+            starting_until: now + STARTUP_WAIT_FOR_PEERS,
             introduced: false,
             revalidations: Revalidations::default(),
             purges: Purges::default(),
@@ -267,7 +280,7 @@ impl Cluster {
             replication: Replication::new(config.copies_max),
             copying: BTreeMap::new(),
             offers: BTreeMap::new(),
-            names: Popularity::new(NAMES_MAX, NAME_HALF_LIFE),
+            names: Popularity::new(COUNTED_PACKAGE_NAMES_MAX, PACKAGE_COUNTER_HALF_LIFE),
             top_requests: BTreeMap::new(),
             tick_at,
             ticks: 0,
@@ -286,15 +299,16 @@ impl Cluster {
         if self.left {
             return;
         }
-        if self.now.since(self.tick_at) > SUSPEND_THRESHOLD {
-            self.starting_until = self.now + RESUME_GRACE;
+        if self.now.since(self.tick_at) > SUSPEND_DETECTION_DELAY {
+            self.starting_until = self.now + LEASE_DELAY_AFTER_SUSPEND;
             self.introduced = false;
         }
         self.handle_input(input);
-        self.advance();
+        self.run_due_timers();
     }
 
-    /// Returns the next output for the driver. After each [`Self::handle`], call this until it returns `None`.
+    /// Returns the next action that the caller must perform, or the next notification. After each [`Self::handle`],
+    /// call this method until it returns `None`.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.out.pop()
     }
@@ -326,29 +340,29 @@ impl Cluster {
         match input {
             Input::Tick => {}
             Input::Discovered { address, peer } => {
-                // Dial even if the announcement carries this node's ID: another node may have a copy of its private
-                // key.
+                // Dial the discovered address even if it was announced with this node's own ID. The announcement may
+                // come from another node that has a copy of this node's private key, and connecting detects that.
                 if !self.config.addresses.contains(&address) {
-                    self.dialling.discovered(now, self.own, address, peer);
+                    self.dialling.add_discovered_address(now, self.own, address, peer);
                 }
-                self.dial_soon();
+                self.schedule_dial_check();
             }
-            Input::Addresses(addresses) => self.addresses_changed(addresses),
+            Input::Addresses(addresses) => self.advertise_new_addresses(addresses),
             Input::Connected { peer, connection, address, dialled } => {
-                self.peer_connected(peer, connection, address, dialled);
+                self.handle_peer_connected(peer, connection, address, dialled);
             }
-            Input::DialFailed(address) => self.dial_failed(address),
+            Input::DialFailed(address) => self.handle_dial_failure(address),
             Input::Disconnected { peer, connection } => {
                 if peer == self.own {
-                    self.self_disconnected(connection);
-                } else if self.peers.disconnected(peer, connection) {
-                    self.peer_disconnected(peer);
+                    self.handle_self_connection_closed(connection);
+                } else if self.peers.remove_connection(peer, connection) {
+                    self.handle_peer_disconnected(peer);
                 }
             }
-            Input::Received { from, bytes } => self.receive(from, &bytes),
+            Input::Received { from, bytes } => self.handle_received_frames(from, &bytes),
             Input::Garbled(peer) => self.report_violation(peer, crate::output::PeerFault::Malformed),
-            Input::Paths(paths) => paths.into_iter().for_each(|(peer, path)| self.record_path(peer, path)),
-            Input::Probed { peer, took } => self.record_probe(peer, took),
+            Input::Paths(paths) => paths.into_iter().for_each(|(peer, path)| self.record_round_trips(peer, path)),
+            Input::Probed { peer, took } => self.record_link_probe(peer, took),
             Input::Downloaded { source, bytes, took } => self.record_download(source, bytes, took),
             Input::InterfaceSpeed(speed) => self.zones.capacity.interface_speed = speed,
             Input::ClientTraffic { bytes_per_second, waiting_clients } => {
@@ -357,73 +371,76 @@ impl Cluster {
             Input::Stored(key) => self.set_cached(key, true),
             Input::Removed(key) => self.set_cached(key, false),
             Input::Load { load, free_space, bytes } => self.set_load(load, free_space, bytes),
-            Input::UsesUplink(is_used) => self.uplink.set_in_use(is_used, self.peers.greeted_peers(), &mut self.out),
+            Input::UsesUplink(is_used) => self.uplink.set_in_use(is_used, self.peers.peers_with_hello(), &mut self.out),
             Input::BackOff { upstream, time } => {
-                self.backoffs.start(now, (upstream, time), self.peers.greeted_peers(), &mut self.out);
+                self.backoffs.start(now, (upstream, time), self.peers.peers_with_hello(), &mut self.out);
             }
             Input::Requested(key) => self.replication.record_requests(now, key, 1),
             Input::RequestedOften { key, times } => self.replication.record_requests(now, key, times),
-            Input::RequestedName { name, amount } => self.requested_name(&name, amount),
+            Input::RequestedName { name, amount } => self.count_package_requests(&name, amount),
             Input::RequestLease { key, broken, details } => self.held.push((key, broken, details)),
             Input::Progress(key) => self.with_all_leases(|leases, _, _| leases.record_progress(now, key)),
             Input::Ended { key, stored } => self.release_leases(key, stored),
             Input::QueryFreshness { key, age } => {
                 self.refresh_zones();
-                self.with_revalidations(|revalidations, context, out| revalidations.query(context, key, age, out));
+                self.with_revalidations(|revalidations, context, out| {
+                    revalidations.query_freshness(context, key, age, out)
+                });
             }
             Input::Revalidated { key, version, ago } => {
                 self.with_revalidations(|revalidations, context, out| {
-                    revalidations.report(context, key, version, ago, out)
+                    revalidations.report_revalidation(context, key, version, ago, out)
                 });
             }
             Input::Purge { id, target: what, cause, response } => {
-                let peers: Vec<NodeId> = self.peers.greeted_peers().collect();
+                let peers: Vec<NodeId> = self.peers.peers_with_hello().collect();
                 let members = peers.iter().copied().filter(|peer| self.is_live(*peer)).collect();
                 self.purges.issue(now, (id, what, cause), response, (peers, members), &mut self.out);
             }
             Input::Purged { id, objects } => self.purges.report_applied(id, objects, &mut self.out),
             Input::RequestStarted(peer) => self.health.request_started(now, peer),
-            Input::RequestFinished { peer, outcome } => self.record_outcome(peer, outcome),
+            Input::RequestFinished { peer, outcome } => self.record_peer_request_outcome(peer, outcome),
             Input::Copied { key, done } => self.handle_copy_finished(key, done),
             Input::Drain(draining) => self.set_draining(draining),
-            Input::Offer(key) => self.offer(key),
+            Input::Offer(key) => self.start_handover(key),
             Input::Leave => self.leave(),
         }
     }
 
     /// Runs the timers and deferred work that are due.
-    fn advance(&mut self) {
+    fn run_due_timers(&mut self) {
         let now = self.now;
-        let events = self.membership.advance(now);
+        let events = self.membership.run_due_timers(now);
         self.handle_membership_events(events);
         if self.zones_due_at.is_some_and(|at| at <= now) {
             self.refresh_zones();
         }
         self.send_lease_requests();
-        self.advance_leases();
-        self.revalidations.advance(now, &mut self.out);
-        self.purges.advance(now, &mut self.out);
-        let coordinators = match self.first_scope() {
+        self.run_lease_timers();
+        self.revalidations.handle_query_timeouts(now, &mut self.out);
+        self.purges.finish_timed_out_purges(now, &mut self.out);
+        let coordinators = match self.first_lease_scope() {
             Scope::Site => &self.coordinators,
             Scope::Zone => &self.zones.view.coordinators,
         };
         let coordinator = |key| crate::rendezvous::coordinator(key, coordinators.iter().copied());
-        self.replication.report(now, self.own, coordinator, &mut self.out);
-        self.gossip();
+        self.replication.report_request_counts(now, self.own, coordinator, &mut self.out);
+        self.gossip_status_if_due();
         if now >= self.tick_at {
-            self.tick();
+            self.run_housekeeping();
         }
         if now >= self.dial_at {
-            self.dial();
+            self.dial_due_addresses();
         }
         if now >= self.request_at {
             self.request_inventories();
         }
     }
 
-    /// Sends the held lease requests to their coordinators, unless this node has not learned about the site yet.
+    /// Sends the delayed download lease requests to the nodes that grant the leases. The requests stay queued while
+    /// this node is still waiting for its peers after a start or a suspension, unless the queue is full.
     fn send_lease_requests(&mut self) {
-        if self.held.is_empty() || (self.is_starting() && self.held.len() < HELD_LEASE_REQUESTS_MAX) {
+        if self.held.is_empty() || (self.is_waiting_for_peers() && self.held.len() < HELD_LEASE_REQUESTS_MAX) {
             return;
         }
         for (key, broken, details) in core::mem::take(&mut self.held) {
@@ -438,20 +455,20 @@ impl Cluster {
         action(&mut self.revalidations, &context, &mut self.out);
     }
 
-    /// Returns whether this node has just started or resumed and is still waiting for the member list or a peer's
-    /// inventory.
-    fn is_starting(&self) -> bool {
+    /// Returns whether this node has just started or resumed from a suspension, and is still waiting for the site's
+    /// member list or for a peer's inventory of cached keys.
+    fn is_waiting_for_peers(&self) -> bool {
         if self.now >= self.starting_until || !self.dialling.has_untried_address() {
             return false;
         }
-        let unknown = |member: &NodeId| !self.peers.has_sent_head(*member) || !self.replicas.is_current(*member);
+        let unknown = |member: &NodeId| !self.peers.has_sent_head(*member) || !self.replicas.is_up_to_date(*member);
         !self.introduced || self.membership.live_members().keys().any(unknown)
     }
 
     /// Runs the housekeeping tasks, once per second.
-    fn tick(&mut self) {
+    fn run_housekeeping(&mut self) {
         let now = self.now;
-        self.tick_at = now + TICK_INTERVAL;
+        self.tick_at = now + HOUSEKEEPING_INTERVAL;
         self.ticks += 1;
         self.dial_at = now;
         self.with_all_leases(|leases, _, _| leases.expire(now));
@@ -459,11 +476,11 @@ impl Cluster {
         self.revalidations.expire(now);
         self.purges.expire(now);
         self.peers.expire(now);
-        self.expire_members();
+        self.run_membership_housekeeping();
         self.expire_self_connections();
         self.repeat_status_to_next_peers();
-        self.place_copies();
-        self.retry_offers();
+        self.replicate_popular_objects();
+        self.retry_overdue_handovers();
     }
 
     fn send(&mut self, to: NodeId, message: Message) {

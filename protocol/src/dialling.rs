@@ -12,43 +12,49 @@ use crate::schedule::Schedule;
 use crate::time::Instant;
 
 /// The maximum number of concurrent dials. More simultaneous handshakes cause packet loss.
-const OPEN_MAX: usize = 16;
-/// The maximum number of unverified addresses. Any host on the LAN can announce addresses.
-const UNKNOWN_MAX: usize = 256;
-/// The maximum total number of addresses.
-const ADDRESSES_MAX: usize = 8192;
+const CONCURRENT_DIALS_MAX: usize = 16;
+/// The maximum number of discovered addresses that no member or certificate has confirmed. The limit is needed because
+/// any host on the LAN can announce addresses.
+const UNVERIFIED_ADDRESSES_MAX: usize = 256;
+/// The maximum total number of peer addresses that are kept for dialling.
+const KNOWN_ADDRESSES_MAX: usize = 8192;
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// The longest retry delay during the first `PERSISTENT` failures. It is short so that a partitioned site reconnects
-/// quickly.
-const LATER_RETRY_DELAY: Duration = Duration::from_secs(8);
-const PERSISTENT: u32 = 60;
-const LAST_RETRY_DELAY: Duration = Duration::from_secs(60);
-/// A dial is considered failed if the driver reports no result within this time.
+/// The longest delay between two dials of an address that has failed at most `FAST_RETRIES_MAX` times. The delay is
+/// short, so that the nodes reconnect quickly after a network partition.
+const FAST_RETRY_DELAY_MAX: Duration = Duration::from_secs(8);
+const FAST_RETRIES_MAX: u32 = 60;
+const SLOW_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// A dial counts as failed if neither success nor failure is reported to the state machine within this time.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The delay between dials to two addresses of one peer (RFC 8305, section 5). With simultaneous connections, the two
-/// sides could disagree about which is newest, and each would close the one that the other keeps.
-const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
-/// The maximum number of remembered addresses at which this node has reached itself.
-const OWN_MAX: usize = 64;
-/// An address is dropped if it has not been reported for this long and its peer is not connected.
-const STALE_AFTER: Duration = Duration::from_secs(3600);
-/// The node with the higher ID waits this long before dialling, so that most pairs of nodes dial only once.
-const HIGHER_ID_DELAY: Duration = Duration::from_millis(400);
+/// The delay between dials to two addresses of one peer (RFC 8305, section 5). If two connections were established at
+/// the same time, the two nodes could disagree about which connection is newer, and each node would close the
+/// connection that the other node keeps.
+const NEXT_ADDRESS_DIAL_DELAY: Duration = Duration::from_millis(250);
+/// The maximum number of addresses that are remembered as this node's own, because dialling them reached this node
+/// itself.
+const OWN_ADDRESSES_MAX: usize = 64;
+/// A peer address is forgotten if neither discovery nor a member has reported it for this long and the peer is not
+/// connected.
+const UNREPORTED_ADDRESS_TTL: Duration = Duration::from_secs(3600);
+/// When two nodes discover each other, the node with the higher ID waits this long before dialling. The other node
+/// usually connects first, so most pairs of nodes make only one connection.
+const HIGHER_ID_DIAL_DELAY: Duration = Duration::from_millis(400);
 
-/// If an address is due while its peer is connected, it is checked again after this time.
-const RECHECK_DELAY: Duration = Duration::from_secs(60);
+/// If it is time to dial an address but its peer is already connected, the address is skipped and considered again
+/// after this time.
+const CONNECTED_ADDRESS_RECHECK_DELAY: Duration = Duration::from_secs(60);
 
-/// The known addresses and their dial schedule.
+/// The known peer addresses, and when to dial each of them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Dialler {
     candidates: BTreeMap<SocketAddr, Candidate>,
     /// The addresses of each peer.
     peer_addresses: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
-    /// The unverified addresses, ordered by when they were last reported.
+    /// The discovered addresses that no member or certificate has confirmed, ordered by when they were last reported.
     unknown: Schedule<SocketAddr>,
     /// When each address is next dialled or checked.
     due: Schedule<SocketAddr>,
-    /// The dials for which the driver has not reported a result, with their deadlines.
+    /// The dials that are in progress, each with the time at which it counts as failed.
     open: BTreeMap<SocketAddr, Instant>,
     own: BTreeSet<SocketAddr>,
 }
@@ -57,9 +63,10 @@ pub(crate) struct Dialler {
 struct Candidate {
     /// The node at this address, if known.
     peer: Option<NodeId>,
-    /// Whether `peer` comes from a member or a certificate rather than from an unauthenticated announcement.
+    /// Whether the ID in `peer` comes from a member of the site or from a certificate, rather than from an
+    /// unauthenticated announcement.
     verified: bool,
-    /// Whether the address is configured as a seed. Seeds never expire.
+    /// Whether the address is a seed, that is, a peer address from the configuration. Seeds never expire.
     seed: bool,
     failures: u32,
     next: Instant,
@@ -69,11 +76,18 @@ struct Candidate {
 impl Dialler {
     /// Adds a seed address from the configuration.
     pub(crate) fn add_seed(&mut self, now: Instant, address: SocketAddr) {
-        self.put(address, Some(Candidate { seed: true, ..Candidate::new(now, None) }));
+        self.set_candidate(address, Some(Candidate { seed: true, ..Candidate::new(now, None) }));
     }
 
-    /// Adds an unverified address from discovery. `peer` is the node that is reported to be there.
-    pub(crate) fn discovered(&mut self, now: Instant, own: NodeId, address: SocketAddr, peer: Option<NodeId>) {
+    /// Adds an unverified address that mDNS or another discovery method has found. `peer` is the node that is reported
+    /// to be at the address.
+    pub(crate) fn add_discovered_address(
+        &mut self,
+        now: Instant,
+        own: NodeId,
+        address: SocketAddr,
+        peer: Option<NodeId>,
+    ) {
         if self.own.contains(&address) {
             return;
         }
@@ -85,91 +99,98 @@ impl Dialler {
             }
             // The address was announced again, so the node may be back. Retry soon.
             candidate.next = candidate.next.min(now + FIRST_RETRY_DELAY);
-            self.put(address, Some(candidate));
+            self.set_candidate(address, Some(candidate));
             return;
         }
-        if self.unknown.len() >= UNKNOWN_MAX
-            && let Some(stalest) = self.unknown.first()
+        if self.unknown.len() >= UNVERIFIED_ADDRESSES_MAX
+            && let Some(stalest) = self.unknown.earliest_key()
         {
-            self.put(stalest, None);
+            self.set_candidate(stalest, None);
         }
         let next = now + peer.map_or(Duration::ZERO, |peer| dial_delay(own, peer));
-        self.put(address, Some(Candidate { next, ..Candidate::new(now, peer) }));
+        self.set_candidate(address, Some(Candidate { next, ..Candidate::new(now, peer) }));
     }
 
     /// Adds an address of `peer` that a member has reported.
     pub(crate) fn add_member_address(&mut self, now: Instant, own: NodeId, peer: NodeId, address: SocketAddr) {
-        if self.own.contains(&address) || peer == own || !self.has_capacity(address) {
+        if self.own.contains(&address) || peer == own || !self.can_store_address(address) {
             return;
         }
         let next = now + dial_delay(own, peer);
         let existing = self.candidates.get(&address).copied();
         let candidate = existing.unwrap_or(Candidate { next, ..Candidate::new(now, None) });
-        self.put(address, Some(Candidate { peer: Some(peer), verified: true, heard: now, ..candidate }));
+        self.set_candidate(address, Some(Candidate { peer: Some(peer), verified: true, heard: now, ..candidate }));
     }
 
     /// Records a successful dial to `peer` at `address`.
-    pub(crate) fn connected(&mut self, now: Instant, peer: NodeId, address: SocketAddr) {
+    pub(crate) fn record_successful_dial(&mut self, now: Instant, peer: NodeId, address: SocketAddr) {
         self.open.remove(&address);
-        if self.has_capacity(address) {
+        if self.can_store_address(address) {
             let seed = self.candidates.get(&address).is_some_and(|candidate| candidate.seed);
-            self.put(address, Some(Candidate { verified: true, seed, ..Candidate::new(now, Some(peer)) }));
+            self.set_candidate(address, Some(Candidate { verified: true, seed, ..Candidate::new(now, Some(peer)) }));
         }
     }
 
-    fn has_capacity(&self, address: SocketAddr) -> bool {
-        self.candidates.len() < ADDRESSES_MAX || self.candidates.contains_key(&address)
+    fn can_store_address(&self, address: SocketAddr) -> bool {
+        self.candidates.len() < KNOWN_ADDRESSES_MAX || self.candidates.contains_key(&address)
     }
 
     /// Schedules a quick retry of all known addresses of a peer whose connection was lost.
-    pub(crate) fn disconnected(&mut self, now: Instant, peer: NodeId, random: &mut Random) {
-        self.change_all(peer, |candidate| candidate.next = now + random.jitter(FIRST_RETRY_DELAY / 4));
+    pub(crate) fn schedule_redial(&mut self, now: Instant, peer: NodeId, random: &mut Random) {
+        self.update_addresses_of(peer, |candidate| candidate.next = now + random.jitter(FIRST_RETRY_DELAY / 4));
     }
 
     /// Records a failed dial and schedules a retry. Returns the peer that was expected at `address`.
-    pub(crate) fn failed(&mut self, now: Instant, address: SocketAddr, random: &mut Random) -> Option<NodeId> {
+    pub(crate) fn record_failed_dial(
+        &mut self,
+        now: Instant,
+        address: SocketAddr,
+        random: &mut Random,
+    ) -> Option<NodeId> {
         let candidate = *self.candidates.get(&address)?;
         self.open.remove(&address);
         let failures = candidate.failures.saturating_add(1);
-        let pause = (FIRST_RETRY_DELAY * (1 << failures.min(8)) / 2).min(LATER_RETRY_DELAY);
-        let pause = if failures > PERSISTENT { LAST_RETRY_DELAY } else { pause };
-        self.put(address, Some(Candidate { failures, next: now + random.jitter(pause), ..candidate }));
+        let pause = (FIRST_RETRY_DELAY * (1 << failures.min(8)) / 2).min(FAST_RETRY_DELAY_MAX);
+        let pause = if failures > FAST_RETRIES_MAX { SLOW_RETRY_DELAY } else { pause };
+        self.set_candidate(address, Some(Candidate { failures, next: now + random.jitter(pause), ..candidate }));
         candidate.peer
     }
 
     /// Resets the backoff for `peer`, which has just been reported alive.
     pub(crate) fn reset_backoff(&mut self, now: Instant, own: NodeId, peer: NodeId) {
         let next = now + dial_delay(own, peer);
-        self.change_all(peer, |candidate| {
+        self.update_addresses_of(peer, |candidate| {
             candidate.failures = 0;
             candidate.next = candidate.next.min(next);
         });
     }
 
     /// Prevents dials to `peer` before `until`.
-    pub(crate) fn postpone(&mut self, peer: NodeId, until: Instant) {
-        self.change_all(peer, |candidate| candidate.next = candidate.next.max(until));
+    pub(crate) fn postpone_dials(&mut self, peer: NodeId, until: Instant) {
+        self.update_addresses_of(peer, |candidate| candidate.next = candidate.next.max(until));
     }
 
     /// Records that `address` belongs to this node, so that it is not dialled again.
-    pub(crate) fn mark_own(&mut self, address: SocketAddr) {
-        self.put(address, None);
-        if self.own.len() < OWN_MAX {
+    pub(crate) fn mark_as_own_address(&mut self, address: SocketAddr) {
+        self.set_candidate(address, None);
+        if self.own.len() < OWN_ADDRESSES_MAX {
             self.own.insert(address);
         }
     }
 
-    /// Drops the addresses that have not been reported for `STALE_AFTER`, except seeds and those of connected peers.
-    /// Calling this occasionally is enough.
+    /// Drops the addresses that have not been reported for `UNREPORTED_ADDRESS_TTL`, except seeds and those of
+    /// connected peers. Calling this occasionally is enough.
     pub(crate) fn expire(&mut self, now: Instant, connected: impl Fn(NodeId) -> bool) {
         let stale = |candidate: &Candidate| {
-            !candidate.seed && !candidate.peer.is_some_and(&connected) && now.since(candidate.heard) >= STALE_AFTER
+            !candidate.seed
+                && !candidate.peer.is_some_and(&connected)
+                && now.since(candidate.heard) >= UNREPORTED_ADDRESS_TTL
         };
         let stale = self.candidates.iter().filter(|(_, candidate)| stale(candidate)).map(|(address, _)| *address);
-        stale.collect::<Vec<_>>().into_iter().for_each(|address| self.put(address, None));
+        stale.collect::<Vec<_>>().into_iter().for_each(|address| self.set_candidate(address, None));
     }
 
-    /// Returns whether there is an address without a failed dial.
+    /// Returns whether there is a known peer address to which no dial has failed yet.
     pub(crate) fn has_untried_address(&self) -> bool {
         self.candidates.values().any(|candidate| candidate.failures == 0)
     }
@@ -179,8 +200,8 @@ impl Dialler {
         self.peer_addresses.get(&peer).into_iter().flatten().copied()
     }
 
-    /// Returns the addresses to dial now, and marks those dials as open.
-    pub(crate) fn due_addresses(&mut self, now: Instant, connected: impl Fn(NodeId) -> bool) -> Vec<SocketAddr> {
+    /// Returns the addresses to dial now, and records those dials as in progress.
+    pub(crate) fn start_due_dials(&mut self, now: Instant, connected: impl Fn(NodeId) -> bool) -> Vec<SocketAddr> {
         let late: Vec<SocketAddr> =
             self.open.iter().filter(|(_, until)| **until <= now).map(|(address, _)| *address).collect();
         for address in late {
@@ -188,13 +209,13 @@ impl Dialler {
             self.due.set(address, self.candidates.contains_key(&address).then_some(now));
         }
         let mut dials = Vec::new();
-        while self.open.len() < OPEN_MAX
-            && let Some(address) = self.due.pop(now)
+        while self.open.len() < CONCURRENT_DIALS_MAX
+            && let Some(address) = self.due.pop_due(now)
         {
             let peer = self.candidates.get(&address).and_then(|candidate| candidate.peer);
             if peer.is_some_and(&connected) {
-                self.due.set(address, Some(now + RECHECK_DELAY));
-            } else if let Some(turn) = peer.and_then(|peer| self.next_attempt(now, peer)) {
+                self.due.set(address, Some(now + CONNECTED_ADDRESS_RECHECK_DELAY));
+            } else if let Some(turn) = peer.and_then(|peer| self.next_dial_time(now, peer)) {
                 self.due.set(address, Some(turn));
             } else {
                 self.open.insert(address, now + DIAL_TIMEOUT);
@@ -205,32 +226,32 @@ impl Dialler {
     }
 
     /// Returns when the next address of `peer` can be dialled, or `None` if no delay is needed.
-    fn next_attempt(&self, now: Instant, peer: NodeId) -> Option<Instant> {
+    fn next_dial_time(&self, now: Instant, peer: NodeId) -> Option<Instant> {
         let is_its =
             |address: &SocketAddr| self.candidates.get(address).is_some_and(|existing| existing.peer == Some(peer));
         let left = self.open.iter().filter(|(address, _)| is_its(address)).map(|(_, until)| until.since(now)).max()?;
-        let wait = (left + ATTEMPT_DELAY).saturating_sub(DIAL_TIMEOUT);
+        let wait = (left + NEXT_ADDRESS_DIAL_DELAY).saturating_sub(DIAL_TIMEOUT);
         (!wait.is_zero()).then(|| now + wait)
     }
 
-    /// Returns when `due_addresses` should be called again.
+    /// Returns when `start_due_dials` should be called again.
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        let due = self.due.next().filter(|_| self.open.len() < OPEN_MAX);
+        let due = self.due.next_due_time().filter(|_| self.open.len() < CONCURRENT_DIALS_MAX);
         self.open.values().copied().chain(due).min()
     }
 
-    fn change_all(&mut self, peer: NodeId, mut change: impl FnMut(&mut Candidate)) {
+    fn update_addresses_of(&mut self, peer: NodeId, mut change: impl FnMut(&mut Candidate)) {
         for address in self.addresses_of(peer).collect::<Vec<_>>() {
             if let Some(mut candidate) = self.candidates.get(&address).copied() {
                 change(&mut candidate);
-                self.put(address, Some(candidate));
+                self.set_candidate(address, Some(candidate));
             }
         }
     }
 
-    /// Replaces the entry for `address` in `candidates`, or removes it if `candidate` is `None`. All changes must use
-    /// this function, which keeps the derived tables consistent.
-    fn put(&mut self, address: SocketAddr, candidate: Option<Candidate>) {
+    /// Replaces the entry for `address` in `candidates`, or removes the entry if `candidate` is `None`. All changes to
+    /// `candidates` must use this function, which also updates `peer_addresses`, `unknown` and `due`.
+    fn set_candidate(&mut self, address: SocketAddr, candidate: Option<Candidate>) {
         let before = match candidate {
             Some(candidate) => self.candidates.insert(address, candidate),
             None => self.candidates.remove(&address),
@@ -263,7 +284,7 @@ impl Candidate {
 }
 
 fn dial_delay(own: NodeId, peer: NodeId) -> Duration {
-    if own.keeps_own_dial(peer) { Duration::ZERO } else { HIGHER_ID_DELAY }
+    if own.wins_simultaneous_dial(peer) { Duration::ZERO } else { HIGHER_ID_DIAL_DELAY }
 }
 
 #[cfg(test)]
@@ -283,22 +304,22 @@ mod tests {
     #[test]
     fn a_flood_of_addresses_is_bounded_and_dialled_few_at_a_time() {
         let mut dialling = Dialler::default();
-        (0..5000).for_each(|number| dialling.discovered(at(u64::from(number)), OWN, address(number), None));
-        assert_eq!(dialling.candidates.len(), UNKNOWN_MAX);
-        assert_eq!(dialling.due_addresses(at(5000), |_| false).len(), OPEN_MAX);
-        assert_eq!(dialling.due_addresses(at(5000), |_| false).len(), 0);
+        (0..5000).for_each(|number| dialling.add_discovered_address(at(u64::from(number)), OWN, address(number), None));
+        assert_eq!(dialling.candidates.len(), UNVERIFIED_ADDRESSES_MAX);
+        assert_eq!(dialling.start_due_dials(at(5000), |_| false).len(), CONCURRENT_DIALS_MAX);
+        assert_eq!(dialling.start_due_dials(at(5000), |_| false).len(), 0);
     }
 
     #[test]
     fn failed_dials_are_retried_indefinitely_with_bounded_delay() {
         let (mut dialling, mut random) = (Dialler::default(), Random::seeded(1));
-        dialling.discovered(at(0), OWN, address(1), None);
+        dialling.add_discovered_address(at(0), OWN, address(1), None);
         let mut now = at(0);
         for _ in 0..100 {
-            assert_eq!(dialling.due_addresses(now, |_| false), [address(1)]);
-            dialling.failed(now, address(1), &mut random);
+            assert_eq!(dialling.start_due_dials(now, |_| false), [address(1)]);
+            dialling.record_failed_dial(now, address(1), &mut random);
             let next = dialling.deadline().unwrap();
-            assert!(next > now && next.since(now) <= LAST_RETRY_DELAY * 3 / 2);
+            assert!(next > now && next.since(now) <= SLOW_RETRY_DELAY * 3 / 2);
             now = next;
         }
     }
@@ -309,24 +330,24 @@ mod tests {
         let peer = NodeId([1; 16]);
         dialling.add_member_address(at(0), OWN, peer, address(1));
         assert!(dialling.addresses_of(peer).eq([address(1)]));
-        assert!(dialling.due_addresses(at(0), |_| true).is_empty());
-        assert!(dialling.due_addresses(at(9000), |_| false).is_empty(), "no disconnection was reported");
-        dialling.disconnected(at(9000), peer, &mut random);
-        assert_eq!(dialling.due_addresses(at(9200), |_| false), [address(1)]);
+        assert!(dialling.start_due_dials(at(0), |_| true).is_empty());
+        assert!(dialling.start_due_dials(at(9000), |_| false).is_empty(), "no disconnection was reported");
+        dialling.schedule_redial(at(9000), peer, &mut random);
+        assert_eq!(dialling.start_due_dials(at(9200), |_| false), [address(1)]);
         // The address is eventually dialled again even if the disconnection is never reported.
-        dialling.connected(at(9300), peer, address(1));
-        assert!(dialling.due_addresses(at(9300), |_| true).is_empty());
-        assert_eq!(dialling.due_addresses(at(69_300), |_| false), [address(1)]);
+        dialling.record_successful_dial(at(9300), peer, address(1));
+        assert!(dialling.start_due_dials(at(9300), |_| true).is_empty());
+        assert_eq!(dialling.start_due_dials(at(69_300), |_| false), [address(1)]);
     }
 
     #[test]
     fn dial_without_a_result_is_repeated() {
         let mut dialling = Dialler::default();
-        (0..40).for_each(|number| dialling.discovered(at(0), OWN, address(number), None));
-        let first = dialling.due_addresses(at(0), |_| false);
-        assert_eq!((first.len(), dialling.deadline()), (OPEN_MAX, Some(at(10_000))));
+        (0..40).for_each(|number| dialling.add_discovered_address(at(0), OWN, address(number), None));
+        let first = dialling.start_due_dials(at(0), |_| false);
+        assert_eq!((first.len(), dialling.deadline()), (CONCURRENT_DIALS_MAX, Some(at(10_000))));
         let more: BTreeSet<SocketAddr> =
-            [10_000, 20_000].into_iter().flat_map(|time| dialling.due_addresses(at(time), |_| false)).collect();
+            [10_000, 20_000].into_iter().flat_map(|time| dialling.start_due_dials(at(time), |_| false)).collect();
         assert_eq!(more.len(), 24 + 8, "untried addresses are dialled before retries");
     }
 
@@ -337,7 +358,7 @@ mod tests {
         dialling.add_member_address(at(0), OWN, peers[0], address(1));
         dialling.add_member_address(at(0), OWN, peers[1], address(1));
         assert_eq!(dialling.addresses_of(peers[0]).count(), 0, "the address now belongs to another peer");
-        dialling.expire(at(0) + STALE_AFTER, |_| false);
+        dialling.expire(at(0) + UNREPORTED_ADDRESS_TTL, |_| false);
         assert!(dialling.peer_addresses.is_empty() && dialling.deadline().is_none());
     }
 
@@ -345,25 +366,25 @@ mod tests {
     fn address_flood_keeps_seeds_and_skips_own_addresses() {
         let mut dialling = Dialler::default();
         dialling.add_seed(at(0), address(9999));
-        dialling.mark_own(address(7));
+        dialling.mark_as_own_address(address(7));
         (0..5000).for_each(|number| {
-            dialling.discovered(at(1), OWN, address(number), Some(NodeId([(number % 250) as u8 + 1; 16])));
+            dialling.add_discovered_address(at(1), OWN, address(number), Some(NodeId([(number % 250) as u8 + 1; 16])));
         });
-        assert_eq!(dialling.candidates.len(), UNKNOWN_MAX + 1);
+        assert_eq!(dialling.candidates.len(), UNVERIFIED_ADDRESSES_MAX + 1);
         assert!(dialling.candidates.contains_key(&address(9999)) && !dialling.candidates.contains_key(&address(7)));
-        dialling.expire(at(0) + STALE_AFTER * 2, |_| false);
+        dialling.expire(at(0) + UNREPORTED_ADDRESS_TTL * 2, |_| false);
         assert_eq!(dialling.candidates.len(), 1);
     }
 
     #[test]
     fn addresses_of_one_peer_are_staggered_until_one_connects() {
         let (mut dialling, peer) = (Dialler::default(), NodeId([9; 16]));
-        (1..=3).for_each(|number| dialling.discovered(at(0), OWN, address(number), Some(peer)));
-        assert_eq!(dialling.due_addresses(at(0), |_| false).len(), 1);
-        assert_eq!(dialling.deadline(), Some(at(0) + ATTEMPT_DELAY));
-        let second = dialling.due_addresses(at(250), |_| false);
+        (1..=3).for_each(|number| dialling.add_discovered_address(at(0), OWN, address(number), Some(peer)));
+        assert_eq!(dialling.start_due_dials(at(0), |_| false).len(), 1);
+        assert_eq!(dialling.deadline(), Some(at(0) + NEXT_ADDRESS_DIAL_DELAY));
+        let second = dialling.start_due_dials(at(250), |_| false);
         assert_eq!(second.len(), 1, "the second address is tried in case the first is dead");
-        dialling.connected(at(260), peer, second[0]);
-        assert_eq!(dialling.due_addresses(at(500), |_| true), []);
+        dialling.record_successful_dial(at(260), peer, second[0]);
+        assert_eq!(dialling.start_due_dials(at(500), |_| true), []);
     }
 }

@@ -1,4 +1,5 @@
-//! A compact copy of a peer's inventory: a table of 16-bit fingerprints that needs a little over two bytes per key.
+//! A compact copy of a peer's inventory, which is the set of keys that the peer has cached. The copy is a table of
+//! 16-bit fingerprints that needs a little over two bytes per key.
 //!
 //! A key's hash determines a page, a bucket in that page, and a 16-bit remainder. Each page stores its buckets
 //! contiguously, with the remainders of each bucket sorted. With up to twelve remainders per bucket, the false positive
@@ -19,7 +20,8 @@ pub struct FingerprintTable {
     len: usize,
 }
 
-/// The dimensions of a table. Both sides of a transfer must use the same geometry.
+/// The dimensions of a fingerprint table. The node that sends a page of a table and the node that receives it must use
+/// the same dimensions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Geometry {
     /// The base-2 logarithm of the number of pages, at most [`Geometry::PAGE_BITS_MAX`].
@@ -31,29 +33,31 @@ pub struct Geometry {
 /// A part of a fingerprint table. Tables are transferred, compared by checksum and repaired one page at a time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page {
-    /// The number of remainders in each bucket.
+    /// The number of 16-bit fingerprints (remainders) in each bucket.
     counts: Box<[u8]>,
-    /// The remainders of all buckets in bucket order, sorted within each bucket.
+    /// The 16-bit fingerprints of all buckets in bucket order, sorted within each bucket.
     remainders: Vec<u16>,
-    /// The XOR of the mixed hashes in this page.
+    /// The page's checksum: the XOR of `mix(hash)` over all hashes in this page.
     sum: u64,
 }
 
-/// The average number of remainders per bucket in a new table. Above `LOAD_MAX`, the table must be replaced.
-const LOAD_NEW: usize = 8;
-const LOAD_MAX: usize = 12;
+/// The average number of fingerprints per bucket in a newly created table.
+const INITIAL_FINGERPRINTS_PER_BUCKET: usize = 8;
+/// A table with more fingerprints per bucket than this, on average, must be replaced by a larger table.
+const FINGERPRINTS_PER_BUCKET_MAX: usize = 12;
 
 impl Geometry {
-    /// The upper limit for `page_bits`. It gives enough pages for the largest permitted inventory.
+    /// The upper limit for `page_bits`. It gives enough pages for the largest number of keys that a node can advertise.
     pub const PAGE_BITS_MAX: u8 = 8;
     /// The upper limit for `buckets`. With [`Self::PAGE_BITS_MAX`], a table can hold about twelve million keys.
     pub const BUCKETS_MAX: u16 = 4096;
 
-    /// Returns a geometry for `count` keys with 50% headroom.
-    pub fn for_count(count: u64) -> Self {
+    /// Returns the dimensions of a table that holds `count` keys and has space for 50% more.
+    pub fn for_key_count(count: u64) -> Self {
         let count = usize::try_from(count).unwrap_or(usize::MAX).max(64);
         let page_bits = (count / 1024).checked_ilog2().map_or(0, |bits| (bits + 1).min(u32::from(Self::PAGE_BITS_MAX)));
-        let buckets = (count >> page_bits).div_ceil(LOAD_NEW).min(usize::from(Self::BUCKETS_MAX));
+        let buckets =
+            (count >> page_bits).div_ceil(INITIAL_FINGERPRINTS_PER_BUCKET).min(usize::from(Self::BUCKETS_MAX));
         Self { page_bits: page_bits as u8, buckets: buckets as u16 }
     }
 
@@ -74,7 +78,7 @@ impl Geometry {
     }
 
     /// Returns the first and the last hash that belong to `page`.
-    pub const fn hashes_of(self, page: usize) -> (u64, u64) {
+    pub const fn hash_range_of_page(self, page: usize) -> (u64, u64) {
         let width = u64::MAX >> self.page_bits;
         let first = if self.page_bits == 0 { 0 } else { (page as u64) << (64 - self.page_bits) };
         (first, first + width)
@@ -108,7 +112,7 @@ impl FingerprintTable {
     }
 
     /// Replaces the page at `index` with a page received from the peer. Returns false if `index` is out of range.
-    pub fn replace(&mut self, index: usize, page: Page) -> bool {
+    pub fn replace_page(&mut self, index: usize, page: Page) -> bool {
         let Some(place) = self.pages.get_mut(index) else {
             return false;
         };
@@ -145,7 +149,7 @@ impl FingerprintTable {
 
     /// Returns whether the table is too full to keep its false positive rate and should be replaced by a larger one.
     pub const fn is_overfull(&self) -> bool {
-        self.len > self.geometry.page_count() * self.geometry.buckets as usize * LOAD_MAX
+        self.len > self.geometry.page_count() * self.geometry.buckets as usize * FINGERPRINTS_PER_BUCKET_MAX
     }
 
     /// Returns the memory used by the table, in bytes.
@@ -165,8 +169,9 @@ impl Page {
         page
     }
 
-    /// Builds a page from its wire form. `counts` has the number of remainders in each bucket, and `remainders` has
-    /// little-endian 16-bit values. Returns `None` if the parts are inconsistent with each other or with `geometry`.
+    /// Builds a page from the form in which peers send it. `counts` has the number of fingerprints in each bucket, and
+    /// `remainders` has the fingerprints as little-endian 16-bit values. Returns `None` if the parts are inconsistent
+    /// with each other or with `geometry`.
     pub fn from_parts(geometry: Geometry, counts: &[u8], remainders: &[u8], sum: u64) -> Option<Self> {
         let total: usize = counts.iter().map(|count| usize::from(*count)).sum();
         let bucketed = counts.len() == usize::from(geometry.buckets) || counts.is_empty();
@@ -186,7 +191,7 @@ impl Page {
         Some(Self { counts: counts.into(), remainders, sum })
     }
 
-    /// Returns the counts, remainders and checksum in the form that [`Self::from_parts`] accepts.
+    /// Returns the page's bucket sizes, fingerprints and checksum in the form that [`Self::from_parts`] accepts.
     pub fn to_parts(&self) -> (&[u8], Vec<u8>, u64) {
         let remainders = self.remainders.iter().flat_map(|remainder| remainder.to_le_bytes()).collect();
         (&self.counts, remainders, self.sum)
@@ -196,7 +201,7 @@ impl Page {
         if self.counts.is_empty() {
             self.counts = vec![0; usize::from(geometry.buckets)].into();
         }
-        let (bucket, start, end) = self.bucket(geometry, hash);
+        let (bucket, start, end) = self.locate_bucket(geometry, hash);
         if self.counts[bucket] == u8::MAX {
             return false;
         }
@@ -213,7 +218,7 @@ impl Page {
     }
 
     fn remove(&mut self, geometry: Geometry, hash: u64) -> bool {
-        let (bucket, start, end) = self.bucket(geometry, hash);
+        let (bucket, start, end) = self.locate_bucket(geometry, hash);
         let Ok(place) = self.remainders[start..end].binary_search(&(hash as u16)) else {
             return false;
         };
@@ -224,12 +229,12 @@ impl Page {
     }
 
     fn contains(&self, geometry: Geometry, hash: u64) -> bool {
-        let (_, start, end) = self.bucket(geometry, hash);
+        let (_, start, end) = self.locate_bucket(geometry, hash);
         self.remainders[start..end].contains(&(hash as u16))
     }
 
     /// Returns the bucket of `hash`, and the start and end of that bucket in `remainders`.
-    fn bucket(&self, geometry: Geometry, hash: u64) -> (usize, usize, usize) {
+    fn locate_bucket(&self, geometry: Geometry, hash: u64) -> (usize, usize, usize) {
         let bucket = geometry.bucket_of(hash);
         let Some(count) = self.counts.get(bucket) else {
             return (bucket, 0, 0);
@@ -252,7 +257,7 @@ mod tests {
     use crate::random::Random;
 
     fn filled_table(count: u64, random: &mut Random) -> (FingerprintTable, Vec<u64>) {
-        let mut table = FingerprintTable::new(Geometry::for_count(count));
+        let mut table = FingerprintTable::new(Geometry::for_key_count(count));
         let hashes: Vec<u64> = (0..count).map(|_| random.next()).collect();
         assert!(hashes.iter().all(|hash| table.insert(*hash)));
         (table, hashes)
@@ -279,12 +284,12 @@ mod tests {
     #[test]
     fn new_table_has_fifty_percent_headroom() {
         for count in [0, 1, 63, 64, 1000, 1024, 5000, 1_000_000] {
-            let geometry = Geometry::for_count(count);
+            let geometry = Geometry::for_key_count(count);
             assert!(geometry.is_valid());
-            let free_space = geometry.page_count() * usize::from(geometry.buckets) * LOAD_MAX;
+            let free_space = geometry.page_count() * usize::from(geometry.buckets) * FINGERPRINTS_PER_BUCKET_MAX;
             assert!(free_space as u64 >= count + count / 2, "{count}: {free_space}");
         }
-        assert!(Geometry::for_count(u64::MAX).is_valid());
+        assert!(Geometry::for_key_count(u64::MAX).is_valid());
     }
 
     #[test]
@@ -293,7 +298,7 @@ mod tests {
             let geometry = Geometry { page_bits, buckets: 9 };
             let mut next = 0u64;
             for page in 0..geometry.page_count() {
-                let (first, last) = geometry.hashes_of(page);
+                let (first, last) = geometry.hash_range_of_page(page);
                 assert_eq!(first, next);
                 assert_eq!((geometry.page_of(first), geometry.page_of(last)), (page, page));
                 next = last.wrapping_add(1);
@@ -304,7 +309,7 @@ mod tests {
 
     #[test]
     fn full_bucket_refuses_inserts() {
-        let mut table = FingerprintTable::new(Geometry::for_count(0));
+        let mut table = FingerprintTable::new(Geometry::for_key_count(0));
         let inserted = (0..1000).filter(|_| table.insert(42)).count();
         assert_eq!((inserted, table.len()), (255, 255));
     }
@@ -348,7 +353,7 @@ mod tests {
             let geometry = Geometry { page_bits: 0, buckets: 4 };
             if let Some(page) = Page::from_parts(geometry, &counts, &remainders, 0) {
                 let mut table = FingerprintTable::new(geometry);
-                table.replace(0, page);
+                table.replace_page(0, page);
                 table.insert(hash);
                 table.remove(hash);
             }

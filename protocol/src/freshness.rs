@@ -1,5 +1,5 @@
-//! Site-wide revalidation. One node checks with upstream whether a cached response is current, and the key's
-//! coordinator shares the result with the other nodes.
+//! Site-wide revalidation. One node checks with upstream whether a cached response is current, and reports the result
+//! to the node that coordinates that response's key. The coordinator shares the result with the other nodes.
 //!
 //! Each node measures ages on its own clock, from the moment at which the request was sent upstream, so that a response
 //! never appears fresher than it is.
@@ -16,21 +16,25 @@ use crate::output::Output;
 use crate::rendezvous::coordinator;
 use crate::time::Instant;
 
-/// Timeout for the coordinator's first response.
-const QUERY_TIMEOUT: Duration = Duration::from_millis(50);
+/// Timeout for the first response to a freshness query, in which a node asks a key's coordinator whether another node
+/// has recently revalidated the key.
+const FRESHNESS_QUERY_TIMEOUT: Duration = Duration::from_millis(50);
 /// How long a node waits for another node's revalidation before it contacts upstream itself.
 const REVALIDATION_TIMEOUT: Duration = Duration::from_secs(5);
-/// The maximum number of revalidations that a coordinator remembers.
-const KNOWN_MAX: usize = 16 * 1024;
-/// How long a coordinator remembers a revalidation.
-const RETENTION: Duration = Duration::from_secs(600);
+/// The maximum number of keys for which a node remembers revalidation results, and also the maximum number of its
+/// pending freshness queries.
+const TRACKED_REVALIDATIONS_MAX: usize = 16 * 1024;
+/// How long the node that coordinates a key remembers the result of that key's last revalidation.
+const REVALIDATION_RETENTION: Duration = Duration::from_secs(600);
 /// The maximum number of nodes that wait for one revalidation. Further nodes contact upstream themselves.
-const WAITING_MAX: usize = 256;
+const WAITING_NODES_MAX: usize = 256;
 
-/// This node's pending freshness queries, and the revalidations that it tracks as coordinator.
+/// The state of site-wide revalidation: this node's unanswered freshness queries, and the revalidation results for the
+/// keys that this node coordinates.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Revalidations {
-    /// The coordinator and the deadline of each pending query. The coordinator can be this node.
+    /// For each key with an unanswered freshness query, the node that was queried and the deadline for its response.
+    /// The queried node can be this node.
     pending: BTreeMap<Key, (NodeId, Instant)>,
     states: BTreeMap<Key, RevalidationState>,
 }
@@ -44,29 +48,30 @@ struct RevalidationState {
 }
 
 impl Revalidations {
-    /// Asks the coordinator whether `key` was revalidated within `age`.
-    pub(crate) fn query(&mut self, context: &LeaseContext<'_>, key: Key, age: Duration, out: &mut Outbox) {
+    /// Asks the node that coordinates `key` whether any node has revalidated `key` with upstream within `age`.
+    pub(crate) fn query_freshness(&mut self, context: &LeaseContext<'_>, key: Key, age: Duration, out: &mut Outbox) {
         match coordinator(key, context.coordinators.iter().copied()) {
-            _ if self.pending.len() >= KNOWN_MAX => out.push(Output::Revalidate(key)),
+            _ if self.pending.len() >= TRACKED_REVALIDATIONS_MAX => out.push(Output::Revalidate(key)),
             Some(coordinator) if coordinator != context.own => {
-                self.pending.insert(key, (coordinator, context.deadline_for(coordinator, QUERY_TIMEOUT)));
-                out.send(coordinator, Message::FreshnessQuery(key, millis(age)));
+                self.pending.insert(key, (coordinator, context.deadline_for(coordinator, FRESHNESS_QUERY_TIMEOUT)));
+                out.send(coordinator, Message::FreshnessQuery(key, millis_rounded_up(age)));
             }
             _ => {
-                let response = self.decide(context.now, context.own, key, age);
-                self.resolve(context.now, context.own, key, response, out);
+                let response = self.decide_freshness_response(context.now, context.own, key, age);
+                self.apply_freshness_response(context.now, context.own, key, response, out);
             }
         }
     }
 
     /// Makes the freshness queries that were sent to `peer` time out at once, because `peer` has disconnected.
-    pub(crate) fn disconnected(&mut self, now: Instant, peer: NodeId) {
+    pub(crate) fn expire_queries_to_peer(&mut self, now: Instant, peer: NodeId) {
         self.pending.values_mut().filter(|(coordinator, _)| *coordinator == peer).for_each(|(_, until)| *until = now);
     }
 
-    /// Responds, as coordinator, to a peer's freshness query.
+    /// Responds to a peer that asks whether any node has revalidated `key` within the last `age` milliseconds. This
+    /// node is the key's coordinator.
     pub(crate) fn handle_query(&mut self, now: Instant, from: NodeId, key: Key, age: u32, out: &mut Outbox) {
-        let response = self.decide(now, from, key, Duration::from_millis(u64::from(age)));
+        let response = self.decide_freshness_response(now, from, key, Duration::from_millis(u64::from(age)));
         out.send(from, Message::Freshness(key, response));
     }
 
@@ -81,12 +86,13 @@ impl Revalidations {
     ) {
         if self.pending.get(&key).is_some_and(|(coordinator, _)| *coordinator == from) {
             self.pending.remove(&key);
-            self.resolve(now, from, key, response, out);
+            self.apply_freshness_response(now, from, key, response, out);
         }
     }
 
-    /// Reports this node's revalidation to the coordinator. `ago` is the time since the request was sent upstream.
-    pub(crate) fn report(
+    /// Reports the result of this node's revalidation to the node that coordinates `key`. `ago` is the time since the
+    /// request was sent upstream.
+    pub(crate) fn report_revalidation(
         &mut self,
         context: &LeaseContext<'_>,
         key: Key,
@@ -96,14 +102,15 @@ impl Revalidations {
     ) {
         match coordinator(key, context.coordinators.iter().copied()) {
             Some(coordinator) if coordinator != context.own => {
-                out.send(coordinator, Message::Revalidated(key, version, millis(ago)))
+                out.send(coordinator, Message::Revalidated(key, version, millis_rounded_up(ago)))
             }
-            _ => self.handle_report(context, context.own, key, version, millis(ago), out),
+            _ => self.handle_revalidation_report(context, context.own, key, version, millis_rounded_up(ago), out),
         }
     }
 
-    /// Records, as coordinator, a revalidation that `from` started `ago` milliseconds ago.
-    pub(crate) fn handle_report(
+    /// Records the result of a revalidation that the node `from` started `ago` milliseconds ago, and passes the result
+    /// to the waiting nodes. This node is the key's coordinator.
+    pub(crate) fn handle_revalidation_report(
         &mut self,
         context: &LeaseContext<'_>,
         from: NodeId,
@@ -113,7 +120,7 @@ impl Revalidations {
         out: &mut Outbox,
     ) {
         let now = context.now;
-        if self.states.len() >= KNOWN_MAX && !self.states.contains_key(&key) {
+        if self.states.len() >= TRACKED_REVALIDATIONS_MAX && !self.states.contains_key(&key) {
             return;
         }
         let state = self.states.entry(key).or_default();
@@ -130,12 +137,12 @@ impl Revalidations {
             // Send the result to the waiting nodes. If revalidation failed, the first of them tries next and the others
             // keep waiting.
             let response = version.map_or_else(
-                || self.decide(now, node, key, Duration::ZERO),
+                || self.decide_freshness_response(now, node, key, Duration::ZERO),
                 |version| Freshness::Known { version, age: ago, by: from },
             );
             if node == context.own {
                 self.pending.remove(&key);
-                self.resolve(now, context.own, key, response, out);
+                self.apply_freshness_response(now, context.own, key, response, out);
             } else {
                 out.send(node, Message::Freshness(key, response));
             }
@@ -147,7 +154,7 @@ impl Revalidations {
     }
 
     /// Makes this node revalidate with upstream itself for each freshness query that has timed out.
-    pub(crate) fn advance(&mut self, now: Instant, out: &mut Outbox) {
+    pub(crate) fn handle_query_timeouts(&mut self, now: Instant, out: &mut Outbox) {
         let late: Vec<Key> = self.pending.iter().filter(|(_, (_, until))| *until <= now).map(|(key, _)| *key).collect();
         for key in late {
             self.pending.remove(&key);
@@ -158,12 +165,19 @@ impl Revalidations {
     /// Drops expired revalidations. Calling this once per second is enough.
     pub(crate) fn expire(&mut self, now: Instant) {
         self.states.retain(|_, state| {
-            let remembered = state.confirmed.is_some_and(|(_, at, _)| now.since(at) < RETENTION);
+            let remembered = state.confirmed.is_some_and(|(_, at, _)| now.since(at) < REVALIDATION_RETENTION);
             remembered || state.revalidator.is_some_and(|(_, until)| now < until)
         });
     }
 
-    fn resolve(&mut self, now: Instant, coordinator: NodeId, key: Key, response: Freshness, out: &mut Outbox) {
+    fn apply_freshness_response(
+        &mut self,
+        now: Instant,
+        coordinator: NodeId,
+        key: Key,
+        response: Freshness,
+        out: &mut Outbox,
+    ) {
         match response {
             Freshness::Revalidate => out.push(Output::Revalidate(key)),
             Freshness::Wait => {
@@ -175,16 +189,16 @@ impl Revalidations {
         }
     }
 
-    fn decide(&mut self, now: Instant, requester: NodeId, key: Key, age: Duration) -> Freshness {
-        if self.states.len() >= KNOWN_MAX && !self.states.contains_key(&key) {
+    fn decide_freshness_response(&mut self, now: Instant, requester: NodeId, key: Key, age: Duration) -> Freshness {
+        if self.states.len() >= TRACKED_REVALIDATIONS_MAX && !self.states.contains_key(&key) {
             return Freshness::Revalidate;
         }
         let state = self.states.entry(key).or_default();
         if let Some((version, at, by)) = state.confirmed.filter(|(_, at, _)| now.since(*at) <= age) {
-            return Freshness::Known { version, age: millis(now.since(at)), by };
+            return Freshness::Known { version, age: millis_rounded_up(now.since(at)), by };
         }
         let others = state.revalidator.is_some_and(|(node, until)| node != requester && now < until);
-        if others && state.waiting.len() < WAITING_MAX {
+        if others && state.waiting.len() < WAITING_NODES_MAX {
             if !state.waiting.contains(&requester) {
                 state.waiting.push(requester);
             }
@@ -196,7 +210,7 @@ impl Revalidations {
 }
 
 /// Converts to milliseconds, rounding up so that a response never appears fresher than it is.
-fn millis(duration: Duration) -> u32 {
+fn millis_rounded_up(duration: Duration) -> u32 {
     u32::try_from(duration.as_micros().div_ceil(1000)).unwrap_or(u32::MAX)
 }
 
@@ -232,7 +246,7 @@ mod tests {
             coordinators: &coordinators,
             response_times: ResponseTimes::lan(),
         };
-        coordinator.handle_report(&context, node(2), KEY, Some(VERSION), 250, &mut out);
+        coordinator.handle_revalidation_report(&context, node(2), KEY, Some(VERSION), 250, &mut out);
         let state = Message::Freshness(KEY, Freshness::Known { version: VERSION, age: 250, by: node(2) });
         assert_eq!(out.messages(), [3, 4, 5].map(|requester| (node(requester), state.clone())));
         coordinator.handle_query(at(500), node(6), KEY, 1000, &mut out);
@@ -250,7 +264,7 @@ mod tests {
         let coordinators = [node(1)];
         (2..=4).for_each(|requester| coordinator.handle_query(at(0), node(requester), KEY, 0, &mut out));
         out.messages();
-        coordinator.handle_report(
+        coordinator.handle_revalidation_report(
             &LeaseContext {
                 now: at(10),
                 own: node(1),
@@ -274,7 +288,7 @@ mod tests {
     fn silent_coordinator_leads_to_local_revalidation() {
         let (mut requester, mut out) = (Revalidations::default(), Outbox::default());
         let coordinators = [node(1)];
-        requester.query(
+        requester.query_freshness(
             &LeaseContext {
                 now: at(0),
                 own: node(2),
@@ -287,7 +301,7 @@ mod tests {
         );
         assert_eq!(requester.deadline(), Some(at(50)));
         out.messages();
-        requester.advance(at(50), &mut out);
+        requester.handle_query_timeouts(at(50), &mut out);
         assert_eq!(out.pop(), Some(Output::Revalidate(KEY)));
     }
 }

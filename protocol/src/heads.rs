@@ -1,6 +1,6 @@
 //! Keeps the newest status summary (`Head`) of every node and spreads updates by gossip.
 //!
-//! An updated `Head` is forwarded for a few rounds, to a few members in each round. Nothing is sent while nothing
+//! An updated summary is forwarded for a few rounds, to a few members in each round. Nothing is sent while no summary
 //! changes.
 
 use alloc::collections::BTreeMap;
@@ -8,32 +8,33 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use crate::identity::NodeId;
-use crate::message::{HEADS_MAX, Head, Message};
+use crate::message::{Head, Message, SUMMARIES_PER_DATAGRAM_MAX};
 use crate::outbox::Outbox;
 use crate::random::Random;
 use crate::time::Instant;
 use crate::wire::ExtendedVec;
 
 /// The interval between gossip rounds.
-const ROUND_INTERVAL: Duration = Duration::from_millis(200);
-/// The number of members contacted in each round.
-const FANOUT: usize = 3;
+const GOSSIP_ROUND_INTERVAL: Duration = Duration::from_millis(200);
+/// The number of members to which status summaries are sent in each gossip round.
+const GOSSIP_FANOUT: usize = 3;
 
-/// The newest `Head` of each node, and the updates that still have to be gossiped.
+/// The newest status summary (`Head`) of each node, and the updated summaries that still have to be gossiped.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Heads {
+pub(crate) struct StatusSummaries {
     newest: BTreeMap<NodeId, Head>,
-    /// The number of gossip rounds left for each node's `Head`.
+    /// For each node whose status summary has changed, the number of gossip rounds in which the summary will still be
+    /// sent.
     rumours: BTreeMap<NodeId, u8>,
     next_round: Instant,
 }
 
-impl Heads {
-    /// Records `head` and returns whether it is newer than the last known `Head` of the same node. An update is
-    /// gossiped for a number of rounds that suits a site of `members` nodes.
+impl StatusSummaries {
+    /// Records the status summary `head`, and returns whether it is newer than the last known summary of the same node.
+    /// A newer summary is gossiped for a number of rounds that grows with the site's size, `members`.
     ///
-    /// The first `Head` of a node is not gossiped. The node sends it directly to every peer, and at a cold start there
-    /// would be one such update for every pair of nodes.
+    /// The first summary of a node is not gossiped, because the node sends it directly to every peer. When a whole site
+    /// starts at once, gossiping first summaries would add one update for every pair of nodes.
     pub(crate) fn record(&mut self, now: Instant, head: Head, members: usize) -> bool {
         let known = self.newest.get(&head.node).map(|known| (known.epoch, known.beat));
         let news = known.is_none_or(|known| (head.epoch, head.beat) > known);
@@ -54,7 +55,7 @@ impl Heads {
         self.newest.get(&node)
     }
 
-    /// Drops the `Head` of a node that is gone. If the node returns, it sends a new `Head`.
+    /// Drops the status summary of a node that has left the site. If the node returns, it sends a new summary.
     pub(crate) fn remove(&mut self, node: NodeId) {
         self.newest.remove(&node);
         self.rumours.remove(&node);
@@ -64,19 +65,19 @@ impl Heads {
         (!self.rumours.is_empty()).then_some(self.next_round)
     }
 
-    /// Runs a gossip round if one is due, preferring the most recent updates.
+    /// If a gossip round is due, sends the most recently updated status summaries to a few random peers.
     pub(crate) fn gossip_round(&mut self, now: Instant, connected: &[NodeId], random: &mut Random, out: &mut Outbox) {
         if self.rumours.is_empty() || now < self.next_round {
             return;
         }
-        self.next_round = now + ROUND_INTERVAL;
+        self.next_round = now + GOSSIP_ROUND_INTERVAL;
         let mut freshest: Vec<(u8, NodeId)> = self.rumours.iter().map(|(node, rounds)| (*rounds, *node)).collect();
         freshest.sort_unstable_by_key(|(rounds, node)| (core::cmp::Reverse(*rounds), *node));
-        freshest.truncate(HEADS_MAX);
+        freshest.truncate(SUMMARIES_PER_DATAGRAM_MAX);
         let message = Message::Heads(ExtendedVec::truncated(
             freshest.iter().filter_map(|(_, node)| self.newest.get(node).copied()),
         ));
-        for peer in random.pick(connected, FANOUT) {
+        for peer in random.choose_distinct(connected, GOSSIP_FANOUT) {
             out.send(peer, message.clone());
         }
         for (rounds, node) in freshest {
@@ -95,8 +96,8 @@ mod tests {
     use crate::identity::Incarnation;
 
     #[test]
-    fn only_updates_after_the_first_head_are_gossiped() {
-        let (mut heads, mut out, mut random) = (Heads::default(), Outbox::default(), Random::seeded(1));
+    fn only_updates_after_the_first_status_summary_are_gossiped() {
+        let (mut heads, mut out, mut random) = (StatusSummaries::default(), Outbox::default(), Random::seeded(1));
         let now = Instant::from_micros(1_000_000);
         let node = NodeId([1; 16]);
         let head = Head {

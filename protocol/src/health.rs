@@ -1,14 +1,15 @@
 //! Ranks peers as download sources by their recent performance.
 //!
-//! A failed dial or a stalled transfer counts immediately, because the membership protocol is slow to declare a peer
-//! dead. Penalties decay, so every peer is eventually tried again. Ties are broken differently for each requesting node
-//! and each key: load reports are about a second old, and all nodes would otherwise pick the peer that looks idlest.
+//! A failed dial or a stalled transfer penalises a peer immediately, because the membership protocol is slow to declare
+//! a peer dead. Penalties decay, so every peer is eventually tried again. Ties are broken differently for each
+//! requesting node and each key. Otherwise all nodes would pick the peer that looks idlest, because load reports are
+//! about a second old.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use crate::identity::{Key, NodeId, affinity};
+use crate::identity::{Key, NodeId, rendezvous_hash};
 use crate::popularity::{DecayingCounter, REQUEST_WEIGHT};
 use crate::time::Instant;
 
@@ -32,10 +33,11 @@ pub enum RequestOutcome {
 /// The peers from which an object can be downloaded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FetchPlan {
-    /// The peers in this zone, best first. If the list is empty or [`Self::is_sole`] is true, request a download lease
-    /// instead.
+    /// The peers in this zone that probably have the object, best first. If the list is empty or has only one peer,
+    /// request a download lease instead of reading from a peer directly.
     pub sources: Vec<Source>,
-    /// The peers in other zones, best first. Read from them only if a lease request leads there, or as a last resort.
+    /// The peers in other zones that probably have the object, best first. Read from these peers only if the response
+    /// to a download lease request says so, or as a last resort.
     pub far_sources: Vec<Source>,
     /// Whether to cache the object locally. This is not worthwhile if several peers have it and local demand is low.
     pub keep: bool,
@@ -43,9 +45,9 @@ pub struct FetchPlan {
 
 impl FetchPlan {
     /// Returns whether exactly one other node of this zone has the object. The caller should then still request a
-    /// download lease: other nodes may need the object at the same time, and the key's coordinator knows which of them
-    /// can relay it.
-    pub fn is_sole(&self) -> bool {
+    /// download lease. Several nodes may need the object at the same time, and the node that grants the lease makes
+    /// them relay the object to each other, so that they do not all read from the one peer.
+    pub fn has_single_source(&self) -> bool {
         self.sources.len() == 1
     }
 
@@ -60,20 +62,21 @@ impl FetchPlan {
 pub struct Source {
     /// The peer to send the request to.
     pub peer: NodeId,
-    /// If the peer sends nothing for this long, send the request to the next source as well.
+    /// If the peer sends nothing for this long, send the same request to the next peer as well (a hedged request).
     pub hedge_after: Duration,
 }
 
-/// A peer whose penalty exceeds this is tried last. Penalties are in units of `REQUEST_WEIGHT` and halve every minute.
-const PENALTY_THRESHOLD: u32 = 4 * REQUEST_WEIGHT;
+/// A peer whose penalty for failed requests exceeds this value is the last choice as a download source. Penalties are
+/// measured in multiples of `REQUEST_WEIGHT` and halve every minute.
+const UNRELIABLE_PEER_PENALTY: u32 = 4 * REQUEST_WEIGHT;
 /// How long a peer that sent corrupt data is excluded as a source.
-const BAN_DURATION: Duration = Duration::from_secs(600);
-/// A time to first byte below this carries no penalty.
-const FAST_FIRST_BYTE: Duration = Duration::from_millis(10);
+const CORRUPT_PEER_BAN_DURATION: Duration = Duration::from_secs(600);
+/// A peer whose time to first byte is below this value gets no latency penalty when download sources are ranked.
+const LATENCY_PENALTY_THRESHOLD: Duration = Duration::from_millis(10);
 /// Latency measurements expire after this time, so that a slow peer is tried again.
 const LATENCY_TTL: Duration = Duration::from_secs(30);
 /// The maximum number of peers that are ranked as sources for one download.
-const SOURCES_MAX: usize = 8;
+const RANKED_SOURCES_MAX: usize = 8;
 
 /// The recent performance of all peers.
 #[derive(Clone, Debug)]
@@ -118,14 +121,15 @@ impl PeerHealth {
         stats.open = stats.open.saturating_sub(1);
         match outcome {
             RequestOutcome::Served(first) => {
-                let smooth = stats.first_byte(now).map_or(first, |before| (before * 7 + first) / 8);
+                let smooth = stats.recent_time_to_first_byte(now).map_or(first, |before| (before * 7 + first) / 8);
                 stats.first_byte = Some((smooth, now));
             }
-            // The penalty is small because the local copy of a peer's inventory occasionally gives false positives.
+            // The peer did not have the object. The penalty is small, because this node's compact copy of the peer's
+            // list of cached keys occasionally gives false positives.
             RequestOutcome::NotHere => stats.penalty.add(now, REQUEST_WEIGHT / 4),
             RequestOutcome::Busy => stats.busy_until = now + Duration::from_secs(1),
             RequestOutcome::Stalled | RequestOutcome::Broken => stats.penalty.add(now, 8 * REQUEST_WEIGHT),
-            RequestOutcome::Wrong => stats.banned_until = now + BAN_DURATION,
+            RequestOutcome::Wrong => stats.banned_until = now + CORRUPT_PEER_BAN_DURATION,
         }
     }
 
@@ -141,7 +145,7 @@ impl PeerHealth {
         self.stats_mut(now, peer).penalty = DecayingCounter::new(now);
     }
 
-    pub(crate) fn forget(&mut self, now: Instant, peer: NodeId) {
+    pub(crate) fn forget_unless_banned(&mut self, now: Instant, peer: NodeId) {
         self.peers.retain(|id, stats| *id != peer || stats.banned_until > now);
     }
 
@@ -151,56 +155,66 @@ impl PeerHealth {
 
     /// Returns the sort key of `peer` as a download source; smaller is better. Heavily penalised peers come last, and
     /// the others are ordered by expected response time. The tie-breaker depends on this node and `key`.
-    pub(crate) fn rank(&self, now: Instant, peer: NodeId, load: u8, key: Key) -> (bool, u32, u64) {
+    pub(crate) fn source_sort_key(&self, now: Instant, peer: NodeId, load: u8, key: Key) -> (bool, u32, u64) {
         let stats = self.peers.get(&peer);
-        let doubtful = stats.is_some_and(|stats| stats.penalty.amount(now) > PENALTY_THRESHOLD);
+        let doubtful = stats.is_some_and(|stats| stats.penalty.amount(now) > UNRELIABLE_PEER_PENALTY);
         let busy = stats.is_some_and(|stats| stats.busy_until > now);
         let open = stats.map_or(0, |stats| stats.open);
-        let slow = stats.and_then(|stats| stats.first_byte(now)).map_or(0, latency_penalty);
+        let slow = stats.and_then(|stats| stats.recent_time_to_first_byte(now)).map_or(0, latency_penalty);
         // Load counts in coarse steps, so that a tiny difference does not send every node to the same peer.
         let cost = u32::from(load) / 32 + open + slow + if busy { 8 } else { 0 };
-        (doubtful, cost, affinity(peer, self.order(key)))
+        (doubtful, cost, rendezvous_hash(peer, self.tie_breaker_key(key)))
     }
 
     /// Mixes this node's ID into `key`, so that each node breaks ties between peers differently.
-    fn order(&self, key: Key) -> Key {
+    fn tie_breaker_key(&self, key: Key) -> Key {
         let mut order = key.0;
         order.iter_mut().zip(self.own.0).for_each(|(byte, own)| *byte ^= own);
         Key(order)
     }
 
     /// Returns the best sources among `holders`, which yields each peer with its load.
-    pub(crate) fn sources(&self, now: Instant, key: Key, holders: impl Iterator<Item = (NodeId, u8)>) -> Vec<Source> {
+    pub(crate) fn best_sources(
+        &self,
+        now: Instant,
+        key: Key,
+        holders: impl Iterator<Item = (NodeId, u8)>,
+    ) -> Vec<Source> {
         let mut ranked: Vec<_> = holders
             .filter(|(peer, _)| !self.is_banned(now, *peer))
-            .map(|(peer, load)| (self.rank(now, peer, load, key), peer))
+            .map(|(peer, load)| (self.source_sort_key(now, peer, load, key), peer))
             .collect();
         ranked.sort_unstable();
-        ranked.truncate(SOURCES_MAX);
+        ranked.truncate(RANKED_SOURCES_MAX);
         ranked
             .into_iter()
-            .map(|((doubtful, ..), peer)| Source { peer, hedge_after: self.hedge_after(now, peer, doubtful) })
+            .map(|((doubtful, ..), peer)| Source { peer, hedge_after: self.hedge_delay(now, peer, doubtful) })
             .collect()
     }
 
-    fn hedge_after(&self, now: Instant, peer: NodeId, doubtful: bool) -> Duration {
+    fn hedge_delay(&self, now: Instant, peer: NodeId, doubtful: bool) -> Duration {
         if doubtful {
             return Duration::from_millis(50);
         }
-        let usual = self.peers.get(&peer).and_then(|stats| stats.first_byte(now)).unwrap_or(Duration::from_millis(25));
+        let usual = self
+            .peers
+            .get(&peer)
+            .and_then(|stats| stats.recent_time_to_first_byte(now))
+            .unwrap_or(Duration::from_millis(25));
         (usual * 4).clamp(Duration::from_millis(100), Duration::from_millis(250))
     }
 }
 
 impl PeerStats {
-    fn first_byte(&self, now: Instant) -> Option<Duration> {
+    fn recent_time_to_first_byte(&self, now: Instant) -> Option<Duration> {
         self.first_byte.filter(|(_, at)| now.since(*at) < LATENCY_TTL).map(|(first, _)| first)
     }
 }
 
-/// Returns the penalty for a peer's latency. Each doubling of the time to first byte counts like one open request.
+/// Returns the amount by which a peer's latency lowers its rank as a download source. Each doubling of the time to
+/// first byte counts as much as one request that is in progress at the peer.
 fn latency_penalty(first_byte: Duration) -> u32 {
-    let times = first_byte.as_micros() / FAST_FIRST_BYTE.as_micros();
+    let times = first_byte.as_micros() / LATENCY_PENALTY_THRESHOLD.as_micros();
     times.checked_ilog2().map_or(0, |doublings| doublings + 1)
 }
 
@@ -212,39 +226,39 @@ mod tests {
     const KEY: Key = Key([1; 16]);
     const OWN: NodeId = NodeId([99; 16]);
 
-    fn order(health: &PeerHealth, now: Instant, loads: &[(u8, u8)]) -> Vec<u8> {
+    fn ranked_peers(health: &PeerHealth, now: Instant, loads: &[(u8, u8)]) -> Vec<u8> {
         let holders = loads.iter().map(|(node, load)| (NodeId([*node; 16]), *load));
-        health.sources(now, KEY, holders).iter().map(|source| source.peer.0[0]).collect()
+        health.best_sources(now, KEY, holders).iter().map(|source| source.peer.0[0]).collect()
     }
 
     #[test]
     fn idle_peers_rank_first_and_unreachable_peers_last() {
         let mut health = PeerHealth::new(OWN);
-        assert_eq!(order(&health, NOW, &[(1, 200), (2, 0), (3, 100)]), [2, 3, 1]);
+        assert_eq!(ranked_peers(&health, NOW, &[(1, 200), (2, 0), (3, 100)]), [2, 3, 1]);
         health.mark_unreachable(NOW, NodeId([2; 16]));
-        assert_eq!(order(&health, NOW, &[(1, 200), (2, 0), (3, 100)]), [3, 1, 2]);
+        assert_eq!(ranked_peers(&health, NOW, &[(1, 200), (2, 0), (3, 100)]), [3, 1, 2]);
         health.mark_reachable(NOW, NodeId([2; 16]));
-        assert_eq!(order(&health, NOW, &[(1, 200), (2, 0), (3, 100)]), [2, 3, 1]);
+        assert_eq!(ranked_peers(&health, NOW, &[(1, 200), (2, 0), (3, 100)]), [2, 3, 1]);
     }
 
     #[test]
     fn peer_that_sent_corrupt_data_is_temporarily_excluded() {
         let mut health = PeerHealth::new(OWN);
         health.request_finished(NOW, NodeId([1; 16]), RequestOutcome::Wrong);
-        health.forget(NOW, NodeId([1; 16]));
-        assert_eq!(order(&health, NOW, &[(1, 0), (2, 255)]), [2]);
-        assert_eq!(order(&health, NOW + BAN_DURATION, &[(1, 0), (2, 255)]), [1, 2]);
+        health.forget_unless_banned(NOW, NodeId([1; 16]));
+        assert_eq!(ranked_peers(&health, NOW, &[(1, 0), (2, 255)]), [2]);
+        assert_eq!(ranked_peers(&health, NOW + CORRUPT_PEER_BAN_DURATION, &[(1, 0), (2, 255)]), [1, 2]);
     }
 
     #[test]
     fn open_requests_lower_the_rank_of_a_peer() {
         let mut health = PeerHealth::new(OWN);
         (0..3).for_each(|_| health.request_started(NOW, NodeId([1; 16])));
-        assert_eq!(order(&health, NOW, &[(1, 0), (2, 40)]), [2, 1]);
+        assert_eq!(ranked_peers(&health, NOW, &[(1, 0), (2, 40)]), [2, 1]);
         (0..3).for_each(|_| {
             health.request_finished(NOW, NodeId([1; 16]), RequestOutcome::Served(Duration::from_millis(1)))
         });
-        assert_eq!(order(&health, NOW, &[(1, 0), (2, 40)]), [1, 2]);
+        assert_eq!(ranked_peers(&health, NOW, &[(1, 0), (2, 40)]), [1, 2]);
     }
 
     /// A model of one requesting node and four peers. Each peer has a fixed response time or never responds.
@@ -282,7 +296,7 @@ mod tests {
 
         fn request(&mut self, now: Instant, key: Key) {
             let mut at = now;
-            for source in self.health.sources(now, key, (0..4).map(|peer| (NodeId([peer; 16]), 0))) {
+            for source in self.health.best_sources(now, key, (0..4).map(|peer| (NodeId([peer; 16]), 0))) {
                 let peer = source.peer.0[0];
                 self.health.request_started(now, source.peer);
                 self.shares[usize::from(peer)] += 1;
@@ -350,7 +364,7 @@ mod tests {
         let mut shares = [0u32; 4];
         for requester in 0..100u8 {
             let health = PeerHealth::new(NodeId::of_public_key(&[requester]));
-            let first = health.sources(NOW, KEY, (0..4).map(|peer| (NodeId([peer; 16]), 0)))[0].peer;
+            let first = health.best_sources(NOW, KEY, (0..4).map(|peer| (NodeId([peer; 16]), 0)))[0].peer;
             shares[usize::from(first.0[0])] += 1;
         }
         assert!(shares.iter().all(|share| (12..40).contains(share)), "{shares:?}");

@@ -43,11 +43,11 @@ impl NodeId {
 
     /// Returns whether the connection dialled by `self` is kept when `self` and `peer` dial each other at the same
     /// time. Both nodes keep the connection dialled by the node with the lower ID.
-    pub fn keeps_own_dial(self, peer: Self) -> bool {
+    pub fn wins_simultaneous_dial(self, peer: Self) -> bool {
         self < peer
     }
 
-    pub(crate) const fn halves(self) -> (u64, u64) {
+    pub(crate) const fn to_u64_pair(self) -> (u64, u64) {
         let whole = u128::from_le_bytes(self.0);
         (whole as u64, (whole >> 64) as u64)
     }
@@ -55,12 +55,12 @@ impl NodeId {
 
 /// The lookup key of an object: a 128-bit hash of a canonical URL or of a content digest.
 ///
-/// The protocol treats both kinds of key alike.
+/// The protocol does not distinguish keys of URLs from keys of digests.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Key(pub [u8; 16]);
 
 impl Key {
-    /// Returns the 64 bits of the key that inventories store.
+    /// Returns the 64 bits of the key that a node stores in its inventory of cached keys and advertises to peers.
     pub const fn short_hash(self) -> u64 {
         let whole = u128::from_le_bytes(self.0);
         whole as u64
@@ -70,8 +70,8 @@ impl Key {
 /// Identifies one run of a node. It increases at every start and whenever the site wrongly declares the node dead, and
 /// is always less than 2^48.
 ///
-/// The driver initialises the incarnation with the wall-clock time in milliseconds. If the clock has gone back, peers
-/// report the higher incarnation that they know, and the node switches to a still higher incarnation.
+/// A node starts with the wall-clock time in milliseconds as its incarnation. If the clock has gone back, peers report
+/// the higher incarnation that they know, and the node switches to a still higher incarnation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Incarnation(pub u64);
 
@@ -85,14 +85,16 @@ impl Incarnation {
     }
 }
 
-/// Identifies a version of an object in freshness queries: the first half of a hash of its validators or content.
+/// Identifies a version of an object when nodes share revalidation results. It is the first half of a hash of the
+/// object's HTTP validators or content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Version(pub [u8; 16]);
 
-/// Returns the rendezvous hash of a node and a key. The member with the highest value is the key's coordinator.
-pub(crate) const fn affinity(node: NodeId, key: Key) -> u64 {
-    let (low, high) = node.halves();
-    let (key_low, key_high) = NodeId(key.0).halves();
+/// Returns the rendezvous hash of a node and a key. The member with the highest hash for a key is that key's
+/// coordinator, which grants its download leases.
+pub(crate) const fn rendezvous_hash(node: NodeId, key: Key) -> u64 {
+    let (low, high) = node.to_u64_pair();
+    let (key_low, key_high) = NodeId(key.0).to_u64_pair();
     mix(mix(mix(key_low ^ low) ^ key_high) ^ high)
 }
 
@@ -148,7 +150,7 @@ mod tests {
     #[test]
     fn exactly_one_of_two_dials_is_kept() {
         let (a, b) = (NodeId([1; 16]), NodeId([2; 16]));
-        assert_ne!(a.keeps_own_dial(b), b.keeps_own_dial(a));
+        assert_ne!(a.wins_simultaneous_dial(b), b.wins_simultaneous_dial(a));
     }
 
     #[test]

@@ -8,24 +8,28 @@ use alloc::collections::{BTreeSet, VecDeque};
 
 use crate::fingerprints::{Geometry, Page, checksum_term};
 use crate::identity::Incarnation;
-use crate::message::{Audit, CHANGES_MAX, Delta, InventoryChange, PageResponse, REMAINDERS_MAX, TableShape};
+use crate::message::{
+    Audit, DELTA_CHANGES_MAX, Delta, InventoryChange, PAGE_FINGERPRINT_BYTES_MAX, PageResponse, TableShape,
+};
 use crate::wire::{BoundedBytes, BoundedVec};
 
-/// The number of changes kept for peers that lag behind.
-const LOG_MAX: usize = 16 * 1024;
+/// The number of recent inventory changes that are kept, so that a peer with an outdated copy of the inventory can
+/// catch up.
+const LOGGED_CHANGES_MAX: usize = 16 * 1024;
 
 /// The maximum number of keys advertised to peers. The cache can hold more, but peers do not learn about the excess.
-const KEYS_MAX: usize = 6_000_000;
+const ADVERTISED_KEYS_MAX: usize = 6_000_000;
 
-/// The node's own inventory.
+/// The set of keys that this node has cached and advertises to its peers, with a log of recent changes.
 #[derive(Clone, Debug)]
 pub(crate) struct Inventory {
     epoch: Incarnation,
     held: BTreeSet<u64>,
-    /// The most recent changes. The last one has the number `sequence`.
+    /// The most recent additions and removals of keys. The last change has the sequence number `sequence`.
     log: VecDeque<InventoryChange>,
     sequence: u64,
-    /// The checksums of 256 pages. Checksums for fewer, larger pages are derived from these by XOR.
+    /// The inventory is divided into 256 pages by hash, and these are the pages' checksums. If a peer divides it into
+    /// fewer pages, their checksums are derived from these by XOR.
     sums: [u64; 1 << Geometry::PAGE_BITS_MAX],
 }
 
@@ -42,12 +46,15 @@ impl Inventory {
 
     /// Records that a key was added or removed. Returns whether the inventory changed.
     pub(crate) fn record_change(&mut self, short: u64, added: bool) -> bool {
-        let changed =
-            if !added { self.held.remove(&short) } else { self.held.len() < KEYS_MAX && self.held.insert(short) };
+        let changed = if !added {
+            self.held.remove(&short)
+        } else {
+            self.held.len() < ADVERTISED_KEYS_MAX && self.held.insert(short)
+        };
         if changed {
             self.sequence += 1;
             self.log.push_back(InventoryChange::new(short, added));
-            if self.log.len() > LOG_MAX {
+            if self.log.len() > LOGGED_CHANGES_MAX {
                 self.log.pop_front();
             }
             // Shift before narrowing, because `usize` may have only 32 bits.
@@ -57,11 +64,12 @@ impl Inventory {
         changed
     }
 
-    pub(crate) fn holds(&self, short: u64) -> bool {
+    pub(crate) fn contains_hash(&self, short: u64) -> bool {
         self.held.contains(&short)
     }
 
-    /// Starts a new epoch with the same contents, which makes peers copy the inventory again.
+    /// Gives the inventory's change log a new identifier (epoch) without changing the keys. Peers then copy the whole
+    /// inventory again.
     pub(crate) const fn start_new_epoch(&mut self, epoch: Incarnation) {
         self.epoch = epoch;
     }
@@ -79,13 +87,13 @@ impl Inventory {
         self.held.len() as u64
     }
 
-    /// Returns the changes after sequence number `after`. The delta is empty if `epoch` is not the current epoch or the
-    /// log does not reach back that far.
-    pub(crate) fn delta(&self, epoch: Incarnation, after: u64) -> Delta {
+    /// Returns the inventory changes after sequence number `after`. The result is empty if `epoch` does not identify
+    /// the current change log, or if the log does not reach back that far.
+    pub(crate) fn changes_since(&self, epoch: Incarnation, after: u64) -> Delta {
         let missing = self.sequence.checked_sub(after).and_then(|missing| usize::try_from(missing).ok());
         let changes = match missing {
             Some(missing) if epoch == self.epoch && missing <= self.log.len() => {
-                BoundedVec::truncated(self.log.iter().skip(self.log.len() - missing).take(CHANGES_MAX).copied())
+                BoundedVec::truncated(self.log.iter().skip(self.log.len() - missing).take(DELTA_CHANGES_MAX).copied())
             }
             _ => BoundedVec::truncated([]),
         };
@@ -94,14 +102,17 @@ impl Inventory {
 
     /// Returns page `index` of this inventory as a fingerprint table with the dimensions `shape`, or `None` if the page
     /// does not exist or would not fit in a message.
-    pub(crate) fn page(&self, shape: TableShape, index: u16) -> Option<PageResponse> {
+    pub(crate) fn fingerprint_page(&self, shape: TableShape, index: u16) -> Option<PageResponse> {
         let geometry = Geometry::from(shape);
         if !geometry.is_valid() || usize::from(index) >= geometry.page_count() {
             return None;
         }
-        let (first, last) = geometry.hashes_of(usize::from(index));
-        // Count before building the page, because a peer can request a large inventory as a single page.
-        if self.held.range(first..=last).take(REMAINDERS_MAX / 2 + 1).count() > REMAINDERS_MAX / 2 {
+        let (first, last) = geometry.hash_range_of_page(usize::from(index));
+        // Count the keys before building the page, because a peer can request a large inventory as a single page that
+        // would not fit in a message.
+        if self.held.range(first..=last).take(PAGE_FINGERPRINT_BYTES_MAX / 2 + 1).count()
+            > PAGE_FINGERPRINT_BYTES_MAX / 2
+        {
             return None;
         }
         let page = Page::from_hashes(geometry, self.held.range(first..=last).copied());
@@ -117,8 +128,9 @@ impl Inventory {
         })
     }
 
-    /// Returns the checksums of `2^page_bits` pages, or `None` if that exceeds the maximum number of pages.
-    pub(crate) fn audit(&self, page_bits: u8) -> Option<Audit> {
+    /// Divides the inventory into `2^page_bits` pages and returns their checksums, with which a peer verifies its copy.
+    /// Returns `None` if that exceeds the maximum number of pages.
+    pub(crate) fn page_checksums(&self, page_bits: u8) -> Option<Audit> {
         let each = self.sums.len().checked_shr(u32::from(page_bits)).filter(|each| *each > 0)?;
         let sums = self.sums.chunks(each).map(|chunk| chunk.iter().fold(0, |sum, share| sum ^ share));
         Some(Audit { epoch: self.epoch, sequence: self.sequence, sums: BoundedVec::truncated(sums) })
@@ -142,19 +154,19 @@ mod tests {
         assert!(!inventory.record_change(mix(1), true));
         assert!(!inventory.record_change(mix(9), false));
         assert!(inventory.record_change(mix(1), false));
-        assert_eq!((inventory.sequence(), inventory.count(), inventory.holds(mix(1))), (4, 2, false));
+        assert_eq!((inventory.sequence(), inventory.count(), inventory.contains_hash(mix(1))), (4, 2, false));
     }
 
     #[test]
     fn deltas_reach_back_as_far_as_the_log() {
-        let inventory = filled_inventory(LOG_MAX as u64 + 10);
-        let delta = inventory.delta(Incarnation(5), LOG_MAX as u64);
-        assert_eq!((delta.changes.len(), delta.last), (10, LOG_MAX as u64 + 10));
-        assert_eq!(delta.changes[0], InventoryChange::new(mix(LOG_MAX as u64), true));
-        assert_eq!(inventory.delta(Incarnation(5), 10).changes.len(), CHANGES_MAX);
-        assert!(inventory.delta(Incarnation(5), 9).changes.is_empty());
-        assert!(inventory.delta(Incarnation(4), LOG_MAX as u64).changes.is_empty());
-        assert!(inventory.delta(Incarnation(5), u64::MAX).changes.is_empty());
+        let inventory = filled_inventory(LOGGED_CHANGES_MAX as u64 + 10);
+        let delta = inventory.changes_since(Incarnation(5), LOGGED_CHANGES_MAX as u64);
+        assert_eq!((delta.changes.len(), delta.last), (10, LOGGED_CHANGES_MAX as u64 + 10));
+        assert_eq!(delta.changes[0], InventoryChange::new(mix(LOGGED_CHANGES_MAX as u64), true));
+        assert_eq!(inventory.changes_since(Incarnation(5), 10).changes.len(), DELTA_CHANGES_MAX);
+        assert!(inventory.changes_since(Incarnation(5), 9).changes.is_empty());
+        assert!(inventory.changes_since(Incarnation(4), LOGGED_CHANGES_MAX as u64).changes.is_empty());
+        assert!(inventory.changes_since(Incarnation(5), u64::MAX).changes.is_empty());
     }
 
     #[test]
@@ -162,26 +174,26 @@ mod tests {
         let inventory = filled_inventory(5000);
         for page_bits in 0..=8 {
             let shape = TableShape { page_bits, buckets: 2048 };
-            let audit = inventory.audit(page_bits).unwrap();
+            let audit = inventory.page_checksums(page_bits).unwrap();
             assert_eq!(audit.sums.len(), 1 << page_bits);
             for (index, sum) in audit.sums.iter().enumerate() {
-                assert_eq!(inventory.page(shape, index as u16).unwrap().sum, *sum);
+                assert_eq!(inventory.fingerprint_page(shape, index as u16).unwrap().sum, *sum);
             }
         }
-        assert_eq!(inventory.audit(9), None);
-        assert_eq!(inventory.audit(255), None);
+        assert_eq!(inventory.page_checksums(9), None);
+        assert_eq!(inventory.page_checksums(255), None);
     }
 
     #[test]
     fn invalid_page_requests_are_refused() {
         let inventory = filled_inventory(30_000);
         assert_eq!(
-            inventory.page(TableShape { page_bits: 0, buckets: 4096 }, 0),
+            inventory.fingerprint_page(TableShape { page_bits: 0, buckets: 4096 }, 0),
             None,
             "the page would not fit in one message"
         );
-        assert_eq!(inventory.page(TableShape { page_bits: 4, buckets: 0 }, 0), None);
-        assert_eq!(inventory.page(TableShape { page_bits: 4, buckets: 300 }, 16), None);
-        assert!(inventory.page(TableShape { page_bits: 4, buckets: 300 }, 15).is_some());
+        assert_eq!(inventory.fingerprint_page(TableShape { page_bits: 4, buckets: 0 }, 0), None);
+        assert_eq!(inventory.fingerprint_page(TableShape { page_bits: 4, buckets: 300 }, 16), None);
+        assert!(inventory.fingerprint_page(TableShape { page_bits: 4, buckets: 300 }, 15).is_some());
     }
 }

@@ -1,21 +1,23 @@
 //! Download leases, which ensure that only one node downloads an object from upstream while the others read from peers.
 //!
-//! The coordinator of a key grants one lease and assigns every other requester a source in the [`RelayTree`] rooted at
-//! the lease holder. The holder renews its lease with both the coordinator and the deputy (the node that is next in
-//! line as coordinator), so the deputy knows about the download if the coordinator dies. If a node's source fails, the
-//! node repeats its request and names that source.
+//! Each key has one coordinator node. The coordinator grants the key's lease to one node, the lease holder. It assigns
+//! every other requester a source in a [`RelayTree`] whose root is the lease holder. The holder renews its lease with
+//! both the coordinator and the deputy (the node that is next in line as coordinator), so the deputy knows about the
+//! download if the coordinator dies. If a node's source fails, the node repeats its lease request and names the failed
+//! source.
 //!
 //! If the coordinator does not respond, the request goes to the deputy. If the deputy does not respond either, the node
 //! falls back to upstream, so a broken site never breaks a download.
 //!
-//! A node runs one instance of [`Leases`] for each [`Scope`]. The instances differ only in their coordinators.
+//! A node runs one instance of [`Leases`] for site-wide leases and one for the leases of its zone (see [`Scope`]). The
+//! instances differ only in the nodes that can be coordinators.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::time::Duration;
 
 use crate::identity::{Key, NodeId};
-use crate::message::{KEYS_MAX, LeaseVerdict, Scope};
+use crate::message::{LeaseVerdict, RENEWAL_KEYS_MAX, Scope};
 use crate::outbox::Outbox;
 use crate::output::Output;
 use crate::rendezvous::coordinator_and_deputy;
@@ -28,30 +30,31 @@ mod tree;
 
 use tree::RelayTree;
 
-/// Timeout for the coordinator's response. The response can be queued behind other traffic on the coordinator's link,
-/// and giving up too early costs the site a duplicate download.
-const REQUEST_TIMEOUT: Duration = Duration::from_millis(200);
-/// A timer that fires this late indicates that this machine was suspended. The response may have arrived in the
-/// meantime.
-const SUSPEND_THRESHOLD: Duration = Duration::from_millis(100);
-/// How long an unresponsive coordinator is skipped.
-const SKIP_PERIOD: Duration = Duration::from_secs(1);
-const RENEW_INTERVAL: Duration = Duration::from_millis(500);
-/// A lease expires if it is not renewed within this time.
+/// Timeout for the response to a download lease request. The response can be queued behind other traffic on the
+/// responding node's link, and giving up too early makes the site download the object twice.
+const LEASE_REQUEST_TIMEOUT: Duration = Duration::from_millis(200);
+/// If the timeout of a lease request fires this late, this machine was probably suspended. The timeout is then
+/// restarted, because the response may have arrived in the meantime.
+const SUSPEND_DETECTION_DELAY: Duration = Duration::from_millis(100);
+/// After a node has failed to respond to a download lease request, lease requests go to other nodes for this long.
+const UNRESPONSIVE_NODE_SKIP_PERIOD: Duration = Duration::from_secs(1);
+const LEASE_RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
+/// A download lease expires if its holder does not renew it within this time.
 const LEASE_TTL: Duration = Duration::from_secs(2);
-/// A lease is no longer renewed once its download has made no progress for this long.
-const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a finished download is remembered, so that gossip has time to tell all nodes who has the object.
-const FINISHED_RETENTION: Duration = Duration::from_secs(10);
-/// The limit on the downloads tracked by a coordinator and on a node's pending lease requests. Further requests are
-/// granted without being tracked.
-const DOWNLOADS_MAX: usize = 16 * 1024;
+/// A node stops renewing a download lease once the download has made no progress for this long.
+const DOWNLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the node that granted a download lease remembers the finished download. During this time it directs
+/// requesters to the node that has the object, until gossip has told all nodes.
+const FINISHED_DOWNLOAD_RETENTION: Duration = Duration::from_secs(10);
+/// The maximum number of downloads for which a node tracks the leases that it has granted, and also the maximum number
+/// of its own pending lease requests. Further lease requests are granted without being tracked.
+const TRACKED_DOWNLOADS_MAX: usize = 16 * 1024;
 
-/// The time and the state of the site that lease and freshness decisions depend on.
+/// The current time and the state of the site, as needed for decisions about download leases and revalidations.
 pub(crate) struct LeaseContext<'a> {
     pub(crate) now: Instant,
     pub(crate) own: NodeId,
-    /// The nodes that can be coordinators: the live, connected members, and this node unless it is draining.
+    /// The nodes that can grant download leases: the live, connected members, and this node unless it is draining.
     pub(crate) coordinators: &'a [NodeId],
     pub(crate) response_times: &'a ResponseTimes,
 }
@@ -61,9 +64,10 @@ pub(crate) struct LeaseContext<'a> {
 pub(crate) struct Leases {
     scope: Scope,
     pending: BTreeMap<Key, PendingLeaseRequest>,
-    /// The leases held, each with the time at which its download last made progress.
+    /// The download leases that this node holds, each with the time at which its download last made progress.
     leases: BTreeMap<Key, Instant>,
-    /// Maps the key of a digest to the key of the URL that is leased together with it.
+    /// For each download that is leased by the key of its digest, the key of its URL, for which this node also holds a
+    /// lease.
     aliases: BTreeMap<Key, Key>,
     renew_at: Instant,
     downloads: BTreeMap<Key, LeasedDownload>,
@@ -75,7 +79,7 @@ struct PendingLeaseRequest {
     broken: Option<NodeId>,
     /// A peer that probably has the object.
     holder: Option<NodeId>,
-    /// The coordinator that received the request. If it does not respond, the request goes to `deputy`.
+    /// The node to which the lease request was sent. If that node does not respond, the request goes to `deputy`.
     coordinator: NodeId,
     deputy: Option<NodeId>,
     until: Instant,
@@ -84,10 +88,10 @@ struct PendingLeaseRequest {
 #[derive(Clone, Debug)]
 struct LeasedDownload {
     tree: RelayTree,
-    /// Whether the node at the root of the tree has the complete object.
+    /// Whether the node at the root of the relay tree, from which the other nodes read, has the complete object.
     is_complete: bool,
-    /// Whether the node at the root of the tree has only requested a lease for the content's digest so far, and may end
-    /// up reading from another node.
+    /// Whether this lease for a URL is only reserved. The node that reserved it has requested a lease for the same
+    /// content by digest, and may still be told to read from another node instead of downloading.
     is_provisional: bool,
     until: Instant,
 }
@@ -95,11 +99,16 @@ struct LeasedDownload {
 impl LeaseContext<'_> {
     /// Returns the deadline for a response from `peer`: `timeout` from now, or later if the link to `peer` is slow.
     pub(crate) fn deadline_for(&self, peer: NodeId, timeout: Duration) -> Instant {
-        self.now + timeout.max(self.response_times.of(peer))
+        self.now + timeout.max(self.response_times.for_peer(peer))
     }
 
-    /// Returns the coordinator and the deputy for `key`, skipping nodes that were recently unresponsive.
-    fn coordinators(&self, key: Key, silent: &BTreeMap<NodeId, Instant>) -> (Option<NodeId>, Option<NodeId>) {
+    /// Returns the node that grants download leases for `key` (the coordinator) and its backup (the deputy). Nodes that
+    /// were recently unresponsive are skipped.
+    fn responsive_coordinator_and_deputy(
+        &self,
+        key: Key,
+        silent: &BTreeMap<NodeId, Instant>,
+    ) -> (Option<NodeId>, Option<NodeId>) {
         let speaks = |node: &NodeId| silent.get(node).is_none_or(|until| *until <= self.now);
         coordinator_and_deputy(key, self.coordinators.iter().copied().filter(speaks))
     }
@@ -128,14 +137,14 @@ impl Leases {
         holder: Option<NodeId>,
         out: &mut Outbox,
     ) {
-        let (coordinator, deputy) = context.coordinators(key, &self.silent_until);
+        let (coordinator, deputy) = context.responsive_coordinator_and_deputy(key, &self.silent_until);
         match coordinator {
             Some(coordinator) if coordinator == context.own => {
-                let verdict = self.decide(context, context.own, key, broken, holder);
-                self.resolve(context, key, verdict, holder, out);
+                let verdict = self.decide_lease_request(context, context.own, key, broken, holder);
+                self.apply_lease_response(context, key, verdict, holder, out);
             }
-            Some(coordinator) if self.pending.len() < DOWNLOADS_MAX => {
-                out.send(coordinator, self.scope.request(key, broken));
+            Some(coordinator) if self.pending.len() < TRACKED_DOWNLOADS_MAX => {
+                out.send(coordinator, self.scope.lease_request_message(key, broken));
                 self.pending.insert(
                     key,
                     PendingLeaseRequest {
@@ -143,26 +152,26 @@ impl Leases {
                         holder,
                         coordinator,
                         deputy,
-                        until: context.deadline_for(coordinator, REQUEST_TIMEOUT),
+                        until: context.deadline_for(coordinator, LEASE_REQUEST_TIMEOUT),
                     },
                 );
             }
-            _ => out.push(fallback_verdict(key, holder)),
+            _ => out.push(uncoordinated_lease_result(key, holder)),
         }
     }
 
-    /// Handles a lost connection. Requests pending at `peer` time out immediately, and `peer` is no longer assigned as
-    /// a source. If `peer` is still downloading from upstream, it keeps its lease.
-    pub(crate) fn disconnected(&mut self, now: Instant, peer: NodeId) {
-        self.downloads.retain(|_, download| download.tree.fetcher() != peer || !download.is_complete);
-        let others = self.downloads.values_mut().filter(|download| download.tree.fetcher() != peer);
+    /// Handles a lost connection to `peer`. Lease requests that were sent to `peer` time out immediately, and other
+    /// nodes are no longer told to read from `peer`. If `peer` is still downloading from upstream, it keeps its
+    /// download lease.
+    pub(crate) fn handle_peer_disconnected(&mut self, now: Instant, peer: NodeId) {
+        self.downloads.retain(|_, download| download.tree.root_node() != peer || !download.is_complete);
+        let others = self.downloads.values_mut().filter(|download| download.tree.root_node() != peer);
         others.for_each(|download| download.tree.remove(peer));
         self.pending.values_mut().filter(|asked| asked.coordinator == peer).for_each(|asked| asked.until = now);
     }
 
-    /// Handles a lease request from a peer that regards this node as the coordinator. `holder` is a node that probably
-    /// has the object.
-    pub(crate) fn handle_request(
+    /// Responds to a peer's request for the download lease for `key`. `holder` is a node that probably has the object.
+    pub(crate) fn handle_lease_request(
         &mut self,
         context: &LeaseContext<'_>,
         from: NodeId,
@@ -171,12 +180,12 @@ impl Leases {
         holder: Option<NodeId>,
         out: &mut Outbox,
     ) {
-        let verdict = self.decide(context, from, key, broken, holder);
-        out.send(from, self.scope.verdict(key, verdict));
+        let verdict = self.decide_lease_request(context, from, key, broken, holder);
+        out.send(from, self.scope.lease_response_message(key, verdict));
     }
 
-    /// Handles a coordinator's response to a lease request.
-    pub(crate) fn handle_verdict(
+    /// Handles the response to one of this node's download lease requests.
+    pub(crate) fn handle_lease_response(
         &mut self,
         context: &LeaseContext<'_>,
         from: NodeId,
@@ -189,18 +198,19 @@ impl Leases {
         if self.pending.get(&key).is_some_and(is_expected)
             && let Some(asked) = self.pending.remove(&key)
         {
-            self.resolve(context, key, verdict, asked.holder, out);
+            self.apply_lease_response(context, key, verdict, asked.holder, out);
         }
     }
 
-    /// Renews or registers the leases of a peer that is downloading `keys`.
+    /// Renews the download leases of a peer that is downloading `keys`, and registers the leases that this node did not
+    /// know.
     pub(crate) fn handle_renewal(&mut self, now: Instant, from: NodeId, keys: &[Key]) {
         for key in keys {
             let Some(download) = self.downloads.get_mut(key) else {
                 self.add_download(*key, LeasedDownload::new(from, now));
                 continue;
             };
-            if download.tree.fetcher() == from {
+            if download.tree.root_node() == from {
                 (download.until, download.is_provisional) = (now + LEASE_TTL, false);
             } else if now >= download.until || download.is_provisional {
                 *download = LeasedDownload::new(from, now);
@@ -208,21 +218,22 @@ impl Leases {
         }
     }
 
-    /// Records, as coordinator or deputy, that the download by `from` has ended.
-    pub(crate) fn record_ended(&mut self, now: Instant, from: NodeId, key: Key, stored: bool) {
+    /// Records that the node `from` has finished or abandoned its download of `key`. This node is the key's coordinator
+    /// or the coordinator's backup.
+    pub(crate) fn record_download_ended(&mut self, now: Instant, from: NodeId, key: Key, stored: bool) {
         if !stored {
-            if self.downloads.get(&key).is_some_and(|download| download.tree.fetcher() == from) {
+            if self.downloads.get(&key).is_some_and(|download| download.tree.root_node() == from) {
                 self.downloads.remove(&key);
             }
             return;
         }
-        match self.downloads.get_mut(&key).filter(|download| download.tree.fetcher() == from) {
+        match self.downloads.get_mut(&key).filter(|download| download.tree.root_node() == from) {
             Some(download) => {
                 (download.is_complete, download.is_provisional) = (true, false);
-                download.until = now + FINISHED_RETENTION;
+                download.until = now + FINISHED_DOWNLOAD_RETENTION;
             }
             // `from` certainly has the object, whereas the previously recorded source may no longer have it.
-            None => self.add_download(key, LeasedDownload::complete_at(from, now)),
+            None => self.add_download(key, LeasedDownload::completed_by(from, now)),
         }
     }
 
@@ -233,42 +244,43 @@ impl Leases {
         }
     }
 
-    /// Releases the lease for one of this node's downloads.
-    pub(crate) fn end_download(&mut self, context: &LeaseContext<'_>, key: Key, stored: bool, out: &mut Outbox) {
+    /// Releases the download lease for one of this node's downloads.
+    pub(crate) fn release_lease(&mut self, context: &LeaseContext<'_>, key: Key, stored: bool, out: &mut Outbox) {
         self.pending.remove(&key);
         for key in core::iter::once(key).chain(self.aliases.remove(&key)) {
             if self.leases.remove(&key).is_some() {
-                self.report_ended(context, key, stored, out);
+                self.report_download_ended(context, key, stored, out);
             }
         }
     }
 
-    /// Tells the coordinator that this node has copied `key`, so that requesters are directed here. In a large site,
-    /// gossip can take seconds, and the original holder may leave before it completes.
+    /// Tells the coordinator of `key` that this node has copied the object, so that the coordinator directs requesters
+    /// to this node. In a large site, gossip can take seconds to spread the news, and the node with the original copy
+    /// may leave before then.
     pub(crate) fn report_copied(&mut self, context: &LeaseContext<'_>, key: Key, out: &mut Outbox) {
-        self.report_ended(context, key, true, out);
+        self.report_download_ended(context, key, true, out);
     }
 
-    fn report_ended(&mut self, context: &LeaseContext<'_>, key: Key, stored: bool, out: &mut Outbox) {
-        let (coordinator, deputy) = context.coordinators(key, &self.silent_until);
+    fn report_download_ended(&mut self, context: &LeaseContext<'_>, key: Key, stored: bool, out: &mut Outbox) {
+        let (coordinator, deputy) = context.responsive_coordinator_and_deputy(key, &self.silent_until);
         for node in coordinator.into_iter().chain(deputy) {
             if node == context.own {
-                self.record_ended(context.now, context.own, key, stored);
+                self.record_download_ended(context.now, context.own, key, stored);
             } else {
-                out.send(node, self.scope.end(key, stored));
+                out.send(node, self.scope.download_ended_message(key, stored));
             }
         }
     }
 
-    /// Schedules an immediate renewal after a membership change, so that new coordinators learn of this node's
-    /// downloads.
-    pub(crate) fn coordinators_changed(&mut self, now: Instant) {
+    /// Schedules an immediate renewal of this node's download leases. Call this after a membership change, because
+    /// other nodes may now coordinate the keys and must learn of this node's downloads.
+    pub(crate) fn schedule_immediate_renewal(&mut self, now: Instant) {
         self.renew_at = self.renew_at.min(now);
     }
 
-    /// Releases the leases of a member that is gone, and removes the member from all relay trees.
-    pub(crate) fn member_gone(&mut self, node: NodeId) {
-        self.downloads.retain(|_, download| download.tree.fetcher() != node);
+    /// Releases the download leases of a member that has left the site, and stops using that member to relay downloads.
+    pub(crate) fn remove_departed_member(&mut self, node: NodeId) {
+        self.downloads.retain(|_, download| download.tree.root_node() != node);
         self.downloads.values_mut().for_each(|download| download.tree.remove(node));
         self.silent_until.remove(&node);
     }
@@ -278,62 +290,64 @@ impl Leases {
         asked.into_iter().chain((!self.leases.is_empty()).then_some(self.renew_at)).min()
     }
 
-    pub(crate) fn advance(&mut self, context: &LeaseContext<'_>, out: &mut Outbox) {
-        for asked in self.pending.values_mut().filter(|asked| context.now.since(asked.until) > SUSPEND_THRESHOLD) {
-            asked.until = context.now + REQUEST_TIMEOUT;
+    pub(crate) fn run_due_timers(&mut self, context: &LeaseContext<'_>, out: &mut Outbox) {
+        for asked in self.pending.values_mut().filter(|asked| context.now.since(asked.until) > SUSPEND_DETECTION_DELAY)
+        {
+            asked.until = context.now + LEASE_REQUEST_TIMEOUT;
         }
         let silent: Vec<Key> =
             self.pending.iter().filter(|(_, asked)| asked.until <= context.now).map(|(key, _)| *key).collect();
         for key in silent {
-            self.skip_coordinator(context, key, out);
+            self.handle_lease_request_timeout(context, key, out);
         }
         if !self.leases.is_empty() && self.renew_at <= context.now {
-            self.renew(context, out);
+            self.renew_held_leases(context, out);
         }
     }
 
-    /// Drops the expired leases, and stops skipping coordinators whose `SKIP_PERIOD` is over. Calling this once per
-    /// second is enough.
+    /// Drops the expired download leases, and makes previously unresponsive nodes eligible for lease requests again
+    /// after `UNRESPONSIVE_NODE_SKIP_PERIOD`. Calling this once per second is enough.
     pub(crate) fn expire(&mut self, now: Instant) {
         self.downloads.retain(|_, download| now < download.until);
         self.silent_until.retain(|_, until| now < *until);
     }
 
-    /// Handles a coordinator timeout: sends the request to the deputy, or proceeds without a coordinator if none is
-    /// left.
-    fn skip_coordinator(&mut self, context: &LeaseContext<'_>, key: Key, out: &mut Outbox) {
+    /// Handles a download lease request that has timed out. The request is sent to the backup coordinator (the deputy).
+    /// If the deputy has timed out too, the download proceeds without a coordinator.
+    fn handle_lease_request_timeout(&mut self, context: &LeaseContext<'_>, key: Key, out: &mut Outbox) {
         let Some(asked) = self.pending.remove(&key) else {
             return;
         };
-        self.silent_until.insert(asked.coordinator, context.now + SKIP_PERIOD);
+        self.silent_until.insert(asked.coordinator, context.now + UNRESPONSIVE_NODE_SKIP_PERIOD);
         match asked.deputy {
             Some(deputy) if deputy == context.own => {
-                let verdict = self.decide(context, context.own, key, asked.broken, asked.holder);
-                self.resolve(context, key, verdict, asked.holder, out);
+                let verdict = self.decide_lease_request(context, context.own, key, asked.broken, asked.holder);
+                self.apply_lease_response(context, key, verdict, asked.holder, out);
             }
             Some(deputy) => {
-                out.send(deputy, self.scope.request(key, asked.broken));
+                out.send(deputy, self.scope.lease_request_message(key, asked.broken));
                 self.pending.insert(
                     key,
                     PendingLeaseRequest {
                         coordinator: deputy,
                         deputy: None,
-                        until: context.deadline_for(deputy, REQUEST_TIMEOUT),
+                        until: context.deadline_for(deputy, LEASE_REQUEST_TIMEOUT),
                         ..asked
                     },
                 );
             }
             None => {
                 if asked.holder.is_none() {
-                    // Record a lease anyway, so that a coordinator learns of the download as soon as one is reachable.
-                    self.lease(context, key, out);
+                    // No coordinator has granted the download lease. Record and renew the lease anyway, so that a
+                    // coordinator learns of the download as soon as one is reachable.
+                    self.start_holding_lease(context, key, out);
                 }
-                out.push(fallback_verdict(key, asked.holder));
+                out.push(uncoordinated_lease_result(key, asked.holder));
             }
         }
     }
 
-    fn resolve(
+    fn apply_lease_response(
         &mut self,
         context: &LeaseContext<'_>,
         key: Key,
@@ -343,35 +357,36 @@ impl Leases {
     ) {
         match (verdict, holder) {
             (LeaseVerdict::Follow(peer), _) if peer != context.own => out.push(Output::Follow { key, peer }),
-            // The coordinator does not know yet that `peer` has the object. The coordinator will direct other nodes to
-            // this node, which relays the data as it arrives.
+            // The download lease was granted, but this node knows that `peer` has the object, which the coordinator
+            // does not know yet. Read from `peer` instead of upstream. The coordinator will direct other nodes to this
+            // node, which relays the data as it arrives.
             (_, Some(peer)) => out.push(Output::Follow { key, peer }),
             _ => {
-                self.lease(context, key, out);
+                self.start_holding_lease(context, key, out);
                 out.push(Output::Granted { key, shared: true });
             }
         }
     }
 
-    /// Records a lease held by this node, and notifies the coordinator and the deputy.
-    fn lease(&mut self, context: &LeaseContext<'_>, key: Key, out: &mut Outbox) {
-        if self.leases.len() >= DOWNLOADS_MAX {
+    /// Records that this node holds the download lease for `key`, and notifies the key's coordinator and its backup.
+    fn start_holding_lease(&mut self, context: &LeaseContext<'_>, key: Key, out: &mut Outbox) {
+        if self.leases.len() >= TRACKED_DOWNLOADS_MAX {
             return;
         }
         if self.leases.is_empty() {
-            self.renew_at = context.now + RENEW_INTERVAL;
+            self.renew_at = context.now + LEASE_RENEWAL_INTERVAL;
         }
         self.leases.insert(key, context.now);
-        let (coordinator, deputy) = context.coordinators(key, &self.silent_until);
+        let (coordinator, deputy) = context.responsive_coordinator_and_deputy(key, &self.silent_until);
         self.send_renewals(context, coordinator.into_iter().chain(deputy).map(|node| (node, key)), out);
     }
 
-    fn renew(&mut self, context: &LeaseContext<'_>, out: &mut Outbox) {
-        self.renew_at = context.now + RENEW_INTERVAL;
-        self.leases.retain(|_, last| context.now.since(*last) < STALL_TIMEOUT);
+    fn renew_held_leases(&mut self, context: &LeaseContext<'_>, out: &mut Outbox) {
+        self.renew_at = context.now + LEASE_RENEWAL_INTERVAL;
+        self.leases.retain(|_, last| context.now.since(*last) < DOWNLOAD_STALL_TIMEOUT);
         let mut tell = Vec::new();
         for key in self.leases.keys() {
-            let (coordinator, deputy) = context.coordinators(*key, &self.silent_until);
+            let (coordinator, deputy) = context.responsive_coordinator_and_deputy(*key, &self.silent_until);
             tell.extend(coordinator.into_iter().chain(deputy).map(|node| (node, *key)));
         }
         self.send_renewals(context, tell, out);
@@ -392,14 +407,15 @@ impl Leases {
                 self.handle_renewal(context.now, context.own, &keys);
                 continue;
             }
-            for some in keys.chunks(KEYS_MAX) {
-                out.send(node, self.scope.renewal(BoundedVec::truncated(some.iter().copied())));
+            for some in keys.chunks(RENEWAL_KEYS_MAX) {
+                out.send(node, self.scope.lease_renewal_message(BoundedVec::truncated(some.iter().copied())));
             }
         }
     }
 
-    /// Decides a lease request from `requester`, as coordinator. `holder` is a node that probably has the object.
-    fn decide(
+    /// Decides whether `requester` gets the download lease for `key` or must read from another node. `holder` is a node
+    /// that probably has the object.
+    fn decide_lease_request(
         &mut self,
         context: &LeaseContext<'_>,
         requester: NodeId,
@@ -411,12 +427,13 @@ impl Leases {
         if self.downloads.get(&key).is_some_and(|download| download.until <= now) {
             self.downloads.remove(&key);
         }
-        // After a failed source, do not send the requester to another node that may not have the object either.
+        // Direct the requester to a node that probably has the object, unless one of the requester's sources has just
+        // failed. The next node might not have the object either.
         if let Some(holder) = holder.filter(|_| broken.is_none() && !self.downloads.contains_key(&key)) {
-            self.add_download(key, LeasedDownload::complete_at(holder, now));
+            self.add_download(key, LeasedDownload::completed_by(holder, now));
         }
         match self.downloads.get_mut(&key) {
-            Some(LeasedDownload { tree, .. }) if tree.fetcher() != requester && Some(tree.fetcher()) != broken => {
+            Some(LeasedDownload { tree, .. }) if tree.root_node() != requester && Some(tree.root_node()) != broken => {
                 broken.into_iter().for_each(|broken| tree.remove(broken));
                 LeaseVerdict::Follow(tree.assign_source(requester))
             }
@@ -428,14 +445,15 @@ impl Leases {
     }
 
     fn add_download(&mut self, key: Key, download: LeasedDownload) {
-        if self.downloads.len() < DOWNLOADS_MAX || self.downloads.contains_key(&key) {
+        if self.downloads.len() < TRACKED_DOWNLOADS_MAX || self.downloads.contains_key(&key) {
             self.downloads.insert(key, download);
         }
     }
 }
 
-/// Returns the fallback when no coordinator responds: read from `holder` if there is one, otherwise from upstream.
-fn fallback_verdict(key: Key, holder: Option<NodeId>) -> Output {
+/// Returns the result of a download lease request to which no node has responded: read from `holder` if there is one,
+/// otherwise download from upstream.
+fn uncoordinated_lease_result(key: Key, holder: Option<NodeId>) -> Output {
     holder.map_or(Output::Granted { key, shared: false }, |peer| Output::Follow { key, peer })
 }
 
@@ -444,8 +462,13 @@ impl LeasedDownload {
         Self { tree: RelayTree::new(fetcher), is_complete: false, is_provisional: false, until: now + LEASE_TTL }
     }
 
-    fn complete_at(holder: NodeId, now: Instant) -> Self {
-        Self { tree: RelayTree::new(holder), is_complete: true, is_provisional: false, until: now + FINISHED_RETENTION }
+    fn completed_by(holder: NodeId, now: Instant) -> Self {
+        Self {
+            tree: RelayTree::new(holder),
+            is_complete: true,
+            is_provisional: false,
+            until: now + FINISHED_DOWNLOAD_RETENTION,
+        }
     }
 }
 

@@ -15,7 +15,7 @@ use bytes::{Buf, BufMut, TryGetError};
 use foca::{Foca, NoCustomBroadcast, Notification, Timer};
 
 use crate::identity::{Incarnation, NodeId};
-use crate::message::{MemberState, SWIM_MAX};
+use crate::message::{MemberState, SWIM_PAYLOAD_BYTES_MAX};
 use crate::random::{Random, mix};
 use crate::response_times::ResponseTimes;
 use crate::schedule::Schedule;
@@ -25,22 +25,24 @@ mod suspects;
 
 use suspects::{SuspectAction, Suspects};
 
-/// The maximum packet size, including the two node IDs. The IDs are not sent, because the connection identifies both
-/// nodes.
-const PACKET_MAX: NonZeroUsize = NonZeroUsize::new(SWIM_MAX + IDENTITIES_MAX).expect("greater than zero");
-const IDENTITIES_MAX: usize = 32;
+/// The maximum size of a membership packet, including the IDs of its sender and receiver. The IDs are stripped before
+/// sending, because the connection identifies both nodes.
+const SWIM_PACKET_BYTES_MAX: NonZeroUsize =
+    NonZeroUsize::new(SWIM_PAYLOAD_BYTES_MAX + NODE_ID_PAIR_BYTES).expect("greater than zero");
+const NODE_ID_PAIR_BYTES: usize = 32;
 /// The maximum number of nodes remembered, including dead ones. Reports of further nodes are ignored.
-const KNOWN_MAX: usize = 4096;
+const KNOWN_NODES_MAX: usize = 4096;
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);
 const SUSPICION_TIMEOUT: Duration = Duration::from_millis(1100);
-/// A suspected member gets at least this many times its response time before it is declared dead.
-const SUSPICION_RESPONSES: u32 = 4;
+/// A member that is suspected of being down is declared dead only after at least this many times its expected response
+/// time.
+const SUSPICION_RESPONSE_TIME_FACTOR: u32 = 4;
 /// A timer that fires this late indicates that this node was suspended.
-const SUSPEND_THRESHOLD: Duration = Duration::from_millis(700);
-/// The maximum number of timers handled in one call.
-const TIMERS_AT_ONCE: usize = 64;
+const SUSPEND_DETECTION_DELAY: Duration = Duration::from_millis(700);
+/// The maximum number of SWIM timers that are fired in one call, which bounds the time that the call takes.
+const TIMERS_PER_CALL_MAX: usize = 64;
 
-/// One incarnation of a node, and its address.
+/// A node's ID, the number of one of its runs (its incarnation), and its address.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Contact {
     pub(crate) node: NodeId,
@@ -66,10 +68,11 @@ pub(crate) enum MembershipEvent {
     Rejoined(Incarnation),
 }
 
-/// A notification from foca.
+/// A notification from `foca`, the library that implements the SWIM membership protocol.
 enum FocaEvent {
     Event(MembershipEvent),
-    /// A node has a new incarnation. foca does not report whether the old or the new incarnation is alive.
+    /// A node has a new incarnation (run number). This notification from the `foca` library does not say whether the
+    /// old or the new incarnation is alive.
     Renamed(Contact),
 }
 
@@ -79,14 +82,15 @@ pub(crate) struct Membership {
     runtime: FocaRuntime,
     /// The peers that are connected but are not members yet.
     strangers: BTreeMap<NodeId, Contact>,
-    /// When to send the next announcement to each peer in `strangers`.
+    /// When to send the next SWIM announcement to each connected peer that is not a member yet.
     announcements: Schedule<NodeId>,
-    /// The live members: a copy of foca's list, ordered by ID.
+    /// The live members, ordered by ID. This is a copy of the member list of the `foca` library.
     live: BTreeMap<NodeId, Contact>,
     sum: u64,
 }
 
-/// The runtime for foca. It queues foca's packets and notifications in order, and holds its timers.
+/// The runtime for `foca`, the SWIM library. It queues the library's packets and notifications in order, and holds its
+/// timers.
 #[derive(Default)]
 struct FocaRuntime {
     now: Instant,
@@ -95,15 +99,15 @@ struct FocaRuntime {
     noted: Vec<FocaEvent>,
     is_detecting_failure: bool,
     response_times: ResponseTimes,
-    /// The response time of the member that is being probed.
+    /// The expected response time of the member that SWIM is currently probing.
     probe_time: Duration,
     suspects: Suspects,
 }
 
 impl FocaRuntime {
-    /// Returns how long `node` must stay silent under suspicion before it is declared dead.
+    /// Returns how long `node` must stay silent, once it is suspected of being down, before it is declared dead.
     fn suspicion_timeout_of(&self, node: NodeId) -> Duration {
-        SUSPICION_TIMEOUT.max(self.response_times.of(node) * SUSPICION_RESPONSES)
+        SUSPICION_TIMEOUT.max(self.response_times.for_peer(node) * SUSPICION_RESPONSE_TIME_FACTOR)
     }
 
     fn set_timer(&mut self, timer: Timer<Contact>, at: Instant) {
@@ -152,13 +156,13 @@ impl Membership {
         })
     }
 
-    /// Returns a checksum of the live members and their incarnations, including this node. Equal checksums indicate
-    /// equal member lists.
+    /// Returns a checksum of the IDs and incarnations (run numbers) of the live members, including this node. Two nodes
+    /// with equal checksums have equal member lists.
     pub(crate) fn checksum(&self) -> u64 {
         self.sum ^ checksum_term(self.own_contact())
     }
 
-    /// Returns the last known incarnation of a node, whether it is alive or dead.
+    /// Returns the last known incarnation (run number) of a node, whether the node is alive or dead.
     pub(crate) fn incarnation_of(&self, node: NodeId) -> Option<Incarnation> {
         let live = self.live.get(&node).map(|contact| contact.incarnation);
         live.or_else(|| {
@@ -166,15 +170,15 @@ impl Membership {
         })
     }
 
-    /// Starts sending announcements to a connected peer until it becomes a member.
-    pub(crate) fn peer_connected(&mut self, now: Instant, peer: Contact) {
+    /// Starts sending SWIM announcements to a connected peer until the peer becomes a member.
+    pub(crate) fn start_announcing(&mut self, now: Instant, peer: Contact) {
         if self.live.get(&peer.node).is_none_or(|is_known| is_known.incarnation < peer.incarnation) {
             self.strangers.insert(peer.node, peer);
             self.announcements.set(peer.node, Some(now));
         }
     }
 
-    /// Stops sending announcements to a peer.
+    /// Stops sending SWIM announcements to a peer.
     fn stop_announcing(&mut self, peer: NodeId) {
         self.strangers.remove(&peer);
         self.announcements.set(peer, None);
@@ -189,21 +193,21 @@ impl Membership {
     }
 
     /// Records that a message from `peer` has arrived, so that `peer` is no longer suspected of being down.
-    pub(crate) fn heard(&mut self, peer: NodeId) {
+    pub(crate) fn clear_suspicion(&mut self, peer: NodeId) {
         self.runtime.suspects.remove(peer);
     }
 
-    /// Records that the connection to `peer` has closed. A pending report that `peer` is dead can no longer be checked,
-    /// and is accepted.
+    /// Records that the connection to `peer` has closed. If another node has reported `peer` as dead, that report can
+    /// no longer be checked with a ping, and is accepted.
     pub(crate) fn connection_closed(&mut self, now: Instant, peer: NodeId) {
         self.stop_announcing(peer);
         self.runtime.response_times.forget(peer);
-        self.runtime.suspects.accept_report(now, peer);
+        self.runtime.suspects.accept_failure_report(now, peer);
     }
 
     /// Checks a doubtful report that `contact` is down: the member is pinged, and declared down unless it responds.
     /// Returns false if the report does not concern a live member, so that there is nothing to check.
-    pub(crate) fn check_reported_death(&mut self, now: Instant, contact: Contact) -> bool {
+    pub(crate) fn verify_failure_report(&mut self, now: Instant, contact: Contact) -> bool {
         let is_live = self.live.get(&contact.node) == Some(&contact);
         if is_live {
             self.runtime.suspects.insert(now, contact, Some(now + self.runtime.suspicion_timeout_of(contact.node)));
@@ -212,18 +216,19 @@ impl Membership {
     }
 
     /// Merges a peer's view of the members. If `tell` is set, changes are also gossiped to other nodes.
-    pub(crate) fn merge(
+    pub(crate) fn merge_member_views(
         &mut self,
         now: Instant,
         views: impl IntoIterator<Item = MemberView>,
         tell: bool,
     ) -> Vec<MembershipEvent> {
-        let mut free_space = KNOWN_MAX.saturating_sub(self.known_count());
+        let mut free_space = KNOWN_NODES_MAX.saturating_sub(self.known_count());
         let own = self.own_contact().node;
         let mut news = Vec::new();
         for view in views {
             let node = view.contact.node;
-            // Skip known entries. They make up most of a member list, and foca does a linear search for each entry.
+            // Skip members that are already known to be alive. They make up most of a member list, and the `foca`
+            // library does a linear search for each entry.
             let alive = view.state == MemberState::Alive && view.refutations == 0;
             let is_known = self.live.get(&node).is_some_and(|live| live.incarnation == view.contact.incarnation);
             if alive && is_known {
@@ -251,7 +256,7 @@ impl Membership {
 
     /// Handles a membership packet from a peer. Returns `None` if the packet is malformed. `is_credible` tells
     /// whether to accept the peer's report that a node is down without checking it.
-    pub(crate) fn receive(
+    pub(crate) fn handle_swim_packet(
         &mut self,
         now: Instant,
         from: NodeId,
@@ -259,16 +264,16 @@ impl Membership {
         is_credible: impl Fn(NodeId) -> bool,
     ) -> Option<Vec<MembershipEvent>> {
         self.runtime.now = now;
-        let mut whole = Vec::with_capacity(IDENTITIES_MAX + packet.len());
+        let mut whole = Vec::with_capacity(NODE_ID_PAIR_BYTES + packet.len());
         whole.extend_from_slice(&from.0);
         whole.extend_from_slice(&self.own_contact().node.0);
         whole.extend_from_slice(packet);
-        for (contact, end) in suspects::reported_deaths(&whole) {
-            if !is_credible(contact.node) && self.check_reported_death(now, contact) {
-                suspects::neutralise_entry(&mut whole, end);
+        for (contact, end) in suspects::members_reported_down(&whole) {
+            if !is_credible(contact.node) && self.verify_failure_report(now, contact) {
+                suspects::disable_member_entry(&mut whole, end);
             }
         }
-        let is_known = self.known_count() < KNOWN_MAX || self.live.contains_key(&from);
+        let is_known = self.known_count() < KNOWN_NODES_MAX || self.live.contains_key(&from);
         let sense = !is_known
             || !matches!(
                 self.foca.handle_data(&whole, &mut self.runtime),
@@ -278,8 +283,8 @@ impl Membership {
         sense.then_some(events)
     }
 
-    /// Switches to a higher incarnation, because peers consider the current one obsolete or this node's address has
-    /// changed.
+    /// Makes this node rejoin the site with a higher incarnation (run number), because peers consider its current
+    /// incarnation obsolete or its address has changed.
     pub(crate) fn rejoin(&mut self, now: Instant, contact: Contact) -> Vec<MembershipEvent> {
         self.runtime.now = now;
         let _ = self.foca.change_identity(contact, &mut self.runtime);
@@ -296,13 +301,13 @@ impl Membership {
 
     pub(crate) fn deadline(&self) -> Option<Instant> {
         let timer = self.runtime.timers.keys().next().map(|(at, _)| *at);
-        timer.into_iter().chain(self.announcements.next()).chain(self.runtime.suspects.deadline()).min()
+        timer.into_iter().chain(self.announcements.next_due_time()).chain(self.runtime.suspects.deadline()).min()
     }
 
-    /// Fires the timers and sends the announcements that are due.
-    pub(crate) fn advance(&mut self, now: Instant) -> Vec<MembershipEvent> {
+    /// Fires the SWIM timers and sends the SWIM announcements that are due.
+    pub(crate) fn run_due_timers(&mut self, now: Instant) -> Vec<MembershipEvent> {
         self.runtime.now = now;
-        for _ in 0..TIMERS_AT_ONCE {
+        for _ in 0..TIMERS_PER_CALL_MAX {
             match self.runtime.timers.first_entry() {
                 Some(entry) if entry.key().0 <= now => {
                     let ((due, _), timer) = entry.remove_entry();
@@ -311,7 +316,7 @@ impl Membership {
                 _ => break,
             }
         }
-        while let Some(peer) = self.announcements.pop(now) {
+        while let Some(peer) = self.announcements.pop_due(now) {
             self.announcements.set(peer, Some(now + ANNOUNCE_INTERVAL));
             if let Some(peer) = self.strangers.get(&peer) {
                 let _ = self.foca.announce(*peer, &mut self.runtime);
@@ -319,7 +324,8 @@ impl Membership {
         }
         while let Some(action) = self.runtime.suspects.poll(now) {
             let _ = match action {
-                // Every imirror version responds to an announcement, and foca has no other way to ping a chosen member.
+                // Ping the member with a SWIM announcement. Every imirror version responds to an announcement, and the
+                // `foca` library has no other way to ping a chosen member.
                 SuspectAction::Ping(contact) => self.foca.announce(contact, &mut self.runtime),
                 SuspectAction::DeclareDown(contact) => {
                     self.foca.apply_many(core::iter::once(foca::Member::down(contact)), false, &mut self.runtime)
@@ -332,7 +338,7 @@ impl Membership {
     fn fire_timer(&mut self, late: Duration, timer: Timer<Contact>) {
         if let Timer::ChangeSuspectToDown { member_id: Contact { node, .. }, .. } = timer {
             let Some(since) = self.runtime.suspects.silent_since(node) else { return };
-            let since = if late > SUSPEND_THRESHOLD { self.runtime.now } else { since };
+            let since = if late > SUSPEND_DETECTION_DELAY { self.runtime.now } else { since };
             let due = since + self.runtime.suspicion_timeout_of(node);
             if self.runtime.now < due {
                 return self.runtime.set_timer(timer, due);
@@ -340,34 +346,37 @@ impl Membership {
             self.runtime.suspects.remove(node);
             self.runtime.is_detecting_failure = true;
         }
-        // The only possible error is an incomplete probe after a suspension, and foca has already started the next
-        // probe.
+        // Ignore the result. The only possible error is a SWIM probe that stayed incomplete because this node was
+        // suspended, and the `foca` library has then already started the next probe.
         let _ = self.foca.handle_timer(timer, &mut self.runtime);
         self.runtime.is_detecting_failure = false;
     }
 
-    /// Updates `live` from foca's notifications and returns the resulting events.
+    /// Updates the list of live members from the `foca` library's notifications, and returns the resulting events.
     fn take_events(&mut self) -> Vec<MembershipEvent> {
         let own = self.own_contact().node;
         if self.runtime.noted.iter().any(|noted| matches!(noted, FocaEvent::Event(MembershipEvent::Rejoined(_)))) {
-            // After an incarnation change, foca sends no probes until it receives a packet. Reactivate it, or a network
-            // partition at that moment would never be detected.
+            // After this node rejoins with a new incarnation, the `foca` library sends no probes until it receives a
+            // packet. Reactivate the library with an empty update, or a network partition at that moment would never be
+            // detected.
             let _ = self.foca.apply_many(core::iter::empty(), false, &mut self.runtime);
         }
         let mut events = Vec::new();
         for noted in core::mem::take(&mut self.runtime.noted) {
             match noted {
-                // Ignore notifications about this node's own earlier incarnations.
+                // Ignore notifications about earlier runs (incarnations) of this node itself.
                 FocaEvent::Event(MembershipEvent::Up(Contact { node, .. }) | MembershipEvent::Down(node, _))
                     if node == own => {}
                 FocaEvent::Event(event) => {
                     self.update_live_members(&event);
                     events.push(event);
                 }
-                // Only a live member needs events here. If a dead node comes alive, foca sends an `Up` next; if a live
-                // node's new incarnation is dead, foca sends a `Down` next.
+                // A node has a new incarnation (run number). Events are needed only if the node is a live member. The
+                // `foca` library itself follows up with `Up` if a dead node has come alive, and with `Down` if the new
+                // incarnation of a live node is dead.
                 FocaEvent::Renamed(new) if self.live.contains_key(&new.node) && new.node != own => {
-                    // A node that rejoins moves to the next incarnation, whereas a restart skips many.
+                    // A running node that rejoins increases its incarnation (run number) by one. A restart increases it
+                    // by more, because the new incarnation is taken from the clock.
                     let has_restarted =
                         self.live.get(&new.node).is_some_and(|old| old.incarnation.next() != new.incarnation);
                     for event in has_restarted
@@ -412,7 +421,7 @@ fn foca_config() -> foca::Config {
     settings.suspect_to_down_after = SUSPICION_TIMEOUT;
     settings.remove_down_after = Some(Duration::from_secs(3600));
     settings.max_transmissions = NonZeroU8::new(10).unwrap_or(NonZeroU8::MAX);
-    settings.max_packet_size = PACKET_MAX;
+    settings.max_packet_size = SWIM_PACKET_BYTES_MAX;
     settings.notify_down_members = true;
     settings.periodic_gossip = NonZeroUsize::new(3)
         .map(|num_members| foca::PeriodicParams { frequency: Duration::from_millis(200), num_members });
@@ -420,13 +429,13 @@ fn foca_config() -> foca::Config {
 }
 
 fn checksum_term(contact: &Contact) -> u64 {
-    let (low, high) = contact.node.halves();
+    let (low, high) = contact.node.to_u64_pair();
     mix(mix(low ^ mix(high)) ^ contact.incarnation.0)
 }
 
 impl PartialEq for Contact {
-    /// Compares the node IDs and incarnations but not the addresses, because an incarnation is the same whether or not
-    /// its address is known.
+    /// Compares the node IDs and incarnations (run numbers) but not the addresses, because two values describe the same
+    /// run of a node even if only one of them has the address.
     fn eq(&self, other: &Self) -> bool {
         (self.node, self.incarnation) == (other.node, other.incarnation)
     }
@@ -463,18 +472,21 @@ impl foca::Runtime<Contact> for FocaRuntime {
     }
 
     fn send_to(&mut self, to: Contact, data: &[u8]) {
-        debug_assert!(data.len() >= IDENTITIES_MAX, "every packet begins with two ids");
-        self.noted
-            .push(FocaEvent::Event(MembershipEvent::Send(to.node, data[IDENTITIES_MAX.min(data.len())..].to_vec())));
+        debug_assert!(data.len() >= NODE_ID_PAIR_BYTES, "every packet begins with two ids");
+        self.noted.push(FocaEvent::Event(MembershipEvent::Send(
+            to.node,
+            data[NODE_ID_PAIR_BYTES.min(data.len())..].to_vec(),
+        )));
     }
 
     fn submit_after(&mut self, event: Timer<Contact>, after: Duration) {
         let needed = match &event {
             Timer::SendIndirectProbe { probed_id, .. } => {
-                self.probe_time = self.response_times.of(probed_id.node);
+                self.probe_time = self.response_times.for_peer(probed_id.node);
                 self.probe_time / 2
             }
-            // The start of the next probe is also the deadline of the current one.
+            // The start of the next SWIM probe is also the deadline of the current probe, so delay it by the response
+            // time of the member that is being probed.
             Timer::ProbeRandomMember(_) => core::mem::take(&mut self.probe_time),
             Timer::ChangeSuspectToDown { member_id, .. } => {
                 self.suspects.insert(self.now, *member_id, None);
@@ -494,7 +506,7 @@ struct BadPacket;
 
 impl core::fmt::Display for BadPacket {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        f.write_str("not a membership packet")
+        f.write_str("the data is not a valid SWIM membership packet")
     }
 }
 
@@ -536,7 +548,7 @@ impl foca::Codec<Contact> for PacketCodec {
         if let Some(third) = third {
             put_contact(&mut bytes, third);
         }
-        put_whole(&bytes, &mut buf)
+        put_all_or_nothing(&bytes, &mut buf)
     }
 
     fn decode_header(&mut self, mut buf: impl Buf) -> Result<foca::Header<Contact>, BadPacket> {
@@ -576,7 +588,7 @@ impl foca::Codec<Contact> for PacketCodec {
             foca::State::Suspect => 1,
             foca::State::Down => 2,
         });
-        put_whole(&bytes, &mut buf)
+        put_all_or_nothing(&bytes, &mut buf)
     }
 
     fn decode_member(&mut self, mut buf: impl Buf) -> Result<foca::Member<Contact>, BadPacket> {
@@ -592,8 +604,8 @@ impl foca::Codec<Contact> for PacketCodec {
     }
 }
 
-/// Writes either all of `bytes` or nothing, as foca requires.
-fn put_whole(bytes: &[u8], buf: &mut impl BufMut) -> Result<(), BadPacket> {
+/// Writes either all of `bytes` or nothing, as the `foca` library requires of a codec.
+fn put_all_or_nothing(bytes: &[u8], buf: &mut impl BufMut) -> Result<(), BadPacket> {
     if buf.remaining_mut() < bytes.len() {
         return Err(BadPacket);
     }

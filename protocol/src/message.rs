@@ -30,16 +30,16 @@ pub struct Hello {
     pub version: u16,
     /// The oldest protocol version that the sender understands.
     pub oldest: u16,
-    /// The sender's current incarnation.
+    /// The number that identifies the sender's current run.
     pub incarnation: Incarnation,
     /// Addresses at which the sender can be reached, best first.
-    pub addresses: BoundedVec<SocketAddr, ADDRESSES_MAX>,
-    /// The receiver's highest incarnation known to the sender, or zero. This lets the receiver detect that its wall
-    /// clock has gone back.
+    pub addresses: BoundedVec<SocketAddr, ADVERTISED_ADDRESSES_MAX>,
+    /// The highest incarnation (run number) of the receiver that the sender knows, or zero. Incarnations come from the
+    /// wall clock, so a value above the receiver's current incarnation tells the receiver that its clock has gone back.
     pub yours: Incarnation,
     /// A checksum of the sender's member list. If the receiver's checksum is equal, no member list needs to be sent.
     pub members: u64,
-    /// The sender's display name in UTF-8. Older senders omit this field.
+    /// The sender's display name in UTF-8. Older imirror versions omit this field.
     pub name: Appended<BoundedBytes<NODE_NAME_MAX>>,
     /// The TCP port on which the sender serves clients, or zero if it is the port in `addresses`. Older senders omit
     /// this field.
@@ -51,13 +51,15 @@ pub struct Hello {
 pub struct Head {
     /// The node that the summary describes.
     pub node: NodeId,
-    /// The incarnation in which the node's inventory log began.
+    /// Identifies the change log of the node's inventory of cached keys. The value is the node's incarnation (run
+    /// number) at the time when the log began.
     pub epoch: Incarnation,
-    /// The version of this summary within the epoch. A higher value is newer.
+    /// A counter that increases with each summary that the node publishes. Of two summaries with the same `epoch`, the
+    /// summary with the higher counter is newer.
     pub beat: u32,
-    /// The sequence number of the last change in the inventory log.
+    /// The sequence number of the last change to the node's inventory of cached keys.
     pub sequence: u64,
-    /// The number of keys in the inventory.
+    /// The number of cached keys that the node advertises.
     pub count: u64,
     /// The node's load, from 0 (idle) to 255 (overloaded).
     pub load: u8,
@@ -70,25 +72,25 @@ pub struct Head {
     pub bytes: u64,
 }
 
-/// The sender's view of one member.
+/// One entry of a member list: what the sending node knows about one member of the site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     /// The member's ID.
     pub node: NodeId,
-    /// The incarnation that this entry describes.
+    /// The run of the member (its incarnation) that this entry describes.
     pub incarnation: Incarnation,
-    /// The number of times that the member has refuted a suspicion in this incarnation.
+    /// The number of times that the member, in its current run, has denied a SWIM suspicion that it is down.
     pub refutations: u16,
     /// Whether the member is alive, suspect or down.
     pub state: MemberState,
     /// Addresses at which the member can be reached, best first.
-    pub addresses: BoundedVec<SocketAddr, ADDRESSES_MAX>,
+    pub addresses: BoundedVec<SocketAddr, ADVERTISED_ADDRESSES_MAX>,
     /// The member's newest status summary.
     pub head: Option<Head>,
-    /// The member's [`Hello::name`]. Older senders omit this field.
+    /// The member's display name, as in [`Hello::name`]. Older imirror versions omit this field.
     #[serde(skip)]
     pub name: BoundedBytes<NODE_NAME_MAX>,
-    /// The member's [`Hello::client_port`]. Older senders omit this field.
+    /// The member's TCP port for clients, as in [`Hello::client_port`]. Older imirror versions omit this field.
     #[serde(skip)]
     pub client_port: u16,
 }
@@ -100,69 +102,72 @@ pub enum MemberState {
     Alive,
     /// The member has not responded recently.
     Suspect,
-    /// The member is considered dead until it returns with a higher incarnation.
+    /// The member is considered dead until it rejoins with a higher incarnation (run number).
     Down,
 }
 
-/// One entry in an inventory log.
+/// One change to a node's inventory of cached keys: a key was added or removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InventoryChange {
-    /// [`Key::short_hash`] in little-endian byte order.
+    /// The 64-bit hash of the added or removed key ([`Key::short_hash`]), in little-endian byte order.
     pub short: [u8; 8],
     /// True if the key was added, false if it was removed.
     pub added: bool,
 }
 
-/// The response to [`Message::Pull`].
+/// A list of changes to a node's inventory of cached keys, sent in response to [`Message::Pull`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delta {
-    /// The epoch of the log.
+    /// Identifies the inventory change log from which the changes come. A node starts a new log when it restarts.
     pub epoch: Incarnation,
-    /// The sequence number that precedes the first change.
+    /// The sequence number just before that of the first change in `changes`.
     pub after: u64,
-    /// Consecutive changes. If this is empty although `last` is greater than `after`, the log no longer reaches back
-    /// that far and the receiver must request pages.
-    pub changes: BoundedVec<InventoryChange, CHANGES_MAX>,
-    /// The sequence number of the last change in the log.
+    /// Consecutive changes to the inventory. If the list is empty although `last` is greater than `after`, the sender's
+    /// change log no longer reaches back that far, and the receiver must request the whole inventory page by page.
+    pub changes: BoundedVec<InventoryChange, DELTA_CHANGES_MAX>,
+    /// The sequence number of the newest change in the sender's inventory change log.
     pub last: u64,
 }
 
-/// The response to [`Message::PageRequest`].
+/// One page of a node's inventory of cached keys, sent in response to [`Message::PageRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PageResponse {
-    /// The epoch of the log.
+    /// Identifies the sender's inventory change log, to which `sequence` refers. A node starts a new log when it
+    /// restarts.
     pub epoch: Incarnation,
-    /// The sequence number of the last change that the page reflects.
+    /// The sequence number of the last inventory change that the page includes.
     pub sequence: u64,
-    /// The requested table geometry.
+    /// The dimensions of the fingerprint table to which the page belongs, as given in the request.
     pub shape: TableShape,
     /// The index of the page.
     pub index: u16,
     /// The number of fingerprints in each bucket of the page. See [`crate::fingerprints::Page::from_parts`].
     pub counts: BoundedBytes<{ Geometry::BUCKETS_MAX as usize }>,
     /// The page's 16-bit fingerprints. See [`crate::fingerprints::Page::from_parts`].
-    pub remainders: BoundedBytes<REMAINDERS_MAX>,
+    pub remainders: BoundedBytes<PAGE_FINGERPRINT_BYTES_MAX>,
     /// The checksum of the page.
     pub sum: u64,
 }
 
-/// The wire form of [`Geometry`].
+/// The dimensions of a fingerprint table ([`Geometry`]) in the form in which they are sent to peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableShape {
-    /// See [`Geometry::page_bits`].
+    /// The base-2 logarithm of the number of pages. See [`Geometry::page_bits`].
     pub page_bits: u8,
-    /// See [`Geometry::buckets`].
+    /// The number of buckets per page. See [`Geometry::buckets`].
     pub buckets: u16,
 }
 
-/// The response to [`Message::AuditRequest`].
+/// The checksums of a node's inventory of cached keys, with which a peer verifies its copy of that inventory. This is
+/// the response to [`Message::AuditRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Audit {
-    /// The epoch of the log.
+    /// Identifies the sender's inventory change log, to which `sequence` refers. A node starts a new log when it
+    /// restarts.
     pub epoch: Incarnation,
-    /// The sequence number of the last change that the checksums reflect.
+    /// The sequence number of the last inventory change that the checksums include.
     pub sequence: u64,
-    /// The checksum of each page.
+    /// The checksum of each page of the inventory.
     pub sums: BoundedVec<u64, 256>,
 }
 
@@ -175,12 +180,14 @@ pub enum LeaseVerdict {
     Follow(NodeId),
 }
 
-/// A coordinator's response to a freshness query.
+/// The response to a freshness query, which asks whether any node has recently revalidated a cached object with
+/// upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Freshness {
     /// The requester must revalidate with upstream and report the result.
     Revalidate,
-    /// Another node is revalidating. The coordinator will send the result later.
+    /// Another node is revalidating the object with upstream. The requester waits, and receives the result in a later
+    /// response.
     Wait,
     /// A node has revalidated the key recently enough.
     Known {
@@ -193,12 +200,12 @@ pub enum Freshness {
     },
 }
 
-/// The request count of one key.
+/// How often clients have requested one object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Demand {
     /// The requested key.
     pub key: Key,
-    /// The decayed request count, in units of 1/256 request.
+    /// The number of requests multiplied by 256. Older requests count less, because the count decays over time.
     pub amount: u32,
 }
 
@@ -226,17 +233,17 @@ pub enum PurgeCause {
     Purged,
 }
 
-/// The target of a purge.
+/// The objects that a purge removes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PurgeTarget {
     /// The keys of one object.
-    Keys(BoundedVec<Key, NAMES_MAX>),
+    Keys(BoundedVec<Key, PURGE_KEYS_MAX>),
     /// Every URL with this UTF-8 prefix, which must include at least `http://HOST/`.
-    Below(BoundedBytes<PREFIX_MAX>),
+    Below(BoundedBytes<PURGE_PREFIX_BYTES_MAX>),
 }
 
 impl PurgeTarget {
-    /// Returns whether the target is valid: it must have at least one key, or a prefix that includes a host.
+    /// Returns whether the purge target is valid: it must have at least one key, or a URL prefix that includes a host.
     pub fn is_valid(&self) -> bool {
         match self {
             Self::Keys(keys) => !keys.is_empty(),
@@ -248,7 +255,7 @@ impl PurgeTarget {
         }
     }
 
-    /// Returns whether the target matches an object with these keys and this URL.
+    /// Returns whether the purge applies to an object with these keys and this URL.
     pub(crate) fn matches(&self, names: &[Key], url: &str) -> bool {
         match self {
             Self::Keys(keys) => keys.iter().any(|key| names.contains(key)),
@@ -261,8 +268,8 @@ impl PurgeTarget {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NameDemand {
     /// The package name in UTF-8.
-    pub name: BoundedBytes<NAME_MAX>,
-    /// The decayed request count, in units of 1/256 request.
+    pub name: BoundedBytes<PACKAGE_NAME_BYTES_MAX>,
+    /// The number of requests multiplied by 256. Older requests count less, because the count decays over time.
     pub amount: u32,
 }
 
@@ -270,13 +277,13 @@ pub struct NameDemand {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopRequests {
     /// The objects, most requested first.
-    pub objects: BoundedVec<Demand, TOPS_MAX>,
+    pub objects: BoundedVec<Demand, TOP_REQUESTS_MAX>,
     /// The package names, most requested first.
-    pub names: BoundedVec<NameDemand, TOPS_MAX>,
+    pub names: BoundedVec<NameDemand, TOP_REQUESTS_MAX>,
 }
 
-/// A node's zone and capacity. The report is sent after the `Hello` and whenever it changes. A node that has not sent a
-/// zone report does not support zones, and receives no other message about zones.
+/// A node's zone and capacity. A node sends this report after its `Hello` and whenever the values change. A peer that
+/// has not sent a report runs a version without zone support, and is sent no other message about zones.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ZoneReport {
     /// The name of the sender's zone.
@@ -298,9 +305,9 @@ pub struct ZoneReport {
 /// A measurement of the link to another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Measurement {
-    /// The rate of downloads from that node, in bytes per second.
+    /// The rate of downloads from the node at the other end of the link, in bytes per second.
     Rate(u64),
-    /// The result of a probe.
+    /// The result of a link speed test, which times a small transfer.
     Probe {
         /// Whether the link is fast enough for both ends to be in one zone.
         is_fast: bool,
@@ -310,41 +317,41 @@ pub enum Measurement {
 /// Whether a download lease is exclusive in the whole site or in one zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Scope {
-    /// All nodes.
+    /// One lease for all nodes of the site.
     Site,
-    /// The nodes of one zone.
+    /// One lease for the nodes of one zone.
     Zone,
 }
 
 /// The maximum number of addresses advertised for one node.
-pub const ADDRESSES_MAX: usize = 4;
+pub const ADVERTISED_ADDRESSES_MAX: usize = 4;
 /// The maximum length of a node's display name, in bytes.
 pub const NODE_NAME_MAX: usize = 64;
 /// The maximum number of members accepted in one message.
-pub const MEMBERS_MAX: usize = 400;
+pub const RECEIVED_MEMBERS_MAX: usize = 400;
 /// The maximum number of members sent in one message, chosen to always fit [`crate::wire::BODY_MAX`]. Longer lists are
 /// split.
-pub const MEMBERS_SENT: usize = 256;
-/// The maximum number of `Head` entries in one datagram.
-pub const HEADS_MAX: usize = 20;
-/// The maximum number of inventory changes in one `Delta`.
-pub const CHANGES_MAX: usize = 4096;
+pub const SENT_MEMBERS_MAX: usize = 256;
+/// The maximum number of status summaries (`Head`) in one datagram.
+pub const SUMMARIES_PER_DATAGRAM_MAX: usize = 20;
+/// The maximum number of changes to a node's inventory of cached keys that one `Delta` message carries.
+pub const DELTA_CHANGES_MAX: usize = 4096;
 /// The maximum size of the fingerprints in one page of an inventory, in bytes.
-pub const REMAINDERS_MAX: usize = 56 * 1024;
-/// The maximum number of keys in one lease renewal.
-pub const KEYS_MAX: usize = 256;
-/// The maximum number of entries in one demand report.
-pub const DEMANDS_MAX: usize = 256;
+pub const PAGE_FINGERPRINT_BYTES_MAX: usize = 56 * 1024;
+/// The maximum number of download leases that one message renews.
+pub const RENEWAL_KEYS_MAX: usize = 256;
+/// The maximum number of request counts in one `Demands` message.
+pub const REQUEST_COUNTS_PER_MESSAGE_MAX: usize = 256;
 /// The maximum number of entries in each list of `TopRequests`.
-pub const TOPS_MAX: usize = 16;
+pub const TOP_REQUESTS_MAX: usize = 16;
 /// The maximum length of a package name, in bytes. Longer names are truncated.
-pub const NAME_MAX: usize = 64;
+pub const PACKAGE_NAME_BYTES_MAX: usize = 64;
 /// The maximum number of keys in one purge.
-pub const NAMES_MAX: usize = 8;
+pub const PURGE_KEYS_MAX: usize = 8;
 /// The maximum length of the URL prefix in a purge, in bytes.
-pub const PREFIX_MAX: usize = 2048;
+pub const PURGE_PREFIX_BYTES_MAX: usize = 2048;
 /// The maximum size of a membership packet, in bytes.
-pub const SWIM_MAX: usize = 1068;
+pub const SWIM_PAYLOAD_BYTES_MAX: usize = 1068;
 
 /// A control message from one node to another.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -353,39 +360,45 @@ pub enum Message {
     /// The first message on a connection.
     Hello(Hello),
     /// A packet of the membership protocol.
-    Swim(BoundedBytes<SWIM_MAX>),
+    Swim(BoundedBytes<SWIM_PAYLOAD_BYTES_MAX>),
     /// The sender's member list, or a part of it.
-    Members(ExtendedVec<Member, MEMBERS_MAX>),
+    Members(ExtendedVec<Member, RECEIVED_MEMBERS_MAX>),
     /// Status summaries of the sender or of other nodes.
-    Heads(ExtendedVec<Head, HEADS_MAX>),
-    /// Requests the receiver's inventory changes in the given epoch after the given sequence number.
+    Heads(ExtendedVec<Head, SUMMARIES_PER_DATAGRAM_MAX>),
+    /// Requests the changes to the receiver's inventory of cached keys. The values are the ID (epoch) of the receiver's
+    /// change log and the sequence number of the last change that the sender already has.
     Pull(Incarnation, u64),
-    /// The response to `Pull`.
+    /// The changes to the sender's inventory of cached keys, in response to `Pull`.
     Delta(Delta),
-    /// Requests a page of the receiver's inventory.
+    /// Requests one page of the receiver's inventory of cached keys. The values are the table's dimensions and the
+    /// page's index.
     PageRequest(TableShape, u16),
-    /// The response to `PageRequest`.
+    /// One page of the sender's inventory of cached keys, in response to `PageRequest`.
     Page(PageResponse),
-    /// Requests the checksums of all inventory pages. The value is the base-2 logarithm of the number of pages.
+    /// Requests the checksum of each page of the receiver's inventory of cached keys. The value is the base-2 logarithm
+    /// of the number of pages.
     AuditRequest(u8),
-    /// The response to `AuditRequest`.
+    /// The page checksums of the sender's inventory of cached keys, in response to `AuditRequest`.
     Audit(Audit),
-    /// Requests a download lease from the key's coordinator. The optional node is a source that failed.
+    /// Requests a download lease from the node that coordinates the key. The optional node is a peer from which the
+    /// sender has just failed to read the object.
     LeaseRequest(Key, Option<NodeId>),
-    /// The response to `LeaseRequest`.
+    /// The response to `LeaseRequest`: either the download lease is granted, or the requester must read from a peer.
     Verdict(Key, LeaseVerdict),
-    /// Renews the sender's download leases. A new coordinator also learns of running downloads from this message.
-    Renew(BoundedVec<Key, KEYS_MAX>),
+    /// Renews the sender's download leases. A node that has just become a key's coordinator also learns of the running
+    /// download from this message.
+    Renew(BoundedVec<Key, RENEWAL_KEYS_MAX>),
     /// Reports that the sender's download has ended, and whether the object is now in its cache.
     Ended(Key, bool),
     /// Asks the key's coordinator whether the key was revalidated within the given number of milliseconds.
     FreshnessQuery(Key, u32),
-    /// The response to `FreshnessQuery`.
+    /// The response to `FreshnessQuery`: a recent revalidation result, or an instruction to revalidate or to wait.
     Freshness(Key, Freshness),
     /// Reports a revalidation: upstream's version (`None` on failure), and the milliseconds since the request was sent.
     Revalidated(Key, Option<Version>, u32),
-    /// The sender's request counts since its last report, for keys that the receiver coordinates.
-    Demands(BoundedVec<Demand, DEMANDS_MAX>),
+    /// How often the sender's clients have requested each object since the sender's last report. The message covers
+    /// only the keys for which the receiver decides on replication.
+    Demands(BoundedVec<Demand, REQUEST_COUNTS_PER_MESSAGE_MAX>),
     /// Asks the receiver to copy an object from the given node.
     Copy(Key, NodeId),
     /// The response to `Copy`: whether the sender now has the object.
@@ -409,22 +422,22 @@ pub enum Message {
     /// Shares a measurement of the link to the given node with another node of the sender's zone that uses the same
     /// link.
     Measured(NodeId, Measurement),
-    /// Like `LeaseRequest`, for the zone's lease.
+    /// Like `LeaseRequest`, but requests the download lease for the sender's zone instead of the whole site.
     ZoneLeaseRequest(Key, Option<NodeId>),
     /// The response to `ZoneLeaseRequest`.
     ZoneVerdict(Key, LeaseVerdict),
-    /// Like `Renew`, for the zone's leases.
-    ZoneRenew(BoundedVec<Key, KEYS_MAX>),
-    /// Like `Ended`, for the zone's lease.
+    /// Like `Renew`, but renews download leases for the sender's zone instead of the whole site.
+    ZoneRenew(BoundedVec<Key, RENEWAL_KEYS_MAX>),
+    /// Like `Ended`, but for a download that was leased for the sender's zone instead of the whole site.
     ZoneEnded(Key, bool),
-    /// Tells the coordinator of a URL that the sender is requesting a lease for the same content by its digest. The
-    /// first key is that of the digest, and the second is that of the URL.
+    /// Requests the download lease for a URL, in addition to the lease that the sender is requesting for the same
+    /// content by its digest. The first key is that of the digest, and the second key is that of the URL.
     AliasRequest(Scope, Key, Key),
     /// The response to `AliasRequest`: the key of the digest, and the node that is downloading the URL, if any.
     AliasVerdict(Key, Option<NodeId>),
 }
 
-/// The transport for a message.
+/// How a message is sent to a peer: as a datagram or on the control stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Lane {
     /// A QUIC datagram, which can be lost.
@@ -490,7 +503,8 @@ macro_rules! kinds {
     };
 }
 
-// The size limits leave space for fields that later versions append.
+// Each line gives a message's kind number, its transport and its maximum body size in bytes. The size limits leave
+// space for fields that later versions append.
 kinds! {
     Hello(hello) = 1, Stream, 1024;
     Swim(packet) = 2, Datagram, 1090;
@@ -535,7 +549,7 @@ impl Message {
     /// # Errors
     ///
     /// Fails if the header is invalid or the body is too long for its kind. The caller must then close the stream.
-    pub fn header(bytes: &[u8]) -> Result<Option<Header>, WireError> {
+    pub fn parse_frame_header(bytes: &[u8]) -> Result<Option<Header>, WireError> {
         let header = wire::parse_header(bytes)?;
         match header {
             Some(Header { kind, body, .. }) if body > Self::body_max(kind) => Err(WireError::TooLong),
@@ -588,28 +602,28 @@ impl Extended for Member {
 }
 
 impl Scope {
-    pub(crate) const fn request(self, key: Key, broken: Option<NodeId>) -> Message {
+    pub(crate) const fn lease_request_message(self, key: Key, broken: Option<NodeId>) -> Message {
         match self {
             Self::Site => Message::LeaseRequest(key, broken),
             Self::Zone => Message::ZoneLeaseRequest(key, broken),
         }
     }
 
-    pub(crate) const fn verdict(self, key: Key, verdict: LeaseVerdict) -> Message {
+    pub(crate) const fn lease_response_message(self, key: Key, verdict: LeaseVerdict) -> Message {
         match self {
             Self::Site => Message::Verdict(key, verdict),
             Self::Zone => Message::ZoneVerdict(key, verdict),
         }
     }
 
-    pub(crate) const fn renewal(self, keys: BoundedVec<Key, KEYS_MAX>) -> Message {
+    pub(crate) const fn lease_renewal_message(self, keys: BoundedVec<Key, RENEWAL_KEYS_MAX>) -> Message {
         match self {
             Self::Site => Message::Renew(keys),
             Self::Zone => Message::ZoneRenew(keys),
         }
     }
 
-    pub(crate) const fn end(self, key: Key, stored: bool) -> Message {
+    pub(crate) const fn download_ended_message(self, key: Key, stored: bool) -> Message {
         match self {
             Self::Site => Message::Ended(key, stored),
             Self::Zone => Message::ZoneEnded(key, stored),

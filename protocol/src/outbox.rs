@@ -6,7 +6,7 @@ use crate::identity::NodeId;
 use crate::message::{Lane, Message};
 use crate::output::{Output, PeerFault};
 
-/// The outputs that the driver has not polled yet.
+/// The outputs of the state machine that its caller has not collected yet.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     queue: VecDeque<Output>,
@@ -27,7 +27,7 @@ impl Outbox {
         self.push(Output::Send { to, frame: message.encode(), lane: Lane::Stream });
     }
 
-    pub(crate) fn misbehaved(&mut self, peer: NodeId, why: PeerFault) {
+    pub(crate) fn report_misbehaviour(&mut self, peer: NodeId, why: PeerFault) {
         self.push(Output::Misbehaved { peer, why });
     }
 

@@ -1,4 +1,4 @@
-//! The actions and notifications that the state machine produces for its driver.
+//! The actions and notifications that the protocol state machine produces for the code that runs it and does its I/O.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -11,7 +11,7 @@ use crate::identity::{Incarnation, Key, NodeId, Version};
 use crate::message::{Lane, PurgeCause, PurgeTarget};
 use crate::zones::Route;
 
-/// An action for the driver to perform, or a notification.
+/// An action that the state machine's caller must perform, or a notification.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Output {
@@ -30,7 +30,7 @@ pub enum Output {
     Disconnect {
         /// The peer at the other end.
         peer: NodeId,
-        /// The connection to close. A peer can briefly have more than one.
+        /// The connection to close. There can briefly be more than one connection to the same peer.
         connection: ConnectionId,
         /// The reason, for the log.
         why: PeerFault,
@@ -42,7 +42,8 @@ pub enum Output {
         /// The address that the member advertises.
         address: Option<SocketAddr>,
     },
-    /// The number of zones or this zone's parent has changed. This output is only for logs.
+    /// The number of zones has changed, or this zone now downloads through a different zone. This output is only for
+    /// logs.
     ZonesChanged {
         /// The number of zones in the site.
         zones: usize,
@@ -55,7 +56,8 @@ pub enum Output {
     MemberDown(NodeId),
     /// A node has announced its shutdown, so it should not be reported as missing.
     Goodbye(NodeId),
-    /// The site had declared this node dead, and the node has rejoined with a new incarnation.
+    /// The other nodes had declared this node dead, and this node has rejoined the site with a new incarnation (run
+    /// number).
     Rejoined(Incarnation),
     /// Another node uses this node's identity. The private key was copied, and one of the two nodes needs a new key.
     DuplicateIdentity,
@@ -63,8 +65,8 @@ pub enum Output {
     Granted {
         /// The key of the object.
         key: Key,
-        /// Whether the site knows about the download. False if no coordinator responded and this node proceeds without
-        /// one.
+        /// Whether other nodes know about the download. False if no node responded to the lease request and this node
+        /// downloads without coordination.
         shared: bool,
     },
     /// Response to [`crate::Input::RequestLease`]: read the object from a peer that has it or is downloading it.
@@ -74,15 +76,16 @@ pub enum Output {
         /// The peer to read from.
         peer: NodeId,
     },
-    /// Response to [`crate::Input::RequestLease`]: this node holds a lease, as after [`Self::Granted`], and gets the
-    /// object by this route. Other nodes read it from this node.
+    /// Response to [`crate::Input::RequestLease`]: this node holds the download lease, as after [`Self::Granted`], and
+    /// `route` says from which peer or upstream to get the object. Other nodes read the object from this node.
     Routed {
-        /// The key of the lease.
+        /// The key for which this node holds the download lease.
         key: Key,
         /// Where to get the object, and the reason for that choice.
         route: Route,
     },
-    /// Download [`crate::PROBE_BYTES`] bytes from this peer, and report [`crate::Input::Probed`].
+    /// Test the speed of the link to this peer: download [`crate::PROBE_BYTES`] bytes from it, and report
+    /// [`crate::Input::Probed`].
     Probe(NodeId),
     /// Response to [`crate::Input::QueryFreshness`]: revalidate the key with upstream, then report
     /// [`crate::Input::Revalidated`].
@@ -105,7 +108,8 @@ pub enum Output {
         /// The peer to copy from.
         from: NodeId,
     },
-    /// Response to [`crate::Input::Offer`]: the handover of a key has finished.
+    /// Response to [`crate::Input::Offer`]: this draining node has finished trying to hand an object over to another
+    /// node.
     HandedOver {
         /// The offered key.
         key: Key,
@@ -153,7 +157,7 @@ pub enum PeerFault {
     Malformed,
     /// The peer sent an invalid membership packet.
     Membership,
-    /// The peer's inventory is inconsistent.
+    /// The peer sent inconsistent data about its inventory of cached keys.
     Inventory,
     /// The peer sent corrupt object data.
     WrongBytes,
@@ -176,17 +180,17 @@ pub enum PeerFault {
 impl fmt::Display for PeerFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Malformed => "it sent data that is not a valid message",
-            Self::Membership => "it sent an invalid membership packet",
-            Self::Inventory => "its inventory is inconsistent",
+            Self::Malformed => "the peer sent data that is not a valid message",
+            Self::Membership => "the peer sent an invalid membership packet",
+            Self::Inventory => "the peer sent an inconsistent list of its cached objects",
             Self::WrongBytes => "it sent object data that does not match the digest",
-            Self::Version => "it supports no protocol version that this node supports",
-            Self::Banned => "it violated the protocol repeatedly",
-            Self::Flood => "it sent excessive traffic",
-            Self::Silent => "it did not complete the handshake in time",
+            Self::Version => "the peer has no protocol version in common with this node",
+            Self::Banned => "the peer is temporarily banned after repeated protocol violations",
+            Self::Flood => "the peer exceeded the rate limit for control messages",
+            Self::Silent => "the peer did not complete the handshake in time",
             Self::Spare => "another connection to this peer already exists",
             Self::SelfConnection => "the address belongs to this node itself",
-            Self::TooMany => "there are too many connections",
+            Self::TooMany => "the limit on the number of connected peers has been reached",
         })
     }
 }

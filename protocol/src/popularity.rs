@@ -1,4 +1,5 @@
-//! Decaying request counters. Counters for objects halve every minute, and counters for package names every month.
+//! Decaying request counters. Without new requests, the counter of an object halves every minute, and the counter of a
+//! package name halves every month.
 //!
 //! The arithmetic is fixed-point and avoids logarithms, so that every machine computes the same values.
 
@@ -8,13 +9,15 @@ use core::time::Duration;
 
 use crate::time::Instant;
 
-/// The time in which a counter halves if there are no requests.
-pub(crate) const HALF_LIFE: Duration = Duration::from_secs(60);
+/// The time in which an object's request counter halves if there are no new requests.
+pub(crate) const COUNTER_HALF_LIFE: Duration = Duration::from_secs(60);
 
-/// The half-life for package names. It is long because a new version can appear weeks after the last request.
-pub(crate) const NAME_HALF_LIFE: Duration = Duration::from_secs(30 * 24 * 3600);
+/// The half-life of the request counters for package names. The half-life is long because a package should still count
+/// as popular when its next version appears, which can be weeks after the last request.
+pub(crate) const PACKAGE_COUNTER_HALF_LIFE: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// The amount that one request adds to a counter.
+/// The amount that one request adds to a decaying request counter. The counters are fixed-point numbers in which this
+/// value stands for 1.
 pub const REQUEST_WEIGHT: u32 = 256;
 
 /// A request count in which each request loses half its weight per half-life.
@@ -30,20 +33,21 @@ impl DecayingCounter {
     }
 
     pub(crate) fn add(&mut self, now: Instant, amount: u32) {
-        self.add_over(HALF_LIFE, now, amount);
+        self.add_with_half_life(COUNTER_HALF_LIFE, now, amount);
     }
 
-    /// Returns the decayed amount, which is exact at whole half-lives and interpolated linearly in between.
+    /// Returns the counter's value after decay. The decay is exact at whole half-lives and is interpolated linearly in
+    /// between.
     pub(crate) fn amount(&self, now: Instant) -> u32 {
-        self.amount_over(HALF_LIFE, now)
+        self.amount_with_half_life(COUNTER_HALF_LIFE, now)
     }
 
-    fn add_over(&mut self, half_life: Duration, now: Instant, amount: u32) {
-        self.amount = self.amount_over(half_life, now).saturating_add(amount);
+    fn add_with_half_life(&mut self, half_life: Duration, now: Instant, amount: u32) {
+        self.amount = self.amount_with_half_life(half_life, now).saturating_add(amount);
         self.at = now;
     }
 
-    fn amount_over(&self, half_life: Duration, now: Instant) -> u32 {
+    fn amount_with_half_life(&self, half_life: Duration, now: Instant) -> u32 {
         let elapsed = now.since(self.at).as_millis();
         let half_life = half_life.as_millis();
         let halvings = u32::try_from(elapsed / half_life).unwrap_or(u32::MAX);
@@ -53,7 +57,7 @@ impl DecayingCounter {
     }
 }
 
-/// A bounded set of counters. When it is full, the least requested keys are dropped.
+/// A bounded set of decaying request counters. When the set is full, the least requested keys are dropped.
 #[derive(Clone, Debug)]
 pub(crate) struct Popularity<K> {
     counters: BTreeMap<K, DecayingCounter>,
@@ -70,11 +74,15 @@ impl<K: Ord + Clone> Popularity<K> {
         if self.counters.len() >= self.capacity && !self.counters.contains_key(&key) {
             self.evict_least_requested(now);
         }
-        self.counters.entry(key).or_insert_with(|| DecayingCounter::new(now)).add_over(self.half_life, now, amount);
+        self.counters.entry(key).or_insert_with(|| DecayingCounter::new(now)).add_with_half_life(
+            self.half_life,
+            now,
+            amount,
+        );
     }
 
     pub(crate) fn amount(&self, now: Instant, key: &K) -> u32 {
-        self.counters.get(key).map_or(0, |counter| counter.amount_over(self.half_life, now))
+        self.counters.get(key).map_or(0, |counter| counter.amount_with_half_life(self.half_life, now))
     }
 
     /// Returns up to `count` keys, most requested first. Ties are ordered by key.
@@ -82,7 +90,7 @@ impl<K: Ord + Clone> Popularity<K> {
         let mut all: Vec<_> = self
             .counters
             .iter()
-            .map(|(key, counter)| (key.clone(), counter.amount_over(self.half_life, now)))
+            .map(|(key, counter)| (key.clone(), counter.amount_with_half_life(self.half_life, now)))
             .collect();
         all.retain(|(_, amount)| *amount >= REQUEST_WEIGHT / 2);
         all.sort_by(|(a, more), (b, less)| less.cmp(more).then_with(|| a.cmp(b)));
@@ -93,13 +101,13 @@ impl<K: Ord + Clone> Popularity<K> {
     /// Drops the least requested quarter of the counters at once, to amortise the cost of selecting them.
     fn evict_least_requested(&mut self, now: Instant) {
         let half_life = self.half_life;
-        let mut amounts: Vec<u32> = self.counters.values().map(|it| it.amount_over(half_life, now)).collect();
+        let mut amounts: Vec<u32> = self.counters.values().map(|it| it.amount_with_half_life(half_life, now)).collect();
         let quarter = amounts.len() / 4;
         let (_, bar, _) = amounts.select_nth_unstable(quarter);
         let bar = *bar;
         let mut excess = quarter + 1;
         self.counters.retain(|_, counter| {
-            let goes = excess > 0 && counter.amount_over(half_life, now) <= bar;
+            let goes = excess > 0 && counter.amount_with_half_life(half_life, now) <= bar;
             excess -= usize::from(goes);
             !goes
         });
@@ -129,7 +137,7 @@ mod tests {
 
     #[test]
     fn least_requested_keys_are_dropped_first() {
-        let mut popularity = Popularity::new(100, HALF_LIFE);
+        let mut popularity = Popularity::new(100, COUNTER_HALF_LIFE);
         for key in 0..100u32 {
             popularity.add(seconds(1), key, REQUEST_WEIGHT * (key + 1));
         }
@@ -142,7 +150,7 @@ mod tests {
 
     #[test]
     fn package_name_counts_are_remembered_for_months() {
-        let mut popularity = Popularity::new(100, NAME_HALF_LIFE);
+        let mut popularity = Popularity::new(100, PACKAGE_COUNTER_HALF_LIFE);
         popularity.add(seconds(0), "vlc", 4 * REQUEST_WEIGHT);
         assert_eq!(popularity.amount(seconds(30 * 24 * 3600), &"vlc"), 2 * REQUEST_WEIGHT);
         assert_eq!(popularity.amount(seconds(365 * 24 * 3600), &"vlc"), 0);
@@ -150,7 +158,7 @@ mod tests {
 
     #[test]
     fn full_table_of_equal_counters_drops_only_some_keys() {
-        let mut popularity = Popularity::new(100, HALF_LIFE);
+        let mut popularity = Popularity::new(100, COUNTER_HALF_LIFE);
         for key in 0..1000u32 {
             popularity.add(seconds(1), key, REQUEST_WEIGHT);
             assert!(popularity.counters.len() <= 100);

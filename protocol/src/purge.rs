@@ -15,29 +15,30 @@ use crate::output::Output;
 use crate::time::Instant;
 
 /// How long a purge is remembered. A node that is down for longer can still have the purged objects when it returns.
-const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
+const PURGE_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 /// The maximum number of remembered purges. The oldest are dropped first.
-const ORDERS_MAX: usize = 256;
-/// The maximum number of remembered purges by URL prefix. The limit is lower because these are slow to apply.
-const PREFIXES_MAX: usize = 16;
-/// Timeout for the responses to a purge.
+const REMEMBERED_PURGES_MAX: usize = 256;
+/// The maximum number of remembered purges by URL prefix. This is lower than the limit for all purges, because a purge
+/// by prefix is slow to apply.
+const REMEMBERED_PREFIX_PURGES_MAX: usize = 16;
+/// How long the node that issued a purge waits for the other nodes to report their results.
 const PURGE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The maximum number of this node's purges that collect responses at the same time.
-const PENDING_MAX: usize = 64;
+/// The maximum number of purges issued by this node that can wait for the peers' results at the same time.
+const PENDING_PURGES_MAX: usize = 64;
 /// The maximum number of purges from peers that this node applies at the same time. Further purges are ignored.
-const APPLYING_MAX: usize = ORDERS_MAX;
+const RUNNING_PURGES_MAX: usize = REMEMBERED_PURGES_MAX;
 
 /// The purges that this node remembers, has issued, or is applying.
 #[derive(Debug, Default)]
 pub(crate) struct Purges {
-    orders: VecDeque<PurgeOrder>,
+    orders: VecDeque<RememberedPurge>,
     pending: BTreeMap<u64, PendingPurge>,
     /// The purges being applied, each with the peer that is waiting for the result, if any.
     applying: BTreeMap<u64, Option<NodeId>>,
 }
 
 #[derive(Debug)]
-struct PurgeOrder {
+struct RememberedPurge {
     id: u64,
     target: PurgeTarget,
     cause: PurgeCause,
@@ -55,8 +56,8 @@ struct PendingPurge {
 }
 
 impl Purges {
-    /// Issues a purge to all `peers`, including those that are connected but presumed dead. If `is_waited_for` is set,
-    /// collects the responses of `members`.
+    /// Sends a purge to all `peers`, including those that are connected but presumed dead. If `is_waited_for` is set,
+    /// also waits for the results of the live `members`.
     pub(crate) fn issue(
         &mut self,
         now: Instant,
@@ -66,25 +67,25 @@ impl Purges {
         out: &mut Outbox,
     ) {
         let (id, target, cause) = forget;
-        let response = is_waited_for && self.pending.len() < PENDING_MAX;
+        let response = is_waited_for && self.pending.len() < PENDING_PURGES_MAX;
         for peer in &peers {
             let target = target.clone();
             out.send(*peer, Message::Purge(Purge { id, age: 0, cause, response, target }));
         }
-        self.remember(PurgeOrder { id, target, cause, at: now });
+        self.remember(RememberedPurge { id, target, cause, at: now });
         if is_waited_for {
             let (waiting, silent) = if response { (members, Vec::new()) } else { (Vec::new(), members) };
             self.pending.insert(id, PendingPurge { waiting, silent, nodes: 0, objects: 0, until: now + PURGE_TIMEOUT });
-            self.resolve(id, out);
+            self.finish_purge_if_complete(id, out);
         }
     }
 
     /// Handles a purge received from a peer, which may be forwarding it for another node.
-    pub(crate) fn handle_order(&mut self, now: Instant, from: NodeId, forget: Purge, out: &mut Outbox) {
+    pub(crate) fn handle_received_purge(&mut self, now: Instant, from: NodeId, forget: Purge, out: &mut Outbox) {
         let Purge { id, age, cause, response, target } = forget;
         let is_news = !self.orders.iter().any(|order| order.id == id);
-        let is_too_much = self.applying.len() >= APPLYING_MAX;
-        if !is_news || is_too_much || age >= millis(RETENTION) || !target.is_valid() {
+        let is_too_much = self.applying.len() >= RUNNING_PURGES_MAX;
+        if !is_news || is_too_much || age >= millis(PURGE_RETENTION) || !target.is_valid() {
             if response {
                 out.send(from, Message::Purged(id, 0));
             }
@@ -92,7 +93,7 @@ impl Purges {
         }
         let age = Duration::from_millis(age);
         let at = Instant::from_micros(now.as_micros().saturating_sub(age.as_micros() as u64));
-        self.remember(PurgeOrder { id, target: target.clone(), cause, at });
+        self.remember(RememberedPurge { id, target: target.clone(), cause, at });
         self.applying.insert(id, response.then_some(from));
         out.push(Output::Purge { id, target, cause, age });
     }
@@ -112,26 +113,27 @@ impl Purges {
         asked.waiting.swap_remove(place);
         asked.nodes += u32::from(objects > 0);
         asked.objects = asked.objects.saturating_add(objects);
-        self.resolve(id, out);
+        self.finish_purge_if_complete(id, out);
     }
 
     /// Sends all remembered purges to a newly connected peer, which may have missed them.
-    pub(crate) fn send_remembered(&self, now: Instant, peer: NodeId, out: &mut Outbox) {
-        for order in self.orders.iter().filter(|order| now.since(order.at) < RETENTION) {
-            let PurgeOrder { id, target, cause, at } = order;
+    pub(crate) fn send_remembered_purges(&self, now: Instant, peer: NodeId, out: &mut Outbox) {
+        for order in self.orders.iter().filter(|order| now.since(order.at) < PURGE_RETENTION) {
+            let RememberedPurge { id, target, cause, at } = order;
             let (age, target) = (millis(now.since(*at)), target.clone());
             out.send(peer, Message::Purge(Purge { id: *id, age, cause: *cause, response: false, target }));
         }
     }
 
-    /// Returns the cause of a purge that matches the object and was issued since its last revalidation, `age` ago.
-    pub(crate) fn is_purged(&self, now: Instant, keys: &[Key], url: &str, age: Duration) -> Option<PurgeCause> {
-        let concerns = |order: &&PurgeOrder| now.since(order.at) <= age && order.target.matches(keys, url);
+    /// Checks whether an object, given by its keys and its URL, has been purged since it was last revalidated `age`
+    /// ago. Returns the cause of that purge.
+    pub(crate) fn purge_cause(&self, now: Instant, keys: &[Key], url: &str, age: Duration) -> Option<PurgeCause> {
+        let concerns = |order: &&RememberedPurge| now.since(order.at) <= age && order.target.matches(keys, url);
         // `PurgeCause::Purged` takes precedence over `PurgeCause::Gone`.
         self.orders.iter().filter(concerns).map(|order| order.cause).max()
     }
 
-    /// Stops waiting for responses from a peer that is gone.
+    /// Stops waiting for purge results from a peer that has disconnected or left the site.
     pub(crate) fn peer_disconnected(&mut self, peer: NodeId, out: &mut Outbox) {
         let concerned: Vec<u64> =
             self.pending.iter().filter(|(_, asked)| asked.waiting.contains(&peer)).map(|(id, _)| *id).collect();
@@ -140,7 +142,7 @@ impl Purges {
                 asked.waiting.retain(|waiting| *waiting != peer);
                 asked.silent.push(peer);
             }
-            self.resolve(id, out);
+            self.finish_purge_if_complete(id, out);
         }
     }
 
@@ -149,22 +151,22 @@ impl Purges {
     }
 
     /// Completes the purges whose response timeout has expired.
-    pub(crate) fn advance(&mut self, now: Instant, out: &mut Outbox) {
+    pub(crate) fn finish_timed_out_purges(&mut self, now: Instant, out: &mut Outbox) {
         let late: Vec<u64> = self.pending.iter().filter(|(_, asked)| asked.until <= now).map(|(id, _)| *id).collect();
         for id in late {
             if let Some(asked) = self.pending.get_mut(&id) {
                 asked.silent.append(&mut asked.waiting);
             }
-            self.resolve(id, out);
+            self.finish_purge_if_complete(id, out);
         }
     }
 
     /// Drops expired purges. Calling this occasionally is enough.
     pub(crate) fn expire(&mut self, now: Instant) {
-        self.orders.retain(|order| now.since(order.at) < RETENTION);
+        self.orders.retain(|order| now.since(order.at) < PURGE_RETENTION);
     }
 
-    fn resolve(&mut self, id: u64, out: &mut Outbox) {
+    fn finish_purge_if_complete(&mut self, id: u64, out: &mut Outbox) {
         if self.pending.get(&id).is_some_and(|asked| asked.waiting.is_empty())
             && let Some(PendingPurge { silent, nodes, objects, .. }) = self.pending.remove(&id)
         {
@@ -173,14 +175,16 @@ impl Purges {
     }
 
     /// Remembers a purge, replacing any earlier purge with the same target and cause.
-    fn remember(&mut self, order: PurgeOrder) {
+    fn remember(&mut self, order: RememberedPurge) {
         self.orders.retain(|known| (&known.target, known.cause) != (&order.target, order.cause));
-        let is_below = |order: &PurgeOrder| matches!(order.target, PurgeTarget::Below(_));
-        if is_below(&order) && self.orders.iter().filter(|order| is_below(order)).count() == PREFIXES_MAX {
+        let is_below = |order: &RememberedPurge| matches!(order.target, PurgeTarget::Below(_));
+        if is_below(&order)
+            && self.orders.iter().filter(|order| is_below(order)).count() == REMEMBERED_PREFIX_PURGES_MAX
+        {
             let first = self.orders.iter().position(is_below);
             first.map(|first| self.orders.remove(first));
         }
-        if self.orders.len() == ORDERS_MAX {
+        if self.orders.len() == REMEMBERED_PURGES_MAX {
             self.orders.pop_front();
         }
         self.orders.push_back(order);
@@ -226,7 +230,7 @@ mod tests {
         own.handle_response(node(9), 7, 100, &mut out);
         own.peer_disconnected(node(4), &mut out);
         assert_eq!((out.pop(), own.deadline()), (None, Some(at(5000))));
-        own.advance(at(5000), &mut out);
+        own.finish_timed_out_purges(at(5000), &mut out);
         let silent = alloc::vec![node(4), node(5)];
         assert_eq!(out.pop(), Some(Output::PurgeFinished { id: 7, objects: 3, nodes: 1, silent }));
         own.handle_response(node(5), 7, 1, &mut out);
@@ -236,14 +240,14 @@ mod tests {
     #[test]
     fn received_purge_is_applied_once_and_forwarded_with_its_age() {
         let (mut own, mut out) = (Purges::default(), Outbox::default());
-        own.handle_order(at(10_000), node(2), message(7, 4000, keys()), &mut out);
+        own.handle_received_purge(at(10_000), node(2), message(7, 4000, keys()), &mut out);
         let (target, age) = (keys(), Duration::from_secs(4));
         assert_eq!(out.pop(), Some(Output::Purge { id: 7, target, cause: PurgeCause::Purged, age }));
         own.report_applied(7, 1, &mut out);
         assert_eq!(out.messages(), [(node(2), Message::Purged(7, 1))]);
-        own.handle_order(at(11_000), node(3), message(7, 0, keys()), &mut out);
+        own.handle_received_purge(at(11_000), node(3), message(7, 0, keys()), &mut out);
         assert_eq!(out.messages(), [(node(3), Message::Purged(7, 0))], "a repeated purge removes nothing");
-        own.send_remembered(at(12_000), node(4), &mut out);
+        own.send_remembered_purges(at(12_000), node(4), &mut out);
         let again = Purge { response: false, ..message(7, 6000, keys()) };
         assert_eq!(out.messages(), [(node(4), Message::Purge(again))]);
     }
@@ -262,7 +266,7 @@ mod tests {
         );
         assert_eq!(out.pop(), None);
         let ask = |key: Key, url: &str, age: u64| {
-            own.is_purged(at(70_000), &[Key([1; 16]), key], url, Duration::from_secs(age))
+            own.purge_cause(at(70_000), &[Key([1; 16]), key], url, Duration::from_secs(age))
         };
         assert_eq!(ask(KEY, "http://example.org/b", 10), Some(PurgeCause::Gone));
         assert_eq!(ask(KEY, "http://example.org/b", 9), None);
@@ -282,28 +286,28 @@ mod tests {
         for id in 0..10_000 {
             let mut key = [0; 16];
             key[..8].copy_from_slice(&u64::to_le_bytes(id));
-            own.handle_order(
+            own.handle_received_purge(
                 at(id),
                 node(2),
                 message(id, 0, PurgeTarget::Keys(BoundedVec::truncated([Key(key)]))),
                 &mut out,
             );
         }
-        assert_eq!((own.orders.len(), own.applying.len()), (ORDERS_MAX, APPLYING_MAX));
+        assert_eq!((own.orders.len(), own.applying.len()), (REMEMBERED_PURGES_MAX, RUNNING_PURGES_MAX));
         own.applying.clear();
         for id in 10_000..10_100u64 {
             let prefix = alloc::format!("http://example.org/{id}/");
-            own.handle_order(
+            own.handle_received_purge(
                 at(id),
                 node(2),
                 message(id, 0, PurgeTarget::Below(BoundedBytes::truncated(prefix.as_bytes()))),
                 &mut out,
             );
         }
-        assert_eq!((own.orders.len(), own.applying.len()), (ORDERS_MAX, 100));
+        assert_eq!((own.orders.len(), own.applying.len()), (REMEMBERED_PURGES_MAX, 100));
         assert_eq!(
             own.orders.iter().filter(|order| matches!(order.target, PurgeTarget::Below(_))).count(),
-            PREFIXES_MAX
+            REMEMBERED_PREFIX_PURGES_MAX
         );
         // A purge that matches every URL, or that has an impossible age, is ignored.
         for (id, age, target) in [
@@ -311,10 +315,10 @@ mod tests {
             (20_002, 0, PurgeTarget::Below(BoundedBytes::truncated(b""))),
             (20_003, u64::MAX, keys()),
         ] {
-            own.handle_order(at(20_000), node(2), message(id, age, target), &mut out);
+            own.handle_received_purge(at(20_000), node(2), message(id, age, target), &mut out);
             assert!(own.orders.iter().all(|order| order.id != id));
         }
-        own.expire(at(20_000) + RETENTION);
+        own.expire(at(20_000) + PURGE_RETENTION);
         assert!(own.orders.is_empty());
     }
 }

@@ -18,7 +18,7 @@ impl Random {
     }
 
     /// Returns a number below `bound`, or zero if `bound` is zero.
-    pub(crate) const fn below(&mut self, bound: usize) -> usize {
+    pub(crate) const fn next_below(&mut self, bound: usize) -> usize {
         ((self.next() as u128 * bound as u128) >> 64) as usize
     }
 
@@ -28,11 +28,11 @@ impl Random {
     }
 
     /// Returns up to `count` distinct elements of `from`, in random order.
-    pub(crate) fn pick<T: Copy>(&mut self, from: &[T], count: usize) -> alloc::vec::Vec<T> {
+    pub(crate) fn choose_distinct<T: Copy>(&mut self, from: &[T], count: usize) -> alloc::vec::Vec<T> {
         let mut pool = from.to_vec();
         let count = count.min(pool.len());
         for place in 0..count {
-            let other = place + self.below(pool.len() - place);
+            let other = place + self.next_below(pool.len() - place);
             pool.swap(place, other);
         }
         pool.truncate(count);
@@ -83,11 +83,11 @@ mod tests {
         let mut random = Random::seeded(7);
         let from: alloc::vec::Vec<u32> = (0..20).collect();
         for count in 0..25 {
-            let mut picked = random.pick(&from, count);
+            let mut picked = random.choose_distinct(&from, count);
             picked.sort_unstable();
             picked.dedup();
             assert_eq!(picked.len(), count.min(20));
         }
-        assert_eq!(random.below(0), 0);
+        assert_eq!(random.next_below(0), 0);
     }
 }

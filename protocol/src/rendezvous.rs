@@ -1,16 +1,17 @@
-//! Chooses the coordinator of a key by rendezvous (highest random weight) hashing over the live members.
+//! Chooses the coordinator of a key, which is the node that grants the key's download leases. The choice is made by
+//! rendezvous (highest random weight) hashing over the live members.
 //!
-//! Every node computes the same result without communication. When a member joins or leaves, only the keys that it
-//! gains or loses change their coordinator.
+//! Every node computes the same result without communication. When a member joins or leaves, the coordinator changes
+//! only for the keys that this member takes over or gives up.
 
-use crate::identity::{Key, NodeId, affinity};
+use crate::identity::{Key, NodeId, rendezvous_hash};
 
 /// Returns the coordinator for `key` among `members`, and the deputy that takes over if the coordinator is gone. Either
 /// is `None` if there are too few members.
 pub fn coordinator_and_deputy(key: Key, members: impl IntoIterator<Item = NodeId>) -> (Option<NodeId>, Option<NodeId>) {
     let (mut first, mut second) = (None, None);
     for member in members {
-        let entry = Some((affinity(member, key), member));
+        let entry = Some((rendezvous_hash(member, key), member));
         if entry > first {
             second = first;
             first = entry;
@@ -21,7 +22,7 @@ pub fn coordinator_and_deputy(key: Key, members: impl IntoIterator<Item = NodeId
     (first.map(|(_, node)| node), second.map(|(_, node)| node))
 }
 
-/// Returns the coordinator for `key` among `members`.
+/// Returns the node among `members` that coordinates `key`, for example by granting its download leases.
 pub fn coordinator(key: Key, members: impl IntoIterator<Item = NodeId>) -> Option<NodeId> {
     coordinator_and_deputy(key, members).0
 }

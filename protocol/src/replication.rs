@@ -1,58 +1,61 @@
-//! Replicates popular objects. Nodes report demand to each key's coordinator, which decides for the whole site and
-//! places copies on nodes with free disk space and low load.
+//! Replicates popular objects. Nodes report their request counts (the demand) to the node that coordinates each key.
+//! That coordinator decides for the whole site, and places copies on nodes with free disk space and low load.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::time::Duration;
 
 use crate::identity::{Key, NodeId};
-use crate::message::{DEMANDS_MAX, Demand, Message};
+use crate::message::{Demand, Message, REQUEST_COUNTS_PER_MESSAGE_MAX};
 use crate::outbox::Outbox;
-use crate::popularity::{HALF_LIFE, Popularity, REQUEST_WEIGHT};
+use crate::popularity::{COUNTER_HALF_LIFE, Popularity, REQUEST_WEIGHT};
 use crate::time::Instant;
 use crate::wire::BoundedVec;
 
-/// Maximum number of keys whose demand a node tracks or reports.
-const KEYS_MAX: usize = 8192;
-/// The interval at which a node reports its request counts to the coordinators.
-const REPORT_INTERVAL: Duration = Duration::from_secs(2);
-/// The decayed request count at which an object gets a second copy. Twenty requests spread over a minute decay to about
-/// fourteen, which is above this threshold.
-const SECOND_COPY_DEMAND: u32 = 12 * REQUEST_WEIGHT;
+/// The maximum number of objects whose request counts a node tracks or reports.
+const COUNTED_OBJECTS_MAX: usize = 8192;
+/// The interval at which a node reports each object's request count to the node that decides on that object's
+/// replication.
+const REQUEST_COUNT_REPORT_INTERVAL: Duration = Duration::from_secs(2);
+/// An object is copied to a second node when its decaying request count reaches this value. Twenty requests spread over
+/// a minute decay to a count of about fourteen, which is enough.
+const SECOND_COPY_REQUESTS_MIN: u32 = 12 * REQUEST_WEIGHT;
 /// Each further copy of an object requires this many times as many requests as the previous copy.
-const STEP: u32 = 10;
-/// If a node has not made a requested copy within this time, the coordinator can request the copy again.
+const REQUEST_FACTOR_PER_COPY: u32 = 10;
+/// If a node that was asked to copy a popular object has not done so within this time, the copy can be requested again.
 const COPY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time for a new copy to appear in its holder's inventory.
-const SETTLE_TIME: Duration = Duration::from_secs(5);
-/// After a node refuses a copy, the coordinator waits this long before it requests the same copy from that node again.
-/// The pause doubles with each further refusal.
-const PAUSE_MIN: Duration = Duration::from_secs(10);
-/// The upper limit of the pause after a refused copy. A refusal is also remembered for this long after its pause has
-/// ended.
-const PAUSE_MAX: Duration = Duration::from_secs(300);
-/// Maximum number of outstanding copy requests per coordinator.
-const OPEN_MAX: usize = 8;
-/// Maximum number of keys that one call of `decide` examines.
-const SCAN_MAX: usize = 512;
+/// After a node has copied a popular object, no further copy of the object is requested for this long, so that the new
+/// copy has time to appear in the node's advertised inventory.
+const COPY_PROPAGATION_DELAY: Duration = Duration::from_secs(5);
+/// After a node refuses to copy an object, it is not asked to copy that object again for this long. The pause doubles
+/// with each further refusal.
+const REFUSED_COPY_PAUSE_MIN: Duration = Duration::from_secs(10);
+/// The longest pause before a node that has refused to copy an object is asked again. A refusal is also remembered for
+/// this long after its pause has ended.
+const REFUSED_COPY_PAUSE_MAX: Duration = Duration::from_secs(300);
+/// The maximum number of unfinished copies of popular objects that one node can have requested.
+const PENDING_COPIES_MAX: usize = 8;
+/// The maximum number of popular objects that are considered for replication in one round.
+const OBJECTS_PER_ROUND_MAX: usize = 512;
 
-/// Tracks local demand, the demand reported to this node as coordinator, and outstanding copy requests.
+/// The state for replicating popular objects: this node's request counts, the request counts that nodes have reported
+/// to this node, and the unfinished copies that this node has requested.
 #[derive(Clone, Debug)]
 pub(crate) struct Replication {
     copies_max: usize,
-    /// The demand from this node's clients.
+    /// How often this node's clients have requested each object.
     local: Popularity<Key>,
-    /// The local demand since the last report, by key.
+    /// For each key, the requests from this node's clients that have not been reported to the key's coordinator yet.
     unreported: BTreeMap<Key, u32>,
-    /// The coordinator that last received a demand report for each key. If the key's coordinator changes, the new
-    /// coordinator gets the total demand instead of the increment.
+    /// For each key, the coordinator to which this node last reported the key's request count. If the key's coordinator
+    /// changes, the new coordinator gets the total count instead of the increment.
     told: BTreeMap<Key, NodeId>,
     report_at: Instant,
     demand: Popularity<Key>,
     /// Outstanding copy requests, with the receiving node and the expiry time.
     open: BTreeMap<Key, (NodeId, Instant)>,
-    /// The copy requests that nodes have recently refused. The map is bounded because at most `OPEN_MAX` copies are
-    /// requested per second.
+    /// The copy requests that nodes have recently refused. The map is bounded because at most `PENDING_COPIES_MAX`
+    /// copies are requested per second.
     refusals: BTreeMap<(Key, NodeId), Refusal>,
 }
 
@@ -63,9 +66,9 @@ struct Refusal {
     until: Instant,
 }
 
-/// A node that could hold a copy.
+/// A node that has or could store a copy of an object.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct CopyTarget {
+pub(crate) struct ReplicationCandidate {
     pub(crate) node: NodeId,
     pub(crate) load: u8,
     pub(crate) free_space: u8,
@@ -78,11 +81,11 @@ impl Replication {
     pub(crate) const fn new(copies_max: usize) -> Self {
         Self {
             copies_max,
-            local: Popularity::new(KEYS_MAX, HALF_LIFE),
+            local: Popularity::new(COUNTED_OBJECTS_MAX, COUNTER_HALF_LIFE),
             unreported: BTreeMap::new(),
             told: BTreeMap::new(),
             report_at: Instant::from_micros(0),
-            demand: Popularity::new(KEYS_MAX, HALF_LIFE),
+            demand: Popularity::new(COUNTED_OBJECTS_MAX, COUNTER_HALF_LIFE),
             open: BTreeMap::new(),
             refusals: BTreeMap::new(),
         }
@@ -92,15 +95,15 @@ impl Replication {
     pub(crate) fn record_requests(&mut self, now: Instant, key: Key, times: u32) {
         let news = times.saturating_mul(REQUEST_WEIGHT);
         self.local.add(now, key, news);
-        self.add_demand(now, key, news);
+        self.add_unreported_requests(now, key, news);
     }
 
-    /// Adds `news` to the unreported demand for `key`, and schedules a report.
-    fn add_demand(&mut self, now: Instant, key: Key, news: u32) {
+    /// Adds `news` to the request count of `key` that has not been reported yet, and schedules a report.
+    fn add_unreported_requests(&mut self, now: Instant, key: Key, news: u32) {
         if self.unreported.is_empty() {
-            self.report_at = now + REPORT_INTERVAL;
+            self.report_at = now + REQUEST_COUNT_REPORT_INTERVAL;
         }
-        if self.unreported.len() < KEYS_MAX || self.unreported.contains_key(&key) {
+        if self.unreported.len() < COUNTED_OBJECTS_MAX || self.unreported.contains_key(&key) {
             let amount = self.unreported.entry(key).or_default();
             *amount = amount.saturating_add(news);
         }
@@ -110,8 +113,8 @@ impl Replication {
         &self.local
     }
 
-    /// Adds the demand that a peer reports.
-    pub(crate) fn handle_demands(&mut self, now: Instant, demands: &[Demand]) {
+    /// Adds the request counts that a peer has reported to the site-wide counts.
+    pub(crate) fn add_reported_requests(&mut self, now: Instant, demands: &[Demand]) {
         for demand in demands {
             // Cap the amount, because no node plausibly serves over 100,000 requests for one key between two reports.
             self.demand.add(now, demand.key, demand.amount.min(100_000 * REQUEST_WEIGHT));
@@ -122,8 +125,8 @@ impl Replication {
         (!self.unreported.is_empty()).then_some(self.report_at)
     }
 
-    /// Sends the unreported demand to the coordinators if a report is due.
-    pub(crate) fn report(
+    /// Sends each key's unreported request count to the node that coordinates the key, if a report is due.
+    pub(crate) fn report_request_counts(
         &mut self,
         now: Instant,
         own: NodeId,
@@ -140,16 +143,16 @@ impl Replication {
             let amount = if before == Some(coordinator) { news } else { self.local.amount(now, &key).max(news) };
             reports.entry(coordinator).or_default().push(Demand { key, amount });
         }
-        if self.told.len() > KEYS_MAX {
+        if self.told.len() > COUNTED_OBJECTS_MAX {
             let local = &self.local;
             self.told.retain(|key, _| local.amount(now, key) > REQUEST_WEIGHT);
         }
         for (coordinator, demands) in reports {
             if coordinator == own {
-                self.handle_demands(now, &demands);
+                self.add_reported_requests(now, &demands);
                 continue;
             }
-            for some in demands.chunks(DEMANDS_MAX) {
+            for some in demands.chunks(REQUEST_COUNTS_PER_MESSAGE_MAX) {
                 out.send(coordinator, Message::Demands(BoundedVec::truncated(some.iter().copied())));
             }
         }
@@ -157,18 +160,18 @@ impl Replication {
 
     /// Decides which popular keys that this node coordinates need another copy. Call this once a second. Returns the
     /// receiving node, key and source node of each copy.
-    pub(crate) fn decide(
+    pub(crate) fn plan_copies(
         &mut self,
         now: Instant,
         own: NodeId,
         is_coordinator: impl Fn(Key) -> bool,
-        places: impl Fn(Key) -> Vec<CopyTarget>,
+        places: impl Fn(Key) -> Vec<ReplicationCandidate>,
     ) -> Vec<(NodeId, Key, NodeId)> {
         self.open.retain(|_, (_, until)| now < *until);
-        self.refusals.retain(|_, refusal| now < refusal.until + PAUSE_MAX);
+        self.refusals.retain(|_, refusal| now < refusal.until + REFUSED_COPY_PAUSE_MAX);
         let mut copies = Vec::new();
-        for (key, demand) in self.demand.most_requested(now, SCAN_MAX) {
-            if demand < SECOND_COPY_DEMAND || self.open.len() >= OPEN_MAX {
+        for (key, demand) in self.demand.most_requested(now, OBJECTS_PER_ROUND_MAX) {
+            if demand < SECOND_COPY_REQUESTS_MIN || self.open.len() >= PENDING_COPIES_MAX {
                 break;
             }
             if self.open.contains_key(&key) || !is_coordinator(key) {
@@ -178,7 +181,7 @@ impl Replication {
             for place in &mut places {
                 place.takes &= self.refusals.get(&(key, place.node)).is_none_or(|refusal| refusal.until <= now);
             }
-            if let Some((to, from)) = choose_copy_route(&places, self.target_copies(demand)) {
+            if let Some((to, from)) = choose_copy_receiver_and_source(&places, self.desired_copy_count(demand)) {
                 self.open.insert(key, (to, now + COPY_TIMEOUT));
                 copies.push((to, key, from));
             }
@@ -192,17 +195,18 @@ impl Replication {
         let Some((_, until)) = self.open.get_mut(&key).filter(|(to, _)| *to == from) else { return };
         let earlier = self.refusals.remove(&(key, from));
         if done {
-            *until = now + SETTLE_TIME;
+            *until = now + COPY_PROPAGATION_DELAY;
         } else {
             self.open.remove(&key);
-            let pause = earlier.map_or(PAUSE_MIN, |refusal| (refusal.pause * 2).min(PAUSE_MAX));
+            let pause =
+                earlier.map_or(REFUSED_COPY_PAUSE_MIN, |refusal| (refusal.pause * 2).min(REFUSED_COPY_PAUSE_MAX));
             self.refusals.insert((key, from), Refusal { pause, until: now + pause });
         }
     }
 
-    /// Handles the departure of `node`: drops its outstanding copies, and queues the demand that it coordinated for the
-    /// next coordinator.
-    pub(crate) fn member_gone(&mut self, now: Instant, node: NodeId) {
+    /// Handles the departure of `node` from the site. The unfinished copies that were requested from it are dropped.
+    /// Request counts that were reported to it are queued again, so that they reach the new coordinators of their keys.
+    pub(crate) fn remove_departed_member(&mut self, now: Instant, node: NodeId) {
         self.open.retain(|_, (to, _)| *to != node);
         self.refusals.retain(|(_, refuser), _| *refuser != node);
         let untold: Vec<Key> =
@@ -210,17 +214,17 @@ impl Replication {
         for key in untold {
             self.told.remove(&key);
             if self.local.amount(now, &key) > 0 {
-                self.add_demand(now, key, 0);
+                self.add_unreported_requests(now, key, 0);
             }
         }
     }
 
-    fn target_copies(&self, demand: u32) -> usize {
+    fn desired_copy_count(&self, demand: u32) -> usize {
         let mut wanted = 1;
-        let mut bar = SECOND_COPY_DEMAND;
+        let mut bar = SECOND_COPY_REQUESTS_MIN;
         while wanted < self.copies_max && demand >= bar {
             wanted += 1;
-            bar = bar.saturating_mul(STEP);
+            bar = bar.saturating_mul(REQUEST_FACTOR_PER_COPY);
         }
         wanted
     }
@@ -228,7 +232,10 @@ impl Replication {
 
 /// Returns the receiver and the source for a new copy of an object that has fewer than `wanted` copies. The receiver
 /// has the most free space, and the source has the lowest load.
-pub(crate) fn choose_copy_route(places: &[CopyTarget], wanted: usize) -> Option<(NodeId, NodeId)> {
+pub(crate) fn choose_copy_receiver_and_source(
+    places: &[ReplicationCandidate],
+    wanted: usize,
+) -> Option<(NodeId, NodeId)> {
     let holders = places.iter().filter(|place| place.holds);
     if holders.clone().count() >= wanted {
         return None;
@@ -250,8 +257,8 @@ mod tests {
         NodeId([number; 16])
     }
 
-    fn place(number: u8, load: u8, free_space: u8, holds: bool) -> CopyTarget {
-        CopyTarget { node: node(number), load, free_space, holds, takes: true }
+    fn place(number: u8, load: u8, free_space: u8, holds: bool) -> ReplicationCandidate {
+        ReplicationCandidate { node: node(number), load, free_space, holds, takes: true }
     }
 
     fn at(millis: u64) -> Instant {
@@ -267,11 +274,11 @@ mod tests {
             place(4, 50, 200, false),
             place(5, 20, 210, false),
         ];
-        assert_eq!(choose_copy_route(&places, 3), Some((node(5), node(2))));
-        assert_eq!(choose_copy_route(&places, 2), None);
-        assert_eq!(choose_copy_route(&places[2..], 2), None, "no node has the object");
+        assert_eq!(choose_copy_receiver_and_source(&places, 3), Some((node(5), node(2))));
+        assert_eq!(choose_copy_receiver_and_source(&places, 2), None);
+        assert_eq!(choose_copy_receiver_and_source(&places[2..], 2), None, "no node has the object");
         assert_eq!(
-            choose_copy_route(&[place(1, 0, 0, true), place(2, 0, 5, false)], 2),
+            choose_copy_receiver_and_source(&[place(1, 0, 0, true), place(2, 0, 5, false)], 2),
             None,
             "no node has enough free space"
         );
@@ -285,15 +292,20 @@ mod tests {
             for request in 0..requests {
                 let now = at(request * 60_000 / requests);
                 replication.record_requests(now, KEY, 1);
-                replication.report(now + REPORT_INTERVAL, node(1), |_| Some(node(1)), &mut out);
+                replication.report_request_counts(
+                    now + REQUEST_COUNT_REPORT_INTERVAL,
+                    node(1),
+                    |_| Some(node(1)),
+                    &mut out,
+                );
             }
             let places = [place(1, 0, 100, true), place(2, 0, 100, false), place(3, 0, 100, false)];
-            let copies = replication.decide(at(62_000), node(1), |_| true, |_| places.to_vec());
+            let copies = replication.plan_copies(at(62_000), node(1), |_| true, |_| places.to_vec());
             assert_eq!(copies.len(), expected, "{requests} requests");
             // The copy is not requested again while it is outstanding. After a refusal, another node is chosen.
-            assert!(replication.decide(at(63_000), node(1), |_| true, |_| places.to_vec()).is_empty());
+            assert!(replication.plan_copies(at(63_000), node(1), |_| true, |_| places.to_vec()).is_empty());
             replication.handle_copy_finished(at(63_500), node(2), KEY, false);
-            assert_eq!(replication.decide(at(64_000), node(1), |_| true, |_| places.to_vec()).len(), expected);
+            assert_eq!(replication.plan_copies(at(64_000), node(1), |_| true, |_| places.to_vec()).len(), expected);
         }
     }
 
@@ -304,37 +316,37 @@ mod tests {
         let mut requested_at = Vec::new();
         for second in 0..1000 {
             let now = at(second * 1000);
-            replication.handle_demands(now, &[Demand { key: KEY, amount: SECOND_COPY_DEMAND * 2 }]);
-            for (to, key, _) in replication.decide(now, node(1), |_| true, |_| places.to_vec()) {
+            replication.add_reported_requests(now, &[Demand { key: KEY, amount: SECOND_COPY_REQUESTS_MIN * 2 }]);
+            for (to, key, _) in replication.plan_copies(now, node(1), |_| true, |_| places.to_vec()) {
                 requested_at.push(second);
                 replication.handle_copy_finished(now, to, key, false);
             }
         }
         assert_eq!(requested_at, [0, 10, 30, 70, 150, 310, 610, 910]);
-        replication.decide(at(2_000_000), node(1), |_| false, |_| Vec::new());
+        replication.plan_copies(at(2_000_000), node(1), |_| false, |_| Vec::new());
         assert!(replication.refusals.is_empty());
     }
 
     #[test]
-    fn new_coordinator_receives_total_demand() {
+    fn new_coordinator_receives_the_total_request_count() {
         let (mut replication, mut out) = (Replication::new(3), Outbox::default());
         (0..10).for_each(|_| replication.record_requests(at(0), KEY, 1));
-        replication.report(at(2000), node(1), |_| Some(node(2)), &mut out);
+        replication.report_request_counts(at(2000), node(1), |_| Some(node(2)), &mut out);
         replication.record_requests(at(2000), KEY, 1);
-        replication.report(at(4000), node(1), |_| Some(node(3)), &mut out);
+        replication.report_request_counts(at(4000), node(1), |_| Some(node(3)), &mut out);
         assert_eq!(demands(&mut out), [(node(2), 10), (node(3), 10)]);
     }
 
     #[test]
-    fn demand_is_reported_again_when_coordinator_leaves() {
+    fn request_counts_are_reported_again_when_the_coordinator_leaves() {
         let (mut replication, mut out) = (Replication::new(3), Outbox::default());
         (0..10).for_each(|_| replication.record_requests(at(0), KEY, 1));
-        replication.report(at(2000), node(1), |_| Some(node(2)), &mut out);
+        replication.report_request_counts(at(2000), node(1), |_| Some(node(2)), &mut out);
         assert_eq!(demands(&mut out), [(node(2), 10)]);
-        replication.member_gone(at(2000), node(4));
+        replication.remove_departed_member(at(2000), node(4));
         assert_eq!(replication.deadline(), None, "the departed node had received no report");
-        replication.member_gone(at(2000), node(2));
-        replication.report(replication.deadline().unwrap(), node(1), |_| Some(node(3)), &mut out);
+        replication.remove_departed_member(at(2000), node(2));
+        replication.report_request_counts(replication.deadline().unwrap(), node(1), |_| Some(node(3)), &mut out);
         assert_eq!(demands(&mut out), [(node(3), 9)], "the demand has decayed slightly");
     }
 

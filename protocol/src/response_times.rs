@@ -6,16 +6,17 @@ use core::time::Duration;
 
 use crate::identity::NodeId;
 
-/// The number of round trips that a response may take.
-const ROUND_TRIPS: u32 = 4;
-/// The minimum response time for a peer in another zone. The queue of a slow link can fill faster than the smoothed
-/// round-trip time rises.
-const FAR_RESPONSE_TIME_MIN: Duration = Duration::from_secs(1);
+/// The time allowed for a peer's response, as a multiple of the round-trip time to that peer.
+const ROUND_TRIPS_PER_RESPONSE: u32 = 4;
+/// The minimum time allowed for a response from a peer in another zone. A minimum is needed because the queue of a slow
+/// link can fill faster than the smoothed round-trip time rises.
+const OTHER_ZONE_RESPONSE_TIME_MIN: Duration = Duration::from_secs(1);
 const RESPONSE_TIME_MAX: Duration = Duration::from_secs(10);
-/// No timeout is shorter than this, so shorter response times are not recorded.
-const NEGLIGIBLE: Duration = Duration::from_millis(50);
+/// A peer's response time is recorded only if it exceeds this value. No timeout is shorter than this, so a shorter
+/// response time would have no effect.
+const RECORDED_RESPONSE_TIME_MIN: Duration = Duration::from_millis(50);
 
-/// The response times of the peers that need more time than a peer on a LAN.
+/// The time to allow for a response from each peer that is slower to reach than a peer on a LAN.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ResponseTimes(BTreeMap<NodeId, Duration>);
 
@@ -29,9 +30,9 @@ impl ResponseTimes {
 
     /// Records the smoothed round-trip time to `peer`.
     pub(crate) fn record(&mut self, peer: NodeId, round_trip: Duration, is_far: bool) {
-        let least = if is_far { FAR_RESPONSE_TIME_MIN } else { Duration::ZERO };
-        match round_trip.saturating_mul(ROUND_TRIPS).clamp(least, RESPONSE_TIME_MAX) {
-            time if time > NEGLIGIBLE => self.0.insert(peer, time),
+        let least = if is_far { OTHER_ZONE_RESPONSE_TIME_MIN } else { Duration::ZERO };
+        match round_trip.saturating_mul(ROUND_TRIPS_PER_RESPONSE).clamp(least, RESPONSE_TIME_MAX) {
+            time if time > RECORDED_RESPONSE_TIME_MIN => self.0.insert(peer, time),
             _ => self.0.remove(&peer),
         };
     }
@@ -41,7 +42,7 @@ impl ResponseTimes {
     }
 
     /// Returns the time that a response from `peer` may take, or zero if the usual timeouts are sufficient.
-    pub(crate) fn of(&self, peer: NodeId) -> Duration {
+    pub(crate) fn for_peer(&self, peer: NodeId) -> Duration {
         self.0.get(&peer).copied().unwrap_or_default()
     }
 

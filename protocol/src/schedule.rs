@@ -26,12 +26,12 @@ impl<K: Copy + Ord> Schedule<K> {
     }
 
     /// Returns the earliest due time.
-    pub(crate) fn next(&self) -> Option<Instant> {
+    pub(crate) fn next_due_time(&self) -> Option<Instant> {
         self.order.first().map(|(at, _)| *at)
     }
 
     /// Returns the key with the earliest due time.
-    pub(crate) fn first(&self) -> Option<K> {
+    pub(crate) fn earliest_key(&self) -> Option<K> {
         self.order.first().map(|(_, key)| *key)
     }
 
@@ -40,7 +40,7 @@ impl<K: Copy + Ord> Schedule<K> {
     }
 
     /// Removes and returns the most overdue key, if any key is due.
-    pub(crate) fn pop(&mut self, now: Instant) -> Option<K> {
+    pub(crate) fn pop_due(&mut self, now: Instant) -> Option<K> {
         let (_, key) = self.order.first().copied().filter(|(at, _)| *at <= now)?;
         self.set(key, None);
         Some(key)
@@ -65,11 +65,11 @@ mod tests {
         schedule.set(1, Some(at(35)));
         schedule.set(2, None);
         schedule.set(3, Some(at(30)));
-        assert_eq!(schedule.next(), Some(at(30)));
-        let mut popped = |now| core::iter::from_fn(|| schedule.pop(at(now))).collect::<alloc::vec::Vec<_>>();
+        assert_eq!(schedule.next_due_time(), Some(at(30)));
+        let mut popped = |now| core::iter::from_fn(|| schedule.pop_due(at(now))).collect::<alloc::vec::Vec<_>>();
         assert_eq!(popped(29), []);
         assert_eq!(popped(39), [3, 1]);
         assert_eq!(popped(99), [4]);
-        assert_eq!(schedule.next(), None);
+        assert_eq!(schedule.next_due_time(), None);
     }
 }

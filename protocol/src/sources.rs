@@ -8,7 +8,7 @@
 //! clear which peer is delivering. A request that would deliver many bytes already obtained elsewhere is cancelled and
 //! restarted after them.
 //!
-//! The driver calls [`RangeScheduler::poll`] until it returns `None`, after each event and at
+//! The caller must call [`RangeScheduler::poll`] until it returns `None`, after each event and at
 //! [`RangeScheduler::deadline`].
 
 use alloc::collections::VecDeque;
@@ -21,21 +21,22 @@ use crate::identity::NodeId;
 use crate::time::Instant;
 use crate::transfer::GROUP_BYTES;
 
-/// The maximum number of concurrent requests for one object.
-pub const REQUESTS_MAX: usize = 4;
-/// A request that needs more than this time to finish counts as slow, and another peer takes over part of its range.
-const SLOW_THRESHOLD: Duration = Duration::from_secs(1);
-/// A request is restarted if it would first deliver more than this many unneeded bytes. A restart costs a round trip
-/// and the data in flight.
-const SKIPPED_BYTES: u64 = 4 * GROUP_BYTES;
+/// The maximum number of peers from which one object is downloaded at the same time.
+pub const PARALLEL_RANGE_REQUESTS_MAX: usize = 4;
+/// A range request counts as slow if its estimated remaining time exceeds this value. Another peer then takes over part
+/// of the range.
+const SLOW_REQUEST_REMAINING_TIME: Duration = Duration::from_secs(1);
+/// A range request is restarted at a later offset if it would first deliver more than this many bytes that are no
+/// longer needed. Fewer bytes are not worth a restart, which costs a round trip and the data in flight.
+const UNNEEDED_BYTES_MAX: u64 = 4 * GROUP_BYTES;
 /// The window over which a peer's transfer rate is measured.
-const RATE_WINDOW: Duration = Duration::from_millis(250);
+const RATE_MEASUREMENT_WINDOW: Duration = Duration::from_millis(250);
 
 /// Identifies a request within one [`RangeScheduler`]. Later requests have higher IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RequestId(u32);
 
-/// The next step for the driver.
+/// The next step that the caller must take to download an object from its peers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Request a byte range from a peer, and report its progress under the ID `request`.
@@ -44,7 +45,8 @@ pub enum Action {
         request: RequestId,
         /// The peer to read from.
         peer: NodeId,
-        /// The byte range. Its bounds are group boundaries, except at the start and the end of the wanted data.
+        /// The byte range to request. Its bounds are multiples of 64 KiB, the unit of verification, except at the start
+        /// and the end of the wanted data.
         bytes: Range<u64>,
     },
     /// Cancel a request, because its remaining bytes are not needed or come from another peer.
@@ -54,7 +56,7 @@ pub enum Action {
 /// The state machine that assigns the missing byte ranges of one object to peers.
 #[derive(Clone, Debug)]
 pub struct RangeScheduler {
-    /// The missing ranges, ascending and disjoint.
+    /// The byte ranges of the object that have not arrived yet, ascending and disjoint.
     missing: Vec<Range<u64>>,
     /// The peers without a running request, best first.
     idle: VecDeque<Source>,
@@ -71,8 +73,8 @@ struct Request {
     source: Source,
     /// The range that the peer still has to deliver.
     remaining_range: Range<u64>,
-    /// The end of the range originally requested. It exceeds `remaining_range.end` if another peer has taken over the
-    /// tail.
+    /// The end of the byte range that was originally requested. It exceeds `remaining_range.end` if another peer has
+    /// taken over the last part of the range.
     requested_end: u64,
     heard_at: Instant,
     measured_at: Instant,
@@ -96,19 +98,21 @@ impl RangeScheduler {
         }
     }
 
-    /// Returns the missing ranges, ascending and disjoint.
-    pub fn missing(&self) -> &[Range<u64>] {
+    /// Returns the byte ranges of the object that have not arrived yet, ascending and disjoint.
+    pub fn missing_ranges(&self) -> &[Range<u64>] {
         &self.missing
     }
 
     /// Returns whether bytes are missing and no peer is left, so that the rest must come from another source.
-    pub fn is_exhausted(&self) -> bool {
+    pub fn has_run_out_of_peers(&self) -> bool {
         !self.missing.is_empty() && self.requests.is_empty() && self.idle.is_empty()
     }
 
     /// Returns whether a request is slow and no idle peer is available to take over part of it.
-    pub fn is_short_of_peers(&self) -> bool {
-        self.idle.is_empty() && self.requests.len() < REQUESTS_MAX && self.requests.iter().any(Request::is_slow)
+    pub fn needs_more_peers(&self) -> bool {
+        self.idle.is_empty()
+            && self.requests.len() < PARALLEL_RANGE_REQUESTS_MAX
+            && self.requests.iter().any(Request::is_slow)
     }
 
     /// Adds a peer as the least preferred source. Does nothing if the peer is already a source.
@@ -127,9 +131,10 @@ impl RangeScheduler {
         one.remaining_range.start = one.remaining_range.start.max(bytes.end);
         one.heard_at = now;
         one.measured += bytes.end - bytes.start;
-        one.measure(now);
-        // Of two overlapping requests, keep only one. The newer request is kept as soon as it delivers data; the older
-        // request is kept only if it is fast again.
+        one.update_rate(now);
+        // If another request overlaps the request that has just delivered data, keep only one of the two. If the newer
+        // request delivered, cancel the older request. If the older request delivered, cancel the newer request only if
+        // the older request is no longer slow.
         let (left, is_slow) = (one.remaining_range.clone(), one.is_slow());
         self.end_requests(|each| {
             each.id != request && overlap(&each.remaining_range, &left) && (each.id < request || !is_slow)
@@ -137,7 +142,7 @@ impl RangeScheduler {
     }
 
     /// Records that `bytes` have come, or will come, from another source, so that they are not requested from a peer.
-    pub fn covered_elsewhere(&mut self, bytes: &Range<u64>) {
+    pub fn exclude_range(&mut self, bytes: &Range<u64>) {
         subtract(&mut self.missing, bytes);
     }
 
@@ -146,18 +151,18 @@ impl RangeScheduler {
         self.requests.retain(|each| each.id != request);
     }
 
-    /// Returns the next action for the driver, if any.
+    /// Returns the next range request to send or to cancel, if any.
     pub fn poll(&mut self, now: Instant) -> Option<Action> {
-        self.requests.iter_mut().for_each(|request| request.measure(now));
+        self.requests.iter_mut().for_each(|request| request.update_rate(now));
         self.end_finished_requests();
         if let Some(request) = self.cancelled.pop() {
             return Some(Action::Cancel(request));
         }
-        if self.missing.is_empty() || self.idle.is_empty() || self.requests.len() >= REQUESTS_MAX {
+        if self.missing.is_empty() || self.idle.is_empty() || self.requests.len() >= PARALLEL_RANGE_REQUESTS_MAX {
             return None;
         }
         let sending = self.requests.iter().filter(|request| !request.has_stalled(now)).count();
-        let nothing_unasked = self.first_unrequested(now).is_none();
+        let nothing_unasked = self.first_unrequested_range(now).is_none();
         if nothing_unasked || sending >= self.concurrency {
             let slowest = self.slowest_request(now)?;
             self.concurrency = self.concurrency.max(sending + 1);
@@ -165,7 +170,7 @@ impl RangeScheduler {
                 self.requests[slowest].split_off_half(now);
             }
         }
-        let bytes = self.first_unrequested(now)?;
+        let bytes = self.first_unrequested_range(now)?;
         let source = self.idle.pop_front()?;
         let request = Request::new(RequestId(self.next), source, bytes.clone(), now);
         self.next += 1;
@@ -176,19 +181,19 @@ impl RangeScheduler {
 
     /// Returns when to poll again if no event occurs earlier.
     pub fn deadline(&self, now: Instant) -> Option<Instant> {
-        if self.idle.is_empty() || self.requests.len() >= REQUESTS_MAX {
+        if self.idle.is_empty() || self.requests.len() >= PARALLEL_RANGE_REQUESTS_MAX {
             return None;
         }
         let silent = |request: &Request| request.heard_at + request.source.hedge_after;
         let sending = self.requests.iter().filter(|request| !request.has_stalled(now));
-        sending.map(|request| silent(request).min(request.measured_at + RATE_WINDOW)).min()
+        sending.map(|request| silent(request).min(request.measured_at + RATE_MEASUREMENT_WINDOW)).min()
     }
 
     /// Ends the requests that are complete or would not deliver any missing bytes soon.
     fn end_finished_requests(&mut self) {
         let missing = core::mem::take(&mut self.missing);
         let is_next = |range: &Range<u64>, left: &Range<u64>| {
-            overlap(range, left) && range.start.saturating_sub(left.start) <= SKIPPED_BYTES
+            overlap(range, left) && range.start.saturating_sub(left.start) <= UNNEEDED_BYTES_MAX
         };
         self.end_requests(|each| !missing.iter().any(|range| is_next(range, &each.remaining_range)));
         self.missing = missing;
@@ -213,7 +218,7 @@ impl RangeScheduler {
     }
 
     /// Returns the first missing range that no active request covers. Stalled requests do not count.
-    fn first_unrequested(&self, now: Instant) -> Option<Range<u64>> {
+    fn first_unrequested_range(&self, now: Instant) -> Option<Range<u64>> {
         let sending =
             || self.requests.iter().filter(|request| !request.has_stalled(now)).map(|request| &request.remaining_range);
         self.missing.iter().find_map(|gap| {
@@ -230,7 +235,7 @@ impl RangeScheduler {
     /// Returns the index of the slow request with the most time remaining, among those that can be split.
     fn slowest_request(&self, now: Instant) -> Option<usize> {
         let helped = |request: &&Request| request.is_slow() && request.can_be_split() && !request.has_stalled(now);
-        let slowest = self.requests.iter().filter(helped).max_by_key(|request| request.remaining())?.id;
+        let slowest = self.requests.iter().filter(helped).max_by_key(|request| request.estimated_remaining_time())?.id;
         self.requests.iter().position(|request| request.id == slowest)
     }
 }
@@ -250,9 +255,9 @@ impl Request {
         }
     }
 
-    fn measure(&mut self, now: Instant) {
+    fn update_rate(&mut self, now: Instant) {
         let took = now.since(self.measured_at);
-        if took >= RATE_WINDOW {
+        if took >= RATE_MEASUREMENT_WINDOW {
             let rate = u128::from(self.measured) * 1_000_000 / took.as_micros();
             self.rate = Some(u64::try_from(rate).unwrap_or(u64::MAX));
             (self.measured_at, self.measured) = (now, 0);
@@ -268,22 +273,22 @@ impl Request {
     }
 
     /// Returns the estimated time to the last byte, or `None` if the rate has not been measured yet.
-    fn remaining(&self) -> Option<Duration> {
+    fn estimated_remaining_time(&self) -> Option<Duration> {
         let left = u128::from(self.remaining_range.end.saturating_sub(self.remaining_range.start)) * 1000;
         let millis = left / u128::from(self.rate?.max(1));
         Some(Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX)))
     }
 
     fn is_slow(&self) -> bool {
-        self.remaining().is_some_and(|remaining| remaining > SLOW_THRESHOLD)
+        self.estimated_remaining_time().is_some_and(|remaining| remaining > SLOW_REQUEST_REMAINING_TIME)
     }
 
     const fn can_be_split(&self) -> bool {
         self.remaining_range.end.saturating_sub(self.remaining_range.start) > 2 * GROUP_BYTES
     }
 
-    /// Returns whether the request is silent, or is slow and too short to split. The same bytes should then be
-    /// requested from another peer.
+    /// Returns whether the peer has sent nothing for too long, or is slow and has too few bytes left to split the
+    /// range. The same bytes should then be requested from another peer.
     fn has_stalled(&self, now: Instant) -> bool {
         now.since(self.heard_at) >= self.source.hedge_after || (self.is_slow() && !self.can_be_split())
     }

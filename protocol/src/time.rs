@@ -1,9 +1,9 @@
-//! The state machine's monotonic time, which the driver supplies.
+//! The monotonic time of the protocol state machine, which its caller supplies.
 
 use core::ops::Add;
 use core::time::Duration;
 
-/// A point on the node's monotonic clock, in microseconds since an origin that the driver chooses.
+/// A point on the node's monotonic clock, in microseconds since an origin that the state machine's caller chooses.
 ///
 /// Instants from different nodes are never compared.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -22,7 +22,7 @@ pub enum BadToken {
     CheckSum,
 }
 
-const PREFIX: &str = "im1";
+const TOKEN_PREFIX: &str = "im1";
 const SECRET_LEN: usize = 20;
 const CHECKSUM_LEN: usize = 5;
 /// Base32 encodes 5 bytes as 8 characters, so 25 bytes take 40 characters and need no padding.
@@ -43,10 +43,10 @@ impl Token {
     /// See [`BadToken`].
     pub fn parse(text: &str) -> Result<Self, BadToken> {
         let text = text.trim();
-        let (Some(prefix), Some(rest)) = (text.get(..PREFIX.len()), text.get(PREFIX.len()..)) else {
+        let (Some(prefix), Some(rest)) = (text.get(..TOKEN_PREFIX.len()), text.get(TOKEN_PREFIX.len()..)) else {
             return Err(BadToken::Prefix);
         };
-        if !prefix.eq_ignore_ascii_case(PREFIX) {
+        if !prefix.eq_ignore_ascii_case(TOKEN_PREFIX) {
             return Err(BadToken::Prefix);
         }
         if rest.len() != ENCODED_LEN {
@@ -65,8 +65,8 @@ impl Token {
         let mut bytes = [0; SECRET_LEN + CHECKSUM_LEN];
         bytes[..SECRET_LEN].copy_from_slice(&self.0);
         bytes[SECRET_LEN..].copy_from_slice(&self.checksum());
-        let mut text = String::with_capacity(PREFIX.len() + ENCODED_LEN);
-        text.push_str(PREFIX);
+        let mut text = String::with_capacity(TOKEN_PREFIX.len() + ENCODED_LEN);
+        text.push_str(TOKEN_PREFIX);
         for five in bytes.chunks_exact(5) {
             let word = five.iter().fold(0u64, |word, byte| word << 8 | u64::from(*byte));
             for place in (0..8).rev() {
@@ -76,12 +76,13 @@ impl Token {
         text
     }
 
-    /// Returns the seed for the Ed25519 key of the site's certificate authority. It is as secret as the token.
+    /// Returns the seed for the Ed25519 key of the site's certificate authority. The seed is as secret as the token.
     pub fn authority_seed(&self) -> [u8; 32] {
         blake3::derive_key("imirror 2026 site authority Ed25519 seed", &self.0)
     }
 
-    /// Returns the seed for the Ed25519 key that clients pin. It is secret, but does not reveal the token.
+    /// Returns the seed for the Ed25519 key that signs the site's node list. Clients pin the matching public key. The
+    /// seed is secret, but does not reveal the token.
     pub fn site_key_seed(&self) -> [u8; 32] {
         blake3::derive_key("imirror 2026 site key for clients Ed25519 seed", &self.0)
     }
@@ -136,9 +137,9 @@ impl fmt::Display for SiteId {
 impl fmt::Display for BadToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Prefix => "a site token begins with im1",
+            Self::Prefix => "a site token must begin with im1",
             Self::Length => "a site token has 43 characters, but this one is shorter or longer",
-            Self::Character => "a site token consists of letters and the digits 2 to 7",
+            Self::Character => "after im1, a site token can contain only letters and the digits 2 to 7",
             Self::CheckSum => "the checksum of the site token is wrong: a character was mistyped",
         })
     }

@@ -4,8 +4,8 @@
 //! requested, nothing follows.
 //!
 //! [`ResponseFrame::Finished`] is followed by unframed data: the list of BLAKE3 chaining values, if requested, and then
-//! the whole groups that cover the spans, in ascending order (see [`groups_of`]). If the stream ends early, the
-//! transfer was interrupted.
+//! the whole groups (blocks of 64 KiB) that cover the requested byte ranges, in ascending order. If the stream ends
+//! early, the transfer was interrupted.
 //!
 //! [`ResponseFrame::Partial`] is followed by [`ResponseFrame::Piece`] frames for the first span as the bytes arrive,
 //! and finally by [`ResponseFrame::Complete`] or [`ResponseFrame::Interrupted`]. An empty piece means that the peer is
@@ -20,14 +20,18 @@ use core::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use crate::identity::Key;
-use crate::wire::{Appended, BODY_MAX, BoundedBytes, BoundedVec, WireError, encode_frame, frame_head, split_frame};
+use crate::wire::{
+    Appended, BODY_MAX, BoundedBytes, BoundedVec, WireError, encode_frame, encode_frame_header, split_frame,
+};
 
-/// The size in bytes of a group, the smallest unit that can be verified independently. A group is 64 BLAKE3 chunks.
+/// The size in bytes of a group, which is the smallest block of an object that can be verified on its own. A group is
+/// 64 BLAKE3 chunks.
 pub const GROUP_BYTES: u64 = 64 * 1024;
-/// The maximum size of a transferred object, in bytes. Its list of chaining values takes 32 MiB.
-pub const OBJECT_MAX: u64 = 64 << 30;
-/// The maximum number of spans in one request.
-pub const SPANS_MAX: usize = 16;
+/// The maximum size of an object that nodes transfer to each other, in bytes. The list of block hashes (BLAKE3 chaining
+/// values) for an object of this size takes 32 MiB.
+pub const OBJECT_BYTES_MAX: u64 = 64 << 30;
+/// The maximum number of byte ranges in one object request.
+pub const RANGES_PER_REQUEST_MAX: usize = 16;
 /// The maximum number of HTTP headers in an object's `Description`.
 pub const HEADERS_MAX: usize = 64;
 /// The maximum length of a header name, in bytes.
@@ -35,19 +39,19 @@ pub const HEADER_NAME_MAX: usize = 128;
 /// The maximum length of a header value, in bytes.
 pub const HEADER_VALUE_MAX: usize = 8 * 1024;
 /// The maximum length of an object's URL, in bytes.
-pub const NAME_MAX: usize = 16 * 1024;
+pub const URL_BYTES_MAX: usize = 16 * 1024;
 /// The maximum length of a repository's digest in bytes, which is enough for SHA-512.
-pub const DIGEST_MAX: usize = 64;
-/// The maximum size of an [`ResponseFrame::Piece`], in bytes.
-pub const PIECE_MAX: usize = BODY_MAX;
+pub const DIGEST_BYTES_MAX: usize = 64;
+/// The maximum number of content bytes in one [`ResponseFrame::Piece`].
+pub const PIECE_BYTES_MAX: usize = BODY_MAX;
 
 /// The frame kind of [`GetRequest`].
-const GET_FRAME: u8 = 1;
+const GET_REQUEST_FRAME_KIND: u8 = 1;
 /// The maximum body size of a `GetRequest`, in bytes. Versions of imirror without zones accept only 1024 bytes, which
-/// is enough for any request without a [`Delegation`].
-const GET_MAX: usize = HEAD_MAX;
-const HEAD_MAX: usize = 48 * 1024;
-const CONTROL_FRAME_MAX: usize = 128;
+/// is enough for any request that does not ask the peer to download the object (a [`Delegation`]).
+const GET_REQUEST_BYTES_MAX: usize = METADATA_FRAME_BYTES_MAX;
+const METADATA_FRAME_BYTES_MAX: usize = 48 * 1024;
+const CONTROL_FRAME_BYTES_MAX: usize = 128;
 
 /// A request for an object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,27 +63,29 @@ pub struct GetRequest {
     pub known_object: Option<[u8; 32]>,
     /// Whether to send the content or only the metadata.
     pub want: RequestedPart,
-    /// Whether to send the list of BLAKE3 chaining values before the content. A requester that already has the list
-    /// sets this to false.
+    /// Whether to send the list of hashes that verify each 64 KiB block (BLAKE3 chaining values) before the content. A
+    /// requester that already has the list sets this to false.
     pub needs_group_list: bool,
     /// The requested byte ranges. An empty list requests the whole object.
-    pub spans: BoundedVec<Span, SPANS_MAX>,
-    /// If set, the peer downloads the object unless the object is in its cache. This is sent only to nodes that support
-    /// zones.
+    pub spans: BoundedVec<Span, RANGES_PER_REQUEST_MAX>,
+    /// If set, the peer downloads the object on the requester's behalf unless the object is in the peer's cache. This
+    /// field is sent only to nodes whose version supports zones.
     pub delegation: Appended<Option<Delegation>>,
 }
 
 /// What a node needs to know to download an object on behalf of another zone.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delegation {
-    /// The object's URL, class and expected digest, with the headers for the request to upstream. The status is 200.
+    /// The object's URL, content class and expected digest, and the headers for the request to upstream. The `status`
+    /// field is always 200 here.
     pub description: Description,
     /// The URL at which the requester would download the object.
-    pub source: BoundedBytes<NAME_MAX>,
+    pub source: BoundedBytes<URL_BYTES_MAX>,
     /// The expected length in bytes.
     pub size: Option<u64>,
-    /// Whether the peer must go straight to upstream. The requester sets this when its own uplink has failed. The
-    /// requester may hold the site's lease, so the peer must not wait for that lease.
+    /// Whether the peer must download straight from upstream, without requesting a download lease. The requester sets
+    /// this when its own uplink has failed. The requester may hold the site-wide lease itself, so the peer must not
+    /// wait for that lease.
     pub is_direct: bool,
 }
 
@@ -108,13 +114,14 @@ pub struct Description {
     pub status: u16,
     /// The response headers that are cached with the object.
     pub headers: BoundedVec<HttpHeader, HEADERS_MAX>,
-    /// The numeric code of the content class that the serving node assigned to the object.
+    /// The numeric code of the object's content class, such as package or mutable metadata, as determined by the
+    /// serving node.
     pub class: u8,
     /// A digest that the content was or will be checked against.
     pub digest: Option<Digest>,
-    /// The URL from which the key was derived. A node that replicates the object has no client request to take the URL
-    /// from.
-    pub name: BoundedBytes<NAME_MAX>,
+    /// The URL from which the object's key was derived. The URL is included because a node that replicates the object
+    /// has no client request to take it from.
+    pub name: BoundedBytes<URL_BYTES_MAX>,
 }
 
 /// An HTTP header.
@@ -132,7 +139,7 @@ pub struct Digest {
     /// The numeric code of the hash algorithm.
     pub algorithm: u8,
     /// The raw bytes of the digest.
-    pub bytes: BoundedBytes<DIGEST_MAX>,
+    pub bytes: BoundedBytes<DIGEST_BYTES_MAX>,
 }
 
 /// The metadata of a complete object.
@@ -142,7 +149,7 @@ pub struct FinishedObject {
     pub description: Description,
     /// The BLAKE3 hash of the content.
     pub object: [u8; 32],
-    /// The content length in bytes, at most [`OBJECT_MAX`].
+    /// The content length in bytes, at most [`OBJECT_BYTES_MAX`].
     pub size: u64,
     /// The time since the object was cached, in milliseconds.
     pub stored_age: u64,
@@ -171,9 +178,10 @@ pub enum ResponseFrame {
     NotHere,
     /// The peer is too busy to serve the request. It may or may not have the object.
     Busy,
-    /// The next bytes of an object that is still being downloaded, at most [`PIECE_MAX`].
+    /// The next bytes of an object that is still being downloaded, at most [`PIECE_BYTES_MAX`].
     Piece(Vec<u8>),
-    /// The whole span has been sent. Includes the object's BLAKE3 hash and length if its download has finished.
+    /// The whole requested byte range has been sent. Includes the object's BLAKE3 hash and length if the peer's
+    /// download has finished.
     Complete(Option<([u8; 32], u64)>),
     /// The peer cannot send the rest of the object that it was downloading.
     Interrupted,
@@ -194,7 +202,7 @@ impl GetRequest {
     /// Encodes this request as a frame.
     pub fn encode(&self) -> Vec<u8> {
         // Encoding fails only for sequences of unknown length, and a request contains none.
-        encode_frame(GET_FRAME, &postcard::to_allocvec(self).unwrap_or_default())
+        encode_frame(GET_REQUEST_FRAME_KIND, &postcard::to_allocvec(self).unwrap_or_default())
     }
 
     /// Decodes the request in a frame. Returns `None` if this version does not know the frame's kind.
@@ -204,11 +212,11 @@ impl GetRequest {
     /// Fails if the bytes are not a valid frame, or if the body is too long or invalid.
     pub fn decode(bytes: &[u8]) -> Result<Option<Self>, WireError> {
         let (kind, body, _) = split_frame(bytes)?;
-        if kind == GET_FRAME { decode_bounded(body, GET_MAX).map(Some) } else { Ok(None) }
+        if kind == GET_REQUEST_FRAME_KIND { decode_bounded(body, GET_REQUEST_BYTES_MAX).map(Some) } else { Ok(None) }
     }
 
     /// The maximum body size of a request, in bytes.
-    pub const BODY_MAX: usize = GET_MAX;
+    pub const BODY_MAX: usize = GET_REQUEST_BYTES_MAX;
 }
 
 impl ResponseFrame {
@@ -219,14 +227,16 @@ impl ResponseFrame {
     /// Returns `WireError::TooLong` if upstream's headers or a piece exceed the size limit.
     pub fn encode(&self) -> Result<Vec<u8>, WireError> {
         let (kind, body, bound) = match self {
-            Self::Finished(finished) => (kind::FINISHED_FRAME, postcard::to_allocvec(finished), HEAD_MAX),
-            Self::Partial(partial) => (kind::PARTIAL_FRAME, postcard::to_allocvec(partial), HEAD_MAX),
-            Self::NotHere => (kind::NOT_HERE_FRAME, Ok(Vec::new()), CONTROL_FRAME_MAX),
-            Self::Busy => (kind::BUSY_FRAME, Ok(Vec::new()), CONTROL_FRAME_MAX),
-            Self::Piece(bytes) if bytes.len() <= PIECE_MAX => return Ok(encode_frame(kind::PIECE_FRAME, bytes)),
+            Self::Finished(finished) => {
+                (kind::FINISHED_FRAME, postcard::to_allocvec(finished), METADATA_FRAME_BYTES_MAX)
+            }
+            Self::Partial(partial) => (kind::PARTIAL_FRAME, postcard::to_allocvec(partial), METADATA_FRAME_BYTES_MAX),
+            Self::NotHere => (kind::NOT_HERE_FRAME, Ok(Vec::new()), CONTROL_FRAME_BYTES_MAX),
+            Self::Busy => (kind::BUSY_FRAME, Ok(Vec::new()), CONTROL_FRAME_BYTES_MAX),
+            Self::Piece(bytes) if bytes.len() <= PIECE_BYTES_MAX => return Ok(encode_frame(kind::PIECE_FRAME, bytes)),
             Self::Piece(_) => return Err(WireError::TooLong),
-            Self::Complete(object) => (kind::COMPLETE_FRAME, postcard::to_allocvec(object), CONTROL_FRAME_MAX),
-            Self::Interrupted => (kind::INTERRUPTED_FRAME, Ok(Vec::new()), CONTROL_FRAME_MAX),
+            Self::Complete(object) => (kind::COMPLETE_FRAME, postcard::to_allocvec(object), CONTROL_FRAME_BYTES_MAX),
+            Self::Interrupted => (kind::INTERRUPTED_FRAME, Ok(Vec::new()), CONTROL_FRAME_BYTES_MAX),
         };
         let body = body.map_err(|_| WireError::BadBody)?;
         if body.len() <= bound { Ok(encode_frame(kind, &body)) } else { Err(WireError::TooLong) }
@@ -241,15 +251,15 @@ impl ResponseFrame {
         let (kind, body, _) = split_frame(bytes)?;
         Ok(Some(match kind {
             kind::FINISHED_FRAME => {
-                let finished: FinishedObject = decode_bounded(body, HEAD_MAX)?;
-                if finished.size > OBJECT_MAX {
+                let finished: FinishedObject = decode_bounded(body, METADATA_FRAME_BYTES_MAX)?;
+                if finished.size > OBJECT_BYTES_MAX {
                     return Err(WireError::TooLong);
                 }
                 Self::Finished(finished)
             }
             kind::PARTIAL_FRAME => {
-                let partial: PartialObjectInfo = decode_bounded(body, HEAD_MAX)?;
-                if partial.total.is_some_and(|total| total > OBJECT_MAX) {
+                let partial: PartialObjectInfo = decode_bounded(body, METADATA_FRAME_BYTES_MAX)?;
+                if partial.total.is_some_and(|total| total > OBJECT_BYTES_MAX) {
                     return Err(WireError::TooLong);
                 }
                 Self::Partial(partial)
@@ -257,21 +267,21 @@ impl ResponseFrame {
             kind::NOT_HERE_FRAME => Self::NotHere,
             kind::BUSY_FRAME => Self::Busy,
             kind::PIECE_FRAME => Self::Piece(body.to_vec()),
-            kind::COMPLETE_FRAME => Self::Complete(decode_bounded(body, CONTROL_FRAME_MAX)?),
+            kind::COMPLETE_FRAME => Self::Complete(decode_bounded(body, CONTROL_FRAME_BYTES_MAX)?),
             kind::INTERRUPTED_FRAME => Self::Interrupted,
             _ => return Ok(None),
         }))
     }
 }
 
-/// Returns the frame header for a piece of `length` bytes (at most [`PIECE_MAX`]), so that a sender can write the data
-/// without copying it.
-pub fn piece_head(length: usize) -> Vec<u8> {
-    frame_head(kind::PIECE_FRAME, length)
+/// Returns the header of a frame with `length` bytes of content (at most [`PIECE_BYTES_MAX`]), so that a sender can
+/// write the content after it without copying.
+pub fn piece_frame_header(length: usize) -> Vec<u8> {
+    encode_frame_header(kind::PIECE_FRAME, length)
 }
 
-/// Returns whether `kind` is the frame kind of a piece. The body of such a frame is raw content.
-pub fn is_piece(kind: u8) -> bool {
+/// Returns whether `kind` is the frame kind of [`ResponseFrame::Piece`], whose body is raw object content.
+pub fn is_piece_frame(kind: u8) -> bool {
     kind == kind::PIECE_FRAME
 }
 
@@ -283,14 +293,14 @@ impl HttpHeader {
     }
 }
 
-/// Returns the number of groups in an object of `size` bytes.
+/// Returns the number of groups (separately verifiable blocks of 64 KiB) in an object of `size` bytes.
 pub const fn group_count(size: u64) -> u64 {
     size.div_ceil(GROUP_BYTES)
 }
 
-/// Returns the indices of the groups that cover `spans` in an object of `size` bytes, as ascending, disjoint ranges. An
-/// empty `spans` selects the whole object.
-pub fn groups_of(spans: &[Span], size: u64) -> Vec<Range<u64>> {
+/// Returns the indices of the groups (blocks of 64 KiB) that cover the byte ranges `spans` in an object of `size`
+/// bytes. The result consists of ascending, disjoint index ranges. An empty `spans` selects the whole object.
+pub fn groups_covering_spans(spans: &[Span], size: u64) -> Vec<Range<u64>> {
     if spans.is_empty() {
         return (size > 0).then(|| 0..group_count(size)).into_iter().collect();
     }

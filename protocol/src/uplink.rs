@@ -1,8 +1,8 @@
 //! Divides the site's upstream bandwidth limit among the nodes that are downloading.
 //!
-//! Each rate-limited node announces when it starts and stops downloading, and every active node takes an equal share of
-//! the limit. The announcement goes directly to all peers, so that a new download does not have to wait for gossip to
-//! get its share.
+//! Each node with a bandwidth limit announces when it starts and stops downloading, and every downloading node takes an
+//! equal share of the limit. The announcement goes directly to all peers, so that a new download does not have to wait
+//! for gossip to get its share.
 
 use alloc::collections::BTreeSet;
 
@@ -14,12 +14,12 @@ use crate::outbox::Outbox;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Uplink {
     is_used: bool,
-    /// The connected peers that are downloading.
+    /// The connected peers that are downloading from upstream.
     others: BTreeSet<NodeId>,
 }
 
 impl Uplink {
-    /// Records whether this node is downloading, and notifies `peers` of a change.
+    /// Records whether this node is downloading from upstream, and notifies `peers` of a change.
     pub(crate) fn set_in_use(&mut self, is_used: bool, peers: impl Iterator<Item = NodeId>, out: &mut Outbox) {
         if is_used != self.is_used {
             self.is_used = is_used;
@@ -27,29 +27,29 @@ impl Uplink {
         }
     }
 
-    /// Tells a newly connected peer that this node is downloading, if it is. By default, a peer assumes that this node
-    /// is not downloading.
-    pub(crate) fn peer_connected(&self, peer: NodeId, out: &mut Outbox) {
+    /// If this node is downloading from upstream, tells a newly connected peer so. Without this message, the peer
+    /// assumes that this node is not downloading.
+    pub(crate) fn announce_to_new_peer(&self, peer: NodeId, out: &mut Outbox) {
         if self.is_used {
             out.send(peer, Message::UsesUplink(true));
         }
     }
 
-    /// Records whether a peer is downloading.
-    pub(crate) fn handle_report(&mut self, from: NodeId, is_used: bool) {
+    /// Records whether a peer is downloading from upstream.
+    pub(crate) fn record_peer_usage(&mut self, from: NodeId, is_used: bool) {
         match is_used {
             true => drop(self.others.insert(from)),
             false => drop(self.others.remove(&from)),
         }
     }
 
-    /// Stops counting a peer that has disconnected.
+    /// Stops counting a disconnected peer among the nodes that share the upstream bandwidth limit.
     pub(crate) fn peer_disconnected(&mut self, peer: NodeId) {
         self.others.remove(&peer);
     }
 
     /// Returns the number of nodes that share the uplink. This node is always counted.
-    pub(crate) fn users(&self) -> usize {
+    pub(crate) fn sharing_node_count(&self) -> usize {
         self.others.len() + 1
     }
 }
@@ -67,11 +67,11 @@ mod tests {
         let (mut uplink, mut out) = (Uplink::default(), Outbox::default());
         let peers = || [node(2), node(3)].into_iter();
         uplink.set_in_use(false, peers(), &mut out);
-        uplink.peer_connected(node(4), &mut out);
+        uplink.announce_to_new_peer(node(4), &mut out);
         assert_eq!(out.messages(), []);
         uplink.set_in_use(true, peers(), &mut out);
         uplink.set_in_use(true, peers(), &mut out);
-        uplink.peer_connected(node(4), &mut out);
+        uplink.announce_to_new_peer(node(4), &mut out);
         let told = |node, is_used| (node, Message::UsesUplink(is_used));
         assert_eq!(out.messages(), [told(node(2), true), told(node(3), true), told(node(4), true)]);
         uplink.set_in_use(false, peers(), &mut out);
@@ -81,14 +81,14 @@ mod tests {
     #[test]
     fn only_connected_downloading_peers_are_counted() {
         let mut uplink = Uplink::default();
-        assert_eq!(uplink.users(), 1);
+        assert_eq!(uplink.sharing_node_count(), 1);
         for (number, is_used) in [(2, true), (3, true), (2, true), (4, false)] {
-            uplink.handle_report(node(number), is_used);
+            uplink.record_peer_usage(node(number), is_used);
         }
-        assert_eq!(uplink.users(), 3);
-        uplink.handle_report(node(2), false);
+        assert_eq!(uplink.sharing_node_count(), 3);
+        uplink.record_peer_usage(node(2), false);
         uplink.peer_disconnected(node(3));
         uplink.peer_disconnected(node(9));
-        assert_eq!(uplink.users(), 1);
+        assert_eq!(uplink.sharing_node_count(), 1);
     }
 }

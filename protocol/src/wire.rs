@@ -16,10 +16,10 @@ use serde::ser::{Serialize, SerializeSeq, Serializer};
 pub const BODY_MAX: usize = 64 * 1024;
 
 /// The maximum size of a frame sent as a datagram. It fits in a QUIC datagram even before path MTU discovery.
-pub const DATAGRAM_MAX: usize = 1100;
+pub const DATAGRAM_BYTES_MAX: usize = 1100;
 
 /// The maximum size of a frame header (kind and length), in bytes.
-pub const HEADER_MAX: usize = 4;
+pub const FRAME_HEADER_BYTES_MAX: usize = 4;
 
 /// An error in the bytes that a peer sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,8 +43,8 @@ pub struct Header {
     pub body: usize,
 }
 
-/// Parses the frame header at the start of `bytes`, for a driver that reads a stream. Returns `None` if more bytes are
-/// needed; [`HEADER_MAX`] bytes are always enough.
+/// Parses the frame header at the start of `bytes`, for a caller that reads frames from a stream. Returns `None` if
+/// more bytes are needed; [`FRAME_HEADER_BYTES_MAX`] bytes are always enough.
 ///
 /// # Errors
 ///
@@ -55,7 +55,7 @@ pub fn parse_header(bytes: &[u8]) -> Result<Option<Header>, WireError> {
         return Ok(None);
     };
     let mut body = 0;
-    for (place, byte) in rest.iter().take(HEADER_MAX - 1).enumerate() {
+    for (place, byte) in rest.iter().take(FRAME_HEADER_BYTES_MAX - 1).enumerate() {
         body |= usize::from(byte & 0x7f) << (7 * place);
         if byte & 0x80 == 0 {
             return if body <= BODY_MAX {
@@ -65,7 +65,7 @@ pub fn parse_header(bytes: &[u8]) -> Result<Option<Header>, WireError> {
             };
         }
     }
-    if rest.len() < HEADER_MAX - 1 { Ok(None) } else { Err(WireError::BadLength) }
+    if rest.len() < FRAME_HEADER_BYTES_MAX - 1 { Ok(None) } else { Err(WireError::BadLength) }
 }
 
 /// Splits `bytes` into the kind of the first frame, its body, and the remaining bytes.
@@ -81,16 +81,16 @@ pub(crate) fn split_frame(bytes: &[u8]) -> Result<(u8, &[u8], &[u8]), WireError>
 
 /// Encodes a frame. The caller must keep `body` within [`BODY_MAX`].
 pub(crate) fn encode_frame(kind: u8, body: &[u8]) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(HEADER_MAX + body.len());
-    bytes.extend_from_slice(&frame_head(kind, body.len()));
+    let mut bytes = Vec::with_capacity(FRAME_HEADER_BYTES_MAX + body.len());
+    bytes.extend_from_slice(&encode_frame_header(kind, body.len()));
     bytes.extend_from_slice(body);
     bytes
 }
 
 /// Encodes the header of a frame whose body has `length` bytes.
-pub(crate) fn frame_head(kind: u8, mut length: usize) -> Vec<u8> {
+pub(crate) fn encode_frame_header(kind: u8, mut length: usize) -> Vec<u8> {
     debug_assert!(length <= BODY_MAX, "a message of kind {kind} is too large for a frame");
-    let mut bytes = Vec::with_capacity(HEADER_MAX);
+    let mut bytes = Vec::with_capacity(FRAME_HEADER_BYTES_MAX);
     bytes.push(kind);
     while length > 0x7f {
         bytes.push(length as u8 | 0x80);
@@ -164,7 +164,7 @@ impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for BoundedVecVisi
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Self::Value, A::Error> {
-        // With zero-sized items, a few bytes of input could declare a huge list.
+        // Forbid zero-sized items, because with them a few bytes of input could declare a huge list.
         const { assert!(size_of::<T>() > 0) };
         let claimed = seq.size_hint().unwrap_or(0);
         if claimed > MAX {
@@ -200,15 +200,16 @@ impl<'de, T: Deserialize<'de> + Default> Deserialize<'de> for Appended<T> {
     }
 }
 
-/// A list item that gained fields in a later version. The item's serde implementation must skip the new fields.
+/// An item of a list in a message, to which a later protocol version has added fields. The item's serde implementation
+/// must skip the added fields, because they are encoded after the list.
 pub trait Extended {
-    /// The appended fields.
+    /// The fields that a later protocol version has added to the item.
     type More: Default + Serialize;
 
-    /// Returns the appended fields.
+    /// Returns the fields that a later protocol version has added to the item.
     fn extension(&self) -> Self::More;
 
-    /// Sets the appended fields.
+    /// Sets the fields that a later protocol version has added to the item.
     fn set_extension(&mut self, more: Self::More);
 }
 
@@ -288,9 +289,9 @@ impl<'de, const MAX: usize> Deserialize<'de> for BoundedBytes<MAX> {
 impl fmt::Display for WireError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::TooLong => "a message exceeds the size limit for its type",
-            Self::BadLength => "a message has an incorrect length",
-            Self::BadBody => "a message has invalid contents",
+            Self::TooLong => "a message between nodes exceeds the size limit for its type",
+            Self::BadLength => "a message from another node is truncated or has an invalid length field",
+            Self::BadBody => "a message between nodes has invalid contents for its type",
         })
     }
 }

@@ -1,8 +1,8 @@
 //! Divides the site into zones: groups of nodes with a fast network between them, such as the nodes of one building.
 //!
-//! Each node decides for itself which peers are near, that is, in its own zone. Nodes need not agree, because a
-//! disagreement costs only an additional copy. Each node tells its peers the name of its zone, which lets them group
-//! the far nodes and keep one rate for each link.
+//! Each node decides for itself which peers are in its own zone (near) and which are in other zones (far). Nodes need
+//! not agree, because a disagreement costs only an additional copy of an object. Each node tells its peers the name of
+//! its zone, so that the peers can group the far nodes by zone and keep one transfer rate for each zone.
 
 use alloc::borrow::Cow;
 use alloc::collections::BTreeMap;
@@ -30,21 +30,22 @@ use view::{Zone, ZoneView};
 use weight::Capacity;
 
 /// A peer in another subnet is in another zone if its minimum round-trip time is at least this long.
-const ROUTED_ROUND_TRIP_MAX: Duration = Duration::from_millis(2);
-/// A peer in this node's subnet is in another zone if its minimum round-trip time is at least this long, because a
-/// subnet can span buildings too. The limit allows for wireless nodes.
-const ON_LINK_ROUND_TRIP_MAX: Duration = Duration::from_millis(10);
-/// A peer in this node's subnet counts as being in the same zone for at least this long after it connects, because the
-/// first round trips of a connection include the handshake's CPU time.
-const SETTLING_TIME: Duration = Duration::from_secs(5);
-/// A link is busy if its queue adds at least this delay to the minimum round-trip time, and also at least a quarter of
-/// that time.
-const QUEUE_DELAY_MIN: Duration = Duration::from_millis(3);
-/// The maximum ratio between the highest weight in a zone and any other weight there. An underestimated node thus still
-/// gets enough clients to correct the estimate.
-const WEIGHT_RATIO_MAX: u32 = 16;
+const OTHER_SUBNET_ROUND_TRIP_MAX: Duration = Duration::from_millis(2);
+/// A peer in this node's subnet is in another zone if its minimum round-trip time is at least this long. The check is
+/// needed because a subnet can span buildings. The limit is high enough to keep wireless nodes in the same zone.
+const SAME_SUBNET_ROUND_TRIP_MAX: Duration = Duration::from_millis(10);
+/// A peer in this node's subnet counts as being in the same zone for at least this long after it connects. The first
+/// round-trip times of a connection are too high, because they include the handshake's CPU time.
+const ROUND_TRIP_SETTLING_TIME: Duration = Duration::from_secs(5);
+/// A link to another zone counts as busy if its current round-trip time exceeds its minimum round-trip time by at least
+/// this delay and by at least 25%.
+const BUSY_LINK_QUEUE_DELAY_MIN: Duration = Duration::from_millis(3);
+/// Clients choose among the nodes of a zone in proportion to their weights (estimated serving rates). No node's weight
+/// is lower than the zone's highest weight divided by this ratio, so that an underestimated node still gets enough
+/// clients to correct the estimate.
+const NODE_WEIGHT_RATIO_MAX: u32 = 16;
 
-/// The transport's measurements of the path to a peer.
+/// What QUIC has measured about the network path to a peer, and whether the peer is in a local subnet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Path {
     /// The smoothed round-trip time.
@@ -55,7 +56,7 @@ pub struct Path {
     pub is_on_link: bool,
 }
 
-/// This node's knowledge of zones, links and rates.
+/// What this node knows about the zone of each peer, and about the transfer rates between zones and from upstream.
 #[derive(Debug)]
 pub(crate) struct Zones {
     own: NodeId,
@@ -65,12 +66,13 @@ pub(crate) struct Zones {
     probes: Probes,
     upstream: BestRate,
     upstream_meter: RateMeter,
-    /// The downloads from each far zone, by the zone's name.
+    /// A meter for the download rate from each other zone, by the zone's name.
     link_meters: BTreeMap<String, RateMeter>,
-    /// The earliest time at which a download may go upstream only to measure the rate.
+    /// The earliest time at which this node may again download a file from upstream, although another zone has it, in
+    /// order to measure the rate from upstream.
     measure_at: Instant,
     pub(crate) capacity: Capacity,
-    /// The peers grouped by zone, as of the last call of `refresh`.
+    /// The peers grouped by zone, as of the last time that the grouping was recomputed.
     pub(crate) view: ZoneView,
 }
 
@@ -98,28 +100,33 @@ impl Peer {
         self.report.as_ref().filter(|report| report.is_configured && !report.zone.is_empty()).map(|it| &*it.zone)
     }
 
-    /// Returns the peer's subnet if its bandwidth must be measured to decide whether it is in the local zone. That is
-    /// the case for a peer behind a router with a short round trip, unless both nodes have a configured zone.
+    /// Returns the peer's subnet if a link speed test is needed to decide whether the peer is in the local zone. A test
+    /// is needed if the peer is behind a router but has a short round-trip time, unless both nodes have a configured
+    /// zone name.
     fn subnet_to_probe(&self, own_zone: Option<&str>) -> Option<Subnet> {
         let is_decided_by_name = own_zone.is_some() && self.configured_zone().is_some();
-        let is_close = self.path.is_some_and(|path| !path.is_on_link && path.least_round_trip < ROUTED_ROUND_TRIP_MAX);
+        let is_close =
+            self.path.is_some_and(|path| !path.is_on_link && path.least_round_trip < OTHER_SUBNET_ROUND_TRIP_MAX);
         self.subnet.filter(|_| is_close && !is_decided_by_name)
     }
 
-    /// Updates `is_far`, and returns whether it has changed.
-    fn classify(&mut self, now: Instant, own_zone: Option<&str>, probes: &Probes) -> bool {
+    /// Decides again whether the peer is in another zone (`is_far`), and returns whether the result has changed.
+    fn update_zone_membership(&mut self, now: Instant, own_zone: Option<&str>, probes: &Probes) -> bool {
         let is_far = match (own_zone.zip(self.configured_zone()), self.path) {
             (Some((ours, theirs)), _) => ours != theirs,
             (None, None) => false,
             (None, Some(path)) if path.is_on_link => {
-                path.least_round_trip >= ON_LINK_ROUND_TRIP_MAX && now.since(self.connected_at) >= SETTLING_TIME
+                path.least_round_trip >= SAME_SUBNET_ROUND_TRIP_MAX
+                    && now.since(self.connected_at) >= ROUND_TRIP_SETTLING_TIME
             }
-            (None, Some(path)) if path.least_round_trip >= ROUTED_ROUND_TRIP_MAX => true,
-            // A far peer stays far until a probe shows otherwise. A peer that runs an imirror version without zones
-            // cannot be probed.
-            (None, Some(_)) => {
-                self.subnet.and_then(|subnet| probes.is_thin(subnet)).unwrap_or(self.is_far && self.report.is_some())
-            }
+            (None, Some(path)) if path.least_round_trip >= OTHER_SUBNET_ROUND_TRIP_MAX => true,
+            // The peer is behind a router but has a short round-trip time, so a link speed test decides. Until there is
+            // a test result, a peer that was in another zone stays there. The exception is a peer that runs an imirror
+            // version without zones, because it cannot be tested.
+            (None, Some(_)) => self
+                .subnet
+                .and_then(|subnet| probes.is_slow_link(subnet))
+                .unwrap_or(self.is_far && self.report.is_some()),
         };
         core::mem::replace(&mut self.is_far, is_far) != is_far
     }
@@ -141,14 +148,14 @@ impl Zones {
         }
     }
 
-    pub(crate) fn connected(&mut self, now: Instant, node: NodeId, address: Option<IpAddr>) {
+    pub(crate) fn register_connected_peer(&mut self, now: Instant, node: NodeId, address: Option<IpAddr>) {
         let peer = self.peers.entry(node).or_default();
         (peer.connected_at, peer.subnet) = (now, address.map(Subnet::from));
     }
 
     /// Drops the zone report of a disconnected peer, because the peer may return with another imirror version. The rate
     /// measured with the peer is kept.
-    pub(crate) fn disconnected(&mut self, node: NodeId) {
+    pub(crate) fn drop_zone_report(&mut self, node: NodeId) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.report = None;
         }
@@ -159,21 +166,22 @@ impl Zones {
     }
 
     /// Records the round-trip times to a peer. Returns whether the peer has moved into or out of this node's zone.
-    pub(crate) fn record_path(&mut self, now: Instant, node: NodeId, path: Path) -> bool {
+    pub(crate) fn record_round_trips(&mut self, now: Instant, node: NodeId, path: Path) -> bool {
         let Some(peer) = self.peers.get_mut(&node) else { return false };
         peer.path = Some(path);
-        peer.classify(now, self.configured.as_deref(), &self.probes)
+        peer.update_zone_membership(now, self.configured.as_deref(), &self.probes)
     }
 
-    pub(crate) fn record_report(&mut self, now: Instant, node: NodeId, report: ZoneReport) {
+    pub(crate) fn record_zone_report(&mut self, now: Instant, node: NodeId, report: ZoneReport) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.report = Some(report);
-            peer.classify(now, self.configured.as_deref(), &self.probes);
+            peer.update_zone_membership(now, self.configured.as_deref(), &self.probes);
         }
     }
 
-    /// Records a completed download from `source`, or from upstream. Returns a new rate of the link to `source`, if the
-    /// other nodes of this zone should learn of that rate.
+    /// Records a completed download from the peer `source`, or from upstream if `source` is `None`. Returns the
+    /// measured rate from the peer's zone if it is clearly higher than the known rate, so that the caller can share it
+    /// with the other nodes of this zone.
     pub(crate) fn record_download(
         &mut self,
         now: Instant,
@@ -189,13 +197,13 @@ impl Zones {
         let peer = self.peers.get_mut(&node).filter(|peer| peer.is_far)?;
         let rate = self.link_meters.entry(peer.zone_name(node).into_owned()).or_default().record(now, bytes, took)?;
         peer.rate.record(now, rate);
-        (rate > known && rates::differ(rate, known)).then_some(Measurement::Rate(rate))
+        (rate > known && rates::differ_significantly(rate, known)).then_some(Measurement::Rate(rate))
     }
 
-    /// Returns the result of a probe of `node` that took `took`.
+    /// Evaluates a link speed test to `node` whose transfer lasted `took`, and returns whether the link counts as fast.
     pub(crate) fn evaluate_probe(&self, node: NodeId, took: Duration) -> Measurement {
         let round_trip = self.path(node).map_or(Duration::ZERO, |path| path.least_round_trip);
-        Measurement::Probe { is_fast: probes::is_fast(took, round_trip) }
+        Measurement::Probe { is_fast: probes::proves_fast_link(took, round_trip) }
     }
 
     /// Records a measurement of the link to `node`, made by this node or by another node of its zone. Returns the peers
@@ -208,10 +216,13 @@ impl Zones {
             (Measurement::Probe { .. }, None) => {}
         }
         let (own_zone, probes) = (self.configured.as_deref(), &self.probes);
-        self.peers.iter_mut().filter_map(|(node, peer)| peer.classify(now, own_zone, probes).then_some(*node)).collect()
+        self.peers
+            .iter_mut()
+            .filter_map(|(node, peer)| peer.update_zone_membership(now, own_zone, probes).then_some(*node))
+            .collect()
     }
 
-    /// Returns a peer to probe now. `choose` picks one of the candidates.
+    /// Returns a peer whose link speed should be tested now, if any. `choose` picks one of the candidate peers.
     pub(crate) fn start_probe(
         &mut self,
         now: Instant,
@@ -219,30 +230,30 @@ impl Zones {
     ) -> Option<NodeId> {
         let is_due = |peer: &Peer| {
             let subnet = peer.subnet_to_probe(self.configured.as_deref());
-            peer.report.is_some() && subnet.is_some_and(|subnet| self.probes.is_due(now, subnet))
+            peer.report.is_some() && subnet.is_some_and(|subnet| self.probes.is_probe_due(now, subnet))
         };
         let candidates: Vec<NodeId> = self.peers.iter().filter(|(_, peer)| is_due(peer)).map(|(id, _)| *id).collect();
         if candidates.is_empty() {
             return None;
         }
-        self.probes.started(now);
+        self.probes.record_probe_started(now);
         choose(&candidates)
     }
 
-    /// Returns this node's current zone report.
-    pub(crate) fn own_report(&self, now: Instant, version: &str) -> ZoneReport {
+    /// Returns the description of this node's zone and capacity that is sent to its peers.
+    pub(crate) fn own_zone_report(&self, now: Instant, version: &str) -> ZoneReport {
         ZoneReport {
             zone: self.view.name.as_str().into(),
             is_configured: self.configured.is_some(),
             has_parent: self.view.has_parent(),
-            weight: self.capacity.weight(now),
+            weight: self.capacity.estimated_serving_mbits(now),
             interface_speed: self.capacity.interface_speed,
             upstream_rate: self.upstream.get(now),
             version: version.into(),
         }
     }
 
-    pub(crate) fn report(&self, node: NodeId) -> Option<&ZoneReport> {
+    pub(crate) fn zone_report_of(&self, node: NodeId) -> Option<&ZoneReport> {
         self.peers.get(&node)?.report.as_ref()
     }
 
@@ -250,7 +261,7 @@ impl Zones {
         self.peers.get(&node)?.path
     }
 
-    pub(crate) fn is_far(&self, node: NodeId) -> bool {
+    pub(crate) fn is_in_other_zone(&self, node: NodeId) -> bool {
         self.peers.get(&node).is_some_and(|peer| peer.is_far)
     }
 
@@ -259,9 +270,10 @@ impl Zones {
         peer.is_some_and(|peer| self.view.parent.as_deref() == Some(&*peer.zone_name(node)))
     }
 
-    /// Returns the best rate from the zone of `node` to this zone, if that is another zone.
+    /// Returns the best measured transfer rate from the zone of `node` to this node's zone. Returns `None` if `node` is
+    /// in this node's zone or no rate has been measured.
     pub(crate) fn link_rate(&self, node: NodeId) -> Option<u64> {
-        self.far_zone(node)?.link_rate
+        self.other_zone_of(node)?.link_rate
     }
 
     /// Returns the best rate from upstream into the zone of `node`.
@@ -269,45 +281,48 @@ impl Zones {
         self.zone_of(node)?.upstream_rate
     }
 
-    /// Returns the weight that clients should use for `node`, given the weight that `node` has reported. A node that
-    /// has reported no weight gets the highest weight in its zone.
-    pub(crate) fn weight(&self, node: NodeId, reported: Option<u32>) -> u32 {
+    /// Returns the weight (serving rate in Mbit/s) by which clients should choose `node`, given the weight that `node`
+    /// has reported. A node that has reported no weight gets the highest weight in its zone.
+    pub(crate) fn client_selection_weight(&self, node: NodeId, reported: Option<u32>) -> u32 {
         let highest = self.zone_of(node).map_or(0, |zone| zone.weight_max);
-        reported.unwrap_or(highest).max(highest / WEIGHT_RATIO_MAX).max(1)
+        reported.unwrap_or(highest).max(highest / NODE_WEIGHT_RATIO_MAX).max(1)
     }
 
-    /// Returns whether this zone's downloads from upstream cross a busy link to another zone. While this zone's rate
-    /// from upstream is unknown, its downloads are assumed to pass through every zone whose rate is known.
+    /// Returns whether this zone's downloads from upstream cross a busy link to another zone. Until this zone has
+    /// measured its own rate from upstream, it does not know which link its downloads use. The result is then true if
+    /// the link to any zone with its own measured uplink is busy.
     pub(crate) fn is_link_to_upstream_busy(&self) -> bool {
         let is_queued = |node: NodeId| {
             self.path(node).is_some_and(|path| {
-                path.round_trip.saturating_sub(path.least_round_trip) >= QUEUE_DELAY_MIN.max(path.least_round_trip / 4)
+                path.round_trip.saturating_sub(path.least_round_trip)
+                    >= BUSY_LINK_QUEUE_DELAY_MIN.max(path.least_round_trip / 4)
             })
         };
         let is_busy =
             |zone: &Zone| 2 * zone.members.iter().filter(|(node, _)| is_queued(*node)).count() >= zone.members.len();
         match self.view.own.upstream_rate {
-            Some(_) => self.parent().is_some_and(is_busy),
+            Some(_) => self.parent_zone().is_some_and(is_busy),
             None => self.view.far.values().filter(|zone| zone.upstream_rate.is_some() && !zone.has_parent).any(is_busy),
         }
     }
 
-    fn parent(&self) -> Option<&Zone> {
+    fn parent_zone(&self) -> Option<&Zone> {
         self.view.far.get(self.view.parent.as_ref()?)
     }
 
     fn zone_of(&self, node: NodeId) -> Option<&Zone> {
-        if self.is_far(node) { self.far_zone(node) } else { Some(&self.view.own) }
+        if self.is_in_other_zone(node) { self.other_zone_of(node) } else { Some(&self.view.own) }
     }
 
-    fn far_zone(&self, node: NodeId) -> Option<&Zone> {
+    fn other_zone_of(&self, node: NodeId) -> Option<&Zone> {
         self.view.far.get(&*self.peers.get(&node).filter(|peer| peer.is_far)?.zone_name(node))
     }
 }
 
 /// Returns whether the zone report `current` differs enough from the last report, `sent`, to be sent to the peers.
-pub(crate) fn is_outdated(sent: &ZoneReport, current: &ZoneReport) -> bool {
+pub(crate) fn has_zone_report_changed(sent: &ZoneReport, current: &ZoneReport) -> bool {
     let numbers = |report: &ZoneReport| [u64::from(report.weight), report.upstream_rate.unwrap_or(0)];
-    let has_moved = numbers(sent).into_iter().zip(numbers(current)).any(|(before, now)| rates::differ(before, now));
+    let has_moved =
+        numbers(sent).into_iter().zip(numbers(current)).any(|(before, now)| rates::differ_significantly(before, now));
     has_moved || *sent != ZoneReport { weight: sent.weight, upstream_rate: sent.upstream_rate, ..current.clone() }
 }

@@ -7,14 +7,14 @@ use imirror_protocol::{Key, NodeId, PeerFault};
 
 use crate::world::World;
 
-/// Returns whether every running node has exactly the other nodes of its partition as members, and is connected to all
-/// of them.
+/// Returns whether the member list of every running node consists of exactly the other nodes in its network partition,
+/// and whether the node is connected to all of those members.
 pub fn members_agree(world: &World) -> bool {
     let mut islands: BTreeMap<u8, BTreeSet<NodeId>> = BTreeMap::new();
-    for number in world.running() {
+    for number in world.running_nodes() {
         islands.entry(world.nodes[number].partition).or_default().insert(world.nodes[number].id);
     }
-    world.running().iter().all(|number| {
+    world.running_nodes().iter().all(|number| {
         let node = &world.nodes[*number];
         let Some(cluster) = &node.cluster else { return false };
         let expected = islands[&node.partition].iter().filter(|id| **id != node.id);
@@ -22,7 +22,7 @@ pub fn members_agree(world: &World) -> bool {
     })
 }
 
-/// Returns whether every node has an up-to-date copy of every member's inventory.
+/// Returns whether every node has an up-to-date copy of every member's inventory (the list of its cached objects).
 pub fn inventories_agree(world: &World) -> bool {
     let running = || world.nodes.iter().filter_map(|node| node.cluster.as_ref());
     let sequences: BTreeMap<NodeId, u64> =
@@ -35,11 +35,12 @@ pub fn inventories_agree(world: &World) -> bool {
     })
 }
 
-/// Returns whether every honest node lists only real holders of `key` as sources, and lists all of them if there are at
-/// most eight. Dishonest nodes are ignored.
-pub fn holders_known(world: &World, key: Key) -> bool {
+/// Returns whether every honest node knows which peers have cached `key`. A node's download sources must be real
+/// holders of the object, and must include every holder if there are at most eight. Dishonest nodes are ignored.
+pub fn all_nodes_know_holders(world: &World, key: Key) -> bool {
     let holders = world.data.holders(key);
-    let running: Vec<usize> = world.running().into_iter().filter(|number| !world.nodes[*number].is_dishonest).collect();
+    let running: Vec<usize> =
+        world.running_nodes().into_iter().filter(|number| !world.nodes[*number].is_dishonest).collect();
     let liars: BTreeSet<NodeId> = world.nodes.iter().filter(|node| node.is_dishonest).map(|node| node.id).collect();
     let live: BTreeSet<NodeId> =
         holders.iter().filter(|number| running.contains(number)).map(|number| world.nodes[*number].id).collect();
@@ -63,7 +64,7 @@ pub fn safety_violations(world: &World) -> Vec<String> {
     let mut violations = world.violations.clone();
     for node in &world.nodes {
         for (peer, why) in &node.reported_faults {
-            let culprit = &world.nodes[world.index(*peer)];
+            let culprit = &world.nodes[world.index_of_node(*peer)];
             // Ignore faults that a dishonest node has reported.
             if !culprit.is_dishonest && !node.is_dishonest && *why != PeerFault::Version {
                 violations.push(format!("{:?} reported a correct node as faulty: {why}", node.id));

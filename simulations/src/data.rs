@@ -15,33 +15,34 @@ use imirror_protocol::{Input, Key, LeaseDetails, NodeId, Output, RequestOutcome,
 use crate::world::{MILLI, Micros, SECOND, World};
 use crate::zones::Bottleneck;
 
-/// The stall timeout for a peer that has the whole object. `PARTIAL_STALL_TIMEOUT` applies to a peer that is still
-/// downloading it.
+/// A download gives up on a peer that has the whole object if the peer sends nothing for this long.
 const STALL_TIMEOUT: Micros = 250 * MILLI;
+/// A download gives up on a peer that is itself still downloading the object if the peer sends nothing for this long.
 const PARTIAL_STALL_TIMEOUT: Micros = 2 * SECOND;
 /// A client switches to another node if its node is unresponsive for this long.
-const CLIENT_TIMEOUT: Micros = SECOND;
-/// Every lease request must get a response within this time, whatever faults occur.
-const LEASE_RESPONSE_MAX: Micros = 500 * MILLI;
-const STARTUP_GRACE: Micros = SECOND;
-const STORE_BYTES: u64 = 100 << 30;
+const CLIENT_FAILOVER_TIMEOUT: Micros = SECOND;
+/// Every request for a download lease must get a response within this time, whatever faults occur.
+const LEASE_RESPONSE_TIME_MAX: Micros = 500 * MILLI;
+/// For this long after a node starts or resumes, a late response to its lease request is not a violation.
+const STARTUP_GRACE_PERIOD: Micros = SECOND;
+const CACHE_CAPACITY_BYTES: u64 = 100 << 30;
 
 /// The caches, downloads and clients of all simulated nodes.
 #[derive(Default)]
 pub struct DataPlane {
     sizes: BTreeMap<Key, u64>,
-    /// Maps the key of a digest to the key of the URL with the same content, if there is such a URL.
+    /// For content that can be requested both by digest and by URL, maps the digest's cache key to the URL's cache key.
     aliases: BTreeMap<Key, Key>,
     /// The bytes that have crossed each zone's link in either direction, by key and zone.
     pub link_bytes: BTreeMap<(Key, usize), u64>,
     stored: BTreeMap<usize, BTreeSet<Key>>,
     downloads: BTreeMap<(usize, Key), Download>,
-    readers: Vec<Reader>,
+    readers: Vec<ClientRequest>,
     /// The bytes downloaded from upstream, by key.
     pub upstream_bytes: BTreeMap<Key, u64>,
     /// The number of upstream downloads started, by key.
     pub upstream_fetches: BTreeMap<Key, u64>,
-    /// The number of downloads started without a response from a coordinator.
+    /// The number of upstream downloads that started without a download lease, because no coordinator responded.
     pub alone: u64,
     /// The number of upstream downloads started while a reachable node had the object or was downloading it.
     pub redundant: u64,
@@ -49,7 +50,8 @@ pub struct DataPlane {
     pub repeated: BTreeMap<&'static str, u64>,
     /// The number of revalidation requests sent upstream.
     pub questions: u64,
-    /// The number of freshness queries satisfied by a shared revalidation.
+    /// The number of freshness checks that needed no upstream request of their own, because the site shared a
+    /// revalidation.
     pub fresh: u64,
     /// The bytes that each node has sent to clients and peers.
     pub served: BTreeMap<usize, u64>,
@@ -57,14 +59,15 @@ pub struct DataPlane {
     pub waits: Vec<(usize, Micros)>,
     /// The number of times that a client had to switch to another node.
     pub retries: u64,
-    /// The completed handovers: the offering node, the key, and the node that took it.
+    /// The completed handovers of objects from draining nodes. Each has the draining node, the object's key, and the
+    /// node that took the object, if any.
     pub handovers: Vec<(usize, Key, Option<NodeId>)>,
     /// The result of each purge: the number of objects removed on other nodes, the number of nodes that removed any,
     /// and the number of nodes that did not respond.
     pub purged: Vec<(u64, u32, usize)>,
     /// The number of times that corrupt data was detected.
     pub lies: u64,
-    /// The keys that any node has evicted.
+    /// The keys of the objects that at least one node has evicted from its cache.
     evicted: BTreeSet<Key>,
     load_at: Micros,
 }
@@ -74,13 +77,13 @@ struct Download {
     source: Source,
     present: u64,
     size: u64,
-    /// The peers to try next.
+    /// The peers to try next if the current source of the download fails.
     sources: VecDeque<NodeId>,
     leased: bool,
     keep: bool,
     copy: bool,
     ready_at: Micros,
-    /// When the current source was chosen, and the bytes that were present then.
+    /// The time at which the download switched to its current source, and the number of bytes that it had by then.
     source_since: (Micros, u64),
     progress_at: Micros,
     reported_at: Micros,
@@ -90,7 +93,7 @@ struct Download {
 enum Source {
     AwaitingLease,
     Upstream,
-    /// A dishonest node holds the lease and downloads nothing.
+    /// A dishonest node holds the download lease and downloads nothing.
     Nothing,
     Peer(usize),
 }
@@ -105,7 +108,7 @@ impl Source {
 }
 
 #[derive(Debug)]
-struct Reader {
+struct ClientRequest {
     node: usize,
     key: Key,
     got: u64,
@@ -115,7 +118,7 @@ struct Reader {
 
 impl DataPlane {
     /// Returns the keys in a node's cache.
-    pub fn stored_at(&self, node: usize) -> impl Iterator<Item = Key> {
+    pub fn keys_cached_at(&self, node: usize) -> impl Iterator<Item = Key> {
         self.stored.get(&node).into_iter().flatten().copied()
     }
 
@@ -131,11 +134,11 @@ impl DataPlane {
 
     /// Returns the subset of `nodes` that have `key` in their cache.
     pub fn holders_among(&self, key: Key, nodes: &[usize]) -> Vec<usize> {
-        nodes.iter().copied().filter(|node| self.holds(*node, key)).collect()
+        nodes.iter().copied().filter(|node| self.has_cached(*node, key)).collect()
     }
 
     /// Returns the duration of the slowest client request, in seconds.
-    pub fn slowest(&self) -> f64 {
+    pub fn slowest_request_seconds(&self) -> f64 {
         self.waits.iter().map(|(_, took)| *took).max().unwrap_or(0) as f64 / 1e6
     }
 
@@ -154,18 +157,18 @@ impl DataPlane {
         Version(key.0)
     }
 
-    /// Drops the downloads of a crashed node. Its cache survives.
-    pub(crate) fn crashed(&mut self, node: usize) {
+    /// Drops the running downloads of a crashed node. The node keeps its cached objects.
+    pub(crate) fn drop_downloads_of(&mut self, node: usize) {
         self.downloads.retain(|(at, _), _| *at != node);
     }
 
-    fn holds(&self, node: usize, key: Key) -> bool {
+    fn has_cached(&self, node: usize, key: Key) -> bool {
         self.stored.get(&node).is_some_and(|keys| keys.contains(&key))
     }
 
     /// Returns how many bytes of `key` can be read from `node` now.
     fn readable_bytes(&self, node: usize, key: Key) -> Option<u64> {
-        let under = |key: Key| match self.holds(node, key) {
+        let under = |key: Key| match self.has_cached(node, key) {
             true => self.sizes.get(&key).copied(),
             false => self.downloads.get(&(node, key)).map(|download| download.present),
         };
@@ -188,7 +191,7 @@ impl World {
     }
 
     /// Puts an object into a node's cache without a download.
-    pub fn put(&mut self, node: usize, key: Key) {
+    pub fn put_in_cache(&mut self, node: usize, key: Key) {
         self.data.stored.entry(node).or_default().insert(key);
         self.handle_input(node, Input::Stored(key));
     }
@@ -210,23 +213,25 @@ impl World {
 
     /// Sends a client request for `key` to `node`.
     pub fn request(&mut self, node: usize, key: Key) {
-        self.data.readers.push(Reader { node, key, got: 0, began: self.now, progress_at: self.now });
+        self.data.readers.push(ClientRequest { node, key, got: 0, began: self.now, progress_at: self.now });
         self.request_from_node(node, key);
-        self.schedule_pump(MILLI);
+        self.schedule_download_step(MILLI);
     }
 
-    /// Makes `node` check whether `key` was revalidated within `age`, as a client request would.
+    /// Makes `node` check whether any node has revalidated `key` with upstream within the last `age`, as a client
+    /// request would.
     pub fn revalidate(&mut self, node: usize, key: Key, age: Duration) {
         self.handle_input(node, Input::QueryFreshness { key, age });
     }
 
     fn request_from_node(&mut self, node: usize, key: Key) {
-        // A frozen node handles the request after it resumes, when `settle_readers` finds a client without a download.
-        if !self.responds(node) {
+        // A frozen node cannot handle the request now. After the node resumes, `update_client_requests` finds the
+        // waiting client and starts the download.
+        if !self.is_responsive(node) {
             return;
         }
         self.handle_input(node, Input::Requested(key));
-        if !self.data.holds(node, key) && !self.data.downloads.contains_key(&(node, key)) {
+        if !self.data.has_cached(node, key) && !self.data.downloads.contains_key(&(node, key)) {
             self.begin_download(node, key, None);
         }
     }
@@ -236,7 +241,7 @@ impl World {
         let plan = cluster.plan_fetch(key);
         let copy = copy_from.is_some();
         let mut sources: VecDeque<NodeId> = copy_from.into_iter().collect();
-        if copy || !plan.is_sole() {
+        if copy || !plan.has_single_source() {
             sources.extend(plan.sources.iter().map(|source| source.peer).filter(|peer| Some(*peer) != copy_from));
         }
         let size = self.data.sizes.get(&key).copied().unwrap_or(1);
@@ -254,18 +259,18 @@ impl World {
             reported_at: self.now,
         };
         self.data.downloads.insert((node, key), download);
-        self.next_source(node, key, None);
-        self.schedule_pump(MILLI);
+        self.switch_to_next_source(node, key, None);
+        self.schedule_download_step(MILLI);
     }
 
     /// Switches a download to its next candidate peer, or requests a download lease if no candidate is left.
-    fn next_source(&mut self, node: usize, key: Key, broken: Option<NodeId>) {
+    fn switch_to_next_source(&mut self, node: usize, key: Key, broken: Option<NodeId>) {
         let own = self.nodes[node].id;
         let now = self.now;
         let Some(download) = self.data.downloads.get_mut(&(node, key)) else { return };
         download.progress_at = now;
         if let Some(peer) = download.sources.pop_front().filter(|peer| *peer != own) {
-            return self.follow(node, key, peer);
+            return self.download_from_peer(node, key, peer);
         }
         if download.copy {
             self.data.downloads.remove(&(node, key));
@@ -281,8 +286,8 @@ impl World {
         self.handle_input(node, Input::RequestLease { key, broken, details });
     }
 
-    fn follow(&mut self, node: usize, key: Key, peer: NodeId) {
-        let (now, source) = (self.now, self.index(peer));
+    fn download_from_peer(&mut self, node: usize, key: Key, peer: NodeId) {
+        let (now, source) = (self.now, self.index_of_node(peer));
         let reply = 2 * (self.network.latency.1 + self.link_delay(node, source));
         if let Some(download) = self.data.downloads.get_mut(&(node, key)) {
             download.source = Source::Peer(source);
@@ -297,11 +302,11 @@ impl World {
     pub(crate) fn handle_output(&mut self, node: usize, output: Output) {
         match output {
             Output::Granted { key, shared } => self.handle_lease_granted(node, key, shared),
-            Output::Follow { key, peer } if self.awaits_lease(node, key) => self.follow(node, key, peer),
-            Output::Routed { key, route } => self.take_route(node, key, route),
+            Output::Follow { key, peer } if self.awaits_lease(node, key) => self.download_from_peer(node, key, peer),
+            Output::Routed { key, route } => self.download_via_route(node, key, route),
             Output::Copy { key, from } => {
-                if self.data.holds(node, key) || self.data.downloads.contains_key(&(node, key)) {
-                    let done = self.data.holds(node, key);
+                if self.data.has_cached(node, key) || self.data.downloads.contains_key(&(node, key)) {
+                    let done = self.data.has_cached(node, key);
                     self.handle_input(node, Input::Copied { key, done });
                 } else {
                     self.begin_download(node, key, Some(from));
@@ -310,7 +315,7 @@ impl World {
             Output::HandedOver { key, to } => self.data.handovers.push((node, key, to)),
             Output::Fresh { .. } => self.data.fresh += 1,
             Output::Purge { id, target: PurgeTarget::Keys(keys), .. } => {
-                let had = keys.iter().filter(|key| self.data.holds(node, **key)).count();
+                let had = keys.iter().filter(|key| self.data.has_cached(node, **key)).count();
                 keys.iter().for_each(|key| self.evict(node, *key));
                 self.handle_input(node, Input::Purged { id, objects: had as u64 });
             }
@@ -321,17 +326,18 @@ impl World {
         }
     }
 
-    fn take_route(&mut self, node: usize, key: Key, route: Route) {
-        let Some((peer, _)) = route.peer(key).filter(|_| self.awaits_lease(node, key)) else {
+    fn download_via_route(&mut self, node: usize, key: Key, route: Route) {
+        let Some((peer, _)) = route.source_peer_and_key(key).filter(|_| self.awaits_lease(node, key)) else {
             return self.handle_lease_granted(node, key, true);
         };
         self.data.downloads.entry((node, key)).and_modify(|download| download.leased = true);
-        let parent = self.index(peer);
-        if route == Route::Parent(peer) && self.responds(parent) && self.data.readable_bytes(parent, key).is_none() {
+        let parent = self.index_of_node(peer);
+        if route == Route::Parent(peer) && self.is_responsive(parent) && self.data.readable_bytes(parent, key).is_none()
+        {
             self.begin_download(parent, key, None);
             self.data.downloads.entry((parent, key)).and_modify(|download| download.keep = true);
         }
-        self.follow(node, key, peer);
+        self.download_from_peer(node, key, peer);
     }
 
     fn awaits_lease(&self, node: usize, key: Key) -> bool {
@@ -339,7 +345,7 @@ impl World {
     }
 
     fn handle_lease_granted(&mut self, node: usize, key: Key, shared: bool) {
-        let needless = self.is_redundant(node, key);
+        let needless = self.is_upstream_download_redundant(node, key);
         let lost = self.refetch_reason(key);
         let (ready_at, liar) = (self.now + self.network.upstream_latency, self.nodes[node].is_dishonest);
         let Some(download) =
@@ -362,7 +368,8 @@ impl World {
         }
     }
 
-    /// Returns the name of the measurement that counts the reason why `key` must be downloaded again.
+    /// Determines why `key` must be downloaded from upstream again, and returns the name of the counter for that
+    /// reason.
     fn refetch_reason(&self, key: Key) -> &'static str {
         if !self.data.holders(key).is_empty() {
             "refetched per object: holders away"
@@ -373,13 +380,14 @@ impl World {
         }
     }
 
-    fn is_redundant(&self, node: usize, key: Key) -> bool {
+    fn is_upstream_download_redundant(&self, node: usize, key: Key) -> bool {
         let fetches = |other: usize| {
             self.data.downloads.get(&(other, key)).is_some_and(|download| download.source == Source::Upstream)
         };
-        let sound = |other: usize| self.reaches(node, other) && self.responds(other) && !self.nodes[other].is_dishonest;
+        let sound =
+            |other: usize| self.can_reach(node, other) && self.is_responsive(other) && !self.nodes[other].is_dishonest;
         (0..self.nodes.len())
-            .any(|other| other != node && sound(other) && (self.data.holds(other, key) || fetches(other)))
+            .any(|other| other != node && sound(other) && (self.data.has_cached(other, key) || fetches(other)))
     }
 
     /// Advances all transfers by one time step.
@@ -390,24 +398,24 @@ impl World {
         let step = match self.data.downloads.len() + self.data.readers.len() {
             0..=64 => 5 * MILLI,
             65..=4000 => 20 * MILLI,
-            // With thousands of clients, a coarse step loses little precision compared to waits of several minutes.
+            // Thousands of clients wait for several minutes, so a coarse time step loses little precision.
             _ => 100 * MILLI,
         };
-        self.move_bytes(step);
-        self.settle_downloads();
-        self.settle_readers();
+        self.transfer_bytes_for_step(step);
+        self.check_all_downloads();
+        self.update_client_requests();
         self.report_loads(false);
-        self.schedule_pump(step);
+        self.schedule_download_step(step);
     }
 
-    fn move_bytes(&mut self, step: Micros) {
+    fn transfer_bytes_for_step(&mut self, step: Micros) {
         let now = self.now;
         let able = |world: &Self, node: usize, source: Source, key: Key, present: u64| match source {
             Source::Upstream => true,
             Source::Peer(peer) => {
-                world.reaches(node, peer)
-                    && world.responds(peer)
-                    && world.disk_works(peer)
+                world.can_reach(node, peer)
+                    && world.is_responsive(peer)
+                    && world.is_disk_responsive(peer)
                     && !world.nodes[peer].is_dishonest
                     && world.data.readable_bytes(peer, key).is_some_and(|there| there > present)
             }
@@ -419,8 +427,8 @@ impl World {
             .iter()
             .filter(|(_, download)| download.ready_at <= now && download.present < download.size)
             .filter(|((node, key), download)| {
-                self.responds(*node)
-                    && self.disk_works(*node)
+                self.is_responsive(*node)
+                    && self.is_disk_responsive(*node)
                     && able(self, *node, download.source, *key, download.present)
             })
             .map(|((node, key), download)| (*node, *key, download.source))
@@ -428,8 +436,8 @@ impl World {
         let reading: Vec<usize> = (0..self.data.readers.len())
             .filter(|place| {
                 let reader = &self.data.readers[*place];
-                self.responds(reader.node)
-                    && self.disk_works(reader.node)
+                self.is_responsive(reader.node)
+                    && self.is_disk_responsive(reader.node)
                     && self.data.readable_bytes(reader.node, reader.key).is_some_and(|there| there > reader.got)
             })
             .collect();
@@ -452,7 +460,7 @@ impl World {
             };
             let bottlenecks = self.bottlenecks(source.peer(), node);
             let share =
-                bottlenecks.iter().map(|it| self.rate_of(*it) * step / SECOND / sharers[it]).fold(share, u64::min);
+                bottlenecks.iter().map(|it| self.bandwidth_of(*it) * step / SECOND / sharers[it]).fold(share, u64::min);
             let Some(download) = self.data.downloads.get_mut(&(node, key)) else { continue };
             let bytes = share.max(1).min(download.size.min(there).saturating_sub(download.present));
             download.present += bytes;
@@ -478,16 +486,16 @@ impl World {
         }
     }
 
-    fn settle_downloads(&mut self) {
+    fn check_all_downloads(&mut self) {
         let keys: Vec<(usize, Key)> = self.data.downloads.keys().copied().collect();
         for (node, key) in keys {
-            if self.responds(node) {
-                self.settle_download(node, key);
+            if self.is_responsive(node) {
+                self.check_download_progress(node, key);
             }
         }
     }
 
-    fn settle_download(&mut self, node: usize, key: Key) {
+    fn check_download_progress(&mut self, node: usize, key: Key) {
         let now = self.now;
         let Some(download) = self.data.downloads.get_mut(&(node, key)) else { return };
         if download.leased && now >= download.reported_at + SECOND && download.present < download.size {
@@ -507,35 +515,38 @@ impl World {
             (download.source, now.saturating_sub(download.progress_at + allowance.as_micros() as Micros));
         match source {
             Source::AwaitingLease
-                if silent > LEASE_RESPONSE_MAX && self.awake_for(node, LEASE_RESPONSE_MAX + STARTUP_GRACE) =>
+                if silent > LEASE_RESPONSE_TIME_MAX
+                    && self.has_been_responsive_for(node, LEASE_RESPONSE_TIME_MAX + STARTUP_GRACE_PERIOD) =>
             {
                 self.violations
                     .push(format!("a lease request of node {node} had no response for {silent} µs at {now}"));
-                self.next_source(node, key, None);
+                self.switch_to_next_source(node, key, None);
             }
-            Source::Peer(peer) if download.ready_at <= now => self.report_peer_outcome(node, key, peer, silent),
+            Source::Peer(peer) if download.ready_at <= now => {
+                self.switch_source_if_peer_failed(node, key, peer, silent)
+            }
             _ => {}
         }
     }
 
-    fn report_peer_outcome(&mut self, node: usize, key: Key, peer: usize, silent: Micros) {
+    fn switch_source_if_peer_failed(&mut self, node: usize, key: Key, peer: usize, silent: Micros) {
         let there = self.data.readable_bytes(peer, key);
-        let alive = self.reaches(node, peer) && self.responds(peer);
+        let alive = self.can_reach(node, peer) && self.is_responsive(peer);
         let outcome = match there {
-            _ if alive && self.nodes[peer].is_dishonest && self.data.holds(peer, key) => {
+            _ if alive && self.nodes[peer].is_dishonest && self.data.has_cached(peer, key) => {
                 self.data.lies += 1;
                 Some(RequestOutcome::Wrong)
             }
             None if alive => Some(RequestOutcome::NotHere),
             _ if !alive && silent > STALL_TIMEOUT => Some(RequestOutcome::Broken),
-            _ if self.data.holds(peer, key) && silent > STALL_TIMEOUT => Some(RequestOutcome::Stalled),
+            _ if self.data.has_cached(peer, key) && silent > STALL_TIMEOUT => Some(RequestOutcome::Stalled),
             _ if silent > PARTIAL_STALL_TIMEOUT => Some(RequestOutcome::Stalled),
             _ => None,
         };
         if let Some(outcome) = outcome {
             let id = self.nodes[peer].id;
             self.handle_input(node, Input::RequestFinished { peer: id, outcome });
-            self.next_source(node, key, Some(id));
+            self.switch_to_next_source(node, key, Some(id));
         }
     }
 
@@ -550,7 +561,7 @@ impl World {
         let took = Duration::from_micros(self.now.saturating_sub(since));
         self.handle_input(node, Input::Downloaded { source, bytes: download.size - present_before, took });
         if download.keep {
-            self.put(node, key);
+            self.put_in_cache(node, key);
         } else {
             // The object was streamed to the node's clients without being cached.
             for reader in self.data.readers.iter_mut().filter(|reader| reader.node == node && reader.key == key) {
@@ -565,7 +576,7 @@ impl World {
         }
     }
 
-    fn settle_readers(&mut self) {
+    fn update_client_requests(&mut self) {
         let now = self.now;
         let sizes = &self.data.sizes;
         let mut waits = Vec::new();
@@ -580,10 +591,10 @@ impl World {
         let lost: Vec<usize> = (0..self.data.readers.len())
             .filter(|place| {
                 let reader = &self.data.readers[*place];
-                !self.responds(reader.node) && now - reader.progress_at > CLIENT_TIMEOUT
+                !self.is_responsive(reader.node) && now - reader.progress_at > CLIENT_FAILOVER_TIMEOUT
             })
             .collect();
-        let running: Vec<usize> = self.running().into_iter().filter(|node| self.responds(*node)).collect();
+        let running: Vec<usize> = self.running_nodes().into_iter().filter(|node| self.is_responsive(*node)).collect();
         for place in lost {
             let Some(node) = self.rng.choose(&running).copied() else { return };
             let reader = &mut self.data.readers[place];
@@ -599,7 +610,9 @@ impl World {
             .data
             .readers
             .iter()
-            .filter(|reader| self.responds(reader.node) && self.data.readable_bytes(reader.node, reader.key).is_none())
+            .filter(|reader| {
+                self.is_responsive(reader.node) && self.data.readable_bytes(reader.node, reader.key).is_none()
+            })
             .map(|reader| (reader.node, reader.key))
             .collect();
         for (node, key) in orphans {
@@ -621,13 +634,20 @@ impl World {
             }
         }
         self.data.readers.iter().for_each(|reader| *users.entry(reader.node).or_default() += 1);
-        let awake: Vec<usize> = self.running().into_iter().filter(|node| self.responds(*node)).collect();
+        let awake: Vec<usize> = self.running_nodes().into_iter().filter(|node| self.is_responsive(*node)).collect();
         for node in awake {
             let users = users.get(&node).copied().unwrap_or(0);
-            let bytes: u64 =
-                self.data.stored_at(node).filter_map(|key| self.data.sizes.get(&key)).sum::<u64>().min(STORE_BYTES);
+            let bytes: u64 = self
+                .data
+                .keys_cached_at(node)
+                .filter_map(|key| self.data.sizes.get(&key))
+                .sum::<u64>()
+                .min(CACHE_CAPACITY_BYTES);
             let load = if idle { 0 } else { (users * 8).min(255) as u8 };
-            self.handle_input(node, Input::Load { load, free_space: 255 - (bytes * 255 / STORE_BYTES) as u8, bytes });
+            self.handle_input(
+                node,
+                Input::Load { load, free_space: 255 - (bytes * 255 / CACHE_CAPACITY_BYTES) as u8, bytes },
+            );
         }
     }
 }

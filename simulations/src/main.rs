@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use imirror_simulations::report::{Series, by_size, render_chart, render_table};
+use imirror_simulations::report::{Series, render_chart, render_table, series_by_site_size};
 use imirror_simulations::scenarios::{ALL_SCENARIOS, Outcome};
 
 struct Options {
@@ -35,7 +35,7 @@ fn main() -> ExitCode {
         match read_outcomes(file) {
             Ok(some) => outcomes.extend(some),
             Err(problem) => {
-                eprintln!("can't read {}: {problem}", file.display());
+                eprintln!("Cannot read the results file {}: {problem}", file.display());
                 return ExitCode::FAILURE;
             }
         }
@@ -57,7 +57,7 @@ fn main() -> ExitCode {
     if let Some(dir) = &options.out
         && let Err(problem) = write_report(dir, &outcomes)
     {
-        eprintln!("can't write to {}: {problem}", dir.display());
+        eprintln!("Cannot write the report to the directory {}: {problem}", dir.display());
         return ExitCode::FAILURE;
     }
     if outcomes.iter().all(|outcome| outcome.wrongs.is_empty()) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
@@ -66,8 +66,8 @@ fn main() -> ExitCode {
 fn parse_options(mut words: impl Iterator<Item = String>) -> Result<Options, String> {
     let mut options = Options { nodes: vec![10, 100], seeds: 0..1, scenarios: None, with: Vec::new(), out: None };
     while let Some(word) = words.next() {
-        let value = words.next().ok_or_else(|| format!("{word} needs a value"))?;
-        let number = |text: &str| text.parse::<u64>().map_err(|_| format!("{text} is no number"));
+        let value = words.next().ok_or_else(|| format!("The option {word} needs a value"))?;
+        let number = |text: &str| text.parse::<u64>().map_err(|_| format!("Invalid number for {word}: {text}"));
         match word.as_str() {
             "--nodes" => {
                 let sizes = value.split(',').map(|size| number(size).map(|size| size.clamp(3, 4000) as usize));
@@ -82,13 +82,13 @@ fn parse_options(mut words: impl Iterator<Item = String>) -> Result<Options, Str
             "--scenario" => {
                 let known = |name: &str| name == "none" || ALL_SCENARIOS.iter().any(|(known, _)| *known == name);
                 if let Some(unknown) = value.split(',').find(|name| !known(name)) {
-                    return Err(format!("there is no scenario {unknown}"));
+                    return Err(format!("Unknown scenario: {unknown}"));
                 }
                 options.scenarios = Some(value.split(',').map(String::from).collect());
             }
             "--with" => options.with = value.split(',').map(PathBuf::from).collect(),
             "--out" => options.out = Some(value.into()),
-            _ => return Err(format!("what is {word}?")),
+            _ => return Err(format!("Unknown option: {word}")),
         }
     }
     Ok(options)
@@ -101,7 +101,7 @@ fn read_outcomes(file: &Path) -> std::io::Result<Vec<Outcome>> {
 fn write_report(dir: &Path, outcomes: &[Outcome]) -> std::io::Result<()> {
     std::fs::create_dir_all(dir)?;
     std::fs::write(dir.join("results.json"), serde_json::to_string(outcomes)?)?;
-    for (file, title, across, up, series) in charts(outcomes) {
+    for (file, title, across, up, series) in build_charts(outcomes) {
         if series.iter().any(|line| !line.points.is_empty()) {
             std::fs::write(dir.join(file), render_chart(title, across, up, &series))?;
         }
@@ -112,13 +112,13 @@ fn write_report(dir: &Path, outcomes: &[Outcome]) -> std::io::Result<()> {
 /// A chart's file name, title, x-axis label, y-axis label and data series.
 type Chart = (&'static str, &'static str, &'static str, &'static str, Vec<Series>);
 
-fn charts(outcomes: &[Outcome]) -> Vec<Chart> {
+fn build_charts(outcomes: &[Outcome]) -> Vec<Chart> {
     let of = |scenario: &str| -> Vec<Series> {
         let first_seed = outcomes.iter().map(|outcome| outcome.seed).min();
         let shown = |outcome: &&Outcome| outcome.scenario == scenario && Some(outcome.seed) == first_seed;
         outcomes.iter().filter(shown).flat_map(|outcome| outcome.series.clone()).collect()
     };
-    let starts = |names: &[&str]| names.iter().map(|name| by_size(outcomes, "cold start", name)).collect();
+    let starts = |names: &[&str]| names.iter().map(|name| series_by_site_size(outcomes, "cold start", name)).collect();
     vec![
         ("cold-start.svg", "Who knows whom after a cold start", "seconds", "share of all pairs", of("cold start")),
         (

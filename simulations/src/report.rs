@@ -16,21 +16,22 @@ pub struct Series {
     pub points: Vec<(f64, f64)>,
 }
 
-const WIDTH: f64 = 720.0;
-const HEIGHT: f64 = 400.0;
-const MARGIN: f64 = 60.0;
-const COLOURS: [&str; 6] = ["#4477aa", "#ee6677", "#228833", "#ccbb44", "#66ccee", "#aa3377"];
+const CHART_WIDTH: f64 = 720.0;
+const CHART_HEIGHT: f64 = 400.0;
+const CHART_MARGIN: f64 = 60.0;
+const SERIES_COLOURS: [&str; 6] = ["#4477aa", "#ee6677", "#228833", "#ccbb44", "#66ccee", "#aa3377"];
 
 /// Renders a line chart as SVG. Both axes start at zero.
 pub fn render_chart(title: &str, across: &str, up: &str, series: &[Series]) -> String {
     let points = || series.iter().flat_map(|line| &line.points);
     let right = points().map(|(x, _)| *x).fold(f64::MIN_POSITIVE, f64::max);
     let top = points().map(|(_, y)| *y).fold(f64::MIN_POSITIVE, f64::max);
-    let x = |value: f64| MARGIN + value / right * (WIDTH - 2.0 * MARGIN);
-    let y = |value: f64| HEIGHT - MARGIN - value / top * (HEIGHT - 2.0 * MARGIN);
+    let x = |value: f64| CHART_MARGIN + value / right * (CHART_WIDTH - 2.0 * CHART_MARGIN);
+    let y = |value: f64| CHART_HEIGHT - CHART_MARGIN - value / top * (CHART_HEIGHT - 2.0 * CHART_MARGIN);
     let mut svg = format!(
-        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {HEIGHT}\" font-family=\"sans-serif\" font-size=\"12\">\n\
-         <rect width=\"{WIDTH}\" height=\"{HEIGHT}\" fill=\"white\"/>\n<text x=\"{MARGIN}\" y=\"30\" font-size=\"16\">{}</text>\n",
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {CHART_WIDTH} {CHART_HEIGHT}\" font-family=\"sans-serif\" font-size=\"12\">\n\
+         <rect width=\"{CHART_WIDTH}\" height=\"{CHART_HEIGHT}\" fill=\"white\"/>\n\
+         <text x=\"{CHART_MARGIN}\" y=\"30\" font-size=\"16\">{}</text>\n",
         escape_xml(title)
     );
     for step in 0..=4 {
@@ -38,24 +39,24 @@ pub fn render_chart(title: &str, across: &str, up: &str, series: &[Series]) -> S
         let (left, bottom) = (x(across_value), y(up_value));
         let _ = writeln!(
             svg,
-            "<line x1=\"{MARGIN}\" x2=\"{}\" y1=\"{bottom:.1}\" y2=\"{bottom:.1}\" stroke=\"#ddd\"/>\
+            "<line x1=\"{CHART_MARGIN}\" x2=\"{}\" y1=\"{bottom:.1}\" y2=\"{bottom:.1}\" stroke=\"#ddd\"/>\
              <text x=\"{}\" y=\"{:.1}\" text-anchor=\"end\">{up_value:.2}</text>\
              <text x=\"{left:.1}\" y=\"{}\" text-anchor=\"middle\">{across_value:.2}</text>",
-            WIDTH - MARGIN,
-            MARGIN - 6.0,
+            CHART_WIDTH - CHART_MARGIN,
+            CHART_MARGIN - 6.0,
             bottom + 4.0,
-            HEIGHT - MARGIN + 18.0,
+            CHART_HEIGHT - CHART_MARGIN + 18.0,
         );
     }
     let _ = writeln!(
         svg,
-        "<text x=\"{}\" y=\"{}\" text-anchor=\"middle\">{}</text>\n<text x=\"{MARGIN}\" y=\"50\">{}</text>",
-        WIDTH / 2.0,
-        HEIGHT - 15.0,
+        "<text x=\"{}\" y=\"{}\" text-anchor=\"middle\">{}</text>\n<text x=\"{CHART_MARGIN}\" y=\"50\">{}</text>",
+        CHART_WIDTH / 2.0,
+        CHART_HEIGHT - 15.0,
         escape_xml(across),
         escape_xml(up)
     );
-    for (line, colour) in series.iter().zip(COLOURS.iter().cycle()) {
+    for (line, colour) in series.iter().zip(SERIES_COLOURS.iter().cycle()) {
         let path: Vec<String> =
             line.points.iter().map(|(left, bottom)| format!("{:.1},{:.1}", x(*left), y(*bottom))).collect();
         let _ = writeln!(
@@ -64,12 +65,12 @@ pub fn render_chart(title: &str, across: &str, up: &str, series: &[Series]) -> S
             path.join(" ")
         );
     }
-    for (place, (line, colour)) in series.iter().zip(COLOURS.iter().cycle()).enumerate() {
+    for (place, (line, colour)) in series.iter().zip(SERIES_COLOURS.iter().cycle()).enumerate() {
         let level = 70.0 + 16.0 * place as f64;
         let _ = writeln!(
             svg,
             "<text x=\"{}\" y=\"{level}\" fill=\"{colour}\">{}</text>",
-            WIDTH - 240.0,
+            CHART_WIDTH - 240.0,
             escape_xml(&line.name)
         );
     }
@@ -93,15 +94,15 @@ pub fn render_table(outcomes: &[Outcome]) -> String {
     let heads: Vec<String> = sizes.iter().map(|size| format!("{size} nodes")).collect();
     let mut text = format!("| scenario | figure | {} |\n|---|---|{}\n", heads.join(" | "), "---|".repeat(sizes.len()));
     for (scenario, name) in rows {
-        let cells: Vec<String> = sizes.iter().map(|size| cell(outcomes, scenario, name, *size)).collect();
+        let cells: Vec<String> = sizes.iter().map(|size| format_table_cell(outcomes, scenario, name, *size)).collect();
         let _ = writeln!(text, "| {scenario} | {name} | {} |", cells.join(" | "));
     }
     text
 }
 
-/// Formats the mean over all seeds, and adds the maximum if it is noticeably higher.
-fn cell(outcomes: &[Outcome], scenario: &str, name: &str, size: usize) -> String {
-    let values = values(outcomes, scenario, name, size);
+/// Formats a measurement's mean over all random seeds, and adds its maximum if that is noticeably higher than the mean.
+fn format_table_cell(outcomes: &[Outcome], scenario: &str, name: &str, size: usize) -> String {
+    let values = measured_values(outcomes, scenario, name, size);
     let Some(mean) = mean(&values) else { return String::new() };
     let most = values.iter().copied().fold(f64::MIN, f64::max);
     let short = |value: f64| if value >= 100.0 { format!("{value:.0}") } else { format!("{value:.2}") };
@@ -109,13 +110,13 @@ fn cell(outcomes: &[Outcome], scenario: &str, name: &str, size: usize) -> String
 }
 
 /// Returns a scenario's measurement as a function of the number of nodes, averaged over all seeds.
-pub fn by_size(outcomes: &[Outcome], scenario: &str, name: &str) -> Series {
+pub fn series_by_site_size(outcomes: &[Outcome], scenario: &str, name: &str) -> Series {
     let sizes: BTreeSet<usize> = outcomes.iter().map(|outcome| outcome.nodes).collect();
-    let point = |size: usize| Some((size as f64, mean(&values(outcomes, scenario, name, size))?));
+    let point = |size: usize| Some((size as f64, mean(&measured_values(outcomes, scenario, name, size))?));
     Series { name: name.into(), points: sizes.into_iter().filter_map(point).collect() }
 }
 
-fn values(outcomes: &[Outcome], scenario: &str, name: &str, size: usize) -> Vec<f64> {
+fn measured_values(outcomes: &[Outcome], scenario: &str, name: &str, size: usize) -> Vec<f64> {
     let these = outcomes.iter().filter(|outcome| outcome.scenario == scenario && outcome.nodes == size);
     these.filter_map(|outcome| outcome.figures.get(name).copied()).collect()
 }
@@ -169,6 +170,6 @@ mod tests {
             wrongs: Vec::new(),
         };
         let outcomes = [outcome(100, "f", 5.0), outcome(10, "f", 1.0), outcome(10, "f", 2.0), outcome(50, "g", 9.0)];
-        assert_eq!(by_size(&outcomes, "s", "f").points, [(10.0, 1.5), (100.0, 5.0)]);
+        assert_eq!(series_by_site_size(&outcomes, "s", "f").points, [(10.0, 1.5), (100.0, 5.0)]);
     }
 }

@@ -24,7 +24,7 @@ impl Rng {
     }
 
     /// Returns true with a probability of `in_a_million` parts per million.
-    pub const fn happens(&mut self, in_a_million: u32) -> bool {
+    pub const fn occurs_with_ppm(&mut self, in_a_million: u32) -> bool {
         self.below(1_000_000) < in_a_million as u64
     }
 

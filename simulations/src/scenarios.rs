@@ -8,9 +8,9 @@ use std::time::Duration;
 use imirror_protocol::{Input, Key, NodeId};
 use serde::{Deserialize, Serialize};
 
-use crate::checks::{holders_known, inventories_agree, members_agree, safety_violations};
+use crate::checks::{all_nodes_know_holders, inventories_agree, members_agree, safety_violations};
 use crate::rng::Rng;
-use crate::world::{MILLI, Micros, SECOND, World, address};
+use crate::world::{MILLI, Micros, SECOND, World, node_address};
 use crate::{NetworkModel, report::Series};
 
 mod copies;
@@ -25,7 +25,7 @@ pub struct Outcome {
     pub scenario: String,
     /// The number of nodes.
     pub nodes: usize,
-    /// The seed that reproduces this run.
+    /// The random seed that reproduces this run.
     pub seed: u64,
     /// The measurements, by name. The name includes the unit.
     pub figures: BTreeMap<String, f64>,
@@ -35,11 +35,11 @@ pub struct Outcome {
     /// The data series for charts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub series: Vec<Series>,
-    /// The violated conditions. The run passed if this is empty.
+    /// A description of each check that failed. The run passed if this list is empty.
     pub wrongs: Vec<String>,
 }
 
-/// A scenario, which takes the number of nodes and a seed.
+/// A function that runs one scenario, given the number of nodes and a random seed.
 pub type Scenario = fn(usize, u64) -> Outcome;
 
 /// All scenarios with their names.
@@ -60,7 +60,7 @@ pub const ALL_SCENARIOS: &[(&str, Scenario)] = &[
 
 const MB: u64 = 1 << 20;
 /// The time within which the site must recover after the faults stop.
-const TIME_LIMIT: Duration = Duration::from_secs(90);
+const RECOVERY_TIME_LIMIT: Duration = Duration::from_secs(90);
 
 struct ScenarioRun {
     outcome: Outcome,
@@ -83,10 +83,10 @@ impl ScenarioRun {
     }
 
     /// Starts all nodes within 100 ms and waits until they agree on the members.
-    fn started(scenario: &'static str, nodes: usize, seed: u64, network: NetworkModel) -> Self {
+    fn with_running_site(scenario: &'static str, nodes: usize, seed: u64, network: NetworkModel) -> Self {
         let mut run = Self::new(scenario, nodes, seed, network);
         run.start_all();
-        run.expect("membership", Duration::from_secs(30), members_agree);
+        run.expect_within("membership", Duration::from_secs(30), members_agree);
         run
     }
 
@@ -99,7 +99,7 @@ impl ScenarioRun {
         self.world.announce_all();
     }
 
-    fn fetches_per_object(&mut self) {
+    fn record_upstream_fetch_measurements(&mut self) {
         let data = &self.world.data;
         let (fetches, needless) = (data.upstream_fetches.values().sum::<u64>() as f64, data.redundant as f64);
         let objects = data.upstream_fetches.len().max(1) as f64;
@@ -120,7 +120,7 @@ impl ScenarioRun {
 
     /// Runs until the condition `so` holds, and records a violation if that takes longer than `limit`. Returns the
     /// elapsed time.
-    fn expect(&mut self, what: &'static str, limit: Duration, so: impl FnMut(&World) -> bool) -> Duration {
+    fn expect_within(&mut self, what: &'static str, limit: Duration, so: impl FnMut(&World) -> bool) -> Duration {
         let took = self.world.run_until(limit, so);
         if took.is_none() {
             self.outcome.wrongs.push(format!("no {what} within {} s", limit.as_secs()));
@@ -128,18 +128,18 @@ impl ScenarioRun {
         took.unwrap_or(limit)
     }
 
-    fn any_running(&mut self) -> Option<usize> {
-        let running = self.world.running();
+    fn random_running_node(&mut self) -> Option<usize> {
+        let running = self.world.running_nodes();
         self.rng.choose(&running).copied()
     }
 
     /// Checks that the site recovers, then makes all nodes request the same new object at once. Returns the run's
     /// outcome.
     fn finish(mut self) -> Outcome {
-        self.expect("agreement about members", TIME_LIMIT, members_agree);
-        self.expect("end of downloads", TIME_LIMIT, |world| world.data.is_idle());
-        self.expect("agreement about inventories", TIME_LIMIT, inventories_agree);
-        // Coordinators that were unresponsive during the faults are skipped for another second.
+        self.expect_within("agreement about members", RECOVERY_TIME_LIMIT, members_agree);
+        self.expect_within("end of downloads", RECOVERY_TIME_LIMIT, |world| world.data.is_idle());
+        self.expect_within("agreement about inventories", RECOVERY_TIME_LIMIT, inventories_agree);
+        // Nodes avoid a lease coordinator for another second after it was unresponsive, so wait until that has passed.
         self.world.run(Duration::from_secs(3));
         self.request_from_all_nodes();
         self.outcome.wrongs.extend(safety_violations(&self.world));
@@ -147,25 +147,25 @@ impl ScenarioRun {
     }
 
     fn request_from_all_nodes(&mut self) {
-        let key = key(u64::MAX);
+        let key = key_from_number(u64::MAX);
         self.world.publish(key, 2 * MB);
         let sound: Vec<usize> =
-            self.world.running().into_iter().filter(|node| !self.world.nodes[*node].is_dishonest).collect();
+            self.world.running_nodes().into_iter().filter(|node| !self.world.nodes[*node].is_dishonest).collect();
         for node in sound {
             self.world.request(node, key);
         }
-        self.expect("end of the last download", TIME_LIMIT, |world| world.data.is_idle());
+        self.expect_within("end of the last download", RECOVERY_TIME_LIMIT, |world| world.data.is_idle());
         let fetches = self.world.data.upstream_fetches.get(&key).copied().unwrap_or(0);
         let lossy = self.world.network.loss > 0 || self.world.nodes.iter().any(|node| node.is_dishonest);
         if fetches != 1 && !lossy {
             self.outcome.wrongs.push(format!("everybody wanted one thing and upstream sent it {fetches} times"));
         }
-        self.expect("agreement about holders", TIME_LIMIT, |world| holders_known(world, key));
+        self.expect_within("agreement about holders", RECOVERY_TIME_LIMIT, |world| all_nodes_know_holders(world, key));
         self.record_measurement("upstream fetches of the last object", fetches as f64);
     }
 
     /// Measures the gossip traffic of an idle site, in bytes per second per node.
-    fn idle_gossip(&mut self, seconds: u64) -> f64 {
+    fn measure_idle_gossip(&mut self, seconds: u64) -> f64 {
         let sent = |world: &World| world.nodes.iter().map(|node| node.sent).sum::<u64>();
         let (before, kinds_before) = (sent(&self.world), self.world.sent_by_kind.clone());
         self.world.run(Duration::from_secs(seconds));
@@ -188,8 +188,8 @@ pub fn cold_start(nodes: usize, seed: u64) -> Outcome {
     run.start_all();
     let mut points = Vec::new();
     let began = run.world.now;
-    let took = run.expect("membership", Duration::from_secs(30), |world| {
-        let known: usize = world.running().iter().map(|node| members_of(world, *node)).sum();
+    let took = run.expect_within("membership", Duration::from_secs(30), |world| {
+        let known: usize = world.running_nodes().iter().map(|node| member_count_seen_by(world, *node)).sum();
         points.push(((world.now - began) as f64 / 1e6, known as f64 / (nodes * (nodes - 1).max(1)) as f64));
         members_agree(world)
     });
@@ -200,17 +200,19 @@ pub fn cold_start(nodes: usize, seed: u64) -> Outcome {
         run.world.nodes.iter().map(|node| node.sent).sum::<u64>() as f64 / nodes as f64,
     );
     run.world.run(Duration::from_secs(3));
-    let stored = key(1);
-    run.world.put(0, stored);
-    let took =
-        run.expect("knowledge of a stored object", Duration::from_secs(10), |world| holders_known(world, stored));
+    let stored = key_from_number(1);
+    run.world.put_in_cache(0, stored);
+    let took = run.expect_within("knowledge of a stored object", Duration::from_secs(10), |world| {
+        all_nodes_know_holders(world, stored)
+    });
     run.record_measurement("stored object known to all s", took.as_secs_f64());
     run.world.run(Duration::from_secs(5));
-    let gossip = run.idle_gossip(20);
+    let gossip = run.measure_idle_gossip(20);
     run.record_measurement("gossip after the start B/s/node", gossip);
-    // A new `Head` is repeated for a minute, so wait before measuring the steady state.
+    // Nodes keep gossiping a changed inventory summary (`Head`) for a minute, so wait before measuring the steady
+    // state.
     run.world.run(Duration::from_secs(40));
-    let gossip = run.idle_gossip(20);
+    let gossip = run.measure_idle_gossip(20);
     run.record_measurement("idle gossip B/s/node", gossip);
     run.finish()
 }
@@ -219,10 +221,10 @@ pub fn cold_start(nodes: usize, seed: u64) -> Outcome {
 pub fn cold_start_with_one_seed(nodes: usize, seed: u64) -> Outcome {
     let mut run = ScenarioRun::new("cold start by one address", nodes, seed, NetworkModel::default());
     for node in 0..nodes {
-        run.world.configure(node, |config| config.seeds = vec![address(0)]);
+        run.world.configure(node, |config| config.seeds = vec![node_address(0)]);
         run.world.start(node);
     }
-    let took = run.expect("membership", Duration::from_secs(30), members_agree);
+    let took = run.expect_within("membership", Duration::from_secs(30), members_agree);
     run.record_measurement("membership s", took.as_secs_f64());
     run.finish()
 }
@@ -235,10 +237,10 @@ pub fn churn(nodes: usize, seed: u64) -> Outcome {
         loss: (chance.below(3) * 10_000) as u32,
         ..NetworkModel::default()
     };
-    let mut run = ScenarioRun::started("churn", nodes, seed, network);
-    let seeds = vec![address(0), address(nodes - 1)];
+    let mut run = ScenarioRun::with_running_site("churn", nodes, seed, network);
+    let seeds = vec![node_address(0), node_address(nodes - 1)];
     (0..nodes).for_each(|node| run.world.configure(node, |config| config.seeds = seeds.clone()));
-    let keys: Vec<Key> = (0..30).map(key).collect();
+    let keys: Vec<Key> = (0..30).map(key_from_number).collect();
     for key in &keys {
         let size = 100_000 + run.rng.below(10 * MB);
         run.world.publish(*key, size);
@@ -246,25 +248,26 @@ pub fn churn(nodes: usize, seed: u64) -> Outcome {
     for _ in 0..120 {
         // Skew the requests towards the first few keys.
         let wanted = run.rng.below(30) * run.rng.below(30) / 30;
-        if let Some(node) = run.any_running() {
+        if let Some(node) = run.random_running_node() {
             run.world.request(node, keys[wanted as usize]);
         }
         let node = run.rng.below(nodes as u64) as usize;
         let up = run.world.nodes[node].cluster.is_some();
         match run.rng.below(12) {
-            0 if up && run.world.running().len() > 1 => run.world.crash(node),
-            1 if up && run.world.running().len() > 1 => run.world.leave(node),
+            0 if up && run.world.running_nodes().len() > 1 => run.world.crash(node),
+            1 if up && run.world.running_nodes().len() > 1 => run.world.leave(node),
             2 if up => {
                 let micros = run.rng.below(6 * SECOND);
                 run.world.freeze(node, micros);
             }
             3..=7 if !up => run.world.start(node),
-            8 if up && run.world.responds(node) => {
-                // Evict in the daemon's order: duplicates first, starting with those that another node is responsible
-                // for keeping.
-                let mut stored: Vec<Key> = run.world.data.stored_at(node).collect();
+            8 if up && run.world.is_responsive(node) => {
+                // Evict in the same order as the daemon. Objects that other nodes also have go first, and among them
+                // the objects that another node is responsible for keeping.
+                let mut stored: Vec<Key> = run.world.data.keys_cached_at(node).collect();
                 let cluster = run.world.nodes[node].cluster.as_ref();
-                let is_had = |key| cluster.map(|cluster| (cluster.copies_elsewhere(key) > 0, cluster.is_spare(key)));
+                let is_had =
+                    |key| cluster.map(|cluster| (cluster.copies_elsewhere(key) > 0, cluster.is_redundant_copy(key)));
                 stored.sort_by_key(|key| Reverse(is_had(*key)));
                 stored.into_iter().take(3).for_each(|key| run.world.evict(node, key));
             }
@@ -278,14 +281,14 @@ pub fn churn(nodes: usize, seed: u64) -> Outcome {
         .collect::<Vec<_>>()
         .into_iter()
         .for_each(|node| run.world.start(node));
-    run.fetches_per_object();
+    run.record_upstream_fetch_measurements();
     run.finish()
 }
 
 /// Partitions the site into two halves that keep serving, and then heals the partition.
 pub fn split_and_heal(nodes: usize, seed: u64) -> Outcome {
-    let mut run = ScenarioRun::started("split and heal", nodes, seed, NetworkModel::default());
-    let keys: Vec<Key> = (0..10).map(key).collect();
+    let mut run = ScenarioRun::with_running_site("split and heal", nodes, seed, NetworkModel::default());
+    let keys: Vec<Key> = (0..10).map(key_from_number).collect();
     keys.iter().for_each(|key| run.world.publish(*key, MB));
     for round in 0..2 {
         (0..nodes).filter(|node| node % 2 == 1).for_each(|node| run.world.set_partition(node, 1));
@@ -294,13 +297,13 @@ pub fn split_and_heal(nodes: usize, seed: u64) -> Outcome {
             run.world.request(node, *key);
             run.world.run(Duration::from_millis(300));
         }
-        let took = run.expect("agreement within the halves", TIME_LIMIT, members_agree);
+        let took = run.expect_within("agreement within the halves", RECOVERY_TIME_LIMIT, members_agree);
         run.record_measurement("split noticed s", took.as_secs_f64() + 3.0);
-        // The pause can be shorter or longer than the idle timeout of connections.
+        // The partition lasts for a random time, which can be shorter or longer than the idle timeout of connections.
         let pause = 1 + run.rng.below(20);
         run.world.run(Duration::from_secs(pause));
         (0..nodes).for_each(|node| run.world.set_partition(node, 0));
-        let took = run.expect("one site again", TIME_LIMIT, members_agree);
+        let took = run.expect_within("one site again", RECOVERY_TIME_LIMIT, members_agree);
         run.record_measurement(if round == 0 { "first healing s" } else { "second healing s" }, took.as_secs_f64());
     }
     run.finish()
@@ -308,13 +311,13 @@ pub fn split_and_heal(nodes: usize, seed: u64) -> Outcome {
 
 /// Runs the release day scenario, in which twenty clients per node request the same uncached 500 MB object at once.
 pub fn release_day(nodes: usize, seed: u64) -> Outcome {
-    release(nodes, 20 * nodes, 500 * MB, seed)
+    release_day_with(nodes, 20 * nodes, 500 * MB, seed)
 }
 
 /// Runs the release day scenario with the given number of clients and object size.
-pub fn release(nodes: usize, clients: usize, size: u64, seed: u64) -> Outcome {
-    let mut run = ScenarioRun::started("release day", nodes, seed, NetworkModel::default());
-    let wanted = key(1);
+pub fn release_day_with(nodes: usize, clients: usize, size: u64, seed: u64) -> Outcome {
+    let mut run = ScenarioRun::with_running_site("release day", nodes, seed, NetworkModel::default());
+    let wanted = key_from_number(1);
     run.world.publish(wanted, size);
     // All clients have random addresses and run the same setup command, which names one node.
     let named = run.rng.below(nodes as u64) as usize;
@@ -322,13 +325,13 @@ pub fn release(nodes: usize, clients: usize, size: u64, seed: u64) -> Outcome {
         let address = run.rng.next();
         let site = run.world.nodes[named].cluster.as_mut();
         let first = site.and_then(|cluster| cluster.nodes_for_new_client(address).first().copied());
-        let node = first.map_or(named, |(id, _)| run.world.index(id));
+        let node = first.map_or(named, |(id, _)| run.world.index_of_node(id));
         run.world.request(node, wanted);
         if client % nodes == 0 {
             run.world.run(Duration::from_millis(10));
         }
     }
-    run.expect("end of the release", Duration::from_secs(3600), |world| world.data.is_idle());
+    run.expect_within("end of the release", Duration::from_secs(3600), |world| world.data.is_idle());
     let data = &run.world.data;
     let bytes = data.upstream_bytes.get(&wanted).copied().unwrap_or(0);
     let served: Vec<u64> = (0..nodes).map(|node| data.served.get(&node).copied().unwrap_or(0)).collect();
@@ -337,8 +340,8 @@ pub fn release(nodes: usize, clients: usize, size: u64, seed: u64) -> Outcome {
     let mut waits: Vec<f64> = data.waits.iter().map(|(_, took)| *took as f64 / 1e6).collect();
     waits.sort_unstable_by(f64::total_cmp);
     let (median, last) = (waits[waits.len() / 2], waits[waits.len() - 1]);
-    // Compute the theoretical minimum time. The uplink carries one copy, and each node's link carries one copy per
-    // client plus, on average, one for a peer.
+    // Compute the theoretical minimum download time. The uplink carries the object once. Each node's link carries the
+    // object once per client and, on average, once more for a peer.
     let mut clients_of = vec![0; nodes];
     data.waits.iter().for_each(|(node, _)| clients_of[*node] += 1);
     let of_uplink = size as f64 / run.world.network.uplink as f64;
@@ -365,34 +368,34 @@ pub fn release(nodes: usize, clients: usize, size: u64, seed: u64) -> Outcome {
 
 /// Restarts each node with a newer protocol version, one at a time and under load.
 pub fn rolling_upgrade(nodes: usize, seed: u64) -> Outcome {
-    let mut run = ScenarioRun::started("rolling upgrade", nodes, seed, NetworkModel::default());
-    let keys: Vec<Key> = (0..10).map(key).collect();
+    let mut run = ScenarioRun::with_running_site("rolling upgrade", nodes, seed, NetworkModel::default());
+    let keys: Vec<Key> = (0..10).map(key_from_number).collect();
     keys.iter().for_each(|key| run.world.publish(*key, MB));
-    let seeds = vec![address(0), address(nodes - 1)];
+    let seeds = vec![node_address(0), node_address(nodes - 1)];
     for node in 0..nodes {
         run.world.configure(node, |config| {
             config.versions = 1..=2;
             config.seeds = seeds.clone();
         });
-        offer_all(&mut run.world, node);
+        drain_and_offer_all_objects(&mut run.world, node);
         run.world.run(Duration::from_secs(1));
         run.world.leave(node);
         for _ in 0..3 {
             let wanted = keys[run.rng.below(10) as usize];
-            if let Some(at) = run.any_running() {
+            if let Some(at) = run.random_running_node() {
                 run.world.request(at, wanted);
             }
             run.world.run(Duration::from_millis(400));
         }
         run.world.start(node);
-        // The node's clients return as soon as it has started.
+        // Clients send requests to the restarted node as soon as it is up.
         let wanted = keys[run.rng.below(10) as usize];
         run.world.request(node, wanted);
         run.world.run(Duration::from_secs(2));
     }
     let fetches: u64 = run.world.data.upstream_fetches.values().sum();
     let objects = run.world.data.upstream_fetches.len();
-    run.fetches_per_object();
+    run.record_upstream_fetch_measurements();
     if fetches as usize > objects {
         run.outcome.wrongs.push(format!("{objects} objects were fetched {fetches} times"));
     }
@@ -402,13 +405,13 @@ pub fn rolling_upgrade(nodes: usize, seed: u64) -> Outcome {
 /// Makes one node in five dishonest. These nodes advertise objects falsely, serve corrupt bytes, ignore their download
 /// leases and send invalid messages.
 pub fn dishonest_nodes(nodes: usize, seed: u64) -> Outcome {
-    let mut run = ScenarioRun::started("lies", nodes, seed, NetworkModel::default());
-    let keys: Vec<Key> = (0..20).map(key).collect();
+    let mut run = ScenarioRun::with_running_site("lies", nodes, seed, NetworkModel::default());
+    let keys: Vec<Key> = (0..20).map(key_from_number).collect();
     keys.iter().for_each(|key| run.world.publish(*key, MB));
     let liars = (nodes / 5).max(1);
     (0..liars).for_each(|node| {
         run.world.nodes[node].is_dishonest = true;
-        keys.iter().for_each(|key| run.world.put(node, *key));
+        keys.iter().for_each(|key| run.world.put_in_cache(node, *key));
     });
     run.world.run(Duration::from_secs(3));
     for wanted in &keys {
@@ -418,19 +421,19 @@ pub fn dishonest_nodes(nodes: usize, seed: u64) -> Outcome {
         }
         let (liar, victim) = (run.rng.below(liars as u64) as usize, run.rng.below(nodes as u64) as usize);
         let noise: Vec<u8> = (0..run.rng.below(40)).map(|_| run.rng.next() as u8).collect();
-        run.world.inject(liar, victim, noise);
+        run.world.inject_control_bytes(liar, victim, noise);
         run.world.run(Duration::from_millis(500));
     }
-    run.expect("end of downloads", TIME_LIMIT, |world| world.data.is_idle());
+    run.expect_within("end of downloads", RECOVERY_TIME_LIMIT, |world| world.data.is_idle());
     run.record_measurement("wrong bytes noticed", run.world.data.lies as f64);
-    run.fetches_per_object();
+    run.record_upstream_fetch_measurements();
     run.finish()
 }
 
 /// Makes clocks jump forward, and restarts nodes with clocks that have gone back.
 pub fn clock_jumps(nodes: usize, seed: u64) -> Outcome {
-    let mut run = ScenarioRun::started("clock jumps", nodes, seed, NetworkModel::default());
-    let keys: Vec<Key> = (0..10).map(key).collect();
+    let mut run = ScenarioRun::with_running_site("clock jumps", nodes, seed, NetworkModel::default());
+    let keys: Vec<Key> = (0..10).map(key_from_number).collect();
     keys.iter().for_each(|key| run.world.publish(*key, MB));
     for wanted in &keys {
         let node = run.rng.below(nodes as u64) as usize;
@@ -439,12 +442,12 @@ pub fn clock_jumps(nodes: usize, seed: u64) -> Outcome {
             0 => {
                 run.world.crash(node);
                 run.world.run(Duration::from_millis(500));
-                run.world.start_in_the_past(node);
+                run.world.start_with_clock_set_back(node);
                 run.world.announce(node);
             }
-            _ => run.world.jump_clock(node, jump),
+            _ => run.world.jump_monotonic_clock(node, jump),
         }
-        if let Some(at) = run.any_running() {
+        if let Some(at) = run.random_running_node() {
             run.world.request(at, *wanted);
             run.world.revalidate(at, *wanted, Duration::from_secs(1));
         }
@@ -455,16 +458,16 @@ pub fn clock_jumps(nodes: usize, seed: u64) -> Outcome {
 
 /// Gives one node in five a disk that stalls every other second. Healthy nodes have copies of the same objects.
 pub fn slow_disk(nodes: usize, seed: u64) -> Outcome {
-    let mut run = ScenarioRun::started("slow disk", nodes, seed, NetworkModel::default());
-    let keys: Vec<Key> = (0..20).map(key).collect();
+    let mut run = ScenarioRun::with_running_site("slow disk", nodes, seed, NetworkModel::default());
+    let keys: Vec<Key> = (0..20).map(key_from_number).collect();
     let slow = (nodes / 5).max(1);
     let any_sound = |rng: &mut Rng| slow + rng.below((nodes - slow) as u64) as usize;
     (0..slow).for_each(|node| run.world.nodes[node].slow_disk = true);
     for (number, wanted) in keys.iter().enumerate() {
         run.world.publish(*wanted, MB);
-        run.world.put(number % slow, *wanted);
+        run.world.put_in_cache(number % slow, *wanted);
         let other = any_sound(&mut run.rng);
-        run.world.put(other, *wanted);
+        run.world.put_in_cache(other, *wanted);
     }
     run.world.run(Duration::from_secs(3));
     for wanted in &keys {
@@ -474,10 +477,10 @@ pub fn slow_disk(nodes: usize, seed: u64) -> Outcome {
         }
         run.world.run(Duration::from_millis(300));
     }
-    run.expect("end of downloads", TIME_LIMIT, |world| world.data.is_idle());
-    let slowest = run.world.data.slowest();
+    run.expect_within("end of downloads", RECOVERY_TIME_LIMIT, |world| world.data.is_idle());
+    let slowest = run.world.data.slowest_request_seconds();
     run.record_measurement("slowest client s", slowest);
-    run.fetches_per_object();
+    run.record_upstream_fetch_measurements();
     if !run.world.data.upstream_fetches.is_empty() {
         run.outcome.wrongs.push("what a sound node had was fetched from upstream".into());
     }
@@ -485,18 +488,18 @@ pub fn slow_disk(nodes: usize, seed: u64) -> Outcome {
     run.finish()
 }
 
-fn members_of(world: &World, node: usize) -> usize {
+fn member_count_seen_by(world: &World, node: usize) -> usize {
     world.nodes[node].cluster.as_ref().map_or(0, |cluster| cluster.members().len())
 }
 
 /// Returns a pseudo-random key derived from `number`.
-pub fn key(number: u64) -> Key {
+pub fn key_from_number(number: u64) -> Key {
     Key(NodeId::of_public_key(&number.to_le_bytes()).0)
 }
 
 /// Starts a drain on `node` and offers all its objects to the other nodes.
-fn offer_all(world: &mut World, node: usize) {
-    let stored: Vec<Key> = world.data.stored_at(node).collect();
+fn drain_and_offer_all_objects(world: &mut World, node: usize) {
+    let stored: Vec<Key> = world.data.keys_cached_at(node).collect();
     world.handle_input(node, Input::Drain(true));
     stored.into_iter().for_each(|key| world.handle_input(node, Input::Offer(key)));
 }

@@ -15,7 +15,7 @@ use imirror_protocol::{
 
 use crate::data::DataPlane;
 use crate::rng::Rng;
-use crate::zones::{MAIN, ZoneLink};
+use crate::zones::{MAIN_ZONE, ZoneLink};
 
 /// Microseconds since the start of the simulation.
 pub type Micros = u64;
@@ -26,13 +26,14 @@ pub const SECOND: Micros = 1_000_000;
 pub const MILLI: Micros = 1_000;
 
 /// The idle timeout of a connection.
-const IDLE_TIMEOUT: Micros = 10 * SECOND;
-/// Timeout for a dial that gets no response.
+const CONNECTION_IDLE_TIMEOUT: Micros = 10 * SECOND;
+/// Timeout for a connection attempt that gets no response.
 const DIAL_TIMEOUT: Micros = SECOND;
 /// The size of the IP, UDP and QUIC headers of each message, in bytes.
 const PACKET_HEADER_BYTES: u64 = 48;
-/// The maximum number of outputs for one input. More than this counts as a violation.
-const OUTPUTS_MAX: usize = 20_000;
+/// The maximum number of outputs that a node's state machine may produce for one input. More outputs fail the
+/// simulation run.
+const OUTPUTS_PER_INPUT_MAX: usize = 20_000;
 
 /// The parameters of the simulated network.
 #[derive(Clone, Debug)]
@@ -63,7 +64,8 @@ pub struct Node {
     pub cluster: Option<Cluster>,
     /// The offset of the node's monotonic clock from simulation time.
     clock: Micros,
-    /// The node's wall clock in milliseconds, which provides its incarnation and advances at every start.
+    /// The node's wall clock in milliseconds. It advances at every start, and serves as the incarnation number that
+    /// distinguishes the node's runs.
     lives: u64,
     started: Micros,
     /// The node's network partition. It can reach only nodes in the same partition.
@@ -75,13 +77,14 @@ pub struct Node {
     connections: BTreeMap<NodeId, Vec<u64>>,
     line_free: Micros,
     config: Config,
-    /// The nodes that this node has connected to. They survive a restart, like the daemon's file of peer addresses.
+    /// The peers that this node has ever connected to. The set survives a restart, like the daemon's file of peer
+    /// addresses.
     remembered: BTreeSet<usize>,
     /// The bytes that the node has sent in control messages, including packet headers.
     pub sent: u64,
     /// The peers that the node reported as misbehaving, with the reasons.
     pub reported_faults: Vec<(NodeId, PeerFault)>,
-    /// The number of times that the node reported a duplicate identity.
+    /// The number of times that the node reported that another node uses its ID.
     pub duplicates: u64,
     /// Whether the node advertises objects falsely and serves corrupt bytes. See [`crate::data`].
     pub is_dishonest: bool,
@@ -94,7 +97,7 @@ struct Connection {
     open: [bool; 2],
     /// The arrival time of the last stream message sent to each end.
     last: [Micros; 2],
-    /// When the connection was cut, if it is cut.
+    /// The time at which a crash or a partition cut the connection, or `None` while the connection works.
     cut: Option<Micros>,
     /// The stream messages that are held back while the connection is cut.
     held: Vec<(usize, Vec<u8>)>,
@@ -138,7 +141,7 @@ pub struct World {
     pub delivered: u64,
     /// The bytes sent by all nodes, including packet headers, by [`imirror_protocol::message::Message::kind`].
     pub sent_by_kind: BTreeMap<u8, u64>,
-    /// The violated conditions.
+    /// A description of each safety check that has failed during the run.
     pub violations: Vec<String>,
     /// A hash of all delivered messages and their times. Two runs with the same seed must produce the same value.
     pub trace: u64,
@@ -155,12 +158,12 @@ impl World {
             lives: (1 << 40) + rng.below(1000),
             started: 0,
             partition: 0,
-            zone: MAIN,
+            zone: MAIN_ZONE,
             frozen_until: 0,
             wake: None,
             connections: BTreeMap::new(),
             line_free: 0,
-            config: Config { addresses: vec![address(number)], ..Config::default() },
+            config: Config { addresses: vec![node_address(number)], ..Config::default() },
             remembered: BTreeSet::new(),
             sent: 0,
             reported_faults: Vec::new(),
@@ -213,18 +216,18 @@ impl World {
         let cluster = Cluster::new(node.config.clone(), node.id, Incarnation(node.lives), self.rng.next(), now);
         node.cluster = Some(cluster);
         node.wake = None;
-        let stored: Vec<Key> = self.data.stored_at(number).collect();
+        let stored: Vec<Key> = self.data.keys_cached_at(number).collect();
         for key in stored {
             self.handle_input(number, Input::Stored(key));
         }
         self.handle_input(number, Input::Tick);
         for other in self.nodes[number].remembered.clone() {
-            self.handle_input(number, Input::Discovered { address: address(other), peer: None });
+            self.handle_input(number, Input::Discovered { address: node_address(other), peer: None });
         }
     }
 
     /// Starts a node whose wall clock has gone back since its previous run.
-    pub fn start_in_the_past(&mut self, number: usize) {
+    pub fn start_with_clock_set_back(&mut self, number: usize) {
         self.jump_wall_clock(number, -50_000);
         self.start(number);
     }
@@ -242,11 +245,17 @@ impl World {
         }
     }
 
-    /// Announces a node to all others, and all others to that node.
+    /// Makes a node and all other nodes discover each other, as mDNS would.
     pub fn announce(&mut self, number: usize) {
         for other in (0..self.nodes.len()).filter(|other| *other != number) {
-            self.handle_input(other, Input::Discovered { address: address(number), peer: Some(self.nodes[number].id) });
-            self.handle_input(number, Input::Discovered { address: address(other), peer: Some(self.nodes[other].id) });
+            self.handle_input(
+                other,
+                Input::Discovered { address: node_address(number), peer: Some(self.nodes[number].id) },
+            );
+            self.handle_input(
+                number,
+                Input::Discovered { address: node_address(other), peer: Some(self.nodes[other].id) },
+            );
         }
     }
 
@@ -254,8 +263,8 @@ impl World {
     pub fn crash(&mut self, number: usize) {
         self.nodes[number].cluster = None;
         self.nodes[number].connections.clear();
-        self.data.crashed(number);
-        self.check_connections();
+        self.data.drop_downloads_of(number);
+        self.cut_or_restore_connections();
     }
 
     /// Shuts a node down cleanly, notifying its peers.
@@ -269,14 +278,14 @@ impl World {
         self.crash(number);
     }
 
-    /// Suspends a node for `micros`. It handles the queued events when it resumes.
+    /// Suspends a node for `micros` microseconds. The node handles its queued events when it resumes.
     pub fn freeze(&mut self, number: usize, micros: Micros) {
         let node = &mut self.nodes[number];
         node.frozen_until = node.frozen_until.max(self.now + micros);
     }
 
     /// Moves a node's monotonic clock forward.
-    pub fn jump_clock(&mut self, number: usize, micros: Micros) {
+    pub fn jump_monotonic_clock(&mut self, number: usize, micros: Micros) {
         self.nodes[number].clock += micros;
         self.handle_input(number, Input::Tick);
     }
@@ -284,38 +293,38 @@ impl World {
     /// Moves a node to a network partition.
     pub fn set_partition(&mut self, number: usize, island: u8) {
         self.nodes[number].partition = island;
-        self.check_connections();
+        self.cut_or_restore_connections();
     }
 
     /// Returns whether packets from node `from` reach node `to`.
-    pub fn reaches(&self, from: usize, to: usize) -> bool {
+    pub fn can_reach(&self, from: usize, to: usize) -> bool {
         let (from, to) = (&self.nodes[from], &self.nodes[to]);
         from.partition == to.partition && from.cluster.is_some() && to.cluster.is_some()
     }
 
     /// Returns whether a node is running and not frozen.
-    pub fn responds(&self, number: usize) -> bool {
+    pub fn is_responsive(&self, number: usize) -> bool {
         self.nodes[number].cluster.is_some() && self.nodes[number].frozen_until <= self.now
     }
 
     /// Returns whether a node's disk is responsive at this moment.
-    pub fn disk_works(&self, number: usize) -> bool {
+    pub fn is_disk_responsive(&self, number: usize) -> bool {
         !self.nodes[number].slow_disk || (self.now / SECOND).is_multiple_of(2)
     }
 
     /// Returns whether a node has been running without a freeze for at least `micros`.
-    pub fn awake_for(&self, number: usize, micros: Micros) -> bool {
+    pub fn has_been_responsive_for(&self, number: usize, micros: Micros) -> bool {
         let node = &self.nodes[number];
         node.cluster.is_some() && node.frozen_until.max(node.started) + micros <= self.now
     }
 
     /// Returns the indices of all running nodes.
-    pub fn running(&self) -> Vec<usize> {
+    pub fn running_nodes(&self) -> Vec<usize> {
         (0..self.nodes.len()).filter(|number| self.nodes[*number].cluster.is_some()).collect()
     }
 
     /// Returns the index of the node with this ID.
-    pub fn index(&self, id: NodeId) -> usize {
+    pub fn index_of_node(&self, id: NodeId) -> usize {
         self.indices[&id]
     }
 
@@ -354,7 +363,7 @@ impl World {
         cluster.handle(now, input);
         let outputs: Vec<Output> = std::iter::from_fn(|| cluster.poll_output()).collect();
         let deadline = cluster.poll_deadline().map(|at| (at.as_micros() - node.clock).max(self.now));
-        if outputs.len() > OUTPUTS_MAX {
+        if outputs.len() > OUTPUTS_PER_INPUT_MAX {
             self.violations.push(format!("{} outputs at once", outputs.len()));
         }
         if let Some(at) = deadline.filter(|at| node.wake.is_none_or(|wake| *at < wake)) {
@@ -368,7 +377,7 @@ impl World {
 
     /// Sends arbitrary bytes on the control stream between two nodes, as if the state machine of `from` had produced
     /// them.
-    pub fn inject(&mut self, from: usize, to: usize, bytes: Vec<u8>) {
+    pub fn inject_control_bytes(&mut self, from: usize, to: usize, bytes: Vec<u8>) {
         let to = self.nodes[to].id;
         self.send(from, to, bytes, Lane::Stream);
     }
@@ -388,22 +397,24 @@ impl World {
             Output::Misbehaved { peer, why } => self.nodes[number].reported_faults.push((peer, why)),
             Output::DuplicateIdentity => self.nodes[number].duplicates += 1,
             Output::Revalidate(key) => self.schedule_revalidation(number, key),
-            Output::Probe(peer) => self.probe(number, self.index(peer)),
-            Output::MemberDown(peer) => self.false_deaths += u64::from(self.reaches(number, self.index(peer))),
+            Output::Probe(peer) => self.probe(number, self.index_of_node(peer)),
+            Output::MemberDown(peer) => {
+                self.false_deaths += u64::from(self.can_reach(number, self.index_of_node(peer)))
+            }
             other => self.handle_output(number, other),
         }
     }
 
     fn dial(&mut self, from: usize, address: SocketAddr) {
-        let to = number_of(address);
-        let latency = self.latency();
-        match to.filter(|to| self.reaches(from, *to) && !self.rng.happens(self.network.loss)) {
+        let to = node_index_at_address(address);
+        let latency = self.random_latency();
+        match to.filter(|to| self.can_reach(from, *to) && !self.rng.occurs_with_ppm(self.network.loss)) {
             Some(to) => self.schedule(self.now + latency + self.link_delay(from, to), Event::Dialled { from, to }),
-            None => self.dial_fails(from, address),
+            None => self.schedule_dial_failure(from, address),
         }
     }
 
-    fn dial_fails(&mut self, at: usize, address: SocketAddr) {
+    fn schedule_dial_failure(&mut self, at: usize, address: SocketAddr) {
         let life = self.nodes[at].lives;
         self.schedule(self.now + DIAL_TIMEOUT, Event::DialFailed { at, address, life });
     }
@@ -419,8 +430,8 @@ impl World {
         let Some(ends) = self.connections.get(&number).map(|connection| connection.ends) else { return };
         let end = usize::from(ends[0] == from);
         let (at, link_delay) = (ends[end], self.link_delay(from, ends[end]));
-        let lost = self.rng.happens(self.network.loss + self.link_loss(from, at));
-        let latency = self.latency() + link_delay;
+        let lost = self.rng.occurs_with_ppm(self.network.loss + self.link_loss(from, at));
+        let latency = self.random_latency() + link_delay;
         let Some(connection) = self.connections.get_mut(&number) else { return };
         if lane == Lane::Datagram {
             if connection.cut.is_none() && !lost {
@@ -439,19 +450,19 @@ impl World {
 
     /// Closes one end of a connection. The other end is notified after `delay`, unless the connection is cut.
     fn close(&mut self, number: usize, id: u64, delay: Micros) {
-        let latency = self.latency() + delay;
+        let latency = self.random_latency() + delay;
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let end = usize::from(connection.ends[1] == number && connection.open[1]);
         connection.open[end] = false;
         let other = connection.ends[1 - end];
         let reached = connection.cut.is_none();
-        self.forget_connection(number, id);
+        self.remove_connection_from_node(number, id);
         if reached {
             self.schedule(self.now + latency, Event::Closed { at: other, connection: id });
         }
     }
 
-    fn forget_connection(&mut self, number: usize, id: u64) {
+    fn remove_connection_from_node(&mut self, number: usize, id: u64) {
         let node = &mut self.nodes[number];
         node.connections.values_mut().for_each(|all| all.retain(|known| *known != id));
         node.connections.retain(|_, all| !all.is_empty());
@@ -461,12 +472,12 @@ impl World {
     }
 
     /// Cuts or restores connections after a node has crashed or changed its partition.
-    fn check_connections(&mut self) {
+    fn cut_or_restore_connections(&mut self) {
         let ids: Vec<u64> = self.connections.keys().copied().collect();
         for id in ids {
             let Some(connection) = self.connections.get(&id) else { continue };
             let [a, b] = connection.ends;
-            let whole = self.reaches(a, b) && self.has_member(a, id) && self.has_member(b, id);
+            let whole = self.can_reach(a, b) && self.node_has_connection(a, id) && self.node_has_connection(b, id);
             let Some(connection) = self.connections.get_mut(&id) else { continue };
             if whole && connection.cut.is_some() {
                 connection.cut = None;
@@ -477,12 +488,12 @@ impl World {
             } else if !whole && connection.cut.is_none() {
                 connection.cut = Some(self.now);
                 let cut = self.now;
-                self.schedule(self.now + IDLE_TIMEOUT, Event::TimedOut { connection: id, cut });
+                self.schedule(self.now + CONNECTION_IDLE_TIMEOUT, Event::TimedOut { connection: id, cut });
             }
         }
     }
 
-    fn has_member(&self, number: usize, id: u64) -> bool {
+    fn node_has_connection(&self, number: usize, id: u64) -> bool {
         let Some(connection) = self.connections.get(&id) else { return false };
         let other = connection.ends[usize::from(connection.ends[0] == number)];
         self.nodes[number].connections.get(&self.nodes[other].id).is_some_and(|known| known.contains(&id))
@@ -517,11 +528,11 @@ impl World {
                 }
             }
             Event::Deliver { at, connection, bytes } => self.deliver(at, connection, bytes),
-            Event::Closed { at, connection } => self.closed(at, connection),
+            Event::Closed { at, connection } => self.handle_connection_closed(at, connection),
             Event::TimedOut { connection, cut } => {
                 if let Some(known) = self.connections.get(&connection).filter(|known| known.cut == Some(cut)) {
                     let ends = known.ends;
-                    ends.into_iter().for_each(|end| self.closed(end, connection));
+                    ends.into_iter().for_each(|end| self.handle_connection_closed(end, connection));
                     self.connections.remove(&connection);
                 }
             }
@@ -540,13 +551,15 @@ impl World {
     }
 
     fn accept(&mut self, from: usize, to: usize) {
-        if !self.reaches(from, to) {
-            return self.dial_fails(from, address(to));
+        if !self.can_reach(from, to) {
+            return self.schedule_dial_failure(from, node_address(to));
         }
         let id = self.next_connection;
         self.next_connection += 1;
-        let (there, back) =
-            (self.now + self.latency() + self.link_delay(from, to), self.latency() + self.link_delay(from, to));
+        let (there, back) = (
+            self.now + self.random_latency() + self.link_delay(from, to),
+            self.random_latency() + self.link_delay(from, to),
+        );
         let last = [there, there + back];
         let connection = Connection { ends: [from, to], open: [true; 2], last, cut: None, held: Vec::new() };
         self.connections.insert(id, connection);
@@ -564,18 +577,18 @@ impl World {
         let id = ConnectionId(connection);
         self.handle_input(
             at,
-            Input::Connected { peer: peer_id, connection: id, address: Some(address(peer)), dialled },
+            Input::Connected { peer: peer_id, connection: id, address: Some(node_address(peer)), dialled },
         );
         if !self.links.is_empty() {
-            self.handle_input(at, Input::Paths(vec![(peer_id, self.path(at, peer))]));
+            self.handle_input(at, Input::Paths(vec![(peer_id, self.path_between(at, peer))]));
         }
-        if !self.reaches(at, peer) {
-            self.check_connections();
+        if !self.can_reach(at, peer) {
+            self.cut_or_restore_connections();
         }
     }
 
     fn deliver(&mut self, at: usize, connection: u64, bytes: Vec<u8>) {
-        if !self.has_member(at, connection) {
+        if !self.node_has_connection(at, connection) {
             return;
         }
         let Some(known) = self.connections.get(&connection) else { return };
@@ -587,26 +600,26 @@ impl World {
         self.handle_input(at, Input::Received { from, bytes });
     }
 
-    fn closed(&mut self, at: usize, connection: u64) {
+    fn handle_connection_closed(&mut self, at: usize, connection: u64) {
         let Some(known) = self.connections.get_mut(&connection) else { return };
         let end = usize::from(known.ends[1] == at);
         known.open[end] = false;
         let peer = self.nodes[known.ends[1 - end]].id;
-        if self.has_member(at, connection) {
-            self.forget_connection(at, connection);
+        if self.node_has_connection(at, connection) {
+            self.remove_connection_from_node(at, connection);
             self.handle_input(at, Input::Disconnected { peer, connection: ConnectionId(connection) });
         }
     }
 
     /// Schedules the next time step of the downloads, unless a step is already scheduled.
-    pub(crate) fn schedule_pump(&mut self, after: Micros) {
+    pub(crate) fn schedule_download_step(&mut self, after: Micros) {
         if !self.pumping {
             self.pumping = true;
             self.schedule(self.now + after, Event::Pump);
         }
     }
 
-    fn latency(&mut self) -> Micros {
+    fn random_latency(&mut self) -> Micros {
         let (least, most) = self.network.latency;
         least + self.rng.below(most - least + 1)
     }
@@ -619,12 +632,12 @@ impl World {
 }
 
 /// Returns the address of a node.
-pub fn address(number: usize) -> SocketAddr {
+pub fn node_address(number: usize) -> SocketAddr {
     let [_, _, high, low] = (number as u32).to_be_bytes();
     SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, high, low)), 3142)
 }
 
-fn number_of(address: SocketAddr) -> Option<usize> {
+fn node_index_at_address(address: SocketAddr) -> Option<usize> {
     match address.ip() {
         IpAddr::V4(ip) if ip.octets()[0] == 10 => {
             let [_, _, high, low] = ip.octets();

@@ -10,7 +10,7 @@ use imirror_protocol::{Input, PROBE_BYTES, PROBE_TIMEOUT, Path};
 use crate::world::{MILLI, Micros, SECOND, World};
 
 /// The zone that has the site's uplink.
-pub const MAIN: usize = 0;
+pub const MAIN_ZONE: usize = 0;
 
 /// The link between a zone and the main zone.
 #[derive(Clone, Copy, Debug)]
@@ -52,21 +52,21 @@ impl World {
     }
 
     /// Sets the queueing delay and the loss of a zone's link. The nodes' estimates of the round-trip time are updated
-    /// only by the next call of [`Self::report_paths`].
-    pub fn congest(&mut self, zone: usize, queue: Micros, loss: u32) {
+    /// only by the next call of [`Self::report_round_trip_times`].
+    pub fn congest_zone_link(&mut self, zone: usize, queue: Micros, loss: u32) {
         self.links.entry(zone).and_modify(|link| (link.queue, link.loss) = (queue, loss));
     }
 
-    /// Tells every node the current round trips to all other nodes.
-    pub fn report_paths(&mut self) {
-        let running = self.running();
+    /// Reports to every node its current round-trip times to all other nodes.
+    pub fn report_round_trip_times(&mut self) {
+        let running = self.running_nodes();
         for node in &running {
-            let paths = running.iter().map(|peer| (self.nodes[*peer].id, self.path(*node, *peer))).collect();
+            let paths = running.iter().map(|peer| (self.nodes[*peer].id, self.path_between(*node, *peer))).collect();
             self.handle_input(*node, Input::Paths(paths));
         }
     }
 
-    pub(crate) fn path(&self, from: usize, to: usize) -> Path {
+    pub(crate) fn path_between(&self, from: usize, to: usize) -> Path {
         let least: Micros =
             self.network.latency.0 + self.links_between(from, to).map(|link| link.latency).sum::<Micros>();
         Path {
@@ -76,7 +76,7 @@ impl World {
         }
     }
 
-    /// Returns the one-way delay that the links between two nodes add.
+    /// Returns the one-way delay that the inter-zone links add to a packet between two nodes.
     pub(crate) fn link_delay(&self, from: usize, to: usize) -> Micros {
         self.links_between(from, to).map(|link| link.latency + link.queue).sum()
     }
@@ -88,23 +88,24 @@ impl World {
     /// Computes how long a speed probe from `node` to `peer` takes, and reports the result to `node`.
     pub(crate) fn probe(&mut self, node: usize, peer: usize) {
         let rate = self.links_between(node, peer).map(|link| link.rate).fold(self.network.line, u64::min);
-        let took = Duration::from_micros(PROBE_BYTES as u64 * SECOND / rate) + self.path(node, peer).round_trip;
+        let took = Duration::from_micros(PROBE_BYTES as u64 * SECOND / rate) + self.path_between(node, peer).round_trip;
         self.handle_input(node, Input::Probed { peer: self.nodes[peer].id, took: took.min(PROBE_TIMEOUT) });
     }
 
-    /// Returns the shared parts of the network on the way from `source`, or else from upstream, to `node`.
+    /// Returns the links with shared bandwidth that a download to `node` crosses. The download comes from the peer
+    /// `source`, or from upstream if `source` is `None`.
     pub(crate) fn bottlenecks(&self, source: Option<usize>, node: usize) -> Vec<Bottleneck> {
         let to = self.nodes[node].zone;
         let has_uplink = self.links.get(&to).is_none_or(|link| link.uplink.is_some());
-        let from = source.map_or(if has_uplink { to } else { MAIN }, |source| self.nodes[source].zone);
+        let from = source.map_or(if has_uplink { to } else { MAIN_ZONE }, |source| self.nodes[source].zone);
         let uplink = source.is_none().then_some(Bottleneck::Uplink(from));
-        let out_of = (from != to && from != MAIN).then_some(Bottleneck::LinkOutOf(from));
-        let into = (from != to && to != MAIN).then_some(Bottleneck::LinkInto(to));
+        let out_of = (from != to && from != MAIN_ZONE).then_some(Bottleneck::LinkOutOf(from));
+        let into = (from != to && to != MAIN_ZONE).then_some(Bottleneck::LinkInto(to));
         [uplink, out_of, into].into_iter().flatten().collect()
     }
 
     /// Returns the bandwidth of `bottleneck`, in bytes per second.
-    pub(crate) fn rate_of(&self, bottleneck: Bottleneck) -> u64 {
+    pub(crate) fn bandwidth_of(&self, bottleneck: Bottleneck) -> u64 {
         match bottleneck {
             Bottleneck::Uplink(zone) => {
                 self.links.get(&zone).and_then(|link| link.uplink).unwrap_or(self.network.uplink)

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use imirror_protocol::{Input, Key, NodeId, PeerFault, REQUEST_WEIGHT};
-use imirror_simulations::checks::{holders_known, inventories_agree, members_agree, safety_violations};
+use imirror_simulations::checks::{all_nodes_know_holders, inventories_agree, members_agree, safety_violations};
 use imirror_simulations::{NetworkModel, World};
 
-const KEY: Key = Key([7; 16]);
+const OBJECT_KEY: Key = Key([7; 16]);
 const MB: u64 = 1 << 20;
 
 fn seconds(count: u64) -> Duration {
@@ -43,35 +43,37 @@ fn joining_nodes_learn_each_others_inventory() {
     (0..3000u64).for_each(|number| {
         let mut key = [0; 16];
         key[..8].copy_from_slice(&number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes());
-        world.put(0, Key(key));
+        world.put_in_cache(0, Key(key));
     });
-    world.put(0, KEY);
+    world.put_in_cache(0, OBJECT_KEY);
     world.run(seconds(2));
     world.start(1);
     world.announce(1);
     world.run_until(seconds(2), members_agree).expect("the nodes agree on the members");
     world
-        .run_until(seconds(2), |world| inventories_agree(world) && holders_known(world, KEY))
+        .run_until(seconds(2), |world| inventories_agree(world) && all_nodes_know_holders(world, OBJECT_KEY))
         .expect("the inventories converge");
-    world.evict(0, KEY);
-    world.run_until(seconds(2), |world| holders_known(world, KEY)).expect("the eviction is known everywhere");
+    world.evict(0, OBJECT_KEY);
+    world
+        .run_until(seconds(2), |world| all_nodes_know_holders(world, OBJECT_KEY))
+        .expect("the eviction is known everywhere");
     assert_safe(&world);
 }
 
 #[test]
 fn concurrent_requests_cause_one_upstream_download() {
     let mut world = start_site(3, 2);
-    world.publish(KEY, 20 * MB);
-    (0..3).for_each(|node| world.request(node, KEY));
+    world.publish(OBJECT_KEY, 20 * MB);
+    (0..3).for_each(|node| world.request(node, OBJECT_KEY));
     world.run_until(seconds(30), |world| world.data.is_idle()).expect("all requests are served");
-    assert_eq!(world.data.upstream_fetches[&KEY], 1);
-    assert_eq!(world.data.upstream_bytes[&KEY], 20 * MB);
+    assert_eq!(world.data.upstream_fetches[&OBJECT_KEY], 1);
+    assert_eq!(world.data.upstream_bytes[&OBJECT_KEY], 20 * MB);
     assert_eq!(world.data.alone, 0);
     assert_safe(&world);
 }
 
 #[test]
-fn follower_resumes_the_download_when_the_fetcher_crashes() {
+fn peer_resumes_from_upstream_when_the_downloading_node_crashes() {
     for coordinator in 0..3 {
         let mut world = start_site(3, 3);
         let key = key_coordinated_by(&world, coordinator).unwrap();
@@ -84,7 +86,8 @@ fn follower_resumes_the_download_when_the_fetcher_crashes() {
         world.crash(1);
         world.run_until(seconds(30), |world| world.data.is_idle()).expect("all requests are served");
         assert_eq!(world.data.upstream_fetches[&key], 2, "the coordinator is {coordinator}");
-        // The second downloader resumes after the bytes that it received from the first.
+        // The node that takes over the download requests only the bytes that it had not yet received from the crashed
+        // node.
         assert!(world.data.upstream_bytes[&key] < 55 * MB, "{} bytes", world.data.upstream_bytes[&key]);
         assert_safe(&world);
     }
@@ -107,13 +110,13 @@ fn download_proceeds_when_the_coordinator_has_crashed() {
 #[test]
 fn concurrent_freshness_queries_cause_one_revalidation() {
     let mut world = start_site(3, 5);
-    (0..3).for_each(|node| world.revalidate(node, KEY, seconds(10)));
+    (0..3).for_each(|node| world.revalidate(node, OBJECT_KEY, seconds(10)));
     world.run(seconds(1));
-    (0..3).for_each(|node| world.revalidate(node, KEY, seconds(10)));
+    (0..3).for_each(|node| world.revalidate(node, OBJECT_KEY, seconds(10)));
     world.run(seconds(1));
     assert_eq!((world.data.questions, world.data.fresh), (1, 5));
     world.run(seconds(10));
-    world.revalidate(1, KEY, seconds(10));
+    world.revalidate(1, OBJECT_KEY, seconds(10));
     world.run(seconds(1));
     assert_eq!(world.data.questions, 2);
     assert_safe(&world);
@@ -122,38 +125,38 @@ fn concurrent_freshness_queries_cause_one_revalidation() {
 #[test]
 fn popular_object_is_replicated_and_a_lost_copy_replaced() {
     let mut world = start_site(4, 6);
-    world.publish(KEY, MB);
-    world.put(0, KEY);
+    world.publish(OBJECT_KEY, MB);
+    world.put_in_cache(0, OBJECT_KEY);
     world.run(seconds(2));
     for _ in 0..20 {
-        world.request(0, KEY);
+        world.request(0, OBJECT_KEY);
         world.run(seconds(3));
     }
-    assert_eq!(world.data.holders(KEY).len(), 2, "a second copy within the minute");
-    assert_eq!(world.data.upstream_fetches.get(&KEY), None);
+    assert_eq!(world.data.holders(OBJECT_KEY).len(), 2, "a second copy within the minute");
+    assert_eq!(world.data.upstream_fetches.get(&OBJECT_KEY), None);
     world.crash(0);
-    world.run_until(seconds(30), |world| world.data.holders(KEY).len() >= 3).expect("the lost copy is replaced");
+    world.run_until(seconds(30), |world| world.data.holders(OBJECT_KEY).len() >= 3).expect("the lost copy is replaced");
     assert_safe(&world);
 }
 
 #[test]
-fn a_node_that_drains_hands_over_its_sole_copies() {
+fn draining_node_hands_over_objects_that_no_other_node_has() {
     let mut world = start_site(3, 7);
     let keys: Vec<Key> = (0..20).map(key).collect();
     for key in &keys {
         world.publish(*key, MB);
-        world.put(0, *key);
+        world.put_in_cache(0, *key);
     }
-    world.publish(KEY, MB);
-    world.put(0, KEY);
-    world.put(1, KEY);
+    world.publish(OBJECT_KEY, MB);
+    world.put_in_cache(0, OBJECT_KEY);
+    world.put_in_cache(1, OBJECT_KEY);
     world.run(seconds(2));
     world.handle_input(0, Input::Drain(true));
-    world.handle_input(0, Input::Offer(KEY));
+    world.handle_input(0, Input::Offer(OBJECT_KEY));
     keys.iter().for_each(|key| world.handle_input(0, Input::Offer(*key)));
     world.run_until(seconds(10), |world| world.data.handovers.len() == 21).expect("every offer gets a response");
     assert!(
-        world.data.handovers.iter().all(|(_, key, to)| to.is_none() == (*key == KEY)),
+        world.data.handovers.iter().all(|(_, key, to)| to.is_none() == (*key == OBJECT_KEY)),
         "{:?}",
         world.data.handovers
     );
@@ -171,16 +174,18 @@ fn a_node_that_drains_hands_over_its_sole_copies() {
 #[test]
 fn partitioned_site_keeps_serving_and_merges_again() {
     let mut world = start_site(3, 8);
-    world.publish(KEY, MB);
+    world.publish(OBJECT_KEY, MB);
     world.set_partition(2, 1);
     world.run_until(seconds(10), members_agree).expect("each half agrees on its members");
-    world.request(2, KEY);
-    world.request(0, KEY);
+    world.request(2, OBJECT_KEY);
+    world.request(0, OBJECT_KEY);
     world.run_until(seconds(5), |world| world.data.is_idle()).expect("all requests are served");
-    assert_eq!(world.data.upstream_fetches[&KEY], 2, "each half fetches the object once");
+    assert_eq!(world.data.upstream_fetches[&OBJECT_KEY], 2, "each half fetches the object once");
     world.run(seconds(60));
     world.set_partition(2, 0);
-    world.run_until(seconds(60), |world| members_agree(world) && holders_known(world, KEY)).expect("the halves merge");
+    world
+        .run_until(seconds(60), |world| members_agree(world) && all_nodes_know_holders(world, OBJECT_KEY))
+        .expect("the halves merge");
     assert_safe(&world);
 }
 
@@ -208,17 +213,17 @@ fn misbehaving_peer_is_banned_without_disrupting_the_site() {
     let mut world = start_site(3, 10);
     world.nodes[2].is_dishonest = true;
     for _ in 0..10 {
-        world.inject(2, 0, vec![3, 5, 255, 255, 255, 255, 255]);
+        world.inject_control_bytes(2, 0, vec![3, 5, 255, 255, 255, 255, 255]);
         world.run(Duration::from_millis(50));
     }
     let malformed = world.nodes[0].reported_faults.iter().filter(|(_, why)| *why == PeerFault::Malformed).count();
     assert_eq!(malformed, 4, "the peer is banned after four violations");
     assert!(world.nodes[0].cluster.as_ref().unwrap().reachable_members().eq([world.nodes[1].id]));
-    world.publish(KEY, MB);
-    world.request(0, KEY);
-    world.request(1, KEY);
+    world.publish(OBJECT_KEY, MB);
+    world.request(0, OBJECT_KEY);
+    world.request(1, OBJECT_KEY);
     world.run_until(seconds(5), |world| world.data.is_idle()).expect("all requests are served");
-    assert_eq!(world.data.upstream_fetches[&KEY], 1);
+    assert_eq!(world.data.upstream_fetches[&OBJECT_KEY], 1);
     world.run_until(seconds(120), members_agree).expect("the ban expires");
     assert_safe(&world);
 }
@@ -230,7 +235,7 @@ fn request_flood_is_rate_limited() {
     // Repeatedly send batches of 50 requests for the whole inventory.
     let ask = [7, 4, 0, 128, 1, 0].repeat(50);
     for _ in 0..2000 {
-        world.inject(1, 0, ask.clone());
+        world.inject_control_bytes(1, 0, ask.clone());
         world.run(Duration::from_millis(1));
     }
     assert!(world.nodes[0].reported_faults.iter().any(|(_, why)| *why == PeerFault::Flood));
@@ -255,7 +260,7 @@ fn duplicate_identity_is_detected_without_a_third_node() {
         let mut world = World::new(NetworkModel::default(), 2, seed);
         world.clone_identity(0, 1);
         if by_seed {
-            world.configure(1, |config| config.seeds = vec![imirror_simulations::world::address(0)]);
+            world.configure(1, |config| config.seeds = vec![imirror_simulations::world::node_address(0)]);
         }
         (0..2).for_each(|node| world.start(node));
         if !by_seed {
@@ -274,9 +279,9 @@ fn duplicate_identity_is_detected_without_a_third_node() {
 }
 
 #[test]
-fn node_that_dials_itself_reports_no_duplicate() {
+fn node_that_connects_to_itself_reports_no_duplicate_identity() {
     let mut world = World::new(NetworkModel::default(), 1, 23);
-    let own = imirror_simulations::world::address(0);
+    let own = imirror_simulations::world::node_address(0);
     // The node does not know that the seed address is its own.
     world.configure(0, |config| {
         config.addresses = vec![];
@@ -294,14 +299,15 @@ fn node_that_dials_itself_reports_no_duplicate() {
 #[test]
 fn node_rejoins_after_its_wall_clock_went_back() {
     let mut world = start_site(3, 13);
-    world.publish(KEY, MB);
-    world.put(1, KEY);
+    world.publish(OBJECT_KEY, MB);
+    world.put_in_cache(1, OBJECT_KEY);
     world.run(seconds(2));
     world.crash(1);
     world.run(seconds(1));
-    world.start_in_the_past(1);
+    world.start_with_clock_set_back(1);
     world.announce(1);
-    let agree = |world: &World| members_agree(world) && inventories_agree(world) && holders_known(world, KEY);
+    let agree =
+        |world: &World| members_agree(world) && inventories_agree(world) && all_nodes_know_holders(world, OBJECT_KEY);
     world.run_until(seconds(10), agree).expect("the node joins");
     assert_safe(&world);
 }
@@ -310,9 +316,10 @@ fn node_rejoins_after_its_wall_clock_went_back() {
 fn clock_errors_of_a_day_do_not_disrupt_the_site() {
     const DAY_MILLIS: i64 = 86_400_000;
     let mut world = start_site(3, 24);
-    world.publish(KEY, MB);
-    world.put(1, KEY);
-    let agree = |world: &World| members_agree(world) && inventories_agree(world) && holders_known(world, KEY);
+    world.publish(OBJECT_KEY, MB);
+    world.put_in_cache(1, OBJECT_KEY);
+    let agree =
+        |world: &World| members_agree(world) && inventories_agree(world) && all_nodes_know_holders(world, OBJECT_KEY);
     world.run_until(seconds(10), agree).expect("the holders are known");
     // The clock goes back a day, is corrected, goes forward a day, and is corrected again.
     for jump in [-DAY_MILLIS, DAY_MILLIS, DAY_MILLIS, -DAY_MILLIS] {
@@ -325,10 +332,10 @@ fn clock_errors_of_a_day_do_not_disrupt_the_site() {
         assert!(world.nodes.iter().all(|node| node.duplicates == 0), "{jump}");
     }
     // A machine's monotonic clock jumps forward like this when the machine resumes from suspend.
-    world.jump_clock(2, DAY_MILLIS as u64 * 1000);
+    world.jump_monotonic_clock(2, DAY_MILLIS as u64 * 1000);
     world.run_until(seconds(10), agree).expect("the site recovers from the clock jump");
-    world.request(0, KEY);
-    world.request(2, KEY);
+    world.request(0, OBJECT_KEY);
+    world.request(2, OBJECT_KEY);
     world.run_until(seconds(10), |world| world.data.is_idle()).expect("all requests are served");
     assert!(world.data.upstream_fetches.is_empty());
     assert_safe(&world);
@@ -346,7 +353,7 @@ fn node_survives_a_short_freeze_and_rejoins_after_a_long_one() {
     world
         .run_until(seconds(10), |world| members_agree(world) && inventories_agree(world))
         .expect("the frozen node rejoins");
-    world.jump_clock(2, 3_600_000_000);
+    world.jump_monotonic_clock(2, 3_600_000_000);
     world
         .run_until(seconds(10), |world| members_agree(world) && inventories_agree(world))
         .expect("the site recovers from the clock jump");
@@ -357,21 +364,21 @@ fn node_survives_a_short_freeze_and_rejoins_after_a_long_one() {
 fn resumed_node_catches_up_before_downloading_from_upstream() {
     for seed in 0..10 {
         let mut world = start_site(3, seed);
-        world.publish(KEY, MB);
+        world.publish(OBJECT_KEY, MB);
         world.freeze(0, 4_000_000);
         // Wait long enough for the peers to declare the frozen node dead.
         world.run(Duration::from_millis(3000));
-        world.request(1, KEY);
+        world.request(1, OBJECT_KEY);
         world.run(Duration::from_millis(900));
-        world.request(0, KEY);
+        world.request(0, OBJECT_KEY);
         world.run_until(seconds(2), |world| world.data.is_idle()).expect("all requests are served");
-        assert_eq!(world.data.upstream_fetches[&KEY], 1, "seed {seed}");
+        assert_eq!(world.data.upstream_fetches[&OBJECT_KEY], 1, "seed {seed}");
         assert_safe(&world);
     }
 }
 
 #[test]
-fn changed_address_reaches_the_other_nodes() {
+fn peers_learn_of_a_changed_node_address() {
     let mut world = start_site(3, 15);
     world.handle_input(1, Input::Addresses(vec!["10.9.9.9:3142".parse().unwrap()]));
     world.run(seconds(2));
@@ -385,7 +392,7 @@ fn changed_address_reaches_the_other_nodes() {
 fn nodes_join_through_a_seed_without_mdns() {
     let mut world = World::new(NetworkModel::default(), 3, 16);
     (1..3).for_each(|node| {
-        world.configure(node, |config| config.seeds = vec![imirror_simulations::world::address(0)]);
+        world.configure(node, |config| config.seeds = vec![imirror_simulations::world::node_address(0)]);
     });
     [2, 1, 0].into_iter().for_each(|node| {
         world.start(node);
@@ -399,8 +406,8 @@ fn nodes_join_through_a_seed_without_mdns() {
 fn same_seed_reproduces_the_same_run() {
     let trace = |seed| {
         let mut world = start_site(3, seed);
-        world.publish(KEY, MB);
-        world.request(1, KEY);
+        world.publish(OBJECT_KEY, MB);
+        world.request(1, OBJECT_KEY);
         world.run(seconds(5));
         (world.trace, world.delivered)
     };
@@ -414,8 +421,8 @@ fn upstream_backoff_applies_to_all_nodes_until_it_expires() {
     (0..3).for_each(|node| world.start(node));
     world.announce_all();
     world.run_until(seconds(5), members_agree).expect("the nodes agree on the members");
-    world.handle_input(0, Input::BackOff { upstream: KEY, time: seconds(60) });
-    let left = |world: &World, node: usize| world.nodes[node].cluster.as_ref().unwrap().remaining_backoff(KEY);
+    world.handle_input(0, Input::BackOff { upstream: OBJECT_KEY, time: seconds(60) });
+    let left = |world: &World, node: usize| world.nodes[node].cluster.as_ref().unwrap().remaining_backoff(OBJECT_KEY);
     world.run(seconds(1));
     (0..3).for_each(|node| assert!(left(&world, node) > seconds(50), "node {node}"));
     world.run(seconds(10));
@@ -444,7 +451,7 @@ fn package_requests_are_counted_for_the_whole_site() {
     world.handle_input(0, Input::RequestedName { name: "mc.x86_64".into(), amount: REQUEST_WEIGHT });
     world.run(seconds(61));
     for node in 0..3 {
-        let names = world.nodes[node].cluster.as_ref().unwrap().popular_names(5);
+        let names = world.nodes[node].cluster.as_ref().unwrap().popular_package_names(5);
         assert_eq!(names[0].0, "vlc.x86_64");
         assert!(names[0].1 >= 4 * 256, "{names:?}");
     }
@@ -454,15 +461,15 @@ fn package_requests_are_counted_for_the_whole_site() {
 fn purge_reaches_all_nodes_including_those_that_were_down() {
     for seed in 0..20 {
         let mut world = start_site(4, 100 + seed);
-        world.publish(KEY, MB);
-        (0..4).for_each(|node| world.put(node, KEY));
-        world.run_until(seconds(5), |world| holders_known(world, KEY)).expect("the holders are known");
+        world.publish(OBJECT_KEY, MB);
+        (0..4).for_each(|node| world.put_in_cache(node, OBJECT_KEY));
+        world.run_until(seconds(5), |world| all_nodes_know_holders(world, OBJECT_KEY)).expect("the holders are known");
         // Issue the purge while one node is down and another is frozen.
         world.crash(3);
         world.freeze(2, 3_000_000);
-        world.purge(0, KEY);
+        world.purge(0, OBJECT_KEY);
         world
-            .run_until(seconds(10), |world| world.data.holders(KEY) == [3])
+            .run_until(seconds(10), |world| world.data.holders(OBJECT_KEY) == [3])
             .expect("all running nodes purge the object");
         let [(objects, nodes, _)] = world.data.purged[..] else { panic!("{:?}", world.data.purged) };
         assert!((1..=2).contains(&objects) && u64::from(nodes) == objects, "seed {seed}: {:?}", world.data.purged);
@@ -473,16 +480,20 @@ fn purge_reaches_all_nodes_including_those_that_were_down() {
         world.start(3);
         world.announce(3);
         world
-            .run_until(seconds(5), |world| world.data.holders(KEY).is_empty())
+            .run_until(seconds(5), |world| world.data.holders(OBJECT_KEY).is_empty())
             .expect("the restarted node learns of the purge");
-        // A copy downloaded after the purge must be kept.
+        // The purge must not remove a copy of the object that is downloaded later.
         world.run(seconds(5));
-        world.request(1, KEY);
+        world.request(1, OBJECT_KEY);
         world.run_until(seconds(30), |world| world.data.is_idle()).expect("all requests are served");
         world.start(0);
         world.announce(0);
         world.run(seconds(20));
-        assert_eq!((world.data.upstream_fetches[&KEY], world.data.holders(KEY)), (1, vec![1]), "seed {seed}");
+        assert_eq!(
+            (world.data.upstream_fetches[&OBJECT_KEY], world.data.holders(OBJECT_KEY)),
+            (1, vec![1]),
+            "seed {seed}"
+        );
         assert_safe(&world);
     }
 }

@@ -3,19 +3,19 @@
 
 use imirror_simulations::scenarios::{
     Outcome, Scenario, churn, clock_jumps, cold_start, cold_start_with_one_seed, dishonest_nodes, drain,
-    loss_and_repair, release, rolling_upgrade, slow_disk, split_and_heal,
+    loss_and_repair, release_day_with, rolling_upgrade, slow_disk, split_and_heal,
 };
 
 /// Runs `scenario` for each seed, with three to eight nodes, and asserts that every run passes.
 #[track_caller]
 fn assert_no_violations(scenario: Scenario, seeds: std::ops::Range<u64>) -> Vec<Outcome> {
     let outcomes: Vec<Outcome> = seeds.map(|seed| scenario(3 + seed as usize % 6, seed)).collect();
-    check(&outcomes);
+    assert_all_runs_passed(&outcomes);
     outcomes
 }
 
 #[track_caller]
-fn check(outcomes: &[Outcome]) {
+fn assert_all_runs_passed(outcomes: &[Outcome]) {
     let wrong: Vec<String> = outcomes
         .iter()
         .filter(|outcome| !outcome.wrongs.is_empty())
@@ -28,7 +28,7 @@ fn check(outcomes: &[Outcome]) {
 }
 
 #[track_caller]
-fn at_most(outcome: &Outcome, figure: &str, bound: f64) {
+fn assert_measurement_at_most(outcome: &Outcome, figure: &str, bound: f64) {
     let value = outcome.figures[figure];
     assert!(value <= bound, "{}, {} nodes: {figure} is {value}", outcome.scenario, outcome.nodes);
 }
@@ -46,17 +46,17 @@ fn site_recovers_from_churn_with_seeds_60_to_119() {
 #[test]
 fn partitions_are_detected_and_healed_in_time() {
     for outcome in assert_no_violations(split_and_heal, 0..50) {
-        at_most(&outcome, "split noticed s", 5.0);
-        // The limit allows for a dial that failed just before the partition healed.
-        at_most(&outcome, "first healing s", 15.0);
-        at_most(&outcome, "second healing s", 15.0);
+        assert_measurement_at_most(&outcome, "split noticed s", 5.0);
+        // The time limit allows for a connection attempt that failed just before the partition healed.
+        assert_measurement_at_most(&outcome, "first healing s", 15.0);
+        assert_measurement_at_most(&outcome, "second healing s", 15.0);
     }
 }
 
 #[test]
 fn rolling_upgrade_causes_no_needless_upstream_fetch() {
     for outcome in assert_no_violations(rolling_upgrade, 0..50) {
-        at_most(&outcome, "needless upstream fetches per object", 0.0);
+        assert_measurement_at_most(&outcome, "needless upstream fetches per object", 0.0);
     }
 }
 
@@ -68,8 +68,8 @@ fn site_tolerates_peers_that_send_wrong_data() {
 #[test]
 fn slow_disk_delays_clients_only_briefly() {
     for outcome in assert_no_violations(slow_disk, 0..50) {
-        // The limit covers the wait for the disk or the switch to another peer, plus the transfer.
-        at_most(&outcome, "slowest client s", 0.5);
+        // The time limit covers waiting for the slow disk or switching to another peer, plus the transfer.
+        assert_measurement_at_most(&outcome, "slowest client s", 0.5);
     }
 }
 
@@ -81,7 +81,7 @@ fn site_stays_correct_during_a_drain() {
 #[test]
 fn lost_copies_are_replaced_in_time() {
     for outcome in assert_no_violations(loss_and_repair, 0..50) {
-        at_most(&outcome, "copies made again s", 10.0);
+        assert_measurement_at_most(&outcome, "copies made again s", 10.0);
     }
 }
 
@@ -92,34 +92,35 @@ fn site_tolerates_clock_jumps() {
 
 #[test]
 fn new_release_is_downloaded_from_upstream_once() {
-    let outcomes: Vec<Outcome> = (0..12).map(|seed| release(3 + seed as usize % 6, 60, 20 << 20, seed)).collect();
-    check(&outcomes);
+    let outcomes: Vec<Outcome> =
+        (0..12).map(|seed| release_day_with(3 + seed as usize % 6, 60, 20 << 20, seed)).collect();
+    assert_all_runs_passed(&outcomes);
     for outcome in outcomes {
-        at_most(&outcome, "upstream copies", 1.0);
+        assert_measurement_at_most(&outcome, "upstream copies", 1.0);
     }
 }
 
 #[test]
 fn ten_nodes_converge_quickly_with_little_gossip() {
     let outcomes: Vec<Outcome> = (0..8).map(|seed| cold_start(10, seed)).collect();
-    check(&outcomes);
+    assert_all_runs_passed(&outcomes);
     for outcome in outcomes {
-        at_most(&outcome, "membership s", 5.0);
-        at_most(&outcome, "stored object known to all s", 2.0);
-        at_most(&outcome, "idle gossip B/s/node", 850.0);
+        assert_measurement_at_most(&outcome, "membership s", 5.0);
+        assert_measurement_at_most(&outcome, "stored object known to all s", 2.0);
+        assert_measurement_at_most(&outcome, "idle gossip B/s/node", 850.0);
     }
     for outcome in assert_no_violations(cold_start_with_one_seed, 0..20) {
-        at_most(&outcome, "membership s", 5.0);
+        assert_measurement_at_most(&outcome, "membership s", 5.0);
     }
 }
 
 #[test]
 fn hundred_nodes_converge_quickly() {
     let outcomes = [cold_start(100, 1), cold_start_with_one_seed(100, 2)];
-    check(&outcomes);
-    outcomes.iter().for_each(|outcome| at_most(outcome, "membership s", 15.0));
-    at_most(&outcomes[0], "stored object known to all s", 2.0);
-    at_most(&outcomes[0], "idle gossip B/s/node", 900.0);
+    assert_all_runs_passed(&outcomes);
+    outcomes.iter().for_each(|outcome| assert_measurement_at_most(outcome, "membership s", 15.0));
+    assert_measurement_at_most(&outcomes[0], "stored object known to all s", 2.0);
+    assert_measurement_at_most(&outcomes[0], "idle gossip B/s/node", 900.0);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Tests of zones, of slow links, and of leases for content that has two keys.
+//! Tests of zones, of slow links, and of download leases for content that is requested both by URL and by digest.
 
 use std::time::Duration;
 
@@ -11,9 +11,9 @@ use imirror_simulations::world::MILLI;
 use imirror_simulations::zones::ZoneLink;
 use imirror_simulations::{NetworkModel, World};
 
-const SIZE: u64 = 3 << 20;
-/// The zone of the nodes 2 and 3. The nodes 0 and 1 are in the main zone.
-const ANNEX: usize = 1;
+const OBJECT_BYTES: u64 = 3 << 20;
+/// The remote zone, which contains nodes 2 and 3. Nodes 0 and 1 are in the main zone.
+const ANNEX_ZONE: usize = 1;
 
 fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
@@ -27,7 +27,7 @@ fn cluster(world: &World, node: usize) -> &Cluster {
     world.nodes[node].cluster.as_ref().unwrap_or_else(|| panic!("node {node} is down"))
 }
 
-fn start(mut world: World) -> World {
+fn start_site(mut world: World) -> World {
     for node in 0..world.nodes.len() {
         world.configure(node, |config| config.name = format!("lab{node}"));
         world.start(node);
@@ -38,15 +38,16 @@ fn start(mut world: World) -> World {
     world
 }
 
-fn unstarted(link: ZoneLink, seed: u64) -> World {
+fn unstarted_two_zone_site(link: ZoneLink, seed: u64) -> World {
     let mut world = World::new(NetworkModel::default(), 4, seed);
     world.add_zone(link, [2, 3]);
     world
 }
 
-/// Requests an object from these nodes at once, and waits until the site knows the result.
-fn download(world: &mut World, object: u64, nodes: &[usize]) {
-    world.publish(key(object), SIZE);
+/// Requests an object from all of `nodes` at once. Waits until the downloads have ended and all nodes have learned of
+/// the new copies.
+fn request_and_wait(world: &mut World, object: u64, nodes: &[usize]) {
+    world.publish(key(object), OBJECT_BYTES);
     nodes.iter().for_each(|node| world.request(*node, key(object)));
     assert!(world.run_until(seconds(60), |world| world.data.is_idle()).is_some(), "the download did not end");
     world.run(seconds(2));
@@ -54,21 +55,21 @@ fn download(world: &mut World, object: u64, nodes: &[usize]) {
 }
 
 /// Returns a site with two zones that have measured their uplinks and the link between them.
-fn measured(link: ZoneLink, seed: u64) -> World {
-    let mut world = start(unstarted(link, seed));
+fn site_with_measured_links(link: ZoneLink, seed: u64) -> World {
+    let mut world = start_site(unstarted_two_zone_site(link, seed));
     for (object, node) in [(1, 0), (1, 2), (2, 2), (2, 0)] {
-        download(&mut world, object, &[node]);
+        request_and_wait(&mut world, object, &[node]);
     }
     world
 }
 
 /// Returns how many copies of an object have come from upstream, and how many have crossed the link to the annex.
-fn copies(world: &World, object: u64) -> (f64, f64) {
-    let copies = |bytes: Option<&u64>| bytes.copied().unwrap_or(0) as f64 / SIZE as f64;
-    (copies(world.data.upstream_bytes.get(&key(object))), copies(world.data.link_bytes.get(&(key(object), ANNEX))))
+fn upstream_and_link_copies(world: &World, object: u64) -> (f64, f64) {
+    let copies = |bytes: Option<&u64>| bytes.copied().unwrap_or(0) as f64 / OBJECT_BYTES as f64;
+    (copies(world.data.upstream_bytes.get(&key(object))), copies(world.data.link_bytes.get(&(key(object), ANNEX_ZONE))))
 }
 
-fn zone_names(world: &World, viewer: usize) -> Vec<String> {
+fn zone_names_seen_by(world: &World, viewer: usize) -> Vec<String> {
     world.nodes.iter().map(|node| cluster(world, viewer).node_details(node.id).zone).collect()
 }
 
@@ -82,99 +83,103 @@ fn each_object_crosses_the_uplink_and_each_thin_link_once() {
 #[test]
 fn link_with_a_short_round_trip_separates_zones_only_if_it_is_thin() {
     for (rate, expected) in [(12_500_000, ["lab0", "lab0", "lab2", "lab2"]), (125_000_000, ["lab0"; 4])] {
-        let world = start(unstarted(ZoneLink { rate, latency: 100, ..ZoneLink::THIN }, 1));
-        (0..4).for_each(|viewer| assert_eq!(zone_names(&world, viewer), expected, "{rate} B/s"));
+        let world = start_site(unstarted_two_zone_site(ZoneLink { rate, latency: 100, ..ZoneLink::THIN }, 1));
+        (0..4).for_each(|viewer| assert_eq!(zone_names_seen_by(&world, viewer), expected, "{rate} B/s"));
     }
 }
 
 #[test]
 fn configured_zone_names_override_the_measurements() {
-    let mut world = unstarted(ZoneLink { latency: 250 * MILLI, ..ZoneLink::THIN }, 1);
+    let mut world = unstarted_two_zone_site(ZoneLink { latency: 250 * MILLI, ..ZoneLink::THIN }, 1);
     for (node, zone) in [(0, "east"), (1, "west"), (2, "east")] {
         world.configure(node, |config| config.zone = Some(zone.into()));
     }
-    let mut world = start(world);
-    assert_eq!(zone_names(&world, 0), ["east", "west", "east", "east"], "a node without a name adopts its neighbour's");
-    assert_eq!([1, 2].map(|peer| cluster(&world, 0).is_far(world.nodes[peer].id)), [true, false]);
-    download(&mut world, 1, &[0, 1, 2]);
-    assert_eq!((copies(&world, 1).0, world.false_deaths), (1.0, 0));
+    let mut world = start_site(world);
+    assert_eq!(
+        zone_names_seen_by(&world, 0),
+        ["east", "west", "east", "east"],
+        "a node without a name adopts its neighbour's"
+    );
+    assert_eq!([1, 2].map(|peer| cluster(&world, 0).is_in_other_zone(world.nodes[peer].id)), [true, false]);
+    request_and_wait(&mut world, 1, &[0, 1, 2]);
+    assert_eq!((upstream_and_link_copies(&world, 1).0, world.false_deaths), (1.0, 0));
 }
 
 #[test]
-fn zones_share_a_download_before_they_know_any_rate() {
+fn zones_share_a_download_before_any_bandwidth_is_measured() {
     for seed in 0..10 {
-        let mut world = start(unstarted(ZoneLink::THIN, seed));
-        download(&mut world, 1, &[0, 1, 2, 3]);
-        assert_eq!(copies(&world, 1).0, 1.0, "seed {seed}");
+        let mut world = start_site(unstarted_two_zone_site(ZoneLink::THIN, seed));
+        request_and_wait(&mut world, 1, &[0, 1, 2, 3]);
+        assert_eq!(upstream_and_link_copies(&world, 1).0, 1.0, "seed {seed}");
     }
 }
 
 #[test]
 fn branch_with_a_fast_uplink_avoids_the_slow_vpn() {
-    let mut world = measured(ZoneLink::VPN, 1);
+    let mut world = site_with_measured_links(ZoneLink::VPN, 1);
     for (object, first, second) in [(3, 0, 2), (4, 3, 1)] {
-        download(&mut world, object, &[first]);
-        download(&mut world, object, &[second]);
+        request_and_wait(&mut world, object, &[first]);
+        request_and_wait(&mut world, object, &[second]);
     }
-    download(&mut world, 5, &[0, 1, 2, 3]);
-    assert_eq!([3, 4, 5].map(|object| copies(&world, object)), [(2.0, 0.0); 3]);
-    let detour = cluster(&world, 2).detour_for(key(6)).map(|peer| world.index(peer));
+    request_and_wait(&mut world, 5, &[0, 1, 2, 3]);
+    assert_eq!([3, 4, 5].map(|object| upstream_and_link_copies(&world, object)), [(2.0, 0.0); 3]);
+    let detour = cluster(&world, 2).fallback_downloader_for(key(6)).map(|peer| world.index_of_node(peer));
     assert!(matches!(detour, Some(0 | 1)), "{detour:?}");
 }
 
 #[test]
 fn branch_that_never_requests_a_file_first_still_measures_its_uplink() {
-    let mut world = start(unstarted(ZoneLink::VPN, 1));
+    let mut world = start_site(unstarted_two_zone_site(ZoneLink::VPN, 1));
     for object in 1..=3 {
-        download(&mut world, object, &[0]);
-        download(&mut world, object, &[2]);
+        request_and_wait(&mut world, object, &[0]);
+        request_and_wait(&mut world, object, &[2]);
     }
-    assert_eq!([1, 2, 3].map(|object| copies(&world, object).1), [1.0, 0.0, 0.0]);
+    assert_eq!([1, 2, 3].map(|object| upstream_and_link_copies(&world, object).1), [1.0, 0.0, 0.0]);
 }
 
 #[test]
-fn annex_continues_when_its_parent_zone_dies() {
-    let mut world = measured(ZoneLink::THIN, 1);
-    world.publish(key(3), SIZE);
+fn remote_zone_finishes_download_when_its_parent_zone_crashes() {
+    let mut world = site_with_measured_links(ZoneLink::THIN, 1);
+    world.publish(key(3), OBJECT_BYTES);
     [2, 3].into_iter().for_each(|node| world.request(node, key(3)));
     world.run(Duration::from_millis(500));
     [0, 1].into_iter().for_each(|node| world.crash(node));
     assert!(world.run_until(seconds(30), |world| world.data.is_idle()).is_some());
-    assert_eq!((world.data.holders_among(key(3), &[2, 3]).len(), copies(&world, 3).1), (2, 1.0));
+    assert_eq!((world.data.holders_among(key(3), &[2, 3]).len(), upstream_and_link_copies(&world, 3).1), (2, 1.0));
     assert!(world.run_until(seconds(30), members_agree).is_some(), "real deaths in another zone are detected");
 }
 
 #[test]
 fn replication_and_prefetching_do_not_cross_the_thin_link() {
-    let mut world = measured(ZoneLink::THIN, 1);
-    download(&mut world, 3, &[0]);
+    let mut world = site_with_measured_links(ZoneLink::THIN, 1);
+    request_and_wait(&mut world, 3, &[0]);
     world.handle_input(0, Input::RequestedOften { key: key(3), times: 5000 });
     world.run(seconds(20));
-    assert_eq!((world.data.holders(key(3)), copies(&world, 3).1), (vec![0, 1], 0.0));
+    assert_eq!((world.data.holders(key(3)), upstream_and_link_copies(&world, 3).1), (vec![0, 1], 0.0));
 
     let prefetchers = (0..4).filter(|node| cluster(&world, *node).should_prefetch(key(4)));
     assert!(matches!(prefetchers.collect::<Vec<_>>()[..], [0 | 1]));
     let must_wait = |world: &World| [0, 2].map(|node| cluster(world, node).is_link_to_upstream_busy());
     assert_eq!(must_wait(&world), [false, false]);
-    world.congest(ANNEX, 20 * MILLI, 0);
-    world.report_paths();
+    world.congest_zone_link(ANNEX_ZONE, 20 * MILLI, 0);
+    world.report_round_trip_times();
     assert_eq!(must_wait(&world), [false, true]);
 }
 
 #[test]
-fn each_zone_keeps_its_own_last_copy() {
-    let mut world = measured(ZoneLink::THIN, 1);
-    [0, 2].into_iter().for_each(|node| world.put(node, key(3)));
+fn only_copy_in_a_zone_is_not_spare_despite_copies_in_other_zones() {
+    let mut world = site_with_measured_links(ZoneLink::THIN, 1);
+    [0, 2].into_iter().for_each(|node| world.put_in_cache(node, key(3)));
     world.run(seconds(2));
-    assert_eq!([0, 2].map(|node| cluster(&world, node).is_spare(key(3))), [false, false]);
+    assert_eq!([0, 2].map(|node| cluster(&world, node).is_redundant_copy(key(3))), [false, false]);
 }
 
 #[test]
-fn congested_link_causes_no_false_deaths() {
+fn congested_link_gets_no_running_node_declared_dead() {
     for seed in 0..10 {
-        let mut world = start(unstarted(ZoneLink::THIN, seed));
+        let mut world = start_site(unstarted_two_zone_site(ZoneLink::THIN, seed));
         // The nodes' estimates of the round-trip time are never updated, which is the worst case.
-        world.congest(ANNEX, 700 * MILLI, 50_000);
+        world.congest_zone_link(ANNEX_ZONE, 700 * MILLI, 50_000);
         world.run(seconds(60));
         assert_eq!(world.false_deaths, 0, "seed {seed}");
     }
@@ -183,7 +188,7 @@ fn congested_link_causes_no_false_deaths() {
 #[test]
 fn outage_of_a_link_does_not_make_neighbours_declare_each_other_dead() {
     for seed in 0..10 {
-        let mut world = start(unstarted(ZoneLink::THIN, seed));
+        let mut world = start_site(unstarted_two_zone_site(ZoneLink::THIN, seed));
         [2, 3].into_iter().for_each(|node| world.set_partition(node, 1));
         world.run(seconds(9));
         [2, 3].into_iter().for_each(|node| world.set_partition(node, 0));
@@ -196,9 +201,9 @@ fn outage_of_a_link_does_not_make_neighbours_declare_each_other_dead() {
 }
 
 #[test]
-fn report_of_a_death_from_another_zone_is_checked_first() {
+fn node_failure_reported_by_another_zone_is_verified_locally() {
     for is_true in [false, true] {
-        let mut world = start(unstarted(ZoneLink::THIN, 1));
+        let mut world = start_site(unstarted_two_zone_site(ZoneLink::THIN, 1));
         let (node, incarnation) = (world.nodes[1].id, cluster(&world, 1).status().incarnation);
         if is_true {
             world.crash(1);
@@ -214,7 +219,7 @@ fn report_of_a_death_from_another_zone_is_checked_first() {
             name,
             client_port: 0,
         };
-        world.inject(2, 0, Message::Members(ExtendedVec::truncated([dead])).encode());
+        world.inject_control_bytes(2, 0, Message::Members(ExtendedVec::truncated([dead])).encode());
         world.run(seconds(3));
         assert_eq!((cluster(&world, 0).members().any(|peer| peer == node), world.false_deaths), (!is_true, 0));
     }
@@ -226,9 +231,9 @@ fn nodes_with_and_without_the_digest_share_one_download() {
     // Each bit of `knowing` decides whether one node knows the digest. The requests arrive at once or one after
     // another.
     for (knowing, pause) in (0..16).flat_map(|knowing| [0, 200, 20_000].map(|pause| (knowing, pause))) {
-        let lan = start(World::new(NetworkModel::default(), 4, knowing));
-        for mut world in [lan, measured(ZoneLink::THIN, knowing)] {
-            world.publish_with_alias(digest, url, SIZE);
+        let lan = start_site(World::new(NetworkModel::default(), 4, knowing));
+        for mut world in [lan, site_with_measured_links(ZoneLink::THIN, knowing)] {
+            world.publish_with_alias(digest, url, OBJECT_BYTES);
             let fetched_before = world.data.upstream_fetches.values().sum::<u64>();
             for node in 0..4 {
                 world.request(node, if knowing >> node & 1 == 1 { digest } else { url });

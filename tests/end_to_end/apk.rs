@@ -6,10 +6,10 @@ use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use imirror_tests::content;
 use imirror_tests::http::{Connection, Response};
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
+use imirror_tests::pseudo_random_bytes;
 
 pub(super) const INDEX_PATH: &str = "/v3.20/main/x86_64/APKINDEX.tar.gz";
 
@@ -64,7 +64,7 @@ impl<'a> Apk<'a> {
     fn update_and_fetch(&mut self) -> (String, Vec<u8>) {
         let index = self.get(INDEX_PATH, CachedCopy::Refresh);
         assert_eq!(index.status, 200);
-        let (version, size) = read_index(&index.body);
+        let (version, size) = package_in_index(&index.body);
         let package = self.get(&package_path(&version), CachedCopy::Nothing);
         assert_eq!((package.status, package.body.len()), (200, size));
         (version, package.body)
@@ -76,7 +76,7 @@ pub(super) fn package_path(version: &str) -> String {
 }
 
 /// Packs a directory into a `.tar.gz` archive.
-fn archive(dir: &Path) -> Vec<u8> {
+fn pack_tar_gz(dir: &Path) -> Vec<u8> {
     let output = Command::new("bsdtar").args(["-cz", "--format", "ustar", "-f", "-", "-C"]).arg(dir).arg(".").output();
     let output = output.expect("bsdtar is installed");
     assert!(output.status.success());
@@ -84,23 +84,23 @@ fn archive(dir: &Path) -> Vec<u8> {
 }
 
 /// Publishes an index and one package, which consists of a control segment followed by a data segment.
-pub(super) fn publish(origin: &Origin, version: &str, seed: u64, date: &str) -> Vec<u8> {
+pub(super) fn publish_apk_repository(origin: &Origin, version: &str, seed: u64, date: &str) -> Vec<u8> {
     let dir = |files: &[(&str, Vec<u8>)]| {
         let dir = tempfile::tempdir().unwrap();
         files.iter().for_each(|(name, bytes)| std::fs::write(dir.path().join(name), bytes).unwrap());
-        archive(dir.path())
+        pack_tar_gz(dir.path())
     };
     let info = format!("pkgname = hello\npkgver = {version}\narch = x86_64\nsize = 1000000\n");
-    let package = [dir(&[(".PKGINFO", info.into())]), dir(&[("data", content(seed, 1_000_000))])].concat();
+    let package = [dir(&[(".PKGINFO", info.into())]), dir(&[("data", pseudo_random_bytes(seed, 1_000_000))])].concat();
     let entry = format!("P:hello\nV:{version}\nA:x86_64\nS:{}\nI:1000000\nT:test\n\n", package.len());
     let index = dir(&[("DESCRIPTION", b"main\n".to_vec()), ("APKINDEX", entry.into())]);
     origin.put(&package_path(version), Page::new(package.clone()));
-    origin.put(INDEX_PATH, Page::new(index).modified(date));
+    origin.put(INDEX_PATH, Page::new(index).with_last_modified(date));
     package
 }
 
 /// Returns the version and size of the only package in an index.
-pub(super) fn read_index(index: &[u8]) -> (String, usize) {
+pub(super) fn package_in_index(index: &[u8]) -> (String, usize) {
     let mut unpack = Command::new("bsdtar");
     unpack.args(["-xO", "-f", "-", "./APKINDEX"]).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut unpack = unpack.spawn().expect("bsdtar is installed");
@@ -113,13 +113,13 @@ pub(super) fn read_index(index: &[u8]) -> (String, usize) {
 #[test]
 fn four_clients_cause_one_package_download() {
     let origin = Origin::start();
-    let package = publish(&origin, "1.0-r0", 1, "Mon, 02 Jan 2023 03:04:05 GMT");
+    let package = publish_apk_repository(&origin, "1.0-r0", 1, "Mon, 02 Jan 2023 03:04:05 GMT");
     let node = Node::start(&[origin.address()], "");
     for as_proxy in [true, false, true, false] {
         let (version, got) = Apk::new(&node, &origin, as_proxy).update_and_fetch();
         assert!(version == "1.0-r0" && got == package, "as a proxy: {as_proxy}");
     }
-    assert_eq!(origin.sent(".apk"), package.len());
+    assert_eq!(origin.body_bytes_sent(".apk"), package.len());
     let asked = origin.requests(INDEX_PATH);
     assert!(
         asked.len() == 4 && asked[1..].iter().all(|seen| seen.sent == 0),
@@ -131,7 +131,7 @@ fn four_clients_cause_one_package_download() {
 fn update_is_seen_at_once_and_unchanged_index_is_not_downloaded() {
     let origin = Origin::start();
     let (first, second) = ("Mon, 02 Jan 2023 03:04:05 GMT", "Tue, 03 Jan 2023 03:04:05 GMT");
-    publish(&origin, "1.0-r0", 1, first);
+    publish_apk_repository(&origin, "1.0-r0", 1, first);
     let node = Node::start(&[origin.address()], "");
     for as_proxy in [true, false] {
         let mut apk = Apk::new(&node, &origin, as_proxy);
@@ -139,37 +139,38 @@ fn update_is_seen_at_once_and_unchanged_index_is_not_downloaded() {
         assert_eq!(index.header("last-modified"), Some(first), "apk uses this as the file's date");
         assert_eq!(apk.get(INDEX_PATH, CachedCopy::Since(first)).status, 304);
     }
-    let newer = publish(&origin, "1.1-r0", 2, second);
+    let newer = publish_apk_repository(&origin, "1.1-r0", 2, second);
     let mut apk = Apk::new(&node, &origin, true);
     let index = apk.get(INDEX_PATH, CachedCopy::Since(first));
     assert_eq!((index.status, index.header("last-modified")), (200, Some(second)));
-    assert_eq!(read_index(&index.body).0, "1.1-r0");
+    assert_eq!(package_in_index(&index.body).0, "1.1-r0");
     assert!(apk.update_and_fetch() == ("1.1-r0".into(), newer));
 }
 
 #[test]
 fn a_client_that_fetched_an_older_index_late_gets_the_newer_one() {
     let origin = Origin::start();
-    publish(&origin, "1.0-r0", 1, "Mon, 02 Jan 2023 03:04:05 GMT");
+    publish_apk_repository(&origin, "1.0-r0", 1, "Mon, 02 Jan 2023 03:04:05 GMT");
     let node = Node::start(&[origin.address()], "");
     let mut apk = Apk::new(&node, &origin, true);
     apk.get(INDEX_PATH, CachedCopy::Nothing);
-    // Upstream has a newer index but is down. The client gets the older index on Wednesday and records that date.
-    publish(&origin, "1.1-r0", 2, "Tue, 03 Jan 2023 03:04:05 GMT");
+    // Upstream has a newer index but is down. The client therefore gets the older index, and records the time of that
+    // download (a Wednesday, after the newer index was published) as the index's date.
+    publish_apk_repository(&origin, "1.1-r0", 2, "Tue, 03 Jan 2023 03:04:05 GMT");
     origin.set_down(true);
-    assert_eq!(read_index(&apk.get(INDEX_PATH, CachedCopy::Nothing).body).0, "1.0-r0");
+    assert_eq!(package_in_index(&apk.get(INDEX_PATH, CachedCopy::Nothing).body).0, "1.0-r0");
     origin.set_down(false);
     let fetched = CachedCopy::Since("Wed, 04 Jan 2023 03:04:05 GMT");
     node.wait_for(|| {
         let index = Apk::new(&node, &origin, true).get(INDEX_PATH, fetched);
-        index.status == 200 && read_index(&index.body).0 == "1.1-r0"
+        index.status == 200 && package_in_index(&index.body).0 == "1.1-r0"
     });
 }
 
 #[test]
 fn missing_file_gets_a_complete_error_response() {
     let origin = Origin::start();
-    publish(&origin, "1.0-r0", 1, "Mon, 02 Jan 2023 03:04:05 GMT");
+    publish_apk_repository(&origin, "1.0-r0", 1, "Mon, 02 Jan 2023 03:04:05 GMT");
     let node = Node::start(&[origin.address()], "");
     for as_proxy in [true, false] {
         let mut apk = Apk::new(&node, &origin, as_proxy);
@@ -178,7 +179,8 @@ fn missing_file_gets_a_complete_error_response() {
     }
 }
 
-/// apk has only one URL for each repository, and a server can refuse the node while it still serves the client.
+/// A server can refuse the node while it still serves the client. apk has only one URL for each repository, so the node
+/// must redirect apk to that server.
 #[test]
 fn apk_falls_back_to_upstream_when_the_node_is_refused() {
     let origin = Origin::start();

@@ -3,31 +3,31 @@
 use std::thread;
 
 use imirror_tests::http::Response;
-use imirror_tests::node::{Node, free_port};
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::tls::Authority;
-use imirror_tests::{content, sha256};
+use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use tempfile::NamedTempFile;
 
 use super::site::{configure_member, live_node_count};
 
 /// An HTTPS server, and a site of nodes that trust it.
-struct Setting {
+struct SiteWithHttpsOrigin {
     origin: Origin,
     nodes: Vec<Node>,
     _bundle: NamedTempFile,
 }
 
-impl Setting {
+impl SiteWithHttpsOrigin {
     fn start(nodes: usize, cache_size: &str) -> Self {
         let (authority, bundle) = (Authority::default(), NamedTempFile::new().unwrap());
         std::fs::write(bundle.path(), authority.pem()).unwrap();
-        let origin = Origin::start_tls(authority.server("127.0.0.1", (2000, 2100)));
-        let addresses: Vec<_> = (0..nodes).map(|_| free_port()).collect();
+        let origin = Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100)));
+        let addresses: Vec<_> = (0..nodes).map(|_| reserve_loopback_port()).collect();
         let start = |index| {
             let mut node = configure_member(index, &addresses, &[origin.address()], "")
-                .with_variable("SSL_CERT_FILE", bundle.path().to_str().unwrap())
-                .with_variable("IMIRROR_CACHE_SIZE", cache_size);
+                .with_env_var("SSL_CERT_FILE", bundle.path().to_str().unwrap())
+                .with_env_var("IMIRROR_CACHE_SIZE", cache_size);
             node.run();
             node
         };
@@ -38,7 +38,7 @@ impl Setting {
 
     /// Requests `body` from a node by its digest, and claims that the origin serves this content at `path`.
     fn get(&self, node: usize, body: &[u8], path: &str, headers: &[&str]) -> Response {
-        let target = format!("/by-digest/sha256:{}/{}{path}", sha256(body), self.origin.address());
+        let target = format!("/by-digest/sha256:{}/{}{path}", sha256_hex(body), self.origin.address());
         self.nodes[node].request("GET", &target, &self.nodes[node].address(), headers)
     }
 
@@ -51,7 +51,7 @@ impl Setting {
 
 #[test]
 fn content_is_fetched_once_for_the_site_whatever_url_is_claimed() {
-    let (setting, body) = (Setting::start(2, "1GiB"), content(1, 400_000));
+    let (setting, body) = (SiteWithHttpsOrigin::start(2, "1GiB"), pseudo_random_bytes(1, 400_000));
     let origin = &setting.origin;
     origin.put("/model", Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(origin.url("/blob"))));
     origin.put("/blob", Page::new(body.clone()).with_header("Cache-Control: private"));
@@ -60,12 +60,13 @@ fn content_is_fetched_once_for_the_site_whatever_url_is_claimed() {
     setting.assert_delivers(1, &body, "/model");
     setting.nodes[0].wait_for(|| setting.get(0, &body, "/copy", &["Cache-Control: only-if-cached"]).status == 200);
     setting.nodes[1].wait_for(|| setting.get(1, &body, "/other", &["Cache-Control: only-if-cached"]).status == 200);
-    assert_eq!(origin.sent("/blob"), body.len());
+    assert_eq!(origin.body_bytes_sent("/blob"), body.len());
 }
 
 #[test]
 fn content_requested_by_digest_is_not_cached_under_the_claimed_url() {
-    let (setting, planted, genuine) = (Setting::start(1, "1GiB"), content(1, 50_000), content(2, 50_000));
+    let (setting, planted, genuine) =
+        (SiteWithHttpsOrigin::start(1, "1GiB"), pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
     let package = "/pool/tool_1.0_all.deb";
     setting.origin.put("/planted", Page::new(planted.clone()));
     setting.origin.put(package, Page::new(genuine.clone()));
@@ -75,11 +76,14 @@ fn content_requested_by_digest_is_not_cached_under_the_claimed_url() {
 }
 
 #[test]
-fn wrong_url_that_stalls_does_not_fail_a_client_with_the_right_one() {
+fn stalled_url_does_not_fail_a_request_for_the_same_digest_at_another_url() {
     for nodes in [1, 2] {
-        let (setting, body) = (Setting::start(nodes, "1GiB"), content(1, 900_000));
+        let (setting, body) = (SiteWithHttpsOrigin::start(nodes, "1GiB"), pseudo_random_bytes(1, 900_000));
         let origin = &setting.origin;
-        origin.put("/wrong", Page::new(content(2, 900_000)).with_misbehaviour(Misbehaviour::StallAt(600_000)));
+        origin.put(
+            "/wrong",
+            Page::new(pseudo_random_bytes(2, 900_000)).with_misbehaviour(Misbehaviour::StallAt(600_000)),
+        );
         origin.put("/right", Page::new(body.clone()));
         thread::scope(|scope| {
             scope.spawn(|| setting.get(0, &body, "/wrong", &[]));
@@ -91,14 +95,14 @@ fn wrong_url_that_stalls_does_not_fail_a_client_with_the_right_one() {
 }
 
 #[test]
-fn content_that_does_not_match_is_neither_completed_nor_stored() {
-    let (setting, body) = (Setting::start(1, "1GiB"), content(1, 300_000));
-    setting.origin.put("/model", Page::new(content(2, 300_000)));
+fn content_with_wrong_digest_is_neither_delivered_whole_nor_cached() {
+    let (setting, body) = (SiteWithHttpsOrigin::start(1, "1GiB"), pseudo_random_bytes(1, 300_000));
+    setting.origin.put("/model", Page::new(pseudo_random_bytes(2, 300_000)));
     for _ in 0..3 {
         let response = setting.get(0, &body, "/model", &[]);
         assert!(response.status != 200 || !response.complete);
     }
-    assert!(setting.nodes[0].objects().is_empty());
+    assert!(setting.nodes[0].cached_object_paths().is_empty());
     setting.origin.put("/model", Page::new(body.clone()));
     setting.assert_delivers(0, &body, "/model");
 }
@@ -107,31 +111,31 @@ fn content_that_does_not_match_is_neither_completed_nor_stored() {
 fn malformed_requests_and_forbidden_destinations_are_refused() {
     let node = Node::start(&[], "");
     let status = |method: &str, target: &str| node.request(method, target, &node.address(), &[]).status;
-    let digest = format!("sha256:{}", sha256(b""));
+    let digest = format!("sha256:{}", sha256_hex(b""));
     for rest in ["/", "/sha3:00/example.org/a", "/sha256:xyz/example.org/a", &format!("/{digest}/example.org/a?b")] {
         assert_eq!(status("GET", &format!("/by-digest{rest}")), 400, "{rest}");
     }
-    let not_allowed = format!("/by-digest/{digest}/{}/a", free_port());
+    let not_allowed = format!("/by-digest/{digest}/{}/a", reserve_loopback_port());
     assert_eq!((status("GET", &not_allowed), status("PUT", &not_allowed)), (403, 405));
 }
 
 #[test]
 fn large_files_displace_each_other_but_not_packages() {
     const MIB: usize = 1 << 20;
-    let setting = Setting::start(1, "10MiB");
+    let setting = SiteWithHttpsOrigin::start(1, "10MiB");
     let (origin, node) = (&setting.origin, &setting.nodes[0]);
     let packages: Vec<_> = (0..5).map(|number| format!("/pool/p{number}_1_all.deb")).collect();
     for (seed, path) in (0..).zip(&packages) {
-        origin.put(path, Page::new(content(seed, MIB)));
+        origin.put(path, Page::new(pseudo_random_bytes(seed, MIB)));
         assert_eq!(node.get(&origin.url(path)).status, 200);
     }
     node.wait_for_objects(5);
     for (seed, size) in [(10, 4 * MIB), (11, 7 * MIB), (12, 12 * MIB)] {
-        origin.put("/model", Page::new(content(seed, size)));
-        setting.assert_delivers(0, &content(seed, size), "/model");
+        origin.put("/model", Page::new(pseudo_random_bytes(seed, size)));
+        setting.assert_delivers(0, &pseudo_random_bytes(seed, size), "/model");
         node.wait_for_objects(6);
     }
-    let replacement = content(13, 4 * MIB);
+    let replacement = pseudo_random_bytes(13, 4 * MIB);
     origin.put("/model", Page::new(replacement.clone()));
     node.wait_for(|| {
         setting.assert_delivers(0, &replacement, "/model");

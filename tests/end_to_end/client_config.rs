@@ -6,24 +6,24 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use imirror_tests::node::{Node, free_port, program};
+use imirror_tests::node::{Node, imirror_binary, reserve_loopback_port};
 use imirror_tests::origin::Origin;
-use imirror_tests::sha256;
+use imirror_tests::sha256_hex;
 use tempfile::TempDir;
 
-use crate::clients::{deb_repository, pacman_repository, rpm_repository};
-use crate::setup::{APT, APT_SETTINGS, Machine, PACMAN, ZYPPER};
+use crate::clients::{create_deb_repository, create_pacman_repository, create_rpm_repository};
+use crate::setup::{APT_DOWNLOAD_SCRIPT, APT_SETTINGS, Machine, PACMAN_DOWNLOAD_SCRIPT, ZYPPER_DOWNLOAD_SCRIPT};
 
 /// Starts a node on its own IP address, because apt skips all ports of an address after one connection fails.
-fn node(last: u8, origin: &Origin) -> Node {
-    Node::start_at(SocketAddr::from(([127, 0, 0, last], free_port().port())), &[origin.address()], "")
+fn start_node_on_own_ip(last: u8, origin: &Origin) -> Node {
+    Node::start_at(SocketAddr::from(([127, 0, 0, last], reserve_loopback_port().port())), &[origin.address()], "")
 }
 
 fn request_count(node: &Node) -> u64 {
     node.status()["traffic"]["requests"].as_u64().unwrap()
 }
 
-fn to_clients(node: &Node) -> u64 {
+fn bytes_sent_to_clients(node: &Node) -> u64 {
     node.status()["traffic"]["bytes_to_clients"].as_u64().unwrap()
 }
 
@@ -41,39 +41,39 @@ struct Client<'a> {
 
 impl Client<'_> {
     fn configure(&self, flags: &[&str]) -> String {
-        self.machine.sh(&format!("{} client-config {} {}", program().display(), self.family, flags.join(" ")))
+        self.machine.sh(&format!("{} client-config {} {}", imirror_binary().display(), self.family, flags.join(" ")))
     }
 
     /// Downloads the package and asserts that the origin sent `packages` more copies of it.
     fn assert_downloads(&self, packages: usize, why: &str) {
-        let all = self.origin.sent(self.suffix) + packages * self.package.len();
+        let all = self.origin.body_bytes_sent(self.suffix) + packages * self.package.len();
         let output = self.machine.sh(self.download);
-        assert!(output.contains(&sha256(&self.package)), "{why}: {output}");
+        assert!(output.contains(&sha256_hex(&self.package)), "{why}: {output}");
         // The origin can update its byte count after the client has received the data.
         let deadline = Instant::now() + Duration::from_secs(30);
-        while self.origin.sent(self.suffix) < all && Instant::now() < deadline {
+        while self.origin.body_bytes_sent(self.suffix) < all && Instant::now() < deadline {
             std::thread::yield_now();
         }
-        assert_eq!(self.origin.sent(self.suffix), all, "{why}: {output}");
+        assert_eq!(self.origin.body_bytes_sent(self.suffix), all, "{why}: {output}");
     }
 
     /// Checks downloads while two independent nodes start and stop.
     fn check_downloads_while_nodes_start_and_stop(&self) {
-        let (mut first, mut second) = (node(2, self.origin), node(3, self.origin));
-        let before = self.machine.configuration();
+        let (mut first, mut second) = (start_node_on_own_ip(2, self.origin), start_node_on_own_ip(3, self.origin));
+        let before = self.machine.configuration_snapshot();
         let nodes = ["--node", &first.address(), "--node", &second.address()];
         let apply = [&["--apply"][..], &nodes].concat();
         let shown = self.configure(&[&apply[..], &["--dry-run"]].concat());
         assert!(shown.contains(&first.address()) && shown.contains("\n+++ "), "{shown}");
-        assert_eq!(self.machine.configuration(), before, "--dry-run changes nothing");
+        assert_eq!(self.machine.configuration_snapshot(), before, "--dry-run changes nothing");
         self.configure(&apply);
-        let applied = self.machine.configuration();
+        let applied = self.machine.configuration_snapshot();
         self.configure(&apply);
-        assert_eq!(self.machine.configuration(), applied, "a second --apply changes nothing");
+        assert_eq!(self.machine.configuration_snapshot(), applied, "a second --apply changes nothing");
 
         self.assert_downloads(1, "it has to come from somewhere");
         let asked = request_count(&first);
-        assert!(asked >= 2 && to_clients(&second) < self.package.len() as u64, "{asked}");
+        assert!(asked >= 2 && bytes_sent_to_clients(&second) < self.package.len() as u64, "{asked}");
         self.assert_downloads(0, "the node has it");
         assert!(request_count(&first) > asked);
 
@@ -96,44 +96,69 @@ impl Client<'_> {
         assert!(request_count(&first) >= 2);
 
         self.configure(&["--undo"]);
-        assert_eq!(self.machine.configuration(), before, "--undo restores the configuration exactly");
+        assert_eq!(self.machine.configuration_snapshot(), before, "--undo restores the configuration exactly");
         self.assert_downloads(1, "by itself again");
     }
 }
 
-/// Runs the test against a repository created by `make`. `BASE` in `files` is replaced with the repository URL.
-fn start_repository(family: &str, make: fn(&Path) -> PathBuf, suffix: &str, files: &[(&str, &str)], download: &str) {
+/// Checks `imirror client-config` for one package manager, against a repository that `make` creates. `BASE` in `files`
+/// is replaced with the repository URL.
+fn check_client_config_with_repository(
+    family: &str,
+    make: fn(&Path) -> PathBuf,
+    suffix: &str,
+    files: &[(&str, &str)],
+    download: &str,
+) {
     let tree = TempDir::new().unwrap();
     let package = std::fs::read(make(tree.path())).unwrap();
     let origin = Origin::start();
-    origin.put_tree(&tree.path().join("repo"));
+    origin.serve_directory(&tree.path().join("repo"));
     let files: Vec<_> = files.iter().map(|(path, text)| (*path, text.replace("BASE", &origin.url("")))).collect();
-    let machine = Machine::with(&files);
+    let machine = Machine::with_files(&files);
     Client { family, origin: &origin, suffix, package, machine, download }.check_downloads_while_nodes_start_and_stop();
 }
 
 #[test]
 fn configured_dnf_uses_the_node() {
     let files = [("/etc/yum.repos.d/lab.repo", "[lab]\nname=lab\nbaseurl=BASE\ngpgcheck=0")];
-    start_repository("dnf", rpm_repository, ".rpm", &files, crate::setup::DNF);
+    check_client_config_with_repository(
+        "dnf",
+        create_rpm_repository,
+        ".rpm",
+        &files,
+        crate::setup::DNF_DOWNLOAD_SCRIPT,
+    );
 }
 
 #[test]
 fn configured_zypper_uses_the_node() {
     let repo = "[lab]\nname=lab\nenabled=1\nautorefresh=0\nbaseurl=BASE\ngpgcheck=0\n";
-    start_repository("zypper", rpm_repository, ".rpm", &[("/etc/zypp/repos.d/lab.repo", repo)], ZYPPER);
+    check_client_config_with_repository(
+        "zypper",
+        create_rpm_repository,
+        ".rpm",
+        &[("/etc/zypp/repos.d/lab.repo", repo)],
+        ZYPPER_DOWNLOAD_SCRIPT,
+    );
 }
 
 #[test]
 fn configured_pacman_uses_the_node() {
     let settings = "[options]\nArchitecture = auto\nSigLevel = Never\n\n[lab]\nServer = BASE\n";
-    start_repository("pacman", pacman_repository, ".pkg.tar.gz", &[("/etc/pacman.conf", settings)], PACMAN);
+    check_client_config_with_repository(
+        "pacman",
+        create_pacman_repository,
+        ".pkg.tar.gz",
+        &[("/etc/pacman.conf", settings)],
+        PACMAN_DOWNLOAD_SCRIPT,
+    );
 }
 
 #[test]
 fn configured_apt_uses_the_node() {
     let files = [APT_SETTINGS, ("/etc/apt/sources.list", "deb [trusted=yes arch=amd64] BASE stable main\n")];
-    start_repository("apt", deb_repository, ".deb", &files, APT);
+    check_client_config_with_repository("apt", create_deb_repository, ".deb", &files, APT_DOWNLOAD_SCRIPT);
 }
 
 #[test]
@@ -142,7 +167,8 @@ fn web_ui_shows_the_setup_command() {
     let page = String::from_utf8(node.request("GET", "/-/clients", &node.address(), &[]).body).unwrap();
     let line = format!("curl -fsS --connect-timeout 5 http://{}/-/setup | sudo sh", node.address());
     assert!(page.contains(&line), "{page}");
-    let machine = Machine::with(&[("/etc/apt/sources.list", "deb http://example.org/debian stable main\n".into())]);
+    let machine =
+        Machine::with_files(&[("/etc/apt/sources.list", "deb http://example.org/debian stable main\n".into())]);
     machine.sh(&line.replace("sudo ", ""));
     assert_eq!(machine.sh("cat /usr/local/lib/imirror/nodes"), format!("{}\n", node.address()));
 }
@@ -158,7 +184,7 @@ fn client_config_without_write_permission_changes_nothing() {
     std::fs::set_permissions(&local, readable).unwrap();
     // Dropping all capabilities makes root subject to file permissions.
     let mut apply = Command::new("setpriv");
-    apply.args(["--bounding-set=-all", "--inh-caps=-all"]).arg(program());
+    apply.args(["--bounding-set=-all", "--inh-caps=-all"]).arg(imirror_binary());
     let output =
         apply.args(["client-config", "apt", "--apply", "--node", "lab1", "--root"]).arg(root.path()).output().unwrap();
     let message = String::from_utf8(output.stderr).unwrap();

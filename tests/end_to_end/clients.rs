@@ -4,10 +4,10 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use imirror_tests::node::{Node, free_port};
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::Origin;
 use imirror_tests::tls::Authority;
-use imirror_tests::{content, sha256};
+use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use tempfile::TempDir;
 
 pub(super) fn run_command(command: &mut Command) -> String {
@@ -33,8 +33,8 @@ pub(super) fn find_files(dir: &Path, suffix: &str) -> Vec<PathBuf> {
     found
 }
 
-/// Runs two clients through the proxy and two through the mirror path, one at a time. `client` receives the node,
-/// whether to use it as a proxy, and an empty directory. It returns the downloaded package.
+/// Runs two clients through the proxy and two through the mirror path, one at a time. The function `client` receives
+/// the node, whether to use it as a proxy, and an empty directory. It returns the downloaded package.
 fn assert_four_clients_share_one_download(
     origin: &Origin,
     package: &Path,
@@ -56,14 +56,14 @@ fn assert_one_download_through_node(
         for _ in 0..2 {
             let dir = tempfile::tempdir().unwrap();
             let got = client(node, as_proxy, dir.path());
-            assert_eq!(sha256(&got), sha256(&wanted), "as a proxy: {as_proxy}");
+            assert_eq!(sha256_hex(&got), sha256_hex(&wanted), "as a proxy: {as_proxy}");
         }
     }
-    assert_eq!(origin.sent(suffix), wanted.len(), "four clients, one download");
+    assert_eq!(origin.body_bytes_sent(suffix), wanted.len(), "four clients, one download");
 }
 
 /// Creates a Debian repository in `root/repo` and returns the path of its only package.
-pub(super) fn deb_repository(root: &Path) -> PathBuf {
+pub(super) fn create_deb_repository(root: &Path) -> PathBuf {
     let build = root.join("build");
     std::fs::create_dir_all(build.join("DEBIAN")).unwrap();
     std::fs::create_dir_all(build.join("usr/share/hello")).unwrap();
@@ -71,7 +71,7 @@ pub(super) fn deb_repository(root: &Path) -> PathBuf {
     let control =
         "Package: imirror-hello\nVersion: 1.0\nArchitecture: all\nMaintainer: A <a@example.org>\nDescription: test\n";
     std::fs::write(build.join("DEBIAN/control"), control).unwrap();
-    std::fs::write(build.join("usr/share/hello/data"), content(1, 3_000_000)).unwrap();
+    std::fs::write(build.join("usr/share/hello/data"), pseudo_random_bytes(1, 3_000_000)).unwrap();
     let package = root.join("repo/pool/imirror-hello_1.0_all.deb");
     run_command(Command::new("dpkg-deb").args(["--root-owner-group", "-Znone", "-b"]).arg(&build).arg(&package));
     let lists = "mkdir -p dists/stable/main/binary-amd64 && \
@@ -145,9 +145,9 @@ fn apt_through_proxy(proxy: &str, dir: &Path) -> Command {
 #[test]
 fn apt_downloads_through_proxy_and_mirror_urls() {
     let tree = TempDir::new().unwrap();
-    let package = deb_repository(tree.path());
+    let package = create_deb_repository(tree.path());
     let origin = Origin::start();
-    origin.put_tree(&tree.path().join("repo"));
+    origin.serve_directory(&tree.path().join("repo"));
     assert_four_clients_share_one_download(&origin, &package, ".deb", |node, as_proxy, dir| match as_proxy {
         true => apt_get(&format!("http://{}", origin.address()), &format!("http://{}", node.address()), dir),
         false => apt_get(&format!("http://{}/{}", node.address(), origin.address()), "DIRECT", dir),
@@ -157,14 +157,14 @@ fn apt_downloads_through_proxy_and_mirror_urls() {
 #[test]
 fn apt_downloads_from_an_https_upstream() {
     let tree = TempDir::new().unwrap();
-    let package = deb_repository(tree.path());
+    let package = create_deb_repository(tree.path());
     let authority = Authority::default();
-    let origin = Origin::start_tls(authority.server("127.0.0.1", (2000, 2100)));
-    origin.put_tree(&tree.path().join("repo"));
+    let origin = Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100)));
+    origin.serve_directory(&tree.path().join("repo"));
     let bundle = tree.path().join("bundle.pem");
     std::fs::write(&bundle, authority.pem()).unwrap();
-    let node = Node::new(free_port(), &[origin.address()], "");
-    let mut node = node.with_variable("SSL_CERT_FILE", bundle.to_str().unwrap());
+    let node = Node::new(reserve_loopback_port(), &[origin.address()], "");
+    let mut node = node.with_env_var("SSL_CERT_FILE", bundle.to_str().unwrap());
     node.run();
     assert_one_download_through_node(&node, &origin, &package, ".deb", |node, as_proxy, dir| match as_proxy {
         true => apt_get(&format!("http://HTTPS///{}", origin.address()), &format!("http://{}", node.address()), dir),
@@ -172,14 +172,14 @@ fn apt_downloads_from_an_https_upstream() {
     });
 }
 
-pub(super) fn rpm_repository(root: &Path) -> PathBuf {
+pub(super) fn create_rpm_repository(root: &Path) -> PathBuf {
     let spec = "Name: imirror-hello\nVersion: 1.0\nRelease: 1\nSummary: test\nLicense: MIT\nBuildArch: noarch\n%description\ntest\n\
                 %install\nmkdir -p %{buildroot}/usr/share/hello\ncp %{_sourcedir}/data %{buildroot}/usr/share/hello/data\n\
                 %files\n/usr/share/hello/data\n";
     std::fs::create_dir_all(root.join("repo/Packages")).unwrap();
     std::fs::create_dir_all(root.join("SOURCES")).unwrap();
     std::fs::write(root.join("hello.spec"), spec).unwrap();
-    std::fs::write(root.join("SOURCES/data"), content(2, 2_000_000)).unwrap();
+    std::fs::write(root.join("SOURCES/data"), pseudo_random_bytes(2, 2_000_000)).unwrap();
     run_command(
         Command::new("rpmbuild")
             .args(["-bb", "--quiet", "--define"])
@@ -226,9 +226,9 @@ pub(super) fn package_downloaded_by_dnf(dir: &Path) -> Vec<u8> {
 #[test]
 fn dnf_downloads_through_proxy_and_mirror_urls() {
     let tree = TempDir::new().unwrap();
-    let package = rpm_repository(tree.path());
+    let package = create_rpm_repository(tree.path());
     let origin = Origin::start();
-    origin.put_tree(&tree.path().join("repo"));
+    origin.serve_directory(&tree.path().join("repo"));
     assert_four_clients_share_one_download(&origin, &package, ".rpm", |node, as_proxy, dir| {
         let base = match as_proxy {
             true => format!("http://{}", origin.address()),
@@ -243,9 +243,9 @@ fn dnf_downloads_through_proxy_and_mirror_urls() {
 #[test]
 fn zypper_downloads_through_proxy_and_mirror_urls() {
     let tree = TempDir::new().unwrap();
-    let package = rpm_repository(tree.path());
+    let package = create_rpm_repository(tree.path());
     let origin = Origin::start();
-    origin.put_tree(&tree.path().join("repo"));
+    origin.serve_directory(&tree.path().join("repo"));
     assert_four_clients_share_one_download(&origin, &package, ".rpm", |node, as_proxy, dir| {
         let base = match as_proxy {
             true => format!("http://{}", origin.address()),
@@ -274,16 +274,16 @@ fn zypper_downloads_through_proxy_and_mirror_urls() {
     });
 }
 
-/// The file name of the only package in [`pacman_repository`].
+/// The file name of the only package in the pacman test repository.
 pub(super) const PACMAN_PACKAGE: &str = "imirror-hello-1.0-1-any.pkg.tar.gz";
 
 /// Creates the pacman repository `lab` in `root/repo` and returns the path of its only package.
-pub(super) fn pacman_repository(root: &Path) -> PathBuf {
+pub(super) fn create_pacman_repository(root: &Path) -> PathBuf {
     let repo = root.join("repo");
     std::fs::create_dir_all(root.join("pkg/usr/share/hello")).unwrap();
     std::fs::create_dir_all(root.join("db/imirror-hello-1.0-1")).unwrap();
     std::fs::create_dir_all(&repo).unwrap();
-    std::fs::write(root.join("pkg/usr/share/hello/data"), content(3, 2_000_000)).unwrap();
+    std::fs::write(root.join("pkg/usr/share/hello/data"), pseudo_random_bytes(3, 2_000_000)).unwrap();
     let info = "pkgname = imirror-hello\npkgver = 1.0-1\npkgdesc = test\narch = any\nsize = 2000000\n";
     std::fs::write(root.join("pkg/.PKGINFO"), info).unwrap();
     let package = repo.join(PACMAN_PACKAGE);
@@ -294,7 +294,7 @@ pub(super) fn pacman_repository(root: &Path) -> PathBuf {
     let desc = format!(
         "%FILENAME%\n{PACMAN_PACKAGE}\n\n%NAME%\nimirror-hello\n\n%VERSION%\n1.0-1\n\n%CSIZE%\n{}\n\n%ISIZE%\n2000000\n\n%SHA256SUM%\n{}\n\n%ARCH%\nany\n\n",
         bytes.len(),
-        sha256(&bytes)
+        sha256_hex(&bytes)
     );
     std::fs::write(root.join("db/imirror-hello-1.0-1/desc"), desc).unwrap();
     run_command(
@@ -310,9 +310,9 @@ pub(super) fn pacman_repository(root: &Path) -> PathBuf {
 #[test]
 fn pacman_downloads_through_proxy_and_mirror_urls() {
     let tree = TempDir::new().unwrap();
-    let package = pacman_repository(tree.path());
+    let package = create_pacman_repository(tree.path());
     let origin = Origin::start();
-    origin.put_tree(&tree.path().join("repo"));
+    origin.serve_directory(&tree.path().join("repo"));
     assert_four_clients_share_one_download(&origin, &package, ".pkg.tar.gz", |node, as_proxy, dir| {
         let base = match as_proxy {
             true => format!("http://{}", origin.address()),

@@ -1,10 +1,10 @@
 //! Tests simultaneous faults on different nodes of a site: a lost disk, a damaged index, an unusable environment and a
 //! power cut.
 
-use imirror_tests::content;
 use imirror_tests::namespace::Namespace;
-use imirror_tests::node::{Node, free_port};
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
+use imirror_tests::pseudo_random_bytes;
 
 use super::corrupt_metadata::{corrupt_pages, is_healthy};
 use super::site::{configure_member, live_node_count};
@@ -14,13 +14,13 @@ const FILE_BYTES: usize = 300_000;
 #[test]
 fn site_keeps_serving_through_faults_and_recovers() {
     let origin = Origin::start();
-    let addresses = [free_port(), free_port(), free_port()];
+    let addresses = [reserve_loopback_port(), reserve_loopback_port(), reserve_loopback_port()];
     let node = |place: usize| configure_member(place, &addresses, &[origin.address()], "");
     let disk = Namespace::new();
     let mut unmounted = node(0);
-    disk.mount_memory(&unmounted.dir().join("cache"), "size=64m");
-    unmounted = unmounted.inside(disk);
-    let mut site = [unmounted, node(1), node(2).with_variable("http_proxy", "socks5://proxy.example.org")];
+    disk.mount_tmpfs(&unmounted.dir().join("cache"), "size=64m");
+    unmounted = unmounted.in_mount_namespace(disk);
+    let mut site = [unmounted, node(1), node(2).with_env_var("http_proxy", "socks5://proxy.example.org")];
     site.iter_mut().for_each(Node::run);
     site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 3));
 
@@ -29,15 +29,16 @@ fn site_keeps_serving_through_faults_and_recovers() {
         for (i, node) in packages.flat_map(|i| site.iter().map(move |node| (i, node))) {
             let response = node.get(&origin.url(&name(i)));
             assert!(
-                response.complete && response.body == content(i, FILE_BYTES),
+                response.complete && response.body == pseudo_random_bytes(i, FILE_BYTES),
                 "{i}: {} {}",
                 response.status,
                 node.log()
             );
         }
     };
-    let publish =
-        |packages: std::ops::Range<u64>| packages.for_each(|i| origin.put(&name(i), Page::new(content(i, FILE_BYTES))));
+    let publish = |packages: std::ops::Range<u64>| {
+        packages.for_each(|i| origin.put(&name(i), Page::new(pseudo_random_bytes(i, FILE_BYTES))))
+    };
     publish(0..12);
     check(&site, 0..12);
     site[1].wait_for_objects(12);
@@ -53,11 +54,12 @@ fn site_keeps_serving_through_faults_and_recovers() {
     check(&site, 0..16);
     assert!(!is_healthy(&site[0]), "the node reports its missing disk");
 
-    site[0].namespace().mount_memory(&site[0].dir().join("cache"), "size=64m");
+    site[0].namespace().mount_tmpfs(&site[0].dir().join("cache"), "size=64m");
     check(&site, 0..16);
     site.iter().for_each(|node| node.wait_for(|| is_healthy(node) && live_node_count(node) == 3));
     publish(16..20);
     check(&site, 16..20);
-    (16..20)
-        .for_each(|i| assert_eq!(origin.sent(&name(i)), FILE_BYTES, "{i}: the site still downloads each file once"));
+    (16..20).for_each(|i| {
+        assert_eq!(origin.body_bytes_sent(&name(i)), FILE_BYTES, "{i}: the site still downloads each file once")
+    });
 }

@@ -1,29 +1,31 @@
-//! Tests that the node keeps serving when its catalogue or store index is damaged, since both can be rebuilt.
+//! Tests that the node keeps serving when its parsed package indexes (the catalogue) or its cache index are damaged on
+//! disk. The node can rebuild both.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use imirror_tests::content;
 use imirror_tests::namespace::Namespace;
-use imirror_tests::node::{Node, free_port};
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
+use imirror_tests::pseudo_random_bytes;
 
-use super::repositories::{fetch_metadata, pool_path, publish};
+use super::repositories::{fetch_metadata, pool_path, publish_deb_repository};
 
 const PAGE_BYTES: usize = 4096;
 
-/// Overwrites the start of some pages that contain package names. `seed` selects the pages.
+/// Damages a file by overwriting the start of some of its 4 KiB pages that contain package names. `seed` selects the
+/// pages.
 pub(crate) fn corrupt_pages(path: &Path, seed: u64, pages: usize) {
     let bytes = std::fs::read(path).unwrap();
     let names = |page: &[u8]| page.windows(6).any(|text| text == b"_1.deb");
     let used: Vec<usize> =
         (0..bytes.len() / PAGE_BYTES).filter(|i| names(&bytes[i * PAGE_BYTES..][..PAGE_BYTES])).collect();
     let file = File::options().write(true).open(path).unwrap();
-    for random in content(seed, 4 * pages).chunks(4) {
+    for random in pseudo_random_bytes(seed, 4 * pages).chunks(4) {
         let [page, len] =
             [&random[..2], &random[2..]].map(|two| usize::from(u16::from_le_bytes(two.try_into().unwrap())));
-        let junk = content(seed + 1, len % PAGE_BYTES + 1);
+        let junk = pseudo_random_bytes(seed + 1, len % PAGE_BYTES + 1);
         file.write_all_at(&junk, (used[page % used.len()] * PAGE_BYTES) as u64).unwrap();
     }
 }
@@ -39,40 +41,45 @@ fn damaged_index_pages_lose_no_cached_object() {
     let name = |i: u64| format!("/p{i}_1.deb");
     let check = |node: &Node, i: u64| {
         let response = node.get(&origin.url(&name(i)));
-        assert!(response.status == 200 && response.body == content(i, 3000), "{i}: {} {}", response.status, node.log());
+        assert!(
+            response.status == 200 && response.body == pseudo_random_bytes(i, 3000),
+            "{i}: {} {}",
+            response.status,
+            node.log()
+        );
     };
     let mut stored = 40;
-    (0..stored).for_each(|i| origin.put(&name(i), Page::new(content(i, 3000))));
+    (0..stored).for_each(|i| origin.put(&name(i), Page::new(pseudo_random_bytes(i, 3000))));
     (0..stored).for_each(|i| check(&node, i));
     for seed in 0..16 {
         node.stop();
         corrupt_pages(&node.dir().join("cache/index.redb"), seed, 1 + seed as usize % 3);
         node.run();
         // A new object must be stored immediately, regardless of the damage to the index.
-        origin.put(&name(stored), Page::new(content(stored, 3000)));
+        origin.put(&name(stored), Page::new(pseudo_random_bytes(stored, 3000)));
         stored += 1;
         (0..stored).rev().for_each(|i| check(&node, i));
         node.wait_for(|| is_healthy(&node));
         node.wait_for_objects(stored);
-        let sent = origin.sent(".deb");
+        let sent = origin.body_bytes_sent(".deb");
         (0..stored).for_each(|i| check(&node, i));
-        assert_eq!(origin.sent(".deb"), sent, "seed {seed}: all objects are cached");
+        assert_eq!(origin.body_bytes_sent(".deb"), sent, "seed {seed}: all objects are cached");
     }
     let output = node.log().matches("the index is damaged").count();
     assert!((1..=16).contains(&output), "each corruption is logged once: {output}");
 }
 
-fn packages_known(node: &Node) -> serde_json::Value {
+fn indexed_package_count(node: &Node) -> serde_json::Value {
     node.status()["repos"][0]["roots"][0]["packages"].clone()
 }
 
 #[test]
 fn package_index_damaged_while_in_use_is_read_again() {
-    let (origin, body) = (Origin::start(), content(1, 10_000));
-    publish(&origin, 1, &[("a", &body), ("b", &body)]);
+    let (origin, body) = (Origin::start(), pseudo_random_bytes(1, 10_000));
+    publish_deb_repository(&origin, 1, &[("a", &body), ("b", &body)]);
     let node = Node::start(&[origin.address()], "");
     fetch_metadata(&node, &origin);
-    node.wait_for(|| packages_known(&node) == 2);
+    node.wait_for(|| indexed_package_count(&node) == 2);
     // Accessing a page beyond the end of a mapped file raises the same signal as a disk read error.
     let files = std::fs::read_dir(node.dir().join("cache/catalogue")).unwrap().map(|file| file.unwrap().path());
     let list = files.into_iter().find(|path| path.extension().is_some_and(|it| it == "list")).unwrap();
@@ -81,7 +88,7 @@ fn package_index_damaged_while_in_use_is_read_again() {
     assert!(get("a").body == body && get("b").body == body);
     fetch_metadata(&node, &origin);
     node.wait_for(|| list.metadata().is_ok_and(|list| list.len() > 0));
-    assert_eq!((packages_known(&node), node.log().matches("is damaged").count()), (2.into(), 1));
+    assert_eq!((indexed_package_count(&node), node.log().matches("is damaged").count()), (2.into(), 1));
 }
 
 /// The test simulates unreadable sectors with a disk image. Sectors beyond the end of the image cannot be read,
@@ -91,21 +98,22 @@ fn unreadable_sectors_do_not_stop_the_node() {
     if !rustix::process::getuid().is_root() || !Path::new("/dev/loop-control").exists() {
         return eprintln!("not tried: it takes root and a loop device");
     }
-    let (origin, body) = (Origin::start(), content(1, 100_000));
-    publish(&origin, 1, &[("a", &body), ("b", &body)]);
-    let node = Node::new(free_port(), &[origin.address()], "");
+    let (origin, body) = (Origin::start(), pseudo_random_bytes(1, 100_000));
+    publish_deb_repository(&origin, 1, &[("a", &body), ("b", &body)]);
+    let node = Node::new(reserve_loopback_port(), &[origin.address()], "");
     let namespace = Namespace::new();
     let shell = |line: &str| namespace.shell(&format!("cd \"$1\"\n{line}"), node.dir());
     shell("mkdir cache\ntruncate -s 64M disk\nmkfs.ext4 -q -O ^has_journal disk\nmount -o loop disk cache");
-    let mut node = node.inside(namespace);
+    let mut node = node.in_mount_namespace(namespace);
     node.run();
     let get = |node: &Node, name: &str| node.get(&origin.url(&pool_path(name)));
     fetch_metadata(&node, &origin);
-    node.wait_for(|| packages_known(&node) == 2);
+    node.wait_for(|| indexed_package_count(&node) == 2);
     assert!(get(&node, "a").body == body);
     node.wait_for_objects(3);
     node.stop();
-    // Rewriting both files moves them past all other data. The script also drops their pages from the kernel's cache.
+    // Rewriting the files moves them behind all other data in the disk image. The script also drops their pages from
+    // the kernel's page cache.
     let spoil = r#"
         cd "$1"
         for file in cache/catalogue/*.list cache/index.redb; do
@@ -128,5 +136,5 @@ fn unreadable_sectors_do_not_stop_the_node() {
     }
     assert!(get(&node, "a").body == body && get(&node, "b").body == body);
     fetch_metadata(&node, &origin);
-    node.wait_for(|| packages_known(&node) == 2 && is_healthy(&node));
+    node.wait_for(|| indexed_package_count(&node) == 2 && is_healthy(&node));
 }

@@ -53,7 +53,7 @@ impl CorruptPeer {
             let store = Store::open(options).unwrap();
             let url = Url::parse(url).unwrap();
             let key = url.key_hash();
-            put(&store, url, content);
+            store_object(&store, url, content);
             let upstream = config::Upstream { proxy: None, no_proxy: Vec::new(), allow: Vec::new(), rate_limit: None };
             let upstreams = Upstreams::new(&upstream, ListenAddress { port: 1, addresses: Vec::new() }, clock.clone());
             let telemetry = Telemetry::new(None);
@@ -80,7 +80,7 @@ impl CorruptPeer {
     }
 }
 
-fn put(store: &Store, url: Url, content: &[u8]) {
+fn store_object(store: &Store, url: Url, content: &[u8]) {
     let head = Head { status: StatusCode::OK, headers: HeaderMap::new() };
     let (key, total) = (url.key_hash(), Some(content.len() as u64));
     let plan = ObjectPlan { url, key, class: Class::Package, head, total, digest: None, confirmed_at: None };

@@ -1,9 +1,9 @@
 //! Tests every row of the caching decision tree against a running node.
 
-use imirror_tests::content;
 use imirror_tests::http::request;
-use imirror_tests::node::{Node, free_port};
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::pseudo_random_bytes;
 
 const DEB_PATH: &str = "/pool/main/a/a_1.0_amd64.deb";
 const RELEASE_PATH: &str = "/dists/stable/InRelease";
@@ -39,13 +39,13 @@ fn other_content_passes_through_unchanged_and_uncached() {
         assert_eq!((page.status, page.body.as_slice(), page.header("set-cookie")), (200, &b"page"[..], Some("a=b")));
     }
     assert_eq!(origin.requests("/page.html").len(), 2);
-    assert!(node.objects().is_empty());
+    assert!(node.cached_object_paths().is_empty());
 }
 
 #[test]
 fn unreachable_upstream_serves_the_cached_copy_with_its_age() {
     let (origin, node) = start_origin_and_node();
-    let body = content(1, 100_000);
+    let body = pseudo_random_bytes(1, 100_000);
     origin.put(DEB_PATH, Page::new(body.clone()));
     assert_eq!(node.get(&origin.url(DEB_PATH)).body, body);
     origin.set_down(true);
@@ -63,15 +63,15 @@ fn unreachable_upstream_serves_the_cached_copy_with_its_age() {
 #[test]
 fn slow_upstream_serves_the_older_cached_copy() {
     let (origin, node) = start_origin_and_node();
-    let (old, new) = (content(1, 20_000), content(2, 20_000));
+    let (old, new) = (pseudo_random_bytes(1, 20_000), pseudo_random_bytes(2, 20_000));
     for path in ["/slow/dists/stable/InRelease", "/slow/extra.db"] {
         let url = origin.url(path);
         origin.put(path, Page::new(old.clone()));
         assert_eq!(node.get(&url).body, old);
-        let newer = Page::new(new.clone()).modified("Tue, 03 Jan 2023 03:04:05 GMT");
+        let newer = Page::new(new.clone()).with_last_modified("Tue, 03 Jan 2023 03:04:05 GMT");
         origin.put(path, newer.clone().with_misbehaviour(Misbehaviour::NoResponse));
         assert_eq!(node.get(&url).body, old, "{path}");
-        // One slow response must not affect other files on the same host.
+        // One slow upstream response must not affect how the node serves other files from the same host.
         origin.put(DEB_PATH, Page::new(new.clone()));
         assert_eq!(node.get(&origin.url(DEB_PATH)).body, new);
         let asked = origin.requests(path).len();
@@ -79,13 +79,13 @@ fn slow_upstream_serves_the_older_cached_copy() {
         // The next client gets the result of the upstream request that was already in progress.
         node.wait_for(|| node.get(&url).body == new);
         assert!(origin.requests(path)[..asked].iter().any(|seen| seen.sent == new.len()), "{path}");
-        origin.hold();
+        origin.stall_responses_again();
     }
 }
 
 #[test]
 fn miss_with_unreachable_upstream_gets_a_clear_error() {
-    let nobody = free_port().to_string();
+    let nobody = reserve_loopback_port().to_string();
     let node = Node::start(&[&nobody], "");
     let response = node.get(&format!("http://{nobody}{DEB_PATH}"));
     let text = String::from_utf8(response.body).unwrap();
@@ -95,16 +95,16 @@ fn miss_with_unreachable_upstream_gets_a_clear_error() {
     let text = String::from_utf8(unknown.body).unwrap();
     assert_eq!(unknown.status, 504, "{text}");
     assert!(text.starts_with("Name not resolved") && text.contains("nowhere.invalid"), "{text}");
-    assert!(node.objects().is_empty());
+    assert!(node.cached_object_paths().is_empty());
 }
 
 #[test]
 fn a_newer_version_replaces_the_old_one_only_when_it_is_whole() {
     let (origin, node) = start_origin_and_node();
-    let (old, new) = (content(1, 300_000), content(2, 400_000));
+    let (old, new) = (pseudo_random_bytes(1, 300_000), pseudo_random_bytes(2, 400_000));
     origin.put(RELEASE_PATH, Page::new(old.clone()));
     assert_eq!(node.get(&origin.url(RELEASE_PATH)).body, old);
-    let newer = Page::new(new.clone()).modified("Tue, 03 Jan 2023 03:04:05 GMT");
+    let newer = Page::new(new.clone()).with_last_modified("Tue, 03 Jan 2023 03:04:05 GMT");
     origin.put(RELEASE_PATH, newer.clone().with_misbehaviour(Misbehaviour::TooShort));
     let broken = node.get(&origin.url(RELEASE_PATH));
     assert!(!broken.complete, "{} of {:?}", broken.body.len(), broken.header("content-length"));
@@ -119,18 +119,19 @@ fn a_newer_version_replaces_the_old_one_only_when_it_is_whole() {
 #[test]
 fn same_or_newer_cached_version_is_not_downloaded_again() {
     let (origin, node) = start_origin_and_node();
-    let body = content(1, 200_000);
+    let body = pseudo_random_bytes(1, 200_000);
     origin.put(DEB_PATH, Page::new(body.clone()));
     for _ in 0..3 {
         assert_eq!(node.get(&origin.url(DEB_PATH)).body, body);
     }
-    assert_eq!((origin.sent(DEB_PATH), origin.requests(DEB_PATH).len()), (body.len(), 3));
+    assert_eq!((origin.body_bytes_sent(DEB_PATH), origin.requests(DEB_PATH).len()), (body.len(), 3));
     // If a lagging mirror has an older version, the node keeps the cached one.
-    origin.put(DEB_PATH, Page::new(content(2, 200_000)).modified("Sun, 01 Jan 2023 03:04:05 GMT"));
+    origin
+        .put(DEB_PATH, Page::new(pseudo_random_bytes(2, 200_000)).with_last_modified("Sun, 01 Jan 2023 03:04:05 GMT"));
     assert_eq!(node.get(&origin.url(DEB_PATH)).body, body);
     // A file whose name contains its digest is served without revalidation.
-    let list = content(3, 50_000);
-    let path = format!("/dists/stable/main/binary-amd64/by-hash/SHA256/{}", imirror_tests::sha256(&list));
+    let list = pseudo_random_bytes(3, 50_000);
+    let path = format!("/dists/stable/main/binary-amd64/by-hash/SHA256/{}", imirror_tests::sha256_hex(&list));
     origin.put(&path, Page::new(list.clone()));
     for _ in 0..3 {
         assert_eq!(node.get_with(&origin.url(&path), &["Cache-Control: no-cache"]).body, list);
@@ -141,9 +142,11 @@ fn same_or_newer_cached_version_is_not_downloaded_again() {
 #[test]
 fn upstream_age_header_is_carried_forward() {
     let (origin, node) = start_origin_and_node();
-    origin
-        .put(DEB_PATH, Page::new(content(1, 1000)).with_header("Age: 500").with_header("Cache-Control: max-age=3000"));
-    // The later requests are served by the fast path.
+    origin.put(
+        DEB_PATH,
+        Page::new(pseudo_random_bytes(1, 1000)).with_header("Age: 500").with_header("Cache-Control: max-age=3000"),
+    );
+    // Repeat the request, so that the fast path for hot objects also serves it.
     for _ in 0..4 {
         let age = node.get(&origin.url(DEB_PATH)).header("age").and_then(|age| age.parse::<u64>().ok());
         assert!(age.is_some_and(|age| age >= 500), "{age:?}");
@@ -154,13 +157,13 @@ fn upstream_age_header_is_carried_forward() {
 #[test]
 fn upstream_without_validators_is_revalidated_by_length() {
     let (origin, node) = start_origin_and_node();
-    let body = content(1, 200_000);
+    let body = pseudo_random_bytes(1, 200_000);
     origin.put(DEB_PATH, Page::new(body.clone()).without_validators());
     for _ in 0..3 {
         assert_eq!(node.get(&origin.url(DEB_PATH)).body, body);
     }
-    assert_eq!(origin.sent(DEB_PATH), body.len());
-    let changed = content(2, 200_001);
+    assert_eq!(origin.body_bytes_sent(DEB_PATH), body.len());
+    let changed = pseudo_random_bytes(2, 200_001);
     origin.put(DEB_PATH, Page::new(changed.clone()).without_validators());
     assert_eq!(node.get(&origin.url(DEB_PATH)).body, changed);
 }
@@ -168,7 +171,7 @@ fn upstream_without_validators_is_revalidated_by_length() {
 #[test]
 fn file_removed_upstream_is_removed_from_the_cache() {
     let (origin, node) = start_origin_and_node();
-    origin.put(DEB_PATH, Page::new(content(1, 1000)));
+    origin.put(DEB_PATH, Page::new(pseudo_random_bytes(1, 1000)));
     assert_eq!(node.get(&origin.url(DEB_PATH)).status, 200);
     origin.remove(DEB_PATH);
     assert_eq!(node.get(&origin.url(DEB_PATH)).status, 404);
@@ -180,7 +183,7 @@ fn file_removed_upstream_is_removed_from_the_cache() {
 #[test]
 fn concurrent_clients_share_one_upstream_request() {
     let (origin, node) = start_origin_and_node();
-    let body = content(1, 3_000_000);
+    let body = pseudo_random_bytes(1, 3_000_000);
     origin.put(DEB_PATH, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
     let url = origin.url(DEB_PATH);
     std::thread::scope(|scope| {
@@ -199,18 +202,18 @@ fn concurrent_clients_share_one_upstream_request() {
             assert!(response.complete && response.body == body);
         }
     });
-    assert_eq!(origin.sent(DEB_PATH), body.len());
+    assert_eq!(origin.body_bytes_sent(DEB_PATH), body.len());
 }
 
 #[test]
 fn head_conditional_and_range_requests_follow_the_same_rules() {
     let (origin, node) = start_origin_and_node();
-    let body = content(1, 500_000);
+    let body = pseudo_random_bytes(1, 500_000);
     origin.put(DEB_PATH, Page::new(body.clone()));
     let url = origin.url(DEB_PATH);
     let head = request(&node.address(), "HEAD", &url, origin.address(), &[]);
     assert_eq!((head.status, head.header("content-length")), (200, Some("500000")));
-    assert!(node.objects().is_empty());
+    assert!(node.cached_object_paths().is_empty());
     let first = node.get(&url);
     let tag = first.header("etag").unwrap().to_owned();
     assert_eq!(node.get_with(&url, &[&format!("If-None-Match: {tag}")]).status, 304);
@@ -228,18 +231,18 @@ fn head_conditional_and_range_requests_follow_the_same_rules() {
     assert_eq!((many.status, many.complete, text.matches("Content-Range: bytes ").count()), (206, true, 256));
     let most = node.get_with(&url, &["Range: bytes=0-249999,250001-499999"]);
     assert_eq!((most.status, most.body == body), (200, true), "a multipart body would be longer than the file");
-    assert_eq!(origin.sent(DEB_PATH), body.len());
+    assert_eq!(origin.body_bytes_sent(DEB_PATH), body.len());
 }
 
 #[test]
 fn only_if_cached_miss_gets_504_and_credentials_bypass_the_cache() {
     let (origin, node) = start_origin_and_node();
-    origin.put(DEB_PATH, Page::new(content(1, 1000)));
+    origin.put(DEB_PATH, Page::new(pseudo_random_bytes(1, 1000)));
     let url = origin.url(DEB_PATH);
     assert_eq!(node.get_with(&url, &["Cache-Control: only-if-cached"]).status, 504);
     assert_eq!(origin.requests(DEB_PATH).len(), 0);
     assert_eq!(node.get_with(&url, &["Authorization: Basic eDp5"]).status, 200);
-    assert!(node.objects().is_empty(), "a response to a request with credentials is not cached");
+    assert!(node.cached_object_paths().is_empty(), "a response to a request with credentials is not cached");
     assert_eq!(node.get(&url).status, 200);
     assert_eq!(node.get_with(&url, &["Cache-Control: only-if-cached"]).status, 200);
 }
@@ -248,12 +251,12 @@ fn only_if_cached_miss_gets_504_and_credentials_bypass_the_cache() {
 #[test]
 fn captive_portal_page_does_not_replace_a_cached_file() {
     let (origin, node) = start_origin_and_node();
-    let body = content(1, 100_000);
+    let body = pseudo_random_bytes(1, 100_000);
     for path in [DEB_PATH, RELEASE_PATH] {
         let url = origin.url(path);
         origin.put(path, Page::new(body.clone()));
         assert_eq!(node.get(&url).body, body);
-        let mut portal = Page::new(b"<html>Log in</html>".to_vec()).modified("Tue, 03 Jan 2023 03:04:05 GMT");
+        let mut portal = Page::new(b"<html>Log in</html>".to_vec()).with_last_modified("Tue, 03 Jan 2023 03:04:05 GMT");
         portal.headers = vec!["Content-Type: application/xhtml+xml; charset=utf-8".into()];
         origin.put("/login", portal.clone());
         let redirect = |to: &str| Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(to.into()));
@@ -276,8 +279,8 @@ fn captive_portal_page_does_not_replace_a_cached_file() {
 #[test]
 fn a_304_revalidates_only_the_version_that_it_names() {
     let (origin, node) = start_origin_and_node();
-    let (old, new) = (content(1, 100_000), content(2, 120_000));
-    let newer = Page::new(new.clone()).modified("Tue, 03 Jan 2023 03:04:05 GMT");
+    let (old, new) = (pseudo_random_bytes(1, 100_000), pseudo_random_bytes(2, 120_000));
+    let newer = Page::new(new.clone()).with_last_modified("Tue, 03 Jan 2023 03:04:05 GMT");
     origin.put(RELEASE_PATH, Page::new(old.clone()));
     assert_eq!(node.get(&origin.url(RELEASE_PATH)).body, old);
     // The 304 names an unknown version, and upstream repeats it even for an unconditional request.
@@ -298,11 +301,11 @@ fn a_304_revalidates_only_the_version_that_it_names() {
 #[test]
 fn response_changed_by_an_intermediary_is_passed_through_whole() {
     let (origin, node) = start_origin_and_node();
-    let body = content(1, 200_000);
+    let body = pseudo_random_bytes(1, 200_000);
     origin.put(DEB_PATH, Page::new(body.clone()).with_status(203));
     let response = node.get(&origin.url(DEB_PATH));
     assert_eq!((response.status, response.complete, response.body == body), (203, true, true));
-    assert!(node.objects().is_empty());
+    assert!(node.cached_object_paths().is_empty());
 }
 
 #[test]
@@ -311,7 +314,7 @@ fn changed_metadata_with_the_same_date_is_detected() {
     // Reproducible builds always have the same date, and often the same length.
     for path in [RELEASE_PATH, "/dists/stable/main/binary-amd64/Packages", "/core/os/x86_64/core.db"] {
         for seed in 1..4 {
-            let body = content(seed, 50_000);
+            let body = pseudo_random_bytes(seed, 50_000);
             origin.put(path, Page { etag: None, ..Page::new(body.clone()) });
             for _ in 0..2 {
                 assert!(node.get(&origin.url(path)).body == body, "{path} {seed}");
@@ -334,7 +337,7 @@ fn busy_upstream_retry_after_reaches_the_client() {
 #[test]
 fn servers_with_different_etags_each_send_a_file_once() {
     let (origin, node) = start_origin_and_node();
-    let body = content(1, 100_000);
+    let body = pseudo_random_bytes(1, 100_000);
     let put = |path: &str, tag: &str, page: Page| origin.put(path, Page { etag: Some(format!("\"{tag}\"")), ..page });
     for path in ["/core/os/x86_64/core.db", RELEASE_PATH] {
         for server in ["a", "b", "c"].into_iter().cycle().take(9) {
@@ -342,13 +345,15 @@ fn servers_with_different_etags_each_send_a_file_once() {
             let response = node.get(&origin.url(path));
             assert!(response.body == body && response.headers.iter().filter(|(name, _)| name == "etag").count() == 1);
         }
-        assert_eq!(origin.sent(path), 3 * body.len(), "{path}");
+        assert_eq!(origin.body_bytes_sent(path), 3 * body.len(), "{path}");
         // A new version is detected on any server, even if its date and length are unchanged.
-        put(path, "d", Page::new(content(2, 100_000)));
-        assert!(node.get(&origin.url(path)).body == content(2, 100_000));
+        put(path, "d", Page::new(pseudo_random_bytes(2, 100_000)));
+        assert!(node.get(&origin.url(path)).body == pseudo_random_bytes(2, 100_000));
     }
-    // If the ETag changes with every response, the date is sufficient for a client that relies on dates.
-    let (path, large) = ("/extra/os/x86_64/extra.db", Page::new(content(3, 1_000_000)).times(40));
+    // If the ETag changes with every response, an unchanged `Last-Modified` date is enough to revalidate the file for a
+    // client that itself relies on dates.
+    let (path, large) =
+        ("/extra/os/x86_64/extra.db", Page::new(pseudo_random_bytes(3, 1_000_000)).with_repeated_body(40));
     let ask = |tag: &str| {
         put(path, tag, large.clone());
         let since = format!("If-Modified-Since: {}", large.modified.as_ref().unwrap());
@@ -357,8 +362,8 @@ fn servers_with_different_etags_each_send_a_file_once() {
         status
     };
     assert_eq!(["1", "2"].map(ask), [304; 2]);
-    let sent = origin.sent(path);
+    let sent = origin.body_bytes_sent(path);
     assert_eq!(ask("3"), 304);
-    let more = origin.sent(path) - sent;
+    let more = origin.body_bytes_sent(path) - sent;
     assert!(more < 30_000_000, "the download is cancelled after the headers: {more}");
 }

@@ -31,20 +31,21 @@ impl DiscoveryHarness {
     fn start_in(dir: TempDir, host: &Host, node: u8, site: u8, mdns: bool) -> Self {
         let announcement = Announcement {
             name: format!("srv{node}"),
-            node: id(node),
+            node: node_id(node),
             site: Token::from_entropy([site; 20]).site_id(),
             listen: "[::]:3142".parse().unwrap(),
             client_port: Some(3142),
         };
         let wanted = DiscoveryOptions { mdns, seeds: vec![], remembered_file: dir.path().join("peers") };
-        host.within(|| {
+        host.run_in_network_namespace(|| {
             let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
             let (discovery, found) = runtime.block_on(async { Discovery::start(announcement, wanted) });
             Self { runtime, discovery: Some(discovery), found, seen: Vec::new(), dir }
         })
     }
 
-    /// Waits for a candidate that matches `wanted`. Other candidates are kept for later calls.
+    /// Waits until discovery reports a possible peer that matches `wanted`. Other reported peers are kept for later
+    /// calls.
     fn wait_for_candidate(&mut self, what: &str, wanted: impl Fn(&Candidate) -> bool) {
         let seen = &mut self.seen;
         while !seen.iter().any(&wanted) {
@@ -56,7 +57,7 @@ impl DiscoveryHarness {
 
     fn wait_for_node(&mut self, node: u8, address: &str) {
         let address: SocketAddr = address.parse().unwrap();
-        let expected = Candidate { address, peer: Some(id(node)), method: DiscoveryMethod::Mdns };
+        let expected = Candidate { address, peer: Some(node_id(node)), method: DiscoveryMethod::Mdns };
         self.wait_for_candidate(&format!("{expected:?}"), |candidate| *candidate == expected);
     }
 
@@ -67,7 +68,7 @@ impl DiscoveryHarness {
     }
 }
 
-fn id(node: u8) -> NodeId {
+fn node_id(node: u8) -> NodeId {
     NodeId([node; 16])
 }
 
@@ -90,7 +91,7 @@ fn nodes_discover_their_own_site_only() {
     third.wait_for_node(1, "10.77.0.1:3142");
     third.wait_for_node(2, "10.77.0.2:3142");
     first.wait_for_node(3, "10.77.0.3:3142");
-    // A new member of the other site discovers that site too.
+    // A node that starts with the other site's token discovers the nodes of that site.
     let mut another = DiscoveryHarness::start(lan.host(0), 5, 9);
     other.wait_for_node(5, "10.77.0.1:3142");
     another.wait_for_node(4, "10.77.0.4:3142");
@@ -99,14 +100,14 @@ fn nodes_discover_their_own_site_only() {
     {
         for candidate in &search.seen {
             let peer = candidate.peer.unwrap();
-            assert!(peer != id(own) && site.map(id).contains(&peer), "node {own} discovered {candidate:?}");
+            assert!(peer != node_id(own) && site.map(node_id).contains(&peer), "node {own} discovered {candidate:?}");
             assert!(!candidate.address.ip().is_loopback(), "{candidate:?}");
         }
     }
 }
 
 #[test]
-fn new_address_is_discovered() {
+fn new_address_of_a_peer_is_discovered() {
     let lan = Lan::new(2);
     let mut first = DiscoveryHarness::start(lan.host(0), 1, 7);
     let second = DiscoveryHarness::start(lan.host(1), 2, 7);
@@ -123,7 +124,7 @@ fn new_address_is_discovered() {
 /// is sent in response to queries.
 fn announce_only_ipv6_address(lan: &Lan) {
     lan.shell("ip route add 224.0.0.0/4 dev br0", &[]);
-    let socket = lan.uplink().within(|| {
+    let socket = lan.uplink().run_in_network_namespace(|| {
         let socket = UdpSocket::bind("0.0.0.0:5353").unwrap();
         socket.join_multicast_v4(&Ipv4Addr::new(224, 0, 0, 251), &Ipv4Addr::new(10, 77, 0, 254)).unwrap();
         socket.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
@@ -139,7 +140,7 @@ fn announce_only_ipv6_address(lan: &Lan) {
         |name: &[u8], kind: u8, data: &[u8]| [name, &[0, kind, 0, 1, 0, 0, 0, 120, 0, data.len() as u8], data].concat();
     let message =
         |records: &[Vec<u8>]| [&[0, 0, 0x84, 0, 0, 0, 0, records.len() as u8, 0, 0, 0, 0], &*records.concat()].concat();
-    let (id, site) = (id(2).to_string(), Token::from_entropy([7; 20]).site_id());
+    let (id, site) = (node_id(2).to_string(), Token::from_entropy([7; 20]).site_id());
     let (kind, host) = (name(&["_imirror", "_udp", "local"]), name(&[&id, "local"]));
     let instance = name(&[&id, "_imirror", "_udp", "local"]);
     let facts = [format!("id={id}"), "v=1".into(), format!("site={site}")];
@@ -179,8 +180,8 @@ fn doctor_output(node: &Node) -> String {
 #[test]
 fn exclusive_use_of_the_mdns_port_is_detected() {
     let lan = Lan::new(1);
-    let holder = lan.host(0).within(|| UdpSocket::bind("0.0.0.0:5353").unwrap());
-    let mut node = Node::on(lan.host(0), "lab1", "");
+    let holder = lan.host(0).run_in_network_namespace(|| UdpSocket::bind("0.0.0.0:5353").unwrap());
+    let mut node = Node::on_host(lan.host(0), "lab1", "");
     node.run();
     node.wait_for_log("UDP port 5353 is in use by another program");
     let output = doctor_output(&node);
@@ -193,9 +194,9 @@ fn exclusive_use_of_the_mdns_port_is_detected() {
 #[test]
 fn doctor_discovers_a_node_without_being_taken_for_one() {
     let lan = Lan::new(2);
-    let mut node = Node::on(lan.host(0), "lab1", "[site]\nmdns = false\n");
+    let mut node = Node::on_host(lan.host(0), "lab1", "[site]\nmdns = false\n");
     node.run();
-    let other = Node::on(lan.host(1), "lab2", "[site]\nmdns = false\nseeds = [\"10.77.0.1:3142\"]\n");
+    let other = Node::on_host(lan.host(1), "lab2", "[site]\nmdns = false\nseeds = [\"10.77.0.1:3142\"]\n");
     let output = doctor_output(&other);
     assert!(output.contains("UDP to nodes    1 of 1 known addresses respond"), "{output}");
     assert!(!node.log().contains("was rejected because"), "{}", node.log());
@@ -209,7 +210,7 @@ fn output_of(node: &Node, subcommand: &str) -> String {
 fn lone_node_reports_a_neighbouring_site() {
     let lan = Lan::new(3);
     let mut site = lan_site::start_site(&lan, 2);
-    let mut connected_peer = Node::on(lan.host(2), "srv9", "");
+    let mut connected_peer = Node::on_host(lan.host(2), "srv9", "");
     connected_peer.run();
     let neighbours = |node: &Node| node.status()["site"]["neighbours"].as_array().map_or(0, Vec::len);
     connected_peer.wait_for(|| neighbours(&connected_peer) == 2);
@@ -236,9 +237,9 @@ fn lone_node_reports_a_neighbouring_site() {
 #[test]
 fn apt_finds_a_node_that_announces_itself() {
     let lan = Lan::new(2);
-    let mut node = Node::on(lan.host(0), "lab1", "[site]\nmdns = false\n");
+    let mut node = Node::on_host(lan.host(0), "lab1", "[site]\nmdns = false\n");
     node.run();
-    let laptop = Node::on(lan.host(1), "laptop", "");
+    let laptop = Node::on_host(lan.host(1), "laptop", "");
     let detected = || {
         let output = laptop.command(&["apt-proxy-detect"]).output().unwrap();
         assert!(output.status.success(), "{output:?}");
@@ -256,7 +257,7 @@ fn apt_finds_a_node_that_announces_itself() {
     assert_eq!(detected(), "DIRECT\n");
     node.run();
     assert!(node_found());
-    // Leaving withdraws the announcement.
+    // A node that shuts down withdraws its mDNS announcement.
     announced.leave();
     assert_eq!(detected(), "DIRECT\n");
     node.stop();
@@ -303,19 +304,19 @@ fn discovery_ignores_container_and_tunnel_interfaces() {
 }
 
 #[test]
-fn link_that_comes_up_later_is_used() {
+fn discovery_uses_an_interface_that_comes_up_later() {
     let lan = Lan::new(2);
     let mut first = DiscoveryHarness::start(lan.host(0), 1, 7);
     shell(lan.host(1), "ip link set eth0 down");
     let mut second = DiscoveryHarness::start(lan.host(1), 2, 7);
     shell(lan.host(1), "ip link set eth0 up");
-    // Accept any address, because not all of them survive the link change.
-    first.wait_for_candidate("the second", |candidate| candidate.peer == Some(id(2)));
-    second.wait_for_candidate("the first", |candidate| candidate.peer == Some(id(1)));
+    // Accept any address of the peer, because not all of its addresses survive the link change.
+    first.wait_for_candidate("the second", |candidate| candidate.peer == Some(node_id(2)));
+    second.wait_for_candidate("the first", |candidate| candidate.peer == Some(node_id(1)));
 }
 
 #[test]
-fn working_addresses_are_remembered() {
+fn peer_addresses_that_worked_are_remembered() {
     let lan = Lan::new(1);
     let good: SocketAddr = "10.77.0.9:3142".parse().unwrap();
     let first = DiscoveryHarness::start_in(tempfile::tempdir().unwrap(), lan.host(0), 1, 7, false);

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use imirror_tests::content;
 use imirror_tests::http::Connection;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::pseudo_random_bytes;
 
 const RPM_PATH: &str = "/Packages/a-1-1.x86_64.rpm";
 
@@ -25,7 +25,7 @@ fn send_request(node: &Node, url: &str, headers: &str) -> Connection {
 #[test]
 fn slow_or_disconnected_client_does_not_affect_others() {
     let (origin, node) = start_origin_and_node();
-    let body = content(1, 20_000_000);
+    let body = pseudo_random_bytes(1, 20_000_000);
     origin.put(RPM_PATH, Page::new(body.clone()));
     let url = origin.url(RPM_PATH);
     // One client stops reading after the headers, and another disconnects halfway.
@@ -37,13 +37,13 @@ fn slow_or_disconnected_client_does_not_affect_others() {
     drop(leaving);
     assert!(node.get(&url).body == body);
     assert!(slow.read(body.len()) == body);
-    assert_eq!(origin.sent(RPM_PATH), body.len());
+    assert_eq!(origin.body_bytes_sent(RPM_PATH), body.len());
 }
 
 #[test]
 fn late_client_gets_the_downloaded_part_at_once() {
     let (origin, node) = start_origin_and_node();
-    let body = content(1, 4_000_000);
+    let body = pseudo_random_bytes(1, 4_000_000);
     origin.put(RPM_PATH, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(2_000_000)));
     let url = origin.url(RPM_PATH);
     let mut first = send_request(&node, &url, "");
@@ -55,13 +55,13 @@ fn late_client_gets_the_downloaded_part_at_once() {
     assert_eq!(second.read(2_000_000), body[..2_000_000]);
     origin.release();
     assert!(first.read(2_000_000) == body[2_000_000..] && second.read(2_000_000) == body[2_000_000..]);
-    assert_eq!(origin.sent(RPM_PATH), body.len());
+    assert_eq!(origin.body_bytes_sent(RPM_PATH), body.len());
 }
 
 #[test]
 fn file_purged_during_its_download_is_not_stored() {
     let (origin, node) = start_origin_and_node();
-    let body = content(1, 4_000_000);
+    let body = pseudo_random_bytes(1, 4_000_000);
     let (url, dir) = (origin.url(RPM_PATH), origin.url("/Packages"));
     for arguments in [&["purge", &url][..], &["purge", "--repo", &dir]] {
         origin.put(RPM_PATH, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(2_000_000)));
@@ -79,20 +79,20 @@ fn file_purged_during_its_download_is_not_stored() {
 #[test]
 fn interrupted_download_resumes_with_a_range_of_the_same_version() {
     let (origin, node) = start_origin_and_node();
-    let body = content(1, 5_000_000);
+    let body = pseudo_random_bytes(1, 5_000_000);
     origin.put(RPM_PATH, Page::new(body.clone()).with_misbehaviour(Misbehaviour::CutAt(3_000_000, 1)));
     let response = node.get(&origin.url(RPM_PATH));
     assert!(response.complete && response.body == body);
     let seen = origin.requests(RPM_PATH);
     assert_eq!(seen.len(), 2);
     assert!(seen[1].headers["range"].starts_with("bytes=") && seen[1].headers.contains_key("if-range"), "{seen:?}");
-    assert_eq!(origin.sent(RPM_PATH), body.len());
+    assert_eq!(origin.body_bytes_sent(RPM_PATH), body.len());
 }
 
 #[test]
 fn a_source_that_ignores_ranges_is_compared_byte_by_byte() {
     let (origin, node) = start_origin_and_node();
-    let body = content(1, 3_000_000);
+    let body = pseudo_random_bytes(1, 3_000_000);
     origin.put(
         RPM_PATH,
         Page::new(body.clone()).without_validators().with_misbehaviour(Misbehaviour::CutAt(1_000_000, 1)),
@@ -104,28 +104,28 @@ fn a_source_that_ignores_ranges_is_compared_byte_by_byte() {
 #[test]
 fn closed_connection_is_not_taken_for_the_end_of_the_file() {
     let (origin, node) = start_origin_and_node();
-    let whole = Page::new(content(1, 500_000));
+    let whole = Page::new(pseudo_random_bytes(1, 500_000));
     let half = Page { body: Arc::new(whole.body[..200_000].to_vec()), ..whole.clone() };
     for path in [RPM_PATH, "/dists/stable/InRelease", "/extra/os/x86_64/extra.db"] {
         let url = origin.url(path);
         origin.put(path, half.clone().with_misbehaviour(Misbehaviour::NoLength));
         // The truncated response looks complete to the client, as it would without a node.
         assert_eq!(node.get(&url).body.len(), 200_000);
-        assert!(node.objects().is_empty(), "{path} may be truncated and must not be cached");
+        assert!(node.cached_object_paths().is_empty(), "{path} may be truncated and must not be cached");
         origin.put(path, whole.clone());
         assert!((0..2).all(|_| node.get(&url).body == *whole.body), "{path}");
         node.command(&["purge", &url]).status().unwrap();
         // A final chunk proves that the body is complete.
         origin.put(path, whole.clone().with_misbehaviour(Misbehaviour::Chunked));
         assert!((0..2).all(|_| node.get(&url).body == *whole.body), "{path}");
-        assert_eq!(node.objects().len(), 1);
+        assert_eq!(node.cached_object_paths().len(), 1);
         node.command(&["purge", &url]).status().unwrap();
     }
     // A known digest shows whether the body is complete or truncated.
-    let path = format!("/repodata/{}-primary.xml.gz", imirror_tests::sha256(&whole.body));
+    let path = format!("/repodata/{}-primary.xml.gz", imirror_tests::sha256_hex(&whole.body));
     for (page, complete, objects) in [(&half, false, 0), (&whole, true, 1)] {
         origin.put(&path, page.clone().with_misbehaviour(Misbehaviour::NoLength));
-        assert_eq!((node.get(&origin.url(&path)).complete, node.objects().len()), (complete, objects));
+        assert_eq!((node.get(&origin.url(&path)).complete, node.cached_object_paths().len()), (complete, objects));
     }
 }
 
@@ -134,7 +134,7 @@ fn client_never_gets_a_range_that_it_did_not_request() {
     // With `other = "rfc9111"`, downloads of other content are resumed too.
     let origin = Origin::start();
     let mut node = Node::start(&[origin.address()], "[freshness]\nother = \"rfc9111\"\n");
-    let long = Page::new(content(1, 3_000_000)).with_header("Cache-Control: max-age=600");
+    let long = Page::new(pseudo_random_bytes(1, 3_000_000)).with_header("Cache-Control: max-age=600");
     let short = Page { body: Arc::new(long.body[..1_000_000].to_vec()), ..long.clone() };
     let odd = |failure| short.clone().with_misbehaviour(failure);
     for path in [RPM_PATH, "/anything.bin"] {
@@ -172,15 +172,15 @@ fn client_never_gets_a_range_that_it_did_not_request() {
 }
 
 #[test]
-fn two_versions_are_never_spliced() {
+fn resumed_download_never_combines_two_versions_of_a_file() {
     let (origin, node) = start_origin_and_node();
-    let (old, new) = (content(1, 3_000_000), content(2, 3_000_000));
+    let (old, new) = (pseudo_random_bytes(1, 3_000_000), pseudo_random_bytes(2, 3_000_000));
     origin.put(RPM_PATH, Page::new(old.clone()).with_misbehaviour(Misbehaviour::CutAt(1_000_000, 1)));
     let url = origin.url(RPM_PATH);
     let mut client = send_request(&node, &url, "");
     client.read_head().unwrap();
     let mut got = client.read(500_000);
-    origin.put(RPM_PATH, Page::new(new.clone()).modified("Tue, 03 Jan 2023 03:04:05 GMT"));
+    origin.put(RPM_PATH, Page::new(new.clone()).with_last_modified("Tue, 03 Jan 2023 03:04:05 GMT"));
     got.extend(client.read(3_000_000));
     assert!(got == old[..got.len()] || got == old, "the body mixes two versions");
     let next = node.get(&url);
@@ -194,12 +194,12 @@ fn interrupted_download_continues_from_another_mirror() {
     let more =
         format!("[repos.lab]\nupstreams = [\"http://{}/one\", \"http://{}/two\"]\n", first.address(), second.address());
     let node = Node::start(&[first.address(), second.address()], &more);
-    let body = content(1, 4_000_000);
+    let body = pseudo_random_bytes(1, 4_000_000);
     first.put("/one/a.rpm", Page::new(body.clone()).with_misbehaviour(Misbehaviour::CutAt(1_500_000, 100)));
     second.put("/two/a.rpm", Page::new(body.clone()));
     let response = imirror_tests::http::request(&node.address(), "GET", "/lab/a.rpm", &node.address(), &[]);
     assert!(response.complete && response.body == body, "{} bytes", response.body.len());
-    assert!(second.sent("a.rpm") < 3_000_000);
+    assert!(second.body_bytes_sent("a.rpm") < 3_000_000);
     // The URL on the other mirror refers to the same cached object.
     assert!(node.get(&second.url("/two/a.rpm")).body == body);
     second.put("/two/b.rpm", Page::new(body.clone()));
@@ -210,14 +210,14 @@ fn interrupted_download_continues_from_another_mirror() {
 #[test]
 fn digest_mismatch_never_yields_a_complete_response() {
     let (origin, node) = start_origin_and_node();
-    let right = content(1, 300_000);
-    let path = format!("/repodata/{}-primary.xml.gz", imirror_tests::sha256(&right));
+    let right = pseudo_random_bytes(1, 300_000);
+    let path = format!("/repodata/{}-primary.xml.gz", imirror_tests::sha256_hex(&right));
     let mut wrong = right.clone();
     wrong[150_000] ^= 1;
     origin.put(&path, Page::new(wrong));
     let response = node.get(&origin.url(&path));
     assert!(!response.complete, "status {}, {} bytes", response.status, response.body.len());
-    assert!(node.objects().is_empty());
+    assert!(node.cached_object_paths().is_empty());
     origin.put(&path, Page::new(right.clone()));
     assert!(node.get(&origin.url(&path)).body == right);
 }
@@ -225,7 +225,7 @@ fn digest_mismatch_never_yields_a_complete_response() {
 #[test]
 fn range_far_ahead_of_a_stalled_download_is_served_without_waiting() {
     let (origin, node) = start_origin_and_node();
-    let body = content(1, 8_000_000);
+    let body = pseudo_random_bytes(1, 8_000_000);
     let page = Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000));
     origin.put(RPM_PATH, page.clone());
     let url = origin.url(RPM_PATH);
@@ -247,7 +247,10 @@ fn shutdown_during_downloads_is_clean() {
     let mut clients = Vec::new();
     for i in 0..20 {
         let path = format!("/Packages/p{i}-1-1.x86_64.rpm");
-        origin.put(&path, Page::new(content(i, 2_000_000)).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
+        origin.put(
+            &path,
+            Page::new(pseudo_random_bytes(i, 2_000_000)).with_misbehaviour(Misbehaviour::StallAt(1_000_000)),
+        );
         let mut client = send_request(&node, &origin.url(&path), "");
         client.read_head().unwrap();
         assert_eq!(client.read(1_000_000).len(), 1_000_000);
@@ -262,7 +265,7 @@ fn shutdown_during_downloads_is_clean() {
 #[test]
 fn a_partial_download_survives_a_kill_and_is_resumed() {
     let (origin, mut node) = start_origin_and_node();
-    let body = content(1, 40_000_000);
+    let body = pseudo_random_bytes(1, 40_000_000);
     origin.put(RPM_PATH, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(30_000_000)));
     let url = origin.url(RPM_PATH);
     let mut client = send_request(&node, &url, "");
@@ -282,7 +285,7 @@ fn a_partial_download_survives_a_kill_and_is_resumed() {
 #[test]
 fn partial_download_damaged_on_disk_is_never_served() {
     let (origin, mut node) = start_origin_and_node();
-    let body = content(1, 3_000_000);
+    let body = pseudo_random_bytes(1, 3_000_000);
     origin.put(RPM_PATH, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(2_000_000)));
     let url = origin.url(RPM_PATH);
     let mut client = send_request(&node, &url, "");

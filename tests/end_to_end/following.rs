@@ -2,43 +2,43 @@
 //! uses another site.
 
 use imirror_protocol::token::Token;
-use imirror_tests::http::{Connection, request_over};
+use imirror_tests::http::{Connection, request_on_connection};
 use imirror_tests::netns::{Host, Lan};
-use imirror_tests::node::{Node, program};
-use imirror_tests::{content, sha256};
+use imirror_tests::node::{Node, imirror_binary};
+use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use tempfile::TempDir;
 
-use crate::lan_site::{TOKEN, live_node_count, start_node, start_origin};
-use crate::repositories::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish};
-use crate::setup::{APT, APT_SETTINGS, Machine, signed_deb_repository};
+use crate::lan_site::{SITE_TOKEN, live_node_count, start_node, start_origin};
+use crate::repositories::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish_deb_repository};
+use crate::setup::{APT_DOWNLOAD_SCRIPT, APT_SETTINGS, Machine, signed_deb_repository};
 
-fn other_token() -> String {
+fn other_site_token() -> String {
     Token::from_entropy([7; 20]).to_text()
 }
 
 /// Returns the node's statistics for the client on `host`.
-fn client_entry(node: &Node, host: &Host) -> serde_json::Value {
+fn client_statistics(node: &Node, host: &Host) -> serde_json::Value {
     let clients = node.status()["clients"].as_array().cloned().unwrap_or_default();
     clients.into_iter().find(|client| client["name"] == host.address().to_string()).unwrap_or_default()
 }
 
-/// The client program with its own settings and state.
-struct Follower<'a> {
+/// The `imirror client` program on one simulated host, pinned to a site, with its own settings and state directory.
+struct PinnedClient<'a> {
     host: &'a Host,
     directory: TempDir,
 }
 
-impl<'a> Follower<'a> {
+impl<'a> PinnedClient<'a> {
     fn pinned_to(node: &Node, host: &'a Host) -> Self {
-        let pin = host.command(program()).args(["client", "pin", &node.address()]).output().unwrap();
+        let pin = host.command(imirror_binary()).args(["client", "pin", &node.address()]).output().unwrap();
         assert!(pin.status.success(), "{pin:?}");
         let directory = TempDir::new().unwrap();
         std::fs::write(directory.path().join("site"), pin.stdout).unwrap();
         Self { host, directory }
     }
 
-    fn choose(&self, options: &[&str]) -> Option<String> {
-        let mut command = self.host.command(program());
+    fn choose_node(&self, options: &[&str]) -> Option<String> {
+        let mut command = self.host.command(imirror_binary());
         command.args(["client", "choose", "--directory"]).arg(self.directory.path()).args(options);
         let output = command.output().unwrap();
         let node = String::from_utf8(output.stdout).unwrap().lines().next().map(str::to_owned);
@@ -47,13 +47,13 @@ impl<'a> Follower<'a> {
     }
 
     /// Runs `imirror client choose` with `other` excluded, and asserts that the client chooses `node`.
-    fn change_to(&self, node: &Node, other: &Node) {
-        assert_eq!(self.choose(&["--except", &other.address()]), Some(node.address()));
+    fn assert_switches_to(&self, node: &Node, other: &Node) {
+        assert_eq!(self.choose_node(&["--except", &other.address()]), Some(node.address()));
     }
 
     fn get(&self, node: &Node, url: &str, headers: &[&str]) -> Vec<u8> {
-        let connection = Connection::over(self.host.connect(node.address().parse().unwrap()).unwrap());
-        let response = request_over(connection, "GET", url, url.split('/').nth(2).unwrap(), headers);
+        let connection = Connection::from_stream(self.host.connect(node.address().parse().unwrap()).unwrap());
+        let response = request_on_connection(connection, "GET", url, url.split('/').nth(2).unwrap(), headers);
         assert_eq!(response.status, 200, "{url}");
         response.body
     }
@@ -64,53 +64,58 @@ fn apt_uses_added_and_replacement_nodes_but_never_a_node_of_another_site() {
     let (lan, tree) = (Lan::new(6), TempDir::new().unwrap());
     let package = std::fs::read(signed_deb_repository(tree.path())).unwrap();
     let origin = start_origin(&lan);
-    origin.put_tree(&tree.path().join("repo"));
+    origin.serve_directory(&tree.path().join("repo"));
     let source =
         format!("deb [arch=amd64 signed-by={}/key.gpg] {} stable main\n", tree.path().display(), origin.url(""));
-    let machine = Machine::with(&[(APT_SETTINGS.0, APT_SETTINGS.1.into()), ("/etc/apt/sources.list", source)]);
+    let machine = Machine::with_files(&[(APT_SETTINGS.0, APT_SETTINGS.1.into()), ("/etc/apt/sources.list", source)]);
     // The same machine runs at several addresses, as the clones of an image do.
     let clones = [3, 4, 5].map(|place| lan.host(place));
-    let download = |host: &Host| assert!(host.within(|| machine.sh(APT)).contains(&sha256(&package)));
-    let has_served = |node: &Node, host| client_entry(node, host)["bytes"].as_u64() >= Some(package.len() as u64);
+    let download = |host: &Host| {
+        assert!(host.run_in_network_namespace(|| machine.sh(APT_DOWNLOAD_SCRIPT)).contains(&sha256_hex(&package)))
+    };
+    let has_served = |node: &Node, host| client_statistics(node, host)["bytes"].as_u64() >= Some(package.len() as u64);
 
-    let mut first = start_node(&lan, 0, TOKEN, "");
-    clones[0].within(|| machine.sh(&format!("curl -fsS http://{}/-/setup | sh -s -- --family apt", first.address())));
-    let mut added = start_node(&lan, 1, TOKEN, "");
+    let mut first = start_node(&lan, 0, SITE_TOKEN, "");
+    clones[0].run_in_network_namespace(|| {
+        machine.sh(&format!("curl -fsS http://{}/-/setup | sh -s -- --family apt", first.address()))
+    });
+    let mut added = start_node(&lan, 1, SITE_TOKEN, "");
     [&first, &added].iter().for_each(|node| node.wait_for(|| live_node_count(node) == 2));
     clones.into_iter().for_each(download);
     [&first, &added].iter().for_each(|node| node.wait_for(|| clones.iter().any(|host| has_served(node, *host))));
 
     // Without mDNS, the client can learn of the replacement node only from the signed node list.
     first.stop();
-    let replacement = start_node(&lan, 2, TOKEN, &format!("[site]\nmdns = false\nseeds = [\"{}\"]\n", added.address()));
+    let replacement =
+        start_node(&lan, 2, SITE_TOKEN, &format!("[site]\nmdns = false\nseeds = [\"{}\"]\n", added.address()));
     added.wait_for(|| live_node_count(&added) == 2 && live_node_count(&replacement) == 2);
     download(clones[0]);
     added.stop();
-    let stranger = start_node(&lan, 0, &other_token(), "");
+    let stranger = start_node(&lan, 0, &other_site_token(), "");
     download(clones[1]);
     replacement.wait_for(|| has_served(&replacement, clones[1]));
-    let entry = client_entry(&replacement, clones[1]);
+    let entry = client_statistics(&replacement, clones[1]);
     assert!(entry["follows_site"] == true && entry["client_version"] == env!("CARGO_PKG_VERSION"), "{entry}");
 
     drop(replacement);
     download(clones[2]);
-    assert!(clones.iter().all(|host| client_entry(&stranger, host).is_null()), "{}", stranger.status());
+    assert!(clones.iter().all(|host| client_statistics(&stranger, host).is_null()), "{}", stranger.status());
 }
 
 #[test]
 fn client_finds_a_node_by_mdns_and_follows_a_token_change_until_the_key_is_dropped() {
     for lan in [Lan::new(3), Lan::ipv6_only(3)] {
-        let mut first = start_node(&lan, 0, TOKEN, "");
-        let [early, late] = [(); 2].map(|()| Follower::pinned_to(&first, lan.host(2)));
+        let mut first = start_node(&lan, 0, SITE_TOKEN, "");
+        let [early, late] = [(); 2].map(|()| PinnedClient::pinned_to(&first, lan.host(2)));
         first.stop();
-        let mut second = start_node(&lan, 1, TOKEN, "");
+        let mut second = start_node(&lan, 1, SITE_TOKEN, "");
         // A node responds to mDNS queries only after it has probed for its name.
-        second.wait_for(|| early.choose(&[]) == Some(second.address()));
+        second.wait_for(|| early.choose_node(&[]) == Some(second.address()));
 
         second.stop();
-        let mut second = second.with_variable("IMIRROR_SITE_TOKEN", other_token());
+        let mut second = second.with_env_var("IMIRROR_SITE_TOKEN", other_site_token());
         second.run();
-        assert_eq!(early.choose(&[]), Some(second.address()));
+        assert_eq!(early.choose_node(&[]), Some(second.address()));
         let adopted = std::fs::read_to_string(early.directory.path().join("state.json")).unwrap();
         let shown = second.command(&["site", "show", "--json"]).output().unwrap().stdout;
         assert!(
@@ -123,7 +128,7 @@ fn client_finds_a_node_by_mdns_and_follows_a_token_change_until_the_key_is_dropp
         let site = late.directory.path().join("site");
         std::fs::write(&site, std::fs::read_to_string(&site).unwrap().replace(&first.address(), &second.address()))
             .unwrap();
-        assert_eq!((early.choose(&[]), late.choose(&[])), (Some(second.address()), None));
+        assert_eq!((early.choose_node(&[]), late.choose_node(&[])), (Some(second.address()), None));
     }
 }
 
@@ -131,31 +136,32 @@ fn client_finds_a_node_by_mdns_and_follows_a_token_change_until_the_key_is_dropp
 fn client_that_changes_nodes_gets_the_packages_of_its_metadata() {
     let lan = Lan::new(3);
     let origin = start_origin(&lan);
-    // With this setting, the two nodes can serve different generations at the same time.
-    let mut site = [0, 1].map(|place| start_node(&lan, place, TOKEN, "[freshness]\nmetadata = \"1h\"\n"));
+    // With a metadata lifetime of one hour, the two nodes can serve different metadata generations at the same time.
+    let mut site = [0, 1].map(|place| start_node(&lan, place, SITE_TOKEN, "[freshness]\nmetadata = \"1h\"\n"));
     site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 2));
-    let builds = [1, 2, 3, 4].map(|seed| content(seed, 50_000));
+    let builds = [1, 2, 3, 4].map(|seed| pseudo_random_bytes(seed, 50_000));
     let package = origin.url(&pool_path("hello"));
-    let client = Follower::pinned_to(&site[0], lan.host(2));
+    let client = PinnedClient::pinned_to(&site[0], lan.host(2));
     let update = |node: &Node| {
         for path in [RELEASE_PATH, PACKAGES_PATH] {
             client.get(node, &origin.url(path), &["Cache-Control: max-age=0"]);
         }
     };
     // The package is rebuilt under the same name each day.
-    let rebuild = |day: u8| publish(&origin, day + 1, &[("hello", &builds[usize::from(day)])]);
+    let rebuild = |day: u8| publish_deb_repository(&origin, day + 1, &[("hello", &builds[usize::from(day)])]);
     let gets = |node: &Node| {
         let body = client.get(node, &package, &[]);
         builds.iter().position(|build| *build == body)
     };
 
-    // The second node has the first build, also in its fast path, and no metadata.
+    // Give the second node the first build of the package, but no repository metadata. The package also enters that
+    // node's fast path for hot objects.
     rebuild(0);
     (0..3).for_each(|_| assert!(site[1].get(&package).body == builds[0]));
     rebuild(1);
-    client.change_to(&site[0], &site[1]);
+    client.assert_switches_to(&site[0], &site[1]);
     update(&site[0]);
-    client.change_to(&site[1], &site[0]);
+    client.assert_switches_to(&site[1], &site[0]);
     assert_eq!(gets(&site[1]), Some(1), "the client has newer metadata than the node");
 
     rebuild(2);
@@ -166,9 +172,9 @@ fn client_that_changes_nodes_gets_the_packages_of_its_metadata() {
     assert_eq!(gets(&site[1]), Some(2), "the client has updated through this node");
 
     rebuild(3);
-    client.change_to(&site[0], &site[1]);
+    client.assert_switches_to(&site[0], &site[1]);
     update(&site[0]);
     site[0].stop();
-    assert_eq!(client.choose(&[]), Some(site[1].address()));
+    assert_eq!(client.choose_node(&[]), Some(site[1].address()));
     assert_eq!(gets(&site[1]), Some(3), "the previous node is down, so this node revalidates its metadata");
 }

@@ -1,16 +1,16 @@
-//! Tests proxy loops. Every kind of loop is detected within one round. If Squid is part of the loop, the client is
-//! still served.
+//! Tests proxy loops. Every kind of loop is detected before a request has gone round it twice. If Squid is part of the
+//! loop, the client is still served.
 
 use std::process::Output;
 
-use imirror_tests::content;
 use imirror_tests::http::{Response, request};
-use imirror_tests::node::{Node, free_port};
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
+use imirror_tests::pseudo_random_bytes;
 use imirror_tests::squid::Squid;
 
-use crate::site::{site_on, start_site};
-use crate::squid::{addresses, deploy_file, snippet};
+use crate::site::{start_site, start_site_at_addresses};
+use crate::squid::{deploy_file, free_loopback_addresses, generated_squid_config};
 
 const DEB_PATH: &str = "/pool/a_1.0_amd64.deb";
 
@@ -28,7 +28,7 @@ fn request_count(node: &Node, what: &str) -> usize {
 fn request_that_already_passed_through_the_site_is_refused() {
     let origin = Origin::start();
     let nodes = start_site(2, &origin);
-    origin.put(DEB_PATH, Page::new(content(1, 1000)));
+    origin.put(DEB_PATH, Page::new(pseudo_random_bytes(1, 1000)));
     origin.put("/index.html", Page::new(b"hello".to_vec()));
     let id = nodes[0].status()["site"]["id"].as_str().unwrap().to_owned();
     let site_id = format!("CDN-Loop: a.example.org, imirror-{id}; n=1");
@@ -55,7 +55,7 @@ fn request_that_already_passed_through_the_site_is_refused() {
 }
 
 /// Returns the error message of a node that refuses to start.
-fn refused(node: &Node) -> String {
+fn startup_error_message(node: &Node) -> String {
     let Output { status, stderr, .. } = node.command(&["run"]).output().unwrap();
     assert!(!status.success());
     String::from_utf8(stderr).unwrap()
@@ -63,8 +63,8 @@ fn refused(node: &Node) -> String {
 
 #[test]
 fn node_refuses_to_be_its_own_proxy_or_mirror() {
-    let address = free_port();
-    let output = refused(&Node::new(address, &[], &format!("proxy = \"http://{address}\"\n")));
+    let address = reserve_loopback_port();
+    let output = startup_error_message(&Node::new(address, &[], &format!("proxy = \"http://{address}\"\n")));
     assert!(output.contains(&format!("`[upstream] proxy` = {address} is this node itself")), "{output}");
 
     // The parent proxy has a host name that resolves to the node itself.
@@ -93,14 +93,14 @@ fn node_refuses_to_be_its_own_proxy_or_mirror() {
 fn loop_between_two_nodes_is_detected() {
     // Test two nodes of the same site, and then nodes of different sites.
     for is_one in [true, false] {
-        let addresses = addresses(2);
+        let addresses = free_loopback_addresses(2);
         let proxy = |place: usize| format!("proxy = \"http://{}\"\n", addresses[1 - place]);
         let mut nodes = match is_one {
-            true => site_on(&addresses, &[], proxy),
+            true => start_site_at_addresses(&addresses, &[], proxy),
             false => {
                 let node = |place: usize| {
                     let name = ["lab1", "lab2"][place];
-                    let mut node = Node::new(addresses[place], &[], &proxy(place)).with_variable("IMIRROR_NAME", name);
+                    let mut node = Node::new(addresses[place], &[], &proxy(place)).with_env_var("IMIRROR_NAME", name);
                     node.run();
                     node
                 };
@@ -133,8 +133,8 @@ fn loop_between_a_node_and_squid_is_detected() {
         let origin = Origin::start();
         let mut squid = Squid::new();
         let proxy = format!("proxy = \"http://{}\"\n", squid.address());
-        let mut nodes = site_on(&addresses(2), &[origin.address()], |_| proxy.clone());
-        let lines = snippet(&nodes[0], &[]);
+        let mut nodes = start_site_at_addresses(&free_loopback_addresses(2), &[origin.address()], |_| proxy.clone());
+        let lines = generated_squid_config(&nodes[0], &[]);
         // Remove the Squid settings that prevent the loop, so that the nodes have to detect it.
         let lines: String = lines
             .lines()
@@ -145,7 +145,7 @@ fn loop_between_a_node_and_squid_is_detected() {
         squid.run();
         for number in 0..8 {
             let path = format!("/pool/p{number}_1_amd64.deb");
-            let body = content(number, 10_000);
+            let body = pseudo_random_bytes(number, 10_000);
             origin.put(&path, Page::new(body.clone()));
             let response = squid.get(&origin.url(&path));
             assert_eq!((response.status, response.body == body), (200, true), "{is_told}: {}", body_text(&response));
@@ -168,12 +168,12 @@ fn loop_through_a_squid_rewrite_is_detected() {
     let origin = Origin::start();
     let mut squid = Squid::new();
     let proxy = format!("proxy = \"http://{}\"\n", squid.address());
-    let mut nodes = site_on(&addresses(1), &[origin.address()], |_| proxy.clone());
-    let program = format!("{} squid-rewrite --node {}", squid.imirror(), nodes[0].address());
+    let mut nodes = start_site_at_addresses(&free_loopback_addresses(1), &[origin.address()], |_| proxy.clone());
+    let program = format!("{} squid-rewrite --node {}", squid.imirror_binary_for_squid(), nodes[0].address());
     let lines = deploy_file("rewrite.conf", &[("/usr/bin/imirror squid-rewrite", &program)]);
     squid.configure(&format!("{lines}http_access allow localhost\n"));
     squid.run();
-    let body = content(1, 10_000);
+    let body = pseudo_random_bytes(1, 10_000);
     origin.put(DEB_PATH, Page::new(body.clone()));
     let response = squid.get(&origin.url(DEB_PATH));
     assert_eq!((response.status, response.body == body), (200, true), "{}", body_text(&response));
@@ -193,13 +193,13 @@ fn loop_is_detected_when_squid_hides_via() {
     let origin = Origin::start();
     let mut squid = Squid::new();
     let proxy = format!("proxy = \"http://{}\"\n", squid.address());
-    let mut nodes = site_on(&addresses(2), &[origin.address()], |_| proxy.clone());
-    let lines = snippet(&nodes[0], &[]);
+    let mut nodes = start_site_at_addresses(&free_loopback_addresses(2), &[origin.address()], |_| proxy.clone());
+    let lines = generated_squid_config(&nodes[0], &[]);
     let lines: String =
         lines.lines().filter(|line| !line.contains(" deny imirror_")).map(|line| format!("{line}\n")).collect();
     squid.configure(&format!("{lines}via off\nrequest_header_access Via deny all\nhttp_access allow localhost\n"));
     squid.run();
-    let body = content(1, 10_000);
+    let body = pseudo_random_bytes(1, 10_000);
     origin.put(DEB_PATH, Page::new(body.clone()));
     let response = squid.get(&origin.url(DEB_PATH));
     assert_eq!((response.status, response.body == body), (200, true), "{}", body_text(&response));

@@ -8,23 +8,26 @@ use imirror_tests::node::Node;
 use imirror_tests::origin::Origin;
 use imirror_tests::squid::Squid;
 
-use crate::site::site_on;
-use crate::squid::{addresses, assert_body, fetch_through_squid, package, put, snippet};
+use crate::site::start_site_at_addresses;
+use crate::squid::{
+    assert_body, fetch_through_squid, free_loopback_addresses, generated_squid_config, numbered_package_path,
+    publish_numbered_package,
+};
 
 /// Returns a UDP port that is free on the given addresses.
-fn icp_port(addresses: &[SocketAddr]) -> u16 {
+fn free_udp_port(addresses: &[SocketAddr]) -> u16 {
     let first = UdpSocket::bind((addresses[0].ip(), 0)).unwrap();
     let port = first.local_addr().unwrap().port();
     let others = addresses[1..].iter().all(|address| UdpSocket::bind((address.ip(), port)).is_ok());
-    if others { port } else { icp_port(addresses) }
+    if others { port } else { free_udp_port(addresses) }
 }
 
-fn site_with_icp(count: u8, origin: &Origin) -> (Vec<Node>, Vec<SocketAddr>) {
-    let addresses = addresses(count);
-    let port = icp_port(&addresses);
+fn start_site_with_icp(count: u8, origin: &Origin) -> (Vec<Node>, Vec<SocketAddr>) {
+    let addresses = free_loopback_addresses(count);
+    let port = free_udp_port(&addresses);
     let icp_addresses: Vec<_> = addresses.iter().map(|address| SocketAddr::new(address.ip(), port)).collect();
     let more = |place: usize| format!("[icp]\nlisten = \"{}\"\n", icp_addresses[place]);
-    (site_on(&addresses, &[origin.address()], more), icp_addresses)
+    (start_site_at_addresses(&addresses, &[origin.address()], more), icp_addresses)
 }
 
 /// Returns the opcode of the ICP response, or `None` if none arrives within `timeout`.
@@ -32,7 +35,7 @@ fn icp_response(icp_address: SocketAddr, datagram: &[u8], timeout: Duration) -> 
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     socket.set_read_timeout(Some(timeout)).unwrap();
     socket.send_to(datagram, icp_address).unwrap();
-    let mut response = [0; icp::DATAGRAM_MAX];
+    let mut response = [0; icp::DATAGRAM_BYTES_MAX];
     let (len, from) = socket.recv_from(&mut response).ok()?;
     assert_eq!((from, usize::from(response[2]) << 8 | usize::from(response[3])), (icp_address, len));
     assert_eq!(response[4..8], datagram[4..8]);
@@ -44,61 +47,63 @@ fn icp_opcode(icp_address: SocketAddr, url: &str) -> u8 {
     icp_response(icp_address, &query, Duration::from_secs(30)).expect("a response")
 }
 
-const HIT: u8 = 2;
-const MISS: u8 = 3;
-const ERR: u8 = 4;
-const MISS_NOFETCH: u8 = 21;
-const DENIED: u8 = 22;
+const ICP_OP_HIT: u8 = 2;
+const ICP_OP_MISS: u8 = 3;
+const ICP_OP_ERR: u8 = 4;
+const ICP_OP_MISS_NOFETCH: u8 = 21;
+const ICP_OP_DENIED: u8 = 22;
 
 #[test]
 fn icp_response_covers_the_whole_site() {
     let origin = Origin::start();
-    let (mut site, icp_addresses) = site_with_icp(2, &origin);
-    let body = put(&origin, 1);
-    let url = origin.url(&package(1));
-    assert_eq!((icp_opcode(icp_addresses[0], &url), icp_opcode(icp_addresses[1], &url)), (MISS, MISS));
+    let (mut site, icp_addresses) = start_site_with_icp(2, &origin);
+    let body = publish_numbered_package(&origin, 1);
+    let url = origin.url(&numbered_package_path(1));
+    assert_eq!((icp_opcode(icp_addresses[0], &url), icp_opcode(icp_addresses[1], &url)), (ICP_OP_MISS, ICP_OP_MISS));
     assert_body(&site[0].get(&url), &body);
-    site[0].wait_for(|| icp_opcode(icp_addresses[0], &url) == HIT);
-    site[1].wait_for(|| icp_opcode(icp_addresses[1], &url) == HIT);
+    site[0].wait_for(|| icp_opcode(icp_addresses[0], &url) == ICP_OP_HIT);
+    site[1].wait_for(|| icp_opcode(icp_addresses[1], &url) == ICP_OP_HIT);
     assert_eq!(
         icp_opcode(icp_addresses[1], &origin.url("/index.html")),
-        MISS_NOFETCH,
+        ICP_OP_MISS_NOFETCH,
         "the node would not cache this URL"
     );
     for no_url in ["", "example.org/a.deb", "ftp://example.org/a.deb", "http://a b/"] {
-        assert_eq!(icp_opcode(icp_addresses[1], no_url), ERR, "{no_url}");
+        assert_eq!(icp_opcode(icp_addresses[1], no_url), ICP_OP_ERR, "{no_url}");
     }
-    assert_eq!(origin.requests(&package(1)).len(), 1, "ICP queries cause no upstream request");
+    assert_eq!(origin.requests(&numbered_package_path(1)).len(), 1, "ICP queries cause no upstream request");
     // As the ICP hit promised, the file comes from the peer without an upstream request.
     let only = ["Cache-Control: only-if-cached"];
     let response = site[1].get_with(&url, &only);
     assert_body(&response, &body);
     assert!(response.header("cache-status").unwrap().starts_with("lab1; hit, lab2; "), "{response:?}");
-    put(&origin, 2);
-    assert_eq!(site[1].get_with(&origin.url(&package(2)), &only).status, 504);
-    assert!(origin.requests(&package(2)).is_empty() && origin.requests(&package(1)).len() == 1);
+    publish_numbered_package(&origin, 2);
+    assert_eq!(site[1].get_with(&origin.url(&numbered_package_path(2)), &only).status, 504);
+    assert!(
+        origin.requests(&numbered_package_path(2)).is_empty() && origin.requests(&numbered_package_path(1)).len() == 1
+    );
 
-    let third = put(&origin, 3);
-    assert_body(&site[0].get(&origin.url(&package(3))), &third);
-    site[1].wait_for(|| icp_opcode(icp_addresses[1], &origin.url(&package(3))) == HIT);
+    let third = publish_numbered_package(&origin, 3);
+    assert_body(&site[0].get(&origin.url(&numbered_package_path(3))), &third);
+    site[1].wait_for(|| icp_opcode(icp_addresses[1], &origin.url(&numbered_package_path(3))) == ICP_OP_HIT);
     site[0].kill();
-    site[1].wait_for(|| icp_opcode(icp_addresses[1], &origin.url(&package(3))) == MISS);
+    site[1].wait_for(|| icp_opcode(icp_addresses[1], &origin.url(&numbered_package_path(3))) == ICP_OP_MISS);
 }
 
 #[test]
 fn icp_response_is_sent_from_the_queried_address() {
     let origin = Origin::start();
-    let port = icp_port(&["127.0.0.1:0".parse().unwrap()]);
+    let port = free_udp_port(&["127.0.0.1:0".parse().unwrap()]);
     let _node = Node::start(&[origin.address()], &format!("[icp]\nlisten = \"0.0.0.0:{port}\"\n"));
     for address in [[127, 0, 0, 1], [127, 0, 0, 5]] {
-        assert_eq!(icp_opcode(SocketAddr::from((address, port)), &origin.url(&package(1))), MISS);
+        assert_eq!(icp_opcode(SocketAddr::from((address, port)), &origin.url(&numbered_package_path(1))), ICP_OP_MISS);
     }
 }
 
 #[test]
 fn invalid_icp_query_is_counted_and_ignored() {
     let origin = Origin::start();
-    let (site, icp_addresses) = site_with_icp(1, &origin);
+    let (site, icp_addresses) = start_site_with_icp(1, &origin);
     let query = icp::encode_query(&icp::IcpQuery { number: 1, url: &origin.url("/a.deb") });
     let changed = |at: usize, byte: u8| {
         let mut bytes = query.clone();
@@ -108,8 +113,8 @@ fn invalid_icp_query_is_counted_and_ignored() {
     let wrong = [vec![], query[..10].to_vec(), changed(0, 2), changed(1, 3), changed(3, 0), vec![1; 20_000]];
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     wrong.iter().for_each(|datagram| assert_eq!(socket.send_to(datagram, icp_addresses[0]).unwrap(), datagram.len()));
-    // The next response belongs to this valid query.
-    assert_eq!(icp_response(icp_addresses[0], &query, Duration::from_secs(30)), Some(MISS));
+    // The node ignores the invalid queries, so the next ICP response must belong to this valid query.
+    assert_eq!(icp_response(icp_addresses[0], &query, Duration::from_secs(30)), Some(ICP_OP_MISS));
     let metrics = String::from_utf8(site[0].request("GET", "/-/metrics", &site[0].address(), &[]).body).unwrap();
     for (reason, count) in [("malformed", 3), ("opcode", 1), ("version", 1), ("too-long", 1)] {
         let line = format!("imirror_icp_refused_total{{reason=\"{reason}\"}} {count}");
@@ -119,16 +124,16 @@ fn invalid_icp_query_is_counted_and_ignored() {
     socket.set_nonblocking(true).unwrap();
     assert!(socket.recv_from(&mut [0; 100]).is_err(), "invalid datagrams get no response");
 
-    let address = addresses(1)[0];
-    let icp_address = SocketAddr::new(address.ip(), icp_port(&[address]));
+    let address = free_loopback_addresses(1)[0];
+    let icp_address = SocketAddr::new(address.ip(), free_udp_port(&[address]));
     let stranger = Node::start_at(
         address,
         &[],
         &format!("[icp]\nlisten = \"{icp_address}\"\n[clients]\nallow = [\"192.0.2.0/24\"]\n"),
     );
-    assert_eq!(icp_opcode(icp_address, &origin.url("/a.deb")), DENIED);
+    assert_eq!(icp_opcode(icp_address, &origin.url("/a.deb")), ICP_OP_DENIED);
     drop(stranger);
-    let taken = Node::new(addresses(1)[0], &[], &format!("[icp]\nlisten = \"{}\"\n", icp_addresses[0]));
+    let taken = Node::new(free_loopback_addresses(1)[0], &[], &format!("[icp]\nlisten = \"{}\"\n", icp_addresses[0]));
     let ended = taken.command(&["run"]).output().unwrap();
     let output = String::from_utf8_lossy(&ended.stderr);
     assert!(
@@ -141,27 +146,36 @@ fn invalid_icp_query_is_counted_and_ignored() {
 #[test]
 fn squid_queries_the_nodes_over_icp() {
     let origin = Origin::start();
-    let (mut site, icp_addresses) = site_with_icp(2, &origin);
-    let body = put(&origin, 1);
-    let url = origin.url(&package(1));
+    let (mut site, icp_addresses) = start_site_with_icp(2, &origin);
+    let body = publish_numbered_package(&origin, 1);
+    let url = origin.url(&numbered_package_path(1));
     assert_body(&site[1].get(&url), &body);
-    icp_addresses.iter().for_each(|icp_address| site[0].wait_for(|| icp_opcode(*icp_address, &url) == HIT));
-    let ports = [icp_addresses[0].port(), icp_port(&["127.0.0.1:1".parse().unwrap()])].map(|port| port.to_string());
+    icp_addresses.iter().for_each(|icp_address| site[0].wait_for(|| icp_opcode(*icp_address, &url) == ICP_OP_HIT));
+    let ports =
+        [icp_addresses[0].port(), free_udp_port(&["127.0.0.1:1".parse().unwrap()])].map(|port| port.to_string());
     let ports = ["--icp-port", &ports[0], "--squid-icp-port", &ports[1]];
     // By default, Squid waits only a few milliseconds longer than the usual response time, which is too short on a busy
     // machine.
     let patient = "\nminimum_icp_query_timeout 2000\n";
-    let lines = |kind: &str| snippet(&site[0], &[&["--kind", kind], &ports[..]].concat()) + patient;
+    let lines = |kind: &str| generated_squid_config(&site[0], &[&["--kind", kind], &ports[..]].concat()) + patient;
 
-    let squid = Squid::with(&lines("sibling"));
+    let squid = Squid::start_with_config(&lines("sibling"));
     assert_body(&squid.get(&url), &body);
-    assert!(squid.logged(&url, 1)[8].starts_with("SIBLING_HIT/127.0.0."), "{:?}", squid.logged(&url, 1));
-    assert_eq!(origin.requests(&package(1)).len(), 1, "a sibling sends no upstream request");
+    assert!(
+        squid.wait_for_log_entry(&url, 1)[8].starts_with("SIBLING_HIT/127.0.0."),
+        "{:?}",
+        squid.wait_for_log_entry(&url, 1)
+    );
+    assert_eq!(origin.requests(&numbered_package_path(1)).len(), 1, "a sibling sends no upstream request");
     assert_eq!(fetch_through_squid(&squid, &origin, 2), "HIER_DIRECT/127.0.0.1");
 
-    let parent = Squid::with(&lines("parent"));
+    let parent = Squid::start_with_config(&lines("parent"));
     assert_body(&parent.get(&url), &body);
-    assert!(parent.logged(&url, 1)[8].starts_with("PARENT_HIT/127.0.0."), "{:?}", parent.logged(&url, 1));
+    assert!(
+        parent.wait_for_log_entry(&url, 1)[8].starts_with("PARENT_HIT/127.0.0."),
+        "{:?}",
+        parent.wait_for_log_entry(&url, 1)
+    );
     let asked = fetch_through_squid(&parent, &origin, 3);
     assert!(asked.contains("PARENT") && asked.contains("/127.0.0."), "{asked}");
 

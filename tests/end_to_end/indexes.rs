@@ -6,16 +6,16 @@ use std::process::Command;
 
 use imirror_tests::http::Response;
 use imirror_tests::local_proxy::LocalProxy;
-use imirror_tests::node::{Node, flip_byte, free_port};
+use imirror_tests::node::{Node, flip_byte, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::tls::Authority;
-use imirror_tests::{content, sha256};
+use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use tempfile::TempDir;
 
-use crate::disk::holder_and_full_node;
+use crate::disk::start_site_with_one_full_disk;
 
 /// A script that builds a wheel with one module and prints its path under `packages` on the public index.
-const WHEEL_BUILDER: &str = "
+const WHEEL_BUILD_SCRIPT: &str = "
 import hashlib, sys, zipfile
 name, data, target = sys.argv[1], open(sys.argv[2], 'rb').read(), sys.argv[3]
 info = f'{name}-1.0.dist-info'
@@ -32,8 +32,8 @@ print(f'{digest[:2]}/{digest[2:4]}/{digest[4:]}', end='')
 pub(super) fn build_wheel(name: &str) -> (Vec<u8>, String) {
     let dir = TempDir::new().unwrap();
     let (data, target) = (dir.path().join("data"), dir.path().join("wheel"));
-    std::fs::write(&data, content(1, 400_000)).unwrap();
-    let made = Command::new("python3").args(["-c", WHEEL_BUILDER, name]).args([&data, &target]).output().unwrap();
+    std::fs::write(&data, pseudo_random_bytes(1, 400_000)).unwrap();
+    let made = Command::new("python3").args(["-c", WHEEL_BUILD_SCRIPT, name]).args([&data, &target]).output().unwrap();
     assert!(made.status.success(), "{made:?}");
     (std::fs::read(target).unwrap(), String::from_utf8(made.stdout).unwrap())
 }
@@ -49,7 +49,7 @@ fn pip_install(cache: &str, index: &str, name: &str) -> Result<(), String> {
     let installed = pip.env("PIP_CONFIG_FILE", "/dev/null").output().expect("python3 is installed");
     let output = String::from_utf8_lossy(&installed.stderr).into_owned();
     let data = std::fs::read(dir.path().join(name).join("data")).map_err(|_| output)?;
-    assert!(data == content(1, 400_000), "the installed content differs");
+    assert!(data == pseudo_random_bytes(1, 400_000), "the installed content differs");
     Ok(())
 }
 
@@ -58,9 +58,9 @@ pub(super) fn start_origin_and_node() -> (Origin, Node, TempDir) {
     let (authority, dir) = (Authority::default(), TempDir::new().unwrap());
     let bundle = dir.path().join("ca.pem");
     std::fs::write(&bundle, authority.pem()).unwrap();
-    let origin = Origin::start_tls(authority.server("127.0.0.1", (2000, 2100)));
-    let node = Node::new(free_port(), &[origin.address()], "");
-    let mut node = node.with_variable("SSL_CERT_FILE", bundle.to_str().unwrap());
+    let origin = Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100)));
+    let node = Node::new(reserve_loopback_port(), &[origin.address()], "");
+    let mut node = node.with_env_var("SSL_CERT_FILE", bundle.to_str().unwrap());
     node.run();
     (origin, node, dir)
 }
@@ -71,21 +71,21 @@ fn pip_gets_an_index_and_its_files_from_the_node() {
     let (bytes, place) = build_wheel("lab");
     let file = format!("/packages/{place}/lab-1.0-py3-none-any.whl");
     origin.put(&file, Page::new(bytes.clone()));
-    let link = format!("<a href=\"{}#sha256={}\">lab-1.0-py3-none-any.whl</a>", origin.url(&file), sha256(&bytes));
+    let link = format!("<a href=\"{}#sha256={}\">lab-1.0-py3-none-any.whl</a>", origin.url(&file), sha256_hex(&bytes));
     let page = Page::new(format!("<!DOCTYPE html><html><body>{link}</body></html>").into());
     origin.put("/simple/lab/", page.with_header("Content-Type: text/html"));
     let index = format!("{}/simple/", origin.address());
     for _ in 0..2 {
         assert_eq!(pip_install(&node.address(), &index, "lab"), Ok(()));
     }
-    assert_eq!(origin.sent(&file), bytes.len(), "two clients, one download");
+    assert_eq!(origin.body_bytes_sent(&file), bytes.len(), "two clients, one download");
     assert_eq!(origin.requests("/simple/lab/").len(), 2, "the index is revalidated each time");
-    // While the index is down, both the page and the file come from the cache.
+    // While the Python package index is down, both the project's index page and its wheel come from the cache.
     origin.set_down(true);
     assert_eq!(pip_install(&node.address(), &index, "lab"), Ok(()));
     origin.set_down(false);
 
-    // A browser gets the page unchanged.
+    // A browser gets the index page with its original links.
     let page = format!("/HTTPS///{index}lab/");
     let shown = node.request("GET", &page, &node.address(), &["Accept: text/html,application/xhtml+xml"]);
     assert!(String::from_utf8(shown.body).unwrap().contains(&link));
@@ -106,16 +106,22 @@ fn pip_installs_through_the_local_proxy_with_and_without_the_node() {
     let name = "lab-1.0-py3-none-any.whl";
     let file = format!("/packages/{place}/{name}");
     origin.put(&file, Page::new(bytes.clone()));
-    let listed = serde_json::json!({"filename": name, "url": origin.url(&file), "hashes": {"sha256": sha256(&bytes)}});
+    let listed =
+        serde_json::json!({"filename": name, "url": origin.url(&file), "hashes": {"sha256": sha256_hex(&bytes)}});
     let page = serde_json::json!({"meta": {"api-version": "1.0"}, "name": "lab", "files": [listed]}).to_string();
     origin.put(
-        PAGE_PATH,
+        INDEX_PAGE_PATH,
         Page::new(page.clone().into()).with_header("Content-Type: application/vnd.pypi.simple.v1+json"),
     );
     let install = || pip_install(proxy.address(), &format!("{}/simple/", origin.address()), "lab");
     assert_eq!([install(), install()], [Ok(()), Ok(())]);
-    assert_eq!([origin.sent(&file), origin.sent(PAGE_PATH)], [bytes.len(), page.len()], "{}", proxy.log());
-    assert_eq!(origin.requests(PAGE_PATH).len(), 2, "the page is revalidated");
+    assert_eq!(
+        [origin.body_bytes_sent(&file), origin.body_bytes_sent(INDEX_PAGE_PATH)],
+        [bytes.len(), page.len()],
+        "{}",
+        proxy.log()
+    );
+    assert_eq!(origin.requests(INDEX_PAGE_PATH).len(), 2, "the page is revalidated");
     node.stop();
     assert_eq!(install(), Ok(()));
     assert!(proxy.log().contains(&node.address()), "the log names the node that failed: {}", proxy.log());
@@ -133,12 +139,12 @@ fn index_without_digests_in_its_paths_provides_them_on_its_page() {
     };
     let index = format!("{}/whl/", origin.address());
     let wrong = [&bytes[..bytes.len() - 1], b"x"].concat();
-    with(&format!("#sha256={}", sha256(&bytes)));
+    with(&format!("#sha256={}", sha256_hex(&bytes)));
     origin.put(&file, Page::new(wrong));
     let refused = pip_install(&node.address(), &index, "lab").unwrap_err();
     assert!(!refused.is_empty());
     origin.put(&file, Page::new(bytes.clone()));
-    for fragment in [&*format!("#sha256={}", sha256(&bytes)), ""] {
+    for fragment in [&*format!("#sha256={}", sha256_hex(&bytes)), ""] {
         with(fragment);
         assert_eq!(pip_install(&node.address(), &index, "lab"), Ok(()), "{fragment}");
     }
@@ -161,50 +167,51 @@ fn wheel_that_contradicts_the_digest_in_its_path_is_not_cached() {
     origin.put(&file, Page::new(damaged));
     let got = node.request("GET", &target, &node.address(), &[]);
     assert!(got.status != 200 || !got.complete);
-    assert!(node.objects().is_empty());
+    assert!(node.cached_object_paths().is_empty());
     origin.put(&file, Page::new(bytes.clone()).with_misbehaviour(Misbehaviour::CutAt(200_000, 2)));
     assert_eq!(node.request("GET", &target, &node.address(), &[]).body, bytes);
-    assert!(Path::new(&node.objects()[0]).exists());
+    assert!(Path::new(&node.cached_object_paths()[0]).exists());
 }
 
-const PAGE_PATH: &str = "/simple/lab/";
+const INDEX_PAGE_PATH: &str = "/simple/lab/";
 const ACCEPT_JSON: &str = "Accept: application/vnd.pypi.simple.v1+json";
 
-/// Requests `PAGE_PATH` of a plain HTTP index, as an installer does.
+/// Requests `INDEX_PAGE_PATH` of a plain HTTP index, as an installer does.
 fn get_page(node: &Node, index: &Origin, headers: &[&str]) -> Response {
-    node.request("GET", &format!("/{}{PAGE_PATH}", index.address()), &node.address(), headers)
+    node.request("GET", &format!("/{}{INDEX_PAGE_PATH}", index.address()), &node.address(), headers)
 }
 
-fn index_with(page: Page) -> (Origin, Node) {
+fn start_index_and_node(page: Page) -> (Origin, Node) {
     let index = Origin::start();
-    index.put(PAGE_PATH, page);
+    index.put(INDEX_PAGE_PATH, page);
     let node = Node::start(&[index.address()], "");
     (index, node)
 }
 
 #[test]
 fn damaged_page_is_downloaded_again_in_the_same_request() {
-    // A short object is verified when it is opened, a long one while it is read.
+    // Test both sizes, because the node verifies a short cached object when it opens it, and a long object while it
+    // reads it.
     for length in [1000, 500_000] {
         let text = vec![b'x'; length];
-        let (index, mut node) = index_with(Page::new(text.clone()));
+        let (index, mut node) = start_index_and_node(Page::new(text.clone()));
         assert_eq!(get_page(&node, &index, &[ACCEPT_JSON]).status, 200);
         node.stop();
-        flip_byte(&node.objects()[0], length as u64 - 1);
+        flip_byte(&node.cached_object_paths()[0], length as u64 - 1);
         node.run();
         for _ in 0..2 {
             let got = get_page(&node, &index, &[ACCEPT_JSON]);
             assert!(got.status == 200 && got.complete && got.body == text, "{length}: {}", got.status);
         }
-        assert_eq!(index.sent(PAGE_PATH), 2 * length);
+        assert_eq!(index.body_bytes_sent(INDEX_PAGE_PATH), 2 * length);
     }
 }
 
 #[test]
 fn node_with_a_full_disk_serves_a_page_from_the_index_or_a_peer() {
     let (index, text) = (Origin::start(), vec![b'x'; 200_000]);
-    index.put(PAGE_PATH, Page::new(text.clone()));
-    let [holder, full] = holder_and_full_node(&[index.address()], |node| node);
+    index.put(INDEX_PAGE_PATH, Page::new(text.clone()));
+    let [holder, full] = start_site_with_one_full_disk(&[index.address()], |node| node);
     for node in [&holder, &full] {
         assert!(get_page(node, &index, &[ACCEPT_JSON]).body == text);
     }
@@ -215,13 +222,13 @@ fn node_with_a_full_disk_serves_a_page_from_the_index_or_a_peer() {
 
 #[test]
 fn purged_page_is_not_served_while_the_index_is_down() {
-    let (index, node) = index_with(Page::new(Vec::new()));
+    let (index, node) = start_index_and_node(Page::new(Vec::new()));
     let forms = [ACCEPT_JSON, "User-Agent: pip/20.0"];
     for form in forms {
-        index.put(PAGE_PATH, Page::new(form.into()));
+        index.put(INDEX_PAGE_PATH, Page::new(form.into()));
         assert_eq!(get_page(&node, &index, &[form]).status, 200);
     }
-    assert!(node.command(&["purge", &index.url(PAGE_PATH)]).output().unwrap().status.success());
+    assert!(node.command(&["purge", &index.url(INDEX_PAGE_PATH)]).output().unwrap().status.success());
     index.set_down(true);
     for form in forms {
         assert_ne!(get_page(&node, &index, &[form]).status, 200, "{form}");
@@ -229,13 +236,13 @@ fn purged_page_is_not_served_while_the_index_is_down() {
 }
 
 #[test]
-fn page_beyond_a_limit_gets_502() {
+fn index_page_that_exceeds_a_limit_gets_502() {
     // The 65 concatenated gzip members decompress to 65 MiB.
     let member = Command::new("sh").args(["-c", "head -c 1048576 /dev/zero | gzip"]).output().unwrap().stdout;
     let too_long = Page::new(member.repeat(65)).with_header("Content-Encoding: gzip");
     let too_deep = Page::new(format!("{{{}", "[".repeat(100)).into());
     for (page, reason) in [(too_long, "after decompression"), (too_deep, "levels of JSON nesting")] {
-        let (index, node) = index_with(page);
+        let (index, node) = start_index_and_node(page);
         let refused = get_page(&node, &index, &[ACCEPT_JSON]);
         assert_eq!(refused.status, 502, "{reason}");
         assert!(String::from_utf8_lossy(&refused.body).contains(reason), "{reason}");
@@ -245,17 +252,17 @@ fn page_beyond_a_limit_gets_502() {
 #[test]
 fn page_requested_with_a_password_keeps_links_to_other_hosts() {
     let other = "<a href='https://files.example.org/b.whl'>";
-    let (index, node) = index_with(Page::new(format!("<a href='/a.whl'>{other}").into()));
+    let (index, node) = start_index_and_node(Page::new(format!("<a href='/a.whl'>{other}").into()));
     let got = get_page(&node, &index, &[ACCEPT_JSON, "Authorization: Basic bGFiOng="]);
     assert_eq!(String::from_utf8(got.body).unwrap(), format!("<a href='/{}/a.whl'>{other}", index.address()));
 }
 
 #[test]
 fn client_that_accepts_only_html_gets_html() {
-    let (index, node) = index_with(Page::new("<html>".into()).with_header("Content-Type: text/html"));
+    let (index, node) = start_index_and_node(Page::new("<html>".into()).with_header("Content-Type: text/html"));
     let html = "application/vnd.pypi.simple.v1+html";
     for accept in [format!("Accept: {html}"), format!("{ACCEPT_JSON}; q=0, {html}")] {
         assert_eq!(get_page(&node, &index, &[&accept]).header("content-type"), Some(html), "{accept}");
     }
-    assert!(index.requests(PAGE_PATH).iter().all(|seen| seen.headers["accept"] == "text/html"));
+    assert!(index.requests(INDEX_PAGE_PATH).iter().all(|seen| seen.headers["accept"] == "text/html"));
 }

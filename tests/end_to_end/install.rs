@@ -6,23 +6,23 @@ use std::process::Command;
 
 use imirror_tests::machine::Machine;
 use imirror_tests::netns::Lan;
-use imirror_tests::node::program;
+use imirror_tests::node::imirror_binary;
 use imirror_tests::origin::Page;
-use imirror_tests::sha256;
+use imirror_tests::sha256_hex;
 use imirror_tests::terminal::Terminal;
 
 use super::clients::run_command;
-use super::packages::{PackageFixture, SYSTEM_SETUP_SCRIPT, debian, recipe, source};
+use super::packages::{PackageFixture, SYSTEM_SETUP_SCRIPT, debian_family, documented_commands, repository_path};
 
 /// Returns the install command that the first node prints.
 fn install_command(trial: &PackageFixture) -> String {
-    trial.site()["install"].as_str().expect("the node is running").to_owned()
+    trial.first_node_site_info()["install"].as_str().expect("the node is running").to_owned()
 }
 
 /// Returns the machine's users and every file that an installation can touch. Changes that other processes make under
 /// `/var` are visible on the machine too. systemd leaves `/tmp/namespace-dev-*` behind if a service is stopped while
 /// its sandbox is being set up.
-fn files(machine: &Machine) -> BTreeSet<String> {
+fn users_and_files(machine: &Machine) -> BTreeSet<String> {
     let found = machine.shell(
         "find /etc /tmp /usr -xdev ! -path '/tmp/systemd-private-*' ! -path '/tmp/namespace-dev-*' \\
               ! -path '/etc/*-' ! -path '/etc/netns*'
@@ -34,12 +34,12 @@ fn files(machine: &Machine) -> BTreeSet<String> {
 
 /// Returns the paths that were added or removed since `before`.
 fn changed_files(machine: &Machine, before: &BTreeSet<String>) -> Vec<String> {
-    files(machine).symmetric_difference(before).cloned().collect()
+    users_and_files(machine).symmetric_difference(before).cloned().collect()
 }
 
 /// Asserts that `line` fails with a message containing `words` and leaves no files behind.
 fn assert_refused(machine: &Machine, line: &str, words: &str) {
-    let before = files(machine);
+    let before = users_and_files(machine);
     let output = machine.command(line).output().unwrap();
     let message = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success() && message.contains(words), "{line}\n{message}");
@@ -48,36 +48,39 @@ fn assert_refused(machine: &Machine, line: &str, words: &str) {
 
 #[test]
 fn one_command_turns_an_empty_machine_into_a_node() {
-    let trial = PackageFixture::new(debian());
+    let trial = PackageFixture::new(debian_family());
     let (machine, line) = (&trial.machine, install_command(&trial));
-    let before = files(machine);
+    let before = users_and_files(machine);
     let output = machine.shell(&line);
     let page = format!("http://{}/-/", trial.node_address());
-    assert!(output.contains(trial.site()["id"].as_str().unwrap()) && output.contains(&page), "{output}");
+    assert!(
+        output.contains(trial.first_node_site_info()["id"].as_str().unwrap()) && output.contains(&page),
+        "{output}"
+    );
     assert_eq!(machine.shell("systemctl is-active imirror; systemctl is-enabled imirror"), "active\nenabled\n");
     trial.assert_installed();
     trial.assert_requires_root();
-    trial.is_member();
+    trial.wait_until_joined();
     machine.shell("imirror uninstall");
     assert_eq!(changed_files(machine, &before), [""; 0], "no files remain");
 
     machine.shell(&line);
-    trial.fetch();
+    trial.download_test_package();
     let first = trial.status();
     let pid = || machine.shell("systemctl show -P MainPID imirror");
-    trial.is_member();
+    trial.wait_until_joined();
     let (running, output) = (pid(), machine.shell(&line));
     assert!(output.contains("it was not restarted") && pid() == running, "{output}");
     // Simulate an installed binary of a different version.
     machine.shell("cp /usr/bin/imirror other; echo >> other; mv other /usr/bin/imirror; systemctl restart imirror");
     machine.shell(&line);
     let is_upgraded = || {
-        assert!(std::fs::read(machine.path("/usr/bin/imirror")).unwrap() == std::fs::read(program()).unwrap());
+        assert!(std::fs::read(machine.path("/usr/bin/imirror")).unwrap() == std::fs::read(imirror_binary()).unwrap());
         let now = trial.status();
         for same in ["/node/id", "/site/id", "/cache/objects"] {
             assert_eq!(now.pointer(same), first.pointer(same), "{same}");
         }
-        trial.is_member();
+        trial.wait_until_joined();
     };
     is_upgraded();
     machine.shell("imirror uninstall --keep");
@@ -88,32 +91,33 @@ fn one_command_turns_an_empty_machine_into_a_node() {
 
 #[test]
 fn install_command_reports_an_incompatible_machine() {
-    let trial = PackageFixture::new(debian());
+    let trial = PackageFixture::new(debian_family());
     let (machine, line) = (&trial.machine, install_command(&trial));
-    std::fs::write(machine.shared().join("line"), &line).unwrap();
+    std::fs::write(machine.shared_dir().join("line"), &line).unwrap();
     assert_refused(machine, "setarch i686 sh line", "this machine is i686");
     assert_refused(machine, &line.replace("/install", "/other"), "cannot fetch");
     let script = machine.shell(&format!("curl -fsS http://{}/-/program/install", trial.first.address()));
-    std::fs::write(machine.shared().join("script"), &script).unwrap();
+    std::fs::write(machine.shared_dir().join("script"), &script).unwrap();
     machine.shell("rm -f /usr/bin/sudo");
     assert_refused(machine, "setpriv --reuid 65534 --clear-groups sh script", "the installation requires root");
     assert_refused(
         machine,
-        &line.replace(&sha256(script.as_bytes()), &"0".repeat(64)),
+        &line.replace(&sha256_hex(script.as_bytes()), &"0".repeat(64)),
         "a new command from imirror site show",
     );
 
     // Serve a binary that requires a newer C library than the machine has, from a server that previously served a
     // substituted binary.
-    let newer = Command::new("sed").arg("s/GLIBC_2\\.34/GLIBC_9.99/g").arg(program()).output().unwrap().stdout;
+    let newer = Command::new("sed").arg("s/GLIBC_2\\.34/GLIBC_9.99/g").arg(imirror_binary()).output().unwrap().stdout;
     let script = script.replace(&trial.first.address(), trial.origin.address());
     let path = format!("/-/program/imirror-{}", machine.shell("uname -m").trim());
     trial.origin.put(&path, Page::new(newer.clone()));
-    let digest = sha256(&std::fs::read(program()).unwrap());
-    for (script, words) in
-        [(&script, "Download the script again"), (&script.replace(&digest, &sha256(&newer)), "needs a newer C library")]
-    {
-        std::fs::write(machine.shared().join("script"), script).unwrap();
+    let digest = sha256_hex(&std::fs::read(imirror_binary()).unwrap());
+    for (script, words) in [
+        (&script, "Download the script again"),
+        (&script.replace(&digest, &sha256_hex(&newer)), "needs a newer C library"),
+    ] {
+        std::fs::write(machine.shared_dir().join("script"), script).unwrap();
         assert_refused(machine, "sh script", words);
     }
 }
@@ -121,9 +125,9 @@ fn install_command_reports_an_incompatible_machine() {
 /// A user who ran the binary manually before installing it keeps the cache and the site.
 #[test]
 fn service_keeps_the_cache_and_site_of_a_trial_run() {
-    let trial = PackageFixture::new(debian());
+    let trial = PackageFixture::new(debian_family());
     let machine = &trial.machine;
-    std::fs::copy(program(), machine.shared().join("imirror")).unwrap();
+    std::fs::copy(imirror_binary(), machine.shared_dir().join("imirror")).unwrap();
     trial.origin.put("/a_1.deb", Page::new(vec![1; 100_000]));
     machine.shell("useradd --create-home --home-dir /srv/ann ann");
     let as_ann = "setpriv --reuid ann --regid ann --init-groups env HOME=/srv/ann";
@@ -157,7 +161,7 @@ fn service_keeps_the_cache_and_site_of_a_trial_run() {
     machine.shell("imirror uninstall");
 
     let tried = tries(as_ann);
-    let token = trial.site()["token"].as_str().unwrap().to_owned();
+    let token = trial.first_node_site_info()["token"].as_str().unwrap().to_owned();
     for subcommand in ["status", "site show", &format!("join {token}")] {
         let ran = machine.command(&format!("SUDO_USER=ann ./imirror {subcommand}")).output().unwrap();
         let output = String::from_utf8_lossy(&ran.stderr);
@@ -176,22 +180,22 @@ fn service_keeps_the_cache_and_site_of_a_trial_run() {
 
     let mut terminal = Terminal::start(&machine.command("SUDO_USER=ann ./imirror install"), 120, 40);
     terminal.wait_for("Should the service take over its cache and site? [Y/n]");
-    terminal.press("\r");
+    terminal.press_keys("\r");
     assert_eq!(terminal.wait_for_exit(), Some(0), "{}", terminal.text());
     is_the_same(&tried);
     machine.shell("test ! -e /srv/ann/.cache/imirror -a ! -e /srv/ann/.local/state/imirror");
 }
 
 /// Builds a release with `deploy/release`, publishes its files on the origin, and returns their base URL.
-fn publish(trial: &PackageFixture) -> String {
+fn build_and_publish_release(trial: &PackageFixture) -> String {
     let dir = tempfile::tempdir().unwrap();
     let (stripped, dist, url) = (dir.path().join("program"), dir.path().join("dist"), trial.origin.url("/dist"));
-    run_command(Command::new("strip").arg("-o").arg(&stripped).arg(program()));
+    run_command(Command::new("strip").arg("-o").arg(&stripped).arg(imirror_binary()));
     // A small program whose ELF header names 64-bit ARM stands in for the second architecture.
     let (other, mut content) = (dir.path().join("other"), std::fs::read("/bin/true").unwrap());
     content[18] = 0xb7;
     std::fs::write(&other, content).unwrap();
-    let [release] = recipe::<1>("Publish a release");
+    let [release] = documented_commands::<1>("Publish a release");
     let release = release.replace("https://example.org/imirror", &url);
     run_command(
         Command::new("sh")
@@ -201,7 +205,7 @@ fn publish(trial: &PackageFixture) -> String {
             .arg(&other)
             .arg("--out")
             .arg(&dist)
-            .current_dir(source("")),
+            .current_dir(repository_path("")),
     );
     run_command(Command::new("sha256sum").args(["--check", "--strict", "SHA256SUMS"]).current_dir(&dist));
     // The node's package has the other architecture's binary, and no file in common with the client's package.
@@ -211,7 +215,7 @@ fn publish(trial: &PackageFixture) -> String {
     let files: Vec<&str> = files.lines().filter(|path| !path.ends_with('/')).collect();
     assert!(files.contains(&"./usr/lib/imirror/imirror-aarch64") && files.contains(&"./usr/sbin/imirror-setup"));
     assert_eq!(BTreeSet::from_iter(&files).len(), files.len(), "{files:?}");
-    trial.origin.put_tree(dir.path());
+    trial.origin.serve_directory(dir.path());
     url
 }
 
@@ -224,11 +228,11 @@ fn readme_install_command_turns_a_fresh_system_into_a_node() {
     run_command(Command::new("sh").args(["-ec", &make]).current_dir(&dir));
     let named = std::env::var_os("SYSTEMS").unwrap_or_default();
     let others = std::env::split_paths(&named).filter(|root| root.is_dir());
-    let readme = std::fs::read_to_string(source("README.md")).unwrap();
+    let readme = std::fs::read_to_string(repository_path("README.md")).unwrap();
     let line = readme.lines().find(|line| line.contains("https://HOST/install")).expect("the install command").trim();
     for root in others.chain([dir.path().join("fresh")]) {
-        let trial = PackageFixture::of_system(&root, debian());
-        let (machine, url) = (&trial.machine, publish(&trial));
+        let trial = PackageFixture::with_root_filesystem(&root, debian_family());
+        let (machine, url) = (&trial.machine, build_and_publish_release(&trial));
         // The machine has no sudo, and the command already runs as root.
         let line = line.replace("https://HOST", &url).replace("sudo ", "");
         let is_node = |line: &str| {
@@ -237,7 +241,7 @@ fn readme_install_command_turns_a_fresh_system_into_a_node() {
             assert_eq!(machine.shell("systemctl is-active imirror; systemctl is-enabled imirror"), "active\nenabled\n");
         };
         is_node(&line);
-        trial.fetch();
+        trial.download_test_package();
         let serves_other =
             "sum=$(curl -fsS http://localhost:3142/-/program/imirror-aarch64 | sha256sum | cut -d ' ' -f 1)
             curl -fsS http://localhost:3142/-/setup.sh | grep -c \"^$sum aarch64'\"";
@@ -253,19 +257,19 @@ fn readme_install_command_turns_a_fresh_system_into_a_node() {
 /// The second node can run an older distribution than the first node, from which it gets the binary.
 #[test]
 fn binary_runs_with_an_older_c_library() {
-    let output = run_command(Command::new("readelf").args(["--version-info", "--wide"]).arg(program()));
+    let output = run_command(Command::new("readelf").args(["--version-info", "--wide"]).arg(imirror_binary()));
     let versions =
         output.split("Name: GLIBC_2.").skip(1).filter_map(|rest| rest.split([' ', '.']).next()?.parse().ok());
     let newest: u32 = versions.max().expect("the binary is linked with the C library");
     assert!(newest <= 34, "2.{newest}: see .cargo/config.toml");
 }
 
-/// Starts from the state in which the install command has just downloaded the binary.
+/// The test starts from the state in which the install command has just downloaded the binary.
 #[test]
 fn unsuitable_machine_is_left_unchanged() {
     let lan = Lan::new(1);
     let machine = &Machine::start(lan.host(0), "second");
-    std::fs::copy(program(), machine.shared().join("imirror")).unwrap();
+    std::fs::copy(imirror_binary(), machine.shared_dir().join("imirror")).unwrap();
     let install = "./imirror install";
     assert_refused(
         machine,
@@ -278,7 +282,8 @@ fn unsuitable_machine_is_left_unchanged() {
     assert_refused(machine, "setpriv --reuid 65534 --clear-groups ./imirror install", "sudo");
     assert_refused(machine, "./imirror uninstall", "is not installed");
     {
-        let _other = machine.host().within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 3142)).unwrap());
+        let _other =
+            machine.host().run_in_network_namespace(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 3142)).unwrap());
         assert_refused(machine, install, "3142");
     }
     machine.shell("useradd --home-dir /srv/person imirror");

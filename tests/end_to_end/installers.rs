@@ -4,25 +4,25 @@
 use std::thread;
 
 use imirror_tests::http::{Connection, Response};
-use imirror_tests::node::{Node, free_port};
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
-use imirror_tests::{content, sha256};
+use imirror_tests::{pseudo_random_bytes, sha256_hex};
 
 use super::site::start_site;
 
-const TREE_PATH: &str = "/f/41/x86_64/os";
+const INSTALLATION_TREE_PATH: &str = "/f/41/x86_64/os";
 const KERNEL_PATH: &str = "/f/41/x86_64/os/images/pxeboot/vmlinuz";
 const RAMDISK_PATH: &str = "/f/41/x86_64/os/images/pxeboot/initrd.img";
 const IMAGE_PATH: &str = "/f/41/x86_64/os/images/install.img";
 const TREEINFO_PATH: &str = "/f/41/x86_64/os/.treeinfo";
 
 /// Publishes an installation tree and its checksum list. The file contents are derived from `seed`.
-fn publish(origin: &Origin, seed: u64) {
+fn publish_installation_tree(origin: &Origin, seed: u64) {
     let files = [(KERNEL_PATH, 40_000), (RAMDISK_PATH, 900_000), (IMAGE_PATH, 3_000_000)];
     let mut list = String::from("[checksums]\n");
     for (path, len) in files {
-        let body = content(seed, len);
-        list += &format!("{} = sha256:{}\n", &path[TREE_PATH.len() + 1..], sha256(&body));
+        let body = pseudo_random_bytes(seed, len);
+        list += &format!("{} = sha256:{}\n", &path[INSTALLATION_TREE_PATH.len() + 1..], sha256_hex(&body));
         origin.put(path, Page::new(body));
     }
     origin.put(TREEINFO_PATH, Page::new(format!("{list}\n[general]\narch = x86_64\n").into_bytes()));
@@ -39,7 +39,7 @@ fn has_body(response: &Response, body: &[u8]) -> bool {
 #[test]
 fn thirty_machines_cost_the_uplink_one_download_of_each_file() {
     let origin = Origin::start();
-    publish(&origin, 1);
+    publish_installation_tree(&origin, 1);
     let site = start_site(2, &origin);
     thread::scope(|scope| {
         for machine in 0..30 {
@@ -50,32 +50,32 @@ fn thirty_machines_cost_the_uplink_one_download_of_each_file() {
                 {
                     let response = get(node, origin, path);
                     assert!(response.status == 200 && response.complete, "{path}: {}", response.status);
-                    assert!(len == 0 || response.body == content(1, len), "{path}");
+                    assert!(len == 0 || response.body == pseudo_random_bytes(1, len), "{path}");
                 }
             });
         }
     });
     for (path, len) in [(KERNEL_PATH, 40_000), (RAMDISK_PATH, 900_000), (IMAGE_PATH, 3_000_000)] {
-        assert_eq!(origin.sent(path), len, "{path}");
+        assert_eq!(origin.body_bytes_sent(path), len, "{path}");
     }
 }
 
 #[test]
 fn tree_is_shared_across_mirrors_and_wrong_bytes_are_detected() {
     let (one, two) = (Origin::start(), Origin::start());
-    publish(&one, 1);
-    publish(&two, 1);
+    publish_installation_tree(&one, 1);
+    publish_installation_tree(&two, 1);
     let node = Node::start(&[one.address(), two.address()], "");
-    assert!(has_body(&get(&node, &one, IMAGE_PATH), &content(1, 3_000_000)));
-    assert!(has_body(&get(&node, &two, IMAGE_PATH), &content(1, 3_000_000)));
-    assert_eq!(two.sent(IMAGE_PATH), 0, "the image is found by its digest");
+    assert!(has_body(&get(&node, &one, IMAGE_PATH), &pseudo_random_bytes(1, 3_000_000)));
+    assert!(has_body(&get(&node, &two, IMAGE_PATH), &pseudo_random_bytes(1, 3_000_000)));
+    assert_eq!(two.body_bytes_sent(IMAGE_PATH), 0, "the image is found by its digest");
 
     // One mirror has a damaged kernel, and only the node reads the checksum list.
-    one.put(KERNEL_PATH, Page::new(content(9, 40_000)));
+    one.put(KERNEL_PATH, Page::new(pseudo_random_bytes(9, 40_000)));
     let mirrors = format!("[repos.lab]\nupstreams = [\"{}\", \"{}\"]\n", one.url("/f"), two.url("/f"));
     let node = Node::start(&[one.address(), two.address()], &mirrors);
-    assert!(has_body(&get(&node, &one, KERNEL_PATH), &content(1, 40_000)));
-    assert_eq!((one.sent(KERNEL_PATH), two.sent(KERNEL_PATH)), (40_000, 40_000));
+    assert!(has_body(&get(&node, &one, KERNEL_PATH), &pseudo_random_bytes(1, 40_000)));
+    assert_eq!((one.body_bytes_sent(KERNEL_PATH), two.body_bytes_sent(KERNEL_PATH)), (40_000, 40_000));
 }
 
 #[test]
@@ -83,24 +83,24 @@ fn republished_tree_is_served_at_once() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "[freshness]\npackage = \"immutable\"\n");
     for seed in 1..=3 {
-        publish(&origin, seed);
-        assert!(has_body(&get(&node, &origin, KERNEL_PATH), &content(seed, 40_000)), "{seed}");
-        assert!(has_body(&get(&node, &origin, RAMDISK_PATH), &content(seed, 900_000)), "{seed}");
+        publish_installation_tree(&origin, seed);
+        assert!(has_body(&get(&node, &origin, KERNEL_PATH), &pseudo_random_bytes(seed, 40_000)), "{seed}");
+        assert!(has_body(&get(&node, &origin, RAMDISK_PATH), &pseudo_random_bytes(seed, 900_000)), "{seed}");
     }
     // Updates are also detected in a tree without a checksum list.
     origin.remove(TREEINFO_PATH);
     for seed in 4..=6 {
-        origin.put(KERNEL_PATH, Page::new(content(seed, 40_000)));
-        assert!(has_body(&get(&node, &origin, KERNEL_PATH), &content(seed, 40_000)), "{seed}");
+        origin.put(KERNEL_PATH, Page::new(pseudo_random_bytes(seed, 40_000)));
+        assert!(has_body(&get(&node, &origin, KERNEL_PATH), &pseudo_random_bytes(seed, 40_000)), "{seed}");
     }
     origin.set_down(true);
-    assert!(has_body(&get(&node, &origin, KERNEL_PATH), &content(6, 40_000)), "the stale copy is served");
+    assert!(has_body(&get(&node, &origin, KERNEL_PATH), &pseudo_random_bytes(6, 40_000)), "the stale copy is served");
 }
 
 #[test]
 fn unreadable_or_wrong_checksum_list_blocks_no_download() {
-    let (body, iso) = (content(1, 200_000), "/24.04/ubuntu-24.04-live-server-amd64.iso");
-    let wrong = sha256(b"another");
+    let (body, iso) = (pseudo_random_bytes(1, 200_000), "/24.04/ubuntu-24.04-live-server-amd64.iso");
+    let wrong = sha256_hex(b"another");
     for list in [
         format!("\u{feff}{wrong} *ubuntu-24.04-live-server-amd64.iso\n"),
         format!("{wrong} *ubuntu-24.04-live-server-amd64.iso\r\n"),
@@ -115,7 +115,7 @@ fn unreadable_or_wrong_checksum_list_blocks_no_download() {
         for _ in 0..2 {
             assert!(has_body(&get(&node, &origin, iso), &body), "{list:?}");
         }
-        assert_eq!(origin.sent(iso), body.len());
+        assert_eq!(origin.body_bytes_sent(iso), body.len());
     }
     // The checksum list is wrong. The installer has not read it, so it must get upstream's file by the second attempt.
     let origin = Origin::start();
@@ -131,8 +131,8 @@ fn unreadable_or_wrong_checksum_list_blocks_no_download() {
 #[test]
 fn ranges_are_served_before_the_download_completes() {
     let origin = Origin::start();
-    publish(&origin, 1);
-    let (node, image) = (Node::start(&[origin.address()], ""), content(1, 3_000_000));
+    publish_installation_tree(&origin, 1);
+    let (node, image) = (Node::start(&[origin.address()], ""), pseudo_random_bytes(1, 3_000_000));
     // Firmware requests the length and then the file. A loop device over HTTP requests individual blocks.
     let head = node.request("HEAD", &origin.url(IMAGE_PATH), origin.address(), &[]);
     assert_eq!((head.status, head.header("content-length")), (200, Some("3000000")));
@@ -155,12 +155,12 @@ fn ranges_are_served_before_the_download_completes() {
 #[test]
 fn an_image_that_is_larger_than_the_cache_passes_through() {
     let origin = Origin::start();
-    let piece = content(1, 1 << 20);
+    let piece = pseudo_random_bytes(1, 1 << 20);
     let (small, large) = ("/i/debian-12-amd64-netinst.iso", "/i/debian-12-amd64-DVD-1.iso");
-    origin.put(small, Page::new(piece.clone()).times(6));
-    origin.put(large, Page::new(piece.clone()).times(40));
-    let node = Node::new(free_port(), &[origin.address()], "");
-    let mut node = node.with_variable("IMIRROR_CACHE_SIZE", "16MiB");
+    origin.put(small, Page::new(piece.clone()).with_repeated_body(6));
+    origin.put(large, Page::new(piece.clone()).with_repeated_body(40));
+    let node = Node::new(reserve_loopback_port(), &[origin.address()], "");
+    let mut node = node.with_env_var("IMIRROR_CACHE_SIZE", "16MiB");
     node.run();
     let length = |path: &str| {
         let mut connection = Connection::open(&node.address());
@@ -171,7 +171,7 @@ fn an_image_that_is_larger_than_the_cache_passes_through() {
         pieces.count()
     };
     assert_eq!((length(small), length(large), length(small)), (6, 40, 6));
-    assert_eq!(origin.sent(small), 6 << 20, "an oversized file evicts nothing");
+    assert_eq!(origin.body_bytes_sent(small), 6 << 20, "an oversized file evicts nothing");
 }
 
 #[test]
@@ -179,10 +179,10 @@ fn non_installer_content_passes_through() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
     for path in ["/photos/x.img", "/images/holiday.img", "/private/backup.iso", "/vm/disk.qcow2"] {
-        origin.put(path, Page::new(content(1, 1000)));
+        origin.put(path, Page::new(pseudo_random_bytes(1, 1000)));
         for _ in 0..2 {
             let response = node.get_with(&origin.url(path), &["X-Mine: yes"]);
-            assert!(has_body(&response, &content(1, 1000)), "{path}");
+            assert!(has_body(&response, &pseudo_random_bytes(1, 1000)), "{path}");
         }
         let seen = origin.requests(path);
         assert!(seen.len() == 2 && seen.iter().all(|seen| seen.headers.contains_key("x-mine")), "{path}");

@@ -5,10 +5,10 @@ use std::net::{SocketAddr, TcpStream};
 use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
 
-use imirror_tests::content;
 use imirror_tests::netns::{Host, Lan};
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
+use imirror_tests::pseudo_random_bytes;
 
 /// Starts a TCP echo server on `host` and returns its address.
 fn start_echo_server(host: &Host) -> SocketAddr {
@@ -22,7 +22,7 @@ fn start_echo_server(host: &Host) -> SocketAddr {
     address
 }
 
-fn echoes(stream: &mut TcpStream, text: &[u8]) -> bool {
+fn is_echoed_back(stream: &mut TcpStream, text: &[u8]) -> bool {
     let mut back = vec![0; text.len()];
     let mut writing = stream.try_clone().unwrap();
     std::thread::scope(|scope| {
@@ -32,9 +32,10 @@ fn echoes(stream: &mut TcpStream, text: &[u8]) -> bool {
     })
 }
 
-/// Returns whether a connection succeeds within a timeout that is far longer than an unblocked connection needs.
-fn reaches(from: &Host, to: SocketAddr) -> bool {
-    from.within(|| TcpStream::connect_timeout(&to, Duration::from_millis(300)).is_ok())
+/// Returns whether `from` can open a TCP connection to `to`. The timeout is far longer than an unblocked connection
+/// needs.
+fn can_connect(from: &Host, to: SocketAddr) -> bool {
+    from.run_in_network_namespace(|| TcpStream::connect_timeout(&to, Duration::from_millis(300)).is_ok())
 }
 
 #[test]
@@ -42,22 +43,22 @@ fn cut_link_blocks_traffic_until_it_is_restored() {
     let lan = Lan::new(3);
     let server = start_echo_server(lan.host(0));
     let mut stream = lan.host(1).connect(server).unwrap();
-    assert!(echoes(&mut stream, b"before"));
-    assert!(reaches(lan.uplink(), server), "the uplink reaches the host");
+    assert!(is_echoed_back(&mut stream, b"before"));
+    assert!(can_connect(lan.uplink(), server), "the uplink reaches the host");
 
-    lan.cut(0);
-    assert!(![lan.host(1), lan.host(2), lan.uplink()].iter().any(|host| reaches(host, server)));
-    assert!(reaches(lan.host(0), server), "the host can still reach itself");
+    lan.disconnect_host(0);
+    assert!(![lan.host(1), lan.host(2), lan.uplink()].iter().any(|host| can_connect(host, server)));
+    assert!(can_connect(lan.host(0), server), "the host can still reach itself");
     stream.write_all(b"lost and ").unwrap();
-    lan.heal(0);
+    lan.reconnect_host(0);
     let mut back = [0; 9];
     stream.read_exact(&mut back).unwrap();
-    assert!(&back == b"lost and " && echoes(&mut stream, b"found"), "the connection survived the outage");
+    assert!(&back == b"lost and " && is_echoed_back(&mut stream, b"found"), "the connection survived the outage");
 
     lan.partition(&[0], &[1]);
-    assert_eq!([1, 2].map(|i| reaches(lan.host(i), server)), [false, true]);
+    assert_eq!([1, 2].map(|i| can_connect(lan.host(i), server)), [false, true]);
     lan.remove_partitions();
-    assert!(echoes(&mut stream, b"after") && reaches(lan.host(1), server));
+    assert!(is_echoed_back(&mut stream, b"after") && can_connect(lan.host(1), server));
 }
 
 #[test]
@@ -65,8 +66,8 @@ fn rate_limit_applies_to_both_ends_of_a_link() {
     let lan = Lan::new(2);
     let server = start_echo_server(lan.host(0));
     let mut stream = lan.host(1).connect(server).unwrap();
-    lan.limit(0, "4mbit");
-    assert!(echoes(&mut stream, &content(1, 600_000)));
+    lan.limit_host_bandwidth(0, "4mbit");
+    assert!(is_echoed_back(&mut stream, &pseudo_random_bytes(1, 600_000)));
     for (host, device) in [(lan.uplink(), "p1"), (lan.host(0), "eth0")] {
         let shown = host.command("tc").args(["-s", "qdisc", "show", "dev", device]).output().unwrap();
         let shown = String::from_utf8(shown.stdout).unwrap();
@@ -80,7 +81,7 @@ fn ipv6_only_lan_has_no_ipv4_addresses() {
     let lan = Lan::ipv6_only(2);
     assert_eq!(lan.host(1).address().to_string(), "fd77::2");
     let server = start_echo_server(lan.host(0));
-    assert!(echoes(&mut lan.host(1).connect(server).unwrap(), b"by IPv6"));
+    assert!(is_echoed_back(&mut lan.host(1).connect(server).unwrap(), b"by IPv6"));
     let shown = lan.run_in(1, "ip").args(["-4", "addr", "show", "dev", "eth0"]).output().unwrap();
     assert!(shown.status.success() && shown.stdout.is_empty(), "{shown:?}");
 }
@@ -106,16 +107,16 @@ fn processes_on_the_lan_end_with_it() {
 fn a_node_on_a_host_serves_the_others() {
     let lan = Lan::new(2);
     let origin = Origin::start_on(lan.uplink().listen());
-    let body = content(1, 300_000);
+    let body = pseudo_random_bytes(1, 300_000);
     origin.put("/a_1.deb", Page::new(body.clone()));
-    let mut node = Node::on(lan.host(0), "lab1", "");
+    let mut node = Node::on_host(lan.host(0), "lab1", "");
     node.run();
     let proxy = SocketAddr::new(lan.host(0).address(), 3142).to_string();
     let mut curl = lan.run_in(1, "curl");
     let fetched = curl.args(["-sS", "--proxy", &proxy, &origin.url("/a_1.deb")]).output().unwrap();
     assert!(fetched.stdout == body, "{}", String::from_utf8_lossy(&fetched.stderr));
     assert!(node.get(&origin.url("/a_1.deb")).body == body);
-    assert_eq!(origin.sent("/a_1.deb"), body.len());
+    assert_eq!(origin.body_bytes_sent("/a_1.deb"), body.len());
     assert_eq!(node.status()["node"]["address"], proxy);
     node.stop();
 }
@@ -127,7 +128,7 @@ fn node_behind_a_vpn_reports_its_lan_address() {
         ip -n h1 link set wg0 up; ip -n h1 link set wg1 up
         ip -n h1 route replace default dev wg0";
     lan.shell(vpn, &[]);
-    let mut node = Node::on(lan.host(0), "lab1", "");
+    let mut node = Node::on_host(lan.host(0), "lab1", "");
     node.run();
     node.wait_for_log("curl -fsS --connect-timeout 5 http://10.77.0.1:3142/-/setup");
     assert_eq!(node.status()["node"]["address"], "10.77.0.1:3142");
@@ -143,7 +144,8 @@ fn node_with_privacy_addresses_reports_its_stable_address() {
     lan.shell(privacy, &[]);
     // Restrict `/proc` as the systemd unit does.
     let confined = "mount -t proc -o subset=pid proc /proc; exec \"$@\"";
-    let mut node = Node::on(lan.host(0), "lab1", "").wrapped_in(&["unshare", "--mount", "sh", "-ec", confined, "sh"]);
+    let mut node =
+        Node::on_host(lan.host(0), "lab1", "").wrapped_in(&["unshare", "--mount", "sh", "-ec", confined, "sh"]);
     node.run();
     node.wait_for_log("curl -fsS --connect-timeout 5 http://[fd77::1]:3142/-/setup");
 }
@@ -153,7 +155,7 @@ fn node_started_before_the_network_reports_its_address_later() {
     let lan = Lan::new(1);
     // Keep the address on loopback, so that the node and the test can still reach it.
     lan.shell("ip -n h1 addr flush dev eth0; ip -n h1 addr add 10.77.0.1/32 dev lo", &[]);
-    let mut node = Node::on(lan.host(0), "lab1", "");
+    let mut node = Node::on_host(lan.host(0), "lab1", "");
     node.run();
     node.wait_for_log("This machine has no network yet");
     lan.shell("ip -n h1 addr add 10.77.0.9/24 dev eth0", &[]);
@@ -165,7 +167,7 @@ fn node_started_before_the_network_reports_its_address_later() {
 fn node_on_an_isolated_network_reports_its_address() {
     let lan = Lan::new(1);
     lan.shell("ip -n h1 route del default; ip -n h1 -6 route del default", &[]);
-    let mut node = Node::on(lan.host(0), "lab1", "");
+    let mut node = Node::on_host(lan.host(0), "lab1", "");
     node.run();
     node.wait_for_log("curl -fsS --connect-timeout 5 http://10.77.0.1:3142/-/setup");
     assert!(!node.log().contains("will be refused"), "{}", node.log());

@@ -5,27 +5,27 @@ use std::io::Write;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use imirror_tests::content;
 use imirror_tests::http::{Connection, Response};
 use imirror_tests::netns::Lan;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
+use imirror_tests::pseudo_random_bytes;
 
 use crate::corrupt_peer::CorruptPeer;
 
-pub(crate) const TOKEN: &str = "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72";
+pub(crate) const SITE_TOKEN: &str = "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72";
 pub(crate) const RPM_PATH: &str = "/Packages/a-1-1.x86_64.rpm";
 pub(crate) const NODE_NAMES: [&str; 5] = ["lab1", "lab2", "lab3", "lab4", "lab5"];
 
 pub(crate) fn start_node(lan: &Lan, place: usize, token: &str, more: &str) -> Node {
-    let mut node = Node::on(lan.host(place), NODE_NAMES[place], more).with_variable("IMIRROR_SITE_TOKEN", token);
+    let mut node = Node::on_host(lan.host(place), NODE_NAMES[place], more).with_env_var("IMIRROR_SITE_TOKEN", token);
     node.run();
     node
 }
 
 /// Starts `nodes` nodes configured with only the token, and waits until they have discovered each other.
 pub(crate) fn start_site(lan: &Lan, nodes: usize) -> Vec<Node> {
-    let site: Vec<Node> = (0..nodes).map(|place| start_node(lan, place, TOKEN, "")).collect();
+    let site: Vec<Node> = (0..nodes).map(|place| start_node(lan, place, SITE_TOKEN, "")).collect();
     site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == nodes));
     site
 }
@@ -36,7 +36,7 @@ pub(crate) fn live_node_count(node: &Node) -> usize {
     nodes.iter().filter(|node| node["state"] == "alive").count()
 }
 
-pub(crate) fn sees_inventory(node: &Node, holder: &str, objects: u64) -> bool {
+pub(crate) fn knows_object_count_of_peer(node: &Node, holder: &str, objects: u64) -> bool {
     let status = node.status();
     let nodes = status["site"]["nodes"].as_array().unwrap();
     nodes.iter().any(|node| node["name"] == holder && node["objects"] == objects)
@@ -47,15 +47,15 @@ pub(crate) fn start_origin(lan: &Lan) -> Origin {
 }
 
 fn assert_peer_hit(site: &[Node], origin: &Origin) {
-    let body = content(1, 2_000_000);
+    let body = pseudo_random_bytes(1, 2_000_000);
     origin.put(RPM_PATH, Page::new(body.clone()));
     let url = origin.url(RPM_PATH);
     assert!(site[0].get(&url).body == body);
     for node in &site[1..] {
-        node.wait_for(|| sees_inventory(node, NODE_NAMES[0], 1));
+        node.wait_for(|| knows_object_count_of_peer(node, NODE_NAMES[0], 1));
         assert!(node.get(&url).body == body);
     }
-    assert_eq!((origin.requests(RPM_PATH).len(), origin.sent(RPM_PATH)), (1, body.len()));
+    assert_eq!((origin.requests(RPM_PATH).len(), origin.body_bytes_sent(RPM_PATH)), (1, body.len()));
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn seeds_connect_nodes_without_multicast() {
     let lan = Lan::new(3);
     let origin = start_origin(&lan);
     let seeds = format!("[site]\nmdns = false\nseeds = [\"{}:3142\"]\n", lan.host(0).address());
-    let site: Vec<Node> = (0..3).map(|place| start_node(&lan, place, TOKEN, &seeds)).collect();
+    let site: Vec<Node> = (0..3).map(|place| start_node(&lan, place, SITE_TOKEN, &seeds)).collect();
     site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 3));
     assert_peer_hit(&site, &origin);
 }
@@ -92,11 +92,11 @@ fn machine_behind_a_router_joins_with_the_printed_command() {
     let multicast = "nft add table bridge router && nft add chain bridge router f '{ type filter hook forward priority 0; }' && \
                      nft add rule bridge router f udp dport 5353 drop";
     lan.shell(multicast, &[]);
-    let first = start_node(&lan, 0, TOKEN, "");
+    let first = start_node(&lan, 0, SITE_TOKEN, "");
     let shown = String::from_utf8(first.command(&["site", "show"]).output().unwrap().stdout).unwrap();
     let line =
         shown.lines().find_map(|line| line.strip_prefix("To add another machine, run this on it: imirror ")).unwrap();
-    let mut second = Node::on(lan.host(1), "lab2", "");
+    let mut second = Node::on_host(lan.host(1), "lab2", "");
     let joined = second.command(&line.split(' ').collect::<Vec<_>>()).output().unwrap();
     assert!(joined.status.success(), "{joined:?}");
     second.run();
@@ -108,7 +108,7 @@ fn two_sites_on_one_lan_do_not_mix() {
     let lan = Lan::new(4);
     let other = imirror_protocol::token::Token::from_entropy([7; 20]).to_text();
     let nodes: Vec<Node> =
-        (0..4).map(|place| start_node(&lan, place, if place < 2 { TOKEN } else { &other }, "")).collect();
+        (0..4).map(|place| start_node(&lan, place, if place < 2 { SITE_TOKEN } else { &other }, "")).collect();
     nodes.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 2));
     let id = |node: &Node| node.status()["site"]["id"].as_str().unwrap().to_owned();
     assert!(id(&nodes[0]) == id(&nodes[1]) && id(&nodes[2]) == id(&nodes[3]) && id(&nodes[0]) != id(&nodes[2]));
@@ -128,22 +128,23 @@ fn node_with_a_foreign_token_is_rejected_on_a_lan() {
     let origin = start_origin(&lan);
     let site = start_site(&lan, 2);
     let other = imirror_protocol::token::Token::from_entropy([7; 20]).to_text();
-    // The foreign node ignores announcements of another site, so it needs a seed to attempt a connection.
+    // The node with the other token ignores this site's mDNS announcements, so it needs a seed address to attempt a
+    // connection.
     let seeds = format!("[site]\nseeds = [\"{}:3142\"]\n", lan.host(0).address());
     let stranger = start_node(&lan, 2, &other, &seeds);
     site[0].wait_for(|| counter_value(&site[0], "imirror_handshakes_refused_total ") >= 3);
     assert_eq!(site[0].log().matches("was rejected because").count(), 1, "the rejection is logged once");
-    // No content is shared with the foreign node in either direction.
+    // No content is shared with the other site's node in either direction.
     assert_peer_hit(&site, &origin);
-    let body = content(1, 2_000_000);
+    let body = pseudo_random_bytes(1, 2_000_000);
     assert!(stranger.get(&origin.url(RPM_PATH)).body == body);
-    assert_eq!(origin.sent(RPM_PATH), 2 * body.len());
-    let (theirs, body) = ("/Packages/b-1-1.x86_64.rpm", content(2, 100_000));
+    assert_eq!(origin.body_bytes_sent(RPM_PATH), 2 * body.len());
+    let (theirs, body) = ("/Packages/b-1-1.x86_64.rpm", pseudo_random_bytes(2, 100_000));
     origin.put(theirs, Page::new(body.clone()));
     for node in [&stranger, &site[0], &site[1]] {
         assert!(node.get(&origin.url(theirs)).body == body);
     }
-    assert_eq!(origin.sent(theirs), 2 * body.len());
+    assert_eq!(origin.body_bytes_sent(theirs), 2 * body.len());
     assert_eq!([live_node_count(&site[0]), live_node_count(&site[1]), live_node_count(&stranger)], [2, 2, 1]);
 }
 
@@ -152,15 +153,16 @@ fn wrong_bytes_from_a_lan_peer_are_detected_before_they_are_served() {
     let lan = Lan::new(3);
     let origin = start_origin(&lan);
     let site = start_site(&lan, 2);
-    let body = content(1, 3_000_000);
+    let body = pseudo_random_bytes(1, 3_000_000);
     origin.put(RPM_PATH, Page::new(body.clone()));
     let url = origin.url(RPM_PATH);
     let seed = format!("{}:3142", lan.host(0).address());
     let listen = (lan.host(2).address(), 3142).into();
-    let _liar = lan.host(2).within(|| CorruptPeer::start(TOKEN, listen, &seed, &url, &body, 2_000_000));
-    site.iter().for_each(|node| node.wait_for(|| sees_inventory(node, "liar", 1)));
+    let _liar =
+        lan.host(2).run_in_network_namespace(|| CorruptPeer::start(SITE_TOKEN, listen, &seed, &url, &body, 2_000_000));
+    site.iter().for_each(|node| node.wait_for(|| knows_object_count_of_peer(node, "liar", 1)));
     // The client runs on a different host from the node.
-    let response = fetch(&lan, (lan.host(0).address(), 3142).into(), &url).unwrap();
+    let response = try_get_through_node(&lan, (lan.host(0).address(), 3142).into(), &url).unwrap();
     assert!(response.complete && response.body == body);
     assert_eq!(origin.requests(RPM_PATH).len(), 1, "the same response continued from upstream");
     site[0].wait_for_log("a peer violated the protocol: it sent object data that does not match the digest");
@@ -175,23 +177,23 @@ fn a_source_that_is_cut_off_in_mid_stream_is_replaced_and_comes_back() {
     let lan = Lan::new(3);
     let origin = start_origin(&lan);
     let site = start_site(&lan, 3);
-    let body = content(1, 1_000_000).repeat(30);
-    origin.put(RPM_PATH, Page::new(content(1, 1_000_000)).times(30));
+    let body = pseudo_random_bytes(1, 1_000_000).repeat(30);
+    origin.put(RPM_PATH, Page::new(pseudo_random_bytes(1, 1_000_000)).with_repeated_body(30));
     let url = origin.url(RPM_PATH);
     assert!(site[0].get(&url).body == body);
-    site[1].wait_for(|| sees_inventory(&site[1], NODE_NAMES[0], 1));
+    site[1].wait_for(|| knows_object_count_of_peer(&site[1], NODE_NAMES[0], 1));
     // Limit the rate so that the transfer is still running when the link is cut.
-    lan.limit(0, "40mbit");
-    let mut client = Connection::over(lan.host(1).connect((lan.host(1).address(), 3142).into()).unwrap());
+    lan.limit_host_bandwidth(0, "40mbit");
+    let mut client = Connection::from_stream(lan.host(1).connect((lan.host(1).address(), 3142).into()).unwrap());
     let host = url.split('/').nth(2).unwrap();
     client.send(&format!("GET {url} HTTP/1.1\r\nHost: {host}\r\n\r\n"));
     assert!(client.read_head().is_some() && client.read(1_000_000) == body[..1_000_000]);
-    lan.cut(0);
+    lan.disconnect_host(0);
     assert!(client.read(29_000_000) == body[1_000_000..]);
-    let fetched = origin.sent(RPM_PATH);
+    let fetched = origin.body_bytes_sent(RPM_PATH);
     assert!(fetched > body.len() && fetched < 2 * body.len(), "the rest came from upstream: {fetched}");
     site[1].wait_for(|| live_node_count(&site[1]) == 2);
-    lan.heal(0);
+    lan.reconnect_host(0);
     site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 3));
 }
 
@@ -200,18 +202,18 @@ fn five_nodes_share_one_fetch_over_a_slow_uplink() {
     let lan = Lan::new(5);
     let origin = start_origin(&lan);
     let site = start_site(&lan, 5);
-    let body = content(1, 4_000_000);
+    let body = pseudo_random_bytes(1, 4_000_000);
     origin.put(RPM_PATH, Page::new(body.clone()));
     let url = origin.url(RPM_PATH);
     // Downloads run at 16 Mbit/s.
-    (0..5).for_each(|place| lan.limit(place, "16mbit"));
+    (0..5).for_each(|place| lan.limit_host_bandwidth(place, "16mbit"));
     std::thread::scope(|scope| {
         for client in 0..10 {
             let (node, url, body) = (&site[client % 5], &url, &body);
             scope.spawn(move || assert!(node.get(url).body == *body, "client {client}"));
         }
     });
-    let (requests, sent) = (origin.requests(RPM_PATH).len(), origin.sent(RPM_PATH));
+    let (requests, sent) = (origin.requests(RPM_PATH).len(), origin.body_bytes_sent(RPM_PATH));
     assert!(requests == 1 && sent == body.len(), "{requests} requests, {sent} bytes");
 }
 
@@ -220,13 +222,15 @@ fn popular_object_survives_the_loss_of_its_first_holder() {
     let lan = Lan::new(3);
     let origin = start_origin(&lan);
     let mut site = start_site(&lan, 3);
-    let body = content(1, 300_000);
+    let body = pseudo_random_bytes(1, 300_000);
     origin.put(RPM_PATH, Page::new(body.clone()));
     let url = origin.url(RPM_PATH);
     for _ in 0..20 {
         assert!(site[0].get(&url).body == body);
     }
-    site[2].wait_for(|| sees_inventory(&site[2], NODE_NAMES[1], 1) || sees_inventory(&site[2], NODE_NAMES[2], 1));
+    site[2].wait_for(|| {
+        knows_object_count_of_peer(&site[2], NODE_NAMES[1], 1) || knows_object_count_of_peer(&site[2], NODE_NAMES[2], 1)
+    });
     site[0].kill();
     origin.set_down(true);
     assert!(site[1].get(&url).body == body && site[2].get(&url).body == body);
@@ -237,7 +241,7 @@ fn drained_node_copies_its_objects_to_its_peers() {
     let lan = Lan::new(3);
     let origin = start_origin(&lan);
     let mut site = start_site(&lan, 3);
-    let body = |n| content(n, 200_000 + n as usize);
+    let body = |n| pseudo_random_bytes(n, 200_000 + n as usize);
     let path = |n| format!("/Packages/p{n}-1-1.x86_64.rpm");
     for n in 0..20 {
         origin.put(&path(n), Page::new(body(n)));
@@ -265,7 +269,7 @@ fn rolling_restart_under_load_causes_no_client_error() {
     let origin = start_origin(&lan);
     let mut site = start_site(&lan, 3);
     let paths: Vec<String> = (0..40).map(|n| format!("/Packages/p{n}-1-1.x86_64.rpm")).collect();
-    let body = |n: usize| content(n as u64, 100_000 + n);
+    let body = |n: usize| pseudo_random_bytes(n as u64, 100_000 + n);
     paths.iter().enumerate().for_each(|(n, path)| origin.put(path, Page::new(body(n))));
     let addresses: Vec<_> = (0..3).map(|place| SocketAddr::new(lan.host(place).address(), 3142)).collect();
     let (over, done) = (AtomicBool::new(false), AtomicUsize::new(0));
@@ -280,7 +284,7 @@ fn rolling_restart_under_load_causes_no_client_error() {
                     // each time.
                     let response = (0..3).find_map(|next| {
                         let url = origin.url(&paths[n]);
-                        fetch(lan, addresses[(n + client + next) % 3], &url)
+                        try_get_through_node(lan, addresses[(n + client + next) % 3], &url)
                     });
                     let response = response.unwrap_or_else(|| panic!("no node responded for {}", paths[n]));
                     assert!(
@@ -301,28 +305,29 @@ fn rolling_restart_under_load_causes_no_client_error() {
         }
         over.store(true, Ordering::Relaxed);
     });
-    // Objects that only the stopped node had were fetched again meanwhile; `drain` avoids that.
+    // Objects that only the stopped node had were downloaded from upstream again during its restart. `imirror drain`
+    // would avoid that.
     assert!(done.load(Ordering::Relaxed) > 60);
 }
 
 /// Requests `url` through `node`. Returns `None` if the connection fails or closes before a response. A real client
 /// would then try the next node.
-fn fetch(lan: &Lan, node: SocketAddr, url: &str) -> Option<Response> {
+fn try_get_through_node(lan: &Lan, node: SocketAddr, url: &str) -> Option<Response> {
     let mut stream = lan.uplink().connect(node).ok()?;
     let host = url.split('/').nth(2).unwrap();
     stream.write_all(format!("GET {url} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n").as_bytes()).ok()?;
-    Connection::over(stream).read_response(false)
+    Connection::from_stream(stream).read_response(false)
 }
 
 /// Changes the address of `h2`, the second host, while its node is running.
-fn renumber(lan: &Lan, node: &mut Node) {
+fn change_second_host_address(lan: &Lan, node: &mut Node) {
     let line = "ip -n h2 addr del 10.77.0.2/24 dev eth0; ip -n h2 addr add 10.77.0.99/24 dev eth0
         ip -n h2 route replace default via 10.77.0.254";
     lan.shell(line, &[]);
-    node.moved_to([10, 77, 0, 99].into());
+    node.set_ip_address([10, 77, 0, 99].into());
 }
 
-fn renumbered(more: &[&str; 3]) {
+fn check_site_survives_address_change(more: &[&str; 3]) {
     let lan = Lan::new(3);
     // Disable IPv6, so that the nodes can communicate only through the address that changes.
     lan.shell(
@@ -330,9 +335,9 @@ fn renumbered(more: &[&str; 3]) {
         &[],
     );
     let origin = start_origin(&lan);
-    let mut site: Vec<Node> = (0..3).map(|place| start_node(&lan, place, TOKEN, more[place])).collect();
+    let mut site: Vec<Node> = (0..3).map(|place| start_node(&lan, place, SITE_TOKEN, more[place])).collect();
     site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 3));
-    renumber(&lan, &mut site[1]);
+    change_second_host_address(&lan, &mut site[1]);
     let is_there = |node: &Node| {
         let status = node.status();
         let nodes = status["site"]["nodes"].as_array().unwrap();
@@ -341,28 +346,29 @@ fn renumbered(more: &[&str; 3]) {
     for node in [&site[0], &site[2]] {
         node.wait_for(|| is_there(node) && live_node_count(node) == 3);
     }
-    // The node was unreachable and considered its peers dead. Some requests go upstream until all nodes have recovered.
+    // While its address changed, the node was unreachable and considered its peers dead. Some requests go upstream
+    // until all nodes have recovered.
     let tries = AtomicUsize::new(0);
     for (holder, reader) in [(1, 0), (1, 2), (0, 1)] {
         site[reader].wait_for(|| {
             let path = format!("/Packages/m{}-1-1.x86_64.rpm", tries.fetch_add(1, Ordering::Relaxed));
-            let (url, body) = (origin.url(&path), content(1, 200_000));
+            let (url, body) = (origin.url(&path), pseudo_random_bytes(1, 200_000));
             origin.put(&path, Page::new(body.clone()));
             assert!(site[holder].get(&url).body == body && site[reader].get(&url).body == body);
-            (origin.requests(&path).len(), origin.sent(&path)) == (1, body.len())
+            (origin.requests(&path).len(), origin.body_bytes_sent(&path)) == (1, body.len())
         });
     }
 }
 
 #[test]
 fn a_node_that_gets_another_address_while_it_runs_stays_in_the_site() {
-    renumbered(&["", "", ""]);
+    check_site_survives_address_change(&["", "", ""]);
 }
 
 #[test]
 fn well_known_node_changes_address_without_multicast_and_stays_in_the_site() {
     let seeds = "[site]\nmdns = false\nseeds = [\"10.77.0.2:3142\"]\n";
-    renumbered(&[seeds; 3]);
+    check_site_survives_address_change(&[seeds; 3]);
 }
 
 #[test]
@@ -373,14 +379,15 @@ fn blocked_udp_leaves_each_node_serving_alone_without_delay() {
     lan.shell(rules, &[]);
     let origin = start_origin(&lan);
     let seeds = format!("[site]\nmdns = false\nseeds = [\"{}:3142\"]\n", lan.host(0).address());
-    let site: Vec<Node> = (0..2).map(|place| start_node(&lan, place, TOKEN, &seeds)).collect();
+    let site: Vec<Node> = (0..2).map(|place| start_node(&lan, place, SITE_TOKEN, &seeds)).collect();
     site[1].wait_for_log("responds over TCP but not over UDP");
     let url = origin.url(RPM_PATH);
-    origin.put(RPM_PATH, Page::new(content(1, 500_000)));
+    origin.put(RPM_PATH, Page::new(pseudo_random_bytes(1, 500_000)));
     for node in &site {
         let response = node.get(&url);
         assert!(
-            response.body == content(1, 500_000) && response.header("cache-status").unwrap().contains("fwd=uri-miss")
+            response.body == pseudo_random_bytes(1, 500_000)
+                && response.header("cache-status").unwrap().contains("fwd=uri-miss")
         );
         assert_eq!(live_node_count(node), 1);
     }

@@ -9,21 +9,23 @@ use imirror_tests::netns::Lan;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::tls::Authority;
-use imirror_tests::{content, sha256};
+use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use tempfile::TempDir;
 
-const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
-const CONDA_PACKAGE: &str = "/conda-forge/noarch/lab-1.0-0.tar.bz2";
-const GO_ARCHIVE: &str = "/example.org/lab/@v/v1.0.0.zip";
-const MODEL_STORAGE: &str = "/storage/model";
+const MODEL_COMMIT_HASH: &str = "0123456789abcdef0123456789abcdef01234567";
+const CONDA_PACKAGE_PATH: &str = "/conda-forge/noarch/lab-1.0-0.tar.bz2";
+const GO_MODULE_ZIP_PATH: &str = "/example.org/lab/@v/v1.0.0.zip";
+const MODEL_STORAGE_PATH: &str = "/storage/model";
 
-/// Prints the hosts that the setup has read from conda and Go, and the default host of the Hugging Face client.
-const PRINT_HOSTS: &str = r#"grep -o 'https://[^/]*' /etc/pixi/config.toml | cut -d / -f 3 | uniq
+/// A shell script that prints the upstream host names of the tools: those that the client setup has read from conda and
+/// Go, and the default host of the Hugging Face client.
+const PRINT_UPSTREAM_HOSTS_SCRIPT: &str = r#"grep -o 'https://[^/]*' /etc/pixi/config.toml | cut -d / -f 3 | uniq
     sed -n 's,.*:3143/go/\([^/]*\)/\([^|]*\)|.*,\1 \2,p' /run/imirror-settings/go.sh
     python -c 'from huggingface_hub.constants import ENDPOINT; print(ENDPOINT.split("/")[2])'"#;
 
-/// Logs in with an empty home directory, and downloads one thing with each tool.
-const DOWNLOAD_ALL: &str = r#"export HOME=$(mktemp -d); cd; [ ! -e /etc/profile.d/imirror.sh ] || . /etc/profile.d/imirror.sh
+/// A shell script that simulates a login with an empty home directory, and then downloads one model, package or module
+/// with each tool.
+const DOWNLOAD_WITH_EACH_TOOL_SCRIPT: &str = r#"export HOME=$(mktemp -d); cd; [ ! -e /etc/profile.d/imirror.sh ] || . /etc/profile.d/imirror.sh
     export SSL_CERT_FILE=/etc/ssl/certs/ca-certificates.crt; export REQUESTS_CA_BUNDLE=$SSL_CERT_FILE
     export CONDA_PKGS_DIRS=$HOME/pkgs CONDA_NUMBER_CHANNEL_NOTICES=0 HF_HUB_DISABLE_UPDATE_CHECK=1
     hf download lab/tiny model.bin --local-dir . >&2; sha256sum model.bin
@@ -35,14 +37,14 @@ fn publish_model(origin: &Origin, hub: &str, model: Vec<u8>) {
     let redirect = Page::new(Vec::new())
         .without_validators()
         .with_status(302)
-        .with_header(&format!("Location: https://{hub}{MODEL_STORAGE}"))
-        .with_header(&format!("X-Linked-Etag: \"{}\"", sha256(&model)))
+        .with_header(&format!("Location: https://{hub}{MODEL_STORAGE_PATH}"))
+        .with_header(&format!("X-Linked-Etag: \"{}\"", sha256_hex(&model)))
         .with_header(&format!("X-Linked-Size: {}", model.len()))
-        .with_header(&format!("X-Repo-Commit: {COMMIT}"));
-    for revision in ["main", COMMIT] {
+        .with_header(&format!("X-Repo-Commit: {MODEL_COMMIT_HASH}"));
+    for revision in ["main", MODEL_COMMIT_HASH] {
         origin.put(&format!("/lab/tiny/resolve/{revision}/model.bin"), redirect.clone());
     }
-    origin.put(MODEL_STORAGE, Page::new(model));
+    origin.put(MODEL_STORAGE_PATH, Page::new(model));
 }
 
 #[test]
@@ -54,17 +56,17 @@ fn real_clients_download_through_the_node_leave_no_trace_and_fall_back_to_upstre
     std::fs::write(&bundle, authority.pem()).unwrap();
     std::fs::write(&hosts, "").unwrap();
     let with_hosts = format!("mount --bind {} /etc/hosts; exec \"$@\"", hosts.display());
-    let mut node = Node::on(lan.host(0), "node", "")
-        .with_variable("SSL_CERT_FILE", bundle.to_str().unwrap())
+    let mut node = Node::on_host(lan.host(0), "node", "")
+        .with_env_var("SSL_CERT_FILE", bundle.to_str().unwrap())
         .wrapped_in(&["unshare", "--mount", "sh", "-ec", &with_hosts, "sh"]);
     node.run();
 
     let client = Machine::start_with_directory(Path::new("/"), &tools, lan.host(1), "client");
     let shell = |script: &str| client.shell(&format!("set -e; PATH={}/bin:$PATH\n{script}", tools.display()));
     std::fs::write(client.path("/etc/ssl/certs/ca-certificates.crt"), authority.pem()).unwrap();
-    std::fs::write(client.shared().join("publish.py"), include_str!("../fixtures/publish_languages.py")).unwrap();
-    // The setup adds one file to conda's installation. That file must not be written to the installation that tests
-    // share.
+    std::fs::write(client.shared_dir().join("publish.py"), include_str!("../fixtures/publish_languages.py")).unwrap();
+    // The client setup adds one file to conda's installation directory. That file must not end up in the conda
+    // installation that all tests share.
     shell(&format!(
         "rm -rf /etc/conda /etc/pixi /etc/profile.d/*; : >/etc/environment; python publish.py; mkdir /run/upper /run/work
          mount -t overlay -o lowerdir={0},upperdir=/run/upper,workdir=/run/work overlay {0}",
@@ -74,26 +76,26 @@ fn real_clients_download_through_the_node_leave_no_trace_and_fall_back_to_upstre
     let output = shell(&format!("curl -fsS http://{}/-/setup | sh -s -- {families} 2>&1", node.address()));
     assert_eq!(output.matches("from now on:").count(), 4, "{output}");
 
-    let names = shell(PRINT_HOSTS);
+    let names = shell(PRINT_UPSTREAM_HOSTS_SCRIPT);
     let (names, address): (Vec<_>, _) = (names.split_whitespace().collect(), lan.uplink().address());
     let hosts_line = format!("{address} {}\n", names.join(" "));
     std::fs::write(&hosts, &hosts_line).unwrap();
     shell(&format!("printf '{hosts_line}' >>/etc/hosts"));
-    let listener = lan.uplink().within(|| TcpListener::bind((address, 443)).unwrap());
-    let origin = Origin::start_tls_on(listener, authority.server_for_names(&names, (2000, 2100)));
-    origin.put_tree(&client.shared().join("served"));
-    let model = content(1, 300_000);
+    let listener = lan.uplink().run_in_network_namespace(|| TcpListener::bind((address, 443)).unwrap());
+    let origin = Origin::start_tls_on(listener, authority.server_config_for_names(&names, (2000, 2100)));
+    origin.serve_directory(&client.shared_dir().join("served"));
+    let model = pseudo_random_bytes(1, 300_000);
     publish_model(&origin, names.last().unwrap(), model.clone());
 
     let assert_all_downloaded = || {
-        let output = shell(DOWNLOAD_ALL);
-        for expected in [&sha256(&model), "go payload", "conda payload"] {
+        let output = shell(DOWNLOAD_WITH_EACH_TOOL_SCRIPT);
+        for expected in [&sha256_hex(&model), "go payload", "conda payload"] {
             assert!(output.contains(expected), "{output}");
         }
-        assert!(output.matches(CONDA_PACKAGE).count() >= 2 && !output.contains("127.0.0.1"), "{output}");
+        assert!(output.matches(CONDA_PACKAGE_PATH).count() >= 2 && !output.contains("127.0.0.1"), "{output}");
     };
     assert_all_downloaded();
-    for path in [MODEL_STORAGE, CONDA_PACKAGE, GO_ARCHIVE] {
+    for path in [MODEL_STORAGE_PATH, CONDA_PACKAGE_PATH, GO_MODULE_ZIP_PATH] {
         let requests = origin.requests(path);
         assert!(requests.len() == 1 && requests[0].headers.contains_key("via"), "{path}: {requests:?}");
     }

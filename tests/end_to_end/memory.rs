@@ -1,14 +1,15 @@
 //! Tests that the node's memory use does not grow with the amount of data served.
 
-use imirror_tests::content;
 use imirror_tests::http::Connection;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
+use imirror_tests::pseudo_random_bytes;
 
 /// The limit on the anonymous memory of a node with one client, regardless of what it downloads.
-const MEMORY_MAX_MIB: u64 = 48;
+const ANONYMOUS_MEMORY_MAX_MIB: u64 = 48;
 
-/// This size is deliberately not a multiple of any block size that the node uses.
+/// The size of the block that is repeated to form a large test file. It is deliberately not a multiple of any block
+/// size that the node uses.
 const CHUNK_BYTES: usize = 1_000_003;
 
 #[test]
@@ -16,13 +17,13 @@ fn memory_is_flat_whatever_the_length_of_an_object() {
     const CHUNK_COUNT: usize = 500;
     let origin = Origin::start();
     let mut node = Node::start(&[origin.address()], "");
-    let piece = content(1, CHUNK_BYTES);
-    origin.put("/image_1.deb", Page::new(piece.clone()).times(CHUNK_COUNT));
+    let piece = pseudo_random_bytes(1, CHUNK_BYTES);
+    origin.put("/image_1.deb", Page::new(piece.clone()).with_repeated_body(CHUNK_COUNT));
 
     // The client reads nothing until the node has downloaded the whole file.
     let mut client = send_request(&node, &origin.url("/image_1.deb"));
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
-    while origin.sent("/image_1.deb") < CHUNK_COUNT * CHUNK_BYTES {
+    while origin.body_bytes_sent("/image_1.deb") < CHUNK_COUNT * CHUNK_BYTES {
         assert_memory_bounded(&node);
         assert!(std::time::Instant::now() < deadline, "the download must not wait for the client");
         std::thread::yield_now();
@@ -40,7 +41,7 @@ fn memory_is_flat_whatever_the_length_of_an_object() {
     node.stop();
     node.run();
     read(&node, &mut send_request(&node, &origin.url("/image_1.deb")));
-    assert_eq!(origin.sent("/image_1.deb"), CHUNK_COUNT * CHUNK_BYTES);
+    assert_eq!(origin.body_bytes_sent("/image_1.deb"), CHUNK_COUNT * CHUNK_BYTES);
 }
 
 #[test]
@@ -49,7 +50,7 @@ fn memory_does_not_grow_with_the_number_of_objects() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
     // These objects are too large for the memory cache.
-    let body = content(1, 300_000);
+    let body = pseudo_random_bytes(1, 300_000);
     let mut client = Connection::open(&node.address());
     for i in 0..OBJECT_COUNT {
         let path = format!("/p{i}_1.deb");
@@ -70,6 +71,6 @@ fn send_request(node: &Node, url: &str) -> Connection {
 }
 
 fn assert_memory_bounded(node: &Node) {
-    let anonymous = node.memory("RssAnon");
-    assert!(anonymous < MEMORY_MAX_MIB, "{anonymous} MiB");
+    let anonymous = node.memory_mib("RssAnon");
+    assert!(anonymous < ANONYMOUS_MEMORY_MAX_MIB, "{anonymous} MiB");
 }

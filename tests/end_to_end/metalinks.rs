@@ -1,13 +1,13 @@
 //! Tests repositories whose mirrors are listed in a metalink.
 
-use imirror_tests::content;
 use imirror_tests::http::{Response, request};
-use imirror_tests::node::{Node, free_port};
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::pseudo_random_bytes;
 
 const METALINK_PATH: &str = "/metalink?repo=lab&arch=x86_64";
 
-fn metalink(bases: &[String]) -> Page {
+fn metalink_page(bases: &[String]) -> Page {
     let url = |base: &String| format!("<url protocol=\"http\" preference=\"90\">{base}/repodata/repomd.xml</url>\n");
     let urls: String = bases.iter().map(url).collect();
     let text = format!(
@@ -18,7 +18,7 @@ fn metalink(bases: &[String]) -> Page {
     Page::new(text.into_bytes())
 }
 
-fn mirrors(node: &Node) -> Vec<String> {
+fn mirrors_known_to(node: &Node) -> Vec<String> {
     let list = node.status()["repos"][0]["upstreams"].clone();
     serde_json::from_value(list).unwrap()
 }
@@ -30,50 +30,50 @@ fn get(node: &Node, path: &str) -> Response {
 #[test]
 fn metalink_mirrors_fail_over_and_the_metalink_is_refreshed() {
     let (lists, second, third) = (Origin::start(), Origin::start(), Origin::start());
-    let dead = free_port().to_string();
+    let dead = reserve_loopback_port().to_string();
     let allow = [lists.address(), second.address(), third.address(), &dead];
     let more = format!("[repos.lab]\nmetalink = \"{}\"\n", lists.url(METALINK_PATH));
     let (gone, two, three) = (format!("http://{dead}/one"), second.url("/two"), third.url("/three"));
-    lists.put(METALINK_PATH, metalink(&[gone.clone(), two.clone()]));
+    lists.put(METALINK_PATH, metalink_page(&[gone.clone(), two.clone()]));
     let mut node = Node::start(&allow, &more);
-    assert_eq!(mirrors(&node), [gone.as_str(), two.as_str()]);
+    assert_eq!(mirrors_known_to(&node), [gone.as_str(), two.as_str()]);
     let screen = node.command(&["status"]).output().unwrap();
     let line = format!("2 mirrors listed by {}", lists.url(METALINK_PATH));
     assert!(String::from_utf8_lossy(&screen.stdout).contains(&line), "{screen:?}");
 
     // The first mirror is down.
-    let body = content(1, 300_000);
+    let body = pseudo_random_bytes(1, 300_000);
     second.put("/two/a.rpm", Page::new(body.clone()));
     let first = get(&node, "/lab/a.rpm");
     assert_eq!((first.status, first.body == body), (200, true), "{}", first.status);
     // The URLs on all mirrors refer to the same cached object.
     assert!(node.get(&format!("{gone}/a.rpm")).body == body && node.get(&format!("{two}/a.rpm")).body == body);
-    assert_eq!(second.sent("a.rpm"), body.len());
+    assert_eq!(second.body_bytes_sent("a.rpm"), body.len());
 
     // A new metalink takes effect without a restart, and cached objects remain available.
-    lists.put(METALINK_PATH, metalink(std::slice::from_ref(&three)));
+    lists.put(METALINK_PATH, metalink_page(std::slice::from_ref(&three)));
     node.signal("-HUP");
-    node.wait_for(|| mirrors(&node) == [three.as_str()]);
+    node.wait_for(|| mirrors_known_to(&node) == [three.as_str()]);
     third.put("/three/a.rpm", Page::new(body.clone()));
-    third.put("/three/b.rpm", Page::new(content(2, 1000)));
-    assert!(get(&node, "/lab/a.rpm").body == body && get(&node, "/lab/b.rpm").body == content(2, 1000));
-    assert_eq!(third.sent("a.rpm"), 0);
+    third.put("/three/b.rpm", Page::new(pseudo_random_bytes(2, 1000)));
+    assert!(get(&node, "/lab/a.rpm").body == body && get(&node, "/lab/b.rpm").body == pseudo_random_bytes(2, 1000));
+    assert_eq!(third.body_bytes_sent("a.rpm"), 0);
 
     node.wait_for_objects(2);
     let purged = node.command(&["purge", "--repo", &three]).output().unwrap();
     assert!(purged.status.success() && purged.stdout.starts_with(b"Purged 2 files "), "{purged:?}");
     assert!(get(&node, "/lab/a.rpm").body == body);
-    assert_eq!(third.sent("a.rpm"), body.len());
+    assert_eq!(third.body_bytes_sent("a.rpm"), body.len());
 
     // An invalid or unavailable metalink leaves the current mirrors in place.
     lists.put(METALINK_PATH, Page::new(b"<html>Log in</html>".to_vec()));
     node.signal("-HUP");
     node.wait_for_log("the list contains no HTTP or HTTPS repository mirror");
-    assert_eq!(mirrors(&node), [three.as_str()]);
-    lists.put(METALINK_PATH, metalink(&[two]).with_misbehaviour(Misbehaviour::Status(503)));
+    assert_eq!(mirrors_known_to(&node), [three.as_str()]);
+    lists.put(METALINK_PATH, metalink_page(&[two]).with_misbehaviour(Misbehaviour::Status(503)));
     node.stop();
     node.run();
-    assert_eq!(mirrors(&node), [three.as_str()]);
+    assert_eq!(mirrors_known_to(&node), [three.as_str()]);
     assert!(get(&node, "/lab/a.rpm").body == body);
     node.stop();
 }
@@ -87,5 +87,5 @@ fn repository_without_a_mirror_list_is_reported() {
     let text = String::from_utf8(refused.body).unwrap();
     assert_eq!(refused.status, 502, "{text}");
     assert!(text.contains("[repos.lab]") && text.contains("more than 1048576 bytes"), "{text}");
-    assert!(lists.sent(METALINK_PATH) < 16 << 20, "the oversized list must not be read to its end");
+    assert!(lists.body_bytes_sent(METALINK_PATH) < 16 << 20, "the oversized list must not be read to its end");
 }

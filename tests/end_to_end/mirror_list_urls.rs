@@ -1,20 +1,21 @@
-//! Tests base URLs on the node that represent the mirror list of a repository.
+//! Tests the node's `/-/list/` URLs. Such a URL contains the URL of an upstream mirror list, and clients use it as the
+//! base URL of the repository.
 
 use imirror_tests::http::{Response, request};
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
-use imirror_tests::{content, sha256};
+use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use tempfile::TempDir;
 
-use crate::clients::{dnf_install, package_downloaded_by_dnf, rpm_repository, run_command};
-use crate::repositories::{fetch_metadata, pool_path, publish};
+use crate::clients::{create_rpm_repository, dnf_install, package_downloaded_by_dnf, run_command};
+use crate::repositories::{fetch_metadata, pool_path, publish_deb_repository};
 
-const QUERY: &str = "?repo=lab&arch=x86_64";
+const MIRROR_LIST_QUERY: &str = "?repo=lab&arch=x86_64";
 const REPOMD_PATH: &str = "/repodata/repomd.xml";
 
 /// Returns the path on the node for `file` in the repository described by the mirror list `list`.
 fn url_through_list(lists: &Origin, list: &str, file: &str) -> String {
-    format!("/-/list/http/{}{list}/-{file}{QUERY}", lists.address())
+    format!("/-/list/http/{}{list}/-{file}{MIRROR_LIST_QUERY}", lists.address())
 }
 
 fn get(node: &Node, path: &str) -> Response {
@@ -22,9 +23,9 @@ fn get(node: &Node, path: &str) -> Response {
 }
 
 /// Returns a metalink that lists `mirrors` and permits `versions` of `repomd.xml`, with the current version first.
-fn metalink(versions: &[&[u8]], mirrors: &[String]) -> Page {
+fn metalink_page(versions: &[&[u8]], mirrors: &[String]) -> Page {
     let version = |root: &&[u8]| {
-        let digest = sha256(root);
+        let digest = sha256_hex(root);
         format!("<size>{}</size><verification><hash type=\"sha256\">{digest}</hash></verification>\n", root.len())
     };
     let older: String =
@@ -45,13 +46,13 @@ fn mirror_list_url_serves_files_from_its_mirrors() {
     let node = Node::start(&[lists.address(), one.address(), two.address()], "");
     let mirrors = [one.url("/pub/lab"), two.url("/lab")];
     let lines = format!("# repo = lab\n{}/\n{}/\n", mirrors[0], mirrors[1]);
-    lists.put(&format!("/mirrorlist{QUERY}"), Page::new(lines.into_bytes()));
+    lists.put(&format!("/mirrorlist{MIRROR_LIST_QUERY}"), Page::new(lines.into_bytes()));
     let shown = get(&node, &url_through_list(&lists, "/mirrorlist", "/"));
     assert_eq!(String::from_utf8(shown.body).unwrap(), format!("{}\n{}\n", mirrors[0], mirrors[1]));
     assert!(shown.headers.iter().any(|(name, value)| name == "content-type" && value.starts_with("text/plain")));
 
     // A file that one mirror lacks comes from the next one.
-    let body = content(1, 100_000);
+    let body = pseudo_random_bytes(1, 100_000);
     two.put("/lab/a-1-1.noarch.rpm", Page::new(body.clone()));
     for path in ["/a-1-1.noarch.rpm", "//a-1-1.noarch.rpm"] {
         assert!(get(&node, &url_through_list(&lists, "/mirrorlist", path)).body == body, "{path}");
@@ -59,8 +60,8 @@ fn mirror_list_url_serves_files_from_its_mirrors() {
     let head =
         request(&node.address(), "HEAD", &url_through_list(&lists, "/mirrorlist", "/a-1-1.noarch.rpm"), "any", &[]);
     assert_eq!((head.status, head.header("content-length")), (200, Some("100000")));
-    assert_eq!(two.sent(".rpm"), body.len());
-    assert_eq!(lists.requests(&format!("/mirrorlist{QUERY}")).len(), 1);
+    assert_eq!(two.body_bytes_sent(".rpm"), body.len());
+    assert_eq!(lists.requests(&format!("/mirrorlist{MIRROR_LIST_QUERY}")).len(), 1);
 
     let ask = |method: &str, path: &str| request(&node.address(), method, path, "any", &[]).status;
     assert_eq!(ask("POST", &url_through_list(&lists, "/mirrorlist", "/a-1-1.noarch.rpm")), 405);
@@ -75,7 +76,7 @@ fn only_metadata_permitted_by_the_metalink_is_served() {
     let (lists, one, two) = (Origin::start(), Origin::start(), Origin::start());
     let mut node = Node::start(&[lists.address(), one.address(), two.address()], "");
     let mirrors = [one.url("/lab"), two.url("/lab")];
-    let list = format!("/metalink{QUERY}");
+    let list = format!("/metalink{MIRROR_LIST_QUERY}");
     let roots: Vec<Vec<u8>> = ["wrong", "first", "second", "third 3"].map(|text| text.as_bytes().to_vec()).to_vec();
     let [wrong, first, second, third] = &roots[..] else { unreachable!() };
     let root =
@@ -84,12 +85,12 @@ fn only_metadata_permitted_by_the_metalink_is_served() {
     let put = |origin: &Origin, root: &Vec<u8>| origin.put(&file, Page::new(root.clone()));
 
     // The preferred mirror serves wrong content of the same length.
-    lists.put(&list, metalink(&[first], &mirrors));
+    lists.put(&list, metalink_page(&[first], &mirrors));
     put(&one, wrong);
     put(&two, first);
     assert_eq!(root(&node), "first");
     // The previous version is served until a mirror has the current one.
-    lists.put(&list, metalink(&[second, first], &mirrors));
+    lists.put(&list, metalink_page(&[second, first], &mirrors));
     node.signal("-HUP");
     node.wait_for(|| lists.requests(&list).len() >= 2);
     assert_eq!(root(&node), "first");
@@ -101,7 +102,7 @@ fn only_metadata_permitted_by_the_metalink_is_served() {
     assert_eq!(root(&node), "second");
 
     // The mirrors and permitted versions survive a restart without internet access.
-    lists.put(&list, metalink(&[second], &mirrors).with_misbehaviour(Misbehaviour::Status(503)));
+    lists.put(&list, metalink_page(&[second], &mirrors).with_misbehaviour(Misbehaviour::Status(503)));
     node.stop();
     node.run();
     assert_eq!(root(&node), "second");
@@ -111,12 +112,12 @@ fn only_metadata_permitted_by_the_metalink_is_served() {
 #[test]
 fn dnf_downloads_through_a_metalink() {
     let tree = TempDir::new().unwrap();
-    let package = std::fs::read(rpm_repository(tree.path())).unwrap();
+    let package = std::fs::read(create_rpm_repository(tree.path())).unwrap();
     let (lists, one, two) = (Origin::start(), Origin::start(), Origin::start());
-    one.put_tree(&tree.path().join("repo"));
-    two.put_tree(&tree.path().join("repo"));
+    one.serve_directory(&tree.path().join("repo"));
+    two.serve_directory(&tree.path().join("repo"));
     let root = std::fs::read(tree.path().join("repo/repodata/repomd.xml")).unwrap();
-    lists.put(&format!("/metalink{QUERY}"), metalink(&[&root], &[one.url(""), two.url("")]));
+    lists.put(&format!("/metalink{MIRROR_LIST_QUERY}"), metalink_page(&[&root], &[one.url(""), two.url("")]));
     let node = Node::start(&[lists.address(), one.address(), two.address()], "");
     let by_list = format!("baseurl=http://{}{}", node.address(), url_through_list(&lists, "/metalink", "/"));
     let by_mirror = format!("baseurl=http://{}/{}", node.address(), two.address());
@@ -125,16 +126,20 @@ fn dnf_downloads_through_a_metalink() {
         run_command(&mut dnf_install(line, dir.path()));
         assert!(package_downloaded_by_dnf(dir.path()) == package, "{line}");
     }
-    assert_eq!(one.sent(".rpm") + two.sent(".rpm"), package.len(), "the mirrors share one object");
+    assert_eq!(
+        one.body_bytes_sent(".rpm") + two.body_bytes_sent(".rpm"),
+        package.len(),
+        "the mirrors share one object"
+    );
 }
 
 #[test]
 fn dnf_countme_is_forwarded_once_a_week_for_each_machine() {
     let (lists, mirror) = (Origin::start(), Origin::start());
     let mut node = Node::start(&[lists.address(), mirror.address()], "");
-    lists.put(&format!("/metalink{QUERY}"), metalink(&[b"root"], &[mirror.url("/lab")]));
+    lists.put(&format!("/metalink{MIRROR_LIST_QUERY}"), metalink_page(&[b"root"], &[mirror.url("/lab")]));
     mirror.put(&format!("/lab{REPOMD_PATH}"), Page::new(b"root".to_vec()));
-    let counted = || lists.requests(&format!("/metalink{QUERY}&countme=1"));
+    let counted = || lists.requests(&format!("/metalink{MIRROR_LIST_QUERY}&countme=1"));
     let agent = "libdnf (Fedora Linux 43; generic; Linux.x86_64)";
     let ask = |node: &Node, agent: &str| {
         let headers = [format!("User-Agent: {agent}")];
@@ -146,7 +151,7 @@ fn dnf_countme_is_forwarded_once_a_week_for_each_machine() {
     ask(&node, agent);
     node.wait_for(|| counted().len() == 1);
     assert_eq!(counted()[0].headers["user-agent"], agent);
-    // The machine is counted only once a week.
+    // dnf's `countme` parameter reaches upstream only once a week for each machine.
     node.wait_for(|| node.dir().join("state/countme").exists());
     ask(&node, agent);
     node.stop();
@@ -156,13 +161,14 @@ fn dnf_countme_is_forwarded_once_a_week_for_each_machine() {
     assert_eq!(counted().len(), 1);
 }
 
-/// Current clients can fetch top-level metadata from one mirror, and indexes and packages from others.
+/// Recent package managers can fetch the top-level metadata from one mirror, and package indexes and packages from
+/// other mirrors.
 #[test]
 fn packages_are_shared_with_a_mirror_whose_metadata_was_never_requested() {
     let tree = TempDir::new().unwrap();
-    let package = std::fs::read(rpm_repository(tree.path())).unwrap();
+    let package = std::fs::read(create_rpm_repository(tree.path())).unwrap();
     let repository = tree.path().join("repo");
-    let (list, rpm) = (path_below(&repository, "*-primary.xml*"), path_below(&repository, "*.rpm"));
+    let (list, rpm) = (find_only_file_path(&repository, "*-primary.xml*"), find_only_file_path(&repository, "*.rpm"));
     let (list, rpm) = (list.as_str(), rpm.as_str());
     // Each row is a sequence of requests, given as pairs of file and mirror.
     for order in [
@@ -179,14 +185,14 @@ fn packages_are_shared_with_a_mirror_whose_metadata_was_never_requested() {
         [(REPOMD_PATH, 0), (list, 1), (rpm, 0), (rpm, 2)],
     ] {
         let mirrors = [(); 3].map(|()| Origin::start());
-        mirrors.iter().for_each(|mirror| mirror.put_tree(&repository));
+        mirrors.iter().for_each(|mirror| mirror.serve_directory(&repository));
         let node = Node::start(&mirrors.each_ref().map(Origin::address), "");
         for (path, mirror) in order {
             let got = node.get(&mirrors[mirror].url(path));
             assert!(got.status == 200 && (path != rpm || got.body == package), "{order:?}");
         }
         assert!(mirrors.iter().all(|mirror| node.get(&mirror.url(rpm)).body == package), "{order:?}");
-        let sent: usize = mirrors.iter().map(|mirror| mirror.sent(".rpm")).sum();
+        let sent: usize = mirrors.iter().map(|mirror| mirror.body_bytes_sent(".rpm")).sum();
         assert_eq!(sent, package.len(), "the mirrors share one object: {order:?}");
     }
 }
@@ -194,12 +200,12 @@ fn packages_are_shared_with_a_mirror_whose_metadata_was_never_requested() {
 #[test]
 fn package_from_an_unknown_mirror_is_identified_by_content() {
     let tree = TempDir::new().unwrap();
-    let package = std::fs::read(rpm_repository(tree.path())).unwrap();
+    let package = std::fs::read(create_rpm_repository(tree.path())).unwrap();
     let repository = tree.path().join("repo");
-    let (list, rpm) = (path_below(&repository, "*-primary.xml*"), path_below(&repository, "*.rpm"));
+    let (list, rpm) = (find_only_file_path(&repository, "*-primary.xml*"), find_only_file_path(&repository, "*.rpm"));
     let (one, two, other) = (Origin::start(), Origin::start(), Origin::start());
-    one.put_tree(&repository);
-    two.put_tree(&repository);
+    one.serve_directory(&repository);
+    two.serve_directory(&repository);
     let node = Node::start(&[one.address(), two.address(), other.address()], "");
     for path in [REPOMD_PATH, &list] {
         assert_eq!(node.get(&one.url(path)).status, 200);
@@ -211,10 +217,10 @@ fn package_from_an_unknown_mirror_is_identified_by_content() {
         String::from_utf8_lossy(&output).contains("serve it from the cache")
     });
     assert!(node.get(&one.url(&rpm)).body == package);
-    assert_eq!(one.sent(".rpm"), 0);
+    assert_eq!(one.body_bytes_sent(".rpm"), 0);
     // Different content at the same path is treated as a different package.
     let another = vec![b'x'; package.len()];
-    other.put(&rpm, Page::new(another.clone()).modified("Tue, 03 Jan 2023 03:04:05 GMT"));
+    other.put(&rpm, Page::new(another.clone()).with_last_modified("Tue, 03 Jan 2023 03:04:05 GMT"));
     assert!(node.get(&other.url(&rpm)).body == another);
     assert!(node.get(&one.url(&rpm)).body == package);
 }
@@ -225,8 +231,8 @@ fn package_from_an_unknown_mirror_matches_the_clients_metadata() {
     let (one, two) = (Origin::start(), Origin::start());
     let node = Node::start(&[one.address(), two.address()], "");
     for day in 1..4 {
-        let body = content(u64::from(day), 50_000);
-        publish(&one, day, &[("hello", &body)]);
+        let body = pseudo_random_bytes(u64::from(day), 50_000);
+        publish_deb_repository(&one, day, &[("hello", &body)]);
         two.put(
             &pool_path("hello"),
             Page::new(body.clone()).without_validators().with_header("Cache-Control: max-age=600"),
@@ -237,7 +243,7 @@ fn package_from_an_unknown_mirror_matches_the_clients_metadata() {
 }
 
 /// Returns the path of the only file that matches `name` under `dir`.
-fn path_below(dir: &std::path::Path, name: &str) -> String {
+fn find_only_file_path(dir: &std::path::Path, name: &str) -> String {
     let mut find = std::process::Command::new("find");
     let found = find.arg(dir).args(["-name", name, "-printf", "/%P"]).output().unwrap();
     String::from_utf8(found.stdout).unwrap()

@@ -5,16 +5,16 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use imirror_tests::node::{Node, free_port};
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
-use imirror_tests::sha256;
+use imirror_tests::sha256_hex;
 
 fn deploy_file(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("deploy").join(name)
 }
 
 /// Returns the errors that `promtool` reports, or an empty string if there are none.
-fn promtool(arguments: &[&str], input: &[u8]) -> String {
+fn promtool_errors(arguments: &[&str], input: &[u8]) -> String {
     let mut tool = Command::new("promtool")
         .args(arguments)
         .stdin(Stdio::piped())
@@ -30,12 +30,12 @@ fn promtool(arguments: &[&str], input: &[u8]) -> String {
 }
 
 /// Returns the metric names that occur in `text`.
-fn metrics_in(text: &str) -> BTreeSet<String> {
+fn metric_names_in(text: &str) -> BTreeSet<String> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     words.filter(|word| word.starts_with("imirror_") || word.starts_with("process_")).map(ToOwned::to_owned).collect()
 }
 
-fn metrics(node: &Node) -> Vec<u8> {
+fn fetch_metrics(node: &Node) -> Vec<u8> {
     node.request("GET", "/-/metrics", &node.address(), &[]).body
 }
 
@@ -62,13 +62,13 @@ fn evicted_packages_are_counted_in_the_metrics() {
 fn metrics_are_in_valid_prometheus_format() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
-    assert_eq!(promtool(&["check", "metrics"], &metrics(&node)), "", "the metrics of an idle node");
+    assert_eq!(promtool_errors(&["check", "metrics"], &fetch_metrics(&node)), "", "the metrics of an idle node");
     origin.put("/p_1.deb", Page::new(vec![7; 1000]));
     node.get(&origin.url("/p_1.deb"));
     node.get(&origin.url("/p_1.deb"));
     node.get("http://127.0.0.1:9/p_1.deb");
-    let busy = metrics(&node);
-    assert_eq!(promtool(&["check", "metrics"], &busy), "");
+    let busy = fetch_metrics(&node);
+    assert_eq!(promtool_errors(&["check", "metrics"], &busy), "");
     let text = String::from_utf8(busy).unwrap();
     for line in [
         "imirror_source_bytes_total{source=\"upstream\"} 1000",
@@ -76,24 +76,24 @@ fn metrics_are_in_valid_prometheus_format() {
         "imirror_faults_total{cause=\"destination-forbidden\"} 1",
         "imirror_cache_objects 1",
     ] {
-        node.wait_for(|| String::from_utf8(metrics(&node)).unwrap().lines().any(|l| l == line));
+        node.wait_for(|| String::from_utf8(fetch_metrics(&node)).unwrap().lines().any(|l| l == line));
     }
     assert!(text.contains("process_resident_memory_bytes "));
 }
 
 #[test]
 fn token_in_a_url_is_redacted_everywhere() {
-    const TOKEN: &str = "hV7sQ2pLx9KdTz4R";
+    const SECRET_URL_TOKEN: &str = "hV7sQ2pLx9KdTz4R";
     let origin = Origin::start();
-    let base = format!("/{TOKEN}/deb");
+    let base = format!("/{SECRET_URL_TOKEN}/deb");
     let repo = format!("[repos.acme]\nupstreams = [\"{}\"]\n", origin.url(&base));
-    let mut node = Node::new(free_port(), &[origin.address()], &repo).with_variable("IMIRROR_LOG", "debug");
+    let mut node = Node::new(reserve_loopback_port(), &[origin.address()], &repo).with_env_var("IMIRROR_LOG", "debug");
     node.run();
     let list = format!(
         "Package: a\nVersion: 1\nArchitecture: all\nFilename: pool/a_1_all.deb\nSize: 9\nSHA256: {}\n\n",
-        sha256(b"something")
+        sha256_hex(b"something")
     );
-    let (sha, len) = (sha256(list.as_bytes()), list.len());
+    let (sha, len) = (sha256_hex(list.as_bytes()), list.len());
     let release =
         format!("Suite: s\nDate: Sat, 01 Nov 2025 10:11:12 UTC\nSHA256:\n {sha} {len} main/binary-amd64/Packages\n");
     origin.put(&format!("{base}/dists/s/InRelease"), Page::new(release.into()));
@@ -116,19 +116,19 @@ fn token_in_a_url_is_redacted_everywhere() {
         ("access.log", std::fs::read_to_string(&access_log).unwrap()),
     ] {
         assert!(text.contains("/***/deb"), "{place}: {text}");
-        assert!(!text.contains(TOKEN), "{place}: {text}");
+        assert!(!text.contains(SECRET_URL_TOKEN), "{place}: {text}");
     }
-    assert!(!node.log().contains(TOKEN), "{}", node.log());
+    assert!(!node.log().contains(SECRET_URL_TOKEN), "{}", node.log());
 }
 
 #[test]
 fn deployment_files_use_only_existing_metrics() {
     let node = Node::start(&[], "");
-    let there = String::from_utf8(metrics(&node)).unwrap();
+    let there = String::from_utf8(fetch_metrics(&node)).unwrap();
     let there: BTreeSet<_> = there.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()).collect();
     for (file, least) in [("grafana/imirror.json", 12), ("prometheus/alerts.yml", 9), ("prometheus/alerts_test.yml", 4)]
     {
-        let named = metrics_in(&std::fs::read_to_string(deploy_file(file)).unwrap());
+        let named = metric_names_in(&std::fs::read_to_string(deploy_file(file)).unwrap());
         assert!(named.len() >= least, "{file}: {named:?}");
         for name in named {
             assert!(there.contains(name.as_str()), "{file} names {name}");
@@ -144,16 +144,16 @@ fn documented_prometheus_configuration_is_valid() {
     std::fs::copy(deploy_file("prometheus/alerts.yml"), dir.path().join("alerts.yml")).unwrap();
     let file = dir.path().join("prometheus.yml");
     std::fs::write(&file, text).unwrap();
-    let output = promtool(&["check", "config", file.to_str().unwrap()], b"");
+    let output = promtool_errors(&["check", "config", file.to_str().unwrap()], b"");
     assert!(output.contains("1 rule files found"), "{output}");
 }
 
 #[test]
 fn alert_rules_pass_their_tests() {
     let rules = deploy_file("prometheus/alerts.yml");
-    let checked = promtool(&["check", "rules", rules.to_str().unwrap()], b"");
+    let checked = promtool_errors(&["check", "rules", rules.to_str().unwrap()], b"");
     assert!(checked.contains("rules found"), "{checked}");
-    let tested = promtool(&["test", "rules", deploy_file("prometheus/alerts_test.yml").to_str().unwrap()], b"");
+    let tested = promtool_errors(&["test", "rules", deploy_file("prometheus/alerts_test.yml").to_str().unwrap()], b"");
     assert!(tested.contains("SUCCESS"), "{tested}");
 }
 
@@ -176,5 +176,5 @@ fn grafana_dashboard_is_valid() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("rules.yml");
     std::fs::write(&file, rules).unwrap();
-    promtool(&["check", "rules", file.to_str().unwrap()], b"");
+    promtool_errors(&["check", "rules", file.to_str().unwrap()], b"");
 }

@@ -1,20 +1,22 @@
 //! Tests downloading one object from several peers at once over slow links. The assertions use the byte counts of each
 //! link and of the origin.
 
-use imirror_tests::content;
 use imirror_tests::http::Connection;
 use imirror_tests::netns::Lan;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
+use imirror_tests::pseudo_random_bytes;
 
 use crate::corrupt_peer::CorruptPeer;
-use crate::lan_site::{NODE_NAMES, RPM_PATH, TOKEN, live_node_count, sees_inventory, start_node, start_origin};
+use crate::lan_site::{
+    NODE_NAMES, RPM_PATH, SITE_TOKEN, knows_object_count_of_peer, live_node_count, start_node, start_origin,
+};
 
-const RATE: &str = "10mbit";
+const PEER_LINK_RATE: &str = "10mbit";
 const FILE_BYTES: usize = 10_000_000;
 
 /// Two nodes on slow links hold an object that a third node does not have.
-struct Fixture {
+struct SlowPeersFixture {
     site: Vec<Node>,
     origin: Origin,
     lan: Lan,
@@ -25,60 +27,60 @@ struct Fixture {
     fetched: usize,
 }
 
-impl Fixture {
+impl SlowPeersFixture {
     fn with_two_nodes() -> Self {
-        let (lan, origin, url, body) = Self::begin();
+        let (lan, origin, url, body) = Self::start_lan_and_origin();
         // Partition the two nodes, so that each fetches its own copy.
         lan.partition(&[0], &[1]);
-        let mut site: Vec<Node> = (0..2).map(|place| start_node(&lan, place, TOKEN, "")).collect();
+        let mut site: Vec<Node> = (0..2).map(|place| start_node(&lan, place, SITE_TOKEN, "")).collect();
         assert!(site.iter().all(|node| node.get(&url).body == body));
         lan.remove_partitions();
-        site.push(start_node(&lan, 2, TOKEN, ""));
+        site.push(start_node(&lan, 2, SITE_TOKEN, ""));
         site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 3));
-        site[2].wait_for(|| NODE_NAMES[..2].iter().all(|name| sees_inventory(&site[2], name, 1)));
-        Self::slow(lan, origin, url, body, site)
+        site[2].wait_for(|| NODE_NAMES[..2].iter().all(|name| knows_object_count_of_peer(&site[2], name, 1)));
+        Self::with_throttled_links(lan, origin, url, body, site)
     }
 
-    fn begin() -> (Lan, Origin, String, Vec<u8>) {
+    fn start_lan_and_origin() -> (Lan, Origin, String, Vec<u8>) {
         let lan = Lan::new(3);
         let origin = start_origin(&lan);
-        let body = content(1, FILE_BYTES);
+        let body = pseudo_random_bytes(1, FILE_BYTES);
         origin.put(RPM_PATH, Page::new(body.clone()));
         let url = origin.url(RPM_PATH);
         (lan, origin, url, body)
     }
 
-    fn slow(lan: Lan, origin: Origin, url: String, body: Vec<u8>, site: Vec<Node>) -> Self {
-        [0, 1].iter().for_each(|place| lan.limit(*place, RATE));
+    fn with_throttled_links(lan: Lan, origin: Origin, url: String, body: Vec<u8>, site: Vec<Node>) -> Self {
+        [0, 1].iter().for_each(|place| lan.limit_host_bandwidth(*place, PEER_LINK_RATE));
         let fetched = origin.requests(RPM_PATH).len();
-        let before = [0, 1].map(|place| lan.sent_by(place));
+        let before = [0, 1].map(|place| lan.bytes_sent_by(place));
         Self { site, origin, lan, url, body, before, fetched }
     }
 
     /// Returns a connection to the third node that has received the first bytes while both other nodes are sending.
-    fn client(&self) -> Connection {
+    fn start_client_download(&self) -> Connection {
         let host = self.lan.host(2);
-        let mut client = Connection::over(host.connect((host.address(), 3142).into()).unwrap());
+        let mut client = Connection::from_stream(host.connect((host.address(), 3142).into()).unwrap());
         let authority = self.url.split('/').nth(2).unwrap();
         client.send(&format!("GET {} HTTP/1.1\r\nHost: {authority}\r\n\r\n", self.url));
         assert!(client.read_head().is_some() && client.read(100_000) == self.body[..100_000]);
-        self.requester().wait_for(|| self.bytes_sent_by_holders().iter().all(|sent| *sent > 1_000_000));
+        self.downloading_node().wait_for(|| self.bytes_sent_by_holders().iter().all(|sent| *sent > 1_000_000));
         client
     }
 
-    fn requester(&self) -> &Node {
+    fn downloading_node(&self) -> &Node {
         self.site.last().unwrap()
     }
 
     fn bytes_sent_by_holders(&self) -> [u64; 2] {
-        [0, 1].map(|place| self.lan.sent_by(place) - self.before[place])
+        [0, 1].map(|place| self.lan.bytes_sent_by(place) - self.before[place])
     }
 
     /// Asserts that the client receives the rest of the object, with no upstream request and little duplicate transfer.
     fn assert_succeeds(&self, mut client: Connection) {
         assert!(client.read(FILE_BYTES - 100_000) == self.body[100_000..]);
         assert_eq!(self.origin.requests(RPM_PATH).len(), self.fetched);
-        let received = self.requester().status()["traffic"]["bytes_from_peers"].as_u64().unwrap();
+        let received = self.downloading_node().status()["traffic"]["bytes_from_peers"].as_u64().unwrap();
         let size = FILE_BYTES as u64;
         assert!((size..=size * 105 / 100).contains(&received), "{received} bytes for {size}");
         // The margin covers packet headers and data that was in flight from a failed peer.
@@ -89,8 +91,8 @@ impl Fixture {
 
 #[test]
 fn two_slow_peers_each_send_half() {
-    let scene = Fixture::with_two_nodes();
-    let client = scene.client();
+    let scene = SlowPeersFixture::with_two_nodes();
+    let client = scene.start_client_download();
     scene.assert_succeeds(client);
     let sent = scene.bytes_sent_by_holders();
     // Equal shares on both links halve the download time. Packet headers add about 5%.
@@ -100,8 +102,8 @@ fn two_slow_peers_each_send_half() {
 
 #[test]
 fn frozen_peer_is_replaced() {
-    let mut scene = Fixture::with_two_nodes();
-    let client = scene.client();
+    let mut scene = SlowPeersFixture::with_two_nodes();
+    let client = scene.start_client_download();
     scene.site[0].signal("-STOP");
     scene.assert_succeeds(client);
     scene.site[0].kill();
@@ -109,24 +111,29 @@ fn frozen_peer_is_replaced() {
 
 #[test]
 fn dead_peer_is_replaced() {
-    let mut scene = Fixture::with_two_nodes();
-    let client = scene.client();
+    let mut scene = SlowPeersFixture::with_two_nodes();
+    let client = scene.start_client_download();
     scene.site[1].kill();
     scene.assert_succeeds(client);
 }
 
 #[test]
 fn peer_that_sends_wrong_bytes_is_replaced() {
-    let (lan, origin, url, body) = Fixture::begin();
-    let holder = start_node(&lan, 0, TOKEN, "");
+    let (lan, origin, url, body) = SlowPeersFixture::start_lan_and_origin();
+    let holder = start_node(&lan, 0, SITE_TOKEN, "");
     assert!(holder.get(&url).body == body);
     let seed = format!("{}:3142", lan.host(0).address());
     let listen = (lan.host(1).address(), 3142).into();
-    let _liar = lan.host(1).within(|| CorruptPeer::start(TOKEN, listen, &seed, &url, &body, 1_500_000));
-    let requester = start_node(&lan, 2, TOKEN, "");
-    requester.wait_for(|| sees_inventory(&requester, NODE_NAMES[0], 1) && sees_inventory(&requester, "liar", 1));
-    let scene = Fixture::slow(lan, origin, url, body, vec![holder, requester]);
-    let client = scene.client();
+    let _liar =
+        lan.host(1).run_in_network_namespace(|| CorruptPeer::start(SITE_TOKEN, listen, &seed, &url, &body, 1_500_000));
+    let requester = start_node(&lan, 2, SITE_TOKEN, "");
+    requester.wait_for(|| {
+        knows_object_count_of_peer(&requester, NODE_NAMES[0], 1) && knows_object_count_of_peer(&requester, "liar", 1)
+    });
+    let scene = SlowPeersFixture::with_throttled_links(lan, origin, url, body, vec![holder, requester]);
+    let client = scene.start_client_download();
     scene.assert_succeeds(client);
-    scene.requester().wait_for_log("a peer violated the protocol: it sent object data that does not match the digest");
+    scene
+        .downloading_node()
+        .wait_for_log("a peer violated the protocol: it sent object data that does not match the digest");
 }

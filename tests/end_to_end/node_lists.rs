@@ -4,18 +4,18 @@ use std::net::SocketAddr;
 
 use imirror_tests::http::request;
 use imirror_tests::netns::Lan;
-use imirror_tests::node::{Node, free_port};
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
-use imirror_tests::sha256;
+use imirror_tests::sha256_hex;
 use tempfile::TempDir;
 
 use crate::clients::{
-    apt_download, apt_get, apt_update, deb_repository, dnf_install, package_downloaded_by_dnf, rpm_repository,
-    run_command,
+    apt_download, apt_get, apt_update, create_deb_repository, create_rpm_repository, dnf_install,
+    package_downloaded_by_dnf, run_command,
 };
 use crate::lan_site::start_site;
 
-const TOKEN: &str = "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72";
+const SITE_TOKEN: &str = "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72";
 
 fn get_node_list(node: &Node, path: &str) -> String {
     let response = node.request("GET", path, &node.address(), &[]);
@@ -25,7 +25,7 @@ fn get_node_list(node: &Node, path: &str) -> String {
 }
 
 /// Returns a metalink for a repository on `origin` that lists `digest` for `repomd.xml`.
-fn metalink(origin: &Origin, digest: &str) -> Page {
+fn metalink_page(origin: &Origin, digest: &str) -> Page {
     let text = format!(
         "<?xml version=\"1.0\"?>\n<metalink version=\"3.0\" xmlns=\"http://www.metalinker.org/\"><files>\
          <file name=\"repomd.xml\"><verification><hash type=\"sha256\">{digest}</hash></verification><resources>\
@@ -67,7 +67,7 @@ fn each_kind_of_client_gets_its_mirror_list_format() {
     ] {
         assert_eq!(ask(method, path, host).status, status, "{method} {path} for {host}");
     }
-    // The list names the node by the host name that the client used.
+    // The generated mirror list refers to the node by the host name that the client used in its request.
     let port = own.rsplit(':').next().unwrap();
     let named = ask("GET", "/-/mirrorlist/lab", &format!("localhost:{port}"));
     assert_eq!(String::from_utf8(named.body).unwrap(), format!("http://localhost:{port}/lab\n"));
@@ -76,12 +76,12 @@ fn each_kind_of_client_gets_its_mirror_list_format() {
 #[test]
 fn dnf_downloads_through_a_mirrorlist_and_a_metalink() {
     let tree = TempDir::new().unwrap();
-    let package = std::fs::read(rpm_repository(tree.path())).unwrap();
+    let package = std::fs::read(create_rpm_repository(tree.path())).unwrap();
     let origin = Origin::start();
-    origin.put_tree(&tree.path().join("repo"));
-    let root = sha256(&std::fs::read(tree.path().join("repo/repodata/repomd.xml")).unwrap());
-    origin.put("/right", metalink(&origin, &root));
-    origin.put("/wrong", metalink(&origin, &sha256(b"another")));
+    origin.serve_directory(&tree.path().join("repo"));
+    let root = sha256_hex(&std::fs::read(tree.path().join("repo/repodata/repomd.xml")).unwrap());
+    origin.put("/right", metalink_page(&origin, &root));
+    origin.put("/wrong", metalink_page(&origin, &sha256_hex(b"another")));
     let more =
         ["right", "wrong"].map(|name| format!("[repos.{name}]\nmetalink = \"{}\"\n", origin.url(&format!("/{name}"))));
     let node = Node::start(&[origin.address()], &more.concat());
@@ -91,8 +91,9 @@ fn dnf_downloads_through_a_mirrorlist_and_a_metalink() {
         run_command(&mut dnf_install(&line, dir.path()));
         assert!(package_downloaded_by_dnf(dir.path()) == package, "{line}");
     }
-    assert_eq!(origin.sent(".rpm"), package.len(), "from the node, not from upstream");
-    // The node keeps upstream's digest of the top-level metadata, so the client detects the mismatch itself.
+    assert_eq!(origin.body_bytes_sent(".rpm"), package.len(), "from the node, not from upstream");
+    // The metalink that the node generates keeps upstream's digest of the top-level metadata, so the client itself
+    // detects metadata that does not match.
     let dir = TempDir::new().unwrap();
     let refused = dnf_install(&format!("metalink={lists}/metalink/wrong"), dir.path()).output().unwrap();
     assert!(!refused.status.success(), "{refused:?}");
@@ -104,19 +105,19 @@ fn dnf_downloads_through_a_mirrorlist_and_a_metalink() {
     let dir = TempDir::new().unwrap();
     run_command(&mut dnf_install(&format!("metalink=file://{}", saved.display()), dir.path()));
     assert!(package_downloaded_by_dnf(dir.path()) == package);
-    assert_eq!(origin.sent(".rpm"), 2 * package.len());
+    assert_eq!(origin.body_bytes_sent(".rpm"), 2 * package.len());
 }
 
 #[test]
 fn listed_digests_are_as_fresh_as_the_metadata() {
     let origin = Origin::start();
-    let digest = |of: &str| sha256(of.as_bytes());
-    origin.put("/list", metalink(&origin, &digest("old")));
+    let digest = |of: &str| sha256_hex(of.as_bytes());
+    origin.put("/list", metalink_page(&origin, &digest("old")));
     let node = Node::start(&[origin.address()], &format!("[repos.lab]\nmetalink = \"{}\"\n", origin.url("/list")));
     assert!(get_node_list(&node, "/-/metalink/lab").contains(&digest("old")));
     // Digests are included only for the repository that the metalink describes.
     assert!(!get_node_list(&node, "/-/metalink/lab/below").contains("<hash"));
-    origin.put("/list", metalink(&origin, &digest("new")));
+    origin.put("/list", metalink_page(&origin, &digest("new")));
     node.signal("-HUP");
     node.wait_for(|| get_node_list(&node, "/-/metalink/lab").contains(&digest("new")));
 }
@@ -124,18 +125,18 @@ fn listed_digests_are_as_fresh_as_the_metadata() {
 #[test]
 fn apt_downloads_through_a_mirror_list() {
     let tree = TempDir::new().unwrap();
-    let package = std::fs::read(deb_repository(tree.path())).unwrap();
+    let package = std::fs::read(create_deb_repository(tree.path())).unwrap();
     let origin = Origin::start();
-    origin.put_tree(&tree.path().join("repo"));
+    origin.serve_directory(&tree.path().join("repo"));
     // The node needs its own IP address, because apt skips all ports of an address after one connection fails.
-    let address = SocketAddr::from(([127, 0, 0, 2], free_port().port()));
+    let address = SocketAddr::from(([127, 0, 0, 2], reserve_loopback_port().port()));
     let node = Node::start_at(address, &[origin.address()], "");
     let base = format!("mirror+http://{}/-/mirrors/{}.txt", node.address(), origin.address());
     for _ in 0..2 {
         let dir = TempDir::new().unwrap();
         assert!(apt_get(&base, "DIRECT", dir.path()) == package);
     }
-    assert_eq!(origin.sent(".deb"), package.len(), "from the node, not from upstream");
+    assert_eq!(origin.body_bytes_sent(".deb"), package.len(), "from the node, not from upstream");
     // If the node is down, the client falls back to upstream, which is next in the list.
     let saved = tree.path().join("saved.txt");
     std::fs::write(&saved, get_node_list(&node, &format!("/-/mirrors/{}.txt", origin.address()))).unwrap();
@@ -143,7 +144,7 @@ fn apt_downloads_through_a_mirror_list() {
     apt_update(&format!("mirror+file:{}", saved.display()), "DIRECT", dir.path());
     drop(node);
     assert!(apt_download("DIRECT", dir.path()) == package);
-    assert_eq!(origin.sent(".deb"), 2 * package.len());
+    assert_eq!(origin.body_bytes_sent(".deb"), 2 * package.len());
 }
 
 /// Requests the setup script from the first node using eight client addresses on host 2. Returns the nodes that each
@@ -205,7 +206,7 @@ fn mirror_lists_follow_nodes_joining_and_leaving() {
     let mut nodes: Vec<Node> = ["lab1", "lab2"]
         .iter()
         .enumerate()
-        .map(|(i, name)| Node::on(lan.host(i), name, "").with_variable("IMIRROR_SITE_TOKEN", TOKEN))
+        .map(|(i, name)| Node::on_host(lan.host(i), name, "").with_env_var("IMIRROR_SITE_TOKEN", SITE_TOKEN))
         .collect();
     nodes.iter_mut().for_each(Node::run);
     let address = |i: usize| SocketAddr::new(lan.host(i).address(), 3142);

@@ -5,11 +5,11 @@ use std::os::unix::net::UnixDatagram;
 use std::process::Command;
 use std::time::Duration;
 
-use imirror_tests::content;
 use imirror_tests::http::Connection;
 use imirror_tests::namespace::Namespace;
-use imirror_tests::node::{Node, free_port};
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::pseudo_random_bytes;
 
 use super::site::start_site;
 
@@ -28,7 +28,7 @@ fn begin_stalled_download(node: &Node, origin: &Origin, path: &str, at_first: us
 fn shutdown_lets_clients_finish() {
     let origin = Origin::start();
     let mut node = Node::start(&[origin.address()], "");
-    let (hit, miss) = (content(1, 30_000_000), content(2, 3_000_000));
+    let (hit, miss) = (pseudo_random_bytes(1, 30_000_000), pseudo_random_bytes(2, 3_000_000));
     origin.put("/hit_1.deb", Page::new(hit.clone()));
     assert_eq!(node.get(&origin.url("/hit_1.deb")).body, hit);
     origin.put("/miss_1.deb", Page::new(miss.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
@@ -45,16 +45,16 @@ fn shutdown_lets_clients_finish() {
     assert_eq!(node.wait_for_exit(), Some(0), "{}", node.log());
     node.run();
     assert_eq!(node.get(&origin.url("/miss_1.deb")).body, miss);
-    assert_eq!(origin.sent("_1.deb"), hit.len() + miss.len(), "both were stored");
+    assert_eq!(origin.body_bytes_sent("_1.deb"), hit.len() + miss.len(), "both were stored");
 }
 
 /// The response in progress is completed, and the connection closes before the next response starts.
 #[test]
 fn shutdown_closes_a_pipelined_connection_between_responses() {
-    const ROW: usize = 100;
+    const PIPELINED_REQUEST_COUNT: usize = 100;
     let origin = Origin::start();
     let mut node = Node::start(&[origin.address()], "[freshness]\npackage = \"immutable\"\n");
-    let body = content(1, 200_000);
+    let body = pseudo_random_bytes(1, 200_000);
     origin.put("/p_1.deb", Page::new(body.clone()));
     let get = format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.url("/p_1.deb"), origin.address());
     let mut warm = Connection::open(&node.address());
@@ -66,7 +66,7 @@ fn shutdown_closes_a_pipelined_connection_between_responses() {
     idle.send(&get);
     assert_eq!(idle.read_response(false).expect("a response").body, body);
     let mut row = Connection::open(&node.address());
-    row.send(&get.repeat(ROW));
+    row.send(&get.repeat(PIPELINED_REQUEST_COUNT));
     assert_eq!(row.read_head().expect("a response").0, 200);
     node.signal("-TERM");
     node.wait_for_log("stopping");
@@ -77,7 +77,7 @@ fn shutdown_closes_a_pipelined_connection_between_responses() {
         assert!(response.complete && response.body == body);
         responses += 1;
     }
-    assert!(responses <= ROW);
+    assert!(responses <= PIPELINED_REQUEST_COUNT);
     assert_eq!(node.wait_for_exit(), Some(0), "{}", node.log());
 }
 
@@ -98,7 +98,7 @@ fn shutdown_serves_a_client_that_has_just_connected() {
 fn second_signal_stops_the_node_at_once_and_loses_nothing() {
     let origin = Origin::start();
     let mut node = Node::start(&[origin.address()], "");
-    let body = content(3, 3_000_000);
+    let body = pseudo_random_bytes(3, 3_000_000);
     origin.put("/p_1.deb", Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(2_000_000)));
     let (mut connection, part, length) = begin_stalled_download(&node, &origin, "/p_1.deb", 1_500_000);
     node.signal("-TERM");
@@ -125,9 +125,9 @@ fn service_manager_receives_notifications() {
         let len = socket.recv(&mut message).expect("the notification arrives in time");
         String::from_utf8(message[..len].to_vec()).unwrap()
     };
-    let mut node = Node::new(free_port(), &[], "")
-        .with_variable("NOTIFY_SOCKET", path.to_str().unwrap())
-        .with_variable("WATCHDOG_USEC", "50000");
+    let mut node = Node::new(reserve_loopback_port(), &[], "")
+        .with_env_var("NOTIFY_SOCKET", path.to_str().unwrap())
+        .with_env_var("WATCHDOG_USEC", "50000");
     node.run();
     assert_eq!(next().trim(), "READY=1");
     let mut alive = 0;
@@ -148,7 +148,8 @@ fn service_manager_receives_notifications() {
 #[test]
 fn control_socket_is_restricted_to_its_owner() {
     for umask in ["000", "022", "277"] {
-        let mut node = Node::new(free_port(), &[], "").wrapped_in(&["sh", "-c", "umask $0; exec \"$@\"", umask]);
+        let mut node =
+            Node::new(reserve_loopback_port(), &[], "").wrapped_in(&["sh", "-c", "umask $0; exec \"$@\"", umask]);
         node.run();
         let mode = std::fs::metadata(node.dir().join("state/control.sock")).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600, "umask {umask}");
@@ -157,16 +158,16 @@ fn control_socket_is_restricted_to_its_owner() {
 }
 
 /// Returns the error message and exit code of a node that cannot start.
-fn refused(node: &Node) -> (String, Option<i32>) {
+fn startup_error_and_exit_code(node: &Node) -> (String, Option<i32>) {
     let output = node.command(&["run"]).output().unwrap();
     (String::from_utf8(output.stderr).unwrap(), output.status.code())
 }
 
 #[test]
 fn startup_failure_reports_cause_and_remedy() {
-    let fresh = || Node::new(free_port(), &[], "");
+    let fresh = || Node::new(reserve_loopback_port(), &[], "");
     let expect = |node: &Node, words: &[&str], code| {
-        let (text, ended) = refused(node);
+        let (text, ended) = startup_error_and_exit_code(node);
         assert!(ended == Some(code) && words.iter().all(|word| text.contains(word)), "{words:?} {ended:?}: {text}");
     };
 
@@ -188,15 +189,15 @@ fn startup_failure_reports_cause_and_remedy() {
     let node = fresh();
     let cache = node.dir().join("cache");
     let namespace = Namespace::new();
-    namespace.mount_memory(&cache, "ro");
-    expect(&node.inside(namespace), &["/cache", "read-only", "`cache_dir`"], 1);
+    namespace.mount_tmpfs(&cache, "ro");
+    expect(&node.in_mount_namespace(namespace), &["/cache", "read-only", "`cache_dir`"], 1);
 
     let node = fresh();
     let taken = std::net::TcpListener::bind(node.address()).unwrap();
     expect(&node, &[&node.address(), "another imirror or apt-cacher-ng", "`listen` or IMIRROR_LISTEN"], 1);
     drop(taken);
 
-    let node = fresh().with_variable("IMIRROR_SOCKET", "/proc/nowhere/control.sock");
+    let node = fresh().with_env_var("IMIRROR_SOCKET", "/proc/nowhere/control.sock");
     expect(&node, &["/proc/nowhere", "--socket or IMIRROR_SOCKET"], 1);
 
     let node = fresh();
@@ -209,8 +210,10 @@ fn startup_failure_reports_cause_and_remedy() {
         std::fs::write(&config, text.replace("cache_size = \"1GiB\"", wrong)).unwrap();
         expect(&node, &[words], 2);
     }
-    let without =
-        Command::new(imirror_tests::node::program()).args(["run", "--config", "/nowhere.toml"]).output().unwrap();
+    let without = Command::new(imirror_tests::node::imirror_binary())
+        .args(["run", "--config", "/nowhere.toml"])
+        .output()
+        .unwrap();
     assert_eq!(without.status.code(), Some(2), "{without:?}");
 }
 
@@ -242,7 +245,7 @@ fn failed_node_is_reported_missing_and_a_stopped_node_as_stopped() {
 #[test]
 fn doctor_gives_advice_for_an_unresponsive_server_but_not_a_mistyped_one() {
     // Nothing listens on this port.
-    let silent = free_port().to_string();
+    let silent = reserve_loopback_port().to_string();
     let node = Node::start(&[&silent], "");
     // A mistyped host name is not reported as a problem of the site.
     assert_eq!(node.get("http://mirrror.invalid/p_1.deb").status, 504);
@@ -264,7 +267,7 @@ fn client_list_shows_the_setting_that_permits_a_refused_client() {
     let origin = Origin::start();
     let mut node = Node::start(&[origin.address()], "");
     assert!(output_of(&node, &["clients"]).contains("No clients have used this node yet"));
-    origin.put("/p_1.deb", Page::new(content(1, 2048)));
+    origin.put("/p_1.deb", Page::new(pseudo_random_bytes(1, 2048)));
     (0..2).for_each(|_| assert_eq!(node.get(&origin.url("/p_1.deb")).status, 200));
     node.wait_for(|| output_of(&node, &["clients"]).contains("2         4.0 KiB   2.0 KiB  lab1"));
     node.wait_for(|| output_of(&node, &["clients"]).contains("127.0.0.1  localhost"));
@@ -286,7 +289,7 @@ fn why_reports_location_source_and_errors_of_a_file() {
     let origin = Origin::start();
     let nodes = start_site(2, &origin);
     let url = origin.url("/pool/vlc_3.0.21-1_amd64.deb");
-    origin.put("/pool/vlc_3.0.21-1_amd64.deb", Page::new(content(1, 3000)));
+    origin.put("/pool/vlc_3.0.21-1_amd64.deb", Page::new(pseudo_random_bytes(1, 3000)));
     (0..2).for_each(|_| assert_eq!(nodes[0].get(&url).status, 200));
     for name in ["vlc", "vlc:amd64", "vlc_3.0.21-1_amd64.deb", &url, url.trim_start_matches("http://")] {
         let why = output_of(&nodes[0], &["why", name]);
@@ -297,7 +300,7 @@ fn why_reports_location_source_and_errors_of_a_file() {
             assert!(why.contains(part), "{part}: {why}");
         }
     }
-    // The second node would get the file from the first.
+    // Wait until `imirror lookup` on the second node reports that the file would come from the first node.
     nodes[1].wait_for(|| output_of(&nodes[1], &["lookup", &url]).contains("next time get it from lab1"));
     assert!(
         output_of(&nodes[1], &["why", &url]).contains("other nodes   lab1"),
@@ -314,7 +317,7 @@ fn why_reports_location_source_and_errors_of_a_file() {
     let why = output_of(&nodes[0], &["why", "none"]);
     assert!(why.contains("not found upstream (status 404)") && !why.contains("came from"), "{why}");
     // A private response passes through and is not stored.
-    origin.put("/pool/private_1_all.deb", Page::new(content(2, 500)).with_header("Cache-Control: private"));
+    origin.put("/pool/private_1_all.deb", Page::new(pseudo_random_bytes(2, 500)).with_header("Cache-Control: private"));
     assert_eq!(nodes[0].get(&origin.url("/pool/private_1_all.deb")).status, 200);
     let why = output_of(&nodes[0], &["why", "private"]);
     assert!(why.contains("not cached") && why.contains("\n  log  "), "{why}");
@@ -335,13 +338,13 @@ fn why_reports_location_source_and_errors_of_a_file() {
 #[test]
 fn manually_started_node_joins_after_a_restart() {
     let [first, mut second] = ["lab1", "lab2"].map(|name| {
-        let mut node = Node::new(free_port(), &[], "").with_variable("IMIRROR_NAME", name);
+        let mut node = Node::new(reserve_loopback_port(), &[], "").with_env_var("IMIRROR_NAME", name);
         node.run();
         node
     });
     let shown: serde_json::Value = serde_json::from_str(&output_of(&first, &["site", "show", "--json"])).unwrap();
     let token = shown["token"].as_str().unwrap();
-    // Repeating the command has the same result.
+    // Running the join command a second time has the same result.
     for _ in 0..2 {
         let told = output_of(&second, &["join", token]);
         assert!(told.contains("when the node restarts: stop it with Ctrl-C and start it again"), "{told}");

@@ -4,23 +4,23 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
-use imirror_tests::content;
 use imirror_tests::local_proxy::LocalProxy;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
+use imirror_tests::pseudo_random_bytes;
 use tempfile::TempDir;
 
 use crate::clients::{find_files, run_command};
 use crate::indexes::start_origin_and_node;
 
 /// An origin, a node and a scratch directory.
-struct Fixture {
+struct OstreeFixture {
     origin: Origin,
     node: Node,
     dir: TempDir,
 }
 
-impl Fixture {
+impl OstreeFixture {
     fn new() -> Self {
         let (origin, dir) = (Origin::start(), TempDir::new().unwrap());
         let node = Node::start(&[origin.address()], "");
@@ -32,7 +32,7 @@ impl Fixture {
     }
 
     /// Returns the node's base URL for files on the origin.
-    fn at_node(&self) -> String {
+    fn base_url_at_node(&self) -> String {
         format!("http://{}/{}/", self.node.address(), self.origin.address())
     }
 
@@ -44,22 +44,22 @@ impl Fixture {
         }
         std::fs::create_dir_all(&tree).unwrap();
         for (name, seed, len) in [("small", 1, 5000), ("changes", version, 20_000), ("large", version, 900_000)] {
-            std::fs::write(tree.join(name), content(seed, len)).unwrap();
+            std::fs::write(tree.join(name), pseudo_random_bytes(seed, len)).unwrap();
         }
         run_command(
             Command::new("ostree").args(["commit", "--branch=test", "-s", "x"]).arg(repo_option(&repo)).arg(&tree),
         );
         run_command(Command::new("ostree").args(["summary", "-u"]).arg(repo_option(&repo)));
-        self.origin.put_tree(&repo);
+        self.origin.serve_directory(&repo);
     }
 
     /// Creates a client repository that tries the node first and then the origin.
-    fn client(&self, name: &str) -> PathBuf {
-        self.client_of(name, &self.at_node())
+    fn create_client_repo(&self, name: &str) -> PathBuf {
+        self.create_client_repo_with_mirror(name, &self.base_url_at_node())
     }
 
     /// Creates a client repository that tries `mirror` first and then the origin.
-    fn client_of(&self, name: &str, mirror: &str) -> PathBuf {
+    fn create_client_repo_with_mirror(&self, name: &str, mirror: &str) -> PathBuf {
         let repo = self.path(name);
         run_command(Command::new("ostree").args(["init", "--mode=bare-user"]).arg(repo_option(&repo)));
         let list = self.path("mirrors");
@@ -86,39 +86,39 @@ fn repo_option(repo: &Path) -> String {
     format!("--repo={}", repo.display())
 }
 
-fn pull(repo: &Path) -> Output {
+fn ostree_pull(repo: &Path) -> Output {
     Command::new("ostree").arg("pull").arg(repo_option(repo)).arg("lab:test").output().expect("ostree is installed")
 }
 
 #[test]
 fn ostree_objects_are_downloaded_once_for_all_clients() {
-    let world = Fixture::new();
+    let world = OstreeFixture::new();
     for version in 1..=2 {
         world.commit(version);
         for client in ["one", "other"] {
-            let repo = if version == 1 { world.client(client) } else { world.path(client) };
-            let pulled = pull(&repo);
+            let repo = if version == 1 { world.create_client_repo(client) } else { world.path(client) };
+            let pulled = ostree_pull(&repo);
             assert!(pulled.status.success(), "{pulled:?}\n{}", world.node.log());
         }
     }
     for (path, bytes) in [world.files(".filez"), world.files(".commit"), world.files(".dirtree")].concat() {
-        let sent = world.origin.sent(&path);
+        let sent = world.origin.body_bytes_sent(&path);
         assert!(sent <= bytes.len(), "{path}: {sent} bytes for {}", bytes.len());
     }
-    assert!(!world.node.objects().is_empty());
+    assert!(!world.node.cached_object_paths().is_empty());
 }
 
 #[test]
 fn objects_and_deltas_come_through_the_local_proxy_once() {
     let (origin, node, dir) = start_origin_and_node();
-    let mut world = Fixture { origin, node, dir };
+    let mut world = OstreeFixture { origin, node, dir };
     let proxy = LocalProxy::start(&world.node, &world.path("ca.pem"));
     let mirror = format!("http://{}/HTTPS///{}", proxy.address(), world.origin.address());
     let pull_into = |repo: &Path| {
-        let pulled = pull(repo);
+        let pulled = ostree_pull(repo);
         assert!(pulled.status.success(), "{pulled:?}\n{}", proxy.log());
     };
-    let clients = ["one", "other", "late"].map(|name| world.client_of(name, &mirror));
+    let clients = ["one", "other", "late"].map(|name| world.create_client_repo_with_mirror(name, &mirror));
     world.commit(1);
     clients[..2].iter().for_each(|repo| pull_into(repo));
     let objects = world.files(".filez");
@@ -127,12 +127,12 @@ fn objects_and_deltas_come_through_the_local_proxy_once() {
     let server = world.path("server");
     run_command(Command::new("ostree").args(["static-delta", "generate", "test"]).arg(repo_option(&server)));
     run_command(Command::new("ostree").args(["summary", "-u"]).arg(repo_option(&server)));
-    world.origin.put_tree(&server);
+    world.origin.serve_directory(&server);
     clients[..2].iter().for_each(|repo| pull_into(repo));
     let parts: Vec<_> = world.files("0").into_iter().filter(|(path, _)| path.ends_with("/0")).collect();
     assert_eq!(parts.len(), 1);
     for (path, bytes) in [objects, parts].concat() {
-        assert_eq!(world.origin.sent(&path), bytes.len(), "{path}: {}", proxy.log());
+        assert_eq!(world.origin.body_bytes_sent(&path), bytes.len(), "{path}: {}", proxy.log());
     }
     world.node.stop();
     pull_into(&clients[2]);
@@ -140,7 +140,7 @@ fn objects_and_deltas_come_through_the_local_proxy_once() {
 
 #[test]
 fn a_damaged_or_repacked_object_is_not_kept() {
-    let world = Fixture::new();
+    let world = OstreeFixture::new();
     world.commit(1);
     let (path, right) = world.files(".filez").into_iter().max_by_key(|(_, bytes)| bytes.len()).unwrap();
     let get = || world.node.request("GET", &format!("/{}{path}", world.origin.address()), "x", &[]);
@@ -151,7 +151,7 @@ fn a_damaged_or_repacked_object_is_not_kept() {
         world.origin.put(&path, Page::new(wrong));
         let got = get();
         assert!(got.status != 200 || !got.complete, "{} bytes", got.body.len());
-        assert!(world.node.objects().is_empty());
+        assert!(world.node.cached_object_paths().is_empty());
     }
     world.origin.put(&path, Page::new(right.clone()));
     assert!(get().body == right && get().body == right);
@@ -159,7 +159,7 @@ fn a_damaged_or_repacked_object_is_not_kept() {
 
 #[test]
 fn libostree_fails_over_at_once_when_upstream_is_down() {
-    let world = Fixture::new();
+    let world = OstreeFixture::new();
     world.commit(1);
     world.origin.set_down(true);
     let agent = ["User-Agent: libostree/2022.7 flatpak/1.14"];
@@ -174,11 +174,11 @@ fn libostree_fails_over_at_once_when_upstream_is_down() {
 
 #[test]
 fn flatpak_installs_from_the_node() {
-    let world = Fixture::new();
+    let world = OstreeFixture::new();
     let (repo, build) = (world.path("server"), world.path("build"));
     std::fs::create_dir_all(build.join("usr/share")).unwrap();
     std::fs::create_dir_all(build.join("files")).unwrap();
-    std::fs::write(build.join("usr/share/large"), content(1, 900_000)).unwrap();
+    std::fs::write(build.join("usr/share/large"), pseudo_random_bytes(1, 900_000)).unwrap();
     std::fs::write(build.join("metadata"), "[Runtime]\nname=org.example.Platform\n").unwrap();
     let flatpak = |arguments: &[&str], user: &str| {
         let mut command = Command::new("flatpak");
@@ -189,18 +189,18 @@ fn flatpak_installs_from_the_node() {
     let (repo_path, build_path) = (repo.to_str().unwrap(), build.to_str().unwrap());
     flatpak(&["build-export", "--disable-sandbox", "--runtime", repo_path, build_path, "stable"], "none");
     flatpak(&["build-update-repo", repo_path], "none");
-    world.origin.put_tree(&repo);
+    world.origin.serve_directory(&repo);
     for user in ["one", "other"] {
         let url = world.origin.url("/");
         flatpak(&["--user", "remote-add", "--no-gpg-verify", "lab", &format!("file://{repo_path}")], user);
         let config = world.path(user).join("repo/config");
         let text = std::fs::read_to_string(&config).unwrap();
-        let ours = format!("url={url}\ncontenturl={}\n", world.at_node());
+        let ours = format!("url={url}\ncontenturl={}\n", world.base_url_at_node());
         let text = text.replace(&format!("url=file://{repo_path}\n"), &ours);
         assert!(text.contains("contenturl"), "{text}");
         std::fs::write(&config, text).unwrap();
         flatpak(&["--user", "install", "-y", "--noninteractive", "lab", "org.example.Platform//stable"], user);
     }
     let (path, bytes) = world.files(".filez").into_iter().max_by_key(|(_, bytes)| bytes.len()).unwrap();
-    assert_eq!(world.origin.sent(&path), bytes.len(), "two users, one download");
+    assert_eq!(world.origin.body_bytes_sent(&path), bytes.len(), "two users, one download");
 }

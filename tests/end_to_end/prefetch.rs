@@ -3,13 +3,13 @@
 
 use std::process::Command;
 
-use imirror_tests::node::{Node, free_port};
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
-use imirror_tests::{content, sha256};
+use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use tempfile::TempDir;
 
 use super::clients::{apt_install, apt_update, dnf_install, package_downloaded_by_dnf, run_command};
-use super::site::site_with;
+use super::site::start_site_with_config;
 
 const PACKAGES_PATH: &str = "/d/dists/stable/main/binary-amd64/Packages";
 const RELEASE_PATH: &str = "/d/dists/stable/InRelease";
@@ -25,7 +25,7 @@ struct Package {
 
 fn package(name: &'static str, version: u8, depends: &'static str, bytes: usize) -> Package {
     let seed = name.bytes().map(u64::from).sum::<u64>() * 256 + u64::from(version);
-    Package { name, version, depends, body: content(seed, bytes) }
+    Package { name, version, depends, body: pseudo_random_bytes(seed, bytes) }
 }
 
 fn pool_path(name: &str, version: u8) -> String {
@@ -33,18 +33,18 @@ fn pool_path(name: &str, version: u8) -> String {
 }
 
 /// Publishes a repository of `packages`, dated `day` November 2025.
-fn publish(origin: &Origin, day: u8, packages: &[Package]) {
+fn publish_repository(origin: &Origin, day: u8, packages: &[Package]) {
     let paragraph = |Package { name, version, depends, body }: &Package| {
-        let (path, size, sha) = (&pool_path(name, *version)[3..], body.len(), sha256(body));
+        let (path, size, sha) = (&pool_path(name, *version)[3..], body.len(), sha256_hex(body));
         format!(
             "Package: {name}\nVersion: {version}\nArchitecture: amd64\nDepends: {depends}\nFilename: {path}\nSize: {size}\nSHA256: {sha}\n\n"
         )
     };
     let list: String = packages.iter().map(paragraph).collect();
     let date = format!("{}, {day:02} Nov 2025 10:11:12", ["Sat", "Sun", "Mon", "Tue", "Wed"][usize::from(day - 1)]);
-    let (sha, len) = (sha256(list.as_bytes()), list.len());
+    let (sha, len) = (sha256_hex(list.as_bytes()), list.len());
     let release = format!("Suite: stable\nDate: {date} UTC\nSHA256:\n {sha} {len} main/binary-amd64/Packages\n");
-    let page = |body: Vec<u8>| Page::new(body).modified(&format!("{date} GMT"));
+    let page = |body: Vec<u8>| Page::new(body).with_last_modified(&format!("{date} GMT"));
     for Package { name, version, body, .. } in packages {
         origin.put(&pool_path(name, *version), page(body.clone()));
     }
@@ -74,7 +74,7 @@ fn wait_for_prefetcher(node: &Node, packages: u64) {
     });
 }
 
-fn prefetch(node: &Node, arguments: &[&str]) -> (i32, String) {
+fn run_prefetch_command(node: &Node, arguments: &[&str]) -> (i32, String) {
     let output = node.command(&[&["prefetch"], arguments].concat()).output().unwrap();
     (
         output.status.code().unwrap(),
@@ -85,7 +85,7 @@ fn prefetch(node: &Node, arguments: &[&str]) -> (i32, String) {
 #[test]
 fn update_of_a_popular_package_is_prefetched() {
     let origin = Origin::start();
-    publish(&origin, 1, &[package("vlc", 1, "", 300_000), package("rare", 1, "", 10_000)]);
+    publish_repository(&origin, 1, &[package("vlc", 1, "", 300_000), package("rare", 1, "", 10_000)]);
     let node = Node::start(&[origin.address()], PREFETCHER_CONFIG);
     fetch_metadata(&node, &origin);
     for _ in 0..3 {
@@ -93,42 +93,42 @@ fn update_of_a_popular_package_is_prefetched() {
     }
     get(&node, &origin, "rare", 1);
     let new = [package("vlc", 2, "", 300_000), package("rare", 2, "", 10_000), package("other", 1, "", 10)];
-    publish(&origin, 2, &new);
+    publish_repository(&origin, 2, &new);
     wait_for_prefetcher(&node, 1);
     origin.set_down(true);
     fetch_metadata(&node, &origin);
     assert_eq!(get(&node, &origin, "vlc", 2), new[0].body);
-    assert_eq!((origin.sent("vlc_2_amd64.deb"), origin.sent("rare_2_amd64.deb")), (300_000, 0));
+    assert_eq!((origin.body_bytes_sent("vlc_2_amd64.deb"), origin.body_bytes_sent("rare_2_amd64.deb")), (300_000, 0));
     let popular = &node.status()["popular"][0];
     assert_eq!((popular["name"].as_str(), popular["copies"].as_u64()), (Some("vlc:amd64"), Some(1)));
-    let (code, list) = prefetch(&node, &["list"]);
+    let (code, list) = run_prefetch_command(&node, &["list"]);
     assert!(code == 0 && list.starts_with("present   popular  vlc:amd64  2"), "{list}");
 }
 
 #[test]
 fn new_node_reads_package_indexes_that_clients_already_have() {
     let origin = Origin::start();
-    publish(&origin, 1, &[package("vlc", 1, "", 1000)]);
+    publish_repository(&origin, 1, &[package("vlc", 1, "", 1000)]);
     let node = Node::start(&[origin.address()], &format!("{PREFETCHER_CONFIG}prepopulate = [\"vlc\"]\n"));
     assert_eq!(node.get_with(&origin.url(RELEASE_PATH), &["Cache-Control: max-age=0"]).status, 200);
     wait_for_prefetcher(&node, 1);
-    assert_eq!(origin.sent("vlc_1_amd64.deb"), 1000);
+    assert_eq!(origin.body_bytes_sent("vlc_1_amd64.deb"), 1000);
 }
 
 #[test]
 fn popularity_survives_a_restart() {
     let origin = Origin::start();
-    publish(&origin, 1, &[package("vlc", 1, "", 1000)]);
+    publish_repository(&origin, 1, &[package("vlc", 1, "", 1000)]);
     let mut node = Node::start(&[origin.address()], PREFETCHER_CONFIG);
     fetch_metadata(&node, &origin);
     for _ in 0..3 {
         get(&node, &origin, "vlc", 1);
     }
     node.stop();
-    publish(&origin, 2, &[package("vlc", 2, "", 2000)]);
+    publish_repository(&origin, 2, &[package("vlc", 2, "", 2000)]);
     node.run();
     wait_for_prefetcher(&node, 1);
-    assert_eq!(origin.sent("vlc_2_amd64.deb"), 2000);
+    assert_eq!(origin.body_bytes_sent("vlc_2_amd64.deb"), 2000);
 }
 
 #[test]
@@ -136,8 +136,8 @@ fn three_nodes_prefetch_each_package_once() {
     let origin = Origin::start();
     let names = ["a", "b", "c", "d", "e", "f"];
     let all = |version| names.map(|name| package(name, version, "", 50_000));
-    publish(&origin, 1, &all(1));
-    let site = site_with(3, &origin, PREFETCHER_CONFIG);
+    publish_repository(&origin, 1, &all(1));
+    let site = start_site_with_config(3, &origin, PREFETCHER_CONFIG);
     for node in &site {
         fetch_metadata(node, &origin);
         for name in names {
@@ -145,14 +145,14 @@ fn three_nodes_prefetch_each_package_once() {
             get(node, &origin, name, 1);
         }
     }
-    publish(&origin, 2, &all(2));
+    publish_repository(&origin, 2, &all(2));
     site.iter().for_each(|node| wait_for_prefetcher(node, 6));
     for (node, name) in site.iter().zip(names) {
         fetch_metadata(node, &origin);
         assert_eq!(get(node, &origin, name, 2), package(name, 2, "", 50_000).body);
     }
     for name in names {
-        assert_eq!(origin.sent(&format!("{name}_2_amd64.deb")), 50_000, "{name}");
+        assert_eq!(origin.body_bytes_sent(&format!("{name}_2_amd64.deb")), 50_000, "{name}");
     }
 }
 
@@ -187,14 +187,14 @@ fn listed_package_installs_with_its_dependencies_while_upstream_is_down() {
         mv Release dists/stable/Release";
     run_command(Command::new("sh").args(["-c", lists]).current_dir(&root));
     let origin = Origin::start();
-    origin.put_tree(&root);
+    origin.serve_directory(&root);
     let node =
         Node::start(&[origin.address()], &format!("{PREFETCHER_CONFIG}prepopulate = [\"im-vlc\", \"nothing\"]\n"));
     let (base, proxy) = (format!("http://{}", origin.address()), format!("http://{}", node.address()));
     apt_update(&base, &proxy, &tree.path().join("first client"));
     wait_for_prefetcher(&node, 5);
     assert_eq!(node.status()["helper"]["missing"].as_array().unwrap().len(), 1);
-    assert_eq!(origin.sent("im-unrelated_1.0_amd64.deb"), 0);
+    assert_eq!(origin.body_bytes_sent("im-unrelated_1.0_amd64.deb"), 0);
 
     origin.set_down(true);
     let client = tree.path().join("second client");
@@ -209,18 +209,18 @@ fn listed_package_installs_with_its_dependencies_while_upstream_is_down() {
 fn listed_package_is_prefetched_before_the_first_client() {
     let origin = Origin::start();
     let packages = [package("vlc", 1, "codec", 300_000), package("codec", 1, "", 1000), package("other", 1, "", 1000)];
-    publish(&origin, 1, &packages);
-    let image = content(7, 2_000_000);
-    let treeinfo = format!("[checksums]\nimages/install.img = sha256:{}\n", sha256(&image));
+    publish_repository(&origin, 1, &packages);
+    let image = pseudo_random_bytes(7, 2_000_000);
+    let treeinfo = format!("[checksums]\nimages/install.img = sha256:{}\n", sha256_hex(&image));
     origin.put("/d/.treeinfo", Page::new(treeinfo.into_bytes()));
     origin.put("/d/images/install.img", Page::new(image.clone()));
     let listed = "prepopulate = [\"vlc\", \"install.img\"]";
     let settings = format!("{PREFETCHER_CONFIG}{listed}\n[repos.lab]\nupstreams = [\"{}\"]\n", origin.url("/d"));
-    let node = Node::new(free_port(), &[origin.address()], &settings);
-    let mut node = node.with_variable("IMIRROR_CACHE_SIZE", "10GiB");
+    let node = Node::new(reserve_loopback_port(), &[origin.address()], &settings);
+    let mut node = node.with_env_var("IMIRROR_CACHE_SIZE", "10GiB");
     node.run();
     wait_for_prefetcher(&node, 3);
-    assert_eq!((origin.sent("other_1_amd64.deb"), origin.sent("install.img")), (0, image.len()));
+    assert_eq!((origin.body_bytes_sent("other_1_amd64.deb"), origin.body_bytes_sent("install.img")), (0, image.len()));
     origin.set_down(true);
     fetch_metadata(&node, &origin);
     assert_eq!(get(&node, &origin, "vlc", 1), packages[0].body);
@@ -231,9 +231,14 @@ fn listed_package_is_prefetched_before_the_first_client() {
 
 /// Publishes a repository of each family under one mirror root. Returns the path and content of each repository's only
 /// package.
-fn publish_everything(origin: &Origin) -> [(String, Vec<u8>); 4] {
+fn publish_repository_of_each_family(origin: &Origin) -> [(String, Vec<u8>); 4] {
     let tree = TempDir::new().unwrap();
-    let (deb, rpm, arch, apk) = (content(1, 1000), content(2, 2000), content(3, 3000), content(4, 4000));
+    let (deb, rpm, arch, apk) = (
+        pseudo_random_bytes(1, 1000),
+        pseudo_random_bytes(2, 2000),
+        pseudo_random_bytes(3, 3000),
+        pseudo_random_bytes(4, 4000),
+    );
     let put = |path: &str, body: Vec<u8>| origin.put(path, Page::new(body));
     let archive = |files: &[(&str, String)], name: &str| {
         for (path, text) in files {
@@ -249,9 +254,9 @@ fn publish_everything(origin: &Origin) -> [(String, Vec<u8>); 4] {
 
     let list = format!(
         "Package: im-deb\nVersion: 1\nArchitecture: amd64\nFilename: pool/im-deb_1_amd64.deb\nSize: 1000\nSHA256: {}\n",
-        sha256(&deb)
+        sha256_hex(&deb)
     );
-    let sum = sha256(list.as_bytes());
+    let sum = sha256_hex(list.as_bytes());
     let release = format!("Suite: stable\nSHA256:\n {sum} {} main/binary-amd64/Packages\n", list.len());
     put("/debian/dists/stable/InRelease", release.into_bytes());
     put("/debian/dists/stable/main/binary-amd64/Packages", list.into_bytes());
@@ -260,11 +265,11 @@ fn publish_everything(origin: &Origin) -> [(String, Vec<u8>); 4] {
     let list = format!(
         "<metadata packages=\"1\"><package type=\"rpm\"><name>im-rpm</name><arch>x86_64</arch><version epoch=\"0\" ver=\"1\" rel=\"1\"/>\
          <checksum type=\"sha256\">{}</checksum><size package=\"2000\"/><location href=\"Packages/im-rpm-1-1.x86_64.rpm\"/></package></metadata>",
-        sha256(&rpm)
+        sha256_hex(&rpm)
     );
     let repomd = format!(
         "<repomd><data type=\"primary\"><checksum type=\"sha256\">{}</checksum><location href=\"repodata/primary.xml\"/><size>{}</size></data></repomd>",
-        sha256(list.as_bytes()),
+        sha256_hex(list.as_bytes()),
         list.len()
     );
     put(&format!("{fedora}/repodata/repomd.xml"), repomd.into_bytes());
@@ -272,7 +277,7 @@ fn publish_everything(origin: &Origin) -> [(String, Vec<u8>); 4] {
 
     let desc = format!(
         "%FILENAME%\nim-arch-1-1-x86_64.pkg.tar.zst\n\n%NAME%\nim-arch\n\n%VERSION%\n1-1\n\n%CSIZE%\n3000\n\n%SHA256SUM%\n{}\n\n%ARCH%\nx86_64\n",
-        sha256(&arch)
+        sha256_hex(&arch)
     );
     put("/archlinux/core/os/x86_64/core.db", archive(&[("im-arch-1-1/desc", desc)], "core"));
     let index = "P:im-apk\nV:1-r0\nA:x86_64\nS:4000\n\n".to_owned();
@@ -293,7 +298,7 @@ fn publish_everything(origin: &Origin) -> [(String, Vec<u8>); 4] {
 fn listed_package_is_found_under_the_mirror_root_for_every_family() {
     for shows_dirs in [false, true] {
         let origin = Origin::start();
-        let packages = publish_everything(&origin);
+        let packages = publish_repository_of_each_family(&origin);
         if shows_dirs {
             let page = "<html><a href=\"../\">..</a><a href=\"9/\">9/</a><a href=\"44/\">44/</a><a href=\"test/\">test/</a></html>";
             origin.put("/fedora/linux/releases/", Page::new(page.into()));
@@ -316,7 +321,7 @@ fn listed_package_is_found_under_the_mirror_root_for_every_family() {
 fn prefetcher_waits_for_its_window_and_yields_to_clients() {
     let origin = Origin::start();
     let size = 3_000_000;
-    publish(&origin, 1, &[package("vlc", 1, "", size)]);
+    publish_repository(&origin, 1, &[package("vlc", 1, "", size)]);
     // The prefetch window starts in two hours, in the node's local time.
     let begin = run_command(Command::new("date").args(["-d", "+2 hours", "+%H:%M"]));
     let end = run_command(Command::new("date").args(["-d", "+3 hours", "+%H:%M"]));
@@ -326,9 +331,9 @@ fn prefetcher_waits_for_its_window_and_yields_to_clients() {
     fetch_metadata(&node, &origin);
     // The prefetcher reports "waiting" even without work, so also wait until it has read the package index.
     let has_read = || node.status()["repos"].to_string().contains("\"lists\":1");
-    node.wait_for(|| has_read() && prefetch(&node, &["status"]).1.starts_with("waiting "));
+    node.wait_for(|| has_read() && run_prefetch_command(&node, &["status"]).1.starts_with("waiting "));
     let helper = node.status()["helper"].clone();
-    assert_eq!((helper["present"].as_u64(), origin.sent("vlc_1_amd64.deb")), (Some(0), 0));
+    assert_eq!((helper["present"].as_u64(), origin.body_bytes_sent("vlc_1_amd64.deb")), (Some(0), 0));
 
     // Start a manual run. At the configured rate limit, it would take most of an hour.
     let mut run = node.command(&["prefetch", "run"]).spawn().unwrap();
@@ -337,7 +342,7 @@ fn prefetcher_waits_for_its_window_and_yields_to_clients() {
     // The rate limit is lifted when a client requests the same file.
     assert_eq!(get(&node, &origin, "vlc", 1).len(), size);
     assert!(run.wait().unwrap().success());
-    assert_eq!(origin.sent("vlc_1_amd64.deb"), size);
+    assert_eq!(origin.body_bytes_sent("vlc_1_amd64.deb"), size);
     wait_for_prefetcher(&node, 1);
 }
 
@@ -345,13 +350,13 @@ fn prefetcher_waits_for_its_window_and_yields_to_clients() {
 fn prefetcher_resumes_after_a_restart() {
     let origin = Origin::start();
     let size = 4_000_000;
-    publish(&origin, 1, &[package("vlc", 1, "", size)]);
+    publish_repository(&origin, 1, &[package("vlc", 1, "", size)]);
     let slow = PREFETCHER_CONFIG.replace("rate_limit = \"0\"", "rate_limit = \"1KiB/s\"") + "prepopulate = [\"vlc\"]\n";
     let mut node = Node::start(&[origin.address()], &slow);
     fetch_metadata(&node, &origin);
     node.wait_for(|| node.status()["helper"]["current"]["bytes"].as_u64().is_some_and(|bytes| bytes > 0));
     node.stop();
-    let mut again = node.with_variable("IMIRROR_HELPER_RATE_LIMIT", "0");
+    let mut again = node.with_env_var("IMIRROR_HELPER_RATE_LIMIT", "0");
     again.run();
     wait_for_prefetcher(&again, 1);
     let seen = origin.requests(&pool_path("vlc", 1));
@@ -364,7 +369,7 @@ fn disabled_prefetcher_runs_only_on_request() {
     let asked = |origin: &Origin| [RELEASE_PATH, PACKAGES_PATH].map(|path| origin.requests(path).len());
     let [(origin, node, by_clients), (_other_origin, switched_on, _)] = [false, true].map(|enabled| {
         let origin = Origin::start();
-        publish(&origin, 1, &[package("vlc", 1, "", 1000)]);
+        publish_repository(&origin, 1, &[package("vlc", 1, "", 1000)]);
         let settings = PREFETCHER_CONFIG.replace("true", &enabled.to_string());
         let node = Node::start(&[origin.address()], &format!("{settings}prepopulate = [\"mc\"]\n"));
         fetch_metadata(&node, &origin);
@@ -372,23 +377,24 @@ fn disabled_prefetcher_runs_only_on_request() {
             get(&node, &origin, "vlc", 1);
         }
         let by_clients = asked(&origin);
-        publish(&origin, 2, &[package("vlc", 2, "", 2000), package("mc", 1, "", 3000)]);
+        publish_repository(&origin, 2, &[package("vlc", 2, "", 2000), package("mc", 1, "", 3000)]);
         (origin, node, by_clients)
     });
-    // Wait until a node with prefetching enabled has finished, which gives the other node enough time to misbehave.
+    // Wait until the node with prefetching enabled has finished. By then, the node with prefetching disabled would also
+    // have prefetched if it ignored its setting.
     wait_for_prefetcher(&switched_on, 2);
     assert_eq!(asked(&origin), by_clients);
-    assert_eq!((origin.sent("vlc_2_amd64.deb"), origin.sent("mc_1_amd64.deb")), (0, 0));
-    let status = prefetch(&node, &["status"]).1;
+    assert_eq!((origin.body_bytes_sent("vlc_2_amd64.deb"), origin.body_bytes_sent("mc_1_amd64.deb")), (0, 0));
+    let status = run_prefetch_command(&node, &["status"]).1;
     assert!(
         status.starts_with("off: 0 of 0 packages cached, 0 B of 0 B\n") && status.contains("enabled = true"),
         "{status}"
     );
 
-    let (code, text) = prefetch(&node, &["run"]);
+    let (code, text) = run_prefetch_command(&node, &["run"]);
     assert!(code == 0 && text.contains("off: 2 of 2 packages cached, 4.9 KiB of 4.9 KiB\n"), "{text}");
-    assert_eq!((origin.sent("vlc_2_amd64.deb"), origin.sent("mc_1_amd64.deb")), (2000, 3000));
-    let (code, list) = prefetch(&node, &["list", "--json"]);
+    assert_eq!((origin.body_bytes_sent("vlc_2_amd64.deb"), origin.body_bytes_sent("mc_1_amd64.deb")), (2000, 3000));
+    let (code, list) = run_prefetch_command(&node, &["list", "--json"]);
     let list: serde_json::Value = serde_json::from_str(&list).unwrap();
     assert_eq!((code, &list[0]["why"], &list[1]["why"]), (0, &"popular".into(), &"listed".into()));
 }
@@ -397,23 +403,23 @@ fn disabled_prefetcher_runs_only_on_request() {
 fn client_cache_is_imported_after_verification() {
     let origin = Origin::start();
     let packages = [package("vlc", 1, "", 200_000), package("mc", 1, "", 1000), package("bad", 1, "", 500)];
-    publish(&origin, 1, &packages);
+    publish_repository(&origin, 1, &packages);
     let node = Node::start(&[origin.address()], "");
     let directory = TempDir::new().unwrap();
     let put = |path: &str, bytes: &[u8]| std::fs::write(directory.path().join(path), bytes).unwrap();
     std::fs::create_dir(directory.path().join("partial")).unwrap();
     put("vlc_1_amd64.deb", &packages[0].body);
     put("partial/mc_1_amd64.deb", &packages[1].body);
-    put("bad_1_amd64.deb", &content(99, 500));
+    put("bad_1_amd64.deb", &pseudo_random_bytes(99, 500));
     put("foreign_1_amd64.deb", b"what is this?");
     put("lock", b"");
     let dir = directory.path().to_str().unwrap();
-    let (code, text) = prefetch(&node, &["import", dir]);
+    let (code, text) = run_prefetch_command(&node, &["import", dir]);
     assert!(code == 0 && text.contains("5 files: 0 imported (0 B), 0 already cached, 5 not listed"), "{text}");
 
     fetch_metadata(&node, &origin);
     get(&node, &origin, "mc", 1);
-    let (code, text) = prefetch(&node, &["import", dir]);
+    let (code, text) = run_prefetch_command(&node, &["import", dir]);
     assert!(
         text.contains(
             "5 files: 1 imported (195.3 KiB), 1 already cached, 2 not listed in any known repository, 1 rejected"
@@ -422,9 +428,9 @@ fn client_cache_is_imported_after_verification() {
     );
     assert!(code == 4 && text.contains("bad_1_amd64.deb: the file does not match"), "{text}");
     assert_eq!(get(&node, &origin, "vlc", 1), packages[0].body);
-    assert_eq!(origin.sent("vlc_1_amd64.deb"), 0);
+    assert_eq!(origin.body_bytes_sent("vlc_1_amd64.deb"), 0);
     assert_eq!(get(&node, &origin, "bad", 1), packages[2].body);
-    let (code, text) = prefetch(&node, &["import", "/nonexistent/folder"]);
+    let (code, text) = run_prefetch_command(&node, &["import", "/nonexistent/folder"]);
     assert!(code == 1 && text.contains("cannot find /nonexistent/folder"), "{text}");
 }
 
@@ -433,18 +439,19 @@ fn superseded_packages_are_evicted_first() {
     let origin = Origin::start();
     let size = 4_000_000;
     let first = [package("hot", 1, "", size), package("cold", 1, "", size)];
-    publish(&origin, 1, &first);
-    let node = Node::new(free_port(), &[origin.address()], "");
-    let mut node = node.with_variable("IMIRROR_CACHE_SIZE", "11MiB");
+    publish_repository(&origin, 1, &first);
+    let node = Node::new(reserve_loopback_port(), &[origin.address()], "");
+    let mut node = node.with_env_var("IMIRROR_CACHE_SIZE", "11MiB");
     node.run();
     fetch_metadata(&node, &origin);
     for _ in 0..20 {
         get(&node, &origin, "hot", 1);
     }
     get(&node, &origin, "cold", 1);
-    // Publish new versions of the most popular package. An old generation is kept until three newer ones exist.
+    // Publish new versions of the most popular package. The node keeps an old metadata generation until three newer
+    // ones exist.
     for day in 2..=5 {
-        publish(&origin, day, &[package("hot", day, "", size), package("cold", 1, "", size)]);
+        publish_repository(&origin, day, &[package("hot", day, "", size), package("cold", 1, "", size)]);
         fetch_metadata(&node, &origin);
     }
     let said = |name: &str, version| {
@@ -490,14 +497,14 @@ fn dnf_installs_listed_packages_while_upstream_is_down() {
     let collect = "find RPMS -name '*.rpm' -exec mv {} repo/Packages/ \\; && createrepo_c --quiet repo";
     run_command(Command::new("sh").args(["-c", collect]).current_dir(tree.path()));
     let origin = Origin::start();
-    origin.put_tree(&tree.path().join("repo"));
+    origin.serve_directory(&tree.path().join("repo"));
     let node = Node::start(&[origin.address()], &format!("{PREFETCHER_CONFIG}prepopulate = [\"imirror-hello\"]\n"));
     let lines = format!("baseurl=http://{}/\nproxy=http://{}\n", origin.address(), node.address());
     // The first client downloads only the metadata.
     let mut look = dnf_install(&lines, &tree.path().join("first"));
     look.arg("--assumeno").output().unwrap();
     wait_for_prefetcher(&node, 3);
-    assert_eq!(origin.sent("im-other-1.0-1.noarch.rpm"), 0);
+    assert_eq!(origin.body_bytes_sent("im-other-1.0-1.noarch.rpm"), 0);
     origin.set_down(true);
     let client = tree.path().join("second");
     run_command(&mut dnf_install(&lines, &client));

@@ -3,15 +3,16 @@
 
 use std::ops::Range;
 
-use imirror_tests::content;
 use imirror_tests::http::Connection;
-use imirror_tests::node::{Node, free_port};
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::pseudo_random_bytes;
 
 use crate::site::start_site;
 
-/// The number of requests that the node starts at first: the current request and nine that it reads ahead.
-const INITIAL_WINDOW: usize = 10;
+/// The number of pipelined requests that the node starts at once on a new connection: the current request and the nine
+/// after it.
+const INITIAL_READ_AHEAD_WINDOW: usize = 10;
 
 fn start_origin_and_node() -> (Origin, Node) {
     let origin = Origin::start();
@@ -19,26 +20,29 @@ fn start_origin_and_node() -> (Origin, Node) {
     (origin, node)
 }
 
-fn path(number: usize) -> String {
+fn package_path(number: usize) -> String {
     format!("/pool/p{number}_1.0-1_all.deb")
 }
 
-fn body(number: usize) -> Vec<u8> {
-    [b"!<arch>\n".to_vec(), content(number as u64, 3000 + number)].concat()
+fn package_body(number: usize) -> Vec<u8> {
+    [b"!<arch>\n".to_vec(), pseudo_random_bytes(number as u64, 3000 + number)].concat()
 }
 
-fn put(origin: &Origin, numbers: Range<usize>, failure: &Misbehaviour) {
+fn publish_packages(origin: &Origin, numbers: Range<usize>, failure: &Misbehaviour) {
     for number in numbers {
         origin.put(
-            &path(number),
-            Page::new(body(number)).with_header("Cache-Control: max-age=3600").with_misbehaviour(failure.clone()),
+            &package_path(number),
+            Page::new(package_body(number))
+                .with_header("Cache-Control: max-age=3600")
+                .with_misbehaviour(failure.clone()),
         );
     }
 }
 
 /// Returns a pipeline of proxy requests, one for each package number.
-fn get_requests(origin: &Origin, numbers: Range<usize>) -> String {
-    let get = |number| format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.url(&path(number)), origin.address());
+fn pipelined_get_requests(origin: &Origin, numbers: Range<usize>) -> String {
+    let get =
+        |number| format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.url(&package_path(number)), origin.address());
     numbers.map(get).collect()
 }
 
@@ -48,27 +52,31 @@ fn send(address: &str, requests: &str) -> Connection {
     connection
 }
 
-fn requests_for(origin: &Origin, numbers: Range<usize>) -> usize {
-    numbers.map(|number| origin.requests(&path(number)).len()).sum()
+fn origin_request_count(origin: &Origin, numbers: Range<usize>) -> usize {
+    numbers.map(|number| origin.requests(&package_path(number)).len()).sum()
 }
 
 fn expect_packages(connection: &mut Connection, numbers: Range<usize>) {
     for number in numbers {
         let response = connection.read_response(false).unwrap();
-        assert!(response.status == 200 && response.body == body(number), "package {number}: {}", response.status);
+        assert!(
+            response.status == 200 && response.body == package_body(number),
+            "package {number}: {}",
+            response.status
+        );
     }
 }
 
 /// Checks that the first requests of a pipeline of 12 reach the origin together, and that each is sent only once.
 fn expect_read_ahead(origin: &Origin, node: &Node, connection: &mut Connection) {
-    node.wait_for(|| requests_for(origin, 0..INITIAL_WINDOW) == INITIAL_WINDOW);
+    node.wait_for(|| origin_request_count(origin, 0..INITIAL_READ_AHEAD_WINDOW) == INITIAL_READ_AHEAD_WINDOW);
     origin.release();
     expect_packages(connection, 0..12);
-    assert_eq!(requests_for(origin, 0..12), 12);
+    assert_eq!(origin_request_count(origin, 0..12), 12);
 }
 
-/// Returns the access log's lines for packages, once there are at least this many.
-fn access_log(node: &Node, lines: usize) -> String {
+/// Waits until the access log has at least `lines` entries for packages, and returns those entries.
+fn wait_for_package_log_lines(node: &Node, lines: usize) -> String {
     let read = || -> String {
         let log = std::fs::read_to_string(node.dir().join("state/access.log")).unwrap_or_default();
         log.split_inclusive('\n').filter(|line| line.contains("/pool/")).collect()
@@ -80,83 +88,86 @@ fn access_log(node: &Node, lines: usize) -> String {
 #[test]
 fn queued_packages_are_fetched_concurrently_and_logged_as_misses() {
     let (origin, node) = start_origin_and_node();
-    put(&origin, 0..12, &Misbehaviour::NoResponse);
-    expect_read_ahead(&origin, &node, &mut send(&node.address(), &get_requests(&origin, 0..12)));
-    let log = access_log(&node, 12);
+    publish_packages(&origin, 0..12, &Misbehaviour::NoResponse);
+    expect_read_ahead(&origin, &node, &mut send(&node.address(), &pipelined_get_requests(&origin, 0..12)));
+    let log = wait_for_package_log_lines(&node, 12);
     assert_eq!(log.lines().count(), 12, "{log}");
     for (number, line) in log.lines().enumerate() {
-        assert!(line.contains("TCP_MISS/200") && line.contains(&path(number)), "{log}");
+        assert!(line.contains("TCP_MISS/200") && line.contains(&package_path(number)), "{log}");
     }
 }
 
 #[test]
 fn requests_to_a_mirror_that_arrive_in_pieces_are_read_ahead() {
     let (origin, node) = start_origin_and_node();
-    put(&origin, 0..12, &Misbehaviour::NoResponse);
-    let get =
-        |number| format!("GET /{}{} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.address(), path(number), node.address());
+    publish_packages(&origin, 0..12, &Misbehaviour::NoResponse);
+    let get = |number| {
+        format!("GET /{}{} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.address(), package_path(number), node.address())
+    };
     let requests: String = (0..12).map(get).collect();
     let (first, rest) = requests.split_at(get(0).len() + 10);
     let mut connection = send(&node.address(), first);
-    node.wait_for(|| requests_for(&origin, 0..1) == 1);
+    node.wait_for(|| origin_request_count(&origin, 0..1) == 1);
     connection.send(rest);
     expect_read_ahead(&origin, &node, &mut connection);
 }
 
 #[test]
 fn packages_are_read_ahead_in_front_of_a_central_proxy() {
-    let (origin, central, listen) = (Origin::start(), Origin::start(), free_port());
+    let (origin, central, listen) = (Origin::start(), Origin::start(), reserve_loopback_port());
     let address = central.address();
     let section = format!(
         "[central_proxy]\nlisten = \"{listen}\"\naddress = \"{address}\"\nclient_address = \"x-forwarded-for\"\n"
     );
     let node = Node::start(&[origin.address()], &section);
-    put(&origin, 0..14, &Misbehaviour::NoResponse);
+    publish_packages(&origin, 0..14, &Misbehaviour::NoResponse);
     central.put("/news", Page::new(b"news".to_vec()));
     let page = format!("GET {} HTTP/1.1\r\nHost: {address}\r\n\r\n", central.url("/news"));
-    let mut connection =
-        send(&listen.to_string(), &[get_requests(&origin, 0..12), page, get_requests(&origin, 12..14)].concat());
+    let mut connection = send(
+        &listen.to_string(),
+        &[pipelined_get_requests(&origin, 0..12), page, pipelined_get_requests(&origin, 12..14)].concat(),
+    );
     expect_read_ahead(&origin, &node, &mut connection);
     assert_eq!(connection.read_response(false).unwrap().body, b"news");
     expect_packages(&mut connection, 12..14);
-    assert_eq!(requests_for(&origin, 0..14), 14);
+    assert_eq!(origin_request_count(&origin, 0..14), 14);
 }
 
 #[test]
 fn queued_packages_come_from_peers() {
     let origin = Origin::start();
     let nodes = start_site(2, &origin);
-    put(&origin, 0..1, &Misbehaviour::NoResponse);
-    put(&origin, 1..4, &Misbehaviour::None);
-    expect_packages(&mut send(&nodes[0].address(), &get_requests(&origin, 1..4)), 1..4);
+    publish_packages(&origin, 0..1, &Misbehaviour::NoResponse);
+    publish_packages(&origin, 1..4, &Misbehaviour::None);
+    expect_packages(&mut send(&nodes[0].address(), &pipelined_get_requests(&origin, 1..4)), 1..4);
     nodes[0].wait_for_objects(3);
-    let mut connection = send(&nodes[1].address(), &get_requests(&origin, 0..4));
+    let mut connection = send(&nodes[1].address(), &pipelined_get_requests(&origin, 0..4));
     // The first response is still withheld, so only read-ahead can have requested these bytes.
-    let queued: u64 = (1..4).map(|number| body(number).len() as u64).sum();
+    let queued: u64 = (1..4).map(|number| package_body(number).len() as u64).sum();
     nodes[1].wait_for(|| nodes[1].status()["traffic"]["bytes_from_peers"].as_u64().unwrap() >= queued);
     origin.release();
     expect_packages(&mut connection, 0..4);
-    assert_eq!(requests_for(&origin, 0..4), 4);
+    assert_eq!(origin_request_count(&origin, 0..4), 4);
 }
 
 #[test]
 fn thousand_queued_requests_get_their_responses_in_order() {
     let (origin, node) = start_origin_and_node();
-    put(&origin, 0..100, &Misbehaviour::None);
-    let mut connection = send(&node.address(), &get_requests(&origin, 0..100).repeat(10));
+    publish_packages(&origin, 0..100, &Misbehaviour::None);
+    let mut connection = send(&node.address(), &pipelined_get_requests(&origin, 0..100).repeat(10));
     (0..10).for_each(|_| expect_packages(&mut connection, 0..100));
-    assert_eq!(requests_for(&origin, 0..100), 100);
+    assert_eq!(origin_request_count(&origin, 0..100), 100);
 }
 
 #[test]
 fn package_that_is_queued_twice_is_fetched_once() {
     let (origin, node) = start_origin_and_node();
-    put(&origin, 0..2, &Misbehaviour::NoResponse);
-    let mut connection = send(&node.address(), &get_requests(&origin, 0..2).repeat(2));
-    node.wait_for(|| requests_for(&origin, 0..2) == 2);
+    publish_packages(&origin, 0..2, &Misbehaviour::NoResponse);
+    let mut connection = send(&node.address(), &pipelined_get_requests(&origin, 0..2).repeat(2));
+    node.wait_for(|| origin_request_count(&origin, 0..2) == 2);
     origin.release();
     (0..2).for_each(|_| expect_packages(&mut connection, 0..2));
-    assert_eq!(requests_for(&origin, 0..2), 2);
+    assert_eq!(origin_request_count(&origin, 0..2), 2);
 }
 
 #[test]
@@ -164,25 +175,33 @@ fn packages_that_cannot_be_cached_are_fetched_once() {
     let (origin, node) = start_origin_and_node();
     for number in 0..12 {
         origin.put(
-            &path(number),
-            Page::new(body(number)).with_header("Cache-Control: no-store").with_misbehaviour(Misbehaviour::NoResponse),
+            &package_path(number),
+            Page::new(package_body(number))
+                .with_header("Cache-Control: no-store")
+                .with_misbehaviour(Misbehaviour::NoResponse),
         );
     }
-    expect_read_ahead(&origin, &node, &mut send(&node.address(), &get_requests(&origin, 0..12)));
+    expect_read_ahead(&origin, &node, &mut send(&node.address(), &pipelined_get_requests(&origin, 0..12)));
 }
 
 #[test]
 fn other_requests_wait_for_their_turn_and_an_upload_is_not_read_as_a_request() {
     let (origin, node) = start_origin_and_node();
-    put(&origin, 0..4, &Misbehaviour::NoResponse);
+    publish_packages(&origin, 0..4, &Misbehaviour::NoResponse);
     origin.put("/form", Page::new(b"form".to_vec()));
-    let (form, host, upload) = (origin.url("/form"), origin.address(), get_requests(&origin, 3..4));
+    let (form, host, upload) = (origin.url("/form"), origin.address(), pipelined_get_requests(&origin, 3..4));
     let page = format!("GET {form} HTTP/1.1\r\nHost: {host}\r\n\r\n");
     let post = format!("POST {form} HTTP/1.1\r\nHost: {host}\r\nContent-Length: {}\r\n\r\n{upload}", upload.len());
-    let requests = [get_requests(&origin, 0..1), page, get_requests(&origin, 1..2), post, get_requests(&origin, 2..3)];
+    let requests = [
+        pipelined_get_requests(&origin, 0..1),
+        page,
+        pipelined_get_requests(&origin, 1..2),
+        post,
+        pipelined_get_requests(&origin, 2..3),
+    ];
     let mut connection = send(&node.address(), &requests.concat());
-    node.wait_for(|| requests_for(&origin, 0..2) == 2);
-    assert!(origin.requests("/form").is_empty() && requests_for(&origin, 2..4) == 0);
+    node.wait_for(|| origin_request_count(&origin, 0..2) == 2);
+    assert!(origin.requests("/form").is_empty() && origin_request_count(&origin, 2..4) == 0);
     origin.release();
     expect_packages(&mut connection, 0..1);
     assert_eq!(connection.read_response(false).unwrap().body, b"form");
@@ -190,24 +209,24 @@ fn other_requests_wait_for_their_turn_and_an_upload_is_not_read_as_a_request() {
     assert_eq!(connection.read_response(false).unwrap().status, 201);
     expect_packages(&mut connection, 2..3);
     assert_eq!(origin.requests("/form")[1].body, upload.as_bytes());
-    assert_eq!(requests_for(&origin, 3..4), 0);
+    assert_eq!(origin_request_count(&origin, 3..4), 0);
 }
 
 #[test]
 fn failures_and_redirects_in_a_queue_affect_only_their_own_requests() {
     let (origin, node) = start_origin_and_node();
-    put(&origin, 0..8, &Misbehaviour::None);
-    origin.remove(&path(1));
-    put(&origin, 2..3, &Misbehaviour::Status(500));
-    put(&origin, 3..4, &Misbehaviour::MovedTo(origin.url("/moved")));
-    origin.put("/moved", Page::new(body(3)));
-    let mut connection = send(&node.address(), &get_requests(&origin, 0..8));
+    publish_packages(&origin, 0..8, &Misbehaviour::None);
+    origin.remove(&package_path(1));
+    publish_packages(&origin, 2..3, &Misbehaviour::Status(500));
+    publish_packages(&origin, 3..4, &Misbehaviour::MovedTo(origin.url("/moved")));
+    origin.put("/moved", Page::new(package_body(3)));
+    let mut connection = send(&node.address(), &pipelined_get_requests(&origin, 0..8));
     expect_packages(&mut connection, 0..1);
     assert_eq!(connection.read_response(false).unwrap().status, 404);
     assert!(connection.read_response(false).unwrap().status >= 500);
     expect_packages(&mut connection, 3..8);
-    assert_eq!(requests_for(&origin, 1..2), 1);
-    assert_eq!(access_log(&node, 8).lines().count(), 8);
+    assert_eq!(origin_request_count(&origin, 1..2), 1);
+    assert_eq!(wait_for_package_log_lines(&node, 8).lines().count(), 8);
 }
 
 #[test]
@@ -215,37 +234,37 @@ fn mirror_that_accepts_few_connections_serves_the_whole_queue() {
     for connections in [1, 3] {
         let (origin, node) = start_origin_and_node();
         origin.limit_connections(connections);
-        put(&origin, 0..40, &Misbehaviour::NoResponse);
-        let mut connection = send(&node.address(), &get_requests(&origin, 0..40));
-        node.wait_for(|| origin.refused() >= INITIAL_WINDOW - connections);
+        publish_packages(&origin, 0..40, &Misbehaviour::NoResponse);
+        let mut connection = send(&node.address(), &pipelined_get_requests(&origin, 0..40));
+        node.wait_for(|| origin.refused_connection_count() >= INITIAL_READ_AHEAD_WINDOW - connections);
         origin.release();
         expect_packages(&mut connection, 0..40);
-        assert_eq!(requests_for(&origin, 0..40), 40);
+        assert_eq!(origin_request_count(&origin, 0..40), 40);
     }
 }
 
 #[test]
 fn long_queues_do_not_starve_another_client() {
     let (origin, node) = start_origin_and_node();
-    put(&origin, 0..500, &Misbehaviour::NoResponse);
-    put(&origin, 500..501, &Misbehaviour::None);
+    publish_packages(&origin, 0..500, &Misbehaviour::NoResponse);
+    publish_packages(&origin, 500..501, &Misbehaviour::None);
     let _stuck: Vec<_> =
-        (0..5).map(|at| send(&node.address(), &get_requests(&origin, at * 100..at * 100 + 100))).collect();
-    node.wait_for(|| requests_for(&origin, 0..500) >= 20);
-    expect_packages(&mut send(&node.address(), &get_requests(&origin, 500..501)), 500..501);
-    assert!(requests_for(&origin, 0..500) <= 5 + 18, "five current requests and the node's read-ahead slots");
+        (0..5).map(|at| send(&node.address(), &pipelined_get_requests(&origin, at * 100..at * 100 + 100))).collect();
+    node.wait_for(|| origin_request_count(&origin, 0..500) >= 20);
+    expect_packages(&mut send(&node.address(), &pipelined_get_requests(&origin, 500..501)), 500..501);
+    assert!(origin_request_count(&origin, 0..500) <= 5 + 18, "five current requests and the node's read-ahead slots");
 }
 
 #[test]
 fn disconnect_drops_the_queued_requests_that_have_not_started() {
     let (origin, node) = start_origin_and_node();
-    put(&origin, 0..30, &Misbehaviour::NoResponse);
-    let connection = send(&node.address(), &get_requests(&origin, 0..30));
-    node.wait_for(|| requests_for(&origin, 0..INITIAL_WINDOW) == INITIAL_WINDOW);
+    publish_packages(&origin, 0..30, &Misbehaviour::NoResponse);
+    let connection = send(&node.address(), &pipelined_get_requests(&origin, 0..30));
+    node.wait_for(|| origin_request_count(&origin, 0..INITIAL_READ_AHEAD_WINDOW) == INITIAL_READ_AHEAD_WINDOW);
     drop(connection);
-    access_log(&node, 1);
+    wait_for_package_log_lines(&node, 1);
     origin.release();
-    node.wait_for_objects(INITIAL_WINDOW as u64);
-    assert_eq!(requests_for(&origin, 0..30), INITIAL_WINDOW);
-    assert_eq!(access_log(&node, 1).lines().count(), 1, "only the current request is logged");
+    node.wait_for_objects(INITIAL_READ_AHEAD_WINDOW as u64);
+    assert_eq!(origin_request_count(&origin, 0..30), INITIAL_READ_AHEAD_WINDOW);
+    assert_eq!(wait_for_package_log_lines(&node, 1).lines().count(), 1, "only the current request is logged");
 }

@@ -3,14 +3,14 @@
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 
-use imirror_tests::content;
-use imirror_tests::http::{Connection, Response, request_over};
+use imirror_tests::http::{Connection, Response, request_on_connection};
 use imirror_tests::netns::{Host, Lan};
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
+use imirror_tests::pseudo_random_bytes;
 use tempfile::TempDir;
 
-use crate::clients::{apt_get, deb_repository};
+use crate::clients::{apt_get, create_deb_repository};
 
 /// Sets up a server beyond the router, and a router address that represents the node.
 const NETWORK_SETUP_SCRIPT: &str = "
@@ -20,7 +20,7 @@ ip addr add 2001:db8::80/128 dev lo nodad
 ip addr add 10.77.0.253/32 dev br0";
 
 /// Makes the router forward one of its own ports to the node.
-const MAPPED: &str = "nft -f - <<'END'
+const PORT_FORWARDING_SCRIPT: &str = "nft -f - <<'END'
 table ip mapped {
   chain prerouting {
     type nat hook prerouting priority dstnat - 1;
@@ -31,7 +31,7 @@ END
 ";
 
 /// Makes the node the default gateway of the first host.
-const GATEWAY: &str = "
+const NODE_AS_GATEWAY_SCRIPT: &str = "
 ip -n h1 route replace default via 10.77.0.2
 ip -n h1 -6 route replace default via fd77::2
 ip netns exec h2 sh -ec 'echo 1 > /proc/sys/net/ipv4/ip_forward; echo 1 > /proc/sys/net/ipv6/conf/all/forwarding
@@ -44,33 +44,33 @@ table inet imirror {
 }
 END";
 
-/// A repository with the same name as a directory on the server.
-const REPOSITORY: &str = "[repos.debian]\nupstreams = [\"http://192.0.2.80/elsewhere\"]\n";
+/// Node configuration for a repository whose name, `debian`, is also the name of a directory on the intercepted server.
+const CONFLICTING_REPO_CONFIG: &str = "[repos.debian]\nupstreams = [\"http://192.0.2.80/elsewhere\"]\n";
 
 /// Returns the router rules from `deploy/squid/README.md`.
-fn router() -> String {
+fn documented_router_rules() -> String {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("deploy/squid/README.md");
     let page = std::fs::read_to_string(page).unwrap();
     let lines = page.lines().skip_while(|line| !line.starts_with("    table inet imirror"));
     let rules: Vec<&str> = lines.take_while(|line| line.starts_with("    ")).collect();
     assert!(!rules.is_empty());
-    format!("{MAPPED}nft -f - <<'END'\n{}\nEND", rules.join("\n").replace("NODE", "10.77.0.2"))
+    format!("{PORT_FORWARDING_SCRIPT}nft -f - <<'END'\n{}\nEND", rules.join("\n").replace("NODE", "10.77.0.2"))
 }
 
-struct Site {
+struct RedirectedNetwork {
     lan: Lan,
     node: Node,
     origin: Origin,
 }
 
-impl Site {
-    fn behind(firewall: &str) -> Self {
+impl RedirectedNetwork {
+    fn with_firewall_rules(firewall: &str) -> Self {
         let lan = Lan::new(3);
         lan.shell(NETWORK_SETUP_SCRIPT, &[]);
         lan.shell(firewall, &[]);
         let listen = || TcpListener::bind("[::]:80").unwrap();
-        let origin = Origin::start_on(lan.uplink().within(listen));
-        let mut node = Node::on(lan.host(1), "lab1", REPOSITORY);
+        let origin = Origin::start_on(lan.uplink().run_in_network_namespace(listen));
+        let mut node = Node::on_host(lan.host(1), "lab1", CONFLICTING_REPO_CONFIG);
         node.run();
         Self { lan, node, origin }
     }
@@ -80,7 +80,7 @@ impl Site {
         get(self.lan.host(0), &format!("{host}:80"), host, path)
     }
 
-    fn serves_packages_and_forwards_the_rest(&self) {
+    fn assert_serves_packages_and_forwards_the_rest(&self) {
         for (path, text) in [
             ("/", "home"),
             ("/index.html", "a page"),
@@ -94,18 +94,22 @@ impl Site {
             assert_eq!((response.status, String::from_utf8_lossy(&response.body).as_ref()), (200, text), "{path}");
         }
         let tree = TempDir::new().unwrap();
-        let package = std::fs::read(deb_repository(tree.path())).unwrap();
-        self.origin.put_tree(&tree.path().join("repo"));
+        let package = std::fs::read(create_deb_repository(tree.path())).unwrap();
+        self.origin.serve_directory(&tree.path().join("repo"));
         for _ in 0..2 {
             let dir = TempDir::new().unwrap();
             let install = || apt_get("http://192.0.2.80", "DIRECT", dir.path());
-            assert!(self.lan.host(0).within(install) == package);
+            assert!(self.lan.host(0).run_in_network_namespace(install) == package);
         }
-        assert_eq!(self.origin.sent("imirror-hello_1.0_all.deb"), package.len(), "the package is downloaded once");
+        assert_eq!(
+            self.origin.body_bytes_sent("imirror-hello_1.0_all.deb"),
+            package.len(),
+            "the package is downloaded once"
+        );
     }
 
     /// Checks requests that are sent directly to the node's address and port.
-    fn serves_own_pages(&self) {
+    fn assert_serves_own_pages(&self) {
         let ask = |path: &str| get(self.lan.host(0), "10.77.0.2:3142", "10.77.0.2:3142", path);
         assert_eq!(ask("/-/health").body, b"ok\n");
         assert_eq!(ask("/debian/pool/a_1_all.deb").body, b"the repository's");
@@ -115,14 +119,14 @@ impl Site {
 
 fn get(from: &Host, address: &str, host: &str, path: &str) -> Response {
     let stream = from.connect(address.parse().unwrap()).unwrap();
-    request_over(Connection::over(stream), "GET", path, host, &[])
+    request_on_connection(Connection::from_stream(stream), "GET", path, host, &[])
 }
 
 #[test]
 fn traffic_redirected_by_a_router_is_served() {
-    let site = Site::behind(&router());
-    site.serves_packages_and_forwards_the_rest();
-    site.serves_own_pages();
+    let site = RedirectedNetwork::with_firewall_rules(&documented_router_rules());
+    site.assert_serves_packages_and_forwards_the_rest();
+    site.assert_serves_own_pages();
     assert_eq!(site.origin.requests("/-/health").len(), 1, "a host is probed only once");
 
     // Cached files are served even if the server is down and cannot be probed.
@@ -135,9 +139,9 @@ fn traffic_redirected_by_a_router_is_served() {
 
 #[test]
 fn traffic_intercepted_by_a_gateway_node_is_served() {
-    let site = Site::behind(GATEWAY);
-    site.serves_packages_and_forwards_the_rest();
-    site.serves_own_pages();
+    let site = RedirectedNetwork::with_firewall_rules(NODE_AS_GATEWAY_SCRIPT);
+    site.assert_serves_packages_and_forwards_the_rest();
+    site.assert_serves_own_pages();
     assert_eq!(site.get("[2001:db8::80]", "/index.html").body, b"a page");
     assert!(site.origin.requests("/-/health").is_empty(), "the original destination makes a probe unnecessary");
     let response = site.get("192.0.2.80", "/");
@@ -149,11 +153,11 @@ fn traffic_intercepted_by_a_gateway_node_is_served() {
 
 #[test]
 fn node_recognises_its_other_names_on_port_80() {
-    let site = Site::behind(&router());
-    site.origin.put("/elsewhere/pool/a_1_all.deb", Page::new(content(1, 50_000)));
+    let site = RedirectedNetwork::with_firewall_rules(&documented_router_rules());
+    site.origin.put("/elsewhere/pool/a_1_all.deb", Page::new(pseudo_random_bytes(1, 50_000)));
     // Start a reverse proxy that forwards the `Host` header and does not identify itself.
     let (proxy, node): (_, SocketAddr) = (site.lan.host(2).clone(), "10.77.0.2:3142".parse().unwrap());
-    let listener = proxy.within(|| TcpListener::bind("10.77.0.3:80").unwrap());
+    let listener = proxy.run_in_network_namespace(|| TcpListener::bind("10.77.0.3:80").unwrap());
     std::thread::spawn(move || {
         for client in listener.incoming().flatten() {
             let node = proxy.connect(node).unwrap();
@@ -163,8 +167,12 @@ fn node_recognises_its_other_names_on_port_80() {
     // The router maps a port of its own to the node.
     for name in ["10.77.0.3", "10.77.0.253"] {
         assert_eq!(site.get(name, "/-/health").body, b"ok\n", "{name}");
-        assert_eq!(site.get(name, "/debian/pool/a_1_all.deb").body, content(1, 50_000), "{name}");
-        assert_eq!(site.get(name, "/192.0.2.80/elsewhere/pool/a_1_all.deb").body, content(1, 50_000), "{name}");
+        assert_eq!(site.get(name, "/debian/pool/a_1_all.deb").body, pseudo_random_bytes(1, 50_000), "{name}");
+        assert_eq!(
+            site.get(name, "/192.0.2.80/elsewhere/pool/a_1_all.deb").body,
+            pseudo_random_bytes(1, 50_000),
+            "{name}"
+        );
         assert_eq!(site.get(name, "/v2/").status, 200, "{name}");
     }
 }

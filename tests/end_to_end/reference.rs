@@ -4,42 +4,51 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 
-use imirror_tests::node::{Node, program};
+use imirror_tests::node::{Node, imirror_binary};
 
 use crate::source_checks::{backticked_words, code_lines, read_source, rust_sources, workspace_root};
 
 const GENERATED_MARKER: &str =
     "<!-- The rest of this page is generated. CONTRIBUTING.md explains how to update it. -->\n";
-const UPDATE_VARIABLE: &str = "IMIRROR_UPDATE_REFERENCE";
+const UPDATE_PAGES_ENV_VAR: &str = "IMIRROR_UPDATE_REFERENCE";
 
-/// The documented limits: the page's row, and the file and constant that define the limit.
-const LIMITS: [(&str, &str, &str); 10] = [
+/// The limits that the reference documents. Each entry has the table row in the documentation, and the source file and
+/// constant that define the limit.
+const DOCUMENTED_LIMITS: [(&str, &str, &str); 10] = [
     ("client connections | 8,192", "node/src/server/client.rs", "CONNECTIONS_MAX: usize = 8192;"),
     ("central proxy | 16,384", "node/src/server/front/mod.rs", "CONNECTIONS_MAX: usize = 16 * 1024;"),
     ("headers in a request | 64", "node/src/server/client.rs", "HEADERS_MAX: usize = 64;"),
     ("request's headers | 64 KiB", "node/src/server/client.rs", "HEAD_BYTES_MAX: usize = 64 * 1024;"),
-    ("headers | 60 seconds", "node/src/server/connection_limit.rs", "HEAD_TIMEOUT: Duration = Duration::from_secs(60)"),
+    (
+        "headers | 60 seconds",
+        "node/src/server/connection_limit.rs",
+        "REQUEST_HEADERS_TIMEOUT: Duration = Duration::from_secs(60)",
+    ),
     ("length of a URL | 16 KiB", "protocol/common/src/url.rs", "LEN_MAX: usize = 16 * 1024;"),
     ("response | 600 seconds", "node/src/server/client.rs", "WRITE_TIMEOUT: Duration = Duration::from_secs(600)"),
-    ("upstream host | 24", "node/src/upstream/host_limit.rs", "USUAL_MAX: usize = 24;"),
+    ("upstream host | 24", "node/src/upstream/host_limit.rs", "REGULAR_CONNECTIONS_MAX: usize = 24;"),
     ("is tracked | 4,096", "node/src/repository/generations/state.rs", "TOP_LEVEL_FILES_MAX: usize = 4096;"),
-    ("`access.log` | 256 MiB", "node/src/telemetry/access_log.rs", "FILE_MAX: u64 = 256 * 1024 * 1024;"),
+    ("`access.log` | 256 MiB", "node/src/telemetry/access_log.rs", "LOG_FILE_BYTES_MAX: u64 = 256 * 1024 * 1024;"),
 ];
 
-fn read_page(name: &str) -> String {
+fn read_reference_page(name: &str) -> String {
     read_source(&format!("docs/reference/{name}"))
 }
 
-/// Compares the part of a page after its marker with `generated`, or replaces that part.
+/// Asserts that the text after `GENERATED_MARKER` in a reference page equals `generated`. With
+/// `IMIRROR_UPDATE_REFERENCE=1`, overwrites that text instead.
 fn check_generated_page(name: &str, generated: &str) {
-    let page = read_page(name);
+    let page = read_reference_page(name);
     let (introduction, _) = page.split_once(GENERATED_MARKER).expect("the page has the marker");
     let expected = format!("{introduction}{GENERATED_MARKER}{generated}");
-    if std::env::var_os(UPDATE_VARIABLE).is_some() {
+    if std::env::var_os(UPDATE_PAGES_ENV_VAR).is_some() {
         return std::fs::write(workspace_root().join("docs/reference").join(name), expected).unwrap();
     }
     let difference = page.lines().zip(expected.lines()).find(|(old, new)| old != new);
-    assert!(page == expected, "{name} is out of date; run `{UPDATE_VARIABLE}=1 tests/run reference::`\n{difference:?}");
+    assert!(
+        page == expected,
+        "{name} is out of date; run `{UPDATE_PAGES_ENV_VAR}=1 tests/run reference::`\n{difference:?}"
+    );
 }
 
 /// Runs a command with an empty environment, because help texts show the values of variables.
@@ -54,7 +63,7 @@ fn fetch_text(node: &Node, path: &str) -> String {
 }
 
 /// Returns the first cell of each table row in `text` that starts with `prefix`, up to its first space or backtick.
-fn first_cells<'a>(text: &'a str, prefix: &str) -> BTreeSet<&'a str> {
+fn first_table_cells<'a>(text: &'a str, prefix: &str) -> BTreeSet<&'a str> {
     let cells = text.lines().filter_map(|line| line.strip_prefix("| ")).filter(|cell| cell.starts_with(prefix));
     cells.filter_map(|cell| cell.trim_start_matches('`').split([' ', '`']).next()).collect()
 }
@@ -88,7 +97,7 @@ fn without_shared_options(help: &str) -> String {
 
 /// Appends a section for the command with this path, and for each of its subcommands.
 fn describe_command(path: &[&str], page: &mut String) {
-    let help = output_of(Command::new(program()).args(path).arg("--help"));
+    let help = output_of(Command::new(imirror_binary()).args(path).arg("--help"));
     let text = if path.is_empty() { help.clone() } else { without_shared_options(&help) };
     let title = [&["imirror"], path].concat().join(" ");
     page.push_str(&format!("\n## {title}\n\n```text\n{}\n```\n", text.trim_end()));
@@ -107,7 +116,7 @@ fn commands_page_matches_the_help_texts() {
 
 #[test]
 fn configuration_page_matches_the_example_file() {
-    let example = output_of(Command::new(program()).args(["config", "example"]));
+    let example = output_of(Command::new(imirror_binary()).args(["config", "example"]));
     let header = "| key | default or example | meaning |\n|---|---|---|\n";
     let (mut page, mut meaning) = (format!("\n## Top-level keys\n\n{header}"), Vec::new());
     // The first paragraph of the file explains the file itself.
@@ -159,19 +168,19 @@ fn pages_list_the_options_exit_codes_and_tools_of_the_setup_script() {
     let script = node.dir().join("setup.sh");
     std::fs::write(&script, fetch_text(&node, "/-/setup.sh")).unwrap();
     let help = output_of(Command::new("sh").arg(script).arg("--root").arg(node.dir()).arg("--help"));
-    let page = read_page("setup-script.md");
+    let page = read_reference_page("setup-script.md");
 
     let options = help.lines().filter(|line| line.starts_with("  --"));
     let options: BTreeSet<&str> = options.filter_map(|line| line.split_whitespace().next()).collect();
-    assert_eq!(first_cells(&page, "`--"), options);
+    assert_eq!(first_table_cells(&page, "`--"), options);
 
     let is_number = |word: &&str| word.parse::<u8>().is_ok();
     let codes: BTreeSet<&str> =
         help.split_once("Exit codes:").unwrap().1.split_whitespace().filter(is_number).collect();
-    assert_eq!(first_cells(&page, "").into_iter().filter(is_number).collect::<BTreeSet<_>>(), codes);
+    assert_eq!(first_table_cells(&page, "").into_iter().filter(is_number).collect::<BTreeSet<_>>(), codes);
 
     let tools = help.lines().find_map(|line| line.split_once(", one of ")).unwrap().1;
-    assert_eq!(first_cells(&read_page("tools.md"), "`"), tools.split(' ').collect());
+    assert_eq!(first_table_cells(&read_reference_page("tools.md"), "`"), tools.split(' ').collect());
 }
 
 #[test]
@@ -186,15 +195,15 @@ fn api_page_lists_exactly_the_paths_in_the_source() {
     for (path, text) in ["node/src/server", "node/src/proxy"].into_iter().flat_map(rust_sources) {
         in_source.extend(code_lines(&path, &text).flat_map(|(_, line)| line.split("/-/").skip(1)).map(endpoint));
     }
-    let page = read_page("http-api.md");
+    let page = read_reference_page("http-api.md");
     let documented = backticked_words(&page).filter_map(|words| words.split_once("/-/"));
     assert_eq!(documented.map(|(_, rest)| endpoint(rest)).collect::<BTreeSet<_>>(), in_source);
 }
 
 #[test]
 fn documented_limits_and_state_files_match_the_source() {
-    let page = read_page("ports-files-limits.md");
-    for (row, file, constant) in LIMITS {
+    let page = read_reference_page("ports-files-limits.md");
+    for (row, file, constant) in DOCUMENTED_LIMITS {
         assert!(page.contains(&format!("{row} |")), "the page has no row with {row}");
         assert!(read_source(file).contains(constant), "{file} no longer has {constant}; update the page");
     }

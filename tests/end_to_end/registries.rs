@@ -8,35 +8,35 @@ use std::process::{Command, Output};
 use imirror_tests::http::{Connection, Response};
 use imirror_tests::local_proxy::LocalProxy;
 use imirror_tests::netns::with_loopback_only;
-use imirror_tests::node::{Node, flip_byte, free_port};
+use imirror_tests::node::{Node, flip_byte, reserve_loopback_port};
 use imirror_tests::registry::{Misbehaviour, Registry};
 use imirror_tests::tls::Authority;
-use imirror_tests::{content, sha256};
+use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use tempfile::TempDir;
 
-use crate::disk::holder_and_full_node;
+use crate::disk::start_site_with_one_full_disk;
 use crate::site::{configure_member, live_node_count};
 
 /// A certificate authority for test registries, and the directory from which the node reads its certificate.
-struct Fixture {
+struct RegistryTrustFixture {
     authority: Authority,
     dir: TempDir,
 }
 
-impl Fixture {
+impl RegistryTrustFixture {
     fn new() -> Self {
         let (authority, dir) = (Authority::default(), TempDir::new().unwrap());
         std::fs::write(dir.path().join("ca.pem"), authority.pem()).unwrap();
         Self { authority, dir }
     }
 
-    fn trusting(&self, node: Node) -> Node {
-        node.with_variable("SSL_CERT_FILE", self.dir.path().join("ca.pem").to_str().unwrap())
+    fn with_trusted_ca(&self, node: Node) -> Node {
+        node.with_env_var("SSL_CERT_FILE", self.dir.path().join("ca.pem").to_str().unwrap())
     }
 
-    fn node(&self, registries: &[&Registry]) -> Node {
+    fn start_node(&self, registries: &[&Registry]) -> Node {
         let allow: Vec<_> = registries.iter().flat_map(|registry| registry.addresses()).collect();
-        let mut node = self.trusting(Node::new(free_port(), &allow, ""));
+        let mut node = self.with_trusted_ca(Node::new(reserve_loopback_port(), &allow, ""));
         node.run();
         node
     }
@@ -47,19 +47,19 @@ fn get(node: &Node, registry: &Registry, rest: &str) -> Response {
     node.request("GET", &format!("/v2/{}/{rest}", registry.name()), &node.address(), &[])
 }
 
-fn reason(response: &Response) -> String {
+fn registry_error_message(response: &Response) -> String {
     let text: serde_json::Value = serde_json::from_slice(&response.body).expect("the body is a registry error");
     text["errors"][0]["message"].as_str().unwrap().to_owned()
 }
 
 #[test]
 fn same_digest_is_cached_once_for_all_registries() {
-    let world = Fixture::new();
+    let world = RegistryTrustFixture::new();
     let (one, other) = (Registry::start(&world.authority), Registry::start(&world.authority));
-    let layer = content(1, 1_000_000);
-    let [manifest, digest] = one.push("lab/a:1", layer.clone());
-    other.push("team/b:2", layer.clone());
-    let node = world.node(&[&one, &other]);
+    let layer = pseudo_random_bytes(1, 1_000_000);
+    let [manifest, digest] = one.push_image("lab/a:1", layer.clone());
+    other.push_image("team/b:2", layer.clone());
+    let node = world.start_node(&[&one, &other]);
     let ask = |method, path: &str| node.request(method, path, &node.address(), &[]);
     assert_eq!((ask("GET", "/v2/").status, ask("GET", "/v2/").body), (200, b"{}".to_vec()));
 
@@ -71,7 +71,7 @@ fn same_digest_is_cached_once_for_all_registries() {
     assert!(got.body == layer && got.header("docker-content-digest") == Some(&digest));
     let head = ask("HEAD", &format!("/v2/team/b/blobs/{digest}?ns={name}"));
     assert_eq!((head.status, head.header("content-length")), (200, Some("1000000")));
-    assert_eq!((one.sent(&digest), other.sent(&digest)), (layer.len(), 0));
+    assert_eq!((one.content_bytes_sent(&digest), other.content_bytes_sent(&digest)), (layer.len(), 0));
 
     // The token is sent to the registry but not to the redirect target.
     let [.., asked, sent] = &one.requests("GET", &digest)[..] else {
@@ -83,7 +83,7 @@ fn same_digest_is_cached_once_for_all_registries() {
         let got = get(&node, &one, &format!("lab/a/manifests/{tag}"));
         assert_eq!((got.status, got.header("docker-content-digest")), (200, Some(&*manifest)));
         assert_eq!(got.header("content-type"), Some("application/vnd.oci.image.manifest.v1+json"));
-        assert_eq!(format!("sha256:{}", sha256(&got.body)), manifest);
+        assert_eq!(format!("sha256:{}", sha256_hex(&got.body)), manifest);
         let path = format!("/v2/{}/lab/a/manifests/{tag}", one.name());
         let head = ask("HEAD", &path);
         let length = Some(got.body.len().to_string());
@@ -94,27 +94,31 @@ fn same_digest_is_cached_once_for_all_registries() {
     assert_eq!(one.requests("GET", "/token").len(), 1, "the token is reused");
 
     // Private images are not cached. A client with an account pulls them directly from the registry.
-    let [manifest, digest] = one.push("lab/secret:1", content(2, 1000));
+    let [manifest, digest] = one.push_image("lab/secret:1", pseudo_random_bytes(2, 1000));
     one.make_private("lab/secret");
     for rest in ["manifests/1", &format!("manifests/{manifest}"), &format!("blobs/{digest}")] {
         let refused = get(&node, &one, &format!("lab/secret/{rest}"));
         assert_eq!((refused.status, refused.header("www-authenticate")), (404, None), "{rest}");
-        assert!(reason(&refused).contains("requires an account"), "{}", reason(&refused));
+        assert!(
+            registry_error_message(&refused).contains("requires an account"),
+            "{}",
+            registry_error_message(&refused)
+        );
     }
     assert_eq!(get(&node, &one, "lab/nothing/manifests/1").status, 404);
 }
 
 #[test]
 fn tag_resolves_to_its_current_or_last_known_digest() {
-    let world = Fixture::new();
+    let world = RegistryTrustFixture::new();
     let registry = Registry::start(&world.authority);
-    let mut node = world.node(&[&registry]);
+    let mut node = world.start_node(&[&registry]);
     let digest_of = |node: &Node, tag: &str| {
         let got = get(node, &registry, &format!("lab/a/manifests/{tag}"));
         got.header("docker-content-digest").map(str::to_owned).ok_or(got.status)
     };
     for seed in 0..2 {
-        let [manifest, _] = registry.push("lab/a:latest", content(seed, 1000));
+        let [manifest, _] = registry.push_image("lab/a:latest", pseudo_random_bytes(seed, 1000));
         assert_eq!(digest_of(&node, "latest"), Ok(manifest));
     }
     let last = digest_of(&node, "latest");
@@ -128,67 +132,74 @@ fn tag_resolves_to_its_current_or_last_known_digest() {
 
 #[test]
 fn interrupted_layer_resumes_from_another_address() {
-    let world = Fixture::new();
+    let world = RegistryTrustFixture::new();
     let registry = Registry::start(&world.authority);
-    let layer = content(1, 3_000_000);
-    let [_, digest] = registry.push("lab/a:1", layer.clone());
-    registry.misbehave("?signature=", Misbehaviour::CutAt(1_000_000), 1);
-    let node = world.node(&[&registry]);
+    let layer = pseudo_random_bytes(1, 3_000_000);
+    let [_, digest] = registry.push_image("lab/a:1", layer.clone());
+    registry.inject_fault("?signature=", Misbehaviour::CutAt(1_000_000), 1);
+    let node = world.start_node(&[&registry]);
     let got = get(&node, &registry, &format!("lab/a/blobs/{digest}"));
     assert!(got.body == layer && got.complete);
-    assert_eq!(registry.sent(&digest), layer.len(), "no byte is downloaded twice");
+    assert_eq!(registry.content_bytes_sent(&digest), layer.len(), "no byte is downloaded twice");
 }
 
 #[test]
 fn content_that_does_not_match_its_digest_is_never_served() {
-    let world = Fixture::new();
+    let world = RegistryTrustFixture::new();
     let registry = Registry::start(&world.authority);
-    let [manifest, digest] = registry.push("lab/a:1", content(1, 50_000));
-    let node = world.node(&[&registry]);
+    let [manifest, digest] = registry.push_image("lab/a:1", pseudo_random_bytes(1, 50_000));
+    let node = world.start_node(&[&registry]);
     let page = b"<!doctype html><html><body>Please log in</body></html>".to_vec();
     let [manifest, blob] = [format!("lab/a/manifests/{manifest}"), format!("lab/a/blobs/{digest}")];
-    for wrong in [page, content(2, 50_000), vec![0]] {
+    for wrong in [page, pseudo_random_bytes(2, 50_000), vec![0]] {
         for path in ["lab/a/manifests/1", &manifest] {
-            registry.misbehave("/manifests/", Misbehaviour::Instead(wrong.clone()), 1);
+            registry.inject_fault("/manifests/", Misbehaviour::Instead(wrong.clone()), 1);
             assert_eq!(get(&node, &registry, path).status, 404);
         }
-        registry.misbehave("?signature=", Misbehaviour::Instead(wrong.clone()), 1);
+        registry.inject_fault("?signature=", Misbehaviour::Instead(wrong.clone()), 1);
         let got = get(&node, &registry, &blob);
         assert!(got.status != 200 || got.body.is_empty() && !got.complete, "{} bytes", got.body.len());
     }
-    // Each repository needs a token of its own.
+    // Each image repository needs its own bearer token.
     for (name, failure, path) in [
         ("lab/b", Misbehaviour::Status(401, "WWW-Authenticate: Bearer"), "/manifests/"),
         ("lab/c", Misbehaviour::Status(500, "X: y"), "/token"),
         ("lab/d", Misbehaviour::Status(200, "Content-Type: text/html"), "/token"),
     ] {
-        registry.push(&format!("{name}:1"), content(3, 10));
-        registry.misbehave(path, failure, 1);
+        registry.push_image(&format!("{name}:1"), pseudo_random_bytes(3, 10));
+        registry.inject_fault(path, failure, 1);
         let responses = [(); 2].map(|()| get(&node, &registry, &format!("{name}/manifests/1")).status);
         assert_eq!(responses, [404, 200], "{name}");
     }
-    assert_eq!((get(&node, &registry, &manifest).status, get(&node, &registry, &blob).body), (200, content(1, 50_000)));
+    assert_eq!(
+        (get(&node, &registry, &manifest).status, get(&node, &registry, &blob).body),
+        (200, pseudo_random_bytes(1, 50_000))
+    );
 }
 
 #[test]
 fn rate_limited_registry_is_paused_for_the_whole_site() {
-    let world = Fixture::new();
+    let world = RegistryTrustFixture::new();
     let registry = Registry::start(&world.authority);
-    let addresses: Vec<SocketAddr> = (0..2).map(|_| free_port()).collect();
+    let addresses: Vec<SocketAddr> = (0..2).map(|_| reserve_loopback_port()).collect();
     let nodes: Vec<Node> = (0..2)
         .map(|place| {
-            let mut node = world.trusting(configure_member(place, &addresses, &registry.addresses(), ""));
+            let mut node = world.with_trusted_ca(configure_member(place, &addresses, &registry.addresses(), ""));
             node.run();
             node
         })
         .collect();
     nodes.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 2));
-    let [known, _] = registry.push("lab/known:1", content(1, 1000));
-    registry.push("lab/unknown:1", content(2, 1000));
+    let [known, _] = registry.push_image("lab/known:1", pseudo_random_bytes(1, 1000));
+    registry.push_image("lab/unknown:1", pseudo_random_bytes(2, 1000));
     assert_eq!(get(&nodes[0], &registry, "lab/known/manifests/1").status, 200);
-    registry.misbehave("/manifests/", Misbehaviour::Status(429, "Retry-After: 3600"), 1);
+    registry.inject_fault("/manifests/", Misbehaviour::Status(429, "Retry-After: 3600"), 1);
     let refused = get(&nodes[0], &registry, "lab/unknown/manifests/1");
-    assert!(refused.status == 404 && reason(&refused).contains("429"), "{}", reason(&refused));
+    assert!(
+        refused.status == 404 && registry_error_message(&refused).contains("429"),
+        "{}",
+        registry_error_message(&refused)
+    );
 
     let hears = || get(&nodes[1], &registry, "lab/nothing/manifests/1").body;
     nodes[1].wait_for(|| String::from_utf8_lossy(&hears()).contains("429"));
@@ -211,45 +222,45 @@ fn rate_limited_registry_is_paused_for_the_whole_site() {
 
 #[test]
 fn content_that_does_not_fit_passes_through_whole() {
-    let world = Fixture::new();
+    let world = RegistryTrustFixture::new();
     let registry = Registry::start(&world.authority);
-    let layer = content(1, 9_000_000);
-    let [_, digest] = registry.push("lab/a:1", layer.clone());
-    let node = Node::new(free_port(), &registry.addresses(), "").with_variable("IMIRROR_CACHE_SIZE", "4MiB");
-    let mut node = world.trusting(node);
+    let layer = pseudo_random_bytes(1, 9_000_000);
+    let [_, digest] = registry.push_image("lab/a:1", layer.clone());
+    let node = Node::new(reserve_loopback_port(), &registry.addresses(), "").with_env_var("IMIRROR_CACHE_SIZE", "4MiB");
+    let mut node = world.with_trusted_ca(node);
     node.run();
-    registry.misbehave("?signature=", Misbehaviour::CutAt(5_000_000), 1);
+    registry.inject_fault("?signature=", Misbehaviour::CutAt(5_000_000), 1);
     let got = get(&node, &registry, &format!("lab/a/blobs/{digest}"));
     assert!(got.complete && got.body == layer, "{} bytes", got.body.len());
-    assert!(node.objects().is_empty());
+    assert!(node.cached_object_paths().is_empty());
 }
 
 #[test]
 fn damaged_manifest_is_downloaded_again_in_the_same_request() {
-    let world = Fixture::new();
+    let world = RegistryTrustFixture::new();
     let registry = Registry::start(&world.authority);
-    let manifest = content(1, 50_000);
+    let manifest = pseudo_random_bytes(1, 50_000);
     let digest = registry.store(manifest.clone());
-    let mut node = world.node(&[&registry]);
+    let mut node = world.start_node(&[&registry]);
     let path = format!("lab/a/manifests/{digest}");
     assert_eq!(get(&node, &registry, &path).status, 200);
     node.wait_for_objects(1);
     node.stop();
-    flip_byte(&node.objects()[0], 20_000);
+    flip_byte(&node.cached_object_paths()[0], 20_000);
     node.run();
     for _ in 0..2 {
         let got = get(&node, &registry, &path);
         assert!(got.status == 200 && got.body == manifest, "{}", got.status);
     }
-    assert_eq!(registry.sent(&digest), 2 * manifest.len());
+    assert_eq!(registry.content_bytes_sent(&digest), 2 * manifest.len());
 }
 
 #[test]
 fn node_with_a_full_disk_serves_a_manifest_from_a_peer() {
-    let world = Fixture::new();
+    let world = RegistryTrustFixture::new();
     let registry = Registry::start(&world.authority);
-    let [manifest, _] = registry.push("lab/a:1", content(1, 1000));
-    let [holder, full] = holder_and_full_node(&registry.addresses(), |node| world.trusting(node));
+    let [manifest, _] = registry.push_image("lab/a:1", pseudo_random_bytes(1, 1000));
+    let [holder, full] = start_site_with_one_full_disk(&registry.addresses(), |node| world.with_trusted_ca(node));
     let expected = get(&holder, &registry, "lab/a/manifests/1").body;
     for reference in ["1", &manifest] {
         let got = get(&full, &registry, &format!("lab/a/manifests/{reference}"));
@@ -262,21 +273,25 @@ fn node_with_a_full_disk_serves_a_manifest_from_a_peer() {
 
 #[test]
 fn oversized_manifest_is_refused_without_a_download() {
-    let world = Fixture::new();
+    let world = RegistryTrustFixture::new();
     let registry = Registry::start(&world.authority);
     let digest = registry.store(vec![b' '; 4 * 1024 * 1024 + 1]);
-    let node = world.node(&[&registry]);
+    let node = world.start_node(&[&registry]);
     let refused = get(&node, &registry, &format!("lab/a/manifests/{digest}"));
-    assert!(refused.status == 404 && reason(&refused).contains("a manifest of more than"), "{}", reason(&refused));
-    assert!(node.objects().is_empty());
+    assert!(
+        refused.status == 404 && registry_error_message(&refused).contains("a manifest of more than"),
+        "{}",
+        registry_error_message(&refused)
+    );
+    assert!(node.cached_object_paths().is_empty());
 }
 
 #[test]
 fn purged_tag_is_not_served_while_the_registry_is_down() {
-    let world = Fixture::new();
+    let world = RegistryTrustFixture::new();
     let registry = Registry::start(&world.authority);
-    registry.push("lab/a:1", content(1, 1000));
-    let node = world.node(&[&registry]);
+    registry.push_image("lab/a:1", pseudo_random_bytes(1, 1000));
+    let node = world.start_node(&[&registry]);
     assert_eq!(get(&node, &registry, "lab/a/manifests/1").status, 200);
     registry.set_down(true);
     assert_eq!(get(&node, &registry, "lab/a/manifests/1").status, 200);
@@ -287,39 +302,39 @@ fn purged_tag_is_not_served_while_the_registry_is_down() {
 
 #[test]
 fn single_429_without_retry_after_is_retried_and_does_not_pause_the_registry() {
-    let world = Fixture::new();
+    let world = RegistryTrustFixture::new();
     let registry = Registry::start(&world.authority);
-    let [_, digest] = registry.push("lab/a:1", content(1, 1000));
-    registry.push("lab/b:1", content(2, 1000));
-    let node = world.node(&[&registry]);
-    registry.misbehave("/manifests/", Misbehaviour::Status(429, "X: y"), 1);
-    registry.misbehave("/blobs/", Misbehaviour::Status(429, "Retry-After: 1.5ms"), 1);
+    let [_, digest] = registry.push_image("lab/a:1", pseudo_random_bytes(1, 1000));
+    registry.push_image("lab/b:1", pseudo_random_bytes(2, 1000));
+    let node = world.start_node(&[&registry]);
+    registry.inject_fault("/manifests/", Misbehaviour::Status(429, "X: y"), 1);
+    registry.inject_fault("/blobs/", Misbehaviour::Status(429, "Retry-After: 1.5ms"), 1);
     for path in ["lab/a/manifests/1", "lab/b/manifests/1", &format!("lab/a/blobs/{digest}")] {
         assert_eq!(get(&node, &registry, path).status, 200, "{path}");
     }
 }
 
 #[test]
-fn longer_429_for_a_layer_is_passed_on() {
-    let world = Fixture::new();
+fn layer_429_with_retry_after_reaches_the_client() {
+    let world = RegistryTrustFixture::new();
     let registry = Registry::start(&world.authority);
-    let [_, digest] = registry.push("lab/a:1", content(1, 1000));
-    let node = world.node(&[&registry]);
+    let [_, digest] = registry.push_image("lab/a:1", pseudo_random_bytes(1, 1000));
+    let node = world.start_node(&[&registry]);
     let path = format!("lab/a/blobs/{digest}");
-    registry.misbehave("/blobs/", Misbehaviour::Status(429, "Retry-After: 5"), 1);
+    registry.inject_fault("/blobs/", Misbehaviour::Status(429, "Retry-After: 5"), 1);
     let limited = get(&node, &registry, &path);
     assert_eq!((limited.status, limited.header("retry-after")), (429, Some("5")));
-    assert_eq!(get(&node, &registry, &path).body, content(1, 1000));
+    assert_eq!(get(&node, &registry, &path).body, pseudo_random_bytes(1, 1000));
 }
 
 #[test]
 fn paged_tag_list_is_complete_when_its_links_are_followed() {
-    let world = Fixture::new();
+    let world = RegistryTrustFixture::new();
     let registry = Registry::start(&world.authority);
     for tag in ["a", "b", "c"] {
-        registry.push(&format!("first.last/a:{tag}"), content(1, 10));
+        registry.push_image(&format!("first.last/a:{tag}"), pseudo_random_bytes(1, 10));
     }
-    let node = world.node(&[&registry]);
+    let node = world.start_node(&[&registry]);
     let tags = |page: &Response| serde_json::from_slice::<serde_json::Value>(&page.body).unwrap()["tags"].to_string();
     let first = get(&node, &registry, "first.last/a/tags/list?n=2");
     assert_eq!(tags(&first), r#"["a","b"]"#);
@@ -333,22 +348,22 @@ fn paged_tag_list_is_complete_when_its_links_are_followed() {
 #[test]
 fn tls_handshake_on_the_plain_port_is_refused_at_once() {
     let node = Node::start(&[], "");
-    let mut connection = Connection::over(TcpStream::connect(node.address()).unwrap());
+    let mut connection = Connection::from_stream(TcpStream::connect(node.address()).unwrap());
     connection.send("\u{16}\u{3}\u{1}\u{1}\u{0}\u{1}");
     assert!(connection.read(1_000_000).starts_with(b"HTTP/1.1 400"), "the node responds and closes the connection");
 }
 
 /// Returns an image layer: an archive that contains one file.
-fn archive(data: &[u8]) -> Vec<u8> {
+fn layer_archive(data: &[u8]) -> Vec<u8> {
     let dir = TempDir::new().unwrap();
     std::fs::write(dir.path().join("data"), data).unwrap();
     let packed = Command::new("tar").args(["--format=ustar", "-c", "-C"]).arg(dir.path()).arg("data").output();
     packed.expect("tar").stdout
 }
 
-const REGISTRY: &str = "registry.example.org";
+const REGISTRY_HOST: &str = "registry.example.org";
 
-fn podman(storage: &Path, etc: &Path, image: &str) -> Output {
+fn podman_pull(storage: &Path, etc: &Path, image: &str) -> Output {
     let mut podman = Command::new("podman");
     podman.args(["--storage-driver", "vfs", "--root"]).arg(storage.join("root"));
     podman.arg("--runroot").arg(storage.join("run")).args(["pull", "--quiet", image]);
@@ -359,34 +374,34 @@ fn podman(storage: &Path, etc: &Path, image: &str) -> Output {
 #[test]
 fn podman_pulls_through_the_node_or_the_local_proxy_and_falls_back_to_upstream() {
     with_loopback_only(|| {
-        let world = Fixture::new();
+        let world = RegistryTrustFixture::new();
         let etc = world.dir.path();
         let hosts = etc.join("hosts");
-        std::fs::write(&hosts, format!("127.0.0.1 localhost\n127.0.0.1 {REGISTRY}\n")).unwrap();
+        std::fs::write(&hosts, format!("127.0.0.1 localhost\n127.0.0.1 {REGISTRY_HOST}\n")).unwrap();
         let listen = |port| TcpListener::bind(("127.0.0.1", port)).unwrap();
-        let blobs = format!("{REGISTRY}:8443");
-        let names = [REGISTRY, &blobs];
-        let registry = Registry::start_on(listen(443), listen(8443), names, &world.authority, REGISTRY);
-        let layer = archive(&content(1, 2_000_000));
-        let [manifest, digest] = registry.push("lab/a:1", layer.clone());
+        let blobs = format!("{REGISTRY_HOST}:8443");
+        let names = [REGISTRY_HOST, &blobs];
+        let registry = Registry::start_on(listen(443), listen(8443), names, &world.authority, REGISTRY_HOST);
+        let layer = layer_archive(&pseudo_random_bytes(1, 2_000_000));
+        let [manifest, digest] = registry.push_image("lab/a:1", layer.clone());
 
         // A private mount namespace makes the host names visible only to this thread and its children.
         #[expect(deprecated, reason = "deprecated for what it does to file descriptors, which are not touched here")]
         rustix::thread::unshare(rustix::thread::UnshareFlags::NEWNS).expect("mount namespaces need root");
         let mount = "mount --make-rprivate / && mount --bind \"$0\" /etc/hosts";
         assert!(Command::new("sh").args(["-c", mount]).arg(&hosts).status().unwrap().success());
-        let mut node = world.trusting(Node::new(free_port(), &["127.0.0.1"], ""));
+        let mut node = world.with_trusted_ca(Node::new(reserve_loopback_port(), &["127.0.0.1"], ""));
         node.run();
         let proxy = LocalProxy::start(&node, &etc.join("ca.pem"));
         let use_mirror = |address: &str| {
-            let mirror = format!("[[registry.mirror]]\nlocation = \"{address}/{REGISTRY}\"\ninsecure = true\n");
-            let settings = format!("[[registry]]\nlocation = \"{REGISTRY}\"\n{mirror}");
+            let mirror = format!("[[registry.mirror]]\nlocation = \"{address}/{REGISTRY_HOST}\"\ninsecure = true\n");
+            let settings = format!("[[registry]]\nlocation = \"{REGISTRY_HOST}\"\n{mirror}");
             std::fs::write(etc.join("registries.conf"), settings).unwrap();
         };
 
         let pull = |image: &str| {
             let storage = TempDir::new().unwrap();
-            let pulled = podman(storage.path(), etc, &format!("{REGISTRY}/{image}"));
+            let pulled = podman_pull(storage.path(), etc, &format!("{REGISTRY_HOST}/{image}"));
             assert!(pulled.status.success(), "{image}: {}", String::from_utf8_lossy(&pulled.stderr));
         };
         let mirrors = [node.address(), proxy.address().to_owned()];
@@ -397,7 +412,7 @@ fn podman_pulls_through_the_node_or_the_local_proxy_and_falls_back_to_upstream()
             }
         };
         pull_from_each("lab/a:1");
-        assert_eq!(registry.sent(&digest), layer.len(), "two clients, one download: {}", proxy.log());
+        assert_eq!(registry.content_bytes_sent(&digest), layer.len(), "two clients, one download: {}", proxy.log());
         registry.set_down(true);
         pull_from_each(&format!("lab/a@{manifest}"));
         registry.set_down(false);

@@ -7,11 +7,13 @@ use std::process::Command;
 use imirror_tests::http::{Connection, Response, request};
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
-use imirror_tests::{content, sha256};
+use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use tempfile::TempDir;
 
-use super::clients::{apt_get, deb_repository, dnf_install, package_downloaded_by_dnf, rpm_repository, run_command};
-use super::site::site_with;
+use super::clients::{
+    apt_get, create_deb_repository, create_rpm_repository, dnf_install, package_downloaded_by_dnf, run_command,
+};
+use super::site::start_site_with_config;
 
 pub(crate) const PACKAGES_PATH: &str = "/d/dists/stable/main/binary-amd64/Packages";
 pub(crate) const RELEASE_PATH: &str = "/d/dists/stable/InRelease";
@@ -27,19 +29,19 @@ pub(crate) fn http_date(day: u8) -> String {
 }
 
 /// Publishes a repository of `packages` on `origin`.
-pub(crate) fn publish(origin: &Origin, day: u8, packages: &[(&str, &[u8])]) {
+pub(crate) fn publish_deb_repository(origin: &Origin, day: u8, packages: &[(&str, &[u8])]) {
     let paragraph = |(name, body): &(&str, &[u8])| {
-        let (path, size, sha) = (&pool_path(name)[3..], body.len(), sha256(body));
+        let (path, size, sha) = (&pool_path(name)[3..], body.len(), sha256_hex(body));
         format!("Package: {name}\nVersion: 1\nArchitecture: amd64\nFilename: {path}\nSize: {size}\nSHA256: {sha}\n\n")
     };
     let list: String = packages.iter().map(paragraph).collect();
     let release = format!(
         "Suite: stable\nDate: {} UTC\nSHA256:\n {} {} main/binary-amd64/Packages\n",
         http_date(day),
-        sha256(list.as_bytes()),
+        sha256_hex(list.as_bytes()),
         list.len()
     );
-    let page = |body: Vec<u8>| Page::new(body).modified(&format!("{} GMT", http_date(day)));
+    let page = |body: Vec<u8>| Page::new(body).with_last_modified(&format!("{} GMT", http_date(day)));
     origin.put(PACKAGES_PATH, page(list.into_bytes()));
     origin.put(RELEASE_PATH, page(release.into_bytes()));
     for (name, body) in packages {
@@ -62,9 +64,9 @@ fn get(node: &Node, origin: &Origin, name: &str) -> Response {
 #[test]
 fn package_from_two_mirrors_is_fetched_once() {
     let (one, two) = (Origin::start(), Origin::start());
-    let (body, other) = (content(1, 300_000), content(2, 1000));
+    let (body, other) = (pseudo_random_bytes(1, 300_000), pseudo_random_bytes(2, 1000));
     for origin in [&one, &two] {
-        publish(origin, 1, &[("hello", &body), ("other", &other)]);
+        publish_deb_repository(origin, 1, &[("hello", &body), ("other", &other)]);
     }
     let mut node = Node::start(&[one.address(), two.address()], "");
     fetch_metadata(&node, &one);
@@ -77,7 +79,7 @@ fn package_from_two_mirrors_is_fetched_once() {
         "{:?}",
         by_two.header("cache-status")
     );
-    assert_eq!((one.sent(".deb"), two.sent(".deb")), (body.len(), 0));
+    assert_eq!((one.body_bytes_sent(".deb"), two.body_bytes_sent(".deb")), (body.len(), 0));
     // A file that is listed in the metadata needs no revalidation.
     assert_eq!(one.requests(&pool_path("hello")).len(), 1);
     assert!(get(&node, &one, "hello").body == body);
@@ -88,7 +90,7 @@ fn package_from_two_mirrors_is_fetched_once() {
     node.run();
     assert!(get(&node, &two, "other").body == other);
     assert!(get(&node, &one, "other").body == other && get(&node, &one, "hello").body == body);
-    assert_eq!((one.sent("other_1_amd64.deb"), two.sent("other_1_amd64.deb")), (0, other.len()));
+    assert_eq!((one.body_bytes_sent("other_1_amd64.deb"), two.body_bytes_sent("other_1_amd64.deb")), (0, other.len()));
     let repos = node.status()["repos"].clone();
     let packages = |i: usize| repos[i]["roots"][0]["packages"].clone();
     assert_eq!((packages(0), packages(1)), (2.into(), 2.into()), "{repos}");
@@ -97,11 +99,11 @@ fn package_from_two_mirrors_is_fetched_once() {
 #[test]
 fn purge_of_one_url_removes_the_object_under_all_urls() {
     let (one, two) = (Origin::start(), Origin::start());
-    let body = content(1, 100_000);
+    let body = pseudo_random_bytes(1, 100_000);
     let lab = format!("[repos.lab]\nupstreams = [\"{}\"]\n", one.url("/d"));
     let node = Node::start(&[one.address(), two.address()], &lab);
     for origin in [&one, &two] {
-        publish(origin, 1, &[("hello", &body)]);
+        publish_deb_repository(origin, 1, &[("hello", &body)]);
         fetch_metadata(&node, origin);
     }
     let path = pool_path("hello");
@@ -116,7 +118,11 @@ fn purge_of_one_url_removes_the_object_under_all_urls() {
         for origin in [&one, &two] {
             assert!(get(&node, origin, "hello").body == body);
         }
-        assert_eq!(one.sent(".deb") + two.sent(".deb"), fetched * body.len(), "before {url} is purged");
+        assert_eq!(
+            one.body_bytes_sent(".deb") + two.body_bytes_sent(".deb"),
+            fetched * body.len(),
+            "before {url} is purged"
+        );
         let looked_up = node.command(&["lookup", url]).output().unwrap();
         assert!(String::from_utf8_lossy(&looked_up.stdout).contains("serve it from the cache"), "{looked_up:?}");
         let purged = node.command(&["purge", url]).output().unwrap();
@@ -129,9 +135,9 @@ fn purge_of_one_url_removes_the_object_under_all_urls() {
 #[test]
 fn package_fetched_before_its_metadata_is_found_too() {
     let (one, two) = (Origin::start(), Origin::start());
-    let body = content(1, 100_000);
+    let body = pseudo_random_bytes(1, 100_000);
     for origin in [&one, &two] {
-        publish(origin, 1, &[("hello", &body)]);
+        publish_deb_repository(origin, 1, &[("hello", &body)]);
     }
     let node = Node::start(&[one.address(), two.address()], "");
     assert!(get(&node, &one, "hello").body == body);
@@ -140,15 +146,15 @@ fn package_fetched_before_its_metadata_is_found_too() {
     assert_eq!(one.requests(&pool_path("hello")).len(), 1, "the comparison needs no upstream request");
     fetch_metadata(&node, &two);
     assert!(get(&node, &two, "hello").body == body);
-    assert_eq!(two.sent(".deb"), 0);
+    assert_eq!(two.body_bytes_sent(".deb"), 0);
 }
 
 #[test]
 fn two_contents_under_one_name_are_two_objects() {
     let (one, two) = (Origin::start(), Origin::start());
-    let (here, there) = (content(1, 50_000), content(2, 50_000));
-    publish(&one, 1, &[("hello", &here)]);
-    publish(&two, 2, &[("hello", &there)]);
+    let (here, there) = (pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
+    publish_deb_repository(&one, 1, &[("hello", &here)]);
+    publish_deb_repository(&two, 2, &[("hello", &there)]);
     let node = Node::start(&[one.address(), two.address()], "");
     for (origin, body) in [(&one, &here), (&two, &there)] {
         fetch_metadata(&node, origin);
@@ -160,8 +166,8 @@ fn two_contents_under_one_name_are_two_objects() {
 #[test]
 fn cached_package_that_contradicts_the_metadata_is_fetched_again() {
     let origin = Origin::start();
-    let (wrong, right) = (content(1, 50_000), content(2, 50_000));
-    publish(&origin, 1, &[("hello", &right)]);
+    let (wrong, right) = (pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
+    publish_deb_repository(&origin, 1, &[("hello", &right)]);
     origin.put(&pool_path("hello"), Page::new(wrong.clone()));
     let node = Node::start(&[origin.address()], "");
     assert!(get(&node, &origin, "hello").body == wrong, "the node has no checksum for the package yet");
@@ -169,8 +175,8 @@ fn cached_package_that_contradicts_the_metadata_is_fetched_again() {
     origin.put(&pool_path("hello"), Page::new(right.clone()));
     assert!(get(&node, &origin, "hello").body == right);
     // Publish new content under the same package name.
-    let newest = content(3, 60_000);
-    publish(&origin, 2, &[("hello", &newest)]);
+    let newest = pseudo_random_bytes(3, 60_000);
+    publish_deb_repository(&origin, 2, &[("hello", &newest)]);
     fetch_metadata(&node, &origin);
     assert!(get(&node, &origin, "hello").body == newest);
 }
@@ -178,45 +184,53 @@ fn cached_package_that_contradicts_the_metadata_is_fetched_again() {
 #[test]
 fn package_from_newer_unrequested_metadata_is_served_correctly() {
     let origin = Origin::start();
-    publish(&origin, 1, &[("hello", &content(1, 50_000)), ("other", &content(2, 50_000))]);
+    publish_deb_repository(
+        &origin,
+        1,
+        &[("hello", &pseudo_random_bytes(1, 50_000)), ("other", &pseudo_random_bytes(2, 50_000))],
+    );
     let node = Node::start(&[origin.address()], "");
     fetch_metadata(&node, &origin);
     // The client obtained the new metadata without using the node.
-    let (longer, other) = (content(3, 60_000), content(4, 50_000));
-    publish(&origin, 2, &[("hello", &longer), ("other", &other)]);
+    let (longer, other) = (pseudo_random_bytes(3, 60_000), pseudo_random_bytes(4, 50_000));
+    publish_deb_repository(&origin, 2, &[("hello", &longer), ("other", &other)]);
     let response = get(&node, &origin, "hello");
     assert_eq!((response.status, response.body == longer), (200, true));
     assert!(get(&node, &origin, "other").body == other);
 
-    // With equal lengths, a mismatch would show only at the last byte, so the node revalidates the top-level metadata
-    // first.
-    let same = content(5, 50_000);
-    publish(&origin, 3, &[("hello", &longer), ("other", &same), ("third", &same)]);
+    // If the old and new package have the same length, the node would notice a checksum mismatch only at the last byte.
+    // It therefore revalidates the top-level metadata before the download.
+    let same = pseudo_random_bytes(5, 50_000);
+    publish_deb_repository(&origin, 3, &[("hello", &longer), ("other", &same), ("third", &same)]);
     fetch_metadata(&node, &origin);
-    let newest = content(6, 50_000);
-    publish(&origin, 4, &[("hello", &longer), ("other", &newest), ("third", &same)]);
+    let newest = pseudo_random_bytes(6, 50_000);
+    publish_deb_repository(&origin, 4, &[("hello", &longer), ("other", &newest), ("third", &same)]);
     for _ in 0..2 {
         assert!(get(&node, &origin, "other").body == newest);
     }
 
     // If the file does not match the newest metadata either, the client gets upstream's file.
-    origin.put(&pool_path("third"), Page::new(content(7, 70_000)));
+    origin.put(&pool_path("third"), Page::new(pseudo_random_bytes(7, 70_000)));
     for _ in 0..2 {
-        assert!(get(&node, &origin, "third").body == content(7, 70_000));
+        assert!(get(&node, &origin, "third").body == pseudo_random_bytes(7, 70_000));
     }
 }
 
-/// The date stays the same for reproducible builds. This server sends no ETags either.
+/// A reproducibly built repository keeps the same `Last-Modified` date when it changes. The server in this test sends
+/// no ETags either.
 #[test]
 fn metadata_updates_are_detected_although_the_date_never_changes() {
     let origin = Origin::start();
     let publish = |day: u8, body: &[u8]| {
-        publish(&origin, day, &[("hello", body)]);
+        publish_deb_repository(&origin, day, &[("hello", body)]);
         for path in [RELEASE_PATH, PACKAGES_PATH, &pool_path("hello")] {
-            origin.put(path, Page { etag: None, ..origin.page(path).modified("Mon, 02 Jan 2023 03:04:05 GMT") });
+            origin.put(
+                path,
+                Page { etag: None, ..origin.page(path).with_last_modified("Mon, 02 Jan 2023 03:04:05 GMT") },
+            );
         }
     };
-    let (first, second) = (content(1, 50_000), content(2, 50_000));
+    let (first, second) = (pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
     publish(1, &first);
     let node = Node::start(&[origin.address()], "");
     fetch_metadata(&node, &origin);
@@ -229,13 +243,13 @@ fn metadata_updates_are_detected_although_the_date_never_changes() {
 #[test]
 fn conflicting_package_indexes_defer_to_upstream() {
     let origin = Origin::start();
-    let (old, new) = (content(1, 50_000), content(2, 50_000));
+    let (old, new) = (pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
     // Two suites share a pool, and one of them still lists the old content.
-    publish(&origin, 2, &[("hello", &old)]);
+    publish_deb_repository(&origin, 2, &[("hello", &old)]);
     for path in [RELEASE_PATH, PACKAGES_PATH] {
         origin.put(&path.replace("stable", "frozen"), origin.page(path));
     }
-    publish(&origin, 1, &[("hello", &new)]);
+    publish_deb_repository(&origin, 1, &[("hello", &new)]);
     let node = Node::start(&[origin.address()], "");
     for path in [RELEASE_PATH, PACKAGES_PATH] {
         assert_eq!(node.get(&origin.url(&path.replace("stable", "frozen"))).status, 200);
@@ -252,8 +266,9 @@ fn mutable_file_name_is_revalidated_on_every_request() {
     let node = Node::start(&[origin.address()], "");
     let path = "/flat/app_amd64.deb";
     for (day, validators) in [(1, true), (2, true), (3, false), (4, false)] {
-        let body = content(day, 10_000);
-        let page = Page::new(body.clone()).modified(&format!("{} GMT", http_date(u8::try_from(day).unwrap())));
+        let body = pseudo_random_bytes(day, 10_000);
+        let page =
+            Page::new(body.clone()).with_last_modified(&format!("{} GMT", http_date(u8::try_from(day).unwrap())));
         let page = if validators { page } else { page.without_validators() };
         origin.put(path, page.with_header("Cache-Control: public, max-age=31536000"));
         for _ in 0..2 {
@@ -262,7 +277,7 @@ fn mutable_file_name_is_revalidated_on_every_request() {
     }
     // Reproducible builds have the same date each time.
     for seed in 5..7 {
-        let body = content(seed, 10_000);
+        let body = pseudo_random_bytes(seed, 10_000);
         origin.put(path, Page { etag: None, ..Page::new(body.clone()) });
         assert!(node.get(&origin.url(path)).body == body, "{seed}");
     }
@@ -277,11 +292,11 @@ fn package_removed_upstream_is_served_while_an_index_lists_it() {
     run_command(Command::new("tar").arg("-C").arg(dir.path()).arg("-czf").arg(&index).arg("APKINDEX"));
     let (index_path, package) = ("/v3/main/x86_64/APKINDEX.tar.gz", "/v3/main/x86_64/b-1.0-r0.apk");
     origin.put(index_path, Page::new(std::fs::read(&index).unwrap()));
-    origin.put(package, Page::new(content(1, 1000)));
+    origin.put(package, Page::new(pseudo_random_bytes(1, 1000)));
     assert_eq!(node.get(&origin.url(index_path)).status, 200);
     node.wait_for(|| node.status()["repos"][0]["roots"][0]["packages"] == 1);
     for _ in 0..2 {
-        assert!(node.get(&origin.url(package)).body == content(1, 1000));
+        assert!(node.get(&origin.url(package)).body == pseudo_random_bytes(1, 1000));
         origin.remove(package);
     }
 }
@@ -289,9 +304,10 @@ fn package_removed_upstream_is_served_while_an_index_lists_it() {
 #[test]
 fn corrupt_mirror_is_detected_and_avoided() {
     let (bad, good) = (Origin::start(), Origin::start());
-    let (small, large, next) = (content(1, 40_000), content(2, 3_000_000), content(3, 2_000_000));
+    let (small, large, next) =
+        (pseudo_random_bytes(1, 40_000), pseudo_random_bytes(2, 3_000_000), pseudo_random_bytes(3, 2_000_000));
     for origin in [&bad, &good] {
-        publish(origin, 1, &[("small", &small), ("large", &large), ("next", &next)]);
+        publish_deb_repository(origin, 1, &[("small", &small), ("large", &large), ("next", &next)]);
     }
     let more = format!("[repos.lab]\nupstreams = [\"{}\", \"{}\"]\n", bad.url("/d"), good.url("/d"));
     let node = Node::start(&[bad.address(), good.address()], &more);
@@ -310,20 +326,25 @@ fn corrupt_mirror_is_detected_and_avoided() {
     assert!(node.log().contains("a server sent wrong bytes"), "{}", node.log());
     // From now on, the good mirror is tried first.
     assert!(get(&node, &bad, "next").body == next);
-    assert_eq!((bad.sent("next_1_amd64.deb"), good.sent("next_1_amd64.deb")), (0, next.len()));
+    assert_eq!((bad.body_bytes_sent("next_1_amd64.deb"), good.body_bytes_sent("next_1_amd64.deb")), (0, next.len()));
 }
 
-/// The node's metadata can be out of date, so the client is left to verify the package against its own.
+/// The node's copy of the metadata can be out of date. After one aborted attempt, the node therefore passes the package
+/// through, and the client verifies it against its own metadata.
 #[test]
 fn package_that_contradicts_its_index_is_aborted_once_then_passed_through() {
     let origin = Origin::start();
-    let (listed, sent) = (content(1, 3_000_000), content(2, 3_000_000));
-    publish(&origin, 1, &[("hello", &listed)]);
+    let (listed, sent) = (pseudo_random_bytes(1, 3_000_000), pseudo_random_bytes(2, 3_000_000));
+    publish_deb_repository(&origin, 1, &[("hello", &listed)]);
     origin.put(&pool_path("hello"), Page::new(sent.clone()));
     let node = Node::start(&[origin.address()], "");
     fetch_metadata(&node, &origin);
     let first = get(&node, &origin, "hello");
-    assert!(!first.complete && first.body.len() < sent.len() && node.objects().len() == 2, "{}", first.body.len());
+    assert!(
+        !first.complete && first.body.len() < sent.len() && node.cached_object_paths().len() == 2,
+        "{}",
+        first.body.len()
+    );
     let second = get(&node, &origin, "hello");
     assert!(second.complete && second.body == sent);
 }
@@ -331,9 +352,9 @@ fn package_that_contradicts_its_index_is_aborted_once_then_passed_through() {
 #[test]
 fn wrong_bytes_of_a_small_package_reach_no_client() {
     let (bad, good) = (Origin::start(), Origin::start());
-    let small = content(1, 40_000);
+    let small = pseudo_random_bytes(1, 40_000);
     for origin in [&bad, &good] {
-        publish(origin, 1, &[("small", &small)]);
+        publish_deb_repository(origin, 1, &[("small", &small)]);
     }
     let node = Node::start(&[bad.address(), good.address()], "");
     fetch_metadata(&node, &bad);
@@ -351,9 +372,9 @@ fn wrong_bytes_of_a_small_package_reach_no_client() {
 #[test]
 fn listed_files_are_fetched_from_the_mirror_that_has_them() {
     let (lagging, other) = (Origin::start(), Origin::start());
-    let body = content(1, 100_000);
+    let body = pseudo_random_bytes(1, 100_000);
     for origin in [&lagging, &other] {
-        publish(origin, 1, &[("hello", &body)]);
+        publish_deb_repository(origin, 1, &[("hello", &body)]);
     }
     lagging.remove(&pool_path("hello"));
     let node = Node::start(&[lagging.address(), other.address()], "");
@@ -363,9 +384,9 @@ fn listed_files_are_fetched_from_the_mirror_that_has_them() {
     let response = get(&node, &lagging, "hello");
     assert_eq!((response.status, response.body == body), (200, true));
     // A mirror whose version has a different length is skipped before any of its bytes are served.
-    let (one, two) = (content(2, 70_000), content(3, 70_001));
-    publish(&lagging, 2, &[("hello", &one)]);
-    publish(&other, 2, &[("hello", &one)]);
+    let (one, two) = (pseudo_random_bytes(2, 70_000), pseudo_random_bytes(3, 70_001));
+    publish_deb_repository(&lagging, 2, &[("hello", &one)]);
+    publish_deb_repository(&other, 2, &[("hello", &one)]);
     lagging.put(&pool_path("hello"), Page::new(two));
     fetch_metadata(&node, &lagging);
     fetch_metadata(&node, &other);
@@ -375,10 +396,10 @@ fn listed_files_are_fetched_from_the_mirror_that_has_them() {
 #[test]
 fn mirror_named_by_the_client_is_authoritative() {
     let (named, other) = (Origin::start(), Origin::start());
-    let body = content(1, 100_000);
+    let body = pseudo_random_bytes(1, 100_000);
     let node = Node::start(&[named.address(), other.address()], "");
     for origin in [&named, &other] {
-        publish(origin, 1, &[("hello", &body)]);
+        publish_deb_repository(origin, 1, &[("hello", &body)]);
         fetch_metadata(&node, origin);
     }
     named.remove(&pool_path("hello"));
@@ -389,8 +410,8 @@ fn mirror_named_by_the_client_is_authoritative() {
 #[test]
 fn malformed_metadata_passes_through_unchanged() {
     let origin = Origin::start();
-    let body = content(1, 50_000);
-    publish(&origin, 1, &[("hello", &body)]);
+    let body = pseudo_random_bytes(1, 50_000);
+    publish_deb_repository(&origin, 1, &[("hello", &body)]);
     let (release, list) = (b"Origin: nobody\n".to_vec(), b"no: list\nat all".to_vec());
     origin.put(RELEASE_PATH, Page::new(release.clone()));
     origin.put(PACKAGES_PATH, Page::new(list.clone()));
@@ -400,17 +421,20 @@ fn malformed_metadata_passes_through_unchanged() {
     node.wait_for(|| node.status()["errors"][0]["what"] == origin.url(RELEASE_PATH));
     assert!(node.log().contains("cannot parse the metadata"));
     // Binary garbage also passes through unchanged.
-    origin.put(RELEASE_PATH, Page::new(content(1, 100_000)));
-    assert_eq!(node.get_with(&origin.url(RELEASE_PATH), &["Cache-Control: max-age=0"]).body, content(1, 100_000));
+    origin.put(RELEASE_PATH, Page::new(pseudo_random_bytes(1, 100_000)));
+    assert_eq!(
+        node.get_with(&origin.url(RELEASE_PATH), &["Cache-Control: max-age=0"]).body,
+        pseudo_random_bytes(1, 100_000)
+    );
 }
 
 #[test]
 fn uncacheable_metadata_invalidates_earlier_expected_checksums() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
-    publish(&origin, 1, &[("hello", &content(1, 100))]);
+    publish_deb_repository(&origin, 1, &[("hello", &pseudo_random_bytes(1, 100))]);
     fetch_metadata(&node, &origin);
-    publish(&origin, 2, &[("hello", &content(2, 200))]);
+    publish_deb_repository(&origin, 2, &[("hello", &pseudo_random_bytes(2, 200))]);
     origin.put(RELEASE_PATH, origin.page(RELEASE_PATH).with_header("Cache-Control: no-store"));
     for path in [RELEASE_PATH, PACKAGES_PATH] {
         let response = node.get_with(&origin.url(path), &["Cache-Control: max-age=0"]);
@@ -424,7 +448,7 @@ fn metadata_overrides_a_checksum_in_a_file_name() {
     let node = Node::start(&[origin.address()], "");
     let list = b"<metadata packages=\"0\"></metadata>".to_vec();
     let path = format!("repodata/{}-primary.xml", "ab".repeat(32));
-    let (sha, len) = (sha256(&list), list.len());
+    let (sha, len) = (sha256_hex(&list), list.len());
     let root = format!(
         "<repomd><data type=\"primary\"><checksum type=\"sha256\">{sha}</checksum><location href=\"{path}\"/><size>{len}</size></data></repomd>"
     );
@@ -442,21 +466,25 @@ fn run_client_for_each_of_two_mirrors(
     client: impl Fn(&Node, &Origin, &Path) -> Vec<u8>,
 ) {
     let (one, two) = (Origin::start(), Origin::start());
-    one.put_tree(tree);
-    two.put_tree(tree);
+    one.serve_directory(tree);
+    two.serve_directory(tree);
     let node = Node::start(&[one.address(), two.address()], "");
     let wanted = std::fs::read(package).unwrap();
     for origin in [&one, &two] {
         let dir = tempfile::tempdir().unwrap();
         assert!(client(&node, origin, dir.path()) == wanted);
     }
-    assert_eq!((one.sent(suffix), two.sent(suffix)), (wanted.len(), 0), "two clients, one download");
+    assert_eq!(
+        (one.body_bytes_sent(suffix), two.body_bytes_sent(suffix)),
+        (wanted.len(), 0),
+        "two clients, one download"
+    );
 }
 
 #[test]
 fn apt_with_two_mirrors_causes_one_download() {
     let tree = TempDir::new().unwrap();
-    let package = deb_repository(tree.path());
+    let package = create_deb_repository(tree.path());
     run_client_for_each_of_two_mirrors(&tree.path().join("repo"), &package, ".deb", |node, origin, dir| {
         apt_get(&format!("http://{}", origin.address()), &format!("http://{}", node.address()), dir)
     });
@@ -465,7 +493,7 @@ fn apt_with_two_mirrors_causes_one_download() {
 #[test]
 fn dnf_with_two_mirrors_causes_one_download() {
     let tree = TempDir::new().unwrap();
-    let package = rpm_repository(tree.path());
+    let package = create_rpm_repository(tree.path());
     run_client_for_each_of_two_mirrors(&tree.path().join("repo"), &package, ".rpm", |node, origin, dir| {
         let lines = format!("baseurl=http://{}\nproxy=http://{}\n", origin.address(), node.address());
         run_command(&mut dnf_install(&lines, dir));
@@ -474,17 +502,17 @@ fn dnf_with_two_mirrors_causes_one_download() {
 }
 
 /// Publishes an RPM repository whose index lists `package`, if given.
-fn repomd_xml(origin: &Origin, base: &str, package: Option<(&str, &[u8])>) {
+fn publish_rpm_repository(origin: &Origin, base: &str, package: Option<(&str, &[u8])>) {
     let named = package.map(|(path, body)| {
         format!(
             "<package type=\"rpm\"><name>a</name><arch>x86_64</arch><version epoch=\"0\" ver=\"1\" rel=\"1\"/>\
              <checksum type=\"sha256\">{}</checksum><size package=\"{}\"/><location href=\"{path}\"/></package>",
-            sha256(body),
+            sha256_hex(body),
             body.len()
         )
     });
     let list = format!("<metadata packages=\"0\">{}</metadata>", named.unwrap_or_default()).into_bytes();
-    let (sha, len) = (sha256(&list), list.len());
+    let (sha, len) = (sha256_hex(&list), list.len());
     let root = format!(
         "<repomd><data type=\"primary\"><checksum type=\"sha256\">{sha}</checksum><location href=\"repodata/primary.xml\"/><size>{len}</size></data></repomd>"
     );
@@ -495,9 +523,9 @@ fn repomd_xml(origin: &Origin, base: &str, package: Option<(&str, &[u8])>) {
 #[test]
 fn packages_above_a_configured_repository_are_served() {
     let (origin, other) = (Origin::start(), Origin::start());
-    repomd_xml(&origin, "/yum/repos/lab", None);
-    repomd_xml(&other, "/other", None);
-    let (body, others) = (content(1, 50_000), content(2, 50_000));
+    publish_rpm_repository(&origin, "/yum/repos/lab", None);
+    publish_rpm_repository(&other, "/other", None);
+    let (body, others) = (pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
     origin.put("/yum/pool/a-1-1.x86_64.rpm", Page::new(body.clone()));
     other.put("/pool/a-1-1.x86_64.rpm", Page::new(others.clone()));
     let more = format!(
@@ -515,7 +543,7 @@ fn packages_above_a_configured_repository_are_served() {
     for _ in 0..3 {
         assert!(get(path).body == body);
     }
-    assert_eq!(origin.sent(".rpm"), body.len());
+    assert_eq!(origin.body_bytes_sent(".rpm"), body.len());
     assert_eq!(get("/other/repodata/repomd.xml").status, 200);
     node.wait_for(|| get(path).body == others);
     assert_eq!(get("/none/here").status, 404);
@@ -525,12 +553,16 @@ fn packages_above_a_configured_repository_are_served() {
 #[test]
 fn packages_above_their_repository_are_identified_by_its_index() {
     let (one, two) = (Origin::start(), Origin::start());
-    let body = content(1, 50_000);
+    let body = pseudo_random_bytes(1, 50_000);
     let more = format!("[repos.lab]\nupstreams = [\"{}\"]\n", two.url("/x/yum/repos/lab"));
     let node = Node::start(&[one.address(), two.address()], &more);
     let known = |repository: usize| node.status()["repos"][repository]["roots"][0]["packages"] == 1;
     for (origin, above) in [(&one, ""), (&two, "/x")] {
-        repomd_xml(origin, &format!("{above}/yum/repos/lab"), Some(("../../pool/ab/a-1-1.x86_64.rpm", &body)));
+        publish_rpm_repository(
+            origin,
+            &format!("{above}/yum/repos/lab"),
+            Some(("../../pool/ab/a-1-1.x86_64.rpm", &body)),
+        );
         origin.put(&format!("{above}/yum/pool/ab/a-1-1.x86_64.rpm"), Page::new(body.clone()));
         for file in ["repomd.xml", "primary.xml"] {
             assert_eq!(node.get(&origin.url(&format!("{above}/yum/repos/lab/repodata/{file}"))).status, 200);
@@ -538,7 +570,7 @@ fn packages_above_their_repository_are_identified_by_its_index() {
     }
     node.wait_for(|| known(0) && known(1));
     assert!(node.get(&one.url("/yum/pool/ab/a-1-1.x86_64.rpm")).body == body);
-    // A lookup has no side effects, and reports the same caching time under both URLs.
+    // `imirror lookup` has no side effects, and reports the same caching time for both URLs of the package.
     let lookup = |url: String| {
         let output = node.command(&["lookup", &url, "--json"]).output().unwrap().stdout;
         let output: serde_json::Value = serde_json::from_slice(&output).unwrap();
@@ -551,15 +583,20 @@ fn packages_above_their_repository_are_identified_by_its_index() {
     assert!(why.contains(&one.url("/yum/pool/ab/a-1-1.x86_64.rpm")) && !why.contains("/../"), "{why}");
     // Clients normalise `/lab/../../pool/ab/a-1-1.x86_64.rpm` to this path.
     assert!(request(&node.address(), "GET", "/pool/ab/a-1-1.x86_64.rpm", &node.address(), &[]).body == body);
-    assert_eq!((one.sent(".rpm"), two.sent(".rpm")), (body.len(), 0), "one package, one download");
+    assert_eq!(
+        (one.body_bytes_sent(".rpm"), two.body_bytes_sent(".rpm")),
+        (body.len(), 0),
+        "one package, one download"
+    );
 }
 
 #[test]
 fn package_cached_without_its_index_is_not_fetched_again() {
     let origin = Origin::start();
-    let (hello, other, changed) = (content(1, 300_000), content(2, 200_000), content(3, 300_000));
-    publish(&origin, 1, &[("hello", &hello), ("other", &other)]);
-    let site = site_with(2, &origin, "");
+    let (hello, other, changed) =
+        (pseudo_random_bytes(1, 300_000), pseudo_random_bytes(2, 200_000), pseudo_random_bytes(3, 300_000));
+    publish_deb_repository(&origin, 1, &[("hello", &hello), ("other", &other)]);
+    let site = start_site_with_config(2, &origin, "");
     assert!(get(&site[0], &origin, "hello").body == hello);
     fetch_metadata(&site[1], &origin);
     // Wait until the second node has learned that its peer holds the package.
@@ -569,9 +606,9 @@ fn package_cached_without_its_index_is_not_fetched_again() {
     assert!(get(&site[1], &origin, "other").body == other);
     site[0].wait_for(|| site[0].get_with(&origin.url(&pool_path("other")), &only).status == 200);
     assert!(get(&site[0], &origin, "other").body == other);
-    assert_eq!(origin.sent(".deb"), hello.len() + other.len());
+    assert_eq!(origin.body_bytes_sent(".deb"), hello.len() + other.len());
     // Different content with the same name and length is not a match.
-    publish(&origin, 2, &[("hello", &changed), ("other", &other)]);
+    publish_deb_repository(&origin, 2, &[("hello", &changed), ("other", &other)]);
     fetch_metadata(&site[1], &origin);
     let response = get(&site[1], &origin, "hello");
     assert!(response.complete && response.body == changed);
@@ -584,13 +621,13 @@ fn packages_in_a_pacman_database_are_found_as_soon_as_it_arrives() {
     let node = Node::start(&[one.address(), two.address()], "");
     let dir = TempDir::new().unwrap();
     for number in 0..12 {
-        let (body, file) = (content(number, 20_000), format!("a-{number}-1-x86_64.pkg.tar.zst"));
+        let (body, file) = (pseudo_random_bytes(number, 20_000), format!("a-{number}-1-x86_64.pkg.tar.zst"));
         let entry = dir.path().join(format!("a-{number}-1"));
         std::fs::create_dir(&entry).unwrap();
         let desc = format!(
             "%FILENAME%\n{file}\n\n%NAME%\na\n\n%VERSION%\n{number}-1\n\n%ARCH%\nx86_64\n\n%CSIZE%\n{}\n\n%SHA256SUM%\n{}\n\n",
             body.len(),
-            sha256(&body)
+            sha256_hex(&body)
         );
         std::fs::write(entry.join("desc"), desc).unwrap();
         let database = dir.path().join("lab.db");
@@ -611,19 +648,19 @@ fn packages_in_a_pacman_database_are_found_as_soon_as_it_arrives() {
             assert!(get(&mut connection, origin, &package) == body);
         }
     }
-    assert_eq!(two.sent(".zst"), 0);
+    assert_eq!(two.body_bytes_sent(".zst"), 0);
 }
 
 #[test]
 fn wrong_package_index_does_not_corrupt_the_cache() {
     let origin = Origin::start();
-    let (right, wrong) = (content(1, 300_000), content(2, 300_000));
+    let (right, wrong) = (pseudo_random_bytes(1, 300_000), pseudo_random_bytes(2, 300_000));
     // Two suites share a pool, and one of them lists a digest that was never correct.
-    publish(&origin, 1, &[("hello", &wrong)]);
+    publish_deb_repository(&origin, 1, &[("hello", &wrong)]);
     for path in [RELEASE_PATH, PACKAGES_PATH] {
         origin.put(&path.replace("stable", "broken"), origin.page(path));
     }
-    publish(&origin, 1, &[("hello", &right)]);
+    publish_deb_repository(&origin, 1, &[("hello", &right)]);
     let node = Node::start(&[origin.address()], "");
     fetch_metadata(&node, &origin);
     let mut connection = Connection::open(&node.address());
@@ -644,14 +681,15 @@ fn wrong_package_index_does_not_corrupt_the_cache() {
 #[test]
 fn generated_metalink_names_the_current_metadata() {
     let tree = TempDir::new().unwrap();
-    let package = std::fs::read(rpm_repository(tree.path())).unwrap();
+    let package = std::fs::read(create_rpm_repository(tree.path())).unwrap();
     let origin = Origin::start();
-    origin.put_tree(&tree.path().join("repo"));
+    origin.serve_directory(&tree.path().join("repo"));
     let root = tree.path().join("repo/repodata/repomd.xml");
     let node = Node::start(&[origin.address()], &format!("[repos.lab]\nupstreams = [\"{}\"]\n", origin.url("")));
     let list = || request(&node.address(), "GET", "/-/metalink/lab", &node.address(), &[]).body;
-    let names =
-        |root: &[u8]| String::from_utf8(list()).unwrap().contains(&format!("<hash type=\"sha256\">{}", sha256(root)));
+    let names = |root: &[u8]| {
+        String::from_utf8(list()).unwrap().contains(&format!("<hash type=\"sha256\">{}", sha256_hex(root)))
+    };
     assert!(names(&std::fs::read(&root).unwrap()));
     let dir = TempDir::new().unwrap();
     run_command(&mut dnf_install(&format!("metalink=http://{}/-/metalink/lab", node.address()), dir.path()));

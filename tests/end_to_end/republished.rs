@@ -8,30 +8,31 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use imirror_tests::origin::{Origin, Page};
-use imirror_tests::{content, sha256};
+use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use tempfile::TempDir;
 
 use super::clients::{apt_command, dnf_command, run_command};
-use super::site::site_at;
+use super::site::start_site_for_origins;
 
-/// The clients run for at least this long, and until each has received `GENERATIONS` generations.
-const LONG: Duration = Duration::from_secs(60);
-const GENERATIONS: usize = 5;
+/// The clients run for at least this long. They continue until each has received `GENERATIONS_PER_CLIENT_MIN` metadata
+/// generations.
+const TEST_DURATION_MIN: Duration = Duration::from_secs(60);
+const GENERATIONS_PER_CLIENT_MIN: usize = 5;
 
-/// The interval between generations.
-const INTERVAL: Duration = Duration::from_millis(1500);
+/// The interval at which the test publishes a new version (generation) of the repository.
+const PUBLISH_INTERVAL: Duration = Duration::from_millis(1500);
 
 /// A generation's packages are deleted after this many newer generations, once all clients have moved on.
 const GENERATIONS_KEPT: u64 = 6;
 
-const NAMES: [&str; 3] = ["im-a", "im-b", "im-c"];
+const PACKAGE_NAMES: [&str; 3] = ["im-a", "im-b", "im-c"];
 
 /// Returns the content of a package in the given generation.
 fn body(name: &str, generation: u64) -> Vec<u8> {
-    content(generation * 7 + name.bytes().map(u64::from).sum::<u64>(), 30_000)
+    pseudo_random_bytes(generation * 7 + name.bytes().map(u64::from).sum::<u64>(), 30_000)
 }
 
-fn file(name: &str, generation: u64, form: &str) -> String {
+fn package_file_name(name: &str, generation: u64, form: &str) -> String {
     match form {
         "deb" => format!("{name}_{generation}_amd64.deb"),
         _ => format!("{name}-{generation}-1.noarch.rpm"),
@@ -45,26 +46,26 @@ struct Generation {
     roots: Vec<(String, Vec<u8>)>,
 }
 
-fn packages(generation: u64, form: &str, dir: &str) -> Vec<(String, Vec<u8>)> {
-    let one = |name: &&str| (format!("{dir}/{}", file(name, generation, form)), body(name, generation));
-    NAMES.iter().map(one).collect()
+fn packages_of_generation(generation: u64, form: &str, dir: &str) -> Vec<(String, Vec<u8>)> {
+    let one = |name: &&str| (format!("{dir}/{}", package_file_name(name, generation, form)), body(name, generation));
+    PACKAGE_NAMES.iter().map(one).collect()
 }
 
-fn deb_generation(number: u64, key: &Key) -> Generation {
-    let packages = packages(number, "deb", "/d/pool");
+fn deb_generation(number: u64, key: &SigningKey) -> Generation {
+    let packages = packages_of_generation(number, "deb", "/d/pool");
     let paragraph = |((path, body), name): (&(String, Vec<u8>), &&str)| {
-        let (path, size, sha) = (&path[3..], body.len(), sha256(body));
+        let (path, size, sha) = (&path[3..], body.len(), sha256_hex(body));
         format!(
             "Package: {name}\nVersion: {number}\nArchitecture: amd64\nMaintainer: A <a@example.org>\nFilename: {path}\nSize: {size}\nSHA256: {sha}\nDescription: test\n\n"
         )
     };
-    let list: String = packages.iter().zip(&NAMES).map(paragraph).collect();
+    let list: String = packages.iter().zip(&PACKAGE_NAMES).map(paragraph).collect();
     let name = "main/binary-amd64/Packages";
     let date = run_command(Command::new("date").args(["-u", "-R", "-d", &format!("2025-11-01 +{number} minutes")]));
     let release = format!(
         "Origin: test\nSuite: stable\nCodename: stable\nComponents: main\nArchitectures: amd64\nDate: {}UTC\nSHA256:\n {} {} {name}\n",
         date.trim().trim_end_matches("+0000"),
-        sha256(list.as_bytes()),
+        sha256_hex(list.as_bytes()),
         list.len()
     );
     Generation {
@@ -74,20 +75,20 @@ fn deb_generation(number: u64, key: &Key) -> Generation {
     }
 }
 
-fn rpm_generation(number: u64, _: &Key) -> Generation {
-    let packages = packages(number, "rpm", "/r/Packages");
+fn rpm_generation(number: u64, _: &SigningKey) -> Generation {
+    let packages = packages_of_generation(number, "rpm", "/r/Packages");
     let package = |((path, body), name): (&(String, Vec<u8>), &&str)| {
-        let (path, size, sha) = (&path[3..], body.len(), sha256(body));
+        let (path, size, sha) = (&path[3..], body.len(), sha256_hex(body));
         format!(
             r#"<package type="rpm"><name>{name}</name><arch>noarch</arch><version epoch="0" ver="{number}" rel="1"/><checksum type="sha256" pkgid="YES">{sha}</checksum><summary>t</summary><description>t</description><packager/><url/><time file="1" build="1"/><size package="{size}" installed="1" archive="1"/><location href="{path}"/><format><rpm:license>MIT</rpm:license><rpm:vendor/><rpm:group/><rpm:buildhost/><rpm:sourcerpm/><rpm:header-range start="1" end="2"/><rpm:provides><rpm:entry name="{name}" flags="EQ" epoch="0" ver="{number}" rel="1"/></rpm:provides></format></package>"#
         )
     };
-    let all: String = packages.iter().zip(&NAMES).map(package).collect();
+    let all: String = packages.iter().zip(&PACKAGE_NAMES).map(package).collect();
     let list = format!(
         r#"<?xml version="1.0"?><metadata xmlns="http://linux.duke.edu/metadata/common" xmlns:rpm="http://linux.duke.edu/metadata/rpm" packages="{}">{all}</metadata>"#,
-        NAMES.len()
+        PACKAGE_NAMES.len()
     );
-    let sha = sha256(list.as_bytes());
+    let sha = sha256_hex(list.as_bytes());
     // Using the same index path in every generation is the hardest case.
     let path = "repodata/primary.xml";
     let repomd = format!(
@@ -102,9 +103,9 @@ fn rpm_generation(number: u64, _: &Key) -> Generation {
 }
 
 /// The key that signs a repository.
-pub(super) struct Key(TempDir);
+pub(super) struct SigningKey(TempDir);
 
-impl Key {
+impl SigningKey {
     pub(super) fn new() -> Self {
         let home = TempDir::new().unwrap();
         let key = Self(home);
@@ -118,7 +119,7 @@ impl Key {
             "never",
         ]));
         let public = key.gpg().args(["--export"]).output().unwrap().stdout;
-        std::fs::write(key.public(), public).unwrap();
+        std::fs::write(key.public_key_path(), public).unwrap();
         key
     }
 
@@ -128,12 +129,12 @@ impl Key {
         gpg
     }
 
-    pub(super) fn public(&self) -> PathBuf {
+    pub(super) fn public_key_path(&self) -> PathBuf {
         self.0.path().join("public.gpg")
     }
 
     /// Exports the public key in ASCII armour and returns its path.
-    pub(super) fn public_armoured(&self) -> PathBuf {
+    pub(super) fn export_armoured_public_key(&self) -> PathBuf {
         let path = self.0.path().join("public.asc");
         std::fs::write(&path, self.gpg().args(["--armor", "--export"]).output().unwrap().stdout).unwrap();
         path
@@ -163,36 +164,36 @@ impl Key {
     }
 }
 
-impl Drop for Key {
+impl Drop for SigningKey {
     fn drop(&mut self) {
         // Stop the GnuPG agent that was started for this key.
         let _ = Command::new("gpgconf").arg("--homedir").arg(self.0.path()).args(["--kill", "all"]).status();
     }
 }
 
-fn put(origin: &Origin, files: &[(String, Vec<u8>)], number: u64) {
+fn publish_files(origin: &Origin, files: &[(String, Vec<u8>)], number: u64) {
     let date = format!("Sat, 01 Nov 2025 {:02}:{:02}:00 GMT", number / 60, number % 60);
     for (path, body) in files {
-        origin.put(path, Page::new(body.clone()).modified(&date));
+        origin.put(path, Page::new(body.clone()).with_last_modified(&date));
     }
 }
 
 /// The generations that a client has received so far.
 #[derive(Default)]
-struct Progress {
+struct ClientProgress {
     /// The number of distinct generations received.
     different: AtomicUsize,
     latest: AtomicU64,
 }
 
 /// Publishes generations on two mirrors until the test ends. The second mirror lags by up to one generation.
-fn publish(
+fn publish_generations_continuously(
     origins: &[Origin; 2],
-    make: fn(u64, &Key) -> Generation,
-    key: &Key,
+    make: fn(u64, &SigningKey) -> Generation,
+    key: &SigningKey,
     form: &str,
     is_over: &AtomicBool,
-    clients: &[Progress],
+    clients: &[ClientProgress],
 ) {
     let dir = if form == "deb" { "/d/pool" } else { "/r/Packages" };
     let mut lagging: Option<(Generation, u64)> = None;
@@ -202,22 +203,22 @@ fn publish(
             return;
         }
         let generation = make(number, key);
-        let pause = || std::thread::sleep(INTERVAL / 4);
-        put(&origins[0], &generation.packages, number);
+        let pause = || std::thread::sleep(PUBLISH_INTERVAL / 4);
+        publish_files(&origins[0], &generation.packages, number);
         // The top-level metadata and the indexes are briefly inconsistent. Alternate which is updated first.
         let (first, second) = match number % 2 {
             0 => (&generation.roots, &generation.lists),
             _ => (&generation.lists, &generation.roots),
         };
-        put(&origins[0], first, number);
+        publish_files(&origins[0], first, number);
         pause();
-        put(&origins[0], second, number);
+        publish_files(&origins[0], second, number);
         pause();
         if let Some((old, number)) = lagging.take() {
-            put(&origins[1], &old.packages, number);
-            put(&origins[1], &old.lists, number);
+            publish_files(&origins[1], &old.packages, number);
+            publish_files(&origins[1], &old.lists, number);
             pause();
-            put(&origins[1], &old.roots, number);
+            publish_files(&origins[1], &old.roots, number);
             pause();
         }
         // Keep packages that a client may still need, because the node cannot serve an uncached file that no mirror
@@ -225,7 +226,9 @@ fn publish(
         let needed = clients.iter().map(|client| client.latest.load(Ordering::SeqCst)).min().unwrap();
         while oldest < needed && oldest + GENERATIONS_KEPT <= number {
             for origin in origins {
-                NAMES.iter().for_each(|name| origin.remove(&format!("{dir}/{}", file(name, oldest, form))));
+                PACKAGE_NAMES
+                    .iter()
+                    .for_each(|name| origin.remove(&format!("{dir}/{}", package_file_name(name, oldest, form))));
             }
             oldest += 1;
         }
@@ -234,17 +237,21 @@ fn publish(
 }
 
 /// Runs a client repeatedly and returns the generations that it received, in order.
-fn client(is_over: &AtomicBool, progress: &Progress, once: impl Fn() -> Vec<(String, Vec<u8>)>) -> Vec<u64> {
+fn run_client_repeatedly(
+    is_over: &AtomicBool,
+    progress: &ClientProgress,
+    once: impl Fn() -> Vec<(String, Vec<u8>)>,
+) -> Vec<u64> {
     let mut got = Vec::new();
     while !is_over.load(Ordering::SeqCst) {
         let files = once();
-        assert_eq!(files.len(), NAMES.len());
+        assert_eq!(files.len(), PACKAGE_NAMES.len());
         let mut generations = BTreeSet::new();
         for (name, bytes) in files {
             let stem = name.replace("-1.noarch.rpm", "").replace("_amd64.deb", "");
             let (package, number) = stem.rsplit_once(['_', '-']).unwrap();
             let number: u64 = number.parse().unwrap();
-            assert_eq!(sha256(&bytes), sha256(&body(package, number)), "{name}");
+            assert_eq!(sha256_hex(&bytes), sha256_hex(&body(package, number)), "{name}");
             generations.insert(number);
         }
         assert_eq!(generations.len(), 1, "the packages come from several generations: {generations:?}");
@@ -268,36 +275,39 @@ fn downloaded_files(dir: &Path) -> Vec<(String, Vec<u8>)> {
 
 fn run_clients_while_republishing(
     form: &str,
-    make: fn(u64, &Key) -> Generation,
-    once: impl Fn(&str, &Origin, &Path, &Key) -> Vec<(String, Vec<u8>)> + Sync,
+    make: fn(u64, &SigningKey) -> Generation,
+    once: impl Fn(&str, &Origin, &Path, &SigningKey) -> Vec<(String, Vec<u8>)> + Sync,
 ) {
-    let key = Key::new();
+    let key = SigningKey::new();
     let origins = [Origin::start(), Origin::start()];
     for origin in &origins {
         let Generation { packages, lists, roots } = make(1, &key);
-        [packages, lists, roots].iter().for_each(|files| put(origin, files, 1));
+        [packages, lists, roots].iter().for_each(|files| publish_files(origin, files, 1));
     }
-    let site = site_at(2, &[origins[0].address(), origins[1].address()]);
-    // Let each node see each mirror in a consistent state first. Otherwise it has no generation to fall back on.
+    let site = start_site_for_origins(2, &[origins[0].address(), origins[1].address()]);
+    // Let each node see each mirror in a consistent state first. Otherwise the node has no complete metadata generation
+    // to serve while the mirror is being updated.
     for (node, origin) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
         once(&site[node].address(), &origins[origin], TempDir::new().unwrap().path(), &key);
     }
-    let (is_over, progress) = (AtomicBool::new(false), [(); 4].map(|()| Progress::default()));
+    let (is_over, progress) = (AtomicBool::new(false), [(); 4].map(|()| ClientProgress::default()));
     let seen: Vec<Vec<u64>> = std::thread::scope(|scope| {
         let (key, origins, is_over, progress) = (&key, &origins, &is_over, &progress);
-        let publisher = scope.spawn(move || publish(origins, make, key, form, is_over, progress));
+        let publisher =
+            scope.spawn(move || publish_generations_continuously(origins, make, key, form, is_over, progress));
         let places = [(0, 0), (1, 0), (0, 1), (1, 1)].into_iter().zip(progress);
         let clients: Vec<_> = places
             .map(|((node, mirror), progress)| {
                 let (node, once) = (site[node].address(), &once);
                 scope.spawn(move || {
                     let dir = TempDir::new().unwrap();
-                    client(is_over, progress, || once(&node, &origins[mirror], dir.path(), key))
+                    run_client_repeatedly(is_over, progress, || once(&node, &origins[mirror], dir.path(), key))
                 })
             })
             .collect();
-        let end = Instant::now() + LONG;
-        let got_on = || progress.iter().all(|client| client.different.load(Ordering::SeqCst) >= GENERATIONS);
+        let end = Instant::now() + TEST_DURATION_MIN;
+        let got_on =
+            || progress.iter().all(|client| client.different.load(Ordering::SeqCst) >= GENERATIONS_PER_CLIENT_MIN);
         // The loop also ends if a client fails.
         while (Instant::now() < end || !got_on()) && clients.iter().all(|client| !client.is_finished()) {
             std::thread::sleep(Duration::from_millis(100));
@@ -314,11 +324,14 @@ fn run_clients_while_republishing(
 #[test]
 fn apt_never_fails_while_a_repository_is_republished() {
     run_clients_while_republishing("deb", deb_generation, |node, origin, dir, key| {
-        let sources =
-            format!("deb [arch=amd64 signed-by={}] {} stable main\n", key.public().display(), origin.url("/d"));
+        let sources = format!(
+            "deb [arch=amd64 signed-by={}] {} stable main\n",
+            key.public_key_path().display(),
+            origin.url("/d")
+        );
         let proxy = format!("http://{node}");
         run_command(apt_command(&sources, &proxy, dir).arg("update").args(["-o", "APT::Update::Error-Mode=any"]));
-        run_command(apt_command(&sources, &proxy, dir).arg("download").args(NAMES));
+        run_command(apt_command(&sources, &proxy, dir).arg("download").args(PACKAGE_NAMES));
         downloaded_files(dir)
     });
 }
@@ -327,7 +340,7 @@ fn apt_never_fails_while_a_repository_is_republished() {
 fn dnf_never_fails_while_a_repository_is_republished() {
     run_clients_while_republishing("rpm", rpm_generation, |node, origin, dir, _| {
         let lines = format!("baseurl={}\nproxy=http://{node}\n", origin.url("/r"));
-        run_command(dnf_command(&lines, dir).args(["--refresh", "install", "--downloadonly"]).args(NAMES));
+        run_command(dnf_command(&lines, dir).args(["--refresh", "install", "--downloadonly"]).args(PACKAGE_NAMES));
         downloaded_files(&dir.join("cache"))
     });
 }

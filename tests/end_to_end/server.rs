@@ -3,10 +3,10 @@
 use std::io::{Read, Write};
 use std::net::TcpListener;
 
-use imirror_tests::content;
 use imirror_tests::http::{Connection, request};
-use imirror_tests::node::{Node, free_port};
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::pseudo_random_bytes;
 
 const DEB_PATH: &str = "/pool/a_1.0_amd64.deb";
 
@@ -14,12 +14,12 @@ const DEB_PATH: &str = "/pool/a_1.0_amd64.deb";
 fn proxy_request_and_mirror_path_share_one_cached_object() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
-    let body = content(1, 100_000);
+    let body = pseudo_random_bytes(1, 100_000);
     origin.put(DEB_PATH, Page::new(body.clone()));
     let path = format!("/{}{DEB_PATH}", origin.address());
     assert_eq!(request(&node.address(), "GET", &path, &node.address(), &[]).body, body);
     assert_eq!(node.get(&origin.url(DEB_PATH)).body, body);
-    assert_eq!(origin.sent(DEB_PATH), body.len());
+    assert_eq!(origin.body_bytes_sent(DEB_PATH), body.len());
 }
 
 #[test]
@@ -29,14 +29,14 @@ fn ten_pipelined_requests_are_answered_in_order_with_title_case_names() {
     let mut requests = String::new();
     for i in 0..10 {
         let path = format!("/p{i}_1.deb");
-        origin.put(&path, Page::new(content(i, 50_000 + 1000 * i as usize)));
+        origin.put(&path, Page::new(pseudo_random_bytes(i, 50_000 + 1000 * i as usize)));
         requests.push_str(&format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.url(&path), origin.address()));
     }
     let mut connection = Connection::open(&node.address());
     connection.send(&requests);
     for i in 0..10 {
         let response = connection.read_response(false).unwrap();
-        assert_eq!((response.status, response.body), (200, content(i, 50_000 + 1000 * i as usize)));
+        assert_eq!((response.status, response.body), (200, pseudo_random_bytes(i, 50_000 + 1000 * i as usize)));
         assert!(response.headers.iter().any(|(name, value)| name == "via" && value.contains("lab1 (imirror)")));
     }
     let mut raw = std::net::TcpStream::connect(node.address()).unwrap();
@@ -54,7 +54,7 @@ fn fast_path_response_matches_the_normal_response() {
     let node = Node::start(&[origin.address()], "[log]\naccess = \"squid\"\n[freshness]\npackage = \"immutable\"\n");
     for (seed, length) in [(1, 1000), (2, 20_000), (3, 200_000)] {
         let path = format!("/p{length}_1.deb");
-        let body = content(seed, length);
+        let body = pseudo_random_bytes(seed, length);
         origin.put(&path, Page::new(body.clone()).with_header("X-Seen-By: nobody"));
         let target = format!("/{}{path}", origin.address());
         let ask = |connection: &mut Connection, headers: &str| {
@@ -184,7 +184,7 @@ fn unauthorised_client_gets_an_explanation() {
 }
 
 #[test]
-fn loops_are_refused() {
+fn forwarding_loops_are_refused() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
     assert_eq!(node.get_with(&origin.url(DEB_PATH), &["Via: 1.1 squid, 1.1 lab1 (imirror)"]).status, 508);
@@ -196,7 +196,7 @@ fn all_upstream_requests_use_the_parent_proxy() {
     let parent = Origin::start();
     let more = format!("proxy = \"http://user:secret@{}\"\n", parent.address());
     let node = Node::start(&[], &more);
-    let body = content(1, 10_000);
+    let body = pseudo_random_bytes(1, 10_000);
     let path = "http://repo.example.org/a_1.deb";
     parent.put(path, Page::new(body.clone()));
     assert_eq!(node.get(path).body, body);
@@ -209,7 +209,7 @@ fn node_follows_redirects_itself() {
     let origin = Origin::start();
     let elsewhere = Origin::start();
     let node = Node::start(&[origin.address(), elsewhere.address()], "");
-    let body = content(1, 10_000);
+    let body = pseudo_random_bytes(1, 10_000);
     elsewhere.put("/real_1.deb", Page::new(body.clone()));
     // Start a minimal server that responds with a redirect.
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -226,8 +226,8 @@ fn node_follows_redirects_itself() {
     let node2 = Node::start(&[&address, elsewhere.address()], "");
     assert_eq!(node2.get(&format!("http://{address}/a_1.deb")).body, body);
     assert_eq!(node2.get(&format!("http://{address}/a_1.deb")).body, body);
-    assert_eq!(elsewhere.sent("real_1.deb"), body.len());
-    let refused = free_port();
+    assert_eq!(elsewhere.body_bytes_sent("real_1.deb"), body.len());
+    let refused = reserve_loopback_port();
     assert_eq!(node.get(&format!("http://{refused}/a_1.deb")).status, 403, "loopback is refused unless permitted");
 }
 

@@ -7,25 +7,25 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use imirror_tests::namespace::Namespace;
-use imirror_tests::node::{Node, free_port};
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
-use imirror_tests::sha256;
+use imirror_tests::sha256_hex;
 use imirror_tests::tls::Authority;
 use tempfile::TempDir;
 
-use crate::clients::{deb_repository, run_command};
-use crate::republished::Key;
+use crate::clients::{create_deb_repository, run_command};
+use crate::republished::SigningKey;
 
 /// The distribution that provides a client's programs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum System {
+pub(super) enum ClientDistribution {
     /// This machine's distribution, with dnf 4.
     Stable,
     /// Debian testing, with dnf5. `tests/run` creates this system.
     Today,
 }
 
-impl System {
+impl ClientDistribution {
     pub(super) const BOTH: [Self; 2] = [Self::Stable, Self::Today];
 
     pub(super) fn root(self) -> PathBuf {
@@ -38,7 +38,7 @@ impl System {
     }
 }
 
-/// A system with unconfigured package managers. All writes go to memory.
+/// A chroot that acts as a client machine with unconfigured package managers. All writes go to a tmpfs overlay.
 pub(super) struct Machine {
     namespace: Namespace,
     dir: TempDir,
@@ -46,11 +46,11 @@ pub(super) struct Machine {
 
 impl Machine {
     /// Creates a system with this machine's programs and the given files.
-    pub(super) fn with(files: &[(&str, String)]) -> Self {
-        Self::of(System::Stable, files)
+    pub(super) fn with_files(files: &[(&str, String)]) -> Self {
+        Self::of(ClientDistribution::Stable, files)
     }
 
-    pub(super) fn of(system: System, files: &[(&str, String)]) -> Self {
+    pub(super) fn of(system: ClientDistribution, files: &[(&str, String)]) -> Self {
         let machine = Self { namespace: Namespace::new(), dir: TempDir::new().unwrap() };
         let mount = format!(
             "mount -t tmpfs tmpfs \"$1\"; cd \"$1\"; mkdir upper work all
@@ -86,7 +86,7 @@ impl Machine {
     }
 
     /// Returns the names, permissions and contents of all files that setup can change.
-    pub(super) fn configuration(&self) -> String {
+    pub(super) fn configuration_snapshot(&self) -> String {
         let places = "/etc/apt /etc/yum.repos.d /etc/dnf /etc/zypp /etc/sysconfig /etc/pacman* /etc/apk /etc/profile.d /usr/local/*bin /usr/local/lib/imirror \
                       /usr/lib/zypp /usr/sbin/apk";
         // Hashing large programs would take seconds, so their size and modification time stand for their content.
@@ -121,12 +121,12 @@ fn check_setup_command(files: &[(&'static str, &str)]) {
     let package = signed_deb_repository(tree.path());
     let (name, bytes) = (package.file_name().unwrap().to_str().unwrap(), std::fs::read(&package).unwrap());
     let authority = Authority::default();
-    let origin = Origin::start_tls(authority.server("127.0.0.1", (2000, 2100)));
-    origin.put_tree(&tree.path().join("repo"));
+    let origin = Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100)));
+    origin.serve_directory(&tree.path().join("repo"));
     let bundle = tree.path().join("bundle.pem");
     std::fs::write(&bundle, authority.pem()).unwrap();
-    let address = free_port();
-    let mut node = Node::new(address, &[origin.address()], "").with_variable("SSL_CERT_FILE", bundle.to_str().unwrap());
+    let address = reserve_loopback_port();
+    let mut node = Node::new(address, &[origin.address()], "").with_env_var("SSL_CERT_FILE", bundle.to_str().unwrap());
     node.run();
 
     let mut files: Vec<_> = files
@@ -137,18 +137,18 @@ fn check_setup_command(files: &[(&'static str, &str)]) {
         .collect();
     files.push(("/etc/ssl/certs/ca-certificates.crt", authority.pem().to_owned()));
     let costs = |machine: &Machine, packages: usize, why: &str| {
-        let all = origin.sent(name) + packages * bytes.len();
-        let output = machine.sh(APT);
-        assert!(output.contains(&sha256(&bytes)), "{why}: {output}");
+        let all = origin.body_bytes_sent(name) + packages * bytes.len();
+        let output = machine.sh(APT_DOWNLOAD_SCRIPT);
+        assert!(output.contains(&sha256_hex(&bytes)), "{why}: {output}");
         // The origin can update its byte count after the client has received the data.
         let deadline = Instant::now() + Duration::from_secs(30);
-        while origin.sent(name) < all && Instant::now() < deadline {
+        while origin.body_bytes_sent(name) < all && Instant::now() < deadline {
             std::thread::yield_now();
         }
-        assert_eq!(origin.sent(name), all, "{why}: {output}");
+        assert_eq!(origin.body_bytes_sent(name), all, "{why}: {output}");
     };
-    let (first, second) = (Machine::with(&files), Machine::with(&files));
-    let before = second.configuration();
+    let (first, second) = (Machine::with_files(&files), Machine::with_files(&files));
+    let before = second.configuration_snapshot();
     for (machine, packages) in [(&first, 1), (&second, 0)] {
         let output = machine.sh(&format!("curl -fsS http://{address}/-/setup | sh -s -- --family apt"));
         assert!(output.contains("To undo it, run /usr/local/sbin/imirror-setup --undo"), "{output}");
@@ -160,19 +160,19 @@ fn check_setup_command(files: &[(&'static str, &str)]) {
     costs(&second, 0, "it is back");
     node.stop();
     second.sh("/usr/local/sbin/imirror-setup --undo");
-    assert_eq!(second.configuration(), before, "--undo restores the configuration exactly, without a node");
+    assert_eq!(second.configuration_snapshot(), before, "--undo restores the configuration exactly, without a node");
     costs(&second, 1, "by itself again");
 }
 
-// These scripts download the package with an empty client cache and print its SHA-256.
-pub(super) const APT: &str =
+// Each of the following shell scripts downloads the test package with an empty client cache, and prints its SHA-256.
+pub(super) const APT_DOWNLOAD_SCRIPT: &str =
     "rm -rf /var/lib/apt/lists /var/cache/apt; mkdir -p /var/lib/apt/lists/partial /var/cache/apt/archives/partial
     apt-get -q update; cd /var/cache/apt; apt-get -q download imirror-hello; sha256sum *.deb";
-pub(super) const DNF: &str = "rm -rf /var/cache/dnf /got
+pub(super) const DNF_DOWNLOAD_SCRIPT: &str = "rm -rf /var/cache/dnf /got
     dnf -y --releasever=1 --nogpgcheck install --downloadonly --destdir=/got imirror-hello; sha256sum /got/*";
-pub(super) const PACMAN: &str = "rm -rf /var/lib/pacman/sync /var/cache/pacman/pkg/*
+pub(super) const PACMAN_DOWNLOAD_SCRIPT: &str = "rm -rf /var/lib/pacman/sync /var/cache/pacman/pkg/*
     pacman -Syw --noconfirm --noprogressbar imirror-hello; sha256sum /var/cache/pacman/pkg/*";
-pub(super) const ZYPPER: &str = "rm -rf /var/cache/zypp
+pub(super) const ZYPPER_DOWNLOAD_SCRIPT: &str = "rm -rf /var/cache/zypp
     zypper --non-interactive --no-gpg-checks --releasever=1 install --download-only --no-recommends imirror-hello
     find /var/cache/zypp -name 'imirror-hello*.rpm' -exec sha256sum {} +";
 
@@ -184,11 +184,11 @@ pub(super) const APT_SETTINGS: (&str, &str) = (
 /// Creates a repository signed by `TREE/key.gpg`. An unsigned repository would bypass the cache, because only HTTPS
 /// protects it.
 pub(super) fn signed_deb_repository(tree: &Path) -> PathBuf {
-    let (package, key) = (deb_repository(tree), Key::new());
+    let (package, key) = (create_deb_repository(tree), SigningKey::new());
     let dir = tree.join("repo/dists/stable");
     let release = std::fs::read_to_string(dir.join("Release")).unwrap();
     std::fs::write(dir.join("InRelease"), key.clear_sign(&release)).unwrap();
-    std::fs::copy(key.public(), tree.join("key.gpg")).unwrap();
+    std::fs::copy(key.public_key_path(), tree.join("key.gpg")).unwrap();
     package
 }
 
@@ -213,7 +213,7 @@ fn setup_configures_apt_with_a_mirror_list() {
 }
 
 /// A signed plain HTTP repository, a node, and a client configured by the setup command.
-struct Lab {
+struct AptFixture {
     origin: Origin,
     node: Node,
     client: Machine,
@@ -221,47 +221,47 @@ struct Lab {
     _tree: TempDir,
 }
 
-impl Lab {
+impl AptFixture {
     fn new() -> Self {
-        Self::of(System::Stable)
+        Self::of(ClientDistribution::Stable)
     }
 
-    fn of(system: System) -> Self {
+    fn of(system: ClientDistribution) -> Self {
         let tree = TempDir::new().unwrap();
         let package = signed_deb_repository(tree.path());
         let origin = Origin::start();
-        origin.put_tree(&tree.path().join("repo"));
+        origin.serve_directory(&tree.path().join("repo"));
         let node = Node::start(&[origin.address()], "");
         let source = format!("deb [arch=amd64 signed-by=/key.gpg] {} stable main\n", origin.url(""));
         let client = Machine::of(system, &[(APT_SETTINGS.0, APT_SETTINGS.1.into()), ("/etc/apt/sources.list", source)]);
         std::fs::copy(tree.path().join("key.gpg"), client.path("/key.gpg")).unwrap();
         let output = client.sh(&format!("curl -fsS http://{}/-/setup | sh -s -- --family apt", node.address()));
         assert!(output.contains("apt: cached by"), "{output}");
-        Self { origin, node, client, digest: sha256(&std::fs::read(package).unwrap()), _tree: tree }
+        Self { origin, node, client, digest: sha256_hex(&std::fs::read(package).unwrap()), _tree: tree }
     }
 
     /// Downloads the package with apt and returns the number of requests that bypassed the node.
     fn files_fetched_directly(&self) -> usize {
         let asked = || {
-            let paths = ["/dists/stable/InRelease", PACKAGES, PACKAGE];
+            let paths = ["/dists/stable/InRelease", PACKAGE_INDEX_PATH, PACKAGE_PATH];
             let seen = paths.iter().flat_map(|path| self.origin.requests(path));
             seen.filter(|seen| !seen.headers.contains_key("via")).count()
         };
         let before = asked();
-        let output = self.client.sh(APT);
+        let output = self.client.sh(APT_DOWNLOAD_SCRIPT);
         assert!(output.contains(&self.digest), "{output}");
         asked() - before
     }
 }
 
-const PACKAGES: &str = "/dists/stable/main/binary-amd64/Packages.gz";
-const PACKAGE: &str = "/pool/imirror-hello_1.0_all.deb";
+const PACKAGE_INDEX_PATH: &str = "/dists/stable/main/binary-amd64/Packages.gz";
+const PACKAGE_PATH: &str = "/pool/imirror-hello_1.0_all.deb";
 
 /// apt normally aborts if a transport is missing or exits early.
 #[test]
 fn apt_falls_back_when_the_transport_is_missing_or_damaged() {
-    for system in System::BOTH {
-        let lab = Lab::of(system);
+    for system in ClientDistribution::BOTH {
+        let lab = AptFixture::of(system);
         assert_eq!(lab.files_fetched_directly(), 0);
         lab.client.sh("cp -a /usr/local/lib/imirror/apt /whole");
         for damage in [
@@ -271,7 +271,7 @@ fn apt_falls_back_when_the_transport_is_missing_or_damaged() {
             "rm transport.pl",
             ": >transport.pl",
             "sed -i '/^sub field/,$d' transport.pl",
-            // This is also the state of a machine that received only a copy of `apt.conf.d`.
+            // A machine that received only a copy of `apt.conf.d` also has the apt settings without the transport.
             "rm -r /usr/local/lib/imirror",
         ] {
             lab.client.sh(&format!("cd /usr/local/lib/imirror/apt; cp -a /whole/* .; {damage}"));
@@ -283,9 +283,9 @@ fn apt_falls_back_when_the_transport_is_missing_or_damaged() {
 /// apt starts another transport process for the target of a redirect.
 #[test]
 fn apt_tries_an_unresponsive_node_once_per_run() {
-    let lab = Lab::new();
+    let lab = AptFixture::new();
     let redirector = Origin::start_on(TcpListener::bind("127.0.0.2:0").unwrap());
-    for path in ["/dists/stable/InRelease", PACKAGES] {
+    for path in ["/dists/stable/InRelease", PACKAGE_INDEX_PATH] {
         redirector.put(path, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(lab.origin.url(path))));
     }
     let silent = SilentNode::start_as_only_node_of(&lab.client);
@@ -300,7 +300,7 @@ fn apt_tries_an_unresponsive_node_once_per_run() {
 /// apt must be able to finish an upgrade that was interrupted between perl and its libraries.
 #[test]
 fn apt_falls_back_when_perl_is_broken() {
-    let lab = Lab::new();
+    let lab = AptFixture::new();
     lab.client.sh("printf '#!/bin/sh\\nexit 127\\n' >/tmp/perl; chmod 755 /tmp/perl; mv -f /tmp/perl /usr/bin/perl");
     assert_eq!(lab.files_fetched_directly(), 3);
 }
@@ -308,7 +308,7 @@ fn apt_falls_back_when_perl_is_broken() {
 /// apt also prefixes the path of the transport with `RootDir`.
 #[test]
 fn apt_works_with_another_root_directory() {
-    let lab = Lab::new();
+    let lab = AptFixture::new();
     let output = lab.client.sh(
         "mkdir -p /other/etc/apt /other/usr/lib /other/usr/share /other/var/cache/apt /other/var/lib/apt/lists /other/var/lib/dpkg
         cp /etc/apt/sources.list /other/etc/apt; cp -r /usr/share/dpkg /other/usr/share; cp -r /usr/lib/apt /other/usr/lib; touch /other/var/lib/dpkg/status
@@ -323,7 +323,7 @@ fn apt_works_with_another_root_directory() {
 /// A manually configured proxy can refer to the node by a different host name.
 #[test]
 fn apt_falls_back_when_its_proxy_is_the_node_under_another_name() {
-    let mut lab = Lab::new();
+    let mut lab = AptFixture::new();
     let proxy = "Acquire::http::Proxy \\\"http://127.0.0.99:3142\\\";";
     lab.client.sh(&format!("echo \"{proxy}\" >/etc/apt/apt.conf.d/30imirror"));
     assert_eq!(lab.files_fetched_directly(), 0);
@@ -334,14 +334,14 @@ fn apt_falls_back_when_its_proxy_is_the_node_under_another_name() {
 #[test]
 fn apt_falls_back_when_the_node_dies_or_hangs_during_a_download() {
     for signal in ["-KILL", "-STOP"] {
-        let lab = Lab::new();
+        let lab = AptFixture::new();
         // Only the node's download stalls. A direct download would complete immediately.
-        let page = lab.origin.page(PACKAGE);
-        lab.origin.put(PACKAGE, page.clone().with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
+        let page = lab.origin.page(PACKAGE_PATH);
+        lab.origin.put(PACKAGE_PATH, page.clone().with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
         std::thread::scope(|scope| {
-            let download = scope.spawn(|| lab.client.sh(APT));
-            lab.node.wait_for(|| !lab.origin.requests(PACKAGE).is_empty());
-            lab.origin.put(PACKAGE, page);
+            let download = scope.spawn(|| lab.client.sh(APT_DOWNLOAD_SCRIPT));
+            lab.node.wait_for(|| !lab.origin.requests(PACKAGE_PATH).is_empty());
+            lab.origin.put(PACKAGE_PATH, page);
             lab.node.signal(signal);
             let output = download.join().unwrap();
             assert!(output.contains(&lab.digest), "{signal}: {output}");
@@ -353,14 +353,14 @@ fn apt_falls_back_when_the_node_dies_or_hangs_during_a_download() {
 /// apt retries a mirror that is busy for a few seconds, as it does without a node.
 #[test]
 fn apt_waits_for_a_busy_mirror() {
-    let lab = Lab::new();
-    let page = lab.origin.page(PACKAGE);
-    lab.origin.put(PACKAGE, page.clone().with_misbehaviour(Misbehaviour::Status(503)));
+    let lab = AptFixture::new();
+    let page = lab.origin.page(PACKAGE_PATH);
+    lab.origin.put(PACKAGE_PATH, page.clone().with_misbehaviour(Misbehaviour::Status(503)));
     std::thread::scope(|scope| {
-        let download = scope.spawn(|| lab.client.sh(APT));
+        let download = scope.spawn(|| lab.client.sh(APT_DOWNLOAD_SCRIPT));
         // Wait until the client has also tried the mirror directly.
-        lab.node.wait_for(|| lab.origin.requests(PACKAGE).iter().any(|seen| !seen.headers.contains_key("via")));
-        lab.origin.put(PACKAGE, page);
+        lab.node.wait_for(|| lab.origin.requests(PACKAGE_PATH).iter().any(|seen| !seen.headers.contains_key("via")));
+        lab.origin.put(PACKAGE_PATH, page);
         let output = download.join().unwrap();
         assert!(output.contains(&lab.digest), "{output}");
     });
@@ -369,35 +369,35 @@ fn apt_waits_for_a_busy_mirror() {
 /// The files in this test must bypass the cache: each client fetches them directly over HTTPS.
 #[test]
 fn files_excluded_from_the_node_are_fetched_directly_by_apt() {
-    const TOKEN: &str = "hV7sQ2pLx9KdTz4R";
+    const SECRET_URL_TOKEN: &str = "hV7sQ2pLx9KdTz4R";
     let (tree, authority) = (TempDir::new().unwrap(), Authority::default());
     signed_deb_repository(tree.path());
-    let origin = Origin::start_tls(authority.server("127.0.0.1", (2000, 2100)));
-    for place in [TOKEN, "unsigned", "password", "public", "target"] {
+    let origin = Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100)));
+    for place in [SECRET_URL_TOKEN, "unsigned", "password", "public", "target"] {
         let served = tree.path().join("served").join(place);
         run_command(std::process::Command::new("mkdir").arg("-p").arg(served.parent().unwrap()));
         run_command(std::process::Command::new("cp").arg("-r").arg(tree.path().join("repo")).arg(served));
     }
-    origin.put_tree(&tree.path().join("served"));
-    for path in ["/dists/stable/InRelease", PACKAGES, PACKAGE] {
+    origin.serve_directory(&tree.path().join("served"));
+    for path in ["/dists/stable/InRelease", PACKAGE_INDEX_PATH, PACKAGE_PATH] {
         let redirect = Misbehaviour::MovedTo(origin.url(&format!("/target{path}")));
         origin.put(&format!("/moved{path}"), Page::new(Vec::new()).with_misbehaviour(redirect));
     }
     let bundle = tree.path().join("bundle.pem");
     std::fs::write(&bundle, authority.pem()).unwrap();
-    let mut node =
-        Node::new(free_port(), &[origin.address()], "").with_variable("SSL_CERT_FILE", bundle.to_str().unwrap());
+    let mut node = Node::new(reserve_loopback_port(), &[origin.address()], "")
+        .with_env_var("SSL_CERT_FILE", bundle.to_str().unwrap());
     node.run();
     let key = tree.path().join("key.gpg");
     let source = |place: &str, more: &str| {
         format!("deb [arch=amd64 signed-by={}{more}] {} stable main\n", key.display(), origin.url(&format!("/{place}")))
     };
-    let sources = source(TOKEN, "")
+    let sources = source(SECRET_URL_TOKEN, "")
         + &source("unsigned", " trusted=true")
         + &source("password", "")
         + &source("public", "")
         + &source("moved", " trusted=yes");
-    let client = Machine::with(&[
+    let client = Machine::with_files(&[
         (APT_SETTINGS.0, APT_SETTINGS.1.into()),
         ("/etc/apt/sources.list", sources),
         ("/etc/apt/auth.conf.d/lab.conf", format!("machine {}/password login me password secret\n", origin.address())),
@@ -407,14 +407,14 @@ fn files_excluded_from_the_node_are_fetched_directly_by_apt() {
     for why in ["a query string or a token", "only HTTPS protects", "a user name and a password"] {
         assert!(output.contains(why), "{why}: {output}");
     }
-    client.sh(APT);
+    client.sh(APT_DOWNLOAD_SCRIPT);
     let by_the_node = |place: &str| {
         let seen = origin.requests(&format!("/{place}/dists/stable/InRelease"));
         assert!(!seen.is_empty(), "{place}");
         seen.iter().any(|seen| seen.headers.contains_key("via"))
     };
     assert_eq!(
-        [TOKEN, "unsigned", "password", "public", "target"].map(by_the_node),
+        [SECRET_URL_TOKEN, "unsigned", "password", "public", "target"].map(by_the_node),
         [false, false, false, true, false]
     );
 }
@@ -422,7 +422,7 @@ fn files_excluded_from_the_node_are_fetched_directly_by_apt() {
 #[test]
 fn refused_client_sees_the_reason_in_every_program() {
     let node = Node::start(&[], "[clients]\nallow = [\"192.0.2.1\"]\n");
-    let client = Machine::with(&[]);
+    let client = Machine::with_files(&[]);
     for fetch in ["curl -fsS", "busybox wget -qO-"] {
         let output = client.sh(&format!("{fetch} http://{}/-/setup | sh 2>&1 || echo failed", node.address()));
         assert!(output.contains("does not serve 127.0.0.1") && output.contains("allow = ["), "{output}");

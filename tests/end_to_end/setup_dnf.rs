@@ -1,37 +1,37 @@
 //! Tests dnf and its derivatives after client setup. Each run follows the effective dnf settings, and private content
 //! bypasses the cache.
 
-use imirror_tests::node::{Node, free_port};
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::tls::Authority;
 use tempfile::TempDir;
 
-use crate::clients::rpm_repository;
-use crate::republished::Key;
-use crate::setup::{Machine, SilentNode, System};
+use crate::clients::create_rpm_repository;
+use crate::republished::SigningKey;
+use crate::setup::{ClientDistribution, Machine, SilentNode};
 
-const ROOT: &str = "/repodata/repomd.xml";
+const REPOMD_PATH: &str = "/repodata/repomd.xml";
 
 /// A node, a signed HTTPS repository, and a client that has the repository configured five times.
-struct Site {
+struct DnfFixture {
     origin: Origin,
     node: Node,
     client: Machine,
     _files: TempDir,
 }
 
-impl Site {
-    fn new(system: System) -> Self {
-        let (authority, key, files) = (Authority::default(), Key::new(), TempDir::new().unwrap());
-        rpm_repository(files.path());
-        let origin = Origin::start_tls(authority.server("127.0.0.1", (2000, 2100)));
-        origin.put_tree(&files.path().join("repo"));
-        let root = String::from_utf8(origin.page(ROOT).body.to_vec()).unwrap();
-        origin.put(&format!("{ROOT}.asc"), Page::new(key.sign_detached(&root)));
+impl DnfFixture {
+    fn new(system: ClientDistribution) -> Self {
+        let (authority, key, files) = (Authority::default(), SigningKey::new(), TempDir::new().unwrap());
+        create_rpm_repository(files.path());
+        let origin = Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100)));
+        origin.serve_directory(&files.path().join("repo"));
+        let root = String::from_utf8(origin.page(REPOMD_PATH).body.to_vec()).unwrap();
+        origin.put(&format!("{REPOMD_PATH}.asc"), Page::new(key.sign_detached(&root)));
         let bundle = files.path().join("bundle.pem");
         std::fs::write(&bundle, authority.pem()).unwrap();
-        let node = Node::new(free_port(), &[origin.address()], "");
-        let mut node = node.with_variable("SSL_CERT_FILE", bundle.to_str().unwrap());
+        let node = Node::new(reserve_loopback_port(), &[origin.address()], "");
+        let mut node = node.with_env_var("SSL_CERT_FILE", bundle.to_str().unwrap());
         node.run();
         let url = origin.url("");
         let repository = |n| format!("[lab{n}]\nname=lab\nbaseurl={url}\nrepo_gpgcheck=1\ngpgkey=file:///key.asc\n");
@@ -41,7 +41,7 @@ impl Site {
                 ("/etc/dnf/dnf.conf", "[main]\ngpgcheck=1\n".into()),
                 ("/etc/yum.repos.d/lab.repo", (1..=5).map(repository).collect()),
                 ("/etc/ssl/certs/ca-certificates.crt", authority.pem().to_owned()),
-                ("/key.asc", std::fs::read_to_string(key.public_armoured()).unwrap()),
+                ("/key.asc", std::fs::read_to_string(key.export_armoured_public_key()).unwrap()),
             ],
         );
         let output = client.sh(&format!("curl -fsS http://{}/-/setup | sh", node.address()));
@@ -51,28 +51,29 @@ impl Site {
 
     /// Runs dnf with `arguments` and returns whether it fetched the top-level metadata directly.
     fn bypasses_node(&self, arguments: &str) -> bool {
-        let before = directly(&self.origin);
+        let before = direct_metadata_request_count(&self.origin);
         let output = self.client.sh(&format!("dnf -y --releasever=1 {arguments} 2>&1"));
         assert!(!output.contains("Traceback") && !output.contains("imirror:"), "{output}");
-        directly(&self.origin) > before
+        direct_metadata_request_count(&self.origin) > before
     }
 
-    /// Like `bypasses_node`, but clears the client's metadata cache first.
-    fn bypasses_node_again(&self, arguments: &str) -> bool {
+    /// Clears dnf's metadata cache, runs `dnf makecache`, and returns whether dnf fetched the top-level metadata
+    /// directly from the origin.
+    fn bypasses_node_with_empty_cache(&self, arguments: &str) -> bool {
         self.client.sh("rm -rf /var/cache/dnf /var/cache/libdnf5");
         self.bypasses_node(&format!("makecache {arguments}"))
     }
 }
 
 /// Counts the requests for top-level metadata that did not come from a node.
-fn directly(origin: &Origin) -> usize {
-    origin.requests(ROOT).iter().filter(|seen| !seen.headers.contains_key("via")).count()
+fn direct_metadata_request_count(origin: &Origin) -> usize {
+    origin.requests(REPOMD_PATH).iter().filter(|seen| !seen.headers.contains_key("via")).count()
 }
 
 #[test]
 fn effective_dnf_settings_decide_whether_the_cache_is_bypassed() {
-    for system in System::BOTH {
-        let mut site = Site::new(system);
+    for system in ClientDistribution::BOTH {
+        let mut site = DnfFixture::new(system);
         for (arguments, past) in [
             ("", false),
             ("--setopt=lab1.fastestmirror=1 --setopt=max_parallel_downloads=20", false),
@@ -81,33 +82,37 @@ fn effective_dnf_settings_decide_whether_the_cache_is_bypassed() {
             ("--setopt=lab1.repo_gpgcheck=0 --setopt=lab1.gpgcheck=0", true),
             ("--setopt=lab1.username=me --setopt=lab1.password=secret", true),
         ] {
-            assert_eq!(site.bypasses_node_again(&format!("--repo=lab1 {arguments}")), past, "{system:?} {arguments}");
+            assert_eq!(
+                site.bypasses_node_with_empty_cache(&format!("--repo=lab1 {arguments}")),
+                past,
+                "{system:?} {arguments}"
+            );
         }
         site.client.sh(&format!("echo proxy=http://{} >>/etc/dnf/dnf.conf", site.node.address()));
-        assert!(!site.bypasses_node_again(""), "{system:?}: the node was written there by hand");
+        assert!(!site.bypasses_node_with_empty_cache(""), "{system:?}: the node was written there by hand");
         site.node.stop();
-        assert!(site.bypasses_node_again(""), "{system:?}");
+        assert!(site.bypasses_node_with_empty_cache(""), "{system:?}");
     }
 }
 
 #[test]
 fn wget_is_used_when_curl_is_missing() {
-    let site = Site::new(System::Stable);
+    let site = DnfFixture::new(ClientDistribution::Stable);
     site.client.sh("rm /usr/bin/curl");
-    assert!(!site.bypasses_node_again(""));
+    assert!(!site.bypasses_node_with_empty_cache(""));
 }
 
 #[test]
 fn dnf_works_when_the_first_of_several_servers_is_down() {
-    let site = Site::new(System::Stable);
+    let site = DnfFixture::new(ClientDistribution::Stable);
     let urls = format!("{},{}", site.origin.url("/gone"), site.origin.url(""));
-    assert!(!site.bypasses_node_again(&format!("--repo=lab1 --setopt=lab1.baseurl={urls}")));
+    assert!(!site.bypasses_node_with_empty_cache(&format!("--repo=lab1 --setopt=lab1.baseurl={urls}")));
 }
 
 #[test]
 fn package_named_like_a_subcommand_still_uses_the_node() {
-    for system in System::BOTH {
-        let site = Site::new(system);
+    for system in ClientDistribution::BOTH {
+        let site = DnfFixture::new(system);
         assert!(!site.bypasses_node("repoquery check"), "{system:?}");
         let silent = SilentNode::start_as_only_node_of(&site.client);
         site.bypasses_node("clean all");
@@ -118,8 +123,8 @@ fn package_named_like_a_subcommand_still_uses_the_node() {
 /// dnf enables source repositories after it has read the other repositories.
 #[test]
 fn source_packages_are_downloaded_through_the_node() {
-    for system in System::BOTH {
-        let site = Site::new(system);
+    for system in ClientDistribution::BOTH {
+        let site = DnfFixture::new(system);
         site.client.sh(
         "sed -n '/lab1/,/gpgkey/p' /etc/yum.repos.d/lab.repo | sed -e 's/lab1/&-source/' -e '$a enabled=0' >/etc/yum.repos.d/source.repo
         rm -rf /var/cache/dnf /var/cache/libdnf5",
@@ -129,11 +134,12 @@ fn source_packages_are_downloaded_through_the_node() {
     }
 }
 
-/// Scripts download from the printed URLs, sometimes on other machines.
+/// dnf must print upstream URLs rather than the node's, because scripts download from the printed URLs, sometimes on
+/// other machines.
 #[test]
 fn dnf_prints_upstream_urls() {
-    for system in System::BOTH {
-        let site = Site::new(system);
+    for system in ClientDistribution::BOTH {
+        let site = DnfFixture::new(system);
         let url = site.client.sh("dnf -qy --releasever=1 --repo=lab1 repoquery --location imirror-hello");
         assert!(url.starts_with(&site.origin.url("/")), "{url}");
     }
@@ -141,14 +147,14 @@ fn dnf_prints_upstream_urls() {
 
 #[test]
 fn cached_metadata_is_usable_with_and_without_the_node() {
-    for system in System::BOTH {
-        let mut site = Site::new(system);
-        assert!(!site.bypasses_node_again(""));
+    for system in ClientDistribution::BOTH {
+        let mut site = DnfFixture::new(system);
+        assert!(!site.bypasses_node_with_empty_cache(""));
         site.node.stop();
         assert!(!site.bypasses_node("repoquery"), "the metadata came through the node");
-        assert!(site.bypasses_node_again(""));
+        assert!(site.bypasses_node_with_empty_cache(""));
         site.node.run();
-        let lists = || site.origin.sent("-primary.xml.gz");
+        let lists = || site.origin.body_bytes_sent("-primary.xml.gz");
         let before = lists();
         assert!(!site.bypasses_node("repoquery"));
         assert_eq!(lists(), before, "the metadata bypassed the node");
@@ -157,18 +163,18 @@ fn cached_metadata_is_usable_with_and_without_the_node() {
 
 #[test]
 fn unresponsive_node_is_tried_once() {
-    for system in System::BOTH {
-        let site = Site::new(system);
+    for system in ClientDistribution::BOTH {
+        let site = DnfFixture::new(system);
         let silent = SilentNode::start_as_only_node_of(&site.client);
-        assert!(site.bypasses_node_again(""));
+        assert!(site.bypasses_node_with_empty_cache(""));
         assert_eq!(silent.connection_count(), 1);
     }
 }
 
 #[test]
 fn dnf_works_when_the_imirror_program_is_missing() {
-    for system in System::BOTH {
-        let site = Site::new(system);
+    for system in ClientDistribution::BOTH {
+        let site = DnfFixture::new(system);
         let program = "/usr/local/lib/imirror/dnf-repositories";
         for broken in [
             format!("printf '#!/bin/sh\\necho nonsense\\nexit 7\\n' >{program}"),
@@ -177,14 +183,14 @@ fn dnf_works_when_the_imirror_program_is_missing() {
             "rm -r /usr/local/lib/imirror".into(),
         ] {
             site.client.sh(&broken);
-            assert!(site.bypasses_node_again(""), "{system:?} {broken}");
+            assert!(site.bypasses_node_with_empty_cache(""), "{system:?} {broken}");
         }
     }
 }
 
 #[test]
 fn private_url_is_never_sent_to_a_node() {
-    let site = Site::new(System::Stable);
+    let site = DnfFixture::new(ClientDistribution::Stable);
     let table = include_str!("../fixtures/private_urls.txt");
     let kept = table.lines().filter_map(|line| line.strip_prefix("private ").or(line.strip_prefix("query ")));
     let private: Vec<String> = kept.flat_map(|url| [format!("baseurl = {url}"), format!("metalink = {url}")]).collect();
@@ -199,7 +205,7 @@ fn private_url_is_never_sent_to_a_node() {
 /// microdnf and PackageKit read copies of the repository files, because their effective settings cannot be queried.
 #[test]
 fn repository_copies_keep_https_for_unsigned_content() {
-    let site = Site::new(System::Stable);
+    let site = DnfFixture::new(ClientDistribution::Stable);
     site.client.sh(
         "touch /usr/bin/microdnf; sed -i /repo_gpgcheck/d /etc/yum.repos.d/lab.repo; mkdir /etc/dnf/repos.override.d",
     );
@@ -220,20 +226,20 @@ fn repository_copies_keep_https_for_unsigned_content() {
 /// dnf5 does not let a plugin change a base URL given on the command line.
 #[test]
 fn repository_from_the_command_line_is_left_unchanged() {
-    let site = Site::new(System::Today);
-    assert!(site.bypasses_node_again(&format!("--repo=lab1 --setopt=lab1.baseurl={}", site.origin.url(""))));
+    let site = DnfFixture::new(ClientDistribution::Today);
+    assert!(site.bypasses_node_with_empty_cache(&format!("--repo=lab1 --setopt=lab1.baseurl={}", site.origin.url(""))));
 }
 
 #[test]
 fn mirror_list_is_one_repository_on_the_node() {
-    for system in System::BOTH {
-        let mut site = Site::new(system);
+    for system in ClientDistribution::BOTH {
+        let mut site = DnfFixture::new(system);
         let list = format!("{}\n{}\n", site.origin.url("/gone"), site.origin.url(""));
         site.origin.put("/mirrorlist?repo=lab&arch=noarch", Page::new(list.into_bytes()));
         let url = site.origin.url("/mirrorlist?repo=lab\\&arch=noarch");
         site.client.sh(&format!("sed -i 's,^baseurl=.*,mirrorlist={url},' /etc/yum.repos.d/lab.repo"));
-        assert!(!site.bypasses_node_again("--repo=lab1"), "{system:?}");
+        assert!(!site.bypasses_node_with_empty_cache("--repo=lab1"), "{system:?}");
         site.node.stop();
-        assert!(site.bypasses_node_again("--repo=lab1"), "{system:?}");
+        assert!(site.bypasses_node_with_empty_cache("--repo=lab1"), "{system:?}");
     }
 }

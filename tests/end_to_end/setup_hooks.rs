@@ -1,49 +1,52 @@
 //! Tests what the hooks of all package managers have in common: they do not depend on the caller's environment, and
 //! they ask the client program for the node. Also tests apt with a source that only HTTPS protects.
 
-use imirror_tests::node::{Node, free_port};
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
-use imirror_tests::sha256;
+use imirror_tests::sha256_hex;
 use imirror_tests::tls::Authority;
 use tempfile::TempDir;
 
-use crate::clients::{deb_repository, pacman_repository, rpm_repository};
-use crate::setup::{APT, APT_SETTINGS, DNF, Machine, PACMAN, System, ZYPPER, signed_deb_repository};
-use crate::setup_wrappers::APK;
+use crate::clients::{create_deb_repository, create_pacman_repository, create_rpm_repository};
+use crate::setup::{
+    APT_DOWNLOAD_SCRIPT, APT_SETTINGS, ClientDistribution, DNF_DOWNLOAD_SCRIPT, Machine, PACMAN_DOWNLOAD_SCRIPT,
+    ZYPPER_DOWNLOAD_SCRIPT, signed_deb_repository,
+};
+use crate::setup_wrappers::FAKE_APK_SCRIPT;
 
 /// Variables that change how shells, Perl and the usual utilities work, or that the scripts use themselves.
-const UNUSUAL_VARIABLES: &str = "LC_ALL=xx_YY.UTF-8 LANG=xx_YY.UTF-8 PERL_UNICODE=SDA PERL5OPT=-Mmissing PERLIO=:crlf \
+const UNUSUAL_ENV_VARS: &str = "LC_ALL=xx_YY.UTF-8 LANG=xx_YY.UTF-8 PERL_UNICODE=SDA PERL5OPT=-Mmissing PERLIO=:crlf \
     PERL5LIB=/perl POSIXLY_CORRECT=y IFS=/ CDPATH=/usr GREP_OPTIONS=-v HOME=/home/user HERE=/x RUN=/x node=x work=x \
     program=x root=x line=x status=x has_chosen_node=yes 'settings=a\nb c=d'";
 
 /// A mirror with a repository for each package manager, a node, and a client that has been set up.
-struct Lab {
+struct HooksFixture {
     origin: Origin,
     node: Node,
     client: Machine,
 }
 
-impl Lab {
+impl HooksFixture {
     /// `shell` is the program that the client runs as /bin/sh.
     fn new(shell: &str) -> Self {
         let origin = Origin::start();
-        let trees = [signed_deb_repository, rpm_repository, pacman_repository].map(|build| {
+        let trees = [signed_deb_repository, create_rpm_repository, create_pacman_repository].map(|build| {
             let tree = TempDir::new().unwrap();
             build(tree.path());
-            origin.put_tree(&tree.path().join("repo"));
+            origin.serve_directory(&tree.path().join("repo"));
             tree
         });
         origin.put("/x86_64/APKINDEX.tar.gz", Page::new(b"\x1f\x8bindex".to_vec()));
         let (node, url) = (Node::start(&[origin.address()], ""), origin.url(""));
         let repository = format!("[lab]\nname=lab\nenabled=1\ntype=rpm-md\ngpgcheck=0\nbaseurl={url}\n");
-        let client = Machine::with(&[
+        let client = Machine::with_files(&[
             (APT_SETTINGS.0, APT_SETTINGS.1.into()),
             ("/etc/apt/sources.list", format!("deb [arch=amd64 signed-by=/key.gpg] {url} stable main\n")),
             ("/etc/yum.repos.d/lab.repo", repository.clone()),
             ("/etc/zypp/repos.d/lab.repo", repository),
             ("/etc/pacman.conf", format!("[options]\nArchitecture = auto\nSigLevel = Never\n[lab]\nServer = {url}\n")),
             ("/etc/apk/repositories", format!("{url}\n")),
-            ("/usr/sbin/apk", APK.into()),
+            ("/usr/sbin/apk", FAKE_APK_SCRIPT.into()),
             ("/perl/strict.pm", "die".into()),
             ("/home/user/.wgetrc", "output_document = /dev/null\n".into()),
         ]);
@@ -57,7 +60,7 @@ impl Lab {
         Self { origin, node, client }
     }
 
-    fn direct_requests(&self) -> usize {
+    fn direct_request_count(&self) -> usize {
         let paths = ["/dists/stable/InRelease", "/repodata/repomd.xml", "/lab.db", "/x86_64/APKINDEX.tar.gz"];
         let requests = paths.iter().flat_map(|path| self.origin.requests(path));
         requests.filter(|request| !request.headers.contains_key("via")).count()
@@ -66,16 +69,16 @@ impl Lab {
 
 #[test]
 fn unusual_environment_neither_disturbs_the_hooks_nor_is_changed_by_them() {
-    const RECORDER: &str = r#"#!/bin/dash
+    const RECORDER_SCRIPT: &str = r#"#!/bin/dash
         PATH=/usr/bin; printf '[%s]' "$@"; umask; cat; readlink /proc/$$/fd/3
         tr '\0' '\n' </proc/$$/environ | grep -v -e ^_= -e ^SHLVL= -e ^PWD= | sort"#;
     for shell in ["dash", "bash"] {
-        let mut lab = Lab::new(shell);
+        let mut lab = HooksFixture::new(shell);
         // dash cannot pass exported functions on, and no shell passes its own options on unchanged.
         let functions =
             if shell == "bash" { "'BASH_FUNC_grep%%=() { false; }' 'BASH_FUNC_read%%=() { :; }'" } else { "" };
-        let unusual = format!("umask 077; env -i {UNUSUAL_VARIABLES} {functions} PATH=/nowhere TMPDIR=/nowhere");
-        let update = format!("env {UNUSUAL_VARIABLES} apt-get -qq update --error-on=any 2>&1");
+        let unusual = format!("umask 077; env -i {UNUSUAL_ENV_VARS} {functions} PATH=/nowhere TMPDIR=/nowhere");
+        let update = format!("env {UNUSUAL_ENV_VARS} apt-get -qq update --error-on=any 2>&1");
         // apt runs shell scripts of its own, and bash prints a warning about the invalid locale when it runs them.
         assert!(shell == "bash" || lab.client.sh(&update).is_empty(), "{}", lab.client.sh(&update));
         for wrapper in ["zypper", "pacman", "apk"] {
@@ -84,10 +87,10 @@ fn unusual_environment_neither_disturbs_the_hooks_nor_is_changed_by_them() {
             assert!(usual.contains("#+ "), "{shell}: {usual}");
             assert_eq!(lab.client.sh(&format!("{unusual} SHELLOPTS=errexit:nounset {report}")), usual, "{shell}");
         }
-        assert_eq!(lab.direct_requests(), 0, "{shell}");
+        assert_eq!(lab.direct_request_count(), 0, "{shell}");
 
         lab.node.stop();
-        std::fs::write(lab.client.path("/recorder"), RECORDER).unwrap();
+        std::fs::write(lab.client.path("/recorder"), RECORDER_SCRIPT).unwrap();
         lab.client.sh("for program in bin/zypper bin/pacman sbin/apk; do install /recorder /usr/$program; done");
         for (real, arguments) in [
             ("/usr/bin/zypper", "refresh"),
@@ -108,22 +111,29 @@ fn unusual_environment_neither_disturbs_the_hooks_nor_is_changed_by_them() {
 
 #[test]
 fn each_package_manager_asks_the_client_program_once_per_run() {
-    let lab = Lab::new("dash");
+    let lab = HooksFixture::new("dash");
     let answer = |code: &str| {
         lab.client.sh(&format!(
             "cd /usr/local/lib/imirror; : >site; printf '#!/bin/sh\\necho $* >>/calls\\n{code}\\n' >imirror; chmod 755 imirror"
         ))
     };
-    let commands = ["rm -f /var/lib/apt/lists/*_*; apt-get update", DNF, ZYPPER, PACMAN, "apk update"];
-    // The listed node is up, but the client program's decision to use no node is final.
+    let commands = [
+        "rm -f /var/lib/apt/lists/*_*; apt-get update",
+        DNF_DOWNLOAD_SCRIPT,
+        ZYPPER_DOWNLOAD_SCRIPT,
+        PACMAN_DOWNLOAD_SCRIPT,
+        "apk update",
+    ];
+    // The node in the static node list is up. The hook must still bypass it, because `imirror client choose` has
+    // decided to use no node.
     answer("exit 3");
     for command in commands {
-        let before = lab.direct_requests();
+        let before = lab.direct_request_count();
         lab.client.sh(command);
-        assert!(lab.direct_requests() > before, "{command}");
+        assert!(lab.direct_request_count() > before, "{command}");
     }
     answer(&format!("echo {}", lab.node.address()));
-    let before = lab.direct_requests();
+    let before = lab.direct_request_count();
     for command in commands {
         lab.client.sh(&format!(": >/calls; : >/usr/local/lib/imirror/nodes; {command}"));
         assert_eq!(
@@ -131,13 +141,13 @@ fn each_package_manager_asks_the_client_program_once_per_run() {
             format!("client choose --server {}\n", lab.origin.url("")),
             "{command}"
         );
-        assert_eq!(lab.direct_requests(), before, "{command}");
+        assert_eq!(lab.direct_request_count(), before, "{command}");
     }
 }
 
 #[test]
 fn zypper_is_queried_again_only_after_its_settings_have_changed() {
-    let lab = Lab::new("dash");
+    let lab = HooksFixture::new("dash");
     lab.client
         .sh(r#"mv /usr/bin/zypper /zypper; printf '#!/bin/sh\necho >>/starts; exec /zypper "$@"' >/usr/bin/zypper
         chmod 755 /usr/bin/zypper"#);
@@ -156,25 +166,25 @@ fn zypper_is_queried_again_only_after_its_settings_have_changed() {
         let output = lab.client.sh(&format!(": >/starts; {change}\nzypper -qn refresh >/dev/null; wc -l </starts"));
         assert_eq!(output, format!("{starts}\n"), "{change}");
     }
-    assert_eq!(lab.direct_requests(), 0);
+    assert_eq!(lab.direct_request_count(), 0);
 }
 
 #[test]
 fn apt_fetches_packages_of_an_unsigned_https_source_by_digest() {
-    const PACKAGE: &str = "/pool/imirror-hello_1.0_all.deb";
+    const PACKAGE_PATH: &str = "/pool/imirror-hello_1.0_all.deb";
     let (tree, authority) = (TempDir::new().unwrap(), Authority::default());
-    let package = std::fs::read(deb_repository(tree.path())).unwrap();
-    let origin = Origin::start_tls(authority.server("127.0.0.1", (2000, 2100)));
-    origin.put_tree(&tree.path().join("repo"));
+    let package = std::fs::read(create_deb_repository(tree.path())).unwrap();
+    let origin = Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100)));
+    origin.serve_directory(&tree.path().join("repo"));
     let bundle = tree.path().join("bundle.pem");
     std::fs::write(&bundle, authority.pem()).unwrap();
-    let node = Node::new(free_port(), &[origin.address()], "");
-    let mut node = node.with_variable("SSL_CERT_FILE", bundle.to_str().unwrap());
+    let node = Node::new(reserve_loopback_port(), &[origin.address()], "");
+    let mut node = node.with_env_var("SSL_CERT_FILE", bundle.to_str().unwrap());
     node.run();
     let count = |path: &str, is_from_node: bool| {
         origin.requests(path).iter().filter(|request| request.headers.contains_key("via") == is_from_node).count()
     };
-    for system in System::BOTH {
+    for system in ClientDistribution::BOTH {
         let source = format!("deb [arch=amd64 trusted=yes] {} stable main\n", origin.url(""));
         let client = Machine::of(
             system,
@@ -186,26 +196,26 @@ fn apt_fetches_packages_of_an_unsigned_https_source_by_digest() {
         );
         let set_up = |node: &str| client.sh(&format!("sh /setup.sh --family apt --no-binary --node {node}"));
         let direct_downloads = |case: &str| {
-            let before = count(PACKAGE, false);
-            let output = client.sh(APT);
-            assert!(output.contains(&sha256(&package)), "{system:?}, {case}: {output}");
-            count(PACKAGE, false) - before
+            let before = count(PACKAGE_PATH, false);
+            let output = client.sh(APT_DOWNLOAD_SCRIPT);
+            assert!(output.contains(&sha256_hex(&package)), "{system:?}, {case}: {output}");
+            count(PACKAGE_PATH, false) - before
         };
         client.sh(&format!("curl -fsS -o /setup.sh http://{}/-/setup.sh", node.address()));
         let report = set_up(&node.address());
         assert!(report.contains("Partly cached: ["), "{report}");
-        assert_eq!((direct_downloads("a real node"), count(PACKAGE, true)), (0, 1), "{system:?}");
+        assert_eq!((direct_downloads("a real node"), count(PACKAGE_PATH, true)), (0, 1), "{system:?}");
 
         let fake_node = Origin::start();
         fake_node.put("/-/proxy.pac", Page::new(b"FindProxyForURL".to_vec()));
         let report = set_up(fake_node.address());
         assert!(report.contains("Not cached: [") && report.contains("runs an earlier version"), "{report}");
-        let path = format!("/by-digest/sha256:{}/{}{PACKAGE}", sha256(&package), origin.address());
+        let path = format!("/by-digest/sha256:{}/{}{PACKAGE_PATH}", sha256_hex(&package), origin.address());
         // The forged file has the same date as the server's file, so apt would resume a partial forged file from the
         // server.
-        let forged = Page { body: vec![0; package.len()].into(), ..origin.page(PACKAGE) };
+        let forged = Page { body: vec![0; package.len()].into(), ..origin.page(PACKAGE_PATH) };
         for (case, page, expected) in [
-            ("the right file", origin.page(PACKAGE), 0),
+            ("the right file", origin.page(PACKAGE_PATH), 0),
             ("an earlier version", forged.clone().with_misbehaviour(Misbehaviour::Status(400)), 1),
             ("a redirect", forged.clone().with_misbehaviour(Misbehaviour::MovedTo(fake_node.url("/other"))), 1),
             ("not modified", forged.clone().with_misbehaviour(Misbehaviour::AlwaysNotModified), 1),

@@ -12,12 +12,14 @@ use imirror_tests::node::Node;
 use tempfile::TempDir;
 
 use crate::clients::run_command;
-use crate::setup::{APT_SETTINGS, Machine, System};
+use crate::setup::{APT_SETTINGS, ClientDistribution, Machine};
 
-/// Counts the package requests that have not received a response yet, whether they are pipelined or on separate connections.
+/// Counts the package requests that have not received a response yet, whether they are pipelined or on separate
+/// connections.
 #[derive(Default)]
-struct Load {
-    /// Responses are held back until `peak` has reached this number. If it is zero, every package request fails.
+struct OutstandingRequests {
+    /// The server holds back its responses until this many requests have been outstanding at once. If the number is
+    /// zero, every package request fails.
     expected: usize,
     pending: usize,
     peak: usize,
@@ -29,7 +31,7 @@ struct Load {
 struct CountingServer {
     address: String,
     directory: PathBuf,
-    load: Arc<(Mutex<Load>, Condvar)>,
+    load: Arc<(Mutex<OutstandingRequests>, Condvar)>,
 }
 
 impl CountingServer {
@@ -75,7 +77,7 @@ impl CountingServer {
                 };
                 if let Some(number) = number {
                     // apt starts to pipeline after the first response.
-                    let is_held = |load: &mut Load| number > 1 && load.peak < load.expected;
+                    let is_held = |load: &mut OutstandingRequests| number > 1 && load.peak < load.expected;
                     let (mut load, wait) =
                         changed.wait_timeout_while(load.lock().unwrap(), Duration::from_secs(30), is_held).unwrap();
                     if wait.timed_out() {
@@ -93,7 +95,7 @@ impl CountingServer {
     }
 
     fn expect_peak(&self, expected: usize) {
-        *self.load.0.lock().unwrap() = Load { expected, ..Load::default() };
+        *self.load.0.lock().unwrap() = OutstandingRequests { expected, ..OutstandingRequests::default() };
     }
 
     fn peak(&self) -> usize {
@@ -102,7 +104,7 @@ impl CountingServer {
 }
 
 /// A mirror with 40 packages, a client that has been set up, and the server that the client takes for its node.
-struct Lab {
+struct ConcurrencyFixture {
     mirror: CountingServer,
     node: CountingServer,
     client: Machine,
@@ -110,9 +112,15 @@ struct Lab {
     _directory: TempDir,
 }
 
-impl Lab {
+impl ConcurrencyFixture {
     /// `build` creates the repository. In `files`, MIRROR is replaced with the mirror's address.
-    fn new(system: System, family: &str, build: &str, files: &[(&str, &str)], download: &'static str) -> Self {
+    fn new(
+        system: ClientDistribution,
+        family: &str,
+        build: &str,
+        files: &[(&str, &str)],
+        download: &'static str,
+    ) -> Self {
         let directory = TempDir::new().unwrap();
         run_command(Command::new("sh").args(["-ec", build]).current_dir(directory.path()));
         let (mirror, node) = (CountingServer::start(directory.path()), CountingServer::start(directory.path()));
@@ -138,7 +146,7 @@ impl Lab {
     }
 }
 
-const NO_NODE: &str = "rm -f /usr/local/lib/imirror/site; : >/usr/local/lib/imirror/nodes";
+const REMOVE_ALL_NODES_SCRIPT: &str = "rm -f /usr/local/lib/imirror/site; : >/usr/local/lib/imirror/nodes";
 
 #[test]
 fn apt_deepens_only_its_pipeline_to_the_node() {
@@ -150,15 +158,15 @@ fn apt_deepens_only_its_pipeline_to_the_node() {
     const DOWNLOAD: &str = "rm -f /var/cache/apt/archives/*.deb; apt-get -q update
         apt-get -qy --download-only install $(seq -f package%g 40)";
     let set = |setting: &str| format!("echo 'Acquire::{setting};' >/etc/apt/apt.conf.d/01local");
-    for system in System::BOTH {
+    for system in ClientDistribution::BOTH {
         let files = [APT_SETTINGS, ("/etc/apt/sources.list", "deb [trusted=yes] http://MIRROR/debian ./\n")];
-        let lab = Lab::new(system, "apt", BUILD, &files, DOWNLOAD);
+        let lab = ConcurrencyFixture::new(system, "apt", BUILD, &files, DOWNLOAD);
         lab.assert_peaks("", 32, 0);
         for off in ["http::Pipeline-Depth 0", "http::127.0.0.1::Pipeline-Depth 0", "Max-Pipeline-Depth 1"] {
             lab.assert_peaks(&set(off), 1, 0);
         }
         lab.assert_peaks(&set("http::example.org::Pipeline-Depth 0"), 32, 0);
-        lab.assert_peaks(NO_NODE, 0, 10);
+        lab.assert_peaks(REMOVE_ALL_NODES_SCRIPT, 0, 10);
         lab.assert_peaks(&set("http::Pipeline-Depth 50"), 0, 10);
     }
 }
@@ -172,9 +180,9 @@ fn dnf_raises_parallel_downloads_only_to_the_node() {
         rpmbuild -bb --quiet --define "_topdir $PWD/build" all.spec; mv build/RPMS/*/* .; createrepo_c -q .; cp repodata/* ."#;
     const DOWNLOAD: &str = "rm -rf /var/cache/dnf /var/cache/libdnf5
         dnf -y --releasever=1 $options install --downloadonly 'package*'";
-    for system in System::BOTH {
+    for system in ClientDistribution::BOTH {
         let files = [("/etc/yum.repos.d/lab.repo", "[lab]\nname=lab\ngpgcheck=0\nbaseurl=http://MIRROR/rpm\n")];
-        let lab = Lab::new(system, "dnf", BUILD, &files, DOWNLOAD);
+        let lab = ConcurrencyFixture::new(system, "dnf", BUILD, &files, DOWNLOAD);
         lab.assert_peaks("", 15, 0);
         lab.assert_peaks("options=--setopt=max_parallel_downloads=1", 1, 0);
         // The node fails during the run.
@@ -185,7 +193,7 @@ fn dnf_raises_parallel_downloads_only_to_the_node() {
 #[test]
 fn dnf_keeps_its_limit_if_a_mirror_could_receive_more_connections() {
     let files = [("/etc/yum.repos.d/lab.repo", "")];
-    let lab = Lab::new(System::Stable, "dnf", "echo '<repomd' >repomd.xml", &files, "");
+    let lab = ConcurrencyFixture::new(ClientDistribution::Stable, "dnf", "echo '<repomd' >repomd.xml", &files, "");
     let plan = |second: &str| {
         let section = |id| format!("[{id}]\nmax_parallel_downloads=3\n");
         lab.client.sh(&format!(
@@ -223,14 +231,14 @@ fn pacman_raises_parallel_downloads_only_to_the_node() {
     const DOWNLOAD: &str = "rm -f /var/cache/pacman/pkg/*; pacman -Syw --noconfirm $(seq -f package%g 40)";
     const SETTINGS: &str =
         "[options]\nArchitecture = auto\nSigLevel = Never\nParallelDownloads = 5\n[lab]\nServer = http://MIRROR/arch\n";
-    for system in System::BOTH {
-        let lab = Lab::new(system, "pacman", BUILD, &[("/etc/pacman.conf", SETTINGS)], DOWNLOAD);
+    for system in ClientDistribution::BOTH {
+        let lab = ConcurrencyFixture::new(system, "pacman", BUILD, &[("/etc/pacman.conf", SETTINGS)], DOWNLOAD);
         lab.assert_peaks("cp /etc/pacman.conf /original", 16, 0);
         // The node fails during the run.
         lab.assert_peaks("", 0, 5);
         lab.assert_peaks("sed /Parallel/d /original >/etc/pacman.conf", 1, 0);
         let private = format!("[private]\nServer = http://me:secret@{}/arch", lab.mirror.address);
         lab.assert_peaks(&format!("echo '{private}' | cat /original - >/etc/pacman.conf"), 5, 0);
-        lab.assert_peaks(&format!("cp /original /etc/pacman.conf; {NO_NODE}"), 0, 5);
+        lab.assert_peaks(&format!("cp /original /etc/pacman.conf; {REMOVE_ALL_NODES_SCRIPT}"), 0, 5);
     }
 }

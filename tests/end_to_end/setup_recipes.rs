@@ -1,17 +1,17 @@
 //! Runs the setup in the ways that docs/fleet.md describes, with the real binary: from cloud-init, from Kickstart, and
-//! with the checked command.
+//! with the setup command that verifies a checksum.
 
 use std::process::Command;
 
-use imirror_tests::node::{Node, program};
-use imirror_tests::sha256;
+use imirror_tests::node::{Node, imirror_binary};
+use imirror_tests::sha256_hex;
 
 use crate::clients::run_command;
-use crate::packages::source;
+use crate::packages::repository_path;
 use crate::setup::{APT_SETTINGS, Machine};
 
 /// Validates the user data with cloud-init's schema, and prints the script that cloud-init makes of `runcmd`.
-const CLOUD_INIT: &str = "
+const CLOUD_INIT_CHECK_SCRIPT: &str = "
 import json, jsonschema, sys, yaml, cloudinit.util
 text = open(sys.argv[1]).read()
 assert text.startswith('#cloud-config\\n')
@@ -20,7 +20,7 @@ jsonschema.validate(yaml.safe_load(text), schema)
 print(cloudinit.util.shellify(yaml.safe_load(text)['runcmd']))";
 
 /// Parses a Kickstart file as Anaconda does, and prints its `%post` script.
-const KICKSTART: &str = "
+const KICKSTART_PARSE_SCRIPT: &str = "
 import sys, pykickstart.parser, pykickstart.version
 parser = pykickstart.parser.KickstartParser(pykickstart.version.makeVersion())
 parser.readKickstart(sys.argv[1])
@@ -30,7 +30,7 @@ print(section.script)";
 
 /// Returns a chroot in which only apt is installed.
 fn machine_with_apt() -> Machine {
-    let machine = Machine::with(&[(APT_SETTINGS.0, APT_SETTINGS.1.into())]);
+    let machine = Machine::with_files(&[(APT_SETTINGS.0, APT_SETTINGS.1.into())]);
     machine.sh("rm -rf /etc/dnf /etc/containers /etc/ostree /var/lib/flatpak /usr/*bin/dockerd /usr/bin/containerd");
     machine
 }
@@ -38,11 +38,14 @@ fn machine_with_apt() -> Machine {
 #[test]
 fn cloud_init_and_kickstart_recipes_set_up_the_machine_and_fail_without_a_node() {
     let mut node = Node::start(&[], "");
-    let recipes = [(CLOUD_INIT, "deploy/cloud-init/user-data.yaml"), (KICKSTART, "deploy/kickstart/imirror-client.ks")];
+    let recipes = [
+        (CLOUD_INIT_CHECK_SCRIPT, "deploy/cloud-init/user-data.yaml"),
+        (KICKSTART_PARSE_SCRIPT, "deploy/kickstart/imirror-client.ks"),
+    ];
     let scripts = recipes.map(|(parser, recipe)| {
         let mut python = Command::new("/usr/bin/python3");
-        python.env("PYTHONPATH", source("target/recipe-parsers")).args(["-B", "-W", "ignore", "-c", parser]);
-        run_command(python.arg(source(recipe))).replace("cache.example.org:3142", &node.address())
+        python.env("PYTHONPATH", repository_path("target/recipe-parsers")).args(["-B", "-W", "ignore", "-c", parser]);
+        run_command(python.arg(repository_path(recipe))).replace("cache.example.org:3142", &node.address())
     });
     let machine = machine_with_apt();
     for (script, name) in scripts.iter().zip(["/cloud-init", "/kickstart"]) {
@@ -63,9 +66,12 @@ fn binary_is_installed_despite_a_noexec_tmp_and_is_refused_where_it_cannot_run()
     let checked = checked.replace("&amp;", "&").replace("&#39;", "'").replace("sudo ", "");
     let output =
         machine.sh(&format!("mount -t tmpfs -o noexec tmpfs /tmp; cd /tmp; {checked}; imirror-setup --status"));
-    assert!(output.contains("follows the site") && output.contains(&format!("Node: {}", node.address())), "{output}");
+    assert!(
+        output.contains("node list automatically") && output.contains(&format!("Node: {}", node.address())),
+        "{output}"
+    );
     let installed = std::fs::read(machine.path("/usr/local/lib/imirror/imirror")).unwrap();
-    assert_eq!(sha256(&installed), sha256(&std::fs::read(program()).unwrap()));
+    assert_eq!(sha256_hex(&installed), sha256_hex(&std::fs::read(imirror_binary()).unwrap()));
     // The second image has programs but not the GNU C library, like Alpine.
     for (options, files, reason) in [("noexec", "etc/apk/x", "mounted noexec"), ("exec", "usr/bin/env", "such as musl")]
     {

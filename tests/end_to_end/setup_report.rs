@@ -1,16 +1,16 @@
 //! Tests the report of the setup script. A repository is reported as cached only if the node has just served it to a
 //! request like the package manager's. Otherwise the report gives the reason.
 
-use imirror_tests::node::{Node, free_port};
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::tls::Authority;
 use tempfile::TempDir;
 
-use crate::setup::{APT_SETTINGS, Machine, System};
-use crate::setup_wrappers::APK;
+use crate::setup::{APT_SETTINGS, ClientDistribution, Machine};
+use crate::setup_wrappers::FAKE_APK_SCRIPT;
 
 /// For each package manager: its name, the path and first bytes of its top-level metadata, and its user agent.
-const MANAGERS: [(&str, &str, &str, &str); 5] = [
+const PACKAGE_MANAGERS: [(&str, &str, &str, &str); 5] = [
     ("apt", "/apt/dists/stable/InRelease", "-----BEGIN PGP SIGNED MESSAGE-----", "Debian APT-HTTP"),
     ("dnf", "/dnf/repodata/repomd.xml", "<repomd/>", "libdnf"),
     ("zypper", "/zypper/repodata/repomd.xml", "<repomd/>", "ZYpp"),
@@ -18,10 +18,14 @@ const MANAGERS: [(&str, &str, &str, &str); 5] = [
     ("apk", "/apk/x86_64/APKINDEX.tar.gz", "index", "libfetch"),
 ];
 
-/// Creates an HTTPS origin with the metadata in `MANAGERS`, and a client that has all five repositories.
-fn server_and_client(system: System, authority: &Authority, is_curl_there: bool) -> (Origin, Machine) {
-    let origin = Origin::start_tls(authority.server("127.0.0.1", (2000, 2100)));
-    for (_, root, text, _) in MANAGERS {
+/// Creates an HTTPS origin with the metadata in `PACKAGE_MANAGERS`, and a client that has all five repositories.
+fn start_origin_and_client(
+    system: ClientDistribution,
+    authority: &Authority,
+    is_curl_there: bool,
+) -> (Origin, Machine) {
+    let origin = Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100)));
+    for (_, root, text, _) in PACKAGE_MANAGERS {
         origin.put(root, Page::new(text.into()));
     }
     let url = origin.url("");
@@ -34,7 +38,7 @@ fn server_and_client(system: System, authority: &Authority, is_curl_there: bool)
             ("/etc/zypp/repos.d/oss.repo", format!("[oss]\nenabled=1\ntype=rpm-md\nbaseurl={url}/zypper\n")),
             ("/etc/pacman.conf", format!("[options]\nSigLevel = Required\n[core]\nServer = {url}/pacman\n")),
             ("/etc/apk/repositories", format!("{url}/apk\n")),
-            ("/usr/sbin/apk", APK.into()),
+            ("/usr/sbin/apk", FAKE_APK_SCRIPT.into()),
             ("/etc/ssl/certs/ca-certificates.crt", authority.pem().to_owned()),
         ],
     );
@@ -46,23 +50,23 @@ fn server_and_client(system: System, authority: &Authority, is_curl_there: bool)
     (origin, client)
 }
 
-fn set_up(client: &Machine, node: &Node, manager: &str) -> String {
+fn run_setup_script(client: &Machine, node: &Node, manager: &str) -> String {
     client.sh(&format!("busybox wget -qO- http://{}/-/setup | sh -s -- --family {manager}", node.address()))
 }
 
 /// Some servers accept requests only from package managers.
 #[test]
 fn repositories_are_probed_with_their_package_managers_user_agent() {
-    for (system, is_curl_there) in [(System::Stable, true), (System::Today, false)] {
+    for (system, is_curl_there) in [(ClientDistribution::Stable, true), (ClientDistribution::Today, false)] {
         let (authority, dir) = (Authority::default(), TempDir::new().unwrap());
-        let (origin, client) = server_and_client(system, &authority, is_curl_there);
+        let (origin, client) = start_origin_and_client(system, &authority, is_curl_there);
         let bundle = dir.path().join("bundle.pem");
         std::fs::write(&bundle, authority.pem()).unwrap();
-        let node = Node::new(free_port(), &[origin.address()], "");
-        let mut node = node.with_variable("SSL_CERT_FILE", bundle.to_str().unwrap());
+        let node = Node::new(reserve_loopback_port(), &[origin.address()], "");
+        let mut node = node.with_env_var("SSL_CERT_FILE", bundle.to_str().unwrap());
         node.run();
-        for (manager, root, _, agent) in MANAGERS {
-            let output = set_up(&client, &node, manager);
+        for (manager, root, _, agent) in PACKAGE_MANAGERS {
+            let output = run_setup_script(&client, &node, manager);
             assert!(output.contains(&format!("{manager}: cached by")), "{system:?}: {output}");
             let seen = origin.requests(root);
             assert!(seen[0].headers["user-agent"].starts_with(agent), "{system:?}: {:?}", seen[0].headers);
@@ -72,12 +76,12 @@ fn repositories_are_probed_with_their_package_managers_user_agent() {
 
 #[test]
 fn untrusted_upstream_certificate_is_reported() {
-    for (system, is_curl_there) in [(System::Today, true), (System::Stable, false)] {
-        let (origin, client) = server_and_client(system, &Authority::default(), is_curl_there);
+    for (system, is_curl_there) in [(ClientDistribution::Today, true), (ClientDistribution::Stable, false)] {
+        let (origin, client) = start_origin_and_client(system, &Authority::default(), is_curl_there);
         let node = Node::start(&[origin.address()], "");
         // BusyBox wget does not show the headers of an error response. apk gets a redirect instead of an error.
-        for (manager, ..) in MANAGERS.into_iter().filter(|(manager, ..)| is_curl_there || *manager == "apk") {
-            let output = set_up(&client, &node, manager);
+        for (manager, ..) in PACKAGE_MANAGERS.into_iter().filter(|(manager, ..)| is_curl_there || *manager == "apk") {
+            let output = run_setup_script(&client, &node, manager);
             assert!(
                 output.contains("invalid peer certificate") && !output.contains("cached by"),
                 "{system:?}: {output}"

@@ -8,39 +8,39 @@ use imirror_tests::machine::Machine;
 use imirror_tests::netns::Lan;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
-use imirror_tests::sha256;
+use imirror_tests::sha256_hex;
 use tempfile::TempDir;
 
-use crate::clients::{pacman_repository, rpm_repository, run_command};
-use crate::setup::System;
-use crate::setup_wrappers::{GLIBC, package_that_adds_a_service_and_repository};
+use crate::clients::{create_pacman_repository, create_rpm_repository, run_command};
+use crate::setup::ClientDistribution;
+use crate::setup_wrappers::{EMPTY_ZYPP_SYSTEM_CHECK_FILE, package_that_adds_a_service_and_repository};
 
 /// A client, a node, and an origin that serves the same repositories under `one` and `two`.
-struct Site {
+struct ServicesFixture {
     client: Machine,
     node: Node,
     origin: Origin,
     _lan: Lan,
 }
 
-impl Site {
+impl ServicesFixture {
     /// Creates the site without running setup. `BASE` in `files` is replaced with the origin's URL.
-    fn new(system: System, files: &[(&str, &str)]) -> Self {
+    fn new(system: ClientDistribution, files: &[(&str, &str)]) -> Self {
         let (lan, tree) = (Lan::new(2), TempDir::new().unwrap());
         package_that_adds_a_service_and_repository(tree.path());
-        rpm_repository(tree.path());
-        pacman_repository(tree.path());
+        create_rpm_repository(tree.path());
+        create_pacman_repository(tree.path());
         let origin = Origin::start_on(lan.uplink().listen());
         for server in ["one", "two"] {
             let served = tree.path().join(format!("served-{server}"));
             std::fs::create_dir(&served).unwrap();
             std::fs::rename(tree.path().join("repo"), served.join(server)).unwrap();
-            origin.put_tree(&served);
+            origin.serve_directory(&served);
             std::fs::rename(served.join(server), tree.path().join("repo")).unwrap();
         }
-        let mut node = Node::on(lan.host(0), "node", "");
+        let mut node = Node::on_host(lan.host(0), "node", "");
         node.run();
-        let client = Machine::start_system(&system.root(), lan.host(1), "client");
+        let client = Machine::start_from_root_filesystem(&system.root(), lan.host(1), "client");
         for (path, text) in files {
             std::fs::create_dir_all(client.path(path).parent().unwrap()).unwrap();
             std::fs::write(client.path(path), text.replace("BASE", &origin.url(""))).unwrap();
@@ -59,7 +59,7 @@ impl Site {
 
     /// Runs a command in the service's namespace, starting the service if necessary. PackageKit discards the
     /// environment variables of its unit.
-    fn within(&self, service: &str, line: &str) -> String {
+    fn run_in_service_namespace(&self, service: &str, line: &str) -> String {
         self.client.shell(&format!(
             "systemctl start {service}; nsenter --mount --wd --target $(systemctl show --value -p MainPID {service}) sh -ec '{line}'"
         ))
@@ -79,13 +79,13 @@ impl Site {
     }
 }
 
-const IDLE: &str = "[Unit]\nStartLimitIntervalSec=0\n[Service]\nType=exec\nExecStart=tail -f /dev/null\n";
-const PACKAGEKIT: (&str, &str) = ("/usr/lib/systemd/system/packagekit.service", IDLE);
+const IDLE_SERVICE_UNIT: &str = "[Unit]\nStartLimitIntervalSec=0\n[Service]\nType=exec\nExecStart=tail -f /dev/null\n";
+const PACKAGEKIT_UNIT_FILE: (&str, &str) = ("/usr/lib/systemd/system/packagekit.service", IDLE_SERVICE_UNIT);
 
 // --- PackageKit on dnf 4's library
 
 /// A script that implements `refresh ID [RELEASE]` and `set ID KEY VALUE` with the libdnf calls that PackageKit makes.
-const LIBDNF: &str = r#"
+const LIBDNF_DRIVER_SCRIPT: &str = r#"
 import ctypes, sys
 library = ctypes.CDLL('libdnf.so.2')
 def call(name, *arguments):
@@ -108,30 +108,35 @@ else:
     succeeds('repo_update', repository, 1, call('state_new'))
 "#;
 
-const LAB_REPO: &str = "/etc/yum.repos.d/lab.repo";
-const LAB: &str = "# A comment.\n[one]\nname = The first\nbaseurl = BASE/gone\n\tBASE/one\nexclude=a\n   b\nenabled = 1\n\n\
+const LAB_REPO_PATH: &str = "/etc/yum.repos.d/lab.repo";
+const LAB_REPO_CONTENT: &str = "# A comment.\n[one]\nname = The first\nbaseurl = BASE/gone\n\tBASE/one\nexclude=a\n   b\nenabled = 1\n\n\
                    [two]\nname=two\nenabled=0\nbaseurl=BASE/two\n";
 
-fn with_packagekit_on_libdnf() -> Site {
+fn fixture_with_packagekit_on_libdnf() -> ServicesFixture {
     let backend = ("/usr/lib64/packagekit-backend/libpk_backend_dnf.so", "");
-    let site = Site::new(System::Stable, &[PACKAGEKIT, backend, ("/libdnf.py", LIBDNF), (LAB_REPO, LAB)]);
+    let site = ServicesFixture::new(
+        ClientDistribution::Stable,
+        &[PACKAGEKIT_UNIT_FILE, backend, ("/libdnf.py", LIBDNF_DRIVER_SCRIPT), (LAB_REPO_PATH, LAB_REPO_CONTENT)],
+    );
     let output = site.set_up("dnf");
     assert!(output.contains("from now on: one") && !output.contains("Not cached"), "{output}");
     site
 }
 
-impl Site {
-    fn libdnf(&self, arguments: &str) -> String {
-        self.within("packagekit", &format!("python3 /libdnf.py {arguments}"))
+impl ServicesFixture {
+    fn run_libdnf_script(&self, arguments: &str) -> String {
+        self.run_in_service_namespace("packagekit", &format!("python3 /libdnf.py {arguments}"))
     }
 
     fn refresh_bypasses_node(&self, id: &str, server: &str) -> bool {
-        self.bypasses_node(&format!("/{server}/repodata/repomd.xml"), || self.libdnf(&format!("refresh {id}")))
+        self.bypasses_node(&format!("/{server}/repodata/repomd.xml"), || {
+            self.run_libdnf_script(&format!("refresh {id}"))
+        })
     }
 
-    /// Waits until the service's copy of `file` points `by_node` repositories at a node, and systemd is watching for
-    /// changes again.
-    fn wait_for_copy(&self, file: &str, by_node: usize) {
+    /// Waits until `by_node` repositories point at a node in the service's private copy of the repository file `file`,
+    /// and until systemd is watching for changes again.
+    fn wait_for_repo_file_copy(&self, file: &str, by_node: usize) {
         let done = format!(
             "[ $(grep -c ^baseurl=http://{} /run/imirror-client/dnf/repos.d{file}) = {by_node} ]
              [ $(systemctl show --value -p SubState imirror-dnf.path) = waiting ]",
@@ -143,7 +148,7 @@ impl Site {
 
 #[test]
 fn packagekit_on_libdnf_uses_the_node_for_the_current_repositories() {
-    let mut site = with_packagekit_on_libdnf();
+    let mut site = fixture_with_packagekit_on_libdnf();
     let before = site.client.shell("cat /etc/dnf/dnf.conf /etc/yum.repos.d/*");
     for _ in 0..2 {
         assert!(!site.refresh_bypasses_node("one", "one"));
@@ -151,11 +156,11 @@ fn packagekit_on_libdnf_uses_the_node_for_the_current_repositories() {
     }
     assert_eq!(site.client.shell("cat /etc/dnf/dnf.conf /etc/yum.repos.d/*"), before);
     // Simulate a package that adds a repository while the service is running.
-    site.within(
+    site.run_in_service_namespace(
         "packagekit",
         &format!("printf \"[new]\\nbaseurl={}\\n\" >/etc/yum.repos.d/new.repo", site.origin.url("/two")),
     );
-    site.wait_for_copy("/etc/yum.repos.d/new.repo", 1);
+    site.wait_for_repo_file_copy("/etc/yum.repos.d/new.repo", 1);
     assert!(!site.refresh_bypasses_node("new", "two"));
     site.client.shell("rm /etc/yum.repos.d/new.repo");
     site.client.wait_for("it is gone", || {
@@ -165,7 +170,7 @@ fn packagekit_on_libdnf_uses_the_node_for_the_current_repositories() {
     assert!(site.refresh_bypasses_node("one", "one"), "the node has stopped in the meantime");
     site.client.shell("systemctl stop packagekit");
     assert!(
-        !site.within("packagekit", "cat /etc/dnf/dnf.conf").contains("reposdir"),
+        !site.run_in_service_namespace("packagekit", "cat /etc/dnf/dnf.conf").contains("reposdir"),
         "without a node, the service sees the real files"
     );
     assert!(site.client.shell("ls -A /etc/yum.repos.d") == "lab.repo\n");
@@ -175,7 +180,7 @@ fn packagekit_on_libdnf_uses_the_node_for_the_current_repositories() {
 /// named after the origin's directories.
 #[test]
 fn packagekit_gets_the_requested_release_and_keeps_its_mirror_lists() {
-    let mut site = with_packagekit_on_libdnf();
+    let mut site = fixture_with_packagekit_on_libdnf();
     for release in ["one", "two"] {
         let mirrors = format!("{}\n{}\n", site.origin.url(&format!("/{release}")), site.origin.url("/gone"));
         site.origin.put(&format!("/mirrorlist?repo={release}"), Page::new(mirrors.into_bytes()));
@@ -189,7 +194,7 @@ fn packagekit_gets_the_requested_release_and_keeps_its_mirror_lists() {
         let metalink = format!(
             "<?xml version='1.0'?><metalink version='3.0'><files><file name='repomd.xml'><verification><hash type='sha256'>{}</hash>\
              </verification><resources>{}</resources></file></files></metalink>",
-            sha256(&site.origin.page(&root).body),
+            sha256_hex(&site.origin.page(&root).body),
             urls.concat()
         );
         site.origin.put(&format!("/metalink?repo={release}"), Page::new(metalink.into_bytes()));
@@ -199,7 +204,7 @@ fn packagekit_gets_the_requested_release_and_keeps_its_mirror_lists() {
         "[plain]\nbaseurl={base}/$releasever\n[listed]\nmirrorlist={base}/mirrorlist?repo=$releasever\n\
          [linked]\nmetalink={base}/metalink?repo=$releasever\n"
     );
-    std::fs::write(site.client.path(LAB_REPO), repositories).unwrap();
+    std::fs::write(site.client.path(LAB_REPO_PATH), repositories).unwrap();
     site.client.shell("rm /etc/os-release; echo VERSION_ID=one >/etc/os-release");
     for is_node_off in [false, true] {
         let each = ["plain", "listed", "linked"].into_iter().flat_map(|id| [(id, "one"), (id, "two")]);
@@ -222,30 +227,33 @@ fn packagekit_gets_the_requested_release_and_keeps_its_mirror_lists() {
 
 #[test]
 fn only_packagekit_toggles_are_written_to_the_repository_file() {
-    let site = with_packagekit_on_libdnf();
-    let mut expected = site.read(LAB_REPO);
-    site.client.shell(&format!("chmod 640 {LAB_REPO}"));
+    let site = fixture_with_packagekit_on_libdnf();
+    let mut expected = site.read(LAB_REPO_PATH);
+    site.client.shell(&format!("chmod 640 {LAB_REPO_PATH}"));
     for (change, old, new, by_node) in [
         ("two enabled 1", "enabled=0", "enabled=1", 2),
         ("one enabled 0", "enabled = 1", "enabled=0", 1),
         ("two cost 5", "[two]\n", "[two]\ncost=5\n", 1),
     ] {
-        site.libdnf(&format!("set {change}"));
+        site.run_libdnf_script(&format!("set {change}"));
         expected = expected.replace(old, new);
-        site.client.wait_for(change, || site.read(LAB_REPO) == expected);
-        site.wait_for_copy(LAB_REPO, by_node);
+        site.client.wait_for(change, || site.read(LAB_REPO_PATH) == expected);
+        site.wait_for_repo_file_copy(LAB_REPO_PATH, by_node);
     }
     assert!(!site.refresh_bypasses_node("two", "two"));
-    // Make a change while systemd is not watching.
-    site.within("packagekit", "systemctl stop imirror-dnf.path; python3 /libdnf.py set two enabled 0");
+    // Disable a repository while systemd's path unit is not watching the repository files.
+    site.run_in_service_namespace(
+        "packagekit",
+        "systemctl stop imirror-dnf.path; python3 /libdnf.py set two enabled 0",
+    );
     site.client.shell("systemctl stop packagekit");
-    assert_eq!(site.read(LAB_REPO), expected.replace("enabled=1", "enabled=0"));
-    assert_eq!(site.client.shell(&format!("stat -c %a {LAB_REPO}")), "640\n");
+    assert_eq!(site.read(LAB_REPO_PATH), expected.replace("enabled=1", "enabled=0"));
+    assert_eq!(site.client.shell(&format!("stat -c %a {LAB_REPO_PATH}")), "640\n");
 }
 
 #[test]
 fn packagekit_works_when_the_imirror_program_is_missing() {
-    let site = with_packagekit_on_libdnf();
+    let site = fixture_with_packagekit_on_libdnf();
     assert!(!site.refresh_bypasses_node("one", "one"));
     site.client.shell(
         "systemctl stop packagekit; rm -r /usr/local/lib/imirror; sed -i s,/one,/two, /etc/yum.repos.d/lab.repo",
@@ -258,7 +266,10 @@ fn packagekit_works_when_the_imirror_program_is_missing() {
 fn service_without_a_configuration_copy_is_reported_and_left_unchanged() {
     let refuses = ("/etc/systemd/system/run-.service.d/no.conf", "[Service]\nBindPaths=/nowhere\n");
     let settings = ("/etc/pacman.conf", "[lab]\nServer = BASE/one\n");
-    let site = Site::new(System::Stable, &[PACKAGEKIT, ALPM, settings, refuses]);
+    let site = ServicesFixture::new(
+        ClientDistribution::Stable,
+        &[PACKAGEKIT_UNIT_FILE, PACKAGEKIT_ALPM_CONFIG_FILE, settings, refuses],
+    );
     let output = site.set_up("pacman");
     assert!(
         output.contains("pacman: cached by") && output.contains("packagekit: systemd cannot bind-mount a copy"),
@@ -271,21 +282,22 @@ fn service_without_a_configuration_copy_is_reported_and_left_unchanged() {
 
 /// Removes dnf5's `actions` plugin. Also removes the `local` plugin, which only Debian enables and which fails after
 /// each transaction without createrepo_c.
-const REMOVE_PLUGIN: &str = "rm /usr/lib/*/libdnf5/plugins/actions.so /etc/dnf/libdnf5-plugins/actions.conf /etc/dnf/libdnf5-plugins/local.conf";
+const REMOVE_DNF5_PLUGINS_SCRIPT: &str = "rm /usr/lib/*/libdnf5/plugins/actions.so /etc/dnf/libdnf5-plugins/actions.conf /etc/dnf/libdnf5-plugins/local.conf";
 const MAKECACHE: (&str, &str) =
     ("/usr/lib/systemd/system/dnf5-makecache.service", "[Service]\nType=oneshot\nExecStart=/usr/bin/dnf5 makecache\n");
 
 #[test]
 fn dnf5_and_its_services_use_the_node_without_the_plugin() {
-    let repository = (LAB_REPO, "[lab]\nname=lab\nbaseurl=BASE/one\n");
-    let mut site = Site::new(System::Today, &[repository, MAKECACHE, ("/etc/dnf/vars/releasever", "1\n")]);
-    site.client.shell(REMOVE_PLUGIN);
+    let repository = (LAB_REPO_PATH, "[lab]\nname=lab\nbaseurl=BASE/one\n");
+    let mut site =
+        ServicesFixture::new(ClientDistribution::Today, &[repository, MAKECACHE, ("/etc/dnf/vars/releasever", "1\n")]);
+    site.client.shell(REMOVE_DNF5_PLUGINS_SCRIPT);
     let output = site.set_up("dnf");
     assert!(
         output.contains("from now on: lab") && output.contains("libdnf5-plugin-actions, which cannot be"),
         "{output}"
     );
-    let goes_past = |site: &Site, server: &str, line: &str| {
+    let goes_past = |site: &ServicesFixture, server: &str, line: &str| {
         let line = format!("rm -rf /var/cache/libdnf5/lab-*/*; {line}");
         site.bypasses_node(&format!("/{server}/repodata/repomd.xml"), || site.client.shell(&line))
     };
@@ -294,7 +306,7 @@ fn dnf5_and_its_services_use_the_node_without_the_plugin() {
     assert!(!goes_past(&site, "one", "/usr/local/bin/dnf5 makecache"));
     assert!(!goes_past(&site, "one", service));
     assert!(goes_past(&site, "one", "/usr/bin/dnf5 makecache"), "other processes do not see the overrides");
-    site.client.shell(&format!("sed -i s,/one,/two, {LAB_REPO}"));
+    site.client.shell(&format!("sed -i s,/one,/two, {LAB_REPO_PATH}"));
     assert!(!goes_past(&site, "two", service));
     site.node.stop();
     assert!(goes_past(&site, "two", service));
@@ -306,15 +318,16 @@ fn plugin_is_installed_through_the_node_and_replaces_the_workarounds() {
         %define __os_install_post %{nil}\n%define _build_id_links none\n%description\ntest\n\
         %install\ncd %{system}; mkdir -p %{buildroot}; cp --parents usr/lib/*/libdnf5/plugins/actions.so etc/dnf/libdnf5-plugins/actions.conf %{buildroot}\n\
         %files\n/usr/lib/*/libdnf5/plugins/actions.so\n/etc/dnf/libdnf5-plugins/actions.conf\n";
-    let repository = (LAB_REPO, "[lab]\nname=lab\nbaseurl=BASE/plugin\ngpgcheck=0\n");
-    let site = Site::new(System::Today, &[repository, MAKECACHE, ("/etc/dnf/vars/releasever", "1\n")]);
+    let repository = (LAB_REPO_PATH, "[lab]\nname=lab\nbaseurl=BASE/plugin\ngpgcheck=0\n");
+    let site =
+        ServicesFixture::new(ClientDistribution::Today, &[repository, MAKECACHE, ("/etc/dnf/vars/releasever", "1\n")]);
     let tree = TempDir::new().unwrap();
     std::fs::write(tree.path().join("spec"), SPEC).unwrap();
     let build = "rpmbuild -bb --quiet --define \"_topdir $PWD/build\" --define \"system $0\" spec
         mkdir -p served/plugin; mv build/RPMS/*/* served/plugin/actions-1-1.rpm; createrepo_c -q served/plugin";
-    run_command(Command::new("sh").args(["-ec", build]).arg(System::Today.root()).current_dir(&tree));
-    site.origin.put_tree(&tree.path().join("served"));
-    site.client.shell(REMOVE_PLUGIN);
+    run_command(Command::new("sh").args(["-ec", build]).arg(ClientDistribution::Today.root()).current_dir(&tree));
+    site.origin.serve_directory(&tree.path().join("served"));
+    site.client.shell(REMOVE_DNF5_PLUGINS_SCRIPT);
     let installs = || {
         let output = site.set_up("dnf");
         assert!(output.contains("installed libdnf5-plugin-actions"), "{output}");
@@ -336,16 +349,18 @@ fn plugin_is_installed_through_the_node_and_replaces_the_workarounds() {
 
 #[test]
 fn packagekit_on_libzypp_uses_the_node_and_changes_the_real_files() {
-    const REPO: &str = "/etc/zypp/repos.d/lab.repo";
-    for system in System::BOTH {
+    const ZYPPER_REPO_PATH: &str = "/etc/zypp/repos.d/lab.repo";
+    for system in ClientDistribution::BOTH {
         let backend = ("/usr/lib64/packagekit-backend/libpk_backend_zypp.so", "");
-        let repository = (REPO, "[lab]\nenabled=1\ntype=rpm-md\nbaseurl=BASE/one\ngpgcheck=0\n");
-        let mut files = vec![PACKAGEKIT, GLIBC, backend, repository];
+        let repository = (ZYPPER_REPO_PATH, "[lab]\nenabled=1\ntype=rpm-md\nbaseurl=BASE/one\ngpgcheck=0\n");
+        let mut files = vec![PACKAGEKIT_UNIT_FILE, EMPTY_ZYPP_SYSTEM_CHECK_FILE, backend, repository];
         // Older libzypp versions read no drop-in files, and their packages ship this file.
-        files.extend((system == System::Stable).then_some(("/etc/zypp/zypp.conf", "[main]\n")));
-        let site = Site::new(system, &files);
+        files.extend((system == ClientDistribution::Stable).then_some(("/etc/zypp/zypp.conf", "[main]\n")));
+        let site = ServicesFixture::new(system, &files);
         site.set_up("zypper");
-        let zypper = |line: &str| site.within("packagekit", &format!("/usr/bin/zypper --non-interactive {line}"));
+        let zypper = |line: &str| {
+            site.run_in_service_namespace("packagekit", &format!("/usr/bin/zypper --non-interactive {line}"))
+        };
         assert!(
             !site.bypasses_node("/one/more-1-1.noarch.rpm", || zypper("install --no-recommends more")),
             "{system:?}"
@@ -356,7 +371,11 @@ fn packagekit_on_libzypp_uses_the_node_and_changes_the_real_files() {
         // Simulate another zypper process that holds the lock.
         site.client.shell("echo 1 >/run/zypp.pid; systemctl stop packagekit; rm /run/zypp.pid");
         assert!(site.read("/etc/zypp/repos.d/added.repo").contains("dir:/srv/added"), "{system:?}");
-        assert!(site.read(REPO).contains("enabled=0") && !site.read(REPO).contains("imirror"), "{}", site.read(REPO));
+        assert!(
+            site.read(ZYPPER_REPO_PATH).contains("enabled=0") && !site.read(ZYPPER_REPO_PATH).contains("imirror"),
+            "{}",
+            site.read(ZYPPER_REPO_PATH)
+        );
         // A libzypp upgrade removes this file. An empty replacement would hide the distribution's file in `/usr`.
         site.client.shell("zypper modifyrepo --enable lab; rm -f /etc/zypp/zypp.conf; systemctl start packagekit");
         assert!(!site.client.path("/etc/zypp/zypp.conf").exists());
@@ -365,7 +384,7 @@ fn packagekit_on_libzypp_uses_the_node_and_changes_the_real_files() {
 
 // --- pacman's library
 
-const ALPM: (&str, &str) = ("/etc/PackageKit/alpm.d/pacman.conf", "");
+const PACKAGEKIT_ALPM_CONFIG_FILE: (&str, &str) = ("/etc/PackageKit/alpm.d/pacman.conf", "");
 
 /// The settings must be refreshed at each start, although systemd applies a service's bind mounts to every command of
 /// its unit.
@@ -373,13 +392,16 @@ const ALPM: (&str, &str) = ("/etc/PackageKit/alpm.d/pacman.conf", "");
 fn packagekit_uses_the_node_with_current_pacman_settings() {
     let settings =
         ("/etc/pacman.conf", "[options]\nArchitecture = auto\nSigLevel = Required\n[lab]\nServer = BASE/one\n");
-    let site = Site::new(System::Stable, &[PACKAGEKIT, ALPM, settings]);
+    let site = ServicesFixture::new(
+        ClientDistribution::Stable,
+        &[PACKAGEKIT_UNIT_FILE, PACKAGEKIT_ALPM_CONFIG_FILE, settings],
+    );
     site.set_up("pacman");
     for (change, server) in [("true", "one"), ("sed -i s,/one,/two, /etc/pacman.conf", "two")] {
         site.client.shell(&format!("systemctl stop packagekit; {change}"));
         let own = format!("{}/{server}", site.origin.address());
         assert_eq!(
-            site.within("packagekit", "grep ^Server /etc/pacman.conf"),
+            site.run_in_service_namespace("packagekit", "grep ^Server /etc/pacman.conf"),
             format!("Server = http://{}/{own}\nServer = http://{own}\n", site.node.address())
         );
     }
@@ -387,32 +409,35 @@ fn packagekit_uses_the_node_with_current_pacman_settings() {
 
 #[test]
 fn pamac_uses_the_node_and_can_write_its_settings() {
-    const LIST: &str = "/etc/pacman.d/mirrorlist";
-    let site = Site::new(
-        System::Today,
+    const MIRROR_LIST_PATH: &str = "/etc/pacman.d/mirrorlist";
+    let site = ServicesFixture::new(
+        ClientDistribution::Today,
         &[
-            ("/usr/lib/systemd/system/pamac-daemon.service", IDLE),
+            ("/usr/lib/systemd/system/pamac-daemon.service", IDLE_SERVICE_UNIT),
             (
                 "/etc/pacman.conf",
                 "[options]\nArchitecture = auto\nSigLevel = Never\n[lab]\nInclude = /etc/pacman.d/mirrorlist\n",
             ),
-            (LIST, "# Mirrors\nServer = BASE/one\n"),
+            (MIRROR_LIST_PATH, "# Mirrors\nServer = BASE/one\n"),
         ],
     );
     site.set_up("pacman");
-    let refresh = || site.within("pamac-daemon", "/usr/bin/pacman -Syy");
+    let refresh = || site.run_in_service_namespace("pamac-daemon", "/usr/bin/pacman -Syy");
     assert!(!site.bypasses_node("/one/lab.db", refresh));
     // Write the files as pamac and its mirror selection tool do.
     let other = format!("Server = {}\n", site.origin.url("/two"));
-    site.within(
+    site.run_in_service_namespace(
         "pamac-daemon",
-        &format!("sed -i \"1a IgnorePkg = linux\" /etc/pacman.conf; printf \"{other}\" >{LIST}"),
+        &format!("sed -i \"1a IgnorePkg = linux\" /etc/pacman.conf; printf \"{other}\" >{MIRROR_LIST_PATH}"),
     );
-    site.client.wait_for("the list is the new one", || site.read(LIST) == other);
+    site.client.wait_for("the list is the new one", || site.read(MIRROR_LIST_PATH) == other);
     assert!(site.read("/etc/pacman.conf").contains("IgnorePkg"));
     site.client.shell("systemctl stop pamac-daemon");
     assert!(!site.bypasses_node("/two/lab.db", refresh));
     // Only HTTPS protects this repository, so it must bypass the cache.
-    site.client.shell(&format!("systemctl stop pamac-daemon; sed -i s,http:,https:, {LIST}"));
-    assert_eq!(site.within("pamac-daemon", &format!("grep ^Server {LIST}")), other.replace("http:", "https:"));
+    site.client.shell(&format!("systemctl stop pamac-daemon; sed -i s,http:,https:, {MIRROR_LIST_PATH}"));
+    assert_eq!(
+        site.run_in_service_namespace("pamac-daemon", &format!("grep ^Server {MIRROR_LIST_PATH}")),
+        other.replace("http:", "https:")
+    );
 }

@@ -9,23 +9,23 @@ use imirror_tests::netns::Lan;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::tls::Authority;
-use imirror_tests::{content, sha256};
+use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use tempfile::TempDir;
 
 use crate::clients::run_command;
 use crate::indexes::build_wheel;
 
-const SETUP: &str = "/usr/local/sbin/imirror-setup";
-const PULL: &str = "rm -rf /tmp/repo; ostree init --repo=/tmp/repo --mode=bare-user
+const SETUP_COMMAND_PATH: &str = "/usr/local/sbin/imirror-setup";
+const OSTREE_PULL_SCRIPT: &str = "rm -rf /tmp/repo; ostree init --repo=/tmp/repo --mode=bare-user
     cat /etc/ostree/remotes.d/os.conf >>/tmp/repo/config; ostree pull --repo=/tmp/repo os:tree";
-const INSTALL: &str =
+const PIP_INSTALL_SCRIPT: &str =
     "rm -rf /tmp/got; pip3 install --no-cache-dir --disable-pip-version-check --retries 0 --target /tmp/got lab";
-const LIST_FILES: &str = "find /etc/containers /etc/ostree /etc/pip.conf /etc/systemd /etc/xdg /usr/local/sbin \
+const LIST_CONFIG_FILES_SCRIPT: &str = "find /etc/containers /etc/ostree /etc/pip.conf /etc/systemd /etc/xdg /usr/local/sbin \
     /usr/local/lib/imirror /var/cache/imirror-proxy /var/cache/private/* /run/imirror-settings \
     -printf '%p %l\\n' 2>/dev/null | sort; cat /etc/ostree/remotes.d/os.conf";
 
 /// A client, a node, and an HTTPS server that is both an OSTree remote and the public Python index.
-struct Site {
+struct LocalProxyFixture {
     client: Machine,
     node: Node,
     origin: Origin,
@@ -34,20 +34,21 @@ struct Site {
     _lan: Lan,
 }
 
-impl Site {
+impl LocalProxyFixture {
     fn new() -> Self {
         let (lan, dir, authority) = (Lan::new(2), TempDir::new().unwrap(), Authority::default());
         let host = lan.uplink().address().to_string();
-        let listener = lan.uplink().within(|| TcpListener::bind((host.as_str(), 443)).unwrap());
-        let origin = Origin::start_tls_on(listener, authority.server(&host, (2000, 2100)));
-        std::fs::write(dir.path().join("file"), content(1, 50_000)).unwrap();
+        let listener = lan.uplink().run_in_network_namespace(|| TcpListener::bind((host.as_str(), 443)).unwrap());
+        let origin = Origin::start_tls_on(listener, authority.server_config(&host, (2000, 2100)));
+        std::fs::write(dir.path().join("file"), pseudo_random_bytes(1, 50_000)).unwrap();
         let commit = "mkdir tree served; mv file tree; ostree init --mode=archive-z2 --repo=served/one
             ostree commit --repo=served/one --branch=tree tree; cp -r served/one served/two";
         run_command(Command::new("sh").args(["-ec", commit]).current_dir(dir.path()));
-        origin.put_tree(&dir.path().join("served"));
+        origin.serve_directory(&dir.path().join("served"));
         let (bytes, place) = build_wheel("lab");
         let wheel = format!("/packages/{place}/lab-1.0-py3-none-any.whl");
-        let link = format!("<a href=\"https://{host}{wheel}#sha256={}\">lab-1.0-py3-none-any.whl</a>", sha256(&bytes));
+        let link =
+            format!("<a href=\"https://{host}{wheel}#sha256={}\">lab-1.0-py3-none-any.whl</a>", sha256_hex(&bytes));
         origin.put(&wheel, Page::new(bytes));
         for page in ["/simple/lab/", "/simple/pip/"] {
             origin.put(page, Page::new(link.clone().into()).with_header("Content-Type: text/html"));
@@ -55,7 +56,7 @@ impl Site {
 
         let bundle = dir.path().join("ca.pem");
         std::fs::write(&bundle, authority.pem()).unwrap();
-        let mut node = Node::on(lan.host(0), "node", "").with_variable("SSL_CERT_FILE", bundle.to_str().unwrap());
+        let mut node = Node::on_host(lan.host(0), "node", "").with_env_var("SSL_CERT_FILE", bundle.to_str().unwrap());
         node.run();
         let client = Machine::start(lan.host(1), "client");
         std::fs::write(client.path("/etc/ssl/certs/ca-certificates.crt"), authority.pem()).unwrap();
@@ -87,9 +88,9 @@ impl Site {
 
 #[test]
 fn socket_unit_holds_the_port_and_tools_work_whatever_happens_to_the_proxy() {
-    let site = Site::new();
+    let site = LocalProxyFixture::new();
     let client = &site.client;
-    let before = client.shell(LIST_FILES);
+    let before = client.shell(LIST_CONFIG_FILES_SCRIPT);
     let output = site.set_up("--family podman --family pip --family ostree");
     for expected in
         ["from now on: images of docker.io", "from now on: packages of", "from now on: os", "imirror-proxy.socket"]
@@ -100,59 +101,63 @@ fn socket_unit_holds_the_port_and_tools_work_whatever_happens_to_the_proxy() {
         client.shell("cd /etc/systemd/system; systemd-analyze verify ./imirror-*.service ./imirror-*.socket 2>&1"),
         ""
     );
-    client.shell(&format!("{SETUP} --check --family podman --family pip --family ostree; {PULL}; {INSTALL}"));
+    client.shell(&format!(
+        "{SETUP_COMMAND_PATH} --check --family podman --family pip --family ostree; \
+         {OSTREE_PULL_SCRIPT}; {PIP_INSTALL_SCRIPT}"
+    ));
     assert_eq!(site.direct_wheel_requests(), 0);
-    assert!(client.shell(&format!("{SETUP} --status --family ostree")).contains("ostree: cached by"));
+    assert!(client.shell(&format!("{SETUP_COMMAND_PATH} --status --family ostree")).contains("ostree: cached by"));
 
-    // A proxy that has crashed leaves no gap in which another user could take its port.
+    // systemd keeps holding the port when the local proxy crashes, so another user can never take it.
     client.shell("systemctl kill --signal=KILL imirror-proxy.service");
     client.wait_for("the proxy has gone", || !client.succeeds("systemctl is-active imirror-proxy.service"));
     let bind = "python3 -c 'import socket; socket.create_server((\"127.0.0.1\", 3143))' 2>&1 || true";
     assert!(client.shell(&format!("setpriv --reuid=nobody {bind}")).contains("Address already in use"));
     client.shell("curl -fsS http://127.0.0.1:3143/-/health");
 
-    // The mirror list follows the remote's URL.
+    // When the URL of the OSTree remote changes, the generated mirror list is updated automatically.
     client.shell("sed -i 's|/one$|/two|' /etc/ostree/remotes.d/os.conf");
     client.wait_for("the list follows", || !client.succeeds("grep /one /etc/ostree/imirror/ostree-os"));
-    client.shell(&format!("{PULL}; sed -i 's|^\\(url=.*\\)/two$|\\1/one|' /etc/ostree/remotes.d/os.conf"));
+    client
+        .shell(&format!("{OSTREE_PULL_SCRIPT}; sed -i 's|^\\(url=.*\\)/two$|\\1/one|' /etc/ostree/remotes.d/os.conf"));
 
     // If the imirror binary is damaged, OSTree falls back to upstream at once, and pip no longer uses the local proxy.
     let binary = "/usr/local/lib/imirror/imirror";
     client.shell(&format!(
         "systemctl stop imirror-proxy.service; mv {binary} {binary}.good; head -c 4096 {binary}.good >{binary}
-         chmod +x {binary}; {PULL}; {INSTALL}; systemctl is-active imirror-proxy.socket; mv {binary}.good {binary}"
+         chmod +x {binary}; {OSTREE_PULL_SCRIPT}; {PIP_INSTALL_SCRIPT}; systemctl is-active imirror-proxy.socket; mv {binary}.good {binary}"
     ));
     assert_eq!(site.direct_wheel_requests(), 1);
 
-    client.shell(&format!("{SETUP} --undo"));
-    assert_eq!((client.shell(LIST_FILES), site.running_units()), (before, String::new()));
+    client.shell(&format!("{SETUP_COMMAND_PATH} --undo"));
+    assert_eq!((client.shell(LIST_CONFIG_FILES_SCRIPT), site.running_units()), (before, String::new()));
 }
 
 #[test]
 fn python_proxy_is_replaced_only_by_a_proxy_that_works() {
-    let site = Site::new();
+    let site = LocalProxyFixture::new();
     let client = &site.client;
-    let before = client.shell(LIST_FILES);
-    std::fs::write(client.shared().join("earlier.sh"), include_str!("../fixtures/python_proxy_setup.sh")).unwrap();
+    let before = client.shell(LIST_CONFIG_FILES_SCRIPT);
+    std::fs::write(client.shared_dir().join("earlier.sh"), include_str!("../fixtures/python_proxy_setup.sh")).unwrap();
     client.shell("sh earlier.sh /; systemctl daemon-reload; systemctl start imirror-nearest.service");
-    let earlier = client.shell(LIST_FILES);
+    let earlier = client.shell(LIST_CONFIG_FILES_SCRIPT);
 
     let broken = "/run/systemd/system/imirror-proxy.service.d";
     client
         .shell(&format!("mkdir {broken}; printf '[Service]\\nExecStart=\\nExecStart=/bin/false\\n' >{broken}/a.conf"));
     let output = site.set_up("--family ostree");
     assert!(output.contains("the earlier settings were restored: the local proxy does not work"), "{output}");
-    let now = client.shell(LIST_FILES);
+    let now = client.shell(LIST_CONFIG_FILES_SCRIPT);
     assert!(earlier.lines().all(|line| now.contains(line)), "{now}");
     assert_eq!(site.running_units(), "imirror-nearest.service\n");
 
     client.shell(&format!("rm -r {broken}"));
     let output = site.set_up("--family ostree");
     assert!(output.contains("from now on: os") && !site.running_units().contains("nearest"), "{output}");
-    client.shell(&format!("test ! -e /etc/pip.conf; {PULL}; {INSTALL}"));
+    client.shell(&format!("test ! -e /etc/pip.conf; {OSTREE_PULL_SCRIPT}; {PIP_INSTALL_SCRIPT}"));
     assert_eq!(site.direct_wheel_requests(), 0, "pip stays set up");
 
     // The setup script can undo the whole setup without the imirror binary.
-    client.shell(&format!("rm /usr/local/lib/imirror/imirror; {SETUP} --undo"));
-    assert_eq!((client.shell(LIST_FILES), site.running_units()), (before, String::new()));
+    client.shell(&format!("rm /usr/local/lib/imirror/imirror; {SETUP_COMMAND_PATH} --undo"));
+    assert_eq!((client.shell(LIST_CONFIG_FILES_SCRIPT), site.running_units()), (before, String::new()));
 }

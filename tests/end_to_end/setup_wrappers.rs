@@ -1,47 +1,47 @@
-//! Tests zypper, pacman and apk after client setup. Each run reads a copy of the settings in which a node comes first.
-//! Other distributions do not package apk, so a script imitates its options, cache and exit status. Set `APK=PROGRAM`
-//! to test a real apk.
+//! Tests zypper, pacman and apk after client setup. On each run, the package manager reads a copy of its settings in
+//! which a node is the first server. Other distributions do not package apk, so a script imitates its options, cache
+//! and exit status. Set `APK=PROGRAM` to test a real apk.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use imirror_tests::node::{Node, free_port};
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, RecordedRequest};
-use imirror_tests::sha256;
+use imirror_tests::sha256_hex;
 use imirror_tests::tls::Authority;
 use tempfile::TempDir;
 
-use crate::clients::{pacman_repository, rpm_repository, run_command};
-use crate::republished::Key;
-use crate::setup::{Machine, PACMAN, SilentNode, System};
+use crate::clients::{create_pacman_repository, create_rpm_repository, run_command};
+use crate::republished::SigningKey;
+use crate::setup::{ClientDistribution, Machine, PACMAN_DOWNLOAD_SCRIPT, SilentNode};
 
 /// A signed HTTPS repository and a node.
-struct Lab {
+struct WrapperFixture {
     tree: TempDir,
     origin: Origin,
     node: Node,
     package: PathBuf,
     authority: Authority,
-    system: System,
+    system: ClientDistribution,
 }
 
-impl Lab {
+impl WrapperFixture {
     fn new(make: fn(&Path) -> PathBuf) -> Self {
-        Self::of(System::Stable, make)
+        Self::of(ClientDistribution::Stable, make)
     }
 
-    fn of(system: System, make: fn(&Path) -> PathBuf) -> Self {
+    fn of(system: ClientDistribution, make: fn(&Path) -> PathBuf) -> Self {
         let tree = TempDir::new().unwrap();
         let package = make(tree.path());
         let authority = Authority::default();
-        let origin = Origin::start_tls(authority.server("127.0.0.1", (2000, 2100)));
-        origin.put_tree(&tree.path().join("repo"));
+        let origin = Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100)));
+        origin.serve_directory(&tree.path().join("repo"));
         let bundle = tree.path().join("bundle.pem");
         std::fs::write(&bundle, authority.pem()).unwrap();
-        let node = Node::new(free_port(), &[origin.address()], "");
-        let mut node = node.with_variable("SSL_CERT_FILE", bundle.to_str().unwrap());
+        let node = Node::new(reserve_loopback_port(), &[origin.address()], "");
+        let mut node = node.with_env_var("SSL_CERT_FILE", bundle.to_str().unwrap());
         node.run();
         Self { tree, origin, node, package, authority, system }
     }
@@ -56,7 +56,7 @@ impl Lab {
             .collect();
         files.push(("/etc/ssl/certs/ca-certificates.crt", self.authority.pem().to_owned()));
         let machine = Machine::of(self.system, &files);
-        if self.system == System::Today {
+        if self.system == ClientDistribution::Today {
             // Copy the keys, because only a client based on this machine's own files can already see them.
             run_command(Command::new("cp").args(["-r", "--parents", tree]).arg(machine.path("/")));
         }
@@ -67,7 +67,7 @@ impl Lab {
     }
 
     /// Returns the numbers of package downloads from the origin made directly by clients and by the node.
-    fn fetched(&self) -> (usize, usize) {
+    fn package_download_counts(&self) -> (usize, usize) {
         let path = format!("/{}", self.package.strip_prefix(self.tree.path().join("repo")).unwrap().display());
         let by_node = |seen: &&RecordedRequest| seen.headers.contains_key("via");
         let all = self.origin.requests(&path);
@@ -75,13 +75,13 @@ impl Lab {
         (all.len() - nodes, nodes)
     }
 
-    fn digest(&self) -> String {
-        sha256(&std::fs::read(&self.package).unwrap())
+    fn package_sha256(&self) -> String {
+        sha256_hex(&std::fs::read(&self.package).unwrap())
     }
 }
 
 /// Starts a fake node that serves the repository and dies at the first request for a package.
-fn dying_node(lab: &Lab, suffix: &'static str) -> SocketAddr {
+fn start_dying_node(lab: &WrapperFixture, suffix: &'static str) -> SocketAddr {
     let (listener, repo) = (TcpListener::bind("127.0.0.1:0").unwrap(), lab.tree.path().join("repo"));
     let server = lab.origin.address().to_owned();
     let address = listener.local_addr().unwrap();
@@ -114,94 +114,99 @@ fn set_only_node(client: &Machine, node: SocketAddr) {
 
 // --- zypper
 
-const ZYPPER_REPO: (&str, &str) = (
+const ZYPPER_REPO_FILE: (&str, &str) = (
     "/etc/zypp/repos.d/lab.repo",
     "[lab]\nname=lab\nenabled=1\nautorefresh=1\nbaseurl=BASE\ngpgkey=file:TREE/key.asc\n",
 );
 /// An empty `systemCheck` file stops zypper from requiring an installed C library.
-pub(super) const GLIBC: (&str, &str) = ("/etc/zypp/systemCheck", "");
-const ZYPPER: &str = "zypper --non-interactive --gpg-auto-import-keys --releasever=1";
+pub(super) const EMPTY_ZYPP_SYSTEM_CHECK_FILE: (&str, &str) = ("/etc/zypp/systemCheck", "");
+const ZYPPER_COMMAND: &str = "zypper --non-interactive --gpg-auto-import-keys --releasever=1";
 
 /// Creates an RPM repository with signed metadata.
 fn signed_rpm_repository(tree: &Path) -> PathBuf {
-    let (package, key) = (rpm_repository(tree), Key::new());
+    let (package, key) = (create_rpm_repository(tree), SigningKey::new());
     let list = tree.join("repo/repodata/repomd.xml");
     std::fs::write(
         tree.join("repo/repodata/repomd.xml.asc"),
         key.sign_detached(&std::fs::read_to_string(&list).unwrap()),
     )
     .unwrap();
-    std::fs::copy(key.public_armoured(), tree.join("key.asc")).unwrap();
+    std::fs::copy(key.export_armoured_public_key(), tree.join("key.asc")).unwrap();
     package
 }
 
-fn zypper_downloads(client: &Machine, options: &str) -> String {
+fn download_with_zypper(client: &Machine, options: &str) -> String {
     client.sh(&format!(
-        "rm -rf /var/cache/zypp; {ZYPPER} {options} install --download-only --no-recommends imirror-hello
+        "rm -rf /var/cache/zypp; {ZYPPER_COMMAND} {options} install --download-only --no-recommends imirror-hello
          find /var/cache/zypp -name 'imirror-hello*.rpm' -exec sha256sum {{}} +"
     ))
 }
 
 #[test]
 fn zypper_uses_the_node_and_falls_back_when_it_dies() {
-    for system in System::BOTH {
-        let lab = Lab::of(system, signed_rpm_repository);
-        let (client, output) = lab.client("zypper", &[ZYPPER_REPO]);
+    for system in ClientDistribution::BOTH {
+        let lab = WrapperFixture::of(system, signed_rpm_repository);
+        let (client, output) = lab.client("zypper", &[ZYPPER_REPO_FILE]);
         assert!(output.contains("zypper: cached by") && output.contains("from now on: lab"), "{output}");
         for _ in 0..2 {
-            let output = zypper_downloads(&client, "");
-            assert!(output.contains(&lab.digest()), "{output}");
+            let output = download_with_zypper(&client, "");
+            assert!(output.contains(&lab.package_sha256()), "{output}");
         }
-        assert_eq!(lab.fetched(), (0, 1), "two downloads through the node, one from upstream");
+        assert_eq!(lab.package_download_counts(), (0, 1), "two downloads through the node, one from upstream");
         // zypper falls back to upstream within the same run, without restarting the transaction.
-        set_only_node(&client, dying_node(&lab, ".rpm"));
-        let output = zypper_downloads(&client, "");
-        assert!(output.contains(&lab.digest()) && output.matches("Loading repository data").count() == 1, "{output}");
-        assert_eq!(lab.fetched(), (1, 1));
+        set_only_node(&client, start_dying_node(&lab, ".rpm"));
+        let output = download_with_zypper(&client, "");
+        assert!(
+            output.contains(&lab.package_sha256()) && output.matches("Loading repository data").count() == 1,
+            "{output}"
+        );
+        assert_eq!(lab.package_download_counts(), (1, 1));
     }
 }
 
 #[test]
 fn zypper_keeps_https_for_unsigned_content() {
-    for system in System::BOTH {
-        let lab = Lab::of(system, signed_rpm_repository);
-        let (client, _) = lab.client("zypper", &[ZYPPER_REPO]);
-        zypper_downloads(&client, "--no-gpg-checks");
-        assert_eq!(lab.fetched(), (1, 0), "signature checks are disabled");
+    for system in ClientDistribution::BOTH {
+        let lab = WrapperFixture::of(system, signed_rpm_repository);
+        let (client, _) = lab.client("zypper", &[ZYPPER_REPO_FILE]);
+        download_with_zypper(&client, "--no-gpg-checks");
+        assert_eq!(lab.package_download_counts(), (1, 0), "signature checks are disabled");
         for (number, setting) in ["gpgcheck=0", "gpgcheck=1\npkg_gpgcheck=no"].into_iter().enumerate() {
             client.sh(&format!("printf '%b\\n' '{}' >>/etc/zypp/repos.d/lab.repo", setting.replace('\n', "\\n")));
-            zypper_downloads(&client, "");
-            assert_eq!(lab.fetched(), (2 + number, 0), "{setting}");
+            download_with_zypper(&client, "");
+            assert_eq!(lab.package_download_counts(), (2 + number, 0), "{setting}");
         }
         client.sh("sed -i /gpgcheck/d /etc/zypp/repos.d/lab.repo; mkdir -p /etc/zypp/zypp.conf.d; echo '[main]\ngpgcheck = off' >/etc/zypp/zypp.conf");
-        zypper_downloads(&client, "");
-        assert_eq!(lab.fetched(), (4, 0), "the default for all repositories");
+        download_with_zypper(&client, "");
+        assert_eq!(lab.package_download_counts(), (4, 0), "the default for all repositories");
     }
 }
 
 #[test]
 fn zypper_bypasses_the_cache_when_it_has_a_saved_password() {
-    let lab = Lab::new(signed_rpm_repository);
+    let lab = WrapperFixture::new(signed_rpm_repository);
     let saved = ("/etc/zypp/credentials.cat", "[BASE]\nusername = me\npassword = secret\n");
-    let (client, output) = lab.client("zypper", &[ZYPPER_REPO, saved]);
+    let (client, output) = lab.client("zypper", &[ZYPPER_REPO_FILE, saved]);
     assert!(output.contains("Not cached: [lab]: its server requires a password"), "{output}");
-    zypper_downloads(&client, "");
-    assert_eq!(lab.fetched(), (1, 0));
+    download_with_zypper(&client, "");
+    assert_eq!(lab.package_download_counts(), (1, 0));
 }
 
 #[test]
 fn zypper_behaves_as_it_does_without_the_wrapper() {
-    let lab = Lab::new(signed_rpm_repository);
-    let (client, _) = lab.client("zypper", &[ZYPPER_REPO]);
+    let lab = WrapperFixture::new(signed_rpm_repository);
+    let (client, _) = lab.client("zypper", &[ZYPPER_REPO_FILE]);
     let before = client.sh("find /etc/zypp -type f | sort | xargs sha256sum");
     for (line, status) in [("install nosuch", 104), ("nosuch", 2), ("--installroot /tmp/other refresh", 0)] {
-        let output = client.sh(&format!("{ZYPPER} {line} 2>&1 </dev/null && echo status 0 || echo status $?"));
+        let output = client.sh(&format!("{ZYPPER_COMMAND} {line} 2>&1 </dev/null && echo status 0 || echo status $?"));
         assert!(output.ends_with(&format!("status {status}\n")), "{line}: {output}");
     }
     assert_eq!(client.sh("find /etc/zypp -type f | sort | xargs sha256sum"), before);
     // Queries use the same caches, and a repository can still be selected by its upstream URL.
-    client
-        .sh(&format!("{ZYPPER} refresh; zypper --non-interactive search --repo {} imirror-hello", lab.origin.url("")));
+    client.sh(&format!(
+        "{ZYPPER_COMMAND} refresh; zypper --non-interactive search --repo {} imirror-hello",
+        lab.origin.url("")
+    ));
     // Commands that modify repositories operate on the real files.
     client.sh("zypper modifyrepo --disable lab; grep -q enabled=0 /etc/zypp/repos.d/lab.repo");
 }
@@ -209,8 +214,8 @@ fn zypper_behaves_as_it_does_without_the_wrapper() {
 /// Image builds and transactional-update run zypper with a different root directory.
 #[test]
 fn zypper_with_another_root_uses_the_node_and_leaves_no_files() {
-    let lab = Lab::new(signed_rpm_repository);
-    let (client, _) = lab.client("zypper", &[ZYPPER_REPO]);
+    let lab = WrapperFixture::new(signed_rpm_repository);
+    let (client, _) = lab.client("zypper", &[ZYPPER_REPO_FILE]);
     client.sh("mkdir -p /tmp/snapshot/etc; cp -r /etc/zypp /tmp/snapshot/etc");
     let download = |line: &str| {
         client.sh(&format!(
@@ -219,21 +224,21 @@ fn zypper_with_another_root_uses_the_node_and_leaves_no_files() {
         ))
     };
     for option in ["-R /tmp/snapshot", "--root=/tmp/snapshot"] {
-        let output = download(&format!("{ZYPPER} {option}"));
-        assert!(output.contains(&lab.digest()), "{output}");
+        let output = download(&format!("{ZYPPER_COMMAND} {option}"));
+        assert!(output.contains(&lab.package_sha256()), "{output}");
         assert_eq!(client.sh("ls /tmp/snapshot/run"), "zypp.pid\n");
     }
-    assert_eq!(lab.fetched(), (0, 1), "two downloads through the node");
-    let status = client.sh(&format!("{ZYPPER} --root /tmp/snapshot install nosuch >/dev/null 2>&1 || echo $?"));
+    assert_eq!(lab.package_download_counts(), (0, 1), "two downloads through the node");
+    let status = client.sh(&format!("{ZYPPER_COMMAND} --root /tmp/snapshot install nosuch >/dev/null 2>&1 || echo $?"));
     assert_eq!(status, "104\n");
 }
 
 /// libzypp reads a manually configured proxy by itself. That proxy can be a node that is down.
 #[test]
 fn zypper_falls_back_when_its_proxy_is_a_dead_node() {
-    let lab = Lab::new(signed_rpm_repository);
-    let (client, _) = lab.client("zypper", &[ZYPPER_REPO]);
-    let copied = format!("{ZYPPER} refresh >/dev/null; cat /run/imirror-client/zypper.*/repos.d/lab.repo");
+    let lab = WrapperFixture::new(signed_rpm_repository);
+    let (client, _) = lab.client("zypper", &[ZYPPER_REPO_FILE]);
+    let copied = format!("{ZYPPER_COMMAND} refresh >/dev/null; cat /run/imirror-client/zypper.*/repos.d/lab.repo");
     assert!(!client.sh(&copied).contains("proxy="));
     client.sh(&format!(
         "mkdir -p /etc/sysconfig; echo 'HTTP_PROXY=\"http://{}\"' >/etc/sysconfig/proxy",
@@ -252,8 +257,8 @@ fn zypper_falls_back_when_its_proxy_is_a_dead_node() {
 /// zypper reads every file in the services directory and aborts on a duplicate service.
 #[test]
 fn zypper_refreshes_its_services_as_before() {
-    for system in System::BOTH {
-        let lab = Lab::of(system, signed_rpm_repository);
+    for system in ClientDistribution::BOTH {
+        let lab = WrapperFixture::of(system, signed_rpm_repository);
         let service = "[lab]\nenabled=1\nautorefresh=1\nurl=dir:/srv/lab\ntype=ris\n";
         let index = "<repoindex ttl=\"0\"><repo url=\"BASE\" alias=\"oss\" name=\"oss\" enabled=\"true\" autorefresh=\"true\"/></repoindex>";
         let repository = (
@@ -264,7 +269,7 @@ fn zypper_refreshes_its_services_as_before() {
         let (client, _) = lab.client("zypper", &files);
         client.sh(&format!("rpm --dbpath /var/lib/rpm --import {}/key.asc", lab.tree.path().display()));
         for line in ["refresh-services", "refresh", "search imirror-hello"] {
-            client.sh(&format!("{ZYPPER} {line}"));
+            client.sh(&format!("{ZYPPER_COMMAND} {line}"));
         }
         assert_eq!(client.sh("ls /etc/zypp/services.d"), "lab.service\n");
         assert!(client.sh("cat /etc/zypp/repos.d/*").contains("service=lab"));
@@ -286,15 +291,15 @@ pub(super) fn package_that_adds_a_service_and_repository(tree: &Path) -> PathBuf
 
 #[test]
 fn zypper_settings_added_by_a_package_are_kept() {
-    for system in System::BOTH {
-        let lab = Lab::of(system, |tree| {
+    for system in ClientDistribution::BOTH {
+        let lab = WrapperFixture::of(system, |tree| {
             let package = package_that_adds_a_service_and_repository(tree);
             signed_rpm_repository(tree);
             package
         });
-        let (client, _) = lab.client("zypper", &[ZYPPER_REPO, GLIBC]);
-        let output = client.sh(&format!("{ZYPPER} install --no-recommends more 2>&1"));
-        assert_eq!(lab.fetched(), (0, 1), "{output}");
+        let (client, _) = lab.client("zypper", &[ZYPPER_REPO_FILE, EMPTY_ZYPP_SYSTEM_CHECK_FILE]);
+        let output = client.sh(&format!("{ZYPPER_COMMAND} install --no-recommends more 2>&1"));
+        assert_eq!(lab.package_download_counts(), (0, 1), "{output}");
         let files = client.sh("cd /etc/zypp; echo repos.d/* services.d/*");
         assert_eq!(files, "repos.d/lab.repo repos.d/other.repo services.d/more.service\n", "{system:?}: {output}");
     }
@@ -302,22 +307,22 @@ fn zypper_settings_added_by_a_package_are_kept() {
 
 #[test]
 fn zypper_refreshes_a_service_when_told_to() {
-    let lab = Lab::new(signed_rpm_repository);
+    let lab = WrapperFixture::new(signed_rpm_repository);
     let service =
         ("/etc/zypp/services.d/more.service", "[more]\nenabled=1\nautorefresh=0\nurl=dir:/srv/more\ntype=ris\n");
     let index =
         ("/srv/more/repo/repoindex.xml", "<repoindex><repo url=\"BASE\" alias=\"oss\" enabled=\"false\"/></repoindex>");
-    let (client, _) = lab.client("zypper", &[ZYPPER_REPO, service, index]);
-    client.sh(&format!("{ZYPPER} refresh -fs; test -e /etc/zypp/repos.d/more:oss.repo"));
+    let (client, _) = lab.client("zypper", &[ZYPPER_REPO_FILE, service, index]);
+    client.sh(&format!("{ZYPPER_COMMAND} refresh -fs; test -e /etc/zypp/repos.d/more:oss.repo"));
 }
 
 /// libzypp treats an unrecognised URL as a plain directory of packages, and accepts an empty one.
 #[test]
 fn zypper_reports_a_missing_repository() {
-    let lab = Lab::new(signed_rpm_repository);
-    let (client, _) = lab.client("zypper", &[ZYPPER_REPO]);
+    let lab = WrapperFixture::new(signed_rpm_repository);
+    let (client, _) = lab.client("zypper", &[ZYPPER_REPO_FILE]);
     client.sh("sed -i 's,^baseurl=.*,&/gone,' /etc/zypp/repos.d/lab.repo");
-    let output = client.sh(&format!("{ZYPPER} refresh 2>&1 || echo status $?"));
+    let output = client.sh(&format!("{ZYPPER_COMMAND} refresh 2>&1 || echo status $?"));
     assert!(output.contains("Valid metadata not found") && output.ends_with("status 4\n"), "{output}");
 }
 
@@ -327,31 +332,31 @@ const PACMAN_SETTINGS: (&str, &str) = (
     "/etc/pacman.conf",
     "[options]\nArchitecture = auto\nSigLevel = Optional DatabaseRequired\n\n[lab]\nInclude = /etc/pacman.d/mirrorlist\n",
 );
-const PACMAN_SERVER: (&str, &str) = ("/etc/pacman.d/mirrorlist", "Server = BASE\n");
+const PACMAN_MIRROR_LIST_FILE: (&str, &str) = ("/etc/pacman.d/mirrorlist", "Server = BASE\n");
 
 /// Creates a repository with a signed database, and a pacman keyring that contains the key.
 fn signed_pacman_repository(tree: &Path) -> PathBuf {
-    let (package, key) = (pacman_repository(tree), Key::new());
-    let home = key.public().parent().unwrap().to_owned();
+    let (package, key) = (create_pacman_repository(tree), SigningKey::new());
+    let home = key.public_key_path().parent().unwrap().to_owned();
     let mut gpg = Command::new("gpg");
     gpg.arg("--homedir").arg(&home).args(["--batch", "--quiet", "--detach-sign"]).arg(tree.join("repo/lab.db"));
     run_command(&mut gpg);
     std::fs::create_dir(tree.join("gnupg")).unwrap();
-    std::fs::copy(key.public(), tree.join("gnupg/pubring.gpg")).unwrap();
+    std::fs::copy(key.public_key_path(), tree.join("gnupg/pubring.gpg")).unwrap();
     std::fs::copy(home.join("trustdb.gpg"), tree.join("gnupg/trustdb.gpg")).unwrap();
     package
 }
 
-fn pacman_client(lab: &Lab, settings: (&str, &str)) -> (Machine, String) {
-    let (client, output) = lab.client("pacman", &[settings, PACMAN_SERVER]);
+fn pacman_client(lab: &WrapperFixture, settings: (&str, &str)) -> (Machine, String) {
+    let (client, output) = lab.client("pacman", &[settings, PACMAN_MIRROR_LIST_FILE]);
     client.sh(&format!("cp -r {}/gnupg /etc/pacman.d/; chmod 700 /etc/pacman.d/gnupg", lab.tree.path().display()));
     (client, output)
 }
 
 #[test]
 fn pacman_uses_the_node_and_falls_back_when_it_dies() {
-    for system in System::BOTH {
-        let lab = Lab::of(system, signed_pacman_repository);
+    for system in ClientDistribution::BOTH {
+        let lab = WrapperFixture::of(system, signed_pacman_repository);
         let (client, output) = pacman_client(&lab, PACMAN_SETTINGS);
         assert!(output.contains("pacman: cached by") && output.contains("from now on: lab"), "{output}");
         // Call pacman as AUR helpers do, and with a different root directory.
@@ -359,34 +364,34 @@ fn pacman_uses_the_node_and_falls_back_when_it_dies() {
         pacman --sync --refresh --config /tmp/own.conf --noconfirm --noprogressbar --downloadonly -- imirror-hello; sha256sum /var/cache/pacman/pkg/*";
         let elsewhere = "rm -f /var/cache/pacman/pkg/*; mkdir -p /mnt/var/lib/pacman
         pacman -r /mnt -Sy --noconfirm --noprogressbar imirror-hello; pacman -r /mnt -Q imirror-hello; sha256sum /var/cache/pacman/pkg/*";
-        for download in [PACMAN, by_helper, elsewhere] {
+        for download in [PACMAN_DOWNLOAD_SCRIPT, by_helper, elsewhere] {
             let output = client.sh(download);
-            assert!(output.contains(&lab.digest()), "{output}");
+            assert!(output.contains(&lab.package_sha256()), "{output}");
         }
-        assert_eq!(lab.fetched(), (0, 1), "three downloads through the node, one from upstream");
-        set_only_node(&client, dying_node(&lab, ".pkg.tar.gz"));
-        assert!(client.sh(PACMAN).contains(&lab.digest()));
-        assert_eq!(lab.fetched(), (1, 1));
+        assert_eq!(lab.package_download_counts(), (0, 1), "three downloads through the node, one from upstream");
+        set_only_node(&client, start_dying_node(&lab, ".pkg.tar.gz"));
+        assert!(client.sh(PACMAN_DOWNLOAD_SCRIPT).contains(&lab.package_sha256()));
+        assert_eq!(lab.package_download_counts(), (1, 1));
     }
 }
 
 #[test]
 fn pacman_keeps_https_for_unsigned_content() {
-    for system in System::BOTH {
-        let lab = Lab::of(system, signed_pacman_repository);
+    for system in ClientDistribution::BOTH {
+        let lab = WrapperFixture::of(system, signed_pacman_repository);
         for (number, level) in ["Never", "Optional TrustAll", "Optional"].into_iter().enumerate() {
             let settings = PACMAN_SETTINGS.1.replace("Optional DatabaseRequired", level);
             let (client, output) = pacman_client(&lab, (PACMAN_SETTINGS.0, &settings));
             assert!(output.contains("Not cached: [lab]: its packages are not signed"), "{level}: {output}");
-            client.sh(PACMAN);
-            assert_eq!(lab.fetched(), (number + 1, 0), "{level}");
+            client.sh(PACMAN_DOWNLOAD_SCRIPT);
+            assert_eq!(lab.package_download_counts(), (number + 1, 0), "{level}");
         }
     }
 }
 
 #[test]
 fn wrapper_leaves_pacman_input_and_output_unchanged() {
-    let lab = Lab::new(signed_pacman_repository);
+    let lab = WrapperFixture::new(signed_pacman_repository);
     let (client, _) = pacman_client(&lab, PACMAN_SETTINGS);
     client.sh("pacman -Sy");
     let url = client.sh("pacman -Sp imirror-hello");
@@ -402,7 +407,7 @@ fn wrapper_leaves_pacman_input_and_output_unchanged() {
 
 #[test]
 fn private_urls_are_never_sent_to_a_node() {
-    let lab = Lab::new(signed_pacman_repository);
+    let lab = WrapperFixture::new(signed_pacman_repository);
     let examples = include_str!("../fixtures/private_urls.txt");
     let mut settings = "[options]\nArchitecture = auto\nSigLevel = Required\n".to_owned();
     for (number, line) in examples.lines().enumerate() {
@@ -423,7 +428,7 @@ fn private_urls_are_never_sent_to_a_node() {
 
 /// A fake apk that supports `update`, `add NAME…` and `del NAME`. It downloads from repositories whose index is cached
 /// under the digest of their URL, and skips installed packages.
-pub(super) const APK: &str = r#"#!/bin/sh
+pub(super) const FAKE_APK_SCRIPT: &str = r#"#!/bin/sh
 case $1 in
   --version) echo 'apk-tools 2.14.9, compiled for x86_64.'; exit ;;
   --print-arch) echo x86_64; exit ;;
@@ -446,7 +451,7 @@ exit $errors
 
 /// A script that creates two empty packages and a signed index in the apk 2 format, which concatenates unterminated
 /// archives.
-const APK_REPOSITORY: &str = r#"
+const BUILD_APK_REPOSITORY_SCRIPT: &str = r#"
 openssl genrsa -out key 2048; openssl rsa -in key -pubout -out lab.rsa.pub
 part() { tar -b 1 --format=ustar -c "$@" | head -c -1024 | gzip; }
 signed() { openssl dgst -sha1 -sign key -out .SIGN.RSA.lab.rsa.pub "$1"; part .SIGN.RSA.lab.rsa.pub; cat "$@"; }
@@ -461,13 +466,14 @@ tar --format=ustar -czf index APKINDEX; signed index >$folder/APKINDEX.tar.gz
 "#;
 
 fn apk_repository(tree: &Path) -> PathBuf {
-    run_command(Command::new("sh").args(["-ec", APK_REPOSITORY]).current_dir(tree));
+    run_command(Command::new("sh").args(["-ec", BUILD_APK_REPOSITORY_SCRIPT]).current_dir(tree));
     tree.join("repo/v3.20/main/x86_64/second-1.0-r0.apk")
 }
 
-fn apk_client(lab: &Lab) -> (Machine, String) {
+fn apk_client(lab: &WrapperFixture) -> (Machine, String) {
     let repositories = ("/etc/apk/repositories", "BASE/v3.20/main\n#BASE/v3.20/community\n");
-    let (client, output) = lab.client("apk", &[("/usr/sbin/apk", APK), repositories, ("/etc/apk/world", "")]);
+    let (client, output) =
+        lab.client("apk", &[("/usr/sbin/apk", FAKE_APK_SCRIPT), repositories, ("/etc/apk/world", "")]);
     if let Some(program) = std::env::var_os("APK") {
         std::fs::copy(program, client.path("/usr/sbin/apk")).unwrap();
         client.sh(&format!(
@@ -481,11 +487,11 @@ fn apk_client(lab: &Lab) -> (Machine, String) {
 
 #[test]
 fn apk_finds_files_downloaded_through_the_node() {
-    let lab = Lab::new(apk_repository);
+    let lab = WrapperFixture::new(apk_repository);
     let (client, output) = apk_client(&lab);
     assert!(output.contains("apk: cached by") && output.contains("/v3.20/main"), "{output}");
     client.sh("apk update; apk add second; apk add --allow-untrusted first");
-    assert_eq!(lab.fetched(), (0, 1));
+    assert_eq!(lab.package_download_counts(), (0, 1));
     let direct = |path: &str| lab.origin.requests(path).iter().filter(|seen| !seen.headers.contains_key("via")).count();
     assert_eq!(direct("/v3.20/main/x86_64/first-1.0-r0.apk"), 1, "only HTTPS protects the package");
     client.sh("apk del first; printf '# For all runs\\nallow-untrusted' >/etc/apk/config; apk add first");
@@ -497,30 +503,30 @@ fn apk_finds_files_downloaded_through_the_node() {
 
 #[test]
 fn apk_falls_back_when_the_node_dies_and_installs_nothing_twice() {
-    let lab = Lab::new(apk_repository);
+    let lab = WrapperFixture::new(apk_repository);
     let (client, _) = apk_client(&lab);
     client.sh("apk update");
-    set_only_node(&client, dying_node(&lab, "second-1.0-r0.apk"));
+    set_only_node(&client, start_dying_node(&lab, "second-1.0-r0.apk"));
     let output = client.sh("apk add first second");
     for package in ["first", "second"] {
         assert_eq!(output.matches(&format!("Installing {package}")).count(), 1, "{output}");
     }
-    assert_eq!(lab.fetched(), (1, 0));
+    assert_eq!(lab.package_download_counts(), (1, 0));
 }
 
 #[test]
 fn apk_falls_back_when_upstream_refuses_the_node() {
-    let lab = Lab::new(apk_repository);
+    let lab = WrapperFixture::new(apk_repository);
     let (client, _) = apk_client(&lab);
     let path = "/v3.20/main/x86_64/second-1.0-r0.apk";
     lab.origin.put(path, lab.origin.page(path).with_misbehaviour(Misbehaviour::NotForNodes));
     assert!(client.sh("apk update; apk add second").contains("Installing second"));
-    assert_eq!(lab.fetched(), (1, 1));
+    assert_eq!(lab.package_download_counts(), (1, 1));
 }
 
 #[test]
 fn apk_keeps_its_exit_status_and_its_signals() {
-    let lab = Lab::new(apk_repository);
+    let lab = WrapperFixture::new(apk_repository);
     let (client, _) = apk_client(&lab);
     assert_eq!(client.sh("apk update >/dev/null; apk add nosuch other 2>/dev/null || echo status $?"), "status 2\n");
     // The fake apk writes its PID to show that it has started.
@@ -534,9 +540,9 @@ fn apk_keeps_its_exit_status_and_its_signals() {
 /// A node that accepts connections but never responds causes only one timeout per run, however many files are fetched.
 #[test]
 fn unresponsive_node_is_tried_once_per_run() {
-    let lab = Lab::new(apk_repository);
+    let lab = WrapperFixture::new(apk_repository);
     let (client, _) = apk_client(&lab);
     let silent = SilentNode::start_as_only_node_of(&client);
     client.sh("apk update; apk add first second");
-    assert_eq!((silent.connection_count(), lab.fetched()), (2, (1, 0)), "two runs");
+    assert_eq!((silent.connection_count(), lab.package_download_counts()), (2, (1, 0)), "two runs");
 }

@@ -1,19 +1,19 @@
 //! Tests `other = "rfc9111"`, which makes the node a shared HTTP cache. The assertions use the origin's request counts.
 
-use imirror_tests::content;
 use imirror_tests::http::{Connection, Response, request};
 use imirror_tests::node::{Node, flip_byte};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::pseudo_random_bytes;
 
 const PAGE_PATH: &str = "/site/page.html";
-const FRESH: &str = "Cache-Control: max-age=600";
+const FRESH_RESPONSE_HEADER: &str = "Cache-Control: max-age=600";
 /// Headers of a response that is older than its one-minute freshness lifetime.
-const STALE: &str = "Cache-Control: max-age=60\r\nAge: 100";
-const RFC9111: &str = "[freshness]\nother = \"rfc9111\"\n";
+const STALE_RESPONSE_HEADERS: &str = "Cache-Control: max-age=60\r\nAge: 100";
+const RFC9111_CONFIG: &str = "[freshness]\nother = \"rfc9111\"\n";
 
 fn start_origin_and_node() -> (Origin, Node) {
     let origin = Origin::start();
-    let node = Node::start(&[origin.address()], RFC9111);
+    let node = Node::start(&[origin.address()], RFC9111_CONFIG);
     (origin, node)
 }
 
@@ -25,7 +25,7 @@ fn send(node: &Node, method: &str, url: &str, headers: &[&str]) -> Response {
     request(&node.address(), method, url, url.split('/').nth(2).unwrap(), headers)
 }
 
-fn open(node: &Node, url: &str) -> Connection {
+fn send_get_without_reading(node: &Node, url: &str) -> Connection {
     let mut connection = Connection::open(&node.address());
     connection.send(&format!("GET {url} HTTP/1.1\r\nHost: {}\r\n\r\n", url.split('/').nth(2).unwrap()));
     connection
@@ -47,7 +47,7 @@ fn wait_until(done: impl Fn() -> bool) {
 }
 
 /// Requests `path` `times` times and returns how many requests reached the origin.
-fn request_count(origin: &Origin, node: &Node, path: &str, times: usize) -> usize {
+fn origin_requests_caused_by(origin: &Origin, node: &Node, path: &str, times: usize) -> usize {
     let before = origin.requests(path).len();
     for _ in 0..times {
         node.get(&origin.url(path));
@@ -58,7 +58,7 @@ fn request_count(origin: &Origin, node: &Node, path: &str, times: usize) -> usiz
 #[test]
 fn fresh_response_is_not_requested_again() {
     let (origin, mut node) = start_origin_and_node();
-    origin.put(PAGE_PATH, page("page", FRESH).with_header("X-Any: 1").with_header("Age: 7"));
+    origin.put(PAGE_PATH, page("page", FRESH_RESPONSE_HEADER).with_header("X-Any: 1").with_header("Age: 7"));
     let url = origin.url(PAGE_PATH);
     let first = node.get(&url);
     assert_eq!((first.status, body_text(&first), first.header("x-any")), (200, "page", Some("1")));
@@ -79,7 +79,7 @@ fn fresh_response_is_not_requested_again() {
     assert!(words.contains("serve it from the cache without contacting upstream"), "{words}");
     // An origin without a clock sends only an expiry date.
     origin.put("/expires", page("x", "Expires: Fri, 01 Jan 2100 00:00:00 GMT").without_validators());
-    assert_eq!(request_count(&origin, &node, "/expires", 3), 1);
+    assert_eq!(origin_requests_caused_by(&origin, &node, "/expires", 3), 1);
 }
 
 #[test]
@@ -94,18 +94,18 @@ fn uncacheable_response_is_not_stored() {
     for (i, line) in lines.iter().enumerate() {
         let path = format!("/{i}.html");
         origin.put(&path, page("mine", line));
-        assert_eq!(request_count(&origin, &node, &path, 3), 3, "{line}");
+        assert_eq!(origin_requests_caused_by(&origin, &node, &path, 3), 3, "{line}");
     }
     // This response is never fresh and cannot be revalidated.
     origin.put("/useless.html", page("x", "Cache-Control: no-cache").without_validators());
-    assert_eq!(request_count(&origin, &node, "/useless.html", 3), 3);
+    assert_eq!(origin_requests_caused_by(&origin, &node, "/useless.html", 3), 3);
     // The client forbids storing the response.
-    origin.put(PAGE_PATH, page("page", FRESH));
+    origin.put(PAGE_PATH, page("page", FRESH_RESPONSE_HEADER));
     for _ in 0..2 {
         node.get_with(&origin.url(PAGE_PATH), &["Cache-Control: no-store"]);
     }
     assert_eq!(origin.requests(PAGE_PATH).len(), 2);
-    assert!(node.objects().is_empty());
+    assert!(node.cached_object_paths().is_empty());
     // A public response is stored without its cookie and private headers. Only the first client receives those.
     let control = "Cache-Control: public, max-age=600, private=\"X-Token\", no-cache=\"X-Once\"";
     let own = page("x", control).with_header("Set-Cookie: a=b").with_header("X-Token: 1").with_header("X-Once: 1");
@@ -120,10 +120,10 @@ fn uncacheable_response_is_not_stored() {
 }
 
 #[test]
-fn statuses_are_stored_with_their_headers() {
+fn cacheable_status_codes_are_cached_with_their_headers() {
     let (origin, node) = start_origin_and_node();
-    origin.put("/moved", page("", FRESH).with_status(301).with_header("Location: /elsewhere"));
-    origin.put("/gone", page("gone", FRESH).with_status(404));
+    origin.put("/moved", page("", FRESH_RESPONSE_HEADER).with_status(301).with_header("Location: /elsewhere"));
+    origin.put("/gone", page("gone", FRESH_RESPONSE_HEADER).with_status(404));
     origin.put("/found", Page::new(vec![]).with_status(302).with_header("Location: /elsewhere"));
     node.get(&origin.url("/gone"));
     for _ in 0..3 {
@@ -142,22 +142,25 @@ fn statuses_are_stored_with_their_headers() {
 #[test]
 fn stale_response_is_revalidated_and_a_304_updates_its_headers() {
     let (origin, node) = start_origin_and_node();
-    origin.put(PAGE_PATH, page("page", STALE).with_header("X-Any: 1"));
+    origin.put(PAGE_PATH, page("page", STALE_RESPONSE_HEADERS).with_header("X-Any: 1"));
     let url = origin.url(PAGE_PATH);
     node.get(&url);
-    origin.put(PAGE_PATH, page("page", FRESH).with_header("X-Any: 2").with_header("Content-Type: text/plain"));
+    origin.put(
+        PAGE_PATH,
+        page("page", FRESH_RESPONSE_HEADER).with_header("X-Any: 2").with_header("Content-Type: text/plain"),
+    );
     let validated = node.get(&url);
     assert_eq!((validated.status, body_text(&validated), validated.header("x-any")), (200, "page", Some("2")));
     let seen = origin.requests(PAGE_PATH);
     assert!(seen[1].headers.contains_key("if-none-match") && seen[1].headers.contains_key("if-modified-since"));
-    assert_eq!((origin.sent(PAGE_PATH), seen.len()), (4, 2));
+    assert_eq!((origin.body_bytes_sent(PAGE_PATH), seen.len()), (4, 2));
     // The response is now fresh and has the updated headers.
     let hit = node.get(&url);
     assert_eq!((hit.header("x-any"), origin.requests(PAGE_PATH).len()), (Some("2"), 2));
     assert!(age(&hit) < 100, "{hit:?}");
     // A new version replaces the cached one.
     assert_eq!(node.get_with(&url, &["Cache-Control: no-cache"]).status, 200);
-    origin.put(PAGE_PATH, page("another", FRESH));
+    origin.put(PAGE_PATH, page("another", FRESH_RESPONSE_HEADER));
     assert_eq!(body_text(&node.get_with(&url, &["Pragma: no-cache"])), "another");
     assert_eq!(body_text(&node.get(&url)), "another");
     assert_eq!(origin.requests(PAGE_PATH).len(), 4);
@@ -168,7 +171,7 @@ fn a_304_is_stored_only_if_it_can_be_shared() {
     let (origin, node) = start_origin_and_node();
     for (i, control) in ["private, max-age=600", "no-store, max-age=600"].iter().enumerate() {
         let path = format!("/{i}.html");
-        origin.put(&path, page("page", STALE));
+        origin.put(&path, page("page", STALE_RESPONSE_HEADERS));
         node.get(&origin.url(&path));
         origin.put(&path, page("page", &format!("Cache-Control: {control}")));
         for _ in 0..3 {
@@ -181,14 +184,17 @@ fn a_304_is_stored_only_if_it_can_be_shared() {
     for (path, control, asked) in [("/a", "max-age=600", 1), ("/b", "public, max-age=600", 0)] {
         for headers in ["Authorization: Basic eDp5", "Cookie: u=bob"] {
             let url = origin.url(path);
-            origin.put(path, page(headers, STALE));
+            origin.put(path, page(headers, STALE_RESPONSE_HEADERS));
             node.get_with(&url, &["Cache-Control: no-cache"]);
-            let (sent, line) = (origin.sent(path), format!("Cache-Control: {control}"));
+            let (sent, line) = (origin.body_bytes_sent(path), format!("Cache-Control: {control}"));
             origin.put(path, page(headers, &line).with_header("X-User: bob"));
             let bobs = node.get_with(&url, &[headers]);
-            assert_eq!((body_text(&bobs), bobs.header("x-user"), origin.sent(path)), (headers, Some("bob"), sent));
+            assert_eq!(
+                (body_text(&bobs), bobs.header("x-user"), origin.body_bytes_sent(path)),
+                (headers, Some("bob"), sent)
+            );
             assert!(age(&bobs) < 100, "{bobs:?}");
-            origin.put(path, page(headers, FRESH));
+            origin.put(path, page(headers, FRESH_RESPONSE_HEADER));
             let before = origin.requests(path).len();
             let others = node.get(&url);
             assert_eq!((body_text(&others), others.header("x-user")), (headers, None));
@@ -198,7 +204,7 @@ fn a_304_is_stored_only_if_it_can_be_shared() {
 }
 
 #[test]
-fn variants_are_distinguished_and_bounded() {
+fn vary_variants_are_cached_separately_up_to_a_limit() {
     let (origin, node) = start_origin_and_node();
     let url = origin.url(PAGE_PATH);
     let get = |coding: &str, language: &str| {
@@ -206,7 +212,7 @@ fn variants_are_distinguished_and_bounded() {
         let headers: Vec<_> = headers.iter().map(String::as_str).collect();
         node.get_with(&url, &headers)
     };
-    let put = |text: &str, vary: &str| origin.put(PAGE_PATH, page(text, FRESH).with_header(vary));
+    let put = |text: &str, vary: &str| origin.put(PAGE_PATH, page(text, FRESH_RESPONSE_HEADER).with_header(vary));
     put("gzipped", "Vary: Accept-Encoding");
     assert_eq!(body_text(&get("gzip, br", "de")), "gzipped");
     put("plain", "Vary: Accept-Encoding");
@@ -234,7 +240,7 @@ fn variants_are_distinguished_and_bounded() {
     get("coding-0", "de");
     assert_eq!(origin.requests(PAGE_PATH).len(), before + 1);
     // Even without `Vary`, encoded content is not served to a client that does not accept the encoding.
-    origin.put("/coded", page("\x1f", FRESH).with_header("Content-Encoding: gzip"));
+    origin.put("/coded", page("\x1f", FRESH_RESPONSE_HEADER).with_header("Content-Encoding: gzip"));
     node.get_with(&origin.url("/coded"), &["Accept-Encoding: gzip"]);
     node.get_with(&origin.url("/coded"), &["Accept-Encoding: gzip"]);
     assert_eq!(origin.requests("/coded").len(), 1);
@@ -245,8 +251,8 @@ fn variants_are_distinguished_and_bounded() {
 #[test]
 fn conditional_and_range_requests_are_served_from_the_cache() {
     let (origin, node) = start_origin_and_node();
-    let body = content(1, 300_000);
-    origin.put(PAGE_PATH, Page::new(body.clone()).with_header(FRESH));
+    let body = pseudo_random_bytes(1, 300_000);
+    origin.put(PAGE_PATH, Page::new(body.clone()).with_header(FRESH_RESPONSE_HEADER));
     let url = origin.url(PAGE_PATH);
     let first = node.get(&url);
     let tag = first.header("etag").unwrap().to_owned();
@@ -265,10 +271,10 @@ fn conditional_and_range_requests_are_served_from_the_cache() {
     assert_eq!((head.status, head.header("content-length"), head.header("etag")), (200, Some("300000"), Some(&*tag)));
     assert_eq!(origin.requests(PAGE_PATH).len(), 1);
     // On a miss, a range request fetches the whole file only if the range covers all of it.
-    origin.put("/big", Page::new(body.clone()).with_header(FRESH));
+    origin.put("/big", Page::new(body.clone()).with_header(FRESH_RESPONSE_HEADER));
     let url = origin.url("/big");
     assert_eq!(node.get_with(&url, &["Range: bytes=5-9"]).body, body[5..10]);
-    assert_eq!((origin.sent("/big"), node.objects().len()), (5, 1));
+    assert_eq!((origin.body_bytes_sent("/big"), node.cached_object_paths().len()), (5, 1));
     assert_eq!(send(&node, "HEAD", &url, &[]).header("content-length"), Some("300000"));
     let whole = node.get_with(&url, &["Range: bytes=0-"]);
     assert_eq!((whole.status, whole.body == body), (206, true));
@@ -279,7 +285,7 @@ fn conditional_and_range_requests_are_served_from_the_cache() {
 #[test]
 fn preconditions_apply_to_unshareable_responses() {
     let (origin, node) = start_origin_and_node();
-    origin.put(PAGE_PATH, page("page", STALE));
+    origin.put(PAGE_PATH, page("page", STALE_RESPONSE_HEADERS));
     let url = origin.url(PAGE_PATH);
     let condition = format!("If-Match: {}", node.get(&url).header("etag").unwrap());
     origin.put(PAGE_PATH, page("another", "Cache-Control: no-store"));
@@ -293,7 +299,7 @@ fn contradicting_head_response_invalidates_the_cached_copy() {
     origin.put(PAGE_PATH, page("page", "Cache-Control: max-age=60, stale-if-error=600\r\nAge: 100"));
     let url = origin.url(PAGE_PATH);
     node.get(&url);
-    origin.put(PAGE_PATH, page("another", FRESH));
+    origin.put(PAGE_PATH, page("another", FRESH_RESPONSE_HEADER));
     assert_eq!(send(&node, "HEAD", &url, &[]).header("content-length"), Some("7"));
     origin.set_down(true);
     assert_eq!(node.get(&url).status, 502);
@@ -304,14 +310,14 @@ fn unsafe_method_invalidates_the_cached_copy() {
     let (origin, node) = start_origin_and_node();
     let paths = ["/form", "/list", "/list-of-all", "/kept"];
     for path in paths {
-        origin.put(path, page("old", FRESH).with_header("Vary: Accept-Language"));
-        assert_eq!(request_count(&origin, &node, path, 2), 1);
+        origin.put(path, page("old", FRESH_RESPONSE_HEADER).with_header("Vary: Accept-Language"));
+        assert_eq!(origin_requests_caused_by(&origin, &node, path, 2), 1);
         for language in ["de", "en"] {
             node.get_with(&origin.url(path), &[&format!("Accept-Language: {language}")]);
         }
     }
     let locations = format!("Location: /list\r\nContent-Location: {}", origin.url("/list-of-all"));
-    origin.put("/form", page("new", FRESH).with_header(&locations));
+    origin.put("/form", page("new", FRESH_RESPONSE_HEADER).with_header(&locations));
     let posted = send(&node, "POST", &origin.url("/form"), &["Content-Length: 3\r\n\r\nabc"]);
     assert_eq!(posted.status, 201);
     for (path, asked) in paths.into_iter().zip([1, 1, 1, 0]) {
@@ -320,7 +326,7 @@ fn unsafe_method_invalidates_the_cached_copy() {
         assert_eq!(origin.requests(path).len() - before, asked, "{path}");
     }
     // Failed requests and safe methods do not invalidate the cached copy.
-    origin.put("/kept", page("x", FRESH).with_misbehaviour(Misbehaviour::Status(409)));
+    origin.put("/kept", page("x", FRESH_RESPONSE_HEADER).with_misbehaviour(Misbehaviour::Status(409)));
     assert_eq!(send(&node, "PUT", &origin.url("/kept"), &["Content-Length: 3\r\n\r\nabc"]).status, 409);
     assert_eq!(send(&node, "OPTIONS", &origin.url("/kept"), &[]).status, 409);
     assert_eq!(body_text(&node.get_with(&origin.url("/kept"), &["Accept-Language: de"])), "old");
@@ -328,14 +334,14 @@ fn unsafe_method_invalidates_the_cached_copy() {
 
 #[test]
 fn package_changed_through_the_node_is_requested_again() {
-    for settings in ["", RFC9111] {
+    for settings in ["", RFC9111_CONFIG] {
         let origin = Origin::start();
         let node = Node::start(&[origin.address()], settings);
         let path = "/pool/main/a/a_1.0_amd64.deb";
         let url = origin.url(path);
-        origin.put(path, page("old", FRESH));
+        origin.put(path, page("old", FRESH_RESPONSE_HEADER));
         node.get(&url);
-        origin.put(path, page("new", FRESH));
+        origin.put(path, page("new", FRESH_RESPONSE_HEADER));
         assert_eq!(body_text(&node.get(&url)), "old", "the cached response is still fresh");
         assert_eq!(send(&node, "PUT", &url, &["Content-Length: 3\r\n\r\nnew"]).status, 201);
         assert_eq!(body_text(&node.get(&url)), "new", "{settings:?}");
@@ -344,17 +350,20 @@ fn package_changed_through_the_node_is_requested_again() {
 
 #[test]
 fn response_is_not_stored_if_the_resource_changes_during_its_download() {
-    let (old, new) = (content(1, 200_000), content(2, 200_000));
+    let (old, new) = (pseudo_random_bytes(1, 200_000), pseudo_random_bytes(2, 200_000));
     for failure in [Misbehaviour::StallAt(100_000), Misbehaviour::NoResponse] {
         let (origin, node) = start_origin_and_node();
         let url = origin.url(PAGE_PATH);
-        origin.put(PAGE_PATH, Page::new(old.clone()).with_header(FRESH).with_misbehaviour(failure.clone()));
-        let mut first = open(&node, &url);
+        origin.put(
+            PAGE_PATH,
+            Page::new(old.clone()).with_header(FRESH_RESPONSE_HEADER).with_misbehaviour(failure.clone()),
+        );
+        let mut first = send_get_without_reading(&node, &url);
         wait_until(|| !origin.requests(PAGE_PATH).is_empty());
         if failure != Misbehaviour::NoResponse {
             assert_eq!(first.read_head().unwrap().0, 200);
         }
-        origin.put(PAGE_PATH, Page::new(new.clone()).with_header(FRESH));
+        origin.put(PAGE_PATH, Page::new(new.clone()).with_header(FRESH_RESPONSE_HEADER));
         assert_eq!(send(&node, "POST", &url, &["Content-Length: 3\r\n\r\nabc"]).status, 201);
         origin.release();
         let got = if failure == Misbehaviour::NoResponse {
@@ -402,13 +411,13 @@ fn upstream_error_serves_stale_content_only_where_permitted() {
 fn stale_while_revalidate_revalidates_in_the_background() {
     let (origin, node) = start_origin_and_node();
     for len in [3, 3_000_000] {
-        let (old, new) = (content(1, len), content(2, len));
+        let (old, new) = (pseudo_random_bytes(1, len), pseudo_random_bytes(2, len));
         let path = format!("/{len}");
         let url = origin.url(&path);
         let line = "Cache-Control: max-age=60, stale-while-revalidate=600\r\nAge: 100";
         origin.put(&path, Page::new(old.clone()).with_header(line));
         assert!(node.get(&url).body == old);
-        origin.put(&path, Page::new(new.clone()).with_header(FRESH));
+        origin.put(&path, Page::new(new.clone()).with_header(FRESH_RESPONSE_HEADER));
         let stale = node.get(&url);
         assert!(stale.body == old && age(&stale) >= 100);
         // The new version is downloaded in the background, without delaying any client.
@@ -421,7 +430,7 @@ fn stale_while_revalidate_revalidates_in_the_background() {
 #[test]
 fn only_if_cached_never_contacts_upstream() {
     let (origin, node) = start_origin_and_node();
-    origin.put(PAGE_PATH, page("page", FRESH));
+    origin.put(PAGE_PATH, page("page", FRESH_RESPONSE_HEADER));
     let url = origin.url(PAGE_PATH);
     let only = ["Cache-Control: only-if-cached"];
     assert_eq!((node.get_with(&url, &only).status, origin.requests(PAGE_PATH).len()), (504, 0));
@@ -436,7 +445,7 @@ fn hop_by_hop_headers_are_not_forwarded() {
     let (origin, node) = start_origin_and_node();
     origin.put(
         PAGE_PATH,
-        page("page", FRESH).with_header(
+        page("page", FRESH_RESPONSE_HEADER).with_header(
             "Connection: keep-alive, X-Hop, Vary\r\nX-Hop: 1\r\nKeep-Alive: timeout=5\r\nVary: Accept-Language",
         ),
     );
@@ -461,14 +470,14 @@ fn credentials_are_not_shared() {
         }
         origin.requests(path).len() - before
     };
-    origin.put("/a", page("a", FRESH));
+    origin.put("/a", page("a", FRESH_RESPONSE_HEADER));
     assert_eq!((count("/a", &login), count("/a", &cookie)), (2, 2));
-    assert!(node.objects().is_empty());
+    assert!(node.cached_object_paths().is_empty());
     // A response to an anonymous request is shared, but not directly with clients that send credentials.
     assert_eq!((count("/a", &[]), count("/a", &cookie)), (1, 0));
-    let before = origin.sent("/a");
+    let before = origin.body_bytes_sent("/a");
     assert_eq!(
-        (count("/a", &login), origin.sent("/a")),
+        (count("/a", &login), origin.body_bytes_sent("/a")),
         (2, before),
         "the response is revalidated with the client's credentials"
     );
@@ -480,7 +489,7 @@ fn credentials_are_not_shared() {
 #[test]
 fn unkeyed_headers_cannot_poison_the_cache() {
     let (origin, node) = start_origin_and_node();
-    origin.put(PAGE_PATH, page("made for evil.example.org", FRESH));
+    origin.put(PAGE_PATH, page("made for evil.example.org", FRESH_RESPONSE_HEADER));
     let url = origin.url(PAGE_PATH);
     node.get_with(&url, &["X-Forwarded-Host: evil.example.org"]);
     assert_eq!(
@@ -488,7 +497,7 @@ fn unkeyed_headers_cannot_poison_the_cache() {
         "evil.example.org",
         "the header is forwarded"
     );
-    origin.put(PAGE_PATH, page("right", FRESH));
+    origin.put(PAGE_PATH, page("right", FRESH_RESPONSE_HEADER));
     assert_eq!(body_text(&node.get(&url)), "right");
     assert_eq!(body_text(&node.get_with(&url, &["X-Forwarded-Host: evil.example.org"])), "right");
     assert_eq!(origin.requests(PAGE_PATH).len(), 2);
@@ -499,14 +508,15 @@ fn tool_specific_headers_do_not_prevent_caching() {
     let (origin, node) = start_origin_and_node();
     let url = origin.url(PAGE_PATH);
     let get = |command: &str| node.get_with(&url, &[&format!("Npm-Command: {command}")]);
-    origin.put(PAGE_PATH, page("for all", FRESH));
+    origin.put(PAGE_PATH, page("for all", FRESH_RESPONSE_HEADER));
     for command in ["install", "ci", "install"] {
         assert_eq!(body_text(&get(command)), "for all");
     }
     assert_eq!(origin.requests(PAGE_PATH).len(), 1);
     assert_eq!(origin.requests(PAGE_PATH)[0].headers["npm-command"], "install");
     // If these headers affect the response, the origin lists them in `Vary`.
-    let varying = |text: &str| origin.put(PAGE_PATH, page(text, FRESH).with_header("Vary: Npm-Command"));
+    let varying =
+        |text: &str| origin.put(PAGE_PATH, page(text, FRESH_RESPONSE_HEADER).with_header("Vary: Npm-Command"));
     varying("to install");
     assert_eq!(body_text(&node.get_with(&url, &["Npm-Command: install", "Cache-Control: no-cache"])), "to install");
     varying("for a build");
@@ -516,9 +526,11 @@ fn tool_specific_headers_do_not_prevent_caching() {
 #[test]
 fn concurrent_clients_share_one_origin_request() {
     let (origin, node) = start_origin_and_node();
-    let body = content(1, 3_000_000);
-    origin
-        .put("/a.iso", Page::new(body.clone()).with_header(FRESH).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
+    let body = pseudo_random_bytes(1, 3_000_000);
+    origin.put(
+        "/a.iso",
+        Page::new(body.clone()).with_header(FRESH_RESPONSE_HEADER).with_misbehaviour(Misbehaviour::StallAt(1_000_000)),
+    );
     let url = origin.url("/a.iso");
     std::thread::scope(|scope| {
         let clients: Vec<_> = (0..24).map(|_| scope.spawn(|| node.get(&url))).collect();
@@ -529,12 +541,12 @@ fn concurrent_clients_share_one_origin_request() {
             assert!(response.complete && response.body == body);
         }
     });
-    assert_eq!((origin.sent("/a.iso"), origin.requests("/a.iso").len()), (body.len(), 1));
+    assert_eq!((origin.body_bytes_sent("/a.iso"), origin.requests("/a.iso").len()), (body.len(), 1));
 }
 
 #[test]
 fn concurrent_clients_share_the_wait_for_a_miss_or_revalidation() {
-    for (before, outcome) in [(None, "collapsed"), (Some(STALE), "fwd-status=304")] {
+    for (before, outcome) in [(None, "collapsed"), (Some(STALE_RESPONSE_HEADERS), "fwd-status=304")] {
         let (origin, node) = start_origin_and_node();
         let url = origin.url(PAGE_PATH);
         if let Some(line) = before {
@@ -542,7 +554,7 @@ fn concurrent_clients_share_the_wait_for_a_miss_or_revalidation() {
             node.get(&url);
         }
         let asked = origin.requests(PAGE_PATH).len();
-        origin.put(PAGE_PATH, page("page", FRESH).with_misbehaviour(Misbehaviour::NoResponse));
+        origin.put(PAGE_PATH, page("page", FRESH_RESPONSE_HEADER).with_misbehaviour(Misbehaviour::NoResponse));
         std::thread::scope(|scope| {
             let clients: Vec<_> = (0..8).map(|_| scope.spawn(|| node.get(&url))).collect();
             wait_until(|| origin.requests(PAGE_PATH).len() > asked);
@@ -564,7 +576,7 @@ fn clients_do_not_wait_for_an_unshareable_response() {
         let path = format!("/{failure:?}");
         let url = origin.url(&path);
         origin.put(&path, page("first", private).with_misbehaviour(failure));
-        let first = open(&node, &url);
+        let first = send_get_without_reading(&node, &url);
         wait_until(|| !origin.requests(&path).is_empty());
         origin.put(&path, page("second", private));
         // The first request remains stalled until these requests have completed.
@@ -579,15 +591,15 @@ fn clients_do_not_wait_for_an_unshareable_response() {
 #[test]
 fn interrupted_download_resumes_with_the_original_request() {
     let (origin, mut node) = start_origin_and_node();
-    let body = content(1, 30_000_000);
-    let page = Page::new(body.clone()).with_header(FRESH).with_header("Vary: Accept-Language");
+    let body = pseudo_random_bytes(1, 30_000_000);
+    let page = Page::new(body.clone()).with_header(FRESH_RESPONSE_HEADER).with_header("Vary: Accept-Language");
     // After an interruption, the rest is requested with the same headers.
     origin.put("/cut.iso", page.clone().with_misbehaviour(Misbehaviour::CutAt(3_000_000, 1)));
     let german = ["Accept-Language: de"];
     let response = node.get_with(&origin.url("/cut.iso"), &german);
     assert!(response.complete && response.body == body);
     let seen = origin.requests("/cut.iso");
-    assert_eq!((seen.len(), origin.sent("/cut.iso")), (2, body.len()));
+    assert_eq!((seen.len(), origin.body_bytes_sent("/cut.iso")), (2, body.len()));
     assert!(seen[1].headers.contains_key("if-range") && seen[1].headers["accept-language"] == "de", "{seen:?}");
     // After a restart, the next request resumes the download if the version is unchanged.
     for (path, same) in [("/stopped.iso", true), ("/changed.iso", false)] {
@@ -599,13 +611,14 @@ fn interrupted_download_resumes_with_the_original_request() {
         assert!(client.read(20_000_000) == body[..20_000_000]);
         drop(client);
         node.stop();
-        let now = if same { body.clone() } else { content(2, 30_000_000) };
-        origin.put(path, Page::new(now.clone()).with_header(FRESH).with_header("Vary: Accept-Language"));
+        let now = if same { body.clone() } else { pseudo_random_bytes(2, 30_000_000) };
+        origin
+            .put(path, Page::new(now.clone()).with_header(FRESH_RESPONSE_HEADER).with_header("Vary: Accept-Language"));
         node.run();
-        let before = origin.sent(path);
+        let before = origin.body_bytes_sent(path);
         assert!(node.get_with(&url, &german).body == now);
         assert!(origin.requests(path).last().unwrap().headers.contains_key("range"));
-        assert_eq!(origin.sent(path) - before < 15_000_000, same);
+        assert_eq!(origin.body_bytes_sent(path) - before < 15_000_000, same);
         assert!(node.get_with(&url, &german).body == now);
         assert_eq!(origin.requests(path).len(), 2);
     }
@@ -615,11 +628,11 @@ fn interrupted_download_resumes_with_the_original_request() {
 #[test]
 fn content_corrupted_on_disk_is_never_served() {
     let (origin, mut node) = start_origin_and_node();
-    let body = content(1, 2_000_000);
-    origin.put("/a.iso", Page::new(body.clone()).with_header(FRESH));
+    let body = pseudo_random_bytes(1, 2_000_000);
+    origin.put("/a.iso", Page::new(body.clone()).with_header(FRESH_RESPONSE_HEADER));
     assert!(node.get(&origin.url("/a.iso")).body == body);
     node.stop();
-    flip_byte(&node.objects()[0], 1_500_000);
+    flip_byte(&node.cached_object_paths()[0], 1_500_000);
     node.run();
     let healed = node.get(&origin.url("/a.iso"));
     assert!(healed.complete && healed.body == body);

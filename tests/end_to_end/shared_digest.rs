@@ -5,17 +5,17 @@ use std::thread;
 
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
-use imirror_tests::{content, sha256};
+use imirror_tests::{pseudo_random_bytes, sha256_hex};
 
-use super::site::site_at;
+use super::site::start_site_for_origins;
 
 /// Requests a file from a server that has `failure`, and then the same content from a healthy server through the last
 /// node.
 fn assert_healthy_server_delivers(failure: Misbehaviour, nodes: usize) {
-    let (failing, healthy, body) = (Origin::start(), Origin::start(), content(1, 500_000));
-    let site = site_at(nodes, &[failing.address(), healthy.address()]);
+    let (failing, healthy, body) = (Origin::start(), Origin::start(), pseudo_random_bytes(1, 500_000));
+    let site = start_site_for_origins(nodes, &[failing.address(), healthy.address()]);
     let (first, second): (&Node, &Node) = (&site[0], &site[nodes - 1]);
-    let path = format!("/d/dists/stable/main/by-hash/SHA256/{}", sha256(&body));
+    let path = format!("/d/dists/stable/main/by-hash/SHA256/{}", sha256_hex(&body));
     failing.put(&path, Page::new(body.clone()).with_misbehaviour(failure));
     healthy.put(&path, Page::new(body.clone()));
     thread::scope(|scope| {
@@ -25,11 +25,11 @@ fn assert_healthy_server_delivers(failure: Misbehaviour, nodes: usize) {
         failing.release();
         assert!(response.complete && response.body == body, "{} with {} bytes", response.status, response.body.len());
     });
-    assert_eq!(healthy.sent(&path), body.len() - already_received(&healthy, &path));
+    assert_eq!(healthy.body_bytes_sent(&path), body.len() - resume_offset(&healthy, &path));
 }
 
-/// Returns the offset at which the node has resumed, or 0.
-fn already_received(origin: &Origin, path: &str) -> usize {
+/// Returns the offset from which the node first requested `path` from `origin`, or 0 if it requested the whole file.
+fn resume_offset(origin: &Origin, path: &str) -> usize {
     let start = |range: &str| range.strip_prefix("bytes=")?.strip_suffix('-')?.parse().ok();
     origin.requests(path).first().and_then(|request| start(request.headers.get("range")?)).unwrap_or(0)
 }

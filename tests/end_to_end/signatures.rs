@@ -1,18 +1,18 @@
-//! Tests signatures of top-level metadata. Each generation has its own signature. If a keyring is configured, only
-//! metadata signed by one of its keys is served.
+//! Tests signatures of top-level metadata. Each version of the metadata has its own signature. If a keyring is
+//! configured, only metadata signed by one of its keys is served.
 
 use std::path::Path;
 use std::process::Command;
 
 use imirror_tests::http::{Connection, Response};
-use imirror_tests::node::{Node, free_port};
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
-use imirror_tests::sha256;
+use imirror_tests::sha256_hex;
 
 use super::clients::run_command;
-use super::republished::Key;
+use super::republished::SigningKey;
 
-const IN_RELEASE: &str = "/d/dists/stable/InRelease";
+const IN_RELEASE_PATH: &str = "/d/dists/stable/InRelease";
 const RELEASE_PATH: &str = "/d/dists/stable/Release";
 const REPOMD_PATH: &str = "/d/repodata/repomd.xml";
 
@@ -20,24 +20,24 @@ fn repo_config(origin: &Origin, keyring: &Path) -> String {
     format!("[repos.lab]\nupstreams = [\"{}\"]\nkeyring = \"{}\"\n", origin.url("/d"), keyring.display())
 }
 
-fn node(origin: &Origin, keyring: &Path) -> Node {
+fn start_node_with_keyring(origin: &Origin, keyring: &Path) -> Node {
     Node::start(&[origin.address()], &repo_config(origin, keyring))
 }
 
-fn release(day: u8) -> String {
-    format!("Suite: stable\nDate: Sat, {day:02} Nov 2025 10:11:12 UTC\nSHA256:\n {} 5 main/x\n", sha256(&[day]))
+fn release_file_text(day: u8) -> String {
+    format!("Suite: stable\nDate: Sat, {day:02} Nov 2025 10:11:12 UTC\nSHA256:\n {} 5 main/x\n", sha256_hex(&[day]))
 }
 
 fn put(origin: &Origin, path: &str, day: u8, body: impl Into<Vec<u8>>) {
-    origin.put(path, Page::new(body.into()).modified(&format!("Sat, {day:02} Nov 2025 10:11:12 GMT")));
+    origin.put(path, Page::new(body.into()).with_last_modified(&format!("Sat, {day:02} Nov 2025 10:11:12 GMT")));
 }
 
-fn published(origin: &Origin, path: &str) -> Vec<u8> {
+fn published_body(origin: &Origin, path: &str) -> Vec<u8> {
     origin.page(path).body.to_vec()
 }
 
 /// Changes the year in a signed text, which invalidates the signature.
-fn tampered(mut signed: Vec<u8>) -> Vec<u8> {
+fn tamper_with_signed_text(mut signed: Vec<u8>) -> Vec<u8> {
     let at = signed.windows(4).position(|window| window == b"2025").unwrap();
     signed[at] = b'3';
     signed
@@ -49,43 +49,44 @@ fn get(node: &Node, origin: &Origin, path: &str) -> Response {
 
 #[test]
 fn inline_signed_metadata_is_served_only_if_it_verifies() {
-    let (key, stranger, origin) = (Key::new(), Key::new(), Origin::start());
-    let signed = |day: u8, key: &Key| key.clear_sign(&release(day));
-    put(&origin, IN_RELEASE, 1, signed(1, &stranger));
-    let node = node(&origin, &key.public());
-    let refused = get(&node, &origin, IN_RELEASE);
+    let (key, stranger, origin) = (SigningKey::new(), SigningKey::new(), Origin::start());
+    let signed = |day: u8, key: &SigningKey| key.clear_sign(&release_file_text(day));
+    put(&origin, IN_RELEASE_PATH, 1, signed(1, &stranger));
+    let node = start_node_with_keyring(&origin, &key.public_key_path());
+    let refused = get(&node, &origin, IN_RELEASE_PATH);
     let text = String::from_utf8_lossy(&refused.body).into_owned();
     assert!(refused.status == 502 && text.contains("signature"), "{} {text}", refused.status);
-    put(&origin, IN_RELEASE, 2, signed(2, &key));
-    let good = get(&node, &origin, IN_RELEASE);
-    assert_eq!((good.status, &good.body), (200, &published(&origin, IN_RELEASE)));
+    put(&origin, IN_RELEASE_PATH, 2, signed(2, &key));
+    let good = get(&node, &origin, IN_RELEASE_PATH);
+    assert_eq!((good.status, &good.body), (200, &published_body(&origin, IN_RELEASE_PATH)));
 
     let more = [b"Origin: somebody else\n".to_vec(), signed(3, &key)].concat();
-    for bad in [signed(3, &stranger), more, tampered(signed(3, &key)), release(3).into_bytes()] {
-        put(&origin, IN_RELEASE, 3, bad);
-        let response = get(&node, &origin, IN_RELEASE);
+    for bad in [signed(3, &stranger), more, tamper_with_signed_text(signed(3, &key)), release_file_text(3).into_bytes()]
+    {
+        put(&origin, IN_RELEASE_PATH, 3, bad);
+        let response = get(&node, &origin, IN_RELEASE_PATH);
         assert_eq!((response.status, &response.body), (200, &good.body), "the last valid version is served");
     }
     let errors = node.request("GET", "/-/api/health", &node.address(), &[]).body;
     assert!(String::from_utf8(errors).unwrap().contains("signature"), "the mirror is reported");
-    put(&origin, IN_RELEASE, 4, signed(4, &key));
-    assert_eq!(get(&node, &origin, IN_RELEASE).body, published(&origin, IN_RELEASE));
+    put(&origin, IN_RELEASE_PATH, 4, signed(4, &key));
+    assert_eq!(get(&node, &origin, IN_RELEASE_PATH).body, published_body(&origin, IN_RELEASE_PATH));
     origin.set_down(true);
-    assert_eq!(get(&node, &origin, IN_RELEASE).status, 200);
+    assert_eq!(get(&node, &origin, IN_RELEASE_PATH).status, 200);
 }
 
 /// Debian 13 has only `sqv`, and other systems have `gpgv`. The node must use only options that old versions support.
 #[test]
 fn sqv_or_gpgv_verifies_signatures_and_doctor_reports_if_neither_can() {
-    let (key, stranger, origin) = (Key::new(), Key::new(), Origin::start());
+    let (key, stranger, origin) = (SigningKey::new(), SigningKey::new(), Origin::start());
     let tools = tempfile::tempdir().unwrap();
     let install = |program: &str| {
         let found = run_command(Command::new("sh").args(["-c", &format!("command -v {program}")]));
         std::os::unix::fs::symlink(found.trim(), tools.path().join(program)).unwrap();
     };
     install("unshare");
-    let node = Node::new(free_port(), &[origin.address()], &repo_config(&origin, &key.public()));
-    let mut node = node.with_variable("PATH", tools.path().to_str().unwrap());
+    let node = Node::new(reserve_loopback_port(), &[origin.address()], &repo_config(&origin, &key.public_key_path()));
+    let mut node = node.with_env_var("PATH", tools.path().to_str().unwrap());
     node.run();
     let doctor = || {
         let examined = node.doctor();
@@ -97,13 +98,17 @@ fn sqv_or_gpgv_verifies_signatures_and_doctor_reports_if_neither_can() {
         install(program);
         assert!(doctor().starts_with("ok"), "{program}: {}", doctor());
         // Include lines that clear-signing escapes or normalises.
-        let text = format!("{}Description: a \t\n-----b\n- c\n\n", release(day));
-        put(&origin, IN_RELEASE, day, key.clear_sign(&text));
-        let good = get(&node, &origin, IN_RELEASE);
-        assert_eq!((good.status, &good.body), (200, &published(&origin, IN_RELEASE)), "{program}");
-        for bad in [stranger.clear_sign(&release(day + 1)), tampered(key.clear_sign(&text))] {
-            put(&origin, IN_RELEASE, day + 1, bad);
-            assert_eq!(get(&node, &origin, IN_RELEASE).body, good.body, "{program}: the last valid version is served");
+        let text = format!("{}Description: a \t\n-----b\n- c\n\n", release_file_text(day));
+        put(&origin, IN_RELEASE_PATH, day, key.clear_sign(&text));
+        let good = get(&node, &origin, IN_RELEASE_PATH);
+        assert_eq!((good.status, &good.body), (200, &published_body(&origin, IN_RELEASE_PATH)), "{program}");
+        for bad in [stranger.clear_sign(&release_file_text(day + 1)), tamper_with_signed_text(key.clear_sign(&text))] {
+            put(&origin, IN_RELEASE_PATH, day + 1, bad);
+            assert_eq!(
+                get(&node, &origin, IN_RELEASE_PATH).body,
+                good.body,
+                "{program}: the last valid version is served"
+            );
         }
         std::fs::remove_file(tools.path().join(program)).unwrap();
     }
@@ -114,39 +119,46 @@ fn sqv_or_gpgv_verifies_signatures_and_doctor_reports_if_neither_can() {
 
 #[test]
 fn metadata_signed_with_several_keys_is_accepted_if_one_is_known() {
-    let (key, stranger, origin) = (Key::new(), Key::new(), Origin::start());
+    let (key, stranger, origin) = (SigningKey::new(), SigningKey::new(), Origin::start());
     // Binary signatures are OpenPGP packets, so they can be concatenated.
-    let both =
-        |day: u8| [stranger.sign_detached_binary(&release(day)), key.sign_detached_binary(&release(day))].concat();
+    let both = |day: u8| {
+        [stranger.sign_detached_binary(&release_file_text(day)), key.sign_detached_binary(&release_file_text(day))]
+            .concat()
+    };
     let beside = format!("{RELEASE_PATH}.gpg");
-    put(&origin, RELEASE_PATH, 1, release(1));
+    put(&origin, RELEASE_PATH, 1, release_file_text(1));
     put(&origin, &beside, 1, both(1));
-    let node = node(&origin, &key.public());
-    assert_eq!(get(&node, &origin, RELEASE_PATH).body, published(&origin, RELEASE_PATH));
+    let node = start_node_with_keyring(&origin, &key.public_key_path());
+    assert_eq!(get(&node, &origin, RELEASE_PATH).body, published_body(&origin, RELEASE_PATH));
     // A valid signature does not compensate for an invalid one.
-    put(&origin, &beside, 2, [key.sign_detached_binary(&release(1)), key.sign_detached_binary(&release(2))].concat());
-    put(&origin, RELEASE_PATH, 2, release(2));
-    assert_eq!(get(&node, &origin, RELEASE_PATH).body, release(1).into_bytes());
+    put(
+        &origin,
+        &beside,
+        2,
+        [key.sign_detached_binary(&release_file_text(1)), key.sign_detached_binary(&release_file_text(2))].concat(),
+    );
+    put(&origin, RELEASE_PATH, 2, release_file_text(2));
+    assert_eq!(get(&node, &origin, RELEASE_PATH).body, release_file_text(1).into_bytes());
 }
 
 #[test]
 fn metadata_is_verified_against_its_detached_signature() {
-    let (key, stranger, origin) = (Key::new(), Key::new(), Origin::start());
-    let armoured = key.public_armoured();
+    let (key, stranger, origin) = (SigningKey::new(), SigningKey::new(), Origin::start());
+    let armoured = key.export_armoured_public_key();
     for (path, suffix) in [(RELEASE_PATH, ".gpg"), (REPOMD_PATH, ".asc")] {
         let body = |day: u8| match path {
-            RELEASE_PATH => release(day),
+            RELEASE_PATH => release_file_text(day),
             _ => format!("<repomd><revision>{day}</revision></repomd>"),
         };
         let beside = format!("{path}{suffix}");
-        let put_both = |day: u8, key: &Key| {
+        let put_both = |day: u8, key: &SigningKey| {
             put(&origin, path, day, body(day));
             put(&origin, &beside, day, key.sign_detached(&body(day)));
         };
         put_both(1, &key);
-        let mut node = node(&origin, &armoured);
+        let mut node = start_node_with_keyring(&origin, &armoured);
         let first = [path, &beside].map(|path| get(&node, &origin, path).body);
-        assert_eq!(first, [path, &beside].map(|path| published(&origin, path)));
+        assert_eq!(first, [path, &beside].map(|path| published_body(&origin, path)));
         put_both(2, &stranger);
         assert_eq!([path, &beside].map(|path| get(&node, &origin, path).body), first);
         put(&origin, path, 3, body(3));
@@ -164,16 +176,16 @@ fn metadata_is_verified_against_its_detached_signature() {
         origin.set_down(false);
         put_both(4, &key);
         let new = [path, &beside].map(|path| get(&node, &origin, path).body);
-        assert_eq!(new, [path, &beside].map(|path| published(&origin, path)));
+        assert_eq!(new, [path, &beside].map(|path| published_body(&origin, path)));
     }
 }
 
 #[test]
 fn client_gets_the_signature_that_matches_its_metadata() {
-    let (key, origin) = (Key::new(), Origin::start());
+    let (key, origin) = (SigningKey::new(), Origin::start());
     let list = "<metadata packages=\"0\"></metadata>".to_owned();
     let root = |day: u8| {
-        let (sha, len) = (sha256(list.as_bytes()), list.len());
+        let (sha, len) = (sha256_hex(list.as_bytes()), list.len());
         format!(
             "<repomd><revision>{day}</revision><data type=\"primary\"><checksum type=\"sha256\">{sha}</checksum><location href=\"repodata/primary.xml\"/><size>{len}</size></data></repomd>"
         )
@@ -197,7 +209,7 @@ fn client_gets_the_signature_that_matches_its_metadata() {
     let signature = ask(&mut clients[0], &beside);
     publish(2);
     assert_eq!(ask(&mut clients[1], REPOMD_PATH), root(2).into_bytes());
-    assert_eq!(ask(&mut clients[1], &beside), published(&origin, &beside));
+    assert_eq!(ask(&mut clients[1], &beside), published_body(&origin, &beside));
     assert_eq!(ask(&mut clients[0], &beside), signature, "this client has the first version");
 }
 
@@ -206,22 +218,22 @@ fn signature_published_after_its_metadata_is_fetched() {
     let origin = Origin::start();
     let beside = format!("{RELEASE_PATH}.gpg");
     let publish = |day: u8| {
-        put(&origin, RELEASE_PATH, day, release(day));
+        put(&origin, RELEASE_PATH, day, release_file_text(day));
         put(&origin, &beside, day, format!("of {day}"));
     };
     publish(1);
     let node = Node::start(&[origin.address()], "");
     let both = || [RELEASE_PATH, &beside].map(|path| get(&node, &origin, path).body);
-    let published = || [RELEASE_PATH, &beside].map(|path| published(&origin, path));
+    let published = || [RELEASE_PATH, &beside].map(|path| published_body(&origin, path));
     assert_eq!(both(), published());
-    put(&origin, RELEASE_PATH, 2, release(2));
+    put(&origin, RELEASE_PATH, 2, release_file_text(2));
     assert_eq!(both(), published(), "upstream's intermediate state is served");
     put(&origin, &beside, 3, "of 2");
     assert_eq!(both(), published());
     put(&origin, &beside, 4, "of 2, by another key");
     assert_eq!(both(), published());
 
-    put(&origin, RELEASE_PATH, 5, release(5));
+    put(&origin, RELEASE_PATH, 5, release_file_text(5));
     origin.put(&beside, Page::new(b"<html>busy".to_vec()).with_header("Content-Type: text/html"));
     both();
     put(&origin, &beside, 5, "of 5");
@@ -236,9 +248,9 @@ fn signature_published_after_its_metadata_is_fetched() {
 #[test]
 fn missing_keyring_is_reported() {
     let origin = Origin::start();
-    put(&origin, IN_RELEASE, 1, "x");
-    let node = node(&origin, Path::new("/nonexistent/keys.gpg"));
-    let response = get(&node, &origin, IN_RELEASE);
+    put(&origin, IN_RELEASE_PATH, 1, "x");
+    let node = start_node_with_keyring(&origin, Path::new("/nonexistent/keys.gpg"));
+    let response = get(&node, &origin, IN_RELEASE_PATH);
     let text = String::from_utf8_lossy(&response.body).into_owned();
     assert!(response.status == 502 && text.contains("/nonexistent/keys.gpg"), "{text}");
     // The node cannot verify Alpine's signatures, which use a different format.
@@ -253,15 +265,19 @@ fn missing_keyring_is_reported() {
 fn partial_signature_is_not_served_to_other_clients() {
     let origin = Origin::start();
     let beside = format!("{RELEASE_PATH}.gpg");
-    put(&origin, RELEASE_PATH, 1, release(1));
+    put(&origin, RELEASE_PATH, 1, release_file_text(1));
     put(&origin, &beside, 1, "signature of 1");
     let node = Node::start(&[origin.address()], "");
     let both = || [RELEASE_PATH, &beside].map(|path| get(&node, &origin, path).body);
     both();
     // The signature is served without a `Content-Length`.
-    put(&origin, RELEASE_PATH, 2, release(2));
+    put(&origin, RELEASE_PATH, 2, release_file_text(2));
     origin.put(&beside, Page::new(b"signature".to_vec()).with_misbehaviour(Misbehaviour::NoLength));
-    assert_eq!(both(), [release(2).into_bytes(), b"signature".to_vec()], "the client gets upstream's content");
+    assert_eq!(
+        both(),
+        [release_file_text(2).into_bytes(), b"signature".to_vec()],
+        "the client gets upstream's content"
+    );
     origin.set_down(true);
     let response = get(&node, &origin, &beside);
     assert_ne!((response.status, response.body), (200, b"signature".to_vec()));

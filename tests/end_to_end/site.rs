@@ -5,28 +5,28 @@ use std::process::Command;
 
 use crate::corrupt_peer::CorruptPeer;
 
-use imirror_tests::content;
 use imirror_tests::http::Connection;
-use imirror_tests::node::{Node, free_port};
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::pseudo_random_bytes;
 
 const RPM_PATH: &str = "/Packages/a-1-1.x86_64.rpm";
 const REPOMD_PATH: &str = "/repodata/repomd.xml";
-const TOKEN: &str = "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72";
+const SITE_TOKEN: &str = "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72";
 const NODE_NAMES: [&str; 4] = ["lab1", "lab2", "lab3", "lab4"];
 
 /// Starts a site of `nodes` nodes and waits until they all know each other.
 pub(crate) fn start_site(nodes: usize, origin: &Origin) -> Vec<Node> {
-    site_with(nodes, origin, "")
+    start_site_with_config(nodes, origin, "")
 }
 
-/// Like `start_site`, with the extra configuration `more`.
-pub(crate) fn site_with(nodes: usize, origin: &Origin, more: &str) -> Vec<Node> {
+/// Starts a site whose nodes have the extra configuration `more`, and waits until they all know each other.
+pub(crate) fn start_site_with_config(nodes: usize, origin: &Origin, more: &str) -> Vec<Node> {
     wait_until_joined(start_nodes_without_waiting(nodes, &[origin.address()], more))
 }
 
-/// Like `start_site`, but the nodes are allowed to fetch from all of `origins`.
-pub(crate) fn site_at(nodes: usize, origins: &[&str]) -> Vec<Node> {
+/// Starts a site whose nodes may fetch from all of `origins`, and waits until they all know each other.
+pub(crate) fn start_site_for_origins(nodes: usize, origins: &[&str]) -> Vec<Node> {
     wait_until_joined(start_nodes_without_waiting(nodes, origins, ""))
 }
 
@@ -36,13 +36,18 @@ fn wait_until_joined(site: Vec<Node>) -> Vec<Node> {
     site
 }
 
-/// Like `site_at`, with explicit addresses and extra configuration for each node.
-pub(crate) fn site_on(addresses: &[SocketAddr], origins: &[&str], more: impl Fn(usize) -> String) -> Vec<Node> {
+/// Starts a node at each of `addresses`, and waits until they all know each other. `more` returns the extra
+/// configuration for each node.
+pub(crate) fn start_site_at_addresses(
+    addresses: &[SocketAddr],
+    origins: &[&str],
+    more: impl Fn(usize) -> String,
+) -> Vec<Node> {
     wait_until_joined(start_nodes(addresses, origins, more))
 }
 
 fn start_nodes_without_waiting(nodes: usize, origins: &[&str], more: &str) -> Vec<Node> {
-    let addresses: Vec<_> = (0..nodes).map(|_| free_port()).collect();
+    let addresses: Vec<_> = (0..nodes).map(|_| reserve_loopback_port()).collect();
     start_nodes(&addresses, origins, |_| more.to_owned())
 }
 
@@ -59,9 +64,9 @@ fn start_nodes(addresses: &[SocketAddr], origins: &[&str], more: impl Fn(usize) 
 pub(crate) fn configure_member(place: usize, addresses: &[SocketAddr], origins: &[&str], more: &str) -> Node {
     let seeds: Vec<_> = addresses.iter().map(ToString::to_string).collect();
     Node::new(addresses[place], origins, more)
-        .with_variable("IMIRROR_NAME", NODE_NAMES[place])
-        .with_variable("IMIRROR_SITE_TOKEN", TOKEN)
-        .with_variable("IMIRROR_SITE_SEEDS", seeds.join(","))
+        .with_env_var("IMIRROR_NAME", NODE_NAMES[place])
+        .with_env_var("IMIRROR_SITE_TOKEN", SITE_TOKEN)
+        .with_env_var("IMIRROR_SITE_SEEDS", seeds.join(","))
 }
 
 /// Returns the number of live nodes that `node` knows, including itself.
@@ -72,7 +77,7 @@ pub(crate) fn live_node_count(node: &Node) -> usize {
 }
 
 /// Waits until all nodes know that node `holder` has `objects` objects.
-fn wait_until_known(site: &[Node], holder: usize, objects: u64) {
+fn wait_until_all_know_object_count(site: &[Node], holder: usize, objects: u64) {
     for node in site {
         node.wait_for(|| {
             let status = node.status();
@@ -87,7 +92,7 @@ fn traffic_counter(node: &Node, name: &str) -> u64 {
 }
 
 /// Sends a request for `url` without reading the response.
-pub(crate) fn open(node: &Node, url: &str) -> Connection {
+pub(crate) fn send_get_without_reading(node: &Node, url: &str) -> Connection {
     let mut connection = Connection::open(&node.address());
     let host = url.split('/').nth(2).unwrap();
     connection.send(&format!("GET {url} HTTP/1.1\r\nHost: {host}\r\n\r\n"));
@@ -117,13 +122,13 @@ fn nodes_with_one_token_find_each_other_and_again_after_a_kill() {
 fn node_with_a_foreign_token_is_rejected() {
     let origin = Origin::start();
     let site = start_site(2, &origin);
-    let mut stranger = Node::new(free_port(), &[], "")
-        .with_variable("IMIRROR_NAME", "stranger")
-        .with_variable("IMIRROR_SITE_SEEDS", site[0].address());
+    let mut stranger = Node::new(reserve_loopback_port(), &[], "")
+        .with_env_var("IMIRROR_NAME", "stranger")
+        .with_env_var("IMIRROR_SITE_SEEDS", site[0].address());
     stranger.run();
     site[0].wait_for_log("was rejected because");
     assert_eq!((live_node_count(&site[0]), live_node_count(&stranger)), (2, 1));
-    // The foreign node keeps retrying, but the rejection is logged only once.
+    // The node with the wrong token keeps retrying, but the rejection is logged only once.
     let refused = || {
         let metrics = imirror_tests::http::request(&site[0].address(), "GET", "/-/metrics", "lab1", &[]);
         let metrics = String::from_utf8(metrics.body).unwrap();
@@ -137,24 +142,24 @@ fn node_with_a_foreign_token_is_rejected() {
 #[test]
 fn machine_joins_with_one_command() {
     let origin = Origin::start();
-    let mut first = Node::new(free_port(), &[], "").with_variable("IMIRROR_NAME", "lab1");
+    let mut first = Node::new(reserve_loopback_port(), &[], "").with_env_var("IMIRROR_NAME", "lab1");
     first.run();
     let shown = first.command(&["site", "show", "--json"]).output().unwrap();
     let shown: serde_json::Value = serde_json::from_slice(&shown.stdout).unwrap();
     let token = shown["token"].as_str().unwrap();
     assert!(!first.log().contains(token), "a secret is never logged");
-    let mut second = Node::new(free_port(), &[origin.address()], "")
-        .with_variable("IMIRROR_NAME", "lab2")
-        .with_variable("IMIRROR_SITE_SEEDS", first.address());
+    let mut second = Node::new(reserve_loopback_port(), &[origin.address()], "")
+        .with_env_var("IMIRROR_NAME", "lab2")
+        .with_env_var("IMIRROR_SITE_SEEDS", first.address());
     let wrong = second.command(&["join", &token.replace(&token[9..10], if &token[9..10] == "a" { "b" } else { "a" })]);
-    assert_eq!(status_of(wrong), 2, "a mistyped token is refused");
-    assert_eq!(status_of(second.command(&["join", token])), 0);
+    assert_eq!(exit_code_of(wrong), 2, "a mistyped token is refused");
+    assert_eq!(exit_code_of(second.command(&["join", token])), 0);
     second.run();
     second.wait_for(|| live_node_count(&second) == 2);
     assert_eq!(second.status()["site"]["id"], shown["id"]);
 }
 
-fn status_of(mut command: Command) -> i32 {
+fn exit_code_of(mut command: Command) -> i32 {
     command.output().unwrap().status.code().unwrap()
 }
 
@@ -162,12 +167,12 @@ fn status_of(mut command: Command) -> i32 {
 fn package_cached_on_a_peer_causes_no_upstream_download() {
     let origin = Origin::start();
     let site = start_site(3, &origin);
-    // The size spans several verification groups and ends with a partial one.
-    let body = content(1, 3_000_001);
+    // Peers verify a transfer in groups of 64 KiB. This size spans several groups and ends with a partial group.
+    let body = pseudo_random_bytes(1, 3_000_001);
     origin.put(RPM_PATH, Page::new(body.clone()));
     let url = origin.url(RPM_PATH);
     assert!(site[0].get(&url).body == body);
-    wait_until_known(&site, 0, 1);
+    wait_until_all_know_object_count(&site, 0, 1);
     let response = site[1].get(&url);
     assert!(response.complete && response.body == body);
     let status = response.header("cache-status").unwrap();
@@ -190,33 +195,35 @@ fn package_cached_on_a_peer_causes_no_upstream_download() {
 fn concurrent_requests_across_the_site_share_one_fetch() {
     let origin = Origin::start();
     let site = start_site(4, &origin);
-    let body = content(1, 5_000_000);
+    let body = pseudo_random_bytes(1, 5_000_000);
     origin.put(RPM_PATH, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
     let url = origin.url(RPM_PATH);
-    let mut clients: Vec<_> = site.iter().flat_map(|node| (0..5).map(|_| open(node, &url))).collect();
+    let mut clients: Vec<_> =
+        site.iter().flat_map(|node| (0..5).map(|_| send_get_without_reading(node, &url))).collect();
     for client in &mut clients {
         assert_eq!(client.read_head().unwrap().0, 200);
         assert!(client.read(1_000_000) == body[..1_000_000], "all clients get the received bytes immediately");
     }
     origin.release();
     assert!(clients.iter_mut().all(|client| client.read(4_000_000) == body[1_000_000..]));
-    assert_eq!((origin.requests(RPM_PATH).len(), origin.sent(RPM_PATH)), (1, body.len()));
+    assert_eq!((origin.requests(RPM_PATH).len(), origin.body_bytes_sent(RPM_PATH)), (1, body.len()));
 }
 
 #[test]
 fn another_node_resumes_the_download_when_the_fetching_node_dies() {
     let origin = Origin::start();
     let mut site = start_site(3, &origin);
-    let body = content(1, 5_000_000);
+    let body = pseudo_random_bytes(1, 5_000_000);
     origin.put(RPM_PATH, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(2_000_000)));
     let url = origin.url(RPM_PATH);
-    let mut first = open(&site[0], &url);
+    let mut first = send_get_without_reading(&site[0], &url);
     assert!(first.read_head().is_some() && first.read(2_000_000) == body[..2_000_000]);
-    let mut others: Vec<_> = site[1..].iter().map(|node| open(node, &url)).collect();
+    let mut others: Vec<_> = site[1..].iter().map(|node| send_get_without_reading(node, &url)).collect();
     for client in &mut others {
         assert!(client.read_head().is_some() && client.read(2_000_000) == body[..2_000_000]);
     }
-    // Fix the origin before the kill, because another node resumes the download immediately.
+    // Remove the origin's injected fault before killing the node, because another node resumes the download
+    // immediately.
     origin.put(RPM_PATH, Page::new(body.clone()));
     site[0].kill();
     for client in &mut others {
@@ -231,20 +238,20 @@ fn another_node_resumes_the_download_when_the_fetching_node_dies() {
 fn a_node_that_dies_or_freezes_while_it_sends_is_replaced() {
     let origin = Origin::start();
     let mut site = start_site(3, &origin);
-    let page = Page::new(content(1, 1_000_000)).times(300);
-    let body = content(1, 1_000_000).repeat(300);
+    let page = Page::new(pseudo_random_bytes(1, 1_000_000)).with_repeated_body(300);
+    let body = pseudo_random_bytes(1, 1_000_000).repeat(300);
     origin.put(RPM_PATH, page);
     let url = origin.url(RPM_PATH);
     assert!(site[0].get(&url).body == body);
-    wait_until_known(&site, 0, 1);
-    let mut clients: Vec<_> = site[1..].iter().map(|node| open(node, &url)).collect();
+    wait_until_all_know_object_count(&site, 0, 1);
+    let mut clients: Vec<_> = site[1..].iter().map(|node| send_get_without_reading(node, &url)).collect();
     for client in &mut clients {
         assert!(client.read_head().is_some() && client.read(1_000_000) == body[..1_000_000]);
     }
     site[0].signal("-STOP");
     let whole = |client: &mut Connection| client.read(body.len() - 1_000_000) == body[1_000_000..];
     assert!(whole(&mut clients[0]) && whole(&mut clients[1]));
-    let sent = origin.sent(RPM_PATH);
+    let sent = origin.body_bytes_sent(RPM_PATH);
     assert!(sent < body.len() * 205 / 100, "at most 5% was downloaded again: {sent}");
     site[0].kill();
 }
@@ -256,11 +263,14 @@ fn metadata_from_a_peer_is_revalidated_before_it_is_served() {
     origin.put(REPOMD_PATH, Page::new(b"<repomd>1</repomd>".to_vec()));
     let url = origin.url(REPOMD_PATH);
     assert_eq!(site[0].get(&url).body, b"<repomd>1</repomd>");
-    wait_until_known(&site, 0, 1);
+    wait_until_all_know_object_count(&site, 0, 1);
     assert_eq!(site[1].get(&url).body, b"<repomd>1</repomd>");
     let seen = origin.requests(REPOMD_PATH);
     assert!(seen.len() == 2 && seen[1].headers.contains_key("if-none-match"), "{seen:?}");
-    origin.put(REPOMD_PATH, Page::new(b"<repomd>2</repomd>".to_vec()).modified("Tue, 03 Jan 2023 03:04:05 GMT"));
+    origin.put(
+        REPOMD_PATH,
+        Page::new(b"<repomd>2</repomd>".to_vec()).with_last_modified("Tue, 03 Jan 2023 03:04:05 GMT"),
+    );
     assert_eq!(site[1].get(&url).body, b"<repomd>2</repomd>");
     assert_eq!(site[0].get(&url).body, b"<repomd>2</repomd>");
     // If upstream is down, the site serves its cached copy.
@@ -283,27 +293,28 @@ fn site_wide_miss_fails_as_on_a_single_node() {
 fn popular_object_is_replicated_without_an_upstream_request() {
     let origin = Origin::start();
     let site = start_site(3, &origin);
-    let body = content(1, 500_000);
+    let body = pseudo_random_bytes(1, 500_000);
     origin.put(RPM_PATH, Page::new(body.clone()));
     let url = origin.url(RPM_PATH);
     for _ in 0..30 {
         assert!(site[0].get(&url).body == body);
     }
-    let copies = || site.iter().filter(|node| !node.objects().is_empty()).count();
+    let copies = || site.iter().filter(|node| !node.cached_object_paths().is_empty()).count();
     site[0].wait_for(|| copies() >= 2);
-    assert_eq!(origin.sent(RPM_PATH), body.len(), "a copy is read from a peer");
+    assert_eq!(origin.body_bytes_sent(RPM_PATH), body.len(), "a copy is read from a peer");
 }
 
 #[test]
 fn corrupt_peer_data_never_reaches_a_client() {
-    let body = content(1, 3_000_000);
-    // Corrupt the header, the hash list, the first group and a later group.
+    let body = pseudo_random_bytes(1, 3_000_000);
+    // Corrupt a different part of the peer's response in each round: its header, its list of hashes, the first 64 KiB
+    // group of content, and a later group.
     for at in [3, 600, 40_000, 2_000_000] {
         let origin = Origin::start();
         origin.put(RPM_PATH, Page::new(body.clone()));
         let url = origin.url(RPM_PATH);
         let site = start_site(2, &origin);
-        let _liar = CorruptPeer::start(TOKEN, free_port(), &site[0].address(), &url, &body, at);
+        let _liar = CorruptPeer::start(SITE_TOKEN, reserve_loopback_port(), &site[0].address(), &url, &body, at);
         for node in &site {
             node.wait_for(|| {
                 node.status()["site"]["nodes"]
@@ -327,22 +338,23 @@ fn two_nodes_together_cache_more_objects_than_one_node() {
     const FILE_BYTES: usize = 2_000_000;
     let origin = Origin::start();
     let path = |name: &str| format!("/Packages/{name}-1-1.x86_64.rpm");
-    let body = |name: &str| content(name.bytes().fold(7, |sum, byte| sum * 31 + u64::from(byte)), FILE_BYTES);
+    let body =
+        |name: &str| pseudo_random_bytes(name.bytes().fold(7, |sum, byte| sum * 31 + u64::from(byte)), FILE_BYTES);
     let (both, first, second, new) = (["b1", "b2", "b3"], ["f1", "f2"], ["s1", "s2"], ["n1", "n2", "n3"]);
     let all = [&both[..], &first, &second, &new].concat();
     all.iter().for_each(|name| origin.put(&path(name), Page::new(body(name))));
-    let seed = free_port();
+    let seed = reserve_loopback_port();
     let start = |address: SocketAddr, name: &str| {
         // Disable replication, which would copy popular objects even to a nearly full node.
         let mut node = Node::new(address, &[origin.address()], "[replication]\nenabled = false\n")
-            .with_variable("IMIRROR_NAME", name)
-            .with_variable("IMIRROR_SITE_TOKEN", TOKEN)
-            .with_variable("IMIRROR_SITE_SEEDS", seed.to_string())
-            .with_variable("IMIRROR_CACHE_SIZE", "11MiB");
+            .with_env_var("IMIRROR_NAME", name)
+            .with_env_var("IMIRROR_SITE_TOKEN", SITE_TOKEN)
+            .with_env_var("IMIRROR_SITE_SEEDS", seed.to_string())
+            .with_env_var("IMIRROR_CACHE_SIZE", "11MiB");
         node.run();
         node
     };
-    let site = wait_until_joined(vec![start(seed, NODE_NAMES[0]), start(free_port(), NODE_NAMES[1])]);
+    let site = wait_until_joined(vec![start(seed, NODE_NAMES[0]), start(reserve_loopback_port(), NODE_NAMES[1])]);
     let get =
         |place: usize, name: &str| assert!(site[place].get(&origin.url(&path(name))).body == body(name), "{name}");
     let has = |place: usize, name: &str| {
@@ -352,13 +364,13 @@ fn two_nodes_together_cache_more_objects_than_one_node() {
     // Make the duplicated objects more popular than the unique one, so that popularity alone would keep them.
     for name in both {
         get(0, name);
-        wait_until_known(&site, 0, 1 + both.iter().position(|it| *it == name).unwrap() as u64);
+        wait_until_all_know_object_count(&site, 0, 1 + both.iter().position(|it| *it == name).unwrap() as u64);
         (0..8).for_each(|_| get(1, name));
         (0..8).for_each(|_| get(0, name));
     }
     first.iter().for_each(|name| get(0, name));
     second.iter().for_each(|name| get(1, name));
-    (0..2).for_each(|place| wait_until_known(&site, place, 5));
+    (0..2).for_each(|place| wait_until_all_know_object_count(&site, place, 5));
     // Each node has space for five objects.
     for name in new {
         get(0, name);
@@ -370,7 +382,7 @@ fn two_nodes_together_cache_more_objects_than_one_node() {
     origin.set_down(true);
     first.iter().chain(&new).for_each(|name| get(0, name));
     both.iter().chain(&second).for_each(|name| get(1, name));
-    assert!(all.iter().all(|name| origin.sent(&path(name)) == FILE_BYTES));
+    assert!(all.iter().all(|name| origin.body_bytes_sent(&path(name)) == FILE_BYTES));
     // A second copy is not stored if that would evict the only copy of another object.
     get(1, "f1");
     assert!(!has(1, "f1"));
@@ -380,13 +392,13 @@ fn two_nodes_together_cache_more_objects_than_one_node() {
 fn head_request_for_an_object_on_a_peer_transfers_no_content() {
     let origin = Origin::start();
     let site = start_site(2, &origin);
-    let body = content(1, 3_000_000);
+    let body = pseudo_random_bytes(1, 3_000_000);
     origin.put(RPM_PATH, Page::new(body.clone()));
     origin.put(REPOMD_PATH, Page::new(b"<repomd>1</repomd>".to_vec()));
     for path in [RPM_PATH, REPOMD_PATH] {
         assert_eq!(site[0].get(&origin.url(path)).status, 200);
     }
-    wait_until_known(&site, 0, 2);
+    wait_until_all_know_object_count(&site, 0, 2);
     let head = |path: &str, headers: &[&str]| site[1].request("HEAD", &origin.url(path), origin.address(), headers);
     let response = head(RPM_PATH, &[]);
     assert_eq!((response.status, response.header("content-length")), (200, Some("3000000")), "{response:?}");
@@ -403,7 +415,7 @@ fn head_request_for_an_object_on_a_peer_transfers_no_content() {
     assert_eq!((response.status, response.header("content-length")), (200, Some("18")), "{response:?}");
     assert_eq!(head(RPM_PATH, &[]).status, 200);
     assert_eq!(traffic_counter(&site[1], "bytes_from_peers"), 0);
-    assert!(site[1].objects().is_empty(), "a HEAD request caches nothing");
+    assert!(site[1].cached_object_paths().is_empty(), "a HEAD request caches nothing");
 }
 
 fn purge(node: &Node, arguments: &[&str]) -> serde_json::Value {
@@ -418,13 +430,16 @@ fn purge_reaches_all_nodes_including_one_that_was_down() {
     let origin = Origin::start();
     let mut site = start_site(3, &origin);
     let other = "/Packages/b-1-1.x86_64.rpm";
-    origin.put(RPM_PATH, Page::new(content(1, 300_000)));
-    origin.put(other, Page::new(content(2, 300_000)));
+    origin.put(RPM_PATH, Page::new(pseudo_random_bytes(1, 300_000)));
+    origin.put(other, Page::new(pseudo_random_bytes(2, 300_000)));
     let (url, another) = (origin.url(RPM_PATH), origin.url(other));
     for node in &site {
         // Repeat the requests until each node keeps its own copy.
         node.wait_for(|| {
-            assert!(node.get(&url).body == content(1, 300_000) && node.get(&another).body == content(2, 300_000));
+            assert!(
+                node.get(&url).body == pseudo_random_bytes(1, 300_000)
+                    && node.get(&another).body == pseudo_random_bytes(2, 300_000)
+            );
             node.status()["cache"]["objects"] == 2
         });
     }
@@ -441,13 +456,13 @@ fn purge_reaches_all_nodes_including_one_that_was_down() {
         "No node has cached this URL. To purge every URL with this prefix, add --repo.\n"
     );
     // A node that was down returns with its old copy, and must learn of the purge before that copy is served.
-    origin.put(RPM_PATH, Page::new(content(3, 300_000)));
+    origin.put(RPM_PATH, Page::new(pseudo_random_bytes(3, 300_000)));
     site[2].run();
     site[1].wait_for(|| live_node_count(&site[1]) == 3);
-    assert!(site[1].get(&url).body == content(3, 300_000));
+    assert!(site[1].get(&url).body == pseudo_random_bytes(3, 300_000));
     site[2].wait_for(|| live_node_count(&site[2]) == 3);
-    assert!(site[2].get(&url).body == content(3, 300_000));
-    assert_eq!(origin.sent(RPM_PATH), 600_000, "the package was downloaded again once");
+    assert!(site[2].get(&url).body == pseudo_random_bytes(3, 300_000));
+    assert_eq!(origin.body_bytes_sent(RPM_PATH), 600_000, "the package was downloaded again once");
     // Purge everything under a directory, on all nodes.
     let dir = origin.url("/Packages");
     let nodes = purge(&site[1], &["--repo", &dir]);
@@ -487,7 +502,7 @@ fn file_removed_upstream_is_removed_from_every_node() {
 fn object_cached_during_a_drain_is_handed_over_too() {
     let origin = Origin::start();
     let mut site = start_site(3, &origin);
-    let body = |n| content(n, 400_000 + n as usize);
+    let body = |n| pseudo_random_bytes(n, 400_000 + n as usize);
     let path = |n| format!("/Packages/p{n}-1-1.x86_64.rpm");
     for n in 0..4 {
         origin.put(&path(n), Page::new(body(n)));
@@ -498,7 +513,7 @@ fn object_cached_during_a_drain_is_handed_over_too() {
     site[0].wait_for_objects(2);
     // A client is in the middle of a download when the node begins to leave.
     origin.put(&path(2), Page::new(body(2)).with_misbehaviour(Misbehaviour::StallAt(100_000)));
-    let mut client = open(&site[0], &origin.url(&path(2)));
+    let mut client = send_get_without_reading(&site[0], &origin.url(&path(2)));
     assert!(client.read_head().is_some() && client.read(100_000) == body(2)[..100_000]);
     let drain = site[0].command(&["drain"]).stdout(std::process::Stdio::piped()).spawn().unwrap();
     let handed = |objects: u64| {

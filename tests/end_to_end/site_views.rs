@@ -3,9 +3,9 @@
 use std::os::unix::fs::PermissionsExt;
 
 use imirror_tests::browser::Browser;
-use imirror_tests::node::{Node, free_port, program};
+use imirror_tests::node::{Node, imirror_binary, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
-use imirror_tests::{content, sha256};
+use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use serde_json::{Value, json};
 
 use crate::site::{live_node_count, start_site};
@@ -16,7 +16,7 @@ fn output_of(node: &Node, arguments: &[&str]) -> String {
     String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
 }
 
-fn page_of(node: &Node, path: &str) -> String {
+fn fetch_page_text(node: &Node, path: &str) -> String {
     String::from_utf8(node.request("GET", path, &node.address(), &[]).body).unwrap()
 }
 
@@ -26,7 +26,7 @@ fn down_nodes(node: &Node) -> Value {
     down.iter().map(|node| json!([node["name"], node["state"]])).collect()
 }
 
-fn download(node: &Node, url: &str, times: usize) {
+fn download_repeatedly(node: &Node, url: &str, times: usize) {
     (0..times).for_each(|_| assert_eq!(node.get(url).status, 200, "{url}"));
 }
 
@@ -44,7 +44,7 @@ fn stopped_node_stays_listed_across_restarts_until_it_is_removed() {
     let line = table.lines().find(|line| line.starts_with("lab3")).expect("the stopped node is listed");
     assert!(line.contains(" stopped ") && line.contains(env!("CARGO_PKG_VERSION")), "{table}");
     assert!(output_of(&nodes[0], &["status"]).contains("2 of 3 nodes up"));
-    assert!(page_of(&nodes[0], "/-/metrics").contains("imirror_site_nodes_down 1"));
+    assert!(fetch_page_text(&nodes[0], "/-/metrics").contains("imirror_site_nodes_down 1"));
 
     assert!(output_of(&nodes[0], &["nodes", "remove", "lab2"]).contains("lab2 is running"));
     assert!(output_of(&nodes[0], &["nodes", "remove", ""]).contains("no node that is down"));
@@ -60,18 +60,20 @@ fn stopped_node_stays_listed_across_restarts_until_it_is_removed() {
 fn list_and_why_find_files_of_all_nodes_by_common_names() {
     let origin = Origin::start();
     let nodes = start_site(2, &origin);
-    let layer = format!("/v2/team/app/blobs/sha256:{}", sha256(&content(3, 3000)));
+    let layer = format!("/v2/team/app/blobs/sha256:{}", sha256_hex(&pseudo_random_bytes(3, 3000)));
     let wheel = "/whl/NumPy_Extra-2.1-py3-none-any.whl";
-    origin.put("/pool/vlc_3.0_amd64.deb", Page::new(content(1, 1000)));
-    origin.put("/pool/vlc-data_3.0_all.deb", Page::new(content(2, 2000)));
-    origin.put(&layer, Page::new(content(3, 3000)));
-    origin.put(wheel, Page::new([b"PK\x03\x04".to_vec(), content(4, 4000)].concat()));
+    origin.put("/pool/vlc_3.0_amd64.deb", Page::new(pseudo_random_bytes(1, 1000)));
+    origin.put("/pool/vlc-data_3.0_all.deb", Page::new(pseudo_random_bytes(2, 2000)));
+    origin.put(&layer, Page::new(pseudo_random_bytes(3, 3000)));
+    origin.put(wheel, Page::new([b"PK\x03\x04".to_vec(), pseudo_random_bytes(4, 4000)].concat()));
     for node in &nodes {
-        download(node, &origin.url("/pool/vlc_3.0_amd64.deb"), 1);
+        download_repeatedly(node, &origin.url("/pool/vlc_3.0_amd64.deb"), 1);
         node.wait_for_objects(1);
-        download(node, &origin.url("/pool/vlc_3.0_amd64.deb"), 2);
+        download_repeatedly(node, &origin.url("/pool/vlc_3.0_amd64.deb"), 2);
     }
-    ["/pool/vlc-data_3.0_all.deb", &layer, wheel].iter().for_each(|path| download(&nodes[1], &origin.url(path), 1));
+    ["/pool/vlc-data_3.0_all.deb", &layer, wheel]
+        .iter()
+        .for_each(|path| download_repeatedly(&nodes[1], &origin.url(path), 1));
     let list = |arguments: &[&str], field: &str| -> Value {
         let listing: Value =
             serde_json::from_str(&output_of(&nodes[0], &[&["list", "--json"], arguments].concat())).unwrap();
@@ -100,12 +102,15 @@ fn list_and_why_find_files_of_all_nodes_by_common_names() {
     check_appearance(&mut browser, "files");
     let explanation = browser.eval("document.querySelector('#files tbody a').href");
     browser.open(explanation.as_str().unwrap());
-    assert!(browser.text(".facts").contains("lab2") && !browser.text(".facts").contains("for 127.0.0.1"));
+    assert!(
+        browser.element_text(".facts").contains("lab2") && !browser.element_text(".facts").contains("for 127.0.0.1")
+    );
     check_appearance(&mut browser, "why");
     assert_eq!(browser.console_errors(), Vec::<String>::new());
 }
 
-/// Returns the requests, bytes sent and bytes saved of a table on the open page: summed over its rows, and in its footer.
+/// Returns the requests, bytes sent and bytes saved of a table on the open page: summed over its rows, and in its
+/// footer.
 fn table_sums(browser: &mut Browser, section: &str) -> Value {
     browser.eval(&format!(
         "['tbody tr', '.total'].map((rows) => [1, 2, 3].map((column) =>
@@ -119,9 +124,9 @@ fn site_statistics_add_up_even_while_a_node_is_down() {
     let origin = Origin::start();
     let mut nodes = start_site(3, &origin);
     let url = origin.url("/pool/vlc_3.0_amd64.deb");
-    origin.put("/pool/vlc_3.0_amd64.deb", Page::new(content(1, 1_000_000)));
+    origin.put("/pool/vlc_3.0_amd64.deb", Page::new(pseudo_random_bytes(1, 1_000_000)));
     for node in &nodes[1..] {
-        download(node, &url, 3);
+        download_repeatedly(node, &url, 3);
         node.wait_for(|| node.status()["clients"][0]["requests"] == 3);
     }
     // The first node has served nothing, so all statistics that it shows come from its peers.
@@ -142,7 +147,7 @@ fn site_statistics_add_up_even_while_a_node_is_down() {
         assert_eq!(today[0], today[1]);
         open(&mut browser, "machines");
         assert_eq!(table_sums(&mut browser, "clients"), json!([totals, totals]));
-        let series: Value = serde_json::from_str(&page_of(node, "/-/api/history?span=month")).unwrap();
+        let series: Value = serde_json::from_str(&fetch_page_text(node, "/-/api/history?span=month")).unwrap();
         assert!(series["upstream"].as_array().unwrap().iter().any(|rate| rate.as_u64() > Some(0)), "{series}");
     };
     check_figures(&nodes[0]);
@@ -163,14 +168,14 @@ fn every_live_page_is_readable_and_sorted_tables_stay_sorted() {
     let mut nodes = start_site(3, &origin);
     let request_file = |node: &Node, name: &str, size: usize| {
         let path = format!("/pool/{name}_1_amd64.deb");
-        origin.put(&path, Page::new(content(size as u64, size)));
-        download(node, &origin.url(&path), 1);
+        origin.put(&path, Page::new(pseudo_random_bytes(size as u64, size)));
+        download_repeatedly(node, &origin.url(&path), 1);
     };
     request_file(&nodes[1], "%3Cimg%20src=x%3E", 900);
     request_file(&nodes[2], "large", 2_000_000);
     request_file(&nodes[0], "medium", 30_000);
     origin.put("/diary.html", Page::new(b"private".to_vec()));
-    download(&nodes[0], &origin.url("/diary.html"), 1);
+    download_repeatedly(&nodes[0], &origin.url("/diary.html"), 1);
     let mut browser = Browser::start();
     browser.open(&format!("http://{}/-/activity", nodes[0].address()));
     let sizes = "[...document.querySelectorAll('#requests tbody tr')].map((row) => row.cells[2].dataset.value).join()";
@@ -178,7 +183,7 @@ fn every_live_page_is_readable_and_sorted_tables_stay_sorted() {
     browser.wait_for(&format!("{sizes} === '2000000,30000,900'"));
     request_file(&nodes[1], "later", 50_000);
     browser.wait_for(&format!("{sizes} === '2000000,50000,30000,900'"));
-    let requests = browser.text("#requests");
+    let requests = browser.element_text("#requests");
     assert!(
         requests.contains("<img src=x>") && !requests.contains("diary") && !requests.contains("localhost"),
         "{requests}"
@@ -204,11 +209,11 @@ fn every_live_page_is_readable_and_sorted_tables_stay_sorted() {
 fn other_users_can_read_what_the_web_ui_shows_but_change_nothing() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
-    origin.put("/pool/vlc_3.0_amd64.deb", Page::new(content(1, 1000)));
-    download(&node, &origin.url("/pool/vlc_3.0_amd64.deb"), 2);
+    origin.put("/pool/vlc_3.0_amd64.deb", Page::new(pseudo_random_bytes(1, 1000)));
+    download_repeatedly(&node, &origin.url("/pool/vlc_3.0_amd64.deb"), 2);
     let public = node.dir().join("state/control.sock.public");
     assert_eq!(std::fs::metadata(&public).unwrap().permissions().mode() & 0o777, 0o666);
-    // Without its file, the control socket is as unusable as it is for another user.
+    // Removing the control socket's file simulates another user, who has no permission to use that socket.
     std::fs::remove_file(node.dir().join("state/control.sock")).unwrap();
     for arguments in [&["status"][..], &["nodes"], &["clients"], &["list"], &["why", "vlc"]] {
         assert!(node.command(arguments).output().unwrap().status.success(), "{}", output_of(&node, arguments));
@@ -217,11 +222,11 @@ fn other_users_can_read_what_the_web_ui_shows_but_change_nothing() {
     assert!(!explanation.contains("for 127.0.0.1") && explanation.contains("as root"), "{explanation}");
     for arguments in [&["purge", "http://example.org/a.deb"][..], &["drain"], &["nodes", "remove", "--self"]] {
         let output =
-            std::process::Command::new(program()).args(arguments).arg("--socket").arg(&public).output().unwrap();
+            std::process::Command::new(imirror_binary()).args(arguments).arg("--socket").arg(&public).output().unwrap();
         assert_eq!(output.status.code(), Some(1), "{output:?}");
     }
     // A node that hides its web UI from its own machine has no public socket.
-    let closed = Node::start_at(free_port(), &[], "[clients]\nallow = [\"192.0.2.0/24\"]\n");
+    let closed = Node::start_at(reserve_loopback_port(), &[], "[clients]\nallow = [\"192.0.2.0/24\"]\n");
     assert!(closed.dir().join("state/control.sock").exists());
     assert!(!closed.dir().join("state/control.sock.public").exists());
 }
@@ -230,12 +235,12 @@ fn other_users_can_read_what_the_web_ui_shows_but_change_nothing() {
 fn corrupt_package_is_a_checksum_mismatch_and_fails_a_strict_doctor() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
-    let path = format!("/v2/team/app/blobs/sha256:{}", sha256(&content(1, 3000)));
-    origin.put(&path, Page::new(content(2, 3000)));
+    let path = format!("/v2/team/app/blobs/sha256:{}", sha256_hex(&pseudo_random_bytes(1, 3000)));
+    origin.put(&path, Page::new(pseudo_random_bytes(2, 3000)));
     node.get(&origin.url(&path));
     node.wait_for(|| output_of(&node, &["status"]).contains("checksum mismatch at"));
     assert!(!output_of(&node, &["status"]).contains("UNREACHABLE"));
-    assert!(page_of(&node, "/-/metrics").contains("imirror_upstreams_unreachable 0"));
+    assert!(fetch_page_text(&node, "/-/metrics").contains("imirror_upstreams_unreachable 0"));
     let strict = node.doctor_with(&["--strict"]);
     let findings = String::from_utf8_lossy(&strict.stdout);
     assert!(

@@ -3,44 +3,45 @@
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use imirror_tests::content;
 use imirror_tests::http::Connection;
 use imirror_tests::netns::Lan;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
+use imirror_tests::pseudo_random_bytes;
 
-use crate::lan_site::{NODE_NAMES, RPM_PATH, live_node_count, sees_inventory, start_origin, start_site};
+use crate::lan_site::{NODE_NAMES, RPM_PATH, knows_object_count_of_peer, live_node_count, start_origin, start_site};
 
 const CHUNK_BYTES: usize = 100_000;
 
 /// Sends a request to the node on host `place` and returns the client connection.
-fn client(lan: &Lan, place: usize, url: &str) -> Connection {
+fn send_request_to_node(lan: &Lan, place: usize, url: &str) -> Connection {
     let node = SocketAddr::new(lan.host(place).address(), 3142);
-    let mut client = Connection::over(lan.host(place).connect(node).unwrap());
+    let mut client = Connection::from_stream(lan.host(place).connect(node).unwrap());
     let authority = url.split('/').nth(2).unwrap();
     client.send(&format!("GET {url} HTTP/1.1\r\nHost: {authority}\r\n\r\n"));
     client
 }
 
 /// Caches a file on one node and waits until its peers know about it.
-fn stored(site: &[Node], origin: &Origin, path: &str, size: usize, objects: u64) -> (String, Vec<u8>) {
-    let body = content(objects, size);
+fn cache_file_on_one_node(site: &[Node], origin: &Origin, path: &str, size: usize, objects: u64) -> (String, Vec<u8>) {
+    let body = pseudo_random_bytes(objects, size);
     origin.put(path, Page::new(body.clone()));
     let url = origin.url(path);
     assert!(site[0].get(&url).body == body);
-    site[1..].iter().for_each(|node| node.wait_for(|| sees_inventory(node, NODE_NAMES[0], objects)));
+    site[1..].iter().for_each(|node| node.wait_for(|| knows_object_count_of_peer(node, NODE_NAMES[0], objects)));
     (url, body)
 }
 
 #[test]
 fn control_messages_get_through_a_saturated_link() {
-    const READERS: usize = 4;
+    const READER_COUNT: usize = 4;
     const FILE_BYTES: usize = 6_000_000;
     let lan = Lan::new(3);
     let origin = start_origin(&lan);
     let site = start_site(&lan, 3);
     let path = |n: usize| format!("/Packages/big{n}-1-1.x86_64.rpm");
-    let big: Vec<_> = (0..READERS).map(|n| stored(&site, &origin, &path(n), FILE_BYTES, n as u64 + 1)).collect();
+    let big: Vec<_> =
+        (0..READER_COUNT).map(|n| cache_file_on_one_node(&site, &origin, &path(n), FILE_BYTES, n as u64 + 1)).collect();
     // The transfer uses one connection and takes about ten seconds. Keep the link's queue short so that data waits in
     // the node; a long queue would delay all messages regardless of priority.
     let slow = "tc qdisc replace dev p1 root tbf rate 20mbit burst 32kb latency 20ms
@@ -51,7 +52,7 @@ fn control_messages_get_through_a_saturated_link() {
         for (url, body) in &big {
             let (lan, got) = (&lan, &got);
             scope.spawn(move || {
-                let mut client = client(lan, 1, url);
+                let mut client = send_request_to_node(lan, 1, url);
                 assert!(client.read_head().is_some());
                 for piece in body.chunks(CHUNK_BYTES) {
                     assert!(client.read(piece.len()) == piece);
@@ -59,24 +60,25 @@ fn control_messages_get_through_a_saturated_link() {
                 }
             });
         }
-        site[1].wait_for(|| got.load(Ordering::Relaxed) > READERS * 500_000);
-        // The busy node's announcement, a query to it and the small file must all overtake the large transfer. A
-        // coordinator that misses its short timeout is skipped, so some attempts can go upstream.
+        site[1].wait_for(|| got.load(Ordering::Relaxed) > READER_COUNT * 500_000);
+        // Three things must overtake the large transfer: the busy node's announcement of a new object, a query to that
+        // node, and the small file itself. A lease coordinator that responds too late is skipped, so some attempts can
+        // go upstream.
         let tries = AtomicUsize::new(0);
         site[1].wait_for(|| {
             let number = tries.fetch_add(1, Ordering::Relaxed);
             let path = format!("/Packages/small{number}-1-1.x86_64.rpm");
-            let (url, body) = stored(&site, &origin, &path, 20_000, (READERS + number + 1) as u64);
+            let (url, body) = cache_file_on_one_node(&site, &origin, &path, 20_000, (READER_COUNT + number + 1) as u64);
             assert!(site[1].get(&url).body == body);
             origin.requests(&path).len() == 1
         });
-        assert!(got.load(Ordering::Relaxed) < READERS * FILE_BYTES, "the large transfer must still be running");
+        assert!(got.load(Ordering::Relaxed) < READER_COUNT * FILE_BYTES, "the large transfer must still be running");
     });
     assert!(
         site.iter().all(|node| live_node_count(node) == 3 && !node.log().contains("a node has left")),
         "no node was declared dead"
     );
-    assert!((0..READERS).all(|n| origin.requests(&path(n)).len() == 1));
+    assert!((0..READER_COUNT).all(|n| origin.requests(&path(n)).len() == 1));
 }
 
 /// Silently drops packets larger than `mtu` bytes on the link to host `place`.
@@ -90,9 +92,9 @@ fn transfer_succeeds_over_a_small_mtu() {
     let origin = start_origin(&lan);
     set_mtu(&lan, 1, "1300");
     let site = start_site(&lan, 3);
-    let (url, body) = stored(&site, &origin, RPM_PATH, 5_000_000, 1);
+    let (url, body) = cache_file_on_one_node(&site, &origin, RPM_PATH, 5_000_000, 1);
     assert!(site[1].get(&url).body == body && site[2].get(&url).body == body);
-    assert_eq!(origin.sent(RPM_PATH), body.len());
+    assert_eq!(origin.body_bytes_sent(RPM_PATH), body.len());
     assert!(site.iter().all(|node| live_node_count(node) == 3 && !node.log().contains("a node has left")));
 }
 
@@ -101,16 +103,16 @@ fn reduced_path_mtu_is_detected() {
     let lan = Lan::new(2);
     let origin = start_origin(&lan);
     let site = start_site(&lan, 2);
-    let (url, body) = stored(&site, &origin, RPM_PATH, 20_000_000, 1);
+    let (url, body) = cache_file_on_one_node(&site, &origin, RPM_PATH, 20_000_000, 1);
     // Limit the rate so that MTU discovery has finished, but the transfer has not, when the MTU is reduced.
-    lan.limit(0, "60mbit");
-    let mut client = client(&lan, 1, &url);
+    lan.limit_host_bandwidth(0, "60mbit");
+    let mut client = send_request_to_node(&lan, 1, &url);
     assert!(client.read_head().is_some() && client.read(2_000_000) == body[..2_000_000]);
     set_mtu(&lan, 1, "1300");
     assert!(client.read(18_000_000) == body[2_000_000..]);
     // A stalled transfer falls back to upstream, but the nodes must remain in the site.
     site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 2));
-    let (url, body) = stored(&site, &origin, "/Packages/b-1-1.x86_64.rpm", 1_000_000, 2);
+    let (url, body) = cache_file_on_one_node(&site, &origin, "/Packages/b-1-1.x86_64.rpm", 1_000_000, 2);
     assert!(site[1].get(&url).body == body);
-    assert_eq!(origin.sent("/Packages/b-1-1.x86_64.rpm"), body.len());
+    assert_eq!(origin.body_bytes_sent("/Packages/b-1-1.x86_64.rpm"), body.len());
 }

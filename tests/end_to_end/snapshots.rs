@@ -1,15 +1,16 @@
-//! Tests that a client gets a consistent generation of a repository while the mirrors change.
+//! Tests that a client gets a consistent generation of a repository (top-level metadata and the files that it lists)
+//! while the mirrors change.
 
 use std::process::Command;
 
 use imirror_tests::http::{Connection, Response};
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
-use imirror_tests::{content, sha256};
+use imirror_tests::{pseudo_random_bytes, sha256_hex};
 
 use super::clients::run_command;
-use super::repositories::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, http_date, pool_path, publish};
-use super::site::site_with;
+use super::repositories::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, http_date, pool_path, publish_deb_repository};
+use super::site::start_site_with_config;
 
 /// A client that sends all requests on one connection, as apt does.
 struct Client(Connection);
@@ -41,7 +42,7 @@ impl Client {
     /// Fetches the package index and returns the package digest that it lists.
     fn get_packages(&mut self, origin: &Origin, digest: &str) -> String {
         let list = self.get(origin, PACKAGES_PATH).body;
-        assert_eq!(sha256(&list), digest, "the index does not match the top-level metadata");
+        assert_eq!(sha256_hex(&list), digest, "the index does not match the top-level metadata");
         let list = String::from_utf8(list).unwrap();
         list.lines().find_map(|line| line.strip_prefix("SHA256: ")).unwrap().to_owned()
     }
@@ -50,8 +51,8 @@ impl Client {
 #[test]
 fn client_gets_the_index_that_matches_its_metadata() {
     let origin = Origin::start();
-    let (first, second) = (content(1, 50_000), content(2, 50_000));
-    publish(&origin, 1, &[("hello", &first)]);
+    let (first, second) = (pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
+    publish_deb_repository(&origin, 1, &[("hello", &first)]);
     let node = Node::start(&[origin.address()], "");
     let (mut slow, mut quick) = (Client::connect(&node), Client::connect(&node));
     let (digest, _) = quick.get_release(&origin);
@@ -59,22 +60,22 @@ fn client_gets_the_index_that_matches_its_metadata() {
     let (digest, day) = slow.get_release(&origin);
     assert_eq!(day, 1);
 
-    publish(&origin, 2, &[("hello", &second)]);
+    publish_deb_repository(&origin, 2, &[("hello", &second)]);
     let (newer, day) = quick.get_release(&origin);
     assert_eq!(day, 2);
-    assert_eq!(quick.get_packages(&origin, &newer), sha256(&second));
+    assert_eq!(quick.get_packages(&origin, &newer), sha256_hex(&second));
     assert!(quick.get(&origin, &pool_path("hello")).body == second);
-    assert_eq!(slow.get_packages(&origin, &digest), sha256(&first), "the old index is still served to its client");
+    assert_eq!(slow.get_packages(&origin, &digest), sha256_hex(&first), "the old index is still served to its client");
     let (newest, _) = slow.get_release(&origin);
     assert_eq!(newest, newer);
-    assert_eq!(slow.get_packages(&origin, &newest), sha256(&second));
+    assert_eq!(slow.get_packages(&origin, &newest), sha256_hex(&second));
 }
 
 #[test]
 fn response_for_one_client_is_not_a_fast_path_for_another() {
     let origin = Origin::start();
-    let (first, second) = (content(1, 50_000), content(2, 50_000));
-    publish(&origin, 1, &[("hello", &first)]);
+    let (first, second) = (pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
+    publish_deb_repository(&origin, 1, &[("hello", &first)]);
     let node = Node::start(&[origin.address()], "");
     let (mut slow, mut quick) = (Client::connect(&node), Client::connect(&node));
     for client in [&mut slow, &mut quick] {
@@ -90,7 +91,7 @@ fn response_for_one_client_is_not_a_fast_path_for_another() {
         client.0.read_response(false).expect("a response").body
     };
     assert!(plain(&mut slow) == first);
-    publish(&origin, 2, &[("hello", &second)]);
+    publish_deb_repository(&origin, 2, &[("hello", &second)]);
     let (digest, _) = quick.get_release(&origin);
     quick.get_packages(&origin, &digest);
     // Repeat the requests often enough for a response to enter the fast path.
@@ -105,8 +106,8 @@ fn response_for_one_client_is_not_a_fast_path_for_another() {
 #[test]
 fn incomplete_generation_is_not_served() {
     let origin = Origin::start();
-    let (first, second) = (content(1, 50_000), content(2, 50_000));
-    publish(&origin, 1, &[("hello", &first)]);
+    let (first, second) = (pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
+    publish_deb_repository(&origin, 1, &[("hello", &first)]);
     let node = Node::start(&[origin.address()], "");
     let mut client = Client::connect(&node);
     let (old, _) = client.get_release(&origin);
@@ -114,41 +115,41 @@ fn incomplete_generation_is_not_served() {
 
     // Publish new top-level metadata before its package index.
     let list = node.get(&origin.url(PACKAGES_PATH)).body;
-    publish(&origin, 2, &[("hello", &second)]);
+    publish_deb_repository(&origin, 2, &[("hello", &second)]);
     origin.put(PACKAGES_PATH, Page::new(list));
     for _ in 0..2 {
         assert_eq!(client.get_release(&origin), (old.clone(), 1));
         client.get_packages(&origin, &old);
     }
-    publish(&origin, 2, &[("hello", &second)]);
+    publish_deb_repository(&origin, 2, &[("hello", &second)]);
     let (new, day) = client.get_release(&origin);
     assert_eq!(day, 2);
-    assert_eq!(client.get_packages(&origin, &new), sha256(&second));
+    assert_eq!(client.get_packages(&origin, &new), sha256_hex(&second));
     assert!(client.get(&origin, &pool_path("hello")).body == second);
 }
 
 #[test]
 fn top_level_metadata_is_not_served_before_it_is_parsed() {
     let (origin, other) = (Origin::start(), Origin::start());
-    let (first, second) = (content(1, 50_000), content(2, 50_000));
+    let (first, second) = (pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
     for origin in [&origin, &other] {
-        publish(origin, 1, &[("hello", &first)]);
+        publish_deb_repository(origin, 1, &[("hello", &first)]);
     }
     let node = Node::start(&[origin.address(), other.address()], "");
     let mut client = Client::connect(&node);
     let (old, _) = client.get_release(&origin);
     client.get_packages(&origin, &old);
-    // Simulate a disk that stalls while the catalogue is written: opening a FIFO for writing blocks until there is a
-    // reader.
+    // Simulate a disk that stalls while the node saves the parsed metadata: opening a FIFO for writing blocks until
+    // there is a reader.
     let pipe = node.dir().join("cache/catalogue/roots.log");
     std::fs::remove_file(&pipe).unwrap();
     run_command(Command::new("mkfifo").arg(&pipe));
     node.get(&other.url(RELEASE_PATH));
     node.wait_for(|| node.status()["repos"].as_array().is_some_and(|known| known.len() == 2));
-    publish(&origin, 2, &[("hello", &second)]);
+    publish_deb_repository(&origin, 2, &[("hello", &second)]);
     for _ in 0..2 {
         let (digest, day) = client.get_release(&origin);
-        assert_eq!(client.get_packages(&origin, &digest), sha256(if day == 1 { &first } else { &second }));
+        assert_eq!(client.get_packages(&origin, &digest), sha256_hex(if day == 1 { &first } else { &second }));
     }
     let mut written = std::fs::File::open(&pipe).unwrap();
     std::fs::remove_file(&pipe).unwrap();
@@ -160,14 +161,14 @@ fn top_level_metadata_is_not_served_before_it_is_parsed() {
 fn new_client_gets_second_generation(node: &Node, origin: &Origin, hello: &[u8]) -> bool {
     let mut client = Client::connect(node);
     let (digest, day) = client.get_release(origin);
-    day == 2 && client.get_packages(origin, &digest) == sha256(hello)
+    day == 2 && client.get_packages(origin, &digest) == sha256_hex(hello)
 }
 
 #[test]
 fn client_is_tracked_on_the_generation_that_it_revalidated() {
     let origin = Origin::start();
-    let (first, second) = (content(1, 50_000), content(2, 50_000));
-    publish(&origin, 1, &[("hello", &first)]);
+    let (first, second) = (pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
+    publish_deb_repository(&origin, 1, &[("hello", &first)]);
     let node = Node::start(&[origin.address()], "");
     let mut slow = Client::connect(&node);
     let (old, _) = slow.get_release(&origin);
@@ -179,20 +180,20 @@ fn client_is_tracked_on_the_generation_that_it_revalidated() {
     };
     // The client revalidates and gets a 304. After the next publication, it sends only a HEAD request.
     assert_eq!(ask("GET", &format!("If-Modified-Since: {} GMT", http_date(1))), 304);
-    publish(&origin, 2, &[("hello", &second)]);
+    publish_deb_repository(&origin, 2, &[("hello", &second)]);
     assert!(new_client_gets_second_generation(&node, &origin, &second));
     assert_eq!(ask("HEAD", "Accept: */*"), 200);
-    assert_eq!(slow.get_packages(&origin, &old), sha256(&first), "the client still has the first generation");
+    assert_eq!(slow.get_packages(&origin, &old), sha256_hex(&first), "the client still has the first generation");
 }
 
 #[test]
 fn metadata_from_a_peer_comes_with_the_files_that_it_lists() {
     let origin = Origin::start();
-    let (first, second) = (content(1, 50_000), content(2, 50_000));
-    publish(&origin, 1, &[("hello", &first)]);
-    let mut site = site_with(2, &origin, "[freshness]\nmetadata = \"2s\"\n");
+    let (first, second) = (pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
+    publish_deb_repository(&origin, 1, &[("hello", &first)]);
+    let mut site = start_site_with_config(2, &origin, "[freshness]\nmetadata = \"2s\"\n");
     site.iter().for_each(|node| fetch_metadata(node, &origin));
-    publish(&origin, 2, &[("hello", &second)]);
+    publish_deb_repository(&origin, 2, &[("hello", &second)]);
     fetch_metadata(&site[0], &origin);
     let [root, list] = [RELEASE_PATH, PACKAGES_PATH].map(|path| site[0].get(&origin.url(path)).body);
     // Upstream replaces the package index at the same path.
@@ -209,9 +210,9 @@ fn metadata_from_a_peer_comes_with_the_files_that_it_lists() {
 #[test]
 fn lagging_mirror_does_not_roll_back_a_repository() {
     let (current, lagging) = (Origin::start(), Origin::start());
-    let (first, second) = (content(1, 50_000), content(2, 50_000));
-    publish(&current, 2, &[("hello", &second)]);
-    publish(&lagging, 1, &[("hello", &first)]);
+    let (first, second) = (pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
+    publish_deb_repository(&current, 2, &[("hello", &second)]);
+    publish_deb_repository(&lagging, 1, &[("hello", &first)]);
     let more = format!("[repos.lab]\nupstreams = [\"{}\", \"{}\"]\n", current.url("/d"), lagging.url("/d"));
     let node = Node::start(&[current.address(), lagging.address()], &more);
     let mut client = Client::connect(&node);
@@ -221,7 +222,7 @@ fn lagging_mirror_does_not_roll_back_a_repository() {
     current.set_down(true);
     for _ in 0..3 {
         assert_eq!(client.get_release(&current), (digest.clone(), 2));
-        assert_eq!(client.get_packages(&current, &digest), sha256(&second));
+        assert_eq!(client.get_packages(&current, &digest), sha256_hex(&second));
     }
 }
 
@@ -231,15 +232,16 @@ fn lagging_mirror_does_not_roll_back_a_repository() {
 fn no_client_ever_sees_two_generations_mixed() {
     const DAYS: u8 = 28;
     let origins = [Origin::start(), Origin::start()];
-    let body = |day: u8| content(u64::from(day), 20_000);
+    let body = |day: u8| pseudo_random_bytes(u64::from(day), 20_000);
     for origin in &origins {
-        publish(origin, 1, &[("hello", &body(1))]);
+        publish_deb_repository(origin, 1, &[("hello", &body(1))]);
     }
     let bases: Vec<_> = origins.iter().map(|origin| format!("\"{}\"", origin.url("/d"))).collect();
     let more = format!("[repos.lab]\nupstreams = [{}]\n", bases.join(", "));
     let allow = [origins[0].address(), origins[1].address()];
     let nodes = [Node::start(&allow, &more), Node::start(&allow, &more)];
-    // Start with consistent mirrors, because the node needs one complete generation to fall back on.
+    // Start with consistent mirrors, because the node needs one complete metadata generation to serve while a mirror is
+    // being updated.
     for node in &nodes {
         let mut client = Client::connect(node);
         let (digest, _) = client.get_release(&origins[0]);
@@ -256,7 +258,7 @@ fn no_client_ever_sees_two_generations_mixed() {
                     let (digest, day) = client.get_release(origin);
                     assert!(day >= latest, "the generation went back from {latest} to {day}");
                     latest = day;
-                    assert_eq!(client.get_packages(origin, &digest), sha256(&body(day)));
+                    assert_eq!(client.get_packages(origin, &digest), sha256_hex(&body(day)));
                     if is_last {
                         assert_eq!(latest, DAYS);
                         return;
@@ -267,7 +269,7 @@ fn no_client_ever_sees_two_generations_mixed() {
         for day in 2..=DAYS {
             for origin in &origins {
                 let list = origin.page(PACKAGES_PATH);
-                publish(origin, day, &[("hello", &body(day))]);
+                publish_deb_repository(origin, day, &[("hello", &body(day))]);
                 let new = origin.page(PACKAGES_PATH);
                 origin.put(PACKAGES_PATH, list);
                 // Wait until a client has requested the new top-level metadata while its index is still missing.
@@ -284,19 +286,19 @@ fn no_client_ever_sees_two_generations_mixed() {
 #[test]
 fn a_mirror_that_lags_hides_no_newer_generation_of_another() {
     let (lagging, current) = (Origin::start(), Origin::start());
-    let body = |day: u8| content(u64::from(day), 50_000);
+    let body = |day: u8| pseudo_random_bytes(u64::from(day), 50_000);
     let more = format!("[repos.lab]\nupstreams = [\"{}\", \"{}\"]\n", lagging.url("/d"), current.url("/d"));
     for origin in [&lagging, &current] {
-        publish(origin, 2, &[("hello", &body(2))]);
+        publish_deb_repository(origin, 2, &[("hello", &body(2))]);
     }
     let node = Node::start(&[lagging.address(), current.address()], &more);
     let mut client = Client::connect(&node);
     let (digest, _) = client.get_release(&lagging);
     client.get_packages(&lagging, &digest);
-    publish(&lagging, 1, &[("hello", &body(1))]);
-    publish(&current, 3, &[("hello", &body(3))]);
+    publish_deb_repository(&lagging, 1, &[("hello", &body(1))]);
+    publish_deb_repository(&current, 3, &[("hello", &body(3))]);
     let (digest, day) = client.get_release(&lagging);
-    assert_eq!((day, client.get_packages(&lagging, &digest)), (3, sha256(&body(3))));
+    assert_eq!((day, client.get_packages(&lagging, &digest)), (3, sha256_hex(&body(3))));
 }
 
 /// Publishes a generation with a package index for each of the given components.
@@ -306,14 +308,14 @@ fn publish_indexes(origin: &Origin, day: u8, lists: &[(&str, Misbehaviour)]) {
     for (component, failure) in lists {
         let list = format!("Package: p{day}\nFilename: pool/{component}\n");
         let path = format!("{component}/binary-amd64/Packages");
-        release += &format!(" {} {} {path}\n", sha256(list.as_bytes()), list.len());
-        let page = Page::new(list.into_bytes()).modified(&modified);
-        origin.put(&index_of(component), page.with_misbehaviour(failure.clone()));
+        release += &format!(" {} {} {path}\n", sha256_hex(list.as_bytes()), list.len());
+        let page = Page::new(list.into_bytes()).with_last_modified(&modified);
+        origin.put(&package_index_path(component), page.with_misbehaviour(failure.clone()));
     }
-    origin.put(RELEASE_PATH, Page::new(release.into_bytes()).modified(&modified));
+    origin.put(RELEASE_PATH, Page::new(release.into_bytes()).with_last_modified(&modified));
 }
 
-fn index_of(component: &str) -> String {
+fn package_index_path(component: &str) -> String {
     format!("/d/dists/stable/{component}/binary-amd64/Packages")
 }
 
@@ -321,7 +323,7 @@ fn index_of(component: &str) -> String {
 fn slow_parts_of_a_generation_are_requested_concurrently() {
     let origin = Origin::start();
     let components = ["main", "contrib", "extra"];
-    let lists = components.map(index_of);
+    let lists = components.map(package_index_path);
     let publish = |day: u8, failure: Misbehaviour| {
         publish_indexes(&origin, day, &components.map(|component| (component, failure.clone())))
     };
@@ -348,21 +350,21 @@ fn index_requested_only_once_is_not_prefetched() {
         publish_indexes(&origin, day, &[("main", Misbehaviour::None)]);
         let index = format!("bin/p{day} admin/p{day}\n").into_bytes();
         let mut release = String::from_utf8(origin.page(RELEASE_PATH).body.to_vec()).unwrap();
-        release += &format!(" {} {} main/Contents-amd64\n", sha256(&index), index.len());
+        release += &format!(" {} {} main/Contents-amd64\n", sha256_hex(&index), index.len());
         let modified = format!("{} GMT", http_date(day));
-        origin.put(contents, Page::new(index).modified(&modified).with_misbehaviour(failure));
-        origin.put(RELEASE_PATH, Page::new(release.into_bytes()).modified(&modified));
+        origin.put(contents, Page::new(index).with_last_modified(&modified).with_misbehaviour(failure));
+        origin.put(RELEASE_PATH, Page::new(release.into_bytes()).with_last_modified(&modified));
     };
     let node = Node::start(&[origin.address()], "");
     let get = |path: &str| node.get_with(&origin.url(path), &["Cache-Control: max-age=0"]).body;
     let update = |paths: &[&str]| paths.iter().for_each(|path| assert_eq!(get(path), *origin.page(path).body));
     publish(1, Misbehaviour::None);
-    update(&[RELEASE_PATH, &index_of("main"), contents]);
+    update(&[RELEASE_PATH, &package_index_path("main"), contents]);
     publish(2, Misbehaviour::None);
-    update(&[RELEASE_PATH, &index_of("main")]);
+    update(&[RELEASE_PATH, &package_index_path("main")]);
     for day in 3..6 {
         publish(day, Misbehaviour::NoResponse);
-        update(&[RELEASE_PATH, &index_of("main")]);
+        update(&[RELEASE_PATH, &package_index_path("main")]);
     }
     assert_eq!(origin.requests(contents).len(), 2, "a recently requested file is prefetched for a limited time");
 }
@@ -376,25 +378,25 @@ fn unused_index_is_no_longer_fetched_and_delays_nothing() {
     let get = |path: &str| node.get_with(&origin.url(path), &["Cache-Control: max-age=0"]).body;
     let update = |components: &[&str]| {
         assert_eq!(get(RELEASE_PATH), *origin.page(RELEASE_PATH).body);
-        components
-            .iter()
-            .for_each(|component| assert_eq!(get(&index_of(component)), *origin.page(&index_of(component)).body));
+        components.iter().for_each(|component| {
+            assert_eq!(get(&package_index_path(component)), *origin.page(&package_index_path(component)).body)
+        });
     };
     publish(1, Misbehaviour::None);
     update(&["main", "extra"]);
     publish(2, Misbehaviour::None);
     update(&["main"]);
-    assert_eq!(origin.requests(&index_of("extra")).len(), 2, "a recently requested index is prefetched");
+    assert_eq!(origin.requests(&package_index_path("extra")).len(), 2, "a recently requested index is prefetched");
     for day in 3..10 {
         publish(day, Misbehaviour::None);
         update(&["main"]);
     }
-    let fetched = origin.requests(&index_of("extra")).len();
+    let fetched = origin.requests(&package_index_path("extra")).len();
     assert!(fetched < 6, "{fetched} times");
     // The client gets the new top-level metadata immediately, as it would from upstream.
     publish(10, Misbehaviour::NoResponse);
     update(&["main"]);
-    assert_eq!(origin.requests(&index_of("extra")).len(), fetched);
+    assert_eq!(origin.requests(&package_index_path("extra")).len(), fetched);
     // A client that requests the unused index again still gets it.
     publish(11, Misbehaviour::None);
     update(&["main", "extra"]);

@@ -14,9 +14,9 @@ use std::sync::{Mutex, RwLock, mpsc};
 
 use imirror_tests::http::{Connection, Response};
 use imirror_tests::namespace::Namespace;
-use imirror_tests::node::{Node, flip_byte, free_port};
+use imirror_tests::node::{Node, flip_byte, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
-use imirror_tests::{content, sha256};
+use imirror_tests::{pseudo_random_bytes, sha256_hex};
 
 use super::site::{configure_member, live_node_count};
 
@@ -28,8 +28,8 @@ const DEFAULT_ROUNDS: usize = 8;
 const SESSIONS_PER_ROUND: usize = 24;
 const PACKAGES_PER_SESSION: usize = 4;
 
-/// The first generation has this many packages. Together they are larger than a node's cache.
-const BASE_PACKAGES: usize = 24;
+/// The number of packages in the first version of the test repository. Together they are larger than a node's cache.
+const BASE_PACKAGE_COUNT: usize = 24;
 const PACKAGES_PER_GENERATION: usize = 2;
 const CACHE_SIZE: &str = "2MiB";
 
@@ -43,22 +43,22 @@ fn overlapping_faults_cause_no_wrong_bytes_and_no_unexcused_failures() {
     let rounds = numbers.next().map_or(DEFAULT_ROUNDS, |rounds| rounds as usize);
 
     let mut random = Random(seed);
-    let internet = Internet::start(&mut random);
+    let internet = MirroredRepository::start(&mut random);
     let mut site = Site::start(&internet);
-    site.update_all(&internet);
+    site.wait_for_newest_metadata(&internet);
     let (mut requests, mut excused) = (0, 0);
     for number in 0..rounds {
         let round = Round::plan(number, &mut random);
         let outcomes = round.play(&mut site, &internet, &mut random);
-        site.settle();
+        site.wait_for_site_and_detach_downloads();
         let (harmless, violations): (Vec<_>, Vec<_>) = (outcomes.iter())
             .filter(|outcome| outcome.verdict != Verdict::Correct)
-            .partition(|outcome| round.faults.iter().any(|fault| fault.excuses(outcome)));
+            .partition(|outcome| round.faults.iter().any(|fault| fault.can_explain(outcome)));
         assert!(violations.is_empty(), "seed {seed}, round {number}, {:?}: {violations:#?}", round.faults);
         requests += outcomes.len();
         excused += harmless.len();
     }
-    site.update_all(&internet);
+    site.wait_for_newest_metadata(&internet);
     for node in &site.nodes {
         assert!(!node.log().contains("panicked"), "seed {seed}: a task panicked");
     }
@@ -84,7 +84,7 @@ enum Fault {
     /// The node is killed, and restarted when the fault ends.
     Kill(usize),
     /// The node is killed, and a bit flips in some of its objects. A running node needs up to a second to notice that
-    /// an open file has changed, so flipping bits under it would make the verdict depend on time.
+    /// an open file has changed, so flipping bits while it runs would make the verdict depend on time.
     FlipBits(usize),
     FullDisk(usize),
     /// Packages are purged from the whole site through this node.
@@ -99,9 +99,9 @@ enum Fault {
 }
 
 impl Fault {
-    /// Returns whether this fault explains an outcome that is not correct. Faults of other nodes, faults of the disk and
-    /// purges explain nothing.
-    fn excuses(self, outcome: &Outcome) -> bool {
+    /// Returns whether this injected fault is an acceptable reason for a request's bad outcome. Faults of other nodes,
+    /// disk faults and purges are never acceptable reasons.
+    fn can_explain(self, outcome: &Outcome) -> bool {
         let has_failed = matches!(outcome.verdict, Verdict::Failed | Verdict::Interrupted);
         match self {
             Self::Kill(node) | Self::FlipBits(node) => node == outcome.node && has_failed,
@@ -118,7 +118,7 @@ impl Fault {
 }
 
 enum Step {
-    Session(Session),
+    Session(ClientSession),
     Publish,
     Begin(Fault),
     End(Fault),
@@ -142,7 +142,8 @@ impl Round {
         if number % 2 == 1 {
             faults.push([Fault::Kill, Fault::FlipBits][number / 2 % 2](victim));
         }
-        let mut steps: Vec<Step> = (0..SESSIONS_PER_ROUND).map(|_| Step::Session(Session::plan(random))).collect();
+        let mut steps: Vec<Step> =
+            (0..SESSIONS_PER_ROUND).map(|_| Step::Session(ClientSession::plan(random))).collect();
         for _ in 0..2 {
             steps.insert(random.below(steps.len()), Step::Publish);
         }
@@ -157,9 +158,9 @@ impl Round {
     }
 
     /// Runs the steps in order. A session starts as soon as a client is idle, and continues during the next steps.
-    fn play(&self, site: &mut Site, internet: &Internet, random: &mut Random) -> Vec<Outcome> {
+    fn play(&self, site: &mut Site, internet: &MirroredRepository, random: &mut Random) -> Vec<Outcome> {
         let addresses = site.addresses.clone();
-        let (sender, receiver) = mpsc::sync_channel::<&Session>(0);
+        let (sender, receiver) = mpsc::sync_channel::<&ClientSession>(0);
         let receiver = Mutex::new(receiver);
         let next_session = || receiver.lock().unwrap().recv().ok();
         let client = || -> Vec<Outcome> {
@@ -200,21 +201,21 @@ struct Site {
 
 impl Site {
     /// Starts the nodes, each with its cache on a small file system of its own.
-    fn start(internet: &Internet) -> Self {
-        let addresses: Vec<_> = (0..NODE_COUNT).map(|_| free_port()).collect();
+    fn start(internet: &MirroredRepository) -> Self {
+        let addresses: Vec<_> = (0..NODE_COUNT).map(|_| reserve_loopback_port()).collect();
         let mirrors: Vec<_> = internet.mirrors.iter().map(Origin::address).collect();
         let start = |index| {
             let node = configure_member(index, &addresses, &mirrors, "")
-                .with_variable("IMIRROR_CACHE_SIZE", CACHE_SIZE)
-                .with_variable("IMIRROR_MEMORY_SIZE", "256KiB");
+                .with_env_var("IMIRROR_CACHE_SIZE", CACHE_SIZE)
+                .with_env_var("IMIRROR_MEMORY_SIZE", "256KiB");
             let namespace = Namespace::new();
-            namespace.mount_memory(&node.dir().join("cache"), "size=32m");
-            let mut node = node.inside(namespace);
+            namespace.mount_tmpfs(&node.dir().join("cache"), "size=32m");
+            let mut node = node.in_mount_namespace(namespace);
             node.run();
             node
         };
         let site = Self { nodes: (0..NODE_COUNT).map(start).collect(), addresses };
-        site.settle();
+        site.wait_for_site_and_detach_downloads();
         site
     }
 
@@ -222,7 +223,7 @@ impl Site {
     ///
     /// A download whose clients have hung up can linger for half a minute, with bytes from a mirror that was faulty. A
     /// purge ensures that no request of the next round joins it.
-    fn settle(&self) {
+    fn wait_for_site_and_detach_downloads(&self) {
         for node in &self.nodes {
             node.wait_for(|| live_node_count(node) == NODE_COUNT);
             for download in node.status()["flights"].as_array().unwrap() {
@@ -232,7 +233,7 @@ impl Site {
     }
 
     /// Waits until every node serves the newest generation of every mirror, and has read its package index.
-    fn update_all(&self, internet: &Internet) {
+    fn wait_for_newest_metadata(&self, internet: &MirroredRepository) {
         let repository = internet.repository.read().unwrap();
         let newest = repository.generations.last().unwrap();
         for node in &self.nodes {
@@ -251,7 +252,7 @@ impl Site {
 
     fn kill_and_flip_bits(&mut self, node: usize) {
         self.nodes[node].kill();
-        for object in self.nodes[node].objects().iter().step_by(2) {
+        for object in self.nodes[node].cached_object_paths().iter().step_by(2) {
             // A kill can leave an empty file behind.
             if let len @ 1.. = object.metadata().unwrap().len() {
                 flip_byte(object, len / 2);
@@ -269,9 +270,9 @@ impl Site {
         assert_eq!(error.kind(), std::io::ErrorKind::StorageFull);
     }
 
-    fn purge(&self, node: usize, internet: &Internet, random: &mut Random) {
+    fn purge(&self, node: usize, internet: &MirroredRepository, random: &mut Random) {
         let repository = internet.repository.read().unwrap();
-        let package = &repository.packages[Session::choose(random.below(1 << 16), repository.packages.len())];
+        let package = &repository.packages[ClientSession::choose(random.below(1 << 16), repository.packages.len())];
         let url = internet.mirrors[random.below(MIRROR_COUNT)].url(&package.path);
         // The exit status is not checked: the package may not be cached, and a peer may be down.
         self.nodes[node].command(&["purge", &url]).output().unwrap();
@@ -279,7 +280,7 @@ impl Site {
 }
 
 #[derive(Clone)]
-struct Published {
+struct PublishedFile {
     path: String,
     page: Page,
     /// The body as it arrives during `Fault::Damage`. Only base packages have one.
@@ -288,8 +289,8 @@ struct Published {
 
 #[derive(Clone)]
 struct Generation {
-    release: Published,
-    index: Published,
+    release: PublishedFile,
+    index: PublishedFile,
     /// The index lists this many packages, counted from the first one that was published.
     packages: usize,
 }
@@ -297,22 +298,22 @@ struct Generation {
 /// A deb repository that only grows. Its indexes are fetched by hash, so every generation stays valid for ever.
 #[derive(Default)]
 struct Repository {
-    packages: Vec<Published>,
+    packages: Vec<PublishedFile>,
     index: String,
     generations: Vec<Generation>,
     mirror_faults: [Option<Fault>; MIRROR_COUNT],
 }
 
 /// The repository and the mirrors that serve it.
-struct Internet {
+struct MirroredRepository {
     repository: RwLock<Repository>,
     mirrors: [Origin; MIRROR_COUNT],
 }
 
-impl Internet {
+impl MirroredRepository {
     fn start(random: &mut Random) -> Self {
         let internet = Self { repository: RwLock::default(), mirrors: std::array::from_fn(|_| Origin::start()) };
-        internet.publish(BASE_PACKAGES, random);
+        internet.publish(BASE_PACKAGE_COUNT, random);
         internet
     }
 
@@ -321,27 +322,30 @@ impl Internet {
         let mut repository = self.repository.write().unwrap();
         let minute = repository.generations.len();
         let date = format!("Sat, 01 Nov 2025 {:02}:{:02}:00", minute / 60, minute % 60);
-        let file =
-            |path, body| Published { path, page: Page::new(body).modified(&format!("{date} GMT")), damaged: None };
+        let file = |path, body| PublishedFile {
+            path,
+            page: Page::new(body).with_last_modified(&format!("{date} GMT")),
+            damaged: None,
+        };
         for _ in 0..count {
             let number = repository.packages.len();
             // Small packages are served from memory, and large ones span several 64 KiB groups.
             let len = 1000 + random.below([10_000, 100_000, 600_000][number % 3]);
-            let body = content(random.below(usize::MAX) as u64, len);
+            let body = pseudo_random_bytes(random.below(usize::MAX) as u64, len);
             let name = format!("pool/p{number}_1_amd64.deb");
             repository.index += &format!(
                 "Package: p{number}\nVersion: 1\nArchitecture: amd64\nFilename: {name}\nSize: {len}\nSHA256: {}\n\n",
-                sha256(&body)
+                sha256_hex(&body)
             );
-            let damaged = (number < BASE_PACKAGES).then(|| {
+            let damaged = (number < BASE_PACKAGE_COUNT).then(|| {
                 let mut damaged = body.clone();
                 damaged[len / 2] ^= 1;
                 damaged.into()
             });
-            repository.packages.push(Published { damaged, ..file(format!("/d/{name}"), body) });
+            repository.packages.push(PublishedFile { damaged, ..file(format!("/d/{name}"), body) });
         }
         let index = repository.index.clone().into_bytes();
-        let (digest, len) = (sha256(&index), index.len());
+        let (digest, len) = (sha256_hex(&index), index.len());
         let release = format!(
             "Suite: stable\nDate: {date} UTC\nAcquire-By-Hash: yes\nSHA256:\n {digest} {len} main/binary-amd64/Packages\n"
         );
@@ -351,17 +355,17 @@ impl Internet {
             packages: repository.packages.len(),
         };
         repository.generations.push(generation);
-        (0..MIRROR_COUNT).for_each(|mirror| self.upload(&repository, mirror));
+        (0..MIRROR_COUNT).for_each(|mirror| self.upload_to_mirror(&repository, mirror));
     }
 
     fn set_fault(&self, mirror: usize, fault: Option<Fault>) {
         let mut repository = self.repository.write().unwrap();
         repository.mirror_faults[mirror] = fault;
-        self.upload(&repository, mirror);
+        self.upload_to_mirror(&repository, mirror);
     }
 
     /// Puts all files on a mirror, with the mirror's current fault. `InRelease` comes last, as on a real mirror.
-    fn upload(&self, repository: &Repository, mirror: usize) {
+    fn upload_to_mirror(&self, repository: &Repository, mirror: usize) {
         let origin = &self.mirrors[mirror];
         let indexes = repository.generations.iter().map(|generation| &generation.index);
         let release = repository.generations.last().map(|generation| &generation.release);
@@ -382,7 +386,7 @@ impl Internet {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Style {
+enum RequestStyle {
     Plain,
     /// Sends `Cache-Control: max-age=0`, as apt does for metadata.
     Revalidate,
@@ -394,16 +398,24 @@ enum Style {
 }
 
 /// One run of a package manager: it requests `InRelease`, the package index and some packages.
-struct Session {
+struct ClientSession {
     node: usize,
     mirror: usize,
-    /// Each number selects a package once the session knows its generation.
-    packages: [(usize, Style); PACKAGES_PER_SESSION],
+    /// The packages to request, each with its request style. A random number is mapped to a package once the session
+    /// knows which metadata generation it has received.
+    packages: [(usize, RequestStyle); PACKAGES_PER_SESSION],
 }
 
-impl Session {
+impl ClientSession {
     fn plan(random: &mut Random) -> Self {
-        let styles = [Style::Plain, Style::Plain, Style::Plain, Style::NoCache, Style::Range, Style::HangUp];
+        let styles = [
+            RequestStyle::Plain,
+            RequestStyle::Plain,
+            RequestStyle::Plain,
+            RequestStyle::NoCache,
+            RequestStyle::Range,
+            RequestStyle::HangUp,
+        ];
         Self {
             node: random.below(NODE_COUNT),
             mirror: random.below(MIRROR_COUNT),
@@ -416,11 +428,11 @@ impl Session {
         if number.is_multiple_of(2) { count - 1 - number / 2 % 3 } else { number / 2 % count }
     }
 
-    fn run(&self, nodes: &[SocketAddr], internet: &Internet) -> Vec<Outcome> {
+    fn run(&self, nodes: &[SocketAddr], internet: &MirroredRepository) -> Vec<Outcome> {
         let mut client = Client { node: nodes[self.node], mirror: &internet.mirrors[self.mirror], connection: None };
-        let response = client.get(RELEASE_PATH, Style::Revalidate, 0..0);
-        // Any generation is acceptable here, because a node serves stale metadata while upstream is slow.
-        // `Site::update_all` checks that the nodes catch up.
+        let response = client.get(RELEASE_PATH, RequestStyle::Revalidate, 0..0);
+        // Any metadata generation is acceptable here, because a node serves stale metadata while upstream is slow. The
+        // test checks separately that the nodes catch up.
         let generation = {
             let repository = internet.repository.read().unwrap();
             let body = response.as_ref().map_or(&[][..], |response| &response.body);
@@ -428,21 +440,21 @@ impl Session {
             let served = newest_first.find(|generation| generation.release.page.body.starts_with(body));
             served.unwrap_or(&repository.generations[0]).clone()
         };
-        let mut outcomes = vec![self.judge(&generation.release, Style::Revalidate, response)];
+        let mut outcomes = vec![self.judge_response(&generation.release, RequestStyle::Revalidate, response)];
         let packages = self.packages.map(|(number, style)| {
             (internet.repository.read().unwrap().packages[Self::choose(number, generation.packages)].clone(), style)
         });
-        for (file, style) in [(generation.index, Style::Plain)].into_iter().chain(packages) {
+        for (file, style) in [(generation.index, RequestStyle::Plain)].into_iter().chain(packages) {
             // A package manager does not request packages without valid metadata.
             if outcomes.iter().take(2).any(|outcome| outcome.verdict != Verdict::Correct) {
                 break;
             }
-            outcomes.push(self.judge(&file, style, client.get(&file.path, style, middle_third(&file))));
+            outcomes.push(self.judge_response(&file, style, client.get(&file.path, style, middle_third(&file))));
         }
         outcomes
     }
 
-    fn judge(&self, file: &Published, style: Style, response: Option<Response>) -> Outcome {
+    fn judge_response(&self, file: &PublishedFile, style: RequestStyle, response: Option<Response>) -> Outcome {
         Outcome {
             verdict: response
                 .as_ref()
@@ -460,7 +472,7 @@ impl Session {
     }
 }
 
-fn middle_third(file: &Published) -> Range<usize> {
+fn middle_third(file: &PublishedFile) -> Range<usize> {
     file.page.body.len() / 3..file.page.body.len() * 2 / 3
 }
 
@@ -472,22 +484,22 @@ struct Client<'a> {
 }
 
 impl Client<'_> {
-    /// Returns `None` if no response headers arrive. `range` is only used with `Style::Range`.
-    fn get(&mut self, path: &str, style: Style, range: Range<usize>) -> Option<Response> {
+    /// Returns `None` if no response headers arrive. `range` is only used with `RequestStyle::Range`.
+    fn get(&mut self, path: &str, style: RequestStyle, range: Range<usize>) -> Option<Response> {
         let (mut writer, mut reader) = self.connection.take().or_else(|| {
             let stream = TcpStream::connect(self.node).ok()?;
-            Some((stream.try_clone().unwrap(), Connection::over(stream)))
+            Some((stream.try_clone().unwrap(), Connection::from_stream(stream)))
         })?;
         let header = match style {
-            Style::Plain | Style::HangUp => String::new(),
-            Style::Revalidate => "Cache-Control: max-age=0\r\n".into(),
-            Style::NoCache => "Cache-Control: no-cache\r\n".into(),
-            Style::Range => format!("Range: bytes={}-{}\r\n", range.start, range.end - 1),
+            RequestStyle::Plain | RequestStyle::HangUp => String::new(),
+            RequestStyle::Revalidate => "Cache-Control: max-age=0\r\n".into(),
+            RequestStyle::NoCache => "Cache-Control: no-cache\r\n".into(),
+            RequestStyle::Range => format!("Range: bytes={}-{}\r\n", range.start, range.end - 1),
         };
         let request =
             format!("GET {} HTTP/1.1\r\nHost: {}\r\n{header}\r\n", self.mirror.url(path), self.mirror.address());
         std::io::Write::write_all(&mut writer, request.as_bytes()).ok()?;
-        if style == Style::HangUp {
+        if style == RequestStyle::HangUp {
             let (status, headers) = reader.read_head()?;
             let body = if status == 200 { reader.read(100) } else { Vec::new() };
             return Some(Response { status, headers, body, complete: false });
@@ -510,15 +522,15 @@ enum Verdict {
     /// The response is complete and is exactly what a mirror sends during `Fault::Damage`.
     DamagedFile,
     DamagedRange,
-    /// The response has bytes that no mirror has ever sent for this URL. Nothing excuses this.
+    /// The response has bytes that no mirror has ever sent for this URL. No injected fault makes this acceptable.
     WrongBytes,
 }
 
 impl Verdict {
-    fn from_response(file: &Published, style: Style, response: &Response) -> Self {
+    fn from_response(file: &PublishedFile, style: RequestStyle, response: &Response) -> Self {
         let (range, damaged) = match response.status {
             200 => (0..file.page.body.len(), Self::DamagedFile),
-            206 if style == Style::Range => (middle_third(file), Self::DamagedRange),
+            206 if style == RequestStyle::Range => (middle_third(file), Self::DamagedRange),
             _ => return Self::Failed,
         };
         let matches = |content: &[u8]| match response.complete {
@@ -528,7 +540,7 @@ impl Verdict {
         let is_intact = matches(&file.page.body);
         if !is_intact && !file.damaged.as_ref().is_some_and(|damaged| matches(damaged)) {
             Self::WrongBytes
-        } else if !response.complete && style != Style::HangUp {
+        } else if !response.complete && style != RequestStyle::HangUp {
             Self::Interrupted
         } else if is_intact {
             Self::Correct

@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use imirror::server::setup;
-use imirror_tests::node::program;
+use imirror_tests::node::imirror_binary;
 
 /// The problems found, one per line.
 #[derive(Default)]
 struct Findings(Vec<String>);
 
 impl Findings {
-    fn add(&mut self, right: bool, wrong: impl FnOnce() -> String) {
+    fn add_unless(&mut self, right: bool, wrong: impl FnOnce() -> String) {
         if !right {
             self.0.push(wrong());
         }
@@ -78,7 +78,7 @@ pub(crate) fn backticked_words(text: &str) -> impl Iterator<Item = &str> {
     text.split('`').skip(1).step_by(2)
 }
 
-fn is_name(word: &str) -> bool {
+fn is_snake_case_name(word: &str) -> bool {
     !word.is_empty() && word.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_')
 }
 
@@ -108,7 +108,7 @@ fn a_module_imports_only_modules_to_its_left() {
             for rest in line.split("crate::").skip(1) {
                 let imported = rest.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap();
                 let right = place(imported).is_some_and(|imported| imported <= own);
-                findings.add(right, || format!("{}:{}: {layer} imports `{imported}`", path.display(), i + 1));
+                findings.add_unless(right, || format!("{}:{}: {layer} imports `{imported}`", path.display(), i + 1));
             }
         }
     }
@@ -144,7 +144,7 @@ fn every_file_is_part_of_the_program() {
             };
             let declares = |text: &String| text.lines().any(|line| line.trim().ends_with(&format!("mod {name};")));
             let declared = declared_by.iter().filter_map(|path| files.get(path)).any(declares);
-            findings.add(declared, || format!("{}: no module declares it", path.display()));
+            findings.add_unless(declared, || format!("{}: no module declares it", path.display()));
         }
     }
     findings.assert_empty();
@@ -162,27 +162,27 @@ fn items_named_in_the_architecture_document_exist() {
         if name.ends_with(".rs") {
             // A file can be named with or without its directory.
             let there = files.keys().any(|path| path.ends_with(name));
-            findings.add(there, || format!("there is no file `{name}`"));
-        } else if name.ends_with('/') && is_name(name.trim_end_matches('/')) {
+            findings.add_unless(there, || format!("there is no file `{name}`"));
+        } else if name.ends_with('/') && is_snake_case_name(name.trim_end_matches('/')) {
             let there = workspace_root().join(source).join(name).is_dir() || workspace_root().join(name).is_dir();
-            findings.add(there, || format!("there is no folder `{name}`"));
+            findings.add_unless(there, || format!("there is no folder `{name}`"));
         } else if name.contains("::") {
             // The path consists of modules, optionally followed by an item in the last module.
             let segments: Vec<&str> = name.split("::").collect();
             let modules: PathBuf =
-                segments.iter().take_while(|segment| is_name(segment)).take(segments.len() - 1).collect();
+                segments.iter().take_while(|segment| is_snake_case_name(segment)).take(segments.len() - 1).collect();
             let candidates = [modules.with_extension("rs"), modules.join("mod.rs")].map(|path| source.join(path));
             let module = candidates.iter().find_map(|path| files.get(path));
             let item = segments.get(modules.iter().count()).copied().unwrap_or_default();
             // A re-exported item counts too, so it is enough that the module mentions the name.
             let there = module.is_some_and(|text| item.is_empty() || has_word(text, item));
-            findings.add(there, || format!("there is no `{name}`"));
+            findings.add_unless(there, || format!("there is no `{name}`"));
         }
     }
     let tests = text.split("## Tests").nth(1).expect("a section on tests");
     let main = read_source("tests/end_to_end/main.rs");
-    for name in backticked_words(tests).filter(|name| is_name(name)) {
-        findings.add(has_word(&main, name), || format!("tests/end_to_end has no module `{name}`"));
+    for name in backticked_words(tests).filter(|name| is_snake_case_name(name)) {
+        findings.add_unless(has_word(&main, name), || format!("tests/end_to_end has no module `{name}`"));
     }
     findings.assert_empty();
 }
@@ -212,7 +212,7 @@ fn sources_name_no_package_registry_or_local_path() {
     for (path, text) in files_under(".", |path| path.file_name().unwrap() != "Cargo.lock") {
         for (i, line) in text.lines().enumerate() {
             for word in words.iter().filter(|word| is_named(line, word)) {
-                findings.add(false, || format!("{}:{}: {word}", path.display(), i + 1));
+                findings.add_unless(false, || format!("{}:{}: {word}", path.display(), i + 1));
             }
         }
     }
@@ -231,7 +231,8 @@ fn comments_contain_no_rule_numbers() {
         for (i, line) in text.lines().enumerate() {
             let Some((_, comment)) = line.split_once("//") else { continue };
             let found = comment.split(|c: char| !c.is_alphanumeric()).find(|word| is_number(word) || *word == "FAULTS");
-            findings.add(found.is_none(), || format!("{}:{}: {}", path.display(), i + 1, found.unwrap_or_default()));
+            findings
+                .add_unless(found.is_none(), || format!("{}:{}: {}", path.display(), i + 1, found.unwrap_or_default()));
         }
     }
     findings.assert_empty();
@@ -251,7 +252,7 @@ fn production_code_has_no_explicit_panics() {
                 "unimplemented!(",
                 "clippy::unwrap_used",
             ] {
-                findings.add(!line.contains(word), || format!("{}:{i}: {word}", path.display()));
+                findings.add_unless(!line.contains(word), || format!("{}:{i}: {word}", path.display()));
             }
         }
     }
@@ -259,7 +260,7 @@ fn production_code_has_no_explicit_panics() {
 }
 
 /// Returns all documents, keyed by path from the repository root.
-fn documents() -> BTreeMap<PathBuf, String> {
+fn read_all_documents() -> BTreeMap<PathBuf, String> {
     let mut documents = files_under("docs", |path| path.extension().is_some_and(|extension| extension == "md"));
     // This page is generated from the help texts.
     documents.remove(Path::new("docs/reference/commands.md"));
@@ -280,39 +281,42 @@ fn documented_commands_and_examples_are_valid() {
     let mut findings = Findings::default();
     let (mut commands, mut examples) = (0, 0);
     let dir = tempfile::tempdir().unwrap();
-    for (path, text) in documents() {
+    for (path, text) in read_all_documents() {
         let path = path.display();
         let lines = text.lines().filter_map(|line| line.strip_prefix("    "));
         let lines = lines.chain(fenced_blocks(&text, "sh").into_iter().flat_map(str::lines));
         for command in lines.chain(backticked_words(&text)).filter_map(|text| text.trim().strip_prefix("imirror ")) {
             commands += 1;
             let subcommand = command.split_whitespace().next().unwrap();
-            let help = Command::new(program()).args([subcommand, "--help"]).output().unwrap();
-            findings.add(help.status.success(), || format!("{path}: there is no `imirror {subcommand}`"));
+            let help = Command::new(imirror_binary()).args([subcommand, "--help"]).output().unwrap();
+            findings.add_unless(help.status.success(), || format!("{path}: there is no `imirror {subcommand}`"));
             let mut help = String::from_utf8(help.stdout).unwrap();
             // The flags can belong to a nested subcommand.
-            if let Some(below) = command.split_whitespace().nth(1).filter(|word| is_name(word)) {
-                let more = Command::new(program()).args([subcommand, below, "--help"]).output().unwrap();
+            if let Some(below) = command.split_whitespace().nth(1).filter(|word| is_snake_case_name(word)) {
+                let more = Command::new(imirror_binary()).args([subcommand, below, "--help"]).output().unwrap();
                 help.push_str(&String::from_utf8(more.stdout).unwrap());
             }
             let words = command.split(|c: char| c.is_whitespace() || "():|".contains(c));
             for flag in words.filter(|word| word.starts_with("--")) {
-                findings.add(has_word(&help, flag), || format!("{path}: `imirror {subcommand}` has no {flag}"));
+                findings.add_unless(has_word(&help, flag), || format!("{path}: `imirror {subcommand}` has no {flag}"));
             }
         }
         for example in fenced_blocks(&text, "toml") {
             examples += 1;
             let file = dir.path().join("imirror.toml");
             std::fs::write(&file, example).unwrap();
-            let check = Command::new(program()).args(["config", "check", "--config"]).arg(&file).output().unwrap();
-            findings.add(check.status.success(), || {
+            let check =
+                Command::new(imirror_binary()).args(["config", "check", "--config"]).arg(&file).output().unwrap();
+            findings.add_unless(check.status.success(), || {
                 format!("{path}: its configuration is wrong: {}", String::from_utf8_lossy(&check.stderr))
             });
         }
         let beside = workspace_root().join(path.to_string()).parent().unwrap().to_owned();
         for link in text.split("](").skip(1).map(|rest| rest.split(')').next().unwrap()) {
             let (file, section) = link.split_once('#').unwrap_or((link, ""));
-            findings.add(link.contains("://") || beside.join(file).exists(), || format!("{path}: it links to {link}"));
+            findings.add_unless(link.contains("://") || beside.join(file).exists(), || {
+                format!("{path}: it links to {link}")
+            });
             if !section.is_empty() {
                 let target =
                     if file.is_empty() { text.clone() } else { std::fs::read_to_string(beside.join(file)).unwrap() };
@@ -322,7 +326,7 @@ fn documented_commands_and_examples_are_valid() {
                     heading.to_lowercase().replace(' ', "-")
                 };
                 let there = target.lines().any(|line| line.starts_with('#') && anchor(line) == section);
-                findings.add(there, || format!("{path}: no section for {link}"));
+                findings.add_unless(there, || format!("{path}: no section for {link}"));
             }
         }
     }
@@ -332,20 +336,21 @@ fn documented_commands_and_examples_are_valid() {
     let rows: Vec<&str> = rows.take_while(|line| line.starts_with('|')).collect();
     for row in &rows {
         let family = row.split('|').nth(1).unwrap().trim();
-        let output = Command::new(program()).args(["client-config", family, "--node", "NODE:3142"]).output().unwrap();
+        let output =
+            Command::new(imirror_binary()).args(["client-config", family, "--node", "NODE:3142"]).output().unwrap();
         let output = String::from_utf8(output.stdout).unwrap();
         for line in backticked_words(row) {
-            findings.add(output.contains(line), || {
+            findings.add_unless(output.contains(line), || {
                 format!("docs/clients.md: `client-config {family}` does not say {line}")
             });
         }
     }
     assert_eq!(rows.len(), 5, "one row for each family");
     // The checksum differs between builds, so the document shows the command with a placeholder.
-    let checked = setup::checked_command("NODE:3142", None, "KEY");
+    let checked = setup::command_with_checksum_check("NODE:3142", None, "KEY");
     let sha256 = checked.split(['\'', ' ']).find(|word| word.len() == 64).unwrap();
     let checked = checked.replace(sha256, "SHA256");
-    findings.add(read_source("docs/security.md").contains(&checked), || {
+    findings.add_unless(read_source("docs/security.md").contains(&checked), || {
         format!("docs/security.md does not have the line {checked}")
     });
     assert!(commands >= 20 && examples >= 2, "{commands} commands and {examples} examples");

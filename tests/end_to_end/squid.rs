@@ -11,17 +11,17 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use imirror_tests::content;
 use imirror_tests::http::{Connection, Response, request};
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::pseudo_random_bytes;
 use imirror_tests::squid::Squid;
 
-use crate::repositories::{fetch_metadata, pool_path, publish};
-use crate::site::site_on;
+use crate::repositories::{fetch_metadata, pool_path, publish_deb_repository};
+use crate::site::start_site_at_addresses;
 
 /// Squid settings that cache packages in memory.
-const CACHING_CONFIG: &str = "cache_mem 64 MB\nmaximum_object_size_in_memory 8 MB\n";
+const SQUID_MEMORY_CACHE_CONFIG: &str = "cache_mem 64 MB\nmaximum_object_size_in_memory 8 MB\n";
 
 /// Reads a file from `deploy/squid/` and applies the replacements in `instead`.
 pub(crate) fn deploy_file(name: &str, instead: &[(&str, &str)]) -> String {
@@ -34,29 +34,29 @@ pub(crate) fn deploy_file(name: &str, instead: &[(&str, &str)]) -> String {
 }
 
 /// Returns loopback addresses from 127.0.0.2 upwards, which clients do not use, each with a free port.
-pub(crate) fn addresses(count: u8) -> Vec<SocketAddr> {
+pub(crate) fn free_loopback_addresses(count: u8) -> Vec<SocketAddr> {
     let free = |last: u8| TcpListener::bind(SocketAddr::from(([127, 0, 0, last], 0))).unwrap().local_addr().unwrap();
     (2..2 + count).map(free).collect()
 }
 
 fn start_site(count: u8, origin: &Origin) -> Vec<Node> {
-    site_on(&addresses(count), &[origin.address()], |_| String::new())
+    start_site_at_addresses(&free_loopback_addresses(count), &[origin.address()], |_| String::new())
 }
 
 /// Returns the output of `imirror squid-config`.
-pub(crate) fn snippet(node: &Node, arguments: &[&str]) -> String {
+pub(crate) fn generated_squid_config(node: &Node, arguments: &[&str]) -> String {
     let printed = node.command(&[&["squid-config"], arguments].concat()).output().unwrap();
     assert!(printed.status.success(), "{printed:?}");
     String::from_utf8(printed.stdout).unwrap()
 }
 
-pub(crate) fn package(number: u32) -> String {
+pub(crate) fn numbered_package_path(number: u32) -> String {
     format!("/pool/p{number}_1_amd64.deb")
 }
 
-pub(crate) fn put(origin: &Origin, number: u32) -> Vec<u8> {
-    let body = content(number.into(), 50_000);
-    origin.put(&package(number), Page::new(body.clone()));
+pub(crate) fn publish_numbered_package(origin: &Origin, number: u32) -> Vec<u8> {
+    let body = pseudo_random_bytes(number.into(), 50_000);
+    origin.put(&numbered_package_path(number), Page::new(body.clone()));
     body
 }
 
@@ -67,10 +67,10 @@ pub(crate) fn assert_body(response: &Response, body: &[u8]) {
 
 /// Fetches a package and returns the route that Squid logged, such as `CARP/127.0.0.2`.
 pub(crate) fn fetch_through_squid(squid: &Squid, origin: &Origin, number: u32) -> String {
-    let body = put(origin, number);
-    let url = origin.url(&package(number));
+    let body = publish_numbered_package(origin, number);
+    let url = origin.url(&numbered_package_path(number));
     assert_body(&squid.get(&url), &body);
-    squid.logged(&url, 1)[8].clone()
+    squid.wait_for_log_entry(&url, 1)[8].clone()
 }
 
 /// Fetches new packages until Squid uses a route that matches `wanted`.
@@ -86,7 +86,7 @@ fn fetch_until_route_matches(squid: &Squid, origin: &Origin, from: u32, wanted: 
 fn packages_go_through_the_nodes_and_direct_when_all_are_gone() {
     let origin = Origin::start();
     let mut site = start_site(2, &origin);
-    let squid = Squid::with(&snippet(&site[0], &[]));
+    let squid = Squid::start_with_config(&generated_squid_config(&site[0], &[]));
     let asked: BTreeSet<String> = (0..16).map(|i| fetch_through_squid(&squid, &origin, i)).collect();
     assert_eq!(
         asked,
@@ -94,27 +94,30 @@ fn packages_go_through_the_nodes_and_direct_when_all_are_gone() {
         "both nodes get requests"
     );
     for i in 0..16 {
-        let url = origin.url(&package(i));
-        assert_body(&squid.get(&url), &content(i.into(), 50_000));
-        assert!(squid.logged(&url, 2)[3].starts_with("TCP_MISS/"), "Squid does not cache the nodes' responses");
+        let url = origin.url(&numbered_package_path(i));
+        assert_body(&squid.get(&url), &pseudo_random_bytes(i.into(), 50_000));
+        assert!(
+            squid.wait_for_log_entry(&url, 2)[3].starts_with("TCP_MISS/"),
+            "Squid does not cache the nodes' responses"
+        );
     }
-    assert_eq!(origin.sent(".deb"), 16 * 50_000, "each package is downloaded once");
+    assert_eq!(origin.body_bytes_sent(".deb"), 16 * 50_000, "each package is downloaded once");
     // Content that is not part of a repository bypasses the nodes.
     origin.put("/index.html", Page::new(b"hello".to_vec()));
     assert_body(&squid.get(&origin.url("/index.html")), b"hello");
-    assert_eq!(squid.logged(&origin.url("/index.html"), 1)[8], "HIER_DIRECT/127.0.0.1");
+    assert_eq!(squid.wait_for_log_entry(&origin.url("/index.html"), 1)[8], "HIER_DIRECT/127.0.0.1");
     assert!(!origin.requests("/index.html")[0].headers["via"].contains("imirror"));
 
     site[1].stop();
     for i in 0..32 {
-        let body = put(&origin, i);
-        assert_body(&squid.get(&origin.url(&package(i))), &body);
+        let body = publish_numbered_package(&origin, i);
+        assert_body(&squid.get(&origin.url(&numbered_package_path(i))), &body);
     }
     assert!(fetch_through_squid(&squid, &origin, 40).starts_with("CARP/127.0.0.2"));
     site[0].kill();
     for i in 0..64 {
-        let body = put(&origin, i);
-        assert_body(&squid.get(&origin.url(&package(i))), &body);
+        let body = publish_numbered_package(&origin, i);
+        assert_body(&squid.get(&origin.url(&numbered_package_path(i))), &body);
     }
     assert_eq!(fetch_through_squid(&squid, &origin, 80), "HIER_DIRECT/127.0.0.1");
     site[0].run();
@@ -124,32 +127,33 @@ fn packages_go_through_the_nodes_and_direct_when_all_are_gone() {
 #[test]
 fn packages_can_be_selected_by_host() {
     let (one, two) = (Origin::start(), Origin::start());
-    let nodes = site_on(&addresses(1), &[one.address(), two.address()], |_| String::new());
+    let nodes =
+        start_site_at_addresses(&free_loopback_addresses(1), &[one.address(), two.address()], |_| String::new());
     let refused = nodes[0].command(&["squid-config", "--match", "hosts"]).output().unwrap();
     assert!(
         !refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains("--match forms"),
         "{refused:?}"
     );
-    publish(&one, 1, &[("hello", b"hello")]);
+    publish_deb_repository(&one, 1, &[("hello", b"hello")]);
     fetch_metadata(&nodes[0], &one);
     nodes[0].wait_for(|| nodes[0].status()["repos"].as_array().is_some_and(|repos| !repos.is_empty()));
     let told = nodes[0].command(&["squid-config", "--match", "both", "--json"]).output().unwrap();
     let told: serde_json::Value = serde_json::from_slice(&told.stdout).unwrap();
     assert_eq!(told["hosts"], serde_json::json!(["127.0.0.1"]));
     assert_eq!(told["nodes"][0]["address"], nodes[0].address());
-    let squid = Squid::with(told["text"].as_str().unwrap());
+    let squid = Squid::start_with_config(told["text"].as_str().unwrap());
     assert_eq!(fetch_through_squid(&squid, &one, 1), "CARP/127.0.0.2");
     one.put("/index.html", Page::new(b"hello".to_vec()));
     assert_body(&squid.get(&one.url("/index.html")), b"hello");
-    assert_eq!(squid.logged(&one.url("/index.html"), 1)[8], "HIER_DIRECT/127.0.0.1");
+    assert_eq!(squid.wait_for_log_entry(&one.url("/index.html"), 1)[8], "HIER_DIRECT/127.0.0.1");
 }
 
 /// A Squid helper process with piped input and output.
-struct HelperProcess(Child);
+struct SquidHelperProcess(Child);
 
-impl HelperProcess {
+impl SquidHelperProcess {
     fn start(node: &Node, arguments: &[&str]) -> Self {
-        let mut command = Command::new(imirror_tests::node::program());
+        let mut command = Command::new(imirror_tests::node::imirror_binary());
         command.args(arguments).args(["--node", &node.address()]);
         Self(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap())
     }
@@ -181,7 +185,7 @@ impl HelperProcess {
     }
 }
 
-impl Drop for HelperProcess {
+impl Drop for SquidHelperProcess {
     fn drop(&mut self) {
         drop(self.0.stdin.take());
         if self.0.wait().is_ok_and(|status| !status.success()) && !std::thread::panicking() {
@@ -194,13 +198,13 @@ impl Drop for HelperProcess {
 fn helpers_respond_at_once_and_change_nothing_without_a_node() {
     let origin = Origin::start();
     let mut node = start_site(1, &origin).pop().unwrap();
-    publish(&origin, 1, &[("hello", b"hello")]);
+    publish_deb_repository(&origin, 1, &[("hello", b"hello")]);
     fetch_metadata(&node, &origin);
     let url = origin.url(&pool_path("hello"));
     let (mut rewrite, mut store_id) =
-        (HelperProcess::start(&node, &["squid-rewrite"]), HelperProcess::start(&node, &["squid-store-id"]));
+        (SquidHelperProcess::start(&node, &["squid-rewrite"]), SquidHelperProcess::start(&node, &["squid-store-id"]));
     let id = "OK store-id=\"http://store-id.imirror.invalid/sha256/";
-    node.wait_for(|| HelperProcess::start(&node, &["squid-store-id"]).respond_to(&url).starts_with(id));
+    node.wait_for(|| SquidHelperProcess::start(&node, &["squid-store-id"]).respond_to(&url).starts_with(id));
     let extras = "192.0.2.7/- - GET myip=192.0.2.1 myport=3128";
     let rewritten =
         format!("OK rewrite-url=\"http://{}/{}{}\"\n", node.address(), origin.address(), pool_path("hello"));
@@ -217,7 +221,10 @@ fn helpers_respond_at_once_and_change_nothing_without_a_node() {
     }
     let many = |count: u32| -> Vec<u8> {
         let line = |i: u32| {
-            format!("{i} {} {extras}\n", if i.is_multiple_of(2) { url.clone() } else { origin.url(&package(i)) })
+            format!(
+                "{i} {} {extras}\n",
+                if i.is_multiple_of(2) { url.clone() } else { origin.url(&numbered_package_path(i)) }
+            )
         };
         (0..count).map(line).collect::<String>().into_bytes()
     };
@@ -245,7 +252,7 @@ fn helpers_respond_at_once_and_change_nothing_without_a_node() {
 }
 
 /// Waits until the Squid helper notices that its node has stopped. The first request can arrive before it does.
-fn wait_until_helper_notices_stopped_node(helper: &mut HelperProcess, url: &str) {
+fn wait_until_helper_notices_stopped_node(helper: &mut SquidHelperProcess, url: &str) {
     while helper.respond_to(url) != "ERR\n" {}
 }
 
@@ -256,26 +263,26 @@ fn packages_are_rewritten_to_the_node_while_it_is_up() {
     let mut squid = Squid::new();
     let port = node.address().rsplit_once(':').unwrap().1.to_owned();
     let configured = |squid: &Squid, more: &str| {
-        let program = format!("{} squid-rewrite --node {}{more}", squid.imirror(), node.address());
+        let program = format!("{} squid-rewrite --node {}{more}", squid.imirror_binary_for_squid(), node.address());
         let instead = [("/usr/bin/imirror squid-rewrite", &*program), ("port 3142", &format!("port {port}"))];
         format!("{}http_access allow localhost\n", deploy_file("rewrite.conf", &instead))
     };
     let (rewriting, redirecting) = (configured(&squid, ""), configured(&squid, " --redirect"));
     squid.configure(&rewriting);
     squid.run();
-    let body = content(1, 100_000);
+    let body = pseudo_random_bytes(1, 100_000);
     // Squid would decode the escapes in an unquoted helper response.
     let escaped = "/pool/libstdc%2b%2b_1_amd64.deb";
     origin.put(escaped, Page::new(body.clone()));
     for times in 1..3 {
         assert_body(&squid.get(&origin.url(escaped)), &body);
-        assert_eq!(squid.logged(&origin.url(escaped), times)[8], "HIER_DIRECT/127.0.0.2");
+        assert_eq!(squid.wait_for_log_entry(&origin.url(escaped), times)[8], "HIER_DIRECT/127.0.0.2");
     }
-    assert_eq!(origin.sent("_1_amd64.deb"), body.len());
+    assert_eq!(origin.body_bytes_sent("_1_amd64.deb"), body.len());
     assert!(origin.requests(escaped)[0].headers["via"].contains("lab1 (imirror)"));
     origin.put("/index.html", Page::new(b"hello".to_vec()));
     assert_body(&squid.get(&origin.url("/index.html")), b"hello");
-    assert_eq!(squid.logged(&origin.url("/index.html"), 1)[8], "HIER_DIRECT/127.0.0.1");
+    assert_eq!(squid.wait_for_log_entry(&origin.url("/index.html"), 1)[8], "HIER_DIRECT/127.0.0.1");
 
     node.stop();
     assert_eq!(fetch_through_squid(&squid, &origin, 2), "HIER_DIRECT/127.0.0.1");
@@ -303,7 +310,7 @@ fn packages_are_rewritten_to_the_node_while_it_is_up() {
 #[test]
 fn squid_that_blocks_packages_is_reported_with_a_remedy() {
     let (origin, mut squid) = (Origin::start(), Squid::new());
-    let body = put(&origin, 1);
+    let body = publish_numbered_package(&origin, 1);
     let html = b"<!DOCTYPE html><html><body>No packages in working hours</body></html>";
     origin.put("/blocked", Page::new(html.to_vec()).with_header("Content-Type: text/html"));
     let node = Node::start(&[origin.address()], &format!("proxy = \"http://{}\"\n", squid.address()));
@@ -318,7 +325,7 @@ fn squid_that_blocks_packages_is_reported_with_a_remedy() {
     ] {
         squid.configure(&format!("{lines}http_access allow localhost\n"));
         squid.run();
-        let response = node.get(&origin.url(&package(1)));
+        let response = node.get(&origin.url(&numbered_package_path(1)));
         assert_eq!((response.status, response.body == body), (status, why.is_empty()));
         let (status, log) = (said(&["status"]), said(&["why", "p1_1_amd64.deb"]));
         assert_eq!(status.contains(remedy), !why.is_empty(), "{status}");
@@ -328,11 +335,11 @@ fn squid_that_blocks_packages_is_reported_with_a_remedy() {
 }
 
 /// Squid settings that limit each client machine to two connections.
-const TWO_CONNECTIONS: &str = "acl many maxconn 2\nhttp_access deny many\n";
+const TWO_CONNECTION_LIMIT_CONFIG: &str = "acl many maxconn 2\nhttp_access deny many\n";
 
 #[test]
 fn tunnel_waits_when_squid_limits_connections() {
-    let (origin, squid) = (Origin::start(), Squid::with(TWO_CONNECTIONS));
+    let (origin, squid) = (Origin::start(), Squid::start_with_config(TWO_CONNECTION_LIMIT_CONFIG));
     let port = origin.address().rsplit_once(':').unwrap().1;
     let more = format!("proxy = \"http://{}\"\n[clients]\nconnect_ports = [{port}]\n", squid.address());
     let node = Node::start(&[origin.address()], &more);
@@ -352,19 +359,22 @@ fn tunnel_waits_when_squid_limits_connections() {
 #[test]
 fn three_clients_are_served_through_a_squid_limited_to_two_connections() {
     for (lines, file, refusal) in [
-        (TWO_CONNECTIONS, "access.log", "TCP_DENIED/403"),
+        (TWO_CONNECTION_LIMIT_CONFIG, "access.log", "TCP_DENIED/403"),
         ("client_ip_max_connections 2\n", "cache.log", "attempting more than"),
     ] {
-        let (origin, squid) = (Origin::start(), Squid::with(lines));
+        let (origin, squid) = (Origin::start(), Squid::start_with_config(lines));
         let node = Node::start(&[origin.address()], &format!("proxy = \"http://{}\"\n", squid.address()));
-        let bodies: Vec<Vec<u8>> = (1..=3).map(|number| content(number, 3_000_000)).collect();
+        let bodies: Vec<Vec<u8>> = (1..=3).map(|number| pseudo_random_bytes(number, 3_000_000)).collect();
         for (number, body) in (1..).zip(&bodies) {
-            origin.put(&package(number), Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
+            origin.put(
+                &numbered_package_path(number),
+                Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)),
+            );
         }
         std::thread::scope(|scope| {
-            let ask = |number| node.get(&origin.url(&package(number)));
+            let ask = |number| node.get(&origin.url(&numbered_package_path(number)));
             let asked: Vec<_> = (1..=3).map(|number| scope.spawn(move || ask(number))).collect();
-            squid.wait_for(refusal, || squid.file(file).contains(refusal));
+            squid.wait_for(refusal, || squid.read_file(file).contains(refusal));
             origin.release();
             for (asked, body) in asked.into_iter().zip(&bodies) {
                 assert_body(&asked.join().unwrap(), body);
@@ -376,38 +386,42 @@ fn three_clients_are_served_through_a_squid_limited_to_two_connections() {
 #[test]
 fn squid_stores_a_package_once_for_all_mirrors() {
     let (one, two, three) = (Origin::start(), Origin::start(), Origin::start());
-    let (hello, other) = (content(1, 300_000), content(2, 1000));
+    let (hello, other) = (pseudo_random_bytes(1, 300_000), pseudo_random_bytes(2, 1000));
     for origin in [&one, &two] {
-        publish(origin, 1, &[("hello", &hello), ("other", &other)]);
+        publish_deb_repository(origin, 1, &[("hello", &hello), ("other", &other)]);
     }
     // A different repository has different content under the same name.
-    let foreign = content(3, 300_000);
-    publish(&three, 1, &[("hello", &foreign)]);
+    let foreign = pseudo_random_bytes(3, 300_000);
+    publish_deb_repository(&three, 1, &[("hello", &foreign)]);
     let origins = [&one, &two, &three];
     let allow = origins.map(Origin::address);
-    let mut node = site_on(&addresses(1), &allow, |_| String::new()).pop().unwrap();
+    let mut node = start_site_at_addresses(&free_loopback_addresses(1), &allow, |_| String::new()).pop().unwrap();
     origins.iter().for_each(|origin| fetch_metadata(&node, origin));
-    let mut asking = HelperProcess::start(&node, &["squid-store-id"]);
+    let mut asking = SquidHelperProcess::start(&node, &["squid-store-id"]);
     for origin in origins {
         node.wait_for(|| node.status()["repos"].as_array().is_some_and(|repos| repos.len() == 3));
         while asking.respond_to(&origin.url(&pool_path("hello"))) == "ERR\n" {}
     }
     let mut squid = Squid::new();
-    let program = format!("{} squid-store-id --node {}", squid.imirror(), node.address());
+    let program = format!("{} squid-store-id --node {}", squid.imirror_binary_for_squid(), node.address());
     let lines = deploy_file("store-id.conf", &[("/usr/bin/imirror squid-store-id", &program)]);
-    squid.configure(&format!("{CACHING_CONFIG}{lines}http_access allow localhost\n"));
+    squid.configure(&format!("{SQUID_MEMORY_CACHE_CONFIG}{lines}http_access allow localhost\n"));
     squid.run();
     assert_body(&squid.get(&one.url(&pool_path("hello"))), &hello);
     assert_body(&squid.get(&two.url(&pool_path("hello"))), &hello);
-    assert_eq!((one.sent(".deb"), two.sent(".deb")), (hello.len(), 0), "both mirrors share one copy");
-    assert!(squid.logged(&two.url(&pool_path("hello")), 1)[3].contains("HIT"));
+    assert_eq!(
+        (one.body_bytes_sent(".deb"), two.body_bytes_sent(".deb")),
+        (hello.len(), 0),
+        "both mirrors share one copy"
+    );
+    assert!(squid.wait_for_log_entry(&two.url(&pool_path("hello")), 1)[3].contains("HIT"));
     assert_body(&squid.get(&three.url(&pool_path("hello"))), &foreign);
 
     node.kill();
     assert_body(&squid.get(&one.url(&pool_path("other"))), &other);
     assert_body(&squid.get(&two.url(&pool_path("other"))), &other);
     assert_body(&squid.get(&three.url(&pool_path("hello"))), &foreign);
-    assert_eq!(two.sent("other_1_amd64.deb"), other.len(), "the package is cached under its own URL");
+    assert_eq!(two.body_bytes_sent("other_1_amd64.deb"), other.len(), "the package is cached under its own URL");
 }
 
 /// A child process that is stopped when the test ends.
@@ -439,7 +453,7 @@ fn generated_file_is_kept_up_to_date_and_squid_reloads_it() {
     squid.wait_for("two nodes", || peers() == 2);
     assert_eq!(
         std::fs::read_to_string(&file).unwrap(),
-        snippet(&site[0], &[]),
+        generated_squid_config(&site[0], &[]),
         "the file matches the output of squid-config"
     );
     // The first reload fails, because Squid is not running yet.
@@ -447,15 +461,18 @@ fn generated_file_is_kept_up_to_date_and_squid_reloads_it() {
     squid.run();
     let asked: BTreeSet<String> = (0..16).map(|i| fetch_through_squid(&squid, &origin, i)).collect();
     assert_eq!(asked.len(), 2);
-    squid.wait_for("Squid is told again", || squid.file("cache.log").contains("Reconfiguring Squid Cache"));
+    squid.wait_for("Squid is told again", || squid.read_file("cache.log").contains("Reconfiguring Squid Cache"));
 
     site[1].stop();
     squid.wait_for("one node", || peers() == 1);
-    squid.wait_for("Squid has read it", || squid.file("cache.log").matches("Reconfiguring Squid Cache").count() >= 2);
+    squid.wait_for("Squid has read it", || {
+        squid.read_file("cache.log").matches("Reconfiguring Squid Cache").count() >= 2
+    });
     let asked: BTreeSet<String> = (20..36).map(|i| fetch_through_squid(&squid, &origin, i)).collect();
     assert_eq!(asked, BTreeSet::from(["CARP/127.0.0.2".to_owned()]));
 
-    // When the queried node dies, the file keeps its last content and Squid still finds a route.
+    // When the node that supplies the node list dies, the generated Squid configuration keeps its last content, and
+    // Squid still finds a route.
     let before = std::fs::read_to_string(&file).unwrap();
     site[0].kill();
     squid.wait_for("an error in the log", || std::fs::read_to_string(&log).unwrap().contains("was left unchanged"));
@@ -467,7 +484,7 @@ fn generated_file_is_kept_up_to_date_and_squid_reloads_it() {
     squid.wait_for("both again", || peers() == 2);
 }
 
-/// Covers the configuration files that have no test of their own.
+/// Checks that Squid accepts the configuration files in `deploy/squid/` that have no test of their own.
 #[test]
 fn squid_accepts_all_shipped_configuration_files() {
     for name in

@@ -1,14 +1,14 @@
 //! Measures Squid's CPU time, bytes and requests for the same downloads in each setup. Only the deterministic values
 //! are asserted: the bytes that pass through Squid and over the uplink.
 
-use imirror_tests::content;
 use imirror_tests::http::{Connection, Response};
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
+use imirror_tests::pseudo_random_bytes;
 use imirror_tests::squid::Squid;
 
-use crate::site::site_on;
-use crate::squid::{addresses, deploy_file, snippet};
+use crate::site::start_site_at_addresses;
+use crate::squid::{deploy_file, free_loopback_addresses, generated_squid_config};
 
 const PACKAGE_COUNT: u64 = 20;
 const PACKAGE_BYTES: usize = 2_000_000;
@@ -24,13 +24,13 @@ struct Measurements {
     stored: u64,
 }
 
-fn path(number: u64) -> String {
+fn package_path(number: u64) -> String {
     format!("/pool/p{number}_1_amd64.deb")
 }
 
 /// Downloads a package through Squid. A redirect is followed directly, bypassing Squid.
 fn download(squid: &mut Connection, origin: &Origin, number: u64) {
-    let (url, host) = (origin.url(&path(number)), origin.address());
+    let (url, host) = (origin.url(&package_path(number)), origin.address());
     squid.send(&format!("GET {url} HTTP/1.1\r\nHost: {host}\r\n\r\n"));
     let mut response = squid.read_response(false).expect("a response");
     if let Some(to) = response.header("location").map(ToOwned::to_owned) {
@@ -39,11 +39,11 @@ fn download(squid: &mut Connection, origin: &Origin, number: u64) {
         response = imirror_tests::http::request(&node, "GET", path, &node, &[]);
     }
     let Response { status, body, .. } = response;
-    assert_eq!((status, body == content(number, PACKAGE_BYTES)), (200, true), "{url}");
+    assert_eq!((status, body == pseudo_random_bytes(number, PACKAGE_BYTES)), (200, true), "{url}");
 }
 
-fn measure(lines: &str, origin: &Origin, squid: &mut Squid) -> Measurements {
-    let before = origin.sent(".deb");
+fn measure_squid_load(lines: &str, origin: &Origin, squid: &mut Squid) -> Measurements {
+    let before = origin.body_bytes_sent(".deb");
     squid.configure(&format!("{lines}http_access allow localhost\n"));
     let made = squid.command(&["-N", "-z"]).status().unwrap();
     assert!(made.success());
@@ -60,7 +60,7 @@ fn measure(lines: &str, origin: &Origin, squid: &mut Squid) -> Measurements {
     let wanted = CLIENT_COUNT * usize::try_from(PACKAGE_COUNT).unwrap();
     // Skip the log line of the readiness check.
     let log = || -> Vec<String> {
-        squid.file("access.log").lines().filter(|line| line.contains(" GET ")).map(ToOwned::to_owned).collect()
+        squid.read_file("access.log").lines().filter(|line| line.contains(" GET ")).map(ToOwned::to_owned).collect()
     };
     squid.wait_for("the log", || log().len() >= wanted);
     let log = log();
@@ -68,7 +68,7 @@ fn measure(lines: &str, origin: &Origin, squid: &mut Squid) -> Measurements {
         cpu_seconds: squid.cpu_seconds() - idle,
         sent: log.iter().map(|line| line.split_whitespace().nth(4).unwrap().parse::<u64>().unwrap()).sum(),
         requests: log.len(),
-        uplink: origin.sent(".deb") - before,
+        uplink: origin.body_bytes_sent(".deb") - before,
         stored: stored_bytes(&squid.dir().join("cache")),
     };
     squid.stop();
@@ -86,14 +86,15 @@ fn stored_bytes(dir: &std::path::Path) -> u64 {
         .sum()
 }
 
-fn nodes(origin: &Origin) -> Vec<Node> {
-    site_on(&addresses(2), &[origin.address()], |_| String::new())
+fn start_two_nodes(origin: &Origin) -> Vec<Node> {
+    start_site_at_addresses(&free_loopback_addresses(2), &[origin.address()], |_| String::new())
 }
 
 #[test]
 fn node_reduces_the_load_on_squid() {
     let origin = Origin::start();
-    (0..PACKAGE_COUNT).for_each(|number| origin.put(&path(number), Page::new(content(number, PACKAGE_BYTES))));
+    (0..PACKAGE_COUNT)
+        .for_each(|number| origin.put(&package_path(number), Page::new(pseudo_random_bytes(number, PACKAGE_BYTES))));
     let all = PACKAGE_BYTES * usize::try_from(PACKAGE_COUNT).unwrap();
     let tell = |name: &str, it: &Measurements| {
         eprintln!(
@@ -110,22 +111,23 @@ fn node_reduces_the_load_on_squid() {
         "cache_dir ufs {}/cache 1000 16 16\nmaximum_object_size 100 MB\ncache_mem 8 MB\n",
         squid.dir().display()
     );
-    let alone = measure(&stores, &origin, &mut squid);
+    let alone = measure_squid_load(&stores, &origin, &mut squid);
     tell("Squid alone", &alone);
 
-    let site = nodes(&origin);
+    let site = start_two_nodes(&origin);
     let mut squid = Squid::new();
-    let parents = measure(&snippet(&site[0], &[]), &origin, &mut squid);
+    let parents = measure_squid_load(&generated_squid_config(&site[0], &[]), &origin, &mut squid);
     tell("nodes as parents", &parents);
     assert_eq!((parents.uplink, parents.stored), (all, 0));
     assert!(parents.sent > (all * CLIENT_COUNT) as u64);
     drop(site);
 
-    let site = nodes(&origin);
+    let site = start_two_nodes(&origin);
     let mut squid = Squid::new();
-    let program = format!("{} squid-rewrite --node {} --all --redirect", squid.imirror(), site[0].address());
+    let program =
+        format!("{} squid-rewrite --node {} --all --redirect", squid.imirror_binary_for_squid(), site[0].address());
     let lines = deploy_file("rewrite.conf", &[("/usr/bin/imirror squid-rewrite", &program)]);
-    let redirected = measure(&lines, &origin, &mut squid);
+    let redirected = measure_squid_load(&lines, &origin, &mut squid);
     tell("redirected to the nodes", &redirected);
     assert_eq!(redirected.stored, 0);
     // On a busy machine, the Squid helper can time out and bypass a node. Squid then fetches that package itself.

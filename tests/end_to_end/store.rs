@@ -1,9 +1,9 @@
 //! Tests that no corrupt content reaches a client after the node is killed or its cache is damaged.
 
-use imirror_tests::content;
 use imirror_tests::http::Connection;
 use imirror_tests::node::{Node, flip_byte};
 use imirror_tests::origin::{Origin, Page};
+use imirror_tests::pseudo_random_bytes;
 
 fn start_origin_and_node() -> (Origin, Node) {
     let origin = Origin::start();
@@ -14,7 +14,7 @@ fn start_origin_and_node() -> (Origin, Node) {
 #[test]
 fn cache_damage_is_repaired_whether_the_node_was_stopped_or_running() {
     let (origin, mut node) = start_origin_and_node();
-    let (small, large) = (content(1, 20_000), content(2, 2_000_000));
+    let (small, large) = (pseudo_random_bytes(1, 20_000), pseudo_random_bytes(2, 2_000_000));
     let paths = ["/a_1.deb", "/b_1.deb"];
     origin.put(paths[0], Page::new(small.clone()));
     origin.put(paths[1], Page::new(large.clone()));
@@ -33,8 +33,8 @@ fn cache_damage_is_repaired_whether_the_node_was_stopped_or_running() {
     check(&node);
     for damage in damages {
         node.stop();
-        assert_eq!(node.objects().len(), 2, "both are stored again");
-        node.objects().iter().for_each(|path| damage(path));
+        assert_eq!(node.cached_object_paths().len(), 2, "both are stored again");
+        node.cached_object_paths().iter().for_each(|path| damage(path));
         node.run();
         check(&node);
     }
@@ -42,7 +42,7 @@ fn cache_damage_is_repaired_whether_the_node_was_stopped_or_running() {
     node.stop();
     node.run();
     check(&node);
-    node.objects().iter().for_each(|path| flip_byte(path, 10_000));
+    node.cached_object_paths().iter().for_each(|path| flip_byte(path, 10_000));
     let verified = node.command(&["verify", "--json"]).output().unwrap();
     let report: serde_json::Value = serde_json::from_slice(&verified.stdout).unwrap();
     assert_eq!((report["dropped"].as_u64(), verified.status.code()), (Some(2), Some(4)), "{report}");
@@ -53,11 +53,11 @@ fn cache_damage_is_repaired_whether_the_node_was_stopped_or_running() {
 fn lost_index_is_rebuilt_from_the_directory() {
     let (origin, mut node) = start_origin_and_node();
     for i in 0..20 {
-        origin.put(&format!("/p{i}_1.deb"), Page::new(content(i, 10_000)));
+        origin.put(&format!("/p{i}_1.deb"), Page::new(pseudo_random_bytes(i, 10_000)));
         assert_eq!(node.get(&origin.url(&format!("/p{i}_1.deb"))).status, 200);
     }
     node.stop();
-    std::fs::write(node.dir().join("cache/index.redb"), content(9, 100_000)).unwrap();
+    std::fs::write(node.dir().join("cache/index.redb"), pseudo_random_bytes(9, 100_000)).unwrap();
     node.run();
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(30);
     loop {
@@ -69,9 +69,9 @@ fn lost_index_is_rebuilt_from_the_directory() {
         assert!(std::time::Instant::now() < deadline, "{status}");
     }
     for i in 0..20 {
-        assert_eq!(node.get(&origin.url(&format!("/p{i}_1.deb"))).body, content(i, 10_000));
+        assert_eq!(node.get(&origin.url(&format!("/p{i}_1.deb"))).body, pseudo_random_bytes(i, 10_000));
     }
-    assert_eq!(origin.sent(".deb"), 20 * 10_000);
+    assert_eq!(origin.body_bytes_sent(".deb"), 20 * 10_000);
     node.wait_for(|| node.status()["errors"].to_string().contains("the cache index was unusable"));
     let metrics = node.request("GET", "/-/metrics", &node.address(), &[]);
     assert!(String::from_utf8(metrics.body).unwrap().contains("imirror_faults_total{cause=\"disk\"} 1\n"));
@@ -80,11 +80,11 @@ fn lost_index_is_rebuilt_from_the_directory() {
 #[test]
 fn fifty_kills_at_random_points_leave_nothing_corrupt() {
     let (origin, mut node) = start_origin_and_node();
-    let bodies: Vec<Vec<u8>> = (0..10).map(|i| content(100 + i, 200_000 + 300_000 * i as usize)).collect();
+    let bodies: Vec<Vec<u8>> = (0..10).map(|i| pseudo_random_bytes(100 + i, 200_000 + 300_000 * i as usize)).collect();
     for (i, body) in bodies.iter().enumerate() {
         origin.put(&format!("/p{i}_1.deb"), Page::new(body.clone()));
     }
-    let mut random = content(7, 1000).into_iter();
+    let mut random = pseudo_random_bytes(7, 1000).into_iter();
     let mut next = move |below: usize| {
         let bytes = [random.next().unwrap(), random.next().unwrap()];
         usize::from(u16::from_le_bytes(bytes)) % below
@@ -126,12 +126,12 @@ fn cache_stays_within_its_size_limit() {
     node.stop();
     node.run();
     for i in 0..20 {
-        let body = content(i, 1_000_000);
+        let body = pseudo_random_bytes(i, 1_000_000);
         origin.put(&format!("/p{i}_1.deb"), Page::new(body.clone()));
         assert_eq!(node.get(&origin.url(&format!("/p{i}_1.deb"))).body, body);
     }
     node.stop();
-    let stored: u64 = node.objects().iter().map(|path| path.metadata().unwrap().len()).sum();
+    let stored: u64 = node.cached_object_paths().iter().map(|path| path.metadata().unwrap().len()).sum();
     assert!((2_000_000..=5_000_000).contains(&stored), "{stored}");
 }
 
@@ -158,7 +158,7 @@ fn shared_directory_and_invalid_settings_are_refused() {
     assert!(text.contains("this machine does not have that address"), "{text}");
     let config = node.dir().join("wrong.toml");
     std::fs::write(&config, "name = \"a\"\nlisten_on = 1\n").unwrap();
-    let wrong = std::process::Command::new(imirror_tests::node::program())
+    let wrong = std::process::Command::new(imirror_tests::node::imirror_binary())
         .args(["config", "check", "--config"])
         .arg(&config)
         .output()
@@ -194,6 +194,6 @@ fn large_packages_in_quick_succession_keep_the_cache_within_its_size() {
         assert!(response.complete && response.body.len() == usize::from(mib) << 20);
     }
     node.stop();
-    let stored: u64 = node.objects().iter().map(|path| path.metadata().unwrap().len()).sum();
+    let stored: u64 = node.cached_object_paths().iter().map(|path| path.metadata().unwrap().len()).sum();
     assert!((1..=30 << 20).contains(&stored), "{stored}");
 }

@@ -1,8 +1,8 @@
 //! Tests `imirror top` in a terminal while a node starts and stops.
 
-use imirror_tests::content;
-use imirror_tests::node::{Node, free_port};
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
+use imirror_tests::pseudo_random_bytes;
 use imirror_tests::terminal::Terminal;
 
 #[test]
@@ -16,16 +16,16 @@ fn top_updates_live_and_restores_the_terminal() {
         top.wait_for(words);
     }
     // The display updates without a key press.
-    origin.put("/pool/vlc_3.0.21_amd64.deb", Page::new(content(1, 3_000_000)));
+    origin.put("/pool/vlc_3.0.21_amd64.deb", Page::new(pseudo_random_bytes(1, 3_000_000)));
     for _ in 0..4 {
         assert_eq!(node.get(&origin.url("/pool/vlc_3.0.21_amd64.deb")).body.len(), 3_000_000);
     }
     top.wait_for("75 % of 4 requests");
     top.wait_for("Popular 1");
-    top.press("\t\t");
+    top.press_keys("\t\t");
     top.wait_for("[Popular 1]");
     top.wait_for("vlc");
-    top.press("t");
+    top.press_keys("t");
     top.wait_for("the last two days");
     top.resize(132, 50);
     top.wait_for("[Popular 1]");
@@ -42,16 +42,16 @@ fn top_updates_live_and_restores_the_terminal() {
     node.run();
     top.wait_for("live");
     // Suspend with Ctrl-Z and resume.
-    top.press("\u{1a}");
+    top.press_keys("\u{1a}");
     top.wait_until_stopped();
     assert!(!top.is_raw());
     top.signal("-CONT");
     node.wait_for(|| top.is_raw());
-    top.press("1");
+    top.press_keys("1");
     top.wait_for("[Nodes 1]");
-    top.press("q");
+    top.press_keys("q");
     assert_eq!(top.wait_for_exit(), Some(0));
-    assert!(top.sent().contains("38;5;"), "the output is coloured");
+    assert!(top.raw_output().contains("38;5;"), "the output is coloured");
 }
 
 #[test]
@@ -67,20 +67,21 @@ fn signal_ends_top_and_restores_the_terminal() {
 
 #[test]
 fn top_waits_for_a_node_and_can_run_without_colours() {
-    let mut node = Node::new(free_port(), &[], "").with_variable("NO_COLOR", "1").with_variable("LC_ALL", "C");
+    let mut node =
+        Node::new(reserve_loopback_port(), &[], "").with_env_var("NO_COLOR", "1").with_env_var("LC_ALL", "C");
     let mut top = Terminal::start(&node.command(&["top"]), 80, 24);
     top.wait_for("NO RESPONSE");
     node.run();
     top.wait_for("[Nodes 1]");
     // In raw mode, Ctrl-C arrives as a key press instead of a signal.
-    top.press("\u{3}");
+    top.press_keys("\u{3}");
     assert_eq!(top.wait_for_exit(), Some(0));
-    assert!(!top.sent().contains("38;5;") && !top.sent().contains("48;5;"), "{:?}", top.sent());
+    assert!(!top.raw_output().contains("38;5;") && !top.raw_output().contains("48;5;"), "{:?}", top.raw_output());
 }
 
 #[test]
 fn top_explains_why_it_needs_a_terminal() {
-    let node = Node::new(free_port(), &[], "");
+    let node = Node::new(reserve_loopback_port(), &[], "");
     let output = node.command(&["top"]).output().unwrap();
     let text = String::from_utf8(output.stderr).unwrap();
     assert!(output.status.code() == Some(2) && output.stdout.is_empty(), "{text}");

@@ -5,18 +5,18 @@ use imirror_tests::machine::Machine;
 use imirror_tests::netns::Lan;
 use tempfile::TempDir;
 
-use crate::clients::{deb_repository, rpm_repository};
+use crate::clients::{create_deb_repository, create_rpm_repository};
 use crate::lan_site::{start_origin, start_site};
-use crate::setup::{APT, APT_SETTINGS, DNF};
+use crate::setup::{APT_DOWNLOAD_SCRIPT, APT_SETTINGS, DNF_DOWNLOAD_SCRIPT};
 
 #[test]
 fn client_uses_the_second_node_when_the_first_is_down() {
     let lan = Lan::new(3);
     let (origin, mut nodes) = (start_origin(&lan), start_site(&lan, 2));
     let trees = [TempDir::new().unwrap(), TempDir::new().unwrap()];
-    deb_repository(trees[0].path());
-    rpm_repository(trees[1].path());
-    trees.iter().for_each(|tree| origin.put_tree(&tree.path().join("repo")));
+    create_deb_repository(trees[0].path());
+    create_rpm_repository(trees[1].path());
+    trees.iter().for_each(|tree| origin.serve_directory(&tree.path().join("repo")));
     let client = Machine::start(lan.host(2), "client");
     let (settings, text) = APT_SETTINGS;
     let base = origin.url("");
@@ -35,7 +35,10 @@ fn client_uses_the_second_node_when_the_first_is_down() {
     let first = client.shell("sed q /usr/local/lib/imirror/nodes");
     let first =
         nodes.iter().position(|node| node.address() == first.trim()).expect("the client tries one of the nodes first");
-    let downloads = || [APT, DNF].map(|download| client.shell(download).lines().last().map(String::from));
+    let downloads = || {
+        [APT_DOWNLOAD_SCRIPT, DNF_DOWNLOAD_SCRIPT]
+            .map(|download| client.shell(download).lines().last().map(String::from))
+    };
     let got = downloads();
     nodes[first].kill();
     assert_eq!(downloads(), got, "the digests of the packages");

@@ -1,21 +1,21 @@
 //! Tests that content that a node does not cache gets the same revalidation and digest checks as cached content.
 
-use imirror_tests::content;
 use imirror_tests::http::Response;
 use imirror_tests::namespace::Namespace;
-use imirror_tests::node::{Node, free_port};
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::pseudo_random_bytes;
 
-use super::repositories::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish};
-use super::site::{configure_member, live_node_count, site_at};
+use super::repositories::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish_deb_repository};
+use super::site::{configure_member, live_node_count, start_site_for_origins};
 
 /// Starts a site of two nodes. The cache of the second is a small file system of its own.
 fn site_with_small_disk(origin: &Origin) -> (Node, Node) {
-    let addresses = [free_port(), free_port()];
+    let addresses = [reserve_loopback_port(), reserve_loopback_port()];
     let [mut peer, small] = [0, 1].map(|place| configure_member(place, &addresses, &[origin.address()], ""));
     let namespace = Namespace::new();
-    namespace.mount_memory(&small.dir().join("cache"), "size=32m");
-    let mut small = small.inside(namespace);
+    namespace.mount_tmpfs(&small.dir().join("cache"), "size=32m");
+    let mut small = small.in_mount_namespace(namespace);
     peer.run();
     small.run();
     [&peer, &small].into_iter().for_each(|node| node.wait_for(|| live_node_count(node) == 2));
@@ -41,36 +41,36 @@ fn with_flipped_bit(body: &[u8]) -> Vec<u8> {
 #[test]
 fn third_node_revalidates_and_streams_a_file_that_two_peers_have() {
     let origin = Origin::start();
-    let site = site_at(3, &[origin.address()]);
+    let site = start_site_for_origins(3, &[origin.address()]);
     for size in [10_000, 1_000_000] {
-        let (path, body) = (format!("/pool/{size}/tool_amd64.deb"), content(1, size));
+        let (path, body) = (format!("/pool/{size}/tool_amd64.deb"), pseudo_random_bytes(1, size));
         origin.put(&path, Page::new(body.clone()));
         for node in &site {
             assert_body(&node.get(&origin.url(&path)), &body);
             assert_body(&node.get_with(&origin.url(&path), &["Cache-Control: no-cache"]), &body);
         }
-        assert_eq!(origin.sent(&path), size, "upstream only revalidates the peers' copy");
+        assert_eq!(origin.body_bytes_sent(&path), size, "upstream only revalidates the peers' copy");
     }
 }
 
 #[test]
 fn outdated_peer_copy_is_replaced_with_upstreams_version() {
     let origin = Origin::start();
-    let site = site_at(2, &[origin.address()]);
-    let (path, new) = ("/pool/tool_amd64.deb", content(2, 300_000));
-    origin.put(path, Page::new(content(1, 300_000)));
+    let site = start_site_for_origins(2, &[origin.address()]);
+    let (path, new) = ("/pool/tool_amd64.deb", pseudo_random_bytes(2, 300_000));
+    origin.put(path, Page::new(pseudo_random_bytes(1, 300_000)));
     assert_eq!(site[0].get(&origin.url(path)).status, 200);
     origin.put(path, Page::new(new.clone()));
     for _ in 0..2 {
         assert_body(&site[1].get(&origin.url(path)), &new);
     }
-    assert_eq!(origin.sent(path), 600_000, "the new version is stored");
+    assert_eq!(origin.body_bytes_sent(path), 600_000, "the new version is stored");
 }
 
 #[test]
 fn package_damaged_in_transit_is_not_served_after_the_mirror_recovers() {
-    let (origin, body) = (Origin::start(), content(1, 300_000));
-    publish(&origin, 1, &[("hello", &body)]);
+    let (origin, body) = (Origin::start(), pseudo_random_bytes(1, 300_000));
+    publish_deb_repository(&origin, 1, &[("hello", &body)]);
     let node = Node::start(&[origin.address()], "");
     fetch_metadata(&node, &origin);
     let (url, intact) = (origin.url(&pool_path("hello")), origin.page(&pool_path("hello")));
@@ -85,10 +85,10 @@ fn package_damaged_in_transit_is_not_served_after_the_mirror_recovers() {
 #[test]
 fn package_that_contradicts_its_checksum_is_passed_through_only_from_the_clients_mirror() {
     let (own, other) = (Origin::start(), Origin::start());
-    let (listed, rebuilt) = (content(1, 20_000), content(2, 20_000));
+    let (listed, rebuilt) = (pseudo_random_bytes(1, 20_000), pseudo_random_bytes(2, 20_000));
     let node = Node::start(&[own.address(), other.address()], "");
     for (origin, body) in [(&own, rebuilt.clone()), (&other, with_flipped_bit(&listed))] {
-        publish(origin, 1, &[("hello", &listed)]);
+        publish_deb_repository(origin, 1, &[("hello", &listed)]);
         fetch_metadata(&node, origin);
         origin.put(&pool_path("hello"), Page::new(body));
     }
@@ -101,15 +101,15 @@ fn package_that_contradicts_its_checksum_is_passed_through_only_from_the_clients
 
 #[test]
 fn older_build_is_not_served_stale_to_a_client_whose_index_lists_another() {
-    let (origin, old) = (Origin::start(), content(1, 100_000));
+    let (origin, old) = (Origin::start(), pseudo_random_bytes(1, 100_000));
     let node = Node::start(&[origin.address()], "");
     let url = origin.url(&pool_path("hello"));
-    publish(&origin, 1, &[("hello", &old)]);
+    publish_deb_repository(&origin, 1, &[("hello", &old)]);
     fetch_metadata(&node, &origin);
     assert_body(&node.get(&url), &old);
-    publish(&origin, 2, &[("hello", &content(2, 100_000))]);
+    publish_deb_repository(&origin, 2, &[("hello", &pseudo_random_bytes(2, 100_000))]);
     fetch_metadata(&node, &origin);
-    origin.put(&pool_path("hello"), Page::new(content(3, 100_000)));
+    origin.put(&pool_path("hello"), Page::new(pseudo_random_bytes(3, 100_000)));
     assert!(!node.get(&url).complete);
     origin.put(&pool_path("hello"), Page::new(Vec::new()).with_misbehaviour(Misbehaviour::Status(503)));
     assert_eq!(node.get(&url).status, 503);
@@ -117,14 +117,14 @@ fn older_build_is_not_served_stale_to_a_client_whose_index_lists_another() {
 
 #[test]
 fn full_disk_serves_new_metadata_and_the_rebuilt_package_that_it_lists() {
-    let (origin, old, new) = (Origin::start(), content(1, 300_000), content(2, 300_000));
+    let (origin, old, new) = (Origin::start(), pseudo_random_bytes(1, 300_000), pseudo_random_bytes(2, 300_000));
     let (peer, full) = site_with_small_disk(&origin);
     let url = origin.url(&pool_path("hello"));
-    publish(&origin, 1, &[("hello", &old)]);
+    publish_deb_repository(&origin, 1, &[("hello", &old)]);
     [&peer, &full].into_iter().for_each(|node| fetch_metadata(node, &origin));
     assert_body(&peer.get(&url), &old);
     fill_disk(&full);
-    publish(&origin, 2, &[("hello", &new)]);
+    publish_deb_repository(&origin, 2, &[("hello", &new)]);
     for path in [RELEASE_PATH, PACKAGES_PATH] {
         assert_body(&full.get(&origin.url(path)), &origin.page(path).body);
     }
@@ -133,9 +133,9 @@ fn full_disk_serves_new_metadata_and_the_rebuilt_package_that_it_lists() {
 
 #[test]
 fn full_disk_resumes_an_interrupted_package_and_rejects_a_damaged_one() {
-    let (origin, body) = (Origin::start(), content(1, 3_000_000));
+    let (origin, body) = (Origin::start(), pseudo_random_bytes(1, 3_000_000));
     let (_peer, full) = site_with_small_disk(&origin);
-    publish(&origin, 1, &[("cut", &body), ("damaged", &content(2, 3_000_000))]);
+    publish_deb_repository(&origin, 1, &[("cut", &body), ("damaged", &pseudo_random_bytes(2, 3_000_000))]);
     fetch_metadata(&full, &origin);
     fill_disk(&full);
     origin.put(
@@ -143,7 +143,7 @@ fn full_disk_resumes_an_interrupted_package_and_rejects_a_damaged_one() {
         Page::new(body.clone()).without_validators().with_misbehaviour(Misbehaviour::CutAt(1_000_000, 1)),
     );
     assert_body(&full.get(&origin.url(&pool_path("cut"))), &body);
-    origin.put(&pool_path("damaged"), Page::new(with_flipped_bit(&content(2, 3_000_000))));
+    origin.put(&pool_path("damaged"), Page::new(with_flipped_bit(&pseudo_random_bytes(2, 3_000_000))));
     let damaged = full.get(&origin.url(&pool_path("damaged")));
     assert!(!damaged.complete && damaged.body.len() < 3_000_000, "{}", damaged.body.len());
 }
@@ -152,11 +152,15 @@ fn full_disk_resumes_an_interrupted_package_and_rejects_a_damaged_one() {
 fn full_disk_drops_old_checksums_when_the_stored_metadata_is_gone() {
     let origin = Origin::start();
     let (_peer, full) = site_with_small_disk(&origin);
-    publish(&origin, 1, &[("hello", &content(1, 1000))]);
+    publish_deb_repository(&origin, 1, &[("hello", &pseudo_random_bytes(1, 1000))]);
     fetch_metadata(&full, &origin);
     assert!(full.command(&["purge", &origin.url(RELEASE_PATH)]).output().unwrap().status.success());
     fill_disk(&full);
-    publish(&origin, 2, &[("hello", &content(1, 1000)), ("other", &content(2, 1000))]);
+    publish_deb_repository(
+        &origin,
+        2,
+        &[("hello", &pseudo_random_bytes(1, 1000)), ("other", &pseudo_random_bytes(2, 1000))],
+    );
     for path in [RELEASE_PATH, PACKAGES_PATH] {
         assert_body(&full.get(&origin.url(path)), &origin.page(path).body);
     }

@@ -6,20 +6,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use imirror_tests::content;
 use imirror_tests::http::{Connection, Response, request};
 use imirror_tests::namespace::Namespace;
 use imirror_tests::netns::with_loopback_only;
-use imirror_tests::node::{Node, free_port};
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::pseudo_random_bytes;
 use imirror_tests::squid::Squid;
 use imirror_tests::tls::Authority;
 
-use crate::clients::{dnf_install, find_files, package_downloaded_by_dnf, rpm_repository, run_command};
+use crate::clients::{create_rpm_repository, dnf_install, find_files, package_downloaded_by_dnf, run_command};
 
 const DEB_PATH: &str = "/pool/a_1.0_amd64.deb";
-const ADDRESS: &str = "127.0.0.1";
-const VALID_YEARS: (i32, i32) = (2000, 2100);
+const LOOPBACK_IP: &str = "127.0.0.1";
+const CERTIFICATE_VALIDITY_YEARS: (i32, i32) = (2000, 2100);
 
 /// Writes the certificates of `authorities` to a temporary CA bundle.
 fn ca_bundle(authorities: &[&Authority]) -> tempfile::NamedTempFile {
@@ -29,8 +29,9 @@ fn ca_bundle(authorities: &[&Authority]) -> tempfile::NamedTempFile {
 }
 
 /// Starts a node that trusts only the certificates in `file`.
-fn node_trusting(file: &std::path::Path, allow: &[&str], more: &str) -> Node {
-    let mut node = Node::new(free_port(), allow, more).with_variable("SSL_CERT_FILE", file.to_str().unwrap());
+fn start_node_trusting(file: &std::path::Path, allow: &[&str], more: &str) -> Node {
+    let mut node =
+        Node::new(reserve_loopback_port(), allow, more).with_env_var("SSL_CERT_FILE", file.to_str().unwrap());
     node.run();
     node
 }
@@ -46,10 +47,10 @@ fn assert_failure(response: Response, status: u16) -> String {
 #[test]
 fn https_upstream_is_reachable_through_every_url_form() {
     let authority = Authority::default();
-    let origin = Origin::start_tls(authority.server(ADDRESS, VALID_YEARS));
+    let origin = Origin::start_tls(authority.server_config(LOOPBACK_IP, CERTIFICATE_VALIDITY_YEARS));
     let file = ca_bundle(&[&Authority::default(), &authority]);
-    let node = node_trusting(file.path(), &[origin.address()], "");
-    let body = content(1, 3_000_000);
+    let node = start_node_trusting(file.path(), &[origin.address()], "");
+    let body = pseudo_random_bytes(1, 3_000_000);
     origin.put(DEB_PATH, Page::new(body.clone()));
     let place = format!("{}{DEB_PATH}", origin.address());
     for (target, host) in [
@@ -61,7 +62,7 @@ fn https_upstream_is_reachable_through_every_url_form() {
         assert_eq!(response.status, 200, "{target}: {}", String::from_utf8_lossy(&response.body));
         assert!(response.body == body, "{target}");
     }
-    assert_eq!(origin.sent(DEB_PATH), body.len(), "three URL forms, one download");
+    assert_eq!(origin.body_bytes_sent(DEB_PATH), body.len(), "three URL forms, one download");
     let plain = node.get(&format!("http://{place}"));
     assert_ne!(plain.status, 200, "HTTPS content is not served for an HTTP URL");
 }
@@ -71,21 +72,25 @@ fn a_certificate_with_anything_wrong_is_refused_with_advice_and_nothing_is_store
     let trusted = Authority::default();
     let file = ca_bundle(&[&trusted]);
     let failures = [
-        (trusted.server(ADDRESS, (2000, 2001)), "certificate expired", "must renew the certificate"),
-        (trusted.server("other.example.org", VALID_YEARS), "other.example.org", "use a host name that"),
-        (Authority::default().server(ADDRESS, VALID_YEARS), "UnknownIssuer", "SSL_CERT_FILE"),
+        (trusted.server_config(LOOPBACK_IP, (2000, 2001)), "certificate expired", "must renew the certificate"),
+        (
+            trusted.server_config("other.example.org", CERTIFICATE_VALIDITY_YEARS),
+            "other.example.org",
+            "use a host name that",
+        ),
+        (Authority::default().server_config(LOOPBACK_IP, CERTIFICATE_VALIDITY_YEARS), "UnknownIssuer", "SSL_CERT_FILE"),
     ];
     for (identity, what, advice) in failures {
         let origin = Origin::start_tls(identity);
-        origin.put(DEB_PATH, Page::new(content(1, 10_000)));
-        let node = node_trusting(file.path(), &[origin.address()], "");
+        origin.put(DEB_PATH, Page::new(pseudo_random_bytes(1, 10_000)));
+        let node = start_node_trusting(file.path(), &[origin.address()], "");
         let path = format!("/HTTPS///{}{DEB_PATH}", origin.address());
         // The second request gets the remembered failure, with the same explanation.
         for _ in 0..2 {
             let text = assert_failure(request(&node.address(), "GET", &path, &node.address(), &[]), 502);
             assert!(text.contains(origin.address()) && text.contains(what) && text.contains(advice), "{text}");
         }
-        assert!(origin.requests(DEB_PATH).is_empty() && node.objects().is_empty());
+        assert!(origin.requests(DEB_PATH).is_empty() && node.cached_object_paths().is_empty());
     }
 }
 
@@ -93,13 +98,13 @@ fn a_certificate_with_anything_wrong_is_refused_with_advice_and_nothing_is_store
 fn certificate_authority_added_later_is_trusted_without_a_restart() {
     let authority = Authority::default();
     let file = ca_bundle(&[&Authority::default()]);
-    let origin = Origin::start_tls(authority.server(ADDRESS, VALID_YEARS));
-    let node = node_trusting(file.path(), &[origin.address()], "");
-    origin.put(DEB_PATH, Page::new(content(1, 10_000)));
+    let origin = Origin::start_tls(authority.server_config(LOOPBACK_IP, CERTIFICATE_VALIDITY_YEARS));
+    let node = start_node_trusting(file.path(), &[origin.address()], "");
+    origin.put(DEB_PATH, Page::new(pseudo_random_bytes(1, 10_000)));
     let url = origin.url(DEB_PATH);
     assert_failure(node.get(&url), 502);
     std::fs::write(file.path(), authority.pem()).unwrap();
-    assert_eq!(node.get(&url).body, content(1, 10_000));
+    assert_eq!(node.get(&url).body, pseudo_random_bytes(1, 10_000));
 }
 
 #[test]
@@ -107,9 +112,10 @@ fn missing_ca_certificates_are_reported_and_plain_http_still_works() {
     let dir = tempfile::tempdir().unwrap();
     let missing = dir.path().join("bundle.pem");
     let authority = Authority::default();
-    let (plain, secure) = (Origin::start(), Origin::start_tls(authority.server(ADDRESS, VALID_YEARS)));
-    let node = node_trusting(&missing, &[plain.address(), secure.address()], "");
-    let body = content(1, 10_000);
+    let (plain, secure) =
+        (Origin::start(), Origin::start_tls(authority.server_config(LOOPBACK_IP, CERTIFICATE_VALIDITY_YEARS)));
+    let node = start_node_trusting(&missing, &[plain.address(), secure.address()], "");
+    let body = pseudo_random_bytes(1, 10_000);
     plain.put(DEB_PATH, Page::new(body.clone()));
     secure.put(DEB_PATH, Page::new(body.clone()));
     assert_eq!(node.get(&plain.url(DEB_PATH)).body, body);
@@ -131,10 +137,11 @@ fn missing_ca_certificates_are_reported_and_plain_http_still_works() {
 #[test]
 fn redirect_target_is_cached_under_the_requested_url() {
     let authority = Authority::default();
-    let (first, second) = (Origin::start(), Origin::start_tls(authority.server(ADDRESS, VALID_YEARS)));
+    let (first, second) =
+        (Origin::start(), Origin::start_tls(authority.server_config(LOOPBACK_IP, CERTIFICATE_VALIDITY_YEARS)));
     let file = ca_bundle(&[&authority]);
-    let node = node_trusting(file.path(), &[first.address(), second.address()], "");
-    let body = content(1, 100_000);
+    let node = start_node_trusting(file.path(), &[first.address(), second.address()], "");
+    let body = pseudo_random_bytes(1, 100_000);
     second.put("/there/a_1.0_amd64.deb", Page::new(body.clone()));
     let target = second.url("/there/a_1.0_amd64.deb");
     first.put(DEB_PATH, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(target.clone())));
@@ -158,16 +165,16 @@ fn redirect_target_is_cached_under_the_requested_url() {
 fn redirect_to_a_forbidden_address_is_passed_to_the_client() {
     let (open, inner) = (Origin::start(), Origin::start());
     let node = Node::start(&[open.address()], "");
-    inner.put(DEB_PATH, Page::new(content(1, 1000)));
+    inner.put(DEB_PATH, Page::new(pseudo_random_bytes(1, 1000)));
     open.put(DEB_PATH, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(inner.url(DEB_PATH))));
     let response = node.get(&open.url(DEB_PATH));
     assert_eq!((response.status, response.header("location")), (302, Some(inner.url(DEB_PATH).as_str())));
-    assert!(inner.requests(DEB_PATH).is_empty() && node.objects().is_empty());
+    assert!(inner.requests(DEB_PATH).is_empty() && node.cached_object_paths().is_empty());
 }
 
 /// Starts a DNS server on loopback that resolves every name to 127.0.0.1, or never responds if `responses` is false.
 /// Returns its query counter.
-fn name_server(ip: [u8; 4], responses: bool) -> Arc<AtomicUsize> {
+fn start_name_server(ip: [u8; 4], responses: bool) -> Arc<AtomicUsize> {
     let socket = UdpSocket::bind(SocketAddr::from((ip, 53))).unwrap();
     let asked = Arc::new(AtomicUsize::new(0));
     let count = asked.clone();
@@ -195,15 +202,15 @@ fn name_server(ip: [u8; 4], responses: bool) -> Arc<AtomicUsize> {
 #[test]
 fn unresponsive_first_name_server_only_causes_a_delay() {
     with_loopback_only(|| {
-        let (silent, good) = (name_server([127, 0, 0, 2], false), name_server([127, 0, 0, 3], true));
+        let (silent, good) = (start_name_server([127, 0, 0, 2], false), start_name_server([127, 0, 0, 3], true));
         let (mounts, dir) = (Namespace::new(), tempfile::tempdir().unwrap());
         let file = dir.path().join("resolv.conf");
         std::fs::write(&file, "nameserver 127.0.0.2\nnameserver 127.0.0.3\n").unwrap();
         mounts.shell("mount --bind \"$1\" /etc/resolv.conf", &file);
         let origin = Origin::start();
-        let mut node = Node::new(free_port(), &[origin.address()], "").inside(mounts);
+        let mut node = Node::new(reserve_loopback_port(), &[origin.address()], "").in_mount_namespace(mounts);
         node.run();
-        origin.put(DEB_PATH, Page::new(content(1, 10_000)));
+        origin.put(DEB_PATH, Page::new(pseudo_random_bytes(1, 10_000)));
         let port = origin.address().rsplit_once(':').unwrap().1;
         // Each name needs its own DNS lookup.
         for name in ["one", "two"] {
@@ -220,19 +227,20 @@ fn unresponsive_first_name_server_only_causes_a_delay() {
 #[test]
 fn node_authenticates_to_a_parent_squid() {
     let authority = Authority::default();
-    let (plain, secure) = (Origin::start(), Origin::start_tls(authority.server(ADDRESS, VALID_YEARS)));
+    let (plain, secure) =
+        (Origin::start(), Origin::start_tls(authority.server_config(LOOPBACK_IP, CERTIFICATE_VALIDITY_YEARS)));
     let file = ca_bundle(&[&authority]);
     let mut squid = Squid::start("lab", "s@cret");
     let allow = [plain.address(), secure.address()];
     let mut node =
-        node_trusting(file.path(), &allow, &format!("proxy = \"http://lab:s%40cret@{}\"\n", squid.address()));
-    let body = content(1, 3_000_000);
+        start_node_trusting(file.path(), &allow, &format!("proxy = \"http://lab:s%40cret@{}\"\n", squid.address()));
+    let body = pseudo_random_bytes(1, 3_000_000);
     for origin in [&plain, &secure] {
         origin.put(DEB_PATH, Page::new(body.clone()));
         for _ in 0..2 {
             assert!(node.get(&origin.url(DEB_PATH)).body == body, "{}", origin.url(DEB_PATH));
         }
-        assert_eq!(origin.sent(DEB_PATH), body.len());
+        assert_eq!(origin.body_bytes_sent(DEB_PATH), body.len());
     }
     assert!(plain.requests(DEB_PATH)[0].headers["via"].contains("squid"), "{:?}", plain.requests(DEB_PATH)[0]);
     assert!(!plain.requests(DEB_PATH)[0].headers.contains_key("proxy-authorization"));
@@ -258,25 +266,26 @@ fn node_authenticates_to_a_parent_squid() {
 #[test]
 fn squid_refuses_a_wrong_password_and_so_does_the_node() {
     let authority = Authority::default();
-    let (plain, secure) = (Origin::start(), Origin::start_tls(authority.server(ADDRESS, VALID_YEARS)));
+    let (plain, secure) =
+        (Origin::start(), Origin::start_tls(authority.server_config(LOOPBACK_IP, CERTIFICATE_VALIDITY_YEARS)));
     let file = ca_bundle(&[&authority]);
     let squid = Squid::start("lab", "secret");
     let allow = [plain.address(), secure.address()];
     for (who, wants) in [("lab:wrong@", "rejected the user name and password"), ("", "USER:PASSWORD")] {
-        let node = node_trusting(file.path(), &allow, &format!("proxy = \"http://{who}{}\"\n", squid.address()));
+        let node = start_node_trusting(file.path(), &allow, &format!("proxy = \"http://{who}{}\"\n", squid.address()));
         for origin in [&plain, &secure] {
             let text = assert_failure(node.get(&origin.url(DEB_PATH)), 502);
             assert!(text.contains(&format!("the parent proxy {}", squid.address())), "{text}");
             assert!(text.contains(wants) && text.contains("407"), "{text}");
         }
-        assert!(node.objects().is_empty() && !node.log().contains("wrong"));
+        assert!(node.cached_object_paths().is_empty() && !node.log().contains("wrong"));
     }
     assert!(plain.requests(DEB_PATH).is_empty() && secure.requests(DEB_PATH).is_empty());
 }
 
 #[test]
 fn unreachable_parent_proxy_is_reported() {
-    let node = Node::start(&[], &format!("proxy = \"http://{}\"\n", free_port()));
+    let node = Node::start(&[], &format!("proxy = \"http://{}\"\n", reserve_loopback_port()));
     let text = assert_failure(node.get("http://repo.example.org/a_1_all.deb"), 502);
     assert!(text.contains("the parent proxy") && text.contains("refused"), "{text}");
 }
@@ -286,7 +295,7 @@ fn parent_squid_dying_during_a_download_only_causes_a_delay() {
     let origin = Origin::start();
     let mut squid = Squid::start("lab", "secret");
     let node = Node::start(&[origin.address()], &format!("proxy = \"http://lab:secret@{}\"\n", squid.address()));
-    let body = content(1, 3_000_000);
+    let body = pseudo_random_bytes(1, 3_000_000);
     origin.put(DEB_PATH, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
     let mut client = Connection::open(&node.address());
     client.send(&format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.url(DEB_PATH), origin.address()));
@@ -307,12 +316,12 @@ fn parent_squid_dying_during_a_download_only_causes_a_delay() {
 #[test]
 fn clients_tunnels_go_through_squid_with_the_nodes_password() {
     let authority = Authority::default();
-    let secure = Origin::start_tls(authority.server(ADDRESS, VALID_YEARS));
+    let secure = Origin::start_tls(authority.server_config(LOOPBACK_IP, CERTIFICATE_VALIDITY_YEARS));
     let squid = Squid::start("lab", "secret");
     let port = secure.address().rsplit_once(':').unwrap().1;
     let more = format!("proxy = \"http://lab:secret@{}\"\n[clients]\nconnect_ports = [{port}]\n", squid.address());
     let node = Node::start(&[secure.address()], &more);
-    secure.put(DEB_PATH, Page::new(content(1, 100_000)));
+    secure.put(DEB_PATH, Page::new(pseudo_random_bytes(1, 100_000)));
     let mut client = Connection::open(&node.address());
     client.send(&format!("CONNECT {0} HTTP/1.1\r\nHost: {0}\r\n\r\n", secure.address()));
     assert_eq!(client.read_head().unwrap().0, 200);
@@ -323,17 +332,18 @@ fn clients_tunnels_go_through_squid_with_the_nodes_password() {
 #[test]
 fn redirect_to_plain_http_is_followed_only_with_a_known_digest() {
     let authority = Authority::default();
-    let (secure, plain) = (Origin::start_tls(authority.server(ADDRESS, VALID_YEARS)), Origin::start());
+    let (secure, plain) =
+        (Origin::start_tls(authority.server_config(LOOPBACK_IP, CERTIFICATE_VALIDITY_YEARS)), Origin::start());
     let tree = tempfile::tempdir().unwrap();
-    let package = std::fs::read(rpm_repository(tree.path())).unwrap();
+    let package = std::fs::read(create_rpm_repository(tree.path())).unwrap();
     for origin in [&secure, &plain] {
-        origin.put_tree(&tree.path().join("repo"));
+        origin.serve_directory(&tree.path().join("repo"));
     }
     let name = find_files(&tree.path().join("repo"), ".rpm").pop().unwrap();
     let path = format!("/{}", name.strip_prefix(tree.path().join("repo")).unwrap().display());
     secure.put(&path, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(plain.url(&path))));
     let file = ca_bundle(&[&authority]);
-    let node = node_trusting(file.path(), &[secure.address(), plain.address()], "");
+    let node = start_node_trusting(file.path(), &[secure.address(), plain.address()], "");
     // No digest is known for this file yet.
     let response = request(&node.address(), "GET", &format!("/HTTPS///{}{path}", secure.address()), "any", &[]);
     assert_eq!((response.status, response.header("location")), (302, Some(plain.url(&path).as_str())));
@@ -343,11 +353,11 @@ fn redirect_to_plain_http_is_followed_only_with_a_known_digest() {
         run_command(&mut dnf_install(&base, dir.path()));
         assert!(package_downloaded_by_dnf(dir.path()) == package);
     }
-    assert_eq!(plain.sent(".rpm"), package.len(), "the second client gets it from the node");
+    assert_eq!(plain.body_bytes_sent(".rpm"), package.len(), "the second client gets it from the node");
 }
 
 /// Starts a relay to `server` with a round-trip time of 800 ms.
-fn high_latency_relay(server: &str) -> String {
+fn start_high_latency_relay(server: &str) -> String {
     fn relay_with_delay(mut from: TcpStream, mut to: TcpStream) {
         let mut packet = [0; 64 * 1024];
         while let Ok(length @ 1..) = from.read(&mut packet) {
@@ -375,9 +385,9 @@ fn high_latency_relay(server: &str) -> String {
 fn an_index_is_updated_by_https_over_a_slow_link() {
     const INDEX_PATH: &str = "/debian/dists/stable/InRelease";
     let authority = Authority::default();
-    let origin = Origin::start_tls(authority.server(ADDRESS, VALID_YEARS));
-    let (link, file) = (high_latency_relay(origin.address()), ca_bundle(&[&authority]));
-    let mut node = node_trusting(file.path(), &[&link], "");
+    let origin = Origin::start_tls(authority.server_config(LOOPBACK_IP, CERTIFICATE_VALIDITY_YEARS));
+    let (link, file) = (start_high_latency_relay(origin.address()), ca_bundle(&[&authority]));
+    let mut node = start_node_trusting(file.path(), &[&link], "");
     let get = |node: &Node| node.get(&format!("https://{link}{INDEX_PATH}"));
     origin.put(INDEX_PATH, Page::new(b"Suite: stable\nDate: Tue, 01 Dec 2026 10:00:00 UTC\n".to_vec()));
     assert_eq!(get(&node).status, 200);

@@ -1,12 +1,12 @@
 //! Tests the web UI, both in a real browser and with raw HTTP requests.
 
 use imirror_tests::browser::Browser;
-use imirror_tests::content;
 use imirror_tests::http::Connection;
-use imirror_tests::node::{Node, free_port};
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::pseudo_random_bytes;
 
-use super::site::{open, start_site};
+use super::site::{send_get_without_reading, start_site};
 
 /// A script that finds text with a contrast ratio below 4.5:1 (WCAG 2.2, criterion 1.4.3).
 const LOW_CONTRAST_SCRIPT: &str = "(() => {
@@ -50,12 +50,12 @@ fn start_busy_node() -> (Origin, Node, Connection) {
     let origin = Origin::start();
     let node =
         Node::start(&[origin.address()], &format!("[repos.fedora]\nupstreams = [\"{}\"]\n", origin.url("/pub/fedora")));
-    origin.put("/pool/vlc_3.0.21_amd64.deb", Page::new(content(1, 3_000_000)));
+    origin.put("/pool/vlc_3.0.21_amd64.deb", Page::new(pseudo_random_bytes(1, 3_000_000)));
     for _ in 0..4 {
         assert_eq!(node.get(&origin.url("/pool/vlc_3.0.21_amd64.deb")).body.len(), 3_000_000);
     }
     assert_eq!(node.get("http://127.0.0.1:9/pool/lost_1_amd64.deb").status, 403);
-    let waiting = Page::new(content(2, 6_000_000)).with_misbehaviour(Misbehaviour::StallAt(2_000_000));
+    let waiting = Page::new(pseudo_random_bytes(2, 6_000_000)).with_misbehaviour(Misbehaviour::StallAt(2_000_000));
     origin.put("/pool/linux-image-6.12_amd64.deb", waiting);
     let mut download = Connection::open(&node.address());
     let url = origin.url("/pool/linux-image-6.12_amd64.deb");
@@ -69,16 +69,16 @@ fn start_busy_node() -> (Origin, Node, Connection) {
 fn any_node_shows_the_activity_of_its_peers() {
     let origin = Origin::start();
     let site = start_site(2, &origin);
-    origin.put("/pool/vlc_3.0.21_amd64.deb", Page::new(content(1, 3_000_000)));
+    origin.put("/pool/vlc_3.0.21_amd64.deb", Page::new(pseudo_random_bytes(1, 3_000_000)));
     for _ in 0..4 {
         assert_eq!(site[1].get(&origin.url("/pool/vlc_3.0.21_amd64.deb")).body.len(), 3_000_000);
     }
     assert_eq!(site[1].get("http://127.0.0.1:9/pool/lost_1_amd64.deb").status, 403);
     origin.put(
         "/pool/linux-image-6.12_amd64.deb",
-        Page::new(content(2, 6_000_000)).with_misbehaviour(Misbehaviour::StallAt(2_000_000)),
+        Page::new(pseudo_random_bytes(2, 6_000_000)).with_misbehaviour(Misbehaviour::StallAt(2_000_000)),
     );
-    let mut download = open(&site[1], &origin.url("/pool/linux-image-6.12_amd64.deb"));
+    let mut download = send_get_without_reading(&site[1], &origin.url("/pool/linux-image-6.12_amd64.deb"));
     assert_eq!(download.read_head().unwrap().0, 200);
     assert_eq!(download.read(1_500_000).len(), 1_500_000);
 
@@ -95,7 +95,8 @@ fn any_node_shows_the_activity_of_its_peers() {
         assert_eq!(status["flights"], serde_json::json!([]));
         status["site"]["nodes"].as_array().unwrap().iter().find(|node| node["name"] == "lab2").unwrap().clone()
     };
-    // A response is counted when it ends, which can be after the client has received all of it.
+    // The node adds a response to its statistics when the response ends, which can be after the client has received all
+    // of it.
     let bytes = || told()["report"]["history"]["today"]["bytes_to_clients"].as_u64();
     site[0].wait_for(|| bytes() >= Some(4 * 3_000_000));
     assert_eq!(told()["report"]["flights"][0]["readers"], 1, "{}", told());
@@ -107,7 +108,7 @@ fn any_node_shows_the_activity_of_its_peers() {
     let mut browser = Browser::start();
     browser.open(&format!("http://{}/-/", site[0].address()));
     browser.wait_for("document.querySelector('#live').textContent === 'Live'");
-    assert!(browser.text("#downloads").contains("linux-image-6.12_amd64.deb"));
+    assert!(browser.element_text("#downloads").contains("linux-image-6.12_amd64.deb"));
     browser.set_window_size(1200, 900);
     browser.screenshot("site-light-wide");
     origin.release();
@@ -123,10 +124,10 @@ fn web_ui_updates_live_and_contacts_only_its_node() {
     let url = format!("http://{}/-/", node.address());
     browser.open(&url);
     browser.wait_for("document.querySelector('#live').textContent === 'Live'");
-    assert!(browser.text("#downloads").contains("linux-image-6.12_amd64.deb"));
-    assert!(browser.text("#errors").contains("lost_1_amd64.deb"));
+    assert!(browser.element_text("#downloads").contains("linux-image-6.12_amd64.deb"));
+    assert!(browser.element_text("#errors").contains("lost_1_amd64.deb"));
     browser.wait_for("document.querySelector('#figures').innerText.includes('75 %')");
-    assert!(browser.text("#state").contains("Healthy") && browser.text("#map").contains("lab1"));
+    assert!(browser.element_text("#state").contains("Healthy") && browser.element_text("#map").contains("lab1"));
     check_appearance(&mut browser, "overview");
     let dark = browser.eval("getComputedStyle(document.body).backgroundColor");
     browser.set_colour_scheme("light");
@@ -146,15 +147,15 @@ fn web_ui_updates_live_and_contacts_only_its_node() {
     }
     // The first tab stop is a link that skips the navigation.
     browser.eval("document.activeElement.blur()");
-    browser.press("Tab");
+    browser.press_key("Tab");
     assert_eq!(browser.eval("document.activeElement.className"), "skip");
-    browser.press("Enter");
+    browser.press_key("Enter");
     assert_eq!(browser.eval("document.activeElement.id"), "main");
     assert_eq!(browser.console_errors(), Vec::<String>::new());
     let own = format!("http://{}/", node.address());
-    let elsewhere: Vec<String> = browser.requests().into_iter().filter(|url| !url.starts_with(&own)).collect();
+    let elsewhere: Vec<String> = browser.requested_urls().into_iter().filter(|url| !url.starts_with(&own)).collect();
     assert_eq!(elsewhere, Vec::<String>::new());
-    assert!(browser.requests().len() >= 6);
+    assert!(browser.requested_urls().len() >= 6);
     browser.open(&url);
     browser.wait_for("document.querySelector('#live').textContent === 'Live'");
     // The page reports a lost connection and reconnects when the node is back.
@@ -180,7 +181,7 @@ fn tables_are_rendered_without_javascript() {
         ("#figures", "Saved today"),
         ("noscript", "Reload"),
     ] {
-        assert!(browser.text(part).contains(text), "{part}: {}", browser.text(part));
+        assert!(browser.element_text(part).contains(text), "{part}: {}", browser.element_text(part));
     }
     assert_eq!(browser.eval("document.querySelectorAll('.days rect.saved').length"), 30);
     browser.screenshot("overview-without-scripts");
@@ -194,7 +195,7 @@ fn any_node_shows_the_whole_site() {
     for (i, node) in nodes.iter().enumerate() {
         for package in 0..=i {
             let path = format!("/pool/package-{i}{package}_1_amd64.deb");
-            origin.put(&path, Page::new(content(i as u64, 1_000_000)));
+            origin.put(&path, Page::new(pseudo_random_bytes(i as u64, 1_000_000)));
             assert_eq!(node.get(&origin.url(&path)).status, 200);
             assert_eq!(nodes[0].get(&origin.url(&path)).status, 200);
         }
@@ -228,7 +229,7 @@ fn setup_page_uses_the_requested_address() {
             browser.screenshot(&format!("clients-{scheme}-{form}"));
         }
     }
-    let recipe = browser.text("section[aria-labelledby=apt] pre");
+    let recipe = browser.element_text("section[aria-labelledby=apt] pre");
     assert!(recipe.contains(&format!("Acquire::http::Proxy \"http://{address}\";")), "{recipe}");
     // Copy the command and paste it into an input field that the test adds.
     browser.eval(
@@ -237,7 +238,7 @@ fn setup_page_uses_the_requested_address() {
     );
     assert_eq!(browser.eval("window.copied").as_str().unwrap().trim(), recipe.trim());
     assert_eq!(browser.console_errors(), Vec::<String>::new());
-    assert!(browser.requests().iter().all(|url| url.starts_with(&format!("http://{address}/"))));
+    assert!(browser.requested_urls().iter().all(|url| url.starts_with(&format!("http://{address}/"))));
 }
 
 #[test]
@@ -292,7 +293,7 @@ fn web_ui_responses_have_strict_security_headers() {
 
 #[test]
 fn event_streams_are_immediate_bounded_and_closed_on_shutdown() {
-    let mut node = Node::new(free_port(), &[], "");
+    let mut node = Node::new(reserve_loopback_port(), &[], "");
     node.run();
     let listen = || {
         let mut connection = Connection::open(&node.address());
@@ -401,7 +402,7 @@ fn a_month_of_traffic_is_shown_from_its_beginning() {
     let mut browser = Browser::start();
     browser.open(&format!("http://{}/-/", node.address()));
     browser.wait_for("document.querySelector('#live').textContent === 'Live'");
-    assert_eq!(browser.text(".headline"), "60.0 GiB");
+    assert_eq!(browser.element_text(".headline"), "60.0 GiB");
     let bars = browser.eval(
         "[...document.querySelectorAll('.days rect.saved')].filter((bar) => bar.height.baseVal.value > 0).length",
     );
@@ -418,7 +419,7 @@ fn saved_bytes(node: &Node) -> u64 {
 fn savings_of_a_departed_node_are_still_counted() {
     let origin = Origin::start();
     let mut nodes = start_site(2, &origin);
-    origin.put("/pool/vlc_3.0.21_amd64.deb", Page::new(content(1, 1_000_000)));
+    origin.put("/pool/vlc_3.0.21_amd64.deb", Page::new(pseudo_random_bytes(1, 1_000_000)));
     let install = |node: &Node| assert_eq!(node.get(&origin.url("/pool/vlc_3.0.21_amd64.deb")).body.len(), 1_000_000);
     (0..4).for_each(|_| install(&nodes[1]));
     // A node sends its traffic totals to its peers before it stops, even if nobody has viewed the totals.

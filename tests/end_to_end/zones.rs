@@ -2,20 +2,20 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use imirror_tests::content;
 use imirror_tests::netns::Lan;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::pseudo_random_bytes;
 
-use crate::clients::{apt_get, apt_update, deb_repository, run_command};
-use crate::lan_site::{RPM_PATH, TOKEN, live_node_count, start_node, start_origin};
-use crate::site::{open, start_site};
+use crate::clients::{apt_get, apt_update, create_deb_repository, run_command};
+use crate::lan_site::{RPM_PATH, SITE_TOKEN, live_node_count, start_node, start_origin};
+use crate::site::{send_get_without_reading, start_site};
 
 const DEB_PATH: &str = "/pool/imirror-hello_1.0_all.deb";
 
 /// Moves the second and third host into a subnet of their own behind a link of 16 Mbit/s, and limits the uplink of the
-/// first host to 80 Mbit/s. The link adds no delay, so only a probe can reveal it.
-const ANNEX_SCRIPT: &str = "
+/// first host to 80 Mbit/s. The slow link adds no delay, so the nodes can detect it only with a bandwidth probe.
+const REMOTE_BUILDING_SETUP_SCRIPT: &str = "
 echo 1 > /proc/sys/net/ipv4/ip_forward
 ip link add br1 type bridge stp_state 0 forward_delay 0
 ip addr add 10.77.0.254/32 dev br1
@@ -37,13 +37,13 @@ fn bytes_on_thin_link(lan: &Lan) -> u64 {
     ["rx", "tx"].iter().map(|direction| shown[0]["stats64"][direction]["bytes"].as_u64().unwrap()).sum()
 }
 
-fn why(node: &Node, name: &str) -> String {
+fn imirror_why_output(node: &Node, name: &str) -> String {
     run_command(&mut node.command(&["why", name]))
 }
 
 fn start_nodes(lan: &Lan, settings: &[&str]) -> Vec<Node> {
     let site: Vec<Node> =
-        settings.iter().enumerate().map(|(place, more)| start_node(lan, place, TOKEN, more)).collect();
+        settings.iter().enumerate().map(|(place, more)| start_node(lan, place, SITE_TOKEN, more)).collect();
     site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == settings.len()));
     site
 }
@@ -51,10 +51,10 @@ fn start_nodes(lan: &Lan, settings: &[&str]) -> Vec<Node> {
 #[test]
 fn package_crosses_a_slow_link_once_although_the_remote_zone_requests_it_first() {
     let lan = Lan::new(3);
-    lan.shell(ANNEX_SCRIPT, &[]);
+    lan.shell(REMOTE_BUILDING_SETUP_SCRIPT, &[]);
     let (origin, dir) = (start_origin(&lan), tempfile::tempdir().unwrap());
-    let package = std::fs::read(deb_repository(dir.path())).unwrap();
-    origin.put_tree(&dir.path().join("repo"));
+    let package = std::fs::read(create_deb_repository(dir.path())).unwrap();
+    origin.serve_directory(&dir.path().join("repo"));
     let site = start_nodes(&lan, &["[site]\nmdns = false\nseeds = [\"10.77.0.1:3142\"]\n"; 3]);
     site.iter().for_each(|node| node.wait_for_log("the site has 2 zones"));
 
@@ -62,7 +62,7 @@ fn package_crosses_a_slow_link_once_although_the_remote_zone_requests_it_first()
     let files = AtomicU64::new(0);
     let download = |node: &Node| {
         let path = format!("/Packages/warm{}-1-1.x86_64.rpm", files.fetch_add(1, Ordering::Relaxed));
-        origin.put(&path, Page::new(content(2, 1_500_000)));
+        origin.put(&path, Page::new(pseudo_random_bytes(2, 1_500_000)));
         assert!(node.get(&origin.url(&path)).complete);
     };
     download(&site[1]);
@@ -74,7 +74,7 @@ fn package_crosses_a_slow_link_once_although_the_remote_zone_requests_it_first()
     let before = bytes_on_thin_link(&lan);
     let install = |place: usize| {
         let (proxy, home) = (format!("http://{}", site[place].address()), dir.path().join(format!("client{place}")));
-        assert!(lan.host(place).within(|| apt_get(&origin.url(""), &proxy, &home)) == package);
+        assert!(lan.host(place).run_in_network_namespace(|| apt_get(&origin.url(""), &proxy, &home)) == package);
     };
     std::thread::scope(|scope| {
         scope.spawn(|| install(1));
@@ -83,8 +83,8 @@ fn package_crosses_a_slow_link_once_although_the_remote_zone_requests_it_first()
     install(0);
     let copies = (bytes_on_thin_link(&lan) - before) as f64 / package.len() as f64;
     assert!((1.0..1.5).contains(&copies), "{copies} copies crossed the thin link");
-    assert_eq!(origin.sent(DEB_PATH), package.len());
-    let explained = why(&site[0], "imirror-hello");
+    assert_eq!(origin.body_bytes_sent(DEB_PATH), package.len());
+    let explained = imirror_why_output(&site[0], "imirror-hello");
     assert!(explained.contains("fetched through lab1 in zone lab1"), "{explained}");
 }
 
@@ -95,12 +95,12 @@ fn zone_without_an_uplink_downloads_through_another_zone() {
     let origin = start_origin(&lan);
     let site = start_nodes(&lan, &["[site]\nzone = \"main\"\n", "[site]\nzone = \"branch\"\n"]);
     site[1].wait_for_log("the site has 2 zones; this node is in zone branch");
-    let body = content(1, 500_000);
+    let body = pseudo_random_bytes(1, 500_000);
     origin.put(RPM_PATH, Page::new(body.clone()));
     let url = origin.url(RPM_PATH);
     assert!(site[1].get(&url).body == body && site[0].get(&url).body == body);
-    assert_eq!(origin.sent(RPM_PATH), body.len());
-    let explained = why(&site[1], &url);
+    assert_eq!(origin.body_bytes_sent(RPM_PATH), body.len());
+    let explained = imirror_why_output(&site[1], &url);
     assert!(explained.contains("read from lab1 in zone main, because upstream did not respond"), "{explained}");
     assert_eq!(site[1].get(&origin.url("/Packages/missing-1-1.x86_64.rpm")).status, 504);
 }
@@ -108,18 +108,19 @@ fn zone_without_an_uplink_downloads_through_another_zone() {
 #[test]
 fn node_without_the_metadata_shares_the_download_of_a_node_that_has_it() {
     let dir = tempfile::tempdir().unwrap();
-    let package = std::fs::read(deb_repository(dir.path())).unwrap();
+    let package = std::fs::read(create_deb_repository(dir.path())).unwrap();
     for [first, second] in [[0, 1], [1, 0]] {
         let origin = Origin::start();
-        origin.put_tree(&dir.path().join("repo"));
+        origin.serve_directory(&dir.path().join("repo"));
         origin.put(DEB_PATH, Page::new(package.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
         let site = start_site(2, &origin);
         let proxy = format!("http://{}", site[0].address());
         apt_update(&origin.url(""), &proxy, &dir.path().join(format!("client{first}")));
-        // The node lists the package once it has parsed the index, and then knows its digest.
-        site[0].wait_for(|| why(&site[0], "imirror-hello").contains("imirror-hello_1.0_all.deb"));
+        // `imirror why` shows the package once the node has parsed the package index. From then on, the node knows the
+        // package's digest.
+        site[0].wait_for(|| imirror_why_output(&site[0], "imirror-hello").contains("imirror-hello_1.0_all.deb"));
         let clients = [first, second].map(|place| {
-            let mut client = open(&site[place], &origin.url(DEB_PATH));
+            let mut client = send_get_without_reading(&site[place], &origin.url(DEB_PATH));
             assert!(client.read_head().is_some() && client.read(100_000) == package[..100_000]);
             client
         });
@@ -136,7 +137,7 @@ fn replication_traffic_stays_within_its_rate_limit() {
     let lan = Lan::new(2);
     let origin = start_origin(&lan);
     let site = start_nodes(&lan, &["[replication]\nrate_limit = \"200KiB/s\"\n"; 2]);
-    origin.put(RPM_PATH, Page::new(content(1, 5_000_000)));
+    origin.put(RPM_PATH, Page::new(pseudo_random_bytes(1, 5_000_000)));
     (0..30).for_each(|_| assert!(site[0].get(&origin.url(RPM_PATH)).complete));
     // The receiver accepts data at the permitted rate. The sender must never be far ahead of it.
     let counter = |node: &Node, name: &str| node.status()["traffic"][name].as_u64().unwrap();

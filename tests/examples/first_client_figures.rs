@@ -3,7 +3,8 @@
 //!
 //!     cargo run -p imirror-tests --example first_client_figures
 //!
-//! It needs root and apt-cacher-ng. Set `IMIRROR_BIN` to measure a release binary. This is a benchmark, not a test.
+//! This program needs root and apt-cacher-ng. Set `IMIRROR_BIN` to measure a release binary. This is a benchmark, not a
+//! test.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::disallowed_methods)]
 
 use std::io::{Read, Write};
@@ -15,27 +16,28 @@ use std::time::{Duration, Instant};
 use imirror_tests::namespace::Namespace;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
-use imirror_tests::{content, sha256};
+use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use tempfile::TempDir;
 
 const PACKAGE_COUNT: usize = 300;
 const PACKAGE_SIZE: usize = 100_000;
-const ROUND_TRIP: Duration = Duration::from_millis(150);
+const MIRROR_ROUND_TRIP: Duration = Duration::from_millis(150);
 
 fn main() {
-    let origin = repository();
-    let mirror = delaying_relay(origin.address().parse().unwrap()).to_string();
+    let origin = start_debian_mirror();
+    let mirror = start_delaying_relay(origin.address().parse().unwrap()).to_string();
     let proxy = |address: &str| format!("echo 'Acquire::http::Proxy \"http://{address}\";' >/etc/apt/apt.conf.d/proxy");
     let mut direct = None;
     let mut measure = |path: &str, setup: &str| {
-        let before = origin.sent(".deb");
+        let before = origin.body_bytes_sent(".deb");
         let seconds = time_apt(&mirror, setup).as_secs_f64();
-        let megabytes = (origin.sent(".deb") - before) as f64 / 1e6;
+        let megabytes = (origin.body_bytes_sent(".deb") - before) as f64 / 1e6;
         let ratio = seconds / *direct.get_or_insert(seconds);
         println!("{path:<26} {seconds:5.1} s, {ratio:.2} of direct, {megabytes:.0} MB from the mirror");
     };
     println!(
-        "apt-get update and {PACKAGE_COUNT} packages of {PACKAGE_SIZE} bytes, with a round trip of {ROUND_TRIP:?}"
+        "apt-get update and {PACKAGE_COUNT} packages of {PACKAGE_SIZE} bytes, \
+         with a round trip of {MIRROR_ROUND_TRIP:?}"
     );
     measure("direct", "");
     let node = Node::start(&[&mirror], "");
@@ -50,24 +52,25 @@ fn main() {
 }
 
 /// Starts a mirror. apt only downloads the packages, so their content is arbitrary.
-fn repository() -> Origin {
+fn start_debian_mirror() -> Origin {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    // Accepted connections inherit the option. Without it, a response can wait for a delayed ACK.
+    // Accepted connections inherit `TCP_NODELAY`. Without that option, a response can wait for a delayed ACK.
     rustix::net::sockopt::set_tcp_nodelay(&listener, true).unwrap();
     let origin = Origin::start_on(listener);
     let mut index = String::new();
     for number in 1..=PACKAGE_COUNT {
-        let (path, body) = (format!("pool/package{number}_1_all.deb"), content(number as u64, PACKAGE_SIZE));
+        let (path, body) =
+            (format!("pool/package{number}_1_all.deb"), pseudo_random_bytes(number as u64, PACKAGE_SIZE));
         index.push_str(&format!(
             "Package: package{number}\nVersion: 1\nArchitecture: all\nFilename: {path}\nSize: {PACKAGE_SIZE}\nSHA256: {}\n\n",
-            sha256(&body)
+            sha256_hex(&body)
         ));
         origin.put(&format!("/debian/{path}"), Page::new(body));
     }
     let release = format!(
         "Suite: stable\nDate: Mon, 02 Jan 2023 03:04:05 UTC\nArchitectures: amd64\nComponents: main\n\
          SHA256:\n {} {} main/binary-amd64/Packages\n",
-        sha256(index.as_bytes()),
+        sha256_hex(index.as_bytes()),
         index.len()
     );
     origin.put("/debian/dists/stable/main/binary-amd64/Packages", Page::new(index.into_bytes()));
@@ -75,8 +78,8 @@ fn repository() -> Origin {
     origin
 }
 
-/// Signs with a throwaway key. The client trusts the source without that key, but it makes the same requests as for a
-/// real repository.
+/// Clear-signs `text` with a throwaway key. apt does not know the key and accepts the source through `trusted=yes`, but
+/// the signature makes apt send the same requests as for a real repository.
 fn clear_sign(text: &str) -> Vec<u8> {
     let home = TempDir::new().unwrap();
     std::fs::write(home.path().join("Release"), text).unwrap();
@@ -87,16 +90,16 @@ fn clear_sign(text: &str) -> Vec<u8> {
 }
 
 /// Returns an address that relays to `server` with the delay of a distant link. The link's bandwidth is not limited.
-fn delaying_relay(server: SocketAddr) -> SocketAddr {
+fn start_delaying_relay(server: SocketAddr) -> SocketAddr {
     let listener = low_port_listener();
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {
         for client in listener.incoming().flatten() {
             let server = TcpStream::connect(server).unwrap();
             // The TCP handshake takes one round trip.
-            let established = Instant::now() + ROUND_TRIP;
-            delay(client.try_clone().unwrap(), server.try_clone().unwrap(), established);
-            delay(server, client, established);
+            let established = Instant::now() + MIRROR_ROUND_TRIP;
+            forward_with_delay(client.try_clone().unwrap(), server.try_clone().unwrap(), established);
+            forward_with_delay(server, client, established);
         }
     });
     address
@@ -108,13 +111,13 @@ fn low_port_listener() -> TcpListener {
 }
 
 /// Copies one direction of a connection. Every byte arrives half a round trip after it was sent.
-fn delay(mut from: TcpStream, mut to: TcpStream, established: Instant) {
+fn forward_with_delay(mut from: TcpStream, mut to: TcpStream, established: Instant) {
     to.set_nodelay(true).unwrap();
     let (link, in_flight) = mpsc::channel();
     std::thread::spawn(move || {
         let mut buffer = vec![0; 1 << 17];
         while let Ok(length @ 1..) = from.read(&mut buffer) {
-            let _ = link.send((Instant::now().max(established) + ROUND_TRIP / 2, buffer[..length].to_vec()));
+            let _ = link.send((Instant::now().max(established) + MIRROR_ROUND_TRIP / 2, buffer[..length].to_vec()));
         }
     });
     std::thread::spawn(move || {

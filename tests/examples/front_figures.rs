@@ -13,16 +13,16 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use imirror::os::net::raise_file_limit;
-use imirror_tests::node::{Node, free_port};
+use imirror::os::net::raise_open_file_limit;
+use imirror_tests::node::{Node, reserve_loopback_port};
 
-const PAGE: &str = "HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nhello";
-const GET: &str = "GET http://example.org/ HTTP/1.1\r\nHost: example.org\r\nUser-Agent: x\r\n\r\n";
-const CONNECT: &str = "CONNECT example.org:443 HTTP/1.1\r\nHost: example.org:443\r\n\r\n";
-const CONNECTED: &str = "HTTP/1.1 200 OK\r\n\r\n";
+const PAGE_RESPONSE: &str = "HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nhello";
+const GET_REQUEST: &str = "GET http://example.org/ HTTP/1.1\r\nHost: example.org\r\nUser-Agent: x\r\n\r\n";
+const CONNECT_REQUEST: &str = "CONNECT example.org:443 HTTP/1.1\r\nHost: example.org:443\r\n\r\n";
+const CONNECT_RESPONSE: &str = "HTTP/1.1 200 OK\r\n\r\n";
 
 /// A minimal HAProxy configuration that also routes package requests to the node.
-const HAPROXY: &str = "
+const HAPROXY_CONFIG: &str = "
 global
   maxconn 8000
 defaults
@@ -42,39 +42,43 @@ backend central
 ";
 
 fn main() {
-    raise_file_limit();
+    raise_open_file_limit();
     let mut options = std::env::args().skip(1).map(|word| word.parse::<usize>().expect("a number"));
     let requests = options.next().unwrap_or(2000).max(10);
     let tunnels = options.next().unwrap_or(5000);
     let (plain, introduced) = (start_central_proxy(false), start_central_proxy(true));
-    let listen = free_port();
+    let listen = reserve_loopback_port();
     let section = format!("[central_proxy]\nlisten = \"{listen}\"\naddress = \"{introduced}\"\n");
     let node = Node::start(&[], &section);
-    let haproxy = haproxy(introduced, &node);
+    let haproxy = start_haproxy(introduced, &node);
     println!("{requests} requests one after the other, and {tunnels} idle tunnels");
     let mut ways = vec![("central proxy alone", plain, None), ("a node before it", listen, Some(node.pid()))];
     ways.extend(haproxy.as_ref().map(|(process, address)| ("HAProxy before it", *address, Some(process.0.id()))));
     for (name, address, process) in ways {
         println!("{name}");
         let mut connection = open(address);
-        print_measurement("page, on one connection", requests, || send_request(&mut connection, GET, PAGE));
-        print_measurement("page, on a new connection", requests, || send_request(&mut open(address), GET, PAGE));
+        print_measurement("page, on one connection", requests, || {
+            send_request(&mut connection, GET_REQUEST, PAGE_RESPONSE)
+        });
+        print_measurement("page, on a new connection", requests, || {
+            send_request(&mut open(address), GET_REQUEST, PAGE_RESPONSE)
+        });
         print_measurement("tunnel, until it is open", requests, || {
-            send_request(&mut open(address), CONNECT, CONNECTED)
+            send_request(&mut open(address), CONNECT_REQUEST, CONNECT_RESPONSE)
         });
         let mut tunnel = open(address);
-        send_request(&mut tunnel, CONNECT, CONNECTED);
+        send_request(&mut tunnel, CONNECT_REQUEST, CONNECT_RESPONSE);
         print_measurement("there and back in a tunnel", requests, || send_request(&mut tunnel, "x", "x"));
         let Some(process) = process else { continue };
-        let before = memory(process);
+        let before = resident_memory_kib(process);
         let open: Vec<TcpStream> = (0..tunnels)
             .map(|_| {
                 let mut tunnel = open(address);
-                send_request(&mut tunnel, CONNECT, CONNECTED);
+                send_request(&mut tunnel, CONNECT_REQUEST, CONNECT_RESPONSE);
                 tunnel
             })
             .collect();
-        let (after, count) = (memory(process), open.len().max(1) as u64);
+        let (after, count) = (resident_memory_kib(process), open.len().max(1) as u64);
         println!(
             "  idle tunnels: {} MiB before, {} MiB with them, {} KiB for each",
             before >> 10,
@@ -84,25 +88,25 @@ fn main() {
     }
 }
 
-/// Starts a proxy with canned responses. With `is_introduced`, it expects each connection to start with a PROXY
+/// Starts a proxy with canned responses. With `expects_proxy_header`, it expects each connection to start with a PROXY
 /// protocol header.
-fn start_central_proxy(is_introduced: bool) -> SocketAddr {
+fn start_central_proxy(expects_proxy_header: bool) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
-            let serve = move || serve(stream, is_introduced);
+            let serve = move || serve(stream, expects_proxy_header);
             std::thread::Builder::new().stack_size(64 << 10).spawn(serve).unwrap();
         }
     });
     address
 }
 
-fn serve(stream: TcpStream, is_introduced: bool) {
+fn serve(stream: TcpStream, expects_proxy_header: bool) {
     stream.set_nodelay(true).unwrap();
     let mut lines = BufReader::with_capacity(512, &stream);
     let mut line = String::new();
-    if is_introduced {
+    if expects_proxy_header {
         let _ = lines.read_line(&mut line);
         assert!(line.is_empty() || line.starts_with("PROXY TCP4 "), "{line}");
     }
@@ -118,7 +122,7 @@ fn serve(stream: TcpStream, is_introduced: bool) {
                 return;
             }
         }
-        if (&stream).write_all(if is_tunnel { CONNECTED } else { PAGE }.as_bytes()).is_err() {
+        if (&stream).write_all(if is_tunnel { CONNECT_RESPONSE } else { PAGE_RESPONSE }.as_bytes()).is_err() {
             return;
         }
         let mut byte = [0];
@@ -130,9 +134,9 @@ fn serve(stream: TcpStream, is_introduced: bool) {
 }
 
 /// A child process that is killed when dropped.
-struct Process(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Process {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -140,14 +144,14 @@ impl Drop for Process {
 }
 
 /// Starts HAProxy, or returns `None` if it is not installed.
-fn haproxy(central: SocketAddr, node: &Node) -> Option<(Process, SocketAddr)> {
-    let (listen, file) = (free_port(), node.dir().join("haproxy.cfg"));
+fn start_haproxy(central: SocketAddr, node: &Node) -> Option<(KillOnDrop, SocketAddr)> {
+    let (listen, file) = (reserve_loopback_port(), node.dir().join("haproxy.cfg"));
     let words = [("LISTEN", listen.to_string()), ("NODE", node.address()), ("CENTRAL", central.to_string())];
-    let config = words.iter().fold(HAPROXY.to_owned(), |text, (word, address)| text.replace(word, address));
+    let config = words.iter().fold(HAPROXY_CONFIG.to_owned(), |text, (word, address)| text.replace(word, address));
     std::fs::write(&file, config).unwrap();
     let mut command = Command::new("haproxy");
     let started = command.arg("-db").arg("-f").arg(file).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-    let process = Process(started.ok()?);
+    let process = KillOnDrop(started.ok()?);
     while TcpStream::connect(listen).is_err() {
         std::thread::sleep(Duration::from_millis(10));
     }
@@ -186,7 +190,7 @@ fn print_measurement(what: &str, times: usize, mut ask: impl FnMut()) {
 }
 
 /// Returns the resident memory of a process, in KiB.
-fn memory(process: u32) -> u64 {
+fn resident_memory_kib(process: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
     line.split_whitespace().next().unwrap().parse().unwrap()

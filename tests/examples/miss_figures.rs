@@ -17,8 +17,8 @@ use std::path::Path;
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
-use imirror_tests::content;
-use imirror_tests::node::{Node, cpu_time, free_port};
+use imirror_tests::node::{Node, cpu_time, reserve_loopback_port};
+use imirror_tests::pseudo_random_bytes;
 use rustix::net::{RecvFlags, recv};
 use rustix::time::{ClockId, clock_gettime};
 use tempfile::TempDir;
@@ -29,22 +29,22 @@ const CHUNK_BYTES: usize = 1 << 20;
 fn main() {
     let rounds = std::env::args().nth(1).map_or(15, |word| word.parse::<usize>().expect("a number")).max(1);
     let dir = tempfile::tempdir().unwrap();
-    let piece = content(1, CHUNK_BYTES);
-    write(&dir.path().join("package"), &piece, FILE_BYTES);
+    let piece = pseudo_random_bytes(1, CHUNK_BYTES);
+    write_repeated_chunk(&dir.path().join("package"), &piece, FILE_BYTES);
     let origin = Nginx::start("", &format!("root {}; rewrite ^ /package break;", dir.path().display()));
     let upstream = origin.address;
     let nginx = Nginx::start(
         &format!("upstream origin {{ server {upstream}; keepalive 8; }}"),
         "proxy_pass http://origin; proxy_http_version 1.1; proxy_set_header Connection ''; proxy_cache packages; proxy_cache_valid 30d;",
     );
-    let mut node = Node::new(free_port(), &[&upstream.to_string()], "[log]\naccess = \"off\"\n");
+    let mut node = Node::new(reserve_loopback_port(), &[&upstream.to_string()], "[log]\naccess = \"off\"\n");
     node.run();
 
     let (mut ours, mut theirs, mut hashing) = (Vec::new(), Vec::new(), Vec::new());
     let spare = dir.path().join("spare");
     let use_memory = || {
         for _ in 0..2 {
-            write(&spare, &piece, 4 * FILE_BYTES);
+            write_repeated_chunk(&spare, &piece, 4 * FILE_BYTES);
             std::fs::remove_file(&spare).unwrap();
         }
     };
@@ -53,12 +53,12 @@ fn main() {
         let url = format!("http://{upstream}{path}");
         ours.push(cpu_time_of(node.pid(), || {
             use_memory();
-            fetch(node.address().parse().unwrap(), &url);
+            download_and_discard(node.address().parse().unwrap(), &url);
         }));
         assert!(node.command(&["purge", &url]).output().unwrap().status.success());
         theirs.push(cpu_time_of(nginx.process.id(), || {
             use_memory();
-            fetch(nginx.address, &path);
+            download_and_discard(nginx.address, &path);
         }));
         nginx.clear_cache();
         let before = clock_gettime(ClockId::ThreadCPUTime);
@@ -95,7 +95,7 @@ fn cpu_time_of(pid: u32, work: impl FnOnce()) -> Duration {
 }
 
 /// Downloads a file and discards it in the kernel (`MSG_TRUNC`, see tcp(7)), so that the client uses little CPU time.
-fn fetch(address: SocketAddr, target: &str) {
+fn download_and_discard(address: SocketAddr, target: &str) {
     let mut stream = TcpStream::connect(address).unwrap();
     write!(stream, "GET {target} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n").unwrap();
     let (mut buffer, mut got) = (vec![0; CHUNK_BYTES], 0);
@@ -108,7 +108,7 @@ fn fetch(address: SocketAddr, target: &str) {
     assert!(got > FILE_BYTES, "only {got} bytes arrived");
 }
 
-fn write(path: &Path, piece: &[u8], size: usize) {
+fn write_repeated_chunk(path: &Path, piece: &[u8], size: usize) {
     let mut file = File::create(path).unwrap();
     (0..size / CHUNK_BYTES).for_each(|_| file.write_all(piece).unwrap());
 }
@@ -128,7 +128,7 @@ struct Nginx {
 
 impl Nginx {
     fn start(more: &str, location: &str) -> Self {
-        let (dir, address) = (tempfile::tempdir().unwrap(), free_port());
+        let (dir, address) = (tempfile::tempdir().unwrap(), reserve_loopback_port());
         let path = dir.path().display();
         let config = format!(
             "daemon off; master_process off; pid {path}/pid; error_log {path}/error.log; events {{}}

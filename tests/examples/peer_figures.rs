@@ -10,18 +10,18 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use imirror_tests::content;
 use imirror_tests::http::Connection;
-use imirror_tests::node::{Node, free_port};
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
+use imirror_tests::pseudo_random_bytes;
 
-const TOKEN: &str = "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72";
-const SIZE: usize = 100_000;
-/// Time for inventories to propagate and for committed objects to reach the disk.
+const SITE_TOKEN: &str = "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72";
+const OBJECT_BYTES: usize = 100_000;
+/// The time to wait until all nodes know which objects their peers have, and new objects have reached the disk.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 /// Timeout for all nodes to discover each other.
-const TIMEOUT: Duration = Duration::from_secs(180);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(180);
 
 fn main() {
     let mut options = std::env::args().skip(1).map(|word| word.parse::<usize>().expect("a number"));
@@ -31,14 +31,14 @@ fn main() {
     let paths = |kind: &str| -> Vec<String> {
         let path = |n| format!("/Packages/{kind}{n}-1-1.x86_64.rpm");
         let paths: Vec<String> = (0..objects).map(path).collect();
-        (1..).zip(&paths).for_each(|(seed, path)| origin.put(path, Page::new(content(seed, SIZE))));
+        (1..).zip(&paths).for_each(|(seed, path)| origin.put(path, Page::new(pseudo_random_bytes(seed, OBJECT_BYTES))));
         paths
     };
-    let addresses: Vec<SocketAddr> = (0..nodes).map(|_| free_port()).collect();
+    let addresses: Vec<SocketAddr> = (0..nodes).map(|_| reserve_loopback_port()).collect();
     let seeds = addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
-    let site: Vec<Node> = addresses.iter().map(|address| start(&origin, *address, &seeds)).collect();
-    let lone = start(&origin, free_port(), "");
-    let deadline = Instant::now() + TIMEOUT;
+    let site: Vec<Node> = addresses.iter().map(|address| start_node(&origin, *address, &seeds)).collect();
+    let lone = start_node(&origin, reserve_loopback_port(), "");
+    let deadline = Instant::now() + DISCOVERY_TIMEOUT;
     for node in &site {
         while node.status()["site"]["nodes"].as_array().unwrap().len() < nodes {
             assert!(Instant::now() < deadline, "the nodes did not discover each other");
@@ -46,15 +46,15 @@ fn main() {
         }
     }
     std::thread::sleep(SETTLE_TIME);
-    println!("{nodes} nodes, {objects} objects of {SIZE} bytes, one client");
-    let most = site.iter().map(|node| node.memory("VmRSS")).max().unwrap_or(0);
-    let alone = lone.memory("VmRSS");
+    println!("{nodes} nodes, {objects} objects of {OBJECT_BYTES} bytes, one client");
+    let most = site.iter().map(|node| node.memory_mib("VmRSS")).max().unwrap_or(0);
+    let alone = lone.memory_mib("VmRSS");
     println!("resident memory: {most} MiB, the greatest of all, {alone} MiB of one that is alone");
 
     let stored = paths("stored");
     let mut holder = Client::connect(&site[0], &origin);
     for path in &stored {
-        holder.first_byte(path);
+        holder.time_to_first_byte(path);
     }
     site[1].wait_for(|| {
         let status = site[1].status();
@@ -62,9 +62,9 @@ fn main() {
     });
     std::thread::sleep(SETTLE_TIME);
     let mut client = Client::connect(&site[1], &origin);
-    let mut peer: Vec<Duration> = stored.iter().map(|path| client.first_byte(path)).collect();
+    let mut peer: Vec<Duration> = stored.iter().map(|path| client.time_to_first_byte(path)).collect();
     std::thread::sleep(SETTLE_TIME);
-    let mut own: Vec<Duration> = stored.iter().map(|path| client.first_byte(path)).collect();
+    let mut own: Vec<Duration> = stored.iter().map(|path| client.time_to_first_byte(path)).collect();
     let by_peers = site[1].status()["traffic"]["peer_hits"].as_u64().unwrap();
     print_measurement("hit here, first byte", &mut own);
     print_measurement(&format!("hit at a peer, first byte ({by_peers} were that)"), &mut peer);
@@ -72,18 +72,18 @@ fn main() {
     let (mut lone, mut member) = (Client::connect(&lone, &origin), Client::connect(&site[1], &origin));
     let (mut alone, mut among) = (Vec::new(), Vec::new());
     for (one, other) in paths("alone").iter().zip(paths("among")) {
-        alone.push(lone.first_byte(one));
-        among.push(member.first_byte(&other));
+        alone.push(lone.time_to_first_byte(one));
+        among.push(member.time_to_first_byte(&other));
     }
     print_measurement("miss at a node that is alone, first byte", &mut alone);
     print_measurement("miss that no peer can answer, first byte", &mut among);
 }
 
-fn start(origin: &Origin, address: SocketAddr, seeds: &str) -> Node {
+fn start_node(origin: &Origin, address: SocketAddr, seeds: &str) -> Node {
     let more = "[freshness]\npackage = \"immutable\"\n";
-    let mut node = Node::new(address, &[origin.address()], more).with_variable("IMIRROR_SITE_TOKEN", TOKEN);
+    let mut node = Node::new(address, &[origin.address()], more).with_env_var("IMIRROR_SITE_TOKEN", SITE_TOKEN);
     if !seeds.is_empty() {
-        node = node.with_variable("IMIRROR_SITE_SEEDS", seeds);
+        node = node.with_env_var("IMIRROR_SITE_SEEDS", seeds);
     }
     node.run();
     node
@@ -101,14 +101,14 @@ impl<'a> Client<'a> {
     }
 
     /// Downloads a file and returns the time to the first byte of its body.
-    fn first_byte(&mut self, path: &str) -> Duration {
+    fn time_to_first_byte(&mut self, path: &str) -> Duration {
         let (url, host) = (self.origin.url(path), self.origin.address());
         let began = Instant::now();
         self.connection.send(&format!("GET {url} HTTP/1.1\r\nHost: {host}\r\n\r\n"));
         let (status, _) = self.connection.read_head().unwrap();
         assert!(status == 200 && self.connection.read(1).len() == 1);
         let took = began.elapsed();
-        assert_eq!(self.connection.read(SIZE - 1).len(), SIZE - 1);
+        assert_eq!(self.connection.read(OBJECT_BYTES - 1).len(), OBJECT_BYTES - 1);
         took
     }
 }

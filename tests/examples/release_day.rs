@@ -11,17 +11,17 @@
 use std::sync::Barrier;
 use std::time::{Duration, Instant};
 
-use imirror_tests::content;
 use imirror_tests::http::Connection;
 use imirror_tests::netns::{Host, Lan};
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
+use imirror_tests::pseudo_random_bytes;
 
-const TOKEN: &str = "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72";
+const SITE_TOKEN: &str = "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72";
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
 /// A realistic mix of sizes: most packages are small, but a few large ones account for most of the bytes.
-const SIZES: [usize; 8] = [60 * KIB, 2 * MIB, 20 * KIB, 350 * KIB, 6 * MIB, 150 * KIB, 900 * KIB, 40 * KIB];
+const PACKAGE_SIZES: [usize; 8] = [60 * KIB, 2 * MIB, 20 * KIB, 350 * KIB, 6 * MIB, 150 * KIB, 900 * KIB, 40 * KIB];
 
 /// A package that every client downloads.
 struct Package {
@@ -37,24 +37,24 @@ fn main() {
     let lan = Lan::new(nodes + 1);
     // The clients' own link is not throttled.
     let clients_host = lan.host(nodes);
-    (0..nodes).for_each(|place| lan.limit(place, &format!("{}bit", line * MIB * 8)));
+    (0..nodes).for_each(|place| lan.limit_host_bandwidth(place, &format!("{}bit", line * MIB * 8)));
     lan.limit_uplink(&format!("{}bit", uplink * MIB * 8));
     let origin = Origin::start_on(lan.uplink().listen());
 
-    let packages = publish(&origin, "new", list * MIB);
+    let packages = publish_packages(&origin, "new", list * MIB);
     let size = packages.iter().map(|package| package.size).sum::<usize>() as f64;
-    let site: Vec<Node> = (0..nodes).map(|place| start(&lan, place)).collect();
+    let site: Vec<Node> = (0..nodes).map(|place| start_node(&lan, place)).collect();
     site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == nodes));
-    let before: Vec<u64> = (0..nodes).map(|place| lan.sent_by(place)).collect();
+    let before: Vec<u64> = (0..nodes).map(|place| lan.bytes_sent_by(place)).collect();
     let gateways = (0..nodes * clients).map(|client| site[client % nodes].address());
-    let times = fetch(clients_host, &origin, &packages, gateways);
-    let sent: Vec<f64> = (0..nodes).map(|place| (lan.sent_by(place) - before[place]) as f64).collect();
+    let times = time_concurrent_clients(clients_host, &origin, &packages, gateways);
+    let sent: Vec<f64> = (0..nodes).map(|place| (lan.bytes_sent_by(place) - before[place]) as f64).collect();
     let (line, uplink) = ((line * MIB) as f64, (uplink * MIB) as f64);
     let share = (nodes - 1) as f64 / nodes as f64;
     print_measurement("the site", &times, (size / uplink).max((clients as f64 + share) * size / line));
     let (most, mean) = (sent.iter().copied().fold(0.0, f64::max), sent.iter().sum::<f64>() / nodes as f64);
     println!("  busiest node / mean      {:>6.2}", most / mean);
-    let copies = packages.iter().map(|package| origin.sent(&package.path)).sum::<usize>() as f64 / size;
+    let copies = packages.iter().map(|package| origin.body_bytes_sent(&package.path)).sum::<usize>() as f64 / size;
     let requests = packages.iter().map(|package| origin.requests(&package.path).len()).sum::<usize>();
     println!("  copies from upstream     {copies:>6.2} ({requests} requests for {} packages)", packages.len());
     drop(site);
@@ -63,22 +63,27 @@ fn main() {
     }
 
     let all = nodes * clients;
-    let packages = publish(&origin, "one", list * MIB);
-    let node = start(&lan, 0);
-    let times = fetch(clients_host, &origin, &packages, (0..all).map(|_| node.address()));
+    let packages = publish_packages(&origin, "one", list * MIB);
+    let node = start_node(&lan, 0);
+    let times = time_concurrent_clients(clients_host, &origin, &packages, (0..all).map(|_| node.address()));
     print_measurement("one node", &times, (size / uplink).max(all as f64 * size / line));
-    let times = fetch(clients_host, &origin, &packages, (0..all).map(|_| origin.address().to_owned()));
+    let times =
+        time_concurrent_clients(clients_host, &origin, &packages, (0..all).map(|_| origin.address().to_owned()));
     print_measurement("no node", &times, all as f64 * size / uplink);
 }
 
 /// Publishes new packages of mixed sizes that total at least `bytes`.
-fn publish(origin: &Origin, name: &str, bytes: usize) -> Vec<Package> {
+fn publish_packages(origin: &Origin, name: &str, bytes: usize) -> Vec<Package> {
     let mut left = bytes;
     let mut packages = Vec::new();
-    for (number, size) in SIZES.iter().cycle().enumerate() {
+    for (number, size) in PACKAGE_SIZES.iter().cycle().enumerate() {
         let path = format!("/Packages/{name}{number}-1-1.x86_64.rpm");
-        // A long lifetime stands in for repository metadata, which would spare the node from revalidating the package.
-        origin.put(&path, Page::new(content(number as u64, *size)).with_header("Cache-Control: max-age=86400"));
+        // Real repository metadata would spare the node from revalidating the package. This benchmark has no metadata,
+        // so a long `max-age` has that effect instead.
+        origin.put(
+            &path,
+            Page::new(pseudo_random_bytes(number as u64, *size)).with_header("Cache-Control: max-age=86400"),
+        );
         packages.push(Package { path, size: *size });
         left = left.saturating_sub(*size);
         if left == 0 {
@@ -90,7 +95,7 @@ fn publish(origin: &Origin, name: &str, bytes: usize) -> Vec<Package> {
 
 /// Starts all clients at once, each downloading every package through its gateway on one connection. Returns the time
 /// that each client took.
-fn fetch(
+fn time_concurrent_clients(
     from: &Host,
     origin: &Origin,
     packages: &[Package],
@@ -102,7 +107,7 @@ fn fetch(
             .map(|gateway| {
                 let barrier = &barrier;
                 scope.spawn(move || {
-                    let mut connection = Connection::over(from.connect(gateway.parse().unwrap()).unwrap());
+                    let mut connection = Connection::from_stream(from.connect(gateway.parse().unwrap()).unwrap());
                     barrier.wait();
                     let began = Instant::now();
                     for Package { path, size } in packages {
@@ -121,9 +126,10 @@ fn fetch(
     times
 }
 
-fn start(lan: &Lan, place: usize) -> Node {
+fn start_node(lan: &Lan, place: usize) -> Node {
     let more = format!("[site]\nmdns = false\nseeds = [\"{}:3142\"]\n", lan.host(0).address());
-    let mut node = Node::on(lan.host(place), &format!("n{place}"), &more).with_variable("IMIRROR_SITE_TOKEN", TOKEN);
+    let mut node =
+        Node::on_host(lan.host(place), &format!("n{place}"), &more).with_env_var("IMIRROR_SITE_TOKEN", SITE_TOKEN);
     node.run();
     node
 }

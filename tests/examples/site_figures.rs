@@ -10,16 +10,16 @@
 
 use std::time::{Duration, Instant};
 
-use imirror_tests::content;
 use imirror_tests::http::Connection;
 use imirror_tests::netns::Lan;
 use imirror_tests::node::{Node, cpu_time};
 use imirror_tests::origin::{Origin, Page};
+use imirror_tests::pseudo_random_bytes;
 use serde_json::Value;
 
-const TOKEN: &str = "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72";
+const SITE_TOKEN: &str = "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72";
 /// The number of clients per node that request the same package.
-const CLIENTS: usize = 4;
+const CLIENTS_PER_NODE: usize = 4;
 const MB: usize = 1_000_000;
 
 fn main() {
@@ -30,14 +30,14 @@ fn main() {
     let settling = Duration::from_secs(options.next().unwrap_or(75));
     let lan = Lan::new(nodes);
     let origin = Origin::start_on(lan.uplink().listen());
-    let alone = memory_alone(&lan);
+    let alone = standalone_node_memory_kib(&lan);
     println!("{nodes} nodes");
 
     let began = Instant::now();
-    let mut site: Vec<Node> = (0..nodes).map(|place| start(&lan, place)).collect();
-    print_measurement("all have started", seconds(began), "s");
-    wait(&site, |status| live_node_count(status) == nodes);
-    print_measurement("membership complete, after the first start", seconds(began), "s");
+    let mut site: Vec<Node> = (0..nodes).map(|place| start_node(&lan, place)).collect();
+    print_measurement("all have started", seconds_since(began), "s");
+    wait_for_status_on_all_nodes(&site, |status| live_node_count(status) == nodes);
+    print_measurement("membership complete, after the first start", seconds_since(began), "s");
 
     measure_inventory_propagation(&origin, &site);
     measure_shared_download(&origin, &site);
@@ -46,46 +46,53 @@ fn main() {
     measure_source_failure(&lan, &origin, &mut site);
 }
 
-fn start(lan: &Lan, place: usize) -> Node {
+fn start_node(lan: &Lan, place: usize) -> Node {
     // One seed is enough to find all nodes. Disabling mDNS keeps multicast out of the measured traffic.
     let more = format!("[site]\nmdns = false\nseeds = [\"{}:3142\"]\n", lan.host(0).address());
-    let mut node = Node::on(lan.host(place), &format!("n{place}"), &more).with_variable("IMIRROR_SITE_TOKEN", TOKEN);
+    let mut node =
+        Node::on_host(lan.host(place), &format!("n{place}"), &more).with_env_var("IMIRROR_SITE_TOKEN", SITE_TOKEN);
     node.run();
     node
 }
 
-fn memory_alone(lan: &Lan) -> u64 {
-    let node = start(lan, 0);
+fn standalone_node_memory_kib(lan: &Lan) -> u64 {
+    let node = start_node(lan, 0);
     std::thread::sleep(Duration::from_secs(2));
-    resident_memory(&node)
+    resident_memory_kib(&node)
 }
 
 /// Caches an object on one node and measures how long it takes until all others know of it.
 fn measure_inventory_propagation(origin: &Origin, site: &[Node]) {
     let path = "/Packages/known-1-1.x86_64.rpm";
-    origin.put(path, Page::new(content(1, 20_000)));
+    origin.put(path, Page::new(pseudo_random_bytes(1, 20_000)));
     site[0].get(&origin.url(path));
     let began = Instant::now();
-    wait(&site[1..], |status| nodes_of(status).any(|node| node["name"] == "n0" && node["objects"] == 1));
-    print_measurement("a stored object known to all", seconds(began), "s (as far as one process can ask them all)");
+    wait_for_status_on_all_nodes(&site[1..], |status| {
+        nodes_of(status).any(|node| node["name"] == "n0" && node["objects"] == 1)
+    });
+    print_measurement(
+        "a stored object known to all",
+        seconds_since(began),
+        "s (as far as one process can ask them all)",
+    );
 }
 
 /// Requests the same uncached package from all nodes at once.
 fn measure_shared_download(origin: &Origin, site: &[Node]) {
-    let (path, body) = ("/Packages/new-1-1.x86_64.rpm", content(2, 5 * MB));
+    let (path, body) = ("/Packages/new-1-1.x86_64.rpm", pseudo_random_bytes(2, 5 * MB));
     origin.put(path, Page::new(body.clone()));
     let url = origin.url(path);
     let some = &site[..site.len().min(5)];
     std::thread::scope(|scope| {
-        for node in some.iter().flat_map(|node| std::iter::repeat_n(node, CLIENTS)) {
+        for node in some.iter().flat_map(|node| std::iter::repeat_n(node, CLIENTS_PER_NODE)) {
             scope.spawn(|| assert!(node.get(&url).body == body));
         }
     });
-    let what = format!("upstream requests for {} nodes x {CLIENTS} clients", some.len());
+    let what = format!("upstream requests for {} nodes x {CLIENTS_PER_NODE} clients", some.len());
     print_measurement(
         &what,
         origin.requests(path).len() as f64,
-        &format!("({:.3} copies)", origin.sent(path) as f64 / body.len() as f64),
+        &format!("({:.3} copies)", origin.body_bytes_sent(path) as f64 / body.len() as f64),
     );
 }
 
@@ -98,11 +105,11 @@ fn measure_idle_cost(lan: &Lan, site: &[Node], idle: Duration, alone: u64) {
     let began = Instant::now();
     std::thread::sleep(idle);
     let ((bytes_then, packets_then), busy_then) = sums();
-    let each = |count: u64| count as f64 / site.len() as f64 / seconds(began);
+    let each = |count: u64| count as f64 / site.len() as f64 / seconds_since(began);
     print_measurement("idle, bytes sent by each node, with all heads", each(bytes_then - bytes), "B/s");
     print_measurement("idle, packets sent by each node", each(packets_then - packets), "/s");
     print_measurement("idle, time of one core for each node", each((busy_then - busy).as_millis() as u64), "ms/s");
-    let most = site.iter().map(resident_memory).max().unwrap_or(0);
+    let most = site.iter().map(resident_memory_kib).max().unwrap_or(0);
     print_measurement(
         "resident memory, the greatest of all",
         most as f64 / 1024.0,
@@ -112,14 +119,16 @@ fn measure_idle_cost(lan: &Lan, site: &[Node], idle: Duration, alone: u64) {
 
 /// Kills the node that has an object while a client of another node is downloading it.
 fn measure_source_failure(lan: &Lan, origin: &Origin, site: &mut [Node]) {
-    let (path, body) = ("/Packages/long-1-1.x86_64.rpm", content(3, MB));
-    origin.put(path, Page::new(body).times(100));
+    let (path, body) = ("/Packages/long-1-1.x86_64.rpm", pseudo_random_bytes(3, MB));
+    origin.put(path, Page::new(body).with_repeated_body(100));
     let url = origin.url(path);
     site[0].get(&url);
-    wait(&site[1..2], |status| nodes_of(status).any(|node| node["name"] == "n0" && node["objects"] == 3));
-    lan.limit(0, "200mbit");
+    wait_for_status_on_all_nodes(&site[1..2], |status| {
+        nodes_of(status).any(|node| node["name"] == "n0" && node["objects"] == 3)
+    });
+    lan.limit_host_bandwidth(0, "200mbit");
     let address = site[1].address().parse().unwrap();
-    let mut client = Connection::over(lan.host(1).connect(address).unwrap());
+    let mut client = Connection::from_stream(lan.host(1).connect(address).unwrap());
     client.send(&format!("GET {url} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.address()));
     client.read_head().unwrap();
     client.read(10 * MB);
@@ -136,17 +145,19 @@ fn measure_source_failure(lan: &Lan, origin: &Origin, site: &mut [Node]) {
             }
             longest
         });
-        wait(&site[1..], |status| nodes_of(status).all(|node| node["name"] != "n0" || node["state"] == "suspect"));
-        print_measurement("a killed node connected with nobody any more, or gone", seconds(died), "s");
-        wait(&site[1..], |status| nodes_of(status).all(|node| node["name"] != "n0"));
-        print_measurement("a killed node out of all lists", seconds(died), "s");
+        wait_for_status_on_all_nodes(&site[1..], |status| {
+            nodes_of(status).all(|node| node["name"] != "n0" || node["state"] == "suspect")
+        });
+        print_measurement("a killed node connected with nobody any more, or gone", seconds_since(died), "s");
+        wait_for_status_on_all_nodes(&site[1..], |status| nodes_of(status).all(|node| node["name"] != "n0"));
+        print_measurement("a killed node out of all lists", seconds_since(died), "s");
         reader.join().unwrap()
     });
     print_measurement("longest pause of a client whose source was killed", rest.as_secs_f64(), "s");
 }
 
 /// Waits until the status of every node satisfies `so`.
-fn wait(site: &[Node], so: impl Fn(&Value) -> bool) {
+fn wait_for_status_on_all_nodes(site: &[Node], so: impl Fn(&Value) -> bool) {
     let deadline = Instant::now() + Duration::from_secs(120);
     for node in site {
         while !so(&status(node)) {
@@ -169,13 +180,13 @@ fn live_node_count(status: &Value) -> usize {
 }
 
 /// Returns the resident memory of a node, in KiB.
-fn resident_memory(node: &Node) -> u64 {
+fn resident_memory_kib(node: &Node) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid())).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
     line.trim().trim_end_matches(" kB").parse().unwrap()
 }
 
-fn seconds(since: Instant) -> f64 {
+fn seconds_since(since: Instant) -> f64 {
     since.elapsed().as_secs_f64()
 }
 

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 /// Timeout for a response from the browser.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const BROWSER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A browser with one open page.
 pub struct Browser {
@@ -62,18 +62,19 @@ impl Browser {
             last: 0,
             _profile: profile,
         };
-        let target = browser.call("Target.createTarget", json!({"url": "about:blank"}));
-        let attached = browser.call("Target.attachToTarget", json!({"targetId": target["targetId"], "flatten": true}));
+        let target = browser.call_devtools("Target.createTarget", json!({"url": "about:blank"}));
+        let attached =
+            browser.call_devtools("Target.attachToTarget", json!({"targetId": target["targetId"], "flatten": true}));
         browser.session = attached["sessionId"].clone();
         for domain in ["Page", "Runtime", "Log", "Network"] {
-            browser.call(&format!("{domain}.enable"), json!({}));
+            browser.call_devtools(&format!("{domain}.enable"), json!({}));
         }
         browser.set_window_size(1200, 900);
         browser
     }
 
     /// Sends a DevTools command and returns its result.
-    pub fn call(&mut self, method: &str, params: Value) -> Value {
+    pub fn call_devtools(&mut self, method: &str, params: Value) -> Value {
         self.last += 1;
         let mut command = json!({"id": self.last, "method": method, "params": params});
         if !self.session.is_null() {
@@ -81,7 +82,7 @@ impl Browser {
         }
         let sent = self.commands.write_all(format!("{command}\0").as_bytes());
         assert!(sent.is_ok(), "cannot run chromium-headless-shell; is it installed?");
-        let deadline = Instant::now() + TIMEOUT;
+        let deadline = Instant::now() + BROWSER_RESPONSE_TIMEOUT;
         loop {
             let message = self.messages.recv_timeout(deadline.saturating_duration_since(Instant::now()));
             let message = message.unwrap_or_else(|e| {
@@ -103,12 +104,12 @@ impl Browser {
 
     /// Opens a page and waits until it is loaded.
     pub fn open(&mut self, url: &str) {
-        let loaded = |browser: &Self| browser.count("Page.loadEventFired");
+        let loaded = |browser: &Self| browser.count_events("Page.loadEventFired");
         let before = loaded(self);
-        let went = self.call("Page.navigate", json!({"url": url}));
+        let went = self.call_devtools("Page.navigate", json!({"url": url}));
         assert!(went["errorText"].is_null(), "{url}: {went}");
         while loaded(self) == before {
-            let message = self.messages.recv_timeout(TIMEOUT).expect("the page is loaded");
+            let message = self.messages.recv_timeout(BROWSER_RESPONSE_TIMEOUT).expect("the page is loaded");
             self.events.push_back(message);
         }
     }
@@ -117,7 +118,7 @@ impl Browser {
     pub fn eval(&mut self, expression: &str) -> Value {
         let params =
             json!({"expression": expression, "returnByValue": true, "awaitPromise": true, "userGesture": true});
-        let result = self.call("Runtime.evaluate", params);
+        let result = self.call_devtools("Runtime.evaluate", params);
         assert!(result["exceptionDetails"].is_null(), "{expression}: {result}");
         result["result"]["value"].clone()
     }
@@ -131,33 +132,33 @@ impl Browser {
     }
 
     /// Returns the visible text of the element that matches `selector`.
-    pub fn text(&mut self, selector: &str) -> String {
+    pub fn element_text(&mut self, selector: &str) -> String {
         let text = self.eval(&format!("document.querySelector({selector:?})?.innerText ?? 'nothing is there'"));
         text.as_str().unwrap().to_owned()
     }
 
     pub fn set_window_size(&mut self, width: u32, height: u32) {
         let size = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600});
-        self.call("Emulation.setDeviceMetricsOverride", size);
+        self.call_devtools("Emulation.setDeviceMetricsOverride", size);
     }
 
     /// Sets the preferred colour scheme to `light` or `dark`.
     pub fn set_colour_scheme(&mut self, scheme: &str) {
         let features = json!([{"name": "prefers-color-scheme", "value": scheme}]);
-        self.call("Emulation.setEmulatedMedia", json!({"features": features}));
+        self.call_devtools("Emulation.setEmulatedMedia", json!({"features": features}));
     }
 
     /// Enables or disables JavaScript for pages that are opened afterwards.
     pub fn enable_scripts(&mut self, run: bool) {
-        self.call("Emulation.setScriptExecutionDisabled", json!({"value": !run}));
+        self.call_devtools("Emulation.setScriptExecutionDisabled", json!({"value": !run}));
     }
 
-    pub fn press(&mut self, key: &str) {
+    pub fn press_key(&mut self, key: &str) {
         for kind in ["keyDown", "keyUp"] {
             let code = if key == "Tab" { 9 } else { 13 };
             let text = if key == "Enter" && kind == "keyDown" { "\r" } else { "" };
             let event = json!({"type": kind, "key": key, "code": key, "windowsVirtualKeyCode": code, "text": text});
-            self.call("Input.dispatchKeyEvent", event);
+            self.call_devtools("Input.dispatchKeyEvent", event);
         }
     }
 
@@ -167,8 +168,9 @@ impl Browser {
         let height = self.eval("document.documentElement.scrollHeight").as_u64().unwrap();
         let width = self.eval("innerWidth").as_u64().unwrap();
         let clip = json!({"x": 0, "y": 0, "width": width, "height": height, "scale": 1});
-        let shot = self.call("Page.captureScreenshot", json!({"captureBeyondViewport": true, "clip": clip}));
-        std::fs::write(Path::new(&dir).join(format!("{name}.png")), base64(shot["data"].as_str().unwrap())).unwrap();
+        let shot = self.call_devtools("Page.captureScreenshot", json!({"captureBeyondViewport": true, "clip": clip}));
+        std::fs::write(Path::new(&dir).join(format!("{name}.png")), decode_base64(shot["data"].as_str().unwrap()))
+            .unwrap();
     }
 
     /// Returns the console errors, console warnings and exceptions so far.
@@ -185,12 +187,12 @@ impl Browser {
     }
 
     /// Returns every URL that the browser has requested.
-    pub fn requests(&self) -> Vec<String> {
+    pub fn requested_urls(&self) -> Vec<String> {
         let sent = self.events.iter().filter(|event| event["method"] == "Network.requestWillBeSent");
         sent.map(|event| event["params"]["request"]["url"].as_str().unwrap().to_owned()).collect()
     }
 
-    fn count(&self, method: &str) -> usize {
+    fn count_events(&self, method: &str) -> usize {
         self.events.iter().filter(|event| event["method"] == method).count()
     }
 }
@@ -202,7 +204,7 @@ impl Drop for Browser {
     }
 }
 
-fn base64(text: &str) -> Vec<u8> {
+fn decode_base64(text: &str) -> Vec<u8> {
     const LETTERS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let (mut bits, mut held, mut out) = (0u32, 0, Vec::new());
     for letter in text.bytes().filter(|letter| *letter != b'=') {

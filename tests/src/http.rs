@@ -11,7 +11,7 @@ pub struct Response {
     /// The headers, with their names in lower case.
     pub headers: Vec<(String, String)>,
     pub body: Vec<u8>,
-    /// Whether the body has its announced length or its final chunk.
+    /// Whether the body arrived completely: it reached its `Content-Length`, or ended with the final chunk.
     pub complete: bool,
 }
 
@@ -26,10 +26,10 @@ pub struct Connection(BufReader<TcpStream>);
 
 impl Connection {
     pub fn open(address: &str) -> Self {
-        Self::over(TcpStream::connect(address).expect("the node accepts connections"))
+        Self::from_stream(TcpStream::connect(address).expect("the node accepts connections"))
     }
 
-    pub fn over(stream: TcpStream) -> Self {
+    pub fn from_stream(stream: TcpStream) -> Self {
         stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
         Self(BufReader::new(stream))
     }
@@ -70,7 +70,7 @@ impl Connection {
         let (body, complete) = if head_only || status == 304 || status == 204 {
             (Vec::new(), true)
         } else if header("transfer-encoding").is_some() {
-            self.chunks()
+            self.read_chunked_body()
         } else {
             let body = self.read(length.unwrap_or(usize::MAX >> 20));
             let complete = length.is_none_or(|length| body.len() == length);
@@ -79,7 +79,7 @@ impl Connection {
         Some(Response { status, headers, body, complete })
     }
 
-    fn chunks(&mut self) -> (Vec<u8>, bool) {
+    fn read_chunked_body(&mut self) -> (Vec<u8>, bool) {
         let mut body = Vec::new();
         loop {
             let mut line = String::new();
@@ -101,11 +101,17 @@ impl Connection {
 
 /// Sends one request on a new connection. Each element of `headers` is a complete header line.
 pub fn request(address: &str, method: &str, target: &str, host: &str, headers: &[&str]) -> Response {
-    request_over(Connection::open(address), method, target, host, headers)
+    request_on_connection(Connection::open(address), method, target, host, headers)
 }
 
 /// Sends one request with `Connection: close` on an existing connection.
-pub fn request_over(mut connection: Connection, method: &str, target: &str, host: &str, headers: &[&str]) -> Response {
+pub fn request_on_connection(
+    mut connection: Connection,
+    method: &str,
+    target: &str,
+    host: &str,
+    headers: &[&str],
+) -> Response {
     let headers: String = headers.iter().map(|line| format!("{line}\r\n")).collect();
     connection.send(&format!("{method} {target} HTTP/1.1\r\nHost: {host}\r\n{headers}Connection: close\r\n\r\n"));
     connection.read_response(method == "HEAD").expect("a response")

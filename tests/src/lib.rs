@@ -19,7 +19,7 @@ pub mod tls;
 use sha2::Digest;
 
 /// Returns `len` pseudo-random bytes that depend only on `seed`.
-pub fn content(seed: u64, len: usize) -> Vec<u8> {
+pub fn pseudo_random_bytes(seed: u64, len: usize) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
     (0..len)
         .map(|_| {
@@ -31,6 +31,6 @@ pub fn content(seed: u64, len: usize) -> Vec<u8> {
         .collect()
 }
 
-pub fn sha256(bytes: &[u8]) -> String {
+pub fn sha256_hex(bytes: &[u8]) -> String {
     sha2::Sha256::digest(bytes).iter().map(|b| format!("{b:02x}")).collect()
 }

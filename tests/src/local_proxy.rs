@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 
 use tempfile::TempDir;
 
-use crate::node::{Node, program};
+use crate::node::{Node, imirror_binary};
 
 /// A local proxy on a free port. It is killed on drop.
 pub struct LocalProxy {
@@ -19,7 +19,7 @@ impl LocalProxy {
     /// Starts a proxy that uses `node` and trusts the certificate authorities in the file `authorities`.
     pub fn start(node: &Node, authorities: &Path) -> Self {
         let dir = TempDir::new().unwrap();
-        let mut command = Command::new(program());
+        let mut command = Command::new(imirror_binary());
         command.args(["client", "proxy", "--listen", "127.0.0.1:0", "--node", &node.address()]);
         command.env_clear().env("SSL_CERT_FILE", authorities).env("CACHE_DIRECTORY", dir.path().join("cache"));
         // Empty values override any proxy in this machine's /etc/environment.

@@ -2,8 +2,8 @@
 //! system, and uses the network of a host in a [`crate::netns::Lan`]. Changes inside are not visible outside. Requires
 //! root.
 //!
-//! A holder process removes the container when its standard input closes, so nothing is left behind even if the test is
-//! killed.
+//! A supervising shell process removes the container when its standard input closes, so nothing is left behind even if
+//! the test is killed.
 
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ use crate::netns::Host;
 /// The script that sets up and holds the container. `$1` is the test's directory, `$2` the network namespace, `$3` the
 /// host name and `$4` the root file system. `$5` is empty, or a directory that is mounted at its own path.
 ///
-/// It removes anything that could interfere with a package test: state from an earlier node, the policy against
+/// The script removes anything that could interfere with a package test: state from an earlier node, the policy against
 /// starting services, the exclusion and indexing of manual pages, and systemd timers. Because the kernel is shared,
 /// `/proc/sys` is read-only, except for two stand-in files that packages write to.
 const NAMESPACE_HOLDER_SCRIPT: &str = r#"
@@ -67,7 +67,7 @@ for _ in $(seq 100); do
   sleep 0.05
 done"#;
 
-/// The container's first process. It prints its PID as seen from outside, and then starts systemd.
+/// The script of the container's first process. It prints its PID as seen from outside, and then starts systemd.
 const INIT_SCRIPT: &str = r#"
 read -r number _ < /proc/self/stat
 mount -t proc proc "$1/proc"
@@ -96,15 +96,16 @@ pub struct Machine {
 impl Machine {
     /// Starts a container from this machine's root file system, and waits until it can start services.
     pub fn start(host: &Host, name: &str) -> Self {
-        Self::start_system(Path::new("/"), host, name)
+        Self::start_from_root_filesystem(Path::new("/"), host, name)
     }
 
-    /// Like `start`, but with another root file system, which must have a shell and systemd.
-    pub fn start_system(root: &Path, host: &Host, name: &str) -> Self {
+    /// Starts a container from the root file system `root`, which must have a shell and systemd.
+    pub fn start_from_root_filesystem(root: &Path, host: &Host, name: &str) -> Self {
         Self::start_with_directory(root, Path::new(""), host, name)
     }
 
-    /// Like `start_system`, and makes a directory of this machine visible at the same path, read-only.
+    /// Starts a container from the root file system `root`, and mounts this machine's `directory` in it, read-only and
+    /// at the same path.
     pub fn start_with_directory(root: &Path, directory: &Path, host: &Host, name: &str) -> Self {
         assert!(rustix::process::getuid().is_root(), "test machines need root");
         let dir = tempfile::tempdir().unwrap();
@@ -131,7 +132,7 @@ impl Machine {
     }
 
     /// Returns the directory that is mounted at `/mnt` in the container.
-    pub fn shared(&self) -> PathBuf {
+    pub fn shared_dir(&self) -> PathBuf {
         self.dir.path().join("shared")
     }
 

@@ -43,7 +43,7 @@ impl Namespace {
     }
 
     /// Creates a directory and mounts an empty tmpfs on it.
-    pub fn mount_memory(&self, dir: &Path, options: &str) {
+    pub fn mount_tmpfs(&self, dir: &Path, options: &str) {
         std::fs::create_dir_all(dir).unwrap();
         self.shell(&format!("mount -t tmpfs -o {options} tmpfs \"$1\""), dir);
     }

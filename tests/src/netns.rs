@@ -1,8 +1,8 @@
 //! A simulated LAN. Each host is a network namespace whose `eth0` is connected to one bridge. Multicast works, and
 //! links can be cut, throttled and restored. Requires root.
 //!
-//! A holder process removes the LAN and kills all processes on its hosts when its standard input closes, so nothing is
-//! left behind even if the test is killed.
+//! A supervising shell process removes the LAN and kills all processes on its hosts when its standard input closes, so
+//! nothing is left behind even if the test is killed.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -28,7 +28,7 @@ done";
 
 /// The script that creates the bridge and `$1` hosts, without IPv4 if `$2` is empty. Duplicate address detection is
 /// disabled so that addresses are usable immediately.
-const SETUP_SCRIPT: &str = "
+const LAN_SETUP_SCRIPT: &str = "
 no_dad() { ip netns exec \"$1\" sh -c 'echo 0 > /proc/sys/net/ipv6/conf/default/accept_dad'; }
 echo 0 > /proc/sys/net/ipv6/conf/default/accept_dad
 ip link set lo up
@@ -120,7 +120,7 @@ impl Lan {
         };
         let uplink = Host { namespace: process.join("ns/net"), address: address(254) };
         let lan = Self { hosts: (1..=n).map(host).collect(), uplink, holder };
-        lan.shell(SETUP_SCRIPT, &[&n.to_string(), if ipv4 { "4" } else { "" }]);
+        lan.shell(LAN_SETUP_SCRIPT, &[&n.to_string(), if ipv4 { "4" } else { "" }]);
         lan
     }
 
@@ -140,10 +140,10 @@ impl Lan {
     }
 
     /// Limits the link of host `i` in both directions. `rate` uses `tc` syntax, such as `10mbit`.
-    pub fn limit(&self, i: usize, rate: &str) {
+    pub fn limit_host_bandwidth(&self, i: usize, rate: &str) {
         let line = "tc qdisc replace dev \"p$1\" root tbf rate \"$2\" burst 64kb latency 200ms
             tc -n \"h$1\" qdisc replace dev eth0 root tbf rate \"$2\" burst 64kb latency 200ms";
-        self.shell(line, &[&number(i), rate]);
+        self.shell(line, &[&host_number(i), rate]);
     }
 
     /// Limits the rate of all traffic from the uplink.
@@ -152,35 +152,35 @@ impl Lan {
     }
 
     /// Silently drops all packets to and from host `i`.
-    pub fn cut(&self, i: usize) {
-        self.shell("nft add element bridge lan cut \"{ p$1 }\"", &[&number(i)]);
+    pub fn disconnect_host(&self, i: usize) {
+        self.shell("nft add element bridge lan cut \"{ p$1 }\"", &[&host_number(i)]);
     }
 
-    /// Undoes [`Self::cut`].
-    pub fn heal(&self, i: usize) {
-        self.shell("nft delete element bridge lan cut \"{ p$1 }\"", &[&number(i)]);
+    /// Lets packets to and from the disconnected host `i` pass again.
+    pub fn reconnect_host(&self, i: usize) {
+        self.shell("nft delete element bridge lan cut \"{ p$1 }\"", &[&host_number(i)]);
     }
 
     /// Partitions the network, dropping all packets between `these` and `those`.
     pub fn partition(&self, these: &[usize], those: &[usize]) {
-        for (a, b) in these.iter().flat_map(|a| those.iter().map(move |b| (number(*a), number(*b)))) {
+        for (a, b) in these.iter().flat_map(|a| those.iter().map(move |b| (host_number(*a), host_number(*b)))) {
             self.shell("nft add element bridge lan apart \"{ p$1 . p$2, p$2 . p$1 }\"", &[&a, &b]);
         }
     }
 
-    /// Undoes every [`Self::partition`].
+    /// Removes all network partitions, so that the separated hosts can reach each other again.
     pub fn remove_partitions(&self) {
         self.shell("nft flush set bridge lan apart", &[]);
     }
 
     /// Returns the number of bytes that host `i` has sent, including packet headers.
-    pub fn sent_by(&self, i: usize) -> u64 {
+    pub fn bytes_sent_by(&self, i: usize) -> u64 {
         self.link_counters(i).0
     }
 
     /// Returns the numbers of bytes and packets that host `i` has sent.
     pub fn link_counters(&self, i: usize) -> (u64, u64) {
-        let shown = self.shell("ip -json -stats link show dev \"p$1\"", &[&number(i)]);
+        let shown = self.shell("ip -json -stats link show dev \"p$1\"", &[&host_number(i)]);
         let shown: serde_json::Value = serde_json::from_str(&shown).unwrap();
         let received = &shown[0]["stats64"]["rx"];
         (received["bytes"].as_u64().unwrap(), received["packets"].as_u64().unwrap())
@@ -198,7 +198,7 @@ impl Lan {
 }
 
 /// Converts a host index into the number in its namespace and interface names, which start at 1.
-fn number(i: usize) -> String {
+fn host_number(i: usize) -> String {
     (i + 1).to_string()
 }
 
@@ -231,7 +231,7 @@ impl Host {
 
     /// Runs `work` on a thread in this host's network namespace. Sockets created there stay in that namespace,
     /// whichever thread uses them later.
-    pub fn within<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
+    pub fn run_in_network_namespace<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         let on_host = || {
             let namespace = File::open(&self.namespace).unwrap();
             move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
@@ -243,11 +243,11 @@ impl Host {
 
     /// Listens on an ephemeral port at this host's address.
     pub fn listen(&self) -> TcpListener {
-        self.within(|| TcpListener::bind((self.address, 0)).unwrap())
+        self.run_in_network_namespace(|| TcpListener::bind((self.address, 0)).unwrap())
     }
 
-    /// Connects from this host.
+    /// Opens a TCP connection from this simulated host to the address `to`.
     pub fn connect(&self, to: SocketAddr) -> std::io::Result<TcpStream> {
-        self.within(|| TcpStream::connect_timeout(&to, Duration::from_secs(30)))
+        self.run_in_network_namespace(|| TcpStream::connect_timeout(&to, Duration::from_secs(30)))
     }
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use rustix::net::{AddressFamily, SocketType, sockopt};
 use tempfile::TempDir;
 
-use crate::http::{Connection, Response, request_over};
+use crate::http::{Connection, Response, request_on_connection};
 use crate::namespace::Namespace;
 use crate::netns::Host;
 
@@ -23,7 +23,7 @@ pub struct Node {
     environment: Vec<(&'static str, String)>,
     namespace: Option<Namespace>,
     host: Option<Host>,
-    /// A command prefix under which the binary is run.
+    /// A wrapper command with its arguments, such as `env`, that runs the `imirror` binary.
     wrapper: Vec<String>,
 }
 
@@ -31,7 +31,7 @@ impl Node {
     /// Starts a node that may connect to the addresses in `allow`. `more` is appended to its configuration and must
     /// consist of TOML tables.
     pub fn start(allow: &[&str], more: &str) -> Self {
-        Self::start_at(free_port(), allow, more)
+        Self::start_at(reserve_loopback_port(), allow, more)
     }
 
     pub fn start_at(address: SocketAddr, allow: &[&str], more: &str) -> Self {
@@ -42,7 +42,7 @@ impl Node {
 
     /// Configures a node without starting it.
     pub fn new(address: SocketAddr, allow: &[&str], more: &str) -> Self {
-        Self::configured(address, |dirs| {
+        Self::with_generated_config(address, |dirs| {
             format!(
                 "name = \"lab1\"\nlisten = \"{address}\"\n{dirs}[site]\nmdns = false\n\
                  [upstream]\nallow = {allow:?}\n{more}"
@@ -52,14 +52,15 @@ impl Node {
 
     /// Configures a node on a host of a [`crate::netns::Lan`] without starting it. Network settings keep their
     /// defaults. `more` is appended to the configuration and must consist of TOML tables.
-    pub fn on(host: &Host, name: &str, more: &str) -> Self {
-        let mut node =
-            Self::configured(SocketAddr::new(host.address(), 3142), |dirs| format!("name = \"{name}\"\n{dirs}{more}"));
+    pub fn on_host(host: &Host, name: &str, more: &str) -> Self {
+        let mut node = Self::with_generated_config(SocketAddr::new(host.address(), 3142), |dirs| {
+            format!("name = \"{name}\"\n{dirs}{more}")
+        });
         node.host = Some(host.clone());
         node
     }
 
-    fn configured(address: SocketAddr, config: impl FnOnce(&str) -> String) -> Self {
+    fn with_generated_config(address: SocketAddr, config: impl FnOnce(&str) -> String) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().display();
         let dirs = format!("state_dir = \"{path}/state\"\ncache_dir = \"{path}/cache\"\ncache_size = \"1GiB\"\n");
@@ -67,13 +68,13 @@ impl Node {
         Self { dir, address, process: None, environment: Vec::new(), namespace: None, host: None, wrapper: Vec::new() }
     }
 
-    pub fn with_variable(mut self, name: &'static str, value: impl Into<String>) -> Self {
+    pub fn with_env_var(mut self, name: &'static str, value: impl Into<String>) -> Self {
         self.environment.push((name, value.into()));
         self
     }
 
     /// Runs the node and its subcommands in a private mount namespace.
-    pub fn inside(mut self, namespace: Namespace) -> Self {
+    pub fn in_mount_namespace(mut self, namespace: Namespace) -> Self {
         self.namespace = Some(namespace);
         self
     }
@@ -88,7 +89,7 @@ impl Node {
         self.namespace.as_ref().expect("a namespace")
     }
 
-    /// Starts or restarts the process, and waits until it responds to requests.
+    /// Starts or restarts the node's process, and waits until it responds to requests.
     pub fn run(&mut self) {
         let log = OpenOptions::new().create(true).append(true).open(self.dir.path().join("node.log")).unwrap();
         let child = self.command(&["run"]).stdout(Stdio::null()).stderr(log).spawn().expect("imirror is built");
@@ -109,12 +110,12 @@ impl Node {
 
     /// Returns a command that runs an `imirror` subcommand with this node's configuration.
     pub fn command(&self, arguments: &[&str]) -> Command {
-        self.command_under(&[], arguments)
+        self.command_with_wrapper(&[], arguments)
     }
 
-    fn command_under(&self, wrapper: &[&str], arguments: &[&str]) -> Command {
+    fn command_with_wrapper(&self, wrapper: &[&str], arguments: &[&str]) -> Command {
         let wrapper = self.wrapper.iter().map(OsString::from).chain(wrapper.iter().map(OsString::from));
-        let mut words = wrapper.chain([program().into_os_string()]);
+        let mut words = wrapper.chain([imirror_binary().into_os_string()]);
         let first = words.next().unwrap();
         let mut command = match (&self.namespace, &self.host) {
             (Some(namespace), _) => namespace.command(first),
@@ -130,17 +131,20 @@ impl Node {
         command
     }
 
-    /// Runs `doctor` without a network, because it would otherwise query the machine's name servers.
+    /// Runs `imirror doctor` in an empty network namespace, because it would otherwise query the machine's name
+    /// servers.
     pub fn doctor(&self) -> Output {
         self.doctor_with(&[])
     }
 
     pub fn doctor_with(&self, options: &[&str]) -> Output {
-        self.command_under(&["unshare", "--map-root-user", "--net"], &[&["doctor"], options].concat()).output().unwrap()
+        self.command_with_wrapper(&["unshare", "--map-root-user", "--net"], &[&["doctor"], options].concat())
+            .output()
+            .unwrap()
     }
 
     /// Updates the node's address after its host has been given a new one.
-    pub fn moved_to(&mut self, ip: std::net::IpAddr) {
+    pub fn set_ip_address(&mut self, ip: std::net::IpAddr) {
         self.address.set_ip(ip);
     }
 
@@ -157,7 +161,7 @@ impl Node {
     }
 
     /// Returns the memory field `name`, such as `VmRSS`, from the node's `/proc/PID/status`, in MiB.
-    pub fn memory(&self, name: &str) -> u64 {
+    pub fn memory_mib(&self, name: &str) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).expect("the node runs");
         let line = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).expect(name);
         line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number") >> 10
@@ -180,7 +184,7 @@ impl Node {
     /// Sends a request to the node from its own host.
     pub fn request(&self, method: &str, target: &str, host: &str, headers: &[&str]) -> Response {
         let stream = self.connect().expect("the node accepts connections");
-        request_over(Connection::over(stream), method, target, host, headers)
+        request_on_connection(Connection::from_stream(stream), method, target, host, headers)
     }
 
     fn connect(&self) -> std::io::Result<TcpStream> {
@@ -242,7 +246,7 @@ impl Node {
     }
 
     /// Returns the paths of the cached objects' content files.
-    pub fn objects(&self) -> Vec<PathBuf> {
+    pub fn cached_object_paths(&self) -> Vec<PathBuf> {
         let mut found = Vec::new();
         let dir = self.dir.path().join("cache/objects");
         let dir = self.namespace.as_ref().map_or(dir.clone(), |namespace| namespace.path(&dir));
@@ -276,7 +280,7 @@ pub fn cpu_time(pid: u32) -> Duration {
 }
 
 /// Returns the binary that `IMIRROR_BIN` names, or else the one that was built with the tests.
-pub fn program() -> PathBuf {
+pub fn imirror_binary() -> PathBuf {
     std::env::var_os("IMIRROR_BIN").map(PathBuf::from).unwrap_or_else(|| {
         let me = std::env::current_exe().unwrap();
         me.ancestors().nth(2).unwrap().join("imirror")
@@ -287,7 +291,7 @@ pub fn program() -> PathBuf {
 ///
 /// A bound socket that does not listen holds the port. Connections are refused, and the kernel does not assign the port
 /// to anyone else, but a server can still bind it explicitly (`SO_REUSEADDR`, see socket(7)).
-pub fn free_port() -> SocketAddr {
+pub fn reserve_loopback_port() -> SocketAddr {
     let flags = rustix::net::SocketFlags::CLOEXEC;
     let socket = rustix::net::socket_with(AddressFamily::INET, SocketType::STREAM, flags, None).unwrap();
     sockopt::set_socket_reuseaddr(&socket, true).unwrap();
@@ -313,11 +317,11 @@ mod tests {
 
     #[test]
     fn reserved_port_refuses_connections_but_can_be_bound() {
-        let address = free_port();
+        let address = reserve_loopback_port();
         assert_eq!(TcpStream::connect(address).unwrap_err().kind(), std::io::ErrorKind::ConnectionRefused);
         for _ in 0..2 {
             drop(TcpListener::bind(address).unwrap());
         }
-        assert_ne!(free_port(), address);
+        assert_ne!(reserve_loopback_port(), address);
     }
 }

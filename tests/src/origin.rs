@@ -1,5 +1,5 @@
-//! An upstream server that records what it sends and injects faults on request. Tests use its counts to measure uplink
-//! traffic.
+//! An upstream server that records what it sends and injects the faults that a test configures. Tests use its counts to
+//! measure uplink traffic.
 
 use std::collections::HashMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -8,13 +8,13 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
-use crate::sha256;
+use crate::sha256_hex;
 
-fn loopback() -> TcpListener {
+fn loopback_listener() -> TcpListener {
     TcpListener::bind("127.0.0.1:0").unwrap()
 }
 
-/// The response that the server gives for a path.
+/// The response that the test upstream server sends for one path.
 #[derive(Debug, Clone)]
 pub struct Page {
     pub status: u16,
@@ -36,9 +36,10 @@ pub enum Misbehaviour {
     Status(u16),
     /// Responds with 403 to any request that has a `Via` header.
     NotForNodes,
-    /// Closes the connection at this content offset, for this many requests.
+    /// Closes the connection at a content offset (the first value). Only the first requests for the path are affected;
+    /// the second value is their number.
     CutAt(usize, usize),
-    /// Stalls at this content offset until `release` is called.
+    /// Stalls at this content offset until the test calls [`Origin::release`].
     StallAt(usize),
     /// Announces a longer body than it sends.
     TooShort,
@@ -48,7 +49,7 @@ pub enum Misbehaviour {
     NotModified,
     /// Responds with 304 even to unconditional requests.
     AlwaysNotModified,
-    /// Sends nothing, not even headers, until `release` is called.
+    /// Sends nothing, not even headers, until the test calls [`Origin::release`].
     NoResponse,
     /// Redirects to this URL with 302.
     MovedTo(String),
@@ -72,9 +73,9 @@ pub struct RecordedRequest {
 
 /// A handle to the upstream server, which runs until the test process exits.
 #[derive(Clone)]
-pub struct Origin(Arc<Shared>);
+pub struct Origin(Arc<OriginState>);
 
-struct Shared {
+struct OriginState {
     address: String,
     scheme: &'static str,
     pages: Mutex<HashMap<String, Page>>,
@@ -90,7 +91,7 @@ impl Page {
     /// Creates a 200 response with an `ETag` derived from the content and a fixed `Last-Modified`.
     pub fn new(body: Vec<u8>) -> Self {
         Self {
-            etag: Some(format!("\"{}\"", &sha256(&body)[..16])),
+            etag: Some(format!("\"{}\"", &sha256_hex(&body)[..16])),
             modified: Some("Mon, 02 Jan 2023 03:04:05 GMT".into()),
             status: 200,
             body: Arc::new(body),
@@ -115,11 +116,11 @@ impl Page {
     }
 
     /// Repeats the body, to serve large content without holding it in memory.
-    pub fn times(self, times: usize) -> Self {
+    pub fn with_repeated_body(self, times: usize) -> Self {
         Self { times, ..self }
     }
 
-    pub fn modified(self, date: &str) -> Self {
+    pub fn with_last_modified(self, date: &str) -> Self {
         Self { modified: Some(date.into()), ..self }
     }
 
@@ -130,12 +131,12 @@ impl Page {
 
 impl Origin {
     pub fn start() -> Self {
-        Self::start_with(loopback(), None)
+        Self::start_with(loopback_listener(), None)
     }
 
     /// Starts an HTTPS server on loopback.
     pub fn start_tls(identity: Arc<rustls::ServerConfig>) -> Self {
-        Self::start_with(loopback(), Some(identity))
+        Self::start_with(loopback_listener(), Some(identity))
     }
 
     /// Starts a server on an existing listener, for example on the uplink of a [`crate::netns::Lan`].
@@ -149,7 +150,7 @@ impl Origin {
     }
 
     fn start_with(listener: TcpListener, identity: Option<Arc<rustls::ServerConfig>>) -> Self {
-        let origin = Self(Arc::new(Shared {
+        let origin = Self(Arc::new(OriginState {
             address: listener.local_addr().unwrap().to_string(),
             scheme: if identity.is_some() { "https" } else { "http" },
             pages: Mutex::default(),
@@ -198,7 +199,7 @@ impl Origin {
     }
 
     /// Serves all files under `root` at their relative paths.
-    pub fn put_tree(&self, root: &std::path::Path) {
+    pub fn serve_directory(&self, root: &std::path::Path) {
         let mut dirs = vec![root.to_owned()];
         while let Some(dir) = dirs.pop() {
             for file in std::fs::read_dir(dir).unwrap() {
@@ -224,8 +225,8 @@ impl Origin {
         self.0.released.1.notify_all();
     }
 
-    /// Undoes `release`, so that responses stall again.
-    pub fn hold(&self) {
+    /// Makes responses with a stall fault block again, after the test has let earlier ones continue.
+    pub fn stall_responses_again(&self) {
         *self.0.released.0.lock().unwrap() = false;
     }
 
@@ -241,23 +242,23 @@ impl Origin {
     }
 
     /// Returns the number of body bytes sent for paths that end with `suffix`.
-    pub fn sent(&self, suffix: &str) -> usize {
+    pub fn body_bytes_sent(&self, suffix: &str) -> usize {
         self.0.seen.lock().unwrap().iter().filter(|seen| seen.path.ends_with(suffix)).map(|seen| seen.sent).sum()
     }
 
-    /// Responds with 503 on every connection beyond this number, and closes it.
+    /// Limits the server to `max` concurrent connections. Each further connection gets a 503 response and is closed.
     pub fn limit_connections(&self, max: usize) {
         self.0.connections_max.store(max, Ordering::SeqCst);
     }
 
     /// Returns the number of connections that got 503 because they exceeded the connection limit.
-    pub fn refused(&self) -> usize {
+    pub fn refused_connection_count(&self) -> usize {
         self.0.refused.load(Ordering::SeqCst)
     }
 
     fn serve(&self, stream: impl Read + Write) {
         let mut reader = BufReader::new(stream);
-        let Shared { connections, connections_max, refused, .. } = &*self.0;
+        let OriginState { connections, connections_max, refused, .. } = &*self.0;
         let one_more = |open| (open < connections_max.load(Ordering::SeqCst)).then_some(open + 1);
         if connections.fetch_update(Ordering::SeqCst, Ordering::SeqCst, one_more).is_ok() {
             self.serve_requests(reader);
@@ -312,7 +313,7 @@ impl Origin {
         let mut head = String::new();
         if seen.method == "POST" || seen.method == "PUT" {
             page.headers.iter().for_each(|line| head.push_str(&format!("{line}\r\n")));
-            let text = format!("{} {}", seen.method, sha256(&seen.body));
+            let text = format!("{} {}", seen.method, sha256_hex(&seen.body));
             let head = format!("HTTP/1.1 201 Created\r\n{head}Content-Length: {}\r\n\r\n{text}", text.len());
             return stream.write_all(head.as_bytes()).is_ok();
         }
@@ -366,10 +367,10 @@ impl Origin {
         if stream.write_all(head.as_bytes()).is_err() || seen.method == "HEAD" {
             return seen.method == "HEAD";
         }
-        self.send(stream, seen, &page, start, end, count)
+        self.send_body(stream, seen, &page, start, end, count)
     }
 
-    fn send(
+    fn send_body(
         &self,
         stream: &mut impl Write,
         seen: &RecordedRequest,

@@ -1,5 +1,5 @@
 //! A container registry that behaves like Docker Hub. It requires a token, which it issues anonymously, and redirects
-//! blob requests to single-use URLs on another host. It records requests and injects faults on request.
+//! blob requests to single-use URLs on another host. It records requests and injects the faults that a test configures.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::io::{BufReader, Read, Write};
@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use crate::origin::{RecordedRequest, read_request};
-use crate::sha256;
+use crate::sha256_hex;
 use crate::tls::Authority;
 
 const MANIFEST_MEDIA_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
-const VALID_YEARS: (i32, i32) = (2000, 2100);
+const CERTIFICATE_VALIDITY_YEARS: (i32, i32) = (2000, 2100);
 
 /// A fault to inject into a response.
 #[derive(Debug, Clone)]
@@ -27,9 +27,9 @@ pub enum Misbehaviour {
 
 /// A handle to the registry, which runs until the test process exits.
 #[derive(Clone)]
-pub struct Registry(Arc<Shared>);
+pub struct Registry(Arc<RegistryState>);
 
-struct Shared {
+struct RegistryState {
     name: String,
     /// The host and port of the blob server.
     store: String,
@@ -61,7 +61,7 @@ impl Registry {
         authority: &Authority,
         host: &str,
     ) -> Self {
-        let shared = Self(Arc::new(Shared {
+        let shared = Self(Arc::new(RegistryState {
             name: name.into(),
             store: blobs.into(),
             contents: Mutex::default(),
@@ -73,7 +73,7 @@ impl Registry {
             down: AtomicBool::new(false),
         }));
         for listener in [registry, store] {
-            let (served, identity) = (shared.clone(), authority.server(host, VALID_YEARS));
+            let (served, identity) = (shared.clone(), authority.server_config(host, CERTIFICATE_VALIDITY_YEARS));
             std::thread::spawn(move || {
                 for stream in listener.incoming().flatten() {
                     let session = rustls::ServerConnection::new(identity.clone()).unwrap();
@@ -96,7 +96,7 @@ impl Registry {
     }
 
     /// Publishes an image with one layer, and returns the digests of the manifest and the layer.
-    pub fn push(&self, tag: &str, layer: Vec<u8>) -> [String; 2] {
+    pub fn push_image(&self, tag: &str, layer: Vec<u8>) -> [String; 2] {
         let part = |kind: &str, bytes: Vec<u8>| {
             let size = bytes.len();
             format!("{{\"mediaType\": \"{kind}\", \"digest\": \"{}\", \"size\": {size}}}", self.store(bytes))
@@ -134,7 +134,7 @@ impl Registry {
     }
 
     /// Injects a fault into the next `times` GET requests whose path contains `part`.
-    pub fn misbehave(&self, part: &str, failure: Misbehaviour, times: usize) {
+    pub fn inject_fault(&self, part: &str, failure: Misbehaviour, times: usize) {
         self.0.misbehaviour.lock().unwrap().push((part.into(), failure, times));
     }
 
@@ -145,7 +145,7 @@ impl Registry {
     }
 
     /// Returns the number of content bytes sent for a blob or manifest.
-    pub fn sent(&self, digest: &str) -> usize {
+    pub fn content_bytes_sent(&self, digest: &str) -> usize {
         self.requests("GET", digest).iter().map(|seen| seen.sent).sum()
     }
 
@@ -180,7 +180,7 @@ impl Registry {
         }
         if self.0.signed.lock().unwrap().remove(&seen.path) {
             let digest = seen.path.trim_start_matches('/').split('?').next().unwrap();
-            return self.send(stream, seen, digest, "application/octet-stream", failure);
+            return self.send_content(stream, seen, digest, "application/octet-stream", failure);
         }
         let challenge = format!("WWW-Authenticate: Bearer realm=\"https://{}/token\",service=\"lab\"", self.0.name);
         if seen.path == "/v2/" {
@@ -204,7 +204,7 @@ impl Registry {
             return self.list_tags(stream, seen, repository);
         }
         let tagged = self.0.tags.lock().unwrap().get(&format!("{repository}:{reference}")).cloned();
-        self.send(stream, seen, tagged.as_deref().unwrap_or(reference), MANIFEST_MEDIA_TYPE, failure)
+        self.send_content(stream, seen, tagged.as_deref().unwrap_or(reference), MANIFEST_MEDIA_TYPE, failure)
     }
 
     /// Sends one page of a repository's tags, as selected by the parameters `n` and `last`.
@@ -237,7 +237,7 @@ impl Registry {
         Some(failure.clone())
     }
 
-    fn send(
+    fn send_content(
         &self,
         stream: &mut impl Write,
         seen: &RecordedRequest,
@@ -275,7 +275,7 @@ impl Registry {
 }
 
 fn digest(bytes: &[u8]) -> String {
-    format!("sha256:{}", sha256(bytes))
+    format!("sha256:{}", sha256_hex(bytes))
 }
 
 fn send_short_response(

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use crate::http::{Connection, Response, request_over};
-use crate::node::{free_port, program};
+use crate::http::{Connection, Response, request_on_connection};
+use crate::node::{imirror_binary, reserve_loopback_port};
 
 /// Debian installs Squid here, which is not in every user's `PATH`.
 const SQUID_BINARY: &str = "/usr/sbin/squid";
@@ -42,19 +42,19 @@ impl Squid {
     }
 
     /// Starts a Squid that allows all requests from localhost and has `lines` in its configuration.
-    pub fn with(lines: &str) -> Self {
+    pub fn start_with_config(lines: &str) -> Self {
         let mut squid = Self::new();
         squid.configure(&format!("{lines}\nhttp_access allow localhost\n"));
         squid.run();
         squid
     }
 
-    /// Creates an instance that is neither configured nor running.
+    /// Creates the directory and reserves the port for a Squid, without configuring or starting it.
     pub fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         // Squid switches to another user when root starts it, so the directory must be world-writable.
         std::fs::set_permissions(dir.path(), Permissions::from_mode(0o777)).unwrap();
-        Self { dir, address: free_port().to_string(), process: None }
+        Self { dir, address: reserve_loopback_port().to_string(), process: None }
     }
 
     /// Writes a configuration that consists of the common settings followed by `lines`.
@@ -66,10 +66,10 @@ impl Squid {
              shutdown_lifetime 0 seconds\npinger_enable off\nvisible_hostname squid.example.org\nnetdb_filename none\n\
              {lines}\nhttp_access deny all\n"
         );
-        std::fs::write(self.config(), config).unwrap();
+        std::fs::write(self.config_path(), config).unwrap();
     }
 
-    fn config(&self) -> PathBuf {
+    fn config_path(&self) -> PathBuf {
         self.dir.path().join("squid.conf")
     }
 
@@ -78,7 +78,7 @@ impl Squid {
         let mut command = Command::new(SQUID_BINARY);
         // A unique service name keeps concurrent instances from sharing resources.
         command.args(["-n", &format!("t{}", self.address.rsplit(':').next().unwrap())]);
-        command.arg("-f").arg(self.config()).args(arguments).stdout(Stdio::null()).stderr(Stdio::null());
+        command.arg("-f").arg(self.config_path()).args(arguments).stdout(Stdio::null()).stderr(Stdio::null());
         command
     }
 
@@ -88,7 +88,11 @@ impl Squid {
         let deadline = Instant::now() + Duration::from_secs(30);
         while TcpStream::connect(&self.address).is_err() {
             let ended = self.process.as_mut().unwrap().try_wait().unwrap();
-            assert!(ended.is_none() && Instant::now() < deadline, "Squid did not start: {}", self.file("cache.log"));
+            assert!(
+                ended.is_none() && Instant::now() < deadline,
+                "Squid did not start: {}",
+                self.read_file("cache.log")
+            );
             std::thread::yield_now();
         }
     }
@@ -98,7 +102,7 @@ impl Squid {
         let deadline = Instant::now() + Duration::from_secs(30);
         loop {
             match TcpStream::connect(&self.address) {
-                Ok(stream) => return Connection::over(stream),
+                Ok(stream) => return Connection::from_stream(stream),
                 Err(error) => assert!(Instant::now() < deadline, "{error}"),
             }
             std::thread::yield_now();
@@ -116,25 +120,25 @@ impl Squid {
     /// Sends a GET request for `url` through this Squid.
     pub fn get(&self, url: &str) -> Response {
         let host = url.split('/').nth(2).unwrap();
-        request_over(self.connect(), "GET", url, host, &[])
+        request_on_connection(self.connect(), "GET", url, host, &[])
     }
 
     /// Waits until the access log contains `text`. Squid logs a request only after it has ended.
     pub fn wait_for_log(&self, text: &str) {
-        self.wait_for(text, || self.file("access.log").contains(text));
+        self.wait_for(text, || self.read_file("access.log").contains(text));
     }
 
     /// Waits until `url` has been logged `times` times, and returns the fields of the last entry. URLs are matched by
     /// suffix, because Squid logs a rewritten URL, which ends with the original one.
-    pub fn logged(&self, url: &str, times: usize) -> Vec<String> {
+    pub fn wait_for_log_entry(&self, url: &str, times: usize) -> Vec<String> {
         let path = url.trim_start_matches("http://");
         let lines = || -> Vec<String> {
-            let log = self.file("access.log");
+            let log = self.read_file("access.log");
             let names = |line: &&str| line.split_whitespace().nth(6).is_some_and(|logged| logged.ends_with(path));
             log.lines().filter(names).map(ToOwned::to_owned).collect()
         };
         self.wait_for(url, || lines().len() >= times);
-        assert_eq!(lines().len(), times, "{url}\n{}", self.file("access.log"));
+        assert_eq!(lines().len(), times, "{url}\n{}", self.read_file("access.log"));
         lines().pop().unwrap().split_whitespace().map(ToOwned::to_owned).collect()
     }
 
@@ -156,10 +160,10 @@ impl Squid {
     }
 
     /// Returns the path of a copy of the `imirror` binary that Squid's user can execute.
-    pub fn imirror(&self) -> String {
+    pub fn imirror_binary_for_squid(&self) -> String {
         let copy = self.dir.path().join("imirror");
         if !copy.exists() {
-            std::fs::copy(program(), &copy).expect("imirror is built");
+            std::fs::copy(imirror_binary(), &copy).expect("imirror is built");
         }
         copy.display().to_string()
     }
@@ -173,7 +177,7 @@ impl Squid {
         }
     }
 
-    pub fn file(&self, name: &str) -> String {
+    pub fn read_file(&self, name: &str) -> String {
         std::fs::read_to_string(self.dir.path().join(name)).unwrap_or_default()
     }
 }
@@ -188,7 +192,7 @@ impl Drop for Squid {
     fn drop(&mut self) {
         self.stop();
         if std::thread::panicking() {
-            eprintln!("--- what Squid says ---\n{}{}", self.file("cache.log"), self.file("access.log"));
+            eprintln!("--- what Squid says ---\n{}{}", self.read_file("cache.log"), self.read_file("access.log"));
         }
     }
 }

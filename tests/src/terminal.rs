@@ -13,9 +13,10 @@ use rustix::termios::{Termios, Winsize, tcgetattr, tcsetwinsize};
 
 /// A pseudo-terminal with a program running as its session leader.
 pub struct Terminal {
-    /// The master side, where the test acts as the user.
+    /// The master side of the pseudo-terminal, where the test acts as the user.
     ours: File,
-    /// The program's side. It is kept open so that its modes can be checked after the program exits.
+    /// The slave side of the pseudo-terminal, which the program uses. It is kept open so that its modes can be checked
+    /// after the program exits.
     theirs: File,
     modes_before: Modes,
     program: Child,
@@ -31,7 +32,7 @@ struct ScreenState {
 /// The terminal's input, output and local modes.
 type Modes = (rustix::termios::InputModes, rustix::termios::OutputModes, rustix::termios::LocalModes);
 
-fn modes(of: &File) -> Modes {
+fn terminal_modes(of: &File) -> Modes {
     let modes: Termios = tcgetattr(of).unwrap();
     (modes.input_modes, modes.output_modes, modes.local_modes)
 }
@@ -46,8 +47,8 @@ impl Terminal {
         let theirs = rustix::fs::open(&name, OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC, Mode::empty()).unwrap();
         let (ours, theirs) = (File::from(ours), File::from(theirs));
         let end = || theirs.try_clone().unwrap();
-        tcsetwinsize(&ours, size(columns, rows)).unwrap();
-        let modes_before = modes(&theirs);
+        tcsetwinsize(&ours, window_size(columns, rows)).unwrap();
+        let modes_before = terminal_modes(&theirs);
         // Make this the program's controlling terminal, so that it receives keyboard and resize signals.
         let mut session = Command::new("setsid");
         session.arg("--ctty").arg(command.get_program()).args(command.get_args());
@@ -61,7 +62,7 @@ impl Terminal {
             session.env("TERM", "xterm-256color");
         }
         let program = session.stdin(end()).stdout(end()).stderr(end()).spawn().unwrap();
-        let parser = vt100::Parser::new(lines(rows), lines(columns), 0);
+        let parser = vt100::Parser::new(nonzero_dimension(rows), nonzero_dimension(columns), 0);
         let shown = Arc::new(Mutex::new(ScreenState { parser, bytes: Vec::new() }));
         let (mut reader, seen) = (ours.try_clone().unwrap(), shown.clone());
         std::thread::spawn(move || {
@@ -81,7 +82,7 @@ impl Terminal {
     }
 
     /// Returns all output of the program, including control sequences.
-    pub fn sent(&self) -> String {
+    pub fn raw_output(&self) -> String {
         String::from_utf8_lossy(&self.shown.lock().unwrap().bytes).into_owned()
     }
 
@@ -99,14 +100,14 @@ impl Terminal {
     }
 
     /// Sends `keys` to the program as keyboard input.
-    pub fn press(&mut self, keys: &str) {
+    pub fn press_keys(&mut self, keys: &str) {
         self.ours.write_all(keys.as_bytes()).unwrap();
     }
 
     /// Resizes the terminal, which sends SIGWINCH to the program.
     pub fn resize(&mut self, columns: u16, rows: u16) {
-        self.shown.lock().unwrap().parser.screen_mut().set_size(lines(rows), lines(columns));
-        tcsetwinsize(&self.ours, size(columns, rows)).unwrap();
+        self.shown.lock().unwrap().parser.screen_mut().set_size(nonzero_dimension(rows), nonzero_dimension(columns));
+        tcsetwinsize(&self.ours, window_size(columns, rows)).unwrap();
     }
 
     pub fn signal(&self, signal: &str) {
@@ -130,7 +131,7 @@ impl Terminal {
             }
             std::thread::yield_now();
         };
-        assert_eq!(modes(&self.theirs), self.modes_before, "the terminal modes are restored");
+        assert_eq!(terminal_modes(&self.theirs), self.modes_before, "the terminal modes are restored");
         let is_whole = || {
             let shown = self.shown.lock().unwrap();
             let screen = shown.parser.screen();
@@ -142,15 +143,15 @@ impl Terminal {
 
     /// Returns whether the program has changed the terminal modes, as it does for raw mode.
     pub fn is_raw(&self) -> bool {
-        modes(&self.theirs) != self.modes_before
+        terminal_modes(&self.theirs) != self.modes_before
     }
 }
 
-fn lines(count: u16) -> NonZero<u16> {
+fn nonzero_dimension(count: u16) -> NonZero<u16> {
     NonZero::new(count).expect("the terminal size is not zero")
 }
 
-fn size(columns: u16, rows: u16) -> Winsize {
+fn window_size(columns: u16, rows: u16) -> Winsize {
     Winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 }
 }
 

@@ -6,7 +6,7 @@ use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use rustls::ServerConfig;
 use rustls::pki_types::PrivateKeyDer;
 
-use crate::sha256;
+use crate::sha256_hex;
 
 /// A certificate authority that exists only for one test.
 pub struct Authority {
@@ -20,7 +20,7 @@ impl Default for Authority {
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         // Derive the name from the key, so that every authority has a unique one.
-        params.distinguished_name.push(DnType::CommonName, sha256(key.public_key_raw()));
+        params.distinguished_name.push(DnType::CommonName, sha256_hex(key.public_key_raw()));
         let pem = params.self_signed(&key).unwrap().pem();
         Self { issuer: Issuer::new(params, key), pem }
     }
@@ -33,12 +33,12 @@ impl Authority {
     }
 
     /// Returns a TLS server configuration whose certificate is for `name` and is valid between the two `years`.
-    pub fn server(&self, name: &str, years: (i32, i32)) -> Arc<ServerConfig> {
-        self.server_for_names(&[name], years)
+    pub fn server_config(&self, name: &str, years: (i32, i32)) -> Arc<ServerConfig> {
+        self.server_config_for_names(&[name], years)
     }
 
-    /// Like `server`, for a server with several names.
-    pub fn server_for_names(&self, names: &[&str], years: (i32, i32)) -> Arc<ServerConfig> {
+    /// Returns a TLS server configuration whose certificate is for all of `names` and is valid between the two `years`.
+    pub fn server_config_for_names(&self, names: &[&str], years: (i32, i32)) -> Arc<ServerConfig> {
         let key = KeyPair::generate().unwrap();
         let mut params =
             CertificateParams::new(names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>()).unwrap();

@@ -11,13 +11,13 @@ apk_place() {
   [ ! -e "$root/etc/apk/repositories" ] || place=/etc/apk/repositories
 }
 
-# Stages the wrapper.
+# Stages the apk wrapper script.
 # Sets $place.
 apk_files() {
   in_path apk
 }
 
-# Tests the wrapper.
+# Tests that the apk wrapper runs, and reports which repositories a node serves.
 # Sets $why if it fails.
 apk_check() {
   check_in_path apk libfetch/2.0

@@ -1,7 +1,8 @@
 
 # --- The apk wrapper gives apk a copy of its repository list in which the URLs point to a node. apk has no fallback
-# between mirrors, and it names cached indexes after their URLs. The wrapper therefore waits for apk to exit. It runs
-# apk again if the node went down, and it renames the indexes so that apk also finds them without the wrapper.
+# between mirrors, and it names cached indexes after their URLs. The wrapper therefore waits for apk to exit. The
+# wrapper then runs apk again if the node went down, and renames the cached indexes so that apk also finds them when it
+# runs without the wrapper.
 
 # Parses apk's options to find the subcommand and the files that apk will read.
 # Sets $command, $is_signed, $is_offline, $is_uncached, $root, $arch, $repositories_file, $cache.
@@ -41,7 +42,7 @@ parse_options() { # ARGUMENT…
 }
 
 # Parses the options in apk 3's configuration file, one per line, and then those on the command line. Fails if the
-# configuration or the repository list is a pipe, which only apk may read.
+# configuration or the repository list is a pipe, because reading a pipe here would consume apk's input.
 # Reads $APK_CONFIG. Sets the variables of `parse_options`.
 parse_arguments() { # ARGUMENT…
   config=${APK_CONFIG:-/etc/apk/config}
@@ -57,8 +58,8 @@ parse_arguments() { # ARGUMENT…
   [ "${repositories_file:-/dev/null}" = /dev/null ] || is_rereadable "$repositories_file"
 }
 
-# Succeeds if the subcommand downloads indexes or packages. Without a cache, every subcommand that reads an index
-# downloads it.
+# Succeeds if the subcommand downloads indexes or packages. With --no-cache, every subcommand that reads an index has to
+# download that index.
 # Reads $command, $is_offline, $is_uncached.
 may_download() {
   case $is_offline$command:$is_uncached in
@@ -99,7 +100,8 @@ generate_repositories() {
   set +f
 } 2>/dev/null
 
-# Appends one line to the generated list.
+# Appends one line of apk's repository list to the generated list, with the URL pointed to the node if the repository
+# can be cached.
 # Reads $line, $is_signed. Sets $repositories, $variables, $kind, $node.
 add_repository() {
   # shellcheck disable=SC2086
@@ -138,7 +140,7 @@ expand_variables() { # TEXT
   expanded=$expanded$unexpanded
 }
 
-# Records a variable. A default does not override an existing value.
+# Records a variable from a `set` line in apk's repository list. `set -default` does not override an existing value.
 # Sets $variables.
 set_variable() { # [-default] "set … NAME" VALUE
   name=${2##*[[:space:]]}
@@ -147,7 +149,7 @@ set_variable() { # [-default] "set … NAME" VALUE
   variables=$variables$name=$expanded$newline
 }
 
-# Appends a `#+` comment for each index of a repository.
+# Appends a `#+ UPSTREAM_URL NODE_URL` comment to the generated repository list for each index of a repository.
 # Reads $kind, $arch. Sets $repositories.
 add_indexes() { # URL NODE_URL [COMPONENT…]
   upstream_url=${1%/} node_url=${2%/}
@@ -176,7 +178,8 @@ map_extra_repository() { # URL
 
 # --- apk names a cached index after a digest of its URL: SHA-256 in apk 3, SHA-1 in earlier versions
 
-# Makes the indexes that are cached under their upstream URLs available under the node's URLs.
+# Links each index in apk's cache to the file name that apk derives from the index's URL on the node, so that apk does
+# not download the index again.
 # Reads $repositories, $root, $cache, $is_uncached. Sets $cache_directory, and $index_names to words of the form
 # UPSTREAM_NAME:NODE_NAME.
 link_indexes() {
@@ -185,7 +188,8 @@ link_indexes() {
   [ -n "$is_uncached" ] || for_each_line "$repositories" link_index
 } 2>/dev/null
 
-# Links the index that a `#+` comment names.
+# If $line is a `#+ UPSTREAM_URL NODE_URL` comment, hard-links apk's cached index from the file name for the first URL
+# to the file name for the second.
 # Reads $line, $cache_directory. Sets $index_names.
 link_index() {
   case $line in '#+ '*) line=${line#??\ } ;; *) return 0 ;; esac
@@ -198,18 +202,19 @@ link_index() {
   done
 }
 
-# Sets $name to the file name of a cached index.
+# Sets $name to the file name under which apk caches the index at URL.
 name_index() { # SUM_PROGRAM URL
   name=$(printf %s "$2" | "$1")
   name=APKINDEX.${name%"${name#????????}"}.tar.gz
 }
 
-# Moves the indexes back to the names of their upstream URLs.
+# Renames the indexes in apk's cache back to the file names that apk derives from their upstream URLs.
 # Reads $index_names, $cache_directory.
 restore_indexes() {
   for pair in $index_names; do
     set -- "$cache_directory/${pair#*:}" "$cache_directory/${pair%:*}"
-    # `mv` fails or does nothing if apk has kept the index, because both names are then links to one file.
+    # If apk did not replace the index, both names are hard links to one file. `mv` then fails or does nothing, so
+    # remove the extra name.
     [ ! -e "$1" ] || mv -f "$1" "$2"
     [ ! -e "$1" ] || rm -f "$1"
   done
@@ -244,7 +249,7 @@ run_with_node() { # ARGUMENT…
 }
 
 # Succeeds if apk failed because the node went down. A second run is safe, because apk does only the remaining work. The
-# exception is `fix`, which would repeat it.
+# exception is `apk fix`, which would repeat the finished work too.
 # Reads $status, $is_interrupted, $command, $node.
 needs_second_run() {
   [ "$status" != 0 ] && [ -z "$is_interrupted" ] && [ "$command" != fix ] && ! is_node "$node"
@@ -252,7 +257,7 @@ needs_second_run() {
 
 if [ "$1" = --imirror ]; then
   program=false IMIRROR_CHECK=yes
-  # The report does not need apk itself.
+  # The `--imirror` report works even if apk is not installed.
   for file in /usr/bin/apk /usr/sbin/apk /sbin/apk; do [ ! -x $file ] || is_wrapper $file || program=$file; done
   unset_node_proxy
   parse_arguments "$@" && generate_repositories && printf %s "$repositories"

@@ -1,17 +1,18 @@
 
 # --- Choosing and probing nodes
 
-# Timeouts in seconds. The client program limits its own wait, so its timeout only guards against a damaged binary.
+# Timeouts in seconds. `imirror client choose` has its own timeout, so $CHOOSE_TIMEOUT only guards against a damaged
+# binary.
 my ($PROBE_TIMEOUT, $CHOOSE_TIMEOUT) = (2, 5);
 
-# Caches whether this machine can reach each server.
+# Caches whether this machine can reach each upstream server directly.
 my %is_server_reachable;
 
-# The socket that tells the other transports of this apt run that no listed node responds.
+# The socket that tells the other transports of this apt run that no node of the fixed list responds.
 my $no_node_socket;
 
-# Returns the node for the server of this URL, or undef. The client program chooses it if this machine follows a site.
-# The fixed list applies otherwise, and if that program is broken.
+# Returns the node for the server of this URL, or undef. With an automatic node list, `imirror client choose` selects
+# the node. The fixed list is used otherwise, and also if the imirror binary is broken.
 sub choose_node {
   my ($uri) = @_;
   if (-e "$HERE/site") {
@@ -19,7 +20,8 @@ sub choose_node {
     my @options = $server && !may_use_proxy() && !$ENV{IMIRROR_CHECK} ? ('--server', "$scheme://$server") : ();
     my ($status, $output) = run_client_program('choose', @options);
     return $1 if $status == 0 && $output =~ /\A([\w.:\[\]-]+:\d+)\n\z/a;
-    # No node of the site responds, or the server is nearer. The listed addresses may now belong to other machines.
+    # No node of the site responds, or the upstream server is nearer. Do not fall back to the fixed list, because its
+    # addresses may now belong to other machines.
     return if $status == 3 << 8 || $status == 4 << 8;
   }
   return choose_listed_node();
@@ -39,7 +41,7 @@ sub run_client_program {
   return ($?, $output);
 }
 
-# Probes all listed nodes in parallel, and returns the first one in the list that responds.
+# Probes all nodes of the fixed list in parallel, and returns the first one in the list that responds.
 sub choose_listed_node {
   return if !eval { require Socket } || has_no_node_notice();
   my $chosen;
@@ -53,9 +55,9 @@ sub choose_listed_node {
   return $chosen;
 }
 
-# apt starts one transport per server, some of them late after a redirect, and each would wait for the nodes again. An
-# abstract socket signals that a probe has already failed. The socket disappears when its transport exits at the end of
-# the apt run.
+# Returns the address of an abstract Unix socket whose existence means that the nodes have already failed a probe in
+# this apt run. apt starts one transport per server, some only after a redirect, and each would otherwise wait for the
+# same timeout again. The socket disappears when the transport that bound it exits at the end of the apt run.
 sub no_node_address { return Socket::pack_sockaddr_un("\0imirror-no-node-$apt_pid") }
 
 sub post_no_node_notice {
@@ -72,7 +74,8 @@ sub is_node_up {
   return probe_succeeded(start_probe(sub { responds_as_node($node) }));
 }
 
-# Checks the response body, because on another network this address may belong to a server that accepts any request.
+# Returns whether an imirror node responds at this address. Checks the response body, because on another network this
+# address may belong to a server that accepts any request.
 sub responds_as_node {
   my ($address) = @_;
   my $socket = connect_to($address) or return;
@@ -84,7 +87,8 @@ sub responds_as_node {
   return;
 }
 
-# Without internet access, a fallback to upstream would only time out.
+# Returns whether this machine may be able to reach the upstream server itself. Without internet access, a fallback to
+# upstream would only time out.
 sub can_reach_upstream {
   my ($uri) = @_;
   my ($scheme, $server) = $uri =~ m{\A(https?)://([^/]+)};
@@ -97,8 +101,8 @@ sub accepts_connections {
   return probe_succeeded(start_probe(sub { connect_to($server) }));
 }
 
-# Runs a function in a child process with a timeout, and returns the PID. A DNS lookup cannot be interrupted in any
-# other way.
+# Runs a function in a child process with a timeout, and returns the PID. A child process is needed because a blocking
+# DNS lookup cannot be interrupted otherwise.
 sub start_probe {
   my ($probe) = @_;
   my $pid = fork // return;

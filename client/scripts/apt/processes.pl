@@ -17,7 +17,8 @@ sub start_transport {
   exit 100;
 }
 
-# A transport that still runs as root cannot be signalled after `drop_privileges`, but it exits at the end of its input.
+# Stops a child transport. After `drop_privileges`, this process cannot signal a child that still runs as root, but that
+# child exits when its input pipe is closed.
 sub stop_transport {
   my ($peer) = @_;
   kill INT => $peer->{pid};
@@ -48,11 +49,12 @@ sub drop_privileges {
   return;
 }
 
-# Each small file causes three messages. While the node's transport has plenty of work queued, messages are collected
-# for this many seconds, so that this program and apt wake up once for several files.
+# Each download causes three messages between apt and a transport, however small the file. While many requests to the
+# node are pending, messages are collected for this many seconds, so that this program and apt wake up once for several
+# files.
 my $BATCH_DELAY = 0.002;
 
-# Sends all queued messages, waits for input, and returns the peers that are readable.
+# Sends all queued messages, waits for input, and returns the peers (apt and the child transports) that have sent data.
 sub flush_and_wait {
   my @peers = grep { defined } $apt, $node_transport, $upstream_transport;
   my $readable = q{};
@@ -65,7 +67,7 @@ sub flush_and_wait {
   return grep { vec $readable, fileno $_->{from}, 1 } @peers;
 }
 
-# Returns false at the end of the peer's output.
+# Appends the data from apt or a child transport to that peer's input buffer. Returns false at end of file.
 sub read_input {
   my ($peer) = @_;
   return sysread $peer->{from}, $peer->{input}, 65_536, length $peer->{input};
@@ -90,7 +92,8 @@ sub receive_message {
   return $message;
 }
 
-# Messages are written in batches, which saves system calls and context switches.
+# Queues a message for apt or a child transport. Messages are written in batches, which saves system calls and context
+# switches.
 sub queue_message {
   my ($peer, $message) = @_;
   $peer->{output} .= "$message\n";

@@ -6,7 +6,7 @@ my $UNSIGNED = 'only HTTPS protects this source, so its metadata comes from the 
 # Maps the URL prefixes of servers that require authentication to the reason for bypassing the cache.
 my %authenticated_prefixes;
 
-# The URL prefixes of the sources that apt accepts only with a signature, and of the other sources.
+# The URL prefixes of the apt sources that require a signature, and of the sources that apt accepts without one.
 my (@signed_prefixes, @unsigned_prefixes);
 
 # Returns the URL on the node for a request. If the request must go upstream, returns undef and the reason.
@@ -26,13 +26,15 @@ sub route_request {
     return "http://$node/$server$path";
   }
   if (matching_prefixes($uri, @unsigned_prefixes)) {
-    # The index came from the server over HTTPS, so the digests in it can be trusted.
+    # For an unsigned source, apt fetched the package index directly over HTTPS. The digests in that index can be
+    # trusted, so packages can be requested from the node by digest.
     my ($algorithm, $digest) = $request =~ /^Expected-(SHA256): (\w+)$/m;
     ($algorithm, $digest) = $request =~ /^Expected-(SHA512): (\w+)$/m if !$digest;
     return (undef, $UNSIGNED) if !$digest || field($request, 'Index-File');
     return "http://$node/by-digest/\L$algorithm:$digest\E/$server$path";
   }
-  return (undef, 'only HTTPS protects this file') if $request !~ /^Expected-SHA/m && !is_signed_release_file($uri);
+  return (undef, 'only HTTPS protects this file, so it is downloaded directly from upstream')
+    if $request !~ /^Expected-SHA/m && !is_signed_release_file($uri);
   return "http://$node/HTTPS///$server$path";
 }
 
@@ -46,18 +48,19 @@ sub matching_prefixes {
   return grep { index(lc $uri, $_) == 0 } @prefixes;
 }
 
-# Returns whether the URL is a Release file of a signed source. If any source is unsigned, an unknown URL may be a
-# redirect from it.
+# Returns whether the URL is a Release file of a signed source. If any source is unsigned, a URL that matches no source
+# counts as unsigned, because the unsigned source may have redirected to that URL.
 sub is_signed_release_file {
   my ($uri) = @_;
   return $uri =~ m{/(?:InRelease|Release|Release[.]gpg)\z}
     && (!@unsigned_prefixes || matching_prefixes($uri, @signed_prefixes));
 }
 
-# Caches the result of `contains_token`, because most requests differ only in their public parts.
+# Caches the result of `contains_token` for each URL path without its file name and digests, which most requests share.
 my %is_private_directory;
 
-# Implements the same rule as `is_private` in shared/urls.sh. tests/fixtures/private_urls.txt has examples.
+# Returns whether the URL may contain a secret and must not be sent to a node. Implements the same rule as `is_private`
+# in shared/urls.sh. tests/fixtures/private_urls.txt has examples.
 sub is_private {
   my ($uri) = @_;
   my ($authority, $path) = $uri =~ m{\A\w+://([^/]*)(.*)}s;
@@ -74,7 +77,8 @@ sub contains_token {
   return scalar grep { !/\A[a-z]+[0-9]+[a-z]+\z/ && count_class_changes($_) >= 2 } $path =~ /[0-9A-Za-z]{12,}/g;
 }
 
-# Counts changes of character class, such as a letter followed by a digit. Tokens have many; words have few.
+# Counts changes of character class, such as a letter followed by a digit. Access tokens have many such changes, and
+# words have few.
 sub count_class_changes {
   my ($text) = @_;
   return scalar(() = $text =~ /[a-z][A-Z0-9]|[A-Z][0-9]|[0-9][A-Za-z]/g);
@@ -147,7 +151,7 @@ sub configured_files {
   return map { "$path/$_" } grep { !/\A[.]/ } readdir $directory;
 }
 
-# Returns the configuration for the node's transport, without proxies or credentials.
+# Returns the apt configuration for the transport that downloads from the node, without proxies or credentials.
 sub node_configuration {
   my ($uri) = @_;
   my $message = $configuration =~ s/^Config-Item: Acquire::https?::Proxy.*\n//gimr;
@@ -155,8 +159,9 @@ sub node_configuration {
   return $message . 'Config-Item: Acquire::http::Pipeline-Depth=' . node_pipeline_depth($uri) . "\n";
 }
 
-# A node fetches pipelined requests in parallel, so it receives apt's whole queue, unless the administrator has set a
-# depth for this server. `Pipeline-Depth` counts the requests that follow the first one.
+# Returns the HTTP pipeline depth for the node. A node fetches pipelined requests in parallel, so apt's whole request
+# queue is sent at once, unless the administrator has set a depth for this server. `Pipeline-Depth` counts the requests
+# that follow the first one.
 sub node_pipeline_depth {
   my ($uri) = @_;
   my ($scheme, $host) = lc($uri) =~ m{\A(https?)://([^/:]+)};
@@ -165,8 +170,8 @@ sub node_pipeline_depth {
   return $depth // $QUEUE - 1;
 }
 
-# Returns the configuration for the upstream transport. The longer queue is only for nodes, so a mirror receives no more
-# requests at once than apt's default queue would allow.
+# Returns the apt configuration for the upstream transport. imirror lengthens apt's request queue only for the benefit
+# of nodes, so the pipeline depth for mirrors is limited to what apt's default queue would allow.
 sub upstream_configuration {
   my $message = defined $node ? $configuration : without_node_proxies($configuration);
   return $message if ($setting{'acquire::max-pipeline-depth'} // q{}) ne $QUEUE;
@@ -176,8 +181,9 @@ sub upstream_configuration {
   return "${message}Config-Item: Acquire::http::Pipeline-Depth=$limit\n";
 }
 
-# Removes manually configured proxies that appear to be nodes, possibly under another name. They would prevent the
-# fallback to upstream. Other proxies also use port 3142, and they are kept as long as they accept connections.
+# Removes manually configured proxies that appear to be nodes, possibly under another name. Such proxies would prevent
+# the fallback to upstream. Other proxy software also uses port 3142, so a proxy on that port that is not in the node
+# list is kept as long as it accepts connections.
 sub without_node_proxies {
   my ($message) = @_;
   my %proxies = map { $_ => 1 } $message =~ m{^Config-Item: Acquire::https?::Proxy[^=\n]*=http://([^/\n]+)/?$}gim;
@@ -188,7 +194,8 @@ sub without_node_proxies {
   return $message;
 }
 
-# Returns whether apt may reach servers through a proxy, in which case a direct connection attempt proves nothing.
+# Returns whether apt may reach servers through a proxy, in which case a failed direct connection does not mean that a
+# server is unreachable.
 sub may_use_proxy {
   return grep({ /\A(?:https?|all)_proxy\z/i && $ENV{$_} } keys %ENV)
     || grep { /\Aacquire::https?::proxy/ && $setting{$_} && $setting{$_} ne 'DIRECT' } keys %setting;

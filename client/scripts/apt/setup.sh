@@ -9,7 +9,7 @@ apt_place() {
   place=/etc/apt/apt.conf.d
 }
 
-# Stages the transport and its settings.
+# Stages imirror's apt transport, its launcher scripts and the apt settings that select it.
 # Reads $HERE.
 apt_files() {
   write "$HERE/apt/transport.pl" 644 program apt.pl
@@ -18,9 +18,10 @@ apt_files() {
   write /etc/apt/apt.conf.d/00-imirror.conf 644 apt_defaults
 }
 
-# Prints the launcher of the transport. The launcher falls back to apt's own transport if transport.pl is damaged or
-# Perl does not run, as can happen during an upgrade. It does not fall back after status 42 or a signal, because apt has
-# then already sent its requests. It removes the variables that change how Perl loads code or encodes its input.
+# Prints the shell script that launches imirror's apt transport. The launcher falls back to apt's own transport if
+# transport.pl is damaged or Perl does not run, as can happen during an upgrade. The launcher does not fall back after
+# exit status 42 or a signal, because apt has then already sent its requests. The launcher also unsets the variables
+# that change how Perl loads code or encodes its input.
 # Reads $HERE, $OURS.
 apt_launcher() { # SCHEME
   launch="trap : INT; (unset PERL5OPT PERL5LIB PERLLIB PERLIO PERL_UNICODE PERL_SIGNALS"
@@ -34,9 +35,9 @@ imirror=//; $launch; case \$? in 42 | 129 | 130 | 137 | 143) exit ;; esac; exec 
 END
 }
 
-# Prints the settings that select the transport. apt fails if a configured transport is missing. If a configuration
-# index is missing, it only warns and skips the rest of the file. Naming the launchers as indexes therefore disables
-# these settings when a launcher has been deleted.
+# Prints the apt settings that select imirror's transport. apt fails if a configured transport is missing, so the file
+# first names each launcher script in an `x-apt-configure-index` directive. If such an index file is missing, apt only
+# warns and skips the rest of the settings. Deleting a launcher therefore does not break apt.
 # Reads $HERE, $OURS, $SELF.
 apt_settings() {
   cat <<END
@@ -50,8 +51,8 @@ Dir::Bin::Methods::https "/../../../../../../../..$HERE/apt/https";
 END
 }
 
-# Prints the defaults. apt reads this file first, so the administrator's own settings override it. The number is $QUEUE
-# in state.pl.
+# Prints 00-imirror.conf, which lengthens apt's request queue. apt reads this file first, so the administrator's own
+# settings override it. The queue length must match $QUEUE in state.pl.
 # Reads $OURS, $SELF.
 apt_defaults() {
   cat <<END
@@ -61,8 +62,8 @@ Acquire::Max-Pipeline-Depth "32";
 END
 }
 
-# Tests the transport by downloading only the Release files into a temporary directory. The transport reports the source
-# of each file.
+# Tests the transport by downloading only the Release files into a temporary directory. imirror's transport reports for
+# each file whether it came from a node, and if not, why.
 # Reads $work, $alive. Sets $why if it fails, and $node and $user_agent.
 apt_check() {
   # apt downloads as an unprivileged user, which needs access to this directory.
@@ -125,7 +126,8 @@ apt_report_source() { # URL MESSAGE
   leave "[$source_name]: $why"
 }
 
-# Succeeds if the node supports /by-digest/. It then rejects a request without a digest and names the expected form.
+# Succeeds if the node supports /by-digest/. Such a node rejects a request without a digest with an error that contains
+# `ALGORITHM:HEX`.
 # Reads $node, $user_agent. Sets $answer, $code, $why.
 serves_by_digest() {
   request 10 "http://$node/by-digest/"

@@ -1,8 +1,8 @@
 #!/usr/bin/perl -w
 # Written by imirror; /usr/local/sbin/imirror-setup --undo deletes it.
-# apt runs this program instead of its `http` or `https` transport, and exchanges messages with it that end in an empty
-# line. The program relays them to two of apt's own transports: one for a node and one for upstream. Upstream is used
-# for private URLs, for requests that fail on the node, and for everything if no node responds.
+# apt runs this program instead of its `http` or `https` transport, and sends it messages that each end in an empty
+# line. The program relays the messages to two of apt's own transports: one for a node and one for upstream. Upstream is
+# used for private URLs, for requests that fail on the node, and for everything if no node responds.
 # To see these decisions, run: apt-get -o Debug::Acquire::imirror=1 update
 #
 # apt starts this program at least twice in every run. Loading a module takes longer than compiling this whole file, so
@@ -12,21 +12,22 @@ use strict;
 my $HERE = '/usr/local/lib/imirror';
 my $TRANSPORTS = '/usr/lib/apt/methods';
 
-# The exit status that tells the launcher that this program has talked to apt. After any other status, the launcher
-# starts apt's own transport instead.
+# The exit status that tells the launcher script that this program has already exchanged messages with apt. If this
+# program fails with any other status, the launcher starts apt's own transport instead.
 my $SESSION_ENDED = 42;
 
 # A node that sends nothing for this many seconds is probed again.
 my $SILENCE_TIMEOUT = 5;
 
-# The number of requests that apt hands to a transport at once: with 00-imirror.conf, and by default.
+# The number of requests that apt passes to a transport at once: $QUEUE as set in 00-imirror.conf, and $DEFAULT_QUEUE
+# without that file.
 my ($QUEUE, $DEFAULT_QUEUE) = (32, 10);
 
 # The URL scheme that apt has started this program for, and apt's process ID.
 my ($apt_scheme, $apt_pid) = @ARGV;
 
-# The peers that exchange messages with this program. Each has the handles `from` and `to` and the buffers `input` and
-# `output`. The upstream transport is started when it is first needed.
+# The processes ("peers") that exchange messages with this program. Each is a hash with the handles `from` and `to` and
+# the buffers `input` and `output`. The upstream transport is started when it is first needed.
 my ($apt, $node_transport, $upstream_transport);
 
 # apt's configuration, as the raw message and as a hash keyed by lower-case name.
@@ -35,7 +36,8 @@ my ($configuration, %setting);
 # The fixed list of nodes, and the chosen node as HOST:PORT, which is undefined if no node responded.
 my (@listed_nodes, $node);
 
-# apt's requests that the node has not finished yet, keyed by their URL on the node, and the time of its last message.
+# apt's requests that the node has not finished yet, keyed by their URL on the node, and the time of the last message
+# from the node's transport.
 my (%pending, $last_node_message);
 
 # The pending requests whose files the node's transport has begun to write.

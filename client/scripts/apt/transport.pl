@@ -2,7 +2,8 @@
 # --- Relaying messages between apt and the two transports
 
 sub main {
-  # The launcher hides Perl's startup messages, such as locale warnings, and passes standard error as descriptor 3.
+  # Restore standard error. The launcher script discards it to hide Perl's startup messages, such as locale warnings,
+  # and passes the original as descriptor 3.
   if (open my $errors, '>&=', 3) {
     open STDERR, '>&', $errors or exit 1;
     close $errors or exit 1;
@@ -14,7 +15,8 @@ sub main {
     delete local @ENV{grep { /_proxy\z/i } keys %ENV};
     $node_transport = start_transport('http');
   }
-  # apt's transports for HTTP and HTTPS are the same program, so they announce the same capabilities.
+  # apt's transports for HTTP and HTTPS are the same program, so the capabilities message of the HTTP transport is valid
+  # for both schemes.
   queue_message($apt, receive_message($node_transport) // exit 1);
   flush_messages($apt);
   eval { start_session(); relay_messages(); 1 } or print {*STDERR} "imirror: the apt transport failed: $@";
@@ -35,7 +37,8 @@ sub start_session {
     stop_transport($node_transport);
     undef $node_transport;
   }
-  # Only root can read apt's password files, and a transport opens them when it starts.
+  # Start the upstream transport before dropping privileges. A transport opens apt's password files at startup, and only
+  # root can read them.
   upstream() if %authenticated_prefixes;
   drop_privileges();
   return handle_apt_message($request);
@@ -51,7 +54,7 @@ sub relay_messages {
     for my $peer (flush_and_wait()) {
       next if read_input($peer);
       return if !$node_transport || $peer != $node_transport;
-      abandon_node('the transport process exited');
+      abandon_node('the apt HTTP transport for the node exited');
     }
     next if !%pending || time - $last_node_message < $SILENCE_TIMEOUT;
     if (is_node_up() || is_node_up()) { $last_node_message = time } else { abandon_node('the node stopped responding') }
@@ -94,10 +97,11 @@ sub handle_node_message {
   my $why =
       $status eq '201' ? find_file_problem($message, $request)
     : $status eq '400' ? field($message, 'Message') || 'the request failed'
-    : $status eq '103' ? 'the response is a redirect'
+    : $status eq '103' ? 'the node responded with a redirect'
     : return queue_message($apt, with_uri($message, $uri));
   delete $pending{$node_url};
-  # Only the server can report an error for a file that was requested by digest: older nodes reject all such requests.
+  # If a request by digest fails, always retry it upstream and never show the node's error, because older nodes reject
+  # all requests by digest.
   my $is_by_digest = $why && is_by_digest($node_url);
   if (!$why || !$is_by_digest && !can_reach_upstream($uri)) {
     debug("$uri: from $node") if !$why;
@@ -113,7 +117,8 @@ sub handle_node_message {
   return;
 }
 
-# If the fallback could not reach upstream either, apt receives the node's error instead.
+# Forwards a message from the upstream transport to apt. If a request failed on the node and upstream is unreachable
+# too, apt receives the node's error instead.
 sub handle_upstream_message {
   my ($message) = @_;
   my $node_error = $message =~ /\A(?:201|400)/ && delete $node_errors{field($message, 'URI')};
@@ -123,7 +128,8 @@ sub handle_upstream_message {
 
 sub retry_upstream {
   my ($node_url, $request) = @_;
-  # The beginning of a file that was requested by digest is unverified, so the server must not be asked to resume it.
+  # Delete a partial file that was requested from the node by digest. Its bytes are unverified, so the upstream download
+  # must not resume from them.
   unlink field($request, 'Filename') if delete $has_started{$node_url} && is_by_digest($node_url);
   return queue_message(upstream(), $request);
 }
@@ -138,8 +144,8 @@ sub abandon_node {
   return;
 }
 
-# Returns why the node's file is unusable, or an empty string. apt also verifies files, but it would not retry them
-# upstream.
+# Returns why the file that was downloaded from the node is unusable, or an empty string. apt also verifies files, but
+# would fail instead of retrying the download upstream.
 sub find_file_problem {
   my ($response, $request) = @_;
   my $is_verified;
@@ -150,9 +156,9 @@ sub find_file_problem {
     $is_verified = 1;
   }
   return q{} if $is_verified;
-  return 'the file was not verified' if is_by_digest(field($response, 'URI'));
+  return 'the checksum of the downloaded file could not be verified' if is_by_digest(field($response, 'URI'));
   return q{} if field($response, 'IMS-Hit') || field($request, 'URI') !~ m{/(?:InRelease|Release[.]gpg)\z};
-  return read_file(field($response, 'Filename')) =~ /\A-----BEGIN PGP/ ? q{} : 'the file contains no signature';
+  return read_file(field($response, 'Filename')) =~ /\A-----BEGIN PGP/ ? q{} : 'the file has no PGP signature';
 }
 
 # This call comes last, so that a truncated copy of this file does nothing.

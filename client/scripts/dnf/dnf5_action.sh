@@ -6,14 +6,14 @@ set -f
 [ -n "${IMIRROR_CHECK:-}" ] || exec 2>/dev/null
 exec 3<&0
 
-# Sends one request, and exits if dnf5 does not respond.
+# Sends one JSON request to dnf5's `actions` plugin, and exits if dnf5 does not respond.
 # Sets $reply.
 call_dnf() { # OPERATION DOMAIN ARGUMENTS
   printf '{"op":"%s","domain":"%s","args":{%s}}\n' "$@"
   IFS= read -r reply <&3 || exit 0
 }
 
-# Queries configuration options.
+# Queries dnf5 for the values of configuration options.
 # Sets $reply, and appends each response to $replies.
 query_options() { # KEY…
   for key; do
@@ -22,7 +22,7 @@ query_options() { # KEY…
   done
 }
 
-# Prints the collected responses as `KEY=VALUE` and `ID.KEY=VALUE` lines.
+# Prints dnf5's collected JSON responses as `KEY=VALUE` and `ID.KEY=VALUE` lines.
 # Reads $replies.
 print_values() {
   printf %s "$replies" | tr '}' '\n' |
@@ -42,9 +42,9 @@ print_sections() {
   done
 }
 
-# dnf5 logs an error when an unset option is queried, and most repositories lack `metalink` or `mirrorlist`. The .repo
-# files show which of the two are set.
-# Prints an `ID` line for each repository and an `ID.KEY` line for each of those options.
+# Prints an `ID` line for each repository in the .repo files, and an `ID.metalink` or `ID.mirrorlist` line if the
+# repository sets that option. The caller then queries only the options that are set, because dnf5 logs an error when an
+# unset option is queried.
 # Reads $main.
 print_list_options() (
   set +f
@@ -78,10 +78,11 @@ done
 { printf '%s\n' "$main" && print_values | print_sections; } | "$HERE/dnf-repositories" "$PPID" | {
   kept=''
   while read -r id key new; do
-    # If the command line sets a repository's URL, that URL wins, so leave the repository's other settings unchanged
-    # too.
+    # A repository URL on dnf's command line overrides the node's URL. In that case, leave the repository's other
+    # settings unchanged too.
     [ "$id" != "$kept" ] || continue
-    # Such a repository bypasses the node, so the limit must not be raised. These lines come last.
+    # If any repository keeps a URL from the command line, it bypasses the node, so do not raise
+    # `max_parallel_downloads`. The lines for that key come last in the input, when $kept is final.
     [ -z "$kept" ] || [ "$key" != max_parallel_downloads ] || continue
     call_dnf set conf "\"key\":\"$id.$key\",\"value\":\"$new\""
     node=${new#http://}

@@ -9,14 +9,15 @@ for plugin in /usr/lib*/libdnf5/plugins/actions.so /usr/lib/*/libdnf5/plugins/ac
   [ ! -e "$plugin" ] || [ -z "$overrides" ] || exit 1
   [ ! -e "$plugin" ] || exec_as_caller "$program" "$@"
 done
-# Bypass the node if the command line sets a repository's URL or forbids downloads, or if it names a pipe, which only
-# dnf5 may read.
+# Bypass the node if the command line sets a repository's URL or forbids downloads, or if it names a pipe, because
+# querying dnf5's settings would consume the pipe's input.
 case " $*" in
   *.baseurl=* | *.metalink=* | *.mirrorlist=* | *' -C'* | *' --cacheonly'*) exec_as_caller "$program" "$@" ;;
   *[\ =]/dev/fd/* | *[\ =]/dev/stdin* | *[\ =]/proc/*) exec_as_caller "$program" "$@" ;;
 esac
 
-# Prints the settings to change. Only the arguments that select or configure repositories are passed to the query.
+# Prints the repository settings that point dnf5 to a node. They are computed from dnf5's configuration dump, for which
+# dnf5 is run with only the arguments that select or configure repositories.
 # Reads $program.
 print_changes() { # ARGUMENT…
   takes_value=''

@@ -54,7 +54,8 @@ for_each_section() { # COMMAND
   [ -z "$id" ] || "$1"
 }
 
-# Prints the plan for one repository. Probes run in the background, so that they run in parallel.
+# Prints the planned setting changes for one repository. If the node has to be probed for the repository, the probe runs
+# in the background, so that all repositories are probed in parallel.
 # Reads the variables of `for_each_section`. Sets $changes, $at, $proxy, $results_of_last_hour,
 # $results_of_last_minutes.
 plan_repository() {
@@ -71,7 +72,8 @@ plan_repository() {
   if ! may_use_node || load_result; then print_changes; else probe_and_print & fi
 }
 
-# Probes the node for one repository, saves the result and prints the plan.
+# Checks whether the node can serve one repository, saves the result, and prints the repository's planned setting
+# changes.
 # Sets $at.
 probe_and_print() {
   probe_repository || at=''
@@ -79,14 +81,14 @@ probe_and_print() {
   print_changes
 }
 
-# Adds a line to the plan.
+# Appends an `ID KEY VALUE` line to the planned setting changes of the current repository.
 # Reads $id. Sets $changes.
 add_change() { # KEY VALUE
   changes="$changes$id $1 $2$newline"
 }
 
-# Prints one repository's part of the plan in one piece, because others are printed at the same time. Besides
-# `ID KEY VALUE`, a plan has these lines:
+# Prints one repository's planned setting changes in a single write, because background jobs print those of other
+# repositories at the same time. Besides `ID KEY VALUE`, the plan can have these lines:
 #   ID cached LIMIT list|urls URL MIRROR…  the repository's `max_parallel_downloads`, the source of its mirrors,
 #                                          and its URL on the node
 #   ID direct                              the repository bypasses the node
@@ -109,10 +111,10 @@ print_changes() {
   printf %s "$changes"
 }
 
-# Turns the plan on standard input into the output of this program. dnf has one limit for all repositories, and it opens
-# up to three connections for each base URL. With `raise`, this function therefore fails unless every download goes to
-# the node, and every mirror is the fallback of only one repository. A mirror then receives no more than three
-# connections even if the node fails during the run.
+# Converts the planned changes on standard input to the final `ID KEY VALUE` lines. With `raise`, also raises
+# `max_parallel_downloads`. dnf applies that limit to all repositories together, and opens up to three connections for
+# each base URL. `raise` therefore fails unless every download goes to the node and no mirror is the fallback of more
+# than one repository. A mirror then receives no more than three connections, even if the node fails during the run.
 # Sets $hosts.
 apply_plan() { # [raise]
   hosts=' ' limits=''
@@ -131,7 +133,8 @@ apply_plan() { # [raise]
   printf %s "$limits"
 }
 
-# Prints the `baseurl` line: the node once for every three downloads, and then the mirrors.
+# Prints a repository's `baseurl` line: the node's URL, followed by the mirrors as a fallback. dnf opens up to three
+# connections per base URL, so the node's URL is repeated once for every three parallel downloads.
 # Reads $id. Sets $hosts, the mirrors that are already the fallback of a repository.
 print_base_urls() { # raise|'' LIMIT list|urls URL MIRROR…
   raise=$1 limit=$2 kind=$3 at=$4
@@ -150,7 +153,7 @@ print_base_urls() { # raise|'' LIMIT list|urls URL MIRROR…
   [ "$count" -gt 0 ] || [ $# = 0 ]
 }
 
-# Fails if the repository must bypass the cache. The first repository that need not causes the choice of the node.
+# Fails if the repository must bypass the cache. The node is chosen when the first cacheable repository is found.
 # Reads the variables of `for_each_section`, and $bases. Sets $node, $list, $original (the URL that identifies the
 # repository in dnf), $upstream_urls, and $why if it fails.
 may_use_node() {
@@ -176,7 +179,7 @@ may_use_node() {
   why='its server requires a password or a client certificate, which is never sent to a node'
   [ -z "$has_credentials" ] || return
   case $gpgcheck$repo_gpgcheck in *1*) is_signed=yes ;; *) is_signed='' ;; esac
-  # Any URL that only HTTPS protects excludes the repository. Otherwise one usable URL is enough.
+  # A repository bypasses the cache if it is unsigned and has any HTTPS URL. Otherwise one cacheable URL is enough.
   why='the repository has no URL' usable=''
   for url in $list $upstream_urls; do
     if is_cacheable "$url" "$is_signed" ${list:+list}; then usable=${usable:-$url}; fi
@@ -186,8 +189,9 @@ may_use_node() {
   if [ -n "$proxy" ]; then require_node; else require_node "$usable"; fi
 }
 
-# Succeeds if a recent probe result is stored in dnf's cache directory. A success is valid for an hour, and a failure
-# for ten minutes. Most runs download nothing and should not wait for a probe.
+# Succeeds if dnf's cache directory has a recent result of probing the node for this repository. A success is valid for
+# an hour, and a failure for ten minutes. Results are saved because most dnf runs download nothing and should not wait
+# for a probe.
 # Reads $id, $cachedir, $original, $node, $results_of_last_hour, $results_of_last_minutes. Sets $at, $upstream_urls.
 load_result() {
   case $results_of_last_hour in *"/imirror-$id$newline"*) ;; *) return 1 ;; esac
@@ -200,14 +204,14 @@ load_result() {
   esac
 }
 
-# Saves the result of a probe in dnf's cache directory.
+# Saves in dnf's cache directory whether the node can serve the current repository, and at which URL.
 # Reads $id, $cachedir, $original, $at, $upstream_urls.
 save_result() {
   [ -n "$cachedir" ] || return 0
   directory=''
   if [ -n "$at" ]; then
-    # dnf uses a separate cache directory for each repository URL. Link the two, so that files downloaded through the
-    # node remain available without it.
+    # dnf uses a separate cache directory for each repository URL. Link the directory for the node's URL to the
+    # directory for the upstream URL, so that dnf still finds the downloaded files when it runs without the node.
     original_directory=$id-$(print_url_hash "$original") directory=$id-$(print_url_hash "$at")
     mkdir -p "$cachedir/$original_directory" || return 0
     [ -e "$cachedir/$directory" ] || ln -s "$original_directory" "$cachedir/$directory"
@@ -239,8 +243,8 @@ probe_repository() {
   fi
   # shellcheck disable=SC2086
   set -- $upstream_urls
-  # If the list has only one mirror, use that mirror's URL. Its packages may be in directories above the repository,
-  # which a list URL cannot address.
+  # If the mirror list has only one mirror, request that mirror through the node instead. Its packages may be in
+  # directories above the repository, which the node's /-/list/ URLs cannot address.
   { [ -n "$at" ] && [ $# -gt 1 ]; } || map_url at_node "${1:-$list}" || return
   serves_repomd
 }
@@ -265,8 +269,8 @@ map_url() { # FUNCTION URL
   query=${at#"$place"} place=${place%/}
 }
 
-# Prints up to 20 mirrors from the response, accepting only plain URLs because they go into dnf's settings.
-# `print_base_urls` chooses three of them.
+# Prints up to 20 mirrors from the downloaded mirror list, accepting only plain URLs because they go into dnf's
+# settings. `print_base_urls` chooses three of them.
 # Reads $answer, $basearch.
 print_mirrors() {
   printf '%s\n' "$answer" | tr -d '\r' | sed "s/\$basearch/$basearch/" |
@@ -280,15 +284,15 @@ request_as_dnf() { # URL
   request 10 "$1" "$proxy"
 }
 
-# Prints the files with probe results that are newer than MINUTES.
+# Prints the paths of the saved node probe results that are less than MINUTES old.
 # Reads $cachedir, $IMIRROR_CHECK.
 list_results_within() { # MINUTES
   [ -n "${IMIRROR_CHECK:-}" ] || find "$cachedir" -maxdepth 1 -name 'imirror-*' -mmin "-$1" 2>/dev/null
   echo .
 }
 
-# Succeeds for commands that download nothing or that print URLs. They should not wait for a node, and should show
-# upstream URLs.
+# Succeeds if the dnf process runs a command that downloads nothing or that prints URLs. Such commands should not wait
+# for a node, and should show upstream URLs.
 # Reads $IMIRROR_CHECK.
 downloads_nothing() { # PROCESS
   [ -z "${IMIRROR_CHECK:-}" ] || return

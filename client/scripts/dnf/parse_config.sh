@@ -9,7 +9,7 @@ print_keys() { # FILE…
     sed -e '/^[#;]/d' -e 's/^\(\[[^]]*\]\).*/\1/' -e 's/[[:space:]]*=[[:space:]]*,\{0,1\}/=/' -e 's/[[:space:]]*$//'
 }
 
-# Prints the keys of the [main] section.
+# Prints the `KEY=VALUE` lines of the [main] section of dnf's configuration.
 # Uses no variables.
 print_main_keys() {
   print_keys /usr/share/dnf5/libdnf.conf.d/*.conf /etc/dnf/libdnf5.conf.d/*.conf /etc/dnf/dnf.conf |
@@ -45,8 +45,9 @@ print_variable_edits() {
     -e 's/^\([A-Za-z0-9_]*\) \(.*\)/s|${\1}|\2|g;s|$\1$|\2|;s|$\1\\([^A-Za-z0-9_]\\)|\2\\1|g/'
 }
 
-# Prints each repository with the keys from [main], then its own keys, then those of matching overrides, which libdnf
-# supports since version 0.75. The last value of a key wins.
+# Prints a section for each dnf repository. A section has the defaults from [main], then the repository's own keys, and
+# then the keys from matching files in repos.override.d, which libdnf supports since version 0.75. The last value of a
+# key wins.
 # Reads $RUN. Sets $overrides.
 print_repositories() {
   defaults=$(print_main_keys | grep -E '^(gpgcheck|repo_gpgcheck|proxy|username|sslclientcert)=')
@@ -69,7 +70,7 @@ print_repositories() {
   }
 }
 
-# Prints the keys of the overrides that match a repository.
+# Prints the keys from the repos.override.d sections whose pattern matches the repository ID.
 # Reads $overrides.
 print_overrides() { # ID
   [ -n "$1" ] && [ -n "$overrides" ] || return 0

@@ -1,11 +1,12 @@
 
-# --- Writes copies of all .repo files that point to a node, for programs that use dnf 4's library and run no hooks. The
-# arguments are:
+# --- Copies all .repo files and points the copies to a node. This is for programs that use dnf 4's library and run no
+# hooks. The arguments are:
 #   PID                for microdnf: print the directories of the copies, and fail if no repository uses a node
 #   --service FILE     for PackageKit, at startup and after every change: write a dnf.conf that uses the copies
 #   --write-back FILE  only write PackageKit's changes back to the original files
 # The copies for a PID are removed by a later run, after that process has exited. Each copy is stored under
-# $work/repos.d with the path of its original. $work/written holds each copy as it was generated, to detect changes.
+# $work/repos.d with the path of its original. $work/written holds a second copy of each generated file, against which
+# PackageKit's changes are detected.
 
 # Prints the sed commands that point each cacheable repository to the node. libdnf tries the servers from `mirrorlist`
 # first, then `metalink`, then `baseurl`.
@@ -23,8 +24,8 @@ print_edits() {
     url=$(print_with_variables "${urls%%,*}" "$places")
     case $newline$places in
       *"${newline}metalink="*)
-        # Keep the metalink, which contains the metadata checksum. The generated list is named after a digest, because
-        # libdnf would treat a path that contains `metalink` as a metalink.
+        # Keep the metalink, which contains the metadata checksum. The generated mirror list is named after a hash of
+        # the repository ID, because libdnf would treat a path that contains `metalink` as a metalink.
         list=$work/lists/$(printf %s "$id" | sha256sum | cut -c 1-16)
         printf '%s\n' "$url" >"$list" || continue
         printf '%ss/^mirrorlist/#&/\ns/%s.*/&\\nmirrorlist=%s/\n' "$section" "$head" \
@@ -64,7 +65,8 @@ escape_for_sed() { # TEXT
   printf '%s\n' "$1" | sed 's/[].*\/[\&]/\\&/g'
 }
 
-# Writes only the copies that have changed, because PackageKit reloads all repositories after every write.
+# Writes the copies of the .repo files. Unchanged copies are not rewritten, because PackageKit reloads all repositories
+# after every write.
 # Reads $work.
 write_copies() {
   for directory in $(print_repo_directories); do
@@ -76,8 +78,8 @@ write_copies() {
     [ ! -e "$work/repos.d$file" ] || ! is_same "$work/new" "$work/written$file" || continue
     # Skip a copy that PackageKit has just changed. That change must be written back first.
     is_same "$work/repos.d$file" "$work/written$file" || continue
-    # Replace the copy before its reference. After an interruption, an old copy would otherwise look like a change by
-    # PackageKit and revert the original.
+    # Replace PackageKit's copy before the comparison copy in $work/written. In the other order, an interruption would
+    # leave an old copy that looks like a change by PackageKit, and its content would be written back to the original.
     cp "$work/new" "$work/twin" && mv -f "$work/new" "$work/repos.d$file" &&
       mv -f "$work/twin" "$work/written$file" || return
   done <"$work/originals"
@@ -85,13 +87,13 @@ write_copies() {
     while IFS= read -r file; do rm -f "$work/repos.d$file" "$work/written$file"; done
 }
 
-# Prints the paths of the original files that have a copy.
+# Prints the paths of the original .repo files that have a copy.
 # Reads $work.
 print_copied() {
   find "$work/written" -name '*.repo' 2>/dev/null | sed "s,^$work/written,,"
 }
 
-# Prints the directories of the copies, separated by commas.
+# Prints the directories that hold the copied .repo files, separated by commas.
 # Reads $work.
 print_copy_directories() {
   # shellcheck disable=SC2046
@@ -100,7 +102,8 @@ print_copy_directories() {
 
 # --- Synchronising the copies while PackageKit runs
 
-# systemd misses changes that happen while this script runs, so repeat until nothing changes, up to five times.
+# Synchronises the original .repo files and PackageKit's copies in both directions. The systemd path unit misses changes
+# that happen while this script runs, so repeat until nothing changes, up to five times.
 # Reads $work, $node. Sets $state.
 synchronise() {
   for _ in 1 2 3 4 5; do
@@ -112,7 +115,7 @@ synchronise() {
   done
 }
 
-# Succeeds if neither the originals nor the copies have changed during the last pass.
+# Succeeds if neither the original .repo files nor PackageKit's copies changed during the last pass of `synchronise`.
 # Reads $work, $state.
 is_settled() {
   [ "$state" = "$(print_originals | while IFS= read -r file; do cat "$file"; done)" ] &&
@@ -122,8 +125,8 @@ is_settled() {
 case ${1:-} in
   --service)
     work=${2%/*}
-    # If no node responds, PackageKit starts with the original files. If it is already running, its copies must still be
-    # updated.
+    # If no node responds, PackageKit starts with the original files. If PackageKit is already running, its copies must
+    # still be updated.
     rm -f "$2"
     find_node || [ -d "$work/repos.d" ] || exit
     # The .repo files may contain passwords.

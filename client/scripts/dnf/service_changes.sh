@@ -2,7 +2,7 @@
 # --- PackageKit rewrites a copied .repo file when a user enables or disables a repository. Only the changed keys are
 # written back to the original.
 
-# Applies all changes in the copies to the original files.
+# Applies the changes that PackageKit has made in the copied .repo files to the original files.
 # Reads $work.
 write_changes_back() {
   find "$work/repos.d" -name '*.repo' 2>/dev/null | sed "s,^$work/repos.d,," | while IFS= read -r original; do
@@ -20,8 +20,9 @@ write_changes_back() {
   done
 }
 
-# Prints the changed keys whose values are in neither the generated copy nor the original. Node URLs are ignored,
-# because they come from an older copy that PackageKit still had in memory.
+# Prints the keys that PackageKit has changed in its copy of a .repo file: those whose values are in neither the
+# generated copy nor the original. Node URLs are ignored, because they come from an older copy that PackageKit still had
+# in memory.
 # Reads $work.
 print_changed_keys() { # FILE
   { print_keys_by_id "$work/written$1" && print_keys_by_id "$1"; } | remove_separators >"$work/before" &&
@@ -33,13 +34,14 @@ print_changed_keys() { # FILE
   print_keys_by_id "$work/changed" | sed -n -e "$lines" | grep -vF -f "$work/ours" || :
 }
 
-# Prints each key as `[ID] KEY=VALUE`.
+# Prints each setting of a .repo file as `[ID] KEY=VALUE`.
 # Uses no variables.
 print_keys_by_id() { # FILE
   print_keys "$1" | sed -n '/^\[/{h;d;};G;s/\(.*\)\n\(.*\)/\2 \1/p'
 }
 
-# Removes separators before a comparison, because libdnf reformats multi-line values.
+# Removes spaces, tabs, commas and semicolons from the input before .repo settings are compared, because libdnf
+# reformats multi-line values.
 # Uses no variables.
 remove_separators() {
   tr -d ' \t,;'

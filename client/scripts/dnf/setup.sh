@@ -26,8 +26,8 @@ dnf_files() {
     leave 'rpm-ostree reads its repositories from the deployment that it is upgrading.'
 }
 
-# Gives PackageKit a dnf.conf that points to the copied .repo files. While PackageKit runs, changes are synchronised in
-# both directions.
+# Gives PackageKit a dnf.conf that selects copies of the .repo files, which point to a node. While PackageKit runs,
+# changes are synchronised between the copies and the originals in both directions.
 # Reads $HERE, $RUN.
 dnf_for_packagekit() {
   state=$RUN/dnf
@@ -36,7 +36,7 @@ dnf_for_packagekit() {
     /etc/yum.repos.d "$state/repos.d/etc/yum.repos.d" /etc/dnf/vars /etc/dnf/repos.override.d
 }
 
-# Installs the plugin for the Python installation that contains this file.
+# Stages imirror's dnf 4 plugin in the Python installation that contains the given dnf/__init__.py.
 # Reads $root.
 dnf4_plugin() { # DNF_INIT_PY
   plugins=${1%/dnf/*}/dnf-plugins
@@ -53,9 +53,9 @@ repos_configured:::mode=json:$HERE/dnf5"
 }
 
 # The fallback for dnf5 without the `actions` plugin. A wrapper passes the changed options on the command line, and
-# timer services read them from a file in repos.override.d. All other programs see that file as empty, because a static
-# file cannot react to `--no-gpgchecks`, a node that goes down, or a software centre that upgrades to another
-# $releasever.
+# timer services read them from a file in repos.override.d. That file is bind-mounted for those services only, and is
+# empty for all other programs. A permanent override could not adapt to `--no-gpgchecks`, to a node that goes down, or
+# to a software centre that upgrades to another $releasever.
 # Reads $root, $work, $dry_run, $may_install. Sets $without_actions to the files that only this fallback needs.
 dnf5_without_actions() {
   [ -z "$dry_run" ] || [ -z "$may_install" ] || [ -n "$root" ] || record_addition 'package libdnf5-plugin-actions'
@@ -77,7 +77,7 @@ dnf5_without_actions() {
   without_actions=$(sed -e "1,${written_before}d" -e 's/^dnf //' "$work/files")
 }
 
-# Tests each installed hook and reports its repositories.
+# Tests each installed dnf hook, and reports which repositories a node serves.
 # Reads $work, $microdnf, $packagekit. Sets $dnf5, and $why if it fails.
 dnf_check() {
   dnf5=/usr/bin/dnf5
@@ -91,10 +91,10 @@ dnf_check() {
   done <"$work/sorted"
 }
 
-# Installs the `actions` plugin through the wrapper, so that this download already uses the node.
+# Installs dnf5's `actions` plugin through imirror's dnf5 wrapper, so that this download already uses the node.
 # Reads $work, $may_install, $without_actions. Sets $dnf5 to the wrapper if the plugin cannot be installed.
 dnf5_install_actions() {
-  say 'this run may not install packages' >"$work/dnf"
+  say 'the options given to the setup script forbid installing packages' >"$work/dnf"
   if [ -n "$may_install" ] &&
     "$HERE/dnf5-in-front" -y install libdnf5-plugin-actions >"$work/dnf" 2>&1 </dev/null; then
     tell 'dnf: installed libdnf5-plugin-actions, which dnf5 needs to run the imirror hook'

@@ -8,14 +8,15 @@ pacman_place() {
   place=/etc/pacman.conf
 }
 
-# Stages the wrapper and the settings for services.
+# Stages the pacman wrapper script and the systemd drop-ins for PackageKit and pamac.
 # Reads $root. Sets $place, $pacman.
 pacman_files() {
   in_path pacman || return
-  note 'pacman --sysroot also bypasses the cache.'
+  note 'pacman bypasses the cache when it is run with --sysroot.'
   pacman=$place/pacman
   [ ! -d "$root/etc/PackageKit/alpm.d" ] || show_copy packagekit pacman /etc/pacman.conf "$pacman --imirror="
-  # Bind the mirror list rather than pacman.conf: pamac saves pacman.conf by deleting it, which fails on a bind mount.
+  # Bind-mount a copy of the mirror list rather than pacman.conf: pamac saves pacman.conf by deleting it, which fails on
+  # a bind mount.
   list=/etc/pacman.d/mirrorlist
   if [ -f "$root$list" ] &&
     show_copy pamac-daemon pamac $list "$pacman --imirror-list=" '' $list /etc/pacman.conf "$RUN/pamac/mirrorlist"
@@ -26,7 +27,7 @@ pacman_files() {
   fi
 }
 
-# Tests the wrapper.
+# Tests that the pacman wrapper runs, and reports which repositories a node serves.
 # Sets $why if it fails.
 pacman_check() {
   check_in_path pacman 'pacman/7 libalpm/15'

@@ -1,11 +1,11 @@
 
 # --- The pacman wrapper reads the effective configuration, including mirror lists, from `pacman-conf`. In each
-# repository it inserts the node's URL for the first mirror as the first `Server`. pacman tries the next server when one
-# fails, and skips a server that keeps failing. `CacheServer` is unsuitable: pacman never skips it, and would wait for
-# it on every package.
+# repository, the wrapper inserts a first `Server` that fetches the repository's first mirror through the node. pacman
+# tries the next server when one fails, and skips a server that keeps failing. `CacheServer` is unsuitable: pacman never
+# skips a cache server, and would wait for a node that is down on every package.
 
-# Parses pacman's arguments. $flags holds the operation as short options; `p` stands for anything that the wrapper must
-# leave alone.
+# Parses pacman's arguments. $flags holds the operation as short options; the letter `p` marks any command that the
+# wrapper must pass to pacman unchanged.
 # Sets $flags, $config, $root, $arch, $noconfirm, $is_debugging, $has_targets.
 parse_arguments() { # ARGUMENT…
   flags='' config='' root='' arch='' noconfirm='' is_debugging='' has_targets=''
@@ -42,7 +42,7 @@ parse_arguments() { # ARGUMENT…
   done
 }
 
-# Records the configuration file. If it is missing or a pipe, only pacman reads it.
+# Records the file given with --config. If that file is missing or is a pipe, the wrapper runs pacman unchanged.
 # Sets $config, $flags.
 use_config() { # FILE
   config=$1
@@ -61,7 +61,7 @@ may_download() {
   esac
 }
 
-# Prints the effective configuration.
+# Prints pacman's effective configuration, as `pacman-conf` reports it.
 # Reads $program, $config, $root, $arch.
 print_settings() {
   if [ -n "$arch" ]; then
@@ -72,8 +72,8 @@ print_settings() {
   fi
 } 2>/dev/null
 
-# Generates a configuration with the node in it, and fails if no repository uses the node. A `#+` comment marks a cached
-# repository, and a `#-` comment gives the reason why one is not cached.
+# Generates a pacman.conf with the node as the first server, and fails if no repository uses the node. A `#+` comment
+# marks a cached repository, and a `#-` comment gives the reason why a repository is not cached.
 # Reads the variables of `print_settings`. Sets $settings, $node.
 generate_settings() {
   settings='' root_directory='' section=options level='' default_level='' is_first_server='' omitted='' key=''
@@ -86,7 +86,8 @@ generate_settings() {
 # Reads $line. Sets $settings, and the parser's state: $section, $key, $level, $default_level, $is_first_server,
 # $omitted, $root_directory.
 add_setting() {
-  # A default directory must be kept if it is one of several values for the same key.
+  # If the previous line was an omitted default directory and this line has the same key, restore the omitted line.
+  # Otherwise this value would replace the default instead of adding to it.
   [ -z "$omitted" ] || [ "$key" != "${line%%=*}" ] || settings=$settings$omitted$newline
   omitted=''
   case $line in
@@ -110,7 +111,8 @@ add_setting() {
   key=${line%%=*} settings=$settings$line$newline
 }
 
-# Adds the node before a repository's first server, or the reason why the repository bypasses the cache.
+# Inserts the node before a repository's first server, or adds a `#-` comment with the reason why the repository
+# bypasses the cache.
 # Reads $section, $level, $default_level. Sets $settings, $is_first_server, $node.
 add_node_server() { # URL
   is_first_server='' is_signed=''
@@ -122,7 +124,7 @@ add_node_server() { # URL
   fi
 }
 
-# Succeeds if signatures protect the packages.
+# Succeeds if this SigLevel requires trusted signatures on the packages or on the database.
 # Uses no variables.
 requires_signatures() { # SIGLEVEL
   case $1 in *PackageRequired*PackageTrustedOnly* | *DatabaseRequired*DatabaseTrustedOnly*) ;; *) return 1 ;; esac
@@ -148,14 +150,15 @@ $settings
 END
 }
 
-# --- More parallel downloads hide the round trips between the node and a distant mirror. pacman has one limit for all
-# servers, so a run with a higher limit uses only the node. If a download fails, nothing has been installed yet, and
-# pacman runs again with its mirrors and its own limit.
+# --- More parallel downloads hide the round trips between the node and a distant mirror. `ParallelDownloads` applies to
+# all servers, so the wrapper raises it only for a run in which the node is the only server. If a download fails in that
+# run, nothing has been installed yet, and pacman runs again with its mirrors and the original limit.
 
 PARALLEL_DOWNLOADS=16
 
 # Succeeds if pacman may download packages and could be run a second time. A second run cannot read targets or replies
-# from a pipe again. `--debug` prints the node's address even if no download has failed.
+# from a pipe again. `--debug` is excluded too: the wrapper detects a failed download by the node's address on standard
+# error, and debug output always contains that address.
 # Reads $flags, $has_targets, $is_debugging, $noconfirm.
 can_run_in_parallel() { # ARGUMENT…
   case $has_targets$flags in *F* | *[ilgc]*) return 1 ;; yes* | *u*) ;; *) return 1 ;; esac
@@ -163,8 +166,8 @@ can_run_in_parallel() { # ARGUMENT…
   [ -z "$is_debugging" ] && { [ -n "$noconfirm" ] || [ -t 0 ]; }
 }
 
-# Writes $work/pacman.conf. Fails if parallel downloads are off or already high enough, or if any download would bypass
-# the node.
+# Writes $work/pacman.conf, which has the node as the only server and a higher `ParallelDownloads`. Fails if parallel
+# downloads are off or already high enough, or if any download would bypass the node.
 # Reads $settings, $node. Sets $work.
 write_parallel_settings() {
   parallel_settings='' is_cached='' limit=1
@@ -186,8 +189,8 @@ add_parallel_setting() {
   parallel_settings=$parallel_settings$line$newline
 }
 
-# Exits with pacman's status, unless a download has failed. In every language, pacman's error message then contains the
-# node's address.
+# Runs pacman with the node as its only server, and exits with pacman's status unless a download has failed. A failed
+# download is detected by the node's address in pacman's error output, which works in every locale.
 # Reads $work, $node, $program, $config, $noconfirm. Sets $status.
 run_in_parallel() { # ARGUMENT…
   (trap '' HUP TERM && exec tee "$work/errors") <"$work/stderr" >&2 &
@@ -207,10 +210,10 @@ run_in_parallel() { # ARGUMENT…
 
 MIRROR_LIST=/etc/pacman.d/mirrorlist
 
-# Writes the copy of the mirror list. Creates no copy if no node responds.
+# Writes pamac's copy of the mirror list, with the node as the first server. Creates no copy if no node responds.
 # Reads $program. Sets $node.
 copy_mirror_list() { # COPY
-  # If the service has regenerated the mirror list in the copy, write the new list back to the real file.
+  # If pamac has regenerated the mirror list in the copy, write the new list back to the real file.
   if [ -s "$1" ] && [ -s "$1.written" ] && ! is_same "$1" "$1.written"; then
     grep -vxF -e "$(sed q "$1.written")" "$1" | write_back $MIRROR_LIST || return
   fi
@@ -220,7 +223,8 @@ copy_mirror_list() { # COPY
   ! all_require_signatures "${mirror%%\$*}" || is_signed=yes
   ! map_to_node "$mirror" "$is_signed" || first_line="Server = $at"
   { printf '%s\n' "$first_line" && cat $MIRROR_LIST; } >"$1.new" || return
-  # Remove the `.written` reference first, so that a partially written copy is not mistaken for a change by the service.
+  # COPY.written holds the content that this script last wrote. Remove that file first, so that a partially written copy
+  # is not mistaken for a change by pamac.
   is_same "$1" "$1.new" || { rm -f "$1.written" && cat "$1.new" >"$1"; } || return
   mv -f "$1.new" "$1.written"
 }
@@ -247,7 +251,7 @@ case $1 in
     exit 0
     ;;
   --imirror=*)
-    # Write the configuration for a service. The file is created only if a repository uses the node.
+    # Write a pacman.conf for a service such as PackageKit. The file is created only if a repository uses the node.
     file=${1#*=}
     parse_arguments
     rm -f "$file"

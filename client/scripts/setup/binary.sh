@@ -1,15 +1,17 @@
 
-# === The imirror binary, which follows the site and runs the local proxy. Package managers work without it.
+# === The imirror binary, which updates the node list automatically and runs the local proxy. The package manager hooks
+# also work without the binary.
 #
-# A node inserts IMIRROR_BINARIES after the first line of this script. It has one `SHA256 MACHINE` line for each binary
-# that the node serves, so verifying the script verifies the binary too.
+# A node inserts IMIRROR_BINARIES after the first line of this script. That variable has one `SHA256 MACHINE` line for
+# each binary that the node serves, so verifying the script verifies the binary too.
 
 BINARY=$HERE/imirror
 
-# A download is cut off at this size, so that an impostor cannot fill the disk.
+# The download of the binary is cut off at this size, so that a server that poses as a node cannot fill the disk.
 MAX_BINARY_BYTES=536870912
 
-# Finds a binary that runs here: the package's, the one given with --binary, a download, or the installed one.
+# Finds an imirror binary that runs on this machine. The candidates are the binary of the imirror-client package, the
+# file given with --binary, a download from a node, and the binary that is already installed.
 # Reads $package, $given_binary and $may_download. Sets $binary to its path. If there is none, sets $no_binary to the
 # reason.
 provide_binary() {
@@ -50,7 +52,7 @@ copy_binary() {
   fi
 }
 
-# Downloads the binary from the first node that has it, unless the installed binary is identical.
+# Downloads the imirror binary from the first node that has it, unless the installed binary is identical.
 # Reads $may_download. Sets $binary or $no_binary.
 download_binary() { # "NODE…"
   machine=$(uname -m)
@@ -87,12 +89,13 @@ sha256() { # FILE
 } 2>/dev/null
 
 # Creates an empty executable file for a new binary. The file is on the file system where the binary will be installed,
-# because temporary directories are often small or mounted noexec. A dry run prefers $work.
+# because temporary directories are often small or mounted noexec. A dry run creates the file in $work instead, if
+# programs can run from there.
 # Sets $download, which the exit trap deletes. Sets $no_binary on failure.
 create_download() {
   directory=$root$HERE
   while [ -n "$directory" ] && [ ! -d "$directory" ]; do directory=${directory%/*}; done
-  # A dry run does not hold the lock, so it needs a name of its own.
+  # A dry run does not hold the setup lock, so its file name includes the process ID to avoid a clash with another run.
   download=$directory/.imirror.download${dry_run:+.$$}
   if [ -n "$dry_run" ] && create_executable "$work/imirror" && [ -x "$work/imirror" ]; then download=$work/imirror; fi
   create_executable "$download" && return 0
@@ -100,7 +103,7 @@ create_download() {
   return 1
 }
 
-# Deletes the download of a run that was killed.
+# Deletes the temporary copy of the imirror binary that a killed run of this script has left behind.
 remove_stale_downloads() {
   remove "$root$HERE/.imirror.download" "$root${HERE%/*}/.imirror.download"
 } 2>/dev/null
@@ -110,7 +113,7 @@ create_executable() { # PATH
   rm -f "$1" && true >"$1" && chmod 755 "$1"
 } 2>/dev/null
 
-# Tests whether FILE runs and has the client's subcommands.
+# Tests whether FILE runs on this system and is an imirror binary with the `client` subcommand.
 # Sets $binary to FILE, or $no_binary to the reason.
 try_binary() { # FILE
   complaint=$(run_in_target "$1" --version 2>&1 </dev/null)
@@ -122,14 +125,15 @@ try_binary() { # FILE
         no_binary="$complaint is too old to run on a client"
       fi
       ;;
-    *GLIBC_*) no_binary='it needs a newer C library than this system has. Release binaries need only glibc 2.17' ;;
+    *GLIBC_*) no_binary='the binary needs a newer C library than this system has. Releases need only glibc 2.17' ;;
     126:*ermission*) no_binary="${1%/*} does not allow programs to run; it may be mounted noexec" ;;
     127:*) no_binary='this system has another architecture or another C library than the node, such as musl' ;;
     *) no_binary="it is damaged or was built for another architecture than $(uname -m)" ;;
   esac
 } 2>/dev/null
 
-# Runs a program in the system that is being set up. An image under --root may have another C library or architecture.
+# Runs a program in the system that is being set up. With --root, this uses chroot where possible, because the image may
+# have a different C library or architecture from the host.
 run_in_target() { # FILE ARGUMENT…
   case $1 in
     "$root"/*)
@@ -143,7 +147,7 @@ run_in_target() { # FILE ARGUMENT…
   "$@"
 }
 
-# Stages the new binary, or keeps the installed one.
+# Stages the installation of the new imirror binary, or keeps the installed binary if there is no new one.
 # Reads $package, $binary and $download.
 stage_binary() {
   if [ -n "$package" ]; then
@@ -158,7 +162,7 @@ stage_binary() {
   fi
 }
 
-# Explains what this machine lacks if no binary runs, and how to get one.
+# If no imirror binary runs on this machine, warns which features are unavailable and explains how to get a binary.
 # Reads $binary, $no_binary and $may_download.
 describe_binary() {
   [ -z "$binary" ] && [ -n "$may_download" ] || return 0

@@ -8,7 +8,7 @@ COPY=.imirror.orig
 # Earlier versions left a file with this name in each directory that they created.
 MADE=.made-by-imirror
 
-# Stages the reversal of everything that an earlier version did for one family.
+# Stages the reversal of all changes that an earlier imirror version made for one package manager.
 # Sets $places and $file.
 earlier() { # FAMILY
   earlier_places "$1"
@@ -22,7 +22,8 @@ earlier() { # FAMILY
   while IFS= read -r file; do earlier_file "$file"; done <"$work/earlier"
 }
 
-# Sets $places to the paths that an earlier setup may have changed. Settings come before the files that they refer to.
+# Sets $places to the paths that an earlier setup may have changed. Configuration files are listed before the files that
+# they refer to.
 earlier_places() { # FAMILY
   case $1 in
     apt)
@@ -41,7 +42,7 @@ earlier_places() { # FAMILY
   esac
 }
 
-# Succeeds if one of the paths exists.
+# Succeeds if any path exists that an earlier imirror version may have changed.
 # Reads $places.
 has_earlier_place() {
   for earlier_place in $places; do [ ! -e "$root$earlier_place" ] || return 0; done
@@ -56,12 +57,12 @@ earlier_files() {
       -e 'plugin:imirror?' -e 'mirror+file:/etc/apt/imirror/' {} +
     find "$root$place" -name "*$COPY" -o -name "$MADE"
   done 2>/dev/null | sed "s/$COPY\$//" | while IFS= read -r file; do
-    # Skip the files of the current setup, which contain the same marker.
+    # Skip the files in the list of installed files. They contain the same marker, but belong to the current version.
     grep -qF -e " ${file#"$root"}" "$work/known" || say "$file"
   done
 }
 
-# Stages the reversal of one file.
+# Stages the change that restores one file to its state before an earlier imirror version edited or created it.
 # Sets $file.
 earlier_file() { # FILE
   case $1 in
@@ -102,7 +103,7 @@ unmark() { # FILE
   sed -e "/^$BEGIN/,/^$END/d" -e "s/^$OFF//" -f "$work/rules" "$1"
 }
 
-# Succeeds if every begin marker is followed by an end marker.
+# Succeeds if every `# imirror begin` line in FILE is followed by an `# imirror end` line.
 has_paired_markers() { # FILE
   next_mark=1
   sed -n -e "s/^$BEGIN.*/1/p" -e "s/^$END.*/2/p" "$1" >"$work/marks"
@@ -125,9 +126,9 @@ follow_link() { # FILE
 
 # --- Reverting edits whose markers were lost when the package manager rewrote the file
 
-# Prints sed rules that restore apt sources. A source that was turned into a mirror list gets its original URL back from
-# the last entry of that list. A source that was switched to HTTP, so that a node could be its proxy, is switched back
-# to HTTPS.
+# Prints sed rules that restore apt sources. Earlier imirror versions replaced some source URLs with a mirror list; the
+# rules restore the original URL from the last entry of that list. They also switched some sources to HTTP, so that a
+# node could be the proxy; the rules switch those sources back to HTTPS.
 earlier_apt_rules() {
   each "$root/etc/apt/imirror" '*.list' earlier_list
   while IFS= read -r file; do
@@ -162,8 +163,8 @@ s/%25/%/g
 END
 }
 
-# Restores the link between a repository and its service in $work/edited. Without that link, the service would add the
-# repository a second time, and zypper would fail.
+# Restores, in $work/edited, the settings that link a zypper repository to its repository service. Without that link,
+# the service would add the repository a second time, and zypper would fail.
 # The original values are read from BACKUP.
 earlier_service() { # BACKUP
   case $1 in
@@ -185,7 +186,7 @@ earlier_service() { # BACKUP
 
 AWAY=/etc/NetworkManager/dispatcher.d/50-imirror
 
-# Stages the removal of the parts that belong to no family.
+# Stages the removal of the files of an earlier imirror version that belong to no single package manager.
 # Sets $family and $places.
 end_earlier() {
   for directory in /usr /usr/lib /usr/sbin /usr/local /usr/local/sbin /usr/local/bin /etc/NetworkManager \
@@ -207,7 +208,7 @@ end_earlier() {
   fi
 }
 
-# Removes the routing rules that the NetworkManager hook has added.
+# Removes the routing rules that the NetworkManager hook of an earlier imirror version has added.
 forget_routes() {
   systemctl stop imirror-away
   for version in -4 -6; do while ip $version rule del pref 3142; do :; done; done

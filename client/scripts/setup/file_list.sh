@@ -4,9 +4,10 @@
 #   - PATH/              a directory that the setup created
 #   !FAMILY PATH REASON  a file that was removed again because its test failed; `-` is the whole family
 #
-# In $work, `known` has the installed files, `files` those of this run, and `others` the lines that this run preserves.
+# Three files in $work hold parts of this list: `known` has the files that were already installed, `files` has the files
+# that this run installs, and `others` has the lines that this run keeps unchanged.
 
-# Reads the installed list.
+# Reads the list of installed files that the previous run wrote.
 # Sets $known_families.
 read_file_list() {
   known_families=''
@@ -23,7 +24,7 @@ read_file_list() {
   done <"$root$HERE/files"
 }
 
-# Adds PATH to the files of the current family.
+# Adds PATH to the list of installed files, under the current package manager or tool.
 # Reads $family.
 list_file() { # PATH
   record_directory "${1%/*}"
@@ -31,8 +32,8 @@ list_file() { # PATH
   say "$family $1" >>"$work/files"
 }
 
-# Makes the paths in the input the files of the current family. For families that write and delete their files
-# themselves: only --undo and `withdraw` delete these files.
+# Replaces the current tool's entries in the list of installed files with the paths on standard input. This is for tools
+# whose files the imirror binary writes and deletes. This script deletes such files only in --undo and `withdraw`.
 # Reads $family and $is_committed.
 list_files() {
   say "$family" >>"$work/self_managed"
@@ -49,7 +50,7 @@ record_directory() { # PATH
   say "$1" >>"$work/directories"
 }
 
-# Stages the list in its current state.
+# Stages $HERE/files, the list of installed files, with the entries collected so far.
 stage_file_list() {
   { sed 's,.*,- &/,' "$work/directories" | sort -u && cat "$work/others" "$work/files" "$work/failed"; } |
     # Group the lines by family, so that their order does not depend on which families this run has set up.
@@ -57,7 +58,7 @@ stage_file_list() {
   change "$root$HERE/files" "$work/list"
 }
 
-# Deletes PATH if it is ours and no family needs it any longer.
+# Stages the deletion of PATH if imirror created it and no package manager or tool still needs it.
 delete_unless_needed() { # PATH
   for list in files others; do
     while read -r _ needed; do [ "$needed" != "$1" ] || return 0; done <"$work/$list"
@@ -65,8 +66,9 @@ delete_unless_needed() { # PATH
   ! is_ours "$1" || change "$root$1"
 }
 
-# Preserves the lines of all families but the given ones, and writes the files of the given ones to $work/dropped, in
-# reverse order. Deleting them in that order means that no setting refers to a missing program.
+# Splits the list of installed files. The files of the given package managers and tools go to $work/dropped, and all
+# other lines are kept. $work/dropped is in reverse order of installation, so that a setting is deleted before the
+# program that it refers to.
 drop_families() { # "FAMILY…"
   cat "$work/known" "$work/known_failed" 2>/dev/null | while read -r owner path; do
     if is_listed "${owner#!}" "$1"; then
@@ -82,20 +84,22 @@ reverse_lines() {
   sed '1!G;h;$!d'
 }
 
-# Deletes the files of a previous run that are no longer needed, but keeps those of families that this run did not
-# configure.
+# Deletes the files of a previous run that are no longer needed, but keeps the files of package managers and tools that
+# this run did not configure.
 # Reads $chosen and $left_out.
 remove_obsolete_files() {
   drop_families "- $chosen$left_out"
   while IFS= read -r dropped; do delete_unless_needed "$dropped"; done <"$work/dropped"
 }
 
-# Deletes the files of the families in $removed. Shared files are deleted with the last family.
+# Deletes the files of the package managers and tools in $removed. The shared files are deleted too if nothing else
+# remains set up.
 # Reads $removed and $known_families.
 remove_files() {
   remaining=''
   for name in $known_families; do
-    # A family that this script does not know was set up by another version, and is removed by a complete undo.
+    # A tool that this script does not know was set up by another imirror version. --undo without --family removes that
+    # tool's files too.
     [ -n "$families" ] || is_listed "$name" "$FAMILIES" || removed="$removed $name"
     is_listed "$name" "$removed" || remaining=yes
   done
@@ -132,7 +136,8 @@ withdraw() { # FAMILY [PATH…]
   commit
 }
 
-# Withdraws PATH, or the whole current family if PATH is `-`, and reports and remembers why its test failed.
+# Handles a failed test: deletes the installed file PATH, or all files of the current package manager or tool if PATH is
+# `-`. Reports the reason, and saves it in the list of installed files.
 # Reads $family.
 give_up() { # PATH "SUBJECT: REASON"
   leave "$2"
@@ -140,8 +145,8 @@ give_up() { # PATH "SUBJECT: REASON"
   if [ "$1" = - ]; then withdraw "$family"; else withdraw "$family" "$1"; fi
 }
 
-# Succeeds if --check or --status should skip PATH because the last setup gave it up. Another setup would most likely
-# give it up again, and so change nothing. Repeats the reason.
+# Succeeds if --check or --status should skip PATH because its test failed during the last setup, and reports the saved
+# reason. The test would most likely fail again, so the missing file does not count as a pending change.
 # Reads $family.
 failed_last_time() { # PATH
   [ "$action" != setup ] && [ -e "$work/known_failed" ] || return

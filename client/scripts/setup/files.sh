@@ -9,7 +9,8 @@
 OURS='Written by imirror'
 OURS_ONCE='Written by `imirror client-config'
 
-# Sets $work and $changes, the number of staged changes.
+# Creates the script's private temporary directory. Sets $work to its path, and $changes, the number of staged changes,
+# to 0.
 make_work_directory() {
   changes=0
   for work in "${TMPDIR:-/tmp}" /var/tmp /run; do
@@ -25,12 +26,13 @@ make_work_directory() {
   fail 'cannot create a temporary directory; set TMPDIR to a writable directory'
 }
 
-# Fails because $work is full.
+# Exits with the error that the temporary directory is full.
 no_room() {
   fail "nothing was changed: cannot write to $work; set TMPDIR to a directory with free space"
 }
 
-# Stages the output of COMMAND as a file of the current family. A program that the package owns is linked instead.
+# Stages the output of COMMAND as the file PATH of the current package manager or tool. If the imirror-client package
+# contains an identical file, stages a symbolic link to that file instead.
 # Reads $family and $package. Sets $taken instead if PATH exists and does not belong to imirror.
 write() { # PATH MODE COMMAND…
   written=$1 mode=$2
@@ -46,7 +48,8 @@ write() { # PATH MODE COMMAND…
   stage_written "$written"
 }
 
-# Stages a symbolic link as a file of the current family. TARGET must contain `imirror`, which marks the link as ours.
+# Stages a symbolic link for the current package manager or tool. TARGET must contain `imirror`, because that is how
+# `is_ours` later recognises the link.
 # Reads $family. Sets $taken to PATH instead if that exists and does not belong to imirror.
 write_link() { # PATH TARGET
   { remove "$work/written" && ln -s "$2" "$work/written"; } || no_room
@@ -74,15 +77,15 @@ remove() { # PATH…
   for removed_path; do ! exists "$removed_path" || rm -f "$removed_path" || return; done
 }
 
-# Succeeds if the setup has created PATH, which does not include $root.
+# Succeeds if imirror's setup created PATH. Pass PATH without the $root prefix.
 is_ours() { # PATH
   case $1 in "$HERE"/* | /etc/ostree/imirror/*) return 0 ;; esac
   [ ! -h "$root$1" ] || case $(readlink "$root$1") in *imirror*) return 0 ;; esac
   [ -f "$root$1" ] && grep -q -e "$OURS" -e "$OURS_ONCE" "$root$1"
 }
 
-# Stages the replacement of PATH by FILE, which is moved, or the deletion of PATH if FILE is omitted. The last change to
-# a path wins.
+# Stages the replacement of PATH by FILE, or the deletion of PATH if FILE is omitted. FILE is moved into $work. A later
+# change to the same path replaces an earlier change.
 # Sets $changes, and $number to the number of this change.
 change() { # PATH [FILE]
   number=0 same_path=''
@@ -119,7 +122,8 @@ differ() { # PATH PATH
   fi
 }
 
-# Prints a text that identifies a file's state. Minimal systems have neither cmp nor diff.
+# Prints a file's link target, or its executable flag and checksum. `differ` compares this text, because minimal systems
+# have neither cmp nor diff.
 fingerprint() { # PATH
   if [ -h "$1" ]; then
     say "link to $(readlink "$1")"
@@ -130,8 +134,8 @@ fingerprint() { # PATH
   fi
 } 2>/dev/null
 
-# Applies the pending changes. Every step that can fail for lack of disk space or permissions runs before the first file
-# is replaced. Until `accept`, an exit rolls back all commits.
+# Applies the staged file changes. Every step that can fail for lack of disk space or permissions runs before the first
+# file is replaced. If the script exits before it calls `accept`, all applied changes are rolled back.
 # Sets $is_committed, and the variables of `next_change`.
 commit() {
   is_committed=yes
@@ -148,7 +152,8 @@ commit() {
   done
 }
 
-# Saves the target, and copies the new content next to it.
+# Backs up the file that the current change replaces, and copies the new content to a temporary name in the same
+# directory.
 # Reads the variables of `next_change`.
 copy_into_place() {
   { [ -d "${path%/*}" ] || mkdir -p "${path%/*}"; } && remove "$new" || return
@@ -164,13 +169,13 @@ copy_into_place() {
   fi
 }
 
-# Replaces or deletes the target atomically.
+# Atomically replaces or deletes the target file of the current change.
 # Reads the variables of `next_change`.
 replace_target() {
   if exists "$new"; then mv -f "$new" "$path"; else rm -f "$path"; fi && true >"$work/$number.pending"
 }
 
-# Fails with the error of the current change.
+# Exits with an error that names the file that could not be changed, the cause and, if known, a remedy.
 # Reads $path.
 fail_to_change() {
   IFS= read -r why <"$work/error" || why='permission denied'
@@ -183,7 +188,7 @@ fail_to_change() {
   fail "nothing was changed: cannot change $path: $why"
 }
 
-# Makes the changes permanent. No rollback is possible after this point.
+# Makes the applied file changes permanent and deletes the backups. No rollback is possible after this point.
 # Reads $accept_hooks. Clears $is_committed and $rollback_first. Sets $is_changed.
 accept() {
   ignore_signals
@@ -201,16 +206,17 @@ accept() {
   remove_empty_directories
 } 2>/dev/null
 
-# Registers a function that `accept` calls.
+# Registers a function to run when `accept` makes the setup's changes permanent.
 # Appends to $accept_hooks.
 on_accept() { # FUNCTION
   is_listed "$1" "$accept_hooks" || accept_hooks="$accept_hooks $1"
 }
 
-# Records the current change for the summary, which names each new unit.
+# Records the changed file for the final summary. A new systemd unit or drop-in is also recorded as an addition.
 # Reads $path. Sets $is_changed.
 record_difference() { # BEFORE AFTER
-  # The list changes by itself only if a test fails differently, which does not change the setup.
+  # Ignore the list of installed files. If nothing but that list has changed, only the saved reason for a failed test is
+  # different, and the setup is the same.
   [ "$path" != "$root$HERE/files" ] || return 0
   record_change "$path"
   ! exists "$1" && exists "$2" || return 0
@@ -242,8 +248,8 @@ on_rollback() { # FUNCTION
   is_listed "$1" "$rollback_last" || rollback_last="$1 $rollback_last"
 }
 
-# Rolls back after an error or a signal. Changes are reverted in reverse order, so that no setting refers to a missing
-# program.
+# Rolls back after an error or a signal. Changes are reverted in reverse order, so that a setting is removed before the
+# program that it refers to.
 # Reads $changes, $rollback_first and $rollback_last. Clears $is_changed.
 roll_back() {
   for hook in $rollback_first; do "$hook"; done
@@ -270,8 +276,8 @@ remove_empty_directories() {
   sort -r "$work/directories" | while IFS= read -r directory; do rmdir "$root$directory"; done
 } 2>/dev/null
 
-# Records the staged changes instead of applying them. --dry-run prints them as a diff, except for links and for the
-# two long programs.
+# Records the staged changes instead of applying them. --dry-run prints them as a diff, except for symbolic links, this
+# script and the imirror binary.
 # Sets $is_changed.
 show_changes() {
   number=0

@@ -5,7 +5,7 @@
 # proxy service. Nothing runs until the last line has been read, so a truncated download changes nothing.
 #
 # A POSIX shell has no local variables, so the comment of each function lists the variables that it shares with others.
-# These are not listed, because they never change once the options have been read:
+# The following variables are left out of those comments, because they never change once the options have been read:
 #   $root      the directory of the system to set up, which is empty for the running system
 #   $work      a private temporary directory
 #   $action    setup, check or status
@@ -16,7 +16,8 @@
 # Exit codes. docs/reference/setup-script.md explains them.
 EXIT_FAILED=1 EXIT_USAGE=2 EXIT_NO_NODE=3 EXIT_NOT_REVERTED=4 EXIT_WOULD_CHANGE=5
 
-# The supported families. Each later section of the script appends its own names and defines these functions:
+# The supported families (package managers and tools). Each later section of the script appends the names of its
+# families, and defines these functions for each:
 #   FAMILY_place   sets $place to a path that exists if the family is installed
 #   FAMILY_files   stages the family's files
 #   FAMILY_check   tests the installed files; calls `ready` or `leave` for each repository, or fails and sets $why
@@ -59,7 +60,8 @@ main() {
 check_preconditions() {
   if [ ! -w "$root/etc" ]; then
     [ -n "$dry_run" ] || fail "nothing was changed: $root/etc is not writable; run this as root"
-    [ "$action" != status ] || [ "$(id -u)" = 0 ] || fail '--status tests the package managers; run this as root'
+    [ "$action" != status ] || [ "$(id -u)" = 0 ] ||
+      fail '--status needs root to test the package managers; run this as root'
   fi
   # Files written under an unmounted mount point would be hidden after the transaction.
   if [ -n "${TRANSACTIONAL_UPDATE:-}" ] && is_not_mounted /usr/local; then
@@ -72,18 +74,20 @@ is_not_mounted() { # PATH
   grep -q "^[^#].*[[:space:]]$1[[:space:]]" "$root/etc/fstab" 2>/dev/null && ! grep -q " $root$1 " /proc/self/mounts
 }
 
-# Handles a signal. The exit trap then restores all files.
+# Exits with an error when a signal arrives. The exit trap then restores all changed files.
 interrupted() {
   ignore_signals
   fail 'nothing was changed: the setup was interrupted'
 }
 
-# Protects short steps that would leave stray files behind if they were interrupted.
+# Ignores termination signals from now on. Called before short steps that would leave stray files behind if they were
+# interrupted.
 ignore_signals() {
   trap '' HUP INT PIPE TERM
 }
 
-# Runs on every exit. Rolls back changes that were not accepted, prints the --json result, and removes temporary files.
+# Runs on every exit. Rolls back the file changes unless `accept` has made them permanent, prints the --json result, and
+# removes temporary files.
 # Reads $is_committed, $rollback_first, $is_locked, $json and $download.
 clean_up() {
   exit_code=$?
@@ -97,7 +101,8 @@ clean_up() {
   exit "$exit_code"
 }
 
-# Makes a concurrent run wait, because it must read the list of files that this run writes.
+# Locks /etc, so that a second run of this script waits. That run must read the list of installed files after this run
+# has written it.
 # Sets $is_locked.
 lock() {
   command -v flock >/dev/null || return 0
@@ -107,7 +112,7 @@ lock() {
 
 # --- Setting up
 
-# Stages all changes, applies them, and tests each family.
+# Performs the setup: stages all file changes, applies them, and tests each package manager and tool.
 # Reads $nodes, $alive and $is_changed. Sets $family and $is_any_working.
 set_up() {
   choose_nodes
@@ -124,7 +129,7 @@ set_up() {
   if [ -n "$dry_run" ]; then
     show_changes
     [ "$action" = check ] || for family in $chosen; do
-      tell "$family: would try $(names "$nodes") first (not tested because of --dry-run)"
+      tell "$family: would try the cache at $(names "$nodes") first (not tested because of --dry-run)"
     done
   else
     [ -e "$root$STATE" ] || on_rollback remove_state
@@ -143,7 +148,8 @@ set_up() {
   [ "$action" != check ] || [ -z "$is_changed" ] || exit $EXIT_WOULD_CHANGE
 }
 
-# Stages the files that belong to no single family.
+# Stages the files that all package managers and tools share: this script, the imirror binary, the site key, the node
+# list and the --base URLs.
 # Reads $nodes. Sets $family, and $bases if --base was not given.
 stage_shared_files() {
   family=-
@@ -157,7 +163,7 @@ stage_shared_files() {
   [ -z "$bases" ] || write "$HERE/bases" 644 printf '%s\n' $bases
 }
 
-# Stages all files that one family needs.
+# Stages all files that one package manager or tool needs.
 # Sets $family, $taken and $is_kept. Appends the family to $chosen if it has files, and otherwise to $left_out.
 prepare() { # FAMILY
   family=$1
@@ -182,14 +188,15 @@ prepare() { # FAMILY
   fi
 }
 
-# Keeps the files that an earlier setup installed for the current package manager or tool. A FAMILY_files function
-# calls this when it cannot write new ones.
+# Keeps the files that a previous run installed for the current package manager or tool. A FAMILY_files function calls
+# `keep_family` when it cannot write new files.
 # Sets $is_kept.
 keep_family() {
   is_kept=yes
 }
 
-# Tests one family after its files have been installed, and removes those files again if the test fails.
+# Tests one package manager or tool after its files have been installed, and removes those files again if the test
+# fails.
 # Reads $alive and $nodes. Sets $family, $node, $ready, $why and $is_any_working.
 test_family() { # FAMILY
   family=$1 node=$alive ready='' why=''
@@ -207,7 +214,8 @@ test_family() { # FAMILY
   is_any_working=yes
 }
 
-# Fails with the reason for each family. A setup in which no family works is rolled back.
+# Prints why each package manager or tool could not be set up, and exits with an error. The exit trap then rolls back
+# the setup.
 nothing_set_up() {
   describe_binary
   cat "$work/messages" >&2
@@ -216,8 +224,8 @@ nothing_set_up() {
 
 # --- Undoing
 
-# Removes the families named with --family, or all of them. A family whose edits cannot be reverted keeps its files,
-# because its settings still refer to them.
+# Removes the setup of the package managers and tools named with --family, or of all. If the edits to a tool's settings
+# cannot be reverted, imirror's files for that tool are kept, because the settings still refer to those files.
 # Reads $known_families and $is_changed. Sets $family, $removed and $is_reverted.
 remove_setup() {
   is_reverted=yes removed=''
@@ -242,7 +250,8 @@ remove_setup() {
   [ "$action" != check ] || [ -z "$is_changed" ] || exit $EXIT_WOULD_CHANGE
 }
 
-# Reverts the edits of the current family, if it makes any and was set up.
+# Reverts imirror's edits to the configuration files of the current package manager or tool. Does nothing if the tool
+# was not set up, or if its setup edits no existing files.
 # Reads $family and $known_families. Sets $binary or $no_binary. Sets $why on failure.
 revert_keys() {
   command -v "${family}_keys" >/dev/null && is_listed "$family" "$known_families" || return 0
@@ -251,15 +260,16 @@ revert_keys() {
   "${family}_keys"
 }
 
-# Deletes the files that the hooks and the binary have written since the setup.
+# Deletes the state files that the package manager hooks and the imirror binary have written since the setup.
 remove_state() {
   [ ! -e "$root$STATE" ] || rm -rf "$root$STATE"
   [ -n "$root" ] || remove "$RUN/state.json"
-  # A running service may still read its copies in $RUN. They disappear at the next boot.
+  # Under systemd, keep $RUN: a service such as PackageKit may still be reading the configuration copies there. The
+  # directory disappears at the next boot.
   [ -n "$root" ] || [ -d /run/systemd/system ] || rm -rf "$RUN"
 }
 
-# --- The script's own copy, with which the setup can be inspected and undone without a node
+# --- The installed copy of this script, which provides --status and --undo even when no node is reachable
 
 SELF=/usr/local/sbin/imirror-setup
 
@@ -281,11 +291,13 @@ stage_script_copy() {
   fi
   is_script "$work/script" || cp "$root$SELF" "$work/script" 2>/dev/null
   if is_script "$work/script"; then
-    # Drop the lines with which a node names its site, so that the copy uses the installed settings.
+    # Drop the site variables that the node inserted before the `#!` line, so that the installed copy of the script uses
+    # the installed settings.
     # shellcheck disable=SC2016 # `$` is sed's address of the last line
     write "$SELF" 755 sed -n '/^#!/,$p' "$work/script"
   else
-    note "$SELF could not be written. To undo the setup: curl -fsS http://${nodes%% *}/-/setup | sh -s -- --undo"
+    note "This script could not be saved as $SELF. \
+To undo the setup, run as root: curl -fsS http://${nodes%% *}/-/setup | sh -s -- --undo"
   fi
 }
 
@@ -323,12 +335,14 @@ has_library() { # FILE
   [ -n "$found" ]
 }
 
+# The callback with which `has_library` records a matching path.
 # Sets $found.
 remember_found() { # PATH
   found=$1
 }
 
-# Prints a self-contained shell program: the marker line, the shared parts and the program NAME.
+# Prints a self-contained shell program: the `#!` line, the comment that marks the file as imirror's, the shared shell
+# functions and the program NAME.
 # Reads $OURS, $SELF, $root.
 shell_program() { # NAME
   interpreter_line
@@ -339,7 +353,7 @@ shell_program() { # NAME
 }
 
 # Prints the `#!` line of a shell program. bash warns about an unknown LC_ALL before it runs the first command, so where
-# /bin/sh is bash, `env` moves that variable aside if it can.
+# /bin/sh is bash, the line uses `env -S`, if available, to save LC_ALL as IMIRROR_LC_ALL and set LC_ALL=C.
 # Reads $root.
 interpreter_line() {
   case $(readlink "$root/bin/sh") in

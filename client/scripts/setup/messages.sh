@@ -10,13 +10,13 @@ fail() { # MESSAGE [STATUS]
   exit "${2:-$EXIT_FAILED}"
 }
 
-# Prints a warning at once.
+# Prints a warning immediately, and records it for the --json result.
 warn() { # MESSAGE
   printf 'imirror: warning: %s\n' "$1" >&2
   say "$1" >>"$work/warnings"
 }
 
-# Prints a line without interpreting backslashes, as `echo` does in some shells.
+# Prints a line literally. `echo` is unsuitable, because in some shells it interprets backslashes.
 say() { # TEXT
   printf '%s\n' "$1"
 }
@@ -26,7 +26,8 @@ tell() { # TEXT
   say "$1" >>"$work/messages"
 }
 
-# Reports, once, something that the script has skipped. Credentials are removed from URLs.
+# Queues a message that a repository or tool is not cached, unless the same message is already queued. Credentials are
+# removed from the URLs in the message.
 # Sets $skipped to the message.
 leave() { # "SUBJECT: REASON" [HEADING]
   skipped=$(say "${2:-Not cached}: $1" | sed 's,://[^/@ ]*@,://,g')
@@ -45,7 +46,7 @@ note() { # TEXT
   say "$1" >>"$work/notes"
 }
 
-# Records that a node has served this repository during the test.
+# Records that a node served the repository NAME when the setup tested the package manager.
 # Reads $family. Appends to $ready.
 ready() { # NAME
   case ", $ready, " in *", $1, "*) return 0 ;; esac
@@ -53,7 +54,8 @@ ready() { # NAME
   say "$family: $1" >>"$work/cached"
 }
 
-# Records something that the setup adds to the machine, such as "package NAME", so that the summary names it.
+# Records something that the setup adds to the machine, such as "package NAME", so that the final summary lists the
+# addition.
 record_addition() { # TEXT
   say "$1" >>"$work/added"
 }
@@ -100,7 +102,7 @@ print_json() { # EXIT_CODE
   printf ',"not_cached":%s}\n' "$(collected messages | sed -n 's/^Not cached: //p' | json_array)"
 }
 
-# Prints one of the lists in $work, which does not exist yet after a usage error.
+# Prints the list file $work/NAME. Prints nothing after a usage error, when $work has not been created yet.
 collected() { # NAME
   [ -z "$work" ] || cat "$work/$1" 2>/dev/null
 }
@@ -110,17 +112,18 @@ json_boolean() { # VALUE
   if [ -n "$1" ]; then say true; else say false; fi
 }
 
-# Prints TEXT as a string, or `null` if it is empty.
+# Prints TEXT as a JSON string, or `null` if TEXT is empty.
 json_string() { # TEXT
   if [ -n "$1" ]; then printf '%s' "$1" | tr '\n' ' ' | json_quote; else say null; fi
 }
 
-# Prints the lines of the input as an array of strings.
+# Prints the lines of the input as a JSON array of strings.
 json_array() {
   printf '[%s]' "$(sed '/^$/d' | json_quote | sed '$!s/$/,/' | tr -d '\n')"
 }
 
-# Quotes each line of the input. Other bytes than printable ASCII become `?`, because they may not be valid UTF-8.
+# Converts each input line to a JSON string. Bytes other than printable ASCII become `?`, because they may not be valid
+# UTF-8.
 json_quote() {
   tr -c ' -~\n' '?' | sed -e 's/[\\"]/\\&/g' -e 's/.*/"&"/'
 }

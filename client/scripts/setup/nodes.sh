@@ -1,8 +1,9 @@
 
-# === Choosing nodes. A client either has a fixed list, in $HERE/nodes, or follows a site, whose key is pinned in
-# $HERE/site. A client that follows a site uses the list only while the binary cannot run.
+# === Choosing nodes. A client has either a fixed list of nodes, in $HERE/nodes, or an automatic list. With an automatic
+# list, the imirror binary discovers the nodes of the site (cluster) whose key is pinned in $HERE/site, and $HERE/nodes
+# is used only while the binary cannot run.
 
-# The binary remembers the site's current nodes in this directory.
+# The directory in which the imirror binary saves the site's current node list.
 STATE=/var/lib/imirror-client
 
 # Prints the nodes of the installed setup, one per line.
@@ -16,17 +17,19 @@ installed_nodes() {
 choose_nodes() {
   nodes=$fixed_nodes$site_nodes
   responding=$(responding_nodes "$nodes")
-  # A site lists only running nodes, so this machine probably has no route to the others. Skip them.
+  # The node that served this script listed only running nodes. If some of them do not respond, this machine probably
+  # has no route to them, so leave them out.
   if [ -n "$is_served" ] && [ -n "$responding" ]; then
     nodes=''
     for node in $responding; do nodes="${nodes:+$nodes }$(lasting_name "$node")"; done
     responding=$nodes
   fi
   alive=${responding%% *} sources=$responding
-  # Only the node that served this script is certain to have the binaries that match it.
+  # Only the node that served this script is certain to have the binaries that match the script's checksums.
   [ -z "${IMIRROR_SOURCE:-}" ] || sources="$IMIRROR_SOURCE $sources"
   if is_pin_current; then
-    # The first nodes may have been replaced since, and another site's node may have their address.
+    # Let the imirror binary choose the node. The nodes from the first setup may have been replaced, and their addresses
+    # may now belong to another site.
     ! can_ask_binary || alive=$(ask_binary)
     [ -z "$alive" ] || return 0
   fi
@@ -48,12 +51,13 @@ responding_nodes() { # "NODE…"
   done
 }
 
-# Succeeds if $nodes is the installed list.
+# Succeeds if $nodes equals the node list that is already installed.
 has_same_nodes() {
   [ "$(installed_nodes | tr '\n' ' ')" = "$nodes " ]
 }
 
-# Fails the setup if the installed settings lead to a node that responds. The new nodes are then probably mistyped.
+# Called when none of the new nodes responds. Aborts the setup if a currently configured node does respond, because the
+# new addresses are then probably mistyped.
 # Reads $nodes.
 protect_working_nodes() {
   working=$(find_installed_node)
@@ -66,26 +70,28 @@ find_installed_node() {
   if can_ask_binary; then ask_binary; else responding_nodes "$(installed_nodes)" | cut -d ' ' -f 1; fi
 }
 
-# Succeeds if the system follows a site and its binary works.
+# Succeeds if this machine has an automatic node list (a pinned site key) and the installed imirror binary runs.
 can_ask_binary() {
   [ -e "$root$HERE/site" ] && [ -s "$root$BINARY" ] && "$root$BINARY" client choose --help
 } </dev/null >/dev/null 2>&1
 
-# Prints the node that the installed binary chooses, if there is one. The binary gets a copy of its state, so that this
-# query changes nothing.
+# Prints the node that the installed imirror binary chooses, if there is one. The binary works on a copy of its state
+# files, so that this query changes nothing.
 ask_binary() { # [OPTION]
   mkdir -p "$work/choice"
   cp "$root$HERE/site" "$root$STATE/state.json" "$work/choice"
   "$root$BINARY" client choose --directory "$work/choice" "$@"
 } </dev/null 2>/dev/null
 
-# Lets the binary record all nodes of the site, so that the first nodes can be replaced from now on.
+# Makes the imirror binary fetch and save the site's full node list, so that this machine keeps working if the nodes
+# given at setup are later replaced.
 # Reads $is_following.
 learn_nodes() {
   [ -n "$root" ] || [ -z "$is_following" ] || "$BINARY" client choose </dev/null >/dev/null 2>&1
 }
 
-# Warns that a node does not respond. A new name that does not resolve is an error, because it is probably mistyped.
+# Warns that a node does not respond. A new --node host name that does not resolve is an error instead, because the name
+# is probably mistyped.
 # Reads $fixed_nodes.
 report_silent_node() { # NODE
   [ -n "$root$dry_run" ] || [ -z "$fixed_nodes" ] || has_same_nodes || has_address "$1" ||
@@ -120,14 +126,16 @@ lasting_name() { # NODE
 
 # --- Pinning the site
 
-# Succeeds if the installed pin already names the requested site. Keeping it means that a repeated setup, such as a
-# package upgrade on a foreign network, never trusts whichever node has the old address.
+# Succeeds if the site key in $HERE/site is already pinned for the requested site. The setup then keeps that key.
+# Otherwise a repeated setup, such as a package upgrade on a foreign network, would trust whichever node has the
+# configured address there.
 # Reads $site_nodes, $site_key and $nodes.
 is_pin_current() {
   [ -n "$site_nodes" ] && has_same_nodes && grep -qsF -e "$site_key" "$root$HERE/site"
 }
 
-# Writes the pin to $work/site. The client keeps a fixed list if it has no binary, or if the nodes are too old to sign.
+# Writes the site key to pin into $work/site. The client gets a fixed list of nodes instead if it has no imirror binary,
+# or if the nodes are too old to sign their node list.
 # Reads $site_nodes, $site_key, $nodes, $alive and $binary. Sets $is_following.
 pin_site() {
   [ -n "$site_nodes" ] || return 0
@@ -140,11 +148,11 @@ pin_site() {
     why=$(sed 's/^imirror: //' "$work/error")
     [ -z "$site_key" ] || fail "nothing was changed: $why"
     [ -n "$alive" ] || fail "nothing was changed: no node responds at $(names "$nodes"). To set up this machine while \
-its site is unreachable, specify the site key too." $EXIT_NO_NODE
+its site is unreachable, specify the site key too (--site-key)." $EXIT_NO_NODE
     : >"$work/site"
-    warn "this machine keeps a fixed list of nodes: $why"
+    warn "this machine uses a fixed list of nodes, which is not updated automatically: $why"
     return 0
   fi
   is_following=yes
-  note 'This machine follows the site, so it also uses nodes that are added later.'
+  note 'This machine updates its node list automatically, so it will also use nodes that are added later.'
 }

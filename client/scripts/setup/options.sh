@@ -1,6 +1,7 @@
 
-# === Options. The nodes come from the first of these sources that names any: the command line, the variables that a
-# node puts in front of the script, the configuration file of the imirror-client package, and the installed setup.
+# === Options. The node addresses come from the first of these sources that has any: the command line, the variables
+# that a node inserts at the top of the script when serving it, the configuration file of the imirror-client package,
+# and the installed setup.
 
 # Prints the help text.
 usage() {
@@ -9,15 +10,15 @@ Configures this machine's package managers to try an IntelligentMirror node firs
 
 Actions (default: set up this machine, or update its setup):
   --status          show which node is used, and which repositories and tools are cached
-  --check           change nothing; fail if no node responds or if a run would change something
+  --check           change nothing; fail if no node responds or if running the setup would change something
   --dry-run         only show what would change
   --undo            delete this script's files and revert its edits; installed packages stay
 
 Nodes (default: the site of the node that served this script, or the installed settings):
-  --site HOST:PORT  follow the site that this node belongs to; repeat the option to name more of its nodes
+  --site HOST:PORT  use all nodes of this node's site (cluster), and update the node list automatically; repeatable
   --site-key KEY    accept only the site with this key, which \`imirror site show\` prints
-  --node HOST:PORT  use exactly this node; repeat the option to list several nodes in order of preference
-  --force           replace nodes that respond even if none of the new nodes does
+  --node HOST:PORT  use only this node (a fixed list); repeat the option to list several in order of preference
+  --force           switch to the new nodes even if none of them responds and a currently configured node does
 
 Other options:
   --family NAME     set up only this package manager or tool, one of$FAMILIES
@@ -75,7 +76,7 @@ read_options() { # ARGUMENT…
     wrong_usage '--status shows the installed setup, so it cannot be combined with --undo, --node or --site.'
   [ -n "$undo" ] || [ "$action" = status ] || find_default_nodes
   [ -z "$fixed_nodes" ] || [ -z "$site_nodes$site_key" ] ||
-    wrong_usage '--node sets a fixed list, so it cannot be combined with --site or --site-key.'
+    wrong_usage '--node sets a fixed list of nodes, so it cannot be combined with --site or --site-key.'
 }
 
 # Exits with the status for wrong usage.
@@ -83,7 +84,8 @@ wrong_usage() { # MESSAGE
   fail "$1 Use --help to list the options." $EXIT_USAGE
 }
 
-# Validates and stores one option. Errors name ORIGIN, which is the option itself by default.
+# Validates and stores one option. ORIGIN tells the user in an error message where the value came from. It defaults to
+# the option's name.
 # Sets $root, $given_binary or $site_key, or appends to $fixed_nodes, $site_nodes, $families or $bases.
 set_option() { # NAME VALUE [ORIGIN]
   origin="${3:-$1} $2"
@@ -117,13 +119,14 @@ set_option() { # NAME VALUE [ORIGIN]
   esac
 }
 
-# Rejects the value of an option.
+# Exits with a usage error that names the invalid option value and the reason.
 # Reads $origin.
 wrong_value() { # REASON
   fail "$origin: $1" $EXIT_USAGE
 }
 
-# Validates TEXT and converts it to the HOST:PORT form, which is safe to write into any configuration file.
+# Validates the node address TEXT and converts it to the HOST:PORT form, which is safe to write into any configuration
+# file.
 # Sets $node.
 parse_node() { # TEXT
   node=${1#http://}
@@ -153,8 +156,8 @@ parse_node() { # TEXT
   node=$host:$port
 }
 
-# Finds the nodes if the command line names none. A node puts IMIRROR_SITE and IMIRROR_SITE_KEY in front of the script
-# that it serves. IMIRROR_NODE in the environment is equivalent to --node.
+# Determines the node addresses if the command line has none. When a node serves this script, it inserts IMIRROR_SITE
+# and IMIRROR_SITE_KEY at the top. IMIRROR_NODE in the environment is equivalent to --node.
 # Reads $package. Sets $fixed_nodes or $site_nodes, $site_key and $is_served.
 find_default_nodes() {
   [ -n "$fixed_nodes$site_nodes" ] || for name in ${IMIRROR_NODE:-}; do set_option --node "$name"; done

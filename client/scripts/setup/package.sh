@@ -1,12 +1,14 @@
 
-# === The imirror-client package. It owns this script, the binary and the hooks, and the setup only links to them.
+# === The imirror-client package. When the package is installed, it provides this script, the imirror binary and the
+# hooks, and the setup only creates symbolic links to those files.
 
 PACKAGE_DIRECTORY=/usr/lib/imirror-client
 PACKAGE_SCRIPT=/usr/sbin/imirror-setup
 PACKAGE_SETTINGS=/etc/imirror-client.conf
 
-# Detects whether this script belongs to the package. Any other script hands over to the package's script, because it
-# would replace the links to the package's files with copies.
+# Detects whether this script was installed by the imirror-client package. If the package is installed and this is
+# another copy, such as a download, runs the package's script instead. The other copy would replace the links to the
+# package's files with regular files.
 # Sets $package to the package's directory or to nothing, and $SELF.
 use_package() { # ARGUMENT…
   package=''
@@ -40,8 +42,8 @@ END
   site_key=${given_key:-$site_key}
 }
 
-# Prints a program as the setup would install it, or nothing if it is only a part of others. deploy/packages calls this
-# function to create the files in $PACKAGE_DIRECTORY/scripts.
+# Prints a hook program as the setup would install it. Prints nothing for client.sh and environment.sh, which are only
+# included in other programs. deploy/packages calls this function to create the files in $PACKAGE_DIRECTORY/scripts.
 # Sets $SELF, $root.
 print_packaged_program() { # NAME ROOT
   # The `#!` line depends on the shell of the system under ROOT.

@@ -1,9 +1,10 @@
 
 # === Wrappers, which have the name of a package manager and come before it in PATH. The order of PATH varies between
-# distributions, and between sudo, root's login shell and services, so the script queries each of them.
+# distributions, and between sudo, root's login shell and services, so the script checks the PATH of each of these
+# environments.
 
-# Installs the wrapper in the directory that precedes the package manager in the most PATHs. Fails if a sudo rule
-# prevents that.
+# Installs the wrapper in the directory that precedes the package manager in the most PATHs. Fails if a sudo rule would
+# block the wrapper.
 # Reads $family. Sets $place to the wrapper's directory, and $real_directory to the package manager's.
 in_path() { # NAME
   real_directory=''
@@ -45,8 +46,8 @@ Add $forbidden to the rule and run the setup again"
     note "Cron jobs and scripts that call $real_directory/$1 by its full path bypass the cache."
 }
 
-# Succeeds if a sudo rule names the package manager's path or directory but not the wrapper, whose path is different.
-# Rules that allow a command and rules that deny it both count.
+# Succeeds if a sudo rule names the package manager's path or directory but not the wrapper's path. Such a rule would
+# stop matching once the wrapper is installed. Rules that allow a command and rules that deny it both count.
 sudo_forbids() { # WRAPPER_PATH
   for rules_directory in /usr/etc /etc; do
     cat "$root$rules_directory/sudoers" 2>/dev/null
@@ -56,7 +57,8 @@ sudo_forbids() { # WRAPPER_PATH
     grep -Eq "(^|[^[:alnum:]_/])(/usr)?/s?bin/(${1##*/}|[*]?)([[:space:],]|\$)" "$work/rules"
 }
 
-# Prints one `USER PATH` line for each environment. Sets $sudo to the name of the line that applies under sudo.
+# Prints a `USER PATH` line for each environment that can run a package manager: the current shell, sudo, root's login
+# shell and systemd services. Sets $sudo to the USER of the line that applies under sudo.
 find_paths() {
   sudo=sudo
   if [ -n "$root" ]; then

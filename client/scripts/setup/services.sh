@@ -1,10 +1,10 @@
 
-# === Services such as PackageKit read a package manager's settings without running the wrapper. Each gets a systemd
-# drop-in.
+# === Services such as PackageKit read a package manager's settings without running the wrapper. Each such service gets
+# a systemd drop-in that points it to a node.
 
 UNITS=/etc/systemd/system
 
-# Writes the drop-in for SERVICE. Fails if the service is not installed.
+# Stages a systemd drop-in with TEXT for SERVICE. Fails if the service is not installed.
 # Reads $family.
 for_service() { # SERVICE TEXT
   for directory in /usr/lib/systemd/system /lib/systemd/system $UNITS; do
@@ -16,16 +16,16 @@ for_service() { # SERVICE TEXT
   return 1
 }
 
-# Stages a unit or a drop-in as a file of the current family.
+# Stages a systemd unit or drop-in as a file of the current package manager.
 # Reads $family.
 unit() { # NAME TEXT
   write "$UNITS/$1" 644 say "# $OURS; $SELF --undo deletes it.
 $2"
 }
 
-# Bind-mounts a copy of FILE, in which a node comes first, over FILE for one service only. A separate unit writes the
-# copy before the service starts: a bind mount applies to every command of a unit, so the service itself would copy the
-# copy.
+# Makes one service see a modified copy of the configuration file FILE, in which a node is the first server. The copy is
+# bind-mounted over FILE. A separate unit writes the copy before the service starts, because a bind mount applies to
+# every command of a unit: a command in the service's own unit could not read the original.
 # If COMMAND fails, no copy exists and the service sees the original. No copy is made of a missing file either, because
 # systemd would create an empty file as the mount point. COMMAND times out after 12 seconds, because D-Bus waits only 25
 # seconds for a service.
@@ -56,8 +56,8 @@ StopWhenUnneeded=yes
 $(printf 'PathChanged=%s\n' "$@")"
 }
 
-# Removes the drop-ins if systemd cannot create bind mounts, as in many containers. The services would otherwise fail to
-# start.
+# Removes imirror's service drop-ins if systemd cannot create bind mounts, as in many containers. The services would
+# otherwise fail to start.
 # Reads $family.
 check_services() {
   [ -d /run/systemd/system ] || return 0
@@ -75,11 +75,11 @@ can_bind() { # FILE
     timeout 20 systemd-run --quiet --collect -p Type=oneshot -p "BindPaths=$RUN/trial:$1" /bin/sh -c "[ ! -s $1 ]"
 } </dev/null >/dev/null 2>&1
 
-# Reloads systemd and tells PackageKit to exit when it is idle, because it reads its settings only at startup. The next
-# request starts it again.
+# Reloads systemd and tells PackageKit to exit when it is idle, because PackageKit reads its settings only at startup.
+# The next D-Bus request starts PackageKit again.
 reload_units() {
   [ -z "$root" ] && [ -d /run/systemd/system ] || return 0
-  # A path unit keeps watching after its file has been deleted.
+  # A systemd path unit stays active after its unit file has been deleted, so stop it explicitly.
   systemctl list-units --plain --no-legend 'imirror-*.path' | while read -r watcher _; do
     [ -e "$UNITS/$watcher" ] || systemctl stop "$watcher" </dev/null
   done

@@ -1,7 +1,8 @@
 
-# === --status: stages the setup without applying it, to learn what it would skip, and then tests the installed hooks
+# === --status. It stages the setup without applying it, to find out which repositories and tools would not be cached,
+# and then tests the installed hooks.
 
-# Prints the state of the installed setup. Fails if there is none, or if no node responds.
+# Prints the state of the installed setup. Fails if this machine is not set up, or if no node responds.
 # Reads $known_families, $chosen and $binary. Sets $nodes, $alive, $is_following and $family.
 show_status() {
   nodes=$(installed_nodes | tr '\n' ' ')
@@ -13,7 +14,7 @@ show_status() {
   if [ -n "$binary" ]; then
     say "Binary: $BINARY ($("$binary" --version))"
   else
-    say "Binary: none, because $no_binary"
+    say "Binary: no usable imirror binary, because $no_binary"
   fi
   sed -n "s,^[^ ]* $UNITS/\\([^/]*\\)\$,Unit: \\1,p" "$work/known" | sort -u
   for name in ${families:-$FAMILIES}; do prepare "$name"; done
@@ -33,9 +34,10 @@ show_node() {
   fi
   if [ ! -e "$root$HERE/site" ]; then
     say "  This machine has a fixed list and uses the first node that responds: $(names "$nodes")"
-    say '  To follow the site instead, run the setup command again without --node.'
+    say '  To update the node list automatically instead, run the setup command again without --node.'
   else
-    say "  The binary does not run, so this machine uses the first of these nodes that responds: $(names "$nodes")"
+    say "  The imirror binary does not run, so this machine uses the first of these nodes that responds: \
+$(names "$nodes")"
   fi
 }
 

@@ -1,12 +1,13 @@
 
 # === Container tools, language package managers, Flatpak and OSTree. They download through a local proxy, which is part
-# of the imirror binary. The binary also reads, changes and tests their settings: see client/src/tools/. It reports what
-# it has done in lines of the form `TOOL KIND TEXT`, and client/src/tools/report.rs explains the kinds.
+# of the imirror binary. The binary also reads, changes and tests their settings: see client/src/tools/. The binary
+# reports its results in lines of the form `TOOL KIND TEXT`, and client/src/tools/report.rs explains the kinds.
 
 TOOLS=''
 
-# Defines the functions of a family that the binary sets up. If one of the paths exists, the tool is installed; they are
-# used only to say what a machine without the binary misses. An opt-in tool has no paths.
+# Registers a tool that the imirror binary sets up, and defines the tool's FAMILY_* functions. The tool counts as
+# installed if any PATH exists. The paths are used only on a machine without the binary, to report which tools cannot be
+# set up. An opt-in tool has no paths.
 # Appends to $FAMILIES and $TOOLS.
 add_tool() { # NAME [PATH…]
   FAMILIES="$FAMILIES $1" TOOLS="$TOOLS $1"
@@ -26,7 +27,8 @@ add_tool huggingface
 add_tool flatpak /var/lib/flatpak/repo/config
 add_tool ostree /etc/ostree/remotes.d
 
-# Runs a subcommand of the binary for all tools, unless it has already run, and saves its report under the given name.
+# Runs `imirror client SUBCOMMAND` for all tools, and saves the output as $work/tools.REPORT. If that file already
+# exists, reuses the saved result.
 # Reads $binary. Sets $report. Sets $why on failure.
 run_tools() { # REPORT SUBCOMMAND [OPTION…]
   report=$work/tools.$1
@@ -42,25 +44,27 @@ run_tools() { # REPORT SUBCOMMAND [OPTION…]
   return 1
 }
 
-# Prints the texts that the last report has for the current family.
+# Prints the TEXT of each `TOOL KIND TEXT` line about the current tool in the imirror binary's last report.
 # Reads $report and $family.
 reported() { # KIND
   sed -n "s/^$family $1 //p" "$report"
 }
 
-# Calls FUNCTION with each text that the last report has for the current family.
+# Calls FUNCTION with the TEXT of each `TOOL KIND TEXT` line about the current tool in the imirror binary's last report.
 for_reported() { # KIND FUNCTION
   reported "$1" >"$work/reported"
   while IFS= read -r text; do "$2" "$text"; done <"$work/reported"
 }
 
-# Asks the binary what it would do. Fails if there is no binary that can do that.
+# Runs `imirror client setup --dry-run` to find out which tool settings would change. Fails if there is no imirror
+# binary or if the command fails.
 # Reads $binary. Sets $report. Sets $why on failure.
 plan_tools() {
   why='the local proxy needs the imirror binary'
   [ -n "$binary" ] && run_tools plan setup --dry-run "$work/preview"
 }
 
+# Implements FAMILY_place for a tool: $place becomes `/` if the tool is to be set up, and otherwise a missing path.
 # Reads $family and $known_families. Sets $place.
 place_tool() { # NAME [PATH…]
   shift
@@ -69,7 +73,7 @@ place_tool() { # NAME [PATH…]
     if [ -n "$(reported selected)" ]; then
       place=/
     else
-      [ -z "$families" ] || fail "$family is not installed, or has no remotes"
+      [ -z "$families" ] || fail "$family is not installed, or has no remote repositories configured"
       for_reported note note_once
     fi
   elif is_listed "$family" "$families $known_families"; then
@@ -79,8 +83,9 @@ place_tool() { # NAME [PATH…]
   fi
 }
 
-# Lists the files that the binary is going to write, so that an interrupted setup can be undone. Without a binary, an
-# earlier setup stays as it is, including the Python service of an earlier release.
+# Adds the files that the imirror binary is going to write to the list of installed files, so that an interrupted setup
+# can be undone. Without a binary, the tool's existing setup is left unchanged, including the Python proxy service of an
+# earlier release.
 # Reads $family and $known_families.
 tool_files() {
   if ! plan_tools; then
@@ -105,17 +110,18 @@ tool_files() {
   list_files <"$work/tool_files"
 }
 
+# Reports why the current tool is not cached.
 # Reads $family.
 leave_tool() { # REASON
   leave "$family: $1"
 }
 
-# Queues a note, unless another tool has already done that.
+# Queues a note for the end of the output, unless the same note is already queued.
 note_once() { # TEXT
   grep -qxF -e "$1" "$work/notes" || note "$1"
 }
 
-# Stages a change that the binary would make, so that a dry run shows it.
+# Stages a file change that the imirror binary would make, so that --dry-run shows the change.
 stage_preview() { # PATH
   if exists "$work/preview$1"; then
     { rm -f "$work/written" && cp -pP "$work/preview$1" "$work/written"; } || no_room
@@ -125,13 +131,14 @@ stage_preview() { # PATH
   fi
 }
 
-# Lets the binary change the settings of all chosen tools, and updates the list of files from its report.
-# Reads $chosen, and removes the tools from it that have nothing to test. Sets $family.
+# Runs the imirror binary to change the settings of all chosen tools, and updates the list of installed files from the
+# binary's report.
+# Reads $chosen, and removes from that list the tools that have nothing to test. Sets $family.
 tools_apply() {
   is_any_chosen=''
   for family in $TOOLS; do ! is_listed "$family" "$chosen" || is_any_chosen=yes; done
   [ -n "$is_any_chosen" ] || return 0
-  # A migration also changes tools that --family does not name.
+  # Migrating the setup of an earlier release also changes tools that --family does not name.
   sed -n 's/^[^ ]* file //p' "$work/tools.plan" | while IFS= read -r planned; do record_directory "${planned%/*}"; done
   change_tools setup || fail "nothing was changed: $why"
   for family in $TOOLS; do
@@ -153,7 +160,8 @@ tools_apply() {
   done
 }
 
-# Runs `setup` or `undo`. The binary's journal lets a rollback revert its changes too.
+# Runs `imirror client setup` or `imirror client undo`. The binary records its changes in a journal, so that a rollback
+# of this script can revert those changes too.
 # Sets $report. Sets $why on failure.
 change_tools() { # SUBCOMMAND
   before_rollback restore_tools
@@ -161,6 +169,7 @@ change_tools() { # SUBCOMMAND
   run_tools result "$1"
 }
 
+# Reverts the changes to tool settings that the imirror binary has recorded in its journal.
 # Reads $binary.
 restore_tools() {
   "$binary" client restore ${root:+--root "$root"} </dev/null
@@ -170,28 +179,32 @@ delete_tool_journal() {
   rm -f "$root$HERE/journal"
 }
 
-# Names a new unit in the summary, unless another tool has already done that.
+# Adds a new systemd unit to the final summary, unless the unit is already listed.
 record_unit() { # NAME
   grep -qxF -e "systemd unit $1" "$work/added" || record_addition "systemd unit $1"
 }
 
+# Warns that the current tool's new settings failed and that its previous settings were restored.
 # Reads $family.
 report_kept_settings() { # REASON
   warn "$family: the earlier settings were restored: $1"
 }
 
-# Reports the test that the binary has run in `tools_apply`. A tool that still has its earlier settings keeps them.
+# Reports the result of the tool's test, which the imirror binary ran during `tools_apply`. Also succeeds after a failed
+# test if the tool's previous settings were restored, so that their files are not removed.
 # Sets $report and $why.
 tool_check() {
   report=$work/tools.result
   read_tool_test || [ -n "$(reported file)" ]
 }
 
+# Tests the current tool for --status, without changing anything.
 # Sets $report and $why.
 tool_status() {
   run_tools status status && read_tool_test
 }
 
+# Reads the current tool's test result from the imirror binary's report. Fails if the test failed.
 # Sets $why.
 read_tool_test() {
   for_reported cached ready
@@ -200,7 +213,7 @@ read_tool_test() {
   [ -z "$why" ]
 }
 
-# Reverts the settings of the current family.
+# Reverts imirror's changes to the settings of the current tool.
 # Reads $binary and $family. Sets $report. Sets $why on failure.
 tool_keys() {
   if [ -z "$binary" ]; then
@@ -217,8 +230,9 @@ tool_keys() {
   [ -z "$why" ]
 }
 
-# --- Undoing without the binary. These functions remove the keys in the form in which the binary or an earlier release
-# wrote them. Each filter reads the file on its standard input.
+# --- Undoing tool settings without the imirror binary. These functions remove a configuration key only in the form in
+# which the binary or an earlier release wrote it. Each remove_* filter reads a configuration file on standard input and
+# prints the result.
 
 # Matches the local proxy's URL.
 PROXY_PATTERN='http://127[.]0[.]0[.]1:3143'
@@ -240,7 +254,7 @@ revert_file() { # FILTER PATH
   follow_link "$root$2" || return
   [ -s "$file" ] || return 0
   { cp -p "$file" "$work/edited" && "$1" <"$file" >"$work/edited"; } || no_room
-  why='remove 127.0.0.1:3143 from this file'
+  why='this file still refers to the local proxy; remove 127.0.0.1:3143 from this file manually'
   ! grep -q "^[^#]*$PROXY_PATTERN" "$work/edited" || return
   if [ -s "$work/edited" ]; then change "$file" "$work/edited"; else change "$file"; fi
 }
@@ -251,7 +265,8 @@ read_text() {
   text=${text%.}
 }
 
-# If the file has been reformatted so that the key cannot be removed safely, the key gets an empty list.
+# Removes the local proxy from Docker's daemon.json. If the file has been reformatted so that `registry-mirrors` cannot
+# be removed safely, that key is set to an empty list.
 remove_docker_mirror() {
   read_text
   property='"registry-mirrors": \["'$PROXY_PATTERN'"\]'
@@ -260,7 +275,8 @@ remove_docker_mirror() {
     -e "s|{ *$property,\\{0,1\\}|{|" -e "s|\\[\"$PROXY_PATTERN\"\\]|[]|"
 }
 
-# A table header that imirror has added stays if other lines follow it, because they may belong to that table.
+# Removes imirror's `config_path` from containerd's config.toml. A TOML table header that imirror has added stays if
+# other lines follow it, because those lines may belong to that table.
 remove_containerd_path() {
   read_text
   key='  config_path = "/etc/containerd/certs.d"' marker=' # added by imirror'
@@ -281,7 +297,8 @@ remove_mirror_lists() {
   sed -e '\|^contenturl=mirrorlist=file:///etc/ostree/imirror/|d' -e 's/^\( *\)x-imirror-contenturl/\1contenturl/'
 }
 
-# Stops the units whose files have been deleted, and deletes what they have created.
+# Stops imirror's systemd units whose unit files have been deleted, and deletes the state and cache files of those
+# units.
 stop_removed_units() {
   for unit in nearest.service settings.service refresh.path refresh.timer refresh.service proxy.socket proxy.service; do
     if [ -n "$root" ] || [ -e "$UNITS/imirror-$unit" ]; then continue; fi

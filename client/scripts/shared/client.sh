@@ -14,7 +14,7 @@ nodes() {
   cat "$HERE/nodes" 2>/dev/null
 }
 
-# Prints the response body, bypassing any proxy. Fails on network and HTTP errors.
+# Downloads URL and prints the response body, bypassing any proxy. Fails on network and HTTP errors.
 # Uses no variables.
 get() { # SECONDS URL
   if command -v curl >/dev/null; then
@@ -32,7 +32,8 @@ run_wget() { # SECONDS ARGUMENT…
   HOME=/nonexistent WGETRC='' timeout "$wget_timeout" wget "$@"
 }
 
-# Sets the proxy, or disables it for URL. `no_proxy` is needed because /etc/wgetrc can also set a proxy.
+# Makes curl and wget use PROXY. If PROXY is empty, makes them connect to URL directly. `no_proxy` is needed because
+# /etc/wgetrc can also set a proxy.
 # Sets the proxy variables in the environment, so call it in a subshell.
 use_proxy() { # PROXY | '' URL
   export http_proxy="$1"
@@ -42,8 +43,9 @@ use_proxy() { # PROXY | '' URL
   export HTTP_PROXY='' all_proxy='' ALL_PROXY='' no_proxy="${direct_host%:*}"
 }
 
-# Sends a request to the node with the package manager's user agent, because some servers accept only known clients.
-# Fails unless the status is 200. Without a PROXY argument, the proxy in the environment is ignored too.
+# Sends a request to the node with the package manager's user agent, because some upstream servers accept only known
+# clients. Fails unless the status is 200. Without a PROXY argument, the request uses no proxy. With an empty PROXY, it
+# uses the proxy from the environment.
 # Reads $node, $user_agent. Sets $answer (the start of the response), $code (its status), and $why if it fails.
 request() { # SECONDS URL [PROXY]
   answer=$(
@@ -74,7 +76,8 @@ request() { # SECONDS URL [PROXY]
 # still serves requests. With `?URL` appended, the probe fails if the node cannot reach that URL.
 PROBE=/-/proxy.pac
 
-# Checks the response body, because on another network this address may belong to a server that accepts any request.
+# Succeeds if an imirror node responds at this address. Checks the response body, because on another network this
+# address may belong to a server that accepts any request.
 # Uses no variables.
 is_node() { # HOST:PORT
   get 2 "http://$1$PROBE" | grep -q FindProxyForURL
@@ -93,8 +96,8 @@ is_reachable() { # URL
 
 checked_proxy=''
 # Succeeds if a manually configured proxy appears to be a node, possibly under another name. Callers ignore such a
-# proxy, because it would prevent the fallback to upstream. Other proxies also use port 3142, and they are kept as long
-# as they respond.
+# proxy, because it would prevent the fallback to upstream. Other proxy software also uses port 3142, so a proxy on that
+# port counts as a node only if it responds like one or does not respond at all.
 # Sets $checked_proxy and $checked_proxy_status, which cache the most recent result.
 is_node_proxy() { # PROXY_URL
   [ "$1" != "$checked_proxy" ] || return "$checked_proxy_status"
@@ -108,9 +111,10 @@ is_node_proxy() { # PROXY_URL
   return "$checked_proxy_status"
 }
 
-# Chooses the node for this run, and fails if there is none. The client program chooses it if this machine follows a
-# site. The fixed list applies otherwise, and if that program is broken. URL is a repository that the package manager
-# reaches without a proxy of its own; if its server is much nearer than any node, no node is used.
+# Chooses the node for this run, and fails if there is none. With an automatic node list, `imirror client choose`
+# selects the node. The fixed list in $HERE/nodes is used otherwise, and also if the imirror binary is broken. URL is a
+# repository that the package manager reaches without a proxy. If that repository's server is much nearer than any node,
+# no node is used.
 # Reads $HERE, $IMIRROR_CHECK and the proxy variables. Sets $node, which is empty if it fails.
 find_node() { # [URL]
   if [ -e "$HERE/site" ]; then
@@ -118,12 +122,13 @@ find_node() { # [URL]
       :http://* | :https://*) server_of "$1" && set -- --server "$server" ;;
       *) set -- ;;
     esac
-    # The client program limits its own wait, so this timeout only guards against a damaged binary.
+    # `imirror client choose` has its own timeout, so this timeout only guards against a damaged binary.
     node=$(exec timeout 5 "$HERE/imirror" client choose "$@" </dev/null)
     case $?:$node in
       0:*[!]A-Za-z0-9._:[-]*) ;;
       0:?*:[0-9]*) return 0 ;;
-      # No node of the site responds, or the server is nearer. The listed addresses may now belong to other machines.
+      # No node of the site responds, or the upstream server is nearer. Do not fall back to the fixed list, because its
+      # addresses may now belong to other machines.
       [34]:) return 1 ;;
     esac
   fi
@@ -131,7 +136,7 @@ find_node() { # [URL]
 } 2>/dev/null
 
 has_chosen_node=''
-# Calls `find_node` the first time, and repeats its result afterwards.
+# Chooses a node with `find_node` on the first call, and returns the same result on later calls.
 # Sets $node, $has_chosen_node, and $why if it fails.
 require_node() { # [URL]
   [ -n "$has_chosen_node" ] || find_node "${1:-}"
@@ -139,13 +144,14 @@ require_node() { # [URL]
   [ -n "$node" ] || { why='no node responds' && return 1; }
 }
 
-# Probes all listed nodes in parallel, and chooses the first one in the list that responds within two seconds.
+# Probes all nodes of the fixed list in parallel, and chooses the first one in the list that responds within two
+# seconds.
 # Reads $HERE. Sets $node, which is empty if it fails.
 find_listed_node() {
   listed_nodes=''
   while read -r node || [ -n "$node" ]; do listed_nodes="$listed_nodes $node"; done <"$HERE/nodes"
   set --
-  # An IPv6 address in brackets must not be expanded as a pattern.
+  # Disable globbing, because an IPv6 address in brackets looks like a glob pattern.
   case $- in *f*) glob_option=-f ;; *) glob_option=+f && set -f ;; esac
   for node in $listed_nodes; do
     is_node "$node" &
@@ -161,8 +167,8 @@ find_listed_node() {
   [ -n "$node" ]
 } >/dev/null 2>&1
 
-# Runs COMMAND for each line of TEXT that is not empty, and stops if it fails. `read` would need a system call for each
-# byte.
+# Runs COMMAND for each line of TEXT that is not empty, and stops if COMMAND fails. This avoids `read`, which makes a
+# system call for each byte.
 # Sets $line.
 for_each_line() { # TEXT COMMAND
   case $- in *f*) glob_option=-f ;; *) glob_option=+f && set -f ;; esac

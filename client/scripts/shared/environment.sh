@@ -2,17 +2,17 @@
 # --- Isolation from the caller's environment. This part comes first in every installed shell program. It saves the
 # caller's variables and umask for `exec_as_caller`, and replaces them with fixed ones.
 
-# Only in privileged mode does bash ignore exported functions, SHELLOPTS and BASHOPTS.
+# Restart bash in privileged mode (-p), in which it ignores the caller's exported functions, SHELLOPTS and BASHOPTS.
 # shellcheck disable=SC3028
 case ${BASH_VERSINFO+bash}:$- in bash:*p*) ;; bash:*) exec "$BASH" --posix -p "$0" "$@" ;; esac
 
 {
-  # These variables are read-only, and now describe this shell instead of the caller's.
+  # SHELLOPTS and BASHOPTS now describe this shell instead of the caller's. They are read-only, so stop exporting them.
   # shellcheck disable=SC3028,SC3045
   [ -z "${BASH_VERSINFO+bash}" ] || export -n SHELLOPTS BASHOPTS
   # Shell commands that restore the caller's environment.
   imirror_caller=$(
-    # The `#!` line may have moved LC_ALL aside. See `interpreter_line`.
+    # The `#!` line may have saved the original LC_ALL as IMIRROR_LC_ALL. See `interpreter_line` in the setup script.
     # shellcheck disable=SC2030
     case ${IMIRROR_LC_ALL-unset} in unset) ;; '') unset LC_ALL ;; *) LC_ALL=$IMIRROR_LC_ALL ;; esac
     unset IMIRROR_LC_ALL
@@ -26,9 +26,9 @@ case ${BASH_VERSINFO+bash}:$- in bash:*p*) ;; bash:*) exec "$BASH" --posix -p "$
   for imirror_word in $imirror_caller; do
     case ${imirror_word%%=*} in
       '' | [0-9]* | *[!A-Za-z0-9_]* | imirror_*) ;;
-      # The shell maintains these variables.
+      # Keep the variables that the shell itself maintains.
       _ | BASH* | SHELLOPTS | *UID | PPID | OPTIND | PWD | OLDPWD | SHLVL) ;;
-      # These say how the package manager reaches its servers and where its settings are.
+      # Keep the variables that set the package manager's proxy, CA certificates and configuration paths.
       *_proxy | *_PROXY | SSL_CERT_* | CURL_CA_BUNDLE | HOME | XDG_RUNTIME_DIR | APK_CONFIG | ZYPP_CONF) ;;
       IMIRROR_CHECK) ;;
       *) unset "${imirror_word%%=*}" ;;
@@ -39,7 +39,8 @@ case ${BASH_VERSINFO+bash}:$- in bash:*p*) ;; bash:*) exec "$BASH" --posix -p "$
   # shellcheck disable=SC2031
   export LC_ALL=C PATH=/usr/sbin:/usr/bin:/sbin:/bin:/usr/local/bin
   umask 022
-  # A shell resets IFS when it starts, so only the kernel still knows the caller's value. The dot protects newlines.
+  # A shell resets IFS when it starts, so read the caller's value from /proc. The appended dot stops the command
+  # substitution from removing trailing newlines.
   case $imirror_caller in
     *'export IFS='*)
       imirror_ifs=$(tr '\0\n' '\n\1' </proc/$$/environ | sed -n 's/^IFS=\(.*\)/\1./p' | tr '\1' '\n')

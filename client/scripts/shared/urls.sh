@@ -4,8 +4,9 @@
 UNSIGNED='its packages are not signed: only HTTPS protects them'
 PRIVATE='its URL contains a user name, a query string or a token, which are never sent to a node'
 
-# Succeeds if a repository's URL may go to a node. IS_SIGNED is `yes` if the package manager checks signatures, and
-# empty otherwise. A node is reached over plain HTTP, so a repository that only HTTPS protects must bypass it.
+# Succeeds if a repository's URL may be requested from a node. IS_SIGNED is `yes` if the package manager checks
+# signatures, and empty otherwise. A node is reached over plain HTTP, so an unsigned HTTPS repository would lose its
+# only protection and must bypass the node.
 # Sets $why if it fails.
 is_cacheable() { # URL IS_SIGNED [list]
   case $2:$1 in
@@ -44,7 +45,8 @@ at_node() { # URL [list]
   esac
 }
 
-# Maps a metalink or mirror list to the base URL on the node that represents it. Fails in the same cases as `at_node`.
+# Maps the URL of a metalink or mirror list to a base URL on the node, under which the node serves the files of the
+# listed mirrors. Fails in the same cases as `at_node`.
 # Reads $node. Sets $at.
 list_at_node() { # URL
   ! is_private "$1" list || return
@@ -54,7 +56,7 @@ list_at_node() { # URL
     http://?* | https://?*) at=http://$node/-/list/${1%%://*}/$at/- ;;
     *) return 1 ;;
   esac
-  # Commas separate base URLs, so keep only the first value of a comma-separated parameter.
+  # dnf treats a comma as a separator between base URLs, so keep only the first value of a comma-separated parameter.
   case $at in *,*) at=$(printf '%s' "$at" | sed 's/,[^&]*//g') ;; esac
 }
 
@@ -62,7 +64,8 @@ list_at_node() { # URL
 # implements the same rule. These functions run for every repository in every run, so they start no processes.
 
 # Succeeds if the URL contains a user name, a query string, or a token in its path. A secret in a query string cannot be
-# recognised, so queries count as private. The exception is a mirror list with only parameters that select mirrors.
+# recognised, so queries count as private. The exception is a mirror list URL whose parameters only select mirrors, such
+# as `repo` and `arch`.
 # Uses no variables.
 is_private() { # URL [list]
   url_rest=${1#*://}
@@ -88,8 +91,8 @@ selects_only_mirrors() { # QUERY
   done
 }
 
-# Succeeds if a path contains a token. Skips the components that look random but are public: digests, package
-# directories, timestamps and the final file name.
+# Succeeds if a URL path appears to contain an access token. Skips the components that look random but are public:
+# digests, package directories, timestamps and the final file name.
 # Uses no variables.
 has_token() { # PATH
   path_rest=$1/
@@ -123,9 +126,9 @@ is_token() { # TEXT
   esac
 }
 
-# Counts changes of character class, such as a letter followed by a digit. Tokens have many such changes; words have
-# few. Succeeds for four changes in a name, which may contain `_` and `-`, and for two in a word of at least 12 letters
-# and digits, unless that word has the form of `debian12bookworm`.
+# Succeeds if TEXT looks random. Counts changes of character class, such as a letter followed by a digit: access tokens
+# have many, and words have few. A run of letters, digits, `_` and `-` is random if it has four changes. A run of at
+# least 12 letters and digits is random if it has two changes, unless it has the form of `debian12bookworm`.
 # Uses no variables.
 is_random() { # TEXT
   text_rest=$1. last_class='' word_shape='' word_length=0 word_changes=0 name_changes=0

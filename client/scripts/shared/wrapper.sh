@@ -1,7 +1,7 @@
 
 # --- Shared by the wrappers that come before a package manager in PATH. If a node responds, the package manager runs
 # with a temporary copy of its settings in which the node comes first. If no node responds, or the command downloads
-# nothing, it runs unchanged.
+# nothing, the package manager runs with its original settings.
 
 # Finds the real package manager, or exits as a shell does for an unknown command.
 # Sets $program.
@@ -14,14 +14,15 @@ find_program() { # NAME
   exit 127
 }
 
-# Succeeds for an imirror wrapper, which has a marker in its second line.
+# Succeeds if FILE is an imirror wrapper script, which is recognised by the marker comment in its second line.
 # Uses no variables.
 is_wrapper() { # FILE
   { read -r line && [ "$line" != "${line#\#!}" ] && read -r line; } <"$1" &&
     [ "$line" != "${line#*Written by imirror}" ]
 } 2>/dev/null
 
-# Removes a proxy variable that names a node, because it would prevent the fallback to upstream.
+# Unsets an HTTP proxy variable that points to a node, because using the node as a proxy would prevent the fallback to
+# upstream.
 # Reads and unsets $http_proxy and $HTTP_PROXY.
 unset_node_proxy() {
   [ -z "${http_proxy:-}" ] || ! is_node_proxy "$http_proxy" || unset_for_caller http_proxy
@@ -68,8 +69,8 @@ run_and_wait() { # COMMAND…
 }
 
 checked_servers=' '
-# Succeeds if the node can reach the server. Also succeeds if this machine cannot reach it either, because the node may
-# have the files cached.
+# Succeeds if the node can reach the upstream server of URL. Also succeeds if neither the node nor this machine can
+# reach that server, because the node may have the files cached.
 # Reads $node. Sets $server, and $checked_servers, which caches the results.
 node_can_serve() { # URL
   server_of "$1"
@@ -85,7 +86,8 @@ node_can_serve() { # URL
   fi
 }
 
-# Succeeds if a repository can be fetched through a node. The first such repository causes the choice of the node.
+# Succeeds if a repository can be fetched through a node. The node is chosen when the first cacheable repository is
+# found.
 # Reads $IMIRROR_CHECK. Sets $node, $at, and $why if it fails.
 map_to_node() { # URL IS_SIGNED
   is_cacheable "$1" "$2" && require_node "$1" || return

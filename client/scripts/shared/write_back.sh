@@ -1,6 +1,6 @@
 
-# --- Shared by the programs that give a service a copy of a file. Changes made through the service must reach the
-# original.
+# --- Shared by the programs that give a service, such as PackageKit, a modified copy of a configuration file. When the
+# service edits the copy, the edit must be written back to the original file.
 
 # Atomically replaces FILE with standard input, keeping its owner and permissions.
 # Uses no variables.

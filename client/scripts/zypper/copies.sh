@@ -51,14 +51,15 @@ split_key_and_value() {
   value=${value%"${value##*[![:space:]]}"}
 }
 
-# Copies the configuration into $work. Fails if no repository can be cached.
+# Copies zypp.conf and the .repo files into $work, and points the copies to a node. Fails if no repository can be
+# cached.
 # Reads $work and the variables of `parse_arguments`. Sets those of `read_settings` and `select_repositories`.
 copy_settings() {
   selected=$newline excluded=''
   read_settings
   list_repositories && select_repositories && [ "$selected" != "$newline" ] || return
-  # With --root, libzypp reads the repositories under that root, but most settings from the host. Older versions need
-  # the same directories in both places.
+  # With --root, libzypp reads the repositories under that root, but most settings from the host. Older libzypp versions
+  # need the directories of the copies to exist both on the host and under that root.
   # shellcheck disable=SC2174 # Only the directories of this run are private.
   mkdir -p -m 700 "$root$work" "$work/repos.d" "$work/services.d" "$root$work/repos.d" "$root$work/services.d" || return
   [ -z "$root" ] || print_settings "$root" >"$root$work/zypp.conf" || return
@@ -71,8 +72,9 @@ copy_settings() {
   [ "$selected" != "$newline" ] && { [ -z "$root" ] || query_zypper "$work/zypp.conf" repos | grep -q '<repo '; }
 } 2>/dev/null
 
-# Examines the proxy that libzypp reads from /etc/sysconfig/proxy. If it is a node, the copies turn it off. Otherwise a
-# marker file tells the resolver that zypper reaches its servers through a proxy.
+# Examines the proxy that libzypp reads from /etc/sysconfig/proxy. If that proxy is a node, the copied .repo files
+# disable it. Otherwise the file $work/proxy tells imirror's URL resolver that zypper reaches its servers through a
+# proxy.
 # Reads $work. Sets $proxy_setting.
 read_proxy() {
   proxy_setting=''
@@ -107,7 +109,8 @@ copy_repo_file() {
   print_section
 }
 
-# Prints one section of a .repo file, with the resolver's URLs first if the repository can be cached.
+# Prints one section of a .repo file, with `plugin:imirror` URLs before the repository's own URLs if the repository can
+# be cached.
 # Reads $alias, $body, $has_keys, $has_type, $pkg_gpgcheck, $repo_gpgcheck, $path, $proxy_setting. Sets $query,
 # $selected, $excluded.
 print_section() {
@@ -120,7 +123,7 @@ print_section() {
     decode_parameter "${query#*=}"
     url=$text
     # If package signatures are off and metadata signatures are not explicitly required, the user may have accepted
-    # unsigned metadata.
+    # unsigned metadata, so treat the repository as unsigned.
     if is_off "$pkg_gpgcheck" && ! is_on "$repo_gpgcheck" && ! is_cacheable "$url" '' "${query%%=*}"; then
       selected=${selected%%"$newline$alias$tab"*}$newline${selected#*"$newline$alias$tab$query$newline"}
       exclude_repository "$why"
@@ -139,7 +142,8 @@ print_type() {
   echo type=rpm-md
 }
 
-# Passes the query to the resolver as libzypp would. Succeeds if the result is a URL on the node.
+# Runs imirror's URL resolver plugin for the current repository, as libzypp would. Succeeds if the result is a URL on
+# the node.
 # Reads $query, $work. Sets $at.
 resolves_to_node() {
   decode_parameter "${query#*=}"
@@ -149,7 +153,7 @@ resolves_to_node() {
   [ -f "$work/node" ] && read -r node _ <"$work/node" && [ "$at" != "${at#http://"$node"/}" ]
 }
 
-# Prints the settings that send a repository to the resolver.
+# Prints the `baseurl` and `gpgkey` lines that make libzypp get a repository's URL from imirror's URL resolver plugin.
 # Reads $query, $url, $connections, $has_keys, $path.
 print_base_urls() {
   printf 'baseurl=plugin:imirror?%s\n' "$query"
@@ -175,7 +179,7 @@ is_off() { # VALUE
   [ -n "$1" ] && ! is_on "$1"
 }
 
-# Deletes the copies of this run.
+# Deletes the temporary copies of zypper's configuration that this run has made.
 # Reads $work, $root.
 remove_copies() {
   rm -rf "$work" "$root$work"

@@ -15,8 +15,8 @@ query_zypper() ( # ZYPP_CONF|'' COMMAND…
     ${release:+--releasever "$release"} "$@"
 ) 2>/dev/null </dev/null
 
-# Lists the services and repositories. Refreshes the services first if zypper has not done so, because the copied
-# repositories belong to no service and would not be updated.
+# Lists zypper's repository services and repositories. Refreshes the services first if zypper has not done so. The later
+# zypper run cannot do that, because the copied .repo files are detached from their services.
 # Reads $skips_refresh. Sets $listing.
 list_repositories() {
   ! load_listing || return 0
@@ -36,13 +36,15 @@ list_repositories() {
   done
 }
 
-# --- Starting zypper twice would double the time of a short command, so the listing is saved until one of its inputs
-# changes. It is not saved if there are services, because the query also refreshes them.
+# --- Starting zypper twice would double the time of a short command, so zypper's repository listing is saved until a
+# file that it depends on changes. The listing is not saved if there are repository services, because the command that
+# lists them is also needed to refresh them.
 
 SAVED_LISTING=$RUN/zypper-listing
 
-# Succeeds if the saved listing is current. The fingerprint holds the inode change times of all files that the listing
-# depends on. It stays empty if options, variables or settings make libzypp read other files.
+# Succeeds if the saved repository listing is still valid. The fingerprint holds the inode change times of all files
+# that the listing depends on. If options, variables or settings make libzypp read other files, the fingerprint stays
+# empty and no listing is loaded or saved.
 # Reads $program, $root, $release, $settings, $imirror_caller. Sets $fingerprint, $listing.
 load_listing() {
   fingerprint=''
@@ -58,7 +60,8 @@ load_listing() {
   case $listing in "$fingerprint$newline<"*) ;; *) return 1 ;; esac
 } 2>/dev/null
 
-# Saves the listing atomically. Only root can read it, because URLs may contain passwords. Always succeeds.
+# Saves zypper's repository listing atomically. Only root can read the file, because URLs may contain passwords. Always
+# succeeds.
 # Reads $fingerprint, $listing, $work.
 save_listing() {
   [ -n "$fingerprint" ] || return 0
@@ -137,8 +140,8 @@ decode_parameter() { # TEXT
   case $1 in *%*) text=$(printf '%s\n' "$1" | sed 's/%5B/[/g; s/%5D/]/g; s/%26/\&/g; s/%25/%/g') ;; esac
 }
 
-# Checks one URL of the current repository. The first URL is the one sent to the node, but any unsuitable URL excludes
-# the repository.
+# Checks one URL of the current repository. Only the first URL is requested through the node, but the repository
+# bypasses the cache if any of its URLs is not cacheable.
 # Reads $is_signed. Sets $query, or $alias and $excluded.
 check_url() { # url|list URL
   [ -n "$alias" ] || return 0

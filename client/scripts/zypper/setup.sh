@@ -18,12 +18,13 @@ zypper_files() {
   ! has_library packagekit-backend/libpk_backend_zypp.so || zypper_for_packagekit
   for program in /usr/sbin/yast2 /usr/bin/myrlyn; do
     [ ! -e "$root$program" ] ||
-      leave "$program is started by its full path and edits the repository files that it reads."
+      leave "$program cannot use the imirror wrapper: it is started by its full path and edits the .repo files."
   done
 }
 
-# Gives PackageKit the same kind of copies as zypper. PackageKit clears its environment, so their location must be set
-# in a file: zypp.conf, or a drop-in if libzypp is recent enough to run without zypp.conf.
+# Makes PackageKit read copies of the .repo files that point to a node. PackageKit clears its environment, so the
+# location of the copies must be set in a file: zypp.conf, or a drop-in if libzypp is recent enough to run without
+# zypp.conf.
 # Reads $root, $zypper.
 zypper_for_packagekit() {
   settings=/etc/zypp/zypp.conf
@@ -36,7 +37,7 @@ zypper_for_packagekit() {
 ExecStopPost=-$zypper --imirror-end"
 }
 
-# Tests the wrapper.
+# Tests that the zypper wrapper runs, and reports which repositories a node serves.
 # Sets $why if it fails.
 zypper_check() {
   check_in_path zypper 'ZYpp 17'

@@ -16,15 +16,16 @@ while IFS= read -r line && [ -n "$line" ]; do
   esac
 done
 
-# Succeeds if this run has already resolved the same URL.
+# Succeeds if the current zypper run has already resolved the same URL.
 # Reads $work, $url, $list. Sets $result, $why.
 load_result() {
   while IFS=$tab read -r known result why; do [ "$known" != "$url$list" ] || return 0; done <"$work/results"
   return 1
 } 2>/dev/null
 
-# Chooses the node once per run. After a probe has failed, the rest of the run uses no node. A working node is probed
-# again after a URL has failed, and after a minute, for example when zypper has waited at a prompt.
+# Chooses the node once per zypper run. After a probe has failed, the rest of the run uses no node. The chosen node is
+# probed again when libzypp retries after a failed URL, and when the last probe is over a minute old, for example
+# because zypper has waited at a prompt.
 # Reads $work, $again, $url, $list. Sets $node.
 load_node() {
   [ ! -e "$work/gone" ] || return
@@ -41,7 +42,7 @@ load_node() {
   return 1
 } 2>/dev/null
 
-# Succeeds if the node serves the repository's top-level metadata.
+# Succeeds if the node serves the repository's repomd.xml.
 # Reads $node, $url, $list. Sets $at, and $why if it fails.
 node_has_repository() {
   if [ -n "$list" ]; then list_at_node "$list"; else at_node "$url"; fi || return
@@ -57,13 +58,13 @@ find_mirror() {
     sed -n '/^https\{0,1\}:/{s,repodata/repomd.xml$,,;p;q;}'
 }
 
-# Adds the parameter that makes libzypp bypass its proxy.
+# Appends `proxy=_none_` to the resolved URL, which makes libzypp bypass its proxy.
 # Sets $result.
 disable_proxy() {
   case $result in *\?*) result="$result&proxy=_none_" ;; *) result="$result?proxy=_none_" ;; esac
 }
 
-# Resolves to the upstream URL.
+# Makes the repository's upstream URL the resolver's result, so that zypper bypasses the node.
 # Reads $url, $list, $proxy. Sets $result.
 use_upstream() {
   result=${url:-$(find_mirror)}
@@ -74,7 +75,7 @@ if ! load_node; then
   use_upstream
 elif ! load_result; then
   if node_has_repository; then
-    # zypper's proxy may be unable to reach the node.
+    # Connect to the node directly, because zypper's proxy may be unable to reach it.
     result=$at
     disable_proxy
   else

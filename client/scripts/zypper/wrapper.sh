@@ -2,8 +2,8 @@
 # --- The zypper wrapper's arguments and main program
 
 # Parses zypper's arguments.
-# Sets $command, $root, $release, $skips_signatures, $skips_refresh, and $needs_originals if the run must use the
-# original files.
+# Sets $command, $root, $release, $skips_signatures, $skips_refresh, and $needs_originals if zypper must read the
+# original .repo files instead of copies.
 parse_arguments() { # ARGUMENT…
   command='' root='' release='' skips_signatures='' skips_refresh='' needs_originals=''
   while [ $# -gt 0 ]; do
@@ -38,15 +38,15 @@ parse_arguments() { # ARGUMENT…
   root=${root%/}
 }
 
-# Succeeds if ROOT has no libzypp settings. libzypp looks for solver settings in ROOT under the path of the copied
-# zypp.conf, so it would miss them.
+# Succeeds if ROOT has no libzypp settings. If ROOT has settings, the wrapper cannot be used: libzypp would look for
+# ROOT's solver settings under the path of the copied zypp.conf, and would not find them.
 # Uses no variables.
 has_no_settings() { # ROOT
   ! grep -qs '^ *[a-z]' "$1"/etc/zypp/zypp.conf "$1"/usr/etc/zypp/zypp.conf "$1"/etc/zypp/zypp.conf.d/*
 }
 
 # Succeeds for subcommands that only read or refresh repositories. Subcommands that edit repositories, and `zypper
-# shell`, need the original files.
+# shell`, need the original .repo files.
 # Reads $command, $needs_originals.
 can_use_copies() {
   case $needs_originals$command in
@@ -103,13 +103,15 @@ if [ -z "$ZYPP_CONF" ] && [ -x $RESOLVER ] && { [ -s "$HERE/nodes" ] || [ -e "$H
   if ! copy_settings; then
     remove_copies
   elif [ -n "$root" ]; then
-    # Clean up now. No later run would remove the copies from another root, which may become an image.
+    # Wait for zypper and then delete the configuration copies. No later run would remove them from the --root
+    # directory, which may become a system image.
     run_and_wait exec_as_caller "ZYPP_CONF=$work/zypp.conf" "$program" "$@"
     remove_copies
     exit "$status"
   else
-    # This path resolves only in the current process, which becomes zypper. Package scripts inherit the variable, but
-    # the repositories and services that they add must go into the original directories.
+    # This path resolves only in the current process, which becomes zypper. The install scripts of packages inherit
+    # ZYPP_CONF but cannot resolve the path. That is intended: the repositories and services that they add must go into
+    # the original directories.
     conf=/proc/self/task/$$/root$work/zypp.conf
     [ ! -f "$conf" ] || exec_as_caller "ZYPP_CONF=$conf" "$program" "$@"
   fi

@@ -7,16 +7,16 @@ use std::process::ExitCode;
 use anyhow::anyhow;
 use imirror_common::site_key::SiteKey;
 
-use super::sockets::Sockets;
+use super::sockets::SocketTransport;
 use super::transport::HostPort;
 use super::{Query, Route, Source, choose, new_nonce, search};
 
 const EXIT_NO_NODE: u8 = 3;
 const EXIT_SERVER_IS_NEARER: u8 = 4;
 
-/// The subcommands that deal with nodes.
+/// The subcommands that choose a node and that pin the key of a site.
 #[derive(Debug, clap::Subcommand)]
-pub enum Command {
+pub enum NodeCommand {
     /// Print the node that this machine should use now
     ///
     /// Prints HOST:PORT and exits with status 0. If downloads should bypass the cache, prints nothing and exits with
@@ -35,7 +35,7 @@ pub enum Command {
         #[arg(long, value_name = "DIR")]
         directory: Option<PathBuf>,
     },
-    /// Print the file that makes this machine follow a site
+    /// Print the settings file that pins a site's key and lists its nodes
     ///
     /// The setup script installs the output as /usr/local/lib/imirror/site.
     Pin {
@@ -48,7 +48,7 @@ pub enum Command {
     },
 }
 
-impl Command {
+impl NodeCommand {
     /// Runs the subcommand.
     ///
     /// # Errors
@@ -71,10 +71,11 @@ impl Command {
                 })
             }
             Self::Pin { key, nodes } => {
-                // Parsed here, because clap would print the value, which could be a token given by mistake.
+                // The site key is parsed here and not by clap, because clap's error would print the value, which could
+                // be the secret site token given by mistake.
                 let key = key.map(|key| key.parse::<SiteKey>()).transpose();
                 let key = key.map_err(|error| anyhow!("the site key is not valid: {error}"))?;
-                write!(io::stdout(), "{}", search::pin(&mut Sockets::new(), key, nodes, new_nonce()?)?)?;
+                write!(io::stdout(), "{}", search::pin_site(&mut SocketTransport::new(), key, nodes, new_nonce()?)?)?;
                 Ok(ExitCode::SUCCESS)
             }
         }

@@ -2,22 +2,28 @@
 
 use super::probes::Probes;
 use super::transport::{HostPort, Response, Transport};
-use super::{Choice, Route, TIMEOUT};
+use super::{Choice, NODE_SEARCH_TIMEOUT, Route};
 
 /// Nodes of all versions serve this path, even when their disk is full.
 const PROBE_PATH: &str = "/-/proxy.pac";
 
-pub(super) fn choose(transport: &mut impl Transport, nodes: &[HostPort], except: &[String]) -> Choice {
+pub(super) fn choose_first_responding_node(
+    transport: &mut impl Transport,
+    nodes: &[HostPort],
+    except: &[String],
+) -> Choice {
     let nodes: Vec<&HostPort> = nodes.iter().filter(|node| !except.contains(&node.to_string())).collect();
     let mut probes = Probes::new(Some(PROBE_PATH.to_owned()));
     for node in &nodes {
-        probes.start_named(transport, node);
+        probes.start_for_host(transport, node);
     }
     let chosen = loop {
-        let has_responded = |node: &HostPort| probes.named(node).any(|probe| probe.response().is_some());
-        let can_respond = |node: &HostPort| probes.now < TIMEOUT && probes.is_pending_for(node);
+        let has_responded = |node: &HostPort| probes.probes_for_host(node).any(|probe| probe.response().is_some());
+        let can_respond = |node: &HostPort| probes.now < NODE_SEARCH_TIMEOUT && probes.is_pending_for(node);
         match nodes.iter().find(|node| has_responded(node) || can_respond(node)) {
-            Some(node) if !has_responded(node) => probes.wait(transport, TIMEOUT, check_response),
+            Some(node) if !has_responded(node) => {
+                probes.wait(transport, NODE_SEARCH_TIMEOUT, check_response_is_from_node)
+            }
             chosen => break chosen,
         }
     };
@@ -27,13 +33,13 @@ pub(super) fn choose(transport: &mut impl Transport, nodes: &[HostPort], except:
         }
         None => (Route::NoNode, "Downloads bypass the cache, because no node of the fixed list responds.".to_owned()),
     };
-    let details = probes.all.iter().map(|probe| probe.explain(|()| "responded".to_owned()));
+    let details = probes.all.iter().map(|probe| probe.describe_outcome(|()| "responded".to_owned()));
     Choice { route, explanation: [reason].into_iter().chain(details).collect() }
 }
 
 /// Checks that the response comes from an imirror node. The body is checked too, because on another network the address
 /// may belong to a server that accepts any request.
-fn check_response(response: Response) -> Result<(), String> {
+fn check_response_is_from_node(response: Response) -> Result<(), String> {
     match response.status {
         200 if String::from_utf8_lossy(&response.body).contains("FindProxyForURL") => Ok(()),
         200 => Err("not an imirror node".to_owned()),

@@ -25,38 +25,38 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::rand::SystemRandom;
 
-pub use command::Command;
+pub use command::NodeCommand;
 pub use source::Source;
 
-use sockets::Sockets;
-use source::{Pin, Settings};
-use state::StateFiles;
+use sockets::SocketTransport;
+use source::{PinnedSite, Settings};
+use state::StateDirectories;
 
-/// The longest wait for the nodes. It allows for one lost SYN, which Linux repeats after a second, and leaves time to
-/// start a direct download within two seconds.
-const TIMEOUT: Duration = Duration::from_millis(1500);
+/// Timeout for the whole search for a node. It allows for one lost SYN, which Linux repeats after a second, and leaves
+/// time to start a direct download within two seconds.
+const NODE_SEARCH_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Describes the download for which a node is to be chosen.
 #[derive(Debug, Clone, Default)]
 pub struct Query {
     /// The URL of the upstream server. If that server is much nearer than any node, no node is chosen.
     pub server: Option<String>,
-    /// The `HOST:PORT` of nodes that have just failed.
+    /// The `HOST:PORT` of nodes that must not be chosen, because they have just failed.
     pub except: Vec<String>,
 }
 
-/// Where downloads go.
+/// Whether downloads use a node or bypass the cache.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Route {
-    /// Through the node at this `HOST:PORT`, which has just responded.
+    /// Download through the node at this `HOST:PORT`, which has just responded.
     Node(String),
-    /// Directly to upstream, because no node responds.
+    /// Download directly from upstream, because no node responds.
     NoNode,
-    /// Directly to upstream, because the server is much nearer than any node.
+    /// Download directly from upstream, because the upstream server is much nearer than any node.
     ServerIsNearer,
 }
 
-/// The result of [`choose`].
+/// The result of [`choose`]: the node to use, if any, and an explanation for the user.
 #[derive(Debug, Clone)]
 pub struct Choice {
     pub route: Route,
@@ -76,23 +76,25 @@ impl Choice {
 
 /// Chooses a node. Blocks for a few milliseconds on a LAN, and for less than two seconds in any case.
 pub fn choose(source: &Source, query: &Query) -> Choice {
-    try_choose(source, query).unwrap_or_else(|error| Choice {
+    try_choose_node(source, query).unwrap_or_else(|error| Choice {
         route: Route::NoNode,
         explanation: vec![format!("Downloads bypass the cache: {error:#}")],
     })
 }
 
-fn try_choose(source: &Source, query: &Query) -> anyhow::Result<Choice> {
+fn try_choose_node(source: &Source, query: &Query) -> anyhow::Result<Choice> {
     match source.read()? {
-        Settings::Fixed(nodes) => Ok(fixed::choose(&mut Sockets::new(), &nodes, &query.except)),
-        Settings::Site(pin, files) => follow(&pin, &files, query),
+        Settings::Fixed(nodes) => {
+            Ok(fixed::choose_first_responding_node(&mut SocketTransport::new(), &nodes, &query.except))
+        }
+        Settings::Site(pin, files) => choose_node_of_pinned_site(&pin, &files, query),
     }
 }
 
-fn follow(pin: &Pin, files: &StateFiles, query: &Query) -> anyhow::Result<Choice> {
+fn choose_node_of_pinned_site(pin: &PinnedSite, files: &StateDirectories, query: &Query) -> anyhow::Result<Choice> {
     let before = files.load(pin.key);
     let mut state = before.clone();
-    let choice = search::choose(&mut Sockets::new(), pin, &mut state, query, new_nonce()?, unix_time());
+    let choice = search::choose(&mut SocketTransport::new(), pin, &mut state, query, new_nonce()?, unix_time());
     if state != before {
         files.save(&state, state.key != before.key);
     }

@@ -12,7 +12,8 @@ use sha2::{Digest, Sha256};
 pub(super) struct Network {
     /// This machine's addresses with their prefix lengths, except those of tunnels.
     pub(super) addresses: Vec<IpNet>,
-    /// The names of the point-to-point interfaces. Starting a VPN makes other nodes reachable.
+    /// The names of the point-to-point interfaces, such as VPN tunnels. A VPN changes which nodes are reachable, so it
+    /// counts as a different network.
     pub(super) tunnels: Vec<String>,
     /// The hardware address of the default gateway, which distinguishes networks that use the same subnet.
     pub(super) gateway: Option<String>,
@@ -33,44 +34,47 @@ impl Network {
             addresses: others.iter().filter_map(address).collect(),
             tunnels: tunnels.into_iter().map(|interface| interface.name).collect(),
             gateway: None,
-            boot_id: hash(&read("/proc/sys/kernel/random/boot_id")),
+            boot_id: hash_to_u64(&read_file_or_empty("/proc/sys/kernel/random/boot_id")),
         }
     }
 
-    /// Looks up the gateway unless it is known. The kernel learns its hardware address only when a packet is sent.
+    /// Looks up the default gateway's hardware address, unless it is already known. An earlier lookup can have failed,
+    /// because the kernel learns the address only when it sends a packet to the gateway.
     pub(super) fn detect_gateway(&mut self) {
         if self.gateway.is_none() {
-            self.gateway = gateway_hardware_address(&read("/proc/net/route"), &read("/proc/net/arp"));
+            self.gateway =
+                gateway_hardware_address(&read_file_or_empty("/proc/net/route"), &read_file_or_empty("/proc/net/arp"));
         }
     }
 
     /// Returns an ID for the network, which is the same whenever this machine joins that network.
     pub(super) fn id(&self) -> String {
-        // IPv6 prefixes often change daily, so they are used only if there is nothing better.
+        // IPv6 prefixes often change daily, so they are part of the network ID only if the gateway's hardware address
+        // is unknown.
         let addresses = self.addresses.iter().filter(|address| address.addr().is_ipv4() || self.gateway.is_none());
         let subnets = addresses.map(|address| address.trunc().to_string());
         let mut facts: Vec<String> = subnets.chain(self.tunnels.clone()).chain(self.gateway.clone()).collect();
         facts.sort();
         facts.dedup();
-        format!("{:016x}", hash(&facts.join(" ")))
+        format!("{:016x}", hash_to_u64(&facts.join(" ")))
     }
 
     /// Returns whether `ip` is in one of this machine's subnets.
-    pub(super) fn is_on_link(&self, ip: IpAddr) -> bool {
+    pub(super) fn is_in_own_subnet(&self, ip: IpAddr) -> bool {
         self.addresses.iter().any(|address| address.contains(&ip))
     }
 
     /// Returns whether `ip` belongs to this machine.
-    pub(super) fn is_own(&self, ip: IpAddr) -> bool {
+    pub(super) fn is_own_address(&self, ip: IpAddr) -> bool {
         ip.is_loopback() || self.addresses.iter().any(|address| address.addr() == ip)
     }
 }
 
-fn read(path: &str) -> String {
+fn read_file_or_empty(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_default()
 }
 
-fn hash(text: &str) -> u64 {
+fn hash_to_u64(text: &str) -> u64 {
     Sha256::digest(text).iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte))
 }
 

@@ -7,29 +7,32 @@ use imirror_common::node_list::ListedNode;
 
 /// The fractional parts of the golden ratio and of the square root of two, times 2^64. Consecutive multiples of either
 /// are spread evenly, so that even a few clients with consecutive addresses are divided fairly.
-const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
-const ROOT_OF_TWO: u64 = 0x6a09_e667_f3bc_c909;
+const GOLDEN_RATIO_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
+const SQRT_TWO_MULTIPLIER: u64 = 0x6a09_e667_f3bc_c909;
 
-/// Returns a client's position, a fraction of 2^64 that determines its order of nodes. The position does not depend on
-/// any file, so machines cloned from one disk image get different positions.
+/// Returns a client's position: a number, read as a fraction of 2^64, that determines the order in which the client
+/// prefers the nodes. The position does not depend on any file, so machines cloned from one disk image get different
+/// positions.
 ///
 /// `local` is the client's own address, and `seen` is the address that nodes see. Behind NAT, many virtual machines can
 /// have the same pair of addresses, so `boot_id` is used too.
 pub(super) fn client_position(local: IpAddr, seen: IpAddr, boot_id: u64) -> u64 {
-    let behind_nat = if local == seen { 0 } else { number(seen).wrapping_mul(ROOT_OF_TWO).wrapping_add(boot_id) };
-    number(local).wrapping_mul(GOLDEN_RATIO).wrapping_add(behind_nat)
+    let behind_nat =
+        if local == seen { 0 } else { address_to_u64(seen).wrapping_mul(SQRT_TWO_MULTIPLIER).wrapping_add(boot_id) };
+    address_to_u64(local).wrapping_mul(GOLDEN_RATIO_MULTIPLIER).wrapping_add(behind_nat)
 }
 
-fn number(ip: IpAddr) -> u64 {
+fn address_to_u64(ip: IpAddr) -> u64 {
     match ip {
         IpAddr::V4(ip) => ip.to_bits().into(),
         IpAddr::V6(ip) => (ip.to_bits() ^ (ip.to_bits() >> 64)) as u64,
     }
 }
 
-/// Orders `nodes` for the client at `position`. Each place in the order is shared out by weight, so the clients of a
-/// failed node spread over all the others.
-pub(super) fn by_weight(mut nodes: Vec<&ListedNode>, mut position: u64) -> Vec<&ListedNode> {
+/// Returns `nodes` in the order in which the client at `position` prefers them. The first choices of all clients are
+/// divided among the nodes by weight, and so are the later choices. The clients of a failed node therefore spread over
+/// all remaining nodes.
+pub(super) fn order_nodes_by_weight(mut nodes: Vec<&ListedNode>, mut position: u64) -> Vec<&ListedNode> {
     let weight = |node: &ListedNode| u128::from(node.weight.max(1));
     let mut ordered = Vec::with_capacity(nodes.len());
     while !nodes.is_empty() {
@@ -39,20 +42,21 @@ pub(super) fn by_weight(mut nodes: Vec<&ListedNode>, mut position: u64) -> Vec<&
             offset -= weight(nodes[index]) << 64;
             index += 1;
         }
-        // The client's position within this node's share is its position among the remaining nodes.
+        // Rescale the client's offset within the chosen node's share to the full range. The result is the position with
+        // which the next node is chosen.
         position = (offset / weight(nodes[index])) as u64;
         ordered.push(nodes.remove(index));
     }
     ordered
 }
 
-/// Groups `nodes` by zone, and orders each zone with [`by_weight`].
-pub(super) fn by_zone(nodes: &[ListedNode], position: u64) -> Vec<Vec<&ListedNode>> {
+/// Groups `nodes` by zone, and orders each zone with [`order_nodes_by_weight`].
+pub(super) fn group_nodes_by_zone(nodes: &[ListedNode], position: u64) -> Vec<Vec<&ListedNode>> {
     let mut zones: BTreeMap<_, Vec<&ListedNode>> = BTreeMap::new();
     for node in nodes {
         zones.entry(&node.zone).or_default().push(node);
     }
-    zones.into_values().map(|zone| by_weight(zone, position)).collect()
+    zones.into_values().map(|zone| order_nodes_by_weight(zone, position)).collect()
 }
 
 /// Returns a measure of how much two addresses differ. Addresses in one building usually share a long prefix.

@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use super::transport::{Connection, Event, HostPort, Response, Transport};
 
-/// The maximum number of addresses that one run contacts.
-const MAX_PROBES: usize = 96;
+/// The maximum number of addresses that one search for a node contacts.
+const PROBED_ADDRESSES_MAX: usize = 96;
 /// The maximum number of addresses that are accepted from mDNS responses.
-const MAX_ANNOUNCEMENTS: usize = 32;
+const MDNS_ADDRESSES_MAX: usize = 32;
 
 /// One request to one address. `T` is the result of parsing a valid response.
 pub(super) struct Probe<T> {
     pub(super) address: SocketAddr,
-    /// The configured nodes that have this address.
+    /// The configured `HOST:PORT` entries that resolve to the probed address.
     pub(super) names: Vec<HostPort>,
     pub(super) started: Duration,
     /// When the connection was established, and its properties.
@@ -25,10 +25,10 @@ pub(super) struct Probe<T> {
 pub(super) struct Probes<T> {
     target: Option<String>,
     pub(super) all: Vec<Probe<T>>,
-    /// The names that are being resolved.
+    /// The host names whose DNS lookup is still running.
     resolving: Vec<HostPort>,
     announcements: usize,
-    /// The time up to which all events are recorded.
+    /// The time since the start of the search up to which all network events have been recorded.
     pub(super) now: Duration,
 }
 
@@ -38,13 +38,14 @@ impl<T> Probe<T> {
     }
 
     /// Describes the probe's outcome for the user. `describe` supplies the text for a valid response.
-    pub(super) fn explain(&self, describe: impl FnOnce(&T) -> String) -> String {
+    pub(super) fn describe_outcome(&self, describe: impl FnOnce(&T) -> String) -> String {
         let outcome = match &self.outcome {
             Some(Ok(response)) => describe(response),
             Some(Err(error)) => error.clone(),
-            None => "had not responded yet".to_owned(),
+            None => "had not responded when the search ended".to_owned(),
         };
-        let round_trip = self.connected.map(|(_, connection)| format!(" ({})", milliseconds(connection.round_trip)));
+        let round_trip =
+            self.connected.map(|(_, connection)| format!(" ({})", format_milliseconds(connection.round_trip)));
         format!("  {}{}: {outcome}", self.address, round_trip.unwrap_or_default())
     }
 }
@@ -60,22 +61,22 @@ impl<T> Probes<T> {
     }
 
     /// Returns whether [`Self::start`] would contact `address`.
-    pub(super) fn can_start(&self, address: SocketAddr) -> bool {
-        self.all.len() < MAX_PROBES && self.get(address).is_none()
+    pub(super) fn can_start_probe(&self, address: SocketAddr) -> bool {
+        self.all.len() < PROBED_ADDRESSES_MAX && self.get(address).is_none()
     }
 
     pub(super) fn start(&mut self, transport: &mut impl Transport, address: SocketAddr) {
-        if self.can_start(address) {
+        if self.can_start_probe(address) {
             let started = transport.now();
             transport.connect(address, self.target.as_deref());
             self.all.push(Probe { address, names: Vec::new(), started, connected: None, outcome: None });
         }
     }
 
-    /// Contacts all addresses of `name`.
-    pub(super) fn start_named(&mut self, transport: &mut impl Transport, name: &HostPort) {
+    /// Resolves the host `name` if necessary, and starts a probe for each of its addresses.
+    pub(super) fn start_for_host(&mut self, transport: &mut impl Transport, name: &HostPort) {
         match name.address() {
-            Some(address) => self.start_resolved(transport, name, &[address]),
+            Some(address) => self.start_for_resolved_host(transport, name, &[address]),
             None if self.resolving.contains(name) => {}
             None => {
                 transport.resolve(name);
@@ -84,7 +85,7 @@ impl<T> Probes<T> {
         }
     }
 
-    fn start_resolved(&mut self, transport: &mut impl Transport, name: &HostPort, addresses: &[SocketAddr]) {
+    fn start_for_resolved_host(&mut self, transport: &mut impl Transport, name: &HostPort, addresses: &[SocketAddr]) {
         for address in addresses {
             self.start(transport, *address);
             if let Some(probe) = self.get_mut(*address) {
@@ -97,7 +98,7 @@ impl<T> Probes<T> {
         self.all.iter_mut().find(|probe| probe.address == address)
     }
 
-    pub(super) fn named<'a>(&'a self, name: &'a HostPort) -> impl Iterator<Item = &'a Probe<T>> {
+    pub(super) fn probes_for_host<'a>(&'a self, name: &'a HostPort) -> impl Iterator<Item = &'a Probe<T>> {
         self.all.iter().filter(|probe| probe.names.contains(name))
     }
 
@@ -108,10 +109,11 @@ impl<T> Probes<T> {
 
     /// Returns whether a response from `name` can still arrive.
     pub(super) fn is_pending_for(&self, name: &HostPort) -> bool {
-        self.resolving.contains(name) || self.named(name).any(|probe| probe.outcome.is_none())
+        self.resolving.contains(name) || self.probes_for_host(name).any(|probe| probe.outcome.is_none())
     }
 
-    /// Waits until something happens, at most until `deadline`. `interpret` validates each response.
+    /// Waits for the next network events, at most until `deadline`, and records them. `interpret` validates each
+    /// response.
     pub(super) fn wait(
         &mut self,
         transport: &mut impl Transport,
@@ -124,7 +126,7 @@ impl<T> Probes<T> {
             match event {
                 Event::Resolved(name, addresses) if self.resolving.contains(&name) => {
                     self.resolving.retain(|other| *other != name);
-                    self.start_resolved(transport, &name, &addresses);
+                    self.start_for_resolved_host(transport, &name, &addresses);
                 }
                 Event::Connected(address, connection) => {
                     if let Some(probe) = self.get_mut(address) {
@@ -136,8 +138,8 @@ impl<T> Probes<T> {
                         probe.outcome = Some(response.and_then(&interpret));
                     }
                 }
-                Event::Announced(address) if self.target.is_some() && self.announcements < MAX_ANNOUNCEMENTS => {
-                    self.announcements += usize::from(self.can_start(address));
+                Event::Announced(address) if self.target.is_some() && self.announcements < MDNS_ADDRESSES_MAX => {
+                    self.announcements += usize::from(self.can_start_probe(address));
                     self.start(transport, address);
                 }
                 Event::Resolved(..) | Event::Announced(_) => {}
@@ -146,6 +148,6 @@ impl<T> Probes<T> {
     }
 }
 
-pub(super) fn milliseconds(time: Duration) -> String {
+pub(super) fn format_milliseconds(time: Duration) -> String {
     format!("{:.1} ms", time.as_secs_f64() * 1000.0)
 }

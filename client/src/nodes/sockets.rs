@@ -16,15 +16,15 @@ use super::network::Network;
 use super::transport::{Connection, Event, HostPort, Response, Transport};
 
 /// The maximum size of a node's response, including its headers.
-const MAX_RESPONSE_BYTES: usize = node_list::MAX_BYTES + 4096;
+const NODE_RESPONSE_BYTES_MAX: usize = node_list::SIGNED_LIST_BYTES_MAX + 4096;
 /// The maximum number of addresses that are tried for one host name.
-const MAX_ADDRESSES_PER_NAME: usize = 4;
+const ADDRESSES_PER_HOST_MAX: usize = 4;
 
-pub(super) struct Sockets {
+pub(super) struct SocketTransport {
     started: Instant,
     network: Option<Network>,
     operations: Vec<Operation>,
-    /// The events of operations that failed to start.
+    /// The failure events of lookups and connections that could not be started. The next `wait` returns them.
     events: Vec<Event>,
 }
 
@@ -49,7 +49,7 @@ enum Operation {
     Multicast(UdpSocket),
 }
 
-impl Sockets {
+impl SocketTransport {
     #[expect(clippy::disallowed_methods, reason = "the tests replace the whole transport, including its clock")]
     pub(super) fn new() -> Self {
         Self { started: Instant::now(), network: None, operations: Vec::new(), events: Vec::new() }
@@ -64,7 +64,7 @@ impl Sockets {
     }
 }
 
-impl Transport for Sockets {
+impl Transport for SocketTransport {
     fn now(&self) -> Duration {
         self.started.elapsed()
     }
@@ -76,7 +76,7 @@ impl Transport for Sockets {
     }
 
     fn resolve(&mut self, name: &HostPort) {
-        match start_lookup(name) {
+        match start_dns_lookup(name) {
             Ok(operation) => self.operations.push(operation),
             Err(_) => self.events.push(Event::Resolved(name.clone(), Vec::new())),
         }
@@ -104,8 +104,8 @@ impl Transport for Sockets {
         if events.is_empty() {
             self.poll(deadline.saturating_sub(self.now()));
         }
-        // Read the clock first and the sockets afterwards. Otherwise a node would appear to be late whenever this
-        // process is suspended between the two.
+        // Read the clock before polling the sockets. In the opposite order, a pause of this process between the two
+        // steps would make a node appear to have missed its deadline.
         let now = self.now();
         let ready = self.poll(Duration::ZERO);
         for (operation, is_ready) in std::mem::take(&mut self.operations).into_iter().zip(ready) {
@@ -125,19 +125,20 @@ impl Operation {
         }
     }
 
-    /// Continues an operation whose socket is ready. Returns the rest of the operation, unless it has ended.
+    /// Continues an operation whose socket is ready. Returns the operation's next state, or `None` if the operation has
+    /// ended.
     fn advance(self, now: Duration, events: &mut Vec<Event>) -> Option<Self> {
         match self {
             Self::Lookup { name, thread, .. } => events.push(Event::Resolved(name, thread.join().unwrap_or_default())),
-            Self::Connecting { address, stream, request, started } => match send(&stream, request.as_deref()) {
+            Self::Connecting { address, stream, request, started } => match send_request(&stream, request.as_deref()) {
                 Ok(()) => {
-                    events.extend(connected(address, &stream, Some(now.saturating_sub(started))));
+                    events.extend(connected_event(address, &stream, Some(now.saturating_sub(started))));
                     return request.map(|_| Self::Reading { address, stream, received: Vec::new() });
                 }
                 Err(error) => events.push(Event::Finished(address, Err(error.kind().to_string()))),
             },
             Self::Reading { address, stream, mut received } => {
-                let allowed = MAX_RESPONSE_BYTES + 1 - received.len();
+                let allowed = NODE_RESPONSE_BYTES_MAX + 1 - received.len();
                 let response = match (&stream).take(allowed as u64).read_to_end(&mut received) {
                     Ok(_) => parse_response(&received).map_err(str::to_owned),
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -145,11 +146,11 @@ impl Operation {
                     }
                     Err(error) => Err(error.kind().to_string()),
                 };
-                events.extend(connected(address, &stream, None));
+                events.extend(connected_event(address, &stream, None));
                 events.push(Event::Finished(address, response));
             }
             Self::Multicast(socket) => {
-                events.extend(mdns::receive(&socket).into_iter().map(Event::Announced));
+                events.extend(mdns::receive_announced_addresses(&socket).into_iter().map(Event::Announced));
                 return Some(Self::Multicast(socket));
             }
         }
@@ -157,12 +158,12 @@ impl Operation {
     }
 }
 
-fn start_lookup(name: &HostPort) -> io::Result<Operation> {
+fn start_dns_lookup(name: &HostPort) -> io::Result<Operation> {
     let (done, running) = UnixStream::pair()?;
     let query = (name.host.clone(), name.port);
     let thread = thread::Builder::new().spawn(move || {
         let _running = running;
-        query.to_socket_addrs().into_iter().flatten().take(MAX_ADDRESSES_PER_NAME).collect()
+        query.to_socket_addrs().into_iter().flatten().take(ADDRESSES_PER_HOST_MAX).collect()
     })?;
     Ok(Operation::Lookup { name: name.clone(), done, thread })
 }
@@ -176,15 +177,16 @@ fn start_connection(address: SocketAddr) -> io::Result<TcpStream> {
 }
 
 /// Checks that the connection is established, and sends the request, which fits into an empty socket buffer.
-fn send(mut stream: &TcpStream, request: Option<&str>) -> io::Result<()> {
+fn send_request(mut stream: &TcpStream, request: Option<&str>) -> io::Result<()> {
     match stream.take_error()? {
         Some(error) => Err(error),
         None => stream.write_all(request.unwrap_or_default().as_bytes()),
     }
 }
 
-/// Describes an established connection. `measured` is the round trip to use if the kernel does not report one.
-fn connected(address: SocketAddr, stream: &TcpStream, measured: Option<Duration>) -> Option<Event> {
+/// Returns the `Connected` event for `stream`. `measured` is the round-trip time to use if the kernel does not report
+/// one.
+fn connected_event(address: SocketAddr, stream: &TcpStream, measured: Option<Duration>) -> Option<Event> {
     let (local, round_trip) = (stream.local_addr().ok()?.ip(), kernel_round_trip(stream).or(measured)?);
     Some(Event::Connected(address, Connection { local, round_trip }))
 }
@@ -194,19 +196,19 @@ fn connected(address: SocketAddr, stream: &TcpStream, measured: Option<Duration>
 #[expect(unsafe_code, reason = "neither rustix nor socket2 can read TCP_INFO")]
 fn kernel_round_trip(stream: &TcpStream) -> Option<Duration> {
     /// The position of `tcpi_min_rtt` in Linux's `struct tcp_info`, in 32-bit words. The C library omits the field.
-    const MIN_RTT: usize = 37;
-    let mut info = [0_u32; MIN_RTT + 1];
+    const TCPI_MIN_RTT_INDEX: usize = 37;
+    let mut info = [0_u32; TCPI_MIN_RTT_INDEX + 1];
     let mut length = size_of_val(&info) as libc::socklen_t;
     // SAFETY: The kernel writes at most `length` bytes to `info`, and any bytes are valid integers.
     let status = unsafe {
         libc::getsockopt(stream.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_INFO, info.as_mut_ptr().cast(), &mut length)
     };
-    let is_known = status == 0 && !matches!(info[MIN_RTT], 0 | u32::MAX);
-    is_known.then(|| Duration::from_micros(info[MIN_RTT].into()))
+    let is_known = status == 0 && !matches!(info[TCPI_MIN_RTT_INDEX], 0 | u32::MAX);
+    is_known.then(|| Duration::from_micros(info[TCPI_MIN_RTT_INDEX].into()))
 }
 
 fn parse_response(bytes: &[u8]) -> Result<Response, &'static str> {
-    if bytes.len() > MAX_RESPONSE_BYTES {
+    if bytes.len() > NODE_RESPONSE_BYTES_MAX {
         return Err("the response is too large");
     }
     let status = bytes.strip_prefix(b"HTTP/1.").and_then(|rest| str::from_utf8(rest.get(2..5)?).ok()?.parse().ok());

@@ -9,51 +9,52 @@ use std::str::FromStr;
 use anyhow::{Context, bail};
 use imirror_common::site_key::SiteKey;
 
-use super::state::StateFiles;
+use super::state::StateDirectories;
 use super::transport::HostPort;
 use crate::INSTALL_DIRECTORY;
 
 /// The maximum number of bytes that are read from a settings file or a state file.
-const MAX_FILE_BYTES: u64 = 256 * 1024;
-/// The maximum number of nodes that are used from the file `site`.
-const MAX_SEEDS: usize = 8;
+const SETTINGS_FILE_BYTES_MAX: u64 = 256 * 1024;
+/// The maximum number of `node =` lines that are used from the settings file `site`.
+const CONFIGURED_NODES_MAX: usize = 8;
 
 /// Where the settings that name the site or its nodes come from.
 #[derive(Debug, Clone)]
 pub enum Source {
-    /// The files that the setup script installs, and the machine's state file.
+    /// Read the settings files that the setup script has installed, and use the machine's state file.
     Installed,
-    /// A directory with the file `site`, or else `nodes`. The state file is kept there too.
+    /// Read the settings file `site` from this directory, or the file `nodes` if `site` is missing. The state file is
+    /// kept in the same directory.
     Directory(PathBuf),
-    /// These nodes, as `HOST:PORT` in order of preference.
+    /// Use this fixed list of nodes, given as `HOST:PORT` in order of preference.
     Fixed(Vec<String>),
 }
 
 pub(super) enum Settings {
-    Site(Pin, StateFiles),
+    Site(PinnedSite, StateDirectories),
     Fixed(Vec<HostPort>),
 }
 
 /// The content of the file `site`: the key of the site that this machine trusts, and some of the site's nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Pin {
+pub(super) struct PinnedSite {
     pub(super) key: SiteKey,
-    /// The nodes that the administrator has named.
+    /// The nodes that the administrator has configured, from which the client requests the site's full node list.
     pub(super) seeds: Vec<HostPort>,
 }
 
 impl Source {
     pub(super) fn read(&self) -> anyhow::Result<Settings> {
         let (directory, state) = match self {
-            Self::Installed => (Path::new(INSTALL_DIRECTORY), StateFiles::installed()),
-            Self::Directory(directory) => (directory.as_path(), StateFiles::in_directory(directory)),
-            Self::Fixed(nodes) => return Ok(fixed_list(&nodes.join(" "))),
+            Self::Installed => (Path::new(INSTALL_DIRECTORY), StateDirectories::installed()),
+            Self::Directory(directory) => (directory.as_path(), StateDirectories::in_directory(directory)),
+            Self::Fixed(nodes) => return Ok(parse_fixed_node_list(&nodes.join(" "))),
         };
         let (site, nodes) = (directory.join("site"), directory.join("nodes"));
-        match read_bounded(&site) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                Ok(fixed_list(&read_bounded(&nodes).with_context(|| format!("cannot read {}", nodes.display()))?))
-            }
+        match read_file_with_size_limit(&site) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(parse_fixed_node_list(
+                &read_file_with_size_limit(&nodes).with_context(|| format!("cannot read {}", nodes.display()))?,
+            )),
             // If the file `site` is damaged, the fixed node list is not used instead, because its addresses are not
             // authenticated.
             text => {
@@ -64,15 +65,15 @@ impl Source {
     }
 }
 
-fn fixed_list(text: &str) -> Settings {
+fn parse_fixed_node_list(text: &str) -> Settings {
     Settings::Fixed(text.split_whitespace().filter_map(|node| node.parse().ok()).collect())
 }
 
-pub(super) fn read_bounded(path: &Path) -> io::Result<String> {
-    io::read_to_string(File::open(path)?.take(MAX_FILE_BYTES))
+pub(super) fn read_file_with_size_limit(path: &Path) -> io::Result<String> {
+    io::read_to_string(File::open(path)?.take(SETTINGS_FILE_BYTES_MAX))
 }
 
-impl FromStr for Pin {
+impl FromStr for PinnedSite {
     type Err = anyhow::Error;
 
     fn from_str(text: &str) -> anyhow::Result<Self> {
@@ -84,16 +85,16 @@ impl FromStr for Pin {
                 Some(("key", value)) => key = Some(value.parse().with_context(place)?),
                 Some(("node", value)) => seeds.push(value.parse().with_context(place)?),
                 None if !line.is_empty() => bail!("line {number}: expected NAME = VALUE"),
-                // Later versions may add settings.
+                // Ignore unknown settings, because later versions may add some.
                 _ => {}
             }
         }
-        seeds.truncate(MAX_SEEDS);
+        seeds.truncate(CONFIGURED_NODES_MAX);
         Ok(Self { key: key.context("the line `key = SITE_KEY` is missing. Run the setup command again")?, seeds })
     }
 }
 
-impl fmt::Display for Pin {
+impl fmt::Display for PinnedSite {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "# Written by imirror. This machine uses the nodes of the site that has this key.")?;
         writeln!(f, "key = {}", self.key)?;

@@ -1,5 +1,5 @@
-//! What this machine remembers about its site between runs. A missing, damaged or read-only state file only costs time,
-//! as long as a node is reachable at a pinned address or by mDNS.
+//! The state file, in which this machine remembers the nodes of its site between runs. A missing, damaged or read-only
+//! state file only slows the search down, as long as a node is reachable at a configured address or by mDNS.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, Permissions};
@@ -13,39 +13,42 @@ use std::{cmp, env};
 use imirror_common::site_key::SiteKey;
 use serde::{Deserialize, Serialize};
 
-use super::source::read_bounded;
+use super::source::read_file_with_size_limit;
 
-const FILE_NAME: &str = "state.json";
-const MAX_NODES: usize = 32;
-const MAX_FORMER_NODES: usize = 8;
-const MAX_NETWORKS: usize = 16;
-/// Round trips are stored as multiples of this step, so that the state on a LAN does not change at each run.
+const STATE_FILE_NAME: &str = "state.json";
+const REMEMBERED_NODES_MAX: usize = 32;
+const FORMER_NODES_MAX: usize = 8;
+const REMEMBERED_NETWORKS_MAX: usize = 16;
+/// Round-trip times are rounded down to multiples of this step, so that jitter on a LAN does not cause the state file
+/// to be rewritten at each run.
 const ROUND_TRIP_STEP_MICROS: u64 = 500;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct State {
-    /// The key in the file `site`. The state is discarded if the machine is set up for another key.
+    /// The site key from the settings file `site`. The saved state is discarded if the machine is later set up with
+    /// another site key.
     pinned_key: SiteKey,
     /// The site's current key. It differs from the pinned key after the site's token has changed.
     pub(super) key: SiteKey,
     /// The ID of the node that was chosen last, on any network.
     pub(super) last_node_id: Option<String>,
-    /// The addresses from the latest node list, in the order in which they are asked.
+    /// The addresses from the latest signed node list, in the order in which they are probed.
     pub(super) nodes: Vec<SocketAddr>,
-    /// Nodes that are no longer listed, most recent first. They may only have been down or cut off.
+    /// Nodes that have disappeared from the signed node list, most recent first. They are remembered because they may
+    /// only have been down or unreachable for a while.
     pub(super) former_nodes: Vec<SocketAddr>,
-    /// The names and addresses from the file `site` that a node has listed as its own address. Unlike a forwarded port,
-    /// such an address is used only while it is in the node list.
+    /// The entries of the settings file `site` that have been a node's own address in a signed node list. Such an entry
+    /// is not a forwarded port, so it is used only while the node list contains its address.
     pub(super) listed_seeds: BTreeSet<String>,
     /// The networks that this machine has been on, most recent first.
-    networks: Vec<NetworkMemory>,
+    networks: Vec<NetworkHistory>,
 }
 
 /// The results of earlier searches for nodes on one network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct NetworkMemory {
+pub(super) struct NetworkHistory {
     id: String,
-    /// The node that was chosen last.
+    /// The node that was chosen most recently on this network.
     pub(super) last_node: Option<SocketAddr>,
     /// The Unix time of the last search that waited for the full timeout, if no node has responded since then.
     pub(super) unreachable_since: Option<u64>,
@@ -59,27 +62,27 @@ impl State {
         Self { pinned_key: key, key, last_node_id: None, nodes, former_nodes, listed_seeds, networks }
     }
 
-    pub(super) fn network(&self, id: &str) -> NetworkMemory {
+    pub(super) fn history_of_network(&self, id: &str) -> NetworkHistory {
         let known = self.networks.iter().find(|network| network.id == id);
-        known.cloned().unwrap_or_else(|| NetworkMemory { id: id.to_owned(), ..NetworkMemory::default() })
+        known.cloned().unwrap_or_else(|| NetworkHistory { id: id.to_owned(), ..NetworkHistory::default() })
     }
 
-    pub(super) fn set_network(&mut self, mut network: NetworkMemory) {
+    pub(super) fn record_network_history(&mut self, mut network: NetworkHistory) {
         network.round_trips.retain(|node, _| self.nodes.contains(node) || network.last_node == Some(*node));
         self.networks.retain(|known| known.id != network.id);
         self.networks.insert(0, network);
-        self.networks.truncate(MAX_NETWORKS);
+        self.networks.truncate(REMEMBERED_NETWORKS_MAX);
     }
 
-    pub(super) fn set_nodes(&mut self, mut nodes: Vec<SocketAddr>) {
-        nodes.truncate(MAX_NODES);
+    pub(super) fn record_listed_nodes(&mut self, mut nodes: Vec<SocketAddr>) {
+        nodes.truncate(REMEMBERED_NODES_MAX);
         self.former_nodes.splice(..0, std::mem::replace(&mut self.nodes, nodes));
         self.former_nodes.retain(|node| !self.nodes.contains(node));
-        self.former_nodes.truncate(MAX_FORMER_NODES);
+        self.former_nodes.truncate(FORMER_NODES_MAX);
     }
 }
 
-impl NetworkMemory {
+impl NetworkHistory {
     pub(super) fn round_trip(&self, node: SocketAddr) -> Option<Duration> {
         self.round_trips.get(&node).copied().map(Duration::from_micros)
     }
@@ -90,7 +93,7 @@ impl NetworkMemory {
 
     /// Returns the distance to a node: the shortest round trip that was seen recently, which ignores the jitter of a
     /// wireless network. Each longer measurement raises the distance a little, so that a lasting change takes effect.
-    pub(super) fn distance(&self, node: SocketAddr, measured: Duration) -> Duration {
+    pub(super) fn smoothed_round_trip(&self, node: SocketAddr, measured: Duration) -> Duration {
         let measured = u64::try_from(measured.as_micros()).unwrap_or(u64::MAX);
         let raised = |known: &u64| known.saturating_add(cmp::max(known / 4, ROUND_TRIP_STEP_MICROS));
         let micros = cmp::min(measured, self.round_trips.get(&node).map_or(u64::MAX, raised));
@@ -98,18 +101,19 @@ impl NetworkMemory {
     }
 
     pub(super) fn record_round_trip(&mut self, node: SocketAddr, measured: Duration) {
-        let micros = u64::try_from(self.distance(node, measured).as_micros()).unwrap_or(u64::MAX);
+        let micros = u64::try_from(self.smoothed_round_trip(node, measured).as_micros()).unwrap_or(u64::MAX);
         self.round_trips.insert(node, micros);
     }
 }
 
 /// The directories that can hold the state file, in order of preference.
-pub(super) struct StateFiles(Vec<PathBuf>);
+pub(super) struct StateDirectories(Vec<PathBuf>);
 
-impl StateFiles {
+impl StateDirectories {
     pub(super) fn installed() -> Self {
         let mut directories = vec![PathBuf::from("/var/lib/imirror-client"), PathBuf::from("/run/imirror-client")];
-        // Under sudo, these variables can name another user's directories, which root must not trust.
+        // Root ignores the following environment variables, because under sudo they can name another user's
+        // directories.
         if !rustix::process::geteuid().is_root() {
             directories.extend(env::var_os("STATE_DIRECTORY").map(PathBuf::from));
             directories.extend(env::var_os("XDG_RUNTIME_DIR").map(|path| Path::new(&path).join("imirror-client")));
@@ -124,25 +128,25 @@ impl StateFiles {
     /// Returns the most recently written state for `pinned_key`, or else an empty state.
     pub(super) fn load(&self, pinned_key: SiteKey) -> State {
         let read = |directory: &PathBuf| {
-            let path = directory.join(FILE_NAME);
+            let path = directory.join(STATE_FILE_NAME);
             let modified = fs::metadata(&path).ok().filter(fs::Metadata::is_file)?.modified().ok()?;
-            let state: State = serde_json::from_str(&read_bounded(&path).ok()?).ok()?;
+            let state: State = serde_json::from_str(&read_file_with_size_limit(&path).ok()?).ok()?;
             (state.pinned_key == pinned_key).then_some((modified, state))
         };
         let newest = self.0.iter().filter_map(read).max_by_key(|(modified, _)| *modified);
         newest.map_or_else(|| State::new(pinned_key), |(_, state)| state)
     }
 
-    /// Replaces the state in the first writable directory, if there is one. Concurrent runs need no lock, because each
-    /// replaces the whole file atomically. With `sync`, the new state survives a power failure.
+    /// Writes the state file to the first writable directory, if there is one. Concurrent runs need no lock, because
+    /// each run replaces the whole file atomically. With `sync`, the new state survives a power failure.
     pub(super) fn save(&self, state: &State, sync: bool) {
-        let _ = self.0.iter().any(|directory| write(directory, state, sync).is_ok());
+        let _ = self.0.iter().any(|directory| write_state_file(directory, state, sync).is_ok());
     }
 }
 
-fn write(directory: &Path, state: &State, sync: bool) -> io::Result<()> {
+fn write_state_file(directory: &Path, state: &State, sync: bool) -> io::Result<()> {
     if DirBuilder::new().mode(0o755).create(directory).is_ok() {
-        // Other users read the state too, whatever the umask of this process is.
+        // Make the directory readable regardless of the umask, because other users read the state file too.
         fs::set_permissions(directory, Permissions::from_mode(0o755))?;
     }
     let mut file = tempfile::NamedTempFile::new_in(directory)?;
@@ -151,6 +155,6 @@ fn write(directory: &Path, state: &State, sync: bool) -> io::Result<()> {
     if sync {
         file.as_file().sync_all()?;
     }
-    file.persist(directory.join(FILE_NAME))?;
+    file.persist(directory.join(STATE_FILE_NAME))?;
     Ok(())
 }

@@ -10,9 +10,10 @@ use http::Uri;
 use super::network::Network;
 
 /// The port on which nodes serve clients unless they are configured otherwise.
-const DEFAULT_PORT: u16 = 3142;
+const DEFAULT_NODE_PORT: u16 = 3142;
 
-/// Starts operations without blocking, and reports their results as events. Times count from the start of the choice.
+/// Starts network operations without blocking, and reports their results as events. All times are measured from the
+/// start of the search for a node.
 pub(super) trait Transport {
     fn now(&self) -> Duration;
     /// Returns the network that this machine is on.
@@ -24,7 +25,8 @@ pub(super) trait Transport {
     fn connect(&mut self, address: SocketAddr, target: Option<&str>);
     /// Sends one mDNS query for nodes. Results in any number of [`Event::Announced`].
     fn multicast(&mut self);
-    /// Waits until something happens, at most until `deadline`. Returns a time, and all events up to that time.
+    /// Waits for the next network event, at most until `deadline`. Returns the current time, and all events up to that
+    /// time.
     fn wait(&mut self, deadline: Duration) -> (Duration, Vec<Event>);
 }
 
@@ -34,7 +36,7 @@ pub(super) enum Event {
     Resolved(HostPort, Vec<SocketAddr>),
     /// The TCP handshake is complete. The event is repeated if a later packet has a shorter round trip.
     Connected(SocketAddr, Connection),
-    /// The response, or the reason why there is none.
+    /// A request has ended, with a response or with an error message.
     Finished(SocketAddr, Result<Response, String>),
     /// An mDNS response claims that a node has this address.
     Announced(SocketAddr),
@@ -42,7 +44,7 @@ pub(super) enum Event {
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Connection {
-    /// This machine's address.
+    /// The local IP address of the connection.
     pub(super) local: IpAddr,
     pub(super) round_trip: Duration,
 }
@@ -68,7 +70,7 @@ pub struct InvalidHostPort;
 
 impl HostPort {
     /// Returns the server of an HTTP or HTTPS URL.
-    pub(super) fn of_url(url: &str) -> Option<Self> {
+    pub(super) fn from_url(url: &str) -> Option<Self> {
         let (scheme, rest) = url.split_once("://")?;
         let default_port = [("http", 80), ("https", 443)].into_iter().find(|(name, _)| *name == scheme)?.1;
         // The path can contain characters that are not valid in a URL, such as dnf's variables.
@@ -89,7 +91,7 @@ impl FromStr for HostPort {
     fn from_str(text: &str) -> Result<Self, InvalidHostPort> {
         let (host, port) = match text.rsplit_once(':').filter(|_| !text.ends_with(']')) {
             Some((host, port)) => (host, port.parse().ok().filter(|port| *port != 0).ok_or(InvalidHostPort)?),
-            None => (text, DEFAULT_PORT),
+            None => (text, DEFAULT_NODE_PORT),
         };
         let is_name = |host: &&str| {
             !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
@@ -122,7 +124,7 @@ mod tests {
         for invalid in ["", ":1", "a:0", "a:65536", "a b", "2001:db8::1", "[a]:1", "http://a", "a\nkey = b"] {
             assert_eq!(parsed(invalid), None, "{invalid}");
         }
-        let server = |url| HostPort::of_url(url).map(|server| server.to_string());
+        let server = |url| HostPort::from_url(url).map(|server| server.to_string());
         assert_eq!(server("https://example.org/$release ver").as_deref(), Some("example.org:443"));
         assert_eq!(server("http://user:secret@[::1]:81?a").as_deref(), Some("[::1]:81"));
         assert_eq!(server("file:///srv").or(server("http://")), None);

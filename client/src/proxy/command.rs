@@ -13,22 +13,22 @@ use imirror_common::url::Url;
 use listenfd::ListenFd;
 use tokio::sync::oneshot;
 
-use super::adapters::Port;
+use super::adapters::PortRole;
 use super::failure::Failure;
 use super::{Proxy, Settings, server};
 
 /// Maximum number of threads for hashing, name lookups and the page cache.
-const MAX_BLOCKING_THREADS: usize = 16;
+const BLOCKING_THREADS_MAX: usize = 16;
 
 /// Maximum size of a response for [`fetch_document`], in bytes.
-const MAX_DOCUMENT_BYTES: usize = 4 * 1024 * 1024;
+const DOCUMENT_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// The arguments of `imirror client proxy`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Listen on this loopback address, unless systemd passes sockets (repeatable)
     #[arg(long, value_name = "[NAME=]ADDRESS", default_value = crate::PROXY_ADDRESS, value_parser = parse_listen_address)]
-    listen: Vec<(Port, SocketAddr)>,
+    listen: Vec<(PortRole, SocketAddr)>,
     /// Use this node instead of those from the setup (repeatable)
     #[arg(long = "node", value_name = "HOST:PORT")]
     nodes: Vec<String>,
@@ -40,10 +40,12 @@ pub struct Args {
     idle_timeout: u32,
 }
 
-fn parse_listen_address(text: &str) -> Result<(Port, SocketAddr), String> {
+fn parse_listen_address(text: &str) -> Result<(PortRole, SocketAddr), String> {
     let (port, address) = match text.split_once('=') {
-        Some((name, address)) => (Port::named(name).ok_or(format!("there is no port named {name}"))?, address),
-        None => (Port::Main, text),
+        Some((name, address)) => {
+            (PortRole::from_name(name).ok_or(format!("unknown port name {name}; use main or huggingface"))?, address)
+        }
+        None => (PortRole::Main, text),
     };
     let address: SocketAddr = address.parse().map_err(|_| "expected an address such as 127.0.0.1:3143")?;
     if !address.ip().is_loopback() {
@@ -62,25 +64,26 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     if listeners.is_empty() {
         for (port, address) in args.listen {
             let listener = bind(address)?;
-            // The caller may not be reading the output.
+            // Ignore write errors, because the parent process may have closed stdout.
             let _ = writeln!(io::stdout(), "Listening on {}", listener.local_addr()?);
             listeners.push((port, listener));
         }
     }
-    // The journal adds the time. An error only means that logging is already set up.
+    // Log without timestamps, because the systemd journal adds them. `try_init` fails only if logging is already set
+    // up.
     let _ =
         tracing_subscriber::fmt().with_writer(io::stderr).with_ansi(false).with_target(false).without_time().try_init();
-    let proxy = Proxy::new(Settings::of_machine(args.nodes, Some(args.cache_dir)));
+    let proxy = Proxy::new(Settings::for_this_machine(args.nodes, Some(args.cache_dir)));
     block_on(server::serve(proxy, listeners, idle_timeout))?.context("the local proxy cannot use its sockets")
 }
 
 /// Takes the sockets of a socket unit. A socket is identified by its `FileDescriptorName=`, or else by its position.
-fn listeners_from_systemd() -> anyhow::Result<Vec<(Port, TcpListener)>> {
+fn listeners_from_systemd() -> anyhow::Result<Vec<(PortRole, TcpListener)>> {
     let names = std::env::var("LISTEN_FDNAMES").unwrap_or_default();
     let mut sockets = ListenFd::from_env();
     let count = sockets.len();
     let take = |index: usize| {
-        let port = names.split(':').nth(index).and_then(Port::named).or(Port::at_position(index));
+        let port = names.split(':').nth(index).and_then(PortRole::from_name).or(PortRole::from_socket_index(index));
         match (port, sockets.take_tcp_listener(index)) {
             (Some(port), Ok(Some(listener))) => Ok((port, listener)),
             _ => bail!("cannot use socket {} from systemd; run imirror-setup to restore the socket unit", index + 1),
@@ -93,12 +96,12 @@ fn bind(address: SocketAddr) -> anyhow::Result<TcpListener> {
     TcpListener::bind(address).with_context(|| format!("the local proxy cannot listen on {address}"))
 }
 
-/// Runs `future` on the calling thread. One thread is fastest for small files, and large files are hashed on other
-/// threads.
+/// Runs `future` on a single-threaded runtime. One thread is fastest for small files, and large files are hashed on the
+/// runtime's blocking threads.
 fn block_on<T>(future: impl Future<Output = T>) -> io::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
-        .max_blocking_threads(MAX_BLOCKING_THREADS)
+        .max_blocking_threads(BLOCKING_THREADS_MAX)
         .build()?;
     let result = runtime.block_on(future);
     // Do not wait for a name lookup that hangs.
@@ -119,10 +122,10 @@ impl TemporaryProxy {
     /// # Errors
     /// Fails if the address is in use.
     pub fn start(address: SocketAddr, nodes: Vec<String>) -> anyhow::Result<Self> {
-        Self::with_settings(Port::Main, address, Settings::of_machine(nodes, None))
+        Self::with_settings(PortRole::Main, address, Settings::for_this_machine(nodes, None))
     }
 
-    pub(super) fn with_settings(port: Port, address: SocketAddr, settings: Settings) -> anyhow::Result<Self> {
+    pub(super) fn with_settings(port: PortRole, address: SocketAddr, settings: Settings) -> anyhow::Result<Self> {
         let listener = bind(address)?;
         let address = listener.local_addr()?;
         let (stop, stopped) = oneshot::channel();
@@ -158,13 +161,13 @@ impl Drop for TemporaryProxy {
 /// Fails if no complete response arrives within `timeout`. A response with an error status is returned as it is.
 pub fn fetch_document(url: &str, headers: HeaderMap, timeout: Duration) -> anyhow::Result<http::Response<Bytes>> {
     let url = Url::parse(url)?;
-    let proxy = Proxy::new(Settings::of_machine(Vec::new(), None));
+    let proxy = Proxy::new(Settings::for_this_machine(Vec::new(), None));
     let fetch = async {
         let response = match url.is_https() {
             true => proxy.http.fetch(Method::GET, &url, headers).await?,
-            false => proxy.http.get_directly(&url, headers).await?,
+            false => proxy.http.get_from_lan(&url, headers).await?,
         };
-        let mut document = http::Response::new(response.body.read_to_end(MAX_DOCUMENT_BYTES, &proxy.memory).await?);
+        let mut document = http::Response::new(response.body.read_to_end(DOCUMENT_BYTES_MAX, &proxy.memory).await?);
         (*document.status_mut(), *document.headers_mut()) = (response.status, response.headers);
         Ok::<_, Failure>(document)
     };

@@ -14,23 +14,24 @@ use imirror_common::url::Url;
 use tokio::time::Instant;
 
 use super::failure::{Failure, FailureKind};
-use super::hold_back::{HoldBack, Recovery};
+use super::hold_back::{HoldBackBuffer, Recovery};
 use super::http_client::{ResponseBody, with_timeout};
 use super::memory::Reservation;
-use super::node_choice::NodeLease;
-use super::response::{Response, SOURCE, header_text, streaming_body};
+use super::node_choice::SelectedNode;
+use super::response::{Response, SOURCE_HEADER, sanitised_header_value, streaming_body};
 use super::verifier::Verifier;
 use super::{Proxy, Request};
 
-/// Timeout for content that is verified completely before its response begins.
-const BUFFERED_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for a download that is buffered and verified completely before the response begins, such as an image
+/// manifest.
+const BUFFERED_DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The memory that each buffered piece of a download takes in addition to its bytes.
 const PIECE_OVERHEAD_BYTES: usize = 64;
 
 /// A file whose digest is known from a trusted source. A node is not a trusted source.
 #[derive(Debug, Clone)]
-pub(super) struct Content {
+pub(super) struct VerifiableContent {
     pub(super) digest: Digest,
     /// The HTTPS URL at which anybody can download the file.
     pub(super) url: Url,
@@ -39,14 +40,14 @@ pub(super) struct Content {
     /// The length of the prefix of `url` that names the repository. If that prefix seems to contain a token, the node
     /// is bypassed. The rest of the URL is not examined, because digests and commit IDs look like tokens.
     pub(super) repository_length: usize,
-    /// The length in bytes, if the tool has been told one. A tool that has that many bytes may consider the file
-    /// complete, so a node must announce exactly this length.
+    /// The file's length in bytes, if the client has already received that length. A client that has that many bytes
+    /// may consider the file complete, so a node must announce exactly this length.
     pub(super) length: Option<u64>,
 }
 
-impl Content {
-    /// Returns content that a node finds by its digest alone. The adapter must have learnt the digest without
-    /// credentials, which shows that the path is public.
+impl VerifiableContent {
+    /// Describes a file that is requested from a node under `/by-digest/`. The caller must have obtained the digest
+    /// without credentials, which proves that the file's path is public.
     pub(super) fn by_digest(digest: Digest, url: Url) -> Self {
         let request = DigestRequest { digest, url };
         let (node_path, DigestRequest { digest, url }) = (request.path_on_node(), request);
@@ -65,62 +66,67 @@ impl Content {
     }
 }
 
-/// Responds to `request` with `content`. The tool gets the last byte only if the digest matches.
+/// Responds to `request` with `content`. The client receives the last byte only if the digest matches.
 ///
-/// A request for an open range gets the whole file with status 200, because the bytes that the tool already has were
-/// never verified.
+/// A request to resume (`Range: bytes=N-`) gets the whole file with status 200, because the bytes that the client
+/// already has were never verified.
 ///
 /// # Errors
 /// Fails if the response cannot begin. HEAD requests and closed ranges are declined, because they cannot be verified.
-pub(super) async fn deliver(proxy: &Arc<Proxy>, request: &Request, content: Content) -> Result<Response, Failure> {
-    if !is_deliverable(request) {
-        return Err(Failure::declined("only a whole file can be verified"));
+pub(super) async fn deliver(
+    proxy: &Arc<Proxy>,
+    request: &Request,
+    content: VerifiableContent,
+) -> Result<Response, Failure> {
+    if !is_whole_file_or_resume_request(request) {
+        return Err(Failure::declined("a HEAD or range request cannot be verified"));
     }
     let mut download = Download::start(proxy.clone(), forwarded_headers(request.headers()), content).await?;
-    while !download.state.is_due(Instant::now()) && !download.is_over_budget {
-        download.advance().await?;
+    while !download.state.should_begin_response(Instant::now()) && !download.is_over_budget {
+        download.receive_piece_or_switch_source().await?;
     }
-    let (length, source) = (download.state.begin(), download.source.source_header_value());
+    let (length, source) = (download.state.begin_response(), download.source.source_header_value());
     let mut response = Response::new(streaming_body(futures_util::stream::try_unfold(download, Download::next_piece)));
     let headers = response.headers_mut();
-    headers.extend([(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream")), (SOURCE, source)]);
+    headers.extend([(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream")), (SOURCE_HEADER, source)]);
     headers.extend(length.map(|length| (CONTENT_LENGTH, length.into())));
     Ok(response)
 }
 
-/// Returns `content` after verifying all of it, together with the value for the [`SOURCE`] header.
+/// Returns `content` after verifying all of it, together with the value for the [`SOURCE_HEADER`] header.
 ///
 /// # Errors
 /// Fails if neither a node nor the origin delivers the content, or if it is longer than `max_bytes`.
-pub(super) async fn fetch_verified(
+pub(super) async fn fetch_verified_into_memory(
     proxy: &Arc<Proxy>,
     request: &Request,
-    content: Content,
+    content: VerifiableContent,
     max_bytes: u64,
 ) -> Result<(Bytes, HeaderValue), Failure> {
     let server = content.url.clone();
     let fetch = async {
         let mut download = Download::start(proxy.clone(), forwarded_headers(request.headers()), content).await?;
         while !download.state.is_verified() {
-            if download.state.received().max(download.body.length().unwrap_or(0)) > max_bytes {
-                download.recover(download.body.too_long(max_bytes)).await?;
+            if download.state.received_bytes().max(download.body.length().unwrap_or(0)) > max_bytes {
+                download.continue_from_origin(download.body.size_limit_failure(max_bytes)).await?;
             } else {
-                download.advance().await?;
+                download.receive_piece_or_switch_source().await?;
             }
             if download.is_over_budget {
                 return Err(Failure::overloaded());
             }
         }
-        download.state.begin();
+        download.state.begin_response();
         download.memory.release();
         let pieces: Vec<Bytes> = std::iter::from_fn(|| download.state.pop()).collect();
-        Ok((proxy.memory.admit(pieces.concat())?, download.source.source_header_value()))
+        Ok((proxy.memory.charge_buffer(pieces.concat())?, download.source.source_header_value()))
     };
-    with_timeout(BUFFERED_TIMEOUT, FailureKind::Interrupted, &server, fetch).await
+    with_timeout(BUFFERED_DOWNLOAD_TIMEOUT, FailureKind::Interrupted, &server, fetch).await
 }
 
-/// Returns whether [`deliver`] can respond to the request, which is a GET of a whole file or of an open range.
-pub(super) fn is_deliverable(request: &Request) -> bool {
+/// Returns whether [`deliver`] can respond to the request: it must be a GET, either of a whole file or with `Range:
+/// bytes=N-`.
+pub(super) fn is_whole_file_or_resume_request(request: &Request) -> bool {
     let is_open = |range: &HeaderValue| range.as_bytes().ends_with(b"-") && !range.as_bytes().contains(&b',');
     request.method() == Method::GET && request.headers().get(RANGE).is_none_or(is_open)
 }
@@ -133,19 +139,19 @@ pub(super) fn forwarded_headers(headers: &HeaderMap) -> HeaderMap {
 }
 
 /// Requests `path` from the node chosen for `origin`, and returns the body of a 200 response. No other response from a
-/// node is forwarded: after a 401, for example, a tool would send its password.
+/// node is forwarded to the client: after a 401, for example, the client would send its password.
 pub(super) async fn request_from_node(
     proxy: &Proxy,
     origin: Option<&Url>,
     path: &str,
     headers: HeaderMap,
-) -> Result<(NodeLease, ResponseBody), Failure> {
+) -> Result<(SelectedNode, ResponseBody), Failure> {
     let node = proxy.nodes.get(origin).await.map_err(Failure::declined)?;
     let url = Url::from_parts(false, node.address(), path).map_err(|error| Failure::declined(&error.to_string()))?;
-    let request = proxy.http.get_directly(&url, headers);
+    let request = proxy.http.get_from_lan(&url, headers);
     match with_timeout(proxy.node_timeout, FailureKind::NoResponse, &url, request).await {
         Ok(response) => {
-            let mut body = response.require(StatusCode::OK).await?.body;
+            let mut body = response.require_status(StatusCode::OK).await?.body;
             body.set_timeout(proxy.node_timeout);
             Ok((node, body))
         }
@@ -157,13 +163,13 @@ pub(super) async fn request_from_node(
 }
 
 enum Source {
-    Node(NodeLease),
+    Node(SelectedNode),
     Origin { why_not_node: Failure },
 }
 
 impl Source {
     fn source_header_value(&self) -> HeaderValue {
-        header_text(&match self {
+        sanitised_header_value(&match self {
             Self::Node(node) => format!("node {}", node.address()),
             Self::Origin { why_not_node } => format!("origin; {why_not_node}"),
         })
@@ -172,28 +178,28 @@ impl Source {
 
 struct Download {
     proxy: Arc<Proxy>,
-    content: Content,
+    content: VerifiableContent,
     headers: HeaderMap,
     source: Source,
     body: ResponseBody,
     /// The number of bytes at the start of `body` that have already been received from another source.
     skip: u64,
     verifier: Verifier,
-    state: HoldBack,
-    /// The memory for the pieces that are held back.
+    state: HoldBackBuffer,
+    /// The share of the memory budget for received data that has not been sent to the client yet.
     memory: Reservation,
     is_over_budget: bool,
 }
 
 impl Download {
-    async fn start(proxy: Arc<Proxy>, headers: HeaderMap, content: Content) -> Result<Self, Failure> {
+    async fn start(proxy: Arc<Proxy>, headers: HeaderMap, content: VerifiableContent) -> Result<Self, Failure> {
         let from_node = match content.is_private() {
             true => Err(Failure::declined("the URL contains a query string or a token, which is never sent to a node")),
             false => request_from_node(&proxy, Some(&content.url), &content.node_path, headers.clone()).await,
         };
         let from_node = from_node.and_then(|(node, body)| match content.length {
             Some(length) if body.length() != Some(length) => {
-                let message = format!("{} has not announced the expected {length} bytes", body.server());
+                let message = format!("the Content-Length from {} is not the expected {length} bytes", body.server());
                 Err(Failure::new(FailureKind::WrongDigest, message))
             }
             _ => Ok((node, body)),
@@ -203,16 +209,16 @@ impl Download {
             Err(why_not_node) => {
                 why_not_node.log(&content.url, "Bypassing the cache for");
                 let response = proxy.fetch_anonymously(Method::GET, &content.url, headers.clone()).await?;
-                (Source::Origin { why_not_node }, response.require(StatusCode::OK).await?.body)
+                (Source::Origin { why_not_node }, response.require_status(StatusCode::OK).await?.body)
             }
         };
-        let mut state = HoldBack::default();
-        state.accept_length(body.length());
+        let mut state = HoldBackBuffer::default();
+        state.accept_announced_length(body.length());
         let (verifier, memory) = (Verifier::new(&content.digest), proxy.memory.empty_reservation());
         Ok(Self { proxy, content, headers, source, body, skip: 0, verifier, state, memory, is_over_budget: false })
     }
 
-    /// Returns the next piece of a response that has begun.
+    /// Returns the next piece of the body to send to the client, after the response headers have been sent.
     async fn next_piece(mut self) -> Result<Option<(Bytes, Self)>, Failure> {
         loop {
             if let Some(piece) = self.state.pop() {
@@ -222,22 +228,22 @@ impl Download {
                 return Ok(None);
             }
             self.memory.release();
-            if let Err(failure) = self.advance().await {
+            if let Err(failure) = self.receive_piece_or_switch_source().await {
                 failure.log(&self.content.url, "Aborting the response for");
                 return Err(failure);
             }
         }
     }
 
-    /// Receives one piece or the end of the file, or else switches to the next source.
-    async fn advance(&mut self) -> Result<(), Failure> {
-        match self.receive().await {
+    /// Receives the next piece of the file, or its end. If the current server fails, switches to the origin.
+    async fn receive_piece_or_switch_source(&mut self) -> Result<(), Failure> {
+        match self.receive_piece().await {
             Ok(()) => Ok(()),
-            Err(failure) => self.recover(failure).await,
+            Err(failure) => self.continue_from_origin(failure).await,
         }
     }
 
-    async fn receive(&mut self) -> Result<(), Failure> {
+    async fn receive_piece(&mut self) -> Result<(), Failure> {
         let is_consistent = match self.body.next_piece().await? {
             Some(piece) if piece.len() as u64 <= self.skip => {
                 self.skip -= piece.len() as u64;
@@ -252,7 +258,7 @@ impl Download {
             None => self.verifier.finish().await && self.state.finish(),
         };
         if !is_consistent {
-            return Err(self.wrong_content());
+            return Err(self.digest_mismatch_failure());
         }
         if let (Source::Node(node), true) = (&self.source, self.state.is_verified()) {
             node.report_success();
@@ -260,17 +266,17 @@ impl Download {
         Ok(())
     }
 
-    fn wrong_content(&self) -> Failure {
+    fn digest_mismatch_failure(&self) -> Failure {
         let message = format!("the content from {} does not match {}", self.body.server(), self.content.digest);
         Failure::new(FailureKind::WrongDigest, message)
     }
 
     /// Continues from the origin after the current source has failed, or returns the failure.
-    async fn recover(&mut self, failure: Failure) -> Result<(), Failure> {
+    async fn continue_from_origin(&mut self, failure: Failure) -> Result<(), Failure> {
         if let Source::Node(node) = &self.source {
             node.report_failure(&failure.kind);
         }
-        let offset = match self.state.recover(matches!(self.source, Source::Node(_)), &failure.kind) {
+        let offset = match self.state.decide_recovery(matches!(self.source, Source::Node(_)), &failure.kind) {
             Recovery::GiveUp => return Err(failure),
             Recovery::Resume { offset } => offset,
             Recovery::Restart => {
@@ -279,17 +285,17 @@ impl Download {
                 0
             }
         };
-        failure.log(&self.content.url, "Continuing from the origin of");
+        failure.log(&self.content.url, "Retrying at the origin server for");
         if let Source::Node(_) = self.source {
             self.source = Source::Origin { why_not_node: failure };
         }
-        self.request_rest(offset).await
+        self.request_remainder_from_origin(offset).await
     }
 
-    async fn request_rest(&mut self, offset: u64) -> Result<(), Failure> {
+    async fn request_remainder_from_origin(&mut self, offset: u64) -> Result<(), Failure> {
         let mut headers = self.headers.clone();
         if offset > 0 {
-            headers.insert(RANGE, header_text(&format!("bytes={offset}-")));
+            headers.insert(RANGE, sanitised_header_value(&format!("bytes={offset}-")));
         }
         let response = self.proxy.fetch_anonymously(Method::GET, &self.content.url, headers).await?;
         let range = response.headers.get(CONTENT_RANGE).and_then(parse_content_range);
@@ -299,13 +305,13 @@ impl Download {
             }
             // A server that does not support ranges sends the whole file.
             _ => {
-                let body = response.require(StatusCode::OK).await?.body;
+                let body = response.require_status(StatusCode::OK).await?.body;
                 let length = body.length();
                 (body, 0, length)
             }
         };
         (self.body, self.skip) = (body, offset - start);
-        if self.state.accept_length(length) { Ok(()) } else { Err(self.wrong_content()) }
+        if self.state.accept_announced_length(length) { Ok(()) } else { Err(self.digest_mismatch_failure()) }
     }
 }
 

@@ -1,4 +1,5 @@
-//! Why the proxy could not serve a request, and how a tool is made to continue without it.
+//! The reasons why the local proxy cannot serve a request, and the error responses and redirects that make the client
+//! fall back to the origin server.
 
 use std::error::Error;
 
@@ -7,7 +8,7 @@ use http::{HeaderValue, StatusCode};
 use imirror_common::privacy::redact;
 use imirror_common::url::Url;
 
-use super::response::{self, ERROR, Response, header_text};
+use super::response::{self, ERROR_HEADER, Response, sanitised_header_value};
 
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{message}")]
@@ -30,7 +31,8 @@ pub(super) enum FailureKind {
     InvalidContent,
     /// The proxy has used up its memory budget.
     Overloaded,
-    /// The request is of a kind that the proxy leaves to the origin. This is routine, and is not logged.
+    /// The local proxy does not handle this kind of request, so the client must use the origin server. A declined
+    /// request is routine, and is not logged.
     Declined,
 }
 
@@ -50,7 +52,7 @@ impl Failure {
     }
 
     pub(super) fn overloaded() -> Self {
-        Self::new(FailureKind::Overloaded, "the local proxy's buffers are full")
+        Self::new(FailureKind::Overloaded, "the local proxy has reached its memory limit for buffered downloads")
     }
 
     /// Returns the status with which the server refused the request, if it did.
@@ -61,7 +63,7 @@ impl Failure {
         }
     }
 
-    /// Logs that the request for `url` ended in `outcome` because of this failure.
+    /// Logs this failure for `url`. `outcome` starts the log line and states the consequence, such as "Cannot serve".
     pub(super) fn log(&self, url: &Url, outcome: &str) {
         if self.kind != FailureKind::Declined {
             // The query is left out, because a secret in it cannot always be recognised.
@@ -70,8 +72,8 @@ impl Failure {
         }
     }
 
-    /// Logs the failure and returns an error response. The response has no body, because libostree would prepend the
-    /// body to the file from its next server.
+    /// Logs the failure and returns an error response. The response has no body, because libostree would prepend that
+    /// body to the file that it then downloads from the next mirror.
     pub(super) fn into_response(self, url: &Url, status: StatusCode) -> Response {
         self.log(url, "Cannot serve");
         self.response(status)
@@ -83,7 +85,7 @@ impl Failure {
         let Ok(location) = HeaderValue::try_from(url.as_str()) else {
             return self.into_response(url, StatusCode::BAD_REQUEST);
         };
-        self.log(url, "Redirecting the tool to");
+        self.log(url, "Bypassing the cache with a redirect to");
         let mut response = self.response(StatusCode::TEMPORARY_REDIRECT);
         response.headers_mut().insert(LOCATION, location);
         response
@@ -91,7 +93,7 @@ impl Failure {
 
     fn response(&self, status: StatusCode) -> Response {
         let mut response = response::empty(status);
-        response.headers_mut().insert(ERROR, header_text(&redact(&self.message)));
+        response.headers_mut().insert(ERROR_HEADER, sanitised_header_value(&redact(&self.message)));
         response
     }
 }

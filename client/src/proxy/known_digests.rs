@@ -8,24 +8,25 @@ use imirror_common::url::{KeyHash, Url};
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 
-/// The number of digests in each of the two tables in `Generations`. Together the tables take about 13 MiB.
-const GENERATION_SIZE: usize = if cfg!(test) { 100 } else { 100_000 };
+/// The maximum number of digests in each of the two tables, the current one and the previous one. Together the tables
+/// take about 13 MiB.
+const DIGESTS_PER_TABLE_MAX: usize = if cfg!(test) { 100 } else { 100_000 };
 
 /// The SHA-256 of a file, or `None` if conflicting digests have been listed for the file.
-type Entry = Option<[u8; 32]>;
+type ListedDigest = Option<[u8; 32]>;
 
 /// The SHA-256 digests of the files that were listed most recently.
 #[derive(Default)]
-pub(super) struct KnownDigests(Mutex<Generations>);
+pub(super) struct KnownDigests(Mutex<DigestTables>);
 
 #[derive(Default)]
-struct Generations {
-    current: HashMap<KeyHash, Entry>,
-    previous: HashMap<KeyHash, Entry>,
+struct DigestTables {
+    current: HashMap<KeyHash, ListedDigest>,
+    previous: HashMap<KeyHash, ListedDigest>,
 }
 
-impl Generations {
-    fn get(&self, key: &KeyHash) -> Option<Entry> {
+impl DigestTables {
+    fn get(&self, key: &KeyHash) -> Option<ListedDigest> {
         self.current.get(key).or_else(|| self.previous.get(key)).copied()
     }
 }
@@ -33,26 +34,26 @@ impl Generations {
 impl KnownDigests {
     /// Records that metadata lists `url` with this SHA-256 digest, or without one.
     ///
-    /// Any local user can request a page that lists another server's files. If two listings disagree, neither is
-    /// trusted, and the file bypasses the cache.
+    /// Any local user can make the proxy load an index page that lists false digests for another server's files. If two
+    /// pages list different digests for a URL, neither digest is trusted, and the file bypasses the cache.
     pub(super) fn record(&self, url: &Url, sha256: Option<&Digest>) {
-        let (key, listed) = (key_of(url), sha256.and_then(|digest| digest.bytes().try_into().ok()));
+        let (key, listed) = (lookup_key_for_url(url), sha256.and_then(|digest| digest.bytes().try_into().ok()));
         let mut generations = self.0.lock();
         let is_consistent = generations.get(&key).is_none_or(|known| known == listed);
-        if generations.current.len() >= GENERATION_SIZE {
+        if generations.current.len() >= DIGESTS_PER_TABLE_MAX {
             generations.previous = std::mem::take(&mut generations.current);
         }
         generations.current.insert(key, listed.filter(|_| is_consistent));
     }
 
     pub(super) fn get(&self, url: &Url) -> Option<Digest> {
-        Digest::new(Algorithm::Sha256, &self.0.lock().get(&key_of(url))??)
+        Digest::new(Algorithm::Sha256, &self.0.lock().get(&lookup_key_for_url(url))??)
     }
 }
 
 /// Returns the lookup key for `url`. The key ignores percent-encoding, because pip encodes a link in its own way before
 /// it requests the file.
-fn key_of(url: &Url) -> KeyHash {
+fn lookup_key_for_url(url: &Url) -> KeyHash {
     KeyHash::of(&Cow::<[u8]>::from(percent_decode_str(url.as_str())))
 }
 
@@ -65,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn contradicted_digest_is_never_used_again() {
+    fn url_listed_with_conflicting_digests_has_no_known_digest() {
         let (digests, [one, other]) =
             (KnownDigests::default(), [1, 2].map(|n| Digest::new(Algorithm::Sha256, &[n; 32])));
         for (listed, known) in [(&one, &one), (&one, &one), (&other, &None), (&other, &None)] {
@@ -84,7 +85,7 @@ mod tests {
     #[test]
     fn oldest_digests_are_evicted() {
         let (digests, digest) = (KnownDigests::default(), Digest::new(Algorithm::Sha256, &[1; 32]));
-        (0..=2 * GENERATION_SIZE).for_each(|number| digests.record(&url(number), digest.as_ref()));
-        assert_eq!([0, GENERATION_SIZE].map(|number| digests.get(&url(number))), [None, digest]);
+        (0..=2 * DIGESTS_PER_TABLE_MAX).for_each(|number| digests.record(&url(number), digest.as_ref()));
+        assert_eq!([0, DIGESTS_PER_TABLE_MAX].map(|number| digests.get(&url(number))), [None, digest]);
     }
 }

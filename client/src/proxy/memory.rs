@@ -7,7 +7,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::failure::Failure;
 
-/// A number of bytes from which requests reserve their buffers. Nothing waits for memory, so nothing can deadlock.
+/// A shared memory limit, from which requests reserve the bytes for their buffers. A reservation fails instead of
+/// waiting for memory, so requests cannot deadlock.
 pub(super) struct MemoryBudget(Arc<Semaphore>);
 
 /// Bytes taken from a [`MemoryBudget`]. They are returned on drop.
@@ -26,10 +27,10 @@ impl MemoryBudget {
     }
 
     /// Counts `buffer` against the budget until the returned bytes are dropped.
-    pub(super) fn admit(&self, buffer: Vec<u8>) -> Result<Bytes, Failure> {
+    pub(super) fn charge_buffer(&self, buffer: Vec<u8>) -> Result<Bytes, Failure> {
         let mut reservation = self.empty_reservation();
         reservation.grow(buffer.len())?;
-        Ok(reservation.attach_to(buffer))
+        Ok(reservation.attach_to_buffer(buffer))
     }
 }
 
@@ -49,7 +50,7 @@ impl Reservation {
     }
 
     /// Keeps this reservation until the returned bytes are dropped.
-    pub(super) fn attach_to(self, mut buffer: Vec<u8>) -> Bytes {
+    pub(super) fn attach_to_buffer(self, mut buffer: Vec<u8>) -> Bytes {
         struct ReservedBuffer {
             buffer: Vec<u8>,
             _reservation: Reservation,
@@ -72,9 +73,9 @@ mod tests {
     #[test]
     fn memory_is_available_again_after_the_last_slice_is_dropped() {
         let budget = MemoryBudget::new(10);
-        let slice = budget.admit(vec![0; 8]).unwrap().slice(..1);
-        assert_eq!(budget.admit(vec![0; 3]).unwrap_err().kind, FailureKind::Overloaded);
+        let slice = budget.charge_buffer(vec![0; 8]).unwrap().slice(..1);
+        assert_eq!(budget.charge_buffer(vec![0; 3]).unwrap_err().kind, FailureKind::Overloaded);
         drop(slice);
-        assert!(budget.admit(vec![0; 10]).is_ok());
+        assert!(budget.charge_buffer(vec![0; 10]).is_ok());
     }
 }

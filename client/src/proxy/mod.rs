@@ -32,7 +32,7 @@ pub use command::{Args, TemporaryProxy, fetch_document, run};
 use self::http_client::{Connector, HttpClient};
 use self::known_digests::KnownDigests;
 use self::memory::MemoryBudget;
-use self::node_choice::NodeChoice;
+use self::node_choice::NodeSelector;
 use self::page_cache::PageCache;
 use self::registry_tokens::RegistryTokens;
 use crate::nodes::Source;
@@ -40,22 +40,24 @@ use crate::nodes::Source;
 /// How long a node can be silent before a download continues from the origin. Some tools give up after ten seconds.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Memory for all content that is held back, and for all index pages that are being received or sent.
-const MAX_BUFFERED_BYTES: usize = 160 * 1024 * 1024;
+/// The memory limit for all downloads that are buffered for verification, and for all index pages that are being
+/// received or sent.
+const BUFFERED_BYTES_MAX: usize = 160 * 1024 * 1024;
 
-/// Maximum number of requests that run without a tool waiting for them.
-const MAX_BACKGROUND_REQUESTS: usize = 4;
+/// Maximum number of concurrent background requests, which open connections before a client needs them.
+const BACKGROUND_REQUESTS_MAX: usize = 4;
 
 /// The host of the Hugging Face Hub.
-pub(crate) const HUGGINGFACE_HUB: &str = "huggingface.co";
+pub(crate) const HUGGINGFACE_HUB_HOST: &str = "huggingface.co";
 
-/// A request from a tool.
+/// A request to the local proxy from a tool such as podman or pip.
 type Request = http::Request<hyper::body::Incoming>;
 
 /// The proxy's settings, which come from its command line and from the machine's configuration.
 struct Settings {
     nodes: Source,
-    /// The directory for index pages. Without one, they are downloaded again for each request.
+    /// The directory in which Python index pages are cached. Without it, the pages are downloaded again for each
+    /// request.
     cache_dir: Option<PathBuf>,
     /// The proxies through which this machine reaches origins.
     upstream_proxies: Matcher,
@@ -68,14 +70,14 @@ struct Settings {
 
 impl Settings {
     /// Returns this machine's settings. If `nodes` is empty, the nodes that the setup script has installed are used.
-    fn of_machine(nodes: Vec<String>, cache_dir: Option<PathBuf>) -> Self {
+    fn for_this_machine(nodes: Vec<String>, cache_dir: Option<PathBuf>) -> Self {
         Self {
             nodes: if nodes.is_empty() { Source::Installed } else { Source::Fixed(nodes) },
             cache_dir,
             upstream_proxies: http_client::upstream_proxies_of_machine(),
             tls: None,
             node_timeout: NODE_TIMEOUT,
-            hub: HUGGINGFACE_HUB.to_owned(),
+            hub: HUGGINGFACE_HUB_HOST.to_owned(),
         }
     }
 }
@@ -83,21 +85,22 @@ impl Settings {
 /// The state that all connections share.
 struct Proxy {
     http: HttpClient,
-    nodes: Arc<NodeChoice>,
+    nodes: Arc<NodeSelector>,
     node_timeout: Duration,
     hub: String,
     tokens: RegistryTokens,
     digests: KnownDigests,
     pages: PageCache,
     memory: MemoryBudget,
-    /// One permit for parsing a document in memory, which can take several times the document's size.
+    /// A semaphore that allows only one index to be parsed at a time, because parsing can take several times the
+    /// index's size in memory.
     parsing: Arc<Semaphore>,
     background_requests: Arc<Semaphore>,
 }
 
 impl Proxy {
     fn new(settings: Settings) -> Arc<Self> {
-        let nodes = NodeChoice::new(settings.nodes);
+        let nodes = NodeSelector::new(settings.nodes);
         Arc::new(Self {
             http: HttpClient::new(Connector::new(settings.upstream_proxies, settings.tls, nodes.clone())),
             nodes,
@@ -106,9 +109,9 @@ impl Proxy {
             tokens: RegistryTokens::default(),
             digests: KnownDigests::default(),
             pages: PageCache::new(settings.cache_dir),
-            memory: MemoryBudget::new(MAX_BUFFERED_BYTES),
+            memory: MemoryBudget::new(BUFFERED_BYTES_MAX),
             parsing: Arc::new(Semaphore::new(1)),
-            background_requests: Arc::new(Semaphore::new(MAX_BACKGROUND_REQUESTS)),
+            background_requests: Arc::new(Semaphore::new(BACKGROUND_REQUESTS_MAX)),
         })
     }
 }

@@ -18,12 +18,13 @@ use tokio::task::spawn_blocking;
 
 use super::memory::MemoryBudget;
 
-/// The size to which eviction reduces the page cache, and the maximum size of one file in the cache, in bytes.
-const MAX_CACHE_BYTES: u64 = 128 * 1024 * 1024;
-const MAX_FILE_BYTES: u64 = 16 * 1024 * 1024;
+/// The total size to which eviction reduces the cache of index pages, in bytes.
+const PAGE_CACHE_BYTES_MAX: u64 = 128 * 1024 * 1024;
+const PAGE_FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
-/// Every file counts as at least this many bytes, which also limits the number of files.
-const MIN_FILE_BYTES: u64 = 32 * 1024;
+/// Every cached page counts as at least this many bytes, so that the cache's size limit also limits the number of
+/// files.
+const COUNTED_FILE_BYTES_MIN: u64 = 32 * 1024;
 
 /// Eviction runs at the first write, and again whenever this many bytes have been written.
 const EVICTION_INTERVAL_BYTES: u64 = 8 * 1024 * 1024;
@@ -60,24 +61,26 @@ impl PageCache {
         let (path, mut reservation) = (self.directory.as_ref()?.join(file_name(key)), memory.empty_reservation());
         let read = move || {
             let (file, mut bytes) = (File::open(path).ok()?, Vec::new());
-            let length = file.metadata().ok()?.len().min(MAX_FILE_BYTES);
+            let length = file.metadata().ok()?.len().min(PAGE_FILE_BYTES_MAX);
             reservation.grow(usize::try_from(length).ok()?).ok()?;
-            // Eviction goes by the modification time.
+            // Update the file's modification time, because eviction deletes the pages with the oldest modification time
+            // first.
             let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
             let _ = rustix::fs::futimens(&file, &Timestamps { last_access: now, last_modification: now });
             file.take(length).read_to_end(&mut bytes).ok()?;
-            decode(&reservation.attach_to(bytes))
+            decode_page_file(&reservation.attach_to_buffer(bytes))
         };
         spawn_blocking(read).await.ok()?
     }
 
-    /// Caches `page` under `key`. This blocks. A failure is logged, and only costs a download.
+    /// Caches `page` under `key`, with blocking file I/O. A failure is only logged, because the page can be downloaded
+    /// again.
     pub(super) fn store(&self, key: KeyHash, page: &Page) {
-        let size = (page.body.len() as u64).max(MIN_FILE_BYTES);
-        let Some(directory) = self.directory.as_ref().filter(|_| size < MAX_FILE_BYTES) else { return };
+        let size = (page.body.len() as u64).max(COUNTED_FILE_BYTES_MIN);
+        let Some(directory) = self.directory.as_ref().filter(|_| size < PAGE_FILE_BYTES_MAX) else { return };
         if self.written_since_eviction.fetch_add(size, Ordering::Relaxed) >= EVICTION_INTERVAL_BYTES {
             self.written_since_eviction.store(0, Ordering::Relaxed);
-            evict(directory, MAX_CACHE_BYTES);
+            evict_least_recently_used_pages(directory, PAGE_CACHE_BYTES_MAX);
         }
         if let Err(error) = write_file(directory, key, page) {
             tracing::warn!("Cannot cache an index page in {}: {error}", directory.display());
@@ -86,10 +89,10 @@ impl PageCache {
 }
 
 /// The suffix of the cache's file names. Eviction deletes only files with this suffix.
-const SUFFIX: &str = ".imirror-page";
+const PAGE_FILE_SUFFIX: &str = ".imirror-page";
 
 fn file_name(key: KeyHash) -> String {
-    format!("{key:?}{SUFFIX}")
+    format!("{key:?}{PAGE_FILE_SUFFIX}")
 }
 
 fn write_file(directory: &Path, key: KeyHash, page: &Page) -> io::Result<()> {
@@ -98,25 +101,26 @@ fn write_file(directory: &Path, key: KeyHash, page: &Page) -> io::Result<()> {
     let mut checksum = Context::new(&SHA256);
     checksum.update(headers.as_bytes());
     checksum.update(&page.body);
-    let mut file = tempfile::Builder::new().suffix(SUFFIX).tempfile_in(directory)?;
+    let mut file = tempfile::Builder::new().suffix(PAGE_FILE_SUFFIX).tempfile_in(directory)?;
     [checksum.finish().as_ref(), headers.as_bytes(), &page.body].iter().try_for_each(|part| file.write_all(part))?;
     file.persist(directory.join(file_name(key)))?;
     Ok(())
 }
 
-fn decode(file: &Bytes) -> Option<Page> {
+fn decode_page_file(file: &Bytes) -> Option<Page> {
     let (checksum, rest) = file.split_at_checked(SHA256_OUTPUT_LEN)?;
     let end = rest.iter().position(|byte| *byte == b'\n').filter(|_| digest(&SHA256, rest).as_ref() == checksum)?;
     Some(Page { headers: serde_json::from_slice(&rest[..end]).ok()?, body: file.slice(SHA256_OUTPUT_LEN + end + 1..) })
 }
 
 /// Deletes the least recently used pages until the rest take at most `max_bytes`.
-fn evict(directory: &Path, max_bytes: u64) {
+fn evict_least_recently_used_pages(directory: &Path, max_bytes: u64) {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    let pages = entries.filter(|entry| entry.file_name().to_string_lossy().ends_with(SUFFIX)).filter_map(|entry| {
-        let metadata = entry.metadata().ok()?;
-        Some((metadata.modified().ok()?, metadata.len().max(MIN_FILE_BYTES), entry.path()))
-    });
+    let pages =
+        entries.filter(|entry| entry.file_name().to_string_lossy().ends_with(PAGE_FILE_SUFFIX)).filter_map(|entry| {
+            let metadata = entry.metadata().ok()?;
+            Some((metadata.modified().ok()?, metadata.len().max(COUNTED_FILE_BYTES_MIN), entry.path()))
+        });
     let mut pages: Vec<_> = pages.collect();
     pages.sort_unstable();
     let mut total = 0;
@@ -151,7 +155,7 @@ mod tests {
         }
         assert_eq!(cache.load(keys[0], &memory).await, Some(page));
         fs::write(directory.path().join("other"), "").unwrap();
-        evict(directory.path(), 2 * MIN_FILE_BYTES);
+        evict_least_recently_used_pages(directory.path(), 2 * COUNTED_FILE_BYTES_MIN);
         assert_eq!([0, 1, 2].map(|index| path(index).exists()), [true, false, true]);
         assert!(directory.path().join("other").exists());
         fs::write(path(2), [fs::read(path(2)).unwrap(), b"x".to_vec()].concat()).unwrap();

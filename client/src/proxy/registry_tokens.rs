@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
-use imirror_common::registry::{MAX_TOKEN_RESPONSE_BYTES, RegistryPath, TOKEN_TIMEOUT, Token, TokenServer};
+use imirror_common::registry::{RegistryPath, TOKEN_RESPONSE_BYTES_MAX, TOKEN_TIMEOUT, Token, TokenServer};
 use imirror_common::url::{KeyHash, Url};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -14,13 +14,13 @@ use super::Proxy;
 use super::failure::{Failure, FailureKind};
 use super::http_client::{UpstreamResponse, with_timeout};
 
-/// Maximum number of cached tokens. With `MAX_TOKEN_RESPONSE_BYTES`, this limits their memory to 16 MiB.
-const MAX_TOKENS: usize = 64;
+/// Maximum number of cached tokens. With `TOKEN_RESPONSE_BYTES_MAX`, this limits their memory to 16 MiB.
+const CACHED_TOKENS_MAX: usize = 64;
 
 /// The longest time for which a token is cached.
-const MAX_TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
+const TOKEN_LIFETIME_MAX: Duration = Duration::from_secs(3600);
 
-/// The token for each repository, and when it expires.
+/// The anonymous bearer token for each image repository, with its expiry time.
 #[derive(Default)]
 pub(super) struct RegistryTokens(Mutex<HashMap<KeyHash, (HeaderValue, Instant)>>);
 
@@ -31,10 +31,10 @@ impl RegistryTokens {
 
     fn insert(&self, repository: KeyHash, token: &Token) {
         let mut tokens = self.0.lock();
-        if tokens.len() >= MAX_TOKENS {
+        if tokens.len() >= CACHED_TOKENS_MAX {
             tokens.clear();
         }
-        tokens.insert(repository, (token.bearer.clone(), Instant::now() + token.lifetime.min(MAX_TOKEN_LIFETIME)));
+        tokens.insert(repository, (token.bearer.clone(), Instant::now() + token.lifetime.min(TOKEN_LIFETIME_MAX)));
     }
 }
 
@@ -54,7 +54,7 @@ impl Proxy {
         let server = TokenServer::from_headers(url, &response.headers);
         let Some(server) = server.filter(|_| response.status == StatusCode::UNAUTHORIZED) else { return Ok(response) };
         response.body.discard().await;
-        let token_url = server.url_for(path.repository);
+        let token_url = server.token_url_for_repository(path.repository);
         let token =
             with_timeout(TOKEN_TIMEOUT, FailureKind::NoResponse, &token_url, self.fetch_token(&token_url)).await?;
         self.tokens.insert(repository, &token);
@@ -63,8 +63,9 @@ impl Proxy {
     }
 
     async fn fetch_token(&self, url: &Url) -> Result<Token, Failure> {
-        let response = self.http.fetch(Method::GET, url, HeaderMap::new()).await?.require(StatusCode::OK).await?;
-        let text = response.body.read_to_end(MAX_TOKEN_RESPONSE_BYTES, &self.memory).await?;
+        let response =
+            self.http.fetch(Method::GET, url, HeaderMap::new()).await?.require_status(StatusCode::OK).await?;
+        let text = response.body.read_to_end(TOKEN_RESPONSE_BYTES_MAX, &self.memory).await?;
         let message = || format!("{} sent a token response without a token", url.authority());
         Token::parse(&text).ok_or_else(|| Failure::new(FailureKind::InvalidContent, message()))
     }

@@ -27,7 +27,8 @@ pub(super) async fn relay(proxy: &Proxy, request: Request, url: &Url) -> Result<
     proxy.http.send_to_origin(parts.method, url, parts.headers, body).await
 }
 
-/// Streams an origin's response to the tool. Never call this with a node's response.
+/// Streams an origin's response to the client without verifying it. Never call this function with a node's response,
+/// because nodes are not trusted.
 pub(super) fn pass_through(upstream: UpstreamResponse) -> Response {
     let UpstreamResponse { status, mut headers, body, url } = upstream;
     strip_hop_by_hop(&mut headers);

@@ -13,13 +13,13 @@ use super::failure::Failure;
 
 /// The response header that states where content came from: `node HOST:PORT`, or `origin; REASON`. If the source
 /// changes during a response, the header names the first source.
-pub(super) const SOURCE: HeaderName = HeaderName::from_static("imirror-source");
+pub(super) const SOURCE_HEADER: HeaderName = HeaderName::from_static("imirror-source");
 
 /// The response header that states why a request failed. Most tools do not show the body of an error.
-pub(super) const ERROR: HeaderName = HeaderName::from_static("imirror-error");
+pub(super) const ERROR_HEADER: HeaderName = HeaderName::from_static("imirror-error");
 
-/// Maximum number of characters in a [`SOURCE`] or [`ERROR`] header.
-const MAX_HEADER_CHARS: usize = 500;
+/// Maximum number of characters in a [`SOURCE_HEADER`] or [`ERROR_HEADER`] header.
+const HEADER_VALUE_CHARS_MAX: usize = 500;
 
 /// The body of a response or of a relayed request. An error closes the connection before the body is complete.
 pub(super) type Body = UnsyncBoxBody<Bytes, Failure>;
@@ -50,7 +50,7 @@ pub(super) fn document(content_type: HeaderValue, bytes: Bytes) -> Response {
 }
 
 /// Converts any text to a header value, replacing all characters other than printable ASCII.
-pub(super) fn header_text(text: &str) -> HeaderValue {
-    let printable = text.chars().take(MAX_HEADER_CHARS).map(|c| if matches!(c, ' '..='~') { c } else { '?' });
+pub(super) fn sanitised_header_value(text: &str) -> HeaderValue {
+    let printable = text.chars().take(HEADER_VALUE_CHARS_MAX).map(|c| if matches!(c, ' '..='~') { c } else { '?' });
     HeaderValue::try_from(printable.collect::<String>()).unwrap_or(HeaderValue::from_static(""))
 }

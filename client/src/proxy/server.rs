@@ -17,16 +17,16 @@ use socket2::SockRef;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 
-use super::adapters::{self, Port};
+use super::adapters::{self, PortRole};
 use super::{Proxy, response, spawn};
 
 /// Maximum number of open connections from tools. With one upstream connection for each, plus the idle upstream
 /// connections, the total stays below the usual limit of 1,024 open files. Further connections wait in the listen
 /// queue.
-const MAX_CONNECTIONS: usize = 384;
+const CLIENT_CONNECTIONS_MAX: usize = 384;
 
-/// Maximum size of a connection's buffers, and so of a request's headers, in bytes.
-const MAX_BUFFER_BYTES: usize = 128 * 1024;
+/// Maximum size of a connection's buffers, in bytes. This also limits the size of a request's headers.
+const CONNECTION_BUFFER_BYTES_MAX: usize = 128 * 1024;
 
 /// How long a connection can be open without a request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -40,15 +40,15 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Serves `listeners`. Returns once no connection is open and none has been accepted for `idle_timeout`.
 pub(super) async fn serve(
     proxy: Arc<Proxy>,
-    listeners: Vec<(Port, std::net::TcpListener)>,
+    listeners: Vec<(PortRole, std::net::TcpListener)>,
     idle_timeout: Option<Duration>,
 ) -> io::Result<()> {
-    let register = |(port, listener): (Port, std::net::TcpListener)| {
+    let register = |(port, listener): (PortRole, std::net::TcpListener)| {
         listener.set_nonblocking(true)?;
         Ok((port, TcpListener::from_std(listener)?))
     };
     let listeners = listeners.into_iter().map(register).collect::<io::Result<Vec<_>>>()?;
-    let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let slots = Arc::new(Semaphore::new(CLIENT_CONNECTIONS_MAX));
     while let Ok(slot) = slots.clone().acquire_owned().await {
         match tokio::time::timeout(idle_timeout.unwrap_or(Duration::MAX), accept(&listeners)).await {
             Ok(Ok((port, stream))) => {
@@ -63,14 +63,14 @@ pub(super) async fn serve(
                 tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
             // No connection is open: the only permit in use is the one that this loop holds.
-            Err(_) if slots.available_permits() == MAX_CONNECTIONS - 1 => break,
+            Err(_) if slots.available_permits() == CLIENT_CONNECTIONS_MAX - 1 => break,
             Err(_) => {}
         }
     }
     Ok(())
 }
 
-async fn accept(listeners: &[(Port, TcpListener)]) -> io::Result<(Port, TcpStream)> {
+async fn accept(listeners: &[(PortRole, TcpListener)]) -> io::Result<(PortRole, TcpStream)> {
     poll_fn(|context| {
         let mut polls =
             listeners.iter().map(|(port, listener)| listener.poll_accept(context).map_ok(|it| (*port, it.0)));
@@ -79,32 +79,33 @@ async fn accept(listeners: &[(Port, TcpListener)]) -> io::Result<(Port, TcpStrea
     .await
 }
 
-async fn serve_connection(proxy: Arc<Proxy>, port: Port, stream: TcpStream) {
+async fn serve_connection(proxy: Arc<Proxy>, port: PortRole, stream: TcpStream) {
     // Serve only local clients, because a socket unit can be edited to listen on any address.
     if !stream.peer_addr().is_ok_and(|peer| peer.ip().to_canonical().is_loopback()) {
         return;
     }
-    // The connection also works without these options.
+    // Ignore errors, because the connection also works without these socket options.
     let _ = stream.set_nodelay(true);
     let _ = SockRef::from(&stream).set_tcp_user_timeout(Some(WRITE_TIMEOUT));
     let service = service_fn(move |request: super::Request| {
         let proxy = proxy.clone();
         async move {
-            Ok::<_, Infallible>(match is_from_a_tool(request.headers()) {
+            Ok::<_, Infallible>(match is_non_browser_request(request.headers()) {
                 true => adapters::handle(proxy, port, request).await,
                 false => response::empty(StatusCode::FORBIDDEN),
             })
         }
     });
     let mut builder = http1::Builder::new();
-    builder.timer(TokioTimer::new()).header_read_timeout(REQUEST_TIMEOUT).max_buf_size(MAX_BUFFER_BYTES);
-    // Errors are routine here: tools disconnect, and podman first tries TLS. A failed download is logged where it fails.
+    builder.timer(TokioTimer::new()).header_read_timeout(REQUEST_TIMEOUT).max_buf_size(CONNECTION_BUFFER_BYTES_MAX);
+    // Ignore connection errors, which are routine: clients disconnect, and podman tries TLS before plain HTTP. A failed
+    // download is logged by the code that handles it.
     let _ = builder.serve_connection(TokioIo::new(stream), service).await;
 }
 
 /// Returns false for a request from a browser. A web page could otherwise read internal servers through the proxy, for
 /// example by DNS rebinding.
-fn is_from_a_tool(headers: &HeaderMap) -> bool {
+fn is_non_browser_request(headers: &HeaderMap) -> bool {
     let is_local = |host: Authority| {
         let name = host.host().trim_matches(['[', ']']);
         name.eq_ignore_ascii_case("localhost") || name.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())

@@ -6,7 +6,7 @@ use imirror_common::hashing::DigestHasher;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 /// A piece that is larger than this is hashed on another thread, while the next piece is being received.
-const MAX_INLINE_BYTES: usize = 32 * 1024;
+const INLINE_HASHING_BYTES_MAX: usize = 32 * 1024;
 
 pub(super) struct Verifier {
     expected: Digest,
@@ -22,7 +22,7 @@ impl Verifier {
 
     pub(super) async fn update(&mut self, piece: Bytes) {
         let Some(mut hasher) = self.take_hasher().await else { return };
-        if piece.len() <= MAX_INLINE_BYTES {
+        if piece.len() <= INLINE_HASHING_BYTES_MAX {
             hasher.update(&piece);
             self.hasher = Some(hasher);
         } else {

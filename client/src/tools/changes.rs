@@ -4,26 +4,32 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 
-use super::inventory::Inventory;
-use super::journal::Change;
+use super::inventory::InstalledFiles;
+use super::journal::FileChange;
 use super::machine::{Content, Machine};
-use super::plan::{Edit, OwnedFiles, Plan};
+use super::plan::{ForeignFileEdit, OwnedFiles, Plan};
 use super::{TOOLS, Tool, units};
 
-/// A tool that this run changes. An empty plan removes the tool's setup.
-pub(super) struct Target {
+/// A tool, such as podman or pip, together with the planned changes to its settings. An empty plan removes the tool's
+/// setup.
+pub(super) struct PlannedTool {
     pub(super) tool: &'static dyn Tool,
     pub(super) plan: Plan,
-    /// The plan's edits, and those that revert an earlier setup.
-    pub(super) edits: Vec<Change>,
+    /// The changes to files that imirror does not own: the plan's edits, and the edits that revert an earlier setup.
+    pub(super) edits: Vec<FileChange>,
 }
 
-impl Target {
+impl PlannedTool {
     /// Fails if the keys of an earlier setup cannot be removed, or if a file cannot be read.
-    pub(super) fn new(machine: &Machine, inventory: &Inventory, tool: &'static dyn Tool, plan: Plan) -> Result<Self> {
+    pub(super) fn new(
+        machine: &Machine,
+        inventory: &InstalledFiles,
+        tool: &'static dyn Tool,
+        plan: Plan,
+    ) -> Result<Self> {
         let reverts = if inventory.is_set_up(tool.name()) { tool.revert(machine)? } else { Vec::new() };
-        // For the same file, the plan's edit replaces the revert.
-        let by_path: BTreeMap<&str, &Edit> =
+        // If the plan edits a file that is also reverted, only the plan's edit is applied.
+        let by_path: BTreeMap<&str, &ForeignFileEdit> =
             reverts.iter().chain(&plan.edits).map(|edit| (edit.path.as_str(), edit)).collect();
         let mut edits = Vec::new();
         for edit in by_path.into_values() {
@@ -32,7 +38,7 @@ impl Target {
             let mode = if let Some(Content::File { mode, .. }) = before { mode } else { 0o644 };
             let after = edit.text.clone().map(|text| Content::File { text, mode });
             if before != after {
-                edits.push(Change { path, before, after });
+                edits.push(FileChange { path, before, after });
             }
         }
         Ok(Self { tool, plan, edits })
@@ -48,22 +54,26 @@ impl Target {
 pub(super) struct ChangeSet {
     /// The changes, ordered so that no setting ever refers to a missing file: imirror's files are written, then other
     /// files are edited, and then obsolete files are deleted.
-    pub(super) changes: Vec<Change>,
-    /// The files of each tool that is set up afterwards, including the shared ones.
+    pub(super) changes: Vec<FileChange>,
+    /// The paths of the files that each tool has after the changes, including shared files such as the systemd units.
     pub(super) files: BTreeMap<&'static str, BTreeSet<String>>,
 }
 
 impl ChangeSet {
-    pub(super) fn new(machine: &Machine, inventory: &Inventory, targets: &[Target]) -> Result<Self> {
+    pub(super) fn new(machine: &Machine, inventory: &InstalledFiles, targets: &[PlannedTool]) -> Result<Self> {
         let mut wanted: OwnedFiles = targets.iter().flat_map(|target| target.plan.files.clone()).collect();
-        // The Python proxy of earlier releases stays until a tool has been tested with the new local proxy.
-        let keeps_shared_files = wanted.is_empty() && (targets.is_empty() || machine.exists(units::PYTHON_PROXY));
+        // Keep the installed shared files if this run changes no tool. Also keep the Python proxy of earlier releases
+        // until a tool has been tested with the new local proxy.
+        let keeps_shared_files = wanted.is_empty() && (targets.is_empty() || machine.exists(units::LEGACY_PROXY_PATH));
         // Returns the files that a tool needs apart from the shared ones, or `None` if it is not set up afterwards.
         let own_paths = |name: &str| -> Option<Vec<&str>> {
             match targets.iter().find(|target| target.tool.name() == name) {
                 Some(target) => target.is_set_up().then(|| target.plan.files.keys().map(String::as_str).collect()),
                 None => inventory.is_set_up(name).then(|| {
-                    inventory.files_of(name).filter(|path| keeps_shared_files || !units::is_shared_file(path)).collect()
+                    inventory
+                        .files_of_tool(name)
+                        .filter(|path| keeps_shared_files || !units::is_shared_file(path))
+                        .collect()
                 }),
             }
         };
@@ -81,34 +91,40 @@ impl ChangeSet {
             }
         }
         for (path, content) in wanted {
-            set.add(machine, path, Some(content))?;
+            set.add_owned_file_change(machine, path, Some(content))?;
         }
         set.changes.extend(targets.iter().flat_map(|target| target.edits.iter().cloned()));
-        let listed: BTreeSet<&str> = TOOLS.iter().flat_map(|tool| inventory.files_of(tool.name())).collect();
+        let listed: BTreeSet<&str> = TOOLS.iter().flat_map(|tool| inventory.files_of_tool(tool.name())).collect();
         for path in listed {
             if !set.files.values().any(|files| files.contains(path)) {
-                set.add(machine, path.to_owned(), None)?;
+                set.add_owned_file_change(machine, path.to_owned(), None)?;
             }
         }
         Ok(set)
     }
 
-    /// Adds a change to one of imirror's files, unless the file has that content or somebody has replaced it.
-    fn add(&mut self, machine: &Machine, path: String, after: Option<Content>) -> Result<()> {
-        if !machine.is_foreign(&path) {
+    /// Adds a change to a file that imirror owns, unless the file already has the content `after` or somebody has
+    /// replaced it with their own file.
+    fn add_owned_file_change(&mut self, machine: &Machine, path: String, after: Option<Content>) -> Result<()> {
+        if !machine.has_foreign_file(&path) {
             let before = machine.content(&path)?;
             if before != after {
-                self.changes.push(Change { path, before, after });
+                self.changes.push(FileChange { path, before, after });
             }
         }
         Ok(())
     }
 
     /// Returns whether `change` is made for the tool in `target`, and possibly for other tools too.
-    pub(super) fn concerns(&self, change: &Change, target: &Target, inventory: &Inventory) -> bool {
+    pub(super) fn is_change_for_tool(
+        &self,
+        change: &FileChange,
+        target: &PlannedTool,
+        inventory: &InstalledFiles,
+    ) -> bool {
         let name = target.tool.name();
         self.files.get(name).is_some_and(|files| files.contains(&change.path))
-            || inventory.files_of(name).any(|path| path == change.path)
+            || inventory.files_of_tool(name).any(|path| path == change.path)
             || target.edits.iter().any(|edit| edit.path == change.path)
     }
 }

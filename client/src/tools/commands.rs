@@ -11,11 +11,11 @@ use clap::{Args, Subcommand};
 use super::INSTALL_DIRECTORY;
 use super::changes::ChangeSet;
 use super::host::SystemHost;
-use super::inventory::Inventory;
+use super::inventory::InstalledFiles;
 use super::journal::restore_from_journal;
 use super::machine::Machine;
 use super::refresh::refresh_tools;
-use super::setup::Run;
+use super::setup::SetupRun;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ToolCommand {
@@ -59,10 +59,10 @@ pub(crate) struct RunArguments {
 impl ToolCommand {
     pub(crate) fn run(self) -> Result<ExitCode> {
         let report = match self {
-            Self::Setup(arguments) => arguments.with_run(|run| arguments.preview(run.set_up()?))?,
-            Self::Undo(arguments) => arguments.with_run(|run| arguments.preview(run.undo()?))?,
+            Self::Setup(arguments) => arguments.with_run(|run| arguments.write_dry_run_files(run.set_up()?))?,
+            Self::Undo(arguments) => arguments.with_run(|run| arguments.write_dry_run_files(run.undo()?))?,
             Self::Status(arguments) => arguments.with_run(|run| Ok(run.status()))?,
-            Self::Restore { root } => return restore_from_journal(&machine(root)).map(|()| ExitCode::SUCCESS),
+            Self::Restore { root } => return restore_from_journal(&machine_at_root(root)).map(|()| ExitCode::SUCCESS),
             Self::Refresh => return refresh(),
         };
         io::stdout().write_all(report.to_string().as_bytes())?;
@@ -71,19 +71,20 @@ impl ToolCommand {
 }
 
 impl RunArguments {
-    fn with_run<T>(&self, action: impl FnOnce(&Run) -> Result<T>) -> Result<T> {
-        action(&Run {
-            machine: &machine(self.root.clone()),
+    fn with_run<T>(&self, action: impl FnOnce(&SetupRun) -> Result<T>) -> Result<T> {
+        action(&SetupRun {
+            machine: &machine_at_root(self.root.clone()),
             inventory: &read_inventory(&self.installed)?,
             named: &self.families,
             is_dry_run: self.dry_run.is_some(),
         })
     }
 
-    /// In a dry run, writes the changed files under the given directory, from which the script shows a diff.
-    fn preview<T>(&self, (report, set): (T, ChangeSet)) -> Result<T> {
+    /// In a dry run, writes the changed files under the `--dry-run` directory, from which the setup script shows a
+    /// diff.
+    fn write_dry_run_files<T>(&self, (report, set): (T, ChangeSet)) -> Result<T> {
         if let Some(directory) = &self.dry_run {
-            let preview = machine(Some(directory.clone()));
+            let preview = machine_at_root(Some(directory.clone()));
             for change in &set.changes {
                 preview.replace(&change.path, change.after.as_ref())?;
             }
@@ -92,20 +93,20 @@ impl RunArguments {
     }
 }
 
-fn machine(root: Option<PathBuf>) -> Machine<'static> {
+fn machine_at_root(root: Option<PathBuf>) -> Machine<'static> {
     Machine { is_running_system: root.is_none(), root: root.unwrap_or_else(|| "/".into()), host: &SystemHost }
 }
 
-fn read_inventory(path: &Path) -> Result<Inventory> {
+fn read_inventory(path: &Path) -> Result<InstalledFiles> {
     let text = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
-    Ok(Inventory::parse(&text))
+    Ok(InstalledFiles::parse(&text))
 }
 
 fn refresh() -> Result<ExitCode> {
-    // The setup script holds the same lock, and its edits trigger a refresh.
+    // Wait for a running setup script, which holds the same lock. The script's own edits make systemd start a refresh.
     let lock = File::open("/etc")?;
-    lock.lock().context("cannot lock /etc")?;
-    let errors = refresh_tools(&machine(None), &read_inventory(&Path::new(INSTALL_DIRECTORY).join("files"))?);
+    lock.lock().context("cannot lock /etc to wait for a running imirror-setup")?;
+    let errors = refresh_tools(&machine_at_root(None), &read_inventory(&Path::new(INSTALL_DIRECTORY).join("files"))?);
     for error in &errors {
         writeln!(io::stderr(), "imirror: {error:#}")?;
     }

@@ -6,8 +6,8 @@ use std::io::{BufRead, BufReader, Read};
 
 use anyhow::{Context, Result, ensure};
 
-use super::environment::{check_login_proxies, check_proxy_is_kept, read_login_variables};
-use super::installations::{checked_host, find_installations, installation_prefix, record_installations};
+use super::environment::{check_https_proxy_is_not_bypassed, check_login_proxies, read_login_variables};
+use super::installations::{find_installations, installation_prefix, record_installations, require_plain_host_name};
 use super::machine::{Content, Machine};
 use super::plan::Plan;
 use super::{INSTALL_DIRECTORY, PROXY_ADDRESS, Tool};
@@ -26,13 +26,14 @@ const PLUGIN_FILES: [(&str, &str); 4] = [
     ("__pycache__", "This file prevents cached bytecode.\n"),
 ];
 
-/// Where the installers put conda and pixi in home directories. These installations are only read, to find the host of
-/// their default channels. If a user forges that host, it is merely cached too, with digests from that host.
-const CONDA_IN_HOMES: [&str; 2] = ["/root/*/bin/conda", "/home/*/*/bin/conda"];
-const PIXI_IN_HOMES: [&str; 2] = ["/root/.pixi/bin/pixi", "/home/*/.pixi/bin/pixi"];
+/// The usual paths of conda and pixi in home directories. These installations are only read, to find the host of their
+/// default channels. A user who forges that host does no harm: its packages are merely cached too, and are verified
+/// against digests from the same host.
+const USER_CONDA_PATTERNS: [&str; 2] = ["/root/*/bin/conda", "/home/*/*/bin/conda"];
+const USER_PIXI_PATTERNS: [&str; 2] = ["/root/.pixi/bin/pixi", "/home/*/.pixi/bin/pixi"];
 
-/// The limit on how much of the pixi binary is searched.
-const MAX_PIXI_BYTES: u64 = 512 * 1024 * 1024;
+/// The maximum number of bytes of the pixi binary that are searched for the host of its default channels.
+const PIXI_SEARCH_BYTES_MAX: u64 = 512 * 1024 * 1024;
 
 pub(super) struct Conda;
 
@@ -42,24 +43,27 @@ impl Tool for Conda {
     }
 
     fn is_installed(&self, machine: &Machine) -> bool {
-        !find_installations(machine, "conda").is_empty() || !find_in_homes(machine, CONDA_IN_HOMES).is_empty()
+        !find_installations(machine, "conda").is_empty()
+            || !find_user_installations(machine, USER_CONDA_PATTERNS).is_empty()
     }
 
     fn plan(&self, machine: &Machine) -> Result<Plan> {
-        check_proxy_is_kept(machine, &read_login_variables(machine), "the login environment")?;
+        check_https_proxy_is_not_bypassed(machine, &read_login_variables(machine), "the login environment")?;
         let installations = find_installations(machine, "conda");
-        let mut directories: Vec<_> = installations.iter().flat_map(|conda| site_packages(machine, conda)).collect();
+        let mut directories: Vec<_> =
+            installations.iter().flat_map(|conda| find_site_packages_directories(machine, conda)).collect();
         directories.sort_unstable();
         directories.dedup();
         // A user's conda is never changed, but its owner can add the plugin, so the plugin is installed anyway.
-        let in_homes =
-            find_in_homes(machine, CONDA_IN_HOMES).into_iter().flat_map(|conda| site_packages(machine, &conda));
+        let in_homes = find_user_installations(machine, USER_CONDA_PATTERNS)
+            .into_iter()
+            .flat_map(|conda| find_site_packages_directories(machine, &conda));
         let directory = directories.iter().cloned().chain(in_homes).next();
         let directory = directory.context("this conda is too old for plugins; version 23.9 or later is needed")?;
         let constants = machine.read_lossy(&format!("{directory}/conda/base/constants.py"))?;
         let alias = constants.lines().find(|line| line.starts_with("DEFAULT_CHANNEL_ALIAS"));
         let host = alias.and_then(|line| line.split_once("https://")?.1.split(['"', '\'', '/']).next());
-        let host = checked_host(host.context("cannot read the host of conda's default channels")?)?;
+        let host = require_plain_host_name(host.context("cannot read the host of conda's default channels")?)?;
 
         let mut plan = Plan::default();
         let plugin_directory = format!("{INSTALL_DIRECTORY}/conda");
@@ -67,25 +71,25 @@ impl Tool for Conda {
             plan.files.insert(format!("{plugin_directory}/{name}"), Content::file(text.to_owned()));
         }
         for directory in &directories {
-            plan.write(format!("{directory}/imirror.pth"), &format!("{plugin_directory}\n"));
+            plan.add_owned_file(format!("{directory}/imirror.pth"), &format!("{plugin_directory}\n"));
         }
         let settings =
             PUBLIC_CHANNELS.map(|name| format!("  - {{channel: \"https://{host}/{name}/*\", auth: imirror}}\n"));
-        plan.write(CONDA_SETTINGS, &format!("channel_settings:\n{}", settings.concat()));
+        plan.add_owned_file(CONDA_SETTINGS, &format!("channel_settings:\n{}", settings.concat()));
         record_installations(&mut plan, "conda", &installations);
         if !directories.is_empty() {
             add_probe(&mut plan, host);
         }
         plan.notes.push(format!(
-            "A conda in a home directory is not covered. Its owner can add it by writing the line {plugin_directory} \
-             to a file imirror.pth in its site-packages directory."
+            "A conda in a home directory is not covered by this setup. To use the cache, its owner can write the \
+             line {plugin_directory} to a file imirror.pth in that conda's site-packages directory."
         ));
         Ok(plan)
     }
 }
 
 /// Returns the `site-packages` directories of a conda installation, if it supports authentication handlers.
-fn site_packages(machine: &Machine, conda: &str) -> Vec<String> {
+fn find_site_packages_directories(machine: &Machine, conda: &str) -> Vec<String> {
     const MODULE: &str = "/conda/plugins/types.py";
     let mut modules = machine.glob(&format!("{}/lib/python3*/*-packages{MODULE}", installation_prefix(conda)));
     modules.retain(|path| machine.read_lossy(path).is_ok_and(|source| source.contains("class ChannelAuthBase")));
@@ -100,46 +104,50 @@ impl Tool for Pixi {
     }
 
     fn is_installed(&self, machine: &Machine) -> bool {
-        !find_installations(machine, "pixi").is_empty() || !find_in_homes(machine, PIXI_IN_HOMES).is_empty()
+        !find_installations(machine, "pixi").is_empty()
+            || !find_user_installations(machine, USER_PIXI_PATTERNS).is_empty()
     }
 
     fn plan(&self, machine: &Machine) -> Result<Plan> {
         check_login_proxies(machine)?;
-        ensure!(!machine.is_foreign(PIXI_SETTINGS), "{PIXI_SETTINGS} has other settings");
+        ensure!(
+            !machine.has_foreign_file(PIXI_SETTINGS),
+            "{PIXI_SETTINGS} has other settings, which the setup would overwrite"
+        );
         let installations = find_installations(machine, "pixi");
-        let mut binaries = installations.iter().cloned().chain(find_in_homes(machine, PIXI_IN_HOMES));
+        let mut binaries = installations.iter().cloned().chain(find_user_installations(machine, USER_PIXI_PATTERNS));
         let host = binaries.find_map(|path| read_pixi_host(machine, &path));
         let host = host.context("cannot read the host of pixi's default channels")?;
-        let host = checked_host(&host)?;
+        let host = require_plain_host_name(&host)?;
 
         let mut plan = Plan::default();
         let mirrors = PUBLIC_CHANNELS.map(|name| {
             let channel = format!("{host}/{name}");
             format!("\"https://{channel}\" = [\"http://{PROXY_ADDRESS}/conda/{channel}\", \"https://{channel}\"]\n")
         });
-        plan.write(PIXI_SETTINGS, &format!("[mirrors]\n{}", mirrors.concat()));
+        plan.add_owned_file(PIXI_SETTINGS, &format!("[mirrors]\n{}", mirrors.concat()));
         record_installations(&mut plan, "pixi", &installations);
         add_probe(&mut plan, host);
         Ok(plan)
     }
 }
 
-fn find_in_homes(machine: &Machine, patterns: [&str; 2]) -> Vec<String> {
+fn find_user_installations(machine: &Machine, patterns: [&str; 2]) -> Vec<String> {
     patterns.iter().flat_map(|pattern| machine.glob(pattern)).collect()
 }
 
 /// Returns the host of pixi's default channels. No command or file shows this host, so the pixi binary is searched for
 /// `https://conda.NAME.org`.
 fn read_pixi_host(machine: &Machine, path: &str) -> Option<String> {
-    let path = machine.locate_entry(&machine.resolve(path).ok()?).ok().filter(|path| path.is_file())?;
-    let pieces = BufReader::new(File::open(path).ok()?.take(MAX_PIXI_BYTES)).split(b':');
+    let path = machine.resolve_parent_under_root(&machine.resolve(path).ok()?).ok().filter(|path| path.is_file())?;
+    let pieces = BufReader::new(File::open(path).ok()?.take(PIXI_SEARCH_BYTES_MAX)).split(b':');
     pieces.map_while(Result::ok).filter(|piece| piece.starts_with(b"//conda.")).find_map(|piece| {
         let text = String::from_utf8_lossy(&piece[2..]);
         let host = &text[..text.find(".org")? + ".org".len()];
-        (host.matches('.').count() == 2 && checked_host(host).is_ok()).then(|| host.to_owned())
+        (host.matches('.').count() == 2 && require_plain_host_name(host).is_ok()).then(|| host.to_owned())
     })
 }
 
 fn add_probe(plan: &mut Plan, host: &str) {
-    plan.probe_by_digest(format!("packages of {}", PUBLIC_CHANNELS.join(" and ")), host);
+    plan.add_by_digest_probe(format!("packages of {}", PUBLIC_CHANNELS.join(" and ")), host);
 }

@@ -1,35 +1,36 @@
 //! containerd's CRI plugin, which Kubernetes uses. Each registry gets a `hosts.toml`, and `config_path` in config.toml
 //! names their directory.
 //!
-//! The parser finds the place for that key, but the lines are inserted as text, each with a marker. Removing the marked
-//! lines restores the file byte for byte, which the setup script can also do without this binary.
+//! The TOML parser finds the place for `config_path`, but the new lines are inserted as text, each with a marker
+//! comment. Removing the marked lines restores config.toml byte for byte, which the setup script can also do without
+//! this binary.
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 
-use super::environment::check_proxy_is_kept;
-use super::formats::toml::{line_of, parse_document, parse_toml};
-use super::formats::{entries, strings};
+use super::environment::check_https_proxy_is_not_bypassed;
+use super::formats::toml::{line_index_of_item, parse_document, parse_toml};
+use super::formats::{array_strings, object_entries};
 use super::machine::{Machine, split_path};
-use super::plan::{Edit, Plan};
-use super::registries::{read_host_directories, select_registries, write_hosts_files};
+use super::plan::{ForeignFileEdit, Plan};
+use super::registries::{read_certs_d_restrictions, select_unrestricted_registries, write_hosts_files};
 use super::service_settings::ServiceSettings;
 use super::{PROXY_ADDRESS, Tool, units};
 
 const DEFAULT_CONFIG: &str = "/etc/containerd/config.toml";
 const HOSTS_DIRECTORY: &str = "/etc/containerd/certs.d";
 
-/// The plugin that has the registry settings in version 2 of the file, and in later versions.
-const PLUGINS: [&str; 2] = ["io.containerd.grpc.v1.cri", "io.containerd.cri.v1.images"];
+/// The names of the plugin that has the registry settings: first for version 2 of config.toml, then for later versions.
+const CRI_PLUGIN_NAMES: [&str; 2] = ["io.containerd.grpc.v1.cri", "io.containerd.cri.v1.images"];
 
 /// The marker at the end of each line that the setup adds.
-const ADDED: &str = " # added by imirror";
+const ADDED_LINE_MARKER: &str = " # added by imirror";
 
 /// The prefix that comments out a line that the setup replaces.
-const DISABLED: &str = "#imirror# ";
+const DISABLED_LINE_PREFIX: &str = "#imirror# ";
 
 /// The content of a config.toml that the setup creates, before `config_path` is added.
-const NEW_FILE: &str = "# This file did not exist. # added by imirror\n";
+const CREATED_FILE_HEADER: &str = "# This file did not exist. # added by imirror\n";
 
 pub(super) struct Containerd;
 
@@ -44,25 +45,27 @@ impl Tool for Containerd {
 
     fn plan(&self, machine: &Machine) -> Result<Plan> {
         let service = read_service(machine)?;
-        check_proxy_is_kept(machine, &service.variables, "containerd.service")?;
+        check_https_proxy_is_not_bypassed(machine, &service.variables, "containerd.service")?;
         let path = config_file(&service);
-        let original = without_own_lines(machine, machine.read(path)?);
+        let original = without_imirror_lines(machine, machine.read(path)?);
         let configured_directory = read_hosts_directory(machine, path, original.as_deref().unwrap_or_default())?;
         let directory = configured_directory.as_deref().unwrap_or(HOSTS_DIRECTORY);
 
         let mut plan = Plan::default();
-        let registries = select_registries(self.name(), &read_host_directories(machine, directory), &mut plan);
+        let registries =
+            select_unrestricted_registries(self.name(), &read_certs_d_restrictions(machine, directory), &mut plan);
         write_hosts_files(directory, &registries, &mut plan);
         if configured_directory.is_none() && !registries.is_empty() {
-            // Depending on its version, containerd either ignores these directories or reads both by default.
+            // Without `config_path`, containerd either ignores both of these directories or reads both, depending on
+            // its version. Setting the key could therefore enable or disable the files in them.
             for default in [HOSTS_DIRECTORY, "/etc/docker/certs.d"] {
                 ensure!(
-                    read_host_directories(machine, default).is_empty(),
-                    "setting config_path in {path} could change the effect of the files in {default}. Set that key \
+                    read_certs_d_restrictions(machine, default).is_empty(),
+                    "setting config_path in {path} could change the effect of the files in {default}. Set config_path \
                      yourself"
                 );
             }
-            plan.edit(path, with_config_path(path, original.as_deref().unwrap_or(NEW_FILE))?);
+            plan.add_edit(path, with_config_path(path, original.as_deref().unwrap_or(CREATED_FILE_HEADER))?);
         }
         for name in ["k3s", "rke2"].into_iter().filter(|name| machine.exists(&format!("/etc/rancher/{name}"))) {
             plan.notes.push(format!(
@@ -73,14 +76,14 @@ impl Tool for Containerd {
         Ok(plan)
     }
 
-    fn revert(&self, machine: &Machine) -> Result<Vec<Edit>> {
+    fn revert(&self, machine: &Machine) -> Result<Vec<ForeignFileEdit>> {
         let service = read_service(machine).unwrap_or_default();
         let mut edits = Vec::new();
         for path in [DEFAULT_CONFIG, config_file(&service)] {
             let current = machine.read(path)?;
-            let text = without_own_lines(machine, current.clone());
+            let text = without_imirror_lines(machine, current.clone());
             if text != current {
-                edits.push(Edit { path: path.to_owned(), text });
+                edits.push(ForeignFileEdit { path: path.to_owned(), text });
             }
         }
         Ok(edits)
@@ -114,7 +117,7 @@ fn config_file(service: &ServiceSettings) -> &str {
 }
 
 fn registry_tables(settings: &Value) -> impl Iterator<Item = &Value> {
-    PLUGINS.into_iter().map(|plugin| &settings["plugins"][plugin]["registry"])
+    CRI_PLUGIN_NAMES.into_iter().map(|plugin| &settings["plugins"][plugin]["registry"])
 }
 
 fn config_paths(settings: &Value) -> impl Iterator<Item = &str> {
@@ -125,14 +128,15 @@ fn config_paths(settings: &Value) -> impl Iterator<Item = &str> {
 /// `config_path`.
 fn read_hosts_directory(machine: &Machine, path: &str, text: &str) -> Result<Option<String>> {
     let main = parse_toml(path, text)?;
-    let is_cri_disabled = strings(&main["disabled_plugins"]).any(|name| name == "cri" || PLUGINS.contains(&name));
+    let is_cri_disabled =
+        array_strings(&main["disabled_plugins"]).any(|name| name == "cri" || CRI_PLUGIN_NAMES.contains(&name));
     ensure!(!is_cri_disabled, "{path} disables the CRI plugin, so this containerd does not pull images for Kubernetes");
     ensure!(
-        main["version"].as_u64().is_some_and(|version| version >= 2) || entries(&main).next().is_none(),
-        "{path} has the format of version 1. Convert it to version 2 or later"
+        main["version"].as_u64().is_some_and(|version| version >= 2) || object_entries(&main).next().is_none(),
+        "{path} uses containerd's old format of version 1. Convert the file to version 2 or later"
     );
     let base = split_path(path).0;
-    let patterns = strings(&main["imports"]).map(|import| match import.starts_with('/') {
+    let patterns = array_strings(&main["imports"]).map(|import| match import.starts_with('/') {
         true => import.to_owned(),
         false => format!("{base}/{import}"),
     });
@@ -149,8 +153,8 @@ fn read_hosts_directory(machine: &Machine, path: &str, text: &str) -> Result<Opt
     let mut directory = None;
     for (path, settings) in &files {
         for table in registry_tables(settings) {
-            let has_tls = entries(&table["configs"]).any(|(_, config)| config.get("tls").is_some());
-            let has_mirrors = entries(&table["mirrors"]).next().is_some();
+            let has_tls = object_entries(&table["configs"]).any(|(_, config)| config.get("tls").is_some());
+            let has_mirrors = object_entries(&table["mirrors"]).next().is_some();
             ensure!(!has_mirrors, "{path} sets registry.mirrors, which containerd does not accept with config_path");
             ensure!(!has_tls, "{path} sets TLS options in registry.configs, which containerd rejects with config_path");
         }
@@ -169,21 +173,21 @@ fn read_hosts_directory(machine: &Machine, path: &str, text: &str) -> Result<Opt
 fn with_config_path(path: &str, text: &str) -> Result<String> {
     let document = parse_document(path, text)?;
     let version = document.get("version").and_then(|version| version.as_integer());
-    let plugin = PLUGINS[usize::from(version >= Some(3))];
+    let plugin = CRI_PLUGIN_NAMES[usize::from(version >= Some(3))];
     let table = document.get("plugins").and_then(|plugins| plugins.get(plugin)?.get("registry"));
     let has_header = |table: &&toml_edit::Item| table.as_table().is_some_and(|t| !t.is_implicit() && !t.is_dotted());
-    let key_line = format!("  config_path = \"{HOSTS_DIRECTORY}\"{ADDED}");
+    let key_line = format!("  config_path = \"{HOSTS_DIRECTORY}\"{ADDED_LINE_MARKER}");
 
     let mut lines: Vec<String> = text.split('\n').map(str::to_owned).collect();
     if let Some(table) = table.filter(has_header) {
-        // `containerd config default` writes the key with an empty value.
-        if let Some(index) = table.get("config_path").and_then(|empty| line_of(text, empty)) {
-            lines[index].insert_str(0, DISABLED);
+        // Comment out an existing `config_path`. `containerd config default` writes that key with an empty value.
+        if let Some(index) = table.get("config_path").and_then(|empty| line_index_of_item(text, empty)) {
+            lines[index].insert_str(0, DISABLED_LINE_PREFIX);
         }
-        lines.insert(line_of(text, table).context("the registry table has no position")? + 1, key_line);
+        lines.insert(line_index_of_item(text, table).context("the registry table has no position")? + 1, key_line);
     } else {
-        let version_line = version.is_none().then(|| format!("version = 2{ADDED}"));
-        let header = format!("[plugins.\"{plugin}\".registry]{ADDED}");
+        let version_line = version.is_none().then(|| format!("version = 2{ADDED_LINE_MARKER}"));
+        let header = format!("[plugins.\"{plugin}\".registry]{ADDED_LINE_MARKER}");
         let end = lines.len() - usize::from(text.is_empty() || text.ends_with('\n'));
         lines.splice(end..end, version_line.into_iter().chain([header, key_line]));
     }
@@ -196,25 +200,25 @@ fn with_config_path(path: &str, text: &str) -> Result<String> {
 
 /// Reverts `with_config_path`, and the edit of an earlier release. Returns `None` if the setup has created the file.
 /// Lines that the administrator's later settings depend on are kept, without their marker.
-fn without_own_lines(machine: &Machine, text: Option<String>) -> Option<String> {
+fn without_imirror_lines(machine: &Machine, text: Option<String>) -> Option<String> {
     let mut text = text?;
-    if machine.exists(units::PYTHON_PROXY) {
+    if machine.exists(units::LEGACY_PROXY_PATH) {
         text = mark_lines_of_earlier_release(&text);
     }
-    if !text.contains(ADDED) {
+    if !text.contains(ADDED_LINE_MARKER) {
         return Some(text);
     }
-    let is_key_needed = !read_host_directories(machine, HOSTS_DIRECTORY).is_empty();
-    let is_created = text.starts_with(NEW_FILE);
-    let lines = text.strip_prefix(NEW_FILE).unwrap_or(&text).split('\n');
+    let is_key_needed = !read_certs_d_restrictions(machine, HOSTS_DIRECTORY).is_empty();
+    let is_created = text.starts_with(CREATED_FILE_HEADER);
+    let lines = text.strip_prefix(CREATED_FILE_HEADER).unwrap_or(&text).split('\n');
     let is_setting = |line: &&str| !line.trim().is_empty() && !line.trim_start().starts_with('#');
     let mut kept: Vec<&str> = Vec::new();
     // Iterate backwards, so that the settings after a line are known when the line is reached.
     let mut next_setting: Option<&str> = None;
     for line in lines.rev() {
-        let line = match line.trim_end_matches('\r').strip_suffix(ADDED) {
+        let line = match line.trim_end_matches('\r').strip_suffix(ADDED_LINE_MARKER) {
             None if is_key_needed => Some(line),
-            None => Some(line.strip_prefix(DISABLED).unwrap_or(line)),
+            None => Some(line.strip_prefix(DISABLED_LINE_PREFIX).unwrap_or(line)),
             Some(header) if header.starts_with('[') => {
                 next_setting.filter(|next| !next.trim_start().starts_with('[')).map(|_| header)
             }
@@ -232,13 +236,19 @@ fn without_own_lines(machine: &Machine, text: Option<String>) -> Option<String> 
 /// empty value.
 fn mark_lines_of_earlier_release(text: &str) -> String {
     let key = format!("  config_path = \"{HOSTS_DIRECTORY}\"");
-    for header in PLUGINS.map(|plugin| format!("[plugins.\"{plugin}\".registry]")) {
+    for header in CRI_PLUGIN_NAMES.map(|plugin| format!("[plugins.\"{plugin}\".registry]")) {
         if let Some(original) = text.strip_suffix(&format!("\n{header}\n{key}\n")) {
             return match original {
-                "" => format!("{NEW_FILE}version = 2{ADDED}\n{header}{ADDED}\n{key}{ADDED}\n"),
-                _ => format!("{original}\n{header}{ADDED}\n{key}{ADDED}"),
+                "" => format!(
+                    "{CREATED_FILE_HEADER}version = 2{ADDED_LINE_MARKER}\n{header}{ADDED_LINE_MARKER}\n\
+                     {key}{ADDED_LINE_MARKER}\n"
+                ),
+                _ => format!("{original}\n{header}{ADDED_LINE_MARKER}\n{key}{ADDED_LINE_MARKER}"),
             };
         }
     }
-    text.replace(&format!("{key}\n{DISABLED}"), &format!("{key}{ADDED}\n{DISABLED}"))
+    text.replace(
+        &format!("{key}\n{DISABLED_LINE_PREFIX}"),
+        &format!("{key}{ADDED_LINE_MARKER}\n{DISABLED_LINE_PREFIX}"),
+    )
 }

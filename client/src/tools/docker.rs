@@ -6,12 +6,14 @@ use jsonc_parser::ParseOptions;
 use jsonc_parser::cst::CstRootNode;
 use serde_json::Value;
 
-use super::environment::check_proxy_is_kept;
+use super::environment::check_https_proxy_is_not_bypassed;
 use super::formats::shell::Variables;
-use super::formats::{parse_json, strings};
+use super::formats::{array_strings, parse_json};
 use super::machine::Machine;
-use super::plan::{Edit, Plan};
-use super::registries::{DOCKER_HUB, Restriction, read_host_directories, select_registries, write_hosts_files};
+use super::plan::{ForeignFileEdit, Plan};
+use super::registries::{
+    DOCKER_HUB, Restriction, read_certs_d_restrictions, select_unrestricted_registries, write_hosts_files,
+};
 use super::service_settings::ServiceSettings;
 use super::{PROXY_ADDRESS, Tool};
 
@@ -19,7 +21,8 @@ const DEFAULT_CONFIG: &str = "/etc/docker/daemon.json";
 const HOSTS_DIRECTORY: &str = "/etc/docker/certs.d";
 const MIRRORS_KEY: &str = "registry-mirrors";
 
-/// The flags and keys that name registries. Some distributions have added the ones that block a registry.
+/// The dockerd flags and daemon.json keys that mark a registry as insecure or blocked. Only some distributions' builds
+/// can block a registry.
 const REGISTRY_FLAGS: [&str; 2] = ["insecure-registry", "block-registry"];
 const REGISTRY_KEYS: [&str; 3] = ["insecure-registries", "block-registry", "blocked-registries"];
 
@@ -37,16 +40,16 @@ impl Tool for Docker {
     fn plan(&self, machine: &Machine) -> Result<Plan> {
         let service = read_service(machine)?;
         let path = config_file(&service);
-        let original = without_mirror(path, machine.read(path)?)?;
+        let original = without_registry_mirror(path, machine.read(path)?)?;
         let settings = parse_json(path, original.as_deref().unwrap_or_default())?;
         check_proxies(machine, &service, path, &settings)?;
 
-        let mut restrictions = read_host_directories(machine, HOSTS_DIRECTORY);
+        let mut restrictions = read_certs_d_restrictions(machine, HOSTS_DIRECTORY);
         let mut restrict = |scope: &str, source: &str, name: &str| {
             restrictions.push(Restriction::new(scope, format!("{source} sets {name}")));
         };
-        // A hosts.toml for Docker Hub would switch the administrator's mirrors off, and Docker does not start if a
-        // setting is both a flag and a key.
+        // Do not cache Docker Hub if the administrator has configured mirrors for it. A hosts.toml would disable those
+        // mirrors, and Docker does not start if mirrors are set both by a flag and in daemon.json.
         if settings.get(MIRRORS_KEY).is_some() {
             restrict(DOCKER_HUB, path, MIRRORS_KEY);
         }
@@ -54,33 +57,34 @@ impl Tool for Docker {
             restrict(DOCKER_HUB, "docker.service", "--registry-mirror");
         }
         for key in REGISTRY_KEYS {
-            strings(&settings[key]).for_each(|scope| restrict(every_registry_if_all(scope), path, key));
+            array_strings(&settings[key]).for_each(|scope| restrict(restriction_scope_for(scope), path, key));
         }
         for flag in REGISTRY_FLAGS {
             for scope in service.flag_values(&[flag]) {
-                restrict(every_registry_if_all(scope), "docker.service", &format!("--{flag}"));
+                restrict(restriction_scope_for(scope), "docker.service", &format!("--{flag}"));
             }
         }
 
         let mut plan = Plan::default();
-        let registries = select_registries(self.name(), &restrictions, &mut plan);
+        let registries = select_unrestricted_registries(self.name(), &restrictions, &mut plan);
         write_hosts_files(HOSTS_DIRECTORY, &registries, &mut plan);
         if registries.contains(&DOCKER_HUB) {
-            // An existing mirror entry stays in its place, even if the file has been reformatted since.
+            // If daemon.json already has the local proxy as a mirror, keep the file unchanged, even if it has been
+            // reformatted since the setup.
             let current = machine.read(path)?.filter(|current| Some(current) != original.as_ref());
-            plan.edit(path, current.unwrap_or_else(|| with_mirror(original.as_deref())));
+            plan.add_edit(path, current.unwrap_or_else(|| with_registry_mirror(original.as_deref())));
         }
         Ok(plan)
     }
 
-    fn revert(&self, machine: &Machine) -> Result<Vec<Edit>> {
+    fn revert(&self, machine: &Machine) -> Result<Vec<ForeignFileEdit>> {
         let service = read_service(machine).unwrap_or_default();
         let mut edits = Vec::new();
         for path in [DEFAULT_CONFIG, config_file(&service)] {
             let current = machine.read(path)?;
-            let text = without_mirror(path, current.clone())?;
+            let text = without_registry_mirror(path, current.clone())?;
             if text != current {
-                edits.push(Edit { path: path.to_owned(), text });
+                edits.push(ForeignFileEdit { path: path.to_owned(), text });
             }
         }
         Ok(edits)
@@ -117,7 +121,7 @@ fn config_file(service: &ServiceSettings) -> &str {
     service.flag_values(&["config-file"]).pop().unwrap_or(DEFAULT_CONFIG)
 }
 
-fn every_registry_if_all(scope: &str) -> &str {
+fn restriction_scope_for(scope: &str) -> &str {
     if scope == "all" { "" } else { scope }
 }
 
@@ -125,27 +129,31 @@ fn check_proxies(machine: &Machine, service: &ServiceSettings, path: &str, setti
     let as_variables = |proxy: Option<&str>| -> Variables {
         proxy.map(|proxy| ("https_proxy".to_owned(), proxy.to_owned())).into_iter().collect()
     };
-    check_proxy_is_kept(machine, &service.variables, "docker.service")?;
-    check_proxy_is_kept(machine, &as_variables(service.flag_values(&["https-proxy"]).pop()), "docker.service")?;
-    check_proxy_is_kept(machine, &as_variables(settings["proxies"]["https-proxy"].as_str()), path)
+    check_https_proxy_is_not_bypassed(machine, &service.variables, "docker.service")?;
+    check_https_proxy_is_not_bypassed(
+        machine,
+        &as_variables(service.flag_values(&["https-proxy"]).pop()),
+        "docker.service",
+    )?;
+    check_https_proxy_is_not_bypassed(machine, &as_variables(settings["proxies"]["https-proxy"].as_str()), path)
 }
 
 fn mirror_url() -> String {
     format!("http://{PROXY_ADDRESS}")
 }
 
-fn mirror_property() -> String {
+fn registry_mirrors_property() -> String {
     format!("\"{MIRRORS_KEY}\": [\"{}\"]", mirror_url())
 }
 
-fn created_file() -> String {
-    format!("{{\n  {}\n}}\n", mirror_property())
+fn new_daemon_json_text() -> String {
+    format!("{{\n  {}\n}}\n", registry_mirrors_property())
 }
 
 /// Adds `registry-mirrors` as the first property, indented like the next property. `text` is a JSON object, or blank.
-fn with_mirror(text: Option<&str>) -> String {
-    let property = mirror_property();
-    let Some(text) = text else { return created_file() };
+fn with_registry_mirror(text: Option<&str>) -> String {
+    let property = registry_mirrors_property();
+    let Some(text) = text else { return new_daemon_json_text() };
     let Some((before, members)) = text.split_once('{') else { return format!("{{ {property} }}{text}") };
     match members.trim_start() {
         rest if rest.starts_with('}') => format!("{before}{{{property}{members}"),
@@ -153,14 +161,16 @@ fn with_mirror(text: Option<&str>) -> String {
     }
 }
 
-/// Reverts `with_mirror`, and the edit of an earlier release. Returns `None` if the setup has created the file.
-fn without_mirror(path: &str, text: Option<String>) -> Result<Option<String>> {
-    let Some(text) = text.filter(|text| *text != created_file()) else { return Ok(None) };
+/// Reverts `with_registry_mirror`, and the edit of an earlier release. Returns `None` if the setup has created the
+/// file.
+fn without_registry_mirror(path: &str, text: Option<String>) -> Result<Option<String>> {
+    let Some(text) = text.filter(|text| *text != new_daemon_json_text()) else { return Ok(None) };
     if !text.contains(PROXY_ADDRESS) {
         return Ok(Some(text));
     }
-    // The syntax tree handles a file that has been edited since, but it does not restore white space exactly.
-    if let Some(original) = strip_unchanged_property(&text) {
+    // Try to remove the property as plain text first. The JSON syntax tree below also handles a file that was edited
+    // after the setup, but it does not restore white space exactly.
+    if let Some(original) = strip_unedited_mirrors_property(&text) {
         return Ok(Some(original));
     }
     let root = CstRootNode::parse(&text, &ParseOptions::default())
@@ -179,8 +189,8 @@ fn without_mirror(path: &str, text: Option<String>) -> Result<Option<String>> {
 }
 
 /// Removes `registry-mirrors` if it is still the first property and has its original form.
-fn strip_unchanged_property(text: &str) -> Option<String> {
-    let property = mirror_property();
+fn strip_unedited_mirrors_property(text: &str) -> Option<String> {
+    let property = registry_mirrors_property();
     if let Some(blank) = text.strip_prefix(&format!("{{ {property} }}")) {
         return Some(blank.to_owned());
     }

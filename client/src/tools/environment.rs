@@ -1,26 +1,27 @@
-//! The machine-wide environment of users, and the rules about the proxies that it names.
+//! Reads the environment variables that all users get at login, and checks that their proxy settings are compatible
+//! with the local proxy.
 
 use anyhow::{Result, ensure};
 
 use super::formats::shell::{Variables, collect_script_assignments, parse_environment_file};
 use super::machine::Machine;
 
-const MACHINE_ENVIRONMENT: &str = "/etc/environment";
+const ETC_ENVIRONMENT_PATH: &str = "/etc/environment";
 const SUSE_PROXY_SETTINGS: &str = "/etc/sysconfig/proxy";
 
 /// The paths in which administrators usually set proxy variables.
-pub(super) const WATCHED_PATHS: [&str; 2] = [MACHINE_ENVIRONMENT, "/etc/profile.d"];
+pub(super) const WATCHED_PATHS: [&str; 2] = [ETC_ENVIRONMENT_PATH, "/etc/profile.d"];
 
 /// Returns the variables that the machine's files set for a user who logs in.
 pub(super) fn read_login_variables(machine: &Machine) -> Variables {
-    let mut variables = read_environment_file(machine, MACHINE_ENVIRONMENT);
+    let mut variables = read_environment_file(machine, ETC_ENVIRONMENT_PATH);
     let suse = read_environment_file(machine, SUSE_PROXY_SETTINGS);
     if suse.get("PROXY_ENABLED").is_some_and(|enabled| enabled == "yes") {
         variables.extend(suse);
     }
     let scripts =
         ["/etc/environment.d/*.conf", "/etc/profile", "/etc/profile.d/*.sh", "/etc/bash.bashrc", "/etc/bashrc"];
-    for path in scripts.iter().flat_map(|pattern| machine.glob(pattern)).filter(|path| machine.is_foreign(path)) {
+    for path in scripts.iter().flat_map(|pattern| machine.glob(pattern)).filter(|path| machine.has_foreign_file(path)) {
         collect_script_assignments(&machine.read_lossy(&path).unwrap_or_default(), &mut variables);
     }
     variables
@@ -31,17 +32,17 @@ fn read_environment_file(machine: &Machine, path: &str) -> Variables {
 }
 
 /// Returns the values of these lower-case variables and of their upper-case forms, in the order of `names`.
-fn values_of<'a>(variables: &'a Variables, names: &[&str]) -> Vec<&'a str> {
+fn values_in_either_case<'a>(variables: &'a Variables, names: &[&str]) -> Vec<&'a str> {
     let names = names.iter().flat_map(|name| [(*name).to_owned(), name.to_uppercase()]);
     names.filter_map(|name| variables.get(&name)).map(String::as_str).filter(|value| !value.is_empty()).collect()
 }
 
 /// Fails if a tool with these variables uses an HTTPS proxy that the local proxy would bypass. The local proxy knows
 /// only the proxy in /etc/environment. `source` says where the variables are set.
-pub(super) fn check_proxy_is_kept(machine: &Machine, variables: &Variables, source: &str) -> Result<()> {
-    let machine_variables = read_environment_file(machine, MACHINE_ENVIRONMENT);
+pub(super) fn check_https_proxy_is_not_bypassed(machine: &Machine, variables: &Variables, source: &str) -> Result<()> {
+    let machine_variables = read_environment_file(machine, ETC_ENVIRONMENT_PATH);
     let proxy_of = |variables| {
-        values_of(variables, &["https_proxy", "all_proxy"]).first().map(|proxy| proxy.trim_end_matches('/'))
+        values_in_either_case(variables, &["https_proxy", "all_proxy"]).first().map(|proxy| proxy.trim_end_matches('/'))
     };
     let proxy = proxy_of(variables);
     ensure!(
@@ -50,21 +51,22 @@ pub(super) fn check_proxy_is_kept(machine: &Machine, variables: &Variables, sour
     );
     ensure!(
         proxy.is_none() || proxy == proxy_of(&machine_variables),
-        "{source} sets a proxy, which the local proxy would bypass. Set the same https_proxy in {MACHINE_ENVIRONMENT}"
+        "{source} sets a proxy, which the local proxy would bypass. Set the same https_proxy in {ETC_ENVIRONMENT_PATH}"
     );
     Ok(())
 }
 
-/// Fails unless a tool that users run from their shell can use the local proxy, and keeps the machine's HTTPS proxy.
-/// Programs written in Go never use a proxy for 127.0.0.1, so they need only [`check_proxy_is_kept`].
+/// Fails if the login environment's proxy settings conflict with the local proxy: either requests for 127.0.0.1 would
+/// go to an HTTP proxy, or the local proxy would bypass an HTTPS proxy. Programs written in Go never use a proxy for
+/// 127.0.0.1, so they need only [`check_https_proxy_is_not_bypassed`].
 pub(super) fn check_login_proxies(machine: &Machine) -> Result<()> {
     let variables = read_login_variables(machine);
-    let exceptions = values_of(&variables, &["no_proxy"]);
+    let exceptions = values_in_either_case(&variables, &["no_proxy"]);
     let is_exempt = exceptions.first().is_some_and(|hosts| hosts.split(',').any(|host| host.trim() == "127.0.0.1"));
     ensure!(
-        is_exempt || values_of(&variables, &["http_proxy", "all_proxy"]).is_empty(),
+        is_exempt || values_in_either_case(&variables, &["http_proxy", "all_proxy"]).is_empty(),
         "the login environment sets a proxy, which would also receive the requests for 127.0.0.1. Add that address to \
          no_proxy"
     );
-    check_proxy_is_kept(machine, &variables, "the login environment")
+    check_https_proxy_is_not_bypassed(machine, &variables, "the login environment")
 }

@@ -2,9 +2,9 @@
 
 use anyhow::{Context, Result, ensure};
 
-use super::environment::{check_proxy_is_kept, read_login_variables};
+use super::environment::{check_https_proxy_is_not_bypassed, read_login_variables};
 use super::formats::shell::parse_environment_file;
-use super::installations::{checked_host, find_installations, installation_prefix, record_installations};
+use super::installations::{find_installations, installation_prefix, record_installations, require_plain_host_name};
 use super::machine::Machine;
 use super::plan::Plan;
 use super::{PROXY_ADDRESS, Tool};
@@ -22,21 +22,31 @@ impl Tool for Go {
 
     fn plan(&self, machine: &Machine) -> Result<Plan> {
         let variables = read_login_variables(machine);
-        check_proxy_is_kept(machine, &variables, "the login environment")?;
+        check_https_proxy_is_not_bypassed(machine, &variables, "the login environment")?;
         for name in ["GOPROXY", "GOSUMDB"] {
-            ensure!(!variables.contains_key(name), "the login environment sets {name}");
+            ensure!(
+                !variables.contains_key(name),
+                "the login environment sets {name}, so Go is configured for other servers"
+            );
         }
         let installations = find_installations(machine, "go");
-        let defaults_of = |go: &String| read_default(machine, go, "GOPROXY").zip(read_default(machine, go, "GOSUMDB"));
+        let defaults_of = |go: &String| {
+            read_go_default_setting(machine, go, "GOPROXY").zip(read_go_default_setting(machine, go, "GOSUMDB"))
+        };
         let mut defaults: Vec<_> = installations.iter().filter_map(defaults_of).collect();
         defaults.dedup();
         ensure!(defaults.len() <= 1, "the installed versions of Go have different defaults for GOPROXY or GOSUMDB");
         let (proxies, database) = defaults.pop().context("cannot read Go's defaults for GOPROXY and GOSUMDB")?;
         let proxy_host = proxies.strip_prefix("https://").and_then(|rest| rest.strip_suffix(",direct"));
-        let proxy_host = checked_host(proxy_host.with_context(|| format!("Go is installed with GOPROXY={proxies}"))?)?;
-        ensure!(database != "off" && !database.contains(' '), "Go is installed with GOSUMDB={database}");
+        let proxy_host = require_plain_host_name(
+            proxy_host.with_context(|| format!("the Go installation has an unsupported default, GOPROXY={proxies}"))?,
+        )?;
+        ensure!(
+            database != "off" && !database.contains(' '),
+            "the Go installation has an unsupported default, GOSUMDB={database}"
+        );
         // The host name can be followed by `+` and the database's key.
-        let database_host = checked_host(database.split('+').next().unwrap_or_default())?;
+        let database_host = require_plain_host_name(database.split('+').next().unwrap_or_default())?;
 
         let mut plan = Plan::default();
         let profile = format!(
@@ -46,17 +56,17 @@ impl Tool for Go {
                export GOPROXY='http://{PROXY_ADDRESS}/go/{database_host}/{proxy_host}|{proxies}'\n\
              fi\n"
         );
-        plan.write_while_proxy_runs("go.sh", &profile);
+        plan.add_proxy_dependent_file("go.sh", &profile);
         record_installations(&mut plan, "go", &installations);
-        plan.probe_by_digest(format!("public modules of {proxy_host}"), proxy_host);
+        plan.add_by_digest_probe(format!("public modules of {proxy_host}"), proxy_host);
         plan.notes.push("Go will use the cache after your next login.".to_owned());
         Ok(plan)
     }
 }
 
-/// Reads a default of the installation to which the program `go` belongs. Before version 1.21, which introduced
-/// `go.env`, the defaults were in the source, as `envOr("NAME", "VALUE")`.
-fn read_default(machine: &Machine, go: &str, name: &str) -> Option<String> {
+/// Reads the default value of the variable `name` from the Go installation whose binary is at `go`. Before version
+/// 1.21, which introduced `go.env`, the defaults were in Go's source code, as `envOr("NAME", "VALUE")`.
+fn read_go_default_setting(machine: &Machine, go: &str, name: &str) -> Option<String> {
     let read = |path: &str| machine.read_lossy(&format!("{}/{path}", installation_prefix(go))).unwrap_or_default();
     parse_environment_file(&read("go.env")).remove(name).or_else(|| {
         let source = read("src/cmd/go/internal/cfg/cfg.go");

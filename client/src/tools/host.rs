@@ -21,8 +21,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How much of a program's error output is quoted.
-const MAX_ERROR_CHARACTERS: usize = 400;
+/// The maximum number of characters of a failed program's stderr that an error message quotes.
+const QUOTED_STDERR_CHARS_MAX: usize = 400;
 
 pub(super) trait Host {
     /// Runs a program without the caller's environment, and returns its standard output.
@@ -87,7 +87,7 @@ impl Host for SystemHost {
         let (sender, receiver) = mpsc::channel();
         thread::Builder::new().spawn(move || sender.send(child.wait_with_output()))?;
         let Ok(output) = receiver.recv_timeout(COMMAND_TIMEOUT) else {
-            // The program may have exited just now.
+            // Ignore an error from `kill`, because the program may have just exited.
             let _ = kill_process(pid, Signal::KILL);
             bail!("{program} did not finish within {} seconds", COMMAND_TIMEOUT.as_secs());
         };
@@ -95,7 +95,7 @@ impl Host for SystemHost {
         if !output.status.success() {
             let message = String::from_utf8_lossy(&output.stderr);
             // Quote the end of the output, because warnings come first and the reason for the failure comes last.
-            let start = message.char_indices().rev().nth(MAX_ERROR_CHARACTERS).map_or(0, |(index, _)| index);
+            let start = message.char_indices().rev().nth(QUOTED_STDERR_CHARS_MAX).map_or(0, |(index, _)| index);
             bail!("{program} failed: {}", message[start..].trim());
         }
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())

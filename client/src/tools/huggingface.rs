@@ -7,7 +7,7 @@ use super::environment::{check_login_proxies, read_login_variables};
 use super::installations::find_installations;
 use super::machine::Machine;
 use super::plan::Plan;
-use crate::proxy::HUGGINGFACE_HUB;
+use crate::proxy::HUGGINGFACE_HUB_HOST;
 
 const ENDPOINT_ADDRESS: &str = "127.0.0.1:3144";
 
@@ -24,7 +24,7 @@ impl Tool for HuggingFace {
     }
 
     fn opt_in_cost(&self) -> Option<&'static str> {
-        Some("Its client has no fallback, so it fails if the local proxy breaks.")
+        Some("The Hugging Face client has no fallback to upstream, so it fails if the local proxy breaks.")
     }
 
     fn is_offered(&self, machine: &Machine) -> bool {
@@ -44,8 +44,8 @@ impl Tool for HuggingFace {
              fi\n"
         );
         let mut plan = Plan::default();
-        plan.write_while_proxy_runs("huggingface.sh", &profile);
-        plan.probe_by_digest("public models and datasets".to_owned(), HUGGINGFACE_HUB);
+        plan.add_proxy_dependent_file("huggingface.sh", &profile);
+        plan.add_by_digest_probe("public models and datasets".to_owned(), HUGGINGFACE_HUB_HOST);
         plan.notes.push("Hugging Face clients will use the cache after your next login.".to_owned());
         Ok(plan)
     }

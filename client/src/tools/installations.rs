@@ -7,7 +7,8 @@ use super::machine::Machine;
 use super::plan::Plan;
 
 /// The directories that are searched in addition to those in `PATH`.
-const DIRECTORY_PATTERNS: [&str; 5] = ["/usr/bin", "/usr/local/bin", "/usr/local/*/bin", "/opt/*/bin", "/opt/*/*/bin"];
+const BIN_DIRECTORY_PATTERNS: [&str; 5] =
+    ["/usr/bin", "/usr/local/bin", "/usr/local/*/bin", "/opt/*/bin", "/opt/*/*/bin"];
 
 /// Programs under these directories belong to users, so the setup neither changes them nor takes settings from them.
 const HOME_DIRECTORIES: [&str; 2] = ["/home/", "/root/"];
@@ -15,9 +16,9 @@ const HOME_DIRECTORIES: [&str; 2] = ["/home/", "/root/"];
 /// Returns the real paths of all machine-wide installations of a program.
 pub(super) fn find_installations(machine: &Machine, program: &str) -> Vec<String> {
     let search_path = if machine.is_running_system { machine.host.search_path() } else { Vec::new() };
-    let directories = search_path.iter().map(String::as_str).chain(DIRECTORY_PATTERNS);
+    let directories = search_path.iter().map(String::as_str).chain(BIN_DIRECTORY_PATTERNS);
     let mut found: Vec<_> = directories.flat_map(|directory| machine.glob(&format!("{directory}/{program}"))).collect();
-    let recorded = machine.read_lossy(&record_path(program)).unwrap_or_default();
+    let recorded = machine.read_lossy(&installation_list_path(program)).unwrap_or_default();
     found.extend(recorded.lines().filter(|line| line.starts_with('/')).map(str::to_owned));
     let mut found: Vec<_> = found.iter().filter_map(|path| machine.resolve(path).ok()).collect();
     found.retain(|path| machine.exists(path) && !HOME_DIRECTORIES.iter().any(|home| path.starts_with(home)));
@@ -26,12 +27,13 @@ pub(super) fn find_installations(machine: &Machine, program: &str) -> Vec<String
     found
 }
 
-/// Records the installations, so that a refresh or a run with another `PATH` finds them again.
+/// Adds a file to `plan` that lists the installations of `program`, so that a later run with another `PATH` finds them
+/// again.
 pub(super) fn record_installations(plan: &mut Plan, program: &str, paths: &[String]) {
-    plan.write(record_path(program), &(paths.join("\n") + "\n"));
+    plan.add_owned_file(installation_list_path(program), &(paths.join("\n") + "\n"));
 }
 
-fn record_path(program: &str) -> String {
+fn installation_list_path(program: &str) -> String {
     format!("{INSTALL_DIRECTORY}/{program}-installations")
 }
 
@@ -41,8 +43,8 @@ pub(super) fn installation_prefix(program: &str) -> &str {
 }
 
 /// Returns `host` if it is a plain `HOST[:PORT]`, which is safe in every settings file.
-pub(super) fn checked_host(host: &str) -> Result<&str> {
+pub(super) fn require_plain_host_name(host: &str) -> Result<&str> {
     let is_plain = !host.is_empty() && host.chars().all(|c| c.is_ascii_alphanumeric() || ".-:".contains(c));
-    ensure!(is_plain, "its default server, {host:?}, is not a plain host name");
+    ensure!(is_plain, "the tool's default server, {host:?}, is not a plain host name");
     Ok(host)
 }

@@ -1,14 +1,15 @@
-//! The setup script's list of installed files. The script maintains it from the `file` lines of the report.
+//! The list of files that the setup has installed for each tool. The setup script maintains the list from the `file`
+//! lines that `imirror client setup` prints.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Default)]
-pub(super) struct Inventory {
+pub(super) struct InstalledFiles {
     files: BTreeMap<String, BTreeSet<String>>,
     directories: BTreeSet<String>,
 }
 
-impl Inventory {
+impl InstalledFiles {
     /// Parses lines of the form `FAMILY PATH`. A path that ends with a slash is a directory that the setup created.
     pub(super) fn parse(text: &str) -> Self {
         let mut inventory = Self::default();
@@ -25,7 +26,7 @@ impl Inventory {
         self.files.contains_key(tool)
     }
 
-    pub(super) fn files_of(&self, tool: &str) -> impl Iterator<Item = &str> + use<'_> {
+    pub(super) fn files_of_tool(&self, tool: &str) -> impl Iterator<Item = &str> + use<'_> {
         self.files.get(tool).into_iter().flatten().map(String::as_str)
     }
 

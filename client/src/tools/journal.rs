@@ -11,21 +11,21 @@ use super::units;
 pub(super) const JOURNAL_PATH: &str = "/usr/local/lib/imirror/journal";
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Change {
+pub(super) struct FileChange {
     pub(super) path: String,
-    /// `None` means that the path does not exist.
+    /// The content of the path before the change, or `None` if the path did not exist.
     pub(super) before: Option<Content>,
     pub(super) after: Option<Content>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Journal {
-    changes: Vec<Change>,
+    changes: Vec<FileChange>,
     created_directories: Vec<String>,
 }
 
 /// Records the changes that are about to be made.
-pub(super) fn write_journal(machine: &Machine, changes: Vec<Change>) -> Result<()> {
+pub(super) fn write_journal(machine: &Machine, changes: Vec<FileChange>) -> Result<()> {
     let directories = changes.iter().flat_map(|change| machine.missing_directories(&change.path));
     let mut created_directories: Vec<String> = directories.map(str::to_owned).collect();
     created_directories.sort();
@@ -44,7 +44,8 @@ pub(super) fn restore_from_journal(machine: &Machine) -> Result<()> {
     let mut kept_texts = String::new();
     for change in journal.changes.iter().rev() {
         machine.remove_temporary_file(&change.path);
-        // A file that is not restored can still name a mirror list, and OSTree fails if that list is deleted.
+        // Do not delete a new file that a kept settings file still refers to. For example, OSTree fails if the mirror
+        // list of a remote is missing.
         let is_still_needed = change.before.is_none() && kept_texts.contains(&change.path);
         if machine.content(&change.path).is_ok_and(|current| current == change.after) && !is_still_needed {
             machine.replace(&change.path, change.before.as_ref())?;
@@ -56,8 +57,8 @@ pub(super) fn restore_from_journal(machine: &Machine) -> Result<()> {
         machine.remove_directory_if_empty(directory);
     }
     if units::is_systemd_running(machine) {
-        // Only the files must be restored, so errors are ignored. A unit that does not start now may not have run
-        // before either.
+        // Ignore errors from systemd, because only the files must be restored. A unit that does not start now may not
+        // have been running before the setup either.
         let _ = units::apply_unit_changes(machine, &journal.changes);
     }
     machine.replace(JOURNAL_PATH, None)

@@ -13,15 +13,15 @@ use serde::{Deserialize, Serialize};
 
 use super::INSTALL_DIRECTORY;
 use super::host::Host;
-use super::remotes::LIST_DIRECTORY;
+use super::remotes::MIRROR_LIST_DIRECTORY;
 
 /// The maximum size of a settings file. Larger files are not read.
-const MAX_FILE_BYTES: u64 = 16 << 20;
+const SETTINGS_FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// The maximum number of symbolic links that are followed in one path. The kernel has the same limit.
-const MAX_LINKS_IN_PATH: usize = 40;
+const SYMLINKS_PER_PATH_MAX: usize = 40;
 
-/// The state of a path that exists.
+/// The content of an existing path: a file with its mode, or the target of a symbolic link.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Content {
@@ -30,7 +30,7 @@ pub(super) enum Content {
 }
 
 impl Content {
-    /// Returns a file that everybody can read.
+    /// Returns the content of a world-readable file.
     pub(super) fn file(text: String) -> Self {
         Self::File { text, mode: 0o644 }
     }
@@ -44,15 +44,16 @@ pub(super) struct Machine<'a> {
 }
 
 impl Machine<'_> {
-    /// Returns the path at which this process finds `path`, whose links must have been resolved.
-    fn locate(&self, path: &str) -> PathBuf {
+    /// Converts a path inside the target machine to the real path under `root`. Symbolic links in `path` must already
+    /// be resolved.
+    fn path_under_root(&self, path: &str) -> PathBuf {
         self.root.join(path.trim_start_matches('/'))
     }
 
-    /// Like `locate`, but resolves all links except for the last component.
-    pub(super) fn locate_entry(&self, path: &str) -> Result<PathBuf> {
+    /// Like `path_under_root`, but resolves all links except for the last component.
+    pub(super) fn resolve_parent_under_root(&self, path: &str) -> Result<PathBuf> {
         let (directory, name) = split_path(path);
-        Ok(self.locate(&self.resolve(directory)?).join(name))
+        Ok(self.path_under_root(&self.resolve(directory)?).join(name))
     }
 
     /// Resolves all symbolic links in `path`, which does not have to exist.
@@ -63,10 +64,10 @@ impl Machine<'_> {
             match name.as_str() {
                 "" | "." => {}
                 ".." => resolved.truncate(split_path(&resolved).0.len()),
-                name => match fs::read_link(self.locate(&resolved).join(name)) {
+                name => match fs::read_link(self.path_under_root(&resolved).join(name)) {
                     Ok(target) => {
                         links += 1;
-                        ensure!(links <= MAX_LINKS_IN_PATH, "{path} is a loop of symbolic links");
+                        ensure!(links <= SYMLINKS_PER_PATH_MAX, "{path} is a loop of symbolic links");
                         if target.is_absolute() {
                             resolved.clear();
                         }
@@ -80,7 +81,7 @@ impl Machine<'_> {
     }
 
     pub(super) fn exists(&self, path: &str) -> bool {
-        self.resolve(path).is_ok_and(|resolved| self.locate(&resolved).exists())
+        self.resolve(path).is_ok_and(|resolved| self.path_under_root(&resolved).exists())
     }
 
     /// Returns the path of a program in one of the system's directories.
@@ -100,7 +101,9 @@ impl Machine<'_> {
     }
 
     fn matching_entries(&self, directory: &str, pattern: &str) -> Vec<String> {
-        let Ok(located) = self.resolve(directory).map(|resolved| self.locate(&resolved)) else { return Vec::new() };
+        let Ok(located) = self.resolve(directory).map(|resolved| self.path_under_root(&resolved)) else {
+            return Vec::new();
+        };
         let names: Vec<String> = match pattern.split_once('*') {
             None => located.join(pattern).symlink_metadata().into_iter().map(|_| pattern.to_owned()).collect(),
             Some((start, end)) => (fs::read_dir(located).into_iter().flatten().flatten())
@@ -131,21 +134,22 @@ impl Machine<'_> {
         }
         let read = || {
             // Without O_NONBLOCK, opening a FIFO would wait for a writer.
-            let file = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(self.locate(&resolved))?;
+            let file =
+                OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(self.path_under_root(&resolved))?;
             let metadata = file.metadata()?;
-            if !metadata.is_file() || metadata.len() > MAX_FILE_BYTES {
+            if !metadata.is_file() || metadata.len() > SETTINGS_FILE_BYTES_MAX {
                 return Err(io::Error::other("not a regular file of at most 16 MiB"));
             }
             let mut bytes = Vec::new();
-            file.take(MAX_FILE_BYTES).read_to_end(&mut bytes).map(|_| bytes)
+            file.take(SETTINGS_FILE_BYTES_MAX).read_to_end(&mut bytes).map(|_| bytes)
         };
-        unless_missing(read()).with_context(|| format!("cannot read {path}"))
+        none_if_missing(read()).with_context(|| format!("cannot read {path}"))
     }
 
     /// Returns the state of `path` itself, without following a link. Returns `None` if it does not exist.
     pub(super) fn content(&self, path: &str) -> Result<Option<Content>> {
-        let located = self.locate_entry(path)?;
-        let metadata = unless_missing(located.symlink_metadata()).with_context(|| format!("cannot read {path}"))?;
+        let located = self.resolve_parent_under_root(path)?;
+        let metadata = none_if_missing(located.symlink_metadata()).with_context(|| format!("cannot read {path}"))?;
         Ok(match metadata {
             None => None,
             Some(metadata) if metadata.is_symlink() => {
@@ -156,9 +160,9 @@ impl Machine<'_> {
     }
 
     /// Returns whether something exists at `path` that the setup has not created.
-    pub(super) fn is_foreign(&self, path: &str) -> bool {
+    pub(super) fn has_foreign_file(&self, path: &str) -> bool {
         let is_in_own_directory =
-            [INSTALL_DIRECTORY, LIST_DIRECTORY].iter().any(|own| Path::new(path).starts_with(own));
+            [INSTALL_DIRECTORY, MIRROR_LIST_DIRECTORY].iter().any(|own| Path::new(path).starts_with(own));
         match self.content(path) {
             _ if is_in_own_directory => false,
             Ok(None) => false,
@@ -171,7 +175,7 @@ impl Machine<'_> {
     /// Fails if the administrator has protected `path`, or if it is a link that leads to no regular file.
     pub(super) fn check_editable(&self, path: &str) -> Result<()> {
         let resolved = self.resolve(path)?;
-        let located = self.locate(&resolved);
+        let located = self.path_under_root(&resolved);
         match located.metadata() {
             Ok(metadata) if metadata.is_file() => {
                 // Missing write permission is not an error, because users other than root can do a dry run.
@@ -180,7 +184,9 @@ impl Machine<'_> {
                     metadata.permissions().readonly() || matches!(access, Err(Errno::ROFS | Errno::PERM));
                 ensure!(!is_protected, "{path} is read-only");
             }
-            _ if self.locate_entry(path)?.is_symlink() => bail!("{path} is a link to {resolved}, which is not a file"),
+            _ if self.resolve_parent_under_root(path)?.is_symlink() => {
+                bail!("{path} is a link to {resolved}, which is not a file")
+            }
             _ => {}
         }
         Ok(())
@@ -194,13 +200,16 @@ impl Machine<'_> {
 
     /// Replaces or deletes `path` atomically. A replaced file keeps its owner and its extended attributes.
     pub(super) fn replace(&self, path: &str, content: Option<&Content>) -> Result<()> {
-        let target = self.locate_entry(path)?;
+        let target = self.resolve_parent_under_root(path)?;
         let temporary = target.with_file_name(format!(".{}.imirror.new", split_path(path).1));
-        // An interrupted run may have left the temporary file behind. Any error recurs when it is created.
+        // Remove a temporary file that an interrupted run may have left. An error can be ignored, because creating the
+        // file then reports it.
         let _ = fs::remove_file(&temporary);
         let result = match content {
-            Some(content) => create_like(&temporary, content, &target).and_then(|()| fs::rename(&temporary, &target)),
-            None => unless_missing(fs::remove_file(&target)).map(drop),
+            Some(content) => {
+                create_with_attributes_of(&temporary, content, &target).and_then(|()| fs::rename(&temporary, &target))
+            }
+            None => none_if_missing(fs::remove_file(&target)).map(drop),
         };
         let _ = fs::remove_file(&temporary);
         result.with_context(|| format!("cannot change {path}"))
@@ -214,7 +223,7 @@ impl Machine<'_> {
 
     /// Removes a directory, unless it is missing or contains something.
     pub(super) fn remove_directory_if_empty(&self, path: &str) {
-        let _ = self.locate_entry(path).map(fs::remove_dir);
+        let _ = self.resolve_parent_under_root(path).map(fs::remove_dir);
     }
 }
 
@@ -223,7 +232,7 @@ pub(super) fn split_path(path: &str) -> (&str, &str) {
     path.rsplit_once('/').unwrap_or(("", path))
 }
 
-fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+fn none_if_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
         result => result.map(Some),
@@ -231,7 +240,7 @@ fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 }
 
 /// Creates `path` with the owner and the extended attributes of `model`, if that is a file.
-fn create_like(path: &Path, content: &Content, model: &Path) -> io::Result<()> {
+fn create_with_attributes_of(path: &Path, content: &Content, model: &Path) -> io::Result<()> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
     match content {
         Content::Link(target) => symlink(target, path),

@@ -40,7 +40,7 @@ use anyhow::Result;
 use crate::{INSTALL_DIRECTORY, PROXY_ADDRESS};
 pub(crate) use formats::shell::parse_environment_file;
 use machine::Machine;
-use plan::{Edit, OwnedFiles, Plan};
+use plan::{ForeignFileEdit, OwnedFiles, Plan};
 
 /// All tools, in the order in which they are set up.
 const TOOLS: &[&dyn Tool] = &[
@@ -58,7 +58,7 @@ const TOOLS: &[&dyn Tool] = &[
 ];
 
 /// The first line of every file that the setup creates. Later runs and `--undo` recognise their files by it.
-const MARKER: &str = "# Written by imirror; /usr/local/sbin/imirror-setup --undo deletes it.";
+const OWNED_FILE_MARKER: &str = "# Written by imirror; /usr/local/sbin/imirror-setup --undo deletes it.";
 
 /// A program that can download through the local proxy.
 trait Tool {
@@ -72,20 +72,20 @@ trait Tool {
         None
     }
 
-    /// Returns whether the setup mentions this opt-in tool when nobody has requested it.
+    /// Returns whether the setup's output suggests enabling this opt-in tool when `--family` does not name it.
     fn is_offered(&self, machine: &Machine) -> bool {
         self.is_installed(machine)
     }
 
-    /// Decides what to write, from the tool's current settings. This method runs no commands, and returns the same plan
-    /// whether or not an earlier plan has been applied.
+    /// Decides which files to write and edit, based on the tool's current settings. This method runs no commands, and
+    /// returns the same plan whether or not an earlier plan has been applied.
     ///
     /// # Errors
     /// Fails if the tool must be left alone. The message gives the reason, and an earlier setup is reverted.
     fn plan(&self, machine: &Machine) -> Result<Plan>;
 
     /// Returns the edits that remove the keys of any earlier setup from files that imirror does not own.
-    fn revert(&self, _machine: &Machine) -> Result<Vec<Edit>> {
+    fn revert(&self, _machine: &Machine) -> Result<Vec<ForeignFileEdit>> {
         Ok(Vec::new())
     }
 
@@ -99,14 +99,16 @@ trait Tool {
         None
     }
 
-    /// The files and directories that `plan` reads. A change to one of them triggers a refresh.
+    /// Returns the files and directories that `plan` reads. When one of them changes, systemd runs `imirror client
+    /// refresh`.
     fn watched_paths(&self) -> &'static [&'static str] {
         &[]
     }
 
-    /// Returns the current content of the tool's own files, for a refresh. A file that is left out is deleted, so that
-    /// it cannot override a policy that was added after the setup.
-    fn refreshed_files(&self, machine: &Machine, _mirror_lists: remotes::MirrorLists) -> Result<OwnedFiles> {
+    /// Returns the content that imirror's files for this tool should have now, for `imirror client refresh`. An
+    /// installed file that is missing from the result is deleted, so that it cannot override a policy that the
+    /// administrator added after the setup.
+    fn refreshed_files(&self, machine: &Machine, _mirror_lists: remotes::MirrorListPolicy) -> Result<OwnedFiles> {
         Ok(self.plan(machine).map(|plan| plan.files).unwrap_or_default())
     }
 

@@ -1,26 +1,27 @@
-//! pip. It has no fallback, so its settings file is a symbolic link whose target exists only while the proxy is
-//! available.
+//! Sets up pip. pip cannot fall back to upstream, so its settings file is a symbolic link whose target exists only
+//! while the local proxy is available.
 
 use anyhow::{Context, Result, bail, ensure};
 
 use super::environment::{check_login_proxies, read_login_variables};
 use super::formats::ini::{LineKind, parse_ini};
-use super::installations::checked_host;
+use super::installations::require_plain_host_name;
 use super::machine::Machine;
-use super::plan::{Edit, Plan, proxy_path};
+use super::plan::{ForeignFileEdit, Plan, proxy_path};
 use super::{PROXY_ADDRESS, Tool};
 
 const MAIN_CONFIG: &str = "/etc/pip.conf";
 
 /// The possible paths of the link to pip's settings. The first has the lower precedence, so that /etc/pip.conf can
 /// override it.
-const LINK_PATHS: [&str; 2] = ["/etc/xdg/pip/pip.conf", MAIN_CONFIG];
+const CONFIG_LINK_PATHS: [&str; 2] = ["/etc/xdg/pip/pip.conf", MAIN_CONFIG];
 
-/// The other files that apply to all users: those of desktop sessions, of the distribution, and of each installation.
+/// The other pip configuration files that apply to all users: those of desktop sessions, of the distribution, and of
+/// each Python installation.
 const OTHER_CONFIGS: [&str; 4] =
     ["/etc/xdg/*/pip/pip.conf", "/usr/share/pip/pip.conf", "/usr/pip.conf", "/usr/local/pip.conf"];
 
-/// Options that choose an index or say how to reach it.
+/// The pip options that select a package index or configure the connection to it.
 const INDEX_OPTIONS: [&str; 7] =
     ["index-url", "pypi-url", "extra-index-url", "no-index", "proxy", "cert", "client-cert"];
 
@@ -46,22 +47,28 @@ impl Tool for Pip {
         check_login_proxies(machine)?;
         for name in read_login_variables(machine).keys() {
             let is_index_option = name.strip_prefix("PIP_").is_some_and(is_index_option);
-            ensure!(!is_index_option, "the login environment sets {name}");
+            ensure!(!is_index_option, "the login environment sets {name}, which conflicts with the cache");
         }
-        let configs = LINK_PATHS.iter().chain(&OTHER_CONFIGS).flat_map(|pattern| machine.glob(pattern));
-        for path in configs.filter(|path| machine.is_foreign(path)) {
-            check_config(&path, &without_earlier_index(&machine.read_lossy(&path)?).unwrap_or_default())?;
+        let configs = CONFIG_LINK_PATHS.iter().chain(&OTHER_CONFIGS).flat_map(|pattern| machine.glob(pattern));
+        for path in configs.filter(|path| machine.has_foreign_file(path)) {
+            check_config_sets_no_index(
+                &path,
+                &without_legacy_index_url(&machine.read_lossy(&path)?).unwrap_or_default(),
+            )?;
         }
         let index = PublicIndex::read(machine)?;
         let mut plan = Plan::default();
         let settings =
-            plan.write_while_proxy_runs("pip.conf", &format!("[global]\nindex-url = {}\n", index.proxy_url()));
-        match LINK_PATHS.into_iter().find(|path| !machine.is_foreign(path)) {
-            Some(path) => plan.link(path, settings),
+            plan.add_proxy_dependent_file("pip.conf", &format!("[global]\nindex-url = {}\n", index.proxy_url()));
+        match CONFIG_LINK_PATHS.into_iter().find(|path| !machine.has_foreign_file(path)) {
+            Some(path) => plan.add_symlink(path, settings),
             // If an earlier release has added the proxy's index URL to the administrator's file, keep it there.
             None => match machine.read(MAIN_CONFIG)?.filter(|text| text.contains(&index.proxy_url())) {
-                Some(text) => plan.edit(MAIN_CONFIG, text),
-                None => bail!("both {} exist, and one of them has to become a link", LINK_PATHS.join(" and ")),
+                Some(text) => plan.add_edit(MAIN_CONFIG, text),
+                None => bail!(
+                    "both {} exist, but the setup needs one of these paths for a link",
+                    CONFIG_LINK_PATHS.join(" and ")
+                ),
             },
         }
         index.add_probe(&mut plan);
@@ -73,12 +80,12 @@ impl Tool for Pip {
         Ok(plan)
     }
 
-    fn revert(&self, machine: &Machine) -> Result<Vec<Edit>> {
-        if !machine.is_foreign(MAIN_CONFIG) || !machine.read_lossy(MAIN_CONFIG)?.contains(PROXY_ADDRESS) {
+    fn revert(&self, machine: &Machine) -> Result<Vec<ForeignFileEdit>> {
+        if !machine.has_foreign_file(MAIN_CONFIG) || !machine.read_lossy(MAIN_CONFIG)?.contains(PROXY_ADDRESS) {
             return Ok(Vec::new());
         }
-        let text = without_earlier_index(&machine.read(MAIN_CONFIG)?.unwrap_or_default());
-        Ok(vec![Edit { path: MAIN_CONFIG.to_owned(), text }])
+        let text = without_legacy_index_url(&machine.read(MAIN_CONFIG)?.unwrap_or_default());
+        Ok(vec![ForeignFileEdit { path: MAIN_CONFIG.to_owned(), text }])
     }
 
     /// Lists the settings that apply to all users, in case this pip reads a file that `plan` does not know.
@@ -87,13 +94,16 @@ impl Tool for Pip {
         let listing = machine.host.run(&["env", "HOME=/nonexistent", &program, "config", "list"])?;
         for (key, value) in listing.lines().filter_map(|line| line.split_once('=')) {
             let is_index_option = key.rsplit('.').next().is_some_and(is_index_option);
-            ensure!(!is_index_option || value.contains(PROXY_ADDRESS), "`pip config list` shows {key}");
+            ensure!(
+                !is_index_option || value.contains(PROXY_ADDRESS),
+                "`pip config list` shows {key}, which conflicts with the cache"
+            );
         }
         Ok(())
     }
 
     fn watched_paths(&self) -> &'static [&'static str] {
-        &LINK_PATHS
+        &CONFIG_LINK_PATHS
     }
 }
 
@@ -105,10 +115,12 @@ fn is_index_option(key: &str) -> bool {
     INDEX_OPTIONS.contains(&key.trim_start_matches('-').to_lowercase().replace('_', "-").as_str())
 }
 
-fn check_config(path: &str, text: &str) -> Result<()> {
+fn check_config_sets_no_index(path: &str, text: &str) -> Result<()> {
     for (number, line) in (1..).zip(parse_ini(text, &['=', ':'])) {
         match line.kind {
-            LineKind::Entry { key, .. } if is_index_option(key) => bail!("{path} sets {key}"),
+            LineKind::Entry { key, .. } if is_index_option(key) => {
+                bail!("{path} sets {key}, which conflicts with the cache")
+            }
             LineKind::Other if !line.text.starts_with([' ', '\t']) => bail!("{path} is invalid in line {number}"),
             _ => {}
         }
@@ -117,16 +129,16 @@ fn check_config(path: &str, text: &str) -> Result<()> {
 }
 
 /// Removes the line that an earlier release added to /etc/pip.conf. Returns `None` if that release created the file.
-fn without_earlier_index(text: &str) -> Option<String> {
+fn without_legacy_index_url(text: &str) -> Option<String> {
     let own_url = format!("http://{PROXY_ADDRESS}/");
     let mut lines = parse_ini(text, &['=', ':']);
-    let is_own = |(key, url): (&str, &str)| key == "index-url" && url.starts_with(&own_url);
-    let Some(index) = lines.iter().position(|line| line.entry().is_some_and(is_own)) else {
+    let is_proxy_index_url = |(key, url): (&str, &str)| key == "index-url" && url.starts_with(&own_url);
+    let Some(index) = lines.iter().position(|line| line.entry().is_some_and(is_proxy_index_url)) else {
         return Some(text.to_owned());
     };
     let removed = lines.remove(index);
-    // `index-url=` without spaces was added with its own `[global]` header. The header must stay if other keys have
-    // been added under it.
+    // The earlier release wrote `index-url=` without spaces only when it also added the `[global]` header. Remove that
+    // header too, unless other keys have been added under it.
     let next = lines[index..].iter().find(|line| line.kind != LineKind::Blank);
     if index == 1 && removed.text.starts_with("index-url=") && next.is_none_or(|line| line.kind == LineKind::Header) {
         lines.remove(0);
@@ -157,7 +169,8 @@ impl PublicIndex {
         let mut literals = call.split(')').next()?.split(['"', '\'']).skip(1).step_by(2);
         let host = literals.next()?.strip_prefix("https://")?.trim_end_matches('/').to_owned();
         let file_host = literals.next()?.to_owned();
-        (checked_host(&host).is_ok() && checked_host(&file_host).is_ok()).then_some(Self { host, file_host })
+        (require_plain_host_name(&host).is_ok() && require_plain_host_name(&file_host).is_ok())
+            .then_some(Self { host, file_host })
     }
 
     pub(super) fn proxy_url(&self) -> String {
@@ -165,6 +178,6 @@ impl PublicIndex {
     }
 
     pub(super) fn add_probe(&self, plan: &mut Plan) {
-        plan.probe(format!("packages of {}", self.host), format!("{}/simple/pip/", proxy_path(&self.host)));
+        plan.add_probe(format!("packages of {}", self.host), format!("{}/simple/pip/", proxy_path(&self.host)));
     }
 }

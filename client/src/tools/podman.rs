@@ -5,13 +5,13 @@ use anyhow::{Context, Result};
 use serde_json::Value;
 use yaml_rust2::{Yaml, YamlLoader};
 
-use super::environment::{check_proxy_is_kept, read_login_variables};
+use super::environment::{check_https_proxy_is_not_bypassed, read_login_variables};
 use super::formats::shell::split_assignment;
 use super::formats::toml::parse_toml;
-use super::formats::{elements, entries, parse_json, strings};
+use super::formats::{array_elements, array_strings, object_entries, parse_json};
 use super::machine::Machine;
 use super::plan::Plan;
-use super::registries::{Restriction, read_host_directories, select_registries};
+use super::registries::{Restriction, read_certs_d_restrictions, select_unrestricted_registries};
 use super::service_settings::ServiceSettings;
 use super::{PROXY_ADDRESS, Tool};
 
@@ -22,10 +22,10 @@ const SYSTEM_DIRECTORIES: [&str; 3] = ["/etc/containers", "/usr/share/containers
 /// The users' own settings, which are read because the drop-in also applies to users who have a policy of their own.
 const USER_DIRECTORIES: [&str; 2] = ["/root/.config/containers", "/home/*/.config/containers"];
 
-/// Parses the text of the file at a path.
+/// A function that takes the path and text of a settings file, and returns the restrictions on registries in it.
 type RestrictionParser = fn(&str, &str) -> Result<Vec<Restriction>>;
 
-/// The files in each directory, and their parsers.
+/// The patterns of the settings files within each configuration directory, and the parser for each kind of file.
 const SETTINGS_FILES: [(&str, RestrictionParser); 5] = [
     ("registries.conf", parse_registries_conf),
     ("registries*.conf.d/*.conf", parse_registries_conf),
@@ -48,7 +48,7 @@ impl Tool for Podman {
     fn plan(&self, machine: &Machine) -> Result<Plan> {
         check_proxies(machine)?;
         let mut plan = Plan::default();
-        let registries = select_registries(self.name(), &read_restrictions(machine)?, &mut plan);
+        let registries = select_unrestricted_registries(self.name(), &read_restrictions(machine)?, &mut plan);
         let table = |registry: &&str| {
             format!(
                 "[[registry]]\nlocation = \"{registry}\"\n\
@@ -56,7 +56,7 @@ impl Tool for Podman {
             )
         };
         if !registries.is_empty() {
-            plan.write(DROP_IN, &registries.iter().map(table).collect::<Vec<_>>().join("\n"));
+            plan.add_owned_file(DROP_IN, &registries.iter().map(table).collect::<Vec<_>>().join("\n"));
         }
         Ok(plan)
     }
@@ -84,38 +84,42 @@ impl Tool for Podman {
 }
 
 fn check_proxies(machine: &Machine) -> Result<()> {
-    check_proxy_is_kept(machine, &read_login_variables(machine), "the login environment")?;
-    check_proxy_is_kept(machine, &ServiceSettings::read(machine, "crio.service", "crio")?.variables, "crio.service")?;
-    for path in matching_files(machine, &SYSTEM_DIRECTORIES, "containers.conf").chain(matching_files(
+    check_https_proxy_is_not_bypassed(machine, &read_login_variables(machine), "the login environment")?;
+    check_https_proxy_is_not_bypassed(
+        machine,
+        &ServiceSettings::read(machine, "crio.service", "crio")?.variables,
+        "crio.service",
+    )?;
+    for path in matching_foreign_files(machine, &SYSTEM_DIRECTORIES, "containers.conf").chain(matching_foreign_files(
         machine,
         &SYSTEM_DIRECTORIES,
         "containers.conf.d/*.conf",
     )) {
         let settings = parse_toml(&path, &machine.read_lossy(&path)?)?;
-        let assignments = strings(&settings["engine"]["env"]).filter_map(split_assignment);
+        let assignments = array_strings(&settings["engine"]["env"]).filter_map(split_assignment);
         let variables = assignments.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-        check_proxy_is_kept(machine, &variables, &path)?;
+        check_https_proxy_is_not_bypassed(machine, &variables, &path)?;
     }
     Ok(())
 }
 
-fn matching_files(machine: &Machine, directories: &[&str], pattern: &str) -> impl Iterator<Item = String> {
+fn matching_foreign_files(machine: &Machine, directories: &[&str], pattern: &str) -> impl Iterator<Item = String> {
     let paths = directories.iter().flat_map(move |directory| machine.glob(&format!("{directory}/{pattern}")));
-    paths.filter(|path| machine.is_foreign(path))
+    paths.filter(|path| machine.has_foreign_file(path))
 }
 
 fn read_restrictions(machine: &Machine) -> Result<Vec<Restriction>> {
     let mut restrictions = Vec::new();
     for (pattern, parse) in SETTINGS_FILES {
         let read = |path: String| parse(&path, &machine.read_lossy(&path)?);
-        for path in matching_files(machine, &SYSTEM_DIRECTORIES, pattern) {
+        for path in matching_foreign_files(machine, &SYSTEM_DIRECTORIES, pattern) {
             restrictions.extend(read(path)?);
         }
-        // A user's broken file affects only that user, with or without the mirror.
-        restrictions.extend(matching_files(machine, &USER_DIRECTORIES, pattern).flat_map(read).flatten());
+        // Ignore a user's file that cannot be parsed. It breaks podman only for that user, with or without the mirror.
+        restrictions.extend(matching_foreign_files(machine, &USER_DIRECTORIES, pattern).flat_map(read).flatten());
     }
     for directory in ["/etc/containers/certs.d", "/etc/docker/certs.d"] {
-        restrictions.extend(read_host_directories(machine, directory));
+        restrictions.extend(read_certs_d_restrictions(machine, directory));
     }
     Ok(restrictions)
 }
@@ -123,27 +127,29 @@ fn read_restrictions(machine: &Machine) -> Result<Vec<Restriction>> {
 /// Returns every registry that a `registries.conf` mentions, in the current format or in version 1.
 fn parse_registries_conf(path: &str, text: &str) -> Result<Vec<Restriction>> {
     let settings = parse_toml(path, text)?;
-    let current = elements(&settings["registry"]).flat_map(|table| [&table["prefix"], &table["location"]]);
+    let current = array_elements(&settings["registry"]).flat_map(|table| [&table["prefix"], &table["location"]]);
     let version_1 =
-        ["block", "insecure"].into_iter().flat_map(|list| elements(&settings["registries"][list]["registries"]));
+        ["block", "insecure"].into_iter().flat_map(|list| array_elements(&settings["registries"][list]["registries"]));
     let scopes = current.chain(version_1).filter_map(Value::as_str).filter(|scope| !scope.is_empty());
-    Ok(scopes.map(|scope| Restriction::new(scope, format!("{path} has other settings"))).collect())
+    Ok(scopes.map(|scope| Restriction::new(scope, format!("{path} has other settings for the registry"))).collect())
 }
 
-/// Returns the scopes whose images must be signed. The tools look for signatures under the name of the mirror, and
-/// would reject these images. A plain `reject` applies to the image's own name, so a mirror does not affect it.
+/// Returns the registries and repositories whose images must be signed. With a mirror, podman would look for signatures
+/// under the mirror's name, and reject these images. A plain `reject` rule applies to the image's own name, so a mirror
+/// does not affect it.
 fn parse_signature_policy(path: &str, text: &str) -> Result<Vec<Restriction>> {
     let policy = parse_json(path, text)?;
     let scopes = &policy["transports"]["docker"];
     let default = scopes.get("").is_none().then_some(("", &policy["default"]));
     let needs_signature =
         |requirement: &Value| !matches!(requirement["type"].as_str(), Some("insecureAcceptAnything" | "reject"));
-    let rules = entries(scopes).map(|(scope, requirements)| (scope.as_str(), requirements)).chain(default);
-    let signed = rules.filter(|(_, requirements)| elements(requirements).any(needs_signature));
+    let rules = object_entries(scopes).map(|(scope, requirements)| (scope.as_str(), requirements)).chain(default);
+    let signed = rules.filter(|(_, requirements)| array_elements(requirements).any(needs_signature));
     Ok(signed.map(|(scope, _)| Restriction::new(scope, format!("{path} requires signatures"))).collect())
 }
 
-/// Returns the scopes for which `registries.d` says where to read signatures. `skopeo copy` would lose them.
+/// Returns the registries and repositories for which `registries.d` configures where to read signatures. With a mirror,
+/// `skopeo copy` would lose those signatures.
 fn parse_signature_locations(path: &str, text: &str) -> Result<Vec<Restriction>> {
     let documents = YamlLoader::load_from_str(text).with_context(|| format!("{path} is not valid YAML"))?;
     let reads_signatures = |settings: &Yaml| {
@@ -156,5 +162,9 @@ fn parse_signature_locations(path: &str, text: &str) -> Result<Vec<Restriction>>
         scopes.chain([("", &document["default-docker"])])
     });
     let signed = rules.filter(|(_, settings)| reads_signatures(settings));
-    Ok(signed.map(|(scope, _)| Restriction::new(scope, format!("{path} configures signatures"))).collect())
+    Ok(signed
+        .map(|(scope, _)| {
+            Restriction::new(scope, format!("{path} configures image signatures, which a mirror would lose"))
+        })
+        .collect())
 }

@@ -4,32 +4,39 @@
 
 use anyhow::Result;
 
-use super::inventory::Inventory;
+use super::inventory::InstalledFiles;
 use super::machine::{Machine, split_path};
-use super::remotes::MirrorLists;
+use super::remotes::MirrorListPolicy;
 use super::{TOOLS, Tool, units};
 
 /// Refreshes all tools that are set up, and returns the errors of those that could not be refreshed.
-pub(super) fn refresh_tools(machine: &Machine, inventory: &Inventory) -> Vec<anyhow::Error> {
+pub(super) fn refresh_tools(machine: &Machine, inventory: &InstalledFiles) -> Vec<anyhow::Error> {
     let tools: Vec<_> = TOOLS.iter().filter(|tool| inventory.is_set_up(tool.name())).collect();
     let mut errors = Vec::new();
-    // Downloads can be slow, so the first pass applies only local changes. The last pass covers settings that changed
-    // during the downloads, because systemd does not start a service again while it is running.
-    for mirror_lists in [MirrorLists::Reuse, MirrorLists::Download, MirrorLists::Reuse] {
+    // Downloading mirror lists can be slow, so the first pass applies only local changes, and the second pass
+    // downloads. The third pass picks up settings that changed in the meantime, because systemd does not start the
+    // refresh service again while it is running.
+    for mirror_lists in [MirrorListPolicy::Reuse, MirrorListPolicy::Download, MirrorListPolicy::Reuse] {
         errors = tools.iter().filter_map(|tool| refresh_tool(machine, inventory, **tool, mirror_lists).err()).collect();
     }
     errors
 }
 
-fn refresh_tool(machine: &Machine, inventory: &Inventory, tool: &dyn Tool, mirror_lists: MirrorLists) -> Result<()> {
+fn refresh_tool(
+    machine: &Machine,
+    inventory: &InstalledFiles,
+    tool: &dyn Tool,
+    mirror_lists: MirrorListPolicy,
+) -> Result<()> {
     let files = tool.refreshed_files(machine, mirror_lists)?;
-    for path in inventory.files_of(tool.name()) {
+    for path in inventory.files_of_tool(tool.name()) {
         let wanted = files.get(path);
-        if units::is_shared_file(path) || machine.is_foreign(path) || machine.content(path)?.as_ref() == wanted {
+        if units::is_shared_file(path) || machine.has_foreign_file(path) || machine.content(path)?.as_ref() == wanted {
             continue;
         }
         machine.replace(path, wanted)?;
-        // For containerd, even an empty directory for a registry hides the administrator's `_default` directory.
+        // Remove the registry's directory too, because even an empty one makes containerd ignore the administrator's
+        // `_default` directory.
         let directory = split_path(path).0;
         if wanted.is_none() && inventory.has_created_directory(directory) {
             machine.remove_directory_if_empty(directory);

@@ -1,4 +1,5 @@
-//! What podman, containerd and Docker have in common.
+//! Selects the container registries to cache, and writes their `hosts.toml` files. The setups of podman, containerd and
+//! Docker share this module.
 
 use super::PROXY_ADDRESS;
 use super::machine::{Machine, split_path};
@@ -6,8 +7,9 @@ use super::plan::Plan;
 
 pub(super) const DOCKER_HUB: &str = "docker.io";
 
-/// The well-known public registries. Others are not cached, because they may be internal and require passwords.
-const REGISTRIES: [&str; 8] = [
+/// The well-known public container registries. Other registries are not cached, because they may be internal and
+/// require passwords.
+const PUBLIC_REGISTRIES: [&str; 8] = [
     DOCKER_HUB,
     "ghcr.io",
     "quay.io",
@@ -32,7 +34,7 @@ impl Restriction {
     }
 
     /// Returns whether this restriction applies to any image of `registry`, under any of the registry's names.
-    fn covers(&self, registry: &str) -> bool {
+    fn applies_to_registry(&self, registry: &str) -> bool {
         let scope = self.scope.split_once("://").map_or(self.scope.as_str(), |(_, rest)| rest);
         // containerd writes HOST:PORT as HOST_PORT_ in the names of directories.
         let host = scope.split(['/', ':', '_']).next().unwrap_or_default().to_lowercase();
@@ -42,28 +44,38 @@ impl Restriction {
     }
 }
 
-/// Returns the registries that no restriction covers. Records the others in `plan`, and adds a probe.
-pub(super) fn select_registries(tool: &str, restrictions: &[Restriction], plan: &mut Plan) -> Vec<&'static str> {
-    let mut selected = REGISTRIES.to_vec();
+/// Returns the public registries to which no restriction applies. Records the restricted registries in `plan` as
+/// skipped, and adds a test request to `plan`.
+pub(super) fn select_unrestricted_registries(
+    tool: &str,
+    restrictions: &[Restriction],
+    plan: &mut Plan,
+) -> Vec<&'static str> {
+    let mut selected = PUBLIC_REGISTRIES.to_vec();
     for restriction in restrictions {
-        let covered: Vec<&str> = selected.extract_if(.., |registry| restriction.covers(registry)).collect();
+        let covered: Vec<&str> =
+            selected.extract_if(.., |registry| restriction.applies_to_registry(registry)).collect();
         if !covered.is_empty() {
-            plan.skip(format_args!("{} with {tool}", covered.join(", ")), &restriction.reason);
+            plan.record_skipped(format_args!("{} with {tool}", covered.join(", ")), &restriction.reason);
         }
     }
     if !selected.is_empty() {
-        plan.probe(format!("images of {}", selected.join(", ")), "/v2/");
+        plan.add_probe(format!("images of {}", selected.join(", ")), "/v2/");
     }
     selected
 }
 
 /// Returns a restriction for each registry that has somebody else's files under a `certs.d` directory. Such files are
 /// mirrors, certificate authorities or client certificates. `_default` applies to every registry without a directory.
-pub(super) fn read_host_directories(machine: &Machine, directory: &str) -> Vec<Restriction> {
-    let foreign_files = machine.glob(&format!("{directory}/*/*")).into_iter().filter(|path| machine.is_foreign(path));
+pub(super) fn read_certs_d_restrictions(machine: &Machine, directory: &str) -> Vec<Restriction> {
+    let foreign_files =
+        machine.glob(&format!("{directory}/*/*")).into_iter().filter(|path| machine.has_foreign_file(path));
     let restriction = |path: String| {
         let name = split_path(split_path(&path).0).1;
-        Restriction::new(if name == "_default" { "" } else { name }, format!("{path} has other settings"))
+        Restriction::new(
+            if name == "_default" { "" } else { name },
+            format!("{path} has other settings for the registry"),
+        )
     };
     foreign_files.map(restriction).collect()
 }
@@ -73,6 +85,6 @@ pub(super) fn write_hosts_files(directory: &str, registries: &[&str], plan: &mut
     // The "resolve" capability is omitted, so that tags are resolved by the registry itself.
     let text = format!("[host.\"http://{PROXY_ADDRESS}\"]\n  capabilities = [\"pull\"]\n  dial_timeout = \"200ms\"\n");
     for registry in registries {
-        plan.write(format!("{directory}/{registry}/hosts.toml"), &text);
+        plan.add_owned_file(format!("{directory}/{registry}/hosts.toml"), &text);
     }
 }

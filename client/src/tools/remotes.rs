@@ -11,43 +11,47 @@ use imirror_common::privacy::{is_private, is_private_mirror_list};
 use super::environment::check_login_proxies;
 use super::formats::ini::{Line, LineKind, parse_ini};
 use super::machine::{Content, Machine};
-use super::plan::{Edit, OwnedFiles, Plan, marked_file, proxy_path};
+use super::plan::{ForeignFileEdit, OwnedFiles, Plan, file_with_owner_marker, proxy_path};
 use super::{PROXY_ADDRESS, Tool};
 
-pub(super) const LIST_DIRECTORY: &str = "/etc/ostree/imirror";
+pub(super) const MIRROR_LIST_DIRECTORY: &str = "/etc/ostree/imirror";
 
-const CONTENT_KEY: &str = "contenturl";
-const SAVED_CONTENT_KEY: &str = "x-imirror-contenturl";
+const CONTENT_URL_KEY: &str = "contenturl";
+const SAVED_CONTENT_URL_KEY: &str = "x-imirror-contenturl";
 
 /// How many servers are copied from upstream's mirror list.
-const MAX_MIRRORS: usize = 5;
+const COPIED_MIRRORS_MAX: usize = 5;
 
-/// Keys that say how to reach a remote, and that the local proxy would not honour.
+/// The keys that configure the connection to an OSTree remote. The local proxy would ignore them, so a remote that sets
+/// one is not cached.
 const CONNECTION_KEYS: [&str; 6] =
     ["proxy", "tls-client-cert-path", "tls-ca-path", "metalink", "custom-backend", "xa.authenticator-name"];
 
-pub(super) const FLATPAK: Remotes =
-    Remotes { name: "flatpak", configs: "/var/lib/flatpak/repo/config", watched: &["/var/lib/flatpak/repo/config"] };
+pub(super) const FLATPAK: OstreeBasedTool = OstreeBasedTool {
+    name: "flatpak",
+    configs: "/var/lib/flatpak/repo/config",
+    watched: &["/var/lib/flatpak/repo/config"],
+};
 
-pub(super) const OSTREE: Remotes =
-    Remotes { name: "ostree", configs: "/etc/ostree/remotes.d/*.conf", watched: &["/etc/ostree/remotes.d"] };
+pub(super) const OSTREE: OstreeBasedTool =
+    OstreeBasedTool { name: "ostree", configs: "/etc/ostree/remotes.d/*.conf", watched: &["/etc/ostree/remotes.d"] };
 
 /// Whether to download upstream's mirror lists again. A setup reuses them, because upstream may return other mirrors
 /// each time, and a second setup must change nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum MirrorLists {
+pub(super) enum MirrorListPolicy {
     Reuse,
     Download,
 }
 
-pub(super) struct Remotes {
+pub(super) struct OstreeBasedTool {
     name: &'static str,
     /// A pattern for the files that define remotes.
     configs: &'static str,
     watched: &'static [&'static str],
 }
 
-impl Tool for Remotes {
+impl Tool for OstreeBasedTool {
     fn name(&self) -> &'static str {
         self.name
     }
@@ -67,29 +71,32 @@ impl Tool for Remotes {
             }
             let mut lists = BTreeMap::new();
             for remote in parse_remotes(&text).iter().filter(|remote| !remote.is_disabled()) {
-                let list_path = self.list_path(remote);
-                match remote.check_cacheable().and_then(|()| remote.servers(machine, &list_path, MirrorLists::Reuse)) {
+                let list_path = self.mirror_list_path_for(remote);
+                match remote
+                    .check_cacheable()
+                    .and_then(|()| remote.content_servers(machine, &list_path, MirrorListPolicy::Reuse))
+                {
                     Ok(servers) => {
-                        plan.probe(remote.name, format!("{}/config", proxy_path(servers[0].trim_end_matches('/'))));
-                        plan.write(&list_path, &remote.list_text(&servers, true));
+                        plan.add_probe(remote.name, format!("{}/config", proxy_path(servers[0].trim_end_matches('/'))));
+                        plan.add_owned_file(&list_path, &remote.format_mirror_list(&servers, true));
                         lists.insert(remote.name, list_path);
                     }
-                    Err(reason) => plan.skip(format_args!("[{}] in {path}", remote.name), reason),
+                    Err(reason) => plan.record_skipped(format_args!("[{}] in {path}", remote.name), reason),
                 }
             }
             if !lists.is_empty() {
-                plan.edit(&path, with_lists(&text, &lists));
+                plan.add_edit(&path, with_mirror_list_urls(&text, &lists));
             }
         }
         Ok(plan)
     }
 
-    fn revert(&self, machine: &Machine) -> Result<Vec<Edit>> {
+    fn revert(&self, machine: &Machine) -> Result<Vec<ForeignFileEdit>> {
         let mut edits = Vec::new();
         for path in machine.glob(self.configs) {
             if machine.read_lossy(&path)?.contains("imirror") {
-                let text = machine.read(&path)?.map(|text| with_lists(&text, &BTreeMap::new()));
-                edits.push(Edit { path, text });
+                let text = machine.read(&path)?.map(|text| with_mirror_list_urls(&text, &BTreeMap::new()));
+                edits.push(ForeignFileEdit { path, text });
             }
         }
         Ok(edits)
@@ -111,22 +118,25 @@ impl Tool for Remotes {
 
     /// Returns the current mirror list for each remote that refers to one, because that file must exist. If a remote
     /// can no longer be cached, its mirror list omits the local proxy.
-    fn refreshed_files(&self, machine: &Machine, mirror_lists: MirrorLists) -> Result<OwnedFiles> {
+    fn refreshed_files(&self, machine: &Machine, mirror_lists: MirrorListPolicy) -> Result<OwnedFiles> {
         let can_use_proxy = check_login_proxies(machine).is_ok();
         // Keep a mirror list that seems unused, because an editor may have moved its remote's file away for a moment.
         let mut files = OwnedFiles::new();
-        for path in machine.glob(&format!("{LIST_DIRECTORY}/{}-*", self.name)) {
+        for path in machine.glob(&format!("{MIRROR_LIST_DIRECTORY}/{}-*", self.name)) {
             files.extend(machine.content(&path)?.map(|content| (path, content)));
         }
         for path in machine.glob(self.configs) {
             for remote in parse_remotes(&machine.read_lossy(&path)?) {
-                let Some(list_path) = remote.own_mirror_list() else { continue };
-                let text = match remote.servers(machine, list_path, mirror_lists) {
-                    Ok(servers) => remote.list_text(&servers, can_use_proxy && remote.check_cacheable().is_ok()),
+                let Some(list_path) = remote.imirror_list_path() else { continue };
+                let text = match remote.content_servers(machine, list_path, mirror_lists) {
+                    Ok(servers) => {
+                        remote.format_mirror_list(&servers, can_use_proxy && remote.check_cacheable().is_ok())
+                    }
                     Err(_) => format!("{}\n", remote.url()),
                 };
-                // The remote's URL may contain a password, so the mirror list gets the permissions of its file.
-                let list = match (marked_file(&text), machine.content(&machine.resolve(&path)?)?) {
+                // The remote's URL may contain a password, so the mirror list gets the same permissions as the file
+                // that defines the remote.
+                let list = match (file_with_owner_marker(&text), machine.content(&machine.resolve(&path)?)?) {
                     (Content::File { text, .. }, Some(Content::File { mode, .. })) => Content::File { text, mode },
                     (list, _) => list,
                 };
@@ -137,9 +147,9 @@ impl Tool for Remotes {
     }
 }
 
-impl Remotes {
-    fn list_path(&self, remote: &Remote) -> String {
-        format!("{LIST_DIRECTORY}/{}-{}", self.name, remote.name)
+impl OstreeBasedTool {
+    fn mirror_list_path_for(&self, remote: &Remote) -> String {
+        format!("{MIRROR_LIST_DIRECTORY}/{}-{}", self.name, remote.name)
     }
 }
 
@@ -162,26 +172,28 @@ impl<'a> Remote<'a> {
     }
 
     /// Returns the path of the mirror list that imirror has written, if the remote uses one.
-    fn own_mirror_list(&self) -> Option<&'a str> {
-        own_mirror_list_in(self.get(CONTENT_KEY)?)
+    fn imirror_list_path(&self) -> Option<&'a str> {
+        imirror_list_path_in_content_url(self.get(CONTENT_URL_KEY)?)
     }
 
-    /// Returns where the content comes from without imirror: a URL, or `mirrorlist=` and a URL.
-    fn content_source(&self) -> &'a str {
-        self.get(if self.own_mirror_list().is_some() { SAVED_CONTENT_KEY } else { CONTENT_KEY }).unwrap_or(self.url())
+    /// Returns the remote's content URL as it would be without imirror: either a URL, or `mirrorlist=` followed by a
+    /// URL.
+    fn original_content_url(&self) -> &'a str {
+        self.get(if self.imirror_list_path().is_some() { SAVED_CONTENT_URL_KEY } else { CONTENT_URL_KEY })
+            .unwrap_or(self.url())
     }
 
     fn check_cacheable(&self) -> Result<()> {
         let is_plain_name = self.name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-'));
-        ensure!(is_plain_name, "its name has unusual characters");
+        ensure!(is_plain_name, "the remote's name has characters other than letters, digits, '.', '_' and '-'");
         if let Some(key) = CONNECTION_KEYS.iter().find(|key| self.get(key).is_some()) {
-            bail!("it sets {key}");
+            bail!("the remote sets {key}, which the local proxy does not support");
         }
-        let (source, list_url) = (self.content_source(), self.content_source().strip_prefix("mirrorlist="));
+        let (source, list_url) = (self.original_content_url(), self.original_content_url().strip_prefix("mirrorlist="));
         let is_https = |url: &str| url.starts_with("https://");
         ensure!(
             is_https(self.url()) && is_https(list_url.unwrap_or(source)),
-            "it is not an OSTree repository at an https:// URL"
+            "the remote is not an OSTree repository at an https:// URL"
         );
         ensure!(
             is_public_url(self.url()) && list_url.map_or(is_public_url(source), |url| !is_private_mirror_list(url)),
@@ -191,24 +203,29 @@ impl<'a> Remote<'a> {
     }
 
     /// Returns at least one server that has the remote's content.
-    fn servers(&self, machine: &Machine, list_path: &str, mirror_lists: MirrorLists) -> Result<Vec<String>> {
-        let Some(list_url) = self.content_source().strip_prefix("mirrorlist=") else {
-            return Ok(vec![self.content_source().to_owned()]);
+    fn content_servers(
+        &self,
+        machine: &Machine,
+        list_path: &str,
+        mirror_lists: MirrorListPolicy,
+    ) -> Result<Vec<String>> {
+        let Some(list_url) = self.original_content_url().strip_prefix("mirrorlist=") else {
+            return Ok(vec![self.original_content_url().to_owned()]);
         };
         let installed = machine.read_lossy(list_path)?;
         let reusable = installed.split_once(&self.source_comment()).map(|(_, servers)| public_urls(servers));
         let download = || -> Result<Vec<String>> {
             let response = machine.host.get(list_url).with_context(|| format!("cannot download {list_url}"))?;
             let mut servers = public_urls(if response.status == 200 { &response.body } else { "" });
-            ensure!(!servers.is_empty(), "{list_url} lists no https:// server");
+            ensure!(!servers.is_empty(), "the mirror list {list_url} lists no https:// server");
             servers.retain(|server| server != self.url());
-            servers.truncate(MAX_MIRRORS);
+            servers.truncate(COPIED_MIRRORS_MAX);
             // The remote's own server comes last, in case all mirrors have gone.
             servers.push(self.url().to_owned());
             Ok(servers)
         };
         match reusable.filter(|servers| !servers.is_empty()) {
-            Some(servers) if mirror_lists == MirrorLists::Reuse => Ok(servers),
+            Some(servers) if mirror_lists == MirrorListPolicy::Reuse => Ok(servers),
             Some(servers) => Ok(download().unwrap_or(servers)),
             None => download(),
         }
@@ -216,10 +233,10 @@ impl<'a> Remote<'a> {
 
     /// Returns the comment line that records from which of the remote's settings a mirror list was derived.
     fn source_comment(&self) -> String {
-        format!("# For {} with content from {}\n", self.url(), self.content_source())
+        format!("# For {} with content from {}\n", self.url(), self.original_content_url())
     }
 
-    fn list_text(&self, servers: &[String], uses_proxy: bool) -> String {
+    fn format_mirror_list(&self, servers: &[String], uses_proxy: bool) -> String {
         let proxy = uses_proxy.then(|| format!("http://{PROXY_ADDRESS}{}", proxy_path(&servers[0])));
         proxy.iter().chain(servers).fold(self.source_comment(), |text, server| text + server + "\n")
     }
@@ -233,8 +250,8 @@ fn public_urls(list: &str) -> Vec<String> {
     list.lines().map(str::trim).filter(|line| is_public_url(line)).map(str::to_owned).collect()
 }
 
-fn own_mirror_list_in(content_url: &str) -> Option<&str> {
-    content_url.strip_prefix("mirrorlist=file://").filter(|path| path.starts_with(LIST_DIRECTORY))
+fn imirror_list_path_in_content_url(content_url: &str) -> Option<&str> {
+    content_url.strip_prefix("mirrorlist=file://").filter(|path| path.starts_with(MIRROR_LIST_DIRECTORY))
 }
 
 fn remote_name<'a>(line: &Line<'a>) -> Option<&'a str> {
@@ -255,7 +272,7 @@ fn parse_remotes(text: &str) -> Vec<Remote<'_>> {
 
 /// Returns `text` with the remotes in `lists` pointing at the given mirror lists, and with the `contenturl` of all
 /// other remotes restored. A remote that is already in the wanted state is not touched.
-fn with_lists(text: &str, lists: &BTreeMap<&str, String>) -> String {
+fn with_mirror_list_urls(text: &str, lists: &BTreeMap<&str, String>) -> String {
     let remotes = parse_remotes(text);
     let mut added = BTreeSet::new();
     let mut edited = String::new();
@@ -264,22 +281,22 @@ fn with_lists(text: &str, lists: &BTreeMap<&str, String>) -> String {
             edited += line.text;
             continue;
         };
-        let (current, wanted) = (remote.own_mirror_list(), lists.get(remote.name).map(String::as_str));
+        let (current, wanted) = (remote.imirror_list_path(), lists.get(remote.name).map(String::as_str));
         match line.entry() {
             // If the administrator has replaced imirror's `contenturl`, the saved original is obsolete.
-            Some((SAVED_CONTENT_KEY, _)) if current.is_none() => {}
+            Some((SAVED_CONTENT_URL_KEY, _)) if current.is_none() => {}
             _ if current == wanted && current.is_some() => edited += line.text,
-            Some((CONTENT_KEY, value)) if own_mirror_list_in(value).is_some() => {}
-            Some((CONTENT_KEY, _)) if wanted.is_some() => {
-                edited += &line.text.replacen(CONTENT_KEY, SAVED_CONTENT_KEY, 1)
+            Some((CONTENT_URL_KEY, value)) if imirror_list_path_in_content_url(value).is_some() => {}
+            Some((CONTENT_URL_KEY, _)) if wanted.is_some() => {
+                edited += &line.text.replacen(CONTENT_URL_KEY, SAVED_CONTENT_URL_KEY, 1)
             }
-            Some((SAVED_CONTENT_KEY, _)) if wanted.is_none() => {
-                edited += &line.text.replacen(SAVED_CONTENT_KEY, CONTENT_KEY, 1);
+            Some((SAVED_CONTENT_URL_KEY, _)) if wanted.is_none() => {
+                edited += &line.text.replacen(SAVED_CONTENT_URL_KEY, CONTENT_URL_KEY, 1);
             }
             _ => edited += line.text,
         }
         if let Some(list) = wanted.filter(|_| current != wanted && added.insert(remote.name)) {
-            edited += &format!("{CONTENT_KEY}=mirrorlist=file://{list}\n");
+            edited += &format!("{CONTENT_URL_KEY}=mirrorlist=file://{list}\n");
         }
     }
     edited

@@ -4,7 +4,7 @@ use std::fmt::{self, Display};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// The tool is installed or was set up earlier, and this run deals with it.
+    /// This run sets up the tool or removes its setup.
     Selected,
     /// The path of a file that belongs to the tool after this run.
     File,
@@ -12,11 +12,12 @@ pub(super) enum Kind {
     Changed,
     /// The name of a systemd unit that did not exist before.
     Unit,
-    /// The name of content that a node has just served through the proxy.
+    /// The name of a registry, index or remote for which a test request through the local proxy and a node has
+    /// succeeded.
     Cached,
     /// `SUBJECT: REASON` for content that bypasses the cache.
     Skipped,
-    /// Why the tool as a whole is not set up.
+    /// The reason why the setup has declined to configure the tool at all.
     Refused,
     /// Why the change failed. The tool's files are as they were before this run.
     Failed,
@@ -31,7 +32,8 @@ pub(super) struct Report {
 
 impl Report {
     pub(super) fn add(&mut self, tool: &'static str, kind: Kind, text: impl Display) {
-        // Messages quote files and the output of programs, which must not add lines or control the terminal.
+        // Replace control characters. The text can quote files and the output of programs, and must not add lines to
+        // the report or send escape sequences to the terminal.
         let text = format!("{text:#}").replace(char::is_control, " ");
         self.lines.push((tool, kind, text));
     }

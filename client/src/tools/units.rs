@@ -4,9 +4,9 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 
-use super::journal::Change;
+use super::journal::FileChange;
 use super::machine::{Content, Machine, split_path};
-use super::plan::{OwnedFiles, marked_file};
+use super::plan::{OwnedFiles, file_with_owner_marker};
 use super::{INSTALL_DIRECTORY, PROXY_ADDRESS, TOOLS, environment};
 
 const UNIT_DIRECTORY: &str = "/etc/systemd/system";
@@ -14,27 +14,27 @@ const PROXY_SOCKET: &str = "imirror-proxy.socket";
 const PROXY_SERVICE: &str = "imirror-proxy.service";
 const SETTINGS_SERVICE: &str = "imirror-settings.service";
 const REFRESH_SERVICE: &str = "imirror-refresh.service";
-const REFRESH_PATH: &str = "imirror-refresh.path";
+const REFRESH_PATH_UNIT: &str = "imirror-refresh.path";
 const REFRESH_TIMER: &str = "imirror-refresh.timer";
 
-/// The proxy that earlier releases installed, and its unit.
-pub(super) const PYTHON_PROXY: &str = "/usr/local/lib/imirror/nearest.py";
-const PYTHON_SERVICE: &str = "imirror-nearest.service";
+/// The path of the local proxy, written in Python, that earlier releases installed.
+pub(super) const LEGACY_PROXY_PATH: &str = "/usr/local/lib/imirror/nearest.py";
+const LEGACY_PROXY_SERVICE: &str = "imirror-nearest.service";
 
-/// The directory for the settings of tools that fail without the proxy.
-pub(super) const STORED_SETTINGS: &str = "/usr/local/lib/imirror/settings";
+/// The directory for the settings of tools that cannot fall back to upstream, and so fail without the local proxy.
+pub(super) const STORED_SETTINGS_DIRECTORY: &str = "/usr/local/lib/imirror/settings";
 
-/// A link to [`STORED_SETTINGS`] that exists only while systemd holds the proxy's port.
-pub(super) const ACTIVE_SETTINGS: &str = "/run/imirror-settings";
+/// A link to [`STORED_SETTINGS_DIRECTORY`] that exists only while systemd holds the proxy's port.
+pub(super) const ACTIVE_SETTINGS_LINK: &str = "/run/imirror-settings";
 
 const LOGIN_PROFILE: &str = "/etc/profile.d/imirror.sh";
 
 /// The first version of systemd that supports `FlushPending=`.
-const MIN_SYSTEMD_VERSION_FOR_FLUSH_PENDING: u32 = 247;
+const FLUSH_PENDING_SYSTEMD_VERSION_MIN: u32 = 247;
 
 /// Returns whether `path` is one of the [`shared_files`], or a part of the Python proxy.
 pub(super) fn is_shared_file(path: &str) -> bool {
-    Path::new(path).starts_with(UNIT_DIRECTORY) || path == LOGIN_PROFILE || path == PYTHON_PROXY
+    Path::new(path).starts_with(UNIT_DIRECTORY) || path == LOGIN_PROFILE || path == LEGACY_PROXY_PATH
 }
 
 /// Returns the name of the unit that `path` defines.
@@ -43,23 +43,24 @@ pub(super) fn unit_name(path: &str) -> Option<&str> {
     (directory == UNIT_DIRECTORY).then_some(name)
 }
 
-/// Returns the shared files that a tool with these files of its own needs.
+/// Returns the systemd units and the login script that a tool needs. `own_paths` are the paths of the tool's own files.
 pub(super) fn shared_files(machine: &Machine, own_paths: &[&str], extra_addresses: &[&str]) -> OwnedFiles {
-    let can_flush = systemd_version(machine).is_some_and(|version| version >= MIN_SYSTEMD_VERSION_FOR_FLUSH_PENDING);
+    let can_flush = systemd_version(machine).is_some_and(|version| version >= FLUSH_PENDING_SYSTEMD_VERSION_MIN);
     let mut units = vec![
-        (PROXY_SOCKET, proxy_socket(extra_addresses, can_flush), Some("sockets.target")),
-        (PROXY_SERVICE, proxy_service(can_flush), None),
-        (REFRESH_SERVICE, refresh_service(), Some("multi-user.target")),
-        (REFRESH_PATH, refresh_path(), Some("multi-user.target")),
-        (REFRESH_TIMER, refresh_timer(), Some("timers.target")),
+        (PROXY_SOCKET, proxy_socket_unit_text(extra_addresses, can_flush), Some("sockets.target")),
+        (PROXY_SERVICE, proxy_service_unit_text(can_flush), None),
+        (REFRESH_SERVICE, refresh_service_unit_text(), Some("multi-user.target")),
+        (REFRESH_PATH_UNIT, refresh_path_unit_text(), Some("multi-user.target")),
+        (REFRESH_TIMER, refresh_timer_unit_text(), Some("timers.target")),
     ];
     let mut files = OwnedFiles::new();
-    let settings: Vec<&&str> = own_paths.iter().filter(|path| split_path(path).0 == STORED_SETTINGS).collect();
+    let settings: Vec<&&str> =
+        own_paths.iter().filter(|path| split_path(path).0 == STORED_SETTINGS_DIRECTORY).collect();
     if !settings.is_empty() {
-        units.push((SETTINGS_SERVICE, settings_service(), Some(PROXY_SOCKET)));
+        units.push((SETTINGS_SERVICE, settings_service_unit_text(), Some(PROXY_SOCKET)));
     }
     if settings.iter().any(|path| path.ends_with(".sh")) {
-        files.insert(LOGIN_PROFILE.to_owned(), marked_file(&login_profile()));
+        files.insert(LOGIN_PROFILE.to_owned(), file_with_owner_marker(&login_profile_script()));
     }
     for (name, mut text, wanted_by) in units {
         let path = format!("{UNIT_DIRECTORY}/{name}");
@@ -68,7 +69,7 @@ pub(super) fn shared_files(machine: &Machine, own_paths: &[&str], extra_addresse
             // This is the link that `systemctl enable` would create.
             files.insert(format!("{UNIT_DIRECTORY}/{target}.wants/{name}"), Content::Link(path.clone()));
         }
-        files.insert(path, marked_file(&text));
+        files.insert(path, file_with_owner_marker(&text));
     }
     files
 }
@@ -76,14 +77,14 @@ pub(super) fn shared_files(machine: &Machine, own_paths: &[&str], extra_addresse
 /// Returns the text of the proxy's socket unit. If the proxy cannot start, `FlushPending` closes the waiting
 /// connections, so that tools fall back at once and systemd can keep the port. Older versions of systemd would restart
 /// the proxy in a loop, so they keep their rate limits.
-fn proxy_socket(extra_addresses: &[&str], can_flush: bool) -> String {
+fn proxy_socket_unit_text(extra_addresses: &[&str], can_flush: bool) -> String {
     let addresses = [PROXY_ADDRESS].iter().chain(extra_addresses);
     let listen: String = addresses.map(|address| format!("ListenStream={address}\n")).collect();
     let flush = if can_flush { "FlushPending=yes\nTriggerLimitIntervalSec=0\n" } else { "" };
     format!("[Unit]\nDescription=IntelligentMirror local proxy socket\n\n[Socket]\n{listen}{flush}")
 }
 
-fn proxy_service(can_flush: bool) -> String {
+fn proxy_service_unit_text(can_flush: bool) -> String {
     let start_limit = if can_flush { "StartLimitIntervalSec=0\n" } else { "" };
     format!(
         "\
@@ -95,7 +96,7 @@ After={PROXY_SOCKET}
 [Service]
 ExecStart={INSTALL_DIRECTORY}/imirror client proxy --cache-dir /var/cache/imirror-proxy
 # If the binary no longer runs, hide the settings of the tools that cannot fall back to upstream.
-ExecStopPost=-+/bin/sh -c '{INSTALL_DIRECTORY}/imirror client --help >/dev/null || rm -f {ACTIVE_SETTINGS}'
+ExecStopPost=-+/bin/sh -c '{INSTALL_DIRECTORY}/imirror client --help >/dev/null || rm -f {ACTIVE_SETTINGS_LINK}'
 CacheDirectory=imirror-proxy
 StateDirectory=imirror-proxy
 DynamicUser=yes
@@ -120,7 +121,7 @@ SystemCallFilter=@system-service
     )
 }
 
-fn settings_service() -> String {
+fn settings_service_unit_text() -> String {
     format!(
         "\
 [Unit]
@@ -132,13 +133,13 @@ After={PROXY_SOCKET}
 Type=oneshot
 RemainAfterExit=yes
 ExecStartPre=/bin/sh -c '{INSTALL_DIRECTORY}/imirror client --help >/dev/null'
-ExecStart=/bin/ln -sfn {STORED_SETTINGS} {ACTIVE_SETTINGS}
-ExecStop=/bin/rm -f {ACTIVE_SETTINGS}
+ExecStart=/bin/ln -sfn {STORED_SETTINGS_DIRECTORY} {ACTIVE_SETTINGS_LINK}
+ExecStop=/bin/rm -f {ACTIVE_SETTINGS_LINK}
 "
     )
 }
 
-fn refresh_service() -> String {
+fn refresh_service_unit_text() -> String {
     format!(
         "\
 [Unit]
@@ -154,7 +155,7 @@ ProtectHome=read-only
     )
 }
 
-fn refresh_path() -> String {
+fn refresh_path_unit_text() -> String {
     let mut paths: Vec<&str> = TOOLS.iter().flat_map(|tool| tool.watched_paths()).copied().collect();
     paths.extend(environment::WATCHED_PATHS);
     paths.sort_unstable();
@@ -163,19 +164,19 @@ fn refresh_path() -> String {
     format!("[Unit]\nDescription=Watch the settings of tools that use IntelligentMirror\n\n[Path]\n{watches}")
 }
 
-fn refresh_timer() -> String {
+fn refresh_timer_unit_text() -> String {
     "[Unit]\nDescription=Daily update of IntelligentMirror's files\n\n\
      [Timer]\nOnCalendar=daily\nRandomizedDelaySec=6h\n"
         .to_owned()
 }
 
 /// Returns the script that login shells source. Its `if` keeps zsh from reporting a pattern that matches nothing.
-fn login_profile() -> String {
+fn login_profile_script() -> String {
     format!(
         "\
 # These files are visible only while the local proxy is available.
-if ls {ACTIVE_SETTINGS}/ 2>/dev/null | grep -q '[.]sh$'; then
-  for imirror_file in {ACTIVE_SETTINGS}/*.sh; do . \"$imirror_file\"; done
+if ls {ACTIVE_SETTINGS_LINK}/ 2>/dev/null | grep -q '[.]sh$'; then
+  for imirror_file in {ACTIVE_SETTINGS_LINK}/*.sh; do . \"$imirror_file\"; done
   unset imirror_file
 fi
 "
@@ -202,10 +203,10 @@ pub(super) fn is_systemd_running(machine: &Machine) -> bool {
 }
 
 /// Stops the units whose files have changed, and starts the enabled ones.
-pub(super) fn apply_unit_changes(machine: &Machine, changes: &[Change]) -> Result<()> {
+pub(super) fn apply_unit_changes(machine: &Machine, changes: &[FileChange]) -> Result<()> {
     let changed: Vec<&str> = changes.iter().filter_map(|change| unit_name(&change.path)).collect();
     if !changed.is_empty() {
-        // These commands fail for units that systemd has not loaded.
+        // Ignore errors, because `stop` and `reset-failed` fail for units that systemd has not loaded.
         let _ = systemctl(machine, "stop", &changed);
         let _ = systemctl(machine, "reset-failed", &changed);
         systemctl(machine, "daemon-reload", &[])?;
@@ -213,7 +214,7 @@ pub(super) fn apply_unit_changes(machine: &Machine, changes: &[Change]) -> Resul
     if is_proxy_binary_replaced(machine) {
         systemctl(machine, "stop", &[PROXY_SERVICE])?;
     }
-    let mut enabled = vec![PYTHON_SERVICE, PROXY_SOCKET, SETTINGS_SERVICE, REFRESH_PATH, REFRESH_TIMER];
+    let mut enabled = vec![LEGACY_PROXY_SERVICE, PROXY_SOCKET, SETTINGS_SERVICE, REFRESH_PATH_UNIT, REFRESH_TIMER];
     enabled.retain(|unit| !machine.glob(&format!("{UNIT_DIRECTORY}/*.wants/{unit}")).is_empty());
     if !enabled.is_empty() {
         systemctl(machine, "start", &enabled)
@@ -232,16 +233,16 @@ fn systemctl(machine: &Machine, command: &str, arguments: &[&str]) -> Result<Str
     machine.host.run(&[&["systemctl", command], arguments].concat())
 }
 
-/// Deletes what the units have created at run time.
+/// Deletes the cache, the state and the settings link that imirror's systemd units have created at run time.
 pub(super) fn remove_runtime_files(machine: &Machine) {
     for path in [
-        ACTIVE_SETTINGS,
+        ACTIVE_SETTINGS_LINK,
         "/var/cache/imirror-proxy",
         "/var/cache/private/imirror-proxy",
         "/var/lib/imirror-proxy",
         "/var/lib/private/imirror-proxy",
     ] {
         // `remove_dir_all` removes a link without following it. The paths usually do not all exist.
-        let _ = machine.locate_entry(path).map(std::fs::remove_dir_all);
+        let _ = machine.resolve_parent_under_root(path).map(std::fs::remove_dir_all);
     }
 }

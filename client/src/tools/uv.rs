@@ -27,7 +27,7 @@ impl Tool for Uv {
     }
 
     fn opt_in_cost(&self) -> Option<&'static str> {
-        Some("uv has no fallback, so it fails if the local proxy breaks, and its support for proxies is a preview.")
+        Some("uv has no fallback, so it fails if the local proxy breaks, and its index proxies are a preview feature.")
     }
 
     fn is_offered(&self, machine: &Machine) -> bool {
@@ -36,23 +36,26 @@ impl Tool for Uv {
 
     fn plan(&self, machine: &Machine) -> Result<Plan> {
         check_login_proxies(machine)?;
-        ensure!(!machine.exists(XDG_CONFIG), "{XDG_CONFIG} has other settings");
-        ensure!(!machine.is_foreign(CONFIG), "{CONFIG} has other settings");
+        ensure!(!machine.exists(XDG_CONFIG), "{XDG_CONFIG} exists, so uv would ignore the settings in {CONFIG}");
+        ensure!(!machine.has_foreign_file(CONFIG), "{CONFIG} has other settings, which the setup would overwrite");
         let has_index_proxy = read_login_variables(machine).contains_key("UV_PROXY_INDEX");
-        ensure!(!has_index_proxy, "the login environment sets UV_PROXY_INDEX");
+        ensure!(!has_index_proxy, "the login environment sets UV_PROXY_INDEX, which the setup would override");
         let index = PublicIndex::read(machine)?;
         let (public_url, proxy_url) = (format!("https://{}/simple", index.host), index.proxy_url());
         let file_path = proxy_path(&index.file_host);
 
         let mut plan = Plan::default();
         // Unless the public index is declared, uv rejects projects that replace it with another index.
-        plan.write(CONFIG, &format!("[[index]]\nname = \"public\"\nurl = \"{public_url}\"\nexplicit = true\n"));
+        plan.add_owned_file(
+            CONFIG,
+            &format!("[[index]]\nname = \"public\"\nurl = \"{public_url}\"\nexplicit = true\n"),
+        );
         let variables = format!(
             "export UV_PROXY_INDEX=imirror={proxy_url}\n\
              export UV_PROXY_INDEX_IMIRROR_PROXY_FOR={public_url}\n\
              export UV_PROXY_INDEX_IMIRROR_ARTIFACT_BASE_URL=http://{PROXY_ADDRESS}{file_path}/packages/\n"
         );
-        plan.write_while_proxy_runs("uv.sh", &variables);
+        plan.add_proxy_dependent_file("uv.sh", &variables);
         index.add_probe(&mut plan);
         plan.notes.push("uv will use the cache after your next login.".to_owned());
         Ok(plan)

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 
 use super::host::RunningProxy;
-use super::journal::Change;
+use super::journal::FileChange;
 use super::machine::Machine;
 use super::plan::Plan;
 use super::report::{Kind, Report};
@@ -16,7 +16,7 @@ pub(super) struct ProxyUnderTest<'a> {
 
 impl<'a> ProxyUnderTest<'a> {
     /// Connects to the proxy that systemd starts on demand.
-    pub(super) fn installed(machine: &'a Machine<'a>) -> Result<Self> {
+    pub(super) fn connect_to_installed(machine: &'a Machine<'a>) -> Result<Self> {
         check_health(machine, PROXY_ADDRESS)
             .context("the local proxy does not work (see `journalctl -u 'imirror-proxy.*'`)")?;
         Ok(Self { machine, proxy: RunningProxy { address: PROXY_ADDRESS.to_owned(), _guard: None } })
@@ -24,9 +24,9 @@ impl<'a> ProxyUnderTest<'a> {
 
     /// Starts a proxy on a free port, for a machine on which systemd cannot start services. Fails if another program
     /// listens on the proxy's usual port, because the tools would trust that program.
-    pub(super) fn temporary(machine: &'a Machine<'a>, changes: &[Change]) -> Result<Self> {
-        let replaces_python_proxy = changes.iter().any(|change| change.path == units::PYTHON_PROXY);
-        // A chroot shares its network with the host, which may run a proxy of its own.
+    pub(super) fn start_temporary(machine: &'a Machine<'a>, changes: &[FileChange]) -> Result<Self> {
+        let replaces_python_proxy = changes.iter().any(|change| change.path == units::LEGACY_PROXY_PATH);
+        // The port may also be held by imirror's local proxy, because a chroot shares its network with the host.
         let is_port_usable = !machine.host.is_listening(PROXY_ADDRESS)
             || replaces_python_proxy
             || check_health(machine, PROXY_ADDRESS).is_ok();
@@ -37,8 +37,8 @@ impl<'a> ProxyUnderTest<'a> {
     }
 
     /// Fails if the tool would not work. A node that is down is not a failure, because the proxy then uses upstream.
-    pub(super) fn verify(&self, tool: &dyn Tool, plan: &Plan, report: &mut Report) -> Result<()> {
-        tool.validate(self.machine).context("its configuration did not pass its own check")?;
+    pub(super) fn verify_tool(&self, tool: &dyn Tool, plan: &Plan, report: &mut Report) -> Result<()> {
+        tool.validate(self.machine).context("the tool did not pass its own check of its configuration")?;
         let get = |path: &str| {
             let url = format!("http://{}{path}", self.proxy.address);
             self.machine.host.get(&url).with_context(|| format!("the local proxy does not respond to {path}"))

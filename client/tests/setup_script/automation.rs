@@ -14,7 +14,7 @@ fn dead_node() -> (socket2::Socket, String) {
 }
 
 /// Parses the result of `--json`, which is the whole standard output, and checks its exit code.
-fn result((code, output): (i32, String)) -> Value {
+fn parse_json_result((code, output): (i32, String)) -> Value {
     let result: Value = serde_json::from_str(output.lines().next().unwrap()).expect(&output);
     assert_eq!(result["exit_code"], code, "{output}");
     result
@@ -23,11 +23,11 @@ fn result((code, output): (i32, String)) -> Value {
 #[test]
 fn check_and_json_report_exactly_what_a_run_changes() {
     let (node, machine) = (NodeWithBinary::working(), apt_machine());
-    let run = |flags: &str| result(node.set_up(&machine, &format!("--json {flags}")));
+    let run = |flags: &str| parse_json_result(node.set_up(&machine, &format!("--json {flags}")));
     let outcome = |result: &Value| (result["exit_code"].as_i64().unwrap(), result["changed"].as_bool().unwrap());
-    let before = machine.all();
+    let before = machine.snapshot_files();
     let checked = run("--check");
-    assert!(outcome(&checked) == (5, true) && machine.all() == before, "{checked}");
+    assert!(outcome(&checked) == (5, true) && machine.snapshot_files() == before, "{checked}");
     let first = run("");
     assert_eq!(
         (outcome(&first), &first["follows_site"], &first["node"]),
@@ -54,7 +54,7 @@ fn family_whose_test_fails_is_not_reported_as_changed_in_later_runs() {
     machine.write("etc/pacman.conf", b"[core]\n");
     let fails = "\ntest_family() { family=$1 is_any_working=yes; [ $1 = apt ] || give_up - 'pacman: broken'; }\n{ main \"$@\"; }\n";
     let script = node.script.replace("\n{ main \"$@\"; }\n", fails);
-    let changed = |flags| result(machine.run_script(&script, &["sh"], flags))["changed"].clone();
+    let changed = |flags| parse_json_result(machine.run_script(&script, &["sh"], flags))["changed"].clone();
     assert_eq!([changed("--json"), changed("--json"), changed("--json --check")], [true, false, false]);
     assert!(!machine.path("usr/local/bin").exists());
     let (_, status) = machine.sh("--status");
@@ -63,11 +63,11 @@ fn family_whose_test_fails_is_not_reported_as_changed_in_later_runs() {
 
 #[test]
 fn dead_node_does_not_replace_a_working_node_list() {
-    let (node, (_socket, dead), machine) = (node(), dead_node(), apt_machine());
+    let (node, (_socket, dead), machine) = (start_fake_node(), dead_node(), apt_machine());
     assert_eq!(machine.sh(&format!("--node {node}")).0, 0);
-    let before = machine.all();
+    let before = machine.snapshot_files();
     let (code, output) = machine.sh(&format!("--node {dead}"));
-    assert!(code == 3 && output.contains("add --force") && machine.all() == before, "{output}");
+    assert!(code == 3 && output.contains("add --force") && machine.snapshot_files() == before, "{output}");
     assert_eq!(machine.sh(&format!("--node {dead} --force")).0, 0);
     assert_eq!(machine.read("usr/local/lib/imirror/nodes").trim(), dead);
     assert_eq!((machine.sh("--check").0, machine.sh("--status").0, machine.sh("").0), (3, 3, 0));
@@ -76,9 +76,9 @@ fn dead_node_does_not_replace_a_working_node_list() {
 #[test]
 fn undo_succeeds_on_a_machine_without_python() {
     let machine = apt_machine();
-    machine.put_program("python3", "#!/bin/sh\necho 'python3: not found' >&2; exit 127\n");
-    assert_eq!(machine.with_its_programs(&format!("--node {}", node())).0, 0);
-    assert_eq!(machine.with_its_programs("--undo"), (0, "Setup removed.\n".into()));
+    machine.install_fake_program("python3", "#!/bin/sh\necho 'python3: not found' >&2; exit 127\n");
+    assert_eq!(machine.run_with_fake_programs(&format!("--node {}", start_fake_node())).0, 0);
+    assert_eq!(machine.run_with_fake_programs("--undo"), (0, "Setup removed.\n".into()));
 }
 
 #[test]
@@ -87,23 +87,23 @@ fn status_names_the_node_the_reason_and_each_family() {
     assert_eq!(machine.sh("--status"), (1, "imirror: imirror is not set up on this machine.\n".into()));
     assert_eq!(node.set_up(&machine, "").0, 0);
     machine.write("etc/pacman.conf", b"[core]\n");
-    let before = machine.all();
+    let before = machine.snapshot_files();
     let (code, output) = machine.sh("--status");
     let node_line = format!("Node: {}\n  It is the nearest node.\n", node.address);
     for line in [&*node_line, "(imirror 1.0)", "apt: set up", "Not cached: pacman: it has not been set up"] {
         assert!(code == 0 && output.contains(line), "{line}: {output}");
     }
-    assert_eq!(machine.all(), before);
+    assert_eq!(machine.snapshot_files(), before);
 }
 
 #[test]
-fn output_names_each_added_unit() {
+fn setup_output_names_each_added_systemd_unit() {
     let machine = Machine::with(&[
         ("etc/pacman.conf", b"[core]\n"),
         ("etc/PackageKit/alpm.d/x", b""),
         ("usr/lib/systemd/system/packagekit.service", b""),
     ]);
-    let (_, output) = machine.sh(&format!("--node {}", node()));
+    let (_, output) = machine.sh(&format!("--node {}", start_fake_node()));
     for line in ["Added: drop-in for packagekit.service\n", "Added: systemd unit imirror-pacman.service\n"] {
         assert!(output.contains(line), "{output}");
     }

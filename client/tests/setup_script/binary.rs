@@ -19,8 +19,8 @@ case $* in
 esac
 "#;
 
-const BINARY: &str = "usr/local/lib/imirror/imirror";
-const SITE: &str = "usr/local/lib/imirror/site";
+const INSTALLED_BINARY_PATH: &str = "usr/local/lib/imirror/imirror";
+const SITE_FILE_PATH: &str = "usr/local/lib/imirror/site";
 
 /// A fake node that serves a binary, and the script that it would serve at `/-/setup`.
 pub(super) struct NodeWithBinary {
@@ -78,27 +78,33 @@ fn binary_is_downloaded_once_repaired_and_removed_in_every_shell() {
     for shell in SHELLS {
         let (node, machine) = (NodeWithBinary::working(), apt_machine());
         let run = |flags| machine.run_script(&node.script, shell, flags);
-        let before = machine.all();
+        let before = machine.snapshot_files();
         let (code, output) = run("");
         assert!(code == 0 && output.contains("Added: binary /usr/local/lib/imirror/imirror"), "{shell:?}: {output}");
-        assert_eq!((&*machine.read(BINARY), &*machine.read(SITE)), (FAKE_BINARY, "key = right\n"));
-        let after = machine.all();
+        assert_eq!(
+            (&*machine.read(INSTALLED_BINARY_PATH), &*machine.read(SITE_FILE_PATH)),
+            (FAKE_BINARY, "key = right\n")
+        );
+        let after = machine.snapshot_files();
         let (code, output) = run("");
-        assert!(code == 0 && output.contains("already set up") && machine.all() == after, "{shell:?}: {output}");
+        assert!(
+            code == 0 && output.contains("already set up") && machine.snapshot_files() == after,
+            "{shell:?}: {output}"
+        );
         assert_eq!(node.downloads.load(Ordering::SeqCst), 1);
         // The installed copy of the script has the checksum too, and needs no arguments.
-        machine.write(BINARY, &FAKE_BINARY.as_bytes()[..40]);
+        machine.write(INSTALLED_BINARY_PATH, &FAKE_BINARY.as_bytes()[..40]);
         let (code, output) = machine.run_script(&machine.read("usr/local/sbin/imirror-setup"), shell, "");
-        assert!(code == 0 && machine.all() == after, "{shell:?}: {output}");
+        assert!(code == 0 && machine.snapshot_files() == after, "{shell:?}: {output}");
         machine.write("var/lib/imirror-client/state.json", b"{}");
         assert_eq!(run("--undo").0, 0);
         fs::remove_dir(machine.path("var/lib")).and_then(|()| fs::remove_dir(machine.path("var"))).unwrap();
-        assert_eq!(machine.all(), before, "{shell:?}");
+        assert_eq!(machine.snapshot_files(), before, "{shell:?}");
     }
 }
 
 #[test]
-fn unusable_binary_leaves_a_fixed_list_and_an_explanation() {
+fn setup_with_unusable_binary_uses_a_fixed_node_list_and_explains_why() {
     let working = FAKE_BINARY.as_bytes();
     let old_c_library = b"#!/bin/sh\necho \"libc.so.6: version \\`GLIBC_2.34' not found\" >&2; exit 1\n";
     let other_c_library = b"#!/lib/no-such-loader\n";
@@ -118,9 +124,14 @@ fn unusable_binary_leaves_a_fixed_list_and_an_explanation() {
         let (code, output) = machine.run_script(script, &["sh"], "");
         assert!(code == 0 && output.contains(reason) && output.contains("--binary FILE"), "{reason}: {output}");
         assert_eq!(machine.read("usr/local/lib/imirror/nodes").trim(), node.address);
-        let is_left =
-            |path: &PathBuf| path.ends_with(BINARY) || path.ends_with(SITE) || path.ends_with(".imirror.download");
-        assert!(machine.path("etc/apt/apt.conf.d/imirror.conf").exists() && !machine.all().keys().any(is_left));
+        let is_left = |path: &PathBuf| {
+            path.ends_with(INSTALLED_BINARY_PATH)
+                || path.ends_with(SITE_FILE_PATH)
+                || path.ends_with(".imirror.download")
+        };
+        assert!(
+            machine.path("etc/apt/apt.conf.d/imirror.conf").exists() && !machine.snapshot_files().keys().any(is_left)
+        );
     };
     for (expected, served, reason) in cases {
         let node = NodeWithBinary::start(expected, served);
@@ -136,22 +147,23 @@ fn failed_upgrade_keeps_the_installed_binary() {
     assert_eq!(NodeWithBinary::working().set_up(&machine, "").0, 0);
     let (code, output) = NodeWithBinary::start(b"newer", b"new").set_up(&machine, "");
     assert!(code == 0 && output.contains("the installed imirror binary was kept"), "{output}");
-    assert_eq!((&*machine.read(BINARY), &*machine.read(SITE)), (FAKE_BINARY, "key = right\n"));
+    assert_eq!((&*machine.read(INSTALLED_BINARY_PATH), &*machine.read(SITE_FILE_PATH)), (FAKE_BINARY, "key = right\n"));
 }
 
 #[test]
 fn wrong_site_key_changes_nothing_and_fixed_nodes_remove_the_pin() {
     let (node, machine) = (NodeWithBinary::working(), apt_machine());
-    let before = machine.all();
+    let before = machine.snapshot_files();
     let (code, output) = node.set_up(&machine, "--site-key wrong");
-    assert!(code == 1 && output.contains("belongs to another site") && machine.all() == before, "{output}");
+    assert!(code == 1 && output.contains("belongs to another site") && machine.snapshot_files() == before, "{output}");
     assert_eq!(node.set_up(&machine, "").0, 0);
-    // A run without a key must not trust whichever site has the address now.
-    machine.write(SITE, b"key = earlier\n");
+    // A setup run without `--site-key` must keep the pinned key, and must not trust whichever site now responds at the
+    // address.
+    machine.write(SITE_FILE_PATH, b"key = earlier\n");
     assert_eq!(node.set_up(&machine, &format!("--site {}", node.address)).0, 0);
-    assert_eq!(machine.read(SITE), "key = earlier\n");
+    assert_eq!(machine.read(SITE_FILE_PATH), "key = earlier\n");
     assert_eq!(node.set_up(&machine, &format!("--node {}", node.address)).0, 0);
-    assert!(!machine.path(SITE).exists() && machine.path(BINARY).exists());
+    assert!(!machine.path(SITE_FILE_PATH).exists() && machine.path(INSTALLED_BINARY_PATH).exists());
 }
 
 /// The test of a package manager fails, its files are removed, and then the user presses Ctrl-C.
@@ -159,11 +171,11 @@ fn wrong_site_key_changes_nothing_and_fixed_nodes_remove_the_pin() {
 fn ctrl_c_after_an_upgrade_and_a_failed_test_restores_the_previous_setup() {
     let machine = apt_machine();
     assert_eq!(NodeWithBinary::working().set_up(&machine, "").0, 0);
-    let before = machine.all();
+    let before = machine.snapshot_files();
     let newer = format!("{FAKE_BINARY}# newer\n");
     let node = NodeWithBinary::start(newer.as_bytes(), newer.as_bytes());
     let interrupts = "\ntest_family() { family=$1; give_up - broken; kill -INT $$; }\n{ main \"$@\"; }\n";
     let (code, output) = machine.run_script(&node.script.replace("\n{ main \"$@\"; }\n", interrupts), &["sh"], "");
     assert!(code == 1 && output.contains("nothing was changed: the setup was interrupted"), "{output}");
-    assert_eq!(machine.all(), before);
+    assert_eq!(machine.snapshot_files(), before);
 }

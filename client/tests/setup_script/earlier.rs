@@ -3,30 +3,30 @@
 use super::*;
 
 /// The setup script of an earlier release, which edited the package managers' own files.
-const RELEASED: &str = include_str!("../../../tests/fixtures/released.sh");
+const EARLIER_SETUP_SCRIPT: &str = include_str!("../../../tests/fixtures/released.sh");
 
 #[test]
 fn earlier_setup_is_reverted_byte_for_byte() {
-    let node = node();
-    let machine = odd_machine();
-    let before = machine.all();
-    machine.run_script(RELEASED, &["sh"], &format!("--node {node}"));
-    let edited = machine.all();
+    let node = start_fake_node();
+    let machine = machine_with_unusual_configs();
+    let before = machine.snapshot_files();
+    machine.run_script(EARLIER_SETUP_SCRIPT, &["sh"], &format!("--node {node}"));
+    let edited = machine.snapshot_files();
     assert_ne!(edited, before);
     for shell in SHELLS {
         assert_eq!(machine.run(shell, "--undo").0, 0);
-        assert_eq!(machine.all(), before, "{shell:?}");
-        machine.put_back(&edited);
+        assert_eq!(machine.snapshot_files(), before, "{shell:?}");
+        machine.restore_snapshot(&edited);
     }
     // Migrate only one package manager.
     let (code, output) = machine.sh(&format!("--node {node} --family apt"));
     assert_eq!(code, 0, "{output}");
     for file in ["etc/apt/sources.list", "etc/apt/apt.conf.d/00proxy", "etc/apt/apt.conf.d/30imirror"] {
-        assert_eq!(machine.all()[&machine.path(file)], before[&machine.path(file)], "{file}");
+        assert_eq!(machine.snapshot_files()[&machine.path(file)], before[&machine.path(file)], "{file}");
     }
-    assert_ne!(machine.all()[&machine.path("etc/pacman.conf")], before[&machine.path("etc/pacman.conf")]);
+    assert_ne!(machine.snapshot_files()[&machine.path("etc/pacman.conf")], before[&machine.path("etc/pacman.conf")]);
     assert_eq!(machine.sh("--undo").0, 0);
-    assert_eq!(machine.all(), before);
+    assert_eq!(machine.snapshot_files(), before);
 }
 
 /// `apt modernize-sources` rewrites sources without the imirror markers, and keeps the old files as `.bak`.
@@ -38,8 +38,8 @@ fn sources_rewritten_by_apt_get_their_original_urls_back() {
         ("etc/apt/sources.list", sources.as_bytes()),
         ("etc/apt/preferences.d/x", b"Package: *\nPin: origin \"pinned.example.org\"\nPin-Priority: 900\n"),
     ]);
-    let node = node();
-    machine.run_script(RELEASED, &["sh"], &format!("--node {node}"));
+    let node = start_fake_node();
+    machine.run_script(EARLIER_SETUP_SCRIPT, &["sh"], &format!("--node {node}"));
     let edited = machine.read("etc/apt/sources.list");
     assert!(edited.contains("mirror+file:") && edited.contains("deb http://pinned."), "{edited}");
     fs::rename(machine.path("etc/apt/sources.list"), machine.path("etc/apt/sources.list.bak")).unwrap();
@@ -70,7 +70,7 @@ fn repositories_rewritten_by_zypper_get_their_service_back() {
         ("etc/zypp/repos.d/s:oss.repo", repository.as_bytes()),
         ("etc/zypp/services.d/s.service", b"[s]\nenabled=1\nurl=dir:/usr/share/s\n"),
     ]);
-    machine.run_script(RELEASED, &["sh"], &format!("--node {}", node()));
+    machine.run_script(EARLIER_SETUP_SCRIPT, &["sh"], &format!("--node {}", start_fake_node()));
     for path in ["etc/zypp/repos.d/s:oss.repo", "etc/zypp/services.d/s.service"] {
         let kept: String =
             machine.read(path).lines().filter(|line| !line.starts_with('#')).map(|line| format!("{line}\n")).collect();
@@ -102,5 +102,5 @@ fn edits_of_the_first_version_are_reverted() {
     assert_eq!(machine.sh("--undo").0, 0);
     assert_eq!(machine.read("etc/yum.repos.d/a.repo"), "[a]\nbaseurl=https://example.org/a\n");
     assert_eq!(machine.read("etc/apt/apt.conf.d/30imirror"), "theirs\n");
-    assert_eq!(machine.all().values().filter(|(_, text)| !text.is_empty()).count(), 2);
+    assert_eq!(machine.snapshot_files().values().filter(|(_, text)| !text.is_empty()).count(), 2);
 }

@@ -21,7 +21,7 @@ use imirror_client::scripts::setup_script as script;
 const SHELLS: [&[&str]; 3] = [&["dash"], &["bash", "--posix"], &["busybox", "sh"]];
 
 /// Starts a fake node that returns the same mirrors for every mirror list, and returns the node's address.
-fn node() -> String {
+fn start_fake_node() -> String {
     const MIRRORS: &str = "http://43.example.org/f/43/x86_64/os/\nhttps://two.example.org/fedora43/\nhttps://evil.example.org/ x\n\
                            ftp://no.example.org/\nhttps://three.example.org/\nhttps://four.example.org/\n";
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -46,7 +46,7 @@ fn node() -> String {
     address.to_string()
 }
 
-/// A system in a temporary directory.
+/// The root file system of a test machine, in a temporary directory.
 struct Machine(tempfile::TempDir);
 
 impl Machine {
@@ -71,7 +71,7 @@ impl Machine {
     }
 
     /// Returns the names, permissions and contents of all files.
-    fn all(&self) -> BTreeMap<PathBuf, (u32, Vec<u8>)> {
+    fn snapshot_files(&self) -> BTreeMap<PathBuf, (u32, Vec<u8>)> {
         fn add(dir: &Path, all: &mut BTreeMap<PathBuf, (u32, Vec<u8>)>) {
             for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
                 let kind = fs::symlink_metadata(&path).unwrap();
@@ -88,7 +88,7 @@ impl Machine {
     }
 
     /// Recreates the files that [`Self::all`] has returned.
-    fn put_back(&self, all: &BTreeMap<PathBuf, (u32, Vec<u8>)>) {
+    fn restore_snapshot(&self, all: &BTreeMap<PathBuf, (u32, Vec<u8>)>) {
         for (path, (mode, text)) in all {
             const KIND: u32 = 0o170_000;
             if mode & KIND == 0o040_000 {
@@ -120,40 +120,40 @@ impl Machine {
         self.run(&["sh"], flags)
     }
 
-    fn put_program(&self, name: &str, text: &str) {
+    fn install_fake_program(&self, name: &str, text: &str) {
         let path = format!("bin/{name}");
         self.write(&path, text.as_bytes());
         fs::set_permissions(self.path(&path), fs::Permissions::from_mode(0o755)).unwrap();
     }
 
     /// Like [`Self::sh`], but puts the fake programs in the machine's `bin` directory first in `PATH`.
-    fn with_its_programs(&self, flags: &str) -> (i32, String) {
+    fn run_with_fake_programs(&self, flags: &str) -> (i32, String) {
         let path = format!("PATH={}:/usr/bin:/bin", self.path("bin").display());
         self.run(&["env", &path, "sh"], flags)
     }
 }
 
-const ODD_REPO: &[u8] =
+const UNUSUAL_DNF_REPO: &[u8] =
     b"\xef\xbb\xbf[first]\r\nname=caf\xe9\r\nbaseurl = http://one.example.org/$basearch,http://two.example.org/\r\n  \
     https://three.example.org/\r\nenabled=1\r\n\r\n[first]\r\nbaseurl=\r\n   https://again.example.org/\r\n\
     [fedora]\nrepo_gpgcheck=0\nmetalink=https://example.org/metalink?repo=f-$releasever&arch=$basearch&protocol=https,http";
-const ODD_SETTINGS: &[u8] =
+const UNUSUAL_APT_SETTINGS: &[u8] =
     b"Acquire::http { Proxy \"http://old:3142\"; };\nAcquire::http {\n Proxy \"http://old:3142\";\n };\n\
     Acquire::http { Proxy \"http://old:3142\";\n };\nAcquire::https::Proxy \"DIRECT\";";
-const ODD_SOURCES: &[u8] =
+const UNUSUAL_APT_SOURCES: &[u8] =
     b"# \xe9\nTypes: deb\nURIs: https://one.example.org/debian\n http://two.example.org/debian\n# between\n \
     https://three.example.org/\nSuites: stable\n\ntypes: deb\nuris: https://four.example.org/\nSuites: ./";
 
-fn odd_machine() -> Machine {
+fn machine_with_unusual_configs() -> Machine {
     let machine = Machine::with(&[
         ("etc/os-release", b"ID=fedora\nVERSION_ID=43\n"),
         ("etc/NetworkManager/NetworkManager.conf", b""),
-        ("etc/yum.repos.d/odd one.repo", ODD_REPO),
+        ("etc/yum.repos.d/odd one.repo", UNUSUAL_DNF_REPO),
         ("etc/dnf/dnf.conf", b"[main]\nproxy=http://old:3142"),
         ("etc/apt/apt.conf.d/30imirror", b"Acquire::http::Proxy \"http://old:3142\";"),
-        ("etc/apt/apt.conf.d/00proxy", ODD_SETTINGS),
+        ("etc/apt/apt.conf.d/00proxy", UNUSUAL_APT_SETTINGS),
         ("etc/apt/sources.list", b"deb [ arch=amd64  signed-by=/x ] https://one.example.org/a\\b stable main\r\ndeb https://x.example.org ./"),
-        ("etc/apt/sources.list.d/odd.sources", ODD_SOURCES),
+        ("etc/apt/sources.list.d/odd.sources", UNUSUAL_APT_SOURCES),
         ("etc/apt/sources.list.d/cloud.sources", b"Types: deb\nURIs: mirror+file:///etc/apt/mirrors/a.list\nSuites: x\n"),
         ("etc/apt/mirrors/a.list", b"https://example.org/debian"),
         ("etc/zypp/repos.d/s:oss.repo", b"[s:oss]\nenabled=1\nbaseurl=https://example.org/43/oss?a=b&c=%25\nservice=s\r"),
@@ -172,11 +172,11 @@ fn odd_machine() -> Machine {
 }
 
 /// Returns the files that the setup does not own.
-fn others(machine: &Machine) -> BTreeMap<PathBuf, (u32, Vec<u8>)> {
+fn files_not_owned_by_imirror(machine: &Machine) -> BTreeMap<PathBuf, (u32, Vec<u8>)> {
     let is_ours = |text: &[u8]| String::from_utf8_lossy(text).contains("Written by imirror");
     let dir = machine.path("usr/local/lib/imirror");
     machine
-        .all()
+        .snapshot_files()
         .into_iter()
         .filter(|(path, (_, text))| !path.starts_with(&dir) && !text.is_empty() && !is_ours(text))
         .collect()
@@ -184,15 +184,17 @@ fn others(machine: &Machine) -> BTreeMap<PathBuf, (u32, Vec<u8>)> {
 
 #[test]
 fn setup_changes_only_its_own_files_and_undo_removes_them_in_every_shell() {
-    let node = node();
+    let node = start_fake_node();
     let mut expected = None;
     for shell in SHELLS {
-        let machine = odd_machine();
-        let (before, theirs) = (machine.all(), others(&machine));
+        let machine = machine_with_unusual_configs();
+        let (before, theirs) = (machine.snapshot_files(), files_not_owned_by_imirror(&machine));
         let set_up = format!("--node {node}");
         let (code, output) = machine.run(shell, &format!("{set_up} --dry-run"));
         assert!(
-            code == 0 && output.contains("\n+++ /etc/apt/apt.conf.d/imirror.conf") && machine.all() == before,
+            code == 0
+                && output.contains("\n+++ /etc/apt/apt.conf.d/imirror.conf")
+                && machine.snapshot_files() == before,
             "{shell:?}: {output}"
         );
         let (code, output) = machine.run(shell, &set_up);
@@ -200,11 +202,14 @@ fn setup_changes_only_its_own_files_and_undo_removes_them_in_every_shell() {
             code == 0 && output.contains("To undo it, run /usr/local/sbin/imirror-setup --undo"),
             "{shell:?}: {output}"
         );
-        assert_eq!(others(&machine), theirs, "{shell:?}");
+        assert_eq!(files_not_owned_by_imirror(&machine), theirs, "{shell:?}");
         assert_eq!(machine.read("usr/local/lib/imirror/nodes"), format!("{node}\n"));
-        let after = machine.all();
+        let after = machine.snapshot_files();
         let (code, output) = machine.run(shell, &set_up);
-        assert!(code == 0 && output.contains("already set up") && machine.all() == after, "{shell:?}: {output}");
+        assert!(
+            code == 0 && output.contains("already set up") && machine.snapshot_files() == after,
+            "{shell:?}: {output}"
+        );
         let texts: Vec<_> = after.into_values().collect();
         assert_eq!(*expected.get_or_insert_with(|| texts.clone()), texts, "{shell:?}");
         // The installed copy of the script can undo the setup on its own, without a node.
@@ -212,29 +217,30 @@ fn setup_changes_only_its_own_files_and_undo_removes_them_in_every_shell() {
         let mut undo = Command::new(shell[0]);
         undo.args(&shell[1..]).arg(script).arg("--undo").arg("--root").arg(machine.0.path());
         assert!(undo.output().unwrap().status.success());
-        assert_eq!(machine.all(), before, "{shell:?}");
+        assert_eq!(machine.snapshot_files(), before, "{shell:?}");
     }
 }
 
 #[test]
 fn error_during_commit_restores_everything() {
-    let machine = odd_machine();
+    let machine = machine_with_unusual_configs();
     // Make `mv` fail for the last file that the script moves into place.
     let mv = "#!/bin/sh\ncase $* in *usr/local/sbin/imirror-setup) echo 'mv: busy' >&2; exit 1 ;; esac\nexec /bin/mv \"$@\"\n";
-    machine.put_program("mv", mv);
-    let before = machine.all();
-    let (code, output) = machine.with_its_programs(&format!("--node {}", node()));
+    machine.install_fake_program("mv", mv);
+    let before = machine.snapshot_files();
+    let (code, output) = machine.run_with_fake_programs(&format!("--node {}", start_fake_node()));
     assert!(
         code == 1 && output.contains("nothing was changed: cannot change /usr/local/sbin/imirror-setup: mv: busy"),
         "{output}"
     );
-    assert_eq!(machine.all(), before);
+    assert_eq!(machine.snapshot_files(), before);
 }
 
-/// The signal arrives just after a step, and again at each step of the rollback.
+/// The test sends SIGINT just after a file operation of the setup script, and again at each file operation of the
+/// rollback.
 #[test]
 fn ctrl_c_after_any_step_leaves_a_complete_setup_or_none() {
-    let (node, machine) = (node(), Machine::with(&[("etc/apt/apt.conf.d/x", b"")]));
+    let (node, machine) = (start_fake_node(), Machine::with(&[("etc/apt/apt.conf.d/x", b"")]));
     let counter = tempfile::NamedTempFile::new().unwrap();
     for step in ["mkdir", "mv", "rm"] {
         let interrupts = format!(
@@ -243,16 +249,19 @@ fn ctrl_c_after_any_step_leaves_a_complete_setup_or_none() {
             machine.0.path().display(),
             counter = counter.path().display()
         );
-        machine.put_program(step, &interrupts);
+        machine.install_fake_program(step, &interrupts);
     }
-    let before = machine.all();
+    let before = machine.snapshot_files();
     assert_eq!(machine.sh(&format!("--node {node}")).0, 0);
-    let after = machine.all();
+    let after = machine.snapshot_files();
     for steps in 0.. {
         assert_eq!(machine.sh("--undo").0, 0);
         fs::write(counter.path(), format!("{steps}\n")).unwrap();
-        let (code, output) = machine.with_its_programs(&format!("--node {node}"));
-        assert!(machine.all() == if code == 0 { &after } else { &before }.clone(), "after {steps} steps: {output}");
+        let (code, output) = machine.run_with_fake_programs(&format!("--node {node}"));
+        assert!(
+            machine.snapshot_files() == if code == 0 { &after } else { &before }.clone(),
+            "after {steps} steps: {output}"
+        );
         if code == 0 {
             assert!(steps > 10, "the signals come");
             break;
@@ -260,43 +269,45 @@ fn ctrl_c_after_any_step_leaves_a_complete_setup_or_none() {
     }
 }
 
-/// The second run starts when the first has read the list of installed files, but has not yet written the new list.
+/// The second setup run starts after the first run has read the list of installed files, but before the first run has
+/// written the new list.
 #[test]
 fn two_runs_at_once_wait_for_each_other() {
     let machine = Machine::with(&[("etc/apt/apt.conf.d/x", b""), ("etc/pacman.conf", b"[core]\n")]);
-    let (node, dir) = (node(), tempfile::tempdir().unwrap());
+    let (node, dir) = (start_fake_node(), tempfile::tempdir().unwrap());
     let (first, second) = (dir.path().join("first"), dir.path().join("second"));
     let holds = format!(
         "#!/bin/sh\n: >{}; until [ -e {} ]; do :; done; exec /bin/sort \"$@\"\n",
         first.display(),
         second.display()
     );
-    machine.put_program("sort", &holds);
-    machine.put_program(
+    machine.install_fake_program("sort", &holds);
+    machine.install_fake_program(
         "flock",
         &format!("#!/bin/sh\n[ ! -e {} ] || : >{}; exec /usr/bin/flock \"$@\"\n", first.display(), second.display()),
     );
-    let before = machine.all();
+    let before = machine.snapshot_files();
     std::thread::scope(|scope| {
-        let apt = scope.spawn(|| machine.with_its_programs(&format!("--node {node} --family apt")));
+        let apt = scope.spawn(|| machine.run_with_fake_programs(&format!("--node {node} --family apt")));
         while !first.exists() && !apt.is_finished() {
             std::thread::yield_now();
         }
-        assert_eq!(machine.with_its_programs(&format!("--node {node} --family pacman")).0, 0);
+        assert_eq!(machine.run_with_fake_programs(&format!("--node {node} --family pacman")).0, 0);
         assert_eq!(apt.join().unwrap().0, 0);
     });
     let list = machine.read("usr/local/lib/imirror/files");
     assert!(list.contains("\napt ") && list.contains("\npacman "), "{list}");
     assert_eq!(machine.sh("--undo").0, 0);
-    assert_eq!(machine.all(), before);
+    assert_eq!(machine.snapshot_files(), before);
 }
 
-/// sudo requires a password, or refuses, if another program than the one in its rule comes first in `PATH`.
+/// If the imirror wrapper comes first in `PATH` but a sudo rule names only the real package manager, sudo requires a
+/// password or refuses the command.
 #[test]
 fn sudo_rule_that_names_the_real_program_keeps_working() {
     let machine = Machine::with(&[("etc/pacman.conf", b"[core]\n"), ("etc/apt/apt.conf.d/x", b"")]);
-    machine.put_program("pacman", "");
-    let set_up = format!("--node {}", node());
+    machine.install_fake_program("pacman", "");
+    let set_up = format!("--node {}", start_fake_node());
     let ours = machine.path("usr/local/bin/pacman");
     let rules: [(&str, bool); 6] = [
         ("%wheel ALL=(ALL) ALL", true),
@@ -322,7 +333,7 @@ fn sudo_rule_that_names_the_real_program_keeps_working() {
     machine.write("etc/sudoers", b"Defaults secure_path=/bin:/usr/local/bin\njoe ALL=/usr/bin/pacman\n");
     let (code, output) = machine.sh(&set_up);
     assert!(code == 0 && ours.exists() && output.contains("pacman when run by sudo: /bin comes before"), "{output}");
-    // A shell that is already open would keep looking for the removed wrapper.
+    // The output must suggest `hash -r`, because an open shell would keep looking for the removed wrapper.
     let (code, output) = machine.sh("--undo");
     assert!(
         code == 0
@@ -336,26 +347,27 @@ fn sudo_rule_that_names_the_real_program_keeps_working() {
 fn transactional_system_is_left_unchanged() {
     let machine = Machine::with(&[("etc/apt/apt.conf.d/x", b"")]);
     let mkdir = "#!/bin/sh\ncase $* in */usr/*) echo 'mkdir: Read-only file system' >&2; exit 1 ;; esac\nexec /bin/mkdir \"$@\"\n";
-    machine.put_program("mkdir", mkdir);
-    machine.put_program("transactional-update", "");
-    let before = machine.all();
-    let (code, output) = machine.with_its_programs(&format!("--node {}", node()));
+    machine.install_fake_program("mkdir", mkdir);
+    machine.install_fake_program("transactional-update", "");
+    let before = machine.snapshot_files();
+    let (code, output) = machine.run_with_fake_programs(&format!("--node {}", start_fake_node()));
     assert!(
         code == 1 && output.contains("Read-only file system; run this in `transactional-update shell`"),
         "{output}"
     );
-    assert_eq!(machine.all(), before);
+    assert_eq!(machine.snapshot_files(), before);
     // In a transactional-update shell, the directory for the wrappers differs from that of the running system.
     machine.write("etc/fstab", b"UUID=1 /usr/local btrfs subvol=/@/usr/local 0 0\n");
-    let (code, output) = machine.run(&["env", "TRANSACTIONAL_UPDATE=true", "sh"], &format!("--node {}", node()));
+    let (code, output) =
+        machine.run(&["env", "TRANSACTIONAL_UPDATE=true", "sh"], &format!("--node {}", start_fake_node()));
     assert!(code == 1 && output.contains("run `mount /usr/local` first"), "{output}");
 }
 
 #[test]
 fn truncated_script_changes_nothing() {
-    let machine = odd_machine();
-    let before = machine.all();
-    let node = node();
+    let machine = machine_with_unusual_configs();
+    let before = machine.snapshot_files();
+    let node = start_fake_node();
     let ends = (1..script().len()).rev().take(24).chain((1..script().len()).step_by(script().len() / 20));
     for end in ends.filter(|end| script().is_char_boundary(*end) && *end < script().trim_end().len()) {
         let mut sh = Command::new("sh");
@@ -363,7 +375,7 @@ fn truncated_script_changes_nothing() {
         let mut running = sh.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         let _ = running.stdin.take().unwrap().write_all(&script().as_bytes()[..end]);
         running.wait().unwrap();
-        assert_eq!(machine.all(), before, "{end}");
+        assert_eq!(machine.snapshot_files(), before, "{end}");
     }
 }
 
@@ -394,8 +406,8 @@ fn wrong_usage_exits_2_with_the_reason() {
 #[test]
 fn foreign_file_at_our_path_is_kept() {
     let machine = Machine::with(&[("etc/apt/apt.conf.d/imirror.conf", b"theirs"), ("etc/apt/sources.list", b"")]);
-    let before = machine.all();
-    let (code, output) = machine.sh(&format!("--node {}", node()));
+    let before = machine.snapshot_files();
+    let (code, output) = machine.sh(&format!("--node {}", start_fake_node()));
     assert!(code == 1 && output.contains("/etc/apt/apt.conf.d/imirror.conf because somebody else's file"), "{output}");
-    assert_eq!(machine.all(), before);
+    assert_eq!(machine.snapshot_files(), before);
 }

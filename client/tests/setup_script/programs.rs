@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 
 use imirror_client::scripts::{PROGRAMS, setup_script};
 
-use crate::{SHELLS, node};
+use crate::{SHELLS, start_fake_node};
 
 const CLIENT_DIRECTORY: &str = env!("CARGO_MANIFEST_DIR");
 const SHARED_PARTS: [&str; 2] = ["environment.sh", "client.sh"];
@@ -20,7 +20,7 @@ fn program(name: &str) -> &'static str {
 }
 
 /// Runs `text` with an interpreter, and returns its standard output followed by its standard error.
-fn interpret(interpreter: &[&str], text: &str, input: Stdio) -> String {
+fn run_with_interpreter(interpreter: &[&str], text: &str, input: Stdio) -> String {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, text).unwrap();
     let mut command = Command::new(interpreter[0]);
@@ -30,12 +30,12 @@ fn interpret(interpreter: &[&str], text: &str, input: Stdio) -> String {
 }
 
 /// Returns the apt transport with `code` in place of its call of `main`.
-fn transport_running(code: &str) -> String {
+fn apt_transport_with_main(code: &str) -> String {
     program("apt.pl").strip_suffix("main();\n").unwrap().to_owned() + code
 }
 
 /// Returns the text of each file in `client/scripts`, keyed by its path under that directory.
-fn sources() -> BTreeMap<String, String> {
+fn read_script_sources() -> BTreeMap<String, String> {
     let root = Path::new(CLIENT_DIRECTORY).join("scripts");
     let entries = |directory: &Path| fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
     let files = entries(&root).flat_map(|directory| entries(&directory)).filter(|path| path.is_file());
@@ -61,9 +61,9 @@ fn shell_and_perl_agree_with_the_table_of_private_urls() {
         }"#;
     let table = || fs::File::open(format!("{CLIENT_DIRECTORY}/../tests/fixtures/private_urls.txt")).unwrap().into();
     for shell in SHELLS {
-        assert_eq!(interpret(shell, &[program("client.sh"), shell_code].concat(), table()), "", "{shell:?}");
+        assert_eq!(run_with_interpreter(shell, &[program("client.sh"), shell_code].concat(), table()), "", "{shell:?}");
     }
-    assert_eq!(interpret(&["perl"], &transport_running(perl_code), table()), "");
+    assert_eq!(run_with_interpreter(&["perl"], &apt_transport_with_main(perl_code), table()), "");
 }
 
 /// Starts a server that responds to every request with a web page, as a captive portal does.
@@ -86,20 +86,25 @@ fn assert_chosen_node(directory: &Path, expected: &str, case: &str) {
     let here = directory.display().to_string();
     let shell_code = format!("{}HERE={here}; find_node '{URL}'; echo \"$node\"", program("client.sh"));
     for shell in SHELLS {
-        assert_eq!(interpret(shell, &shell_code, Stdio::null()).trim_end(), expected, "{shell:?}: {case}");
+        assert_eq!(run_with_interpreter(shell, &shell_code, Stdio::null()).trim_end(), expected, "{shell:?}: {case}");
     }
     let perl_code = format!(
         "$HERE = '{here}'; $apt_pid = $$; @listed_nodes = split ' ', read_file(\"$HERE/nodes\");
          print choose_node('{URL}') // '';"
     );
-    assert_eq!(interpret(&["perl"], &transport_running(&perl_code), Stdio::null()), expected, "perl: {case}");
+    assert_eq!(
+        run_with_interpreter(&["perl"], &apt_transport_with_main(&perl_code), Stdio::null()),
+        expected,
+        "perl: {case}"
+    );
 }
 
 #[test]
 fn client_program_chooses_the_node_and_the_fixed_list_is_its_fallback() {
-    let (listed, directory) = (node(), tempfile::tempdir().unwrap());
+    let (listed, directory) = (start_fake_node(), tempfile::tempdir().unwrap());
     let (binary, calls) = (directory.path().join("imirror"), directory.path().join("calls"));
-    fs::write(directory.path().join("nodes"), format!("{}\n{listed}\n{}\n", captive_portal(), node())).unwrap();
+    fs::write(directory.path().join("nodes"), format!("{}\n{listed}\n{}\n", captive_portal(), start_fake_node()))
+        .unwrap();
     let install = |code: &str| {
         fs::write(&binary, format!("#!/bin/sh\necho \"$*\" >>{}\n{code}\n", calls.display())).unwrap();
         fs::set_permissions(&binary, fs::Permissions::from_mode(0o755)).unwrap();
@@ -138,14 +143,16 @@ fn readme_names_every_script_and_no_other() {
     let mut named: Vec<&str> = readme.split('`').skip(1).step_by(2).filter(is_source).collect();
     named.sort_unstable();
     named.dedup();
-    assert_eq!(named, sources().keys().collect::<Vec<_>>());
+    assert_eq!(named, read_script_sources().keys().collect::<Vec<_>>());
 }
 
 /// Shell functions share all variables, so only a comment can tell which of them a function depends on.
 #[test]
 fn shell_functions_document_their_variables() {
     let mut undocumented = Vec::new();
-    for (path, text) in sources().iter().filter(|(path, _)| path.ends_with(".sh") && !path.starts_with("setup/")) {
+    for (path, text) in
+        read_script_sources().iter().filter(|(path, _)| path.ends_with(".sh") && !path.starts_with("setup/"))
+    {
         let lines: Vec<&str> = text.lines().collect();
         for (number, line) in lines.iter().enumerate() {
             let Some((name, _)) = line.split_once("() ").filter(|(name, _)| !name.contains(' ')) else { continue };

@@ -1,8 +1,8 @@
-//! What the script does for container tools, pip and OSTree if it has no binary.
+//! Tests how the setup script handles container tools, pip and OSTree when the imirror binary is not available.
 
 use super::*;
 
-const CRI: &str = "[plugins.\"io.containerd.grpc.v1.cri\".registry]";
+const CRI_REGISTRY_HEADER: &str = "[plugins.\"io.containerd.grpc.v1.cri\".registry]";
 
 fn machine_with_python_proxy() -> (Machine, BTreeMap<PathBuf, (u32, Vec<u8>)>) {
     let machine = Machine::with(&[
@@ -15,28 +15,28 @@ fn machine_with_python_proxy() -> (Machine, BTreeMap<PathBuf, (u32, Vec<u8>)>) {
             b"[remote \"os\"]\nurl=https://example.org\ncontenturl=https://cdn.example.org\n",
         ),
     ]);
-    let original = machine.all();
+    let original = machine.snapshot_files();
     let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/python_proxy_setup.sh");
     assert!(Command::new("sh").arg(fixture).arg(machine.0.path()).status().unwrap().success());
     (machine, original)
 }
 
 #[test]
-fn python_proxy_stays_and_undo_removes_it_without_python() {
+fn setup_without_binary_keeps_the_python_proxy_and_undo_removes_it() {
     for shell in SHELLS {
         let (machine, original) = machine_with_python_proxy();
         machine.write("etc/containers/policy.json", b"{}");
-        let earlier = machine.all();
-        let (code, output) = machine.run(shell, &format!("--node {}", node()));
+        let earlier = machine.snapshot_files();
+        let (code, output) = machine.run(shell, &format!("--node {}", start_fake_node()));
         assert!(code == 0 && output.contains("pip: the earlier setup was kept"), "{output}");
         assert!(output.contains("Not cached: podman: the local proxy needs the imirror binary"), "{output}");
-        let now = machine.all();
+        let now = machine.snapshot_files();
         assert!(earlier.iter().all(|(path, file)| path.ends_with("files") || now.get(path) == Some(file)));
 
         fs::remove_dir_all(machine.path("etc/containers")).unwrap();
         let (code, output) = machine.run(shell, "--undo");
         assert!(code == 0 && !output.contains("ython"), "{output}");
-        assert_eq!(machine.all(), original, "{shell:?}");
+        assert_eq!(machine.snapshot_files(), original, "{shell:?}");
     }
 }
 
@@ -46,20 +46,20 @@ fn undo_removes_the_keys_that_the_binary_has_added() {
     let mirror = "\"registry-mirrors\": [\"http://127.0.0.1:3143\"]";
     for (config, original_config, json, original_json) in [
         (
-            format!("version = 2\n{CRI} # added by imirror\n{key}"),
+            format!("version = 2\n{CRI_REGISTRY_HEADER} # added by imirror\n{key}"),
             "version = 2\n".to_owned(),
             format!("{{{mirror}}}"),
             "{}",
         ),
         (
-            format!("{CRI}\n{key}#imirror#   config_path = ''\n"),
-            format!("{CRI}\n  config_path = ''\n"),
+            format!("{CRI_REGISTRY_HEADER}\n{key}#imirror#   config_path = ''\n"),
+            format!("{CRI_REGISTRY_HEADER}\n  config_path = ''\n"),
             format!("{{\n  {mirror},\n  \"a\": 1\n}}\n"),
             "{\n  \"a\": 1\n}\n",
         ),
         (
-            format!("{CRI} # added by imirror\n{key}a = 1\n"),
-            format!("{CRI} # added by imirror\na = 1\n"),
+            format!("{CRI_REGISTRY_HEADER} # added by imirror\n{key}a = 1\n"),
+            format!("{CRI_REGISTRY_HEADER} # added by imirror\na = 1\n"),
             format!("{{\"a\": 1,\n  {mirror}\n}}"),
             "{\"a\": 1,\n  \"registry-mirrors\": []\n}",
         ),

@@ -19,9 +19,9 @@ const WORKER_COUNT: u64 = 32;
 pub(super) fn fill_store(dir: &Path, objects: u64) {
     std::fs::create_dir_all(dir).unwrap();
     let store = open_store(dir, 1 << 40);
-    store.reconcile();
+    store.reconcile_index_with_files();
     let there = store.usage().objects;
-    println!("filling: {there} of {objects} objects are there");
+    println!("filling: {there} of {objects} objects are already stored");
     let begun = Instant::now();
     let runtime = runtime();
     runtime.block_on(async {

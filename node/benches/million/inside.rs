@@ -1,4 +1,5 @@
-//! Measures operations that cannot be observed from outside the process: lookups that miss the hot set, and eviction.
+//! Measures operations that cannot be observed from outside the process: lookups of objects that are not held open in
+//! memory, and eviction.
 
 use std::path::Path;
 use std::time::Instant;
@@ -27,7 +28,7 @@ pub(super) fn measure_store(dir: &Path, objects: u64) {
         })
         .collect();
     let [p50, p99] = [50, 99].map(|part| percentile(&mut took, part));
-    println!("look-up of {LOOKUP_COUNT} entries at random: half within {p50:?}, 99 of 100 within {p99:?}");
+    println!("lookup of {LOOKUP_COUNT} random entries: half within {p50:?}, 99 of 100 within {p99:?}");
     let bytes = store.usage().bytes;
     store.close();
     drop(store);
@@ -41,7 +42,7 @@ pub(super) fn measure_store(dir: &Path, objects: u64) {
         let begun = Instant::now();
         let partial = store.begin_object(plan).unwrap();
         let (took, gone) = (begun.elapsed(), store.usage().evictions - before);
-        println!("room for {what}: {took:?}, {gone} objects went");
+        println!("freeing space for {what}: {took:?}, {gone} objects evicted");
         partial.discard();
     }
     println!("memory of this process: {} MiB", super::program::process_memory(std::process::id(), "VmRSS") >> 10);

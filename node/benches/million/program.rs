@@ -1,4 +1,4 @@
-//! Measures the binary's startup time and memory use with an empty cache, with a full one, after a crash, and without
+//! Measures the binary's startup time and memory use with an empty cache, with a full cache, after a crash, and without
 //! an index.
 
 use std::fs::File;
@@ -17,14 +17,14 @@ pub(super) fn measure_binary(dir: &Path, objects: u64) {
     println!("-- an empty node");
     let empty = dir.join("empty");
     let mut node = Node::start(&empty, "cache");
-    node.wait_for("200 OK", "/-/health");
+    node.wait_for_status("200 OK", "/-/health");
     node.print_memory("idle");
     node.stop();
     std::fs::remove_dir_all(empty).unwrap();
 
-    println!("-- {objects} objects, stopped cleanly before");
+    println!("-- {objects} objects, after a clean shutdown");
     let mut node = Node::start(dir, "cache");
-    node.first_hit();
+    node.measure_time_to_first_hit();
     node.print_memory("idle");
     node.measure_status();
     node.measure_hits("objects at random", objects);
@@ -34,12 +34,12 @@ pub(super) fn measure_binary(dir: &Path, objects: u64) {
     node.print_memory("after everything was verified");
     node.stop();
 
-    println!("-- {objects} objects, killed before");
+    println!("-- {objects} objects, after a crash");
     let mut node = Node::start(dir, "cache");
-    node.first_hit();
+    node.measure_time_to_first_hit();
     node.kill();
     let mut node = Node::start(dir, "cache");
-    node.first_hit();
+    node.measure_time_to_first_hit();
     node.measure_hits("objects at random during the scan", objects);
     node.wait_for_scan();
     node.print_memory("after the scan");
@@ -50,7 +50,7 @@ pub(super) fn measure_lost_index(dir: &Path, objects: u64) {
     println!("-- {objects} objects, the index is lost");
     std::fs::remove_file(dir.join("cache/index.redb")).unwrap();
     let mut node = Node::start(dir, "cache");
-    node.wait_for("200 OK", "/-/health");
+    node.wait_for_status("200 OK", "/-/health");
     node.measure_status();
     node.wait_for_scan();
     node.print_memory("after the scan");
@@ -97,8 +97,8 @@ impl Node {
     }
 
     /// Measures the time from process start to the last byte of the first cache hit.
-    fn first_hit(&self) {
-        let response = self.wait_for("200 OK", &url(1));
+    fn measure_time_to_first_hit(&self) {
+        let response = self.wait_for_status("200 OK", &url(1));
         assert!(response.ends_with(&fill::content(1)), "the response must be the stored object");
         println!("start to first hit: {:?}", self.begun.elapsed());
     }
@@ -173,7 +173,7 @@ impl Node {
     }
 
     /// Repeats a request until the node responds with `status`.
-    fn wait_for(&self, status: &str, target: &str) -> Vec<u8> {
+    fn wait_for_status(&self, status: &str, target: &str) -> Vec<u8> {
         loop {
             if let Some(response) = self.get(target).filter(|response| response.starts_with(b"HTTP/1.1")) {
                 let head = String::from_utf8_lossy(&response[..response.len().min(300)]).into_owned();

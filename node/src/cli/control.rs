@@ -15,15 +15,18 @@ pub(super) const SERVICE_SOCKET: &str = "/run/imirror/control.sock";
 
 /// The error when no node is listening on the control socket, or this user is not allowed to connect to the socket.
 #[derive(Debug, thiserror::Error)]
-#[error("{}", self.message(Path::new(SERVICE_SOCKET).exists(), Path::new(install::UNIT_PATH).exists(), node_owner()))]
-pub(super) struct NotRunning {
+#[error(
+    "{}",
+    self.message(Path::new(SERVICE_SOCKET).exists(), Path::new(install::UNIT_PATH).exists(), other_user_running_node())
+)]
+pub(super) struct NodeConnectionError {
     socket: String,
     error: io::Error,
 }
 
-impl NotRunning {
-    /// Builds the error message. `user` is set if the caller is root and another user's node is running on this
-    /// machine.
+impl NodeConnectionError {
+    /// Explains why the control socket could not be reached, and what to do. `user` names the owner of the running node
+    /// if the caller is root and the node belongs to another user.
     fn message(&self, service_runs: bool, has_service: bool, user: Option<String>) -> String {
         let Self { socket, error } = self;
         if error.kind() == ErrorKind::PermissionDenied {
@@ -54,24 +57,27 @@ impl NotRunning {
     }
 }
 
-/// If the caller is root, returns the name of the unprivileged user whose node is running on this machine.
-pub(super) fn node_owner() -> Option<String> {
+/// Returns the name of the unprivileged user whose node is running on this machine. Returns `None` unless this command
+/// runs as root.
+pub(super) fn other_user_running_node() -> Option<String> {
     rustix::process::geteuid().is_root().then(install::takeover::user_of_running_node).flatten()
 }
 
-/// Sends a request without a body and returns the JSON response. There is no timeout.
+/// Sends an HTTP request without a body to the node's control socket, and returns the JSON response. There is no
+/// timeout.
 pub(super) fn request_from_node(socket: &Path, method: &str, path: &str) -> anyhow::Result<Value> {
     request_with_timeout(socket, method, path, None)
 }
 
-/// Sends a request without a body and returns the JSON response. Fails if a read or a write exceeds the timeout.
+/// Sends an HTTP request without a body to the node's control socket, and returns the JSON response. Fails if a read or
+/// a write takes longer than `timeout`.
 pub(super) fn request_with_timeout(
     socket: &Path,
     method: &str,
     path: &str,
     timeout: Option<Duration>,
 ) -> anyhow::Result<Value> {
-    let not_running = |error| NotRunning { socket: socket.display().to_string(), error };
+    let not_running = |error| NodeConnectionError { socket: socket.display().to_string(), error };
     let mut stream = UnixStream::connect(socket).map_err(not_running)?;
     stream.set_read_timeout(timeout).context("cannot set a timeout on the control socket")?;
     stream.set_write_timeout(timeout).context("cannot set a timeout on the control socket")?;
@@ -90,8 +96,10 @@ pub(super) fn request_with_timeout(
 
 fn no_response_error(error: io::Error) -> anyhow::Error {
     match error.kind() {
-        ErrorKind::WouldBlock | ErrorKind::TimedOut => anyhow!("the node is running but does not respond"),
-        _ => anyhow!("the node closed the connection: {error}"),
+        ErrorKind::WouldBlock | ErrorKind::TimedOut => {
+            anyhow!("the node is running but does not respond on its control socket")
+        }
+        _ => anyhow!("the node closed the connection to its control socket: {error}"),
     }
 }
 
@@ -102,7 +110,7 @@ mod tests {
     #[test]
     fn connection_error_gives_advice_for_the_situation() {
         let text = |socket: &str, kind: ErrorKind, service_runs, has_service| {
-            NotRunning { socket: socket.into(), error: kind.into() }.message(service_runs, has_service, None)
+            NodeConnectionError { socket: socket.into(), error: kind.into() }.message(service_runs, has_service, None)
         };
         let denied = text(SERVICE_SOCKET, ErrorKind::PermissionDenied, true, true);
         assert!(denied.contains("as root") && !denied.contains("no node is running"), "{denied}");

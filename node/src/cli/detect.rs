@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use crate::cluster::discovery;
 
-/// The timeout for each step of a health check. It is short, because apt does nothing until detection has finished.
+/// The timeout for connecting, writing and reading when checking a node's health. The timeout is short, because apt
+/// starts no download until proxy detection has finished.
 const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How long to wait for an mDNS response. A record is multicast at most once per second (RFC 6762 section 6), and apt
-/// runs the detection for each of its hosts, so the first query can go unanswered. This wait covers a second query.
+/// How long to wait for a node to respond to mDNS queries. A responder multicasts a record at most once per second (RFC
+/// 6762 section 6), and apt runs proxy detection once for each repository host in quick succession. The first query can
+/// therefore go unanswered, so this timeout leaves time for a second query.
 const MDNS_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Returns the line that apt reads: the URL of the first node that responds, or `DIRECT`.
@@ -23,9 +25,9 @@ pub(super) fn detect_proxy(nodes: &[String], listen: Option<SocketAddr>, mdns: b
         ip if ip.is_unspecified() => SocketAddr::from((Ipv4Addr::LOCALHOST, listen.port())).to_string(),
         _ => listen.to_string(),
     });
-    let known = nodes.iter().chain(&local).find(|node| is_serving(node)).cloned();
+    let known = nodes.iter().chain(&local).find(|node| is_node_serving(node)).cloned();
     let heard_of = || {
-        let serves = |address: SocketAddr| is_serving(&address.to_string());
+        let serves = |address: SocketAddr| is_node_serving(&address.to_string());
         if mdns && nodes.is_empty() { discovery::find_proxy(MDNS_TIMEOUT, serves) } else { None }
     };
     match known.or_else(|| Some(heard_of()?.to_string())) {
@@ -34,8 +36,9 @@ pub(super) fn detect_proxy(nodes: &[String], listen: Option<SocketAddr>, mdns: b
     }
 }
 
-/// Returns whether a node is serving at this address. A degraded node counts as serving.
-pub(super) fn is_serving(node: &str) -> bool {
+/// Returns whether an imirror node responds to a health check at the `HOST:PORT` in `node`. A node that reports itself
+/// as degraded still serves clients, so it counts too.
+pub(super) fn is_node_serving(node: &str) -> bool {
     let Ok(mut addresses) = node.to_socket_addrs() else { return false };
     addresses.any(|address| request_health(address, node).is_ok_and(|response| is_health_response(&response)))
 }

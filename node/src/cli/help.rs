@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use clap::builder::StyledStr;
 use clap::{Command, Subcommand};
 
-/// The headings and their subcommands, in display order.
+/// The headings of `imirror --help`, each with the subcommands listed under it, in display order.
 const SUBCOMMAND_GROUPS: [(&str, &[&str]); 5] = [
     ("Everyday commands", &["status", "top", "list", "why", "doctor", "nodes", "clients"]),
     ("Set up nodes and clients", &["run", "install", "uninstall", "site", "join", "config", "client-config", "client"]),

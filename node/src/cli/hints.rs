@@ -4,7 +4,7 @@ use clap::builder::StyledStr;
 use clap::error::{ContextKind, ContextValue};
 
 /// Subcommands that users know from other programs, each with a hint that names the imirror equivalent.
-const FOREIGN_SUBCOMMANDS: [(&[&str], &str); 12] = [
+const UNKNOWN_SUBCOMMAND_HINTS: [(&[&str], &str); 12] = [
     (
         &["upgrade", "update", "self-update"],
         "to upgrade, run the install command again or install a newer package; both keep the configuration, identity and cache",
@@ -50,13 +50,13 @@ const FOREIGN_SUBCOMMANDS: [(&[&str], &str); 12] = [
 /// Typographic quotes, as pasted from word processors and web pages. Shells and TOML do not treat them as quotes.
 const CURLY_QUOTES: [char; 7] = ['“', '”', '„', '‟', '‘', '’', '‚'];
 
-/// Adds a hint to a clap error if the unknown subcommand is one of `FOREIGN_SUBCOMMANDS`.
-pub(super) fn with_hint(mut error: clap::Error) -> clap::Error {
+/// Adds a hint to a clap error if the unknown subcommand is one of `UNKNOWN_SUBCOMMAND_HINTS`.
+pub(super) fn add_subcommand_hint(mut error: clap::Error) -> clap::Error {
     let typed = match error.get(ContextKind::InvalidSubcommand) {
         Some(ContextValue::String(typed)) => typed.to_lowercase(),
         _ => return error,
     };
-    if let Some((_, instead)) = FOREIGN_SUBCOMMANDS.iter().find(|(words, _)| words.contains(&typed.as_str())) {
+    if let Some((_, instead)) = UNKNOWN_SUBCOMMAND_HINTS.iter().find(|(words, _)| words.contains(&typed.as_str())) {
         // Remove clap's own suggestion, because the subcommand with a similar spelling does something else.
         error.remove(ContextKind::SuggestedSubcommand);
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![StyledStr::from(*instead)]));
@@ -81,16 +81,16 @@ mod tests {
         let subcommands: Vec<String> =
             Arguments::command().get_subcommands().map(|subcommand| subcommand.get_name().into()).collect();
         for (word, instead) in
-            FOREIGN_SUBCOMMANDS.iter().flat_map(|(words, instead)| words.iter().map(move |word| (word, instead)))
+            UNKNOWN_SUBCOMMAND_HINTS.iter().flat_map(|(words, instead)| words.iter().map(move |word| (word, instead)))
         {
             assert!(!subcommands.iter().any(|subcommand| subcommand == word), "{word} is a verb");
-            let output = with_hint(Arguments::try_parse_from(["imirror", word]).unwrap_err()).to_string();
+            let output = add_subcommand_hint(Arguments::try_parse_from(["imirror", word]).unwrap_err()).to_string();
             assert!(output.contains(&format!("tip: {instead}")) && !output.contains("similar"), "{output}");
             for named in instead.split("`imirror ").skip(1).map(|rest| rest.split([' ', '`']).next().unwrap()) {
                 assert!(subcommands.iter().any(|subcommand| subcommand == named), "{word}: there is no {named}");
             }
         }
-        let output = with_hint(Arguments::try_parse_from(["imirror", "stauts"]).unwrap_err()).to_string();
+        let output = add_subcommand_hint(Arguments::try_parse_from(["imirror", "stauts"]).unwrap_err()).to_string();
         assert!(output.contains("a similar subcommand exists: 'status'"), "{output}");
     }
 

@@ -35,30 +35,33 @@ pub(super) fn init_logging(filter: Option<&str>) -> anyhow::Result<()> {
     // Omit timestamps: a person at a terminal sees lines as they arrive, and log collectors add their own.
     let lines = tracing_subscriber::fmt::layer().with_target(false).without_time();
     let lines = lines.with_writer(|| RedactingWriter(io::stderr()));
-    let log = tracing_subscriber::registry().with(reasons::reason_layer());
+    let log = tracing_subscriber::registry().with(reasons::url_event_layer());
     match io::stderr().is_terminal() {
         true => log.with(lines.with_filter(filter)).init(),
         false => {
-            let lines =
-                lines.with_ansi(false).map_event_format(|format| LineFormatter { format, to_journal: is_journal() });
+            let lines = lines
+                .with_ansi(false)
+                .map_event_format(|format| LineFormatter { format, to_journal: is_stderr_journal() });
             log.with(lines.with_filter(filter)).init();
         }
     }
     Ok(())
 }
 
-/// Parses a log filter. `Targets` treats an unknown word as a module name and then logs only that module, so a
-/// misspelled level would silence the node. Modules outside imirror therefore need an explicit level.
+/// Parses a log filter, and rejects bare words that are neither a log level nor an imirror module. `Targets` would
+/// treat a misspelled level as a module name and log only that module, which would silence the node. As a result, a
+/// module outside imirror must be written with a level, as in `quinn=trace`.
 fn parse_log_filter(filter: &str) -> Option<Targets> {
-    let filter = with_current_module_names(&without_spans(if filter.trim().is_empty() { "info" } else { filter }));
+    let filter =
+        translate_former_module_names(&strip_span_selectors(if filter.trim().is_empty() { "info" } else { filter }));
     let is_selected =
         |word: &str| word.contains('=') || word.starts_with("imirror") || word.parse::<LevelFilter>().is_ok();
     filter.split(',').all(is_selected).then(|| filter.parse().ok())?
 }
 
-/// Removes the bracketed span and field selectors, which older versions accepted, from a log filter. The filter then
-/// matches the whole module.
-fn without_spans(filter: &str) -> String {
+/// Removes span and field selectors in brackets, which older imirror versions accepted, from a log filter. A directive
+/// that had a selector then matches its whole module.
+fn strip_span_selectors(filter: &str) -> String {
     let mut parts = filter.split('[');
     let module = parts.next().unwrap_or_default();
     let rest = parts.map(|part| part.split_once(']').map_or("", |(_, rest)| rest));
@@ -88,7 +91,7 @@ const FORMER_MODULE_NAMES: &[(&str, &[&str])] = &[
     ("store::room", &["store::capacity"]),
 ];
 
-fn with_current_module_names(filter: &str) -> String {
+fn translate_former_module_names(filter: &str) -> String {
     let directives = filter.split(',').map(str::trim).filter(|directive| !directive.is_empty());
     let directives = directives.flat_map(|directive| {
         let replaced = FORMER_MODULE_NAMES.iter().find_map(|(former, current)| {
@@ -101,9 +104,10 @@ fn with_current_module_names(filter: &str) -> String {
     directives.collect::<Vec<_>>().join(",")
 }
 
-/// Returns whether standard error is connected to the journal. `JOURNAL_STREAM` must match the actual stream, because
-/// the variable can be inherited from a process with a different one.
-fn is_journal() -> bool {
+/// Returns whether standard error is connected to the systemd journal. The presence of `JOURNAL_STREAM` is not enough,
+/// because the variable can be inherited from a process with a different standard error. The device and inode in the
+/// variable must match too.
+fn is_stderr_journal() -> bool {
     let Ok(stderr) = fstat(io::stderr()) else { return false };
     std::env::var("JOURNAL_STREAM").is_ok_and(|stream| stream == format!("{}:{}", stderr.st_dev, stderr.st_ino))
 }
@@ -222,7 +226,7 @@ mod tests {
             ("imirror::journey=trace", "imirror::proxy=trace,imirror::fetch=trace,imirror::snapshots=trace"),
             ("warn,imirror::flights=info,quinn::door=info", "warn,imirror::flights=info,quinn::door=info"),
         ] {
-            assert_eq!(with_current_module_names(filter), expected);
+            assert_eq!(translate_former_module_names(filter), expected);
         }
         for (filter, expected) in [
             ("info, imirror::flight=debug,", "info,imirror::fetch=debug"),

@@ -33,7 +33,7 @@ use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand}
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::config::{self, ConfigError, LoadedConfig, Overrides, ProcessEnvironment};
+use crate::config::{self, CommandLineOverrides, ConfigError, LoadedConfig, ProcessEnvironment};
 use crate::daemon;
 use crate::family::ClientTool;
 use crate::os::clock::Clock;
@@ -41,13 +41,13 @@ use crate::server::pages::percent_encode;
 use crate::telemetry::status::{DrainProgress, Health, Lookup, PurgeSummary, Status, VerifyProgress};
 use crate::telemetry::text::{printable, printable_char};
 
-const EXIT_CODES: &str = "\
+const HELP_FOOTER: &str = "\
 Exit codes:
   0  success
   1  failure
   2  invalid usage or configuration
   3  no node is running
-  4  problems were found (doctor, verify, drain, client-config --undo)
+  4  problems were found (doctor, verify, drain, prefetch, client-config --undo)
 
 Files:
   /etc/imirror, ~/.config/imirror            configuration: imirror.toml, then conf.d/*.toml
@@ -57,22 +57,22 @@ Each configuration key also has an environment variable, such as IMIRROR_CACHE_S
 
 /// Cache Linux packages, container images and Python packages for a LAN.
 #[derive(Debug, Parser)]
-#[command(name = "imirror", version, after_help = EXIT_CODES, arg_required_else_help = true)]
+#[command(name = "imirror", version, after_help = HELP_FOOTER, arg_required_else_help = true)]
 #[command(help_template = help::help_template())]
 struct Arguments {
     /// Set the log level: error, warn, info, debug, trace, or a filter such as `imirror::fetch=debug`.
     #[arg(long, global = true, env = "IMIRROR_LOG", hide_env_values = true, value_name = "FILTER")]
     log: Option<String>,
     #[command(flatten)]
-    settings: Settings,
+    settings: ConfigFlags,
     #[command(subcommand)]
     verb: Command,
 }
 
-/// Flags that override the files and the environment.
+/// Flags that override the configuration files and the environment variables.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Configuration")]
-struct Settings {
+struct ConfigFlags {
     /// Read this configuration file instead of the default files.
     #[arg(long, global = true, env = "IMIRROR_CONFIG", hide_env_values = true, value_name = "FILE")]
     config: Option<PathBuf>,
@@ -112,7 +112,7 @@ enum Command {
     /// Problems are listed first, followed by the size of the cache, the traffic saved, downloads in progress and
     /// recent errors. For a live view, use `imirror top`.
     #[command(after_help = "Examples:\n  imirror status\n  imirror status --json")]
-    Status(Output),
+    Status(OutputFormat),
     /// List the nodes of the site.
     ///
     /// A site is a cluster of nodes that share a token. The list shows the address, state, version, zone, weight, cache
@@ -123,7 +123,7 @@ enum Command {
         #[command(subcommand)]
         verb: Option<readers::NodesCommand>,
         #[command(flatten)]
-        output: Output,
+        output: OutputFormat,
     },
     /// List the files that the site has cached.
     ///
@@ -133,22 +133,22 @@ enum Command {
     List(readers::ListArgs),
     /// List the clients that were served or refused.
     ///
-    /// The list shows the host name and version of each client, whether it follows the site or has a fixed list of
-    /// nodes, when it was last seen and how much it downloaded. If clients were refused, the output includes the
-    /// configuration lines that would allow them.
+    /// The list shows the host name and version of each client, whether it updates its node list automatically or has a
+    /// fixed list of nodes, when it was last seen and how much it downloaded. If clients were refused, the output
+    /// includes the configuration lines that would allow them.
     #[command(after_help = "Example:\n  imirror clients")]
-    Clients(Output),
+    Clients(OutputFormat),
     /// Explain how a package, file or URL was served.
     ///
     /// Shows which nodes have the file, where it was downloaded from, who requested it, and why it was not cached or a
     /// stale copy was served. Exits with 1 if nothing matches.
     #[command(after_help = "Example:\n  imirror why vlc")]
     Why {
-        /// A package (`vlc`), a Python project (`numpy`), an image (`alpine:3.20`), a file name or a URL. Letter case is
-        /// ignored. If nothing has this name, it can be part of a name.
+        /// A package (`vlc`), a Python project (`numpy`), an image (`alpine:3.20`), a file name or a URL. Letter case
+        /// is ignored. If no name matches exactly, names that contain this text are shown.
         name: String,
         #[command(flatten)]
-        output: Output,
+        output: OutputFormat,
     },
     /// Monitor the whole site live in the terminal.
     ///
@@ -203,7 +203,7 @@ enum Command {
         /// The upstream URL, or the URL that clients request from a node.
         url: String,
         #[command(flatten)]
-        output: Output,
+        output: OutputFormat,
     },
     /// Remove a URL from the cache on all nodes.
     ///
@@ -217,25 +217,25 @@ enum Command {
         #[arg(long)]
         repo: bool,
         #[command(flatten)]
-        output: Output,
+        output: OutputFormat,
     },
     /// Check the cache and remove damaged files.
     ///
     /// Reads every cached file on this node and compares it with its digest. The check continues in the node if you
     /// interrupt this command. Exits with 4 if damaged files were found.
     #[command(after_help = "Example:\n  imirror verify")]
-    Verify(Output),
+    Verify(OutputFormat),
     /// Copy files to other nodes before stopping this one.
     ///
-    /// Hands over the files that no other node has, so that the site does not lose them. The drain continues in the
-    /// node if you interrupt this command. Exits with 4 if some files could not be handed over.
+    /// Copies the files that only this node has cached to other nodes, so that the site does not lose them. The drain
+    /// continues in the node if you interrupt this command. Exits with 4 if some files could not be copied.
     #[command(after_help = "Examples:\n  imirror drain\n  imirror drain --cancel")]
     Drain {
         /// Cancel a drain that is in progress.
         #[arg(long)]
         cancel: bool,
         #[command(flatten)]
-        output: Output,
+        output: OutputFormat,
     },
     /// Download packages before clients request them.
     ///
@@ -255,7 +255,7 @@ enum Command {
         #[command(subcommand)]
         verb: Option<ConfigCommand>,
         #[command(flatten)]
-        output: Output,
+        output: OutputFormat,
     },
     /// Configure a package manager to use the cache.
     ///
@@ -266,7 +266,7 @@ enum Command {
     )]
     ClientConfig {
         /// The package manager to configure.
-        #[arg(value_parser = client_config::package_manager())]
+        #[arg(value_parser = client_config::package_manager_parser())]
         family: &'static ClientTool,
         #[command(flatten)]
         options: client_config::ClientConfigArgs,
@@ -323,7 +323,7 @@ enum Command {
         #[arg(long, alias = "fail-on-warnings")]
         strict: bool,
         #[command(flatten)]
-        output: Output,
+        output: OutputFormat,
     },
     /// Print a shell completion script.
     ///
@@ -377,25 +377,26 @@ enum SiteCommand {
         #[arg(long)]
         force: bool,
         #[command(flatten)]
-        output: Output,
+        output: OutputFormat,
     },
     /// Show the site's token and how to add machines.
     ///
     /// Prints the token and the commands that add a node or set up a client. Anyone who has the token can join the
     /// site, so treat it like a password.
     #[command(after_help = "Example:\n  imirror site show")]
-    Show(Output),
+    Show(OutputFormat),
     /// Stop signing node lists with the keys of earlier tokens.
     ///
-    /// After its token has changed, a node still signs with the former site key, so that clients can adopt the new one.
-    /// Once the former keys are dropped on all nodes, a client that has not adopted the new key bypasses the cache.
-    /// Such a client still trusts the former key, so run the setup command on it again.
+    /// Clients verify the site's node list with a key that is derived from the site token. After the token has changed,
+    /// a node also signs the list with the former key, so that clients can adopt the new key. Once the former keys are
+    /// dropped on all nodes, a client that has not adopted the new key bypasses the cache. Such a client still trusts
+    /// the former key, so run the setup command on it again.
     #[command(after_help = "Example:\n  imirror site drop-former-keys")]
     DropFormerKeys,
 }
 
 #[derive(Debug, Clone, Copy, Args)]
-struct Output {
+struct OutputFormat {
     /// Print JSON. A failure is printed as an object with an `error` field.
     #[arg(long, global = true)]
     json: bool,
@@ -403,12 +404,13 @@ struct Output {
 
 /// Parses this process's arguments, runs the subcommand and returns its exit code.
 pub fn main() -> ExitCode {
-    // Package manager hooks run `imirror client` for every download, so skip the node's much larger argument parser.
+    // Package manager hooks run `imirror client` for every download, so its startup must be fast. Skip building the
+    // node's much larger argument parser.
     if std::env::args_os().nth(1).is_some_and(|word| word == "client") {
         return imirror_client::cli::main(std::env::args_os().skip(2));
     }
     let matches = Arguments::command().try_get_matches().unwrap_or_else(|error| exit_with_usage(error));
-    let is_json = wants_json(&matches);
+    let is_json = has_json_flag(&matches);
     match Arguments::from_arg_matches(&matches).map_or_else(|error| exit_with_usage(error), dispatch) {
         Ok(code) => code,
         Err(error) => {
@@ -416,7 +418,7 @@ pub fn main() -> ExitCode {
             if code != 0 {
                 // Ignore write errors, because there is nowhere left to report them.
                 let _ = writeln!(io::stderr(), "imirror: {}", sanitise_for_terminal(&format!("{error:#}")));
-                print_quote_hint();
+                print_curly_quote_hint();
                 if is_json {
                     let _ = writeln!(io::stdout(), "{:#}", error_json(&error));
                 }
@@ -428,16 +430,16 @@ pub fn main() -> ExitCode {
 
 /// Prints a usage error, or the requested help or version, and exits.
 fn exit_with_usage(error: clap::Error) -> ! {
-    let error = hints::with_hint(error);
+    let error = hints::add_subcommand_hint(error);
     if error.use_stderr() {
         let _ = error.print();
-        print_quote_hint();
+        print_curly_quote_hint();
         std::process::exit(error.exit_code())
     }
     error.exit()
 }
 
-fn print_quote_hint() {
+fn print_curly_quote_hint() {
     let words = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
     if let Some(hint) = hints::curly_quote_hint(words) {
         let _ = writeln!(io::stderr(), "imirror: {hint}");
@@ -445,9 +447,9 @@ fn print_quote_hint() {
 }
 
 /// Returns whether `--json` was given at any level of subcommand.
-fn wants_json(matches: &ArgMatches) -> bool {
+fn has_json_flag(matches: &ArgMatches) -> bool {
     let is_set = matches.try_get_one("json").is_ok_and(|json| json == Some(&true));
-    is_set || matches.subcommand().is_some_and(|(_, matches)| wants_json(matches))
+    is_set || matches.subcommand().is_some_and(|(_, matches)| has_json_flag(matches))
 }
 
 fn error_json(error: &anyhow::Error) -> serde_json::Value {
@@ -459,7 +461,7 @@ fn exit_code(error: &anyhow::Error) -> u8 {
         // A closed pipe, as in `imirror status | head`, is not a failure.
         e if e.downcast_ref::<io::Error>().is_some_and(|e| e.kind() == io::ErrorKind::BrokenPipe) => 0,
         e if e.is::<ConfigError>() || e.is::<UsageError>() => 2,
-        e if e.is::<control::NotRunning>() => 3,
+        e if e.is::<control::NodeConnectionError>() => 3,
         _ => 1,
     }
 }
@@ -474,7 +476,7 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         settings.config = Some(file.clone());
     }
     let load = || load_config(&settings, &ProcessEnvironment::capture());
-    let load_for_site = || load().and_then(|loaded| site::check_user(&loaded).map(|()| loaded));
+    let load_for_site = || load().and_then(|loaded| site::check_caller_owns_node(&loaded).map(|()| loaded));
     let socket_for_read_only_command = || {
         let names_node = settings.config.is_some()
             || settings.socket.is_some()
@@ -496,25 +498,29 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Status(output) => {
             let node = socket_for_read_only_command()?;
             let (status, health): (Status, Health) =
-                (request(&node, "GET", "/-/api/status")?, request(&node, "GET", "/-/api/health")?);
-            print(&status, output, |status| {
+                (request_json(&node, "GET", "/-/api/status")?, request_json(&node, "GET", "/-/api/health")?);
+            print_text_or_json(&status, output, |status| {
                 status::format_status(status, &health, Clock::system().now(), terminal_width())
             })?;
         }
         Command::Nodes { verb: None, output } => readers::show_nodes(&socket_for_read_only_command()?, output)?,
         Command::Nodes { verb: Some(readers::NodesCommand::Remove { node, .. }), output } => {
             let removed = readers::remove_node(&load()?.config.socket, node.as_deref())?;
-            print(&removed, output, |it| format!("Removed {} from the list of nodes.\n", printable(&it.name)))?;
+            print_text_or_json(&removed, output, |it| {
+                format!("Removed {} from the list of nodes.\n", printable(&it.name))
+            })?;
         }
         Command::Clients(output) => readers::show_clients(&socket_for_read_only_command()?, output)?,
         Command::List(arguments) => readers::list_files(&socket_for_read_only_command()?, arguments)?,
-        Command::Why { name, output } => return readers::explain(&socket_for_read_only_command()?, &name, output),
+        Command::Why { name, output } => {
+            return readers::show_explanation(&socket_for_read_only_command()?, &name, output);
+        }
         Command::Top => return top::run(&socket_for_read_only_command()?),
         Command::Site { verb: SiteCommand::New { force, output } } => {
-            print(&site::create_site(&load_for_site()?, force)?, output, site::format_site_info)?;
+            print_text_or_json(&site::create_site(&load_for_site()?, force)?, output, site::format_site_info)?;
         }
         Command::Site { verb: SiteCommand::Show(output) } => {
-            print(&site::show_site(load_for_site()?)?, output, site::format_site_info)?
+            print_text_or_json(&site::show_site(load_for_site()?)?, output, site::format_site_info)?
         }
         Command::Site { verb: SiteCommand::DropFormerKeys } => {
             write_stdout(&site::drop_former_keys(&load_for_site()?)?)?
@@ -524,18 +530,18 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Uninstall { keep } => write_stdout(&install::uninstall(&Arguments::command(), keep)?)?,
         Command::Lookup { url, output } => {
             let path = format!("/-/api/lookup?{}", percent_encode(&url));
-            let found: Lookup = request(&socket_for_read_only_command()?, "GET", &path)?;
-            print(&found, output, |found| screen::format_lookup(found, Clock::system().now()))?;
+            let found: Lookup = request_json(&socket_for_read_only_command()?, "GET", &path)?;
+            print_text_or_json(&found, output, |found| screen::format_lookup(found, Clock::system().now()))?;
         }
         Command::Purge { url, repo, output } => {
             let prefix = if repo { "prefix=" } else { "" };
             let path = format!("/-/api/purge?{prefix}{}", percent_encode(&url));
-            let purged: PurgeSummary = request(&load()?.config.socket, "POST", &path)?;
-            print(&purged, output, |purged| screen::purge_result(purged, repo))?;
+            let purged: PurgeSummary = request_json(&load()?.config.socket, "POST", &path)?;
+            print_text_or_json(&purged, output, |purged| screen::format_purge_result(purged, repo))?;
         }
         Command::Verify(output) => {
             let report = run_verify(&load()?.config.socket, output)?;
-            print(&report, output, screen::verify_result)?;
+            print_text_or_json(&report, output, screen::format_verify_result)?;
             return Ok(ExitCode::from(match report {
                 VerifyProgress { failed: true, .. } => 1,
                 VerifyProgress { dropped: 0, .. } => 0,
@@ -543,22 +549,24 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
             }));
         }
         Command::Drain { cancel: true, .. } => {
-            let () = request(&load()?.config.socket, "DELETE", "/-/api/drain")?;
+            let () = request_json(&load()?.config.socket, "DELETE", "/-/api/drain")?;
             write_stdout("Drain cancelled. The node remains in service.\n")?;
         }
         Command::Drain { cancel: false, output } => {
             let report = run_drain(&load()?.config.socket, output)?;
-            print(&report, output, screen::drain_result)?;
+            print_text_or_json(&report, output, screen::format_drain_result)?;
             return Ok(ExitCode::from(if report.left == 0 { 0 } else { 4 }));
         }
         Command::Prefetch { verb: subcommand } => return prefetch::dispatch(subcommand, &load()?.config.socket),
         Command::Config { verb: None, output } => {
             let loaded = load()?;
             print_config_warnings(&loaded);
-            print(&loaded.settings, output, |shown| screen::format_configuration(shown, &loaded))?;
+            print_text_or_json(&loaded.settings, output, |shown| screen::format_configuration(shown, &loaded))?;
         }
         Command::Config { verb: Some(ConfigCommand::Check { .. }), output } => check_config(&load()?, output)?,
-        Command::Config { verb: Some(ConfigCommand::Example), .. } => write_stdout(&config::keys::example_file())?,
+        Command::Config { verb: Some(ConfigCommand::Example), .. } => {
+            write_stdout(&config::keys::example_config_file())?
+        }
         Command::ClientConfig { family, options } => return client_config::dispatch(family, &options, load),
         Command::Client { arguments } => return Ok(imirror_client::cli::main(arguments)),
         Command::AptProxyDetect { uri: _, node } => {
@@ -569,23 +577,30 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::SquidConfig(wanted) => {
             let config = load()?.config;
             if let Some(file) = wanted.watched_file() {
-                return squid::keep_updated(file, &wanted, &config).map(|()| ExitCode::SUCCESS);
+                return squid::keep_squid_config_updated(file, &wanted, &config).map(|()| ExitCode::SUCCESS);
             }
-            let status: Status = request(&config.socket, "GET", "/-/api/status")?;
-            print(&wanted.snippet(&status, &config)?, wanted.output, |snippet| snippet.text.clone())?;
+            let status: Status = request_json(&config.socket, "GET", "/-/api/status")?;
+            print_text_or_json(&wanted.generate_squid_config(&status, &config)?, wanted.output, |snippet| {
+                snippet.text.clone()
+            })?;
         }
         Command::SquidRewrite(wanted) => squid::run_rewrite_helper(&wanted)?,
         Command::SquidStoreId(wanted) => squid::run_store_id_helper(wanted)?,
         Command::Doctor { strict, output } => {
             let loaded = load()?;
             print_config_warnings(&loaded);
-            if let Err(error) = site::check_user(&loaded) {
+            if let Err(error) = site::check_caller_owns_node(&loaded) {
                 let _ = writeln!(io::stderr(), "imirror: warning: {error}");
             }
             let findings = doctor::run_checks(&loaded.config);
-            print(&findings, output, |findings| doctor::format_findings(findings))?;
-            let has_warning = !loaded.warnings.is_empty() || findings.iter().any(|finding| finding.problem().is_some());
-            return Ok(ExitCode::from(if !doctor::all_passed(&findings) || strict && has_warning { 4 } else { 0 }));
+            print_text_or_json(&findings, output, |findings| doctor::format_findings(findings))?;
+            let has_warning =
+                !loaded.warnings.is_empty() || findings.iter().any(|finding| finding.describe_problem().is_some());
+            return Ok(ExitCode::from(if !doctor::has_no_failed_check(&findings) || strict && has_warning {
+                4
+            } else {
+                0
+            }));
         }
         Command::Completions { shell } => {
             let mut script = Vec::new();
@@ -602,9 +617,9 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn load_config(settings: &Settings, here: &ProcessEnvironment) -> anyhow::Result<LoadedConfig> {
+fn load_config(settings: &ConfigFlags, here: &ProcessEnvironment) -> anyhow::Result<LoadedConfig> {
     let mut overrides =
-        Overrides { file: settings.config.clone(), socket: settings.socket.clone(), settings: Vec::new() };
+        CommandLineOverrides { file: settings.config.clone(), socket: settings.socket.clone(), settings: Vec::new() };
     let mut set = |flag: &str, key: &str, value: &Option<String>| {
         if let Some(value) = value {
             overrides.settings.push((flag.to_owned(), key.to_owned(), value.clone()));
@@ -623,7 +638,7 @@ fn load_config(settings: &Settings, here: &ProcessEnvironment) -> anyhow::Result
     Ok(config::load(&overrides, here)?)
 }
 
-fn request<T: DeserializeOwned>(socket: &Path, method: &str, path: &str) -> anyhow::Result<T> {
+fn request_json<T: DeserializeOwned>(socket: &Path, method: &str, path: &str) -> anyhow::Result<T> {
     parse_response(control::request_from_node(socket, method, path)?)
 }
 
@@ -632,35 +647,37 @@ fn parse_response<T: DeserializeOwned>(response: serde_json::Value) -> anyhow::R
         .context("cannot parse the node's response; check that the node runs the same version as this command")
 }
 
-/// Starts a verification of the cache and waits for the result. The node continues even if this process exits.
-fn run_verify(node: &Path, output: Output) -> anyhow::Result<VerifyProgress> {
-    let mut report: VerifyProgress = request(node, "POST", "/-/api/verify")?;
-    let mut progress = progress::Progress::new();
+/// Starts a verification of the cache and waits for the result. The node continues the verification even if this
+/// process exits.
+fn run_verify(node: &Path, output: OutputFormat) -> anyhow::Result<VerifyProgress> {
+    let mut report: VerifyProgress = request_json(node, "POST", "/-/api/verify")?;
+    let mut progress = progress::ProgressDisplay::new();
     let mut pause = Duration::from_millis(5);
     while !report.finished {
         std::thread::sleep(pause);
         pause = (pause * 2).min(Duration::from_millis(500));
-        report = request(node, "GET", "/-/api/verify")?;
+        report = request_json(node, "GET", "/-/api/verify")?;
         if !output.json {
-            progress.show(report.objects, report.objects_total, &screen::verify_progress(&report));
+            progress.show(report.objects, report.objects_total, &screen::format_verify_progress(&report));
         }
     }
-    progress.end();
+    progress.erase_line();
     Ok(report)
 }
 
-/// Starts a drain and waits for it to finish. The node continues even if this process exits.
-fn run_drain(node: &Path, output: Output) -> anyhow::Result<DrainProgress> {
-    let mut report: DrainProgress = request(node, "POST", "/-/api/drain")?;
-    let mut progress = progress::Progress::new();
+/// Makes the node copy its cached files to other nodes (a drain), and waits for the result. The node continues the
+/// drain even if this process exits.
+fn run_drain(node: &Path, output: OutputFormat) -> anyhow::Result<DrainProgress> {
+    let mut report: DrainProgress = request_json(node, "POST", "/-/api/drain")?;
+    let mut progress = progress::ProgressDisplay::new();
     while !report.finished {
         std::thread::sleep(Duration::from_millis(100));
-        report = request(node, "GET", "/-/api/drain")?;
+        report = request_json(node, "GET", "/-/api/drain")?;
         if !output.json {
-            progress.show(report.objects, report.objects_total, &screen::drain_progress(&report));
+            progress.show(report.objects, report.objects_total, &screen::format_drain_progress(&report));
         }
     }
-    progress.end();
+    progress.erase_line();
     Ok(report)
 }
 
@@ -680,17 +697,17 @@ struct ConfigCheck<'a> {
     warnings: &'a [String],
 }
 
-fn check_config(loaded: &LoadedConfig, output: Output) -> anyhow::Result<()> {
+fn check_config(loaded: &LoadedConfig, output: OutputFormat) -> anyhow::Result<()> {
     if let Some(problem) = &loaded.token_problem {
         return Err(ConfigError(vec![problem.clone()]).into());
     }
     print_config_warnings(loaded);
     let checked = ConfigCheck { files: &loaded.files, warnings: &loaded.warnings };
-    print(&checked, output, |checked| screen::config_check_result(checked.files))
+    print_text_or_json(&checked, output, |checked| screen::format_config_check_result(checked.files))
 }
 
 /// Returns the address of the running node, or a guess based on the configuration if no node is running.
-fn local_address(loaded: &LoadedConfig) -> String {
+fn local_node_address(loaded: &LoadedConfig) -> String {
     let running = control::request_from_node(&loaded.config.socket, "GET", "/-/api/status").ok();
     let address = running.and_then(|status| Some(status["node"]["address"].as_str()?.to_owned()));
     address.unwrap_or_else(|| match loaded.config.listen {
@@ -699,14 +716,15 @@ fn local_address(loaded: &LoadedConfig) -> String {
     })
 }
 
-/// Returns the addresses at which the running node and its peers that are up serve clients, at most `NODES_MAX`.
-fn site_addresses(socket: &Path) -> anyhow::Result<Vec<String>> {
-    const NODES_MAX: usize = 4;
-    let status: Status = request(socket, "GET", "/-/api/status")
+/// Returns the addresses at which clients reach the local node and its running peers, up to `SETUP_ADDRESSES_MAX` in
+/// all.
+fn running_node_addresses(socket: &Path) -> anyhow::Result<Vec<String>> {
+    const SETUP_ADDRESSES_MAX: usize = 4;
+    let status: Status = request_json(socket, "GET", "/-/api/status")
         .map_err(|error| error.context("specify a node with --node HOST:PORT"))?;
     let alive = status.site.nodes.into_iter().filter(|node| node.state == "alive" && node.id != status.node.id);
     let others = alive.map(|node| node.address).filter(|address| !address.is_empty());
-    Ok(std::iter::once(status.node.address).chain(others).take(NODES_MAX).collect())
+    Ok(std::iter::once(status.node.address).chain(others).take(SETUP_ADDRESSES_MAX).collect())
 }
 
 /// Returns the width of the terminal in columns, or `usize::MAX` if standard output is not a terminal.
@@ -717,7 +735,11 @@ fn terminal_width() -> usize {
     }
 }
 
-fn print<T: Serialize>(value: &T, output: Output, human: impl Fn(&T) -> String) -> anyhow::Result<()> {
+fn print_text_or_json<T: Serialize>(
+    value: &T,
+    output: OutputFormat,
+    human: impl Fn(&T) -> String,
+) -> anyhow::Result<()> {
     match output.json {
         true => write_stdout(&format!("{}\n", serde_json::to_string_pretty(value)?)),
         false => write_stdout(&sanitise_for_terminal(&human(value))),

@@ -9,9 +9,9 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::Subcommand;
 
-use super::progress::Progress;
+use super::progress::ProgressDisplay;
 use super::screen::{format_bytes, format_duration};
-use super::{Output, print, request};
+use super::{OutputFormat, print_text_or_json, request_json};
 use crate::server::pages::percent_encode;
 use crate::telemetry::status::{ImportProgress, Prefetch, Prefetcher, Status};
 
@@ -22,19 +22,19 @@ pub(super) enum PrefetchCommand {
     /// Runs the prefetcher once and shows its progress, even if it is disabled or the time is outside `[helper]
     /// window`.
     #[command(after_help = "Example:\n  imirror prefetch run")]
-    Run(Output),
+    Run(OutputFormat),
     /// List the packages selected for prefetching.
     ///
     /// Packages are listed in order of priority, with their state, the reason they were selected and any download
     /// error.
     #[command(after_help = "Example:\n  imirror prefetch list")]
-    List(Output),
+    List(OutputFormat),
     /// Show the prefetcher's progress.
     ///
     /// Shows how many of the selected packages are cached, the current download, and any configured packages that were
     /// not found.
     #[command(after_help = "Example:\n  imirror prefetch status")]
-    Status(Output),
+    Status(OutputFormat),
     /// Import packages from a directory.
     ///
     /// Use this to fill the cache from installation media or from a client's package cache. Each file is verified
@@ -45,16 +45,16 @@ pub(super) enum PrefetchCommand {
         #[arg(value_name = "DIR")]
         folder: PathBuf,
         #[command(flatten)]
-        output: Output,
+        output: OutputFormat,
     },
 }
 
-/// The maximum number of missing packages or rejected files that are listed.
-const LINES_MAX: usize = 10;
+/// The maximum number of missing packages, or of rejected files, that `imirror prefetch` lists in its output.
+const LISTED_PROBLEMS_MAX: usize = 10;
 
 /// The hint that is shown while the prefetcher is disabled and therefore runs only on request.
-const HOW_TO_ENABLE: &str = "The prefetcher is disabled and runs only on request. To run it automatically, add these lines to the \
- configuration and restart the node:\n\x20 [helper]\n\x20 enabled = true\n";
+const PREFETCHER_DISABLED_HINT: &str = "The prefetcher is disabled and runs only on request. To run it \
+    automatically, add these lines to the configuration and restart the node:\n\x20 [helper]\n\x20 enabled = true\n";
 
 /// The exit code if some packages could not be downloaded or failed verification.
 const EXIT_INCOMPLETE: u8 = 4;
@@ -63,7 +63,7 @@ pub(super) fn dispatch(subcommand: PrefetchCommand, node: &Path) -> anyhow::Resu
     match subcommand {
         PrefetchCommand::Run(output) => {
             let prefetcher = run_prefetch(node, output)?;
-            print(&prefetcher, output, format_status)?;
+            print_text_or_json(&prefetcher, output, format_status)?;
             return Ok(ExitCode::from(if prefetcher.failed == 0 && prefetcher.missing.is_empty() {
                 0
             } else {
@@ -71,16 +71,16 @@ pub(super) fn dispatch(subcommand: PrefetchCommand, node: &Path) -> anyhow::Resu
             }));
         }
         PrefetchCommand::List(output) => {
-            let prefetches: Vec<Prefetch> = request(node, "GET", "/-/api/prefetch")?;
-            print(&prefetches, output, |prefetches| format_list(prefetches))?;
+            let prefetches: Vec<Prefetch> = request_json(node, "GET", "/-/api/prefetch")?;
+            print_text_or_json(&prefetches, output, |prefetches| format_prefetch_list(prefetches))?;
         }
         PrefetchCommand::Status(output) => {
-            let node: Status = request(node, "GET", "/-/api/status")?;
-            print(&node.helper, output, format_status)?;
+            let node: Status = request_json(node, "GET", "/-/api/status")?;
+            print_text_or_json(&node.helper, output, format_status)?;
         }
         PrefetchCommand::Import { folder: dir, output } => {
             let report = run_import(node, &dir, output)?;
-            print(&report, output, format_import)?;
+            print_text_or_json(&report, output, format_import_result)?;
             return Ok(ExitCode::from(match report {
                 ImportProgress { error: Some(_), .. } => 1,
                 ImportProgress { refused_total: 0, .. } => 0,
@@ -91,45 +91,46 @@ pub(super) fn dispatch(subcommand: PrefetchCommand, node: &Path) -> anyhow::Resu
     Ok(ExitCode::SUCCESS)
 }
 
-/// Triggers a prefetch round and waits for it to finish. The node continues even if this process exits.
-fn run_prefetch(node: &Path, output: Output) -> anyhow::Result<Prefetcher> {
-    let until: u64 = request(node, "POST", "/-/api/prefetch")?;
-    let mut progress = Progress::new();
+/// Makes the prefetcher check for new versions and download them now, and waits until it has finished. The node
+/// continues prefetching even if this process exits.
+fn run_prefetch(node: &Path, output: OutputFormat) -> anyhow::Result<Prefetcher> {
+    let until: u64 = request_json(node, "POST", "/-/api/prefetch")?;
+    let mut progress = ProgressDisplay::new();
     loop {
-        let status: Status = request(node, "GET", "/-/api/status")?;
+        let status: Status = request_json(node, "GET", "/-/api/status")?;
         let prefetcher = status.helper;
         if prefetcher.rounds >= until {
-            progress.end();
+            progress.erase_line();
             return Ok(prefetcher);
         }
         if !output.json {
             let done = prefetcher.bytes_present + prefetcher.current.as_ref().map_or(0, |current| current.bytes);
-            progress.show(done, prefetcher.bytes_wanted, &progress_line(&prefetcher));
+            progress.show(done, prefetcher.bytes_wanted, &format_progress_line(&prefetcher));
         }
         std::thread::sleep(Duration::from_millis(100));
     }
 }
 
 /// Makes the node import the packages in a directory, and waits for the result.
-fn run_import(node: &Path, dir: &Path, output: Output) -> anyhow::Result<ImportProgress> {
+fn run_import(node: &Path, dir: &Path, output: OutputFormat) -> anyhow::Result<ImportProgress> {
     let dir = dir.canonicalize().with_context(|| format!("cannot find {}", dir.display()))?;
     let dir = dir.to_str().with_context(|| format!("the path {} is not valid UTF-8", dir.display()))?;
-    let mut report: ImportProgress = request(node, "POST", &format!("/-/api/import?{}", percent_encode(dir)))?;
-    let mut progress = Progress::new();
+    let mut report: ImportProgress = request_json(node, "POST", &format!("/-/api/import?{}", percent_encode(dir)))?;
+    let mut progress = ProgressDisplay::new();
     while !report.finished {
         std::thread::sleep(Duration::from_millis(50));
-        report = request(node, "GET", "/-/api/import")?;
+        report = request_json(node, "GET", "/-/api/import")?;
         if !output.json {
             let text = format!("{} of {} files, {} imported", report.files, report.files_total, report.imported);
             progress.show(report.files, report.files_total, &text);
         }
     }
-    progress.end();
+    progress.erase_line();
     Ok(report)
 }
 
 /// Formats the progress line: a bar, the amount downloaded, the rate and the remaining time.
-fn progress_line(prefetcher: &Prefetcher) -> String {
+fn format_progress_line(prefetcher: &Prefetcher) -> String {
     let Some(current) = &prefetcher.current else {
         return format!("{} ({} of {} packages cached)", prefetcher.doing, prefetcher.present, prefetcher.wanted);
     };
@@ -169,7 +170,7 @@ fn format_status(prefetcher: &Prefetcher) -> String {
     }
     screen.push('\n');
     if !prefetcher.enabled {
-        screen.push_str(HOW_TO_ENABLE);
+        screen.push_str(PREFETCHER_DISABLED_HINT);
     }
     if let Some(current) = &prefetcher.current {
         let total = current.total.map_or_else(String::new, |total| format!(" of {}", format_bytes(total)));
@@ -183,22 +184,23 @@ fn format_status(prefetcher: &Prefetcher) -> String {
     }
     if prefetcher.is_cut {
         screen.push_str(
-            "The selected packages exceed a quarter of the cache, so those with the lowest priority are skipped.\n",
+            "The selected packages exceed a quarter of the cache size, so the packages with the lowest priority are \
+             skipped.\n",
         );
     }
     if !prefetcher.missing.is_empty() {
         screen.push_str("Not found in any repository that clients use:\n");
     }
-    for missing in prefetcher.missing.iter().take(LINES_MAX) {
+    for missing in prefetcher.missing.iter().take(LISTED_PROBLEMS_MAX) {
         let _ = writeln!(screen, "  {missing}");
     }
-    if prefetcher.missing.len() > LINES_MAX {
-        let _ = writeln!(screen, "  and {} more", prefetcher.missing.len() - LINES_MAX);
+    if prefetcher.missing.len() > LISTED_PROBLEMS_MAX {
+        let _ = writeln!(screen, "  and {} more", prefetcher.missing.len() - LISTED_PROBLEMS_MAX);
     }
     screen
 }
 
-fn format_list(prefetches: &[Prefetch]) -> String {
+fn format_prefetch_list(prefetches: &[Prefetch]) -> String {
     if prefetches.is_empty() {
         return "No packages are selected for prefetching.\n".into();
     }
@@ -213,7 +215,7 @@ fn format_list(prefetches: &[Prefetch]) -> String {
     prefetches.iter().map(line).collect()
 }
 
-fn format_import(report: &ImportProgress) -> String {
+fn format_import_result(report: &ImportProgress) -> String {
     if let Some(error) = &report.error {
         return format!("Nothing was imported: {error}\n");
     }
@@ -226,7 +228,7 @@ fn format_import(report: &ImportProgress) -> String {
         report.unknown,
         report.refused_total
     );
-    for refused in report.refused.iter().take(LINES_MAX) {
+    for refused in report.refused.iter().take(LISTED_PROBLEMS_MAX) {
         let _ = writeln!(screen, "  {refused}");
     }
     screen
@@ -258,11 +260,11 @@ mod tests {
     #[test]
     fn progress_status_list_and_import_are_formatted() {
         assert_eq!(
-            progress_line(&example_prefetcher()),
+            format_progress_line(&example_prefetcher()),
             "[##########----------] 50.0 MiB of 100.0 MiB, 2.0 MiB/s, 25 s left  vlc_3_amd64.deb"
         );
         let looking = Prefetcher { doing: "looking for new metadata".into(), ..Prefetcher::default() };
-        assert_eq!(progress_line(&looking), "looking for new metadata (0 of 0 packages cached)");
+        assert_eq!(format_progress_line(&looking), "looking for new metadata (0 of 0 packages cached)");
         assert_eq!(
             format_status(&example_prefetcher()),
             "fetching: 7 of 12 packages cached, 40.0 MiB of 100.0 MiB; 1 failed (see `imirror prefetch list`)\n\
@@ -285,10 +287,10 @@ mod tests {
         };
         let both = [prefetch("vlc:amd64", "present", None), prefetch("mc:all", "failed", Some("it is gone"))];
         assert_eq!(
-            format_list(&both),
+            format_prefetch_list(&both),
             "present   listed   vlc:amd64  3     2.0 KiB\nfailed    listed   mc:all     3     2.0 KiB  it is gone\n"
         );
-        assert_eq!(format_list(&[]), "No packages are selected for prefetching.\n");
+        assert_eq!(format_prefetch_list(&[]), "No packages are selected for prefetching.\n");
         let report = ImportProgress {
             files_total: 9,
             imported: 2,
@@ -299,6 +301,6 @@ mod tests {
             ..ImportProgress::default()
         };
         let expected = "9 files: 2 imported (4.0 KiB), 3 already cached, 3 not listed in any known repository, 1 rejected\n  /a: torn\n";
-        assert_eq!(format_import(&ImportProgress { refused: vec!["/a: torn".into()], ..report }), expected);
+        assert_eq!(format_import_result(&ImportProgress { refused: vec!["/a: torn".into()], ..report }), expected);
     }
 }

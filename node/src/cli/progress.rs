@@ -4,12 +4,12 @@
 use std::io::{self, IsTerminal, Write};
 
 /// A progress display. It writes to standard error, so that standard output contains only the result.
-pub(super) struct Progress {
+pub(super) struct ProgressDisplay {
     terminal: bool,
     tenths: u64,
 }
 
-impl Progress {
+impl ProgressDisplay {
     pub(super) fn new() -> Self {
         Self { terminal: io::stderr().is_terminal(), tenths: 0 }
     }
@@ -23,7 +23,7 @@ impl Progress {
     }
 
     /// Erases the progress line from the terminal.
-    pub(super) fn end(self) {
+    pub(super) fn erase_line(self) {
         if self.terminal {
             let _ = io::stderr().write_all(CLEAR_LINE.as_bytes());
         }
@@ -49,9 +49,9 @@ mod tests {
 
     #[test]
     fn progress_is_shown_on_every_update_in_a_terminal_and_every_ten_percent_in_a_file() {
-        let mut terminal = Progress { terminal: true, tenths: 0 };
+        let mut terminal = ProgressDisplay { terminal: true, tenths: 0 };
         assert_eq!(terminal.next_output(1, 1000, "1 of 1000").unwrap(), "\r\x1b[K1 of 1000");
-        let mut file = Progress { terminal: false, tenths: 0 };
+        let mut file = ProgressDisplay { terminal: false, tenths: 0 };
         let lines: Vec<_> = (0..=1000).filter_map(|done| file.next_output(done, 1000, &format!("{done}"))).collect();
         let expected: Vec<_> = (1..=10).map(|tenth| format!("{}\n", tenth * 100)).collect();
         assert_eq!(lines, expected);

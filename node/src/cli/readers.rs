@@ -8,7 +8,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 
-use super::{Output, control, print, print_quote_hint, request, screen, tables};
+use super::{OutputFormat, control, print_curly_quote_hint, print_text_or_json, request_json, screen, tables};
 use crate::config::public_socket_path;
 use crate::os::clock::Clock;
 use crate::server::pages::percent_encode;
@@ -36,28 +36,28 @@ pub(super) enum NodesCommand {
 pub(super) struct ListArgs {
     /// A package, an image, or any part of a URL. Letter case is ignored, and `*` stands for any text.
     pattern: Option<String>,
-    /// Sort by this column: names from A, and other columns from the highest or latest value.
+    /// Sort by this column. Names are sorted alphabetically, and other columns start with the highest or latest value.
     #[arg(long, value_enum, default_value_t, value_name = "COLUMN")]
     sort: ListOrder,
     /// Reverse the sort order.
     #[arg(long)]
     reverse: bool,
     /// Show at most this many files, up to 1000.
-    #[arg(long, value_name = "N", default_value_t = ListQuery::DEFAULT_LIMIT, value_parser = parse_limit)]
+    #[arg(long, value_name = "N", default_value_t = ListQuery::DEFAULT_LIMIT, value_parser = parse_list_limit)]
     limit: usize,
     #[command(flatten)]
-    output: Output,
+    output: OutputFormat,
 }
 
-fn parse_limit(text: &str) -> Result<usize, String> {
+fn parse_list_limit(text: &str) -> Result<usize, String> {
     let limit = text.parse().ok().filter(|limit| (1..=ListQuery::LIMIT_MAX).contains(limit));
     limit.ok_or_else(|| format!("expected a number from 1 to {}", ListQuery::LIMIT_MAX))
 }
 
-/// Returns the socket for a read-only subcommand: the control socket if this user can open it, and otherwise the public
-/// socket of the same node. With `may_use_service`, the public socket of the system service is the last resort, even if
-/// the configuration is unreadable. If no socket works, returns `control` unchanged, so that the caller's error
-/// explains why.
+/// Returns the socket that a read-only subcommand should use. The first choice is the node's control socket, and the
+/// second is the same node's public socket, which every local user can open. With `may_use_service`, the public socket
+/// of the system service is the last resort, even if the configuration is unreadable. If no socket accepts a
+/// connection, `control` is returned unchanged, so that the caller reports the error for the control socket.
 pub(super) fn socket_for_read_only_command(
     control: anyhow::Result<PathBuf>,
     may_use_service: bool,
@@ -68,31 +68,35 @@ pub(super) fn socket_for_read_only_command(
     open.map_or(control, Ok)
 }
 
-pub(super) fn show_nodes(socket: &Path, output: Output) -> anyhow::Result<()> {
-    let status: Status = request(socket, "GET", "/-/api/status")?;
-    print(&status.site, output, tables::format_nodes)
+pub(super) fn show_nodes(socket: &Path, output: OutputFormat) -> anyhow::Result<()> {
+    let status: Status = request_json(socket, "GET", "/-/api/status")?;
+    print_text_or_json(&status.site, output, tables::format_nodes)
 }
 
-pub(super) fn show_clients(socket: &Path, output: Output) -> anyhow::Result<()> {
-    let status: Status = request(socket, "GET", "/-/api/status")?;
-    print(&Clients::from(status), output, |clients| tables::format_clients(clients, Clock::system().now()))
+pub(super) fn show_clients(socket: &Path, output: OutputFormat) -> anyhow::Result<()> {
+    let status: Status = request_json(socket, "GET", "/-/api/status")?;
+    print_text_or_json(&Clients::from(status), output, |clients| tables::format_clients(clients, Clock::system().now()))
 }
 
 pub(super) fn list_files(socket: &Path, arguments: ListArgs) -> anyhow::Result<()> {
     let ListArgs { pattern, sort, reverse, limit, output } = arguments;
     let query = ListQuery { pattern: pattern.unwrap_or_default(), order: sort, is_reversed: reverse, limit };
-    let listing: FileListing = request(socket, "GET", &format!("/-/api/list?{}", list_query_string(&query)))?;
-    print(&listing, output, |listing| tables::format_listing(listing, &query.pattern, Clock::system().now()))
+    let listing: FileListing = request_json(socket, "GET", &format!("/-/api/list?{}", list_query_string(&query)))?;
+    print_text_or_json(&listing, output, |listing| {
+        tables::format_cached_files(listing, &query.pattern, Clock::system().now())
+    })
 }
 
-pub(super) fn explain(socket: &Path, name: &str, output: Output) -> anyhow::Result<ExitCode> {
-    let explanation: Explanation = request(socket, "GET", &format!("/-/api/why?{}", percent_encode(name)))?;
-    print(&explanation, output, |explanation| screen::format_explanation(explanation, Clock::system().now()))?;
+pub(super) fn show_explanation(socket: &Path, name: &str, output: OutputFormat) -> anyhow::Result<ExitCode> {
+    let explanation: Explanation = request_json(socket, "GET", &format!("/-/api/why?{}", percent_encode(name)))?;
+    print_text_or_json(&explanation, output, |explanation| {
+        screen::format_explanation(explanation, Clock::system().now())
+    })?;
     if explanation.found.iter().flat_map(|file| &file.requests).any(|request| request.client.is_empty()) {
         let _ = writeln!(io::stderr(), "imirror: to see which clients made these requests, run this command as root");
     }
     if explanation.found.is_empty() {
-        print_quote_hint();
+        print_curly_quote_hint();
         return Ok(ExitCode::FAILURE);
     }
     Ok(ExitCode::SUCCESS)

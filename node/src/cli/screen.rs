@@ -17,7 +17,7 @@ fn format_download(download: &Download) -> String {
         None => format_bytes(download.bytes),
     };
     let readers = if download.readers == 1 { "1 reader".into() } else { format!("{} readers", download.readers) };
-    let (host, what) = download.origin();
+    let (host, what) = download.source_host_and_role();
     format!("{done}, {}/s from {what} {host}, {readers}  {}", format_bytes(download.rate), download.url)
 }
 
@@ -32,14 +32,14 @@ pub(super) fn format_explanation(why: &Explanation, now: Timestamp) -> String {
     let ago = |at: Timestamp| format!("{} ago", format_duration(now.since(at)));
     let file = |found: &ExplainedFile| {
         let lines = found
-            .lines(ago, format_bytes)
+            .labelled_lines(ago, format_bytes)
             .into_iter()
             .map(|(name, line)| format!("  {name:<13} {}\n", printable(&line)));
         format!("{}\n\n{}", printable(&found.now.url), lines.collect::<String>())
     };
     let mut screen = why.found.iter().map(file).collect::<Vec<_>>().join("\n");
     if why.more > 0 {
-        let _ = writeln!(screen, "\nand {} more. `imirror list` shows all that are cached.", why.more);
+        let _ = writeln!(screen, "\nand {} more. Run `imirror list` to see all cached files.", why.more);
     }
     screen
 }
@@ -79,7 +79,9 @@ pub(super) fn format_lookup(found: &Lookup, now: Timestamp) -> String {
             None => "",
         };
         let text = match &listed.digest {
-            _ if listed.generation == "superseded" => "the repository now lists other versions instead".to_owned(),
+            _ if listed.generation == "superseded" => {
+                "the repository now lists other versions instead of this file".to_owned()
+            }
             Some(digest) => format!("the {} metadata lists {digest}{verified}", listed.generation),
             None => format!("the {} metadata lists this file", listed.generation),
         };
@@ -98,12 +100,12 @@ pub(super) fn format_lookup(found: &Lookup, now: Timestamp) -> String {
     screen
 }
 
-pub(super) fn verify_progress(report: &VerifyProgress) -> String {
+pub(super) fn format_verify_progress(report: &VerifyProgress) -> String {
     let found = if report.dropped == 0 { String::new() } else { format!(", {} damaged", report.dropped) };
     format!("{} of {} objects, {} read{found}", report.objects, report.objects_total, format_bytes(report.bytes))
 }
 
-pub(super) fn verify_result(report: &VerifyProgress) -> String {
+pub(super) fn format_verify_result(report: &VerifyProgress) -> String {
     let found = match report.dropped {
         _ if report.failed => "some files could not be read; see the node's log".into(),
         0 => "no damage found".into(),
@@ -114,7 +116,7 @@ pub(super) fn verify_result(report: &VerifyProgress) -> String {
     format!("{} objects, {} read: {found}\n", report.objects, format_bytes(report.bytes))
 }
 
-pub(super) fn purge_result(purged: &PurgeSummary, repo: bool) -> String {
+pub(super) fn format_purge_result(purged: &PurgeSummary, repo: bool) -> String {
     if purged.forgotten == 0 && purged.unanswered.is_empty() {
         let all = if repo { "" } else { " To purge every URL with this prefix, add --repo." };
         return format!("No node has cached this URL.{all}\n");
@@ -131,12 +133,13 @@ pub(super) fn purge_result(purged: &PurgeSummary, repo: bool) -> String {
     format!("Purged {} {files} from {nodes}{silent}\n", purged.forgotten)
 }
 
-pub(super) fn drain_progress(report: &DrainProgress) -> String {
-    // Say "files" rather than "objects", because an object that is cached under several keys counts once per key.
+pub(super) fn format_drain_progress(report: &DrainProgress) -> String {
+    // The counters count cache keys, and one stored object can have several keys. The text therefore says "files"
+    // rather than "objects".
     format!("{} of {} files, {} handed over", report.objects, report.objects_total, report.handed)
 }
 
-pub(super) fn drain_result(report: &DrainProgress) -> String {
+pub(super) fn format_drain_result(report: &DrainProgress) -> String {
     let left = match report.left {
         0 => "all files are also cached on other nodes, so this node can be stopped now".to_owned(),
         left => format!("{left} could not be copied to another node and will be downloaded again on request"),
@@ -167,7 +170,7 @@ pub(super) fn format_configuration(shown: &[DisplayedSetting], loaded: &LoadedCo
     screen
 }
 
-pub(super) fn config_check_result(files: &[PathBuf]) -> String {
+pub(super) fn format_config_check_result(files: &[PathBuf]) -> String {
     match files {
         [] => "The configuration is valid. No file was found, so the defaults apply.\n".into(),
         files => {

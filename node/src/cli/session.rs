@@ -10,19 +10,19 @@ use rustix::net::RecvFlags;
 use serde_json::Value;
 
 /// The maximum size of a response body, in bytes.
-const RESPONSE_MAX: u64 = 64 << 20;
+const RESPONSE_BODY_BYTES_MAX: u64 = 64 << 20;
 
 /// The maximum length of a status or header line, in bytes.
-const LINE_MAX: u64 = 16 * 1024;
+const HEADER_LINE_BYTES_MAX: u64 = 16 * 1024;
 
 /// A persistent HTTP connection to a node, with a timeout on every operation.
-pub(super) struct Session {
+pub(super) struct NodeConnection {
     stream: BufReader<TcpStream>,
     host: String,
     timeout: Duration,
 }
 
-impl Session {
+impl NodeConnection {
     /// Connects to `HOST:PORT`. The timeout applies to connecting, reading and writing, but not to the DNS lookup.
     ///
     /// # Errors
@@ -45,7 +45,8 @@ impl Session {
     /// Requests `path` and returns the JSON response.
     ///
     /// # Errors
-    /// Fails if the response is invalid, is not a 200 or does not arrive in time. The session is unusable afterwards.
+    /// Fails if the response is invalid, is not a 200 or does not arrive in time. The connection is unusable after an
+    /// error.
     pub(super) fn get(&mut self, path: &str) -> io::Result<Value> {
         self.stream.get_ref().set_read_timeout(Some(self.timeout))?;
         let request = format!("GET {path} HTTP/1.1\r\nHost: {}\r\n\r\n", self.host);
@@ -62,7 +63,7 @@ impl Session {
                 _ => {}
             }
         }
-        let length = length.filter(|length| is_right && *length <= RESPONSE_MAX);
+        let length = length.filter(|length| is_right && *length <= RESPONSE_BODY_BYTES_MAX);
         let mut body = vec![0; length.and_then(|it| usize::try_from(it).ok()).ok_or(io::ErrorKind::InvalidData)?];
         self.stream.read_exact(&mut body)?;
         Ok(serde_json::from_slice(&body)?)
@@ -70,25 +71,25 @@ impl Session {
 
     fn read_line(&mut self) -> io::Result<String> {
         let mut line = String::new();
-        self.stream.by_ref().take(LINE_MAX).read_line(&mut line)?;
+        self.stream.by_ref().take(HEADER_LINE_BYTES_MAX).read_line(&mut line)?;
         Ok(line.strip_suffix("\r\n").ok_or(io::ErrorKind::UnexpectedEof)?.to_owned())
     }
 
-    /// Waits for the duration `wait` and returns whether the node is still connected. Returns false as soon as the
-    /// connection closes.
-    pub(super) fn stays_connected(&mut self, wait: Duration) -> bool {
+    /// Blocks for the duration `wait` and then returns true if the node is still connected. Returns false as soon as
+    /// the connection closes.
+    pub(super) fn stays_connected_for(&mut self, wait: Duration) -> bool {
         let waited = self.stream.get_ref().set_read_timeout(Some(wait));
         let read = waited.and_then(|()| self.stream.fill_buf().map(<[u8]>::len));
         matches!(read, Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut))
     }
 
-    /// Returns a handle with which other threads can check the connection while the session is in use.
-    pub(super) fn probe(&self) -> io::Result<ConnectionProbe> {
+    /// Returns a handle with which other threads can check whether the connection is still open, even during a request.
+    pub(super) fn connection_probe(&self) -> io::Result<ConnectionProbe> {
         self.stream.get_ref().try_clone().map(ConnectionProbe)
     }
 }
 
-/// A handle for checking whether the connection of a [`Session`] is still open.
+/// A handle for checking whether a persistent connection to a node is still open.
 pub(super) struct ConnectionProbe(TcpStream);
 
 impl ConnectionProbe {
@@ -126,7 +127,7 @@ mod tests {
     #[test]
     fn only_complete_200_responses_are_accepted() {
         let get = |response| {
-            Session::open(&start_test_server(response), TEST_TIMEOUT).and_then(|mut session| session.get("/x"))
+            NodeConnection::open(&start_test_server(response), TEST_TIMEOUT).and_then(|mut session| session.get("/x"))
         };
         assert_eq!(get("HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\n[1]").unwrap(), serde_json::json!([1]));
         for wrong in [
@@ -144,17 +145,17 @@ mod tests {
     #[test]
     fn hung_node_times_out_and_closed_connection_is_detected() {
         let hanging = TcpListener::bind("127.0.0.1:0").unwrap();
-        let mut session = Session::open(&hanging.local_addr().unwrap().to_string(), TEST_TIMEOUT).unwrap();
+        let mut session = NodeConnection::open(&hanging.local_addr().unwrap().to_string(), TEST_TIMEOUT).unwrap();
         let (mut accepted, _) = hanging.accept().unwrap();
         assert!(session.get("/x").is_err());
-        assert!(session.stays_connected(Duration::from_millis(1)));
-        let probe = session.probe().unwrap();
+        assert!(session.stays_connected_for(Duration::from_millis(1)));
+        let probe = session.connection_probe().unwrap();
         assert!(probe.is_open());
         accepted.write_all(b"x").unwrap();
         assert!(probe.is_open());
         session.stream.read_exact(&mut [0]).unwrap();
         drop(accepted);
         assert!(!probe.is_open());
-        assert!(!session.stays_connected(Duration::from_secs(600)), "at once");
+        assert!(!session.stays_connected_for(Duration::from_secs(600)), "at once");
     }
 }

@@ -9,15 +9,15 @@ use imirror_protocol::token::Token;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
-use super::{UsageError, control, install, request};
+use super::{UsageError, control, install, request_json};
 use crate::cluster::{identity, site_keys};
 use crate::config::{ConfigError, LoadedConfig};
 use crate::server::binary::{self, BinaryInfo};
 use crate::server::setup;
 use crate::telemetry::status::Status;
 
-/// The maximum number of bytes to read for a token. A valid token has 43 characters.
-const TOKEN_MAX: u64 = 4096;
+/// The maximum number of bytes to read from standard input for a site token. A valid token has 43 characters.
+const TOKEN_INPUT_BYTES_MAX: u64 = 4096;
 
 /// The state directory of the system service, which contains its token.
 const SERVICE_STATE_DIR: &str = "/var/lib/imirror";
@@ -27,13 +27,14 @@ const SERVICE_STATE_DIR: &str = "/var/lib/imirror";
 pub(super) struct SiteInfo {
     /// The public ID of the site.
     id: String,
-    /// The site's public key, which clients pin.
+    /// The public key with which clients verify the site's signed node list. Clients pin this key during setup.
     key: String,
     /// The secret token that grants membership of the site.
     token: String,
     /// The command that makes another machine join the site.
     join: String,
-    /// The installation and setup commands for other machines. They are available only while the node is running.
+    /// The commands that install a node or set up a client on another machine. They contain the local node's address,
+    /// so they are available only while that node is running.
     #[serde(flatten)]
     lines: JoinCommands,
 }
@@ -105,7 +106,12 @@ pub(super) fn show_site(loaded: LoadedConfig) -> anyhow::Result<SiteInfo> {
 /// Deletes the signing keys of the site's earlier tokens, and returns a message that describes the next step.
 pub(super) fn drop_former_keys(loaded: &LoadedConfig) -> anyhow::Result<String> {
     let state_dir = &loaded.config.state_dir;
-    let token = loaded.config.site.token.as_ref().context("this machine has no site token, or it cannot be read")?;
+    let token = loaded
+        .config
+        .site
+        .token
+        .as_ref()
+        .context("this machine has no site token, or this user cannot read the token")?;
     let dropped = site_keys::drop_former_keys(state_dir, token)
         .with_context(|| format!("cannot save the site key in {}", state_dir.display()))?;
     Ok(match dropped {
@@ -119,15 +125,15 @@ pub(super) fn drop_former_keys(loaded: &LoadedConfig) -> anyhow::Result<String> 
 /// Returns the running node's address and the commands that other machines use to connect to it. Returns `None` if no
 /// node is running or it has only a loopback address.
 fn join_commands(socket: &Path, token: &Token) -> Option<(SocketAddr, JoinCommands)> {
-    let status: Status = request(socket, "GET", "/-/api/status").ok()?;
+    let status: Status = request_json(socket, "GET", "/-/api/status").ok()?;
     let address = status.node.address;
     let node: SocketAddr = address.parse().ok().filter(|node: &SocketAddr| !node.ip().is_loopback())?;
-    // Older nodes do not serve their binary, so the installation command is optional.
-    let program: Option<BinaryInfo> = request(socket, "GET", "/-/api/program").ok();
+    // Nodes of older versions do not serve their own binary for download, so there may be no installation command.
+    let program: Option<BinaryInfo> = request_json(socket, "GET", "/-/api/program").ok();
     let lines = JoinCommands {
         install: program.as_ref().map(|program| install_command(&token.to_text(), node, program)),
         client: Some(setup::command(&address)),
-        client_checked: Some(setup::checked_command(
+        client_checked: Some(setup::command_with_checksum_check(
             &address,
             program.as_ref(),
             &site_keys::site_key(token).ok()?.to_string(),
@@ -136,15 +142,15 @@ fn join_commands(socket: &Path, token: &Token) -> Option<(SocketAddr, JoinComman
     Some((node, lines))
 }
 
-/// Builds the command that downloads the installation script, verifies its checksum and runs it. The script in turn
-/// contains the digest of the binary. The token is passed on standard input, because other users can see a process's
-/// arguments.
+/// Builds the shell command that downloads the installation script, verifies its checksum and runs it. The script
+/// contains the digest of the imirror binary, so the binary is verified too. The site token is passed on standard
+/// input, because other users can see a process's arguments.
 pub(super) fn install_command(token: &str, node: SocketAddr, program: &BinaryInfo) -> String {
     let name = node.to_string();
-    let sha256 = Sha256::digest(binary::script(program, &name));
+    let sha256 = Sha256::digest(binary::install_script(program, &name));
     let steps = [
         r#"no() { echo "imirror: $*" >&2; exit 1; }"#,
-        &format!("u={}", binary::script_url(&name)),
+        &format!("u={}", binary::install_script_url(&name)),
         "unset http_proxy all_proxy ALL_PROXY",
         r#"s=$(if command -v curl >/dev/null; then curl -fsS $u; else wget -qO- $u; fi) || no "cannot fetch $u""#,
         &format!(
@@ -161,7 +167,7 @@ pub(super) fn read_token(text: &str) -> anyhow::Result<Token> {
         "-" => {
             let mut text = String::new();
             io::stdin()
-                .take(TOKEN_MAX)
+                .take(TOKEN_INPUT_BYTES_MAX)
                 .read_to_string(&mut text)
                 .context("cannot read the token from standard input")?;
             text
@@ -187,7 +193,7 @@ pub(super) fn save_joined_token(loaded: &LoadedConfig, token: &Token) -> anyhow:
 pub(super) fn save_peer_address(loaded: &LoadedConfig, node: SocketAddr) -> anyhow::Result<()> {
     let file = loaded.config.state_dir.join("peers");
     let met = std::fs::read_to_string(&file).unwrap_or_default();
-    identity::write_private(&file, format!("{node}\n{met}").as_bytes())
+    identity::write_private_file(&file, format!("{node}\n{met}").as_bytes())
         .with_context(|| format!("cannot write {}", file.display()))
 }
 
@@ -196,13 +202,13 @@ pub(super) fn join_site(loaded: &LoadedConfig, text: &str, node: Option<SocketAd
     let token = read_token(text)?;
     let is_new = save_joined_token(loaded, &token)?;
     node.map_or(Ok(()), |node| save_peer_address(loaded, node))?;
-    let running: Option<Status> = request(&loaded.config.socket, "GET", "/-/api/status").ok();
+    let running: Option<Status> = request_json(&loaded.config.socket, "GET", "/-/api/status").ok();
     let id = token.site_id().to_string();
     Ok(match running {
         Some(running) if running.site.id != id => {
             format!("This machine will join site {id} when the node restarts: {}\n", restart_hint(loaded))
         }
-        None if is_new => format!("This machine is part of site {id}. Start the node: {}\n", start(loaded)),
+        None if is_new => format!("This machine is part of site {id}. Start the node: {}\n", start_command(loaded)),
         _ => format!("This machine is already part of site {id}.\n"),
     })
 }
@@ -212,7 +218,7 @@ fn restart_hint(loaded: &LoadedConfig) -> &'static str {
     if is_service_config(loaded) { "systemctl restart imirror" } else { "stop it with Ctrl-C and start it again" }
 }
 
-fn start(loaded: &LoadedConfig) -> &'static str {
+fn start_command(loaded: &LoadedConfig) -> &'static str {
     if is_service_config(loaded) { "systemctl start imirror" } else { "imirror run" }
 }
 
@@ -222,12 +228,13 @@ fn is_service_config(loaded: &LoadedConfig) -> bool {
 
 /// Checks that the command is being run by the user who owns this machine's node.
 ///
-/// This catches an unprivileged user on a machine with the system service, and root on a machine where only a user's
-/// node is running. The check is skipped if the caller already has a node or has set `state_dir`.
+/// The check catches two mistakes: running the command without sudo on a machine with the system service, and running
+/// it as root on a machine where only a user's node is running. The check is skipped if the caller already has a node
+/// or has set `state_dir`.
 ///
 /// # Errors
 /// Fails with a message that explains which user should run the command.
-pub(super) fn check_user(loaded: &LoadedConfig) -> anyhow::Result<()> {
+pub(super) fn check_caller_owns_node(loaded: &LoadedConfig) -> anyhow::Result<()> {
     let is_by_default = loaded.settings.iter().any(|shown| shown.key == "state_dir" && shown.origin == "default");
     if !is_by_default || loaded.config.state_dir.join("node.key").exists() {
         return Ok(());
@@ -240,7 +247,7 @@ pub(super) fn check_user(loaded: &LoadedConfig) -> anyhow::Result<()> {
                  command with sudo. To use a node of your own, pass its directory with --state-dir."
             );
         }
-    } else if !has_service && let Some(user) = control::node_owner() {
+    } else if !has_service && let Some(user) = control::other_user_running_node() {
         bail!(
             "the node is running as user {user}. Run this command as {user}, without sudo. To turn that node into \
              a service, run `imirror install`."
@@ -252,7 +259,7 @@ pub(super) fn check_user(loaded: &LoadedConfig) -> anyhow::Result<()> {
 fn save_token(loaded: &LoadedConfig, token: &Token, replace: bool) -> anyhow::Result<()> {
     let configured = |key: &str| loaded.settings.iter().find(|shown| shown.key == key && shown.value.is_some());
     if let Some(shown) = configured("site.token").or_else(|| configured("site.token_file")) {
-        bail!("the token is set by `{}` ({}). Change or remove that setting first.", shown.key, shown.origin);
+        bail!("the site token is set by `{}` ({}). Change or remove that setting first.", shown.key, shown.origin);
     }
     identity::save_token(&loaded.config.state_dir, token, replace)
 }

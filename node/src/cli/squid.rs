@@ -14,37 +14,39 @@ use anyhow::Context;
 use clap::Args;
 use parking_lot::RwLock;
 
-use super::session::{ConnectionProbe, Session};
-use super::{Output, UsageError};
+use super::session::{ConnectionProbe, NodeConnection};
+use super::{OutputFormat, UsageError};
 use crate::config::{ClientAddress, Config, units};
 use crate::content::Url;
 use crate::os::clock::{Clock, Timestamp};
 use crate::server::pages::percent_encode;
 use crate::squid::lines::{self, HelperLine, HelperResponse, LineSplitter, SplitLine};
 use crate::squid::rewrite::{ProxiedClients, RewriteTarget, RewriteTargets};
-use crate::squid::snippet::{Kind, Match, Snippet, SnippetOptions, snippet};
+use crate::squid::snippet::{Kind, Match, Snippet, SnippetOptions, generate_snippet};
 use crate::squid::watch::{SnippetWatcher, WatchAction};
 use crate::telemetry::Status;
 
 /// The timeout for requests to a node. A node that takes longer is treated as down.
-const NODE_TIMEOUT: Duration = Duration::from_millis(500);
+const NODE_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The default address of the local node. The helpers cannot look up the real one, because Squid's user can neither
-/// read the node's configuration nor open its control socket.
-const LOCAL_NODE: &str = "localhost:3142";
+/// The default address of the local node. The Squid helper programs cannot look up the configured address, because
+/// Squid's user can neither read the node's configuration nor open its control socket.
+const DEFAULT_NODE_ADDRESS: &str = "localhost:3142";
 
-/// The default ports for ICP and for the central proxy, used if the configuration does not set them.
-const ICP_PORT: u16 = 3130;
-const FRONT_PORT: u16 = 3129;
+/// The port on which nodes are assumed to receive ICP queries if neither a flag nor the configuration sets one.
+const DEFAULT_ICP_PORT: u16 = 3130;
+/// The Squid port that nodes are assumed to connect to if neither a flag nor the configuration sets one.
+const DEFAULT_CENTRAL_PROXY_PORT: u16 = 3129;
 
-/// The interval at which the nodes' status is polled. Polling detects the failures that do not close a connection.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which the nodes' status is polled. A node that exits closes its connection, but a node that hangs or
+/// becomes unreachable is detected only by polling.
+const NODE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The time after startup by which a node is expected to have discovered its peers.
-const DISCOVERY_TIME: Duration = Duration::from_secs(5);
+const PEER_DISCOVERY_TIME: Duration = Duration::from_secs(5);
 
 /// The maximum size of one batched store ID query, in bytes. A node accepts request lines of up to 64 KiB.
-const BATCH_BYTES: usize = 48 * 1024;
+const STORE_ID_QUERY_BYTES_MAX: usize = 48 * 1024;
 
 #[derive(Debug, Args)]
 pub(super) struct SquidConfigArgs {
@@ -64,7 +66,7 @@ pub(super) struct SquidConfigArgs {
     #[arg(long, value_name = "PORT")]
     front_port: Option<u16>,
     /// How nodes pass client addresses to Squid: proxy-protocol or x-forwarded-for (default: this node's setting).
-    #[arg(long, value_name = "HOW", value_parser = client_address)]
+    #[arg(long, value_name = "HOW", value_parser = parse_client_address_flag)]
     client_address: Option<ClientAddress>,
     /// Keep running, and update this file whenever the list of nodes changes.
     #[arg(long, value_name = "FILE")]
@@ -76,7 +78,7 @@ pub(super) struct SquidConfigArgs {
     #[arg(long, value_name = "DURATION", default_value = "60s", requires = "watch")]
     every: String,
     #[command(flatten)]
-    pub(super) output: Output,
+    pub(super) output: OutputFormat,
 }
 
 #[derive(Debug, Args)]
@@ -89,31 +91,34 @@ pub(super) struct SquidRewriteArgs {
     #[arg(long)]
     all: bool,
     /// Send requests to this node. Repeat the option to use several nodes.
-    #[arg(long, value_name = "HOST:PORT", default_value = LOCAL_NODE)]
+    #[arg(long, value_name = "HOST:PORT", default_value = DEFAULT_NODE_ADDRESS)]
     node: Vec<String>,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct SquidStoreIdArgs {
     /// Query this node for store IDs.
-    #[arg(long, value_name = "HOST:PORT", default_value = LOCAL_NODE)]
+    #[arg(long, value_name = "HOST:PORT", default_value = DEFAULT_NODE_ADDRESS)]
     node: String,
 }
 
 impl SquidConfigArgs {
     /// Generates the Squid configuration, assuming that all nodes of the site are configured like this one.
-    pub(super) fn snippet(&self, status: &Status, config: &Config) -> anyhow::Result<Snippet> {
+    pub(super) fn generate_squid_config(&self, status: &Status, config: &Config) -> anyhow::Result<Snippet> {
         let (icp, central) = (config.icp.listen, &config.central_proxy);
         let options = SnippetOptions {
             kind: self.kind,
             by: self.by,
-            icp_port: self.icp_port.or(icp.map(|address| address.port())).unwrap_or(ICP_PORT),
+            icp_port: self.icp_port.or(icp.map(|address| address.port())).unwrap_or(DEFAULT_ICP_PORT),
             squid_icp_port: self.squid_icp_port,
-            front_port: self.front_port.or(central.address.as_ref().map(|address| address.port)).unwrap_or(FRONT_PORT),
+            front_port: self
+                .front_port
+                .or(central.address.as_ref().map(|address| address.port))
+                .unwrap_or(DEFAULT_CENTRAL_PROXY_PORT),
             client_address: self.client_address.unwrap_or(central.client_address),
         };
-        let settled = wait_for_discovery(status);
-        snippet(settled.as_ref().unwrap_or(status), options).map_err(anyhow::Error::msg)
+        let settled = wait_for_peer_discovery(status);
+        generate_snippet(settled.as_ref().unwrap_or(status), options).map_err(anyhow::Error::msg)
     }
 
     pub(super) fn watched_file(&self) -> Option<&Path> {
@@ -123,28 +128,29 @@ impl SquidConfigArgs {
 
 /// Gives a node that has just started time to discover its peers, and returns its updated status. Returns `None` if no
 /// wait was needed or the node stopped responding.
-fn wait_for_discovery(status: &Status) -> Option<Status> {
+fn wait_for_peer_discovery(status: &Status) -> Option<Status> {
     let clock = Clock::system();
     let is_new =
-        |status: &Status| clock.now().since(status.node.started) < DISCOVERY_TIME && status.site.nodes.len() < 2;
+        |status: &Status| clock.now().since(status.node.started) < PEER_DISCOVERY_TIME && status.site.nodes.len() < 2;
     let mut last = None;
     while is_new(last.as_ref().unwrap_or(status)) {
-        std::thread::sleep(NODE_TIMEOUT);
-        let request = Session::open(&status.node.address, NODE_TIMEOUT).and_then(|mut node| node.get("/-/api/status"));
+        std::thread::sleep(NODE_REQUEST_TIMEOUT);
+        let request = NodeConnection::open(&status.node.address, NODE_REQUEST_TIMEOUT)
+            .and_then(|mut node| node.get("/-/api/status"));
         last = Some(serde_json::from_value(request.ok()?).ok()?);
     }
     last
 }
 
-fn client_address(text: &str) -> Result<ClientAddress, &'static str> {
-    units::parse_client_address(text).ok_or("expected proxy-protocol or x-forwarded-for")
+fn parse_client_address_flag(text: &str) -> Result<ClientAddress, &'static str> {
+    units::parse_client_address_method(text).ok_or("expected proxy-protocol or x-forwarded-for")
 }
 
 /// Keeps the Squid configuration in `file` up to date until the process is stopped.
 ///
 /// # Errors
 /// Fails if `--every` is invalid or the file cannot be written.
-pub(super) fn keep_updated(file: &Path, wanted: &SquidConfigArgs, config: &Config) -> anyhow::Result<()> {
+pub(super) fn keep_squid_config_updated(file: &Path, wanted: &SquidConfigArgs, config: &Config) -> anyhow::Result<()> {
     let every = units::parse_duration(&wanted.every).ok_or_else(|| {
         UsageError(format!("--every {}: expected a duration such as \"60s\" or \"5m\"", wanted.every))
     })?;
@@ -152,24 +158,26 @@ pub(super) fn keep_updated(file: &Path, wanted: &SquidConfigArgs, config: &Confi
     let mut watch = SnippetWatcher::new(every, fs::read_to_string(file).ok());
     let mut last_logged = String::new();
     loop {
-        let made = super::request::<Status>(&config.socket, "GET", "/-/api/status");
-        let made = made.and_then(|status| wanted.snippet(&status, config));
+        let made = super::request_json::<Status>(&config.socket, "GET", "/-/api/status");
+        let made = made.and_then(|status| wanted.generate_squid_config(&status, config));
         let problem = made.as_ref().err().map(|error| format!("{error:#}; {} was left unchanged", file.display()));
-        log_once(&mut last_logged, problem.unwrap_or_default());
+        log_if_changed(&mut last_logged, problem.unwrap_or_default());
         match watch.next_action(clock.now(), made.ok().map(|snippet| snippet.text)) {
             WatchAction::Nothing => {}
             WatchAction::Write(text) => {
                 replace_file(file, &text)?;
-                watch.record_write(text);
-                watch.record_reconfigure(clock.now(), reconfigure_squid(&wanted.reconfigure));
+                watch.record_snippet_written(text);
+                watch.record_reconfigure_attempt(clock.now(), reconfigure_squid(&wanted.reconfigure));
             }
-            WatchAction::Reconfigure => watch.record_reconfigure(clock.now(), reconfigure_squid(&wanted.reconfigure)),
+            WatchAction::Reconfigure => {
+                watch.record_reconfigure_attempt(clock.now(), reconfigure_squid(&wanted.reconfigure))
+            }
         }
-        std::thread::sleep((every / 4).clamp(Duration::from_millis(50), POLL_INTERVAL));
+        std::thread::sleep((every / 4).clamp(Duration::from_millis(50), NODE_POLL_INTERVAL));
     }
 }
 
-fn log_once(last_logged: &mut String, message: String) {
+fn log_if_changed(last_logged: &mut String, message: String) {
     if *last_logged != message && !message.is_empty() {
         log(&message);
     }
@@ -210,34 +218,36 @@ pub(super) fn run_rewrite_helper(wanted: &SquidRewriteArgs) -> anyhow::Result<()
     let live = LiveNodes::default();
     let looked = live.clone();
     let returned = wanted.redirect.then(ProxiedClients::default);
-    // Poll the nodes once before serving, so that the first response already uses those that are up.
+    // Poll the nodes once before serving Squid, so that the first URL can already be rewritten to a running node.
     let mut look = NodeMonitor::new(wanted);
     look.poll_nodes(&live);
     std::thread::spawn(move || {
         loop {
-            look.poll_forever(&looked);
+            look.wait_and_poll_nodes(&looked);
         }
     });
     serve_helper_requests(|request, out| {
         let nodes = live.nodes();
         for line in request {
-            let request = line.borrowed();
+            let request = line.parse_line();
             let url = request.and_then(|request| nodes.rewrite_url(&request));
-            // Check every request, even one that is not rewritten, because any of them can reveal a redirected client
-            // that came back through Squid.
-            let leaves =
-                request.zip(returned.as_ref()).is_some_and(|(request, known)| !known.includes(&request, &nodes));
+            // A client that uses Squid as its proxy follows a redirect through Squid again, so its URLs are rewritten
+            // instead. Any request can reveal such a client, so check even the requests whose URL stays unchanged.
+            let leaves = request
+                .zip(returned.as_ref())
+                .is_some_and(|(request, known)| !known.record_and_check_client(&request, &nodes));
             let reply = match &url {
                 Some(url) if leaves => HelperResponse::Redirect(url),
                 Some(url) => HelperResponse::Rewrite(url),
                 None => HelperResponse::Unchanged,
             };
-            lines::write_response(out, line.channel(), reply);
+            lines::write_response(out, line.channel_id(), reply);
         }
     })
 }
 
-/// The nodes that are currently known to be up, shared with the thread that monitors them.
+/// The nodes that are currently known to be up. The monitoring thread writes this list, and the thread that responds to
+/// Squid reads it.
 #[derive(Clone, Default)]
 struct LiveNodes(Arc<RwLock<LiveNodesState>>);
 
@@ -249,8 +259,8 @@ struct LiveNodesState {
 }
 
 impl LiveNodes {
-    /// Returns the nodes that are up. The list is empty if any monitored connection has closed, so that Squid is not
-    /// sent to a stopped node before the monitoring thread has noticed.
+    /// Returns the nodes that are up. If the connection to any monitored node has closed, the list is empty until the
+    /// monitoring thread has polled again. This keeps Squid from being sent to a node that has just stopped.
     fn nodes(&self) -> Arc<RewriteTargets> {
         let known = self.0.read();
         if known.probes.iter().all(ConnectionProbe::is_open) { known.nodes.clone() } else { Arc::default() }
@@ -262,11 +272,11 @@ impl LiveNodes {
     }
 }
 
-/// Monitors which nodes are up.
+/// Polls the status of the nodes given with `--node`, to find out which nodes are up.
 struct NodeMonitor {
     all: bool,
     /// The nodes to query, each with its connection. A connection closes as soon as its node exits.
-    nodes: Vec<(String, Option<Session>)>,
+    nodes: Vec<(String, Option<NodeConnection>)>,
 }
 
 impl NodeMonitor {
@@ -277,26 +287,26 @@ impl NodeMonitor {
     fn poll_nodes(&mut self, live: &LiveNodes) {
         let mut living = BTreeMap::new();
         for (node, session) in &mut self.nodes {
-            let opened = session.take().map_or_else(|| Session::open(node, NODE_TIMEOUT), Ok);
+            let opened = session.take().map_or_else(|| NodeConnection::open(node, NODE_REQUEST_TIMEOUT), Ok);
             let status = opened.and_then(|mut open| {
                 let status: Status = serde_json::from_value(open.get("/-/api/status")?)?;
                 *session = Some(open);
                 Ok(status)
             });
             if let Ok(status) = status {
-                living.extend(select_nodes(&status, node, self.all).map(|node| (node.id.clone(), node)));
+                living.extend(select_rewrite_targets(&status, node, self.all).map(|node| (node.id.clone(), node)));
             }
         }
-        let by = self.nodes.iter().filter_map(|(_, session)| session.as_ref()?.probe().ok()).collect();
+        let by = self.nodes.iter().filter_map(|(_, session)| session.as_ref()?.connection_probe().ok()).collect();
         live.set(living.into_values().collect(), by);
     }
 
-    fn poll_forever(&mut self, live: &LiveNodes) {
-        let wait = POLL_INTERVAL / u32::try_from(self.nodes.len()).unwrap_or(1).max(1);
+    fn wait_and_poll_nodes(&mut self, live: &LiveNodes) {
+        let wait = NODE_POLL_INTERVAL / u32::try_from(self.nodes.len()).unwrap_or(1).max(1);
         for (_, session) in &mut self.nodes {
             match session {
                 Some(open) => {
-                    if open.stays_connected(wait) {
+                    if open.stays_connected_for(wait) {
                         continue;
                     }
                     *session = None;
@@ -310,13 +320,14 @@ impl NodeMonitor {
     }
 }
 
-/// Returns the nodes to which URLs can be rewritten, given the status of the node at the address `at`. That is only
-/// this one node, or every node that is up if `all` is set.
-fn select_nodes<'s>(status: &'s Status, at: &'s str, all: bool) -> impl Iterator<Item = RewriteTarget> + 's {
+/// Returns the nodes to which URLs can be rewritten. `status` is the response of the node at the address `at`. If `all`
+/// is set, the result has every running node of that node's site, and otherwise only that node itself.
+fn select_rewrite_targets<'s>(status: &'s Status, at: &'s str, all: bool) -> impl Iterator<Item = RewriteTarget> + 's {
     let living = status.site.nodes.iter().filter(|node| node.state == "alive" && !node.address.is_empty());
     let is_own = |id: &str| id == status.node.id;
     let wanted = living.filter(move |node| all || is_own(&node.id));
-    // Clients cannot use a loopback address, so in that case use the address that the node reports for itself.
+    // Clients cannot reach a loopback address. If `at` is a loopback address, use the address that the node reports for
+    // itself instead.
     let is_here = at.starts_with("localhost:") || at.parse().is_ok_and(|at: SocketAddr| at.ip().is_loopback());
     wanted.map(move |node| {
         let address = if is_own(&node.id) && !is_here { at } else { &node.address };
@@ -331,19 +342,20 @@ pub(super) fn run_store_id_helper(wanted: SquidStoreIdArgs) -> anyhow::Result<()
         // A URL that is too long for the node to accept cannot be a package URL.
         let fits = |line: &HelperLine<'_>| line.url.len() <= Url::LEN_MAX;
         let urls: Vec<&str> =
-            request.iter().map(|line| line.borrowed().filter(fits).map_or("", |line| line.url)).collect();
+            request.iter().map(|line| line.parse_line().filter(fits).map_or("", |line| line.url)).collect();
         let ids = names.store_ids(&urls);
         for (line, id) in request.iter().zip(&ids) {
             let reply = id.as_deref().map_or(HelperResponse::Unchanged, HelperResponse::StoreId);
-            lines::write_response(out, line.channel(), reply);
+            lines::write_response(out, line.channel_id(), reply);
         }
     })
 }
 
-/// Queries the node for the store IDs of URLs. After a failure, queries pause briefly and URLs are left unchanged.
+/// Queries the node for the Squid store IDs of URLs. After a failed query, the node is not queried for
+/// `NODE_POLL_INTERVAL`, and URLs get no store ID during that time.
 struct StoreIdClient {
     node: String,
-    session: Option<Session>,
+    session: Option<NodeConnection>,
     silent_until: Option<Timestamp>,
     clock: Clock,
 }
@@ -355,18 +367,18 @@ impl StoreIdClient {
         let mut request = 0;
         for url in urls {
             let url = percent_encode(url);
-            if request > 0 && query.len() + url.len() >= BATCH_BYTES {
-                ids.extend(self.query(&std::mem::take(&mut query), std::mem::take(&mut request)));
+            if request > 0 && query.len() + url.len() >= STORE_ID_QUERY_BYTES_MAX {
+                ids.extend(self.query_store_id_batch(&std::mem::take(&mut query), std::mem::take(&mut request)));
             }
             query.push(if request == 0 { '?' } else { '&' });
             query.push_str(&url);
             request += 1;
         }
-        ids.extend(self.query(&query, request));
+        ids.extend(self.query_store_id_batch(&query, request));
         ids
     }
 
-    fn query(&mut self, query: &str, count: usize) -> Vec<Option<String>> {
+    fn query_store_id_batch(&mut self, query: &str, count: usize) -> Vec<Option<String>> {
         let nothing = || vec![None; count];
         if count == 0 || self.silent_until.is_some_and(|then| self.clock.now() < then) {
             return nothing();
@@ -376,14 +388,14 @@ impl StoreIdClient {
         let again = self.session.take().and_then(|mut session| Some((session.get(&path).ok()?, session)));
         let request = match again {
             Some(answered) => Ok(answered),
-            None => Session::open(&self.node, NODE_TIMEOUT).and_then(|mut it| Ok((it.get(&path)?, it))),
+            None => NodeConnection::open(&self.node, NODE_REQUEST_TIMEOUT).and_then(|mut it| Ok((it.get(&path)?, it))),
         };
         let ids = request.ok().and_then(|(response, session)| {
             let ids: Vec<Option<String>> = serde_json::from_value(response).ok()?;
             self.session = Some(session);
             (ids.len() == count).then_some(ids)
         });
-        self.silent_until = ids.is_none().then(|| self.clock.now() + POLL_INTERVAL);
+        self.silent_until = ids.is_none().then(|| self.clock.now() + NODE_POLL_INTERVAL);
         ids.unwrap_or_else(nothing)
     }
 }
@@ -395,11 +407,11 @@ struct HelperRequest {
 }
 
 impl HelperRequest {
-    fn borrowed(&self) -> Option<HelperLine<'_>> {
+    fn parse_line(&self) -> Option<HelperLine<'_>> {
         HelperLine::parse(&self.line).filter(|_| self.whole)
     }
 
-    fn channel(&self) -> Option<&str> {
+    fn channel_id(&self) -> Option<&str> {
         lines::channel_id(&self.line)
     }
 }

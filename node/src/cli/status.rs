@@ -15,10 +15,11 @@ use crate::telemetry::status::{
 use crate::telemetry::text::printable;
 
 /// The width of the label column.
-const NAME_WIDTH: usize = 12;
+const LABEL_COLUMN_WIDTH: usize = 12;
 
-/// The output being built. Each line either starts with a label or continues the entry above it.
-struct Screen {
+/// The text of `imirror status` while it is being built. Each line either starts with a label or continues the row
+/// above it.
+struct StatusScreen {
     text: String,
     /// The maximum line width, in columns.
     width: usize,
@@ -28,103 +29,106 @@ struct Screen {
 pub(super) fn format_status(status: &Status, health: &Health, now: Timestamp, width: usize) -> String {
     let node = &status.node;
     let head = format!("{}  imirror {}  http://{}", node.name, node.version, node.address);
-    let mut screen = Screen { text: format!("{head}  up {}\n\n", format_duration(now.since(node.started))), width };
+    let mut screen =
+        StatusScreen { text: format!("{head}  up {}\n\n", format_duration(now.since(node.started))), width };
     add_problems(&mut screen, status, health);
     let is_well = health.degraded.is_empty() && health.unreachable.is_empty();
     if is_well && status.site.history.total.requests == 0 {
-        screen.row("next", "To set up a client, run this on it:");
+        screen.add_row("next", "To set up a client, run this on it:");
         // Never truncate the setup command, because a partial command is useless.
         screen.text += &format!("    {}\n", setup::command(&node.address));
     }
     add_site_statistics(&mut screen, status);
-    for (name, text) in own_statistics_rows(status) {
-        screen.row(name, &text);
+    for (name, text) in local_node_statistics_rows(status) {
+        screen.add_row(name, &text);
     }
     if status.site.nodes.len() > 1 {
-        screen.blank_line();
-        screen.list("nodes", 3, &status.site.nodes, format_member);
+        screen.add_blank_line();
+        screen.add_list("nodes", 3, &status.site.nodes, format_node_row);
     }
     let (downloads, clients, errors) = (status.site_downloads(), status.site_clients(), status.site_errors());
     if !downloads.is_empty() {
-        screen.blank_line();
-        screen.list("downloads", 3, &downloads, |(_, download)| format_download(download));
+        screen.add_blank_line();
+        screen.add_list("downloads", 3, &downloads, |(_, download)| format_download(download));
     }
     let repos = status.site_repos();
     if !(status.popular.is_empty() && repos.is_empty()) {
-        screen.blank_line();
-        screen.list("popular", 3, &status.popular, format_popular);
-        screen.list("repos", 3, &repos, |repo| format_repository(repo, now));
+        screen.add_blank_line();
+        screen.add_list("popular", 3, &status.popular, format_popular_package);
+        screen.add_list("repos", 3, &repos, |repo| format_repository(repo, now));
     }
     if !(status.site.servers.is_empty() && clients.is_empty()) {
-        screen.blank_line();
-        screen.list("servers", 3, &status.site.servers, format_server_savings);
-        screen.list("clients", 3, &clients, |(_, client)| format_client(client, now));
+        screen.add_blank_line();
+        screen.add_list("servers", 3, &status.site.servers, format_server_savings);
+        screen.add_list("clients", 3, &clients, |(_, client)| format_client(client, now));
     }
     if !errors.is_empty() {
-        screen.blank_line();
-        screen.list("errors", 2, &errors, |(_, failure)| format_failure(failure, now));
+        screen.add_blank_line();
+        screen.add_list("errors", 2, &errors, |(_, failure)| format_failure(failure, now));
     }
     screen.text
 }
 
 /// Adds the node's problems, which come first in the output, followed by advice on how to fix them.
-fn add_problems(screen: &mut Screen, status: &Status, health: &Health) {
+fn add_problems(screen: &mut StatusScreen, status: &Status, health: &Health) {
     let down = |node: &DownNode| format!("{} {}", node.name, node.describe_state());
     let mismatch = |server: &String| format!("checksum mismatch at {server}");
-    screen.list("DEGRADED", 4, &health.degraded, Clone::clone);
-    screen.list("DOWN", 2, &status.site.down, down);
-    screen.list("UNREACHABLE", 2, &health.unreachable, Clone::clone);
-    screen.list("MISMATCH", 2, &health.checksum_mismatches, mismatch);
+    screen.add_list("DEGRADED", 4, &health.degraded, Clone::clone);
+    screen.add_list("DOWN", 2, &status.site.down, down);
+    screen.add_list("UNREACHABLE", 2, &health.unreachable, Clone::clone);
+    screen.add_list("MISMATCH", 2, &health.checksum_mismatches, mismatch);
     if *health != Health::default() || !status.site.down.is_empty() {
-        screen.row("", "Run `imirror doctor` for advice.");
+        screen.add_row("", "Run `imirror doctor` for advice.");
     }
     if !status.refused.is_empty() {
         let who = pluralise(status.refused.len() as u64, "client");
-        screen.row("refused", &format!("{who} not in `[clients] allow`. Run `imirror clients` for details."));
+        screen.add_row("refused", &format!("{who} not in `[clients] allow`. Run `imirror clients` for details."));
     }
-    // Separate sites can share a network, so mention them only if this node has no peers. Its administrator may then
-    // have forgotten to join a site.
+    // Several sites can share a network on purpose, so mention other sites only if this node has no peers. In that
+    // case, the administrator may have forgotten to join one of them.
     if !status.has_peers() {
-        for site in status.site.other_sites() {
+        for site in status.site.other_site_messages() {
             let (found, advice) = site.split_once(". ").unwrap_or((&site, ""));
-            screen.row("other site", found);
-            screen.row("", advice);
+            screen.add_row("other site", found);
+            screen.add_row("", advice);
         }
     }
 }
 
-impl Screen {
-    fn row(&mut self, name: &str, text: &str) {
-        let text = truncate(&printable(text), self.width.saturating_sub(NAME_WIDTH + 2));
+impl StatusScreen {
+    fn add_row(&mut self, name: &str, text: &str) {
+        let text = truncate(&printable(text), self.width.saturating_sub(LABEL_COLUMN_WIDTH + 2));
         // Writing to a `String` cannot fail.
-        let _ = writeln!(self.text, "  {name:<NAME_WIDTH$}{text}");
+        let _ = writeln!(self.text, "  {name:<LABEL_COLUMN_WIDTH$}{text}");
     }
 
     /// Adds up to `lines_max` items under the label `name`, followed by a count of any remaining items.
-    fn list<T>(&mut self, name: &str, lines_max: usize, items: &[T], line: impl Fn(&T) -> String) {
+    fn add_list<T>(&mut self, name: &str, lines_max: usize, items: &[T], line: impl Fn(&T) -> String) {
         for (i, item) in items.iter().take(lines_max).enumerate() {
-            self.row(if i == 0 { name } else { "" }, &line(item));
+            self.add_row(if i == 0 { name } else { "" }, &line(item));
         }
         if items.len() > lines_max {
-            self.row("", &format!("and {} more", items.len() - lines_max));
+            self.add_row("", &format!("and {} more", items.len() - lines_max));
         }
     }
 
-    fn blank_line(&mut self) {
+    fn add_blank_line(&mut self) {
         self.text.push('\n');
     }
 }
 
-fn add_site_statistics(screen: &mut Screen, status: &Status) {
+fn add_site_statistics(screen: &mut StatusScreen, status: &Status) {
     let (site, today) = (&status.site, &status.site.history.today);
     if status.has_peers() {
-        let (running, all) = (site.running_nodes(), site.nodes.len() + site.down.len());
+        let (running, all) = (site.running_node_count(), site.nodes.len() + site.down.len());
         let stored = format_bytes(site.nodes.iter().map(|node| node.bytes).fold(0, u64::saturating_add));
         let load = site.nodes.iter().map(|node| node.load).sum::<f64>() / site.nodes.len() as f64;
-        screen
-            .row("site", &format!("{running} of {all} nodes up, {stored} cached, load {}", format_percent(Some(load))));
+        screen.add_row(
+            "site",
+            &format!("{running} of {all} nodes up, {stored} cached, load {}", format_percent(Some(load))),
+        );
     }
-    screen.row("saved", &format_savings(&site.history));
+    screen.add_row("saved", &format_savings(&site.history));
     let hits = format!(
         "{} of {}, {} of {} to clients",
         format_percent(today.hit_ratio()),
@@ -132,11 +136,11 @@ fn add_site_statistics(screen: &mut Screen, status: &Status) {
         format_percent(today.byte_hit_ratio()),
         format_bytes(today.bytes_to_clients)
     );
-    screen.row("hits today", &hits);
+    screen.add_row("hits today", &hits);
 }
 
-/// Returns the rows with this node's own statistics. All other rows cover the whole site.
-fn own_statistics_rows(status: &Status) -> Vec<(&'static str, String)> {
+/// Returns the rows of `imirror status` that cover only this node. All other rows cover the whole site.
+fn local_node_statistics_rows(status: &Status) -> Vec<(&'static str, String)> {
     let (cache, traffic) = (&status.cache, &status.traffic);
     let filled = (cache.limit_bytes > 0).then(|| cache.bytes as f64 / cache.limit_bytes as f64);
     let objects = pluralise(cache.objects, "object");
@@ -147,7 +151,7 @@ fn own_statistics_rows(status: &Status) -> Vec<(&'static str, String)> {
         format_percent(filled)
     );
     let mut rows = vec![("this node", "its cache, and its requests since it started:".into()), ("  cached", stored)];
-    rows.extend(cache.shares(format_bytes).map(|shares| ("", shares)));
+    rows.extend(cache.describe_usage_by_content_kind(format_bytes).map(|shares| ("", shares)));
     rows.extend([
         (
             "  requests",
@@ -208,7 +212,7 @@ fn pluralise(count: u64, one: &str) -> String {
     format!("{count} {one}{}", if count == 1 { "" } else { "s" })
 }
 
-fn format_member(node: &Member) -> String {
+fn format_node_row(node: &Member) -> String {
     let (name, stored, load) = (truncate(&node.name, 14), format_bytes(node.bytes), format_percent(Some(node.load)));
     format!("{name:<14} {:<8} {stored:>10}  load {load:<5} {}", node.state, node.address)
 }
@@ -221,14 +225,14 @@ fn format_download(download: &Download) -> String {
         }
         None => format_bytes(download.bytes),
     };
-    let (host, _) = download.origin();
+    let (host, _) = download.source_host_and_role();
     let (rate, readers) = (format_bytes(download.rate), pluralise(download.readers, "reader"));
     format!("{done}, {rate}/s, {readers}, {host}  {}", display_name(&download.url))
 }
 
-fn format_popular(popular: &PopularPackage) -> String {
+fn format_popular_package(popular: &PopularPackage) -> String {
     let copies = match popular.copies {
-        // Zero means that no running node is known to have the package.
+        // Zero copies means that no running node is known to have the package.
         0 => String::new(),
         1 => ", 1 copy".into(),
         copies => format!(", {copies} copies"),
@@ -254,11 +258,11 @@ fn format_client(client: &Client, now: Timestamp) -> String {
 
 fn format_repository(repo: &Repo, now: Timestamp) -> String {
     let age = repo
-        .published()
+        .newest_publication_time()
         .map_or_else(String::new, |made| format!(", published {} ago", format_duration(now.since(made))));
     let known = match repo.roots.is_empty() {
         true => "no metadata yet".to_owned(),
-        false if !repo.is_read() => format!("package index not read yet{age}"),
+        false if !repo.has_parsed_package_index() => format!("package index not read yet{age}"),
         false => format!("{}{age}", pluralise(repo.packages(), "package")),
     };
     let from = match (&repo.metalink, repo.upstreams.as_slice()) {

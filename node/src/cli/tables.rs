@@ -29,7 +29,7 @@ pub(super) fn format_nodes(site: &Site) -> String {
             node.name.clone(),
             node.address.clone(),
             node.state.clone(),
-            node.details.version_or_older().into(),
+            node.details.version_label().into(),
             node.details.zone.clone(),
             node.details.weight.map(|weight| weight.to_string()).unwrap_or_default(),
             node.details.interface_rate.map(format_link_speed).unwrap_or_default(),
@@ -42,7 +42,7 @@ pub(super) fn format_nodes(site: &Site) -> String {
     };
     let down = |node: &DownNode| {
         let (state, details) = (node.describe_state(), &node.details);
-        let (version, zone) = (details.version_or_older(), details.zone.as_str());
+        let (version, zone) = (details.version_label(), details.zone.as_str());
         [node.name.as_str(), &node.address, &state, version, zone, "", "", "", "", "", "", &node.id].map(str::to_owned)
     };
     let table = format_table(headings, site.nodes.iter().map(running).chain(site.down.iter().map(down)));
@@ -55,7 +55,7 @@ pub(super) fn format_nodes(site: &Site) -> String {
     if !site.down.is_empty() {
         notes.push("If a node is gone for good, run `imirror nodes remove NODE`.".into());
     }
-    notes.extend(site.other_sites());
+    notes.extend(site.other_site_messages());
     format!("site {}\n\n{table}{}", site.id, format_notes(&notes))
 }
 
@@ -80,8 +80,8 @@ pub(super) fn format_clients(clients: &Clients, now: Timestamp) -> String {
         false => format_table(headings, clients.clients.iter().map(row)),
     };
     if clients.clients.iter().any(|it| it.client.follows_site == Some(false)) {
-        screen += "\nA client with a fixed list does not find new nodes. Run the setup command on it to make it follow the \
-                   site.\n";
+        screen += "\nA client with a fixed list does not find new nodes. Run the setup command on that client again, \
+            so that it updates its list of nodes automatically.\n";
     }
     if !clients.refused.is_empty() {
         screen += "\nThese clients were refused because they are not in `[clients] allow`:\n";
@@ -102,7 +102,7 @@ pub(super) fn format_clients(clients: &Clients, now: Timestamp) -> String {
 }
 
 /// Formats the cached files. The name comes last, because its length varies most.
-pub(super) fn format_listing(listing: &FileListing, pattern: &str, now: Timestamp) -> String {
+pub(super) fn format_cached_files(listing: &FileListing, pattern: &str, now: Timestamp) -> String {
     let row = |file: &CachedFile| {
         let server = file.url.split('/').nth(2).unwrap_or_default().to_owned();
         let (copies, hits) = (file.copies.to_string(), file.hits.to_string());
@@ -110,10 +110,13 @@ pub(super) fn format_listing(listing: &FileListing, pattern: &str, now: Timestam
     };
     let table = match (listing.files.is_empty(), pattern) {
         (true, "") => "Nothing has been cached yet.\n".into(),
-        (true, _) => format!("No cached file matches {}. `imirror why` may explain why.\n", printable(pattern)),
+        (true, _) => format!(
+            "No cached file matches {}. Run `imirror why NAME` to see why a file was not cached.\n",
+            printable(pattern)
+        ),
         _ => format_table(["SIZE", "COPIES", "HITS", "LAST USED", "SERVER", "FILE"], listing.files.iter().map(row)),
     };
-    table + &format_notes(&listing.omissions())
+    table + &format_notes(&listing.describe_omitted_files())
 }
 
 fn format_age(at: Timestamp, now: Timestamp) -> String {

@@ -16,7 +16,7 @@ fn clap_definition_is_consistent() {
 }
 
 #[test]
-fn the_help() {
+fn top_level_help_groups_subcommands_and_lists_exit_codes() {
     insta::assert_snapshot!(Arguments::command().term_width(100).render_help(), @r##"
 Cache Linux packages, container images and Python packages for a LAN
 
@@ -82,7 +82,7 @@ Exit codes:
   1  failure
   2  invalid usage or configuration
   3  no node is running
-  4  problems were found (doctor, verify, drain, client-config --undo)
+  4  problems were found (doctor, verify, drain, prefetch, client-config --undo)
 
 Files:
   /etc/imirror, ~/.config/imirror            configuration: imirror.toml, then conf.d/*.toml
@@ -159,9 +159,9 @@ fn flags_override_settings_and_are_reported_as_the_origin() {
 #[test]
 fn errors_map_to_their_exit_codes() {
     let nowhere = Path::new("/nonexistent/control.sock");
-    let error = request::<Status>(nowhere, "GET", "/-/api/status").unwrap_err();
+    let error = request_json::<Status>(nowhere, "GET", "/-/api/status").unwrap_err();
     assert_eq!(exit_code(&error), 3);
-    let error = site_addresses(nowhere).unwrap_err();
+    let error = running_node_addresses(nowhere).unwrap_err();
     assert_eq!(exit_code(&error), 3);
     assert!(format!("{error:#}").starts_with("specify a node with --node HOST:PORT: "), "{error:#}");
     assert_eq!(exit_code(&anyhow::anyhow!("something")), 1);
@@ -170,7 +170,7 @@ fn errors_map_to_their_exit_codes() {
 
 #[test]
 fn json_flag_is_detected_and_errors_are_formatted_as_json() {
-    let wants = |line: &str| wants_json(&Arguments::command().get_matches_from(line.split_whitespace()));
+    let wants = |line: &str| has_json_flag(&Arguments::command().get_matches_from(line.split_whitespace()));
     for subcommand in
         ["status", "lookup x", "site new", "prefetch list", "config", "config check", "squid-config", "doctor"]
     {
@@ -205,7 +205,7 @@ fn client_config_validates_the_node_address() {
 }
 
 #[test]
-fn the_nodes_screen() {
+fn node_table_aligns_its_columns() {
     let mut site = Status::example().site;
     let mut other = site.nodes[0].clone();
     other.name = "a-longer-name".into();
@@ -223,18 +223,18 @@ a-longer-name  [2001:db8::7]:3142  draining  older    -     -       -          4
 }
 
 #[test]
-fn the_end_of_a_drain() {
+fn drain_result_reports_copied_and_remaining_files() {
     let report = DrainProgress { objects: 9, objects_total: 9, handed: 4, left: 0, finished: true };
     assert_eq!(
-        screen::drain_result(&report),
+        screen::format_drain_result(&report),
         "4 handed over; all files are also cached on other nodes, so this node can be stopped now\n"
     );
-    insta::assert_snapshot!(screen::drain_result(&DrainProgress { left: 2, ..report }), @"4 handed over; 2 could not be copied to another node and will be downloaded again on request");
-    insta::assert_snapshot!(screen::drain_progress(&report), @"9 of 9 files, 4 handed over");
+    insta::assert_snapshot!(screen::format_drain_result(&DrainProgress { left: 2, ..report }), @"4 handed over; 2 could not be copied to another node and will be downloaded again on request");
+    insta::assert_snapshot!(screen::format_drain_progress(&report), @"9 of 9 files, 4 handed over");
 }
 
 #[test]
-fn the_lookup_screen() {
+fn lookup_output_describes_running_download_and_cached_file() {
     let mut found = Lookup {
         url: "http://lab1/fedora/vim.rpm".into(),
         key: "http://example.org/fedora/vim.rpm".into(),
@@ -291,7 +291,7 @@ http://lab1/fedora/vim.rpm
 }
 
 #[test]
-fn the_configuration_screen() {
+fn configuration_output_shows_origins_and_hides_secrets() {
     let here = ProcessEnvironment {
         variables: [("IMIRROR_REPOS_SUSE_UPSTREAMS".to_owned(), "http://example.org/suse".to_owned())].into(),
         is_root: true,
@@ -300,7 +300,7 @@ fn the_configuration_screen() {
     };
     let flag = |key: &str, value: &str| ("--set".to_owned(), key.to_owned(), value.to_owned());
     let settings = vec![flag("cache_size", "1GiB"), flag("upstream.proxy", "http://u:geheim@squid:3128")];
-    let loaded = config::load(&Overrides { settings, ..Overrides::default() }, &here).unwrap();
+    let loaded = config::load(&CommandLineOverrides { settings, ..CommandLineOverrides::default() }, &here).unwrap();
     insta::assert_snapshot!(screen::format_configuration(&loaded.settings, &loaded), @r##"
 # control socket: /nonexistent/run/imirror/control.sock
 name = "lab1"                           # default: the host name
@@ -365,13 +365,13 @@ upstreams = ["http://example.org/suse"] # environment IMIRROR_REPOS_SUSE_UPSTREA
 fn verify_results_sizes_and_durations_are_formatted() {
     let good =
         VerifyProgress { objects: 3, objects_total: 3, bytes: 5 << 20, dropped: 0, finished: true, failed: false };
-    assert_eq!(screen::verify_result(&good), "3 objects, 5.0 MiB read: no damage found\n");
-    assert!(screen::verify_result(&VerifyProgress { dropped: 2, ..good }).contains("2 were damaged or missing"));
-    assert!(screen::verify_result(&VerifyProgress { failed: true, ..good }).contains("see the node's log"));
+    assert_eq!(screen::format_verify_result(&good), "3 objects, 5.0 MiB read: no damage found\n");
+    assert!(screen::format_verify_result(&VerifyProgress { dropped: 2, ..good }).contains("2 were damaged or missing"));
+    assert!(screen::format_verify_result(&VerifyProgress { failed: true, ..good }).contains("see the node's log"));
     let half = VerifyProgress { objects: 1, dropped: 1, ..good };
-    assert_eq!(screen::verify_progress(&half), "1 of 3 objects, 5.0 MiB read, 1 damaged");
-    assert!(screen::config_check_result(&[]).contains("No file was found"));
-    assert!(screen::config_check_result(&["/a".into(), "/b".into()]).ends_with("valid: /a, /b\n"));
+    assert_eq!(screen::format_verify_progress(&half), "1 of 3 objects, 5.0 MiB read, 1 damaged");
+    assert!(screen::format_config_check_result(&[]).contains("No file was found"));
+    assert!(screen::format_config_check_result(&["/a".into(), "/b".into()]).ends_with("valid: /a, /b\n"));
     for (bytes, text) in
         [(0, "0 B"), (1023, "1023 B"), (1024, "1.0 KiB"), (50 << 30, "50.0 GiB"), (u64::MAX, "16.0 EiB")]
     {
@@ -391,11 +391,12 @@ fn the_site_screen() {
         root: "/nonexistent".into(),
     };
     let token = ("--set".to_owned(), "site.token".to_owned(), "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72".to_owned());
-    let loaded = |settings| config::load(&Overrides { settings, ..Overrides::default() }, &here).unwrap();
+    let loaded =
+        |settings| config::load(&CommandLineOverrides { settings, ..CommandLineOverrides::default() }, &here).unwrap();
     insta::assert_snapshot!(site::format_site_info(&site::show_site(loaded(vec![token])).unwrap()));
     let program = BinaryInfo::new("x86_64", "00ff");
     let line = site::install_command("im1…", "192.0.2.1:3142".parse().unwrap(), &program);
-    // Mask the digest in the snapshot, because it changes whenever the script does.
+    // Mask the installation script's digest in the snapshot, because the digest changes with every edit of the script.
     let digest = line.split('"').find_map(|word| word.strip_suffix("  -")).unwrap();
     insta::assert_snapshot!(line.replace(digest, "00ff"));
     insta::assert_snapshot!(site::show_site(loaded(vec![])).unwrap_err().to_string(), @"this machine does not belong to a site yet. Start the node, or run `imirror site new` or `imirror join TOKEN`.");

@@ -37,13 +37,13 @@ pub fn encode(url: &Url, head: &Head, class: Class, digest: Option<&Digest>) -> 
         head.headers.iter().map(|(name, value)| HttpHeader::new(name.as_str().as_bytes(), value.as_bytes())).collect();
     let headers = headers.filter(|headers| headers.len() <= HEADERS_MAX)?;
     let digest = digest.map(|digest| transfer::Digest {
-        algorithm: wire_number(&WIRE_ALGORITHMS, digest.algorithm()),
+        algorithm: wire_code_of(&WIRE_ALGORITHMS, digest.algorithm()),
         bytes: BoundedBytes::truncated(digest.bytes()),
     });
     Some(Description {
         status: head.status.as_u16(),
         headers: BoundedVec::truncated(headers),
-        class: wire_number(&WIRE_CLASSES, class),
+        class: wire_code_of(&WIRE_CLASSES, class),
         digest,
         name: BoundedBytes::truncated(url.as_str().as_bytes()),
     })
@@ -70,7 +70,7 @@ pub fn decode(key: &KeyHash, description: &Description) -> Option<ObjectMetadata
     is_selected.then_some(ObjectMetadata { url, head, class, digest })
 }
 
-fn wire_number<T: PartialEq>(all: &[T], one: T) -> u8 {
+fn wire_code_of<T: PartialEq>(all: &[T], one: T) -> u8 {
     // The fallback is never used, because the lists contain every class and algorithm.
     all.iter().position(|each| *each == one).and_then(|index| u8::try_from(index).ok()).unwrap_or(u8::MAX)
 }
@@ -104,7 +104,7 @@ mod tests {
         several.headers.append("link", "<b>".parse().unwrap());
         for (number, class) in WIRE_CLASSES.into_iter().enumerate() {
             for (width, algorithm) in WIRE_ALGORITHMS.into_iter().enumerate() {
-                let digest = Digest::new(algorithm, &vec![9; algorithm.width()]).unwrap();
+                let digest = Digest::new(algorithm, &vec![9; algorithm.digest_len()]).unwrap();
                 let encoded = encode(&url(), &several, class, Some(&digest)).unwrap();
                 assert_eq!(
                     (usize::from(encoded.class), encoded.digest.as_ref().map(|d| d.algorithm)),
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn oversized_headers_cannot_be_described() {
+    fn metadata_with_oversized_headers_is_not_encoded() {
         let long = "x".repeat(transfer::HEADER_VALUE_MAX + 1);
         assert!(encode(&url(), &head(&[("a", &long)]), Class::Package, None).is_none());
         let names: Vec<_> = (0..=HEADERS_MAX).map(|i| format!("x-{i}")).collect();

@@ -17,58 +17,61 @@ use crate::os::net;
 
 /// The maximum number of concurrent request streams per peer. Each permitted stream costs memory even while it is
 /// unused.
-const REQUEST_STREAMS: u32 = 32;
+const REQUEST_STREAMS_MAX: u32 = 32;
 
 /// The maximum number of unidirectional streams per peer: the control stream, and spares for later versions.
-const OTHER_STREAMS: u32 = 16;
+const UNIDIRECTIONAL_STREAMS_MAX: u32 = 16;
 
-/// The receive window of one stream, in bytes. A 10 Gbit/s LAN carries 1.2 MB per millisecond.
-const STREAM_WINDOW: u32 = 4 << 20;
+/// The QUIC receive window of one stream, in bytes. For comparison, a 10 Gbit/s LAN carries 1.2 MB per millisecond of
+/// round-trip time.
+const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 
 /// The send and receive window for all streams of one peer together, in bytes.
-const PEER_WINDOW: u32 = 16 << 20;
+const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 
 /// The size of the socket's send and receive buffers. With the kernel's default, 100 nodes that connect at the same
 /// time lose half of their packets.
-const SOCKET_BUFFER: usize = 4 << 20;
+const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 
 /// The largest UDP payload that path MTU discovery tries, in bytes. Networks with a 1,500-byte MTU use smaller packets.
-/// Ten packets are passed to the kernel in one call, which can send at most 65,507 bytes.
-const PACKET_MAX: u16 = 6_500;
+/// The limit cannot be higher, because ten packets are passed to the kernel in one call, which can send at most 65,507
+/// bytes.
+const UDP_PAYLOAD_BYTES_MAX: u16 = 6_500;
 
 /// The maximum number of pending incoming handshakes.
-const INCOMING_MAX: usize = 256;
+const PENDING_HANDSHAKES_MAX: usize = 256;
 
-/// Opens the endpoint at `address`, where `[::]` includes IPv4. Packets that do not come from a node are counted in
-/// `noise`.
+/// Opens this node's QUIC endpoint at `address`, where `[::]` includes IPv4. The packet filter `noise` counts the
+/// packets that do not come from a node.
 ///
 /// # Errors
 ///
 /// Fails if the port is in use or UDP is not available.
 pub fn open(identity: &Identity, address: SocketAddr, noise: &Arc<PacketFilter>) -> anyhow::Result<Endpoint> {
-    let (socket, buffer) = net::bind_udp(address, SOCKET_BUFFER).with_context(|| {
+    let (socket, buffer) = net::bind_udp(address, SOCKET_BUFFER_BYTES).with_context(|| {
         format!(
             "cannot use UDP at {address}. Check whether another program is using the port; nodes communicate \
              over UDP on the `listen` port"
         )
     })?;
-    if buffer < SOCKET_BUFFER {
+    if buffer < SOCKET_BUFFER_BYTES {
         tracing::info!(
             "the kernel limits UDP socket buffers to {} KiB. For faster transfers between nodes, run: sysctl \
-             -w net.core.rmem_max={SOCKET_BUFFER} net.core.wmem_max={SOCKET_BUFFER}",
+             -w net.core.rmem_max={SOCKET_BUFFER_BYTES} net.core.wmem_max={SOCKET_BUFFER_BYTES}",
             buffer >> 10
         );
     }
     let transport = Arc::new(transport_config());
     let mut server = ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(identity.server.clone())?));
     server.transport_config(transport.clone());
-    server.max_incoming(INCOMING_MAX).incoming_buffer_size(16 << 10).incoming_buffer_size_total(2 << 20);
+    server.max_incoming(PENDING_HANDSHAKES_MAX).incoming_buffer_size(16 << 10).incoming_buffer_size_total(2 << 20);
     let mut client = ClientConfig::new(Arc::new(QuicClientConfig::try_from(identity.client.clone())?));
     client.transport_config(transport);
     let mut config = EndpointConfig::default();
-    config.max_udp_payload_size(PACKET_MAX)?;
+    config.max_udp_payload_size(UDP_PAYLOAD_BYTES_MAX)?;
     let ids = ConnectionIds::for_identity(identity);
-    // Keep the QUIC bit fixed (RFC 9287), because it helps to recognise packets that are not QUIC.
+    // Always set QUIC's fixed bit instead of randomising it (RFC 9287), because the packet filter uses that bit to
+    // recognise packets that are not QUIC.
     config.cid_generator(move || Box::new(ids)).grease_quic_bit(false);
     let socket = TokioRuntime.wrap_udp_socket(socket)?;
     let socket = Arc::new(FilteredSocket { socket, ids, noise: noise.clone() });
@@ -79,16 +82,17 @@ pub fn open(identity: &Identity, address: SocketAddr, noise: &Arc<PacketFilter>)
 
 fn transport_config() -> TransportConfig {
     let mut packets = MtuDiscoveryConfig::default();
-    packets.upper_bound(PACKET_MAX);
+    packets.upper_bound(UDP_PAYLOAD_BYTES_MAX);
     let mut transport = TransportConfig::default();
     transport
         .mtu_discovery_config(Some(packets))
-        .max_concurrent_bidi_streams(REQUEST_STREAMS.into())
-        .max_concurrent_uni_streams(OTHER_STREAMS.into())
-        .stream_receive_window(STREAM_WINDOW.into())
-        .receive_window(PEER_WINDOW.into())
-        .send_window(u64::from(PEER_WINDOW))
-        // The membership protocol detects failed nodes. These timers only free memory and keep firewall state alive.
+        .max_concurrent_bidi_streams(REQUEST_STREAMS_MAX.into())
+        .max_concurrent_uni_streams(UNIDIRECTIONAL_STREAMS_MAX.into())
+        .stream_receive_window(STREAM_WINDOW_BYTES.into())
+        .receive_window(CONNECTION_WINDOW_BYTES.into())
+        .send_window(u64::from(CONNECTION_WINDOW_BYTES))
+        // The SWIM membership protocol detects failed nodes. QUIC's keep-alive and idle timeout only keep firewall
+        // state alive and free the memory of dead connections.
         .keep_alive_interval(Some(Duration::from_secs(5)))
         .max_idle_timeout(Some(VarInt::from_u32(15_000).into()))
         // A low initial RTT makes QUIC retransmit quickly to a node that is still starting.

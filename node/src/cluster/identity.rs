@@ -30,15 +30,16 @@ pub const SERVER_NAME: &str = "node.imirror";
 /// The ALPN protocol name.
 const ALPN: &[u8] = b"imirror/1";
 
-/// The fixed time, since the Unix epoch, at which certificates are validated. Membership must not depend on the clock:
-/// a machine that boots in 1970 still has to accept the certificates of earlier versions, which are valid from 2020.
-const FIXED_TIME: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+/// Certificates are validated as if it were always this time, given as a duration since the Unix epoch. Site membership
+/// must not depend on the clock: a machine whose clock starts in 1970 must still accept the certificates of earlier
+/// imirror versions, which are valid only from 2020.
+const CERTIFICATE_VALIDATION_TIME: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
 /// The maximum number of bytes read from the key file. A key takes about 80 bytes.
-const KEY_FILE_MAX: u64 = 4096;
+const KEY_FILE_BYTES_MAX: u64 = 4096;
 
 /// The DER prefix before the 32 bytes of an Ed25519 private key in PKCS #8 version 1 (RFC 8410, section 7).
-const PKCS8_OF_SEED: [u8; 16] =
+const ED25519_PKCS8_PREFIX: [u8; 16] =
     [0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20];
 
 /// This node's ID, its site, and its TLS configurations.
@@ -60,7 +61,7 @@ impl Identity {
     /// changes its identity by accident.
     pub fn load(state_dir: &Path, token: &Token) -> anyhow::Result<Self> {
         let path = state_dir.join("node.key");
-        let key = match read_private(&path) {
+        let key = match read_key_file(&path) {
             Ok(bytes) => KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(bytes), &PKCS_ED25519)
                 .map_err(|_| {
                     anyhow!(
@@ -69,8 +70,8 @@ impl Identity {
                     )
                 })?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let key = KeyPair::generate_for(&PKCS_ED25519).context("cannot generate a key")?;
-                write_private(&path, &key.serialize_der())
+                let key = KeyPair::generate_for(&PKCS_ED25519).context("cannot generate this node's private key")?;
+                write_private_file(&path, &key.serialize_der())
                     .with_context(|| format!("cannot save this node's key in {}", path.display()))?;
                 key
             }
@@ -80,7 +81,7 @@ impl Identity {
     }
 
     fn new(token: &Token, key: &KeyPair) -> anyhow::Result<Self> {
-        let leaf = leaf_params()?.signed_by(key, &SiteAuthority::from_token(token)?.issuer)?;
+        let leaf = node_certificate_params()?.signed_by(key, &SiteAuthority::from_token(token)?.issuer)?;
         Self::with_certificate(token, key, leaf.der())
     }
 
@@ -112,13 +113,13 @@ impl Identity {
     }
 }
 
-/// A time provider that always returns [`FIXED_TIME`].
+/// A time provider that always returns [`CERTIFICATE_VALIDATION_TIME`].
 #[derive(Debug)]
 struct FixedTimeProvider;
 
 impl TimeProvider for FixedTimeProvider {
     fn current_time(&self) -> Option<UnixTime> {
-        Some(UnixTime::since_unix_epoch(FIXED_TIME))
+        Some(UnixTime::since_unix_epoch(CERTIFICATE_VALIDATION_TIME))
     }
 }
 
@@ -136,7 +137,7 @@ struct SiteAuthority {
 
 impl SiteAuthority {
     fn from_token(token: &Token) -> anyhow::Result<Self> {
-        let mut pkcs8 = PKCS8_OF_SEED.to_vec();
+        let mut pkcs8 = ED25519_PKCS8_PREFIX.to_vec();
         pkcs8.extend_from_slice(&token.authority_seed());
         let key = KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(pkcs8), &PKCS_ED25519)?;
         let mut params = CertificateParams::default();
@@ -148,12 +149,13 @@ impl SiteAuthority {
     }
 }
 
-fn leaf_params() -> anyhow::Result<CertificateParams> {
+fn node_certificate_params() -> anyhow::Result<CertificateParams> {
     let mut params = CertificateParams::new(vec![SERVER_NAME.to_owned()])?;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     set_certificate_fields(&mut params, "imirror node");
-    // Earlier imirror versions validate certificates against their system clock, which can start in 1970.
+    // Make the certificate valid from 1970, because earlier imirror versions validate certificates against their system
+    // clock, which can start in 1970.
     params.not_before = rcgen::date_time_ymd(1970, 1, 1);
     params.not_after = rcgen::date_time_ymd(9999, 12, 31);
     Ok(params)
@@ -199,13 +201,13 @@ pub fn save_token(state_dir: &Path, token: &Token, replace: bool) -> anyhow::Res
         bail!("{} already contains a site token. Add --force to leave that site", path.display());
     }
     std::fs::create_dir_all(state_dir).with_context(|| format!("cannot create {}", state_dir.display()))?;
-    write_private(&path, format!("{}\n", token.to_text()).as_bytes())
-        .with_context(|| format!("cannot save the token in {}", path.display()))
+    write_private_file(&path, format!("{}\n", token.to_text()).as_bytes())
+        .with_context(|| format!("cannot save the site token in {}", path.display()))
 }
 
 /// Atomically writes a file that only its owner can read. When run as root, makes the directory's owner the owner of
 /// the file, so that the service user can read the file.
-pub fn write_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
+pub fn write_private_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let new = path.with_extension("new");
     let _ = std::fs::remove_file(&new);
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
@@ -220,9 +222,9 @@ pub fn write_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
     dir.sync_all()
 }
 
-fn read_private(path: &Path) -> io::Result<Vec<u8>> {
+fn read_key_file(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    File::open(path)?.take(KEY_FILE_MAX).read_to_end(&mut bytes)?;
+    File::open(path)?.take(KEY_FILE_BYTES_MAX).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
@@ -239,7 +241,7 @@ mod tests {
         /// the certificate was valid only during 2019.
         pub(in crate::cluster) fn presenting_certificate(site: &Token, issuer: &Token, expired: bool) -> Self {
             let key = KeyPair::generate_for(&PKCS_ED25519).unwrap();
-            let mut params = leaf_params().unwrap();
+            let mut params = node_certificate_params().unwrap();
             if expired {
                 params.not_before = rcgen::date_time_ymd(2019, 1, 1);
                 params.not_after = rcgen::date_time_ymd(2020, 1, 1);
@@ -334,7 +336,7 @@ mod tests {
         let sound = identity(&token);
         let with = |change: &dyn Fn(&mut CertificateParams)| {
             let key = KeyPair::generate_for(&PKCS_ED25519).unwrap();
-            let mut params = leaf_params().unwrap();
+            let mut params = node_certificate_params().unwrap();
             change(&mut params);
             let leaf = params.signed_by(&key, &SiteAuthority::from_token(&token).unwrap().issuer).unwrap();
             let shown = Identity::with_certificate(&token, &key, leaf.der()).unwrap();
@@ -354,7 +356,7 @@ mod tests {
         // or in the future.
         for first_year in [2020, 2060] {
             let key = key();
-            let mut params = leaf_params().unwrap();
+            let mut params = node_certificate_params().unwrap();
             params.not_before = rcgen::date_time_ymd(first_year, 1, 1);
             params.not_after = rcgen::date_time_ymd(2120, 1, 1);
             let leaf = params.signed_by(&key, &SiteAuthority::from_token(&token).unwrap().issuer).unwrap();
@@ -363,8 +365,8 @@ mod tests {
             assert_eq!(handshake(own.client, other.server), Ok((other.node, own.node)));
             assert_eq!(handshake(other.client, own.server), Ok((own.node, other.node)));
         }
-        // An earlier version uses its system clock, and must accept this version's certificate from 1970 until the far
-        // future.
+        // An earlier imirror version validates certificates against its system clock. It must accept this version's
+        // certificate at any time from 1970 to the far future.
         #[derive(Debug)]
         struct Clock(u64);
         impl TimeProvider for Clock {

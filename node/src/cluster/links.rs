@@ -1,6 +1,6 @@
 //! Establishes QUIC connections with other nodes and carries their traffic.
 //!
-//! Each side opens one control stream, which starts with the byte `CONTROL_STREAM` and then carries frames. A peer
+//! Each side opens one control stream, which starts with the byte `CONTROL_STREAM_TAG` and then carries frames. A peer
 //! counts as connected only once its control stream has arrived, because until then the handshake can still fail on the
 //! peer's side. Messages that tolerate loss are sent as datagrams. Each request opens a bidirectional stream, whose
 //! first byte identifies the kind of request.
@@ -25,31 +25,32 @@ use super::discovery::is_on_link;
 use super::identity::{SERVER_NAME, node_id_from_certificate};
 
 /// The first byte of a control stream.
-const CONTROL_STREAM: u8 = 1;
+const CONTROL_STREAM_TAG: u8 = 1;
 
 /// The first byte of a stream that requests an object.
-const REQUEST_STREAM: u8 = 2;
+const OBJECT_STREAM_TAG: u8 = 2;
 
-/// The first byte of a stream that requests a report about the peer.
-const REPORT_STREAM: u8 = 3;
+/// The first byte of a stream that requests a text report, such as the peer's status, to show to a user.
+const REPORT_STREAM_TAG: u8 = 3;
 
 /// The first byte of a stream that requests test data to measure the link's speed.
-const PROBE: u8 = 4;
+const PROBE_STREAM_TAG: u8 = 4;
 
 /// Timeout for the handshake, from the first packet to the arrival of the peer's control stream.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Timeout for opening a request stream, and for the first byte of an incoming one.
+/// Timeout for opening a request stream to a peer, and for the first byte of a stream that a peer has opened.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// An unused connection is closed after one to two times this interval.
-const LINGER_TIME: Duration = Duration::from_secs(5);
+/// The interval at which a connection to a peer is checked for remaining users. An unused connection is closed after
+/// one to two intervals.
+const UNUSED_CONNECTION_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The maximum number of frames queued for one peer. The connection is closed if the queue overflows.
 const QUEUED_FRAMES_MAX: usize = 1024;
 
 /// The priority of the control stream, which takes precedence over object transfers.
-const CONTROL_PRIORITY: i32 = 10;
+const CONTROL_STREAM_PRIORITY: i32 = 10;
 
 /// A connection to an authenticated peer.
 ///
@@ -66,7 +67,7 @@ pub(super) struct Link {
     is_on_link: bool,
 }
 
-/// The bytes that a connection has carried, including the headers of QUIC.
+/// The number of bytes sent and received on a connection to a peer, including QUIC headers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Traffic {
     pub sent: u64,
@@ -137,10 +138,10 @@ async fn open_control_stream(connection: Connection) -> anyhow::Result<NewConnec
     let peer = certificates.and_then(|chain| node_id_from_certificate(chain.first()?));
     let peer = peer.ok_or_else(|| anyhow::anyhow!("the peer presented no certificate"))?;
     let mut send = connection.open_uni().await?;
-    send.set_priority(CONTROL_PRIORITY)?;
-    send.write_all(&[CONTROL_STREAM]).await?;
+    send.set_priority(CONTROL_STREAM_PRIORITY)?;
+    send.write_all(&[CONTROL_STREAM_TAG]).await?;
     let mut receive = connection.accept_uni().await?;
-    anyhow::ensure!(receive.read_u8().await? == CONTROL_STREAM, "the peer's first stream is not a control stream");
+    anyhow::ensure!(receive.read_u8().await? == CONTROL_STREAM_TAG, "the peer's first stream is not a control stream");
     Ok(NewConnection { peer, connection, control: (send, receive) })
 }
 
@@ -166,7 +167,7 @@ impl NewConnection {
                 _ = accept_requests(&connection, &users, &tell) => {}
                 _ = connection.closed() => {}
             }
-            // The connection is useless once any of these futures has ended.
+            // Close the connection, because it is useless once any of its reading or writing futures has ended.
             connection.close(VarInt::from_u32(0), b"");
         };
         let is_on_link = is_on_link(self.connection.remote_address().ip().to_canonical());
@@ -194,7 +195,7 @@ impl Link {
     }
 
     /// Closes a connection whose network path no longer exists.
-    pub(super) fn abandon(&self) {
+    pub(super) fn close_after_address_loss(&self) {
         self.connection.close(VarInt::from_u32(0), b"");
     }
 
@@ -208,7 +209,7 @@ impl Link {
         self.connection.rtt()
     }
 
-    pub(super) fn path(&self) -> Path {
+    pub(super) fn path_measurements(&self) -> Path {
         Path { round_trip: self.round_trip(), least_round_trip: self.connection.min_rtt(), is_on_link: self.is_on_link }
     }
 
@@ -230,9 +231,9 @@ impl Link {
     pub(super) async fn open_stream(&self, request: StreamKind) -> io::Result<PeerStream> {
         let (mut send, receive) = timeout(FIRST_BYTE_TIMEOUT, self.connection.open_bi()).await??;
         let kind = match request {
-            StreamKind::Object => REQUEST_STREAM,
-            StreamKind::Report => REPORT_STREAM,
-            StreamKind::Probe => PROBE,
+            StreamKind::Object => OBJECT_STREAM_TAG,
+            StreamKind::Report => REPORT_STREAM_TAG,
+            StreamKind::Probe => PROBE_STREAM_TAG,
         };
         send.write_all(&[kind]).await?;
         Ok(PeerStream { send, receive, _in_use: self.in_use.clone() })
@@ -245,8 +246,8 @@ async fn write_frames(mut stream: SendStream, mut frames: mpsc::Receiver<Vec<u8>
             return;
         }
     }
-    // All senders are gone, but requests may still be running. Keep the control stream open, because ending it would
-    // close the connection.
+    // All senders of control frames have been dropped, but object requests may still be running on the connection. Keep
+    // the control stream open, because ending that stream would close the connection.
     std::future::pending().await
 }
 
@@ -254,7 +255,7 @@ async fn read_frames(mut stream: RecvStream, tell: &impl Fn(LinkEvent)) {
     let mut bytes = Vec::with_capacity(4096);
     loop {
         // The header gives the frame length, which is checked against its limit before any memory is allocated.
-        let header = match Message::header(&bytes) {
+        let header = match Message::parse_frame_header(&bytes) {
             Ok(header) => header,
             Err(_) => return tell(LinkEvent::Garbled),
         };
@@ -281,16 +282,18 @@ async fn receive_datagrams(connection: &Connection, tell: &impl Fn(LinkEvent)) -
     }
 }
 
-/// Completes when nobody but the caller has held `in_use` for [`LINGER_TIME`].
+/// Completes when the caller has been the only holder of the connection's reference count `in_use` for
+/// [`UNUSED_CONNECTION_CHECK_INTERVAL`].
 async fn wait_until_unused(in_use: &LinkUseGuard) {
     let mut idle = false;
     while !idle || Arc::strong_count(in_use) > 1 {
         idle = Arc::strong_count(in_use) == 1;
-        tokio::time::sleep(LINGER_TIME).await;
+        tokio::time::sleep(UNUSED_CONNECTION_CHECK_INTERVAL).await;
     }
 }
 
-/// Accepts the peer's streams. Request streams are passed to `tell`; this version has no use for other streams.
+/// Accepts the streams that the peer opens. Bidirectional request streams are passed to `tell`. Unidirectional streams
+/// are dropped, because this imirror version has no use for them.
 async fn accept_requests(connection: &Connection, in_use: &LinkUseGuard, tell: &impl Fn(LinkEvent)) -> Option<()> {
     loop {
         tokio::select! {
@@ -314,11 +317,11 @@ pub struct PeerStream {
 
 impl PeerStream {
     /// Reads the request kind from the first byte. Returns `None` for an unknown kind, an error or a timeout.
-    pub(super) async fn request(&mut self) -> Option<StreamKind> {
+    pub(super) async fn read_stream_kind(&mut self) -> Option<StreamKind> {
         match timeout(FIRST_BYTE_TIMEOUT, self.receive.read_u8()).await {
-            Ok(Ok(REQUEST_STREAM)) => Some(StreamKind::Object),
-            Ok(Ok(REPORT_STREAM)) => Some(StreamKind::Report),
-            Ok(Ok(PROBE)) => Some(StreamKind::Probe),
+            Ok(Ok(OBJECT_STREAM_TAG)) => Some(StreamKind::Object),
+            Ok(Ok(REPORT_STREAM_TAG)) => Some(StreamKind::Report),
+            Ok(Ok(PROBE_STREAM_TAG)) => Some(StreamKind::Probe),
             _ => None,
         }
     }

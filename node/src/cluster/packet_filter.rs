@@ -2,9 +2,9 @@
 //! the first one is logged.
 //!
 //! After the handshake, every packet carries a connection ID that this node generated (RFC 9000, section 5.1). Half of
-//! the ID is random and the other half is a keyed hash of the random half, so the node recognises its IDs even after a
-//! restart, when peers keep using old connections for a while. Only stateless resets carry no such ID (section 10.3).
-//! Stateless resets are accepted from addresses at which nodes have been connected.
+//! the ID is random and the other half is a keyed hash of the random half. The node therefore recognises its IDs even
+//! after a restart, when peers keep using old connections for a while. Only stateless resets carry no such ID (section
+//! 10.3). Stateless resets are accepted from addresses at which nodes have been connected.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -24,12 +24,12 @@ use super::endpoint::canonical_address;
 use super::identity::Identity;
 use crate::os::entropy;
 
-/// The length of a connection ID, in bytes. The first `RANDOM_LEN` bytes are random.
-const ID_LEN: usize = 8;
-const RANDOM_LEN: usize = 4;
+/// The length of a connection ID, in bytes. The first `ID_RANDOM_PART_LEN` bytes are random.
+const CONNECTION_ID_LEN: usize = 8;
+const ID_RANDOM_PART_LEN: usize = 4;
 
-/// The maximum number of remembered node addresses.
-const NODES_MAX: usize = 4096;
+/// The maximum number of node addresses whose packets are exempt from filtering.
+const EXEMPT_ADDRESSES_MAX: usize = 4096;
 
 /// The accepted QUIC versions: version 1, and zero, which marks version negotiation (RFC 9000, section 17.2.1).
 const QUIC_VERSIONS: [[u8; 4]; 2] = [[0, 0, 0, 1], [0; 4]];
@@ -46,10 +46,12 @@ impl ConnectionIds {
         Self { key: blake3::derive_key("imirror 2026-11 identifiers of connections", &material) }
     }
 
-    fn build_id(&self, random: [u8; RANDOM_LEN]) -> [u8; ID_LEN] {
-        let mut id = [0; ID_LEN];
-        id[..RANDOM_LEN].copy_from_slice(&random);
-        id[RANDOM_LEN..].copy_from_slice(&blake3::keyed_hash(&self.key, &random).as_bytes()[..ID_LEN - RANDOM_LEN]);
+    fn build_id(&self, random: [u8; ID_RANDOM_PART_LEN]) -> [u8; CONNECTION_ID_LEN] {
+        let mut id = [0; CONNECTION_ID_LEN];
+        id[..ID_RANDOM_PART_LEN].copy_from_slice(&random);
+        id[ID_RANDOM_PART_LEN..].copy_from_slice(
+            &blake3::keyed_hash(&self.key, &random).as_bytes()[..CONNECTION_ID_LEN - ID_RANDOM_PART_LEN],
+        );
         id
     }
 
@@ -58,10 +60,12 @@ impl ConnectionIds {
         const QUIC_FIXED_BIT: u8 = 0x40;
         match packet {
             [first, version @ ..] if first & 0x80 != 0 => QUIC_VERSIONS.iter().any(|known| version.starts_with(known)),
-            [first, rest @ ..] if first & QUIC_FIXED_BIT != 0 => rest.first_chunk::<ID_LEN>().is_some_and(|id| {
-                let random = id.first_chunk::<RANDOM_LEN>();
-                random.is_some_and(|random| self.build_id(*random) == *id)
-            }),
+            [first, rest @ ..] if first & QUIC_FIXED_BIT != 0 => {
+                rest.first_chunk::<CONNECTION_ID_LEN>().is_some_and(|id| {
+                    let random = id.first_chunk::<ID_RANDOM_PART_LEN>();
+                    random.is_some_and(|random| self.build_id(*random) == *id)
+                })
+            }
             _ => false,
         }
     }
@@ -69,13 +73,13 @@ impl ConnectionIds {
 
 impl ConnectionIdGenerator for ConnectionIds {
     fn generate_cid(&mut self) -> ConnectionId {
-        let mut random = [0; RANDOM_LEN];
-        random.copy_from_slice(&entropy::random_bytes()[..RANDOM_LEN]);
+        let mut random = [0; ID_RANDOM_PART_LEN];
+        random.copy_from_slice(&entropy::random_bytes()[..ID_RANDOM_PART_LEN]);
         ConnectionId::new(&self.build_id(random))
     }
 
     fn cid_len(&self) -> usize {
-        ID_LEN
+        CONNECTION_ID_LEN
     }
 
     fn cid_lifetime(&self) -> Option<Duration> {
@@ -83,7 +87,8 @@ impl ConnectionIdGenerator for ConnectionIds {
     }
 }
 
-/// The count of dropped packets, and the node addresses that are exempt from filtering.
+/// The state of the filter for UDP packets that do not come from a node: the number of dropped packets, and the node
+/// addresses that are exempt from filtering.
 #[derive(Debug, Default)]
 pub struct PacketFilter {
     packets: AtomicU64,
@@ -92,14 +97,14 @@ pub struct PacketFilter {
 
 impl PacketFilter {
     /// Returns the number of dropped packets.
-    pub fn packets(&self) -> u64 {
+    pub fn dropped_packet_count(&self) -> u64 {
         self.packets.load(Ordering::Relaxed)
     }
 
     /// Exempts the address of a connected node from filtering.
-    pub(super) fn allow(&self, node: SocketAddr) {
+    pub(super) fn exempt_address(&self, node: SocketAddr) {
         let mut nodes = self.lock_nodes();
-        if nodes.len() < NODES_MAX {
+        if nodes.len() < EXEMPT_ADDRESSES_MAX {
             nodes.insert(node);
         }
     }
@@ -135,8 +140,8 @@ impl fmt::Debug for FilteredSocket {
 }
 
 impl FilteredSocket {
-    /// Moves the accepted packets to the front and returns their number. Packets that the kernel coalesced have the
-    /// same sender, so only the first of them is checked.
+    /// Moves the packets that pass the filter to the start of `bufs` and `meta`, and returns their number. Packets that
+    /// the kernel coalesced into one buffer have the same sender, so only the first packet of each buffer is checked.
     fn retain_accepted(&self, bufs: &mut [IoSliceMut<'_>], meta: &mut [RecvMeta], received: usize) -> usize {
         let mut left = 0;
         for i in 0..received {
@@ -168,7 +173,7 @@ impl AsyncUdpSocket for FilteredSocket {
     ) -> Poll<io::Result<usize>> {
         let received = ready!(self.socket.poll_recv(cx, bufs, meta))?;
         match self.retain_accepted(bufs, meta, received) {
-            // The whole batch was dropped. Yield to other tasks before reading more.
+            // The filter dropped every packet of this batch. Yield to other tasks before reading more packets.
             0 if received > 0 => {
                 cx.waker().wake_by_ref();
                 Poll::Pending
@@ -205,7 +210,7 @@ mod tests {
         assert_ne!(id, own.generate_cid());
         let short = [&[0x41][..], &id, &[7; 20]].concat();
         assert!(own.may_be_from_node(&short) && !other.may_be_from_node(&short));
-        assert!(!own.may_be_from_node(&short[..ID_LEN]) && !own.may_be_from_node(&[]), "a truncated packet");
+        assert!(!own.may_be_from_node(&short[..CONNECTION_ID_LEN]) && !own.may_be_from_node(&[]), "a truncated packet");
         assert!(!own.may_be_from_node(&[&[0x01], &short[1..]].concat()), "not a QUIC packet");
         assert!(own.may_be_from_node(&[0xc0, 0, 0, 0, 1, 8]) && !own.may_be_from_node(&[0xc0, 0, 0, 0, 2, 8]));
         assert!(!own.may_be_from_node(b"hello, is anybody there?"));

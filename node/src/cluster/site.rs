@@ -1,5 +1,6 @@
-//! The interface through which the rest of the node uses the site. `imirror_protocol::Cluster` makes the decisions, and
-//! `driver.rs` runs it under a single, briefly held lock.
+//! The interface through which the rest of the node works with the other nodes of the site. The state machine
+//! `imirror_protocol::Cluster` makes the decisions, and `driver.rs` runs that state machine under a single, briefly
+//! held lock.
 
 mod backoff;
 mod capacity;
@@ -33,27 +34,27 @@ use super::packet_filter::PacketFilter;
 use crate::content::KeyHash;
 use crate::os::clock::Clock;
 use crate::os::{entropy, tasks};
-use crate::telemetry::metrics::SiteCounts;
+use crate::telemetry::metrics::PeerTrafficCounters;
 
-use connections::HANDSHAKES_MAX;
+use connections::CONCURRENT_HANDSHAKES_MAX;
 use driver::BackgroundJob;
 use leases::{LeaseResponse, RevalidationResult};
 use warnings::PeerWarning;
 
-pub use demand::{Popular, RequestTally};
+pub use demand::{PackagePopularity, RequestTally};
 pub use host::{Load, SiteHost};
 pub use leases::{DownloadLease, FreshnessOutcome, LeaseOutcome, RevalidationLease};
 pub use purge::{PurgeOrder, PurgeResult};
 
-/// A node's settings for the site.
+/// The settings with which a node joins its site.
 #[derive(Debug, Clone)]
 pub struct NodeProfile {
     pub name: String,
-    /// See [`Config::zone`].
+    /// The configured name of the node's zone. See [`Config::zone`].
     pub zone: Option<String>,
     /// The listen address. Clients connect over TCP, and peers over UDP on the same port.
     pub listen: SocketAddr,
-    /// See [`Config::copies_max`].
+    /// The maximum number of copies of an object that the site creates automatically. See [`Config::copies_max`].
     pub copies_max: usize,
 }
 
@@ -78,10 +79,10 @@ struct SiteInner {
     endpoint: Option<Endpoint>,
     origin: tokio::time::Instant,
     state: Mutex<SiteState>,
-    /// Wakes the driver when the state machine's deadline moves earlier.
+    /// Wakes the task that runs the cluster state machine when the state machine's next deadline moves earlier.
     sooner: Notify,
-    /// The request counters that `count_request` has collected. They are batched so that a cache hit does not wake the
-    /// state machine.
+    /// The counters of client requests that have not been passed to the cluster state machine yet. They are passed in
+    /// batches, so that a cache hit does not wake the state machine.
     requests: Mutex<Vec<Arc<RequestTally>>>,
     /// The most recently requested object for each package name. Lock this before `state`.
     latest: Mutex<BTreeMap<Arc<str>, Key>>,
@@ -171,7 +172,7 @@ impl Site {
             jobs,
             job_receiver: Mutex::new(Some(job_receiver)),
             connections: AtomicU64::new(0),
-            handshakes: Arc::new(Semaphore::new(HANDSHAKES_MAX)),
+            handshakes: Arc::new(Semaphore::new(CONCURRENT_HANDSHAKES_MAX)),
             met: Mutex::default(),
             warnings: Mutex::default(),
             counters: SiteCounters::default(),
@@ -182,18 +183,21 @@ impl Site {
         }))
     }
 
-    /// Starts the driver and discovery, and begins to accept connections from peers.
+    /// Starts the tasks that run the cluster state machine, discover other nodes and accept connections from peers.
     pub fn start(&self, host: Arc<dyn SiteHost>, wanted: DiscoveryOptions) {
         let jobs = self.0.job_receiver.lock().take();
         let Some(jobs) = jobs else { return };
         let _ = self.0.host.set(host.clone());
-        tasks::spawn("site", self.clone().run_driver(jobs, host.clone()));
+        tasks::spawn("site", self.clone().run_state_machine(jobs, host.clone()));
         if let Some(endpoint) = self.0.endpoint.clone() {
             let (discovery, candidates) = Discovery::start(self.0.announcement.clone(), wanted);
             tasks::spawn("measure capacity", self.clone().measure_capacity(host.clone()));
-            tasks::spawn("look around", self.clone().poll_environment(host, discovery.addresses(), candidates));
+            tasks::spawn(
+                "look around",
+                self.clone().report_load_and_addresses(host, discovery.addresses(), candidates),
+            );
             *self.0.lock_discovery() = Some(discovery);
-            tasks::spawn("peers", self.clone().accept(endpoint));
+            tasks::spawn("peers", self.clone().accept_peer_connections(endpoint));
         }
     }
 
@@ -212,12 +216,12 @@ impl Site {
         self.status().members.iter().any(|member| member.name == name)
     }
 
-    pub fn counts(&self) -> SiteCounts {
+    pub fn counts(&self) -> PeerTrafficCounters {
         let SiteCounters { handshakes_refused, frames_received, frames_sent, misbehaved } = &self.0.counters;
         let [handshakes_refused, frames_received, frames_sent, misbehaved] =
             [handshakes_refused, frames_received, frames_sent, misbehaved].map(|count| count.load(Ordering::Relaxed));
-        let noise = self.0.packet_filter.packets();
-        SiteCounts { handshakes_refused, frames_received, frames_sent, misbehaved, noise }
+        let noise = self.0.packet_filter.dropped_packet_count();
+        PeerTrafficCounters { handshakes_refused, frames_received, frames_sent, misbehaved, noise }
     }
 
     /// Returns this node's view of the site.
@@ -231,8 +235,8 @@ impl Site {
     }
 
     /// Returns the nodes of other sites on the local network.
-    pub fn neighbours(&self) -> Vec<Neighbour> {
-        self.0.lock_discovery().as_ref().map_or_else(Vec::new, Discovery::neighbours)
+    pub fn nodes_of_other_sites(&self) -> Vec<Neighbour> {
+        self.0.lock_discovery().as_ref().map_or_else(Vec::new, Discovery::nodes_of_other_sites)
     }
 
     /// Returns a counter that changes whenever a node joins or leaves.
@@ -260,7 +264,7 @@ impl Site {
         self.0.lock_state().cluster.nodes_for_new_client(client)
     }
 
-    /// Returns whether this node has no peers, in which case queries to the site can be skipped.
+    /// Returns whether this node has no peers, in which case the caller can skip asking other nodes.
     pub fn is_alone(&self) -> bool {
         self.0.alone.load(Ordering::Relaxed)
     }
@@ -301,14 +305,14 @@ impl Site {
         self.0.lock_state().cluster.should_prefetch(protocol_key(key))
     }
 
-    /// Reports that `key` was added to or removed from the cache.
+    /// Records that `key` was added to or removed from this node's cache, so that the peers learn of the change.
     pub fn set_cached(&self, key: &KeyHash, stored: bool) {
         self.0.handle_input(if stored { Input::Stored(protocol_key(key)) } else { Input::Removed(protocol_key(key)) });
     }
 
-    /// Returns whether `key` is in the inventory that this node advertises.
-    pub fn peer_has(&self, key: &KeyHash) -> bool {
-        self.0.lock_state().cluster.holds(protocol_key(key))
+    /// Returns whether this node advertises to its peers that it has cached `key`.
+    pub fn advertises_key(&self, key: &KeyHash) -> bool {
+        self.0.lock_state().cluster.has_cached(protocol_key(key))
     }
 
     /// Returns how many other nodes probably have `key`.
@@ -316,20 +320,21 @@ impl Site {
         if self.is_alone() { 0 } else { self.0.lock_state().cluster.copies_elsewhere(protocol_key(key)) }
     }
 
-    /// Returns whether another node is responsible for keeping this zone's last copy of `key`. See
-    /// [`Cluster::is_spare`].
-    pub fn is_spare(&self, key: &KeyHash) -> bool {
-        !self.is_alone() && self.0.lock_state().cluster.is_spare(protocol_key(key))
+    /// Returns whether another node of this zone is responsible for keeping the zone's last copy of `key`, so that this
+    /// node can evict its own copy.
+    pub fn is_redundant_copy(&self, key: &KeyHash) -> bool {
+        !self.is_alone() && self.0.lock_state().cluster.is_redundant_copy(protocol_key(key))
     }
 
     /// Starts or cancels a drain. A draining node gets no new work but continues to serve requests.
-    pub fn drain(&self, draining: bool) {
+    pub fn set_draining(&self, draining: bool) {
         self.0.handle_input(Input::Drain(draining));
     }
 
-    /// Offers `key` to the other nodes during a drain, and returns the node that took it. Returns `None` if no node can
-    /// take it or other copies already exist. At most 64 offers can be open at once.
-    pub async fn offer_object(&self, key: &KeyHash) -> Option<NodeId> {
+    /// Asks the other nodes to take over the object `key`, because this node is draining. Returns the node that took
+    /// the object, or `None` if no node can take it or other copies already exist. At most 64 objects can be on offer
+    /// at once.
+    pub async fn hand_over_object(&self, key: &KeyHash) -> Option<NodeId> {
         let (response, answered) = oneshot::channel();
         self.0.lock_state().offers.insert(protocol_key(key), response);
         self.0.handle_input(Input::Offer(protocol_key(key)));

@@ -1,8 +1,8 @@
 //! The keys with which this node signs the node list for clients.
 //!
-//! The site key is derived from the token, so all nodes have the same key. A node also keeps the keys of its earlier
-//! tokens. With these, the node proves the new key to a client that has pinned an earlier key, and the client then
-//! adopts the new key.
+//! The signing key, called the site key, is derived from the site token, so all nodes have the same key. A node also
+//! keeps the keys of its earlier tokens. After a token change, the node uses an earlier key to vouch for the new key to
+//! clients that have pinned the earlier key. Those clients then adopt the new key.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,21 +10,21 @@ use std::path::{Path, PathBuf};
 use imirror_common::site_key::{RejectedSeed, SigningKey, SiteKey};
 use imirror_protocol::token::Token;
 
-use super::identity::write_private;
+use super::identity::write_private_file;
 
-/// The maximum number of keys that are kept, including the current one.
-const MAX_KEYS: usize = 8;
+/// The maximum number of site signing keys that a node keeps, including the current key.
+const KEPT_SITE_KEYS_MAX: usize = 8;
 
 type Seed = [u8; 32];
 
-/// The current site key and the former ones.
+/// The key with which this node signs the node list for clients, and the keys of the site's earlier tokens.
 pub struct SiteKeys {
     pub current: SigningKey,
     former: Vec<SigningKey>,
 }
 
 impl SiteKeys {
-    /// Returns the key of `token`, without any former keys.
+    /// Returns the signing key that is derived from `token`, without the keys of any earlier tokens.
     ///
     /// # Errors
     ///
@@ -33,33 +33,38 @@ impl SiteKeys {
         Ok(Self { current: SigningKey::from_seed(&token.site_key_seed())?, former: Vec::new() })
     }
 
-    /// Loads the former keys from `state_dir`, and saves the key of `token` there. The key is saved while it is
-    /// current, because the token can also change in the configuration or the environment.
+    /// Loads the signing keys of earlier tokens from `state_dir`, and saves the key of `token` there. The current key
+    /// is saved now rather than when the token is replaced, because the token can also be changed in the configuration
+    /// or the environment while the node is stopped.
     ///
     /// # Errors
     ///
     /// See [`SigningKey::from_seed`]. A file that cannot be read or written is not an error.
     pub fn load(state_dir: &Path, token: &Token) -> Result<Self, RejectedSeed> {
-        let (path, current) = (file(state_dir), token.site_key_seed());
+        let (path, current) = (site_keys_path(state_dir), token.site_key_seed());
         let saved = read_seeds(&path);
         let former = saved.iter().copied().filter(|seed| *seed != current);
-        let seeds: Vec<Seed> = [current].into_iter().chain(former).take(MAX_KEYS).collect();
+        let seeds: Vec<Seed> = [current].into_iter().chain(former).take(KEPT_SITE_KEYS_MAX).collect();
         if seeds != saved
-            && let Err(error) = write_private(&path, seeds.as_flattened())
+            && let Err(error) = write_private_file(&path, seeds.as_flattened())
         {
-            tracing::warn!("cannot write {}: {error}; clients will not follow a change of the token", path.display());
+            tracing::warn!(
+                "cannot save the site's signing keys in {}: {error}. If the site token changes, clients that have \
+                 pinned the current key will not accept the new key from this node",
+                path.display()
+            );
         }
         let former = seeds[1..].iter().map(SigningKey::from_seed).collect::<Result<_, _>>()?;
         Ok(Self { former, ..Self::from_token(token)? })
     }
 
-    /// Returns the former key with this public key, if this node has it.
-    pub fn former(&self, key: SiteKey) -> Option<&SigningKey> {
+    /// Returns the signing key of an earlier token that has this public key, if this node has kept that signing key.
+    pub fn find_former_key(&self, key: SiteKey) -> Option<&SigningKey> {
         self.former.iter().find(|former| former.public_key() == key)
     }
 }
 
-/// Returns the public key that the clients of this token's site pin.
+/// Returns the public key with which clients verify the signed node list of the site that uses `token`.
 ///
 /// # Errors
 ///
@@ -75,13 +80,13 @@ pub fn site_key(token: &Token) -> Result<SiteKey, RejectedSeed> {
 ///
 /// Fails if the file cannot be written.
 pub fn drop_former_keys(state_dir: &Path, token: &Token) -> io::Result<usize> {
-    let (path, current) = (file(state_dir), token.site_key_seed());
+    let (path, current) = (site_keys_path(state_dir), token.site_key_seed());
     let dropped = read_seeds(&path).iter().filter(|seed| **seed != current).count();
-    write_private(&path, &current).map(|()| dropped)
+    write_private_file(&path, &current).map(|()| dropped)
 }
 
-/// Returns the path of the file with the keys' seeds, newest first.
-fn file(state_dir: &Path) -> PathBuf {
+/// Returns the path of the file that holds the seeds of the site's signing keys, newest first.
+fn site_keys_path(state_dir: &Path) -> PathBuf {
     state_dir.join("site.keys")
 }
 
@@ -103,12 +108,12 @@ mod tests {
         let former = |current: u8| {
             let keys = SiteKeys::load(dir.path(), &token(current)).unwrap();
             assert_eq!(keys.current.public_key(), site_key(&token(current)).unwrap());
-            (1..20).filter(|n| keys.former(site_key(&token(*n)).unwrap()).is_some()).collect::<Vec<u8>>()
+            (1..20).filter(|n| keys.find_former_key(site_key(&token(*n)).unwrap()).is_some()).collect::<Vec<u8>>()
         };
         assert_eq!((former(1), former(2), former(2), former(1)), (vec![], vec![1], vec![1], vec![2]));
         (3..12).for_each(|n| drop(former(n)));
         assert_eq!(former(12), [5, 6, 7, 8, 9, 10, 11]);
-        assert_eq!(drop_former_keys(dir.path(), &token(12)).unwrap(), MAX_KEYS - 1);
+        assert_eq!(drop_former_keys(dir.path(), &token(12)).unwrap(), KEPT_SITE_KEYS_MAX - 1);
         assert!(former(12).is_empty());
     }
 }

@@ -1,4 +1,4 @@
-//! Downloads an object from a peer, and reports the peer's performance to the site.
+//! Downloads an object from a peer, and records how the peer performed, so that peers can be ranked as sources.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -20,13 +20,14 @@ use crate::content::KeyHash;
 use crate::fault::Fault;
 use crate::store::{GroupList, ObjectId};
 
-/// The longest wait for a peer that keeps signalling that it is itself waiting for data.
-const WAITING_MAX: Duration = Duration::from_secs(30);
+/// The longest time to wait for data from a peer that is still downloading the object and keeps signalling that it is
+/// itself waiting for data.
+const PEER_DATA_WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// A peer that sends nothing for this long is abandoned, because clients notice pauses of less than a second. The
-/// timeout cannot be much shorter: on a congested link, QUIC needs a few hundred milliseconds to recover from each tail
-/// loss.
-const STALL_TIMEOUT: Duration = Duration::from_millis(900);
+/// A transfer is abandoned if the peer sends nothing for this long. The timeout is short because clients notice even
+/// pauses of less than a second. It cannot be much shorter: on a congested link, QUIC needs a few hundred milliseconds
+/// to recover each time that the last packets of a burst are lost.
+const PEER_STALL_TIMEOUT: Duration = Duration::from_millis(900);
 
 /// The metadata in a peer's response to an object request.
 #[derive(Debug)]
@@ -42,7 +43,7 @@ pub struct PeerOffer {
 /// A stream of an object's bytes, or a range of them, from a peer.
 #[derive(Debug)]
 pub struct PeerSource {
-    call: PeerCall,
+    call: TrackedPeerRequest,
     /// The peer's display name.
     name: String,
     transfer: PeerTransfer,
@@ -57,9 +58,10 @@ enum PeerTransfer {
     Partial(PartialTransfer<PeerStream>),
 }
 
-/// One request to a peer. Dropping it reports the outcome to the site.
+/// One object request to a peer. Dropping this value reports the request's outcome to the cluster state machine, which
+/// ranks peers by their outcomes.
 #[derive(Debug)]
-struct PeerCall {
+struct TrackedPeerRequest {
     site: Site,
     peer: NodeId,
     requested_at: Instant,
@@ -68,7 +70,7 @@ struct PeerCall {
     outcome: Option<RequestOutcome>,
 }
 
-impl PeerCall {
+impl TrackedPeerRequest {
     fn begin(site: &Site, peer: NodeId) -> Self {
         site.request_started(peer);
         Self { site: site.clone(), peer, requested_at: Instant::now(), received: 0, outcome: None }
@@ -82,9 +84,9 @@ impl PeerCall {
         self.outcome = Some(failure.outcome());
     }
 
-    /// Returns `offer` unchanged. If it is `None`, the peer's description of the object was invalid, and the request
-    /// counts as one in which the peer sent corrupt data.
-    fn check_offer(&mut self, offer: Option<PeerOffer>) -> Option<PeerOffer> {
+    /// Returns the object metadata in `offer` unchanged. `None` means that the peer sent invalid metadata, and the
+    /// request is then recorded as one in which the peer sent corrupt data.
+    fn record_if_metadata_invalid(&mut self, offer: Option<PeerOffer>) -> Option<PeerOffer> {
         if offer.is_none() {
             self.outcome = Some(RequestOutcome::Wrong);
         }
@@ -92,9 +94,9 @@ impl PeerCall {
     }
 }
 
-impl Drop for PeerCall {
+impl Drop for TrackedPeerRequest {
     fn drop(&mut self) {
-        // A transfer that the client abandoned counts as served, because the peer has done nothing wrong.
+        // A transfer that the client abandoned is recorded as successful, because the peer has done nothing wrong.
         let outcome = self.outcome.unwrap_or_else(|| RequestOutcome::Served(self.requested_at.elapsed()));
         self.site.request_finished(self.peer, outcome);
         self.site.record_download(Some(self.peer), self.received, self.requested_at.elapsed());
@@ -103,8 +105,9 @@ impl Drop for PeerCall {
 
 impl Site {
     /// Requests `range` of the object for `key` from `peer`. `first_byte` is the timeout for the start of the response.
-    /// Returns `None` if the peer cannot serve the object or does not respond; the outcome is reported to the site.
-    pub async fn get(
+    /// Returns `None` if the peer cannot serve the object or does not respond. The outcome affects the peer's rank as a
+    /// source.
+    pub async fn request_from_peer(
         &self,
         peer: NodeId,
         key: &KeyHash,
@@ -123,8 +126,8 @@ impl Site {
         self.open_source(peer, request, range, first_byte).await
     }
 
-    /// Like [`Self::get`] for the whole object, but `peer` downloads the object if it does not have it.
-    pub async fn delegate(
+    /// Requests the whole object for `key` from `peer`, and asks `peer` to download the object if it does not have it.
+    pub async fn delegate_download(
         &self,
         peer: NodeId,
         key: &KeyHash,
@@ -160,15 +163,20 @@ impl Site {
                 return None;
             }
         };
-        let offer = call.check_offer(offer)?;
+        let offer = call.record_if_metadata_invalid(offer)?;
         let end = range.end.min(offer.total.unwrap_or(u64::MAX));
         let name = self.name_of(peer);
         Some((PeerSource { call, name, transfer: sending, at: range.start, end }, offer))
     }
 
-    /// Requests only the metadata of the object for `key` from `peer`. Returns `None` in the same cases as
-    /// [`Self::get`].
-    pub async fn request_head(&self, peer: NodeId, key: &KeyHash, first_byte: Duration) -> Option<PeerOffer> {
+    /// Requests only the metadata of the object for `key` from `peer`. Returns `None` if the peer cannot serve the
+    /// object or does not respond.
+    pub async fn request_metadata_from_peer(
+        &self,
+        peer: NodeId,
+        key: &KeyHash,
+        first_byte: Duration,
+    ) -> Option<PeerOffer> {
         let request = ObjectRequest {
             key: Key(key.0),
             known_content: KnownContent::Nothing,
@@ -185,7 +193,7 @@ impl Site {
                 return None;
             }
         };
-        call.check_offer(offer)
+        call.record_if_metadata_invalid(offer)
     }
 
     /// Sends a request to `peer`. Returns `None` if the peer is busy or the request fails.
@@ -194,20 +202,20 @@ impl Site {
         peer: NodeId,
         request: ObjectRequest,
         first_byte: Duration,
-    ) -> Option<(PeerCall, PeerResponse<PeerStream>)> {
-        let mut call = PeerCall::begin(self, peer);
+    ) -> Option<(TrackedPeerRequest, PeerResponse<PeerStream>)> {
+        let mut call = TrackedPeerRequest::begin(self, peer);
         let response_time = self.response_time(peer);
         let time_limit = TransferTimeouts {
             first_byte: first_byte.max(2 * response_time),
-            stall: STALL_TIMEOUT.max(2 * response_time),
+            stall: PEER_STALL_TIMEOUT.max(2 * response_time),
         };
         let asked = async {
             let broken = |_| TransferError { peer, kind: TransferErrorKind::Broken };
             let stream = self.open_request_stream(peer).await.map_err(broken)?;
             transfer::send_request(peer, stream, &request, time_limit).await
         };
-        let stalled = |_| Err(TransferError { peer, kind: TransferErrorKind::Stalled(WAITING_MAX) });
-        match timeout(WAITING_MAX, asked).await.unwrap_or_else(stalled) {
+        let stalled = |_| Err(TransferError { peer, kind: TransferErrorKind::Stalled(PEER_DATA_WAIT_MAX) });
+        match timeout(PEER_DATA_WAIT_MAX, asked).await.unwrap_or_else(stalled) {
             Ok(PeerResponse::Busy) => {
                 call.outcome = Some(RequestOutcome::Busy);
                 None
@@ -232,12 +240,14 @@ impl PeerSource {
         &self.name
     }
 
-    /// Returns whether `bytes` starts at the current offset and lies within the requested range.
-    pub fn will_send(&self, bytes: &Range<u64>) -> bool {
+    /// Returns whether the peer will send the byte range `bytes` next: the range starts at the current offset and lies
+    /// within the requested range.
+    pub fn will_send_range_next(&self, bytes: &Range<u64>) -> bool {
         self.at == bytes.start && bytes.end <= self.end
     }
 
-    /// Returns the group hashes of a complete object. They can be reused to request other ranges from any peer.
+    /// Returns the hashes that verify each 64 KiB block of the object, if the peer has the complete object. The hashes
+    /// can be reused to request other ranges from any peer.
     pub fn group_list(&self) -> Option<&Arc<GroupList>> {
         match &self.transfer {
             PeerTransfer::Finished(incoming) => Some(incoming.group_list()),
@@ -264,12 +274,12 @@ impl PeerSource {
                 }
             };
             let stalled =
-                |_| Err(TransferError { peer: self.call.peer, kind: TransferErrorKind::Stalled(WAITING_MAX) });
-            let next = timeout(WAITING_MAX, next).await.unwrap_or_else(stalled);
+                |_| Err(TransferError { peer: self.call.peer, kind: TransferErrorKind::Stalled(PEER_DATA_WAIT_MAX) });
+            let next = timeout(PEER_DATA_WAIT_MAX, next).await.unwrap_or_else(stalled);
             match next {
                 Ok(Some((offset, mut bytes))) => {
                     self.call.record_served();
-                    // Peers send whole groups, so trim the first and the last group to the requested range.
+                    // Peers send whole blocks of 64 KiB, so trim the first and the last block to the requested range.
                     let skip = self.at.saturating_sub(offset).min(bytes.len() as u64);
                     bytes.advance(usize::try_from(skip).unwrap_or(bytes.len()));
                     let wanted = usize::try_from(self.end - self.at).unwrap_or(usize::MAX);

@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use imirror_protocol::transfer::{
-    Delegation, FinishedObject, GROUP_BYTES, GetRequest, PartialObjectInfo, RequestedPart, ResponseFrame, SPANS_MAX,
-    Span, groups_of, is_piece,
+    Delegation, FinishedObject, GROUP_BYTES, GetRequest, PartialObjectInfo, RANGES_PER_REQUEST_MAX, RequestedPart,
+    ResponseFrame, Span, groups_covering_spans, is_piece_frame,
 };
 use imirror_protocol::wire::{self, Appended, BoundedVec};
 use imirror_protocol::{Key, NodeId, RequestOutcome};
@@ -24,9 +24,9 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use crate::fault::{Cause, ErrorSource, Fault, Retry};
 use crate::store::{GroupList, ObjectId};
 
-/// The list of group hashes is read in steps of this many bytes, so that a peer that declares a huge object costs no
-/// more memory than it actually sends.
-const GROUP_LIST_STEP: usize = 64 * 1024;
+/// The list of an object's block hashes is read in steps of this many bytes, so that a peer that declares a huge object
+/// costs no more memory than it actually sends.
+const HASH_LIST_READ_STEP_BYTES: usize = 64 * 1024;
 
 /// A request for an object.
 #[derive(Debug, Clone)]
@@ -34,21 +34,22 @@ pub struct ObjectRequest {
     pub key: Key,
     pub known_content: KnownContent,
     pub want: RequestedPart,
-    /// The requested ranges, at most `SPANS_MAX`. An empty list requests the whole object. If the peer is still
-    /// downloading the object, only the first range is served.
+    /// The requested ranges, at most `RANGES_PER_REQUEST_MAX`. An empty list requests the whole object. If the peer is
+    /// still downloading the object, only the first range is served.
     pub spans: Vec<Span>,
     /// If set, the peer downloads the object unless the object is in its cache.
     pub delegation: Option<Delegation>,
 }
 
-/// The requester's prior knowledge of the content.
+/// What the requester already knows about the object's content, which restricts the versions that it accepts.
 #[derive(Debug, Clone)]
 pub enum KnownContent {
     /// Any version of the object is acceptable.
     Nothing,
     /// Only the content with this hash is acceptable.
     Object(ObjectId),
-    /// Only the content with these group hashes is acceptable, and the peer need not send the hashes again.
+    /// Only the content with these hashes of its 64 KiB blocks is acceptable, and the peer need not send the hashes
+    /// again.
     GroupList(Arc<GroupList>),
 }
 
@@ -57,7 +58,7 @@ pub enum KnownContent {
 pub struct TransferTimeouts {
     /// Timeout for the start of the response.
     pub first_byte: Duration,
-    /// Timeout for each later read.
+    /// Timeout for each read after the response has started.
     pub stall: Duration,
 }
 
@@ -143,7 +144,7 @@ where
         spans: BoundedVec::truncated(request.spans.iter().copied()),
         delegation: Appended(request.delegation.clone()),
     };
-    debug_assert!(request.spans.len() <= SPANS_MAX, "too many ranges for one request");
+    debug_assert!(request.spans.len() <= RANGES_PER_REQUEST_MAX, "too many ranges for one request");
     let mut source = FrameReader { peer, stream, buffer: BytesMut::new(), timeout: timeout.first_byte };
     source.send(&get.encode()).await?;
     let response = source.read_response().await?;
@@ -163,7 +164,7 @@ where
                 Some(_) => return Err(source.invalid_data_error("an incorrect object size")),
                 None => Arc::new(source.read_group_list(&finished).await?),
             };
-            let groups = groups_of(&request.spans, finished.size).into();
+            let groups = groups_covering_spans(&request.spans, finished.size).into();
             Ok(PeerResponse::Finished(FinishedTransfer { source, finished, group_list: list, groups }))
         }
         ResponseFrame::Partial(partial) if request.want == RequestedPart::Head => {
@@ -185,19 +186,20 @@ where
 }
 
 impl<S: AsyncRead + Unpin> FinishedTransfer<S> {
-    /// Returns the object's metadata. The hash and the number of groups match the list of group hashes, but the length
-    /// of the last group is not verified yet.
+    /// Returns the object's metadata. The object's hash and its number of 64 KiB blocks have been checked against the
+    /// list of block hashes. The exact size is verified only when the last block arrives.
     pub fn object(&self) -> &FinishedObject {
         &self.finished
     }
 
-    /// Returns the group hashes, which can be reused to request the same object from other peers.
+    /// Returns the hashes that verify each 64 KiB block, which can be reused to request the same object from other
+    /// peers.
     pub fn group_list(&self) -> &Arc<GroupList> {
         &self.group_list
     }
 
-    /// Returns the offset and the verified bytes of the next group, or `None` after the last requested group. After an
-    /// error, do not call this again; request the missing bytes from another peer.
+    /// Returns the offset and the verified bytes of the next 64 KiB block, or `None` after the last requested block.
+    /// After an error, do not call this method again; request the missing bytes from another peer.
     pub async fn next_chunk(&mut self) -> Result<Option<(u64, Bytes)>, TransferError> {
         let Some(index) = self.groups.front().map(|groups| groups.start) else { return Ok(None) };
         let start = index * GROUP_BYTES;
@@ -227,7 +229,7 @@ impl<S: AsyncRead + Unpin> PartialTransfer<S> {
     pub async fn next_chunk(&mut self) -> Result<Option<(u64, Bytes)>, TransferError> {
         while self.end.is_none() {
             match self.source.read_frame().await? {
-                // An empty piece signals that the peer is itself waiting for data.
+                // An empty data frame is a keep-alive, which signals that the peer is itself waiting for data.
                 ReceivedFrame::Piece(bytes) if bytes.is_empty() => {}
                 ReceivedFrame::Piece(bytes) => {
                     let start = self.remaining.start;
@@ -243,9 +245,10 @@ impl<S: AsyncRead + Unpin> PartialTransfer<S> {
                     let short = size.is_none_or(|size| self.remaining.start < self.remaining.end.min(size));
                     // A range that starts beyond the end of the object is empty, which is not the peer's fault.
                     let long = size.is_some_and(|size| self.remaining.start > size.max(self.first));
-                    // If the size is unknown, the transfer can end only at the end of the requested range.
+                    // Reject an end marker that contradicts the announced size or the number of bytes received. If the
+                    // object's size is unknown, the transfer can end only at the end of the requested range.
                     if contradicts || long || (short && !self.remaining.is_empty()) {
-                        return Err(self.source.invalid_data_error("an end marker at the wrong position"));
+                        return Err(self.source.invalid_data_error("an end marker that contradicts the object size"));
                     }
                     self.end = Some(object.map(|(object, size)| (ObjectId(object), size)));
                 }
@@ -259,7 +262,7 @@ impl<S: AsyncRead + Unpin> PartialTransfer<S> {
     }
 
     /// Returns the hash and the size that the peer reported at the end of the transfer, if its download had finished.
-    pub fn completed(&self) -> Option<(ObjectId, u64)> {
+    pub fn final_hash_and_size(&self) -> Option<(ObjectId, u64)> {
         self.end.flatten()
     }
 }
@@ -275,7 +278,8 @@ enum ReceivedFrame {
 struct FrameReader<S> {
     peer: NodeId,
     stream: S,
-    /// The buffer persists between calls, which makes reading cancel-safe.
+    /// The bytes that have been read but not consumed. The buffer persists between calls, which makes reading
+    /// cancel-safe.
     buffer: BytesMut,
     timeout: Duration,
 }
@@ -311,7 +315,7 @@ impl<S: AsyncRead + Unpin> FrameReader<S> {
         Ok(())
     }
 
-    /// Reads the first response frame, skipping the empty pieces that a waiting peer sends.
+    /// Reads the first response frame, skipping the empty keep-alive frames that a peer sends while it waits for data.
     async fn read_response(&mut self) -> Result<ResponseFrame, TransferError> {
         loop {
             match self.read_frame().await? {
@@ -337,7 +341,7 @@ impl<S: AsyncRead + Unpin> FrameReader<S> {
             let length = header.head + header.body;
             self.fill_buffer(length).await?;
             let mut frame = self.buffer.split_to(length).freeze();
-            if is_piece(header.kind) {
+            if is_piece_frame(header.kind) {
                 return Ok(ReceivedFrame::Piece(frame.split_off(header.head)));
             }
             match ResponseFrame::decode(&frame) {
@@ -348,20 +352,21 @@ impl<S: AsyncRead + Unpin> FrameReader<S> {
         }
     }
 
-    /// Reads the list of chaining values and verifies it against the object's hash.
+    /// Reads the hashes of the object's 64 KiB blocks (BLAKE3 chaining values) and verifies them against the object's
+    /// hash.
     async fn read_group_list(&mut self, finished: &FinishedObject) -> Result<GroupList, TransferError> {
         let object = ObjectId(finished.object);
-        // Decoding has limited `size` to `OBJECT_MAX`, which bounds the list.
-        let mut left = usize::try_from(GroupList::len_of(finished.size) * 32).unwrap_or(usize::MAX);
+        // The hash list cannot be arbitrarily long, because decoding has already limited `size` to `OBJECT_BYTES_MAX`.
+        let mut left = usize::try_from(GroupList::value_count_for_size(finished.size) * 32).unwrap_or(usize::MAX);
         let mut values = Vec::new();
         while left > 0 {
-            let step = left.min(GROUP_LIST_STEP);
+            let step = left.min(HASH_LIST_READ_STEP_BYTES);
             self.fill_buffer(step).await?;
             values.extend_from_slice(self.buffer.split_to(step).as_chunks::<32>().0);
             left -= step;
         }
         GroupList::new(object, finished.size, values)
-            .ok_or_else(|| self.invalid_data_error("a hash list that does not match the object"))
+            .ok_or_else(|| self.invalid_data_error("block hashes that do not match the object's hash"))
     }
 }
 
@@ -376,7 +381,7 @@ impl<S> FrameReader<S> {
 }
 
 impl TransferError {
-    /// Converts this error to the request outcome that the state machine uses to rank the peer as a source.
+    /// Converts this error to the request outcome that the cluster state machine uses to rank the peer as a source.
     pub fn outcome(&self) -> RequestOutcome {
         match self.kind {
             TransferErrorKind::Stalled(_) => RequestOutcome::Stalled,

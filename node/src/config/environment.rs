@@ -12,10 +12,10 @@ use crate::os::net;
 const PROXY_VARIABLES: [&str; 6] = ["http_proxy", "HTTP_PROXY", "https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"];
 
 /// The port that curl assumes for an `http://` proxy URL without a port.
-const DEFAULT_PORT: u16 = 1080;
+const DEFAULT_HTTP_PROXY_PORT: u16 = 1080;
 
-/// Sets `upstream.proxy` from the environment unless it is already set, and returns the hosts from `no_proxy`. An
-/// unusable variable causes only a warning, because it may be meant for other programs.
+/// Sets `upstream.proxy` from variables such as `http_proxy` unless the key is already set, and returns the hosts from
+/// `no_proxy`. An unusable variable causes only a warning, because it may be meant for other programs.
 pub(super) fn apply_proxy_variables(written: &mut RawSettings, here: &ProcessEnvironment) -> Vec<String> {
     if written.settings.contains_key("upstream.proxy") {
         return Vec::new();
@@ -35,11 +35,11 @@ pub(super) fn apply_proxy_variables(written: &mut RawSettings, here: &ProcessEnv
 fn usable_proxy_url(name: &str, written: &mut RawSettings, here: &ProcessEnvironment) -> Option<String> {
     let found = normalise_proxy_url(here.variable(name)?);
     let warning = match &found {
-        Ok(url) if is_this_node(url, written) => "points to this node itself".to_owned(),
+        Ok(url) if proxy_points_at_this_node(url, written) => "points to this node itself".to_owned(),
         Ok(_) => return found.ok(),
         Err(why) => why.clone(),
     };
-    written.warnings.push(format!("{name} {warning}, so the node ignores it"));
+    written.warnings.push(format!("{name} {warning}, so the node ignores this environment variable"));
     None
 }
 
@@ -48,7 +48,7 @@ fn usable_proxy_url(name: &str, written: &mut RawSettings, here: &ProcessEnviron
 fn normalise_proxy_url(text: &str) -> Result<String, String> {
     let (scheme, rest) = text.trim().split_once("://").unwrap_or(("http", text.trim()));
     let (scheme, default_port) = match scheme.to_ascii_lowercase().as_str() {
-        "http" => ("http", DEFAULT_PORT),
+        "http" => ("http", DEFAULT_HTTP_PROXY_PORT),
         "https" => ("https", 443),
         _ => {
             let other = scheme.escape_debug();
@@ -63,9 +63,9 @@ fn normalise_proxy_url(text: &str) -> Result<String, String> {
     units::parse_parent_proxy(&url).map(|_| url).ok_or_else(|| "is not a valid proxy URL".into())
 }
 
-/// Returns whether the proxy URL points at this node. That happens when the node is started from a shell that is set up
-/// as its client.
-fn is_this_node(proxy: &str, written: &RawSettings) -> bool {
+/// Returns whether the proxy URL points at this node. That happens when the node is started from a shell in which
+/// `http_proxy` is set to use the node.
+fn proxy_points_at_this_node(proxy: &str, written: &RawSettings) -> bool {
     let Some(proxy) = units::parse_parent_proxy(proxy) else { return false };
     let listen = match written.settings.get("listen").map(|s| &s.value) {
         Some(RawValue::Text(text)) => text.parse::<SocketAddr>().ok(),

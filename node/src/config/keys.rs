@@ -5,8 +5,8 @@ use std::fmt::Write;
 
 use super::{CentralProxy, Clients, Config, Freshness, Icp, Key, Log, Prefetcher, Replication, Repo, Site, Upstream};
 
-/// The keys of each section, in display order.
-const SECTIONS: [&[Key]; 10] = [
+/// The keys of each configuration section, in the order in which `imirror config` shows them.
+const KEYS_BY_SECTION: [&[Key]; 10] = [
     Config::KEYS,
     Site::KEYS,
     Clients::KEYS,
@@ -21,11 +21,11 @@ const SECTIONS: [&[Key]; 10] = [
 
 /// Returns all keys except those under `repos.NAME`, whose full names depend on the repository.
 pub fn all_keys() -> impl Iterator<Item = &'static Key> {
-    SECTIONS.into_iter().flatten()
+    KEYS_BY_SECTION.into_iter().flatten()
 }
 
 /// Generates the example configuration file, which lists every key with its help text and default, commented out.
-pub fn example_file() -> String {
+pub fn example_config_file() -> String {
     let mut file = "\
 # imirror configuration. Every key is optional. Each setting below shows its default, or an example if it has none.
 # To change a setting, remove the leading \"#\", edit the value and run \"systemctl restart imirror\".
@@ -33,26 +33,26 @@ pub fn example_file() -> String {
 # Files that match conf.d/*.toml in this directory are read after this file.
 "
     .to_owned();
-    for keys in SECTIONS {
+    for keys in KEYS_BY_SECTION {
         let section = keys.first().and_then(|key| key.name.split_once('.'));
         let heading = section.map(|(section, _)| format!("[{section}]\n")).unwrap_or_default();
-        let _ = write!(file, "\n{heading}{}", example_lines(keys));
+        let _ = write!(file, "\n{heading}{}", format_example_keys(keys));
     }
     let _ = write!(
         file,
         "\n# A named repository. This example is served at http://NODE:3142/fedora/. Add one section for each repository.\n#[repos.fedora]\n{}",
-        example_lines(Repo::KEYS)
+        format_example_keys(Repo::KEYS)
     );
     file
 }
 
-fn example_lines(keys: &[Key]) -> String {
+fn format_example_keys(keys: &[Key]) -> String {
     let mut lines = String::new();
     for key in keys {
         let name = key.name.rsplit('.').next().unwrap_or_default();
         key.help.iter().for_each(|line| lines += &format!("#{line}\n"));
         // `stringify!` inserts line breaks into long values, so join the lines again.
-        lines += &format!("#{name} = {}\n", key.displayed_default().replace('\n', " "));
+        lines += &format!("#{name} = {}\n", key.default_or_example().replace('\n', " "));
     }
     lines
 }
@@ -87,7 +87,7 @@ pub fn keys_in_section(name: &str) -> Vec<String> {
 }
 
 /// Returns the environment variable that sets a key. For `clients.allow` it is `IMIRROR_CLIENTS_ALLOW`.
-pub fn variable_name(name: &str) -> String {
+pub fn environment_variable_name(name: &str) -> String {
     format!("IMIRROR_{}", name.replace('.', "_").to_uppercase())
 }
 
@@ -131,15 +131,15 @@ mod tests {
 
     #[test]
     fn no_two_keys_share_a_variable() {
-        let mut variables: Vec<String> = all_keys().map(|k| variable_name(k.name)).collect();
+        let mut variables: Vec<String> = all_keys().map(|k| environment_variable_name(k.name)).collect();
         variables.sort();
         variables.dedup();
         assert_eq!(variables.len(), all_keys().count());
-        assert_eq!(variable_name("clients.connect_ports"), "IMIRROR_CLIENTS_CONNECT_PORTS");
+        assert_eq!(environment_variable_name("clients.connect_ports"), "IMIRROR_CLIENTS_CONNECT_PORTS");
     }
     #[test]
     fn packaged_example_file_is_up_to_date() {
         let installed = include_str!("../../../deploy/etc/imirror.toml");
-        assert_eq!(example_file(), installed, "run: imirror config example > deploy/etc/imirror.toml");
+        assert_eq!(example_config_file(), installed, "run: imirror config example > deploy/etc/imirror.toml");
     }
 }

@@ -16,7 +16,7 @@ use crate::os::disk;
 const DEFAULT_CACHE_PERCENT_MAX: u64 = 80;
 
 /// The maximum size of a token file, in bytes. A token is much shorter, so a larger file must be the wrong one.
-const TOKEN_FILE_MAX: u64 = 4096;
+const TOKEN_FILE_BYTES_MAX: u64 = 4096;
 
 const CONTROL_SOCKET_NAME: &str = "control.sock";
 
@@ -29,7 +29,8 @@ pub struct LoadedConfig {
     /// The configuration files that were read.
     pub files: Vec<PathBuf>,
     pub warnings: Vec<String>,
-    /// The error if a site token is configured but cannot be read. The daemon must refuse to start in that case.
+    /// The error if a site token is configured but is unreadable or invalid. The daemon must refuse to start in that
+    /// case.
     pub token_problem: Option<ConfigProblem>,
 }
 
@@ -48,24 +49,24 @@ pub struct ConfigError(pub Vec<ConfigProblem>);
 
 /// Settings from the command line.
 #[derive(Debug, Clone, Default)]
-pub struct Overrides {
+pub struct CommandLineOverrides {
     /// A configuration file to read instead of the default files.
     pub file: Option<PathBuf>,
     pub socket: Option<PathBuf>,
-    /// Overridden keys, each as the flag that set it, the key and the value.
+    /// The configuration keys that flags override, as `(flag, key, value)`.
     pub settings: Vec<(String, String, String)>,
 }
 
 /// Loads and validates the configuration. Flags override environment variables, which override files. Nothing is
 /// written to disk.
-pub fn load(overrides: &Overrides, here: &ProcessEnvironment) -> Result<LoadedConfig, ConfigError> {
+pub fn load(overrides: &CommandLineOverrides, here: &ProcessEnvironment) -> Result<LoadedConfig, ConfigError> {
     let mut written = RawSettings::defaults();
     let dirs = here.default_dirs();
-    computed_defaults(&mut written, here, &dirs);
+    set_machine_dependent_defaults(&mut written, here, &dirs);
     let files = match &overrides.file {
         Some(path) => vec![path.clone()],
         None => {
-            written.warnings.extend(here.config_dirs().iter().flat_map(|dir| mistakes::ignored_drop_ins(dir)));
+            written.warnings.extend(here.config_dirs().iter().flat_map(|dir| mistakes::ignored_drop_in_warnings(dir)));
             here.config_files()
         }
     };
@@ -78,11 +79,11 @@ pub fn load(overrides: &Overrides, here: &ProcessEnvironment) -> Result<LoadedCo
             }),
         }
     }
-    written.read_variables(&here.variables);
+    written.read_environment_variables(&here.variables);
     for (flag, key, value) in &overrides.settings {
-        written.read_text(key, value, SettingOrigin::Flag(flag.clone()));
+        written.read_text_setting(key, value, SettingOrigin::Flag(flag.clone()));
     }
-    default_cache_size(&mut written);
+    limit_default_cache_size(&mut written);
     let no_proxy = environment::apply_proxy_variables(&mut written, here);
     let (token, token_problem) = match read_token(&mut written) {
         Ok(token) => (token, None),
@@ -91,14 +92,15 @@ pub fn load(overrides: &Overrides, here: &ProcessEnvironment) -> Result<LoadedCo
     let config = Config::read(&mut written, "").ok().filter(|_| written.problems.is_empty());
     let mut config = config.ok_or_else(|| ConfigError(std::mem::take(&mut written.problems)))?;
     config.socket = control_socket_path(overrides, here, &written, &dirs);
-    // Other users cannot enter the service's state directory, so prefer its runtime directory.
+    // Every local user must be able to open the public socket, but cannot enter the service's state directory. Under
+    // systemd, the public socket is therefore always in the service's runtime directory.
     let service_socket = here.variable("RUNTIME_DIRECTORY").map(|_| dirs.run.join(CONTROL_SOCKET_NAME));
     config.public_socket = public_socket_path(service_socket.as_ref().unwrap_or(&config.socket));
     let warnings = mistakes::prepopulate_warnings(&written, &config);
     written.warnings.extend(warnings);
     config.site.token = token;
     config.upstream.no_proxy = no_proxy;
-    let missing = missing_keyrings(&written, &config);
+    let missing = missing_keyring_warnings(&written, &config);
     written.warnings.extend(missing);
     Ok(LoadedConfig {
         settings: displayed_settings(&written, &config),
@@ -109,7 +111,7 @@ pub fn load(overrides: &Overrides, here: &ProcessEnvironment) -> Result<LoadedCo
     })
 }
 
-fn computed_defaults(written: &mut RawSettings, here: &ProcessEnvironment, dirs: &DefaultDirs) {
+fn set_machine_dependent_defaults(written: &mut RawSettings, here: &ProcessEnvironment, dirs: &DefaultDirs) {
     let legal = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
     let first: String =
         here.host.split('.').next().unwrap_or_default().chars().filter(|c| legal(*c)).take(63).collect();
@@ -121,7 +123,7 @@ fn computed_defaults(written: &mut RawSettings, here: &ProcessEnvironment, dirs:
 }
 
 /// Lowers the default `cache_size` if it would take up too much of a small file system.
-fn default_cache_size(written: &mut RawSettings) {
+fn limit_default_cache_size(written: &mut RawSettings) {
     let is_default = written.settings.get("cache_size").is_some_and(|s| s.origin == SettingOrigin::Default);
     let text = |key: &str| written.settings.get(key).map(|s| s.value.clone());
     let (Some(RawValue::Text(dir)), Some(RawValue::Text(default))) = (text("cache_dir"), text("cache_size")) else {
@@ -156,22 +158,25 @@ fn read_token(written: &mut RawSettings) -> Result<Option<Token>, ConfigProblem>
         (None, None) => return Ok(None),
     };
     let problem = |why: String| ConfigProblem { origin, message: format!("site token file {}: {why}", path.display()) };
-    match read_secret(&path) {
+    match read_token_file(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound && named.is_none() => Ok(None),
         Err(error) => Err(problem(format!("cannot be read: {error}"))),
         Ok((token, _)) if token.is_empty() => Err(problem("the file is empty".into())),
         Ok((token, is_private)) => {
             if !is_private {
-                written.warnings.push(format!("other users can read the token. Run: chmod 600 {}", path.display()));
+                written
+                    .warnings
+                    .push(format!("other users can read the site token. Run: chmod 600 {}", path.display()));
             }
             Token::parse(&token).map(Some).map_err(|bad| problem(bad.to_string()))
         }
     }
 }
 
-/// Returns a warning for each keyring file that does not exist. This is not an error, because the node can still serve
-/// the other repositories. A file that this user cannot access may exist, so it is not reported.
-fn missing_keyrings(written: &RawSettings, config: &Config) -> Vec<String> {
+/// Returns a warning for each configured keyring file that does not exist. A missing keyring is not an error, because
+/// the node can still serve the other repositories. A keyring that this user cannot access is not reported, because the
+/// file may exist.
+fn missing_keyring_warnings(written: &RawSettings, config: &Config) -> Vec<String> {
     let missing = |(name, repo): (&String, &Repo)| {
         let path = repo.keyring.as_ref()?;
         let error = std::fs::metadata(path).err().filter(|error| error.kind() == io::ErrorKind::NotFound)?;
@@ -186,9 +191,9 @@ fn missing_keyrings(written: &RawSettings, config: &Config) -> Vec<String> {
 }
 
 /// Reads a small file. Returns its trimmed contents, and whether only its owner can access it.
-fn read_secret(path: &Path) -> io::Result<(String, bool)> {
+fn read_token_file(path: &Path) -> io::Result<(String, bool)> {
     let metadata = std::fs::metadata(path)?;
-    if !metadata.is_file() || metadata.len() > TOKEN_FILE_MAX {
+    if !metadata.is_file() || metadata.len() > TOKEN_FILE_BYTES_MAX {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "not a regular file, or too large"));
     }
     let text = std::fs::read_to_string(path)?;
@@ -198,7 +203,7 @@ fn read_secret(path: &Path) -> io::Result<(String, bool)> {
 /// Returns the path of the control socket. With a custom `state_dir`, the socket defaults to that directory, so that
 /// several nodes can run on one machine.
 fn control_socket_path(
-    overrides: &Overrides,
+    overrides: &CommandLineOverrides,
     here: &ProcessEnvironment,
     written: &RawSettings,
     dirs: &DefaultDirs,
@@ -212,7 +217,8 @@ fn control_socket_path(
     named.unwrap_or_else(|| dir.join(CONTROL_SOCKET_NAME))
 }
 
-/// Returns the path of the public socket that belongs to a control socket.
+/// Returns the path of a node's public socket, which offers read-only queries to every local user, given the path of
+/// the node's control socket.
 pub fn public_socket_path(control_socket: &Path) -> PathBuf {
     let mut path = control_socket.as_os_str().to_owned();
     path.push(".public");

@@ -7,11 +7,11 @@ use super::raw::RawSettings;
 
 /// File name suffixes of the backups that editors and package managers leave behind, and of files that were disabled on
 /// purpose.
-const BACKUP_ENDINGS: [&str; 10] =
+const BACKUP_FILE_SUFFIXES: [&str; 10] =
     ["~", ".bak", ".orig", ".old", ".swp", ".disabled", ".example", ".rpmnew", ".rpmsave", ".md"];
 
 /// Returns a warning for each file in `dir/conf.d` that is ignored because of its name.
-pub(super) fn ignored_drop_ins(dir: &Path) -> Vec<String> {
+pub(super) fn ignored_drop_in_warnings(dir: &Path) -> Vec<String> {
     let entries = std::fs::read_dir(dir.join("conf.d")).into_iter().flatten().flatten();
     let mut paths: Vec<_> = entries.map(|entry| entry.path()).filter(|path| path.is_file()).collect();
     paths.sort();
@@ -21,7 +21,7 @@ pub(super) fn ignored_drop_ins(dir: &Path) -> Vec<String> {
             || name.starts_with('.')
             || name == "README"
             || name.contains(".dpkg-")
-            || BACKUP_ENDINGS.iter().any(|ending| name.ends_with(ending));
+            || BACKUP_FILE_SUFFIXES.iter().any(|ending| name.ends_with(ending));
         let (path, renamed) = (path.display(), path.with_extension("toml"));
         (!is_intended).then(|| {
             format!("{path} is ignored, because only *.toml files are read. Rename it to {}", renamed.display())
@@ -30,14 +30,17 @@ pub(super) fn ignored_drop_ins(dir: &Path) -> Vec<String> {
     paths.iter().filter_map(|path| warning(path)).collect()
 }
 
-/// Returns the warnings about `[helper] prepopulate`.
+/// Returns warnings if `[helper] prepopulate` has several package names in one string, or is set while the prefetcher
+/// is disabled.
 pub(super) fn prepopulate_warnings(settings: &RawSettings, config: &Config) -> Vec<String> {
     let (names, key) = (&config.helper.prepopulate, "helper.prepopulate");
     let Some(origin) = settings.settings.get(key).map(|setting| &setting.origin) else { return Vec::new() };
     let is_separator = |c: char| c == ',' || c == ';' || c.is_whitespace();
     let joined = names.iter().filter(|name| name.contains(is_separator)).map(|name| {
         let separate: Vec<&str> = name.split(is_separator).filter(|part| !part.is_empty()).collect();
-        format!("{origin}: `{key}` has {name:?}, which matches no package. Quote each name: {separate:?}")
+        format!(
+            "{origin}: `{key}` has {name:?}, which matches no package. Quote each package name separately: {separate:?}"
+        )
     });
     let unused = (!names.is_empty() && !config.helper.enabled).then(|| {
         format!(

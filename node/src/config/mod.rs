@@ -25,7 +25,7 @@ use crate::os::net;
 use raw::RawSettings;
 use section::{FieldReader, InvalidValue, section};
 
-pub use load::{ConfigError, DisplayedSetting, LoadedConfig, Overrides, load, public_socket_path};
+pub use load::{CommandLineOverrides, ConfigError, DisplayedSetting, LoadedConfig, load, public_socket_path};
 pub use section::{Key, ValueKind};
 pub use surroundings::ProcessEnvironment;
 
@@ -63,9 +63,9 @@ section! {
         replication: Replication = |written| Replication::read(written, "");
         helper: Prefetcher = |written| Prefetcher::read(written, "");
         icp: Icp = |written| Icp::read(written, "");
-        central_proxy: CentralProxy = CentralProxy::read_checked;
+        central_proxy: CentralProxy = CentralProxy::read_and_validate;
         log: Log = |written| Log::read(written, "");
-        repos: BTreeMap<String, Repo> = Repo::read_all;
+        repos: BTreeMap<String, Repo> = Repo::read_all_repositories;
     }
 }
 
@@ -84,8 +84,8 @@ section! {
         /// Discover other nodes with multicast DNS.
         mdns: bool = true, FieldReader::flag;
         /// Addresses of nodes that multicast DNS cannot discover, for example ["10.0.0.12:3142"].
-        seeds: Vec<String> = [], |key| key.each_text(
-            |text| units::parse_seed(text).map(|_| text.to_owned()),
+        seeds: Vec<String> = [], |key| key.parse_text_list(
+            |text| units::parse_seed_address(text).map(|_| text.to_owned()),
             "another node's host and port such as \"lab2.example.org:3142\" or \"[2001:db8::2]:3142\"",
         );
     }
@@ -96,7 +96,7 @@ section! {
     pub struct Clients in "clients." {
         /// The networks that can use this node. "private" includes loopback, RFC 1918, unique local and link-local
         /// addresses, 100.64.0.0/10, and the networks that this machine is directly connected to.
-        allow: Vec<ClientNetwork> = ["private"], |key| Ok(key.each_text(
+        allow: Vec<ClientNetwork> = ["private"], |key| Ok(key.parse_text_list(
             units::parse_client_networks,
             "\"private\", an address or a network such as \"192.0.2.0/24\"",
         )?.concat());
@@ -115,8 +115,8 @@ section! {
              \"http://USER:PASSWORD@HOST:PORT\". PAC files are not supported; use the address that follows \
              `PROXY` in the file. If you have two proxies, use the first, or a host name that resolves to both");
         /// Loopback or link-local servers that clients can reach through the node, for example ["127.0.0.1:8080"].
-        allow: Vec<AllowedDestination> = [], |key| key.each_text(
-            units::parse_destination,
+        allow: Vec<AllowedDestination> = [], |key| key.parse_text_list(
+            units::parse_allowed_destination,
             "an address or network, with an optional port: \"127.0.0.1:8000\", \"10.0.0.0/8\"",
         );
         /// The bandwidth limit for upstream downloads of the whole site, such as "10MiB/s". "0" means no limit.
@@ -135,10 +135,11 @@ section! {
         /// How often to revalidate repository metadata: on every request ("revalidate"), or at most once in a period
         /// such as "60s".
         metadata: FreshnessWindow = "revalidate",
-            |key| key.text(units::parse_mutable_window, "\"revalidate\" or a duration such as \"60s\"");
+            |key| key.text(units::parse_metadata_freshness_window, "\"revalidate\" or a duration such as \"60s\"");
         /// How often to revalidate packages: "revalidate", a period such as "60s", or never ("immutable").
         package: FreshnessWindow = "revalidate",
-            |key| key.text(units::parse_window, "\"revalidate\", \"immutable\" or a duration such as \"60s\"");
+            |key| key.text(units::parse_freshness_window,
+                "\"revalidate\", \"immutable\" or a duration such as \"60s\"");
         /// How to handle all other content: forward it without caching ("pass"), or cache it under the RFC 9111 rules
         /// for shared caches ("rfc9111").
         other: OtherContent = "pass", |key| key.text(units::parse_other_content, "\"pass\" or \"rfc9111\"");
@@ -166,14 +167,14 @@ section! {
         /// Prefetch new versions of the packages that clients use.
         popular: bool = true, FieldReader::flag;
         /// Also prefetch these packages and their dependencies, for example ["vlc", "gstreamer*"].
-        prepopulate: Vec<String> = [], |key| key.each_text(|text| Some(text.to_owned()), "package names");
+        prepopulate: Vec<String> = [], |key| key.parse_text_list(|text| Some(text.to_owned()), "package names");
         /// How often to check repositories for new metadata.
         interval: Duration = "1h",
             |key| key.text(units::parse_nonzero_duration, "a duration above 0 such as \"60s\", \"10m\", \"1h\" or \"2d\"");
         /// Prefetch only during these hours, in local time (default: at any time). The period can span midnight.
         // The start and the end are stored as minutes since midnight.
         window: Option<(u16, u16)> = unset like "01:00-06:00",
-            |key| key.optional(units::parse_day_window, "a time range such as \"01:00-06:00\"");
+            |key| key.optional(units::parse_time_of_day_range, "a time range such as \"01:00-06:00\"");
         /// The bandwidth limit for prefetching. "0" means no limit.
         rate_limit: Option<u64> = "2MiB/s", FieldReader::rate;
     }
@@ -197,10 +198,11 @@ section! {
         /// The address of the central proxy. "imirror squid-config --kind front" prints the matching Squid
         /// configuration.
         address: Option<HostPort> = unset like "squid.example.org:3129",
-            |key| key.optional(units::parse_proxy_address, "a host and port such as \"squid.example.org:3129\"");
+            |key| key.optional(units::parse_central_proxy_address,
+                "a host and port such as \"squid.example.org:3129\"");
         /// How the node passes client addresses to the central proxy: "proxy-protocol" or "x-forwarded-for".
         client_address: ClientAddress = "proxy-protocol",
-            |key| key.text(units::parse_client_address, "\"proxy-protocol\" or \"x-forwarded-for\"");
+            |key| key.text(units::parse_client_address_method, "\"proxy-protocol\" or \"x-forwarded-for\"");
         /// Serve packages only to clients that the central proxy accepts.
         login_for_packages: bool = false, FieldReader::flag;
     }
@@ -208,7 +210,7 @@ section! {
 
 impl CentralProxy {
     /// Reads the section and checks that `listen` and `address` are either both set or both unset.
-    fn read_checked(written: &mut RawSettings) -> Result<Self, InvalidValue> {
+    fn read_and_validate(written: &mut RawSettings) -> Result<Self, InvalidValue> {
         let read = Self::read(written, "")?;
         let (key, message) = match (read.listen, &read.address) {
             (Some(_), None) => {
@@ -228,7 +230,7 @@ section! {
     pub struct Log in "log." {
         /// The format of access.log in the state directory: "squid", "combined", "json" or "off".
         access: AccessLog = "squid",
-            |key| key.text(units::parse_access_log, "\"squid\", \"combined\", \"json\" or \"off\"");
+            |key| key.text(units::parse_access_log_format, "\"squid\", \"combined\", \"json\" or \"off\"");
     }
 }
 
@@ -239,7 +241,7 @@ section! {
         /// next mirror.
         // The URLs are stored without a trailing slash. The list is empty if `metalink` supplies the mirrors.
         upstreams: Vec<String> = unset like ["https://mirror1.example.org/pub/fedora", "http://mirror2.example.org/fedora"],
-            |key| key.each_text(
+            |key| key.parse_text_list(
                 units::parse_base_url,
                 "base URLs such as \"https://example.org/fedora\", with a valid port and no user name or query string",
             );
@@ -255,14 +257,14 @@ section! {
 }
 
 impl Repo {
-    fn read_all(written: &mut RawSettings) -> Result<BTreeMap<String, Self>, InvalidValue> {
+    fn read_all_repositories(written: &mut RawSettings) -> Result<BTreeMap<String, Self>, InvalidValue> {
         let of_keys = written.settings.keys().filter_map(|key| Some(key.strip_prefix("repos.")?.rsplit_once('.')?.0));
         let of_sections = written.repos.keys().filter_map(|section| section.strip_prefix("repos."));
         let names: BTreeSet<String> = of_keys.chain(of_sections).map(str::to_owned).collect();
-        names.into_iter().map(|name| Ok((name.clone(), Self::read_one(written, &name)?))).collect()
+        names.into_iter().map(|name| Ok((name.clone(), Self::read_repository(written, &name)?))).collect()
     }
 
-    fn read_one(written: &mut RawSettings, name: &str) -> Result<Self, InvalidValue> {
+    fn read_repository(written: &mut RawSettings, name: &str) -> Result<Self, InvalidValue> {
         let (upstreams, metalink) = (format!("repos.{name}.upstreams"), format!("repos.{name}.metalink"));
         let has_upstreams = written.settings.contains_key(&upstreams);
         if !units::is_repo_name(name) {
@@ -310,7 +312,8 @@ pub enum ClientNetwork {
 
 impl ClientNetwork {
     fn contains(&self, address: IpAddr) -> bool {
-        // Ignore very short prefixes, because a VPN or WAN interface can have one that covers most of the internet.
+        // Do not treat an interface's network as a LAN if its prefix is very short. A VPN or WAN interface can have a
+        // prefix that covers most of the internet.
         let is_lan = |net: &IpNet| net.prefix_len() >= if net.addr().is_ipv4() { 8 } else { 32 };
         match self {
             Self::Net(net) => net.contains(&address),
@@ -325,7 +328,7 @@ impl Clients {
     }
 
     /// Returns an `allow = [...]` configuration line that adds `addresses` to the currently allowed networks.
-    pub fn describe_with(&self, addresses: impl IntoIterator<Item = IpAddr>) -> String {
+    pub fn allow_line_including(&self, addresses: impl IntoIterator<Item = IpAddr>) -> String {
         let private = match self.allow.contains(&ClientNetwork::Neighbours) {
             true => units::parse_client_networks("private").unwrap_or_default(),
             false => Vec::new(),
@@ -404,10 +407,10 @@ pub enum FreshnessWindow {
 /// How to handle responses that are neither packages nor repository metadata.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OtherContent {
-    /// Forward them without caching.
+    /// Forward the responses without caching them.
     Pass,
-    /// Cache them by the rules of RFC 9111 for shared caches, including variants, validation, invalidation and stale
-    /// responses.
+    /// Cache the responses by the rules of RFC 9111 for shared caches, including variants, validation, invalidation and
+    /// stale responses.
     Rfc9111,
 }
 

@@ -12,11 +12,12 @@ use toml::de::{DeTable, DeValue};
 use super::mistakes::pasted_character_hint;
 use super::{Key, ValueKind, keys};
 
-/// The origin of a value.
+/// Where a configuration value was set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SettingOrigin {
     Default,
-    /// A default that was computed for this machine. The string explains how.
+    /// A default that was computed for this machine. The string tells the user how it was computed, such as "the host
+    /// name".
     Derived(String),
     File(Arc<Path>, usize),
     /// The environment variable with this name.
@@ -63,7 +64,7 @@ impl RawSettings {
     pub fn defaults() -> Self {
         let mut written = Self::default();
         for key in keys::all_keys().filter(|key| !key.default.is_empty()) {
-            match read_value(key.kind(), key.default) {
+            match parse_text_value(key.kind(), key.default) {
                 Some(value) => written.set(key.name, value, SettingOrigin::Default),
                 None => debug_assert!(false, "the default of {} is malformed", key.name),
             }
@@ -100,13 +101,13 @@ impl RawSettings {
 
     /// Adds the settings from `IMIRROR_*` environment variables. An unknown variable causes only a warning, because
     /// another program may have set it. For example, Kubernetes derives `IMIRROR_PORT` from the name of a service.
-    pub fn read_variables(&mut self, variables: &BTreeMap<String, String>) {
+    pub fn read_environment_variables(&mut self, variables: &BTreeMap<String, String>) {
         const NON_KEY_VARIABLES: [&str; 4] = ["IMIRROR_BIN", "IMIRROR_CONFIG", "IMIRROR_LOG", "IMIRROR_SOCKET"];
         let valid_keys: BTreeMap<String, &Key> =
-            keys::all_keys().map(|key| (keys::variable_name(key.name), key)).collect();
+            keys::all_keys().map(|key| (keys::environment_variable_name(key.name), key)).collect();
         for (variable, text) in variables.iter().filter(|(name, _)| name.starts_with("IMIRROR_")) {
             match valid_keys.get(variable) {
-                Some(key) => self.read_text(key.name, text, SettingOrigin::Variable(variable.clone())),
+                Some(key) => self.read_text_setting(key.name, text, SettingOrigin::Variable(variable.clone())),
                 None if NON_KEY_VARIABLES.contains(&variable.as_str()) => {}
                 None => self.read_repo_variable(variable, text),
             }
@@ -118,14 +119,14 @@ impl RawSettings {
         let name = variable.strip_prefix("IMIRROR_REPOS_").and_then(|rest| rest.rsplit_once('_'));
         match name.map(|(repo, key)| format!("repos.{}.{}", repo.to_lowercase(), key.to_lowercase())) {
             Some(key) if keys::find_key(&key).is_some() => {
-                self.read_text(&key, text, SettingOrigin::Variable(variable.into()))
+                self.read_text_setting(&key, text, SettingOrigin::Variable(variable.into()))
             }
             _ => self.warnings.push(format!("ignoring the unknown environment variable {variable}")),
         }
     }
 
     /// Adds one setting from a variable or a flag. The value can be TOML or plain text, with commas between list items.
-    pub fn read_text(&mut self, name: &str, text: &str, origin: SettingOrigin) {
+    pub fn read_text_setting(&mut self, name: &str, text: &str, origin: SettingOrigin) {
         let Some(key) = keys::find_key(name) else {
             let message = match &keys::keys_in_section(name)[..] {
                 [] => unknown_key_message(name),
@@ -133,10 +134,10 @@ impl RawSettings {
             };
             return self.problems.push(ConfigProblem { origin, message });
         };
-        match read_value(key.kind(), text) {
+        match parse_text_value(key.kind(), text) {
             Some(value) => self.set(name, value, origin),
             None => {
-                let message = format!("`{name}`: expected {}", describe_kind(key.kind()));
+                let message = format!("`{name}`: expected {}", describe_value_kind(key.kind()));
                 self.problems.push(ConfigProblem { origin, message });
             }
         }
@@ -188,14 +189,17 @@ impl TomlReader<'_> {
             }
             return self.report_problem(at, message);
         };
-        match convert_value(key.kind(), value) {
+        match convert_toml_value(key.kind(), value) {
             Some(value) => {
                 let origin = self.origin_at(at);
                 self.settings.set(name, value, origin);
             }
             None => {
                 let found = value.type_str();
-                self.report_problem(at, format!("`{name}`: expected {}, found {found}", describe_kind(key.kind())));
+                self.report_problem(
+                    at,
+                    format!("`{name}`: expected {}, found {found}", describe_value_kind(key.kind())),
+                );
             }
         }
     }
@@ -218,7 +222,7 @@ fn unknown_key_message(name: &str) -> String {
     }
 }
 
-fn describe_kind(kind: ValueKind) -> &'static str {
+fn describe_value_kind(kind: ValueKind) -> &'static str {
     match kind {
         ValueKind::Text => "a quoted string",
         ValueKind::Number => "a number",
@@ -229,7 +233,7 @@ fn describe_kind(kind: ValueKind) -> &'static str {
 }
 
 /// Converts a TOML value, or returns `None` if it does not have the type `kind`.
-fn convert_value(kind: ValueKind, value: &DeValue<'_>) -> Option<RawValue> {
+fn convert_toml_value(kind: ValueKind, value: &DeValue<'_>) -> Option<RawValue> {
     let number = |value: &DeValue<'_>| {
         let number = value.as_integer()?;
         i64::from_str_radix(&number.as_str().replace('_', ""), number.radix()).ok()
@@ -249,10 +253,10 @@ fn convert_value(kind: ValueKind, value: &DeValue<'_>) -> Option<RawValue> {
     }
 }
 
-/// Parses a value that does not come from a file. It can use TOML syntax or be unquoted.
-fn read_value(kind: ValueKind, text: &str) -> Option<RawValue> {
+/// Parses a configuration value from an environment variable or a flag. The value can use TOML syntax or be unquoted.
+fn parse_text_value(kind: ValueKind, text: &str) -> Option<RawValue> {
     let text = text.trim();
-    let in_toml = DeValue::parse(text).ok().and_then(|value| convert_value(kind, value.get_ref()));
+    let in_toml = DeValue::parse(text).ok().and_then(|value| convert_toml_value(kind, value.get_ref()));
     let items = || text.split(',').map(str::trim).filter(|item| !item.is_empty());
     in_toml.or_else(|| match kind {
         ValueKind::Text => Some(RawValue::Text(text.to_owned())),
@@ -370,7 +374,7 @@ mod tests {
             ("lag", "flag --set: unknown key `lag`; did you mean `log`?"),
         ] {
             let mut written = RawSettings::default();
-            written.read_text(name, "zz", SettingOrigin::Flag("--set".into()));
+            written.read_text_setting(name, "zz", SettingOrigin::Flag("--set".into()));
             assert_eq!(written.problems.iter().map(ToString::to_string).collect::<Vec<_>>(), [problem]);
         }
     }
@@ -382,8 +386,8 @@ mod tests {
         written.read_toml(Path::new("b"), "[clients]\nconnect_ports = [0x10, 1_000]");
         let variables =
             [("IMIRROR_NAME", "c"), ("IMIRROR_REPOS_SUSE_UPSTREAMS", "http://a, http://b"), ("IMIRROR_X", "")];
-        written.read_variables(&variables.map(|(n, v)| (n.to_owned(), v.to_owned())).into());
-        written.read_text("site.mdns", "no", SettingOrigin::Flag("--set".into()));
+        written.read_environment_variables(&variables.map(|(n, v)| (n.to_owned(), v.to_owned())).into());
+        written.read_text_setting("site.mdns", "no", SettingOrigin::Flag("--set".into()));
         let shown = |key: &str| {
             let setting = &written.settings[key];
             format!("{} ({})", setting.value, setting.origin)
@@ -407,7 +411,7 @@ mod tests {
             for text in [&text, &toml] {
                 problems(text);
                 for kind in [ValueKind::Text, ValueKind::Number, ValueKind::Flag, ValueKind::Texts, ValueKind::Numbers] {
-                    let _ = read_value(kind, text);
+                    let _ = parse_text_value(kind, text);
                 }
             }
         }
@@ -415,7 +419,7 @@ mod tests {
         #[test]
         fn displayed_value_parses_to_the_same_value(texts in proptest::collection::vec(".*", 0..4)) {
             let value = RawValue::Texts(texts);
-            prop_assert_eq!(read_value(ValueKind::Texts, &value.to_string()), Some(value));
+            prop_assert_eq!(parse_text_value(ValueKind::Texts, &value.to_string()), Some(value));
         }
     }
 }

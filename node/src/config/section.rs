@@ -31,14 +31,15 @@ pub struct Key {
 }
 
 impl Key {
-    /// Returns the text for the example file: the default, or else the example.
-    pub fn displayed_default(&self) -> &'static str {
+    /// Returns the value that the example configuration file shows for this key: the default, or an example value if
+    /// the key has no default.
+    pub fn default_or_example(&self) -> &'static str {
         if self.default.is_empty() { self.example } else { self.default }
     }
 
     /// Infers the key's type from its default or example value.
     pub fn kind(&self) -> ValueKind {
-        match self.displayed_default().as_bytes() {
+        match self.default_or_example().as_bytes() {
             [b'"', ..] => ValueKind::Text,
             [b'[', b'0'..=b'9', ..] => ValueKind::Numbers,
             [b'[', ..] => ValueKind::Texts,
@@ -83,8 +84,8 @@ macro_rules! section {
                 example: concat!($(stringify!($example))?),
             }),+];
 
-            /// Parses the section. All keys are read even after a failure, so that one run reports as many problems as
-            /// possible. `place` is prepended to the key names.
+            /// Parses the configuration section. All keys are read even after an invalid value, so that the user sees
+            /// as many problems as possible at once. `place` is prepended to the key names.
             fn read(written: &mut RawSettings, place: &str) -> Result<Self, InvalidValue> {
                 $( let $key = FieldReader::read::<$type>(
                     written,
@@ -115,7 +116,8 @@ pub(super) use {default, section};
 /// Signals that a value is invalid. The details have already been added to `RawSettings::problems`.
 pub(super) struct InvalidValue;
 
-/// Gives a key's parser access to the raw value, and records any problem with it.
+/// Gives the parser of one configuration key access to the key's raw value, and records an error if the value is
+/// invalid.
 pub(super) struct FieldReader<'a> {
     settings: &'a mut RawSettings,
     name: String,
@@ -150,7 +152,7 @@ impl<'a> FieldReader<'a> {
     }
 
     /// Parses each string in a list.
-    pub(super) fn each_text<T>(
+    pub(super) fn parse_text_list<T>(
         &mut self,
         parse: fn(&str) -> Option<T>,
         expected: &str,
@@ -163,7 +165,8 @@ impl<'a> FieldReader<'a> {
         parsed.map_err(|text| self.invalid_value(&text, expected))
     }
 
-    /// Parses a string that may contain a password, so the error message omits it. An empty string counts as unset.
+    /// Parses a string that may contain a password. The error message therefore omits the value. An empty string counts
+    /// as unset.
     pub(super) fn secret<T>(
         &mut self,
         parse: fn(&str) -> Option<T>,
@@ -204,7 +207,7 @@ impl<'a> FieldReader<'a> {
 
     /// Parses an optional absolute file path.
     pub(super) fn file(&mut self) -> Result<Option<PathBuf>, InvalidValue> {
-        self.optional(units::parse_file, "an absolute file path")
+        self.optional(units::parse_absolute_path, "an absolute file path")
     }
 
     pub(super) fn size(&mut self) -> Result<u64, InvalidValue> {
@@ -216,11 +219,11 @@ impl<'a> FieldReader<'a> {
     }
 
     pub(super) fn address(&mut self) -> Result<SocketAddr, InvalidValue> {
-        self.text(|text| text.parse().ok(), EXPECTED_ADDRESS)
+        self.text(|text| text.parse().ok(), EXPECTED_ADDRESS_HINT)
     }
 
     pub(super) fn optional_address(&mut self) -> Result<Option<SocketAddr>, InvalidValue> {
-        self.optional(|text| text.parse().ok(), EXPECTED_ADDRESS)
+        self.optional(|text| text.parse().ok(), EXPECTED_ADDRESS_HINT)
     }
 
     fn raw_text(&self) -> Option<String> {
@@ -240,11 +243,11 @@ impl<'a> FieldReader<'a> {
     }
 }
 
-const EXPECTED_ADDRESS: &str = "an address and port such as \"[::]:3142\" or \"192.0.2.1:3142\"";
+const EXPECTED_ADDRESS_HINT: &str = "an address and port such as \"[::]:3142\" or \"192.0.2.1:3142\"";
 
 impl RawSettings {
-    /// Records a problem at the location where `key` was set. If a repository key is missing, the location is the
-    /// header of that repository's section.
+    /// Records a configuration error at the file and line, variable or flag that set `key`. If `key` belongs to a
+    /// repository and is not set, the error points at the header of that repository's section.
     pub(super) fn report_problem(&mut self, key: &str, message: String) -> InvalidValue {
         let section = || self.repos.get(key.rsplit_once('.')?.0);
         let origin = self.settings.get(key).map(|setting| &setting.origin).or_else(section).cloned();

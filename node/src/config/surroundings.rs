@@ -13,7 +13,7 @@ pub struct ProcessEnvironment {
     pub root: PathBuf,
 }
 
-/// The default directories, which apply unless the configuration overrides them.
+/// The default state, cache and runtime directories, which apply unless the configuration overrides them.
 pub(super) struct DefaultDirs {
     pub(super) state: PathBuf,
     pub(super) cache: PathBuf,
@@ -49,18 +49,21 @@ impl ProcessEnvironment {
     /// Returns the default configuration files: the main file, then the drop-ins. Later files override earlier ones. If
     /// an unprivileged user has their own files, those replace the system-wide files.
     pub(super) fn config_files(&self) -> Vec<PathBuf> {
-        self.config_dirs().last().map(|dir| files_in(dir)).unwrap_or_default()
+        self.config_dirs().last().map(|dir| config_files_in(dir)).unwrap_or_default()
     }
 
-    /// Returns the directories that are searched for configuration files, up to the first one that has any.
+    /// Returns the directories that are searched for configuration files: an unprivileged user's own directory, and
+    /// then `/etc/imirror` unless the user's directory contains configuration files.
     pub(super) fn config_dirs(&self) -> Vec<PathBuf> {
         let own = (!self.is_root).then(|| self.xdg_dir("XDG_CONFIG_HOME", ".config"));
-        let machine = own.as_ref().is_none_or(|own| files_in(own).is_empty()).then(|| self.root.join("etc/imirror"));
+        let machine =
+            own.as_ref().is_none_or(|own| config_files_in(own).is_empty()).then(|| self.root.join("etc/imirror"));
         own.into_iter().chain(machine).collect()
     }
 
-    /// Returns the default directories. Those that systemd created for the service take precedence. Otherwise, root and
-    /// users with write access get the system directories, and other users get their XDG directories.
+    /// Returns the default state, cache and runtime directories. Directories that systemd created for the service take
+    /// precedence. Otherwise, root and users with write access get the system directories, and other users get their
+    /// XDG directories.
     pub(super) fn default_dirs(&self) -> DefaultDirs {
         let systemd = |name: &str| {
             let first = self.variable(name)?.split(':').next()?;
@@ -83,7 +86,7 @@ impl ProcessEnvironment {
 }
 
 /// Returns `imirror.toml` and the sorted `conf.d/*.toml` files in a directory, omitting those that do not exist.
-fn files_in(dir: &Path) -> Vec<PathBuf> {
+fn config_files_in(dir: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(dir.join("conf.d"));
     let mut fragments: Vec<PathBuf> = entries.map(|all| all.flatten().map(|e| e.path()).collect()).unwrap_or_default();
     fragments.retain(|path| path.extension().is_some_and(|extension| extension == "toml"));

@@ -14,7 +14,8 @@ use super::{
     ParentProxy, Secret,
 };
 
-/// The units for sizes. A size is displayed in the first unit that divides it exactly.
+/// The units for sizes, each with its number of bytes. `format_size` uses the first unit in this list that divides the
+/// size exactly.
 const SIZE_UNITS: [(&str, u64); 14] = [
     ("TiB", 1 << 40),
     ("GiB", 1 << 30),
@@ -48,7 +49,7 @@ pub fn parse_size(text: &str) -> Option<u64> {
         return whole.checked_mul(factor);
     }
     let bytes = number.parse::<f64>().ok()? * factor as f64;
-    // The limit keeps the value in the range where an `f64` represents integers exactly.
+    // The limit of 9e15 keeps the size in the range where an `f64` represents integers exactly.
     (0.0..9e15).contains(&bytes).then_some(bytes as u64)
 }
 
@@ -78,7 +79,7 @@ pub fn parse_dir(text: &str) -> Option<PathBuf> {
 }
 
 /// Parses a file path, which must be absolute.
-pub fn parse_file(text: &str) -> Option<PathBuf> {
+pub fn parse_absolute_path(text: &str) -> Option<PathBuf> {
     Some(PathBuf::from(text)).filter(|path| path.is_absolute())
 }
 
@@ -93,7 +94,8 @@ pub fn parse_rate(text: &str) -> Option<Option<u64>> {
     let bytes = match bits {
         // Link speeds use decimal prefixes, as `MB` does.
         Some(prefixed) => parse_size(&format!("{prefixed}B"))?.div_ceil(8),
-        // `Mb/s` conventionally means bits and `mb/s` often means bytes. A wrong guess would be off by a factor of eight.
+        // Reject ambiguous units: `Mb/s` conventionally means bits, but `mb/s` often means bytes. A wrong guess would
+        // be off by a factor of eight.
         None if amount.ends_with('b') && !lower_case.ends_with("ib") => return None,
         None => parse_size(amount)?,
     };
@@ -121,7 +123,7 @@ pub fn parse_nonzero_duration(text: &str) -> Option<Duration> {
 }
 
 /// Parses a freshness setting: `revalidate`, `immutable` or a duration.
-pub fn parse_window(text: &str) -> Option<FreshnessWindow> {
+pub fn parse_freshness_window(text: &str) -> Option<FreshnessWindow> {
     match text.trim() {
         "revalidate" => Some(FreshnessWindow::Revalidate),
         "immutable" => Some(FreshnessWindow::Immutable),
@@ -129,9 +131,9 @@ pub fn parse_window(text: &str) -> Option<FreshnessWindow> {
     }
 }
 
-/// Parses a freshness setting for content that changes, so `immutable` is rejected.
-pub fn parse_mutable_window(text: &str) -> Option<FreshnessWindow> {
-    parse_window(text).filter(|window| *window != FreshnessWindow::Immutable)
+/// Parses a freshness setting for content that changes, such as repository metadata. The value `immutable` is rejected.
+pub fn parse_metadata_freshness_window(text: &str) -> Option<FreshnessWindow> {
+    parse_freshness_window(text).filter(|window| *window != FreshnessWindow::Immutable)
 }
 
 /// Parses `freshness.other`, which applies to responses that are neither packages nor metadata.
@@ -143,7 +145,7 @@ pub fn parse_other_content(text: &str) -> Option<OtherContent> {
     }
 }
 
-pub fn parse_access_log(text: &str) -> Option<AccessLog> {
+pub fn parse_access_log_format(text: &str) -> Option<AccessLog> {
     match text {
         "squid" => Some(AccessLog::Squid),
         "combined" => Some(AccessLog::Combined),
@@ -168,7 +170,7 @@ pub fn is_repo_name(text: &str) -> bool {
 }
 
 /// Parses a time range such as `01:00-06:00` into its start and end, in minutes since midnight.
-pub fn parse_day_window(text: &str) -> Option<(u16, u16)> {
+pub fn parse_time_of_day_range(text: &str) -> Option<(u16, u16)> {
     let minutes = |text: &str| {
         let (hours, minutes) = text.trim().split_once(':')?;
         let (hours, minutes): (u16, u16) = (hours.parse().ok()?, minutes.parse().ok()?);
@@ -206,7 +208,7 @@ fn parse_network(text: &str) -> Option<IpNet> {
 }
 
 /// Parses an address or a CIDR range with an optional `:PORT`. An IPv6 address needs brackets if a port follows.
-pub fn parse_destination(text: &str) -> Option<AllowedDestination> {
+pub fn parse_allowed_destination(text: &str) -> Option<AllowedDestination> {
     let text = text.trim();
     if let Some(net) = parse_network(text) {
         return Some(AllowedDestination { net, port: None });
@@ -230,16 +232,16 @@ pub fn parse_parent_proxy(text: &str) -> Option<ParentProxy> {
         Some((credentials, authority)) => (Some(Secret(percent_decode(credentials))), authority),
         None => (None, rest),
     };
-    let (host, port) = host_and_port(authority)?;
+    let (host, port) = parse_host_and_port(authority)?;
     Some(ParentProxy { is_tls, host, port, credentials })
 }
 
 /// Parses the `HOST:PORT` of the central proxy.
-pub fn parse_proxy_address(text: &str) -> Option<HostPort> {
-    host_and_port(text.trim()).map(|(host, port)| HostPort { host, port })
+pub fn parse_central_proxy_address(text: &str) -> Option<HostPort> {
+    parse_host_and_port(text.trim()).map(|(host, port)| HostPort { host, port })
 }
 
-pub fn parse_client_address(text: &str) -> Option<ClientAddress> {
+pub fn parse_client_address_method(text: &str) -> Option<ClientAddress> {
     match text {
         "proxy-protocol" => Some(ClientAddress::ProxyProtocol),
         "x-forwarded-for" => Some(ClientAddress::ForwardedFor),
@@ -253,19 +255,19 @@ fn percent_decode(text: &str) -> String {
 }
 
 /// Parses the `HOST:PORT` of a seed node. An IPv6 address needs brackets and can have a zone: `[fe80::1%eth0]:3142`.
-pub fn parse_seed(text: &str) -> Option<(String, u16)> {
+pub fn parse_seed_address(text: &str) -> Option<(String, u16)> {
     let zoned = text.strip_prefix('[').and_then(|rest| rest.split_once("]:")).and_then(|(host, port)| {
         let (address, zone) = host.split_once('%')?;
         Some((address, zone, port))
     });
-    let Some((address, zone, port)) = zoned else { return host_and_port(text) };
+    let Some((address, zone, port)) = zoned else { return parse_host_and_port(text) };
     let legal = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_');
-    let (_, port) = host_and_port(&format!("[{address}]:{port}"))?;
+    let (_, port) = parse_host_and_port(&format!("[{address}]:{port}"))?;
     (!zone.is_empty() && zone.bytes().all(legal)).then(|| (format!("{address}%{zone}"), port))
 }
 
 /// Parses `HOST:PORT`. An IPv6 address must be in brackets, which are removed.
-fn host_and_port(text: &str) -> Option<(String, u16)> {
+fn parse_host_and_port(text: &str) -> Option<(String, u16)> {
     let (host, port) = text.rsplit_once(':')?;
     let host = match host.strip_prefix('[').and_then(|h| h.strip_suffix(']')) {
         Some(address) => address.parse::<std::net::Ipv6Addr>().ok().map(|_| address)?,
@@ -320,7 +322,7 @@ mod tests {
     }
 
     fn format_seed(text: &str) -> Option<String> {
-        parse_seed(text).map(|(host, port)| format!("{host} {port}"))
+        parse_seed_address(text).map(|(host, port)| format!("{host} {port}"))
     }
 
     #[test]
@@ -364,14 +366,14 @@ mod tests {
                 .iter()
                 .all(Option::is_none)
         );
-        assert_eq!(parse_day_window("22:30-06:00"), Some((1350, 360)));
-        assert_eq!((parse_day_window("24:00-01:00"), parse_day_window("1-2")), (None, None));
-        assert_eq!(parse_window("immutable"), Some(FreshnessWindow::Immutable));
+        assert_eq!(parse_time_of_day_range("22:30-06:00"), Some((1350, 360)));
+        assert_eq!((parse_time_of_day_range("24:00-01:00"), parse_time_of_day_range("1-2")), (None, None));
+        assert_eq!(parse_freshness_window("immutable"), Some(FreshnessWindow::Immutable));
     }
 
     #[test]
     fn destinations_are_parsed_into_network_and_port() {
-        let allowed = |text: &str| parse_destination(text).map(|d| format!("{} {:?}", d.net, d.port));
+        let allowed = |text: &str| parse_allowed_destination(text).map(|d| format!("{} {:?}", d.net, d.port));
         assert_eq!(allowed("127.0.0.1:8000").as_deref(), Some("127.0.0.1/32 Some(8000)"));
         assert_eq!(allowed("10.0.0.0/8").as_deref(), Some("10.0.0.0/8 None"));
         assert_eq!(allowed("[::1]:81").as_deref(), Some("::1/128 Some(81)"));
@@ -417,8 +419,8 @@ mod tests {
         #[test]
         fn arbitrary_input_does_not_panic(text in "\\PC{0,30}", near in "[0-9.:/%\\[\\]@a-zGiB -]{0,30}") {
             for text in [&text, &near] {
-                let _ = (parse_size(text), parse_cache_size(text), parse_rate(text), parse_duration(text), parse_window(text), parse_day_window(text));
-                let _ = (parse_client_networks(text), parse_destination(text), parse_parent_proxy(text), parse_base_url(text), parse_seed(text));
+                let _ = (parse_size(text), parse_cache_size(text), parse_rate(text), parse_duration(text), parse_freshness_window(text), parse_time_of_day_range(text));
+                let _ = (parse_client_networks(text), parse_allowed_destination(text), parse_parent_proxy(text), parse_base_url(text), parse_seed_address(text));
                 let _ = parse_parent_proxy(&format!("http://{text}"));
             }
         }

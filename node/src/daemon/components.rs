@@ -13,13 +13,13 @@ use parking_lot::Mutex;
 
 use super::countme::CountmeReporter;
 use super::drain::DrainState;
-use super::host_names::HostNames;
-use super::metalinks::Metalinks;
-use super::operations::RecentScans;
-use super::recorder::Recorder;
+use super::host_names::ClientHostNames;
+use super::metalinks::MirrorListRefresher;
+use super::operations::RecentIndexScans;
+use super::recorder::TrafficRecorder;
 use super::service;
-use super::site_records::{FINAL_EXCHANGE_TIMEOUT, SiteRecords};
-use super::site_reports::SiteReports;
+use super::site_records::{FINAL_ROSTER_EXCHANGE_TIMEOUT, RosterAndPeerStatistics};
+use super::site_reports::PeerStatusReports;
 use crate::cluster::discovery::{DiscoveryOptions, own_addresses};
 use crate::cluster::identity::{self, Identity};
 use crate::cluster::site::{NodeProfile, Site};
@@ -49,20 +49,20 @@ pub(super) struct Components {
     pub(super) telemetry: Arc<Telemetry>,
     pub(super) repos: Arc<KnownRepositories>,
     pub(super) generations: Arc<Generations>,
-    pub(super) metalinks: Arc<Metalinks>,
+    pub(super) metalinks: Arc<MirrorListRefresher>,
     pub(super) countme: CountmeReporter,
     pub(super) proxy: Proxy,
     pub(super) identity: Identity,
     pub(super) site_keys: SiteKeys,
     pub(super) site: Site,
     pub(super) drain: DrainState,
-    pub(super) site_records: SiteRecords,
-    pub(super) host_names: HostNames,
-    pub(super) recent_scans: RecentScans,
+    pub(super) site_records: RosterAndPeerStatistics,
+    pub(super) host_names: ClientHostNames,
+    pub(super) recent_scans: RecentIndexScans,
     pub(super) prefetcher: Prefetcher,
     pub(super) importing: ImportHandle,
-    pub(super) recorder: Recorder,
-    pub(super) site_reports: SiteReports,
+    pub(super) recorder: TrafficRecorder,
+    pub(super) site_reports: PeerStatusReports,
     pub(super) events: EventBroadcaster,
     /// Ensures that only one `imirror why` search runs at a time.
     pub(super) why_queries: tokio::sync::Mutex<()>,
@@ -80,7 +80,7 @@ impl Components {
                 config.state_dir.display()
             )
         })?;
-        warn_if_service_cache(&config.cache_dir);
+        warn_if_root_uses_another_users_cache(&config.cache_dir);
         let (identity, site_keys) = load_identity(&mut config)?;
         let copies_max = if config.replication.enabled { config.replication.max_copies } else { 1 };
         let profile = NodeProfile {
@@ -94,24 +94,29 @@ impl Components {
             dir: config.cache_dir.clone(),
             size: config.cache_size,
             memory_size: config.memory_size,
-            // Hot objects get half of the file descriptors, leaving the rest for connections and downloads. The fixed
-            // cap exists because each hot object is a memory mapping, and Linux allows 65,530 of those by default.
+            // Frequently requested objects are kept open, and can use half of the file descriptors. The other half is
+            // for connections and downloads. Each open object is also a memory mapping, and Linux allows only 65,530
+            // mappings by default, so there is a fixed upper limit too.
             open_files: (file_limit / 2).min(16 * 1024),
             clock: clock.clone(),
         };
         let store = tasks::run_blocking("open the store", move || Store::open(options)).await??;
-        let state_lock = lock_state(&config.state_dir)?;
+        let state_lock = lock_state_dir(&config.state_dir)?;
         let (dir, now) = (config.state_dir.clone(), clock.wall_time());
         let (site_id, own_id) = (identity.site.to_string(), identity.node.to_string());
-        let open = move || Recorder::open(&dir, site_id, own_id, now);
+        let open = move || TrafficRecorder::open(&dir, site_id, own_id, now);
         let recorder = tasks::run_blocking("open the history", open).await?;
         let log = AccessLog::open(config.log.access, &config.state_dir.join("access.log"))?;
         let telemetry = Telemetry::new(log);
         let own = ListenAddress { port: config.listen.port(), addresses: net::own_address().into_iter().collect() };
         let upstreams = Upstreams::new(&config.upstream, own, clock.clone());
         let repos = Arc::new(KnownRepositories::new(&config.repos)?);
-        let metalinks =
-            Metalinks::new(repos.clone(), upstreams.clone(), config.state_dir.join("metalinks"), clock.clone());
+        let metalinks = MirrorListRefresher::new(
+            repos.clone(),
+            upstreams.clone(),
+            config.state_dir.join("metalinks"),
+            clock.clone(),
+        );
         let counted = (upstreams.clone(), config.state_dir.join("countme"), clock.clone());
         let countme =
             tasks::run_blocking("open the census", move || CountmeReporter::open(counted.0, counted.1, counted.2))
@@ -145,13 +150,13 @@ impl Components {
             site_keys,
             site,
             drain: DrainState::default(),
-            site_records: SiteRecords::default(),
-            host_names: HostNames::system(),
-            recent_scans: RecentScans::default(),
+            site_records: RosterAndPeerStatistics::default(),
+            host_names: ClientHostNames::with_system_resolver(),
+            recent_scans: RecentIndexScans::default(),
             prefetcher,
             importing: ImportHandle::default(),
             recorder,
-            site_reports: SiteReports::default(),
+            site_reports: PeerStatusReports::default(),
             events: EventBroadcaster::default(),
             why_queries: tokio::sync::Mutex::default(),
             verifying,
@@ -160,15 +165,15 @@ impl Components {
     }
 
     /// Waits until the machine has a network address, then logs the startup instructions.
-    pub(super) async fn log_instructions_later(self: Arc<Self>) {
+    pub(super) async fn log_instructions_when_network_is_up(self: Arc<Self>) {
         while self.own_address().is_unspecified() {
             tokio::time::sleep(NETWORK_POLL_INTERVAL).await;
         }
-        self.log_instructions();
+        self.log_startup_instructions();
     }
 
     /// Logs the node's address and how to set up a client. Returns false if the machine has no network yet.
-    pub(super) fn log_instructions(&self) -> bool {
+    pub(super) fn log_startup_instructions(&self) -> bool {
         let own = self.own_address();
         let lines = service::startup_instructions(&self.config.name, self.config.listen, own);
         lines.iter().for_each(|line| tracing::info!("{line}"));
@@ -186,7 +191,7 @@ impl Components {
         DiscoveryOptions { mdns, seeds, remembered_file: self.config.state_dir.join("peers") }
     }
 
-    pub(super) fn address(&self) -> String {
+    pub(super) fn display_address(&self) -> String {
         service::display_address(self.own_address(), self.config.listen.port())
     }
 
@@ -195,8 +200,9 @@ impl Components {
     pub(super) fn own_address(&self) -> IpAddr {
         let listen = self.config.listen;
         let advertised = own_addresses(listen).first().map(SocketAddr::ip);
-        // Fall back to the default route's address, because the machine's only network may be a VPN.
-        advertised.or_else(net::routed_address).unwrap_or(listen.ip())
+        // If the node has no LAN address to advertise, use the source address of the default route. The machine's only
+        // network may be a VPN.
+        advertised.or_else(net::default_route_source_address).unwrap_or(listen.ip())
     }
 
     /// Creates the responder for ICP queries from Squid.
@@ -228,9 +234,9 @@ impl Components {
         self.recorder.record_sample(self.clock.wall_time(), &self.telemetry.traffic());
         tokio::join!(
             self.exchange_traffic_totals(usize::MAX),
-            self.exchange_site_records(usize::MAX, FINAL_EXCHANGE_TIMEOUT, true)
+            self.exchange_roster_and_statistics(usize::MAX, FINAL_ROSTER_EXCHANGE_TIMEOUT, true)
         );
-        self.save_site_records(true).await;
+        self.save_roster_and_peer_statistics(true).await;
         self.site.leave().await;
         self.recorder.write().await;
         let store = self.proxy.services().store.clone();
@@ -243,14 +249,16 @@ impl Components {
     }
 }
 
-/// Locks the state directory for as long as the returned file is open. Two nodes must not share the identity, history
-/// and control socket in it.
-fn lock_state(dir: &Path) -> anyhow::Result<File> {
+/// Locks the state directory for as long as the returned file is open. The lock keeps two nodes from sharing one node
+/// identity, traffic history and control socket.
+fn lock_state_dir(dir: &Path) -> anyhow::Result<File> {
     let file = File::open(dir).with_context(|| format!("cannot open {}", dir.display()))?;
     anyhow::ensure!(
-        // Other errors are ignored, so that the node still runs on a file system that does not support locks.
+        // Errors other than `WouldBlock` are ignored, so that the node still runs on a file system that does not
+        // support locks.
         !matches!(file.try_lock(), Err(TryLockError::WouldBlock)),
-        "another imirror is using the state directory {}. Stop it, or set a different `state_dir` for this node.",
+        "another imirror is using the state directory {}. Stop that node, or set a different `state_dir` for this \
+         node.",
         dir.display()
     );
     Ok(file)
@@ -258,12 +266,12 @@ fn lock_state(dir: &Path) -> anyhow::Result<File> {
 
 /// Warns if root runs the node on a cache that belongs to another user, typically the service account. That user would
 /// be unable to read the files that root writes.
-fn warn_if_service_cache(dir: &Path) {
+fn warn_if_root_uses_another_users_cache(dir: &Path) {
     let owner = std::fs::metadata(dir).map_or(0, |dir| dir.uid());
     if rustix::process::geteuid().is_root() && owner != 0 {
         tracing::warn!(
-            "{} belongs to user {owner}, but the node is running as root, so that user will be unable to read new \
-             files. Did you mean to run `systemctl start imirror`?",
+            "{} belongs to user {owner}, but the node is running as root, so that user will be unable to read newly \
+             cached files. Did you mean to run `systemctl start imirror`?",
             dir.display()
         );
     }

@@ -18,10 +18,11 @@ use tokio::sync::{Semaphore, watch};
 
 use super::Components;
 use crate::os::{net, tasks};
-use crate::server::pages::{self, Audience};
+use crate::server::pages::{self, RequestSender};
 
-/// The maximum number of connections to each socket. It keeps local users from using up the node's file descriptors.
-const CONNECTIONS_MAX: usize = 128;
+/// The maximum number of connections to the control socket, and separately to the public socket. The limit keeps local
+/// users from using up the node's file descriptors.
+const CONNECTIONS_PER_SOCKET_MAX: usize = 128;
 
 pub(super) fn bind_control_socket(path: &Path) -> anyhow::Result<UnixListener> {
     if let Some(dir) = path.parent() {
@@ -44,8 +45,9 @@ pub(super) fn bind_control_socket(path: &Path) -> anyhow::Result<UnixListener> {
     })
 }
 
-/// Creates the public socket, unless `[clients] allow` denies this machine access to the web UI. The node works without
-/// this socket, so a failure is only logged.
+/// Creates the public socket, on which every local user can run read-only subcommands. No socket is created if
+/// `[clients] allow` denies this machine access to the web UI, which shows the same data. The node works without the
+/// public socket, so a failure is only logged.
 pub(super) fn bind_public_socket(components: &Components) -> Option<UnixListener> {
     let (path, clients) = (&components.config.public_socket, &components.config.clients);
     if !clients.permits(Ipv4Addr::LOCALHOST.into()) && !clients.permits(components.own_address()) {
@@ -56,16 +58,23 @@ pub(super) fn bind_public_socket(components: &Components) -> Option<UnixListener
         std::fs::set_permissions(path, Permissions::from_mode(0o666))?;
         anyhow::Ok(listener)
     };
-    bind().inspect_err(|error| tracing::warn!("read-only subcommands will need root: {error:#}")).ok()
+    bind()
+        .inspect_err(|error| {
+            tracing::warn!(
+                "cannot open the public socket, so `imirror status` and other \
+        read-only subcommands will need root: {error:#}"
+            )
+        })
+        .ok()
 }
 
 pub(super) async fn serve(
     listener: UnixListener,
-    audience: Audience<'static>,
+    audience: RequestSender<'static>,
     components: Arc<Components>,
     mut stopping: watch::Receiver<bool>,
 ) {
-    let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let slots = Arc::new(Semaphore::new(CONNECTIONS_PER_SOCKET_MAX));
     loop {
         let accept = async { (slots.clone().acquire_owned().await, listener.accept().await) };
         let (slot, accepted) = tokio::select! {
@@ -90,7 +99,7 @@ pub(super) async fn serve(
                 _ = connection.as_mut() => return,
                 _ = stopping.wait_for(|stop| *stop) => {}
             }
-            // Close the connection on shutdown. That is how a client that waits here learns that the node has stopped.
+            // Close the connection on shutdown, so that a program that keeps it open notices that the node has stopped.
             connection.as_mut().graceful_shutdown();
             let _ = connection.await;
         });

@@ -20,18 +20,21 @@ use crate::os::clock::{Clock, Timestamp};
 use crate::os::tasks;
 use crate::upstream::{Request, Timeouts, Upstreams};
 
-/// The length of a week in seconds. Weeks start on Monday at 00:00 UTC, the first of them at `FIRST_MONDAY`.
+/// The length of a week in seconds.
 const WEEK_SECONDS: u64 = 7 * 24 * 3600;
-const FIRST_MONDAY: u64 = 4 * 24 * 3600;
+/// The Unix time of Monday, 5 January 1970, at 00:00 UTC. Weeks for `countme` are counted from this time.
+const FIRST_MONDAY_UNIX_TIME: u64 = 4 * 24 * 3600;
 
 /// The ages of a machine, in weeks, at which the `N` in `countme=N` increases by one.
-const AGE_BUCKETS: [u64; 3] = [2, 5, 25];
+const AGE_BUCKET_START_WEEKS: [u64; 3] = [2, 5, 25];
 
-/// The maximum number of remembered clients. The clients that were counted longest ago are dropped first.
-const CLIENTS_MAX: usize = 16 * 1024;
+/// The maximum number of clients whose last `countme` week is remembered. The clients that were counted longest ago are
+/// dropped first.
+const COUNTED_CLIENTS_MAX: usize = 16 * 1024;
 
-/// The maximum number of concurrent `countme` requests. A client that is skipped is counted on its next request.
-const REQUESTS_MAX: usize = 4;
+/// The maximum number of concurrent `countme` requests. A client that arrives while this many are running is counted on
+/// a later request instead.
+const CONCURRENT_REQUESTS_MAX: usize = 4;
 
 /// The first and the most recent week in which a client was counted for a repository.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,15 +54,16 @@ pub(super) struct CountmeReporter {
 }
 
 impl CountmeReporter {
-    /// Loads the state that an earlier run saved. Blocks on the disk.
+    /// Loads the record of which clients were counted in which week, as an earlier run saved it. Does blocking disk
+    /// I/O.
     pub(super) fn open(upstreams: Upstreams, file: PathBuf, clock: Clock) -> Self {
-        let clients = parse_clients(&std::fs::read_to_string(&file).unwrap_or_default());
+        let clients = parse_counted_clients(&std::fs::read_to_string(&file).unwrap_or_default());
         Self {
             upstreams,
             clock,
             clients: Arc::new(Mutex::new(clients)),
             file,
-            requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
+            requests: Arc::new(Semaphore::new(CONCURRENT_REQUESTS_MAX)),
         }
     }
 
@@ -67,7 +71,7 @@ impl CountmeReporter {
     /// top-level metadata. Each client is counted at most once per week. The request runs in the background, so the
     /// client is not delayed.
     pub(super) fn count_client(&self, list: &Url, client: IpAddr, agent: Option<&HeaderValue>) {
-        let Some(agent) = agent.filter(|agent| is_dnf(agent)) else { return };
+        let Some(agent) = agent.filter(|agent| is_dnf_user_agent(agent)) else { return };
         let Ok(permit) = self.requests.clone().try_acquire_owned() else { return };
         if self.upstreams.outage_fault(list).is_some() {
             return;
@@ -79,18 +83,19 @@ impl CountmeReporter {
         }
         let first = before.map_or(week, |weeks| weeks.first);
         let Some(request) = countme_request(list, age_bucket(week - first), agent) else { return };
-        record_client(&mut lock_clients(&self.clients), key, CountedWeeks { first, last: week });
+        record_counted_client(&mut lock_clients(&self.clients), key, CountedWeeks { first, last: week });
         let (clients, upstreams, file) = (self.clients.clone(), self.upstreams.clone(), self.file.clone());
         tasks::spawn("countme", async move {
             if let Err(fault) = upstreams.fetch(request).await {
-                tracing::debug!(%fault, "cannot forward a client's countme request");
-                // Revert the entry, so that the client is counted on its next request.
+                tracing::debug!(%fault, "cannot send dnf's weekly countme request on behalf of a client");
+                // Restore the week in which the client was last counted, so that its next request triggers another
+                // attempt.
                 let last = before.map_or(0, |weeks| weeks.last);
                 lock_clients(&clients).entry(key).and_modify(|weeks| weeks.last = last);
             }
-            let text = serialise_clients(&lock_clients(&clients));
+            let text = serialise_counted_clients(&lock_clients(&clients));
             if let Ok(Err(error)) = tasks::run_blocking("countme", move || write_state_file(&file, &text)).await {
-                tracing::warn!(%error, "cannot save the countme state");
+                tracing::warn!(%error, "cannot save which clients were counted for dnf's countme statistics");
             }
             drop(permit);
         });
@@ -101,17 +106,17 @@ fn lock_clients(clients: &Mutex<CountedClients>) -> MutexGuard<'_, CountedClient
     clients.lock()
 }
 
-fn is_dnf(agent: &HeaderValue) -> bool {
+fn is_dnf_user_agent(agent: &HeaderValue) -> bool {
     [&b"libdnf"[..], b"dnf"].iter().any(|name| agent.as_bytes().starts_with(name))
 }
 
 fn week_number(now: Timestamp) -> u64 {
-    now.unix_seconds().saturating_sub(FIRST_MONDAY) / WEEK_SECONDS
+    now.unix_seconds().saturating_sub(FIRST_MONDAY_UNIX_TIME) / WEEK_SECONDS
 }
 
 /// Returns the `countme` value, from 1 to 4, for a machine that has been known for `weeks` weeks.
 fn age_bucket(weeks: u64) -> usize {
-    1 + AGE_BUCKETS.iter().filter(|step| weeks >= **step).count()
+    1 + AGE_BUCKET_START_WEEKS.iter().filter(|step| weeks >= **step).count()
 }
 
 fn countme_request(list: &Url, step: usize, agent: &HeaderValue) -> Option<Request> {
@@ -123,8 +128,8 @@ fn countme_request(list: &Url, step: usize, agent: &HeaderValue) -> Option<Reque
     Some(Request { method: Method::GET, url, headers, body: None, timeouts: timeout })
 }
 
-fn record_client(clients: &mut CountedClients, key: (IpAddr, KeyHash), weeks: CountedWeeks) {
-    if clients.len() >= CLIENTS_MAX && !clients.contains_key(&key) {
+fn record_counted_client(clients: &mut CountedClients, key: (IpAddr, KeyHash), weeks: CountedWeeks) {
+    if clients.len() >= COUNTED_CLIENTS_MAX && !clients.contains_key(&key) {
         let oldest = clients.values().map(|weeks| weeks.last).min();
         clients.retain(|_, weeks| Some(weeks.last) != oldest);
     }
@@ -137,21 +142,21 @@ fn write_state_file(file: &Path, text: &str) -> std::io::Result<()> {
     std::fs::rename(new, file)
 }
 
-fn serialise_clients(clients: &CountedClients) -> String {
+fn serialise_counted_clients(clients: &CountedClients) -> String {
     let line = |((client, list), weeks): (&(IpAddr, KeyHash), &CountedWeeks)| {
         format!("{client} {list:?} {} {}\n", weeks.first, weeks.last)
     };
     clients.iter().map(line).collect()
 }
 
-fn parse_clients(text: &str) -> CountedClients {
+fn parse_counted_clients(text: &str) -> CountedClients {
     let entry = |line: &str| {
         let mut words = line.split(' ');
         let key = (words.next()?.parse().ok()?, KeyHash::from_hex(words.next()?)?);
         let mut week = || words.next()?.parse().ok();
         Some((key, CountedWeeks { first: week()?, last: week()? }))
     };
-    text.lines().filter_map(entry).take(CLIENTS_MAX).collect()
+    text.lines().filter_map(entry).take(COUNTED_CLIENTS_MAX).collect()
 }
 
 #[cfg(test)]
@@ -170,7 +175,7 @@ mod tests {
     #[test]
     fn countme_is_appended_to_the_mirror_list_url() {
         let agent = HeaderValue::from_static("libdnf (Fedora Linux 43; generic; Linux.x86_64)");
-        assert!(is_dnf(&agent) && !is_dnf(&HeaderValue::from_static("curl/8")));
+        assert!(is_dnf_user_agent(&agent) && !is_dnf_user_agent(&HeaderValue::from_static("curl/8")));
         for (list, asked) in [
             ("https://example.org/metalink?repo=lab", "https://example.org/metalink?repo=lab&countme=3"),
             ("https://example.org/list", "https://example.org/list?countme=3"),
@@ -184,17 +189,17 @@ mod tests {
     fn counted_clients_survive_a_restart_and_are_bounded() {
         let key = |n: u8| (IpAddr::from([192, 0, 2, n]), KeyHash::of(&[n]));
         let mut clients = CountedClients::new();
-        record_client(&mut clients, key(1), CountedWeeks { first: 1, last: 5 });
-        record_client(&mut clients, key(2), CountedWeeks { first: 2, last: 2 });
-        assert_eq!(parse_clients(&serialise_clients(&clients)), clients);
-        assert_eq!(parse_clients("what\n\0\n1.2.3.4 00 1 2\n"), CountedClients::new());
-        for n in 0..CLIENTS_MAX {
+        record_counted_client(&mut clients, key(1), CountedWeeks { first: 1, last: 5 });
+        record_counted_client(&mut clients, key(2), CountedWeeks { first: 2, last: 2 });
+        assert_eq!(parse_counted_clients(&serialise_counted_clients(&clients)), clients);
+        assert_eq!(parse_counted_clients("what\n\0\n1.2.3.4 00 1 2\n"), CountedClients::new());
+        for n in 0..COUNTED_CLIENTS_MAX {
             clients.insert(
                 (IpAddr::from([10, 0, (n >> 8) as u8, n as u8]), KeyHash::of(b"x")),
                 CountedWeeks { first: 3, last: 3 },
             );
         }
-        record_client(&mut clients, key(3), CountedWeeks { first: 9, last: 9 });
+        record_counted_client(&mut clients, key(3), CountedWeeks { first: 9, last: 9 });
         assert!(clients.contains_key(&key(1)) && !clients.contains_key(&key(2)));
     }
 }

@@ -19,11 +19,11 @@ use crate::store::Store;
 use crate::telemetry::status::DrainProgress;
 
 /// The maximum number of objects that are offered to peers concurrently.
-const OFFERED_MAX: usize = 32;
+const CONCURRENT_OFFERS_MAX: usize = 32;
 
-/// The maximum number of objects that are copied to peers although they were cached after the drain had started. Any
-/// further objects are skipped.
-const CACHED_DURING_DRAIN_MAX: usize = 256 * 1024;
+/// The maximum number of objects cached after the start of a drain that the drain still copies to peers. Any further
+/// new objects are not copied.
+const OBJECTS_CACHED_DURING_DRAIN_MAX: usize = 256 * 1024;
 
 /// The state of the drain, if one is in progress.
 #[derive(Clone, Default)]
@@ -32,8 +32,8 @@ pub(super) struct DrainState(Arc<Mutex<Option<ActiveDrain>>>);
 struct ActiveDrain {
     progress: DrainProgress,
     work: AbortHandle,
-    /// The objects that were cached after the drain started. The scan of the store skips them, so that none is counted
-    /// twice.
+    /// The objects that were cached after the drain started. They are queued separately, so the drain's scan of the
+    /// store skips them to avoid counting them twice.
     arrived: BTreeSet<KeyHash>,
     arrivals: mpsc::UnboundedSender<KeyHash>,
 }
@@ -45,10 +45,10 @@ impl DrainState {
         if let Some(in_progress) = &*state {
             return in_progress.progress;
         }
-        site.drain(true);
+        site.set_draining(true);
         let progress = DrainProgress { objects_total: store.usage().objects, ..DrainProgress::default() };
         let (arrivals, arriving) = mpsc::unbounded_channel();
-        let work = self.clone().hand_over(store.clone(), downloads.clone(), site.clone(), arriving);
+        let work = self.clone().offer_all_objects_to_peers(store.clone(), downloads.clone(), site.clone(), arriving);
         let work = tasks::spawn("drain", work).abort_handle();
         *state = Some(ActiveDrain { progress, work, arrived: BTreeSet::new(), arrivals });
         progress
@@ -63,14 +63,14 @@ impl DrainState {
     pub(super) fn cancel(&self, site: &Site) {
         if let Some(in_progress) = self.lock_state().take() {
             in_progress.work.abort();
-            site.drain(false);
+            site.set_draining(false);
         }
     }
 
     /// If the node is draining, queues a newly cached object to be copied to a peer.
     pub(super) fn queue_new_object(&self, key: KeyHash) {
         if let Some(in_progress) = &mut *self.lock_state()
-            && in_progress.arrived.len() < CACHED_DURING_DRAIN_MAX
+            && in_progress.arrived.len() < OBJECTS_CACHED_DURING_DRAIN_MAX
             && in_progress.arrived.insert(key)
         {
             in_progress.progress.objects_total += 1;
@@ -79,28 +79,29 @@ impl DrainState {
         }
     }
 
-    fn has_arrived(&self, key: &KeyHash) -> bool {
+    fn was_cached_during_drain(&self, key: &KeyHash) -> bool {
         self.lock_state().as_ref().is_some_and(|in_progress| in_progress.arrived.contains(key))
     }
 
-    /// Offers all cached objects to peers, then waits for the downloads in progress and offers those too. At that point
-    /// the drain is reported as finished, but objects that are cached later are still offered.
-    async fn hand_over(
+    /// Asks peers to copy each cached object, then waits for the downloads in progress and does the same for their
+    /// objects. At that point the drain is reported as finished, but the task keeps offering objects that are cached
+    /// later.
+    async fn offer_all_objects_to_peers(
         self,
         store: Store,
         downloads: Downloads,
         site: Site,
         mut arriving: mpsc::UnboundedReceiver<KeyHash>,
     ) {
-        let mut stored = self.read_all_keys(store);
+        let mut stored = self.stream_cached_keys(store);
         let (mut has_read_all, mut is_complete) = (false, false);
-        let mut on_complete = pin!(async { downloads.wait_for_all().await });
+        let mut on_complete = pin!(async { downloads.wait_for_running_downloads().await });
         let mut offers = FuturesUnordered::new();
         loop {
             if is_complete && offers.is_empty() && arriving.is_empty() {
-                self.finish();
+                self.mark_finished();
             }
-            let is_free = offers.len() < OFFERED_MAX;
+            let is_free = offers.len() < CONCURRENT_OFFERS_MAX;
             tokio::select! {
                 key = stored.recv(), if is_free && !has_read_all => match key {
                     Some(key) => offers.push(offer_object(&site, key)),
@@ -111,18 +112,18 @@ impl DrainState {
                     None => return,
                 },
                 () = &mut on_complete, if has_read_all && !is_complete => is_complete = true,
-                Some(offered) = offers.next() => self.count_outcome(offered),
+                Some(offered) = offers.next() => self.count_offer_outcome(offered),
             }
         }
     }
 
     /// Streams the keys of all cached repository content through a bounded channel.
-    fn read_all_keys(&self, store: Store) -> mpsc::Receiver<KeyHash> {
-        let (found, keys) = mpsc::channel(OFFERED_MAX);
+    fn stream_cached_keys(&self, store: Store) -> mpsc::Receiver<KeyHash> {
+        let (found, keys) = mpsc::channel(CONCURRENT_OFFERS_MAX);
         let leaving = self.clone();
         tasks::run_blocking("what is stored", move || {
             let walked = store.for_each_entry(|entry| {
-                if entry.class.is_repository_content() && !leaving.has_arrived(&entry.key) {
+                if entry.class.is_repository_content() && !leaving.was_cached_during_drain(&entry.key) {
                     // Sending fails if the drain was cancelled. The rest of the scan is then wasted, but it does not
                     // take long.
                     let _ = found.blocking_send(entry.key);
@@ -135,18 +136,18 @@ impl DrainState {
         keys
     }
 
-    fn finish(&self) {
+    fn mark_finished(&self) {
         if let Some(in_progress) = self.lock_state().as_mut().filter(|in_progress| !in_progress.progress.finished) {
             in_progress.progress.finished = true;
             tracing::info!(
                 handed = in_progress.progress.handed,
                 left = in_progress.progress.left,
-                "this node can be stopped now"
+                "the drain has finished; this node can be stopped now"
             );
         }
     }
 
-    fn count_outcome(&self, offered: OfferOutcome) {
+    fn count_offer_outcome(&self, offered: OfferOutcome) {
         if let Some(in_progress) = &mut *self.lock_state() {
             let progress = &mut in_progress.progress;
             progress.objects += 1;
@@ -164,7 +165,7 @@ impl DrainState {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OfferOutcome {
-    /// A peer already has a copy.
+    /// A peer already has a copy of the object.
     NotNeeded,
     Taken,
     Left,
@@ -174,7 +175,7 @@ async fn offer_object(site: &Site, key: KeyHash) -> OfferOutcome {
     if site.copies_elsewhere(&key) > 0 {
         return OfferOutcome::NotNeeded;
     }
-    match site.offer_object(&key).await {
+    match site.hand_over_object(&key).await {
         Some(_) => OfferOutcome::Taken,
         // A peer may have copied the object for another reason in the meantime.
         None if site.copies_elsewhere(&key) > 0 => OfferOutcome::NotNeeded,

@@ -11,37 +11,38 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 /// How long the result of a reverse DNS lookup is cached, even if it found no host name.
-const NAME_TTL: Duration = Duration::from_secs(1800);
+const HOST_NAME_TTL: Duration = Duration::from_secs(1800);
 
-/// How long a status request waits for the lookups that it starts. Later results appear in the next status.
-const LOOKUP_WAIT: Duration = Duration::from_millis(300);
+/// How long a status request waits for the reverse DNS lookups that it starts. Host names that are found later appear
+/// in the next status response.
+const LOOKUP_WAIT_MAX: Duration = Duration::from_millis(300);
 
-/// The number of concurrent lookups.
-const THREADS_MAX: u32 = 4;
+/// The maximum number of concurrent reverse DNS lookups, each of which runs on its own thread.
+const LOOKUP_THREADS_MAX: u32 = 4;
 
-/// The maximum number of addresses that are remembered.
-const ADDRESSES_MAX: usize = 8192;
+/// The maximum number of client addresses whose host names are cached.
+const CACHED_ADDRESSES_MAX: usize = 8192;
 
 /// The maximum length of a host name (RFC 1035, section 2.3.4).
-const NAME_LEN_MAX: usize = 253;
+const HOST_NAME_LEN_MAX: usize = 253;
 
 type NamesByAddress = HashMap<IpAddr, (Option<String>, Instant)>;
 
-pub(super) struct HostNames {
+pub(super) struct ClientHostNames {
     names: Arc<Mutex<NamesByAddress>>,
     /// Each running lookup thread holds one permit.
     threads: Arc<Semaphore>,
     resolve: fn(IpAddr) -> Option<String>,
 }
 
-impl HostNames {
+impl ClientHostNames {
     /// Uses the system's resolver, which also covers `/etc/hosts` and multicast DNS where they are configured.
-    pub(super) fn system() -> Self {
+    pub(super) fn with_system_resolver() -> Self {
         Self::with_resolver(|address| dns_lookup::lookup_addr(&address).ok())
     }
 
     fn with_resolver(resolve: fn(IpAddr) -> Option<String>) -> Self {
-        Self { names: Arc::default(), threads: Arc::new(Semaphore::new(THREADS_MAX as usize)), resolve }
+        Self { names: Arc::default(), threads: Arc::new(Semaphore::new(LOOKUP_THREADS_MAX as usize)), resolve }
     }
 
     /// Returns the host name of the client with this IP address, if a reverse DNS lookup has already found one.
@@ -49,44 +50,46 @@ impl HostNames {
         self.names.lock().get(&address.parse().ok()?)?.0.clone()
     }
 
-    /// Looks up the addresses whose names are unknown or expired, unless earlier lookups are still running.
+    /// Starts reverse DNS lookups for the `addresses` whose host names are unknown or expired, and waits briefly for
+    /// the results. Does nothing while earlier lookups are still running.
     pub(super) async fn refresh(&self, addresses: Vec<IpAddr>) {
-        let Ok(mut permits) = self.threads.clone().try_acquire_many_owned(THREADS_MAX) else { return };
-        let queue = Arc::new(Mutex::new(self.unresolved(addresses)));
-        let threads = queue.lock().len().min(THREADS_MAX as usize);
+        let Ok(mut permits) = self.threads.clone().try_acquire_many_owned(LOOKUP_THREADS_MAX) else { return };
+        let queue = Arc::new(Mutex::new(self.prune_cache_and_list_unresolved(addresses)));
+        let threads = queue.lock().len().min(LOOKUP_THREADS_MAX as usize);
         for _ in 0..threads {
             let (permit, queue, names, resolve) = (permits.split(1), queue.clone(), self.names.clone(), self.resolve);
             let now = Instant::now();
-            // Use a plain thread, because a runtime thread would delay the node's shutdown until its lookup had timed
-            // out. If no thread can be started, clients are shown by address.
+            // Use a plain thread, because a blocking task of the tokio runtime would delay the node's shutdown until
+            // the DNS lookup had timed out. If no thread can be started, clients are shown by address.
             let _ = std::thread::Builder::new().name("reverse DNS".into()).spawn(move || {
                 for address in std::iter::from_fn(|| queue.lock().pop()) {
-                    let name = resolve(address).filter(|name| is_host_name(name));
+                    let name = resolve(address).filter(|name| is_displayable_host_name(name));
                     names.lock().insert(address, (name, now));
                 }
                 drop(permit);
             });
         }
         drop(permits);
-        let _ = tokio::time::timeout(LOOKUP_WAIT, self.threads.acquire_many(THREADS_MAX)).await;
+        let _ = tokio::time::timeout(LOOKUP_WAIT_MAX, self.threads.acquire_many(LOOKUP_THREADS_MAX)).await;
     }
 
     /// Drops the host names of all clients that are not in `addresses`, and returns the addresses that need a lookup.
     /// They are in reverse order, because the lookup threads pop them from the end.
-    fn unresolved(&self, mut addresses: Vec<IpAddr>) -> Vec<IpAddr> {
-        addresses.truncate(ADDRESSES_MAX);
+    fn prune_cache_and_list_unresolved(&self, mut addresses: Vec<IpAddr>) -> Vec<IpAddr> {
+        addresses.truncate(CACHED_ADDRESSES_MAX);
         let mut names = self.names.lock();
         *names = addresses.iter().filter_map(|address| names.remove_entry(address)).collect();
-        addresses.retain(|address| names.get(address).is_none_or(|(_, at)| at.elapsed() > NAME_TTL));
+        addresses.retain(|address| names.get(address).is_none_or(|(_, at)| at.elapsed() > HOST_NAME_TTL));
         addresses.reverse();
         addresses
     }
 }
 
-/// Rejects names with unusual characters, and names that could be mistaken for the address of another client.
-fn is_host_name(name: &str) -> bool {
+/// Returns whether a name from reverse DNS is safe to display. It must not contain unusual characters, or look like an
+/// IP address, which could be mistaken for the address of another client.
+fn is_displayable_host_name(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
-    (1..=NAME_LEN_MAX).contains(&name.len()) && name.bytes().all(is_allowed) && name.parse::<IpAddr>().is_err()
+    (1..=HOST_NAME_LEN_MAX).contains(&name.len()) && name.bytes().all(is_allowed) && name.parse::<IpAddr>().is_err()
 }
 
 #[cfg(test)]
@@ -95,15 +98,15 @@ mod tests {
 
     #[tokio::test]
     async fn only_valid_host_names_of_current_clients_are_kept() {
-        let names = HostNames::with_resolver(|address| {
+        let names = ClientHostNames::with_resolver(|address| {
             let names = ["pc1.example.org", "<b>\x1b[2J", "192.0.2.99"];
             names.get(address.to_string().strip_prefix("192.0.2.")?.parse::<usize>().ok()?).map(ToString::to_string)
         });
         names.refresh((0..9).map(|i| IpAddr::from([192, 0, 2, i])).collect()).await;
-        drop(names.threads.acquire_many(THREADS_MAX).await);
+        drop(names.threads.acquire_many(LOOKUP_THREADS_MAX).await);
         let found = [0, 1, 2, 3].map(|i| names.name_of(&format!("192.0.2.{i}")));
         assert_eq!(found, [Some("pc1.example.org".into()), None, None, None]);
-        assert_eq!(names.unresolved(vec![IpAddr::from([192, 0, 2, 3])]), Vec::<IpAddr>::new());
+        assert_eq!(names.prune_cache_and_list_unresolved(vec![IpAddr::from([192, 0, 2, 3])]), Vec::<IpAddr>::new());
         assert_eq!(names.name_of("192.0.2.0"), None);
     }
 }

@@ -22,40 +22,40 @@ use crate::fault::{Cause, Fault};
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::tasks;
 use crate::repository::metalink::{self, MirrorList};
-use crate::repository::{KnownRepositories, RefreshAttempts, Repository};
+use crate::repository::{KnownRepositories, MirrorListFetchAttempts, Repository};
 use crate::upstream::{Request, Timeouts, Upstreams};
 
 /// The maximum size of a mirror list, in bytes. Those of the large distributions are about 50 KiB.
-const DOCUMENT_MAX: usize = 1024 * 1024;
+const MIRROR_LIST_BYTES_MAX: usize = 1024 * 1024;
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
-const RETRY_DELAY: Duration = Duration::from_secs(60);
+const REFRESH_RETRY_DELAY_MIN: Duration = Duration::from_secs(60);
 
 /// The interval between checks for mirror lists that are due for a refresh.
-const POLL_INTERVAL: Duration = Duration::from_secs(30);
+const REFRESH_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A mirror list that no client has used for this long is no longer refreshed automatically.
-const IDLE_MAX: Duration = Duration::from_secs(24 * 3600);
+const MIRROR_LIST_IDLE_TIME_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// The maximum age of the metalink digests served to a client while upstream is reachable. They must be recent, because
-/// the client verifies its next download against them.
-const DIGESTS_AGE_MAX: Duration = Duration::from_secs(60);
-const DIGESTS_TIMEOUT: Duration = Duration::from_secs(5);
+/// The maximum age of the `repomd.xml` digests in a metalink that the node serves while upstream is reachable. The
+/// digests must be recent, because the client verifies the `repomd.xml` that it downloads next against them.
+const REPOMD_DIGESTS_AGE_MAX: Duration = Duration::from_secs(60);
+const REPOMD_DIGESTS_REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long startup waits for the mirror lists of configured repositories that have no mirrors yet.
-const FIRST_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+const STARTUP_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a client waits for a mirror list that has not been fetched before. This is shorter than the timeouts of
-/// package managers.
-const UNKNOWN_LIST_TIMEOUT: Duration = Duration::from_secs(25);
-const UNKNOWN_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// How long a client's request waits for a mirror list that the node has never fetched. The wait ends before a package
+/// manager would time out.
+const NEW_MIRROR_LIST_TIMEOUT: Duration = Duration::from_secs(25);
+const NEW_MIRROR_LIST_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// The prefixes of the header lines in a saved mirror list. The remaining lines contain one mirror each, which is
-/// compatible with the format of older versions.
-const LIST_PREFIX: &str = "#list ";
-const REPOMD_PREFIX: &str = "#root ";
+/// The prefixes of the two header lines in a saved mirror list, which hold the list's URL and the `repomd.xml`
+/// versions. Each remaining line contains one mirror, as in the files that older imirror versions saved.
+const LIST_URL_LINE_PREFIX: &str = "#list ";
+const REPOMD_LINE_PREFIX: &str = "#root ";
 
-pub(super) struct Metalinks {
+pub(super) struct MirrorListRefresher {
     repos: Arc<KnownRepositories>,
     upstreams: Upstreams,
     /// The directory for saved mirror lists, with one file per list.
@@ -65,25 +65,25 @@ pub(super) struct Metalinks {
     clock: Clock,
 }
 
-impl Metalinks {
+impl MirrorListRefresher {
     pub(super) fn new(repos: Arc<KnownRepositories>, upstreams: Upstreams, dir: PathBuf, clock: Clock) -> Arc<Self> {
         Arc::new(Self { repos, upstreams, dir, hurry: watch::Sender::default(), clock })
     }
 
-    /// Loads the saved mirror lists and starts refreshing them in the background. Waits up to `FIRST_FETCH_TIMEOUT` for
-    /// configured repositories that have no mirrors yet.
+    /// Loads the saved mirror lists and starts refreshing them in the background. Waits up to `STARTUP_FETCH_TIMEOUT`
+    /// for configured repositories that have no mirrors yet.
     pub(super) async fn start(self: &Arc<Self>) {
         self.load_saved_lists().await;
         let now = self.clock.now();
         let begun =
             self.refresh_mirror_lists_where(|repo, attempts| repo.name().is_some() || is_refresh_due(attempts, now));
         let waited_for = begun.into_iter().filter(|(repo, _)| repo.name().is_some() && repo.mirrors().is_empty());
-        let _ = tokio::time::timeout(FIRST_FETCH_TIMEOUT, join_all(waited_for.map(|(_, renewal)| renewal))).await;
+        let _ = tokio::time::timeout(STARTUP_FETCH_TIMEOUT, join_all(waited_for.map(|(_, renewal)| renewal))).await;
         tasks::spawn("lists of mirrors", self.clone().refresh_periodically());
     }
 
     /// Triggers an immediate refresh of all mirror lists.
-    pub(super) fn refresh(&self) {
+    pub(super) fn trigger_refresh_of_all_lists(&self) {
         self.hurry.send_replace(());
     }
 
@@ -91,12 +91,12 @@ impl Metalinks {
         let mut hurry = self.hurry.subscribe();
         loop {
             let is_told = tokio::select! {
-                () = tokio::time::sleep(POLL_INTERVAL) => false,
+                () = tokio::time::sleep(REFRESH_CHECK_INTERVAL) => false,
                 _ = hurry.changed() => true,
             };
             let now = self.clock.now();
             self.refresh_mirror_lists_where(|repo, attempts| {
-                let is_used = repo.name().is_some() || now.since(repo.used_at()) < IDLE_MAX;
+                let is_used = repo.name().is_some() || now.since(repo.last_used_at()) < MIRROR_LIST_IDLE_TIME_MAX;
                 is_told || is_used && is_refresh_due(attempts, now)
             });
         }
@@ -105,13 +105,19 @@ impl Metalinks {
     /// Starts a refresh of each mirror list that `is_wanted` selects, unless that list is already being refreshed.
     fn refresh_mirror_lists_where(
         self: &Arc<Self>,
-        is_wanted: impl Fn(&Repository, RefreshAttempts) -> bool,
+        is_wanted: impl Fn(&Repository, MirrorListFetchAttempts) -> bool,
     ) -> Vec<(Arc<Repository>, JoinHandle<()>)> {
         let is_wanted = |repo: &Arc<Repository>| repo.attempts.try_lock().is_ok_and(|tried| is_wanted(repo, *tried));
-        let wanted = self.repos.with_mirror_lists().into_iter().filter(is_wanted);
+        let wanted = self.repos.repositories_with_mirror_lists().into_iter().filter(is_wanted);
         let begin = |repo: Arc<Repository>| {
             let (lists, renewed) = (self.clone(), repo.clone());
-            (repo, tasks::spawn("list of mirrors", async move { lists.renew(&renewed, Duration::ZERO).await }))
+            (
+                repo,
+                tasks::spawn(
+                    "list of mirrors",
+                    async move { lists.refresh_mirror_list(&renewed, Duration::ZERO).await },
+                ),
+            )
         };
         wanted.map(begin).collect()
     }
@@ -121,31 +127,32 @@ impl Metalinks {
     ///
     /// # Errors
     /// Fails if the repository's cache keys would collide with those of another mirror list.
-    pub(super) async fn follow_mirror_list(self: &Arc<Self>, list: &Url) -> Result<Arc<Repository>, Fault> {
-        let repo = self.repos.follow_mirror_list(list, self.clock.now())?;
+    pub(super) async fn repository_for_mirror_list(self: &Arc<Self>, list: &Url) -> Result<Arc<Repository>, Fault> {
+        let repo = self.repos.find_or_register_mirror_list(list, self.clock.now())?;
         if repo.mirrors().is_empty() {
-            self.wait_for(&repo, UNKNOWN_RETRY_DELAY, UNKNOWN_LIST_TIMEOUT).await;
+            self.refresh_and_wait(&repo, NEW_MIRROR_LIST_RETRY_DELAY, NEW_MIRROR_LIST_TIMEOUT).await;
         }
         Ok(repo)
     }
 
-    /// Refreshes a mirror list unless that was attempted within `DIGESTS_AGE_MAX`. If the refresh takes longer than
-    /// `DIGESTS_TIMEOUT`, the caller continues with the previous list.
+    /// Refreshes a mirror list unless that was attempted within `REPOMD_DIGESTS_AGE_MAX`. If the refresh takes longer
+    /// than `REPOMD_DIGESTS_REFRESH_TIMEOUT`, the caller continues with the previous list.
     pub(super) async fn refresh_if_stale(self: &Arc<Self>, repo: &Arc<Repository>) {
         if repo.mirror_list_url().is_some_and(|list| self.upstreams.outage_fault(list).is_none()) {
-            self.wait_for(repo, DIGESTS_AGE_MAX, DIGESTS_TIMEOUT).await;
+            self.refresh_and_wait(repo, REPOMD_DIGESTS_AGE_MAX, REPOMD_DIGESTS_REFRESH_TIMEOUT).await;
         }
     }
 
-    async fn wait_for(self: &Arc<Self>, repo: &Arc<Repository>, unless_within: Duration, timeout: Duration) {
+    async fn refresh_and_wait(self: &Arc<Self>, repo: &Arc<Repository>, unless_within: Duration, timeout: Duration) {
         let (lists, repo) = (self.clone(), repo.clone());
-        let renewal = async move { lists.renew(&repo, unless_within).await };
-        // The download continues after this client stops waiting, because other clients need the list too.
+        let renewal = async move { lists.refresh_mirror_list(&repo, unless_within).await };
+        // The download of the mirror list continues after this client stops waiting, because other clients need the
+        // list too.
         let _ = tokio::time::timeout(timeout, tasks::run_to_completion("list of mirrors", renewal)).await;
     }
 
     /// Fetches a repository's mirror list, unless the last attempt was less than `unless_within` ago.
-    async fn renew(&self, repo: &Repository, unless_within: Duration) {
+    async fn refresh_mirror_list(&self, repo: &Repository, unless_within: Duration) {
         let Some(url) = repo.mirror_list_url() else { return };
         let mut attempts = repo.attempts.lock().await;
         if attempts.last.is_some_and(|last| self.clock.now().since(last) < unless_within) {
@@ -157,13 +164,13 @@ impl Metalinks {
             Ok(list) => {
                 tracing::debug!(%url, mirrors = list.mirrors.len(), "downloaded the mirror list");
                 attempts.failures = 0;
-                self.save_list(url, &list).await;
+                self.save_mirror_list(url, &list).await;
                 repo.set_mirror_list(list);
             }
             Err(fault) => {
-                tracing::warn!(%url, %fault, "cannot download the mirror list; keeping the previous one");
+                tracing::warn!(%url, %fault, "cannot download the mirror list; keeping the previous list");
                 attempts.failures = attempts.failures.saturating_add(1);
-                repo.record_list_error(fault);
+                repo.record_mirror_list_error(fault);
             }
         }
     }
@@ -183,7 +190,7 @@ impl Metalinks {
         if response.status != StatusCode::OK {
             return Err(Fault::status(&host, response.status, &response.headers));
         }
-        let (document, end) = response.body.read_up_to(DOCUMENT_MAX).await;
+        let (document, end) = response.body.read_up_to(MIRROR_LIST_BYTES_MAX).await;
         end?;
         metalink::parse_mirror_list(&document).map_err(|e| {
             let detail = format!("invalid mirror list: {e}").into();
@@ -194,24 +201,32 @@ impl Metalinks {
     /// Loads the mirror lists that an earlier run saved.
     async fn load_saved_lists(&self) {
         let dir = self.dir.clone();
-        let Ok(kept) = tasks::run_blocking("load lists of mirrors", move || saved_lists(&dir)).await else { return };
-        let configured = self.repos.with_mirror_lists();
-        for SavedList { name, text, at } in kept {
-            let (url, list) = parse_saved(&text);
-            // Match by file name first, because older versions did not save the URL of the list.
-            let is_its = |repo: &&Arc<Repository>| repo.mirror_list_url().is_some_and(|list| file_name(list) == name);
+        let Ok(kept) = tasks::run_blocking("load lists of mirrors", move || read_saved_mirror_lists(&dir)).await else {
+            return;
+        };
+        let configured = self.repos.repositories_with_mirror_lists();
+        for SavedMirrorList { name, text, at } in kept {
+            let (url, list) = parse_saved_mirror_list(&text);
+            // Find the mirror list's repository by the file name first, because older imirror versions did not save the
+            // list's URL in the file.
+            let is_its =
+                |repo: &&Arc<Repository>| repo.mirror_list_url().is_some_and(|list| saved_list_file_name(list) == name);
             let repo = configured.iter().find(is_its).cloned();
-            if let Some(repo) = repo.or_else(|| self.repos.follow_mirror_list(&url?, at).ok()) {
+            if let Some(repo) = repo.or_else(|| self.repos.find_or_register_mirror_list(&url?, at).ok()) {
                 repo.set_mirror_list(list);
                 repo.attempts.lock().await.last = Some(at);
             }
         }
     }
 
-    async fn save_list(&self, url: &Url, list: &MirrorList) {
-        let (dir, name, text) = (self.dir.clone(), file_name(url), serialise(url, list));
-        let known =
-            self.repos.with_mirror_lists().iter().filter_map(|repo| Some(file_name(repo.mirror_list_url()?))).collect();
+    async fn save_mirror_list(&self, url: &Url, list: &MirrorList) {
+        let (dir, name, text) = (self.dir.clone(), saved_list_file_name(url), serialise_mirror_list(url, list));
+        let known = self
+            .repos
+            .repositories_with_mirror_lists()
+            .iter()
+            .filter_map(|repo| Some(saved_list_file_name(repo.mirror_list_url()?)))
+            .collect();
         let written = tasks::run_blocking("save mirrors", move || {
             std::fs::create_dir_all(&dir)?;
             let new = dir.join(&name).with_extension("new");
@@ -220,45 +235,46 @@ impl Metalinks {
             remove_unused_lists(&dir, &known)
         });
         if let Ok(Err(error)) = written.await {
-            tracing::warn!(%error, "cannot save the mirror list for the next start");
+            tracing::warn!(%error, "cannot save the mirror list to disk; the node must download it again after a restart");
         }
     }
 }
 
 /// Returns the file name for a saved mirror list. It is derived from the URL rather than from the repository name,
 /// because the configuration can assign a different list to a repository.
-fn file_name(list: &Url) -> String {
+fn saved_list_file_name(list: &Url) -> String {
     format!("{:?}", list.key_hash())
 }
 
 /// Serialises a mirror list into its on-disk format.
-fn serialise(url: &Url, list: &MirrorList) -> String {
+fn serialise_mirror_list(url: &Url, list: &MirrorList) -> String {
     let repomd = list.repomd.as_ref().and_then(|repomd| serde_json::to_string(repomd).ok());
-    let repomd = repomd.map(|repomd| format!("{REPOMD_PREFIX}{repomd}\n")).unwrap_or_default();
+    let repomd = repomd.map(|repomd| format!("{REPOMD_LINE_PREFIX}{repomd}\n")).unwrap_or_default();
     let mirrors: String = list.mirrors.iter().map(|mirror| format!("{mirror}\n")).collect();
-    format!("{LIST_PREFIX}{url}\n{repomd}{mirrors}")
+    format!("{LIST_URL_LINE_PREFIX}{url}\n{repomd}{mirrors}")
 }
 
-fn parse_saved(text: &str) -> (Option<Url>, MirrorList) {
+fn parse_saved_mirror_list(text: &str) -> (Option<Url>, MirrorList) {
     let value_of = |prefix: &str| text.lines().find_map(|line| line.strip_prefix(prefix));
-    let mirrors = text.lines().filter_map(|line| Url::parse(line).ok()).take(metalink::MIRRORS_MAX).collect();
-    let repomd = value_of(REPOMD_PREFIX).and_then(|repomd| serde_json::from_str(repomd).ok());
-    (value_of(LIST_PREFIX).and_then(|url| Url::parse(url).ok()), MirrorList { mirrors, repomd })
+    let mirrors = text.lines().filter_map(|line| Url::parse(line).ok()).take(metalink::MIRRORS_PER_LIST_MAX).collect();
+    let repomd = value_of(REPOMD_LINE_PREFIX).and_then(|repomd| serde_json::from_str(repomd).ok());
+    (value_of(LIST_URL_LINE_PREFIX).and_then(|url| Url::parse(url).ok()), MirrorList { mirrors, repomd })
 }
 
 /// A mirror list file that an earlier run saved.
-struct SavedList {
+struct SavedMirrorList {
     name: String,
     text: String,
     /// The modification time of the file.
     at: Timestamp,
 }
 
-fn saved_lists(dir: &Path) -> Vec<SavedList> {
+fn read_saved_mirror_lists(dir: &Path) -> Vec<SavedMirrorList> {
     let read = |file: DirEntry| {
-        let about = file.metadata().ok().filter(|about| about.is_file() && about.len() <= DOCUMENT_MAX as u64)?;
+        let about =
+            file.metadata().ok().filter(|about| about.is_file() && about.len() <= MIRROR_LIST_BYTES_MAX as u64)?;
         let (name, text) = (file.file_name().into_string().ok()?, std::fs::read_to_string(file.path()).ok()?);
-        Some(SavedList { name, text, at: Timestamp::from_system_time(about.modified().ok()?) })
+        Some(SavedMirrorList { name, text, at: Timestamp::from_system_time(about.modified().ok()?) })
     };
     std::fs::read_dir(dir).into_iter().flatten().flatten().filter_map(read).collect()
 }
@@ -273,15 +289,15 @@ fn remove_unused_lists(dir: &Path, known: &BTreeSet<String>) -> io::Result<()> {
     Ok(())
 }
 
-fn is_refresh_due(attempts: RefreshAttempts, now: Timestamp) -> bool {
+fn is_refresh_due(attempts: MirrorListFetchAttempts, now: Timestamp) -> bool {
     attempts.last.is_none_or(|last| now.since(last) >= refresh_delay(attempts.failures))
 }
 
-/// Returns the delay before the next refresh, given the number of consecutive failures.
+/// Returns the delay before a mirror list is next refreshed, given the number of consecutive failed refreshes.
 fn refresh_delay(failures: u32) -> Duration {
     match failures {
         0 => REFRESH_INTERVAL,
-        _ => RETRY_DELAY.saturating_mul(1 << (failures - 1).min(8)).min(REFRESH_INTERVAL),
+        _ => REFRESH_RETRY_DELAY_MIN.saturating_mul(1 << (failures - 1).min(8)).min(REFRESH_INTERVAL),
     }
 }
 
@@ -305,11 +321,11 @@ mod tests {
         let repomd = Some(metalink::RepomdVersions { current: version.clone(), older: vec![version] });
         for repomd in [repomd, None] {
             let read = MirrorList { mirrors: mirrors.clone(), repomd };
-            assert_eq!(parse_saved(&serialise(&list, &read)), (Some(list.clone()), read));
+            assert_eq!(parse_saved_mirror_list(&serialise_mirror_list(&list, &read)), (Some(list.clone()), read));
         }
-        // A file from an older version and a corrupt file must both be handled.
+        // Parsing must handle a file saved by an older imirror version, and a corrupt file.
         let earlier = "https://one.example.org/lab\nhttp://two.example.org/\n";
-        assert_eq!(parse_saved(earlier), (None, MirrorList { mirrors, repomd: None }));
-        assert_eq!(parse_saved("#list x\n#root {\n\0"), (None, MirrorList::default()));
+        assert_eq!(parse_saved_mirror_list(earlier), (None, MirrorList { mirrors, repomd: None }));
+        assert_eq!(parse_saved_mirror_list("#list x\n#root {\n\0"), (None, MirrorList::default()));
     }
 }

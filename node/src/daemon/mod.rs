@@ -31,18 +31,19 @@ use crate::config::Config;
 use crate::os::{net, tasks};
 use crate::server::client::ClientService;
 use crate::server::front::ProxyFrontEnd;
-use crate::server::pages::Audience;
+use crate::server::pages::RequestSender;
 use crate::server::redirected::ProbedHosts;
 use crate::squid::responder;
 use components::Components;
-use peers::NodeHost;
+use peers::ClusterCallbacks;
 
 /// The grace period for responses that are in progress when the node is told to stop.
-const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
+const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Runs the node until it receives SIGTERM or SIGINT.
 pub fn run(config: Config) -> anyhow::Result<()> {
-    let inherited = net::inherited_tcp().context("the socket passed by systemd is not a listening TCP socket")?;
+    let inherited =
+        net::take_inherited_tcp_listener().context("the socket passed by systemd is not a listening TCP socket")?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().thread_name("imirror").build()?;
     let result = runtime.block_on(serve(config, inherited));
     // Do not wait for open tunnels, or for reads that are stuck on a failing disk.
@@ -51,16 +52,17 @@ pub fn run(config: Config) -> anyhow::Result<()> {
 }
 
 async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> anyhow::Result<()> {
-    let file_limit = net::raise_file_limit();
+    let file_limit = net::raise_open_file_limit();
     let mut signals = Signals::new()?;
     let listener = bind_client_port(&mut config, inherited)?;
-    let icp = config.icp.listen.map(|address| Ok::<_, anyhow::Error>((address, listen_icp(address)?))).transpose()?;
-    let front = config.central_proxy.listen.map(listen_for_central_proxy).transpose()?;
-    refuse_own_proxy(&config)?;
+    let icp =
+        config.icp.listen.map(|address| Ok::<_, anyhow::Error>((address, bind_icp_socket(address)?))).transpose()?;
+    let front = config.central_proxy.listen.map(listen_for_central_proxy_clients).transpose()?;
+    ensure_parent_proxy_is_not_this_node(&config)?;
     let components = Components::assemble(config, listener.local_addr()?, file_limit).await?;
     let socket = control::bind_control_socket(&components.config.socket)?;
     components.restore_statistics().await;
-    components.restore_site_records().await;
+    components.restore_roster_and_peer_statistics().await;
     let (stop, stopping) = watch::channel(false);
     let door = Arc::new(ClientService {
         proxy: components.proxy.clone(),
@@ -80,50 +82,53 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
         metalinks.start().await;
         tokio::join!(door.serve(listener, until), OptionFuture::from(front));
     });
-    tasks::spawn("control", control::serve(socket, Audience::Operator, components.clone(), stopping.clone()));
+    tasks::spawn("control", control::serve(socket, RequestSender::Operator, components.clone(), stopping.clone()));
     if let Some(socket) = control::bind_public_socket(&components) {
         tasks::spawn(
             "public socket",
-            control::serve(socket, Audience::LocalUser, components.clone(), stopping.clone()),
+            control::serve(socket, RequestSender::LocalUser, components.clone(), stopping.clone()),
         );
     }
     if let Some((address, socket)) = icp {
         tracing::info!("listening for ICP queries on {address}");
         tasks::spawn("icp", components.icp_responder().serve(socket, stopping.clone()));
     }
-    tasks::spawn("idle", components.proxy.services().upstreams.clone().close_idle());
+    tasks::spawn("idle", components.proxy.services().upstreams.clone().run_idle_connection_cleanup());
     let store = components.proxy.services().store.clone();
     let (site, generations, leaving) =
         (components.site.clone(), components.generations.clone(), components.drain.clone());
-    store.set_watcher(Arc::new(peers::StoreWatcher { site, generations, drain: leaving }));
+    store.set_observer(Arc::new(peers::StoreWatcher { site, generations, drain: leaving }));
     tasks::run_blocking("reconcile", move || {
-        if let Err(fault) = store.report_all_entries() {
-            tracing::warn!(%fault, "cannot announce all cached files to the other nodes");
+        if let Err(fault) = store.report_all_entries_to_observer() {
+            tracing::warn!(%fault, "cannot announce all cached files to the other nodes, so they may download some \
+                of these files from upstream");
         }
-        store.reconcile();
+        store.reconcile_index_with_files();
     });
     if let Err(why) = components.proxy.services().upstreams.load_ca_certificates().await {
         tracing::warn!("downloads over HTTPS will fail: {why}");
     }
-    components.site.start(Arc::new(NodeHost::new(&components)), components.discovery_options());
-    tasks::spawn("recorder", recorder::record_periodically(components.clone(), stopping));
+    components.site.start(Arc::new(ClusterCallbacks::new(&components)), components.discovery_options());
+    tasks::spawn("recorder", recorder::record_traffic_periodically(components.clone(), stopping));
     tasks::spawn("helper", components.prefetcher.clone().run());
-    if !components.log_instructions() {
-        tasks::spawn("greeting", components.clone().log_instructions_later());
+    if !components.log_startup_instructions() {
+        tasks::spawn("greeting", components.clone().log_instructions_when_network_is_up());
     }
     service::notify_ready();
     let notifier = components.clone();
-    tasks::spawn("service manager", service::notify_periodically(move || notifier.status_line()));
+    tasks::spawn("service manager", service::notify_systemd_periodically(move || notifier.status_line()));
 
-    signals.wait_for_stop(&components).await;
+    signals.wait_for_stop_signal(&components).await;
     service::notify_stopping();
-    tracing::info!("stopping: waiting up to {} s for responses in progress to finish", SHUTDOWN_GRACE.as_secs());
+    tracing::info!("stopping: waiting up to {} s for responses in progress to finish", SHUTDOWN_GRACE_PERIOD.as_secs());
     stop.send_replace(true);
-    // Event streams never end on their own, so close them instead of waiting for the grace period.
+    // The web UI's server-sent event streams never end on their own. Close them now, or the shutdown would always take
+    // the whole grace period.
     components.events.close();
     tokio::select! {
-        _ = tokio::time::timeout(SHUTDOWN_GRACE, clients) => {}
-        () = signals.wait_for_stop(&components) => tracing::info!("stopping now: received a second signal"),
+        _ = tokio::time::timeout(SHUTDOWN_GRACE_PERIOD, clients) => {}
+        () = signals.wait_for_stop_signal(&components) => tracing::info!("stopping now: received a second signal, so \
+            responses in progress are aborted"),
     }
     components.shut_down().await;
     Ok(())
@@ -149,7 +154,7 @@ fn bind_client_port(config: &mut Config, inherited: Option<std::net::TcpListener
     })
 }
 
-fn listen_for_central_proxy(address: SocketAddr) -> anyhow::Result<TcpListener> {
+fn listen_for_central_proxy_clients(address: SocketAddr) -> anyhow::Result<TcpListener> {
     net::listen_tcp(address).with_context(|| {
         format!(
             "cannot listen on {address}. If the central proxy runs on this machine, move it to another port, or \
@@ -158,7 +163,7 @@ fn listen_for_central_proxy(address: SocketAddr) -> anyhow::Result<TcpListener> 
     })
 }
 
-fn listen_icp(address: SocketAddr) -> anyhow::Result<UdpSocket> {
+fn bind_icp_socket(address: SocketAddr) -> anyhow::Result<UdpSocket> {
     responder::bind(address).with_context(|| {
         format!(
             "cannot listen for ICP on {address}. Check whether a local Squid uses this port (`icp_port`), or \
@@ -168,7 +173,7 @@ fn listen_icp(address: SocketAddr) -> anyhow::Result<UdpSocket> {
 }
 
 /// Fails if the parent proxy is this node itself, because every request would loop.
-fn refuse_own_proxy(config: &Config) -> anyhow::Result<()> {
+fn ensure_parent_proxy_is_not_this_node(config: &Config) -> anyhow::Result<()> {
     let Some(proxy) = &config.upstream.proxy else { return Ok(()) };
     let is_here = |ip: IpAddr| net::is_local(ip) && (config.listen.ip().is_unspecified() || ip == config.listen.ip());
     let itself = proxy.port == config.listen.port() && proxy.host.parse().is_ok_and(is_here);
@@ -200,7 +205,7 @@ impl Signals {
 
     /// Waits for the next SIGTERM or SIGINT. Meanwhile, each SIGHUP reopens the access log and refreshes the mirror
     /// lists.
-    async fn wait_for_stop(&mut self, components: &Components) {
+    async fn wait_for_stop_signal(&mut self, components: &Components) {
         loop {
             tokio::select! {
                 _ = self.terminate.recv() => return,
@@ -209,7 +214,7 @@ impl Signals {
                     if let Some(log) = components.telemetry.access_log() {
                         log.reopen();
                     }
-                    components.metalinks.refresh();
+                    components.metalinks.trigger_refresh_of_all_lists();
                 }
             }
         }

@@ -18,7 +18,7 @@ use crate::family::package_name;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 use crate::os::{net, tasks};
-use crate::proxy::target::{Target, parse_target, unknown_path};
+use crate::proxy::target::{ParsedTarget, parse_target, unknown_path_error};
 use crate::repository::Repository;
 use crate::repository::metalink::RepomdVersion;
 use crate::server::events::EventBroadcaster;
@@ -33,28 +33,30 @@ use crate::telemetry::status::{
     self, Cache, DrainProgress, Explanation, FileListing, Health, ListQuery, Lookup, Node, PopularPackage,
     PurgeSummary, RemovedNode, Repo, Status, StoredObject, VerifyProgress,
 };
-pub(super) use list::RecentScans;
+pub(super) use list::RecentIndexScans;
 pub(super) use why::FileHistory;
 
 /// The maximum number of refused clients that are added to the suggested `[clients] allow` line.
-const SUGGESTED_CLIENTS_MAX: usize = 8;
+const SUGGESTED_ALLOW_ADDRESSES_MAX: usize = 8;
 
-/// The number of popular packages that the status lists.
-const POPULAR_SHOWN: usize = 20;
+/// The maximum number of popular packages that the status response lists.
+const POPULAR_PACKAGES_SHOWN_MAX: usize = 20;
 
 impl Operations for Components {
     fn status(&self) -> Status {
         let usage = self.proxy.services().store.usage();
         let shares = self.proxy.services().store.usage_by_category().into_iter().filter(|(_, bytes)| *bytes > 0);
-        let address = self.address();
+        let address = self.display_address();
         let (clients, traffic) = (self.telemetry.clients(), self.telemetry.traffic());
-        // Update this node's history first, because the site totals below include it.
-        let history = self.recorder.totals(self.clock.wall_time(), &traffic);
-        let popular = self.site.popular_packages(POPULAR_SHOWN).into_iter();
+        // Update this node's traffic history first, because the site-wide totals that are read below include this
+        // node's traffic.
+        let history = self.recorder.sample_and_get_totals(self.clock.wall_time(), &traffic);
+        let popular = self.site.popular_packages(POPULAR_PACKAGES_SHOWN_MAX).into_iter();
         let refused = self.telemetry.refused_clients();
         let strangers: Vec<IpAddr> =
-            refused.iter().take(SUGGESTED_CLIENTS_MAX).filter_map(|it| it.name.parse().ok()).collect();
-        let permit = if strangers.is_empty() { String::new() } else { self.config.clients.describe_with(strangers) };
+            refused.iter().take(SUGGESTED_ALLOW_ADDRESSES_MAX).filter_map(|it| it.name.parse().ok()).collect();
+        let permit =
+            if strangers.is_empty() { String::new() } else { self.config.clients.allow_line_including(strangers) };
         let configured = self.config.repos.iter().map(|(name, repo)| Repo {
             name: name.clone(),
             upstreams: self.repos.mirrors(name).iter().map(ToString::to_string).collect(),
@@ -63,7 +65,7 @@ impl Operations for Components {
         });
         let mut repos: Vec<Repo> = configured.collect();
         for (base, root) in self.generations.status() {
-            let name = self.repos.name_of(&base).unwrap_or(base.as_str());
+            let name = self.repos.configured_name_for_url(&base).unwrap_or(base.as_str());
             match repos.iter_mut().find(|repo| repo.name == name) {
                 Some(repo) => repo.roots.push(root),
                 None => {
@@ -97,27 +99,30 @@ impl Operations for Components {
             helper: self.prefetcher.status(),
             history,
             errors: self.telemetry.failures(),
-            servers: self.telemetry.servers(),
+            servers: self.telemetry.top_upstream_servers(),
             clients,
             refused,
             permit,
             recent_requests: self.telemetry.recent_requests(),
         };
-        status.merge_reported_copies();
+        status.merge_copy_counts_from_peers();
         status.clients_mut().for_each(|client| client.host_name = self.host_names.name_of(&client.name));
         status.hidden()
     }
 
     fn health(&self) -> Health {
         let mut unreachable = self.proxy.services().upstreams.failing_hosts();
-        // A mistyped host name is not a health problem of the node. It still appears in the list of errors.
-        unreachable.retain(|(host, fault)| !matches!(fault.cause, Cause::NameNotFound { .. }) || self.is_in_use(host));
+        // Omit unresolvable hosts that have never been in use. A host name that a client mistyped is not a health
+        // problem of the node, and the failure still appears in the list of recent errors.
+        unreachable.retain(|(host, fault)| {
+            !matches!(fault.cause, Cause::NameNotFound { .. }) || self.is_upstream_in_use(host)
+        });
         let describe =
             |hosts: Vec<(String, Fault)>| hosts.iter().map(|(host, fault)| format!("{host}: {fault}")).collect();
         Health {
             degraded: self.proxy.services().store.usage().degraded.into_iter().collect(),
             unreachable: describe(unreachable),
-            checksum_mismatches: describe(self.proxy.services().upstreams.distrusted_hosts()),
+            checksum_mismatches: describe(self.proxy.services().upstreams.hosts_that_sent_wrong_content()),
         }
         .hidden()
     }
@@ -131,15 +136,15 @@ impl Operations for Components {
     }
 
     fn refresh_site_reports(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.refresh_reports())
+        Box::pin(self.refresh_peer_status_reports())
     }
 
     fn series(&self, span: TimeSpan) -> BoxFuture<'_, Series> {
-        Box::pin(self.site_series(span))
+        Box::pin(self.site_transfer_rates(span))
     }
 
     fn recent_series(&self) -> Series {
-        self.site_recent_rates()
+        self.site_recent_transfer_rates()
     }
 
     fn hourly_traffic(&self) -> Vec<(Timestamp, TrafficTotals)> {
@@ -159,7 +164,8 @@ impl Operations for Components {
     }
 
     fn site_nodes(&self) -> SiteNodes {
-        // The address at which this node reaches a peer comes first. Behind NAT, the peer does not know that address.
+        // List the address at which this node reaches the peer before the addresses that the peer announces. A peer
+        // behind NAT does not know its external address, so it cannot announce it.
         let reached_at: HashMap<NodeId, Option<SocketAddr>> = self.site.nodes_by_load(0).into_iter().collect();
         let site_node = |details: NodeDetails| SiteNode {
             id: details.node.to_string(),
@@ -188,7 +194,7 @@ impl Operations for Components {
     }
 
     fn follow_mirror_list<'a>(&'a self, list: &'a Url) -> BoxFuture<'a, Result<Arc<Repository>, Fault>> {
-        Box::pin(self.metalinks.follow_mirror_list(list))
+        Box::pin(self.metalinks.repository_for_mirror_list(list))
     }
 
     fn refresh_mirror_list<'a>(&'a self, repo: &'a Arc<Repository>) -> BoxFuture<'a, ()> {
@@ -209,7 +215,7 @@ impl Operations for Components {
             let named = self.repos.resolve(&url);
             let (classified, entry, would) = self.proxy.explain(&named.key).await;
             let in_memory = |entry: &Entry| {
-                self.proxy.services().store.lookup_hot(&entry.key).is_some_and(|hot| hot.blob.in_memory())
+                self.proxy.services().store.lookup_hot(&entry.key).is_some_and(|hot| hot.blob.is_held_in_memory())
             };
             let stored = entry.map(|entry| StoredObject {
                 object: entry.object.to_string(),
@@ -221,8 +227,8 @@ impl Operations for Components {
             });
             let listed = self.listed_checksum(&named.key, stored.as_ref());
             let name = package_name(&named.key);
-            let popularity = name.and_then(|name| self.site.demand_for(&name));
-            let nodes = self.nodes_holding(&named.key);
+            let popularity = name.and_then(|name| self.site.package_request_count(&name));
+            let nodes = self.names_of_peers_with_file(&named.key);
             let would = match (&stored, nodes.first()) {
                 (None, Some(node)) if classified.class.is_repository_content() => format!("get it from {node}"),
                 _ => would.into(),
@@ -239,7 +245,7 @@ impl Operations for Components {
                 key: named.key.to_string(),
                 class: crate::telemetry::Subject::from(classified.class).label().into(),
                 stored,
-                copies_elsewhere: self.copies_elsewhere(&named.key),
+                copies_elsewhere: self.count_peers_with_file(&named.key),
                 nodes,
                 download,
                 would,
@@ -266,7 +272,7 @@ impl Operations for Components {
     fn store_ids(&self, urls: Vec<String>) -> Vec<Option<String>> {
         let name = |url: String| {
             let url = Url::parse(&url).ok()?;
-            store_id::read_metadata(&self.proxy, &self.repos, &url);
+            store_id::fetch_metadata_in_background(&self.proxy, &self.repos, &url);
             store_id::store_id(&self.repos, &self.generations, &url)
         };
         urls.into_iter().map(name).collect()
@@ -298,7 +304,7 @@ impl Operations for Components {
             let end = match store.verify(move |report| progress(so_far(report))).await {
                 Ok(report) => VerifyProgress { objects_total: report.checked, finished: true, ..so_far(&report) },
                 Err(fault) => {
-                    tracing::error!(%fault, "cannot verify the whole cache");
+                    tracing::error!(%fault, "`imirror verify` failed before it had checked the whole cache");
                     VerifyProgress { finished: true, failed: true, ..begun }
                 }
             };
@@ -312,7 +318,7 @@ impl Operations for Components {
     }
 
     fn trigger_prefetch(&self) -> u64 {
-        self.prefetcher.trigger()
+        self.prefetcher.request_immediate_round()
     }
 
     fn prefetches(&self) -> Vec<status::Prefetch> {
@@ -320,7 +326,7 @@ impl Operations for Components {
     }
 
     fn begin_import(&self, dir: String) -> status::ImportProgress {
-        self.importing.begin(&self.proxy.fetcher, dir.into())
+        self.importing.start_import(&self.proxy.fetcher, dir.into())
     }
 
     fn import_progress(&self) -> Option<status::ImportProgress> {
@@ -341,30 +347,31 @@ impl Operations for Components {
 }
 
 impl Components {
-    /// Returns whether the upstream `HOST:PORT` is in use, which means that its content has been served since startup
-    /// or that it hosts a known repository.
-    fn is_in_use(&self, host: &str) -> bool {
+    /// Returns whether the upstream server `HOST:PORT` is in use: the node has served content from that server since
+    /// startup, or the server hosts a known repository.
+    fn is_upstream_in_use(&self, host: &str) -> bool {
         let name = host.rsplit_once(':').map_or(host, |(name, _)| name).trim_matches(['[', ']']);
         let configured = self.config.repos.keys().flat_map(|repo| self.repos.mirrors(repo));
-        self.telemetry.knows_server(name)
+        self.telemetry.has_served_from_upstream_server(name)
             || configured.into_iter().any(|mirror| mirror.host() == name)
             || self.generations.status().iter().any(|(base, _)| base.host() == name)
     }
 
     /// Returns how many peers have the file, looking it up both by URL and by its expected digest.
-    fn copies_elsewhere(&self, url: &Url) -> u64 {
-        self.keys_of(url).map(|key| self.site.copies_elsewhere(&key) as u64).max().unwrap_or(0)
+    fn count_peers_with_file(&self, url: &Url) -> u64 {
+        self.cache_keys_for_url(url).map(|key| self.site.copies_elsewhere(&key) as u64).max().unwrap_or(0)
     }
 
     /// Returns the names of the peers that the file would be requested from, best source first.
-    fn nodes_holding(&self, url: &Url) -> Vec<String> {
-        let plans = self.keys_of(url).map(|key| self.site.plan_fetch(&key).into_all_sources().collect::<Vec<_>>());
+    fn names_of_peers_with_file(&self, url: &Url) -> Vec<String> {
+        let plans =
+            self.cache_keys_for_url(url).map(|key| self.site.plan_fetch(&key).into_all_sources().collect::<Vec<_>>());
         let sources = plans.max_by_key(Vec::len).unwrap_or_default();
         sources.into_iter().map(|source| self.site.name_of(source.peer)).collect()
     }
 
-    fn keys_of(&self, url: &Url) -> impl Iterator<Item = KeyHash> {
-        let checksum = self.generations.file_listing(url).and_then(|listed| listed.checksum);
+    fn cache_keys_for_url(&self, url: &Url) -> impl Iterator<Item = KeyHash> {
+        let checksum = self.generations.metadata_about_file(url).and_then(|listed| listed.checksum);
         let keys = [Some(url.key_hash()), checksum.and_then(|checksum| checksum.digest.content_key())];
         keys.into_iter().flatten()
     }
@@ -379,21 +386,21 @@ impl Components {
             )));
         }
         Url::parse(text).map_err(|e| bad(e.to_string()))?;
-        let is_repo = |name: &str| self.repos.is_repo(name);
+        let is_repo = |name: &str| self.repos.is_configured_name(name);
         let named = |uri: &str| {
             let uri: Uri = uri.parse().map_err(|e: http::uri::InvalidUri| bad(e.to_string()))?;
             match parse_target(&Method::GET, &uri, &HeaderMap::new(), is_repo, |_| false, None)? {
-                Target::Resource(url) | Target::ByDigest(url) => Ok(url),
-                Target::Repo { name, rest } => Ok(self.repos.resolve_path(&name, &rest)?.key),
-                Target::MirrorList { list, rest } => {
-                    Ok(self.repos.follow_mirror_list(&list, self.clock.now())?.resolve_path(&rest)?.key)
+                ParsedTarget::Resource(url) | ParsedTarget::ByDigest(url) => Ok(url),
+                ParsedTarget::Repo { name, rest } => Ok(self.repos.resolve_path(&name, &rest)?.key),
+                ParsedTarget::MirrorList { list, rest } => {
+                    Ok(self.repos.find_or_register_mirror_list(&list, self.clock.now())?.resolve_path(&rest)?.key)
                 }
-                Target::AboveRepo(path) => Err(unknown_path(&path)),
+                ParsedTarget::AboveRepo(path) => Err(unknown_path_error(&path)),
                 _ => Err(bad("this URL refers to the node itself, not to a cached file".into())),
             }
         };
         let url = named(text)?;
-        if self.points_at_node(&url).await { named(url.path_and_query()) } else { Ok(url) }
+        if self.url_points_at_site_node(&url).await { named(url.path_and_query()) } else { Ok(url) }
     }
 
     /// Returns the address at which each of `nodes` serves clients, with `None` for this node. Peers that do not serve
@@ -407,10 +414,10 @@ impl Components {
         nodes.into_iter().filter_map(listed).collect()
     }
 
-    async fn points_at_node(&self, url: &Url) -> bool {
+    async fn url_points_at_site_node(&self, url: &Url) -> bool {
         let (own, port) = (self.config.listen, url.port());
         let others: Vec<_> = self.site.nodes_by_load(0).into_iter().filter_map(|(_, address)| address).collect();
-        // Skip the DNS lookup if no node listens on this port.
+        // Skip the DNS lookup if no node of the site listens on the URL's port.
         if port != own.port() && others.iter().all(|other| other.port() != port) {
             return false;
         }
@@ -428,10 +435,10 @@ impl Components {
     /// Returns the expected checksum of a URL according to repository metadata, and whether the cached object matches
     /// it.
     fn listed_checksum(&self, url: &Url, stored: Option<&StoredObject>) -> Option<status::ListedChecksum> {
-        let Some(listed) = self.generations.file_listing(url) else {
+        let Some(listed) = self.generations.metadata_about_file(url) else {
             let generation = "superseded".into();
             let gone = status::ListedChecksum { root: String::new(), generation, digest: None, verified: None };
-            return self.generations.is_superseded(url).then_some(gone);
+            return self.generations.is_package_superseded(url).then_some(gone);
         };
         let digest = listed.checksum.map(|checksum| checksum.digest.to_string());
         Some(status::ListedChecksum {

@@ -22,16 +22,16 @@ use crate::store::{Copies, Entry, StoreObserver, StoreUsage};
 use crate::telemetry::status::{DownNode, Member, MemberDetails, Neighbour, ServerSavings, Site, SiteClient};
 
 /// Implements the `SiteHost` callbacks through which the cluster serves, copies and purges this node's objects.
-pub(super) struct NodeHost {
+pub(super) struct ClusterCallbacks {
     proxy: Proxy,
     service: PeerService,
     cpu_load: CpuLoad,
     components: Weak<Components>,
-    /// Runs one purge at a time, because each one can scan the whole store.
+    /// Allows only one purge at a time, because a purge can scan the whole cache.
     purging: Arc<Semaphore>,
 }
 
-impl NodeHost {
+impl ClusterCallbacks {
     pub(super) fn new(components: &Arc<Components>) -> Self {
         let (fetcher, telemetry) = (components.proxy.fetcher.clone(), components.telemetry.clone());
         let service = PeerService::new(fetcher, telemetry, components.clock.clone(), TransferLimits::default());
@@ -46,12 +46,12 @@ impl NodeHost {
     }
 }
 
-impl SiteHost for NodeHost {
+impl SiteHost for ClusterCallbacks {
     fn serve(&self, peer: NodeId, mut stream: PeerStream) -> BoxFuture<'static, ()> {
         let service = self.service.clone();
         Box::pin(async move {
             let ended = service.serve(peer, &mut stream).await;
-            tracing::debug!(node = %peer, ?ended, "finished serving a peer");
+            tracing::debug!(node = %peer, ?ended, "finished serving a request from another node");
             stream.wait_until_sent().await;
         })
     }
@@ -73,7 +73,11 @@ impl SiteHost for NodeHost {
     fn load(&self) -> Load {
         let usage = self.proxy.services().store.usage();
         let free = usage.limit_bytes.saturating_sub(usage.bytes) as f64 / usage.limit_bytes.max(1) as f64;
-        Load { load: scale_to_byte(self.cpu_load.current()), free_space: scale_to_byte(free), bytes: usage.bytes }
+        Load {
+            load: scale_fraction_to_byte(self.cpu_load.current()),
+            free_space: scale_fraction_to_byte(free),
+            bytes: usage.bytes,
+        }
     }
 
     fn bytes_sent_to_clients(&self) -> u64 {
@@ -86,7 +90,7 @@ impl SiteHost for NodeHost {
 
     fn report(&self, query: String) -> BoxFuture<'static, Option<String>> {
         let components = self.components.clone();
-        Box::pin(async move { components.upgrade()?.respond_to_query(&query).await })
+        Box::pin(async move { components.upgrade()?.respond_to_peer_query(&query).await })
     }
 }
 
@@ -101,7 +105,7 @@ impl StoreObserver for StoreWatcher {
     fn on_stored(&self, entry: &Entry) {
         // Only repository content is shared with peers.
         if entry.class.is_repository_content() {
-            let is_new = self.drain.progress().is_some() && !self.site.peer_has(&entry.key);
+            let is_new = self.drain.progress().is_some() && !self.site.advertises_key(&entry.key);
             self.site.set_cached(&entry.key, true);
             if is_new {
                 self.drain.queue_new_object(entry.key);
@@ -118,20 +122,20 @@ impl StoreObserver for StoreWatcher {
     }
 
     fn copies(&self, key: &KeyHash) -> Copies {
-        match self.site.copies_nearby(key) {
+        match self.site.copies_in_own_zone(key) {
             0 => Copies::Sole,
-            _ if self.site.is_spare(key) => Copies::Spare,
+            _ if self.site.is_redundant_copy(key) => Copies::Spare,
             _ => Copies::Duplicate,
         }
     }
 
     fn is_superseded(&self, entry: &Entry) -> bool {
-        entry.class == Class::Package && self.generations.is_superseded(&entry.url)
+        entry.class == Class::Package && self.generations.is_package_superseded(&entry.url)
     }
 }
 
 /// Scales a fraction between 0 and 1 to the range 0 to 255.
-fn scale_to_byte(part: f64) -> u8 {
+fn scale_fraction_to_byte(part: f64) -> u8 {
     (part.clamp(0.0, 1.0) * 255.0).round() as u8
 }
 
@@ -141,7 +145,7 @@ pub(super) fn member_name(member: &MemberStatus) -> String {
 }
 
 /// Returns the `ADDRESS:PORT` at which a member serves clients, or an empty string if it is unknown.
-pub(super) fn client_address(member: &MemberStatus) -> String {
+pub(super) fn member_address_for_clients(member: &MemberStatus) -> String {
     member.client_address.map_or_else(String::new, |address| address.to_string())
 }
 
@@ -180,8 +184,9 @@ pub(super) fn site_status(components: &Components, usage: &StoreUsage, address: 
     let member = |member: &MemberStatus| {
         let head = member.head;
         let report = components.site_reports.report_of(member.node);
-        // `head.count` counts keys, so an object with several keys counts several times. The report counts each object
-        // once, but can include objects that peers cannot request. Use the smaller number.
+        // There are two object counts for a peer, and both can be too high, so use the smaller one. `head.count` counts
+        // cache keys, and an object can have several keys. The peer's status report counts each object once, but can
+        // include objects that other nodes cannot request.
         let reported = report.as_ref().and_then(|report| report.cache.as_ref()).map_or(u64::MAX, |cache| cache.objects);
         let state = match head {
             _ if !member.connected => "suspect",
@@ -191,7 +196,7 @@ pub(super) fn site_status(components: &Components, usage: &StoreUsage, address: 
         Member {
             name: member_name(member),
             id: member.node.to_string(),
-            address: client_address(member),
+            address: member_address_for_clients(member),
             details: member_details(components, member.node),
             today: None,
             state: state.into(),
@@ -203,20 +208,22 @@ pub(super) fn site_status(components: &Components, usage: &StoreUsage, address: 
         }
     };
     let mut nodes: Vec<Member> = std::iter::once(own).chain(status.members.iter().map(member)).collect();
-    let (servers, clients_of_absent_nodes) = recorded_statistics(components, &nodes);
-    // Read the totals last, so that the tables never add up to more than the totals.
+    let (servers, clients_of_absent_nodes) = server_totals_and_clients_of_absent_peers(components, &nodes);
+    // Read the traffic totals after the per-server and per-client statistics. Traffic continues in between, so in this
+    // order the statistics never add up to more than the totals.
     components.recorder.record_sample(components.clock.wall_time(), &components.telemetry.traffic());
     let history = components.recorder.site_totals(components.clock.wall_time());
     let (down, gone) = {
         let (roster, now) = (components.site_records.roster.lock(), components.clock.now());
-        (roster.down_nodes(now), roster.recently_missing(now))
+        (roster.down_nodes(now), roster.recently_missing_nodes(now))
     };
     let totals = components.recorder.traffic_totals_by_node();
     let today_of = |id: &str| totals.get(id).filter(|it| it.is_for_day(history.midnight)).map(|it| it.today);
     nodes.iter_mut().for_each(|node| node.today = today_of(&node.id));
     let with_traffic =
         |(_, node): (NodeId, DownNode)| DownNode { today: today_of(&node.id).unwrap_or_default(), ..node };
-    let neighbours = components.site.neighbours().into_iter().map(|it| Neighbour { site: it.site, name: it.name });
+    let neighbours =
+        components.site.nodes_of_other_sites().into_iter().map(|it| Neighbour { site: it.site, name: it.name });
     Site {
         id: components.identity.site.to_string(),
         nodes,
@@ -229,10 +236,13 @@ pub(super) fn site_status(components: &Components, usage: &StoreUsage, address: 
     }
 }
 
-/// Returns the site's traffic by upstream server, and the last known clients of the peers that have no status report in
-/// `nodes`.
-fn recorded_statistics(components: &Components, nodes: &[Member]) -> (Vec<ServerSavings>, Vec<SiteClient>) {
-    let own_servers = components.telemetry.servers_of_all_runs();
+/// Returns the site's traffic by upstream server, and the saved client statistics of each peer for which `nodes` has no
+/// current status report, such as a peer that is down.
+fn server_totals_and_clients_of_absent_peers(
+    components: &Components,
+    nodes: &[Member],
+) -> (Vec<ServerSavings>, Vec<SiteClient>) {
+    let own_servers = components.telemetry.upstream_servers_across_restarts();
     let (roster, statistics) = (components.site_records.roster.lock(), components.site_records.statistics.lock());
     let servers = ServerSavings::sum_by_name(own_servers.iter().chain(statistics.values().flat_map(|it| &it.servers)));
     let has_report = |id: String| nodes.iter().any(|node| node.id == id && node.report.is_some());

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::Components;
-use super::site_reports::REPORT_TIMEOUT;
+use super::site_reports::PEER_REPORT_TIMEOUT;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
@@ -18,22 +18,23 @@ use crate::telemetry::history::{
 };
 use crate::telemetry::status::{PersistentTotals, Traffic};
 
-/// The interval between samples, which is also the update interval of the web UI.
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval at which the traffic counters are sampled, which is also the update interval of the web UI.
+const TRAFFIC_SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The number of samples after which an idle node saves its traffic history, so that the chart shows that the node was
-/// running.
-const SAMPLES_PER_WRITE: u32 = 150;
+/// The number of traffic samples after which the traffic history is saved even if there was no traffic. The saved
+/// samples let the chart distinguish an idle node from a stopped node.
+const SAMPLES_PER_FORCED_SAVE: u32 = 150;
 
-/// The number of samples between exchanges of traffic totals with a peer.
-const SAMPLES_PER_EXCHANGE: u32 = 30;
+/// The number of traffic samples after which this node next exchanges its traffic totals, node roster and statistics
+/// with peers.
+const SAMPLES_PER_PEER_EXCHANGE: u32 = 30;
 
-/// The number of peers whose statistics are copied at each exchange. If a node crashes, its traffic since the last copy
-/// is missing from the site's charts until it returns.
-const PEERS_PER_EXCHANGE: usize = 8;
+/// The number of randomly chosen peers whose statistics this node copies in each periodic exchange. If a peer crashes,
+/// its traffic since the last copy is missing from the site's charts until the peer is running again.
+const PEERS_PER_STATISTICS_EXCHANGE: usize = 8;
 
 /// This node's traffic history and the traffic totals of all nodes in the site, together with their files.
-pub(super) struct Recorder {
+pub(super) struct TrafficRecorder {
     history: Mutex<History>,
     site: Mutex<SiteHistory>,
     /// The totals that were last written to disk, used to skip writes when nothing has changed.
@@ -47,9 +48,9 @@ struct HistoryFiles {
     site: PathBuf,
 }
 
-impl Recorder {
-    /// Opens the history files in the state directory. `site` and `own` are the IDs of the site and of this
-    /// node. Blocks on the disk.
+impl TrafficRecorder {
+    /// Opens the traffic history files in the state directory. `site` is the site's ID, and `own` is this node's ID.
+    /// Does blocking disk I/O.
     pub(super) fn open(dir: &Path, site: String, own: String, now: Timestamp) -> Self {
         let path = dir.join("traffic");
         let opened = HistoryFile::open(&path, &dir.join("history")).inspect_err(|error| {
@@ -61,7 +62,7 @@ impl Recorder {
         let saved = std::fs::read(&files.site).ok().and_then(|text| serde_json::from_slice(&text).ok());
         let saved: SiteHistory = saved.unwrap_or_default();
         let recorder = Self {
-            site: Mutex::new(saved.resumed(site, own, &persistent_totals(&history, now))),
+            site: Mutex::new(saved.resume_after_restart(site, own, &persistent_totals(&history, now))),
             history: Mutex::new(history),
             written: Mutex::default(),
             files: Arc::new(Mutex::new(files)),
@@ -75,25 +76,25 @@ impl Recorder {
     }
 
     /// Samples the traffic counters, and returns this node's up-to-date traffic totals.
-    pub(super) fn totals(&self, now: Timestamp, traffic: &Traffic) -> PersistentTotals {
+    pub(super) fn sample_and_get_totals(&self, now: Timestamp, traffic: &Traffic) -> PersistentTotals {
         self.record_sample(now, traffic);
         self.with_history(|history| persistent_totals(history, now))
     }
 
     /// Returns the traffic totals summed over all nodes.
     pub(super) fn site_totals(&self, now: Timestamp) -> PersistentTotals {
-        self.site.lock().site_totals(now.midnight())
+        self.site.lock().site_totals(now.start_of_local_day())
     }
 
     /// Returns the traffic totals of each known node, to be sent to a peer.
     pub(super) fn traffic_totals_by_node(&self) -> TotalsByNode {
-        self.site.lock().counts().clone()
+        self.site.lock().totals_by_node().clone()
     }
 
     /// Returns this node's traffic totals in the form that it reports to peers.
     pub(super) fn own_totals(&self, now: Timestamp) -> PersistentTotals {
         let counted = self.with_history(|history| persistent_totals(history, now));
-        self.site.lock().own_totals(&counted)
+        self.site.lock().own_totals_to_report(&counted)
     }
 
     pub(super) fn record_sample(&self, now: Timestamp, traffic: &Traffic) {
@@ -101,12 +102,13 @@ impl Recorder {
         self.merge_peer_totals(&TotalsByNode::new(), now);
     }
 
-    /// Merges the traffic totals received from a peer into the site's table, and updates this node's own entry.
+    /// Merges the per-node traffic totals that a peer sent into this node's table of all nodes' totals, and updates
+    /// this node's own row in that table.
     pub(super) fn merge_peer_totals(&self, counts: &TotalsByNode, now: Timestamp) {
         let (mut history, mut site) = (self.history.lock(), self.site.lock());
         counts.iter().for_each(|(node, told)| site.merge(node, *told, now));
-        history.raise_to(&site.own_total());
-        site.record_own(&persistent_totals(&history, now), now);
+        history.raise_totals_to(&site.own_total_known_to_site());
+        site.record_own_totals(&persistent_totals(&history, now), now);
     }
 
     /// Writes the traffic history to disk if the totals have changed since the last write.
@@ -138,17 +140,17 @@ impl HistoryFiles {
 }
 
 fn persistent_totals(history: &History, now: Timestamp) -> PersistentTotals {
-    let midnight = now.midnight();
+    let midnight = now.start_of_local_day();
     PersistentTotals { today: history.since(midnight, now), total: history.total(), midnight }
 }
 
 impl Components {
-    pub(super) fn own_series(&self, span: TimeSpan) -> Series {
+    pub(super) fn own_transfer_rates(&self, span: TimeSpan) -> Series {
         self.recorder.with_history(|history| history.series(span, self.clock.wall_time()))
     }
 
-    pub(super) fn own_recent_rates(&self) -> Series {
-        self.recorder.with_history(|history| history.recent(TimeSpan::Hour, self.clock.wall_time()))
+    pub(super) fn own_recent_transfer_rates(&self) -> Series {
+        self.recorder.with_history(|history| history.latest_two_intervals(TimeSpan::Hour, self.clock.wall_time()))
     }
 
     pub(super) fn own_hourly_traffic(&self, hours: usize) -> Vec<(Timestamp, TrafficTotals)> {
@@ -156,9 +158,10 @@ impl Components {
     }
 }
 
-/// Runs the sampling loop until the node stops.
-pub(super) async fn record_periodically(components: Arc<Components>, mut stopping: watch::Receiver<bool>) {
-    let mut tick = tokio::time::interval(SAMPLE_INTERVAL);
+/// Samples the traffic counters, updates the web UI, exchanges statistics with peers and saves them, until the node
+/// stops.
+pub(super) async fn record_traffic_periodically(components: Arc<Components>, mut stopping: watch::Receiver<bool>) {
+    let mut tick = tokio::time::interval(TRAFFIC_SAMPLE_INTERVAL);
     let (mut looks, mut index_losses) = (0u32, 0);
     loop {
         tokio::select! {
@@ -168,10 +171,10 @@ pub(super) async fn record_periodically(components: Arc<Components>, mut stoppin
         components.recorder.record_sample(components.clock.wall_time(), &components.telemetry.traffic());
         components.update_roster();
         if components.events.listener_count() > 0 {
-            components.refresh_reports().await;
-            components.events.broadcast(|| pages::snapshot(&*components));
+            components.refresh_peer_status_reports().await;
+            components.events.broadcast(|| pages::live_update_json(&*components));
         }
-        let losses = components.proxy.services().store.index_losses();
+        let losses = components.proxy.services().store.index_replacement_count();
         if std::mem::replace(&mut index_losses, losses) != losses {
             let detail = "the cache index was unusable and is being rebuilt from the cached files".into();
             components.telemetry.count_and_record_failure(
@@ -181,14 +184,14 @@ pub(super) async fn record_periodically(components: Arc<Components>, mut stoppin
             );
         }
         looks += 1;
-        if looks.is_multiple_of(SAMPLES_PER_EXCHANGE) {
+        if looks.is_multiple_of(SAMPLES_PER_PEER_EXCHANGE) {
             tokio::join!(
                 components.exchange_traffic_totals(1),
-                components.exchange_site_records(PEERS_PER_EXCHANGE, REPORT_TIMEOUT, false)
+                components.exchange_roster_and_statistics(PEERS_PER_STATISTICS_EXCHANGE, PEER_REPORT_TIMEOUT, false)
             );
         }
-        components.save_site_records(looks.is_multiple_of(SAMPLES_PER_WRITE)).await;
-        if looks.is_multiple_of(SAMPLES_PER_WRITE) {
+        components.save_roster_and_peer_statistics(looks.is_multiple_of(SAMPLES_PER_FORCED_SAVE)).await;
+        if looks.is_multiple_of(SAMPLES_PER_FORCED_SAVE) {
             components.recorder.write().await;
             components.save_statistics().await;
         } else {

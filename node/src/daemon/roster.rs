@@ -16,20 +16,22 @@ use crate::telemetry::history::TrafficTotals;
 use crate::telemetry::status::{DownNode, DownState, MemberDetails, MissingNode};
 
 /// The maximum number of nodes in the roster. The nodes that were seen longest ago are dropped first.
-const RECORDS_MAX: usize = 2048;
+const ROSTER_ENTRIES_MAX: usize = 2048;
 
-/// How long a node that disappeared is also listed in the status field `gone`.
-const GONE_RETENTION: Duration = Duration::from_secs(24 * 3600);
+/// How long a node that disappeared without announcing a shutdown is listed in the `gone` field of the status JSON, in
+/// addition to the `down` field.
+const RECENTLY_MISSING_PERIOD: Duration = Duration::from_secs(24 * 3600);
 
 /// The last known state of one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct NodeRecord {
+pub(super) struct RosterEntry {
     node: NodeId,
     profile: NodeProfile,
     last_seen: Timestamp,
     has_stopped: bool,
-    /// Increases when the node is removed from the roster and again when it returns, so an odd value means removed.
-    /// Unlike a timestamp, a counter orders these events even if the clocks of the nodes disagree.
+    /// A counter that increases when the node is removed from the roster, and again when the node reconnects. An odd
+    /// value therefore means that the node is removed. Unlike a timestamp, a counter orders these events even if the
+    /// clocks of the nodes disagree.
     revision: u64,
 }
 
@@ -48,20 +50,21 @@ pub(super) struct NodeProfile {
 pub(super) struct RosterUpdate {
     /// The sender's current time. The receiver uses it to convert `last_seen` to its own clock.
     sent_at: Timestamp,
-    records: Vec<NodeRecord>,
+    records: Vec<RosterEntry>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Roster {
-    records: BTreeMap<NodeId, NodeRecord>,
-    /// The site's members at the last call of `observe_members`, and those of them that were connected.
+    records: BTreeMap<NodeId, RosterEntry>,
+    /// The nodes that the cluster protocol listed as members at the last call of `observe_members`. `connected` holds
+    /// the members that had a connection at that time.
     members: BTreeSet<NodeId>,
     connected: BTreeSet<NodeId>,
     connected_since_start: BTreeSet<NodeId>,
     has_unsaved_change: bool,
 }
 
-impl NodeRecord {
+impl RosterEntry {
     fn is_removed(&self) -> bool {
         !self.revision.is_multiple_of(2)
     }
@@ -69,20 +72,20 @@ impl NodeRecord {
 
 impl Roster {
     /// Restores the roster that an earlier run saved.
-    pub(super) fn from_records(records: Vec<NodeRecord>) -> Self {
-        let records = records.into_iter().take(RECORDS_MAX).map(|record| (record.node, record)).collect();
+    pub(super) fn from_records(records: Vec<RosterEntry>) -> Self {
+        let records = records.into_iter().take(ROSTER_ENTRIES_MAX).map(|record| (record.node, record)).collect();
         Self { records, ..Self::default() }
     }
 
-    /// Returns the roster entries to save. Returns `None` if at most their `last_seen` times have changed and
-    /// `include_times` is false.
-    pub(super) fn take_unsaved(&mut self, include_times: bool) -> Option<Vec<NodeRecord>> {
+    /// Returns all roster entries if the roster needs to be saved, and marks the roster as saved. A change of only the
+    /// `last_seen` times counts as a reason to save only if `include_times` is set.
+    pub(super) fn take_entries_to_save(&mut self, include_times: bool) -> Option<Vec<RosterEntry>> {
         let is_due = std::mem::take(&mut self.has_unsaved_change) || include_times && self.records.len() > 1;
         is_due.then(|| self.records.values().cloned().collect())
     }
 
-    /// Records the current members, including this node. Only a connected member has a profile. `has_left` tells
-    /// whether a node announced its shutdown.
+    /// Updates the roster from the site's current members, including this node. The profile of a member that is not
+    /// connected is `None`. `has_left` returns whether a node announced its shutdown.
     pub(super) fn observe_members(
         &mut self,
         members: Vec<(NodeId, Option<NodeProfile>)>,
@@ -95,62 +98,66 @@ impl Roster {
         for (node, profile) in members {
             let Some(profile) = profile else { continue };
             let mut revision = self.records.get(&node).map_or(0, |known| known.revision);
-            // A node that is being uninstalled removes itself while it is still connected. Do not undo that removal.
+            // Undo a node's removal from the roster only if the node has newly connected. A node that is being
+            // uninstalled removes itself while it is still connected, and must stay removed.
             if !connected_before.contains(&node) {
                 revision = revision.saturating_add(revision % 2);
             }
             machines.insert((profile.name.clone(), profile.address.clone()));
-            self.put(NodeRecord { node, profile, last_seen: now, has_stopped: false, revision });
+            self.insert_entry(RosterEntry { node, profile, last_seen: now, has_stopped: false, revision });
             self.connected.insert(node);
         }
         self.connected_since_start.extend(&self.connected);
         for record in self.records.values_mut().filter(|it| !self.members.contains(&it.node) && !it.is_removed()) {
             let before = (record.has_stopped, record.revision);
             record.has_stopped |= has_left(record.node);
-            // A reinstalled machine has a new identity, which replaces the former one.
+            // A reinstalled machine has a new node ID but the same name and address. Mark the roster entry with its
+            // former ID as removed.
             let machine = (record.profile.name.clone(), record.profile.address.clone());
             record.revision += u64::from(machines.contains(&machine));
             self.has_unsaved_change |= before != (record.has_stopped, record.revision);
         }
-        self.drop_oldest();
+        self.drop_oldest_entries();
     }
 
     /// Returns the roster entries that peers cannot observe for themselves: those of nodes that are down or have ever
     /// been removed.
-    pub(super) fn update_for_peers(&self, now: Timestamp) -> RosterUpdate {
+    pub(super) fn build_update_for_peers(&self, now: Timestamp) -> RosterUpdate {
         let records = self.records.values().filter(|it| !self.members.contains(&it.node) || it.revision > 0);
         RosterUpdate { sent_at: now, records: records.cloned().collect() }
     }
 
     pub(super) fn merge(&mut self, update: RosterUpdate, now: Timestamp) {
-        for mut record in update.records.into_iter().take(RECORDS_MAX) {
+        for mut record in update.records.into_iter().take(ROSTER_ENTRIES_MAX) {
             record.last_seen = now.earlier_by(update.sent_at.since(record.last_seen));
             let Some(known) = self.records.get(&record.node) else {
-                self.put(record);
+                self.insert_entry(record);
                 continue;
             };
-            // Peers notice the same shutdown a few seconds apart, and some of them may have missed its announcement.
+            // Treat two roster entries less than ten seconds apart as the same shutdown, because peers notice a
+            // shutdown at slightly different times. A peer may have missed the node's announcement, so "stopped"
+            // overrides "missing".
             let gap = record.last_seen.since(known.last_seen).max(known.last_seen.since(record.last_seen));
             let is_same_event = record.revision == known.revision && gap < Duration::from_secs(10);
             if is_same_event && record.has_stopped && !self.connected.contains(&record.node) {
-                self.put(NodeRecord { has_stopped: true, ..known.clone() });
+                self.insert_entry(RosterEntry { has_stopped: true, ..known.clone() });
             } else if !is_same_event && (record.revision, record.last_seen) > (known.revision, known.last_seen) {
-                self.put(record);
+                self.insert_entry(record);
             }
         }
-        self.drop_oldest();
+        self.drop_oldest_entries();
     }
 
     /// Marks `node` as removed, so that it is not listed until it next connects.
     pub(super) fn remove(&mut self, node: NodeId) {
         if let Some(known) = self.records.get(&node) {
-            self.put(NodeRecord { revision: known.revision | 1, ..known.clone() });
+            self.insert_entry(RosterEntry { revision: known.revision | 1, ..known.clone() });
         }
     }
 
     /// Returns the nodes that are down, sorted by name. The caller fills in their traffic.
     pub(super) fn down_nodes(&self, now: Timestamp) -> Vec<(NodeId, DownNode)> {
-        let describe = |record: &NodeRecord| {
+        let describe = |record: &RosterEntry| {
             let NodeProfile { name, address, version, zone } = record.profile.clone();
             let down = DownNode {
                 name,
@@ -169,12 +176,12 @@ impl Roster {
         down
     }
 
-    /// Returns the nodes that disappeared within the last day and while this process was running, for the status field
-    /// `gone`.
-    pub(super) fn recently_missing(&self, now: Timestamp) -> Vec<MissingNode> {
+    /// Returns the nodes that disappeared without announcing a shutdown, within the last day and while this process was
+    /// running. The status JSON lists these nodes in its `gone` field.
+    pub(super) fn recently_missing_nodes(&self, now: Timestamp) -> Vec<MissingNode> {
         let is_recent = |(node, down): &(NodeId, DownNode)| {
             down.state == DownState::Missing
-                && down.seconds < GONE_RETENTION.as_secs()
+                && down.seconds < RECENTLY_MISSING_PERIOD.as_secs()
                 && self.connected_since_start.contains(node)
         };
         let missing = self.down_nodes(now).into_iter().filter(is_recent);
@@ -188,8 +195,8 @@ impl Roster {
         self.records.get(&node).map_or_else(|| node.to_string(), |record| record.profile.name.clone())
     }
 
-    fn put(&mut self, record: NodeRecord) {
-        let is_same = |known: &NodeRecord| {
+    fn insert_entry(&mut self, record: RosterEntry) {
+        let is_same = |known: &RosterEntry| {
             (&known.profile, known.has_stopped, known.revision)
                 == (&record.profile, record.has_stopped, record.revision)
         };
@@ -197,11 +204,11 @@ impl Roster {
         self.records.insert(record.node, record);
     }
 
-    fn drop_oldest(&mut self) {
-        if self.records.len() > RECORDS_MAX {
+    fn drop_oldest_entries(&mut self) {
+        if self.records.len() > ROSTER_ENTRIES_MAX {
             let mut by_age: Vec<_> = self.records.values().map(|record| (record.last_seen, record.node)).collect();
             by_age.sort_unstable();
-            for (_, node) in &by_age[..by_age.len() - RECORDS_MAX] {
+            for (_, node) in &by_age[..by_age.len() - ROSTER_ENTRIES_MAX] {
                 self.records.remove(node);
                 self.connected_since_start.remove(node);
             }
@@ -213,19 +220,19 @@ impl Roster {
 mod tests {
     use super::*;
 
-    const STOPS_CLEANLY: u8 = 9;
+    const CLEANLY_STOPPING_NODE: u8 = 9;
 
     fn at_minute(minute: u64) -> Timestamp {
         Timestamp(minute * 60_000)
     }
 
-    /// Observes the connected nodes, each given as its ID and the number of its machine.
+    /// Updates `roster` with these connected nodes, each given as its node ID and the number of its machine.
     fn observe(roster: &mut Roster, nodes: &[(u8, u8)], minute: u64) {
         let member = |(id, machine): &(u8, u8)| {
             let (name, address) = (format!("lab{machine}"), format!("192.0.2.{machine}:3142"));
             (NodeId([*id; 16]), Some(NodeProfile { name, address, ..NodeProfile::default() }))
         };
-        let has_left = |node| node == NodeId([STOPS_CLEANLY; 16]);
+        let has_left = |node| node == NodeId([CLEANLY_STOPPING_NODE; 16]);
         roster.observe_members(nodes.iter().map(member).collect(), has_left, at_minute(minute));
     }
 
@@ -237,14 +244,14 @@ mod tests {
     #[test]
     fn down_nodes_stay_listed_across_a_restart_until_they_return_or_are_reinstalled() {
         let mut roster = Roster::default();
-        observe(&mut roster, &[(1, 1), (2, 2), (STOPS_CLEANLY, 3)], 100);
+        observe(&mut roster, &[(1, 1), (2, 2), (CLEANLY_STOPPING_NODE, 3)], 100);
         observe(&mut roster, &[(1, 1)], 104);
         assert_eq!(down(&roster, 104), ["lab2 missing for 4 min", "lab3 stopped 4 min ago"]);
-        assert_eq!([104, 2000].map(|minute| roster.recently_missing(at_minute(minute)).len()), [1, 0]);
-        let mut roster = Roster::from_records(roster.take_unsaved(false).unwrap());
+        assert_eq!([104, 2000].map(|minute| roster.recently_missing_nodes(at_minute(minute)).len()), [1, 0]);
+        let mut roster = Roster::from_records(roster.take_entries_to_save(false).unwrap());
         observe(&mut roster, &[(1, 1)], 144_100);
         assert_eq!(down(&roster, 144_100), ["lab2 missing for 100 d", "lab3 stopped 100 d ago"]);
-        assert!(roster.take_unsaved(false).is_none());
+        assert!(roster.take_entries_to_save(false).is_none());
         observe(&mut roster, &[(1, 1), (2, 2), (4, 3)], 144_101);
         assert!(down(&roster, 144_101).is_empty());
     }
@@ -252,18 +259,18 @@ mod tests {
     #[test]
     fn node_removal_reaches_peers_despite_wrong_clocks_and_ends_when_the_node_returns() {
         let (mut first, mut ahead) = (Roster::default(), Roster::default());
-        observe(&mut ahead, &[(2, 2), (STOPS_CLEANLY, 3)], 9000);
+        observe(&mut ahead, &[(2, 2), (CLEANLY_STOPPING_NODE, 3)], 9000);
         observe(&mut ahead, &[(2, 2)], 9005);
         observe(&mut first, &[(1, 1)], 105);
-        first.merge(ahead.update_for_peers(at_minute(9005)), at_minute(105));
+        first.merge(ahead.build_update_for_peers(at_minute(9005)), at_minute(105));
         assert_eq!(down(&first, 105), ["lab3 stopped 5 min ago"]);
-        first.remove(NodeId([STOPS_CLEANLY; 16]));
-        first.merge(ahead.update_for_peers(at_minute(9006)), at_minute(106));
-        ahead.merge(first.update_for_peers(at_minute(106)), at_minute(9006));
+        first.remove(NodeId([CLEANLY_STOPPING_NODE; 16]));
+        first.merge(ahead.build_update_for_peers(at_minute(9006)), at_minute(106));
+        ahead.merge(first.build_update_for_peers(at_minute(106)), at_minute(9006));
         assert!(down(&first, 106).is_empty() && down(&ahead, 9006).is_empty());
-        observe(&mut first, &[(1, 1), (STOPS_CLEANLY, 3)], 110);
+        observe(&mut first, &[(1, 1), (CLEANLY_STOPPING_NODE, 3)], 110);
         observe(&mut first, &[(1, 1)], 111);
-        ahead.merge(first.update_for_peers(at_minute(111)), at_minute(9011));
+        ahead.merge(first.build_update_for_peers(at_minute(111)), at_minute(9011));
         assert_eq!(down(&ahead, 9011), ["lab3 stopped 1 min ago"]);
     }
 
@@ -272,7 +279,7 @@ mod tests {
         let (mut staying, mut leaving) = (Roster::default(), Roster::default());
         [&mut staying, &mut leaving].into_iter().for_each(|roster| observe(roster, &[(1, 1), (2, 2)], 1));
         leaving.remove(NodeId([2; 16]));
-        staying.merge(leaving.update_for_peers(at_minute(1)), at_minute(1));
+        staying.merge(leaving.build_update_for_peers(at_minute(1)), at_minute(1));
         observe(&mut staying, &[(1, 1), (2, 2)], 2);
         observe(&mut staying, &[(1, 1)], 3);
         assert!(down(&staying, 3).is_empty());

@@ -9,8 +9,9 @@ use sd_notify::NotifyState;
 use crate::server::setup;
 use crate::store::StoreUsage;
 
-/// The minimum interval between status updates. The status is sent only when it has changed.
-const STATUS_INTERVAL: Duration = Duration::from_secs(5);
+/// The minimum interval between updates of the status line that `systemctl status` shows. The line is sent only when it
+/// has changed.
+const STATUS_UPDATE_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) fn notify_ready() {
     notify_systemd(&[NotifyState::Ready]);
@@ -20,10 +21,10 @@ pub(super) fn notify_stopping() {
     notify_systemd(&[NotifyState::Stopping, NotifyState::Status("stopping")]);
 }
 
-/// Sends status updates and watchdog pings forever. If the runtime hangs, the pings stop, and a unit with a watchdog is
-/// restarted.
-pub(super) async fn notify_periodically(line: impl Fn() -> String) {
-    notify_loop(sd_notify::watchdog_enabled(), line, notify_systemd).await;
+/// Sends status updates and watchdog pings to systemd forever. If the async runtime hangs, the pings stop, and systemd
+/// restarts the service if its unit has a watchdog.
+pub(super) async fn notify_systemd_periodically(line: impl Fn() -> String) {
+    send_status_and_watchdog_pings(sd_notify::watchdog_enabled(), line, notify_systemd).await;
 }
 
 fn notify_systemd(states: &[NotifyState<'_>]) {
@@ -31,22 +32,24 @@ fn notify_systemd(states: &[NotifyState<'_>]) {
     let _ = sd_notify::notify(states);
 }
 
-async fn notify_loop(
+async fn send_status_and_watchdog_pings(
     timeout: Option<Duration>,
     line: impl Fn() -> String,
     notify_manager: impl Fn(&[NotifyState<'_>]),
 ) {
-    let every = timeout.map_or(STATUS_INTERVAL, |timeout| timeout / 2).clamp(Duration::from_millis(1), STATUS_INTERVAL);
+    let every = timeout
+        .map_or(STATUS_UPDATE_INTERVAL, |timeout| timeout / 2)
+        .clamp(Duration::from_millis(1), STATUS_UPDATE_INTERVAL);
     let mut tick = tokio::time::interval(every);
     let mut status_text = String::new();
-    let mut since_told = STATUS_INTERVAL;
+    let mut since_told = STATUS_UPDATE_INTERVAL;
     loop {
         tick.tick().await;
         if timeout.is_some() {
             notify_manager(&[NotifyState::Watchdog]);
         }
         since_told += every;
-        if since_told < STATUS_INTERVAL {
+        if since_told < STATUS_UPDATE_INTERVAL {
             continue;
         }
         let now = line();
@@ -151,7 +154,7 @@ Web UI: http://localhost:3142/-/
                 }
             }
         };
-        let _ = tokio::time::timeout(time, notify_loop(timeout, line, notify_manager)).await;
+        let _ = tokio::time::timeout(time, send_status_and_watchdog_pings(timeout, line, notify_manager)).await;
         (alive.get(), lines.into_inner())
     }
 

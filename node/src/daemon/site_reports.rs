@@ -11,43 +11,46 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::operations::FileHistory;
-use super::site_records::EXCHANGE_QUERY;
+use super::site_records::ROSTER_EXCHANGE_QUERY_PREFIX;
 use super::{Components, peers};
 use crate::os::clock::Timestamp;
 use crate::os::entropy;
 use crate::server::pages::Operations;
-use crate::snapshots::CHECKSUM_QUERY;
+use crate::snapshots::CHECKSUM_QUERY_PREFIX;
 use crate::telemetry::history::{Series, TimeSpan, TotalsByNode, TrafficTotals};
 use crate::telemetry::status::Report;
 
 /// How long a status request waits for reports from peers.
-pub(super) const REPORT_TIMEOUT: Duration = Duration::from_millis(400);
+pub(super) const PEER_REPORT_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// Reports younger than this are reused instead of being requested again.
-const REUSE_AGE_MAX: Duration = Duration::from_millis(1500);
+/// For this long after the peers' status reports were requested, they are reused instead of being requested again.
+const REPORT_REUSE_AGE_MAX: Duration = Duration::from_millis(1500);
 
-/// Reports older than this are discarded.
-const AGE_MAX: Duration = Duration::from_secs(10);
+/// The age at which a peer's status report is discarded.
+const PEER_REPORT_AGE_MAX: Duration = Duration::from_secs(10);
 
-/// The hours of traffic history in a status report, which older versions display, and in the month that this node
-/// displays.
-const REPORTED_HOURS: usize = 24;
-const MONTH_HOURS: usize = 31 * 24;
+/// The number of hours of traffic history in a status report. Peers that run older imirror versions display these
+/// hours.
+const HISTORY_HOURS_PER_REPORT: usize = 24;
+/// The number of hours in the month of traffic history that this node displays.
+const HOURS_PER_MONTH: usize = 31 * 24;
 
-/// The query for a peer's current status report. The full traffic history is queried separately, by the name of its
-/// time span.
-const REPORT_QUERY: &str = "now";
+/// The query text that requests a peer's current status report. The full traffic history is requested with a separate
+/// query, whose text is the name of the time span.
+const STATUS_REPORT_QUERY: &str = "now";
 
-/// The prefix of a query that carries the sender's table of traffic totals. The response is the receiver's table.
-const TOTALS_QUERY: &str = "counted ";
+/// The prefix of the query with which a node sends a peer the traffic totals of all nodes that it knows. The peer
+/// responds with the totals that it knows.
+const TRAFFIC_TOTALS_QUERY_PREFIX: &str = "counted ";
 
 /// The prefix of a query for a peer's `imirror why` data. The name to search for follows the prefix.
-const WHY_QUERY: &str = "why ";
+const FILE_HISTORY_QUERY_PREFIX: &str = "why ";
 
-/// The timeout for `WHY_QUERY` queries. It is longer than for other queries, because peers have to search their logs.
-const WHY_TIMEOUT: Duration = Duration::from_secs(3);
+/// The timeout for `FILE_HISTORY_QUERY_PREFIX` queries. It is longer than for other queries, because peers have to
+/// search their logs.
+const FILE_HISTORY_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A peer's response to the [`REPORT_QUERY`] query.
+/// A peer's response to the [`STATUS_REPORT_QUERY`] query.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct NodeReport {
@@ -62,13 +65,13 @@ struct NodeReport {
 
 /// The most recent report from each peer.
 #[derive(Default)]
-pub(super) struct SiteReports {
+pub(super) struct PeerStatusReports {
     reports: Mutex<BTreeMap<NodeId, (Instant, NodeReport)>>,
     /// The time of the last refresh. The lock is held during a refresh, so that concurrent callers share it.
     refresh_lock: tokio::sync::Mutex<Option<Instant>>,
 }
 
-impl SiteReports {
+impl PeerStatusReports {
     /// Returns the most recent report from a peer, if there is one.
     pub(super) fn report_of(&self, node: NodeId) -> Option<Report> {
         self.lock_reports().get(&node).map(|(_, reports)| reports.report.clone())
@@ -80,21 +83,21 @@ impl SiteReports {
 }
 
 impl Components {
-    /// Requests new reports from all peers unless the current ones are fresh. Waits at most [`REPORT_TIMEOUT`] for
-    /// responses.
-    pub(super) async fn refresh_reports(&self) {
+    /// Requests new status reports from all peers, unless the last request was very recent. Waits at most
+    /// [`PEER_REPORT_TIMEOUT`] for responses.
+    pub(super) async fn refresh_peer_status_reports(&self) {
         let mut looked = self.site_reports.refresh_lock.lock().await;
-        if looked.is_some_and(|looked| looked.elapsed() < REUSE_AGE_MAX) {
+        if looked.is_some_and(|looked| looked.elapsed() < REPORT_REUSE_AGE_MAX) {
             return;
         }
         let (reports, ()) = tokio::join!(
-            self.query_all::<NodeReport>(REPORT_QUERY),
-            self.exchange_site_records(usize::MAX, REPORT_TIMEOUT, false)
+            self.query_all_peers::<NodeReport>(STATUS_REPORT_QUERY),
+            self.exchange_roster_and_statistics(usize::MAX, PEER_REPORT_TIMEOUT, false)
         );
         *looked = Some(Instant::now());
         for (node, reports) in &reports {
             self.recorder.merge_peer_totals(&reports.counted, self.clock.wall_time());
-            // Older versions report only their own totals.
+            // Peers that run older imirror versions leave `counted` empty, and report only their own traffic totals.
             self.recorder.merge_peer_totals(
                 &TotalsByNode::from([(node.to_string(), reports.report.history)]),
                 self.clock.wall_time(),
@@ -102,13 +105,14 @@ impl Components {
         }
         {
             let mut all = self.site_reports.lock_reports();
-            all.retain(|_, (at, _)| at.elapsed() < AGE_MAX);
+            all.retain(|_, (at, _)| at.elapsed() < PEER_REPORT_AGE_MAX);
             all.extend(reports.into_iter().map(|(node, reports)| (node, (Instant::now(), reports))));
         }
-        // Save the totals before they are displayed, so that they do not appear to decrease after a crash.
+        // Save the traffic totals before they are displayed. Otherwise, the totals after a crash could be lower than
+        // totals that a user has already seen.
         self.recorder.record_sample(self.clock.wall_time(), &self.telemetry.traffic());
         self.recorder.save_if_changed().await;
-        self.save_site_records(false).await;
+        self.save_roster_and_peer_statistics(false).await;
         let clients = self.status().site_clients().iter().filter_map(|(_, client)| client.name.parse().ok()).collect();
         self.host_names.refresh(clients).await;
     }
@@ -116,9 +120,12 @@ impl Components {
     /// Exchanges the table of traffic totals with up to `nodes` randomly chosen peers.
     pub(super) async fn exchange_traffic_totals(&self, nodes: usize) {
         let counts = self.recorder.traffic_totals_by_node();
-        let Ok(query) = serde_json::to_string(&counts).map(|counts| format!("{TOTALS_QUERY}{counts}")) else { return };
+        let Ok(query) = serde_json::to_string(&counts).map(|counts| format!("{TRAFFIC_TOTALS_QUERY_PREFIX}{counts}"))
+        else {
+            return;
+        };
         let members = self.random_peers(nodes);
-        let reports: Vec<(NodeId, TotalsByNode)> = self.query_peers(members, &query, REPORT_TIMEOUT).await;
+        let reports: Vec<(NodeId, TotalsByNode)> = self.query_peers(members, &query, PEER_REPORT_TIMEOUT).await;
         reports.iter().for_each(|(_, counts)| self.recorder.merge_peer_totals(counts, self.clock.wall_time()));
     }
 
@@ -131,9 +138,9 @@ impl Components {
         members
     }
 
-    /// Adds the rest of the site's transfer rates to `own`: the rates that `peers` reported, and the saved rates of all
-    /// other nodes.
-    fn add_peer_series(&self, mut own: Series, span: TimeSpan, peers: &[(NodeId, Series)]) -> Series {
+    /// Adds the transfer rates of the other nodes to this node's rates in `own`. `peers` has the rates of the peers
+    /// that responded. For every other node, the saved copy of its statistics is used.
+    fn add_peer_transfer_rates(&self, mut own: Series, span: TimeSpan, peers: &[(NodeId, Series)]) -> Series {
         peers.iter().for_each(|(_, series)| own.add(series));
         for (node, statistics) in self.site_records.statistics.lock().iter() {
             if peers.iter().all(|(peer, _)| peer != node) {
@@ -144,23 +151,24 @@ impl Components {
     }
 
     /// Returns the transfer rates over `span`, summed over all nodes, including those that are down.
-    pub(super) async fn site_series(&self, span: TimeSpan) -> Series {
-        let peers = self.query_all(span.name()).await;
-        self.add_peer_series(self.own_series(span), span, &peers)
+    pub(super) async fn site_transfer_rates(&self, span: TimeSpan) -> Series {
+        let peers = self.query_all_peers(span.name()).await;
+        self.add_peer_transfer_rates(self.own_transfer_rates(span), span, &peers)
     }
 
     /// Returns the transfer rates in the two most recent intervals, summed over all nodes.
-    pub(super) fn site_recent_rates(&self) -> Series {
+    pub(super) fn site_recent_transfer_rates(&self) -> Series {
         let peers: Vec<_> = (self.site_reports.lock_reports().iter())
             .filter_map(|(node, (_, report))| Some((*node, report.recent.clone()?)))
             .collect();
-        self.add_peer_series(self.own_recent_rates(), TimeSpan::Hour, &peers)
+        self.add_peer_transfer_rates(self.own_recent_transfer_rates(), TimeSpan::Hour, &peers)
     }
 
     /// Returns the hourly traffic totals of the whole site for the last month, newest first.
     pub(super) fn site_hourly_traffic(&self) -> Vec<(Timestamp, TrafficTotals)> {
         self.recorder.record_sample(self.clock.wall_time(), &self.telemetry.traffic());
-        let mut all: BTreeMap<Timestamp, TrafficTotals> = self.own_hourly_traffic(MONTH_HOURS).into_iter().collect();
+        let mut all: BTreeMap<Timestamp, TrafficTotals> =
+            self.own_hourly_traffic(HOURS_PER_MONTH).into_iter().collect();
         let (statistics, reports) = (self.site_records.statistics.lock(), self.site_reports.lock_reports());
         let recorded = statistics.values().flat_map(|statistics| statistics.traffic.hourly_totals());
         // Nodes that run older versions share no statistics, but their status reports cover the last day.
@@ -172,34 +180,35 @@ impl Components {
         all.into_iter().rev().collect()
     }
 
-    /// Queries all peers for their data on the files that match `name`. Each result is paired with the peer's
-    /// name.
+    /// Queries all peers for their logged requests and events for the files that match `name`. Each result is paired
+    /// with the peer's name.
     pub(super) async fn peer_file_histories(&self, name: &str) -> Vec<(String, Vec<FileHistory>)> {
         let members = self.site.status().members;
         let names: BTreeMap<NodeId, String> = members.iter().map(|it| (it.node, peers::member_name(it))).collect();
-        let known = self.query_peers(members, &format!("{WHY_QUERY}{name}"), WHY_TIMEOUT).await;
+        let known =
+            self.query_peers(members, &format!("{FILE_HISTORY_QUERY_PREFIX}{name}"), FILE_HISTORY_QUERY_TIMEOUT).await;
         known.into_iter().filter_map(|(node, known)| Some((names.get(&node)?.clone(), known))).collect()
     }
 
     /// Responds to a report query from a peer. Returns `None` if the query is unknown or fails.
-    pub(super) async fn respond_to_query(&self, query: &str) -> Option<String> {
-        if let Some(json) = query.strip_prefix(EXCHANGE_QUERY) {
-            return self.respond_to_exchange(json);
+    pub(super) async fn respond_to_peer_query(&self, query: &str) -> Option<String> {
+        if let Some(json) = query.strip_prefix(ROSTER_EXCHANGE_QUERY_PREFIX) {
+            return self.respond_to_roster_exchange(json);
         }
-        if let Some(name) = query.strip_prefix(WHY_QUERY) {
+        if let Some(name) = query.strip_prefix(FILE_HISTORY_QUERY_PREFIX) {
             return serde_json::to_string(&self.file_histories(name).await.ok()?).ok();
         }
-        if let Some(query) = query.strip_prefix(CHECKSUM_QUERY) {
+        if let Some(query) = query.strip_prefix(CHECKSUM_QUERY_PREFIX) {
             return self.proxy.snapshots.report_checksum(query).await;
         }
         if let Some(span) = TimeSpan::from_name(query) {
-            return serde_json::to_string(&self.own_series(span)).ok();
+            return serde_json::to_string(&self.own_transfer_rates(span)).ok();
         }
-        if let Some(counts) = query.strip_prefix(TOTALS_QUERY) {
+        if let Some(counts) = query.strip_prefix(TRAFFIC_TOTALS_QUERY_PREFIX) {
             self.recorder.merge_peer_totals(&serde_json::from_str(counts).ok()?, self.clock.wall_time());
             return serde_json::to_string(&self.recorder.traffic_totals_by_node()).ok();
         }
-        if query != REPORT_QUERY {
+        if query != STATUS_REPORT_QUERY {
             return self.respond_to_list_query(query).await;
         }
         let status = self.status();
@@ -208,16 +217,16 @@ impl Components {
                 history: self.recorder.own_totals(self.clock.wall_time()),
                 ..Report::from_status(status, self.health())
             },
-            hours: self.own_hourly_traffic(REPORTED_HOURS),
-            recent: Some(self.own_recent_rates()),
+            hours: self.own_hourly_traffic(HISTORY_HOURS_PER_REPORT),
+            recent: Some(self.own_recent_transfer_rates()),
             counted: self.recorder.traffic_totals_by_node(),
         };
         serde_json::to_string(&report).ok()
     }
 
     /// Sends a query to all connected peers, and returns the responses that arrive in time and can be parsed.
-    async fn query_all<T: for<'a> Deserialize<'a>>(&self, query: &str) -> Vec<(NodeId, T)> {
-        self.query_peers(self.site.status().members, query, REPORT_TIMEOUT).await
+    async fn query_all_peers<T: for<'a> Deserialize<'a>>(&self, query: &str) -> Vec<(NodeId, T)> {
+        self.query_peers(self.site.status().members, query, PEER_REPORT_TIMEOUT).await
     }
 
     pub(super) async fn query_peers<T: for<'a> Deserialize<'a>>(

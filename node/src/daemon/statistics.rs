@@ -14,21 +14,21 @@ use crate::os::tasks;
 use crate::telemetry::status::ServerSavings;
 
 /// The maximum size of a statistics file, in bytes. A larger file is ignored.
-const FILE_BYTES_MAX: u64 = 64 << 20;
+const STATE_FILE_BYTES_MAX: u64 = 64 << 20;
 
-/// The names of the files in the state directory.
+/// The names of the statistics files in the state directory.
 const PACKAGE_POPULARITY_FILE: &str = "names";
-const CLIENTS_FILE: &str = "clients";
-const SERVED_FILE: &str = "served";
+const CLIENT_STATISTICS_FILE: &str = "clients";
+const SERVER_STATISTICS_FILE: &str = "served";
 
-/// The content of [`SERVED_FILE`].
+/// The content of [`SERVER_STATISTICS_FILE`].
 #[derive(Serialize, Deserialize)]
-struct ServedStatistics {
+struct SavedServerStatistics {
     /// The node that saved the file. A cloned machine gets a new identity and ignores `servers`, because the site
     /// already counts that traffic under the original node.
     node: NodeId,
     servers: Vec<ServerSavings>,
-    /// The most recently requested object of each package.
+    /// The name of each package, with the cache key of its most recently requested file.
     latest_objects: Vec<(String, KeyHash)>,
 }
 
@@ -39,33 +39,33 @@ impl Components {
         let recalled = tasks::run_blocking("read the statistics", move || {
             let read = |name: &str| read_state_file(&dir.join(name)).unwrap_or_default();
             let names = postcard::from_bytes(&read(PACKAGE_POPULARITY_FILE)).unwrap_or_default();
-            let clients = serde_json::from_slice(&read(CLIENTS_FILE)).unwrap_or_default();
-            (names, clients, serde_json::from_slice::<ServedStatistics>(&read(SERVED_FILE)).ok())
+            let clients = serde_json::from_slice(&read(CLIENT_STATISTICS_FILE)).unwrap_or_default();
+            (names, clients, serde_json::from_slice::<SavedServerStatistics>(&read(SERVER_STATISTICS_FILE)).ok())
         });
         let Ok((names, clients, served)) = recalled.await else { return };
-        self.site.restore_names(names);
+        self.site.restore_package_request_counts(names);
         self.telemetry.restore_clients(clients);
         if let Some(served) = served.filter(|served| served.node == self.identity.node) {
-            self.telemetry.restore_servers(served.servers);
-            self.site.restore_latest_objects(served.latest_objects);
+            self.telemetry.restore_upstream_server_totals(served.servers);
+            self.site.restore_latest_package_objects(served.latest_objects);
         }
     }
 
     pub(super) async fn save_statistics(&self) {
         let (dir, names, clients) =
-            (self.config.state_dir.clone(), self.site.local_name_counts(), self.telemetry.clients());
-        let served = ServedStatistics {
+            (self.config.state_dir.clone(), self.site.local_package_request_counts(), self.telemetry.clients());
+        let served = SavedServerStatistics {
             node: self.identity.node,
-            servers: self.telemetry.servers_of_all_runs(),
-            latest_objects: self.site.latest_objects(),
+            servers: self.telemetry.upstream_servers_across_restarts(),
+            latest_objects: self.site.latest_package_objects(),
         };
         let write = move || {
             replace_state_file(
                 &dir.join(PACKAGE_POPULARITY_FILE),
                 &postcard::to_allocvec(&names).map_err(io::Error::other)?,
             )?;
-            replace_state_file(&dir.join(CLIENTS_FILE), &serde_json::to_vec(&clients)?)?;
-            replace_state_file(&dir.join(SERVED_FILE), &serde_json::to_vec(&served)?)
+            replace_state_file(&dir.join(CLIENT_STATISTICS_FILE), &serde_json::to_vec(&clients)?)?;
+            replace_state_file(&dir.join(SERVER_STATISTICS_FILE), &serde_json::to_vec(&served)?)
         };
         if let Ok(Err(error)) = tasks::run_blocking("write the statistics", write).await {
             tracing::warn!(%error, "cannot save the package and client statistics");
@@ -74,7 +74,7 @@ impl Components {
 }
 
 pub(super) fn read_state_file(file: &Path) -> Option<Vec<u8>> {
-    fs::metadata(file).is_ok_and(|file| file.len() <= FILE_BYTES_MAX).then(|| fs::read(file).ok())?
+    fs::metadata(file).is_ok_and(|file| file.len() <= STATE_FILE_BYTES_MAX).then(|| fs::read(file).ok())?
 }
 
 pub(super) fn replace_state_file(file: &Path, bytes: &[u8]) -> io::Result<()> {

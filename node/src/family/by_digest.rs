@@ -1,9 +1,10 @@
 //! Content that clients request by digest, such as models, conda packages and Go modules. The node knows nothing about
-//! these ecosystems, and recognises only the cache URLs that it has made itself.
+//! these ecosystems, and recognises such content only by its cache URL. The node builds that URL by appending the
+//! digest to the source URL that the client named.
 
-use imirror_common::by_digest::{CACHE_DIRECTORY, parse_digest};
+use imirror_common::by_digest::{CACHE_URL_DIRECTORY, parse_digest};
 
-use super::classify::PathMatch;
+use super::classify::PathClassification;
 use super::url_path::UrlPath;
 use super::{Class, Distribution, FamilyRules, MagicNumber};
 
@@ -11,8 +12,8 @@ use super::{Class, Distribution, FamilyRules, MagicNumber};
 pub(super) struct ByDigest;
 
 impl FamilyRules for ByDigest {
-    fn classify(&self, place: &UrlPath<'_>) -> PathMatch {
-        if place.parent != CACHE_DIRECTORY || place.parameters().next().is_some() {
+    fn classify(&self, place: &UrlPath<'_>) -> PathClassification {
+        if place.parent != CACHE_URL_DIRECTORY || place.parameters().next().is_some() {
             return None;
         }
         Some((Class::Package, Some(parse_digest(&place.name)?)))

@@ -1,9 +1,9 @@
 //! Classifies URLs by content class and package family, and extracts any digest from the file name. Each family defines
 //! its URL patterns in its own module.
 //!
-//! The patterns are strict, and a file name that ordinary websites also use matches only in the directory where the
-//! family has it. A URL mistaken for repository content would be served from the cache, ignoring the client's own
-//! request headers.
+//! The URL patterns are strict. A file name that ordinary websites also use matches only in the directory where
+//! repositories keep that file. The reason is that a URL mistaken for repository content would be served from the
+//! cache, ignoring the client's own request headers.
 
 use imirror_common::by_digest::DigestRequest;
 use serde::{Deserialize, Serialize};
@@ -13,11 +13,12 @@ use super::{ExpectedChecksum, Family, images};
 use crate::content::{Digest, KeyHash, Url};
 use crate::telemetry::Subject;
 
-pub(super) type PathMatch = Option<(Class, Option<Digest>)>;
+pub(super) type PathClassification = Option<(Class, Option<Digest>)>;
 
 /// A file used to install an operating system, such as a kernel, a disk image or part of a netboot tree.
-pub(super) struct Installer {
-    /// The name of the checksum file that covers this file, and how many directory levels above this file it is.
+pub(super) struct InstallerFile {
+    /// The name of the checksum file that lists this installer file, and how many directory levels higher the checksum
+    /// file is.
     pub(super) list: Option<(&'static str, usize)>,
 }
 
@@ -40,7 +41,8 @@ pub enum Class {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Classification {
     pub class: Class,
-    /// The package family. `None` for `Class::Other` and for images that are not specific to a family.
+    /// The package family. `None` for `Class::Other` and for ISO and disk images that are not specific to a package
+    /// family.
     pub family: Option<Family>,
     /// The expected digest, if the URL contains one.
     pub digest: Option<Digest>,
@@ -59,11 +61,11 @@ pub struct ExpectedContent {
 /// Selects which version of a URL's content is acceptable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum VersionSelector {
-    /// Only content with this checksum, which comes from the URL or from repository metadata.
+    /// Only content with this checksum is acceptable. The checksum comes from the URL or from repository metadata.
     Exact(ExpectedChecksum),
-    /// The current version, which only upstream can determine.
+    /// Only the current version of the file is acceptable, and only upstream knows which version that is.
     Current,
-    /// Any cached copy, because the content at this URL never changes.
+    /// Any cached copy is acceptable, because the content at this URL never changes.
     Immutable,
 }
 
@@ -79,7 +81,7 @@ impl Classification {
     }
 
     /// Returns whether a digest in the file name may be wrong, in which case repository metadata takes precedence.
-    pub fn may_be_misnamed(&self) -> bool {
+    pub fn may_have_wrong_digest_in_name(&self) -> bool {
         self.family.is_some_and(|family| !family.rules().has_reliable_digests_in_names())
     }
 }
@@ -90,10 +92,11 @@ impl ExpectedContent {
         Self { selector: VersionSelector::Exact(checksum.clone()), ..self }
     }
 
-    /// Returns the key used to look up, fetch and share the file. It is derived from the digest if a strong one is
-    /// known, and otherwise from the URL. A request by digest uses its cache URL, so that it shares a download only with
-    /// requests that claim the same source.
-    pub fn key(&self, url: &Url) -> KeyHash {
+    /// Returns the key used to look up, fetch and share the file. The key is derived from the file's digest if a strong
+    /// digest is known, and otherwise from the URL. The key of a `/by-digest/` request is always derived from its cache
+    /// URL, which consists of the source URL and the digest. Such requests therefore share a download only if they name
+    /// the same source URL.
+    pub fn lookup_key(&self, url: &Url) -> KeyHash {
         let digest = self.digest().filter(|_| DigestRequest::from_cache_url(url.as_str()).is_none());
         digest.and_then(Digest::content_key).unwrap_or_else(|| url.key_hash())
     }
@@ -142,7 +145,7 @@ impl From<Class> for Subject {
 /// Determines the content class, package family and embedded digest of `url`.
 pub fn classify(url: &Url) -> Classification {
     let place = UrlPath::from_url(url);
-    let found = match is_info_query(&place) {
+    let found = match is_redirector_info_query(&place) {
         true => None,
         false => Family::ALL.iter().find_map(|family| Some((*family, family.rules().classify(&place)?))),
     };
@@ -151,7 +154,7 @@ pub fn classify(url: &Url) -> Classification {
     }
     let (class, family, is_installer) = match classify_installer_file(&place) {
         Some((family, _)) => (Class::Package, family, true),
-        None if images::is_checksum_file(&place) || images::is_signature(&place) => {
+        None if images::is_checksum_file(&place) || images::is_image_or_checksum_signature(&place) => {
             (Class::MutableMetadata, None, false)
         }
         None => (Class::Other, None, false),
@@ -172,12 +175,12 @@ pub fn checksum_file_url(url: &Url) -> Option<Url> {
 }
 
 /// Recognises installer files. URLs with a query string are excluded, because they are usually specific to one client.
-fn classify_installer_file(place: &UrlPath<'_>) -> Option<(Option<Family>, Installer)> {
+fn classify_installer_file(place: &UrlPath<'_>) -> Option<(Option<Family>, InstallerFile)> {
     if place.parameters().next().is_some() || place.name.is_empty() || images::is_checksum_file(place) {
         return None;
     }
-    // Try the families in reverse, so that RPM comes last. RPM's pattern, `boot/x86_64` anywhere in the path, also
-    // matches the installation trees of other families.
+    // Try the package families in reverse order, so that RPM comes last. RPM's pattern, `boot/x86_64` anywhere in the
+    // path, also matches the installation trees of other families.
     let of_family = Family::ALL
         .iter()
         .rev()
@@ -185,9 +188,9 @@ fn classify_installer_file(place: &UrlPath<'_>) -> Option<(Option<Family>, Insta
     of_family.or_else(|| Some((None, images::classify_installer_file(place)?)))
 }
 
-/// Detects URLs such as `a.rpm?mirrorlist`, which request information about the file from a redirector. The format of
-/// the response depends on the client's request headers.
-fn is_info_query(place: &UrlPath<'_>) -> bool {
+/// Detects URLs such as `a.rpm?mirrorlist`, which request information about the file from a mirror redirector such as
+/// MirrorBrain. The format of the response depends on the client's request headers.
+fn is_redirector_info_query(place: &UrlPath<'_>) -> bool {
     place.parameters().any(|parameter| {
         let questions =
             ["mirrorlist", "metalink", "meta4", "torrent", "magnet", "zsync", "btih", "md5", "sha1", "sha256"];
@@ -195,12 +198,14 @@ fn is_info_query(place: &UrlPath<'_>) -> bool {
     })
 }
 
-/// Returns the URL under which a response is cached, without parameters that do not affect the content. Upstream still
-/// receives the original URL.
+/// Returns the URL under which a response is cached, without query parameters that do not affect the content. Upstream
+/// still receives the original URL.
 pub fn cache_key(url: &Url) -> Url {
     let Some(query) = url.query() else { return url.clone() };
     let place = UrlPath::from_url(url);
-    let Some(idle) = Family::ALL.iter().find_map(|family| family.rules().distribution()?.ignored_parameter(&place))
+    let Some(idle) = Family::ALL
+        .iter()
+        .find_map(|family| family.rules().distribution()?.query_parameter_ignored_in_cache_key(&place))
     else {
         return url.clone();
     };
@@ -211,11 +216,11 @@ pub fn cache_key(url: &Url) -> Url {
 }
 
 /// Strips `ending` from `name`. Returns `None` if `name` has a different ending or nothing would remain.
-pub(super) fn strip_ending<'n>(name: &'n str, ending: &str) -> Option<&'n str> {
+pub(super) fn stem_before_suffix<'n>(name: &'n str, ending: &str) -> Option<&'n str> {
     name.strip_suffix(ending).filter(|stem| !stem.is_empty())
 }
 
 /// Returns whether `text` is non-empty and contains only ASCII letters, digits and the characters in `and`.
-pub(super) fn is_word(text: &str, and: &str) -> bool {
+pub(super) fn is_alphanumeric_with(text: &str, and: &str) -> bool {
     !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || and.contains(c))
 }

@@ -1,5 +1,6 @@
 //! Derives the names that people use for cached content from its URL. `status`, `list`, `why` and the web UI all take
-//! their names from here. The results are untrusted text: callers redact the URL first, and escape the result.
+//! their names from here. The names are untrusted text. Callers must remove secrets from the URL first, and must escape
+//! the name for display.
 
 use std::borrow::Cow;
 
@@ -8,14 +9,15 @@ use percent_encoding::percent_decode_str;
 
 use super::{RegistryPath, ResourceKind, package_name_from_path, python};
 
-/// The number of hexadecimal digits shown of a digest, as in the output of `docker images`.
+/// The number of hexadecimal digits to which a digest is shortened for display, as in the output of `docker images`.
 const SHORT_DIGEST_LEN: usize = 12;
 
 /// Returns a short description of the content at `url`. For most content, this is the decoded file name.
 pub fn display_name(url: &str) -> String {
     if let Some(request) = DigestRequest::from_cache_url(url) {
-        // Redaction mistakes a commit hash for a secret and replaces it with `***`. Leave that placeholder out.
-        return request.label().replace("/***", "");
+        // The code that hides secrets in URLs mistakes a commit hash for a secret, and replaces the hash with `***`.
+        // Omit that placeholder from the displayed name.
+        return request.display_name().replace("/***", "");
     }
     let (authority, path) = split_url(url);
     if let Some(RegistryPath { repository, kind, reference }) = RegistryPath::parse(path) {
@@ -40,8 +42,8 @@ pub fn display_name(url: &str) -> String {
 /// its version: `vlc`, `numpy` or `library/alpine`.
 pub fn project_name(url: &str) -> Option<String> {
     if let Some(request) = DigestRequest::from_cache_url(url) {
-        // A model is at `ORG/MODEL/resolve/…`, and a Go module at `MODULE/@v/…`.
-        let label = request.label();
+        // The path of a Hugging Face model file is `ORG/MODEL/resolve/…`, and that of a Go module is `MODULE/@v/…`.
+        let label = request.display_name();
         return label.split_once("/resolve/").or(label.split_once("/@v/")).map(|(project, _)| project.to_owned());
     }
     let (_, path) = split_url(url);

@@ -1,4 +1,5 @@
-//! The parsed form of top-level metadata, shared by all package families.
+//! The parsed form of a repository's top-level metadata, such as `InRelease` or `repomd.xml`. All package families use
+//! this form.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -7,12 +8,12 @@ use super::package::{ExpectedChecksum, invalid_data};
 use crate::content::{Algorithm, Digest};
 
 /// Maximum number of files that top-level metadata may list. Ubuntu lists about ten thousand.
-pub(crate) const FILES_MAX: usize = 200_000;
+pub(crate) const LISTED_FILES_MAX: usize = 200_000;
 
 /// The parsed content of a top-level metadata file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Listing {
-    /// When this version was published according to the repository, in seconds since the Unix epoch.
+    /// When this version of the metadata was published according to the repository, in seconds since the Unix epoch.
     pub published: Option<u64>,
     /// The expected checksums of all listed files, keyed by relative path.
     pub files: BTreeMap<String, ExpectedChecksum>,
@@ -20,10 +21,11 @@ pub struct Listing {
     pub package_indexes: Vec<String>,
     /// The digest of the top-level metadata file, if that file is itself the package index.
     pub own_digest: Option<Digest>,
-    /// Maps each data type in `repomd.xml` to its path. Types stay the same between versions while file names change.
-    /// Empty for `Release`, whose file names are stable.
+    /// Maps each data type in `repomd.xml` to its path. A type such as `primary` stays the same between versions of the
+    /// metadata, while its file name changes. Empty for `Release`, whose file names are stable.
     pub parts: BTreeMap<String, String>,
-    /// Maps each digest of a package index in another algorithm to the digest that [`Self::files`] has for that index.
+    /// `Release` can list a package index with several digest algorithms. This maps each additional digest to the one
+    /// digest that [`Self::files`] stores for the same index.
     pub same: BTreeMap<Digest, Digest>,
     /// Whether files can also be downloaded by digest (`Acquire-By-Hash`).
     pub by_hash: bool,
@@ -31,20 +33,21 @@ pub struct Listing {
 
 impl Listing {
     /// Returns the digests of all package indexes.
-    pub fn digests(&self) -> impl Iterator<Item = &Digest> {
+    pub fn package_index_digests(&self) -> impl Iterator<Item = &Digest> {
         self.package_indexes.iter().filter_map(|path| Some(&self.files.get(path)?.digest)).chain(&self.own_digest)
     }
 
     /// Returns all relative paths of the file with `digest`, including its `by-hash` path if the repository has one.
-    pub(crate) fn paths_of<'l>(&'l self, digest: &'l Digest) -> impl Iterator<Item = String> + 'l {
+    pub(crate) fn paths_with_digest<'l>(&'l self, digest: &'l Digest) -> impl Iterator<Item = String> + 'l {
         let named = self.files.iter().filter(move |(_, checksum)| checksum.digest == *digest).map(|(path, _)| path);
         named.flat_map(move |path| {
-            [Some(path.clone()), self.by_hash.then(|| by_hash(path, digest))].into_iter().flatten()
+            [Some(path.clone()), self.by_hash.then(|| by_hash_path(path, digest))].into_iter().flatten()
         })
     }
 
-    /// Returns the path of the file in this generation that replaces `path` in the generation `other`.
-    pub fn counterpart_path<'l>(&'l self, other: &Self, path: &'l str) -> Option<&'l str> {
+    /// Given the `path` of a file in `other`, an earlier version of the metadata, returns the path of the file that
+    /// replaces it in this version.
+    pub fn successor_path<'l>(&'l self, other: &Self, path: &'l str) -> Option<&'l str> {
         match other.parts.iter().find(|(_, part)| *part == path) {
             Some((kind, _)) => self.parts.get(kind).map(String::as_str),
             None => self.files.contains_key(path).then_some(path),
@@ -54,10 +57,10 @@ impl Listing {
     /// Adds a file to the listing. `is_list` marks the file as a package index.
     ///
     /// # Errors
-    /// Fails if the listing already has `FILES_MAX` files.
-    pub(super) fn add(&mut self, path: String, checksum: ExpectedChecksum, is_list: bool) -> io::Result<()> {
-        if self.files.len() >= FILES_MAX {
-            return Err(invalid_data("the metadata lists too many files"));
+    /// Fails if the listing already has `LISTED_FILES_MAX` files.
+    pub(super) fn add_file(&mut self, path: String, checksum: ExpectedChecksum, is_list: bool) -> io::Result<()> {
+        if self.files.len() >= LISTED_FILES_MAX {
+            return Err(invalid_data(format!("the repository metadata lists more than {LISTED_FILES_MAX} files")));
         }
         if is_list {
             self.package_indexes.push(path.clone());
@@ -68,7 +71,7 @@ impl Listing {
 }
 
 /// Returns the `by-hash` path under which a mirror can offer the file at `path`.
-pub fn by_hash(path: &str, digest: &Digest) -> String {
+pub fn by_hash_path(path: &str, digest: &Digest) -> String {
     let dir = path.rfind('/').map_or("", |at| &path[..=at]);
     let algorithm = match digest.algorithm() {
         Algorithm::Md5 => "MD5Sum".to_owned(),
@@ -80,15 +83,15 @@ pub fn by_hash(path: &str, digest: &Digest) -> String {
 /// The directories that a top-level metadata file describes, as URLs without a trailing slash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RepositoryDirs<'u> {
-    /// The directory that the listed files are relative to.
+    /// The directory that the paths in the top-level metadata are relative to.
     pub files: &'u str,
     /// The directory that package paths are relative to.
     pub packages: &'u str,
 }
 
 impl<'u> RepositoryDirs<'u> {
-    /// Uses the same directory for both the listed files and the packages.
-    pub(crate) fn all(dir: &'u str) -> Self {
+    /// Uses the same directory as the base of both the metadata file paths and the package paths.
+    pub(crate) fn from_single_dir(dir: &'u str) -> Self {
         Self { files: dir, packages: dir }
     }
 }
@@ -105,22 +108,22 @@ pub(crate) fn signed_text(bytes: &[u8]) -> io::Result<&[u8]> {
     };
     let head = [&b"\n\n"[..], b"\n\r\n"].iter().filter_map(|blank| find(blank, 0).map(|at| at + blank.len())).min();
     let (Some(start), Some(end)) = (head, find(b"\n-----BEGIN PGP SIGNATURE-----", 0)) else {
-        return Err(invalid_data("the signature is incomplete"));
+        return Err(invalid_data("the file's inline PGP signature is incomplete"));
     };
-    bytes.get(start..end).ok_or_else(|| invalid_data("the signature is incomplete"))
+    bytes.get(start..end).ok_or_else(|| invalid_data("the file's inline PGP signature is incomplete"))
 }
 
 /// Returns the first directory name that looks like a release number, such as `41`, `v3.20` or `9-stream`, up to any
 /// hyphen.
-pub(super) fn release_number(dirs: &[&str]) -> Option<String> {
+pub(super) fn find_release_number(dirs: &[&str]) -> Option<String> {
     let is_number = |text: &String| {
         let digits = text.strip_prefix('v').unwrap_or(text);
         digits.starts_with(|c: char| c.is_ascii_digit()) && digits.bytes().all(|b| b.is_ascii_digit() || b == b'.')
     };
-    dirs.iter().map(|dir| dir_stem(dir)).find(is_number)
+    dirs.iter().map(|dir| name_before_hyphen(dir)).find(is_number)
 }
 
 /// Returns a directory name up to its first hyphen.
-pub(super) fn dir_stem(dir: &str) -> String {
+pub(super) fn name_before_hyphen(dir: &str) -> String {
     dir.split('-').next().unwrap_or_default().to_owned()
 }

@@ -6,7 +6,7 @@ use super::{Family, MagicNumber};
 use crate::content::Url;
 
 /// Magic numbers of file types that are not specific to a package family.
-const MAGIC_NUMBERS: [MagicNumber; 10] = [
+const GENERIC_MAGIC_NUMBERS: [MagicNumber; 10] = [
     (&[".gz"], &[b"\x1f\x8b"]),
     (&[".xz"], &[b"\xfd7zXZ\0"]),
     // A zstd file starts with a regular frame or a skippable frame.
@@ -21,15 +21,16 @@ const MAGIC_NUMBERS: [MagicNumber; 10] = [
 ];
 
 /// The tags that identify the start of an HTML page.
-const HTML_TAGS: [&str; 9] =
+const HTML_START_TAGS: [&str; 9] =
     ["<!doctype html", "<html", "<head", "<body", "<title", "<meta", "<script", "<style", "<h1"];
 
 /// Returns whether a body that starts with `first` can be the file at `url`. A few bytes are enough for most file
 /// types, but an HTML page can start with several hundred bytes of comments.
-pub fn has_plausible_start(url: &Url, first: &[u8]) -> bool {
+pub fn first_bytes_match_file_type(url: &Url, first: &[u8]) -> bool {
     let place = UrlPath::from_url(url);
-    // Only the last extension counts, so a signature such as `a.pkg.tar.zst.sig` is not expected to be zstd data.
-    let all = Family::ALL.iter().flat_map(|family| family.rules().magic_numbers()).chain(&MAGIC_NUMBERS);
+    // Only the last file extension determines the expected magic bytes, so a signature such as `a.pkg.tar.zst.sig` is
+    // not expected to be zstd data.
+    let all = Family::ALL.iter().flat_map(|family| family.rules().magic_numbers()).chain(&GENERIC_MAGIC_NUMBERS);
     let forms = all.into_iter().find(|(endings, _)| endings.iter().any(|ending| place.name.ends_with(ending)));
     let begins = |form: &&[u8]| first.iter().zip(form.iter()).all(|(came, due)| came == due);
     forms.is_none_or(|(_, forms)| forms.iter().any(begins)) && !is_html(first)
@@ -52,7 +53,7 @@ pub fn is_html(first: &[u8]) -> bool {
         name.is_some_and(|name| name.eq_ignore_ascii_case(tag.as_bytes()))
             && next.is_some_and(|next| !next.is_ascii_alphanumeric())
     };
-    HTML_TAGS.iter().any(begins)
+    HTML_START_TAGS.iter().any(begins)
 }
 
 #[cfg(test)]
@@ -91,7 +92,7 @@ mod tests {
             ("/i/debian-12-amd64.qcow2", b"QFI\xfb\0"),
         ] {
             assert!(
-                has_plausible_start(&Url::parse(&format!("http://example.org{path}")).unwrap(), first),
+                first_bytes_match_file_type(&Url::parse(&format!("http://example.org{path}")).unwrap(), first),
                 "{path} {first:?}"
             );
         }
@@ -115,7 +116,7 @@ mod tests {
             ("/i/debian-12-amd64-netinst.iso", HTML_PAGE),
         ] {
             assert!(
-                !has_plausible_start(&Url::parse(&format!("http://example.org{path}")).unwrap(), first),
+                !first_bytes_match_file_type(&Url::parse(&format!("http://example.org{path}")).unwrap(), first),
                 "{path} {first:?}"
             );
         }
@@ -125,7 +126,7 @@ mod tests {
         #[test]
         fn arbitrary_first_bytes_do_not_panic(bytes in "(<!--|-->|<\\?|\\?>|<html|\\PC){0,40}", cut in 0..200_usize) {
             let url = Url::parse("http://example.org/repodata/repomd.xml").unwrap();
-            has_plausible_start(&url, &bytes.as_bytes()[..cut.min(bytes.len())]);
+            first_bytes_match_file_type(&url, &bytes.as_bytes()[..cut.min(bytes.len())]);
         }
     }
 }

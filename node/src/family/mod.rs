@@ -1,8 +1,9 @@
-//! Package families. Everything specific to one family is in that family's directory, and the rest of the program uses
-//! it through `FamilyRules` and `MetadataFormat`.
+//! Package families, such as deb and RPM. A family is a group of package managers that share a repository format.
+//! Everything specific to one family is in that family's directory, and the rest of the program uses it through
+//! `FamilyRules` and `MetadataFormat`.
 //!
-//! A family does no I/O and knows nothing about hosts or other families. Paths are classified only by their form, and
-//! the patterns are strict, so that other content passes through unchanged.
+//! A family does no I/O and knows nothing about hosts or other families. Paths are classified only by pattern matching.
+//! The patterns are strict, so that content from outside package repositories passes through unchanged.
 
 mod alpine;
 mod arch;
@@ -33,12 +34,12 @@ use std::io::{self, BufRead};
 pub use classify::{
     Class, Classification, ExpectedContent, VersionSelector, cache_key, checksum_file_url, classify, is_checksum_file,
 };
-use classify::{Installer, PathMatch};
+use classify::{InstallerFile, PathClassification};
 pub use display_name::{display_name, project_name};
 pub use imirror_common::registry::{RegistryPath, ResourceKind};
 use listing::RepositoryDirs;
-pub use listing::{Listing, by_hash};
-pub use magic::{has_plausible_start, is_html};
+pub use listing::{Listing, by_hash_path};
+pub use magic::{first_bytes_match_file_type, is_html};
 pub use name_pattern::NamePattern;
 pub use naming::{has_version, package_name, package_name_from_path};
 pub use ostree::is_libostree;
@@ -57,7 +58,7 @@ macro_rules! families {
         }
 
         impl Family {
-            /// All families, in the order in which they are tried when a path is classified.
+            /// All package families, in the order in which they are tried when a path is classified.
             pub const ALL: &[Self] = &[$(Self::$family),+];
 
             fn rules(self) -> &'static dyn FamilyRules {
@@ -97,15 +98,17 @@ impl Family {
     }
 
     /// Returns the family's metadata format, if its repositories have package indexes.
-    pub fn metadata(self) -> Option<&'static dyn MetadataFormat> {
+    pub fn metadata_format(self) -> Option<&'static dyn MetadataFormat> {
         self.rules().distribution().map(|distribution| distribution as &dyn MetadataFormat)
     }
 }
 
-/// The rules of one family. No method has a default, so each family must state explicitly what it does not support.
+/// The rules for recognising the files of one package family. No method has a default, so each family must state
+/// explicitly what it does not support.
 trait FamilyRules: Sync {
-    /// Classifies a path if it belongs to this family.
-    fn classify(&self, place: &UrlPath<'_>) -> PathMatch;
+    /// Returns the content class of a URL path and any digest in it, or `None` if the path does not belong to this
+    /// package family.
+    fn classify(&self, place: &UrlPath<'_>) -> PathClassification;
 
     /// Returns whether a digest in a file name always matches the file's content.
     fn has_reliable_digests_in_names(&self) -> bool;
@@ -117,22 +120,24 @@ trait FamilyRules: Sync {
     /// Returns the magic bytes of the family's files, by file name suffix.
     fn magic_numbers(&self) -> &'static [MagicNumber];
 
-    /// Returns the distribution rules, or `None` if the family is not used by a distribution's package manager.
+    /// Returns the additional rules for Linux distributions, or `None` for families such as Python that no
+    /// distribution's package manager uses.
     fn distribution(&self) -> Option<&'static dyn Distribution>;
 }
 
 /// Additional rules for a family of Linux distributions.
 trait Distribution: MetadataFormat {
     /// Classifies a path as an installer file, if it is one.
-    fn installer(&self, place: &UrlPath<'_>) -> Option<Installer>;
+    fn installer(&self, place: &UrlPath<'_>) -> Option<InstallerFile>;
 
     /// Returns a query parameter that does not affect the content of this URL and is left out of the cache key.
-    fn ignored_parameter(&self, place: &UrlPath<'_>) -> Option<&'static str>;
+    fn query_parameter_ignored_in_cache_key(&self, place: &UrlPath<'_>) -> Option<&'static str>;
 
     /// Extracts a package's name and architecture from its directory and file name. Returns `None` for other files.
     fn package_name<'f>(&self, dir: &'f str, file: &'f str) -> Option<(&'f str, &'f str)>;
 
-    /// See [`Family::url_patterns`]. The patterns match every path that `classify` accepts, and almost nothing else.
+    /// Returns regular expressions for Squid ACLs, as described at [`Family::url_patterns`]. The patterns match every
+    /// path that `classify` accepts, and almost nothing else.
     fn url_patterns(&self) -> &'static [&'static str];
 
     /// Returns the family's package managers.
@@ -142,7 +147,7 @@ trait Distribution: MetadataFormat {
 /// A package manager, and how to configure it to use a node.
 #[derive(Debug)]
 pub struct ClientTool {
-    /// The command's name.
+    /// The name of the package manager's command, such as `apt`.
     pub name: &'static str,
     /// The display name, including the distributions that use this package manager.
     pub title: &'static str,
@@ -153,7 +158,8 @@ pub struct ClientTool {
     pub needs_keep_alive: bool,
     /// Whether the package manager tries its next server after an error. If not, the node has to redirect it upstream.
     pub falls_back: bool,
-    /// The lines for manual configuration, with `{node}` as the placeholder for the node's `HOST:PORT`.
+    /// Configuration lines with which a user can point the package manager at a node manually, with `{node}` as the
+    /// placeholder for the node's `HOST:PORT`.
     pub manual_setup: &'static str,
 }
 
@@ -166,31 +172,32 @@ pub fn clients() -> impl Iterator<Item = &'static ClientTool> {
 }
 
 /// Returns the package manager that sends this `User-Agent`.
-pub fn client_of(agent: &[u8]) -> Option<&'static ClientTool> {
+pub fn package_manager_for_user_agent(agent: &[u8]) -> Option<&'static ClientTool> {
     clients().find(|client| client.agents.iter().any(|name| agent.starts_with(name.as_bytes())))
 }
 
 /// A set of file name suffixes, and the magic bytes with which such files can start.
 type MagicNumber = (&'static [&'static str], &'static [&'static [u8]]);
 
-/// Parses top-level metadata into the list of files that it references.
-pub type TopLevelReader = fn(&[u8]) -> io::Result<Listing>;
+/// A function that parses top-level metadata, such as `InRelease`, into the list of files that it references.
+pub type TopLevelMetadataParser = fn(&[u8]) -> io::Result<Listing>;
 
-/// The metadata format of a family. A repository has top-level metadata, which clients trust first, and the package
-/// indexes that it lists. In some families one file serves both purposes.
+/// The repository metadata format of a package family. A repository has a top-level metadata file, such as `InRelease`,
+/// which clients read first and which lists the package indexes. In some families one file serves both purposes.
 pub trait MetadataFormat: Debug + Sync {
-    /// Returns the byte that identifies the family in on-disk indexes. It must never change.
-    fn format_tag(&self) -> u8;
+    /// Returns the byte that identifies this package family in the parsed package indexes that the node saves on disk.
+    /// The value must never change.
+    fn on_disk_format_byte(&self) -> u8;
 
     /// Returns the directories that this top-level metadata file covers, or `None` if the file is not top-level
     /// metadata.
-    fn dirs_for_top_level<'u>(&self, dir: &'u str, name: &str) -> Option<RepositoryDirs<'u>>;
+    fn dirs_covered_by_metadata_file<'u>(&self, dir: &'u str, name: &str) -> Option<RepositoryDirs<'u>>;
 
-    /// Returns whether package paths in an index can be relative to a directory above the repository's.
-    fn allows_paths_from_parent(&self) -> bool;
+    /// Returns whether package paths in a package index can be relative to a parent of the repository's directory.
+    fn allows_package_paths_from_parent_dir(&self) -> bool;
 
     /// Returns the parser for top-level metadata, or `None` if that file is itself the package index.
-    fn top_level_reader(&self) -> Option<TopLevelReader>;
+    fn top_level_metadata_parser(&self) -> Option<TopLevelMetadataParser>;
 
     /// Returns where the signature of the top-level metadata file `top_level` is.
     fn signature_location(&self, top_level: &str) -> SignatureLocation;
@@ -216,10 +223,10 @@ pub trait MetadataFormat: Debug + Sync {
     /// Returns whether a provided `version`, which may be absent, satisfies the comparison with `bound`.
     fn satisfies(&self, version: Option<&str>, comparison: Comparison, bound: &str) -> bool;
 
-    /// Parses a package's dependencies in the syntax of the family's indexes.
+    /// Parses a package's dependencies as they are written in this family's package indexes.
     fn parse_dependencies<'t>(&self, text: &'t str) -> Vec<Dependency<'t>>;
 
-    /// Parses the capabilities that a package provides, in the syntax of the family's indexes.
+    /// Parses the capabilities that a package provides, as they are written in this family's package indexes.
     fn parse_provides<'t>(&self, text: &'t str) -> Vec<Relation<'t>>;
 
     /// Returns whether `arch` denotes architecture-independent packages.
@@ -231,20 +238,22 @@ pub trait MetadataFormat: Debug + Sync {
     /// Translates an architecture name from Rust's standard library into the family's name for it.
     fn arch_name(&self, arch: &'static str) -> &'static str;
 
-    /// Returns the usual names of top-level metadata. In each row, the first name that exists is used.
+    /// Returns the usual paths of a repository's top-level metadata files. Each inner slice lists alternatives, and the
+    /// first one that exists on the server is used.
     fn usual_top_level_paths(&self) -> &'static [&'static [&'static str]];
 
     /// Returns the usual repository paths on a mirror, where `ARCH` stands for the architecture and `*` for a release.
-    /// In each row, the first path that exists is used.
+    /// Each inner slice lists alternatives, and the first one that exists on the server is used.
     fn usual_layouts(&self) -> &'static [&'static [&'static str]];
 
-    /// Returns whether a directory name looks like a release.
+    /// Returns whether a directory name on a mirror looks like a distribution release, such as `41` or `noble`.
     fn is_release(&self, dir: &str) -> bool;
 
-    /// Guesses the current releases in this directory, newest first, for servers that have no directory listings.
+    /// Guesses which distribution releases currently exist under the mirror directory `dir`, newest first. This is
+    /// needed for servers that have no directory listings.
     fn likely_releases(&self, dir: &str, now: Timestamp) -> Vec<String>;
 
-    /// Returns whether a machine with this architecture would read the package index at `path`.
+    /// Returns whether a machine with the CPU architecture `machine` would download the package index at `path`.
     fn is_read_by(&self, machine: &str, path: &str) -> bool;
 
     /// Derives the distribution release from the directories in the path of the top-level metadata.

@@ -1,8 +1,8 @@
 //! Matches URLs against the names that people type after `imirror why` and `imirror list`.
 //!
 //! Letter case never matters, and `-`, `_` and `.` are interchangeable, as they are in the names of Python projects.
-//! Parts of a URL are compared only after redaction. Otherwise, a visitor of the web UI could guess a secret in a URL
-//! one character at a time.
+//! Parts of a URL are compared only after secrets have been removed from the URL. Otherwise, a visitor of the web UI
+//! could guess a secret in a URL one character at a time.
 
 use imirror_common::by_digest::DigestRequest;
 
@@ -14,7 +14,7 @@ use crate::telemetry::redaction::redact;
 /// A name, or part of a name, to search for. `*` stands for any text.
 #[derive(Debug, Clone)]
 pub struct NamePattern {
-    /// The pattern, percent-decoded and in lower case.
+    /// The search pattern, percent-decoded and in lower case.
     text: String,
     folded: String,
     keyword: String,
@@ -23,78 +23,85 @@ pub struct NamePattern {
 impl NamePattern {
     pub fn new(text: &str) -> Self {
         let text = percent_decode(text.trim()).to_lowercase();
-        // A registry, a tag or an architecture can be spelled differently in the URL, or be absent from it.
+        // Take the keyword only from the package or image name. A registry, tag or architecture in the search pattern
+        // can be spelled differently in the URL, or be absent from the URL.
         let last_segment = text.split('@').next().unwrap_or_default().trim_end_matches('/').rsplit('/').next();
         let name = last_segment.unwrap_or_default().split(':').next().unwrap_or_default();
         let words = name.split(|c: char| !c.is_ascii_alphanumeric());
         let keyword = words.max_by_key(|word| word.len()).unwrap_or_default().to_owned();
-        Self { folded: fold(&text), text, keyword }
+        Self { folded: fold_case_and_separators(&text), text, keyword }
     }
 
-    /// Returns lower-case ASCII text that every matching URL contains in some letter case. It can be empty.
+    /// Returns lower-case ASCII text that every matching URL contains if letter case is ignored. The text can be empty.
     pub fn keyword(&self) -> &str {
         &self.keyword
     }
 
     /// Returns whether the pattern is a complete name of the content at `url`: the file name, the URL without its
     /// scheme, the package with an optional architecture, the Python project, or an image reference.
-    pub fn is_name_of(&self, url: &str) -> bool {
-        if !self.has_keyword(url) {
+    pub fn is_full_name_of_url(&self, url: &str) -> bool {
+        if !self.url_contains_keyword(url) {
             return false;
         }
         let (authority, path) = split_url(url);
-        fold(&percent_decode(&[authority, path].concat())) == self.folded || self.is_name_of_redacted(&redact(url))
+        fold_case_and_separators(&percent_decode(&[authority, path].concat())) == self.folded
+            || self.is_full_name_of_redacted_url(&redact(url))
     }
 
     /// Returns whether the pattern is part of the name of a package, an image or other repository content. Other
     /// content never matches, because a search must not reveal what people browse.
-    pub fn is_part_of_name(&self, url: &str) -> bool {
+    pub fn is_part_of_content_name(&self, url: &str) -> bool {
         let is_repository_content = || Url::parse(url).is_ok_and(|url| classify(&url).class.is_repository_content());
-        self.has_keyword(url)
-            && self.is_found_in(&display_name(&redact(url)))
+        self.url_contains_keyword(url)
+            && self.matches_text(&display_name(&redact(url)))
             && (project_name(url).is_some() || DigestRequest::from_cache_url(url).is_some() || is_repository_content())
     }
 
-    /// Returns whether the pattern is a name of the content at `url` or a part of `url`. An empty pattern matches all.
+    /// Returns whether the pattern is a name of the content at `url` or a part of `url`. An empty pattern matches every
+    /// URL.
     pub fn matches_url(&self, url: &str) -> bool {
-        if self.text.is_empty() || !self.has_keyword(url) {
+        if self.text.is_empty() || !self.url_contains_keyword(url) {
             return self.text.is_empty();
         }
         let url = redact(url);
-        self.is_found_in(&percent_decode(&url))
-            || self.is_found_in(&display_name(&url))
-            || self.is_name_of_redacted(&url)
+        self.matches_text(&percent_decode(&url))
+            || self.matches_text(&display_name(&url))
+            || self.is_full_name_of_redacted_url(&url)
     }
 
     /// Returns whether `url` contains the pattern's keyword. This rules out most URLs without allocating.
-    fn has_keyword(&self, url: &str) -> bool {
+    fn url_contains_keyword(&self, url: &str) -> bool {
         let keyword = self.keyword.as_bytes();
         let Some(first) = keyword.first() else { return true };
         let is_keyword = |part: &[u8]| part[0].to_ascii_lowercase() == *first && part.eq_ignore_ascii_case(keyword);
         url.as_bytes().windows(keyword.len()).any(is_keyword)
     }
 
-    fn is_name_of_redacted(&self, url: &str) -> bool {
+    fn is_full_name_of_redacted_url(&self, url: &str) -> bool {
         let (authority, path) = split_url(url);
         if let Some(image) = RegistryPath::parse(path) {
-            return self.is_reference_to(authority, &image);
+            return self.refers_to_image(authority, &image);
         }
         let path = percent_decode(path);
         let file = path.rsplit('/').next().map(str::to_owned);
-        [file, package_name_from_path(&path), project_name(url)].iter().flatten().any(|name| fold(name) == self.folded)
+        [file, package_name_from_path(&path), project_name(url)]
+            .iter()
+            .flatten()
+            .any(|name| fold_case_and_separators(name) == self.folded)
     }
 
-    /// Returns whether the pattern, read as `[REGISTRY/][NAMESPACE/]NAME[:TAG][@DIGEST]`, refers to `image`. A tag
-    /// rules out only the manifests of other tags, because most clients resolve tags at the registry and request only
-    /// digests from a node.
-    fn is_reference_to(&self, registry: &str, image: &RegistryPath<'_>) -> bool {
+    /// Returns whether the pattern, read as `[REGISTRY/][NAMESPACE/]NAME[:TAG][@DIGEST]`, refers to `image`. A tag in
+    /// the pattern excludes only manifests that were requested by a different tag. Content that was requested by digest
+    /// still matches, because most clients resolve tags at the registry and request only digests from a node.
+    fn refers_to_image(&self, registry: &str, image: &RegistryPath<'_>) -> bool {
         let reference = self.text.split('@').next().unwrap_or_default();
         let (name, tag) = match reference.rsplit_once(':') {
             Some((name, tag)) if !tag.contains('/') => (name, Some(tag)),
             _ => (reference, None),
         };
         let name = match name.split_once('/') {
-            // The server can be a subdomain of the registry in a reference, as it is for Docker Hub.
+            // The host in the URL can be a subdomain of the registry named in an image reference, as is the case for
+            // Docker Hub.
             Some((host, name)) if host.contains(['.', ':']) && registry.ends_with(host) => name,
             _ => name,
         };
@@ -105,8 +112,8 @@ impl NamePattern {
 
     /// Returns whether the pattern matches `text`. A pattern with `*` must cover all of `text`, as in a shell. Any
     /// other pattern can occur anywhere in `text`.
-    fn is_found_in(&self, text: &str) -> bool {
-        let text = fold(text);
+    fn matches_text(&self, text: &str) -> bool {
+        let text = fold_case_and_separators(text);
         let Some((first, rest)) = self.folded.split_once('*') else { return text.contains(&self.folded) };
         let (middle, last) = rest.rsplit_once('*').unwrap_or(("", rest));
         let inner = text.strip_prefix(first).and_then(|text| text.strip_suffix(last));
@@ -114,7 +121,7 @@ impl NamePattern {
     }
 }
 
-fn fold(text: &str) -> String {
+fn fold_case_and_separators(text: &str) -> String {
     text.to_lowercase().replace(['_', '.'], "-")
 }
 
@@ -123,8 +130,8 @@ mod tests {
     use super::*;
 
     const VLC: &str = "http://example.org/debian/pool/v/vlc/vlc_3.0.21-1_amd64.deb?x";
-    const WHEEL: &str = "https://example.org/whl/Typing_Extensions-4.1-py3-none-any.whl";
-    const LAYER: &str = "https://server.registry.example.org/v2/library/alpine/blobs/sha256:00";
+    const WHEEL_URL: &str = "https://example.org/whl/Typing_Extensions-4.1-py3-none-any.whl";
+    const IMAGE_LAYER_URL: &str = "https://server.registry.example.org/v2/library/alpine/blobs/sha256:00";
     const TAG: &str = "https://127.0.0.1:5000/v2/team/app/manifests/1.2";
 
     #[test]
@@ -137,10 +144,10 @@ mod tests {
             ),
             ("http://example.org/pool/g%2b%2b_1_amd64.deb", "g++ G%2B%2B", "g"),
             ("http://example.org/dists/s/InRelease", "inrelease", "release"),
-            (WHEEL, "typing-extensions typing.extensions", "typing"),
+            (WHEEL_URL, "typing-extensions typing.extensions", "typing"),
             ("https://example.org/simple/numpy/", "NumPy", "simple"),
             (
-                LAYER,
+                IMAGE_LAYER_URL,
                 "alpine alpine:3.20 library/alpine registry.example.org/alpine:3 alpine@sha256:11",
                 "pine library other.example.org/alpine",
             ),
@@ -148,7 +155,7 @@ mod tests {
         ] {
             for (names, expected) in [(names, true), (others, false)] {
                 for name in names.split(' ') {
-                    assert_eq!(NamePattern::new(name).is_name_of(url), expected, "{name} for {url}");
+                    assert_eq!(NamePattern::new(name).is_full_name_of_url(url), expected, "{name} for {url}");
                     assert!(!expected || NamePattern::new(name).matches_url(url), "{name} for {url}");
                 }
             }
@@ -161,11 +168,11 @@ mod tests {
             ("VL", VLC, true),
             ("3.0.21", VLC, true),
             ("debian", VLC, false),
-            ("extens", WHEEL, true),
-            ("alp", LAYER, true),
+            ("extens", WHEEL_URL, true),
+            ("alp", IMAGE_LAYER_URL, true),
             ("diary", "http://example.org/my-diary.html", false),
         ] {
-            assert_eq!(NamePattern::new(part).is_part_of_name(url), expected, "{part}");
+            assert_eq!(NamePattern::new(part).is_part_of_content_name(url), expected, "{part}");
         }
     }
 

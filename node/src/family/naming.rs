@@ -1,5 +1,5 @@
 //! Derives a package's name and architecture, such as `libfoo:amd64`, from its file name. The result is the same for
-//! all versions, so it is used to track which packages are popular. It never identifies a file.
+//! all versions, so it is used to track which packages are popular. Such a name is never used to identify a file.
 
 use super::Family;
 use super::url_path::UrlPath;
@@ -39,7 +39,7 @@ pub(super) fn begins_with_digit(text: &str) -> bool {
 }
 
 /// Removes the last `parts` hyphen-separated components from `text`. Returns `None` if it has too few.
-pub(super) fn strip_last_parts(text: &str, parts: usize) -> Option<&str> {
+pub(super) fn strip_last_hyphenated_parts(text: &str, parts: usize) -> Option<&str> {
     (0..parts).try_fold(text, |text, _| Some(text.rsplit_once('-')?.0))
 }
 

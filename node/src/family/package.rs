@@ -1,4 +1,4 @@
-//! The description of a package that the indexes of all families are parsed into.
+//! The common representation of a package. The package indexes of all formats are parsed into these types.
 
 use std::io;
 
@@ -6,30 +6,30 @@ use serde::{Deserialize, Serialize};
 
 use crate::content::{Algorithm, Digest};
 
-/// Maximum length of a name, version, path or other single value, in bytes.
-pub(crate) const VALUE_MAX: usize = 4096;
+/// Maximum length of a name, version, path or other single value in a package index, in bytes.
+pub(crate) const VALUE_BYTES_MAX: usize = 4096;
 
 /// The path component for the parent directory.
 pub(crate) const PARENT_DIR: &str = "../";
 
 /// Maximum number of leading `../` components in a package path.
-const PARENT_DIRS_MAX: usize = 16;
+const LEADING_PARENT_DIRS_MAX: usize = 16;
 
 /// The digest and size that a file must have according to its repository.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExpectedChecksum {
     pub digest: Digest,
-    /// The size in bytes. `None` if the source, such as a checksum file, does not give sizes.
+    /// The size in bytes. `None` if the metadata, such as `SHA256SUMS`, does not give sizes.
     pub size: Option<u64>,
 }
 
 /// One file in a package index. A source package has an entry for each of its files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Package {
-    /// The path relative to the repository's base URL, as given in the index.
+    /// The path relative to the repository's base URL, as given in the package index.
     pub path: String,
     pub name: String,
-    /// The full version, including epoch and release, in the family's own syntax.
+    /// The full version, including epoch and release, in the package format's own syntax.
     pub version: String,
     pub arch: String,
     /// The file size in bytes.
@@ -40,13 +40,13 @@ pub struct Package {
 }
 
 impl Package {
-    /// Returns the expected checksum and size, or `None` if the index has no digest for the file.
+    /// Returns the expected checksum and size, or `None` if the package index has no digest for the file.
     pub fn checksum(&self) -> Option<ExpectedChecksum> {
         self.digest.clone().map(|digest| ExpectedChecksum { digest, size: Some(self.size) })
     }
 }
 
-/// A package's relationships as unparsed text in the family's own syntax.
+/// A package's dependencies and provided names as unparsed text in the package format's own syntax.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Relations {
     pub provides: String,
@@ -60,7 +60,7 @@ pub(crate) fn invalid_data(message: impl Into<String>) -> io::Error {
 }
 
 /// Normalises a path, so that `./a//b` becomes `a/b`. Fails if it is empty or contains `..` or control characters.
-pub(super) fn checked_path(path: &str) -> io::Result<String> {
+pub(super) fn normalise_safe_path(path: &str) -> io::Result<String> {
     let short = normalise_path(path);
     if short.is_empty() || short.split('/').any(|part| part == "..") || path.bytes().any(|b| b < b' ' || b == 0x7f) {
         return Err(invalid_data(format!("the path {path:?} points outside the repository")));
@@ -68,13 +68,14 @@ pub(super) fn checked_path(path: &str) -> io::Result<String> {
     Ok(short)
 }
 
-/// Works like `checked_path`, but allows leading `../` components. All of Amazon Linux's packages have such paths.
-pub(super) fn checked_package_path(path: &str) -> io::Result<String> {
+/// Works like `normalise_safe_path`, but allows leading `../` components. All of Amazon Linux's packages have such
+/// paths.
+pub(super) fn normalise_package_path(path: &str) -> io::Result<String> {
     let short = normalise_path(path);
     let below = short.trim_start_matches(PARENT_DIR);
     let above = &short[..short.len() - below.len()];
-    match above.len() <= PARENT_DIRS_MAX * PARENT_DIR.len() {
-        true => Ok(format!("{above}{}", checked_path(below)?)),
+    match above.len() <= LEADING_PARENT_DIRS_MAX * PARENT_DIR.len() {
+        true => Ok(format!("{above}{}", normalise_safe_path(below)?)),
         false => Err(invalid_data(format!("the path {path:?} points outside any repository"))),
     }
 }
@@ -85,10 +86,10 @@ pub(crate) fn normalise_path(path: &str) -> String {
     parts.collect::<Vec<_>>().join("/")
 }
 
-pub(super) fn checked_value(value: &str) -> io::Result<&str> {
-    match value.len() <= VALUE_MAX {
+pub(super) fn check_value_length(value: &str) -> io::Result<&str> {
+    match value.len() <= VALUE_BYTES_MAX {
         true => Ok(value),
-        false => Err(invalid_data("a value exceeds the length limit")),
+        false => Err(invalid_data(format!("a value in the package index is longer than {VALUE_BYTES_MAX} bytes"))),
     }
 }
 

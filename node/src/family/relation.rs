@@ -1,5 +1,5 @@
-//! A representation of package dependencies that all families share. Parsing is lenient and ignores invalid entries,
-//! because dependencies only determine what is prefetched.
+//! A representation of package dependencies that all package families share. Parsing is lenient and ignores invalid
+//! entries, because dependencies only determine what is prefetched.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ pub enum Comparison {
     Equal,
     AtLeast,
     Greater,
-    /// The version must start with the bound. This is Alpine's `~` operator.
+    /// The package's version must start with the version in the constraint. This is Alpine's `~` operator.
     BeginsWith,
 }
 
@@ -44,7 +44,8 @@ impl Comparison {
         }
     }
 
-    /// Returns whether a version satisfies this operator, where `order` is the result of comparing it with the bound.
+    /// Returns whether a version satisfies this operator, where `order` is the result of comparing that version with
+    /// the version in the constraint.
     pub(super) fn accepts(self, order: Ordering) -> bool {
         match self {
             Self::Less => order.is_lt(),
@@ -58,7 +59,7 @@ impl Comparison {
 
 /// Something that a package provides besides its own name, such as a virtual package, library, command or file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Provided<'t> {
+pub struct ProvidedName<'t> {
     pub name: &'t str,
     pub version: Option<&'t str>,
 }
@@ -71,12 +72,12 @@ pub struct Relation<'t> {
 }
 
 impl Relation<'_> {
-    /// Returns whether the names that one package provides satisfy this requirement. Each bound can be satisfied by a
-    /// different entry.
+    /// Returns whether the names that one package provides satisfy this requirement. If the package provides a name in
+    /// several versions, each version constraint can be satisfied by a different one.
     pub fn is_satisfied<'p>(
         &self,
         by: &dyn MetadataFormat,
-        provided: impl Iterator<Item = Provided<'p>> + Clone,
+        provided: impl Iterator<Item = ProvidedName<'p>> + Clone,
     ) -> bool {
         let mut named = provided.filter(|provided| provided.name == self.name);
         match &self.bounds[..] {
@@ -115,8 +116,8 @@ impl fmt::Display for Dependency<'_> {
     }
 }
 
-/// Parses dependencies in a family's syntax. Bounds on the same name are merged into one relation, which a single
-/// package must satisfy.
+/// Parses dependencies in a package family's syntax. Version constraints on the same name are merged into one relation,
+/// which a single package must satisfy.
 pub fn parse_dependencies<'t>(of: &dyn MetadataFormat, text: &'t str) -> Vec<Dependency<'t>> {
     let mut first: BTreeMap<&str, usize> = BTreeMap::new();
     let mut joined: Vec<Dependency<'_>> = Vec::new();
@@ -134,15 +135,18 @@ pub fn parse_dependencies<'t>(of: &dyn MetadataFormat, text: &'t str) -> Vec<Dep
 }
 
 /// Parses the names that a package provides, in a family's syntax. Only exact (`=`) versions are kept.
-pub fn parse_provides<'t>(of: &dyn MetadataFormat, text: &'t str) -> Vec<Provided<'t>> {
+pub fn parse_provides<'t>(of: &dyn MetadataFormat, text: &'t str) -> Vec<ProvidedName<'t>> {
     let exact = |relation: &Relation<'t>| {
         relation.bounds.iter().find(|(comparison, _)| *comparison == Comparison::Equal).map(|(_, version)| *version)
     };
-    of.parse_provides(text).iter().map(|relation| Provided { name: relation.name, version: exact(relation) }).collect()
+    of.parse_provides(text)
+        .iter()
+        .map(|relation| ProvidedName { name: relation.name, version: exact(relation) })
+        .collect()
 }
 
 /// Parses `NAME` or `NAME>=VERSION` without spaces. Alpine's `@REPOSITORY` suffixes and `><` checksums are ignored.
-pub(super) fn joined_relation(text: &str) -> Option<Relation<'_>> {
+pub(super) fn parse_unspaced_relation(text: &str) -> Option<Relation<'_>> {
     let text = text.trim();
     let is_sign = |c: char| matches!(c, '<' | '=' | '>' | '~');
     let at = text.find(is_sign).unwrap_or(text.len());
@@ -160,8 +164,8 @@ mod tests {
     use super::*;
     use crate::family::Family;
 
-    fn vocabulary(family: Family) -> &'static dyn MetadataFormat {
-        family.metadata().unwrap()
+    fn metadata_format_of(family: Family) -> &'static dyn MetadataFormat {
+        family.metadata_format().unwrap()
     }
 
     /// Parses dependencies and formats them as text, with a question mark after optional ones.
@@ -208,10 +212,10 @@ mod tests {
                 &["so:libc.musl-x86_64.so.1", "a > 1.2-r0 < 2", "c ~ 3", "pc:x >= 1", "d", "e"],
             ),
         ] {
-            assert_eq!(format_dependencies(vocabulary(family), text), expected, "{text}");
+            assert_eq!(format_dependencies(metadata_format_of(family), text), expected, "{text}");
         }
         let deep = format!("{}a{}", "(".repeat(100_000), ")".repeat(100_000));
-        assert!(parse_dependencies(vocabulary(Family::Rpm), &deep).is_empty());
+        assert!(parse_dependencies(metadata_format_of(Family::Rpm), &deep).is_empty());
     }
 
     #[test]
@@ -235,7 +239,7 @@ mod tests {
             (Family::Alpine, "cmd:sh=1.36-r2", "cmd:sh~1.36", true),
             (Family::Alpine, "cmd:sh", "cmd:sh>1", false),
         ] {
-            let of = vocabulary(family);
+            let of = metadata_format_of(family);
             let provided = parse_provides(of, provided_text);
             let relation = &parse_dependencies(of, need)[0].any_of[0];
             assert_eq!(relation.is_satisfied(of, provided.iter().cloned()), expected, "{provided_text} for {need}");
@@ -245,7 +249,7 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_text_never_yields_empty_names(text in prop_oneof!["[a-c()<>=~,|! \n0-9:@.]{0,60}", "(\\(|a|b >= 1| or | and | with | if | else |\\)){0,30}", any::<String>()]) {
-            for of in Family::ALL.iter().filter_map(|family| family.metadata()) {
+            for of in Family::ALL.iter().filter_map(|family| family.metadata_format()) {
                 for need in parse_dependencies(of, &text) {
                     prop_assert!(!need.any_of.is_empty() && need.any_of.iter().all(|relation| !relation.name.is_empty()));
                 }

@@ -4,9 +4,10 @@ use std::io::{self, BufRead, Read};
 
 const BLOCK_BYTES: usize = 512;
 
-/// Maximum length of a GNU long file name, in bytes. `PAX_MAX` is the limit for a pax header.
-const PATH_MAX: usize = 4096;
-const PAX_MAX: u64 = 64 * 1024;
+/// Maximum length of a GNU long file name, in bytes.
+const LONG_NAME_BYTES_MAX: usize = 4096;
+/// Maximum size of a pax extended header, in bytes.
+const PAX_HEADER_BYTES_MAX: u64 = 64 * 1024;
 
 /// Calls `each` with the path and content of every regular file. `each` does not have to read the content. Zero blocks
 /// are skipped wherever they occur, so that concatenated archives work.
@@ -37,19 +38,22 @@ pub(crate) fn for_each_file(
                 let path = std::mem::take(&mut next).path.unwrap_or(header.path);
                 each(&path, &mut content)?;
             }
-            b'x' => next.read_pax(&read_short(&mut content, PAX_MAX)?),
-            b'L' => next.path = Some(parse_text_field(&read_short(&mut content, PATH_MAX as u64)?)),
+            b'x' => next.apply_pax_records(&read_extended_header_data(&mut content, PAX_HEADER_BYTES_MAX)?),
+            b'L' => {
+                next.path =
+                    Some(parse_text_field(&read_extended_header_data(&mut content, LONG_NAME_BYTES_MAX as u64)?))
+            }
             // Global pax headers and GNU long link targets are not needed.
             b'g' | b'K' => {}
             _ => next = ExtendedHeader::default(),
         }
         let left = content.limit();
         if io::copy(&mut content, &mut io::sink())? != left {
-            return Err(invalid_data("the archive is truncated"));
+            return Err(invalid_data("the tar archive is truncated"));
         }
         let padding = size.next_multiple_of(BLOCK_BYTES as u64) - size;
         if io::copy(&mut input.by_ref().take(padding), &mut io::sink())? != padding {
-            return Err(invalid_data("the archive is truncated"));
+            return Err(invalid_data("the tar archive is truncated"));
         }
     }
     if is_archive { Ok(()) } else { Err(invalid_data("not a valid tar archive")) }
@@ -64,7 +68,7 @@ struct ExtendedHeader {
 
 impl ExtendedHeader {
     /// Parses pax records of the form `LENGTH KEY=VALUE\n`, where `LENGTH` covers the whole record.
-    fn read_pax(&mut self, mut records: &[u8]) {
+    fn apply_pax_records(&mut self, mut records: &[u8]) {
         while let Some(space) = records.iter().position(|b| *b == b' ') {
             let length = std::str::from_utf8(&records[..space]).ok().and_then(|digits| digits.parse::<usize>().ok());
             let Some(record) = length.and_then(|length| records.get(space + 1..length)) else { return };
@@ -94,14 +98,14 @@ impl Header {
         let sum: u64 =
             block.iter().enumerate().map(|(i, b)| if (148..156).contains(&i) { 32 } else { u64::from(*b) }).sum();
         if parse_number_field(&block[148..156]) != Some(sum) {
-            return Err(invalid_data("a header in the archive is damaged"));
+            return Err(invalid_data("a header in the tar archive is damaged"));
         }
         let name = parse_text_field(&block[..100]);
         let prefix =
             if block[257..].starts_with(b"ustar\0") { parse_text_field(&block[345..500]) } else { String::new() };
         let path = if prefix.is_empty() { name } else { format!("{prefix}/{name}") };
         let size = parse_number_field(&block[124..136])
-            .ok_or_else(|| invalid_data("a file in the archive has no valid length"))?;
+            .ok_or_else(|| invalid_data("a file in the tar archive has no valid length"))?;
         Ok(Self { path, size, kind: block[156] })
     }
 }
@@ -112,16 +116,16 @@ fn read_block(input: &mut impl Read) -> io::Result<Option<[u8; BLOCK_BYTES]>> {
     input.take(BLOCK_BYTES as u64).read_to_end(&mut block)?;
     match block.len() {
         0 => Ok(None),
-        _ => block.try_into().map(Some).map_err(|_| invalid_data("the archive is truncated")),
+        _ => block.try_into().map(Some).map_err(|_| invalid_data("the tar archive is truncated")),
     }
 }
 
-fn read_short(content: &mut impl Read, most: u64) -> io::Result<Vec<u8>> {
+fn read_extended_header_data(content: &mut impl Read, most: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     content.take(most + 1).read_to_end(&mut bytes)?;
     match bytes.len() as u64 <= most {
         true => Ok(bytes),
-        false => Err(invalid_data("a file name in the archive is too long")),
+        false => Err(invalid_data("a file name in the tar archive is too long")),
     }
 }
 
@@ -240,7 +244,7 @@ pub(crate) mod tests {
 
     proptest! {
         #[test]
-        fn damage_is_survived(at in 0usize..3000, with in any::<Vec<u8>>(), kind in any::<u8>(), content in any::<Vec<u8>>()) {
+        fn corrupted_archive_never_panics(at in 0usize..3000, with in any::<Vec<u8>>(), kind in any::<u8>(), content in any::<Vec<u8>>()) {
             let mut bytes = [entry("x", b'x', &content), entry("f", kind, &content), archive(&[("a", "b")])].concat();
             let at = at.min(bytes.len());
             let end = (at + with.len()).min(bytes.len());

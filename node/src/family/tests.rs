@@ -6,21 +6,21 @@ use Family::*;
 const SHA256: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 
 /// Returns sample URLs with their expected classes.
-pub(crate) fn real_urls() -> Vec<(Url, Class)> {
+pub(crate) fn sample_urls_with_classes() -> Vec<(Url, Class)> {
     let sha = |path: &str| path.replace("{sha}", SHA256).replace("{sha32}", &SHA256[..32]);
     let url = |path: &str| Url::parse(&format!("http://example.org{}", sha(path))).unwrap();
-    REAL_URLS.iter().map(|(path, class, ..)| (url(path), *class)).collect()
+    SAMPLE_URLS.iter().map(|(path, class, ..)| (url(path), *class)).collect()
 }
 
 #[test]
-fn real_urls_get_expected_class_and_family() {
-    for ((url, _), (path, class, family, digest)) in real_urls().into_iter().zip(REAL_URLS) {
+fn sample_urls_get_expected_class_and_family() {
+    for ((url, _), (path, class, family, digest)) in sample_urls_with_classes().into_iter().zip(SAMPLE_URLS) {
         let got = classify(&url);
         assert_eq!((got.class, got.family, got.digest.is_some()), (*class, *family, *digest), "{path}");
     }
 }
 
-const REAL_URLS: &[(&str, Class, Option<Family>, bool)] = &[
+const SAMPLE_URLS: &[(&str, Class, Option<Family>, bool)] = &[
     ("/pub/fedora/linux/updates/41/Everything/x86_64/Packages/v/vim-9.1-1.fc41.x86_64.rpm", Package, Some(Rpm), false),
     ("/fedora/drpms/a-1_2.x86_64.drpm", Package, Some(Rpm), false),
     ("/centos/source/a-1.src.rpm?token=1", Package, Some(Rpm), false),

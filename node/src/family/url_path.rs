@@ -25,7 +25,7 @@ impl<'a> UrlPath<'a> {
         Self { name: percent_decode(name), parent, grandparent, dirs, query: url.query().unwrap_or_default() }
     }
 
-    /// Returns the location of a file called `name` in the same directory.
+    /// Returns the URL path of a file called `name` in the same directory.
     pub(super) fn sibling<'n>(&'n self, name: &'n str) -> UrlPath<'n> {
         let (parent, grandparent) = (Cow::Borrowed(&*self.parent), Cow::Borrowed(&*self.grandparent));
         UrlPath { name: name.into(), parent, grandparent, ..*self }

@@ -5,13 +5,13 @@
 use std::cmp::Ordering;
 
 /// A version of the form `EPOCH:VERSION-RELEASE`, in which the epoch and release are optional.
-pub(super) struct Evr<'v> {
+pub(super) struct EpochVersionRelease<'v> {
     epoch: &'v [u8],
     version: &'v [u8],
     pub(super) release: Option<&'v [u8]>,
 }
 
-impl<'v> Evr<'v> {
+impl<'v> EpochVersionRelease<'v> {
     pub(super) fn parse(text: &'v str) -> Self {
         let (epoch, rest) = match text.split_once(':') {
             Some((epoch, rest)) if epoch.bytes().all(|b| b.is_ascii_digit()) => (epoch, rest),
@@ -23,8 +23,8 @@ impl<'v> Evr<'v> {
         Self { epoch: epoch.as_bytes(), version: version.as_bytes(), release: release.map(str::as_bytes) }
     }
 
-    /// Compares the epoch, version and release with the family's `part` function. A missing release sorts before any
-    /// release.
+    /// Compares the epoch, version and release one after another, using the package family's comparison function
+    /// `part`. A missing release sorts before any release.
     pub(super) fn compare(&self, other: &Self, part: fn(&[u8], &[u8]) -> Ordering) -> Ordering {
         self.compare_ignoring_missing_release(other, part)
             .then_with(|| self.release.is_some().cmp(&other.release.is_some()))
@@ -93,7 +93,7 @@ pub(super) mod tests {
         #![proptest_config(ProptestConfig::with_cases(4000))]
         #[test]
         fn version_order_of_every_family_is_total(a in any_version(), b in any_version(), c in any_version()) {
-            for metadata in Family::ALL.iter().filter_map(|family| family.metadata()) {
+            for metadata in Family::ALL.iter().filter_map(|family| family.metadata_format()) {
                 let order = |a: &str, b: &str| metadata.compare_versions(a, b);
                 prop_assert_eq!(order(&a, &a), Ordering::Equal);
                 prop_assert_eq!(order(&a, &b), order(&b, &a).reverse());

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::gaps::ExtraRangeRequests;
-use super::peers::ClusterState;
+use super::peers::DownloadClusterState;
 use super::reader::is_store_failure;
 use super::{DownloadReader, Fetcher, PrefetchThrottle};
 use crate::cluster::site::DownloadLease;
@@ -30,13 +30,14 @@ use crate::upstream::{Request, Timeouts, UpstreamResponse};
 /// The number of trailing bytes that are withheld from readers until the expected digest has been verified.
 pub const HELD_BACK_BYTES: u64 = 64 * 1024;
 
-/// A download counts as too slow if it averages fewer bytes per second than this after `TOO_SLOW_AFTER`.
-const TOO_SLOW_RATE: u64 = 100;
-const TOO_SLOW_AFTER: Duration = Duration::from_secs(60);
+/// A download counts as too slow if it averages fewer bytes per second than this after `SLOW_DOWNLOAD_GRACE_PERIOD`.
+const DOWNLOAD_BYTES_PER_SECOND_MIN: u64 = 100;
+/// How long a download runs before its average rate is compared with `DOWNLOAD_BYTES_PER_SECOND_MIN`.
+const SLOW_DOWNLOAD_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// With this many downloads in progress, clients get the last bytes of a new download only after it is committed to the
 /// cache. This keeps a client that requests many small files from outrunning the disk.
-pub(super) const BUSY_DOWNLOADS: usize = 64;
+pub(super) const BUSY_DOWNLOAD_COUNT: usize = 64;
 
 /// The source of a download: an upstream server, or a peer.
 pub enum DownloadSource {
@@ -48,8 +49,8 @@ impl DownloadSource {
     /// Returns the next bytes, or `None` at the end of a complete body. The bytes are counted in `telemetry`, if given.
     pub(super) async fn next_chunk(&mut self, telemetry: Option<&Telemetry>) -> Result<Option<Bytes>, Fault> {
         let (chunk, count): (_, fn(&Telemetry, u64)) = match self {
-            Self::Upstream(response) => (response.body.next_chunk().await?, Telemetry::received_from_upstream),
-            Self::Peer(peer) => (peer.next_chunk().await?, Telemetry::received_from_peers),
+            Self::Upstream(response) => (response.body.next_chunk().await?, Telemetry::count_bytes_from_upstream),
+            Self::Peer(peer) => (peer.next_chunk().await?, Telemetry::count_bytes_from_peers),
         };
         if let (Some(chunk), Some(telemetry)) = (&chunk, telemetry) {
             count(telemetry, chunk.len() as u64);
@@ -73,8 +74,8 @@ impl DownloadSource {
         }
     }
 
-    /// Describes the source for `status` and the access log.
-    pub(super) fn via(&self) -> String {
+    /// Describes the upstream server or peer for `imirror status` and the access log.
+    pub(super) fn describe_for_log(&self) -> String {
         match self {
             Self::Upstream(response) => response.via.to_string(),
             Self::Peer(peer) => Hierarchy::Sibling(peer.name()).to_string(),
@@ -85,41 +86,44 @@ impl DownloadSource {
 /// The parameters for starting a download.
 pub struct NewDownload {
     pub plan: ObjectPlan,
-    /// Supplies the content, or the remainder if `resumed` is set.
+    /// The server or peer that supplies the content, or only the missing rest if `resumed` is set.
     pub source: DownloadSource,
     /// A partial download to resume.
     pub resumed: Option<Arc<PartialObject>>,
-    /// The download lease, if one was needed. It can also cover a download from a peer in another zone.
+    /// The download lease (the permission to download this file for the whole site or zone), if one was needed. A lease
+    /// can also cover a download from a peer in another zone.
     pub lease: Option<DownloadLease>,
     /// The expected object ID, if a peer has reported one.
     pub object: Option<ObjectId>,
-    /// The key under which the peer has the content. The peer can use the URL's key while `plan` uses the digest's key.
+    /// The cache key under which the source peer has the content. The peer may use the key of the URL even if `plan`
+    /// uses the key of the digest.
     pub peer_key: Option<KeyHash>,
     pub options: DownloadOptions,
 }
 
 /// Options that stay fixed for the lifetime of a download.
 pub struct DownloadOptions {
-    /// All URLs of the content, in order of preference. A retry starts with the first.
+    /// All URLs of the content, in order of preference. A retry starts with the first URL.
     pub sources: Vec<Url>,
-    /// The headers of the original request, without ranges and conditions. Requests for missing parts reuse them.
+    /// The headers of the original request, without ranges and conditions. Requests for missing ranges reuse these
+    /// headers.
     pub headers: HeaderMap,
     /// Whether to cache the content. Content that peers have and that is rarely requested here is only passed through.
     pub keep: bool,
-    /// Whether the download is a replica that no client requested. A replica falls back to upstream only if a reader
-    /// joins.
+    /// Whether the download is a replica that no client requested. A replica is copied from a peer, and falls back to
+    /// upstream only if a client starts to read it.
     pub is_copy: bool,
-    /// Whether to withhold the last bytes from readers until the object is committed. This is always the case when a
-    /// digest must be verified.
+    /// Whether to withhold the last bytes from readers until the object is committed. The last bytes are always
+    /// withheld if a digest must be verified.
     pub hold_back: bool,
     /// Called when the download ends, before readers are notified or get the withheld bytes.
-    pub on_complete: Option<OnComplete>,
+    pub on_complete: Option<CompletionCallback>,
     /// Throttles the download while it has no readers. `None` means full speed.
     pub throttle: Option<Arc<PrefetchThrottle>>,
 }
 
 /// A callback that receives the cached entry or the error when a download ends. It must not block.
-pub(super) type OnComplete = Box<dyn Fn(Result<&Arc<Entry>, &Fault>) + Send + Sync>;
+pub(super) type CompletionCallback = Box<dyn Fn(Result<&Arc<Entry>, &Fault>) + Send + Sync>;
 
 /// The reason why a download could not start, and the upstream response if it can still be passed through.
 pub(super) type StartFailure = (Fault, Option<Box<UpstreamResponse>>);
@@ -146,23 +150,23 @@ pub struct Download {
     pub(super) partial: Arc<PartialObject>,
     pub options: DownloadOptions,
     pub started: Timestamp,
-    /// Set when the download ends.
+    /// The cached entry or the error, which is set when the download ends.
     pub(super) outcome: OnceLock<Result<Arc<Entry>, Fault>>,
-    pub(super) cluster: Mutex<ClusterState>,
+    pub(super) cluster: Mutex<DownloadClusterState>,
     /// Notified when bytes arrive, when readers join or leave, and when the download ends.
     pub(super) updates: Notify,
     pub(super) readers: AtomicUsize,
     pub(super) had_readers: AtomicBool,
     /// Whether the download has been so slow that it may never finish.
     pub(super) is_too_slow: AtomicBool,
-    /// Whether any bytes have been requested from another upstream URL than the first.
+    /// Whether any bytes have been requested from an upstream URL other than the first.
     pub(super) has_changed_source: AtomicBool,
     pub(super) side: Mutex<ExtraRangeRequests>,
     source: Mutex<Arc<str>>,
 }
 
 impl Download {
-    /// Creates the file and registers the download. Blocks on disk I/O.
+    /// Creates the partial file and adds the download to the table of running downloads. Blocks on disk I/O.
     pub(super) fn start(fetcher: &Fetcher, new: NewDownload) -> Result<(Arc<Self>, DownloadSource), StartFailure> {
         let (store, plan, mut source, mut options) = (&fetcher.services().store, new.plan, new.source, new.options);
         let is_from_peer = matches!(source, DownloadSource::Peer(_));
@@ -170,16 +174,16 @@ impl Download {
         let is_duplicate = is_from_peer && plan.class == Class::Package;
         options.keep &= !is_duplicate || store.make_space_for_duplicate(&plan.key, plan.total.unwrap_or(0));
         if options.is_copy && !options.keep {
-            let detail = "storing a replica would evict files that no other node has".into();
+            let detail = "storing a replica of a peer's file would evict files that no other node has".into();
             return Err((Fault::new(Cause::DiskFull { detail }), None));
         }
-        // If the disk refuses the content, readers can still get it from the peers that have it.
+        // If the content cannot be written to disk, readers can still stream it from the peers that have it.
         let for_readers = (is_from_peer && !options.is_copy).then(|| plan.clone());
         let partial = match (new.resumed.map_or_else(|| store.begin_object(plan), Ok), for_readers) {
             (Ok(partial), _) => partial,
             (Err(fault), Some(plan)) if is_store_failure(&fault) => {
                 options.keep = false;
-                store.begin_refused(plan, fault)
+                store.begin_unstored_download(plan, fault)
             }
             (Err(fault), _) => {
                 let response = match source {
@@ -190,31 +194,32 @@ impl Download {
             }
         };
         if !options.keep {
-            // Readers use the open file, so it can be unlinked now.
+            // The content will not be cached. Readers use the open file descriptor, so the file can be unlinked now.
             partial.discard();
         }
-        // The response may have been requested with the longer stall timeout of pass-through bodies.
+        // Reset the stall timeout. The request may have used the longer timeout that applies to uncached responses.
         if let DownloadSource::Upstream(response) = &mut source {
-            response.body.set_stall_timeout(Timeouts::LIKE_CLIENTS.stall);
+            response.body.set_stall_timeout(Timeouts::PACKAGE_MANAGER_DEFAULTS.stall);
         }
-        let is_crowded = fetcher.services().downloads.in_progress().len() >= BUSY_DOWNLOADS;
+        let is_crowded = fetcher.services().downloads.in_progress().len() >= BUSY_DOWNLOAD_COUNT;
         options.hold_back |= partial.plan().digest.is_some() || is_crowded;
-        let cluster = ClusterState::begin(&source, new.lease, new.object, new.peer_key);
+        let cluster = DownloadClusterState::begin(&source, new.lease, new.object, new.peer_key);
         let download = Self::new(fetcher, partial, options, cluster, &source);
         fetcher.services().downloads.in_progress().insert(download.key(), download.clone());
         Ok((download, source))
     }
 
-    /// Returns the only reader of content that is not stored and that no other request can join.
+    /// Streams content to a single reader without caching it, and returns that reader. No other request can join.
     pub(super) fn relay_without_storing(fetcher: &Fetcher, new: NewDownload) -> DownloadReader {
-        // The reader handles this like a disk that refuses the content.
+        // Report the content as too large to cache, so that the reader streams it directly, as it does when the disk is
+        // full.
         let not_stored = Fault::new(Cause::TooLarge { limit: 0 });
-        let partial = fetcher.services().store.begin_refused(new.plan, not_stored.clone());
+        let partial = fetcher.services().store.begin_unstored_download(new.plan, not_stored.clone());
         let download = Self::new(
             fetcher,
             partial,
             DownloadOptions { keep: false, ..new.options },
-            ClusterState::default(),
+            DownloadClusterState::default(),
             &new.source,
         );
         let _ = download.outcome.set(Err(not_stored));
@@ -225,7 +230,7 @@ impl Download {
         fetcher: &Fetcher,
         partial: Arc<PartialObject>,
         options: DownloadOptions,
-        cluster: ClusterState,
+        cluster: DownloadClusterState,
         source: &DownloadSource,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -240,7 +245,7 @@ impl Download {
             is_too_slow: AtomicBool::new(false),
             has_changed_source: AtomicBool::new(false),
             side: Mutex::default(),
-            source: Mutex::new(source.via().into()),
+            source: Mutex::new(source.describe_for_log().into()),
             partial,
         })
     }
@@ -272,7 +277,7 @@ impl Download {
         DownloadReader::new(self.clone())
     }
 
-    /// Describes the source that currently supplies the bytes.
+    /// Describes the upstream server or peer that currently supplies the download's bytes.
     pub fn source_name(&self) -> String {
         self.source.lock().to_string()
     }
@@ -281,7 +286,7 @@ impl Download {
         *self.source.lock() = source.into();
     }
 
-    /// Requests a range of this version from upstream, with the headers of the original request.
+    /// Requests a byte range of `version` from upstream, with the headers of the original request.
     pub(super) async fn request_range(
         &self,
         url: &Url,
@@ -293,13 +298,21 @@ impl Download {
         let mut headers = self.options.headers.clone();
         headers.extend(query.headers.clone());
         let request = Request::new(Method::GET, url.clone(), headers);
-        let response = self.fetcher.services().upstreams.fetch_known(request, version.digest.is_some()).await?;
-        let part = resume::body_position(version, query, url.host(), response.status, &response.headers, same_source)?;
+        let response =
+            self.fetcher.services().upstreams.fetch_with_redirect_policy(request, version.digest.is_some()).await?;
+        let part = resume::locate_response_body_in_file(
+            version,
+            query,
+            url.host(),
+            response.status,
+            &response.headers,
+            same_source,
+        )?;
         Ok((response, part))
     }
 
     pub(super) fn status(&self, now: Timestamp) -> status::Download {
-        let (bytes, seconds) = (self.partial.present_bytes(), now.since(self.started).as_secs_f64().max(0.001));
+        let (bytes, seconds) = (self.partial.received_byte_count(), now.since(self.started).as_secs_f64().max(0.001));
         status::Download {
             url: self.plan().url.to_string(),
             bytes,
@@ -317,14 +330,15 @@ impl Download {
             lease.report_progress();
         }
         let time = self.fetcher.services().clock.now().since(self.started);
-        let is_too_slow = time >= TOO_SLOW_AFTER && self.partial.present_bytes() < TOO_SLOW_RATE * time.as_secs();
+        let is_too_slow = time >= SLOW_DOWNLOAD_GRACE_PERIOD
+            && self.partial.received_byte_count() < DOWNLOAD_BYTES_PER_SECOND_MIN * time.as_secs();
         self.is_too_slow.store(is_too_slow, Ordering::Relaxed);
     }
 
-    /// Returns the offset up to which a reader at `offset` may read: the end of the received bytes, excluding any that
-    /// are withheld.
-    pub(super) fn readable_until(&self, offset: u64) -> u64 {
-        let present = self.partial.present_until(offset);
+    /// Returns the offset up to which a reader at `offset` may read: the end of the received bytes, excluding the
+    /// trailing bytes that are withheld until the download is verified.
+    pub(super) fn readable_end_offset(&self, offset: u64) -> u64 {
+        let present = self.partial.end_of_received_data_at(offset);
         if matches!(self.outcome.get(), Some(Ok(_))) || !self.options.hold_back {
             return present;
         }
@@ -338,11 +352,12 @@ impl Download {
 
     /// Returns whether the download should continue. A package is normally finished even without readers, because it is
     /// likely to be requested again.
-    pub(super) fn worth_finishing(&self) -> bool {
-        let present = self.partial.present_bytes();
+    pub(super) fn is_worth_finishing(&self) -> bool {
+        let present = self.partial.received_byte_count();
         match self.partial.total() {
             _ if self.has_readers() => true,
-            // New readers wait for a complete download to be committed, so the commit must not wait for a reader.
+            // A download that has all its bytes must be committed even without readers. New readers wait for that
+            // commit, so waiting for a reader here would deadlock.
             _ if self.is_complete() => true,
             _ if !self.options.keep || self.is_too_slow.load(Ordering::Relaxed) => false,
             None => false,
@@ -352,7 +367,7 @@ impl Download {
 
     /// Discards the bytes received so far, unless a reader may have seen any of them. Returns whether they were
     /// discarded.
-    pub(super) fn restart(&self) -> bool {
+    pub(super) fn discard_bytes_if_unread(&self) -> bool {
         let shown = self.partial.total().is_none_or(|total| total > HELD_BACK_BYTES)
             && self.had_readers.load(Ordering::Relaxed);
         !shown && self.partial.reset()
@@ -363,7 +378,7 @@ impl Download {
         self.partial.total().is_some_and(|total| self.partial.first_missing_range(0..total).is_none())
     }
 
-    /// Returns the entry of the stored object, when there is one.
+    /// Returns the cache entry of the downloaded file, or `None` if the download has not been committed.
     pub fn entry(&self) -> Option<Arc<Entry>> {
         self.outcome.get()?.as_ref().ok().cloned()
     }
@@ -396,8 +411,8 @@ impl Download {
     /// for resuming or discarded.
     pub(super) async fn finish(self: &Arc<Self>, outcome: Result<Arc<Entry>, Fault>) {
         if let Err(fault) = &outcome {
-            // Resuming cannot fix these errors. In particular, bytes that the disk cannot read now will be unreadable
-            // next time too.
+            // Resuming cannot fix these errors. Disk errors are included, because bytes that the disk cannot read now
+            // will be unreadable next time too.
             let worthless = matches!(
                 fault.cause,
                 Cause::Changed { .. } | Cause::WrongDigest { .. } | Cause::TooLarge { .. } | Cause::Disk { .. }
@@ -421,7 +436,8 @@ impl Download {
             in_progress.remove(&self.key());
         }
         drop(in_progress);
-        // Release the lease after unlocking, because the site takes its own lock.
+        // Release the download lease only after the table of downloads is unlocked, because releasing it takes the lock
+        // of `Site`.
         let lease = self.cluster.lock().download_lease.take();
         if let (Some(lease), Ok(_), true) = (lease, &outcome, self.options.keep) {
             lease.report_stored();

@@ -17,7 +17,7 @@ use crate::store::{Blob, Entry, ObjectId};
 use crate::telemetry::status;
 
 /// New readers cannot join a download of unknown length once it exceeds this many bytes.
-const UNKNOWN_LENGTH_MAX: u64 = 8 * 1024 * 1024;
+const JOINABLE_UNKNOWN_LENGTH_BYTES_MAX: u64 = 8 * 1024 * 1024;
 
 /// The node's pending fetches and running downloads, by key. Cheap to clone.
 #[derive(Clone, Default)]
@@ -28,8 +28,8 @@ pub(super) struct DownloadTable {
     /// Fetches that are still waiting for a response.
     pub(super) pending: Mutex<BTreeMap<KeyHash, PendingFetch>>,
     in_progress: Mutex<BTreeMap<KeyHash, Arc<Download>>>,
-    /// Downloads that are about to start. The sender is dropped when a download starts, and the next call of
-    /// `announce_pending` removes the entry.
+    /// The downloads that are about to start, for which requests from peers wait. The channel's sender is dropped when
+    /// the download starts, and the next call of `announce_pending` removes the map entry.
     announcements: Mutex<BTreeMap<KeyHash, watch::Receiver<()>>>,
     /// Set when the node shuts down, to cancel all transfers.
     stopping: watch::Sender<bool>,
@@ -45,7 +45,8 @@ impl Downloads {
         // Do not join a long body of unknown length, which may never end, or a download that is so slow that a new
         // connection may overtake it.
         let endless = |download: &Download| {
-            download.partial.total().is_none() && download.partial.present_until(0) > UNKNOWN_LENGTH_MAX
+            download.partial.total().is_none()
+                && download.partial.end_of_received_data_at(0) > JOINABLE_UNKNOWN_LENGTH_BYTES_MAX
         };
         let is_worth_it =
             |download: &&Arc<Download>| !endless(download) && !download.is_too_slow.load(Ordering::Relaxed);
@@ -53,7 +54,7 @@ impl Downloads {
     }
 
     /// Like `join`, but if the download is already being committed, waits for the commit and returns `None`.
-    pub async fn join_in_progress(&self, key: &KeyHash) -> Option<Arc<Download>> {
+    pub async fn join_or_wait_for_commit(&self, key: &KeyHash) -> Option<Arc<Download>> {
         let download = self.join(key)?;
         if !download.is_complete() {
             return Some(download);
@@ -62,10 +63,13 @@ impl Downloads {
         None
     }
 
-    /// Returns the key of the digest under which this node is fetching the package whose URL has the key `alias`.
-    fn key_of_alias(&self, alias: &KeyHash) -> Option<KeyHash> {
-        // A download is added to `in_progress` before its fetch is removed from `pending`.
-        let pending = self.0.pending.lock().values().find(|it| it.fetch.alias() == Some(*alias)).map(|it| it.fetch.key);
+    /// Given the cache key of a package's URL (`alias`), returns the cache key of the package's digest, if this node is
+    /// fetching the package under that digest.
+    fn digest_key_for_url_key(&self, alias: &KeyHash) -> Option<KeyHash> {
+        // Search `pending` first. A download is added to `in_progress` before its fetch is removed from `pending`, so
+        // this order cannot miss both.
+        let pending =
+            self.0.pending.lock().values().find(|it| it.fetch.url_key_alias() == Some(*alias)).map(|it| it.fetch.key);
         let is_match = |it: &&Arc<Download>| {
             it.plan().class == Class::Package && it.key() != *alias && it.plan().url.key_hash() == *alias
         };
@@ -82,7 +86,8 @@ impl Downloads {
         self.in_progress().values().find(|download| download.plan().digest.as_ref() == Some(digest)).cloned()
     }
 
-    /// Detaches a download, so that it is not cached and gets no new readers. Existing readers continue.
+    /// Removes a download from the table of running downloads, so that its content is not cached and gets no new
+    /// readers. Existing readers continue.
     pub fn detach(&self, key: &KeyHash) {
         let download = self.in_progress().remove(key);
         if let Some(download) = download {
@@ -90,8 +95,8 @@ impl Downloads {
         }
     }
 
-    /// Detaches all downloads whose URL starts with `prefix`.
-    pub fn detach_prefix(&self, prefix: &str) {
+    /// Calls [`Self::detach`] for all downloads whose URL starts with `prefix`, so that their content is not cached.
+    pub fn detach_by_url_prefix(&self, prefix: &str) {
         let is_below = |download: &Download| download.plan().url.as_str().starts_with(prefix);
         let running = self.in_progress().iter().map(|(key, download)| (*key, download.clone())).collect::<Vec<_>>();
         running.iter().filter(|(_, download)| is_below(download)).for_each(|(key, _)| self.detach(key));
@@ -102,13 +107,13 @@ impl Downloads {
         self.in_progress().values().any(|download| download.has_readers() && download.peer().is_none())
     }
 
-    /// Returns the downloads in progress.
+    /// Returns the URL, progress and source of each running download.
     pub fn status(&self, now: Timestamp) -> Vec<status::Download> {
         self.in_progress().values().map(|download| download.status(now)).collect()
     }
 
     /// Waits until all downloads that are in progress now have been stored, or have failed.
-    pub async fn wait_for_all(&self) {
+    pub async fn wait_for_running_downloads(&self) {
         let downloads: Vec<_> = self.in_progress().values().cloned().collect();
         for download in &downloads {
             download.wait_for_completion().await;
@@ -118,12 +123,16 @@ impl Downloads {
     /// Stops all downloads, keeping the received bytes so that they can be resumed later.
     pub async fn suspend_all(&self) {
         self.0.stopping.send_replace(true);
-        self.wait_for_all().await;
+        self.wait_for_running_downloads().await;
     }
 
     /// Runs `work`, or returns `None` if the node shuts down first. A download that has all its bytes is still
     /// committed.
-    pub(super) async fn unless_stopping<T>(&self, download: &Download, work: impl Future<Output = T>) -> Option<T> {
+    pub(super) async fn run_unless_shutting_down<T>(
+        &self,
+        download: &Download,
+        work: impl Future<Output = T>,
+    ) -> Option<T> {
         let mut stopping = self.0.stopping.subscribe();
         let called_off = async {
             let _ = stopping.wait_for(|stop| *stop).await;
@@ -165,13 +174,14 @@ impl Fetcher {
     /// # Errors
     /// Fails if the cached object cannot be read.
     pub async fn local_content(&self, key: &KeyHash, known_object: Option<ObjectId>) -> Result<LocalContent, Fault> {
-        let content = self.content_under(key, known_object).await?;
+        let content = self.local_content_for_exact_key(key, known_object).await?;
         if !matches!(content, LocalContent::Nothing) {
             return Ok(content);
         }
-        // A peer that does not know the digest requests the URL of a package that this node fetches by its digest.
-        let Some(by_digest) = self.services().downloads.key_of_alias(key) else { return Ok(content) };
-        let content = self.content_under(&by_digest, known_object).await?;
+        // A peer that does not know a package's digest requests the package by URL, while this node may be fetching it
+        // by digest. Try the digest's key too.
+        let Some(by_digest) = self.services().downloads.digest_key_for_url_key(key) else { return Ok(content) };
+        let content = self.local_content_for_exact_key(&by_digest, known_object).await?;
         let (url, digest) = match &content {
             LocalContent::Nothing => return Ok(content),
             LocalContent::Stored(entry, _) => (&entry.url, &entry.digest),
@@ -183,13 +193,17 @@ impl Fetcher {
         Ok(if is_current && url.key_hash() == *key { content } else { LocalContent::Nothing })
     }
 
-    async fn content_under(&self, key: &KeyHash, known_object: Option<ObjectId>) -> Result<LocalContent, Fault> {
+    async fn local_content_for_exact_key(
+        &self,
+        key: &KeyHash,
+        known_object: Option<ObjectId>,
+    ) -> Result<LocalContent, Fault> {
         let announcement = self.services().downloads.0.announcements.lock().get(key).cloned();
         if let Some(mut end) = announcement {
-            // The sender never sends, so this returns when the sender is dropped.
+            // The sender never sends, so `changed` returns when the sender is dropped.
             let _ = end.changed().await;
         }
-        if let Some(download) = self.services().downloads.join_in_progress(key).await
+        if let Some(download) = self.services().downloads.join_or_wait_for_commit(key).await
             && (known_object.is_none() || known_object == download.expected_object())
         {
             return Ok(LocalContent::Partial(Box::new(download.reader())));

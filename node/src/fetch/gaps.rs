@@ -16,13 +16,13 @@ use crate::os::tasks;
 use crate::rules::resume;
 
 /// How long a download that is not worth finishing waits for a reader before it is abandoned.
-const UNREAD_TIMEOUT: Duration = Duration::from_secs(30);
+const NO_READER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a download of unknown length waits for a new reader after the last one has left.
-const UNREAD_TIMEOUT_UNKNOWN_LENGTH: Duration = Duration::from_secs(1);
+const NO_READER_TIMEOUT_FOR_UNKNOWN_LENGTH: Duration = Duration::from_secs(1);
 
 /// A reader that is this many bytes ahead of the download gets an extra range request.
-const FAR_AHEAD_BYTES: u64 = 1024 * 1024;
+const EXTRA_RANGE_DISTANCE_BYTES: u64 = 1024 * 1024;
 
 /// Maximum number of concurrent extra range requests per download.
 const EXTRA_RANGE_REQUESTS_MAX: usize = 4;
@@ -34,11 +34,11 @@ const QUEUED_RANGES_MAX: usize = 256;
 #[derive(Default)]
 pub(super) struct ExtraRangeRequests {
     queued: VecDeque<Range<u64>>,
-    /// Whether the remainder has been queued because the source stalled.
+    /// Whether a range request for the rest of the file has been queued because the source stalled.
     paused: bool,
     pub(super) in_progress: Vec<Range<u64>>,
-    /// Set after an extra range request fails, for example because the source ignores `Range` or has no validator for
-    /// `If-Range`.
+    /// Whether an extra range request has failed, after which no more are queued. Typical causes are a server that
+    /// ignores `Range` or has no validator for `If-Range`.
     impossible: bool,
     call: Arc<Notify>,
 }
@@ -51,7 +51,7 @@ impl Download {
     }
 
     /// Returns the first part of `gap` that no extra range request is fetching.
-    pub(super) fn unassigned_part(&self, gap: Range<u64>) -> Option<Range<u64>> {
+    pub(super) fn first_unrequested_part(&self, gap: Range<u64>) -> Option<Range<u64>> {
         let side = self.side.lock();
         let mut start = gap.start;
         while let Some(busy) = side.in_progress.iter().find(|r| r.contains(&start)) {
@@ -61,13 +61,13 @@ impl Download {
         (start < end).then_some(start..end)
     }
 
-    /// Returns all missing ranges that no extra range request is fetching. The result is empty if the length is
+    /// Returns all missing ranges that no extra range request is fetching. The result is empty if the file's length is
     /// unknown.
-    pub(super) fn unassigned_gaps(&self) -> Vec<Range<u64>> {
+    pub(super) fn unrequested_gaps(&self) -> Vec<Range<u64>> {
         let (mut gaps, mut at) = (Vec::new(), 0);
         let total = self.partial.total().unwrap_or(0);
         while let Some(gap) = self.partial.first_missing_range(at..total) {
-            match self.unassigned_part(gap.clone()) {
+            match self.first_unrequested_part(gap.clone()) {
                 Some(free) => {
                     at = free.end;
                     gaps.push(free);
@@ -79,7 +79,7 @@ impl Download {
     }
 
     /// Returns how many bytes can be written at offset `at` before reaching bytes that are already present.
-    pub(super) fn writable_at(&self, at: u64) -> u64 {
+    pub(super) fn writable_bytes_at(&self, at: u64) -> u64 {
         let Some(total) = self.partial.total() else { return u64::MAX };
         match self.partial.first_missing_range(at..total) {
             Some(gap) if gap.start == at => gap.end - at,
@@ -88,17 +88,17 @@ impl Download {
     }
 
     pub(super) async fn wait_for_update(&self) {
-        // A missed wake-up costs at most this long.
+        // Use a timeout, so that a missed notification delays the caller by at most 100 ms.
         let _ = tokio::time::timeout(Duration::from_millis(100), self.updates.notified()).await;
     }
 
     /// Waits until the download is worth finishing again, usually because a reader has joined. Fails after a timeout.
     pub(super) async fn wait_for_reader(&self) -> Result<(), Fault> {
-        let somebody = self.wait_until(|| self.worth_finishing().then_some(()));
+        let somebody = self.wait_until(|| self.is_worth_finishing().then_some(()));
         // A body of unknown length may never end, so abandon it soon after its last reader leaves. The short delay
         // covers a request that has joined but has not started to read.
         let endless = self.partial.total().is_none() && self.had_readers.load(Ordering::Relaxed);
-        let timeout = if endless { UNREAD_TIMEOUT_UNKNOWN_LENGTH } else { UNREAD_TIMEOUT };
+        let timeout = if endless { NO_READER_TIMEOUT_FOR_UNKNOWN_LENGTH } else { NO_READER_TIMEOUT };
         tokio::time::timeout(timeout, somebody)
             .await
             .map_err(|_| Fault::internal("the download was cancelled because all clients disconnected"))
@@ -106,10 +106,10 @@ impl Download {
 
     /// Queues an extra range request for a range that a reader is waiting for, if the range is far ahead of the main
     /// transfer.
-    pub(super) fn request_range_if_far(&self, range: Range<u64>) {
-        let front = self.partial.present_until(0);
+    pub(super) fn queue_range_if_far_ahead(&self, range: Range<u64>) {
+        let front = self.partial.end_of_received_data_at(0);
         let Some(total) = self.partial.total() else { return };
-        if range.start < front.saturating_add(FAR_AHEAD_BYTES) || range.start >= total {
+        if range.start < front.saturating_add(EXTRA_RANGE_DISTANCE_BYTES) || range.start >= total {
             return;
         }
         let mut side = self.side.lock();
@@ -121,8 +121,9 @@ impl Download {
         }
     }
 
-    /// Queues an extra range request for the remainder, if possible, because the source has stalled at offset `at`.
-    pub(super) fn request_rest(&self, at: u64) {
+    /// Queues an extra range request for the rest of the file, if possible, because the source has stalled at offset
+    /// `at`.
+    pub(super) fn queue_request_for_remainder(&self, at: u64) {
         let Some(total) = self.partial.total() else { return };
         let mut side = self.side.lock();
         if !side.impossible {
@@ -144,7 +145,8 @@ pub(super) async fn run_extra_range_requests(download: Arc<Download>) {
             continue;
         };
         let Ok(permit) = permits.clone().acquire_owned().await else { return };
-        let Some(gap) = download.partial.first_missing_range(wanted).and_then(|gap| download.unassigned_part(gap))
+        let Some(gap) =
+            download.partial.first_missing_range(wanted).and_then(|gap| download.first_unrequested_part(gap))
         else {
             continue;
         };
@@ -158,7 +160,7 @@ pub(super) async fn run_extra_range_requests(download: Arc<Download>) {
                         .fetcher
                         .services()
                         .downloads
-                        .unless_stopping(&download, fetch_extra_range(&download, gap))
+                        .run_unless_shutting_down(&download, fetch_extra_range(&download, gap))
                         .await
                 })
                 .await
@@ -187,11 +189,13 @@ async fn fetch_extra_range(download: &Download, gap: Range<u64>) -> Result<(), F
     let sources = &download.options.sources;
     let elsewhere = download.side.lock().paused && version.digest.is_some();
     let url = sources.get(usize::from(elsewhere)).or(sources.first());
-    let Some(url) = url else { return Err(Fault::internal("the download has no source")) };
+    let Some(url) = url else {
+        return Err(Fault::internal("the download has no upstream URL to request the missing range from"));
+    };
     let request = resume::range_request(version, gap.start, Some(gap.end), true);
     let (response, part) = download.request_range(url, version, &request, true).await?;
     if part.at != gap.start {
-        return Err(Fault::internal("the source does not support range requests"));
+        return Err(Fault::internal("the upstream server does not support range requests"));
     }
     write_extra_range(download, DownloadSource::Upstream(Box::new(response)), gap).await
 }
@@ -204,7 +208,7 @@ async fn write_extra_range(download: &Download, mut source: DownloadSource, gap:
         at += fits as u64;
         download.updates.notify_waiters();
         if !is_new || download.partial.first_missing_range(at..gap.end).is_none() {
-            // The range is complete, or the main transfer has overtaken this request.
+            // The range is complete, or the main transfer has overtaken this extra range request.
             break;
         }
     }

@@ -10,14 +10,16 @@ use crate::fault::Fault;
 use crate::os::tasks;
 use crate::store::PartialObject;
 
-/// Content larger than this many bytes uses a background thread. For smaller content, the thread costs more than it
-/// saves.
-const BACKGROUND_HASH_MIN: u64 = 1024 * 1024;
+/// Content larger than this many bytes is hashed on a background thread. For smaller content, the thread costs more
+/// than it saves.
+const BACKGROUND_HASH_BYTES_MIN: u64 = 1024 * 1024;
 
-/// Hashes bytes while they are still in memory, because reading them back costs half as much as computing BLAKE3.
+/// Hashes a download's bytes while they are still in memory. Reading them back from the file would add half the cost of
+/// computing BLAKE3.
 ///
-/// Verifying an expected digest takes several times longer, so for large content a background thread does the hashing
-/// and only the commit waits for it. That thread also records the download's progress, which blocks on the disk.
+/// Verifying an expected digest takes several times longer than BLAKE3, so for large content a background thread does
+/// the hashing and only the commit waits for it. That thread also records the download's progress, which blocks on the
+/// disk.
 pub(super) struct Hasher {
     partial: Arc<PartialObject>,
     background: OnceLock<BackgroundHasher>,
@@ -34,12 +36,12 @@ impl Hasher {
     /// Hashes `parts`, which have just been written at `offset`, or wakes the background thread to do so.
     pub(super) fn hash_written(&self, offset: u64, parts: &[Bytes]) -> Result<(), Fault> {
         let has_digest = self.partial.plan().digest.is_some();
-        let is_large = self.partial.total().is_none_or(|total| total > BACKGROUND_HASH_MIN);
+        let is_large = self.partial.total().is_none_or(|total| total > BACKGROUND_HASH_BYTES_MIN);
         if !has_digest || !is_large {
-            self.partial.hash_written(offset, parts)?;
+            self.partial.hash_written_buffers(offset, parts)?;
         }
-        // A client is waiting for the first chunk, so defer starting the thread until the second.
-        if is_large && offset > 0 && (has_digest || self.partial.is_journal_due()) {
+        // A client is waiting for the first chunk, so defer starting the thread until the second chunk.
+        if is_large && offset > 0 && (has_digest || self.partial.is_journal_update_due()) {
             let (wake, _) = self.background.get_or_init(|| spawn_hasher(self.partial.clone()));
             // If the channel is full, a wake-up is already pending.
             let _ = wake.try_send(());
@@ -52,7 +54,7 @@ impl Hasher {
             drop(wake);
             thread.await.unwrap_or_else(|panic| Err(Fault::internal(panic.to_string())))?;
         }
-        self.partial.hash_available()
+        self.partial.hash_received_groups()
     }
 }
 
@@ -61,8 +63,8 @@ fn spawn_hasher(partial: Arc<PartialObject>) -> BackgroundHasher {
     let (wake, woken) = mpsc::sync_channel(1);
     let thread = tasks::run_blocking("hash", move || {
         while woken.recv().is_ok() {
-            partial.hash_available()?;
-            if partial.is_journal_due() {
+            partial.hash_received_groups()?;
+            if partial.is_journal_update_due() {
                 partial.update_journal()?;
             }
         }

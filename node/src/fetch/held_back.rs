@@ -1,5 +1,5 @@
-//! Limits how long the node withholds a version that upstream serves. A client without the cache would get that
-//! version, so withholding it indefinitely would be worse than having no cache.
+//! Limits how long the node keeps serving a cached file although upstream has a different version. A client without the
+//! cache would get upstream's version, so withholding that version indefinitely would be worse than having no cache.
 
 use std::time::Duration;
 
@@ -8,23 +8,26 @@ use quick_cache::sync::Cache;
 use crate::content::KeyHash;
 use crate::os::clock::Timestamp;
 
-/// Maximum number of held-back files that are remembered. If a file is forgotten, its hold-back period restarts.
-const FILES_MAX: usize = 4096;
+/// Maximum number of files for which the node remembers since when it has withheld upstream's version. If a file is
+/// forgotten, its hold-back period restarts.
+const HELD_BACK_FILES_MAX: usize = 4096;
 
 /// The reason why upstream's version of a file is not served yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum HoldBackReason {
-    /// The version is older than the cached one, because a mirror lags or upstream has rolled back.
+    /// Upstream's version is older than the cached version, because a mirror lags or upstream has rolled back.
     Older,
-    /// A package index that the version lists is missing upstream or is uncacheable.
+    /// A package index that the new top-level metadata lists is missing upstream or is uncacheable.
     MissingFiles,
-    /// The download of a package index that the version lists did not complete.
+    /// The download of a package index that the new top-level metadata lists did not complete.
     Unfinished,
-    /// A listed file other than a package index is unavailable. Most clients do not need such files.
+    /// The new top-level metadata lists a file that is unavailable but is not a package index. Most clients do not need
+    /// such files.
     Optional,
     /// A web page was sent instead of the file, perhaps by a captive portal.
     WebPage,
-    /// A web page was sent over HTTPS, so it must have come from upstream itself.
+    /// A web page was sent instead of the file over HTTPS, so the page came from upstream itself and not from a captive
+    /// portal.
     OwnServerWebPage,
 }
 
@@ -41,16 +44,16 @@ impl HoldBackReason {
     }
 }
 
-/// Records when each file was first held back.
+/// Records when the node began to withhold upstream's version of each file.
 pub(crate) struct HeldBackVersions(Cache<(KeyHash, HoldBackReason), Timestamp>);
 
 impl HeldBackVersions {
     pub(super) fn new() -> Self {
-        Self(Cache::new(FILES_MAX))
+        Self(Cache::new(HELD_BACK_FILES_MAX))
     }
 
-    /// Returns whether the version should still be held back. The period restarts if the cached version was revalidated
-    /// (`confirmed_at`) after the period began.
+    /// Returns whether upstream's version of the file should still be held back. The period restarts if the cached
+    /// version was revalidated (`confirmed_at`) after the period began.
     pub(crate) fn should_hold_back(
         &self,
         key: KeyHash,

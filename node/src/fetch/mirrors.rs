@@ -1,5 +1,5 @@
-//! Fetches from upstream mirrors with hedged requests. Mirrors are tried in a consistent order. If one is slow to
-//! respond, the next is tried in parallel, and the first usable response wins.
+//! Fetches from upstream mirrors with hedged requests. Mirrors are tried in a consistent order. If a mirror is slow to
+//! respond, the next mirror is tried in parallel, and the first usable response wins.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,22 +17,24 @@ use crate::fault::{Cause, Fault};
 use crate::os::hedge::HedgedAttempts;
 use crate::os::tasks;
 use crate::rules::hops::Hops;
-use crate::rules::version::{Version, VersionOrder, conditional_headers, has_validators, validates_stored};
+use crate::rules::version::{
+    Version, VersionOrder, conditional_headers, has_validators, not_modified_confirms_cached_response,
+};
 use crate::rules::{ExchangeTimes, packages, resume};
 use crate::store::{Entry, PartialObject, Store};
 use crate::upstream::{Request, UpstreamResponse, Upstreams};
 
 /// Maximum body size, in bytes, of an error response that is shared among waiting requests.
-const SMALL_BODY_MAX: usize = 64 * 1024;
+const SMALL_BODY_BYTES_MAX: usize = 64 * 1024;
 
-/// Maximum number of sources that a fetch or download tries. A metalink may list more.
-pub(super) const SOURCES_MAX: usize = 6;
+/// Maximum number of upstream URLs that a fetch or download tries. A metalink may list more.
+pub(super) const MIRRORS_TRIED_MAX: usize = 6;
 
 /// Stall timeout for a body that may be passed through. It matches the timeout for uncached requests.
 const PASS_THROUGH_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long to wait for a source before also trying the next one.
-const HEAD_START: Duration = Duration::from_secs(3);
+/// How long to wait for a mirror's response before also trying the next mirror.
+const MIRROR_HEDGE_DELAY: Duration = Duration::from_secs(3);
 
 /// An upstream response to a fetch.
 pub(super) struct MirrorResponse {
@@ -45,7 +47,7 @@ pub(super) struct MirrorResponse {
 type ResumablePartial = Option<Arc<PartialObject>>;
 
 impl Fetcher {
-    /// Tries the mirrors until one gives a usable response. `results` holds the download lease and collects the
+    /// Tries the mirrors until a mirror gives a usable response. `results` holds the download lease and collects the
     /// failures.
     pub(super) fn fetch_from_mirrors<'a>(
         &'a self,
@@ -59,20 +61,20 @@ impl Fetcher {
                 && fetch.expected.class == Class::Package
                 && !fetch.expected.may_change()
                 && !has_validators(&entry.head.headers)
-                && let Some((_, length)) = self.head_from_mirrors(fetch).await
+                && let Some((_, length)) = self.send_head_to_first_mirror(fetch).await
                 && length == entry.size
             {
                 self.services().store.mark_revalidated(entry, None);
                 return FetchOutcome::Revalidated;
             }
-            let partial = resumable_partial(&self.services().store, fetch).await;
-            let sources = ordered_sources(&self.services().upstreams, &fetch.sources);
+            let partial = find_resumable_download(&self.services().store, fetch).await;
+            let sources = sources_ordered_by_health(&self.services().upstreams, &fetch.sources);
             results.sources_tried = sources.len();
             let ask = |source: Url| {
                 let partial = partial.clone();
                 async move { (self.fetch_from_mirror(fetch, &source, partial).await, source) }.boxed()
             };
-            let mut responses = HedgedAttempts::new(HEAD_START, sources.into_iter().map(ask));
+            let mut responses = HedgedAttempts::new(MIRROR_HEDGE_DELAY, sources.into_iter().map(ask));
             while let Some((received, source)) = responses.next().await {
                 match received {
                     Ok(received) => {
@@ -83,26 +85,27 @@ impl Fetcher {
                     Err(fault) => results.record_failure(fault),
                 }
             }
-            self.outcome_from_results(fetch, results).await
+            self.outcome_after_all_mirrors(fetch, results).await
         }
         .boxed()
     }
 
-    /// Returns whether the first source has the same package as `entry`, which came from another mirror. The comparison
-    /// works because mirrors preserve modification times.
+    /// Returns whether the first mirror of `fetch` has the same package as `entry`, which came from another mirror. The
+    /// comparison works because mirrors preserve modification times.
     pub(crate) async fn mirror_has_same_file(&self, fetch: &FetchRequest, entry: &Entry) -> bool {
-        let Some((response, length)) = self.head_from_mirrors(fetch).await else { return false };
+        let Some((response, length)) = self.send_head_to_first_mirror(fetch).await else { return false };
         let theirs = Version { headers: &response.headers, total: Some(length), digest: None };
         entry.version().compare(theirs, false) == VersionOrder::Same
     }
 
-    /// Sends a HEAD request to the first source. Returns the response and the file's length if it succeeds.
-    async fn head_from_mirrors(&self, fetch: &FetchRequest) -> Option<(UpstreamResponse, u64)> {
+    /// Sends a HEAD request to the first mirror of `fetch`. Returns the response and the file's length if it succeeds.
+    async fn send_head_to_first_mirror(&self, fetch: &FetchRequest) -> Option<(UpstreamResponse, u64)> {
         let request =
             Request::new(Method::HEAD, fetch.sources.first()?.clone(), fetch.request_headers(&self.services().hops));
         let response = self.services().upstreams.fetch(request).await.ok()?;
         let length = response.headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()?;
-        (response.status == StatusCode::OK && !packages::is_web_page(&response.headers)).then_some((response, length))
+        (response.status == StatusCode::OK && !packages::has_html_content_type(&response.headers))
+            .then_some((response, length))
     }
 
     /// Requests a file from one mirror. The request resumes a partial download or revalidates the cached version if
@@ -124,9 +127,11 @@ impl Fetcher {
             headers.extend(more);
             let mut request = Request::new(Method::GET, source.clone(), headers);
             match fetch.caching {
-                CachingPolicy::Repository { .. } => {
-                    self.services().upstreams.fetch_known(request, fetch.expected.digest().is_some()).boxed()
-                }
+                CachingPolicy::Repository { .. } => self
+                    .services()
+                    .upstreams
+                    .fetch_with_redirect_policy(request, fetch.expected.digest().is_some())
+                    .boxed(),
                 CachingPolicy::Rfc9111(_) => {
                     // The response may turn out to be uncacheable, and is then passed through.
                     request.timeouts.stall = PASS_THROUGH_STALL_TIMEOUT;
@@ -140,17 +145,19 @@ impl Fetcher {
             MirrorResponse { response, partial, exchange }
         };
         if let Some(partial_object) = partial {
-            let rest = resume::range_request(partial_object.version(), partial_object.present_until(0), None, true);
+            let rest =
+                resume::range_request(partial_object.version(), partial_object.end_of_received_data_at(0), None, true);
             let sent = send(rest.headers).await;
             if applies_to_whole_file(&partial_object, &sent) {
                 let is_rest = |response: &UpstreamResponse| response.status == StatusCode::PARTIAL_CONTENT;
                 return sent.map(|response| received(is_rest(&response).then_some(partial_object), response));
             }
-            drop_partial(partial_object).await;
+            discard_partial_download(partial_object).await;
         }
         let stored = fetch.revalidation_candidate().filter(|entry| fetch.can_be_revalidated(entry));
         let response = send(stored.map(|entry| conditional_headers(&entry.head.headers)).unwrap_or_default()).await?;
-        let is_about_stored = stored.is_some_and(|entry| validates_stored(&entry.head.headers, &response.headers));
+        let is_about_stored =
+            stored.is_some_and(|entry| not_modified_confirms_cached_response(&entry.head.headers, &response.headers));
         if response.status != StatusCode::NOT_MODIFIED || is_about_stored {
             return Ok(received(None, response));
         }
@@ -169,24 +176,24 @@ impl Fetcher {
         fetch: &FetchRequest,
         method: &Method,
     ) -> Result<UpstreamResponse, Fault> {
-        self.first_response(fetch, method).await.map(|(response, _)| response)
+        self.first_mirror_response(fetch, method).await.map(|(response, _)| response)
     }
 
     /// Like [`Self::fetch_unshared`], but also returns the source that responded.
-    pub(super) async fn first_response(
+    pub(super) async fn first_mirror_response(
         &self,
         fetch: &FetchRequest,
         method: &Method,
     ) -> Result<(UpstreamResponse, Url), Fault> {
         let headers = fetch.request_headers(&self.services().hops);
-        let mut last = Fault::internal("no source is available for this file");
+        let mut last = Fault::internal("no upstream URL is known for this file");
         let ask = |url: Url| {
             let request = Request::new(method.clone(), url.clone(), headers.clone());
             async move { (self.services().upstreams.fetch(request).await, url) }.boxed()
         };
         let mut responses = HedgedAttempts::new(
-            HEAD_START,
-            ordered_sources(&self.services().upstreams, &fetch.sources).into_iter().map(ask),
+            MIRROR_HEDGE_DELAY,
+            sources_ordered_by_health(&self.services().upstreams, &fetch.sources).into_iter().map(ask),
         );
         while let Some((response, url)) = responses.next().await {
             match response {
@@ -203,7 +210,7 @@ impl Fetcher {
 
 impl FetchRequest {
     /// Returns the headers for the upstream request. For repository content, the only client headers included are those
-    /// that identify the package manager and the sites that the request has passed through.
+    /// that identify the package manager and the imirror sites that the request has passed through, for loop detection.
     pub(crate) fn request_headers(&self, hops: &Hops) -> HeaderMap {
         let (mut headers, cache_control) = match self.caching {
             CachingPolicy::Repository { .. } if self.force_revalidate => (node_request_headers(), Some("no-cache")),
@@ -213,7 +220,7 @@ impl FetchRequest {
             CachingPolicy::Rfc9111(_) => (HeaderMap::new(), None),
         };
         headers.extend(self.headers.clone());
-        hops.add_to(&mut headers);
+        hops.add_to_request_headers(&mut headers);
         if let Some(cache_control) = cache_control {
             headers.insert(CACHE_CONTROL, HeaderValue::from_static(cache_control));
         }
@@ -222,9 +229,9 @@ impl FetchRequest {
 }
 
 /// Returns an earlier partial download of this content, if a validator or digest makes it safe to resume.
-pub(super) async fn resumable_partial(store: &Store, fetch: &FetchRequest) -> ResumablePartial {
+pub(super) async fn find_resumable_download(store: &Store, fetch: &FetchRequest) -> ResumablePartial {
     let (key, digest) = (fetch.key, fetch.expected.digest());
-    if fetch.cached.is_some() || !store.has_partial(&key) {
+    if fetch.cached.is_some() || !store.has_resumable_download(&key) {
         return None;
     }
     let store = store.clone();
@@ -237,12 +244,14 @@ pub(super) async fn resumable_partial(store: &Store, fetch: &FetchRequest) -> Re
     (partial.total().is_some() && is_nameable && partial.plan().digest.as_ref() == digest).then_some(partial)
 }
 
-/// Returns up to `SOURCES_MAX` sources in the order in which to try them. Sources that recently sent wrong bytes come
-/// after healthy ones, and sources that are known to be down come last.
-pub(super) fn ordered_sources(upstreams: &Upstreams, sources: &[Url]) -> Vec<Url> {
+/// Returns up to `MIRRORS_TRIED_MAX` sources in the order in which to try them. Sources that recently sent wrong bytes come
+/// after healthy sources, and sources that are known to be down come last.
+pub(super) fn sources_ordered_by_health(upstreams: &Upstreams, sources: &[Url]) -> Vec<Url> {
     let mut sources = sources.to_vec();
-    sources.sort_by_cached_key(|source| (upstreams.outage_fault(source).is_some(), upstreams.is_distrusted(source)));
-    sources.truncate(SOURCES_MAX);
+    sources.sort_by_cached_key(|source| {
+        (upstreams.outage_fault(source).is_some(), upstreams.has_host_sent_wrong_content(source))
+    });
+    sources.truncate(MIRRORS_TRIED_MAX);
     sources
 }
 
@@ -255,14 +264,15 @@ pub(crate) fn node_request_headers() -> HeaderMap {
     headers
 }
 
-/// Returns whether the result of a resume request is valid for the whole file. If not, the server objects only to the
-/// range, which no client requested, perhaps because it once announced too large a length.
+/// Returns whether the result of a range request that resumes a download also applies to the whole file. A false result
+/// means that the server may reject only the range, which no client requested. This can happen if the server once
+/// announced too large a length.
 fn applies_to_whole_file(partial: &PartialObject, sent: &Result<UpstreamResponse, Fault>) -> bool {
     match sent {
         Ok(response) => match response.status.as_u16() {
             206 => resume::continues_same_version(
                 partial.version(),
-                partial.present_until(0),
+                partial.end_of_received_data_at(0),
                 response.status,
                 &response.headers,
             ),
@@ -273,7 +283,7 @@ fn applies_to_whole_file(partial: &PartialObject, sent: &Result<UpstreamResponse
 }
 
 /// Discards a partial download that cannot be resumed.
-pub(super) async fn drop_partial(partial: Arc<PartialObject>) {
+pub(super) async fn discard_partial_download(partial: Arc<PartialObject>) {
     let _ = tasks::run_blocking("drop a download", move || partial.discard()).await;
 }
 
@@ -283,7 +293,7 @@ pub(super) async fn drop_partial(partial: Arc<PartialObject>) {
 /// Fails if the body of a successful response is incomplete or too long. The body of any other response is truncated
 /// instead.
 pub(crate) async fn read_small_response(mut response: UpstreamResponse) -> Result<SmallResponse, Fault> {
-    let (body, end) = response.body.read_up_to(SMALL_BODY_MAX).await;
+    let (body, end) = response.body.read_up_to(SMALL_BODY_BYTES_MAX).await;
     if response.status.is_success() {
         end?;
     }

@@ -1,6 +1,6 @@
 //! Fetches content from a peer, or else from upstream. Concurrent requests for the same content share one fetch
-//! (`FetchRequest`) and one download ([`Download`]). The node owns both, so no client can slow or cancel them for
-//! another.
+//! (`FetchRequest`) and one download ([`Download`]). The node owns the fetch and the download, so one client cannot
+//! slow or cancel them for another client.
 //!
 //! This module does not track clients or their metadata. It returns a new version of top-level metadata as
 //! `FetchOutcome::NewTopLevel`, and the caller decides when to serve it.
@@ -61,13 +61,14 @@ pub use reader::DownloadReader;
 pub(crate) use reader::is_store_failure;
 pub(crate) use request::{CachingPolicy, FetchOutcome, FetchRequest, MetadataSource, NewTopLevel, SmallResponse};
 pub(crate) use shared::OtherContent;
-pub(crate) use stored::{freshness_state, matches_digest, refresh_entry};
+pub(crate) use stored::{freshness_state, matches_digest, merge_etags_and_revalidate};
 pub use throttle::PrefetchThrottle;
 
-use shared::UNSHARED_MAX;
+use shared::UNSHAREABLE_URLS_MAX;
 
-/// Maximum number of remembered checksum mismatches. An evicted mismatch is simply detected again.
-const CONTRADICTED_MAX: usize = 4096;
+/// Maximum number of files for which the node remembers that upstream's content did not match the expected checksum. A
+/// forgotten mismatch is detected again by the next download.
+const CHECKSUM_MISMATCHES_MAX: usize = 4096;
 
 /// Maximum number of threads that commit downloads whose whole body arrived with the response headers.
 const COMMIT_THREADS_MAX: usize = 16;
@@ -80,9 +81,9 @@ pub struct FetchOptions {
     pub freshness: config::Freshness,
     /// The configured repositories and their mirrors, which are also used to replace damaged objects.
     pub repos: Arc<KnownRepositories>,
-    /// The repositories' metadata.
+    /// The parsed metadata of all repositories, in its current and earlier versions (generations).
     pub generations: Arc<Generations>,
-    /// Combined rate limit for replication, in bytes per second. `None` means unlimited.
+    /// Combined rate limit for replicating files from peers, in bytes per second. `None` means unlimited.
     pub copy_rate: Option<u64>,
 }
 
@@ -97,8 +98,8 @@ impl FetchOptions {
     }
 
     /// Returns `sources` followed by the other known mirrors of the same repository.
-    pub(crate) fn all_sources(&self, url: &Url, mut sources: Vec<Url>) -> Vec<Url> {
-        for other in self.generations.mirrors(url) {
+    pub(crate) fn with_known_mirrors(&self, url: &Url, mut sources: Vec<Url>) -> Vec<Url> {
+        for other in self.generations.urls_on_other_mirrors(url) {
             if !sources.contains(&other) {
                 sources.push(other);
             }
@@ -109,7 +110,7 @@ impl FetchOptions {
     /// Returns the keyring against which this top-level metadata must be verified, if one is configured.
     pub(crate) fn keyring_for(&self, top_level: &Url) -> Option<&Path> {
         let keyring = self.repos.keyring_for(top_level)?;
-        root::locate_top_level(top_level).is_some_and(|place| place.kind.lists_packages()).then_some(keyring)
+        root::locate_top_level_metadata(top_level).is_some_and(|place| place.kind.lists_packages()).then_some(keyring)
     }
 }
 
@@ -123,10 +124,11 @@ pub struct Services {
     pub clock: Clock,
     pub downloads: Downloads,
     pub(crate) hops: Hops,
-    /// Upstream versions that are not served yet.
+    /// The files whose version at upstream the node does not serve yet, for example because a mirror is still
+    /// synchronising.
     pub(crate) held_back: HeldBackVersions,
-    /// Keys for which upstream's last response did not match the expected checksum. That checksum may be outdated. The
-    /// value is true if all sources have been tried.
+    /// The cache keys for which upstream's last response did not match the expected checksum, which may mean that the
+    /// checksum is outdated. The value is true if all mirrors have been tried.
     pub(crate) contradicted: Cache<KeyHash, bool>,
 }
 
@@ -143,7 +145,7 @@ impl Services {
     ) -> Result<Self, Fault> {
         let hops = Hops::new(&options.name, &site.site_id().to_string())?;
         let (downloads, held_back) = (Downloads::default(), HeldBackVersions::new());
-        let contradicted = Cache::new(CONTRADICTED_MAX);
+        let contradicted = Cache::new(CHECKSUM_MISMATCHES_MAX);
         Ok(Self { options, store, upstreams, site, telemetry, clock, downloads, hops, held_back, contradicted })
     }
 }
@@ -154,9 +156,10 @@ pub struct Fetcher(Arc<FetcherInner>);
 
 struct FetcherInner {
     services: Services,
-    /// Keys whose responses turned out not to be shareable between clients.
+    /// Cache keys whose responses turned out not to be shareable between clients.
     unshared: Cache<KeyHash, ()>,
-    /// Held while an RFC 9111 response is added to or removed from the cache.
+    /// Held while a response that is cached under RFC 9111 (not repository content) is added to or removed from the
+    /// cache.
     rfc9111_lock: tokio::sync::Mutex<()>,
     /// Threads that write small files to disk once they are complete in memory.
     commits: WorkerPool,
@@ -164,16 +167,16 @@ struct FetcherInner {
 }
 
 impl Fetcher {
-    /// Returns the store, the site and the other components that requests use.
+    /// Returns the components that handle requests, such as the store and the upstream HTTP client.
     pub fn services(&self) -> &Services {
         &self.0.services
     }
 
     pub fn new(services: Services) -> Self {
         let copies = Arc::new(RateLimiter::new(services.options.copy_rate));
-        services.store.set_external_bytes(services.options.generations.size_bytes());
+        services.store.set_bytes_used_by_other_modules(services.options.generations.size_bytes());
         let (unshared, rfc9111_lock, commit_pool) =
-            (Cache::new(UNSHARED_MAX), Default::default(), WorkerPool::new(COMMIT_THREADS_MAX));
+            (Cache::new(UNSHAREABLE_URLS_MAX), Default::default(), WorkerPool::new(COMMIT_THREADS_MAX));
         Self(Arc::new(FetcherInner { services, unshared, rfc9111_lock, commits: commit_pool, copies }))
     }
 }

@@ -15,27 +15,28 @@ use crate::content::{KeyHash, Url};
 use crate::family::classify;
 use crate::os::tasks;
 
-/// How long a request waits for data from a server that only another request has named. This is shorter than the pause
-/// after which a download sends a second request, so that a server that delivers only a few bytes for each request does
-/// not count as making progress.
+/// How long a request waits for data from a server that only another request has named. A stalled download sends a
+/// second request after five seconds, and this timeout must be shorter. Otherwise a server that delivers only a few
+/// bytes for each request would count as making progress.
 pub(super) const UNRELATED_SOURCE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// How long a request waits for data from a peer that is probably waiting for the same repository. The peer may merely
 /// be queueing for a slow uplink, so the timeout is generous, but it leaves half of a client's 30-second timeout for a
-/// second request.
-const SAME_SOURCE_TIMEOUT: Duration = Duration::from_secs(15);
+/// request to upstream.
+const SAME_REPOSITORY_PEER_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Returns how long to wait for a silent peer that is fetching the content of `url`. A URL that contains its digest,
-/// such as that of a layer, often has the same content as a URL on an unrelated server.
+/// such as that of an image layer, gets the shorter timeout, because the peer may be fetching the same content from an
+/// unrelated server.
 pub(super) fn silent_peer_timeout(url: &Url) -> Duration {
-    if classify(url).digest.is_some() { UNRELATED_SOURCE_TIMEOUT } else { SAME_SOURCE_TIMEOUT }
+    if classify(url).digest.is_some() { UNRELATED_SOURCE_TIMEOUT } else { SAME_REPOSITORY_PEER_TIMEOUT }
 }
 
 impl Fetcher {
     /// Returns whether `joiner` names a source that the fetch `joined` will not try.
-    pub(super) fn has_other_source(&self, joiner: &FetchRequest, joined: &FetchRequest) -> bool {
+    pub(super) fn has_source_not_tried_by(&self, joiner: &FetchRequest, joined: &FetchRequest) -> bool {
         let is_tried =
-            |source| self.services().options.all_sources(&joined.url, joined.sources.clone()).contains(source);
+            |source| self.services().options.with_known_mirrors(&joined.url, joined.sources.clone()).contains(source);
         joiner.url != joined.url && joiner.sources.first().is_some_and(|source| !is_tried(source))
     }
 
@@ -64,21 +65,21 @@ impl Fetcher {
     /// Fetches from upstream without a download lease. Requests for the same URL still share this fetch.
     pub(super) async fn fetch_from_own_sources(&self, fetch: &FetchRequest) -> (FetchOutcome, bool) {
         let slot = KeyHash::of(&[b"own sources ", &fetch.key.0[..], fetch.url.as_str().as_bytes()].concat());
-        let (waiter, leader) = self.join_or_lead_as(slot, fetch);
+        let (waiter, leader) = self.join_or_register_fetch_in_slot(slot, fetch);
         let (fetcher, mut own, has_joined) = (self.clone(), fetch.clone(), leader.is_none());
         let work = leader.map(|leader| {
             async move {
-                own.sources = fetcher.services().options.all_sources(&own.url, std::mem::take(&mut own.sources));
+                own.sources = fetcher.services().options.with_known_mirrors(&own.url, std::mem::take(&mut own.sources));
                 leader.finish(fetcher.fetch_from_mirrors(&own, &mut MirrorResults::default()).await);
             }
             .boxed()
         });
-        (tasks::run_alongside("fetch", work, waiter.wait_without_timeout()).await, has_joined)
+        (tasks::run_work_while_awaiting("fetch", work, waiter.wait_without_timeout()).await, has_joined)
     }
 
     /// Requests the content from upstream once the peer that is downloading it has been silent for too long. The future
     /// resolves only if upstream delivers the content, so that the caller otherwise keeps waiting for the peer.
-    pub(super) fn overtake_silent_peer<'a>(&'a self, fetch: FetchRequest) -> BoxFuture<'a, FetchOutcome> {
+    pub(super) fn fetch_upstream_if_peer_is_silent<'a>(&'a self, fetch: FetchRequest) -> BoxFuture<'a, FetchOutcome> {
         async move {
             tokio::time::sleep(silent_peer_timeout(&fetch.url)).await;
             if fetch.cached.is_none() && !self.services().downloads.is_downloading(&fetch.key) {

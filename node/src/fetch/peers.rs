@@ -1,7 +1,7 @@
 //! Fetches from peers before going upstream.
 //!
 //! If no peer has the content or is downloading it, this node gets a lease to download or revalidate it for the whole
-//! site. [`SourceSelector`] chooses the source for the first byte and for each later gap.
+//! site. [`SourceSelector`] chooses the source for the first byte and for each range that is missing later.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -13,10 +13,12 @@ use http::{HeaderMap, HeaderName};
 use imirror_protocol::{self as protocol, LeaseDetails, NodeId};
 use tokio::sync::watch;
 
-use super::mirrors::ordered_sources;
+use super::mirrors::sources_ordered_by_health;
 use super::offers::Revalidation;
 use super::request::take_once;
-use super::selector::{PeerCandidate, SourceSelector, all_candidates, far_candidates, near_candidates};
+use super::selector::{
+    PeerCandidate, SourceSelector, candidates_in_all_zones, candidates_in_other_zones, candidates_in_own_zone,
+};
 use super::{Download, DownloadSource, FetchOutcome, FetchRequest, Fetcher, MetadataSource, NewDownload, NewTopLevel};
 use crate::cluster::site::{DownloadLease, FreshnessOutcome, RevalidationLease};
 use crate::cluster::source::{PeerOffer, PeerSource};
@@ -31,14 +33,14 @@ use crate::rules::{CacheDecision, Version};
 use crate::store::{GroupList, ObjectId};
 
 /// Maximum number of peers that one download tries.
-const PEERS_MAX: usize = 8;
+const PEERS_PER_DOWNLOAD_MAX: usize = 8;
 
 /// Timeout for the first message from a peer. A peer that is still waiting for the content reports so within this time.
 pub(super) const FIRST_BYTE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Largest package, in bytes, that is copied and verified completely before a client gets the first byte. This takes a
-/// few seconds on a slow LAN.
-const VERIFIED_BEFORE_SERVING_MAX: u64 = 64 * 1024 * 1024;
+/// Largest package, in bytes, that is copied from a peer and verified completely before a client gets the first byte.
+/// Copying that much takes a few seconds on a slow LAN.
+const VERIFY_BEFORE_SERVING_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 /// The leases that this node holds for one fetch.
 #[derive(Default)]
@@ -56,9 +58,9 @@ impl FetchLease {
     pub(crate) fn report_version(&mut self, fetch: &FetchRequest, fetched: &FetchOutcome) {
         let version = match (fetched, &fetch.cached) {
             (FetchOutcome::Revalidated, Some(entry)) | (FetchOutcome::Replaced(entry), _) => {
-                version_name(&entry.head.headers)
+                version_id_from_validators(&entry.head.headers)
             }
-            (FetchOutcome::Downloading(download), _) => version_name(&download.plan().head.headers),
+            (FetchOutcome::Downloading(download), _) => version_id_from_validators(&download.plan().head.headers),
             _ => None,
         };
         if let (Some(revalidation), Some(version)) = (self.revalidation_lease.take(), version) {
@@ -69,12 +71,12 @@ impl FetchLease {
 
 impl Fetcher {
     /// Fetches from other nodes of the site, or returns the lease to fetch from upstream. A peer's copy of mutable
-    /// metadata is stored first and becomes `fetch.cached`, so that it can be served stale and replaced generation by
-    /// generation.
+    /// metadata is stored first and becomes `fetch.cached`. The node can then serve that copy stale, and replace it in
+    /// the same way as its own cached metadata.
     pub(super) async fn fetch_from_site(&self, fetch: &mut FetchRequest) -> Result<FetchOutcome, FetchLease> {
         if fetch.cached.is_none() {
             let download = match self.fetch_from_peers(fetch).await? {
-                FetchOutcome::Downloading(download) if is_unconfirmed_metadata(fetch, &download) => download,
+                FetchOutcome::Downloading(download) if is_possibly_outdated_metadata(fetch, &download) => download,
                 fetched => return Ok(fetched),
             };
             let Some(entry) = download.wait_until_stored().await else {
@@ -98,10 +100,14 @@ impl Fetcher {
 
     /// Fetches from a peer that has the content or is downloading it, or returns the lease to fetch from upstream.
     async fn fetch_from_peers(&self, fetch: &FetchRequest) -> Result<FetchOutcome, FetchLease> {
-        // If only one node has the object, let the coordinator choose the source, because other nodes may be requesting
-        // it at the same time.
-        let is_sole = self.services().site.plan_fetch(&fetch.key).is_sole();
-        let known = if is_sole { VecDeque::new() } else { near_candidates(&self.services().site, fetch.keys()) };
+        // If only one node has the object, let the coordinator (the node that grants download leases for this key)
+        // choose the source. Other nodes may be requesting the object at the same time.
+        let is_sole = self.services().site.plan_fetch(&fetch.key).has_single_source();
+        let known = if is_sole {
+            VecDeque::new()
+        } else {
+            candidates_in_own_zone(&self.services().site, fetch.possible_cache_keys())
+        };
         let mut turns = SourceSelector::new(fetch.key, known, fetch.lease_details());
         let (mut broken, mut announcement) = (None, None);
         loop {
@@ -162,17 +168,20 @@ impl Fetcher {
             FreshnessOutcome::Revalidate(revalidation) => {
                 Err(FetchLease { revalidation_lease: Some(revalidation), ..FetchLease::default() })
             }
-            FreshnessOutcome::Known { version, age, .. } if Some(version) == version_name(&entry.head.headers) => {
+            FreshnessOutcome::Known { version, age, .. }
+                if Some(version) == version_id_from_validators(&entry.head.headers) =>
+            {
                 self.services().store.mark_revalidated_at(entry, self.services().clock.now().earlier_by(age));
                 Ok(FetchOutcome::Revalidated)
             }
             // A peer has received a different version from upstream, so fetch it from that peer.
             FreshnessOutcome::Known { version, by, .. } => {
-                let newer = self.open_at_peer(fetch, &PeerCandidate::named(by, fetch.key)).await;
+                let newer = self.open_at_peer(fetch, &PeerCandidate::for_peer(by, fetch.key)).await;
                 // A peer that could not store the new version still offers its old one.
-                let newer = newer.filter(|(_, offer)| version_name(&offer.metadata.head.headers) == Some(version));
+                let newer = newer
+                    .filter(|(_, offer)| version_id_from_validators(&offer.metadata.head.headers) == Some(version));
                 let (source, offer) = newer.ok_or_else(FetchLease::default)?;
-                let download = self.download_from_peer(fetch, fetch.key, source, offer);
+                let download = self.new_download_from_peer(fetch, fetch.key, source, offer);
                 if self.is_new_top_level(fetch).await {
                     let (from, lease) = (MetadataSource::Peer(by), FetchLease::default());
                     return Ok(FetchOutcome::NewTopLevel(take_once(NewTopLevel { download, from, lease })));
@@ -185,11 +194,12 @@ impl Fetcher {
     /// Starts a download from a peer that has the content or is downloading it. Returns `None` instead of going
     /// upstream.
     pub(crate) async fn fetch_only_from_peers(&self, fetch: &FetchRequest) -> Option<Arc<Download>> {
-        // Metadata that must be verified has to be fetched together with its signature.
+        // Skip the peers if a keyring is configured, because the metadata must then be fetched together with its
+        // signature.
         if self.services().options.keyring_for(&fetch.url).is_some() {
             return None;
         }
-        for candidate in all_candidates(&self.services().site, fetch.keys()) {
+        for candidate in candidates_in_all_zones(&self.services().site, fetch.possible_cache_keys()) {
             let got = self.download_from_candidate(fetch, candidate).await;
             // Another request may have started the download in the meantime.
             if let Some(download) = got.or_else(|| self.services().downloads.join(&fetch.key)) {
@@ -201,8 +211,12 @@ impl Fetcher {
 
     /// Returns the first peer that offers the content, and its offer, without transferring the body.
     pub(crate) async fn head_from_peers(&self, fetch: &FetchRequest) -> Option<(NodeId, PeerOffer)> {
-        for candidate in all_candidates(&self.services().site, fetch.keys()) {
-            let offer = self.services().site.request_head(candidate.peer, &candidate.name, candidate.timeout).await;
+        for candidate in candidates_in_all_zones(&self.services().site, fetch.possible_cache_keys()) {
+            let offer = self
+                .services()
+                .site
+                .request_metadata_from_peer(candidate.peer, &candidate.name, candidate.timeout)
+                .await;
             if let Some(offer) = offer.filter(|offer| self.is_usable_offer(fetch, &candidate.name, offer)) {
                 return Some((candidate.peer, offer));
             }
@@ -215,18 +229,19 @@ impl Fetcher {
         if self.services().store.lookup(key).await.is_ok_and(|entry| entry.is_some()) {
             return true;
         }
-        // Request only the object's metadata and group hashes. The download then requests the content within the
-        // replication rate limit.
-        let opened = self.services().site.get(from, &key, KnownContent::Nothing, 0..0, FIRST_BYTE_TIMEOUT).await;
+        // Request only the object's metadata and the hashes of its 64 KiB groups. The download then requests the
+        // content within the replication rate limit.
+        let opened =
+            self.services().site.request_from_peer(from, &key, KnownContent::Nothing, 0..0, FIRST_BYTE_TIMEOUT).await;
         let Some((source, offer)) = opened.filter(|(_, offer)| offer.object.is_some()) else { return false };
         let url = offer.metadata.url.clone();
-        if self.is_purged(&url, key, &url, offer.confirmed_age) {
+        if self.is_peer_copy_purged(&url, key, &url, offer.confirmed_age) {
             return false;
         }
         let ResolvedUrl { sources, .. } = self.services().options.repos.resolve(&url);
         let expected = classify(&url).expected_content();
         let fetch = FetchRequest { key, ..FetchRequest::new(ResolvedUrl { key: url, sources }, expected) };
-        let mut copy = self.download_from_peer(&fetch, key, source, offer);
+        let mut copy = self.new_download_from_peer(&fetch, key, source, offer);
         copy.options.is_copy = true;
         match self.start_download(copy) {
             Ok(download) => download.wait_until_stored().await.is_some(),
@@ -234,7 +249,7 @@ impl Fetcher {
         }
     }
 
-    /// Starts a download from `candidate`, without revalidating its offer.
+    /// Starts a download from `candidate`, without revalidating the peer's copy with upstream.
     pub(super) async fn download_from_candidate(
         &self,
         fetch: &FetchRequest,
@@ -244,7 +259,8 @@ impl Fetcher {
         self.accept_offer(fetch, &mut candidate, source, offer).await
     }
 
-    /// Starts the download of a peer's offer. Returns `None` if it cannot start or turns out to be other content.
+    /// Starts to download the copy that a peer offers. Returns `None` if the download cannot start, or if the copy
+    /// turns out to be different content.
     async fn accept_offer(
         &self,
         fetch: &FetchRequest,
@@ -252,10 +268,10 @@ impl Fetcher {
         source: PeerSource,
         offer: PeerOffer,
     ) -> Option<Arc<Download>> {
-        // The peer may have an earlier build with the same name and length. If so, verify all of it before serving any
-        // bytes.
+        // The peer may have an earlier build with the same name and length. If so, verify the whole file before serving
+        // any bytes.
         let is_sure = is_same_content(fetch, &candidate.name, &offer) || offer.object.is_none();
-        let mut download = self.download_from_peer(fetch, candidate.name, source, offer);
+        let mut download = self.new_download_from_peer(fetch, candidate.name, source, offer);
         // Always cache metadata, because it is small and every client requests it.
         download.options.keep = candidate.keep || !is_sure || fetch.expected.class != Class::Package;
         download.lease = candidate.lease.take();
@@ -271,8 +287,8 @@ impl Fetcher {
     async fn open_at_peer(&self, fetch: &FetchRequest, candidate: &PeerCandidate) -> Option<(PeerSource, PeerOffer)> {
         let (site, PeerCandidate { peer, name, timeout, .. }) = (&self.services().site, candidate);
         let got = match candidate.delegation.clone() {
-            Some(delegation) => site.delegate(*peer, name, delegation, *timeout).await,
-            None => site.get(*peer, name, KnownContent::Nothing, 0..u64::MAX, *timeout).await,
+            Some(delegation) => site.delegate_download(*peer, name, delegation, *timeout).await,
+            None => site.request_from_peer(*peer, name, KnownContent::Nothing, 0..u64::MAX, *timeout).await,
         };
         got.filter(|(_, offer)| self.is_usable_offer(fetch, name, offer))
     }
@@ -284,10 +300,10 @@ impl Fetcher {
         let is_foreign_download = *name != fetch.key && *name != fetch.url.key_hash() && offer.object.is_none();
         (is_same_content(fetch, name, offer) || may_be_same_content(fetch, offer))
             && !is_foreign_download
-            && !self.is_purged(&fetch.url, *name, &offer.metadata.url, offer.confirmed_age)
+            && !self.is_peer_copy_purged(&fetch.url, *name, &offer.metadata.url, offer.confirmed_age)
     }
 
-    fn download_from_peer(
+    fn new_download_from_peer(
         &self,
         fetch: &FetchRequest,
         peer_key: KeyHash,
@@ -296,7 +312,7 @@ impl Fetcher {
     ) -> NewDownload {
         let mut download =
             self.new_download(fetch, offer.metadata.head, offer.total, DownloadSource::Peer(Box::new(source)));
-        download.options.sources = ordered_sources(&self.services().upstreams, &fetch.sources);
+        download.options.sources = sources_ordered_by_health(&self.services().upstreams, &fetch.sources);
         download.plan.digest = download.plan.digest.or(offer.metadata.digest);
         download.plan.confirmed_at = Some(self.services().clock.now().earlier_by(offer.confirmed_age));
         NewDownload { object: offer.object, peer_key: Some(peer_key), ..download }
@@ -304,7 +320,7 @@ impl Fetcher {
 }
 
 /// Returns whether a download is a peer's stored copy of metadata that may have changed upstream since.
-fn is_unconfirmed_metadata(fetch: &FetchRequest, download: &Download) -> bool {
+fn is_possibly_outdated_metadata(fetch: &FetchRequest, download: &Download) -> bool {
     let may_be_outdated = fetch.expected.may_change() || fetch.force_revalidate && fetch.expected.digest().is_none();
     fetch.expected.class != Class::Package && may_be_outdated && download.expected_object().is_some()
 }
@@ -316,19 +332,19 @@ fn is_same_content(fetch: &FetchRequest, name: &KeyHash, offer: &PeerOffer) -> b
 }
 
 /// Returns whether a package offer is worth downloading and verifying. A peer that has not parsed the package index has
-/// no digest for it, or one of a different algorithm.
+/// no digest for the package, or a digest of a different algorithm.
 fn may_be_same_content(fetch: &FetchRequest, offer: &PeerOffer) -> bool {
     let kind = |digest: &Digest| digest.algorithm();
     fetch.expected.class == Class::Package
         && offer.metadata.digest.as_ref().map(kind) != fetch.expected.digest().map(kind)
         && offer.total.is_some_and(|total| {
-            Some(total) == fetch.expected.size() && (total <= VERIFIED_BEFORE_SERVING_MAX || offer.object.is_none())
+            Some(total) == fetch.expected.size() && (total <= VERIFY_BEFORE_SERVING_BYTES_MAX || offer.object.is_none())
         })
 }
 
-/// Derives a version ID from upstream's validators, which is the same on all nodes. Returns `None` if there are no
-/// validators.
-fn version_name(headers: &HeaderMap) -> Option<protocol::Version> {
+/// Derives a version ID from upstream's `ETag` and `Last-Modified`, so that all nodes compute the same ID. Returns
+/// `None` if there are no validators.
+fn version_id_from_validators(headers: &HeaderMap) -> Option<protocol::Version> {
     let value = |name: HeaderName| headers.get(name).map_or(&b""[..], |value| value.as_bytes());
     let (tag, date) = (value(ETAG), value(LAST_MODIFIED));
     if tag.is_empty() && date.is_empty() {
@@ -341,23 +357,24 @@ fn version_name(headers: &HeaderMap) -> Option<protocol::Version> {
 
 /// The state of a download that concerns peers and the coordinator.
 #[derive(Default)]
-pub(super) struct ClusterState {
+pub(super) struct DownloadClusterState {
     /// The download lease, which also reports progress to the other nodes.
     pub(super) download_lease: Option<DownloadLease>,
-    /// Whether the lease is for a download from a peer, which this node relays to others.
+    /// Whether the download lease covers a download from a peer (not from upstream), which this node relays to other
+    /// nodes.
     is_relay: bool,
     /// The expected object ID, if a peer has reported one.
     object: Option<ObjectId>,
     /// The hashes for verifying ranges that come from other peers.
     group_list: Option<Arc<GroupList>>,
-    /// The current peer and the peers that have failed. None of them is tried again.
+    /// The current peer and the peers that have failed. None of these peers is tried again.
     pub(super) peers: BTreeSet<NodeId>,
     last_peer: Option<NodeId>,
-    /// The peer that the download started with, and the key under which that peer has the content.
+    /// The peer that the download started with, and the cache key under which that peer has the content.
     first: Option<(NodeId, KeyHash)>,
 }
 
-impl ClusterState {
+impl DownloadClusterState {
     pub(super) fn begin(
         source: &DownloadSource,
         lease: Option<DownloadLease>,
@@ -375,7 +392,7 @@ impl ClusterState {
         cluster
     }
 
-    /// Returns what is known about the object, which a peer's response must match.
+    /// Returns the known group hashes or object ID, which a peer's response must match.
     fn known_content(&self) -> KnownContent {
         match (&self.group_list, self.object) {
             (Some(list), _) => KnownContent::GroupList(list.clone()),
@@ -392,7 +409,8 @@ impl Download {
         cluster.last_peer.filter(|_| cluster.download_lease.is_none() || cluster.is_relay)
     }
 
-    /// Attaches the lease under which this download from a peer was started, unless the download has already ended.
+    /// Attaches the download lease under which this download from a peer was started, unless the download has already
+    /// ended.
     pub(super) fn adopt_lease(&self, lease: Option<DownloadLease>) {
         if lease.is_some() && self.outcome.get().is_none() {
             let mut cluster = self.cluster.lock();
@@ -412,15 +430,16 @@ impl Download {
             return None;
         }
         let site = &self.fetcher.services().site;
-        // A lease that was granted for reading from a peer ends when the download leaves that peer. The lease is
-        // released after unlocking, because the site takes its own lock.
+        // A download lease that was granted for reading from a peer ends when the download stops using that peer. The
+        // lease is released after `cluster` is unlocked, because releasing it takes the lock of `Site`.
         let (ended, has_lease) = {
             let mut cluster = self.cluster.lock();
             let was_relay = std::mem::take(&mut cluster.is_relay);
             (cluster.download_lease.take_if(|_| was_relay), cluster.download_lease.is_some())
         };
         drop(ended);
-        let mut turns = SourceSelector::new(self.key(), near_candidates(site, [self.key()]), LeaseDetails::default());
+        let mut turns =
+            SourceSelector::new(self.key(), candidates_in_own_zone(site, [self.key()]), LeaseDetails::default());
         // The node that holds the lease to download from upstream must not wait for another node's download.
         if has_lease {
             turns.lease_requests_left = 0;
@@ -436,10 +455,11 @@ impl Download {
                 }
             };
             if !is_known {
-                // Retry a peer that the coordinator names, because its earlier failure may have been temporary.
+                // Allow another attempt at a failed peer if the lease coordinator names that peer, because the earlier
+                // failure may have been temporary.
                 self.cluster.lock().peers.remove(&candidate.peer);
             }
-            if let Some(found) = self.try_peer(&candidate, gap).await {
+            if let Some(found) = self.try_range_from_peer(&candidate, gap).await {
                 self.adopt_lease(candidate.lease);
                 return Some(found);
             }
@@ -449,8 +469,8 @@ impl Download {
     /// Requests the missing range `gap` from a peer in another zone, however slow the link is. Used when upstream is
     /// unreachable.
     pub(super) async fn request_from_other_zones(&self, gap: &Range<u64>) -> Option<PeerSource> {
-        for candidate in far_candidates(&self.fetcher.services().site, [self.key()]) {
-            if let Some(found) = self.try_peer(&candidate, gap).await {
+        for candidate in candidates_in_other_zones(&self.fetcher.services().site, [self.key()]) {
+            if let Some(found) = self.try_range_from_peer(&candidate, gap).await {
                 let mut cluster = self.cluster.lock();
                 cluster.is_relay = cluster.download_lease.is_some();
                 return Some(found);
@@ -459,10 +479,10 @@ impl Download {
         None
     }
 
-    async fn try_peer(&self, candidate: &PeerCandidate, gap: &Range<u64>) -> Option<PeerSource> {
+    async fn try_range_from_peer(&self, candidate: &PeerCandidate, gap: &Range<u64>) -> Option<PeerSource> {
         {
             let mut cluster = self.cluster.lock();
-            if cluster.peers.len() >= PEERS_MAX || !cluster.peers.insert(candidate.peer) {
+            if cluster.peers.len() >= PEERS_PER_DOWNLOAD_MAX || !cluster.peers.insert(candidate.peer) {
                 return None;
             }
             cluster.last_peer = Some(candidate.peer);
@@ -481,29 +501,37 @@ impl Download {
         part: &Range<u64>,
         timeout: Duration,
     ) -> Option<(PeerSource, PeerOffer)> {
-        self.open_candidate(&PeerCandidate { timeout, ..PeerCandidate::named(peer, self.key_at(peer)) }, part).await
+        self.request_range_from_candidate(
+            &PeerCandidate { timeout, ..PeerCandidate::for_peer(peer, self.cache_key_at_peer(peer)) },
+            part,
+        )
+        .await
     }
 
-    async fn open_candidate(&self, candidate: &PeerCandidate, part: &Range<u64>) -> Option<(PeerSource, PeerOffer)> {
+    async fn request_range_from_candidate(
+        &self,
+        candidate: &PeerCandidate,
+        part: &Range<u64>,
+    ) -> Option<(PeerSource, PeerOffer)> {
         let known = self.cluster.lock().known_content();
         let got = self
             .fetcher
             .services()
             .site
-            .get(candidate.peer, &candidate.name, known, part.clone(), candidate.timeout)
+            .request_from_peer(candidate.peer, &candidate.name, known, part.clone(), candidate.timeout)
             .await;
         got.filter(|(_, offer)| self.is_same_version(offer))
     }
 
     /// Returns the key under which `peer` is expected to have the content.
-    pub(super) fn key_at(&self, peer: NodeId) -> KeyHash {
+    pub(super) fn cache_key_at_peer(&self, peer: NodeId) -> KeyHash {
         let first = self.cluster.lock().first;
         first.filter(|(first, _)| *first == peer).map_or_else(|| self.key(), |(_, key)| key)
     }
 
-    /// Requests a byte range of this version for a relay, from a peer that is not in `tried`. Adds each attempted peer
-    /// to `tried`.
-    pub(super) async fn open_at_untried_peer(
+    /// Requests a byte range of the download's version from a peer that is not in `tried`, for a reader that bypasses
+    /// the cache. Adds each attempted peer to `tried`.
+    pub(super) async fn request_range_from_untried_peer(
         &self,
         part: Range<u64>,
         tried: &mut BTreeSet<NodeId>,
@@ -511,15 +539,16 @@ impl Download {
         if !self.plan().class.is_repository_content() {
             return None;
         }
-        // Gossip may not have reported yet that the download's own peer has the content.
-        let own = self.peer().map(|peer| PeerCandidate::named(peer, self.key_at(peer)));
+        // Try the peer that supplies the download first. Gossip may not have reported yet that this peer has the
+        // content.
+        let own = self.peer().map(|peer| PeerCandidate::for_peer(peer, self.cache_key_at_peer(peer)));
         for candidate in own
             .into_iter()
-            .chain(all_candidates(&self.fetcher.services().site, [self.key(), self.plan().url.key_hash()]))
+            .chain(candidates_in_all_zones(&self.fetcher.services().site, [self.key(), self.plan().url.key_hash()]))
         {
-            if tried.len() < PEERS_MAX
+            if tried.len() < PEERS_PER_DOWNLOAD_MAX
                 && tried.insert(candidate.peer)
-                && let Some((source, _)) = self.open_candidate(&candidate, &part).await
+                && let Some((source, _)) = self.request_range_from_candidate(&candidate, &part).await
             {
                 return Some(source);
             }
@@ -527,8 +556,8 @@ impl Download {
         None
     }
 
-    /// Returns whether the offer is the same object, or has the same validators and length. Bytes from two versions
-    /// must never be joined.
+    /// Returns whether a peer offers the object that is being downloaded, or a copy that has the same validators and
+    /// length. Bytes from two versions must never be joined.
     fn is_same_version(&self, offer: &PeerOffer) -> bool {
         match (self.expected_object(), offer.object) {
             (Some(ours), Some(theirs)) => ours == theirs,
@@ -540,9 +569,9 @@ impl Download {
         }
     }
 
-    /// Returns `first`, followed by the peers of this zone that have the complete object, best first. Further peers of
-    /// other zones would only compete for the same link.
-    pub(super) fn peer_sources(&self, first: NodeId) -> Vec<protocol::Source> {
+    /// Returns `first`, followed by the peers of this zone that have the complete object, best first. Peers in other
+    /// zones are left out, because they would only compete for the same link between the zones.
+    pub(super) fn peers_with_complete_object(&self, first: NodeId) -> Vec<protocol::Source> {
         let site = &self.fetcher.services().site;
         let mut holders = site.plan_fetch(&self.key()).sources;
         let known = holders.iter().find(|holder| holder.peer == first).copied();
@@ -553,13 +582,14 @@ impl Download {
         let mut cluster = self.cluster.lock();
         cluster.peers.remove(&first.peer);
         holders.retain(|holder| !cluster.peers.contains(&holder.peer));
-        holders.truncate(PEERS_MAX.saturating_sub(cluster.peers.len() + 1));
+        holders.truncate(PEERS_PER_DOWNLOAD_MAX.saturating_sub(cluster.peers.len() + 1));
         holders.insert(0, first);
         holders
     }
 
-    /// Records that a range is about to be requested from `peer`, and returns what its response must match.
-    pub(super) fn use_peer(&self, peer: NodeId) -> KnownContent {
+    /// Records that a range is about to be requested from `peer`, and returns the hashes that the peer's response must
+    /// match.
+    pub(super) fn begin_request_to_peer(&self, peer: NodeId) -> KnownContent {
         let mut cluster = self.cluster.lock();
         cluster.last_peer = Some(peer);
         cluster.known_content()
@@ -574,7 +604,7 @@ mod tests {
     fn version_id_depends_only_on_validators() {
         let of = |headers: &[(&str, &str)]| {
             let headers = headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
-            version_name(&headers.collect::<HeaderMap>())
+            version_id_from_validators(&headers.collect::<HeaderMap>())
         };
         assert_eq!(of(&[("content-length", "5")]), None);
         let (tag, date) = (("etag", "\"a\""), ("last-modified", "Mon, 02 Jan 2023 03:04:05 GMT"));

@@ -1,8 +1,8 @@
 //! The table of fetches that have no outcome yet, through which concurrent requests share one fetch.
 //!
-//! Every request gets a [`FetchWaiter`]. The first also gets the [`FetchLeader`], and must do the work and report the
-//! outcome. The work belongs to the node, so callers run it with [`crate::os::tasks::run_alongside`], which continues
-//! it when the client disconnects.
+//! Every request gets a [`FetchWaiter`]. The first request also gets the [`FetchLeader`], and must do the work and
+//! report the outcome. The work belongs to the node, so callers run it with [`crate::os::tasks::run_work_while_awaiting`], which
+//! continues the work when the client disconnects.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,8 +14,9 @@ use super::{CachingPolicy, FetchOutcome, FetchRequest, Fetcher};
 use crate::content::KeyHash;
 use crate::fault::{Cause, Fault};
 
-/// How long a client waits for upstream if an older version is stored. The fetch continues for the next client.
-pub(super) const STALE_AFTER: Duration = Duration::from_secs(5);
+/// How long a client waits for upstream before it is served the stale cached version. The fetch continues in the
+/// background for the next client.
+pub(super) const SERVE_STALE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An entry in the table of pending fetches.
 pub(super) struct PendingFetch {
@@ -23,8 +24,8 @@ pub(super) struct PendingFetch {
     outcome: watch::Receiver<Option<FetchOutcome>>,
 }
 
-/// The handle of the request that must perform a shared fetch. Dropping it, as a panic does, removes the fetch from the
-/// table of pending fetches and fails the waiting requests.
+/// The handle of the request that must perform a shared fetch. Dropping the handle, for example in a panic, removes the
+/// fetch from the table of pending fetches and fails the waiting requests.
 pub(crate) struct FetchLeader {
     fetcher: Fetcher,
     slot: KeyHash,
@@ -44,9 +45,10 @@ pub(crate) struct FetchWaiter {
 impl Fetcher {
     /// Joins the pending fetch or the running download of the same content. If there is neither, registers `fetch` and
     /// also returns the `FetchLeader`, with which the caller must perform the fetch.
-    pub(crate) fn join_or_lead(&self, fetch: &FetchRequest) -> (FetchWaiter, Option<FetchLeader>) {
+    pub(crate) fn join_or_register_fetch(&self, fetch: &FetchRequest) -> (FetchWaiter, Option<FetchLeader>) {
         let mut table = self.services().downloads.0.pending.lock();
-        // A download is registered before its fetch leaves the table of pending fetches, so no request misses both.
+        // A download is registered before its fetch leaves the table of pending fetches, so a request always finds
+        // either the fetch or the download.
         if !table.contains_key(&fetch.key)
             && let Some(download) = self.services().downloads.join(&fetch.key)
         {
@@ -54,16 +56,20 @@ impl Fetcher {
                 (Arc::new(fetch.clone()), watch::channel(Some(FetchOutcome::Downloading(download))).1);
             return (FetchWaiter { fetcher: self.clone(), joined: Some(fetch.clone()), fetch, outcome }, None);
         }
-        self.join_or_lead_locked(&mut table, fetch.key, fetch)
+        self.join_or_register_fetch_locked(&mut table, fetch.key, fetch)
     }
 
-    /// Like [`Self::join_or_lead`], but shares the fetch only with requests that use the same `slot`, and joins no
-    /// download.
-    pub(crate) fn join_or_lead_as(&self, slot: KeyHash, fetch: &FetchRequest) -> (FetchWaiter, Option<FetchLeader>) {
-        self.join_or_lead_locked(&mut self.services().downloads.0.pending.lock(), slot, fetch)
+    /// Like [`Self::join_or_register_fetch`], but shares the fetch only with requests that use the same `slot`, and
+    /// joins no download.
+    pub(crate) fn join_or_register_fetch_in_slot(
+        &self,
+        slot: KeyHash,
+        fetch: &FetchRequest,
+    ) -> (FetchWaiter, Option<FetchLeader>) {
+        self.join_or_register_fetch_locked(&mut self.services().downloads.0.pending.lock(), slot, fetch)
     }
 
-    fn join_or_lead_locked(
+    fn join_or_register_fetch_locked(
         &self,
         table: &mut BTreeMap<KeyHash, PendingFetch>,
         slot: KeyHash,
@@ -86,8 +92,8 @@ impl Fetcher {
 impl FetchLeader {
     /// Returns the leader if this fetch is still needed. Another fetch may have stored the content between the caller's
     /// cache lookup and the registration of this fetch; the waiters then get [`FetchOutcome::AlreadyStored`].
-    pub(crate) async fn if_needed(self) -> Option<Self> {
-        if self.is_complete().await {
+    pub(crate) async fn finish_if_already_stored(self) -> Option<Self> {
+        if self.is_content_already_obtained().await {
             self.finish(FetchOutcome::AlreadyStored);
             return None;
         }
@@ -103,7 +109,7 @@ impl FetchLeader {
 
     /// Returns whether another fetch has obtained the content since the caller's cache lookup. A download commits its
     /// object before it leaves the table of downloads, so the content is always in that table or in the cache.
-    async fn is_complete(&self) -> bool {
+    async fn is_content_already_obtained(&self) -> bool {
         let (fetcher, fetch) = (&self.fetcher, &self.fetch);
         match &fetch.caching {
             CachingPolicy::Rfc9111(other) => {
@@ -112,7 +118,8 @@ impl FetchLeader {
                 is_growing || stored.is_some_and(|entry| Some(entry.confirmed_at()) > other.confirmed_at)
             }
             CachingPolicy::Repository { checked_at, damaged } => {
-                // Metadata that must be signed is looked up by the code that checks the signature.
+                // Skip the cache lookup for metadata that must be signed. The code that checks the signature does that
+                // lookup.
                 let needs_signature = fetcher.services().options.keyring_for(&fetch.url).is_some();
                 if fetch.cached.is_some()
                     || *checked_at == Some(fetcher.services().store.publish_count())
@@ -135,25 +142,28 @@ impl Drop for FetchLeader {
 
 impl FetchWaiter {
     /// Returns the outcome for a request for repository content, and whether it came from another request's fetch. A
-    /// request that has an older version gets [`FetchOutcome::Stale`] after five seconds.
+    /// request for which an older version is cached gets [`FetchOutcome::Stale`] after five seconds.
     pub(crate) async fn wait_for_outcome(self) -> (FetchOutcome, bool) {
         let (fetcher, fetch, has_joined) = (self.fetcher.clone(), self.fetch.clone(), self.joined.is_some());
         if fetch.cached.is_some() {
-            let fetched = tokio::time::timeout(STALE_AFTER, self.wait_without_timeout()).await.unwrap_or_else(|_| {
-                let waited_ms = u64::try_from(STALE_AFTER.as_millis()).unwrap_or(u64::MAX);
-                FetchOutcome::Stale(Fault::new(Cause::NoResponse { host: fetch.url.host().into(), waited_ms }))
-            });
+            let fetched =
+                tokio::time::timeout(SERVE_STALE_TIMEOUT, self.wait_without_timeout()).await.unwrap_or_else(|_| {
+                    let waited_ms = u64::try_from(SERVE_STALE_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
+                    FetchOutcome::Stale(Fault::new(Cause::NoResponse { host: fetch.url.host().into(), waited_ms }))
+                });
             return (fetched, has_joined);
         }
-        if self.joined.as_ref().is_some_and(|joined| fetcher.has_other_source(&fetch, joined)) {
+        if self.joined.as_ref().is_some_and(|joined| fetcher.has_source_not_tried_by(&fetch, joined)) {
             return fetcher.wait_or_use_own_sources(&fetch, self.wait_without_timeout()).await;
         }
         (self.wait_without_timeout().await, has_joined)
     }
 
-    /// Waits for the leader's outcome, however long that takes.
+    /// Waits for the outcome of the shared fetch, however long that takes.
     pub(crate) async fn wait_without_timeout(mut self) -> FetchOutcome {
         let fetched = self.outcome.wait_for(Option::is_some).await.ok().and_then(|fetched| fetched.clone());
-        fetched.unwrap_or_else(|| FetchOutcome::Failed(Fault::internal("the upstream request failed")))
+        fetched.unwrap_or_else(|| {
+            FetchOutcome::Failed(Fault::internal("the shared upstream request ended without a result"))
+        })
     }
 }

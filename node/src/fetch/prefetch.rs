@@ -20,7 +20,7 @@ impl Fetcher {
     pub async fn is_cached_in_site(&self, url: &Url, checksum: Option<&ExpectedChecksum>) -> bool {
         let (key, expected) = self.services().options.resolve_url(url, checksum);
         self.services().find_stored(&key, &expected).await.is_some()
-            || self.services().site.is_available_from_peers(&expected.key(&key))
+            || self.services().site.is_available_from_peers(&expected.lookup_key(&key))
     }
 
     /// Prefetches the content that a repository lists at `url` into this node's cache.
@@ -70,13 +70,13 @@ impl Fetcher {
         file: impl Read + Send + 'static,
     ) -> Result<(), Fault> {
         let (key, expected) = self.services().options.resolve_url(url, Some(checksum));
-        // Use a temporary key, because a download of the same content may be in progress.
+        // Use a temporary cache key, because a download of the same content may be in progress.
         let own_key = KeyHash::of(format!("import {key}").as_bytes());
-        let head = packages::stored_head(&http::HeaderMap::new(), self.services().clock.now());
+        let head = packages::head_to_cache(&http::HeaderMap::new(), self.services().clock.now());
         let plan = ObjectPlan::new(key.clone(), own_key, expected.class, head, checksum.size);
         let plan = ObjectPlan { digest: Some(checksum.digest.clone()), ..plan };
         let entry = store_file(&self.services().store, plan, file).await?;
-        let linked = self.services().store.link(&entry, key.key_hash(), key).await;
+        let linked = self.services().store.add_key_for_object(&entry, key.key_hash(), key).await;
         let _ = self.services().store.remove(entry.key).await;
         let linked =
             linked.ok_or_else(|| Fault::internal("the imported file was removed from the cache during the import"))?;
@@ -101,14 +101,15 @@ pub(crate) async fn store_file(
             let mut piece = vec![0; IMPORT_CHUNK_BYTES];
             let mut at = 0;
             loop {
-                let read = file.read(&mut piece).map_err(|error| Fault::disk("the file", &error))?;
+                let read =
+                    file.read(&mut piece).map_err(|error| Fault::disk("cannot read the file to import", &error))?;
                 if read == 0 || at >= partial.plan().total.unwrap_or(u64::MAX) {
                     break;
                 }
                 partial.write_at(at, &piece[..read])?;
                 at += read as u64;
             }
-            partial.hash_available()?;
+            partial.hash_received_groups()?;
             partial.seal(at)?;
             partial.publish()
         })();

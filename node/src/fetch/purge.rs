@@ -2,7 +2,7 @@
 //!
 //! A purge order carries its age, and content that upstream has revalidated since the order was given is kept. Content
 //! that upstream has deleted is also kept while a repository's metadata still lists it. A node that is down receives
-//! the order when it returns, and until then its peers refuse its copies of the purged content.
+//! the order when it is up again. Until it has received the order, its peers refuse its copies of the purged content.
 
 use std::time::Duration;
 
@@ -27,14 +27,14 @@ impl Fetcher {
     /// Purges content that upstream has deleted or changed from all nodes, including this one.
     pub(crate) async fn purge_in_site(&self, target: PurgeTarget) {
         let _ = self.purge_locally(&target, Duration::ZERO, message::PurgeCause::Gone).await;
-        self.services().site.announce_gone(target);
+        self.services().site.announce_removed_upstream(target);
     }
 
     /// Returns whether a peer's copy, last revalidated `age` ago, is covered by a later purge order.
-    pub(super) fn is_purged(&self, url: &Url, name: KeyHash, theirs: &Url, age: Duration) -> bool {
-        match self.services().site.is_purged(&[name, url.key_hash()], theirs.as_str(), age) {
+    pub(super) fn is_peer_copy_purged(&self, url: &Url, name: KeyHash, theirs: &Url, age: Duration) -> bool {
+        match self.services().site.purge_cause(&[name, url.key_hash()], theirs.as_str(), age) {
             Some(message::PurgeCause::Purged) => true,
-            Some(message::PurgeCause::Gone) => !self.services().options.generations.is_listed(url),
+            Some(message::PurgeCause::Gone) => !self.services().options.generations.is_listed_in_any_generation(url),
             None => false,
         }
     }
@@ -53,7 +53,7 @@ impl Fetcher {
         let generations = self.services().options.generations.clone();
         let goes = move |entry: &Entry| {
             entry.confirmed_at() <= until
-                && (cause == message::PurgeCause::Purged || !generations.is_listed(&entry.url))
+                && (cause == message::PurgeCause::Purged || !generations.is_listed_in_any_generation(&entry.url))
         };
         match target {
             PurgeTarget::Keys(keys) => {
@@ -61,7 +61,7 @@ impl Fetcher {
                 if cause == message::PurgeCause::Purged {
                     // An operator's purge applies to the content under all its URLs. In contrast, a file that one
                     // mirror has deleted may still exist on another.
-                    keys = self.services().store.with_linked_keys(keys).await?.into_iter().collect();
+                    keys = self.services().store.all_keys_of_same_objects(keys).await?.into_iter().collect();
                     // Running downloads of the content must not be cached either. Their readers can still finish.
                     keys.iter().for_each(|key| self.services().downloads.detach(key));
                 }
@@ -71,9 +71,9 @@ impl Fetcher {
             PurgeTarget::Below(prefix) => {
                 let Ok(prefix) = std::str::from_utf8(prefix) else { return Ok(0) };
                 if cause == message::PurgeCause::Purged {
-                    self.services().downloads.detach_prefix(prefix);
+                    self.services().downloads.detach_by_url_prefix(prefix);
                 }
-                self.services().store.remove_prefix(prefix.to_owned(), goes).await
+                self.services().store.remove_by_url_prefix(prefix.to_owned(), goes).await
             }
         }
     }

@@ -15,18 +15,18 @@ use crate::fault::{Cause, ErrorSource, Fault};
 use crate::os::mapping::Mapping;
 use crate::store::run_blocking;
 
-/// A cursor over the content of a download. Dropping it tells the download that this reader has left.
+/// A cursor over the content of a download. Dropping the cursor tells the download that this reader has left.
 pub struct DownloadReader {
     pub download: Arc<Download>,
-    /// The stream that replaces the download's file once the download cannot serve this reader.
+    /// A direct stream from a peer or upstream, which this reader uses once the shared download cannot serve it.
     relay: Option<Box<Relay>>,
-    own_sources: Option<OwnSources>,
-    /// Whether the reader gets the whole content even if that does not match its digest.
+    own_sources: Option<ClientFallbackSources>,
+    /// Whether the reader gets the whole content even if the content does not match its digest.
     accepts_mismatch: bool,
 }
 
 /// A client's own upstream URLs, for when the download depends on a server that the client did not name.
-struct OwnSources {
+struct ClientFallbackSources {
     urls: Vec<Url>,
     /// How long the download can go without progress before `urls` are tried.
     timeout: Duration,
@@ -51,12 +51,12 @@ impl DownloadReader {
     /// a digest, because nothing else shows that two servers have the same content.
     pub fn with_own_sources(mut self, urls: &[Url]) -> Self {
         let download = &self.download;
-        let timeout = match urls.first().filter(|_| download.plan().is_exact()) {
+        let timeout = match urls.first().filter(|_| download.plan().has_exact_digest()) {
             Some(url) if !download.options.sources.contains(url) => UNRELATED_SOURCE_TIMEOUT,
             Some(url) if download.peer().is_some() && download.expected_object().is_none() => silent_peer_timeout(url),
             _ => return self,
         };
-        self.own_sources = Some(OwnSources { urls: urls.to_vec(), timeout });
+        self.own_sources = Some(ClientFallbackSources { urls: urls.to_vec(), timeout });
         self
     }
 
@@ -80,7 +80,7 @@ impl DownloadReader {
         if self.relay.is_some() {
             return None;
         }
-        let end = self.download.readable_until(range.start).min(range.end);
+        let end = self.download.readable_end_offset(range.start).min(range.end);
         if end <= range.start {
             return None;
         }
@@ -111,10 +111,10 @@ impl DownloadReader {
                 Err(fault) if self.accepts_mismatch && matches!(fault.cause, Cause::WrongDigest { .. }) => {
                     // A client must not receive wrong bytes from a mirror that it did not name.
                     if download.has_changed_source.load(Ordering::Relaxed) {
-                        let relay = Box::pin(relay_unchecked(download, range.start, fault)).await?;
+                        let relay = Box::pin(relay_without_digest_check(download, range.start, fault)).await?;
                         return self.relay.insert(Box::new(relay)).next_chunk(range).await;
                     }
-                    let rest = range.start..download.partial.present_until(range.start).min(range.end);
+                    let rest = range.start..download.partial.end_of_received_data_at(range.start).min(range.end);
                     return if rest.is_empty() { Ok(None) } else { wait_and_read(download, rest, needs_memory).await.map(Some) };
                 }
                 Err(fault) => Box::pin(relay_after_failure(download, own, range.start, fault)).await?,
@@ -145,12 +145,12 @@ pub(crate) fn is_store_failure(fault: &Fault) -> bool {
 async fn read_available(download: &Download, range: Range<u64>, needs_memory: bool) -> Result<Option<Bytes>, Fault> {
     let end = download.wait_until(|| {
         let outcome = download.outcome.get();
-        let end = download.readable_until(range.start);
+        let end = download.readable_end_offset(range.start);
         match outcome {
             _ if end > range.start => Some(Ok(Some(end))),
             Some(outcome) => Some(outcome.clone().map(|_| None)),
             None => {
-                download.request_range_if_far(range.clone());
+                download.queue_range_if_far_ahead(range.clone());
                 None
             }
         }
@@ -163,7 +163,8 @@ async fn read_available(download: &Download, range: Range<u64>, needs_memory: bo
 
 async fn wait_and_read(download: &Download, range: Range<u64>, needs_memory: bool) -> Result<Bytes, Fault> {
     let partial = download.partial.clone();
-    let at_hand = if needs_memory { partial.in_memory(range.clone()) } else { partial.ready_bytes(range.clone()) };
+    let at_hand =
+        if needs_memory { partial.bytes_if_in_memory(range.clone()) } else { partial.ready_bytes(range.clone()) };
     if let Some(bytes) = at_hand {
         return Ok(bytes);
     }
@@ -173,7 +174,7 @@ async fn wait_and_read(download: &Download, range: Range<u64>, needs_memory: boo
 /// Returns a relay for the rest of a download that has ended with `fault`, or the fault if a relay cannot help.
 async fn relay_after_failure(
     download: &Arc<Download>,
-    own: Option<&OwnSources>,
+    own: Option<&ClientFallbackSources>,
     from: u64,
     mut fault: Fault,
 ) -> Result<Relay, Fault> {
@@ -186,24 +187,24 @@ async fn relay_after_failure(
     // After a digest mismatch, any byte that the reader has already received may be wrong.
     let is_tainted = from > 0 && matches!(fault.cause, Cause::WrongDigest { .. });
     match own.filter(|_| !is_tainted) {
-        Some(own) => Relay::from_own(download, &own.urls, from, fault).await,
+        Some(own) => Relay::from_client_sources(download, &own.urls, from, fault).await,
         None => Err(fault),
     }
 }
 
 /// Returns a relay once the download has stalled and one of the reader's own sources has responded. Otherwise never
 /// returns.
-async fn relay_after_stall(download: &Arc<Download>, own: Option<&OwnSources>, from: u64) -> Relay {
+async fn relay_after_stall(download: &Arc<Download>, own: Option<&ClientFallbackSources>, from: u64) -> Relay {
     if let Some(own) = own {
         loop {
-            let before = download.partial.present_bytes();
-            let progress = download.wait_until(|| (download.partial.present_bytes() != before).then_some(()));
+            let before = download.partial.received_byte_count();
+            let progress = download.wait_until(|| (download.partial.received_byte_count() != before).then_some(()));
             if tokio::time::timeout(own.timeout, progress).await.is_err() && !download.is_complete() {
                 break;
             }
         }
-        let stalled = Fault::internal("the shared download has stalled");
-        if let Ok(relay) = Box::pin(Relay::from_own(download, &own.urls, from, stalled)).await {
+        let stalled = Fault::internal("the download that this request shares with other clients has stalled");
+        if let Ok(relay) = Box::pin(Relay::from_client_sources(download, &own.urls, from, stalled)).await {
             return relay;
         }
     }
@@ -212,12 +213,12 @@ async fn relay_after_stall(download: &Arc<Download>, own: Option<&OwnSources>, f
 
 /// Returns a relay from the download's first source that does not check the digest. Returns `fault` if the reader may
 /// already have received bytes of the download.
-async fn relay_unchecked(download: &Arc<Download>, from: u64, fault: Fault) -> Result<Relay, Fault> {
+async fn relay_without_digest_check(download: &Arc<Download>, from: u64, fault: Fault) -> Result<Relay, Fault> {
     if from > 0 && download.partial.total().is_none_or(|total| total > HELD_BACK_BYTES) {
         return Err(fault);
     }
     let first = download.options.sources.get(..1).unwrap_or_default();
-    let mut relay = Relay::from_own(download, first, from, fault).await?;
+    let mut relay = Relay::from_client_sources(download, first, from, fault).await?;
     relay.skip_digest_check();
     Ok(relay)
 }

@@ -1,4 +1,4 @@
-//! Streams content to one reader without storing it. This is the only path for content that the node cannot keep, and
+//! Streams content to one reader without storing it. A relay is used for all content that the node cannot cache, and
 //! for a reader whose shared download has failed or stalled at another client's source.
 //!
 //! A relay follows the same rules as a download. It prefers peers to upstream, resumes at another source after a
@@ -23,7 +23,7 @@ use crate::store::{DigestHasher, PartialObject, run_blocking};
 use crate::telemetry::Hierarchy;
 
 /// A relay gives up only after at least this many consecutive upstream requests have delivered no bytes.
-const ATTEMPTS_MIN: usize = 2;
+const UPSTREAM_ATTEMPTS_MIN: usize = 2;
 
 /// Number of bytes that are read at a time when the start of a download's file is hashed.
 const READ_BACK_CHUNK_BYTES: u64 = 1024 * 1024;
@@ -44,7 +44,8 @@ pub(super) struct Relay {
     total: Option<u64>,
     /// The digest of everything received so far, or `None` if no check is possible.
     hasher: Option<DigestHasher>,
-    /// Whether the relay counts received bytes. The server counts those of a pass-through response.
+    /// Whether the relay adds received bytes to the traffic statistics. False for a pass-through response, whose bytes
+    /// the server module counts.
     counts_bytes: bool,
 }
 
@@ -53,8 +54,8 @@ struct RelayConnection {
     source: DownloadSource,
     /// The requested URL, if the source is upstream.
     url: Option<Url>,
-    /// Offset of the next byte in this response. It is lower than the relay's position if the server has ignored
-    /// `Range`.
+    /// Offset of the next byte in this response. This offset is lower than the relay's position if the server has
+    /// ignored `Range`.
     offset: u64,
 }
 
@@ -67,8 +68,8 @@ impl Relay {
         Self { connection: Some(connection), hasher, counts_bytes: false, ..Self::new(download, upstreams, 0) }
     }
 
-    /// Creates a relay that continues at offset `from` with the download's sources, after the store has refused the
-    /// content.
+    /// Creates a relay that continues at offset `from` with the download's sources, after the content could not be
+    /// written to the cache.
     ///
     /// # Errors
     /// No source can deliver the rest. The error is `fault` if no source could even be tried.
@@ -76,12 +77,12 @@ impl Relay {
         Self::new(download.clone(), download.options.sources.clone(), from).start(fault).await
     }
 
-    /// Creates a relay that continues at offset `from` with a reader's own upstream URLs. Peers are skipped, because
-    /// they may depend on the same failing source.
+    /// Creates a relay that continues at offset `from` with a reader's own upstream URLs. Peers are skipped, because a
+    /// peer may depend on the same failing source.
     ///
     /// # Errors
     /// As for [`Self::bypassing_store`].
-    pub(super) async fn from_own(
+    pub(super) async fn from_client_sources(
         download: &Arc<Download>,
         own: &[Url],
         from: u64,
@@ -106,7 +107,7 @@ impl Relay {
     }
 
     async fn start(mut self, fault: Fault) -> Result<Self, Fault> {
-        self.hasher = hash_prefix(self.download.partial.clone(), self.position).await;
+        self.hasher = hash_download_prefix(self.download.partial.clone(), self.position).await;
         self.connect(fault).await?;
         Ok(self)
     }
@@ -146,7 +147,7 @@ impl Relay {
 
     /// Removes up to `most` bytes from the front of the buffer.
     fn take_buffered(&mut self, most: u64) -> Bytes {
-        let taken = self.buffer.split_to(at_most(most, self.buffer.len()));
+        let taken = self.buffer.split_to(clamp_to_available(most, self.buffer.len()));
         self.position += taken.len() as u64;
         taken
     }
@@ -172,7 +173,8 @@ impl Relay {
         let telemetry = self.counts_bytes.then_some(&*self.download.fetcher.services().telemetry);
         loop {
             let chunk = match source {
-                // A peer that is still downloading the content reports for a long time that it is waiting.
+                // Limit the wait for a peer. A peer whose own download has stalled keeps reporting that it is waiting,
+                // so the connection would not time out for a long time.
                 DownloadSource::Peer(_) => {
                     let timeout = silent_peer_timeout(&self.download.plan().url);
                     tokio::time::timeout(timeout, source.next_chunk(telemetry))
@@ -184,7 +186,7 @@ impl Relay {
             let Some(mut chunk) = chunk else {
                 return if self.total.is_none() && *offset >= self.position { Ok(None) } else { Err(ended_early) };
             };
-            let repeated = at_most(self.position.saturating_sub(*offset), chunk.len());
+            let repeated = clamp_to_available(self.position.saturating_sub(*offset), chunk.len());
             *offset += chunk.len() as u64;
             chunk.advance(repeated);
             if !chunk.is_empty() {
@@ -198,14 +200,14 @@ impl Relay {
         self.connection = None;
         let rest = self.position..self.total.unwrap_or(u64::MAX);
         if let Some(tried) = &mut self.tried_peers
-            && let Some(peer) = self.download.open_at_untried_peer(rest, tried).await
+            && let Some(peer) = self.download.request_range_from_untried_peer(rest, tried).await
         {
             let source = DownloadSource::Peer(Box::new(peer));
             self.connection = Some(RelayConnection { source, url: None, offset: self.position });
             return Ok(());
         }
-        let usable = usable_upstreams(self.download.version(), self.position, self.upstreams.len());
-        while usable > 0 && self.attempts < usable.max(ATTEMPTS_MIN) {
+        let usable = resumable_upstream_count(self.download.version(), self.position, self.upstreams.len());
+        while usable > 0 && self.attempts < usable.max(UPSTREAM_ATTEMPTS_MIN) {
             let index = self.attempts % usable;
             self.attempts += 1;
             match self.connect_upstream(index).await {
@@ -233,15 +235,15 @@ impl Relay {
 
     fn hash_chunk(&mut self, chunk: &[u8]) {
         match &mut self.hasher {
-            Some(hasher) if self.download.plan().is_exact() => hasher.update(chunk),
+            Some(hasher) if self.download.plan().has_exact_digest() => hasher.update(chunk),
             // The digest covers the decompressed content, which can be a thousand times larger.
             Some(hasher) => tasks::block_in_place(|| hasher.update(chunk)),
             None => {}
         }
     }
 
-    /// Compares the digest of the whole content with the expected one. A mismatch counts against an upstream source,
-    /// exactly as it does for a download.
+    /// Compares the digest of the whole content with the expected digest. After a mismatch, the upstream server is
+    /// tried last for later requests, as after a mismatch in a download.
     fn verify_digest(&mut self) -> Result<(), Fault> {
         let (Some(hasher), Some(expected)) = (self.hasher.take(), &self.download.plan().digest) else { return Ok(()) };
         let got = hasher.finish();
@@ -252,7 +254,7 @@ impl Relay {
         let fault =
             Fault::new(Cause::WrongDigest { host: self.host().into(), expected: expected.to_string().into(), got });
         if let Some(url) = self.connection.take().and_then(|connection| connection.url) {
-            self.download.fetcher.services().upstreams.distrust(&url, &fault);
+            self.download.fetcher.services().upstreams.record_wrong_content_from_host(&url, &fault);
             if let Some(on_complete) = &self.download.options.on_complete {
                 on_complete(Err(&fault));
             }
@@ -271,7 +273,7 @@ impl Relay {
 
 /// Returns how many of `count` upstream URLs can continue `version` at `position`. A relay has no earlier bytes to
 /// compare, so without a digest only the first URL can continue, and only if a strong validator identifies the version.
-fn usable_upstreams(version: Version<'_>, position: u64, count: usize) -> usize {
+fn resumable_upstream_count(version: Version<'_>, position: u64, count: usize) -> usize {
     if position == 0 || version.digest.is_some() {
         count
     } else {
@@ -279,8 +281,9 @@ fn usable_upstreams(version: Version<'_>, position: u64, count: usize) -> usize 
     }
 }
 
-/// Hashes the first `length` bytes of a download. Returns `None` if it has no digest or the bytes cannot be read.
-async fn hash_prefix(partial: Arc<PartialObject>, length: u64) -> Option<DigestHasher> {
+/// Hashes the first `length` bytes of a download. Returns `None` if the download has no expected digest or the bytes
+/// cannot be read.
+async fn hash_download_prefix(partial: Arc<PartialObject>, length: u64) -> Option<DigestHasher> {
     let mut hasher = DigestHasher::new(partial.plan().digest.as_ref()?.algorithm());
     let hash = move || {
         let mut offset = 0;
@@ -294,7 +297,7 @@ async fn hash_prefix(partial: Arc<PartialObject>, length: u64) -> Option<DigestH
     run_blocking("hash the start of a download", hash).await.ok()
 }
 
-fn at_most(wanted: u64, available: usize) -> usize {
+fn clamp_to_available(wanted: u64, available: usize) -> usize {
     usize::try_from(wanted).map_or(available, |wanted| wanted.min(available))
 }
 
@@ -309,8 +312,9 @@ mod tests {
     fn resuming_needs_a_digest_or_a_strong_validator() {
         let digest = Digest::from_hex_by_length(&"0".repeat(64)).unwrap();
         let (bare, tagged) = (HeaderMap::new(), HeaderMap::from_iter([(ETAG, "\"a\"".parse().unwrap())]));
-        let usable =
-            |headers, digest, position| usable_upstreams(Version { headers, total: Some(9), digest }, position, 3);
+        let usable = |headers, digest, position| {
+            resumable_upstream_count(Version { headers, total: Some(9), digest }, position, 3)
+        };
         assert_eq!(usable(&bare, None, 0), 3);
         assert_eq!(usable(&bare, None, 1), 0);
         assert_eq!(usable(&tagged, None, 1), 1);

@@ -1,5 +1,5 @@
 //! Describes a fetch ([`FetchRequest`]) and its outcome ([`FetchOutcome`]), and runs the stages of a fetch: first the
-//! site, then upstream.
+//! other nodes of the site, then upstream.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,14 +21,14 @@ use crate::family::ExpectedContent;
 use crate::fault::Fault;
 use crate::os::tasks;
 use crate::repository::ResolvedUrl;
-use crate::rules::version::distinguishes_versions;
+use crate::rules::version::has_reliable_etag;
 use crate::store::{Entry, ObjectId};
 use crate::upstream::UpstreamResponse;
 
 /// A request to fetch content, with everything that is known about it in advance.
 #[derive(Clone)]
 pub(crate) struct FetchRequest {
-    /// The key of the digest if that is known, or else the key of the URL.
+    /// The cache key, which is derived from the digest if the digest is known, or else from the URL.
     pub(crate) key: KeyHash,
     pub(crate) url: Url,
     pub(crate) sources: Vec<Url>,
@@ -39,12 +39,13 @@ pub(crate) struct FetchRequest {
     /// Whether `Last-Modified` alone is enough to revalidate the cached version. False for an unconditional request,
     /// which would get a fresh copy without the node.
     pub(crate) trusts_dates: bool,
-    /// Set if this is a prefetch.
+    /// The prefetch options, or `None` if this fetch is not a prefetch.
     pub(crate) prefetch: Option<PrefetchOptions>,
     /// Whether a client requested the content, rather than the node itself.
     pub(crate) is_for_client: bool,
-    /// The client's headers to forward. For repository content, they identify the package manager and the sites already
-    /// passed, to detect loops. Under RFC 9111, they include all headers that may affect the response.
+    /// The client's headers to forward upstream. For repository content, these headers identify the package manager
+    /// and, to detect loops, the sites that the request has passed through. Under RFC 9111, they include all headers
+    /// that may affect the response.
     pub(crate) headers: HeaderMap,
     pub(crate) caching: CachingPolicy,
 }
@@ -76,7 +77,7 @@ impl FetchRequest {
     /// Creates a fetch without a cached version or a forced revalidation.
     pub(crate) fn new(ResolvedUrl { key: url, sources }: ResolvedUrl, expected: ExpectedContent) -> Self {
         Self {
-            key: expected.key(&url),
+            key: expected.lookup_key(&url),
             url,
             sources,
             expected,
@@ -90,7 +91,7 @@ impl FetchRequest {
         }
     }
 
-    /// Creates a prefetch, which accepts a revalidation that any node has made within `age`.
+    /// Creates a prefetch request, which skips revalidation if any node has revalidated the file within `age`.
     pub(crate) fn for_prefetch(
         named: ResolvedUrl,
         expected: ExpectedContent,
@@ -107,12 +108,12 @@ impl FetchRequest {
 
     /// Returns whether the validators of `entry` are reliable enough for a conditional request.
     pub(super) fn can_be_revalidated(&self, entry: &Entry) -> bool {
-        self.trusts_dates || !self.expected.may_change() || distinguishes_versions(&entry.head.headers)
+        self.trusts_dates || !self.expected.may_change() || has_reliable_etag(&entry.head.headers)
     }
 
     /// Returns whether this fetch must not share the response to `other`. A response to credentials is private, and a
     /// forced revalidation cannot use an ordinary request that was sent earlier.
-    pub(super) fn differs_from(&self, other: &Self) -> bool {
+    pub(super) fn cannot_share_response_with(&self, other: &Self) -> bool {
         self.has_credentials() || other.has_credentials() || self.force_revalidate && !other.force_revalidate
     }
 
@@ -122,7 +123,7 @@ impl FetchRequest {
     }
 
     /// Returns the keys under which the content may be cached: `key` first, and then the digest's key or the URL's key.
-    pub(super) fn keys(&self) -> impl Iterator<Item = KeyHash> + use<> {
+    pub(super) fn possible_cache_keys(&self) -> impl Iterator<Item = KeyHash> + use<> {
         let (key, by_digest) = (self.key, self.expected.digest().and_then(|digest| digest.content_key()));
         let others = by_digest.into_iter().chain([self.url.key_hash()]).filter(move |other| *other != key);
         std::iter::once(key).chain(others)
@@ -138,9 +139,10 @@ pub(crate) enum FetchOutcome {
     Revalidated,
     /// The cache has changed since the caller's lookup, so the caller should look again.
     AlreadyStored,
-    /// Keep serving the cached version, because upstream's version is older or its generation is not complete yet.
+    /// Keep serving the cached version, because upstream's version is older or the package indexes that it lists are
+    /// not all cached yet.
     UpstreamOlder,
-    /// The stored version has been replaced by this newer one.
+    /// The stored version has been replaced by this newer cache entry.
     Replaced(Arc<Entry>),
     /// Upstream is unavailable, so the cached version should be served stale.
     Stale(Fault),
@@ -186,15 +188,16 @@ pub(crate) struct SmallResponse {
     pub(crate) via: String,
 }
 
-/// Top-level metadata that may start the next generation.
+/// Top-level metadata that has started to arrive and may replace the version that clients get.
 pub(crate) struct NewTopLevel {
     pub(crate) download: NewDownload,
     pub(crate) from: MetadataSource,
-    /// The leases to release once the switch to the new generation has succeeded or failed.
+    /// The download and revalidation leases to release once the switch to the new metadata has succeeded or failed.
     pub(crate) lease: FetchLease,
 }
 
-/// The source of new top-level metadata, which is also used for its signature and the files that it lists.
+/// The mirror or peer that sent new top-level metadata. The signature and the listed files are fetched from the same
+/// source.
 #[derive(Clone)]
 pub(crate) enum MetadataSource {
     Mirror(Url),
@@ -208,31 +211,32 @@ impl Fetcher {
         if let CachingPolicy::Rfc9111(other) = &fetch.caching {
             return self.fetch_other_content(&fetch, other).await;
         }
-        let (waiter, leader) = self.join_or_lead(&fetch);
+        let (waiter, leader) = self.join_or_register_fetch(&fetch);
         let (fetcher, mut fetch) = (self.clone(), fetch);
         let work = leader.map(|leader| {
             async move {
-                if let Some(leader) = leader.if_needed().await {
-                    leader.finish(fetcher.fetch_now(&mut fetch).await);
+                if let Some(leader) = leader.finish_if_already_stored().await {
+                    leader.finish(fetcher.fetch_without_joining(&mut fetch).await);
                 }
             }
             .boxed()
         });
-        tasks::run_alongside("fetch", work, waiter.wait_for_outcome()).await
+        tasks::run_work_while_awaiting("fetch", work, waiter.wait_for_outcome()).await
     }
 
     /// Fetches repository content from the site or else from upstream, without joining other requests. If a peer's copy
     /// of metadata needs revalidation, that copy becomes `fetch.cached`.
-    pub(crate) fn fetch_now<'a>(&'a self, fetch: &'a mut FetchRequest) -> BoxFuture<'a, FetchOutcome> {
+    pub(crate) fn fetch_without_joining<'a>(&'a self, fetch: &'a mut FetchRequest) -> BoxFuture<'a, FetchOutcome> {
         async move {
             if fetch.expected.digest().is_some() {
-                fetch.sources = self.services().options.all_sources(&fetch.url, std::mem::take(&mut fetch.sources));
+                fetch.sources =
+                    self.services().options.with_known_mirrors(&fetch.url, std::mem::take(&mut fetch.sources));
             }
             let from_site = if self.services().options.keyring_for(&fetch.url).is_some() {
                 // Signed metadata must come from the same source as its signature.
                 Err(FetchLease::default())
             } else {
-                let overtaking = self.overtake_silent_peer(fetch.clone());
+                let overtaking = self.fetch_upstream_if_peer_is_silent(fetch.clone());
                 tokio::select! {
                     biased;
                     from_site = self.fetch_from_site(fetch) => from_site,
@@ -244,7 +248,7 @@ impl Fetcher {
                 Err(lease) => {
                     let mut results = MirrorResults::default();
                     results.lease = lease;
-                    let fetched = self.fetch_with_detour(fetch, &mut results).await;
+                    let fetched = self.fetch_from_mirrors_or_other_zone(fetch, &mut results).await;
                     results.lease.report_version(fetch, &fetched);
                     fetched
                 }

@@ -9,7 +9,7 @@ use imirror_protocol::Key;
 use imirror_protocol::message::PurgeTarget;
 use imirror_protocol::wire::BoundedVec;
 
-use super::mirrors::{MirrorResponse, SOURCES_MAX, read_small_response};
+use super::mirrors::{MIRRORS_TRIED_MAX, MirrorResponse, read_small_response};
 use super::peers::FetchLease;
 use super::request::take_once;
 use super::{
@@ -35,7 +35,7 @@ pub(super) struct MirrorResults {
     /// The number of mirrors that responded with 404 or 410.
     gone: usize,
     /// The error response (403, 404, …) to forward if no mirror has the content. The response from the mirror that the
-    /// client named is preferred; otherwise the first one received is kept.
+    /// client named is preferred; otherwise the first response received is kept.
     refusal: Option<SmallResponse>,
     /// Whether `refusal` came from the mirror that the client named, so the client would also have got it without the
     /// node.
@@ -59,12 +59,12 @@ impl MirrorResults {
     }
 
     /// Returns the error that justifies serving stale content: upstream is unreachable or sent an invalid response.
-    fn stale_reason(&self) -> Option<Fault> {
+    fn reason_to_serve_stale(&self) -> Option<Fault> {
         let broken = self.other.as_ref().filter(|fault| fault.error_source == ErrorSource::Upstream);
         self.unreachable.as_ref().or(broken).cloned()
     }
 
-    fn record_refusal(&mut self, response: SmallResponse, is_own: bool) {
+    fn record_error_response(&mut self, response: SmallResponse, is_own: bool) {
         self.gone += usize::from(matches!(response.status, StatusCode::NOT_FOUND | StatusCode::GONE));
         if is_own || self.refusal.is_none() {
             (self.refusal, self.is_own_refusal) = (Some(response), is_own);
@@ -83,17 +83,17 @@ impl Fetcher {
     ) -> Option<FetchOutcome> {
         let is_page = is_web_page(fetch, &mut received.response).await;
         let response = &received.response;
-        self.services().upstreams.detect_block(source, response, is_page);
+        self.services().upstreams.record_proxy_block_page(source, response, is_page);
         match response.status {
             StatusCode::NOT_MODIFIED => {
                 let entry = fetch.cached.clone()?;
                 self.services()
                     .store
-                    .mark_revalidated(&entry, Some(packages::updated_head(&entry.head, &response.headers)));
+                    .mark_revalidated(&entry, Some(packages::head_after_revalidation(&entry.head, &response.headers)));
                 Some(FetchOutcome::Revalidated)
             }
             StatusCode::OK if is_page => {
-                match self.keeps_stored_version(fetch, source, response) {
+                match self.should_keep_cached_version(fetch, source, response) {
                     true => {
                         results.record_failure(Fault::malformed(source.authority(), "a web page instead of the file"))
                     }
@@ -101,8 +101,8 @@ impl Fetcher {
                 }
                 None
             }
-            StatusCode::OK if is_too_long(fetch, response) => {
-                let detail = format!("a manifest of more than {} bytes", RegistryPath::MANIFEST_MAX);
+            StatusCode::OK if is_oversized_manifest(fetch, response) => {
+                let detail = format!("a manifest of more than {} bytes", RegistryPath::MANIFEST_BYTES_MAX);
                 results.record_failure(Fault::malformed(source.authority(), detail));
                 None
             }
@@ -116,16 +116,16 @@ impl Fetcher {
             }
             StatusCode::OK | StatusCode::PARTIAL_CONTENT => match self.compare_with_stored(fetch, source, response) {
                 Some(VersionOrder::Same) => Some(FetchOutcome::Revalidated),
-                // This mirror may be lagging, so try the others. Cached top-level metadata that could not be parsed,
-                // such as a truncated file or a captive portal's page, does not count as newer.
+                // This mirror may be lagging, so try the other mirrors. Cached top-level metadata that could not be
+                // parsed, such as a truncated file or a captive portal's page, does not count as newer.
                 Some(VersionOrder::Older)
-                    if root::locate_top_level(&fetch.url).is_none()
-                        || self.services().options.generations.has_top_level(&fetch.url) =>
+                    if root::locate_top_level_metadata(&fetch.url).is_none()
+                        || self.services().options.generations.has_top_level_metadata(&fetch.url) =>
                 {
                     results.older.get_or_insert_with(|| (Box::new(received), source.clone()));
                     None
                 }
-                _ => Some(self.receive_content(fetch, source, received, &mut results.lease).await),
+                _ => Some(self.download_or_pass_through(fetch, source, received, &mut results.lease).await),
             },
             status if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS => {
                 results.record_failure(Fault::status(source.authority(), status, &response.headers));
@@ -134,16 +134,16 @@ impl Fetcher {
             status
                 if status.is_redirection()
                     && !came_over_https(source, response)
-                    && self.keeps_stored_version(fetch, source, response) =>
+                    && self.should_keep_cached_version(fetch, source, response) =>
             {
-                results.record_failure(Fault::malformed(source.authority(), "a redirect without a usable target"));
+                results.record_failure(Fault::malformed(source.authority(), "a redirect without a usable Location"));
                 None
             }
             // Other success statuses, such as 203 for content that a proxy has modified, must not be shared.
             status if status.is_success() => Some(FetchOutcome::unshared(received.response)),
             _ => {
                 match read_small_response(received.response).await {
-                    Ok(response) => results.record_refusal(response, fetch.sources.first() == Some(source)),
+                    Ok(response) => results.record_error_response(response, fetch.sources.first() == Some(source)),
                     Err(fault) => results.record_failure(fault),
                 }
                 None
@@ -151,8 +151,8 @@ impl Fetcher {
         }
     }
 
-    /// Compares upstream's version with the cached version, unless that contradicts the expected digest. If the
-    /// versions are the same, marks the cached entry as revalidated.
+    /// Compares upstream's version with the cached version, unless the cached version contradicts the expected digest.
+    /// If the versions are the same, marks the cached entry as revalidated.
     fn compare_with_stored(
         &self,
         fetch: &FetchRequest,
@@ -170,15 +170,16 @@ impl Fetcher {
         if version == VersionOrder::Same {
             // Save a newly available `ETag` for the next conditional request.
             let has_new_etag = !entry.head.headers.contains_key(ETAG) && response.headers.contains_key(ETAG);
-            self.services()
-                .store
-                .mark_revalidated(entry, has_new_etag.then(|| packages::updated_head(&entry.head, &response.headers)));
+            self.services().store.mark_revalidated(
+                entry,
+                has_new_etag.then(|| packages::head_after_revalidation(&entry.head, &response.headers)),
+            );
         }
         Some(version)
     }
 
     /// Starts a download from a response that has content, or passes the response through if it is uncacheable.
-    async fn receive_content(
+    async fn download_or_pass_through(
         &self,
         fetch: &FetchRequest,
         source: &Url,
@@ -190,9 +191,10 @@ impl Fetcher {
         let has_end = response.body.has_known_end() || fetch.expected.digest().is_some();
         if let Err(reason) = storable.and(if has_end { Ok(()) } else { Err(NotStored::WithoutEnd) }) {
             tracing::debug!(url = %fetch.url, ?reason, "not cached");
-            // The client gets top-level metadata that is not cached, so the cached version's checksums no longer apply.
-            if self.services().options.generations.has_top_level(&fetch.url) {
-                self.services().options.generations.remove_top_level(&fetch.url);
+            // If this file is top-level metadata, the client now gets a version that the node has not cached. Forget
+            // the cached version, because its checksums no longer apply.
+            if self.services().options.generations.has_top_level_metadata(&fetch.url) {
+                self.services().options.generations.remove_top_level_metadata(&fetch.url);
             }
             return FetchOutcome::unshared(response);
         }
@@ -204,10 +206,10 @@ impl Fetcher {
             ));
         }
         let (head, total) =
-            (packages::stored_head(&response.headers, self.services().clock.now()), response.body.length());
+            (packages::head_to_cache(&response.headers, self.services().clock.now()), response.body.length());
         let mut download = self.new_download(fetch, head, total, DownloadSource::Upstream(Box::new(response)));
         download.options.sources.sort_by_key(|other| other != source);
-        download.options.sources.truncate(SOURCES_MAX);
+        download.options.sources.truncate(MIRRORS_TRIED_MAX);
         if is_whole && self.is_new_top_level(fetch).await {
             let (from, lease) = (MetadataSource::Mirror(source.clone()), std::mem::take(lease));
             return FetchOutcome::NewTopLevel(take_once(NewTopLevel { download, from, lease }));
@@ -217,9 +219,9 @@ impl Fetcher {
 
     /// Starts a download. If the cache cannot accept the content, the upstream response is passed through.
     pub(super) fn start_new_download(&self, download: NewDownload) -> FetchOutcome {
-        // Another source may have started to deliver the same digest while this one was being waited for.
+        // Another source may have started to deliver the same digest while the node was waiting for this response.
         let is_same = |other: &Arc<Download>| other.plan().digest == download.plan.digest;
-        if download.plan.is_exact()
+        if download.plan.has_exact_digest()
             && let Some(other) = self.services().downloads.join(&download.plan.key).filter(is_same)
         {
             return FetchOutcome::Downloading(other);
@@ -235,7 +237,7 @@ impl Fetcher {
     /// checks the digest that `fetch` expects.
     pub(crate) fn relay_response(&self, fetch: &FetchRequest, response: UpstreamResponse) -> DownloadReader {
         let (head, total) =
-            (packages::stored_head(&response.headers, self.services().clock.now()), response.body.length());
+            (packages::head_to_cache(&response.headers, self.services().clock.now()), response.body.length());
         Download::relay_without_storing(
             self,
             self.new_download(fetch, head, total, DownloadSource::Upstream(Box::new(response))),
@@ -256,36 +258,46 @@ impl Fetcher {
             NewDownload::new(plan, source, fetch.sources.clone(), fetch.request_headers(&self.services().hops));
         // A client may request the listed files as soon as it has the top-level metadata. Withhold the last bytes until
         // the node has started to parse the metadata.
-        download.options.hold_back = root::locate_top_level(&fetch.url).is_some();
-        download.options.on_complete = Some(self.on_complete(fetch));
+        download.options.hold_back = root::locate_top_level_metadata(&fetch.url).is_some();
+        download.options.on_complete = Some(self.completion_callback(fetch));
         download.options.throttle = fetch.prefetch.as_ref().map(|ahead| ahead.throttle.clone());
         download
     }
 
     /// Chooses the outcome when no mirror had the current content: the cached version, an error response or a failure.
-    pub(super) async fn outcome_from_results(&self, fetch: &FetchRequest, results: &mut MirrorResults) -> FetchOutcome {
+    pub(super) async fn outcome_after_all_mirrors(
+        &self,
+        fetch: &FetchRequest,
+        results: &mut MirrorResults,
+    ) -> FetchOutcome {
         if let Some((older, source)) = results.older.take() {
-            let is_all = results.stale_reason().is_none() && results.refusal.is_none();
+            let is_all = results.reason_to_serve_stale().is_none() && results.refusal.is_none();
             return match &fetch.cached {
-                Some(entry) if !is_all || self.is_held_back(fetch, entry) => FetchOutcome::UpstreamOlder,
-                _ => self.receive_content(fetch, &source, *older, &mut results.lease).await,
+                Some(entry) if !is_all || self.should_ignore_older_version(fetch, entry) => FetchOutcome::UpstreamOlder,
+                _ => self.download_or_pass_through(fetch, &source, *older, &mut results.lease).await,
             };
         }
         if results.is_contradicted {
             self.services().contradicted.insert(fetch.key, true);
         }
         // A file that the repository's metadata still lists stays in the cache and is served.
-        let is_kept = fetch.cached.is_some() && self.services().options.generations.is_listed(&fetch.url);
+        let is_kept =
+            fetch.cached.is_some() && self.services().options.generations.is_listed_in_any_generation(&fetch.url);
         let gone = results.gone == results.sources_tried && results.gone > 0 && !is_kept;
         if fetch.cached.is_some() && !gone {
-            let lacking = || (results.gone > 0).then(|| Fault::internal("a mirror does not have the file"));
-            if let Some(fault) = results.stale_reason().or_else(lacking) {
+            let lacking = || {
+                (results.gone > 0).then(|| Fault::internal("a mirror responded with 404 or 410 for the cached file"))
+            };
+            if let Some(fault) = results.reason_to_serve_stale().or_else(lacking) {
                 return FetchOutcome::Stale(fault);
             }
         }
         if gone && fetch.cached.is_some() {
-            // Purge only the keys of this request. The same content may still exist under another mirror's URL.
-            self.purge_in_site(PurgeTarget::Keys(BoundedVec::truncated(fetch.keys().map(|name| Key(name.0))))).await;
+            // Purge only the cache keys of this request. The same content may still exist under another mirror's URL.
+            self.purge_in_site(PurgeTarget::Keys(BoundedVec::truncated(
+                fetch.possible_cache_keys().map(|name| Key(name.0)),
+            )))
+            .await;
         }
         match (results.refusal.take(), results.page.take(), results.unreachable.take().or(results.other.take())) {
             (Some(response), _, None) => FetchOutcome::SmallResponse(Arc::new(response)),
@@ -293,37 +305,41 @@ impl Fetcher {
             (_, Some(page), _) => FetchOutcome::unshared(page),
             // The file is optional, and the top-level metadata was cached without it, so clients have coped with its
             // absence before. Respond with 404 so that they continue instead of giving up.
-            (_, None, Some(fault)) if is_stored(&self.services().store, root::fallback_top_level(&fetch.url)).await => {
+            (_, None, Some(fault))
+                if is_stored(&self.services().store, root::fallback_top_level_url(&fetch.url)).await =>
+            {
                 tracing::debug!(url = %fetch.url, %fault, "responding with 404, because clients have previously used the repository without this file");
                 let (status, headers) = (StatusCode::NOT_FOUND, HeaderMap::new());
                 let body = "Not Found\n\nUpstream cannot be reached, and it did not have this file before.\n".into();
                 FetchOutcome::SmallResponse(Arc::new(SmallResponse { status, headers, body, via: "none".into() }))
             }
             (_, None, Some(fault)) => FetchOutcome::Failed(fault),
-            (None, None, None) => FetchOutcome::Failed(Fault::internal("no source is available for this file")),
+            (None, None, None) => FetchOutcome::Failed(Fault::internal("no mirror could provide this file")),
         }
     }
 
-    /// Returns whether a new version of this file requires a generation switch instead of being streamed to clients.
-    /// This applies to top-level metadata that is already in use or whose signature must be verified.
+    /// Returns whether a new version of this file must be staged with its signature and package indexes (a generation
+    /// switch) instead of being streamed to clients. Staging applies to top-level metadata that is already in use or
+    /// whose signature must be verified.
     pub(super) async fn is_new_top_level(&self, fetch: &FetchRequest) -> bool {
         if self.services().options.keyring_for(&fetch.url).is_some() {
             return true;
         }
-        if fetch.cached.is_none() || !self.services().options.generations.has_top_level(&fetch.url) {
+        if fetch.cached.is_none() || !self.services().options.generations.has_top_level_metadata(&fetch.url) {
             return false;
         }
-        // A detached signature must match the version of the metadata that each client has.
+        // A cached detached signature also requires a generation switch, because the signature must match the version
+        // of the metadata that each client has.
         let signature = Signature::for_top_level(&fetch.url).and_then(|signature| match signature {
             Signature::Detached(beside) => Some(beside),
             Signature::Inline => None,
         });
-        root::has_separate_indexes(&fetch.url) || is_stored(&self.services().store, signature).await
+        root::has_separate_package_indexes(&fetch.url) || is_stored(&self.services().store, signature).await
     }
 
-    /// Returns whether to keep ignoring an older version that all mirrors serve. If they serve it for long enough,
-    /// upstream is assumed to have rolled back.
-    pub(crate) fn is_held_back(&self, fetch: &FetchRequest, entry: &Entry) -> bool {
+    /// Returns whether to keep ignoring an older version that all mirrors serve. If the mirrors serve that version for
+    /// long enough, upstream is assumed to have rolled back.
+    pub(crate) fn should_ignore_older_version(&self, fetch: &FetchRequest, entry: &Entry) -> bool {
         self.services().held_back.should_hold_back(
             fetch.key,
             HoldBackReason::Older,
@@ -335,7 +351,7 @@ impl Fetcher {
     /// Returns whether to keep the cached version after receiving a web page or a broken redirect, which may be
     /// temporary or come from a captive portal. A mutable file is kept only for a limited time, because clients must
     /// find out if upstream has retired the repository.
-    fn keeps_stored_version(&self, fetch: &FetchRequest, source: &Url, response: &UpstreamResponse) -> bool {
+    fn should_keep_cached_version(&self, fetch: &FetchRequest, source: &Url, response: &UpstreamResponse) -> bool {
         let Some(entry) = &fetch.cached else { return false };
         let hold_back_reason =
             if came_over_https(source, response) { HoldBackReason::OwnServerWebPage } else { HoldBackReason::WebPage };
@@ -353,11 +369,11 @@ impl Fetcher {
 /// not indicate a page, detection is left to the digest check.
 async fn is_web_page(fetch: &FetchRequest, response: &mut UpstreamResponse) -> bool {
     let wanted = &fetch.expected;
-    let is_told = wanted.digest().is_some() && !packages::is_web_page(&response.headers);
+    let is_told = wanted.digest().is_some() && !packages::has_html_content_type(&response.headers);
     if response.status != StatusCode::OK || !wanted.class.is_repository_content() || is_told {
         return false;
     }
-    match response.body.first_chunk().await {
+    match response.body.peek_first_chunk().await {
         Ok(first) => packages::is_unexpected_web_page(wanted, &fetch.url, &response.headers, &first),
         // The error is reported later, when the body is read.
         Err(_) => false,
@@ -366,10 +382,10 @@ async fn is_web_page(fetch: &FetchRequest, response: &mut UpstreamResponse) -> b
 
 /// Returns whether the response is a registry manifest that exceeds the size limit for serving it. Downloading such a
 /// manifest would only evict other objects.
-fn is_too_long(fetch: &FetchRequest, response: &UpstreamResponse) -> bool {
+fn is_oversized_manifest(fetch: &FetchRequest, response: &UpstreamResponse) -> bool {
     RegistryPath::parse(fetch.url.path())
         .zip(response.body.length())
-        .is_some_and(|(path, length)| path.is_too_long(length))
+        .is_some_and(|(path, length)| path.exceeds_manifest_size_limit(length))
 }
 
 async fn is_stored(store: &Store, url: Option<Url>) -> bool {

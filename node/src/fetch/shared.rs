@@ -1,4 +1,4 @@
-//! Applies the RFC 9111 rules for a shared cache to upstream responses. A response revalidates the cached one, is
+//! Applies the RFC 9111 rules for a shared cache to upstream responses. A response revalidates the cached response, is
 //! cached itself, or goes only to the client that requested it.
 
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use futures_util::FutureExt;
 use http::{HeaderMap, StatusCode};
 use parking_lot::Mutex;
 
-use super::mirrors::{MirrorResponse, drop_partial, resumable_partial};
+use super::mirrors::{MirrorResponse, discard_partial_download, find_resumable_download};
 use super::prefetch::store_file;
 use super::request::TakeOnce;
 use super::{CachingPolicy, DownloadSource, FetchOutcome, FetchRequest, Fetcher, NewDownload};
@@ -22,16 +22,16 @@ use crate::rules::{self, AddedVariant, ExchangeTimes, Head, Variants};
 use crate::store::{Entry, ObjectPlan};
 
 /// Maximum number of URLs that are remembered as having unshareable responses.
-pub(super) const UNSHARED_MAX: usize = 8192;
+pub(super) const UNSHAREABLE_URLS_MAX: usize = 8192;
 
 /// How long a request waits for another request's response while it is unknown whether that response can be shared.
-const SHARING_TIMEOUT: Duration = Duration::from_secs(2);
+const SHARED_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state of a fetch under RFC 9111.
 #[derive(Clone, Default)]
 pub(crate) struct OtherContent {
-    /// When the cached response had last been revalidated, as of the cache lookup. The time in the entry itself can
-    /// change later.
+    /// When the cached response had last been revalidated, as of the cache lookup. The time is copied here because the
+    /// time in the cache entry can change during the fetch.
     pub(crate) confirmed_at: Option<Timestamp>,
     /// Response headers that are meant only for the client that started the fetch, such as `Set-Cookie`.
     pub(crate) own_headers: Arc<Mutex<HeaderMap>>,
@@ -44,27 +44,28 @@ impl Fetcher {
     /// [`FetchOutcome::Unshared`], and must send its own request.
     pub(super) async fn fetch_other_content(&self, fetch: &FetchRequest, other: &OtherContent) -> (FetchOutcome, bool) {
         let alone = || FetchOutcome::Unshared(TakeOnce::default(), StatusCode::OK);
-        let (waiter, leader) = self.join_or_lead_as(fetch.key, fetch);
+        let (waiter, leader) = self.join_or_register_fetch_in_slot(fetch.key, fetch);
         let Some(joined) = &waiter.joined else {
             let (fetcher, fetch, other) = (self.clone(), fetch.clone(), other.clone());
             let work = leader.map(|leader| {
                 async move {
-                    if let Some(leader) = leader.if_needed().await {
+                    if let Some(leader) = leader.finish_if_already_stored().await {
                         leader.finish(fetcher.request_other_content(&fetch, &other).await);
                     }
                 }
                 .boxed()
             });
-            return (tasks::run_alongside("fetch", work, waiter.wait_without_timeout()).await, false);
+            return (tasks::run_work_while_awaiting("fetch", work, waiter.wait_without_timeout()).await, false);
         };
-        if fetch.differs_from(joined) || self.0.unshared.get(&fetch.key).is_some() {
+        if fetch.cannot_share_response_with(joined) || self.0.unshared.get(&fetch.key).is_some() {
             return (alone(), true);
         }
         if fetch.cached.is_some() {
             return (waiter.wait_without_timeout().await, true);
         }
-        let fetched = tokio::time::timeout(SHARING_TIMEOUT, waiter.wait_without_timeout()).await;
-        // Later requests for this URL do not wait either, until a response turns out to be shareable.
+        let fetched = tokio::time::timeout(SHARED_RESPONSE_TIMEOUT, waiter.wait_without_timeout()).await;
+        // After a timeout, mark the URL as unshareable. Later requests for it then do not wait, until a response turns
+        // out to be shareable.
         (fetched.inspect_err(|_| self.0.unshared.insert(fetch.key, ())).unwrap_or_else(|_| alone()), true)
     }
 
@@ -73,16 +74,17 @@ impl Fetcher {
             self.services().telemetry.count_revalidation();
         }
         let Some(source) = fetch.sources.first() else {
-            return FetchOutcome::Failed(Fault::internal("no source is available for this file"));
+            return FetchOutcome::Failed(Fault::internal("no upstream URL is known for this file"));
         };
-        match self.fetch_from_mirror(fetch, source, resumable_partial(&self.services().store, fetch).await).await {
+        match self.fetch_from_mirror(fetch, source, find_resumable_download(&self.services().store, fetch).await).await
+        {
             Ok(received) => self.evaluate_shared_response(fetch, other, received).await,
             Err(fault) => FetchOutcome::Failed(fault),
         }
     }
 
     /// Invalidates all cached variants of a URL, and prevents pending responses for it from being cached.
-    pub(crate) async fn purge_shared(&self, url: &Url) {
+    pub(crate) async fn invalidate_url_variants(&self, url: &Url) {
         let key = url.key_hash();
         let _rfc9111_guard = self.0.rfc9111_lock.lock().await;
         for pending in self.services().downloads.0.pending.lock().values().filter(|pending| pending.fetch.url == *url) {
@@ -91,7 +93,7 @@ impl Fetcher {
             }
         }
         self.services().downloads.detach(&key);
-        // Removing the variant list makes all variants unreachable.
+        // The URL's key holds the list of `Vary` variants, so removing that key makes all variants unreachable.
         let _ = self.services().store.remove(key).await;
     }
 
@@ -106,8 +108,8 @@ impl Fetcher {
         // `Expires` is relative to `Date`, so add that header if it is missing.
         rules::ensure_date_header(&mut response.headers, exchange.responded_at);
         let fetched = match fetch.cached.as_ref().filter(|_| response.status == StatusCode::NOT_MODIFIED) {
-            Some(entry) => self.refresh_shared(fetch, other, entry, &response.headers, *exchange).await,
-            None => self.receive_shared(fetch, other, received).await,
+            Some(entry) => self.apply_not_modified_response(fetch, other, entry, &response.headers, *exchange).await,
+            None => self.download_if_shareable(fetch, other, received).await,
         };
         match &fetched {
             FetchOutcome::Unshared(..) if !fetch.has_credentials() => self.0.unshared.insert(fetch.key, ()),
@@ -120,7 +122,7 @@ impl Fetcher {
     /// Applies a 304 response to the cached entry, and removes the entry if its new headers make it uncacheable. A
     /// response to a request with credentials never removes the entry, because that response does not apply to other
     /// clients.
-    async fn refresh_shared(
+    async fn apply_not_modified_response(
         &self,
         fetch: &FetchRequest,
         other: &OtherContent,
@@ -139,7 +141,7 @@ impl Fetcher {
         *other.own_headers.lock() = own;
         let head = Head {
             status: entry.head.status,
-            headers: rules::updated_headers(&entry.head.headers, &for_all, exchange),
+            headers: rules::headers_after_revalidation(&entry.head.headers, &for_all, exchange),
         };
         let storable = rules::check_storable(&fetch.headers, head.status, &head.headers);
         if storable.is_err() && fetch.has_credentials() {
@@ -162,7 +164,7 @@ impl Fetcher {
     }
 
     /// Starts a download from a full or resumed response, unless the response must not be shared.
-    async fn receive_shared(
+    async fn download_if_shareable(
         &self,
         fetch: &FetchRequest,
         other: &OtherContent,
@@ -189,7 +191,7 @@ impl Fetcher {
                 let _ = self.services().store.remove(fetch.key).await;
             }
             if let Some(partial) = resumed {
-                drop_partial(partial).await;
+                discard_partial_download(partial).await;
             }
             return unshared(response);
         }
@@ -205,7 +207,7 @@ impl Fetcher {
             }
         };
         if let Some(partial) = resumed.take_if(|partial| partial.plan().key != key) {
-            drop_partial(partial).await;
+            discard_partial_download(partial).await;
             return FetchOutcome::AlreadyStored;
         }
         if self.services().downloads.is_downloading(&key) {
@@ -222,7 +224,8 @@ impl Fetcher {
         })
     }
 
-    /// Returns the cache key for a response. If the response varies, registers the variant and returns its key.
+    /// Returns the cache key for a response. If the response has `Vary`, adds it to the URL's variant list and returns
+    /// the variant's key.
     async fn variant_key(&self, fetch: &FetchRequest, headers: &HeaderMap) -> Result<KeyHash, Fault> {
         let url_key = fetch.url.key_hash();
         let names = rules::vary_header_names(headers).unwrap_or_default();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
-use super::download::OnComplete;
+use super::download::CompletionCallback;
 use super::{FetchRequest, Fetcher, Services};
 use crate::content::{Digest, Url};
 use crate::family::{Class, ExpectedContent, classify};
@@ -34,17 +34,17 @@ impl Services {
         }
         match store.lookup(digest.content_key()?).await.unwrap_or_default() {
             Some(entry) => matches_digest(&entry, expected).then_some(entry),
-            None => self.find_at_mirrors(url, expected).await,
+            None => self.find_cached_under_other_mirrors(url, expected).await,
         }
     }
 
     /// Finds a package that was cached from another mirror before the two mirrors were known to serve the same
     /// repository.
-    async fn find_at_mirrors(&self, url: &Url, expected: &ExpectedContent) -> Option<Arc<Entry>> {
+    async fn find_cached_under_other_mirrors(&self, url: &Url, expected: &ExpectedContent) -> Option<Arc<Entry>> {
         let (store, algorithm) = (&self.store, expected.digest()?.algorithm());
-        for other in self.options.generations.mirrors(url) {
+        for other in self.options.generations.urls_on_other_mirrors(url) {
             // Wait for a complete download that is about to be committed.
-            let _ = self.downloads.join_in_progress(&other.key_hash()).await;
+            let _ = self.downloads.join_or_wait_for_commit(&other.key_hash()).await;
             let Some(entry) = store.lookup(other.key_hash()).await.unwrap_or_default() else { continue };
             // Compare the sizes first, because computing the digest reads the whole file.
             if expected.size().is_some_and(|size| size != entry.size) {
@@ -59,16 +59,16 @@ impl Services {
     }
 
     /// Like [`Self::find_stored`], but also links an object that was found by its digest to this URL.
-    pub(crate) async fn find_and_link(&self, url: &Url, expected: &ExpectedContent) -> Option<Arc<Entry>> {
+    pub(crate) async fn find_stored_and_link_url(&self, url: &Url, expected: &ExpectedContent) -> Option<Arc<Entry>> {
         let entry = self.find_stored(url, expected).await?;
-        // Do not link the URL to content from an earlier generation, which only some clients still expect.
+        // Do not link the URL to content from an earlier metadata generation, which only some clients still expect.
         let is_current = || {
             self.options.generations.current_checksum(url).is_none_or(|it| Some(&it.digest) == entry.digest.as_ref())
         };
         let is_found_by_content = entry.key != url.key_hash() && expected.digest().is_some();
         if is_found_by_content && is_current() {
-            let linked = self.store.link(&entry, url.key_hash(), url.clone()).await?;
-            self.options.generations.record_index_location(url, linked.digest.as_ref());
+            let linked = self.store.add_key_for_object(&entry, url.key_hash(), url.clone()).await?;
+            self.options.generations.recognise_package_index(url, linked.digest.as_ref());
             return matches_digest(&linked, expected).then_some(linked);
         }
         Some(entry)
@@ -90,9 +90,9 @@ impl Services {
 impl Fetcher {
     /// Returns the callback to run when the download for `fetch` ends.
     ///
-    /// A prefetched package index is cached only under its digest until a client requests it. This shows which indexes
-    /// are in use and must be prefetched for the next generation.
-    pub(super) fn on_complete(&self, fetch: &FetchRequest) -> OnComplete {
+    /// A prefetched package index is cached only under its digest until a client requests it. An index that is also
+    /// cached under its URL is therefore known to be in use, and is prefetched for the next metadata generation.
+    pub(super) fn completion_callback(&self, fetch: &FetchRequest) -> CompletionCallback {
         let (fetcher, key, before) = (self.clone(), fetch.key, fetch.cached.clone());
         // Only a checksum from metadata can be outdated. A checksum that is part of the URL cannot.
         let has_checksum = classify(&fetch.url).digest.is_none();
@@ -109,7 +109,7 @@ impl Fetcher {
             };
             fetcher.services().contradicted.remove(&key);
             if let Some(before) = before.as_ref().filter(|before| before.object == entry.object) {
-                refresh_entry(&fetcher.services().store, entry, &before.head);
+                merge_etags_and_revalidate(&fetcher.services().store, entry, &before.head);
             }
             let reading = fetcher.services().options.generations.on_metadata_cached(
                 &entry.url,
@@ -149,12 +149,14 @@ impl Fetcher {
             let read = tasks::run_blocking("read metadata", move || reading.run(blob.reader(), now)).await;
             match read.unwrap_or_else(|panic| Err(std::io::Error::other(panic.to_string()))) {
                 Ok(listed) => {
-                    self.services().store.set_external_bytes(self.services().options.generations.size_bytes());
+                    self.services()
+                        .store
+                        .set_bytes_used_by_other_modules(self.services().options.generations.size_bytes());
                     for list in listed {
                         let expected = classify(&list.url).expected_content().with_checksum(&list.checksum);
                         let Some(entry) = self.services().find_stored(&list.url, &expected).await else { continue };
-                        // The index may have come from another mirror.
-                        self.services().options.generations.record_index_location(&entry.url, entry.digest.as_ref());
+                        // Record the URL under which the package index is cached, which may belong to another mirror.
+                        self.services().options.generations.recognise_package_index(&entry.url, entry.digest.as_ref());
                         self.parse_metadata(&list.url, &entry).await;
                     }
                 }
@@ -171,8 +173,8 @@ impl Fetcher {
 }
 
 /// Merges the entity tags from `other` into an entry whose content was downloaded again. Servers can use different tags
-/// for the same content, and would keep resending it unless conditional requests carry all of them.
-pub(crate) fn refresh_entry(store: &Store, entry: &Arc<Entry>, other: &Head) {
+/// for the same content, and would keep resending it unless conditional requests carry all the tags.
+pub(crate) fn merge_etags_and_revalidate(store: &Store, entry: &Arc<Entry>, other: &Head) {
     let mut head = entry.head.clone();
     add_etags(&mut head.headers, &other.headers);
     store.mark_revalidated(entry, Some(head));
@@ -190,6 +192,6 @@ pub(crate) fn freshness_state(expected: &ExpectedContent, entry: &Entry, now: Ti
     FreshnessState {
         unconfirmed_for: now.since(entry.confirmed_at()),
         immutable: expected.digest().is_some() && entry.digest.as_ref() == expected.digest(),
-        lifetime: packages::declared_lifetime(&entry.head.headers).filter(|_| !has_lost_metadata),
+        lifetime: packages::remaining_explicit_lifetime(&entry.head.headers).filter(|_| !has_lost_metadata),
     }
 }

@@ -8,7 +8,7 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::download::BUSY_DOWNLOADS;
+use super::download::BUSY_DOWNLOAD_COUNT;
 use super::*;
 use crate::config::{AllowedDestination, CacheSize, Freshness, FreshnessWindow, OtherContent};
 use crate::family::Class;
@@ -38,7 +38,7 @@ pub(crate) fn services_in(dir: &TempDir, clock: &Clock) -> Services {
     Services::new(options, store, upstreams, Site::standalone(), Telemetry::new(None), clock.clone()).unwrap()
 }
 
-fn fetcher_in(dir: &TempDir) -> Fetcher {
+fn fetcher_caching_in(dir: &TempDir) -> Fetcher {
     Fetcher::new(services_in(dir, &Clock::manual(Timestamp(1_000_000_000_000))))
 }
 
@@ -64,7 +64,7 @@ fn bytes_received_with_headers_are_readable_immediately() {
     let runtime = { runtime }.worker_threads(1).max_blocking_threads(1).enable_all().build().unwrap();
     let download = async {
         let dir = tempfile::tempdir().unwrap();
-        let (fetcher, content) = (fetcher_in(&dir), vec![7; 300_000]);
+        let (fetcher, content) = (fetcher_caching_in(&dir), vec![7; 300_000]);
         let response = upstream_response(&fetcher.services().upstreams, &content).await;
         // Occupy the only blocking thread, so that the download cannot continue in the background.
         let (release, held) = mpsc::channel::<()>();
@@ -110,7 +110,7 @@ async fn late_extra_range_response_does_not_overwrite_received_bytes() {
     const FAR_OFFSET: usize = 2_000_000;
     const NEAR_END_OFFSET: usize = TOTAL_BYTES - 1000;
     let dir = tempfile::tempdir().unwrap();
-    let fetcher = fetcher_in(&dir);
+    let fetcher = fetcher_caching_in(&dir);
     let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = Url::parse(&format!("http://{}/a.rpm", server.local_addr().unwrap())).unwrap();
     let timeout = Timeouts { connect: LONG_TIMEOUT, head: LONG_TIMEOUT, stall: LONG_TIMEOUT };
@@ -146,7 +146,7 @@ async fn late_extra_range_response_does_not_overwrite_received_bytes() {
     assert_eq!(read_range_start(&mut aside).await, Some(FAR_OFFSET as u64));
     main.write_all(&vec![1; NEAR_END_OFFSET - 1000]).await.unwrap();
     assert!(reading.await.unwrap().iter().all(|byte| *byte == 1));
-    wait_until(&download, || download.partial.present_until(0) == NEAR_END_OFFSET as u64).await;
+    wait_until(&download, || download.partial.end_of_received_data_at(0) == NEAR_END_OFFSET as u64).await;
 
     let range = format!(
         "Content-Range: bytes {FAR_OFFSET}-{}/{TOTAL_BYTES}\r\nContent-Length: {}",
@@ -193,14 +193,15 @@ impl StoreObserver for BusyDisk {
     }
 }
 
-/// Each thread uses 1 to 2 MiB. Without a limit, a fast client could leave one thread per file waiting for the disk.
+/// The number of commit threads must be bounded, because each thread uses 1 to 2 MiB. Without a limit, a fast client
+/// could leave one thread per file waiting for the disk.
 #[tokio::test(flavor = "multi_thread")]
 async fn busy_disk_bounds_threads_and_slows_clients_of_small_files() {
-    const FILE_COUNT: usize = 3 * BUSY_DOWNLOADS;
+    const FILE_COUNT: usize = 3 * BUSY_DOWNLOAD_COUNT;
     let dir = tempfile::tempdir().unwrap();
-    let fetcher = fetcher_in(&dir);
+    let fetcher = fetcher_caching_in(&dir);
     let (go_on, wait) = mpsc::channel();
-    fetcher.services().store.set_watcher(Arc::new(BusyDisk(Mutex::new(wait))));
+    fetcher.services().store.set_observer(Arc::new(BusyDisk(Mutex::new(wait))));
     let mut begun = Vec::new();
     for file in 0..FILE_COUNT {
         let response = upstream_response(&fetcher.services().upstreams, format!("file {file}").as_bytes()).await;
@@ -215,7 +216,7 @@ async fn busy_disk_bounds_threads_and_slows_clients_of_small_files() {
         begun.push(download);
     }
     let readable = begun.iter().filter(|download| download.reader().ready_bytes(0..4).is_some()).count();
-    assert_eq!(readable, BUSY_DOWNLOADS, "the other downloads are readable only after their commit");
+    assert_eq!(readable, BUSY_DOWNLOAD_COUNT, "the other downloads are readable only after their commit");
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let threads =
         status.lines().find_map(|line| line.strip_prefix("Threads:")).unwrap().trim().parse::<usize>().unwrap();

@@ -10,8 +10,8 @@ use crate::os::rate::RateLimiter;
 
 /// Longest pause in prefetching while clients download from upstream. After a longer pause the server might close the
 /// connection.
-const YIELD_MAX: Duration = Duration::from_secs(20);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const PAUSE_FOR_CLIENTS_MAX: Duration = Duration::from_secs(20);
+const CLIENT_DOWNLOAD_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The throttle that all prefetch downloads share.
 #[derive(Debug)]
@@ -27,27 +27,27 @@ impl PrefetchThrottle {
     }
 
     /// Resumes or pauses all throttled downloads.
-    pub fn set_open(&self, is_open: bool) {
+    pub fn set_downloads_allowed(&self, is_open: bool) {
         self.is_open.send_if_modified(|was| std::mem::replace(was, is_open) != is_open);
     }
 
-    /// Accounts for `bytes` received, and waits until the download may continue.
+    /// Counts `bytes` against the prefetch rate limit, and waits until the download may continue.
     async fn wait_for_allowance(&self, bytes: u64, clients_wait: impl Fn() -> bool) {
         tokio::time::sleep(self.limiter.reserve(bytes, Instant::now())).await;
         let yielded = async {
             while clients_wait() {
-                tokio::time::sleep(POLL_INTERVAL).await;
+                tokio::time::sleep(CLIENT_DOWNLOAD_POLL_INTERVAL).await;
             }
         };
-        let _ = tokio::time::timeout(YIELD_MAX, yielded).await;
-        // This cannot fail, because `self` owns the sender.
+        let _ = tokio::time::timeout(PAUSE_FOR_CLIENTS_MAX, yielded).await;
+        // Waiting cannot fail, because `self` owns the sender.
         let _ = self.is_open.subscribe().wait_for(|is_open| *is_open).await;
     }
 }
 
 impl Download {
-    /// Waits as long as the throttle requires, or until a reader joins.
-    pub(super) async fn throttle(&self, bytes: u64) {
+    /// Waits as long as the prefetch throttle requires, or until a client starts to read the download.
+    pub(super) async fn wait_for_prefetch_throttle(&self, bytes: u64) {
         let Some(throttle) = &self.options.throttle else { return };
         tokio::select! {
             biased;
@@ -80,15 +80,15 @@ mod tests {
                 busy.get() > 0
             })
             .await;
-        assert_eq!(start.elapsed(), 9 * POLL_INTERVAL, "the prefetch waits for client downloads");
+        assert_eq!(start.elapsed(), 9 * CLIENT_DOWNLOAD_POLL_INTERVAL, "the prefetch waits for client downloads");
         let start = Instant::now();
         throttle.wait_for_allowance(1, || true).await;
-        assert_eq!(start.elapsed(), YIELD_MAX);
+        assert_eq!(start.elapsed(), PAUSE_FOR_CLIENTS_MAX);
 
-        throttle.set_open(false);
+        throttle.set_downloads_allowed(false);
         let closed = tokio::time::timeout(Duration::from_secs(3600), throttle.wait_for_allowance(1, || false)).await;
         assert!(closed.is_err(), "nothing is downloaded outside the prefetch window");
-        let (opened, kept) = (async { throttle.set_open(true) }, throttle.wait_for_allowance(1, || false));
+        let (opened, kept) = (async { throttle.set_downloads_allowed(true) }, throttle.wait_for_allowance(1, || false));
         futures_util::future::join(kept, opened).await;
     }
 }

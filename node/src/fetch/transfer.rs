@@ -17,19 +17,20 @@ use crate::fault::{Cause, Fault};
 use crate::rules::resume::{self, BodyPosition};
 use crate::store::PartialObject;
 
-/// If a server is silent for this long, the remainder is also requested on a second connection.
-const PAUSE_DURATION: Duration = Duration::from_secs(5);
+/// If a server is silent for this long, the rest of the file is also requested on a second connection.
+const SECOND_CONNECTION_DELAY: Duration = Duration::from_secs(5);
 
 /// During a continuous transfer, readers are notified after this many bytes, because each notification costs two
-/// context switches. It equals the amount that is sent to a client at once.
-const NOTIFY_BYTES: u64 = 2 * 1024 * 1024;
+/// context switches. The value equals the amount that is sent to a client at once.
+const READER_NOTIFY_BYTES: u64 = 2 * 1024 * 1024;
 
-/// Readers are also notified of new bytes after this time. On a busy machine even a slow source may never appear idle,
-/// and peers switch to another source if they receive nothing.
-const NOTIFY_INTERVAL: Duration = Duration::from_millis(50);
+/// Longest time for which readers are not notified of new bytes. Readers are normally notified when the source is idle,
+/// but on a busy machine even a slow source may never appear idle. Peers switch to another source if they receive
+/// nothing.
+const READER_NOTIFY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Up to this many bytes arrive with the response headers, so they do not count towards the measured download rate.
-const EARLY_BYTES: u64 = 64 * 1024;
+const RATE_MEASUREMENT_SKIP_BYTES: u64 = 64 * 1024;
 
 /// A response body that is being received.
 pub(super) struct Transfer {
@@ -45,7 +46,7 @@ impl Transfer {
     /// Receives and writes missing bytes. Returns the total length at the end of content whose length was unknown.
     /// Otherwise returns `None` when the body ends or reaches bytes from another transfer.
     pub(super) async fn run(mut self, download: &Download, hasher: &Hasher) -> Result<Option<u64>, Fault> {
-        download.set_source(self.source.via());
+        download.set_source(self.source.describe_for_log());
         let at = self.part.at;
         let mut received = PendingWrites {
             download,
@@ -57,7 +58,7 @@ impl Transfer {
         let started = Instant::now();
         let ended = self.receive(&mut received).await;
         if matches!(self.source, DownloadSource::Upstream(_)) && download.options.throttle.is_none() {
-            let bytes = (received.buffer.end - at).saturating_sub(EARLY_BYTES);
+            let bytes = (received.buffer.end - at).saturating_sub(RATE_MEASUREMENT_SKIP_BYTES);
             download.fetcher.services().site.record_download(None, bytes, started.elapsed());
         }
         received.write_all()?;
@@ -77,15 +78,15 @@ impl Transfer {
             if chunk.is_empty() {
                 continue;
             }
-            let fits = chunk.len().min(usize::try_from(download.writable_at(buffer.end)).unwrap_or(usize::MAX));
+            let fits = chunk.len().min(usize::try_from(download.writable_bytes_at(buffer.end)).unwrap_or(usize::MAX));
             buffer.push(chunk.split_to(fits));
-            received.write_due_bytes()?;
+            received.write_ready_blocks()?;
             if !std::mem::replace(&mut has_begun, true) {
-                // Yield to the reader that waits for the first chunk, because it may run on this thread.
+                // Yield to the reader that waits for the first chunk, because that reader may run on this thread.
                 received.notify_readers();
                 tokio::task::yield_now().await;
             }
-            received.flush_while_waiting(download.throttle(fits as u64)).await?;
+            received.flush_while_waiting(download.wait_for_prefetch_throttle(fits as u64)).await?;
             match total {
                 _ if chunk.is_empty() => {}
                 Some(total) if received.buffer.end >= total => {
@@ -93,7 +94,7 @@ impl Transfer {
                 }
                 _ => return Ok(None),
             }
-            if !download.worth_finishing() {
+            if !download.is_worth_finishing() {
                 received.flush_while_waiting(download.wait_for_reader()).await??;
             }
         }
@@ -116,13 +117,13 @@ impl Transfer {
         if is_peer {
             return chunk.await;
         }
-        if let Ok(chunk) = tokio::time::timeout(PAUSE_DURATION, &mut chunk).await {
+        if let Ok(chunk) = tokio::time::timeout(SECOND_CONNECTION_DELAY, &mut chunk).await {
             return chunk;
         }
-        download.request_rest(at);
+        download.queue_request_for_remainder(at);
         tokio::select! {
             chunk = chunk => chunk,
-            () = download.wait_until(|| (download.partial.present_until(at) > at).then_some(())) => Ok(None),
+            () = download.wait_until(|| (download.partial.end_of_received_data_at(at) > at).then_some(())) => Ok(None),
         }
     }
 
@@ -149,11 +150,11 @@ struct PendingWrites<'a> {
 }
 
 impl PendingWrites<'_> {
-    fn write_due_bytes(&mut self) -> Result<(), Fault> {
-        while let Some(end) = self.buffer.due_until() {
+    fn write_ready_blocks(&mut self) -> Result<(), Fault> {
+        while let Some(end) = self.buffer.next_write_end() {
             self.write_until(end)?;
         }
-        if should_notify(self.buffer.start - self.notified_until, self.notified_at.elapsed()) {
+        if should_notify_readers(self.buffer.start - self.notified_until, self.notified_at.elapsed()) {
             self.notify_readers();
         }
         Ok(())
@@ -195,8 +196,8 @@ impl PendingWrites<'_> {
 }
 
 /// Returns whether to notify readers, given the new bytes and the time since the last notification.
-fn should_notify(bytes: u64, pause: Duration) -> bool {
-    bytes >= NOTIFY_BYTES || bytes > 0 && pause >= NOTIFY_INTERVAL
+fn should_notify_readers(bytes: u64, pause: Duration) -> bool {
+    bytes >= READER_NOTIFY_BYTES || bytes > 0 && pause >= READER_NOTIFY_INTERVAL
 }
 
 /// Requests `gap` from a peer, or else from the upstream URL with index `source`.
@@ -205,7 +206,7 @@ pub(super) async fn request_gap(download: &Download, gap: Range<u64>, source: us
         return Err(Fault::internal("the peer did not send the rest of the file being replicated"));
     }
     let from_peer = |peer: PeerSource| {
-        tracing::info!(url = %download.plan().url, from = gap.start, peer = %peer.peer(), "resuming a download");
+        tracing::info!(url = %download.plan().url, from = gap.start, peer = %peer.peer(), "resuming a download from a peer");
         let part = BodyPosition { at: gap.start, total: None };
         Transfer { source: DownloadSource::Peer(Box::new(peer)), part, compare_until: gap.start }
     };
@@ -214,9 +215,9 @@ pub(super) async fn request_gap(download: &Download, gap: Range<u64>, source: us
     }
     let sources = &download.options.sources;
     let Some(url) = sources.get(source % sources.len().max(1)) else {
-        return Err(Fault::internal("the download has no source"));
+        return Err(Fault::internal("the download has no upstream URL to resume from"));
     };
-    let request = gap_request(download, &gap, source);
+    let request = build_range_request_for_gap(download, &gap, source);
     let same_source = download.is_original_source(source);
     let (response, part) = match download.request_range(url, download.version(), &request, same_source).await {
         Err(fault) if fault.is_unreachable() => {
@@ -229,7 +230,11 @@ pub(super) async fn request_gap(download: &Download, gap: Range<u64>, source: us
 }
 
 /// Builds the range request for `gap` to the upstream URL with index `source`.
-pub(super) fn gap_request(download: &Download, gap: &Range<u64>, source: usize) -> resume::RangeRequest {
+pub(super) fn build_range_request_for_gap(
+    download: &Download,
+    gap: &Range<u64>,
+    source: usize,
+) -> resume::RangeRequest {
     let end = download.partial.total().filter(|total| gap.end != *total).map(|_| gap.end);
     resume::range_request(download.version(), gap.start, end, download.is_original_source(source))
 }
@@ -240,7 +245,10 @@ mod tests {
 
     #[test]
     fn readers_are_notified_after_enough_bytes_or_time() {
-        assert!(should_notify(NOTIFY_BYTES, Duration::ZERO) && !should_notify(NOTIFY_BYTES - 1, Duration::ZERO));
-        assert!(should_notify(1, NOTIFY_INTERVAL) && !should_notify(0, Duration::from_secs(9)));
+        assert!(
+            should_notify_readers(READER_NOTIFY_BYTES, Duration::ZERO)
+                && !should_notify_readers(READER_NOTIFY_BYTES - 1, Duration::ZERO)
+        );
+        assert!(should_notify_readers(1, READER_NOTIFY_INTERVAL) && !should_notify_readers(0, Duration::from_secs(9)));
     }
 }

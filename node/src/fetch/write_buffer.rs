@@ -4,19 +4,19 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use crate::store::WRITE_MAX;
+use crate::store::BYTES_PER_WRITE_MAX;
 
 /// Up to this many bytes at the start of a download are written immediately.
 const FIRST_WRITE_BYTES: u64 = 64 * 1024;
 
 /// Fast downloads are written in aligned blocks of this many bytes.
-const BLOCK_BYTES: u64 = WRITE_MAX as u64;
+const WRITE_BLOCK_BYTES: u64 = BYTES_PER_WRITE_MAX as u64;
 
 /// Maximum number of chunks in one write call.
-const PARTS_MAX: usize = 64;
+const CHUNKS_PER_WRITE_MAX: usize = 64;
 
 /// Holds the bytes from `start` to `end` in the chunks in which they arrived. The buffer stays small, because the
-/// caller writes bytes as soon as `due_until` reports them.
+/// caller writes bytes as soon as `next_write_end` reports them.
 pub(super) struct WriteBuffer {
     /// Offset of the first byte that has not been written.
     pub(super) start: u64,
@@ -47,12 +47,12 @@ impl WriteBuffer {
     }
 
     /// Returns the offset up to which the buffer should be written now, if any.
-    pub(super) fn due_until(&self) -> Option<u64> {
-        let block = (self.start / BLOCK_BYTES + 1) * BLOCK_BYTES;
+    pub(super) fn next_write_end(&self) -> Option<u64> {
+        let block = (self.start / WRITE_BLOCK_BYTES + 1) * WRITE_BLOCK_BYTES;
         let end = match self.start {
             0 => FIRST_WRITE_BYTES.min(self.end),
             _ if self.end >= block => block,
-            _ if self.parts.len() >= PARTS_MAX => self.end,
+            _ if self.parts.len() >= CHUNKS_PER_WRITE_MAX => self.end,
             _ => return None,
         };
         (end > self.start).then_some(end)
@@ -84,7 +84,7 @@ mod tests {
 
         #[test]
         fn chunks_of_any_size_are_written_in_order_and_in_blocks(
-            start in prop_oneof![Just(0), 0..3 * BLOCK_BYTES],
+            start in prop_oneof![Just(0), 0..3 * WRITE_BLOCK_BYTES],
             sizes in prop::collection::vec(prop_oneof![0..200_usize, 0..200_usize, 1000..700_000_usize], 1..100),
         ) {
             // The pattern's length is prime, so misplaced bytes are unlikely to match by accident.
@@ -96,18 +96,18 @@ mod tests {
             let mut write = |buffer: &mut WriteBuffer, end| {
                 let at = buffer.start;
                 let parts = buffer.take_until(end);
-                assert!(buffer.start == end && at == start + written.len() as u64 && parts.len() <= PARTS_MAX);
+                assert!(buffer.start == end && at == start + written.len() as u64 && parts.len() <= CHUNKS_PER_WRITE_MAX);
                 written.extend(parts.concat());
             };
             let sent = content.clone();
             for size in sizes {
                 buffer.push(content.split_to(size));
-                while let Some(end) = buffer.due_until() {
-                    prop_assert!(end % BLOCK_BYTES == 0 || buffer.start == 0 || buffer.parts.len() == PARTS_MAX);
-                    prop_assert!(end.div_ceil(BLOCK_BYTES) == buffer.start / BLOCK_BYTES + 1, "a write stays within one block");
+                while let Some(end) = buffer.next_write_end() {
+                    prop_assert!(end % WRITE_BLOCK_BYTES == 0 || buffer.start == 0 || buffer.parts.len() == CHUNKS_PER_WRITE_MAX);
+                    prop_assert!(end.div_ceil(WRITE_BLOCK_BYTES) == buffer.start / WRITE_BLOCK_BYTES + 1, "a write stays within one block");
                     write(&mut buffer, end);
                 }
-                prop_assert!(buffer.end - buffer.start < BLOCK_BYTES && buffer.parts.len() < PARTS_MAX);
+                prop_assert!(buffer.end - buffer.start < WRITE_BLOCK_BYTES && buffer.parts.len() < CHUNKS_PER_WRITE_MAX);
             }
             let end = buffer.end;
             write(&mut buffer, end);

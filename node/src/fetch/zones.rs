@@ -1,4 +1,4 @@
-//! Fetches through another zone, and downloads on behalf of one.
+//! Fetches content through a node in another zone, and downloads content on behalf of other zones.
 //!
 //! A zone behind a slow link delegates its downloads to its parent zone, so that both zones get the content while it
 //! crosses the link once. A zone whose uplink has failed downloads through any zone that has its own uplink (a detour).
@@ -14,7 +14,7 @@ use imirror_protocol::wire::BoundedBytes;
 use imirror_protocol::{Key, LeaseDetails, NodeId, Route};
 
 use super::response::MirrorResults;
-use super::selector::{PeerCandidate, far_candidates};
+use super::selector::{PeerCandidate, candidates_in_other_zones};
 use super::{Download, FetchOutcome, FetchRequest, Fetcher, LocalContent};
 use crate::cluster::description::{ObjectMetadata, decode, encode};
 use crate::content::{KeyHash, Url};
@@ -22,25 +22,25 @@ use crate::family::{Class, classify};
 use crate::fault::Fault;
 use crate::repository::{ExpectedChecksum, ResolvedUrl, root};
 use crate::store::Head;
-use crate::telemetry::reasons::SOURCE_TARGET;
+use crate::telemetry::reasons::DOWNLOAD_SOURCE_LOG_TARGET;
 
 /// If upstream has not responded within this time, another zone is tried in parallel.
-const DETOUR_AFTER: Duration = Duration::from_secs(5);
+const OTHER_ZONE_FALLBACK_DELAY: Duration = Duration::from_secs(5);
 
 impl FetchRequest {
-    /// Returns the key under which a node that does not know the digest requests this package.
-    pub(super) fn alias(&self) -> Option<KeyHash> {
+    /// Returns the cache key of the URL, under which a node that does not know the digest requests this package.
+    pub(super) fn url_key_alias(&self) -> Option<KeyHash> {
         let by_url = self.url.key_hash();
         let is_needed = self.expected.class == Class::Package && by_url != self.key;
-        // If the URL contains the digest, every node knows it.
+        // If the URL contains the digest, every node knows the digest, so no second key is needed.
         (is_needed && classify(&self.url).digest.is_none()).then_some(by_url)
     }
 
     pub(super) fn lease_details(&self) -> LeaseDetails {
-        // Another node would not apply this node's rate limit for prefetching.
+        // Never delegate a prefetch, because another node would not apply this node's rate limit for prefetching.
         let is_urgent = self.prefetch.is_none();
         LeaseDetails {
-            alias: self.alias().map(|alias| Key(alias.0)),
+            alias: self.url_key_alias().map(|alias| Key(alias.0)),
             size: self.expected.size().filter(|_| is_urgent),
             can_delegate: is_urgent && self.can_be_delegated(),
         }
@@ -52,10 +52,10 @@ impl FetchRequest {
         is_fixed
             && self.expected.class.is_repository_content()
             && !self.has_credentials()
-            && root::locate_top_level(&self.url).is_none()
+            && root::locate_top_level_metadata(&self.url).is_none()
     }
 
-    /// Builds the delegation that requests a node of another zone to perform this fetch. See [`Delegation::is_direct`].
+    /// Builds the message that asks a node of another zone to perform this fetch. See [`Delegation::is_direct`].
     pub(super) fn to_delegation(&self, is_direct: bool) -> Option<Delegation> {
         let head = Head { status: StatusCode::OK, headers: self.headers.clone() };
         Some(Delegation {
@@ -93,7 +93,7 @@ impl Fetcher {
     }
 
     /// Builds the fetch that a delegation describes. Returns `None` if the delegation is invalid or describes content
-    /// with another key than `key`.
+    /// whose cache key is not `key`.
     fn parse_delegation(&self, key: &KeyHash, delegation: &Delegation) -> Option<FetchRequest> {
         let ObjectMetadata { url, head, class, digest } = decode(key, &delegation.description)?;
         let source = Url::parse(std::str::from_utf8(&delegation.source).ok()?).ok()?;
@@ -114,13 +114,13 @@ impl Fetcher {
 
     /// Like [`Self::fetch_from_mirrors`], but falls back to another zone if upstream is unreachable or does not
     /// respond.
-    pub(super) fn fetch_with_detour<'a>(
+    pub(super) fn fetch_from_mirrors_or_other_zone<'a>(
         &'a self,
         fetch: &'a FetchRequest,
         results: &'a mut MirrorResults,
     ) -> BoxFuture<'a, FetchOutcome> {
         let services = self.services();
-        let has_alternative = fetch.cached.is_none() && fetch.prefetch.is_none() && services.site.has_far_zones();
+        let has_alternative = fetch.cached.is_none() && fetch.prefetch.is_none() && services.site.has_multiple_zones();
         if !has_alternative || services.options.keyring_for(&fetch.url).is_some() {
             return self.fetch_from_mirrors(fetch, results);
         }
@@ -128,7 +128,7 @@ impl Fetcher {
             let is_down = fetch.sources.iter().all(|source| services.upstreams.outage_fault(source).is_some());
             let has_failed = tokio::sync::Notify::new();
             let detour = async {
-                let _ = tokio::time::timeout(if is_down { Duration::ZERO } else { DETOUR_AFTER }, has_failed.notified()).await;
+                let _ = tokio::time::timeout(if is_down { Duration::ZERO } else { OTHER_ZONE_FALLBACK_DELAY }, has_failed.notified()).await;
                 self.fetch_from_other_zone(fetch).await
             };
             let mut detour = std::pin::pin!(detour.fuse());
@@ -161,15 +161,15 @@ impl Fetcher {
 
     async fn fetch_from_other_zone(&self, fetch: &FetchRequest) -> Option<Arc<Download>> {
         let site = &self.services().site;
-        let delegate = site.detour_for(&fetch.key).filter(|_| fetch.can_be_delegated());
+        let delegate = site.fallback_downloader_for(&fetch.key).filter(|_| fetch.can_be_delegated());
         let delegate = delegate.map(|peer| PeerCandidate {
             delegation: fetch.to_delegation(true),
-            ..PeerCandidate::named(peer, fetch.key)
+            ..PeerCandidate::for_peer(peer, fetch.key)
         });
-        for candidate in far_candidates(site, fetch.keys()).into_iter().chain(delegate) {
+        for candidate in candidates_in_other_zones(site, fetch.possible_cache_keys()).into_iter().chain(delegate) {
             let peer = candidate.peer;
             if let Some(download) = self.download_from_candidate(fetch, candidate).await {
-                self.log_source(
+                self.log_source_reason(
                     fetch,
                     format_args!("read from {}, because upstream did not respond", self.describe_peer(peer)),
                 );
@@ -184,14 +184,15 @@ impl Fetcher {
     pub(super) fn log_source_choice(&self, fetch: &FetchRequest, route: Option<Route>, peer: Option<NodeId>) {
         let Some(route) = route else {
             return match peer {
-                Some(peer) => self.log_source(
+                Some(peer) => self.log_source_reason(
                     fetch,
                     format_args!("read from {}, which had the file or was downloading it", self.describe_peer(peer)),
                 ),
                 None if self.services().site.is_alone() => {}
-                None => {
-                    self.log_source(fetch, format_args!("fetched from upstream, because no other node had the file"))
-                }
+                None => self.log_source_reason(
+                    fetch,
+                    format_args!("fetched from upstream, because no other node had the file"),
+                ),
             };
         };
         let megabits = |bytes_per_second: u64| bytes_per_second.div_ceil(125_000);
@@ -214,12 +215,12 @@ impl Fetcher {
                 "fetched from upstream although another zone had the file, to measure this zone's uplink".into()
             }
         };
-        self.log_source(fetch, format_args!("{reason}"));
+        self.log_source_reason(fetch, format_args!("{reason}"));
     }
 
     /// Records why a source was chosen, for `imirror why`.
-    fn log_source(&self, fetch: &FetchRequest, reason: std::fmt::Arguments<'_>) {
-        tracing::debug!(target: SOURCE_TARGET, url = %fetch.url, "{} {reason}", self.services().options.name);
+    fn log_source_reason(&self, fetch: &FetchRequest, reason: std::fmt::Arguments<'_>) {
+        tracing::debug!(target: DOWNLOAD_SOURCE_LOG_TARGET, url = %fetch.url, "{} {reason}", self.services().options.name);
     }
 
     fn describe_peer(&self, peer: NodeId) -> String {

@@ -14,7 +14,7 @@ use http::header::{
 };
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use imirror_common::index_page::{
-    LinkRoute, MAX_OUTPUT_BYTES, MAX_PAGE_BYTES, PageError, decompress_page, rewrite_links,
+    INDEX_PAGE_BYTES_MAX, LinkRoute, PageError, REWRITTEN_PAGE_BYTES_MAX, decompress_page, rewrite_links,
 };
 
 use crate::content::Url;
@@ -28,27 +28,28 @@ use crate::rules::version::conditional_headers;
 use crate::rules::{hops, packages};
 use crate::store::{Entry, ObjectPlan};
 use crate::telemetry::Outcome;
-use crate::upstream::{Request, UpstreamResponse, same_server};
+use crate::upstream::{Request, UpstreamResponse, is_same_origin};
 
 /// The `Accept` values that are sent upstream for installers that support JSON and for those that support only HTML.
-const JSON: &str = "application/vnd.pypi.simple.v1+json, application/vnd.pypi.simple.v1+html;q=0.2, text/html;q=0.01";
-const HTML: &str = "text/html";
+const ACCEPT_JSON: &str =
+    "application/vnd.pypi.simple.v1+json, application/vnd.pypi.simple.v1+html;q=0.2, text/html;q=0.01";
+const HTML_MEDIA_TYPE: &str = "text/html";
 
 /// The media type of PEP 691 for which `text/html` is an alias.
-const VERSIONED_HTML: &str = "application/vnd.pypi.simple.v1+html";
+const VERSIONED_HTML_MEDIA_TYPE: &str = "application/vnd.pypi.simple.v1+html";
 
 /// Maximum number of attempts to serve one request for an index page. After a damaged page is removed, the second
 /// attempt can still join another request's revalidation of that page.
-const ATTEMPTS_MAX: usize = 3;
+const PAGE_ATTEMPTS_MAX: usize = 3;
 
 /// Returns whether an installer is requesting an index page. The request headers decide, because a browser's request
-/// for the same URL is handled like any other.
-pub fn is_page(url: &Url, headers: &HeaderMap) -> bool {
-    url.path().ends_with('/') && url.query().is_none() && page_format(headers).is_some()
+/// for the same URL must be handled as an ordinary proxy request.
+pub fn is_index_page_request(url: &Url, headers: &HeaderMap) -> bool {
+    url.path().ends_with('/') && url.query().is_none() && upstream_accept_header(headers).is_some()
 }
 
 /// Returns the media types in `Accept`, except those that have a quality of zero.
-fn accepted(headers: &HeaderMap) -> impl Iterator<Item = &str> {
+fn accepted_media_types(headers: &HeaderMap) -> impl Iterator<Item = &str> {
     let is_zero = |parameter: &str| parameter.strip_prefix("q=").is_some_and(|quality| quality.parse() == Ok(0_f32));
     let values = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
     values.flat_map(|value| value.split(',')).filter_map(move |range| {
@@ -57,39 +58,41 @@ fn accepted(headers: &HeaderMap) -> impl Iterator<Item = &str> {
     })
 }
 
-fn page_format(headers: &HeaderMap) -> Option<&'static str> {
-    let versioned = || accepted(headers).filter(|kind| kind.starts_with("application/vnd.pypi.simple."));
+fn upstream_accept_header(headers: &HeaderMap) -> Option<&'static str> {
+    let versioned = || accepted_media_types(headers).filter(|kind| kind.starts_with("application/vnd.pypi.simple."));
     if versioned().any(|kind| kind.ends_with("+json")) {
-        return Some(JSON);
+        return Some(ACCEPT_JSON);
     }
     let is_pip = headers.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"pip/"));
-    (is_pip || versioned().next().is_some()).then_some(HTML)
+    (is_pip || versioned().next().is_some()).then_some(HTML_MEDIA_TYPE)
 }
 
 /// Serves an index page in the format that the installer accepts.
 pub async fn handle(proxy: &Proxy, request: &ClientRequest) -> ProxyResponse {
-    let mut reply = get(proxy, request).await.unwrap_or_else(|fault| proxy.error_response(&fault, &request.url));
+    let mut reply = serve_page_with_retries(proxy, request)
+        .await
+        .unwrap_or_else(|fault| proxy.error_response(&fault, &request.url));
     if reply.status.is_success() {
-        label_html(&request.headers, &mut reply.headers);
+        set_html_content_type(&request.headers, &mut reply.headers);
     }
     reply
 }
 
 /// Changes the `Content-Type` of an HTML page to the PEP 691 media type, if the client does not accept `text/html`.
-fn label_html(request: &HeaderMap, response: &mut HeaderMap) {
-    let accepts = |kind| accepted(request).any(|accepted| accepted == kind);
-    let parameters = response.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()?.strip_prefix(HTML));
-    if let Some(parameters) = parameters.filter(|_| accepts(VERSIONED_HTML) && !accepts(HTML))
-        && let Ok(kind) = HeaderValue::try_from(format!("{VERSIONED_HTML}{parameters}"))
+fn set_html_content_type(request: &HeaderMap, response: &mut HeaderMap) {
+    let accepts = |kind| accepted_media_types(request).any(|accepted| accepted == kind);
+    let parameters = response.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()?.strip_prefix(HTML_MEDIA_TYPE));
+    if let Some(parameters) = parameters.filter(|_| accepts(VERSIONED_HTML_MEDIA_TYPE) && !accepts(HTML_MEDIA_TYPE))
+        && let Ok(kind) = HeaderValue::try_from(format!("{VERSIONED_HTML_MEDIA_TYPE}{parameters}"))
     {
         response.insert(CONTENT_TYPE, kind);
     }
 }
 
-async fn get(proxy: &Proxy, request: &ClientRequest) -> Result<ProxyResponse, Fault> {
-    proxy.check_hops(&request.headers)?;
-    for _ in 0..ATTEMPTS_MAX {
-        match attempt(proxy, request).await {
+async fn serve_page_with_retries(proxy: &Proxy, request: &ClientRequest) -> Result<ProxyResponse, Fault> {
+    proxy.check_for_forwarding_loop(&request.headers)?;
+    for _ in 0..PAGE_ATTEMPTS_MAX {
+        match try_serve_page(proxy, request).await {
             Ok(Some(reply)) => return Ok(reply),
             Ok(None) | Err(Fault { cause: Cause::Corrupt { .. }, .. }) => {}
             Err(fault) => return Err(fault),
@@ -100,10 +103,11 @@ async fn get(proxy: &Proxy, request: &ClientRequest) -> Result<ProxyResponse, Fa
 
 /// Makes one attempt to serve an index page. Returns `None` if the cached page was removed during the attempt, and
 /// fails with `Corrupt` if it was damaged.
-async fn attempt(proxy: &Proxy, request: &ClientRequest) -> Result<Option<ProxyResponse>, Fault> {
-    let form = page_format(&request.headers).unwrap_or(HTML);
+async fn try_serve_page(proxy: &Proxy, request: &ClientRequest) -> Result<Option<ProxyResponse>, Fault> {
+    let form = upstream_accept_header(&request.headers).unwrap_or(HTML_MEDIA_TYPE);
     // The JSON and HTML pages are cached separately, so that neither replaces the other.
-    let key = if form == JSON { DerivedEntry::JsonPage } else { DerivedEntry::HtmlPage }.url_for(&request.url)?;
+    let key =
+        if form == ACCEPT_JSON { DerivedEntry::JsonPage } else { DerivedEntry::HtmlPage }.url_for(&request.url)?;
     let (store, fetcher) = (&proxy.services().store, &proxy.fetcher);
     let wanted = ExpectedContent { class: Class::MutableMetadata, selector: VersionSelector::Current };
     let cached = store.lookup(key.key_hash()).await.unwrap_or_default();
@@ -118,18 +122,18 @@ async fn attempt(proxy: &Proxy, request: &ClientRequest) -> Result<Option<ProxyR
             proxy.small_response(request, &with_rewritten_links(proxy, response, Some(request.url.clone())).await?),
         ));
     }
-    let (waiter, leader) = fetcher.join_or_lead(&fetch);
+    let (waiter, leader) = fetcher.join_or_register_fetch(&fetch);
     let (asking, own) = (proxy.clone(), fetch.clone());
     let work = leader.map(|leader| {
         async move {
-            if let Some(leader) = leader.if_needed().await {
+            if let Some(leader) = leader.finish_if_already_stored().await {
                 leader.finish(fetch_page(&asking, &own, form).await);
             }
         }
         .boxed()
     });
-    let (fetched, has_joined) = tasks::run_alongside("fetch", work, waiter.wait_for_outcome()).await;
-    let max = MAX_OUTPUT_BYTES as u64;
+    let (fetched, has_joined) = tasks::run_work_while_awaiting("fetch", work, waiter.wait_for_outcome()).await;
+    let max = REWRITTEN_PAGE_BYTES_MAX as u64;
     let (entry, outcome) = match fetched {
         FetchOutcome::SmallResponse(response) => return Ok(Some(proxy.small_response(request, &response))),
         FetchOutcome::Revalidated => (cached, Outcome::RefreshUnmodified),
@@ -138,7 +142,7 @@ async fn attempt(proxy: &Proxy, request: &ClientRequest) -> Result<Option<ProxyR
         }
         FetchOutcome::AlreadyStored => (store.lookup(fetch.key).await?, Outcome::Collapsed),
         FetchOutcome::Stale(_) => (cached, Outcome::Stale),
-        // Another request found the index down, and is downloading the page from a peer.
+        // Another request found the index server down, and is downloading the page from a peer.
         FetchOutcome::Downloading(download) => {
             return proxy.buffered_response(request, &download, Outcome::Stale, max).await.map(Some);
         }
@@ -153,11 +157,11 @@ async fn attempt(proxy: &Proxy, request: &ClientRequest) -> Result<Option<ProxyR
     let mut reply = proxy.stored_response(request, entry, blob, outcome);
     // Reading the page detects damage before the response begins. The page is still sent from the cache, so that slow
     // clients do not each hold a copy in memory.
-    proxy.read_whole(&mut reply.content, max).await?;
+    proxy.read_whole_body(&mut reply.content, max).await?;
     Ok(Some(reply))
 }
 
-/// Revalidates the cached page with the index, and caches the new page if it has changed.
+/// Revalidates the cached page with the Python package index, and caches the new page if it has changed.
 async fn fetch_page(proxy: &Proxy, fetch: &FetchRequest, form: &'static str) -> FetchOutcome {
     let cached = fetch.cached.clone();
     let failed = |fault| if fetch.cached.is_some() { FetchOutcome::Stale(fault) } else { FetchOutcome::Failed(fault) };
@@ -194,8 +198,11 @@ async fn request_page(
     // Compression shrinks an index page to about a tenth of its size.
     headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
     headers.extend(more);
-    let url =
-        fetch.sources.first().cloned().ok_or_else(|| Fault::internal("the page does not belong to a package index"))?;
+    let url = fetch
+        .sources
+        .first()
+        .cloned()
+        .ok_or_else(|| Fault::internal("no upstream URL is known for this Python index page"))?;
     let request = Request::new(Method::GET, url, headers);
     proxy.services().upstreams.fetch(request).await
 }
@@ -213,7 +220,7 @@ async fn with_rewritten_links(
         return read_small_response(response).await;
     }
     let (url, mut headers) = (response.url.clone(), std::mem::take(&mut response.headers));
-    let (text, end) = response.body.read_up_to(MAX_PAGE_BYTES).await;
+    let (text, end) = response.body.read_up_to(INDEX_PAGE_BYTES_MAX).await;
     end?;
     let is_packed = headers.remove(CONTENT_ENCODING).is_some_and(|coding| coding != "identity");
     headers.remove(CONTENT_LENGTH);
@@ -221,7 +228,7 @@ async fn with_rewritten_links(
         let text = if is_packed { decompress_page(&text)?.into() } else { text };
         let mut digests = Vec::new();
         let page = rewrite_links(&text, &url, |file| {
-            let bypasses = private_to.as_ref().is_some_and(|index| !same_server(index, &file.url));
+            let bypasses = private_to.as_ref().is_some_and(|index| !is_same_origin(index, &file.url));
             digests.extend(file.digest.map(|digest| (file.url, digest)));
             if bypasses { LinkRoute::Direct } else { LinkRoute::Cache }
         })?;
@@ -232,14 +239,15 @@ async fn with_rewritten_links(
         PageError::Compression(_) => Fault::malformed(response.url.host(), error.to_string()),
         _ => Fault::new(Cause::Limit { detail: error.to_string().into() }),
     })?;
-    proxy.services().options.generations.record_page_digests(digests);
+    proxy.services().options.generations.record_python_index_digests(digests);
     Ok(SmallResponse { status: response.status, headers, body: Bytes::from(page), via: response.via.to_string() })
 }
 
-/// Caches a page for use while its index is down, if it is cacheable and there is enough disk space.
+/// Caches an index page for use while the index server is down, if the page is cacheable and there is enough disk
+/// space.
 async fn cache_page(proxy: &Proxy, fetch: &FetchRequest, page: &SmallResponse) -> Option<Arc<Entry>> {
     packages::check_storable(&fetch.url, page.status, &page.headers).ok()?;
-    let head = packages::stored_head(&page.headers, proxy.services().clock.now());
+    let head = packages::head_to_cache(&page.headers, proxy.services().clock.now());
     let plan = ObjectPlan::new(fetch.url.clone(), fetch.key, fetch.expected.class, head, Some(page.body.len() as u64));
     store_file(&proxy.services().store, plan, std::io::Cursor::new(page.body.clone())).await.ok()
 }

@@ -25,14 +25,14 @@ impl Timestamp {
     }
 
     /// Returns the start of this timestamp's day in the local time zone.
-    pub fn midnight(self) -> Self {
+    pub fn start_of_local_day(self) -> Self {
         let zoned = jiff::Timestamp::from_millisecond(i64::try_from(self.0).unwrap_or(0)).unwrap_or_default();
         let start = zoned.to_zoned(jiff::tz::TimeZone::system()).start_of_day();
         start.map_or(self, |start| Self(u64::try_from(start.timestamp().as_millisecond()).unwrap_or(0)))
     }
 
     /// Formats the timestamp in the local time zone, to the minute: `2026-11-01 09:43`.
-    pub fn local_minute(self) -> String {
+    pub fn format_local_to_minute(self) -> String {
         self.format_local("%Y-%m-%d %H:%M")
     }
 
@@ -66,7 +66,7 @@ impl std::ops::Add<Duration> for Timestamp {
 }
 
 /// Interval between checks of the wall clock for a forward jump, in milliseconds.
-const POLL_INTERVAL: u64 = 1000;
+const WALL_CLOCK_CHECK_INTERVAL_MILLIS: u64 = 1000;
 
 /// Forward jumps of the wall clock that are shorter than this many milliseconds are ignored.
 const CLOCK_JUMP_MIN_MILLIS: u64 = 1000;
@@ -81,8 +81,8 @@ enum ClockSource {
     Manual(Arc<AtomicU64>),
 }
 
-/// State of the monotonic clock, in milliseconds: the wall-clock time of the boot, and the uptime at which the wall
-/// clock was last checked.
+/// State of the monotonic clock, in milliseconds. `started_at` is the wall-clock time at which the machine booted, and
+/// `checked_at` is the uptime at which the wall clock was last read.
 #[derive(Debug)]
 struct MonotonicState {
     started_at: AtomicU64,
@@ -94,13 +94,13 @@ impl MonotonicState {
         Self { started_at: wall.0.saturating_sub(up).into(), checked_at: up.into() }
     }
 
-    /// Returns the boot time plus the uptime `up`.
+    /// Returns the current time, computed as the machine's boot time plus the uptime `up`.
     ///
     /// Forward jumps of the wall clock are followed, because a machine without a clock battery boots with a time in the
     /// past and corrects it later. Backward jumps are ignored, so that ages keep increasing.
     fn now(&self, up: u64, wall: impl FnOnce() -> Timestamp) -> Timestamp {
         let checked_at = self.checked_at.load(Ordering::Relaxed);
-        let is_due = up >= checked_at.saturating_add(POLL_INTERVAL);
+        let is_due = up >= checked_at.saturating_add(WALL_CLOCK_CHECK_INTERVAL_MILLIS);
         if is_due && self.checked_at.compare_exchange(checked_at, up, Ordering::Relaxed, Ordering::Relaxed).is_ok() {
             let started_at = wall().0.saturating_sub(up);
             let step = started_at.saturating_sub(self.started_at.load(Ordering::Relaxed));
@@ -114,7 +114,7 @@ impl MonotonicState {
 }
 
 /// Returns the milliseconds since boot, including time spent suspended, which `Instant` would omit.
-fn uptime() -> u64 {
+fn uptime_millis() -> u64 {
     let time = clock_gettime(ClockId::Boottime);
     u64::try_from(time.tv_sec).unwrap_or(0) * 1000 + u64::try_from(time.tv_nsec).unwrap_or(0) / 1_000_000
 }
@@ -127,7 +127,7 @@ fn wall_clock() -> Timestamp {
 impl Clock {
     /// Creates a clock that follows the system time.
     pub fn system() -> Self {
-        Self(ClockSource::System(Arc::new(MonotonicState::new(uptime(), wall_clock()))))
+        Self(ClockSource::System(Arc::new(MonotonicState::new(uptime_millis(), wall_clock()))))
     }
 
     /// Creates a clock for tests that moves only when `advance` is called.
@@ -138,7 +138,7 @@ impl Clock {
     /// Returns the current time for measuring ages. The value never decreases.
     pub fn now(&self) -> Timestamp {
         match &self.0 {
-            ClockSource::System(running) => running.now(uptime(), wall_clock),
+            ClockSource::System(running) => running.now(uptime_millis(), wall_clock),
             ClockSource::Manual(at) => Timestamp(at.load(Ordering::Relaxed)),
         }
     }
@@ -178,7 +178,7 @@ impl HttpDate {
         &self.text
     }
 
-    /// Formats the wall-clock time of `age` ago as an HTTP date.
+    /// Returns the current wall-clock time minus `age`, formatted as an HTTP date.
     pub fn earlier_by(age: Duration) -> String {
         httpdate::fmt_http_date(wall_clock().earlier_by(age).to_system_time())
     }
@@ -214,7 +214,7 @@ mod tests {
             running.now(13 * HOUR_MILLIS, || Timestamp(108 * HOUR_MILLIS)).since(before),
             Duration::from_secs(8 * 3600)
         );
-        assert!(uptime() >= u64::try_from(clock_gettime(ClockId::Monotonic).tv_sec).unwrap() * 1000);
+        assert!(uptime_millis() >= u64::try_from(clock_gettime(ClockId::Monotonic).tv_sec).unwrap() * 1000);
     }
 
     #[test]

@@ -31,7 +31,7 @@ pub fn disk_space(path: &Path) -> io::Result<DiskSpace> {
 }
 
 /// Returns whether `path` is on a tmpfs, where files consume memory.
-pub fn is_in_memory(path: &Path) -> bool {
+pub fn is_on_tmpfs(path: &Path) -> bool {
     rustix::fs::statfs(path).is_ok_and(|stat| u64::try_from(stat.f_type).is_ok_and(|kind| kind == TMPFS_MAGIC))
 }
 
@@ -58,7 +58,7 @@ pub mod tests {
     #[test]
     fn mmap_probe_succeeds_on_a_disk_and_leaves_no_file() {
         let dir = dir_on_disk();
-        assert!(supports_mmap(dir.path()).unwrap() && !is_in_memory(dir.path()));
+        assert!(supports_mmap(dir.path()).unwrap() && !is_on_tmpfs(dir.path()));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
         assert!(supports_mmap(&dir.path().join("missing")).is_err());
     }

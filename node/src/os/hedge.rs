@@ -19,8 +19,8 @@ impl<'a, T> HedgedAttempts<'a, T> {
         Self { head_start, waiting: attempts.into_iter().collect(), started: FuturesUnordered::new() }
     }
 
-    /// Returns the result of whichever attempt finishes next, or `None` when all have finished. Calling it again
-    /// implies that the previous result was unusable, so the next attempt starts immediately.
+    /// Returns the result of whichever attempt finishes next, or `None` when all have finished. A further call means
+    /// that the caller could not use the previous result, so that call starts the next waiting attempt immediately.
     pub async fn next(&mut self) -> Option<T> {
         loop {
             self.started.extend(self.waiting.pop_front());

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Files that hold the memory limits of a cgroup. The first two belong to cgroup v2, the last to cgroup v1.
-const MEMORY_LIMITS: [&str; 3] = ["memory.max", "memory.high", "memory.limit_in_bytes"];
+const CGROUP_MEMORY_LIMIT_FILES: [&str; 3] = ["memory.max", "memory.high", "memory.limit_in_bytes"];
 
 /// Returns the bytes of memory available to this process: the machine's RAM, or the lowest limit of an enclosing cgroup
 /// if that is smaller.
@@ -13,37 +13,38 @@ pub fn memory_limit() -> u64 {
     let kernel = rustix::system::sysinfo();
     let machine = (kernel.totalram as u64).saturating_mul(kernel.mem_unit.into());
     // A container may have its own `/proc/meminfo` with a lower total. A sandboxed service may not see the file.
-    let container = read(Path::new("/proc/meminfo")).and_then(|text| total_memory(&text));
+    let container = read(Path::new("/proc/meminfo")).and_then(|text| parse_total_memory(&text));
     let groups = match (read(Path::new("/proc/self/cgroup")), read(Path::new("/proc/self/mountinfo"))) {
-        (Some(groups), Some(mounts)) => lowest_limit(&groups, &mounts, read),
+        (Some(groups), Some(mounts)) => lowest_cgroup_memory_limit(&groups, &mounts, read),
         _ => None,
     };
     [container, groups].into_iter().flatten().fold(machine, u64::min)
 }
 
 /// Parses `MemTotal` from the contents of `/proc/meminfo` and returns it in bytes.
-fn total_memory(meminfo: &str) -> Option<u64> {
+fn parse_total_memory(meminfo: &str) -> Option<u64> {
     let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     total.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
 }
 
 /// Returns the lowest memory limit of this process's cgroup and all of its visible ancestors.
-fn lowest_limit(groups: &str, mounts: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
+fn lowest_cgroup_memory_limit(groups: &str, mounts: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let mounts = mounts.lines().filter_map(CgroupHierarchy::parse);
     let limits = mounts.flat_map(|mount| {
-        let group = mount.dir_of(groups);
+        let group = mount.own_cgroup_dir(groups);
         let enclosing = group.ancestors().take_while(|at| at.starts_with(&mount.at)).map(PathBuf::from);
         enclosing.collect::<Vec<_>>()
     });
     // A file that contains "max" sets no limit. It is skipped because it does not parse as a number.
-    let limits = limits.flat_map(|group| MEMORY_LIMITS.map(|name| group.join(name)));
+    let limits = limits.flat_map(|group| CGROUP_MEMORY_LIMIT_FILES.map(|name| group.join(name)));
     limits.filter_map(|path| read(&path)?.trim().parse().ok()).min()
 }
 
 /// A mounted cgroup hierarchy that can limit memory.
 struct CgroupHierarchy {
     at: PathBuf,
-    /// The cgroup that appears at the mount point, as a path in the kernel's full hierarchy.
+    /// The cgroup that is visible at the mount point. The path is relative to the root of the kernel's whole cgroup
+    /// hierarchy.
     root: PathBuf,
     is_unified: bool,
 }
@@ -63,9 +64,10 @@ impl CgroupHierarchy {
         Some(Self { at, root, is_unified })
     }
 
-    /// Returns the directory of this process's cgroup, given the contents of `/proc/self/cgroup`. Falls back to the
-    /// mount point, because a container may have its own cgroup mounted there under a different name.
-    fn dir_of(&self, groups: &str) -> PathBuf {
+    /// Returns the directory of this process's cgroup, given the contents of `/proc/self/cgroup`. If that cgroup is not
+    /// under this mount, returns the mount point, because a container may have its own cgroup mounted there under a
+    /// different name.
+    fn own_cgroup_dir(&self, groups: &str) -> PathBuf {
         let mut lines = groups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
         let own = lines.find(|(controllers, _)| match self.is_unified {
             true => controllers.is_empty(),
@@ -84,7 +86,7 @@ mod tests {
 
     fn limit(groups: &str, mounts: &str, files: &[(&str, &str)]) -> Option<u64> {
         let read = |path: &Path| files.iter().find(|(name, _)| Path::new(name) == path).map(|(_, text)| (*text).into());
-        lowest_limit(groups, mounts, read)
+        lowest_cgroup_memory_limit(groups, mounts, read)
     }
 
     #[test]
@@ -117,7 +119,7 @@ mod tests {
 
     #[test]
     fn total_memory_is_parsed_and_plausible() {
-        assert_eq!(total_memory("MemTotal:        2048 kB\nMemFree: 1 kB\n"), Some(2 << 20));
+        assert_eq!(parse_total_memory("MemTotal:        2048 kB\nMemFree: 1 kB\n"), Some(2 << 20));
         assert!(memory_limit() > 1 << 20);
     }
 }

@@ -19,7 +19,7 @@ struct LoadSample {
 impl CpuLoad {
     /// Takes a sample and returns the load over the last few seconds, from 0 to 1. Call it about once per second.
     pub fn current(&self) -> f64 {
-        let (processor, at) = (cpu_time(ClockId::ProcessCPUTime), cpu_time(ClockId::Monotonic));
+        let (processor, at) = (read_clock(ClockId::ProcessCPUTime), read_clock(ClockId::Monotonic));
         let mut last = self.0.lock();
         let part = match *last {
             Some(last) if at > last.at => {
@@ -40,7 +40,7 @@ fn smooth_load(before: f64, now: f64) -> f64 {
     (before + now.clamp(0.0, 1.0)) / 2.0
 }
 
-fn cpu_time(clock: ClockId) -> Duration {
+fn read_clock(clock: ClockId) -> Duration {
     let time = clock_gettime(clock);
     Duration::new(u64::try_from(time.tv_sec).unwrap_or(0), u32::try_from(time.tv_nsec).unwrap_or(0))
 }

@@ -102,25 +102,24 @@ impl Mapping {
     ///
     /// Before Linux 6.5, only one page every 256 KiB and the last page are checked. This is usually enough, because
     /// pages that were read together tend to be evicted together.
-    pub fn is_resident(&self, range: Range<u64>) -> bool {
+    pub fn is_in_page_cache(&self, range: Range<u64>) -> bool {
         let range = range.start..range.end.min(self.len());
         if range.is_empty() || !self.is_mapped() {
             return self.is_mapped();
         }
         let page = rustix::param::page_size() as u64;
-        match self.cached_pages(&range) {
+        match self.count_cached_pages(&range) {
             Some(cached) => cached >= range.end.div_ceil(page) - range.start / page,
-            None => {
-                sample_offsets(range).all(|at| usize::try_from(at).is_ok_and(|at| self.is_up_to_date(&(at..at + 1))))
-            }
+            None => page_cache_probe_offsets(range)
+                .all(|at| usize::try_from(at).is_ok_and(|at| self.has_valid_pages_in_memory(&(at..at + 1)))),
         }
     }
 
-    /// Returns how many pages of the range are in the page cache, or `None` if `cachestat` is unavailable. This takes
-    /// one system call, whose cost grows with the number of folios rather than pages.
-    fn cached_pages(&self, range: &Range<u64>) -> Option<u64> {
-        static IS_KNOWN: AtomicBool = AtomicBool::new(true);
-        if !IS_KNOWN.load(Ordering::Relaxed) {
+    /// Returns how many pages of the range are in the page cache, or `None` if the kernel lacks `cachestat(2)`. The
+    /// query is one system call, whose cost grows with the number of folios (groups of pages) rather than pages.
+    fn count_cached_pages(&self, range: &Range<u64>) -> Option<u64> {
+        static IS_CACHESTAT_AVAILABLE: AtomicBool = AtomicBool::new(true);
+        if !IS_CACHESTAT_AVAILABLE.load(Ordering::Relaxed) {
             return None;
         }
         // The arrays stand for `struct cachestat_range` and `struct cachestat` from linux/mman.h. The first field of
@@ -131,7 +130,7 @@ impl Mapping {
         // SAFETY: both arrays have the size of the kernel's structures and outlive the call.
         let done = unsafe { libc::syscall(SYS_CACHESTAT, file, request.as_ptr(), result.as_mut_ptr(), 0) };
         if done != 0 {
-            IS_KNOWN.store(false, Ordering::Relaxed);
+            IS_CACHESTAT_AVAILABLE.store(false, Ordering::Relaxed);
             return None;
         }
         Some(result[0])
@@ -139,8 +138,9 @@ impl Mapping {
 
     /// Loads the range into the page cache by sending it to `/dev/null`. Blocks on the disk.
     ///
-    /// `sendfile` copies nothing and triggers read-ahead, which allocates large folios. Those are cheaper to send than
-    /// the single pages that `fadvise` loads. An error means that the disk failed or the file was truncated.
+    /// `sendfile` is used because it copies nothing and triggers the kernel's read-ahead, which allocates large folios
+    /// (groups of pages). Large folios are cheaper to send than the single pages that `fadvise` loads. An error means
+    /// that the disk failed or the file was truncated.
     pub fn load_into_page_cache(&self, range: Range<u64>) -> io::Result<()> {
         let nowhere = File::options().write(true).open("/dev/null")?;
         let mut at = range.start;
@@ -160,15 +160,15 @@ impl Mapping {
     /// Fails if the disk cannot read the data, the file was truncated, or the range is out of bounds.
     pub fn read(&self, range: Range<usize>) -> io::Result<&[u8]> {
         let bytes = self.as_slice().get(range.clone()).ok_or(io::ErrorKind::UnexpectedEof)?;
-        if !self.is_up_to_date(&range) {
+        if !self.has_valid_pages_in_memory(&range) {
             self.load_into_page_cache(range.start as u64..range.end as u64)?;
         }
         Ok(bytes)
     }
 
-    /// Returns whether every page of the range is in memory and holds valid data. Unlike [`Self::is_resident`], this
-    /// checks each page and detects pages that are cached but empty because the disk read failed.
-    pub fn is_up_to_date(&self, range: &Range<usize>) -> bool {
+    /// Returns whether every page of the range is in memory and holds valid data. Unlike [`Self::is_in_page_cache`],
+    /// this checks each page and detects pages that are cached but empty because the disk read failed.
+    pub fn has_valid_pages_in_memory(&self, range: &Range<usize>) -> bool {
         let (page, end) = (rustix::param::page_size(), range.end.min(self.len));
         let from = range.start / page * page;
         if from >= end || !self.is_mapped() {
@@ -227,8 +227,8 @@ fn copy_into_memory(file: &File, len: usize) -> io::Result<*mut std::ffi::c_void
     Ok(base)
 }
 
-/// Returns the offsets at which to sample the range: one every 256 KiB, and the last byte.
-fn sample_offsets(range: Range<u64>) -> impl Iterator<Item = u64> {
+/// Returns the offsets at which to check whether `range` is in the page cache: one every 256 KiB, and the last byte.
+fn page_cache_probe_offsets(range: Range<u64>) -> impl Iterator<Item = u64> {
     let last = range.end.checked_sub(1).filter(|last| *last >= range.start);
     range.step_by(256 * 1024).chain(last)
 }
@@ -264,20 +264,20 @@ mod tests {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(&vec![1; 10_000_000]).unwrap();
         let mapping = Mapping::new(file, 10_000_000).unwrap();
-        assert!(mapping.is_resident(0..10_000_000));
-        assert!(mapping.is_resident(9_999_999..20_000_000));
-        let cached = mapping.cached_pages(&(5000..9000));
+        assert!(mapping.is_in_page_cache(0..10_000_000));
+        assert!(mapping.is_in_page_cache(9_999_999..20_000_000));
+        let cached = mapping.count_cached_pages(&(5000..9000));
         assert!(cached.is_none_or(|pages| pages == 2), "{cached:?}");
-        assert!(Mapping::new(tempfile::tempfile().unwrap(), 0).unwrap().is_resident(0..0));
+        assert!(Mapping::new(tempfile::tempfile().unwrap(), 0).unwrap().is_in_page_cache(0..0));
     }
 
     #[test]
-    fn a_hole_is_not_resident() {
+    fn hole_in_sparse_file_is_not_in_page_cache() {
         let dir = dir_on_disk();
         let file = tempfile::NamedTempFile::new_in(dir.path()).unwrap();
         file.as_file().set_len(1_000_000).unwrap();
         let mapping = Mapping::new(file.reopen().unwrap(), 1_000_000).unwrap();
-        assert!(!mapping.is_resident(0..10));
+        assert!(!mapping.is_in_page_cache(0..10));
     }
 
     #[test]
@@ -289,7 +289,7 @@ mod tests {
         rustix::fs::fadvise(file.as_file(), 0, None, rustix::fs::Advice::DontNeed).unwrap();
         let mapping = Mapping::new(file.reopen().unwrap(), 3_000_000).unwrap();
         mapping.load_into_page_cache(1_000_000..2_900_000).unwrap();
-        assert!(mapping.is_resident(1_000_000..2_900_000));
+        assert!(mapping.is_in_page_cache(1_000_000..2_900_000));
         file.as_file().set_len(1_500_000).unwrap();
         assert!(mapping.load_into_page_cache(1_000_000..2_900_000).is_err(), "the file was truncated");
     }
@@ -301,7 +301,7 @@ mod tests {
         let unmapped = Mapping { base: std::ptr::null_mut(), len: 10, file: file.try_clone().unwrap() };
         let unmapped = Arc::new(unmapped);
         assert!(!unmapped.is_mapped() && unmapped.bytes(0..10).is_empty() && unmapped.read(0..10).is_err());
-        assert!(!unmapped.is_resident(0..10) && !unmapped.is_up_to_date(&(0..10)));
+        assert!(!unmapped.is_in_page_cache(0..10) && !unmapped.has_valid_pages_in_memory(&(0..10)));
         assert_eq!(unmapped.offset_of(std::ptr::without_provenance(3)), None);
         let base = copy_into_memory(&file, 10).unwrap();
         let copied = Arc::new(Mapping { base, len: 10, file });

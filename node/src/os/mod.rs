@@ -1,5 +1,5 @@
-//! The interface to the operating system: clocks, randomness, tasks, memory mappings and raw sockets. Other modules
-//! access these only through this module, which has no knowledge of packages.
+//! The interface to the operating system: clocks, randomness, tasks, memory mappings and raw sockets. The rest of the
+//! node uses these facilities only through this module, which contains nothing specific to packages.
 
 pub mod clock;
 pub mod disk;

@@ -40,12 +40,12 @@ pub fn listen_tcp(address: SocketAddr) -> io::Result<tokio::net::TcpListener> {
 ///
 /// # Errors
 /// Fails if the inherited socket is not a TCP listener, or if there is more than one.
-pub fn inherited_tcp() -> io::Result<Option<std::net::TcpListener>> {
+pub fn take_inherited_tcp_listener() -> io::Result<Option<std::net::TcpListener>> {
     let mut inherited = listenfd::ListenFd::from_env();
     if inherited.len() > 1 {
         return Err(io::Error::new(
             io::ErrorKind::InvalidInput,
-            format!("received {} sockets, but expected only one", inherited.len()),
+            format!("the service manager passed {} sockets to imirror, but expected only one", inherited.len()),
         ));
     }
     let Some(listener) = inherited.take_tcp_listener(0)? else { return Ok(None) };
@@ -73,20 +73,21 @@ pub fn listen_unix(path: &Path) -> io::Result<tokio::net::UnixListener> {
 /// Returns an address at which other machines can reach this one. This is the source address of the default route or,
 /// on an isolated network, the address of any interface.
 pub fn own_address() -> Option<IpAddr> {
-    routed_address().or_else(|| external_address(true))
+    default_route_source_address().or_else(|| external_address(true))
 }
 
 /// Returns the source address of the default route, unless it is a loopback or IPv6 link-local address. This only
 /// queries the routing table and sends no packets.
-pub fn routed_address() -> Option<IpAddr> {
+pub fn default_route_source_address() -> Option<IpAddr> {
     let towards = |local: &str, remote: &str| {
         let socket = std::net::UdpSocket::bind(local).ok()?;
         socket.connect(remote).ok()?;
         Some(socket.local_addr().ok()?.ip())
     };
-    // These destinations are reserved for documentation (RFC 5737, RFC 3849).
+    // The two remote addresses are reserved for documentation (RFC 5737, RFC 3849), so they match the default route.
     let address = towards("0.0.0.0:0", "192.0.2.1:9").or_else(|| towards("[::]:0", "[2001:db8::1]:9"));
-    // The route can exist before the interface has a routable address.
+    // The default route can exist before the interface has a routable address. Ignore an IPv6 link-local source
+    // address, which the kernel selects in that case.
     let is_on_one_link = |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
     address.filter(|ip| !ip.is_loopback() && !is_on_one_link(ip))
 }
@@ -109,7 +110,7 @@ pub fn external_address(by_ipv4: bool) -> Option<IpAddr> {
     };
     let addresses: Vec<IpAddr> =
         interface_networks().iter().map(IpNet::addr).filter(|ip| !is_link_local(*ip)).collect();
-    routed_address().filter(|ip| ip.is_ipv4() == by_ipv4).or_else(|| {
+    default_route_source_address().filter(|ip| ip.is_ipv4() == by_ipv4).or_else(|| {
         // If the machine has no address in the preferred family, use one from the other family.
         addresses.iter().find(|ip| ip.is_ipv4() == by_ipv4).or(addresses.first()).copied()
     })
@@ -125,15 +126,15 @@ pub fn is_local(address: IpAddr) -> bool {
 pub fn original_destination(stream: &tokio::net::TcpStream) -> Option<IpAddr> {
     let socket = SockRef::from(stream);
     let here = stream.local_addr().ok()?.ip().to_canonical();
-    // The kernel records an original destination only for tracked connections that NAT has rewritten. TPROXY does not
-    // rewrite addresses, so there the local address is the original destination.
+    // With a NAT redirect, the kernel's connection tracking has the original destination. With TPROXY, no address is
+    // rewritten, so the socket's local address is the original destination.
     let before = if here.is_ipv4() { socket.original_dst_v4() } else { socket.original_dst_v6() };
     let before = before.ok().and_then(|address| address.as_socket());
     Some(before.map_or(here, |address| address.ip().to_canonical()))
 }
 
 /// Raises the soft limit on open files to the hard limit, and returns the limit now in effect.
-pub fn raise_file_limit() -> u64 {
+pub fn raise_open_file_limit() -> u64 {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);
     let raised = rustix::process::Rlimit { current: limit.maximum, maximum: limit.maximum };
     let _ = rustix::process::setrlimit(rustix::process::Resource::Nofile, raised);
@@ -150,7 +151,7 @@ pub fn bind_udp(address: SocketAddr, buffer: usize) -> io::Result<(std::net::Udp
         }
         socket.set_recv_buffer_size(buffer)?;
         socket.set_send_buffer_size(buffer)?;
-        // The kernel reports twice the granted size, because it includes its bookkeeping overhead.
+        // The kernel reports twice the granted buffer size, because it includes its bookkeeping overhead.
         let given = socket.recv_buffer_size()?.min(socket.send_buffer_size()?) / 2;
         socket.bind(&address.into())?;
         Ok((socket.into(), given))

@@ -10,36 +10,36 @@ use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, 
 
 pub use tcp::{TcpSender, tcp_senders};
 
-/// The maximum size of one netlink datagram from the kernel, in bytes.
-const RESPONSE_MAX: usize = 32 * 1024;
+/// Size of the buffer for one netlink datagram from the kernel, in bytes. No datagram is larger.
+const NETLINK_DATAGRAM_BYTES_MAX: usize = 32 * 1024;
 
 /// The sizes of `nlmsghdr`, `ifaddrmsg` and `rtattr`, in bytes.
 const HEADER_LEN: usize = 16;
-const ADDRESS_MESSAGE: usize = 8;
+const ADDRESS_MESSAGE_LEN: usize = 8;
 const ATTRIBUTE_HEADER_LEN: usize = 4;
 
 /// Returns this machine's temporary IPv6 addresses (RFC 8981), which change regularly and are meant only for outgoing
 /// connections. Returns an empty list if the query fails.
 pub fn temporary_addresses() -> Vec<IpAddr> {
-    query_kernel().unwrap_or_default()
+    query_temporary_addresses().unwrap_or_default()
 }
 
-fn query_kernel() -> io::Result<Vec<IpAddr>> {
+fn query_temporary_addresses() -> io::Result<Vec<IpAddr>> {
     let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, None)?;
-    send(&socket, &dump_request(), SendFlags::empty())?;
-    let (mut response, mut found) = (vec![0; RESPONSE_MAX], Vec::new());
+    send(&socket, &ipv6_address_dump_request(), SendFlags::empty())?;
+    let (mut response, mut found) = (vec![0; NETLINK_DATAGRAM_BYTES_MAX], Vec::new());
     loop {
         let (length, _) = recv(&socket, &mut response[..], RecvFlags::empty())?;
-        if !parse_dump_part(&response[..length], &mut found) {
+        if !collect_temporary_addresses(&response[..length], &mut found) {
             return Ok(found);
         }
     }
 }
 
 /// Builds the request for a dump of all IPv6 addresses.
-fn dump_request() -> [u8; HEADER_LEN + ADDRESS_MESSAGE] {
-    let mut message = [0; HEADER_LEN + ADDRESS_MESSAGE];
-    message[..4].copy_from_slice(&((HEADER_LEN + ADDRESS_MESSAGE) as u32).to_ne_bytes());
+fn ipv6_address_dump_request() -> [u8; HEADER_LEN + ADDRESS_MESSAGE_LEN] {
+    let mut message = [0; HEADER_LEN + ADDRESS_MESSAGE_LEN];
+    message[..4].copy_from_slice(&((HEADER_LEN + ADDRESS_MESSAGE_LEN) as u32).to_ne_bytes());
     message[4..6].copy_from_slice(&libc::RTM_GETADDR.to_ne_bytes());
     message[6..8].copy_from_slice(&((libc::NLM_F_REQUEST | libc::NLM_F_DUMP) as u16).to_ne_bytes());
     message[HEADER_LEN] = libc::AF_INET6 as u8;
@@ -47,7 +47,7 @@ fn dump_request() -> [u8; HEADER_LEN + ADDRESS_MESSAGE] {
 }
 
 /// Adds the temporary addresses in one datagram of the response to `found`. Returns false if the dump has ended.
-fn parse_dump_part(mut part: &[u8], found: &mut Vec<IpAddr>) -> bool {
+fn collect_temporary_addresses(mut part: &[u8], found: &mut Vec<IpAddr>) -> bool {
     while let Some((message, rest)) =
         split_record(part, HEADER_LEN, |head| u32::from_ne_bytes([head[0], head[1], head[2], head[3]]))
     {
@@ -63,7 +63,7 @@ fn parse_dump_part(mut part: &[u8], found: &mut Vec<IpAddr>) -> bool {
 /// Returns the address in an `RTM_NEWADDR` message if it is flagged as temporary.
 fn parse_temporary_address(message: &[u8]) -> Option<IpAddr> {
     let is_temporary = u32::from(*message.get(2)?) & libc::IFA_F_TEMPORARY != 0;
-    let mut attributes = message.get(ADDRESS_MESSAGE..).filter(|_| is_temporary)?;
+    let mut attributes = message.get(ADDRESS_MESSAGE_LEN..).filter(|_| is_temporary)?;
     while let Some((attribute, rest)) =
         split_record(attributes, ATTRIBUTE_HEADER_LEN, |head| u16::from_ne_bytes([head[0], head[1]]).into())
     {
@@ -105,8 +105,8 @@ mod tests {
     fn temporary_addresses_are_recognised_by_their_flag() {
         let (mut found, new) = (Vec::new(), libc::RTM_NEWADDR);
         let part = [message(new, 1, "fd77::38ba"), message(new, 0x80, "fd77::11"), message(new, 0x81, "fd77::2")];
-        assert!(parse_dump_part(&part.concat(), &mut found), "the dump has not ended yet");
-        assert!(!parse_dump_part(&message(libc::NLMSG_DONE as u16, 1, "::1"), &mut found));
+        assert!(collect_temporary_addresses(&part.concat(), &mut found), "the dump has not ended yet");
+        assert!(!collect_temporary_addresses(&message(libc::NLMSG_DONE as u16, 1, "::1"), &mut found));
         assert_eq!(found, ["fd77::38ba", "fd77::2"].map(|ip| ip.parse::<IpAddr>().unwrap()));
     }
 
@@ -115,14 +115,14 @@ mod tests {
         let whole = message(libc::RTM_NEWADDR, 1, "fd77::1");
         for length in 0..whole.len() {
             let mut found = Vec::new();
-            parse_dump_part(&whole[..length], &mut found);
+            collect_temporary_addresses(&whole[..length], &mut found);
             assert!(found.is_empty(), "{length}");
         }
         for at in 0..whole.len() {
             let mut tampered = whole.clone();
             tampered[at] = 0xff;
-            parse_dump_part(&tampered, &mut Vec::new());
+            collect_temporary_addresses(&tampered, &mut Vec::new());
         }
-        assert!(query_kernel().is_ok(), "the kernel must respond");
+        assert!(query_temporary_addresses().is_ok(), "the kernel must respond");
     }
 }

@@ -37,7 +37,7 @@ pub fn resource_usage() -> ResourceUsage {
 /// # Errors
 /// Fails if the program cannot be started or exceeds the timeout. After a timeout, the program is killed.
 pub fn run_with_timeout(command: &mut Command, timeout: Duration) -> io::Result<Output> {
-    const POLL_INTERVAL: Duration = Duration::from_millis(5);
+    const CHILD_EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
     // The output is expected to fit in the pipe buffer, so it is not read until the program exits.
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
     let mut waited = Duration::ZERO;
@@ -47,8 +47,8 @@ pub fn run_with_timeout(command: &mut Command, timeout: Duration) -> io::Result<
             child.wait()?;
             return Err(io::ErrorKind::TimedOut.into());
         }
-        std::thread::sleep(POLL_INTERVAL);
-        waited += POLL_INTERVAL;
+        std::thread::sleep(CHILD_EXIT_POLL_INTERVAL);
+        waited += CHILD_EXIT_POLL_INTERVAL;
     }
     child.wait_with_output()
 }

@@ -10,14 +10,14 @@ use tokio::time::Instant;
 #[derive(Debug)]
 pub struct RateLimiter {
     bytes_per_second: Option<u64>,
-    /// The number of limiters that share the rate equally.
+    /// The number of rate limiters that share `bytes_per_second` equally, including this limiter.
     sharers: AtomicUsize,
-    /// The time at which the bucket will have regained all the bytes that were taken from it so far.
+    /// The time at which the token bucket will be full again, given all bytes transferred so far.
     paid_until: Mutex<Option<Instant>>,
 }
 
 impl RateLimiter {
-    /// Creates a limiter. A rate of `None` means unlimited.
+    /// Creates a rate limiter. A rate of `None` means unlimited.
     pub fn new(bytes_per_second: Option<u64>) -> Self {
         Self { bytes_per_second, sharers: AtomicUsize::new(1), paid_until: Mutex::new(None) }
     }
@@ -28,17 +28,18 @@ impl RateLimiter {
     }
 
     /// Divides the rate equally among `sharers` users, each of which has its own `RateLimiter`.
-    pub fn share_among(&self, sharers: usize) {
+    pub fn divide_rate_among(&self, sharers: usize) {
         self.sharers.store(sharers.max(1), Ordering::Relaxed);
     }
 
-    /// Returns whether the bandwidth was in use within the last second. Always false if there is no limit.
+    /// Returns whether rate-limited data was transferred within the last second. Always false if there is no rate
+    /// limit.
     pub fn is_in_use(&self, now: Instant) -> bool {
         let paid_until = self.paid_until.lock();
         paid_until.is_some_and(|until| until + Duration::from_secs(1) > now)
     }
 
-    /// Accounts for `bytes`, and returns how long to wait before the transfer continues.
+    /// Counts `bytes` against the rate limit, and returns how long the caller must wait before transferring more.
     pub fn reserve(&self, bytes: u64, now: Instant) -> Duration {
         let Some(rate) = self.bytes_per_second.filter(|rate| *rate > 0) else { return Duration::ZERO };
         let sharers = self.sharers.load(Ordering::Relaxed);
@@ -72,7 +73,7 @@ mod tests {
         let limiter = RateLimiter::new(Some(1000));
         let start = Instant::now();
         assert!(!limiter.is_in_use(start));
-        limiter.share_among(4);
+        limiter.divide_rate_among(4);
         let mut now = start;
         for _ in 0..10 {
             now += limiter.reserve(100, now);

@@ -25,15 +25,17 @@ use tokio::net::TcpStream;
 use super::mapping::Mapping;
 
 /// The maximum number of bytes per `sendfile` call, so that one fast client cannot occupy a thread for long.
-const CHUNK_BYTES_MAX: usize = 2 * 1024 * 1024;
+const SENDFILE_CALL_BYTES_MAX: usize = 2 * 1024 * 1024;
 
-/// The minimum slice size for which corking the socket is worth its two extra system calls.
-const CORKED_MIN: usize = 256 * 1024;
+/// The minimum size of a write, in bytes, for which setting `TCP_CORK` is worth its two extra system calls.
+const CORKED_WRITE_BYTES_MIN: usize = 256 * 1024;
 
-/// The maximum number of mappings in a `MappingQueue`. hyper buffers only a few frames, so older entries are stale.
-const MAPPINGS_MAX: usize = 16;
+/// The maximum number of file mappings in a `MappingQueue`. hyper buffers only a few body frames, so any older mapping
+/// has already been sent and can be dropped.
+const QUEUED_MAPPINGS_MAX: usize = 16;
 
-/// Lets a response body tell its connection which mappings the upcoming frames come from. Cloning it is cheap.
+/// The memory-mapped files that a connection is about to send. A response body registers each file here, so that the
+/// connection can send slices of the file with `sendfile`. Cloning the queue is cheap.
 #[derive(Debug, Clone, Default)]
 pub struct MappingQueue(Arc<QueuedMappings>);
 
@@ -47,24 +49,24 @@ struct QueuedMappings {
 }
 
 impl MappingQueue {
-    /// Records that the next frame is a slice of `mapping`.
+    /// Records that the next frame of the response body is a slice of `mapping`.
     pub fn register(&self, mapping: &Arc<Mapping>) {
         let mut noted = self.lock();
         if noted.back().is_some_and(|last| Arc::ptr_eq(last, mapping)) {
             return;
         }
-        if noted.len() == MAPPINGS_MAX {
+        if noted.len() == QUEUED_MAPPINGS_MAX {
             noted.pop_front();
         }
         noted.push_back(mapping.clone());
     }
 
     /// Records whether more data of the same response will be ready once the next frame has been sent.
-    pub fn expect_more(&self, more: bool) {
+    pub fn set_more_data_follows(&self, more: bool) {
         self.0.more.store(more, Ordering::Relaxed);
     }
 
-    /// Removes all mappings. Call this when none of their slices remain to be sent.
+    /// Removes all file mappings from the queue. Call this when no slice of any of them remains to be sent.
     pub fn clear(&self) {
         self.lock().clear();
     }
@@ -99,14 +101,14 @@ impl SendfileStream {
     }
 
     /// Returns the queue in which response bodies register the memory-mapped files to send with `sendfile`.
-    pub fn mapping_queue(&self) -> MappingQueue {
+    pub fn files_queued_for_sendfile(&self) -> MappingQueue {
         self.outbox.clone()
     }
 
     /// Pushes bytes back onto the stream, so that the next reads return them first.
     pub fn unread(&mut self, unread: impl Into<Bytes>) {
         let unread = unread.into();
-        // Bytes from an earlier call may still be unread. They belong after the new ones.
+        // Bytes that an earlier call pushed back may still be unread. Put the new bytes in front of them.
         self.unread = if self.unread.is_empty() { unread } else { [unread, self.unread.clone()].concat().into() };
     }
 
@@ -129,7 +131,7 @@ impl SendfileStream {
         }
     }
 
-    fn poll_send_more(&self, cx: &mut Context<'_>, bufs: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+    fn poll_send_with_msg_more(&self, cx: &mut Context<'_>, bufs: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
         self.poll_io(cx, || {
             let sent = rustix::net::sendmsg(
                 &self.stream,
@@ -156,14 +158,15 @@ impl SendfileStream {
     ) -> Poll<io::Result<usize>> {
         let bytes_before: usize = before.iter().map(|buf| buf.len()).sum();
         if bytes_before > 0 {
-            let sent = ready!(self.poll_send_more(cx, before))?;
+            let sent = ready!(self.poll_send_with_msg_more(cx, before))?;
             if sent < bytes_before {
                 return Poll::Ready(Ok(sent));
             }
         }
         match self.poll_sendfile(cx, mapping, offset, len) {
             Poll::Ready(Ok(sent)) => Poll::Ready(Ok(bytes_before + sent)),
-            // The buffers were sent, so report their length. The next call will hit the same error or block again.
+            // `sendfile` failed or would block, but the buffers in `before` were sent, so report a short write. The
+            // caller's next write will get the same error or block again.
             _ if bytes_before > 0 => Poll::Ready(Ok(bytes_before)),
             other => other,
         }
@@ -178,7 +181,7 @@ impl SendfileStream {
     ) -> Poll<io::Result<usize>> {
         self.poll_io(cx, || {
             let mut at = offset;
-            match rustix::fs::sendfile(&self.stream, mapping.file(), Some(&mut at), len.min(CHUNK_BYTES_MAX))? {
+            match rustix::fs::sendfile(&self.stream, mapping.file(), Some(&mut at), len.min(SENDFILE_CALL_BYTES_MAX))? {
                 // The cached file was truncated. Abort the connection instead of accessing the missing pages.
                 0 => Err(io::ErrorKind::UnexpectedEof.into()),
                 sent => {
@@ -204,7 +207,7 @@ impl AsyncWrite for SendfileStream {
         let Some((index, (mapping, offset))) = mapped else {
             return Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
         };
-        if bufs[index].len() >= CORKED_MIN && self.outbox.0.more.load(Ordering::Relaxed) {
+        if bufs[index].len() >= CORKED_WRITE_BYTES_MIN && self.outbox.0.more.load(Ordering::Relaxed) {
             self.set_corked(true);
         }
         self.poll_write_mapped(cx, &bufs[..index], &mapping, offset, bufs[index].len())
@@ -214,8 +217,8 @@ impl AsyncWrite for SendfileStream {
         true
     }
 
-    /// Drops the registered mappings. hyper flushes only after writing all of its buffers, so they are no longer
-    /// needed.
+    /// Flushes the stream and drops the registered file mappings. hyper flushes only after writing all of its buffers,
+    /// so the mappings are no longer needed.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.outbox.clear();
         if !self.outbox.0.more.load(Ordering::Relaxed) {
@@ -261,12 +264,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn head_slice_and_tail_arrive_in_order_and_the_slice_by_sendfile() {
+    async fn mapped_slice_between_buffers_is_sent_in_order_with_sendfile() {
         let (mut server, mut client) = socket_pair().await;
         let (content, mapping) = mapping(3_000_000);
         let slice = mapping.bytes(5..2_999_000);
-        server.mapping_queue().register(&mapping);
-        let outbox = server.mapping_queue();
+        server.files_queued_for_sendfile().register(&mapping);
+        let outbox = server.files_queued_for_sendfile();
         let sender = crate::os::tasks::spawn("test", async move {
             let mut bufs = [IoSlice::new(b"head"), IoSlice::new(&slice), IoSlice::new(b"tail")];
             let mut bufs = &mut bufs[..];
@@ -288,16 +291,19 @@ mod tests {
     #[tokio::test]
     async fn socket_is_corked_only_while_more_data_is_ready() {
         let (mut server, mut client) = socket_pair().await;
-        let (content, mapping) = mapping(2 * CORKED_MIN);
-        let outbox = server.mapping_queue();
+        let (content, mapping) = mapping(2 * CORKED_WRITE_BYTES_MIN);
+        let outbox = server.files_queued_for_sendfile();
         let reader = crate::os::tasks::spawn("test", async move {
             let mut got = Vec::new();
             client.read_to_end(&mut got).await.unwrap();
             got
         });
         let is_corked = |server: &SendfileStream| rustix::net::sockopt::tcp_cork(&server.stream).unwrap();
-        for (more, half) in [(true, 0..CORKED_MIN as u64), (false, CORKED_MIN as u64..2 * CORKED_MIN as u64)] {
-            outbox.expect_more(more);
+        for (more, half) in [
+            (true, 0..CORKED_WRITE_BYTES_MIN as u64),
+            (false, CORKED_WRITE_BYTES_MIN as u64..2 * CORKED_WRITE_BYTES_MIN as u64),
+        ] {
+            outbox.set_more_data_follows(more);
             outbox.register(&mapping);
             server.write_all(&mapping.bytes(half)).await.unwrap();
             assert!(is_corked(&server));
@@ -316,7 +322,7 @@ mod tests {
         let (mut server, mut client) = socket_pair().await;
         let (content, noted) = mapping(1000);
         let (other, unnoted) = mapping(500);
-        server.mapping_queue().register(&noted);
+        server.files_queued_for_sendfile().register(&noted);
         server.write_all(&unnoted.bytes(0..500)).await.unwrap();
         server.write_all(b"plain").await.unwrap();
         server.write_all(&noted.bytes(0..1000)).await.unwrap();
@@ -331,7 +337,7 @@ mod tests {
         let (mut server, mut client) = socket_pair().await;
         let (_, mapping) = mapping(100_000);
         let slice = mapping.bytes(0..100_000);
-        server.mapping_queue().register(&mapping);
+        server.files_queued_for_sendfile().register(&mapping);
         mapping.file().try_clone().unwrap().set_len(4096).unwrap_or_default();
         let mut sent = 0;
         let error = loop {
@@ -351,9 +357,9 @@ mod tests {
     #[test]
     fn mapping_queue_is_bounded_and_drops_sent_mappings() {
         let outbox = MappingQueue::default();
-        let mappings: Vec<_> = (0..MAPPINGS_MAX + 3).map(|_| mapping(10).1).collect();
+        let mappings: Vec<_> = (0..QUEUED_MAPPINGS_MAX + 3).map(|_| mapping(10).1).collect();
         mappings.iter().for_each(|m| outbox.register(m));
-        assert_eq!(outbox.lock().len(), MAPPINGS_MAX);
+        assert_eq!(outbox.lock().len(), QUEUED_MAPPINGS_MAX);
         let slice = mappings[10].bytes(4..5);
         let (found, offset) = outbox.find(slice.as_ptr()).unwrap();
         assert!(Arc::ptr_eq(&found, &mappings[10]) && offset == 4);

@@ -34,9 +34,9 @@ pub async fn run_to_completion(name: &'static str, work: impl Future<Output = ()
     poll_fn(|cx| unfinished.work.poll_unpin(cx)).await;
 }
 
-/// Runs `work`, if there is any, as [`run_to_completion`] does, and meanwhile waits for `waiting`. Unfinished work
-/// continues as a task when `waiting` resolves.
-pub async fn run_alongside<T>(
+/// Waits for the future `waiting` and returns its result. Meanwhile runs the optional `work`, as [`run_to_completion`]
+/// does. If `work` is unfinished when `waiting` resolves, it continues in a spawned task.
+pub async fn run_work_while_awaiting<T>(
     name: &'static str,
     work: Option<BoxFuture<'static, ()>>,
     waiting: impl Future<Output = T>,
@@ -62,7 +62,7 @@ struct CompletionGuard {
 impl Drop for CompletionGuard {
     fn drop(&mut self) {
         let work = std::mem::replace(&mut self.work, Fuse::terminated());
-        // Without a runtime the process is shutting down, so the work is dropped.
+        // If there is no Tokio runtime, the process is shutting down, so the unfinished work is dropped.
         if !work.is_terminated() && Handle::try_current().is_ok() {
             spawn(self.name, work);
         }
@@ -79,8 +79,9 @@ where
 }
 
 /// Gives the current thread the lowest scheduling priority, so that it runs mainly when the CPU is idle.
-pub fn lowest_priority() {
-    // On Linux this call affects only the current thread. A failure is harmless, because the work still gets done.
+pub fn set_lowest_thread_priority() {
+    // On Linux, `setpriority` affects only the calling thread. If the call fails, the thread keeps its normal priority,
+    // which is harmless.
     let _ = rustix::process::setpriority_process(None, 19);
 }
 

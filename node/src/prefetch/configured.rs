@@ -1,4 +1,4 @@
-//! Discovers configured repositories that no client has used yet. The prefetcher probes each family's standard
+//! Discovers configured repositories that no client has used yet. The prefetcher probes each package format's standard
 //! locations for top-level metadata, and then downloads the package indexes as a client would.
 
 use std::collections::BTreeMap;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use http::{HeaderMap, Method, StatusCode};
 
 use super::plan::is_in_use;
-use super::{Prefetcher, SITE_FRESHNESS};
+use super::{METADATA_REVALIDATION_AGE_MAX, Prefetcher};
 use crate::content::Url;
 use crate::family::{Family, MetadataFormat};
 use crate::repository::{ListedFile, RepositoryView, root};
@@ -18,25 +18,26 @@ use crate::upstream::Request;
 const MIRRORS_WAIT_SECONDS: u32 = 30;
 
 /// Maximum number of releases to try. The newest release may not have any packages yet.
-const RELEASES_MAX: usize = 5;
+const RELEASES_PROBED_MAX: usize = 5;
 
 /// Maximum size of an HTML directory listing, in bytes.
-const PAGE_MAX: usize = 1024 * 1024;
+const DIRECTORY_LISTING_BYTES_MAX: usize = 1024 * 1024;
 
 impl Prefetcher {
     /// Returns whether packages should be prefetched from configured repositories before any client uses them.
     pub(super) fn should_prefetch_configured_repositories(&self) -> bool {
-        !self.0.config.prepopulate.is_empty() && self.0.fetcher.services().options.repos.names().next().is_some()
+        !self.0.config.prepopulate.is_empty()
+            && self.0.fetcher.services().options.repos.configured_names().next().is_some()
     }
 
     /// Loads the metadata of each configured repository. The standard locations are probed only for a repository whose
     /// top-level metadata no client has requested recently.
-    pub(super) async fn load_configured(&self) {
+    pub(super) async fn load_configured_repositories(&self) {
         if !self.should_prefetch_configured_repositories() {
             return;
         }
         let fetcher = &self.0.fetcher;
-        for name in fetcher.services().options.repos.names() {
+        for name in fetcher.services().options.repos.configured_names() {
             for _ in 0..MIRRORS_WAIT_SECONDS {
                 if !fetcher.services().options.repos.mirrors(name).is_empty() {
                     break;
@@ -44,11 +45,11 @@ impl Prefetcher {
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
             let Ok(base) = fetcher.services().options.repos.resolve_path(name, "/") else { continue };
-            let (now, views) = (self.0.clock.now(), fetcher.services().options.generations.views());
+            let (now, views) = (self.0.clock.now(), fetcher.services().options.generations.repository_views());
             let is_below = |view: &&RepositoryView| view.url.as_str().starts_with(base.key.as_str());
             let used: Vec<_> = views.iter().filter(is_below).filter(|view| is_in_use(view, now)).collect();
             for view in &used {
-                self.adopt_top_level(&view.url).await;
+                self.mark_in_use_and_load_indexes(&view.url).await;
             }
             if used.is_empty() {
                 self.discover_repository(name).await;
@@ -59,7 +60,7 @@ impl Prefetcher {
     /// Probes for repositories at the configured base URL. If there are none, the URL may be the root of a mirror, so
     /// the standard subdirectories are probed too.
     async fn discover_repository(&self, name: &str) {
-        let families = || Family::ALL.iter().filter_map(|family| family.metadata());
+        let families = || Family::ALL.iter().filter_map(|family| family.metadata_format());
         let mut is_repository = false;
         for family in families() {
             for row in family.usual_top_level_paths() {
@@ -98,14 +99,15 @@ impl Prefetcher {
         false
     }
 
-    /// Returns the releases under `dir`, newest first. They are guessed if the mirror has no directory listing.
+    /// Returns the releases under `dir`, newest first. The release names are guessed if the mirror has no directory
+    /// listing.
     async fn find_releases(&self, name: &str, family: &dyn MetadataFormat, dir: &str) -> Vec<String> {
         let Some(mut dirs) = self.list_remote_dirs(name, dir).await else {
             return family.likely_releases(dir, self.0.clock.now());
         };
         dirs.retain(|dir| family.is_release(dir));
         dirs.sort_by(|a, b| family.compare_versions(b, a));
-        dirs.truncate(RELEASES_MAX);
+        dirs.truncate(RELEASES_PROBED_MAX);
         dirs
     }
 
@@ -115,7 +117,7 @@ impl Prefetcher {
         let (url, headers) = (named.sources.into_iter().next()?, HeaderMap::new());
         let request = Request::new(Method::GET, url, headers);
         let mut response = self.0.fetcher.services().upstreams.fetch(request).await.ok()?;
-        let (page, end) = response.body.read_up_to(PAGE_MAX).await;
+        let (page, end) = response.body.read_up_to(DIRECTORY_LISTING_BYTES_MAX).await;
         end.ok()?;
         let dirs = parse_dir_listing(&String::from_utf8_lossy(&page));
         Some(dirs).filter(|dirs| response.status == StatusCode::OK && !dirs.is_empty())
@@ -126,27 +128,31 @@ impl Prefetcher {
         let Ok(top_level) = self.0.fetcher.services().options.repos.resolve_path(name, &format!("/{path}")) else {
             return false;
         };
-        if let Err(fault) = self.0.snapshots.refresh_top_level(&top_level.key, SITE_FRESHNESS, &self.0.throttle).await {
+        if let Err(fault) =
+            self.0.snapshots.refresh_top_level(&top_level.key, METADATA_REVALIDATION_AGE_MAX, &self.0.throttle).await
+        {
             tracing::info!(url = %top_level.key, %fault, "cannot determine whether this file belongs to a configured repository");
         }
-        let is_there = self.0.fetcher.services().options.generations.has_top_level(&top_level.key);
+        let is_there = self.0.fetcher.services().options.generations.has_top_level_metadata(&top_level.key);
         if is_there {
-            self.adopt_top_level(&top_level.key).await;
+            self.mark_in_use_and_load_indexes(&top_level.key).await;
         }
         is_there
     }
 
     /// Marks top-level metadata as in use and loads its package indexes.
-    async fn adopt_top_level(&self, top_level: &Url) {
-        self.0.fetcher.services().options.generations.record_request(top_level, self.0.clock.now());
+    async fn mark_in_use_and_load_indexes(&self, top_level: &Url) {
+        self.0.fetcher.services().options.generations.record_top_level_request(top_level, self.0.clock.now());
         self.fetch_initial_indexes(top_level).await;
     }
 
     /// Downloads an initial set of package indexes for `top_level`, unless one of its indexes has already been parsed.
     pub(super) async fn fetch_initial_indexes(&self, top_level: &Url) {
-        for list in
-            initial_indexes(top_level, self.0.fetcher.services().options.generations.unparsed_indexes(top_level), ARCH)
-        {
+        for list in select_initial_indexes(
+            top_level,
+            self.0.fetcher.services().options.generations.unparsed_indexes(top_level),
+            ARCH,
+        ) {
             if let Err(fault) = self.0.snapshots.refresh_index(&list, &self.0.throttle).await {
                 tracing::info!(url = %list.url, %fault, "cannot prefetch a package index");
             }
@@ -169,8 +175,9 @@ fn parse_dir_listing(page: &str) -> Vec<String> {
 
 /// Selects the package indexes that a machine with the CPU architecture `arch` would use, each in its smallest
 /// compression format.
-fn initial_indexes(top_level: &Url, package_indexes: Vec<ListedFile>, arch: &'static str) -> Vec<ListedFile> {
-    let Some(metadata) = root::locate_top_level(top_level).and_then(|place| place.kind.metadata()) else {
+fn select_initial_indexes(top_level: &Url, package_indexes: Vec<ListedFile>, arch: &'static str) -> Vec<ListedFile> {
+    let Some(metadata) = root::locate_top_level_metadata(top_level).and_then(|place| place.kind.metadata_format())
+    else {
         return Vec::new();
     };
     let mut shortest: BTreeMap<String, ListedFile> = BTreeMap::new();
@@ -202,7 +209,7 @@ mod tests {
 
     #[test]
     fn releases_are_guessed_from_the_date_without_a_listing() {
-        let rpm = Family::Rpm.metadata().unwrap();
+        let rpm = Family::Rpm.metadata_format().unwrap();
         let at = |seconds: u64| rpm.likely_releases("linux/releases/", Timestamp(seconds * 1000));
         assert_eq!(at(1_798_000_000), ["45", "44", "43", "42", "41"]);
         assert_eq!(at(0)[0], "42", "the clock is set to 1970");
@@ -219,7 +226,7 @@ mod tests {
                     size: Some(*size),
                 },
             };
-            let chosen = initial_indexes(&top_level, package_indexes.iter().map(listed).collect(), "x86_64");
+            let chosen = select_initial_indexes(&top_level, package_indexes.iter().map(listed).collect(), "x86_64");
             chosen.into_iter().map(|list| list.url.path().to_owned()).collect::<Vec<_>>()
         };
         let debian = [

@@ -18,13 +18,13 @@ use crate::telemetry::status::ImportProgress;
 use super::plan;
 
 /// Maximum number of files examined in one import.
-const FILES_MAX: usize = 1_000_000;
+const IMPORTED_FILES_MAX: usize = 1_000_000;
 
 /// Maximum depth of subdirectories that are searched.
-const DEPTH_MAX: usize = 32;
+const DIRECTORY_DEPTH_MAX: usize = 32;
 
 /// Maximum number of rejected files that are reported by name.
-const REFUSED_MAX: usize = 20;
+const REPORTED_REJECTIONS_MAX: usize = 20;
 
 /// A shared handle to the progress of the most recent import.
 #[derive(Clone, Default)]
@@ -39,7 +39,7 @@ struct ImportCandidate {
 
 impl ImportHandle {
     /// Starts an import unless one is already running, and returns the progress of the active import.
-    pub fn begin(&self, fetcher: &Fetcher, dir: PathBuf) -> ImportProgress {
+    pub fn start_import(&self, fetcher: &Fetcher, dir: PathBuf) -> ImportProgress {
         let mut state = self.lock_progress();
         if let Some(in_progress) = state.as_ref().filter(|import| !import.finished) {
             return in_progress.clone();
@@ -65,7 +65,7 @@ impl ImportHandle {
         if !dir.is_absolute() {
             return Err(format!("{} is not an absolute path", dir.display()));
         }
-        let views = fetcher.services().options.generations.views();
+        let views = fetcher.services().options.generations.repository_views();
         let looked = tasks::run_blocking("look for packages", move || {
             let files = files_under(&dir)?;
             let count = files.values().map(Vec::len).sum::<usize>();
@@ -90,7 +90,7 @@ impl ImportHandle {
                     Ok(false) => import.known += 1,
                     Err(why) => {
                         import.refused_total += 1;
-                        if import.refused.len() < REFUSED_MAX {
+                        if import.refused.len() < REPORTED_REJECTIONS_MAX {
                             import.refused.push(format!("{}: {why}", candidate.path.display()));
                         }
                     }
@@ -115,7 +115,7 @@ type ImportTargets = Vec<(Url, ExpectedChecksum)>;
 /// Caches a local file under the first URL in `targets` whose checksum the file matches. Returns `false` if the file
 /// was already cached.
 async fn import_file(fetcher: &Fetcher, candidate: &ImportCandidate, targets: &ImportTargets) -> Result<bool, String> {
-    let mut refusal = "no repository in use lists this file with this size".to_owned();
+    let mut refusal = "no repository in use lists a package with this file name and size".to_owned();
     for (url, checksum) in targets.iter().filter(|(_, checksum)| checksum.size == Some(candidate.size)) {
         let (key, classified) = fetcher.services().options.resolve_url(url, Some(checksum));
         if fetcher.services().find_stored(&key, &classified).await.is_some() {
@@ -151,9 +151,9 @@ fn files_under(dir: &Path) -> Result<HashMap<String, Vec<ImportCandidate>>, Stri
         };
         for entry in entries.flatten() {
             let Ok(metadata) = entry.metadata() else { continue };
-            if metadata.is_dir() && depth < DEPTH_MAX {
+            if metadata.is_dir() && depth < DIRECTORY_DEPTH_MAX {
                 dirs.push((entry.path(), depth + 1));
-            } else if metadata.is_file() && count < FILES_MAX {
+            } else if metadata.is_file() && count < IMPORTED_FILES_MAX {
                 count += 1;
                 let name = entry.file_name().to_string_lossy().into_owned();
                 files.entry(name).or_default().push(ImportCandidate { path: entry.path(), size: metadata.len() });
@@ -172,9 +172,9 @@ fn match_packages(
     for view in views {
         for list in &view.catalogues {
             for index in 0..list.len() {
-                let Some(brief) = list.summary(index) else { continue };
+                let Some(brief) = list.package_summary(index) else { continue };
                 let base_name = brief.path.rsplit('/').next().unwrap_or_default();
-                let in_cache = || list.metadata().name_in_cache(&list.package(index)?);
+                let in_cache = || list.metadata_format().name_in_cache(&list.package(index)?);
                 let candidates = files.get(base_name).or_else(|| files.get(&in_cache()?));
                 let Some((candidates, (wanted, checksum))) = candidates.and_then(|candidates| {
                     let (_, wanted) = plan::planned_file(view, list, index, plan::PlanReason::Listed)?;

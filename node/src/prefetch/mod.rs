@@ -3,9 +3,9 @@
 //!
 //! The plan is based on the metadata that clients have requested through this node. Downloads work like client
 //! requests: other nodes are tried first, each file crosses the uplink once, and its digest is verified. Each node
-//! makes its own plan. If several nodes plan the same file, its coordinator downloads it, and the other nodes do so
-//! only if the coordinator is late. A zone with a slow link leaves the downloads to its parent zone, and downloads a
-//! late file itself only while that link is idle.
+//! makes its own plan. If several nodes plan the same file, the file's coordinator (the node that grants its download
+//! lease) downloads it, and the other nodes do so only if the coordinator is late. A zone with a slow link leaves the
+//! downloads to its parent zone, and downloads a late file itself only while that link is idle.
 
 mod configured;
 mod import;
@@ -35,12 +35,13 @@ use crate::telemetry::status;
 const POPULAR_DEMAND_MIN: f64 = 1.5;
 
 /// Maximum number of popular packages that are kept up to date.
-const POPULAR_MAX: usize = 2000;
+const POPULAR_PACKAGES_MAX: usize = 2000;
 
-/// How long to wait for a file's coordinator to download it before this node does so.
-const GRACE_PERIOD: Duration = Duration::from_secs(60);
+/// How long to wait for the node that is responsible for a planned file (its coordinator) to download the file. After
+/// this time, this node downloads the file itself.
+const COORDINATOR_DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How often to check whether the coordinator has downloaded a file.
+/// How often to check whether another node has downloaded a planned file, or whether a busy link has become idle.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long to wait for further metadata before planning, because many package indexes often follow the top-level
@@ -48,10 +49,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const PLANNING_DELAY: Duration = Duration::from_millis(500);
 
 /// How long the prefetcher relies on any node's last revalidation of metadata before it revalidates that metadata.
-const SITE_FRESHNESS: Duration = Duration::from_secs(600);
+const METADATA_REVALIDATION_AGE_MAX: Duration = Duration::from_secs(600);
 
 /// The maximum size of a prefetch plan, as a percentage of the cache size.
-const CACHE_PERCENT_MAX: u64 = 25;
+const PLAN_CACHE_PERCENT_MAX: u64 = 25;
 
 /// A handle to the background task that downloads packages ahead of demand. It is cheap to clone.
 #[derive(Clone)]
@@ -65,7 +66,7 @@ struct PrefetcherInner {
     clock: Clock,
     throttle: Arc<PrefetchThrottle>,
     state: Mutex<PrefetcherState>,
-    /// Wakes the prefetcher when a round is requested manually.
+    /// Wakes the prefetcher when a prefetch round is requested manually.
     call: Notify,
 }
 
@@ -76,9 +77,9 @@ struct PrefetcherState {
     missing: Vec<String>,
     is_truncated: bool,
     rounds: u64,
-    /// Whether a round has been requested manually and has not started yet.
+    /// Whether a prefetch round has been requested manually and has not started yet.
     is_triggered: bool,
-    /// Whether the current round was requested manually, in which case it ignores the prefetch window.
+    /// Whether the current prefetch round was requested manually, in which case it ignores the prefetch window.
     is_urgent: bool,
 }
 
@@ -90,7 +91,7 @@ enum Activity {
     Checking,
     Planning,
     Fetching,
-    /// Waiting for the prefetch window to open.
+    /// Waiting for the prefetch window, the configured time of day for prefetching, to begin.
     Waiting,
     /// Waiting until the link to the parent zone is free of other traffic.
     Yielding,
@@ -100,7 +101,7 @@ enum Activity {
 struct PrefetchItem {
     file: PlannedFile,
     phase: PrefetchPhase,
-    /// When the file first appeared in a plan.
+    /// When the file first appeared in a prefetch plan.
     since: Timestamp,
 }
 
@@ -121,7 +122,7 @@ impl Prefetcher {
 
     /// Runs the prefetcher until the node stops. If prefetching is disabled, only manually requested rounds run.
     pub async fn run(self) {
-        let mut changes = self.0.fetcher.services().options.generations.subscribe_to_changes();
+        let mut changes = self.0.fetcher.services().options.generations.subscribe_to_parsed_metadata();
         let stagger = u64::from_le_bytes(entropy::random_bytes()[..8].try_into().unwrap_or_default());
         // Check metadata at startup, to finish what a previous run left undone and to prepare for the first client.
         let mut looks = self.should_prefetch_configured_repositories();
@@ -148,9 +149,9 @@ impl Prefetcher {
         }
     }
 
-    /// Requests an immediate round, regardless of the prefetch window. Returns the value that the round counter will
-    /// have once that round has finished.
-    pub fn trigger(&self) -> u64 {
+    /// Requests an immediate prefetch round, regardless of the prefetch window. Returns the value that the round
+    /// counter will have once that round has finished.
+    pub fn request_immediate_round(&self) -> u64 {
         let mut state = self.lock_state();
         state.is_triggered = true;
         // Setting `is_urgent` also wakes a round that is waiting for the prefetch window.
@@ -228,19 +229,19 @@ impl Prefetcher {
     }
 
     fn time_until_window(&self, now: Timestamp) -> Duration {
-        schedule::time_until_window(self.0.config.window, now.since(now.midnight()).as_secs())
+        schedule::time_until_window(self.0.config.window, now.since(now.start_of_local_day()).as_secs())
     }
 
     /// Waits until the prefetch window is open and no busy link lies between this zone and upstream, unless the round
     /// was requested manually. Downloads are paused during the wait.
-    async fn wait_for_window(&self) {
+    async fn wait_until_prefetch_is_allowed(&self) {
         loop {
             let until_open = self.time_until_window(self.0.clock.wall_time());
             if until_open.is_zero() && !self.0.site.is_link_to_upstream_busy() || self.lock_state().is_urgent {
-                self.0.throttle.set_open(true);
+                self.0.throttle.set_downloads_allowed(true);
                 return;
             }
-            self.0.throttle.set_open(false);
+            self.0.throttle.set_downloads_allowed(false);
             let activity = if until_open.is_zero() { Activity::Yielding } else { Activity::Waiting };
             let doing = std::mem::replace(&mut self.lock_state().activity, activity);
             tokio::select! {
@@ -252,27 +253,28 @@ impl Prefetcher {
         }
     }
 
-    /// Runs one round: checks for new metadata if `looks` is set, makes a plan, and downloads the planned files.
+    /// Runs one prefetch round: checks for new metadata if `looks` is set, makes a plan, and downloads the planned
+    /// files.
     async fn run_round(&self, looks: bool, is_urgent: bool) {
         self.lock_state().is_urgent = is_urgent;
-        self.wait_for_window().await;
+        self.wait_until_prefetch_is_allowed().await;
         if looks {
-            self.check_metadata().await;
+            self.refresh_repository_metadata().await;
         }
         loop {
-            let mut changes = self.0.fetcher.services().options.generations.subscribe_to_changes();
+            let mut changes = self.0.fetcher.services().options.generations.subscribe_to_parsed_metadata();
             self.update_plan().await;
             // Keep checking the prefetch window while downloading, so that downloads pause when the window closes.
             let closes = async {
                 loop {
-                    self.wait_for_window().await;
+                    self.wait_until_prefetch_is_allowed().await;
                     tokio::time::sleep(Duration::from_secs(1)).await;
                 }
             };
             tokio::select! {
                 () = self.fetch_planned_files(is_urgent) => break,
-                // New metadata requires a new plan. The current download continues, and the new plan reuses that
-                // download.
+                // New metadata requires a new prefetch plan. The current download continues, and the new plan reuses
+                // that download.
                 Ok(()) = changes.changed() => tokio::time::sleep(PLANNING_DELAY).await,
                 () = closes => {}
             }
@@ -283,17 +285,21 @@ impl Prefetcher {
     }
 
     /// Revalidates the metadata of the repositories in use and downloads any missing package indexes.
-    async fn check_metadata(&self) {
+    async fn refresh_repository_metadata(&self) {
         self.lock_state().activity = Activity::Checking;
-        self.load_configured().await;
-        let (now, age) = (self.0.clock.now(), (self.0.config.interval / 2).min(SITE_FRESHNESS));
+        self.load_configured_repositories().await;
+        let (now, age) = (self.0.clock.now(), (self.0.config.interval / 2).min(METADATA_REVALIDATION_AGE_MAX));
         let (snapshots, fetcher) = (&self.0.snapshots, &self.0.fetcher);
-        for view in fetcher.services().options.generations.views().iter().filter(|view| plan::is_in_use(view, now)) {
+        for view in
+            fetcher.services().options.generations.repository_views().iter().filter(|view| plan::is_in_use(view, now))
+        {
             if let Err(fault) = snapshots.refresh_top_level(&view.url, age, &self.0.throttle).await {
                 tracing::info!(url = %view.url, %fault, "the prefetcher cannot check for new metadata");
             }
         }
-        for view in fetcher.services().options.generations.views().iter().filter(|view| plan::is_in_use(view, now)) {
+        for view in
+            fetcher.services().options.generations.repository_views().iter().filter(|view| plan::is_in_use(view, now))
+        {
             // Clients that already have the package indexes never request them from a new node, so fetch them here.
             self.fetch_initial_indexes(&view.url).await;
             for list in &view.missing {
@@ -308,13 +314,15 @@ impl Prefetcher {
         self.lock_state().activity = Activity::Planning;
         let now = self.0.clock.now();
         let popular: Vec<(String, f64)> = match self.0.config.popular {
-            true => self.0.site.popular_packages(POPULAR_MAX).into_iter().map(|it| (it.name, it.demand)).collect(),
+            true => {
+                self.0.site.popular_packages(POPULAR_PACKAGES_MAX).into_iter().map(|it| (it.name, it.demand)).collect()
+            }
             false => Vec::new(),
         };
         let popular: Vec<_> = popular.into_iter().filter(|(_, demand)| *demand >= POPULAR_DEMAND_MIN).collect();
         let (views, listed) =
-            (self.0.fetcher.services().options.generations.views(), self.0.config.prepopulate.clone());
-        let bytes_max = self.0.fetcher.services().store.usage().limit_bytes / 100 * CACHE_PERCENT_MAX;
+            (self.0.fetcher.services().options.generations.repository_views(), self.0.config.prepopulate.clone());
+        let bytes_max = self.0.fetcher.services().store.usage().limit_bytes / 100 * PLAN_CACHE_PERCENT_MAX;
         let made = tasks::run_blocking("plan", move || {
             plan::plan_prefetch(&views, PlanOptions { popular: &popular, listed: &listed, bytes_max }, now)
         });
@@ -335,8 +343,8 @@ impl Prefetcher {
         (state.items, state.missing, state.is_truncated) = (items, made.missing, made.is_truncated);
     }
 
-    /// Downloads the planned files: first those that this node coordinates, then those that other nodes have not
-    /// fetched.
+    /// Downloads the planned files: first the files for which this node is the coordinator, then the files that other
+    /// nodes have not fetched.
     async fn fetch_planned_files(&self, is_urgent: bool) {
         self.lock_state().activity = Activity::Fetching;
         for is_own in [true, false] {
@@ -370,21 +378,21 @@ impl Prefetcher {
         }
     }
 
-    /// Returns whether this node is the file's coordinator in a zone without a parent, and so responsible for
-    /// downloading it.
+    /// Returns whether this node is responsible for prefetching the file. That is the case if this node is the file's
+    /// coordinator and its zone does not download through a parent zone.
     fn is_coordinator_for(&self, wanted: &PlannedFile) -> bool {
         let (key, classified) = self.0.fetcher.services().options.resolve_url(&wanted.url, wanted.checksum.as_ref());
-        self.0.site.is_alone() || self.0.site.should_prefetch(&classified.key(&key))
+        self.0.site.is_alone() || self.0.site.should_prefetch(&classified.lookup_key(&key))
     }
 
-    /// Waits until `GRACE_PERIOD` after `since` for another node to download the file. Returns whether any node has now
-    /// cached the file.
+    /// Waits until `COORDINATOR_DOWNLOAD_TIMEOUT` after `since` for another node to download the file. Returns whether
+    /// any node has now cached the file.
     async fn wait_for_peer_download(&self, wanted: &PlannedFile, since: Timestamp) -> bool {
         loop {
             if self.0.fetcher.is_cached_in_site(&wanted.url, wanted.checksum.as_ref()).await {
                 return true;
             }
-            if self.0.clock.now().since(since) >= GRACE_PERIOD {
+            if self.0.clock.now().since(since) >= COORDINATOR_DOWNLOAD_TIMEOUT {
                 return false;
             }
             tokio::time::sleep(POLL_INTERVAL).await;

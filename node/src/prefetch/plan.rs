@@ -8,21 +8,22 @@ use crate::content::Url;
 use crate::family::{Family, package_name_from_path};
 use crate::os::clock::Timestamp;
 use crate::repository::catalogue::{Catalogue, CatalogueSet};
-use crate::repository::{ExpectedChecksum, ListedFile, RepositoryView, request_url, resolve, root};
+use crate::repository::{ExpectedChecksum, ListedFile, RepositoryView, package_request_url, resolve, root};
 
 /// How long a repository counts as in use after the last request for its top-level metadata.
-const IN_USE_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);
+const REPOSITORY_IN_USE_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// The size in bytes assumed for an image of unknown size. Images in installation trees do not exceed it.
+/// The size in bytes assumed for an installer image of unknown size. Images in installation trees do not exceed this
+/// size.
 const ASSUMED_IMAGE_BYTES: u64 = 1024 * 1024 * 1024;
 
-/// Maximum number of files in a plan.
+/// Maximum number of files in a prefetch plan.
 const PLANNED_FILES_MAX: usize = 20_000;
 
-/// Maximum number of missing packages that a plan reports.
-const MISSING_MAX: usize = 100;
+/// Maximum number of missing packages that a prefetch plan reports.
+const REPORTED_MISSING_PACKAGES_MAX: usize = 100;
 
-/// The packages to plan for and the size limit of the plan.
+/// The packages to prefetch, and the size limit of the prefetch plan.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PlanOptions<'w> {
     /// Popular packages with their demand, named as by [`package_name_from_path`].
@@ -33,7 +34,7 @@ pub(super) struct PlanOptions<'w> {
     pub bytes_max: u64,
 }
 
-/// A file that the plan selects for download.
+/// A file that the prefetch plan selects for download.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct PlannedFile {
     pub url: Url,
@@ -46,7 +47,7 @@ pub(super) struct PlannedFile {
     pub reason: PlanReason,
 }
 
-/// The reason why a file is in the plan.
+/// The reason why a file is in the prefetch plan.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum PlanReason {
     /// The file is a new version of a popular package. The value is the package's demand.
@@ -69,18 +70,18 @@ pub(super) struct PrefetchPlan {
     pub is_truncated: bool,
 }
 
-/// Returns whether a client has requested the repository's top-level metadata within `IN_USE_PERIOD`.
+/// Returns whether a client has requested the repository's top-level metadata within `REPOSITORY_IN_USE_PERIOD`.
 pub(super) fn is_in_use(view: &RepositoryView, now: Timestamp) -> bool {
-    now.since(view.requested_at) <= IN_USE_PERIOD
+    now.since(view.requested_at) <= REPOSITORY_IN_USE_PERIOD
 }
 
 /// Builds the prefetch plan. This scans every package of every repository in use, which takes a few tenths of a second.
 pub(super) fn plan_prefetch(views: &[RepositoryView], options: PlanOptions<'_>, now: Timestamp) -> PrefetchPlan {
     let in_use: Vec<&RepositoryView> = views.iter().filter(|view| is_in_use(view, now)).collect();
-    let (listed, missing) = plan_listed(&in_use, options.listed);
+    let (listed, missing) = plan_prepopulate_packages(&in_use, options.listed);
     let (mut seen, mut bytes) = (BTreeSet::new(), 0_u64);
     let mut plan = PrefetchPlan { missing, ..PrefetchPlan::default() };
-    for wanted in plan_popular(&in_use, options.popular).into_iter().chain(listed) {
+    for wanted in plan_popular_packages(&in_use, options.popular).into_iter().chain(listed) {
         if !seen.insert(wanted.url.clone()) {
             continue;
         }
@@ -98,7 +99,7 @@ pub(super) fn plan_prefetch(views: &[RepositoryView], options: PlanOptions<'_>, 
 
 /// Selects the newest version of each popular package, if the repository's earlier metadata did not list that version
 /// yet. The result is sorted by demand.
-fn plan_popular(views: &[&RepositoryView], popular: &[(String, f64)]) -> Vec<PlannedFile> {
+fn plan_popular_packages(views: &[&RepositoryView], popular: &[(String, f64)]) -> Vec<PlannedFile> {
     let demands: HashMap<&str, f64> = popular.iter().map(|(name, demand)| (name.as_str(), *demand)).collect();
     let mut wanted = Vec::new();
     if demands.is_empty() {
@@ -107,13 +108,13 @@ fn plan_popular(views: &[&RepositoryView], popular: &[(String, f64)]) -> Vec<Pla
     for view in views.iter().filter(|view| !view.earlier.is_empty()) {
         let mut newest: BTreeMap<&str, (&Catalogue, usize, &str)> = BTreeMap::new();
         for catalogue in &view.catalogues {
-            let briefs = (0..catalogue.len()).filter_map(|index| Some((index, catalogue.summary(index)?)));
+            let briefs = (0..catalogue.len()).filter_map(|index| Some((index, catalogue.package_summary(index)?)));
             for (index, brief) in briefs {
                 let called = package_name_from_path(&format!("{}{}", view.base, brief.path));
                 let Some((name, _)) = called.and_then(|called| demands.get_key_value(called.as_str())) else {
                     continue;
                 };
-                let is_newer = |than: &str| catalogue.metadata().compare_versions(brief.version, than).is_gt();
+                let is_newer = |than: &str| catalogue.metadata_format().compare_versions(brief.version, than).is_gt();
                 if newest.get(name).is_none_or(|(_, _, version)| is_newer(version)) {
                     newest.insert(name, (catalogue, index, brief.version));
                 }
@@ -122,7 +123,8 @@ fn plan_popular(views: &[&RepositoryView], popular: &[(String, f64)]) -> Vec<Pla
         for (name, (catalogue, index, _)) in newest {
             let demand = demands.get(name).copied().unwrap_or_default();
             let file = planned_file(view, catalogue, index, PlanReason::Popular(demand));
-            let was_there = |path: &str| view.earlier.iter().any(|earlier| earlier.by_path(path).is_some());
+            let was_there =
+                |path: &str| view.earlier.iter().any(|earlier| earlier.find_package_by_path(path).is_some());
             wanted.extend(file.filter(|(path, _)| !was_there(path)).map(|(_, wanted)| wanted));
         }
     }
@@ -134,7 +136,7 @@ fn plan_popular(views: &[&RepositoryView], popular: &[(String, f64)]) -> Vec<Pla
     wanted
 }
 
-/// The package indexes used by machines with the same family, release and architecture.
+/// The package indexes used by machines with the same package format, release and architecture.
 #[derive(Default)]
 struct IndexGroup<'o> {
     catalogues: Vec<(&'o RepositoryView, &'o Catalogue)>,
@@ -142,19 +144,19 @@ struct IndexGroup<'o> {
 
 /// Resolves `names` and their dependencies for each combination of family, release and architecture. Returns the files
 /// to download and the missing packages.
-fn plan_listed(views: &[&RepositoryView], names: &[String]) -> (Vec<PlannedFile>, Vec<String>) {
+fn plan_prepopulate_packages(views: &[&RepositoryView], names: &[String]) -> (Vec<PlannedFile>, Vec<String>) {
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let (mut wanted, mut unmet) = (Vec::new(), BTreeSet::new());
     let mut unknown: BTreeMap<&str, usize> = BTreeMap::new();
     let groups = if names.is_empty() { BTreeMap::new() } else { group_indexes(views) };
     for ((family, release, arch), group) in &groups {
-        let Some(metadata) = family.metadata() else { continue };
+        let Some(metadata) = family.metadata_format() else { continue };
         let stock = CatalogueSet(group.catalogues.iter().map(|(_, catalogue)| *catalogue).collect());
         let resolution =
             resolve::resolve(&stock, metadata, Some(arch).filter(|arch| !arch.is_empty()).map(|it| &**it), &names);
-        // Add every package as a dependency for now. Those that match `names` are marked as listed below.
+        // Add every package as a dependency for now. The packages that match `names` are marked as listed below.
         for index in &resolution.packages {
-            let Some((catalogue, index)) = stock.find(*index) else { continue };
+            let Some((catalogue, index)) = stock.locate_package(*index) else { continue };
             let Some((view, _)) = group.catalogues.iter().find(|(_, one)| std::ptr::eq(*one, catalogue)) else {
                 continue;
             };
@@ -180,19 +182,19 @@ fn plan_listed(views: &[&RepositoryView], names: &[String]) -> (Vec<PlannedFile>
             wanted.reason = PlanReason::Listed;
         }
     }
-    let images = plan_images(views, &names);
+    let images = plan_installer_images(views, &names);
     let is_image = |name: &str| images.iter().any(|image| resolve::matches_pattern(name, &image.name));
     // Report a package name as missing only if no combination of family, release and architecture has the package.
     let is_unknown = |name: &str| groups.is_empty() || unknown.get(name) == Some(&groups.len());
     let nowhere = names.iter().filter(|name| is_unknown(name) && !is_image(name));
     let missing = nowhere.map(|name| (*name).to_owned()).chain(unmet);
-    let missing = missing.take(MISSING_MAX).collect();
+    let missing = missing.take(REPORTED_MISSING_PACKAGES_MAX).collect();
     wanted.extend(images);
     (wanted, missing)
 }
 
 /// Returns the files in installation trees whose names match one of `names`.
-fn plan_images(views: &[&RepositoryView], names: &[&str]) -> Vec<PlannedFile> {
+fn plan_installer_images(views: &[&RepositoryView], names: &[&str]) -> Vec<PlannedFile> {
     let wanted = |image: &ListedFile| {
         let name = image.url.as_str().rsplit('/').next()?;
         let (url, checksum, name) = (image.url.clone(), Some(image.checksum.clone()), name.to_owned());
@@ -218,9 +220,9 @@ fn group_indexes<'o>(views: &[&'o RepositoryView]) -> BTreeMap<IndexGroupKey, In
     let mut groups: BTreeMap<IndexGroupKey, IndexGroup<'o>> = BTreeMap::new();
     let mut for_all = Vec::new();
     for view in views {
-        let release = release_of(&view.url);
+        let release = release_from_metadata_url(&view.url);
         for catalogue in &view.catalogues {
-            let Some(arch) = main_arch(catalogue) else { continue };
+            let Some(arch) = most_common_architecture(catalogue) else { continue };
             match &release {
                 Some(_) => groups
                     .entry((catalogue.family(), release.clone(), arch))
@@ -246,21 +248,22 @@ fn group_indexes<'o>(views: &[&'o RepositoryView]) -> BTreeMap<IndexGroupKey, In
 
 /// Returns the most common architecture in a package index, or an empty string if all its packages are
 /// architecture-independent. Returns `None` if it has no binary packages.
-fn main_arch(catalogue: &Catalogue) -> Option<String> {
-    let family = catalogue.metadata();
-    let counted = || catalogue.arches().iter().filter(|(arch, _)| !family.is_source(arch));
+fn most_common_architecture(catalogue: &Catalogue) -> Option<String> {
+    let family = catalogue.metadata_format();
+    let counted = || catalogue.package_counts_by_arch().iter().filter(|(arch, _)| !family.is_source(arch));
     counted().next()?;
     let most = counted().filter(|(arch, _)| !family.is_arch_independent(arch)).max_by_key(|(_, count)| **count);
     Some(most.map(|(arch, _)| arch.clone()).unwrap_or_default())
 }
 
 /// Infers a repository's distribution release from the URL of its top-level metadata.
-fn release_of(top_level: &Url) -> Option<String> {
+fn release_from_metadata_url(top_level: &Url) -> Option<String> {
     let dirs: Vec<&str> = top_level.path().split('/').filter(|dir| !dir.is_empty()).collect();
-    root::locate_top_level(top_level)?.kind.metadata()?.release_name(&dirs)
+    root::locate_top_level_metadata(top_level)?.kind.metadata_format()?.release_name(&dirs)
 }
 
-/// Builds the plan entry for the package at `index` in `catalogue`. Also returns its path relative to the base URL.
+/// Builds the prefetch plan's entry for the package at `index` in `catalogue`. Also returns its path relative to the
+/// base URL.
 pub(super) fn planned_file(
     view: &RepositoryView,
     catalogue: &Catalogue,
@@ -268,7 +271,7 @@ pub(super) fn planned_file(
     why: PlanReason,
 ) -> Option<(String, PlannedFile)> {
     let package = catalogue.package(index)?;
-    let url = request_url(&view.base, &package.path)?;
+    let url = package_request_url(&view.base, &package.path)?;
     let checksum = package.checksum();
     let name = package_name_from_path(url.as_str()).unwrap_or_else(|| format!("{}:{}", package.name, package.arch));
     Some((package.path, PlannedFile { url, name, version: package.version, size: package.size, checksum, reason: why }))
@@ -432,7 +435,7 @@ mod tests {
             ("http://a.example.org/alpine/v3.20/main/x86_64/APKINDEX.tar.gz", Some("v3.20")),
             ("http://a.example.org/core/os/x86_64/core.db", None),
         ] {
-            assert_eq!(release_of(&Url::parse(url).unwrap()).as_deref(), expected, "{url}");
+            assert_eq!(release_from_metadata_url(&Url::parse(url).unwrap()).as_deref(), expected, "{url}");
         }
     }
 }

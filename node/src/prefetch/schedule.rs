@@ -23,8 +23,8 @@ pub(super) fn time_until_window(window: Option<(u16, u16)>, second_of_day: u64) 
 }
 
 /// Returns the time until the next check for new metadata. All nodes check at about the same time, so that they can
-/// share one upstream request. Each node adds a small delay derived from `stagger`, an arbitrary number, so that one of
-/// them goes first.
+/// share one upstream request. Each node adds a small delay derived from `stagger`, an arbitrary number, so that one
+/// node goes first.
 pub(super) fn time_until_next_check(interval: Duration, now_millis: u64, stagger: u64) -> Duration {
     let interval = u64::try_from(interval.as_millis()).unwrap_or(u64::MAX).max(1);
     let stagger = stagger % (interval / 4).clamp(1, 60_000);
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wait_is_zero_inside_the_window_and_lasts_until_its_start_otherwise() {
+    fn time_until_prefetch_window_is_zero_only_inside_the_window() {
         let hour = |hour: u64| hour * 3600;
         let until = |window, at| time_until_window(window, at).as_secs();
         assert_eq!(until(None, hour(3)), 0);

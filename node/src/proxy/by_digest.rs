@@ -16,7 +16,8 @@ use crate::rules::carries_credentials;
 const OTHER_DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Proxy {
-    /// Handles a GET or HEAD request whose key is the cache URL of a request by digest.
+    /// Handles a GET or HEAD request for `/by-digest/…`. `request.key` must be the cache URL: the claimed URL followed
+    /// by the digest.
     pub async fn handle_by_digest(&self, mut request: ClientRequest) -> ProxyResponse {
         // The content is shared with the whole site, so it must be obtainable without the client's credentials.
         let public = request.headers.iter().filter(|(name, _)| !carries_credentials(name));

@@ -17,18 +17,18 @@ use crate::rules::quirks::urls_in_parent_dirs;
 use crate::telemetry::Outcome;
 
 /// Timeout for checking whether a mirror has the same package. If the check times out, the package is downloaded.
-const TIMEOUT: Duration = Duration::from_secs(2);
+const MIRROR_COMPARISON_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Joins a repository's URL and a path outside it, so that the key matches that of a client that does not normalise
-/// paths.
+/// The segment that is inserted between a repository's URL and a path outside the repository. The cache key then
+/// matches the key for a client that does not normalise paths.
 const PARENT_DIR_SEGMENT: &str = "/..";
 
 impl Proxy {
     /// Returns the cache key and upstream URLs for a path outside the configured repository that the client uses.
     /// `path` must start with a slash.
-    pub fn above_repository(&self, client: ClientConnection, path: &str) -> Option<ResolvedUrl> {
+    pub fn resolve_path_outside_repository(&self, client: ClientConnection, path: &str) -> Option<ResolvedUrl> {
         let repos = &self.services().options.repos;
-        let name = self.snapshots.repository_of(client)?;
+        let name = self.snapshots.repository_used_by_client(client)?;
         let mirrors = repos.mirrors(&name);
         let key = repos.resolve_path(&name, &format!("{PARENT_DIR_SEGMENT}{path}")).ok()?.key;
         let sources: Vec<Url> = mirrors.iter().flat_map(|mirror| urls_in_parent_dirs(mirror, path)).collect();
@@ -37,7 +37,7 @@ impl Proxy {
 
     /// For a package from an unknown mirror, returns the content that the client's metadata lists under the same path.
     /// Returns `None` if the metadata lists no digest for the path, or several different digests.
-    pub(super) fn expected_by_path(
+    pub(super) fn expected_content_by_path(
         &self,
         request: &ClientRequest,
         expected: &ExpectedContent,
@@ -51,7 +51,7 @@ impl Proxy {
     }
 
     /// Serves the cached package `by_path` if the requested mirror has the same file.
-    pub(super) async fn serve_identical(
+    pub(super) async fn serve_if_mirror_has_same_file(
         &self,
         request: &ClientRequest,
         expected: &ExpectedContent,
@@ -59,7 +59,8 @@ impl Proxy {
     ) -> Option<ProxyResponse> {
         let entry = self.services().find_stored(&request.key, by_path).await?;
         let fetch = request.to_fetch_request(expected);
-        let is_same = tokio::time::timeout(TIMEOUT, self.fetcher.mirror_has_same_file(&fetch, &entry)).await;
+        let is_same =
+            tokio::time::timeout(MIRROR_COMPARISON_TIMEOUT, self.fetcher.mirror_has_same_file(&fetch, &entry)).await;
         if !is_same.unwrap_or_default() {
             return None;
         }
@@ -69,7 +70,7 @@ impl Proxy {
 
     /// Computes the digest of a package in the background once it is downloaded, so that it can also be found by
     /// digest.
-    pub(super) fn link_by_content(&self, url: &Url, by_path: &ExpectedContent) {
+    pub(super) fn compute_digest_after_download(&self, url: &Url, by_path: &ExpectedContent) {
         let Some(algorithm) = by_path.digest().map(Digest::algorithm) else { return };
         let (proxy, key) = (self.clone(), url.key_hash());
         tasks::spawn("name by content", async move {

@@ -4,7 +4,7 @@ use crate::content::Url;
 use crate::family::{RegistryPath, ResourceKind};
 use crate::fault::Fault;
 
-/// An entry that is cached under a URL with an additional query string.
+/// A cache entry that the node generates itself, and stores under a URL with an additional query string.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DerivedEntry {
     /// The rewritten page of a Python index, for installers that accept JSON.
@@ -26,10 +26,10 @@ impl DerivedEntry {
         }
     }
 
-    /// Returns the name under which this entry of `url` is cached.
+    /// Returns the URL under which this kind of derived entry is cached for `url`.
     ///
     /// # Errors
-    /// The name would be longer than a URL can be.
+    /// Fails if the result would exceed the maximum length of a URL.
     pub(crate) fn url_for(self, url: &Url) -> Result<Url, Fault> {
         let query = match self {
             Self::JsonPage => "json",

@@ -10,12 +10,12 @@ use super::{ProxyResponse, ResponseContent};
 use crate::content::Url;
 use crate::upstream::Upstreams;
 
-/// How long to wait before checking whether upstream is down. This is one second longer than it takes to mark a host as
-/// down.
-const UNCACHED_TIMEOUT: Duration = Duration::from_secs(6);
+/// How long a libostree request waits for a response before the node checks whether upstream is down. This is one
+/// second longer than it takes to mark a host as down.
+const UPSTREAM_OUTAGE_CHECK_DELAY: Duration = Duration::from_secs(6);
 
 /// How long to wait for cached content when upstream is already known to be down.
-const CACHED_TIMEOUT: Duration = Duration::from_millis(500);
+const CACHE_LOOKUP_TIMEOUT_DURING_OUTAGE: Duration = Duration::from_millis(500);
 
 /// Returns the response from `answering`, or an empty 404 if the request fails or upstream is down.
 pub(super) async fn fail_fast_for_ostree(
@@ -25,7 +25,7 @@ pub(super) async fn fail_fast_for_ostree(
 ) -> ProxyResponse {
     let is_down = || upstreams.outage_fault(url).is_some();
     let mut answering = pin!(answering);
-    let timeout = if is_down() { CACHED_TIMEOUT } else { UNCACHED_TIMEOUT };
+    let timeout = if is_down() { CACHE_LOOKUP_TIMEOUT_DURING_OUTAGE } else { UPSTREAM_OUTAGE_CHECK_DELAY };
     let reply = match tokio::time::timeout(timeout, &mut answering).await {
         Ok(reply) => Some(reply),
         Err(_) if is_down() => None,

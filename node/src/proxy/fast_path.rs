@@ -1,4 +1,4 @@
-//! The fast path for the most common request: an unconditional GET of an open, fresh object.
+//! The fast path for the most common request: an unconditional GET of a fresh cached object whose file is already open.
 //!
 //! The URL, key, class and response headers from the normal path are cached by request line. Freshness is still checked
 //! on every request. The fast path skips only work whose result cannot change while the cache holds the same entry.
@@ -25,10 +25,10 @@ use crate::store::HotObject;
 use crate::telemetry::Outcome;
 
 /// Maximum number of fast path entries. Each uses about a kilobyte.
-pub(super) const LINES_MAX: usize = 8192;
+pub(super) const FAST_PATH_ENTRIES_MAX: usize = 8192;
 
 /// Request targets longer than this many bytes take the normal path.
-const LINE_LEN_MAX: usize = 1024;
+const FAST_PATH_TARGET_BYTES_MAX: usize = 1024;
 
 /// The key of a fast path entry: the authority, path and query of a plain GET.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,23 +72,23 @@ pub struct RequestLineRef<'a> {
 }
 
 impl<'a> RequestLineRef<'a> {
-    /// Returns the key for a parsed request, or `None` if it is not a GET or has a header that could affect the
-    /// response.
+    /// Returns the fast path key for a parsed request, or `None` if the request is not a GET or has a header that could
+    /// affect the response.
     pub fn from_request(method: &Method, uri: &'a Uri, headers: &'a HeaderMap) -> Option<Self> {
-        let host = plain_host(headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())))?;
+        let host = host_if_headers_are_plain(headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())))?;
         let (form, authority) = match (uri.scheme_str(), uri.authority()) {
             (Some("https"), Some(authority)) => (TargetForm::Https, authority.as_str()),
             (Some("http"), Some(authority)) => (TargetForm::Http, authority.as_str()),
-            (None, None) => (TargetForm::Origin, at_port_80(host)),
+            (None, None) => (TargetForm::Origin, host_name_if_port_80(host)),
             _ => return None,
         };
         let path = uri.path_and_query()?.as_str();
-        let short = authority.len() + path.len() <= LINE_LEN_MAX;
+        let short = authority.len() + path.len() <= FAST_PATH_TARGET_BYTES_MAX;
         (short && method == Method::GET).then_some(Self { form, authority, path })
     }
 
-    /// Like `from_request`, but for a raw request target that has not been validated. This is safe because it can only
-    /// match an entry that was created for an identical, validated target.
+    /// Like `from_request`, but for a raw request target that has not been validated. Skipping validation is safe,
+    /// because the target can only match a fast path entry that was created for an identical, validated target.
     pub fn from_parts(
         method: &str,
         target: &'a str,
@@ -104,19 +104,19 @@ impl<'a> RequestLineRef<'a> {
         if authority.is_empty() != (form == TargetForm::Origin) || target.contains('#') || method != "GET" {
             return None;
         }
-        let host = plain_host(headers)?;
-        let authority = if form == TargetForm::Origin { at_port_80(host) } else { authority };
-        (authority.len() + path.len() <= LINE_LEN_MAX).then_some(Self { form, authority, path })
+        let host = host_if_headers_are_plain(headers)?;
+        let authority = if form == TargetForm::Origin { host_name_if_port_80(host) } else { authority };
+        (authority.len() + path.len() <= FAST_PATH_TARGET_BYTES_MAX).then_some(Self { form, authority, path })
     }
 
-    pub fn to_line(self) -> RequestLine {
+    pub fn to_owned_request_line(self) -> RequestLine {
         let text = [self.authority, self.path].concat().into();
         RequestLine { form: self.form, authority: self.authority.len(), text }
     }
 }
 
 /// Returns the `Host` header, provided that no other request header can affect the response.
-fn plain_host<'a>(headers: impl IntoIterator<Item = (&'a str, &'a [u8])>) -> Option<&'a str> {
+fn host_if_headers_are_plain<'a>(headers: impl IntoIterator<Item = (&'a str, &'a [u8])>) -> Option<&'a str> {
     let mut host = None;
     let plain = headers.into_iter().all(|(name, value)| {
         let is = |other: &&str| name.eq_ignore_ascii_case(other);
@@ -132,7 +132,7 @@ fn plain_host<'a>(headers: impl IntoIterator<Item = (&'a str, &'a [u8])>) -> Opt
 }
 
 /// Returns the host name if the port is 80 or absent, and otherwise an empty string.
-fn at_port_80(host: &str) -> &str {
+fn host_name_if_port_80(host: &str) -> &str {
     match host.rsplit_once(':') {
         Some((host, "80")) => host,
         Some((_, port)) if !port.ends_with(']') => "",
@@ -153,10 +153,10 @@ pub struct FastPathEntry {
     pub url: Url,
     pub class: Class,
     hot: Weak<HotObject>,
-    /// Counts the requests for this content.
+    /// The request counter for this content, used for popularity statistics.
     tally: Arc<RequestTally>,
     /// The value of `Generations::epoch` when this entry was created. That counter increases whenever an expected
-    /// checksum may have changed, which invalidates the entry.
+    /// checksum may have changed, which invalidates this fast path entry.
     epoch: u64,
     /// The freshness state of the object. Its age is recomputed for each request.
     freshness: FreshnessState,
@@ -185,7 +185,7 @@ impl Proxy {
     pub fn fast_path_hit(&self, line: RequestLineRef<'_>, client: IpAddr, now: Timestamp) -> Option<FastPathHit> {
         let entry = self.fast_path_entries.get(&line)?;
         let hot = entry.hot.upgrade()?;
-        if entry.epoch != self.services().options.generations.epoch()
+        if entry.epoch != self.services().options.generations.checksum_change_count()
             || self.snapshots.came_from_other_node(client, now)
         {
             return None;
@@ -209,11 +209,11 @@ impl Proxy {
     pub fn try_record_hit(&self, at_once: &FastPathHit, now: Timestamp) {
         let FastPathHit { fast_path_entry: entry, hot, age } = at_once;
         if entry.seen_at.load(Ordering::Relaxed) != *age {
-            // One lookup per second is enough to keep the object in the store's hot set.
+            // One lookup per second is enough to keep the object in the store's in-memory set of open objects.
             entry.seen_at.store(*age, Ordering::Relaxed);
             self.services().store.lookup_hot(&hot.entry.key);
         }
-        self.services().store.touch(&hot.entry, now);
+        self.services().store.record_repeated_hit(&hot.entry, now);
         self.services().site.count_request(&entry.tally);
     }
 
@@ -237,7 +237,7 @@ impl Proxy {
             return;
         }
         let now = self.services().clock.now();
-        // Count requests by content, whichever URL they use.
+        // Count requests by the content's digest, whichever URL they use.
         let key = wanted.digest().and_then(Digest::content_key).unwrap_or(hot.entry.key);
         let entry = FastPathEntry {
             url: request.url.clone(),
@@ -384,7 +384,7 @@ mod tests {
     fn borrowed_request_line_matches_its_owned_form() {
         let cache: Cache<RequestLine, u8> = Cache::new(4);
         let line = RequestLineRef { form: TargetForm::Http, authority: "example.org", path: "/a" };
-        cache.insert(line.to_line(), 1);
+        cache.insert(line.to_owned_request_line(), 1);
         assert_eq!(cache.get(&line), Some(1));
         assert_eq!(cache.get(&RequestLineRef { form: TargetForm::Https, ..line }), None);
         assert_eq!(cache.get(&RequestLineRef { path: "/b", ..line }), None);
@@ -410,7 +410,8 @@ mod tests {
             if let (Some(read), Some(of)) = (read, of) {
                 prop_assert_eq!(read, of);
             }
-            // Distinct targets must give distinct keys, so a target that hyper rejects can never match an entry.
+            // Distinct targets must give distinct keys, so a target that hyper rejects can never match a fast path
+            // entry.
             if let Some(RequestLineRef { form, authority, path }) = read {
                 let text = match form {
                     TargetForm::Http => format!("http://{authority}{path}"),

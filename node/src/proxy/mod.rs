@@ -1,4 +1,5 @@
-//! Turns a client request into a response. `Proxy::serve` and `Proxy::serve_expected` run these stages in order:
+//! Turns a client request into a response. `Proxy::serve` and `Proxy::serve_expected_content` run these stages in
+//! order:
 //!
 //! 1. Classify the URL.
 //! 2. Determine the expected content.
@@ -46,14 +47,14 @@ use crate::fetch::{CachingPolicy, Download, FetchOutcome, FetchRequest, Fetcher,
 use crate::repository::ResolvedUrl;
 use crate::repository::signature::Signature;
 use crate::rules::packages::RequestDirectives;
-use crate::rules::quirks::is_in_parent_dir;
+use crate::rules::quirks::is_above_repository_base;
 use crate::rules::{CacheDecision, carries_credentials, hops};
-use crate::snapshots::{ChecksumDecision, Inherited, ServedMetadata, Snapshots};
+use crate::snapshots::{ChecksumDecision, PreviousNodeChecksum, ServedMetadata, Snapshots};
 use crate::store::{Blob, Entry};
 use crate::telemetry::Outcome;
 use crate::upstream::{RequestBody, client_identity_headers};
 use fail_fast::fail_fast_for_ostree;
-use fast_path::LINES_MAX;
+use fast_path::FAST_PATH_ENTRIES_MAX;
 
 /// A client request whose target has been resolved to a cache key and upstream URLs.
 #[derive(Clone)]
@@ -91,7 +92,7 @@ impl ClientRequest {
 
     /// Returns this request without `Range`, unless it has `If-Range`. Used for content that upstream has not
     /// revalidated, because a range could then belong to another version than the bytes that the client already has.
-    fn without_bare_range(&self) -> Self {
+    fn without_unconditional_range(&self) -> Self {
         let mut request = self.clone();
         if !request.headers.contains_key(IF_RANGE) {
             request.headers.remove(RANGE);
@@ -109,17 +110,17 @@ pub struct Proxy {
     fast_path_entries: Arc<Cache<RequestLine, Arc<FastPathEntry>>>,
 }
 
-type CacheLookup = Option<(Arc<Entry>, Arc<Blob>)>;
+type OpenedCacheEntry = Option<(Arc<Entry>, Arc<Blob>)>;
 
 impl Proxy {
-    /// Returns the store, the site and the other components that requests use.
+    /// Returns the components that handle requests, such as the store and the upstream HTTP client.
     pub fn services(&self) -> &Services {
         self.fetcher.services()
     }
 
     pub fn new(services: Services) -> Self {
         let fetcher = Fetcher::new(services);
-        let fast_path_entries = Arc::new(Cache::new(LINES_MAX));
+        let fast_path_entries = Arc::new(Cache::new(FAST_PATH_ENTRIES_MAX));
         Self { snapshots: Snapshots::new(fetcher.clone()), fetcher, fast_path_entries }
     }
 
@@ -142,10 +143,10 @@ impl Proxy {
         request: ClientRequest,
         body: Option<RequestBody>,
     ) -> Result<ProxyResponse, Fault> {
-        self.check_hops(&request.headers)?;
+        self.check_for_forwarding_loop(&request.headers)?;
         let mut classification = classify(&request.key);
         if !classification.class.is_repository_content()
-            && self.services().options.generations.checksum_from_page(&request.key).is_some()
+            && self.services().options.generations.checksum_from_python_index_page(&request.key).is_some()
         {
             // A Python source archive cannot be recognised by its name, only by its link on an index page.
             (classification.class, classification.family) = (Class::Package, Some(Family::Python));
@@ -154,7 +155,7 @@ impl Proxy {
         let personal = request.headers.keys().any(carries_credentials);
         let reads = request.method == Method::GET || request.method == Method::HEAD;
         match classification.class.is_repository_content() {
-            true if reads && !personal => self.serve(&request, &classification).await,
+            true if reads && !personal => self.serve_repository_content(&request, &classification).await,
             false if self.services().options.freshness.other == config::OtherContent::Rfc9111 => {
                 self.serve_other_content(request, body).await
             }
@@ -164,48 +165,57 @@ impl Proxy {
 
     /// Serves a GET or HEAD for repository content. If upstream contradicts the expected checksum, retries with the
     /// newest metadata.
-    async fn serve(&self, request: &ClientRequest, classification: &Classification) -> Result<ProxyResponse, Fault> {
+    async fn serve_repository_content(
+        &self,
+        request: &ClientRequest,
+        classification: &Classification,
+    ) -> Result<ProxyResponse, Fault> {
         let (snapshots, url) = (&self.snapshots, &request.key);
-        let inherited = snapshots.inherited_checksum(url, classification, request.client).await;
-        let is_inherited = matches!(inherited, Inherited::Checksum(..));
+        let inherited = snapshots.checksum_from_previous_node(url, classification, request.client).await;
+        let is_inherited = matches!(inherited, PreviousNodeChecksum::Checksum(..));
         if !is_inherited && !RequestDirectives::from_headers(&request.headers).only_if_cached {
             snapshots.refresh_top_level_for_client(url, classification, request.client, &inherited).await;
         }
-        let epoch = self.services().options.generations.epoch();
+        let epoch = self.services().options.generations.checksum_change_count();
         let expected = match &inherited {
-            Inherited::Checksum(checksum, _) => classification.expected_content().with_checksum(checksum),
+            PreviousNodeChecksum::Checksum(checksum, _) => classification.expected_content().with_checksum(checksum),
             _ => snapshots.expected_content(url, classification, request.client).await,
         };
-        // Another node's checksum applies only to this client, so the response must not enter the fast path.
+        // A checksum from the client's previous node applies only to this client, so the response must not be added to
+        // the fast path.
         let without_fast_path = is_inherited.then(|| ClientRequest { line: None, ..request.clone() });
         let request = without_fast_path.as_ref().unwrap_or(request);
         let mut refused = None;
-        if !snapshots.is_contradicted(url, &expected).await {
-            let reply = self.serve_expected(request, expected.clone(), epoch).await;
-            if reply.is_ok() || !snapshots.is_contradicted(url, &expected).await {
+        if !snapshots.has_upstream_checksum_mismatch(url, &expected).await {
+            let reply = self.serve_expected_content(request, expected.clone(), epoch).await;
+            if reply.is_ok() || !snapshots.has_upstream_checksum_mismatch(url, &expected).await {
                 return reply;
             }
             refused = Some(reply);
         }
-        let current =
-            snapshots.reconsider_checksum(url, &request.sources, request.client, classification, &expected).await;
+        let current = snapshots
+            .decide_checksum_after_mismatch(url, &request.sources, request.client, classification, &expected)
+            .await;
         match (current, refused) {
             (ChecksumDecision::Enforced(current), Some(reply)) if current.digest() == expected.digest() => reply,
-            (ChecksumDecision::Enforced(current), _) => self.serve_expected(request, current, epoch).await,
-            (ChecksumDecision::Disputed(current), _) => self.serve_disputed(request, current, epoch).await,
+            (ChecksumDecision::Enforced(current), _) => self.serve_expected_content(request, current, epoch).await,
+            (ChecksumDecision::Disputed(current), _) => {
+                self.serve_despite_checksum_mismatch(request, current, epoch).await
+            }
         }
     }
 
     /// Serves a package for which no source has content with the expected checksum (see
     /// [`ChecksumDecision::Disputed`]).
-    async fn serve_disputed(
+    async fn serve_despite_checksum_mismatch(
         &self,
         request: &ClientRequest,
         expected: ExpectedContent,
         epoch: u64,
     ) -> Result<ProxyResponse, Fault> {
-        let mut reply = match self.serve_expected(request, expected.clone(), epoch).await {
-            // A response of another length than the expected one is not even downloaded.
+        let mut reply = match self.serve_expected_content(request, expected.clone(), epoch).await {
+            // A response whose length differs from the expected length is rejected before it is downloaded, so request
+            // the file again and pass it through.
             Err(fault) if matches!(fault.cause, Cause::Malformed { .. }) => {
                 return self
                     .pass_through_unshared(request, &ExpectedContent { selector: VersionSelector::Current, ..expected })
@@ -219,9 +229,9 @@ impl Proxy {
         Ok(reply)
     }
 
-    /// Serves the content from the cache or a running download, or else fetches it. `epoch` is the metadata epoch from
-    /// before `expected` was determined.
-    async fn serve_expected(
+    /// Serves the content from the cache or a running download, or else fetches it. `epoch` is the value of
+    /// `Generations::epoch` (the counter of metadata changes) from before `expected` was determined.
+    async fn serve_expected_content(
         &self,
         request: &ClientRequest,
         expected: ExpectedContent,
@@ -229,11 +239,11 @@ impl Proxy {
     ) -> Result<ProxyResponse, Fault> {
         let directives = RequestDirectives::from_headers(&request.headers);
         let name = (expected.class == Class::Package).then(|| package_name(&request.key)).flatten().map(Arc::from);
-        self.services().site.count_request(&RequestTally::new(&expected.key(&request.key), name));
+        self.services().site.count_request(&RequestTally::new(&expected.lookup_key(&request.key), name));
         if let Some(reply) = self.serve_signature(request, &expected, directives).await {
             return Ok(reply);
         }
-        if let Some(reply) = self.serve_hot(request, &expected, directives, epoch) {
+        if let Some(reply) = self.serve_open_fresh_object(request, &expected, directives, epoch) {
             return Ok(reply);
         }
         let checked_at = self.services().store.publish_count();
@@ -263,9 +273,9 @@ impl Proxy {
             }
             (_, None, _) if !is_get => self.respond_to_head(request, &expected, directives).await,
             (_, cached, _) => {
-                let by_path = if cached.is_none() { self.expected_by_path(request, &expected) } else { None };
+                let by_path = if cached.is_none() { self.expected_content_by_path(request, &expected) } else { None };
                 if let Some(by_path) = &by_path
-                    && let Some(reply) = self.serve_identical(request, &expected, by_path).await
+                    && let Some(reply) = self.serve_if_mirror_has_same_file(request, &expected, by_path).await
                 {
                     return Ok(reply);
                 }
@@ -279,7 +289,7 @@ impl Proxy {
                 let (fetched, has_joined) = self.snapshots.fetch(fetch).await;
                 let served = self.respond_with_outcome(request, &expected, cached, fetched, has_joined).await;
                 if let Some(by_path) = by_path {
-                    self.link_by_content(&request.key, &by_path);
+                    self.compute_digest_after_download(&request.key, &by_path);
                 }
                 served
             }
@@ -293,7 +303,7 @@ impl Proxy {
         expected: &ExpectedContent,
         directives: RequestDirectives,
     ) -> Option<ProxyResponse> {
-        let top_level = Signature::top_level_of(&request.key)?;
+        let top_level = Signature::signed_top_level_url(&request.key)?;
         let fetch = request.to_fetch_request(expected);
         let (entry, outcome) = self.snapshots.find_signature(&top_level, fetch, request.client, directives).await?;
         let blob = self.services().store.open_blob(&entry).await.ok()?;
@@ -301,7 +311,7 @@ impl Proxy {
     }
 
     /// Serves an already open object that needs no revalidation, and registers it for the fast path.
-    fn serve_hot(
+    fn serve_open_fresh_object(
         &self,
         request: &ClientRequest,
         expected: &ExpectedContent,
@@ -319,7 +329,7 @@ impl Proxy {
         // Skip the fast path for a URL whose content depends on the client's metadata.
         if request.line.is_some()
             && !self.services().options.generations.has_conflicting_checksums(&request.key)
-            && !is_in_parent_dir(&request.key)
+            && !is_above_repository_base(&request.key)
         {
             self.cache_fast_path_entry(request, expected, &hot, &reply, epoch);
         }
@@ -328,20 +338,20 @@ impl Proxy {
 
     /// Returns the running download of the expected content, if any.
     async fn running_download(&self, url: &Url, expected: &ExpectedContent) -> Option<Arc<Download>> {
-        let (key, url_key) = (expected.key(url), url.key_hash());
-        let download = self.services().downloads.join_in_progress(&key).await;
+        let (key, url_key) = (expected.lookup_key(url), url.key_hash());
+        let download = self.services().downloads.join_or_wait_for_commit(&key).await;
         if download.is_some() || key == url_key {
             return download;
         }
-        // A download under the URL's key may belong to another generation, so compare the digests.
-        let download = self.services().downloads.join_in_progress(&url_key).await;
+        // A download under the URL's key may belong to another metadata generation, so compare the digests.
+        let download = self.services().downloads.join_or_wait_for_commit(&url_key).await;
         download.filter(|download| download.plan().digest.as_ref() == expected.digest())
     }
 
     /// Looks up and opens the cached object. A cache error counts as a miss.
-    async fn look_up_cached(&self, request: &ClientRequest, expected: &ExpectedContent) -> CacheLookup {
-        let entry = self.services().find_and_link(&request.key, expected).await?;
-        if !self.snapshots.is_trusted(&request.key, &entry).await {
+    async fn look_up_cached(&self, request: &ClientRequest, expected: &ExpectedContent) -> OpenedCacheEntry {
+        let entry = self.services().find_stored_and_link_url(&request.key, expected).await?;
+        if !self.snapshots.passes_signature_check(&request.key, &entry).await {
             return None;
         }
         let blob = self.services().store.open_blob(&entry).await.ok()?;
@@ -354,16 +364,16 @@ impl Proxy {
         &self,
         request: &ClientRequest,
         expected: &ExpectedContent,
-        cached: CacheLookup,
+        cached: OpenedCacheEntry,
         fetched: FetchOutcome,
         has_joined: bool,
     ) -> Result<ProxyResponse, Fault> {
-        if self.contradicts_client(request, expected, &fetched).await {
+        if self.contradicts_client_metadata(request, expected, &fetched).await {
             return self.pass_through_unshared(request, expected).await;
         }
         let had = cached.is_some();
-        let stored = async |request: &ClientRequest, cached: CacheLookup, outcome| {
-            // The fetch may have cached the content from a peer or with a new generation.
+        let stored = async |request: &ClientRequest, cached: OpenedCacheEntry, outcome| {
+            // The fetch may have cached the content from a peer, or as part of a new metadata generation.
             let found = if cached.is_some() { cached } else { self.look_up_cached(request, expected).await };
             match found {
                 Some((entry, blob)) => Ok(self.stored_response(request, entry, blob, outcome)),
@@ -383,20 +393,20 @@ impl Proxy {
             }
             FetchOutcome::Revalidated => stored(request, cached, Outcome::RefreshUnmodified).await,
             FetchOutcome::UpstreamOlder => {
-                stored(&request.without_bare_range(), cached, Outcome::RefreshUnmodified).await
+                stored(&request.without_unconditional_range(), cached, Outcome::RefreshUnmodified).await
             }
             FetchOutcome::Replaced(_) => stored(request, None, Outcome::RefreshModified).await,
             FetchOutcome::AlreadyStored => stored(request, None, Outcome::Collapsed).await,
             FetchOutcome::Stale(fault) => {
                 tracing::debug!(url = %request.url, %fault, "served from the cache because upstream is not responding");
-                stored(&request.without_bare_range(), cached, Outcome::Stale).await
+                stored(&request.without_unconditional_range(), cached, Outcome::Stale).await
             }
             FetchOutcome::SmallResponse(response) => Ok(self.small_response(request, &response)),
             FetchOutcome::Unshared(response, _) => {
                 // The response can be used only if it has the whole content and this client did not request a range.
                 let response = response.lock().take().filter(|response| response.status != StatusCode::PARTIAL_CONTENT);
                 match response.filter(|_| !request.headers.contains_key(RANGE)) {
-                    Some(response) => Ok(self.unstored_response(request, expected, *response)),
+                    Some(response) => Ok(self.uncached_repository_response(request, expected, *response)),
                     None => self.pass_through_unshared(request, expected).await,
                 }
             }
@@ -408,8 +418,8 @@ impl Proxy {
     }
 
     /// Returns whether `fetched` would serve a copy that upstream has not revalidated and whose digest differs from the
-    /// one in the client's metadata.
-    async fn contradicts_client(
+    /// digest in the client's metadata.
+    async fn contradicts_client_metadata(
         &self,
         request: &ClientRequest,
         wanted: &ExpectedContent,
@@ -420,7 +430,8 @@ impl Proxy {
             FetchOutcome::Downloading(download) if download.expected_object().is_some() => Some(download),
             _ => return false,
         };
-        let Some(expected) = self.snapshots.unenforced_digest(&request.key, wanted, request.client).await else {
+        let Some(expected) = self.snapshots.digest_listed_but_not_enforced(&request.key, wanted, request.client).await
+        else {
             return false;
         };
         let actual = match (peer_copy, self.services().find_stored(&request.key, wanted).await) {
@@ -437,10 +448,11 @@ impl Proxy {
         actual.is_some_and(|actual| actual.algorithm() == expected.algorithm() && actual != expected)
     }
 
-    /// Records the top-level metadata that a client receives, because its next requests will refer to that version.
+    /// Records the top-level metadata that a client receives, because the client's next requests will refer to that
+    /// version.
     fn record_served_metadata(&self, request: &ClientRequest, status: StatusCode, top_level: ServedMetadata<'_>) {
         if request.method == Method::GET && (status.is_success() || status == StatusCode::NOT_MODIFIED) {
-            self.snapshots.record_served(request.client, &request.key, top_level);
+            self.snapshots.record_metadata_served_to_client(request.client, &request.key, top_level);
         }
     }
 
@@ -453,7 +465,7 @@ impl Proxy {
     ///
     /// # Errors
     /// Returns `ForwardingLoop` if the request is in a loop.
-    pub fn check_hops(&self, headers: &HeaderMap) -> Result<(), Fault> {
+    pub fn check_for_forwarding_loop(&self, headers: &HeaderMap) -> Result<(), Fault> {
         self.services().hops.check_for_loop(headers, |name| self.services().site.has_peer_named(name))
     }
 }

@@ -1,11 +1,12 @@
-//! Explains how a request would be served, and purges content. A purge removes all keys of the content on all nodes.
+//! Explains how a request would be served, and purges content. A purge removes all cache keys of the content on all
+//! nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use imirror_protocol::Key;
-use imirror_protocol::message::{self, PREFIX_MAX, PurgeTarget};
+use imirror_protocol::message::{self, PURGE_PREFIX_BYTES_MAX, PurgeTarget};
 use imirror_protocol::wire::{BoundedBytes, BoundedVec};
 
 use super::{DerivedEntry, Proxy};
@@ -47,34 +48,34 @@ impl Proxy {
     }
 
     /// Returns whether `key` could be served without upstream: from the cache, a running download or a peer. Peers are
-    /// not contacted; their inventories are searched instead, which gives a wrong result about once in a few thousand
-    /// lookups.
-    pub async fn has_object(&self, key: &Url) -> bool {
+    /// not contacted. The summaries of their caches that this node holds are searched instead, which gives a wrong
+    /// result about once in a few thousand lookups.
+    pub async fn can_serve_without_upstream(&self, key: &Url) -> bool {
         let classified = classify(key);
         if !classified.class.is_repository_content() {
             return matches!(self.decide_reuse(key).await.1, CacheDecision::Serve | CacheDecision::ServeAndValidate);
         }
         let expected = self.snapshots.expected_content(key, &classified, None).await;
         if let Some(entry) = self.services().find_stored(key, &expected).await
-            && self.snapshots.is_trusted(key, &entry).await
+            && self.snapshots.passes_signature_check(key, &entry).await
         {
             return true;
         }
-        let keys = [expected.key(key), key.key_hash()];
+        let keys = [expected.lookup_key(key), key.key_hash()];
         let may_come_from_peers = self.services().options.keyring_for(key).is_none();
         keys.iter().any(|key| self.services().downloads.is_downloading(key))
             || may_come_from_peers && keys.iter().any(|key| self.services().site.is_available_from_peers(key))
     }
 
-    /// Purges a URL on all nodes that are up. With `below`, purges all URLs that start with it.
+    /// Purges a URL on all nodes that are up. With `below`, purges all URLs that start with `url`.
     ///
     /// # Errors
     /// Fails if the URL is invalid or too long, or if the cache cannot be updated.
     pub async fn purge(&self, url: &str, below: bool) -> Result<PurgeSummary, Fault> {
         let target = if below {
-            purge_prefixes(&self.services().options.repos, url)?
+            purge_target_for_prefix(&self.services().options.repos, url)?
         } else {
-            self.keys_of(&Url::parse(url).map_err(|e| Fault::bad_request(e.to_string()))?).await?
+            self.purge_target_for_url(&Url::parse(url).map_err(|e| Fault::bad_request(e.to_string()))?).await?
         };
         let here = self.fetcher.purge_locally(&target, Duration::ZERO, message::PurgeCause::Purged).await?;
         let others = self.services().site.purge(target, message::PurgeCause::Purged).await;
@@ -83,14 +84,14 @@ impl Proxy {
         Ok(PurgeSummary { forgotten: here + others.objects, here, nodes, unanswered })
     }
 
-    /// Returns the keys to purge for a URL: the URL's own key, the keys of the entries derived from it, and the key of
-    /// its digest, if the cache or the repository's metadata has that digest.
-    pub(super) async fn keys_of(&self, url: &Url) -> Result<PurgeTarget, Fault> {
+    /// Returns the cache keys to purge for a URL: the URL's own key, the keys of the entries derived from it, and the
+    /// key of its digest, if the cache or the repository's metadata has that digest.
+    pub(super) async fn purge_target_for_url(&self, url: &Url) -> Result<PurgeTarget, Fault> {
         let derived = DerivedEntry::all_for(url).iter().filter_map(|entry| entry.url_for(url).ok());
         let mut keys: BTreeSet<_> = derived.map(|name| name.key_hash()).collect();
         let url = self.services().options.repos.resolve(url).key;
         let expected = self.snapshots.expected_content(&url, &classify(&url), None).await;
-        keys.extend([url.key_hash(), expected.key(&url)]);
+        keys.extend([url.key_hash(), expected.lookup_key(&url)]);
         keys.extend(self.snapshots.current_signature_key(&url));
         if let Some(entry) = self.services().store.lookup(url.key_hash()).await? {
             keys.extend(entry.digest.as_ref().and_then(Digest::content_key));
@@ -99,9 +100,9 @@ impl Proxy {
     }
 }
 
-/// Builds a purge by prefix. The URL of any mirror of a configured repository is mapped to that repository's cache
-/// keys.
-fn purge_prefixes(repos: &KnownRepositories, url: &str) -> Result<PurgeTarget, Fault> {
+/// Builds the purge target for all URLs that start with `url`. The URL of any mirror of a configured repository is
+/// mapped to that repository's cache keys.
+fn purge_target_for_prefix(repos: &KnownRepositories, url: &str) -> Result<PurgeTarget, Fault> {
     let bad = |why: &str| Fault::bad_request(format!("{url}: {why}"));
     let dir = Url::parse(&format!("{}/", url.trim_end_matches('/'))).map_err(|e| bad(&e.to_string()))?;
     let classification = repos.resolve(&dir);
@@ -109,7 +110,7 @@ fn purge_prefixes(repos: &KnownRepositories, url: &str) -> Result<PurgeTarget, F
     // A bare host name keeps its trailing slash, so that it does not match longer host names.
     let prefix = if is_configured || dir.path() == "/" { classification.key.to_string() } else { url.to_owned() };
     let target = PurgeTarget::Below(BoundedBytes::truncated(prefix.as_bytes()));
-    if prefix.len() > PREFIX_MAX || !target.is_valid() {
+    if prefix.len() > PURGE_PREFIX_BYTES_MAX || !target.is_valid() {
         return Err(bad("specify a host and a directory, such as http://example.org/fedora, in at most 2048 bytes"));
     }
     Ok(target)

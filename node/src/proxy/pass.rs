@@ -8,13 +8,13 @@ use futures_util::future::BoxFuture;
 use http::header::{ALLOW, CONTENT_ENCODING, HeaderName, MAX_FORWARDS, RANGE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 
-use super::response::{CACHE_STATUS, set_length};
+use super::response::{CACHE_STATUS, set_content_length};
 use super::{ClientRequest, Proxy, ProxyResponse, ResponseContent, Segments};
 use crate::family::ExpectedContent;
 use crate::fault::Fault;
 use crate::fetch::SmallResponse;
 use crate::rules::hops::append_via;
-use crate::rules::packages::is_web_page;
+use crate::rules::packages::has_html_content_type;
 use crate::snapshots::ServedMetadata;
 use crate::telemetry::Outcome;
 use crate::upstream::{Request, RequestBody, Timeouts, UpstreamResponse};
@@ -28,26 +28,27 @@ impl Proxy {
         client_request: ClientRequest,
         body: Option<RequestBody>,
     ) -> Result<ProxyResponse, Fault> {
-        if let Some(reply) = respond_locally(&client_request) {
+        if let Some(reply) = response_if_not_forwardable(&client_request) {
             return Ok(reply);
         }
         let mut headers = client_request.headers;
-        // This header would change the method without caches or filters noticing.
+        // Remove `X-HTTP-Method-Override`, which would change the method without caches or filters noticing.
         headers.remove("x-http-method-override");
         if client_request.method == Method::OPTIONS
             && let Some(left) = max_forwards(&headers)
         {
             headers.insert(MAX_FORWARDS, left.saturating_sub(1).into());
         }
-        self.services().hops.add_to(&mut headers);
-        let timeout = Timeouts { head: PASS_THROUGH_TIMEOUT, stall: PASS_THROUGH_TIMEOUT, ..Timeouts::LIKE_CLIENTS };
+        self.services().hops.add_to_request_headers(&mut headers);
+        let timeout =
+            Timeouts { head: PASS_THROUGH_TIMEOUT, stall: PASS_THROUGH_TIMEOUT, ..Timeouts::PACKAGE_MANAGER_DEFAULTS };
         let request =
             Request { method: client_request.method, url: client_request.url, headers, body, timeouts: timeout };
         Ok(self.pass_through_response(self.services().upstreams.send(request).await?))
     }
 
-    /// Sends an unshared upstream request for this client. It is used for unshareable content and for a HEAD request
-    /// for an uncached file.
+    /// Sends an upstream request whose response goes only to this client and is not cached. Used for unshareable
+    /// content and for a HEAD request for an uncached file.
     pub(crate) fn pass_through_unshared<'a>(
         &'a self,
         request: &'a ClientRequest,
@@ -58,14 +59,18 @@ impl Proxy {
             let conditions = request.headers.iter().filter(|(name, _)| is_condition(name));
             let mut fetch = request.to_fetch_request(wanted);
             fetch.headers.extend(conditions.map(|(name, value)| (name.clone(), value.clone())));
-            Ok(self.unstored_response(request, wanted, self.fetcher.fetch_unshared(&fetch, &request.method).await?))
+            Ok(self.uncached_repository_response(
+                request,
+                wanted,
+                self.fetcher.fetch_unshared(&fetch, &request.method).await?,
+            ))
         }
         .boxed()
     }
 
     /// Passes repository content through without caching it. Content with an expected digest is still verified, and
     /// resumed after a failure. Anything else is forwarded as upstream sent it.
-    pub(super) fn unstored_response(
+    pub(super) fn uncached_repository_response(
         &self,
         request: &ClientRequest,
         wanted: &ExpectedContent,
@@ -75,7 +80,7 @@ impl Proxy {
         let is_content = request.method == Method::GET
             && response.status == StatusCode::OK
             && !response.headers.contains_key(CONTENT_ENCODING)
-            && !is_web_page(&response.headers);
+            && !has_html_content_type(&response.headers);
         if !is_content || wanted.digest().is_none() {
             return self.pass_through_response(response);
         }
@@ -114,7 +119,7 @@ impl Proxy {
         let mut headers: HeaderMap = response.headers.clone();
         append_via(&mut headers, &self.services().hops.via);
         headers.append(CACHE_STATUS, self.services().hops.cache_status(Outcome::Miss));
-        set_length(&mut headers, Some(response.body.len() as u64));
+        set_content_length(&mut headers, Some(response.body.len() as u64));
         let body = if request.method == Method::HEAD { Bytes::new() } else { response.body.clone() };
         let from = Some(response.via.clone());
         ProxyResponse {
@@ -134,12 +139,12 @@ fn max_forwards(headers: &HeaderMap) -> Option<u64> {
 
 /// Responds to requests that must not be forwarded: OPTIONS at its last hop (RFC 9110, section 7.6.2), TRACE, and cache
 /// management methods.
-fn respond_locally(request: &ClientRequest) -> Option<ProxyResponse> {
+fn response_if_not_forwardable(request: &ClientRequest) -> Option<ProxyResponse> {
     let last_hop = max_forwards(&request.headers) == Some(0);
     match request.method.as_str() {
         "OPTIONS" if last_hop => Some(ProxyResponse::text(StatusCode::OK, "", Outcome::Own)),
         "TRACE" | "PURGE" | "BAN" => {
-            let text = format!("{} is not available to clients of this proxy\n", request.method);
+            let text = format!("This proxy does not allow the {} method.\n", request.method);
             let mut reply = ProxyResponse::text(StatusCode::METHOD_NOT_ALLOWED, text, Outcome::Denied);
             reply.headers.insert(ALLOW, HeaderValue::from_static("GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS"));
             Some(reply)

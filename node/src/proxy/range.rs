@@ -7,7 +7,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 /// A request with more ranges than this gets the whole content.
-const RANGES_MAX: usize = 256;
+const RANGES_PER_REQUEST_MAX: usize = 256;
 
 /// The ranges that a `Range` header selects from content of a known length.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,10 +25,10 @@ pub fn parse_range_header(header: &str, length: u64) -> RequestedRanges {
     let Some(set) = header.trim().strip_prefix("bytes=") else { return RequestedRanges::Whole };
     let mut ranges = Vec::new();
     for spec in set.split(',').map(str::trim).filter(|spec| !spec.is_empty()) {
-        if ranges.len() == RANGES_MAX {
+        if ranges.len() == RANGES_PER_REQUEST_MAX {
             return RequestedRanges::Whole;
         }
-        match spec_range(spec, length) {
+        match parse_range_spec(spec, length) {
             Some(range) => ranges.push(range),
             None => return RequestedRanges::Whole,
         }
@@ -51,7 +51,7 @@ pub fn parse_range_header(header: &str, length: u64) -> RequestedRanges {
 }
 
 /// Parses one range. Returns an empty range if it starts beyond the content, and `None` if it is malformed.
-fn spec_range(spec: &str, length: u64) -> Option<Range<u64>> {
+fn parse_range_spec(spec: &str, length: u64) -> Option<Range<u64>> {
     let (first, last) = spec.split_once('-')?;
     let number = |text: &str| {
         let digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
@@ -89,7 +89,7 @@ pub fn multipart_body(
     }
     segments.push(Segment::Text(Bytes::from(format!("\r\n--{boundary}--\r\n"))));
     let segments = Segments::multipart(segments);
-    segments.remaining().filter(|length| *length <= total)?;
+    segments.remaining_bytes().filter(|length| *length <= total)?;
     Some((format!("multipart/byteranges; boundary={boundary}"), segments))
 }
 
@@ -156,17 +156,17 @@ impl Segments {
     }
 
     /// Returns whether the current range extends to the end of content of unknown length.
-    pub fn open_ended(&self) -> bool {
+    pub fn is_open_ended(&self) -> bool {
         self.current.end == u64::MAX
     }
 
     /// Returns the number of bytes that remain to be sent, if it is known.
-    pub fn remaining(&self) -> Option<u64> {
+    pub fn remaining_bytes(&self) -> Option<u64> {
         let rest = self.rest.iter().map(|segment| match segment {
             Segment::Text(text) => text.len() as u64,
             Segment::Data(range) => range.end - range.start,
         });
-        (!self.open_ended()).then(|| self.current.end - self.current.start + rest.sum::<u64>())
+        (!self.is_open_ended()).then(|| self.current.end - self.current.start + rest.sum::<u64>())
     }
 }
 
@@ -212,7 +212,7 @@ mod tests {
     fn multipart_body_has_exact_format_and_length() {
         let content: Vec<u8> = (0..1000).map(|i| b'0' + (i % 10) as u8).collect();
         let (kind, mut parts) = multipart_body(&[0..2, 5..6], 1000, Some("x/y"), b"seed").unwrap();
-        let (length, boundary) = (parts.remaining(), kind.split('=').nth(1).unwrap().to_owned());
+        let (length, boundary) = (parts.remaining_bytes(), kind.split('=').nth(1).unwrap().to_owned());
         assert!(boundary.bytes().all(|b| b.is_ascii_alphanumeric()));
         let mut body = Vec::new();
         loop {
@@ -239,7 +239,7 @@ mod tests {
     #[test]
     fn multipart_body_longer_than_content_is_rejected() {
         let tiny: Vec<_> = (0..256).map(|i| 2 * i..2 * i + 1).collect();
-        let length = multipart_body(&tiny, 1 << 30, None, b"seed").unwrap().1.remaining().unwrap();
+        let length = multipart_body(&tiny, 1 << 30, None, b"seed").unwrap().1.remaining_bytes().unwrap();
         assert!(length < 256 * 128, "{length}");
         assert!(multipart_body(&tiny, length, None, b"seed").is_some());
         assert!(multipart_body(&tiny, 10_000, None, b"seed").is_none());
@@ -251,7 +251,7 @@ mod tests {
         let text = |t: &'static str| Segment::Text(Bytes::from_static(t.as_bytes()));
         let mut s =
             Segments::multipart([text("a"), Segment::Data(5..12), text("bc"), Segment::Data(20..21), text("d")]);
-        assert_eq!(s.remaining(), Some(12));
+        assert_eq!(s.remaining_bytes(), Some(12));
         assert_eq!(s.next_data_range(4), None);
         assert_eq!(s.take_text().unwrap(), "a");
         assert_eq!(s.take_text(), None);
@@ -263,7 +263,7 @@ mod tests {
         assert_eq!(s.take_text().unwrap(), "bc");
         assert_eq!(s.next_data_range(4), Some(20..21));
         s.advance(1);
-        assert_eq!(s.remaining(), Some(1));
+        assert_eq!(s.remaining_bytes(), Some(1));
         assert_eq!(
             (s.take_text().unwrap(), s.take_text(), s.next_data_range(1)),
             (Bytes::from_static(b"d"), None, None)
@@ -273,11 +273,11 @@ mod tests {
     #[test]
     fn content_of_unknown_length_gives_open_ended_range() {
         let mut s = Segments::whole(None);
-        assert_eq!((s.next_data_range(10), s.remaining(), s.open_ended()), (Some(0..10), None, true));
+        assert_eq!((s.next_data_range(10), s.remaining_bytes(), s.is_open_ended()), (Some(0..10), None, true));
         s.advance(10);
         assert_eq!(s.next_data_range(10), Some(10..20));
         assert_eq!(Segments::whole(Some(0)).next_data_range(1), None);
-        assert_eq!(Segments::default().remaining(), Some(0));
+        assert_eq!(Segments::default().remaining_bytes(), Some(0));
     }
 
     proptest! {

@@ -17,22 +17,22 @@ use crate::fetch::Download;
 
 /// Maximum number of files that the node reads ahead at the same time. This is lower than the limit on package
 /// connections to one host, so that read-ahead leaves connections for requests that clients are waiting for.
-const SLOTS_MAX: usize = 18;
+const READ_AHEAD_FILES_MAX: usize = 18;
 
-/// The initial size of a read-ahead window. Together with the current request, this matches the ten requests that apt
-/// pipelines.
-const WINDOW_INITIAL: usize = 9;
+/// The initial size of a read-ahead window. The window is the number of queued requests that one connection may start
+/// early. Together with the current request, the initial size matches the ten requests that apt pipelines.
+const INITIAL_WINDOW_SIZE: usize = 9;
 
-/// The size of the read-ahead window on a saturated link: the current file and the next one.
-const WINDOW_ON_FULL_LINK: usize = 2;
+/// The size of the read-ahead window on a saturated link: the current file and the next file.
+const WINDOW_SIZE_ON_SATURATED_LINK: usize = 2;
 
 /// A body that takes longer than this to arrive is limited by bandwidth rather than by round trips.
-const SLOW_BODY: Duration = Duration::from_secs(2);
+const SLOW_BODY_THRESHOLD: Duration = Duration::from_secs(2);
 
 /// The result of one read-ahead request, which is used to adjust the size of the read-ahead window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WindowFeedback {
-    /// Nothing was downloaded.
+    /// The read-ahead request downloaded nothing.
     None,
     /// The body arrived in this time, measured from the response headers.
     Downloaded(Duration),
@@ -44,13 +44,14 @@ pub enum WindowFeedback {
 #[derive(Debug)]
 pub struct ReadAheadWindow {
     size: usize,
-    /// The window never grows back to a size at which a server has refused a request.
+    /// The maximum size of the read-ahead window. The window never grows back to a size at which a server has refused a
+    /// request.
     ceiling: usize,
 }
 
 impl Default for ReadAheadWindow {
     fn default() -> Self {
-        Self { size: WINDOW_INITIAL, ceiling: SLOTS_MAX }
+        Self { size: INITIAL_WINDOW_SIZE, ceiling: READ_AHEAD_FILES_MAX }
     }
 }
 
@@ -62,8 +63,8 @@ impl ReadAheadWindow {
     pub fn adjust(&mut self, feedback: WindowFeedback) {
         let size = match feedback {
             WindowFeedback::None => self.size,
-            WindowFeedback::Downloaded(time) if time <= SLOW_BODY => self.size + WINDOW_INITIAL,
-            WindowFeedback::Downloaded(_) => (self.size / 2).max(WINDOW_ON_FULL_LINK),
+            WindowFeedback::Downloaded(time) if time <= SLOW_BODY_THRESHOLD => self.size + INITIAL_WINDOW_SIZE,
+            WindowFeedback::Downloaded(_) => (self.size / 2).max(WINDOW_SIZE_ON_SATURATED_LINK),
             WindowFeedback::Refused => {
                 self.ceiling = self.size / 2;
                 self.ceiling
@@ -76,7 +77,8 @@ impl ReadAheadWindow {
 /// The node-wide limit on read-ahead. Slots are granted first come, first served.
 pub struct ReadAheadSlots {
     free: Arc<Semaphore>,
-    /// The slots in use, by request target. Clients that queue the same file share its download, and so its slot.
+    /// The read-ahead slots in use, by request target. Clients that queue the same file share its download, and so its
+    /// slot.
     taken: Mutex<HashMap<String, Weak<OwnedSemaphorePermit>>>,
 }
 
@@ -85,12 +87,12 @@ pub type ReadAheadSlot = Arc<OwnedSemaphorePermit>;
 
 impl Default for ReadAheadSlots {
     fn default() -> Self {
-        Self { free: Arc::new(Semaphore::new(SLOTS_MAX)), taken: Mutex::default() }
+        Self { free: Arc::new(Semaphore::new(READ_AHEAD_FILES_MAX)), taken: Mutex::default() }
     }
 }
 
 impl ReadAheadSlots {
-    /// Waits for a slot for `target`. The result is never `None`, because the semaphore is never closed.
+    /// Waits for a read-ahead slot for `target`. The result is never `None`, because the semaphore is never closed.
     pub async fn acquire(&self, target: String) -> Option<ReadAheadSlot> {
         let shared = self.taken.lock().get(&target).and_then(Weak::upgrade);
         if shared.is_some() {
@@ -106,8 +108,8 @@ impl ReadAheadSlots {
 }
 
 impl ProxyResponse {
-    /// Returns whether this is an error that an overloaded server can cause.
-    pub fn may_be_overload(&self) -> bool {
+    /// Returns whether the response is an error that an overloaded server can cause.
+    pub fn may_indicate_server_overload(&self) -> bool {
         self.status.is_server_error() || self.status == StatusCode::TOO_MANY_REQUESTS
     }
 
@@ -119,8 +121,8 @@ impl ProxyResponse {
         }
     }
 
-    /// Returns whether the body is not cached, so that its source stalls until the client reads it.
-    pub fn stalls_its_source(&self) -> bool {
+    /// Returns whether the body is not cached, so that the upstream transfer stalls until the client reads the body.
+    pub fn blocks_upstream_until_read(&self) -> bool {
         match &self.content {
             ResponseContent::Partial(reader, _) => reader.download.was_refused_by_store(),
             content => matches!(content, ResponseContent::PassedThrough(_)),
@@ -133,10 +135,10 @@ mod tests {
     use super::*;
     use futures_util::FutureExt;
 
-    const FAST_DOWNLOAD: WindowFeedback = WindowFeedback::Downloaded(SLOW_BODY);
+    const FAST_DOWNLOAD: WindowFeedback = WindowFeedback::Downloaded(SLOW_BODY_THRESHOLD);
     const SLOW_DOWNLOAD: WindowFeedback = WindowFeedback::Downloaded(Duration::from_secs(3));
 
-    fn size_after(feedback: &[(WindowFeedback, usize)]) -> usize {
+    fn window_size_after(feedback: &[(WindowFeedback, usize)]) -> usize {
         let mut window = ReadAheadWindow::default();
         for (feedback, times) in feedback {
             (0..*times).for_each(|_| window.adjust(*feedback));
@@ -146,30 +148,30 @@ mod tests {
 
     #[test]
     fn window_grows_only_with_quick_downloads() {
-        assert_eq!(size_after(&[(WindowFeedback::None, 100)]), WINDOW_INITIAL);
-        assert_eq!(size_after(&[(FAST_DOWNLOAD, 100)]), SLOTS_MAX);
+        assert_eq!(window_size_after(&[(WindowFeedback::None, 100)]), INITIAL_WINDOW_SIZE);
+        assert_eq!(window_size_after(&[(FAST_DOWNLOAD, 100)]), READ_AHEAD_FILES_MAX);
     }
 
     #[test]
     fn window_shrinks_on_a_full_link_and_recovers() {
-        assert_eq!(size_after(&[(FAST_DOWNLOAD, 100), (SLOW_DOWNLOAD, 4)]), WINDOW_ON_FULL_LINK);
-        assert_eq!(size_after(&[(SLOW_DOWNLOAD, 100), (FAST_DOWNLOAD, 100)]), SLOTS_MAX);
+        assert_eq!(window_size_after(&[(FAST_DOWNLOAD, 100), (SLOW_DOWNLOAD, 4)]), WINDOW_SIZE_ON_SATURATED_LINK);
+        assert_eq!(window_size_after(&[(SLOW_DOWNLOAD, 100), (FAST_DOWNLOAD, 100)]), READ_AHEAD_FILES_MAX);
     }
 
     #[test]
-    fn window_stays_small_after_refusals() {
+    fn read_ahead_window_stays_small_after_refused_requests() {
         assert_eq!(
-            size_after(&[(FAST_DOWNLOAD, 100), (WindowFeedback::Refused, 1), (FAST_DOWNLOAD, 100)]),
-            SLOTS_MAX / 2
+            window_size_after(&[(FAST_DOWNLOAD, 100), (WindowFeedback::Refused, 1), (FAST_DOWNLOAD, 100)]),
+            READ_AHEAD_FILES_MAX / 2
         );
-        assert_eq!(size_after(&[(WindowFeedback::Refused, 4), (FAST_DOWNLOAD, 100), (SLOW_DOWNLOAD, 1)]), 0);
+        assert_eq!(window_size_after(&[(WindowFeedback::Refused, 4), (FAST_DOWNLOAD, 100), (SLOW_DOWNLOAD, 1)]), 0);
     }
 
     #[tokio::test]
     async fn same_file_shares_read_ahead_slot_and_other_files_wait_in_order() {
         let slots = ReadAheadSlots::default();
         let acquire = |name: usize| slots.acquire(name.to_string()).boxed();
-        let mut taken: Vec<_> = (0..SLOTS_MAX).map(|name| acquire(name).now_or_never().unwrap()).collect();
+        let mut taken: Vec<_> = (0..READ_AHEAD_FILES_MAX).map(|name| acquire(name).now_or_never().unwrap()).collect();
         assert!(acquire(0).now_or_never().is_some());
         let (mut first, mut second) = (acquire(100), acquire(101));
         assert!(first.as_mut().now_or_never().is_none() && second.as_mut().now_or_never().is_none());

@@ -21,10 +21,10 @@ impl Proxy {
     pub async fn refetch_damaged(&self, entry: &Arc<Entry>) -> Result<DownloadReader, Fault> {
         self.services()
             .store
-            .drop_damaged(entry, &Fault::new(Cause::Corrupt { object: entry.object.to_string().into() }));
+            .remove_if_damaged(entry, &Fault::new(Cause::Corrupt { object: entry.object.to_string().into() }));
         let reader = match self.services().downloads.join(&entry.key) {
             Some(download) => download.reader(),
-            None => self.fetch_again(entry).await?,
+            None => self.fetch_replacement_for_damaged(entry).await?,
         };
         let download = &reader.download;
         let theirs = Version { total: download.total_len(), ..download.version() };
@@ -33,7 +33,7 @@ impl Proxy {
         if is_same { Ok(reader) } else { Err(changed()) }
     }
 
-    async fn fetch_again(&self, entry: &Entry) -> Result<DownloadReader, Fault> {
+    async fn fetch_replacement_for_damaged(&self, entry: &Entry) -> Result<DownloadReader, Fault> {
         let unavailable = || Fault::internal("the cached file is damaged and cannot be downloaded again");
         let mut classification = classify(&entry.url);
         classification.digest = classification.digest.or_else(|| entry.digest.clone());

@@ -29,7 +29,7 @@ pub(super) const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-statu
 const PROXY_STATUS: HeaderName = HeaderName::from_static("proxy-status");
 
 /// Maximum number of characters in the `details` of `Proxy-Status`. Some clients have a small header buffer.
-const DETAILS_MAX: usize = 300;
+const PROXY_STATUS_DETAILS_CHARS_MAX: usize = 300;
 
 /// A response to a client.
 pub struct ProxyResponse {
@@ -37,7 +37,8 @@ pub struct ProxyResponse {
     pub headers: HeaderMap,
     pub content: ResponseContent,
     pub outcome: Outcome,
-    /// The source of the bytes in access log notation (`HIER_DIRECT/192.0.2.1`), or `None` if it is this node.
+    /// The source of the bytes in access log notation (`HIER_DIRECT/192.0.2.1`), or `None` if the bytes come from this
+    /// node.
     pub from: Option<String>,
 }
 
@@ -78,7 +79,7 @@ impl ProxyResponse {
     /// name.
     pub fn fault(fault: &Fault, subject: &str, name: &str) -> Self {
         let status = fault.http_status();
-        let first = fault.headline().or(status.canonical_reason()).unwrap_or("Error");
+        let first = fault.error_page_title().or(status.canonical_reason()).unwrap_or("Error");
         let outcome = if status == StatusCode::FORBIDDEN { Outcome::Denied } else { Outcome::Error };
         let mut reply =
             Self::text(status, format!("{first}\n\nimirror {name} could not serve {subject}:\n{fault}\n"), outcome);
@@ -110,11 +111,11 @@ impl ProxyResponse {
 /// 3.3.3).
 fn proxy_status(details: &str) -> Option<HeaderValue> {
     let plain = |c: char| if matches!(c, ' '..='~') && !matches!(c, '"' | '\\') { c } else { ' ' };
-    let details: String = details.chars().take(DETAILS_MAX).map(plain).collect();
+    let details: String = details.chars().take(PROXY_STATUS_DETAILS_CHARS_MAX).map(plain).collect();
     HeaderValue::try_from(format!("imirror; details=\"{details}\"")).ok()
 }
 
-/// Builds the response headers from the stored ones.
+/// Builds the response headers from the cached headers.
 pub(super) fn content_headers(
     head: &Head,
     via: &HeaderValue,
@@ -147,7 +148,7 @@ pub(super) fn content_headers(
 }
 
 /// Sets or removes `Content-Length`.
-pub(super) fn set_length(headers: &mut HeaderMap, length: Option<u64>) {
+pub(super) fn set_content_length(headers: &mut HeaderMap, length: Option<u64>) {
     match length {
         Some(length) => headers.insert(CONTENT_LENGTH, length.into()),
         None => headers.remove(CONTENT_LENGTH),

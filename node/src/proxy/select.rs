@@ -5,7 +5,7 @@ use std::sync::Arc;
 use http::header::{AGE, CONTENT_RANGE, CONTENT_TYPE, DATE, RANGE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 
-use super::response::{content_headers, set_length};
+use super::response::{content_headers, set_content_length};
 use super::{ClientRequest, Proxy, ProxyResponse, ResponseContent, Segments, StoredContent, range};
 use crate::family::{Class, ExpectedContent};
 use crate::fault::Fault;
@@ -23,7 +23,7 @@ use crate::telemetry::{Hierarchy, Outcome};
 struct ContentSelection {
     status: StatusCode,
     headers: HeaderMap,
-    /// `None` if the response has no body.
+    /// The parts of the body to send, or `None` if the response has no body.
     segments: Option<Segments>,
 }
 
@@ -47,7 +47,7 @@ impl Proxy {
         blob: Arc<Blob>,
         outcome: Outcome,
     ) -> ProxyResponse {
-        let outcome = if outcome == Outcome::Hit && blob.in_memory() { Outcome::MemoryHit } else { outcome };
+        let outcome = if outcome == Outcome::Hit && blob.is_held_in_memory() { Outcome::MemoryHit } else { outcome };
         let now = self.services().clock.now();
         self.services().store.record_hit(&entry, now);
         let age = rules::current_age(&entry.head.headers, entry.confirmed_at(), now).as_secs();
@@ -80,7 +80,7 @@ impl Proxy {
         let cache_status = match download.peer().map(|peer| self.services().site.name_of(peer)) {
             Some(peer) => {
                 let stored = outcome == Outcome::PeerHit && download.options.keep;
-                self.services().hops.cache_status_after(&peer, download.expected_object().is_some(), outcome, stored)
+                self.services().hops.cache_status_via_peer(&peer, download.expected_object().is_some(), outcome, stored)
             }
             None => self.services().hops.cache_status(outcome),
         };
@@ -88,8 +88,8 @@ impl Proxy {
         let selected = select_content(request, head, download.total_len(), headers);
         self.record_served_metadata(request, selected.status, ServedMetadata::Partial(download));
         if selected.segments.is_none() && download.plan().class != Class::Package {
-            // Keep the download running. Otherwise the next reader could join a paused download and get an outdated
-            // version.
+            // This response has no body, so hold a reader to keep the download running. Otherwise a later client could
+            // join a paused download and get an outdated version.
             let (download, reader) = (download.clone(), download.reader());
             tasks::spawn("read to the end", async move {
                 download.wait_for_completion().await;
@@ -126,7 +126,7 @@ impl Proxy {
         self.head_response_from_peer(request, expected, Outcome::Stale).await.map_or(passed, Ok)
     }
 
-    /// Builds the response to a HEAD request from a peer's offer.
+    /// Builds the response to a HEAD request from the headers of a peer's copy.
     async fn head_response_from_peer(
         &self,
         request: &ClientRequest,
@@ -136,7 +136,7 @@ impl Proxy {
         let (peer, offer) = self.fetcher.head_from_peers(&request.to_fetch_request(expected)).await?;
         let peer = self.services().site.name_of(peer);
         let head = &offer.metadata.head;
-        let cache_status = self.services().hops.cache_status_after(&peer, offer.object.is_some(), outcome, false);
+        let cache_status = self.services().hops.cache_status_via_peer(&peer, offer.object.is_some(), outcome, false);
         let headers =
             content_headers(head, &self.services().hops.via, Some(offer.confirmed_age.as_secs()), cache_status);
         let from = Hierarchy::Sibling(&peer).to_string();
@@ -162,7 +162,7 @@ fn select_content(
             return ContentSelection { status: StatusCode::NOT_MODIFIED, headers, segments: None };
         }
         PreconditionResult::PreconditionFailed => {
-            set_length(&mut headers, Some(0));
+            set_content_length(&mut headers, Some(0));
             return ContentSelection { status: StatusCode::PRECONDITION_FAILED, headers, segments: None };
         }
     }
@@ -170,7 +170,7 @@ fn select_content(
     let ranges = request.method == Method::GET && head.status == StatusCode::OK;
     let range = request.headers.get(RANGE).and_then(|v| v.to_str().ok()).filter(|_| ranges);
     let expected = match (range, total) {
-        (Some(range), Some(total)) if conditional::range_applies(&request.headers, &head.headers) => {
+        (Some(range), Some(total)) if conditional::if_range_allows_range(&request.headers, &head.headers) => {
             range::parse_range_header(range, total)
         }
         _ => range::RequestedRanges::Whole,
@@ -182,15 +182,15 @@ fn select_content(
     let known_total = total.unwrap_or_default();
     let whole = |headers: &mut HeaderMap| {
         // A 204 response must not have a `Content-Length` (RFC 9110, section 8.6).
-        set_length(headers, total.filter(|_| head.status != StatusCode::NO_CONTENT));
+        set_content_length(headers, total.filter(|_| head.status != StatusCode::NO_CONTENT));
         (head.status, Segments::whole(total))
     };
     let (status, segments) = match expected {
         range::RequestedRanges::Whole => whole(&mut headers),
         range::RequestedRanges::One(range) => {
-            set_length(&mut headers, Some(range.end - range.start));
+            set_content_length(&mut headers, Some(range.end - range.start));
             let sent = ContentRange { first: range.start, last: range.end.saturating_sub(1), total };
-            headers.insert(CONTENT_RANGE, sent.to_value());
+            headers.insert(CONTENT_RANGE, sent.to_header_value());
             (StatusCode::PARTIAL_CONTENT, Segments::range(range))
         }
         range::RequestedRanges::Several(ranges) => {
@@ -201,7 +201,7 @@ fn select_content(
                     if let Ok(value) = HeaderValue::try_from(kind) {
                         headers.insert(CONTENT_TYPE, value);
                     }
-                    set_length(&mut headers, parts.remaining());
+                    set_content_length(&mut headers, parts.remaining_bytes());
                     (StatusCode::PARTIAL_CONTENT, parts)
                 }
                 None => whole(&mut headers),
@@ -210,7 +210,7 @@ fn select_content(
         range::RequestedRanges::Unsatisfiable => {
             let value = HeaderValue::try_from(format!("bytes */{known_total}"));
             headers.extend(value.ok().map(|value| (CONTENT_RANGE, value)));
-            set_length(&mut headers, Some(0));
+            set_content_length(&mut headers, Some(0));
             return ContentSelection { status: StatusCode::RANGE_NOT_SATISFIABLE, headers, segments: None };
         }
     };

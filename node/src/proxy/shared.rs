@@ -6,7 +6,7 @@ use std::sync::Arc;
 use http::header::{CONTENT_LENGTH, DATE, IF_MATCH, IF_UNMODIFIED_SINCE, VIA};
 use http::{HeaderMap, Method, StatusCode};
 
-use super::{CacheLookup, ClientRequest, Proxy, ProxyResponse};
+use super::{ClientRequest, OpenedCacheEntry, Proxy, ProxyResponse};
 use crate::content::Url;
 use crate::family::{cache_key, classify};
 use crate::fault::Fault;
@@ -21,7 +21,7 @@ use crate::telemetry::Outcome;
 use crate::upstream::{RequestBody, resolve_reference, strip_hop_by_hop};
 
 /// Maximum number of cache lookups and shared fetches before a request is passed through.
-const LOOKUPS_MAX: usize = 3;
+const CACHE_LOOKUP_ATTEMPTS_MAX: usize = 3;
 
 impl Proxy {
     pub(super) async fn serve_other_content(
@@ -33,16 +33,16 @@ impl Proxy {
             return self.pass_and_invalidate(request, body).await;
         }
         let mut fetch = to_fetch_request(&request);
-        for _ in 0..LOOKUPS_MAX {
-            let (cached, download) = self.find_shared(&mut fetch).await;
-            let suiting = cached.clone().filter(|(entry, _)| matches_request(&request, &entry.head.headers));
+        for _ in 0..CACHE_LOOKUP_ATTEMPTS_MAX {
+            let (cached, download) = self.look_up_other_content(&mut fetch).await;
+            let suiting = cached.clone().filter(|(entry, _)| may_serve_to_request(&request, &entry.head.headers));
             let reuse = |stored: Option<StoredResponse<'_>>| {
                 rules::decide_reuse(&request.headers, stored, self.services().clock.now())
             };
             let is_fresh = |download: &Arc<Download>| {
                 let head = &download.plan().head;
                 let running = StoredResponse { head, confirmed_at: download.started };
-                matches_request(&request, &head.headers) && reuse(Some(running)) == CacheDecision::Serve
+                may_serve_to_request(&request, &head.headers) && reuse(Some(running)) == CacheDecision::Serve
             };
             match (reuse(suiting.as_ref().map(|(entry, _)| as_stored_response(entry))), suiting, &download) {
                 (CacheDecision::Serve, Some((entry, blob)), _) => {
@@ -66,7 +66,8 @@ impl Proxy {
                 let reply = self.pass_through(request, None).await?;
                 let total = reply.headers.get(CONTENT_LENGTH).and_then(|v| v.to_str().ok()?.parse().ok());
                 let theirs = Version { headers: &reply.headers, total, digest: None };
-                // A HEAD response that contradicts the cached one invalidates it (RFC 9111, section 4.3.5).
+                // A HEAD response that contradicts the cached response invalidates the cached response (RFC 9111,
+                // section 4.3.5).
                 if let Some((entry, _)) = cached
                     && reply.status == StatusCode::OK
                     && entry.version().is_contradicted_by(theirs, true)
@@ -83,7 +84,7 @@ impl Proxy {
             if !may_fetch || download.is_some() {
                 break;
             }
-            if let Some(reply) = self.fetch_shared(&request, &mut fetch, cached).await? {
+            if let Some(reply) = self.fetch_other_content_and_respond(&request, &mut fetch, cached).await? {
                 return Ok(reply);
             }
         }
@@ -94,7 +95,7 @@ impl Proxy {
     pub(super) async fn decide_reuse(&self, url: &Url) -> (Option<Arc<Entry>>, CacheDecision) {
         let mut fetch =
             FetchRequest::new(ResolvedUrl { key: url.clone(), sources: Vec::new() }, classify(url).expected_content());
-        let entry = self.find_shared(&mut fetch).await.0.map(|(entry, _)| entry);
+        let entry = self.look_up_other_content(&mut fetch).await.0.map(|(entry, _)| entry);
         let reuse =
             rules::decide_reuse(&fetch.headers, entry.as_deref().map(as_stored_response), self.services().clock.now());
         (entry, reuse)
@@ -102,13 +103,13 @@ impl Proxy {
 
     /// Looks up the cached response and the running download for a request, and updates `fetch` with the variant's key
     /// and entry.
-    async fn find_shared(&self, fetch: &mut FetchRequest) -> (CacheLookup, Option<Arc<Download>>) {
+    async fn look_up_other_content(&self, fetch: &mut FetchRequest) -> (OpenedCacheEntry, Option<Arc<Download>>) {
         fetch.key = fetch.url.key_hash();
-        let mut download = self.services().downloads.join_in_progress(&fetch.key).await;
+        let mut download = self.services().downloads.join_or_wait_for_commit(&fetch.key).await;
         let mut entry = self.services().store.lookup(fetch.key).await.unwrap_or_default();
         if let Some(variants) = entry.as_ref().and_then(|entry| Variants::from_head(&entry.head)) {
             fetch.key = variants.variant_key(&fetch.url, &fetch.headers);
-            download = self.services().downloads.join_in_progress(&fetch.key).await;
+            download = self.services().downloads.join_or_wait_for_commit(&fetch.key).await;
             entry = self.services().store.lookup(fetch.key).await.unwrap_or_default();
         }
         let confirmed_at = entry.as_ref().map(|entry| entry.confirmed_at());
@@ -122,11 +123,11 @@ impl Proxy {
     }
 
     /// Runs a shared fetch and builds the response. Returns `None` if the caller must repeat the cache lookup.
-    async fn fetch_shared(
+    async fn fetch_other_content_and_respond(
         &self,
         request: &ClientRequest,
         fetch: &mut FetchRequest,
-        cached: CacheLookup,
+        cached: OpenedCacheEntry,
     ) -> Result<Option<ProxyResponse>, Fault> {
         let own = match &fetch.caching {
             CachingPolicy::Rfc9111(other) => other.own_headers.clone(),
@@ -139,9 +140,14 @@ impl Proxy {
             _ => None,
         };
         if let (Some(failure), Some((entry, blob))) = (failure, &cached)
-            && matches_request(request, &entry.head.headers)
-            && rules::stale_if_error(&request.headers, as_stored_response(entry), failure, self.services().clock.now())
-                .is_some()
+            && may_serve_to_request(request, &entry.head.headers)
+            && rules::age_if_servable_after_error(
+                &request.headers,
+                as_stored_response(entry),
+                failure,
+                self.services().clock.now(),
+            )
+            .is_some()
         {
             return Ok(Some(self.stored_response(request, entry.clone(), blob.clone(), Outcome::Stale)));
         }
@@ -149,16 +155,16 @@ impl Proxy {
         match &fetched {
             FetchOutcome::AlreadyStored => return Ok(None),
             FetchOutcome::Revalidated => {
-                // Look the entry up again, because revalidation has updated its headers.
-                cached = self.find_shared(fetch).await.0;
+                // Look the cache entry up again, because revalidation has updated its headers.
+                cached = self.look_up_other_content(fetch).await.0;
                 if cached.is_none() {
                     return Ok(None);
                 }
             }
             FetchOutcome::Downloading(download) if has_joined => {
                 // The `Vary` header is known now, so check that the download is this client's variant.
-                self.find_shared(fetch).await;
-                if fetch.key != download.key() || !matches_request(request, &download.plan().head.headers) {
+                self.look_up_other_content(fetch).await;
+                if fetch.key != download.key() || !may_serve_to_request(request, &download.plan().head.headers) {
                     return Ok(None);
                 }
             }
@@ -193,10 +199,11 @@ impl Proxy {
         }
         for url in gone.iter().map(cache_key) {
             if !classify(&url).class.is_repository_content() {
-                self.fetcher.purge_shared(&url).await;
-            } else if let Ok(what) = self.keys_of(&url).await {
-                // Any client can send such a request, so treat it as an upstream deletion rather than a purge. Files
-                // that a repository still lists are kept, because their digests prove them correct.
+                self.fetcher.invalidate_url_variants(&url).await;
+            } else if let Ok(what) = self.purge_target_for_url(&url).await {
+                // Any client can send a request with an unsafe method, so treat the invalidation as an upstream
+                // deletion rather than an operator's purge. Files that a repository still lists are kept, because their
+                // digests prove them correct.
                 self.fetcher.purge_in_site(what).await;
             }
         }
@@ -204,11 +211,11 @@ impl Proxy {
     }
 }
 
-/// Builds the fetch for a request. It has no sources if the request headers make the response unshareable.
+/// Builds the fetch for a request. The fetch has no upstream URLs if the request headers make the response unshareable.
 fn to_fetch_request(request: &ClientRequest) -> FetchRequest {
     let mut headers = request.headers.clone();
     strip_hop_by_hop(&mut headers);
-    let shared = rules::shared_headers(&headers);
+    let shared = rules::shareable_request_headers(&headers);
     let sources = shared.iter().map(|_| request.url.clone()).collect();
     let classification = ResolvedUrl { key: request.key.clone(), sources };
     let mut fetch = FetchRequest::new(classification, classify(&request.key).expected_content());
@@ -223,12 +230,12 @@ fn to_fetch_request(request: &ClientRequest) -> FetchRequest {
 fn with_private_headers(mut reply: ProxyResponse, mut own: HeaderMap) -> ProxyResponse {
     own.remove(DATE);
     own.remove(VIA);
-    rules::update_head(&mut reply.headers, &own);
+    rules::merge_updated_headers(&mut reply.headers, &own);
     reply
 }
 
-fn matches_request(request: &ClientRequest, headers: &HeaderMap) -> bool {
-    rules::may_be_shared_with(&request.headers, headers)
+fn may_serve_to_request(request: &ClientRequest, headers: &HeaderMap) -> bool {
+    rules::is_response_shareable_with_request(&request.headers, headers)
 }
 
 fn as_stored_response(entry: &Entry) -> StoredResponse<'_> {
@@ -248,9 +255,9 @@ mod tests {
         lab.put("/page", 1);
         let (proxy, request) = (&lab.proxy, lab.client_request("/page", HeaderMap::new()));
         assert_eq!(proxy.serve_other_content(request.clone(), None).await.unwrap().status, StatusCode::OK);
-        proxy.services().downloads.wait_for_all().await;
+        proxy.services().downloads.wait_for_running_downloads().await;
         let mut fetch = to_fetch_request(&request);
-        let (cached, _) = proxy.find_shared(&mut fetch).await;
+        let (cached, _) = proxy.look_up_other_content(&mut fetch).await;
         lab.clock.advance(Duration::from_secs(1000));
         // Simulate another request revalidating the entry after the lookup.
         proxy.services().store.mark_revalidated(&cached.as_ref().unwrap().0, None);

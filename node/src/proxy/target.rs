@@ -12,14 +12,14 @@ use crate::fault::Fault;
 
 /// The resource that a request addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Target {
+pub enum ParsedTarget {
     /// An upstream URL.
     Resource(Url),
     /// `GET /NAME/path` for a configured repository. `rest` starts with a slash.
     Repo { name: String, rest: String },
     /// A path and query that starts with neither a repository name nor a qualified host name. It may be a file outside
     /// a repository, such as `/NAME/../pool/a.rpm` after the client has normalised it. Otherwise it starts with an
-    /// unqualified host name; see [`at_short_name`].
+    /// unqualified host name; see [`url_for_unqualified_host`].
     AboveRepo(String),
     /// A path and query under `/v2/`. It addresses the container registry mirror, unless it is a file outside a
     /// repository, as for `AboveRepo`.
@@ -33,8 +33,8 @@ pub enum Target {
     Tunnel { host: String, port: u16 },
     /// One of the node's own pages, with its path.
     Own(String),
-    /// One of the node's own pages, requested under an unrecognised host name. Such a page is shown only at the node's
-    /// own address.
+    /// One of the node's own pages, requested under an unrecognised host name. To prevent DNS rebinding, such a page is
+    /// shown only at the node's own address.
     Foreign(String),
     /// `OPTIONS *`: the node itself.
     Server,
@@ -49,7 +49,7 @@ pub fn parse_target(
     is_repo: impl Fn(&str) -> bool,
     is_own_name: impl Fn(&str) -> bool,
     local: Option<SocketAddr>,
-) -> Result<Target, Fault> {
+) -> Result<ParsedTarget, Fault> {
     let mut hosts = headers.get_all(HOST).iter();
     let host = hosts.next();
     if hosts.next().is_some() {
@@ -67,7 +67,7 @@ pub fn parse_target(
     let path = uri.path_and_query().map_or("", |p| p.as_str());
     if path == "*" {
         return match *method {
-            Method::OPTIONS => Ok(Target::Server),
+            Method::OPTIONS => Ok(ParsedTarget::Server),
             _ => Err(Fault::bad_request("the request target `*` is allowed only with OPTIONS")),
         };
     }
@@ -77,8 +77,8 @@ pub fn parse_target(
         return target;
     }
     if first.is_empty() && !rest.starts_with('/') || first == "-" {
-        let own = is_machine_endpoint(path) || host.is_none_or(|host| is_own_host(host, &is_own_name));
-        return Ok(if own { Target::Own(path.to_owned()) } else { Target::Foreign(path.to_owned()) });
+        let own = is_endpoint_for_programs(path) || host.is_none_or(|host| is_own_host(host, &is_own_name));
+        return Ok(if own { ParsedTarget::Own(path.to_owned()) } else { ParsedTarget::Foreign(path.to_owned()) });
     }
     if host.is_some_and(|host| Url::from_parts(false, host, "/").is_err()) {
         return Err(Fault::bad_request("the Host header is malformed"));
@@ -86,41 +86,42 @@ pub fn parse_target(
     if first == "HTTPS" {
         return parse_https_path(tail);
     }
-    if first == by_digest::FIRST_SEGMENT {
+    if first == by_digest::FIRST_PATH_SEGMENT {
         match DigestRequest::parse(tail) {
-            Ok(request) => return Ok(Target::ByDigest(request.cache_url()?)),
-            // A repository may have this name too. None of its directories is named like a digest.
+            Ok(request) => return Ok(ParsedTarget::ByDigest(request.cache_url()?)),
+            // A configured repository may be called `by-digest` too. Its paths do not parse as a digest request,
+            // because none of its directories is named like a digest.
             Err(_) if is_repo(first) => {}
             Err(error) => return Err(Fault::bad_request(error.to_string())),
         }
     }
     if is_repo(first) {
         let slash = if tail.starts_with('/') { "" } else { "/" };
-        return Ok(Target::Repo { name: first.to_owned(), rest: format!("{slash}{tail}") });
+        return Ok(ParsedTarget::Repo { name: first.to_owned(), rest: format!("{slash}{tail}") });
     }
     if first.contains(['.', ':']) {
-        return resource_target(false, first, tail);
+        return upstream_url_target(false, first, tail);
     }
     // Another proxy is treating this node as the origin server. Squid does this on parent connections that were opened
     // before it reloaded its configuration.
     if let Some(host) = host.filter(|host| headers.contains_key(VIA) && !is_this_node(host, &is_own_name, local)) {
-        return resource_target(false, host, path);
+        return upstream_url_target(false, host, path);
     }
     match first {
-        "" => Err(unknown_path(path)),
-        "v2" => Ok(Target::Registry(path.to_owned())),
-        _ => Ok(Target::AboveRepo(path.to_owned())),
+        "" => Err(unknown_path_error(path)),
+        "v2" => Ok(ParsedTarget::Registry(path.to_owned())),
+        _ => Ok(ParsedTarget::AboveRepo(path.to_owned())),
     }
 }
 
 /// Parses `/HOST/PATH` for an unqualified host name, which the DNS search domain completes.
-pub fn at_short_name(path: &str) -> Option<Url> {
+pub fn url_for_unqualified_host(path: &str) -> Option<Url> {
     let (host, rest) = path.strip_prefix('/')?.split_once('/')?;
     Url::from_parts(false, host, &format!("/{rest}")).ok()
 }
 
 /// Returns the error for a path that matches no repository or host.
-pub fn unknown_path(path: &str) -> Fault {
+pub fn unknown_path_error(path: &str) -> Fault {
     let first = path.trim_start_matches('/').split(['/', '?']).next().unwrap_or_default();
     Fault::bad_request(format!(
         "/{first} is neither a configured repository nor a host name. Request /HOST/PATH or \
@@ -137,7 +138,7 @@ fn check_method(method: &Method) -> Result<(), Fault> {
     if nearly || name.len() > 32 { Err(Fault::bad_request("unknown request method")) } else { Ok(()) }
 }
 
-fn parse_absolute_form(uri: &Uri) -> Result<Target, Fault> {
+fn parse_absolute_form(uri: &Uri) -> Result<ParsedTarget, Fault> {
     let (Some(scheme), Some(authority)) = (uri.scheme_str(), uri.authority()) else {
         return Err(Fault::bad_request("a request target with only a host and port is allowed only with CONNECT"));
     };
@@ -149,19 +150,19 @@ fn parse_absolute_form(uri: &Uri) -> Result<Target, Fault> {
     let https = match scheme {
         "http" => false,
         "https" => true,
-        _ => return Err(Fault::bad_request("the scheme is neither http nor https")),
+        _ => return Err(Fault::bad_request("the scheme is neither http nor https, so the URL is not supported")),
     };
-    resource_target(https, authority.as_str(), tail)
+    upstream_url_target(https, authority.as_str(), tail)
 }
 
 /// Parses the `///host/path` that follows `HTTPS`.
-fn parse_https_path(tail: &str) -> Result<Target, Fault> {
-    Ok(Target::Resource(Url::from_https_path(tail)?))
+fn parse_https_path(tail: &str) -> Result<ParsedTarget, Fault> {
+    Ok(ParsedTarget::Resource(Url::from_https_path(tail)?))
 }
 
 /// Parses a target under `/-/list/`, which stands for a mirror list. dnf and zypper insert the file's path before the
 /// query, so the query belongs to the mirror list.
-fn parse_mirror_list_path(target: &str) -> Option<Result<Target, Fault>> {
+fn parse_mirror_list_path(target: &str) -> Option<Result<ParsedTarget, Fault>> {
     let (path, query) = target.split_once('?').map_or((target, None), |(path, query)| (path, Some(query)));
     // Clients that join a base URL and a path may have two slashes between them.
     let segments: Vec<&str> = path.split('/').filter(|segment| !segment.is_empty()).collect();
@@ -182,24 +183,30 @@ fn parse_mirror_list_path(target: &str) -> Option<Result<Target, Fault>> {
     let query = query.filter(|query| !query.is_empty()).map(|query| format!("?{query}")).unwrap_or_default();
     let list = Url::from_parts(classification[0] == "https", host, &format!("/{}{query}", list.join("/")));
     let slash = if path.ends_with('/') && !rest.is_empty() { "/" } else { "" };
-    Some(list.map(|list| Target::MirrorList { list, rest: format!("/{}{slash}", rest.join("/")) }).map_err(Fault::from))
+    Some(
+        list.map(|list| ParsedTarget::MirrorList { list, rest: format!("/{}{slash}", rest.join("/")) })
+            .map_err(Fault::from),
+    )
 }
 
-fn resource_target(https: bool, authority: &str, tail: &str) -> Result<Target, Fault> {
-    Url::from_parts(https, authority, tail).map(Target::Resource).map_err(Fault::from)
+fn upstream_url_target(https: bool, authority: &str, tail: &str) -> Result<ParsedTarget, Fault> {
+    Url::from_parts(https, authority, tail).map(ParsedTarget::Resource).map_err(Fault::from)
 }
 
-fn parse_connect_target(uri: &Uri) -> Result<Target, Fault> {
-    let authority = uri.authority().ok_or_else(|| Fault::bad_request("CONNECT needs HOST:PORT"))?;
-    let port =
-        authority.port_u16().filter(|port| *port != 0).ok_or_else(|| Fault::bad_request("CONNECT requires a port"))?;
+fn parse_connect_target(uri: &Uri) -> Result<ParsedTarget, Fault> {
+    let authority =
+        uri.authority().ok_or_else(|| Fault::bad_request("CONNECT requires a target of the form HOST:PORT"))?;
+    let port = authority
+        .port_u16()
+        .filter(|port| *port != 0)
+        .ok_or_else(|| Fault::bad_request("CONNECT requires a port, as in example.org:443"))?;
     let url = Url::from_parts(false, authority.as_str(), "/").map_err(|e| Fault::bad_request(e.to_string()))?;
-    Ok(Target::Tunnel { host: url.host().to_owned(), port })
+    Ok(ParsedTarget::Tunnel { host: url.host().to_owned(), port })
 }
 
 /// Returns whether a page is meant for programs such as clients, load balancers and Prometheus. All other pages under
 /// `/-/` describe the site and must be protected against DNS rebinding.
-fn is_machine_endpoint(path: &str) -> bool {
+fn is_endpoint_for_programs(path: &str) -> bool {
     const ENDPOINT_PATHS: [&str; 7] =
         ["/-/nodes", "/-/health", "/-/metrics", "/-/clients", "/-/proxy.pac", "/-/setup", "/-/setup.sh"];
     const ENDPOINT_PREFIXES: [&str; 5] = ["/-/mirrorlist/", "/-/metalink/", "/-/mirrors/", "/-/assets/", "/-/program/"];
@@ -227,7 +234,7 @@ fn is_this_node(host: &str, is_own_name: impl Fn(&str) -> bool, local: Option<So
 mod tests {
     use super::*;
 
-    fn parse(method: &str, uri: &str, hosts: &[&'static str]) -> Result<Target, String> {
+    fn parse(method: &str, uri: &str, hosts: &[&'static str]) -> Result<ParsedTarget, String> {
         let mut headers = HeaderMap::new();
         for host in hosts {
             headers.append(HOST, HeaderValue::from_static(host));
@@ -247,21 +254,21 @@ mod tests {
             parse_target(&Method::GET, &Uri::from_static(path), &headers, |n| n == "fedora", |n| n == "lab1", local)
                 .ok()
         };
-        let resource = |url: &str| Some(Target::Resource(Url::parse(url).unwrap()));
+        let resource = |url: &str| Some(ParsedTarget::Resource(Url::parse(url).unwrap()));
         assert_eq!(by_proxy("example.org", "/pool/a.deb?x"), resource("http://example.org/pool/a.deb?x"));
         assert_eq!(by_proxy("192.0.2.1:80", "/pool/a.deb"), resource("http://192.0.2.1/pool/a.deb"));
         assert_eq!(by_proxy("192.0.2.9:3142", "/pool/a.deb"), resource("http://192.0.2.9:3142/pool/a.deb"));
         for own in ["lab1:3142", "192.0.2.1:3142"] {
-            assert_eq!(by_proxy(own, "/pool/a.deb"), Some(Target::AboveRepo("/pool/a.deb".into())), "{own}");
+            assert_eq!(by_proxy(own, "/pool/a.deb"), Some(ParsedTarget::AboveRepo("/pool/a.deb".into())), "{own}");
         }
         // A path that starts with a host or repository name takes precedence over `Host`.
         assert_eq!(by_proxy("example.org", "/example.net/a.deb"), resource("http://example.net/a.deb"));
-        assert!(matches!(by_proxy("example.org", "/fedora/a"), Some(Target::Repo { .. })));
+        assert!(matches!(by_proxy("example.org", "/fedora/a"), Some(ParsedTarget::Repo { .. })));
     }
 
     #[test]
     fn unqualified_host_in_path_is_parsed_as_url() {
-        let url = |path| at_short_name(path).map(|url| url.to_string());
+        let url = |path| url_for_unqualified_host(path).map(|url| url.to_string());
         assert_eq!(url("/repo/debian/a?b").as_deref(), Some("http://repo/debian/a?b"));
         assert_eq!(url("/repo//a").as_deref(), Some("http://repo//a"));
         assert!([url("/repo"), url("/repo?a"), url("/")].iter().all(Option::is_none));
@@ -269,10 +276,11 @@ mod tests {
 
     #[test]
     fn every_supported_target_form_is_parsed() {
-        let resource = |url: &str| Ok(Target::Resource(Url::parse(url).unwrap()));
-        let own = |path: &str| Ok(Target::Own(path.to_owned()));
-        let list =
-            |url: &str, rest: &str| Ok(Target::MirrorList { list: Url::parse(url).unwrap(), rest: rest.to_owned() });
+        let resource = |url: &str| Ok(ParsedTarget::Resource(Url::parse(url).unwrap()));
+        let own = |path: &str| Ok(ParsedTarget::Own(path.to_owned()));
+        let list = |url: &str, rest: &str| {
+            Ok(ParsedTarget::MirrorList { list: Url::parse(url).unwrap(), rest: rest.to_owned() })
+        };
         for (method, uri, host, target) in [
             ("GET", "http://Example.org/a?b", "evil.example.org", resource("http://example.org/a?b")),
             ("GET", "http://example.org", "example.org", resource("http://example.org/")),
@@ -281,12 +289,12 @@ mod tests {
             ("GET", "/127.0.0.1:18080/debian/x", "lab1:3142", resource("http://127.0.0.1:18080/debian/x")),
             ("GET", "/HTTPS///example.org/a?b", "lab1:3142", resource("https://example.org/a?b")),
             ("GET", "/HTTPS///example.org%3A81/a%3Ab", "lab1:3142", resource("https://example.org:81/a%3Ab")),
-            ("GET", "/fedora/a/b", "lab1", Ok(Target::Repo { name: "fedora".into(), rest: "/a/b".into() })),
-            ("GET", "/fedora", "lab1", Ok(Target::Repo { name: "fedora".into(), rest: "/".into() })),
-            ("GET", "/nothing/here?x", "lab1", Ok(Target::AboveRepo("/nothing/here?x".into()))),
-            ("GET", "/v2/", "lab1", Ok(Target::Registry("/v2/".into()))),
-            ("GET", "/v2/a/tags/list?ns=b", "lab1", Ok(Target::Registry("/v2/a/tags/list?ns=b".into()))),
-            ("GET", "/fedora?x", "lab1", Ok(Target::Repo { name: "fedora".into(), rest: "/?x".into() })),
+            ("GET", "/fedora/a/b", "lab1", Ok(ParsedTarget::Repo { name: "fedora".into(), rest: "/a/b".into() })),
+            ("GET", "/fedora", "lab1", Ok(ParsedTarget::Repo { name: "fedora".into(), rest: "/".into() })),
+            ("GET", "/nothing/here?x", "lab1", Ok(ParsedTarget::AboveRepo("/nothing/here?x".into()))),
+            ("GET", "/v2/", "lab1", Ok(ParsedTarget::Registry("/v2/".into()))),
+            ("GET", "/v2/a/tags/list?ns=b", "lab1", Ok(ParsedTarget::Registry("/v2/a/tags/list?ns=b".into()))),
+            ("GET", "/fedora?x", "lab1", Ok(ParsedTarget::Repo { name: "fedora".into(), rest: "/?x".into() })),
             (
                 "GET",
                 "/-/list/https/example.org/metalink/-/?repo=lab&arch=x",
@@ -314,8 +322,13 @@ mod tests {
             ("GET", "/-/list/https/example.org/-/a.rpm", "any", list("https://example.org/", "/a.rpm")),
             ("GET", "/", "10.0.0.1:3142", own("/")),
             ("GET", "/-/api/status", "lab1", own("/-/api/status")),
-            ("CONNECT", "example.org:443", "example.org", Ok(Target::Tunnel { host: "example.org".into(), port: 443 })),
-            ("OPTIONS", "*", "lab1", Ok(Target::Server)),
+            (
+                "CONNECT",
+                "example.org:443",
+                "example.org",
+                Ok(ParsedTarget::Tunnel { host: "example.org".into(), port: 443 }),
+            ),
+            ("OPTIONS", "*", "lab1", Ok(ParsedTarget::Server)),
         ] {
             assert_eq!(parse(method, uri, &[host]), target, "{method} {uri}");
         }
@@ -325,10 +338,10 @@ mod tests {
     fn unknown_host_name_can_request_only_machine_endpoints() {
         let by_name = |path: &str| parse("GET", path, &["lab1.example.org:3142"]);
         for path in ["/-/health", "/-/metrics?x", "/-/clients", "/-/proxy.pac", "/-/mirrors/example.org/debian.txt"] {
-            assert_eq!(by_name(path), Ok(Target::Own(path.to_owned())));
+            assert_eq!(by_name(path), Ok(ParsedTarget::Own(path.to_owned())));
         }
         for path in ["/", "/-/", "/-/api/status", "/-/api/events", "/-/healthy", "/-/assets"] {
-            assert_eq!(by_name(path), Ok(Target::Foreign(path.to_owned())));
+            assert_eq!(by_name(path), Ok(ParsedTarget::Foreign(path.to_owned())));
         }
     }
 

@@ -19,7 +19,7 @@ use crate::os::tasks;
 const RELEASE_PATH: &str = "/d/dists/s/InRelease";
 const PACKAGES_PATH: &str = "/d/dists/s/main/binary-amd64/Packages";
 /// Upstream responds with 503 for a file that has this body.
-const BUSY: &str = "busy";
+const BODY_THAT_TRIGGERS_503: &str = "busy";
 
 const TRANSLATION_PATH: &str = "/d/dists/s/main/i18n/Translation-en";
 
@@ -47,7 +47,7 @@ impl Fixture {
                 let request = String::from_utf8_lossy(&request[..length]).into_owned();
                 let file = request.split(' ').nth(1).and_then(|path| has.lock().get(path).cloned());
                 let response = match file {
-                    Some((_, body)) if body == BUSY => {
+                    Some((_, body)) if body == BODY_THAT_TRIGGERS_503 => {
                         "503 Busy\r\nContent-Length: 0\r\nConnection: close\r\n\r\n".to_owned()
                     }
                     Some((day, body)) => {
@@ -68,7 +68,7 @@ impl Fixture {
         self.files.lock().insert(path.to_owned(), (day, format!("of day {day}")));
     }
 
-    /// Publishes a generation dated `day`, whose top-level metadata lists `paths`.
+    /// Publishes a version of the repository dated `day`, whose top-level metadata lists `paths`.
     fn publish(&self, day: u8, paths: &[&str]) {
         let mut files = self.files.lock();
         let mut release = format!("Suite: s\nDate: {} UTC\nSHA256:\n", http_date(day));
@@ -91,30 +91,30 @@ impl Fixture {
     async fn respond(&self, path: &str, header: HeaderName, value: &str) -> (u16, Option<u8>) {
         let headers = HeaderMap::from_iter([(header, value.parse().unwrap())]);
         let reply = self.proxy.handle(self.client_request(path, headers), None).await;
-        (reply.status.as_u16(), day_of(&reply))
+        (reply.status.as_u16(), last_modified_day(&reply))
     }
 
     /// Requests a file, waits until the node has downloaded and parsed it, and returns its modification day.
-    async fn served_day(&self, path: &str) -> Option<u8> {
+    async fn modification_day_served(&self, path: &str) -> Option<u8> {
         let request = self.client_request(path, HeaderMap::new());
         let url = request.url.clone();
-        let mut read = self.proxy.services().options.generations.subscribe_to_changes();
+        let mut read = self.proxy.services().options.generations.subscribe_to_parsed_metadata();
         let reply = self.proxy.handle(request, None).await;
         let wanted = self.proxy.snapshots.expected_content(&url, &classify(&url), None).await;
-        if let Some(download) = self.proxy.services().downloads.join(&wanted.key(&url)) {
+        if let Some(download) = self.proxy.services().downloads.join(&wanted.lookup_key(&url)) {
             download.wait_for_completion().await;
         }
         while path == RELEASE_PATH
             && reply.outcome == Outcome::Miss
-            && !self.proxy.services().options.generations.has_top_level(&url)
+            && !self.proxy.services().options.generations.has_top_level_metadata(&url)
         {
             read.changed().await.unwrap();
         }
-        day_of(&reply)
+        last_modified_day(&reply)
     }
 }
 
-fn day_of(reply: &ProxyResponse) -> Option<u8> {
+fn last_modified_day(reply: &ProxyResponse) -> Option<u8> {
     reply.headers.get(LAST_MODIFIED)?.to_str().unwrap()[5..7].parse().ok()
 }
 
@@ -127,31 +127,44 @@ fn http_date(day: u8) -> String {
 async fn upstream_rollback_is_served_after_hold_back() {
     let lab = Fixture::new().await;
     lab.publish(2, &[PACKAGES_PATH]);
-    assert_eq!((lab.served_day(RELEASE_PATH).await, lab.served_day(PACKAGES_PATH).await), (Some(2), Some(2)));
+    assert_eq!(
+        (lab.modification_day_served(RELEASE_PATH).await, lab.modification_day_served(PACKAGES_PATH).await),
+        (Some(2), Some(2))
+    );
     lab.publish(1, &[PACKAGES_PATH]);
-    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(2), "an older version may come from a lagging mirror");
+    assert_eq!(
+        lab.modification_day_served(RELEASE_PATH).await,
+        Some(2),
+        "an older version may come from a lagging mirror"
+    );
     lab.clock.advance(HoldBackReason::Older.time_limit());
-    assert_eq!((lab.served_day(RELEASE_PATH).await, lab.served_day(PACKAGES_PATH).await), (Some(1), Some(1)));
+    assert_eq!(
+        (lab.modification_day_served(RELEASE_PATH).await, lab.modification_day_served(PACKAGES_PATH).await),
+        (Some(1), Some(1))
+    );
     // A cached file that is not valid metadata is replaced immediately, even by an older version.
     lab.files.lock().insert(RELEASE_PATH.to_owned(), (3, "{\"error\": \"log in\"}".to_owned()));
-    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(3));
+    assert_eq!(lab.modification_day_served(RELEASE_PATH).await, Some(3));
     lab.publish(2, &[PACKAGES_PATH]);
-    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(2));
+    assert_eq!(lab.modification_day_served(RELEASE_PATH).await, Some(2));
 }
 
 #[tokio::test]
 async fn web_page_replaces_metadata_only_after_the_hold_back_limit() {
     let lab = Fixture::new().await;
     lab.publish(1, &[PACKAGES_PATH]);
-    assert_eq!((lab.served_day(RELEASE_PATH).await, lab.served_day(PACKAGES_PATH).await), (Some(1), Some(1)));
+    assert_eq!(
+        (lab.modification_day_served(RELEASE_PATH).await, lab.modification_day_served(PACKAGES_PATH).await),
+        (Some(1), Some(1))
+    );
     let page = "<!DOCTYPE html><title>We have moved</title>".to_owned();
     lab.files.lock().insert(RELEASE_PATH.to_owned(), (2, page));
-    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(1), "the page may come from a captive portal");
+    assert_eq!(lab.modification_day_served(RELEASE_PATH).await, Some(1), "the page may come from a captive portal");
     lab.clock.advance(HoldBackReason::WebPage.time_limit());
-    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(2), "a persistent page is passed through");
-    assert_eq!(lab.served_day(PACKAGES_PATH).await, Some(1), "the cached generation is still served");
+    assert_eq!(lab.modification_day_served(RELEASE_PATH).await, Some(2), "a persistent page is passed through");
+    assert_eq!(lab.modification_day_served(PACKAGES_PATH).await, Some(1), "the cached generation is still served");
     lab.publish(3, &[PACKAGES_PATH]);
-    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(3), "upstream has recovered");
+    assert_eq!(lab.modification_day_served(RELEASE_PATH).await, Some(3), "upstream has recovered");
 }
 
 #[tokio::test]
@@ -159,34 +172,34 @@ async fn missing_file_delays_new_generation_for_limited_time() {
     let lab = Fixture::new().await;
     lab.publish(1, &[PACKAGES_PATH, TRANSLATION_PATH]);
     for path in [RELEASE_PATH, PACKAGES_PATH, TRANSLATION_PATH] {
-        assert_eq!(lab.served_day(path).await, Some(1));
+        assert_eq!(lab.modification_day_served(path).await, Some(1));
     }
     let lose = |path: &str| lab.files.lock().remove(path);
     lab.publish(2, &[PACKAGES_PATH, TRANSLATION_PATH]);
     lose(TRANSLATION_PATH);
-    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(1), "the mirror may still be syncing the index");
+    assert_eq!(lab.modification_day_served(RELEASE_PATH).await, Some(1), "the mirror may still be syncing the index");
     lab.clock.advance(HoldBackReason::MissingFiles.time_limit());
     assert_eq!(
         (
-            lab.served_day(RELEASE_PATH).await,
-            lab.served_day(PACKAGES_PATH).await,
-            lab.served_day(TRANSLATION_PATH).await
+            lab.modification_day_served(RELEASE_PATH).await,
+            lab.modification_day_served(PACKAGES_PATH).await,
+            lab.modification_day_served(TRANSLATION_PATH).await
         ),
         (Some(2), Some(2), None)
     );
     lab.publish(3, &[PACKAGES_PATH, TRANSLATION_PATH]);
     lose(TRANSLATION_PATH);
-    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(3), "the index is known to be missing");
+    assert_eq!(lab.modification_day_served(RELEASE_PATH).await, Some(3), "the index is known to be missing");
 
     // Upstream has the package index, but from a different generation.
     let list = lab.files.lock()[PACKAGES_PATH].clone();
     lab.publish(4, &[PACKAGES_PATH, TRANSLATION_PATH]);
     lab.files.lock().insert(PACKAGES_PATH.to_owned(), (3, list.1 + "\n"));
-    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(3));
+    assert_eq!(lab.modification_day_served(RELEASE_PATH).await, Some(3));
     lab.clock.advance(HoldBackReason::MissingFiles.time_limit());
-    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(3));
+    assert_eq!(lab.modification_day_served(RELEASE_PATH).await, Some(3));
     lab.clock.advance(HoldBackReason::Unfinished.time_limit());
-    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(4));
+    assert_eq!(lab.modification_day_served(RELEASE_PATH).await, Some(4));
 }
 
 #[tokio::test]
@@ -195,9 +208,9 @@ async fn client_with_newer_or_partial_copy_gets_no_outdated_bytes() {
     let lab = Fixture::new().await;
     let put = |path: &str, day: u8, body: &str| lab.files.lock().insert(path.to_owned(), (day, body.to_owned()));
     put(PACKAGE_PATH, 1, "first");
-    assert_eq!(lab.served_day(PACKAGE_PATH).await, Some(1));
+    assert_eq!(lab.modification_day_served(PACKAGE_PATH).await, Some(1));
     put(PACKAGE_PATH, 2, "second");
-    assert_eq!(lab.served_day(PACKAGE_PATH).await, Some(1), "the package is still fresh");
+    assert_eq!(lab.modification_day_served(PACKAGE_PATH).await, Some(1), "the package is still fresh");
     let newest = format!("{} GMT", http_date(2));
     assert_eq!(lab.respond(PACKAGE_PATH, IF_MODIFIED_SINCE, &newest).await, (304, Some(2)));
     put(PACKAGE_PATH, 3, "third, and longer");
@@ -205,8 +218,8 @@ async fn client_with_newer_or_partial_copy_gets_no_outdated_bytes() {
 
     // A client must not get a range of a possibly different version when upstream cannot revalidate it.
     lab.publish(1, &[PACKAGES_PATH]);
-    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(1));
-    put(RELEASE_PATH, 2, BUSY);
+    assert_eq!(lab.modification_day_served(RELEASE_PATH).await, Some(1));
+    put(RELEASE_PATH, 2, BODY_THAT_TRIGGERS_503);
     for range in ["bytes=2-", "bytes=2000-"] {
         assert_eq!(lab.respond(RELEASE_PATH, RANGE, range).await, (200, Some(1)), "{range}");
     }

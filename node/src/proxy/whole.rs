@@ -29,16 +29,16 @@ impl Proxy {
     /// Reads all of `content`, whichever ranges were selected, and returns its chunks without copying them.
     ///
     /// # Errors
-    /// Returns `Limit` if the content is longer than `max` bytes. Returns `Corrupt` if the cached object is damaged;
-    /// the object is then removed, so that a second attempt downloads it again.
-    pub(crate) async fn read_whole(&self, content: &mut ResponseContent, max: u64) -> Result<Vec<Bytes>, Fault> {
+    /// Returns `Cause::Limit` if the content is longer than `max` bytes. Returns `Corrupt` if the cached object is
+    /// damaged; the object is then removed, so that a second attempt downloads it again.
+    pub(crate) async fn read_whole_body(&self, content: &mut ResponseContent, max: u64) -> Result<Vec<Bytes>, Fault> {
         let (mut chunks, mut at) = (Vec::new(), 0);
         loop {
             let chunk = match content {
                 ResponseContent::Text(text) => (at < text.len() as u64).then(|| text.clone()),
                 ResponseContent::Stored(StoredContent { entry, blob }, _) if at < blob.len() => {
                     let chunk = blob.read_bytes(at..blob.len()).await;
-                    Some(chunk.inspect_err(|fault| _ = self.services().store.drop_damaged(entry, fault))?)
+                    Some(chunk.inspect_err(|fault| _ = self.services().store.remove_if_damaged(entry, fault))?)
                 }
                 ResponseContent::Stored(..) | ResponseContent::Empty => None,
                 ResponseContent::Partial(reader, _) => reader.next_in_memory(at..max + 1).await?,
@@ -58,9 +58,9 @@ impl Proxy {
     /// Moves the content of a complete response into memory, and returns that content.
     ///
     /// # Errors
-    /// See `read_whole`.
+    /// See `read_whole_body`.
     pub(crate) async fn buffer_body(&self, reply: &mut ProxyResponse, max: u64) -> Result<Bytes, Fault> {
-        let bytes = Bytes::from(self.read_whole(&mut reply.content, max).await?.concat());
+        let bytes = Bytes::from(self.read_whole_body(&mut reply.content, max).await?.concat());
         reply.headers.remove(ACCEPT_RANGES);
         reply.headers.insert(CONTENT_LENGTH, bytes.len().into());
         reply.content = ResponseContent::Text(bytes.clone());
@@ -70,7 +70,7 @@ impl Proxy {
     /// Returns a response with the whole content of a download in memory. This also works if the disk is full.
     ///
     /// # Errors
-    /// See `read_whole`.
+    /// See `read_whole_body`.
     pub(crate) async fn buffered_response(
         &self,
         request: &ClientRequest,

@@ -12,7 +12,7 @@ use crate::proxy::{ClientRequest, Proxy, ProxyResponse};
 use crate::upstream::resolve_reference;
 
 /// Returns one page of a registry's list of tags or referrers.
-pub(super) async fn get(proxy: &Proxy, request: &ClientRequest) -> Result<ProxyResponse, Fault> {
+pub(super) async fn serve_list_page(proxy: &Proxy, request: &ClientRequest) -> Result<ProxyResponse, Fault> {
     let mut reply = proxy.pass_through_unshared(request, &classify(&request.url).expected_content()).await?;
     if let Entry::Occupied(mut links) = reply.headers.entry(LINK) {
         for link in links.iter_mut() {

@@ -12,7 +12,11 @@ use crate::fault::{Cause, Fault};
 use crate::proxy::{ClientRequest, Proxy, ProxyResponse};
 
 /// Returns the manifest with this digest, which the URL names. A damaged copy in the cache is replaced.
-pub(super) async fn get(proxy: &Proxy, request: &ClientRequest, digest: &Digest) -> Result<ProxyResponse, Fault> {
+pub(super) async fn serve_manifest_by_digest(
+    proxy: &Proxy,
+    request: &ClientRequest,
+    digest: &Digest,
+) -> Result<ProxyResponse, Fault> {
     match read_and_verify(proxy, request, digest).await {
         Err(Fault { cause: Cause::Corrupt { .. }, .. }) => read_and_verify(proxy, request, digest).await,
         reply => reply,
@@ -24,7 +28,7 @@ async fn read_and_verify(proxy: &Proxy, request: &ClientRequest, digest: &Digest
     if reply.status != StatusCode::OK {
         return Ok(reply);
     }
-    let bytes = proxy.buffer_body(&mut reply, RegistryPath::MANIFEST_MAX).await?;
+    let bytes = proxy.buffer_body(&mut reply, RegistryPath::MANIFEST_BYTES_MAX).await?;
     let got = digest_of(digest.algorithm(), &bytes);
     if got.as_ref() != Some(digest) {
         let (host, expected) = (request.url.host().into(), digest.to_string().into());
@@ -32,7 +36,7 @@ async fn read_and_verify(proxy: &Proxy, request: &ClientRequest, digest: &Digest
         return Err(Fault::new(Cause::WrongDigest { host, expected, got }));
     }
     // Derive the media type from the content, because a manifest that was first requested as a blob was cached without
-    // one.
+    // a media type.
     if let Some(kind) = manifest_media_type(&bytes) {
         reply.headers.insert(CONTENT_TYPE, kind);
     }

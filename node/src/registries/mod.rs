@@ -51,28 +51,28 @@ pub async fn handle(proxy: &Proxy, request: ClientRequest) -> ProxyResponse {
     let (kind, digest) =
         (content.map_or(ResourceKind::List, |content| content.kind), content.and_then(|it| it.digest()));
     if kind == ResourceKind::Manifest {
-        share_rate_limit(proxy, &url);
+        sync_backoff_with_peers(proxy, &url);
     }
     let answered = match (kind, &digest) {
-        (ResourceKind::Manifest, Some(digest)) => manifest::get(proxy, &request, digest).await,
+        (ResourceKind::Manifest, Some(digest)) => manifest::serve_manifest_by_digest(proxy, &request, digest).await,
         (ResourceKind::Manifest, None) => tags::serve_manifest(proxy, &request).await,
         (ResourceKind::Blob, _) => Ok(proxy.handle(request, None).await),
-        (ResourceKind::List, _) => lists::get(proxy, &request).await,
+        (ResourceKind::List, _) => lists::serve_list_page(proxy, &request).await,
     };
     let mut reply = answered.unwrap_or_else(|fault| proxy.error_response(&fault, &url));
-    if is_usable(reply.status) {
+    if is_forwardable_status(reply.status) {
         reply.headers.extend(digest.and_then(|digest| digest_header(&digest)));
         return reply;
     }
-    share_rate_limit(proxy, &url);
+    sync_backoff_with_peers(proxy, &url);
     if kind == ResourceKind::Blob && reply.status == StatusCode::TOO_MANY_REQUESTS {
-        return rate_limited(&url, &reply);
+        return rate_limited_response(&url, &reply);
     }
-    not_found(&url, reply)
+    failure_as_not_found(&url, reply)
 }
 
 /// Builds a 429 response for the client from a registry's 429, keeping its `Retry-After` header.
-fn rate_limited(url: &Url, reply: &ProxyResponse) -> ProxyResponse {
+fn rate_limited_response(url: &Url, reply: &ProxyResponse) -> ProxyResponse {
     let mut limited =
         error_response(reply.status, "TOOMANYREQUESTS", &format!("{} responded with 429", url.authority()));
     limited.headers.extend(reply.headers.get(RETRY_AFTER).map(|time| (RETRY_AFTER, time.clone())));
@@ -80,18 +80,18 @@ fn rate_limited(url: &Url, reply: &ProxyResponse) -> ProxyResponse {
 }
 
 /// Synchronises a registry's rate limit backoff with the other nodes, because all nodes share one public IP address.
-fn share_rate_limit(proxy: &Proxy, url: &Url) {
+fn sync_backoff_with_peers(proxy: &Proxy, url: &Url) {
     let (upstreams, site, registry) = (&proxy.services().upstreams, &proxy.services().site, registry_key(url));
-    let (here, elsewhere) = (upstreams.remaining_backoff(url), site.remaining_backoff(&registry));
+    let (here, elsewhere) = (upstreams.remaining_manifest_pause(url), site.remaining_backoff(&registry));
     match here.cmp(&elsewhere) {
-        Ordering::Less => upstreams.back_off(url, elsewhere),
+        Ordering::Less => upstreams.pause_manifest_requests(url, elsewhere),
         Ordering::Greater => site.back_off(&registry, here),
         Ordering::Equal => {}
     }
 }
 
 /// Returns whether the status is a success, or results from the client's own conditions or ranges.
-fn is_usable(status: StatusCode) -> bool {
+fn is_forwardable_status(status: StatusCode) -> bool {
     matches!(status.as_u16(), 200 | 206 | 304 | 412 | 416)
 }
 
@@ -99,7 +99,7 @@ fn digest_header(digest: &Digest) -> Option<(HeaderName, HeaderValue)> {
     Some((CONTENT_DIGEST, HeaderValue::try_from(digest.to_string()).ok()?))
 }
 
-fn not_found(url: &Url, reply: ProxyResponse) -> ProxyResponse {
+fn failure_as_not_found(url: &Url, reply: ProxyResponse) -> ProxyResponse {
     let why = match (reply.status.as_u16(), &reply.content) {
         // Forward the registry's own 404 unchanged.
         (404, _) => return reply,

@@ -20,7 +20,8 @@ use crate::store::{Entry, Head};
 use crate::telemetry::Outcome;
 use crate::upstream::{Request, UpstreamResponse};
 
-/// How long to wait for the registry if the tag's last manifest is cached.
+/// How long to wait for the registry if the manifest that the tag last resolved to is cached. After the timeout, that
+/// manifest is served.
 const TAG_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves the manifest that a tag currently points to.
@@ -31,12 +32,12 @@ pub(super) async fn serve_manifest(proxy: &Proxy, request: &ClientRequest) -> Re
     let last = LastManifest::for_tag(&request.url)?;
     let cached = last.find(proxy).await;
     let digest = match resolve_tag(proxy, request, cached.is_some()).await {
-        Ok(response) if response.status == StatusCode::OK => match digest_in(&response) {
+        Ok(response) if response.status == StatusCode::OK => match content_digest_header(&response) {
             Some(digest) => digest,
             // Some old registries do not send `Docker-Content-Digest`.
             None => return proxy.pass_through_unshared(request, &classify(&request.url).expected_content()).await,
         },
-        Ok(response) if !is_inconclusive(response.status) => {
+        Ok(response) if !is_temporary_failure(response.status) => {
             last.remove(proxy).await;
             // This is a response to HEAD, so the body that `Content-Length` announces is missing.
             let mut reply =
@@ -52,15 +53,15 @@ pub(super) async fn serve_manifest(proxy: &Proxy, request: &ClientRequest) -> Re
                 Some(entry) => Some((entry.head.clone(), entry.digest.clone())),
                 None => last.find_at_peers(proxy, request).await,
             };
-            let cached = cached.filter(|(head, _)| is_accepted(&request.headers, head));
+            let cached = cached.filter(|(head, _)| accepts_manifest_type(&request.headers, head));
             tracing::debug!(url = %request.url, %fault, "cannot revalidate the tag; using its last known digest, if any");
             cached.and_then(|(_, digest)| digest).ok_or(fault)?
         }
     };
-    let url = request_by_digest(&request.url, &digest)?;
+    let url = manifest_url_for_digest(&request.url, &digest)?;
     let request =
         ClientRequest { url: url.clone(), key: url.clone(), sources: vec![url], line: None, ..request.clone() };
-    let mut reply = manifest::get(proxy, &request, &digest).await?;
+    let mut reply = manifest::serve_manifest_by_digest(proxy, &request, &digest).await?;
     reply.headers.extend(digest_header(&digest));
     last.save(proxy, &digest).await;
     Ok(reply)
@@ -70,7 +71,7 @@ pub(super) async fn serve_manifest(proxy: &Proxy, request: &ClientRequest) -> Re
 /// slow or down.
 async fn resolve_tag(proxy: &Proxy, client_request: &ClientRequest, has_last: bool) -> Result<UpstreamResponse, Fault> {
     let mut headers = node_request_headers();
-    headers.extend(proxy.services().hops.forwarded_headers(&client_request.headers));
+    headers.extend(proxy.services().hops.loop_detection_headers(&client_request.headers));
     // The digest of a tag may depend on the manifest formats that the client accepts.
     let accepted =
         client_request.headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).collect::<Vec<_>>();
@@ -90,23 +91,23 @@ async fn resolve_tag(proxy: &Proxy, client_request: &ClientRequest, has_last: bo
     })
 }
 
-fn digest_in(response: &UpstreamResponse) -> Option<Digest> {
+fn content_digest_header(response: &UpstreamResponse) -> Option<Digest> {
     Digest::parse(response.headers.get(CONTENT_DIGEST)?.to_str().ok()?)
 }
 
 /// Returns whether the status is a temporary failure that says nothing about the tag.
-fn is_inconclusive(status: StatusCode) -> bool {
+fn is_temporary_failure(status: StatusCode) -> bool {
     status == StatusCode::TOO_MANY_REQUESTS || status.is_server_error()
 }
 
 /// Returns whether the client accepts the media type of this manifest.
-fn is_accepted(headers: &HeaderMap, manifest: &Head) -> bool {
+fn accepts_manifest_type(headers: &HeaderMap, manifest: &Head) -> bool {
     let Some(kind) = manifest.headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()) else { return true };
     let mut accepted = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).peekable();
     accepted.peek().is_none() || accepted.any(|accepted| accepted.contains(kind) || accepted.contains("*/*"))
 }
 
-fn request_by_digest(tag: &Url, digest: &Digest) -> Result<Url, Fault> {
+fn manifest_url_for_digest(tag: &Url, digest: &Digest) -> Result<Url, Fault> {
     let dir = tag.path().rsplit_once('/').map_or("", |(dir, _)| dir);
     tag.with_path_and_query(&format!("{dir}/{digest}")).map_err(Fault::from)
 }
@@ -128,7 +129,7 @@ impl LastManifest {
         let wanted = ExpectedContent { class: Class::ImmutableMetadata, selector: VersionSelector::Immutable };
         let fetch = FetchRequest::new(ResolvedUrl { key: self.0.clone(), sources: Vec::new() }, wanted);
         let download = proxy.fetcher.fetch_only_from_peers(&fetch).await?;
-        proxy.buffered_response(request, &download, Outcome::Stale, RegistryPath::MANIFEST_MAX).await.ok()?;
+        proxy.buffered_response(request, &download, Outcome::Stale, RegistryPath::MANIFEST_BYTES_MAX).await.ok()?;
         Some((download.plan().head.clone(), download.plan().digest.clone()))
     }
 
@@ -137,7 +138,7 @@ impl LastManifest {
         let store = &proxy.services().store;
         let Some(manifest) = store.lookup(key).await.unwrap_or_default() else { return };
         if self.find(proxy).await.is_none_or(|cached| cached.object != manifest.object) {
-            store.link(&manifest, self.0.key_hash(), self.0.clone()).await;
+            store.add_key_for_object(&manifest, self.0.key_hash(), self.0.clone()).await;
         }
     }
 

@@ -1,7 +1,8 @@
-//! Catalogues: package indexes converted to immutable, memory-mapped files in which packages can be looked up by path.
+//! A catalogue is a package index that has been converted to an immutable, memory-mapped file, in which packages can be
+//! looked up by path.
 //!
 //! ```text
-//! magic, letter of the family    15 + 1 bytes
+//! magic, package family byte     15 + 1 bytes
 //! records                        one for each package: length (u32), then postcard
 //! index                          (hash of the path, offset of the record), 8 bytes each, ascending
 //! architectures                  postcard: each with its package count
@@ -10,7 +11,7 @@
 //! ```
 //! Numbers are little-endian. A file that is corrupt, unreadable or in another format version is treated as missing,
 //! because it can be rebuilt from the package index. Each range is read from the file before it is accessed through the
-//! mapping, because touching a mapped bad sector kills the process.
+//! mapping, because accessing a bad sector through a memory map kills the process with SIGBUS.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -32,24 +33,25 @@ use crate::os::mapping::Mapping;
 /// The first bytes of a catalogue file. Increase the number whenever the format changes.
 const MAGIC: &[u8; 15] = b"imirror-list 3\n";
 
-/// Offset of the first record in the file.
+/// Offset of the first package record in a catalogue file.
 const HEADER_LEN: usize = MAGIC.len() + 1;
 
 /// Maximum number of architectures whose packages are counted. The largest distributions have about two dozen.
-const ARCHES_MAX: usize = 256;
+const COUNTED_ARCHITECTURES_MAX: usize = 256;
 
-/// Maximum number of package directories above the base URL that a catalogue records.
-const PARENT_DIRS_MAX: usize = 64;
+/// Maximum number of package directories that a catalogue records for packages whose paths start with `../`.
+const RECORDED_PARENT_DIRS_MAX: usize = 64;
 
 const PATH_HASH_LEN: usize = 8;
-const ENTRY_LEN: usize = PATH_HASH_LEN + 8;
+const PATH_INDEX_ENTRY_LEN: usize = PATH_HASH_LEN + 8;
 const TRAILER_LEN: usize = 8 + 8 + 32;
 
 /// Size of the read and write buffers, in bytes.
-const WRITE_BUFFER_BYTES: usize = 256 * 1024;
+const IO_BUFFER_BYTES: usize = 256 * 1024;
 
-/// Bytes of a catalogue that one in-memory checksum covers. Checking a block takes about a microsecond.
-const BLOCK_BYTES: usize = 1024;
+/// Size of the blocks in which a parsed package index is checked for damage while in use. Each block has a checksum in
+/// memory. Checking a block takes about a microsecond.
+const CHECKSUM_BLOCK_BYTES: usize = 1024;
 
 type BlockChecksum = [u8; 4];
 
@@ -68,8 +70,8 @@ pub struct Catalogue {
     count: usize,
     arches: BTreeMap<String, u32>,
     parent_dirs: BTreeSet<String>,
-    /// A short checksum of each block, computed when the file is opened. These checksums detect damage that occurs
-    /// while the file is in use.
+    /// A short checksum of each block of the catalogue file, computed when the file is opened. These checksums detect
+    /// damage that occurs while the file is in use.
     blocks: Vec<BlockChecksum>,
     is_damaged: AtomicBool,
 }
@@ -97,8 +99,8 @@ pub struct PackageSummary<'c> {
 }
 
 impl Catalogue {
-    /// Converts a package index into a catalogue at `path` and returns the number of packages. This needs 16 bytes of
-    /// memory per package.
+    /// Converts a package index into a catalogue at `path` and returns the number of packages. The conversion needs 16
+    /// bytes of memory per package.
     ///
     /// # Errors
     /// Fails if the package index is malformed or the file cannot be written. No new file is left behind.
@@ -108,12 +110,14 @@ impl Catalogue {
         Ok(count)
     }
 
-    /// Works like [`Self::write`], but writes to a temporary file next to `path`. The caller must rename that file.
+    /// Converts a package index into a catalogue as [`Self::write`] does, but writes to a temporary file next to
+    /// `path`. The caller must rename that file.
     pub fn write_temporary(family: Family, package_index: impl Read, path: &Path) -> io::Result<(PathBuf, u64)> {
-        // The temporary name must be unique, because two mirrors can deliver the same package index at the same time.
+        // The temporary file name must be unique, because two mirrors can deliver the same package index at the same
+        // time.
         static NEXT_TEMPORARY_NUMBER: AtomicU64 = AtomicU64::new(0);
         let new = path.with_extension(format!("{}.new", NEXT_TEMPORARY_NUMBER.fetch_add(1, Ordering::Relaxed)));
-        match write_to(family, package_index, &new) {
+        match write_catalogue_file(family, package_index, &new) {
             Ok(count) => Ok((new, count)),
             Err(error) => {
                 let _ = std::fs::remove_file(&new);
@@ -127,18 +131,21 @@ impl Catalogue {
     /// # Errors
     /// Fails if the file is missing (`NotFound`), unreadable, corrupt or in another format version.
     pub fn open(path: &Path) -> io::Result<Self> {
-        let torn =
-            || io::Error::new(io::ErrorKind::InvalidData, "the catalogue is damaged or has an unsupported version");
+        let torn = || {
+            io::Error::new(io::ErrorKind::InvalidData, "the parsed package index is damaged or has an unknown format")
+        };
         let file = File::open(path)?;
         let len = file.metadata()?.len();
         let hashed = len.checked_sub(TRAILER_LEN as u64).ok_or_else(torn)?;
         let mut hasher = blake3::Hasher::new();
-        io::copy(&mut BufReader::with_capacity(WRITE_BUFFER_BYTES, &file).take(hashed), &mut hasher)?;
+        io::copy(&mut BufReader::with_capacity(IO_BUFFER_BYTES, &file).take(hashed), &mut hasher)?;
         let mapping = Mapping::new_or_copy(file, len)?;
         let trailer = usize::try_from(hashed).map_err(io::Error::other)?;
         let head = mapping.read(0..HEADER_LEN.min(trailer))?;
         let letter = head.strip_prefix(MAGIC).and_then(|letter| letter.first()).ok_or_else(torn)?;
-        let of_family = |family: &Family| Some((*family, family.metadata().filter(|it| it.format_tag() == *letter)?));
+        let of_family = |family: &Family| {
+            Some((*family, family.metadata_format().filter(|it| it.on_disk_format_byte() == *letter)?))
+        };
         let (family, metadata) = Family::ALL.iter().find_map(of_family).ok_or_else(torn)?;
         let (numbers, hash) = mapping.read(trailer..trailer + TRAILER_LEN)?.split_at(16);
         let number =
@@ -146,10 +153,10 @@ impl Catalogue {
         let (Ok(count), Ok(index), true) = (number(0), number(8), hasher.finalize().as_bytes() == hash) else {
             return Err(torn());
         };
-        let arches = count.checked_mul(ENTRY_LEN).and_then(|len| index.checked_add(len)).ok_or_else(torn)?;
+        let arches = count.checked_mul(PATH_INDEX_ENTRY_LEN).and_then(|len| index.checked_add(len)).ok_or_else(torn)?;
         let (arches, above) = postcard::take_from_bytes(mapping.read(arches..trailer)?).map_err(|_| torn())?;
         let above = postcard::from_bytes(above).unwrap_or_default();
-        let blocks = mapping.read(0..index)?.chunks(BLOCK_BYTES).map(block_checksum).collect();
+        let blocks = mapping.read(0..index)?.chunks(CHECKSUM_BLOCK_BYTES).map(block_checksum).collect();
         Ok(Self {
             family,
             metadata,
@@ -173,7 +180,7 @@ impl Catalogue {
     }
 
     /// Returns the package family's rules for comparing versions and parsing dependencies.
-    pub fn metadata(&self) -> &'static dyn MetadataFormat {
+    pub fn metadata_format(&self) -> &'static dyn MetadataFormat {
         self.metadata
     }
 
@@ -187,7 +194,7 @@ impl Catalogue {
     }
 
     /// Returns the number of packages for each architecture.
-    pub fn arches(&self) -> &BTreeMap<String, u32> {
+    pub fn package_counts_by_arch(&self) -> &BTreeMap<String, u32> {
         &self.arches
     }
 
@@ -197,8 +204,8 @@ impl Catalogue {
     }
 
     /// Returns a summary of the package at `index` without allocating. See also [`Self::package`].
-    pub fn summary(&self, index: usize) -> Option<PackageSummary<'_>> {
-        let record = self.raw_record(self.offset(index)?)?;
+    pub fn package_summary(&self, index: usize) -> Option<PackageSummary<'_>> {
+        let record = self.decode_record(self.record_offset(index)?)?;
         Some(PackageSummary { path: record.path, version: record.version, arch: record.arch })
     }
 
@@ -208,15 +215,15 @@ impl Catalogue {
     }
 
     /// Looks up a package by its path relative to the repository's base URL.
-    pub fn by_path(&self, path: &str) -> Option<Package> {
+    pub fn find_package_by_path(&self, path: &str) -> Option<Package> {
         let wanted = path_hash(path);
-        let mut at = partition_point(self.count, |i| self.entry(i).is_some_and(|(hash, _)| hash < wanted));
+        let mut at = partition_point(self.count, |i| self.path_index_entry(i).is_some_and(|(hash, _)| hash < wanted));
         while at < self.count {
-            let (hash, offset) = self.entry(at)?;
+            let (hash, offset) = self.path_index_entry(at)?;
             if hash != wanted {
                 return None;
             }
-            if let Some(package) = self.package_at(offset).filter(|package| package.path == path) {
+            if let Some(package) = self.package_at_offset(offset).filter(|package| package.path == path) {
                 return Some(package);
             }
             at += 1;
@@ -224,14 +231,14 @@ impl Catalogue {
         None
     }
 
-    /// Returns the package at position `index`. A position is only valid for this catalogue.
+    /// Returns the package at position `index`. Positions cannot be used with any other catalogue.
     pub fn package(&self, index: usize) -> Option<Package> {
-        self.package_at(self.offset(index)?)
+        self.package_at_offset(self.record_offset(index)?)
     }
 
     /// Returns the package at `index` with its dependencies parsed. Recommended packages become optional dependencies.
-    pub fn package_relations(&self, index: usize) -> Option<resolve::Package<'_>> {
-        let record = self.raw_record(self.offset(index)?)?;
+    pub fn package_with_dependencies(&self, index: usize) -> Option<resolve::Package<'_>> {
+        let record = self.decode_record(self.record_offset(index)?)?;
         let recommended = relation::parse_dependencies(self.metadata, record.recommends).into_iter();
         let recommended = recommended.map(|need| relation::Dependency { is_optional: true, ..need });
         Some(resolve::Package {
@@ -243,51 +250,54 @@ impl Catalogue {
         })
     }
 
-    fn entry(&self, index: usize) -> Option<([u8; PATH_HASH_LEN], usize)> {
-        let at = self.index + index * ENTRY_LEN;
-        let (hash, offset) = self.verified_bytes(at..at + ENTRY_LEN)?.split_at(PATH_HASH_LEN);
+    fn path_index_entry(&self, index: usize) -> Option<([u8; PATH_HASH_LEN], usize)> {
+        let at = self.index + index * PATH_INDEX_ENTRY_LEN;
+        let (hash, offset) = self.read_or_mark_damaged(at..at + PATH_INDEX_ENTRY_LEN)?.split_at(PATH_HASH_LEN);
         Some((hash.try_into().ok()?, usize::try_from(u64::from_le_bytes(offset.try_into().ok()?)).ok()?))
     }
 
-    fn offset(&self, index: usize) -> Option<usize> {
-        (index < self.count).then(|| self.entry(index))?.map(|(_, offset)| offset)
+    fn record_offset(&self, index: usize) -> Option<usize> {
+        (index < self.count).then(|| self.path_index_entry(index))?.map(|(_, offset)| offset)
     }
 
-    fn raw_record(&self, offset: usize) -> Option<PackageRecord<'_>> {
-        postcard::from_bytes(self.verified_bytes(self.record_range(offset)?)?).ok()
+    fn decode_record(&self, offset: usize) -> Option<PackageRecord<'_>> {
+        postcard::from_bytes(self.read_or_mark_damaged(self.record_range(offset)?)?).ok()
     }
 
-    /// Returns the position of the record at `offset`, without its length prefix.
+    /// Returns the byte range of the package record at `offset` in the catalogue file, without its length prefix.
     fn record_range(&self, offset: usize) -> Option<Range<usize>> {
         let from = offset.checked_add(4)?;
-        let length = u32::from_le_bytes(self.verified_bytes(offset..from)?.try_into().ok()?);
+        let length = u32::from_le_bytes(self.read_or_mark_damaged(offset..from)?.try_into().ok()?);
         Some(from..from.checked_add(usize::try_from(length).ok()?)?)
     }
 
-    /// Returns whether the record at `offset` is unchanged since opening, and otherwise marks the catalogue as damaged.
-    /// A flipped bit in a digest would make the node reject the correct package.
-    fn is_intact(&self, offset: usize) -> bool {
+    /// Returns whether the package record at `offset` is unchanged since the file was opened, and otherwise marks the
+    /// catalogue as damaged. A flipped bit in a digest would make the node reject the correct package.
+    fn is_record_intact(&self, offset: usize) -> bool {
         let matches = |block: usize| {
-            let bytes = self.verified_bytes(block * BLOCK_BYTES..self.index.min((block + 1) * BLOCK_BYTES));
+            let bytes = self
+                .read_or_mark_damaged(block * CHECKSUM_BLOCK_BYTES..self.index.min((block + 1) * CHECKSUM_BLOCK_BYTES));
             bytes.is_some_and(|bytes| self.blocks.get(block) == Some(&block_checksum(bytes)))
         };
         let range = self.record_range(offset).filter(|range| range.end <= self.index);
-        let is_intact = range.is_some_and(|range| (offset / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES)).all(matches));
+        let is_intact = range.is_some_and(|range| {
+            (offset / CHECKSUM_BLOCK_BYTES..range.end.div_ceil(CHECKSUM_BLOCK_BYTES)).all(matches)
+        });
         if !is_intact {
             self.is_damaged.store(true, Ordering::Relaxed);
         }
         is_intact
     }
 
-    /// Reads a range of the file. The checksum was verified on opening, so a failure indicates a disk error and marks
-    /// the catalogue as damaged.
-    fn verified_bytes(&self, range: Range<usize>) -> Option<&[u8]> {
+    /// Reads a byte range of the catalogue file. The file's checksum was verified when it was opened, so a failure
+    /// indicates a disk error and marks the catalogue as damaged.
+    fn read_or_mark_damaged(&self, range: Range<usize>) -> Option<&[u8]> {
         let part = self.mapping.read(range);
         part.inspect_err(|_| self.is_damaged.store(true, Ordering::Relaxed)).ok()
     }
 
-    fn package_at(&self, offset: usize) -> Option<Package> {
-        let record = self.raw_record(offset).filter(|_| self.is_intact(offset))?;
+    fn package_at_offset(&self, offset: usize) -> Option<Package> {
+        let record = self.decode_record(offset).filter(|_| self.is_record_intact(offset))?;
         Some(Package {
             path: record.path.to_owned(),
             name: record.name.to_owned(),
@@ -308,8 +318,9 @@ impl Catalogue {
 pub struct CatalogueSet<'c>(pub Vec<&'c Catalogue>);
 
 impl<'c> CatalogueSet<'c> {
-    /// Converts a position returned by `resolve` into a catalogue and a position in that catalogue.
-    pub fn find(&self, mut index: usize) -> Option<(&'c Catalogue, usize)> {
+    /// Converts a package's position in the combined set, as the dependency resolver returns it, into the catalogue
+    /// that has the package and the position in that catalogue.
+    pub fn locate_package(&self, mut index: usize) -> Option<(&'c Catalogue, usize)> {
         for catalogue in &self.0 {
             if index < catalogue.len() {
                 return Some((catalogue, index));
@@ -326,8 +337,8 @@ impl resolve::PackageSet for CatalogueSet<'_> {
     }
 
     fn package(&self, index: usize) -> Option<resolve::Package<'_>> {
-        let (catalogue, index) = self.find(index)?;
-        catalogue.package_relations(index)
+        let (catalogue, index) = self.locate_package(index)?;
+        catalogue.package_with_dependencies(index)
     }
 }
 
@@ -355,12 +366,13 @@ fn parent_dir_prefix(path: &str) -> Option<String> {
     (up > 0).then(|| path[..up + down].to_owned())
 }
 
-fn write_to(family: Family, package_index: impl Read, path: &Path) -> io::Result<u64> {
-    let metadata = family.metadata().ok_or_else(|| invalid_data("this repository type has no package indexes"))?;
+fn write_catalogue_file(family: Family, package_index: impl Read, path: &Path) -> io::Result<u64> {
+    let metadata =
+        family.metadata_format().ok_or_else(|| invalid_data("this repository type has no package indexes"))?;
     let mut file = File::options().read(true).write(true).create(true).truncate(true).open(path)?;
-    let mut out = BufWriter::with_capacity(WRITE_BUFFER_BYTES, &mut file);
+    let mut out = BufWriter::with_capacity(IO_BUFFER_BYTES, &mut file);
     out.write_all(MAGIC)?;
-    out.write_all(&[metadata.format_tag()])?;
+    out.write_all(&[metadata.on_disk_format_byte()])?;
     let mut at = HEADER_LEN as u64;
     let mut index = Vec::new();
     let mut arches: BTreeMap<String, u32> = BTreeMap::new();
@@ -382,16 +394,16 @@ fn write_to(family: Family, package_index: impl Read, path: &Path) -> io::Result
         out.write_all(&length.to_le_bytes())?;
         out.write_all(&record)?;
         index.push((path_hash(&package.path), at));
-        if arches.len() < ARCHES_MAX || arches.contains_key(&package.arch) {
+        if arches.len() < COUNTED_ARCHITECTURES_MAX || arches.contains_key(&package.arch) {
             *arches.entry(package.arch).or_default() += 1;
         }
-        if above.len() < PARENT_DIRS_MAX {
+        if above.len() < RECORDED_PARENT_DIRS_MAX {
             above.extend(parent_dir_prefix(&package.path));
         }
         at += 4 + u64::from(length);
         Ok(())
     })?;
-    // If a path is listed twice, the last entry wins, as it does in package managers.
+    // If the package index lists a path twice, the last entry wins, as it does in package managers.
     index.sort_unstable_by_key(|(hash, offset)| (*hash, u64::MAX - *offset));
     for (hash, offset) in &index {
         out.write_all(hash)?;
@@ -402,11 +414,12 @@ fn write_to(family: Family, package_index: impl Read, path: &Path) -> io::Result
     out.write_all(&at.to_le_bytes())?;
     out.flush()?;
     drop(out);
-    // The checksum covers everything except the two numbers before it. It is computed by reading the file back.
+    // The final checksum covers the whole file except the record count and the index offset. The checksum is computed
+    // by reading the file back.
     let hashed = file.seek(SeekFrom::End(0))? - 16;
     file.seek(SeekFrom::Start(0))?;
     let mut hasher = blake3::Hasher::new();
-    io::copy(&mut BufReader::with_capacity(WRITE_BUFFER_BYTES, &mut file).take(hashed), &mut hasher)?;
+    io::copy(&mut BufReader::with_capacity(IO_BUFFER_BYTES, &mut file).take(hashed), &mut hasher)?;
     file.seek(SeekFrom::End(0))?;
     file.write_all(hasher.finalize().as_bytes())?;
     file.sync_data()?;
@@ -436,12 +449,12 @@ mod tests {
             let catalogue = Catalogue::open(&path).unwrap();
             assert_eq!((catalogue.len(), (0..count + 9).filter_map(|i| catalogue.package(i)).count()), (count, count));
             for i in 0..count {
-                let found = catalogue.by_path(&format!("pool/p/p{i}_{i}-1_amd64.deb")).unwrap();
+                let found = catalogue.find_package_by_path(&format!("pool/p/p{i}_{i}-1_amd64.deb")).unwrap();
                 assert_eq!((found.name, found.size), (format!("p{i}"), i as u64));
             }
             let arches = (count > 0).then(|| ("amd64".to_owned(), count as u32));
-            assert_eq!(catalogue.arches(), &arches.into_iter().collect::<BTreeMap<_, _>>());
-            assert_eq!(catalogue.by_path("pool/p/other"), None);
+            assert_eq!(catalogue.package_counts_by_arch(), &arches.into_iter().collect::<BTreeMap<_, _>>());
+            assert_eq!(catalogue.find_package_by_path("pool/p/other"), None);
         }
         assert!(std::fs::read_dir(dir.path()).unwrap().count() == 1, "no temporary file remains");
     }
@@ -468,14 +481,15 @@ mod tests {
             "vlc-bin;Recommends: codecs, gone\nglibc;Provides: libc (= 2.1)\ncodecs;Pre-Depends: dpkg\n",
         );
         let stock = CatalogueSet(vec![&one, &two]);
-        let resolution = resolve::resolve(&stock, one.metadata(), None, &["vlc"]);
-        let package =
-            |index: &usize| stock.find(*index).and_then(|(catalogue, index)| catalogue.package(index)).unwrap();
+        let resolution = resolve::resolve(&stock, one.metadata_format(), None, &["vlc"]);
+        let package = |index: &usize| {
+            stock.locate_package(*index).and_then(|(catalogue, index)| catalogue.package(index)).unwrap()
+        };
         let paths: Vec<String> = resolution.packages.iter().map(|index| package(index).path).collect();
         assert_eq!(paths, ["vlc.deb", "vlc-bin.deb", "glibc.deb", "codecs.deb"]);
         let missing: Vec<&str> = resolution.missing.iter().map(|missing| &*missing.dependency).collect();
         assert_eq!(missing, ["dpkg"]);
-        assert_eq!((one.family(), stock.find(5).is_none()), (Family::Deb, true));
+        assert_eq!((one.family(), stock.locate_package(5).is_none()), (Family::Deb, true));
     }
 
     #[test]
@@ -487,7 +501,7 @@ mod tests {
         let catalogue = Catalogue::open(&path).unwrap();
         let digest = std::fs::read(&path).unwrap().windows(31).position(|bytes| bytes == [0; 31]).unwrap();
         File::options().write(true).open(&path).unwrap().write_all_at(&[1], digest as u64 + 9).unwrap();
-        assert_eq!(catalogue.by_path("pool/p/p0_0-1_amd64.deb"), None);
+        assert_eq!(catalogue.find_package_by_path("pool/p/p0_0-1_amd64.deb"), None);
         assert!(catalogue.is_damaged());
     }
 
@@ -503,9 +517,12 @@ mod tests {
             let catalogue = Catalogue::open(&path).unwrap();
             assert!(catalogue.package(7).is_some() && !catalogue.is_damaged());
             File::options().write(true).open(&path).unwrap().set_len(left).unwrap();
-            let found = (0..1000).filter(|i| catalogue.by_path(&format!("pool/p/p{i}_{i}-1_amd64.deb")).is_some());
+            let found =
+                (0..1000).filter(|i| catalogue.find_package_by_path(&format!("pool/p/p{i}_{i}-1_amd64.deb")).is_some());
             assert!(found.count() < 1000 && catalogue.is_damaged(), "{left}");
-            let _ = (0..1000).filter_map(|i| catalogue.package_relations(i).map(|_| catalogue.summary(i))).count();
+            let _ = (0..1000)
+                .filter_map(|i| catalogue.package_with_dependencies(i).map(|_| catalogue.package_summary(i)))
+                .count();
         }
     }
 

@@ -17,15 +17,17 @@ use crate::family::cache_key;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 
-/// Maximum number of repositories registered through clients' mirror lists. The least recently used is evicted first.
-const MIRROR_LISTS_MAX: usize = 256;
+/// Maximum number of repositories that the node tracks because a client uses their mirror list. When the limit is
+/// reached, the least recently used repository is dropped.
+const CLIENT_MIRROR_LISTS_MAX: usize = 256;
 
 /// All repositories whose mirrors are known.
 #[derive(Debug, Default)]
 pub struct KnownRepositories {
     /// The repositories from the `[repos]` section of the configuration, by name.
     named: BTreeMap<String, Arc<Repository>>,
-    /// The repositories registered through clients' mirror lists, by the URL prefix of their cache keys.
+    /// The repositories that the node tracks because a client uses their mirror list, keyed by the URL prefix of their
+    /// cache keys.
     listed: RwLock<BTreeMap<String, Arc<Repository>>>,
 }
 
@@ -38,18 +40,18 @@ pub struct Repository {
     name: Option<String>,
     /// The URL of the mirror list or metalink.
     mirror_list_url: Option<Url>,
-    /// The keyring whose keys must have signed the top-level metadata.
+    /// The OpenPGP keyring. The repository's top-level metadata must be signed with one of its keys.
     keyring: Option<PathBuf>,
     mirrors: RwLock<Mirrors>,
     /// When a client last used this repository, in milliseconds since the Unix epoch.
     used_at: AtomicU64,
     /// This lock is held while the mirror list is being fetched.
-    pub attempts: Mutex<RefreshAttempts>,
+    pub attempts: Mutex<MirrorListFetchAttempts>,
 }
 
 /// The history of attempts to fetch a mirror list.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct RefreshAttempts {
+pub struct MirrorListFetchAttempts {
     pub last: Option<Timestamp>,
     /// The number of consecutive failed attempts.
     pub failures: u32,
@@ -61,17 +63,17 @@ struct Mirrors {
     bases: Vec<Url>,
     /// The error from the last failed attempt to fetch the mirror list.
     error: Option<Fault>,
-    /// The versions of the top-level metadata that the metalink permits.
+    /// The versions of `repomd.xml` that the metalink lists as valid.
     repomd: Option<Arc<metalink::RepomdVersions>>,
 }
 
 impl Repository {
-    fn configured(name: &str, repo: &Repo) -> Result<Self, crate::content::BadUrl> {
+    fn from_config(name: &str, repo: &Repo) -> Result<Self, crate::content::BadUrl> {
         let parse = |url: &String| Url::parse(url.trim_end_matches('/'));
         let bases = repo.upstreams.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
         let list = repo.metalink.as_ref().map(|url| Url::parse(url)).transpose()?;
         let base_url = match (&list, bases.first()) {
-            (Some(list), _) => base_url_for(list)?,
+            (Some(list), _) => cache_key_prefix_for_mirror_list(list)?,
             (None, Some(base)) => base.clone(),
             (None, None) => return Err(crate::content::BadUrl::Host),
         };
@@ -107,8 +109,8 @@ impl Repository {
         self.with_mirrors(|mirrors| mirrors.bases.clone())
     }
 
-    /// Returns the versions of the top-level metadata that the most recent metalink permits.
-    pub fn permitted_versions(&self) -> Option<Arc<metalink::RepomdVersions>> {
+    /// Returns the versions of `repomd.xml` that the most recent metalink lists as valid.
+    pub fn permitted_repomd_versions(&self) -> Option<Arc<metalink::RepomdVersions>> {
         self.with_mirrors(|mirrors| mirrors.repomd.clone())
     }
 
@@ -122,12 +124,12 @@ impl Repository {
     }
 
     /// Records why the mirror list could not be fetched. The previous mirrors stay in use.
-    pub fn record_list_error(&self, why: Fault) {
+    pub fn record_mirror_list_error(&self, why: Fault) {
         self.update_mirrors(|mirrors| mirrors.error = Some(why));
     }
 
     /// Returns when a client last used this repository.
-    pub fn used_at(&self) -> Timestamp {
+    pub fn last_used_at(&self) -> Timestamp {
         Timestamp(self.used_at.load(Ordering::Relaxed))
     }
 
@@ -172,44 +174,44 @@ impl KnownRepositories {
     pub fn new(repos: &BTreeMap<String, Repo>) -> Result<Self, Fault> {
         let mut named = BTreeMap::new();
         for (name, repo) in repos {
-            let repository = Repository::configured(name, repo);
+            let repository = Repository::from_config(name, repo);
             let repository = repository.map_err(|e| Fault::bad_request(format!("[repos.{name}]: {e}")))?;
             named.insert(name.clone(), Arc::new(repository));
         }
         Ok(Self { named, listed: RwLock::default() })
     }
 
-    pub fn names(&self) -> impl Iterator<Item = &str> {
+    pub fn configured_names(&self) -> impl Iterator<Item = &str> {
         self.named.keys().map(String::as_str)
     }
 
-    pub fn is_repo(&self, name: &str) -> bool {
+    pub fn is_configured_name(&self, name: &str) -> bool {
         self.named.contains_key(name)
     }
 
     /// Returns all repositories that use a mirror list.
-    pub fn with_mirror_lists(&self) -> Vec<Arc<Repository>> {
+    pub fn repositories_with_mirror_lists(&self) -> Vec<Arc<Repository>> {
         let named = self.named.values().filter(|repo| repo.mirror_list_url.is_some()).cloned();
-        named.chain(self.read_listed().values().cloned()).collect()
+        named.chain(self.read_client_registered().values().cloned()).collect()
     }
 
     /// Returns the repository for the mirror list at `list`, registering it if necessary, and marks it as used.
     ///
     /// # Errors
     /// Fails if the repository's cache keys would collide with those of another mirror list.
-    pub fn follow_mirror_list(&self, list: &Url, now: Timestamp) -> Result<Arc<Repository>, Fault> {
+    pub fn find_or_register_mirror_list(&self, list: &Url, now: Timestamp) -> Result<Arc<Repository>, Fault> {
         if let Some(repo) = self.named.values().find(|repo| repo.mirror_list_url.as_ref() == Some(list)) {
             return Ok(repo.clone());
         }
-        let base_url = base_url_for(list)?;
+        let base_url = cache_key_prefix_for_mirror_list(list)?;
         let name = base_url.as_str().trim_end_matches('/').to_owned();
-        let existing = self.read_listed().get(&name).cloned();
+        let existing = self.read_client_registered().get(&name).cloned();
         let repo = existing.unwrap_or_else(|| {
             let mut listed = self.listed.write();
-            if listed.len() >= MIRROR_LISTS_MAX && !listed.contains_key(&name) {
+            if listed.len() >= CLIENT_MIRROR_LISTS_MAX && !listed.contains_key(&name) {
                 // Prefer to evict a repository whose mirror list was never fetched successfully.
                 let worth =
-                    |repo: &Repository| (repo.with_mirrors(|mirrors| !mirrors.bases.is_empty()), repo.used_at());
+                    |repo: &Repository| (repo.with_mirrors(|mirrors| !mirrors.bases.is_empty()), repo.last_used_at());
                 let least = listed.iter().min_by_key(|(_, repo)| worth(repo)).map(|(name, _)| name.clone());
                 least.and_then(|name| listed.remove(&name));
             }
@@ -217,19 +219,22 @@ impl KnownRepositories {
             listed.entry(name).or_insert_with(new).clone()
         });
         if repo.mirror_list_url.as_ref() != Some(list) {
-            return Err(Fault::bad_request("a mirror list whose URL has `/` in place of `?` is already in use"));
+            return Err(Fault::bad_request(
+                "cannot use this mirror list: its cache keys would collide with those of another mirror list, \
+                 whose URL differs only by a `/` or `?`",
+            ));
         }
         repo.used_at.store(now.0, Ordering::Relaxed);
         Ok(repo)
     }
 
     /// Returns the repository whose metalink determines the valid versions of the `repomd.xml` at `url`.
-    pub fn for_repomd_url(&self, url: &Url) -> Option<Arc<Repository>> {
+    pub fn find_by_repomd_url(&self, url: &Url) -> Option<Arc<Repository>> {
         let base = url.as_str().strip_suffix(metalink::REPOMD_PATH)?;
         let is_it = |repo: &&Arc<Repository>| {
             repo.mirror_list_url.is_some() && repo.base_url.as_str().trim_end_matches('/') == base
         };
-        self.named.values().find(is_it).cloned().or_else(|| self.read_listed().get(base).cloned())
+        self.named.values().find(is_it).cloned().or_else(|| self.read_client_registered().get(base).cloned())
     }
 
     /// Returns the base URLs of a configured repository's current mirrors, in order of preference.
@@ -239,7 +244,10 @@ impl KnownRepositories {
 
     /// Resolves the request path `/NAME/rest` for a configured repository. `rest` starts with a slash.
     pub fn resolve_path(&self, name: &str, rest: &str) -> Result<ResolvedUrl, Fault> {
-        let repo = self.named.get(name).ok_or_else(|| Fault::bad_request(format!("unknown repository: {name}")))?;
+        let repo = self
+            .named
+            .get(name)
+            .ok_or_else(|| Fault::bad_request(format!("unknown repository: {name} is not configured under [repos]")))?;
         repo.resolve_path(rest)
     }
 
@@ -249,37 +257,39 @@ impl KnownRepositories {
     }
 
     /// Returns the name of the configured repository that contains `url`.
-    pub fn name_of(&self, url: &Url) -> Option<&str> {
+    pub fn configured_name_for_url(&self, url: &Url) -> Option<&str> {
         let base = format!("{}/", url.as_str().trim_end_matches('/'));
         let url = Url::parse(&base).ok()?;
         self.named.iter().find(|(_, repo)| repo.relative_path(&url).is_some()).map(|(name, _)| name.as_str())
     }
 
-    /// Returns the cache key and the sources for any URL. All mirrors of a configured repository share the same keys.
+    /// Returns the cache key for any URL, and the upstream URLs from which its content can be fetched. All mirrors of a
+    /// configured repository share the same cache keys.
     ///
-    /// The mirrors in a mirror list that a client supplied are not matched here. Anyone can write such a list, and
-    /// could otherwise control what other clients receive when they request a URL on one of those mirrors.
+    /// The mirrors in a mirror list that a client supplied are not treated as mirrors of each other here. Anyone can
+    /// write such a list, and its author could otherwise control what other clients receive when they request a URL on
+    /// one of those mirrors.
     pub fn resolve(&self, url: &Url) -> ResolvedUrl {
         if let Some(request) = DigestRequest::from_cache_url(url.as_str()) {
             return ResolvedUrl { key: url.clone(), sources: vec![request.url] };
         }
         let configured = || self.named.values().find_map(|repo| repo.resolve_path(repo.relative_path(url)?).ok());
         let listed = || {
-            let (listed, text) = (self.read_listed(), url.as_str());
+            let (listed, text) = (self.read_client_registered(), url.as_str());
             let mut dirs = text.rmatch_indices('/').filter(|_| !listed.is_empty());
             dirs.find_map(|(at, _)| listed.get(&text[..at])?.resolve_path(&text[at..]).ok())
         };
         configured().or_else(listed).unwrap_or_else(|| ResolvedUrl { key: cache_key(url), sources: vec![url.clone()] })
     }
 
-    fn read_listed(&self) -> RwLockReadGuard<'_, BTreeMap<String, Arc<Repository>>> {
+    fn read_client_registered(&self) -> RwLockReadGuard<'_, BTreeMap<String, Arc<Repository>>> {
         self.listed.read()
     }
 }
 
 /// Returns the cache key prefix for a repository that uses a mirror list. Mirrors change over time and differ between
-/// nodes, so the prefix is the list's own URL, with the query string turned into a directory.
-fn base_url_for(list: &Url) -> Result<Url, crate::content::BadUrl> {
+/// nodes, so the prefix is the URL of the mirror list itself, with the query string turned into a directory.
+fn cache_key_prefix_for_mirror_list(list: &Url) -> Result<Url, crate::content::BadUrl> {
     Url::parse(list.as_str().replacen('?', "/", 1).trim_end_matches('/'))
 }
 
@@ -324,19 +334,19 @@ mod tests {
         let metalink = "https://lists.example.org/metalink?repo=fedora-41&arch=x86_64".to_owned();
         let repo = Repo { upstreams: vec![], metalink: Some(metalink.clone()), keyring: None };
         let repos = KnownRepositories::new(&BTreeMap::from([("fedora".to_owned(), repo)])).unwrap();
-        let fedora = repos.with_mirror_lists().pop().unwrap();
+        let fedora = repos.repositories_with_mirror_lists().pop().unwrap();
         assert_eq!((fedora.name(), fedora.mirror_list_url()), (Some("fedora"), Some(&url(&metalink))));
         let label = |why: Fault| (why.label(), why.to_string());
         let (none, text) = label(repos.resolve_path("fedora", "/a").unwrap_err());
         assert_eq!((none, text.ends_with("[repos.fedora]: not fetched yet")), ("no-mirrors", true), "{text}");
-        fedora.record_list_error(Fault::internal("it rained"));
+        fedora.record_mirror_list_error(Fault::internal("it rained"));
         assert!(label(repos.resolve_path("fedora", "/a").unwrap_err()).1.ends_with("it rained"));
 
         let (one, two) = (url("http://one.example.org/f"), url("https://two.example.org/"));
         fedora.set_mirror_list(mirror_list(&[&one, &two]));
         let first = repos.resolve_path("fedora", "/a?b").unwrap();
         assert_eq!(first.sources, [url("http://one.example.org/f/a?b"), url("https://two.example.org/a?b")]);
-        fedora.record_list_error(Fault::internal("it rained"));
+        fedora.record_mirror_list_error(Fault::internal("it rained"));
         assert_eq!(repos.resolve_path("fedora", "/a?b").unwrap(), first, "the previous mirror list stays in use");
         fedora.set_mirror_list(mirror_list(&[]));
         assert_eq!(repos.mirrors("fedora"), [one, two.clone()]);
@@ -349,40 +359,45 @@ mod tests {
         assert_eq!(repos.resolve(&url(&metalink)).key, url(&metalink));
         assert_eq!(repos.resolve(&url("http://one.example.org/f/a")).key, url("http://one.example.org/f/a"));
         // A client that uses the same metalink URL gets the configured repository.
-        assert!(Arc::ptr_eq(&repos.follow_mirror_list(&url(&metalink), Timestamp(1)).unwrap(), &fedora));
+        assert!(Arc::ptr_eq(&repos.find_or_register_mirror_list(&url(&metalink), Timestamp(1)).unwrap(), &fedora));
     }
 
     #[test]
     fn client_mirror_list_does_not_affect_direct_mirror_urls() {
         let repos = KnownRepositories::default();
         let (lab, mirror) = (url("https://lists.example.org/metalink?repo=lab"), url("http://one.example.org/lab"));
-        let repo = repos.follow_mirror_list(&lab, Timestamp(1)).unwrap();
+        let repo = repos.find_or_register_mirror_list(&lab, Timestamp(1)).unwrap();
         assert!(repo.resolve_path("/a").unwrap_err().to_string().contains(lab.as_str()));
         repo.set_mirror_list(mirror_list(&[&mirror]));
         let named = repo.resolve_path("/repodata/repomd.xml").unwrap();
         assert_eq!(named.sources, [url("http://one.example.org/lab/repodata/repomd.xml")]);
         assert_eq!(repos.resolve(&named.key), named, "a cache key resolves to the same repository");
-        assert!(Arc::ptr_eq(&repos.for_repomd_url(&named.key).unwrap(), &repo));
-        assert!(repos.for_repomd_url(&named.sources[0]).is_none());
+        assert!(Arc::ptr_eq(&repos.find_by_repomd_url(&named.key).unwrap(), &repo));
+        assert!(repos.find_by_repomd_url(&named.sources[0]).is_none());
         let asked = url("http://one.example.org/lab/a");
         assert_eq!(repos.resolve(&asked), ResolvedUrl { key: asked.clone(), sources: vec![asked] });
-        assert!(repos.follow_mirror_list(&url("https://lists.example.org/metalink/repo=lab"), Timestamp(2)).is_err());
+        assert!(
+            repos
+                .find_or_register_mirror_list(&url("https://lists.example.org/metalink/repo=lab"), Timestamp(2))
+                .is_err()
+        );
     }
 
     #[test]
     fn too_many_mirror_lists_evict_the_least_recently_used() {
         let repos = KnownRepositories::default();
         let at = |n: usize| url(&format!("https://lists.example.org/{n}"));
-        let follow = |n: usize| repos.follow_mirror_list(&at(n), Timestamp(n as u64)).unwrap();
-        let existing = |n: usize| repos.with_mirror_lists().iter().any(|repo| repo.mirror_list_url() == Some(&at(n)));
-        for n in 0..MIRROR_LISTS_MAX {
-            // The mirror list for number 100 never yields any mirrors.
+        let follow = |n: usize| repos.find_or_register_mirror_list(&at(n), Timestamp(n as u64)).unwrap();
+        let existing =
+            |n: usize| repos.repositories_with_mirror_lists().iter().any(|repo| repo.mirror_list_url() == Some(&at(n)));
+        for n in 0..CLIENT_MIRROR_LISTS_MAX {
+            // The mirror list of repository number 100 never yields any mirrors.
             follow(n).set_mirror_list(if n == 100 { mirror_list(&[]) } else { mirror_list(&[&at(n)]) });
         }
-        follow(MIRROR_LISTS_MAX).set_mirror_list(mirror_list(&[&at(0)]));
+        follow(CLIENT_MIRROR_LISTS_MAX).set_mirror_list(mirror_list(&[&at(0)]));
         assert!(existing(0) && !existing(100));
-        follow(MIRROR_LISTS_MAX + 1);
+        follow(CLIENT_MIRROR_LISTS_MAX + 1);
         assert!(!existing(0) && existing(1));
-        assert_eq!(repos.with_mirror_lists().len(), MIRROR_LISTS_MAX);
+        assert_eq!(repos.repositories_with_mirror_lists().len(), CLIENT_MIRROR_LISTS_MAX);
     }
 }

@@ -10,10 +10,10 @@ use liblzma::stream::Stream;
 use super::zchunk::{self, ZchunkReader};
 
 /// Memory limit for the xz decompressor, in bytes.
-const MEMORY_MAX: u64 = 160 * 1024 * 1024;
+const XZ_MEMORY_BYTES_MAX: u64 = 160 * 1024 * 1024;
 
 /// Base-2 logarithm of the largest accepted zstd window, which is 128 MiB.
-const WINDOW_LOG_MAX: u32 = 27;
+const ZSTD_WINDOW_LOG_MAX: u32 = 27;
 
 /// Decompresses gzip, bzip2, xz, zstd and zchunk, and passes other input through unchanged. Concatenated streams are
 /// supported for all formats except zchunk.
@@ -26,13 +26,13 @@ pub(super) fn decompress<'r>(input: impl Read + 'r, most: u64) -> io::Result<imp
         [0x1f, 0x8b, ..] => Box::new(MultiGzDecoder::new(input)),
         [b'B', b'Z', b'h', b'1'..=b'9', 0x31, 0x41, ..] => Box::new(MultiBzDecoder::new(input)),
         [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => {
-            let stream = Stream::new_stream_decoder(MEMORY_MAX, liblzma::stream::CONCATENATED)?;
+            let stream = Stream::new_stream_decoder(XZ_MEMORY_BYTES_MAX, liblzma::stream::CONCATENATED)?;
             Box::new(XzDecoder::new_stream(input, stream))
         }
         // These are the magic numbers of a regular and a skippable zstd frame.
         [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
             let mut decoder = zstd::stream::read::Decoder::with_buffer(input)?;
-            decoder.window_log_max(WINDOW_LOG_MAX)?;
+            decoder.window_log_max(ZSTD_WINDOW_LOG_MAX)?;
             Box::new(decoder)
         }
         start if start.starts_with(zchunk::MAGIC) => Box::new(ZchunkReader::new(input)?),
@@ -53,7 +53,7 @@ impl<R: Read> Read for LimitedReader<R> {
         self.remaining = self
             .remaining
             .checked_sub(read as u64)
-            .ok_or_else(|| io::Error::other("the metadata exceeds the size limit"))?;
+            .ok_or_else(|| io::Error::other("the decompressed repository metadata exceeds the size limit"))?;
         Ok(read)
     }
 }

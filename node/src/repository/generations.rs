@@ -1,16 +1,18 @@
 //! Tracks the metadata of the repositories that clients use through this node. The metadata provides the expected
 //! checksums of files and shows which mirrors have the same files.
 //!
-//! The *top-level metadata* (`TopLevelMetadata` in the code) is the file that a client trusts first, such as
-//! `InRelease`. Each version of it is a *generation*, which lists other files with their digests, including the package
-//! indexes. Each package index is stored as a [`Catalogue`](super::catalogue::Catalogue) under its digest, so all
-//! mirrors, suites and generations with the same index share one copy.
+//! The *top-level metadata* (`TopLevelMetadata` in the code) is the file that a client reads first and that is signed,
+//! such as `InRelease`. Each version of it is a *generation*, which lists other files with their digests, including the
+//! package indexes. Each package index is stored as a [`Catalogue`](super::catalogue::Catalogue) under its digest, so
+//! all mirrors, suites and generations with the same index share one copy.
 //!
-//! Expected checksums come from the generation that the client has, or else from the newest one, because an outdated
-//! checksum would reject a correct download. Checksums for packages are available once the package index has been
-//! parsed. Older generations also determine which cached files must be kept.
+//! Expected checksums come from the generation that the client has. If that generation is unknown, they come from the
+//! newest one, because a checksum from an older generation could make the node reject a correct download. Checksums for
+//! packages are available once the package index has been parsed. Older generations also determine which cached files
+//! must be kept.
 //!
-//! Requests can perform lookups while metadata is being parsed: no lock that they need is held while a file is read.
+//! Requests can perform lookups while metadata is being parsed: no lock that a lookup needs is held while a file is
+//! read.
 
 mod pages;
 mod parsing;
@@ -36,7 +38,7 @@ use pages::IndexPageDigests;
 use parsing::ActiveParses;
 pub use parsing::ParseJob;
 use paths::join_path;
-pub use paths::request_url;
+pub use paths::package_request_url;
 use paths::{encoded_suffix, percent_decode, url_prefixes};
 pub use state::TOP_LEVEL_FILES_MAX;
 use state::{Generation, GenerationsState, TopLevelMetadata};
@@ -44,21 +46,22 @@ use storage::MetadataDir;
 pub use view::RepositoryView;
 
 /// Maximum number of alternative mirrors returned for one file.
-const MIRRORS_MAX: usize = 4;
+const ALTERNATIVE_MIRRORS_MAX: usize = 4;
 
 /// The BLAKE3 hash of a file's content.
 pub type ContentId = [u8; 32];
 
-/// The known generations of all repositories. The module documentation explains the terms.
+/// The known versions (*generations*) of every repository's metadata. They provide the expected checksums of the
+/// repositories' files.
 #[derive(Debug, Default)]
 pub struct Generations {
-    /// The directory in which the generations are saved. `None` in tests of other modules.
+    /// The directory in which parsed repository metadata is saved. `None` in tests of other modules.
     dir: Option<MetadataDir>,
     state: RwLock<GenerationsState>,
     /// Counts the metadata files that are currently being parsed.
     in_progress: RwLock<ActiveParses>,
-    /// Held while top-level metadata is added and saved, so that one thread cannot delete files that another has just
-    /// written.
+    /// This lock is held while top-level metadata is added and saved, so that one thread cannot delete files that
+    /// another has just written.
     writing: Mutex<()>,
     epoch: AtomicU64,
     pages: IndexPageDigests,
@@ -74,7 +77,7 @@ pub struct ListedFile {
 }
 
 impl Generations {
-    /// Loads the state that a previous run saved in `path`. This function blocks.
+    /// Loads the repository metadata that a previous run saved in `path`. This function blocks.
     ///
     /// # Errors
     /// Fails if the directory cannot be created or listed. Corrupt files in it are skipped.
@@ -85,33 +88,34 @@ impl Generations {
             let Ok(url) = Url::parse(&record.url) else { continue };
             for (object, since) in record.generations.into_iter().rev() {
                 if let Some(bytes) = dir.load_top_level(&object) {
-                    let _ = generations.use_top_level(Some(&dir), &url, object, &bytes, since);
+                    let _ = generations.add_top_level_version(Some(&dir), &url, object, &bytes, since);
                 }
             }
-            generations.record_request(&url, record.asked_at);
+            generations.record_top_level_request(&url, record.asked_at);
         }
         {
             let mut state = generations.write_state();
             dir.load_mirrors().into_iter().for_each(|(mirror, base)| state.add_mirror(mirror, base));
-            dir.save_records(None, state.top_level_count(), || state.records());
-            dir.remove_unneeded(&state.referenced_files())?;
+            dir.save_records(None, state.top_level_count(), || state.generation_records());
+            dir.delete_unneeded_and_temporary_files(&state.referenced_files())?;
         }
         Ok(Self { dir: Some(dir), ..generations })
     }
 
     /// Returns a receiver that is notified whenever a metadata file has been parsed.
-    pub fn subscribe_to_changes(&self) -> watch::Receiver<()> {
+    pub fn subscribe_to_parsed_metadata(&self) -> watch::Receiver<()> {
         self.read.subscribe()
     }
 
     /// Returns a counter that increases whenever an expected checksum may have changed.
-    pub fn epoch(&self) -> u64 {
+    pub fn checksum_change_count(&self) -> u64 {
         self.epoch.load(Ordering::Acquire)
     }
 
-    /// Returns the expected checksum for `url`, preferably from the client's generation and otherwise from the current
-    /// one. `served_top_level` maps the URL of top-level metadata to the version that the client received. If the
-    /// checksum is unknown and the repository's metadata is being parsed, this waits briefly.
+    /// Returns the expected checksum for `url`, preferably from the version of the repository metadata that the client
+    /// received, and otherwise from the current version. `served_top_level` maps the URL of top-level metadata to the
+    /// hash of the client's version. If the checksum is unknown and the repository's metadata is being parsed, this
+    /// function waits briefly.
     ///
     /// If the applicable package indexes disagree about the file, they provide no checksum, because only upstream can
     /// tell which of them is right.
@@ -126,54 +130,54 @@ impl Generations {
         if let Some(checksum) = of_client() {
             return Some(checksum);
         }
-        let learnt = match self.parse_timeout(url) {
+        let learnt = match self.wait_limit_for_parsing(url) {
             Some(_) => {
                 self.wait_for_parsing(url).await;
                 of_client()
             }
             None => None,
         };
-        learnt.or_else(|| self.current_checksum(url)).or_else(|| self.checksum_from_page(url))
+        learnt.or_else(|| self.current_checksum(url)).or_else(|| self.checksum_from_python_index_page(url))
     }
 
-    /// Returns whether the retained generations list different content for `url`. If so, the correct content depends on
-    /// which generation the client has.
+    /// Returns whether the retained versions of the repository metadata list different checksums for `url`. If so, the
+    /// correct content depends on which version the client has.
     pub fn has_conflicting_checksums(&self, url: &Url) -> bool {
         let all = |_: &Url, top_level: &TopLevelMetadata, rest: &str| {
             let checksums = top_level.generations.iter().flat_map(|generation| generation.checksums(top_level, rest));
             Some(checksums.collect()).filter(|checksums: &Vec<_>| !checksums.is_empty())
         };
-        self.find_all(url, all).is_some_and(|checksums| !checksums_agree(&checksums.concat()))
+        self.find_all_in_repositories(url, all).is_some_and(|checksums| !checksums_agree(&checksums.concat()))
     }
 
-    /// Returns the disk space used by catalogues and saved top-level metadata, in bytes.
+    /// Returns the disk space used by parsed package indexes and saved top-level metadata, in bytes.
     pub fn size_bytes(&self) -> u64 {
         self.read_state().size_bytes()
     }
 
-    /// Returns the expected checksum for `url` according to the current generation.
+    /// Returns the expected checksum for `url` according to the current version of the repository metadata.
     pub fn current_checksum(&self, url: &Url) -> Option<ExpectedChecksum> {
         self.agreed_checksum(url, |_, top_level| top_level.generations.first())
     }
 
-    /// Returns the URL of the top-level metadata whose current generation has a checksum for `url`.
-    pub fn top_level_of(&self, url: &Url) -> Option<Url> {
-        self.find(url, |top_level_url, top_level, rest| {
+    /// Returns the URL of the top-level metadata whose current version provides a checksum for `url`.
+    pub fn top_level_url_listing_file(&self, url: &Url) -> Option<Url> {
+        self.find_in_repositories(url, |top_level_url, top_level, rest| {
             let is_named = !top_level.generations.first()?.checksums(top_level, rest).is_empty();
             is_named.then(|| top_level_url.clone())
         })
     }
 
-    /// Returns whether any generation of the top-level metadata at `top_level` is known.
-    pub fn has_top_level(&self, top_level: &Url) -> bool {
+    /// Returns whether any version of the top-level metadata at `top_level` is known.
+    pub fn has_top_level_metadata(&self, top_level: &Url) -> bool {
         self.read_state().top_level(top_level).is_some()
     }
 
-    /// Returns the files that change with `next`, a new version of the top-level metadata at `url`. Each pair has a
-    /// file of a known generation and its replacement, which differs from the current generation's file. For files
-    /// other than package indexes, only the current generation is considered, so that a file that one client requested
-    /// once is not prefetched for long.
-    pub fn files_of_next_generation(&self, url: &Url, next: &Listing) -> Vec<(ListedFile, ListedFile)> {
+    /// Returns the files that change with `next`, a new version of the top-level metadata at `url`. Each pair consists
+    /// of a file from a retained version of the metadata and the file that replaces it in `next`. Replacements that the
+    /// current version already lists are omitted. Older versions are considered only for package indexes, so that the
+    /// node does not keep prefetching updates of some other file that one client requested once.
+    pub fn files_changed_in_next_generation(&self, url: &Url, next: &Listing) -> Vec<(ListedFile, ListedFile)> {
         let state = self.read_state();
         let Some((top_level, current)) =
             state.top_level(url).and_then(|top_level| Some((top_level, top_level.generations.first()?)))
@@ -185,12 +189,12 @@ impl Generations {
         };
         let changed =
             |path: &str| next.files.get(path).filter(|listed| current.listing.files.get(path) != Some(listed));
-        let package_indexes: BTreeSet<&Digest> = next.digests().collect();
+        let package_indexes: BTreeSet<&Digest> = next.package_index_digests().collect();
         let parts = top_level.generations.iter().flat_map(|old| {
             let counts =
                 |listed: &&ExpectedChecksum| old.object == current.object || package_indexes.contains(&listed.digest);
             let parts = old.listing.files.iter().filter_map(|(path, checksum)| {
-                let other = next.counterpart_path(&old.listing, path)?;
+                let other = next.successor_path(&old.listing, path)?;
                 Some((listed(path, checksum)?, listed(other, changed(other).filter(counts)?)?))
             });
             parts.collect::<Vec<_>>()
@@ -198,17 +202,17 @@ impl Generations {
         parts.collect()
     }
 
-    /// Returns whether any retained generation lists `url`.
-    pub fn is_listed(&self, url: &Url) -> bool {
-        let named = self.find(url, |_, top_level, rest| {
+    /// Returns whether any retained version of any repository's metadata lists `url`.
+    pub fn is_listed_in_any_generation(&self, url: &Url) -> bool {
+        let named = self.find_in_repositories(url, |_, top_level, rest| {
             top_level.generations.iter().find(|generation| generation.lists_file(top_level, rest)).map(|_| ())
         });
         named.is_some()
     }
 
-    /// Returns the URLs of this package on other mirrors whose current generation has the same package index.
-    pub fn mirrors(&self, url: &Url) -> Vec<Url> {
-        let package_index = self.find(url, |_, top_level, rest| {
+    /// Returns the URLs of this package on other mirrors whose current metadata lists the same package index.
+    pub fn urls_on_other_mirrors(&self, url: &Url) -> Vec<Url> {
+        let package_index = self.find_in_repositories(url, |_, top_level, rest| {
             let (package_index, _) = top_level.generations.first()?.package(rest)?;
             Some((package_index.to_owned(), rest.to_owned()))
         });
@@ -218,15 +222,18 @@ impl Generations {
         let Some(path) = encoded_suffix(url, below) else { return Vec::new() };
         let path = format!("{}{path}", &rest[..rest.len() - below.len()]);
         let state = self.read_state();
-        let others = state.bases_with(&package_index).into_iter().filter(|base| !url.as_str().starts_with(base));
+        let others = state
+            .base_urls_with_package_index(&package_index)
+            .into_iter()
+            .filter(|base| !url.as_str().starts_with(base));
         let others = others.filter_map(|base| Url::parse(&join_path(base, &path)).ok());
-        others.filter(|other| other != url).take(MIRRORS_MAX).collect()
+        others.filter(|other| other != url).take(ALTERNATIVE_MIRRORS_MAX).collect()
     }
 
     /// Finds expected checksums for a package on an unknown mirror by matching the end of its URL against the package
-    /// paths in the client's generations. `served_top_level` maps the URL of top-level metadata to the client's
-    /// version.
-    pub fn checksums_by_path(
+    /// paths in the repository metadata that the client received. `served_top_level` maps the URL of top-level metadata
+    /// to the client's version.
+    pub fn checksums_by_path_suffix(
         &self,
         url: &Url,
         served_top_level: impl Fn(&Url) -> Option<ContentId>,
@@ -243,11 +250,11 @@ impl Generations {
     }
 
     /// Returns the status of every known repository, together with the base URL of its packages.
-    pub fn status(&self) -> Vec<(Url, status::Root)> {
+    pub fn status(&self) -> Vec<(Url, status::TopLevelMetadataStatus)> {
         let state = self.read_state();
         let status = state.top_levels().filter_map(|(base, url, top_level)| {
             let current = top_level.generations.first()?;
-            let top_level = status::Root {
+            let top_level = status::TopLevelMetadataStatus {
                 url: url.to_string(),
                 made: current.listing.published,
                 since: current.since,
@@ -262,25 +269,27 @@ impl Generations {
 
     /// Returns whether `candidate`, a mirror's version of the top-level metadata, is older than the version being
     /// served.
-    pub fn is_older(&self, url: &Url, candidate: &Listing) -> bool {
+    pub fn is_older_than_served_metadata(&self, url: &Url, candidate: &Listing) -> bool {
         let state = self.read_state();
         let served = state.top_level(url).and_then(|top_level| top_level.generations.first()?.listing.published);
         served.zip(candidate.published).is_some_and(|(served, candidate)| candidate < served)
     }
 
-    /// Drops all generations of the top-level metadata at `url`. It provides no checksums until a new version arrives.
-    pub fn remove_top_level(&self, url: &Url) {
+    /// Drops all retained versions of the top-level metadata at `url`. That metadata provides no checksums until a new
+    /// version arrives.
+    pub fn remove_top_level_metadata(&self, url: &Url) {
         self.write_state().remove(url);
         self.epoch.fetch_add(1, Ordering::Release);
     }
 
-    /// Returns the expected checksum for `url` from the generations that `pick` selects, provided that they agree.
+    /// Returns the expected checksum for `url` from the metadata versions that `pick` selects. Returns `None` if they
+    /// list different checksums.
     fn agreed_checksum(
         &self,
         url: &Url,
         pick: impl for<'r> Fn(&Url, &'r TopLevelMetadata) -> Option<&'r Generation>,
     ) -> Option<ExpectedChecksum> {
-        let checksums = self.find_all(url, |top_level_url, top_level, rest| {
+        let checksums = self.find_all_in_repositories(url, |top_level_url, top_level, rest| {
             Some(pick(top_level_url, top_level)?.checksums(top_level, rest)).filter(|checksums| !checksums.is_empty())
         });
         checksums.map(|checksums| checksums.concat()).filter(|checksums| checksums_agree(checksums))?.into_iter().next()
@@ -288,19 +297,28 @@ impl Generations {
 
     /// Calls `look` on the top-level metadata of the repositories that may contain `url` and returns the first result.
     /// Longer base URLs come first, and within one base URL the newest metadata comes first.
-    fn find<T>(&self, url: &Url, look: impl Fn(&Url, &TopLevelMetadata, &str) -> Option<T>) -> Option<T> {
-        self.find_all(url, look)?.into_iter().next()
+    fn find_in_repositories<T>(
+        &self,
+        url: &Url,
+        look: impl Fn(&Url, &TopLevelMetadata, &str) -> Option<T>,
+    ) -> Option<T> {
+        self.find_all_in_repositories(url, look)?.into_iter().next()
     }
 
-    /// Returns all results of `look` for the first base URL that yields any, newest metadata first. The vector is never
+    /// Calls `look` on the top-level metadata of the repositories that may contain `url`, longest base URL first.
+    /// Returns all results for the first base URL that has any, starting with the newest metadata. The vector is never
     /// empty.
-    fn find_all<T>(&self, url: &Url, look: impl Fn(&Url, &TopLevelMetadata, &str) -> Option<T>) -> Option<Vec<T>> {
+    fn find_all_in_repositories<T>(
+        &self,
+        url: &Url,
+        look: impl Fn(&Url, &TopLevelMetadata, &str) -> Option<T>,
+    ) -> Option<Vec<T>> {
         let state = self.read_state();
         if state.is_empty() || url.as_str().contains('?') {
             return None;
         }
-        let below = state.bases_of(url).map(|(base, top_levels)| (base, "", top_levels));
-        below.chain(state.bases_below(url)).find_map(|(dir, from_base, top_levels)| {
+        let below = state.repositories_containing(url).map(|(base, top_levels)| (base, "", top_levels));
+        below.chain(state.repositories_reaching_via_parent_dir(url)).find_map(|(dir, from_base, top_levels)| {
             let rest = format!("{from_base}{}", normalise_path(&percent_decode(&url.as_str()[dir.len()..])?));
             let mut top_levels: Vec<_> = top_levels.iter().collect();
             top_levels.sort_by_key(|(_, top_level)| {
@@ -308,7 +326,7 @@ impl Generations {
             });
             let responses = top_levels.into_iter().filter_map(|(url, top_level)| {
                 look(url, top_level, &rest)
-                    .or_else(|| top_level.paths_from_parents(&rest).find_map(|rest| look(url, top_level, &rest)))
+                    .or_else(|| top_level.alternative_package_paths(&rest).find_map(|rest| look(url, top_level, &rest)))
             });
             Some(responses.collect()).filter(|responses: &Vec<T>| !responses.is_empty())
         })
@@ -323,8 +341,8 @@ impl Generations {
     }
 }
 
-/// Returns whether all checksums could describe the same file. If two use different algorithms, only their sizes are
-/// compared.
+/// Returns whether all checksums could describe the same file. If two checksums use different algorithms, only their
+/// sizes are compared.
 fn checksums_agree(checksums: &[ExpectedChecksum]) -> bool {
     let fits = |a: &ExpectedChecksum, b: &ExpectedChecksum| match a.digest.algorithm() == b.digest.algorithm() {
         true => a.digest == b.digest,

@@ -11,10 +11,10 @@ use crate::family::{MetadataFormat, Package};
 
 /// Maximum size of a decompressed package index, in bytes. Debian's largest is about 60 MB, and Fedora's `primary` is
 /// about 300 MB.
-const DECOMPRESSED_MAX: u64 = 2 * 1024 * 1024 * 1024;
+const DECOMPRESSED_INDEX_BYTES_MAX: u64 = 2 * 1024 * 1024 * 1024;
 
 /// Maximum number of packages in one index.
-const PACKAGES_MAX: u64 = 4_000_000;
+const PACKAGES_PER_INDEX_MAX: u64 = 4_000_000;
 
 /// Parses a compressed or uncompressed package index and calls `each` for every package in order. Packages without a
 /// digest are skipped, except in families whose indexes never have digests.
@@ -26,8 +26,8 @@ pub fn read_package_index(
     input: impl Read,
     mut each: impl FnMut(Package) -> io::Result<()>,
 ) -> io::Result<()> {
-    let mut input = io::BufReader::with_capacity(128 * 1024, decompress(input, DECOMPRESSED_MAX)?);
-    let mut left = PACKAGES_MAX;
+    let mut input = io::BufReader::with_capacity(128 * 1024, decompress(input, DECOMPRESSED_INDEX_BYTES_MAX)?);
+    let mut left = PACKAGES_PER_INDEX_MAX;
     family.read_packages(&mut input, &mut |package: Package| {
         left = left.checked_sub(1).ok_or_else(|| invalid_data("the package index lists too many packages"))?;
         each(package)

@@ -8,27 +8,28 @@ use serde::{Deserialize, Serialize};
 
 use crate::content::{Algorithm, Digest, Url};
 
-/// Maximum number of mirrors taken from a list. The nearest mirrors come first, and a request tries only a few.
-pub const MIRRORS_MAX: usize = 32;
+/// Maximum number of mirrors taken from a mirror list. The nearest mirrors come first, and a request tries only a few.
+pub const MIRRORS_PER_LIST_MAX: usize = 32;
 
 /// The suffix of every URL in a metalink, because the URLs point to the repository's top-level metadata.
 pub const REPOMD_PATH: &str = "/repodata/repomd.xml";
 pub const REPOMD_NAME: &str = "repomd.xml";
 
-/// Maximum number of older `repomd.xml` versions taken from a metalink. `HASHES_MAX` limits the digests per version.
-const VERSIONS_MAX: usize = 32;
-const HASHES_MAX: usize = 8;
+/// Maximum number of older `repomd.xml` versions taken from a metalink.
+const OLDER_REPOMD_VERSIONS_MAX: usize = 32;
+/// Maximum number of digests taken from a metalink for each version of `repomd.xml`.
+const DIGESTS_PER_VERSION_MAX: usize = 8;
 
 /// The content of a metalink or mirror list.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MirrorList {
     /// The base URLs of the mirrors, in order of preference.
     pub mirrors: Vec<Url>,
-    /// The permitted versions of `repomd.xml`, if the document is a metalink that states them.
+    /// The versions of `repomd.xml` that are valid, if the mirror list is a metalink that lists their digests.
     pub repomd: Option<RepomdVersions>,
 }
 
-/// The versions of `repomd.xml` that a repository's metalink permits.
+/// The versions of `repomd.xml` that a repository's metalink lists as valid.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RepomdVersions {
     pub current: RepomdVersion,
@@ -50,7 +51,7 @@ pub struct RepomdVersion {
 pub enum BadMirrorList {
     #[error("not valid XML: {0}")]
     Xml(#[from] quick_xml::Error),
-    #[error("not valid UTF-8")]
+    #[error("the mirror list is not valid UTF-8")]
     Encoding,
     #[error("the list contains no HTTP or HTTPS repository mirror")]
     NoMirrors,
@@ -66,16 +67,19 @@ pub fn parse_mirror_list(document: &[u8]) -> Result<MirrorList, BadMirrorList> {
     let is_xml = text.starts_with('<');
     let named: Vec<Url> = match is_xml {
         true => {
-            let mut found = ranked_urls(text)?;
+            let mut found = parse_ranked_mirror_urls(text)?;
             // The sort is stable, so mirrors of equal rank keep their order in the document.
             found.sort_by_key(|(rank, _)| *rank);
-            found.into_iter().filter_map(|(_, url)| mirror_base_url(url.trim().strip_suffix(REPOMD_PATH)?)).collect()
+            found
+                .into_iter()
+                .filter_map(|(_, url)| parse_mirror_base_url(url.trim().strip_suffix(REPOMD_PATH)?))
+                .collect()
         }
-        false => text.lines().filter_map(|line| mirror_base_url(line.trim())).collect(),
+        false => text.lines().filter_map(|line| parse_mirror_base_url(line.trim())).collect(),
     };
     let mut mirrors = Vec::new();
     for mirror in named {
-        if mirrors.len() < MIRRORS_MAX && !mirrors.contains(&mirror) {
+        if mirrors.len() < MIRRORS_PER_LIST_MAX && !mirrors.contains(&mirror) {
             mirrors.push(mirror);
         }
     }
@@ -115,7 +119,7 @@ fn parse_repomd_versions(text: &str) -> Option<RepomdVersions> {
             Event::End(_) => {
                 let version = if older { repomd.older.last_mut()? } else { &mut repomd.current };
                 if let Some((name, kind, text)) = open.take() {
-                    version.read_element(&name, kind.as_deref(), text.trim());
+                    version.set_field_from_element(&name, kind.as_deref(), text.trim());
                 }
             }
             Event::Eof => break,
@@ -123,13 +127,13 @@ fn parse_repomd_versions(text: &str) -> Option<RepomdVersions> {
         }
     }
     repomd.older.retain(|version| !version.hashes.is_empty());
-    repomd.older.truncate(VERSIONS_MAX);
+    repomd.older.truncate(OLDER_REPOMD_VERSIONS_MAX);
     (!repomd.current.hashes.is_empty()).then_some(repomd)
 }
 
 impl RepomdVersions {
     /// Returns the preferred digest and the size in bytes of each permitted version, starting with the current one.
-    pub fn versions(&self) -> impl Iterator<Item = (Digest, Option<u64>)> {
+    pub fn digests_and_sizes(&self) -> impl Iterator<Item = (Digest, Option<u64>)> {
         std::iter::once(&self.current).chain(&self.older).filter_map(|version| Some((version.digest()?, version.size)))
     }
 }
@@ -150,7 +154,7 @@ impl RepomdVersion {
         [Sha256, Sha512, Sha384, Sha1, Md5].into_iter().find_map(of)
     }
 
-    fn read_element(&mut self, element: &str, kind: Option<&str>, text: &str) {
+    fn set_field_from_element(&mut self, element: &str, kind: Option<&str>, text: &str) {
         match element {
             "timestamp" => self.timestamp = text.parse().ok(),
             "size" => self.size = text.parse().ok(),
@@ -166,7 +170,9 @@ impl RepomdVersion {
                     "sha512" => 128,
                     _ => return,
                 };
-                if text.len() == digits && text.bytes().all(|b| b.is_ascii_hexdigit()) && self.hashes.len() < HASHES_MAX
+                if text.len() == digits
+                    && text.bytes().all(|b| b.is_ascii_hexdigit())
+                    && self.hashes.len() < DIGESTS_PER_VERSION_MAX
                 {
                     self.hashes.push((kind, text.to_ascii_lowercase()));
                 }
@@ -177,7 +183,7 @@ impl RepomdVersion {
 }
 
 /// Returns the rank and text of every `<url>` element.
-fn ranked_urls(text: &str) -> Result<Vec<(u32, String)>, quick_xml::Error> {
+fn parse_ranked_mirror_urls(text: &str) -> Result<Vec<(u32, String)>, quick_xml::Error> {
     let mut reader = Reader::from_str(text);
     let mut found = Vec::new();
     let mut open: Option<(u32, String)> = None;
@@ -218,7 +224,7 @@ fn attribute_value(tag: &BytesStart<'_>, name: &str) -> Result<Option<String>, q
 
 /// Parses a mirror's base URL and removes any trailing slash. URLs with a query string are rejected, as are URLs with a
 /// variable, whose value only the client knows.
-fn mirror_base_url(url: &str) -> Option<Url> {
+fn parse_mirror_base_url(url: &str) -> Option<Url> {
     let url = url.trim_end_matches('/');
     Url::parse(url).ok().filter(|base| base.query().is_none() && !url.contains('$'))
 }
@@ -281,7 +287,7 @@ mod tests {
         ];
         assert_eq!(parse_urls(&all.concat()).unwrap(), expected);
         let many: String = (0..100).map(|i| url("", &format!("http://m{i}.example.org/x"))).collect();
-        assert_eq!(parse_urls(&many).unwrap().len(), MIRRORS_MAX);
+        assert_eq!(parse_urls(&many).unwrap().len(), MIRRORS_PER_LIST_MAX);
     }
 
     #[test]
@@ -360,7 +366,7 @@ mod tests {
         };
         assert_eq!(parse_repomd_versions(&document).as_ref(), Some(&expected));
         let digest = |digit| Digest::from_hex(Algorithm::Sha256, &sha(digit)).unwrap();
-        let versions: Vec<_> = expected.versions().collect();
+        let versions: Vec<_> = expected.digests_and_sizes().collect();
         assert_eq!(versions, [(digest('a'), Some(7425)), (digest('b'), Some(7000))]);
         assert_eq!(parse_repomd_versions(FEDORA_METALINK), None, "the sample's digest is invalid");
         assert_eq!(parse_repomd_versions("<html>"), None);

@@ -16,8 +16,10 @@ mod zchunk;
 use crate::content::Url;
 pub use crate::family::ExpectedChecksum;
 
-pub use configured::{KnownRepositories, RefreshAttempts, Repository};
-pub use generations::{ContentId, Generations, ListedFile, ParseJob, RepositoryView, TOP_LEVEL_FILES_MAX, request_url};
+pub use configured::{KnownRepositories, MirrorListFetchAttempts, Repository};
+pub use generations::{
+    ContentId, Generations, ListedFile, ParseJob, RepositoryView, TOP_LEVEL_FILES_MAX, package_request_url,
+};
 
 /// The cache key for a requested URL, and the upstream URLs from which its content can be fetched.
 #[derive(Debug, Clone, PartialEq, Eq)]

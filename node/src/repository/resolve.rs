@@ -9,16 +9,17 @@ use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use crate::family::MetadataFormat;
-use crate::family::relation::{Dependency, Provided, Relation};
+use crate::family::relation::{Dependency, ProvidedName, Relation};
 
-/// Maximum number of packages in a result. A full desktop with recommended packages has about four thousand.
-const CHOSEN_MAX: usize = 20_000;
+/// Maximum number of packages that dependency resolution selects. A full desktop with recommended packages has about
+/// four thousand.
+const SELECTED_PACKAGES_MAX: usize = 20_000;
 
 /// Maximum number of unsatisfied dependencies that are reported.
-const MISSING_MAX: usize = 1_000;
+const REPORTED_MISSING_DEPENDENCIES_MAX: usize = 1_000;
 
-/// Maximum number of candidate packages examined. This limits the running time.
-const CANDIDATES_MAX: usize = 1_000_000;
+/// Maximum number of candidate packages that the dependency resolver examines. This limits the running time.
+const EXAMINED_CANDIDATES_MAX: usize = 1_000_000;
 
 /// A package with its dependencies and the names that it provides.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,18 +28,19 @@ pub struct Package<'p> {
     pub version: &'p str,
     pub arch: &'p str,
     /// The names that the package provides in addition to its own.
-    pub provides: Vec<Provided<'p>>,
+    pub provides: Vec<ProvidedName<'p>>,
     pub needs: Vec<Dependency<'p>>,
 }
 
 impl Package<'_> {
     fn satisfies(&self, family: &dyn MetadataFormat, relation: &Relation<'_>) -> bool {
-        let own = Provided { name: self.name, version: Some(self.version) };
+        let own = ProvidedName { name: self.name, version: Some(self.version) };
         relation.is_satisfied(family, self.provides.iter().cloned().chain([own]))
     }
 }
 
-/// The candidate packages, all from one family. Packages from preferred indexes come first.
+/// The packages from which the dependency resolver can select_package, all from one package family. Packages from
+/// preferred package indexes come first.
 pub trait PackageSet {
     fn count(&self) -> usize;
 
@@ -53,7 +55,7 @@ pub struct Resolution {
     pub packages: Vec<usize>,
     /// The dependencies that no package satisfies.
     pub missing: Vec<MissingDependency>,
-    /// Whether a limit was reached, in which case the result is correct but incomplete.
+    /// Whether the resolver reached one of its size or work limits, in which case the result is correct but incomplete.
     pub is_truncated: bool,
 }
 
@@ -80,28 +82,28 @@ pub fn resolve(
         family,
         index: &index,
         arch,
-        looks: CANDIDATES_MAX,
+        looks: EXAMINED_CANDIDATES_MAX,
         chosen: HashSet::new(),
         out: Resolution::default(),
     };
     let mut open: VecDeque<(usize, &str)> = VecDeque::new();
-    for name in resolver.expand_names(wanted) {
-        if resolver.is_exhausted() {
+    for name in resolver.expand_name_patterns(wanted) {
+        if resolver.has_reached_work_limit() {
             resolver.out.is_truncated = true;
             return resolver.out;
         }
         let relation = Relation { name: &name, bounds: Vec::new() };
         match resolver.best_provider(&relation, arch) {
-            Some(found) => open.extend(resolver.choose(found, arch)),
-            None => resolver.record_missing(name.clone(), None),
+            Some(found) => open.extend(resolver.select_package(found, arch)),
+            None => resolver.record_missing_dependency(name.clone(), None),
         }
     }
-    // Many packages share dependencies, so resolve each one only once per architecture.
+    // Many packages share dependencies, so resolve each dependency only once per architecture.
     let mut seen: HashSet<(Dependency<'_>, &str)> = HashSet::new();
     while let Some((index, arch)) = open.pop_front() {
         let Some(package) = packages.package(index) else { continue };
         for need in package.needs {
-            if resolver.is_exhausted() {
+            if resolver.has_reached_work_limit() {
                 resolver.out.is_truncated = true;
                 return resolver.out;
             }
@@ -109,9 +111,9 @@ pub fn resolve(
                 continue;
             }
             match need.any_of.iter().find_map(|relation| resolver.best_provider(relation, arch)) {
-                Some(found) => open.extend(resolver.choose(found, arch)),
+                Some(found) => open.extend(resolver.select_package(found, arch)),
                 None if need.is_optional => {}
-                None => resolver.record_missing(need.to_string(), Some(package.name.to_owned())),
+                None => resolver.record_missing_dependency(need.to_string(), Some(package.name.to_owned())),
             }
         }
     }
@@ -176,7 +178,7 @@ struct Resolver<'r, P> {
 
 impl<'r, P: PackageSet> Resolver<'r, P> {
     /// Expands the patterns in `wanted` to package names and removes duplicates.
-    fn expand_names(&mut self, wanted: &[&str]) -> Vec<String> {
+    fn expand_name_patterns(&mut self, wanted: &[&str]) -> Vec<String> {
         let mut seen = BTreeSet::new();
         let mut names = Vec::new();
         for wanted in wanted {
@@ -189,15 +191,15 @@ impl<'r, P: PackageSet> Resolver<'r, P> {
                 all.filter(|package| !self.family.is_source(package.arch) && matches_pattern(wanted, package.name));
             let fitting: BTreeSet<String> = fitting.map(|package| package.name.to_owned()).collect();
             if fitting.is_empty() {
-                self.record_missing((*wanted).to_owned(), None);
+                self.record_missing_dependency((*wanted).to_owned(), None);
             }
             names.extend(fitting.into_iter().filter(|name| seen.insert(name.clone())));
         }
         names
     }
 
-    fn is_exhausted(&self) -> bool {
-        self.looks == 0 || self.out.packages.len() >= CHOSEN_MAX
+    fn has_reached_work_limit(&self) -> bool {
+        self.looks == 0 || self.out.packages.len() >= SELECTED_PACKAGES_MAX
     }
 
     fn load_package(&mut self, index: usize) -> Option<Package<'r>> {
@@ -216,7 +218,7 @@ impl<'r, P: PackageSet> Resolver<'r, P> {
         })
     }
 
-    /// Returns the best package that satisfies `relation` for a dependent package on `arch`.
+    /// Returns the best package that satisfies `relation` for a package of the architecture `arch` that depends on it.
     fn best_provider(&mut self, relation: &Relation<'_>, arch: &str) -> Option<usize> {
         let mut best: Option<(usize, Package<'r>)> = None;
         for index in self.index.providers_of(relation.name) {
@@ -224,7 +226,7 @@ impl<'r, P: PackageSet> Resolver<'r, P> {
             else {
                 continue;
             };
-            if best.as_ref().is_none_or(|(_, best)| self.is_better(&package, best, relation.name, arch)) {
+            if best.as_ref().is_none_or(|(_, best)| self.is_better_candidate(&package, best, relation.name, arch)) {
                 best = Some((index, package));
             }
         }
@@ -234,7 +236,7 @@ impl<'r, P: PackageSet> Resolver<'r, P> {
     /// Returns whether `package` is a better candidate than `than`. The criteria, in order, are: it runs on `arch`; it
     /// has the requested name itself; its name is shorter, or else first alphabetically (arbitrary tie-breakers); its
     /// version is newer; it is architecture-specific. On a tie, `than` is kept.
-    fn is_better(&self, package: &Package<'_>, than: &Package<'_>, name: &str, arch: &str) -> bool {
+    fn is_better_candidate(&self, package: &Package<'_>, than: &Package<'_>, name: &str, arch: &str) -> bool {
         let runs = |package: &Package<'_>| match package.arch {
             own if own == arch || self.family.is_arch_independent(own) => 0,
             own if own == self.arch => 1,
@@ -250,9 +252,9 @@ impl<'r, P: PackageSet> Resolver<'r, P> {
             .is_lt()
     }
 
-    /// Selects a package and returns it with the architecture to use for its dependencies. Returns `None` if it was
-    /// already selected.
-    fn choose(&mut self, index: usize, arch: &'r str) -> Option<(usize, &'r str)> {
+    /// Adds a package to the result, and returns its position with the architecture to use for its dependencies.
+    /// Returns `None` if the package was already selected.
+    fn select_package(&mut self, index: usize, arch: &'r str) -> Option<(usize, &'r str)> {
         if !self.chosen.insert(index) {
             return None;
         }
@@ -261,8 +263,8 @@ impl<'r, P: PackageSet> Resolver<'r, P> {
         Some((index, if self.family.is_arch_independent(own) { arch } else { own }))
     }
 
-    fn record_missing(&mut self, dependency: String, needed_by: Option<String>) {
-        match self.out.missing.len() < MISSING_MAX {
+    fn record_missing_dependency(&mut self, dependency: String, needed_by: Option<String>) {
+        match self.out.missing.len() < REPORTED_MISSING_DEPENDENCIES_MAX {
             true => self.out.missing.push(MissingDependency { dependency, needed_by }),
             false => self.out.is_truncated = true,
         }

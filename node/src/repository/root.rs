@@ -1,5 +1,5 @@
-//! Recognises and parses top-level metadata: the file in a repository that clients trust first, and that lists the
-//! other files.
+//! Recognises and parses top-level metadata: the file in a repository that clients read first and that lists the other
+//! files, such as `InRelease` or `repomd.xml`.
 
 use std::io::{self, Read};
 
@@ -26,11 +26,11 @@ pub enum TopLevelKind {
 }
 
 impl TopLevelKind {
-    /// Returns whether this metadata lists packages. The other kinds list images, which boot loaders request without
-    /// reading the metadata. Those kinds therefore need no signature, and are served without waiting for the files that
-    /// they list.
+    /// Returns whether this metadata lists packages. `.treeinfo` and checksum files list installer images instead,
+    /// which boot loaders request without reading any metadata. The node therefore requires no signature for such
+    /// metadata, and serves it without first downloading the files that it lists.
     pub fn lists_packages(self) -> bool {
-        self.metadata().is_some()
+        self.metadata_format().is_some()
     }
 
     /// Returns the package family, or `None` if the metadata does not list packages.
@@ -42,8 +42,8 @@ impl TopLevelKind {
     }
 
     /// Returns the metadata rules of the package family, if there is one.
-    pub fn metadata(self) -> Option<&'static dyn MetadataFormat> {
-        self.family()?.metadata()
+    pub fn metadata_format(self) -> Option<&'static dyn MetadataFormat> {
+        self.family()?.metadata_format()
     }
 }
 
@@ -51,39 +51,40 @@ impl TopLevelKind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TopLevelLocation {
     pub kind: TopLevelKind,
-    /// The URL of the directory that contains the listed files, with a trailing slash.
+    /// The URL of the directory that contains the files that the metadata lists, with a trailing slash.
     pub dir: String,
     /// The base URL of the packages, with a trailing slash.
     pub base: String,
 }
 
 /// Returns the kind and directories of the top-level metadata at `url`, or `None` if `url` is any other file.
-pub fn locate_top_level(url: &Url) -> Option<TopLevelLocation> {
+pub fn locate_top_level_metadata(url: &Url) -> Option<TopLevelLocation> {
     let text = url.as_str();
     if text.contains('?') {
         return None;
     }
     let (dir, name) = text.rsplit_once('/')?;
-    let of =
-        |family: &Family| Some((TopLevelKind::Packages(*family), family.metadata()?.dirs_for_top_level(dir, name)?));
+    let of = |family: &Family| {
+        Some((TopLevelKind::Packages(*family), family.metadata_format()?.dirs_covered_by_metadata_file(dir, name)?))
+    };
     let (kind, below) = Family::ALL.iter().find_map(of).or_else(|| match name {
-        ".treeinfo" | "treeinfo" => Some((TopLevelKind::Tree, RepositoryDirs::all(dir))),
-        _ => is_checksum_file(url).then(|| (TopLevelKind::Digests, RepositoryDirs::all(dir))),
+        ".treeinfo" | "treeinfo" => Some((TopLevelKind::Tree, RepositoryDirs::from_single_dir(dir))),
+        _ => is_checksum_file(url).then(|| (TopLevelKind::Digests, RepositoryDirs::from_single_dir(dir))),
     })?;
     Some(TopLevelLocation { kind, dir: format!("{}/", below.files), base: format!("{}/", below.packages) })
 }
 
 /// Returns whether `url` is top-level metadata that refers to separate package indexes, rather than being the index
 /// itself.
-pub fn has_separate_indexes(url: &Url) -> bool {
-    locate_top_level(url).and_then(|place| place.kind.metadata()?.top_level_reader()).is_some()
+pub fn has_separate_package_indexes(url: &Url) -> bool {
+    locate_top_level_metadata(url).and_then(|place| place.kind.metadata_format()?.top_level_metadata_parser()).is_some()
 }
 
 /// For an optional file such as `InRelease` or `Release.gpg`, returns the top-level metadata that clients use when the
 /// repository lacks that file.
-pub fn fallback_top_level(url: &Url) -> Option<Url> {
+pub fn fallback_top_level_url(url: &Url) -> Option<Url> {
     let (dir, name) = url.as_str().rsplit_once('/')?;
-    let top_level = Family::ALL.iter().find_map(|family| family.metadata()?.fallback_top_level(name))?;
+    let top_level = Family::ALL.iter().find_map(|family| family.metadata_format()?.fallback_top_level(name))?;
     Url::parse(&format!("{dir}/{top_level}")).ok()
 }
 
@@ -91,7 +92,7 @@ pub fn fallback_top_level(url: &Url) -> Option<Url> {
 ///
 /// # Errors
 /// Fails if reading fails or the file is larger than `TOP_LEVEL_BYTES_MAX`.
-pub fn bytes_of(content: impl Read) -> io::Result<Vec<u8>> {
+pub fn read_top_level_bytes(content: impl Read) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     content.take(TOP_LEVEL_BYTES_MAX + 1).read_to_end(&mut bytes)?;
     match bytes.len() as u64 <= TOP_LEVEL_BYTES_MAX {
@@ -106,12 +107,15 @@ pub fn bytes_of(content: impl Read) -> io::Result<Vec<u8>> {
 /// Fails if `bytes` is not valid metadata of this kind.
 pub fn parse_top_level(kind: TopLevelKind, bytes: &[u8]) -> io::Result<Listing> {
     match kind {
-        TopLevelKind::Packages(family) => match family.metadata().and_then(|metadata| metadata.top_level_reader()) {
-            Some(read) => read(bytes),
-            None => {
-                Ok(Listing { own_digest: Digest::new(Algorithm::Sha256, &Sha256::digest(bytes)), ..Listing::default() })
+        TopLevelKind::Packages(family) => {
+            match family.metadata_format().and_then(|metadata| metadata.top_level_metadata_parser()) {
+                Some(read) => read(bytes),
+                None => Ok(Listing {
+                    own_digest: Digest::new(Algorithm::Sha256, &Sha256::digest(bytes)),
+                    ..Listing::default()
+                }),
             }
-        },
+        }
         TopLevelKind::Tree => Ok(Listing { files: parse_treeinfo(as_text(bytes)?)?, ..Listing::default() }),
         TopLevelKind::Digests => {
             Ok(Listing { files: parse_checksum_file(as_text(signed_text(bytes)?)?)?, ..Listing::default() })
@@ -120,13 +124,13 @@ pub fn parse_top_level(kind: TopLevelKind, bytes: &[u8]) -> io::Result<Listing> 
 }
 
 fn as_text(bytes: &[u8]) -> io::Result<&str> {
-    std::str::from_utf8(bytes).map_err(|_| invalid_data("the file is not valid UTF-8"))
+    std::str::from_utf8(bytes).map_err(|_| invalid_data("the checksum file is not valid UTF-8"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::family::listing::FILES_MAX;
+    use crate::family::listing::LISTED_FILES_MAX;
     use proptest::prelude::*;
 
     const REPOMD: TopLevelKind = TopLevelKind::Packages(Family::Rpm);
@@ -136,8 +140,9 @@ mod tests {
 
     #[test]
     fn metadata_url_determines_the_repository_location() {
-        let of =
-            |url: &str| locate_top_level(&Url::parse(url).unwrap()).map(|place| (place.kind, place.dir, place.base));
+        let of = |url: &str| {
+            locate_top_level_metadata(&Url::parse(url).unwrap()).map(|place| (place.kind, place.dir, place.base))
+        };
         let rpm = "http://example.org/f/x86_64/".to_owned();
         assert_eq!(of("http://example.org/f/x86_64/repodata/repomd.xml"), Some((REPOMD, rpm.clone(), rpm)));
         assert_eq!(
@@ -153,7 +158,7 @@ mod tests {
         let beside = "http://example.org/core/os/x86_64/".to_owned();
         let of_database = of("http://example.org/core/os/x86_64/core.db");
         assert_eq!(of_database, Some((TopLevelKind::Packages(Family::Arch), beside.clone(), beside.clone())));
-        let is_alone = |url: &str| !has_separate_indexes(&Url::parse(url).unwrap());
+        let is_alone = |url: &str| !has_separate_package_indexes(&Url::parse(url).unwrap());
         assert!(is_alone("http://example.org/core.db") && !is_alone("http://example.org/flat/Release"));
         let of_index = of("http://example.org/core/os/x86_64/APKINDEX.tar.gz");
         assert_eq!(of_index, Some((TopLevelKind::Packages(Family::Alpine), beside.clone(), beside)));
@@ -177,7 +182,8 @@ mod tests {
 
     #[test]
     fn missing_inrelease_or_signature_falls_back_to_release() {
-        let of = |name: &str| fallback_top_level(&Url::parse(&format!("http://example.org/d/dists/s/{name}")).unwrap());
+        let of =
+            |name: &str| fallback_top_level_url(&Url::parse(&format!("http://example.org/d/dists/s/{name}")).unwrap());
         let release = Url::parse("http://example.org/d/dists/s/Release").unwrap();
         assert_eq!((of("InRelease"), of("Release.gpg")), (Some(release.clone()), Some(release)));
         assert_eq!((of("Release"), of("repomd.xml.asc"), of("core.db.sig")), (None, None, None));
@@ -223,13 +229,13 @@ mod tests {
             parse_top_level(REPOMD, format!("<repomd>{data}</repomd>").as_bytes()).unwrap()
         };
         let (old, new) = (repomd("1"), repomd("2"));
-        assert_eq!(new.counterpart_path(&old, "repodata/1-primary.xml"), Some("repodata/2-primary.xml"));
-        assert_eq!(new.counterpart_path(&old, "repodata/other.xml"), Some("repodata/other.xml"));
-        assert_eq!(new.counterpart_path(&old, "repodata/none.xml"), None);
+        assert_eq!(new.successor_path(&old, "repodata/1-primary.xml"), Some("repodata/2-primary.xml"));
+        assert_eq!(new.successor_path(&old, "repodata/other.xml"), Some("repodata/other.xml"));
+        assert_eq!(new.successor_path(&old, "repodata/none.xml"), None);
         let release = |path: &str| parse_top_level(RELEASE, format!("SHA256:\n {SHA} 5 {path}\n").as_bytes()).unwrap();
         let (old, new) = (release("a/Packages"), release("a/Packages"));
-        assert_eq!(new.counterpart_path(&old, "a/Packages"), Some("a/Packages"));
-        assert_eq!(release("b/Packages").counterpart_path(&old, "a/Packages"), None);
+        assert_eq!(new.successor_path(&old, "a/Packages"), Some("a/Packages"));
+        assert_eq!(release("b/Packages").successor_path(&old, "a/Packages"), None);
     }
 
     #[test]
@@ -270,7 +276,7 @@ mod tests {
     }
 
     /// Generates text from random fragments of real top-level metadata.
-    fn pieces() -> impl Strategy<Value = String> {
+    fn arbitrary_metadata_text() -> impl Strategy<Value = String> {
         let known = prop::sample::select(vec![
             "<repomd>",
             "</repomd>",
@@ -314,18 +320,18 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(2000))]
 
         #[test]
-        fn arbitrary_metadata_yields_safe_paths_or_error(text in pieces(), bytes in any::<Vec<u8>>()) {
+        fn arbitrary_metadata_yields_safe_paths_or_error(text in arbitrary_metadata_text(), bytes in any::<Vec<u8>>()) {
             for kind in Family::ALL.iter().map(|family| TopLevelKind::Packages(*family)).chain([TopLevelKind::Tree, TopLevelKind::Digests]) {
                 for bytes in [text.as_bytes(), &bytes] {
                     let Ok(listing) = parse_top_level(kind, bytes) else { continue };
-                    prop_assert!(listing.files.len() <= FILES_MAX);
+                    prop_assert!(listing.files.len() <= LISTED_FILES_MAX);
                     for path in listing.files.keys() {
                         let leads_out = path.split('/').any(|part| matches!(part, "" | "." | ".."));
                         prop_assert!(!leads_out, "{path}");
                     }
                     // Every package index must also appear among the files with digests.
                     prop_assert!(listing.package_indexes.iter().all(|path| listing.files.contains_key(path)));
-                    prop_assert_eq!(listing.counterpart_path(&listing, "nothing"), None);
+                    prop_assert_eq!(listing.successor_path(&listing, "nothing"), None);
                 }
             }
         }

@@ -11,20 +11,21 @@ use std::time::Duration;
 use base64::Engine;
 use rustix::fs::{MemfdFlags, memfd_create};
 
-use super::root::locate_top_level;
+use super::root::locate_top_level_metadata;
 use crate::content::Url;
 use crate::family::SignatureLocation;
 use crate::os::process;
 
 /// Maximum size of a keyring file, in bytes.
-const KEYRING_MAX: u64 = 16 * 1024 * 1024;
+const KEYRING_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 const NO_VERIFIER_MESSAGE: &str = "a keyring is configured, but neither gpgv nor sqv is installed. Install one of them";
 
 /// The programs that verify signatures, in the order of preference.
-const VERIFIERS: [(&str, &[&str]); 2] = [("gpgv", &["--quiet", "--status-fd", "2"]), ("sqv", &[])];
+const VERIFIER_PROGRAMS: [(&str, &[&str]); 2] = [("gpgv", &["--quiet", "--status-fd", "2"]), ("sqv", &[])];
 
-/// A signed sample text with which [`self_test`] tests verification. `SELF_TEST_KEY` is the matching public key.
+/// A signed sample text with which [`check_verification_works`] tests verification. `SELF_TEST_KEY` is the matching
+/// public key.
 const SELF_TEST_MESSAGE: &[u8] = include_bytes!("signature/sample.asc");
 const SELF_TEST_KEY: &str = include_str!("signature/sample_key.asc");
 
@@ -41,11 +42,11 @@ pub enum Signature {
 }
 
 impl Signature {
-    /// Returns where the signature for the top-level metadata at `top_level` is, or `None` if the node cannot verify
-    /// signatures of this kind of metadata.
+    /// Returns the location of the signature for the top-level metadata at `top_level`, or `None` if the node cannot
+    /// verify signatures of this kind of metadata.
     pub fn for_top_level(top_level: &Url) -> Option<Self> {
         let name = top_level.as_str().rsplit('/').next()?;
-        match locate_top_level(top_level)?.kind.metadata()?.signature_location(name) {
+        match locate_top_level_metadata(top_level)?.kind.metadata_format()?.signature_location(name) {
             SignatureLocation::Inline => Some(Self::Inline),
             SignatureLocation::Detached(ending) => Url::parse(&format!("{top_level}{ending}")).ok().map(Self::Detached),
             SignatureLocation::ByClients => None,
@@ -53,7 +54,7 @@ impl Signature {
     }
 
     /// Returns the URL of the top-level metadata for which `file` would be the detached signature.
-    pub fn top_level_of(file: &Url) -> Option<Url> {
+    pub fn signed_top_level_url(file: &Url) -> Option<Url> {
         let text = file.as_str();
         let top_level = Url::parse(&text[..text.rfind('.')?]).ok()?;
         (Self::for_top_level(&top_level) == Some(Self::Detached(file.clone()))).then_some(top_level)
@@ -69,20 +70,22 @@ pub fn verify(keyring: &Path, top_level: &[u8], signature: Option<&[u8]>) -> Res
     let keys = read_keyring(keyring).map_err(|error| format!("the keyring {}: {error}", keyring.display()))?;
     match signature {
         Some(signature) => run_verifier(&[&keys], top_level, signature),
-        None => signed_text(top_level).and_then(|(text, signature)| run_verifier(&[&keys], &text, signature)),
+        None => {
+            split_cleartext_message(top_level).and_then(|(text, signature)| run_verifier(&[&keys], &text, signature))
+        }
     }
 }
 
-/// Checks that `text` was signed with a key in `keyrings`. The signature is always passed as a detached file, because
-/// all versions of `gpgv` and `sqv` support that.
+/// Checks that `text` was signed with a key in `keyrings`. The signature is always passed to the verification program
+/// as a detached file, because all versions of `gpgv` and `sqv` support that.
 fn run_verifier(keyrings: &[&[u8]], text: &[u8], signature: &[u8]) -> Result<(), String> {
     let memory = |bytes: &[u8]| {
-        memory_file(bytes).map_err(|error| format!("cannot allocate memory for the signature check: {error}"))
+        create_memory_file(bytes).map_err(|error| format!("cannot allocate memory for the signature check: {error}"))
     };
     let keyrings = keyrings.iter().map(|keys| memory(keys)).collect::<Result<Vec<_>, _>>()?;
     let (text, signature) = (memory(text)?, memory(signature)?);
     let path = |file: &OwnedFd| format!("/proc/self/fd/{}", file.as_raw_fd());
-    for (program, options) in VERIFIERS {
+    for (program, options) in VERIFIER_PROGRAMS {
         let mut command = Command::new(program);
         command.args(options).args(keyrings.iter().map(|keys| format!("--keyring={}", path(keys))));
         match process::run_with_timeout(command.args([path(&signature), path(&text)]), VERIFIER_TIMEOUT) {
@@ -116,19 +119,19 @@ fn has_good_signature(output: &str) -> bool {
 ///
 /// # Errors
 /// Returns a message that explains why verification is not possible.
-pub fn self_test(keyring: &Path) -> Result<(), String> {
+pub fn check_verification_works(keyring: &Path) -> Result<(), String> {
     let keys = read_keyring(keyring).map_err(|error| format!("the keyring {}: {error}", keyring.display()))?;
     if keys.is_empty() {
         return Err(format!("the keyring {} has no keys", keyring.display()));
     }
     let sample = dearmour(SELF_TEST_KEY).map_err(|error| error.to_string())?;
-    let (text, signature) = signed_text(SELF_TEST_MESSAGE)?;
+    let (text, signature) = split_cleartext_message(SELF_TEST_MESSAGE)?;
     run_verifier(&[&keys, &sample], &text, signature)
         .map_err(|why| format!("signatures cannot be checked with {}: {why}", keyring.display()))
 }
 
 /// Splits a cleartext-signed message (RFC 9580, section 7) into its text and signature. Any other content is an error.
-fn signed_text(top_level: &[u8]) -> Result<(Vec<u8>, &[u8]), String> {
+fn split_cleartext_message(top_level: &[u8]) -> Result<(Vec<u8>, &[u8]), String> {
     const BEGIN_MESSAGE_LINE: &[u8] = b"-----BEGIN PGP SIGNED MESSAGE-----\n";
     const BEGIN_SIGNATURE_LINE: &[u8] = b"\n-----BEGIN PGP SIGNATURE-----";
     const END_SIGNATURE_LINE: &[u8] = b"-----END PGP SIGNATURE-----";
@@ -139,12 +142,12 @@ fn signed_text(top_level: &[u8]) -> Result<(Vec<u8>, &[u8]), String> {
         top_level.starts_with(BEGIN_MESSAGE_LINE) && top_level.trim_ascii_end().ends_with(END_SIGNATURE_LINE);
     let is_one = places(BEGIN_MESSAGE_LINE).count() == 1 && places(END_SIGNATURE_LINE).count() == 1;
     let at = places(BEGIN_SIGNATURE_LINE).next().filter(|at| is_whole && is_one && *at >= BEGIN_MESSAGE_LINE.len());
-    let at = at.ok_or("the file must contain exactly one signed message and nothing else")?;
-    // The headers before the first empty line are not signed, so only `Hash` is permitted.
+    let at = at.ok_or("the metadata file must contain exactly one PGP-signed message and nothing else")?;
+    // The OpenPGP armour headers before the first empty line are not signed, so `Hash` is the only permitted header.
     let mut lines = top_level[BEGIN_MESSAGE_LINE.len()..at].split(|byte| *byte == b'\n');
     while let Some(line) = lines.next().filter(|line| !line.trim_ascii().is_empty()) {
         if !line.starts_with(b"Hash: ") {
-            return Err("the file has unsigned headers before the signed text".into());
+            return Err("the metadata file has unsigned headers other than `Hash` before the signed text".into());
         }
     }
     // Restore the text that was signed by removing trailing whitespace and dash-escaping.
@@ -156,7 +159,7 @@ fn signed_text(top_level: &[u8]) -> Result<(Vec<u8>, &[u8]), String> {
     Ok((lines.map(line).collect::<Vec<_>>().join(&b"\r\n"[..]), &top_level[at + 1..]))
 }
 
-fn memory_file(bytes: &[u8]) -> io::Result<OwnedFd> {
+fn create_memory_file(bytes: &[u8]) -> io::Result<OwnedFd> {
     // Close-on-exec is not set, because the verification program must inherit this file descriptor.
     let file = memfd_create("imirror", MemfdFlags::empty())?;
     File::from(file.try_clone()?).write_all(bytes)?;
@@ -165,21 +168,21 @@ fn memory_file(bytes: &[u8]) -> io::Result<OwnedFd> {
 
 /// Loads a keyring in binary form, because `gpgv` cannot read ASCII armour (RFC 9580 6.2).
 fn read_keyring(path: &Path) -> io::Result<Vec<u8>> {
-    if std::fs::metadata(path)?.len() > KEYRING_MAX {
+    if std::fs::metadata(path)?.len() > KEYRING_BYTES_MAX {
         return Err(io::Error::other("the file is too large to be a keyring"));
     }
     let bytes = std::fs::read(path)?;
-    match std::str::from_utf8(&bytes).ok().filter(|text| text.contains(KEY_BLOCK)) {
+    match std::str::from_utf8(&bytes).ok().filter(|text| text.contains(BEGIN_PUBLIC_KEY_LINE)) {
         Some(text) => dearmour(text),
         None => Ok(bytes),
     }
 }
 
-const KEY_BLOCK: &str = "-----BEGIN PGP PUBLIC KEY BLOCK-----";
+const BEGIN_PUBLIC_KEY_LINE: &str = "-----BEGIN PGP PUBLIC KEY BLOCK-----";
 
 fn dearmour(text: &str) -> io::Result<Vec<u8>> {
     let mut keys = Vec::new();
-    for block in text.split(KEY_BLOCK).skip(1) {
+    for block in text.split(BEGIN_PUBLIC_KEY_LINE).skip(1) {
         let body = block.split("-----END").next().unwrap_or_default();
         // Skip the armour headers, which end with an empty line, and the checksum line, which starts with `=`.
         let lines = body.lines().skip(1).map(str::trim).skip_while(|line| line.contains(':') || line.is_empty());
@@ -207,18 +210,18 @@ mod tests {
             ("core/os/core.db", "core/os/core.db.sig"),
         ] {
             assert_eq!(Signature::for_top_level(&url(top_level)), Some(Signature::Detached(url(beside))));
-            assert_eq!(Signature::top_level_of(&url(beside)), Some(url(top_level)));
+            assert_eq!(Signature::signed_top_level_url(&url(beside)), Some(url(top_level)));
         }
         assert_eq!(Signature::for_top_level(&url("main/x86_64/APKINDEX.tar.gz")), None);
         for file in ["dists/s/Release", "pool/a_1.dsc.asc", "a-1-1-any.pkg.tar.zst.sig"] {
-            assert_eq!(Signature::top_level_of(&url(file)), None, "{file}");
+            assert_eq!(Signature::signed_top_level_url(&url(file)), None, "{file}");
         }
     }
 
     #[test]
     fn signed_message_with_extra_content_is_rejected() {
         let signed = "-----BEGIN PGP SIGNED MESSAGE-----\nHash: SHA256\n\na \t\n- -b\n\n-----BEGIN PGP SIGNATURE-----\n\nx\n-----END PGP SIGNATURE-----\n";
-        let (text, signature) = signed_text(signed.as_bytes()).unwrap();
+        let (text, signature) = split_cleartext_message(signed.as_bytes()).unwrap();
         assert_eq!(text, b"a\r\n-b\r\n");
         assert_eq!(signature, b"-----BEGIN PGP SIGNATURE-----\n\nx\n-----END PGP SIGNATURE-----\n");
         let unsigned = signed.replace("Hash: ", "Suite: ");
@@ -231,7 +234,7 @@ mod tests {
             unsigned,
             headless,
         ] {
-            assert!(signed_text(bad.as_bytes()).is_err(), "{bad}");
+            assert!(split_cleartext_message(bad.as_bytes()).is_err(), "{bad}");
         }
     }
 

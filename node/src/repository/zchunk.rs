@@ -9,15 +9,15 @@ use zstd::bulk::Decompressor;
 
 pub(super) const MAGIC: &[u8] = b"\0ZCK1";
 
-/// Maximum header size in bytes. Fedora's largest headers are about 2 MB.
-const HEADER_MAX: u64 = 32 * 1024 * 1024;
+/// Maximum size of a zchunk header, in bytes. Fedora's largest headers are about 2 MB.
+const HEADER_BYTES_MAX: u64 = 32 * 1024 * 1024;
 
 /// Maximum chunk size in bytes. The zchunk tool never creates chunks larger than 10 MB.
-const CHUNK_MAX: usize = 32 * 1024 * 1024;
+const CHUNK_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// The header flag for optional elements, which can be skipped. The next flag, `UNCOMPRESSED_CHECKSUMS_FLAG`, means
-/// that each chunk also has a checksum of its decompressed data.
-const OPTIONAL_ELEMENTS: u64 = 1 << 1;
+/// The zchunk header flag that indicates optional header elements, which a reader can skip.
+const OPTIONAL_ELEMENTS_FLAG: u64 = 1 << 1;
+/// The zchunk header flag that indicates that each chunk also has a checksum of its decompressed data.
 const UNCOMPRESSED_CHECKSUMS_FLAG: u64 = 1 << 2;
 
 /// The compressed and decompressed sizes of a chunk, in bytes.
@@ -48,7 +48,7 @@ impl<R: Read> ZchunkReader<R> {
         input.read_exact(&mut magic)?;
         let sum = checksum_length(read_varint(&mut input)?)?;
         let length = read_varint(&mut input)?;
-        if magic != MAGIC || length > HEADER_MAX {
+        if magic != MAGIC || length > HEADER_BYTES_MAX {
             return Err(invalid_data("the header is invalid"));
         }
         skip_bytes(&mut input, sum)?;
@@ -66,8 +66,8 @@ impl<R: Read> ZchunkReader<R> {
             decompressed: Vec::new(),
             at: 0,
         };
-        // The first chunk, which may be empty, is the compression dictionary for the others.
-        let dictionary = file.chunks.next().ok_or_else(|| invalid_data("the dictionary is missing"))?;
+        // The first chunk, which may be empty, is the compression dictionary for the remaining chunks.
+        let dictionary = file.chunks.next().ok_or_else(|| invalid_data("the compression dictionary is missing"))?;
         if is_compressed {
             file.decompressor = Some(Decompressor::new()?);
             file.decompress_chunk(&dictionary)?;
@@ -110,11 +110,11 @@ impl<R: Read> Read for ZchunkReader<R> {
     }
 }
 
-/// Parses the header. Returns whether the chunks are compressed, and their sizes.
+/// Parses the zchunk header. Returns whether the chunks are compressed, and their sizes.
 fn parse_chunk_index(header: &mut &[u8], sum: u64) -> io::Result<(bool, Vec<Chunk>)> {
     skip_bytes(header, sum)?;
     let flags = read_varint(header)?;
-    if flags & !(OPTIONAL_ELEMENTS | UNCOMPRESSED_CHECKSUMS_FLAG) != 0 {
+    if flags & !(OPTIONAL_ELEMENTS_FLAG | UNCOMPRESSED_CHECKSUMS_FLAG) != 0 {
         return Err(invalid_data("the header has unknown flags"));
     }
     let is_compressed = match read_varint(header)? {
@@ -122,7 +122,7 @@ fn parse_chunk_index(header: &mut &[u8], sum: u64) -> io::Result<(bool, Vec<Chun
         2 => true,
         _ => return Err(invalid_data("unknown compression type")),
     };
-    if flags & OPTIONAL_ELEMENTS != 0 {
+    if flags & OPTIONAL_ELEMENTS_FLAG != 0 {
         for _ in 0..read_varint(header)? {
             read_varint(header)?;
             let length = read_varint(header)?;
@@ -140,7 +140,7 @@ fn parse_chunk_index(header: &mut &[u8], sum: u64) -> io::Result<(bool, Vec<Chun
         let mut length = || {
             usize::try_from(read_varint(&mut index)?)
                 .ok()
-                .filter(|n| *n <= CHUNK_MAX)
+                .filter(|n| *n <= CHUNK_BYTES_MAX)
                 .ok_or_else(|| invalid_data("a chunk is too long"))
         };
         chunks.push(Chunk { compressed: length()?, decompressed: length()? });
@@ -150,7 +150,7 @@ fn parse_chunk_index(header: &mut &[u8], sum: u64) -> io::Result<(bool, Vec<Chun
 
 fn checksum_length(kind: u64) -> io::Result<u64> {
     match kind {
-        // The types are SHA-1, SHA-256, SHA-512 and SHA-512 truncated to 128 bits.
+        // zchunk's checksum types 0 to 3 are SHA-1, SHA-256, SHA-512 and SHA-512 truncated to 128 bits.
         0 => Ok(20),
         1 => Ok(32),
         2 => Ok(64),
@@ -171,7 +171,7 @@ fn read_varint(input: &mut impl Read) -> io::Result<u64> {
             return Ok(number);
         }
     }
-    Err(invalid_data("an integer is not terminated"))
+    Err(invalid_data("a variable-length integer in the header is too long"))
 }
 
 fn skip_bytes(input: &mut impl Read, length: u64) -> io::Result<()> {
@@ -182,7 +182,7 @@ fn skip_bytes(input: &mut impl Read, length: u64) -> io::Result<()> {
 }
 
 fn invalid_data(message: &'static str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("zchunk: {message}"))
+    io::Error::new(io::ErrorKind::InvalidData, format!("invalid zchunk file: {message}"))
 }
 
 #[cfg(test)]
@@ -219,7 +219,7 @@ pub(super) mod tests {
             data.extend(packed);
         }
         let elements = [encode_varint(1), encode_varint(0), encode_varint(3), b"abc".to_vec()].concat();
-        let elements = if flags & OPTIONAL_ELEMENTS == 0 { Vec::new() } else { elements };
+        let elements = if flags & OPTIONAL_ELEMENTS_FLAG == 0 { Vec::new() } else { elements };
         let compression = encode_varint(if is_compressed { 2 } else { 0 });
         let header = [
             vec![1; 32],
@@ -244,7 +244,9 @@ pub(super) mod tests {
     fn chunks_are_decompressed_in_order() {
         let long = b"some words of a dictionary ".repeat(1000);
         let pieces: [&[u8]; 4] = [b"", b"one", b"", &long];
-        for (flags, is_compressed) in [(0, true), (0, false), (OPTIONAL_ELEMENTS | UNCOMPRESSED_CHECKSUMS_FLAG, true)] {
+        for (flags, is_compressed) in
+            [(0, true), (0, false), (OPTIONAL_ELEMENTS_FLAG | UNCOMPRESSED_CHECKSUMS_FLAG, true)]
+        {
             let file = zchunk(flags, is_compressed, &pieces);
             assert_eq!(decompress_all(&file).unwrap(), pieces.concat());
             for end in [0, 4, 6, 30, 60, 100, file.len() - 1] {
@@ -278,8 +280,8 @@ pub(super) mod tests {
 
     proptest! {
         #[test]
-        fn damage_is_survived(at in any::<prop::sample::Index>(), with in any::<Vec<u8>>()) {
-            let mut file = zchunk(OPTIONAL_ELEMENTS, true, &[b"a dictionary", b"one", b"two"]);
+        fn corrupted_zchunk_file_never_panics(at in any::<prop::sample::Index>(), with in any::<Vec<u8>>()) {
+            let mut file = zchunk(OPTIONAL_ELEMENTS_FLAG, true, &[b"a dictionary", b"one", b"two"]);
             let from = at.index(file.len());
             let end = (from + with.len()).min(file.len());
             file[from..end].copy_from_slice(&with[..end - from]);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use http::header::{AGE, DATE, EXPIRES, HeaderName, LAST_MODIFIED};
 use http::{HeaderMap, StatusCode};
 
-use super::cache_control::{DELTA_SECONDS_MAX, Directives, delta_seconds};
+use super::cache_control::{DELTA_SECONDS_MAX, Directives, parse_delta_seconds};
 use super::version;
 use crate::os::clock::Timestamp;
 
@@ -22,7 +22,7 @@ pub struct ExchangeTimes {
 /// Returns the age of a response on arrival (`corrected_initial_age` in RFC 9111 4.2.3). The age is rounded down to
 /// whole seconds, because otherwise a response with a one-second lifetime would never be fresh.
 ///
-/// A `Date` in the future indicates clock skew and counts as an age of zero.
+/// A `Date` in the future indicates clock skew and counts as an apparent age of zero.
 pub(super) fn initial_age(headers: &HeaderMap, exchange: ExchangeTimes) -> Duration {
     let apparent = date_header(headers, DATE).map_or(Duration::ZERO, |date| exchange.responded_at.since(date));
     let on_the_way = exchange.responded_at.since(exchange.requested_at);
@@ -30,8 +30,8 @@ pub(super) fn initial_age(headers: &HeaderMap, exchange: ExchangeTimes) -> Durat
     Duration::from_secs(apparent.max(corrected).as_secs().min(DELTA_SECONDS_MAX))
 }
 
-/// Returns the current age of a cached response (RFC 9111 4.2.3). `headers` must come from `stored_headers`, so that `Age`
-/// holds the age on arrival. `confirmed_at` is when the response arrived or was last revalidated.
+/// Returns the current age of a cached response (RFC 9111 4.2.3). `headers` must come from `stored_headers`, so that
+/// `Age` holds the age on arrival. `confirmed_at` is when the response arrived or was last revalidated.
 pub fn current_age(headers: &HeaderMap, confirmed_at: Timestamp, now: Timestamp) -> Duration {
     let age = age_header(headers).saturating_add(now.since(confirmed_at));
     age.min(Duration::from_secs(DELTA_SECONDS_MAX))
@@ -45,8 +45,8 @@ pub fn freshness_lifetime(status: StatusCode, headers: &HeaderMap) -> Duration {
 }
 
 /// Returns the lifetime from `s-maxage`, `max-age` or `Expires`, in that order. An invalid `Expires`, such as `0` or
-/// `-1`, means already expired (RFC 9111 5.3). The `max-age` in `CDN-Cache-Control` is used if it is shorter, or if it
-/// is the only lifetime given, because it is better than a heuristic.
+/// `-1`, means already expired (RFC 9111 5.3). The `max-age` in `CDN-Cache-Control` is used if it is shorter. It is
+/// also used if no other lifetime is given, because it is more reliable than a heuristic lifetime.
 pub(super) fn explicit_lifetime(control: &Directives, headers: &HeaderMap) -> Option<Duration> {
     let explicit = control.seconds("s-maxage").or_else(|| control.seconds("max-age")).or_else(|| {
         headers.contains_key(EXPIRES).then(|| match (date_header(headers, EXPIRES), date_header(headers, DATE)) {
@@ -54,7 +54,7 @@ pub(super) fn explicit_lifetime(control: &Directives, headers: &HeaderMap) -> Op
             _ => Duration::ZERO,
         })
     });
-    explicit.into_iter().chain(Directives::for_cdns(headers).seconds("max-age")).min()
+    explicit.into_iter().chain(Directives::from_cdn_cache_control(headers).seconds("max-age")).min()
 }
 
 /// Returns the heuristic lifetime: a tenth of the time between `Last-Modified` and `Date`, up to one day (RFC 9111
@@ -75,11 +75,11 @@ pub(super) fn is_heuristically_cacheable(status: StatusCode) -> bool {
     matches!(status.as_u16(), 200 | 203 | 204 | 300 | 301 | 308 | 404 | 405 | 410 | 414 | 501)
 }
 
-/// Parses the first value of the `Age` header. An invalid value counts as zero (RFC 9111 5.1), and an excessive one is
-/// capped (RFC 9111 1.2.2).
+/// Parses the first value of the `Age` header. An invalid value counts as zero (RFC 9111 5.1), and an excessive value
+/// is capped (RFC 9111 1.2.2).
 pub(super) fn age_header(headers: &HeaderMap) -> Duration {
     let first = headers.get(AGE).and_then(|v| v.to_str().ok()).and_then(|v| v.split(',').next());
-    first.and_then(|text| delta_seconds(text.trim())).unwrap_or_default()
+    first.and_then(|text| parse_delta_seconds(text.trim())).unwrap_or_default()
 }
 
 fn date_header(headers: &HeaderMap, name: HeaderName) -> Option<Timestamp> {
@@ -106,7 +106,7 @@ mod tests {
     }
 
     const NOON: &str = "Mon, 02 Jan 2023 12:00:00 GMT";
-    const NOON_AT: Timestamp = Timestamp(1_672_660_800_000);
+    const NOON_TIMESTAMP: Timestamp = Timestamp(1_672_660_800_000);
 
     fn seconds(s: u64) -> Duration {
         Duration::from_secs(s)
@@ -137,25 +137,26 @@ mod tests {
             // An excessive age is capped (RFC 9111 1.2.2).
             (&[("date", NOON), ("age", "99999999999999999999")], 5000, 0, 1 << 31),
         ] {
-            let responded_at = NOON_AT + seconds(late_s);
+            let responded_at = NOON_TIMESTAMP + seconds(late_s);
             let exchange = ExchangeTimes { requested_at: Timestamp(responded_at.0 - way_ms), responded_at };
             assert_eq!(initial_age(&headers(pairs), exchange), seconds(age), "{pairs:?} {way_ms} {late_s}");
         }
         // A `Date` in the future gives an age of zero.
-        let early = Timestamp(NOON_AT.0 - 3_600_000);
+        let early = Timestamp(NOON_TIMESTAMP.0 - 3_600_000);
         let exchange = ExchangeTimes { requested_at: early, responded_at: early };
         assert_eq!(initial_age(&headers(&[("date", NOON)]), exchange), seconds(0));
     }
 
     #[test]
-    fn ages_grow_and_do_not_overflow() {
-        let age = |text, by| current_age(&headers(&[("age", text)]), NOON_AT, NOON_AT + seconds(by)).as_secs();
+    fn current_age_grows_with_time_and_is_capped() {
+        let age =
+            |text, by| current_age(&headers(&[("age", text)]), NOON_TIMESTAMP, NOON_TIMESTAMP + seconds(by)).as_secs();
         assert_eq!(age("5", 0), 5);
         assert_eq!(age("5", 60), 65);
         assert_eq!(age("2147483648", 60), 1 << 31);
         assert_eq!(age("0", u64::MAX), 1 << 31);
         // If the clock is set back, the age does not drop below the age on arrival.
-        assert_eq!(current_age(&headers(&[("age", "5")]), NOON_AT, Timestamp(0)), seconds(5));
+        assert_eq!(current_age(&headers(&[("age", "5")]), NOON_TIMESTAMP, Timestamp(0)), seconds(5));
     }
 
     #[test]

@@ -22,23 +22,23 @@ impl Directives {
     }
 
     /// Parses the directives addressed to the origin's CDN (`CDN-Cache-Control`, RFC 9213).
-    pub fn for_cdns(headers: &HeaderMap) -> Self {
+    pub fn from_cdn_cache_control(headers: &HeaderMap) -> Self {
         Self::from_lines(headers, HeaderName::from_static("cdn-cache-control"))
     }
 
-    /// Works like [`Self::from_headers`] for a response, and adds `no-cache`, `no-store` and `private` from
+    /// Parses a response's `Cache-Control` headers, and adds `no-cache`, `no-store` and `private` from
     /// `CDN-Cache-Control`. Restrictions on the origin's CDN also apply to this cache, but permissions for the CDN do
     /// not.
     pub fn from_response(headers: &HeaderMap) -> Self {
         let mut all = Self::from_headers(headers);
         let forbidding = |name: &str| matches!(name, "no-cache" | "no-store" | "private");
-        all.0.extend(Self::for_cdns(headers).0.into_iter().filter(|(name, _)| forbidding(name)));
+        all.0.extend(Self::from_cdn_cache_control(headers).0.into_iter().filter(|(name, _)| forbidding(name)));
         all
     }
 
     fn from_lines(headers: &HeaderMap, name: HeaderName) -> Self {
         let lines = headers.get_all(name).iter().map(|value| String::from_utf8_lossy(value.as_bytes()));
-        Self(lines.flat_map(|line| list_members(&line).filter_map(parse_directive).collect::<Vec<_>>()).collect())
+        Self(lines.flat_map(|line| split_list_members(&line).filter_map(parse_directive).collect::<Vec<_>>()).collect())
     }
 
     pub fn has(&self, name: &str) -> bool {
@@ -54,7 +54,7 @@ impl Directives {
     /// zero, which makes a response stale.
     pub fn seconds(&self, name: &str) -> Option<Duration> {
         let (_, argument) = self.0.iter().find(|(n, _)| n == name)?;
-        Some(argument.as_deref().and_then(delta_seconds).unwrap_or_default())
+        Some(argument.as_deref().and_then(parse_delta_seconds).unwrap_or_default())
     }
 
     /// Returns the header names listed in a directive's argument, as in `private="set-cookie, x-user"`.
@@ -65,19 +65,19 @@ impl Directives {
 }
 
 /// Parses a number of seconds, capped at `DELTA_SECONDS_MAX`. Returns `None` unless `text` consists only of digits.
-pub fn delta_seconds(text: &str) -> Option<Duration> {
+pub fn parse_delta_seconds(text: &str) -> Option<Duration> {
     let digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
     digits.then(|| Duration::from_secs(text.parse().unwrap_or(DELTA_SECONDS_MAX).min(DELTA_SECONDS_MAX)))
 }
 
 /// Splits a comma-separated header value, ignoring commas in quoted strings (RFC 9110 5.6.1, 5.6.4). If a quote is
-/// never closed, every comma is a separator, so that the quote cannot hide a `no-store`.
-pub fn list_members(list: &str) -> impl Iterator<Item = &str> {
+/// never closed, every comma is a separator, so that a stray quote cannot hide a `no-store` directive.
+pub fn split_list_members(list: &str) -> impl Iterator<Item = &str> {
     split_list(list, QuoteState { escapes: true, ..QuoteState::default() })
 }
 
 /// Splits a list of entity tags. A backslash is an ordinary character in an entity tag (RFC 9110 8.8.3).
-pub fn entity_tags(list: &str) -> impl Iterator<Item = &str> {
+pub fn split_entity_tags(list: &str) -> impl Iterator<Item = &str> {
     split_list(list, QuoteState::default())
 }
 
@@ -227,7 +227,7 @@ mod tests {
         #[test]
         fn unquoted_list_splits_at_every_comma(line in "[a-z,= ]{0,40}") {
             let plain: Vec<_> = line.split(',').map(str::trim).filter(|m| !m.is_empty()).collect();
-            proptest::prop_assert_eq!(list_members(&line).collect::<Vec<_>>(), plain);
+            proptest::prop_assert_eq!(split_list_members(&line).collect::<Vec<_>>(), plain);
         }
     }
 }

@@ -8,12 +8,12 @@ use http::header::{
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 
 use super::cache_control;
-use super::version::{date_header, single_value, strongly_equal, weakly_equal};
+use super::version::{date_header, etags_match_strongly, etags_match_weakly, single_header_value};
 
 /// The result of evaluating a request's preconditions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PreconditionResult {
-    /// Respond as if the request were unconditional. `range_applies` evaluates `If-Range` separately.
+    /// Respond as if the request were unconditional. `if_range_allows_range` evaluates `If-Range` separately.
     Full,
     /// Respond with 304, because the client already has this version.
     NotModified,
@@ -21,15 +21,16 @@ pub enum PreconditionResult {
     PreconditionFailed,
 }
 
-/// Evaluates preconditions in the order of RFC 9110 13.2.2. They apply only if the cached status is 2xx (RFC 9110
-/// 13.2.1).
+/// Evaluates preconditions in the order of RFC 9110 13.2.2. Preconditions apply only if the cached response's status is
+/// 2xx (RFC 9110 13.2.1).
 ///
 /// A cache is allowed to ignore `If-Match` and `If-Unmodified-Since` (RFC 9111 4.3.2). The node honours them, because a
 /// client that resumes a download with `If-Match` and a range could otherwise combine two versions.
 ///
 /// `If-Modified-Since` must equal the cached date exactly. Some clients (apk, `curl -z`) send the time of their last
-/// download instead. If that download was a stale version, served while upstream was down or slow, the newer version
-/// can have an earlier date than the download, and those clients would never receive it.
+/// download instead. That download may have been a stale version, served while upstream was down or slow. The newer
+/// version can then have a `Last-Modified` before the download time, so an ordinary date comparison would keep those
+/// clients from ever receiving it.
 pub fn evaluate_preconditions(
     method: &Method,
     request: &HeaderMap,
@@ -41,7 +42,7 @@ pub fn evaluate_preconditions(
     }
     let reads = method == Method::GET || method == Method::HEAD;
     if request.contains_key(IF_MATCH) {
-        if !any_etag_matches(request, IF_MATCH, stored, strongly_equal) {
+        if !any_etag_matches(request, IF_MATCH, stored, etags_match_strongly) {
             return PreconditionResult::PreconditionFailed;
         }
     } else if let (Some(since), Some(modified)) =
@@ -51,7 +52,7 @@ pub fn evaluate_preconditions(
         return PreconditionResult::PreconditionFailed;
     }
     if request.contains_key(IF_NONE_MATCH) {
-        return match any_etag_matches(request, IF_NONE_MATCH, stored, weakly_equal) {
+        return match any_etag_matches(request, IF_NONE_MATCH, stored, etags_match_weakly) {
             true if reads => PreconditionResult::NotModified,
             true => PreconditionResult::PreconditionFailed,
             false => PreconditionResult::Full,
@@ -66,7 +67,7 @@ pub fn evaluate_preconditions(
 /// Returns whether `If-Range` is absent or allows the range to be served (RFC 9110 13.1.5). An entity tag must match
 /// strongly and a date must match exactly. apt resumes downloads with the date that it received, so a cached
 /// `Last-Modified` must never be rewritten.
-pub fn range_applies(request: &HeaderMap, stored: &HeaderMap) -> bool {
+pub fn if_range_allows_range(request: &HeaderMap, stored: &HeaderMap) -> bool {
     let mut conditions = request.get_all(IF_RANGE).iter();
     let Some(condition) = conditions.next() else {
         return true;
@@ -76,7 +77,8 @@ pub fn range_applies(request: &HeaderMap, stored: &HeaderMap) -> bool {
     }
     let text = condition.as_bytes();
     if text.starts_with(b"\"") || text.starts_with(b"W/") {
-        return single_value(stored, ETAG).is_some_and(|ours| strongly_equal(condition.as_bytes(), ours.as_bytes()));
+        return single_header_value(stored, ETAG)
+            .is_some_and(|ours| etags_match_strongly(condition.as_bytes(), ours.as_bytes()));
     }
     match (date_header(request, IF_RANGE), date_header(stored, LAST_MODIFIED)) {
         (Some(theirs), Some(ours)) => theirs == ours,
@@ -84,16 +86,17 @@ pub fn range_applies(request: &HeaderMap, stored: &HeaderMap) -> bool {
     }
 }
 
-/// Returns whether any entity tag in the request header `name` matches the cached one. `*` matches any cached response.
+/// Returns whether any entity tag in the request header `name` matches the cached response's `ETag`. `*` matches any
+/// cached response.
 fn any_etag_matches(
     request: &HeaderMap,
     name: HeaderName,
     stored: &HeaderMap,
     equal: fn(&[u8], &[u8]) -> bool,
 ) -> bool {
-    let ours = single_value(stored, ETAG).map(HeaderValue::as_bytes);
+    let ours = single_header_value(stored, ETAG).map(HeaderValue::as_bytes);
     let mut tags =
-        request.get_all(name).iter().filter_map(|line| line.to_str().ok()).flat_map(cache_control::entity_tags);
+        request.get_all(name).iter().filter_map(|line| line.to_str().ok()).flat_map(cache_control::split_entity_tags);
     tags.any(|tag| tag == "*" || ours.is_some_and(|ours| equal(tag.as_bytes(), ours)))
 }
 

@@ -1,22 +1,22 @@
 //! Detects forwarding loops using `Via` (RFC 9110 7.6.3) and `CDN-Loop` (RFC 8586). The first node that sees a request
 //! for the second time rejects it, whichever proxies form the loop.
 //!
-//! A request from another node of the same site also counts as a loop, because each node would wait for the other's
-//! download.
+//! A proxy request from another node of the same site (cluster) also counts as a loop, because each node would wait for
+//! the other's download.
 
 use std::borrow::Cow;
 
 use http::header::{HeaderName, VIA};
 use http::{HeaderMap, HeaderValue};
 
-use super::cache_control::list_members;
+use super::cache_control::split_list_members;
 use crate::fault::{Cause, Fault};
 use crate::telemetry::Outcome;
 
 const CDN_LOOP: HeaderName = HeaderName::from_static("cdn-loop");
 
 /// Maximum number of proxies in `Via`. No legitimate proxy chain is this long.
-const HOPS_MAX: usize = 32;
+const VIA_ENTRIES_MAX: usize = 32;
 
 /// The names that identify this node and its site in request and response headers.
 #[derive(Debug)]
@@ -34,42 +34,49 @@ impl Hops {
         let site = format!("imirror-{site}");
         let value = |text: &str| {
             HeaderValue::try_from(text)
-                .map_err(|_| Fault::internal("the name of this node is not valid in an HTTP header"))
+                .map_err(|_| Fault::internal("this node's name has characters that are not allowed in an HTTP header"))
         };
         Ok(Self { via: value(&format!("1.1 {name} (imirror)"))?, cdn: value(&site)?, name: name.to_owned(), site })
     }
 
-    /// Adds this node to `Via` and `CDN-Loop` in an outgoing request. The node's own requests start a new `Via`,
-    /// because a Squid that is both a client and the parent of the node would reject a request that has Squid's name in
-    /// `Via` (403). `CDN-Loop` is preserved in every request.
-    pub(crate) fn add_to(&self, headers: &mut HeaderMap) {
+    /// Adds this node to `Via` and `CDN-Loop` in an outgoing request. Requests that the node makes to fill its cache do
+    /// not copy the client's `Via`. The same Squid can be both the node's client and its parent proxy, and Squid
+    /// responds with 403 to a request that has its own name in `Via`. `CDN-Loop` is preserved in every request.
+    pub(crate) fn add_to_request_headers(&self, headers: &mut HeaderMap) {
         append_via(headers, &self.via);
         headers.append(CDN_LOOP, self.cdn.clone());
     }
 
     /// Returns the request's `Via` and `CDN-Loop` headers with this node added, for sending to the next proxy.
-    pub(crate) fn forwarded_headers(&self, headers: &HeaderMap) -> HeaderMap {
+    pub(crate) fn loop_detection_headers(&self, headers: &HeaderMap) -> HeaderMap {
         let mut hops = cdn_loop_headers(headers);
         headers.get_all(VIA).iter().for_each(|value| {
             hops.append(VIA, value.clone());
         });
-        self.add_to(&mut hops);
+        self.add_to_request_headers(&mut hops);
         hops
     }
 
     /// Returns this node's entry for the `Cache-Status` header (RFC 9211).
     pub(crate) fn cache_status(&self, outcome: Outcome) -> HeaderValue {
-        HeaderValue::try_from(format!("{}; {}", cache_identifier(&self.name), outcome.cache_status()))
+        HeaderValue::try_from(format!("{}; {}", cache_status_identifier(&self.name), outcome.cache_status()))
             .unwrap_or_else(|_| HeaderValue::from_static("imirror"))
     }
 
-    /// Returns the `Cache-Status` value for a response that came from a peer: the peer's entry followed by this node's.
-    pub(crate) fn cache_status_after(&self, peer: &str, has_all: bool, outcome: Outcome, stored: bool) -> HeaderValue {
+    /// Returns the `Cache-Status` value for a response that came from another node. The value has that peer's entry,
+    /// followed by this node's entry.
+    pub(crate) fn cache_status_via_peer(
+        &self,
+        peer: &str,
+        has_all: bool,
+        outcome: Outcome,
+        stored: bool,
+    ) -> HeaderValue {
         let own = self.cache_status(outcome);
         let own = own.to_str().unwrap_or_default();
         let theirs = if has_all { "hit" } else { "fwd=uri-miss; collapsed" };
         let stored = if stored { "; stored" } else { "" };
-        HeaderValue::try_from(format!("{}; {theirs}, {own}{stored}", cache_identifier(peer)))
+        HeaderValue::try_from(format!("{}; {theirs}, {own}{stored}", cache_status_identifier(peer)))
             .unwrap_or_else(|_| HeaderValue::from_static("imirror"))
     }
 
@@ -77,12 +84,12 @@ impl Hops {
     /// returns whether a name belongs to another node of the site.
     pub(crate) fn check_for_loop(&self, headers: &HeaderMap, is_of_site: impl Fn(&str) -> bool) -> Result<(), Fault> {
         let round = |detail: String| Err(Fault::new(Cause::ForwardingLoop { detail: detail.into() }));
-        let via = headers.get_all(VIA).iter().filter_map(|value| value.to_str().ok()).flat_map(list_members);
+        let via = headers.get_all(VIA).iter().filter_map(|value| value.to_str().ok()).flat_map(split_list_members);
         for (before, hop) in via.enumerate() {
-            if before >= HOPS_MAX {
-                return round(format!("the request has passed through {HOPS_MAX} proxies"));
+            if before >= VIA_ENTRIES_MAX {
+                return round(format!("the request has passed through {VIA_ENTRIES_MAX} proxies"));
             }
-            match node_of(hop) {
+            match node_name_in_via_entry(hop) {
                 Some(name) if name == self.name => {
                     return round(format!("the request has already passed through this node, {name}"));
                 }
@@ -93,7 +100,8 @@ impl Hops {
             }
         }
         // Also check `CDN-Loop`, which proxies must preserve even if they strip `Via` (RFC 8586 section 2).
-        let mut cdn = headers.get_all(CDN_LOOP).iter().filter_map(|value| value.to_str().ok()).flat_map(list_members);
+        let mut cdn =
+            headers.get_all(CDN_LOOP).iter().filter_map(|value| value.to_str().ok()).flat_map(split_list_members);
         match cdn.any(|cdn| cdn.split([';', ' ', '\t']).next() == Some(&self.site)) {
             true => round("the request has already passed through a node of this site".to_owned()),
             false => Ok(()),
@@ -103,7 +111,7 @@ impl Hops {
 
 /// Formats a cache name for `Cache-Status`, as a token if it starts with a letter and otherwise as a quoted string (RFC
 /// 9651, sections 3.3.3 and 3.3.4).
-fn cache_identifier(cache: &str) -> Cow<'_, str> {
+fn cache_status_identifier(cache: &str) -> Cow<'_, str> {
     if cache.starts_with(|c: char| c.is_ascii_alphabetic()) { cache.into() } else { format!("\"{cache}\"").into() }
 }
 
@@ -115,13 +123,13 @@ pub(crate) fn append_via(headers: &mut HeaderMap, via: &HeaderValue) {
     }
 }
 
-/// Returns only the `CDN-Loop` headers, which are forwarded even in a request that several clients share.
+/// Returns only the `CDN-Loop` headers. They are forwarded even when one upstream request serves several clients.
 pub(crate) fn cdn_loop_headers(headers: &HeaderMap) -> HeaderMap {
     headers.get_all(CDN_LOOP).iter().map(|value| (CDN_LOOP, value.clone())).collect()
 }
 
 /// Returns the node name in a `Via` entry, or `None` if the entry is not from an imirror node.
-fn node_of(hop: &str) -> Option<&str> {
+fn node_name_in_via_entry(hop: &str) -> Option<&str> {
     let mut words = hop.split_whitespace().skip(1);
     let name = words.next()?;
     (words.next() == Some("(imirror)")).then_some(name)
@@ -162,7 +170,7 @@ mod tests {
 
     #[test]
     fn cache_name_starting_with_digit_is_quoted() {
-        assert_eq!((&*cache_identifier("lab1"), &*cache_identifier("7lab")), ("lab1", "\"7lab\""));
+        assert_eq!((&*cache_status_identifier("lab1"), &*cache_status_identifier("7lab")), ("lab1", "\"7lab\""));
     }
 
     #[test]
@@ -186,7 +194,7 @@ mod tests {
             headers.append(VIA, HeaderValue::from_static(hop));
         }
         headers.insert(COOKIE, HeaderValue::from_static("secret"));
-        let headers = ours.forwarded_headers(&headers);
+        let headers = ours.loop_detection_headers(&headers);
         assert_eq!(headers[VIA], "1.1 a, 1.1 b (c), 1.1 d, 1.1 lab1 (imirror)");
         assert!(!headers.contains_key(COOKIE));
         for hidden in [VIA, CDN_LOOP] {

@@ -3,13 +3,13 @@
 //! workarounds for particular servers and distributions.
 //!
 //! The http-cache-semantics crate is not used, for three reasons. It combines policy and headers in an opaque object
-//! that would have to be stored in addition to the node's own record. It treats `private="…"` like a bare `private`. It
-//! does not implement invalidation (RFC 9111 4.4).
+//! that would have to be stored in addition to the node's own cache index entry. It treats `private="…"` like a bare
+//! `private`. It does not implement invalidation (RFC 9111 4.4).
 //!
 //! A request uses the modules in this order:
 //!
 //! 1. `hops` rejects forwarding loops.
-//! 2. `shared_request` builds the upstream request that clients share.
+//! 2. `shared_request` builds an upstream request whose response can be served to several clients.
 //! 3. `variant` determines the cache key.
 //! 4. `decide_reuse` decides whether the cached response can be served.
 //! 5. `storing` decides whether a new response is cached.
@@ -31,13 +31,14 @@ mod variant;
 pub mod version;
 
 pub use age::{ExchangeTimes, current_age, freshness_lifetime};
-pub use reuse::{CacheDecision, RevalidationFailure, StoredResponse, decide_reuse, stale_if_error};
-pub use shared_request::{carries_credentials, is_conditional_or_partial, shared_headers};
+pub use reuse::{CacheDecision, RevalidationFailure, StoredResponse, age_if_servable_after_error, decide_reuse};
+pub use shared_request::{carries_credentials, is_conditional_or_partial, shareable_request_headers};
 pub use storing::{
-    Head, NotStored, check_storable, ensure_date_header, freshness_headers, invalidated_urls, is_unsafe,
-    may_be_shared_with, private_headers, stored_headers, update_head, updated_headers,
+    Head, NotStored, check_storable, ensure_date_header, freshness_headers, headers_after_revalidation,
+    invalidated_urls, is_response_shareable_with_request, is_unsafe_method, merge_updated_headers, private_headers,
+    stored_headers,
 };
-pub use variant::{AddedVariant, VARIANTS_MAX, Variants, vary_header_names};
+pub use variant::{AddedVariant, VARIANTS_PER_URL_MAX, Variants, vary_header_names};
 pub use version::Version;
 
 #[cfg(test)]

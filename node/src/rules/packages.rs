@@ -12,7 +12,9 @@ use http::{HeaderMap, HeaderValue, StatusCode};
 use super::age::age_header;
 use super::cache_control::Directives;
 use super::reuse::CacheDecision;
-use super::storing::{Head, NotStored, ensure_date_header, filter_headers, is_end_to_end, refuse_if, update_head};
+use super::storing::{
+    Head, NotStored, ensure_date_header, filter_headers, is_end_to_end, merge_updated_headers, refuse_caching_if,
+};
 use super::version::add_etags;
 use crate::config::{Freshness, FreshnessWindow};
 use crate::content::Url;
@@ -24,10 +26,10 @@ use crate::os::clock::Timestamp;
 pub struct RequestDirectives {
     /// Whether the client requires revalidation, with `no-cache`, `max-age=0` or `Pragma: no-cache`.
     pub revalidate: bool,
-    /// Whether the client forbids fetching. Squid sends `only-if-cached` when this node is its sibling.
+    /// Whether the client accepts only a cached response. Squid sends `only-if-cached` when this node is its sibling.
     pub only_if_cached: bool,
-    /// Whether the client already has part of the file (`Range`) or a version of the file (conditional headers). A
-    /// stale copy could be mixed with the client's data or replace it.
+    /// Whether the client already has part of the file (`Range`) or a version of the file (conditional headers). If so,
+    /// a stale cached copy could be mixed with the client's data or replace newer data.
     pub has_some: bool,
 }
 
@@ -57,7 +59,7 @@ pub struct FreshnessState {
 
 /// The cap on upstream's freshness lifetime for a package whose digest is unknown. CDNs often specify a year for every
 /// file.
-const TRUSTED_LIFETIME_MAX: Duration = Duration::from_secs(3600);
+const UNVERIFIED_PACKAGE_LIFETIME_MAX: Duration = Duration::from_secs(3600);
 
 /// Decides whether to serve, revalidate or fetch a repository file. `freshness` is `None` if the file is not cached.
 pub fn cache_decision(
@@ -86,9 +88,9 @@ pub fn cache_decision(
         {
             false
         }
-        FreshnessWindow::Revalidate => {
-            freshness.lifetime.is_some_and(|lifetime| freshness.unconfirmed_for < lifetime.min(TRUSTED_LIFETIME_MAX))
-        }
+        FreshnessWindow::Revalidate => freshness
+            .lifetime
+            .is_some_and(|lifetime| freshness.unconfirmed_for < lifetime.min(UNVERIFIED_PACKAGE_LIFETIME_MAX)),
     };
     if fresh { CacheDecision::Serve } else { CacheDecision::Validate }
 }
@@ -96,15 +98,16 @@ pub fn cache_decision(
 /// Checks whether a response with repository content can be stored in a shared cache (RFC 9111 section 3).
 pub fn check_storable(url: &Url, status: StatusCode, headers: &HeaderMap) -> Result<(), NotStored> {
     let control = Directives::from_headers(headers);
-    refuse_if(status != StatusCode::OK && status != StatusCode::PARTIAL_CONTENT, NotStored::Status)?;
-    // Some storage services mark everything as private, although the node requests this content without an account.
+    refuse_caching_if(status != StatusCode::OK && status != StatusCode::PARTIAL_CONTENT, NotStored::Status)?;
+    // Ignore `private` for content that is addressed by digest. Some storage services mark every response as private,
+    // although the node requests this content without credentials.
     let is_public = RegistryPath::parse(url.path()).is_some_and(|content| content.digest().is_some())
         || family::classify(url).family == Some(family::Family::ByDigest);
-    refuse_if(control.has("private") && !is_public, NotStored::Private)?;
-    refuse_if(control.has("no-store"), NotStored::NoStore)?;
+    refuse_caching_if(control.has("private") && !is_public, NotStored::Private)?;
+    refuse_caching_if(control.has("no-store"), NotStored::NoStore)?;
     // The node always sends the same request headers for repository content, so only `Vary: *` matters.
     let mut varies_by = headers.get_all(VARY).iter().flat_map(|value| value.as_bytes().split(|b| *b == b','));
-    refuse_if(varies_by.any(|name| name.trim_ascii() == b"*"), NotStored::Varies)?;
+    refuse_caching_if(varies_by.any(|name| name.trim_ascii() == b"*"), NotStored::Varies)?;
     // The node requested `identity`, so an encoded response must not be shared. The exception is servers that label an
     // already compressed file, such as `Packages.gz`, with its own compression format.
     let is_itself = |coding: &HeaderValue| {
@@ -118,41 +121,42 @@ pub fn check_storable(url: &Url, status: StatusCode, headers: &HeaderMap) -> Res
             _ => false,
         }
     };
-    refuse_if(!headers.get_all(CONTENT_ENCODING).iter().all(is_itself), NotStored::Encoded)
+    refuse_caching_if(!headers.get_all(CONTENT_ENCODING).iter().all(is_itself), NotStored::Encoded)
 }
 
 /// Returns whether the response is a web page, such as a mirror's error page or a captive portal, instead of the
-/// requested file. The first bytes decide, because servers and portals both send wrong content types. A package
-/// labelled as HTML must also have the magic number of its file type.
+/// requested file. The decision is based on the first bytes of the body, because mirrors and captive portals both send
+/// wrong content types. A package labelled as HTML must also have the magic number of its file type.
 pub fn is_unexpected_web_page(wanted: &ExpectedContent, url: &Url, headers: &HeaderMap, first: &[u8]) -> bool {
     let is_package = wanted.class == Class::Package;
-    family::is_html(first) || is_package && is_web_page(headers) && !family::has_plausible_start(url, first)
+    family::is_html(first)
+        || is_package && has_html_content_type(headers) && !family::first_bytes_match_file_type(url, first)
 }
 
 /// Returns whether `Content-Type` is HTML or XHTML.
-pub fn is_web_page(headers: &HeaderMap) -> bool {
+pub fn has_html_content_type(headers: &HeaderMap) -> bool {
     let kind = headers.get(CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
     let kind = kind.split(|b| *b == b';').next().unwrap_or_default().trim_ascii();
     kind.eq_ignore_ascii_case(b"text/html") || kind.eq_ignore_ascii_case(b"application/xhtml+xml")
 }
 
-/// Returns the headers to cache with a repository file, without those specific to one server. `Age` is kept, but only
-/// to reduce the freshness lifetime.
-pub fn stored_head(headers: &HeaderMap, came_at: Timestamp) -> Head {
+/// Returns the headers to cache with a repository file, without headers that are specific to one server. `Age` is kept,
+/// but is used only to shorten the freshness lifetime.
+pub fn head_to_cache(headers: &HeaderMap, came_at: Timestamp) -> Head {
     let mut kept = headers_to_store(headers);
     ensure_date_header(&mut kept, came_at);
     Head { status: StatusCode::OK, headers: kept }
 }
 
-/// Merges the headers of a 304 into the cached headers (RFC 9111 3.2). Headers that describe the cached bytes are kept.
-/// So is `Date`, which shows how old `Last-Modified` was when the file was downloaded.
-pub fn updated_head(head: &Head, headers: &HeaderMap) -> Head {
+/// Merges the headers of a 304 into the cached headers (RFC 9111 3.2). Headers that describe the cached body are not
+/// changed. `Date` is not changed either, because it shows how old `Last-Modified` was when the file was downloaded.
+pub fn head_after_revalidation(head: &Head, headers: &HeaderMap) -> Head {
     let mut updated = head.clone();
     updated.headers.remove(AGE);
     add_etags(&mut updated.headers, headers);
     let mut updates = headers_to_store(headers);
     [CONTENT_TYPE, DATE, ETAG].iter().for_each(|name| drop(updates.remove(name)));
-    update_head(&mut updated.headers, &updates);
+    merge_updated_headers(&mut updated.headers, &updates);
     updated
 }
 
@@ -161,7 +165,7 @@ fn headers_to_store(headers: &HeaderMap) -> HeaderMap {
 }
 
 /// Returns the response's explicit lifetime for a shared cache (RFC 9111 4.2.1), minus its age on arrival.
-pub fn declared_lifetime(headers: &HeaderMap) -> Option<Duration> {
+pub fn remaining_explicit_lifetime(headers: &HeaderMap) -> Option<Duration> {
     let control = Directives::from_headers(headers);
     let explicit = control.seconds("s-maxage").or_else(|| control.seconds("max-age"));
     explicit.filter(|_| !control.has("no-cache")).map(|life| life.saturating_sub(age_header(headers)))
@@ -314,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn layer_marked_private_is_cached_but_a_tag_is_not() {
+    fn private_image_layer_is_cached_but_private_tag_manifest_is_not() {
         let check = |path: &str| {
             let url = Url::parse(&format!("https://registry.example.org/v2/tools/{path}")).unwrap();
             check_storable(&url, StatusCode::OK, &headers(&[("cache-control", "private, max-age=0")]))
@@ -343,7 +347,9 @@ mod tests {
 
     #[test]
     fn freshness_lifetime_follows_the_response_headers() {
-        let of = |value: &'static str| declared_lifetime(&headers(&[("cache-control", value)])).map(|d| d.as_secs());
+        let of = |value: &'static str| {
+            remaining_explicit_lifetime(&headers(&[("cache-control", value)])).map(|d| d.as_secs())
+        };
         assert_eq!(of("max-age=600"), Some(600));
         assert_eq!(of("max-age=600, s-maxage=5"), Some(5));
         assert_eq!(of("max-age=99999999999999999999"), Some(1 << 31));
@@ -352,7 +358,7 @@ mod tests {
         assert_eq!(of("public"), None);
         for (age, left) in [("100", 500), ("99999999999999999999", 0)] {
             let fields = headers(&[("cache-control", "max-age=600"), ("age", age)]);
-            assert_eq!(declared_lifetime(&fields), Some(Duration::from_secs(left)));
+            assert_eq!(remaining_explicit_lifetime(&fields), Some(Duration::from_secs(left)));
         }
     }
 
@@ -361,13 +367,13 @@ mod tests {
         let came = ("date", "Mon, 02 Jan 2023 03:04:05 GMT");
         let response = headers(&[("etag", "\"a\""), ("content-type", "x/y"), ("set-cookie", "a=b"), ("x", "1")]);
         let came_at = Timestamp::from_system_time(httpdate::parse_http_date(came.1).unwrap());
-        let head = stored_head(&response, came_at);
+        let head = head_to_cache(&response, came_at);
         let later = ("date", "Tue, 03 Jan 2023 03:04:05 GMT");
-        let new = updated_head(
+        let new = head_after_revalidation(
             &head,
             &headers(&[("x", "2"), ("content-length", "0"), ("content-type", "text/plain"), later]),
         );
         assert_eq!(new.headers, headers(&[("etag", "\"a\""), ("content-type", "x/y"), ("x", "2"), came]));
-        assert_eq!(stored_head(&headers(&[later]), Timestamp::default()).headers, headers(&[later]));
+        assert_eq!(head_to_cache(&headers(&[later]), Timestamp::default()).headers, headers(&[later]));
     }
 }

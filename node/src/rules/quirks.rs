@@ -1,4 +1,5 @@
-//! Workarounds for particular servers and distributions. Each workaround's comment says which of them need it.
+//! Workarounds for particular servers and distributions. Each workaround's comment says which servers or distributions
+//! need it.
 
 use std::time::{Duration, SystemTime};
 
@@ -8,20 +9,20 @@ use http::{HeaderMap, Method};
 use crate::content::Url;
 
 /// Maximum number of parent directories that `urls_in_parent_dirs` tries.
-const PARENT_DIRS_MAX: usize = 4;
+const PARENT_LEVELS_TRIED_MAX: usize = 4;
 
 /// Returns the candidate URLs for `path` in the parent directories of a mirror, nearest first. Some RPM repositories
 /// list packages as `../../pool/a.rpm`. The client normalises `/NAME/../../pool/a.rpm` to `/pool/a.rpm`, so the node
 /// cannot tell how many levels up the file is.
 pub fn urls_in_parent_dirs(mirror: &Url, path: &str) -> impl Iterator<Item = Url> {
     let dir = mirror.path().trim_end_matches('/');
-    let dirs = dir.rmatch_indices('/').map(|(at, _)| &dir[..at]).take(PARENT_DIRS_MAX);
+    let dirs = dir.rmatch_indices('/').map(|(at, _)| &dir[..at]).take(PARENT_LEVELS_TRIED_MAX);
     dirs.filter_map(move |above| mirror.with_path_and_query(&format!("{above}{path}")).ok())
 }
 
-/// Returns whether `key` refers to a file above a repository, as with [`urls_in_parent_dirs`]. The meaning of such a
-/// request depends on the client.
-pub fn is_in_parent_dir(key: &Url) -> bool {
+/// Returns whether the cache key `key` contains `/../`, and so refers to a file above a repository's base URL (see
+/// [`urls_in_parent_dirs`]). Which file such a request means depends on the client.
+pub fn is_above_repository_base(key: &Url) -> bool {
     key.path().contains("/../")
 }
 
@@ -34,7 +35,7 @@ pub fn is_placeholder_date(modified: SystemTime) -> bool {
 
 /// Returns the `Content-Range` value without its unit, parsed as leniently as curl does. Some small servers send
 /// `bytes=0-4/9`, `bytes: 0-4/9` or no unit.
-pub fn content_range(headers: &HeaderMap) -> Option<&str> {
+pub fn content_range_without_unit(headers: &HeaderMap) -> Option<&str> {
     let text = headers.get(CONTENT_RANGE)?.to_str().ok()?.trim();
     let has_unit = text.get(..5).is_some_and(|unit| unit.eq_ignore_ascii_case("bytes"));
     Some(if has_unit { text[5..].trim_start_matches([' ', ':', '=']) } else { text })

@@ -10,12 +10,13 @@ use super::version::{Version, date_header};
 use crate::fault::{Cause, Fault};
 
 /// How many already downloaded bytes are fetched again and compared when resuming from another mirror.
-pub const OVERLAP_BYTES: u64 = 64 * 1024;
+pub const RESUME_OVERLAP_BYTES: u64 = 64 * 1024;
 
 /// A request for the missing part of a file.
 #[derive(Debug, PartialEq, Eq)]
 pub struct RangeRequest {
-    /// The offset of the first requested byte. This offset precedes the missing part if some bytes must be compared.
+    /// The offset of the first requested byte. The request starts before the missing part if already downloaded bytes
+    /// must be fetched again, to check that the file is unchanged.
     pub from: u64,
     pub headers: HeaderMap,
 }
@@ -23,15 +24,15 @@ pub struct RangeRequest {
 /// Builds the request for bytes `start..end` of `version`. If `end` is `None`, the rest of the file is requested.
 ///
 /// On the same server, `If-Range` with a strong validator makes the server send the whole file if it has changed.
-/// Another mirror can have different validators for the same content, so the preceding `OVERLAP_BYTES` bytes are
+/// Another mirror can have different validators for the same content, so the preceding `RESUME_OVERLAP_BYTES` bytes are
 /// fetched again and compared. Without a strong validator, the file is compared from the beginning. No comparison is
-/// needed if the digest is known.
+/// needed if the digest is known, because the finished download is verified.
 pub fn range_request(version: Version<'_>, start: u64, end: Option<u64>, same_source: bool) -> RangeRequest {
     let validator = strong_validator(version.headers);
     let from = match (&validator, same_source) {
         _ if version.digest.is_some() => start,
         (Some(_), true) => start,
-        (Some(_), false) if version.total.is_some() => start.saturating_sub(OVERLAP_BYTES),
+        (Some(_), false) if version.total.is_some() => start.saturating_sub(RESUME_OVERLAP_BYTES),
         _ => 0,
     };
     let mut headers = HeaderMap::new();
@@ -61,7 +62,7 @@ pub struct BodyPosition {
 
 /// Determines which part of the file the response to `request` contains. Fails if the response is unusable or is for
 /// another version. If the digest is known, validators are not compared, because the finished download is verified.
-pub fn body_position(
+pub fn locate_response_body_in_file(
     version: Version<'_>,
     request: &RangeRequest,
     host: &str,
@@ -73,7 +74,7 @@ pub fn body_position(
     let (at, total) = match status {
         StatusCode::OK => (0, content_length(headers)),
         StatusCode::PARTIAL_CONTENT => {
-            let range = ContentRange::from_headers(headers).filter(|range| range.is_possible());
+            let range = ContentRange::from_headers(headers).filter(|range| range.is_valid_range());
             let range = range.ok_or_else(|| Fault::malformed(host, "206 without a usable Content-Range"))?;
             if range.first != request.from {
                 return Err(Fault::malformed(host, "206 with a range other than the requested one"));
@@ -100,7 +101,8 @@ pub fn body_position(
 /// `from`.
 pub fn continues_same_version(version: Version<'_>, from: u64, status: StatusCode, headers: &HeaderMap) -> bool {
     let request = RangeRequest { from, headers: HeaderMap::new() };
-    status == StatusCode::PARTIAL_CONTENT && body_position(version, &request, "", status, headers, true).is_ok()
+    status == StatusCode::PARTIAL_CONTENT
+        && locate_response_body_in_file(version, &request, "", status, headers, true).is_ok()
 }
 
 /// Returns a validator that is allowed in `If-Range`: a strong entity tag, or else `Last-Modified` if it is strong (RFC
@@ -108,13 +110,13 @@ pub fn continues_same_version(version: Version<'_>, from: u64, status: StatusCod
 pub fn strong_validator(headers: &HeaderMap) -> Option<HeaderValue> {
     match headers.get(ETAG) {
         Some(tag) if tag.as_bytes().starts_with(b"\"") => Some(tag.clone()),
-        _ => headers.get(LAST_MODIFIED).filter(|_| modified_long_before(headers)).cloned(),
+        _ => headers.get(LAST_MODIFIED).filter(|_| is_last_modified_strong(headers)).cloned(),
     }
 }
 
 /// Returns whether `Last-Modified` is old enough to be a strong validator (RFC 9110 8.8.2.2). A file that was modified
 /// just before it was sent could have changed again within the same second. The margin also allows for clock skew.
-fn modified_long_before(headers: &HeaderMap) -> bool {
+fn is_last_modified_strong(headers: &HeaderMap) -> bool {
     const STRONG_DATE_AGE_MIN: Duration = Duration::from_secs(60);
     match (date_header(headers, LAST_MODIFIED), date_header(headers, DATE)) {
         (Some(modified), Some(sent)) => sent.duration_since(modified).is_ok_and(|age| age >= STRONG_DATE_AGE_MIN),
@@ -137,7 +139,7 @@ pub struct ContentRange {
 
 impl ContentRange {
     pub fn from_headers(headers: &HeaderMap) -> Option<Self> {
-        let (range, total) = quirks::content_range(headers)?.split_once('/')?;
+        let (range, total) = quirks::content_range_without_unit(headers)?.split_once('/')?;
         let (first, last) = range.split_once('-')?;
         let total = match total.trim() {
             "*" => None,
@@ -150,7 +152,7 @@ impl ContentRange {
         })
     }
 
-    pub fn is_possible(self) -> bool {
+    pub fn is_valid_range(self) -> bool {
         self.first <= self.last && self.total.is_none_or(|total| self.last < total)
     }
 
@@ -163,7 +165,7 @@ impl ContentRange {
         self.first == 0 && self.total.is_some_and(|total| total.checked_sub(1) == Some(self.last))
     }
 
-    pub fn to_value(self) -> HeaderValue {
+    pub fn to_header_value(self) -> HeaderValue {
         let total = self.total.map_or_else(|| "*".into(), |total| total.to_string());
         HeaderValue::try_from(format!("bytes {}-{}/{total}", self.first, self.last))
             .unwrap_or(HeaderValue::from_static(""))
@@ -249,7 +251,8 @@ mod tests {
         let judge = |digest, same, status: u16, theirs: &[(&'static str, &'static str)]| {
             let q = RangeRequest { from: 500, headers: HeaderMap::new() };
             let status = StatusCode::from_u16(status).unwrap();
-            let part = body_position(version(&ours, digest), &q, "example.org", status, &headers(theirs), same);
+            let part =
+                locate_response_body_in_file(version(&ours, digest), &q, "example.org", status, &headers(theirs), same);
             part.map(|part| part.at).map_err(|f| f.label())
         };
         let range = ("content-range", "bytes 500-999999/1000000");

@@ -12,9 +12,10 @@ use crate::os::clock::Timestamp;
 
 /// How long past its expiry a response can be served while upstream is unreachable, unless `stale-if-error` sets a
 /// limit.
-const STALE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
+const OFFLINE_STALENESS_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// A cached response whose headers were produced by `stored_headers`.
+/// A cached response with the time at which it was last known to be current. Its headers must come from
+/// `stored_headers`.
 #[derive(Debug, Clone, Copy)]
 pub struct StoredResponse<'a> {
     pub head: &'a Head,
@@ -22,7 +23,8 @@ pub struct StoredResponse<'a> {
     pub confirmed_at: Timestamp,
 }
 
-/// How to handle a request, for repository content and other content alike.
+/// Whether a request is served from the cache, revalidated or fetched. This type is used both for package repositories
+/// and for other HTTP content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CacheDecision {
     /// Serve the cached response without contacting upstream.
@@ -55,7 +57,7 @@ pub fn decide_reuse(request: &HeaderMap, stored: Option<StoredResponse<'_>>, now
     let age = current_age(&stored.head.headers, stored.confirmed_at, now);
     match revalidation_reason(request, &options, &stored, age) {
         None => CacheDecision::Serve,
-        Some(RevalidationReason::Stale) if may_validate_later(&options, &stored, age) => {
+        Some(RevalidationReason::Stale) if allows_stale_while_revalidate(&options, &stored, age) => {
             CacheDecision::ServeAndValidate
         }
         Some(_) if options.has("only-if-cached") => CacheDecision::NotCached,
@@ -78,13 +80,13 @@ fn revalidation_reason(
         return Some(RevalidationReason::Required);
     }
     let fresh = age < life;
-    // A reload does not have to revalidate a fresh `immutable` response (RFC 8246).
+    // A browser reload does not have to revalidate a fresh `immutable` response (RFC 8246).
     let unchanging = fresh && control.has("immutable");
     // `max-stale` limits how stale a response the client accepts. Without an argument, there is no limit (RFC 9111
     // 5.2.1.2).
     let tolerance =
         if options.has_without_argument("max-stale") { Some(Duration::MAX) } else { options.seconds("max-stale") };
-    let max_stale = tolerance.filter(|_| may_be_stale(&control));
+    let max_stale = tolerance.filter(|_| allows_serving_stale(&control));
     if let Some(max_age) = options.seconds("max-age")
         && age > max_age.saturating_add(max_stale.unwrap_or_default())
         && !unchanging
@@ -104,17 +106,17 @@ fn revalidation_reason(
 
 /// Returns whether `stale-while-revalidate` allows serving the response immediately (RFC 5861 3). A client with its own
 /// freshness directives must wait for revalidation.
-fn may_validate_later(options: &Directives, stored: &StoredResponse<'_>, age: Duration) -> bool {
+fn allows_stale_while_revalidate(options: &Directives, stored: &StoredResponse<'_>, age: Duration) -> bool {
     let control = Directives::from_response(&stored.head.headers);
     let stale_by = age.saturating_sub(freshness_lifetime(stored.head.status, &stored.head.headers));
     let undemanding = !["min-fresh", "max-age", "max-stale", "only-if-cached"].iter().any(|name| options.has(name));
     let most = control.seconds("stale-while-revalidate");
-    may_be_stale(&control) && undemanding && most.is_some_and(|most| stale_by < most)
+    allows_serving_stale(&control) && undemanding && most.is_some_and(|most| stale_by < most)
 }
 
 /// Returns false if a directive forbids serving the response stale (RFC 9111 4.2.4). `s-maxage` implies
 /// `proxy-revalidate` (RFC 9111 5.2.2.10).
-fn may_be_stale(control: &Directives) -> bool {
+fn allows_serving_stale(control: &Directives) -> bool {
     let forbidding = ["must-revalidate", "proxy-revalidate", "s-maxage"].iter().any(|name| control.has(name));
     !forbidding && !control.has_without_argument("no-cache")
 }
@@ -132,8 +134,9 @@ pub enum RevalidationFailure {
 /// the error, or sends 504 if upstream did not respond (RFC 9111 5.2.2.2).
 ///
 /// By default, a stale response can be served while upstream is unreachable (RFC 9111 4.2.4), but not after a 5xx
-/// status. That requires `stale-if-error` in the response or the request (RFC 5861 4), which also sets the time limit.
-pub fn stale_if_error(
+/// status. Serving it after a 5xx status requires `stale-if-error` in the response or the request (RFC 5861 4), which
+/// also sets the time limit.
+pub fn age_if_servable_after_error(
     request: &HeaderMap,
     stored: StoredResponse<'_>,
     failure: RevalidationFailure,
@@ -141,12 +144,12 @@ pub fn stale_if_error(
 ) -> Option<Duration> {
     let control = Directives::from_response(&stored.head.headers);
     let options = Directives::from_headers(request);
-    if !may_be_stale(&control) || options.has("no-cache") {
+    if !allows_serving_stale(&control) || options.has("no-cache") {
         return None;
     }
     let granted = control.seconds("stale-if-error").max(options.seconds("stale-if-error"));
     let most = match failure {
-        RevalidationFailure::Unreachable => granted.unwrap_or(STALE_MAX),
+        RevalidationFailure::Unreachable => granted.unwrap_or(OFFLINE_STALENESS_MAX),
         RevalidationFailure::Status(status) if matches!(status.as_u16(), 500 | 502 | 503 | 504) => granted?,
         RevalidationFailure::Status(_) => return None,
     };

@@ -11,15 +11,15 @@ const CONDITIONAL_HEADERS: [HeaderName; 5] =
     [IF_MATCH, IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_UNMODIFIED_SINCE, IF_RANGE];
 
 /// Returns the request headers to send upstream when other clients will share the response. Headers specific to one
-/// client's copy or connection are dropped, and `Vary` in the response accounts for the rest. Hop-by-hop headers must
-/// already have been removed.
+/// client's copy or connection are dropped, and the remaining headers are safe to send because the response's `Vary`
+/// lists those that affect it. Hop-by-hop headers must already have been removed.
 ///
 /// Returns `None` if the request cannot be shared, because it has a header that is known to change responses without
 /// appearing in `Vary`, or a non-standard credential header.
-pub fn shared_headers(headers: &HeaderMap) -> Option<HeaderMap> {
+pub fn shareable_request_headers(headers: &HeaderMap) -> Option<HeaderMap> {
     let mut shared = HeaderMap::new();
-    for (name, value) in headers.iter().filter(|(name, _)| !is_dropped(name)) {
-        if alters_response(name) || carries_credentials(name) && !is_known_credential(name) {
+    for (name, value) in headers.iter().filter(|(name, _)| !is_dropped_from_shared_request(name)) {
+        if is_cache_poisoning_header(name) || carries_credentials(name) && !is_standard_credential_header(name) {
             return None;
         }
         shared.append(name, value.clone());
@@ -31,18 +31,18 @@ pub fn shared_headers(headers: &HeaderMap) -> Option<HeaderMap> {
 /// `Private-Token`, `Job-Token` and `X-JFrog-Art-Api`.
 pub fn carries_credentials(name: &HeaderName) -> bool {
     let ends = ["-token", "-api-key", "-apikey", "-art-api"];
-    is_known_credential(name) || ends.iter().any(|end| name.as_str().ends_with(end))
+    is_standard_credential_header(name) || ends.iter().any(|end| name.as_str().ends_with(end))
 }
 
-/// Returns whether this is a standard credential header. These are forwarded, and `check_storable` decides whether the
-/// response can be shared.
-fn is_known_credential(name: &HeaderName) -> bool {
+/// Returns whether this is a standard credential header. Such headers are forwarded upstream, and `check_storable`
+/// decides whether the response can be shared.
+fn is_standard_credential_header(name: &HeaderName) -> bool {
     name == AUTHORIZATION || name == COOKIE
 }
 
 /// Returns whether servers are known to change links, redirects, the method or the content based on this header without
 /// listing it in `Vary`. A client could use such a header to poison the cache.
-fn alters_response(name: &HeaderName) -> bool {
+fn is_cache_poisoning_header(name: &HeaderName) -> bool {
     const HEADER_NAMES: [&str; 16] = [
         "forwarded",
         "front-end-https",
@@ -65,9 +65,9 @@ fn alters_response(name: &HeaderName) -> bool {
     HEADER_NAMES.contains(&name.as_str()) || name.as_str().ends_with("-override")
 }
 
-/// Returns whether the header is dropped from shared requests. Servers cannot rely on these, because many clients omit
-/// them.
-fn is_dropped(name: &HeaderName) -> bool {
+/// Returns whether the header is removed from an upstream request whose response several clients will share. Removing
+/// such headers is safe: many clients omit them, so servers cannot depend on them.
+fn is_dropped_from_shared_request(name: &HeaderName) -> bool {
     let plain = [HOST, EXPECT, RANGE, REFERER, DNT, UPGRADE_INSECURE_REQUESTS, CONTENT_LENGTH].contains(name);
     plain
         || CONDITIONAL_HEADERS.contains(name)
@@ -101,10 +101,10 @@ mod tests {
             ("x-forwarded-for", "192.0.2.1"),
         ]);
         let sent = headers(&[("accept-encoding", "gzip"), ("accept-language", "de"), ("npm-command", "install")]);
-        assert_eq!(shared_headers(&browser), Some(sent));
+        assert_eq!(shareable_request_headers(&browser), Some(sent));
         for name in ["x-forwarded-host", "x-rewrite-url", "forwarded", "origin", "x-http-method-override", "x-api-key"]
         {
-            assert_eq!(shared_headers(&headers(&[("host", "example.org"), (name, "x")])), None, "{name}");
+            assert_eq!(shareable_request_headers(&headers(&[("host", "example.org"), (name, "x")])), None, "{name}");
         }
     }
 

@@ -51,37 +51,38 @@ pub enum NotStored {
 pub fn check_storable(request: &HeaderMap, status: StatusCode, headers: &HeaderMap) -> Result<(), NotStored> {
     let control = Directives::from_response(headers);
     let shared = control.has("public") || control.has("s-maxage");
-    refuse_if(!matches!(status.as_u16(), 200..600) || matches!(status.as_u16(), 206 | 304), NotStored::Status)?;
-    refuse_if(Directives::from_headers(request).has("no-store"), NotStored::RequestNoStore)?;
+    refuse_caching_if(!matches!(status.as_u16(), 200..600) || matches!(status.as_u16(), 206 | 304), NotStored::Status)?;
+    refuse_caching_if(Directives::from_headers(request).has("no-store"), NotStored::RequestNoStore)?;
     match control.has("must-understand") {
         // A cache that implements `must-understand` ignores the accompanying `no-store` (RFC 9111 5.2.2.3).
-        true => refuse_if(!is_heuristically_cacheable(status), NotStored::Status)?,
-        false => refuse_if(control.has("no-store"), NotStored::NoStore)?,
+        true => refuse_caching_if(!is_heuristically_cacheable(status), NotStored::Status)?,
+        false => refuse_caching_if(control.has("no-store"), NotStored::NoStore)?,
     }
-    refuse_if(control.has_without_argument("private"), NotStored::Private)?;
+    refuse_caching_if(control.has_without_argument("private"), NotStored::Private)?;
     let with_leave = shared || control.has("must-revalidate");
-    refuse_if(request.contains_key(AUTHORIZATION) && !with_leave, NotStored::Authorized)?;
-    // RFC 9111 7.3 expects servers to mark responses with cookies as private, but they often do not. Require explicit
-    // permission to share them.
+    refuse_caching_if(request.contains_key(AUTHORIZATION) && !with_leave, NotStored::Authorized)?;
+    // RFC 9111 7.3 expects servers to mark responses with cookies as private, but they often do not. Cache such
+    // responses only if `public` or `s-maxage` explicitly allows sharing.
     let cookies = headers.contains_key(SET_COOKIE) || request.contains_key(COOKIE);
-    refuse_if(cookies && !shared, NotStored::Cookie)?;
-    refuse_if(super::vary_header_names(headers).is_none(), NotStored::Varies)?;
+    refuse_caching_if(cookies && !shared, NotStored::Cookie)?;
+    refuse_caching_if(super::vary_header_names(headers).is_none(), NotStored::Varies)?;
     let explicit = explicit_lifetime(&control, headers);
     let permitted = control.has("public") || explicit.is_some() || is_heuristically_cacheable(status);
-    refuse_if(!permitted, NotStored::NotPermitted)?;
+    refuse_caching_if(!permitted, NotStored::NotPermitted)?;
     let fresh = explicit.is_some_and(|life| !life.is_zero());
     let validated = headers.contains_key(ETAG) || headers.contains_key(LAST_MODIFIED);
-    refuse_if(!fresh && !validated, NotStored::Useless)
+    refuse_caching_if(!fresh && !validated, NotStored::Useless)
 }
 
-pub(super) fn refuse_if(refused: bool, why: NotStored) -> Result<(), NotStored> {
+pub(super) fn refuse_caching_if(refused: bool, why: NotStored) -> Result<(), NotStored> {
     if refused { Err(why) } else { Ok(()) }
 }
 
-/// Returns whether a cached response can be served to a request that may carry credentials. `Authorization` requires
-/// the same permission as caching does (RFC 9111 3.5). `Cookie` requires explicit caching headers, because heuristic
-/// freshness does not take cookies into account.
-pub fn may_be_shared_with(request: &HeaderMap, headers: &HeaderMap) -> bool {
+/// Returns whether a cached response can be served to a request that may carry credentials. If the request has
+/// `Authorization`, the response must have `public`, `s-maxage` or `must-revalidate` (RFC 9111 3.5). If the request has
+/// `Cookie`, the response must have `public` or an explicit lifetime, because heuristic freshness does not take cookies
+/// into account.
+pub fn is_response_shareable_with_request(request: &HeaderMap, headers: &HeaderMap) -> bool {
     let (login, cookie) = (request.contains_key(AUTHORIZATION), request.contains_key(COOKIE));
     if !login && !cookie {
         return true;
@@ -112,16 +113,18 @@ pub fn ensure_date_header(headers: &mut HeaderMap, came_at: Timestamp) {
     }
 }
 
-/// Merges the headers of a 304 into the cached headers (RFC 9111 3.2). Headers that describe the cached bytes are kept.
-pub fn updated_headers(stored: &HeaderMap, headers: &HeaderMap, exchange: ExchangeTimes) -> HeaderMap {
+/// Merges the headers of a 304 into the cached headers (RFC 9111 3.2). Headers that describe the cached body are not
+/// changed.
+pub fn headers_after_revalidation(stored: &HeaderMap, headers: &HeaderMap, exchange: ExchangeTimes) -> HeaderMap {
     let mut updated = stored.clone();
-    update_head(&mut updated, &stored_headers(headers, exchange));
+    merge_updated_headers(&mut updated, &stored_headers(headers, exchange));
     updated
 }
 
-/// Replaces headers in `head` with those in `new`, except for the headers that describe the cached bytes.
-pub fn update_head(head: &mut HeaderMap, new: &HeaderMap) {
-    // `Vary` must not change either, because it determined the cache key.
+/// Replaces headers in `head` with those in `new`, except for the headers that describe the cached body, such as
+/// `Content-Length`.
+pub fn merge_updated_headers(head: &mut HeaderMap, new: &HeaderMap) {
+    // A 304 must not change `Vary`, because it determined the cache key.
     let of_the_bytes = [CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, VARY];
     // A new `Cache-Control` must not be combined with the old `Expires`.
     if new.contains_key(CACHE_CONTROL) && !new.contains_key(EXPIRES) {
@@ -142,8 +145,8 @@ pub fn freshness_headers(headers: &HeaderMap) -> HeaderMap {
     filter_headers(headers, |name| FRESHNESS_HEADERS.contains(name))
 }
 
-/// Returns the headers that only the original client receives and that are never served from the cache (RFC 9111
-/// 5.2.2.4, 5.2.2.7).
+/// Returns the response headers that only the client that caused the fetch receives, and that are never served from the
+/// cache (RFC 9111 5.2.2.4, 5.2.2.7).
 pub fn private_headers(headers: &HeaderMap) -> HeaderMap {
     let control = Directives::from_response(headers);
     let qualified: Vec<_> = control.header_names("no-cache").chain(control.header_names("private")).collect();
@@ -154,14 +157,14 @@ pub(super) fn filter_headers(headers: &HeaderMap, is_kept: impl Fn(&HeaderName) 
     headers.iter().filter(|(name, _)| is_kept(name)).map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
-/// Returns whether a header describes the cached message, as opposed to one proxy or client. Hop-by-hop headers were
-/// already removed on arrival.
+/// Returns whether a header describes the cached message, and is not specific to one proxy or client. Hop-by-hop
+/// headers were already removed on arrival.
 pub(super) fn is_end_to_end(name: &HeaderName) -> bool {
     *name != CONTENT_LENGTH && *name != SET_COOKIE && name != "cache-status"
 }
 
 /// Returns whether `method` can modify the resource. Unknown methods count as unsafe.
-pub fn is_unsafe(method: &Method) -> bool {
+pub fn is_unsafe_method(method: &Method) -> bool {
     !matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS | Method::TRACE)
 }
 
@@ -175,7 +178,7 @@ pub fn invalidated_urls(
     headers: &HeaderMap,
     resolve: impl Fn(&Url, &str) -> Option<Url>,
 ) -> Vec<Url> {
-    if !is_unsafe(method) || !(status.is_success() || status.is_redirection()) {
+    if !is_unsafe_method(method) || !(status.is_success() || status.is_redirection()) {
         return Vec::new();
     }
     let same_origin = |other: &Url| (other.scheme(), other.authority()) == (url.scheme(), url.authority());

@@ -3,15 +3,15 @@
 use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING, HeaderName, VARY};
 use http::{HeaderMap, HeaderValue, StatusCode};
 
-use super::cache_control::list_members;
+use super::cache_control::split_list_members;
 use super::storing::Head;
 use crate::content::{KeyHash, Url};
 
 /// Maximum number of header names in `Vary`. A longer list is treated like `*`.
-const NAMES_MAX: usize = 16;
+const VARY_HEADER_NAMES_MAX: usize = 16;
 
 /// Maximum number of variants cached for one URL.
-pub const VARIANTS_MAX: usize = 16;
+pub const VARIANTS_PER_URL_MAX: usize = 16;
 
 /// Returns the sorted names of the request headers by which a response varies. Returns `None` if `Vary` is `*`, which
 /// matches no request, or is invalid or too long. A response with a content coding always varies by `Accept-Encoding`.
@@ -27,15 +27,15 @@ pub fn vary_header_names(headers: &HeaderMap) -> Option<Vec<HeaderName>> {
     names.extend(coded.then_some(ACCEPT_ENCODING));
     names.sort_by(|a, b| a.as_str().cmp(b.as_str()));
     names.dedup();
-    (names.len() <= NAMES_MAX).then_some(names)
+    (names.len() <= VARY_HEADER_NAMES_MAX).then_some(names)
 }
 
-/// The record that is cached instead of a response for a URL whose responses vary. It lists the selecting headers and
-/// the cached variants.
+/// The cache entry for a URL whose responses have a `Vary` header. Instead of a response, the entry holds the names of
+/// the request headers that select a variant, and the keys of the cached variants.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Variants {
-    /// A value included in every variant's key, so that old variants become unreachable when this record is lost or
-    /// replaced.
+    /// A value included in every variant's cache key, so that old variants become unreachable when this `Variants`
+    /// record is lost or replaced.
     generation: String,
     /// The names of the request headers that select a variant. Sorted and never empty.
     names: Vec<HeaderName>,
@@ -43,7 +43,7 @@ pub struct Variants {
     keys: Vec<KeyHash>,
 }
 
-/// The result of adding a variant: the updated record and the variant's cache key.
+/// The result of adding a variant: the updated `Variants` record and the variant's cache key.
 #[derive(Debug, PartialEq, Eq)]
 pub struct AddedVariant {
     pub variants: Variants,
@@ -53,12 +53,13 @@ pub struct AddedVariant {
 }
 
 impl Variants {
-    /// The status that marks a cache entry as a `Variants` record. Real responses are never cached with it.
+    /// The HTTP status that marks a cache entry as a `Variants` record. Real responses with this status are never
+    /// cached.
     const MARKER_STATUS: StatusCode = StatusCode::CONTINUE;
     const GENERATION_HEADER: HeaderName = HeaderName::from_static("generation");
     const KEY_HEADER: HeaderName = HeaderName::from_static("variant");
 
-    /// Decodes the record from a cache entry's headers. Returns `None` if the entry is an ordinary response.
+    /// Decodes a `Variants` record from a cache entry's headers. Returns `None` if the entry is an ordinary response.
     pub fn from_head(head: &Head) -> Option<Self> {
         let headers = &head.headers;
         let text = |value: &HeaderValue| value.to_str().ok().map(str::to_owned);
@@ -76,7 +77,7 @@ impl Variants {
         })
     }
 
-    /// Encodes the record as the headers of a cache entry.
+    /// Encodes this `Variants` record as the headers of a cache entry.
     pub fn to_head(&self) -> Head {
         let mut headers = HeaderMap::new();
         headers.extend(HeaderValue::try_from(&self.generation).ok().map(|value| (Self::GENERATION_HEADER, value)));
@@ -93,7 +94,8 @@ impl Variants {
 
     /// Returns the cache key of the variant that `request` selects.
     pub fn variant_key(&self, url: &Url, request: &HeaderMap) -> KeyHash {
-        // URLs and headers cannot contain line breaks, so different selections never produce the same text.
+        // URLs and headers cannot contain line breaks, so requests with different header values never produce the same
+        // text to hash.
         let mut text = format!("{}\n{}", url.as_str(), self.generation);
         for name in &self.names {
             text.push('\n');
@@ -120,7 +122,7 @@ impl Variants {
         let mut all: Vec<_> = before.names.iter().chain(names).cloned().collect();
         all.sort_by(|a, b| a.as_str().cmp(b.as_str()));
         all.dedup();
-        if all.len() > NAMES_MAX {
+        if all.len() > VARY_HEADER_NAMES_MAX {
             all = names.to_vec();
         }
         let (mut variants, mut superfluous) = match all == before.names {
@@ -130,7 +132,7 @@ impl Variants {
         let key = variants.variant_key(url, request);
         variants.keys.retain(|existing| *existing != key);
         variants.keys.push(key);
-        let surplus = variants.keys.len().saturating_sub(VARIANTS_MAX);
+        let surplus = variants.keys.len().saturating_sub(VARIANTS_PER_URL_MAX);
         superfluous.extend(variants.keys.drain(..surplus));
         AddedVariant { variants, key, superfluous }
     }
@@ -143,7 +145,7 @@ fn normalise_header(name: &HeaderName, request: &HeaderMap) -> Option<String> {
     if lines.is_empty() {
         return None;
     }
-    let all: Vec<_> = lines.iter().flat_map(|line| list_members(line)).collect();
+    let all: Vec<_> = lines.iter().flat_map(|line| split_list_members(line)).collect();
     if *name != ACCEPT_ENCODING {
         return Some(all.join(","));
     }
@@ -181,7 +183,7 @@ mod tests {
         Url::parse("http://example.org/a").unwrap()
     }
 
-    fn varying(names: &[HeaderName]) -> Variants {
+    fn variants_varying_by(names: &[HeaderName]) -> Variants {
         Variants::add(None, &url(), &HeaderMap::new(), names, "1".into()).variants
     }
 
@@ -194,7 +196,7 @@ mod tests {
 
     #[test]
     fn equivalent_request_headers_select_the_same_variant_rfc9111_4_1() {
-        let varies = varying(&[ACCEPT_ENCODING, http::header::ACCEPT_LANGUAGE]);
+        let varies = variants_varying_by(&[ACCEPT_ENCODING, http::header::ACCEPT_LANGUAGE]);
         let key = |pairs| varies.variant_key(&url(), &headers(pairs));
         for (a, b, same) in [
             (&[][..], &[][..], true),
@@ -215,7 +217,7 @@ mod tests {
 
     #[test]
     fn variants_record_round_trips_and_differs_from_a_response() {
-        let mut list = varying(&[ACCEPT_ENCODING, http::header::ACCEPT_LANGUAGE]);
+        let mut list = variants_varying_by(&[ACCEPT_ENCODING, http::header::ACCEPT_LANGUAGE]);
         for coding in ["gzip", "br"] {
             let request = headers(&[("accept-encoding", coding)]);
             list = Variants::add(Some(list), &url(), &request, &[ACCEPT_ENCODING], "2".into()).variants;
@@ -231,21 +233,21 @@ mod tests {
     fn too_many_variants_evict_the_oldest() {
         let mut list = None;
         let mut keys = Vec::new();
-        for i in 0..=VARIANTS_MAX {
+        for i in 0..=VARIANTS_PER_URL_MAX {
             let request =
                 HeaderMap::from_iter([(ACCEPT_ENCODING, HeaderValue::try_from(format!("coding-{i}")).unwrap())]);
             let admitted = Variants::add(list, &url(), &request, &[ACCEPT_ENCODING], "1".into());
             keys.push(admitted.key);
-            let gone: &[KeyHash] = if i == VARIANTS_MAX { &keys[..1] } else { &[] };
+            let gone: &[KeyHash] = if i == VARIANTS_PER_URL_MAX { &keys[..1] } else { &[] };
             assert_eq!(admitted.superfluous, gone);
             list = Some(admitted.variants);
         }
-        assert_eq!(list.unwrap().keys.len(), VARIANTS_MAX);
+        assert_eq!(list.unwrap().keys.len(), VARIANTS_PER_URL_MAX);
     }
 
     #[test]
     fn additional_vary_header_changes_all_keys() {
-        let before = varying(&[ACCEPT_ENCODING]);
+        let before = variants_varying_by(&[ACCEPT_ENCODING]);
         let old = before.variant_key(&url(), &HeaderMap::new());
         let more = [http::header::ACCEPT_LANGUAGE];
         let after = Variants::add(Some(before.clone()), &url(), &HeaderMap::new(), &more, "2".into());
@@ -263,7 +265,7 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn different_languages_select_different_variants(a in "[a-z]{0,6}", b in "[a-z]{0,6}") {
-            let list = varying(&[http::header::ACCEPT_LANGUAGE]);
+            let list = variants_varying_by(&[http::header::ACCEPT_LANGUAGE]);
             let key = |text: &str| {
                 let value = HeaderValue::from_str(text).unwrap();
                 list.variant_key(&url(), &HeaderMap::from_iter([(http::header::ACCEPT_LANGUAGE, value)]))

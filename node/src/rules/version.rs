@@ -27,7 +27,7 @@ pub enum VersionOrder {
 }
 
 /// Maximum number of entity tags stored for one file.
-const ETAGS_MAX: usize = 8;
+const ETAGS_PER_FILE_MAX: usize = 8;
 
 /// Returns the entity tags of a cached file. Servers behind one host name can use different tags for the same bytes.
 /// Clients receive the first tag.
@@ -41,27 +41,29 @@ pub fn has_several_etags(headers: &HeaderMap) -> bool {
     etags(headers).nth(1).is_some()
 }
 
-/// Adds the entity tags from another response that had the same content, up to `ETAGS_MAX`.
+/// Adds the entity tags from another response that had the same content, up to `ETAGS_PER_FILE_MAX`.
 pub fn add_etags(headers: &mut HeaderMap, other: &HeaderMap) {
     for tag in etags(other) {
-        if etags(headers).count() < ETAGS_MAX && etags(headers).all(|known| known != tag) {
+        if etags(headers).count() < ETAGS_PER_FILE_MAX && etags(headers).all(|known| known != tag) {
             headers.append(ETAG, tag.clone());
         }
     }
 }
 
 impl Version<'_> {
-    /// Compares `theirs` with this version by digest, then by entity tag and size, then by date and size. An earlier
-    /// date means an older version, so that a lagging mirror cannot roll a repository back, unless this version is
-    /// dated in the other server's future. Any other difference counts as newer.
+    /// Compares `theirs` with this version of a file, first by digest, then by entity tag and size, and then by
+    /// `Last-Modified` and size. An earlier date means an older version, so that a lagging mirror cannot roll a
+    /// repository back. That rule is ignored if this version's date is in the future according to the other server's
+    /// clock. Any other difference counts as newer.
     ///
     /// Different tags from the same server mean different versions. If `one_server` is false, different tags prove
-    /// nothing, because each mirror generates its own. Mirrors do preserve dates. An unknown size does not contradict a
-    /// matching tag, but does not confirm a matching date.
+    /// nothing, because each mirror generates its own. Mirrors do preserve dates. If one size is unknown, matching tags
+    /// still prove that the versions are the same, but matching dates do not.
     pub fn compare(self, theirs: Version<'_>, one_server: bool) -> VersionOrder {
         let is_other_length = self.total.zip(theirs.total).is_some_and(|(ours, theirs)| ours != theirs);
         let tag = theirs.headers.get(ETAG).filter(|_| self.headers.contains_key(ETAG));
-        let same_tag = tag.map(|b| etags(self.headers).any(|a| a == b || weakly_equal(a.as_bytes(), b.as_bytes())));
+        let same_tag =
+            tag.map(|b| etags(self.headers).any(|a| a == b || etags_match_weakly(a.as_bytes(), b.as_bytes())));
         let told_apart = one_server && same_tag == Some(false);
         let strong = tag.is_some_and(|b| etags(self.headers).any(|a| a == b) && !b.as_bytes().starts_with(b"W/"));
         match (date_header(self.headers, LAST_MODIFIED), date_header(theirs.headers, LAST_MODIFIED)) {
@@ -72,7 +74,7 @@ impl Version<'_> {
                 VersionOrder::Same
             }
             (Some(a), Some(b)) if a == b && theirs.total == self.total && !told_apart => VersionOrder::Same,
-            (Some(a), Some(b)) if b < a && !is_in_future(a, theirs.headers) => VersionOrder::Older,
+            (Some(a), Some(b)) if b < a && !is_modified_date_in_future(a, theirs.headers) => VersionOrder::Older,
             _ => VersionOrder::Newer,
         }
     }
@@ -91,7 +93,7 @@ impl Version<'_> {
 
 /// Returns whether `modified` is in the future according to the response's `Date`, allowing one day of clock skew. Such
 /// a date cannot be used to order versions.
-fn is_in_future(modified: SystemTime, theirs: &HeaderMap) -> bool {
+fn is_modified_date_in_future(modified: SystemTime, theirs: &HeaderMap) -> bool {
     date_header(theirs, DATE).is_some_and(|now| modified > now + Duration::from_secs(24 * 3600))
 }
 
@@ -101,8 +103,8 @@ pub fn has_validators(headers: &HeaderMap) -> bool {
 }
 
 /// Returns whether changed content is certain to get a different entity tag. A date alone is not enough, because
-/// reproducible builds always use the same one.
-pub fn distinguishes_versions(headers: &HeaderMap) -> bool {
+/// reproducible builds give every version of a file the same date.
+pub fn has_reliable_etag(headers: &HeaderMap) -> bool {
     headers.contains_key(ETAG) && !date_header(headers, LAST_MODIFIED).is_some_and(is_placeholder_date)
 }
 
@@ -121,24 +123,24 @@ pub fn conditional_headers(headers: &HeaderMap) -> HeaderMap {
 
 /// Returns whether a 304 applies to the cached response (RFC 9111 4.3.4). If the 304 names another version, the caller
 /// must repeat the request without conditions.
-pub fn validates_stored(stored: &HeaderMap, headers: &HeaderMap) -> bool {
+pub fn not_modified_confirms_cached_response(stored: &HeaderMap, headers: &HeaderMap) -> bool {
     match (headers.get(ETAG), headers.get(LAST_MODIFIED)) {
         (Some(theirs), _) if theirs.as_bytes().starts_with(b"W/") => {
-            etags(stored).any(|ours| weakly_equal(ours.as_bytes(), theirs.as_bytes()))
+            etags(stored).any(|ours| etags_match_weakly(ours.as_bytes(), theirs.as_bytes()))
         }
-        (Some(theirs), _) => etags(stored).any(|ours| strongly_equal(ours.as_bytes(), theirs.as_bytes())),
+        (Some(theirs), _) => etags(stored).any(|ours| etags_match_strongly(ours.as_bytes(), theirs.as_bytes())),
         (None, Some(theirs)) => stored.get(LAST_MODIFIED).is_none_or(|ours| ours == theirs),
         (None, None) => true,
     }
 }
 
 /// Compares entity tags strongly: they must be identical and not weak (RFC 9110 8.8.3.2).
-pub fn strongly_equal(a: &[u8], b: &[u8]) -> bool {
+pub fn etags_match_strongly(a: &[u8], b: &[u8]) -> bool {
     a == b && is_opaque_tag(a)
 }
 
 /// Compares entity tags weakly, ignoring any `W/` prefix (RFC 9110 8.8.3.2).
-pub fn weakly_equal(a: &[u8], b: &[u8]) -> bool {
+pub fn etags_match_weakly(a: &[u8], b: &[u8]) -> bool {
     let opaque = |tag: &'_ [u8]| tag.strip_prefix(b"W/").unwrap_or(tag).to_vec();
     let (a, b) = (opaque(a), opaque(b));
     a == b && is_opaque_tag(&a)
@@ -150,11 +152,11 @@ fn is_opaque_tag(tag: &[u8]) -> bool {
 
 /// Parses a date header. Returns `None` if it is missing, repeated or invalid.
 pub fn date_header(headers: &HeaderMap, name: HeaderName) -> Option<SystemTime> {
-    httpdate::parse_http_date(single_value(headers, name)?.to_str().ok()?).ok()
+    httpdate::parse_http_date(single_header_value(headers, name)?.to_str().ok()?).ok()
 }
 
 /// Returns a header's value if the header occurs exactly once.
-pub fn single_value(headers: &HeaderMap, name: HeaderName) -> Option<&HeaderValue> {
+pub fn single_header_value(headers: &HeaderMap, name: HeaderName) -> Option<&HeaderValue> {
     let mut values = headers.get_all(name).iter();
     let value = values.next()?;
     values.next().is_none().then_some(value)
@@ -239,7 +241,7 @@ mod tests {
             (&[tag, ("last-modified", "Tue, 01 Jan 1980 00:00:00 GMT")], false),
             (&[], false),
         ] {
-            assert_eq!(distinguishes_versions(&headers(pairs)), tells, "{pairs:?}");
+            assert_eq!(has_reliable_etag(&headers(pairs)), tells, "{pairs:?}");
         }
     }
 
@@ -259,7 +261,11 @@ mod tests {
             (&[("etag", "\"a\"")], &[("last-modified", ELEVEN_AM)], true),
             (&[], &[], true),
         ] {
-            assert_eq!(validates_stored(&headers(stored), &headers(named)), valid, "{stored:?} {named:?}");
+            assert_eq!(
+                not_modified_confirms_cached_response(&headers(stored), &headers(named)),
+                valid,
+                "{stored:?} {named:?}"
+            );
         }
     }
 }

@@ -22,14 +22,13 @@ const ASSETS: [(&str, &str, &str); 6] = [
 /// Serves the asset at `path`, with 304 if the client's `ETag` matches. Returns `None` for other paths.
 pub(super) fn respond(path: &str, headers: &HeaderMap) -> Option<Response<Bytes>> {
     let name = path.split('?').next()?.strip_prefix("/-/assets/")?;
-    let (_, kind, content) = ASSETS.into_iter().find(|(client_etags, ..)| *client_etags == name)?;
+    let (_, kind, content) = ASSETS.into_iter().find(|(asset_name, ..)| *asset_name == name)?;
     let tag = format!("\"{}\"", blake3::hash(content.as_bytes()).to_hex().get(..16)?);
     let client_etags = headers.get(IF_NONE_MATCH).and_then(|tags| tags.to_str().ok());
-    let mut response =
-        match client_etags.is_some_and(|tags| tags.split(',').any(|client_etags| client_etags.trim() == tag)) {
-            true => text_response(StatusCode::NOT_MODIFIED, kind, Bytes::new()),
-            false => text_response(StatusCode::OK, kind, Bytes::from_static(content.as_bytes())),
-        };
+    let mut response = match client_etags.is_some_and(|tags| tags.split(',').any(|etag| etag.trim() == tag)) {
+        true => text_response(StatusCode::NOT_MODIFIED, kind, Bytes::new()),
+        false => text_response(StatusCode::OK, kind, Bytes::from_static(content.as_bytes())),
+    };
     let headers = response.headers_mut();
     // An upgrade can change the assets, so browsers must revalidate them on every use.
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));

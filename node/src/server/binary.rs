@@ -1,5 +1,5 @@
-//! Serves the running binary, the release's binaries for other architectures, and the install script. Clients and new
-//! nodes download them. The running version is served even if an upgrade has replaced the file on disk. Releases use
+//! Serves the running imirror binary, the binaries for other CPU architectures, and the install script to clients and
+//! new nodes. The running version is served even if an upgrade has replaced the file on disk. Published releases use
 //! the same install script.
 
 mod other_machines;
@@ -21,16 +21,17 @@ use crate::os::tasks;
 use other_machines::BinaryDirectory;
 pub use other_machines::binaries_in;
 
-const URL_DIRECTORY: &str = "/-/program/";
-const SCRIPT: &str = "install";
+const BINARIES_URL_PREFIX: &str = "/-/program/";
+const INSTALL_SCRIPT_NAME: &str = "install";
 
 /// The prefix of a binary's file name. The rest is the architecture, as printed by `uname -m`.
-const NAME_PREFIX: &str = "imirror-";
+const BINARY_NAME_PREFIX: &str = "imirror-";
 
 /// The directory in which the packages and `imirror install` put the binaries for other architectures.
-pub const OTHER_BINARIES: &str = "/usr/lib/imirror";
+pub const OTHER_ARCHITECTURES_DIR: &str = "/usr/lib/imirror";
 
-static OTHERS: LazyLock<BinaryDirectory> = LazyLock::new(|| BinaryDirectory::new(OTHER_BINARIES.into()));
+static OTHER_ARCHITECTURE_BINARIES: LazyLock<BinaryDirectory> =
+    LazyLock::new(|| BinaryDirectory::new(OTHER_ARCHITECTURES_DIR.into()));
 
 /// The details that another machine needs to download and verify a binary.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,7 +50,7 @@ pub struct BinaryInfo {
 impl BinaryInfo {
     /// Describes the binary for one architecture.
     pub fn new(machine: &str, sha256: &str) -> Self {
-        let path = format!("{URL_DIRECTORY}{NAME_PREFIX}{machine}");
+        let path = format!("{BINARIES_URL_PREFIX}{BINARY_NAME_PREFIX}{machine}");
         Self { path, machine: machine.into(), sha256: sha256.into(), others: Vec::new() }
     }
 
@@ -62,22 +63,22 @@ impl BinaryInfo {
 }
 
 /// Returns the script that installs a binary from the node at this `HOST:PORT`.
-pub fn script(binaries: &BinaryInfo, node: &str) -> String {
-    let from = format!("http://{node}{}", URL_DIRECTORY.trim_end_matches('/'));
+pub fn install_script(binaries: &BinaryInfo, node: &str) -> String {
+    let from = format!("http://{node}{}", BINARIES_URL_PREFIX.trim_end_matches('/'));
     let script = include_str!("../../../deploy/install.sh");
     script.replace("@FROM@", &from).replace("@PROGRAMS@", &binaries.checksum_lines())
 }
 
 /// Returns the URL of the install script at the node with this `HOST:PORT`.
-pub fn script_url(node: &str) -> String {
-    format!("http://{node}{URL_DIRECTORY}{SCRIPT}")
+pub fn install_script_url(node: &str) -> String {
+    format!("http://{node}{BINARIES_URL_PREFIX}{INSTALL_SCRIPT_NAME}")
 }
 
 /// Serves a binary or the install script. `node` is the `HOST:PORT` by which the client reached this node.
 pub(super) async fn respond(path: &str, node: &str) -> Option<Response<Bytes>> {
-    let response = match path.strip_prefix(URL_DIRECTORY)? {
-        SCRIPT => describe().await.map(|binaries| {
-            text_response(StatusCode::OK, "text/x-shellscript; charset=utf-8", script(&binaries, node))
+    let response = match path.strip_prefix(BINARIES_URL_PREFIX)? {
+        INSTALL_SCRIPT_NAME => describe_served_binaries().await.map(|binaries| {
+            text_response(StatusCode::OK, "text/x-shellscript; charset=utf-8", install_script(&binaries, node))
         }),
         file_name => serve_binary(file_name).await,
     };
@@ -89,30 +90,31 @@ pub(super) async fn respond(path: &str, node: &str) -> Option<Response<Bytes>> {
 }
 
 async fn serve_binary(file_name: &str) -> Result<Response<Bytes>, Fault> {
-    let requested = file_name.strip_prefix(NAME_PREFIX).unwrap_or_default().to_owned();
-    let content = match requested == machine() {
-        true => Some(read_running_binary().map_err(|error| unreadable(&error))?),
-        false => read_blocking(move || OTHERS.read(&requested)).await?,
+    let requested = file_name.strip_prefix(BINARY_NAME_PREFIX).unwrap_or_default().to_owned();
+    let content = match requested == cpu_architecture() {
+        true => Some(read_running_binary().map_err(|error| unreadable_binary_fault(&error))?),
+        false => read_blocking(move || OTHER_ARCHITECTURE_BINARIES.read(&requested)).await?,
     };
     if let Some(content) = content {
         return Ok(text_response(StatusCode::OK, "application/octet-stream", content));
     }
-    let own = describe().await?;
+    let own = describe_served_binaries().await?;
     let paths: Vec<&str> = std::iter::once(&own).chain(&own.others).map(|binary| &*binary.path).collect();
     let message = format!(
         "This node serves only these binaries: {}. To add another architecture, copy its binary from the release to \
-         {OTHER_BINARIES}/ on the node.\n",
+         {OTHER_ARCHITECTURES_DIR}/ on the node.\n",
         paths.join(", ")
     );
     Ok(text_response(StatusCode::NOT_FOUND, "text/plain", message))
 }
 
-/// Describes the running binary and those for other architectures. Each file is read once to compute its SHA-256.
-pub(super) async fn describe() -> Result<BinaryInfo, Fault> {
+/// Returns the URL paths and checksums of the running binary and of the binaries for other architectures. Each file is
+/// read once to compute its SHA-256.
+pub(super) async fn describe_served_binaries() -> Result<BinaryInfo, Fault> {
     static SHA256: OnceCell<String> = OnceCell::const_new();
     let hash = || read_blocking(|| read_running_binary().map(|content| sha256_hex(&content)));
-    let mut own = BinaryInfo::new(&machine(), SHA256.get_or_try_init(hash).await?);
-    let others = read_blocking(|| Ok(OTHERS.describe())).await?;
+    let mut own = BinaryInfo::new(&cpu_architecture(), SHA256.get_or_try_init(hash).await?);
+    let others = read_blocking(|| Ok(OTHER_ARCHITECTURE_BINARIES.describe_binaries())).await?;
     own.others = others.into_iter().filter(|other| other.machine != own.machine).collect();
     Ok(own)
 }
@@ -124,10 +126,13 @@ pub(super) fn sha256_hex(content: &[u8]) -> String {
 
 async fn read_blocking<T: Send + 'static>(read: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, Fault> {
     let result = tasks::run_blocking("reading a binary", read).await;
-    result.map_err(|_| Fault::internal("cannot read the imirror binary"))?.map_err(|error| unreadable(&error))
+    result
+        .map_err(|_| Fault::internal("cannot read the imirror binary"))?
+        .map_err(|error| unreadable_binary_fault(&error))
 }
 
-/// Maps the running binary. The mapping is stable because the kernel forbids writes to a running executable.
+/// Maps the running binary into memory. The mapped bytes cannot change, because the kernel forbids writes to a running
+/// executable.
 fn read_running_binary() -> io::Result<Bytes> {
     let file = File::open("/proc/self/exe")?;
     let len = file.metadata()?.len();
@@ -135,11 +140,11 @@ fn read_running_binary() -> io::Result<Bytes> {
     Ok(mapping.bytes(0..len))
 }
 
-fn unreadable(error: &io::Error) -> Fault {
+fn unreadable_binary_fault(error: &io::Error) -> Fault {
     Fault::disk("the imirror binary", error)
 }
 
-fn machine() -> String {
+fn cpu_architecture() -> String {
     rustix::system::uname().machine().to_string_lossy().into_owned()
 }
 
@@ -149,7 +154,7 @@ mod tests {
 
     #[tokio::test]
     async fn served_binary_matches_running_executable() {
-        let program = describe().await.unwrap();
+        let program = describe_served_binaries().await.unwrap();
         let served = respond(&program.path, "").await.unwrap();
         assert_eq!(served.status(), StatusCode::OK);
         assert!(served.body()[..] == std::fs::read(std::env::current_exe().unwrap()).unwrap());
@@ -160,7 +165,7 @@ mod tests {
     async fn install_script_contains_url_and_checksum() {
         let script = respond("/-/program/install", "192.0.2.1:3142").await.unwrap();
         let text = String::from_utf8_lossy(script.body()).into_owned();
-        let BinaryInfo { machine, sha256, .. } = describe().await.unwrap();
+        let BinaryInfo { machine, sha256, .. } = describe_served_binaries().await.unwrap();
         assert!(text.contains("FROM='http://192.0.2.1:3142/-/program'") && !text.contains("@FROM@"), "{text}");
         assert!(text.contains(&format!("PROGRAMS='{sha256} {machine}")), "{text}");
     }
@@ -169,7 +174,7 @@ mod tests {
     async fn missing_architecture_gets_404_naming_available_binary() {
         let other = respond("/-/program/imirror-vax", "").await.unwrap();
         assert_eq!(other.status(), StatusCode::NOT_FOUND);
-        assert!(String::from_utf8_lossy(other.body()).contains(&machine()));
+        assert!(String::from_utf8_lossy(other.body()).contains(&cpu_architecture()));
         assert!(respond("/-/programs", "").await.is_none());
     }
 }

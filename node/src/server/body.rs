@@ -58,9 +58,11 @@ impl ResponseBody {
         body
     }
 
-    /// Returns the next piece of an object or download if it is in memory or in the page cache.
-    fn ready_chunk(&mut self, range: Range<u64>) -> Option<Bytes> {
-        // Reuse the request's start time for the first piece, so that short responses read the clock only once.
+    /// Returns the next piece of the response body if the piece is in memory or in the page cache, so that reading it
+    /// cannot block.
+    fn chunk_if_in_memory(&mut self, range: Range<u64>) -> Option<Bytes> {
+        // For the first piece of the body, use the request's start time as the current time. A short response then
+        // reads the system clock only once.
         let now = || match self.meter.sent_bytes() {
             0 => self.meter.started(),
             _ => self.meter.client().service.clock.now(),
@@ -70,12 +72,13 @@ impl ResponseBody {
             BodySource::Partial(reader) => reader.ready_bytes(range)?,
             _ => return None,
         };
-        self.register_mapping();
+        self.register_file_for_sendfile();
         Some(bytes)
     }
 
-    /// Tells the connection that the next frame may be a slice of a mapped file.
-    fn register_mapping(&self) {
+    /// Registers the body's memory-mapped file with the client's connection, so that the connection can send slices of
+    /// that file with `sendfile`.
+    fn register_file_for_sendfile(&self) {
         let mapping = match &self.source {
             BodySource::Stored(stored) => stored.blob.mapping(),
             BodySource::Partial(reader) => reader.mapping(),
@@ -86,15 +89,15 @@ impl ResponseBody {
         }
     }
 
-    /// Starts waiting for the next piece.
-    fn wait_for(&mut self, range: Range<u64>) {
+    /// Starts an asynchronous read of the next piece of the response body, from the disk or from a running download.
+    fn start_reading_range(&mut self, range: Range<u64>) {
         self.source = match std::mem::replace(&mut self.source, BodySource::Done) {
             BodySource::Stored(stored) => {
                 let proxy = self.meter.client().service.proxy.clone();
                 BodySource::Waiting(Box::pin(async move {
                     match stored.blob.read_bytes(range.clone()).await {
                         Ok(bytes) => (BodySource::Stored(stored), Ok(Some(bytes))),
-                        Err(fault) => read_after_refetch(proxy, stored, range, fault).await,
+                        Err(fault) => refetch_and_read_range(proxy, stored, range, fault).await,
                     }
                 }))
             }
@@ -111,11 +114,11 @@ impl ResponseBody {
 
     fn send_frame(&mut self, bytes: Bytes) -> Poll<Option<Result<Frame<Bytes>, Fault>>> {
         self.meter.add_sent_bytes(bytes.len() as u64);
-        let more_at_hand =
-            matches!(self.source, BodySource::Stored(_)) && self.segments.remaining().is_some_and(|rest| rest > 0);
-        self.meter.client().outbox.expect_more(more_at_hand);
+        let more_at_hand = matches!(self.source, BodySource::Stored(_))
+            && self.segments.remaining_bytes().is_some_and(|rest| rest > 0);
+        self.meter.client().outbox.set_more_data_follows(more_at_hand);
         // hyper does not poll again once it has received `Content-Length` bytes.
-        if self.segments.remaining() == Some(0) {
+        if self.segments.remaining_bytes() == Some(0) {
             self.meter.mark_complete();
         }
         Poll::Ready(Some(Ok(Frame::data(bytes))))
@@ -139,9 +142,9 @@ async fn read_from_download(
     (BodySource::Partial(reader), next)
 }
 
-/// Downloads the rest of a response again after the cached object proved unusable. This works only if upstream still
-/// has the same version.
-async fn read_after_refetch(
+/// Downloads the rest of a response body again after the cached file turned out to be corrupt or unreadable. The
+/// response can continue only if upstream still has the same version of the file.
+async fn refetch_and_read_range(
     proxy: Proxy,
     stored: StoredContent,
     range: Range<u64>,
@@ -150,7 +153,7 @@ async fn read_after_refetch(
     if !matches!(fault.cause, Cause::Corrupt { .. } | Cause::Disk { .. }) {
         return (BodySource::Done, Err(fault));
     }
-    tracing::warn!(url = %stored.entry.url, %fault, "a cached object is unusable; downloading the rest again");
+    tracing::warn!(url = %stored.entry.url, %fault, "a cached file is corrupt or unreadable; downloading it again");
     match proxy.refetch_damaged(&stored.entry).await {
         Ok(reader) => read_from_download(Box::new(reader), range).await,
         Err(fault) => (BodySource::Done, Err(fault)),
@@ -200,12 +203,14 @@ impl Body for ResponseBody {
                     this.source = source;
                     match next {
                         Ok(Some(bytes)) => {
-                            this.register_mapping();
+                            this.register_file_for_sendfile();
                             this.segments.advance(bytes.len() as u64);
                             return this.send_frame(bytes);
                         }
-                        Ok(None) if this.segments.open_ended() => return this.finish(),
-                        Ok(None) => return this.fail(Fault::internal("the content ended early"), cx),
+                        Ok(None) if this.segments.is_open_ended() => return this.finish(),
+                        Ok(None) => {
+                            return this.fail(Fault::internal("the file ended before the whole response was sent"), cx);
+                        }
                         Err(fault) => return this.fail(fault, cx),
                     }
                 }
@@ -214,12 +219,12 @@ impl Body for ResponseBody {
                         return this.send_frame(text);
                     }
                     let Some(range) = this.segments.next_data_range(CHUNK_BYTES) else { return this.finish() };
-                    match this.ready_chunk(range.clone()) {
+                    match this.chunk_if_in_memory(range.clone()) {
                         Some(bytes) => {
                             this.segments.advance(bytes.len() as u64);
                             return this.send_frame(bytes);
                         }
-                        None => this.wait_for(range),
+                        None => this.start_reading_range(range),
                     }
                 }
             }
@@ -236,7 +241,7 @@ impl Body for ResponseBody {
             BodySource::Text(text) => SizeHint::with_exact(text.len() as u64),
             BodySource::PassedThrough(body) => body.size_hint(),
             BodySource::Live(_) => SizeHint::default(),
-            _ => self.segments.remaining().map_or_else(SizeHint::default, SizeHint::with_exact),
+            _ => self.segments.remaining_bytes().map_or_else(SizeHint::default, SizeHint::with_exact),
         }
     }
 }

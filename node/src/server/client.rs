@@ -24,16 +24,16 @@ use tokio::sync::watch;
 use tokio::task::coop;
 
 use super::body::ResponseBody;
-use super::connection_limit::{ConnectionLimiter, HEAD_TIMEOUT};
+use super::connection_limit::{ConnectionLimiter, REQUEST_HEADERS_TIMEOUT};
 use super::fast_path::{FastPath, FastPathExit};
-use super::head_timer::HeadTimer;
+use super::head_timer::HeaderTimeoutTimer;
 use super::meter::{RequestTarget, ResponseMeter};
 use super::pages::{self, Operations};
 use super::pipeline::Pipeline;
 use super::redirected::ProbedHosts;
-use super::tap::PipelineTap;
+use super::tap::PipelineReadingStream;
 use crate::config;
-use crate::family::client_of;
+use crate::family::package_manager_for_user_agent;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Clock;
 use crate::os::sendfile::{MappingQueue, SendfileStream};
@@ -44,21 +44,21 @@ use crate::repository::KnownRepositories;
 use crate::telemetry::{Outcome, Subject, Telemetry};
 
 /// Maximum number of concurrent client connections.
-const CONNECTIONS_MAX: usize = 8192;
+const CLIENT_CONNECTIONS_MAX: usize = 8192;
 
 /// A connection is closed if the client reads nothing for this long. Mirrors typically allow one to a few minutes.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// How long a client that has connected but sent no request can still send one during shutdown.
-const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
+/// During shutdown, how long the node waits for the first request of a client that has already connected.
+const SHUTDOWN_FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum size of a request's headers, in bytes.
 pub(super) const HEAD_BYTES_MAX: usize = 64 * 1024;
 
 pub(super) const HEADERS_MAX: usize = 64;
 
-/// The state of one client connection. Responses hold a reference to this struct instead of to `ClientService`, because
-/// a reference count shared by all connections would bounce between CPU cores.
+/// The state of one client connection. Each response holds an `Arc` of this struct rather than of the global
+/// `ClientService`. If all connections updated one reference count, its cache line would bounce between CPU cores.
 pub(super) struct Client {
     pub(super) service: Arc<ClientService>,
     pub(super) address: IpAddr,
@@ -74,12 +74,13 @@ pub(super) struct Client {
 
 type HandlerResult = Result<Response<ResponseBody>, Infallible>;
 
-/// A ready response or a future that produces one. The future is boxed because hyper moves it.
+/// A response that is ready, or a future that produces the response. The future is large and hyper moves it, so it is
+/// boxed.
 pub(super) type ResponseFuture = Either<future::Ready<HandlerResult>, BoxFuture<'static, HandlerResult>>;
 
 /// Marks a response as an error that this node generated. Another server may still be able to handle the request.
 #[derive(Clone)]
-pub(super) struct NodeFailure;
+pub(super) struct NodeErrorMarker;
 
 /// The shared state needed to serve client requests.
 pub struct ClientService {
@@ -97,7 +98,7 @@ pub struct ClientService {
 impl ClientService {
     /// Serves connections until `stop` is set and the responses in progress have finished.
     pub async fn serve(self: Arc<Self>, listener: TcpListener, stop: watch::Receiver<bool>) {
-        self.accept_connections(ConnectionLimiter::new(CONNECTIONS_MAX), listener, stop).await;
+        self.accept_connections(ConnectionLimiter::new(CLIENT_CONNECTIONS_MAX), listener, stop).await;
     }
 
     pub(super) async fn accept_connections(
@@ -109,7 +110,7 @@ impl ClientService {
         while let Some(in_line) = limiter.join_queue().await {
             let accepted = tokio::select! {
                 accepted = listener.accept() => accepted,
-                () = wait_for_stop(&mut stop) => break,
+                () = wait_for_shutdown_signal(&mut stop) => break,
             };
             match accepted {
                 Ok((stream, peer)) => {
@@ -123,13 +124,13 @@ impl ClientService {
                 }
                 Err(error) => {
                     // The node has probably run out of file descriptors or memory. Back off instead of spinning.
-                    tracing::warn!(%error, "cannot accept a connection");
+                    tracing::warn!(%error, "cannot accept a client connection; retrying in 100 ms");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             }
         }
         drop(listener);
-        limiter.wait_until_empty().await;
+        limiter.wait_until_all_connections_end().await;
     }
 
     async fn reject(&self, stream: TcpStream, limiter: &ConnectionLimiter) {
@@ -148,18 +149,18 @@ impl ClientService {
         let _ = stream.set_nodelay(true);
         let socket = SockRef::from(&stream);
         let _ = socket.set_tcp_user_timeout(Some(WRITE_TIMEOUT));
-        // Keepalive also detects a tunnel whose client has disappeared.
+        // TCP keepalive also detects a CONNECT tunnel whose client has disappeared.
         let _ = socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(WRITE_TIMEOUT));
         let (local, destination) = (stream.local_addr().ok(), net::original_destination(&stream));
         let mut stream = SendfileStream::new(stream);
-        let outbox = stream.mapping_queue();
+        let outbox = stream.files_queued_for_sendfile();
         let address = peer.ip().to_canonical();
         let client = Client::new(self, address, local, destination, outbox);
         let stop_signal = stop.clone();
-        let mut stopped = std::pin::pin!(coop::unconstrained(wait_for_stop(&mut stop)));
+        let mut stopped = std::pin::pin!(coop::unconstrained(wait_for_shutdown_signal(&mut stop)));
         let (mut listening, mut is_stopping) = (false, false);
-        // Poll the stop signal once to register the waker, and again only when it has changed. Polling it on every
-        // wake-up measurably slows memory hits.
+        // Poll the shutdown signal once to register the waker, and afterwards only when the signal has changed. Polling
+        // the signal on every wake-up measurably slows down cache hits.
         let mut is_to_stop = |cx: &mut Context<'_>| {
             if !is_stopping && (!listening || stop_signal.has_changed().unwrap_or(true)) {
                 listening = true;
@@ -178,13 +179,13 @@ impl ClientService {
             }
         }
         let pipeline = Pipeline::new(client.clone());
-        let tap = PipelineTap::new(stream, pipeline.clone());
+        let tap = PipelineReadingStream::new(stream, pipeline.clone());
         let service = service_fn(|request| pipeline.handle(request));
         let connection = http1::Builder::new()
-            .timer(HeadTimer::new(limiter.clone()))
+            .timer(HeaderTimeoutTimer::new(limiter.clone()))
             .title_case_headers(true)
             .half_close(false)
-            .header_read_timeout(HEAD_TIMEOUT)
+            .header_read_timeout(REQUEST_HEADERS_TIMEOUT)
             .max_buf_size(HEAD_BYTES_MAX)
             .max_headers(HEADERS_MAX)
             .serve_connection(TokioIo::new(tap.clone()), service)
@@ -194,14 +195,14 @@ impl ClientService {
         let ended = future::poll_fn(|cx| {
             if !was_told && is_to_stop(cx) {
                 was_told = true;
-                last_chance = Some(Box::pin(tokio::time::sleep(SHUTDOWN_GRACE)));
+                last_chance = Some(Box::pin(tokio::time::sleep(SHUTDOWN_FIRST_REQUEST_TIMEOUT)));
             }
             let progress = connection.as_mut().poll(cx);
             if progress.is_pending() && !was_told {
                 if tap.poll_disconnect(cx).is_ready() {
                     return Poll::Ready(Ok(()));
                 }
-                pipeline.start_queued(cx);
+                pipeline.start_queued_requests(cx);
             }
             let Some(chance) = last_chance.as_mut().filter(|_| progress.is_pending()) else { return progress };
             if client.is_active.load(Ordering::Relaxed) || chance.as_mut().poll(cx).is_ready() {
@@ -213,7 +214,7 @@ impl ClientService {
         })
         .await;
         if let Err(error) = ended {
-            tracing::debug!(%peer, %error, "a client connection ended early");
+            tracing::debug!(%peer, %error, "a client connection ended with an error");
         }
     }
 }
@@ -227,17 +228,17 @@ impl Client {
         outbox: MappingQueue,
     ) -> Arc<Self> {
         let permitted = service.clients.permits(address);
-        let (caller, is_active) = (ClientConnection::connected(address), AtomicBool::new(false));
+        let (caller, is_active) = (ClientConnection::for_new_connection(address), AtomicBool::new(false));
         Arc::new(Self { service, address, caller, local, destination, permitted, outbox, is_active })
     }
 
-    /// Records that the client has sent a request, so that shutdown does not wait for `SHUTDOWN_GRACE`.
-    pub(super) fn mark_active(&self) {
+    /// Records that the client has sent a request, so that shutdown does not wait for `SHUTDOWN_FIRST_REQUEST_TIMEOUT`.
+    pub(super) fn mark_request_received(&self) {
         self.is_active.store(true, Ordering::Relaxed);
     }
 
     pub(super) fn handle(self: &Arc<Self>, request: Request<Incoming>) -> ResponseFuture {
-        self.mark_active();
+        self.mark_request_received();
         if let Some(response) = self.handle_fast_path(&request) {
             return Either::Left(future::ready(Ok(response)));
         }
@@ -245,7 +246,7 @@ impl Client {
         Either::Right(Box::pin(async move { Ok(client.handle_async(request).await) }))
     }
 
-    /// Serves a hot object synchronously, without allocating a future.
+    /// Serves a request synchronously, without allocating a future, if the fast path has an entry for the request.
     pub(super) fn handle_fast_path(self: &Arc<Self>, request: &Request<Incoming>) -> Option<Response<ResponseBody>> {
         let line = RequestLineRef::from_request(request.method(), request.uri(), request.headers())
             .filter(|_| self.permitted)?;
@@ -253,32 +254,33 @@ impl Client {
         let found = self.service.proxy.fast_path_hit(line, self.address, now)?;
         self.service.proxy.try_record_hit(&found, now);
         let mut meter = ResponseMeter::start(self, now, request.method(), |name| request.headers().get(name).cloned());
-        meter.record_fast_path(&found);
-        Some(into_http_response(found.response(), meter, requests_keep_alive(request.headers())))
+        meter.record_fast_path_hit(&found);
+        Some(into_http_response(found.response(), meter, response_needs_keep_alive_header(request.headers())))
     }
 
     async fn handle_async(self: Arc<Self>, mut request: Request<Incoming>) -> Response<ResponseBody> {
-        let user = take_user(request.uri()).filter(|_| request.method() != Method::CONNECT);
+        let user = extract_url_credentials(request.uri()).filter(|_| request.method() != Method::CONNECT);
         if let Some((uri, authorization)) = user {
             *request.uri_mut() = uri;
             request.headers_mut().entry(AUTHORIZATION).or_insert(authorization);
         }
-        let (meter, names_keep_alive) = (self.start_meter(&request), requests_keep_alive(request.headers()));
+        let (meter, names_keep_alive) =
+            (self.start_response_meter(&request), response_needs_keep_alive_header(request.headers()));
         let (reply, meter) = self.build_response(request.map(Some), meter).await;
         into_http_response(reply, meter, names_keep_alive)
     }
 
-    pub(super) fn start_meter<B>(self: &Arc<Self>, request: &Request<B>) -> ResponseMeter {
+    pub(super) fn start_response_meter<B>(self: &Arc<Self>, request: &Request<B>) -> ResponseMeter {
         let header = |name| request.headers().get(name).cloned();
         let mut meter = ResponseMeter::start(self, self.service.clock.now(), request.method(), header);
-        // Log even request targets that cannot be parsed, because administrators search the access log for mistyped
-        // URLs.
+        // Record the request target before parsing it, so that an invalid target is logged too. Administrators search
+        // the access log for mistyped URLs.
         meter.set_target(RequestTarget::Text(request.uri().to_string()), Subject::Other);
         meter
     }
 
-    /// Builds the response to a request. The request's body is `None` if the pipeline starts it before hyper has
-    /// reached it.
+    /// Builds the response to a client's request. The request body is `None` for a pipelined request that is started
+    /// early, before hyper has parsed it.
     pub(super) async fn build_response(
         &self,
         request: Request<Option<Incoming>>,
@@ -289,16 +291,17 @@ impl Client {
         let service = &self.service;
         let mut reply = match self.permitted {
             true => service.route(request, self, &mut meter).await.unwrap_or_else(|fault| {
-                service.telemetry.count_and_record_failure(service.clock.now(), meter.target(), &fault);
+                service.telemetry.count_and_record_failure(service.clock.now(), meter.request_target(), &fault);
                 ProxyResponse::fault(&fault, "this request", &service.name)
             }),
-            false => service.access_denied(self.address, request.uri().path()),
+            false => service.access_denied_response(self.address, request.uri().path()),
         };
         if head_only {
             reply.content = ResponseContent::Empty;
         }
         if is_connect && !reply.status.is_success() {
-            // Close the connection so that data meant for the tunnel is not parsed as further requests.
+            // After a refused CONNECT, close the connection. Otherwise, data that the client has already sent for the
+            // tunnel would be parsed as further requests.
             reply.headers.insert(CONNECTION, HeaderValue::from_static("close"));
         }
         (reply, meter)
@@ -307,7 +310,7 @@ impl Client {
 
 /// Moves the credentials in a URL into an `Authorization` value. apt puts a repository's password in the URL when it
 /// uses a proxy.
-fn take_user(uri: &Uri) -> Option<(Uri, HeaderValue)> {
+fn extract_url_credentials(uri: &Uri) -> Option<(Uri, HeaderValue)> {
     let (user, host) = uri.authority()?.as_str().rsplit_once('@')?;
     let colon = if user.contains(':') { "" } else { ":" };
     let credentials = BASE64.encode(pages::percent_decode(user) + colon);
@@ -324,12 +327,12 @@ pub(super) fn into_http_response(
     meter.record_response(&reply);
     let mut response = Response::new(ResponseBody::new(reply.content, meter));
     if reply.outcome == Outcome::Tunnel {
-        // With any other reason phrase, librepo mistakes the CONNECT response for the response to its download, and
-        // rejects a following redirect.
+        // Use the customary reason phrase for CONNECT. With any other phrase, librepo (dnf's download library) mistakes
+        // this response for the response to its download, and then rejects a redirect.
         response.extensions_mut().insert(ReasonPhrase::from_static(b"Connection established"));
     }
     if matches!(reply.outcome, Outcome::Error | Outcome::Denied) {
-        response.extensions_mut().insert(NodeFailure);
+        response.extensions_mut().insert(NodeErrorMarker);
     }
     *response.status_mut() = reply.status;
     *response.headers_mut() = reply.headers;
@@ -339,17 +342,19 @@ pub(super) fn into_http_response(
     response
 }
 
-pub(super) fn requests_keep_alive(headers: &HeaderMap) -> bool {
+pub(super) fn response_needs_keep_alive_header(headers: &HeaderMap) -> bool {
     needs_keep_alive_header(|name| headers.get(name).map(HeaderValue::as_bytes))
 }
 
-/// Returns whether the client needs an explicit `Connection: keep-alive`. Other clients are spared the extra header.
+/// Returns whether the client is a package manager that reuses a connection only if the response has an explicit
+/// `Connection: keep-alive` header.
 pub(super) fn needs_keep_alive_header<'a>(header: impl Fn(HeaderName) -> Option<&'a [u8]>) -> bool {
-    header(USER_AGENT).and_then(client_of).is_some_and(|client| client.needs_keep_alive) && header(CONNECTION).is_none()
+    header(USER_AGENT).and_then(package_manager_for_user_agent).is_some_and(|client| client.needs_keep_alive)
+        && header(CONNECTION).is_none()
 }
 
-async fn wait_for_stop(stop: &mut watch::Receiver<bool>) {
-    // An error means that the daemon has dropped the sender, which also counts as a stop.
+async fn wait_for_shutdown_signal(stop: &mut watch::Receiver<bool>) {
+    // An error means that the daemon has dropped the sender of the shutdown signal, which also means shutdown.
     let _ = stop.wait_for(|stop| *stop).await;
 }
 
@@ -359,7 +364,7 @@ mod tests {
 
     #[test]
     fn url_credentials_become_authorization_header() {
-        let taken = |uri: &'static str| take_user(&Uri::from_static(uri));
+        let taken = |uri: &'static str| extract_url_credentials(&Uri::from_static(uri));
         let (uri, header) = taken("http://lab:s3%40ret@example.org:81/a?b").unwrap();
         assert_eq!(
             (uri.to_string().as_str(), header.to_str().unwrap()),

@@ -9,19 +9,21 @@ use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-/// Timeout for receiving a request's headers, which is also the idle timeout.
-pub(super) const HEAD_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for receiving the headers of a client's next request. An idle connection is closed after this time.
+pub(super) const REQUEST_HEADERS_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The idle timeout while all connection slots are taken. Idle connections also check at this interval whether the
-/// slots are all taken.
-pub(super) const HEAD_TIMEOUT_WHEN_FULL: Duration = Duration::from_secs(5);
+/// The shorter idle timeout that applies while the node is at its connection limit. An idle connection also checks at
+/// this interval whether the limit has been reached.
+pub(super) const IDLE_TIMEOUT_AT_CONNECTION_LIMIT: Duration = Duration::from_secs(5);
 
-/// How long a new connection waits for a slot. Beyond `WAITING_MAX`, connections stay in the kernel's accept queue.
-const SLOT_TIMEOUT: Duration = Duration::from_secs(10);
-const WAITING_MAX: usize = 1024;
+/// How long a new client connection waits for a free connection slot before it receives a 503 response.
+const CONNECTION_SLOT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum number of accepted connections that wait for a slot. Further connections stay in the kernel's accept queue.
+const WAITING_CONNECTIONS_MAX: usize = 1024;
 
 /// Timeout for sending the 503 response to a rejected client.
-const REJECTION_TIMEOUT: Duration = Duration::from_secs(1);
+const REJECTION_SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The limiter for client connections. Cheap to clone.
 #[derive(Clone)]
@@ -33,31 +35,32 @@ pub(super) struct ConnectionLimiter {
 
 impl ConnectionLimiter {
     pub(super) fn new(places_max: usize) -> Self {
-        let (places, waiting) = (Arc::new(Semaphore::new(places_max)), Arc::new(Semaphore::new(WAITING_MAX)));
+        let (places, waiting) =
+            (Arc::new(Semaphore::new(places_max)), Arc::new(Semaphore::new(WAITING_CONNECTIONS_MAX)));
         Self { slots: places, slots_max: places_max, waiting }
     }
 
-    /// Returns the current idle timeout.
+    /// Returns the idle timeout for client connections, which is shorter while the node is at its connection limit.
     pub(super) fn idle_timeout(&self) -> Duration {
-        if self.slots.available_permits() == 0 { HEAD_TIMEOUT_WHEN_FULL } else { HEAD_TIMEOUT }
+        if self.slots.available_permits() == 0 { IDLE_TIMEOUT_AT_CONNECTION_LIMIT } else { REQUEST_HEADERS_TIMEOUT }
     }
 
-    /// Reserves a position in the waiting queue. Call this before accepting a connection.
+    /// Reserves a position in the queue of connections that wait for a slot. Call this before accepting a connection.
     pub(super) async fn join_queue(&self) -> Option<OwnedSemaphorePermit> {
         self.waiting.clone().acquire_owned().await.ok()
     }
 
-    /// Waits for a connection slot. Returns `None` if none becomes free within `SLOT_TIMEOUT`.
+    /// Waits for a connection slot. Returns `None` if none becomes free within `CONNECTION_SLOT_TIMEOUT`.
     pub(super) async fn acquire(&self, in_line: OwnedSemaphorePermit) -> Option<OwnedSemaphorePermit> {
-        let place = timeout(SLOT_TIMEOUT, self.slots.clone().acquire_owned()).await;
+        let place = timeout(CONNECTION_SLOT_TIMEOUT, self.slots.clone().acquire_owned()).await;
         drop(in_line);
         place.ok()?.ok()
     }
 
     /// Waits until all connections have ended, including accepted ones that are still waiting for a slot.
-    pub(super) async fn wait_until_empty(&self) {
+    pub(super) async fn wait_until_all_connections_end(&self) {
         let all = |places: usize| u32::try_from(places).unwrap_or(u32::MAX);
-        let _nobody_waits = self.waiting.acquire_many(all(WAITING_MAX)).await;
+        let _nobody_waits = self.waiting.acquire_many(all(WAITING_CONNECTIONS_MAX)).await;
         let _ = self.slots.acquire_many(all(self.slots_max)).await;
     }
 
@@ -78,7 +81,7 @@ impl ConnectionLimiter {
             stream.write_all(response.as_bytes()).await?;
             stream.shutdown().await
         };
-        let _ = timeout(REJECTION_TIMEOUT, talk).await;
+        let _ = timeout(REJECTION_SEND_TIMEOUT, talk).await;
     }
 }
 
@@ -92,10 +95,10 @@ mod tests {
     async fn shutdown_waits_for_accepted_connections() {
         let limiter = ConnectionLimiter::new(2);
         let in_line = limiter.join_queue().await.unwrap();
-        assert!(limiter.wait_until_empty().now_or_never().is_none(), "a queued connection counts");
+        assert!(limiter.wait_until_all_connections_end().now_or_never().is_none(), "a queued connection counts");
         let place = limiter.acquire(in_line).await.unwrap();
-        assert!(limiter.wait_until_empty().now_or_never().is_none(), "an active connection counts");
+        assert!(limiter.wait_until_all_connections_end().now_or_never().is_none(), "an active connection counts");
         drop(place);
-        limiter.wait_until_empty().await;
+        limiter.wait_until_all_connections_end().await;
     }
 }

@@ -1,5 +1,5 @@
-//! Server-sent events for the web UI. Each snapshot is rendered once for all listeners. A slow listener skips to the
-//! latest snapshot, so events never queue up.
+//! Sends live updates to the web UI as server-sent events. Each update is rendered once for all connected browsers. A
+//! slow browser skips to the latest update, so events never queue up.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,53 +9,54 @@ use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-/// Maximum number of concurrent listeners. Further requests receive a 503.
-const LISTENERS_MAX: usize = 64;
+/// Maximum number of browsers that can receive live updates at the same time. Further requests receive a 503.
+const EVENT_STREAMS_MAX: usize = 64;
 
-/// Interval of keep-alive comments, which stop proxies and browsers from closing a silent stream.
+/// Interval at which an empty comment is sent on an idle event stream, so that proxies and browsers keep the stream
+/// open.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Broadcasts events to the listeners of a node.
+/// Broadcasts live updates to the browsers that show this node's web UI.
 #[derive(Debug)]
 pub struct EventBroadcaster {
     slots: Arc<Semaphore>,
-    latest: watch::Sender<Update>,
+    latest: watch::Sender<LatestEvent>,
 }
 
 #[derive(Debug, Clone)]
-enum Update {
+enum LatestEvent {
     None,
     Event(Bytes),
     Closed,
 }
 
-/// The state of one event stream.
-struct Listener {
+/// The state of one browser's stream of server-sent events.
+struct EventStreamState {
     first: Option<Bytes>,
-    updates: watch::Receiver<Update>,
+    updates: watch::Receiver<LatestEvent>,
     _slot: OwnedSemaphorePermit,
 }
 
 impl Default for EventBroadcaster {
     fn default() -> Self {
-        Self { slots: Arc::new(Semaphore::new(LISTENERS_MAX)), latest: watch::Sender::new(Update::None) }
+        Self { slots: Arc::new(Semaphore::new(EVENT_STREAMS_MAX)), latest: watch::Sender::new(LatestEvent::None) }
     }
 }
 
 impl EventBroadcaster {
-    /// Sends an event to all listeners. `json` is not called if there are none.
+    /// Sends an event to all connected browsers. If no browser is connected, `json` is not called.
     pub fn broadcast(&self, json: impl FnOnce() -> String) {
         if self.listener_count() > 0 {
-            self.latest.send_replace(Update::Event(format_event(&json())));
+            self.latest.send_replace(LatestEvent::Event(format_event(&json())));
         }
     }
 
     /// Ends all event streams and rejects new listeners.
     pub fn close(&self) {
-        self.latest.send_replace(Update::Closed);
+        self.latest.send_replace(LatestEvent::Closed);
     }
 
-    /// Returns the number of listeners.
+    /// Returns the number of browsers that are connected to the event stream.
     pub fn listener_count(&self) -> usize {
         self.latest.receiver_count()
     }
@@ -64,15 +65,15 @@ impl EventBroadcaster {
     pub(super) fn subscribe(&self, json: impl FnOnce() -> String) -> Option<BoxStream<'static, Bytes>> {
         let seat = self.slots.clone().try_acquire_owned().ok()?;
         let updates = self.latest.subscribe();
-        if matches!(*updates.borrow(), Update::Closed) {
+        if matches!(*updates.borrow(), LatestEvent::Closed) {
             return None;
         }
-        let listener = Listener { first: Some(format_event(&json())), updates, _slot: seat };
+        let listener = EventStreamState { first: Some(format_event(&json())), updates, _slot: seat };
         Some(stream::unfold(listener, next_event).boxed())
     }
 }
 
-async fn next_event(mut listener: Listener) -> Option<(Bytes, Listener)> {
+async fn next_event(mut listener: EventStreamState) -> Option<(Bytes, EventStreamState)> {
     if let Some(first) = listener.first.take() {
         return Some((first, listener));
     }
@@ -80,14 +81,14 @@ async fn next_event(mut listener: Listener) -> Option<(Bytes, Listener)> {
         Err(_) => Bytes::from_static(b":\n\n"),
         Ok(Err(_)) => return None,
         Ok(Ok(())) => match &*listener.updates.borrow_and_update() {
-            Update::Event(event) => event.clone(),
-            Update::None | Update::Closed => return None,
+            LatestEvent::Event(event) => event.clone(),
+            LatestEvent::None | LatestEvent::Closed => return None,
         },
     };
     Some((text, listener))
 }
 
-/// Formats an event. Compact JSON contains no line breaks, so a single `data` line is enough.
+/// Formats JSON as a server-sent event. Compact JSON contains no line breaks, so a single `data` line is enough.
 fn format_event(json: &str) -> Bytes {
     format!("data: {json}\n\n").into()
 }
@@ -97,7 +98,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn listener_receives_state_latest_event_heartbeat_and_end() {
+    async fn event_stream_sends_initial_state_latest_update_and_heartbeats_until_closed() {
         let events = EventBroadcaster::default();
         events.broadcast(|| unreachable!("there are no listeners"));
         let mut listener = events.subscribe(|| "1".into()).unwrap();
@@ -114,12 +115,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn listener_limit_is_enforced_until_one_leaves() {
+    async fn new_event_stream_is_refused_at_the_limit_until_another_stream_ends() {
         let events = EventBroadcaster::default();
-        let mut listeners: Vec<_> = (0..LISTENERS_MAX).map(|_| events.subscribe(|| "1".into()).unwrap()).collect();
+        let mut listeners: Vec<_> = (0..EVENT_STREAMS_MAX).map(|_| events.subscribe(|| "1".into()).unwrap()).collect();
         assert!(events.subscribe(|| "1".into()).is_none());
         listeners.pop();
-        assert_eq!(events.listener_count(), LISTENERS_MAX - 1);
+        assert_eq!(events.listener_count(), EVENT_STREAMS_MAX - 1);
         assert!(events.subscribe(|| "1".into()).is_some());
     }
 }

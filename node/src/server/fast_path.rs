@@ -1,10 +1,10 @@
-//! Serves simple requests for hot objects without going through hyper.
+//! The fast path, which serves simple requests for recently used cached files without going through hyper.
 //!
 //! A response needs only a lookup of the request line (`proxy/fast_path.rs`) and two writes: the pre-rendered headers,
 //! and the object with `sendfile`. An idle connection holds no buffer.
 //!
-//! Any other request ends the fast path. hyper then takes over the connection permanently, with all unhandled bytes
-//! unchanged, so the two parsers never have to agree on anything complex.
+//! Any other request ends the fast path. hyper then takes over the connection permanently and receives all unhandled
+//! bytes unchanged. The fast path's parser therefore never has to interpret a complex request the way hyper does.
 
 use std::future::Future;
 use std::io::{self, IoSlice, Write};
@@ -22,7 +22,7 @@ use tokio::task::coop;
 use tokio::time::{Instant, Sleep};
 
 use super::client::{Client, needs_keep_alive_header};
-use super::connection_limit::{ConnectionLimiter, HEAD_TIMEOUT_WHEN_FULL};
+use super::connection_limit::{ConnectionLimiter, IDLE_TIMEOUT_AT_CONNECTION_LIMIT};
 use super::meter::ResponseMeter;
 use crate::os::clock::{HttpDate, Timestamp};
 use crate::os::sendfile::SendfileStream;
@@ -30,22 +30,23 @@ use crate::proxy::{FastPathHit, RequestLineRef};
 use crate::store::{Blob, ReadyBytes};
 
 /// Size of the read buffer. Requests with longer headers go to hyper.
-const INPUT_MAX: usize = 4096;
+const READ_BUFFER_BYTES: usize = 4096;
 
 /// Maximum number of request headers on the fast path. Package managers send only a few.
 const HEADERS_MAX: usize = 16;
 
 /// Maximum object size on the fast path. hyper sends larger objects in pieces, so that other connections can run in
 /// between.
-const OBJECT_MAX: u64 = 256 * 1024;
+const FAST_PATH_OBJECT_BYTES_MAX: u64 = 256 * 1024;
 
-/// A connection on the fast path.
+/// A client connection whose requests are served directly from the cache, without hyper, for as long as they are
+/// simple.
 pub(super) struct FastPath<'a> {
     client: &'a Arc<Client>,
     stream: &'a mut SendfileStream,
     /// Input that has not been handled yet: an incomplete request, or requests pipelined after the current one.
     unread: Vec<u8>,
-    sending: Option<PendingResponse>,
+    sending: Option<PartlySentResponse>,
     date: HttpDate,
     timeout: IdleTimer,
 }
@@ -60,11 +61,11 @@ pub(super) enum FastPathExit {
 }
 
 /// A response that could not be written to the socket in one call.
-struct PendingResponse {
+struct PartlySentResponse {
     head: Bytes,
     body: Bytes,
     meter: ResponseMeter,
-    /// Keeps the object from being evicted.
+    /// Keeps the cached file from being evicted while the response is being sent.
     _blob: Arc<Blob>,
 }
 
@@ -72,7 +73,8 @@ struct PendingResponse {
 struct IdleTimer {
     limiter: ConnectionLimiter,
     idle_since: Timestamp,
-    /// Rearmed only when it fires early, because rearming it for every request measurably slows responses.
+    /// This timer is reset only when it fires before the connection's real deadline. Resetting the timer for every
+    /// request measurably slows down responses.
     timer: Pin<Box<Sleep>>,
     is_armed: bool,
 }
@@ -87,12 +89,12 @@ enum RequestOutcome {
 
 impl<'a> FastPath<'a> {
     pub(super) fn new(client: &'a Arc<Client>, stream: &'a mut SendfileStream, limiter: ConnectionLimiter) -> Self {
-        let timer = Box::pin(tokio::time::sleep(HEAD_TIMEOUT_WHEN_FULL));
+        let timer = Box::pin(tokio::time::sleep(IDLE_TIMEOUT_AT_CONNECTION_LIMIT));
         let timeout = IdleTimer { limiter, idle_since: client.service.clock.now(), timer, is_armed: false };
         Self { client, stream, unread: Vec::new(), sending: None, date: HttpDate::default(), timeout }
     }
 
-    /// Returns whether no response is partly sent.
+    /// Returns whether the connection is between two responses, with no partly sent response.
     pub(super) fn is_between_responses(&self) -> bool {
         self.sending.is_none()
     }
@@ -122,14 +124,14 @@ impl<'a> FastPath<'a> {
                 return Poll::Ready(FastPathExit::Closed);
             }
         }
-        let mut space = [MaybeUninit::uninit(); INPUT_MAX];
+        let mut space = [MaybeUninit::uninit(); READ_BUFFER_BYTES];
         let mut input = ReadBuf::uninit(&mut space);
         input.put_slice(&self.unread);
         self.unread.clear();
         let mut answered = 0;
         loop {
             let mut headers = [MaybeUninit::uninit(); HEADERS_MAX];
-            match PlainRequest::parse(&input.filled()[answered..], &mut headers) {
+            match FastPathRequest::parse(&input.filled()[answered..], &mut headers) {
                 Some(Status::Complete((plain, len))) => match self.respond(cx, &plain) {
                     RequestOutcome::Sent => answered += len,
                     RequestOutcome::Pending => {
@@ -163,27 +165,29 @@ impl<'a> FastPath<'a> {
         Poll::Ready(self.pass_to_hyper())
     }
 
-    fn respond(&mut self, cx: &mut Context<'_>, plain: &PlainRequest<'_, '_>) -> RequestOutcome {
+    fn respond(&mut self, cx: &mut Context<'_>, plain: &FastPathRequest<'_, '_>) -> RequestOutcome {
         let service = &self.client.service;
         let now = service.clock.now();
         let Some(found) = service.proxy.fast_path_hit(plain.line, self.client.address, now) else {
             return RequestOutcome::NeedsHyper;
         };
         let (blob, len) = (&found.hot.blob, found.hot.entry.size);
-        let Some(ready) = Some(0..len).filter(|_| len <= OBJECT_MAX).and_then(|all| blob.ready_bytes_in(&all, now))
+        let Some(ready) = Some(0..len)
+            .filter(|_| len <= FAST_PATH_OBJECT_BYTES_MAX)
+            .and_then(|all| blob.locate_ready_bytes(&all, now))
         else {
             return RequestOutcome::NeedsHyper;
         };
         service.proxy.try_record_hit(&found, now);
-        self.client.mark_active();
+        self.client.mark_request_received();
         self.timeout.idle_since = now;
         let mut meter = ResponseMeter::start(self.client, now, &Method::GET, |name| plain.header(&name));
-        meter.record_fast_path(&found);
+        meter.record_fast_path_hit(&found);
         meter.add_sent_bytes(len);
 
-        let always = found.fast_path_entry.serialised_head(|headers| fixed_head(headers, len));
+        let always = found.fast_path_entry.serialised_head(|headers| render_constant_headers(headers, len));
         let mut now_only = [0; 160];
-        let now_only = self.variable_head(&mut now_only, &found, plain, now);
+        let now_only = self.write_per_request_headers(&mut now_only, &found, plain, now);
         let head = [IoSlice::new(always), IoSlice::new(now_only)];
         let sent = match ready {
             ReadyBytes::File(mapping) => self.stream.poll_write_mapped(cx, &head, mapping, 0, len as usize),
@@ -212,7 +216,7 @@ impl<'a> FastPath<'a> {
         };
         head.advance(sent.min(head_len));
         body.advance(sent.saturating_sub(head_len));
-        let mut sending = PendingResponse { head, body, meter, _blob: blob.clone() };
+        let mut sending = PartlySentResponse { head, body, meter, _blob: blob.clone() };
         match sending.poll_send(cx, self.stream) {
             Poll::Ready(Ok(())) => RequestOutcome::Sent,
             Poll::Ready(Err(_)) => RequestOutcome::Failed,
@@ -223,12 +227,13 @@ impl<'a> FastPath<'a> {
         }
     }
 
-    /// Writes the headers that differ between responses into `into`, and returns the written part.
-    fn variable_head<'b>(
+    /// Writes the response headers that change with each request (`Age`, `Date` and `Connection`) to the buffer `into`.
+    /// Returns the filled part of the buffer.
+    fn write_per_request_headers<'b>(
         &mut self,
         into: &'b mut [u8],
         found: &FastPathHit,
-        plain: &PlainRequest<'_, '_>,
+        plain: &FastPathRequest<'_, '_>,
         now: Timestamp,
     ) -> &'b [u8] {
         let len = into.len();
@@ -244,7 +249,7 @@ impl<'a> FastPath<'a> {
     }
 }
 
-impl PendingResponse {
+impl PartlySentResponse {
     fn poll_send(&mut self, cx: &mut Context<'_>, stream: &mut SendfileStream) -> Poll<io::Result<()>> {
         while self.head.has_remaining() || self.body.has_remaining() {
             let rest = [IoSlice::new(&self.head), IoSlice::new(&self.body)];
@@ -268,8 +273,9 @@ impl IdleTimer {
             let Some(rest) = self.limiter.idle_timeout().checked_sub(waited).filter(|rest| !rest.is_zero()) else {
                 return Poll::Ready(());
             };
-            self.timer.as_mut().reset(Instant::now() + rest.min(HEAD_TIMEOUT_WHEN_FULL));
-            // Bypass the cooperative budget, so that the timer always registers this task's waker.
+            self.timer.as_mut().reset(Instant::now() + rest.min(IDLE_TIMEOUT_AT_CONNECTION_LIMIT));
+            // Bypass tokio's cooperative scheduling budget. With an exhausted budget, the timer would not register this
+            // task's waker.
             let mut timer = coop::unconstrained(self.timer.as_mut());
             self.is_armed = Pin::new(&mut timer).poll(cx).is_pending();
         }
@@ -278,13 +284,13 @@ impl IdleTimer {
 }
 
 /// A request that is simple enough for the fast path.
-struct PlainRequest<'h, 'b> {
+struct FastPathRequest<'h, 'b> {
     line: RequestLineRef<'b>,
     headers: &'h [Header<'b>],
     needs_keep_alive_header: bool,
 }
 
-impl<'h, 'b> PlainRequest<'h, 'b> {
+impl<'h, 'b> FastPathRequest<'h, 'b> {
     /// Parses a request and returns it with its length. Returns `None` for a complex or invalid request, which hyper
     /// must handle.
     fn parse(input: &'b [u8], space: &'h mut [MaybeUninit<Header<'b>>]) -> Option<Status<(Self, usize)>> {
@@ -311,7 +317,7 @@ fn find_header<'b>(headers: &[Header<'b>], name: &str) -> Option<&'b [u8]> {
 }
 
 /// Renders the status line and the constant headers exactly as hyper would.
-fn fixed_head(headers: &HeaderMap, length: u64) -> Box<[u8]> {
+fn render_constant_headers(headers: &HeaderMap, length: u64) -> Box<[u8]> {
     let mut text = b"HTTP/1.1 200 OK\r\n".to_vec();
     for (name, value) in headers.iter().filter(|(name, _)| *name != CONTENT_LENGTH) {
         let mut starts = true;

@@ -1,6 +1,6 @@
-//! The timeout for a request's headers. hyper restarts its timer for every request, and rearming a runtime timer that
-//! often measurably slows memory hits. Each connection therefore has one timer and rechecks the deadline when it fires.
-//! The deadline is shorter while the node is at its connection limit.
+//! The timeout for receiving a request's headers. hyper starts a new timeout for every request, and resetting a tokio
+//! timer that often measurably slows down cache hits. Each connection therefore keeps one timer, and checks the real
+//! deadline whenever that timer fires. The timeout is shorter while the node is at its connection limit.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -12,28 +12,28 @@ use hyper::rt::{self, Timer};
 use parking_lot::Mutex;
 use tokio::time::Sleep;
 
-use super::connection_limit::{ConnectionLimiter, HEAD_TIMEOUT, HEAD_TIMEOUT_WHEN_FULL};
+use super::connection_limit::{ConnectionLimiter, IDLE_TIMEOUT_AT_CONNECTION_LIMIT, REQUEST_HEADERS_TIMEOUT};
 
-/// The timer of one connection. It supports only one wait at a time.
+/// The timer that hyper uses for the header timeout of one connection. The timer supports only one sleep at a time.
 #[derive(Clone)]
-pub(super) struct HeadTimer {
+pub(super) struct HeaderTimeoutTimer {
     sleep: Arc<Mutex<Pin<Box<Sleep>>>>,
     limiter: ConnectionLimiter,
 }
 
-impl HeadTimer {
+impl HeaderTimeoutTimer {
     pub(super) fn new(limiter: ConnectionLimiter) -> Self {
-        Self { sleep: Arc::new(Mutex::new(Box::pin(tokio::time::sleep(HEAD_TIMEOUT_WHEN_FULL)))), limiter }
+        Self { sleep: Arc::new(Mutex::new(Box::pin(tokio::time::sleep(IDLE_TIMEOUT_AT_CONNECTION_LIMIT)))), limiter }
     }
 }
 
-impl Timer for HeadTimer {
+impl Timer for HeaderTimeoutTimer {
     fn sleep(&self, duration: Duration) -> Pin<Box<dyn rt::Sleep>> {
         self.sleep_until(self.now() + duration)
     }
 
     fn sleep_until(&self, deadline: Instant) -> Pin<Box<dyn rt::Sleep>> {
-        Box::pin(HeadTimerSleep { deadline, timeout: self.clone() })
+        Box::pin(HeaderTimeoutSleep { deadline, timeout: self.clone() })
     }
 
     fn now(&self) -> Instant {
@@ -41,19 +41,19 @@ impl Timer for HeadTimer {
     }
 }
 
-struct HeadTimerSleep {
+struct HeaderTimeoutSleep {
     deadline: Instant,
-    timeout: HeadTimer,
+    timeout: HeaderTimeoutTimer,
 }
 
-impl rt::Sleep for HeadTimerSleep {}
+impl rt::Sleep for HeaderTimeoutSleep {}
 
-impl Future for HeadTimerSleep {
+impl Future for HeaderTimeoutSleep {
     type Output = ();
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let deadline = tokio::time::Instant::from_std(self.deadline);
-        let HeadTimer { sleep, limiter } = &self.timeout;
+        let HeaderTimeoutTimer { sleep, limiter } = &self.timeout;
         let mut sleep = sleep.lock();
         if sleep.deadline() > deadline {
             sleep.as_mut().reset(deadline);
@@ -61,11 +61,11 @@ impl Future for HeadTimerSleep {
         loop {
             ready!(sleep.as_mut().poll(cx));
             let now = tokio::time::Instant::now();
-            let deadline = deadline - (HEAD_TIMEOUT - limiter.idle_timeout());
+            let deadline = deadline - (REQUEST_HEADERS_TIMEOUT - limiter.idle_timeout());
             if now >= deadline {
                 return Poll::Ready(());
             }
-            sleep.as_mut().reset(deadline.min(now + HEAD_TIMEOUT_WHEN_FULL));
+            sleep.as_mut().reset(deadline.min(now + IDLE_TIMEOUT_AT_CONNECTION_LIMIT));
         }
     }
 }
@@ -77,7 +77,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn each_wait_ends_at_its_own_deadline() {
         let start = tokio::time::Instant::now();
-        let timer = HeadTimer::new(ConnectionLimiter::new(1));
+        let timer = HeaderTimeoutTimer::new(ConnectionLimiter::new(1));
         for (after, wait) in [(60, 60), (90, 30), (190, 100), (191, 1)] {
             timer.sleep(Duration::from_secs(wait)).await;
             assert_eq!(start.elapsed().as_secs(), after);
@@ -87,7 +87,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn cancelled_wait_does_not_affect_next_deadline() {
         let start = tokio::time::Instant::now();
-        let timer = HeadTimer::new(ConnectionLimiter::new(1));
+        let timer = HeaderTimeoutTimer::new(ConnectionLimiter::new(1));
         let first = timer.sleep(Duration::from_secs(60));
         assert!(tokio::time::timeout(Duration::from_secs(50), first).await.is_err());
         timer.sleep(Duration::from_secs(60)).await;

@@ -12,7 +12,8 @@ use crate::os::clock::Timestamp;
 use crate::proxy::{FastPathEntry, FastPathHit, ProxyResponse};
 use crate::telemetry::{AccessRecord, ByteSource, Outcome, Subject};
 
-/// Tracks one request, and records it when dropped.
+/// Collects the details of one request and its response. When the meter is dropped, it updates the metrics and writes
+/// the access log line.
 pub(super) struct ResponseMeter {
     client: Arc<Client>,
     started: Timestamp,
@@ -32,7 +33,7 @@ pub(super) struct ResponseMeter {
 #[derive(Debug)]
 pub(super) enum RequestTarget {
     Url(Url),
-    /// The URL is taken from a fast path entry, which avoids copying it.
+    /// The URL is borrowed from the fast path's entry for the request, so that the URL is not copied.
     Known(Arc<FastPathEntry>),
     Text(String),
 }
@@ -77,14 +78,14 @@ impl ResponseMeter {
         }
     }
 
-    /// Prevents the request from being counted or logged, because it was started ahead in a pipeline or will be
-    /// retried.
-    pub(super) fn suspend(&mut self) {
+    /// Prevents this meter from counting or logging its request. This is needed while a pipelined request runs before
+    /// its turn, and when another meter takes over the request.
+    pub(super) fn suspend_recording(&mut self) {
         self.is_suspended = true;
     }
 
-    /// Reverts `suspend`, and sets the request's start time to `started`.
-    pub(super) fn resume(&mut self, started: Timestamp) {
+    /// Makes a suspended meter count and log its request again, with `started` as the request's start time.
+    pub(super) fn resume_recording(&mut self, started: Timestamp) {
         (self.is_suspended, self.started) = (false, started);
     }
 
@@ -95,7 +96,8 @@ impl ResponseMeter {
 
     pub(super) fn record_response(&mut self, reply: &ProxyResponse) {
         self.status = reply.status;
-        // Clients probe for files that may not exist. No cache could hold those, so they do not count as misses.
+        // Clients probe for files that may not exist. No cache could serve a nonexistent file, so a 404 or 410 does not
+        // count as a cache miss.
         let is_absent = matches!(reply.status, StatusCode::NOT_FOUND | StatusCode::GONE);
         self.outcome = if is_absent && reply.outcome == Outcome::Miss { Outcome::Pass } else { reply.outcome };
         if let Some(line) = &mut self.line {
@@ -104,8 +106,8 @@ impl ResponseMeter {
         }
     }
 
-    /// Records that the request is served from a fast path entry.
-    pub(super) fn record_fast_path(&mut self, found: &FastPathHit) {
+    /// Records the URL and the outcome of a request that is served on the fast path.
+    pub(super) fn record_fast_path_hit(&mut self, found: &FastPathHit) {
         self.set_target(RequestTarget::Known(found.fast_path_entry.clone()), found.fast_path_entry.class.into());
         self.outcome = found.fast_path_entry.outcome;
         if let Some(line) = &mut self.line {
@@ -121,11 +123,11 @@ impl ResponseMeter {
             Outcome::Pass => Some(ByteSource::Upstream),
             _ => None,
         };
-        self.client.service.telemetry.count_sent(self.subject, origin, bytes);
+        self.client.service.telemetry.count_bytes_sent_to_client(self.subject, origin, bytes);
     }
 
     /// Returns the URL or other target of the request, or an empty string if it is not known yet.
-    pub(super) fn target(&self) -> &str {
+    pub(super) fn request_target(&self) -> &str {
         self.target.as_str()
     }
 
@@ -150,7 +152,7 @@ impl ResponseMeter {
     }
 
     pub(super) fn record_failure(&mut self, fault: &Fault) {
-        tracing::debug!(what = self.target.as_str(), %fault, "a response was interrupted");
+        tracing::debug!(what = self.target.as_str(), %fault, "an error interrupted the response to a client");
         let service = &self.client.service;
         service.telemetry.record_failure(service.clock.now(), self.target.as_str(), fault);
         self.fault = Some(fault.label());
@@ -166,10 +168,10 @@ impl Drop for ResponseMeter {
         let service = &self.client.service;
         service.telemetry.count_request(self.outcome, self.subject, !self.ended, self.fault);
         if !matches!(self.outcome, Outcome::Own | Outcome::Denied) {
-            service.telemetry.record_served(
+            service.telemetry.record_served_response(
                 self.started,
                 self.client.address,
-                self.target.server(),
+                self.target.upstream_host(),
                 self.outcome,
                 self.bytes,
             );
@@ -204,7 +206,7 @@ fn header_text(header: Option<&HeaderValue>) -> Option<&str> {
 }
 
 impl RequestTarget {
-    fn server(&self) -> Option<&str> {
+    fn upstream_host(&self) -> Option<&str> {
         match self {
             Self::Url(url) => Some(url.host()),
             Self::Known(entry) => Some(entry.url.host()),

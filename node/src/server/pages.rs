@@ -14,7 +14,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_perc
 
 use super::events::EventBroadcaster;
 use super::lists::SiteNodes;
-use super::page::{self, LivePage, View};
+use super::page::{self, LivePage, SiteSnapshot};
 use super::queries::{form_parameter, parse_list_query};
 use super::{binary, setup};
 use crate::cluster::site_keys::SiteKeys;
@@ -36,7 +36,7 @@ pub trait Operations: Send + Sync {
     fn health(&self) -> Health;
     fn metrics(&self) -> String;
     fn now(&self) -> Timestamp;
-    /// Refreshes the status of the other nodes. Takes at most a fraction of a second.
+    /// Requests a current status report from each of the other nodes. Takes at most a fraction of a second.
     fn refresh_site_reports(&self) -> BoxFuture<'_, ()>;
     /// Returns the site's traffic rates over a time span that ends now.
     fn series(&self, span: TimeSpan) -> BoxFuture<'_, Series>;
@@ -46,16 +46,17 @@ pub trait Operations: Send + Sync {
     fn hourly_traffic(&self) -> Vec<(Timestamp, TrafficTotals)>;
     /// Returns the event broadcaster for the web UI.
     fn events(&self) -> &EventBroadcaster;
-    /// Returns the addresses at which the nodes that are up serve clients, least loaded first. `None` stands for this
-    /// node. `client` identifies the client and varies the order of similarly loaded nodes.
+    /// Returns the client-facing addresses of the running nodes, least loaded first. `None` means this node. `client`
+    /// is a hash of the client's address, and varies the order of nodes with similar loads.
     fn nodes(&self, client: u64) -> Vec<Option<SocketAddr>>;
-    /// Like `nodes`, but the order is stable while the site is unchanged, and spreads clients evenly over the nodes.
+    /// Returns the same addresses as `nodes`, in the order for a client's setup. The order stays the same until the
+    /// site's membership changes, and spreads clients evenly over the nodes.
     fn nodes_for_new_client(&self, client: u64) -> Vec<Option<SocketAddr>>;
     /// Returns the nodes that clients may use, for the signed node list.
     fn site_nodes(&self) -> SiteNodes;
     /// Returns the keys that sign the node list.
     fn site_keys(&self) -> &SiteKeys;
-    /// Returns the site's public key, which clients pin.
+    /// Returns the site's public key. Clients save this key and verify the signed node list with it.
     fn site_key(&self) -> SiteKey {
         self.site_keys().current.public_key()
     }
@@ -65,11 +66,11 @@ pub trait Operations: Send + Sync {
     fn follow_mirror_list<'a>(&'a self, list: &'a Url) -> BoxFuture<'a, Result<Arc<Repository>, Fault>>;
     /// Refreshes a repository's mirror list, waiting only briefly.
     fn refresh_mirror_list<'a>(&'a self, repo: &'a Arc<Repository>) -> BoxFuture<'a, ()>;
-    /// Returns the version of a file that clients currently receive, for use in a metalink, if it can be determined
-    /// quickly.
+    /// Returns the checksums, size and timestamp of the file that clients currently receive for `key`, for use in a
+    /// metalink. Returns `None` if they cannot be determined quickly.
     fn metalink_version<'a>(&'a self, key: &'a Url) -> BoxFuture<'a, Option<RepomdVersion>>;
-    /// Sends dnf's weekly `countme` request to the mirror list server on behalf of a client that has requested
-    /// top-level metadata.
+    /// Sends dnf's weekly `countme` request, with which distributions count their users, to the mirror list server. The
+    /// node sends it on behalf of a client that has requested `repomd.xml`.
     fn count_client(&self, list: &Url, client: IpAddr, agent: Option<&HeaderValue>);
     fn lookup(&self, url: String) -> BoxFuture<'_, Result<Lookup, Fault>>;
     /// Finds the files that match a package name, file name or URL, and reports how they were served.
@@ -82,12 +83,12 @@ pub trait Operations: Send + Sync {
     fn store_ids(&self, urls: Vec<String>) -> Vec<Option<String>>;
     /// Purges a URL, or all URLs with this prefix, on all nodes that are up.
     fn purge(&self, url: String, prefix: bool) -> BoxFuture<'_, Result<PurgeSummary, Fault>>;
-    /// Starts verifying all cached objects, unless that is already running. Returns the progress.
+    /// Starts verifying all cached objects, unless a verification is already running. Returns the progress.
     fn begin_verify(&self) -> VerifyProgress;
     /// Returns the progress of the verification, or `None` if none was started.
     fn verify_progress(&self) -> Option<VerifyProgress>;
-    /// Triggers the prefetcher. Returns the value that its count of rounds will have when the triggered round is
-    /// complete.
+    /// Starts a round of prefetching. Returns the value that the prefetcher's counter of completed rounds will have
+    /// when this round has finished.
     fn trigger_prefetch(&self) -> u64;
     /// Returns the packages that the prefetcher has selected, most important first.
     fn prefetches(&self) -> Vec<Prefetch>;
@@ -104,12 +105,13 @@ pub trait Operations: Send + Sync {
     fn cancel_drain(&self);
 }
 
-/// The origin of a request, which determines its permissions.
+/// Who sent a request for a page or an API endpoint. The sender determines which endpoints are allowed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Audience<'a> {
+pub enum RequestSender<'a> {
     /// A user of the control socket. Only these requests can make changes.
     Operator,
-    /// Any user of this machine, through the public socket. These users see what the web UI shows.
+    /// Any user of this machine, connected through the public Unix socket. Such a user can read only the information
+    /// that the web UI shows.
     LocalUser,
     /// A network client that reached this node at this `HOST:PORT`.
     Client(&'a str),
@@ -120,35 +122,37 @@ pub async fn respond(
     operations: &dyn Operations,
     method: &Method,
     path: &str,
-    reader: Audience<'_>,
+    reader: RequestSender<'_>,
 ) -> Response<Bytes> {
     let (path, query) = path.split_once('?').unwrap_or((path, ""));
     let reads = method == Method::GET || method == Method::HEAD;
-    let trusted = reader == Audience::Operator;
-    let is_local = trusted || reader == Audience::LocalUser;
+    let trusted = reader == RequestSender::Operator;
+    let is_local = trusted || reader == RequestSender::LocalUser;
     if let Some(page) = LivePage::at_path(path) {
         if !reads {
-            return method_not_allowed("GET, HEAD", READ_ONLY_PAGE);
+            return method_not_allowed("GET, HEAD", READ_ONLY_PAGE_MESSAGE);
         }
         operations.refresh_site_reports().await;
-        return html_response(with_view(operations, |view| page.render(view)));
+        return html_response(with_site_snapshot(operations, |view| page.render(view)));
     }
     match path {
         "/-/clients" if reads => {
             let status = operations.status();
             let address = match reader {
-                Audience::Operator | Audience::LocalUser => &status.node.address,
-                Audience::Client(address) => address,
+                RequestSender::Operator | RequestSender::LocalUser => &status.node.address,
+                RequestSender::Client(address) => address,
             };
-            let (binaries, site_key) = (binary::describe().await.ok(), operations.site_key().to_string());
-            let checked_command = |address: &str| setup::checked_command(address, binaries.as_ref(), &site_key);
+            let (binaries, site_key) =
+                (binary::describe_served_binaries().await.ok(), operations.site_key().to_string());
+            let checked_command =
+                |address: &str| setup::command_with_checksum_check(address, binaries.as_ref(), &site_key);
             html_response(page::setup_page(&status, address, checked_command, operations.now()))
         }
         "/-/why" if reads => {
             let name = form_parameter(query, "name").unwrap_or_default();
             let explanation = match name.as_str() {
                 "" => Ok(Explanation::default()),
-                name => operations.explanation_for(name.into()).await.map(Explanation::for_public),
+                name => operations.explanation_for(name.into()).await.map(Explanation::without_private_details),
             };
             html_response(page::explanation_page(&operations.status(), &name, &explanation, operations.now()))
         }
@@ -159,9 +163,11 @@ pub async fn respond(
         "/-/api/list" if reads => json_result(list_files(operations, query).await),
         "/-/api/history" if reads => match query.strip_prefix("span=").and_then(TimeSpan::from_name) {
             Some(span) => json_response(&operations.series(span).await),
-            None => {
-                text_response(StatusCode::BAD_REQUEST, "text/plain", "Invalid span. Use span=hour, days or month.\n")
-            }
+            None => text_response(
+                StatusCode::BAD_REQUEST,
+                "text/plain",
+                "Invalid time span. Use span=hour, days or month.\n",
+            ),
         },
         "/-/api/status" if reads => {
             operations.refresh_site_reports().await;
@@ -170,11 +176,11 @@ pub async fn respond(
         "/-/api/health" if reads => json_response(&operations.health()),
         "/-/metrics" if reads => text_response(StatusCode::OK, "text/plain; version=0.0.4", operations.metrics()),
         "/-/health" if reads => health_response(&operations.health()),
-        "/-/api/program" if reads && trusted => json_result(binary::describe().await),
+        "/-/api/program" if reads && trusted => json_result(binary::describe_served_binaries().await),
         "/-/api/lookup" if reads && is_local => json_result(operations.lookup(percent_decode(query)).await),
         "/-/api/why" if reads && is_local => {
             let explanation = operations.explanation_for(percent_decode(query)).await;
-            json_result(if trusted { explanation } else { explanation.map(Explanation::for_public) })
+            json_result(if trusted { explanation } else { explanation.map(Explanation::without_private_details) })
         }
         "/-/api/remove-node" if method == Method::POST && trusted => {
             let node = (query != "self").then(|| form_parameter(query, "node").unwrap_or_default());
@@ -209,19 +215,19 @@ pub async fn respond(
         },
         "/-/clients" | "/-/files" | "/-/api/list" | "/-/why" | "/-/api/status" | "/-/api/store-ids"
         | "/-/api/history" | "/-/api/health" | "/-/metrics" | "/-/health" => {
-            method_not_allowed("GET, HEAD", READ_ONLY_PAGE)
+            method_not_allowed("GET, HEAD", READ_ONLY_PAGE_MESSAGE)
         }
         _ => text_response(StatusCode::NOT_FOUND, "text/plain", "Page not found. The web UI is at /-/\n"),
     }
 }
 
-const READ_ONLY_PAGE: &str = "This page supports only GET and HEAD.\n";
+const READ_ONLY_PAGE_MESSAGE: &str = "This page supports only GET and HEAD.\n";
 
 async fn list_files(operations: &dyn Operations, query: &str) -> Result<FileListing, Fault> {
     operations.list_files(parse_list_query(query)?).await
 }
 
-/// The path of the event stream.
+/// The URL path of the server-sent events that update the web UI.
 pub(super) const EVENTS_PATH: &str = "/-/api/events";
 
 /// Returns the response and the event stream for the web UI. There is no stream if the request is rejected.
@@ -232,7 +238,7 @@ pub(super) fn subscribe_to_events(
     if method != Method::GET {
         return (method_not_allowed("GET", "The event stream supports only GET.\n"), None);
     }
-    match operations.events().subscribe(|| snapshot(operations)) {
+    match operations.events().subscribe(|| live_update_json(operations)) {
         Some(events) => (text_response(StatusCode::OK, "text/event-stream", ""), Some(events)),
         None => (
             text_response(
@@ -245,15 +251,16 @@ pub(super) fn subscribe_to_events(
     }
 }
 
-/// Returns the node's current state for the web UI, as JSON.
-pub fn snapshot(operations: &dyn Operations) -> String {
-    with_view(operations, |view| page::update_event(view, &operations.recent_series()))
+/// Returns the JSON of a live update for the web UI, with the site's current state.
+pub fn live_update_json(operations: &dyn Operations) -> String {
+    with_site_snapshot(operations, |view| page::render_live_update_json(view, &operations.recent_series()))
 }
 
-fn with_view(operations: &dyn Operations, show: impl FnOnce(&View<'_>) -> String) -> String {
-    // Read the hourly traffic first, so that it never adds up to more than the totals in the status.
+fn with_site_snapshot(operations: &dyn Operations, show: impl FnOnce(&SiteSnapshot<'_>) -> String) -> String {
+    // Read the hourly traffic before the status. The counters keep growing, so in the opposite order the hours could
+    // add up to more than the totals in the status.
     let (hours, status, health) = (operations.hourly_traffic(), operations.status(), operations.health());
-    show(&View { status: &status, health: &health, hours: &hours, now: operations.now() })
+    show(&SiteSnapshot { status: &status, health: &health, hours: &hours, now: operations.now() })
 }
 
 /// The percent-encoding set for control request queries. It leaves only letters, digits and `-._/:` unescaped.
@@ -363,7 +370,7 @@ pub(super) mod tests {
             Box::pin(std::future::ready(self.history.series(span, self.now())))
         }
         fn recent_series(&self) -> Series {
-            self.history.recent(TimeSpan::Hour, self.now())
+            self.history.latest_two_intervals(TimeSpan::Hour, self.now())
         }
         fn hourly_traffic(&self) -> Vec<(Timestamp, TrafficTotals)> {
             self.history.hourly_totals(self.now(), 24)
@@ -470,7 +477,7 @@ pub(super) mod tests {
 
     async fn send_request(node: &FakeNode, method: &str, path: &str, trusted: bool) -> (u16, String) {
         let method = Method::from_bytes(method.as_bytes()).unwrap();
-        let reader = if trusted { Audience::Operator } else { Audience::Client("lab1.example.org:3142") };
+        let reader = if trusted { RequestSender::Operator } else { RequestSender::Client("lab1.example.org:3142") };
         let response = respond(node, &method, path, reader).await;
         assert!(response.headers()[CONTENT_SECURITY_POLICY].to_str().unwrap().starts_with("default-src 'none'"));
         assert_eq!(response.headers().contains_key(ALLOW), response.status() == StatusCode::METHOD_NOT_ALLOWED);
@@ -514,7 +521,7 @@ pub(super) mod tests {
             ("GET", "/-/api/why?x"),
         ] {
             if !path.contains("lookup") && !path.contains("why") {
-                let response = respond(&node, &method.parse().unwrap(), path, Audience::LocalUser).await;
+                let response = respond(&node, &method.parse().unwrap(), path, RequestSender::LocalUser).await;
                 assert_eq!(response.status(), 404, "{path}");
             }
             assert_eq!(send_request(&node, method, path, false).await.0, 404, "{path}");

@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use imirror_protocol::NodeId;
 use imirror_protocol::transfer::{
-    FinishedObject, GROUP_BYTES, GetRequest, OBJECT_MAX, PIECE_MAX, PartialObjectInfo, RequestedPart, ResponseFrame,
-    Span, groups_of, piece_head,
+    FinishedObject, GROUP_BYTES, GetRequest, OBJECT_BYTES_MAX, PIECE_BYTES_MAX, PartialObjectInfo, RequestedPart,
+    ResponseFrame, Span, groups_covering_spans, piece_frame_header,
 };
-use imirror_protocol::wire::{self, HEADER_MAX};
+use imirror_protocol::wire::{self, FRAME_HEADER_BYTES_MAX};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
@@ -36,13 +36,13 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(50);
 /// Concurrency limits and timeouts for peer transfers.
 #[derive(Debug, Clone, Copy)]
 pub struct TransferLimits {
-    /// Maximum number of concurrent transfers in total.
+    /// Maximum number of concurrent transfers to all peers together.
     pub transfers: u32,
     /// Maximum number of concurrent transfers to one peer.
     pub transfers_per_peer: u32,
-    /// Timeout for receiving the complete request.
+    /// Timeout for receiving a peer's complete request.
     pub request: Duration,
-    /// Timeout for writing one `CHUNK_BYTES` to the peer.
+    /// Timeout for writing one piece of at most `CHUNK_BYTES` bytes to the peer.
     pub stall: Duration,
 }
 
@@ -60,7 +60,7 @@ pub enum TransferOutcome {
     Sent,
     /// This node does not have the object.
     NotHere,
-    /// A transfer limit was reached.
+    /// The node refused the request, because it has reached its limit of concurrent transfers.
     Busy,
     /// The request was invalid or did not arrive in time.
     BadRequest,
@@ -94,9 +94,10 @@ impl PeerService {
         Self(Arc::new(PeerServiceInner { fetcher, telemetry, clock, limits, in_progress: Mutex::default() }))
     }
 
-    /// Serves one request from `peer` after the stream's tag has been read. The future can be cancelled at any time.
+    /// Serves one request from `peer`. The caller has already read the tag that identifies the type of the stream. The
+    /// future can be cancelled at any time.
     pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(&self, peer: NodeId, stream: S) -> TransferOutcome {
-        let mut talk = PeerExchange { stream, service: self };
+        let mut talk = PeerRequestStream { stream, service: self };
         let ended = self.handle_request(peer, &mut talk).await.unwrap_or(TransferOutcome::PeerLeft);
         if matches!(ended, TransferOutcome::Sent | TransferOutcome::NotHere | TransferOutcome::Busy)
             && talk.finish().await.is_err()
@@ -109,24 +110,25 @@ impl PeerService {
     async fn handle_request<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         peer: NodeId,
-        talk: &mut PeerExchange<'_, S>,
+        talk: &mut PeerRequestStream<'_, S>,
     ) -> io::Result<TransferOutcome> {
-        // Read the request before refusing it. If the stream closed while the peer was writing, the node would appear
-        // broken rather than busy.
+        // Read the request even if the node is too busy to serve it. If the stream were closed while the peer is still
+        // writing, the peer would consider this node broken rather than busy.
         let get = match timeout(self.0.limits.request, talk.read_request()).await {
             Ok(Ok(Some(get))) => get,
             // The peer runs a later version and sent a request type that this version does not know.
-            Ok(Ok(None)) => return talk.send_not_here().await,
+            Ok(Ok(None)) => return talk.send_object_not_found().await,
             Ok(Err(_)) | Err(_) => return Ok(TransferOutcome::BadRequest),
         };
-        match self.acquire_slot(peer) {
+        match self.acquire_transfer_slot(peer) {
             Some(_place) => self.respond(talk, &get).await,
             None => talk.send_frame(&ResponseFrame::Busy).await.map(|()| TransferOutcome::Busy),
         }
     }
 
-    /// Reserves a transfer slot, or returns `None` if a limit is reached.
-    fn acquire_slot(&self, peer: NodeId) -> Option<TransferSlot<'_>> {
+    /// Reserves a slot for one transfer to `peer`. Returns `None` if the total limit or the per-peer limit of
+    /// concurrent transfers has been reached.
+    fn acquire_transfer_slot(&self, peer: NodeId) -> Option<TransferSlot<'_>> {
         let limits = &self.0.limits;
         let mut in_progress = self.active_transfers();
         let to_this_one = in_progress.to.get(&peer).copied().unwrap_or(0);
@@ -144,7 +146,7 @@ impl PeerService {
 
     async fn respond<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
-        talk: &mut PeerExchange<'_, S>,
+        talk: &mut PeerRequestStream<'_, S>,
         get: &GetRequest,
     ) -> io::Result<TransferOutcome> {
         let key = KeyHash(get.key.0);
@@ -157,19 +159,19 @@ impl PeerService {
         let here = loop {
             match timeout(KEEP_ALIVE_INTERVAL, here.as_mut()).await {
                 Ok(here) => break here,
-                Err(_) => talk.send(&piece_head(0)).await?,
+                Err(_) => talk.send(&piece_frame_header(0)).await?,
             }
         };
         match here {
-            Ok(LocalContent::Stored(entry, blob)) => self.send_finished(talk, get, &entry, &blob).await,
-            Ok(LocalContent::Partial(reader)) => self.send_partial(talk, get, reader).await,
-            Ok(LocalContent::Nothing) | Err(_) => talk.send_not_here().await,
+            Ok(LocalContent::Stored(entry, blob)) => self.send_cached_object(talk, get, &entry, &blob).await,
+            Ok(LocalContent::Partial(reader)) => self.send_running_download(talk, get, reader).await,
+            Ok(LocalContent::Nothing) | Err(_) => talk.send_object_not_found().await,
         }
     }
 
-    async fn send_finished<S: AsyncRead + AsyncWrite + Unpin>(
+    async fn send_cached_object<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
-        talk: &mut PeerExchange<'_, S>,
+        talk: &mut PeerRequestStream<'_, S>,
         get: &GetRequest,
         entry: &Entry,
         blob: &Arc<Blob>,
@@ -184,37 +186,37 @@ impl PeerService {
                 confirmed_age: millis(now.since(entry.confirmed_at())),
             })
         });
-        let frame = response.filter(|_| entry.size <= OBJECT_MAX).and_then(|response| response.encode().ok());
-        let Some(frame) = frame else { return talk.send_not_here().await };
+        let frame = response.filter(|_| entry.size <= OBJECT_BYTES_MAX).and_then(|response| response.encode().ok());
+        let Some(frame) = frame else { return talk.send_object_not_found().await };
         talk.send(&frame).await?;
         if get.want == RequestedPart::Head {
             return Ok(TransferOutcome::Sent);
         }
         if get.needs_group_list {
-            talk.send(blob.group_list()).await?;
+            talk.send(blob.chaining_value_bytes()).await?;
         }
-        for groups in groups_of(&get.spans, entry.size) {
+        for groups in groups_covering_spans(&get.spans, entry.size) {
             let (mut at, end) = (groups.start * GROUP_BYTES, (groups.end * GROUP_BYTES).min(entry.size));
             while at < end {
                 let piece = match blob.read_bytes(at..end.min(at + CHUNK_BYTES)).await {
                     Ok(piece) => piece,
                     Err(fault) => {
                         self.0.telemetry.count_and_record_failure(self.0.clock.now(), entry.url.as_str(), &fault);
-                        self.0.fetcher.services().store.drop_damaged(entry, &fault);
+                        self.0.fetcher.services().store.remove_if_damaged(entry, &fault);
                         return Ok(TransferOutcome::Interrupted);
                     }
                 };
                 talk.send(&piece).await?;
-                self.0.telemetry.sent_to_peers(piece.len() as u64);
+                self.0.telemetry.count_bytes_to_peers(piece.len() as u64);
                 at += piece.len() as u64;
             }
         }
         Ok(TransferOutcome::Sent)
     }
 
-    async fn send_partial<S: AsyncRead + AsyncWrite + Unpin>(
+    async fn send_running_download<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
-        talk: &mut PeerExchange<'_, S>,
+        talk: &mut PeerRequestStream<'_, S>,
         get: &GetRequest,
         mut reader: Box<DownloadReader>,
     ) -> io::Result<TransferOutcome> {
@@ -222,29 +224,29 @@ impl PeerService {
         let total = reader.download.total_len();
         let response = encode(&plan.url, &plan.head, plan.class, plan.digest.as_ref())
             .map(|description| ResponseFrame::Partial(PartialObjectInfo { description, total }));
-        let is_size_allowed = total.is_none_or(|total| total <= OBJECT_MAX);
+        let is_size_allowed = total.is_none_or(|total| total <= OBJECT_BYTES_MAX);
         let frame = response.filter(|_| is_size_allowed).and_then(|response| response.encode().ok());
-        let Some(frame) = frame else { return talk.send_not_here().await };
+        let Some(frame) = frame else { return talk.send_object_not_found().await };
         talk.send(&frame).await?;
         if get.want == RequestedPart::Head {
             return Ok(TransferOutcome::Sent);
         }
         let Span { start: mut at, end } = get.spans.first().copied().unwrap_or(Span { start: 0, end: u64::MAX });
         while at < end {
-            let range = at..end.min(at.saturating_add(PIECE_MAX as u64));
+            let range = at..end.min(at.saturating_add(PIECE_BYTES_MAX as u64));
             let mut next = pin!(reader.read_available(range));
             let arrived = loop {
                 match timeout(KEEP_ALIVE_INTERVAL, next.as_mut()).await {
                     Ok(arrived) => break arrived,
                     // Sending the keep-alive also detects a peer that has disconnected.
-                    Err(_) => talk.send(&piece_head(0)).await?,
+                    Err(_) => talk.send(&piece_frame_header(0)).await?,
                 }
             };
             match arrived {
                 Ok(Some(piece)) => {
-                    talk.send(&piece_head(piece.len())).await?;
+                    talk.send(&piece_frame_header(piece.len())).await?;
                     talk.send(&piece).await?;
-                    self.0.telemetry.sent_to_peers(piece.len() as u64);
+                    self.0.telemetry.count_bytes_to_peers(piece.len() as u64);
                     at += piece.len() as u64;
                 }
                 Ok(None) => break,
@@ -259,7 +261,7 @@ impl PeerService {
     }
 }
 
-/// A transfer slot, released when dropped.
+/// A reservation for one of the limited concurrent transfers to peers. Dropping the value releases the reservation.
 struct TransferSlot<'a> {
     service: &'a PeerService,
     peer: NodeId,
@@ -278,17 +280,17 @@ impl Drop for TransferSlot<'_> {
     }
 }
 
-/// A stream to a peer, whose writes time out according to the service's limits.
-struct PeerExchange<'a, S> {
+/// The stream on which a peer sends one request and receives the response. Writes fail after `TransferLimits::stall`.
+struct PeerRequestStream<'a, S> {
     stream: S,
     service: &'a PeerService,
 }
 
-impl<S: AsyncRead + Unpin> PeerExchange<'_, S> {
-    /// Reads the request. Returns `None` if this version does not know the request type.
+impl<S: AsyncRead + Unpin> PeerRequestStream<'_, S> {
+    /// Reads the peer's request. Returns `None` if this version of imirror does not know the request type.
     async fn read_request(&mut self) -> io::Result<Option<GetRequest>> {
         let mut bytes = Vec::with_capacity(256);
-        let mut stream = (&mut self.stream).take((HEADER_MAX + GetRequest::BODY_MAX) as u64);
+        let mut stream = (&mut self.stream).take((FRAME_HEADER_BYTES_MAX + GetRequest::BODY_MAX) as u64);
         loop {
             let header = wire::parse_header(&bytes).map_err(io::Error::other)?;
             if header.is_some_and(|header| header.body > GetRequest::BODY_MAX) {
@@ -304,13 +306,13 @@ impl<S: AsyncRead + Unpin> PeerExchange<'_, S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> PeerExchange<'_, S> {
+impl<S: AsyncWrite + Unpin> PeerRequestStream<'_, S> {
     async fn send_frame(&mut self, response: &ResponseFrame) -> io::Result<()> {
         let frame = response.encode().map_err(io::Error::other)?;
         self.send(&frame).await
     }
 
-    async fn send_not_here(&mut self) -> io::Result<TransferOutcome> {
+    async fn send_object_not_found(&mut self) -> io::Result<TransferOutcome> {
         self.send_frame(&ResponseFrame::NotHere).await.map(|()| TransferOutcome::NotHere)
     }
 

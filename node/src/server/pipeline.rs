@@ -1,9 +1,10 @@
 //! Starts a client's pipelined HTTP requests early, which is called read-ahead.
 //!
-//! hyper reads a request only after it has sent the previous response, so every miss in a pipeline would cost a round trip
-//! to upstream. A `Pipeline` sees the requests as they arrive and starts those for repository content early. Such a request
-//! is handled once, in the usual way; only its response waits until hyper reaches the request. Responses therefore stay in
-//! order, and they are counted and logged as they would be without read-ahead. `proxy/read_ahead.rs` has the limits.
+//! hyper reads a request only after it has sent the previous response, so every cache miss in a pipeline would cost a
+//! round trip to upstream. A `Pipeline` sees the requests as they arrive, and starts the requests for repository
+//! content early. Each such request is handled once, in the usual way, but its response is held back until hyper
+//! reaches the request. Responses therefore stay in order, and are counted and logged as they would be without
+//! read-ahead. `proxy/read_ahead.rs` has the limits.
 
 use std::collections::VecDeque;
 use std::mem::MaybeUninit;
@@ -22,7 +23,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
-use super::client::{Client, HEADERS_MAX, ResponseFuture, into_http_response, requests_keep_alive};
+use super::client::{Client, HEADERS_MAX, ResponseFuture, into_http_response, response_needs_keep_alive_header};
 use super::meter::ResponseMeter;
 use crate::content::Url;
 use crate::family::classify;
@@ -31,50 +32,54 @@ use crate::proxy::read_ahead::{ReadAheadWindow, WindowFeedback};
 use crate::proxy::{ProxyResponse, RequestLineRef};
 use crate::rules::carries_credentials;
 
-/// Only this many requests at the front of the queue are started early. Each response that waits to be sent keeps a
-/// file open.
-const DEPTH_MAX: usize = 32;
+/// Maximum number of pipelined requests per connection that are started early. The limit exists because each response
+/// that waits to be sent keeps a file open.
+const READ_AHEAD_REQUESTS_MAX: usize = 32;
 
-/// How long a response that blocks its upstream connection can wait to be sent before it is dropped and requested
-/// again. Servers close a stalled connection after about a minute, which would truncate the response.
-const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a response that was fetched early can stall its upstream connection while it waits for its turn. After this
+/// time, the response is dropped and is requested again later. Servers close a stalled connection after about a minute,
+/// which would truncate the response.
+const HELD_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A failed request is retried only if the client has waited less than this for it.
-const RETRY_WITHIN: Duration = Duration::from_secs(5);
+/// A failed pipelined request is retried only if the client has waited less than this time for the response.
+const CLIENT_WAIT_BEFORE_RETRY_MAX: Duration = Duration::from_secs(5);
 
-/// How long a retry waits for the connection's other downloads to finish. Package managers time out after 30 seconds.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long the retry of a pipelined request waits for the connection's other downloads to finish. The wait must be
+/// well below 30 seconds, after which package managers time out.
+const OTHER_DOWNLOADS_WAIT_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The requests that a client has sent on one connection and that hyper has not reached yet. Dropping the pipeline
-/// cancels the requests that have not started a fetch.
+/// The pipelined requests that a client has sent on one connection and that hyper has not read yet. Dropping the
+/// pipeline cancels the requests that have not started a download.
 pub(super) struct Pipeline {
     client: Arc<Client>,
-    queue: Mutex<Queue>,
-    /// Each read-ahead task holds a receiver, so that a retry can wait until all of them have ended.
+    queue: Mutex<PipelinedRequestQueue>,
+    /// Each task that handles a request early holds a receiver of this channel. A retry waits until all receivers are
+    /// dropped, which means that all those tasks have ended.
     tasks: watch::Sender<()>,
 }
 
 #[derive(Default)]
-struct Queue {
+struct PipelinedRequestQueue {
     requests: VecDeque<QueuedRequest>,
     /// The number of requests at the front of the queue that have been started or skipped.
     considered: usize,
     running: FuturesUnordered<JoinHandle<WindowFeedback>>,
     window: ReadAheadWindow,
-    /// Set while the current request is retried, so that no new download competes with it.
+    /// True while the current request is being retried. No queued request is started in that time, so that the retry
+    /// does not compete with new downloads.
     is_paused: bool,
 }
 
 struct QueuedRequest {
     /// The request line and the headers, as they were received.
     head: Box<[u8]>,
-    started: Option<Box<StartedRequest>>,
+    started: Option<Box<ReadAheadRequest>>,
 }
 
-struct StartedRequest {
+struct ReadAheadRequest {
     request: Request<()>,
-    /// This field is declared before `turn` so that it is dropped first. Otherwise the task would mistake a client's
-    /// disconnect for the signal that hyper has reached its request.
+    /// This field is declared before `turn`, so that it is dropped first when the client disconnects. Otherwise, the
+    /// task that handles the request would see `turn` dropped and conclude that hyper has reached the request.
     response: oneshot::Receiver<(ProxyResponse, ResponseMeter)>,
     /// Dropped to signal that hyper has reached this request.
     turn: oneshot::Sender<()>,
@@ -85,8 +90,8 @@ struct StartedRequest {
 pub(super) enum UnparsedInput {
     /// An incomplete request begins at this offset.
     Incomplete(usize),
-    /// Nothing after this request may be started early: it can change something (RFC 9112 9.3.2), has a body, ends the
-    /// connection, or is malformed.
+    /// The next request is malformed, has a body, ends the connection, or has an unsafe method (RFC 9112, section
+    /// 9.3.2). No later request may be started early.
     Barrier,
 }
 
@@ -112,8 +117,9 @@ impl Pipeline {
         !self.queue.lock().requests.is_empty()
     }
 
-    /// Clears the queue unless `head` is its first request. A different first request has been handled elsewhere.
-    pub(super) fn clear_queue_unless_next(&self, head: &[u8]) {
+    /// Clears the queue of pipelined requests unless `head` is the first queued request. If the two differ, other code
+    /// has handled the first queued request, and the queue is out of date.
+    pub(super) fn clear_queue_unless_first_request_is(&self, head: &[u8]) {
         let queue = &mut *self.queue.lock();
         if queue.requests.front().is_some_and(|first| *first.head != *head) {
             queue.requests.clear();
@@ -126,14 +132,18 @@ impl Pipeline {
         self.queue.lock().requests.iter().map(|queued| queued.head.len()).sum()
     }
 
-    /// Starts as many queued requests as the read-ahead window allows. The task is woken when more can be started.
-    pub(super) fn start_queued(&self, cx: &mut Context<'_>) {
+    /// Starts queued pipelined requests, up to the current limit of concurrent early requests. The calling task is
+    /// woken when more requests can be started.
+    pub(super) fn start_queued_requests(&self, cx: &mut Context<'_>) {
         let queue = &mut *self.queue.lock();
         loop {
             while let Poll::Ready(Some(feedback)) = queue.running.poll_next_unpin(cx) {
                 queue.window.adjust(feedback.unwrap_or(WindowFeedback::None));
             }
-            if queue.is_paused || queue.considered >= DEPTH_MAX || queue.running.len() >= queue.window.size() {
+            if queue.is_paused
+                || queue.considered >= READ_AHEAD_REQUESTS_MAX
+                || queue.running.len() >= queue.window.size()
+            {
                 return;
             }
             let Some(queued) = queue.requests.get_mut(queue.considered) else { return };
@@ -142,7 +152,7 @@ impl Pipeline {
                 let ((turn, is_turn), (respond, response)) = (oneshot::channel(), oneshot::channel());
                 let work = read_ahead(self.client.clone(), request.clone(), is_turn, respond, self.tasks.subscribe());
                 queue.running.push(tasks::spawn("read ahead", work));
-                queued.started = Some(Box::new(StartedRequest { request, turn, response }));
+                queued.started = Some(Box::new(ReadAheadRequest { request, turn, response }));
             }
         }
     }
@@ -151,10 +161,11 @@ impl Pipeline {
         let service = &self.client.service;
         let line = RequestLineRef::from_request(request.method(), request.uri(), request.headers());
         line.is_none_or(|line| service.proxy.fast_path_hit(line, self.client.address, service.clock.now()).is_none())
-            && is_for_repository(request)
+            && is_anonymous_repository_get(request)
     }
 
-    /// Responds to the request that hyper has reached, which is the first one in the queue unless the queue is empty.
+    /// Responds to the request that hyper has just parsed. If any pipelined requests are queued, this request is the
+    /// first of them.
     pub(super) fn handle(self: &Arc<Self>, request: Request<Incoming>) -> ResponseFuture {
         let (started, has_other_requests) = {
             let queue = &mut *self.queue.lock();
@@ -163,13 +174,13 @@ impl Pipeline {
             let started = queue.requests.pop_front().and_then(|queued| queued.started);
             (started, !queue.requests.is_empty() || !queue.running.is_empty())
         };
-        // A response is used only if hyper has parsed exactly the same request.
+        // Use the response that was prepared early only if hyper has parsed exactly the same request.
         let started = started.filter(|started| is_same_request(&started.request, &request));
-        let may_need_retry = || has_other_requests && is_bodiless(&request) && is_for_repository(&request);
+        let may_need_retry = || has_other_requests && is_bodiless(&request) && is_anonymous_repository_get(&request);
         if started.is_none() && !may_need_retry() {
             return self.client.handle(request);
         }
-        self.client.mark_active();
+        self.client.mark_request_received();
         if started.is_none()
             && let Some(response) = self.client.handle_fast_path(&request)
         {
@@ -177,24 +188,25 @@ impl Pipeline {
         }
         let (pipeline, request) = (self.clone(), request.map(drop));
         Either::Right(Box::pin(async move {
-            let (reply, meter) = pipeline.take_response(&request, started).await;
-            Ok(into_http_response(reply, meter, requests_keep_alive(request.headers())))
+            let (reply, meter) = pipeline.response_with_overload_retry(&request, started).await;
+            Ok(into_http_response(reply, meter, response_needs_keep_alive_header(request.headers())))
         }))
     }
 
-    /// Returns the response to the current request. An error that read-ahead may have caused, by opening more connections
-    /// than the server accepts, does not reach the client: the request is retried once, on its own.
-    async fn take_response(
+    /// Returns the response to the current request. Starting pipelined requests early can open more connections than
+    /// the upstream server accepts. If the request fails in a way that suggests such an overload, it is retried once,
+    /// after the connection's other downloads have finished.
+    async fn response_with_overload_retry(
         &self,
         request: &Request<()>,
-        started: Option<Box<StartedRequest>>,
+        started: Option<Box<ReadAheadRequest>>,
     ) -> (ProxyResponse, ResponseMeter) {
         let (client, clock) = (&self.client, &self.client.service.clock);
         // This meter logs the request if the client disconnects before there is a response.
-        let mut waiting = client.start_meter(request);
+        let mut waiting = client.start_response_meter(request);
         let was_started = started.is_some();
         let prepared = match started.map(|started| *started) {
-            Some(StartedRequest { turn, response, .. }) => {
+            Some(ReadAheadRequest { turn, response, .. }) => {
                 drop(turn);
                 response.await.ok()
             }
@@ -205,26 +217,31 @@ impl Pipeline {
             None => handle(client, request.clone()).await,
         };
         let had_other_requests = was_started || self.tasks.receiver_count() > 0;
-        if reply.may_be_overload() && had_other_requests && clock.now().since(waiting.started()) < RETRY_WITHIN {
+        if reply.may_indicate_server_overload()
+            && had_other_requests
+            && clock.now().since(waiting.started()) < CLIENT_WAIT_BEFORE_RETRY_MAX
+        {
             drop(reply);
             self.queue.lock().is_paused = true;
-            let _ = timeout(DRAIN_TIMEOUT, self.tasks.closed()).await;
+            let _ = timeout(OTHER_DOWNLOADS_WAIT_TIMEOUT, self.tasks.closed()).await;
             (reply, meter) = handle(client, request.clone()).await;
         }
-        waiting.suspend();
-        meter.resume(waiting.started());
+        waiting.suspend_recording();
+        meter.resume_recording(waiting.started());
         (reply, meter)
     }
 }
 
-/// Handles a request without counting it. The caller resumes the meter if the response is sent.
+/// Builds the response to a request without counting or logging the request. If the caller sends the response, it must
+/// call `resume_recording` on the returned meter.
 async fn handle(client: &Arc<Client>, request: Request<()>) -> (ProxyResponse, ResponseMeter) {
-    let mut meter = client.start_meter(&request);
-    meter.suspend();
+    let mut meter = client.start_response_meter(&request);
+    meter.suspend_recording();
     client.build_response(request.map(|()| None), meter).await
 }
 
-/// Handles a request before hyper has reached it, and holds a read-ahead slot until the response body has arrived.
+/// Handles a pipelined request before hyper has reached it. Until the response body has arrived, the request occupies
+/// one of the node's limited slots for early requests.
 async fn read_ahead(
     client: Arc<Client>,
     request: Request<()>,
@@ -232,7 +249,7 @@ async fn read_ahead(
     mut respond: oneshot::Sender<(ProxyResponse, ResponseMeter)>,
     _running: watch::Receiver<()>,
 ) -> WindowFeedback {
-    // A request that the client is already waiting for needs no read-ahead slot.
+    // Stop waiting for a read-ahead slot once it is this request's turn, because the request is then no longer early.
     let slot = tokio::select! {
         biased;
         _ = &mut is_turn => None,
@@ -243,9 +260,9 @@ async fn read_ahead(
         () = respond.closed() => return WindowFeedback::None,
         prepared = handle(&client, request) => prepared,
     };
-    let (is_refused, download, since) = (reply.may_be_overload(), reply.download(), Instant::now());
-    if slot.is_some() && reply.stalls_its_source() && timeout(STALL_TIMEOUT, is_turn).await.is_err() {
-        return WindowFeedback::Downloaded(STALL_TIMEOUT);
+    let (is_refused, download, since) = (reply.may_indicate_server_overload(), reply.download(), Instant::now());
+    if slot.is_some() && reply.blocks_upstream_until_read() && timeout(HELD_RESPONSE_TIMEOUT, is_turn).await.is_err() {
+        return WindowFeedback::Downloaded(HELD_RESPONSE_TIMEOUT);
     }
     let _ = respond.send((reply, meter));
     match download {
@@ -258,8 +275,8 @@ async fn read_ahead(
     }
 }
 
-/// Passes each complete request at the start of `bytes` to `accept`, until `is_barrier` is true for a request or
-/// `accept` returns false.
+/// Passes each complete request at the start of `bytes` to `accept`. Stops when `accept` returns false, or at a request
+/// after which nothing may be started early.
 fn split_requests(bytes: &[u8], mut accept: impl FnMut(&[u8]) -> bool) -> UnparsedInput {
     let mut at = 0;
     while at < bytes.len() {
@@ -267,14 +284,16 @@ fn split_requests(bytes: &[u8], mut accept: impl FnMut(&[u8]) -> bool) -> Unpars
         let mut request = httparse::Request::new(&mut []);
         match request.parse_with_uninit_headers(&bytes[at..], &mut headers) {
             Ok(Status::Partial) => break,
-            Ok(Status::Complete(len)) if !is_barrier(&request) && accept(&bytes[at..at + len]) => at += len,
+            Ok(Status::Complete(len)) if !forbids_further_read_ahead(&request) && accept(&bytes[at..at + len]) => {
+                at += len
+            }
             _ => return UnparsedInput::Barrier,
         }
     }
     UnparsedInput::Incomplete(at)
 }
 
-fn is_barrier(request: &httparse::Request<'_, '_>) -> bool {
+fn forbids_further_read_ahead(request: &httparse::Request<'_, '_>) -> bool {
     let changes_framing = |header: &httparse::Header<'_>| {
         let is = |name: &str| header.name.eq_ignore_ascii_case(name);
         ["content-length", "transfer-encoding", "upgrade"].into_iter().any(is)
@@ -297,8 +316,8 @@ fn parse_request(head: &[u8]) -> Option<Request<()>> {
     Some(request)
 }
 
-/// Returns whether this is a GET request without credentials for a path that looks like a package or repository metadata.
-fn is_for_repository<B>(request: &Request<B>) -> bool {
+/// Returns whether this is a GET request without credentials whose path looks like a package or repository metadata.
+fn is_anonymous_repository_get<B>(request: &Request<B>) -> bool {
     let uri = request.uri();
     let url = || Url::from_parts(false, uri.host().unwrap_or("localhost"), uri.path_and_query()?.as_str()).ok();
     request.method() == Method::GET
@@ -362,7 +381,7 @@ mod tests {
             ("GET http://example.org/pool/a_1_all.deb HTTP/1.1\r\nAuthorization: Basic eDp5", false),
         ] {
             let request = parse_request(format!("{head}\r\n\r\n").as_bytes()).unwrap();
-            assert_eq!(is_for_repository(&request), expected, "{head}");
+            assert_eq!(is_anonymous_repository_get(&request), expected, "{head}");
         }
     }
 }

@@ -1,6 +1,6 @@
-//! Recognises port 80 requests that a firewall has redirected to the node with DNAT or TPROXY. They look like requests
-//! for the node itself, and their `Host` could be an alias of the node. A request is therefore attributed to another
-//! server only if that host is known not to be a node.
+//! Recognises port 80 requests that a firewall has redirected to the node with DNAT or TPROXY. Such a request looks
+//! like a request for the node itself, and its `Host` header could be an alias of the node. The node therefore treats a
+//! request as meant for another server only if the named host is known not to be a node.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -18,26 +18,26 @@ use crate::os::clock::Timestamp;
 use crate::os::{net, tasks};
 use crate::upstream::{Hop, Request, Timeouts, UpstreamResponse};
 
-/// The path used to probe whether a host is a node. Requests for it do not trigger a probe, or two nodes would probe
-/// each other forever.
+/// The path that the node requests from a host to find out whether that host is an imirror node. An incoming request
+/// for this path never triggers such a probe, because two nodes would otherwise probe each other forever.
 const HEALTH_PATH: &str = "/-/health";
 
-/// Maximum time that a client waits for the probe.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum time that a client's request waits while the node probes whether the requested host is an imirror node.
+const HOST_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a probe result is cached.
-const PROBE_TTL: Duration = Duration::from_secs(3600);
+/// How long the node remembers whether a probed host is an imirror node.
+const HOST_PROBE_RESULT_TTL: Duration = Duration::from_secs(3600);
 
-const HOSTS_MAX: usize = 1024;
+const PROBED_HOSTS_MAX: usize = 1024;
 
 /// The server that a request is intended for.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Addressee {
+pub(super) enum IntendedServer {
     Node,
     /// The request is for this URL on another server.
     Server(Url),
-    /// It is currently unknown whether the host is a node. This node handles the request itself if the path is valid on
-    /// a node.
+    /// The node could not find out whether the requested host is a node. If the request's path is valid on a node, this
+    /// node serves it. Otherwise, the request is forwarded to this URL.
     Either(Url),
 }
 
@@ -47,50 +47,55 @@ pub struct ProbedHosts(Arc<Cache<String, (Timestamp, bool)>>);
 
 impl Default for ProbedHosts {
     fn default() -> Self {
-        Self(Arc::new(Cache::new(HOSTS_MAX)))
+        Self(Arc::new(Cache::new(PROBED_HOSTS_MAX)))
     }
 }
 
 impl ClientService {
-    pub(super) async fn addressee(&self, uri: &Uri, headers: &HeaderMap, client: &Client) -> Addressee {
-        let Some(url) = url_at_host(uri, headers).filter(|url| !self.is_own_name(url.host())) else {
-            return Addressee::Node;
+    pub(super) async fn determine_intended_server(
+        &self,
+        uri: &Uri,
+        headers: &HeaderMap,
+        client: &Client,
+    ) -> IntendedServer {
+        let Some(url) = url_from_host_header(uri, headers).filter(|url| !self.is_own_host_name(url.host())) else {
+            return IntendedServer::Node;
         };
         if client.destination.is_some_and(|address| !net::is_local(address)) {
-            return Addressee::Server(url);
+            return IntendedServer::Server(url);
         }
         if url.path() == HEALTH_PATH {
-            return Addressee::Node;
+            return IntendedServer::Node;
         }
         match self.resolves_to_node(&url, client.address).await {
-            Some(true) => Addressee::Node,
-            Some(false) => Addressee::Server(url),
-            None => Addressee::Either(url),
+            Some(true) => IntendedServer::Node,
+            Some(false) => IntendedServer::Server(url),
+            None => IntendedServer::Either(url),
         }
     }
 
-    pub(super) fn is_own_name(&self, host: &str) -> bool {
+    pub(super) fn is_own_host_name(&self, host: &str) -> bool {
         host == "localhost" || host.eq_ignore_ascii_case(&self.name)
     }
 
     async fn resolves_to_node(&self, url: &Url, client: IpAddr) -> Option<bool> {
         let cached = self.hosts.0.get(url.host());
         if let Some((at, is_node)) = cached
-            && self.clock.now().since(at) < PROBE_TTL
+            && self.clock.now().since(at) < HOST_PROBE_RESULT_TTL
         {
             return Some(is_node);
         }
-        let probed = timeout(PROBE_TIMEOUT, self.probe_for_node(url, client)).await.ok().flatten();
-        // If the probe fails, keep the previous result.
+        let probed = timeout(HOST_PROBE_TIMEOUT, self.probe_whether_host_is_node(url, client)).await.ok().flatten();
+        // If the probe of the host fails, keep the result of the previous probe, even though that result has expired.
         let is_node = probed.or(cached.map(|(_, is_node)| is_node))?;
         self.hosts.0.insert(url.host().to_owned(), (self.clock.now(), is_node));
         Some(is_node)
     }
 
-    async fn probe_for_node(&self, url: &Url, client: IpAddr) -> Option<bool> {
+    async fn probe_whether_host_is_node(&self, url: &Url, client: IpAddr) -> Option<bool> {
         let upstreams = &self.proxy.services().upstreams;
-        // The host name refers to this node if it resolves to this machine, or to the client, which is then a reverse
-        // proxy.
+        // A host name that resolves to this machine is an alias of this node. So is a host name that resolves to the
+        // client, because the client is then a reverse proxy in front of this node.
         let is_near = |address: &IpAddr| address.to_canonical() == client || net::is_local(*address);
         if upstreams.resolved_addresses(url.host()).await.iter().any(is_near) {
             return Some(true);
@@ -101,11 +106,11 @@ impl ClientService {
         }
         let (upstreams, hosts, clock) = (upstreams.clone(), self.hosts.clone(), self.clock.clone());
         // Probe in a separate task, so that a late result is still cached for the next request.
-        let probe = tasks::spawn("ask a host whether it is a node", async move {
+        let probe = tasks::spawn("probe whether a host is a node", async move {
             let (host, headers) = (query.host().to_owned(), HeaderMap::new());
-            let timeout = Timeouts::LIKE_CLIENTS;
+            let timeout = Timeouts::PACKAGE_MANAGER_DEFAULTS;
             let request = Request { method: Method::GET, url: query, headers, body: None, timeouts: timeout };
-            let is_node = is_node(upstreams.send(request).await.ok()?).await?;
+            let is_node = is_node_health_response(upstreams.send(request).await.ok()?).await?;
             hosts.0.insert(host, (clock.now(), is_node));
             Some(is_node)
         });
@@ -113,9 +118,9 @@ impl ClientService {
     }
 }
 
-/// Builds the URL from a request's path and `Host` header, if the port is 80. Paths under `/HTTPS//` are excluded,
-/// because only nodes have them.
-fn url_at_host(uri: &Uri, headers: &HeaderMap) -> Option<Url> {
+/// Builds the URL that a redirected client requested, from the request's path and `Host` header. Returns `None` unless
+/// the port is 80. Also returns `None` for paths under `/HTTPS//`, because only nodes have such paths.
+fn url_from_host_header(uri: &Uri, headers: &HeaderMap) -> Option<Url> {
     let is_any = |path: &&str| path.starts_with('/') && !path.starts_with("/HTTPS//");
     let path = uri.path_and_query().map(|path| path.as_str()).filter(is_any)?;
     let mut hosts = headers.get_all(HOST).iter();
@@ -124,8 +129,9 @@ fn url_at_host(uri: &Uri, headers: &HeaderMap) -> Option<Url> {
     (uri.authority().is_none() && url.port() == 80).then_some(url)
 }
 
-/// Returns whether a health response comes from a node, or `None` if it may be an error from the parent proxy.
-async fn is_node(response: UpstreamResponse) -> Option<bool> {
+/// Returns whether a response to `/-/health` comes from an imirror node. Returns `None` if the response may be an error
+/// page of the parent proxy.
+async fn is_node_health_response(response: UpstreamResponse) -> Option<bool> {
     let is_refusal = response.status.is_server_error() || matches!(response.status.as_u16(), 403 | 407);
     let may_be_from_parent_proxy = is_refusal && matches!(response.via, Hop::Parent(_));
     let page = read_small_response(response).await.ok()?;
@@ -142,7 +148,7 @@ mod tests {
     fn only_path_requests_for_port_80_can_come_from_a_firewall_redirect() {
         let url = |uri: &'static str, hosts: &[&'static str]| {
             let headers = hosts.iter().map(|host| (HOST, HeaderValue::from_static(host))).collect();
-            url_at_host(&Uri::from_static(uri), &headers).map(|url| url.to_string())
+            url_from_host_header(&Uri::from_static(uri), &headers).map(|url| url.to_string())
         };
         assert_eq!(url("/a?b", &["example.org"]).as_deref(), Some("http://example.org/a?b"));
         assert_eq!(url("/", &["192.0.2.1:80"]).as_deref(), Some("http://192.0.2.1/"));

@@ -12,18 +12,18 @@ use hyper_util::rt::TokioIo;
 use super::assets;
 use super::binary;
 use super::client::{Client, ClientService};
-use super::lists::{self, NodeListKind, Requester};
+use super::lists::{self, NodeListKind, NodeListRequester};
 use super::meter::{RequestTarget, ResponseMeter};
-use super::pages::{self, Audience};
-use super::redirected::Addressee;
+use super::pages::{self, RequestSender};
+use super::redirected::IntendedServer;
 use super::setup;
 use super::upload::Upload;
 use crate::content::Url;
-use crate::family::{classify, client_of};
+use crate::family::{classify, package_manager_for_user_agent};
 use crate::fault::{Cause, Fault};
 use crate::indexes;
 use crate::os::tasks;
-use crate::proxy::target::{Target, at_short_name, parse_target, unknown_path};
+use crate::proxy::target::{ParsedTarget, parse_target, unknown_path_error, url_for_unqualified_host};
 use crate::proxy::{ClientRequest, ProxyResponse, RequestLineRef, ResponseContent};
 use crate::registries;
 use crate::repository::{ResolvedUrl, metalink};
@@ -38,21 +38,23 @@ impl ClientService {
         meter: &mut ResponseMeter,
     ) -> Result<ProxyResponse, Fault> {
         let (method, headers) = (request.method(), request.headers());
-        let is_repo = |name: &str| self.repos.is_repo(name);
-        check_framing(headers)?;
+        let is_repo = |name: &str| self.repos.is_configured_name(name);
+        check_transfer_encoding(headers)?;
         if request.version() == Version::HTTP_11 && !headers.contains_key(HOST) {
             // RFC 9112, section 3.2, requires this rejection.
             return Err(Fault::bad_request("an HTTP/1.1 request requires a Host header"));
         }
-        let is_own = |host: &str| self.is_own_name(host);
+        let is_own = |host: &str| self.is_own_host_name(host);
         let read = |uri: &Uri| parse_target(method, uri, headers, is_repo, is_own, client.local);
         let by_path = read(request.uri());
-        let server = match self.addressee(request.uri(), headers, client).await {
-            Addressee::Server(url) => Some(url),
+        let server = match self.determine_intended_server(request.uri(), headers, client).await {
+            IntendedServer::Server(url) => Some(url),
             // Paths under `/-/` belong to the node, even if they are malformed.
-            Addressee::Either(url) if url.path().starts_with("/-/") => None,
-            Addressee::Either(url) => Some(url).filter(|_| matches!(by_path, Ok(Target::AboveRepo(_)) | Err(_))),
-            Addressee::Node => None,
+            IntendedServer::Either(url) if url.path().starts_with("/-/") => None,
+            IntendedServer::Either(url) => {
+                Some(url).filter(|_| matches!(by_path, Ok(ParsedTarget::AboveRepo(_)) | Err(_)))
+            }
+            IntendedServer::Node => None,
         };
         let names_node = request.uri().authority().is_none() && server.is_none();
         let target = match server.map(|url| url.as_str().parse()) {
@@ -60,18 +62,21 @@ impl ClientService {
             None => by_path,
         };
         match target? {
-            Target::Resource(url) => {
+            ParsedTarget::Resource(url) => {
                 let named = self.repos.resolve(&url);
-                // Rewrite Python index pages only for direct requests. A proxy client needs the links to point to the
-                // original index.
-                if names_node && indexes::is_page(&url, headers) {
-                    let (asked, _) = client_request(request, url, named, meter);
+                // Rewrite the links in a Python index page only if the client addressed the node directly. A client
+                // that uses the node as its proxy needs the original links.
+                if names_node && indexes::is_index_page_request(&url, headers) {
+                    let (asked, _) = into_client_request(request, url, named, meter);
                     return Ok(indexes::handle(&self.proxy, &asked).await);
                 }
-                // Do not redirect a client that uses the node as its proxy, because it would request the target from
-                // the node again.
-                let manager =
-                    headers.get(USER_AGENT).filter(|_| names_node).and_then(|agent| client_of(agent.as_bytes()));
+                // If the node cannot get a file, it redirects a package manager without its own fallback to upstream.
+                // Never redirect a client that uses the node as its proxy, because that client would send the new
+                // request to the node again.
+                let manager = headers
+                    .get(USER_AGENT)
+                    .filter(|_| names_node)
+                    .and_then(|agent| package_manager_for_user_agent(agent.as_bytes()));
                 let server = manager.filter(|manager| !manager.falls_back).map(|_| url.clone());
                 let reply = self.forward(request, url, named, meter).await;
                 Ok(match server {
@@ -79,49 +84,50 @@ impl ClientService {
                     None => reply,
                 })
             }
-            Target::Repo { name, rest } => {
+            ParsedTarget::Repo { name, rest } => {
                 let named = self.repos.resolve_path(&name, &rest)?;
                 Ok(self.forward(request, named.sources[0].clone(), named, meter).await)
             }
-            Target::AboveRepo(path) => self.forward_above_repo(request, client, &path, meter).await,
-            Target::Registry(path) => match registries::RegistryRequest::parse(&path) {
+            ParsedTarget::AboveRepo(path) => self.forward_path_outside_repository(request, client, &path, meter).await,
+            ParsedTarget::Registry(path) => match registries::RegistryRequest::parse(&path) {
                 Some(registries::RegistryRequest::VersionCheck) => Ok(registries::version_check_response()),
                 Some(registries::RegistryRequest::Content(url)) => {
                     let named = ResolvedUrl { key: url.clone(), sources: vec![url.clone()] };
-                    let (asked, _) = client_request(request, url, named, meter);
-                    // Disable the fast path, which would omit the digest header that some clients require.
+                    let (asked, _) = into_client_request(request, url, named, meter);
+                    // Disable the fast path for registry content, because the fast path would omit the
+                    // `Docker-Content-Digest` header that some clients require.
                     Ok(registries::handle(&self.proxy, ClientRequest { line: None, ..asked }).await)
                 }
-                None => self.forward_above_repo(request, client, &path, meter).await,
+                None => self.forward_path_outside_repository(request, client, &path, meter).await,
             },
-            Target::ByDigest(_) if method != Method::GET && method != Method::HEAD => {
-                Ok(page_response(pages::method_not_allowed("GET, HEAD", "content by digest is read-only\n")))
+            ParsedTarget::ByDigest(_) if method != Method::GET && method != Method::HEAD => {
+                Ok(page_response(pages::method_not_allowed("GET, HEAD", "Digest URLs support only GET and HEAD.\n")))
             }
-            Target::ByDigest(cache_url) => {
+            ParsedTarget::ByDigest(cache_url) => {
                 let resolved = self.repos.resolve(&cache_url);
-                Ok(self.proxy.handle_by_digest(client_request(request, cache_url, resolved, meter).0).await)
+                Ok(self.proxy.handle_by_digest(into_client_request(request, cache_url, resolved, meter).0).await)
             }
-            Target::MirrorList { list, rest } => {
+            ParsedTarget::MirrorList { list, rest } => {
                 meter.set_target(RequestTarget::Text(list.to_string()), Subject::Own);
                 self.serve_mirror_list_path(request, &list, &rest, meter).await
             }
-            Target::Tunnel { host, port } => {
+            ParsedTarget::Tunnel { host, port } => {
                 meter.set_target(RequestTarget::Text(format!("{host}:{port}")), Subject::Other);
-                self.tunnel(request, &host, port).await
+                self.open_connect_tunnel(request, &host, port).await
             }
-            Target::Own(path) => {
+            ParsedTarget::Own(path) => {
                 meter.set_target(RequestTarget::Text(path.clone()), Subject::Own);
-                self.serve_own_page(&path, method, headers, client).await
+                self.serve_node_endpoint(&path, method, headers, client).await
             }
-            Target::Foreign(path) => {
+            ParsedTarget::Foreign(path) => {
                 meter.set_target(RequestTarget::Text(path.clone()), Subject::Own);
                 redirect_to_own_address(&path, client.local)
             }
-            Target::Server => Ok(ProxyResponse::text(StatusCode::OK, "", Outcome::Own)),
+            ParsedTarget::Server => Ok(ProxyResponse::text(StatusCode::OK, "", Outcome::Own)),
         }
     }
 
-    async fn serve_own_page(
+    async fn serve_node_endpoint(
         &self,
         path: &str,
         method: &Method,
@@ -129,18 +135,18 @@ impl ClientService {
         client: &Client,
     ) -> Result<ProxyResponse, Fault> {
         let host = headers.get(HOST).and_then(|host| host.to_str().ok());
-        let requester = Requester { address: client.address, local: client.local, host };
+        let requester = NodeListRequester { address: client.address, local: client.local, host };
         let reads = method == Method::GET || method == Method::HEAD;
-        let site_for_client = || setup::SiteForClient {
-            nodes: lists::nodes_for_setup(&requester, &*self.operations),
-            source: requester.own_name(),
+        let site_for_client = || setup::SetupScriptVariables {
+            nodes: lists::nodes_for_setup_script(&requester, &*self.operations),
+            source: requester.requested_node_address(),
             key: self.operations.site_key().to_string(),
         };
         let (page, live) = if let Some(list) = NodeListKind::from_path(path) {
-            if let Some(setup) = list.client_setup(headers) {
+            if let Some(setup) = list.infer_client_setup(headers) {
                 self.telemetry.record_client_setup(self.clock.now(), client.address, setup);
             }
-            if let Some(node) = list.last_node() {
+            if let Some(node) = list.node_last_used_by_client() {
                 self.proxy.snapshots.record_previous_node(client.address, node);
             }
             (lists::respond(list, method, &requester, &*self.operations, &self.repos).await?, None)
@@ -148,12 +154,13 @@ impl ClientService {
             (asset, None)
         } else if let Some(script) = setup::respond(path, site_for_client).await.filter(|_| reads) {
             (script, None)
-        } else if let Some(program) = binary::respond(path, &requester.own_name()).await.filter(|_| reads) {
+        } else if let Some(program) = binary::respond(path, &requester.requested_node_address()).await.filter(|_| reads)
+        {
             (program, None)
         } else if path == pages::EVENTS_PATH {
             pages::subscribe_to_events(&*self.operations, method)
         } else {
-            let reader = Audience::Client(&requester.own_name());
+            let reader = RequestSender::Client(&requester.requested_node_address());
             (pages::respond(&*self.operations, method, path, reader).await, None)
         };
         let reply = page_response(page);
@@ -170,7 +177,10 @@ impl ClientService {
         meter: &mut ResponseMeter,
     ) -> Result<ProxyResponse, Fault> {
         if request.method() != Method::GET && request.method() != Method::HEAD {
-            return Ok(page_response(pages::method_not_allowed("GET, HEAD", "repositories are read-only\n")));
+            return Ok(page_response(pages::method_not_allowed(
+                "GET, HEAD",
+                "Repositories support only GET and HEAD.\n",
+            )));
         }
         let repo = self.operations.follow_mirror_list(list).await?;
         let named = repo.resolve_path(rest)?;
@@ -188,19 +198,19 @@ impl ClientService {
 
     /// Serves a path that lies outside the base directory of the client's repository, or that starts with a host name
     /// without a domain.
-    async fn forward_above_repo(
+    async fn forward_path_outside_repository(
         &self,
         request: Request<Option<Incoming>>,
         client: &Client,
         path: &str,
         meter: &mut ResponseMeter,
     ) -> Result<ProxyResponse, Fault> {
-        if let Some(named) = self.proxy.above_repository(client.caller, path) {
+        if let Some(named) = self.proxy.resolve_path_outside_repository(client.caller, path) {
             return Ok(self.forward(request, named.sources[0].clone(), named, meter).await);
         }
-        let url = at_short_name(path).ok_or_else(|| unknown_path(path))?;
+        let url = url_for_unqualified_host(path).ok_or_else(|| unknown_path_error(path))?;
         if self.proxy.services().upstreams.resolved_addresses(url.host()).await.is_empty() {
-            return Err(unknown_path(path));
+            return Err(unknown_path_error(path));
         }
         let named = self.repos.resolve(&url);
         Ok(self.forward(request, url, named, meter).await)
@@ -213,31 +223,40 @@ impl ClientService {
         named: ResolvedUrl,
         meter: &mut ResponseMeter,
     ) -> ProxyResponse {
-        if let Some(repo) = self.repos.for_repomd_url(&named.key) {
+        if let Some(repo) = self.repos.find_by_repomd_url(&named.key) {
             self.operations.refresh_mirror_list(&repo).await;
         }
-        let (asked, body) = client_request(request, url, named, meter);
+        let (asked, body) = into_client_request(request, url, named, meter);
         let body = body.filter(|body| !hyper::body::Body::is_end_stream(body));
         self.proxy.handle(asked, body.map(|body| Upload::new(body).boxed_unsync())).await
     }
 
     /// Opens an uncached CONNECT tunnel, if the port is allowed.
-    async fn tunnel(&self, request: Request<Option<Incoming>>, host: &str, port: u16) -> Result<ProxyResponse, Fault> {
+    async fn open_connect_tunnel(
+        &self,
+        request: Request<Option<Incoming>>,
+        host: &str,
+        port: u16,
+    ) -> Result<ProxyResponse, Fault> {
         if !self.clients.connect_ports.contains(&port) {
             let detail =
                 format!("CONNECT to port {port} (the administrator can allow it with `[clients] connect_ports`)");
             return Err(Fault::new(Cause::DestinationForbidden { detail: detail.into() }));
         }
-        self.proxy.check_hops(request.headers())?;
-        let hops = self.proxy.services().hops.forwarded_headers(request.headers());
-        let (mut upstream, hop) =
-            self.proxy.services().upstreams.open_tunnel(host, port, &hops, Timeouts::LIKE_CLIENTS.connect).await?;
+        self.proxy.check_for_forwarding_loop(request.headers())?;
+        let hops = self.proxy.services().hops.loop_detection_headers(request.headers());
+        let (mut upstream, hop) = self
+            .proxy
+            .services()
+            .upstreams
+            .open_tunnel(host, port, &hops, Timeouts::PACKAGE_MANAGER_DEFAULTS.connect)
+            .await?;
         let telemetry = self.telemetry.clone();
         tasks::spawn("tunnel", async move {
             let Ok(upgraded) = hyper::upgrade::on(request).await else { return };
             let mut client = TokioIo::new(upgraded);
             if let Ok((up, down)) = tokio::io::copy_bidirectional(&mut client, &mut upstream).await {
-                telemetry.count_tunnelled(up + down);
+                telemetry.count_tunnelled_bytes(up + down);
             }
         });
         let mut reply = ProxyResponse::text(StatusCode::OK, "", Outcome::Tunnel);
@@ -247,15 +266,15 @@ impl ClientService {
         Ok(reply)
     }
 
-    /// Rejects a client that is not permitted. `/-/setup` returns 200 with a script that prints the reason, because
-    /// `curl -f` and `wget -q` hide error responses.
-    pub(super) fn access_denied(&self, address: IpAddr, path: &str) -> ProxyResponse {
-        self.telemetry.record_refused(self.clock.now(), address);
+    /// Rejects a client whose address is not allowed. For `/-/setup`, the response is a 200 with a script that prints
+    /// the reason, because `curl -f` and `wget -q` hide the body of an error response.
+    pub(super) fn access_denied_response(&self, address: IpAddr, path: &str) -> ProxyResponse {
+        self.telemetry.record_refused_client(self.clock.now(), address);
         let text = format!(
             "imirror {} does not serve {address}.\nThe administrator can allow this address with `[clients] \
              {}`.\n",
             self.name,
-            self.clients.describe_with([address])
+            self.clients.allow_line_including([address])
         );
         match path {
             "/-/setup" => ProxyResponse::text(StatusCode::OK, setup::error_script(&text), Outcome::Denied),
@@ -265,17 +284,17 @@ impl ClientService {
 }
 
 /// Converts a request into the form that `Proxy` takes, and returns its body separately.
-fn client_request(
+fn into_client_request(
     request: Request<Option<Incoming>>,
     url: Url,
     named: ResolvedUrl,
     meter: &mut ResponseMeter,
 ) -> (ClientRequest, Option<Incoming>) {
-    let line =
-        RequestLineRef::from_request(request.method(), request.uri(), request.headers()).map(RequestLineRef::to_line);
+    let line = RequestLineRef::from_request(request.method(), request.uri(), request.headers())
+        .map(RequestLineRef::to_owned_request_line);
     let (parts, body) = request.into_parts();
     meter.set_target(RequestTarget::Url(url.clone()), classify(&named.key).class.into());
-    let client = Some(meter.client().caller.with_user_agent(&parts.headers));
+    let client = Some(meter.client().caller.ignoring_connection_if_proxied(&parts.headers));
     let (method, headers) = (parts.method, parts.headers);
     (ClientRequest { method, url, key: named.key, sources: named.sources, headers, line, client }, body)
 }
@@ -302,7 +321,7 @@ fn redirect_to_own_address(path: &str, local: Option<SocketAddr>) -> Result<Prox
 
 /// Rejects any transfer coding other than a single `chunked`, which parsers could interpret differently (RFC 9112,
 /// section 6.1).
-fn check_framing(headers: &HeaderMap) -> Result<(), Fault> {
+fn check_transfer_encoding(headers: &HeaderMap) -> Result<(), Fault> {
     let codings: Vec<_> = headers.get_all(TRANSFER_ENCODING).iter().collect();
     match codings.as_slice() {
         [] => Ok(()),

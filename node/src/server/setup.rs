@@ -9,7 +9,7 @@ use super::pages::text_response;
 use crate::family::ClientTool;
 
 /// Returns the manual proxy settings for a package manager, followed by the setup command, which covers more cases.
-pub fn manual_setup(client: &ClientTool, node: &str) -> String {
+pub fn manual_setup_instructions(client: &ClientTool, node: &str) -> String {
     format!(
         "{}# The setup command also covers HTTPS repositories, and falls back to upstream if the node is down:\n# {}\n",
         client.manual_setup.replace("{node}", node),
@@ -24,7 +24,7 @@ pub fn command(node: &str) -> String {
 
 /// Returns a setup command for untrusted networks. It verifies the SHA-256 of the script, which contains the checksums
 /// of the node's `binaries`, and makes the client accept only the site with this key.
-pub fn checked_command(node: &str, binaries: Option<&BinaryInfo>, site_key: &str) -> String {
+pub fn command_with_checksum_check(node: &str, binaries: Option<&BinaryInfo>, site_key: &str) -> String {
     format!(
         "curl -fsS --connect-timeout 5 http://{node}/-/setup.sh -o setup.sh && echo '{}  setup.sh' | sha256sum -c && \
          sudo sh setup.sh --site {node} --site-key {site_key}",
@@ -42,8 +42,8 @@ pub fn script_with_variable(name: &str, value: &str) -> String {
     script().replacen('\n', &format!("\n{name}='{value}'\n"), 1)
 }
 
-/// The details of the site that `/-/setup` puts in front of the script.
-pub(super) struct SiteForClient {
+/// The site's node addresses and public key, which `/-/setup` inserts as shell variables at the start of the script.
+pub(super) struct SetupScriptVariables {
     /// The `HOST:PORT` of each node that the client should try first, in order.
     pub(super) nodes: Vec<String>,
     /// The `HOST:PORT` by which the client reached this node.
@@ -53,14 +53,15 @@ pub(super) struct SiteForClient {
 }
 
 /// Serves the setup script. If the node cannot read its binary, the script sets up only the package managers.
-pub(super) async fn respond(path: &str, site: impl FnOnce() -> SiteForClient) -> Option<Response<Bytes>> {
+pub(super) async fn respond(path: &str, site: impl FnOnce() -> SetupScriptVariables) -> Option<Response<Bytes>> {
     let header = match path.split('?').next()? {
         "/-/setup.sh" => String::new(),
         "/-/setup" => {
-            let SiteForClient { nodes, source, key } = site();
+            let SetupScriptVariables { nodes, source, key } = site();
             let nodes = nodes.join(" ");
-            // The node names are the only request data in the script, and must not contain shell metacharacters.
-            if !is_plain(&nodes) || !is_plain(&source) {
+            // The node addresses can come from the request's `Host` header, and are the only request data in the
+            // script. Reject shell metacharacters in them.
+            if !is_shell_safe(&nodes) || !is_shell_safe(&source) {
                 return Some(text_response(
                     StatusCode::BAD_REQUEST,
                     "text/plain",
@@ -71,17 +72,18 @@ pub(super) async fn respond(path: &str, site: impl FnOnce() -> SiteForClient) ->
         }
         _ => return None,
     };
-    let script = header + &script_with_checksums(binary::describe().await.ok().as_ref());
+    let script = header + &script_with_checksums(binary::describe_served_binaries().await.ok().as_ref());
     Some(text_response(StatusCode::OK, "text/x-shellscript; charset=utf-8", script))
 }
 
-/// Returns a shell script that prints `why` and fails. Scripts on clients recognise it by its first line.
+/// Returns a shell script that prints the error `why` and exits with status 1. The scripts on clients recognise such a
+/// script by its first line, `# Refused: ...`.
 pub(super) fn error_script(why: &str) -> String {
     let line = why.trim_end().replace('\n', " ");
     format!("# Refused: {line}\ncat >&2 <<'END'\n{}\nEND\nexit 1\n", why.trim_end())
 }
 
-fn is_plain(nodes: &str) -> bool {
+fn is_shell_safe(nodes: &str) -> bool {
     nodes.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_:[] ".contains(&byte))
 }
 

@@ -1,7 +1,8 @@
 //! A client's stream, shared between hyper and the connection's `Pipeline`.
 //!
-//! hyper stops reading as soon as it has buffered a part of the next request. The tap keeps reading, so that the pipeline
-//! sees new requests and notices a client that disconnects. hyper later receives the same bytes, unchanged.
+//! hyper stops reading as soon as it has buffered a part of the next request. `PipelineReadingStream` keeps reading, so
+//! that the `Pipeline` sees new requests and notices a client that disconnects. hyper later receives the same bytes,
+//! unchanged.
 
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
@@ -17,36 +18,39 @@ use super::client::HEAD_BYTES_MAX;
 use super::pipeline::{Pipeline, UnparsedInput};
 use crate::os::sendfile::SendfileStream;
 
-/// The number of bytes that are read ahead in one call.
-const READ_MAX: usize = 4096;
+/// The maximum number of bytes of pipelined requests that one read from the client's socket returns.
+const SOCKET_READ_BYTES: usize = 4096;
 
 /// A client's stream that also passes incoming requests to the `Pipeline`. Clones refer to the same stream.
 #[derive(Clone)]
-pub(super) struct PipelineTap(Arc<Mutex<TapInner>>);
+pub(super) struct PipelineReadingStream(Arc<Mutex<PipelineReadingState>>);
 
-struct TapInner {
+struct PipelineReadingState {
     stream: SendfileStream,
-    /// `None` after an `UnparsedInput::Barrier`, because the tap then no longer knows where requests begin.
+    /// The queue that receives the client's pipelined requests. It becomes `None` after a request with a body or
+    /// another `UnparsedInput::Barrier`, because the start of the next request is then unknown.
     pipeline: Option<Arc<Pipeline>>,
     /// The beginning of a request that has not arrived completely.
     incomplete: Vec<u8>,
-    /// Bytes that the pipeline has seen and hyper has not.
+    /// Bytes that have been read from the socket and shown to the `Pipeline`, but that hyper has not read yet.
     unread: BytesMut,
 }
 
-impl PipelineTap {
+impl PipelineReadingStream {
     pub(super) fn new(stream: SendfileStream, pipeline: Arc<Pipeline>) -> Self {
-        let inner = TapInner { stream, pipeline: Some(pipeline), incomplete: Vec::new(), unread: BytesMut::new() };
+        let inner =
+            PipelineReadingState { stream, pipeline: Some(pipeline), incomplete: Vec::new(), unread: BytesMut::new() };
         Self(Arc::new(Mutex::new(inner)))
     }
 
-    /// Reads further requests, up to a limit. Returns `Ready` when the client has disconnected.
+    /// Reads further pipelined requests from the client, until `HEAD_BYTES_MAX` bytes are buffered. Returns `Ready`
+    /// when the client has disconnected.
     pub(super) fn poll_disconnect(&self, cx: &mut Context<'_>) -> Poll<()> {
         let inner = &mut *self.0.lock();
-        // While nothing is queued, hyper is still reading from the stream itself.
+        // Read only if pipelined requests are waiting. Otherwise, hyper is still reading from the socket itself.
         let has_queued_requests = inner.pipeline.as_ref().is_some_and(|pipeline| pipeline.has_queued_requests());
         while (has_queued_requests || !inner.incomplete.is_empty()) && inner.unread.len() < HEAD_BYTES_MAX {
-            let mut space = [MaybeUninit::uninit(); READ_MAX];
+            let mut space = [MaybeUninit::uninit(); SOCKET_READ_BYTES];
             let mut buf = ReadBuf::uninit(&mut space);
             if ready!(inner.poll_read(cx, &mut buf)).is_err() || buf.filled().is_empty() {
                 return Poll::Ready(());
@@ -57,7 +61,7 @@ impl PipelineTap {
     }
 }
 
-impl TapInner {
+impl PipelineReadingState {
     /// Reads from the socket and queues the requests that are now complete.
     fn poll_read(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
@@ -78,7 +82,7 @@ impl TapInner {
     }
 }
 
-impl AsyncRead for PipelineTap {
+impl AsyncRead for PipelineReadingStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let inner = &mut *self.0.lock();
         if inner.unread.is_empty() {
@@ -91,7 +95,7 @@ impl AsyncRead for PipelineTap {
     }
 }
 
-impl AsyncWrite for PipelineTap {
+impl AsyncWrite for PipelineReadingStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0.lock().stream).poll_write(cx, bytes)
     }

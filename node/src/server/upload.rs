@@ -10,10 +10,10 @@ use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use tokio::time::{Instant, Sleep};
 
-/// An upload is aborted unless at least `WINDOW_BYTES_MIN` bytes arrive in each interval of this length. Web servers
-/// allow similar pauses.
-const RATE_WINDOW: Duration = Duration::from_secs(60);
-const WINDOW_BYTES_MIN: u64 = 1024;
+/// An upload is aborted unless at least `UPLOAD_BYTES_PER_WINDOW_MIN` bytes arrive in each interval of this length. Web
+/// servers allow similar pauses.
+const UPLOAD_RATE_WINDOW: Duration = Duration::from_secs(60);
+const UPLOAD_BYTES_PER_WINDOW_MIN: u64 = 1024;
 
 pub(super) struct Upload {
     incoming: Incoming,
@@ -23,7 +23,7 @@ pub(super) struct Upload {
 
 impl Upload {
     pub(super) fn new(incoming: Incoming) -> Self {
-        Self { incoming, span_ends: Box::pin(tokio::time::sleep(RATE_WINDOW)), in_span: 0 }
+        Self { incoming, span_ends: Box::pin(tokio::time::sleep(UPLOAD_RATE_WINDOW)), in_span: 0 }
     }
 }
 
@@ -33,11 +33,11 @@ impl Body for Upload {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         if self.span_ends.as_mut().poll(cx).is_ready() {
-            if self.in_span < WINDOW_BYTES_MIN {
+            if self.in_span < UPLOAD_BYTES_PER_WINDOW_MIN {
                 return Poll::Ready(Some(Err("the client is sending the request body too slowly".into())));
             }
             self.in_span = 0;
-            self.span_ends.as_mut().reset(Instant::now() + RATE_WINDOW);
+            self.span_ends.as_mut().reset(Instant::now() + UPLOAD_RATE_WINDOW);
             let _ = self.span_ends.as_mut().poll(cx);
         }
         let frame = ready!(Pin::new(&mut self.incoming).poll_frame(cx));

@@ -1,5 +1,5 @@
-//! Records which generation of a repository each client last received, because the client expects the files that it
-//! requests next to belong to that generation.
+//! Records which generation (version of the metadata) of a repository each client last received, because the client
+//! expects the files that it requests next to belong to that generation.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -16,9 +16,9 @@ use crate::content::{KeyHash, Url};
 use crate::os::clock::Timestamp;
 use crate::repository::ContentId;
 
-/// Maximum number of remembered pairs of client and repository. A client whose record is evicted gets the current
-/// generation.
-const CLIENTS_MAX: usize = 16 * 1024;
+/// Maximum number of remembered pairs of client and repository. A client whose record is evicted is assumed to have the
+/// current metadata.
+const CLIENT_REPOSITORY_PAIRS_MAX: usize = 16 * 1024;
 
 /// Identifies a client by its address and its connection. Connections are numbered, because source ports are reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -30,14 +30,14 @@ pub struct ClientConnection {
 
 impl ClientConnection {
     /// Creates the identity of a newly accepted connection.
-    pub fn connected(address: IpAddr) -> Self {
+    pub fn for_new_connection(address: IpAddr) -> Self {
         static NEXT_CONNECTION_ID: AtomicU64 = AtomicU64::new(0);
         Self { address, connection: Some(NEXT_CONNECTION_ID.fetch_add(1, Ordering::Relaxed)) }
     }
 
     /// Creates the identity of a client for which another node requests a checksum. No metadata is ever served to this
     /// identity.
-    pub(super) fn at_another_node(address: IpAddr) -> Self {
+    pub(super) fn for_client_of_other_node(address: IpAddr) -> Self {
         Self { address, connection: Some(u64::MAX) }
     }
 
@@ -47,7 +47,7 @@ impl ClientConnection {
 
     /// Returns the identity for a request with these headers. The connection is ignored if the request came through
     /// another proxy, because a proxy shares its connections among clients.
-    pub fn with_user_agent(self, headers: &HeaderMap) -> Self {
+    pub fn ignoring_connection_if_proxied(self, headers: &HeaderMap) -> Self {
         if headers.contains_key(VIA) { self.without_connection() } else { self }
     }
 
@@ -62,7 +62,7 @@ pub(super) struct ClientGenerations(Cache<(ClientConnection, KeyHash), (ContentI
 
 impl ClientGenerations {
     pub(super) fn new() -> Self {
-        Self(Cache::new(CLIENTS_MAX))
+        Self(Cache::new(CLIENT_REPOSITORY_PAIRS_MAX))
     }
 
     /// Records that `client` received this version of the top-level metadata. `None` means that the version is not
@@ -101,20 +101,20 @@ pub(super) struct TopLevelRefreshes {
     silent: Cache<KeyHash, Timestamp>,
 }
 
-/// Minimum interval between revalidations on behalf of one connection.
+/// Minimum interval between the revalidations of top-level metadata that one client connection can trigger.
 const REVALIDATION_INTERVAL: Duration = Duration::from_secs(60);
 
 type LastRefresh = Option<Timestamp>;
 
 impl TopLevelRefreshes {
     pub(super) fn new() -> Self {
-        Self { requested_at: Cache::new(CLIENTS_MAX), silent: Cache::new(CLIENTS_MAX) }
+        Self { requested_at: Cache::new(CLIENT_REPOSITORY_PAIRS_MAX), silent: Cache::new(CLIENT_REPOSITORY_PAIRS_MAX) }
     }
 
     /// Returns a guard if it is time to revalidate `top_level` for this connection. While the guard is held, the
     /// connection's other requests wait here: a package that is read ahead must not be looked up in the outdated
     /// metadata.
-    pub(super) async fn begin(
+    pub(super) async fn begin_revalidation_if_due(
         &self,
         client: ClientConnection,
         top_level: &Url,
@@ -132,15 +132,15 @@ impl TopLevelRefreshes {
     }
 
     /// Records whether upstream responded to a revalidation in time.
-    pub(super) fn end(&self, top_level: &Url, is_answered: bool, now: Timestamp) {
+    pub(super) fn record_revalidation_result(&self, top_level: &Url, is_answered: bool, now: Timestamp) {
         match is_answered {
             true => drop(self.silent.remove(&top_level.key_hash())),
             false => self.silent.insert(top_level.key_hash(), now),
         }
     }
 
-    /// Returns whether a recent revalidation got no response. Later requests then skip the wait, which matters because
-    /// debootstrap opens a connection for each package.
+    /// Returns whether a recent revalidation got no response. Later package requests then do not wait for a
+    /// revalidation, which matters because debootstrap opens a connection for each package.
     pub(super) fn is_unresponsive(&self, top_level: &Url, now: Timestamp) -> bool {
         self.silent.get(&top_level.key_hash()).is_some_and(|last| now.since(last) < REVALIDATION_INTERVAL)
     }
@@ -155,8 +155,8 @@ mod tests {
     fn requests_on_one_connection_wait_for_the_same_revalidation() {
         let (followed, top_level) =
             (TopLevelRefreshes::new(), Url::parse("http://example.org/d/dists/s/InRelease").unwrap());
-        let client = ClientConnection::connected(IpAddr::from([192, 0, 2, 1]));
-        let begin = || followed.begin(client, &top_level, Timestamp(1000)).now_or_never();
+        let client = ClientConnection::for_new_connection(IpAddr::from([192, 0, 2, 1]));
+        let begin = || followed.begin_revalidation_if_due(client, &top_level, Timestamp(1000)).now_or_never();
         let first = begin().unwrap();
         assert!(first.is_some() && begin().is_none());
         drop(first);
@@ -167,37 +167,44 @@ mod tests {
     fn revalidation_is_due_once_a_minute_per_connection() {
         let (followed, top_level) =
             (TopLevelRefreshes::new(), Url::parse("http://example.org/d/dists/s/InRelease").unwrap());
-        let clients = [(); 2].map(|()| ClientConnection::connected(IpAddr::from([192, 0, 2, 1])));
+        let clients = [(); 2].map(|()| ClientConnection::for_new_connection(IpAddr::from([192, 0, 2, 1])));
         let begin = |client: usize, second: u64| {
-            followed.begin(clients[client], &top_level, Timestamp(second * 1000)).now_or_never().unwrap().is_some()
+            followed
+                .begin_revalidation_if_due(clients[client], &top_level, Timestamp(second * 1000))
+                .now_or_never()
+                .unwrap()
+                .is_some()
         };
         assert!(begin(0, 1) && !begin(0, 2) && begin(1, 2) && !begin(0, 60) && begin(0, 61));
     }
 
     #[test]
-    fn a_silent_upstream_is_not_waited_for_on_each_connection() {
+    fn unresponsive_upstream_is_remembered_for_one_minute() {
         let (followed, top_level) =
             (TopLevelRefreshes::new(), Url::parse("http://example.org/d/dists/s/InRelease").unwrap());
         let is_silent = |second: u64| followed.is_unresponsive(&top_level, Timestamp(second * 1000));
         assert!(!is_silent(1));
-        followed.end(&top_level, false, Timestamp(1000));
+        followed.record_revalidation_result(&top_level, false, Timestamp(1000));
         assert!(is_silent(1) && is_silent(60) && !is_silent(61));
-        followed.end(&top_level, true, Timestamp(2000));
+        followed.record_revalidation_result(&top_level, true, Timestamp(2000));
         assert!(!is_silent(2));
     }
 
     #[test]
-    fn version_of_connection_overrides_version_of_address() {
+    fn metadata_version_for_connection_overrides_version_for_ip_address() {
         let (generations, top_level) =
             (ClientGenerations::new(), Url::parse("http://example.org/d/dists/s/InRelease").unwrap());
-        let clients = [(); 3].map(|()| ClientConnection::connected(IpAddr::from([192, 0, 2, 1])));
+        let clients = [(); 3].map(|()| ClientConnection::for_new_connection(IpAddr::from([192, 0, 2, 1])));
         generations.record(clients[0], &top_level, Some([1; 32]), Timestamp(0));
         generations.record(clients[1], &top_level, Some([2; 32]), Timestamp(0));
         let get = || clients.map(|client| generations.get(client, &top_level).map(|object| object[0]));
         assert_eq!(get(), [Some(1), Some(2), Some(2)]);
         generations.record(clients[1], &top_level, None, Timestamp(0));
         assert_eq!(get(), [Some(1), None, None]);
-        assert_eq!(generations.get(ClientConnection::connected(IpAddr::from([192, 0, 2, 2])), &top_level), None);
+        assert_eq!(
+            generations.get(ClientConnection::for_new_connection(IpAddr::from([192, 0, 2, 2])), &top_level),
+            None
+        );
         assert_eq!(generations.for_connection(clients[2], &top_level), None);
         assert_eq!(generations.for_connection(clients[0], &top_level), Some([1; 32]));
     }
@@ -207,8 +214,9 @@ mod tests {
         let (generations, top_level) =
             (ClientGenerations::new(), Url::parse("http://example.org/d/dists/s/InRelease").unwrap());
         let headers = HeaderMap::from_iter([(VIA, "1.1 squid (squid/6.6)".parse().unwrap())]);
-        let connections =
-            [(); 2].map(|()| ClientConnection::connected(IpAddr::from([192, 0, 2, 1])).with_user_agent(&headers));
+        let connections = [(); 2].map(|()| {
+            ClientConnection::for_new_connection(IpAddr::from([192, 0, 2, 1])).ignoring_connection_if_proxied(&headers)
+        });
         generations.record(connections[0], &top_level, Some([1; 32]), Timestamp(0));
         generations.record(connections[1], &top_level, Some([2; 32]), Timestamp(0));
         assert_eq!(generations.get(connections[0], &top_level), Some([2; 32]));

@@ -1,9 +1,9 @@
-//! Tracks which metadata each client has and which checksums it lists, and decides when to serve the next version.
-//! [`Fetcher`] does the downloading.
+//! Tracks which metadata each client has and which checksums that metadata lists, and decides when to serve the next
+//! version. [`Fetcher`] does the downloading.
 //!
 //! A client that has fetched top-level metadata (`InRelease`, `repomd.xml`) goes on to request the files that this
-//! exact version lists. Together they form one snapshot of the repository. This module identifies clients by connection
-//! and does not handle their HTTP requests.
+//! exact version lists. The top-level metadata and those files form one snapshot of the repository. This module
+//! identifies clients by connection and does not handle their HTTP requests.
 
 mod checksums;
 mod client_roots;
@@ -30,21 +30,21 @@ use crate::rules::CacheDecision;
 use crate::rules::packages::RequestDirectives;
 use client_roots::{ClientGenerations, TopLevelRefreshes};
 use previous_node::PreviousNodes;
-use signatures::read_content;
+use signatures::read_metadata_into_memory;
 
 pub(crate) use checksums::{ChecksumDecision, ServedMetadata};
 pub use client_roots::ClientConnection;
-pub use previous_node::CHECKSUM_QUERY;
-pub(crate) use previous_node::Inherited;
+pub use previous_node::CHECKSUM_QUERY_PREFIX;
+pub(crate) use previous_node::PreviousNodeChecksum;
 
 /// Maximum number of top-level metadata files whose successful signature check is remembered.
 const VERIFIED_SIGNATURES_MAX: usize = 4096;
 
 /// How long a metalink request waits for upstream to revalidate the file that the metalink describes.
-const VERSION_TIMEOUT: Duration = Duration::from_secs(3);
+const METALINK_REVALIDATION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum number of concurrent signature verification processes.
-const VERIFICATIONS_MAX: usize = 2;
+const CONCURRENT_SIGNATURE_CHECKS_MAX: usize = 2;
 
 /// Gives each client a consistent view of a repository. Cheap to clone.
 #[derive(Clone)]
@@ -64,7 +64,7 @@ struct SnapshotsInner {
 }
 
 impl Snapshots {
-    /// Returns the store, the site and the other components that requests use.
+    /// Returns the components that handle requests, such as the store and the upstream HTTP client.
     pub fn services(&self) -> &Services {
         self.fetcher.services()
     }
@@ -75,7 +75,7 @@ impl Snapshots {
             previous_nodes: PreviousNodes::new(),
             refreshes: TopLevelRefreshes::new(),
             trusted: Cache::new(VERIFIED_SIGNATURES_MAX),
-            verification_slots: Semaphore::new(VERIFICATIONS_MAX),
+            verification_slots: Semaphore::new(CONCURRENT_SIGNATURE_CHECKS_MAX),
         });
         Self { fetcher, state }
     }
@@ -83,31 +83,31 @@ impl Snapshots {
     /// Fetches a file. New top-level metadata is served only after the files that clients need from it are cached. Also
     /// returns whether the request joined another request's fetch.
     pub(crate) async fn fetch(&self, fetch: FetchRequest) -> (FetchOutcome, bool) {
-        let (waiter, leader) = self.fetcher.join_or_lead(&fetch);
+        let (waiter, leader) = self.fetcher.join_or_register_fetch(&fetch);
         let snapshots = self.clone();
         let work = leader.map(|leader| {
             async move {
-                if let Some(leader) = leader.if_needed().await {
-                    leader.finish(snapshots.fetch_now(fetch).await);
+                if let Some(leader) = leader.finish_if_already_stored().await {
+                    leader.finish(snapshots.fetch_without_joining(fetch).await);
                 }
             }
             .boxed()
         });
-        tasks::run_alongside("fetch", work, waiter.wait_for_outcome()).await
+        tasks::run_work_while_awaiting("fetch", work, waiter.wait_for_outcome()).await
     }
 
     /// Fetches a file without joining a concurrent fetch of the same key.
-    async fn fetch_now(&self, fetch: FetchRequest) -> FetchOutcome {
-        let repo = self.services().options.repos.for_repomd_url(&fetch.url);
-        match repo.and_then(|repo| repo.permitted_versions()) {
-            Some(permitted) => self.fetch_permitted(fetch, &permitted).await,
-            None => self.fetch_whole(fetch).await,
+    async fn fetch_without_joining(&self, fetch: FetchRequest) -> FetchOutcome {
+        let repo = self.services().options.repos.find_by_repomd_url(&fetch.url);
+        match repo.and_then(|repo| repo.permitted_repomd_versions()) {
+            Some(permitted) => self.fetch_version_permitted_by_metalink(fetch, &permitted).await,
+            None => self.fetch_and_switch_generation(fetch).await,
         }
     }
 
     /// Revalidates top-level metadata if `directives` and its age require that. Returns `false` if upstream did not
     /// give a usable response.
-    pub(crate) async fn revalidate(&self, top_level: &Url, directives: RequestDirectives) -> bool {
+    pub(crate) async fn revalidate_top_level(&self, top_level: &Url, directives: RequestDirectives) -> bool {
         let expected = classify(top_level).expected_content();
         let cached = self.services().find_stored(top_level, &expected).await;
         if self.services().cache_decision(&expected, cached.as_ref(), directives) == CacheDecision::Serve {
@@ -130,16 +130,22 @@ impl Snapshots {
         if let Some(digest) = expected.digest() {
             return Some(metalink::RepomdVersion::new(digest, expected.size()));
         }
-        let _ = timeout(VERSION_TIMEOUT, self.revalidate(url, RequestDirectives::default())).await;
-        let stored =
-            self.services().find_stored(url, &expected).await.filter(|_| root::locate_top_level(url).is_some())?;
-        let digest =
-            Digest::new(Algorithm::Sha256, &Sha256::digest(read_content(&self.services().store, &stored).await.ok()?))?;
+        let _ =
+            timeout(METALINK_REVALIDATION_TIMEOUT, self.revalidate_top_level(url, RequestDirectives::default())).await;
+        let stored = self
+            .services()
+            .find_stored(url, &expected)
+            .await
+            .filter(|_| root::locate_top_level_metadata(url).is_some())?;
+        let digest = Digest::new(
+            Algorithm::Sha256,
+            &Sha256::digest(read_metadata_into_memory(&self.services().store, &stored).await.ok()?),
+        )?;
         Some(metalink::RepomdVersion::new(&digest, Some(stored.size)))
     }
 
-    /// Checks for newer top-level metadata, unless the site has done so within `age`, and prefetches the new versions
-    /// of the files that clients use.
+    /// Checks for newer top-level metadata, unless a node of the site has checked within `age`, and prefetches the new
+    /// versions of the files that clients use.
     ///
     /// # Errors
     /// Fails if upstream is unreachable or does not send valid metadata. The cached version then stays in use.
@@ -154,8 +160,8 @@ impl Snapshots {
         let cached = fetcher.services().find_stored(&key, &expected).await;
         let fetch =
             FetchRequest::for_prefetch(self.services().options.repos.resolve(top_level), expected, age, throttle);
-        // Keep this fetch separate from those of clients, which may require a fresher result than `age` allows.
-        match self.fetch_now(FetchRequest { cached, ..fetch }).await {
+        // Do not share this fetch with client requests, which may require a fresher result than `age` allows.
+        match self.fetch_without_joining(FetchRequest { cached, ..fetch }).await {
             FetchOutcome::Failed(fault) | FetchOutcome::Stale(fault) => return Err(fault),
             FetchOutcome::Downloading(download) => {
                 if let Some(entry) = download.wait_until_stored().await {
@@ -178,7 +184,7 @@ impl Snapshots {
     ) -> Result<(), Fault> {
         let fetcher = &self.fetcher;
         let (key, expected) = fetcher.services().options.resolve_url(&package_index.url, Some(&package_index.checksum));
-        // A copy on a peer is not enough, because this node has to parse the index.
+        // A copy on a peer is not enough, because this node has to parse the package index.
         if fetcher.services().find_stored(&key, &expected).await.is_none() {
             fetcher.prefetch(&package_index.url, Some(&package_index.checksum), throttle).await?;
         }

@@ -21,18 +21,18 @@ use crate::os::clock::Timestamp;
 use crate::repository::ExpectedChecksum;
 
 /// The prefix of a peer's query for a checksum. A `ChecksumQuery` in JSON follows.
-pub const CHECKSUM_QUERY: &str = "checksum ";
+pub const CHECKSUM_QUERY_PREFIX: &str = "checksum ";
 
-/// The maximum number of remembered clients.
-const MAX_CLIENTS: usize = 16 * 1024;
+/// Maximum number of clients whose previous node is remembered.
+const REMEMBERED_CLIENTS_MAX: usize = 16 * 1024;
 /// How long a client's previous node is queried for checksums. After that, any metadata that this node had is due for
 /// revalidation anyway.
-const MAX_AGE: Duration = Duration::from_secs(24 * 3600);
+const PREVIOUS_NODE_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 /// The timeout for a checksum query. It is long enough for the other node to revalidate its metadata first.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+const CHECKSUM_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of times that a checksum query is forwarded, for a client that has changed nodes more than once since
 /// its last metadata update.
-const MAX_FORWARDS: u8 = 2;
+const CHECKSUM_QUERY_FORWARDS_MAX: u8 = 2;
 
 /// The node that each client used before it changed to this node.
 pub(super) struct PreviousNodes(Cache<IpAddr, Arc<PreviousNode>>);
@@ -58,13 +58,14 @@ struct ChecksumQuery {
 #[derive(Serialize, Deserialize)]
 struct ChecksumReport {
     checksum: Option<ExpectedChecksum>,
-    /// How long ago the client received the metadata that lists the package, if it did. The nodes' clocks may differ.
+    /// How long ago the client received the metadata that lists the package, or `None` if the client did not. A
+    /// duration is sent instead of a timestamp, because the nodes' clocks may differ.
     updated_ago: Option<Duration>,
 }
 
 /// The result of querying a client's previous node for the checksum of a package.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Inherited {
+pub(crate) enum PreviousNodeChecksum {
     /// The client has not changed nodes, or the previous node has no more recent information than this node.
     Nothing,
     /// The checksum that applies, and how long ago the client received the metadata that lists it.
@@ -75,22 +76,22 @@ pub(crate) enum Inherited {
 
 impl PreviousNodes {
     pub(super) fn new() -> Self {
-        Self(Cache::new(MAX_CLIENTS))
+        Self(Cache::new(REMEMBERED_CLIENTS_MAX))
     }
 
-    pub(super) fn record_update(&self, client: IpAddr) {
+    pub(super) fn record_metadata_update(&self, client: IpAddr) {
         if let Some(previous) = self.0.get(&client) {
             previous.has_updated.store(true, Ordering::Relaxed);
         }
     }
 
     fn get(&self, client: IpAddr, now: Timestamp) -> Option<Arc<PreviousNode>> {
-        self.0.get(&client).filter(|previous| now.since(previous.named_at) < MAX_AGE)
+        self.0.get(&client).filter(|previous| now.since(previous.named_at) < PREVIOUS_NODE_AGE_MAX)
     }
 }
 
 impl Snapshots {
-    /// Records that `client` used `node` in its last run.
+    /// Records that `client` used `node` in the last run of its package manager.
     pub(crate) fn record_previous_node(&self, client: IpAddr, node: NodeId) {
         if node != self.services().site.own_node_id() {
             let (named_at, has_updated, has_failed) = (self.services().clock.now(), false.into(), false.into());
@@ -109,58 +110,64 @@ impl Snapshots {
 
     /// Queries the client's previous node for the checksum of the file at `url`, if the client has changed nodes and
     /// the checksum depends on its metadata.
-    pub(crate) async fn inherited_checksum(
+    pub(crate) async fn checksum_from_previous_node(
         &self,
         url: &Url,
         classification: &Classification,
         client: Option<ClientConnection>,
-    ) -> Inherited {
+    ) -> PreviousNodeChecksum {
         match client {
             Some(client) if depends_on_metadata(classification) => {
-                self.ask_previous_node(url, client.address(), 0).await
+                self.query_previous_node(url, client.address(), 0).await
             }
-            _ => Inherited::Nothing,
+            _ => PreviousNodeChecksum::Nothing,
         }
     }
 
-    async fn ask_previous_node(&self, url: &Url, client: IpAddr, forwards: u8) -> Inherited {
+    async fn query_previous_node(&self, url: &Url, client: IpAddr, forwards: u8) -> PreviousNodeChecksum {
         let now = self.services().clock.now();
-        let Some(previous) = self.state.previous_nodes.get(client, now) else { return Inherited::Nothing };
-        let updated_at = self.updated_at(url, client);
-        if updated_at >= Some(previous.named_at) || forwards > MAX_FORWARDS {
-            return Inherited::Nothing;
+        let Some(previous) = self.state.previous_nodes.get(client, now) else { return PreviousNodeChecksum::Nothing };
+        let updated_at = self.metadata_last_served_at(url, client);
+        if updated_at >= Some(previous.named_at) || forwards > CHECKSUM_QUERY_FORWARDS_MAX {
+            return PreviousNodeChecksum::Nothing;
         }
         if previous.has_failed.load(Ordering::Relaxed) {
-            return Inherited::Unavailable;
+            return PreviousNodeChecksum::Unavailable;
         }
         let query =
             serde_json::to_string(&ChecksumQuery { url: url.to_string(), client, forwards }).unwrap_or_default();
         let site = &self.services().site;
-        let response = site.request_report(previous.node, &format!("{CHECKSUM_QUERY}{query}"), QUERY_TIMEOUT).await;
+        let response = site
+            .request_report(previous.node, &format!("{CHECKSUM_QUERY_PREFIX}{query}"), CHECKSUM_QUERY_TIMEOUT)
+            .await;
         match response.and_then(|response| serde_json::from_slice(&response).ok()) {
             Some(report) => {
-                let is_listed_here = self.services().options.generations.top_level_of(url).is_some();
-                inherit(report, is_listed_here, updated_at.map(|at| now.since(at)))
+                let is_listed_here = self.services().options.generations.top_level_url_listing_file(url).is_some();
+                choose_applicable_checksum(report, is_listed_here, updated_at.map(|at| now.since(at)))
             }
             None => {
                 previous.has_failed.store(true, Ordering::Relaxed);
-                Inherited::Unavailable
+                PreviousNodeChecksum::Unavailable
             }
         }
     }
 
-    /// Responds to a peer's query, which is the text after [`CHECKSUM_QUERY`]. Returns `None` if it is not valid.
+    /// Responds to a peer's query for the checksum that a client expects. `query` is the text after [`CHECKSUM_QUERY_PREFIX`].
+    /// Returns `None` if the query is not valid.
     pub async fn report_checksum(&self, query: &str) -> Option<String> {
         let ChecksumQuery { url, client, forwards } = serde_json::from_str(query).ok()?;
         let url = Url::parse(&url).ok()?;
         let classification = Some(classify(&url)).filter(depends_on_metadata)?;
-        let report = match self.ask_previous_node(&url, client, forwards.saturating_add(1)).await {
-            Inherited::Checksum(checksum, updated_ago) => ChecksumReport { checksum: Some(checksum), updated_ago },
+        let report = match self.query_previous_node(&url, client, forwards.saturating_add(1)).await {
+            PreviousNodeChecksum::Checksum(checksum, updated_ago) => {
+                ChecksumReport { checksum: Some(checksum), updated_ago }
+            }
             inherited => {
-                let connection = Some(ClientConnection::at_another_node(client));
+                let connection = Some(ClientConnection::for_client_of_other_node(client));
                 self.refresh_top_level_for_client(&url, &classification, connection, &inherited).await;
                 let checksum = self.expected_content(&url, &classification, connection).await.checksum().cloned();
-                let updated_ago = self.updated_at(&url, client).map(|at| self.services().clock.now().since(at));
+                let updated_ago =
+                    self.metadata_last_served_at(&url, client).map(|at| self.services().clock.now().since(at));
                 ChecksumReport { checksum, updated_ago }
             }
         };
@@ -168,8 +175,10 @@ impl Snapshots {
     }
 
     /// Returns when this node last served the client the top-level metadata that lists `url`.
-    fn updated_at(&self, url: &Url, client: IpAddr) -> Option<Timestamp> {
-        self.state.client_generations.served_at(client, &self.services().options.generations.top_level_of(url)?)
+    fn metadata_last_served_at(&self, url: &Url, client: IpAddr) -> Option<Timestamp> {
+        self.state
+            .client_generations
+            .served_at(client, &self.services().options.generations.top_level_url_listing_file(url)?)
     }
 }
 
@@ -180,11 +189,17 @@ fn depends_on_metadata(classification: &Classification) -> bool {
 
 /// Returns the previous node's checksum if the client updated its metadata there more recently, or if this node's
 /// metadata does not list the package. `updated_ago` is the time since the client updated through this node.
-fn inherit(report: ChecksumReport, is_listed_here: bool, updated_ago: Option<Duration>) -> Inherited {
+fn choose_applicable_checksum(
+    report: ChecksumReport,
+    is_listed_here: bool,
+    updated_ago: Option<Duration>,
+) -> PreviousNodeChecksum {
     let is_more_recent = report.updated_ago.is_some_and(|there| updated_ago.is_none_or(|here| there < here));
     match report.checksum {
-        Some(checksum) if is_more_recent || !is_listed_here => Inherited::Checksum(checksum, report.updated_ago),
-        _ => Inherited::Nothing,
+        Some(checksum) if is_more_recent || !is_listed_here => {
+            PreviousNodeChecksum::Checksum(checksum, report.updated_ago)
+        }
+        _ => PreviousNodeChecksum::Nothing,
     }
 }
 
@@ -198,7 +213,8 @@ mod tests {
         let checksum = Digest::new(Algorithm::Sha256, &[1; 32]).map(|digest| ExpectedChecksum { digest, size: None });
         let is_inherited = |there: Option<u64>, is_listed_here, here: Option<u64>| {
             let report = ChecksumReport { checksum: checksum.clone(), updated_ago: there.map(Duration::from_secs) };
-            inherit(report, is_listed_here, here.map(Duration::from_secs)) != Inherited::Nothing
+            choose_applicable_checksum(report, is_listed_here, here.map(Duration::from_secs))
+                != PreviousNodeChecksum::Nothing
         };
         assert!(is_inherited(Some(1), true, Some(2)) && is_inherited(Some(1), true, None));
         assert!(!is_inherited(Some(2), true, Some(1)) && !is_inherited(None, true, None));

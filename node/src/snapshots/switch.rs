@@ -1,4 +1,5 @@
-//! Switches a repository from one generation to the next.
+//! Switches a repository from one generation to the next. A generation is one version of the top-level metadata, with
+//! the package indexes that it lists.
 //!
 //! New top-level metadata is served only after the new versions of the files that clients use are cached. Until then,
 //! for example while a mirror is still synchronising, clients get the complete old generation. If the repository has a
@@ -17,7 +18,7 @@ use crate::family::{self, Listing, classify};
 use crate::fault::{Cause, Fault};
 use crate::fetch::{
     Download, FetchOutcome, FetchRequest, HoldBackReason, MetadataSource, NewDownload, NewTopLevel, is_store_failure,
-    refresh_entry,
+    merge_etags_and_revalidate,
 };
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
@@ -25,21 +26,27 @@ use crate::repository::metalink::RepomdVersions;
 use crate::repository::{ExpectedChecksum, ListedFile, root};
 use crate::store::{Entry, ObjectPlan, Store};
 
-/// How long a client waits for the new generation before it gets the old one. The switch continues in the background.
-const SWITCH_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long a client waits for the new metadata generation before it is served the old generation. The switch continues
+/// in the background.
+const GENERATION_SWITCH_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Maximum number of concurrent downloads for a new generation.
-const CONCURRENT_FILES_MAX: usize = 16;
+/// Maximum number of concurrent downloads for the files of a new metadata generation.
+const CONCURRENT_INDEX_DOWNLOADS_MAX: usize = 16;
 
-/// Maximum number of metalink versions to try. Older versions are needed while the mirrors are still synchronising.
-const VERSIONS_MAX: usize = 3;
+/// Maximum number of `repomd.xml` versions from a metalink to try. Older versions are needed while the mirrors are
+/// still synchronising.
+const METALINK_VERSIONS_MAX: usize = 3;
 
 impl Snapshots {
-    /// Fetches the newest version that the metalink permits and that the cache or any mirror has. If there is none, the
-    /// cached version is kept.
-    pub(super) async fn fetch_permitted(&self, fetch: FetchRequest, permitted: &RepomdVersions) -> FetchOutcome {
+    /// Fetches the newest version of `repomd.xml` that the metalink permits and that the cache or any mirror has. If
+    /// there is none, the cached version is kept.
+    pub(super) async fn fetch_version_permitted_by_metalink(
+        &self,
+        fetch: FetchRequest,
+        permitted: &RepomdVersions,
+    ) -> FetchOutcome {
         let mut lacking = None;
-        for (digest, size) in permitted.versions().take(VERSIONS_MAX) {
+        for (digest, size) in permitted.digests_and_sizes().take(METALINK_VERSIONS_MAX) {
             let expected = fetch.expected.clone().with_checksum(&ExpectedChecksum { digest, size });
             if let Some(entry) = self.services().find_stored(&fetch.url, &expected).await {
                 if fetch.cached.as_ref().is_some_and(|cached| cached.object == entry.object) {
@@ -47,7 +54,8 @@ impl Snapshots {
                 }
                 // The permitted version is already cached, possibly under another URL.
                 let url = &fetch.url;
-                let Some(linked) = self.services().store.link(&entry, url.key_hash(), url.clone()).await else {
+                let Some(linked) = self.services().store.add_key_for_object(&entry, url.key_hash(), url.clone()).await
+                else {
                     return FetchOutcome::Failed(Fault::internal(
                         "The cached file was removed while this request was being handled. Try again.",
                     ));
@@ -56,8 +64,9 @@ impl Snapshots {
                 return FetchOutcome::Replaced(linked);
             }
             // Fetch by digest, because peers may have a different version under the same URL.
-            let key = expected.key(&fetch.url);
-            let fetched = match self.fetch_whole(FetchRequest { key, expected, ..fetch.clone() }).await {
+            let key = expected.lookup_key(&fetch.url);
+            let fetched = match self.fetch_and_switch_generation(FetchRequest { key, expected, ..fetch.clone() }).await
+            {
                 FetchOutcome::Downloading(download) => {
                     // The file is small, so verify it completely before serving any of it.
                     if let Some(entry) = download.wait_until_stored().await {
@@ -67,7 +76,9 @@ impl Snapshots {
                     if download.was_refused_by_store() {
                         return FetchOutcome::Downloading(download);
                     }
-                    FetchOutcome::Failed(Fault::internal("no mirror has the version that the metalink lists"))
+                    FetchOutcome::Failed(Fault::internal(
+                        "no mirror has the version of repomd.xml that the metalink lists",
+                    ))
                 }
                 FetchOutcome::Replaced(entry) => {
                     self.services().store.link_url_and_digest(&entry).await;
@@ -79,20 +90,22 @@ impl Snapshots {
                 }
                 other => other,
             };
-            // An unreachable upstream has no older version either.
+            // If upstream is unreachable, stop, because trying an older version would fail too.
             let is_over = !is_missing_upstream(&fetched);
             let fetched = lacking.get_or_insert(fetched);
             if is_over {
                 return fetched.clone();
             }
         }
-        lacking.unwrap_or_else(|| FetchOutcome::Failed(Fault::internal("the metalink lists no acceptable version")))
+        lacking.unwrap_or_else(|| {
+            FetchOutcome::Failed(Fault::internal("the metalink lists no usable version of repomd.xml"))
+        })
     }
 
     /// Fetches a file. If the file is a new version of top-level metadata, also fetches the files of its generation
     /// that clients use.
-    pub(super) async fn fetch_whole(&self, mut fetch: FetchRequest) -> FetchOutcome {
-        let fetched = self.fetcher.fetch_now(&mut fetch).await;
+    pub(super) async fn fetch_and_switch_generation(&self, mut fetch: FetchRequest) -> FetchOutcome {
+        let fetched = self.fetcher.fetch_without_joining(&mut fetch).await;
         let FetchOutcome::NewTopLevel(next) = &fetched else { return fetched };
         let Some(next) = next.lock().take() else { return FetchOutcome::UpstreamOlder };
         self.switch_generation(&fetch, *next).await
@@ -101,20 +114,20 @@ impl Snapshots {
     /// Downloads the new top-level metadata `next` and switches the repository to that generation.
     async fn switch_generation(&self, fetch: &FetchRequest, next: NewTopLevel) -> FetchOutcome {
         let NewTopLevel { mut download, from, mut lease } = next;
-        // Use a temporary key so that the old version stays available. The new version is parsed once its generation is
-        // cached.
+        // Use a temporary cache key so that the old version stays available. The new version is parsed once its
+        // generation is cached.
         let key = KeyHash::of(format!("next {}", fetch.url).as_bytes());
         download.plan = ObjectPlan { key, digest: fetch.expected.digest().cloned(), ..download.plan };
         (download.options.hold_back, download.options.on_complete, download.options.throttle) = (false, None, None);
-        // Another request may be switching to this generation already.
-        let (waiter, Some(leader)) = self.fetcher.join_or_lead_as(key, fetch) else {
+        // Another request may be switching to this metadata generation already.
+        let (waiter, Some(leader)) = self.fetcher.join_or_register_fetch_in_slot(key, fetch) else {
             return FetchOutcome::UpstreamOlder;
         };
         let (snapshots, old) = (self.clone(), fetch.clone());
         let work = async move { leader.finish(snapshots.store_or_pass_through(&old, &from, download).await) };
-        let brought = tasks::run_alongside("fetch", Some(work.boxed()), waiter.wait_without_timeout());
+        let brought = tasks::run_work_while_awaiting("fetch", Some(work.boxed()), waiter.wait_without_timeout());
         let fetched = match fetch.cached {
-            Some(_) => match tokio::time::timeout(SWITCH_TIMEOUT, brought).await {
+            Some(_) => match tokio::time::timeout(GENERATION_SWITCH_TIMEOUT, brought).await {
                 Ok(FetchOutcome::Failed(fault)) => FetchOutcome::Stale(fault),
                 Ok(fetched) => fetched,
                 Err(_) => FetchOutcome::UpstreamOlder,
@@ -146,8 +159,8 @@ impl Snapshots {
         // A signature can be verified only for stored metadata.
         match unstored.filter(|_| self.services().options.keyring_for(&fetch.url).is_none()) {
             Some(fetched) => {
-                // The checksums of the old generation do not apply to clients that have the new one.
-                self.services().options.generations.remove_top_level(&fetch.url);
+                // The checksums of the old generation do not apply to clients that have the new metadata.
+                self.services().options.generations.remove_top_level_metadata(&fetch.url);
                 fetched
             }
             None => FetchOutcome::Failed(fault),
@@ -163,37 +176,38 @@ impl Snapshots {
         let entry = download
             .wait_until_stored()
             .await
-            .ok_or_else(|| Fault::internal("the new top-level metadata is incomplete"))?;
+            .ok_or_else(|| Fault::internal("the new top-level metadata could not be downloaded and cached"))?;
         let switched = match fetch.cached.as_ref().filter(|cached| cached.object == entry.object) {
             Some(cached) => {
-                refresh_entry(&self.services().store, cached, &entry.head);
+                merge_etags_and_revalidate(&self.services().store, cached, &entry.head);
                 Ok(FetchOutcome::Revalidated)
             }
-            None => self.switch_to(fetch, from, &entry).await,
+            None => self.activate_new_top_level(fetch, from, &entry).await,
         };
         let _ = self.services().store.remove(entry.key).await;
         switched
     }
 
-    async fn switch_to(
+    async fn activate_new_top_level(
         &self,
         fetch: &FetchRequest,
         from: &MetadataSource,
         entry: &Arc<Entry>,
     ) -> Result<FetchOutcome, Fault> {
         let (url, generations) = (&fetch.url, &self.services().options.generations);
-        self.fetch_signed_top_level(fetch, from, entry).await?;
-        let place = root::locate_top_level(url).ok_or_else(|| Fault::internal("the file is not top-level metadata"))?;
+        self.fetch_and_verify_signature(fetch, from, entry).await?;
+        let place = root::locate_top_level_metadata(url)
+            .ok_or_else(|| Fault::internal("the file is not top-level metadata"))?;
         let blob = self.services().store.open_blob(entry).await?;
         let read = tasks::run_blocking("read top-level metadata", move || {
-            root::parse_top_level(place.kind, &root::bytes_of(blob.reader())?)
+            root::parse_top_level(place.kind, &root::read_top_level_bytes(blob.reader())?)
         });
-        // Metadata that cannot be parsed is served without these checks.
+        // Check the new metadata's age and listed files. Metadata that cannot be parsed is served without these checks.
         if let (Ok(Ok(listing)), Some(cached)) = (read.await, &fetch.cached) {
-            // With several mirrors, one may lag indefinitely, so an older generation is never accepted.
-            let outlasts = || fetch.sources.len() > 1 || self.fetcher.is_held_back(fetch, cached);
-            if generations.is_older(url, &listing) && outlasts() {
-                tracing::info!(%url, "a mirror has an older generation");
+            // With several mirrors, one mirror may lag indefinitely, so older metadata is never accepted.
+            let outlasts = || fetch.sources.len() > 1 || self.fetcher.should_ignore_older_version(fetch, cached);
+            if generations.is_older_than_served_metadata(url, &listing) && outlasts() {
+                tracing::info!(%url, "a mirror has an older generation of the metadata; serving the cached version");
                 return Ok(FetchOutcome::UpstreamOlder);
             }
             if !self.fetch_required_files(fetch, from, cached, &listing).await {
@@ -203,12 +217,13 @@ impl Snapshots {
         // The checksums in the new metadata must be known before any client receives it.
         self.fetcher.parse_metadata(url, entry).await;
         let gone = || Fault::internal("the new top-level metadata was removed from the cache during the update");
-        let linked = self.services().store.link(entry, url.key_hash(), url.clone()).await.ok_or_else(gone)?;
+        let linked =
+            self.services().store.add_key_for_object(entry, url.key_hash(), url.clone()).await.ok_or_else(gone)?;
         Ok(FetchOutcome::Replaced(linked))
     }
 
-    /// Fetches the files of the next generation whose previous versions clients use. Returns whether the generation is
-    /// complete enough to serve.
+    /// Fetches the files of the next metadata generation whose previous versions clients use. Returns whether the
+    /// generation is complete enough to serve.
     async fn fetch_required_files(
         &self,
         fetch: &FetchRequest,
@@ -218,18 +233,18 @@ impl Snapshots {
     ) -> bool {
         let (url, held_back) = (&fetch.url, &self.services().held_back);
         let mut in_use = Vec::new();
-        for (old, new) in self.services().options.generations.files_of_next_generation(url, next) {
-            if is_in_use(&self.services().store, &old).await {
+        for (old, new) in self.services().options.generations.files_changed_in_next_generation(url, next) {
+            if was_requested_by_client(&self.services().store, &old).await {
                 in_use.push(new);
             }
         }
         let bringing = in_use.into_iter().map(|new| async move {
-            let is_list = next.digests().any(|digest| *digest == new.checksum.digest);
+            let is_list = next.package_index_digests().any(|digest| *digest == new.checksum.digest);
             let limit = if is_list { HoldBackReason::Unfinished } else { HoldBackReason::Optional }.time_limit();
             let fetched = tokio::time::timeout(limit, self.fetch_required_file(&new, next.by_hash, from)).await;
             (new, is_list, fetched)
         });
-        let mut bringing = stream::iter(bringing).buffer_unordered(CONCURRENT_FILES_MAX);
+        let mut bringing = stream::iter(bringing).buffer_unordered(CONCURRENT_INDEX_DOWNLOADS_MAX);
         let mut lacks_any = false;
         while let Some((new, is_list, fetched)) = bringing.next().await {
             let is_held_back = match fetched {
@@ -237,7 +252,7 @@ impl Snapshots {
                 Ok(Err(hold_back_reason)) => {
                     let hold_back_reason = if is_list { hold_back_reason } else { HoldBackReason::Optional };
                     // A file that is missing from one generation is likely to be missing from the next too, so the
-                    // hold-back period restarts only after a complete generation.
+                    // period for which new metadata is withheld restarts only after a generation without missing files.
                     let since = if hold_back_reason == HoldBackReason::Unfinished {
                         cached.confirmed_at()
                     } else {
@@ -245,7 +260,7 @@ impl Snapshots {
                     };
                     held_back.should_hold_back(fetch.key, hold_back_reason, since, self.services().clock.now())
                 }
-                // The download has already used up the hold-back time.
+                // The download timed out, which has already taken as long as the new metadata may be withheld.
                 Err(_) => false,
             };
             if is_held_back {
@@ -301,11 +316,11 @@ impl Snapshots {
     }
 }
 
-/// Returns whether a client has requested this file of an earlier generation.
+/// Returns whether a client has requested this file of an earlier metadata generation.
 ///
 /// A requested file is cached under its URL or its `by-hash` URL, whereas a prefetched file is cached only under its
 /// digest. A file therefore stops being prefetched once no client has requested it in any remembered generation.
-async fn is_in_use(store: &Store, listed: &ListedFile) -> bool {
+async fn was_requested_by_client(store: &Store, listed: &ListedFile) -> bool {
     for url in [Some(&listed.url), by_hash_url(listed).as_ref()].into_iter().flatten() {
         let entry = store.lookup(url.key_hash()).await.unwrap_or_default();
         if entry.is_some_and(|entry| entry.digest.as_ref() == Some(&listed.checksum.digest)) {
@@ -317,7 +332,7 @@ async fn is_in_use(store: &Store, listed: &ListedFile) -> bool {
 
 /// Returns the `by-hash` URL of a file on a Debian mirror.
 fn by_hash_url(listed: &ListedFile) -> Option<Url> {
-    Url::parse(&family::by_hash(listed.url.as_str(), &listed.checksum.digest)).ok()
+    Url::parse(&family::by_hash_path(listed.url.as_str(), &listed.checksum.digest)).ok()
 }
 
 /// Returns whether the mirrors were reachable but did not have the requested version.

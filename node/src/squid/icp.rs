@@ -9,7 +9,7 @@
 //! amplify traffic.
 
 /// Maximum size of an ICP datagram, in bytes (RFC 2186 section 2).
-pub const DATAGRAM_MAX: usize = 16 * 1024;
+pub const DATAGRAM_BYTES_MAX: usize = 16 * 1024;
 
 const HEADER_LEN: usize = 20;
 const ICP_VERSION: u8 = 2;
@@ -27,7 +27,7 @@ pub struct IcpQuery<'a> {
 /// The result that an ICP response reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum IcpResponse {
-    /// The URL can be served from within the site, without contacting upstream.
+    /// The URL is cached on this node or one of its peers, and can be served without contacting upstream.
     Hit,
     /// The URL is not cached, but the sender can still request it from this node.
     Miss,
@@ -42,7 +42,7 @@ pub enum IcpResponse {
 /// The reason why a datagram is dropped without a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DropReason {
-    /// The datagram is longer than [`DATAGRAM_MAX`].
+    /// The datagram is longer than [`DATAGRAM_BYTES_MAX`].
     TooLong,
     /// The datagram uses an ICP version other than 2.
     Version,
@@ -97,7 +97,7 @@ impl DropReason {
 /// # Errors
 /// Fails if the datagram is not a valid query. The caller must not respond to it.
 pub fn parse_query(datagram: &[u8]) -> Result<IcpQuery<'_>, DropReason> {
-    if datagram.len() > DATAGRAM_MAX {
+    if datagram.len() > DATAGRAM_BYTES_MAX {
         return Err(DropReason::TooLong);
     }
     let (header, payload) = datagram.split_at_checked(HEADER_LEN).ok_or(DropReason::Malformed)?;
@@ -123,7 +123,7 @@ pub fn encode_response(query: &IcpQuery<'_>, verdict: IcpResponse) -> Vec<u8> {
     encode_datagram(verdict.opcode(), query.number, &[], query.url)
 }
 
-/// Encodes a query. Only tests use this.
+/// Encodes an ICP query. Only tests use this function.
 pub fn encode_query(query: &IcpQuery<'_>) -> Vec<u8> {
     encode_datagram(QUERY_OPCODE, query.number, &[0; 4], query.url)
 }
@@ -187,11 +187,11 @@ mod tests {
             (changed(30, 0), DropReason::Malformed),
             (changed(30, 0xff), DropReason::Malformed),
             (longer, DropReason::Malformed),
-            (vec![1; DATAGRAM_MAX + 1], DropReason::TooLong),
+            (vec![1; DATAGRAM_BYTES_MAX + 1], DropReason::TooLong),
         ] {
             assert_eq!(parse_query(&bytes), Err(why), "{bytes:02x?}");
         }
-        let long = "a".repeat(DATAGRAM_MAX - HEADER_LEN - 5);
+        let long = "a".repeat(DATAGRAM_BYTES_MAX - HEADER_LEN - 5);
         assert!(parse_query(&encode_query(&IcpQuery { number: 1, url: &long })).is_ok());
         assert_eq!(
             parse_query(&encode_query(&IcpQuery { number: 1, url: &format!("{long}a") })),

@@ -11,10 +11,10 @@
 
 use std::net::IpAddr;
 
-/// Maximum line length in bytes. Squid never sends lines this long.
+/// Maximum length of a request line from Squid, in bytes. Squid never sends lines this long.
 pub const LINE_BYTES_MAX: usize = 32 * 1024;
 
-/// Maximum number of digits in a channel number.
+/// Maximum number of digits in the channel number that Squid puts at the start of a helper request.
 const CHANNEL_DIGITS_MAX: usize = 20;
 
 /// A parsed request from Squid to a helper program.
@@ -22,9 +22,9 @@ const CHANNEL_DIGITS_MAX: usize = 20;
 pub struct HelperLine<'a> {
     pub channel: Option<&'a str>,
     pub url: &'a str,
-    /// The address of Squid's client, if the line includes it.
+    /// The address of Squid's client, if Squid's request line includes it.
     pub client: Option<IpAddr>,
-    /// The client's HTTP method, if the line includes it.
+    /// The client's HTTP method, if Squid's request line includes it.
     pub method: Option<&'a str>,
 }
 
@@ -82,7 +82,7 @@ impl<'a> HelperLine<'a> {
     pub fn parse(line: &'a [u8]) -> Option<Self> {
         let text = std::str::from_utf8(line).ok()?;
         let mut words = text.split(' ').filter(|word| !word.is_empty()).peekable();
-        let channel = words.next_if(|word| is_channel(word));
+        let channel = words.next_if(|word| is_channel_number(word));
         let url = words.next()?;
         let client = words.next().and_then(|word| word.split('/').next()?.parse().ok());
         let method = words.nth(1).filter(|word| !word.contains('='));
@@ -93,10 +93,10 @@ impl<'a> HelperLine<'a> {
 /// Returns the channel number at the start of a line, even if the rest of the line is invalid.
 pub fn channel_id(line: &[u8]) -> Option<&str> {
     let word = line.split(|byte| *byte == b' ').next()?;
-    std::str::from_utf8(word).ok().filter(|word| is_channel(word))
+    std::str::from_utf8(word).ok().filter(|word| is_channel_number(word))
 }
 
-fn is_channel(word: &str) -> bool {
+fn is_channel_number(word: &str) -> bool {
     (1..=CHANNEL_DIGITS_MAX).contains(&word.len()) && word.bytes().all(|byte| byte.is_ascii_digit())
 }
 

@@ -1,5 +1,5 @@
-//! Responds to ICP queries (RFC 2186, RFC 2187) about whether the site has a URL cached. Responses are fast because
-//! they need no request to upstream or to a peer: this node already knows what its peers have.
+//! Responds to ICP queries (RFC 2186, RFC 2187) about whether any node of the site has a URL cached. Responses are fast
+//! because they need no request to upstream or to a peer: this node already knows what its peers have.
 
 use std::io;
 use std::net::SocketAddr;
@@ -10,7 +10,7 @@ use tokio::net::UdpSocket;
 use tokio::sync::{Semaphore, watch};
 
 use super::icp::{self, IcpResponse};
-use super::socket::{BUFFER_BYTES as READ_BYTES, QuerySender, ReplySocket};
+use super::socket::{DATAGRAM_BATCH_BYTES, QuerySender, ReplySocket};
 use crate::config::{self, OtherContent};
 use crate::content::Url;
 use crate::family::classify;
@@ -19,17 +19,18 @@ use crate::proxy::Proxy;
 use crate::repository::KnownRepositories;
 use crate::telemetry::Telemetry;
 
-/// Maximum number of concurrent lookups. Further queries immediately get `IcpResponse::MissNoFetch`.
-const LOOKUPS_MAX: usize = 256;
+/// Maximum number of concurrent cache lookups for ICP queries. Further queries immediately get
+/// `IcpResponse::MissNoFetch`.
+const CONCURRENT_LOOKUPS_MAX: usize = 256;
 
-/// Timeout for a cache lookup, after which the query counts as a miss. Squid waits about two seconds at most, and its
-/// client waits too.
-const LOOKUP_TIMEOUT: Duration = Duration::from_millis(200);
+/// Timeout for a cache lookup, after which the ICP query is answered with a miss. The timeout is short because Squid's
+/// client has to wait for the ICP response, and Squid itself waits about two seconds at most.
+const CACHE_LOOKUP_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The socket buffer size for datagrams that are waiting to be processed, in bytes.
-const BUFFER_BYTES: usize = 1 << 20;
+const SOCKET_BUFFER_BYTES: usize = 1 << 20;
 
-/// The ICP server, which tells Squid whether the site has a URL cached.
+/// The ICP server, which tells Squid whether this node or one of its peers has a URL cached.
 pub struct IcpResponder {
     pub proxy: Proxy,
     pub repos: Arc<KnownRepositories>,
@@ -46,7 +47,7 @@ pub struct IcpResponder {
 /// # Errors
 /// Fails if the address is in use or does not belong to this machine.
 pub fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
-    let (socket, _) = net::bind_udp(address, BUFFER_BYTES)?;
+    let (socket, _) = net::bind_udp(address, SOCKET_BUFFER_BYTES)?;
     socket.set_nonblocking(true)?;
     UdpSocket::from_std(socket)
 }
@@ -60,7 +61,7 @@ impl IcpResponder {
                 return tracing::error!(%error, "ICP is disabled because this system does not report the destination address of UDP packets");
             }
         };
-        let (lookups, mut buffer) = (Arc::new(Semaphore::new(LOOKUPS_MAX)), vec![0; READ_BYTES]);
+        let (lookups, mut buffer) = (Arc::new(Semaphore::new(CONCURRENT_LOOKUPS_MAX)), vec![0; DATAGRAM_BATCH_BYTES]);
         loop {
             let received = tokio::select! {
                 received = socket.receive(&mut buffer) => received,
@@ -71,9 +72,9 @@ impl IcpResponder {
                     datagrams.for_each(|datagram| self.handle_datagram(&socket, &lookups, datagram, requester));
                 }
                 Err(error) => {
-                    // A response that the receiver rejected shows up as a socket error. Pause briefly so that a broken
-                    // socket cannot cause a busy loop.
-                    tracing::debug!(%error, "ICP");
+                    // A receive error can simply mean that an earlier ICP response was rejected by its destination.
+                    // Pause briefly so that a broken socket cannot cause a busy loop.
+                    tracing::debug!(%error, "cannot receive an ICP query");
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
             }
@@ -111,7 +112,11 @@ impl IcpResponder {
     async fn response_for(&self, url: &Url) -> IcpResponse {
         let key = self.repos.resolve(url).key;
         let is_kept = classify(&key).class.is_repository_content() || self.other == OtherContent::Rfc9111;
-        let has = async { tokio::time::timeout(LOOKUP_TIMEOUT, self.proxy.has_object(&key)).await.unwrap_or(false) };
+        let has = async {
+            tokio::time::timeout(CACHE_LOOKUP_TIMEOUT, self.proxy.can_serve_without_upstream(&key))
+                .await
+                .unwrap_or(false)
+        };
         match is_kept && has.await {
             true => IcpResponse::Hit,
             false if is_kept && !(self.is_draining)() => IcpResponse::Miss,

@@ -9,8 +9,9 @@ use super::lines::HelperLine;
 use crate::content::Url;
 use crate::family::classify;
 
-/// Maximum number of clients that `ProxiedClients` tracks. An evicted client is redirected to a node once more.
-const CLIENTS_MAX: usize = 16 * 1024;
+/// Maximum number of clients that `ProxiedClients` tracks. A client that is dropped from the table gets one more
+/// redirect to a node, and is then detected again.
+const TRACKED_CLIENTS_MAX: usize = 16 * 1024;
 
 /// The nodes to which URLs can currently be rewritten.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -33,40 +34,42 @@ impl RewriteTargets {
     /// Returns the equivalent URL on a node if the request is for a package or metadata, and otherwise `None`.
     pub fn rewrite_url(&self, line: &HelperLine<'_>) -> Option<String> {
         let reads = line.method.is_none_or(|method| method == "GET" || method == "HEAD");
-        // Leave HTTPS alone. When Squid decrypts TLS, it is already connected to the server and cannot use another one.
+        // Do not rewrite HTTPS URLs. When Squid decrypts TLS, it is already connected to the origin server and cannot
+        // send the request to a node.
         let url = Url::parse(line.url).ok().filter(|url| reads && !url.is_https())?;
         // Rewriting a request that comes from a node or is already addressed to one would create a proxy loop.
-        if self.0.iter().any(|node| node.is_requester(line))
-            || self.has_address(&url)
+        if self.0.iter().any(|node| node.is_sender_of_request(line))
+            || self.is_url_addressed_to_node(&url)
             || !classify(&url).class.is_repository_content()
         {
             return None;
         }
         let node = self.0.iter().max_by_key(|node| rendezvous_weight(node, &url))?;
-        Some(mirror_path(&node.address, &url))
+        Some(url_via_node(&node.address, &url))
     }
 
-    fn has_address(&self, url: &Url) -> bool {
+    fn is_url_addressed_to_node(&self, url: &Url) -> bool {
         self.0.iter().any(|node| node.address == url.authority())
     }
 }
 
-/// Tracks clients that followed a redirect to a node through Squid again. They use Squid as their proxy for everything,
-/// so redirects would double their requests. Squid fetches from the nodes on their behalf instead.
+/// Tracks clients that were redirected to a node and sent the redirected request through Squid too. Such clients use
+/// Squid as their proxy for every URL, so redirects would double their requests. For these clients, the helper rewrites
+/// URLs instead, so that Squid fetches from a node on their behalf.
 pub struct ProxiedClients(Cache<IpAddr, ()>);
 
 impl Default for ProxiedClients {
     fn default() -> Self {
-        Self(Cache::new(CLIENTS_MAX))
+        Self(Cache::new(TRACKED_CLIENTS_MAX))
     }
 }
 
 impl ProxiedClients {
     /// Returns whether the client reaches nodes through Squid. If this request is addressed to a node, the client is
     /// recorded first.
-    pub fn includes(&self, line: &HelperLine<'_>, nodes: &RewriteTargets) -> bool {
+    pub fn record_and_check_client(&self, line: &HelperLine<'_>, nodes: &RewriteTargets) -> bool {
         let Some(client) = line.client else { return false };
-        if Url::parse(line.url).is_ok_and(|url| nodes.has_address(&url)) {
+        if Url::parse(line.url).is_ok_and(|url| nodes.is_url_addressed_to_node(&url)) {
             self.0.insert(client, ());
         }
         self.0.get(&client).is_some()
@@ -74,7 +77,7 @@ impl ProxiedClients {
 }
 
 impl RewriteTarget {
-    fn is_requester(&self, line: &HelperLine<'_>) -> bool {
+    fn is_sender_of_request(&self, line: &HelperLine<'_>) -> bool {
         let own = self.address.parse::<SocketAddr>().map(|address| address.ip().to_canonical());
         line.client.is_some_and(|client| own == Ok(client.to_canonical()))
     }
@@ -87,9 +90,10 @@ fn rendezvous_weight(node: &RewriteTarget, url: &Url) -> [u8; 32] {
     *blake3::hash(&parts.concat()).as_bytes()
 }
 
-fn mirror_path(node: &str, url: &Url) -> String {
+fn url_via_node(node: &str, url: &Url) -> String {
     let (authority, path) = (url.authority(), url.path_and_query());
-    // A node treats the first path segment as a host only if it contains a dot or a colon.
+    // Add the port to a host name without a dot, because a node treats the first path segment as a host only if the
+    // segment contains a dot or a colon.
     let port = if authority.contains(['.', ':']) { "" } else { ":80" };
     format!("http://{node}/{authority}{port}{path}")
 }
@@ -97,7 +101,7 @@ fn mirror_path(node: &str, url: &Url) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proxy::target::{Target, parse_target};
+    use crate::proxy::target::{ParsedTarget, parse_target};
     use std::collections::BTreeSet;
 
     fn nodes(addresses: &[&str]) -> RewriteTargets {
@@ -143,7 +147,11 @@ mod tests {
             ("http://example.org/a.rpm 192.0.2.8/- - GET", false),
             ("http://192.0.2.1:3142/example.org/a.rpm", false),
         ] {
-            assert_eq!(returned.includes(&HelperLine::parse(line.as_bytes()).unwrap(), &node), expected, "{line}");
+            assert_eq!(
+                returned.record_and_check_client(&HelperLine::parse(line.as_bytes()).unwrap(), &node),
+                expected,
+                "{line}"
+            );
         }
     }
 
@@ -163,7 +171,7 @@ mod tests {
                 |_| false,
                 None,
             );
-            assert_eq!(target.unwrap(), Target::Resource(Url::parse(text).unwrap()), "{path}");
+            assert_eq!(target.unwrap(), ParsedTarget::Resource(Url::parse(text).unwrap()), "{path}");
         }
     }
 

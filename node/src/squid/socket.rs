@@ -10,7 +10,7 @@ use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
 /// The size of the receive buffer in bytes, which is the most that the kernel delivers in one call.
-pub(super) const BUFFER_BYTES: usize = 1 << 16;
+pub(super) const DATAGRAM_BATCH_BYTES: usize = 1 << 16;
 
 /// A UDP socket that sends each response from the address that the query was sent to.
 pub(super) struct ReplySocket {
@@ -34,7 +34,7 @@ impl ReplySocket {
         Ok(Self { socket, state })
     }
 
-    /// Receives a batch of datagrams from one sender. All except the last have the same length.
+    /// Receives a batch of datagrams from one sender. All datagrams except the last have the same length.
     pub(super) async fn receive<'b>(
         &self,
         buffer: &'b mut [u8],

@@ -14,11 +14,11 @@ use crate::repository::{Generations, KnownRepositories, ResolvedUrl};
 
 /// The prefix of digest-based store IDs. The host cannot exist (RFC 2606 section 2), so these IDs never collide with
 /// real URLs.
-const DIGEST_ID_PREFIX: &str = "http://store-id.imirror.invalid";
+const DIGEST_STORE_ID_PREFIX: &str = "http://store-id.imirror.invalid";
 
-/// Fetches, in the background, the metadata that a Squid client is requesting. The node needs it to determine which
-/// packages are identical.
-pub fn read_metadata(proxy: &Proxy, repos: &KnownRepositories, url: &Url) {
+/// Fetches, in the background, the metadata that a Squid client is requesting. The node needs the checksums in that
+/// metadata to give identical packages on different mirrors the same store ID.
+pub fn fetch_metadata_in_background(proxy: &Proxy, repos: &KnownRepositories, url: &Url) {
     if !matches!(classify(url).class, Class::MutableMetadata | Class::ImmutableMetadata) {
         return;
     }
@@ -42,7 +42,7 @@ pub fn store_id(repos: &KnownRepositories, generations: &Generations, url: &Url)
     let digest = classified.digest.or_else(|| Some(generations.current_checksum(&key)?.digest));
     let strong = digest.filter(|digest| digest.content_key().is_some());
     match strong {
-        Some(digest) => Some(format!("{DIGEST_ID_PREFIX}/{}", digest.to_string().replacen(':', "/", 1))),
+        Some(digest) => Some(format!("{DIGEST_STORE_ID_PREFIX}/{}", digest.to_string().replacen(':', "/", 1))),
         None => (key != *url).then(|| key.to_string()),
     }
 }
@@ -87,7 +87,7 @@ mod tests {
             format!("http://a.example.org/x/repodata/{SHA256}-primary.xml.zst"),
             format!("http://b.example.org/dists/stable/main/binary-amd64/by-hash/SHA256/{SHA256}"),
         ] {
-            assert_eq!(store_id_for(&url), Some(format!("{DIGEST_ID_PREFIX}/sha256/{SHA256}")));
+            assert_eq!(store_id_for(&url), Some(format!("{DIGEST_STORE_ID_PREFIX}/sha256/{SHA256}")));
         }
         let weak = "http://a.example.org/dists/stable/by-hash/MD5Sum/0123456789abcdef0123456789abcdef";
         assert_eq!(store_id_for(weak), None, "MD5 collisions can be forged");

@@ -5,31 +5,32 @@ use std::time::Duration;
 
 use crate::os::clock::Timestamp;
 
-/// The action that the caller should take next.
+/// The next step in keeping Squid's configuration snippet up to date.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WatchAction {
     Nothing,
-    /// Write this text to the file, and then reconfigure Squid.
+    /// Write this text to the snippet file, and then reconfigure Squid.
     Write(String),
-    /// Reconfigure Squid, because it has not loaded the current file yet.
+    /// Reconfigure Squid, because it has not loaded the current snippet file yet.
     Reconfigure,
 }
 
 /// A state machine that keeps Squid's configuration snippet up to date with as few reloads as possible.
 #[derive(Debug)]
 pub struct SnippetWatcher {
-    /// The minimum time between reloads of Squid. The file must also have been outdated for this long, so that a node's
-    /// restart causes no reload.
+    /// The minimum time between reloads of Squid. The snippet file must also have been outdated for this long before it
+    /// is rewritten, so that a node's restart causes no reload.
     interval: Duration,
     written: Option<String>,
-    /// Whether the file has changed since Squid last loaded it.
+    /// Whether the snippet file has changed since Squid last loaded it.
     unread: bool,
     tried_at: Option<Timestamp>,
     outdated_since: Option<Timestamp>,
 }
 
 impl SnippetWatcher {
-    /// Creates the state machine. `written` is the file's current content, or `None` if the file does not exist.
+    /// Creates the state machine. `written` is the snippet file's current content, or `None` if the file does not
+    /// exist.
     pub fn new(every: Duration, written: Option<String>) -> Self {
         Self { interval: every, written, unread: false, tried_at: None, outdated_since: None }
     }
@@ -39,29 +40,35 @@ impl SnippetWatcher {
     pub fn next_action(&mut self, now: Timestamp, wanted: Option<String>) -> WatchAction {
         let Some(wanted) = wanted.filter(|wanted| self.written.as_ref() != Some(wanted)) else {
             self.outdated_since = None;
-            return self.retry_reconfigure(now);
+            return self.pending_reconfigure_action(now);
         };
         let since = *self.outdated_since.get_or_insert(now);
-        // Write the first version immediately, because Squid cannot start without the file.
-        let is_due = self.written.is_none() || now.since(since) >= self.interval && self.may_reconfigure(now);
-        if is_due { WatchAction::Write(wanted) } else { self.retry_reconfigure(now) }
+        // If the snippet file does not exist yet, write it immediately, because Squid cannot start while an included
+        // file is missing.
+        let is_due =
+            self.written.is_none() || now.since(since) >= self.interval && self.has_reload_interval_elapsed(now);
+        if is_due { WatchAction::Write(wanted) } else { self.pending_reconfigure_action(now) }
     }
 
-    /// Records that `text` has been written to the file.
-    pub fn record_write(&mut self, text: String) {
+    /// Records that `text` has been written to the snippet file.
+    pub fn record_snippet_written(&mut self, text: String) {
         (self.written, self.unread, self.outdated_since) = (Some(text), true, None);
     }
 
-    /// Records an attempt to reconfigure Squid. `read` is true if Squid loaded the file.
-    pub fn record_reconfigure(&mut self, now: Timestamp, read: bool) {
+    /// Records an attempt to reconfigure Squid. `read` is true if Squid loaded the snippet file.
+    pub fn record_reconfigure_attempt(&mut self, now: Timestamp, read: bool) {
         (self.unread, self.tried_at) = (!read, Some(now));
     }
 
-    fn retry_reconfigure(&self, now: Timestamp) -> WatchAction {
-        if self.unread && self.may_reconfigure(now) { WatchAction::Reconfigure } else { WatchAction::Nothing }
+    fn pending_reconfigure_action(&self, now: Timestamp) -> WatchAction {
+        if self.unread && self.has_reload_interval_elapsed(now) {
+            WatchAction::Reconfigure
+        } else {
+            WatchAction::Nothing
+        }
     }
 
-    fn may_reconfigure(&self, now: Timestamp) -> bool {
+    fn has_reload_interval_elapsed(&self, now: Timestamp) -> bool {
         self.tried_at.is_none_or(|then| now.since(then) >= self.interval)
     }
 }
@@ -84,11 +91,11 @@ mod tests {
                 WatchAction::Nothing => continue,
                 WatchAction::Write(text) => {
                     done.push((second, text.clone()));
-                    watch.record_write(text);
+                    watch.record_snippet_written(text);
                 }
                 WatchAction::Reconfigure => done.push((second, "again".into())),
             }
-            watch.record_reconfigure(now, squid_reads);
+            watch.record_reconfigure_attempt(now, squid_reads);
         }
         done
     }

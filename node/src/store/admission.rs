@@ -8,28 +8,29 @@ use crate::content::KeyHash;
 use crate::fault::{Cause, Fault};
 use crate::os::entropy;
 
-/// A file no larger than the cache size divided by this number can evict any object, as a package can.
-const ORDINARY_FILE_DIVISOR: u64 = 100;
+/// A file whose size is at most the cache size divided by this number is treated like a package: any cached object can
+/// be evicted to make space for the file.
+const LARGE_FILE_CACHE_SIZE_DIVISOR: u64 = 100;
 
-/// A larger file can also evict any object while all content requested by digest fits in the cache size divided by this
-/// number.
-const GUARANTEED_SHARE_DIVISOR: u64 = 10;
+/// Content requested by digest is guaranteed the cache size divided by this number. While all such content fits in that
+/// share, any cached object can be evicted to make space for it, even for a very large file.
+const DIGEST_CONTENT_CACHE_SHARE_DIVISOR: u64 = 10;
 
-/// After this long without a request, any object can be evicted for a very large file. Otherwise a cache that has once
-/// filled with packages could never store a large model.
-const UNUSED_AFTER: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+/// An object that has not been requested for this long can be evicted to make space for a very large file. Otherwise a
+/// cache that has once filled with packages could never store a large model.
+const EVICTABLE_FOR_LARGE_FILE_AFTER_IDLE: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// Maximum number of eviction candidates that are collected for one large file. This bounds memory use.
-const MAX_CANDIDATES: usize = 200_000;
+const EVICTION_CANDIDATES_MAX: usize = 200_000;
 
-/// Returns whether a file of `size` bytes can evict any object. `by_digest_bytes` is the space used by content
-/// requested by digest.
-fn competes_like_a_package(capacity: &Capacity, size: u64, by_digest_bytes: u64) -> bool {
-    size <= capacity.limit / ORDINARY_FILE_DIVISOR
-        || size.saturating_add(by_digest_bytes) <= capacity.limit / GUARANTEED_SHARE_DIVISOR
+/// Returns whether any cached object may be evicted to make space for a file of `size` bytes that is requested by
+/// digest. `by_digest_bytes` is the disk space that content requested by digest already uses.
+fn may_evict_any_object(capacity: &Capacity, size: u64, by_digest_bytes: u64) -> bool {
+    size <= capacity.limit / LARGE_FILE_CACHE_SIZE_DIVISOR
+        || size.saturating_add(by_digest_bytes) <= capacity.limit / DIGEST_CONTENT_CACHE_SHARE_DIVISOR
 }
 
-fn is_by_digest(url: &str) -> bool {
+fn is_requested_by_digest(url: &str) -> bool {
     UsageCategory::from_url(url) == UsageCategory::ByDigest
 }
 
@@ -37,13 +38,16 @@ impl Store {
     /// Checks whether a download of unknown length may grow by `more` bytes, to `size` bytes.
     ///
     /// # Errors
-    /// Fails with `TooLarge` if it has become a very large file by digest that would have to evict something.
-    pub(super) fn check_growth(&self, plan: &ObjectPlan, size: u64, more: u64) -> Result<(), Fault> {
-        if !is_by_digest(plan.url.as_str()) {
+    /// Fails with `TooLarge` if the download was requested by digest, has become very large, and could continue only by
+    /// evicting other objects.
+    pub(super) fn check_download_may_grow(&self, plan: &ObjectPlan, size: u64, more: u64) -> Result<(), Fault> {
+        if !is_requested_by_digest(plan.url.as_str()) {
             return Ok(());
         }
         let capacity = self.capacity()?;
-        match capacity.surplus(more) == 0 || competes_like_a_package(&capacity, size, self.stored_bytes_by_digest()) {
+        match capacity.bytes_to_evict_for(more) == 0
+            || may_evict_any_object(&capacity, size, self.stored_bytes_by_digest())
+        {
             true => Ok(()),
             false => Err(Fault::new(Cause::TooLarge { limit: size - more })),
         }
@@ -58,24 +62,30 @@ impl Store {
     /// content requested by digest. Does nothing for any other download. Blocks.
     ///
     /// # Errors
-    /// Fails with `TooLarge`, without evicting anything, if that does not free enough space.
+    /// Fails with `TooLarge`, and evicts nothing, if the objects that may be evicted are too small in total.
     pub(super) fn make_space_for_large_file(&self, plan: &ObjectPlan) -> Result<(), Fault> {
-        let Some(size) = plan.total.filter(|_| is_by_digest(plan.url.as_str())) else { return Ok(()) };
+        let Some(size) = plan.total.filter(|_| is_requested_by_digest(plan.url.as_str())) else { return Ok(()) };
         let capacity = self.capacity()?;
         let by_digest_bytes = self.stored_bytes_by_digest() + self.reserved_bytes();
-        let needed = capacity.surplus(size).saturating_sub(self.lock_partials().suspended_bytes());
-        if needed == 0 || size > capacity.largest_fit() || competes_like_a_package(&capacity, size, by_digest_bytes) {
+        let needed = capacity.bytes_to_evict_for(size).saturating_sub(self.lock_partial_files().suspended_bytes());
+        if needed == 0
+            || size > capacity.largest_download_that_fits()
+            || may_evict_any_object(&capacity, size, by_digest_bytes)
+        {
             return Ok(());
         }
         let now = self.0.clock.now();
-        let gives_way = |entry: &Entry| is_by_digest(entry.url.as_str()) || now.since(entry.used_at()) > UNUSED_AFTER;
-        // The walk may visit the whole index, so it runs before the eviction lock is taken.
+        let gives_way = |entry: &Entry| {
+            is_requested_by_digest(entry.url.as_str())
+                || now.since(entry.used_at()) > EVICTABLE_FOR_LARGE_FILE_AFTER_IDLE
+        };
+        // Collecting the eviction candidates may read the whole index, so do it before taking the eviction lock.
         let mut candidates = Vec::new();
         self.0.index.walk(KeyHash(entropy::random_bytes()), |entry| {
             if gives_way(&entry) && self.is_evictable(&entry) {
                 candidates.push((entry.used_at(), entry.key, entry.size));
             }
-            candidates.len() < MAX_CANDIDATES
+            candidates.len() < EVICTION_CANDIDATES_MAX
         })?;
         let available: u64 = candidates.iter().map(|(.., size)| size).sum();
         if available < needed {

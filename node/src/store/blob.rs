@@ -1,6 +1,6 @@
 //! An open object in the store. Its bytes are served only after they have been verified against the object's hash. They
-//! are verified once after each start, and again when they are read from disk a day or more later. A file that has been
-//! modified is never served.
+//! are verified once after each start of the node, and again when they are read from disk a day or more later. A file
+//! that has been modified is never served.
 
 mod mapped;
 #[cfg(test)]
@@ -22,33 +22,34 @@ use crate::fault::{Cause, Fault};
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::mapping::Mapping;
 use crate::os::tasks;
-use mapped::{FileStamp, MappedFile, RESTAT_INTERVAL, SMALL_FILE_BYTES};
+use mapped::{FILE_RECHECK_INTERVAL, FileStamp, MappedFile, SMALL_FILE_BYTES_MAX};
 use values::load_chaining_values;
 
-pub(super) use values::hash_file;
+pub(super) use values::compute_chaining_values;
 
-/// Hot objects up to this size are kept in memory. For larger objects, `sendfile` is cheaper than a copy.
-const IN_MEMORY_MAX: u64 = 8 * 1024;
+/// Open objects up to this size, in bytes, are copied into memory. For larger objects, `sendfile` is cheaper than a
+/// copy.
+const IN_MEMORY_OBJECT_BYTES_MAX: u64 = 8 * 1024;
 
-/// Maximum number of bytes that one call verifies.
-const VERIFY_BYTES_MAX: u64 = 4 * 1024 * 1024;
+/// Maximum number of bytes that one read of a cached object verifies against the object's hash.
+const VERIFIED_BYTES_PER_READ_MAX: u64 = 4 * 1024 * 1024;
 
-/// An open object that serves only verified bytes.
+/// An open cached object. It serves only bytes that have been verified against the object's hash.
 #[derive(Debug)]
 pub struct Blob {
     object: ObjectId,
     len: u64,
     /// A small file is assumed to be fully in the page cache until this time, in milliseconds since the Unix epoch.
     resident_until: AtomicU64,
-    /// Duplicates the mapping in `content`, so that most responses do not need to access `content`.
+    /// A second reference to the file mapping in `content`. It lets most responses avoid reading `content`.
     mapping: Option<Arc<Mapping>>,
-    /// Number of hot (open) cache entries that share this object.
+    /// Number of `HotObject`s (index entries that are kept open in memory) that share this object.
     names: AtomicUsize,
     content: BlobContent,
     clock: Clock,
 }
 
-/// The location of verified bytes that can be sent without blocking.
+/// Where the verified bytes of an object can be read without waiting for the disk: a buffer or a mapped file.
 #[derive(Debug, Clone, Copy)]
 pub enum ReadyBytes<'a> {
     Memory(&'a Bytes),
@@ -62,22 +63,22 @@ enum BlobContent {
 }
 
 impl Blob {
-    /// Returns the counter of hot entries that share this object.
-    pub(super) fn name_count(&self) -> &AtomicUsize {
+    /// Returns the counter of the `HotObject`s (index entries that are kept open) that share this object.
+    pub(super) fn open_entry_count(&self) -> &AtomicUsize {
         &self.names
     }
 
-    /// Opens the object of an entry. Blocks.
+    /// Opens the cached file that an index entry refers to. Blocks on the disk.
     pub(super) fn open(files: &CacheFiles, entry: &Entry, clock: &Clock) -> Result<Self, Fault> {
         let path = files.object_path(&entry.object);
         let corrupt = || corruption_fault(&entry.object);
         let unreadable = |e| read_fault(&entry.object, &e);
-        let file = files::open_plain(&path).map_err(unreadable)?;
+        let file = files::open_regular_file(&path).map_err(unreadable)?;
         let stamp = FileStamp::from_file(&file).map_err(unreadable)?;
         if stamp.size != entry.size {
             return Err(corrupt());
         }
-        let content = if entry.size <= IN_MEMORY_MAX {
+        let content = if entry.size <= IN_MEMORY_OBJECT_BYTES_MAX {
             let mut bytes = vec![0; usize::try_from(entry.size).unwrap_or(0)];
             file.read_exact_at(&mut bytes, 0).map_err(unreadable)?;
             if blake3::hash(&bytes).as_bytes() != &entry.object.0 {
@@ -100,7 +101,7 @@ impl Blob {
         clock: &Clock,
     ) -> Option<Self> {
         let len = mapping.len();
-        let content = if len <= IN_MEMORY_MAX {
+        let content = if len <= IN_MEMORY_OBJECT_BYTES_MAX {
             let mut bytes = vec![0; usize::try_from(len).ok()?];
             mapping.file().read_exact_at(&mut bytes, 0).ok()?;
             (blake3::hash(&bytes).as_bytes() == &object.0).then_some(BlobContent::Memory(bytes.into()))?
@@ -130,13 +131,13 @@ impl Blob {
         self.len == 0
     }
 
-    pub fn in_memory(&self) -> bool {
+    pub fn is_held_in_memory(&self) -> bool {
         matches!(self.content, BlobContent::Memory(_))
     }
 
-    /// Returns the concatenated BLAKE3 chaining values of the object's 64 KiB groups, from which a [`super::GroupList`]
-    /// is built. The result is empty for an object of at most one group.
-    pub fn group_list(&self) -> &[u8] {
+    /// Returns the concatenated BLAKE3 chaining values (subtree hashes) of the object's 64 KiB groups. A
+    /// [`super::GroupList`] is built from these values. The result is empty for an object of at most 64 KiB.
+    pub fn chaining_value_bytes(&self) -> &[u8] {
         match &self.content {
             BlobContent::File(mapped) if self.len > GROUP_BYTES => mapped.values.as_flattened(),
             _ => &[],
@@ -158,14 +159,14 @@ impl Blob {
 
     /// Returns the bytes in `range` if they are verified and in memory. Never waits for the disk.
     pub fn ready_bytes(&self, range: Range<u64>, now: Timestamp) -> Option<Bytes> {
-        match self.ready_bytes_in(&range, now)? {
-            ReadyBytes::Memory(bytes) => Some(bytes.slice(to_usize(&range)?)),
+        match self.locate_ready_bytes(&range, now)? {
+            ReadyBytes::Memory(bytes) => Some(bytes.slice(to_usize_range(&range)?)),
             ReadyBytes::File(mapping) => Some(mapping.bytes(range)),
         }
     }
 
     /// Returns the location of the bytes in `range` if they are verified and in memory. Never waits for the disk.
-    pub fn ready_bytes_in(&self, range: &Range<u64>, now: Timestamp) -> Option<ReadyBytes<'_>> {
+    pub fn locate_ready_bytes(&self, range: &Range<u64>, now: Timestamp) -> Option<ReadyBytes<'_>> {
         // Fast path: a small file that was recently found in the page cache needs no further checks.
         if let Some(mapping) = &self.mapping
             && now.0 < self.resident_until.load(Ordering::Relaxed)
@@ -175,9 +176,9 @@ impl Blob {
         match &self.content {
             BlobContent::Memory(bytes) => Some(ReadyBytes::Memory(bytes)),
             BlobContent::File(mapped) => {
-                let checked_at = mapped.is_ready(range, now)?;
-                if *range == (0..self.len) && self.len <= SMALL_FILE_BYTES {
-                    self.resident_until.store((checked_at + RESTAT_INTERVAL).0, Ordering::Relaxed);
+                let checked_at = mapped.confirm_range_is_sendable(range, now)?;
+                if *range == (0..self.len) && self.len <= SMALL_FILE_BYTES_MAX {
+                    self.resident_until.store((checked_at + FILE_RECHECK_INTERVAL).0, Ordering::Relaxed);
                 }
                 Some(ReadyBytes::File(&mapped.mapping))
             }
@@ -187,7 +188,8 @@ impl Blob {
     /// Returns the first bytes of `range`, verified and loaded into memory, so that they are safe to read through the
     /// mapping. One call verifies at most 4 MiB. A `Corrupt` error means that the object is unusable.
     pub async fn read_bytes(self: &Arc<Self>, range: Range<u64>) -> Result<Bytes, Fault> {
-        if let Some(bytes) = self.ready_bytes(range.clone(), self.clock.now()).filter(|_| self.is_read(&range)) {
+        if let Some(bytes) = self.ready_bytes(range.clone(), self.clock.now()).filter(|_| self.are_pages_loaded(&range))
+        {
             return Ok(bytes);
         }
         let blob = self.clone();
@@ -195,28 +197,33 @@ impl Blob {
         checked.unwrap_or_else(|panic| Err(Fault::internal(panic.to_string())))
     }
 
-    /// Reads up to `VERIFY_BYTES_MAX` bytes of `range` and verifies them, unless they were verified recently. Blocks.
+    /// Reads up to `VERIFIED_BYTES_PER_READ_MAX` bytes of `range` and verifies them against the object's hash, unless
+    /// they were verified recently. Blocks on the disk.
     pub(super) fn read_and_verify(&self, range: Range<u64>) -> Result<Bytes, Fault> {
         let BlobContent::File(mapped) = &self.content else {
             return self
                 .ready_bytes(range, self.clock.now())
-                .ok_or_else(|| Fault::internal("the range is outside the object"));
+                .ok_or_else(|| Fault::internal("the requested byte range is outside the cached file"));
         };
-        let range = range.start..range.end.min(range.start + VERIFY_BYTES_MAX).min(self.len);
+        let range = range.start..range.end.min(range.start + VERIFIED_BYTES_PER_READ_MAX).min(self.len);
         let now = self.clock.now();
-        if (mapped.is_ready(&range, now).is_some() && self.is_read(&range)) || mapped.read_again(&range, now) {
+        if (mapped.confirm_range_is_sendable(&range, now).is_some() && self.are_pages_loaded(&range))
+            || mapped.reload_if_recently_verified(&range, now)
+        {
             return Ok(mapped.mapping.bytes(range));
         }
-        self.verify_again(mapped, range)
+        self.verify_range_from_file(mapped, range)
     }
 
     /// Returns whether the pages in `range` have been read successfully. `sendfile` reports an error for a page that
     /// the disk cannot read, but accessing that page through the mapping would kill the process.
-    fn is_read(&self, range: &Range<u64>) -> bool {
-        self.mapping.as_ref().is_none_or(|mapping| to_usize(range).is_some_and(|range| mapping.is_up_to_date(&range)))
+    fn are_pages_loaded(&self, range: &Range<u64>) -> bool {
+        self.mapping
+            .as_ref()
+            .is_none_or(|mapping| to_usize_range(range).is_some_and(|range| mapping.has_valid_pages_in_memory(&range)))
     }
 
-    fn verify_again(&self, mapped: &MappedFile, range: Range<u64>) -> Result<Bytes, Fault> {
+    fn verify_range_from_file(&self, mapped: &MappedFile, range: Range<u64>) -> Result<Bytes, Fault> {
         let noted = |fault: Fault| {
             if matches!(fault.cause, Cause::Corrupt { .. }) {
                 mapped.damaged.store(true, Ordering::Relaxed);
@@ -264,8 +271,8 @@ impl Blob {
         let BlobContent::File(mapped) = &self.content else { return Ok(()) };
         let mut at = 0;
         while at < self.len {
-            let end = (at + VERIFY_BYTES_MAX).min(self.len);
-            self.verify_again(mapped, at..end)?;
+            let end = (at + VERIFIED_BYTES_PER_READ_MAX).min(self.len);
+            self.verify_range_from_file(mapped, at..end)?;
             at = end;
         }
         Ok(())
@@ -276,10 +283,14 @@ fn corruption_fault(object: &ObjectId) -> Fault {
     Fault::new(Cause::Corrupt { object: object.to_string().into() })
 }
 
-/// Converts a read error into a corruption fault if the error concerns this particular file, and into a disk fault
-/// otherwise.
+/// Converts an error from reading a cached object into a fault: `Corrupt` if this particular file is damaged or
+/// missing, and a general disk fault otherwise.
 fn read_fault(object: &ObjectId, error: &std::io::Error) -> Fault {
-    if files::is_lost(error) { corruption_fault(object) } else { Fault::disk("reading an object", error) }
+    if files::means_file_is_damaged_or_missing(error) {
+        corruption_fault(object)
+    } else {
+        Fault::disk("reading a cached file", error)
+    }
 }
 
 struct BlobReader {
@@ -301,7 +312,7 @@ impl std::io::Read for BlobReader {
     }
 }
 
-fn to_usize(range: &Range<u64>) -> Option<Range<usize>> {
+fn to_usize_range(range: &Range<u64>) -> Option<Range<usize>> {
     let (start, end) = (usize::try_from(range.start).ok()?, usize::try_from(range.end).ok()?);
     (start <= end).then_some(start..end)
 }

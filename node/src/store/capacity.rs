@@ -1,5 +1,5 @@
-//! Manages disk space: evicts the least valuable objects to enforce the size limit and the file system's free reserve,
-//! and reports disk problems once.
+//! Manages disk space. Evicts the least valuable objects, so that the cache stays within its size limit and leaves some
+//! disk space free for other programs. Logs each disk problem once.
 
 use std::collections::HashSet;
 use std::io::{self, ErrorKind};
@@ -19,80 +19,83 @@ use crate::content::KeyHash;
 use crate::fault::{Cause, ErrorSource, Fault};
 use crate::os::{disk, entropy};
 
-/// Number of entries in an eviction sample.
-const SAMPLE_SIZE: usize = 64;
+/// Number of index entries in the random sample from which objects are chosen for eviction.
+const EVICTION_SAMPLE_ENTRIES: usize = 64;
 
-/// Number of large objects that are added to each eviction sample.
-const LARGE_SAMPLE_SIZE: usize = 16;
+/// Number of large objects that are added to each random sample of eviction candidates.
+const LARGE_OBJECTS_PER_EVICTION_SAMPLE: usize = 16;
 
-/// Maximum number of samples drawn to find an object that is superseded or that another node also holds.
-const SAMPLES_MAX: usize = 4;
+/// Maximum number of random samples that eviction draws while looking for an object that is cheap to lose: one that has
+/// a newer version, or that another node also holds.
+const EVICTION_SAMPLES_MAX: usize = 4;
 
-/// Maximum number of keys evicted in one step, which takes one index write. Other downloads wait for that step.
-const EVICTED_MAX: usize = 128;
+/// Maximum number of keys that are evicted in one step, which is a single index write. The step is kept short because
+/// other downloads wait for it.
+const KEYS_PER_EVICTION_STEP_MAX: usize = 128;
 
-/// Maximum number of eviction steps that a download waits for.
-const BLOCKING_STEPS_MAX: usize = 2;
+/// Maximum number of eviction steps (index writes) that a download waits for. The background eviction thread frees the
+/// rest of the space.
+const BLOCKING_EVICTION_STEPS_MAX: usize = 2;
 
-/// Bytes to evict when a write fails with a full disk although the file system reports free space.
+/// Number of bytes to evict when a write fails with "disk full" although the file system reports free space.
 const DISK_FULL_EVICTION_BYTES: u64 = 8 * 1024 * 1024;
 
-/// How long `is_ready_for` waits for the `evicting` lock. Reserving space takes less than this; an eviction can
-/// take longer.
-const RESERVE_TIME_MAX: Duration = Duration::from_millis(1);
+/// How long `can_begin_without_blocking` waits for the `evicting` lock. The wait is long enough for another download to
+/// reserve disk space, but not necessarily for an eviction to finish.
+const EVICTION_LOCK_WAIT_MAX: Duration = Duration::from_millis(1);
 
 /// Runs the background eviction thread until the store is closed.
 pub(super) fn run_eviction_worker(store: &Weak<StoreInner>, calls: &Receiver<()>) {
     while calls.recv().is_ok() {
         let Some(store) = store.upgrade().map(Store) else { return };
-        store.evict_surplus();
+        store.evict_until_within_limits();
     }
 }
 
 impl Store {
     /// Returns whether [`Self::begin_object`] could start a download of this size without waiting for the disk.
-    pub fn is_ready_for(&self, bytes: u64) -> bool {
-        let is_free = self.0.evicting.try_lock_for(RESERVE_TIME_MAX).is_some();
+    pub fn can_begin_without_blocking(&self, bytes: u64) -> bool {
+        let is_free = self.0.evicting.try_lock_for(EVICTION_LOCK_WAIT_MAX).is_some();
         let is_well = is_free && self.lock_degraded_reason().is_none() && self.is_on_original_device();
-        is_well && self.capacity().is_ok_and(|capacity| capacity.surplus(bytes) == 0)
+        is_well && self.capacity().is_ok_and(|capacity| capacity.bytes_to_evict_for(bytes) == 0)
     }
 
     /// Frees disk space and starts a download. Fails with `TooLarge` or `DiskFull` if the download does not fit.
     /// Blocks.
     pub fn begin_object(&self, plan: ObjectPlan) -> Result<Arc<PartialObject>, Fault> {
         let begin = || {
-            self.recover_location()?;
-            let partial = self.reserve_for_object(plan)?;
-            partial.try_disk().map(|()| partial)
+            self.reopen_cache_dir_if_replaced()?;
+            let partial = self.reserve_space_and_begin_download(plan)?;
+            partial.create_file_now_if_disk_is_suspect().map(|()| partial)
         };
         let began = begin();
         self.record_write_result(began.as_ref().err());
         began
     }
 
-    /// Creates a placeholder for a download that [`Self::begin_object`] refused. It stores nothing, so readers must
-    /// obtain the content elsewhere.
-    pub fn begin_refused(&self, plan: ObjectPlan, why: Fault) -> Arc<PartialObject> {
+    /// Creates a placeholder for a download that [`Self::begin_object`] refused. The placeholder stores no data, so its
+    /// readers must obtain the content elsewhere.
+    pub fn begin_unstored_download(&self, plan: ObjectPlan, why: Fault) -> Arc<PartialObject> {
         PartialObject::refused(self, plan, why)
     }
 
     /// Frees and reserves disk space for a download.
-    fn reserve_for_object(&self, plan: ObjectPlan) -> Result<Arc<PartialObject>, Fault> {
+    fn reserve_space_and_begin_download(&self, plan: ObjectPlan) -> Result<Arc<PartialObject>, Fault> {
         self.make_space_for_large_file(&plan)?;
         let _one_at_a_time = self.lock_eviction();
         let least = plan.total.or_else(|| self.0.oversized.get(&plan.key)).unwrap_or(0);
-        self.free_space(least, EvictionTier::LAST).map(|()| PartialObject::begin(self, plan))
+        self.evict_to_fit(least, EvictionTier::LAST).map(|()| PartialObject::begin(self, plan))
     }
 
-    /// Frees space for an object that a peer also holds, without evicting anything that only this node holds. Returns
-    /// false if that is not possible. Blocks.
+    /// Frees disk space for a new object that a peer also holds, without evicting anything that only this node holds.
+    /// Returns false if that cannot free enough space. Blocks on the disk.
     pub fn make_space_for_duplicate(&self, key: &KeyHash, bytes: u64) -> bool {
         let is_duplicate = self.0.watcher.get().is_some_and(|watcher| watcher.copies(key) != Copies::Sole);
         let _one_at_a_time = self.lock_eviction();
-        !is_duplicate || self.free_space(bytes, EvictionTier::Kept(Copies::Duplicate)).is_ok()
+        !is_duplicate || self.evict_to_fit(bytes, EvictionTier::Kept(Copies::Duplicate)).is_ok()
     }
 
-    pub(super) fn limit_bytes(&self) -> u64 {
+    pub(super) fn size_limit_bytes(&self) -> u64 {
         let limit = match self.0.size {
             CacheSize::Bytes(bytes) => bytes,
             CacheSize::Percent(percent) => {
@@ -103,13 +106,13 @@ impl Store {
     }
 
     /// Sets the number of bytes that other modules store under the cache directory. They count towards the size limit.
-    pub fn set_external_bytes(&self, bytes: u64) {
+    pub fn set_bytes_used_by_other_modules(&self, bytes: u64) {
         self.0.external_bytes_stored.store(bytes, Ordering::Relaxed);
     }
 
     /// Returns the bytes that can be evicted: objects and interrupted downloads.
     pub(super) fn evictable_bytes(&self) -> u64 {
-        self.0.index.total_bytes() + self.lock_partials().suspended_bytes()
+        self.0.index.total_bytes() + self.lock_partial_files().suspended_bytes()
     }
 
     /// Returns the bytes that cannot be evicted: downloads in progress and the files of other modules.
@@ -130,20 +133,20 @@ impl Store {
         self.0.growing_bytes.fetch_sub(by, Ordering::Relaxed);
     }
 
-    /// Remembers that the download of this key, whose length is unknown, needs at least `least` bytes.
-    pub(super) fn remember_oversized(&self, key: KeyHash, least: u64) {
+    /// Remembers that the download for `key`, whose length is unknown, did not fit and needs at least `least` bytes.
+    pub(super) fn remember_oversized_download(&self, key: KeyHash, least: u64) {
         self.0.oversized.insert(key, least);
     }
 
     /// Reserves more disk space for a download of unknown length. Blocks.
-    pub(super) fn reserve_more(&self, bytes: u64) -> Result<(), Fault> {
+    pub(super) fn reserve_more_disk_space(&self, bytes: u64) -> Result<(), Fault> {
         let _one_at_a_time = self.lock_eviction();
-        let made = self.free_space(bytes, EvictionTier::LAST);
+        let made = self.evict_to_fit(bytes, EvictionTier::LAST);
         self.record_write_result(made.as_ref().err());
         made.map(|()| self.add_reserved_bytes(bytes))
     }
 
-    /// Records the outcome of a write. Logs only when a disk problem begins or ends.
+    /// Records whether a write to the cache succeeded (`None`) or failed. Logs only when a disk problem begins or ends.
     pub(super) fn record_write_result(&self, fault: Option<&Fault>) {
         if fault.is_some_and(|fault| fault.error_source != ErrorSource::Disk) {
             return;
@@ -152,7 +155,8 @@ impl Store {
         let before = std::mem::replace(&mut *self.lock_degraded_reason(), reason.clone());
         match (before, reason) {
             (None, Some(reason)) => tracing::error!(
-                "nothing new is stored, and new files are served without being cached: {reason}. Free disk space or repair {}",
+                "nothing new is stored, and new files are served without being cached: {reason}. Free disk space \
+                 or repair the cache directory {}",
                 self.0.files.root().display()
             ),
             (Some(_), None) => tracing::info!("new files are being cached again"),
@@ -160,51 +164,54 @@ impl Store {
         }
     }
 
-    /// Checks whether a disk problem has been resolved, and clears the degraded state if so.
-    pub(super) fn retry_disk(&self) {
+    /// If a disk problem has stopped the caching of new files, checks the disk again, and resumes caching if the
+    /// problem is gone.
+    pub(super) fn resume_caching_if_disk_recovered(&self) {
         if self.lock_degraded_reason().is_none() {
             return;
         }
-        // `CacheFiles::create` also restores individual directories that are missing.
-        let written = self.recover_location().and_then(|()| CacheFiles::create(self.0.files.root()).map(drop));
+        // `CacheFiles::create` also recreates any subdirectory of the cache that is missing.
+        let written =
+            self.reopen_cache_dir_if_replaced().and_then(|()| CacheFiles::create(self.0.files.root()).map(drop));
         let _one_at_a_time = self.lock_eviction();
-        self.record_write_result(written.and_then(|()| self.free_space(0, EvictionTier::LAST)).err().as_ref());
+        self.record_write_result(written.and_then(|()| self.evict_to_fit(0, EvictionTier::LAST)).err().as_ref());
     }
 
     pub(super) fn capacity(&self) -> Result<Capacity, Fault> {
         Ok(Capacity {
             stored: self.evictable_bytes(),
             unmovable: self.unevictable_bytes(),
-            limit: self.limit_bytes(),
+            limit: self.size_limit_bytes(),
             space: disk::disk_space(self.0.files.root()).map_err(|e| Fault::disk("the file system", &e))?,
         })
     }
 
-    /// Evicts objects from the eviction tiers up to `last` until `incoming` more bytes fit within the size limit and
-    /// the file system's reserve. Nothing is evicted for a download that cannot fit anyway.
+    /// Evicts objects until `incoming` more bytes fit within the cache size limit and leave enough disk space for other
+    /// programs. `last` is the last eviction tier whose objects may be evicted. Nothing is evicted for a download that
+    /// cannot fit anyway.
     ///
-    /// A download is waiting, so this evicts only what that download needs, in a limited number of steps. The
-    /// background thread removes any other excess, for example after the limit was lowered.
-    pub(super) fn free_space(&self, incoming: u64, last: EvictionTier) -> Result<(), Fault> {
+    /// A download is waiting for this call, so the call evicts only as much as that download needs, in a limited number
+    /// of steps. The background eviction thread removes any other excess, for example after the size limit was lowered.
+    pub(super) fn evict_to_fit(&self, incoming: u64, last: EvictionTier) -> Result<(), Fault> {
         let before = self.capacity()?;
         let (mut room, mut evicted) = (before, 0);
         for step in 0..10_000 {
-            let surplus = room.surplus(incoming);
+            let surplus = room.bytes_to_evict_for(incoming);
             if surplus == 0 {
                 return Ok(());
             }
             if surplus > room.stored {
-                return Err(Fault::new(match room.largest_fit_on_disk() {
+                return Err(Fault::new(match room.largest_download_that_fits_on_disk() {
                     0 => {
                         let (free, reserve) = (room.space.free >> 20, room.space.reserved_bytes() >> 20);
                         let detail = format!("{free} MiB are free, and {reserve} MiB are reserved for other programs");
                         Cause::DiskFull { detail: detail.into() }
                     }
-                    _ => Cause::TooLarge { limit: room.largest_fit() },
+                    _ => Cause::TooLarge { limit: room.largest_download_that_fits() },
                 }));
             }
-            let needed = surplus.saturating_sub(before.surplus(0));
-            if needed == 0 || last == EvictionTier::LAST && step == BLOCKING_STEPS_MAX {
+            let needed = surplus.saturating_sub(before.bytes_to_evict_for(0));
+            if needed == 0 || last == EvictionTier::LAST && step == BLOCKING_EVICTION_STEPS_MAX {
                 self.evict_in_background();
                 return Ok(());
             }
@@ -215,12 +222,12 @@ impl Store {
                 freed = self.evict(needed, last)?;
             }
             if freed == 0 {
-                let detail = format!("{needed} more bytes are needed, but nothing more can be evicted");
+                let detail = format!("the cache needs {needed} more bytes, but no more cached files can be evicted");
                 return Err(Fault::new(Cause::DiskFull { detail: detail.into() }));
             }
-            tracing::debug!(freed, incoming, ?room, "freed disk space");
+            tracing::debug!(freed, incoming, ?room, "evicted cached files to free disk space");
             evicted += freed;
-            room = self.capacity()?.surplus_after_eviction(&before, evicted);
+            room = self.capacity()?.with_evicted_bytes_counted_as_free(&before, evicted);
         }
         Ok(())
     }
@@ -228,25 +235,27 @@ impl Store {
     /// Wakes the background eviction thread.
     pub(super) fn evict_in_background(&self) {
         if let Some(evictor) = &*self.0.evictor.lock() {
-            // A full queue means that a wake-up is already pending.
+            // Ignore the error: if the channel is full, the eviction thread already has a wake-up pending.
             let _ = evictor.queue.try_send(());
         }
     }
 
-    /// Wakes the eviction thread if the cache exceeds its size. That thread gives up while the remaining objects are in
-    /// use or not yet in the index, so the writer thread repeats this check after each batch, and once a minute.
-    pub(super) fn enforce_limit(&self) {
-        if self.evictable_bytes() + self.unevictable_bytes() > self.limit_bytes() {
+    /// Wakes the eviction thread if the cache exceeds its size limit. The eviction thread gives up when all remaining
+    /// objects are in use or not yet in the index. The index writer thread therefore calls this again after each batch,
+    /// and once a minute.
+    pub(super) fn start_eviction_if_over_limit(&self) {
+        if self.evictable_bytes() + self.unevictable_bytes() > self.size_limit_bytes() {
             self.evict_in_background();
         }
     }
 
-    /// Evicts in steps until the cache is within its limits or nothing more can be evicted.
-    fn evict_surplus(&self) {
+    /// Evicts objects in batches until the cache is within its size and free-space limits, or nothing more can be
+    /// evicted.
+    fn evict_until_within_limits(&self) {
         while self.0.evictor.lock().is_some() {
             let _one_at_a_time = self.lock_eviction();
             let Ok(capacity) = self.capacity() else { return };
-            let surplus = capacity.surplus(0);
+            let surplus = capacity.bytes_to_evict_for(0);
             let is_possible = surplus > 0 && surplus <= capacity.stored;
             if !is_possible || !self.evict(surplus, EvictionTier::LAST).is_ok_and(|freed| freed > 0) {
                 return;
@@ -254,8 +263,8 @@ impl Store {
         }
     }
 
-    /// Runs `write`. If the disk is full, evicts some objects and retries once. This can happen despite reported free
-    /// space, when inodes or the user's quota are exhausted.
+    /// Runs `write`. If it fails because the disk is full, evicts some objects and retries once. A disk can be full
+    /// despite reporting free space, when its inodes or the user's quota are exhausted.
     pub(super) fn write_with_eviction<T>(&self, mut write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         let written = write();
         let is_full = |error: &io::Error| matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
@@ -269,18 +278,20 @@ impl Store {
         if gave_way { write() } else { written }
     }
 
-    /// Deletes suspended downloads if there are any. Otherwise evicts the least valuable objects of random samples
-    /// until `needed` bytes are freed or the batch is full. Returns the number of bytes freed.
+    /// Frees disk space and returns the number of bytes freed. Deletes interrupted downloads if there are any.
+    /// Otherwise evicts the least valuable objects from random samples of the index, until `needed` bytes are freed or
+    /// `KEYS_PER_EVICTION_STEP_MAX` keys are evicted.
     fn evict(&self, needed: u64, last: EvictionTier) -> Result<u64, Fault> {
-        let left = self.drop_suspended(needed);
+        let left = self.evict_suspended_downloads(needed);
         if left > 0 {
             return Ok(left);
         }
         self.evict_selected(needed, |bytes| self.eviction_candidates(bytes, last))
     }
 
-    /// Evicts the entries that `select` returns until `needed` bytes are freed, the batch is full, or `select` returns
-    /// no entries. `select` gets the number of bytes that are still needed. Returns the number of bytes freed.
+    /// Evicts the index entries that `select` returns, and returns the number of bytes freed. `select` is called
+    /// repeatedly with the number of bytes still needed. Eviction stops when `needed` bytes are freed,
+    /// `KEYS_PER_EVICTION_STEP_MAX` keys are evicted, or `select` returns no entries.
     pub(super) fn evict_selected(
         &self,
         needed: u64,
@@ -288,7 +299,7 @@ impl Store {
     ) -> Result<u64, Fault> {
         let (mut batch, mut copies) = (Vec::new(), Vec::new());
         let (mut freed, mut evicted) = (0, 0);
-        while freed < needed && batch.len() < EVICTED_MAX {
+        while freed < needed && batch.len() < KEYS_PER_EVICTION_STEP_MAX {
             let going = match select(needed - freed) {
                 Ok(going) => going,
                 Err(fault) if batch.is_empty() => return Err(fault),
@@ -301,12 +312,12 @@ impl Store {
             evicted += going.len() as u64;
             for entry in going {
                 let keys = [Some(entry.key), self.digest_key_evicted_with(&entry)];
-                let _order = self.lock_order();
+                let _order = self.lock_entry_changes();
                 for key in keys.into_iter().flatten() {
                     copies.push((entry.object, key));
-                    // Hide the entry from lookups and from the next sample.
+                    // Hide the index entry from lookups and from the next sample of eviction candidates.
                     let removal = IndexChange::Remove(key);
-                    self.make_visible(&removal);
+                    self.make_change_visible_to_lookups(&removal);
                     self.0.hot.remove(&key);
                     batch.push(removal);
                 }
@@ -317,7 +328,7 @@ impl Store {
         }
         match self.0.commit(&batch) {
             Err(Fault { cause: Cause::DiskFull { .. }, .. }) => self.evict_from_full_disk(&batch, copies)?,
-            // If the commit fails, the entries become visible again.
+            // If the index write fails, cancel the pending removals, so that lookups find the entries again.
             committed => committed.inspect_err(|_| self.0.index.clear_pending(&batch))?,
         }
         self.0.evictions.fetch_add(evicted, Ordering::Relaxed);
@@ -325,28 +336,31 @@ impl Store {
         Ok(freed)
     }
 
-    /// Deletes the files before updating the index, which needs free space even to remove an entry. This is crash-safe,
-    /// because an entry without its object is treated as a miss.
+    /// Evicts objects from a full disk. Their files are deleted before the index is updated, because the index needs
+    /// free space even to remove an entry. A crash in between is safe: an index entry without its file is treated as a
+    /// miss.
     fn evict_from_full_disk(&self, batch: &[IndexChange], copies: Vec<(ObjectId, KeyHash)>) -> Result<(), Fault> {
         let going: HashSet<_> = copies.iter().map(|(object, _)| *object).collect();
         self.0.delete_files(&UnreferencedFiles { entries: copies, objects: Vec::new() });
-        // An object with another key still has that key's entry file, so it is not an orphan.
-        let deleted = self.0.files.remove_orphans(|| self.lock_naming(), |object| !going.contains(object));
+        // An object that another key refers to still has that key's `.entry` file, so `remove_orphaned_objects` keeps
+        // the object.
+        let deleted =
+            self.0.files.remove_orphaned_objects(|| self.lock_object_files(), |object| !going.contains(object));
         deleted.map_err(|e| Fault::disk("evicting objects", &e)).and_then(|()| self.0.commit(batch)).inspect_err(|_| {
-            // The files are already deleted, so let the writer thread retry the index update.
-            let order = self.lock_order();
-            batch.iter().for_each(|change| self.queue_change(&order, change.clone()));
+            // The files are already deleted, so queue the removals for the index writer thread, which retries them.
+            let order = self.lock_entry_changes();
+            batch.iter().for_each(|change| self.queue_index_change(&order, change.clone()));
         })
     }
 
-    /// Selects objects to evict from random samples, up to `needed` bytes. They come from the less valuable half of a
-    /// single tier, which is no later than `last`.
+    /// Selects objects to evict from random samples of the index, until their sizes add up to `needed` bytes. All of
+    /// them belong to one eviction tier, no later than `last`, and to the less valuable half of that tier's sample.
     fn eviction_candidates(&self, needed: u64, last: EvictionTier) -> Result<Vec<Arc<Entry>>, Fault> {
         let watcher = self.0.watcher.get();
-        let samples = if watcher.is_none_or(|watcher| watcher.is_alone()) { 1 } else { SAMPLES_MAX };
+        let samples = if watcher.is_none_or(|watcher| watcher.is_alone()) { 1 } else { EVICTION_SAMPLES_MAX };
         let mut found = Vec::new();
         for _ in 0..samples {
-            let (tier, least) = self.sample_candidates(last)?;
+            let (tier, least) = self.sample_eviction_candidates(last)?;
             if found.is_empty() || tier < EvictionTier::LAST {
                 found = least;
             }
@@ -365,19 +379,20 @@ impl Store {
 
     pub(super) fn is_evictable(&self, entry: &Entry) -> bool {
         let in_use = self.0.hot.peek(&entry.key).is_some_and(|hot| hot.is_in_use());
-        // Eviction writes to the index directly and would overtake an entry that is waiting for the writer thread. The
-        // writer would then restore that entry after its space had been given to another download.
+        // Do not evict an object whose entry is still queued for the index writer thread. Eviction writes to the index
+        // directly, so the queued entry would be written after the removal. The entry would then reappear although its
+        // disk space had been given to another download.
         let is_unwritten = self.0.index.has_pending_reference(&entry.object);
-        !(in_use || is_unwritten || self.is_kept_by_url(entry))
+        !(in_use || is_unwritten || self.is_digest_entry_of_cached_url(entry))
     }
 
-    /// Draws a random sample of entries. Returns the sample's first eviction tier and the less valuable half of that
-    /// tier.
-    fn sample_candidates(&self, last: EvictionTier) -> Result<(EvictionTier, Vec<Arc<Entry>>), Fault> {
+    /// Draws a random sample of index entries. Returns the earliest eviction tier in the sample, and the less valuable
+    /// half of the sampled entries in that tier.
+    fn sample_eviction_candidates(&self, last: EvictionTier) -> Result<(EvictionTier, Vec<Arc<Entry>>), Fault> {
         let (now, watcher) = (self.0.clock.now(), self.0.watcher.get());
         let may_go = |entry: &Arc<Entry>| self.is_evictable(entry);
         let from = KeyHash(entropy::random_bytes());
-        let large = self.0.large.sample(from, LARGE_SAMPLE_SIZE);
+        let large = self.0.large.sample(from, LARGE_OBJECTS_PER_EVICTION_SAMPLE);
         let large = large.iter().filter_map(|key| self.0.index.look_up(key).ok()?).filter(&may_go);
         let mut sample: Vec<_> = large.collect();
         let drawn = sample.len();
@@ -385,7 +400,7 @@ impl Store {
             if may_go(&entry) && sample[..drawn].iter().all(|large| large.key != entry.key) {
                 sample.push(entry);
             }
-            sample.len() < drawn + SAMPLE_SIZE
+            sample.len() < drawn + EVICTION_SAMPLE_ENTRIES
         })?;
         let candidate = |entry: Arc<Entry>| {
             let candidate = EvictionCandidate {
@@ -399,7 +414,7 @@ impl Store {
             };
             (candidate, entry)
         };
-        Ok(eviction::least_valuable(sample.into_iter().map(candidate), last, now))
+        Ok(eviction::select_least_valuable_objects(sample.into_iter().map(candidate), last, now))
     }
 
     pub(super) fn lock_eviction(&self) -> MutexGuard<'_, ()> {

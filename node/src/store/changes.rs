@@ -14,21 +14,23 @@ use super::{Blob, Entry, ObjectId, Store, StoreInner, files};
 use crate::content::KeyHash;
 use crate::fault::Fault;
 
-/// Maximum number of queued changes that the writer thread collects for one batch.
-pub(super) const CHANGES_MAX: usize = 4096;
+/// Maximum number of queued index changes that the index writer thread collects for one batch.
+pub(super) const CHANGES_PER_BATCH_MAX: usize = 4096;
 
-/// Bulk operations wait while this many changes have not been written to the index.
-pub(super) const PENDING_MAX: usize = 2 * CHANGES_MAX;
+/// Bulk operations on the store pause while at least this many changes are waiting to be written to the index.
+pub(super) const UNWRITTEN_CHANGES_MAX: usize = 2 * CHANGES_PER_BATCH_MAX;
 
-/// Number of objects whose files are deleted per acquisition of the `lock_naming` lock.
-pub(super) const DELETE_BATCH: usize = 256;
+/// Number of objects whose files are deleted each time the `naming` lock is taken. Downloads cannot be published while
+/// that lock is held.
+pub(super) const OBJECTS_PER_DELETE_BATCH: usize = 256;
 
-/// Observes the contents of the store and reports what other nodes hold. The store calls these methods while it holds
-/// locks, so they must return immediately and must not call back into the store.
+/// Receives notifications of stored and removed index entries, and tells the store which objects other nodes hold. The
+/// store calls these methods while it holds locks, so they must return immediately and must not call back into the
+/// store.
 pub trait StoreObserver: Send + Sync {
-    /// Called when an entry is visible to lookups. The same entry can be reported more than once.
+    /// Called when an index entry has become visible to lookups. The same entry can be reported more than once.
     fn on_stored(&self, entry: &Entry);
-    /// Called when an entry is no longer visible to lookups.
+    /// Called when the index entry for `key` has been removed and lookups no longer find it.
     fn on_removed(&self, key: &KeyHash);
     /// Returns whether no other node holds any objects.
     fn is_alone(&self) -> bool;
@@ -39,14 +41,15 @@ pub trait StoreObserver: Send + Sync {
 }
 
 impl Store {
-    /// Reports all future changes to this watcher. Use [`Self::report_all_entries`] to report the existing entries.
-    pub fn set_watcher(&self, watcher: Arc<dyn StoreObserver>) {
+    /// Registers the observer that is notified of all future changes to the store. Use
+    /// [`Self::report_all_entries_to_observer`] to report the existing index entries to it.
+    pub fn set_observer(&self, watcher: Arc<dyn StoreObserver>) {
         let _ = self.0.watcher.set(watcher);
     }
 
-    /// Makes a change visible to lookups. The caller must hold the `lock_order` lock.
-    pub(super) fn make_visible(&self, change: &IndexChange) {
-        self.0.index.announce(change);
+    /// Makes an index change visible to lookups before it is written to disk. The caller must hold the `order` lock.
+    pub(super) fn make_change_visible_to_lookups(&self, change: &IndexChange) {
+        self.0.index.add_pending_change(change);
         self.0.large.apply_change(change);
         if matches!(change, IndexChange::Put(_)) {
             self.0.publish_count.fetch_add(1, Ordering::Release);
@@ -59,36 +62,37 @@ impl Store {
         }
     }
 
-    /// Returns how many entries have become visible since the start. While the count is unchanged, a missing entry is
-    /// still missing, so callers can skip repeating the lookup.
+    /// Returns how many index entries have been added or replaced since the store was opened. While this count is
+    /// unchanged, a key that was missing is still missing, so callers need not repeat the lookup.
     pub fn publish_count(&self) -> u64 {
         self.0.publish_count.load(Ordering::Acquire)
     }
 
-    /// Makes an entry visible to lookups before it is written to the index. If `blob` is given, the entry becomes hot.
-    pub(super) fn announce_entry(&self, entry: &Arc<Entry>, blob: Option<Blob>) {
-        let _order = self.lock_order();
-        self.make_visible(&IndexChange::Put(entry.clone()));
+    /// Makes an entry visible to lookups before it is written to the index. If `blob` is given, the object is also kept
+    /// open in the in-memory cache of hot objects.
+    pub(super) fn make_entry_visible_to_lookups(&self, entry: &Arc<Entry>, blob: Option<Blob>) {
+        let _order = self.lock_entry_changes();
+        self.make_change_visible_to_lookups(&IndexChange::Put(entry.clone()));
         match blob {
             Some(blob) => self.0.hot.insert(entry.key, HotObject::new(entry.clone(), Arc::new(blob))),
             None => drop(self.0.hot.remove(&entry.key)),
         }
     }
 
-    /// Makes a change visible and queues it for the writer thread.
-    pub(super) fn queue_change(&self, _order: &MutexGuard<'_, ()>, change: IndexChange) {
-        self.make_visible(&change);
+    /// Makes an index change visible to lookups, and queues it for the index writer thread.
+    pub(super) fn queue_index_change(&self, _order: &MutexGuard<'_, ()>, change: IndexChange) {
+        self.make_change_visible_to_lookups(&change);
         if let Some(changes) = &*self.lock_change_queue() {
             let _ = changes.send(change);
         }
     }
 
-    /// Queues an entry that lookups already see for the index writer thread. If the entry has since been replaced or
-    /// removed, deletes its files instead, which blocks.
-    pub(super) fn put_or_delete(&self, entry: &Arc<Entry>) {
-        let order = self.lock_order();
-        if self.0.index.is_announced(entry) {
-            return self.queue_change(&order, IndexChange::Put(entry.clone()));
+    /// Queues an entry for the index writer thread. The entry must already be visible to lookups. If it has since been
+    /// replaced or removed, its files are deleted instead, which blocks on the disk.
+    pub(super) fn index_entry_or_delete_if_replaced(&self, entry: &Arc<Entry>) {
+        let order = self.lock_entry_changes();
+        if self.0.index.is_current_pending_entry(entry) {
+            return self.queue_index_change(&order, IndexChange::Put(entry.clone()));
         }
         drop(order);
         self.0
@@ -97,20 +101,20 @@ impl Store {
 
     /// Discards changes that could not be written to the index. The directory scan after the next start recovers the
     /// affected objects.
-    pub(super) fn discard_unwritten(&self, changes: &[IndexChange]) {
+    pub(super) fn discard_unwritten_changes(&self, changes: &[IndexChange]) {
         self.0.scanning.store(true, Ordering::Relaxed);
         self.0.index.clear_pending(changes);
     }
 
-    /// Blocks until the writer thread has caught up, to throttle bulk operations. Calling this while holding a lock
-    /// that the writer needs would deadlock.
-    pub(super) fn wait_for_writer(&self) {
-        while self.0.index.pending_len() >= PENDING_MAX && self.lock_change_queue().is_some() {
+    /// Blocks until the index writer thread has a short enough backlog, which throttles bulk operations. Calling this
+    /// while holding a lock that the writer thread needs would deadlock.
+    pub(super) fn wait_for_index_writer(&self) {
+        while self.0.index.pending_change_count() >= UNWRITTEN_CHANGES_MAX && self.lock_change_queue().is_some() {
             std::thread::sleep(Duration::from_millis(5));
         }
     }
 
-    /// Blocks until all visible entries are in the on-disk index, for at most two seconds.
+    /// Blocks until all entries that lookups see have been written to the on-disk index, but for at most two seconds.
     pub(super) fn flush(&self) {
         for _ in 0..400 {
             if !self.0.index.has_pending_entries() {
@@ -120,12 +124,12 @@ impl Store {
         }
     }
 
-    pub(super) fn lock_order(&self) -> MutexGuard<'_, ()> {
+    pub(super) fn lock_entry_changes(&self) -> MutexGuard<'_, ()> {
         self.0.order.lock()
     }
 
     /// Takes the lock that prevents an object from being published and deleted at the same time.
-    pub(super) fn lock_naming(&self) -> MutexGuard<'_, ()> {
+    pub(super) fn lock_object_files(&self) -> MutexGuard<'_, ()> {
         self.0.naming.lock()
     }
 
@@ -135,18 +139,18 @@ impl Store {
 }
 
 impl StoreInner {
-    /// Writes changes to the index and deletes the files that are no longer needed. A removal stays pending until its
-    /// files are deleted, so that a concurrent scan does not add them back.
+    /// Writes changes to the index and deletes the files that are no longer needed. A removal stays marked as pending
+    /// until its files are deleted, so that a concurrent scan of the cache directory does not add the entry back.
     pub(super) fn commit(&self, batch: &[IndexChange]) -> Result<(), Fault> {
         self.delete_files(&self.index.commit(batch)?);
         self.index.clear_pending(batch);
         Ok(())
     }
 
-    /// Deletes files unless they have come back into use. The `lock_naming` lock is held for only a few files at a
-    /// time, because publishing a download needs the same lock.
+    /// Deletes the files of removed entries and objects, unless the index refers to them again. The `naming` lock is
+    /// held for only a few files at a time, because publishing a download needs the same lock.
     pub(super) fn delete_files(&self, superfluous: &UnreferencedFiles) {
-        for entries in superfluous.entries.chunks(DELETE_BATCH) {
+        for entries in superfluous.entries.chunks(OBJECTS_PER_DELETE_BATCH) {
             let _naming = self.naming.lock();
             let names = |(object, key): &&(ObjectId, KeyHash)| {
                 self.index.look_up(key).map_or(true, |known| known.is_some_and(|known| known.object == *object))
@@ -154,7 +158,7 @@ impl StoreInner {
             let unneeded = entries.iter().filter(|entry| !names(entry));
             files::remove_all(&unneeded.map(|(object, key)| self.files.entry_path(object, key)).collect::<Vec<_>>());
         }
-        for objects in superfluous.objects.chunks(DELETE_BATCH) {
+        for objects in superfluous.objects.chunks(OBJECTS_PER_DELETE_BATCH) {
             let _naming = self.naming.lock();
             let is_needed =
                 |object: &ObjectId| self.index.has_pending_reference(object) || self.index.references_object(object);

@@ -4,10 +4,10 @@
 //! caches more than a single node can. Within a tier, the policy is hyperbolic caching (Blankstein, Sen, Freedman,
 //! USENIX ATC 2017): an object's value is its number of uses divided by its age and size.
 //!
-//! That value changes over time, so it cannot be kept in a priority queue. Like Redis, the store instead draws a random
-//! sample and evicts its least valuable objects. The index is ordered by hash, so a walk from a random key yields a
-//! random sample without an in-memory table of all objects. A few large objects are always added to the sample
-//! (`store/large.rs`).
+//! An object's value changes over time, so objects cannot be kept in a priority queue by value. Like Redis, the store
+//! instead draws a random sample and evicts its least valuable objects. The index is ordered by hash, so reading on
+//! from a random key yields a random sample without an in-memory table of all objects. A few large objects are always
+//! added to the sample (`store/large.rs`).
 
 use std::cmp::Ordering;
 
@@ -27,27 +27,28 @@ pub(super) struct Capacity {
 }
 
 impl Capacity {
-    /// The largest download that fits if everything else is evicted.
-    pub(super) fn largest_fit(&self) -> u64 {
-        self.limit.saturating_sub(self.unmovable).min(self.largest_fit_on_disk())
+    /// Returns the size of the largest download that fits in the cache if everything else is evicted.
+    pub(super) fn largest_download_that_fits(&self) -> u64 {
+        self.limit.saturating_sub(self.unmovable).min(self.largest_download_that_fits_on_disk())
     }
 
     /// Returns the size of the largest download that fits on the disk after eviction, ignoring the configured limit.
-    pub(super) fn largest_fit_on_disk(&self) -> u64 {
+    pub(super) fn largest_download_that_fits_on_disk(&self) -> u64 {
         (self.space.free + self.stored).saturating_sub(self.space.reserved_bytes())
     }
 
     /// Returns the number of bytes that must be evicted so that `incoming` more bytes fit.
-    pub(super) fn surplus(&self, incoming: u64) -> u64 {
+    pub(super) fn bytes_to_evict_for(&self, incoming: u64) -> u64 {
         let over = (self.stored + self.unmovable).saturating_add(incoming).saturating_sub(self.limit);
         let short = incoming.saturating_add(self.space.reserved_bytes()).saturating_sub(self.space.free);
         over.max(short)
     }
 
-    /// Returns this capacity with up to `evicted` bytes, removed since `before`, counted as free space. Some file
-    /// systems report freed space only after a delay.
-    pub(super) fn surplus_after_eviction(self, before: &Self, evicted: u64) -> Self {
-        // Evicting one key frees nothing if another key still refers to the object.
+    /// Returns this snapshot with its free space corrected for `evicted` bytes that were evicted since the snapshot
+    /// `before`. The correction is needed because some file systems report freed space only after a delay.
+    pub(super) fn with_evicted_bytes_counted_as_free(self, before: &Self, evicted: u64) -> Self {
+        // Count only the bytes that really left the cache: evicting a key frees nothing if another key refers to the
+        // same object.
         let gone = before.stored.saturating_sub(self.stored).min(evicted);
         let free = self.space.free.max(before.space.free.saturating_add(gone));
         Self { space: DiskSpace { free, ..self.space }, ..self }
@@ -78,7 +79,8 @@ pub enum Copies {
     Sole,
 }
 
-/// Objects of an earlier tier are evicted first, whatever their value.
+/// The eviction priority of an object. All objects of an earlier tier are evicted before any of a later tier, however
+/// often they are used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum EvictionTier {
     /// The object has a newer version and is unlikely to be requested again.
@@ -94,17 +96,17 @@ impl EvictionCandidate {
     pub(super) fn tier(&self) -> EvictionTier {
         match (self.is_superseded, self.class) {
             (true, _) => EvictionTier::Superseded,
-            // Metadata is evicted last: it is small, every client requests it, and packages are of little use without
-            // it.
+            // Repository metadata is evicted last: it is small, every client requests it, and packages are of little
+            // use without it.
             (_, Class::MutableMetadata | Class::ImmutableMetadata) => EvictionTier::LAST,
             _ => EvictionTier::Kept(self.copies),
         }
     }
 }
 
-/// Returns the sample's first eviction tier, up to `last`, and the less valuable half of that tier in ascending order
-/// of value.
-pub(super) fn least_valuable<T>(
+/// Chooses the objects to evict from a sample. Returns the earliest eviction tier in the sample, ignoring tiers after
+/// `last`, and the less valuable half of that tier's objects, least valuable first.
+pub(super) fn select_least_valuable_objects<T>(
     sample: impl IntoIterator<Item = (EvictionCandidate, T)>,
     last: EvictionTier,
     now: Timestamp,
@@ -118,7 +120,7 @@ pub(super) fn least_valuable<T>(
     (first, sample.into_iter().map(|(.., entry)| entry).collect())
 }
 
-/// An object's value, with a total order for sorting.
+/// How valuable an object is to keep in the cache. The wrapper gives `f64` a total order for sorting.
 #[derive(Debug, Clone, Copy, PartialEq)]
 struct EvictionScore(f64);
 
@@ -136,7 +138,8 @@ impl Ord for EvictionScore {
     }
 }
 
-/// Returns an object's value: uses per second and byte, weighted by class. Lower values are evicted first.
+/// Returns how valuable an object is to keep: its uses per second of age and per byte, weighted by content class.
+/// Objects with lower values are evicted first.
 fn eviction_score(candidate: &EvictionCandidate, now: Timestamp) -> f64 {
     let weight = match candidate.class {
         Class::MutableMetadata | Class::ImmutableMetadata => 8.0,
@@ -145,7 +148,8 @@ fn eviction_score(candidate: &EvictionCandidate, now: Timestamp) -> f64 {
     };
     let age = now.since(candidate.stored_at).as_secs_f64() + 1.0;
     let idle = now.since(candidate.used_at).as_secs_f64() + 1.0;
-    // Idle time also lowers the value, so that objects that were popular long ago are eventually evicted.
+    // The time since the last use also lowers the score, so that objects that were popular long ago are eventually
+    // evicted.
     weight * candidate.uses.max(1) as f64 / (age.max(1.0) * idle.sqrt() * candidate.size.max(4096) as f64)
 }
 
@@ -155,46 +159,53 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     #[test]
-    fn surplus_respects_size_limit_and_free_reserve() {
+    fn bytes_to_evict_respect_size_limit_and_reserved_disk_space() {
         let space = DiskSpace { total: 1000, free: 300 };
         let capacity = Capacity { stored: 200, unmovable: 100, limit: 400, space };
         assert_eq!(
-            (capacity.surplus(0), capacity.surplus(100), capacity.surplus(150)),
+            (capacity.bytes_to_evict_for(0), capacity.bytes_to_evict_for(100), capacity.bytes_to_evict_for(150)),
             (0, 0, 50),
             "the size limit applies"
         );
         let capacity = Capacity { limit: 5000, ..capacity };
         assert_eq!(
-            (capacity.surplus(250), capacity.surplus(251), capacity.largest_fit()),
+            (capacity.bytes_to_evict_for(250), capacity.bytes_to_evict_for(251), capacity.largest_download_that_fits()),
             (0, 1, 450),
             "5% of the disk stays free"
         );
         // Other programs have filled the disk. Eviction can at best restore the reserve, so no download fits.
         let capacity = Capacity { space: DiskSpace { total: 1000, free: 0 }, stored: 30, ..capacity };
-        assert_eq!((capacity.surplus(0), capacity.largest_fit()), (50, 0));
-        assert_eq!(Capacity { limit: 100, ..capacity }.largest_fit(), 0);
-        assert_eq!(capacity.surplus(u64::MAX), u64::MAX);
+        assert_eq!((capacity.bytes_to_evict_for(0), capacity.largest_download_that_fits()), (50, 0));
+        assert_eq!(Capacity { limit: 100, ..capacity }.largest_download_that_fits(), 0);
+        assert_eq!(capacity.bytes_to_evict_for(u64::MAX), u64::MAX);
     }
 
     #[test]
     fn evicted_bytes_count_as_free_before_file_system_reports_them() {
         let space = DiskSpace { total: 1000, free: 50 };
         let before = Capacity { stored: 500, unmovable: 0, limit: 5000, space };
-        assert_eq!(before.surplus(100), 100);
+        assert_eq!(before.bytes_to_evict_for(100), 100);
         let now = Capacity { stored: 400, ..before };
-        assert_eq!((now.surplus(100), now.surplus_after_eviction(&before, 100).surplus(100)), (100, 0));
         assert_eq!(
-            now.surplus_after_eviction(&before, 60).surplus(100),
+            (now.bytes_to_evict_for(100), now.with_evicted_bytes_counted_as_free(&before, 100).bytes_to_evict_for(100)),
+            (100, 0)
+        );
+        assert_eq!(
+            now.with_evicted_bytes_counted_as_free(&before, 60).bytes_to_evict_for(100),
             40,
             "other writes used the rest of the freed space"
         );
         assert_eq!(
-            before.surplus_after_eviction(&before, 100).surplus(100),
+            before.with_evicted_bytes_counted_as_free(&before, 100).bytes_to_evict_for(100),
             100,
             "the object is still stored under another key"
         );
         let said = Capacity { space: DiskSpace { free: 150, ..space }, ..now };
-        assert_eq!(said.surplus_after_eviction(&before, 100).space.free, 150, "freed space is not counted twice");
+        assert_eq!(
+            said.with_evicted_bytes_counted_as_free(&before, 100).space.free,
+            150,
+            "freed space is not counted twice"
+        );
     }
 
     #[test]
@@ -236,14 +247,14 @@ mod tests {
 
     /// Simulates several weeks of a small site and returns the hit ratio for packages. Packages with low numbers are
     /// the most popular. Occasionally a client pulls an image that takes 5% of the cache and is never requested again.
-    fn hits_of_packages(large_sample: usize) -> f64 {
+    fn simulate_package_hit_ratio(large_sample: usize) -> f64 {
         const CAPACITY_BYTES: u64 = 20_000_000_000;
         let mut state = 1_u64;
         let mut random = |below: u64| {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
             (state >> 33) % below
         };
-        // The map is ordered by hash, like the index.
+        // `stored` models the cache index, and is ordered by key hash like the real index.
         let (mut stored, mut large) = (BTreeMap::<u64, EvictionCandidate>::new(), BTreeSet::new());
         let (mut used, mut hits, mut requests) = (0, 0, 0);
         for minute in 0..60_000_u64 {
@@ -262,7 +273,7 @@ mod tests {
                 let drawn = stored.range(from..).chain(stored.range(..from)).take(64);
                 let beside = large.iter().take(large_sample).map(|key| (key, &stored[key]));
                 let sample = drawn.chain(beside).map(|(key, candidate)| (*candidate, *key));
-                for key in least_valuable(sample, EvictionTier::LAST, now).1 {
+                for key in select_least_valuable_objects(sample, EvictionTier::LAST, now).1 {
                     if used + size > CAPACITY_BYTES {
                         used -= stored.remove(&key).map_or(0, |gone| gone.size);
                         large.remove(&key);
@@ -282,7 +293,7 @@ mod tests {
 
     #[test]
     fn sampling_large_objects_improves_package_hit_ratio() {
-        let (with, without) = (hits_of_packages(16), hits_of_packages(0));
+        let (with, without) = (simulate_package_hit_ratio(16), simulate_package_hit_ratio(0));
         assert!(with > without + 0.1, "hit ratio {with} with large objects in the sample, {without} without");
     }
 }

@@ -28,7 +28,8 @@ use crate::content::KeyHash;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 
-/// Bumped when the layout changes in a way that older or newer programs cannot read.
+/// The contents of the `format` file in the cache directory. Increase the number when the layout changes in a way that
+/// older or newer versions of imirror cannot read.
 const FORMAT_MARKER: &str = "imirror cache 1\n";
 
 /// File extension of temporary files that will replace other files.
@@ -47,7 +48,7 @@ impl CacheFiles {
         let format = fs::read_to_string(files.path("format")).ok();
         let is_current = format.as_deref() == Some(FORMAT_MARKER);
         if !is_current && format.is_some() {
-            files.set_aside(&["objects", "partial", "index.redb"])?;
+            files.rename_as_unusable(&["objects", "partial", "index.redb"])?;
         }
         for dir in ["objects", "partial"] {
             make_dir(&files.path(dir))?;
@@ -75,8 +76,9 @@ impl CacheFiles {
         })
     }
 
-    /// Returns whether the download directory exists and is writable. Does not wait for the disk.
-    pub(super) fn accepts_downloads(&self) -> bool {
+    /// Returns whether `partial/`, the directory for downloads in progress, exists and is writable. Does not wait for
+    /// the disk.
+    pub(super) fn is_partial_dir_writable(&self) -> bool {
         rustix::fs::access(self.path("partial"), Access::WRITE_OK).is_ok()
     }
 
@@ -101,7 +103,7 @@ impl CacheFiles {
         self.object_path(object).with_extension(format!("{key:?}.entry"))
     }
 
-    /// Returns the keys that have an entry file next to the object.
+    /// Returns the cache keys that refer to `object`, according to the `.entry` files in the object's directory.
     pub(super) fn keys_of_object(&self, object: &ObjectId) -> io::Result<Vec<KeyHash>> {
         let path = self.object_path(object);
         let (Some(dir), Some(name)) = (path.parent(), path.file_name().and_then(|name| name.to_str())) else {
@@ -120,8 +122,8 @@ impl CacheFiles {
         self.partial_path(key).with_extension("journal")
     }
 
-    /// The keys of all downloads that left a journal.
-    pub(super) fn journal_keys(&self) -> impl Iterator<Item = KeyHash> {
+    /// Returns the keys of all interrupted downloads that have a journal file under `partial/`.
+    pub(super) fn keys_with_download_journal(&self) -> impl Iterator<Item = KeyHash> {
         let dir = fs::read_dir(self.path("partial")).into_iter().flatten().flatten();
         dir.filter_map(|file| KeyHash::from_hex(file.file_name().to_str()?.strip_suffix(".journal")?))
     }
@@ -133,9 +135,10 @@ impl CacheFiles {
         self.path("partial").join(format!("{number}.{TEMPORARY_SUFFIX}"))
     }
 
-    /// Writes a temporary file that will replace another file. If a crash leaves it behind, the next start deletes it.
-    pub(super) fn write_new(&self, bytes: &[u8]) -> io::Result<NewFile> {
-        let file = NewFile { new: self.temporary_path() };
+    /// Writes a temporary file that will replace another file. If a crash leaves the temporary file behind, it is
+    /// deleted when the node next starts.
+    pub(super) fn write_temporary_file(&self, bytes: &[u8]) -> io::Result<ReplacementFile> {
+        let file = ReplacementFile { new: self.temporary_path() };
         let mut opened = open_options().write(true).create(true).truncate(true).open(&file.new)?;
         opened.write_all(bytes).inspect_err(|_| file.remove())?;
         Ok(file)
@@ -143,20 +146,21 @@ impl CacheFiles {
 
     /// Replaces a file atomically. Concurrent calls for the same path are safe.
     pub(super) fn write_atomically(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
-        self.write_new(bytes)?.replace(path)
+        self.write_temporary_file(bytes)?.replace(path)
     }
 
     /// Writes a copy of an index entry to a temporary file. The copy is stored next to its object so that a lost index
     /// can be rebuilt.
-    pub(super) fn write_new_entry(&self, entry: &Entry) -> io::Result<NewFile> {
+    pub(super) fn write_temporary_entry_file(&self, entry: &Entry) -> io::Result<ReplacementFile> {
         let bytes = postcard::to_allocvec(&EntryOnDisk::from(entry)).map_err(io::Error::other)?;
-        self.write_new(&with_checksum(&bytes))
+        self.write_temporary_file(&with_checksum(&bytes))
     }
 
-    /// Calls `each` with the path of every entry file, and returns the number of entry files.
-    pub(super) fn scan(&self, each: impl Fn(&Path)) -> io::Result<u64> {
+    /// Calls `each` with the path of every `.entry` file (a copy of an index entry), and returns the number of such
+    /// files.
+    pub(super) fn for_each_entry_file(&self, each: impl Fn(&Path)) -> io::Result<u64> {
         let entries = Cell::new(0);
-        self.each_dir(|dir| {
+        self.for_each_object_dir(|dir| {
             for file in fs::read_dir(dir)? {
                 let path = file?.path();
                 if path.extension().is_some_and(|extension| extension == "entry") {
@@ -169,8 +173,8 @@ impl CacheFiles {
         Ok(entries.get())
     }
 
-    /// Calls `each` for every object directory, continuing after errors. Returns the last error.
-    fn each_dir(&self, each: impl Fn(&Path) -> io::Result<()>) -> io::Result<()> {
+    /// Calls `each` for all 256 subdirectories of `objects/`, continuing after errors. Returns the last error.
+    fn for_each_object_dir(&self, each: impl Fn(&Path) -> io::Result<()>) -> io::Result<()> {
         let mut outcome = Ok(());
         for first in 0..=255u8 {
             let dir = self.path("objects").join(format!("{first:02x}"));
@@ -179,26 +183,29 @@ impl CacheFiles {
         outcome
     }
 
-    /// Removes unneeded objects that have no entry file. They remain when the process is killed between deleting an
-    /// entry and deleting its object. `lock` is taken only for directories that appear to contain orphans.
-    pub(super) fn remove_orphans<G>(
+    /// Deletes orphans: object files that have no `.entry` file and for which `is_needed` is false. An orphan remains
+    /// when the process is killed between deleting an `.entry` file and deleting its object. `lock` is called only for
+    /// directories that appear to contain orphans.
+    pub(super) fn remove_orphaned_objects<G>(
         &self,
         lock: impl Fn() -> G,
         is_needed: impl Fn(&ObjectId) -> bool,
     ) -> io::Result<()> {
-        self.each_dir(|dir| {
-            if find_orphans(dir)?.is_empty() {
+        self.for_each_object_dir(|dir| {
+            if find_orphaned_objects(dir)?.is_empty() {
                 return Ok(());
             }
-            // An entry may have been added during the first listing, so list the directory again under the lock.
+            // An `.entry` file may have been added during the first listing, so list the directory again under the
+            // lock.
             let _locked = lock();
             let object = |path: &Path| ObjectId::from_hex(path.file_stem()?.to_str()?);
             let is_orphan = |path: &&PathBuf| !object(path).is_some_and(|object| is_needed(&object));
-            find_orphans(dir)?.iter().filter(is_orphan).try_for_each(fs::remove_file)
+            find_orphaned_objects(dir)?.iter().filter(is_orphan).try_for_each(fs::remove_file)
         })
     }
 
-    /// Reads an entry file. Returns `None` unless the file is intact and its object exists with the expected size.
+    /// Reads the copy of an index entry from an `.entry` file. Returns `None` unless the file is intact and its object
+    /// exists with the expected size.
     ///
     /// # Errors
     /// Fails if the file cannot be read at the moment, in which case the entry may still be valid.
@@ -210,11 +217,11 @@ impl CacheFiles {
             let len = fs::metadata(self.object_path(&entry.object))?.len();
             Ok(Some(entry).filter(|it| len == it.size && self.entry_path(&it.object, &it.key) == path))
         };
-        read().or_else(|error| if is_lost(&error) { Ok(None) } else { Err(error) })
+        read().or_else(|error| if means_file_is_damaged_or_missing(&error) { Ok(None) } else { Err(error) })
     }
 
     /// Renames unusable files or directories to `NAME.unusable`, replacing any that were moved aside earlier.
-    pub(super) fn set_aside(&self, names: &[&str]) -> Result<(), Fault> {
+    pub(super) fn rename_as_unusable(&self, names: &[&str]) -> Result<(), Fault> {
         for name in names {
             let (from, to) = (self.path(name), self.path(&format!("{name}.unusable")));
             if !from.exists() {
@@ -222,14 +229,18 @@ impl CacheFiles {
             }
             let _ = fs::remove_dir_all(&to).or_else(|_| fs::remove_file(&to));
             fs::rename(&from, &to).map_err(|e| io_fault("rename", &from, &e))?;
-            tracing::warn!(from = %from.display(), to = %to.display(), "moved aside data that this version of imirror cannot read");
+            tracing::warn!(
+                from = %from.display(),
+                to = %to.display(),
+                "moved aside cache data that this version of imirror cannot read"
+            );
         }
         Ok(())
     }
 }
 
-/// Returns the objects and `.groups` files in a directory that have no entry file.
-fn find_orphans(dir: &Path) -> io::Result<Vec<PathBuf>> {
+/// Returns the object files and `.groups` files in `dir` that have no `.entry` file.
+fn find_orphaned_objects(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let paths = fs::read_dir(dir)?.map(|file| Ok(file?.path())).collect::<io::Result<Vec<_>>>()?;
     let (entries, others): (Vec<_>, Vec<_>) =
         paths.into_iter().partition(|path| path.extension().is_some_and(|extension| extension == "entry"));
@@ -244,7 +255,7 @@ fn find_orphans(dir: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// Returns whether the error means that this particular file is damaged or missing. Other errors indicate a system
 /// problem, and the file may be intact.
-pub(super) fn is_lost(error: &io::Error) -> bool {
+pub(super) fn means_file_is_damaged_or_missing(error: &io::Error) -> bool {
     let errno = Errno::from_io_error(error);
     // An error without an errno means that the file is too short or is not a regular file.
     let damaged = [Errno::NOENT, Errno::IO, Errno::NODATA, Errno::REMOTEIO, Errno::BADMSG, Errno::UCLEAN, Errno::LOOP];
@@ -263,11 +274,11 @@ pub(super) fn verify_checksum(bytes: &[u8]) -> Option<&[u8]> {
 }
 
 /// A fully written temporary file that is ready to replace another file.
-pub(super) struct NewFile {
+pub(super) struct ReplacementFile {
     new: PathBuf,
 }
 
-impl NewFile {
+impl ReplacementFile {
     /// Atomically replaces `path`: readers see either the old file or the new one.
     pub(super) fn replace(self, path: &Path) -> io::Result<()> {
         fs::rename(&self.new, path).inspect_err(|_| self.remove())
@@ -279,8 +290,8 @@ impl NewFile {
 }
 
 /// Opens a regular file for reading. Refuses to follow a symbolic link, which an attacker could have planted.
-pub(super) fn open_plain(path: &Path) -> io::Result<File> {
-    let file = open_options().read(true).open(path).inspect(without_access_times)?;
+pub(super) fn open_regular_file(path: &Path) -> io::Result<File> {
+    let file = open_options().read(true).open(path).inspect(disable_access_time_updates)?;
     match file.metadata()?.is_file() {
         true => Ok(file),
         false => Err(ErrorKind::InvalidInput.into()),
@@ -288,12 +299,12 @@ pub(super) fn open_plain(path: &Path) -> io::Result<File> {
 }
 
 /// Number of threads that delete files in parallel.
-const REMOVAL_THREADS: usize = 8;
+const FILE_DELETION_THREADS: usize = 8;
 
 /// Deletes files, ignoring errors. Deletions run in parallel because each one waits for the disk.
 pub(super) fn remove_all(paths: &[PathBuf]) {
     let remove = |paths: &[PathBuf]| paths.iter().for_each(|path| drop(fs::remove_file(path)));
-    let mut parts = paths.chunks(paths.len().div_ceil(REMOVAL_THREADS).max(1));
+    let mut parts = paths.chunks(paths.len().div_ceil(FILE_DELETION_THREADS).max(1));
     let own = parts.next().unwrap_or_default();
     thread::scope(|scope| {
         for part in parts {
@@ -305,24 +316,24 @@ pub(super) fn remove_all(paths: &[PathBuf]) {
     });
 }
 
-/// Makes renames into this directory durable.
+/// Syncs a directory to disk, so that files renamed into it survive a crash.
 pub(super) fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
 /// Creates a file for reading and writing. Fails if the file already exists.
 pub(super) fn create_new(path: &Path) -> io::Result<File> {
-    open_options().read(true).write(true).create_new(true).open(path).inspect(without_access_times)
+    open_options().read(true).write(true).create_new(true).open(path).inspect(disable_access_time_updates)
 }
 
 /// Opens an existing file for reading and writing.
 pub(super) fn open_for_writing(path: &Path) -> io::Result<File> {
-    open_options().read(true).write(true).open(path).inspect(without_access_times)
+    open_options().read(true).write(true).open(path).inspect(disable_access_time_updates)
 }
 
 /// Disables access time updates, which would cause a disk write for every response. Errors are ignored, because only a
 /// file's owner can set `O_NOATIME` and some file systems assign a different owner.
-fn without_access_times(file: &File) {
+fn disable_access_time_updates(file: &File) {
     let _ = rustix::fs::fcntl_getfl(file).and_then(|flags| rustix::fs::fcntl_setfl(file, flags | OFlags::NOATIME));
 }
 
@@ -351,7 +362,7 @@ fn io_fault(operation: &str, path: &Path, error: &io::Error) -> Fault {
             "part of the path is not a directory. Move that file away"
         }
         ErrorKind::PermissionDenied => "check that its disk is mounted, make the user that runs imirror its owner",
-        _ => "fix the error",
+        _ => "fix the file system error",
     };
     Fault::disk(
         format!("cannot {operation} {}: {advice}, or set `cache_dir` to another directory", path.display()),
@@ -383,8 +394,8 @@ mod tests {
         let (target, link) = (dir.path().join("a"), dir.path().join("b"));
         fs::write(&target, b"x").unwrap();
         std::os::unix::fs::symlink(&target, &link).unwrap();
-        assert!(open_plain(&target).is_ok());
-        assert!(open_plain(&link).is_err());
-        assert!(open_plain(dir.path()).is_err());
+        assert!(open_regular_file(&target).is_ok());
+        assert!(open_regular_file(&link).is_err());
+        assert!(open_regular_file(dir.path()).is_err());
     }
 }

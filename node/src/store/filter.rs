@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::content::KeyHash;
 
-/// The filter takes 2 MiB. With a million keys, its false positive rate is about one in sixteen.
+/// Number of bits in the Bloom filter, which takes 2 MiB. With a million keys, the false positive rate is about one in
+/// sixteen.
 const FILTER_BITS: usize = 1 << 24;
 
 /// A Bloom filter of the keys in the index. Keys are never removed.
@@ -17,7 +18,8 @@ pub(super) struct BloomFilter {
 }
 
 impl BloomFilter {
-    /// Creates an empty filter. Set `is_complete` if the index is empty too.
+    /// Creates an empty Bloom filter. Pass true for `is_complete` if the index is empty too, so that no key is missing
+    /// from the filter.
     pub(super) fn new(is_complete: bool) -> Self {
         let words = (0..FILTER_BITS / 64).map(|_| AtomicU64::new(0)).collect();
         Self { words, is_complete: is_complete.into() }
@@ -35,7 +37,7 @@ impl BloomFilter {
         self.is_complete.store(true, Ordering::Release);
     }
 
-    /// Records that the index may again contain keys that have not been added.
+    /// Records that the index may contain keys that the Bloom filter lacks, which disables `is_definitely_absent`.
     pub(super) fn mark_incomplete(&self) {
         self.is_complete.store(false, Ordering::Release);
     }

@@ -1,5 +1,5 @@
-//! Hashes a download sequentially as it arrives. Computes the chaining value of each group, from which the object's
-//! hash is derived, and the digest to compare with the expected checksum.
+//! Hashes a download sequentially as it arrives. Computes the BLAKE3 chaining value of each 64 KiB group, from which
+//! the object's hash is derived. Also computes the digest that is compared with the expected checksum.
 
 use std::fs::File;
 use std::io;
@@ -28,21 +28,21 @@ impl ContentHasher {
         Self { digest: digest.map(|digest| DigestHasher::new(digest.algorithm())), ..Self::default() }
     }
 
-    /// Returns the offset up to which the content has been hashed, rounded up to a whole group.
+    /// Returns the offset up to which the content has been hashed, rounded up to a whole 64 KiB group.
     pub(super) fn hashed_len(&self) -> u64 {
         self.values.len() as u64 * GROUP_BYTES
     }
 
-    /// Hashes the next group, which is split across `parts`.
-    fn add(&mut self, parts: &[&[u8]]) {
-        self.values.push(groups::chaining_value_of(self.values.len() as u64, parts.iter().copied()));
+    /// Hashes the next 64 KiB group of the download, which is split across the buffers in `parts`.
+    fn hash_next_group(&mut self, parts: &[&[u8]]) {
+        self.values.push(groups::chaining_value_of_buffers(self.values.len() as u64, parts.iter().copied()));
         if let Some(digest) = &mut self.digest {
             parts.iter().for_each(|part| digest.update(part));
         }
     }
 
-    /// Hashes every complete group in `parts`, which must start at [`Self::hashed_len`].
-    pub(super) fn add_groups(&mut self, parts: &[Bytes]) {
+    /// Hashes every complete 64 KiB group in `parts`. The first buffer must start at the offset [`Self::hashed_len`].
+    pub(super) fn hash_complete_groups(&mut self, parts: &[Bytes]) {
         let (mut group, mut missing) = (Vec::new(), GROUP_LEN);
         for mut part in parts.iter().map(|part| &part[..]) {
             while !part.is_empty() {
@@ -51,7 +51,7 @@ impl ContentHasher {
                 missing -= next.len();
                 part = rest;
                 if missing == 0 {
-                    self.add(&group);
+                    self.hash_next_group(&group);
                     group.clear();
                     missing = GROUP_LEN;
                 }
@@ -59,12 +59,13 @@ impl ContentHasher {
         }
     }
 
-    /// Reads the next group from the file and hashes it. Only the last group can have a `len` below the group size.
-    pub(super) fn read_next(&mut self, file: &File, len: u64) -> io::Result<()> {
+    /// Reads the next 64 KiB group from the file and hashes it. `len` can be smaller only for the last group of the
+    /// file.
+    pub(super) fn read_and_hash_next_group(&mut self, file: &File, len: u64) -> io::Result<()> {
         let mut buffer = std::mem::take(&mut self.buffer);
         buffer.resize(usize::try_from(len).unwrap_or(GROUP_LEN), 0);
         file.read_exact_at(&mut buffer, self.hashed_len())?;
-        self.add(&[&buffer]);
+        self.hash_next_group(&[&buffer]);
         self.buffer = buffer;
         Ok(())
     }

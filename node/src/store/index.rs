@@ -28,15 +28,15 @@ use crate::os::clock::Clock;
 pub use shares::UsageCategory;
 
 use database::{
-    ENTRIES_TABLE, OBJECTS_TABLE, OpenDatabase, TOTALS_TABLE, database_fault, open_or_replace, read_totals,
+    ENTRIES_TABLE, OBJECTS_TABLE, OpenDatabase, TOTALS_TABLE, database_fault, open_or_replace_database, read_totals,
 };
 use pending::PendingChanges;
 
-/// A change of the index.
+/// A change to the cache index.
 #[derive(Debug, Clone)]
 pub(super) enum IndexChange {
     Put(Arc<Entry>),
-    /// Updates only the timestamps and the use count, provided that the key still refers to the same object.
+    /// Updates only an entry's timestamps and use count, provided that its key still refers to the same object.
     Touch(Arc<Entry>),
     Remove(KeyHash),
 }
@@ -50,10 +50,10 @@ impl IndexChange {
     }
 }
 
-/// The files that are no longer needed after a batch of changes.
+/// The files that are no longer needed after a batch of index changes.
 #[derive(Debug, Default)]
 pub(super) struct UnreferencedFiles {
-    /// Entry files, identified by object and key.
+    /// The `.entry` files (copies of index entries) to delete, each identified by its object and key.
     pub(super) entries: Vec<(ObjectId, KeyHash)>,
     /// Objects that no key refers to any more.
     pub(super) objects: Vec<ObjectId>,
@@ -63,17 +63,18 @@ pub(super) struct UnreferencedFiles {
 pub(super) struct Index {
     path: PathBuf,
     clock: Clock,
-    /// After a failed write, redb rejects all operations until it is reopened. This is `None` if reopening failed too.
+    /// The open redb database. After a failed write, redb rejects all operations until it is reopened. `None` means
+    /// that reopening failed too.
     db: Mutex<Option<Arc<OpenDatabase>>>,
     /// Number of times that the index file has been lost and replaced.
     losses: AtomicU64,
-    /// Serialises commits, so that the totals below always match the latest batch.
+    /// Serialises index commits, so that `objects`, `bytes` and `shares` always match the latest committed batch.
     committing: Mutex<()>,
     pending: Mutex<PendingChanges>,
-    /// A Bloom filter of both the keys on disk and the pending keys.
+    /// A Bloom filter of all keys in the index, including those that have not been written to disk yet.
     filter: BloomFilter,
-    /// The number of objects. This count and `bytes` are updated under the `pending` lock, so that an object being
-    /// committed is counted exactly once.
+    /// The number of objects in the on-disk index. This count and `bytes` are updated under the `pending` lock, so that
+    /// an object whose entry is being written is counted exactly once.
     objects: AtomicU64,
     bytes: AtomicU64,
     /// Bytes used by container images, Python packages, OSTree content and content requested by digest.
@@ -84,7 +85,7 @@ impl Index {
     pub(super) fn open(path: &Path, clock: Clock) -> Result<Self, Fault> {
         let lacks_room =
             |error: &redb::Error| matches!(error, redb::Error::Io(e) if e.kind() == io::ErrorKind::StorageFull);
-        let opened = open_or_replace(path, |error| !lacks_room(error));
+        let opened = open_or_replace_database(path, |error| !lacks_room(error));
         let ((db, objects, bytes), is_lost) = opened.map_err(database_fault)?;
         let index = Self {
             path: path.to_owned(),
@@ -102,7 +103,8 @@ impl Index {
         Ok(index)
     }
 
-    /// Returns how many times the index has been lost. A rebuild records this count to detect a further loss.
+    /// Returns how many times the index file has been lost and replaced. A rebuild notes this count when it starts, to
+    /// detect whether the index was lost again meanwhile.
     pub(super) fn loss_count(&self) -> u64 {
         self.losses.load(Ordering::Relaxed)
     }
@@ -111,14 +113,15 @@ impl Index {
         self.objects.load(Ordering::Relaxed)
     }
 
-    /// Returns the total size of all objects in bytes, including those with pending entries.
+    /// Returns the total size of all objects in bytes, including objects whose entries have not been written to disk
+    /// yet.
     pub(super) fn total_bytes(&self) -> u64 {
         let pending = self.lock_pending();
-        self.bytes.load(Ordering::Relaxed) + pending.new_bytes()
+        self.bytes.load(Ordering::Relaxed) + pending.unindexed_object_bytes()
     }
 
-    /// Makes a change visible to lookups immediately.
-    pub(super) fn announce(&self, change: &IndexChange) {
+    /// Makes an index change visible to lookups immediately, by holding it in memory until it is written.
+    pub(super) fn add_pending_change(&self, change: &IndexChange) {
         match change {
             IndexChange::Put(entry) => {
                 self.filter.add(&entry.key);
@@ -132,44 +135,44 @@ impl Index {
         }
     }
 
-    /// Returns whether `entry` is still the pending entry for its key.
-    pub(super) fn is_announced(&self, entry: &Arc<Entry>) -> bool {
+    /// Returns whether `entry` is still waiting to be written to the index, and has not been replaced or removed.
+    pub(super) fn is_current_pending_entry(&self, entry: &Arc<Entry>) -> bool {
         matches!(self.lock_pending().get(&entry.key), Some(Some(existing)) if Arc::ptr_eq(existing, entry))
     }
 
-    /// Returns whether the key has neither an entry nor a pending removal.
-    pub(super) fn is_unknown(&self, key: &KeyHash) -> bool {
+    /// Returns whether the index has neither an entry nor an unwritten removal for `key`.
+    pub(super) fn has_no_entry_or_pending_change(&self, key: &KeyHash) -> bool {
         let is_pending = self.lock_pending().get(key).is_some();
         !is_pending && matches!(self.look_up(key), Ok(None))
     }
 
-    /// The entries that are not on disk yet.
+    /// Returns the entries that have not been written to the on-disk index yet.
     pub(super) fn pending_entries(&self) -> Vec<Arc<Entry>> {
         self.lock_pending().entries().cloned().collect()
     }
 
-    /// The keys whose removal is not on disk yet.
+    /// Returns the keys whose removal has not been written to the on-disk index yet.
     pub(super) fn pending_removals(&self) -> Vec<KeyHash> {
         self.lock_pending().removals().copied().collect()
     }
 
-    /// Returns whether a removal of this key is pending.
+    /// Returns whether a removal of `key` is waiting to be written to the on-disk index.
     pub(super) fn is_being_removed(&self, key: &KeyHash) -> bool {
         matches!(self.lock_pending().get(key), Some(None))
     }
 
-    /// Returns whether a pending entry refers to this object.
+    /// Returns whether an entry that is waiting to be written to the index refers to `object`.
     pub(super) fn has_pending_reference(&self, object: &ObjectId) -> bool {
         self.lock_pending().references_object(object)
     }
 
-    /// Returns whether any entries are waiting to be written.
+    /// Returns whether any entries are waiting to be written to the on-disk index.
     pub(super) fn has_pending_entries(&self) -> bool {
         self.lock_pending().entries().next().is_some()
     }
 
-    /// Number of changes that are not on disk yet.
-    pub(super) fn pending_len(&self) -> usize {
+    /// Returns the number of changes that have not been written to the on-disk index yet.
+    pub(super) fn pending_change_count(&self) -> usize {
         self.lock_pending().len()
     }
 
@@ -178,7 +181,8 @@ impl Index {
         self.filter.is_definitely_absent(key)
     }
 
-    /// Records that all entries have been read since the start, which enables [`Self::is_definitely_absent`].
+    /// Records that every index entry has been read since the store was opened. The Bloom filter then contains all
+    /// keys, which enables [`Self::is_definitely_absent`].
     pub(super) fn mark_fully_read(&self) {
         self.filter.mark_complete();
     }
@@ -194,10 +198,11 @@ impl Index {
         })
     }
 
-    /// Checks the stored totals against the object table to detect damage early. With `all`, also checks the objects'
-    /// reference counts against the entries. Blocks.
-    pub(super) fn check(&self, all: bool) -> Result<(), Fault> {
-        // Object IDs are hashes, so if their sums over all references match in both tables, no reference is missing.
+    /// Checks the index for damage, by comparing the stored object count and total size with the object table. With
+    /// `all`, also compares each object's reference count with the entries that refer to it. Blocks on the disk.
+    pub(super) fn check_consistency(&self, all: bool) -> Result<(), Fault> {
+        // Compare the two tables by adding up object IDs: once per counted reference in the object table, and once per
+        // entry in the entry table. The IDs are hashes, so equal sums mean that no reference is missing.
         let number = |object: &[u8; 32]| object.first_chunk().map_or(0, |half| u128::from_le_bytes(*half));
         self.with_read_transaction(|read| {
             let (mut count, mut bytes, mut names) = (0, 0_u64, 0u128);
@@ -215,13 +220,13 @@ impl Index {
             }
             match read_totals(read)? == (count, bytes) && (!all || names == 0) {
                 true => Ok(()),
-                false => Err(redb::Error::Corrupted("the stored totals do not match the entries".into())),
+                false => Err(redb::Error::Corrupted("the index's totals do not match its entries".into())),
             }
         })
     }
 
-    /// Calls `each` for the entries in key order, starting at `from` and wrapping around, until it returns false or all
-    /// entries have been visited. Keys with pending changes are skipped.
+    /// Calls `each` for the index entries in key order, starting at `from` and wrapping around, until `each` returns
+    /// false or all entries have been visited. Keys with unwritten changes are skipped.
     pub(super) fn walk(&self, from: KeyHash, mut each: impl FnMut(Arc<Entry>) -> bool) -> Result<(), Fault> {
         self.with_read_transaction(|read| {
             let entries = read.open_table(ENTRIES_TABLE)?;
@@ -245,10 +250,10 @@ impl Index {
     }
 
     /// Returns up to `most` entries in key order, starting at `from`.
-    pub(super) fn read_page(&self, from: KeyHash, most: usize) -> Result<Vec<Arc<Entry>>, Fault> {
+    pub(super) fn read_entries_from(&self, from: KeyHash, most: usize) -> Result<Vec<Arc<Entry>>, Fault> {
         let mut page = Vec::with_capacity(most);
         self.walk(from, |entry| {
-            // Stop when the walk wraps around.
+            // Stop when the iteration wraps around from the highest key to the lowest.
             let is_ahead = entry.key.0 >= from.0;
             if is_ahead {
                 page.push(entry);
@@ -258,9 +263,9 @@ impl Index {
         Ok(page)
     }
 
-    /// Calls `each` with up to `most` encoded entries in key order, starting at `from`. Returns the key at which to
-    /// continue. Pending changes are ignored, and checksums are not verified.
-    pub(super) fn read_encoded_page(
+    /// Calls `each` with up to `most` serialised index entries in key order, starting at `from`. Returns the key at
+    /// which to continue. Unwritten changes are ignored, and the entries' checksums are not verified.
+    pub(super) fn visit_encoded_entries_from(
         &self,
         from: KeyHash,
         most: usize,
@@ -286,23 +291,23 @@ impl Index {
         self.with_db(|db| work(&db.begin_read()?), || self.lock_commits())
     }
 
-    /// Writes a batch durably and returns the files that are no longer needed.
+    /// Writes a batch of changes durably to the index, and returns the files that are no longer needed.
     pub(super) fn commit(&self, batch: &[IndexChange]) -> Result<UnreferencedFiles, Fault> {
-        // Do not attempt a write on a read-only file system. After the failure redb would have to be reopened, which is
-        // impossible there, and all lookups would fail.
+        // Do not attempt a write on a read-only file system. After a failed write, redb must be reopened. Reopening is
+        // impossible on such a file system, so all later lookups would fail.
         rustix::fs::access(&self.path, Access::WRITE_OK)
             .or_else(|error| if error == Errno::ROFS { Err(error) } else { Ok(()) })
             .map_err(|error| Fault::disk("the index", &error.into()))?;
         let mut superfluous = {
             let _one_at_a_time = self.lock_commits();
-            let committed = self.with_db(|db| self.commit_to(db, batch), || ());
+            let committed = self.with_db(|db| self.write_batch_to_database(db, batch), || ());
             committed.inspect_err(|_| self.reopen_after_failure())?
         };
         // Keep an object that a later change in the same batch has added again.
         let put = |change: &IndexChange| if let IndexChange::Put(entry) = change { Some(entry.object) } else { None };
         let again: HashSet<ObjectId> = batch.iter().filter_map(put).collect();
         superfluous.objects.retain(|object| !again.contains(object) || !self.references_object(object));
-        // Sorting groups the deletions by directory.
+        // Sort the files, so that those in the same directory are deleted together.
         superfluous.entries.sort_unstable();
         superfluous.objects.sort_unstable();
         Ok(superfluous)
@@ -312,14 +317,14 @@ impl Index {
         self.committing.lock()
     }
 
-    fn commit_to(&self, db: &Database, batch: &[IndexChange]) -> Result<UnreferencedFiles, redb::Error> {
+    fn write_batch_to_database(&self, db: &Database, batch: &[IndexChange]) -> Result<UnreferencedFiles, redb::Error> {
         let mut superfluous = UnreferencedFiles::default();
         let mut write = db.begin_write()?;
         write.set_quick_repair(true);
         let (mut count, mut bytes) = (self.object_count(), self.bytes.load(Ordering::Relaxed));
         let mut shares = shares::CategoryDeltas::default();
         let sums;
-        // Records the objects that are added (true) or removed (false), in order.
+        // `moved` lists, in order, the objects that this batch adds to the index (true) or removes from it (false).
         let mut moved = Vec::with_capacity(batch.len());
         {
             let mut entries = write.open_table(ENTRIES_TABLE)?;
@@ -377,14 +382,15 @@ impl Index {
         }
         write.commit()?;
         let mut pending = self.lock_pending();
-        moved.iter().for_each(|(object, has_come)| pending.is_on_disk(object, *has_come));
+        moved.iter().for_each(|(object, has_come)| pending.set_object_is_on_disk(object, *has_come));
         self.objects.store(count, Ordering::Relaxed);
         self.bytes.store(bytes, Ordering::Relaxed);
         *self.shares.lock() = sums;
         Ok(superfluous)
     }
 
-    /// Removes the batch's changes from the pending set, except for keys that have since changed again.
+    /// Removes the changes in `batch` from the in-memory set of unwritten changes, except for keys that have since
+    /// changed again.
     pub(super) fn clear_pending(&self, batch: &[IndexChange]) {
         let mut pending = self.lock_pending();
         for change in batch {
@@ -404,7 +410,7 @@ impl Index {
         !matches!(self.key_count(object), Ok(0))
     }
 
-    /// Returns the number of keys on disk that refer to `object`. Pending changes are not counted.
+    /// Returns the number of keys in the on-disk index that refer to `object`. Unwritten changes are not counted.
     pub(super) fn key_count(&self, object: &ObjectId) -> Result<u64, Fault> {
         self.with_read_transaction(|read| {
             let objects = read.open_table(OBJECTS_TABLE)?;
@@ -412,7 +418,7 @@ impl Index {
         })
     }
 
-    /// Decodes an entry. Returns `None` if this version cannot use it.
+    /// Decodes a serialised index entry. Returns `None` if this version of imirror cannot parse its URL or headers.
     fn decode_entry(&self, key: &KeyHash, bytes: &[u8]) -> Result<Option<Entry>, redb::Error> {
         Ok(parse_entry(key, bytes)?.into_entry(self.clock.now()))
     }
@@ -431,13 +437,13 @@ fn encode_entry(entry: &Entry) -> Result<Vec<u8>, redb::Error> {
     entry.map(|entry| with_checksum(&entry)).map_err(|e| redb::Error::Io(io::Error::other(e)))
 }
 
-/// Parses an entry and verifies its checksum, if it has one. Earlier versions write no checksum and ignore trailing
-/// bytes.
+/// Parses a serialised index entry and verifies the checksum that follows it, if there is one. Earlier versions of
+/// imirror write no checksum, and ignore the extra bytes when they read an entry.
 fn parse_entry(key: &KeyHash, bytes: &[u8]) -> Result<EntryOnDisk, redb::Error> {
     let parsed = postcard::take_from_bytes::<EntryOnDisk>(bytes).ok();
     let is_right = |(entry, rest): &(EntryOnDisk, &[u8])| {
         entry.key == *key && (rest.is_empty() || verify_checksum(bytes).is_some())
     };
     let parsed = parsed.filter(is_right).map(|(entry, _)| entry);
-    parsed.ok_or_else(|| redb::Error::Corrupted("an entry is invalid".into()))
+    parsed.ok_or_else(|| redb::Error::Corrupted("an index entry cannot be parsed or has a wrong checksum".into()))
 }

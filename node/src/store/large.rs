@@ -1,6 +1,6 @@
-//! Tracks large objects for eviction. One container image layer can be as large as a thousand packages, but it rarely
-//! appears in a random sample, so a thousand packages would be evicted instead. A few large objects are therefore added
-//! to every sample.
+//! Tracks large objects for eviction, which picks objects from a random sample. One container image layer can be as
+//! large as a thousand packages. Large objects are few, so they rarely appear in a sample, and a thousand packages
+//! would be evicted instead of one layer. A few large objects are therefore added to every sample.
 
 use std::collections::BTreeSet;
 
@@ -10,29 +10,31 @@ use super::Entry;
 use super::index::IndexChange;
 use crate::content::KeyHash;
 
-/// Minimum size of a large object, in bytes. Most packages are less than a tenth of this size.
-const LARGE_BYTES_MIN: u64 = 16 * 1024 * 1024;
+/// Objects of at least this many bytes are tracked as large objects for eviction. Most packages are less than a tenth
+/// of this size.
+const LARGE_OBJECT_BYTES_MIN: u64 = 16 * 1024 * 1024;
 
-/// Maximum number of tracked keys. Further large objects appear only in the ordinary random sample.
-const KEYS_MAX: usize = 64 * 1024;
+/// Maximum number of large objects whose keys are tracked. Further large objects are evicted only if they happen to be
+/// in the random sample of the whole index.
+const TRACKED_LARGE_OBJECTS_MAX: usize = 64 * 1024;
 
-/// The keys of large objects.
+/// The keys of the large cached objects, a few of which are added to every sample of eviction candidates.
 #[derive(Default)]
 pub(super) struct LargeObjects(Mutex<BTreeSet<KeyHash>>);
 
 impl LargeObjects {
     pub(super) fn apply_change(&self, change: &IndexChange) {
         match change {
-            IndexChange::Put(entry) => self.record_stored(entry),
+            IndexChange::Put(entry) => self.track_if_large(entry),
             IndexChange::Remove(key) => drop(self.0.lock().remove(key)),
             IndexChange::Touch(_) => {}
         }
     }
 
-    pub(super) fn record_stored(&self, entry: &Entry) {
-        if entry.size >= LARGE_BYTES_MIN {
+    pub(super) fn track_if_large(&self, entry: &Entry) {
+        if entry.size >= LARGE_OBJECT_BYTES_MIN {
             let mut keys = self.0.lock();
-            if keys.len() < KEYS_MAX {
+            if keys.len() < TRACKED_LARGE_OBJECTS_MAX {
                 keys.insert(entry.key);
             }
         }

@@ -1,5 +1,5 @@
-//! A download's file, created lazily. The first piece stays in memory until more data arrives, so that disk I/O never
-//! delays the first byte of a response.
+//! A download's file, created lazily. The first chunk of the download stays in memory until more data arrives, so that
+//! disk I/O never delays the first byte of a response.
 
 use std::fs::File;
 use std::io;
@@ -11,10 +11,10 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::os::mapping::Mapping;
 
-/// Holds the first piece of a download in memory until its file is created.
+/// A download's file that is created on demand. Until then, the first chunk of the download is held in memory.
 #[derive(Default)]
 pub(super) struct LazyFile {
-    /// The first piece, while the file does not exist.
+    /// The first chunk of the download, held here until the file has been created.
     first_bytes: Mutex<Bytes>,
     /// Held while the file is being created, which can be slow. Readers do not take this lock.
     creation_lock: Mutex<()>,
@@ -48,8 +48,8 @@ impl LazyFile {
         self.made.get()
     }
 
-    /// Keeps the first piece in memory. Returns false if a piece is already held, or the file exists or is being
-    /// created.
+    /// Keeps the first chunk of the download in memory. Returns false if a chunk is already held, or if the file exists
+    /// or is being created.
     pub(super) fn buffer_in_memory(&self, piece: &Bytes) -> bool {
         let Some(_nobody_makes_it) = self.creation_lock.try_lock() else { return false };
         let mut first = self.lock_first_bytes();
@@ -60,7 +60,8 @@ impl LazyFile {
         holds
     }
 
-    /// Returns the file. If it does not exist, calls `make` with the held piece to create it. Blocks.
+    /// Returns the download's file. If the file does not exist yet, `make` creates it and receives the first chunk that
+    /// was held in memory. Blocks on the disk.
     pub(super) fn get_or_create(
         &self,
         make: impl FnOnce(&[u8]) -> io::Result<CreatedFile>,
@@ -75,7 +76,8 @@ impl LazyFile {
         let first = self.lock_first_bytes().clone();
         let made = make(&first)?;
         let made = self.made.get_or_init(|| made);
-        // Drop the piece only after the file is visible, so that readers always find one of the two.
+        // Drop the in-memory chunk only after the file is available, so that readers always find the data in memory or
+        // in the file.
         self.clear();
         Ok(made)
     }
@@ -94,7 +96,7 @@ impl LazyFile {
         Some(self.made.get()?.mapping.as_ref()?.bytes(range))
     }
 
-    /// Drops the piece that is held in memory.
+    /// Drops the first chunk of the download, if it is held in memory.
     pub(super) fn clear(&self) {
         *self.lock_first_bytes() = Bytes::new();
     }

@@ -1,8 +1,8 @@
 //! Suspended downloads are partial files that are kept for resuming. They count towards the cache size and are evicted
 //! before any object.
 //!
-//! A file under `partial/` is suspended if no `KeyGuard` exists for its key. A download holds that guard until
-//! the download and all its readers have been dropped.
+//! A file under `partial/` is a suspended download if no `PartialFileGuard` exists for its key. A running download
+//! holds such a guard until the download and all its readers have been dropped.
 
 use std::collections::{HashMap, HashSet};
 use std::fs;
@@ -13,37 +13,38 @@ use super::files::{self, CacheFiles};
 use super::{KeyHash, Store};
 use crate::os::clock::Timestamp;
 
-/// Suspended downloads are deleted after this time.
-const AGE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
+/// An interrupted download is deleted if its partial file has not been written for this long.
+const SUSPENDED_DOWNLOAD_AGE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// The downloads that have files under `partial/`, by key.
 #[derive(Debug, Default)]
 pub(super) struct PartialFiles {
-    /// Keys of the downloads that have a journal.
+    /// Keys of the downloads that have a journal file, which records the received ranges for resuming.
     journalled: HashSet<KeyHash>,
-    /// Number of `KeyGuard` guards for each key.
+    /// The number of `PartialFileGuard`s for each key whose partial file is in use.
     in_use: HashMap<KeyHash, usize>,
     suspended: HashMap<KeyHash, SuspendedPartial>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct SuspendedPartial {
-    /// Bytes on disk.
+    /// The disk space that the partial file occupies, in bytes.
     bytes: u64,
-    /// When the file was last written, or the Unix epoch if it has no journal.
+    /// When the partial file was last written. For a file without a journal, which cannot be resumed, this is the Unix
+    /// epoch, so that the file is deleted first.
     written_at: Timestamp,
 }
 
 impl PartialFiles {
     /// Scans `partial/` and deletes files that cannot be resumed. No download may be using the directory.
     pub(super) fn open(files: &CacheFiles) -> Self {
-        let mut partials = Self { journalled: files.journal_keys().collect(), ..Self::default() };
+        let mut partials = Self { journalled: files.keys_with_download_journal().collect(), ..Self::default() };
         for file in fs::read_dir(files.path("partial")).into_iter().flatten().flatten() {
             let (name, path) = (file.file_name(), file.path());
             let key = name.to_str().and_then(|name| KeyHash::from_hex(name.strip_suffix(".journal").unwrap_or(name)));
             match key {
                 Some(key) if partials.contains(&key) && files.partial_path(&key).exists() => {
-                    partials.record_suspended(files, key)
+                    partials.record_suspended_download(files, key)
                 }
                 _ => drop(fs::remove_file(path)),
             }
@@ -52,7 +53,7 @@ impl PartialFiles {
         partials
     }
 
-    /// Returns whether the download of this key has a journal.
+    /// Returns whether the download for `key` has a journal file, from which it can be resumed.
     pub(super) fn contains(&self, key: &KeyHash) -> bool {
         self.journalled.contains(key)
     }
@@ -71,7 +72,7 @@ impl PartialFiles {
     }
 
     /// Records the key's partial file, if there is one, as a suspended download.
-    fn record_suspended(&mut self, files: &CacheFiles, key: KeyHash) {
+    fn record_suspended_download(&mut self, files: &CacheFiles, key: KeyHash) {
         let Ok(meta) = fs::symlink_metadata(files.partial_path(&key)) else { return };
         let written = meta.modified().ok().filter(|_| self.contains(&key));
         let since = written.and_then(|at| at.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
@@ -87,61 +88,65 @@ impl PartialFiles {
     }
 }
 
-/// Marks a key as in use, so that its partial file is neither counted as suspended nor evicted.
-pub(super) struct KeyGuard {
+/// Marks a download's key as in use. While the guard exists, the key's partial file does not count as an interrupted
+/// download and cannot be evicted.
+pub(super) struct PartialFileGuard {
     store: Store,
     key: KeyHash,
 }
 
-impl Drop for KeyGuard {
+impl Drop for PartialFileGuard {
     fn drop(&mut self) {
-        let mut partials = self.store.lock_partials();
+        let mut partials = self.store.lock_partial_files();
         let others = partials.in_use.get(&self.key).map_or(0, |count| count - 1);
         if others > 0 {
             partials.in_use.insert(self.key, others);
         } else {
             partials.in_use.remove(&self.key);
-            partials.record_suspended(self.store.files(), self.key);
+            partials.record_suspended_download(self.store.files(), self.key);
         }
     }
 }
 
 impl Store {
-    pub(super) fn guard_key(&self, key: KeyHash) -> KeyGuard {
-        let mut partials = self.lock_partials();
+    pub(super) fn mark_partial_file_in_use(&self, key: KeyHash) -> PartialFileGuard {
+        let mut partials = self.lock_partial_files();
         *partials.in_use.entry(key).or_default() += 1;
         partials.suspended.remove(&key);
-        KeyGuard { store: self.clone(), key }
+        PartialFileGuard { store: self.clone(), key }
     }
 
     /// Deletes the oldest suspended downloads until `needed` bytes are freed, and returns the number of bytes freed.
     /// Blocks.
-    pub(super) fn drop_suspended(&self, needed: u64) -> u64 {
+    pub(super) fn evict_suspended_downloads(&self, needed: u64) -> u64 {
         let mut freed = 0;
         while freed < needed
-            && let Some(bytes) = self.drop_oldest(|_| true)
+            && let Some(bytes) = self.delete_oldest_suspended_download(|_| true)
         {
             freed += bytes;
         }
         freed
     }
 
-    /// Deletes suspended downloads that are older than `AGE_MAX`. Blocks.
-    pub(super) fn sweep_suspended(&self) {
+    /// Deletes suspended downloads that are older than `SUSPENDED_DOWNLOAD_AGE_MAX`. Blocks.
+    pub(super) fn delete_expired_suspended_downloads(&self) {
         let now = self.clock().now();
-        while self.drop_oldest(|suspended| now.since(suspended.written_at) > AGE_MAX).is_some() {}
+        while self
+            .delete_oldest_suspended_download(|suspended| now.since(suspended.written_at) > SUSPENDED_DOWNLOAD_AGE_MAX)
+            .is_some()
+        {}
     }
 
     /// Deletes the oldest suspended download if `is_selected` accepts it, and returns its size. Returns `None` if
     /// nothing was deleted.
-    fn drop_oldest(&self, is_selected: impl Fn(&SuspendedPartial) -> bool) -> Option<u64> {
-        // Keep the file open until the lock is released. Unlinking an open file is fast, so other threads are not
-        // delayed.
+    fn delete_oldest_suspended_download(&self, is_selected: impl Fn(&SuspendedPartial) -> bool) -> Option<u64> {
+        // Keep the partial file open until the `partials` lock is released. The slow part of a deletion happens only
+        // when the file is closed, so threads that wait for the lock are not delayed.
         let _open;
-        let mut partials = self.lock_partials();
+        let mut partials = self.lock_partial_files();
         let (key, suspended) = partials.oldest_suspended().filter(|(_, suspended)| is_selected(suspended))?;
         let path = self.files().partial_path(&key);
-        _open = files::open_plain(&path);
+        _open = files::open_regular_file(&path);
         let _ = fs::remove_file(self.files().journal_path(&key));
         partials.remove(&key);
         match fs::remove_file(path) {

@@ -13,7 +13,8 @@ use crate::fault::{Cause, Fault};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct CacheLocation {
     device: Option<u64>,
-    /// The device that appears at this path if the cache's file system is unmounted. `None` for the root file system.
+    /// The device that the cache path would be on if the cache's file system were unmounted. `None` if the cache is on
+    /// the root file system.
     beneath: Option<u64>,
 }
 
@@ -28,8 +29,8 @@ impl CacheLocation {
         self.device.is_some() && device_id(&files.path("partial")) == self.device
     }
 
-    /// Returns whether the cache's file system has been unmounted. Files written then would fill the wrong disk and be
-    /// hidden by the next mount.
+    /// Returns whether the cache's file system has been unmounted. Files written in that state would fill the
+    /// underlying disk, and would be hidden when the file system is mounted again.
     fn is_unmounted(&self, root: &Path) -> bool {
         self.beneath.is_some() && root.ancestors().find_map(device_id) == self.beneath
     }
@@ -40,8 +41,8 @@ fn device_id(path: &Path) -> Option<u64> {
 }
 
 impl Store {
-    /// Returns whether the cache directory is still on its original device. If not, a missing file does not imply
-    /// damage.
+    /// Returns whether the cache directory is still on the device where it was opened. If it is not, a missing file
+    /// does not mean that the object is damaged.
     pub(super) fn is_on_original_device(&self) -> bool {
         self.0.location.try_read().is_some_and(|place| place.is_unchanged(&self.0.files))
     }
@@ -50,7 +51,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the file system is not mounted or the directory cannot be recreated.
-    pub(super) fn recover_location(&self) -> Result<(), Fault> {
+    pub(super) fn reopen_cache_dir_if_replaced(&self) -> Result<(), Fault> {
         if self.is_on_original_device() {
             return Ok(());
         }
@@ -69,12 +70,12 @@ impl Store {
             "{} has been emptied or replaced; the cache continues with the current contents of the directory",
             root.display()
         );
-        *self.lock_partials() = PartialFiles::open(files);
+        *self.lock_partial_files() = PartialFiles::open(files);
         self.0.hot.clear();
         self.0.index.reopen_in_new_dir();
         *place = CacheLocation::capture(root);
         drop(place);
-        self.refill_index();
+        self.start_index_rebuild_if_lost();
         Ok(())
     }
 }

@@ -14,19 +14,20 @@ use crate::content::KeyHash;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 
-/// Interval at which usage statistics are written to the index.
-pub(super) const TOUCH_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval at which the use counts and timestamps of cached objects are written to the index.
+pub(super) const USAGE_WRITE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Maximum number of entries with unwritten statistics. Further entries are updated only in memory.
-const TOUCHED_MAX: usize = 65_536;
+/// Maximum number of index entries whose use counts and timestamps are waiting to be written. Further entries are
+/// updated only in memory.
+const ENTRIES_WITH_UNWRITTEN_USAGE_MAX: usize = 65_536;
 
 impl Store {
-    /// Finds an open object, without touching the disk.
+    /// Returns the object for `key` if it is already open (hot). Does not access the disk.
     pub fn lookup_hot(&self, key: &KeyHash) -> Option<Arc<HotObject>> {
         self.0.hot.get(key)
     }
 
-    /// Returns the entry for a key, reading the index if the entry is not hot.
+    /// Returns the index entry for `key`. Reads the on-disk index unless the object is already open.
     pub async fn lookup(&self, key: KeyHash) -> Result<Option<Arc<Entry>>, Fault> {
         if let Some(hot) = self.0.hot.get(&key) {
             return Ok(Some(hot.entry.clone()));
@@ -52,52 +53,54 @@ impl Store {
         let (store, wanted) = (self.clone(), entry.clone());
         let opened = run_blocking("open an object", move || {
             let blob = Arc::new(Blob::open(&store.0.files, &wanted, &store.0.clock)?);
-            store.keep_hot(&wanted, &blob);
+            store.keep_object_open(&wanted, &blob);
             Ok(blob)
         });
         opened.await.inspect_err(|fault| {
-            self.drop_damaged(entry, fault);
+            self.remove_if_damaged(entry, fault);
         })
     }
 
-    /// Adds an open object to the hot cache, unless its entry has since been replaced or removed. Blocks.
-    pub(super) fn keep_hot(&self, entry: &Arc<Entry>, blob: &Arc<Blob>) {
-        let _order = self.lock_order();
+    /// Keeps an object open for later requests, unless its index entry has since been replaced or removed. Blocks on
+    /// the disk.
+    pub(super) fn keep_object_open(&self, entry: &Arc<Entry>, blob: &Arc<Blob>) {
+        let _order = self.lock_entry_changes();
         let existing = self.0.index.look_up(&entry.key);
         if matches!(existing, Ok(Some(existing)) if existing.object == entry.object && existing.head == entry.head) {
             self.0.hot.insert(entry.key, HotObject::new(entry.clone(), blob.clone()));
         }
     }
 
-    /// Records that an entry was read from the index. This protects the entry from eviction but does not count as a
-    /// hit.
+    /// Updates the last-used time of an entry that was read from the index. This makes eviction of the entry less
+    /// likely, but does not count as a hit.
     fn record_lookup(&self, entry: &Arc<Entry>, now: Timestamp) {
-        let unwritten = self.lock_touched().get(&entry.key).filter(|known| known.object == entry.object).cloned();
+        let unwritten =
+            self.lock_unwritten_usage().get(&entry.key).filter(|known| known.object == entry.object).cloned();
         entry.uses.fetch_max(unwritten.map_or(0, |known| known.use_count()), Ordering::Relaxed);
-        if now.since(Timestamp(entry.used_at.swap(now.0, Ordering::Relaxed))) > TOUCH_INTERVAL {
-            self.record_touched(entry);
+        if now.since(Timestamp(entry.used_at.swap(now.0, Ordering::Relaxed))) > USAGE_WRITE_INTERVAL {
+            self.queue_usage_update(entry);
         }
     }
 
-    /// Records that a client was served from an entry.
+    /// Records a cache hit on `entry`, by updating its use count and last-used time.
     pub fn record_hit(&self, entry: &Arc<Entry>, now: Timestamp) {
         entry.touch(now);
-        self.record_touched(entry);
+        self.queue_usage_update(entry);
     }
 
-    /// Like [`Self::record_hit`], for an entry that has had a hit before. This function takes no lock while the entry
-    /// is in constant use.
-    pub fn touch(&self, entry: &Arc<Entry>, now: Timestamp) {
+    /// Like [`Self::record_hit`], for an index entry that has had a hit before. Takes no lock if the entry was last
+    /// used within `USAGE_WRITE_INTERVAL`, because its statistics are then already queued for writing.
+    pub fn record_repeated_hit(&self, entry: &Arc<Entry>, now: Timestamp) {
         let written = entry.used_at();
         entry.touch(now);
-        if now.since(written) > TOUCH_INTERVAL {
-            self.record_touched(entry);
+        if now.since(written) > USAGE_WRITE_INTERVAL {
+            self.queue_usage_update(entry);
         }
     }
 
-    pub(super) fn record_touched(&self, entry: &Arc<Entry>) {
-        let mut touched = self.lock_touched();
-        if touched.len() < TOUCHED_MAX {
+    pub(super) fn queue_usage_update(&self, entry: &Arc<Entry>) {
+        let mut touched = self.lock_unwritten_usage();
+        if touched.len() < ENTRIES_WITH_UNWRITTEN_USAGE_MAX {
             touched.insert(entry.key, entry.clone());
         }
     }
@@ -105,7 +108,7 @@ impl Store {
     /// Records that upstream revalidated an entry at the time `then`.
     pub fn mark_revalidated_at(&self, entry: &Arc<Entry>, then: Timestamp) {
         entry.confirmed_at.fetch_max(then.0, Ordering::Relaxed);
-        self.record_touched(entry);
+        self.queue_usage_update(entry);
     }
 
     /// Records that upstream has just revalidated an entry, optionally with updated headers. An entry that has since
@@ -127,17 +130,17 @@ impl Store {
                 let mut updated = Entry::new(&plan, entry.object, entry.size, now);
                 updated.stored_at = entry.stored_at;
                 updated.uses = AtomicU64::new(entry.use_count());
-                let order = self.lock_order();
+                let order = self.lock_entry_changes();
                 if self.key_refers_to(&order, &entry.key, &entry.object).unwrap_or(false) {
                     self.0.hot.remove(&entry.key);
-                    self.queue_change(&order, IndexChange::Put(Arc::new(updated)));
+                    self.queue_index_change(&order, IndexChange::Put(Arc::new(updated)));
                 }
             }
-            _ => self.record_touched(entry),
+            _ => self.queue_usage_update(entry),
         }
     }
 
-    /// Returns whether `key` still refers to `object`. The caller must hold the `lock_order` lock.
+    /// Returns whether `key` still refers to `object` in the index. The caller must hold the `order` lock.
     pub(super) fn key_refers_to(
         &self,
         _order: &MutexGuard<'_, ()>,
@@ -147,7 +150,7 @@ impl Store {
         Ok(self.0.index.look_up(key)?.is_some_and(|existing| existing.object == *object))
     }
 
-    pub(super) fn lock_touched(&self) -> MutexGuard<'_, HashMap<KeyHash, Arc<Entry>>> {
+    pub(super) fn lock_unwritten_usage(&self) -> MutexGuard<'_, HashMap<KeyHash, Arc<Entry>>> {
         self.0.touched.lock()
     }
 }

@@ -8,8 +8,8 @@
 //! The locks that each step takes are shown in parentheses.
 //!
 //! 1. [`Store::begin_object`] frees and reserves disk space for a download (`evicting`).
-//! 2. One writer at a time writes the data (`writable`). The file is created when the second piece arrives (`creation_lock`,
-//!    `partials`).
+//! 2. One writer at a time writes the data (`writable`). The file is created when the second chunk arrives
+//!    (`creation_lock`, `partials`).
 //! 3. The content is hashed as it arrives (`hashing`). The final hash becomes the object's name.
 //! 4. [`PartialObject::publish`] renames the file. Meanwhile, no other thread can delete an object with that hash
 //!    (`naming`) or start a download of the same key (`partials`). The entry then becomes visible to lookups (`order`).
@@ -78,7 +78,7 @@ pub(crate) use hashing::DigestHasher;
 pub use hot::HotObject;
 pub use index::UsageCategory;
 pub use object::{Entry, Head, ObjectId, ObjectPlan};
-pub use partial::{PartialObject, WRITE_MAX};
+pub use partial::{BYTES_PER_WRITE_MAX, PartialObject};
 pub use summaries::EntrySummary;
 pub use walk::VerifyReport;
 
@@ -89,38 +89,40 @@ use crate::os::clock::Clock;
 use crate::os::{disk, limits, tasks};
 use durable::PublishedObject;
 use files::CacheFiles;
-use hot::{HotWeighter, OPEN_FILE_WEIGHT};
+use hot::{HotObjectMemoryWeighter, OPEN_FILE_MEMORY_BYTES_MIN};
 use index::{Index, IndexChange};
 use large::LargeObjects;
 use leftovers::PartialFiles;
 use location::CacheLocation;
-use refill::INDEX_LOST;
+use refill::INDEX_REBUILD_MESSAGE;
 
-/// Hot objects use at most the node's memory limit divided by this number, regardless of the configuration.
-const HOT_MEMORY_DIVISOR: u64 = 4;
+/// Objects that are kept open (hot objects) use at most the node's memory limit divided by this number, regardless of
+/// the configuration.
+const HOT_OBJECTS_MEMORY_LIMIT_DIVISOR: u64 = 4;
 
-/// Number of keys remembered for downloads of unknown length that did not fit.
-const OVERSIZED_MAX: usize = 1024;
+/// Maximum number of remembered downloads that had no known length and turned out not to fit in the cache.
+const REMEMBERED_OVERSIZED_DOWNLOADS_MAX: usize = 1024;
 
 #[derive(Debug, Clone)]
 pub struct StoreOptions {
     pub dir: PathBuf,
     pub size: CacheSize,
-    /// Bytes of small hot objects (and weight of open files) kept in memory.
+    /// The memory budget for objects that are kept open, in bytes. It covers the content of small objects, and a fixed
+    /// charge for each open file.
     pub memory_size: u64,
-    /// Maximum number of files that hot objects can keep open.
+    /// Maximum number of cached files that the store keeps open for later requests.
     pub open_files: u64,
     pub clock: Clock,
 }
 
-/// The store. Cheap to clone.
+/// A handle to the on-disk cache. Cheap to clone.
 #[derive(Clone)]
 pub struct Store(Arc<StoreInner>);
 
 struct StoreInner {
     files: CacheFiles,
     index: Index,
-    hot: quick_cache::sync::Cache<KeyHash, Arc<HotObject>, HotWeighter>,
+    hot: quick_cache::sync::Cache<KeyHash, Arc<HotObject>, HotObjectMemoryWeighter>,
     touched: Mutex<HashMap<KeyHash, Arc<Entry>>>,
     /// The queue of changes for the index writer thread. It is unbounded because a sender may hold a lock that the
     /// writer thread needs.
@@ -128,10 +130,10 @@ struct StoreInner {
     writer: Mutex<Option<JoinHandle<bool>>>,
     scrubber: Mutex<Option<WorkerThread<()>>>,
     evictor: Mutex<Option<WorkerThread<()>>>,
-    /// Held while the entries that lookups see are changed, so that an earlier read cannot restore an entry that has
-    /// just been removed.
+    /// Held while an index change is made visible to lookups. It prevents a thread that read an entry earlier from
+    /// restoring the entry after it has been removed.
     order: Mutex<()>,
-    /// Number of entries that have become visible since the start.
+    /// Number of index entries that have been added or replaced since the store was opened.
     publish_count: AtomicU64,
     evicting: Mutex<()>,
     growing_bytes: AtomicU64,
@@ -142,10 +144,11 @@ struct StoreInner {
     oversized: quick_cache::sync::Cache<KeyHash, u64>,
     /// Prevents an object from being published again while its old files are being deleted.
     naming: Mutex<()>,
-    /// The thread that syncs published objects.
+    /// The thread that syncs the files of completed downloads to disk.
     published: Mutex<Option<WorkerThread<PublishedObject>>>,
     size: CacheSize,
-    /// Upper bound on the cache size, regardless of the configuration. Only in-memory file systems have such a bound.
+    /// Upper bound on the cache size, regardless of the configuration: half of the memory on a tmpfs, and unlimited on
+    /// other file systems.
     size_max: u64,
     location: RwLock<CacheLocation>,
     degraded: Mutex<Option<String>>,
@@ -155,7 +158,8 @@ struct StoreInner {
     scanning: AtomicBool,
     /// Held while the cache directory is being scanned.
     reading: Mutex<()>,
-    /// The value of `Index::loss_count` at the start of the last completed rebuild.
+    /// The value of `Index::loss_count` when the last completed index rebuild started. If the count is now different,
+    /// the index must be rebuilt again.
     filled: AtomicU64,
     watcher: OnceLock<Arc<dyn StoreObserver>>,
     clock: Clock,
@@ -190,7 +194,7 @@ fn start_thread<T: Send + 'static>(
     started.map_err(|e| Fault::internal(format!("cannot start the cache thread `{name}`: {e}")))
 }
 
-/// Cache statistics for `status`.
+/// Cache statistics for `imirror status`.
 #[derive(Debug, Clone, Serialize)]
 pub struct StoreUsage {
     pub objects: u64,
@@ -205,7 +209,8 @@ pub struct StoreUsage {
 }
 
 impl Store {
-    /// Opens or creates the store. A damaged index is rebuilt in the background from the entry files.
+    /// Opens or creates the store. A damaged index is rebuilt in the background from the `.entry` files next to the
+    /// objects.
     pub fn open(options: StoreOptions) -> Result<Self, Fault> {
         let files = CacheFiles::create(&options.dir)?;
         let lock = lock_cache_dir(&files)?;
@@ -214,11 +219,12 @@ impl Store {
         let had_index = path.exists();
         let index = Index::open(&path, options.clock.clone())?;
         let (changes, queue) = channel();
-        // This must run before any download starts, because a new download has no journal and would be deleted.
+        // Scan `partial/` before any download starts. The scan deletes files without a journal, and a new download has
+        // no journal yet.
         let partials = PartialFiles::open(&files);
         let memory = limits::memory_limit();
-        let memory_size = options.memory_size.min(memory / HOT_MEMORY_DIVISOR);
-        let open_file = (memory_size / options.open_files.max(1)).max(OPEN_FILE_WEIGHT);
+        let memory_size = options.memory_size.min(memory / HOT_OBJECTS_MEMORY_LIMIT_DIVISOR);
+        let open_file = (memory_size / options.open_files.max(1)).max(OPEN_FILE_MEMORY_BYTES_MIN);
         if disk::supports_mmap(files.root()).is_ok_and(|maps| !maps) {
             tracing::warn!(
                 "the file system of {} does not support memory mapping; reading files instead, which uses more \
@@ -229,7 +235,7 @@ impl Store {
         let store = Self(Arc::new(StoreInner {
             files,
             index,
-            hot: quick_cache::sync::Cache::with_weighter(4096, memory_size, HotWeighter { open_file }),
+            hot: quick_cache::sync::Cache::with_weighter(4096, memory_size, HotObjectMemoryWeighter { open_file }),
             touched: Mutex::default(),
             changes: Mutex::new(Some(changes)),
             writer: Mutex::default(),
@@ -241,11 +247,11 @@ impl Store {
             growing_bytes: AtomicU64::new(0),
             external_bytes_stored: AtomicU64::new(0),
             partials: Mutex::new(partials),
-            oversized: quick_cache::sync::Cache::new(OVERSIZED_MAX),
+            oversized: quick_cache::sync::Cache::new(REMEMBERED_OVERSIZED_DOWNLOADS_MAX),
             naming: Mutex::default(),
             published: Mutex::default(),
             size: options.size,
-            size_max: if disk::is_in_memory(&options.dir) { memory / 2 } else { u64::MAX },
+            size_max: if disk::is_on_tmpfs(&options.dir) { memory / 2 } else { u64::MAX },
             location: RwLock::new(CacheLocation::capture(&options.dir)),
             degraded: Mutex::default(),
             evictions: AtomicU64::new(0),
@@ -258,28 +264,29 @@ impl Store {
             clock: options.clock,
             lock: Mutex::new(lock),
         }));
-        store.sweep_suspended();
+        store.delete_expired_suspended_downloads();
         let weak = || Arc::downgrade(&store.0);
         let inner = weak();
         *store.0.writer.lock() = Some(start_thread("index", move || writer::run_index_writer(&inner, &queue))?);
-        *store.0.published.lock() = Some(WorkerThread::start("sync", durable::WAITING_MAX, durable::run_sync_worker)?);
+        *store.0.published.lock() =
+            Some(WorkerThread::start("sync", durable::SYNC_QUEUE_OBJECTS_MAX, durable::run_sync_worker)?);
         let inner = weak();
         *store.0.scrubber.lock() =
             Some(WorkerThread::start("scrub", 0, move |stop| scrub::run_scrubber(&inner, stop))?);
         let inner = weak();
         *store.0.evictor.lock() =
             Some(WorkerThread::start("evict", 1, move |calls| capacity::run_eviction_worker(&inner, calls))?);
-        // The size limit may have been lowered since the last run.
+        // Start an eviction, because the cache size limit may have been lowered since the node last ran.
         store.evict_in_background();
         Ok(store)
     }
 
-    /// Returns whether an earlier download of this key left a journal.
-    pub fn has_partial(&self, key: &KeyHash) -> bool {
-        self.lock_partials().contains(key)
+    /// Returns whether an interrupted download for `key` left a journal file, from which it may be resumed.
+    pub fn has_resumable_download(&self, key: &KeyHash) -> bool {
+        self.lock_partial_files().contains(key)
     }
 
-    fn lock_partials(&self) -> MutexGuard<'_, PartialFiles> {
+    fn lock_partial_files(&self) -> MutexGuard<'_, PartialFiles> {
         self.0.partials.lock()
     }
 
@@ -292,13 +299,13 @@ impl Store {
         StoreUsage {
             objects: self.0.index.object_count(),
             bytes: self.evictable_bytes() + self.unevictable_bytes(),
-            limit_bytes: self.limit_bytes(),
+            limit_bytes: self.size_limit_bytes(),
             evictions: self.0.evictions.load(Ordering::Relaxed),
             evicted_bytes: self.0.evicted_bytes.load(Ordering::Relaxed),
             degraded: self
                 .lock_degraded_reason()
                 .clone()
-                .or_else(|| self.is_index_lost().then(|| INDEX_LOST.to_owned())),
+                .or_else(|| self.is_index_lost().then(|| INDEX_REBUILD_MESSAGE.to_owned())),
         }
     }
 
@@ -307,9 +314,10 @@ impl Store {
         self.0.index.usage_by_category()
     }
 
-    /// Writes pending changes and records a clean shutdown. Blocks.
+    /// Stops the background threads, writes the remaining changes to the index, and records a clean shutdown. Blocks.
     pub fn close(&self) {
-        // Release the locks before joining, because the eviction thread takes its lock to check whether to continue.
+        // Release the `scrubber` and `evictor` locks before joining the threads. The eviction thread takes the
+        // `evictor` lock to check whether to continue, and would otherwise deadlock.
         let (scrubber, evictor) = (self.0.scrubber.lock().take(), self.0.evictor.lock().take());
         [scrubber, evictor].into_iter().flatten().for_each(WorkerThread::stop);
         let published = self.0.published.lock().take();
@@ -330,15 +338,17 @@ impl Store {
         &self.0.clock
     }
 
-    /// Queues a published object to be synced and then indexed. If the queue is full, the object is indexed without a
-    /// sync. Verification detects any data lost in a power cut before it is served.
-    fn make_durable(&self, partial: Arc<PartialObject>, entry: Arc<Entry>) {
+    /// Queues a completed download to be synced to disk and then written to the index. If the sync queue is full, the
+    /// object is indexed without a sync. That is safe, because objects are verified before they are served, which
+    /// detects data lost in a power cut.
+    fn queue_for_sync_and_indexing(&self, partial: Arc<PartialObject>, entry: Arc<Entry>) {
         let published = self.0.published.lock().as_ref().map(|worker| worker.queue.clone());
         match published.map(|published| published.try_send((partial, entry))) {
-            Some(Err(TrySendError::Full((_, entry)))) => self.put_or_delete(&entry),
+            Some(Err(TrySendError::Full((_, entry)))) => self.index_entry_or_delete_if_replaced(&entry),
             Some(_) => {}
             None => {
-                // The store is closed, so the next start must scan the directory to find this object.
+                // The store is already closed, so this object will not reach the index. Remove the clean shutdown
+                // marker, so that the next start scans the cache directory and finds the object.
                 self.0.scanning.store(true, Ordering::Relaxed);
                 let _ = std::fs::remove_file(self.0.files.path("clean"));
             }
@@ -350,10 +360,10 @@ fn lock_cache_dir(files: &CacheFiles) -> Result<File, Fault> {
     let path = files.path("lock");
     let file = File::create(&path).map_err(|e| Fault::disk(path.display(), &e))?;
     let locked = rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive);
-    check_usable(locked, files.root()).map(|()| file)
+    check_cache_dir_lock_result(locked, files.root()).map(|()| file)
 }
 
-fn check_usable(locked: rustix::io::Result<()>, dir: &Path) -> Result<(), Fault> {
+fn check_cache_dir_lock_result(locked: rustix::io::Result<()>, dir: &Path) -> Result<(), Fault> {
     let dir = dir.display();
     match locked {
         Ok(()) => Ok(()),
@@ -361,9 +371,12 @@ fn check_usable(locked: rustix::io::Result<()>, dir: &Path) -> Result<(), Fault>
             "another imirror process is using the cache directory {dir}. Stop that process, or set a \
              different `cache_dir` for this node"
         ))),
-        // Keep serving on file systems that do not support locks.
+        // Some file systems do not support `flock`. Use the cache directory without the lock in that case.
         Err(error) => {
-            tracing::warn!("cannot lock {dir} ({error}). Make sure that no other imirror process is using it");
+            tracing::warn!(
+                "cannot lock the cache directory {dir} ({error}). Make sure that no other imirror process is \
+                 using it"
+            );
             Ok(())
         }
     }

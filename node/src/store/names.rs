@@ -14,23 +14,31 @@ use super::{Entry, HotObject, ObjectId, ObjectPlan, Store, run_blocking};
 use crate::content::{Algorithm, Digest, KeyHash, Url};
 use crate::fault::Fault;
 
-/// Number of bytes hashed per step.
-const CHUNK_BYTES: u64 = 1024 * 1024;
+/// Number of bytes read at a time when computing the digest of a cached object.
+const DIGEST_READ_CHUNK_BYTES: u64 = 1024 * 1024;
 
 impl Store {
-    /// Adds another key for an object, copying the entry's headers and revalidation time. Returns `None` if the object
-    /// has since been removed or the link cannot be written.
-    pub async fn link(&self, entry: &Arc<Entry>, key: KeyHash, url: Url) -> Option<Arc<Entry>> {
+    /// Makes the object of `entry` available under another key and URL, with a copy of the entry's headers and
+    /// revalidation time. Returns `None` if the object has since been removed or the new entry cannot be written.
+    pub async fn add_key_for_object(&self, entry: &Arc<Entry>, key: KeyHash, url: Url) -> Option<Arc<Entry>> {
         let (store, entry) = (self.clone(), entry.clone());
-        run_blocking("name an object", move || store.link_now(&entry, key, url)).await.unwrap_or_default()
+        run_blocking("name an object", move || store.add_key_for_object_blocking(&entry, key, url))
+            .await
+            .unwrap_or_default()
     }
 
-    fn link_now(&self, entry: &Arc<Entry>, key: KeyHash, url: Url) -> Result<Option<Arc<Entry>>, Fault> {
-        self.wait_for_writer();
+    fn add_key_for_object_blocking(
+        &self,
+        entry: &Arc<Entry>,
+        key: KeyHash,
+        url: Url,
+    ) -> Result<Option<Arc<Entry>>, Fault> {
+        self.wait_for_index_writer();
         let now = self.0.clock.now();
         let mut plan = entry.plan();
         if url.authority() != entry.url.authority() {
-            // An `ETag` is specific to one server, whereas mirrors preserve modification dates.
+            // Drop the `ETag` for another mirror, because it is specific to one server. `Last-Modified` stays, because
+            // mirrors preserve modification dates.
             plan.head.headers.remove(ETAG);
         }
         (plan.key, plan.url) = (key, url);
@@ -40,13 +48,13 @@ impl Store {
         let path = files.entry_path(&entry.object, &key);
         let error = |e: std::io::Error| Fault::disk(path.display(), &e);
         // Prevent the deletion of the object until the new entry is visible to lookups.
-        let _naming = self.lock_naming();
+        let _naming = self.lock_object_files();
         if self.0.index.look_up(&entry.key)?.is_none_or(|known| known.object != entry.object) {
             return Ok(None);
         }
-        files.write_new_entry(&linked).and_then(|copy| copy.replace(&path)).map_err(error)?;
-        let order = self.lock_order();
-        self.queue_change(&order, IndexChange::Put(linked.clone()));
+        files.write_temporary_entry_file(&linked).and_then(|copy| copy.replace(&path)).map_err(error)?;
+        let order = self.lock_entry_changes();
+        self.queue_index_change(&order, IndexChange::Put(linked.clone()));
         match self.0.hot.peek(&entry.key).filter(|hot| hot.entry.object == entry.object) {
             Some(hot) => {
                 self.0.hot.insert(key, HotObject::new(linked.clone(), hot.blob.clone()));
@@ -57,7 +65,7 @@ impl Store {
     }
 
     /// Returns these keys together with all other keys that refer to the same objects.
-    pub async fn with_linked_keys(&self, keys: Vec<KeyHash>) -> Result<BTreeSet<KeyHash>, Fault> {
+    pub async fn all_keys_of_same_objects(&self, keys: Vec<KeyHash>) -> Result<BTreeSet<KeyHash>, Fault> {
         let store = self.clone();
         run_blocking("look for other names", move || {
             let mut names: BTreeSet<_> = keys.iter().copied().collect();
@@ -67,9 +75,10 @@ impl Store {
                     .0
                     .files
                     .keys_of_object(&entry.object)
-                    .map_err(|e| Fault::disk("the names of an object", &e))?;
+                    .map_err(|e| Fault::disk("listing the keys of a cached file", &e))?;
                 for other in beside {
-                    // The entry file may be stale: its key could now refer to a different object.
+                    // Check the index, because an `.entry` file may be stale: its key could now refer to a different
+                    // object.
                     if store.0.index.look_up(&other)?.is_some_and(|known| known.object == entry.object) {
                         names.insert(other);
                     }
@@ -80,26 +89,27 @@ impl Store {
         .await
     }
 
-    /// Makes an object stored under its URL available under its digest too, and vice versa.
+    /// Makes an object that is cached under its URL available under its digest too, and vice versa.
     pub async fn link_url_and_digest(&self, entry: &Arc<Entry>) {
-        let Some(other) = entry.other_key() else { return };
+        let Some(other) = entry.counterpart_url_or_digest_key() else { return };
         let known = self.lookup(other).await.unwrap_or_default();
         if known.is_none_or(|known| known.object != entry.object) {
-            self.link(entry, other, entry.url.clone()).await;
+            self.add_key_for_object(entry, other, entry.url.clone()).await;
         }
     }
 
-    /// Returns the entry with a digest for `algorithm`. If that digest is not known, reads the whole object to compute
-    /// it.
+    /// Returns `entry` with its digest set to one of type `algorithm`. If the entry has no such digest, reads the whole
+    /// object to compute it.
     pub async fn with_digest(&self, entry: &Arc<Entry>, algorithm: Algorithm) -> Result<Arc<Entry>, Fault> {
         if entry.digest.as_ref().is_some_and(|digest| digest.algorithm() == algorithm) {
             return Ok(entry.clone());
         }
         let blob = self.open_blob(entry).await?;
         let (store, old) = (self.clone(), entry.clone());
-        let hashed = run_blocking("hash an object", move || store.set_digest(&old, digest_of(&blob, algorithm)?)).await;
+        let hashed =
+            run_blocking("hash an object", move || store.set_digest(&old, compute_digest(&blob, algorithm)?)).await;
         let known = hashed.inspect_err(|fault| {
-            self.drop_damaged(entry, fault);
+            self.remove_if_damaged(entry, fault);
         })?;
         self.link_url_and_digest(&known).await;
         Ok(known)
@@ -111,38 +121,39 @@ impl Store {
         known.confirmed_at.store(entry.confirmed_at().0, Ordering::Relaxed);
         known.merge_usage(entry);
         let known = Arc::new(known);
-        let order = self.lock_order();
+        let order = self.lock_entry_changes();
         if self.0.index.look_up(&entry.key)?.is_some_and(|current| current.object == entry.object) {
             self.0.hot.remove(&entry.key);
-            self.queue_change(&order, IndexChange::Put(known.clone()));
+            self.queue_index_change(&order, IndexChange::Put(known.clone()));
         }
         Ok(known)
     }
 
-    /// Returns the other key of `entry` (its digest's key or its URL's key), if the entry under that key has the same
-    /// object and URL.
-    pub(super) fn linked_entry(&self, entry: &Entry) -> Option<KeyHash> {
-        let other = entry.other_key()?;
+    /// An object can be cached under both its URL and its digest. Given the entry for one of these two keys, returns
+    /// the other key, provided that its entry has the same object and URL.
+    pub(super) fn paired_url_or_digest_key(&self, entry: &Entry) -> Option<KeyHash> {
+        let other = entry.counterpart_url_or_digest_key()?;
         let known = self.0.index.look_up(&other).ok()??;
         (known.object == entry.object && known.url == entry.url).then_some(other)
     }
 
-    /// Returns the digest key that must be evicted together with `entry`. The digest key stays for as long as
-    /// another URL keeps the object in the cache, because peers and other mirrors find the object by that key. Blocks.
+    /// Returns the key of the object's digest, if that key must be evicted together with the URL entry `entry`. The
+    /// digest key is kept while the object is also cached under another URL, because peers and requests for other
+    /// mirrors find the object by its digest. Blocks on the disk.
     pub(super) fn digest_key_evicted_with(&self, entry: &Entry) -> Option<KeyHash> {
-        let key = entry.other_key().filter(|_| !entry.is_content_addressed())?;
+        let key = entry.counterpart_url_or_digest_key().filter(|_| !entry.is_content_addressed())?;
         let by_digest = self.0.index.look_up(&key).ok()??;
         (by_digest.object == entry.object && !self.has_other_url(&entry.object, &[entry.key, key])).then_some(key)
     }
 
-    /// Returns whether `entry` is a digest key whose object is also stored under a URL. Blocks.
-    pub(super) fn is_kept_by_url(&self, entry: &Entry) -> bool {
+    /// Returns whether `entry` is keyed by digest, and its object is also cached under a URL. Blocks on the disk.
+    pub(super) fn is_digest_entry_of_cached_url(&self, entry: &Entry) -> bool {
         entry.is_content_addressed()
-            && (self.linked_entry(entry).is_some() || self.has_other_url(&entry.object, &[entry.key]))
+            && (self.paired_url_or_digest_key(entry).is_some() || self.has_other_url(&entry.object, &[entry.key]))
     }
 
-    /// Returns whether `object` is stored under a URL whose key is not in `known`. The directory is read only if the
-    /// index counts more keys than `known` contains.
+    /// Returns whether `object` is cached under a URL whose key is not in `known`. The object's directory is listed
+    /// only if the index counts more keys for the object than `known` contains.
     fn has_other_url(&self, object: &ObjectId, known: &[KeyHash]) -> bool {
         let is_other_url = |key: &KeyHash| {
             let entry = self.0.index.look_up(key).ok().flatten();
@@ -171,17 +182,17 @@ impl Entry {
         self.digest.as_ref().and_then(Digest::content_key) == Some(self.key)
     }
 
-    fn other_key(&self) -> Option<KeyHash> {
+    fn counterpart_url_or_digest_key(&self) -> Option<KeyHash> {
         let content = self.digest.as_ref()?.content_key()?;
         Some(if self.key == content { self.url.key_hash() } else { content })
     }
 }
 
-fn digest_of(blob: &Blob, algorithm: Algorithm) -> Result<Digest, Fault> {
+fn compute_digest(blob: &Blob, algorithm: Algorithm) -> Result<Digest, Fault> {
     let mut hasher = DigestHasher::new(algorithm);
     let mut at = 0;
     while at < blob.len() {
-        let piece = blob.read_and_verify(at..(at + CHUNK_BYTES).min(blob.len()))?;
+        let piece = blob.read_and_verify(at..(at + DIGEST_READ_CHUNK_BYTES).min(blob.len()))?;
         hasher.update(&piece);
         at += piece.len() as u64;
     }
@@ -216,14 +227,14 @@ mod tests {
         );
 
         let other = url("http://b.example.org/q/p");
-        let linked = store.link(&content, other.key_hash(), other.clone()).await.unwrap();
+        let linked = store.add_key_for_object(&content, other.key_hash(), other.clone()).await.unwrap();
         assert_eq!((linked.object, &linked.url), (entry.object, &other));
         assert_eq!(store.open_blob(&linked).await.unwrap().read_bytes(0..7).await.unwrap(), &b"content"[..]);
         store.flush();
         assert_eq!((store.usage().objects, store.usage().bytes), (1, 7), "both keys share one object");
         let verified = store.verify(|_| {}).await.unwrap();
         assert_eq!((verified.checked, verified.bytes), (1, 7), "a shared object is verified once");
-        let names = store.with_linked_keys(vec![entry.key]).await.unwrap();
+        let names = store.all_keys_of_same_objects(vec![entry.key]).await.unwrap();
         assert_eq!(names, [entry.key, content.key, other.key_hash()].into());
     }
 
@@ -233,14 +244,17 @@ mod tests {
         let (store, _) = store_in(&dir);
         let entry = put(&store, URL, b"content").await;
         let known = store.with_digest(&entry, Algorithm::Sha256).await.unwrap();
-        let content = known.other_key().unwrap();
-        assert_eq!(store.linked_entry(&known), Some(content));
+        let content = known.counterpart_url_or_digest_key().unwrap();
+        assert_eq!(store.paired_url_or_digest_key(&known), Some(content));
         assert!(store.remove(entry.key).await.unwrap());
         assert!(store.lookup(content).await.unwrap().is_none());
         store.flush();
         assert_eq!(store.usage().objects, 0);
         assert!(
-            store.link(&known, url("http://c.example.org/").key_hash(), url("http://c.example.org/")).await.is_none()
+            store
+                .add_key_for_object(&known, url("http://c.example.org/").key_hash(), url("http://c.example.org/"))
+                .await
+                .is_none()
         );
     }
 
@@ -250,8 +264,8 @@ mod tests {
         let (store, _) = store_in(&dir);
         let entry = put(&store, URL, b"content").await;
         let known = store.with_digest(&entry, Algorithm::Md5).await.unwrap();
-        assert!(known.digest.is_some() && known.other_key().is_none());
+        assert!(known.digest.is_some() && known.counterpart_url_or_digest_key().is_none());
         let known = store.with_digest(&known, Algorithm::Sha256).await.unwrap();
-        assert!(known.other_key().is_some(), "a strong digest replaces a weak one");
+        assert!(known.counterpart_url_or_digest_key().is_some(), "a strong digest replaces a weak one");
     }
 }

@@ -46,19 +46,19 @@ pub struct ObjectPlan {
     pub total: Option<u64>,
     /// The digest that the content must have, if one is known.
     pub digest: Option<Digest>,
-    /// When upstream confirmed that this version is current. `None` means now.
+    /// When upstream confirmed that this version of the file is current. `None` means now.
     pub confirmed_at: Option<Timestamp>,
 }
 
 impl ObjectPlan {
-    /// Creates a plan for a response just received from upstream, with no expected digest.
+    /// Creates the metadata for caching a response that was just received from upstream, with no expected digest.
     pub fn new(url: Url, key: KeyHash, class: Class, head: Head, total: Option<u64>) -> Self {
         Self { url, key, class, head, total, digest: None, confirmed_at: None }
     }
 
-    /// Returns whether the plan has a digest that identifies the exact bytes.
-    pub fn is_exact(&self) -> bool {
-        self.digest.as_ref().is_some_and(Digest::is_exact)
+    /// Returns whether the download has an expected digest that identifies its exact bytes.
+    pub fn has_exact_digest(&self) -> bool {
+        self.digest.as_ref().is_some_and(Digest::identifies_exact_bytes)
     }
 }
 
@@ -71,7 +71,7 @@ pub struct Entry {
     pub object: ObjectId,
     pub size: u64,
     pub head: Head,
-    /// A repository digest that the content was checked against.
+    /// The digest from the repository's metadata that the content was verified against.
     pub digest: Option<Digest>,
     pub stored_at: Timestamp,
     pub(super) confirmed_at: AtomicU64,
@@ -97,11 +97,11 @@ impl Entry {
     }
 
     pub fn version(&self) -> Version<'_> {
-        let digest = self.digest.as_ref().filter(|digest| digest.is_exact());
+        let digest = self.digest.as_ref().filter(|digest| digest.identifies_exact_bytes());
         Version { headers: &self.head.headers, total: Some(self.size), digest }
     }
 
-    /// When upstream last confirmed that this is its current version.
+    /// Returns when upstream last confirmed that the cached file is the current version.
     pub fn confirmed_at(&self) -> Timestamp {
         Timestamp(self.confirmed_at.load(Ordering::Relaxed))
     }
@@ -129,8 +129,8 @@ impl Entry {
     }
 }
 
-/// The stored format of an entry, version 1. Adding a field requires a new format version. `summaries.rs`
-/// reads the same format.
+/// The on-disk format of an index entry, version 1. Adding a field requires a new format version. `BorrowedEntry` in
+/// `summaries.rs` reads the same format and must be kept in step.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct EntryOnDisk {
     pub(super) url: String,
@@ -149,7 +149,7 @@ pub(super) struct EntryOnDisk {
 
 impl From<&Entry> for EntryOnDisk {
     fn from(entry: &Entry) -> Self {
-        let (status, headers) = head_on_disk(&entry.head);
+        let (status, headers) = encode_status_and_headers(&entry.head);
         Self {
             url: entry.url.to_string(),
             key: entry.key,
@@ -168,8 +168,9 @@ impl From<&Entry> for EntryOnDisk {
 }
 
 impl EntryOnDisk {
-    /// Converts a stored entry, or returns `None` if its URL or headers are invalid. A revalidation time in the future,
-    /// written by a clock that was ahead, is reset. Otherwise the entry would stay fresh until that time.
+    /// Converts the on-disk form into an [`Entry`], or returns `None` if its URL or headers are invalid. A revalidation
+    /// time in the future, written by a clock that was ahead, is reset. Otherwise the cached file would count as fresh
+    /// until that time.
     pub(super) fn into_entry(self, now: Timestamp) -> Option<Entry> {
         let confirmed_at = if self.confirmed_at > now { Timestamp::default() } else { self.confirmed_at };
         Some(Entry {
@@ -178,7 +179,7 @@ impl EntryOnDisk {
             class: self.class,
             object: self.object,
             size: self.size,
-            head: head_from_disk(self.status, &self.fields)?,
+            head: decode_status_and_headers(self.status, &self.fields)?,
             digest: self.digest,
             stored_at: self.stored_at,
             confirmed_at: AtomicU64::new(confirmed_at.0),
@@ -188,12 +189,12 @@ impl EntryOnDisk {
     }
 }
 
-pub(super) fn head_on_disk(head: &Head) -> (u16, Vec<(String, Vec<u8>)>) {
+pub(super) fn encode_status_and_headers(head: &Head) -> (u16, Vec<(String, Vec<u8>)>) {
     let headers = head.headers.iter().map(|(name, value)| (name.as_str().to_owned(), value.as_bytes().to_vec()));
     (head.status.as_u16(), headers.collect())
 }
 
-pub(super) fn head_from_disk(status: u16, headers: &[(String, Vec<u8>)]) -> Option<Head> {
+pub(super) fn decode_status_and_headers(status: u16, headers: &[(String, Vec<u8>)]) -> Option<Head> {
     let mut map = HeaderMap::with_capacity(headers.len());
     for (name, value) in headers {
         map.append(HeaderName::try_from(name.as_str()).ok()?, HeaderValue::from_bytes(value).ok()?);

@@ -1,5 +1,6 @@
-//! The file of a download in progress. Several writers can fill disjoint ranges while any number of readers follow. The
-//! completed file becomes an object. An interrupted download can be resumed after a restart.
+//! The file of a download in progress. Several writers can fill disjoint ranges while any number of readers read the
+//! data that has arrived. The completed file becomes a cached object. An interrupted download can be resumed after a
+//! restart.
 
 mod commit;
 mod journal;
@@ -20,7 +21,7 @@ use rustix::fs::FallocateFlags;
 use super::files;
 use super::hashing::ContentHasher;
 use super::lazy_file::{CreatedFile, LazyFile};
-use super::leftovers::KeyGuard;
+use super::leftovers::PartialFileGuard;
 use super::object::ObjectPlan;
 use super::ranges::RangeSet;
 use super::{ObjectId, Store};
@@ -29,14 +30,14 @@ use crate::os::clock::Timestamp;
 use crate::os::mapping::Mapping;
 use crate::rules::Version;
 
-/// Maximum number of bytes in one write. The kernel stores the data in folios of up to this size, and larger folios are
-/// cheaper to write and to send. The size is limited because a virtual machine may first have to obtain large blocks of
-/// memory from its host.
-pub const WRITE_MAX: usize = 256 * 1024;
+/// Maximum number of bytes in one write to a download's file. The kernel caches the data in folios (groups of pages) of
+/// up to this size, and larger folios are cheaper to write and to send. The size is limited because a virtual machine
+/// may first have to obtain large blocks of memory from its host.
+pub const BYTES_PER_WRITE_MAX: usize = 256 * 1024;
 
 /// Disk space reserved for a download of unknown length grows in powers of two up to this size, and then in multiples
 /// of this size.
-const RESERVE_STEP: u64 = 8 * 1024 * 1024;
+const DISK_RESERVATION_STEP_BYTES: u64 = 8 * 1024 * 1024;
 
 /// A partially downloaded object that can be read while it is being written.
 pub struct PartialObject {
@@ -44,29 +45,31 @@ pub struct PartialObject {
     plan: ObjectPlan,
     file: LazyFile,
     present: Mutex<RangeSet>,
-    /// Held during a write, so that only the first of two writers with the same range writes it. Contains an error if
+    /// Held during each write, so that a range that two writers both have is written only once. Contains an error if
     /// the download has ended or the store has refused it.
     writable: Mutex<Result<(), Fault>>,
-    /// End of the contiguous data that starts at offset 0.
+    /// The number of bytes that have been received without a gap from the start of the file.
     front: AtomicU64,
     journalled: AtomicU64,
-    /// When the last journal update began, or else the download itself, in milliseconds since the Unix epoch.
+    /// When the last update of the download's journal began, in milliseconds since the Unix epoch. Before the first
+    /// update, this is when the download began.
     journalled_at: AtomicU64,
     /// Bytes reserved for this download, which count towards the cache size.
     reserved: AtomicU64,
     hashing: Mutex<ContentHasher>,
     sealed: Mutex<Option<(ObjectId, u64)>>,
     ended: AtomicBool,
-    /// When upstream confirmed that this version is current.
+    /// When upstream confirmed that the version being downloaded is current.
     confirmed_at: Timestamp,
-    /// Must be dropped last. From then on, the file on disk counts as an interrupted download.
-    _key_guard: KeyGuard,
+    /// This field must be dropped last. Once the guard is dropped, the partial file counts as an interrupted download
+    /// and can be evicted.
+    _key_guard: PartialFileGuard,
 }
 
 impl PartialObject {
-    /// Starts a download. The file is not created until the second piece arrives.
+    /// Starts a download. Its file is not created until the second chunk of data arrives.
     pub(super) fn begin(store: &Store, plan: ObjectPlan) -> Arc<Self> {
-        let key_guard = store.guard_key(plan.key);
+        let key_guard = store.mark_partial_file_in_use(plan.key);
         Self::new(store, plan, LazyFile::default(), RangeSet::default(), key_guard)
     }
 
@@ -79,10 +82,10 @@ impl PartialObject {
         partial
     }
 
-    /// Creates the file immediately if the disk may be failing, so that the caller can still forward the response
-    /// uncached. Blocks in that case.
-    pub(super) fn try_disk(&self) -> Result<(), Fault> {
-        let is_in_doubt = self.store.lock_degraded_reason().is_some() || !self.store.files().accepts_downloads();
+    /// If the disk may be failing, creates the download's file immediately, which blocks. An error is then found early
+    /// enough for the caller to forward the response without caching it.
+    pub(super) fn create_file_now_if_disk_is_suspect(&self) -> Result<(), Fault> {
+        let is_in_doubt = self.store.lock_degraded_reason().is_some() || !self.store.files().is_partial_dir_writable();
         if is_in_doubt { self.ensure_file().map(drop) } else { Ok(()) }
     }
 
@@ -93,21 +96,21 @@ impl PartialObject {
             .inspect_err(|fault| self.store.record_write_result(Some(fault)))
     }
 
-    /// Creates the file, at its final length if that is known, and writes the first piece.
+    /// Creates the download's file, at its final length if that is known, and writes the first chunk to it.
     fn create_mapped_file(&self, first: &[u8]) -> std::io::Result<CreatedFile> {
         let (file, total) = (self.create_file()?, self.plan.total);
         if let Some(total) = total {
             file.set_len(total)?;
         }
         let made = CreatedFile::new(file, total)?;
-        // If the first piece is the whole file, no disk space needs to be preallocated.
+        // If the first chunk is the whole file, no disk space needs to be preallocated.
         let reserved = match total.filter(|total| *total > first.len() as u64) {
-            // Skip preallocation while the eviction thread is still freeing the space.
+            // The file will fit only after the eviction thread has freed more space. Preallocation would fail now, so
+            // skip it.
             Some(total)
-                if self
-                    .store
-                    .capacity()
-                    .is_ok_and(|capacity| capacity.space.free < total && capacity.largest_fit_on_disk() >= total) =>
+                if self.store.capacity().is_ok_and(|capacity| {
+                    capacity.space.free < total && capacity.largest_download_that_fits_on_disk() >= total
+                }) =>
             {
                 Ok(())
             }
@@ -115,7 +118,7 @@ impl PartialObject {
             None => Ok(()),
         };
         if let Err(error) = reserved.and_then(|()| made.file.write_all_at(first, 0)) {
-            if self.is_named(&made.file) {
+            if self.is_file_at_partial_path(&made.file) {
                 let _ = fs::remove_file(self.store.files().partial_path(&self.plan.key));
             }
             return Err(error);
@@ -123,11 +126,11 @@ impl PartialObject {
         Ok(made)
     }
 
-    /// Creates a new partial file for the key. An older file may still have readers, so it is unlinked rather than
-    /// truncated.
+    /// Creates a new partial file for this download's key. An older file for the same key may still have readers, so
+    /// that file is unlinked rather than truncated.
     fn create_file(&self) -> std::io::Result<File> {
         let (files, key) = (self.store.files(), &self.plan.key);
-        let mut partials = self.store.lock_partials();
+        let mut partials = self.store.lock_partial_files();
         if self.ended.load(Ordering::Relaxed) {
             // The download has ended, so use an unlinked file that cannot be resumed or published.
             let path = files.temporary_path();
@@ -142,8 +145,9 @@ impl PartialObject {
                 created => return created,
             }
         }
-        // Unlinking an open file is fast, which matters because other threads are waiting for the `partials` lock.
-        let _old = files::open_plain(&path);
+        // Keep the old file open while unlinking it, which defers the slow freeing of its blocks. Other threads are
+        // waiting for the `partials` lock.
+        let _old = files::open_regular_file(&path);
         for old in [&path, &journal] {
             match fs::remove_file(old) {
                 Err(e) if e.kind() != std::io::ErrorKind::NotFound => return Err(e),
@@ -154,13 +158,19 @@ impl PartialObject {
         files::create_new(&path)
     }
 
-    fn new(store: &Store, plan: ObjectPlan, file: LazyFile, present: RangeSet, key_guard: KeyGuard) -> Arc<Self> {
+    fn new(
+        store: &Store,
+        plan: ObjectPlan,
+        file: LazyFile,
+        present: RangeSet,
+        key_guard: PartialFileGuard,
+    ) -> Arc<Self> {
         let reserved = plan.total.unwrap_or_else(|| present.total_bytes());
         store.add_reserved_bytes(reserved);
         let hashing = ContentHasher::for_digest(plan.digest.as_ref());
         Arc::new(Self {
             store: store.clone(),
-            front: AtomicU64::new(present.run_end(0)),
+            front: AtomicU64::new(present.end_of_range_containing(0)),
             journalled: AtomicU64::new(present.total_bytes()),
             journalled_at: AtomicU64::new(store.clock().now().0),
             reserved: AtomicU64::new(reserved),
@@ -184,9 +194,9 @@ impl PartialObject {
         self.plan.total
     }
 
-    /// Returns the version that is being downloaded.
+    /// Returns the headers, length and digest that identify the version of the file being downloaded.
     pub fn version(&self) -> Version<'_> {
-        let digest = self.plan.digest.as_ref().filter(|digest| digest.is_exact());
+        let digest = self.plan.digest.as_ref().filter(|digest| digest.identifies_exact_bytes());
         Version { headers: &self.plan.head.headers, total: self.plan.total, digest }
     }
 
@@ -201,7 +211,7 @@ impl PartialObject {
         loop {
             let _only_writer = self.lock_writer()?;
             let Some(gap) = self.first_missing_range(offset..end) else { return Ok(written == end - offset) };
-            let piece = gap.start..gap.end.min(gap.start + WRITE_MAX as u64);
+            let piece = gap.start..gap.end.min(gap.start + BYTES_PER_WRITE_MAX as u64);
             // The start and the end of `piece` are converted into offsets within `bytes`.
             let part = |at: u64| usize::try_from(at - offset).unwrap_or(bytes.len());
             self.write(piece.start, &[&bytes[part(piece.start)..part(piece.end)]])?;
@@ -209,8 +219,8 @@ impl PartialObject {
         }
     }
 
-    /// Like `write_at`, but for up to [`WRITE_MAX`] bytes in several buffers. The first piece of a download stays in
-    /// memory until the next piece arrives, so that clients do not wait for the disk.
+    /// Like `write_at`, but for up to [`BYTES_PER_WRITE_MAX`] bytes in several buffers. The first chunk of a download
+    /// stays in memory until the next chunk arrives, so that clients do not wait for the disk.
     pub fn write_parts_at(&self, offset: u64, parts: &[Bytes]) -> Result<bool, Fault> {
         let range = offset..offset.saturating_add(parts.iter().map(|part| part.len() as u64).sum());
         let only_writer = self.lock_writer()?;
@@ -219,9 +229,9 @@ impl PartialObject {
             return self.write_at(offset, &parts.concat());
         }
         if let ([first], 0) = (parts, offset) {
-            self.reserve_until(range.end)?;
+            self.ensure_space_up_to(range.end)?;
             if self.file.buffer_in_memory(first) {
-                self.mark_present(range);
+                self.mark_range_received(range);
                 return Ok(true);
             }
         }
@@ -237,7 +247,7 @@ impl PartialObject {
 
     fn write(&self, offset: u64, parts: &[&[u8]]) -> Result<(), Fault> {
         let end = offset.saturating_add(parts.iter().map(|part| part.len() as u64).sum());
-        self.reserve_until(end)?;
+        self.ensure_space_up_to(end)?;
         let file = &self.ensure_file()?.file;
         let write = || {
             let mut slices: Vec<_> = parts.iter().map(|part| IoSlice::new(part)).collect();
@@ -246,18 +256,18 @@ impl PartialObject {
         (self.store.write_with_eviction(write))
             .map_err(|e| Fault::disk("writing a download", &e))
             .inspect_err(|fault| self.store.record_write_result(Some(fault)))?;
-        self.mark_present(offset..end);
+        self.mark_range_received(offset..end);
         Ok(())
     }
 
     /// Makes a received range visible to readers.
-    fn mark_present(&self, range: Range<u64>) {
-        let mut present = self.lock_present();
+    fn mark_range_received(&self, range: Range<u64>) {
+        let mut present = self.lock_received_ranges();
         present.insert(range);
-        self.front.store(present.run_end(0), Ordering::Release);
+        self.front.store(present.end_of_range_containing(0), Ordering::Release);
     }
 
-    fn reserve_until(&self, end: u64) -> Result<(), Fault> {
+    fn ensure_space_up_to(&self, end: u64) -> Result<(), Fault> {
         match self.plan.total {
             Some(total) if end > total => Err(Fault::new(Cause::TooLarge { limit: total })),
             Some(_) => Ok(()),
@@ -265,58 +275,65 @@ impl PartialObject {
         }
     }
 
-    /// Reserves disk space up to `end`, in fixed steps so that eviction does not depend on how the data is split into
-    /// pieces. Only one writer calls this at a time.
+    /// Reserves disk space for the first `end` bytes of a download of unknown length. The reservation grows in fixed
+    /// steps, so that eviction does not depend on the size of the chunks in which data arrives. Only one writer calls
+    /// this at a time.
     fn reserve_space(&self, end: u64) -> Result<(), Fault> {
         let reserved = self.reserved.load(Ordering::Relaxed);
         if end > reserved {
-            let wanted = if end < RESERVE_STEP { end.next_power_of_two() } else { end.next_multiple_of(RESERVE_STEP) };
+            let wanted = if end < DISK_RESERVATION_STEP_BYTES {
+                end.next_power_of_two()
+            } else {
+                end.next_multiple_of(DISK_RESERVATION_STEP_BYTES)
+            };
             let more = wanted - reserved;
-            self.store.check_growth(&self.plan, wanted, more)?;
-            self.store.reserve_more(more).inspect_err(|_| self.store.remember_oversized(self.plan.key, wanted))?;
+            self.store.check_download_may_grow(&self.plan, wanted, more)?;
+            self.store
+                .reserve_more_disk_space(more)
+                .inspect_err(|_| self.store.remember_oversized_download(self.plan.key, wanted))?;
             self.reserved.fetch_add(more, Ordering::Relaxed);
         }
         Ok(())
     }
 
     /// Returns the end of the contiguous received data at `offset`, or `offset` itself if that byte is missing.
-    pub fn present_until(&self, offset: u64) -> u64 {
+    pub fn end_of_received_data_at(&self, offset: u64) -> u64 {
         let front = self.front.load(Ordering::Acquire);
-        if offset < front { front } else { self.lock_present().run_end(offset) }
+        if offset < front { front } else { self.lock_received_ranges().end_of_range_containing(offset) }
     }
 
-    pub fn present_bytes(&self) -> u64 {
-        self.lock_present().total_bytes()
+    pub fn received_byte_count(&self) -> u64 {
+        self.lock_received_ranges().total_bytes()
     }
 
     /// Returns the first range inside `within` that has not been received.
     pub fn first_missing_range(&self, within: Range<u64>) -> Option<Range<u64>> {
-        self.lock_present().first_gap(within)
+        self.lock_received_ranges().first_gap(within)
     }
 
     /// Returns received bytes without copying or blocking. Returns `None` if they have not arrived or if
     /// [`Self::read_bytes`] must copy them from the file.
     pub fn ready_bytes(&self, range: Range<u64>) -> Option<Bytes> {
-        (self.present_until(range.start) >= range.end).then(|| self.file.ready_bytes(range))?
+        (self.end_of_received_data_at(range.start) >= range.end).then(|| self.file.ready_bytes(range))?
     }
 
-    /// Like `ready_bytes`, but for callers that access the bytes directly. Returns `None` for mapped pages that are not
-    /// in memory, because the disk could fail to read them.
-    pub fn in_memory(&self, range: Range<u64>) -> Option<Bytes> {
+    /// Like `ready_bytes`, but for callers that read the bytes from memory instead of using `sendfile`. Returns `None`
+    /// if mapped pages are not in the page cache, because a disk error while loading them would kill the process.
+    pub fn bytes_if_in_memory(&self, range: Range<u64>) -> Option<Bytes> {
         let is_in_memory = self.mapping().is_none_or(|mapping| {
             let (start, end) = (usize::try_from(range.start), usize::try_from(range.end));
-            start.is_ok_and(|start| end.is_ok_and(|end| mapping.is_up_to_date(&(start..end))))
+            start.is_ok_and(|start| end.is_ok_and(|end| mapping.has_valid_pages_in_memory(&(start..end))))
         });
         if is_in_memory { self.ready_bytes(range) } else { None }
     }
 
     /// Returns received bytes that are safe to access directly. Copies them from the file if necessary, which blocks.
     pub fn read_bytes(&self, range: Range<u64>) -> Result<Bytes, Fault> {
-        if let Some(bytes) = self.in_memory(range.clone()) {
+        if let Some(bytes) = self.bytes_if_in_memory(range.clone()) {
             return Ok(bytes);
         }
-        if self.present_until(range.start) < range.end {
-            return Err(Fault::internal("the requested bytes have not arrived yet"));
+        if self.end_of_received_data_at(range.start) < range.end {
+            return Err(Fault::internal("the requested bytes of the download have not arrived yet"));
         }
         let mut bytes = vec![0; usize::try_from(range.end - range.start).unwrap_or(0)];
         let read = self.ensure_file()?.file.read_exact_at(&mut bytes, range.start);
@@ -330,7 +347,7 @@ impl PartialObject {
         if self.ended.load(Ordering::Relaxed) || self.plan.total.is_none() {
             return false;
         }
-        *self.lock_present() = RangeSet::default();
+        *self.lock_received_ranges() = RangeSet::default();
         self.file.clear();
         self.front.store(0, Ordering::Release);
         self.journalled.store(0, Ordering::Relaxed);
@@ -342,13 +359,13 @@ impl PartialObject {
         &self.store
     }
 
-    /// Returns whether the key's partial path still refers to this file. A newer download of the key may have replaced
-    /// it.
-    fn owns_path(&self) -> bool {
-        self.file.get().is_some_and(|made| self.is_named(&made.file))
+    /// Returns whether the path under `partial/` for this download's key still refers to this download's file. A newer
+    /// download of the same key may have replaced the file.
+    fn still_owns_partial_path(&self) -> bool {
+        self.file.get().is_some_and(|made| self.is_file_at_partial_path(&made.file))
     }
 
-    fn is_named(&self, file: &File) -> bool {
+    fn is_file_at_partial_path(&self, file: &File) -> bool {
         let named = fs::metadata(self.store.files().partial_path(&self.plan.key));
         matches!((named, file.metadata()), (Ok(a), Ok(b)) if a.ino() == b.ino() && a.dev() == b.dev())
     }
@@ -356,15 +373,15 @@ impl PartialObject {
     /// Abandons the download and deletes its files. Existing readers can still read the received data.
     pub fn discard(&self) {
         let _is_made_or_not = self.file.block_creation();
-        let mut partials = self.store.lock_partials();
-        if !self.ended.swap(true, Ordering::Relaxed) && self.owns_path() {
+        let mut partials = self.store.lock_partial_files();
+        if !self.ended.swap(true, Ordering::Relaxed) && self.still_owns_partial_path() {
             let _ = fs::remove_file(self.store.files().partial_path(&self.plan.key));
             let _ = fs::remove_file(self.store.files().journal_path(&self.plan.key));
             partials.remove(&self.plan.key);
         }
     }
 
-    fn lock_present(&self) -> MutexGuard<'_, RangeSet> {
+    fn lock_received_ranges(&self) -> MutexGuard<'_, RangeSet> {
         self.present.lock()
     }
 

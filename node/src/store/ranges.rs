@@ -23,7 +23,7 @@ impl RangeSet {
     }
 
     /// Returns the end of the range that contains `offset`, or `offset` itself if no range contains it.
-    pub(super) fn run_end(&self, offset: u64) -> u64 {
+    pub(super) fn end_of_range_containing(&self, offset: u64) -> u64 {
         let i = self.0.partition_point(|r| r.end <= offset);
         self.0.get(i).filter(|r| r.start <= offset).map_or(offset, |r| r.end)
     }
@@ -34,9 +34,9 @@ impl RangeSet {
         self.0.get(i).map(|r| r.start.max(offset)..r.end)
     }
 
-    /// The first gap inside `within`.
+    /// Returns the first range inside `within` that this set does not cover.
     pub(super) fn first_gap(&self, within: Range<u64>) -> Option<Range<u64>> {
-        let start = self.run_end(within.start);
+        let start = self.end_of_range_containing(within.start);
         let i = self.0.partition_point(|r| r.start < start);
         let end = self.0.get(i).map_or(within.end, |r| r.start.min(within.end));
         (start < end).then_some(start..end)
@@ -69,9 +69,9 @@ mod tests {
             prop_assert!(ranges.is_valid(90));
             prop_assert_eq!(ranges.total_bytes(), model.iter().filter(|b| **b).count() as u64);
             let until = (at..90).find(|i| !model[*i as usize]).unwrap_or(90);
-            prop_assert_eq!(ranges.run_end(at), until);
+            prop_assert_eq!(ranges.end_of_range_containing(at), until);
             let next = (at..90).find(|i| model[*i as usize]);
-            prop_assert_eq!(ranges.next_range(at), next.map(|start| start..ranges.run_end(start)));
+            prop_assert_eq!(ranges.next_range(at), next.map(|start| start..ranges.end_of_range_containing(start)));
             let gap = (at..90).find(|i| !model[*i as usize]).map(|s| s..(s..90).find(|i| model[*i as usize]).unwrap_or(90));
             prop_assert_eq!(ranges.first_gap(at..90), gap);
         }

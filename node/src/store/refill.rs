@@ -7,14 +7,14 @@ use std::sync::atomic::Ordering;
 use super::index::IndexChange;
 use super::{ObjectId, Store};
 
-/// The message that `status` shows while the index is being rebuilt.
-pub(super) const INDEX_LOST: &str =
+/// The message that `imirror status` shows while the index is being rebuilt.
+pub(super) const INDEX_REBUILD_MESSAGE: &str =
     "the index was damaged and is being rebuilt; until then, some cached files may be downloaded again";
 
 impl Store {
     /// Checks the index. After an unclean shutdown or the loss of the index, also adds all objects in the cache
     /// directory to the index and deletes orphaned files. Blocks the caller, but the store keeps serving.
-    pub fn reconcile(&self) {
+    pub fn reconcile_index_with_files(&self) {
         let _one_at_a_time = self.0.reading.lock();
         self.check_index(self.0.scanning.load(Ordering::Relaxed));
         let losses = self.0.index.loss_count();
@@ -25,14 +25,17 @@ impl Store {
             |object: &ObjectId| self.0.index.has_pending_reference(object) || self.0.index.references_object(object);
         let files = &self.0.files;
         let begun = self.0.clock.now();
-        let scanned = files.scan(|path| self.add_scanned_entry(path));
-        let tidied = files.remove_orphans(|| self.lock_naming(), is_needed);
+        let scanned = files.for_each_entry_file(|path| self.add_scanned_entry(path));
+        let tidied = files.remove_orphaned_objects(|| self.lock_object_files(), is_needed);
         match tidied.and(scanned) {
             Ok(entries) => {
                 let seconds = self.0.clock.now().since(begun).as_secs();
                 tracing::info!("scanned the cache directory: {entries} entries in {seconds} s");
             }
-            Err(error) => tracing::warn!(%error, "cannot read part of the cache directory"),
+            Err(error) => tracing::warn!(
+                %error,
+                "cannot read part of the cache directory; its files may be missing from the index"
+            ),
         }
         self.0.scanning.store(false, Ordering::Relaxed);
         self.0.filled.store(losses, Ordering::Relaxed);
@@ -41,13 +44,13 @@ impl Store {
 
     /// Checks the index so that damage is found early. With `all`, reads every entry. Blocks.
     pub(super) fn check_index(&self, all: bool) {
-        if let Err(fault) = self.0.index.check(all) {
-            tracing::warn!(%fault, "the index cannot be read");
+        if let Err(fault) = self.0.index.check_consistency(all) {
+            tracing::warn!(%fault, "the index cannot be read from the cache directory");
         }
     }
 
-    /// Returns how many times the index has been replaced since the start because it was unusable.
-    pub fn index_losses(&self) -> u64 {
+    /// Returns how many times an unusable index has been replaced since the store was opened.
+    pub fn index_replacement_count(&self) -> u64 {
         self.0.index.loss_count()
     }
 
@@ -56,30 +59,32 @@ impl Store {
         self.0.index.loss_count() != self.0.filled.load(Ordering::Relaxed)
     }
 
-    /// Starts a background rebuild if the index is lost and no scan is running.
-    pub(super) fn refill_index(&self) {
+    /// Starts rebuilding the index in the background if the index was lost, unless the cache directory is already being
+    /// scanned.
+    pub(super) fn start_index_rebuild_if_lost(&self) {
         if !self.is_index_lost() || self.0.reading.try_lock().is_none() {
             return;
         }
         let store = self.clone();
-        let started = std::thread::Builder::new().name("refill".into()).spawn(move || store.reconcile());
+        let started =
+            std::thread::Builder::new().name("refill".into()).spawn(move || store.reconcile_index_with_files());
         if let Err(error) = started {
-            tracing::warn!(%error, "cannot start the scan of the cache directory");
+            tracing::warn!(%error, "cannot start the thread that rebuilds the cache index");
         }
     }
 
-    /// Adds a scanned entry to the index, unless it is already known or was removed during the scan. If a crash left
-    /// two versions under one key, the newer version is kept.
+    /// Adds the entry in the `.entry` file at `path` to the index, unless the entry is already indexed or was removed
+    /// during the directory scan. If a crash left two versions under one key, the newer version is kept.
     pub(super) fn add_scanned_entry(&self, path: &Path) {
-        self.wait_for_writer();
-        // The lock ensures that the object is not being published or deleted.
-        let _naming = self.lock_naming();
+        self.wait_for_index_writer();
+        // The `naming` lock ensures that no other thread is publishing or deleting the object.
+        let _naming = self.lock_object_files();
         let entry = match self.0.files.read_entry(path, self.0.clock.now()) {
             Ok(Some(entry)) => entry,
             Ok(None) => return drop(std::fs::remove_file(path)),
-            Err(error) => return tracing::warn!(%error, "cannot add {} to the index", path.display()),
+            Err(error) => return tracing::warn!(%error, "cannot add {} to the cache index", path.display()),
         };
-        let order = self.lock_order();
+        let order = self.lock_entry_changes();
         let is_wanted = match self.0.index.look_up(&entry.key) {
             Ok(Some(known)) if known.object != entry.object => {
                 let is_newer = entry.stored_at > known.stored_at;
@@ -88,11 +93,11 @@ impl Store {
                 }
                 is_newer
             }
-            _ => self.0.index.is_unknown(&entry.key),
+            _ => self.0.index.has_no_entry_or_pending_change(&entry.key),
         };
         if is_wanted {
             self.0.hot.remove(&entry.key);
-            self.queue_change(&order, IndexChange::Put(Arc::new(entry)));
+            self.queue_index_change(&order, IndexChange::Put(Arc::new(entry)));
         }
     }
 }

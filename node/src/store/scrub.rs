@@ -1,7 +1,8 @@
 //! Verifies every object once a month, to find damage while upstream still has the file.
 //!
 //! Keys are hashes and therefore evenly distributed. An object's position in the key space determines when in the month
-//! it is due. This spreads the work evenly, and only the two numbers in a [`ScrubProgress`] must survive a restart.
+//! it is verified. This spreads the work evenly, and only the two numbers in a [`ScrubProgress`] must survive a
+//! restart.
 
 use std::sync::Weak;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
@@ -15,26 +16,28 @@ use crate::content::KeyHash;
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
 
-/// Duration of one pass over all objects.
+/// Duration of one scrub pass, which verifies every cached object.
 const SCRUB_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// Maximum read rate in bytes per second. It matters when many objects are overdue, such as after downtime.
-const RATE_MAX: u64 = 4 * 1024 * 1024;
+/// Maximum rate at which the scrub reads objects, in bytes per second. The limit matters when many objects are overdue
+/// for verification, such as after downtime.
+const SCRUB_BYTES_PER_SECOND_MAX: u64 = 4 * 1024 * 1024;
 
-/// Interval at which progress is saved.
-const SAVE_INTERVAL: Duration = Duration::from_secs(10 * 60);
+/// Interval at which the scrub's progress is saved to disk.
+const PROGRESS_SAVE_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 /// Delay before scrubbing begins, so that it does not compete with startup for the disk.
 const START_DELAY: Duration = Duration::from_secs(60);
 
-/// Maximum sleep time, because a newly stored object can be due earlier than the one being waited for.
-const DELAY_MAX: Duration = Duration::from_secs(3600);
+/// Maximum time that the scrub thread sleeps. A newly cached object can be due for verification earlier than the object
+/// that the thread is waiting for.
+const SCRUB_SLEEP_MAX: Duration = Duration::from_secs(3600);
 
-/// The progress of one pass over all objects.
+/// The progress of one scrub pass, which verifies every cached object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct ScrubProgress {
     started: Timestamp,
-    /// The next key to verify, as a number, or `None` if the pass is complete.
+    /// The key of the next object to verify, as a number, or `None` if the scrub pass is complete.
     next: Option<u128>,
 }
 
@@ -43,37 +46,39 @@ impl ScrubProgress {
         Self { started: now, next: Some(0) }
     }
 
-    /// Returns the time at which this key is due.
-    fn due_at(&self, key: u128) -> Timestamp {
-        // The top 16 bits of the key select one of 65,536 time slots.
+    /// Returns the time at which the object with this key is due for verification.
+    fn verification_time_of(&self, key: u128) -> Timestamp {
+        // The top 16 bits of the key select one of 65,536 time slots in the scrub period.
         let part = u32::try_from(key >> 112).unwrap_or(u32::MAX);
         self.started + SCRUB_PERIOD / 65_536 * part
     }
 
-    /// Returns the progress of the pass in effect at `now`. A new pass starts once this one is complete and its month
-    /// has passed.
-    fn at(self, now: Timestamp) -> Self {
+    /// Returns the progress to continue with at `now`. A new scrub pass starts once the current pass is complete and
+    /// `SCRUB_PERIOD` has passed since it began.
+    fn current_or_new_pass(self, now: Timestamp) -> Self {
         let over = self.next.is_none() && now.since(self.started) >= SCRUB_PERIOD;
-        // A start time in the future means that the clock is or was wrong, so start again.
+        // A start time in the future means that the clock is or was wrong, so start a new scrub pass.
         if over || self.started > now { Self::new(now) } else { self }
     }
 }
 
 /// Runs the scrub thread until the store is closed or dropped.
 pub(super) fn run_scrubber(store: &Weak<StoreInner>, stop: &Receiver<()>) {
-    tasks::lowest_priority();
+    tasks::set_lowest_thread_priority();
     let mut wait = START_DELAY;
     let mut round = None;
     let mut saved_at = Timestamp::default();
     loop {
-        let stopped = !matches!(stop.recv_timeout(wait.min(DELAY_MAX)), Err(RecvTimeoutError::Timeout));
+        let stopped = !matches!(stop.recv_timeout(wait.min(SCRUB_SLEEP_MAX)), Err(RecvTimeoutError::Timeout));
         let Some(store) = store.upgrade().map(Store) else { return };
         let now = store.0.clock.now();
         let current = round.get_or_insert_with(|| store.load_scrub_progress());
         if !stopped {
-            wait = store.scrub(current, |nap| !matches!(stop.recv_timeout(nap), Err(RecvTimeoutError::Timeout)));
+            wait = store.verify_next_object_if_due(current, |nap| {
+                !matches!(stop.recv_timeout(nap), Err(RecvTimeoutError::Timeout))
+            });
         }
-        if stopped || now.since(saved_at) >= SAVE_INTERVAL {
+        if stopped || now.since(saved_at) >= PROGRESS_SAVE_INTERVAL {
             saved_at = now;
             store.save_scrub_progress(current);
         }
@@ -91,18 +96,18 @@ impl Store {
     }
 
     fn save_scrub_progress(&self, round: &ScrubProgress) {
-        // Errors are ignored, because lost progress only causes objects to be verified again.
+        // Write errors are ignored. If the scrub's progress is lost, some objects are merely verified again.
         if let Ok(bytes) = postcard::to_allocvec(round) {
             let _ = self.0.files.write_atomically(&self.0.files.path("scrub"), &with_checksum(&bytes));
         }
     }
 
-    /// Verifies the next object if it is due, and returns how long to wait before the next call. `nap` sleeps and
-    /// returns true if scrubbing should stop.
-    fn scrub(&self, round: &mut ScrubProgress, mut nap: impl FnMut(Duration) -> bool) -> Duration {
+    /// Verifies the next cached object if its scheduled time has come, and returns how long to wait before the next
+    /// call. The callback `nap` sleeps to limit the read rate, and returns true if scrubbing should stop.
+    fn verify_next_object_if_due(&self, round: &mut ScrubProgress, mut nap: impl FnMut(Duration) -> bool) -> Duration {
         let now = self.0.clock.now();
-        if *round != round.at(now) {
-            *round = round.at(now);
+        if *round != round.current_or_new_pass(now) {
+            *round = round.current_or_new_pass(now);
             self.check_index(true);
         }
         let Some(from) = round.next else { return (round.started + SCRUB_PERIOD).since(now) };
@@ -113,11 +118,12 @@ impl Store {
         });
         let key = |entry: &Entry| u128::from_be_bytes(entry.key.0);
         let Some(entry) = found.filter(|entry| key(entry) >= from) else {
-            // No key is left, so the pass is complete, unless the index could not be read.
+            // No key is left, so the scrub pass is complete. If the index could not be read, keep the position and try
+            // again later.
             round.next = round.next.filter(|_| walked.is_err());
-            return DELAY_MAX;
+            return SCRUB_SLEEP_MAX;
         };
-        let wait = round.due_at(key(&entry)).since(now);
+        let wait = round.verification_time_of(key(&entry)).since(now);
         if !wait.is_zero() {
             return wait;
         }
@@ -126,7 +132,7 @@ impl Store {
             while at < blob.len() {
                 let len = blob.read_and_verify(at..blob.len())?.len() as u64;
                 at += len.max(1);
-                if nap(Duration::from_millis(len * 1000 / RATE_MAX)) {
+                if nap(Duration::from_millis(len * 1000 / SCRUB_BYTES_PER_SECOND_MAX)) {
                     return Ok(false);
                 }
             }
@@ -137,7 +143,7 @@ impl Store {
             Ok(false) => return Duration::ZERO,
             Ok(true) => {}
             Err(fault) => {
-                self.drop_damaged(&entry, &fault);
+                self.remove_if_damaged(&entry, &fault);
             }
         }
         round.next = key(&entry).checked_add(1);
@@ -153,10 +159,10 @@ mod tests {
     #[test]
     fn scrub_times_of_keys_are_spread_evenly_over_the_month() {
         let round = ScrubProgress::new(Timestamp(1000));
-        assert_eq!(round.due_at(0), Timestamp(1000));
-        let middle = round.due_at(u128::MAX / 2 + 1).since(round.started);
+        assert_eq!(round.verification_time_of(0), Timestamp(1000));
+        let middle = round.verification_time_of(u128::MAX / 2 + 1).since(round.started);
         assert!(middle.abs_diff(SCRUB_PERIOD / 2) < Duration::from_secs(60), "{middle:?}");
-        let last = round.due_at(u128::MAX).since(round.started);
+        let last = round.verification_time_of(u128::MAX).since(round.started);
         assert!(last < SCRUB_PERIOD && SCRUB_PERIOD - last < Duration::from_secs(60), "{last:?}");
     }
 
@@ -164,11 +170,11 @@ mod tests {
     fn scrub_pass_restarts_after_a_month_or_when_clock_goes_back() {
         let (start, late) = (Timestamp(5), Timestamp(5) + SCRUB_PERIOD);
         let round = ScrubProgress { started: start, next: Some(7) };
-        assert_eq!(round.at(late), round, "a late round continues from its position");
+        assert_eq!(round.current_or_new_pass(late), round, "a late round continues from its position");
         let done = ScrubProgress { next: None, ..round };
-        assert_eq!(done.at(Timestamp(late.0 - 1)), done);
-        assert_eq!(done.at(late), ScrubProgress::new(late));
-        assert_eq!(ScrubProgress::new(late).at(start), ScrubProgress::new(start));
+        assert_eq!(done.current_or_new_pass(Timestamp(late.0 - 1)), done);
+        assert_eq!(done.current_or_new_pass(late), ScrubProgress::new(late));
+        assert_eq!(ScrubProgress::new(late).current_or_new_pass(start), ScrubProgress::new(start));
     }
 
     #[tokio::test]
@@ -192,7 +198,7 @@ mod tests {
             }
             let mut round = store.load_scrub_progress();
             let before = round.next;
-            while store.scrub(&mut round, |nap| {
+            while store.verify_next_object_if_due(&mut round, |nap| {
                 napped += nap;
                 false
             }) == Duration::ZERO
@@ -203,8 +209,8 @@ mod tests {
         }
         assert_eq!(store.load_scrub_progress(), ScrubProgress::new(start + SCRUB_PERIOD), "the next round has begun");
         assert!(hours_with_work > 15, "scrubbing was spread over {hours_with_work} hours");
-        // Only the 19 intact objects count towards the rate limit.
-        assert_eq!(napped, Duration::from_millis(100_000 * 1000 / RATE_MAX) * 19);
+        // Only the 19 intact objects count towards the scrub's rate limit.
+        assert_eq!(napped, Duration::from_millis(100_000 * 1000 / SCRUB_BYTES_PER_SECOND_MAX) * 19);
         store.flush();
         assert_eq!(store.usage().objects, 19);
     }
@@ -218,9 +224,9 @@ mod tests {
         let mut round = ScrubProgress::new(clock.now());
         clock.advance(SCRUB_PERIOD);
         let before = round;
-        assert_eq!(store.scrub(&mut round, |_| true), Duration::ZERO);
+        assert_eq!(store.verify_next_object_if_due(&mut round, |_| true), Duration::ZERO);
         assert_eq!(round, before);
-        assert_eq!(store.scrub(&mut round, |_| false), Duration::ZERO);
+        assert_eq!(store.verify_next_object_if_due(&mut round, |_| false), Duration::ZERO);
         assert_ne!(round.next, before.next);
     }
 }

@@ -11,10 +11,11 @@ use crate::family::Class;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 
-/// Number of entries read per transaction. redb cannot reuse freed pages while a transaction is open.
+/// Number of index entries read per redb transaction. Transactions are kept short because redb cannot reuse freed pages
+/// while one is open.
 const ENTRIES_PER_TRANSACTION: usize = 8192;
 
-/// What the store knows about one key, without the HTTP headers.
+/// The URL, size and usage statistics of an index entry, without its HTTP headers.
 #[derive(Debug, Clone, Copy)]
 pub struct EntrySummary<'a> {
     pub url: &'a str,
@@ -56,39 +57,42 @@ impl Store {
         mut each: impl FnMut(EntrySummary<'_>),
     ) -> Result<(), Fault> {
         self.flush();
-        let touched = self.lock_touched().clone();
+        let touched = self.lock_unwritten_usage().clone();
         let mut next = Some(KeyHash([0; 16]));
         while let Some(from) = next {
-            next = self.0.index.read_encoded_page(from, ENTRIES_PER_TRANSACTION, |bytes| {
+            next = self.0.index.visit_encoded_entries_from(from, ENTRIES_PER_TRANSACTION, |bytes| {
                 if postcard::take_from_bytes::<&str>(bytes).is_ok_and(|(url, _)| is_wanted(url))
                     && let Ok((entry, _)) = postcard::take_from_bytes::<BorrowedEntry<'_>>(bytes)
                 {
                     let BorrowedEntry { url, key, class, object, size, used_at, uses, .. } = entry;
-                    let summary = EntrySummary { url, key, class, object, size, hits: hits_from(uses), used_at };
-                    each(self.with_unwritten_use(summary, touched.get(&key)));
+                    let summary =
+                        EntrySummary { url, key, class, object, size, hits: hits_from_use_count(uses), used_at };
+                    each(self.with_unwritten_hits(summary, touched.get(&key)));
                 }
             })?;
         }
         Ok(())
     }
 
-    /// Calls `each` for those of `keys` that have an entry, without counting that as a use. Blocks.
+    /// Calls `each` with the summary of every key in `keys` that has an index entry. The entries' usage statistics are
+    /// not updated. Blocks on the disk.
     pub fn summarise_keys(&self, keys: &[KeyHash], mut each: impl FnMut(EntrySummary<'_>)) {
         for entry in keys.iter().filter_map(|key| self.0.index.look_up(key).ok().flatten()) {
             let Entry { key, class, object, size, .. } = *entry;
-            let (url, hits, used_at) = (entry.url.as_str(), hits_from(entry.use_count()), entry.used_at());
-            let touched = self.lock_touched().get(&key).cloned();
+            let (url, hits, used_at) = (entry.url.as_str(), hits_from_use_count(entry.use_count()), entry.used_at());
+            let touched = self.lock_unwritten_usage().get(&key).cloned();
             let summary = EntrySummary { url, key, class, object, size, hits, used_at };
-            each(self.with_unwritten_use(summary, touched.as_ref()));
+            each(self.with_unwritten_hits(summary, touched.as_ref()));
         }
     }
 
-    /// Adds the uses that are only in memory, because they are written to the index once a minute.
-    fn with_unwritten_use<'a>(&self, mut summary: EntrySummary<'a>, touched: Option<&Arc<Entry>>) -> EntrySummary<'a> {
+    /// Updates `summary` with recent hits that are recorded only in memory. Hits are written to the index only once a
+    /// minute.
+    fn with_unwritten_hits<'a>(&self, mut summary: EntrySummary<'a>, touched: Option<&Arc<Entry>>) -> EntrySummary<'a> {
         let hot = self.0.hot.peek(&summary.key);
         for entry in hot.as_ref().map(|hot| &hot.entry).into_iter().chain(touched) {
             if entry.object == summary.object {
-                summary.hits = summary.hits.max(hits_from(entry.use_count()));
+                summary.hits = summary.hits.max(hits_from_use_count(entry.use_count()));
                 summary.used_at = summary.used_at.max(entry.used_at());
             }
         }
@@ -96,8 +100,9 @@ impl Store {
     }
 }
 
-/// Converts an entry's use count into hits. The first use is the download that created the entry, which is not a hit.
-fn hits_from(uses: u64) -> u64 {
+/// Converts an index entry's use count into hits. The first use is the download that created the entry, which is not a
+/// hit.
+fn hits_from_use_count(uses: u64) -> u64 {
     uses.saturating_sub(1)
 }
 

@@ -9,7 +9,7 @@ use crate::content::Url;
 use crate::family::Class;
 use crate::fault::Cause;
 use crate::os::clock::Timestamp;
-use changes::{CHANGES_MAX, PENDING_MAX};
+use changes::{CHANGES_PER_BATCH_MAX, UNWRITTEN_CHANGES_MAX};
 
 pub(super) fn options(dir: &TempDir, clock: &Clock) -> StoreOptions {
     let size = CacheSize::Bytes(64 << 20);
@@ -29,17 +29,17 @@ pub(super) fn plan(url: &str, total: Option<u64>) -> ObjectPlan {
 }
 
 /// Returns a complete download that has not been published yet.
-fn sealed_object(store: &Store, url: &str, content: &[u8]) -> Arc<PartialObject> {
+fn complete_unpublished_download(store: &Store, url: &str, content: &[u8]) -> Arc<PartialObject> {
     let partial = store.begin_object(plan(url, Some(content.len() as u64))).unwrap();
     partial.write_at(0, content).unwrap();
-    partial.hash_available().unwrap();
+    partial.hash_received_groups().unwrap();
     partial.seal(content.len() as u64).unwrap();
     partial
 }
 
 /// Stores `content` under `url`.
 pub(super) async fn put(store: &Store, url: &str, content: &[u8]) -> Arc<Entry> {
-    sealed_object(store, url, content).publish().unwrap()
+    complete_unpublished_download(store, url, content).publish().unwrap()
 }
 
 pub(super) fn key(url: &str) -> KeyHash {
@@ -59,7 +59,8 @@ pub(super) fn corrupt_byte(store: &Store, url: &str, at: u64) {
 const URL_A: &str = "http://example.org/a";
 const URL_B: &str = "http://example.org/b";
 
-/// If publishing waited for the disk, each download would hold a thread and its memory until the disk caught up.
+/// If committing a download waited for fsync, each download would hold a thread and its memory until the disk caught
+/// up.
 #[tokio::test]
 async fn slow_disk_does_not_block_publishing() {
     let dir = tempfile::tempdir().unwrap();
@@ -86,7 +87,7 @@ async fn slow_disk_does_not_block_publishing() {
 
 /// Callers rely on an unchanged `publish_count` to know that a missing entry is still missing.
 #[tokio::test]
-async fn every_newly_visible_entry_is_counted() {
+async fn publish_count_changes_whenever_an_entry_is_added() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
     let mut before = store.publish_count();
@@ -98,10 +99,10 @@ async fn every_newly_visible_entry_is_counted() {
     assert!(store.lookup(key(URL_A)).await.unwrap().is_none() && !has_changed(), "the object is not published yet");
     let entry = partial.publish().unwrap();
     assert!(has_changed());
-    store.link(&entry, key(URL_B), Url::parse(URL_B).unwrap()).await.unwrap();
+    store.add_key_for_object(&entry, key(URL_B), Url::parse(URL_B).unwrap()).await.unwrap();
     assert!(has_changed());
     store.flush();
-    // Objects can be counted a second time when they are written to the index.
+    // `publish_count` can increase again when the entries are written to the index, so ignore that change.
     has_changed();
     assert!(store.lookup(key(URL_B)).await.unwrap().is_some() && !has_changed());
     drop(partial);
@@ -124,25 +125,26 @@ async fn usage_statistics_are_written_before_shutdown() {
     let on_disk = |url: &str| store.0.index.look_up(&key(url)).unwrap().unwrap();
     for _ in 0..10 {
         clock.advance(Duration::from_secs(61));
-        store.touch(&store.lookup_hot(&key(URL_A)).unwrap().entry, clock.now());
+        store.record_repeated_hit(&store.lookup_hot(&key(URL_A)).unwrap().entry, clock.now());
     }
     let entry = store.lookup(key(URL_B)).await.unwrap().unwrap();
     store.mark_revalidated(&entry, None);
     assert_eq!(on_disk(URL_A).use_count(), 1, "the use count has not been flushed yet");
-    store.flush_touched();
+    store.write_usage_statistics();
     assert_eq!((on_disk(URL_A).use_count(), on_disk(URL_A).used_at()), (11, clock.now()));
     assert_eq!(on_disk(URL_B).confirmed_at(), clock.now());
-    // An object in constant use is not registered again, but its statistics are still written.
-    store.touch(&store.lookup_hot(&key(URL_A)).unwrap().entry, clock.now());
-    store.flush_touched();
+    // `record_repeated_hit` does not queue an entry again while it is in constant use, but its use count is still
+    // written to the index.
+    store.record_repeated_hit(&store.lookup_hot(&key(URL_A)).unwrap().entry, clock.now());
+    store.write_usage_statistics();
     assert_eq!(on_disk(URL_A).use_count(), 12);
-    // An idle object is no longer tracked, and a removed object is not restored.
+    // An idle entry is no longer queued for statistics updates, and such an update does not restore a removed entry.
     clock.advance(Duration::from_secs(61));
-    store.flush_touched();
-    assert!(store.lock_touched().is_empty());
-    store.touch(&store.lookup_hot(&key(URL_A)).unwrap().entry, clock.now());
+    store.write_usage_statistics();
+    assert!(store.lock_unwritten_usage().is_empty());
+    store.record_repeated_hit(&store.lookup_hot(&key(URL_A)).unwrap().entry, clock.now());
     store.0.index.commit(&[IndexChange::Remove(key(URL_A))]).unwrap();
-    store.flush_touched();
+    store.write_usage_statistics();
     assert!(store.0.index.look_up(&key(URL_A)).unwrap().is_none());
     assert_eq!(store.usage().objects, 1);
 }
@@ -212,7 +214,8 @@ async fn eviction_for_unknown_length_is_independent_of_piece_size() {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = store_in(&dir);
         put(&store, URL_A, &vec![7; 1_000_000]).await;
-        // 59 of 64 MiB are left. That fits seven steps of 8 MiB but not an eighth, even if the object were evicted.
+        // After the second download below starts, 59 of the cache's 64 MiB are left. Seven reservations of 8 MiB fit,
+        // but an eighth would not fit even if the cached object were evicted.
         let _other = store.begin_object(plan("http://example.org/other", Some(4 << 20))).unwrap();
         let partial = store.begin_object(plan(URL_B, None)).unwrap();
         let piece = vec![1; size as usize];
@@ -231,7 +234,7 @@ async fn orphaned_objects_are_removed_after_crash() {
     let orphan = put(&store, URL_B, &[2; 200_000]).await;
     store.flush();
     let files = store.0.files.clone();
-    // Simulate a crash: the clean shutdown marker is missing, and so is the entry of one object.
+    // Simulate a crash: the clean shutdown marker is missing, and so is the `.entry` file of one object.
     drop(store);
     std::fs::remove_file(files.entry_path(&orphan.object, &orphan.key)).unwrap();
     std::fs::remove_file(files.path("index.redb")).unwrap();
@@ -242,7 +245,7 @@ async fn orphaned_objects_are_removed_after_crash() {
             Err(_) => std::thread::yield_now(),
         }
     };
-    store.reconcile();
+    store.reconcile_index_with_files();
     assert!(!files.object_path(&orphan.object).exists() && !files.chaining_values_path(&orphan.object).exists());
     store.flush();
     assert_eq!(store.usage().objects, 1);
@@ -258,26 +261,28 @@ async fn object_published_during_scan_is_kept() {
     let entry = put(&store, URL_A, &[1; 200_000]).await;
     let files = &store.0.files;
     let record_path = files.entry_path(&entry.object, &entry.key);
-    // The entry file has been written, and the object is renamed into place before the lock is released.
+    // Simulate a download that is being committed: its `.entry` file exists, and the object file is renamed into place
+    // only just before the `naming` lock is released.
     let aside = dir.path().join("aside");
-    let naming = store.lock_naming();
+    let naming = store.lock_object_files();
     std::fs::rename(files.object_path(&entry.object), &aside).unwrap();
     std::thread::scope(|scope| {
-        let scan = scope.spawn(|| files.scan(|path| store.add_scanned_entry(path)).unwrap());
+        let scan = scope.spawn(|| files.for_each_entry_file(|path| store.add_scanned_entry(path)).unwrap());
         std::fs::rename(&aside, files.object_path(&entry.object)).unwrap();
         drop(naming);
         scan.join().unwrap();
     });
     assert!(record_path.exists());
-    // Conversely, an apparent orphan has an entry file or is needed by the time the lock is taken.
+    // An object without an `.entry` file is kept if the index needs it, or if the `.entry` file appears before
+    // `remove_orphaned_objects` gets the lock.
     let record = std::fs::read(files.entry_path(&entry.object, &entry.key)).unwrap();
     std::fs::remove_file(files.entry_path(&entry.object, &entry.key)).unwrap();
-    files.remove_orphans(|| (), |object| *object == entry.object).unwrap();
+    files.remove_orphaned_objects(|| (), |object| *object == entry.object).unwrap();
     let arrive = || std::fs::write(files.entry_path(&entry.object, &entry.key), &record).unwrap();
-    files.remove_orphans(arrive, |_| false).unwrap();
+    files.remove_orphaned_objects(arrive, |_| false).unwrap();
     assert!(files.object_path(&entry.object).exists());
     std::fs::remove_file(files.object_path(&entry.object)).unwrap();
-    files.scan(|path| store.add_scanned_entry(path)).unwrap();
+    files.for_each_entry_file(|path| store.add_scanned_entry(path)).unwrap();
     assert!(!files.entry_path(&entry.object, &entry.key).exists());
 }
 
@@ -292,16 +297,16 @@ async fn entry_removed_during_scan_is_not_restored() {
     store.remove_entry(&entry);
     store.add_scanned_entry(&path);
     assert!(store.lookup(entry.key).await.unwrap().is_none());
-    // Opening or syncing the object in the meantime must not restore it either.
-    store.keep_hot(&entry, &blob);
-    store.put_or_delete(&entry);
+    // Keeping the removed object open, or finishing its sync to disk, must not restore its index entry.
+    store.keep_object_open(&entry, &blob);
+    store.index_entry_or_delete_if_replaced(&entry);
     assert!(store.lookup_hot(&entry.key).is_none() && store.lookup(entry.key).await.unwrap().is_none());
-    // An entry file is added to the index if its key is unknown.
+    // The directory scan adds an `.entry` file to the index if the index knows nothing about its key.
     store.flush();
     let again = put(&store, URL_B, &[1; 1000]).await;
     assert_eq!(again.object, entry.object);
-    // A removal is complete once the entry file has been deleted.
-    while !store.0.index.is_unknown(&entry.key) {
+    // Wait for the removal to complete, which includes deleting the `.entry` file.
+    while !store.0.index.has_no_entry_or_pending_change(&entry.key) {
         std::thread::yield_now();
     }
     std::fs::write(&path, copy).unwrap();
@@ -334,9 +339,9 @@ async fn object_replaced_during_read_is_not_reported_as_damaged() {
     let old = put(&store, URL_A, b"old").await;
     let new = put(&store, URL_A, b"new").await;
     let fault = Fault::new(Cause::Corrupt { object: old.object.to_string().into() });
-    assert!(!store.drop_damaged(&old, &fault));
+    assert!(!store.remove_if_damaged(&old, &fault));
     assert_eq!(store.lookup(key(URL_A)).await.unwrap().unwrap().object, new.object);
-    assert!(store.drop_damaged(&new, &fault) && store.lookup(key(URL_A)).await.unwrap().is_none());
+    assert!(store.remove_if_damaged(&new, &fault) && store.lookup(key(URL_A)).await.unwrap().is_none());
 }
 
 #[test]
@@ -345,12 +350,12 @@ fn removal_includes_object_being_published() {
     let (store, clock) = store_in(&dir);
     let entry = Arc::new(Entry::new(&plan(URL_A, Some(1)), ObjectId([1; 32]), 1, clock.now()));
     // The files have been renamed into place, but lookups do not see the entry yet.
-    let naming = store.lock_naming();
+    let naming = store.lock_object_files();
     let (done, removal) = channel();
     std::thread::scope(|scope| {
         scope.spawn(|| done.send(store.remove_keys(&[entry.key], |_| true).unwrap() > 0));
         assert!(removal.recv_timeout(Duration::from_millis(50)).is_err(), "the removal waits for the lock");
-        store.announce_entry(&entry, None);
+        store.make_entry_visible_to_lookups(&entry, None);
         drop(naming);
         assert!(removal.recv().unwrap() && store.0.index.look_up(&entry.key).unwrap().is_none());
     });
@@ -363,10 +368,13 @@ async fn purge_is_persisted_before_it_returns() {
     // One object is indexed, and the other is still waiting to be synced.
     let known = put(&store, URL_A, b"a").await;
     store.flush();
-    let (waiting, _) = sealed_object(&store, URL_B, b"b").publish_now().unwrap();
+    let (waiting, _) = complete_unpublished_download(&store, URL_B, b"b").publish_without_sync().unwrap();
     assert_eq!(store.remove_where(vec![known.key, waiting.key], |_| true).await.unwrap(), 2);
     for entry in [known, waiting] {
-        assert!(store.0.index.is_unknown(&entry.key) && !store.0.files.entry_path(&entry.object, &entry.key).exists());
+        assert!(
+            store.0.index.has_no_entry_or_pending_change(&entry.key)
+                && !store.0.files.entry_path(&entry.object, &entry.key).exists()
+        );
     }
 }
 
@@ -379,7 +387,7 @@ async fn scan_keeps_newer_of_two_versions_after_crash() {
     let old_path = store.0.files.entry_path(&old.object, &old.key);
     let copy = std::fs::read(&old_path).unwrap();
     clock.advance(Duration::from_secs(1));
-    let (new, _) = sealed_object(&store, URL_A, b"new").publish_now().unwrap();
+    let (new, _) = complete_unpublished_download(&store, URL_A, b"new").publish_without_sync().unwrap();
     let known = || store.0.index.look_up(&key(URL_A)).unwrap().unwrap().object;
     // Simulate a crash before the index was written.
     store.0.index.clear_pending(&[IndexChange::Put(new.clone())]);
@@ -398,7 +406,8 @@ async fn scan_keeps_newer_of_two_versions_after_crash() {
 async fn object_removed_before_sync_leaves_no_files() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
-    let publish = |content: &[u8]| sealed_object(&store, URL_A, content).publish_now().unwrap().0;
+    let publish =
+        |content: &[u8]| complete_unpublished_download(&store, URL_A, content).publish_without_sync().unwrap().0;
     let files = &store.0.files;
     let left = |entry: &Entry| {
         let all = [
@@ -410,19 +419,19 @@ async fn object_removed_before_sync_leaves_no_files() {
     };
     let (older, newer) = (publish(&[1; 200_000]), publish(&[2; 200_000]));
     assert_eq!((left(&older), left(&newer)), (3, 3));
-    store.put_or_delete(&older);
+    store.index_entry_or_delete_if_replaced(&older);
     assert_eq!((left(&older), left(&newer)), (0, 3));
-    // An object is kept if the next version has identical content.
+    // An object's files are kept if the next version of the URL has identical content.
     let same = publish(&[2; 200_000]);
-    store.put_or_delete(&newer);
-    store.put_or_delete(&same);
+    store.index_entry_or_delete_if_replaced(&newer);
+    store.index_entry_or_delete_if_replaced(&same);
     store.flush();
     assert_eq!((left(&same), store.usage().objects), (3, 1));
     let removed = publish(&[3; 200_000]);
     store.remove_entry(&removed);
-    store.put_or_delete(&removed);
+    store.index_entry_or_delete_if_replaced(&removed);
     assert_eq!(left(&removed), 0);
-    while !store.0.index.is_unknown(&removed.key) {
+    while !store.0.index.has_no_entry_or_pending_change(&removed.key) {
         std::thread::yield_now();
     }
     assert_eq!((left(&same), store.usage().objects), (0, 0));
@@ -444,7 +453,7 @@ fn only_resumable_downloads_survive_restart() {
     let store = Store::open(options(&dir, &clock)).unwrap();
     let began = store.begin_object(plan("http://example.org/new", Some(1000))).unwrap();
     began.write_at(0, &[2]).unwrap();
-    store.reconcile();
+    store.reconcile_index_with_files();
     assert_eq!(
         std::fs::read_dir(dir.path().join("partial")).unwrap().count(),
         3,
@@ -462,7 +471,7 @@ async fn interrupted_downloads_count_as_used_and_are_evicted_first() {
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
     let url = |i: u64| format!("http://example.org/{i}");
-    let left = |store: &Store| (0..5).filter(|i| store.has_partial(&key(&url(*i)))).collect::<Vec<_>>();
+    let left = |store: &Store| (0..5).filter(|i| store.has_resumable_download(&key(&url(*i)))).collect::<Vec<_>>();
     let break_off = |i: u64| {
         let partial = store.begin_object(plan(&url(i), Some(CHUNK_BYTES))).unwrap();
         partial.write_at(0, &[1; 1000]).unwrap();
@@ -480,7 +489,8 @@ async fn interrupted_downloads_count_as_used_and_are_evicted_first() {
     drop(store);
     let store = Store::open(options(&dir, &clock)).unwrap();
     assert!((used..used + CHUNK_BYTES).contains(&store.usage().bytes), "{}", store.usage().bytes);
-    // A download that is resumed twice counts once, and counts as suspended only after both handles are dropped.
+    // A download that is resumed twice counts once towards the cache size. It becomes evictable again only after both
+    // handles are dropped.
     let resumed = store.resume_partial(key(&url(0))).unwrap();
     drop(store.resume_partial(key(&url(0))).unwrap());
     assert!((used..used + CHUNK_BYTES).contains(&store.usage().bytes), "{}", store.usage().bytes);
@@ -491,40 +501,40 @@ async fn interrupted_downloads_count_as_used_and_are_evicted_first() {
         "the oldest unused partial file is deleted"
     );
     drop((new, resumed));
-    // The suspended downloads have now gone unused for more than a week.
+    // Advance the clock until the older suspended downloads have been unused for more than a week.
     clock.advance(Duration::from_secs(4 * 86_400 + 1));
-    store.sweep_suspended();
+    store.delete_expired_suspended_downloads();
     assert_eq!(left(&store), [3, 4]);
     assert_eq!(std::fs::read_dir(dir.path().join("partial")).unwrap().count(), 4);
 }
 
 #[tokio::test]
 async fn bulk_changes_stay_bounded_and_do_not_deadlock() {
-    const MORE_THAN_QUEUE_HOLDS: usize = PENDING_MAX + CHANGES_MAX;
+    const MORE_THAN_QUEUE_HOLDS: usize = UNWRITTEN_CHANGES_MAX + CHANGES_PER_BATCH_MAX;
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
     let put = |i: usize, object: u8| {
         let plan = plan(&format!("http://example.org/many/{i}"), Some(1000));
         let entry = Entry::new(&plan, ObjectId([object; 32]), 1000, clock.now());
-        store.queue_change(&store.lock_order(), IndexChange::Put(Arc::new(entry)));
+        store.queue_index_change(&store.lock_entry_changes(), IndexChange::Put(Arc::new(entry)));
     };
     put(0, 2);
     store.flush();
-    // The first change leaves an unreferenced object. To delete it, the writer waits for the `lock_naming` lock, which
-    // a scan holds while it adds entries. Later changes stay pending in the meantime.
-    let naming = store.lock_naming();
+    // Hold the `naming` lock, as a directory scan does. The first change leaves an unreferenced object, and the index
+    // writer thread needs that lock to delete it. All later changes therefore stay unwritten.
+    let naming = store.lock_object_files();
     (0..MORE_THAN_QUEUE_HOLDS).for_each(|i| put(i, 1));
-    assert_eq!(store.0.index.pending_len(), MORE_THAN_QUEUE_HOLDS);
+    assert_eq!(store.0.index.pending_change_count(), MORE_THAN_QUEUE_HOLDS);
     drop(naming);
-    store.wait_for_writer();
-    assert!(store.0.index.pending_len() < PENDING_MAX);
-    // The removal covers both the written and the pending entries.
+    store.wait_for_index_writer();
+    assert!(store.0.index.pending_change_count() < UNWRITTEN_CHANGES_MAX);
+    // Removal by prefix covers both the entries in the on-disk index and those that are still unwritten.
     assert_eq!(
-        store.remove_prefix("http://example.org/many/".into(), |_| true).await.unwrap(),
+        store.remove_by_url_prefix("http://example.org/many/".into(), |_| true).await.unwrap(),
         MORE_THAN_QUEUE_HOLDS as u64
     );
-    assert!(store.0.index.pending_len() <= PENDING_MAX);
-    while store.0.index.pending_len() > 0 {
+    assert!(store.0.index.pending_change_count() <= UNWRITTEN_CHANGES_MAX);
+    while store.0.index.pending_change_count() > 0 {
         std::thread::yield_now();
     }
     assert_eq!(store.usage().objects, 0);
@@ -537,17 +547,17 @@ async fn unwritten_entries_are_recovered_by_next_scan() {
     let entry = put(&store, URL_A, &[1; 1000]).await;
     store.flush();
     store.0.index.commit(&[IndexChange::Remove(entry.key)]).unwrap();
-    store.0.index.announce(&IndexChange::Put(entry.clone()));
-    store.discard_unwritten(&[IndexChange::Put(entry.clone())]);
-    assert!(store.lookup_hot(&entry.key).is_some() && store.0.index.is_unknown(&entry.key));
+    store.0.index.add_pending_change(&IndexChange::Put(entry.clone()));
+    store.discard_unwritten_changes(&[IndexChange::Put(entry.clone())]);
+    assert!(store.lookup_hot(&entry.key).is_some() && store.0.index.has_no_entry_or_pending_change(&entry.key));
     store.close();
     drop(store);
     let store = Store::open(options(&dir, &clock)).unwrap();
-    store.reconcile();
+    store.reconcile_index_with_files();
     assert_eq!(store.lookup(entry.key).await.unwrap().unwrap().object, entry.object);
 }
 
-/// A watcher whose knowledge of other nodes is set by the test.
+/// A store observer for which the test sets the objects that other nodes hold.
 #[derive(Default)]
 struct FakePeers(Mutex<HashMap<KeyHash, Copies>>);
 
@@ -571,7 +581,7 @@ async fn sole_copy_is_evicted_last_regardless_of_age() {
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
     let others = Arc::new(FakePeers::default());
-    store.set_watcher(others.clone());
+    store.set_observer(others.clone());
     let url = |kind: &str, i: u64| format!("http://example.org/{kind}{i}");
     let kinds = ["sole", "duplicate", "spare"];
     let content = |kind: &str, i: u64| format!("{kind:>16}{i:>16}").repeat(CHUNK_BYTES / 32).into_bytes();
@@ -580,11 +590,13 @@ async fn sole_copy_is_evicted_last_regardless_of_age() {
         for i in 0..20 {
             others.0.lock().insert(key(&url(kind, i)), copies);
             let entry = put(&store, &url(kind, i), &content(kind, i)).await;
-            (0..u64::from(kind != "sole") * 9).for_each(|_| store.touch(&entry, clock.now()));
+            (0..u64::from(kind != "sole") * 9).for_each(|_| store.record_repeated_hit(&entry, clock.now()));
         }
         clock.advance(Duration::from_secs(86_400));
     }
-    let gone = || kinds.map(|kind| (0..20).filter(|i| store.0.index.is_unknown(&key(&url(kind, *i)))).count());
+    let gone = || {
+        kinds.map(|kind| (0..20).filter(|i| store.0.index.has_no_entry_or_pending_change(&key(&url(kind, *i)))).count())
+    };
     // The cache can hold 64 objects in total.
     for (more, expected) in [(4, [0, 0, 0]), (6, [0, 0, 6]), (14, [0, 0, 20]), (19, [0, 19, 20])] {
         for i in 0..more {
@@ -606,7 +618,7 @@ async fn sole_copy_is_evicted_last_regardless_of_age() {
 }
 
 #[tokio::test]
-async fn excess_is_evicted_in_background() {
+async fn cache_above_size_limit_is_shrunk_in_background() {
     const CHUNK_BYTES: u64 = 1 << 20;
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
@@ -614,9 +626,9 @@ async fn excess_is_evicted_in_background() {
         put(&store, &format!("http://example.org/{i}"), &vec![i; CHUNK_BYTES as usize]).await;
     }
     store.flush();
-    // From now on, the cache can hold 14 objects.
+    // Other modules will take up 50 of the 64 MiB, so the cache can then hold 14 objects.
     let evictor = store.0.evictor.lock().take();
-    store.set_external_bytes(50 * CHUNK_BYTES);
+    store.set_bytes_used_by_other_modules(50 * CHUNK_BYTES);
     drop(store.begin_object(plan(URL_A, Some(CHUNK_BYTES))).unwrap());
     assert!(
         (1..=2).contains(&store.usage().evictions),
@@ -634,7 +646,7 @@ async fn excess_is_evicted_in_background() {
     assert!(store.usage().objects >= 13, "eviction stops at the limit: {}", store.usage().objects);
     store.close();
     drop(store);
-    // The limit was lowered while the node was down.
+    // Simulate a cache size limit that was lowered while the node was down.
     let store = Store::open(StoreOptions { size: CacheSize::Bytes(5 * CHUNK_BYTES), ..options(&dir, &clock) }).unwrap();
     wait_for(&store, 5);
 }
@@ -642,8 +654,10 @@ async fn excess_is_evicted_in_background() {
 #[test]
 fn only_a_held_lock_prevents_opening_the_store() {
     let dir = Path::new("/cache");
-    assert!(check_usable(Ok(()), dir).is_ok() && check_usable(Err(Errno::NOLCK), dir).is_ok());
-    let refused = check_usable(Err(Errno::WOULDBLOCK), dir).unwrap_err();
+    assert!(
+        check_cache_dir_lock_result(Ok(()), dir).is_ok() && check_cache_dir_lock_result(Err(Errno::NOLCK), dir).is_ok()
+    );
+    let refused = check_cache_dir_lock_result(Err(Errno::WOULDBLOCK), dir).unwrap_err();
     assert!(refused.to_string().contains("another imirror process is using the cache directory /cache"), "{refused}");
 }
 
@@ -656,27 +670,27 @@ async fn unrelated_read_error_is_not_treated_as_damage() {
     let is_known = || store.0.index.look_up(&entry.key).unwrap().is_some();
     let fault = |error: Errno| {
         let error = std::io::Error::from(error);
-        if files::is_lost(&error) {
+        if files::means_file_is_damaged_or_missing(&error) {
             Fault::new(Cause::Corrupt { object: "x".into() })
         } else {
             Fault::disk("x", &error)
         }
     };
     for error in [Errno::MFILE, Errno::NOMEM, Errno::ACCESS, Errno::NOTCONN, Errno::STALE] {
-        assert!(!store.drop_damaged(&entry, &fault(error)) && is_known(), "{error}");
+        assert!(!store.remove_if_damaged(&entry, &fault(error)) && is_known(), "{error}");
     }
     // When the whole cache directory is gone, a missing file does not mean that its object is damaged.
     std::fs::rename(dir.path().join("partial"), dir.path().join("away")).unwrap();
-    assert!(!store.drop_damaged(&entry, &fault(Errno::NOENT)) && is_known());
+    assert!(!store.remove_if_damaged(&entry, &fault(Errno::NOENT)) && is_known());
     std::fs::rename(dir.path().join("away"), dir.path().join("partial")).unwrap();
-    assert!(store.drop_damaged(&entry, &fault(Errno::NOENT)) && !is_known());
+    assert!(store.remove_if_damaged(&entry, &fault(Errno::NOENT)) && !is_known());
 }
 
 #[tokio::test]
-async fn large_object_that_waits_for_the_writer_is_not_evicted() {
+async fn large_object_not_yet_written_to_index_is_not_evicted() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
-    // The test takes the place of the writer thread, so the entry stays unwritten.
+    // The test takes the place of the index writer thread, so the entry is not written to the index.
     let (queue, unwritten) = channel();
     let writer = store.lock_change_queue().replace(queue).unwrap();
     put(&store, URL_A, &vec![1; 16 << 20]).await;
@@ -699,11 +713,11 @@ async fn digest_key_is_evicted_with_the_last_url() {
     let entry = store.with_digest(&entry, crate::content::Algorithm::Sha256).await.unwrap();
     let digest_key = entry.digest.as_ref().unwrap().content_key().unwrap();
     store.0.hot.remove(&key(URL_A));
-    let mirrored = store.link(&entry, key(URL_B), Url::parse(URL_B).unwrap()).await.unwrap();
+    let mirrored = store.add_key_for_object(&entry, key(URL_B), Url::parse(URL_B).unwrap()).await.unwrap();
     store.flush();
     let is_stored = |key| store.0.index.look_up(&key).unwrap().is_some();
 
-    // A reader protects the second URL from eviction.
+    // An open reader protects the entry for `URL_B` from eviction.
     let reader = store.open_blob(&mirrored).await.unwrap();
     assert!(store.begin_object(plan("http://example.org/c", Some(64 << 20))).is_err());
     assert_eq!([key(URL_A), key(URL_B), digest_key].map(is_stored), [false, true, true]);

@@ -10,14 +10,14 @@ use crate::content::KeyHash;
 use crate::fault::Fault;
 
 /// Number of entries read per transaction when iterating over the whole index.
-const ENTRIES_PER_PAGE: usize = 256;
+const ENTRIES_PER_READ_TRANSACTION: usize = 256;
 
-/// The results of `verify`.
+/// The results of verifying all cached objects with [`Store::verify`].
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct VerifyReport {
     pub checked: u64,
     pub bytes: u64,
-    /// URLs whose objects were damaged or missing; they have been dropped.
+    /// URLs whose objects were damaged or missing, and have been removed from the cache.
     pub damaged: Vec<String>,
 }
 
@@ -25,18 +25,19 @@ impl Store {
     /// Calls `each` for every entry, in key order. Blocks until all entries have been read.
     pub fn for_each_entry(&self, each: impl FnMut(Arc<Entry>)) -> Result<(), Fault> {
         self.flush();
-        self.for_all(each)
+        self.for_each_written_entry(each)
     }
 
-    /// Reports every entry to the watcher. Blocks like [`Self::for_each_entry`].
-    pub fn report_all_entries(&self) -> Result<(), Fault> {
+    /// Reports every index entry to the registered `StoreObserver`. Blocks until all entries have been read.
+    pub fn report_all_entries_to_observer(&self) -> Result<(), Fault> {
         let Some(watcher) = self.0.watcher.get() else { return Ok(()) };
-        self.for_all(|entry| {
-            // The entry may have been removed since it was read.
-            let _order = self.lock_order();
+        self.for_each_written_entry(|entry| {
+            // Look the entry up again under the `order` lock, because it may have been removed since it was read from
+            // the index.
+            let _order = self.lock_entry_changes();
             if self.0.index.look_up(&entry.key).is_ok_and(|known| known.is_some()) {
                 watcher.on_stored(&entry);
-                self.0.large.record_stored(&entry);
+                self.0.large.track_if_large(&entry);
             }
         })
     }
@@ -47,8 +48,8 @@ impl Store {
         run_blocking("verify", move || {
             store.flush();
             let (mut report, mut whole) = (VerifyReport::default(), HashSet::new());
-            store.for_all(|entry| {
-                // Most objects have two keys but need to be verified only once.
+            store.for_each_written_entry(|entry| {
+                // Most objects have two keys, a URL and a digest, but need to be verified only once.
                 if whole.contains(&entry.object) {
                     return;
                 }
@@ -57,7 +58,7 @@ impl Store {
                 let checked = Blob::open(&store.0.files, &entry, &store.0.clock).and_then(|blob| blob.verify_all());
                 match checked {
                     Ok(_) => drop(whole.insert(entry.object)),
-                    Err(fault) if store.drop_damaged(&entry, &fault) => report.damaged.push(entry.url.to_string()),
+                    Err(fault) if store.remove_if_damaged(&entry, &fault) => report.damaged.push(entry.url.to_string()),
                     Err(_) => {}
                 }
                 progress(&report);
@@ -67,15 +68,15 @@ impl Store {
         .await
     }
 
-    /// Calls `each` for every indexed entry that has no pending change. No transaction is open during the
-    /// calls, so redb can reuse freed pages. Blocks.
-    pub(super) fn for_all(&self, mut each: impl FnMut(Arc<Entry>)) -> Result<(), Fault> {
+    /// Calls `each` for every entry in the on-disk index that has no unwritten change. No transaction is open during
+    /// the calls, so redb can reuse freed pages. Blocks on the disk.
+    pub(super) fn for_each_written_entry(&self, mut each: impl FnMut(Arc<Entry>)) -> Result<(), Fault> {
         let mut next = Some(0u128);
         while let Some(from) = next {
-            let page = self.0.index.read_page(KeyHash(from.to_be_bytes()), ENTRIES_PER_PAGE)?;
+            let page = self.0.index.read_entries_from(KeyHash(from.to_be_bytes()), ENTRIES_PER_READ_TRANSACTION)?;
             next = page.last().and_then(|last| u128::from_be_bytes(last.key.0).checked_add(1));
             for entry in page {
-                self.wait_for_writer();
+                self.wait_for_index_writer();
                 each(entry);
             }
         }

@@ -5,28 +5,29 @@ use std::sync::Weak;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
-use super::changes::CHANGES_MAX;
+use super::changes::CHANGES_PER_BATCH_MAX;
 use super::index::IndexChange;
-use super::lookup::TOUCH_INTERVAL;
+use super::lookup::USAGE_WRITE_INTERVAL;
 use super::{Store, StoreInner};
 
-/// How long the writer waits for more changes to write in the same batch.
-const BATCH_DELAY: Duration = Duration::from_millis(50);
+/// How long the index writer thread waits for more changes to write in the same batch.
+const BATCH_COLLECTION_DELAY: Duration = Duration::from_millis(50);
 
-/// How soon a batch that could not be written is tried again.
-const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Delay before the index writer thread retries a batch of changes that could not be written.
+const INDEX_WRITE_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// Runs the writer thread until the store is closed or dropped. Returns whether the last batch was written.
+/// Runs the index writer thread until the store is closed or dropped. Returns whether the last batch of changes was
+/// written.
 pub(super) fn run_index_writer(store: &Weak<StoreInner>, queue: &Receiver<IndexChange>) -> bool {
     let mut batch = Vec::new();
     let mut failing = false;
     let mut flushed_at = None;
     loop {
-        let ended = match queue.recv_timeout(if failing { RETRY_DELAY } else { TOUCH_INTERVAL }) {
+        let ended = match queue.recv_timeout(if failing { INDEX_WRITE_RETRY_DELAY } else { USAGE_WRITE_INTERVAL }) {
             Ok(change) => {
                 batch.push(change);
-                std::thread::sleep(BATCH_DELAY);
-                batch.extend(queue.try_iter().take(CHANGES_MAX));
+                std::thread::sleep(BATCH_COLLECTION_DELAY);
+                batch.extend(queue.try_iter().take(CHANGES_PER_BATCH_MAX));
                 false
             }
             Err(RecvTimeoutError::Timeout) => false,
@@ -37,27 +38,29 @@ pub(super) fn run_index_writer(store: &Weak<StoreInner>, queue: &Receiver<IndexC
         if written {
             batch.clear();
         } else {
-            let surplus = batch.len().saturating_sub(CHANGES_MAX);
-            store.discard_unwritten(&batch[..surplus]);
+            let surplus = batch.len().saturating_sub(CHANGES_PER_BATCH_MAX);
+            store.discard_unwritten_changes(&batch[..surplus]);
             batch.drain(..surplus);
         }
         if failing == written {
             failing = !written;
             match failing {
-                true => tracing::error!("the index cannot be written; retrying until the write succeeds"),
-                false => tracing::info!("the index is writable again"),
+                true => tracing::error!(
+                    "the index cannot be written to the cache directory; retrying until the write succeeds"
+                ),
+                false => tracing::info!("the cache index is writable again"),
             }
         }
-        store.refill_index();
-        store.enforce_limit();
+        store.start_index_rebuild_if_lost();
+        store.start_eviction_if_over_limit();
         let now = store.0.clock.now();
-        if ended || now.since(*flushed_at.get_or_insert(now)) >= TOUCH_INTERVAL {
+        if ended || now.since(*flushed_at.get_or_insert(now)) >= USAGE_WRITE_INTERVAL {
             flushed_at = Some(now);
             if written {
-                store.flush_touched();
+                store.write_usage_statistics();
             }
-            store.sweep_suspended();
-            store.retry_disk();
+            store.delete_expired_suspended_downloads();
+            store.resume_caching_if_disk_recovered();
         }
         if ended {
             return written;
@@ -66,28 +69,30 @@ pub(super) fn run_index_writer(store: &Weak<StoreInner>, queue: &Receiver<IndexC
 }
 
 impl Store {
-    /// Writes a batch. Returns false if the batch must be retried.
+    /// Writes a batch of changes to the index. Returns false if the write failed and must be retried.
     fn write_batch(&self, batch: &[IndexChange]) -> bool {
         match self.0.commit(batch) {
             Ok(()) => true,
             Err(fault) => {
-                tracing::debug!(%fault, "a batch of changes was not written");
+                tracing::debug!(%fault, "cannot write a batch of changes to the cache index");
                 false
             }
         }
     }
 
-    /// Writes the statistics of recently used or revalidated entries, so that a crash loses at most a minute of them.
-    pub(super) fn flush_touched(&self) {
+    /// Writes the use counts and timestamps of recently used or revalidated entries to the index. It runs once a
+    /// minute, so a crash loses at most a minute of these statistics.
+    pub(super) fn write_usage_statistics(&self) {
         let now = self.0.clock.now();
         let touched: Vec<_> = {
-            let mut touched = self.lock_touched();
+            let mut touched = self.lock_unwritten_usage();
             let all = touched.values().cloned().map(IndexChange::Touch).collect();
-            // Keep recently used entries, because `touch` does not register an entry again while it is in constant use.
-            touched.retain(|_, entry| now.since(entry.used_at()) <= TOUCH_INTERVAL);
+            // Keep recently used entries queued for the next write, because `record_repeated_hit` does not queue an
+            // entry again while it is in constant use.
+            touched.retain(|_, entry| now.since(entry.used_at()) <= USAGE_WRITE_INTERVAL);
             all
         };
-        for batch in touched.chunks(CHANGES_MAX) {
+        for batch in touched.chunks(CHANGES_PER_BATCH_MAX) {
             self.write_batch(batch);
         }
     }

@@ -2,7 +2,7 @@
 //! never delays a request. If the thread cannot keep up, lines are dropped and counted.
 //!
 //! The file is reopened on SIGHUP, for logrotate. Its size is bounded even without logrotate: once it exceeds
-//! `FILE_MAX`, it is renamed to `access.log.1`, replacing the previous file of that name.
+//! `LOG_FILE_BYTES_MAX`, it is renamed to `access.log.1`, replacing the previous file of that name.
 
 use std::cell::RefCell;
 use std::fs::{File, OpenOptions};
@@ -21,27 +21,27 @@ use super::{AccessRecord, format, log_search};
 use crate::config;
 use crate::fault::Fault;
 
-/// The maximum size of the write queue, in bytes. Lines that do not fit are dropped.
-const PENDING_MAX: usize = 1024 * 1024;
+/// The maximum number of bytes of access log lines that wait to be written. Lines that do not fit are dropped.
+const QUEUED_BYTES_MAX: usize = 1024 * 1024;
 
 /// The size in bytes above which the log file is rotated.
-const FILE_MAX: u64 = 256 * 1024 * 1024;
+const LOG_FILE_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
-/// How long the writer collects lines before writing them. Batching reduces the number of writes, and the number of
-/// times that a request has to wake the writer.
-const BATCH_DELAY: Duration = Duration::from_millis(100);
+/// How long the writer thread collects access log lines before writing them. Batching reduces the number of writes, and
+/// the number of times that a request has to wake the thread.
+const WRITE_BATCH_DELAY: Duration = Duration::from_millis(100);
 
 /// A handle to the access log. Dropping it writes the queued lines.
 #[derive(Debug)]
 pub struct AccessLog {
     form: config::AccessLog,
     path: PathBuf,
-    shared: Arc<SharedLog>,
+    shared: Arc<SharedWriterState>,
     writer: Option<JoinHandle<()>>,
 }
 
 #[derive(Debug, Default)]
-struct SharedLog {
+struct SharedWriterState {
     queue: Mutex<LineQueue>,
     /// Wakes the writer thread when it has work.
     work: Condvar,
@@ -55,7 +55,7 @@ struct LineQueue {
     pending: Vec<u8>,
     reopen: bool,
     closing: bool,
-    /// A caller of `flush` is waiting, so the writer must not delay.
+    /// A caller of `AccessLog::flush` is waiting, so the writer thread must write the queued lines immediately.
     flush: bool,
     /// The writer thread has taken lines from the queue but has not written them yet.
     writing: bool,
@@ -69,12 +69,12 @@ impl AccessLog {
         }
         let operation = || format!("open the access log {}", path.display());
         let file = LogOutput::open(path.to_owned()).map_err(|e| Fault::disk(operation(), &e))?;
-        let shared = Arc::new(SharedLog::default());
+        let shared = Arc::new(SharedWriterState::default());
         let theirs = shared.clone();
         let writer = std::thread::Builder::new()
             .name("access-log".into())
             .spawn(move || write_until_closed(&theirs, file))
-            .map_err(|e| Fault::internal(format!("start the access log's thread: {e}")))?;
+            .map_err(|e| Fault::internal(format!("cannot start the thread that writes the access log: {e}")))?;
         Ok(Some(Self { form, path: path.to_owned(), shared, writer: Some(writer) }))
     }
 
@@ -92,7 +92,7 @@ impl AccessLog {
 
     fn enqueue(&self, line: &[u8]) {
         let mut queue = self.shared.lock_queue();
-        if queue.pending.len() + line.len() > PENDING_MAX {
+        if queue.pending.len() + line.len() > QUEUED_BYTES_MAX {
             drop(queue);
             self.shared.dropped.fetch_add(1, Ordering::Relaxed);
             return;
@@ -144,25 +144,25 @@ impl Drop for AccessLog {
     }
 }
 
-impl SharedLog {
+impl SharedWriterState {
     fn lock_queue(&self) -> MutexGuard<'_, LineQueue> {
         self.queue.lock()
     }
 
-    /// Waits for work, then keeps collecting lines for up to `BATCH_DELAY`. Returns early if the queue is a quarter
-    /// full, or if the log is being flushed or closed.
+    /// Waits until a log line is queued, and then keeps collecting lines for up to `WRITE_BATCH_DELAY`. Returns early
+    /// if the queue is a quarter full, or if the log is being flushed or closed.
     fn collect_batch(&self) -> MutexGuard<'_, LineQueue> {
         let idle = |q: &mut LineQueue| q.pending.is_empty() && !q.reopen && !q.closing && !q.flush;
-        let gathering = |q: &mut LineQueue| q.pending.len() < PENDING_MAX / 4 && !q.closing && !q.flush;
+        let gathering = |q: &mut LineQueue| q.pending.len() < QUEUED_BYTES_MAX / 4 && !q.closing && !q.flush;
         let mut queue = self.lock_queue();
         self.work.wait_while(&mut queue, idle);
-        self.work.wait_while_for(&mut queue, gathering, BATCH_DELAY);
+        self.work.wait_while_for(&mut queue, gathering, WRITE_BATCH_DELAY);
         queue
     }
 }
 
 /// Runs the main loop of the writer thread.
-fn write_until_closed(shared: &SharedLog, mut output: LogOutput) {
+fn write_until_closed(shared: &SharedWriterState, mut output: LogOutput) {
     let mut lines = Vec::new();
     let mut failing = false;
     loop {
@@ -227,7 +227,7 @@ impl LogOutput {
     }
 
     fn write(&mut self, lines: &[u8]) -> io::Result<()> {
-        if self.len > FILE_MAX {
+        if self.len > LOG_FILE_BYTES_MAX {
             std::fs::rename(&self.path, rotated_path(&self.path))?;
             self.reopen()?;
         }
@@ -307,7 +307,7 @@ mod tests {
             AccessLog { form: config::AccessLog::Squid, path: PathBuf::new(), shared: Arc::default(), writer: None };
         let url = format!("http://example.org/{}", "x".repeat(3000));
         (0..500).for_each(|_| log.write(&record(&url)));
-        assert!(log.shared.lock_queue().pending.len() <= PENDING_MAX);
+        assert!(log.shared.lock_queue().pending.len() <= QUEUED_BYTES_MAX);
         assert!(log.dropped_lines() > 100);
     }
 
@@ -325,7 +325,7 @@ mod tests {
         let path = dir.path().join("access.log");
         let mut output = LogOutput::open(path.clone()).unwrap();
         output.write(b"old\n").unwrap();
-        output.len = FILE_MAX + 1;
+        output.len = LOG_FILE_BYTES_MAX + 1;
         output.write(b"new\n").unwrap();
         assert_eq!(read_lines(&path), ["new"]);
         assert_eq!(read_lines(&dir.path().join("access.log.1")), ["old"]);

@@ -17,8 +17,9 @@ const SHARD_COUNT: usize = 8;
 /// The labels of one time series, as pairs such as `("class", "package")`.
 type Labels = Vec<(&'static str, &'static str)>;
 
-/// A metric that can be exported to Prometheus. Every series is exported from startup, with a value of zero. Prometheus
-/// detects an increase only relative to an earlier sample, so it would otherwise miss the first event.
+/// A metric that can be exported to Prometheus. Every time series is exported from startup, with a value of zero.
+/// Prometheus detects an increase only relative to an earlier sample, so it would miss the first event of a series that
+/// appeared later.
 pub(super) trait Metric {
     fn export(&self, page: &mut MetricsPage);
 }
@@ -44,7 +45,7 @@ impl Counter {
     }
 
     pub(super) fn add(&self, by: u64) {
-        self.add_to(0, by);
+        self.add_to_series(0, by);
     }
 
     pub(super) fn total(&self) -> u64 {
@@ -59,8 +60,8 @@ impl<const N: usize> Counter<N> {
         Self { name, help, labels, shards: std::array::from_fn(shard) }
     }
 
-    pub(super) fn add_to(&self, place: usize, by: u64) {
-        self.shards[own_shard()].0[place].fetch_add(by, Ordering::Relaxed);
+    pub(super) fn add_to_series(&self, place: usize, by: u64) {
+        self.shards[current_thread_shard()].0[place].fetch_add(by, Ordering::Relaxed);
     }
 
     pub(super) fn count(&self, place: usize) -> u64 {
@@ -77,7 +78,7 @@ impl<const N: usize> Metric for Counter<N> {
     }
 }
 
-fn own_shard() -> usize {
+fn current_thread_shard() -> usize {
     static NEXT_SHARD: AtomicUsize = AtomicUsize::new(0);
     thread_local! {
         static THREAD_SHARD: Cell<usize> = Cell::new(NEXT_SHARD.fetch_add(1, Ordering::Relaxed) % SHARD_COUNT);
@@ -85,17 +86,17 @@ fn own_shard() -> usize {
     THREAD_SHARD.get()
 }
 
-/// A counter with one series per value of a single label. It takes a lock, so it suits rare events only. Label values
-/// that were not declared in advance are counted too.
+/// A counter with one time series for each value of a single label. Incrementing takes a lock, so use this type only
+/// for rare events. Label values that were not declared in advance are counted too.
 #[derive(Debug)]
-pub(super) struct LabelCounter {
+pub(super) struct SingleLabelCounter {
     name: &'static str,
     help: &'static str,
     label: &'static str,
     counts: Mutex<BTreeMap<&'static str, u64>>,
 }
 
-impl LabelCounter {
+impl SingleLabelCounter {
     pub(super) fn new(name: &'static str, help: &'static str, label: &'static str, words: &[&'static str]) -> Self {
         let counts = words.iter().map(|word| (*word, 0)).collect();
         Self { name, help, label, counts: Mutex::new(counts) }
@@ -106,7 +107,7 @@ impl LabelCounter {
     }
 }
 
-impl Metric for LabelCounter {
+impl Metric for SingleLabelCounter {
     fn export(&self, page: &mut MetricsPage) {
         page.write_family(self.name, "counter", self.help);
         for (label, count) in self.counts.lock().iter() {
@@ -133,7 +134,7 @@ mod tests {
                 scope.spawn(|| {
                     for _ in 0..1000 {
                         total.add(3);
-                        pairs.add_to(1, 2);
+                        pairs.add_to_series(1, 2);
                     }
                 });
             }
@@ -145,7 +146,7 @@ mod tests {
     fn series_are_exported_as_zero_before_the_first_event() {
         let labels = |place| vec![("kind", ["x", "y"][place])];
         let counter = Counter::<2>::labelled("b_total", "B.", labels);
-        let words = LabelCounter::new("c_total", "C.", "cause", &["corrupt"]);
+        let words = SingleLabelCounter::new("c_total", "C.", "cause", &["corrupt"]);
         assert_eq!(exported(&counter), ["b_total{kind=\"x\"} 0", "b_total{kind=\"y\"} 0"]);
         assert_eq!(exported(&words), ["c_total{cause=\"corrupt\"} 0"]);
         words.add("new");

@@ -9,11 +9,11 @@ use super::status::Failure;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 
-/// The maximum number of failures in the list. The oldest are dropped first.
-const FAILURES_MAX: usize = 20;
+/// The maximum number of entries in the list of recent failures. The oldest are dropped first.
+const RECENT_FAILURES_MAX: usize = 20;
 
-/// The maximum length of each text in an entry, in characters.
-const TEXT_MAX: usize = 300;
+/// The maximum length of the URL and of the error message of a recent failure, in characters.
+const FAILURE_TEXT_CHARS_MAX: usize = 300;
 
 /// The most recent failures, newest first.
 #[derive(Debug, Default)]
@@ -32,7 +32,7 @@ impl RecentFailures {
         let same = failures.iter().position(|known| known.what == subject && known.why == why);
         let before = same.and_then(|place| failures.remove(place)).map_or(0, |known| known.times);
         failures.push_front(Failure { at, what: subject, why, times: before + 1 });
-        failures.truncate(FAILURES_MAX);
+        failures.truncate(RECENT_FAILURES_MAX);
     }
 
     /// Returns the recorded failures, newest first.
@@ -42,7 +42,7 @@ impl RecentFailures {
 }
 
 fn truncate(text: &str) -> String {
-    match text.char_indices().nth(TEXT_MAX) {
+    match text.char_indices().nth(FAILURE_TEXT_CHARS_MAX) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text.to_owned(),
     }
@@ -66,6 +66,6 @@ mod tests {
             note(i, &"é".repeat(1000), &i.to_string());
         }
         let latest = failures.latest();
-        assert!(latest.len() == FAILURES_MAX && latest[0].what.chars().count() == TEXT_MAX + 1);
+        assert!(latest.len() == RECENT_FAILURES_MAX && latest[0].what.chars().count() == FAILURE_TEXT_CHARS_MAX + 1);
     }
 }

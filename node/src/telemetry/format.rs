@@ -11,10 +11,10 @@ use crate::config;
 use crate::os::clock::Timestamp;
 
 /// The maximum length of a logged URL, in bytes. Longer URLs are truncated.
-const URL_MAX: usize = 4096;
+const LOGGED_URL_BYTES_MAX: usize = 4096;
 
-/// The maximum length of any other logged text, in bytes.
-const TEXT_MAX: usize = 256;
+/// The maximum length in bytes of an access log field other than the request's URL.
+const LOG_FIELD_BYTES_MAX: usize = 256;
 
 /// Appends the log line for a record to `out`, including the newline. Appends nothing if the log is disabled.
 pub(super) fn write_log_line(form: config::AccessLog, record: &AccessRecord<'_>, out: &mut String) {
@@ -40,26 +40,26 @@ fn write_squid_line(r: &AccessRecord<'_>, out: &mut String) -> fmt::Result {
         if r.aborted { "_ABORTED" } else { "" },
         r.status,
         r.bytes,
-        LogField(r.method, TEXT_MAX),
-        LogField(&redacted_url(r.url), URL_MAX),
-        LogField(r.from.unwrap_or("HIER_NONE/-"), TEXT_MAX),
-        LogField(media_type(r.content_type), TEXT_MAX),
+        LogField(r.method, LOG_FIELD_BYTES_MAX),
+        LogField(&redacted_url(r.url), LOGGED_URL_BYTES_MAX),
+        LogField(r.from.unwrap_or("HIER_NONE/-"), LOG_FIELD_BYTES_MAX),
+        LogField(media_type(r.content_type), LOG_FIELD_BYTES_MAX),
     )
 }
 
 /// Writes a line in the combined log format that web servers use.
 fn write_combined_line(r: &AccessRecord<'_>, out: &mut String) -> fmt::Result {
     write!(out, "{} - - [", r.client.to_canonical())?;
-    common_log_time(r.finished, out)?;
+    write_common_log_time(r.finished, out)?;
     writeln!(
         out,
         "] \"{} {} HTTP/1.1\" {:03} {} \"{}\" \"{}\"",
-        LogField(r.method, TEXT_MAX),
-        LogField(&redacted_url(r.url), URL_MAX),
+        LogField(r.method, LOG_FIELD_BYTES_MAX),
+        LogField(&redacted_url(r.url), LOGGED_URL_BYTES_MAX),
         r.status,
         r.bytes,
-        Quoted(&r.referer.map_or("-".into(), redacted_url), TEXT_MAX),
-        Quoted(r.user_agent.unwrap_or("-"), TEXT_MAX),
+        QuotedLogField(&r.referer.map_or("-".into(), redacted_url), LOG_FIELD_BYTES_MAX),
+        QuotedLogField(r.user_agent.unwrap_or("-"), LOG_FIELD_BYTES_MAX),
     )
 }
 
@@ -70,15 +70,15 @@ fn write_json_line(r: &AccessRecord<'_>, out: &mut String) -> fmt::Result {
     write!(out, "\",\"ms\":{},\"client\":\"{}\"", r.elapsed.as_millis(), r.client.to_canonical())?;
     let (url, referer) = (redacted_url(r.url), r.referer.map(redacted_url));
     let texts = [
-        ("method", Some(r.method), TEXT_MAX),
-        ("url", Some(&*url), URL_MAX),
-        ("outcome", Some(r.outcome.label()), TEXT_MAX),
-        ("class", Some(r.subject.label()), TEXT_MAX),
-        ("from", r.from, TEXT_MAX),
-        ("type", r.content_type, TEXT_MAX),
-        ("user_agent", r.user_agent, TEXT_MAX),
-        ("referer", referer.as_deref(), TEXT_MAX),
-        ("fault", r.fault, TEXT_MAX),
+        ("method", Some(r.method), LOG_FIELD_BYTES_MAX),
+        ("url", Some(&*url), LOGGED_URL_BYTES_MAX),
+        ("outcome", Some(r.outcome.label()), LOG_FIELD_BYTES_MAX),
+        ("class", Some(r.subject.label()), LOG_FIELD_BYTES_MAX),
+        ("from", r.from, LOG_FIELD_BYTES_MAX),
+        ("type", r.content_type, LOG_FIELD_BYTES_MAX),
+        ("user_agent", r.user_agent, LOG_FIELD_BYTES_MAX),
+        ("referer", referer.as_deref(), LOG_FIELD_BYTES_MAX),
+        ("fault", r.fault, LOG_FIELD_BYTES_MAX),
     ];
     for (name, text, max) in texts {
         if let Some(text) = text {
@@ -103,9 +103,9 @@ impl fmt::Display for LogField<'_> {
 }
 
 /// Formats text for use between double quotes. Quotes, backslashes and unprintable bytes become `\xXX`.
-struct Quoted<'a>(&'a str, usize);
+struct QuotedLogField<'a>(&'a str, usize);
 
-impl fmt::Display for Quoted<'_> {
+impl fmt::Display for QuotedLogField<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let plain = |b: u8| (b.is_ascii_graphic() || b == b' ') && !matches!(b, b'"' | b'\\');
         write_escaped(f, self.0, self.1, plain, |f, b| write!(f, "\\x{b:02X}"))
@@ -162,8 +162,8 @@ fn truncate(text: &str, max: usize) -> (&str, &'static str) {
     (&text[..end], "...")
 }
 
-/// Redacts a URL and removes its query string, which often contains keys or session IDs. Squid does the same
-/// (`strip_query_terms`).
+/// Redacts the secrets in a URL and removes its query string, which often contains keys or session IDs. Squid also
+/// removes query strings from its log (`strip_query_terms`).
 fn redacted_url(url: &str) -> Cow<'_, str> {
     redaction::redact(url.find('?').map_or(url, |at| &url[..=at]))
 }
@@ -178,7 +178,7 @@ fn media_type(content_type: Option<&str>) -> &str {
 }
 
 /// Writes a timestamp in the common log format: `01/Nov/2026:09:43:05 +0000`.
-fn common_log_time(at: Timestamp, out: &mut String) -> fmt::Result {
+fn write_common_log_time(at: Timestamp, out: &mut String) -> fmt::Result {
     write!(out, "{}", to_jiff_timestamp(at).strftime("%d/%b/%Y:%H:%M:%S +0000"))
 }
 
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn other_ends_in_squids_words() {
+    fn hits_aborts_and_tunnels_are_logged_with_squid_result_codes() {
         let with = |change: &dyn Fn(&mut AccessRecord<'static>)| {
             let mut r = record();
             change(&mut r);
@@ -298,7 +298,7 @@ mod tests {
         r.url = &url;
         for form in [config::AccessLog::Squid, config::AccessLog::Combined, config::AccessLog::Json] {
             let line = formatted(form, &r);
-            assert!(line.len() < 3 * URL_MAX + 1000, "{}", line.len());
+            assert!(line.len() < 3 * LOGGED_URL_BYTES_MAX + 1000, "{}", line.len());
             assert!(line.contains("..."));
         }
     }

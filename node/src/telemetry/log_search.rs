@@ -13,13 +13,13 @@ use crate::os::clock::Timestamp;
 
 /// The number of bytes that are searched at the end of each log file. This covers weeks of traffic on a busy node and
 /// takes a fraction of a second.
-const SEARCHED_BYTES: u64 = 64 << 20;
+const SEARCHED_BYTES_PER_FILE: u64 = 64 << 20;
 
-/// The maximum number of requests that a search returns.
-const FOUND_MAX: usize = 200;
+/// The maximum number of requests that a search of the access log returns.
+const SEARCH_RESULTS_MAX: usize = 200;
 
 /// Lines with more bytes than this are skipped, because the node does not write such long lines.
-const LINE_MAX: usize = 16 * 1024;
+const LOG_LINE_BYTES_MAX: usize = 16 * 1024;
 
 /// Returns the most recent requests whose log line contains `part` in any letter case and whose URL satisfies `wanted`,
 /// newest first. `files` must be ordered from oldest to newest. Blocks on the disk.
@@ -27,24 +27,24 @@ pub(super) fn search(files: &[&Path], part: &str, wanted: impl Fn(&str) -> bool)
     let (mut found, part) = (VecDeque::new(), part.to_ascii_lowercase());
     for file in files {
         // Errors are ignored, because the rotated file may not exist.
-        let _ = each_line(file, |line| {
+        let _ = for_each_recent_line(file, |line| {
             let request = Some(line).filter(|line| line.to_ascii_lowercase().contains(&part)).and_then(parse_line);
             if let Some(request) = request.filter(|request| wanted(&request.url)) {
                 found.push_front(request);
-                found.truncate(FOUND_MAX);
+                found.truncate(SEARCH_RESULTS_MAX);
             }
         });
     }
     found.into()
 }
 
-fn each_line(path: &Path, mut each: impl FnMut(&str)) -> io::Result<()> {
+fn for_each_recent_line(path: &Path, mut each: impl FnMut(&str)) -> io::Result<()> {
     let mut file = File::open(path)?;
     let len = file.metadata()?.len();
-    file.seek(SeekFrom::Start(len.saturating_sub(SEARCHED_BYTES)))?;
+    file.seek(SeekFrom::Start(len.saturating_sub(SEARCHED_BYTES_PER_FILE)))?;
     let (mut reader, mut line) = (BufReader::new(file), Vec::new());
     while reader.read_until(b'\n', &mut line)? > 0 {
-        if let Some(line) = std::str::from_utf8(&line).ok().filter(|line| line.len() <= LINE_MAX) {
+        if let Some(line) = std::str::from_utf8(&line).ok().filter(|line| line.len() <= LOG_LINE_BYTES_MAX) {
             each(line);
         }
         line.clear();
@@ -190,7 +190,7 @@ mod tests {
         std::fs::write(&older, (0..300).map(line).collect::<String>()).unwrap();
         std::fs::write(&newer, (300..600).map(line).collect::<String>()).unwrap();
         let found = search(&[&older, &newer], "/a_", |url| !url.ends_with("_598.deb"));
-        assert_eq!((found.len(), found[0].url.as_str()), (FOUND_MAX, "http://example.org/a_596.deb"));
+        assert_eq!((found.len(), found[0].url.as_str()), (SEARCH_RESULTS_MAX, "http://example.org/a_596.deb"));
         assert_eq!(search(&[&dir.path().join("nowhere")], "a", |_| true), []);
     }
 }

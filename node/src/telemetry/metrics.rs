@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 
 use super::Telemetry;
 use super::exposition::MetricsPage;
-use super::status::{Health, Root, Status};
+use super::status::{Health, Status, TopLevelMetadataStatus};
 use crate::os::process;
 
 /// Counters for the traffic between this node and its peers since the node started.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct SiteCounts {
+pub struct PeerTrafficCounters {
     pub handshakes_refused: u64,
     pub frames_received: u64,
     pub frames_sent: u64,
@@ -19,7 +19,7 @@ pub struct SiteCounts {
 }
 
 /// Renders the response body for `/-/metrics`.
-pub fn render_metrics(telemetry: &Telemetry, status: &Status, health: &Health, site: SiteCounts) -> String {
+pub fn render_metrics(telemetry: &Telemetry, status: &Status, health: &Health, site: PeerTrafficCounters) -> String {
     let mut page = MetricsPage::default();
     write_info_metrics(&mut page, status, health);
     write_repository_metrics(&mut page, status);
@@ -96,8 +96,9 @@ fn write_info_metrics(page: &mut MetricsPage, status: &Status, health: &Health) 
 
 /// Adds the metrics for repositories and for the prefetcher.
 fn write_repository_metrics(page: &mut MetricsPage, status: &Status) {
-    // URLs that differ only in a secret are identical after redaction, and a series must not appear twice.
-    let roots: BTreeMap<&str, &Root> =
+    // Remove duplicate URLs. Two URLs that differ only in a secret are identical after redaction, and Prometheus does
+    // not allow the same time series twice.
+    let roots: BTreeMap<&str, &TopLevelMetadataStatus> =
         status.repos.iter().flat_map(|repo| &repo.roots).map(|root| (root.url.as_str(), root)).collect();
     let roots = || roots.values();
     page.write_family("imirror_repo_packages", "gauge", "Files listed in the parsed package indexes of a repository.");
@@ -140,7 +141,7 @@ fn write_repository_metrics(page: &mut MetricsPage, status: &Status) {
     }
 }
 
-fn write_peer_metrics(page: &mut MetricsPage, site: SiteCounts) {
+fn write_peer_metrics(page: &mut MetricsPage, site: PeerTrafficCounters) {
     let families = [
         (
             "imirror_handshakes_refused_total",
@@ -184,8 +185,8 @@ mod tests {
     #[test]
     fn every_sample_follows_its_family_header() {
         let telemetry = Telemetry::new(None);
-        telemetry.count_sent(Subject::Package, Some(ByteSource::Memory), 7);
-        telemetry.received_from_upstream(9);
+        telemetry.count_bytes_sent_to_client(Subject::Package, Some(ByteSource::Memory), 7);
+        telemetry.count_bytes_from_upstream(9);
         telemetry.count_icp_response("hit");
         telemetry.count_icp_refusal("malformed");
         telemetry.count_and_record_failure(
@@ -195,7 +196,7 @@ mod tests {
         );
         let mut status = Status::example();
         status.node.name = "a\"b".into();
-        let page = render_metrics(&telemetry, &status, &Health::default(), SiteCounts::default());
+        let page = render_metrics(&telemetry, &status, &Health::default(), PeerTrafficCounters::default());
         let mut family = "";
         for line in page.lines() {
             match line.strip_prefix("# TYPE ") {

@@ -27,11 +27,11 @@ pub use status::{Status, Traffic};
 
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
-use counter::{Counter, LabelCounter, Metric};
+use counter::{Counter, Metric, SingleLabelCounter};
 use failures::RecentFailures;
 use recent_requests::RecentRequests;
 pub use savings::ClientSetup;
-use savings::Savings;
+use savings::UsageStatistics;
 use status::{Client, Failure, RecentRequest, RefusedClient, ServerSavings};
 
 /// The access log record of a finished request.
@@ -57,7 +57,7 @@ pub struct AccessRecord<'a> {
     pub referer: Option<&'a str>,
     /// Whether the client disconnected before the response was complete.
     pub aborted: bool,
-    /// The label of the fault that interrupted or replaced the response.
+    /// The kind of error (`Fault::label`) that interrupted the response or was sent instead of it.
     pub fault: Option<&'static str>,
 }
 
@@ -70,12 +70,12 @@ pub enum ByteSource {
     Upstream,
 }
 
-const BYTE_SOURCES: [&str; 4] = ["memory", "disk", "peers", "upstream"];
+const BYTE_SOURCE_LABELS: [&str; 4] = ["memory", "disk", "peers", "upstream"];
 const OUTCOME_COUNT: usize = Outcome::ALL.len();
 const SUBJECT_COUNT: usize = Subject::ALL.len();
 
 /// All values of `Fault::label`. They are listed here so that each one is exported as zero from startup.
-const CAUSES: [&str; 25] = [
+const FAULT_LABELS: [&str; 25] = [
     "bad-request",
     "changed",
     "corrupt",
@@ -102,8 +102,8 @@ const CAUSES: [&str; 25] = [
     "truncated",
     "wrong-digest",
 ];
-const ICP_RESPONSES: [&str; 5] = ["denied", "error", "hit", "miss", "miss-nofetch"];
-const ICP_REFUSALS: [&str; 4] = ["malformed", "opcode", "too-long", "version"];
+const ICP_RESPONSE_LABELS: [&str; 5] = ["denied", "error", "hit", "miss", "miss-nofetch"];
+const ICP_REFUSAL_LABELS: [&str; 4] = ["malformed", "opcode", "too-long", "version"];
 
 /// The node's counters and its access log. Recording an event never blocks on I/O.
 ///
@@ -113,16 +113,16 @@ const ICP_REFUSALS: [&str; 4] = ["malformed", "opcode", "too-long", "version"];
 pub struct Telemetry {
     requests: Counter<{ OUTCOME_COUNT * SUBJECT_COUNT }>,
     bytes_to_clients: Counter<SUBJECT_COUNT>,
-    bytes_from: Counter<{ BYTE_SOURCES.len() }>,
+    bytes_from: Counter<{ BYTE_SOURCE_LABELS.len() }>,
     bytes_saved: Counter,
     bytes_to_peers: Counter,
     bytes_tunnelled: Counter,
     revalidations: Counter,
     client_aborts: Counter,
-    faults: LabelCounter,
-    icp_responses: LabelCounter,
-    icp_refused: LabelCounter,
-    savings: Savings,
+    faults: SingleLabelCounter,
+    icp_responses: SingleLabelCounter,
+    icp_refused: SingleLabelCounter,
+    savings: UsageStatistics,
     recent_failures: RecentFailures,
     recent_requests: RecentRequests,
     access_log: Option<AccessLog>,
@@ -148,7 +148,7 @@ impl Telemetry {
                 |place| vec![("class", Subject::ALL[place].label())],
             ),
             bytes_from: Counter::labelled("imirror_source_bytes_total", "Response body bytes, by source.", |place| {
-                vec![("source", BYTE_SOURCES[place])]
+                vec![("source", BYTE_SOURCE_LABELS[place])]
             }),
             bytes_saved: Counter::new(
                 "imirror_saved_bytes_total",
@@ -164,20 +164,20 @@ impl Telemetry {
                 "imirror_client_aborts_total",
                 "Requests whose client disconnected before the response was complete.",
             ),
-            faults: LabelCounter::new("imirror_faults_total", "Errors, by cause.", "cause", &CAUSES),
-            icp_responses: LabelCounter::new(
+            faults: SingleLabelCounter::new("imirror_faults_total", "Errors, by cause.", "cause", &FAULT_LABELS),
+            icp_responses: SingleLabelCounter::new(
                 "imirror_icp_answers_total",
                 "ICP queries, by response.",
                 "answer",
-                &ICP_RESPONSES,
+                &ICP_RESPONSE_LABELS,
             ),
-            icp_refused: LabelCounter::new(
+            icp_refused: SingleLabelCounter::new(
                 "imirror_icp_refused_total",
                 "Datagrams that were not valid ICP queries, by reason.",
                 "reason",
-                &ICP_REFUSALS,
+                &ICP_REFUSAL_LABELS,
             ),
-            savings: Savings::default(),
+            savings: UsageStatistics::default(),
             recent_failures: RecentFailures::default(),
             recent_requests: RecentRequests::default(),
             access_log,
@@ -186,7 +186,7 @@ impl Telemetry {
 
     /// Returns all counters, for export to Prometheus.
     fn metrics(&self) -> [&dyn Metric; 11] {
-        // The pattern is exhaustive, so that adding a field causes a compile error here.
+        // List every field without `..`, so that a new counter causes a compile error until it is exported here.
         let Self {
             requests,
             bytes_to_clients,
@@ -219,10 +219,10 @@ impl Telemetry {
         ]
     }
 
-    /// Counts a finished request. Its bytes are counted separately by [`Telemetry::count_sent`] while they are being
-    /// sent.
+    /// Counts a finished request. Its bytes are counted separately by [`Telemetry::count_bytes_sent_to_client`] while
+    /// they are being sent.
     pub fn count_request(&self, outcome: Outcome, subject: Subject, is_aborted: bool, fault: Option<&'static str>) {
-        self.requests.add_to(counter_index(outcome, subject), 1);
+        self.requests.add_to_series(counter_index(outcome, subject), 1);
         if is_aborted {
             self.client_aborts.add(1);
         }
@@ -232,8 +232,15 @@ impl Telemetry {
     }
 
     /// Adds a response of `bytes` bytes to the statistics of the client and, if it is known, of the upstream `server`.
-    pub fn record_served(&self, now: Timestamp, client: IpAddr, server: Option<&str>, outcome: Outcome, bytes: u64) {
-        let saved = if outcome.saves_uplink() { bytes } else { 0 };
+    pub fn record_served_response(
+        &self,
+        now: Timestamp,
+        client: IpAddr,
+        server: Option<&str>,
+        outcome: Outcome,
+        bytes: u64,
+    ) {
+        let saved = if outcome.avoided_upstream_download() { bytes } else { 0 };
         self.bytes_saved.add(saved);
         // Do not list a server for a failed or denied request, because its name may be a typo.
         let server = server.filter(|_| !matches!(outcome, Outcome::Error | Outcome::Denied));
@@ -242,11 +249,11 @@ impl Telemetry {
 
     /// Records whether a client requests the signed node list or has a fixed list of nodes.
     pub fn record_client_setup(&self, now: Timestamp, client: IpAddr, setup: ClientSetup) {
-        self.savings.record_setup(now, client, setup);
+        self.savings.record_client_setup(now, client, setup);
     }
 
     /// Records that a client was refused because the configuration does not allow its address.
-    pub fn record_refused(&self, now: Timestamp, client: IpAddr) {
+    pub fn record_refused_client(&self, now: Timestamp, client: IpAddr) {
         self.savings.record_refusal(now, client);
     }
 
@@ -257,7 +264,7 @@ impl Telemetry {
 
     /// Restores the client statistics that an earlier run saved.
     pub fn restore_clients(&self, clients: Vec<Client>) {
-        self.savings.restore(clients);
+        self.savings.restore_clients(clients);
     }
 
     /// Returns the clients that were refused since the node started, most recent first.
@@ -266,17 +273,18 @@ impl Telemetry {
     }
 
     /// Returns the upstream servers whose content accounts for the most bytes served.
-    pub fn servers(&self) -> Vec<ServerSavings> {
+    pub fn top_upstream_servers(&self) -> Vec<ServerSavings> {
         self.savings.servers()
     }
 
-    /// Like [`Self::servers`], but returns more servers and includes the traffic from before the last restart.
-    pub fn servers_of_all_runs(&self) -> Vec<ServerSavings> {
-        self.savings.servers_of_all_runs()
+    /// Like [`Self::top_upstream_servers`], but returns more servers and includes the traffic from before the last
+    /// restart.
+    pub fn upstream_servers_across_restarts(&self) -> Vec<ServerSavings> {
+        self.savings.upstream_servers_across_restarts()
     }
 
-    /// Restores the result of [`Self::servers_of_all_runs`] that an earlier run saved.
-    pub fn restore_servers(&self, servers: Vec<ServerSavings>) {
+    /// Restores the result of [`Self::upstream_servers_across_restarts`] that an earlier run saved.
+    pub fn restore_upstream_server_totals(&self, servers: Vec<ServerSavings>) {
         self.savings.restore_servers(servers);
     }
 
@@ -291,34 +299,34 @@ impl Telemetry {
     }
 
     /// Returns whether content from this upstream server has been served since the node started.
-    pub fn knows_server(&self, server: &str) -> bool {
+    pub fn has_served_from_upstream_server(&self, server: &str) -> bool {
         self.savings.has_server(server)
     }
 
-    /// Counts response body bytes that were written to a client connection. `origin` is where they were read from. Pass
-    /// `None` for bytes of a download, whose origin was already counted when they arrived.
-    pub fn count_sent(&self, subject: Subject, origin: Option<ByteSource>, bytes: u64) {
-        self.bytes_to_clients.add_to(subject as usize, bytes);
+    /// Counts response body bytes that were written to a client connection. `origin` is where the bytes were read from.
+    /// Pass `None` for the bytes of a running download, because their source was already counted when they arrived.
+    pub fn count_bytes_sent_to_client(&self, subject: Subject, origin: Option<ByteSource>, bytes: u64) {
+        self.bytes_to_clients.add_to_series(subject as usize, bytes);
         if let Some(origin) = origin {
-            self.bytes_from.add_to(origin as usize, bytes);
+            self.bytes_from.add_to_series(origin as usize, bytes);
         }
     }
 
     /// Counts body bytes received from upstream, regardless of who requested them.
-    pub fn received_from_upstream(&self, bytes: u64) {
-        self.bytes_from.add_to(ByteSource::Upstream as usize, bytes);
+    pub fn count_bytes_from_upstream(&self, bytes: u64) {
+        self.bytes_from.add_to_series(ByteSource::Upstream as usize, bytes);
     }
 
-    pub fn received_from_peers(&self, bytes: u64) {
-        self.bytes_from.add_to(ByteSource::Peers as usize, bytes);
+    pub fn count_bytes_from_peers(&self, bytes: u64) {
+        self.bytes_from.add_to_series(ByteSource::Peers as usize, bytes);
     }
 
-    pub fn sent_to_peers(&self, bytes: u64) {
+    pub fn count_bytes_to_peers(&self, bytes: u64) {
         self.bytes_to_peers.add(bytes);
     }
 
     /// Counts bytes that passed through a tunnel in either direction.
-    pub fn count_tunnelled(&self, bytes: u64) {
+    pub fn count_tunnelled_bytes(&self, bytes: u64) {
         self.bytes_tunnelled.add(bytes);
     }
 
@@ -327,9 +335,9 @@ impl Telemetry {
         self.revalidations.add(1);
     }
 
-    /// Counts and records a fault that did not end a client response, such as a refused request, a failed background
-    /// refresh or a peer error. `subject` names the requested resource. Faults that end a response are counted by
-    /// `count_request`.
+    /// Counts an error and adds it to the list of recent failures. Use this for errors such as a refused request, a
+    /// failed background refresh or a peer error. An error that interrupts a client's response is counted by
+    /// `count_request` instead. `subject` names the requested resource.
     pub fn count_and_record_failure(&self, now: Timestamp, subject: &str, fault: &Fault) {
         self.faults.add(fault.label());
         self.record_failure(now, subject, fault);
@@ -404,15 +412,21 @@ mod tests {
             telemetry.count_request(outcome, Subject::Package, false, None);
         }
         telemetry.count_request(Outcome::Hit, Subject::MutableMetadata, false, None);
-        telemetry.count_sent(Subject::Package, Some(ByteSource::Memory), 1);
-        telemetry.count_sent(Subject::Other, Some(ByteSource::Disk), 20);
-        telemetry.count_sent(Subject::Package, None, 300);
-        telemetry.count_sent(Subject::Own, None, 1_000_000);
-        telemetry.received_from_upstream(4000);
-        telemetry.received_from_peers(50_000);
-        telemetry.sent_to_peers(600_000);
+        telemetry.count_bytes_sent_to_client(Subject::Package, Some(ByteSource::Memory), 1);
+        telemetry.count_bytes_sent_to_client(Subject::Other, Some(ByteSource::Disk), 20);
+        telemetry.count_bytes_sent_to_client(Subject::Package, None, 300);
+        telemetry.count_bytes_sent_to_client(Subject::Own, None, 1_000_000);
+        telemetry.count_bytes_from_upstream(4000);
+        telemetry.count_bytes_from_peers(50_000);
+        telemetry.count_bytes_to_peers(600_000);
         for outcome in [Outcome::Miss, Outcome::Collapsed, Outcome::PeerHit] {
-            telemetry.record_served(Timestamp(1), IpAddr::from([192, 0, 2, 7]), Some("example.org"), outcome, 7);
+            telemetry.record_served_response(
+                Timestamp(1),
+                IpAddr::from([192, 0, 2, 7]),
+                Some("example.org"),
+                outcome,
+                7,
+            );
         }
         assert_eq!(
             telemetry.traffic(),
@@ -434,8 +448,8 @@ mod tests {
         );
     }
 
-    /// Compares `CAUSES` with the labels in the source of `Fault::label`. A label that is missing from `CAUSES` would
-    /// not be exported until its first occurrence.
+    /// Compares `FAULT_LABELS` with the labels in the source of `Fault::label`. A label that is missing from
+    /// `FAULT_LABELS` would not be exported until its first occurrence.
     #[test]
     fn every_fault_label_is_exported_from_startup() {
         let source = include_str!("../fault.rs");
@@ -443,6 +457,6 @@ mod tests {
         let (labels, _) = labels.split_once("\n    }\n").unwrap();
         let mut labels: Vec<_> = labels.lines().filter_map(|line| line.split('"').nth(1)).collect();
         labels.sort_unstable();
-        assert_eq!(labels, CAUSES);
+        assert_eq!(labels, FAULT_LABELS);
     }
 }

@@ -130,7 +130,7 @@ impl Outcome {
     }
 
     /// Returns whether the content was served without an additional download from upstream.
-    pub fn saves_uplink(self) -> bool {
+    pub fn avoided_upstream_download(self) -> bool {
         self.is_hit() || matches!(self, Self::PeerHit | Self::Stale)
     }
 

@@ -17,54 +17,58 @@ use tracing_subscriber::registry::LookupSpan;
 use super::status::Reason;
 use crate::os::clock::Clock;
 
-/// The maximum number of remembered events. The oldest are dropped first.
-const REASONS_MAX: usize = 1000;
+/// The maximum number of log events that each queue keeps for `imirror why`. The oldest are dropped first.
+const REMEMBERED_EVENTS_MAX: usize = 1000;
 
-/// The maximum length of a remembered message, in characters.
-const TEXT_MAX: usize = 300;
+/// The maximum length of a log message that is kept for `imirror why`, in characters.
+const EVENT_TEXT_CHARS_MAX: usize = 300;
 
 /// The `tracing` target of the log events that explain why a download came from a particular peer or server. Every
 /// download logs such an event, so these events are kept in a separate queue, where they cannot displace rarer events.
-pub const SOURCE_TARGET: &str = "imirror::fetch::source";
+pub const DOWNLOAD_SOURCE_LOG_TARGET: &str = "imirror::fetch::source";
 
-static RECENT_REASONS: Mutex<VecDeque<Reason>> = Mutex::new(VecDeque::new());
-static RECENT_SOURCES: Mutex<VecDeque<Reason>> = Mutex::new(VecDeque::new());
+static RECENT_URL_EVENTS: Mutex<VecDeque<Reason>> = Mutex::new(VecDeque::new());
+static RECENT_DOWNLOAD_SOURCE_EVENTS: Mutex<VecDeque<Reason>> = Mutex::new(VecDeque::new());
 
 static CLOCK: LazyLock<Clock> = LazyLock::new(Clock::system);
 
-struct ReasonLayer;
+struct UrlEventLayer;
 
 /// Returns the layer that records events about URLs. Add it to the `tracing` subscriber.
-pub fn reason_layer<S: Subscriber + for<'a> LookupSpan<'a>>() -> impl Layer<S> {
+pub fn url_event_layer<S: Subscriber + for<'a> LookupSpan<'a>>() -> impl Layer<S> {
     // Enable only the call sites that have a `url` field, so that other debug events cost nothing.
     let is_of_url = |metadata: &Metadata<'_>| {
         metadata.is_event() && *metadata.level() <= Level::DEBUG && metadata.fields().field("url").is_some()
     };
-    ReasonLayer.with_filter(filter_fn(is_of_url).with_max_level_hint(LevelFilter::DEBUG))
+    UrlEventLayer.with_filter(filter_fn(is_of_url).with_max_level_hint(LevelFilter::DEBUG))
 }
 
 /// Returns the remembered events whose URL satisfies `wanted`, newest first.
-pub fn reasons_matching(wanted: impl Fn(&str) -> bool) -> Vec<Reason> {
+pub fn recent_events_for_urls(wanted: impl Fn(&str) -> bool) -> Vec<Reason> {
     let mut reasons = Vec::new();
-    for list in [&RECENT_REASONS, &RECENT_SOURCES] {
+    for list in [&RECENT_URL_EVENTS, &RECENT_DOWNLOAD_SOURCE_EVENTS] {
         reasons.extend(list.lock().iter().filter(|reason| wanted(&reason.url)).cloned());
     }
     reasons.sort_by_key(|reason| std::cmp::Reverse(reason.at));
     reasons
 }
 
-impl<S: Subscriber> Layer<S> for ReasonLayer {
+impl<S: Subscriber> Layer<S> for UrlEventLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut recorded = EventFields::default();
         event.record(&mut recorded);
-        let text: String = [recorded.message, recorded.why].concat().chars().take(TEXT_MAX).collect();
+        let text: String = [recorded.message, recorded.why].concat().chars().take(EVENT_TEXT_CHARS_MAX).collect();
         let reason = Reason { at: CLOCK.now(), url: recorded.url, why: text };
-        let mut latest =
-            if event.metadata().target() == SOURCE_TARGET { &RECENT_SOURCES } else { &RECENT_REASONS }.lock();
+        let mut latest = if event.metadata().target() == DOWNLOAD_SOURCE_LOG_TARGET {
+            &RECENT_DOWNLOAD_SOURCE_EVENTS
+        } else {
+            &RECENT_URL_EVENTS
+        }
+        .lock();
         // A repeated event replaces its earlier occurrence.
         latest.retain(|known| (&known.url, &known.why) != (&reason.url, &reason.why));
         latest.push_front(reason);
-        latest.truncate(REASONS_MAX);
+        latest.truncate(REMEMBERED_EVENTS_MAX);
     }
 }
 
@@ -97,7 +101,7 @@ mod tests {
 
     #[test]
     fn repeated_event_for_a_url_is_remembered_once() {
-        let subscriber = tracing_subscriber::registry().with(reason_layer());
+        let subscriber = tracing_subscriber::registry().with(url_event_layer());
         tracing::subscriber::with_default(subscriber, || {
             for _ in 0..2 {
                 tracing::debug!(url = %"http://reasons.example.org/a", reason = "private", "not stored");
@@ -106,7 +110,7 @@ mod tests {
             tracing::info!(what = "a line about no URL", "http://reasons.example.org/a");
             tracing::trace!(url = %"http://reasons.example.org/a", "a detail");
         });
-        let recorded = reasons_matching(|url| url == "http://reasons.example.org/a");
+        let recorded = recent_events_for_urls(|url| url == "http://reasons.example.org/a");
         let recorded: Vec<_> = recorded.iter().map(|reason| reason.why.as_str()).collect();
         assert_eq!(recorded, ["passed on without storing: too large", "not stored: private"]);
     }

@@ -9,8 +9,8 @@ use super::status::RecentRequest;
 use super::{Outcome, Subject};
 use crate::os::clock::Timestamp;
 
-/// The number of requests that each node remembers.
-const REQUESTS_MAX: usize = 30;
+/// The number of recent requests that each node keeps for the web UI.
+const RECENT_REQUESTS_MAX: usize = 30;
 
 /// The maximum length of a listed request's URL, in bytes. The URLs of real repositories are far shorter.
 const URL_LEN_MAX: usize = 1024;
@@ -22,19 +22,20 @@ pub(super) struct RecentRequests(Mutex<VecDeque<RecentRequest>>);
 impl RecentRequests {
     /// Records a request that succeeded. This runs for every cache hit, so it neither waits nor allocates.
     pub(super) fn record(&self, now: Timestamp, url: &str, subject: Subject, outcome: Outcome, bytes: u64) {
-        let is_cached = outcome.saves_uplink() || matches!(outcome, Outcome::Miss | Outcome::RefreshModified);
+        let is_cached =
+            outcome.avoided_upstream_download() || matches!(outcome, Outcome::Miss | Outcome::RefreshModified);
         if !is_cached || matches!(subject, Subject::Other | Subject::Own) || url.len() > URL_LEN_MAX {
             return;
         }
-        // Skip this request if another thread has the lock. In that case, requests arrive far faster than anybody could
-        // read them.
+        // Leave this request out of the list of recent requests if another thread holds the lock. Contention means that
+        // requests arrive far faster than anybody could read the list.
         let Some(mut requests) = self.0.try_lock() else { return };
-        let oldest = if requests.len() == REQUESTS_MAX { requests.pop_back() } else { None };
+        let oldest = if requests.len() == RECENT_REQUESTS_MAX { requests.pop_back() } else { None };
         let mut buffer = oldest.map(|request| request.url).unwrap_or_default();
         buffer.clear();
         buffer.push_str(url.split_once('?').map_or(url, |(url, _)| url));
-        // Round down to seconds. Milliseconds would link the request to the client that was last seen at the same
-        // moment.
+        // Round the time down to whole seconds. With milliseconds, a viewer could match the request to a client's
+        // last-seen time, and so learn who requested the file.
         let at = Timestamp(now.unix_seconds() * 1000);
         requests.push_front(RecentRequest { at, url: buffer, outcome, bytes });
     }
@@ -64,7 +65,7 @@ mod tests {
         requests.record(Timestamp(2000), "http://example.org/diary.html", Subject::Other, Outcome::Hit, 1);
         requests.record(Timestamp(2000), "example.org:443", Subject::Other, Outcome::Tunnel, 1);
         let latest = requests.latest();
-        assert_eq!(latest.len(), REQUESTS_MAX);
+        assert_eq!(latest.len(), RECENT_REQUESTS_MAX);
         assert_eq!((latest[0].url.as_str(), latest[0].at), ("http://example.org/99.deb", Timestamp(1000)));
     }
 }

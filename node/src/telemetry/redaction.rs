@@ -6,7 +6,7 @@ pub use imirror_common::privacy::redact;
 
 use super::status::{
     Download, ExplainedFile, Explanation, Failure, Health, ImportProgress, ListedChecksum, Lookup, Member, Prefetch,
-    Prefetcher, Reason, RecentRequest, Repo, Report, Request, Root, Site, Status,
+    Prefetcher, Reason, RecentRequest, Repo, Report, Request, Site, Status, TopLevelMetadataStatus,
 };
 
 /// A value with text fields that must be redacted before it is displayed or returned by the API.
@@ -53,7 +53,8 @@ macro_rules! hide {
     };
 }
 
-// These are the fields that can contain a URL. A test checks that no field of `Status` or `Health` is missing.
+// These are the fields that can contain a URL, and so a secret. A test checks that this list includes every such field
+// of `Status` and `Health`.
 hide! {
     Status { site, downloads, repos, helper, errors, recent_requests }
     RecentRequest { url }
@@ -62,7 +63,7 @@ hide! {
     Report { downloads, errors, repos, helper, health, recent_requests }
     Download { url }
     Repo { name, upstreams, metalink, roots }
-    Root { url }
+    TopLevelMetadataStatus { url }
     Prefetcher { doing, current, missing }
     Failure { what, why }
     Health { degraded, unreachable, checksum_mismatches }
@@ -82,7 +83,7 @@ mod tests {
     use serde_json::Value;
 
     /// Replaces every string in `example` with a URL that contains a secret, except in the fields listed in `but`.
-    fn fill<T: serde::Serialize + serde::de::DeserializeOwned>(example: T, but: &[&str]) -> T {
+    fn fill_strings_with_secret_url<T: serde::Serialize + serde::de::DeserializeOwned>(example: T, but: &[&str]) -> T {
         fn put(value: &mut Value, but: &[&str]) {
             match value {
                 Value::String(text) => *text = "https://dl.example.org/hV7sQ2pLx9KdTz4R/deb".into(),
@@ -115,8 +116,8 @@ mod tests {
         // These fields never contain a URL. They hold names, IDs, addresses, times, or a hierarchy code with a host.
         let but = ["node", "id", "name", "address", "state", "source", "at", "outcome"];
         let seen = [
-            serde_json::to_string(&fill(status, &but).hidden()).unwrap(),
-            serde_json::to_string(&fill(health, &but).hidden()).unwrap(),
+            serde_json::to_string(&fill_strings_with_secret_url(status, &but).hidden()).unwrap(),
+            serde_json::to_string(&fill_strings_with_secret_url(health, &but).hidden()).unwrap(),
         ];
         for text in seen {
             assert!(text.contains("https://dl.example.org/***/deb") && !text.contains("hV7s"), "{text}");

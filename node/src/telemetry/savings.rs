@@ -10,18 +10,20 @@ use parking_lot::Mutex;
 use super::status::{Client, RefusedClient, ServerSavings};
 use crate::os::clock::Timestamp;
 
-/// The maximum number of entries per table. When a table exceeds it, the half with the lower `Weight` is dropped.
-const NAMES_MAX: usize = 2048;
+/// The maximum number of entries in each table of clients or upstream servers. When a table exceeds the limit, the half
+/// of its entries with the lower `RetentionRank` is dropped.
+const TABLE_ENTRIES_MAX: usize = 2048;
 
-/// The maximum number of upstream servers in a report.
-const SERVERS_SHOWN: usize = 20;
+/// The maximum number of upstream servers in the node's status.
+const REPORTED_SERVERS_MAX: usize = 20;
 
-/// The maximum number of clients in a report. The same limit applies separately to refused clients.
-const CLIENTS_SHOWN: usize = 1000;
+/// The maximum number of clients in the node's status. The same limit applies separately to refused clients.
+const REPORTED_CLIENTS_MAX: usize = 1000;
 
-/// For this long after a client has requested the signed node list, it is not reclassified as having a fixed node list.
-/// Such a client sometimes also sends the probe request that clients with a fixed list send.
-const PROBE_IGNORED_FOR: Duration = Duration::from_secs(3600);
+/// A request for `proxy.pac` normally shows that a client has a fixed list of nodes. But a client that uses the signed
+/// node list sometimes requests `proxy.pac` too. Such requests are therefore ignored for this long after the client's
+/// last request for the signed node list.
+const FIXED_LIST_DETECTION_DELAY: Duration = Duration::from_secs(3600);
 
 /// How a client chooses its node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,10 +35,10 @@ pub struct ClientSetup {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Savings(Mutex<SavingsTables>);
+pub(super) struct UsageStatistics(Mutex<UsageTables>);
 
 #[derive(Debug, Default)]
-struct SavingsTables {
+struct UsageTables {
     clients: HashMap<IpAddr, (UsageTotals, Timestamp)>,
     servers: HashMap<Box<str>, UsageTotals>,
     servers_of_earlier_runs: Vec<ServerSavings>,
@@ -54,23 +56,23 @@ struct UsageTotals {
 }
 
 /// Ranks table entries for sorting and eviction. Servers are ranked by bytes, and clients by when they were last seen.
-trait Weight {
+trait RetentionRank {
     fn weight(&self) -> u64;
 }
 
-impl Weight for UsageTotals {
+impl RetentionRank for UsageTotals {
     fn weight(&self) -> u64 {
         self.bytes
     }
 }
 
-impl<T> Weight for (T, Timestamp) {
+impl<T> RetentionRank for (T, Timestamp) {
     fn weight(&self) -> u64 {
         self.1.0
     }
 }
 
-impl Savings {
+impl UsageStatistics {
     /// Records that a client received `bytes` bytes of content from `server`, of which `saved` did not cross the
     /// uplink.
     pub(super) fn add(&self, now: Timestamp, client: IpAddr, server: Option<&str>, bytes: u64, saved: u64) {
@@ -84,9 +86,9 @@ impl Savings {
                 Some(sums) => sums.add(one),
                 None => _ = tables.servers.insert(server.into(), one),
             }
-            trim_table(&mut tables.servers);
+            shrink_table_if_full(&mut tables.servers);
         }
-        trim_table(&mut tables.clients);
+        shrink_table_if_full(&mut tables.clients);
     }
 
     /// Records that a client was refused because the configuration does not allow its network.
@@ -94,16 +96,17 @@ impl Savings {
         let refused = &mut self.0.lock().refused;
         let (sums, last) = refused.entry(client).or_default();
         (sums.requests, *last) = (sums.requests + 1, now);
-        trim_table(refused);
+        shrink_table_if_full(refused);
     }
 
-    pub(super) fn record_setup(&self, now: Timestamp, client: IpAddr, setup: ClientSetup) {
+    pub(super) fn record_client_setup(&self, now: Timestamp, client: IpAddr, setup: ClientSetup) {
         let setups = &mut self.0.lock().setups;
-        let is_following =
-            setups.get(&client).is_some_and(|(known, at)| known.follows_site && now.since(*at) < PROBE_IGNORED_FOR);
+        let is_following = setups
+            .get(&client)
+            .is_some_and(|(known, at)| known.follows_site && now.since(*at) < FIXED_LIST_DETECTION_DELAY);
         if setup.version.is_some() || !is_following {
             setups.insert(client, (setup, now));
-            trim_table(setups);
+            shrink_table_if_full(setups);
         }
     }
 
@@ -121,7 +124,7 @@ impl Savings {
             follows_site: setup(client).map(|setup| setup.follows_site),
             client_version: setup(client).and_then(|setup| setup.version.clone()),
         };
-        top_entries(&tables.clients, CLIENTS_SHOWN, client)
+        top_entries(&tables.clients, REPORTED_CLIENTS_MAX, client)
     }
 
     pub(super) fn refused_clients(&self) -> Vec<RefusedClient> {
@@ -130,16 +133,16 @@ impl Savings {
             times: sums.requests,
             last_seen: *last,
         };
-        top_entries(&self.0.lock().refused, CLIENTS_SHOWN, refused)
+        top_entries(&self.0.lock().refused, REPORTED_CLIENTS_MAX, refused)
     }
 
     /// Returns the upstream servers whose content accounts for the most bytes served.
     pub(super) fn servers(&self) -> Vec<ServerSavings> {
-        self.top_servers(SERVERS_SHOWN)
+        self.top_servers(REPORTED_SERVERS_MAX)
     }
 
-    pub(super) fn servers_of_all_runs(&self) -> Vec<ServerSavings> {
-        let current = self.top_servers(NAMES_MAX);
+    pub(super) fn upstream_servers_across_restarts(&self) -> Vec<ServerSavings> {
+        let current = self.top_servers(TABLE_ENTRIES_MAX);
         ServerSavings::sum_by_name(current.iter().chain(&self.0.lock().servers_of_earlier_runs))
     }
 
@@ -162,7 +165,7 @@ impl Savings {
     }
 
     /// Restores the client statistics that an earlier run saved.
-    pub(super) fn restore(&self, clients: Vec<Client>) {
+    pub(super) fn restore_clients(&self, clients: Vec<Client>) {
         let mut tables = self.0.lock();
         for client in clients {
             let Ok(address) = client.name.parse() else { continue };
@@ -174,7 +177,7 @@ impl Savings {
                 tables.setups.entry(address).or_insert((setup, client.last_seen));
             }
         }
-        trim_table(&mut tables.clients);
+        shrink_table_if_full(&mut tables.clients);
     }
 }
 
@@ -186,17 +189,17 @@ impl UsageTotals {
     }
 }
 
-fn trim_table<K: Eq + Hash, V: Weight>(table: &mut HashMap<K, V>) {
-    if table.len() > NAMES_MAX {
+fn shrink_table_if_full<K: Eq + Hash, V: RetentionRank>(table: &mut HashMap<K, V>) {
+    if table.len() > TABLE_ENTRIES_MAX {
         let mut weights: Vec<u64> = table.values().map(V::weight).collect();
-        let (_, median, _) = weights.select_nth_unstable(NAMES_MAX / 2);
+        let (_, median, _) = weights.select_nth_unstable(TABLE_ENTRIES_MAX / 2);
         let median = *median;
         // Entries equal to the median are dropped too, so that the table shrinks even if all weights are equal.
         table.retain(|_, value| value.weight() > median);
     }
 }
 
-fn top_entries<K, V: Weight, T>(table: &HashMap<K, V>, most: usize, shown: impl Fn(&K, &V) -> T) -> Vec<T> {
+fn top_entries<K, V: RetentionRank, T>(table: &HashMap<K, V>, most: usize, shown: impl Fn(&K, &V) -> T) -> Vec<T> {
     let mut all: Vec<(&K, &V)> = table.iter().collect();
     all.sort_unstable_by_key(|(_, value)| std::cmp::Reverse(value.weight()));
     all.into_iter().take(most).map(|(key, value)| shown(key, value)).collect()
@@ -212,7 +215,7 @@ mod tests {
 
     #[test]
     fn full_tables_keep_the_busiest_servers_and_latest_clients() {
-        let savings = Savings::default();
+        let savings = UsageStatistics::default();
         let get = |at: u64, n: u32, saved: u64| {
             savings.add(Timestamp(at), client(n), Some("mirror.example.org"), 1000, saved);
         };
@@ -228,20 +231,22 @@ mod tests {
         assert!(savings.has_server("mirror.example.org") && !savings.has_server("mistyped.example.org"));
         let clients = savings.clients();
         assert_eq!((clients[0].name.as_str(), clients[0].last_seen), ("0.0.0.7", Timestamp(90_000)));
-        assert_eq!((clients.len(), savings.refused_clients().len()), (CLIENTS_SHOWN, CLIENTS_SHOWN));
+        assert_eq!((clients.len(), savings.refused_clients().len()), (REPORTED_CLIENTS_MAX, REPORTED_CLIENTS_MAX));
         assert_eq!(savings.refused_clients()[0].last_seen, Timestamp(49_999));
         let tables = savings.0.lock();
         assert!(
-            tables.clients.len() <= NAMES_MAX && tables.servers.len() <= NAMES_MAX && tables.refused.len() <= NAMES_MAX
+            tables.clients.len() <= TABLE_ENTRIES_MAX
+                && tables.servers.len() <= TABLE_ENTRIES_MAX
+                && tables.refused.len() <= TABLE_ENTRIES_MAX
         );
     }
 
     #[test]
     fn client_is_reported_as_fixed_only_after_it_stops_requesting_the_signed_node_list() {
-        let savings = Savings::default();
+        let savings = UsageStatistics::default();
         let request = |seconds: u64, follows_site: bool| {
             let version = follows_site.then(|| "1.2".to_owned());
-            savings.record_setup(Timestamp(seconds * 1000), client(7), ClientSetup { follows_site, version });
+            savings.record_client_setup(Timestamp(seconds * 1000), client(7), ClientSetup { follows_site, version });
             savings.clients().pop().map(|client| (client.follows_site, client.client_version))
         };
         assert_eq!(request(1, false), None);
@@ -252,11 +257,11 @@ mod tests {
 
     #[test]
     fn client_statistics_survive_a_restart() {
-        let before = Savings::default();
+        let before = UsageStatistics::default();
         before.add(Timestamp(1000), client(7), None, 10, 5);
-        let after = Savings::default();
+        let after = UsageStatistics::default();
         after.add(Timestamp(2000), client(7), None, 1, 1);
-        after.restore(before.clients());
+        after.restore_clients(before.clients());
         let [known] = &after.clients()[..] else { panic!("one client") };
         assert_eq!((known.requests, known.bytes, known.bytes_saved, known.last_seen), (2, 11, 6, Timestamp(2000)));
     }

@@ -134,7 +134,7 @@ impl Status {
                 name: "fedora".into(),
                 upstreams: vec!["https://example.org/pub/fedora".into()],
                 metalink: None,
-                roots: vec![Root {
+                roots: vec![TopLevelMetadataStatus {
                     url: "https://example.org/pub/fedora/repodata/repomd.xml".into(),
                     made: Some(1_793_519_969),
                     since: Timestamp(1_793_526_300_000),
@@ -175,16 +175,18 @@ pub struct Site {
     /// The traffic totals of all nodes, including nodes that have left the site.
     #[serde(default)]
     pub history: PersistentTotals,
-    /// Nodes that were up within the last day but are now missing. They are also in `down`.
+    /// Nodes that were up within the last day but have disappeared without announcing a shutdown. These nodes are also
+    /// listed in `down`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gone: Vec<MissingNode>,
     /// All nodes that are stopped or missing, sorted by name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub down: Vec<DownNode>,
-    /// The traffic of all nodes by upstream server, for the same time as `history.total`, with the most bytes first.
+    /// The traffic of all nodes for each upstream server, sorted by bytes in descending order. It covers the same
+    /// period as `history.total`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub servers: Vec<ServerSavings>,
-    /// The last known clients of the nodes that have no report in the field `nodes`.
+    /// The last known clients of those nodes from which no current status report is available, such as stopped nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub clients_of_absent_nodes: Vec<SiteClient>,
     /// Nodes of other sites on this network.
@@ -244,7 +246,7 @@ pub struct Client {
 impl Client {
     /// Describes how the client finds its nodes, if that is known.
     pub fn describe_setup(&self) -> Option<&'static str> {
-        self.follows_site.map(|follows_site| if follows_site { "follows site" } else { "fixed list" })
+        self.follows_site.map(|follows_site| if follows_site { "automatic list" } else { "fixed list" })
     }
 }
 
@@ -286,11 +288,11 @@ pub struct Member {
     pub round_trip_ms: Option<f64>,
     #[serde(flatten)]
     pub details: MemberDetails,
-    /// The member's last known traffic since midnight, which remains available if its report is late.
+    /// The node's last known traffic since midnight. The value is available even if the node's status report is late.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub today: Option<TrafficTotals>,
-    /// The member's latest report, if it has sent one. It is `None` for the reporting node, whose data is in the
-    /// top-level fields of `Status`.
+    /// The latest status report that this peer has sent, if any. It is `None` in the entry for the local node, whose
+    /// data is in the top-level fields of `Status`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub report: Option<Report>,
 }
@@ -314,7 +316,7 @@ pub struct Cache {
 impl Cache {
     /// Describes how much disk space each kind of content uses, formatting sizes with `bytes`. Returns `None` unless
     /// there are at least two kinds.
-    pub fn shares(&self, bytes: impl Fn(u64) -> String) -> Option<String> {
+    pub fn describe_usage_by_content_kind(&self, bytes: impl Fn(u64) -> String) -> Option<String> {
         let shares = self.shares.iter().map(|(name, size)| format!("{name} {}", bytes(*size)));
         (self.shares.len() > 1).then(|| shares.collect::<Vec<_>>().join(", "))
     }
@@ -366,7 +368,7 @@ impl Download {
 
     /// Returns the host or node that the download comes from, and a human-readable description of its role.
     /// [`Self::source`] holds the same information as a Squid hierarchy field.
-    pub fn origin(&self) -> (&str, &'static str) {
+    pub fn source_host_and_role(&self) -> (&str, &'static str) {
         match self.source.split_once('/') {
             Some(("FIRSTUP_PARENT", proxy)) => (proxy, "parent proxy"),
             Some(("SIBLING_HIT", node)) => (node, "node of the site"),
@@ -395,19 +397,19 @@ pub struct Repo {
     pub metalink: Option<String>,
     /// The repository's top-level metadata files.
     #[serde(default)]
-    pub roots: Vec<Root>,
+    pub roots: Vec<TopLevelMetadataStatus>,
 }
 
 impl Repo {
-    /// Returns when the repository's newest generation was published.
-    pub fn published(&self) -> Option<Timestamp> {
+    /// Returns when the repository's newest metadata was published.
+    pub fn newest_publication_time(&self) -> Option<Timestamp> {
         let made = self.roots.iter().filter_map(|root| root.made).max();
         made.map(|seconds| Timestamp(seconds.saturating_mul(1000)))
     }
 
     /// Returns whether the node has parsed any of the repository's package indexes. This can be false for a repository
     /// in use, because clients that already have an index do not request it.
-    pub fn is_read(&self) -> bool {
+    pub fn has_parsed_package_index(&self) -> bool {
         self.roots.iter().any(|root| root.lists > 0)
     }
 
@@ -419,17 +421,17 @@ impl Repo {
 
 /// A top-level metadata file of a repository, such as `repomd.xml` or `InRelease`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Root {
+pub struct TopLevelMetadataStatus {
     pub url: String,
-    /// The publication time stated in the current generation, in seconds since 1970.
+    /// The publication time that the current version of this metadata file states, in seconds since 1970.
     pub made: Option<u64>,
-    /// When this node started serving the current generation.
+    /// When this node started serving the current version of this metadata file.
     pub since: Timestamp,
     /// The number of files listed in the parsed package indexes.
     pub packages: u64,
     /// The number of package indexes that have been parsed.
     pub lists: u64,
-    /// The number of earlier generations that the node still remembers.
+    /// The number of earlier versions of this metadata file that the node still remembers.
     pub earlier: u64,
 }
 
@@ -447,7 +449,7 @@ pub struct Prefetcher {
     pub bytes_present: u64,
     /// The number of packages whose last download attempt failed.
     pub failed: u64,
-    /// The download that is in progress.
+    /// The download that the prefetcher is currently running.
     pub current: Option<Download>,
     /// The estimated time to finish at the current rate, or `None` if nothing is being downloaded.
     pub seconds_left: Option<u64>,
@@ -481,7 +483,7 @@ pub struct Failure {
     /// The URL or other resource that was requested.
     pub what: String,
     pub why: String,
-    /// How often the failure has occurred since it entered the list.
+    /// How often the failure has occurred since it was added to the list of recent failures.
     pub times: u64,
 }
 

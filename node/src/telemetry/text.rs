@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// Replaces a character with which untrusted text could forge a line, control a terminal, or reverse the direction of
-/// the text around it.
+/// Returns `c`, or U+FFFD if `c` is a control character or changes the text direction. With such characters, untrusted
+/// text could forge a line, control a terminal, or reverse the text around it.
 pub fn printable_char(c: char) -> char {
     let is_layout =
         matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');

@@ -15,9 +15,9 @@ use super::exchange;
 use super::expectation::ExpectedResponse;
 use super::host_limit::ConnectionPermit;
 use super::pool::HttpConnection;
-use super::records::{DEFAULT_TTL, ServerState};
+use super::records::{HEALTH_RECORD_TTL, ServerState};
 use super::{
-    PAUSE_DURATION, Request, RequestBody, Timeouts, UpstreamBody, UpstreamResponse, Upstreams, blocked, headers,
+    Request, RequestBody, SLOW_HOST_THRESHOLD, Timeouts, UpstreamBody, UpstreamResponse, Upstreams, blocked, headers,
     parent, strip_hop_by_hop,
 };
 use crate::config;
@@ -48,18 +48,19 @@ impl Upstreams {
         headers::prepare_request_headers(&mut headers, body.is_some());
         let expected = ExpectedResponse::for_request(&headers);
         let host: Arc<str> = url.host().into();
-        let parent = self.0.connector.parent_for(url.host()).filter(|_| !url.is_https());
-        let route = self.parent_of(&url).filter(|_| parent.is_some());
+        let parent = self.0.connector.parent_proxy_for(url.host()).filter(|_| !url.is_https());
+        let route = self.parent_proxy_health_name(&url).filter(|_| parent.is_some());
         let route = route.unwrap_or_else(|| format!("{}://{}", url.scheme(), url.authority()));
         let outgoing = build_outgoing_request(&method, &url, headers, parent, body.is_some())?;
         let query = OutgoingRequest { url: &url, host: &host, head: outgoing, timeouts: timeout };
         let (response, mut connection) = match body.is_none() && method.is_idempotent() {
-            // Only idempotent requests reuse an idle connection: the server may just have closed it.
+            // Only idempotent requests without a body reuse an idle connection. The server may just have closed the
+            // connection, and the request must then be sent again.
             true => {
-                let send = || self.send_hedged(&query, self.0.pool.take(&route)).boxed();
+                let send = || self.send_with_fallback_address(&query, self.0.pool.take(&route)).boxed();
                 let is_forbidden =
                     |(reply, _): &ExchangeResult| blocked::is_squid_denial(reply.status(), reply.headers());
-                self.retry_until_accepted(url.host(), timeout.connect, send, is_forbidden).await?
+                self.retry_while_parent_at_connection_limit(url.host(), timeout.connect, send, is_forbidden).await?
             }
             false => self.send_once(&query, None, body, &Mutex::default()).await?,
         };
@@ -69,7 +70,7 @@ impl Upstreams {
         }
         let (parts, incoming) = response.into_parts();
         let mut headers = parts.headers;
-        copy_header_values(&mut headers);
+        detach_headers_from_read_buffer(&mut headers);
         if let (Some(parent), StatusCode::PROXY_AUTHENTICATION_REQUIRED) = (parent, parts.status) {
             let challenges = headers.get_all(PROXY_AUTHENTICATE).iter().map(HeaderValue::as_bytes);
             return Err(parent::parent_fault(parent, parent::explain_407(parent, challenges)));
@@ -86,20 +87,21 @@ impl Upstreams {
     }
 
     /// Sends a request, and repeats it on another address of the host if the first address fails or has not responded
-    /// within `PAUSE_DURATION`.
-    async fn send_hedged(
+    /// within `SLOW_HOST_THRESHOLD`.
+    async fn send_with_fallback_address(
         &self,
         request: &OutgoingRequest<'_>,
         idle: Option<HttpConnection>,
     ) -> Result<ExchangeResult, Fault> {
         let dialled = Mutex::default();
         let mut first = self.send_once(request, idle, None, &dialled).boxed();
-        let early = match tokio::time::timeout(PAUSE_DURATION, &mut first).await {
+        let early = match tokio::time::timeout(SLOW_HOST_THRESHOLD, &mut first).await {
             Ok(Err(fault)) if matches!(fault.cause, Cause::Truncated { .. } | Cause::Tls { .. }) => Some(fault),
             Ok(answered) => return answered,
             Err(_) => None,
         };
-        // A second attempt is pointless before a connection exists, because dialling already tries every address.
+        // Retry on another address only if the first attempt has connected and the host has several addresses. While
+        // the first attempt is still connecting, it already tries every address.
         let to_blame =
             dialled.lock().filter(|_| self.0.connector.resolver.cached_addresses(request.url.host()).len() > 1);
         let Some(address) = to_blame else {
@@ -109,7 +111,7 @@ impl Upstreams {
             };
         };
         let silent = ServerState::Unresponsive(request.url.clone());
-        self.0.records.insert(address_health_key(request.host, address), silent, DEFAULT_TTL);
+        self.0.records.insert(address_health_key(request.host, address), silent, HEALTH_RECORD_TTL);
         let other = Mutex::default();
         let second = self.send_once(request, None, None, &other).boxed();
         if let Some(fault) = early {
@@ -133,18 +135,19 @@ impl Upstreams {
             }
             let (received, before) = (idle.received.clone(), idle.received.total());
             match exchange::exchange(idle, head.clone(), None, host, timeout.head).await {
-                // The server closed the idle connection just as it was reused, so retry on a new one.
+                // The server closed the idle connection just as it was reused, so send the request again on a new
+                // connection.
                 Err(Fault { cause: Cause::Truncated { .. }, .. }) if received.total() == before => {}
                 answered => return answered,
             }
         }
         let mut connecting = self.0.connector.connect(url, head.headers(), timeout.connect, dialled).boxed();
-        let (stream, hop) = match tokio::time::timeout(PAUSE_DURATION, &mut connecting).await {
+        let (stream, hop) = match tokio::time::timeout(SLOW_HOST_THRESHOLD, &mut connecting).await {
             Ok(connected) => connected?,
             Err(_) => {
-                // Mark the host as down while the attempt continues, so that other clients get a cached version without
-                // waiting.
-                let detail = format!("no response after {} ms", PAUSE_DURATION.as_millis()).into();
+                // Connecting is slow. Keep trying, but mark the host as down, so that other clients get a cached
+                // version without waiting.
+                let detail = format!("no response after {} ms", SLOW_HOST_THRESHOLD.as_millis()).into();
                 let fault = Fault::new(Cause::NoConnection { address: url.authority().into(), detail });
                 self.record_failure(url, head.headers().clone(), &fault);
                 connecting.await?
@@ -155,9 +158,9 @@ impl Upstreams {
     }
 }
 
-/// Copies header values out of the read buffer. Otherwise, keeping one value would keep up to [`super::READ_MAX`] bytes
-/// allocated.
-pub(super) fn copy_header_values(headers: &mut HeaderMap) {
+/// Copies header values out of hyper's read buffer. Otherwise, keeping one value would keep the whole buffer allocated,
+/// which is up to [`super::BYTES_PER_READ_MAX`] bytes.
+pub(super) fn detach_headers_from_read_buffer(headers: &mut HeaderMap) {
     for value in headers.values_mut() {
         if let Ok(own) = HeaderValue::from_bytes(value.as_bytes()) {
             *value = own;
@@ -181,7 +184,7 @@ fn build_outgoing_request(
         headers.insert(PROXY_AUTHORIZATION, value);
     }
     if has_body && !headers.contains_key(CONTENT_LENGTH) {
-        // Set the header explicitly, because hyper assumes that a GET without a length has no body.
+        // Set `Transfer-Encoding` explicitly, because hyper assumes that a GET without a length has no body.
         headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
     }
     let mut request = http::Request::new(());

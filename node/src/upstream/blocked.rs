@@ -3,26 +3,32 @@
 
 use http::{HeaderMap, StatusCode};
 
-use super::health::host_of;
-use super::records::{DEFAULT_TTL, FailureScope, ServerState};
+use super::health::host_and_port;
+use super::records::{FailureScope, HEALTH_RECORD_TTL, ServerState};
 use super::{UpstreamResponse, Upstreams, parent};
 use crate::config::ParentProxy;
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
-use crate::rules::packages::is_web_page;
+use crate::rules::packages::has_html_content_type;
 
 /// The header with which Squid marks its own error pages.
-const SQUID_ERROR: &str = "x-squid-error";
+const SQUID_ERROR_HEADER: &str = "x-squid-error";
 
 impl Upstreams {
     /// Records whether a proxy blocked a package request. `is_page` means that the response has status 200 but is a web
     /// page instead of a package.
-    pub fn detect_block(&self, url: &Url, response: &UpstreamResponse, is_page: bool) {
-        let name = (FailureScope::Page, host_of(url));
-        match block_fault(self.0.connector.parent_for(url.host()), url, response.status, &response.headers, is_page) {
+    pub fn record_proxy_block_page(&self, url: &Url, response: &UpstreamResponse, is_page: bool) {
+        let name = (FailureScope::Page, host_and_port(url));
+        match fault_for_proxy_block_page(
+            self.0.connector.parent_proxy_for(url.host()),
+            url,
+            response.status,
+            &response.headers,
+            is_page,
+        ) {
             Some(fault) => {
-                tracing::debug!(%url, %fault, "the response is not a package");
-                self.0.records.insert(name, ServerState::Fault(fault), DEFAULT_TTL);
+                tracing::debug!(%url, %fault, "a proxy appears to have blocked a package download");
+                self.0.records.insert(name, ServerState::Fault(fault), HEALTH_RECORD_TTL);
             }
             None if response.status.as_u16() < 400 => self.0.records.remove(&name),
             None => {}
@@ -32,11 +38,11 @@ impl Upstreams {
 
 /// Returns whether Squid's access rules denied the request.
 pub(super) fn is_squid_denial(status: StatusCode, headers: &HeaderMap) -> bool {
-    status == StatusCode::FORBIDDEN && headers.contains_key(SQUID_ERROR)
+    status == StatusCode::FORBIDDEN && headers.contains_key(SQUID_ERROR_HEADER)
 }
 
 /// Returns a fault if the response appears to be a proxy's block page.
-fn block_fault(
+fn fault_for_proxy_block_page(
     parent: Option<&ParentProxy>,
     url: &Url,
     status: StatusCode,
@@ -51,14 +57,15 @@ fn block_fault(
         Some(proxy) if is_squids => {
             Some(parent::parent_fault(proxy, format!("its access rules deny the request ({code}): {}", permit())))
         }
-        Some(proxy) if is_page || is_refusal && is_web_page(headers) => {
+        Some(proxy) if is_page || is_refusal && has_html_content_type(headers) => {
             let detail = format!(
                 "received a web page instead of a package ({code}). If the page comes from the proxy, {}",
                 permit()
             );
             Some(parent::parent_fault(proxy, detail))
         }
-        // An intercepting proxy cannot forge an HTTPS response.
+        // Without a parent proxy, only an intercepting proxy can have sent a block page, and such a proxy cannot forge
+        // an HTTPS response.
         None if (is_page || is_squids) && !url.is_https() => {
             let detail = format!(
                 "a web page instead of a package ({code}). If the page comes from an intercepting proxy, {}",
@@ -79,7 +86,7 @@ mod tests {
     #[test]
     fn web_page_over_direct_https_is_not_blamed_on_a_proxy() {
         let url = Url::parse("https://example.org/a.rpm").unwrap();
-        assert_eq!(block_fault(None, &url, StatusCode::OK, &HeaderMap::new(), true), None);
+        assert_eq!(fault_for_proxy_block_page(None, &url, StatusCode::OK, &HeaderMap::new(), true), None);
     }
 
     #[test]
@@ -87,7 +94,7 @@ mod tests {
         let proxy = ParentProxy { host: "squid.example.org".into(), port: 3128, credentials: None, is_tls: false };
         let url = Url::parse("http://example.org/a.rpm").unwrap();
         let html = (CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8"));
-        let squids = (HeaderName::from_static(SQUID_ERROR), HeaderValue::from_static("ERR_ACCESS_DENIED 0"));
+        let squids = (HeaderName::from_static(SQUID_ERROR_HEADER), HeaderValue::from_static("ERR_ACCESS_DENIED 0"));
         for (parent, status, headers, is_page, expected) in [
             (
                 Some(&proxy),
@@ -106,7 +113,7 @@ mod tests {
             (None, 403, vec![html], false, None),
         ] {
             let status = StatusCode::from_u16(status).unwrap();
-            let said = block_fault(parent, &url, status, &HeaderMap::from_iter(headers), is_page);
+            let said = fault_for_proxy_block_page(parent, &url, status, &HeaderMap::from_iter(headers), is_page);
             let said = said.map(|fault| fault.to_string());
             assert_eq!(said.is_some(), expected.is_some(), "{status} {said:?}");
             let remedy = "ask the proxy's administrator to allow this machine to download packages from example.org";

@@ -12,31 +12,32 @@ use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use tokio::time::{Instant, Sleep};
 
-use super::exchange::classify_error;
+use super::exchange::fault_from_hyper_error;
 use super::pool::{ConnectionPool, HttpConnection, Route};
 use crate::fault::{Cause, Fault};
 use crate::os::rate::RateLimiter;
 
 /// A streaming response body. Dropping it before the end closes the connection.
 pub struct UpstreamBody {
-    /// Bytes that were read ahead and have not been returned to the reader yet.
+    /// Body bytes that were read ahead and have not been returned to the caller yet.
     first_chunk: Option<Bytes>,
     /// Number of bytes remaining, if the length is known but hyper does not enforce it.
     remaining: Option<u64>,
     incoming: Incoming,
     length: Option<u64>,
     has_end: bool,
-    /// `None` once the connection has failed or has been returned to the pool.
+    /// The connection that delivers the body, or `None` once it has failed or has been returned to the pool.
     connection: Option<HttpConnection>,
     source: BodySource,
     limiter: Arc<RateLimiter>,
     stall: Duration,
-    /// When the stall timeout expires. It applies only while waiting for data.
+    /// The timer for the stall timeout, which fails the body if upstream sends nothing. It applies only while waiting
+    /// for data.
     deadline: Pin<Box<Sleep>>,
     is_waiting: bool,
     /// The first error. Every later read repeats it, so that a broken body never appears complete.
     fault: Option<Fault>,
-    /// The delay that the rate limit imposes before the next read.
+    /// The delay that the upstream rate limit imposes before the next read.
     pause: Option<Pin<Box<Sleep>>>,
 }
 
@@ -48,8 +49,8 @@ pub(super) struct BodySource {
 }
 
 impl UpstreamBody {
-    /// Wraps a hyper body. The `announced` length is enforced even when hyper reads until the connection closes, as it
-    /// does when `Transfer-Encoding` names no actual coding.
+    /// Wraps a hyper response body. `announced` is the `Content-Length`, which is enforced here if hyper ignores it.
+    /// hyper does so, and reads until the connection closes, when `Transfer-Encoding` names no actual coding.
     pub(super) fn new(
         incoming: Incoming,
         is_chunked: bool,
@@ -77,7 +78,7 @@ impl UpstreamBody {
             fault: None,
             pause: None,
         };
-        body.release_at_end();
+        body.pool_connection_if_body_ended();
         body
     }
 
@@ -111,11 +112,11 @@ impl UpstreamBody {
         (all.freeze(), end)
     }
 
-    /// Buffers the whole body, which the next read returns as one piece.
+    /// Reads the whole body into memory. The next call of `next_chunk` returns it as one chunk.
     ///
     /// # Errors
     /// The same as for [`Self::next_chunk`].
-    pub(super) async fn read_ahead(&mut self) -> Result<(), Fault> {
+    pub(super) async fn buffer_whole_body(&mut self) -> Result<(), Fault> {
         let mut all = BytesMut::new();
         while let Some(piece) = self.next_chunk().await? {
             all.extend_from_slice(&piece);
@@ -124,22 +125,22 @@ impl UpstreamBody {
         Ok(())
     }
 
-    /// Sets the stall timeout and restarts it.
+    /// Sets how long upstream may send no body data before reading fails, and restarts that timer.
     pub fn set_stall_timeout(&mut self, stall: Duration) {
         self.stall = stall;
         self.deadline.as_mut().reset(Instant::now() + stall);
     }
 
-    /// Returns the first piece without consuming it. The piece is empty if the body is empty.
+    /// Returns the first chunk of the body without consuming it. The chunk is empty if the body is empty.
     ///
     /// # Errors
     /// The same as for [`Self::next_chunk`].
-    pub async fn first_chunk(&mut self) -> Result<Bytes, Fault> {
+    pub async fn peek_first_chunk(&mut self) -> Result<Bytes, Fault> {
         self.first_chunk = self.next_chunk().await?;
         Ok(self.first_chunk.clone().unwrap_or_default())
     }
 
-    /// Returns the next piece, or `None` at the end of the body.
+    /// Returns the next chunk of the body, or `None` at its end.
     ///
     /// # Errors
     /// Fails with `Stalled`, `Truncated` or `Malformed`, and closes the connection.
@@ -179,11 +180,11 @@ impl UpstreamBody {
                 self.is_waiting = false;
                 let wait = self.limiter.reserve(received, Instant::now());
                 self.pause = (!wait.is_zero()).then(|| Box::pin(tokio::time::sleep(wait)));
-                self.release_at_end();
+                self.pool_connection_if_body_ended();
                 Poll::Ready(Ok(Some(frame)))
             }
             Poll::Ready(Some(Err(error))) => {
-                let fault = classify_error(&self.source.host, &error);
+                let fault = fault_from_hyper_error(&self.source.host, &error);
                 Poll::Ready(Err(self.abort(fault.cause)))
             }
             Poll::Ready(None) if self.remaining.is_some() => {
@@ -191,19 +192,19 @@ impl UpstreamBody {
                 Poll::Ready(Err(self.abort(Cause::Truncated { host: self.source.host.clone(), detail })))
             }
             Poll::Ready(None) => {
-                self.release();
+                self.return_connection_to_pool();
                 Poll::Ready(Ok(None))
             }
             Poll::Pending => self.poll_stall_timeout(cx),
         }
     }
 
-    /// Polls the body for its next frame. Tries twice, because the connection delivers data only after the body has
-    /// requested it.
+    /// Drives the connection and polls the body for its next frame. Both are polled twice, because hyper's connection
+    /// delivers data only after the body has been polled for it.
     fn poll_incoming(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         for _ in 0..2 {
             if let Some(connection) = &mut self.connection {
-                // If the connection has ended, the body reports the reason.
+                // Ignore the result. If the connection has ended, polling the body returns the reason.
                 let _ = connection.poll_connection(cx);
             }
             let polled = Pin::new(&mut self.incoming).poll_frame(cx);
@@ -229,15 +230,15 @@ impl UpstreamBody {
         self.fault.insert(Fault::new(cause)).clone()
     }
 
-    /// Returns the connection to the pool as soon as the last byte has arrived, because a reader that knows the length
-    /// does not poll again.
-    fn release_at_end(&mut self) {
+    /// Returns the connection to the pool as soon as the last byte of the body has arrived. A reader that knows the
+    /// body's length stops polling at that point, so there is no later opportunity.
+    fn pool_connection_if_body_ended(&mut self) {
         if self.incoming.is_end_stream() {
-            self.release();
+            self.return_connection_to_pool();
         }
     }
 
-    fn release(&mut self) {
+    fn return_connection_to_pool(&mut self) {
         if let Some(connection) = self.connection.take() {
             self.source.pool.put(&self.source.route, connection);
         }

@@ -1,6 +1,6 @@
-//! Opens upstream connections. Each resolved address is checked against the destination rules, and exactly that address
-//! is dialled. One deadline covers name resolution, the TCP connection, the parent proxy's CONNECT and the TLS
-//! handshake.
+//! Opens upstream connections. Each resolved address is checked against the rules for allowed destinations in
+//! `destination.rs`, and exactly that address is dialled. One deadline covers name resolution, the TCP connection, the
+//! parent proxy's CONNECT and the TLS handshake.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout_at};
 use super::destination::{self, ListenAddress};
 use super::dial::dial;
 use super::parent;
-use super::records::{FailureScope, RecordKey, ServerRecords};
+use super::records::{FailureScope, HealthRecordKey, HealthRecords};
 use super::resolve::HostResolver;
 use super::stream::Stream;
 use super::tls::TlsClient;
@@ -23,7 +23,7 @@ use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::os::net;
 
-/// How a request reached its destination.
+/// How a request reached upstream: directly at this address, or through this parent proxy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Hop {
     Direct(SocketAddr),
@@ -45,7 +45,7 @@ pub(super) struct Connector {
     listen_address: ListenAddress,
     pub(super) resolver: HostResolver,
     pub(super) tls: TlsClient,
-    records: Arc<ServerRecords>,
+    records: Arc<HealthRecords>,
     /// Counts the connections to the parent proxy: each connection holds a clone of this `Arc`.
     place: Arc<()>,
     /// The host for which the parent proxy most recently accepted a request.
@@ -58,19 +58,19 @@ impl Connector {
         own: ListenAddress,
         resolver: HostResolver,
         tls: TlsClient,
-        records: Arc<ServerRecords>,
+        records: Arc<HealthRecords>,
     ) -> Self {
         Self { config, listen_address: own, resolver, tls, records, place: Arc::default(), permitted: Mutex::default() }
     }
 
     /// Returns the parent proxy that requests for this host use, if any.
-    pub(super) fn parent_for(&self, host: &str) -> Option<&ParentProxy> {
+    pub(super) fn parent_proxy_for(&self, host: &str) -> Option<&ParentProxy> {
         self.config.proxy.as_ref().filter(|_| !parent::bypasses_parent(&self.config.no_proxy, host))
     }
 
     /// Connects to the server of a URL. With a parent proxy, plain HTTP connects to the proxy itself, and HTTPS uses a
-    /// tunnel that receives the loop detection headers from `headers`. `reached` is set to the server's address before
-    /// the TLS handshake starts.
+    /// CONNECT tunnel. The CONNECT request carries `Via` and `CDN-Loop` from `headers`, for loop detection. For a
+    /// direct connection, `reached` is set to the server's address before the TLS handshake starts.
     pub(super) async fn connect(
         &self,
         url: &Url,
@@ -90,8 +90,9 @@ impl Connector {
         Ok((self.start_tls(url.host(), stream, url.host(), deadline).await?, hop))
     }
 
-    /// Connects to a host, directly or through the parent proxy. If `hops` is given, requests a tunnel from the proxy
-    /// with those headers. Otherwise the caller speaks plain HTTP to the proxy.
+    /// Connects to a host, directly or through the parent proxy. If `hops` is given, the proxy is asked for a CONNECT
+    /// tunnel, with the `Via` and `CDN-Loop` headers from `hops`. Otherwise the caller sends plain HTTP requests to the
+    /// proxy.
     pub(super) async fn open_stream(
         &self,
         host: &str,
@@ -99,7 +100,7 @@ impl Connector {
         hops: Option<&HeaderMap>,
         deadline: Deadline,
     ) -> Result<(Stream, Hop), Fault> {
-        let Some(parent) = self.parent_for(host) else {
+        let Some(parent) = self.parent_proxy_for(host) else {
             let (stream, address) = self.dial(host, port, deadline).await?;
             return Ok((stream, Hop::Direct(address)));
         };
@@ -107,7 +108,11 @@ impl Connector {
         let mut stream = self.dial_parent(parent, deadline).await?;
         if let Some(hops) = hops {
             let opening = parent::open_tunnel(parent, &mut stream, host, port, hops);
-            deadline.limit(opening, |late| parent::parent_fault(parent, format!("no tunnel to {host} {late}"))).await?;
+            deadline
+                .run_or_time_out(opening, |late| {
+                    parent::parent_fault(parent, format!("no tunnel to {host} was established {late}"))
+                })
+                .await?;
         }
         Ok((stream, Hop::Parent(parent.host.clone())))
     }
@@ -115,7 +120,7 @@ impl Connector {
     /// Performs the TLS handshake with `host`. The timeout message refers to the host as `name`.
     async fn start_tls(&self, host: &str, stream: Stream, name: &str, deadline: Deadline) -> Result<Stream, Fault> {
         let late = |late| no_connection_fault(name, format!("the TLS handshake did not complete {late}"));
-        deadline.limit(self.tls.handshake(host, stream), late).await
+        deadline.run_or_time_out(self.tls.handshake(host, stream), late).await
     }
 
     async fn dial(&self, host: &str, port: u16, deadline: Deadline) -> Result<(Stream, SocketAddr), Fault> {
@@ -123,7 +128,7 @@ impl Connector {
         let mut permitted = Vec::new();
         for address in self.resolve(host, deadline).await? {
             let mut address = SocketAddr::new(address.to_canonical(), port);
-            if destination::means_this_machine(host, address) && self.check_address(address).is_err() {
+            if destination::is_own_hostname_on_loopback(host, address) && self.check_address(address).is_err() {
                 address.set_ip(net::external_address(address.is_ipv4()).unwrap_or(address.ip()));
             }
             match self.check_address(address) {
@@ -133,7 +138,9 @@ impl Connector {
         }
         permitted.sort_by_cached_key(|address| self.records.get(&address_health_key(host, *address)).is_some());
         match refusal {
-            Some((address, why)) if permitted.is_empty() => Err(forbidden_fault(refusal_fault(host, address, why))),
+            Some((address, why)) if permitted.is_empty() => {
+                Err(forbidden_fault(blocked_address_message(host, address, why)))
+            }
             _ => race_connections(host, &permitted, deadline)
                 .await
                 .map(|(stream, address)| (Stream::plain(stream), address)),
@@ -142,37 +149,39 @@ impl Connector {
 
     pub(super) async fn dial_parent(&self, parent: &ParentProxy, deadline: Deadline) -> Result<Stream, Fault> {
         let dialled = self.dial_proxy(&parent.host, parent.port, deadline).await;
-        let stream = dialled.map_err(|fault| parent::unreachable_fault(&parent::parent_name(parent), fault))?;
+        let stream =
+            dialled.map_err(|fault| parent::name_proxy_in_fault(&parent::describe_parent_proxy(parent), fault))?;
         let stream = Stream::to_parent(stream, self.place.clone());
         if !parent.is_tls {
             return Ok(stream);
         }
-        self.start_tls(&parent.host, stream, &parent::parent_name(parent), deadline).await
+        self.start_tls(&parent.host, stream, &parent::describe_parent_proxy(parent), deadline).await
     }
 
-    pub(super) fn record_permitted(&self, host: &str) {
+    pub(super) fn record_host_accepted_by_parent(&self, host: &str) {
         let mut last = self.permitted.lock();
         if last.as_deref() != Some(host) {
             *last = Some(host.into());
         }
     }
 
-    pub(super) fn last_permitted(&self) -> Option<Arc<str>> {
+    pub(super) fn last_host_accepted_by_parent(&self) -> Option<Arc<str>> {
         self.permitted.lock().clone()
     }
 
     /// Returns the number of open connections to the parent proxy.
-    pub(super) fn parent_connections(&self) -> usize {
+    pub(super) fn parent_connection_count(&self) -> usize {
         Arc::strong_count(&self.place) - 1
     }
 
-    /// Connects to a configured proxy. The destination rules do not apply, except that it must not be this node.
+    /// Connects to a proxy from the configuration. Any address is allowed, including loopback, except for this node's
+    /// own listening address.
     pub(super) async fn dial_proxy(&self, host: &str, port: u16, deadline: Deadline) -> Result<TcpStream, Fault> {
         let addresses = self.resolve(host, deadline).await?;
         let mut addresses: Vec<_> = addresses.into_iter().map(|ip| SocketAddr::new(ip, port)).collect();
         prefer_own_ip_family(net::own_address(), &mut addresses);
-        if addresses.iter().any(|address| self.is_own(*address)) {
-            return Err(parent::loop_fault(host, port));
+        if addresses.iter().any(|address| self.is_own_listen_address(*address)) {
+            return Err(parent::proxy_is_this_node_fault(host, port));
         }
         race_connections(host, &addresses, deadline).await.map(|(stream, _)| stream)
     }
@@ -182,19 +191,19 @@ impl Connector {
             let detail = format!("the DNS resolver did not respond {late}").into();
             Fault::new(Cause::NameNotFound { host: host.into(), detail })
         };
-        deadline.limit(self.resolver.resolve(host), late).await
+        deadline.run_or_time_out(self.resolver.resolve(host), late).await
     }
 
     fn check_address(&self, address: SocketAddr) -> Result<(), &'static str> {
         destination::check_address(address.ip(), address.port(), &self.config.allow, &self.listen_address)?;
-        match !address.ip().is_loopback() && self.is_own(address) {
-            true => Err(destination::SELF_REFUSAL),
+        match !address.ip().is_loopback() && self.is_own_listen_address(address) {
+            true => Err(destination::OWN_ADDRESS_BLOCKED_REASON),
             false => Ok(()),
         }
     }
 
     /// Returns whether `address` is this node's own listening address.
-    fn is_own(&self, address: SocketAddr) -> bool {
+    fn is_own_listen_address(&self, address: SocketAddr) -> bool {
         let ip = address.ip().to_canonical();
         let is_here = || self.listen_address.addresses.contains(&ip) || net::is_local(ip);
         address.port() == self.listen_address.port && is_here()
@@ -206,15 +215,16 @@ impl Connector {
     }
 }
 
-/// Sorts a proxy's addresses so that those in the same family (IPv4 or IPv6) as this node's own address come first,
-/// because the proxy's access rules list the node's address.
+/// Sorts a proxy's addresses so that those in the same IP family (IPv4 or IPv6) as this node's own address come first.
+/// The proxy's access rules list the node's own address, and may reject a connection from its address in the other
+/// family.
 pub(super) fn prefer_own_ip_family(own: Option<IpAddr>, addresses: &mut [SocketAddr]) {
     addresses.sort_by_key(|address| own.is_some_and(|own| own.is_ipv4() != address.is_ipv4()));
 }
 
 /// Returns the key of the health record for one IP address of a host. The key includes the host name, so that a failure
 /// does not affect other hosts at the same address.
-pub(super) fn address_health_key(host: &str, address: SocketAddr) -> RecordKey {
+pub(super) fn address_health_key(host: &str, address: SocketAddr) -> HealthRecordKey {
     (FailureScope::Address, format!("{host} at {address}"))
 }
 
@@ -223,15 +233,15 @@ async fn race_connections(
     addresses: &[SocketAddr],
     deadline: Deadline,
 ) -> Result<(TcpStream, SocketAddr), Fault> {
-    deadline.limit(dial(addresses), |late| no_connection_fault(host, format!("no response {late}"))).await
+    deadline.run_or_time_out(dial(addresses), |late| no_connection_fault(host, format!("no response {late}"))).await
 }
 
 /// Explains why an address is blocked and, if possible, how to allow it.
-fn refusal_fault(host: &str, address: SocketAddr, why: &str) -> String {
+fn blocked_address_message(host: &str, address: SocketAddr, why: &str) -> String {
     let ip = address.ip().to_string();
     let message = if ip == host { ip } else { format!("{host} is {ip}") };
     match why {
-        destination::SELF_REFUSAL => format!("{message}: {why}"),
+        destination::OWN_ADDRESS_BLOCKED_REASON => format!("{message}: {why}"),
         _ => format!("{message}: {why} (the administrator can allow it with `[upstream] allow = [\"{address}\"]`)"),
     }
 }
@@ -257,7 +267,7 @@ impl Deadline {
     }
 
     /// Runs `work` until the deadline. On timeout, `late` builds the fault from a phrase such as "within 500 ms".
-    async fn limit<T>(
+    async fn run_or_time_out<T>(
         self,
         work: impl Future<Output = Result<T, Fault>>,
         late: impl FnOnce(String) -> Fault,

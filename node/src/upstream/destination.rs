@@ -1,5 +1,5 @@
-//! Pure rules that decide which destinations a node is allowed to connect to. Callers must check every resolved address
-//! and dial exactly the address that was checked.
+//! Pure functions that decide which addresses and ports a node is allowed to connect to. Callers must check every
+//! resolved address, and connect to exactly the address that was checked.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -23,8 +23,9 @@ pub(super) enum HostForm {
     Invalid,
 }
 
-/// The reason for blocking the node's own address, which no configuration can override.
-pub(super) const SELF_REFUSAL: &str = "the address belongs to this node itself";
+/// The error text for a destination that is the node's own listening address. No configuration can allow such a
+/// destination.
+pub(super) const OWN_ADDRESS_BLOCKED_REASON: &str = "the address belongs to this node itself";
 
 /// Checks whether a node is allowed to connect to this address and port. The error is the reason for blocking it.
 pub fn check_address(
@@ -38,9 +39,9 @@ pub fn check_address(
         return Err("port 0 is not a valid port");
     }
     let is_own = |a: &IpAddr| own.addresses.contains(a) || a.is_loopback() || a.is_unspecified();
-    let meant = std::iter::once(address).chain(embedded_v4(address).into_iter().flatten());
+    let meant = std::iter::once(address).chain(embedded_ipv4_addresses(address).into_iter().flatten());
     if port == own.port && meant.clone().any(|a| is_own(&a)) {
-        return Err(SELF_REFUSAL);
+        return Err(OWN_ADDRESS_BLOCKED_REASON);
     }
     if allow.iter().any(|allowed| allowed.permits(address, port)) {
         return Ok(());
@@ -48,13 +49,14 @@ pub fn check_address(
     if !is_allowed_port(port) {
         return Err("ports below 1024 other than 80 and 443 are blocked");
     }
-    match meant.into_iter().any(is_refused) {
+    match meant.into_iter().any(is_blocked_address) {
         true => Err("loopback, link-local, multicast and unspecified addresses are blocked"),
         false => Ok(()),
     }
 }
 
-/// Checks a destination by its host text alone, for requests whose host the parent proxy resolves.
+/// Checks whether a node is allowed to connect to `host` and `port`, without resolving the host name. Used for requests
+/// through the parent proxy, which resolves the name itself.
 pub(super) fn check_host(
     host: &str,
     port: u16,
@@ -70,10 +72,10 @@ pub(super) fn check_host(
     }
 }
 
-/// Returns whether a name that resolves to loopback should be treated as this machine's external address. Debian maps
-/// the machine's own name to loopback in `/etc/hosts`. Only ports 80 and 443 qualify, because such a request bypasses
-/// the machine's firewall.
-pub(super) fn means_this_machine(host: &str, address: SocketAddr) -> bool {
+/// Returns whether a host name that resolves to loopback should be dialled at this machine's external address instead.
+/// Debian maps the machine's own name to loopback in `/etc/hosts`. Only ports 80 and 443 qualify, because a connection
+/// from the node to its own machine bypasses the machine's firewall.
+pub(super) fn is_own_hostname_on_loopback(host: &str, address: SocketAddr) -> bool {
     address.ip().is_loopback()
         && matches!(address.port(), 80 | 443)
         && classify_host(host) == HostForm::Name
@@ -90,7 +92,7 @@ fn is_localhost(host: &str) -> bool {
     is_known || host.ends_with(".localhost")
 }
 
-fn is_refused(address: IpAddr) -> bool {
+fn is_blocked_address(address: IpAddr) -> bool {
     match address {
         // 100.100.100.200 is a cloud metadata service outside the link-local range.
         IpAddr::V4(v4) => matches!(v4.octets(), [0 | 127 | 224.., ..] | [169, 254, ..] | [100, 100, 100, 200]),
@@ -111,7 +113,7 @@ fn is_cloud_metadata(v6: Ipv6Addr) -> bool {
 
 /// Returns the IPv4 addresses that a translator or tunnel would extract from an IPv6 address: IPv4-compatible, NAT64
 /// (RFC 6052, RFC 8215), 6to4 (RFC 3056), and the Teredo server and client (RFC 4380).
-fn embedded_v4(address: IpAddr) -> [Option<IpAddr>; 2] {
+fn embedded_ipv4_addresses(address: IpAddr) -> [Option<IpAddr>; 2] {
     let IpAddr::V6(v6) = address else { return [None, None] };
     let v4 = |high: u16, low: u16| Some(IpAddr::V4((u32::from(high) << 16 | u32::from(low)).into()));
     match v6.segments() {
@@ -253,7 +255,7 @@ mod tests {
             ("127.0.1.1", "127.0.1.1:80", false),
             ("127.1", "127.0.0.1:80", false),
         ] {
-            assert_eq!(means_this_machine(host, address.parse().unwrap()), is_selected, "{host} {address}");
+            assert_eq!(is_own_hostname_on_loopback(host, address.parse().unwrap()), is_selected, "{host} {address}");
         }
     }
 

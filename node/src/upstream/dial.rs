@@ -16,12 +16,12 @@ use crate::fault::{Cause, Fault};
 use crate::os::hedge::HedgedAttempts;
 
 /// Delay before the next address is tried in parallel (RFC 8305 section 5).
-const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
+const NEXT_ADDRESS_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// Receive buffer size for loopback connections, such as to a local parent proxy. Loopback has no latency that a large
 /// buffer would hide. With the default of several megabytes, the server would occupy the CPU until the buffer is full,
 /// delaying the client's first byte. A smaller buffer costs more in context switches than it gains.
-const LOOPBACK_WINDOW: u32 = 512 * 1024;
+const LOOPBACK_RECEIVE_BUFFER_BYTES: u32 = 512 * 1024;
 
 /// Connects to one of the addresses. The caller must apply a timeout.
 ///
@@ -35,7 +35,7 @@ pub(super) async fn dial(addresses: &[SocketAddr]) -> Result<(TcpStream, SocketA
 async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     if address.ip().to_canonical().is_loopback() {
-        socket.set_recv_buffer_size(LOOPBACK_WINDOW)?;
+        socket.set_recv_buffer_size(LOOPBACK_RECEIVE_BUFFER_BYTES)?;
     }
     socket.set_nodelay(true)?;
     socket.connect(address).await
@@ -64,7 +64,7 @@ where
 {
     let dial = &dial;
     let attempt = |address| async move { (address, dial(address).await) }.boxed();
-    let mut attempts = HedgedAttempts::new(ATTEMPT_DELAY, addresses.into_iter().map(attempt));
+    let mut attempts = HedgedAttempts::new(NEXT_ADDRESS_ATTEMPT_DELAY, addresses.into_iter().map(attempt));
     let mut failures = Vec::new();
     while let Some((address, outcome)) = attempts.next().await {
         match outcome {
@@ -72,20 +72,20 @@ where
             Err(error) => failures.push((error.kind(), dial_fault(address, &error))),
         }
     }
-    Err(combined_fault(failures))
+    Err(most_relevant_connect_fault(failures))
 }
 
-/// Selects the fault to report after all addresses have failed. Other errors outrank a refused connection, because
-/// those addresses may still become reachable. A missing route ranks last, because lacking IPv6 says nothing about a
-/// host that also has IPv4.
-fn combined_fault(failures: Vec<(io::ErrorKind, Fault)>) -> Fault {
+/// Selects the fault to report after connecting to every address of a host has failed. Errors such as an unreachable
+/// host come first, because those addresses may still become reachable. A refused connection comes next. A missing
+/// route comes last, because this machine's lack of IPv6 says nothing about a host that also has IPv4.
+fn most_relevant_connect_fault(failures: Vec<(io::ErrorKind, Fault)>) -> Fault {
     let rank = |kind| match kind {
         io::ErrorKind::ConnectionRefused => 1,
         io::ErrorKind::NetworkUnreachable | io::ErrorKind::AddrNotAvailable => 2,
         _ => 0,
     };
     let worst = failures.into_iter().min_by_key(|(kind, _)| rank(*kind));
-    worst.map_or_else(|| Fault::internal("no address to connect to"), |(_, fault)| fault)
+    worst.map_or_else(|| Fault::internal("the upstream host has no IP address to connect to"), |(_, fault)| fault)
 }
 
 fn dial_fault(address: SocketAddr, error: &io::Error) -> Fault {
@@ -118,9 +118,9 @@ mod tests {
     async fn loopback_connection_has_small_receive_buffer() {
         let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (stream, _) = dial(&[server.local_addr().unwrap()]).await.unwrap();
-        // The kernel can adjust the requested size, so compare with a reference socket.
+        // The kernel can adjust the requested buffer size, so compare with a second socket that requests the same size.
         let same = TcpSocket::new_v4().unwrap();
-        same.set_recv_buffer_size(LOOPBACK_WINDOW).unwrap();
+        same.set_recv_buffer_size(LOOPBACK_RECEIVE_BUFFER_BYTES).unwrap();
         assert_eq!(SockRef::from(&stream).recv_buffer_size().unwrap(), same.recv_buffer_size().unwrap() as usize);
         assert!(stream.nodelay().unwrap());
     }
@@ -161,7 +161,7 @@ mod tests {
         assert_eq!(winner, list[1]);
         let dialled = dialled.into_inner();
         assert_eq!(dialled[0], (list[0], Duration::ZERO));
-        assert!(dialled[1].1 >= ATTEMPT_DELAY && dialled[1].1 < ATTEMPT_DELAY * 2);
+        assert!(dialled[1].1 >= NEXT_ADDRESS_ATTEMPT_DELAY && dialled[1].1 < NEXT_ADDRESS_ATTEMPT_DELAY * 2);
     }
 
     #[tokio::test(start_paused = true)]

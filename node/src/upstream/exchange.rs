@@ -21,11 +21,11 @@ use super::stream::Stream;
 use crate::fault::{Cause, Fault};
 
 /// Maximum size of the response headers in bytes, the same limit as in curl.
-const HEAD_MAX: usize = 300 * 1024;
+const RESPONSE_HEADER_BYTES_MAX: usize = 300 * 1024;
 
-const HEADERS_MAX: usize = 512;
+const RESPONSE_HEADER_COUNT_MAX: usize = 512;
 
-/// A request's body.
+/// The streaming body of a request to upstream.
 pub type RequestBody = UnsyncBoxBody<Bytes, Box<dyn Error + Send + Sync>>;
 
 /// Starts an HTTP/1.1 client on a stream. Each read returns at most `read_max` bytes.
@@ -38,17 +38,17 @@ pub(super) async fn http_handshake(
     let received = stream.received();
     let opened = http1::Builder::new()
         .title_case_headers(true)
-        .max_header_size(HEAD_MAX)
+        .max_header_size(RESPONSE_HEADER_BYTES_MAX)
         .max_buf_size(read_max)
         // Spaces after a header name are removed (RFC 9112 section 5.1).
         .allow_spaces_after_header_name_in_responses(true)
-        // Accept the same malformed headers as curl and apt.
+        // Accept folded and invalid header lines, as curl and apt do.
         .allow_obsolete_multiline_headers_in_responses(true)
         .ignore_invalid_headers_in_responses(true)
-        .max_headers(HEADERS_MAX)
+        .max_headers(RESPONSE_HEADER_COUNT_MAX)
         .handshake(TokioIo::new(stream))
         .await;
-    let (sender, driver) = opened.map_err(|error| classify_error(host, &error))?;
+    let (sender, driver) = opened.map_err(|error| fault_from_hyper_error(host, &error))?;
     Ok(HttpConnection::new(sender, driver, received, hop))
 }
 
@@ -80,7 +80,7 @@ pub(super) async fn exchange(
         let sent_before = sent.load(Ordering::Relaxed);
         let fault = match tokio::time::timeout(timeout, connection.drive(reply.as_mut())).await {
             Ok(Ok(response)) => return Ok((response, connection)),
-            Ok(Err(error)) => classify_error(host, &error),
+            Ok(Err(error)) => fault_from_hyper_error(host, &error),
             Err(_) if sent.load(Ordering::Relaxed) > sent_before => continue,
             Err(_) => {
                 let waited_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
@@ -100,7 +100,7 @@ pub(super) async fn exchange(
 }
 
 /// Converts a hyper error into a fault.
-pub(super) fn classify_error(host: &Arc<str>, error: &hyper::Error) -> Fault {
+pub(super) fn fault_from_hyper_error(host: &Arc<str>, error: &hyper::Error) -> Fault {
     let mut detail = error.to_string();
     let mut kind = None;
     let mut source = Error::source(error);
@@ -113,8 +113,10 @@ pub(super) fn classify_error(host: &Arc<str>, error: &hyper::Error) -> Fault {
         return Fault::bad_request(format!("the upload was interrupted: {detail}"));
     }
     if error.is_parse_too_large() {
-        let detail =
-            format!("the response headers from {host} exceed the limit of {HEAD_MAX} bytes or {HEADERS_MAX} headers");
+        let detail = format!(
+            "the response headers from {host} exceed the limit of {RESPONSE_HEADER_BYTES_MAX} bytes or \
+             {RESPONSE_HEADER_COUNT_MAX} headers"
+        );
         return Fault::new(Cause::Limit { detail: detail.into() });
     }
     // hyper reports invalid chunked encoding as an I/O error.

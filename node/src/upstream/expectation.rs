@@ -1,5 +1,5 @@
-//! Pure checks that a response matches its request. They reject responses that hyper accepts but RFC 9110 and RFC 9112
-//! forbid.
+//! Pure checks that an upstream response matches its request. They reject responses that hyper accepts but RFC 9110 and
+//! RFC 9112 forbid.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::rules::resume::{ContentRange, parse_decimal};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ExpectedResponse {
     range: bool,
-    /// Whether the range uses a unit other than bytes, in which case `Content-Range` is not validated.
+    /// Whether the request's `Range` uses a unit other than bytes, in which case `Content-Range` is not validated.
     foreign_unit: bool,
     condition: bool,
 }
@@ -45,20 +45,20 @@ impl ExpectedResponse {
     ) -> Result<StatusCode, Fault> {
         let range = ContentRange::from_headers(headers);
         if let Some(range) = &range {
-            headers.insert(CONTENT_RANGE, range.to_value());
+            headers.insert(CONTENT_RANGE, range.to_header_value());
         }
         // Some servers send 206 with the complete content although no range was requested.
         let is_whole = status == StatusCode::PARTIAL_CONTENT
             && !self.range
             && range.is_some_and(|range| range.covers_whole_file());
-        let status = if is_whole && is_valid_partial(headers) { StatusCode::OK } else { status };
+        let status = if is_whole && is_valid_206_response(headers) { StatusCode::OK } else { status };
         if is_whole {
             headers.remove(CONTENT_RANGE);
         }
         let wrong = match status.as_u16() {
             101 => Some("101 although no upgrade was requested"),
             206 if !self.range => Some("206 although no range was requested"),
-            206 if !self.foreign_unit && !is_valid_partial(headers) => Some("206 with an invalid Content-Range"),
+            206 if !self.foreign_unit && !is_valid_206_response(headers) => Some("206 with an invalid Content-Range"),
             304 if !self.condition => Some("304 although the request was not conditional"),
             _ => normalise_framing(status, headers).err(),
         };
@@ -102,12 +102,12 @@ fn content_length(headers: &HeaderMap) -> Result<Option<u64>, &'static str> {
 }
 
 /// Returns whether a 206 response is multipart or has a valid range that matches its body length.
-fn is_valid_partial(headers: &HeaderMap) -> bool {
+fn is_valid_206_response(headers: &HeaderMap) -> bool {
     let text = |name| headers.get(name).and_then(|v: &HeaderValue| v.to_str().ok()).unwrap_or_default();
     if !headers.contains_key(CONTENT_RANGE) {
         return text(CONTENT_TYPE).to_ascii_lowercase().starts_with("multipart/byteranges");
     }
-    let range = ContentRange::from_headers(headers).filter(|range| range.is_possible());
+    let range = ContentRange::from_headers(headers).filter(|range| range.is_valid_range());
     let fits = |range: ContentRange| {
         content_length(headers).is_ok_and(|length| length.is_none_or(|length| range.has_length(length)))
     };

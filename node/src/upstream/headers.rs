@@ -4,10 +4,11 @@ use http::header::{CONTENT_LENGTH, EXPECT, HOST, USER_AGENT};
 use http::{HeaderMap, HeaderValue};
 use imirror_common::headers::{remove_if, strip_hop_by_hop};
 
-use crate::family::client_of;
+use crate::family::package_manager_for_user_agent;
 
-/// Prepares request headers for sending. `Host` is later derived from the URL, and `Expect` has already been handled. A
-/// `Content-Length` without a body is removed, because the server would read the next request as that body.
+/// Removes the headers that must not be sent upstream as they are. `Host` is later derived from the URL, and the node
+/// has already handled `Expect`. A `Content-Length` without a body is removed, because the server would read the next
+/// request as that body.
 pub(super) fn prepare_request_headers(headers: &mut HeaderMap, has_body: bool) {
     strip_hop_by_hop(headers);
     headers.remove(EXPECT);
@@ -18,7 +19,7 @@ pub(super) fn prepare_request_headers(headers: &mut HeaderMap, has_body: bool) {
 }
 
 /// Removes all headers that could identify the client, before following a redirect to another host.
-pub(super) fn keep_only_safe(headers: &mut HeaderMap) {
+pub(super) fn remove_client_identifying_headers(headers: &mut HeaderMap) {
     remove_if(headers, |name| {
         let safe = name.starts_with("if-") || name.starts_with("accept");
         !safe && !matches!(name, "range" | "user-agent" | "cache-control" | "via" | "cdn-loop")
@@ -28,12 +29,13 @@ pub(super) fn keep_only_safe(headers: &mut HeaderMap) {
 /// Returns the client's `User-Agent` header if the client is a known package manager. The node sends it in its own
 /// requests, because some repositories respond only to their package manager.
 pub fn client_identity_headers(headers: &HeaderMap) -> HeaderMap {
-    let is_known = |agent: &&HeaderValue| client_of(agent.as_bytes()).is_some();
+    let is_known = |agent: &&HeaderValue| package_manager_for_user_agent(agent.as_bytes()).is_some();
     headers.get(USER_AGENT).filter(is_known).map(|agent| (USER_AGENT, agent.clone())).into_iter().collect()
 }
 
-/// Reduces the headers of a failed request to those that a health probe should repeat.
-pub(super) fn keep_only_client_identity(headers: &mut HeaderMap) {
+/// Removes all headers of a failed request except those that are repeated in later probes of whether the host is up
+/// again.
+pub(super) fn keep_only_health_probe_headers(headers: &mut HeaderMap) {
     remove_if(headers, |name| !matches!(name, "user-agent" | "accept" | "accept-encoding" | "via" | "cdn-loop"));
 }
 
@@ -112,7 +114,7 @@ mod tests {
             ("authorization", "Basic x"),
             ("x-token", "t"),
         ]);
-        keep_only_safe(&mut map);
+        remove_client_identifying_headers(&mut map);
         assert_eq!(names(&map), ["accept-encoding", "if-range", "range", "user-agent", "via"]);
     }
 }

@@ -7,8 +7,8 @@ use http::header::{DATE, RANGE, RETRY_AFTER};
 use http::{HeaderMap, Method, StatusCode};
 use tokio::sync::Semaphore;
 
-use super::attempt::copy_header_values;
-use super::records::{DEFAULT_TTL, FailureScope, RecordKey, ServerState};
+use super::attempt::detach_headers_from_read_buffer;
+use super::records::{FailureScope, HEALTH_RECORD_TTL, HealthRecordKey, ServerState};
 use super::{Request, Timeouts, UpstreamResponse, Upstreams, headers, parent};
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
@@ -16,81 +16,99 @@ use crate::os::clock::Timestamp;
 use crate::os::{entropy, tasks};
 use crate::rules::quirks;
 
-/// How long `is_reachable` waits. The apt proxy detection script allows each node only one second.
+/// How long `is_reachable` waits for an upstream host to respond. The time is short because the apt proxy detection
+/// script allows each node only one second.
 const REACHABILITY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Maximum `Retry-After` delay that is honoured.
-const BUSY_PAUSE_MAX: Duration = Duration::from_secs(300);
+/// Maximum time for which a URL is avoided after a 429 or 503 response, however long its `Retry-After` is.
+const HONOURED_RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
 
-/// The interval between probes starts at `PROBE_DELAY_MIN` and doubles up to `PROBE_DELAY_MAX`.
+/// The interval between probes of an unreachable host starts at `PROBE_DELAY_MIN` and doubles up to `PROBE_DELAY_MAX`.
 const PROBE_DELAY_MIN: Duration = Duration::from_secs(1);
 const PROBE_DELAY_MAX: Duration = Duration::from_secs(30);
 
-/// Limits the number of concurrent probes.
-static PROBES_MAX: Semaphore = Semaphore::const_new(64);
+/// Limits how many unreachable hosts are probed concurrently.
+static CONCURRENT_PROBE_PERMITS: Semaphore = Semaphore::const_new(64);
 
 impl Upstreams {
-    /// Returns the recorded fault if this URL is busy or its host is unreachable.
+    /// Returns the recorded fault if the URL's host is unreachable, or if the URL recently got a 429 or 503 whose
+    /// `Retry-After` has not passed.
     pub fn outage_fault(&self, url: &Url) -> Option<Fault> {
         let records = &self.0.records;
         records
             .fault(&(FailureScope::Url, url.to_string()))
-            .or_else(|| self.health_keys(url).find_map(|host| records.outage_fault(&host)))
+            .or_else(|| self.health_record_keys_for(url).find_map(|host| records.outage_fault(&host)))
     }
 
     /// Records that this URL's host sent content that does not match the repository's checksum.
-    pub fn distrust(&self, url: &Url, fault: &Fault) {
-        self.0.records.insert((FailureScope::Content, host_of(url)), ServerState::Fault(fault.clone()), DEFAULT_TTL);
+    pub fn record_wrong_content_from_host(&self, url: &Url, fault: &Fault) {
+        self.0.records.insert(
+            (FailureScope::Content, host_and_port(url)),
+            ServerState::Fault(fault.clone()),
+            HEALTH_RECORD_TTL,
+        );
     }
 
     /// Returns whether this URL's host has recently sent content with a wrong checksum.
-    pub fn is_distrusted(&self, url: &Url) -> bool {
-        self.0.records.get(&(FailureScope::Content, host_of(url))).is_some()
+    pub fn has_host_sent_wrong_content(&self, url: &Url) -> bool {
+        self.0.records.get(&(FailureScope::Content, host_and_port(url))).is_some()
     }
 
-    /// Returns whether this URL's host is reachable, sending a request if there is no recent health record. If the
-    /// response takes longer than `REACHABILITY_TIMEOUT`, the host counts as reachable unless it was down the last
-    /// time.
+    /// Returns whether this URL's host is reachable. Sends a HEAD request unless the host has recently responded or
+    /// failed. If the response takes longer than `REACHABILITY_TIMEOUT`, the host counts as reachable unless it was
+    /// down the last time.
     pub async fn is_reachable(&self, url: &Url) -> bool {
         if self.outage_fault(url).is_some() {
             return false;
         }
         let records = &self.0.records;
         if records
-            .get(&(FailureScope::Host, host_of(url)))
+            .get(&(FailureScope::Host, host_and_port(url)))
             .is_some_and(|record| matches!(record.reason, ServerState::Responding))
         {
             return true;
         }
         let headers = HeaderMap::new();
-        let request =
-            Request { method: Method::HEAD, url: url.clone(), headers, body: None, timeouts: Timeouts::LIKE_CLIENTS };
+        let request = Request {
+            method: Method::HEAD,
+            url: url.clone(),
+            headers,
+            body: None,
+            timeouts: Timeouts::PACKAGE_MANAGER_DEFAULTS,
+        };
         let upstreams = self.clone();
         let asking = tasks::spawn("reach", async move { upstreams.send(request).await.is_ok() });
         match tokio::time::timeout(REACHABILITY_TIMEOUT, asking).await {
             Ok(reached) => reached.unwrap_or(true),
-            Err(_) => !self.health_keys(url).any(|host| records.was_down(&host)),
+            Err(_) => !self.health_record_keys_for(url).any(|host| records.was_down(&host)),
         }
     }
 
-    /// Lists the hosts and URLs that are currently avoided because they failed to respond properly, each with the reason.
+    /// Lists the hosts and URLs that are currently avoided because they failed to respond properly, each with the
+    /// reason.
     pub fn failing_hosts(&self) -> Vec<(String, Fault)> {
         self.0.records.faults(|scope| scope != FailureScope::Content)
     }
 
     /// Lists the hosts that are tried last because their content did not match a checksum or a signature.
-    pub fn distrusted_hosts(&self) -> Vec<(String, Fault)> {
+    pub fn hosts_that_sent_wrong_content(&self) -> Vec<(String, Fault)> {
         self.0.records.faults(|scope| scope == FailureScope::Content)
     }
 
     /// Probes an unreachable host with exponential backoff until it responds or its health record expires. The probe is
     /// an HTTP request, because a host can accept connections without responding. The probe requests `/` first: any
     /// response shows that the host is up, whereas the failed URL may simply be slow.
-    fn probe_until_up(self, host: RecordKey, since: Timestamp, url: Url, headers: HeaderMap) -> BoxFuture<'static, ()> {
+    fn probe_until_up(
+        self,
+        host: HealthRecordKey,
+        since: Timestamp,
+        url: Url,
+        headers: HeaderMap,
+    ) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let mut wait = PROBE_DELAY_MIN;
             for attempt in 0_u32.. {
-                // Add up to 25% jitter so that nodes do not probe at the same time.
+                // Add up to 25% jitter, so that different nodes do not probe the host at the same time.
                 tokio::time::sleep(wait + wait * u32::from(entropy::random_bytes()[0]) / 1024).await;
                 if !self.0.records.is_down_since(&host, since) {
                     return;
@@ -99,10 +117,11 @@ impl Upstreams {
                 let mut headers = headers.clone();
                 headers.extend(range.map(|range| (RANGE, range)));
                 let url = url.with_path_and_query("/").ok().filter(|_| attempt % 4 < 2).unwrap_or(url.clone());
-                let request = Request { method, url, headers, body: None, timeouts: Timeouts::LIKE_CLIENTS };
-                let _turn = PROBES_MAX.acquire().await;
-                if let Err(fault) = self.send_and_record(request, None, true).await {
-                    tracing::debug!(host = host.1, %fault, "still unreachable");
+                let request =
+                    Request { method, url, headers, body: None, timeouts: Timeouts::PACKAGE_MANAGER_DEFAULTS };
+                let _turn = CONCURRENT_PROBE_PERMITS.acquire().await;
+                if let Err(fault) = self.send_and_record_health(request, None, true).await {
+                    tracing::debug!(host = host.1, %fault, "the upstream host is still unreachable");
                 }
                 wait = (wait * 2).min(PROBE_DELAY_MAX);
             }
@@ -111,11 +130,13 @@ impl Upstreams {
 
     pub(super) fn record_response(&self, url: &Url, response: &UpstreamResponse) {
         let records = &self.0.records;
-        for host in self.health_keys(url) {
-            records.insert(host, ServerState::Responding, DEFAULT_TTL);
+        for host in self.health_record_keys_for(url) {
+            records.insert(host, ServerState::Responding, HEALTH_RECORD_TTL);
         }
         let name = (FailureScope::Url, url.to_string());
-        match retry_after(&response.headers, self.0.clock.now(), BUSY_PAUSE_MAX).filter(|_| is_busy(response.status)) {
+        match retry_after(&response.headers, self.0.clock.now(), HONOURED_RETRY_AFTER_MAX)
+            .filter(|_| is_overload_status(response.status))
+        {
             Some(wait) => {
                 let fault = Fault::status(url.host(), response.status, &response.headers);
                 records.insert(name, ServerState::Fault(fault), wait);
@@ -131,35 +152,38 @@ impl Upstreams {
             return;
         }
         // With a parent proxy, a connection failure concerns the proxy and therefore every host behind it.
-        let parent = self.parent_of(url).filter(|_| is_no_connection);
-        let host = (FailureScope::Host, parent.unwrap_or_else(|| host_of(url)));
+        let parent = self.parent_proxy_health_name(url).filter(|_| is_no_connection);
+        let host = (FailureScope::Host, parent.unwrap_or_else(|| host_and_port(url)));
         if let Some(since) = self.0.records.record_failure(&host, fault, url) {
-            headers::keep_only_client_identity(&mut headers);
-            copy_header_values(&mut headers);
+            headers::keep_only_health_probe_headers(&mut headers);
+            detach_headers_from_read_buffer(&mut headers);
             tasks::spawn("probe", self.clone().probe_until_up(host, since, url.clone(), headers));
         }
     }
 
     /// Returns the health record keys of the hosts that a request for `url` depends on: the parent proxy, if one is
     /// used, and the URL's server.
-    fn health_keys(&self, url: &Url) -> impl Iterator<Item = RecordKey> {
-        self.parent_of(url).into_iter().chain([host_of(url)]).map(|host| (FailureScope::Host, host))
+    fn health_record_keys_for(&self, url: &Url) -> impl Iterator<Item = HealthRecordKey> {
+        self.parent_proxy_health_name(url)
+            .into_iter()
+            .chain([host_and_port(url)])
+            .map(|host| (FailureScope::Host, host))
     }
 
     /// Returns the name under which the parent proxy's health is recorded, if requests for this URL go through the
     /// proxy.
-    pub(super) fn parent_of(&self, url: &Url) -> Option<String> {
-        let parent = self.0.connector.parent_for(url.host())?;
+    pub(super) fn parent_proxy_health_name(&self, url: &Url) -> Option<String> {
+        let parent = self.0.connector.parent_proxy_for(url.host())?;
         Some(format!("parent {}", parent::authority(&parent.host, parent.port)))
     }
 }
 
-pub(super) fn is_busy(status: StatusCode) -> bool {
+pub(super) fn is_overload_status(status: StatusCode) -> bool {
     matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE)
 }
 
 /// Returns the URL's `host:port`.
-pub(super) fn host_of(url: &Url) -> String {
+pub(super) fn host_and_port(url: &Url) -> String {
     parent::authority(url.host(), url.port())
 }
 
@@ -197,7 +221,7 @@ mod tests {
             (DATE, date("Sun, 06 Nov 1994 08:49:07 GMT")),
         ]);
         for own_clock in [0, 784_111_700, 2_000_000_000] {
-            assert_eq!(retry_after(&headers, at(own_clock), BUSY_PAUSE_MAX), Some(Duration::from_secs(30)));
+            assert_eq!(retry_after(&headers, at(own_clock), HONOURED_RETRY_AFTER_MAX), Some(Duration::from_secs(30)));
         }
     }
 
@@ -205,7 +229,7 @@ mod tests {
     fn retry_after_accepts_seconds_and_dates() {
         let wait = |value: &str| {
             let headers = HeaderMap::from_iter([(RETRY_AFTER, value.parse().unwrap())]);
-            retry_after(&headers, at(784_111_700), BUSY_PAUSE_MAX).map(|d| d.as_secs())
+            retry_after(&headers, at(784_111_700), HONOURED_RETRY_AFTER_MAX).map(|d| d.as_secs())
         };
         for (value, expected) in [
             ("10", Some(10)),

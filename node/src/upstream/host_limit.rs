@@ -1,6 +1,6 @@
-//! Limits concurrent connections per host, because real mirrors block addresses that open more than a few dozen.
-//! Further requests wait for a free connection. Metadata has priority over packages, because a client cannot do
-//! anything until it has the metadata.
+//! Limits concurrent upstream connections per host, because real mirrors block client addresses that open more than a
+//! few dozen. Further requests wait for a free connection. Metadata has priority over packages, because a client cannot
+//! do anything until it has the metadata.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,21 +15,23 @@ use crate::content::Url;
 use crate::family::{Class, classify};
 use crate::fault::{Cause, Fault};
 
-/// Normal connection limit per host. Packages can use only `PACKAGES_MAX`, which reserves the rest for metadata.
-const USUAL_MAX: usize = 24;
-const PACKAGES_MAX: usize = 20;
+/// The normal limit on connections to one upstream host. Package downloads can use only `PACKAGE_CONNECTIONS_MAX` of
+/// them, which reserves the rest for metadata.
+const REGULAR_CONNECTIONS_MAX: usize = 24;
+const PACKAGE_CONNECTIONS_MAX: usize = 20;
 
-/// Hard limit per host. The extra connections go to requests that have waited for `LONG_WAIT`, in case all others are
-/// slow or hung.
-pub(super) const CONNECTIONS_MAX: usize = 32;
-const LONG_WAIT: Duration = Duration::from_secs(3);
+/// The hard limit on connections to one upstream host. Connections above `REGULAR_CONNECTIONS_MAX` go only to requests
+/// that have waited for `WAIT_BEFORE_EXTRA_CONNECTION`, so that slow or hung connections cannot block a host
+/// completely.
+pub(super) const CONNECTIONS_PER_HOST_MAX: usize = 32;
+const WAIT_BEFORE_EXTRA_CONNECTION: Duration = Duration::from_secs(3);
 
-/// The purpose of a connection.
+/// What an upstream request is for, which determines its priority when a host's connections are limited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RequestPurpose {
     /// A metadata request or a HEAD request.
     Metadata,
-    /// A package, or anything else that may be large.
+    /// A request for a package, or for anything else that may be large.
     Package,
 }
 
@@ -42,7 +44,7 @@ impl RequestPurpose {
 
 /// The connection limits of the hosts that are currently in use.
 #[derive(Default)]
-pub(super) struct HostLimit(Mutex<HashMap<String, Arc<HostPermits>>>);
+pub(super) struct PerHostConnectionLimiter(Mutex<HashMap<String, Arc<HostPermits>>>);
 
 struct HostPermits {
     regular: Arc<Semaphore>,
@@ -50,14 +52,14 @@ struct HostPermits {
     extra: Arc<Semaphore>,
 }
 
-/// The right to use one connection, until it is dropped.
+/// A permit to use one connection to an upstream host. Dropping the permit frees the connection slot.
 pub(super) struct ConnectionPermit {
     _permits: [Option<OwnedSemaphorePermit>; 2],
     _limits: Arc<HostPermits>,
 }
 
-impl HostLimit {
-    /// Waits up to `time_limit` for a connection permit.
+impl PerHostConnectionLimiter {
+    /// Waits up to `time_limit` for a permit to use one of the limited connections to `host`.
     ///
     /// # Errors
     /// Fails with `Limit` if no connection becomes free in time.
@@ -76,7 +78,7 @@ impl HostLimit {
             [acquire_permit(&limits.regular).await, package]
         };
         let after_long = async {
-            sleep(LONG_WAIT).await;
+            sleep(WAIT_BEFORE_EXTRA_CONNECTION).await;
             tokio::select! {
                 usual = acquire_permit(&limits.regular) => [usual, None],
                 extra = acquire_permit(&limits.extra) => [extra, None],
@@ -90,7 +92,7 @@ impl HostLimit {
             Err(_) => {
                 let seconds = time_limit.as_secs();
                 let detail = format!(
-                    "all {CONNECTIONS_MAX} connections that a node opens to {host} have been in use for \
+                    "all {CONNECTIONS_PER_HOST_MAX} connections that a node opens to {host} have been in use for \
                      {seconds} s; the server is slow or there are too many requests for it"
                 );
                 Err(Fault::new(Cause::Limit { detail: detail.into() }))
@@ -109,7 +111,8 @@ impl HostLimit {
 impl Default for HostPermits {
     fn default() -> Self {
         let [usual, packages, extra] =
-            [USUAL_MAX, PACKAGES_MAX, CONNECTIONS_MAX - USUAL_MAX].map(|permits| Arc::new(Semaphore::new(permits)));
+            [REGULAR_CONNECTIONS_MAX, PACKAGE_CONNECTIONS_MAX, CONNECTIONS_PER_HOST_MAX - REGULAR_CONNECTIONS_MAX]
+                .map(|permits| Arc::new(Semaphore::new(permits)));
         Self { regular: usual, packages, extra }
     }
 }
@@ -128,8 +131,8 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(30);
 
     /// Takes all immediately available permits. Returns them with the first request that has to wait.
-    fn fill(
-        limit: &Arc<HostLimit>,
+    fn take_all_free_permits(
+        limit: &Arc<PerHostConnectionLimiter>,
         purpose: RequestPurpose,
     ) -> (Vec<ConnectionPermit>, BoxFuture<'static, Result<ConnectionPermit, Fault>>) {
         let mut places = Vec::new();
@@ -145,10 +148,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn metadata_has_reserved_connections_and_priority() {
-        let limit = Arc::new(HostLimit::default());
-        let (mut packages, mut package) = fill(&limit, RequestPurpose::Package);
-        let (metadata, mut index) = fill(&limit, RequestPurpose::Metadata);
-        assert_eq!((packages.len(), metadata.len()), (PACKAGES_MAX, USUAL_MAX - PACKAGES_MAX));
+        let limit = Arc::new(PerHostConnectionLimiter::default());
+        let (mut packages, mut package) = take_all_free_permits(&limit, RequestPurpose::Package);
+        let (metadata, mut index) = take_all_free_permits(&limit, RequestPurpose::Metadata);
+        assert_eq!(
+            (packages.len(), metadata.len()),
+            (PACKAGE_CONNECTIONS_MAX, REGULAR_CONNECTIONS_MAX - PACKAGE_CONNECTIONS_MAX)
+        );
         assert!(
             limit.acquire("b:80".into(), RequestPurpose::Package, TIMEOUT).now_or_never().is_some(),
             "each host has its own limit"
@@ -166,11 +172,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn long_wait_grants_extra_connections_up_to_hard_limit() {
-        let (limit, start) = (Arc::new(HostLimit::default()), Instant::now());
-        let (mut all, waiting) = fill(&limit, RequestPurpose::Package);
+        let (limit, start) = (Arc::new(PerHostConnectionLimiter::default()), Instant::now());
+        let (mut all, waiting) = take_all_free_permits(&limit, RequestPurpose::Package);
         all.push(waiting.await.ok().unwrap());
-        assert_eq!(start.elapsed(), LONG_WAIT);
-        while all.len() < CONNECTIONS_MAX {
+        assert_eq!(start.elapsed(), WAIT_BEFORE_EXTRA_CONNECTION);
+        while all.len() < CONNECTIONS_PER_HOST_MAX {
             all.push(limit.acquire("a:80".into(), RequestPurpose::Package, TIMEOUT).await.ok().unwrap());
         }
         let start = Instant::now();
@@ -181,10 +187,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn cancelled_waiter_does_not_leak_permit() {
-        let limit = Arc::new(HostLimit::default());
-        let (mut packages, gone) = fill(&limit, RequestPurpose::Package);
-        let (_, mut stays) = fill(&limit, RequestPurpose::Package);
-        // The freed permit goes to a waiter that is dropped without being polled.
+        let limit = Arc::new(PerHostConnectionLimiter::default());
+        let (mut packages, gone) = take_all_free_permits(&limit, RequestPurpose::Package);
+        let (_, mut stays) = take_all_free_permits(&limit, RequestPurpose::Package);
+        // The freed permit goes to the waiting request `gone`, which is dropped before it can use the permit.
         packages.pop();
         drop(gone);
         assert!(stays.as_mut().now_or_never().is_some());

@@ -40,7 +40,7 @@ pub use destination::ListenAddress;
 pub use exchange::RequestBody;
 pub use headers::client_identity_headers;
 pub use imirror_common::headers::strip_hop_by_hop;
-pub use redirect::{resolve_reference, same_server};
+pub use redirect::{is_same_origin, resolve_reference};
 pub use registries::registry_key;
 pub use stream::Stream;
 
@@ -50,24 +50,24 @@ use crate::fault::{Cause, ErrorSource, Fault};
 use crate::os::clock::Clock;
 use crate::os::rate::RateLimiter;
 use connect::{Connector, Deadline};
-use health::{host_of, is_busy};
-use host_limit::{ConnectionPermit, HostLimit, RequestPurpose};
+use health::{host_and_port, is_overload_status};
+use host_limit::{ConnectionPermit, PerHostConnectionLimiter, RequestPurpose};
 use pool::ConnectionPool;
-use records::{FailureScope, ServerRecords};
+use records::{FailureScope, HealthRecords};
 use registries::TokenCache;
 use resolve::HostResolver;
 use tls::TlsClient;
 
 /// Maximum size of one read from upstream when there is no rate limit. Large reads use the least CPU time.
-const READ_MAX: usize = 1024 * 1024;
+const BYTES_PER_READ_MAX: usize = 1024 * 1024;
 
-/// If a request gets no response within this time, another IP address of the host is tried. If no connection is
-/// established within this time, the host counts as down.
-const PAUSE_DURATION: Duration = Duration::from_secs(5);
+/// If an upstream request gets no response within this time, it is repeated at another IP address of the host. If not
+/// even a connection is established within this time, the host is marked as down.
+const SLOW_HOST_THRESHOLD: Duration = Duration::from_secs(5);
 
-/// Connect timeout for a host that is recorded as unreachable. An unresponsive DNS server can take up 5 seconds of this
-/// time.
-const DOWN_TIMEOUT: Duration = Duration::from_secs(15);
+/// Connect timeout for a host that is recorded as unreachable. It allows for an unresponsive DNS server, which alone
+/// can take 5 seconds.
+const DOWN_HOST_CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The timeouts of an upstream request.
 #[derive(Debug, Clone, Copy)]
@@ -76,13 +76,13 @@ pub struct Timeouts {
     pub connect: Duration,
     /// Timeout for the response headers, extended while the request body is still being sent.
     pub head: Duration,
-    /// Maximum time between two pieces of the response body.
+    /// Maximum time between two chunks of the response body.
     pub stall: Duration,
 }
 
 impl Timeouts {
-    /// The timeouts that dnf and apt use for the first byte and between later bytes.
-    pub const LIKE_CLIENTS: Self =
+    /// The 30-second timeouts that dnf and apt use, both for the first byte of a response and between later bytes.
+    pub const PACKAGE_MANAGER_DEFAULTS: Self =
         Self { connect: Duration::from_secs(30), head: Duration::from_secs(30), stall: Duration::from_secs(30) };
 }
 
@@ -99,11 +99,11 @@ pub struct Request {
 impl Request {
     /// Creates a request with no body and the same timeouts as a package manager.
     pub fn new(method: Method, url: Url, headers: HeaderMap) -> Self {
-        Self { method, url, headers, body: None, timeouts: Timeouts::LIKE_CLIENTS }
+        Self { method, url, headers, body: None, timeouts: Timeouts::PACKAGE_MANAGER_DEFAULTS }
     }
 
     /// Copies the request for another attempt. The body cannot be replayed and is omitted.
-    fn try_clone(&self) -> Self {
+    fn clone_without_body(&self) -> Self {
         let (method, url, headers) = (self.method.clone(), self.url.clone(), self.headers.clone());
         Self { method, url, headers, body: None, timeouts: self.timeouts }
     }
@@ -126,11 +126,12 @@ pub struct Upstreams(Arc<UpstreamsInner>);
 struct UpstreamsInner {
     connector: Connector,
     pool: Arc<ConnectionPool>,
-    host_limit: HostLimit,
-    records: Arc<ServerRecords>,
+    host_limit: PerHostConnectionLimiter,
+    records: Arc<HealthRecords>,
     tokens: TokenCache,
     limiter: Arc<RateLimiter>,
-    /// Maximum read size: [`READ_MAX`], or less under a rate limit so that data arrives evenly.
+    /// Maximum size of one read from upstream: [`BYTES_PER_READ_MAX`], or less under a rate limit so that data arrives
+    /// evenly.
     read_max: usize,
     clock: Clock,
 }
@@ -147,17 +148,17 @@ impl Upstreams {
         tls: TlsClient,
         clock: Clock,
     ) -> Self {
-        let records = Arc::new(ServerRecords::new(clock.clone()));
+        let records = Arc::new(HealthRecords::new(clock.clone()));
         Self(Arc::new(UpstreamsInner {
             connector: Connector::new(config.clone(), own, resolver, tls, records.clone()),
             pool: Arc::new(ConnectionPool::new(clock.clone())),
-            host_limit: HostLimit::default(),
+            host_limit: PerHostConnectionLimiter::default(),
             records,
             tokens: TokenCache::default(),
             limiter: Arc::new(RateLimiter::new(config.rate_limit)),
-            read_max: config
-                .rate_limit
-                .map_or(READ_MAX, |rate| usize::try_from(rate / 4).unwrap_or(READ_MAX).clamp(8192, READ_MAX)),
+            read_max: config.rate_limit.map_or(BYTES_PER_READ_MAX, |rate| {
+                usize::try_from(rate / 4).unwrap_or(BYTES_PER_READ_MAX).clamp(8192, BYTES_PER_READ_MAX)
+            }),
             clock,
         }))
     }
@@ -167,15 +168,15 @@ impl Upstreams {
         self.0.connector.resolver.resolve(host).await.unwrap_or_default()
     }
 
-    /// Divides the upstream rate limit among `nodes` nodes, including this one. Returns whether this node is currently
-    /// using its share, which is always false if there is no limit.
+    /// Divides the upstream rate limit among `nodes` nodes, including this node. Returns whether this node is currently
+    /// using its share of the bandwidth, which is always false if there is no rate limit.
     pub fn share_rate_limit(&self, nodes: usize) -> bool {
-        self.0.limiter.share_among(nodes);
+        self.0.limiter.divide_rate_among(nodes);
         self.0.limiter.is_in_use(tokio::time::Instant::now())
     }
 
     /// Periodically closes connections that have been idle for too long. Never returns.
-    pub async fn close_idle(self) {
+    pub async fn run_idle_connection_cleanup(self) {
         let mut tick = tokio::time::interval(Duration::from_secs(1));
         loop {
             tick.tick().await;
@@ -193,18 +194,18 @@ impl Upstreams {
 
     /// Sends one request without following redirects. Any response that is valid HTTP is passed through.
     ///
-    /// Clients can request arbitrary pages, so a slow or busy page does not count against its host. Only connection
-    /// failures are recorded.
+    /// Clients can request arbitrary pages through this function, so a response timeout, a 429 or a 503 does not affect
+    /// the host's health record. Only connection failures mark the host as down.
     ///
     /// # Errors
     /// Fails if no response headers are received, or with `Malformed` if the response does not match the request.
     pub async fn send(&self, request: Request) -> Result<UpstreamResponse, Fault> {
-        self.send_and_record(request, None, false).await
+        self.send_and_record_health(request, None, false).await
     }
 
-    /// Sends one request and records the host's health. Timeouts and busy responses count only for requests that the
-    /// node makes itself (`is_own`).
-    async fn send_and_record(
+    /// Sends one request and updates the host's health record. A response timeout, a 429 or a 503 is recorded only if
+    /// `is_own` is set, which means that the node makes the request itself instead of forwarding it for a client.
+    async fn send_and_record_health(
         &self,
         request: Request,
         permit: Option<ConnectionPermit>,
@@ -213,7 +214,7 @@ impl Upstreams {
         let (url, headers) = (request.url.clone(), request.headers.clone());
         let sent = self.exchange(request, permit).await;
         match &sent {
-            Ok(response) if is_own || !is_busy(response.status) => self.record_response(&url, response),
+            Ok(response) if is_own || !is_overload_status(response.status) => self.record_response(&url, response),
             Err(fault) if is_own || !matches!(fault.cause, Cause::NoResponse { .. }) => {
                 self.record_failure(&url, headers, fault);
             }
@@ -222,32 +223,37 @@ impl Upstreams {
         sent
     }
 
-    /// Sends a GET or HEAD request and follows redirects, checking each target against the destination rules.
+    /// Sends a GET or HEAD request and follows redirects. Each redirect target must be a destination that the node is
+    /// allowed to connect to.
     ///
     /// # Errors
     /// The same as for [`Self::send`], and `RedirectLoop`.
     pub async fn fetch(&self, request: Request) -> Result<UpstreamResponse, Fault> {
-        self.fetch_known(request, false).await
+        self.fetch_with_redirect_policy(request, false).await
     }
 
-    /// Like [`Self::fetch`]. With `by_digest`, also follows redirects from HTTPS to plain HTTP, because the content
-    /// will be verified. Otherwise such a redirect is left to the client.
+    /// Like [`Self::fetch`]. Set `by_digest` if the content will be verified against a digest: redirects from HTTPS to
+    /// plain HTTP are then followed too. Otherwise such a redirect is passed to the client.
     ///
     /// # Errors
     /// The same as for [`Self::fetch`].
-    pub async fn fetch_known(&self, mut request: Request, by_digest: bool) -> Result<UpstreamResponse, Fault> {
-        let target = if by_digest { redirect::parse_location } else { redirect::safe_target };
-        if self.0.records.outage_fault(&(FailureScope::Host, host_of(&request.url))).is_some() {
-            request.timeouts.connect = request.timeouts.connect.min(DOWN_TIMEOUT);
+    pub async fn fetch_with_redirect_policy(
+        &self,
+        mut request: Request,
+        by_digest: bool,
+    ) -> Result<UpstreamResponse, Fault> {
+        let target = if by_digest { redirect::parse_location } else { redirect::safe_redirect_target };
+        if self.0.records.outage_fault(&(FailureScope::Host, host_and_port(&request.url))).is_some() {
+            request.timeouts.connect = request.timeouts.connect.min(DOWN_HOST_CONNECT_TIMEOUT);
         }
         let mut seen = vec![request.url.clone()];
         let mut redirect = None;
         loop {
-            let response = match (self.send_with_token(request.try_clone()).await, redirect.take()) {
+            let response = match (self.send_with_registry_token(request.clone_without_body()).await, redirect.take()) {
                 (Ok(response), _) => response,
-                // Pass the redirect to the client, which may be allowed to reach the target or may trust its
-                // certificate.
-                (Err(fault), Some(redirect)) if is_destination_refusal(&fault) => return Ok(redirect),
+                // The redirect's target is blocked for this node, or its TLS handshake failed. Pass the redirect to the
+                // client, which may be allowed to reach the target or may trust its certificate.
+                (Err(fault), Some(redirect)) if is_blocked_destination_or_tls_failure(&fault) => return Ok(redirect),
                 // The client did not choose the redirect's target, so attribute the error to upstream.
                 (Err(fault), _) if seen.len() > 1 => {
                     return Err(Fault { error_source: ErrorSource::Upstream, ..fault });
@@ -260,11 +266,11 @@ impl Upstreams {
             let Some(target) = location.and_then(|location| target(&request.url, location.as_bytes())) else {
                 return Ok(response);
             };
-            if seen.contains(&target) || seen.len() > redirect::MAX_REDIRECTS {
+            if seen.contains(&target) || seen.len() > redirect::REDIRECTS_MAX {
                 return Err(Fault::new(Cause::RedirectLoop { host }));
             }
-            if !same_server(&request.url, &target) {
-                headers::keep_only_safe(&mut request.headers);
+            if !is_same_origin(&request.url, &target) {
+                headers::remove_client_identifying_headers(&mut request.headers);
             }
             redirect = redirect::buffer_redirect_body(response).await;
             seen.push(target.clone());
@@ -272,17 +278,18 @@ impl Upstreams {
         }
     }
 
-    /// Sends one of the node's own requests as soon as the host's connection limit allows.
-    async fn send_with_permit(&self, request: Request) -> Result<UpstreamResponse, Fault> {
+    /// Sends a request that the node makes itself, after waiting for a free slot under the per-host connection limit.
+    async fn send_within_connection_limit(&self, request: Request) -> Result<UpstreamResponse, Fault> {
         let purpose = RequestPurpose::from_request(&request.method, &request.url);
-        // A parent proxy limits the connections to itself, regardless of the destination.
-        let host = self.parent_of(&request.url).unwrap_or_else(|| host_of(&request.url));
+        // Requests through a parent proxy all count towards one connection limit, the proxy's, regardless of their
+        // destination.
+        let host = self.parent_proxy_health_name(&request.url).unwrap_or_else(|| host_and_port(&request.url));
         let permit = self.0.host_limit.acquire(host, purpose, request.timeouts.connect).await?;
-        self.send_and_record(request, Some(permit), true).await
+        self.send_and_record_health(request, Some(permit), true).await
     }
 
-    /// Opens a stream for a CONNECT request, directly or through the parent proxy, which receives the loop detection
-    /// headers from `hops`.
+    /// Opens a stream for a client's CONNECT request, directly or through the parent proxy. The parent proxy receives
+    /// the `Via` and `CDN-Loop` headers from `hops`, for loop detection.
     ///
     /// # Errors
     /// Fails if no connection is established within `timeout`.
@@ -294,13 +301,13 @@ impl Upstreams {
         timeout: Duration,
     ) -> Result<(Stream, Hop), Fault> {
         let reach = || self.0.connector.open_stream(host, port, Some(hops), Deadline::after(timeout)).boxed();
-        self.retry_until_accepted(host, timeout, reach, |_| false).await
+        self.retry_while_parent_at_connection_limit(host, timeout, reach, |_| false).await
     }
 }
 
-/// Returns whether the fault is specific to this node's destination rules or TLS, so that the client might still
-/// succeed.
-fn is_destination_refusal(fault: &Fault) -> bool {
+/// Returns whether the request failed because this node blocks the destination, or because of TLS. The client might
+/// succeed with the same request.
+fn is_blocked_destination_or_tls_failure(fault: &Fault) -> bool {
     matches!(fault.cause, Cause::DestinationForbidden { .. } | Cause::Tls { .. })
 }
 

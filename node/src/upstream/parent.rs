@@ -18,7 +18,7 @@ use crate::config::{HostPort, ParentProxy};
 use crate::fault::{Cause, Fault, Retry};
 
 /// Maximum size of the headers in a response to CONNECT, in bytes.
-const HEAD_MAX: usize = 8 * 1024;
+const PROXY_RESPONSE_HEADER_BYTES_MAX: usize = 8 * 1024;
 
 /// Formats `host:port`, with brackets around an IPv6 address.
 pub(super) fn authority(host: &str, port: u16) -> String {
@@ -33,19 +33,20 @@ pub(super) fn parent_fault(parent: &ParentProxy, detail: String) -> Fault {
     Fault::new(Cause::Parent { proxy: authority(&parent.host, parent.port).into(), detail: detail.into() })
 }
 
-/// Creates a fault for a denial by the proxy's access rules. It is retryable, because the cause may be a connection
-/// limit.
+/// Creates a fault for a request that the parent proxy's access rules denied. The fault is retryable, because Squid
+/// also denies requests when a connection limit is reached.
 fn forbidden_fault(parent: &ParentProxy, detail: String) -> Fault {
     Fault { retry: Retry::SameSource, ..parent_fault(parent, detail) }
 }
 
 /// Returns the description of the parent proxy for use in messages.
-pub(super) fn parent_name(parent: &ParentProxy) -> String {
+pub(super) fn describe_parent_proxy(parent: &ParentProxy) -> String {
     format!("the parent proxy {} (`[upstream] proxy`)", authority(&parent.host, parent.port))
 }
 
-/// Rewrites a connection fault to name the proxy, whose bare address would mean nothing to the client.
-pub(super) fn unreachable_fault(name: &str, fault: Fault) -> Fault {
+/// Replaces the address in a connection fault with `name`, a description of the proxy. The proxy's bare address would
+/// mean nothing to the client that reads the message.
+pub(super) fn name_proxy_in_fault(name: &str, fault: Fault) -> Fault {
     let cause = match fault.cause {
         Cause::Refused { .. } => Cause::Refused { address: name.into() },
         Cause::NoConnection { detail, .. } => Cause::NoConnection { address: name.into(), detail },
@@ -61,19 +62,20 @@ impl Upstreams {
     /// # Errors
     /// Fails if the proxy is unreachable or rejects the node.
     pub async fn probe_parent(&self, parent: &ParentProxy, timeout: Duration) -> Result<(), Fault> {
-        // Request the proxy's own name, which it can resolve even if other DNS lookups fail.
-        self.probe_parent_for(parent, &authority(&parent.host, parent.port), timeout).await
+        // Probe with a URL on the proxy's own host, whose name the proxy can resolve even if other DNS lookups fail.
+        self.probe_parent_with_destination(parent, &authority(&parent.host, parent.port), timeout).await
     }
 
-    /// Like `probe_parent`, but the probe requests `server`, because the proxy may allow only certain destinations.
-    pub(super) async fn probe_parent_for(
+    /// Like `probe_parent`, but the probe requests a URL on `server`, because the proxy may allow only certain
+    /// destinations.
+    pub(super) async fn probe_parent_with_destination(
         &self,
         parent: &ParentProxy,
         server: &str,
         time_limit: Duration,
     ) -> Result<(), Fault> {
         let mut stream = self.0.connector.dial_parent(parent, Deadline::after(time_limit)).await?;
-        let mut head = vec![0; HEAD_MAX];
+        let mut head = vec![0; PROXY_RESPONSE_HEADER_BYTES_MAX];
         let asking = async {
             stream.write_all(probe_request(parent, server).as_bytes()).await?;
             stream.read(&mut head).await
@@ -90,28 +92,36 @@ impl Upstreams {
         check_probe_response(parent, &head[..read])
     }
 
-    /// Connects to the central proxy on behalf of a client. Messages refer to the proxy as `name`.
+    /// Connects to the existing proxy from `[central_proxy]`, to relay a client's traffic. Error messages refer to the
+    /// proxy as `name`.
     ///
     /// # Errors
     /// Fails if no connection is established within `timeout`.
-    pub async fn dial_central(&self, proxy: &HostPort, name: &str, timeout: Duration) -> Result<TcpStream, Fault> {
+    pub async fn connect_to_central_proxy(
+        &self,
+        proxy: &HostPort,
+        name: &str,
+        timeout: Duration,
+    ) -> Result<TcpStream, Fault> {
         let dialled = self.0.connector.dial_proxy(&proxy.host, proxy.port, Deadline::after(timeout)).await;
-        dialled.map_err(|fault| unreachable_fault(name, fault))
+        dialled.map_err(|fault| name_proxy_in_fault(name, fault))
     }
 }
 
-/// Builds a probe request that the proxy can handle without contacting any server.
+/// Builds the HEAD request that probes the parent proxy. With `only-if-cached`, the proxy responds without contacting
+/// any server.
 fn probe_request(parent: &ParentProxy, server: &str) -> String {
-    let credentials = credentials_line(parent);
+    let credentials = proxy_authorization_line(parent);
     format!(
         "HEAD http://{server}/ HTTP/1.1\r\nHost: {server}\r\n{credentials}\
          Cache-Control: only-if-cached\r\nConnection: close\r\n\r\n"
     )
 }
 
-/// Interprets the response to the probe, and fails with the reason if the proxy rejects this node.
+/// Interprets the parent proxy's response to the probe request, and fails with the reason if the proxy rejects this
+/// node.
 fn check_probe_response(parent: &ParentProxy, head: &[u8]) -> Result<(), Fault> {
-    let why = match status_of(head) {
+    let why = match parse_status_code(head) {
         Some(403) => {
             let detail = "its access rules deny this machine or allow only some servers (403). In squid.conf, the line that \
              allows this machine must come before `http_access deny all`";
@@ -141,19 +151,19 @@ where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let target = authority(host, port);
-    let credentials = credentials_line(parent);
+    let credentials = proxy_authorization_line(parent);
     let hops: String = ["Via", "CDN-Loop"].into_iter().map(|name| header_lines(headers, name)).collect();
     let request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{hops}{credentials}\r\n");
     let broken = |error: std::io::Error| match error.kind() {
         ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => {
             let detail = "the proxy closed the connection without a response".into();
-            Fault::new(Cause::Truncated { host: parent_name(parent).into(), detail })
+            Fault::new(Cause::Truncated { host: describe_parent_proxy(parent).into(), detail })
         }
         _ => parent_fault(parent, format!("CONNECT {target}: {error}")),
     };
     stream.write_all(request.as_bytes()).await.map_err(broken)?;
     let head = read_head(stream).await.map_err(broken)?;
-    match status_of(&head) {
+    match parse_status_code(&head) {
         Some(200..=299) => Ok(()),
         Some(407) => {
             Err(parent_fault(parent, format!("CONNECT {target}: {}", explain_407(parent, auth_challenges(&head)))))
@@ -179,7 +189,7 @@ pub(super) fn explain_407<'a>(parent: &ParentProxy, challenges: impl IntoIterato
              accept this machine without authentication",
             schemes.join(" or ")
         ),
-        // Do not show an example URL, because credentials in URLs are redacted from messages.
+        // This message has no example URL, because the credentials in any URL are redacted from messages.
         None => {
             "the proxy requires authentication (407). Add `USER:PASSWORD@` before the host in `[upstream] proxy`".into()
         }
@@ -197,7 +207,7 @@ fn auth_challenges(head: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 /// Creates the fault for a configured proxy address that belongs to this node.
-pub(super) fn loop_fault(host: &str, port: u16) -> Fault {
+pub(super) fn proxy_is_this_node_fault(host: &str, port: u16) -> Fault {
     let detail =
         "the address belongs to this node itself. Specify a proxy that has internet access, or remove the setting"
             .into();
@@ -214,7 +224,7 @@ fn header_lines(headers: &HeaderMap, name: &str) -> String {
 async fn read_head(stream: &mut (impl AsyncRead + Unpin)) -> std::io::Result<Vec<u8>> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
-        if head.len() == HEAD_MAX {
+        if head.len() == PROXY_RESPONSE_HEADER_BYTES_MAX {
             return Err(std::io::Error::new(ErrorKind::InvalidData, "the proxy's response headers are not terminated"));
         }
         head.push(stream.read_u8().await?);
@@ -222,7 +232,7 @@ async fn read_head(stream: &mut (impl AsyncRead + Unpin)) -> std::io::Result<Vec
     Ok(head)
 }
 
-fn status_of(head: &[u8]) -> Option<u16> {
+fn parse_status_code(head: &[u8]) -> Option<u16> {
     let line = head.split(|b| *b == b'\r').next()?;
     let mut words = std::str::from_utf8(line).ok()?.splitn(3, ' ');
     words.next().filter(|version| version.starts_with("HTTP/1."))?;
@@ -230,11 +240,11 @@ fn status_of(head: &[u8]) -> Option<u16> {
 }
 
 /// Returns the `Proxy-Authorization` header line, or an empty string if no credentials are configured.
-fn credentials_line(parent: &ParentProxy) -> String {
+fn proxy_authorization_line(parent: &ParentProxy) -> String {
     proxy_authorization(parent).map(|value| format!("Proxy-Authorization: {value}\r\n")).unwrap_or_default()
 }
 
-/// `Basic` credentials (RFC 7617) for a parent.
+/// Returns the `Proxy-Authorization` value (Basic, RFC 7617) for the parent proxy, if credentials are configured.
 pub(super) fn proxy_authorization(parent: &ParentProxy) -> Option<String> {
     parent.credentials.as_ref().map(|secret| format!("Basic {}", BASE64.encode(secret.0.as_bytes())))
 }
@@ -334,7 +344,7 @@ mod tests {
             assert!(fault.to_string().contains(word), "{fault}");
             assert_eq!(fault.label(), "parent-proxy");
         }
-        static ENDLESS: [u8; HEAD_MAX + 1] = [b'x'; HEAD_MAX + 1];
+        static ENDLESS: [u8; PROXY_RESPONSE_HEADER_BYTES_MAX + 1] = [b'x'; PROXY_RESPONSE_HEADER_BYTES_MAX + 1];
         assert!(tunnel_with_response(&ENDLESS).await.0.unwrap_err().to_string().contains("not terminated"));
     }
 }

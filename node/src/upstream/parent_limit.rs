@@ -15,16 +15,17 @@ use crate::fault::{Cause, Fault, Retry};
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Timeout for the probe that checks whether the parent proxy currently accepts any request from this node.
-const TIMEOUT: Duration = Duration::from_secs(3);
+const PARENT_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// If the proxy denies a request this many times while accepting the probe, the denial applies to the request itself.
-const FORBIDDEN_MAX: usize = 2;
+/// If the parent proxy denies a request this many times while it accepts a probe request, the proxy is not at its
+/// connection limit. Its access rules deny the request itself, so retrying stops.
+const ACCESS_DENIALS_MAX: usize = 2;
 
 impl Upstreams {
     /// Runs `attempt`, retrying while the parent proxy appears to be at its connection limit. Gives up after
     /// `timeout`, or when this node has no other connections to the proxy. `is_forbidden` identifies a response as a
     /// denial by the proxy's access rules.
-    pub(super) async fn retry_until_accepted<'a, T>(
+    pub(super) async fn retry_while_parent_at_connection_limit<'a, T>(
         &self,
         host: &str,
         timeout: Duration,
@@ -35,28 +36,28 @@ impl Upstreams {
         let mut forbidden = 0;
         loop {
             let answered = attempt().await;
-            let Some(parent) = self.0.connector.parent_for(host) else { return answered };
+            let Some(parent) = self.0.connector.parent_proxy_for(host) else { return answered };
             let is_closed = match &answered {
                 Err(Fault { cause: Cause::Truncated { .. }, .. }) => true,
                 Err(Fault { cause: Cause::Parent { .. }, retry: Retry::SameSource, .. }) => false,
                 Ok(response) if is_forbidden(response) => false,
                 Ok(_) => {
-                    self.0.connector.record_permitted(host);
+                    self.0.connector.record_host_accepted_by_parent(host);
                     return answered;
                 }
                 Err(_) => return answered,
             };
-            let has_others = self.0.connector.parent_connections() > usize::from(answered.is_ok());
-            if !has_others || forbidden == FORBIDDEN_MAX || Instant::now() >= deadline {
+            let has_others = self.0.connector.parent_connection_count() > usize::from(answered.is_ok());
+            if !has_others || forbidden == ACCESS_DENIALS_MAX || Instant::now() >= deadline {
                 return answered;
             }
-            // Close this connection and the idle ones, because they count towards the proxy's limit.
+            // Close this connection and the idle ones, because they count towards the parent proxy's connection limit.
             drop(answered);
             self.0.pool.clear();
             let is_crowded = is_closed || {
-                let known = self.0.connector.last_permitted();
+                let known = self.0.connector.last_host_accepted_by_parent();
                 let server = authority(known.as_deref().unwrap_or(host), 80);
-                let probed = self.probe_parent_for(parent, &server, TIMEOUT).await;
+                let probed = self.probe_parent_with_destination(parent, &server, PARENT_PROBE_TIMEOUT).await;
                 probed.is_err_and(|fault| fault.retry == Retry::SameSource)
             };
             match is_crowded {

@@ -11,15 +11,15 @@ use parking_lot::Mutex;
 
 use super::RequestBody;
 use super::connect::Hop;
-use super::host_limit::{CONNECTIONS_MAX, ConnectionPermit};
+use super::host_limit::{CONNECTIONS_PER_HOST_MAX, ConnectionPermit};
 use super::stream::ReceivedBytesCounter;
 use crate::os::clock::{Clock, Timestamp};
 
-const IDLE_TIME: Duration = Duration::from_secs(15);
-const IDLE_MAX: usize = 256;
-/// Maximum number of idle connections per route. It equals the per-host connection limit, because a connection that is
-/// closed early would only have to be reopened.
-const IDLE_PER_ROUTE_MAX: usize = CONNECTIONS_MAX;
+const IDLE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
+const IDLE_CONNECTIONS_MAX: usize = 256;
+/// Maximum number of idle connections to one server or parent proxy. It equals the per-host connection limit, because a
+/// connection that is closed early would only have to be reopened.
+const IDLE_CONNECTIONS_PER_ROUTE_MAX: usize = CONNECTIONS_PER_HOST_MAX;
 
 /// Identifies the requests that can share a connection: those with the same scheme, host and port, or the same parent
 /// proxy.
@@ -33,7 +33,8 @@ pub(super) struct HttpConnection {
     /// Counts the bytes received on this connection.
     pub(super) received: ReceivedBytesCounter,
     pub(super) hop: Hop,
-    /// The per-host permit, held while a request that is subject to the limit uses the connection.
+    /// The connection's slot under the per-host connection limit. It is held while a request that is subject to that
+    /// limit uses the connection.
     pub(super) permit: Option<ConnectionPermit>,
 }
 
@@ -50,7 +51,8 @@ impl HttpConnection {
     /// Performs pending I/O. Returns `Ready` when the connection has ended.
     pub(super) fn poll_connection(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let Some(driver) = &mut self.driver else { return Poll::Ready(()) };
-        // Errors are reported through the response future or the body.
+        // The connection's error is dropped here, because hyper also reports it through the response future or the
+        // body.
         let ended = driver.as_mut().poll(cx).map(drop);
         if ended.is_ready() {
             self.driver = None;
@@ -58,7 +60,7 @@ impl HttpConnection {
         ended
     }
 
-    /// Runs a future that needs the connection to be driven.
+    /// Awaits `future` while performing this connection's I/O, without which the future would never complete.
     pub(super) async fn drive<F: Future>(&mut self, mut future: Pin<&mut F>) -> F::Output {
         std::future::poll_fn(|cx| {
             let _ = self.poll_connection(cx);
@@ -68,14 +70,14 @@ impl HttpConnection {
     }
 
     /// Returns whether the connection appears to be open and ready for another request.
-    fn is_idle(&mut self) -> bool {
+    fn is_reusable(&mut self) -> bool {
         let mut cx = Context::from_waker(Waker::noop());
         self.poll_connection(&mut cx).is_pending() && self.sender.is_ready()
     }
 }
 
-/// The idle connections. Idle time is measured with the node's clock, so that connections also expire while the machine
-/// is suspended.
+/// The pool of idle keep-alive connections. Idle time is measured with the node's clock, so that connections also
+/// expire while the machine is suspended.
 pub(super) struct ConnectionPool {
     idle: Mutex<Vec<IdleConnection>>,
     clock: Clock,
@@ -92,29 +94,33 @@ impl ConnectionPool {
         Self { idle: Mutex::default(), clock }
     }
 
-    /// Takes the most recently used open connection for a route.
+    /// Takes the most recently used open connection to the server or parent proxy that `route` identifies.
     pub(super) fn take(&self, route: &Route) -> Option<HttpConnection> {
         self.close_expired();
         let mut all = self.idle.lock();
         while let Some(last) = all.iter().rposition(|idle| idle.route == *route) {
             let mut connection = all.remove(last).connection;
-            if connection.is_idle() {
+            if connection.is_reusable() {
                 return Some(connection);
             }
         }
         None
     }
 
-    /// Keeps a connection after its response has been fully read, if it is reusable and the pool is not full.
+    /// Returns a connection to the pool after its response has been fully read, if the connection is reusable and the
+    /// pool is not full.
     pub(super) fn put(&self, route: &Route, mut connection: HttpConnection) {
-        // Release the permit only after pooling the connection, so that the next request can reuse it.
+        // Release the per-host permit only after the connection is in the pool, so that the request that gets the
+        // permit can reuse the connection.
         let _permit = connection.permit.take();
-        if !connection.is_idle() {
+        if !connection.is_reusable() {
             return;
         }
         self.close_expired();
         let mut all = self.idle.lock();
-        if all.len() < IDLE_MAX && all.iter().filter(|idle| idle.route == *route).count() < IDLE_PER_ROUTE_MAX {
+        if all.len() < IDLE_CONNECTIONS_MAX
+            && all.iter().filter(|idle| idle.route == *route).count() < IDLE_CONNECTIONS_PER_ROUTE_MAX
+        {
             all.push(IdleConnection { route: route.clone(), connection, since: self.clock.now() });
         }
     }
@@ -123,9 +129,9 @@ impl ConnectionPool {
         self.idle.lock().clear();
     }
 
-    /// Closes connections that have been idle for `IDLE_TIME`.
+    /// Closes connections that have been idle for `IDLE_CONNECTION_TIMEOUT`.
     pub(super) fn close_expired(&self) {
         let now = self.clock.now();
-        self.idle.lock().retain(|idle| now.since(idle.since) < IDLE_TIME);
+        self.idle.lock().retain(|idle| now.since(idle.since) < IDLE_CONNECTION_TIMEOUT);
     }
 }

@@ -1,17 +1,18 @@
-//! Reads the body of a redirect. The rules for following redirects are shared with the client program.
+//! Reads the body of a redirect response. The rules for following redirects are in `imirror_common`, because `imirror
+//! client` uses them too.
 
-pub(super) use imirror_common::redirect::{MAX_REDIRECTS, is_redirect, parse_location, safe_target};
-pub use imirror_common::redirect::{resolve_reference, same_server};
+pub(super) use imirror_common::redirect::{REDIRECTS_MAX, is_redirect, parse_location, safe_redirect_target};
+pub use imirror_common::redirect::{is_same_origin, resolve_reference};
 
 use super::UpstreamResponse;
 
 /// Maximum size of a redirect body that is read so that the connection can be reused.
-const BODY_MAX: u64 = 16 * 1024;
+const REDIRECT_BODY_BYTES_MAX: u64 = 16 * 1024;
 
 /// Buffers a redirect's body so that its connection can be reused. Returns the response for possible forwarding, or
 /// `None` if the body is too long, of unknown length or unreadable.
 pub(super) async fn buffer_redirect_body(mut response: UpstreamResponse) -> Option<UpstreamResponse> {
-    response.body.length().filter(|length| *length <= BODY_MAX)?;
-    response.body.read_ahead().await.ok()?;
+    response.body.length().filter(|length| *length <= REDIRECT_BODY_BYTES_MAX)?;
+    response.body.buffer_whole_body().await.ok()?;
     Some(response)
 }

@@ -4,8 +4,8 @@
 //!
 //! Registries count manifest requests per public IP address, which all nodes share, and respond with 429 above their
 //! limit. No node of the site then requests another manifest until the `Retry-After` time has passed. Some registries
-//! limit requests for less than a second and send no `Retry-After`, so such a request is retried once, and the pause
-//! grows only while the 429 responses continue.
+//! limit requests for less than a second and send no `Retry-After`. A request that gets such a 429 is retried once. If
+//! the 429 responses continue, manifest requests pause for increasingly long.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,50 +13,54 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use http::header::{ACCEPT, AUTHORIZATION, HeaderValue};
 use http::{HeaderMap, Method, StatusCode};
-use imirror_common::registry::{MANIFEST_MEDIA_TYPES, MAX_TOKEN_RESPONSE_BYTES, TOKEN_TIMEOUT, Token, TokenServer};
+use imirror_common::registry::{MANIFEST_MEDIA_TYPES, TOKEN_RESPONSE_BYTES_MAX, TOKEN_TIMEOUT, Token, TokenServer};
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 
-use super::health::{host_of, retry_after};
-use super::records::{FailureScope, RecordKey, ServerState};
+use super::health::{host_and_port, retry_after};
+use super::records::{FailureScope, HealthRecordKey, ServerState};
 use super::{Request, Timeouts, UpstreamResponse, Upstreams, redirect};
 use crate::content::{KeyHash, Url};
 use crate::family::{RegistryPath, ResourceKind};
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 
-const SERVERS_MAX: usize = 256;
+const TRACKED_REGISTRIES_MAX: usize = 256;
 
-/// Memory for all cached tokens, in bytes.
-const TOKEN_BYTES_MAX: u64 = 16 * 1024 * 1024;
+/// Maximum memory for all cached registry tokens, in bytes.
+const TOKEN_CACHE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
-/// Every token counts as at least this many bytes, which also limits the number of tokens.
-const TOKEN_BYTES_MIN: u64 = 4096;
+/// Every cached registry token counts as at least this many bytes towards `TOKEN_CACHE_BYTES_MAX`, so that the memory
+/// limit also caps the number of tokens.
+const BYTES_COUNTED_PER_TOKEN_MIN: u64 = 4096;
 
-/// Delay before a request is retried after a 429 whose `Retry-After` is absent or no longer than this delay.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Delay before a registry request is retried after a 429. The request is retried only if `Retry-After` is absent or no
+/// longer than this delay.
+const RATE_LIMIT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Longest pause after repeated 429 responses without `Retry-After`.
+/// The longest pause in manifest requests to a registry after repeated 429 responses without `Retry-After`.
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
-/// Maximum `Retry-After` delay that is honoured. It equals the rate limit window of the largest registry.
+/// The longest pause in manifest requests that a registry can demand with `Retry-After`. It equals the rate limit
+/// window of the largest registry.
 const RATE_LIMIT_PAUSE_MAX: Duration = Duration::from_secs(6 * 3600);
 
 /// Cached token servers, anonymous tokens and backoff state for container registries.
 pub(super) struct TokenCache {
     /// The token server of each registry that has required a token.
     servers: Cache<String, Arc<TokenServer>>,
-    tokens: Cache<TokenScope, Arc<RegistryToken>, TokenBytes>,
-    /// The length of the last pause for each registry that has responded only with 429 since that pause.
+    tokens: Cache<TokenScope, Arc<RegistryToken>, TokenSizeWeighter>,
+    /// For each registry that keeps responding with 429, the length of the last pause in manifest requests. Any other
+    /// response removes the registry from this table.
     backoffs: Cache<String, Duration>,
 }
 
 #[derive(Clone)]
-struct TokenBytes;
+struct TokenSizeWeighter;
 
-impl Weighter<TokenScope, Arc<RegistryToken>> for TokenBytes {
+impl Weighter<TokenScope, Arc<RegistryToken>> for TokenSizeWeighter {
     fn weight(&self, scope: &TokenScope, token: &Arc<RegistryToken>) -> u64 {
-        TOKEN_BYTES_MIN.max((scope.registry.len() + scope.repository.len() + token.bearer.len()) as u64)
+        BYTES_COUNTED_PER_TOKEN_MIN.max((scope.registry.len() + scope.repository.len() + token.bearer.len()) as u64)
     }
 }
 
@@ -74,30 +78,35 @@ struct RegistryToken {
 
 impl Default for TokenCache {
     fn default() -> Self {
-        let tokens = Cache::with_weighter((TOKEN_BYTES_MAX / TOKEN_BYTES_MIN) as usize, TOKEN_BYTES_MAX, TokenBytes);
-        Self { servers: Cache::new(SERVERS_MAX), tokens, backoffs: Cache::new(SERVERS_MAX) }
+        let tokens = Cache::with_weighter(
+            (TOKEN_CACHE_BYTES_MAX / BYTES_COUNTED_PER_TOKEN_MIN) as usize,
+            TOKEN_CACHE_BYTES_MAX,
+            TokenSizeWeighter,
+        );
+        Self { servers: Cache::new(TRACKED_REGISTRIES_MAX), tokens, backoffs: Cache::new(TRACKED_REGISTRIES_MAX) }
     }
 }
 
 impl TokenCache {
-    /// Returns the pause after another 429 without `Retry-After`: twice the previous pause, up to `BACKOFF_MAX`.
+    /// Returns how long to pause manifest requests after another 429 without `Retry-After`: twice the registry's
+    /// previous pause, up to `BACKOFF_MAX`.
     fn next_backoff(&self, registry: String) -> Duration {
-        let pause = (self.backoffs.get(&registry).unwrap_or(RETRY_DELAY) * 2).min(BACKOFF_MAX);
+        let pause = (self.backoffs.get(&registry).unwrap_or(RATE_LIMIT_RETRY_DELAY) * 2).min(BACKOFF_MAX);
         self.backoffs.insert(registry, pause);
         pause
     }
 }
 
 impl Upstreams {
-    /// Sends one of the node's own requests, adding an anonymous token if a registry requires one. A returned 401 means
-    /// that the content requires an account.
-    pub(super) async fn send_with_token(&self, mut request: Request) -> Result<UpstreamResponse, Fault> {
+    /// Sends a request that the node makes itself, and adds an anonymous bearer token if a container registry requires
+    /// one. If the result is still a 401, the content requires an account.
+    pub(super) async fn send_with_registry_token(&self, mut request: Request) -> Result<UpstreamResponse, Fault> {
         let Some(content) =
             RegistryPath::parse(request.url.path()).filter(|_| !request.headers.contains_key(AUTHORIZATION))
         else {
-            return self.send_with_permit(request).await;
+            return self.send_within_connection_limit(request).await;
         };
-        let scope = TokenScope { registry: host_of(&request.url), repository: content.repository.to_owned() };
+        let scope = TokenScope { registry: host_and_port(&request.url), repository: content.repository.to_owned() };
         if content.kind == ResourceKind::Manifest && request.headers.get(ACCEPT).is_none_or(|accept| accept == "*/*") {
             request.headers.insert(ACCEPT, HeaderValue::from_static(MANIFEST_MEDIA_TYPES));
         }
@@ -107,7 +116,7 @@ impl Upstreams {
             Some(server) => self.token_for(&scope, server, request.timeouts).await?,
             None => None,
         };
-        let response = self.send_to_registry(request.try_clone(), token.as_deref()).await?;
+        let response = self.send_to_registry(request.clone_without_body(), token.as_deref()).await?;
         let server = (response.status == StatusCode::UNAUTHORIZED)
             .then(|| TokenServer::from_headers(&response.url, &response.headers))
             .flatten();
@@ -143,44 +152,46 @@ impl Upstreams {
         let named_time =
             |response: &UpstreamResponse| retry_after(&response.headers, self.0.clock.now(), RATE_LIMIT_PAUSE_MAX);
         let is_limited = |response: &UpstreamResponse| response.status == StatusCode::TOO_MANY_REQUESTS;
-        let mut response = self.send_with_permit(request.try_clone()).await?;
-        if is_limited(&response) && named_time(&response).is_none_or(|time| time <= RETRY_DELAY) {
+        let mut response = self.send_within_connection_limit(request.clone_without_body()).await?;
+        if is_limited(&response) && named_time(&response).is_none_or(|time| time <= RATE_LIMIT_RETRY_DELAY) {
             // Release the connection during the delay.
             drop(response);
-            tokio::time::sleep(RETRY_DELAY).await;
-            response = self.send_with_permit(request).await?;
+            tokio::time::sleep(RATE_LIMIT_RETRY_DELAY).await;
+            response = self.send_within_connection_limit(request).await?;
         }
         if !is_counted {
             return Ok(response);
         }
         if !is_limited(&response) {
-            self.0.tokens.backoffs.remove(&host_of(&url));
+            self.0.tokens.backoffs.remove(&host_and_port(&url));
             return Ok(response);
         }
-        // Concurrent requests that are refused together start only one pause.
-        let backoff = || self.remaining_backoff(&url).is_zero().then(|| self.0.tokens.next_backoff(host_of(&url)));
+        // Do not lengthen a pause that is already running, so that concurrent requests that all get a 429 count only
+        // once.
+        let backoff =
+            || self.remaining_manifest_pause(&url).is_zero().then(|| self.0.tokens.next_backoff(host_and_port(&url)));
         if let Some(time) = named_time(&response).or_else(backoff) {
             let (registry, seconds) = (url.host(), time.as_secs());
             tracing::warn!(registry, seconds, "the registry is rate-limiting this site's image requests");
-            self.back_off(&url, time);
+            self.pause_manifest_requests(&url, time);
         }
         Ok(response)
     }
 
     /// Returns how much longer manifest requests to this URL's registry are paused.
-    pub fn remaining_backoff(&self, url: &Url) -> Duration {
+    pub fn remaining_manifest_pause(&self, url: &Url) -> Duration {
         let record = self.0.records.get(&rate_limit_key(url));
         record.map_or(Duration::ZERO, |record| record.until.since(self.0.clock.now()))
     }
 
     /// Pauses manifest requests to this URL's registry for `time`.
-    pub fn back_off(&self, url: &Url, time: Duration) {
+    pub fn pause_manifest_requests(&self, url: &Url, time: Duration) {
         let fault = Fault::status(url.host(), StatusCode::TOO_MANY_REQUESTS, &HeaderMap::new());
         self.0.records.insert(rate_limit_key(url), ServerState::Fault(fault), time.min(RATE_LIMIT_PAUSE_MAX));
     }
 
-    /// Returns a token for a repository, or `None` if anonymous access is refused. Concurrent callers share one token
-    /// request.
+    /// Returns an anonymous token for a repository in a container registry, or `None` if anonymous access is refused.
+    /// Concurrent callers share one token request.
     async fn token_for(
         &self,
         scope: &TokenScope,
@@ -191,7 +202,7 @@ impl Upstreams {
         tokens.remove_if(scope, |token| token.expires <= now);
         let ask = async {
             let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static("application/json"))]);
-            let url = server.url_for(&scope.repository);
+            let url = server.token_url_for_repository(&scope.repository);
             let request = Request { method: Method::GET, url, headers, body: None, timeouts: timeout };
             let response = self.fetch_boxed(request).await.map_err(Some)?;
             match response.status.as_u16() {
@@ -214,17 +225,17 @@ impl Upstreams {
     }
 }
 
-/// Returns the key by which all nodes identify the registry of a URL.
+/// Returns the key that identifies the container registry of `url`. All nodes compute the same key.
 pub fn registry_key(url: &Url) -> KeyHash {
-    KeyHash::of(host_of(url).as_bytes())
+    KeyHash::of(host_and_port(url).as_bytes())
 }
 
-fn rate_limit_key(url: &Url) -> RecordKey {
-    (FailureScope::Registry, host_of(url))
+fn rate_limit_key(url: &Url) -> HealthRecordKey {
+    (FailureScope::Registry, host_and_port(url))
 }
 
 async fn read_token_response(mut response: UpstreamResponse, now: Timestamp) -> Result<RegistryToken, Fault> {
-    let (text, end) = response.body.read_up_to(MAX_TOKEN_RESPONSE_BYTES).await;
+    let (text, end) = response.body.read_up_to(TOKEN_RESPONSE_BYTES_MAX).await;
     end?;
     let Token { bearer, lifetime } =
         Token::parse(&text).ok_or_else(|| Fault::malformed(response.url.host(), "a token response without a token"))?;
@@ -243,7 +254,7 @@ mod tests {
             let scope = TokenScope { registry: "example.org".into(), repository: number.to_string() };
             tokens.insert(scope, Arc::new(RegistryToken { bearer: bearer.clone(), expires: Timestamp(0) }));
         }
-        assert!((tokens.len() * bearer.len()) as u64 <= TOKEN_BYTES_MAX, "{} tokens", tokens.len());
+        assert!((tokens.len() * bearer.len()) as u64 <= TOKEN_CACHE_BYTES_MAX, "{} tokens", tokens.len());
     }
 
     #[test]

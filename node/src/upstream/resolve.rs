@@ -1,5 +1,5 @@
-//! Resolves host names, and falls back to the last successful result if the resolver fails. This is safe because the
-//! dialled address is still checked against the destination rules.
+//! Resolves host names, and falls back to the last successful result if the resolver fails. An outdated address is safe
+//! to use, because every address is still checked against the rules in `destination.rs` before connecting.
 
 use std::io;
 use std::net::{IpAddr, ToSocketAddrs};
@@ -15,19 +15,19 @@ use crate::os::clock::{Clock, Timestamp};
 use crate::os::tasks;
 
 /// Maximum number of cached host names.
-const NAMES_MAX: usize = 1024;
+const CACHED_HOST_NAMES_MAX: usize = 1024;
 
 /// Maximum number of addresses kept per host name.
-const ADDRESSES_MAX: usize = 16;
+const ADDRESSES_PER_HOST_MAX: usize = 16;
 
-/// Maximum number of concurrent lookups. Each occupies a blocking thread, possibly until the resolver times out.
-const LOOKUPS_MAX: usize = 32;
+/// Maximum number of concurrent DNS lookups. Each occupies a blocking thread, possibly until the resolver times out.
+const CONCURRENT_LOOKUPS_MAX: usize = 32;
 
 /// How long a DNS result is reused, so that a burst of connections needs only one lookup.
 const CACHE_TTL: Duration = Duration::from_secs(10);
 
-/// Timeout for a lookup when an older result is available as a fallback.
-const TIMEOUT_WITH_FALLBACK: Duration = Duration::from_secs(1);
+/// Timeout for a DNS lookup when an expired result for the same host is available as a fallback.
+const LOOKUP_TIMEOUT_WITH_CACHED_RESULT: Duration = Duration::from_secs(1);
 
 /// A blocking function that returns all addresses of a host name.
 type SystemResolver = Arc<dyn Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync>;
@@ -50,12 +50,12 @@ struct ResolvedHost {
 impl HostResolver {
     /// Creates a resolver that uses the system's name resolution.
     pub(super) fn new(clock: Clock) -> Self {
-        Self::with_system(Arc::new(|name| Ok((name, 0).to_socket_addrs()?.map(|a| a.ip()).collect())), clock)
+        Self::with_lookup_function(Arc::new(|name| Ok((name, 0).to_socket_addrs()?.map(|a| a.ip()).collect())), clock)
     }
 
-    pub(super) fn with_system(system: SystemResolver, clock: Clock) -> Self {
-        let cached = Arc::new(Cache::new(NAMES_MAX));
-        Self { system, cache: cached, lookups: Arc::new(Semaphore::new(LOOKUPS_MAX)), clock }
+    pub(super) fn with_lookup_function(system: SystemResolver, clock: Clock) -> Self {
+        let cached = Arc::new(Cache::new(CACHED_HOST_NAMES_MAX));
+        Self { system, cache: cached, lookups: Arc::new(Semaphore::new(CONCURRENT_LOOKUPS_MAX)), clock }
     }
 
     /// Returns the addresses of a host, in the system resolver's order.
@@ -65,14 +65,14 @@ impl HostResolver {
     pub(super) async fn resolve(&self, host: &str) -> Result<Vec<IpAddr>, Fault> {
         match classify_host(host) {
             HostForm::Address(address) => return Ok(vec![address]),
-            HostForm::Invalid => return Err(not_found(host, "not a valid address")),
+            HostForm::Invalid => return Err(name_not_found_fault(host, "not a valid address")),
             HostForm::Name => {}
         }
         let Some(cached) = self.cache.get(host) else { return self.look_up(host).await };
-        if self.is_current(&cached) {
+        if self.is_cached_result_fresh(&cached) {
             return Ok(cached.addresses);
         }
-        match tokio::time::timeout(TIMEOUT_WITH_FALLBACK, self.look_up(host)).await {
+        match tokio::time::timeout(LOOKUP_TIMEOUT_WITH_CACHED_RESULT, self.look_up(host)).await {
             Ok(Ok(addresses)) => Ok(addresses),
             _ => Ok(cached.addresses),
         }
@@ -85,15 +85,15 @@ impl HostResolver {
 
     async fn look_up(&self, host: &str) -> Result<Vec<IpAddr>, Fault> {
         let permit = self.lookups.clone().acquire_owned().await;
-        // Another lookup may have resolved this name while this one was waiting for a permit.
-        if let Some(cached) = self.cache.get(host).filter(|cached| self.is_current(cached)) {
+        // Check the DNS cache again: another task may have resolved this name while this task was waiting for a permit.
+        if let Some(cached) = self.cache.get(host).filter(|cached| self.is_cached_result_fresh(cached)) {
             return Ok(cached.addresses);
         }
         let (name, resolver) = (host.to_owned(), self.clone());
         let found = tasks::run_blocking("resolve", move || {
             let found = resolver.query_system(&name);
-            // Hold the permit until the thread is free, even if the caller has given up, and until the result is
-            // cached, so that the next waiter finds it.
+            // Release the lookup permit only here. The blocking thread stays occupied even if the caller has given up,
+            // and the next waiting task must find the result in the DNS cache.
             drop(permit);
             found
         });
@@ -102,21 +102,21 @@ impl HostResolver {
 
     /// Queries the system resolver and caches the result. Blocks.
     fn query_system(&self, host: &str) -> Result<Vec<IpAddr>, Fault> {
-        let mut addresses = (self.system)(host).map_err(|error| not_found(host, &error.to_string()))?;
+        let mut addresses = (self.system)(host).map_err(|error| name_not_found_fault(host, &error.to_string()))?;
         if addresses.is_empty() {
-            return Err(not_found(host, "the host name has no address"));
+            return Err(name_not_found_fault(host, "the host name has no address"));
         }
-        addresses.truncate(ADDRESSES_MAX);
+        addresses.truncate(ADDRESSES_PER_HOST_MAX);
         self.cache.insert(host.into(), ResolvedHost { addresses: addresses.clone(), at: self.clock.now() });
         Ok(addresses)
     }
 
-    fn is_current(&self, cached: &ResolvedHost) -> bool {
+    fn is_cached_result_fresh(&self, cached: &ResolvedHost) -> bool {
         self.clock.now().since(cached.at) < CACHE_TTL
     }
 }
 
-fn not_found(host: &str, detail: &str) -> Fault {
+fn name_not_found_fault(host: &str, detail: &str) -> Fault {
     Fault::new(Cause::NameNotFound { host: host.into(), detail: detail.into() })
 }
 
@@ -139,7 +139,7 @@ mod tests {
         let (clock, address) = (Clock::manual(Timestamp(0)), IpAddr::from([192, 0, 2, 7]));
         let responses = Mutex::new(vec![vec![address]]);
         let system = Arc::new(move |_: &str| responses.lock().pop().ok_or(io::ErrorKind::Other.into()));
-        let resolver = HostResolver::with_system(system, clock.clone());
+        let resolver = HostResolver::with_lookup_function(system, clock.clone());
         for _ in 0..3 {
             assert_eq!(resolver.resolve("gone.example.org").await.unwrap(), [address]);
             clock.advance(CACHE_TTL * 2);
@@ -154,9 +154,9 @@ mod tests {
             counted.fetch_add(1, Ordering::SeqCst);
             Ok(vec![address; 100])
         });
-        let resolver = HostResolver::with_system(system, Clock::manual(Timestamp(0)));
+        let resolver = HostResolver::with_lookup_function(system, Clock::manual(Timestamp(0)));
         let all = futures_util::future::join_all((0..500).map(|_| resolver.resolve("a.example.org"))).await;
-        assert!(all.iter().all(|found| found.as_ref().unwrap().len() == ADDRESSES_MAX));
-        assert!((1..=LOOKUPS_MAX).contains(&count.load(Ordering::SeqCst)));
+        assert!(all.iter().all(|found| found.as_ref().unwrap().len() == ADDRESSES_PER_HOST_MAX));
+        assert!((1..=CONCURRENT_LOOKUPS_MAX).contains(&count.load(Ordering::SeqCst)));
     }
 }

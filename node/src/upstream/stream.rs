@@ -12,15 +12,16 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
-/// Up to this many bytes at the start of each response are read separately, so that they reach the client quickly.
-/// Later reads fill the caller's whole buffer.
-const FIRST_READ_BYTES: usize = 16 * 1024;
+/// The first bytes of each upstream response, up to this many, are read in a small read of their own, so that they
+/// reach the client quickly. Later reads fill the caller's whole buffer.
+const FIRST_RESPONSE_READ_BYTES: usize = 16 * 1024;
 
 /// A shared counter of the bytes received on a stream. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ReceivedBytesCounter {
     all: Arc<AtomicU64>,
-    /// The byte count up to which the current response is read in small pieces.
+    /// The value of `all` at which the small reads at the start of the current response end. See
+    /// `FIRST_RESPONSE_READ_BYTES`.
     first_until: Arc<AtomicU64>,
 }
 
@@ -29,15 +30,15 @@ impl ReceivedBytesCounter {
         self.all.load(Ordering::Relaxed)
     }
 
-    /// Marks the start of a new response.
+    /// Marks the start of a new response, whose first `FIRST_RESPONSE_READ_BYTES` are then read separately.
     pub(super) fn begin_response(&self) {
-        self.first_until.store(self.total() + FIRST_READ_BYTES as u64, Ordering::Relaxed);
+        self.first_until.store(self.total() + FIRST_RESPONSE_READ_BYTES as u64, Ordering::Relaxed);
     }
 
-    /// Returns how many more bytes of the current response are read in small pieces.
+    /// Returns how many of the first `FIRST_RESPONSE_READ_BYTES` of the current response have not been read yet.
     fn first_read_limit(&self) -> usize {
         let first = self.first_until.load(Ordering::Relaxed).saturating_sub(self.total());
-        usize::try_from(first).unwrap_or(FIRST_READ_BYTES)
+        usize::try_from(first).unwrap_or(FIRST_RESPONSE_READ_BYTES)
     }
 }
 
@@ -76,8 +77,8 @@ impl AsyncRead for Stream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         match self.received.first_read_limit() {
-            first @ 1..=FIRST_READ_BYTES if first < buf.remaining() => {
-                let mut space = [0; FIRST_READ_BYTES];
+            first @ 1..=FIRST_RESPONSE_READ_BYTES if first < buf.remaining() => {
+                let mut space = [0; FIRST_RESPONSE_READ_BYTES];
                 let mut piece = ReadBuf::new(&mut space[..first]);
                 ready!(Pin::new(&mut self.transport).poll_read(cx, &mut piece))?;
                 buf.put_slice(piece.filled());

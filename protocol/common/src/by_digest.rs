@@ -11,15 +11,15 @@ use crate::digest::{Algorithm, Digest};
 use crate::url::{BadUrl, Url};
 
 /// The first segment of the request's path.
-pub const FIRST_SEGMENT: &str = "by-digest";
+pub const FIRST_PATH_SEGMENT: &str = "by-digest";
 
-/// The last directory of a cache URL, between the claimed URL and the digest.
-pub const CACHE_DIRECTORY: &str = "imirror-by-digest";
+/// The path segment that separates the client's URL from the digest in the URL under which a node caches the content.
+pub const CACHE_URL_DIRECTORY: &str = "imirror-by-digest";
 
-const ALGORITHMS: [Algorithm; 3] = [Algorithm::Sha256, Algorithm::Sha512, Algorithm::GoModule];
+const ACCEPTED_ALGORITHMS: [Algorithm; 3] = [Algorithm::Sha256, Algorithm::Sha512, Algorithm::GoModule];
 
 /// A path segment of at least this many hexadecimal digits is a commit or a hash, and is left out of displayed names.
-const MIN_HASH_DIGITS: usize = 32;
+const HASH_SEGMENT_DIGITS_MIN: usize = 32;
 
 /// A digest, and the URL at which the client claims that the content can be found.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,7 +43,7 @@ pub enum BadDigestRequest {
 /// Parses `ALGORITHM:HEX` for the algorithms that the request accepts.
 pub fn parse_digest(text: &str) -> Option<Digest> {
     let (name, hex) = text.split_once(':')?;
-    Digest::from_hex(ALGORITHMS.into_iter().find(|algorithm| algorithm.name() == name)?, hex)
+    Digest::from_hex(ACCEPTED_ALGORITHMS.into_iter().find(|algorithm| algorithm.name() == name)?, hex)
 }
 
 impl DigestRequest {
@@ -60,7 +60,7 @@ impl DigestRequest {
 
     /// Returns the path at which a node serves the content.
     pub fn path_on_node(&self) -> String {
-        format!("/{FIRST_SEGMENT}/{}/{}{}", self.digest, self.url.authority(), self.url.path_and_query())
+        format!("/{FIRST_PATH_SEGMENT}/{}/{}{}", self.digest, self.url.authority(), self.url.path_and_query())
     }
 
     /// Returns the URL under which a node stores the content. It starts with the claimed URL, so that a purge of that
@@ -69,21 +69,21 @@ impl DigestRequest {
     /// # Errors
     /// Fails if the result is too long for a URL.
     pub fn cache_url(&self) -> Result<Url, BadUrl> {
-        Url::parse(&format!("{}/{CACHE_DIRECTORY}/{}", self.url, self.digest))
+        Url::parse(&format!("{}/{CACHE_URL_DIRECTORY}/{}", self.url, self.digest))
     }
 
     /// Reverses [`Self::cache_url`]. Returns `None` for any other URL.
     pub fn from_cache_url(cache_url: &str) -> Option<Self> {
         let (directory, digest) = cache_url.rsplit_once('/')?;
-        let url = directory.strip_suffix(CACHE_DIRECTORY)?.strip_suffix('/')?;
+        let url = directory.strip_suffix(CACHE_URL_DIRECTORY)?.strip_suffix('/')?;
         Some(Self { digest: parse_digest(digest)?, url: Url::parse(url).ok().filter(|url| url.query().is_none())? })
     }
 
     /// Returns a name to show to people: the claimed path without commits and hashes. The client chose the path, so the
     /// name is untrusted text.
-    pub fn label(&self) -> String {
+    pub fn display_name(&self) -> String {
         let is_hash =
-            |segment: &str| segment.len() >= MIN_HASH_DIGITS && segment.bytes().all(|b| b.is_ascii_hexdigit());
+            |segment: &str| segment.len() >= HASH_SEGMENT_DIGITS_MIN && segment.bytes().all(|b| b.is_ascii_hexdigit());
         let segments: Vec<_> = self.url.path().split('/').filter(|it| !it.is_empty() && !is_hash(it)).collect();
         percent_decode_str(&segments.join("/")).decode_utf8_lossy().into_owned()
     }
@@ -99,7 +99,7 @@ mod tests {
             let target = format!("/{digest}/hub.example.org:8443/lab/tiny/resolve/{}/a%20b.bin", "c".repeat(40));
             let request = DigestRequest::parse(&target).unwrap();
             assert_eq!(request.path_on_node(), format!("/by-digest{target}"));
-            assert_eq!(request.label(), "lab/tiny/resolve/a b.bin");
+            assert_eq!(request.display_name(), "lab/tiny/resolve/a b.bin");
             assert_eq!(DigestRequest::from_cache_url(request.url.as_str()), None);
             assert_eq!(DigestRequest::from_cache_url(request.cache_url().unwrap().as_str()), Some(request));
         }

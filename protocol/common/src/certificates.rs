@@ -53,11 +53,14 @@ impl ServerCertVerifier for CertificateVerifier {
     ) -> Result<ServerCertVerified, Error> {
         use CertificateError::*;
         match self.authorities.verify_server_cert(own, intermediates, name, ocsp_response, now) {
-            // The validity period is checked first, so any other error implies that the certificate is currently valid.
+            // Reject an expired, not yet valid or malformed certificate even if it is in the trust store. webpki checks
+            // the validity period first, so any other error implies that the certificate is currently valid.
             Err(Error::InvalidCertificate(
                 error @ (Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. } | BadEncoding),
             )) => Err(error.into()),
-            Err(_) if self.trusted.contains(own) => matches_host(own, name).map(|()| ServerCertVerified::assertion()),
+            Err(_) if self.trusted.contains(own) => {
+                check_certificate_matches_host(own, name).map(|()| ServerCertVerified::assertion())
+            }
             verified => verified,
         }
     }
@@ -87,7 +90,7 @@ impl ServerCertVerifier for CertificateVerifier {
 
 /// Checks that a trusted certificate is valid for `host`. Falls back to the common name if there are no alternative
 /// names.
-fn matches_host(trusted: &CertificateDer<'_>, host: &ServerName<'_>) -> Result<(), Error> {
+fn check_certificate_matches_host(trusted: &CertificateDer<'_>, host: &ServerName<'_>) -> Result<(), Error> {
     match verify_server_name(&ParsedCertificate::try_from(trusted)?, host) {
         Err(Error::InvalidCertificate(CertificateError::NotValidForNameContext { presented, .. }))
             if presented.is_empty() && has_common_name(trusted, &host.to_str()) =>
@@ -100,11 +103,11 @@ fn matches_host(trusted: &CertificateDer<'_>, host: &ServerName<'_>) -> Result<(
 
 fn has_common_name(certificate: &CertificateDer<'_>, name: &str) -> bool {
     // Match the DER encoding: the object identifier 2.5.4.3, the string type, the length, and the string.
-    const COMMON_NAME: [u8; 3] = [0x55, 0x04, 0x03];
+    const COMMON_NAME_OID: [u8; 3] = [0x55, 0x04, 0x03];
     let mut subjects = RootCertStore::empty();
     subjects.add_parsable_certificates([certificate.clone()]);
     let is_it = |part: &[u8]| {
-        part.starts_with(&COMMON_NAME)
+        part.starts_with(&COMMON_NAME_OID)
             && usize::from(part[4]) == name.len()
             && part[5..].eq_ignore_ascii_case(name.as_bytes())
     };

@@ -23,12 +23,12 @@ pub enum Algorithm {
 }
 
 /// The algorithms that can be identified by digest length, which is different for each of them.
-const IDENTIFIED_BY_LENGTH: [Algorithm; 5] =
+const ALGORITHMS_IDENTIFIED_BY_LENGTH: [Algorithm; 5] =
     [Algorithm::Md5, Algorithm::Sha1, Algorithm::Sha256, Algorithm::Sha384, Algorithm::Sha512];
 
 impl Algorithm {
     /// Returns the length of this algorithm's digests in bytes.
-    pub const fn width(self) -> usize {
+    pub const fn digest_len(self) -> usize {
         match self {
             Self::Md5 => 16,
             Self::Sha1 => 20,
@@ -63,14 +63,14 @@ pub struct Digest {
 impl Digest {
     /// Creates a digest from raw bytes. Returns `None` if their length is wrong for the algorithm.
     pub fn new(algorithm: Algorithm, bytes: &[u8]) -> Option<Self> {
-        (bytes.len() == algorithm.width()).then(|| Self { algorithm, bytes: bytes.into() })
+        (bytes.len() == algorithm.digest_len()).then(|| Self { algorithm, bytes: bytes.into() })
     }
 
     /// Parses a hexadecimal digest in either case. Returns `None` if it is invalid or its length is wrong for the
     /// algorithm.
     pub fn from_hex(algorithm: Algorithm, hex: &str) -> Option<Self> {
         let hex = hex.as_bytes();
-        if hex.len() != 2 * algorithm.width() {
+        if hex.len() != 2 * algorithm.digest_len() {
             return None;
         }
         let digit = |c: u8| char::from(c).to_digit(16).and_then(|d| u8::try_from(d).ok());
@@ -80,13 +80,17 @@ impl Digest {
 
     /// Parses a hexadecimal digest and infers the algorithm from its length.
     pub fn from_hex_by_length(hex: &str) -> Option<Self> {
-        IDENTIFIED_BY_LENGTH.iter().find_map(|algorithm| Self::from_hex(*algorithm, hex))
+        ALGORITHMS_IDENTIFIED_BY_LENGTH.iter().find_map(|algorithm| Self::from_hex(*algorithm, hex))
     }
 
-    /// Parses the `sha256:…` form that `Display` produces. Only the algorithms in `IDENTIFIED_BY_LENGTH` are accepted.
+    /// Parses the `sha256:…` form that `Display` produces. Only the algorithms in `ALGORITHMS_IDENTIFIED_BY_LENGTH` are
+    /// accepted.
     pub fn parse(text: &str) -> Option<Self> {
         let (name, hex) = text.split_once(':')?;
-        IDENTIFIED_BY_LENGTH.iter().find(|algorithm| algorithm.name() == name).and_then(|it| Self::from_hex(*it, hex))
+        ALGORITHMS_IDENTIFIED_BY_LENGTH
+            .iter()
+            .find(|algorithm| algorithm.name() == name)
+            .and_then(|it| Self::from_hex(*it, hex))
     }
 
     /// Returns the cache key for content with this digest, independent of its URL. Returns `None` for MD5 and SHA-1,
@@ -94,14 +98,15 @@ impl Digest {
     pub fn content_key(&self) -> Option<KeyHash> {
         match self.algorithm {
             Algorithm::Md5 | Algorithm::Sha1 => None,
-            // This cannot collide with the key of a URL, because no URL starts with an algorithm name.
+            // The cache key of a digest cannot collide with the cache key of a URL, because no URL starts with an
+            // algorithm name.
             _ => Some(KeyHash::of(self.to_string().as_bytes())),
         }
     }
 
     /// Returns whether the digest identifies the exact bytes of a file. An OSTree or Go digest is the same for any
     /// compression of the content.
-    pub fn is_exact(&self) -> bool {
+    pub fn identifies_exact_bytes(&self) -> bool {
         !matches!(self.algorithm, Algorithm::OstreeFile | Algorithm::GoModule)
     }
 

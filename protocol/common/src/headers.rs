@@ -7,7 +7,7 @@ use http::{HeaderMap, HeaderName};
 
 /// Headers that are always hop-by-hop, whether or not `Connection` lists them. All `Proxy-*` headers are too, except
 /// `Proxy-Status`, in which each proxy reports its errors (RFC 9209).
-const HOP_BY_HOP: [&str; 7] =
+const HOP_BY_HOP_HEADERS: [&str; 7] =
     ["connection", "te", "trailer", "transfer-encoding", "upgrade", "keep-alive", "http2-settings"];
 
 /// End-to-end headers that are kept even if `Connection` lists them. Removing one would change the message's meaning,
@@ -40,7 +40,9 @@ pub fn strip_hop_by_hop(headers: &mut HeaderMap) {
     for name in named {
         headers.remove(name);
     }
-    remove_if(headers, |name| HOP_BY_HOP.contains(&name) || name.starts_with("proxy-") && name != "proxy-status");
+    remove_if(headers, |name| {
+        HOP_BY_HOP_HEADERS.contains(&name) || name.starts_with("proxy-") && name != "proxy-status"
+    });
 }
 
 /// Removes the headers for whose lower-case name `is_unwanted` returns true.

@@ -16,13 +16,14 @@ pub const PATH: &str = "/-/nodes";
 /// The start of the `User-Agent` header of the client program. Its version follows.
 pub const USER_AGENT_PREFIX: &str = "imirror-client/";
 /// The maximum number of nodes in a list.
-pub const MAX_NODES: usize = 256;
+pub const NODES_PER_LIST_MAX: usize = 256;
 /// The maximum size of a signed list, in bytes.
-pub const MAX_BYTES: usize = 128 * 1024;
+pub const SIGNED_LIST_BYTES_MAX: usize = 128 * 1024;
 
-const MAX_PARAMETER_BYTES: usize = 64;
-const MAX_SIGNATURES: usize = 2;
-/// Precedes the signed bytes, so that a signature is not valid for any other purpose.
+const QUERY_PARAMETER_BYTES_MAX: usize = 64;
+const SIGNATURES_PER_LIST_MAX: usize = 2;
+/// A prefix that is signed together with the node list, so that the signature is not valid for any other kind of
+/// message.
 const SIGNATURE_CONTEXT: &str = "imirror node list 1\n";
 
 /// The query string of a request for the node list.
@@ -32,12 +33,12 @@ pub struct ListRequest {
     pub nonce: String,
     /// The site key that the client trusts, or `None` while the client is being set up.
     pub key: Option<SiteKey>,
-    /// The ID of the node that the client used last. If the client changes nodes, the new node asks this one which
-    /// metadata the client has.
+    /// The ID of the node that the client used last. If the client changes nodes, the new node queries the previous
+    /// node for the repository metadata that the client has received.
     pub last_node: Option<String>,
 }
 
-/// One node's view of the nodes that clients may use.
+/// The nodes of a site that clients may use, as known to the node that signs this list.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeList {
     /// The nonce of the request.
@@ -74,26 +75,32 @@ pub enum InvalidList {
     Malformed,
     #[error("the node list is too large")]
     TooLarge,
-    #[error("the node list was signed for another request")]
+    #[error("the node list was signed for another request, so it may be a replay")]
     Replayed,
     #[error("the signature of the node list is not valid")]
     Forged,
 }
 
-/// A node list that has the request's nonce, and is signed by the key that the list names. That key can be another
-/// site's.
+/// A node list that has the request's nonce, and a valid signature by the site key that the list itself names. That key
+/// can belong to another site, so callers must check `is_trusted`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VerifiedList {
     pub list: NodeList,
-    /// Whether the requested key has signed the list too, as the site's current key or as a former one.
+    /// Whether the site key that the client trusts has signed the node list, as the site's current key or as a former
+    /// key.
     pub is_trusted: bool,
 }
 
 impl ListRequest {
     /// Returns the path and query string of the request.
-    pub fn target(&self) -> String {
+    pub fn path_and_query(&self) -> String {
         let key = self.key.map(|key| format!("&key={key}")).unwrap_or_default();
-        let last = self.last_node.iter().filter(|id| is_plain(id)).map(|id| format!("&last={id}")).collect::<String>();
+        let last = self
+            .last_node
+            .iter()
+            .filter(|id| is_valid_query_parameter(id))
+            .map(|id| format!("&last={id}"))
+            .collect::<String>();
         format!("{PATH}?nonce={}{key}{last}", self.nonce)
     }
 
@@ -102,7 +109,11 @@ impl ListRequest {
         let parameter = |name: &str| query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
         let nonce = parameter("nonce").unwrap_or_default();
         let key = parameter("key").map(str::parse).transpose().ok()?;
-        is_plain(nonce).then(|| Self { nonce: nonce.to_owned(), key, last_node: parameter("last").map(str::to_owned) })
+        is_valid_query_parameter(nonce).then(|| Self {
+            nonce: nonce.to_owned(),
+            key,
+            last_node: parameter("last").map(str::to_owned),
+        })
     }
 
     /// Parses and verifies the body of a response to this request.
@@ -111,16 +122,17 @@ impl ListRequest {
     ///
     /// See [`InvalidList`].
     pub fn verify(&self, body: &[u8]) -> Result<VerifiedList, InvalidList> {
-        if body.len() > MAX_BYTES {
+        if body.len() > SIGNED_LIST_BYTES_MAX {
             return Err(InvalidList::TooLarge);
         }
         let text = str::from_utf8(body).map_err(|_| InvalidList::Malformed)?;
         let (json, signatures) = text.split_once('\n').ok_or(InvalidList::Malformed)?;
         let list: NodeList = serde_json::from_str(json).map_err(|_| InvalidList::Malformed)?;
         let message = signed_message(json);
-        let is_signed_by =
-            |key: SiteKey| signatures.lines().take(MAX_SIGNATURES).any(|line| key.verifies(&message, line));
-        if list.nodes.len() > MAX_NODES {
+        let is_signed_by = |key: SiteKey| {
+            signatures.lines().take(SIGNATURES_PER_LIST_MAX).any(|line| key.is_valid_signature(&message, line))
+        };
+        if list.nodes.len() > NODES_PER_LIST_MAX {
             Err(InvalidList::TooLarge)
         } else if list.nonce != self.nonce {
             Err(InvalidList::Replayed)
@@ -149,9 +161,9 @@ impl NodeList {
     }
 }
 
-fn is_plain(parameter: &str) -> bool {
+fn is_valid_query_parameter(parameter: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
-    parameter.len() <= MAX_PARAMETER_BYTES && parameter.bytes().all(is_allowed)
+    parameter.len() <= QUERY_PARAMETER_BYTES_MAX && parameter.bytes().all(is_allowed)
 }
 
 fn signed_message(json: &str) -> Vec<u8> {
@@ -193,8 +205,8 @@ mod tests {
         assert_eq!(verify(list(1, 1).sign(&key(1), None).replace("2.1:", "2.7:")), Err(InvalidList::Forged));
         let earlier = NodeList { nonce: "n-0".into(), ..list(1, 1) };
         assert_eq!(verify(earlier.sign(&key(1), None)), Err(InvalidList::Replayed));
-        assert_eq!(verify(list(1, MAX_NODES + 1).sign(&key(1), None)), Err(InvalidList::TooLarge));
-        assert_eq!(verify(" ".repeat(MAX_BYTES + 1)), Err(InvalidList::TooLarge));
+        assert_eq!(verify(list(1, NODES_PER_LIST_MAX + 1).sign(&key(1), None)), Err(InvalidList::TooLarge));
+        assert_eq!(verify(" ".repeat(SIGNED_LIST_BYTES_MAX + 1)), Err(InvalidList::TooLarge));
     }
 
     #[test]
@@ -218,13 +230,13 @@ mod tests {
 
     #[test]
     fn request_round_trips_and_invalid_parameters_are_rejected() {
-        let target = request(1).target();
+        let target = request(1).path_and_query();
         assert_eq!(ListRequest::parse(target.split_once('?').unwrap().1), Some(request(1)));
         assert_eq!(
             ListRequest::parse("other=1"),
             Some(ListRequest { nonce: String::new(), key: None, last_node: None })
         );
-        for query in ["nonce=a%0a", "nonce=a&key=b", &format!("nonce={}", "a".repeat(MAX_PARAMETER_BYTES + 1))] {
+        for query in ["nonce=a%0a", "nonce=a&key=b", &format!("nonce={}", "a".repeat(QUERY_PARAMETER_BYTES_MAX + 1))] {
             assert_eq!(ListRequest::parse(query), None, "{query}");
         }
     }

@@ -85,7 +85,7 @@ fn redact_path(path: &str) -> Option<String> {
             || i + 1 == segments.len() && segment.contains('.')
             || is_timestamp(segment)
             || segment.starts_with("sha256:");
-        before(i, 1) == "priv" && !segment.is_empty() || !is_public && is_token(segment)
+        before(i, 1) == "priv" && !segment.is_empty() || !is_public && looks_like_token(segment)
     };
     let packages = segments.iter().position(|segment| *segment == "pool").unwrap_or(segments.len());
     let secrets: Vec<usize> = (0..packages).filter(|i| is_secret(*i)).collect();
@@ -102,7 +102,7 @@ fn redact_query(query: &str) -> Option<String> {
         let name = name.to_ascii_lowercase();
         value != REDACTED
             && !value.is_empty()
-            && (SECRET_PARAMETERS.iter().any(|key| name.contains(key)) || is_token(value))
+            && (SECRET_PARAMETERS.iter().any(|key| name.contains(key)) || looks_like_token(value))
     };
     let mut found = false;
     let parameter = |parameter: &str| match parameter.split_once('=') {
@@ -124,7 +124,7 @@ fn is_timestamp(segment: &str) -> bool {
 }
 
 /// Returns whether `text` looks like a random token: hexadecimal, base32, base64, a UUID or a JSON Web Token.
-fn is_token(text: &str) -> bool {
+fn looks_like_token(text: &str) -> bool {
     // All of the token formats checked below are at least 8 characters long.
     if text.len() < 8 {
         return false;
@@ -140,16 +140,16 @@ fn is_token(text: &str) -> bool {
         || text
             .as_bytes()
             .split(|b| !b.is_ascii_alphanumeric() && !b"_-".contains(b))
-            .any(|run| case_transitions(run) >= 4)
+            .any(|run| count_case_and_digit_transitions(run) >= 4)
         || text
             .as_bytes()
             .split(|b| !b.is_ascii_alphanumeric())
-            .any(|word| word.len() >= 12 && case_transitions(word) >= 2 && !is_name_with_number(word))
+            .any(|word| word.len() >= 12 && count_case_and_digit_transitions(word) >= 2 && !is_name_with_number(word))
 }
 
 /// Counts transitions from lower case to upper case, and between letters and digits. Such transitions are rare in names
 /// but frequent in random tokens.
-fn case_transitions(word: &[u8]) -> usize {
+fn count_case_and_digit_transitions(word: &[u8]) -> usize {
     let is_change = |a: u8, b: u8| match a {
         b'a'..=b'z' => b.is_ascii_uppercase() || b.is_ascii_digit(),
         b'A'..=b'Z' => b.is_ascii_digit(),

@@ -6,7 +6,7 @@ use std::fmt::Write;
 use crate::url::Url;
 
 /// Maximum number of redirects followed in one fetch.
-pub const MAX_REDIRECTS: usize = 10;
+pub const REDIRECTS_MAX: usize = 10;
 
 /// Returns whether the status is a redirect that is followed.
 pub fn is_redirect(status: http::StatusCode) -> bool {
@@ -14,13 +14,13 @@ pub fn is_redirect(status: http::StatusCode) -> bool {
 }
 
 /// Returns whether both URLs have the same origin, so that credentials for one can be sent to the other.
-pub fn same_server(a: &Url, b: &Url) -> bool {
+pub fn is_same_origin(a: &Url, b: &Url) -> bool {
     a.is_https() == b.is_https() && a.authority() == b.authority()
 }
 
 /// Returns the redirect target if it is safe to follow. Downgrades from HTTPS to HTTP and other URL schemes are left to
 /// the client.
-pub fn safe_target(requested: &Url, location: &[u8]) -> Option<Url> {
+pub fn safe_redirect_target(requested: &Url, location: &[u8]) -> Option<Url> {
     parse_location(requested, location).filter(|target| target.is_https() || !requested.is_https())
 }
 
@@ -135,7 +135,7 @@ mod tests {
             ("1:b", "http://a/b/c/1:b"),
             ("%2e%2e/x%0d%0ay", "http://a/b/c/%2e%2e/x%0d%0ay"),
         ] {
-            assert_eq!(safe_target(&base, reference.as_bytes()).unwrap().as_str(), expected, "{reference:?}");
+            assert_eq!(safe_redirect_target(&base, reference.as_bytes()).unwrap().as_str(), expected, "{reference:?}");
         }
     }
 
@@ -143,19 +143,19 @@ mod tests {
     fn unsafe_or_invalid_locations_are_not_followed() {
         let https = Url::parse("https://a/b").unwrap();
         for bad in ["http://a/b", "ftp://a/", "file:///etc/passwd", "mailto:x", "http://u:p@a/", "http://", " "] {
-            assert_eq!(safe_target(&https, bad.as_bytes()), None, "{bad:?}");
+            assert_eq!(safe_redirect_target(&https, bad.as_bytes()), None, "{bad:?}");
         }
         for (odd, expected) in [(&b" a b "[..], "https://a/a%20b"), (b"/\xe9?x y", "https://a/%E9?x%20y")] {
-            assert_eq!(safe_target(&https, odd).unwrap().as_str(), expected);
+            assert_eq!(safe_redirect_target(&https, odd).unwrap().as_str(), expected);
         }
-        assert_eq!(safe_target(&https, b"//c/d").unwrap().as_str(), "https://c/d");
+        assert_eq!(safe_redirect_target(&https, b"//c/d").unwrap().as_str(), "https://c/d");
     }
 
     proptest::proptest! {
         #[test]
         fn arbitrary_location_yields_valid_url_or_none(location in "[./a:?#%]{0,20}") {
             let base = Url::parse("http://a/b/c").unwrap();
-            if let Some(url) = safe_target(&base, location.as_bytes()) {
+            if let Some(url) = safe_redirect_target(&base, location.as_bytes()) {
                 proptest::prop_assert!(Url::parse(url.as_str()).is_ok());
             }
         }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 /// The prefix of a site key's text form. It distinguishes the key from a site token, and keeps the text from starting
 /// with a dash.
-const PREFIX: &str = "imk_";
+const SITE_KEY_PREFIX: &str = "imk_";
 
 /// A site's public key, which clients pin. It is not a secret. Its text form is one word of `[A-Za-z0-9_-]`.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,7 +19,7 @@ pub struct SiteKey([u8; 32]);
 
 /// The error for a string that is not a site key. It omits the string, which could be a token given by mistake.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a site key has 47 characters and begins with {PREFIX}. `imirror site show` on a node prints it")]
+#[error("a site key has 47 characters and begins with {SITE_KEY_PREFIX}. `imirror site show` on a node prints it")]
 pub struct InvalidSiteKey;
 
 /// The error for a seed from which no key can be derived.
@@ -32,7 +32,7 @@ pub struct SigningKey(Ed25519KeyPair);
 
 impl SiteKey {
     /// Returns whether `signature`, as returned by [`SigningKey::sign`], is this key's signature of `message`.
-    pub(crate) fn verifies(&self, message: &[u8], signature: &str) -> bool {
+    pub(crate) fn is_valid_signature(&self, message: &[u8], signature: &str) -> bool {
         let key = UnparsedPublicKey::new(&ED25519, &self.0);
         URL_SAFE_NO_PAD.decode(signature).is_ok_and(|signature| key.verify(message, &signature).is_ok())
     }
@@ -65,7 +65,7 @@ impl FromStr for SiteKey {
     type Err = InvalidSiteKey;
 
     fn from_str(text: &str) -> Result<Self, InvalidSiteKey> {
-        let bytes = text.strip_prefix(PREFIX).and_then(|encoded| URL_SAFE_NO_PAD.decode(encoded).ok());
+        let bytes = text.strip_prefix(SITE_KEY_PREFIX).and_then(|encoded| URL_SAFE_NO_PAD.decode(encoded).ok());
         bytes.and_then(|bytes| bytes.try_into().ok()).map(Self).ok_or(InvalidSiteKey)
     }
 }
@@ -86,7 +86,7 @@ impl From<SiteKey> for String {
 
 impl fmt::Display for SiteKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{PREFIX}{}", URL_SAFE_NO_PAD.encode(self.0))
+        write!(f, "{SITE_KEY_PREFIX}{}", URL_SAFE_NO_PAD.encode(self.0))
     }
 }
 
@@ -105,7 +105,7 @@ mod tests {
         let key = SigningKey::from_seed(&[1; 32]).unwrap().public_key();
         let text = key.to_string();
         assert_eq!((text.len(), text.parse()), (47, Ok(key)));
-        for wrong in ["", PREFIX, &text[..46], &text[PREFIX.len()..], &format!("{text}AAAA")] {
+        for wrong in ["", SITE_KEY_PREFIX, &text[..46], &text[SITE_KEY_PREFIX.len()..], &format!("{text}AAAA")] {
             assert_eq!(wrong.parse::<SiteKey>(), Err(InvalidSiteKey), "{wrong}");
         }
     }

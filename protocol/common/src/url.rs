@@ -29,7 +29,7 @@ pub enum BadUrl {
     UserInfo,
     #[error("the host name is missing or malformed")]
     Host,
-    #[error("the port is malformed")]
+    #[error("the port is not a number from 1 to 65535")]
     Port,
     #[error("the path contains characters that are not allowed in a URL")]
     Path,
@@ -152,8 +152,8 @@ impl Url {
         Self::from_parts(self.is_https(), self.authority(), path_and_query)
     }
 
-    /// Returns the path under which a node or the local proxy serves this URL. Links must contain all of it, because
-    /// Python collapses the three slashes when it resolves a relative link.
+    /// Returns the path under which a node or the local proxy serves this URL, such as `/HTTPS///HOST/PATH`. Links must
+    /// contain this whole path, because Python collapses the three slashes when it resolves a relative link.
     pub fn path_on_cache(&self) -> String {
         let scheme = if self.is_https() { "HTTPS///" } else { "" };
         format!("/{scheme}{}{}", self.authority(), self.path_and_query())

@@ -5,22 +5,23 @@ use crate::identity::NodeId;
 use crate::message::{Message, Purge, PurgeTarget, Scope};
 use crate::output::PeerFault;
 
-/// The maximum number of frames in one `Input::Received`. A driver can pass frames singly or in batches.
-const FRAMES_MAX: usize = 64;
-/// The number of bytes for which a message costs one extra unit of its sender's rate limit.
-const BYTES_PER_COST: usize = 512;
+/// The maximum number of message frames in one `Input::Received`. The caller can pass frames singly or in batches.
+const FRAMES_PER_INPUT_MAX: usize = 64;
+/// Each peer has a rate limit for the messages that it sends, measured in cost units. A message costs one extra unit
+/// for every this many bytes.
+const MESSAGE_BYTES_PER_COST_UNIT: usize = 512;
 
 impl Cluster {
-    pub(super) fn receive(&mut self, from: NodeId, bytes: &[u8]) {
+    pub(super) fn handle_received_frames(&mut self, from: NodeId, bytes: &[u8]) {
         if from == self.own {
-            return self.self_received(bytes);
+            return self.handle_self_connection_bytes(bytes);
         }
         if !self.peers.is_connected(from) {
             return;
         }
-        self.membership.heard(from);
+        self.membership.clear_suspicion(from);
         let mut rest = bytes;
-        for _ in 0..FRAMES_MAX {
+        for _ in 0..FRAMES_PER_INPUT_MAX {
             if rest.is_empty() {
                 return;
             }
@@ -31,7 +32,7 @@ impl Cluster {
             let length = rest.len() - after.len();
             rest = after;
             let (affordable, complain) =
-                self.peers.charge_budget(self.now, from, message_cost(message.as_ref(), length));
+                self.peers.charge_rate_limit(self.now, from, message_cost(message.as_ref(), length));
             if complain {
                 self.report_violation(from, PeerFault::Flood);
             }
@@ -40,8 +41,9 @@ impl Cluster {
             }
             // Skip message kinds that this version does not know.
             let Some(message) = message else { continue };
-            // A datagram can overtake the `Hello` on the stream. Treat such a datagram as lost.
-            if matches!(message, Message::Hello(_)) || self.peers.is_greeted(from) {
+            // Ignore messages that arrive before the peer's `Hello`. A datagram can overtake the `Hello`, which is sent
+            // on the control stream, and is then treated as lost.
+            if matches!(message, Message::Hello(_)) || self.peers.has_sent_hello(from) {
                 self.dispatch(from, message);
             }
         }
@@ -59,41 +61,45 @@ impl Cluster {
         };
         match message {
             Message::Hello(hello) => self.handle_hello(from, &hello),
-            Message::Swim(packet) => self.handle_swim(from, &packet),
+            Message::Swim(packet) => self.handle_swim_packet(from, &packet),
             Message::Members(members) => self.handle_member_list(from, &members),
             Message::Bye(incarnation) => self.handle_bye(from, incarnation),
 
-            Message::Heads(heads) => heads.iter().for_each(|head| self.handle_head(from, *head)),
-            Message::Pull(epoch, after) => self.out.send(from, Message::Delta(self.inventory.delta(epoch, after))),
+            Message::Heads(heads) => heads.iter().for_each(|head| self.handle_status_summary(from, *head)),
+            Message::Pull(epoch, after) => {
+                self.out.send(from, Message::Delta(self.inventory.changes_since(epoch, after)))
+            }
             Message::PageRequest(shape, index) => {
-                if let Some(page) = self.inventory.page(shape, index) {
+                if let Some(page) = self.inventory.fingerprint_page(shape, index) {
                     self.out.send(from, Message::Page(page));
                 }
             }
             Message::AuditRequest(page_bits) => {
-                if let Some(audit) = self.inventory.audit(page_bits) {
+                if let Some(audit) = self.inventory.page_checksums(page_bits) {
                     self.out.send(from, Message::Audit(audit));
                 }
             }
             Message::Delta(_) | Message::Page(_) | Message::Audit(_) => self.handle_inventory_response(from, message),
 
             Message::Zone(report) => self.handle_zone_report(from, report),
-            Message::Measured(node, measurement) => self.record_measurement(node, measurement),
+            Message::Measured(node, measurement) => self.record_link_measurement(node, measurement),
 
             Message::LeaseRequest(key, broken) | Message::ZoneLeaseRequest(key, broken) => {
                 self.handle_lease_request(scope, from, key, broken)
             }
             Message::Verdict(key, verdict) | Message::ZoneVerdict(key, verdict) => {
-                self.with_leases(scope, |leases, context, out| leases.handle_verdict(context, from, key, verdict, out));
+                self.with_leases(scope, |leases, context, out| {
+                    leases.handle_lease_response(context, from, key, verdict, out)
+                });
             }
             Message::Renew(keys) | Message::ZoneRenew(keys) => {
                 self.with_leases(scope, |leases, _, _| leases.handle_renewal(now, from, &keys));
             }
             Message::Ended(key, stored) | Message::ZoneEnded(key, stored) => {
-                self.with_leases(scope, |leases, _, _| leases.record_ended(now, from, key, stored));
+                self.with_leases(scope, |leases, _, _| leases.record_download_ended(now, from, key, stored));
             }
-            Message::AliasRequest(scope, key, alias) => self.handle_alias_request(scope, from, key, alias),
-            Message::AliasVerdict(key, fetcher) => self.handle_alias_verdict(from, key, fetcher),
+            Message::AliasRequest(scope, key, alias) => self.handle_url_lease_request(scope, from, key, alias),
+            Message::AliasVerdict(key, fetcher) => self.handle_url_lease_response(from, key, fetcher),
 
             Message::FreshnessQuery(key, age) => self.revalidations.handle_query(now, from, key, age, &mut self.out),
             Message::Freshness(key, freshness) => {
@@ -101,16 +107,16 @@ impl Cluster {
             }
             Message::Revalidated(key, version, ago) => {
                 self.with_revalidations(|revalidations, context, out| {
-                    revalidations.handle_report(context, from, key, version, ago, out)
+                    revalidations.handle_revalidation_report(context, from, key, version, ago, out)
                 });
             }
 
-            Message::Purge(forget) => self.purges.handle_order(now, from, forget, &mut self.out),
+            Message::Purge(forget) => self.purges.handle_received_purge(now, from, forget, &mut self.out),
             Message::Purged(id, objects) => self.purges.handle_response(from, id, objects, &mut self.out),
-            Message::UsesUplink(is_used) => self.uplink.handle_report(from, is_used),
-            Message::BackOff(upstream, seconds) => self.backoffs.handle_report(now, upstream, seconds),
+            Message::UsesUplink(is_used) => self.uplink.record_peer_usage(from, is_used),
+            Message::BackOff(upstream, seconds) => self.backoffs.record_peer_backoff(now, upstream, seconds),
 
-            Message::Demands(demands) => self.replication.handle_demands(now, &demands),
+            Message::Demands(demands) => self.replication.add_reported_requests(now, &demands),
             Message::Copy(key, source) => self.handle_copy_request(from, key, source),
             Message::Copied(key, done) => self.handle_copy_result(from, key, done),
             Message::Tops(tops) => {
@@ -124,15 +130,16 @@ impl Cluster {
 fn message_cost(message: Option<&Message>, bytes: usize) -> u32 {
     let work = match message {
         Some(Message::PageRequest(..)) => 64,
-        // A measurement makes the node classify all its peers again.
+        // A link measurement is expensive, because it makes this node decide again for every peer whether that peer is
+        // in the same zone.
         Some(Message::Measured(..)) => 64,
         Some(Message::Pull(..)) => 8,
         Some(Message::AuditRequest(..)) => 4,
-        // A purge by prefix scans the whole cache, while a purge by key touches one object. The rate limit allows for
-        // all the purges that a peer sends when it connects.
+        // A purge by URL prefix scans the whole cache, while a purge by key touches one object. Both costs are low
+        // enough that a peer stays within its rate limit when it connects and resends all the purges that it remembers.
         Some(Message::Purge(Purge { target: PurgeTarget::Below(_), .. })) => 1000,
         Some(Message::Purge(_)) => 8,
         _ => 1,
     };
-    work + (bytes / BYTES_PER_COST) as u32
+    work + (bytes / MESSAGE_BYTES_PER_COST_UNIT) as u32
 }

@@ -1,4 +1,4 @@
-//! Events that the driver reports to the state machine.
+//! The events that the I/O driver, which runs the protocol state machine, passes to that state machine.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -10,11 +10,12 @@ use crate::identity::{Key, NodeId, Version};
 use crate::message::{PurgeCause, PurgeTarget};
 use crate::zones::{LeaseDetails, Path};
 
-/// Identifies a connection. The driver assigns the numbers and must never reuse one.
+/// Identifies a connection to a peer. The caller of the state machine assigns the numbers and must never reuse a
+/// number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConnectionId(pub u64);
 
-/// An event or a request from the driver.
+/// An event or a request that the node passes to the protocol state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Input {
@@ -26,18 +27,21 @@ pub enum Input {
     Discovered {
         /// The address to dial.
         address: SocketAddr,
-        /// The node that is reported to be at the address. Knowing it avoids a redundant dial.
+        /// The ID of the node that is reported to be at the address. If that node is already connected, the address
+        /// need not be dialled.
         peer: Option<NodeId>,
     },
     /// This node's current addresses, best first. Only the first four are sent, and peers ignore link-local addresses.
     Addresses(Vec<SocketAddr>),
-    /// A connection is established, and the peer's certificate has identified it. The driver must send messages on the
-    /// newest connection to the peer that the state machine has not asked it to close.
+    /// A connection is established, and the peer's certificate has identified the peer. If there are several
+    /// connections to one peer, the caller must send messages on the newest connection that the state machine has not
+    /// asked to close.
     Connected {
-        /// The peer. This can be this node's own ID, if the node dialled itself or another node has a copy of its
-        /// private key. Deliver frames on such a connection as usual; they reveal which case applies.
+        /// The peer's ID. This can be this node's own ID, if the node dialled itself or another node has a copy of its
+        /// private key. Pass the frames of such a connection to the state machine as usual, because it needs them to
+        /// tell the two cases apart.
         peer: NodeId,
-        /// The ID that the driver assigned to the connection.
+        /// The ID that the caller has assigned to the connection.
         connection: ConnectionId,
         /// An address at which the peer can be dialled, if the connection reveals one.
         address: Option<SocketAddr>,
@@ -63,17 +67,18 @@ pub enum Input {
     /// A peer's control stream is unusable, because [`crate::message::Message::header`] rejected a frame header.
     Garbled(NodeId),
 
-    /// The current measurements of the paths to these peers. Report them after [`Input::Connected`], and then about
-    /// once per second.
+    /// The current round-trip times to these peers. Report them after [`Input::Connected`], and then about once per
+    /// second.
     Paths(Vec<(NodeId, Path)>),
-    /// Response to [`crate::Output::Probe`].
+    /// The result of the link speed test that [`crate::Output::Probe`] requested.
     Probed {
         /// The probed peer.
         peer: NodeId,
         /// The time from the request to the last byte, or [`crate::PROBE_TIMEOUT`] if the probe was abandoned.
         took: Duration,
     },
-    /// A download that was not throttled has ended. It serves to measure the rate from its source.
+    /// A download that was not throttled has ended. Its size and duration are used to measure the transfer rate from
+    /// its source.
     Downloaded {
         /// The peer that sent the data, or `None` for upstream.
         source: Option<NodeId>,
@@ -88,7 +93,8 @@ pub enum Input {
     ClientTraffic {
         /// The rate to all clients together.
         bytes_per_second: u64,
-        /// The number of clients for which data was waiting on the network throughout that second.
+        /// The number of clients that were limited by the network during the last second: their sockets had unsent data
+        /// throughout, although the clients were ready to receive it.
         waiting_clients: usize,
     },
 
@@ -114,9 +120,10 @@ pub enum Input {
         /// The length of the backoff, starting now.
         time: Duration,
     },
-    /// A client requested this key. This affects only the popularity counters.
+    /// A client requested the object with this key. This input only updates the request counts that decide which
+    /// objects are popular.
     Requested(Key),
-    /// Clients requested a key several times. This has the effect of `times` inputs of `Requested`.
+    /// Clients requested an object several times. This is equivalent to repeating the `Requested` input `times` times.
     RequestedOften {
         /// The requested key.
         key: Key,
@@ -127,28 +134,29 @@ pub enum Input {
     RequestedName {
         /// The package name. Only the first 64 bytes are used.
         name: String,
-        /// The number of requests, in units of [`crate::REQUEST_WEIGHT`].
+        /// The number of requests multiplied by [`crate::REQUEST_WEIGHT`].
         amount: u32,
     },
 
-    /// Requests a download lease, because no source in [`super::Cluster::plan_fetch`] has the key or the last source
-    /// failed. The response is [`crate::Output::Granted`], [`crate::Output::Follow`] or [`crate::Output::Routed`]. On a
-    /// LAN it comes within 400 ms, or within 1.4 s if the node has just started and is still connecting to known peers.
-    /// Slow links add up to four times [`super::Cluster::longest_response_time`].
+    /// Requests a download lease, which is the permission to download an object on behalf of all nodes. Send this input
+    /// if [`super::Cluster::plan_fetch`] lists no peer that has the object, or if the last listed peer has failed. The
+    /// response is [`crate::Output::Granted`], [`crate::Output::Follow`] or [`crate::Output::Routed`]. On a LAN the
+    /// response comes within 400 ms, or within 1.4 s if the node has just started and is still connecting to known
+    /// peers. Slow links add up to four times [`super::Cluster::longest_response_time`].
     ///
     /// To download a new version of a cached object, use a separate key, such as a hash of the URL and the validator.
     RequestLease {
         /// The key of the object.
         key: Key,
-        /// The source that failed, if any.
+        /// The peer from which this node has just failed to read the object, if any.
         broken: Option<NodeId>,
-        /// What the driver knows about the object besides its key, such as its size.
+        /// What the caller knows about the object besides its key, such as its size.
         details: LeaseDetails,
     },
-    /// A leased download has made progress. Report this at least every 20 s, or other nodes stop waiting for the
-    /// download.
+    /// A download for which this node holds the download lease has made progress. Report this at least every 20 s, or
+    /// other nodes stop waiting for the download.
     Progress(Key),
-    /// A leased download has ended.
+    /// A download for which this node holds the download lease has ended.
     Ended {
         /// The downloaded key.
         key: Key,
@@ -173,8 +181,9 @@ pub enum Input {
         ago: Duration,
     },
 
-    /// Sends a purge that this node has already applied to all other nodes. Nodes that are down receive it when they
-    /// return. Objects that are revalidated after this point are kept.
+    /// Sends a purge that this node has already applied to all other nodes. Nodes that are down receive the purge when
+    /// they return. A node keeps a matching object if the object was revalidated with upstream after the purge was
+    /// issued.
     Purge {
         /// A random ID, which must be unique among the purges of all nodes.
         id: u64,
@@ -202,7 +211,7 @@ pub enum Input {
         /// The result of the request.
         outcome: RequestOutcome,
     },
-    /// Response to [`crate::Output::Copy`]: the copy has ended.
+    /// The copying of an object from a peer, which [`crate::Output::Copy`] requested, has succeeded or failed.
     Copied {
         /// The copied key.
         key: Key,
@@ -212,10 +221,10 @@ pub enum Input {
 
     /// Starts or cancels a drain. A draining node gets no new work but continues to serve requests.
     Drain(bool),
-    /// Offers a key to other nodes during a drain. [`crate::Output::HandedOver`] follows once another node has the
-    /// object or none will take it. At most 64 offers can be open at once.
+    /// Asks the other nodes to take over a cached object, because this node is draining. [`crate::Output::HandedOver`]
+    /// follows once another node has the object or no node will take it. At most 64 objects can be on offer at once.
     Offer(Key),
-    /// This node is shutting down and notifies all peers. The driver sends the remaining outputs and then closes all
-    /// connections.
+    /// This node is shutting down, and the state machine notifies all peers. The caller must send the remaining outputs
+    /// and then close all connections.
     Leave,
 }

@@ -6,32 +6,33 @@ use core::time::Duration;
 
 use super::peers::ConnectionDecision;
 use super::profile::Profile;
-use super::zones::is_credible_witness;
-use super::{BATCH_DELAY, Cluster, ConnectionId, RECHECK_INTERVAL};
+use super::zones::is_failure_report_credible;
+use super::{Cluster, ConnectionId, PEER_CHECK_BATCH_DELAY, PEER_CHECK_INTERVAL_MIN};
 use crate::identity::{Incarnation, NodeId};
 use crate::membership::{Contact, MemberView, MembershipEvent};
-use crate::message::{ADDRESSES_MAX, Hello, MEMBERS_SENT, Member, MemberState, Message};
+use crate::message::{ADVERTISED_ADDRESSES_MAX, Hello, Member, MemberState, Message, SENT_MEMBERS_MAX};
 use crate::output::{Output, PeerFault};
 use crate::popularity::{DecayingCounter, REQUEST_WEIGHT};
 use crate::wire::{Appended, BoundedBytes, BoundedVec, ExtendedVec};
 
 /// The interval at which this node compares member lists with a random peer, in seconds.
-const COMPARE_INTERVAL: u64 = 10;
-/// The burst limit for sending member lists, in bytes. A limit is needed because at a cold start all lists differ.
+const MEMBER_LIST_COMPARE_SECONDS: u64 = 10;
+/// The burst size of the rate limit for sending member lists to peers, in bytes. A limit is needed because when a whole
+/// site starts at once, all member lists differ and every node would send its list to every peer.
 pub(super) const MEMBER_LIST_BURST_BYTES: usize = 256 << 10;
 const MEMBER_LIST_BYTES_PER_SECOND: usize = 64 << 10;
-/// The approximate encoded size of one member in a list, in bytes.
-const MEMBER_BYTES: usize = 80;
-/// How long the inventory of a departed node is kept in case the node returns.
-const INVENTORY_RETENTION: Duration = Duration::from_secs(600);
+/// The approximate encoded size of one entry in a member list, in bytes.
+const MEMBER_LIST_ENTRY_BYTES: usize = 80;
+/// How long this node keeps its copy of a departed node's inventory of cached keys, in case the departed node returns.
+const DEPARTED_INVENTORY_RETENTION: Duration = Duration::from_secs(600);
 /// How long to wait before dialling a node that announced its shutdown.
-const REDIAL_DELAY: Duration = Duration::from_secs(5);
-/// If peers report higher incarnations of this node about three times within a minute, the node concludes that its
-/// private key was copied.
+const REDIAL_DELAY_AFTER_SHUTDOWN: Duration = Duration::from_secs(5);
+/// If peers report a higher incarnation (run number) for this node than its real one about three times within a minute,
+/// the node concludes that another node has a copy of its private key.
 const HIGHER_INCARNATION_REPORTS_MAX: u32 = 3 * REQUEST_WEIGHT;
 
 impl Cluster {
-    pub(super) fn peer_connected(
+    pub(super) fn handle_peer_connected(
         &mut self,
         peer: NodeId,
         connection: ConnectionId,
@@ -39,53 +40,53 @@ impl Cluster {
         dialled: bool,
     ) {
         let now = self.now;
-        self.dial_soon();
+        self.schedule_dial_check();
         if peer == self.own {
-            self.self_connected(connection, address.filter(|_| dialled));
+            self.handle_self_connection(connection, address.filter(|_| dialled));
             return;
         }
         match address {
-            Some(address) if dialled => self.dialling.connected(now, peer, address),
+            Some(address) if dialled => self.dialling.record_successful_dial(now, peer, address),
             Some(address) => self.dialling.add_member_address(now, self.own, peer, address),
             None => {}
         }
         let dialler = if dialled { self.own } else { peer };
-        match self.peers.connected(now, dialler, peer, connection, address) {
+        match self.peers.register_connection(now, dialler, peer, connection, address) {
             ConnectionDecision::Refuse(why) => self.out.push(Output::Disconnect { peer, connection, why }),
             ConnectionDecision::Take(spare) => {
-                self.zones.connected(now, peer, address.map(|address| address.ip()));
+                self.zones.register_connected_peer(now, peer, address.map(|address| address.ip()));
                 if let Some(connection) = spare {
                     self.out.push(Output::Disconnect { peer, connection, why: PeerFault::Spare });
-                    self.replicas.disconnected(peer);
-                    self.refresh_coordinator(peer);
+                    self.replicas.abandon_request(peer);
+                    self.update_coordinator_eligibility(peer);
                 }
                 self.send_hello(peer);
             }
         }
     }
 
-    pub(super) fn dial_failed(&mut self, address: SocketAddr) {
-        self.dial_soon();
-        let peer = self.dialling.failed(self.now, address, &mut self.random);
+    pub(super) fn handle_dial_failure(&mut self, address: SocketAddr) {
+        self.schedule_dial_check();
+        let peer = self.dialling.record_failed_dial(self.now, address, &mut self.random);
         if let Some(peer) = peer.filter(|peer| !self.peers.is_connected(*peer)) {
             self.health.mark_unreachable(self.now, peer);
         }
     }
 
-    /// Cleans up after a connection that closed and was not replaced.
-    pub(super) fn peer_disconnected(&mut self, peer: NodeId) {
+    /// Removes the connection state of a peer whose connection has closed and was not replaced by a new connection.
+    pub(super) fn handle_peer_disconnected(&mut self, peer: NodeId) {
         let now = self.now;
-        self.dial_soon();
+        self.schedule_dial_check();
         self.health.mark_unreachable(now, peer);
-        self.dialling.disconnected(now, peer, &mut self.random);
+        self.dialling.schedule_redial(now, peer, &mut self.random);
         self.membership.connection_closed(now, peer);
-        self.replicas.disconnected(peer);
-        self.with_all_leases(|leases, _, _| leases.disconnected(now, peer));
-        self.zones.disconnected(peer);
-        self.revalidations.disconnected(now, peer);
+        self.replicas.abandon_request(peer);
+        self.with_all_leases(|leases, _, _| leases.handle_peer_disconnected(now, peer));
+        self.zones.drop_zone_report(peer);
+        self.revalidations.expire_queries_to_peer(now, peer);
         self.purges.peer_disconnected(peer, &mut self.out);
         self.uplink.peer_disconnected(peer);
-        self.refresh_coordinator(peer);
+        self.update_coordinator_eligibility(peer);
         if !self.is_live(peer) && !self.departed.contains_key(&peer) {
             // The peer never became a member, so keep no state for it.
             self.remove_node(peer);
@@ -94,18 +95,18 @@ impl Cluster {
 
     fn disconnect(&mut self, peer: NodeId, why: PeerFault) {
         if let Some(connection) = self.peers.remove(peer).map(|peer| peer.connection) {
-            self.peer_disconnected(peer);
+            self.handle_peer_disconnected(peer);
             self.out.push(Output::Disconnect { peer, connection, why });
         }
     }
 
     /// Reports a protocol violation by `peer`, and temporarily bans the peer after repeated violations.
     pub(super) fn report_violation(&mut self, peer: NodeId, why: PeerFault) {
-        self.out.misbehaved(peer, why);
+        self.out.report_misbehaviour(peer, why);
         if self.peers.record_offence(self.now, peer) {
             self.disconnect(peer, PeerFault::Banned);
             if let Some(until) = self.peers.banned_until(self.now, peer) {
-                self.dialling.postpone(peer, until);
+                self.dialling.postpone_dials(peer, until);
             }
         }
     }
@@ -130,7 +131,7 @@ impl Cluster {
         if hello.oldest > *speaks.end() || hello.version < *speaks.start() {
             let until = self.peers.record_incompatible_version(now, from);
             self.disconnect(from, PeerFault::Version);
-            self.dialling.postpone(from, until);
+            self.dialling.postpone_dials(from, until);
             return;
         }
         self.profiles.insert(from, Profile::from_wire(&hello.name.0, hello.client_port.0, &hello.addresses));
@@ -145,16 +146,19 @@ impl Cluster {
         let contact = Contact { node: from, incarnation: hello.incarnation.min(Incarnation::MAX), address };
         if self.peers.record_hello(from, contact.incarnation) {
             self.health.mark_reachable(now, from);
-            self.refresh_coordinator(from);
+            self.update_coordinator_eligibility(from);
             self.send(from, Message::Zone(self.zone_report.clone()));
-            self.send_own_head(from);
-            self.purges.send_remembered(now, from, &mut self.out);
-            self.uplink.peer_connected(from, &mut self.out);
+            self.send_own_status(from);
+            self.purges.send_remembered_purges(now, from, &mut self.out);
+            self.uplink.announce_to_new_peer(from, &mut self.out);
             self.backoffs.peer_connected(now, from, &mut self.out);
         }
-        self.membership.peer_connected(now, contact);
-        let events =
-            self.membership.merge(now, [MemberView { contact, refutations: 0, state: MemberState::Alive }], true);
+        self.membership.start_announcing(now, contact);
+        let events = self.membership.merge_member_views(
+            now,
+            [MemberView { contact, refutations: 0, state: MemberState::Alive }],
+            true,
+        );
         self.handle_membership_events(events);
         if hello.members != self.membership.checksum() {
             self.send_member_list(from);
@@ -163,8 +167,9 @@ impl Cluster {
         }
     }
 
-    /// Handles a peer's report that this node has a higher incarnation than it really has. Either the wall clock went
-    /// back before the node started, or another node has the same private key.
+    /// Handles a peer's report that this node has a higher incarnation (run number) than it really has. Either the wall
+    /// clock, from which the incarnation is taken, went back before the node started, or another node has the same
+    /// private key.
     pub(super) fn handle_higher_incarnation(&mut self, incarnation: Incarnation) {
         self.usurped.add(self.now, REQUEST_WEIGHT);
         if self.usurped.amount(self.now) >= HIGHER_INCARNATION_REPORTS_MAX {
@@ -173,7 +178,8 @@ impl Cluster {
             return;
         }
         let contact = Contact { incarnation: incarnation.next(), ..*self.membership.own_contact() };
-        // Start a new epoch, so that inventory updates from earlier incarnations do not appear newer than current ones.
+        // Restart the change log of this node's inventory under the new incarnation (run number). Otherwise peers would
+        // treat inventory updates from earlier runs as newer than the current updates.
         self.inventory.start_new_epoch(contact.incarnation);
         self.head.epoch = contact.incarnation;
         let events = self.membership.rejoin(self.now, contact);
@@ -181,8 +187,8 @@ impl Cluster {
     }
 
     /// Advertises this node's new addresses.
-    pub(super) fn addresses_changed(&mut self, mut addresses: Vec<SocketAddr>) {
-        addresses.truncate(ADDRESSES_MAX);
+    pub(super) fn advertise_new_addresses(&mut self, mut addresses: Vec<SocketAddr>) {
+        addresses.truncate(ADVERTISED_ADDRESSES_MAX);
         if addresses == self.config.addresses {
             return;
         }
@@ -194,12 +200,12 @@ impl Cluster {
             let events = self.membership.rejoin(self.now, contact);
             self.handle_membership_events(events);
         }
-        self.peers.greeted_peers().collect::<Vec<_>>().into_iter().for_each(|peer| self.send_hello(peer));
+        self.peers.peers_with_hello().collect::<Vec<_>>().into_iter().for_each(|peer| self.send_hello(peer));
     }
 
-    pub(super) fn handle_swim(&mut self, from: NodeId, packet: &[u8]) {
-        let is_credible = |node| is_credible_witness(&self.peers, &self.zones, self.now, from, node);
-        match self.membership.receive(self.now, from, packet, is_credible) {
+    pub(super) fn handle_swim_packet(&mut self, from: NodeId, packet: &[u8]) {
+        let is_credible = |node| is_failure_report_credible(&self.peers, &self.zones, self.now, from, node);
+        match self.membership.handle_swim_packet(self.now, from, packet, is_credible) {
             Some(events) => self.handle_membership_events(events),
             None => self.report_violation(from, PeerFault::Membership),
         }
@@ -222,23 +228,24 @@ impl Cluster {
                 for address in member.addresses.iter().filter(|address| is_usable_address(**address)) {
                     self.dialling.add_member_address(self.now, self.own, member.node, *address);
                 }
-                self.dial_soon();
+                self.schedule_dial_check();
             }
             let contact = Contact { node: member.node, incarnation, address: member.addresses.first().copied() };
             if member.state == MemberState::Down
-                && !is_credible_witness(&self.peers, &self.zones, self.now, from, member.node)
-                && self.membership.check_reported_death(self.now, contact)
+                && !is_failure_report_credible(&self.peers, &self.zones, self.now, from, member.node)
+                && self.membership.verify_failure_report(self.now, contact)
             {
                 continue;
             }
             views.push(MemberView { contact, refutations: member.refutations, state: member.state });
         }
-        let events = self.membership.merge(self.now, views, false);
+        let events = self.membership.merge_member_views(self.now, views, false);
         self.handle_membership_events(events);
-        members.iter().filter_map(|member| member.head).for_each(|head| self.handle_head(from, head));
+        members.iter().filter_map(|member| member.head).for_each(|head| self.handle_status_summary(from, head));
         for member in members {
-            // A node's own `Hello` takes precedence over second-hand profiles, and non-members get no profile.
-            if self.is_live(member.node) && !self.peers.is_greeted(member.node) {
+            // Take a node's name and client port from a peer's member list only if the node is a live member and has
+            // not sent these details itself in a `Hello`.
+            if self.is_live(member.node) && !self.peers.has_sent_hello(member.node) {
                 self.profiles
                     .insert(member.node, Profile::from_wire(&member.name, member.client_port, &member.addresses));
             }
@@ -246,8 +253,9 @@ impl Cluster {
     }
 
     fn send_member_list(&mut self, to: NodeId) {
-        let bytes = (self.membership.known_count() + 1) * MEMBER_BYTES;
-        // A member list that is larger than the burst limit is sent once the whole burst is available.
+        let bytes = (self.membership.known_count() + 1) * MEMBER_LIST_ENTRY_BYTES;
+        // Send the member list only if the rate limit has enough bytes left. A list that is larger than the burst size
+        // is sent once the full burst is available.
         if self.lists < bytes.min(MEMBER_LIST_BURST_BYTES) {
             return;
         }
@@ -255,13 +263,13 @@ impl Cluster {
         let own = MemberView { contact: *self.membership.own_contact(), refutations: 0, state: MemberState::Alive };
         let others = self.membership.member_views().filter(|view| view.contact.node != self.own);
         let views: Vec<MemberView> = core::iter::once(own).chain(others).collect();
-        for some in views.chunks(MEMBERS_SENT) {
-            let members: Vec<Member> = some.iter().map(|view| self.member(view)).collect();
+        for some in views.chunks(SENT_MEMBERS_MAX) {
+            let members: Vec<Member> = some.iter().map(|view| self.member_list_entry(view)).collect();
             self.send(to, Message::Members(ExtendedVec::truncated(members)));
         }
     }
 
-    fn member(&self, view: &MemberView) -> Member {
+    fn member_list_entry(&self, view: &MemberView) -> Member {
         let Contact { node, incarnation, address } = view.contact;
         let mut addresses: Vec<SocketAddr> = if node == self.own {
             self.config.addresses.clone()
@@ -296,37 +304,37 @@ impl Cluster {
         for event in events {
             match event {
                 MembershipEvent::Send(to, packet) => {
-                    if self.peers.is_greeted(to) {
+                    if self.peers.has_sent_hello(to) {
                         self.send(to, Message::Swim(BoundedBytes::truncated(&packet)));
                     }
                 }
-                MembershipEvent::Up(contact) => self.member_up(contact),
-                MembershipEvent::Down(node, detected_here) => self.member_down(node, detected_here),
+                MembershipEvent::Up(contact) => self.handle_member_up(contact),
+                MembershipEvent::Down(node, detected_here) => self.handle_member_down(node, detected_here),
                 MembershipEvent::Rejoined(incarnation) => {
-                    self.schedule_head();
-                    self.with_all_leases(|leases, context, _| leases.coordinators_changed(context.now));
+                    self.schedule_status_update();
+                    self.with_all_leases(|leases, context, _| leases.schedule_immediate_renewal(context.now));
                     self.out.push(Output::Rejoined(incarnation));
                 }
             }
         }
     }
 
-    fn member_up(&mut self, contact: Contact) {
+    fn handle_member_up(&mut self, contact: Contact) {
         let Contact { node, address, .. } = contact;
         if node == self.own {
             return;
         }
         self.departed.remove(&node);
         self.dialling.reset_backoff(self.now, self.own, node);
-        self.dial_soon();
+        self.schedule_dial_check();
         if let Some(address) = address.filter(|address| is_usable_address(*address)) {
             self.dialling.add_member_address(self.now, self.own, node, address);
         }
         self.out.push(Output::MemberUp { peer: node, address });
-        self.refresh_coordinator(node);
+        self.update_coordinator_eligibility(node);
     }
 
-    fn member_down(&mut self, node: NodeId, detected_here: bool) {
+    fn handle_member_down(&mut self, node: NodeId, detected_here: bool) {
         if node == self.own {
             return;
         }
@@ -334,27 +342,28 @@ impl Cluster {
         // If the node is still connected, it may only have been suspended or partitioned. Send it a SWIM announcement,
         // so that it learns that it was declared dead.
         let contact = self.membership.member_views().map(|view| view.contact).find(|contact| contact.node == node);
-        if let Some(contact) = contact.filter(|_| self.peers.is_greeted(node)) {
-            self.membership.peer_connected(self.now, contact);
+        if let Some(contact) = contact.filter(|_| self.peers.has_sent_hello(node)) {
+            self.membership.start_announcing(self.now, contact);
         }
-        self.with_all_leases(|leases, _, _| leases.member_gone(node));
+        self.with_all_leases(|leases, _, _| leases.remove_departed_member(node));
         self.purges.peer_disconnected(node, &mut self.out);
-        self.replication.member_gone(self.now, node);
+        self.replication.remove_departed_member(self.now, node);
         self.out.push(Output::MemberDown(node));
-        self.refresh_coordinator(node);
+        self.update_coordinator_eligibility(node);
         if !detected_here {
             return;
         }
-        // Notify all peers directly, because gossip is slower and can miss some of them.
+        // This node detected the member's failure, so it notifies all peers directly. Gossip is slower and can miss
+        // some peers.
         let Some(view) = self.membership.member_views().find(|view| view.contact.node == node) else {
             return;
         };
         let news = Message::Members(ExtendedVec::truncated([Member {
             addresses: BoundedVec::truncated([]),
             head: None,
-            ..self.member(&view)
+            ..self.member_list_entry(&view)
         }]));
-        for peer in self.peers.greeted_peers().filter(|peer| *peer != node).collect::<Vec<_>>() {
+        for peer in self.peers.peers_with_hello().filter(|peer| *peer != node).collect::<Vec<_>>() {
             self.send(peer, news.clone());
         }
     }
@@ -365,16 +374,16 @@ impl Cluster {
             self.membership.live_members().get(&from).copied().filter(|known| known.incarnation == incarnation)
         {
             let view = MemberView { contact, refutations: u16::MAX, state: MemberState::Down };
-            let events = self.membership.merge(self.now, [view], true);
+            let events = self.membership.merge_member_views(self.now, [view], true);
             self.handle_membership_events(events);
         }
-        self.dialling.postpone(from, self.now + REDIAL_DELAY);
+        self.dialling.postpone_dials(from, self.now + REDIAL_DELAY_AFTER_SHUTDOWN);
         self.out.push(Output::Goodbye(from));
     }
 
     pub(super) fn leave(&mut self) {
         let incarnation = self.membership.own_contact().incarnation;
-        for peer in self.peers.greeted_peers().collect::<Vec<_>>() {
+        for peer in self.peers.peers_with_hello().collect::<Vec<_>>() {
             self.send(peer, Message::Bye(incarnation));
         }
         let events = self.membership.leave(self.now);
@@ -390,15 +399,16 @@ impl Cluster {
         self.membership.live_members().contains_key(&node)
     }
 
-    /// Updates whether `node` can be a coordinator, and schedules a check of its inventory.
-    pub(super) fn refresh_coordinator(&mut self, node: NodeId) {
-        self.replicas.reachable(node);
+    /// Adds `node` to or removes it from the nodes that can grant download leases. Also schedules a check of whether
+    /// the node's inventory of cached keys must be requested.
+    pub(super) fn update_coordinator_eligibility(&mut self, node: NodeId) {
+        self.replicas.resume_requests(node);
         self.schedule_inventory_requests();
         let able = if node == self.own {
             !self.is_draining()
         } else {
             let leaves = self.heads.get(node).is_some_and(|head| head.draining);
-            self.peers.is_greeted(node) && self.is_live(node) && !leaves
+            self.peers.has_sent_hello(node) && self.is_live(node) && !leaves
         };
         match (self.coordinators.binary_search(&node), able) {
             (Err(place), true) => self.coordinators.insert(place, node),
@@ -407,49 +417,49 @@ impl Cluster {
             }
             _ => return,
         }
-        self.site_leases.coordinators_changed(self.now);
+        self.site_leases.schedule_immediate_renewal(self.now);
         self.schedule_zone_refresh();
     }
 
-    /// Schedules a check for due dials.
-    pub(super) fn dial_soon(&mut self) {
-        self.dial_at = self.dial_at.min(self.now.max(self.dialled_at + BATCH_DELAY));
+    /// Schedules a check of whether any peer address must be dialled.
+    pub(super) fn schedule_dial_check(&mut self) {
+        self.dial_at = self.dial_at.min(self.now.max(self.dialled_at + PEER_CHECK_BATCH_DELAY));
     }
 
-    /// Dials the addresses that are due.
-    pub(super) fn dial(&mut self) {
+    /// Dials the peer addresses whose next connection attempt is due.
+    pub(super) fn dial_due_addresses(&mut self) {
         let now = self.now;
         let connected = |peer| self.peers.is_connected(peer) || self.peers.banned_until(now, peer).is_some();
-        for address in self.dialling.due_addresses(now, connected) {
+        for address in self.dialling.start_due_dials(now, connected) {
             self.out.push(Output::Dial(address));
         }
         self.dialled_at = now;
         let next = self.dialling.deadline().unwrap_or(self.tick_at);
-        self.dial_at = next.max(now + RECHECK_INTERVAL);
+        self.dial_at = next.max(now + PEER_CHECK_INTERVAL_MIN);
     }
 
     /// Runs the membership housekeeping, once per second.
-    pub(super) fn expire_members(&mut self) {
+    pub(super) fn run_membership_housekeeping(&mut self) {
         let now = self.now;
-        for peer in self.peers.overdue_hellos(now) {
+        for peer in self.peers.peers_with_overdue_hello(now) {
             self.disconnect(peer, PeerFault::Silent);
         }
         self.lists = (self.lists + MEMBER_LIST_BYTES_PER_SECOND).min(MEMBER_LIST_BURST_BYTES);
-        if self.ticks.is_multiple_of(COMPARE_INTERVAL) {
-            let greeted: Vec<NodeId> = self.peers.greeted_peers().collect();
-            self.random.pick(&greeted, 1).into_iter().for_each(|peer| self.send_hello(peer));
+        if self.ticks.is_multiple_of(MEMBER_LIST_COMPARE_SECONDS) {
+            let greeted: Vec<NodeId> = self.peers.peers_with_hello().collect();
+            self.random.choose_distinct(&greeted, 1).into_iter().for_each(|peer| self.send_hello(peer));
             self.dialling.expire(now, |peer| self.peers.is_connected(peer));
         }
-        self.remove_departed();
+        self.forget_departed_members();
     }
 
-    fn remove_departed(&mut self) {
+    fn forget_departed_members(&mut self) {
         let now = self.now;
         let crowded = !self.departed.is_empty() && self.replicas.size_bytes() > self.config.mirrors_bytes_max / 2;
         let forgotten: Vec<NodeId> = self
             .departed
             .iter()
-            .filter(|(_, since)| crowded || now.since(**since) > INVENTORY_RETENTION)
+            .filter(|(_, since)| crowded || now.since(**since) > DEPARTED_INVENTORY_RETENTION)
             .map(|(node, _)| *node)
             .collect();
         for node in forgotten {
@@ -461,7 +471,7 @@ impl Cluster {
     fn remove_node(&mut self, node: NodeId) {
         self.heads.remove(node);
         self.replicas.remove_peer(node);
-        self.health.forget(self.now, node);
+        self.health.forget_unless_banned(self.now, node);
         self.top_requests.remove(&node);
         self.profiles.remove(&node);
         self.zones.forget(node);

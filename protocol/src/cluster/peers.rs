@@ -14,24 +14,27 @@ use crate::output::PeerFault;
 use crate::popularity::{DecayingCounter, REQUEST_WEIGHT};
 use crate::time::Instant;
 
-/// The maximum number of concurrent connections.
-const CONNECTED_MAX: usize = 4096;
+/// The maximum number of peers that can be connected at the same time.
+const CONNECTED_PEERS_MAX: usize = 4096;
 /// The maximum number of peers whose protocol violations are remembered.
 const OFFENDERS_MAX: usize = 4096;
-/// Two connections in opposite directions count as simultaneous if they are established within this time.
-const SIMULTANEOUS_WINDOW: Duration = Duration::from_secs(3);
-/// A connection is closed if no `Hello` arrives within this time.
+/// If two nodes dial each other and both connections are established within this time, the dials count as simultaneous.
+/// Both nodes then keep the connection that the node with the lower ID dialled.
+const SIMULTANEOUS_DIAL_WINDOW: Duration = Duration::from_secs(3);
+/// A new connection is closed if the peer's first message (`Hello`) does not arrive within this time.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// The threshold for banning a peer: about four offences within ten seconds, or six within a minute.
-const OFFENCES_MAX: u32 = 7 * REQUEST_WEIGHT / 2;
-/// The length of a ban.
+/// A peer is banned when its decaying count of protocol violations reaches this value. That takes about four violations
+/// within ten seconds, or six within a minute.
+const VIOLATION_BAN_THRESHOLD: u32 = 7 * REQUEST_WEIGHT / 2;
+/// How long a peer is banned after repeated protocol violations.
 const BAN_DURATION: Duration = Duration::from_secs(60);
 /// The delay before redialling a peer with an incompatible protocol version, which may have been upgraded by then.
 const INCOMPATIBLE_REDIAL_DELAY: Duration = Duration::from_secs(30);
-/// The burst limit for the work that a peer can cause on this node. A small message costs about one unit.
-const MESSAGE_BUDGET: u32 = 20_000;
-const BUDGET_PER_SECOND: u64 = 5_000;
-const WARNING_INTERVAL: Duration = Duration::from_secs(1);
+/// The burst size of the rate limit for messages from one peer, in cost units. A small message costs about one unit,
+/// and a message that causes more work costs more.
+const MESSAGE_COST_BURST: u32 = 20_000;
+const MESSAGE_COST_PER_SECOND: u64 = 5_000;
+const FLOOD_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The connections to all peers, and the records of their protocol violations, which outlive the connections.
 #[derive(Debug, Default)]
@@ -49,9 +52,10 @@ pub(super) struct Peer {
     pub(super) heard_at: Instant,
     dialler: NodeId,
     pub(super) address: Option<SocketAddr>,
-    /// The peer's incarnation, once its `Hello` has arrived.
+    /// The peer's incarnation (run number) from its `Hello` message, or `None` until that message has arrived.
     pub(super) greeted: Option<Incarnation>,
-    /// Whether the peer has sent its own `Head` on this connection. A `Head` relayed by another node may be outdated.
+    /// Whether the peer has sent its own status summary (`Head`) on this connection. A summary that another node has
+    /// relayed does not count, because it may be outdated.
     has_sent_head: bool,
     budget: u32,
     budget_at: Instant,
@@ -65,11 +69,12 @@ struct Offender {
     offences: DecayingCounter,
     total: u64,
     banned_until: Instant,
-    /// Whether incoming connections from the peer are accepted before `banned_until`.
+    /// Whether the peer can still connect to this node before `banned_until`. This is true if only dialling is
+    /// postponed, because the peer has an incompatible protocol version.
     may_come: bool,
 }
 
-/// The decision about a new connection.
+/// Whether to keep a new connection to a peer or to close it.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ConnectionDecision {
     /// Use the new connection, and close the given previous one, if any.
@@ -80,7 +85,7 @@ pub(super) enum ConnectionDecision {
 
 impl Peers {
     /// Decides whether to keep a new connection, and registers it if so.
-    pub(super) fn connected(
+    pub(super) fn register_connection(
         &mut self,
         now: Instant,
         dialler: NodeId,
@@ -91,7 +96,7 @@ impl Peers {
         if self.offenders.get(&peer).is_some_and(|offender| now < offender.banned_until && !offender.may_come) {
             return ConnectionDecision::Refuse(PeerFault::Banned);
         }
-        if self.peers.len() >= CONNECTED_MAX && !self.peers.contains_key(&peer) {
+        if self.peers.len() >= CONNECTED_PEERS_MAX && !self.peers.contains_key(&peer) {
             return ConnectionDecision::Refuse(PeerFault::TooMany);
         }
         let new = Peer {
@@ -102,7 +107,7 @@ impl Peers {
             address,
             greeted: None,
             has_sent_head: false,
-            budget: MESSAGE_BUDGET,
+            budget: MESSAGE_COST_BURST,
             budget_at: now,
             warn_at: now,
         };
@@ -110,7 +115,7 @@ impl Peers {
             self.peers.insert(peer, new);
             return ConnectionDecision::Take(None);
         };
-        let same_time = now.since(old.since) < SIMULTANEOUS_WINDOW && old.dialler != dialler;
+        let same_time = now.since(old.since) < SIMULTANEOUS_DIAL_WINDOW && old.dialler != dialler;
         if same_time && old.dialler < dialler {
             return ConnectionDecision::Refuse(PeerFault::Spare);
         }
@@ -121,7 +126,7 @@ impl Peers {
     }
 
     /// Removes a closed connection. Returns false if it was not the peer's current connection.
-    pub(super) fn disconnected(&mut self, peer: NodeId, connection: ConnectionId) -> bool {
+    pub(super) fn remove_connection(&mut self, peer: NodeId, connection: ConnectionId) -> bool {
         let used = self.peers.get(&peer).is_some_and(|known| known.connection == connection);
         if used {
             self.peers.remove(&peer);
@@ -142,28 +147,29 @@ impl Peers {
     }
 
     /// Returns whether `peer` is connected and has sent its `Hello`.
-    pub(super) fn is_greeted(&self, peer: NodeId) -> bool {
+    pub(super) fn has_sent_hello(&self, peer: NodeId) -> bool {
         self.peers.get(&peer).is_some_and(|peer| peer.greeted.is_some())
     }
 
     /// Returns the peers that have sent their `Hello`, ordered by ID.
-    pub(super) fn greeted_peers(&self) -> impl Iterator<Item = NodeId> {
+    pub(super) fn peers_with_hello(&self) -> impl Iterator<Item = NodeId> {
         self.peers.iter().filter(|(_, peer)| peer.greeted.is_some()).map(|(id, _)| *id)
     }
 
-    /// Records the incarnation from a peer's `Hello`. Returns true for the first `Hello` on the connection.
+    /// Records the incarnation (run number) from a peer's `Hello` message. Returns true for the first `Hello` on the
+    /// connection.
     pub(super) fn record_hello(&mut self, peer: NodeId, incarnation: Incarnation) -> bool {
         self.peers.get_mut(&peer).is_some_and(|peer| peer.greeted.replace(incarnation).is_none())
     }
 
-    /// Records that `peer` has sent its own `Head`.
-    pub(super) fn sent_head(&mut self, peer: NodeId) {
+    /// Records that `peer` has sent its own status summary (`Head`).
+    pub(super) fn record_status_received(&mut self, peer: NodeId) {
         if let Some(peer) = self.peers.get_mut(&peer) {
             peer.has_sent_head = true;
         }
     }
 
-    /// Returns whether `peer` has sent its own `Head` on the current connection.
+    /// Returns whether `peer` has sent its own status summary (`Head`) on the current connection.
     pub(super) fn has_sent_head(&self, peer: NodeId) -> bool {
         self.peers.get(&peer).is_some_and(|peer| peer.has_sent_head)
     }
@@ -171,14 +177,15 @@ impl Peers {
     /// Subtracts the `cost` of a message from the peer's message budget (its rate limit). Returns whether the budget
     /// was sufficient, and whether to report the peer for flooding. The caller drops the message if the budget was not
     /// sufficient.
-    pub(super) fn charge_budget(&mut self, now: Instant, peer: NodeId, cost: u32) -> (bool, bool) {
+    pub(super) fn charge_rate_limit(&mut self, now: Instant, peer: NodeId, cost: u32) -> (bool, bool) {
         let Some(peer) = self.peers.get_mut(&peer) else {
             return (false, false);
         };
         peer.heard_at = now;
-        let earned = now.since(peer.budget_at).as_millis() as u64 * BUDGET_PER_SECOND / 1000;
+        let earned = now.since(peer.budget_at).as_millis() as u64 * MESSAGE_COST_PER_SECOND / 1000;
         if earned > 0 {
-            peer.budget = u32::try_from(u64::from(peer.budget) + earned).unwrap_or(MESSAGE_BUDGET).min(MESSAGE_BUDGET);
+            peer.budget =
+                u32::try_from(u64::from(peer.budget) + earned).unwrap_or(MESSAGE_COST_BURST).min(MESSAGE_COST_BURST);
             peer.budget_at = now;
         }
         if peer.budget >= cost {
@@ -187,19 +194,19 @@ impl Peers {
         }
         let complain = now >= peer.warn_at;
         if complain {
-            peer.warn_at = now + WARNING_INTERVAL;
+            peer.warn_at = now + FLOOD_REPORT_INTERVAL;
         }
         (false, complain)
     }
 
     /// Counts a protocol violation by `peer`. Returns true if the peer is now banned.
     pub(super) fn record_offence(&mut self, now: Instant, peer: NodeId) -> bool {
-        let Some(offender) = self.offender(now, peer) else {
+        let Some(offender) = self.get_or_insert_offender(now, peer) else {
             return false;
         };
         offender.offences.add(now, REQUEST_WEIGHT);
         offender.total += 1;
-        let too_many = offender.offences.amount(now) >= OFFENCES_MAX;
+        let too_many = offender.offences.amount(now) >= VIOLATION_BAN_THRESHOLD;
         if too_many {
             offender.banned_until = now + BAN_DURATION;
             offender.may_come = false;
@@ -211,7 +218,7 @@ impl Peers {
     /// Records that `peer` has an incompatible protocol version. Returns when it can be dialled again.
     pub(super) fn record_incompatible_version(&mut self, now: Instant, peer: NodeId) -> Instant {
         let until = now + INCOMPATIBLE_REDIAL_DELAY;
-        if let Some(offender) = self.offender(now, peer) {
+        if let Some(offender) = self.get_or_insert_offender(now, peer) {
             offender.banned_until = offender.banned_until.max(until);
             offender.may_come = true;
         }
@@ -228,8 +235,8 @@ impl Peers {
         self.offenders.get(&peer).map_or(0, |offender| offender.total)
     }
 
-    /// Returns the peers whose `Hello` is overdue.
-    pub(super) fn overdue_hellos(&self, now: Instant) -> alloc::vec::Vec<NodeId> {
+    /// Returns the connected peers that have not sent their first message (`Hello`) within `HELLO_TIMEOUT`.
+    pub(super) fn peers_with_overdue_hello(&self, now: Instant) -> alloc::vec::Vec<NodeId> {
         let late = |peer: &Peer| peer.greeted.is_none() && now.since(peer.since) >= HELLO_TIMEOUT;
         self.peers.iter().filter(|(_, peer)| late(peer)).map(|(id, _)| *id).collect()
     }
@@ -242,7 +249,7 @@ impl Peers {
         });
     }
 
-    fn offender(&mut self, now: Instant, peer: NodeId) -> Option<&mut Offender> {
+    fn get_or_insert_offender(&mut self, now: Instant, peer: NodeId) -> Option<&mut Offender> {
         if self.offenders.len() >= OFFENDERS_MAX && !self.offenders.contains_key(&peer) {
             return None;
         }
@@ -263,7 +270,7 @@ mod tests {
     }
 
     fn connect(peers: &mut Peers, now: Instant, dialler: NodeId, number: u64) -> ConnectionDecision {
-        peers.connected(now, dialler, HIGH, ConnectionId(number), None)
+        peers.register_connection(now, dialler, HIGH, ConnectionId(number), None)
     }
 
     #[test]
@@ -281,8 +288,8 @@ mod tests {
         let mut peers = Peers::default();
         connect(&mut peers, at(0), LOW, 1);
         assert_eq!(connect(&mut peers, at(10_000), HIGH, 2), ConnectionDecision::Take(Some(ConnectionId(1))));
-        assert!(!peers.disconnected(HIGH, ConnectionId(1)), "the end of the old one is no news");
-        assert!(peers.disconnected(HIGH, ConnectionId(2)));
+        assert!(!peers.remove_connection(HIGH, ConnectionId(1)), "closing the replaced connection changes nothing");
+        assert!(peers.remove_connection(HIGH, ConnectionId(2)));
     }
 
     #[test]
@@ -303,9 +310,9 @@ mod tests {
         let mut peers = Peers::default();
         connect(&mut peers, at(0), LOW, 1);
         let responses: alloc::vec::Vec<_> =
-            (0..MESSAGE_BUDGET * 2).map(|_| peers.charge_budget(at(1), HIGH, 1)).collect();
-        assert_eq!(responses.iter().filter(|(done, _)| *done).count(), MESSAGE_BUDGET as usize);
+            (0..MESSAGE_COST_BURST * 2).map(|_| peers.charge_rate_limit(at(1), HIGH, 1)).collect();
+        assert_eq!(responses.iter().filter(|(done, _)| *done).count(), MESSAGE_COST_BURST as usize);
         assert_eq!(responses.iter().filter(|(_, complain)| *complain).count(), 1);
-        assert_eq!(peers.charge_budget(at(1000), HIGH, 1000), (true, false));
+        assert_eq!(peers.charge_rate_limit(at(1000), HIGH, 1000), (true, false));
     }
 }

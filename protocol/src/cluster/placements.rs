@@ -12,11 +12,12 @@ use super::Cluster;
 use super::query::{node_index_for, without_load};
 use crate::identity::NodeId;
 
-/// The maximum number of remembered clients. Further clients are assigned a node but are not recorded.
-const CLIENTS_MAX: usize = 64 * 1024;
+/// The maximum number of clients whose assigned node is remembered. Further clients are assigned a node, but the
+/// assignment is not recorded.
+const ASSIGNED_CLIENTS_MAX: usize = 64 * 1024;
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Placements {
+pub(super) struct ClientAssignments {
     node_of: BTreeMap<u64, NodeId>,
     clients: BTreeMap<NodeId, usize>,
 }
@@ -28,17 +29,17 @@ impl Cluster {
     pub fn nodes_for_new_client(&mut self, client: u64) -> Vec<(NodeId, Option<SocketAddr>)> {
         let mut nodes = without_load(self.nodes_for_clients());
         let ids: Vec<NodeId> = nodes.iter().map(|(node, _)| *node).collect();
-        let first = self.placements.place(client, &ids, node_index_for(client, ids.len()));
+        let first = self.placements.assign_node(client, &ids, node_index_for(client, ids.len()));
         nodes.rotate_left(first);
         nodes
     }
 }
 
-impl Placements {
+impl ClientAssignments {
     /// Assigns a node to `client`, and returns its index in `nodes`. The client keeps its previous node unless another
     /// node has at least two clients fewer. Otherwise the client gets the first node with the fewest clients, searching
     /// from index `turn`.
-    pub(super) fn place(&mut self, client: u64, nodes: &[NodeId], turn: usize) -> usize {
+    pub(super) fn assign_node(&mut self, client: u64, nodes: &[NodeId], turn: usize) -> usize {
         let clients = |place: usize| self.clients.get(&nodes[place]).copied().unwrap_or(0);
         let in_turn = (turn..nodes.len()).chain(0..turn);
         let Some(fewest) = in_turn.min_by_key(|place| clients(*place)) else { return 0 };
@@ -49,7 +50,7 @@ impl Placements {
         if let Some(clients) = self.node_of.remove(&client).and_then(|node| self.clients.get_mut(&node)) {
             *clients -= 1;
         }
-        if self.node_of.len() < CLIENTS_MAX {
+        if self.node_of.len() < ASSIGNED_CLIENTS_MAX {
             self.node_of.insert(client, nodes[fewest]);
             *self.clients.entry(nodes[fewest]).or_default() += 1;
         }
@@ -67,18 +68,20 @@ mod tests {
         (0..count).map(|number| NodeId([number; 16])).collect()
     }
 
-    fn shares(placements: &mut Placements, nodes: &[NodeId], clients: &[u64]) -> Vec<usize> {
+    fn clients_per_node(placements: &mut ClientAssignments, nodes: &[NodeId], clients: &[u64]) -> Vec<usize> {
         let mut shares = alloc::vec![0; nodes.len()];
-        clients.iter().for_each(|client| shares[placements.place(*client, nodes, *client as usize % nodes.len())] += 1);
+        clients
+            .iter()
+            .for_each(|client| shares[placements.assign_node(*client, nodes, *client as usize % nodes.len())] += 1);
         shares
     }
 
     #[test]
     fn a_new_node_gets_its_share_when_clients_are_set_up_again() {
-        let (mut placements, clients) = (Placements::default(), Vec::from_iter(0..40));
-        assert_eq!(shares(&mut placements, &nodes(1), &clients), [40]);
-        assert_eq!(shares(&mut placements, &nodes(2), &clients), [20, 20]);
-        assert_eq!(shares(&mut placements, &nodes(1), &clients), [40], "the other is off");
+        let (mut placements, clients) = (ClientAssignments::default(), Vec::from_iter(0..40));
+        assert_eq!(clients_per_node(&mut placements, &nodes(1), &clients), [40]);
+        assert_eq!(clients_per_node(&mut placements, &nodes(2), &clients), [20, 20]);
+        assert_eq!(clients_per_node(&mut placements, &nodes(1), &clients), [40], "the second node is down");
     }
 
     proptest! {
@@ -87,11 +90,11 @@ mod tests {
             clients in prop::collection::btree_set(any::<u64>(), 1..200),
             count in 1u8..20,
         ) {
-            let (mut placements, clients, nodes) = (Placements::default(), Vec::from_iter(clients), nodes(count));
+            let (mut placements, clients, nodes) = (ClientAssignments::default(), Vec::from_iter(clients), nodes(count));
             let even = clients.len() / nodes.len();
-            prop_assert!(shares(&mut placements, &nodes, &clients).iter().all(|share| (even..=even + 1).contains(share)));
+            prop_assert!(clients_per_node(&mut placements, &nodes, &clients).iter().all(|share| (even..=even + 1).contains(share)));
             let before = placements.node_of.clone();
-            shares(&mut placements, &nodes, &clients);
+            clients_per_node(&mut placements, &nodes, &clients);
             prop_assert_eq!(before, placements.node_of);
         }
     }

@@ -7,7 +7,7 @@ use crate::label::Label;
 use crate::message::NODE_NAME_MAX;
 use crate::wire::BoundedBytes;
 
-/// The details that a node advertises for display and for client configuration.
+/// A node's display name, addresses and client port, which the node advertises to its peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Profile {
     /// The display name, or empty if unknown.
@@ -19,7 +19,7 @@ pub(super) struct Profile {
 }
 
 impl Profile {
-    /// Creates a profile from untrusted input, sanitising and truncating the name.
+    /// Creates a node's profile from the untrusted values that a peer sent. The name is sanitised and truncated.
     pub(super) fn from_wire(name: &[u8], client_port: u16, addresses: &[SocketAddr]) -> Self {
         Self { name: Label::sanitised(name), client_port, addresses: addresses.to_vec() }
     }
@@ -29,7 +29,7 @@ impl Profile {
         self.addresses.iter().map(|address| self.client_address(*address)).collect()
     }
 
-    /// Returns the name in its wire form.
+    /// Returns the node's display name in the form in which it is sent to peers.
     pub(super) fn wire_name(&self) -> BoundedBytes<NODE_NAME_MAX> {
         BoundedBytes::truncated(self.name.as_bytes())
     }
@@ -51,7 +51,7 @@ mod tests {
     #[test]
     fn name_is_stripped_of_control_characters_and_truncated() {
         assert_eq!(&*Profile::from_wire(b"lab1\x1b[2J\n", 0, &[]).name, "lab1[2J");
-        assert_eq!(Profile::from_wire(&[0xff; 64], 0, &[]).name.len(), 63, "three bytes for each that is no letter");
+        assert_eq!(Profile::from_wire(&[0xff; 64], 0, &[]).name.len(), 63, "each invalid byte becomes a 3-byte U+FFFD");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Read-only queries that the driver can make at any time.
+//! Read-only queries of the cluster state, which the node can make at any time.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -8,17 +8,18 @@ use core::time::Duration;
 
 use super::Cluster;
 use crate::health::{FetchPlan, Source};
-use crate::identity::{Incarnation, Key, NodeId, affinity};
+use crate::identity::{Incarnation, Key, NodeId, rendezvous_hash};
 use crate::membership::Contact;
 use crate::message::{Head, PurgeCause, Scope};
 use crate::popularity::REQUEST_WEIGHT;
 use crate::rendezvous::coordinator;
 
-/// An object read from a peer is cached locally if its recent local request count reaches this, in units of
-/// [`REQUEST_WEIGHT`].
-const KEEP_LOCALLY_DEMAND: u32 = 4 * REQUEST_WEIGHT;
-/// Loads are compared in steps of this size. With finer steps, all clients would be sent to the same node.
-const LOAD_STEP: u8 = 32;
+/// An object that is read from a peer is also cached on this node if this node's clients have recently requested it
+/// this often. Each request counts as [`REQUEST_WEIGHT`].
+const LOCAL_CACHING_REQUESTS_MIN: u32 = 4 * REQUEST_WEIGHT;
+/// When nodes are ordered for a client, their loads (0 to 255) are compared in steps of this size. With finer steps,
+/// all clients would be sent to the one node with the lowest load.
+const LOAD_COMPARISON_STEP: u8 = 32;
 /// How long a peer's report of its most requested packages stays valid.
 const TOP_REQUESTS_TTL: Duration = Duration::from_secs(180);
 
@@ -26,13 +27,13 @@ const TOP_REQUESTS_TTL: Duration = Duration::from_secs(180);
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Status {
-    /// This node's current incarnation.
+    /// The number that identifies this node's current run.
     pub incarnation: Incarnation,
     /// This node's latest status summary.
     pub head: Head,
     /// The live members other than this node, ordered by ID.
     pub members: Vec<MemberStatus>,
-    /// The memory used by the copies of the peers' inventories, in bytes.
+    /// The memory used by this node's copies of the peers' inventories of cached keys, in bytes.
     pub mirrors_bytes: usize,
 }
 
@@ -52,7 +53,8 @@ pub struct MemberStatus {
     pub connected: bool,
     /// The member's latest known status summary.
     pub head: Option<Head>,
-    /// Whether the local copy of the member's inventory is up to date with `head`.
+    /// Whether this node's copy of the member's inventory of cached keys is up to date with the member's latest status
+    /// summary.
     pub current: bool,
     /// The number of protocol violations by the member.
     pub offences: u64,
@@ -71,27 +73,29 @@ impl Cluster {
 
     /// Returns the peers that probably have `key`, best first. This node's own cache is not considered.
     ///
-    /// The plan is only a hint. A peer may have evicted the object, and about 2 in 10,000 lookups are false positives.
-    /// Peers that are dead, disconnected or known to have sent corrupt data are excluded. If all sources fail, send
-    /// [`super::Input::RequestLease`] with the last one as `broken`.
+    /// The result is only a hint. A peer may have evicted the object, and about 2 in 10,000 lookups are false
+    /// positives. Peers that are dead, disconnected or known to have sent corrupt data are excluded. If all listed
+    /// peers fail, send [`super::Input::RequestLease`] with the last failed peer as `broken`.
     pub fn plan_fetch(&self, key: Key) -> FetchPlan {
-        let holders = self.replicas.holders(key.short_hash()).filter(|peer| self.is_usable(*peer));
-        let (far, near): (Vec<NodeId>, Vec<NodeId>) = holders.partition(|peer| self.is_far(*peer));
-        // The parent zone comes first, because every other zone would send the object over two links.
+        let holders = self.replicas.peers_with_hash(key.short_hash()).filter(|peer| self.is_live_and_connected(*peer));
+        let (far, near): (Vec<NodeId>, Vec<NodeId>) = holders.partition(|peer| self.is_in_other_zone(*peer));
+        // Among the other zones, prefer the parent zone, through which this zone downloads. From any other zone, the
+        // object would have to cross two links between zones.
         let (in_parent, elsewhere): (Vec<NodeId>, Vec<NodeId>) =
             far.into_iter().partition(|peer| self.zones.is_in_parent_zone(*peer));
-        let (sources, mut others) = (self.rank(key, near), self.rank(key, elsewhere));
-        others.sort_by_cached_key(|source| self.zones.upstream_instead_of(source.peer).is_some());
-        let far_sources = [self.rank(key, in_parent), others].concat();
-        let wanted = self.replication.local_popularity().amount(self.now, &key) >= KEEP_LOCALLY_DEMAND;
-        // Keep the object if only one peer has it, because that peer can evict it or leave at any time.
+        let (sources, mut others) = (self.rank_sources(key, near), self.rank_sources(key, elsewhere));
+        others.sort_by_cached_key(|source| self.zones.upstream_route_if_faster(source.peer).is_some());
+        let far_sources = [self.rank_sources(key, in_parent), others].concat();
+        let wanted = self.replication.local_popularity().amount(self.now, &key) >= LOCAL_CACHING_REQUESTS_MIN;
+        // Cache the object locally if it is popular here, or if only one peer has it. That peer can evict the object or
+        // leave at any time.
         let keep = wanted || sources.len() < 2;
         FetchPlan { sources, far_sources, keep }
     }
 
-    fn rank(&self, key: Key, holders: Vec<NodeId>) -> Vec<Source> {
+    fn rank_sources(&self, key: Key, holders: Vec<NodeId>) -> Vec<Source> {
         let mut sources =
-            self.health.sources(self.now, key, holders.into_iter().map(|peer| (peer, self.load_of(peer))));
+            self.health.best_sources(self.now, key, holders.into_iter().map(|peer| (peer, self.load_of(peer))));
         for source in &mut sources {
             source.hedge_after = source.hedge_after.max(self.response_time(source.peer));
         }
@@ -99,8 +103,8 @@ impl Cluster {
     }
 
     /// Returns whether this node's cache contains `key`.
-    pub fn holds(&self, key: Key) -> bool {
-        self.inventory.holds(key.short_hash())
+    pub fn has_cached(&self, key: Key) -> bool {
+        self.inventory.contains_hash(key.short_hash())
     }
 
     /// Returns how many other live nodes probably have `key`, not counting draining nodes.
@@ -110,44 +114,46 @@ impl Cluster {
 
     /// Returns how many other live nodes of this zone probably have `key`, not counting draining nodes. Eviction uses
     /// this to remove duplicates first.
-    pub fn copies_nearby(&self, key: Key) -> usize {
-        self.non_draining_holders(key).filter(|peer| !self.is_far(*peer)).count()
+    pub fn copies_in_own_zone(&self, key: Key) -> usize {
+        self.non_draining_holders(key).filter(|peer| !self.is_in_other_zone(*peer)).count()
     }
 
     /// Returns whether this node would get `key` from another node instead of upstream.
     pub fn is_available_from_peers(&self, key: Key) -> bool {
-        self.non_draining_holders(key).any(|peer| self.zones.upstream_instead_of(peer).is_none())
+        self.non_draining_holders(key).any(|peer| self.zones.upstream_route_if_faster(peer).is_none())
     }
 
-    /// Returns whether this node should be the first to prefetch `key`. The result is false in a zone that has a parent
-    /// zone, because the parent zone prefetches.
+    /// Returns whether this node should be the first node to prefetch `key`. The result is false if this node's zone
+    /// downloads through another zone (its parent zone), because the parent zone does the prefetching.
     pub fn should_prefetch(&self, key: Key) -> bool {
-        let coordinator = coordinator(key, self.coordinators_in(self.first_scope()).iter().copied());
+        let coordinator = coordinator(key, self.coordinators_in(self.first_lease_scope()).iter().copied());
         !self.zones.view.has_parent() && coordinator.is_none_or(|node| node == self.own)
     }
 
-    /// Returns whether another node is responsible for keeping this zone's last copy of `key`. All nodes agree on which
-    /// holder that is, so two nodes that free space at the same time do not both evict the object.
-    pub fn is_spare(&self, key: Key) -> bool {
-        let own = (affinity(self.own, key), self.own);
-        self.non_draining_holders(key).any(|peer| !self.is_far(peer) && (affinity(peer, key), peer) > own)
+    /// Returns whether another node of this zone is responsible for keeping the zone's last copy of `key`, so that this
+    /// node can evict its own copy. All nodes agree on the responsible node, so two nodes that free disk space at the
+    /// same time do not both evict the object.
+    pub fn is_redundant_copy(&self, key: Key) -> bool {
+        let own = (rendezvous_hash(self.own, key), self.own);
+        self.non_draining_holders(key)
+            .any(|peer| !self.is_in_other_zone(peer) && (rendezvous_hash(peer, key), peer) > own)
     }
 
     fn non_draining_holders(&self, key: Key) -> impl Iterator<Item = NodeId> {
         let stays = |peer: &NodeId| self.heads.get(*peer).is_some_and(|head| !head.draining);
-        self.replicas.holders(key.short_hash()).filter(|peer| self.is_live(*peer)).filter(stays)
+        self.replicas.peers_with_hash(key.short_hash()).filter(|peer| self.is_live(*peer)).filter(stays)
     }
 
-    /// Returns the cause of a purge that matches these keys or this URL and was issued since the object's last
-    /// revalidation, `age` ago. A peer that still offers such an object has not received the purge yet.
-    pub fn is_purged(&self, names: &[Key], url: &str, age: Duration) -> Option<PurgeCause> {
-        self.purges.is_purged(self.now, names, url, age)
+    /// Checks whether an object, given by its keys and its URL, has been purged since it was last revalidated `age`
+    /// ago. Returns the cause of that purge. A peer that still offers such an object has not received the purge yet.
+    pub fn purge_cause(&self, names: &[Key], url: &str, age: Duration) -> Option<PurgeCause> {
+        self.purges.purge_cause(self.now, names, url, age)
     }
 
-    /// Returns the number of nodes that share the site's upstream bandwidth limit: this node, plus the rate-limited
-    /// peers that have reported that they are downloading.
-    pub fn uplink_users(&self) -> usize {
-        self.uplink.users()
+    /// Returns the number of nodes that share the site's upstream bandwidth limit: this node, plus the peers that have
+    /// reported that they are downloading under that limit.
+    pub fn nodes_sharing_uplink(&self) -> usize {
+        self.uplink.sharing_node_count()
     }
 
     /// Returns the remaining backoff time for an upstream that has rate-limited a node of the site.
@@ -155,7 +161,8 @@ impl Cluster {
         self.backoffs.remaining(self.now, upstream)
     }
 
-    /// Returns the coordinator for `key`, or this node if no node is eligible.
+    /// Returns the node that grants the download leases for `key` (its coordinator). Returns this node if no node is
+    /// eligible.
     pub fn coordinator_for(&self, key: Key) -> NodeId {
         coordinator(key, self.coordinators.iter().copied()).unwrap_or(self.own)
     }
@@ -167,7 +174,7 @@ impl Cluster {
 
     /// Returns the live members that are connected, ordered by ID.
     pub fn reachable_members(&self) -> impl Iterator<Item = NodeId> {
-        self.membership.live_members().keys().copied().filter(|peer| self.peers.is_greeted(*peer))
+        self.membership.live_members().keys().copied().filter(|peer| self.peers.has_sent_hello(*peer))
     }
 
     /// Returns a node's display name, if it has sent one.
@@ -180,8 +187,10 @@ impl Cluster {
     /// the client, and rotates the order of nodes with similar load.
     pub fn nodes_by_load(&self, client: u64) -> Vec<(NodeId, Option<SocketAddr>)> {
         let mut nodes = self.nodes_for_clients();
-        nodes.sort_by_key(|(load, ..)| *load / LOAD_STEP);
-        for equals in nodes.chunk_by_mut(|(one, ..), (next, ..)| one / LOAD_STEP == next / LOAD_STEP) {
+        nodes.sort_by_key(|(load, ..)| *load / LOAD_COMPARISON_STEP);
+        for equals in
+            nodes.chunk_by_mut(|(one, ..), (next, ..)| one / LOAD_COMPARISON_STEP == next / LOAD_COMPARISON_STEP)
+        {
             equals.rotate_left(node_index_for(client, equals.len()));
         }
         without_load(nodes)
@@ -194,7 +203,7 @@ impl Cluster {
             .membership
             .live_members()
             .values()
-            .filter(|contact| self.is_usable(contact.node) && stays(contact.node));
+            .filter(|contact| self.is_live_and_connected(contact.node) && stays(contact.node));
         let own_address = self.config.addresses.first().map(|address| self.own_profile().client_address(*address));
         let own = (self.head.load, self.own, own_address);
         let mut nodes: Vec<_> = others
@@ -205,9 +214,9 @@ impl Cluster {
         nodes
     }
 
-    /// Returns the most requested package names in the site, in descending order, with counts in units of
+    /// Returns the most requested package names in the site, in descending order. Each request counts as
     /// [`REQUEST_WEIGHT`].
-    pub fn popular_names(&self, count: usize) -> Vec<(String, u64)> {
+    pub fn popular_package_names(&self, count: usize) -> Vec<(String, u64)> {
         let mut sums: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
         for (name, amount) in self.names.most_requested(self.now, count.max(64)) {
             *sums.entry(name).or_default() += u64::from(amount);
@@ -223,9 +232,9 @@ impl Cluster {
             .collect()
     }
 
-    /// Returns the most requested package names on this node, in descending order, with counts in units of
+    /// Returns the most requested package names on this node, in descending order. Each request counts as
     /// [`REQUEST_WEIGHT`].
-    pub fn local_name_counts(&self, count: usize) -> Vec<(String, u32)> {
+    pub fn local_package_request_counts(&self, count: usize) -> Vec<(String, u32)> {
         let names = self.names.most_requested(self.now, count).into_iter();
         names.map(|(name, amount)| (String::from_utf8_lossy(&name).into_owned(), amount)).collect()
     }
@@ -237,9 +246,9 @@ impl Cluster {
             name: self.profiles.get(&contact.node).map_or_else(String::new, |profile| String::from(&*profile.name)),
             address: contact.address,
             client_address: self.client_address(contact),
-            connected: self.peers.is_greeted(contact.node),
+            connected: self.peers.has_sent_hello(contact.node),
             head: self.heads.get(contact.node).copied(),
-            current: self.replicas.is_current(contact.node),
+            current: self.replicas.is_up_to_date(contact.node),
             offences: self.peers.offence_count(contact.node),
         };
         Status {
@@ -250,11 +259,12 @@ impl Cluster {
         }
     }
 
-    /// Returns a node in `scope`, other than `requester`, that probably has `key`. Returns `None` if `requester`
-    /// appears to have the key itself, because it then needs a different version.
-    pub(super) fn holder_for(&self, scope: Scope, requester: NodeId, key: Key) -> Option<NodeId> {
-        let own = self.inventory.holds(key.short_hash());
-        if self.replicas.holds(requester, key.short_hash()) || (own && requester == self.own) {
+    /// Returns a node that probably has `key`, for `requester` to read from. `scope` selects whether to search the
+    /// whole site or only this zone. Returns `None` if `requester` appears to have the key itself, because it then
+    /// needs a different version of the object.
+    pub(super) fn find_peer_with_object(&self, scope: Scope, requester: NodeId, key: Key) -> Option<NodeId> {
+        let own = self.inventory.contains_hash(key.short_hash());
+        if self.replicas.peer_has_hash(requester, key.short_hash()) || (own && requester == self.own) {
             return None;
         }
         if own {
@@ -263,13 +273,13 @@ impl Cluster {
         self.plan_fetch(key)
             .into_all_sources()
             .next()
-            .filter(|source| scope == Scope::Site || !self.is_far(source.peer))
+            .filter(|source| scope == Scope::Site || !self.is_in_other_zone(source.peer))
             .map(|source| source.peer)
             .filter(|peer| *peer != requester)
     }
 
-    fn is_usable(&self, peer: NodeId) -> bool {
-        self.is_live(peer) && self.peers.is_greeted(peer)
+    fn is_live_and_connected(&self, peer: NodeId) -> bool {
+        self.is_live(peer) && self.peers.has_sent_hello(peer)
     }
 
     fn client_address(&self, contact: &Contact) -> Option<SocketAddr> {
@@ -289,7 +299,8 @@ pub(super) fn without_load(nodes: Vec<(u8, NodeId, Option<SocketAddr>)>) -> Vec<
 /// Maps `client` to one of `count` nodes. Consecutive numbers, such as LAN addresses, are spread evenly. With a random
 /// assignment, the busiest of 100 nodes would have 50% more clients than average.
 pub(super) const fn node_index_for(client: u64, count: usize) -> usize {
-    /// 2^64 divided by the golden ratio. Any number of its consecutive multiples is spread evenly.
+    /// 2^64 divided by the golden ratio. Multiplying consecutive numbers by this constant spreads them evenly over the
+    /// range of `u64` (Fibonacci hashing).
     const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
     ((client.wrapping_mul(GOLDEN_RATIO) as u128 * count as u128) >> 64) as usize
 }

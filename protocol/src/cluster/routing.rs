@@ -1,11 +1,14 @@
-//! Takes a lease request through its stages, until the driver knows where to read the content.
+//! Takes a request for a download lease through its stages, until it is decided from which peer or upstream the node
+//! reads the content.
 //!
-//! In a site with one zone, the only stage is the site's lease. Otherwise a node first requests its zone's lease. Only
-//! the holder of that lease then looks for the content in other zones, and finally requests the site's lease.
+//! In a site with one zone, the node requests only the site-wide download lease. In a site with several zones, the node
+//! first requests the download lease of its own zone. Only the node that gets the zone's lease then looks for the
+//! content in other zones, and finally requests the site-wide lease.
 //!
-//! A node that knows the content's digest also requests the lease for the content's URL (the alias), in parallel with
-//! each lease request. This finds a node that is downloading the same file without knowing the digest. It also directs
-//! later nodes that know only the URL to this download.
+//! A file has a key for its digest and a key for its URL. A node that knows the digest requests the download lease for
+//! the URL's key (the alias) in parallel with the lease for the digest's key. The alias request finds a node that is
+//! downloading the same file without knowing the digest. The request also directs later nodes that know only the URL to
+//! this download.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -19,61 +22,68 @@ use crate::output::Output;
 use crate::time::Instant;
 use crate::zones::{LeaseDetails, Route};
 
-/// Timeout for the additional lease request for the content's URL. Without a response, the download goes ahead.
-const ALIAS_TIMEOUT: Duration = Duration::from_millis(200);
+/// A node that requests a download lease by digest also requests a lease for the file's URL. This is the timeout for
+/// that second request. Without a response, the download goes ahead.
+const URL_LEASE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// A lease request that has no response yet.
+/// A request for a download lease that has no response yet.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LeaseRequest {
     details: LeaseDetails,
-    /// The source that has just failed.
+    /// The peer from which this node has just failed to read the object, if any.
     broken: Option<NodeId>,
-    /// Whether the zone's lease or the site's lease is being requested.
+    /// Whether the download lease is being requested for this node's zone or for the whole site.
     scope: Scope,
-    /// Whether this node already holds the zone's lease.
+    /// Whether this node already holds the download lease of its own zone.
     has_zone_lease: bool,
-    /// `None` until the download lease is granted. Then whether a coordinator granted it, so that other nodes know of
-    /// the download.
+    /// `None` until the download lease is granted. `Some(true)` means that a coordinator granted the lease, so other
+    /// nodes know of the download. `Some(false)` means that no coordinator responded.
     grant: Option<bool>,
-    alias: AliasState,
+    alias: UrlLeaseState,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum AliasState {
+enum UrlLeaseState {
     Pending {
         coordinator: NodeId,
         until: Instant,
     },
-    /// The node that is downloading the URL, if any.
+    /// The lease request for the URL is finished. The value is the node that is already downloading the URL, if any.
     Answered(Option<NodeId>),
 }
 
 impl LeaseRequest {
     pub(super) const fn deadline(&self) -> Option<Instant> {
         match self.alias {
-            AliasState::Pending { until, .. } => Some(until),
-            AliasState::Answered(_) => None,
+            UrlLeaseState::Pending { until, .. } => Some(until),
+            UrlLeaseState::Answered(_) => None,
         }
     }
 }
 
 impl Cluster {
-    /// Starts a lease request for `key`, unless a request for that key is pending. One response then serves both.
+    /// Starts a download lease request for `key`. If a request for that key is already pending, no second request is
+    /// started, and the response to the pending request applies to both.
     pub(super) fn request_lease(&mut self, key: Key, broken: Option<NodeId>, details: LeaseDetails) {
         if self.lease_requests.contains_key(&key) {
             return;
         }
         self.refresh_zones();
-        let (scope, alias) = (self.first_scope(), AliasState::Answered(None));
-        self.request_in_scope(key, LeaseRequest { details, broken, scope, has_zone_lease: false, grant: None, alias });
+        let (scope, alias) = (self.first_lease_scope(), UrlLeaseState::Answered(None));
+        self.request_lease_in_scope(
+            key,
+            LeaseRequest { details, broken, scope, has_zone_lease: false, grant: None, alias },
+        );
     }
 
-    /// Returns which lease a download requests first: the zone's in a site with several zones, otherwise the site's.
-    pub(super) fn first_scope(&self) -> Scope {
-        if self.zones.view.has_far_zones() { Scope::Zone } else { Scope::Site }
+    /// Returns the scope of the first lease that a download requests: this node's zone if the site has several zones,
+    /// otherwise the whole site.
+    pub(super) fn first_lease_scope(&self) -> Scope {
+        if self.zones.view.has_multiple_zones() { Scope::Zone } else { Scope::Site }
     }
 
-    /// Returns the nodes that can grant leases in `scope`.
+    /// Returns the nodes that can grant download leases for the whole site or for this node's zone, depending on
+    /// `scope`.
     pub(super) fn coordinators_in(&self, scope: Scope) -> &[NodeId] {
         match scope {
             Scope::Site => &self.coordinators,
@@ -81,71 +91,78 @@ impl Cluster {
         }
     }
 
-    fn request_in_scope(&mut self, key: Key, mut request: LeaseRequest) {
+    fn request_lease_in_scope(&mut self, key: Key, mut request: LeaseRequest) {
         let LeaseRequest { broken, scope, .. } = request;
-        // After a failure, the node that has the URL's lease may be the failed source itself.
+        // Do not request the additional lease for the file's URL after a source has failed, because the node that holds
+        // the URL's lease may be that failed source.
         if let Some(alias) = request.details.alias.filter(|_| broken.is_none()) {
-            request.alias = self.request_alias(scope, key, alias);
+            request.alias = self.request_url_lease(scope, key, alias);
         }
         self.lease_requests.insert(key, request);
-        let holder = (broken.is_none() && !request.has_zone_lease).then(|| self.holder_for(scope, self.own, key));
+        let holder =
+            (broken.is_none() && !request.has_zone_lease).then(|| self.find_peer_with_object(scope, self.own, key));
         self.with_leases(scope, |leases, context, out| {
             leases.request_lease(context, key, broken, holder.flatten(), out)
         });
     }
 
-    fn request_alias(&mut self, scope: Scope, key: Key, alias: Key) -> AliasState {
+    fn request_url_lease(&mut self, scope: Scope, key: Key, alias: Key) -> UrlLeaseState {
         match self.with_leases(scope, |leases, context, _| leases.coordinator_for(context, alias)) {
-            Some(coordinator) if coordinator == self.own => AliasState::Answered(
-                self.with_leases(scope, |leases, context, _| leases.decide_alias(context.now, context.own, alias)),
-            ),
-            Some(coordinator) if self.zones.report(coordinator).is_some() => {
+            Some(coordinator) if coordinator == self.own => {
+                UrlLeaseState::Answered(self.with_leases(scope, |leases, context, _| {
+                    leases.decide_url_lease_request(context.now, context.own, alias)
+                }))
+            }
+            Some(coordinator) if self.zones.zone_report_of(coordinator).is_some() => {
                 self.send(coordinator, Message::AliasRequest(scope, key, alias));
-                AliasState::Pending {
+                UrlLeaseState::Pending {
                     coordinator,
-                    until: self.now + ALIAS_TIMEOUT.max(self.response_time(coordinator)),
+                    until: self.now + URL_LEASE_TIMEOUT.max(self.response_time(coordinator)),
                 }
             }
-            // A coordinator that runs an earlier imirror version would not respond. It learns of the download from the
-            // lease renewals.
-            _ => AliasState::Answered(None),
+            // Do not request the URL's lease from a coordinator that runs an earlier imirror version, because it would
+            // not respond. That coordinator learns of the download when this node renews its leases.
+            _ => UrlLeaseState::Answered(None),
         }
     }
 
     pub(super) fn handle_lease_request(&mut self, scope: Scope, from: NodeId, key: Key, broken: Option<NodeId>) {
-        let holder = self.holder_for(scope, from, key);
-        self.with_leases(scope, |leases, context, out| leases.handle_request(context, from, key, broken, holder, out));
+        let holder = self.find_peer_with_object(scope, from, key);
+        self.with_leases(scope, |leases, context, out| {
+            leases.handle_lease_request(context, from, key, broken, holder, out)
+        });
     }
 
-    pub(super) fn handle_alias_request(&mut self, scope: Scope, from: NodeId, key: Key, alias: Key) {
-        let fetcher = self.with_leases(scope, |leases, context, _| leases.decide_alias(context.now, from, alias));
+    pub(super) fn handle_url_lease_request(&mut self, scope: Scope, from: NodeId, key: Key, alias: Key) {
+        let fetcher =
+            self.with_leases(scope, |leases, context, _| leases.decide_url_lease_request(context.now, from, alias));
         self.send(from, Message::AliasVerdict(key, fetcher));
     }
 
-    pub(super) fn handle_alias_verdict(&mut self, from: NodeId, key: Key, fetcher: Option<NodeId>) {
+    pub(super) fn handle_url_lease_response(&mut self, from: NodeId, key: Key, fetcher: Option<NodeId>) {
         let Some(request) = self.lease_requests.get_mut(&key) else { return };
-        if matches!(request.alias, AliasState::Pending { coordinator, .. } if coordinator == from) {
-            request.alias = AliasState::Answered(fetcher);
-            self.continue_request(key);
+        if matches!(request.alias, UrlLeaseState::Pending { coordinator, .. } if coordinator == from) {
+            request.alias = UrlLeaseState::Answered(fetcher);
+            self.continue_lease_request(key);
         }
     }
 
-    /// Runs the timers of the leases and of the lease requests.
-    pub(super) fn advance_leases(&mut self) {
-        self.with_all_leases(|leases, context, out| leases.advance(context, out));
+    /// Renews this node's download leases if a renewal is due, and handles the lease requests that have timed out.
+    pub(super) fn run_lease_timers(&mut self) {
+        self.with_all_leases(|leases, context, out| leases.run_due_timers(context, out));
         let overdue = self.lease_requests.iter().filter_map(|(key, request)| match request.alias {
-            AliasState::Pending { coordinator, until } if until <= self.now => Some((coordinator, *key)),
+            UrlLeaseState::Pending { coordinator, until } if until <= self.now => Some((coordinator, *key)),
             _ => None,
         });
         for (coordinator, key) in overdue.collect::<Vec<_>>() {
-            self.handle_alias_verdict(coordinator, key, None);
+            self.handle_url_lease_response(coordinator, key, None);
         }
     }
 
     /// Releases this node's zone and site leases for `key`, and cancels any pending lease request for `key`.
     pub(super) fn release_leases(&mut self, key: Key, stored: bool) {
         self.lease_requests.remove(&key);
-        self.with_all_leases(|leases, context, out| leases.end_download(context, key, stored, out));
+        self.with_all_leases(|leases, context, out| leases.release_lease(context, key, stored, out));
     }
 
     pub(super) fn with_all_leases(&mut self, action: impl Fn(&mut Leases, &LeaseContext<'_>, &mut Outbox)) {
@@ -153,7 +170,8 @@ impl Cluster {
         self.with_leases(Scope::Site, &action);
     }
 
-    /// Runs `action` on the leases of `scope`, and continues the lease requests for which `action` produced a response.
+    /// Runs `action` on the download leases of the site or of this zone, depending on `scope`. If `action` produces the
+    /// response to a pending lease request, that request moves on to its next stage.
     pub(super) fn with_leases<T>(
         &mut self,
         scope: Scope,
@@ -171,37 +189,38 @@ impl Cluster {
             match output {
                 Output::Granted { key, shared } => {
                     self.lease_requests.entry(key).and_modify(|request| request.grant = Some(shared));
-                    self.continue_request(key);
+                    self.continue_lease_request(key);
                 }
-                Output::Follow { key, peer } => self.follow(key, peer),
+                Output::Follow { key, peer } => self.resolve_lease_request_with_peer(key, peer),
                 other => self.out.push(other),
             }
         }
         result
     }
 
-    fn follow(&mut self, key: Key, peer: NodeId) {
+    fn resolve_lease_request_with_peer(&mut self, key: Key, peer: NodeId) {
         let Some(request) = self.lease_requests.remove(&key) else { return };
         if request.has_zone_lease {
-            let route = self.zones.upstream_instead_of(peer).unwrap_or(Route::RunningDownload { peer, key });
+            let route = self.zones.upstream_route_if_faster(peer).unwrap_or(Route::RunningDownload { peer, key });
             self.out.push(Output::Routed { key, route });
         } else {
             self.out.push(Output::Follow { key, peer });
         }
     }
 
-    /// Takes the lease request for `key` to its next stage, once the lease is granted and the additional lease request
-    /// for the content's URL has a response.
-    fn continue_request(&mut self, key: Key) {
+    /// Takes the download lease request for `key` to its next stage. Does nothing until the lease is granted and the
+    /// additional lease request for the file's URL, if there is one, has a response.
+    fn continue_lease_request(&mut self, key: Key) {
         let Some(&request) = self.lease_requests.get(&key) else { return };
-        let (Some(shared), AliasState::Answered(fetcher)) = (request.grant, request.alias) else { return };
+        let (Some(shared), UrlLeaseState::Answered(fetcher)) = (request.grant, request.alias) else { return };
         self.lease_requests.remove(&key);
         if let Some((peer, alias)) = fetcher.zip(request.details.alias).filter(|(peer, _)| *peer != self.own) {
-            let route = self.zones.upstream_instead_of(peer).unwrap_or(Route::RunningDownload { peer, key: alias });
+            let route =
+                self.zones.upstream_route_if_faster(peer).unwrap_or(Route::RunningDownload { peer, key: alias });
             return self.out.push(Output::Routed { key, route });
         }
         if let Some(alias) = request.details.alias {
-            self.with_leases(request.scope, |leases, context, out| leases.lease_alias(context, key, alias, out));
+            self.with_leases(request.scope, |leases, context, out| leases.hold_url_lease(context, key, alias, out));
         }
         if request.scope == Scope::Zone {
             let keys = core::iter::once(key).chain(request.details.alias);
@@ -212,7 +231,7 @@ impl Cluster {
                 return self.out.push(Output::Routed { key, route });
             }
             if self.zones.view.needs_site_lease() {
-                return self.request_in_scope(
+                return self.request_lease_in_scope(
                     key,
                     LeaseRequest { scope: Scope::Site, has_zone_lease: true, grant: None, ..request },
                 );

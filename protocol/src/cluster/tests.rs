@@ -49,7 +49,7 @@ fn connect_peer(cluster: &mut Cluster, peer: NodeId) {
     cluster.handle(at(2), Input::Received { from: peer, bytes: Message::Hello(hello).encode() });
 }
 
-/// Returns the `Head` of a node with an empty cache.
+/// Returns the status summary of a node with an empty cache.
 fn head(node: NodeId) -> Head {
     let epoch = Incarnation(7);
     Head { node, epoch, beat: 0, sequence: 0, count: 0, load: 0, free_space: 9, draining: false, bytes: 0 }
@@ -75,7 +75,7 @@ fn node_without_peers_grants_leases_and_revalidations_immediately() {
 }
 
 #[test]
-fn new_node_holds_lease_requests_until_each_peer_sends_its_head() {
+fn new_node_delays_lease_requests_until_each_peer_sends_its_status() {
     let mut cluster = cluster_with_peer();
     let other = NodeId([8; 16]);
     let listed = |node| Member {
@@ -99,7 +99,7 @@ fn new_node_holds_lease_requests_until_each_peer_sends_its_head() {
         };
         outputs(cluster).iter().filter(|output| is_lease_request(output)).count()
     };
-    assert_eq!(lease_requests(&mut cluster), 0, "the other may have stored it since");
+    assert_eq!(lease_requests(&mut cluster), 0, "the second peer may have the object");
     cluster.handle(
         at(5),
         Input::Received { from: other, bytes: Message::Heads(ExtendedVec::truncated([head(other)])).encode() },
@@ -123,7 +123,7 @@ fn status_shows_name_addresses_and_cache_size_of_a_peer() {
 }
 
 #[test]
-fn small_load_changes_publish_no_head() {
+fn small_load_changes_publish_no_status_update() {
     let mut cluster = lone_cluster();
     let mut beat = |seconds: u64, load, free_space| {
         cluster.handle(at(seconds * 1000), Input::Load { load, free_space, bytes: 0 });
@@ -132,8 +132,8 @@ fn small_load_changes_publish_no_head() {
     };
     let first = beat(1, 0, 9);
     assert_eq!((2..20).map(|seconds| beat(seconds, (seconds % 2) as u8, 9)).max(), Some(first));
-    assert!(beat(20, 40, 9) > first, "it is busy");
-    assert!(beat(21, 40, 0) > first + 1, "it is full");
+    assert!(beat(20, 40, 9) > first, "a large load change is published");
+    assert!(beat(21, 40, 0) > first + 1, "a full cache is published");
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn drain_is_announced_immediately() {
     };
     assert_eq!(told(&mut cluster), Some(true));
     cluster.handle(at(11), Input::Drain(true));
-    assert_eq!(told(&mut cluster), None, "it has said so");
+    assert_eq!(told(&mut cluster), None, "the drain was already announced");
     cluster.handle(at(12), Input::Drain(false));
     assert_eq!(told(&mut cluster), Some(false));
 }
@@ -188,7 +188,7 @@ fn own_address_is_not_dialled_again() {
     assert_eq!(outputs(&mut cluster), [Output::Dial(address)]);
     let (peer, connection) = (cluster.own_node_id(), ConnectionId(1));
     cluster.handle(at(1), Input::Connected { peer, connection, address: Some(address), dialled: true });
-    let [Output::Send { frame, .. }] = &outputs(&mut cluster)[..] else { panic!("it says hello") };
+    let [Output::Send { frame, .. }] = &outputs(&mut cluster)[..] else { panic!("expected one Hello") };
     cluster.handle(at(1), Input::Received { from: peer, bytes: frame.clone() });
     assert_eq!(outputs(&mut cluster), [Output::Disconnect { peer, connection, why: PeerFault::SelfConnection }]);
     cluster.handle(at(2), Input::Discovered { address, peer: None });
@@ -213,7 +213,8 @@ fn messages_to(peer: NodeId, outputs: Vec<Output>) -> Vec<Message> {
     outputs.into_iter().filter_map(frame).filter_map(|frame| Message::decode(&frame).ok()?.0).collect()
 }
 
-/// Returns a key whose coordinator is `node`, which must be one of the two nodes in [`cluster_with_peer`].
+/// Returns a key for which `node` grants the download leases. `node` must be one of the two nodes in
+/// [`cluster_with_peer`].
 fn key_coordinated_by(node: NodeId) -> Key {
     (0..=u8::MAX)
         .map(|n| Key([n; 16]))
@@ -233,7 +234,8 @@ fn completed_copy_is_reported_to_the_coordinator_and_used_as_a_source() {
     cluster.handle(at(11), Input::Copied { key, done: true });
     let output = messages_to(PEER, outputs(&mut cluster));
     assert_eq!(output, [Message::Ended(key, true), Message::Copied(key, true)]);
-    // A node that already has the object reports it too, because the requester evidently does not know.
+    // If the node is asked to copy an object that it already has, it still tells the coordinator that it has the
+    // object. The copy request shows that the requester did not know.
     cluster.handle(at(12), Input::Received { from: PEER, bytes: Message::Copy(key, other).encode() });
     assert_eq!(messages_to(PEER, outputs(&mut cluster)), [Message::Ended(key, true), Message::Copied(key, true)]);
 
@@ -248,14 +250,14 @@ fn completed_copy_is_reported_to_the_coordinator_and_used_as_a_source() {
 }
 
 /// Two connected nodes, and a record of all frames that the second has sent to the first.
-struct Pair {
+struct ConnectedNodePair {
     first: Cluster,
     second: Cluster,
     said: Vec<Vec<u8>>,
     now: u64,
 }
 
-impl Pair {
+impl ConnectedNodePair {
     fn new() -> Self {
         let new = |number| Cluster::new(Config::default(), NodeId([number; 16]), Incarnation(5), 1, at(0));
         let mut pair = Self { first: new(1), second: new(9), said: Vec::new(), now: 0 };
@@ -290,29 +292,29 @@ impl Pair {
 }
 
 #[test]
-fn exactly_one_of_two_holders_keeps_the_object() {
-    let mut pair = Pair::new();
-    let spare = |pair: &Pair| [pair.first.is_spare(KEY), pair.second.is_spare(KEY)];
+fn only_one_of_two_nodes_with_an_object_may_evict_it() {
+    let mut pair = ConnectedNodePair::new();
+    let spare = |pair: &ConnectedNodePair| [pair.first.is_redundant_copy(KEY), pair.second.is_redundant_copy(KEY)];
     pair.first.handle(at(pair.now), Input::Stored(KEY));
     pair.run(1000);
-    assert_eq!(spare(&pair), [false, true], "were the second to have it, too");
+    assert_eq!(spare(&pair), [false, true], "a copy on the second node would be redundant");
     pair.second.handle(at(pair.now), Input::Stored(KEY));
     pair.run(1000);
     assert_eq!(spare(&pair), [false, true]);
     pair.first.handle(at(pair.now), Input::Drain(true));
     pair.run(1000);
-    assert_eq!(spare(&pair), [false, false], "what one that leaves has goes with it");
+    assert_eq!(spare(&pair), [false, false], "a draining node's copy does not count");
     pair.first.handle(at(pair.now), Input::Drain(false));
     pair.first.handle(at(pair.now), Input::Removed(KEY));
     pair.run(1000);
-    assert_eq!(spare(&pair), [false, false], "it is the only one");
+    assert_eq!(spare(&pair), [false, false], "the only copy is not redundant");
 }
 
 #[test]
 fn replayed_messages_change_nothing() {
-    let mut pair = Pair::new();
+    let mut pair = ConnectedNodePair::new();
     let (peer, third) = (pair.second.own_node_id(), NodeId([8; 16]));
-    let sources = |pair: &Pair| pair.first.plan_fetch(KEY).sources.len();
+    let sources = |pair: &ConnectedNodePair| pair.first.plan_fetch(KEY).sources.len();
     pair.second.handle(at(pair.now), Input::Stored(KEY));
     pair.run(1000);
     assert_eq!(sources(&pair), 1);
@@ -322,8 +324,9 @@ fn replayed_messages_change_nothing() {
 
     connect_peer(&mut pair.first, third);
     outputs(&mut pair.first);
-    let known =
-        |pair: &Pair| pair.first.status().members.iter().map(|member| (member.node, member.head)).collect::<Vec<_>>();
+    let known = |pair: &ConnectedNodePair| {
+        pair.first.status().members.iter().map(|member| (member.node, member.head)).collect::<Vec<_>>()
+    };
     let before = known(&pair);
     let message = core::mem::take(&mut pair.said);
     let kinds: Vec<u8> = message.iter().map(|frame| frame[0]).collect();
@@ -342,7 +345,7 @@ fn replayed_messages_change_nothing() {
 }
 
 proptest! {
-    /// The fourth offence bans the peer, and its later packets are ignored.
+    /// The fourth protocol violation bans the peer, and the peer's later packets are ignored.
     #[test]
     fn arbitrary_bytes_do_not_panic_and_the_fourth_offence_bans_the_peer(packets in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..60), 1..40)) {
         let mut cluster = cluster_with_peer();

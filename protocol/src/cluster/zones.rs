@@ -7,20 +7,20 @@ use core::net::SocketAddr;
 use core::time::Duration;
 
 use super::peers::Peers;
-use super::{Cluster, RECHECK_INTERVAL};
+use super::{Cluster, PEER_CHECK_INTERVAL_MIN};
 use crate::identity::{Key, NodeId};
 use crate::message::{Measurement, Message, ZoneReport};
 use crate::output::Output;
 use crate::time::Instant;
-use crate::zones::{Path, Zones, is_outdated};
+use crate::zones::{Path, Zones, has_zone_report_changed};
 
-/// The minimum interval between two zone reports of this node. Each report goes to all peers.
-const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// The minimum interval between two messages in which this node reports its zone and capacity to all peers.
+const ZONE_REPORT_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// The interval in seconds at which the zones are recomputed even if nothing has changed, because measured rates
 /// expire.
-const REFRESH_INTERVAL: u64 = 60;
-/// A report of a peer's death is doubtful if a message from the peer arrived within this time, because no node can
-/// detect a failure this fast.
+const ZONE_REFRESH_SECONDS: u64 = 60;
+/// No node can detect a peer's failure faster than this. If another node reports a peer as down although this node
+/// received a message from that peer within this time, the report is verified before it is accepted.
 const FAILURE_DETECTION_TIME_MIN: Duration = Duration::from_secs(1);
 
 /// A node's zone and capacity, as this node sees them.
@@ -39,11 +39,12 @@ pub struct NodeDetails {
     pub interface_speed: Option<u32>,
     /// The best measured rate from upstream into the node's zone, in bytes per second.
     pub upstream_rate: Option<u64>,
-    /// The best measured rate from the node's zone to this node's zone, in bytes per second. `None` for a near node.
+    /// The best measured rate from the described node's zone to the local zone, in bytes per second. `None` if the
+    /// described node is in the local zone.
     pub link_rate: Option<u64>,
-    /// Whether this node's zone downloads through the node's zone.
+    /// Whether the local zone downloads through the described node's zone instead of directly from upstream.
     pub is_parent: bool,
-    /// The node's software version. Versions without zones do not report it.
+    /// The node's imirror version, or `None` if the node runs an older version that does not support zones.
     pub version: Option<String>,
     /// The addresses at which the node serves clients, best first.
     pub client_addresses: Vec<SocketAddr>,
@@ -53,7 +54,8 @@ impl Cluster {
     /// Returns the details of this node or of a peer.
     pub fn node_details(&self, node: NodeId) -> NodeDetails {
         let own = (node == self.own).then(|| self.own_zone_report());
-        let (report, is_near) = (own.as_ref().or_else(|| self.zones.report(node)), !self.zones.is_far(node));
+        let (report, is_near) =
+            (own.as_ref().or_else(|| self.zones.zone_report_of(node)), !self.zones.is_in_other_zone(node));
         let zone = match report.filter(|report| !report.zone.is_empty()) {
             Some(report) if !is_near || report.is_configured => report.zone.to_string(),
             _ if is_near => self.zones.view.name.clone(),
@@ -64,7 +66,7 @@ impl Cluster {
             node,
             zone,
             is_near,
-            weight: self.zones.weight(node, report.map(|report| report.weight)),
+            weight: self.zones.client_selection_weight(node, report.map(|report| report.weight)),
             interface_speed: report.and_then(|report| report.interface_speed),
             upstream_rate: self.zones.upstream_rate(node),
             link_rate: self.zones.link_rate(node),
@@ -80,19 +82,19 @@ impl Cluster {
     }
 
     /// Returns whether the site has more than one zone.
-    pub fn has_far_zones(&self) -> bool {
-        self.zones.view.has_far_zones()
+    pub fn has_multiple_zones(&self) -> bool {
+        self.zones.view.has_multiple_zones()
     }
 
     /// Returns whether `peer` is in another zone.
-    pub fn is_far(&self, peer: NodeId) -> bool {
-        self.zones.is_far(peer)
+    pub fn is_in_other_zone(&self, peer: NodeId) -> bool {
+        self.zones.is_in_other_zone(peer)
     }
 
-    /// Returns the time that a response from `peer` may take. No timeout for that peer should be shorter. It is zero
-    /// for a responsive peer on the same LAN.
+    /// Returns how long to allow for a response from `peer`. No timeout for that peer should be shorter. The result is
+    /// zero for a responsive peer on the same LAN, for which the normal timeouts are sufficient.
     pub fn response_time(&self, peer: NodeId) -> Duration {
-        self.membership.response_times().of(peer)
+        self.membership.response_times().for_peer(peer)
     }
 
     /// Returns the highest [`Self::response_time`] of all peers.
@@ -101,8 +103,8 @@ impl Cluster {
     }
 
     /// Returns a node of another zone that can download `key` if upstream is unreachable from this node.
-    pub fn detour_for(&self, key: Key) -> Option<NodeId> {
-        self.zones.detour(key)
+    pub fn fallback_downloader_for(&self, key: Key) -> Option<NodeId> {
+        self.zones.fallback_downloader_for(key)
     }
 
     /// Returns whether downloads from upstream cross a busy link to another zone, in which case background downloads
@@ -111,46 +113,46 @@ impl Cluster {
         self.zones.is_link_to_upstream_busy()
     }
 
-    pub(super) fn record_path(&mut self, peer: NodeId, path: Path) {
-        if self.zones.record_path(self.now, peer, path) {
+    pub(super) fn record_round_trips(&mut self, peer: NodeId, path: Path) {
+        if self.zones.record_round_trips(self.now, peer, path) {
             self.schedule_zone_refresh();
         }
         self.update_response_time(peer);
     }
 
     pub(super) fn handle_zone_report(&mut self, from: NodeId, report: ZoneReport) {
-        self.zones.record_report(self.now, from, report);
+        self.zones.record_zone_report(self.now, from, report);
         self.update_response_time(from);
         self.schedule_zone_refresh();
     }
 
     pub(super) fn record_download(&mut self, source: Option<NodeId>, bytes: u64, took: Duration) {
-        if source.is_some_and(|peer| !self.is_far(peer)) {
+        if source.is_some_and(|peer| !self.is_in_other_zone(peer)) {
             return;
         }
         if let (Some(measurement), Some(peer)) = (self.zones.record_download(self.now, source, bytes, took), source) {
-            self.share_measurement(peer, measurement);
+            self.share_link_measurement(peer, measurement);
         }
         self.schedule_zone_refresh();
     }
 
-    pub(super) fn record_probe(&mut self, peer: NodeId, took: Duration) {
+    pub(super) fn record_link_probe(&mut self, peer: NodeId, took: Duration) {
         let measurement = self.zones.evaluate_probe(peer, took);
-        self.record_measurement(peer, measurement);
-        self.share_measurement(peer, measurement);
+        self.record_link_measurement(peer, measurement);
+        self.share_link_measurement(peer, measurement);
     }
 
     /// Records a measurement of the link to `peer`, made by this node or by another node of its zone.
-    pub(super) fn record_measurement(&mut self, peer: NodeId, measurement: Measurement) {
+    pub(super) fn record_link_measurement(&mut self, peer: NodeId, measurement: Measurement) {
         for moved in self.zones.record_measurement(self.now, peer, measurement) {
             self.update_response_time(moved);
         }
         self.schedule_zone_refresh();
     }
 
-    /// Sends a measurement to the nodes that use the same link. A rate goes to the nodes of this zone, and a probe
-    /// result to the nodes of this subnet.
-    fn share_measurement(&mut self, peer: NodeId, measurement: Measurement) {
+    /// Sends a measurement of the link to `peer` to the other nodes that use the same link. A download rate goes to all
+    /// nodes of this zone. The result of a link speed test (probe) goes only to the zone's nodes in this node's subnet.
+    fn share_link_measurement(&mut self, peer: NodeId, measurement: Measurement) {
         let zones = &self.zones;
         let uses_link = |node: &NodeId| match measurement {
             Measurement::Rate(_) => true,
@@ -163,13 +165,13 @@ impl Cluster {
 
     fn update_response_time(&mut self, peer: NodeId) {
         if let Some(path) = self.zones.path(peer).filter(|_| self.peers.is_connected(peer)) {
-            self.membership.response_times_mut().record(peer, path.round_trip, self.zones.is_far(peer));
+            self.membership.response_times_mut().record(peer, path.round_trip, self.zones.is_in_other_zone(peer));
         }
     }
 
     /// Schedules a recomputation of the zones. Changes are batched, because a recomputation visits all peers.
     pub(super) fn schedule_zone_refresh(&mut self) {
-        self.zones_due_at = self.zones_due_at.or(Some(self.now.max(self.zones_refreshed_at + RECHECK_INTERVAL)));
+        self.zones_due_at = self.zones_due_at.or(Some(self.now.max(self.zones_refreshed_at + PEER_CHECK_INTERVAL_MIN)));
     }
 
     /// Regroups the peers into zones if anything has changed.
@@ -185,50 +187,58 @@ impl Cluster {
         };
         let coordinators_before = core::mem::take(&mut self.zones.view.coordinators);
         let before = (self.zones.view.zone_count(), self.zones.view.parent.clone());
-        self.zones.refresh(self.now, &self.coordinators, name_of);
+        self.zones.rebuild_view(self.now, &self.coordinators, name_of);
         let (zones, parent) = (self.zones.view.zone_count(), self.zones.view.parent.clone());
         if (zones, &parent) != (before.0, &before.1) {
             self.out.push(Output::ZonesChanged { zones, own: self.zones.view.name.clone(), parent });
         }
         if self.zones.view.coordinators != coordinators_before {
-            self.zone_leases.coordinators_changed(self.now);
+            self.zone_leases.schedule_immediate_renewal(self.now);
         }
-        self.publish_and_probe();
+        self.send_due_zone_report_and_probe();
     }
 
-    /// Runs the housekeeping of zones, once per second.
+    /// Periodically regroups the peers into zones, and sends any zone report or link speed test that is due. Call this
+    /// once per second.
     pub(super) fn maintain_zones(&mut self) {
-        if self.ticks.is_multiple_of(REFRESH_INTERVAL) {
+        if self.ticks.is_multiple_of(ZONE_REFRESH_SECONDS) {
             self.schedule_zone_refresh();
         }
-        self.publish_and_probe();
+        self.send_due_zone_report_and_probe();
     }
 
-    fn publish_and_probe(&mut self) {
+    fn send_due_zone_report_and_probe(&mut self) {
         let (now, report) = (self.now, self.own_zone_report());
-        if now >= self.zone_report_at && is_outdated(&self.zone_report, &report) {
-            (self.zone_report, self.zone_report_at) = (report, now + REPORT_INTERVAL);
+        if now >= self.zone_report_at && has_zone_report_changed(&self.zone_report, &report) {
+            (self.zone_report, self.zone_report_at) = (report, now + ZONE_REPORT_INTERVAL_MIN);
             self.schedule_zone_refresh();
-            for peer in self.peers.greeted_peers() {
+            for peer in self.peers.peers_with_hello() {
                 self.out.send(peer, Message::Zone(self.zone_report.clone()));
             }
         }
         let random = &mut self.random;
-        if let Some(peer) = self.zones.start_probe(now, |candidates| random.pick(candidates, 1).pop()) {
+        if let Some(peer) = self.zones.start_probe(now, |candidates| random.choose_distinct(candidates, 1).pop()) {
             self.out.push(Output::Probe(peer));
         }
     }
 
     fn own_zone_report(&self) -> ZoneReport {
-        self.zones.own_report(self.now, &self.config.software_version)
+        self.zones.own_zone_report(self.now, &self.config.software_version)
     }
 }
 
-/// Returns whether to accept a report from `witness` that `node` is down without checking it. A node behind a congested
-/// or broken link loses contact with whole zones that are healthy.
-pub(super) fn is_credible_witness(peers: &Peers, zones: &Zones, now: Instant, witness: NodeId, node: NodeId) -> bool {
+/// Returns whether the peer `witness` can be trusted, without a check, when it reports that `node` is down. A check is
+/// needed in particular if `witness` is behind a congested or broken link, because it then loses contact with whole
+/// zones that are healthy.
+pub(super) fn is_failure_report_credible(
+    peers: &Peers,
+    zones: &Zones,
+    now: Instant,
+    witness: NodeId,
+    node: NodeId,
+) -> bool {
     let Some(peer) = peers.get(node).filter(|_| witness != node) else { return true };
-    let zone = |node| zones.report(node).filter(|_| zones.is_far(node)).map(|report| &report.zone);
-    let is_close = !zones.is_far(witness) || zone(witness).is_some_and(|name| Some(name) == zone(node));
+    let zone = |node| zones.zone_report_of(node).filter(|_| zones.is_in_other_zone(node)).map(|report| &report.zone);
+    let is_close = !zones.is_in_other_zone(witness) || zone(witness).is_some_and(|name| Some(name) == zone(node));
     is_close && now.since(peer.heard_at) >= FAILURE_DETECTION_TIME_MIN
 }

@@ -17,30 +17,35 @@ fn coordinator_with_leases(askers: impl Iterator<Item = u8>) -> (Leases, Vec<Lea
     let (mut lease_requests, coordinators) = (Leases::new(Scope::Site), [node(1)]);
     let context =
         LeaseContext { now: at(0), own: node(1), coordinators: &coordinators, response_times: ResponseTimes::lan() };
-    let verdicts = askers.map(|requester| lease_requests.decide(&context, node(requester), KEY, None, None)).collect();
+    let verdicts = askers
+        .map(|requester| lease_requests.decide_lease_request(&context, node(requester), KEY, None, None))
+        .collect();
     (lease_requests, verdicts)
 }
 
 #[test]
-fn one_lease_is_granted_and_no_source_has_more_than_two_followers() {
+fn one_lease_is_granted_and_no_node_relays_to_more_than_two_others() {
     let (_, verdicts) = coordinator_with_leases(2..=100);
     assert_eq!(verdicts.iter().filter(|verdict| **verdict == LeaseVerdict::Granted).count(), 1);
     for source in 2..=100 {
         assert!(
             verdicts.iter().filter(|verdict| **verdict == LeaseVerdict::Follow(node(source))).count()
-                <= usize::from(tree::FOLLOWERS_MAX)
+                <= usize::from(tree::RELAY_FANOUT_MAX)
         );
     }
 }
 
 #[test]
-fn first_node_to_report_a_failed_fetcher_gets_the_lease() {
+fn first_node_to_report_a_failed_lease_holder_gets_the_lease() {
     let (mut lease_requests, _) = coordinator_with_leases(2..=9);
     let coordinators = [node(1)];
     let context =
         LeaseContext { now: at(10), own: node(1), coordinators: &coordinators, response_times: ResponseTimes::lan() };
-    assert_eq!(lease_requests.decide(&context, node(3), KEY, Some(node(2)), None), LeaseVerdict::Granted);
-    assert_eq!(lease_requests.decide(&context, node(4), KEY, Some(node(2)), None), LeaseVerdict::Follow(node(3)));
+    assert_eq!(lease_requests.decide_lease_request(&context, node(3), KEY, Some(node(2)), None), LeaseVerdict::Granted);
+    assert_eq!(
+        lease_requests.decide_lease_request(&context, node(4), KEY, Some(node(2)), None),
+        LeaseVerdict::Follow(node(3))
+    );
 }
 
 #[test]
@@ -51,16 +56,16 @@ fn renewed_or_finished_download_is_remembered_until_it_expires() {
         LeaseContext { now: at(1900), own: node(1), coordinators: &coordinators, response_times: ResponseTimes::lan() };
     lease_requests.handle_renewal(later.now, node(2), &[KEY]);
     let context = LeaseContext { now: at(3800), ..later };
-    assert_eq!(lease_requests.decide(&context, node(3), KEY, None, None), LeaseVerdict::Follow(node(2)));
-    lease_requests.record_ended(context.now, node(2), KEY, true);
+    assert_eq!(lease_requests.decide_lease_request(&context, node(3), KEY, None, None), LeaseVerdict::Follow(node(2)));
+    lease_requests.record_download_ended(context.now, node(2), KEY, true);
     let context = LeaseContext { now: at(13_000), ..context };
-    assert_eq!(lease_requests.decide(&context, node(4), KEY, None, None), LeaseVerdict::Follow(node(3)));
+    assert_eq!(lease_requests.decide_lease_request(&context, node(4), KEY, None, None), LeaseVerdict::Follow(node(3)));
     let context = LeaseContext { now: at(14_000), ..context };
-    assert_eq!(lease_requests.decide(&context, node(5), KEY, None, None), LeaseVerdict::Granted);
+    assert_eq!(lease_requests.decide_lease_request(&context, node(5), KEY, None, None), LeaseVerdict::Granted);
 }
 
 #[test]
-fn silent_coordinator_and_deputy_lead_to_an_unshared_download() {
+fn node_downloads_on_its_own_when_no_coordinator_responds() {
     let coordinators = [node(1), node(2), node(3)];
     let (first, second) = coordinator_and_deputy(KEY, coordinators);
     let own = coordinators.into_iter().find(|node| Some(*node) != first && Some(*node) != second).unwrap();
@@ -69,12 +74,18 @@ fn silent_coordinator_and_deputy_lead_to_an_unshared_download() {
     lease_requests.request_lease(&context(at(0)), KEY, None, None, &mut out);
     assert_eq!(out.messages(), [(first.unwrap(), Message::LeaseRequest(KEY, None))]);
     assert_eq!(lease_requests.deadline(), Some(at(200)));
-    lease_requests.advance(&context(at(200)), &mut out);
+    lease_requests.run_due_timers(&context(at(200)), &mut out);
     assert_eq!(out.messages(), [(second.unwrap(), Message::LeaseRequest(KEY, None))]);
-    lease_requests.advance(&context(at(400)), &mut out);
+    lease_requests.run_due_timers(&context(at(400)), &mut out);
     assert!(core::iter::from_fn(|| out.pop()).any(|output| output == Output::Granted { key: KEY, shared: false }));
     // A response that arrives after the timeout is ignored.
-    lease_requests.handle_verdict(&context(at(401)), second.unwrap(), KEY, LeaseVerdict::Follow(node(7)), &mut out);
+    lease_requests.handle_lease_response(
+        &context(at(401)),
+        second.unwrap(),
+        KEY,
+        LeaseVerdict::Follow(node(7)),
+        &mut out,
+    );
     assert_eq!(out.pop(), None);
 }
 
@@ -87,9 +98,15 @@ fn suspended_requester_extends_its_timeout() {
     let context = |now| LeaseContext { now, own, coordinators: &coordinators, response_times: ResponseTimes::lan() };
     lease_requests.request_lease(&context(at(0)), KEY, None, None, &mut out);
     out.messages();
-    lease_requests.advance(&context(at(4000)), &mut out);
+    lease_requests.run_due_timers(&context(at(4000)), &mut out);
     assert_eq!((out.pop(), lease_requests.deadline()), (None, Some(at(4200))));
-    lease_requests.handle_verdict(&context(at(4001)), first.unwrap(), KEY, LeaseVerdict::Follow(node(7)), &mut out);
+    lease_requests.handle_lease_response(
+        &context(at(4001)),
+        first.unwrap(),
+        KEY,
+        LeaseVerdict::Follow(node(7)),
+        &mut out,
+    );
     assert_eq!(out.pop(), Some(Output::Follow { key: KEY, peer: node(7) }));
 }
 
@@ -98,14 +115,15 @@ fn object_with_one_holder_is_relayed_by_its_readers() {
     let (mut lease_requests, coordinators, holder) = (Leases::new(Scope::Site), [node(1)], Some(node(2)));
     let context =
         LeaseContext { now: at(0), own: node(1), coordinators: &coordinators, response_times: ResponseTimes::lan() };
-    let sources = [3, 4, 5].map(|requester| lease_requests.decide(&context, node(requester), KEY, None, holder));
+    let sources =
+        [3, 4, 5].map(|requester| lease_requests.decide_lease_request(&context, node(requester), KEY, None, holder));
     assert_eq!(sources, [2, 3, 4].map(|source| LeaseVerdict::Follow(node(source))));
-    // The holder turns out not to have the object any more.
-    assert_eq!(lease_requests.decide(&context, node(3), KEY, holder, holder), LeaseVerdict::Granted);
+    // The node that was believed to have the object no longer has it, so the requester gets the download lease.
+    assert_eq!(lease_requests.decide_lease_request(&context, node(3), KEY, holder, holder), LeaseVerdict::Granted);
 }
 
 #[test]
-fn requester_reads_from_a_known_holder_despite_a_grant() {
+fn requester_reads_from_a_peer_with_the_object_even_if_granted_the_lease() {
     let coordinators = [node(1), node(2), node(3)];
     let (first, _) = coordinator_and_deputy(KEY, coordinators);
     let own = coordinators.into_iter().find(|node| Some(*node) != first).unwrap();
@@ -114,9 +132,9 @@ fn requester_reads_from_a_known_holder_despite_a_grant() {
     let (mut lease_requests, mut out) = (Leases::new(Scope::Site), Outbox::default());
     lease_requests.request_lease(&context(at(0)), KEY, None, Some(node(7)), &mut out);
     out.messages();
-    lease_requests.handle_verdict(&context(at(1)), first.unwrap(), KEY, LeaseVerdict::Granted, &mut out);
+    lease_requests.handle_lease_response(&context(at(1)), first.unwrap(), KEY, LeaseVerdict::Granted, &mut out);
     assert_eq!((out.pop(), out.pop()), (follows.clone(), None));
-    // The node also reads from the holder if there is no coordinator.
+    // The node also reads from the peer that has the object if there is no node that could grant a lease.
     let nobody = LeaseContext { coordinators: &[], ..context(at(2)) };
     lease_requests.request_lease(&nobody, KEY, None, Some(node(7)), &mut out);
     assert_eq!((out.pop(), out.pop()), (follows, None));

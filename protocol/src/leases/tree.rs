@@ -1,21 +1,22 @@
 //! The tree along which nodes relay a download to each other.
 //!
-//! It is a chain in a small site and a narrow tree in a large one. No node sends the same bytes to more than two
-//! others, so the link of the node that downloads from upstream does not become a bottleneck.
+//! The tree is a chain in a small site and a narrow tree in a large site. No node sends the same bytes to more than two
+//! other nodes, so the link of the node that downloads from upstream does not become a bottleneck.
 
 use alloc::collections::BTreeMap;
 
 use crate::identity::NodeId;
 
-/// The maximum number of nodes that read from one node.
-pub(super) const FOLLOWERS_MAX: u8 = 2;
-/// The maximum number of nodes between a reader and upstream. Each delays the first byte by a few milliseconds. With
-/// two followers per node, this depth allows thousands of nodes.
-const DEPTH_MAX: u8 = 12;
-/// The maximum number of nodes in the tree. Further nodes are given a source but are not recorded.
-const NODES_MAX: usize = 1024;
+/// The maximum number of nodes to which one node relays a download.
+pub(super) const RELAY_FANOUT_MAX: u8 = 2;
+/// The maximum number of nodes that relay a download between upstream and the last reader. Each relaying node delays
+/// the first byte by a few milliseconds. With two readers per node, this depth allows thousands of nodes.
+const RELAY_DEPTH_MAX: u8 = 12;
+/// The maximum number of nodes in the relay tree of one download. Further nodes are given a source but are not
+/// recorded.
+const RELAY_TREE_NODES_MAX: usize = 1024;
 
-/// The nodes that take part in one download.
+/// The nodes that take part in one download, and the node from which each of them reads.
 #[derive(Clone, Debug)]
 pub(super) struct RelayTree {
     fetcher: NodeId,
@@ -24,7 +25,7 @@ pub(super) struct RelayTree {
 
 #[derive(Clone, Copy, Debug)]
 struct TreeNode {
-    /// The node that this node reads from. The fetcher is its own source.
+    /// The node that this node reads from. The root of the tree, which downloads from upstream, is its own source.
     source: NodeId,
     depth: u8,
     followers: u8,
@@ -36,25 +37,26 @@ impl RelayTree {
         Self { fetcher, nodes: BTreeMap::from([(fetcher, root)]) }
     }
 
-    pub(super) const fn fetcher(&self) -> NodeId {
+    pub(super) const fn root_node(&self) -> NodeId {
         self.fetcher
     }
 
-    /// Assigns a source to `requester`, which must not be the fetcher. Picks the node with the fewest followers, and
-    /// among those the one closest to upstream. Never picks a node that reads from `requester`.
+    /// Chooses the node from which `requester` reads the download. `requester` must not be the root of the tree. Picks
+    /// the node with the fewest readers, and among those the node closest to upstream. Never picks a node that reads
+    /// from `requester`.
     pub(super) fn assign_source(&mut self, requester: NodeId) -> NodeId {
-        self.detach(requester);
+        self.detach_from_source(requester);
         let mut best = None;
         for (node, seat) in &self.nodes {
             let order = (seat.followers, seat.depth);
-            let is_free = seat.followers < FOLLOWERS_MAX && seat.depth < DEPTH_MAX;
+            let is_free = seat.followers < RELAY_FANOUT_MAX && seat.depth < RELAY_DEPTH_MAX;
             if is_free && best.is_none_or(|(least, _)| order < least) && !self.reads_from(*node, requester) {
                 best = Some((order, *node));
             }
         }
         let source = best.map_or(self.fetcher, |(_, node)| node);
         let followers = self.nodes.get(&requester).map_or(0, |seat| seat.followers);
-        let is_seated = self.nodes.len() < NODES_MAX || self.nodes.contains_key(&requester);
+        let is_seated = self.nodes.len() < RELAY_TREE_NODES_MAX || self.nodes.contains_key(&requester);
         if let Some(above) = self.nodes.get_mut(&source).filter(|_| is_seated) {
             above.followers = above.followers.saturating_add(1);
             let depth = above.depth.saturating_add(1);
@@ -63,10 +65,10 @@ impl RelayTree {
         source
     }
 
-    /// Removes a node that is gone or has failed as a source. The nodes that read from it request a new source
-    /// themselves.
+    /// Removes a node that has left the site or has failed to relay the download. The nodes that were reading from it
+    /// request a new source themselves.
     pub(super) fn remove(&mut self, node: NodeId) {
-        self.detach(node);
+        self.detach_from_source(node);
         self.nodes.remove(&node);
     }
 
@@ -85,8 +87,8 @@ impl RelayTree {
         true
     }
 
-    /// Decrements the follower count of the node that `node` reads from.
-    fn detach(&mut self, node: NodeId) {
+    /// Decrements the number of readers of the node that `node` reads from.
+    fn detach_from_source(&mut self, node: NodeId) {
         let source = self.nodes.get(&node).map(|seat| seat.source).filter(|source| *source != node);
         if let Some(above) = source.and_then(|source| self.nodes.get_mut(&source)) {
             above.followers = above.followers.saturating_sub(1);
@@ -124,8 +126,8 @@ mod tests {
     #[test]
     fn large_tree_has_bounded_fanout_and_depth() {
         let tree = with_followers(1000);
-        assert!(tree.nodes.values().all(|seat| seat.followers <= FOLLOWERS_MAX && seat.depth <= DEPTH_MAX));
-        let busy = tree.nodes.values().filter(|seat| seat.followers == FOLLOWERS_MAX).count();
+        assert!(tree.nodes.values().all(|seat| seat.followers <= RELAY_FANOUT_MAX && seat.depth <= RELAY_DEPTH_MAX));
+        let busy = tree.nodes.values().filter(|seat| seat.followers == RELAY_FANOUT_MAX).count();
         assert!(busy < 300, "most nodes have at most one follower: {busy}");
     }
 

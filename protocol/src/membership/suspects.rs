@@ -1,8 +1,8 @@
 //! Pings the members that are suspected of being down, and checks peers' reports of dead members before accepting them.
 //!
-//! SWIM alone declares a member dead unless the member's refutation arrives by gossip in time. Across a congested link,
-//! the refutation is often late. A suspected member is therefore pinged directly, and any message from the member
-//! clears the suspicion.
+//! Plain SWIM declares a suspected member dead unless the member's denial (refutation) arrives by gossip in time.
+//! Across a congested link, the refutation is often late. This node therefore pings a suspected member directly, and
+//! any message from the member clears the suspicion.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -16,10 +16,10 @@ use crate::schedule::Schedule;
 use crate::time::Instant;
 
 const PING_INTERVAL: Duration = Duration::from_millis(500);
-/// The size of the refutation count and the state, which are the last fields of an encoded member.
+/// The size in bytes of the last two fields of a member's entry in a SWIM packet: its refutation count and its state.
 const MEMBER_STATE_BYTES: usize = 3;
 
-/// The members that have been silent since this node began to suspect them.
+/// The members that this node suspects of being down, and that have sent nothing since the suspicion began.
 #[derive(Debug, Default)]
 pub(super) struct Suspects {
     silent: BTreeMap<NodeId, Suspect>,
@@ -51,8 +51,9 @@ impl Suspects {
         self.pings.set(contact.node, Some(now));
     }
 
-    /// Accepts a pending report of the death of `node` at once.
-    pub(super) fn accept_report(&mut self, now: Instant, node: NodeId) {
+    /// If a peer's report that `node` is dead is still being checked, stops waiting for `node` to respond and accepts
+    /// the report.
+    pub(super) fn accept_failure_report(&mut self, now: Instant, node: NodeId) {
         if let Some(down_at) = self.silent.get_mut(&node).and_then(|suspect| suspect.down_at.as_mut()) {
             *down_at = now;
             self.pings.set(node, Some(now));
@@ -70,14 +71,15 @@ impl Suspects {
     }
 
     pub(super) fn deadline(&self) -> Option<Instant> {
-        self.pings.next()
+        self.pings.next_due_time()
     }
 
-    /// Returns the next action that is due.
+    /// Returns the next due action for a member that is suspected of being down: ping it, or declare it down.
     pub(super) fn poll(&mut self, now: Instant) -> Option<SuspectAction> {
-        // If this node was suspended, the response may be waiting to be read.
-        let is_on_time = now.since(self.pings.next()?) < PING_INTERVAL;
-        let node = self.pings.pop(now)?;
+        // Do not declare a member down if this timer fires late. This node may have been suspended, and the member's
+        // response may be waiting to be read.
+        let is_on_time = now.since(self.pings.next_due_time()?) < PING_INTERVAL;
+        let node = self.pings.pop_due(now)?;
         let Suspect { contact, down_at, .. } = self.silent.get(&node).copied()?;
         if is_on_time && down_at.is_some_and(|at| at <= now) {
             self.silent.remove(&node);
@@ -88,8 +90,9 @@ impl Suspects {
     }
 }
 
-/// Returns the members that `packet` reports as down, each with the offset of the end of its entry.
-pub(super) fn reported_deaths(packet: &[u8]) -> Vec<(Contact, usize)> {
+/// Returns the members that the SWIM packet reports as down, each with the offset at which its entry in the packet
+/// ends.
+pub(super) fn members_reported_down(packet: &[u8]) -> Vec<(Contact, usize)> {
     let (mut rest, mut deaths) = (packet, Vec::new());
     if PacketCodec.decode_header(&mut rest).is_err() {
         return deaths;
@@ -104,7 +107,8 @@ pub(super) fn reported_deaths(packet: &[u8]) -> Vec<(Contact, usize)> {
     deaths
 }
 
-/// Rewrites the entry that ends at offset `end` as "alive without refutations", which overrides no other state.
-pub(super) fn neutralise_entry(packet: &mut [u8], end: usize) {
+/// Disables the member entry that ends at offset `end` of a SWIM packet. The entry is rewritten as "alive, with zero
+/// refutations", which never overrides what this node knows about the member.
+pub(super) fn disable_member_entry(packet: &mut [u8], end: usize) {
     packet[end - MEMBER_STATE_BYTES..end].fill(0);
 }

@@ -23,7 +23,7 @@ impl Site {
         let nodes =
             (0..count).map(|number| Membership::new(contact(number, 1), Random::seeded(number as u64))).collect();
         let mut site = Self { now: Instant::default(), nodes, cut: BTreeSet::new(), bytes: 0 };
-        (1..count).for_each(|number| site.nodes[number].peer_connected(site.now, contact(0, 1)));
+        (1..count).for_each(|number| site.nodes[number].start_announcing(site.now, contact(0, 1)));
         site
     }
 
@@ -32,7 +32,7 @@ impl Site {
         while let Some(next) = self.nodes.iter().filter_map(Membership::deadline).min().filter(|next| *next <= end) {
             self.now = self.now.max(next);
             for number in 0..self.nodes.len() {
-                let events = self.nodes[number].advance(self.now);
+                let events = self.nodes[number].run_due_timers(self.now);
                 self.deliver(number, events);
             }
         }
@@ -51,7 +51,7 @@ impl Site {
             }
             self.bytes += packet.len();
             let events = self.nodes[to]
-                .receive(self.now, contact(from, 0).node, &packet, |_| true)
+                .handle_swim_packet(self.now, contact(from, 0).node, &packet, |_| true)
                 .expect("the packets are valid");
             packets.extend(events.into_iter().map(|event| (to, event)));
         }
@@ -96,8 +96,8 @@ fn isolated_node_is_declared_dead_and_rejoins() {
     let returned = *site.nodes[3].own_contact();
     (0..10).filter(|number| *number != 3).for_each(|number| {
         let other = *site.nodes[number].own_contact();
-        site.nodes[3].peer_connected(site.now, other);
-        site.nodes[number].peer_connected(site.now, returned);
+        site.nodes[3].start_announcing(site.now, other);
+        site.nodes[number].start_announcing(site.now, returned);
     });
     site.run(Duration::from_secs(5));
     assert_eq!(site.live(), [9; 10]);
@@ -118,29 +118,30 @@ fn short_suspension_removes_no_member() {
     assert_eq!(site.live(), [4; 5]);
 }
 
-/// Reports of dead incarnations, whether of this node or another, must not create members.
+/// A report that some run (incarnation) of a node is dead must not add a member, whether the report is about this node
+/// or another node.
 #[test]
 fn new_incarnation_of_a_dead_node_stays_dead() {
     let mut node = Membership::new(contact(0, 5), Random::seeded(1));
     for other in [0, 1] {
         for life in [2, 3, 4] {
             let view = MemberView { contact: contact(other, life), refutations: 0, state: MemberState::Down };
-            let events = node.merge(Instant::default(), [view], true);
+            let events = node.merge_member_views(Instant::default(), [view], true);
             assert!(!events.iter().any(|event| matches!(event, MembershipEvent::Up(_))), "{events:?}");
         }
     }
     assert!(node.live_members().is_empty());
     let alive = MemberView { contact: contact(1, 5), refutations: 0, state: MemberState::Alive };
-    node.merge(Instant::default(), [alive], true);
+    node.merge_member_views(Instant::default(), [alive], true);
     assert_eq!(node.live_members().len(), 1);
     let moved = MemberView { contact: contact(1, 6), ..alive };
-    node.merge(Instant::default(), [moved], true);
+    node.merge_member_views(Instant::default(), [moved], true);
     assert_eq!(node.live_members()[&contact(1, 6).node].incarnation, Incarnation(6));
     let mut fresh = Membership::new(contact(0, 5), Random::seeded(1));
-    fresh.merge(Instant::default(), [moved], true);
+    fresh.merge_member_views(Instant::default(), [moved], true);
     assert_eq!(node.checksum(), fresh.checksum());
     let dead = MemberView { contact: contact(1, 7), state: MemberState::Down, ..alive };
-    node.merge(Instant::default(), [dead], true);
+    node.merge_member_views(Instant::default(), [dead], true);
     assert!(node.live_members().is_empty());
 }
 
@@ -153,29 +154,29 @@ fn oversized_member_list_is_truncated() {
         let contact = Contact { node: NodeId(id), incarnation: Incarnation(1), address: None };
         MemberView { contact, refutations: 0, state: MemberState::Alive }
     });
-    node.merge(Instant::default(), lies, false);
-    assert_eq!(node.live_members().len(), KNOWN_MAX);
+    node.merge_member_views(Instant::default(), lies, false);
+    assert_eq!(node.live_members().len(), KNOWN_NODES_MAX);
 }
 
 proptest::proptest! {
     #[test]
     fn arbitrary_packets_do_not_panic(packet in proptest::collection::vec(proptest::prelude::any::<u8>(), 0..200)) {
         let mut node = Membership::new(contact(0, 1), Random::seeded(1));
-        let _ = node.receive(Instant::default(), NodeId([1; 16]), &packet, |_| true);
+        let _ = node.handle_swim_packet(Instant::default(), NodeId([1; 16]), &packet, |_| true);
     }
 
     #[test]
     fn corrupted_packets_do_not_panic(at: proptest::sample::Index, to: u8) {
         let (mut one, mut other) = (Membership::new(contact(0, 1), Random::seeded(1)), Membership::new(contact(1, 1), Random::seeded(2)));
-        one.peer_connected(Instant::default(), contact(1, 1));
+        one.start_announcing(Instant::default(), contact(1, 1));
         let mut packets = vec![];
-        for event in one.advance(Instant::default()) {
+        for event in one.run_due_timers(Instant::default()) {
             if let MembershipEvent::Send(_, packet) = event { packets.push(packet) }
         }
         for mut packet in packets {
             let place = at.index(packet.len());
             packet[place] = to;
-            let _ = other.receive(Instant::default(), NodeId([0; 16]), &packet, |_| true);
+            let _ = other.handle_swim_packet(Instant::default(), NodeId([0; 16]), &packet, |_| true);
         }
     }
 }

@@ -7,7 +7,7 @@ use alloc::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::wire::{BODY_MAX, DATAGRAM_MAX};
+use crate::wire::{BODY_MAX, DATAGRAM_BYTES_MAX};
 
 const NODE: NodeId = NodeId(*b"node of examples");
 const OTHER: NodeId = NodeId(*b"another example!");
@@ -24,7 +24,7 @@ const HEAD: Head = Head {
     bytes: 500,
 };
 
-fn addresses() -> BoundedVec<SocketAddr, ADDRESSES_MAX> {
+fn addresses() -> BoundedVec<SocketAddr, ADVERTISED_ADDRESSES_MAX> {
     BoundedVec::truncated(["192.0.2.1:3142", "[2001:db8::1]:3142"].map(|address| address.parse().unwrap()))
 }
 
@@ -223,7 +223,7 @@ fn longest_message_of_each_kind_fits_its_limit() {
         shape: TableShape { page_bits: 8, buckets: 4096 },
         index: 255,
         counts: BoundedBytes::truncated(&[255; 4096]),
-        remainders: BoundedBytes::truncated(&[255; REMAINDERS_MAX]),
+        remainders: BoundedBytes::truncated(&[255; PAGE_FINGERPRINT_BYTES_MAX]),
         sum: u64::MAX,
     };
     let demand = Demand { key: KEY, amount: u32::MAX };
@@ -238,9 +238,10 @@ fn longest_message_of_each_kind_fits_its_limit() {
             name: Appended(BoundedBytes::truncated(&[b'n'; NODE_NAME_MAX])),
             client_port: Appended(u16::MAX),
         }),
-        Message::Swim(BoundedBytes::truncated(&[255; SWIM_MAX])),
-        Message::Members(ExtendedVec::truncated(vec![member; MEMBERS_SENT])),
-        // Epochs are wall-clock milliseconds. Datagrams are sized for realistic values, not for the maximum.
+        Message::Swim(BoundedBytes::truncated(&[255; SWIM_PAYLOAD_BYTES_MAX])),
+        Message::Members(ExtendedVec::truncated(vec![member; SENT_MEMBERS_MAX])),
+        // An `epoch` is a wall-clock time in milliseconds. The datagram limit is sized for realistic values of the
+        // fields, not for the maximum of their types.
         Message::Heads(ExtendedVec::truncated(vec![
             Head {
                 epoch: Incarnation(1 << 42),
@@ -249,12 +250,12 @@ fn longest_message_of_each_kind_fits_its_limit() {
                 bytes: 1 << 48,
                 ..head
             };
-            HEADS_MAX
+            SUMMARIES_PER_DATAGRAM_MAX
         ])),
         Message::Delta(Delta {
             epoch: Incarnation::MAX,
             after: u64::MAX,
-            changes: BoundedVec::truncated(vec![InventoryChange::new(1, true); CHANGES_MAX]),
+            changes: BoundedVec::truncated(vec![InventoryChange::new(1, true); DELTA_CHANGES_MAX]),
             last: u64::MAX,
         }),
         Message::Page(page),
@@ -263,17 +264,17 @@ fn longest_message_of_each_kind_fits_its_limit() {
             sequence: u64::MAX,
             sums: BoundedVec::truncated([u64::MAX; 256]),
         }),
-        Message::Renew(BoundedVec::truncated([KEY; KEYS_MAX])),
-        Message::ZoneRenew(BoundedVec::truncated([KEY; KEYS_MAX])),
-        Message::Demands(BoundedVec::truncated([demand; DEMANDS_MAX])),
+        Message::Renew(BoundedVec::truncated([KEY; RENEWAL_KEYS_MAX])),
+        Message::ZoneRenew(BoundedVec::truncated([KEY; RENEWAL_KEYS_MAX])),
+        Message::Demands(BoundedVec::truncated([demand; REQUEST_COUNTS_PER_MESSAGE_MAX])),
         Message::Tops(TopRequests {
-            objects: BoundedVec::truncated([demand; TOPS_MAX]),
+            objects: BoundedVec::truncated([demand; TOP_REQUESTS_MAX]),
             names: BoundedVec::truncated(vec![
                 NameDemand {
-                    name: BoundedBytes::truncated(&[b'n'; NAME_MAX]),
+                    name: BoundedBytes::truncated(&[b'n'; PACKAGE_NAME_BYTES_MAX]),
                     amount: u32::MAX
                 };
-                TOPS_MAX
+                TOP_REQUESTS_MAX
             ]),
         }),
         Message::Purge(Purge {
@@ -281,7 +282,7 @@ fn longest_message_of_each_kind_fits_its_limit() {
             age: u64::MAX,
             cause: PurgeCause::Purged,
             response: true,
-            target: PurgeTarget::Below(BoundedBytes::truncated(&[b'u'; PREFIX_MAX])),
+            target: PurgeTarget::Below(BoundedBytes::truncated(&[b'u'; PURGE_PREFIX_BYTES_MAX])),
         }),
         Message::Purged(u64::MAX, u64::MAX),
         Message::UsesUplink(true),
@@ -290,7 +291,7 @@ fn longest_message_of_each_kind_fits_its_limit() {
     for message in longest {
         let bytes = message.encode();
         assert!(
-            bytes.len() <= DATAGRAM_MAX || message.lane() == Lane::Stream,
+            bytes.len() <= DATAGRAM_BYTES_MAX || message.lane() == Lane::Stream,
             "kind {}: {}",
             message.kind(),
             bytes.len()
@@ -303,14 +304,14 @@ fn longest_message_of_each_kind_fits_its_limit() {
 #[test]
 fn header_with_oversized_length_is_refused() {
     for (kind, bound) in KINDS {
-        let header = |body| Message::header(&wire::frame_head(*kind, body));
+        let header = |body| Message::parse_frame_header(&wire::encode_frame_header(*kind, body));
         assert!(header(*bound).unwrap().is_some_and(|header| header.body == *bound));
         if *bound < BODY_MAX {
             assert_eq!(header(bound + 1), Err(WireError::TooLong));
         }
     }
     // An unknown kind has no limit of its own, so only `BODY_MAX` applies.
-    assert!(Message::header(&wire::frame_head(200, BODY_MAX)).unwrap().is_some());
+    assert!(Message::parse_frame_header(&wire::encode_frame_header(200, BODY_MAX)).unwrap().is_some());
 }
 
 proptest! {

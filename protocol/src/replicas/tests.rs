@@ -1,4 +1,5 @@
-//! Tests of a replica against the inventory that it copies, using the real protocol messages.
+//! Tests that a node's copy (replica) of a peer's inventory stays equal to the original, using the real protocol
+//! messages.
 
 use super::*;
 use crate::inventory::Inventory;
@@ -6,18 +7,18 @@ use crate::random::mix;
 
 const OWNER: NodeId = NodeId([1; 16]);
 
-struct Pair {
+struct InventoryAndReplica {
     owner: Inventory,
     mirrors: InventoryReplicas,
     now: Instant,
     random: Random,
     next: u64,
-    /// The number of changes that the owner makes between a request and its response, to exercise different
-    /// interleavings.
+    /// The number of changes that are made to the original inventory between a request and its response, to exercise
+    /// different interleavings.
     unrest: u64,
 }
 
-impl Pair {
+impl InventoryAndReplica {
     fn new(seed: u64) -> Self {
         let owner = Inventory::new(Incarnation(5));
         Self {
@@ -41,9 +42,9 @@ impl Pair {
     }
 
     /// Responds to the replica's requests until it sends no more. Returns the number of requests sent.
-    fn settle(&mut self) -> usize {
+    fn sync_replica(&mut self) -> usize {
         let head = (self.owner.epoch(), self.owner.sequence(), self.owner.count());
-        self.mirrors.handle_announcement(self.now, OWNER, head, &mut self.random);
+        self.mirrors.record_peer_inventory_state(self.now, OWNER, head, &mut self.random);
         for questions in 0.. {
             self.now = self.now + Duration::from_millis(150);
             let mut out = Outbox::default();
@@ -64,14 +65,17 @@ impl Pair {
         let mut out = Outbox::default();
         match request {
             Message::Pull(epoch, after) => {
-                self.mirrors.handle_delta(self.now, OWNER, self.owner.delta(epoch, after), &mut out)
+                self.mirrors.handle_inventory_changes(self.now, OWNER, self.owner.changes_since(epoch, after), &mut out)
             }
             Message::PageRequest(shape, index) => {
-                self.mirrors.handle_page(self.now, OWNER, &self.owner.page(shape, index).unwrap(), &mut out)
+                self.mirrors.handle_page(self.now, OWNER, &self.owner.fingerprint_page(shape, index).unwrap(), &mut out)
             }
-            Message::AuditRequest(bits) => {
-                self.mirrors.handle_audit(self.now, OWNER, &self.owner.audit(bits).unwrap(), &mut self.random)
-            }
+            Message::AuditRequest(bits) => self.mirrors.handle_page_checksums(
+                self.now,
+                OWNER,
+                &self.owner.page_checksums(bits).unwrap(),
+                &mut self.random,
+            ),
             other => panic!("{other:?}"),
         }
         assert!(out.pop().is_none(), "a correct owner was reported as faulty");
@@ -81,103 +85,103 @@ impl Pair {
         let mirror = &self.mirrors.replicas[&OWNER];
         assert_eq!(mirror.sequence, self.owner.sequence());
         assert_eq!(mirror.table.len() as u64, self.owner.count());
-        let audit = self.owner.audit(mirror.table.geometry().page_bits).unwrap();
+        let audit = self.owner.page_checksums(mirror.table.geometry().page_bits).unwrap();
         assert!(audit.sums.iter().enumerate().all(|(index, sum)| mirror.table.page_checksum(index) == *sum));
     }
 }
 
 #[test]
-fn replica_follows_its_owners_inventory() {
-    let mut pair = Pair::new(1);
+fn inventory_replica_is_updated_when_the_original_changes() {
+    let mut pair = InventoryAndReplica::new(1);
     pair.add(10);
-    pair.settle();
+    pair.sync_replica();
     pair.assert_equal();
     pair.add(30);
-    assert_eq!(pair.settle(), 1, "one pull");
+    assert_eq!(pair.sync_replica(), 1, "one pull");
     pair.assert_equal();
 }
 
 #[test]
 fn replica_older_than_the_change_log_is_fetched_again() {
-    let mut pair = Pair::new(2);
+    let mut pair = InventoryAndReplica::new(2);
     pair.add(10);
-    pair.settle();
+    pair.sync_replica();
     pair.add(40_000);
-    assert!(pair.settle() > 20, "the table is fetched in pages");
+    assert!(pair.sync_replica() > 20, "the table is fetched in pages");
     pair.assert_equal();
 }
 
 #[test]
 fn changes_between_pages_are_applied_once() {
     for seed in 0..20 {
-        let mut pair = Pair::new(seed);
+        let mut pair = InventoryAndReplica::new(seed);
         pair.add(5_000);
         pair.unrest = 400 + seed * 7;
-        pair.settle();
+        pair.sync_replica();
         pair.assert_equal();
     }
 }
 
 #[test]
 fn replica_is_fetched_again_after_its_owner_restarts() {
-    let mut pair = Pair::new(3);
+    let mut pair = InventoryAndReplica::new(3);
     pair.add(3_000);
-    pair.settle();
+    pair.sync_replica();
     pair.owner = Inventory::new(Incarnation(6));
     pair.next = 0;
     pair.add(100);
-    pair.settle();
+    pair.sync_replica();
     pair.assert_equal();
 }
 
 #[test]
-fn an_audit_finds_and_repairs_a_damaged_page() {
-    let mut pair = Pair::new(4);
+fn checksum_comparison_finds_and_repairs_a_damaged_page() {
+    let mut pair = InventoryAndReplica::new(4);
     pair.add(5_000);
-    pair.settle();
+    pair.sync_replica();
     let mirror = pair.mirrors.replicas.get_mut(&OWNER).unwrap();
     assert!(mirror.table.remove(mix(4_999)));
     mirror.audit_at = pair.now;
-    pair.mirrors.reachable(OWNER);
+    pair.mirrors.resume_requests(OWNER);
     pair.unrest = 0;
-    assert_eq!(pair.settle(), 2, "an audit and a page");
+    assert_eq!(pair.sync_replica(), 2, "an audit and a page");
     pair.assert_equal();
 }
 
 #[test]
 fn inventory_over_the_memory_limit_is_not_replicated() {
-    let mut pair = Pair::new(5);
+    let mut pair = InventoryAndReplica::new(5);
     pair.mirrors.bytes_max = 1000;
     pair.add(5_000);
-    assert_eq!(pair.settle(), 0);
+    assert_eq!(pair.sync_replica(), 0);
     assert!(pair.mirrors.size_bytes() < 1000);
-    assert_eq!(pair.mirrors.deadline(), Some(pair.now + MEMORY_RETRY_DELAY), "the retry is delayed");
+    assert_eq!(pair.mirrors.deadline(), Some(pair.now + MEMORY_LIMIT_RETRY_DELAY), "the retry is delayed");
 }
 
 #[test]
-fn empty_or_disconnected_peer_sets_no_deadline() {
-    let mut pair = Pair::new(7);
-    assert_eq!(pair.settle(), 0);
+fn no_inventory_request_is_scheduled_for_an_empty_or_disconnected_peer() {
+    let mut pair = InventoryAndReplica::new(7);
+    assert_eq!(pair.sync_replica(), 0);
     assert_eq!(pair.mirrors.deadline(), None, "an empty inventory needs no request");
     pair.add(10);
-    pair.mirrors.handle_announcement(pair.now, OWNER, (Incarnation(5), 10, 10), &mut pair.random);
+    pair.mirrors.record_peer_inventory_state(pair.now, OWNER, (Incarnation(5), 10, 10), &mut pair.random);
     pair.mirrors.send_requests(pair.now, |_| false, &mut Outbox::default());
     assert_eq!(pair.mirrors.deadline(), None, "the owner is not connected");
-    pair.mirrors.reachable(OWNER);
-    assert!(pair.settle() > 0);
+    pair.mirrors.resume_requests(OWNER);
+    assert!(pair.sync_replica() > 0);
     pair.assert_equal();
 }
 
 #[test]
 fn unsolicited_responses_are_ignored() {
-    let mut pair = Pair::new(6);
+    let mut pair = InventoryAndReplica::new(6);
     pair.add(10);
-    pair.settle();
+    pair.sync_replica();
     pair.add(5);
-    let delta = pair.owner.delta(Incarnation(5), 12);
+    let delta = pair.owner.changes_since(Incarnation(5), 12);
     let mut out = Outbox::default();
-    pair.mirrors.handle_delta(pair.now, OWNER, delta, &mut out);
+    pair.mirrors.handle_inventory_changes(pair.now, OWNER, delta, &mut out);
     assert!(out.pop().is_none());
-    pair.settle();
+    pair.sync_replica();
     pair.assert_equal();
 }

@@ -8,7 +8,7 @@ use super::*;
 
 const HEDGE_DELAY: Duration = Duration::from_millis(200);
 const MIB: u64 = 1 << 20;
-/// The simulated driver drops a peer that sends nothing for this long.
+/// The simulation drops a peer that sends nothing for this long.
 const SILENT_PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn peer(number: u8) -> NodeId {
@@ -45,7 +45,7 @@ fn fast_peer_serves_the_whole_object() {
         machine.record_received(now, RequestId(0), group * GROUP_BYTES..(group + 1) * GROUP_BYTES);
         assert_eq!(poll_all(&mut machine, now), []);
     }
-    assert!(machine.missing().is_empty() && !machine.is_exhausted());
+    assert!(machine.missing_ranges().is_empty() && !machine.has_run_out_of_peers());
     assert_eq!(machine.deadline(at(160)), None);
 }
 
@@ -83,7 +83,7 @@ fn stalled_request_is_hedged_and_the_first_to_deliver_wins() {
 }
 
 #[test]
-fn slow_last_group_is_requested_from_another_peer() {
+fn slow_last_block_is_also_requested_from_another_peer() {
     let mut machine = RangeScheduler::new(Some(0..GROUP_BYTES), sources(2));
     poll_all(&mut machine, at(0));
     for step in 1..3u64 {
@@ -96,7 +96,7 @@ fn slow_last_group_is_requested_from_another_peer() {
     assert_eq!(poll_all(&mut machine, at(310)), [], "a trickling peer does not cancel the hedged request");
     machine.record_received(at(320), RequestId(1), 3..GROUP_BYTES);
     assert_eq!(poll_all(&mut machine, at(320)), [Action::Cancel(RequestId(0))]);
-    assert!(machine.missing().is_empty());
+    assert!(machine.missing_ranges().is_empty());
 }
 
 #[test]
@@ -106,11 +106,11 @@ fn failed_request_resumes_on_the_next_peer_until_none_is_left() {
     machine.record_received(at(10), RequestId(0), 0..3 * GROUP_BYTES);
     machine.record_failure(RequestId(0));
     assert_eq!(poll_all(&mut machine, at(10)), [request_action(1, 1, 3 * GROUP_BYTES..MIB)]);
-    assert!(!machine.is_exhausted());
+    assert!(!machine.has_run_out_of_peers());
     machine.record_failure(RequestId(1));
     assert_eq!(poll_all(&mut machine, at(20)), []);
-    assert!(machine.is_exhausted());
-    assert_eq!(machine.missing(), core::slice::from_ref(&(3 * GROUP_BYTES..MIB)));
+    assert!(machine.has_run_out_of_peers());
+    assert_eq!(machine.missing_ranges(), core::slice::from_ref(&(3 * GROUP_BYTES..MIB)));
 }
 
 #[test]
@@ -124,24 +124,24 @@ fn disjoint_ranges_are_requested_sequentially() {
         [request_action(1, 0, parts[1].clone())],
         "the next range is requested from the proven peer"
     );
-    assert!(RangeScheduler::new([], sources(1)).missing().is_empty());
+    assert!(RangeScheduler::new([], sources(1)).missing_ranges().is_empty());
 }
 
 #[test]
 fn bytes_obtained_elsewhere_are_not_requested() {
     let mut machine = RangeScheduler::new(Some(0..100 * GROUP_BYTES), sources(1));
     assert_eq!(poll_all(&mut machine, at(0)), [request_action(0, 0, 0..100 * GROUP_BYTES)]);
-    machine.covered_elsewhere(&(10 * GROUP_BYTES..50 * GROUP_BYTES));
-    machine.covered_elsewhere(&(51 * GROUP_BYTES..53 * GROUP_BYTES));
+    machine.exclude_range(&(10 * GROUP_BYTES..50 * GROUP_BYTES));
+    machine.exclude_range(&(51 * GROUP_BYTES..53 * GROUP_BYTES));
     assert_eq!(poll_all(&mut machine, at(1)), [], "the covered ranges are still far ahead");
     machine.record_received(at(2), RequestId(0), 0..10 * GROUP_BYTES);
     let anew = [Action::Cancel(RequestId(0)), request_action(1, 0, 50 * GROUP_BYTES..51 * GROUP_BYTES)];
     assert_eq!(poll_all(&mut machine, at(2)), anew);
     machine.record_received(at(3), RequestId(1), 50 * GROUP_BYTES..51 * GROUP_BYTES);
     assert_eq!(poll_all(&mut machine, at(3)), [request_action(2, 0, 53 * GROUP_BYTES..100 * GROUP_BYTES)]);
-    machine.covered_elsewhere(&(0..100 * GROUP_BYTES));
+    machine.exclude_range(&(0..100 * GROUP_BYTES));
     assert_eq!(poll_all(&mut machine, at(4)), [Action::Cancel(RequestId(2))]);
-    assert!(machine.missing().is_empty() && !machine.is_exhausted());
+    assert!(machine.missing_ranges().is_empty() && !machine.has_run_out_of_peers());
 }
 
 #[test]
@@ -149,11 +149,11 @@ fn source_added_later_helps_a_slow_request() {
     let mut machine = RangeScheduler::new(Some(0..100 * MIB), sources(1));
     poll_all(&mut machine, at(0));
     machine.record_received(at(100), RequestId(0), 0..GROUP_BYTES);
-    assert!(!machine.is_short_of_peers(), "the rate has not been measured yet");
+    assert!(!machine.needs_more_peers(), "the rate has not been measured yet");
     machine.record_received(at(250), RequestId(0), GROUP_BYTES..2 * GROUP_BYTES);
-    assert!(machine.is_short_of_peers());
+    assert!(machine.needs_more_peers());
     sources(2).into_iter().for_each(|source| machine.add_peer(source));
-    assert!(!machine.is_short_of_peers());
+    assert!(!machine.needs_more_peers());
     let actions = poll_all(&mut machine, at(250));
     assert!(matches!(&actions[..], [Action::Request { peer: whom, .. }] if *whom == peer(1)), "{actions:?}");
 }
@@ -206,9 +206,9 @@ fn simulate(conducts: &[PeerBehaviour], size: u64) -> SimulationResult {
                 }
             }
         }
-        assert!(sending.len() <= REQUESTS_MAX);
-        let missing: u64 = machine.missing().iter().map(|range| range.end - range.start).sum();
-        if missing == 0 || machine.is_exhausted() {
+        assert!(sending.len() <= PARALLEL_RANGE_REQUESTS_MAX);
+        let missing: u64 = machine.missing_ranges().iter().map(|range| range.end - range.start).sum();
+        if missing == 0 || machine.has_run_out_of_peers() {
             return SimulationResult { missing, took: now, received };
         }
         assert!(!sending.is_empty(), "a peer is available, but no request is running");
@@ -237,25 +237,26 @@ fn simulate(conducts: &[PeerBehaviour], size: u64) -> SimulationResult {
     panic!("the transfer never finished");
 }
 
-fn steady(bytes: u64) -> PeerBehaviour {
+fn steady_peer(bytes: u64) -> PeerBehaviour {
     PeerBehaviour { first_byte: 1, bytes, silence: 0..0, fails_after: u64::MAX }
 }
 
 #[test]
 fn slow_peers_together_approach_their_combined_rate() {
-    let alone = simulate(&[steady(10_000)], 100 * MIB);
-    let four = simulate(&[steady(10_000), steady(10_000), steady(10_000), steady(10_000)], 100 * MIB);
+    let alone = simulate(&[steady_peer(10_000)], 100 * MIB);
+    let four =
+        simulate(&[steady_peer(10_000), steady_peer(10_000), steady_peer(10_000), steady_peer(10_000)], 100 * MIB);
     assert!(four.took < alone.took * 3 / 10, "{} ms, alone {} ms", four.took, alone.took);
     // A few bytes arrive twice at the point where a range was split.
     assert!(four.received < 100 * MIB + GROUP_BYTES, "{}", four.received);
-    let uneven = simulate(&[steady(1000), steady(30_000)], 100 * MIB);
+    let uneven = simulate(&[steady_peer(1000), steady_peer(30_000)], 100 * MIB);
     assert!(uneven.took < 100 * MIB / 31_000 * 5 / 4 + 1000, "{} ms", uneven.took);
 }
 
 #[test]
 fn stalled_peer_costs_only_the_hedge_delay() {
-    let silent = PeerBehaviour { silence: 50..u64::MAX, ..steady(100_000) };
-    let ran = simulate(&[silent, steady(100_000)], 20 * MIB);
+    let silent = PeerBehaviour { silence: 50..u64::MAX, ..steady_peer(100_000) };
+    let ran = simulate(&[silent, steady_peer(100_000)], 20 * MIB);
     assert!(ran.took <= 20 * MIB / 100_000 + 200 + 5, "{} ms", ran.took);
     assert_eq!(ran.received, 20 * MIB);
 }
@@ -275,7 +276,7 @@ proptest! {
     fn download_completes_if_one_peer_is_healthy(conducts in prop::collection::vec(any_behaviour(), 1..7), size in 1..8 * MIB, sound: bool) {
         let mut conducts = conducts;
         if sound {
-            conducts.push(steady(1000));
+            conducts.push(steady_peer(1000));
         }
         let ran = simulate(&conducts, size);
         if sound {

@@ -12,7 +12,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn get() -> GetRequest {
+fn example_request() -> GetRequest {
     GetRequest {
         key: Key(*b"key for examples"),
         known_object: Some([7; 32]),
@@ -52,18 +52,21 @@ fn encoding_matches_the_golden_bytes() {
     let (sevens, eights) = ("07".repeat(32), "08".repeat(32));
     let key = hex(b"key for examples");
     let described = "c801010465746167032231220101020309090903613a62";
-    assert_eq!(hex(&get().encode()), format!("0138{key}01{sevens}01010101ac0200"));
+    assert_eq!(hex(&example_request().encode()), format!("0138{key}01{sevens}01010101ac0200"));
     let delegation = Delegation {
         description: description(),
         source: BoundedBytes::truncated(b"c:d"),
         size: Some(5),
         is_direct: true,
     };
-    let delegated = GetRequest { delegation: Appended(Some(delegation)), ..get() };
+    let delegated = GetRequest { delegation: Appended(Some(delegation)), ..example_request() };
     assert_eq!(hex(&delegated.encode()), format!("0156{key}01{sevens}01010101ac0201{described}03633a64010501"));
-    // Versions without zones omit the last field.
-    let body = &get().encode()[2..];
-    assert_eq!(GetRequest::decode(&encode_frame(GET_FRAME, &body[..body.len() - 1])), Ok(Some(get())));
+    // Versions of imirror without zones omit the last field, `delegation`.
+    let body = &example_request().encode()[2..];
+    assert_eq!(
+        GetRequest::decode(&encode_frame(GET_REQUEST_FRAME_KIND, &body[..body.len() - 1])),
+        Ok(Some(example_request()))
+    );
     let golden = [
         format!("023c{described}{eights}f0a2040504"),
         format!("031b{described}01f0a204"),
@@ -80,7 +83,7 @@ fn encoding_matches_the_golden_bytes() {
 
 #[test]
 fn frames_round_trip_and_tolerate_later_fields_and_kinds() {
-    assert_eq!(GetRequest::decode(&get().encode()), Ok(Some(get())));
+    assert_eq!(GetRequest::decode(&example_request().encode()), Ok(Some(example_request())));
     for response in responses() {
         let bytes = response.encode().unwrap();
         assert_eq!(ResponseFrame::decode(&bytes), Ok(Some(response.clone())));
@@ -96,19 +99,25 @@ fn frames_round_trip_and_tolerate_later_fields_and_kinds() {
 
 #[test]
 fn piece_frame_can_be_sent_without_copying_its_data() {
-    for length in [0, 1, 127, 128, 16_383, 16_384, PIECE_MAX] {
-        let (piece, head) = (vec![7; length], piece_head(length));
+    for length in [0, 1, 127, 128, 16_383, 16_384, PIECE_BYTES_MAX] {
+        let (piece, head) = (vec![7; length], piece_frame_header(length));
         assert_eq!(ResponseFrame::Piece(piece.clone()).encode(), Ok([&head, &piece[..]].concat()), "{length}");
-        assert!(is_piece(head[0]));
+        assert!(is_piece_frame(head[0]));
     }
-    assert!(!is_piece(kind::COMPLETE_FRAME));
+    assert!(!is_piece_frame(kind::COMPLETE_FRAME));
 }
 
 #[test]
 fn values_over_their_limits_are_refused() {
-    assert_eq!(GetRequest::decode(&encode_frame(GET_FRAME, &[0; GET_MAX + 1])), Err(WireError::TooLong));
-    assert_eq!(ResponseFrame::decode(&encode_frame(kind::FINISHED_FRAME, &[0; HEAD_MAX + 1])), Err(WireError::TooLong));
-    assert_eq!(ResponseFrame::Piece(vec![0; PIECE_MAX + 1]).encode(), Err(WireError::TooLong));
+    assert_eq!(
+        GetRequest::decode(&encode_frame(GET_REQUEST_FRAME_KIND, &[0; GET_REQUEST_BYTES_MAX + 1])),
+        Err(WireError::TooLong)
+    );
+    assert_eq!(
+        ResponseFrame::decode(&encode_frame(kind::FINISHED_FRAME, &[0; METADATA_FRAME_BYTES_MAX + 1])),
+        Err(WireError::TooLong)
+    );
+    assert_eq!(ResponseFrame::Piece(vec![0; PIECE_BYTES_MAX + 1]).encode(), Err(WireError::TooLong));
     assert_eq!(HttpHeader::new(&[b'a'; HEADER_NAME_MAX + 1], b""), None);
     assert_eq!(HttpHeader::new(b"a", &[b'a'; HEADER_VALUE_MAX + 1]), None);
     let long = HttpHeader::new(b"a", &[b'a'; HEADER_VALUE_MAX]).unwrap();
@@ -117,7 +126,7 @@ fn values_over_their_limits_are_refused() {
         ResponseFrame::Partial(PartialObjectInfo { description, total: None }).encode(),
         Err(WireError::TooLong)
     );
-    for total in [OBJECT_MAX + 1, u64::MAX] {
+    for total in [OBJECT_BYTES_MAX + 1, u64::MAX] {
         let partial = PartialObjectInfo { description: self::description(), total: Some(total) };
         assert_eq!(ResponseFrame::decode(&ResponseFrame::Partial(partial).encode().unwrap()), Err(WireError::TooLong));
     }
@@ -125,8 +134,8 @@ fn values_over_their_limits_are_refused() {
 
 #[test]
 fn longest_object_request_fits_its_size_limit() {
-    let spans = BoundedVec::truncated([Span { start: u64::MAX, end: u64::MAX }; SPANS_MAX]);
-    let get = GetRequest { spans, ..get() };
+    let spans = BoundedVec::truncated([Span { start: u64::MAX, end: u64::MAX }; RANGES_PER_REQUEST_MAX]);
+    let get = GetRequest { spans, ..example_request() };
     assert_eq!(GetRequest::decode(&get.encode()), Ok(Some(get)));
 }
 
@@ -144,11 +153,11 @@ proptest! {
 
     #[test]
     fn a_group_is_sent_if_and_only_if_a_byte_of_it_is_wanted(
-        spans in prop::collection::vec((offset_near_group_boundary(), offset_near_group_boundary()), 1..SPANS_MAX),
+        spans in prop::collection::vec((offset_near_group_boundary(), offset_near_group_boundary()), 1..RANGES_PER_REQUEST_MAX),
         size in offset_near_group_boundary(),
     ) {
         let spans: Vec<_> = spans.into_iter().map(|(start, end)| Span { start, end }).collect();
-        let groups = groups_of(&spans, size);
+        let groups = groups_covering_spans(&spans, size);
         prop_assert!(groups.windows(2).all(|pair| pair[0].end < pair[1].start));
         for index in 0..6 {
             let bytes = index * GROUP_BYTES..((index + 1) * GROUP_BYTES).min(size);
@@ -161,8 +170,8 @@ proptest! {
 #[test]
 fn empty_span_list_selects_all_groups() {
     let one = |groups: Range<u64>| -> Vec<_> { core::iter::once(groups).collect() };
-    assert_eq!(groups_of(&[], 0), []);
-    assert_eq!(groups_of(&[], 1), one(0..1));
-    assert_eq!(groups_of(&[], 2 * GROUP_BYTES + 1), one(0..3));
-    assert_eq!(groups_of(&[Span { start: 0, end: u64::MAX }], GROUP_BYTES), one(0..1));
+    assert_eq!(groups_covering_spans(&[], 0), []);
+    assert_eq!(groups_covering_spans(&[], 1), one(0..1));
+    assert_eq!(groups_covering_spans(&[], 2 * GROUP_BYTES + 1), one(0..3));
+    assert_eq!(groups_covering_spans(&[Span { start: 0, end: u64::MAX }], GROUP_BYTES), one(0..1));
 }

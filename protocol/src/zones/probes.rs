@@ -1,4 +1,4 @@
-//! Decides when to probe another subnet, and whether the link to it is fast.
+//! Decides when to test the speed of the link to another subnet, and whether that link is fast.
 //!
 //! A short round trip does not prove that a peer is in the same zone: a leased line across the street also has a short
 //! round trip. The node therefore times a small transfer, called a probe. One result applies to the peer's whole
@@ -10,22 +10,24 @@ use core::time::Duration;
 
 use crate::time::Instant;
 
-/// The size of a probe, in bytes.
+/// The number of bytes that are transferred in a probe, which tests the speed of the link to a peer.
 pub const PROBE_BYTES: usize = 256 * 1024;
-/// The driver abandons a probe after this time, because the link is then certain to count as slow.
+/// A link speed test is abandoned after this time, because the link is then certain to count as slow.
 pub const PROBE_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// The longest transfer time of a probe on a fast link, which corresponds to 140 Mbit/s. A link of 100 Mbit/s is thin,
-/// that is, too slow for both ends to be in one zone.
-const FAST_TRANSFER: Duration = Duration::from_millis(15);
-/// The number of round trips that the request and the slow start add to the transfer time.
-const STARTUP_ROUND_TRIPS: u32 = 3;
-/// A link that was fast counts as thin after this many slow probes in a row, because other traffic can slow down a
-/// single probe.
-const FAILURES_MAX: u32 = 3;
-const INTERVAL: Duration = Duration::from_secs(3600);
-/// The minimum time between two probes of this node, and the first delay before a slow probe is repeated.
-const PAUSE: Duration = Duration::from_secs(1);
+/// A link counts as fast if a speed test transfers its data within this time, which corresponds to 140 Mbit/s. A link
+/// of 100 Mbit/s is therefore too slow for both ends to be in one zone.
+const FAST_LINK_TRANSFER_TIME_MAX: Duration = Duration::from_millis(15);
+/// The number of round trips that are allowed in addition to a link speed test's transfer time, for the request and for
+/// QUIC's slow start.
+const PROBE_STARTUP_ROUND_TRIPS: u32 = 3;
+/// A link that was once fast counts as slow only after this many slow speed tests in a row, because other traffic can
+/// slow down a single test.
+const CONSECUTIVE_SLOW_PROBES_MAX: u32 = 3;
+const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(3600);
+/// The minimum time between two link speed tests by this node. It is also the initial delay before a test with a slow
+/// result is repeated.
+const PROBE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// An IPv4 /24 or IPv6 /64 network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,7 +42,7 @@ impl From<IpAddr> for Subnet {
     }
 }
 
-/// The probe results by subnet.
+/// The results of the link speed tests (probes) for each subnet.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Probes {
     subnets: BTreeMap<Subnet, ProbeHistory>,
@@ -50,42 +52,48 @@ pub(super) struct Probes {
 #[derive(Clone, Copy, Debug, Default)]
 struct ProbeHistory {
     was_ever_fast: bool,
-    /// The number of slow probes since the last fast one.
+    /// The number of link speed tests with a slow result since the last test with a fast result.
     failures: u32,
     due_at: Instant,
 }
 
-/// Returns whether a probe that took `took` proves a fast link, given the minimum round-trip time on that link.
-pub(super) fn is_fast(took: Duration, round_trip: Duration) -> bool {
-    took <= FAST_TRANSFER + round_trip.saturating_mul(STARTUP_ROUND_TRIPS)
+/// Returns whether a link speed test that lasted `took` proves that the link is fast, given the link's minimum
+/// round-trip time.
+pub(super) fn proves_fast_link(took: Duration, round_trip: Duration) -> bool {
+    took <= FAST_LINK_TRANSFER_TIME_MAX + round_trip.saturating_mul(PROBE_STARTUP_ROUND_TRIPS)
 }
 
 impl Probes {
     /// Returns whether the link to `subnet` is too slow for both ends to be in one zone, or `None` if the link has not
     /// been probed.
-    pub(super) fn is_thin(&self, subnet: Subnet) -> Option<bool> {
-        let tolerated = |history: &ProbeHistory| if history.was_ever_fast { FAILURES_MAX } else { 1 };
+    pub(super) fn is_slow_link(&self, subnet: Subnet) -> Option<bool> {
+        let tolerated = |history: &ProbeHistory| if history.was_ever_fast { CONSECUTIVE_SLOW_PROBES_MAX } else { 1 };
         self.subnets.get(&subnet).map(|history| history.failures >= tolerated(history))
     }
 
-    pub(super) fn is_due(&self, now: Instant, subnet: Subnet) -> bool {
+    pub(super) fn is_probe_due(&self, now: Instant, subnet: Subnet) -> bool {
         now >= self.paused_until && self.subnets.get(&subnet).is_none_or(|history| now >= history.due_at)
     }
 
-    pub(super) fn started(&mut self, now: Instant) {
-        self.paused_until = now + PAUSE;
+    pub(super) fn record_probe_started(&mut self, now: Instant) {
+        self.paused_until = now + PROBE_INTERVAL_MIN;
     }
 
     pub(super) fn record(&mut self, now: Instant, subnet: Subnet, is_fast: bool) {
         let history = self.subnets.entry(subnet).or_default();
-        let delay = if is_fast { INTERVAL } else { PAUSE.saturating_mul(4u32.saturating_pow(history.failures)) };
+        let delay = if is_fast {
+            PROBE_INTERVAL_MAX
+        } else {
+            PROBE_INTERVAL_MIN.saturating_mul(4u32.saturating_pow(history.failures))
+        };
         history.failures = if is_fast { 0 } else { history.failures.saturating_add(1) };
         history.was_ever_fast |= is_fast;
-        history.due_at = now + delay.min(INTERVAL);
+        history.due_at = now + delay.min(PROBE_INTERVAL_MAX);
     }
 
-    /// Drops the results that no probe has renewed, because their subnets have no peers any more.
+    /// Drops the link speed results that are long overdue for a new test, which happens when a subnet no longer has any
+    /// peers.
     pub(super) fn expire(&mut self, now: Instant) {
-        self.subnets.retain(|_, history| now.since(history.due_at) < INTERVAL);
+        self.subnets.retain(|_, history| now.since(history.due_at) < PROBE_INTERVAL_MAX);
     }
 }

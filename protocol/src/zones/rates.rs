@@ -5,18 +5,21 @@ use core::time::Duration;
 
 use crate::time::Instant;
 
-/// A measurement needs this many bytes. Smaller transfers show the latency of a link rather than its rate.
-pub(super) const SAMPLE_BYTES: u64 = 1 << 20;
-/// A rate is remembered for one to two periods of this length.
-const PERIOD: Duration = Duration::from_secs(12 * 3600);
-/// The number of recent downloads that can contribute to one measurement.
-const DOWNLOADS_MAX: usize = 32;
+/// The minimum number of bytes from which a transfer rate is calculated. Smaller transfers show the latency of a link
+/// rather than its rate.
+pub(super) const RATE_SAMPLE_BYTES_MIN: u64 = 1 << 20;
+/// The best transfer rate is kept for the current and the previous period of this length, so a measurement is
+/// remembered for 12 to 24 hours.
+const BEST_RATE_PERIOD: Duration = Duration::from_secs(12 * 3600);
+/// The number of recent downloads that can contribute to one measurement of a link's transfer rate.
+const METERED_DOWNLOADS_MAX: usize = 32;
 
-/// The highest transfer rate of the last day. A slow server or competing traffic lowers single measurements, but not
-/// the highest.
+/// The highest transfer rate that was measured in the last day. The highest rate is used because a slow server or
+/// competing traffic lowers individual measurements.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct BestRate {
-    /// The best rates of the period `period` and of the one before it, or zero if there was no measurement.
+    /// The best rate of the 12-hour period with the number `period`, and the best rate of the period before. Zero means
+    /// that there was no measurement.
     rates: [u64; 2],
     period: u64,
 }
@@ -41,7 +44,7 @@ impl BestRate {
 }
 
 fn period_of(now: Instant) -> u64 {
-    now.since(Instant::default()).as_secs() / PERIOD.as_secs()
+    now.since(Instant::default()).as_secs() / BEST_RATE_PERIOD.as_secs()
 }
 
 /// Measures the rate of a link by adding up the downloads that shared it.
@@ -56,7 +59,7 @@ impl RateMeter {
     /// enough data. Only downloads that lie entirely within an interval count, so the rate is never overestimated.
     pub(super) fn record(&mut self, now: Instant, bytes: u64, took: Duration) -> Option<u64> {
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-        if self.downloads.len() == DOWNLOADS_MAX {
+        if self.downloads.len() == METERED_DOWNLOADS_MAX {
             self.downloads.pop_front();
         }
         self.downloads.push_back((Instant::from_micros(now.as_micros().saturating_sub(micros)), bytes));
@@ -64,17 +67,18 @@ impl RateMeter {
             let within = self.downloads.iter().filter(|(start, _)| *start >= since);
             let bytes: u128 = within.map(|(_, bytes)| u128::from(*bytes)).sum();
             let rate = (bytes * 1_000_000).checked_div(now.since(since).as_micros())?;
-            u64::try_from(rate).ok().filter(|_| bytes >= u128::from(SAMPLE_BYTES))
+            u64::try_from(rate).ok().filter(|_| bytes >= u128::from(RATE_SAMPLE_BYTES_MIN))
         };
-        // An interval that starts before this download would include idle time, unless the downloads overlap.
+        // Consider only intervals that start at most twice this download's duration (or one second) ago. A longer
+        // interval would probably include time in which the link was idle.
         let gap_max = took.saturating_mul(2).max(Duration::from_secs(1));
         let starts = self.downloads.iter().map(|(start, _)| *start).filter(|start| now.since(*start) <= gap_max);
         starts.filter_map(rate_since).max()
     }
 }
 
-/// Returns whether two rates differ by more than a quarter, which is enough to tell other nodes about.
-pub(super) fn differ(one: u64, other: u64) -> bool {
+/// Returns whether two transfer rates differ by more than 25%. Only such a change is reported to other nodes.
+pub(super) fn differ_significantly(one: u64, other: u64) -> bool {
     one.abs_diff(other) > one.min(other) / 4
 }
 

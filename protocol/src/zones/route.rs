@@ -1,22 +1,24 @@
-//! Chooses the source for content that no node of this zone has. Only the node with the zone's download lease makes
-//! this choice, so the content enters the zone once.
+//! Chooses the source for content that no node of this zone has. Only the node that holds the zone's download lease
+//! makes this choice, so the content is transferred into the zone only once.
 
 use core::time::Duration;
 
 use super::Zones;
-use super::rates::SAMPLE_BYTES;
+use super::rates::RATE_SAMPLE_BYTES_MIN;
 use crate::identity::{Key, NodeId};
 use crate::rendezvous::coordinator;
 use crate::time::Instant;
 
-/// The minimum time between two downloads that go upstream only to measure the rate.
-const MEASURING_INTERVAL: Duration = Duration::from_secs(600);
+/// The minimum time between two downloads that use upstream instead of another zone only in order to measure the rate
+/// from upstream.
+const UPSTREAM_MEASUREMENT_INTERVAL: Duration = Duration::from_secs(600);
 
-/// What the driver knows about the content for which it requests a download lease.
+/// What a node knows about the content for which it requests a download lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LeaseDetails {
-    /// The key of the URL, if the lease is for the key of a digest. A node that has not seen the repository's metadata
-    /// requests the same content under this key.
+    /// The key of the content's URL, if the download lease is requested for the key of the content's digest. A node
+    /// that has not seen the repository's metadata does not know the digest, and requests the same content under the
+    /// URL's key.
     pub alias: Option<Key>,
     /// The size in bytes, if it is known and the download will run at full speed.
     pub size: Option<u64>,
@@ -41,7 +43,8 @@ pub enum Route {
         /// The key to request.
         key: Key,
     },
-    /// Have this node of the parent zone download the content, and read it from there.
+    /// Ask the given node to download the content, and read the content from that node. The node is in the parent zone,
+    /// through which this zone downloads.
     Parent(NodeId),
     /// Download from upstream although another zone has the content, because upstream is much faster.
     FasterUpstream {
@@ -50,14 +53,15 @@ pub enum Route {
         /// The rate from the other zone.
         link_rate: u64,
     },
-    /// Download from upstream although another zone has the content, because the rate from upstream is unknown.
+    /// Download from upstream although another zone has the content, in order to measure the still unknown rate from
+    /// upstream.
     MeasureUpstream,
 }
 
 impl Route {
-    /// Returns the peer to read from and the key to request there, or `None` if the source is upstream. `key` is the
-    /// key of the lease.
-    pub const fn peer(self, key: Key) -> Option<(NodeId, Key)> {
+    /// Returns the peer to read from and the key to request from that peer, or `None` if the source is upstream. `key`
+    /// is the key for which the download lease was granted.
+    pub const fn source_peer_and_key(self, key: Key) -> Option<(NodeId, Key)> {
         match self {
             Self::FarHolder { peer, key } | Self::RunningDownload { peer, key } => Some((peer, key)),
             Self::Parent(peer) => Some((peer, key)),
@@ -67,8 +71,9 @@ impl Route {
 }
 
 impl Zones {
-    /// Returns the route for `key`, or `None` if no other zone helps. `holders` lists the nodes of other zones that
-    /// have the content, best first, each with its key. `broken` is the source that has just failed.
+    /// Chooses where to get an object that this zone does not have. Returns `None` if no other zone can supply or
+    /// download the object. `holders` lists the nodes of other zones that have the object, best first, each with the
+    /// key under which it has the object. `broken` is the peer that has just failed as a source.
     pub(crate) fn choose_route(
         &mut self,
         now: Instant,
@@ -80,46 +85,53 @@ impl Zones {
         let has_parent_failed = broken
             .is_some_and(|broken| self.is_in_parent_zone(broken) && holders.iter().all(|(peer, _)| *peer != broken));
         let holder = holders.iter().copied().find(|(peer, _)| Some(*peer) != broken);
-        // A node of this zone that runs an earlier imirror version uses only the site's lease, which a delegation to
-        // the parent zone would bypass.
+        // Do not ask the parent zone to download the object if this zone has a node with an earlier imirror version.
+        // Such a node finds running downloads only through the site-wide download lease, which this node would not
+        // request.
         let can_delegate = details.can_delegate && !has_parent_failed && !self.view.has_legacy_neighbour;
-        let parent = self.parent().filter(|_| can_delegate);
-        let parent = parent.and_then(|zone| coordinator(key, zone.delegates().filter(|peer| Some(*peer) != broken)));
+        let parent = self.parent_zone().filter(|_| can_delegate);
+        let parent = parent
+            .and_then(|zone| coordinator(key, zone.members_with_zone_support().filter(|peer| Some(*peer) != broken)));
         match (holder, parent) {
             (Some((peer, key)), _) if self.is_in_parent_zone(peer) => Some(Route::FarHolder { peer, key }),
-            // Reading from a sibling zone would send the content over that zone's link a second time.
+            // Prefer the parent zone to another zone that has the content. Reading from that other zone would send the
+            // content over its link a second time.
             (_, Some(parent)) => Some(Route::Parent(parent)),
-            (Some((peer, _)), None) if self.starts_measuring_upstream(now, peer, details) => {
+            (Some((peer, _)), None) if self.try_start_upstream_measurement(now, peer, details) => {
                 Some(Route::MeasureUpstream)
             }
-            (Some((peer, key)), None) => Some(self.upstream_instead_of(peer).unwrap_or(Route::FarHolder { peer, key })),
+            (Some((peer, key)), None) => {
+                Some(self.upstream_route_if_faster(peer).unwrap_or(Route::FarHolder { peer, key }))
+            }
             (None, None) => None,
         }
     }
 
     /// Returns the route to upstream if that is much faster than reading from `peer`.
-    pub(crate) fn upstream_instead_of(&self, peer: NodeId) -> Option<Route> {
-        let zone = self.far_zone(peer).filter(|zone| !zone.is_worth_reading(self.view.own.upstream_rate))?;
+    pub(crate) fn upstream_route_if_faster(&self, peer: NodeId) -> Option<Route> {
+        let zone =
+            self.other_zone_of(peer).filter(|zone| !zone.is_preferable_to_upstream(self.view.own.upstream_rate))?;
         Some(Route::FasterUpstream { upstream_rate: self.view.own.upstream_rate?, link_rate: zone.link_rate? })
     }
 
     /// Returns a node of another zone that may reach upstream while this node cannot.
-    pub(crate) fn detour(&self, key: Key) -> Option<NodeId> {
-        // A zone with a parent has no uplink of its own.
-        let independent = self.view.far.values().filter(|zone| !zone.has_parent && zone.delegates().next().is_some());
+    pub(crate) fn fallback_downloader_for(&self, key: Key) -> Option<NodeId> {
+        // Skip zones that download through another zone (their parent), because they have no uplink of their own.
+        let independent =
+            self.view.far.values().filter(|zone| !zone.has_parent && zone.members_with_zone_support().next().is_some());
         let best = independent.max_by_key(|zone| (zone.upstream_rate.is_some(), core::cmp::Reverse(zone.round_trip)));
-        coordinator(key, self.parent().or(best)?.delegates())
+        coordinator(key, self.parent_zone().or(best)?.members_with_zone_support())
     }
 
     /// Returns whether this download should go to upstream in order to measure the rate from there. If another zone
     /// always gets each file first, this zone would otherwise never find out that its own uplink is faster than the
     /// link to `holder`.
-    fn starts_measuring_upstream(&mut self, now: Instant, holder: NodeId, details: LeaseDetails) -> bool {
+    fn try_start_upstream_measurement(&mut self, now: Instant, holder: NodeId, details: LeaseDetails) -> bool {
         let is_needed = self.view.own.upstream_rate.is_none() && self.link_rate(holder).is_some();
-        let is_large = details.size.is_some_and(|size| size >= SAMPLE_BYTES + SAMPLE_BYTES / 4);
+        let is_large = details.size.is_some_and(|size| size >= RATE_SAMPLE_BYTES_MIN + RATE_SAMPLE_BYTES_MIN / 4);
         let starts = is_needed && is_large && now >= self.measure_at;
         if starts {
-            self.measure_at = now + MEASURING_INTERVAL;
+            self.measure_at = now + UPSTREAM_MEASUREMENT_INTERVAL;
         }
         starts
     }

@@ -1,4 +1,4 @@
-//! Summarises the peers by zone, and finds the parent zone.
+//! Summarises the peers by zone, and finds the parent zone, through which this node's zone downloads.
 
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
@@ -9,11 +9,11 @@ use super::{Peer, Zones};
 use crate::identity::NodeId;
 use crate::time::Instant;
 
-/// Revalidations are shared with zones up to this round-trip time away. A longer round trip would delay every metadata
-/// request.
+/// This node shares revalidation results with other zones only if their round-trip time is at most this long. Querying
+/// a more distant zone would delay every metadata request.
 const REVALIDATION_ROUND_TRIP_MAX: Duration = Duration::from_millis(25);
 
-/// The zones as this node sees them. The view includes only the nodes that can be coordinators.
+/// The site's zones as this node sees them. Only live, connected nodes that are not draining are included.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ZoneView {
     /// The name of this node's zone.
@@ -22,9 +22,9 @@ pub(crate) struct ZoneView {
     pub(super) far: BTreeMap<String, Zone>,
     /// The name of the zone through which this zone downloads.
     pub(crate) parent: Option<String>,
-    /// The nodes of this zone that can grant its leases.
+    /// The nodes of this zone that can grant the zone's download leases.
     pub(crate) coordinators: Vec<NodeId>,
-    /// The nodes that coordinate this node's revalidations.
+    /// The nodes with which this node shares revalidation results: the nodes of this zone and of nearby zones.
     pub(crate) revalidation_coordinators: Vec<NodeId>,
     /// Whether a node of this zone runs an imirror version without zones.
     pub(super) has_legacy_neighbour: bool,
@@ -33,7 +33,7 @@ pub(crate) struct ZoneView {
 /// The summary of one zone. Rates are in bytes per second.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Zone {
-    /// Each member, and whether its version supports zones.
+    /// Each node of the zone, and whether its imirror version supports zones.
     pub(super) members: Vec<(NodeId, bool)>,
     /// The best rate from upstream into the zone.
     pub(super) upstream_rate: Option<u64>,
@@ -57,21 +57,21 @@ impl Zone {
     }
 
     /// Returns the members that can download on behalf of another zone.
-    pub(super) fn delegates(&self) -> impl Iterator<Item = NodeId> {
+    pub(super) fn members_with_zone_support(&self) -> impl Iterator<Item = NodeId> {
         self.members.iter().filter(|(_, supports_zones)| *supports_zones).map(|(node, _)| *node)
     }
 
-    /// Returns whether a zone whose rate from upstream is `upstream_rate` should read content from this zone instead of
-    /// from upstream. Reading from this zone saves uplink traffic, so it may take up to three times as long. A link
-    /// with an unknown rate is used, so that its rate gets measured.
-    pub(super) fn is_worth_reading(&self, upstream_rate: Option<u64>) -> bool {
+    /// Returns whether another zone, whose own rate from upstream is `upstream_rate`, should read content from this
+    /// zone instead of from upstream. Reading from this zone saves uplink traffic, so it is preferred even if it takes
+    /// up to three times as long. A link with an unknown rate is also preferred, so that its rate gets measured.
+    pub(super) fn is_preferable_to_upstream(&self, upstream_rate: Option<u64>) -> bool {
         upstream_rate.zip(self.link_rate).is_none_or(|(upstream, link)| upstream / 3 <= link)
     }
 
-    /// Returns whether a zone whose rate from upstream is `upstream_rate` should download through this zone. That is
-    /// the case if this zone has a clearly better uplink, and the link to this zone is about as fast as a direct
-    /// download. The direct download then probably uses the same link. Rates rise from each zone to its parent, so
-    /// parents cannot form a loop.
+    /// Returns whether another zone, whose own rate from upstream is `upstream_rate`, should download through this
+    /// zone. Two conditions must hold: this zone has a clearly faster uplink, and the link to this zone is at least
+    /// about as fast as the other zone's direct downloads. Those direct downloads then probably cross the same link
+    /// anyway. A parent zone always has a higher rate than its child, so parent zones cannot form a loop.
     fn can_be_parent(&self, upstream_rate: u64) -> bool {
         self.upstream_rate.is_some_and(|theirs| theirs / 3 >= upstream_rate / 2 && theirs > upstream_rate)
             && self.link_rate.is_none_or(|link| upstream_rate / 2 <= link)
@@ -79,7 +79,7 @@ impl Zone {
 }
 
 impl ZoneView {
-    pub(crate) fn has_far_zones(&self) -> bool {
+    pub(crate) fn has_multiple_zones(&self) -> bool {
         !self.far.is_empty()
     }
 
@@ -91,25 +91,30 @@ impl ZoneView {
         self.parent.is_some()
     }
 
-    /// Returns whether a download from upstream also needs the site's lease, because a node that does not use this
-    /// zone's lease could share it. A zone with a parent sends its requests to that parent instead.
+    /// Returns whether a download from upstream needs the site-wide download lease in addition to this zone's lease.
+    /// The site-wide lease is needed if a node that does not use this zone's lease could share the download: a node
+    /// with an earlier imirror version, or a node of another zone. Zones that download through a parent zone do not
+    /// count, because they send their requests to that parent.
     pub(crate) fn needs_site_lease(&self) -> bool {
         self.has_legacy_neighbour
-            || self.far.values().any(|zone| !zone.has_parent && zone.is_worth_reading(self.own.upstream_rate))
+            || self.far.values().any(|zone| !zone.has_parent && zone.is_preferable_to_upstream(self.own.upstream_rate))
     }
 }
 
 impl Zones {
-    /// Recomputes the view. `coordinators` are the nodes that can be coordinators, and `name_of` returns the display
-    /// name of any node, including this one.
-    pub(crate) fn refresh<'a>(
+    /// Regroups the nodes by zone and chooses the parent zone. `coordinators` lists the live, connected nodes that are
+    /// not draining. `name_of` returns the display name of any node, including this one.
+    pub(crate) fn rebuild_view<'a>(
         &mut self,
         now: Instant,
         coordinators: &[NodeId],
         name_of: impl Fn(NodeId) -> Option<&'a str>,
     ) {
-        let own =
-            Zone { upstream_rate: self.upstream.get(now), weight_max: self.capacity.weight(now), ..Zone::default() };
+        let own = Zone {
+            upstream_rate: self.upstream.get(now),
+            weight_max: self.capacity.estimated_serving_mbits(now),
+            ..Zone::default()
+        };
         let mut view = ZoneView { own, ..ZoneView::default() };
         for node in coordinators.iter().copied() {
             match self.peers.get(&node) {
@@ -120,14 +125,15 @@ impl Zones {
                 None => view.own.members.push((node, node == self.own)),
             }
         }
-        view.name = self.name_zone(&view.own, name_of);
-        view.coordinators = view.own.delegates().collect();
+        view.name = self.choose_zone_name(&view.own, name_of);
+        view.coordinators = view.own.members_with_zone_support().collect();
         view.has_legacy_neighbour = view.coordinators.len() < view.own.members.len();
         let upstream_rate = view.own.upstream_rate;
         let parents = view.far.iter().filter(|(_, zone)| upstream_rate.is_some_and(|rate| zone.can_be_parent(rate)));
         view.parent = parents.min_by_key(|(_, zone)| zone.round_trip).map(|(name, _)| name.clone());
-        let is_close =
-            |zone: &&Zone| zone.is_worth_reading(upstream_rate) && zone.round_trip <= Some(REVALIDATION_ROUND_TRIP_MAX);
+        let is_close = |zone: &&Zone| {
+            zone.is_preferable_to_upstream(upstream_rate) && zone.round_trip <= Some(REVALIDATION_ROUND_TRIP_MAX)
+        };
         let close = view.far.values().filter(is_close).chain([&view.own]);
         view.revalidation_coordinators = close.flat_map(|zone| &zone.members).map(|(node, _)| *node).collect();
         self.link_meters.retain(|name, _| view.far.contains_key(name));
@@ -137,7 +143,7 @@ impl Zones {
 
     /// Returns the name of this node's zone: the name configured on this node, or else a name configured on another
     /// node of the zone, or else the alphabetically first node name in the zone.
-    fn name_zone<'a>(&self, zone: &Zone, name_of: impl Fn(NodeId) -> Option<&'a str>) -> String {
+    fn choose_zone_name<'a>(&self, zone: &Zone, name_of: impl Fn(NodeId) -> Option<&'a str>) -> String {
         let nodes = || zone.members.iter().map(|(node, _)| *node).chain([self.own]);
         let configured = || nodes().filter_map(|node| self.peers.get(&node)?.configured_zone()).min();
         match self.configured.as_deref().or_else(configured) {

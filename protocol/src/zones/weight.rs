@@ -1,15 +1,16 @@
-//! Estimates how much a node can send to its clients. Clients choose among the nodes of a zone by this weight.
+//! Estimates the rate at which a node can send to its clients. This rate is the node's weight: clients choose among the
+//! nodes of a zone in proportion to it.
 
 use super::rates::BestRate;
 use crate::time::Instant;
 
 /// The assumed speed of an interface that reports none, such as a virtual or wireless one, in Mbit/s.
-const UNKNOWN_SPEED: u32 = 1000;
-/// The node counts as saturated if data is waiting for this many clients at once, because the bottleneck is then more
-/// likely the node's link than the clients' links.
-const WAITING_CLIENTS_MIN: usize = 3;
+const ASSUMED_INTERFACE_MBITS: u32 = 1000;
+/// The node's link counts as saturated if unsent data is queued for at least this many clients at once. The bottleneck
+/// is then more likely the node's link than the clients' links.
+const SATURATION_CLIENTS_MIN: usize = 3;
 
-/// The speed of this node's interface, and the rates that the node has reached.
+/// The speed of this node's network interface, and the highest rates at which the node has sent data to clients.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Capacity {
     /// The speed of this node's network interface in Mbit/s, if the interface reports one.
@@ -23,15 +24,16 @@ impl Capacity {
     /// data was waiting on the network throughout that interval.
     pub(crate) fn record(&mut self, now: Instant, bytes_per_second: u64, waiting_clients: usize) {
         self.sent.record(now, bytes_per_second);
-        if waiting_clients >= WAITING_CLIENTS_MIN {
+        if waiting_clients >= SATURATION_CLIENTS_MIN {
             self.sent_while_saturated.record(now, bytes_per_second);
         }
     }
 
-    /// Returns the weight in Mbit/s: the interface speed, unless the node has been saturated and has never reached half
-    /// of that speed.
-    pub(crate) fn weight(&self, now: Instant) -> u32 {
-        let speed = self.interface_speed.unwrap_or(UNKNOWN_SPEED);
+    /// Returns the estimated rate at which this node can serve clients, in Mbit/s. The estimate is the interface speed.
+    /// If the node's link has been saturated without ever reaching half of that speed, the estimate is the highest rate
+    /// reached.
+    pub(crate) fn estimated_serving_mbits(&self, now: Instant) -> u32 {
+        let speed = self.interface_speed.unwrap_or(ASSUMED_INTERFACE_MBITS);
         let reached = self.sent_while_saturated.get(now).and(self.sent.get(now));
         let reached = reached.and_then(|rate| u32::try_from(rate / 125_000).ok());
         reached.filter(|reached| *reached < speed / 2).unwrap_or(speed).max(1)
@@ -47,7 +49,7 @@ mod tests {
         let (mut capacity, now) = (Capacity::default(), Instant::default());
         let mut weight_after = |bytes_per_second, waiting_clients| {
             capacity.record(now, bytes_per_second, waiting_clients);
-            capacity.weight(now)
+            capacity.estimated_serving_mbits(now)
         };
         assert_eq!(weight_after(2_500_000, 1), 1000, "one slow client says nothing about the node");
         assert_eq!(weight_after(2_400_000, 4), 20);

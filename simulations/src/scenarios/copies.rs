@@ -5,45 +5,48 @@ use std::time::Duration;
 
 use imirror_protocol::{Input, Key};
 
-use super::{MB, Outcome, ScenarioRun, TIME_LIMIT, key};
+use super::{MB, Outcome, RECOVERY_TIME_LIMIT, ScenarioRun, key_from_number};
 use crate::{NetworkModel, World};
 
-/// The number of objects that a draining daemon offers at the same time.
-const OFFERED_MAX: usize = 32;
+/// The number of objects that a draining daemon offers to its peers at the same time.
+const CONCURRENT_OFFERS_MAX: usize = 32;
 /// The maximum number of passes in which a draining node looks for objects that still need a handover.
-const DRAIN_PASSES: usize = 5;
+const DRAIN_PASSES_MAX: usize = 5;
 
 /// Drains and removes half of the nodes (at most ten), one at a time, while clients request both cached and new
 /// objects.
 pub fn drain(nodes: usize, seed: u64) -> Outcome {
-    let mut run = ScenarioRun::started("drain", nodes, seed, NetworkModel::default());
+    let mut run = ScenarioRun::with_running_site("drain", nodes, seed, NetworkModel::default());
     let leavers = nodes.div_ceil(2).min(10);
-    let keys: Vec<Key> = (0..8 * leavers as u64).map(key).collect();
+    let keys: Vec<Key> = (0..8 * leavers as u64).map(key_from_number).collect();
     for (number, wanted) in keys.iter().enumerate() {
         run.world.publish(*wanted, MB);
-        run.world.put(number % leavers, *wanted);
+        run.world.put_in_cache(number % leavers, *wanted);
         // Every fourth object has its only other copy on a node that also leaves.
         if number % 4 == 0 {
-            run.world.put((number + 1) % leavers, *wanted);
+            run.world.put_in_cache((number + 1) % leavers, *wanted);
         }
     }
     run.world.run(Duration::from_secs(3));
     for node in 0..leavers {
         // These clients are still using the node when the drain starts.
         (0..3).for_each(|_| {
-            let wanted = run.any_of(&keys);
+            let wanted = run.random_key_from(&keys);
             run.world.request(node, wanted);
         });
         run.world.handle_input(node, Input::Drain(true));
-        // Let the drain announcement arrive. While it is in flight, two coordinators can grant a lease for the same
-        // key.
+        // Wait until all nodes have received the drain announcement. Until then, nodes can disagree about a key's
+        // coordinator, so two of them could grant a download lease for the same key.
         run.world.run(Duration::from_millis(1));
-        run.hand_over(node, &keys);
-        run.expect("end of the leaver's own downloads", TIME_LIMIT, |world| world.data.is_idle_at(node));
+        run.hand_over_objects(node, &keys);
+        run.expect_within("end of the leaver's own downloads", RECOVERY_TIME_LIMIT, |world| {
+            world.data.is_idle_at(node)
+        });
         run.world.leave(node);
     }
-    run.expect("end of downloads", TIME_LIMIT, |world| world.data.is_idle());
-    let lost = keys.iter().filter(|key| run.world.data.holders_among(**key, &run.world.running()).is_empty()).count();
+    run.expect_within("end of downloads", RECOVERY_TIME_LIMIT, |world| world.data.is_idle());
+    let lost =
+        keys.iter().filter(|key| run.world.data.holders_among(**key, &run.world.running_nodes()).is_empty()).count();
     let fetched = keys.iter().filter(|key| run.world.data.upstream_fetches.contains_key(key)).count();
     let twice = run.world.data.upstream_fetches.values().filter(|count| **count > 1).count();
     let retries = run.world.data.retries;
@@ -57,41 +60,44 @@ pub fn drain(nodes: usize, seed: u64) -> Outcome {
             run.outcome.wrongs.push(format!("{count} {what}"));
         }
     }
-    run.fetches_per_object();
+    run.record_upstream_fetch_measurements();
     run.finish()
 }
 
 /// Permanently crashes a busy node that has popular objects and the only copies of other objects.
 pub fn loss_and_repair(nodes: usize, seed: u64) -> Outcome {
     const LOST_NODE: usize = 0;
-    let mut run = ScenarioRun::started("loss and repair", nodes, seed, NetworkModel::default());
-    let keys: Vec<Key> = (0..15).map(key).collect();
+    let mut run = ScenarioRun::with_running_site("loss and repair", nodes, seed, NetworkModel::default());
+    let keys: Vec<Key> = (0..15).map(key_from_number).collect();
     let (popular, sole) = keys.split_at(5);
     for wanted in &keys {
         run.world.publish(*wanted, MB);
-        run.world.put(LOST_NODE, *wanted);
+        run.world.put_in_cache(LOST_NODE, *wanted);
     }
     run.world.run(Duration::from_secs(3));
     for round in 0..25 {
         popular.iter().for_each(|wanted| run.send_client_request(*wanted));
-        // Spread the requests over time, because a burst within one second would not exercise the decay of the
-        // counters.
+        // Spread the requests over time, because a burst within one second would not test how the popularity counters
+        // decay.
         run.world.run(Duration::from_millis(if round % 5 == 4 { 4000 } else { 500 }));
     }
-    let copies = |world: &World, wanted: &Key| world.data.holders_among(*wanted, &world.running()).len();
-    run.expect("second copies", TIME_LIMIT, |world| popular.iter().all(|wanted| copies(world, wanted) >= 2));
+    let copies = |world: &World, wanted: &Key| world.data.holders_among(*wanted, &world.running_nodes()).len();
+    run.expect_within("second copies", RECOVERY_TIME_LIMIT, |world| {
+        popular.iter().all(|wanted| copies(world, wanted) >= 2)
+    });
 
     keys.iter().for_each(|wanted| run.world.request(LOST_NODE, *wanted));
     run.send_client_request(sole[0]);
     run.world.run(Duration::from_millis(3));
     run.world.crash(LOST_NODE);
-    // Some nodes discover the crash through a failed request, and others learn of it before they send one.
+    // Some objects are requested before the site has detected the crash, and the others afterwards.
     let (soon, late) = sole.split_at(sole.len() / 2);
     (0..3).for_each(|_| soon.iter().chain(popular).for_each(|wanted| run.send_client_request(*wanted)));
-    let took = run.expect("repair", TIME_LIMIT, |world| popular.iter().all(|wanted| copies(world, wanted) >= 2));
+    let took = run
+        .expect_within("repair", RECOVERY_TIME_LIMIT, |world| popular.iter().all(|wanted| copies(world, wanted) >= 2));
     (0..3).for_each(|_| late.iter().chain(popular).for_each(|wanted| run.send_client_request(*wanted)));
     run.record_measurement("copies made again s", took.as_secs_f64());
-    run.expect("end of downloads", TIME_LIMIT, |world| world.data.is_idle());
+    run.expect_within("end of downloads", RECOVERY_TIME_LIMIT, |world| world.data.is_idle());
     let fetches = |key: &Key| run.world.data.upstream_fetches.get(key).copied().unwrap_or(0);
     let (again, anew): (u64, u64) = (popular.iter().map(fetches).sum(), sole.iter().map(fetches).sum());
     let twice = sole.iter().filter(|key| fetches(key) > 1).count();
@@ -108,24 +114,26 @@ pub fn loss_and_repair(nodes: usize, seed: u64) -> Outcome {
 
 impl ScenarioRun {
     /// Offers a node's objects until other nodes have all of them, while clients keep sending requests.
-    fn hand_over(&mut self, node: usize, keys: &[Key]) {
-        for pass in 0..DRAIN_PASSES {
+    fn hand_over_objects(&mut self, node: usize, keys: &[Key]) {
+        for pass in 0..DRAIN_PASSES_MAX {
             let left: Vec<Key> =
-                self.world.data.stored_at(node).filter(|key| !self.has_copy_elsewhere(node, *key)).collect();
+                self.world.data.keys_cached_at(node).filter(|key| !self.has_copy_elsewhere(node, *key)).collect();
             if left.is_empty() {
                 return;
             }
-            for (number, some) in left.chunks(OFFERED_MAX).enumerate() {
+            for (number, some) in left.chunks(CONCURRENT_OFFERS_MAX).enumerate() {
                 let answered = self.world.data.handovers.len() + some.len();
                 for offered in some {
-                    let wanted = self.any_of(keys);
+                    let wanted = self.random_key_from(keys);
                     self.send_client_request(wanted);
                     self.world.handle_input(node, Input::Offer(*offered));
                 }
-                let new = key(1_000_000 + (node * 1000 + pass * 100 + number) as u64);
+                let new = key_from_number(1_000_000 + (node * 1000 + pass * 100 + number) as u64);
                 self.world.publish(new, MB);
                 (0..3).for_each(|_| self.send_client_request(new));
-                self.expect("answers to offers", TIME_LIMIT, |world| world.data.handovers.len() >= answered);
+                self.expect_within("answers to offers", RECOVERY_TIME_LIMIT, |world| {
+                    world.data.handovers.len() >= answered
+                });
             }
             // One second is enough for all nodes to learn of the new copies.
             self.world.run(Duration::from_secs(1));
@@ -140,14 +148,14 @@ impl ScenarioRun {
     /// Asks a random node for its node list, as a client would, and requests `wanted` from the first node in that list.
     fn send_client_request(&mut self, wanted: Key) {
         let seed = self.rng.next();
-        let Some(first) = self.any_running() else { return };
+        let Some(first) = self.random_running_node() else { return };
         let list = self.world.nodes[first].cluster.as_ref().map(|cluster| cluster.nodes_by_load(seed));
         let Some((named, _)) = list.and_then(|list| list.first().copied()) else { return };
-        let node = self.world.index(named);
+        let node = self.world.index_of_node(named);
         self.world.request(node, wanted);
     }
 
-    fn any_of(&mut self, keys: &[Key]) -> Key {
+    fn random_key_from(&mut self, keys: &[Key]) -> Key {
         keys[self.rng.below(keys.len() as u64) as usize]
     }
 }

@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use imirror_protocol::Key;
 
-use super::{MB, Outcome, ScenarioRun, TIME_LIMIT, key};
+use super::{MB, Outcome, RECOVERY_TIME_LIMIT, ScenarioRun, key_from_number};
 use crate::NetworkModel;
 use crate::checks::{members_agree, safety_violations};
 use crate::world::{MILLI, World};
-use crate::zones::{MAIN, ZoneLink};
+use crate::zones::{MAIN_ZONE, ZoneLink};
 
 const ZONES_MAX: usize = 20;
 /// The number of nodes in each zone whose clients request an object.
-const REQUESTERS_MAX: usize = 5;
-const SIZE: u64 = 3 * MB;
+const REQUESTING_NODES_PER_ZONE_MAX: usize = 5;
+const OBJECT_BYTES: u64 = 3 * MB;
 
 /// Divides the nodes into up to 20 zones. Each object must come from upstream once and cross each thin link once, in
 /// whichever order the zones request it, and also while half of the links are congested. No node may be declared dead.
@@ -25,31 +25,31 @@ pub fn zones(nodes: usize, seed: u64) -> Outcome {
         run.world.add_zone(ZoneLink::THIN, members(zone));
     }
     run.start_all();
-    run.expect("membership", Duration::from_secs(30), members_agree);
-    let requesters = |zone: usize| members(zone).take(REQUESTERS_MAX);
+    run.expect_within("membership", Duration::from_secs(30), members_agree);
+    let requesters = |zone: usize| members(zone).take(REQUESTING_NODES_PER_ZONE_MAX);
     let (main, annexes): (Vec<usize>, Vec<usize>) =
-        (requesters(MAIN).collect(), (1..count).flat_map(requesters).collect());
+        (requesters(MAIN_ZONE).collect(), (1..count).flat_map(requesters).collect());
 
-    // Each zone learns its rate from upstream with its first download.
-    download(&mut run, [(MAIN, key(0))]);
-    download(&mut run, (1..count).map(|zone| (zone, key(zone as u64))));
+    // The first download in each zone lets that zone measure its download rate from upstream.
+    request_and_wait(&mut run, [(MAIN_ZONE, key_from_number(0))]);
+    request_and_wait(&mut run, (1..count).map(|zone| (zone, key_from_number(zone as u64))));
     run.world.run(Duration::from_secs(2));
 
     let all = [main.clone(), annexes.clone()].concat();
-    let objects = [100, 101, 102, 103].map(key);
+    let objects = [100, 101, 102, 103].map(key_from_number);
     for (object, turns) in objects.into_iter().zip([[&main, &annexes], [&annexes, &main]]) {
-        turns.into_iter().for_each(|nodes| download(&mut run, nodes.iter().map(|node| (*node, object))));
+        turns.into_iter().for_each(|nodes| request_and_wait(&mut run, nodes.iter().map(|node| (*node, object))));
     }
-    download(&mut run, all.iter().map(|node| (*node, objects[2])));
+    request_and_wait(&mut run, all.iter().map(|node| (*node, objects[2])));
 
     // The round-trip time jumps to 600 ms, and the nodes' estimates of it are updated only after two seconds.
-    (1..count).step_by(2).for_each(|zone| run.world.congest(zone, 300 * MILLI, 20_000));
+    (1..count).step_by(2).for_each(|zone| run.world.congest_zone_link(zone, 300 * MILLI, 20_000));
     run.world.run(Duration::from_secs(2));
-    run.world.report_paths();
-    download(&mut run, all.iter().map(|node| (*node, objects[3])));
+    run.world.report_round_trip_times();
+    request_and_wait(&mut run, all.iter().map(|node| (*node, objects[3])));
     run.world.run(Duration::from_secs(10));
 
-    let copies = |bytes: Option<u64>| bytes.unwrap_or(0) as f64 / SIZE as f64;
+    let copies = |bytes: Option<u64>| bytes.unwrap_or(0) as f64 / OBJECT_BYTES as f64;
     let data = &run.world.data;
     let upstream = copies(objects.iter().filter_map(|object| data.upstream_bytes.get(object)).copied().max());
     let crossings = data.link_bytes.iter().filter(|((object, _), _)| objects.contains(object));
@@ -70,20 +70,20 @@ pub fn zones(nodes: usize, seed: u64) -> Outcome {
     run.outcome
 }
 
-/// Sends these requests at once, and waits until all are served.
-fn download(run: &mut ScenarioRun, requests: impl IntoIterator<Item = (usize, Key)>) {
+/// Sends all `requests` (a node and an object each) at the same time, and waits until all are served.
+fn request_and_wait(run: &mut ScenarioRun, requests: impl IntoIterator<Item = (usize, Key)>) {
     for (node, object) in requests {
-        run.world.publish(object, SIZE);
+        run.world.publish(object, OBJECT_BYTES);
         run.world.request(node, object);
     }
-    run.expect("end of downloads", TIME_LIMIT, |world| world.data.is_idle());
+    run.expect_within("end of downloads", RECOVERY_TIME_LIMIT, |world| world.data.is_idle());
 }
 
 /// Counts the nodes that misjudge whether some peer is in their own zone.
 fn count_wrong_zone_views(world: &World) -> usize {
     let is_wrong = |node: &&crate::world::Node| {
         let Some(cluster) = &node.cluster else { return false };
-        world.nodes.iter().any(|peer| cluster.is_far(peer.id) != (peer.zone != node.zone))
+        world.nodes.iter().any(|peer| cluster.is_in_other_zone(peer.id) != (peer.zone != node.zone))
     };
     world.nodes.iter().filter(is_wrong).count()
 }

@@ -10,31 +10,31 @@ pub(super) struct Case {
     /// A heading for readers of `cases.json`. The tests do not use it.
     #[serde(rename = "group")]
     _group: String,
-    pub(super) from: Side,
+    pub(super) from: MisbehavingSide,
     #[serde(rename = "where")]
     pub(super) place: Applicability,
     /// The script to send, with one character for each byte. `Macros` defines placeholders such as `{BASE}` and
     /// `{HOST}`. The `script` module describes the commands between `<<` and `>>`, except for `<<NEXT>>`, which starts
     /// the next connection.
     pub(super) raw: String,
-    /// The first connection must have one of these outcomes.
+    /// The acceptable outcomes. The test case passes only if its first connection ends with one of them.
     pub(super) safe: Vec<String>,
-    /// Additional conditions, all of which must hold.
+    /// Additional conditions on the result of the test case, all of which must hold.
     #[serde(default)]
     pub(super) also: Vec<String>,
     /// Additional conditions that must hold if the node caches the path.
     #[serde(default)]
     pub(super) stored: Vec<String>,
     pub(super) why: String,
-    /// The document from which the case was taken.
+    /// The document from which this test case was taken.
     #[serde(rename = "ref", default)]
     _reference: String,
 }
 
-/// The party that misbehaves.
+/// Which side of the node sends the bad input: the client or the upstream server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Side {
+pub(super) enum MisbehavingSide {
     Client,
     /// The origin misbehaves: `raw` is its response to a plain GET.
     Upstream,
@@ -49,7 +49,7 @@ pub(super) enum Applicability {
     Forward,
     /// The request target is `/HOST/path`.
     Mirror,
-    /// Like `Forward`, but the case lasts until the node times out.
+    /// The request target is an absolute URL, and the test case runs until one of the node's timeouts expires.
     Slow,
 }
 
@@ -59,7 +59,7 @@ pub(super) fn all_cases() -> Vec<Case> {
     cases
 }
 
-/// The macro values for one test run.
+/// The values that replace placeholders such as `{BASE}` and `{HOST}` in the scripts of the test cases.
 pub(super) struct Macros {
     /// The prefix of the path in a request target.
     pub(super) base: String,
@@ -71,7 +71,7 @@ pub(super) struct Macros {
 }
 
 impl Macros {
-    /// Expands all macros except `{P}`, which differs for each case.
+    /// Replaces the placeholders in `text`, except for `{P}`, the request path, which differs for each test case.
     pub(super) fn expand(&self, text: &str) -> String {
         text.replace("{BASE}", &self.base)
             .replace("{HOST}", &self.host)

@@ -16,13 +16,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use imirror_tests::netns::with_loopback_only;
 use imirror_tests::node::Node;
 
-use cases::{Applicability, Case, Macros, Side};
+use cases::{Applicability, Case, Macros, MisbehavingSide};
 use origin::Origin;
 use player::Timeouts;
 use verdict::Transcript;
 
 /// The number of cases that run concurrently.
-const PLAYERS: usize = 12;
+const CONCURRENT_CASES: usize = 12;
 
 /// The limit on the node's peak memory use.
 const MEMORY_MAX_MIB: u64 = 200;
@@ -41,8 +41,10 @@ enum AccessMode {
 
 #[test]
 fn proxy_handles_bad_input_on_plain_paths() {
-    in_a_namespace(|| {
-        play(&[(AccessMode::Forward, "")], &|place| matches!(place, Applicability::Everywhere | Applicability::Forward))
+    run_in_isolated_network(|| {
+        run_cases(&[(AccessMode::Forward, "")], &|place| {
+            matches!(place, Applicability::Everywhere | Applicability::Forward)
+        })
     });
 }
 
@@ -50,13 +52,15 @@ fn proxy_handles_bad_input_on_plain_paths() {
 #[test]
 fn shared_cache_handles_bad_input_on_plain_paths() {
     let which = |place| matches!(place, Applicability::Everywhere | Applicability::Forward);
-    in_a_namespace(move || play_configured("[freshness]\nother = \"rfc9111\"\n", &[(AccessMode::Forward, "")], &which));
+    run_in_isolated_network(move || {
+        run_cases_with_config("[freshness]\nother = \"rfc9111\"\n", &[(AccessMode::Forward, "")], &which)
+    });
 }
 
 #[test]
 fn proxy_handles_bad_input_on_package_paths() {
-    in_a_namespace(|| {
-        play(&[(AccessMode::Forward, PACKAGE_PATH)], &|place| {
+    run_in_isolated_network(|| {
+        run_cases(&[(AccessMode::Forward, PACKAGE_PATH)], &|place| {
             matches!(place, Applicability::Everywhere | Applicability::Forward)
         })
     });
@@ -64,30 +68,34 @@ fn proxy_handles_bad_input_on_package_paths() {
 
 #[test]
 fn mirror_handles_bad_input_on_plain_paths() {
-    in_a_namespace(|| {
-        play(&[(AccessMode::Mirror, "")], &|place| matches!(place, Applicability::Everywhere | Applicability::Mirror))
-    });
-}
-
-#[test]
-fn mirror_handles_bad_input_on_package_paths() {
-    in_a_namespace(|| {
-        play(&[(AccessMode::Mirror, PACKAGE_PATH)], &|place| {
+    run_in_isolated_network(|| {
+        run_cases(&[(AccessMode::Mirror, "")], &|place| {
             matches!(place, Applicability::Everywhere | Applicability::Mirror)
         })
     });
 }
 
-/// The cases run concurrently, because each waits for one of the node's timeouts.
+#[test]
+fn mirror_handles_bad_input_on_package_paths() {
+    run_in_isolated_network(|| {
+        run_cases(&[(AccessMode::Mirror, PACKAGE_PATH)], &|place| {
+            matches!(place, Applicability::Everywhere | Applicability::Mirror)
+        })
+    });
+}
+
+/// The slow test cases run concurrently, because each of them waits for one of the node's timeouts.
 #[test]
 fn slow_input_runs_into_the_timeouts() {
-    in_a_namespace(|| {
-        play(&[(AccessMode::Forward, ""), (AccessMode::Forward, PACKAGE_PATH)], &|place| place == Applicability::Slow)
+    run_in_isolated_network(|| {
+        run_cases(&[(AccessMode::Forward, ""), (AccessMode::Forward, PACKAGE_PATH)], &|place| {
+            place == Applicability::Slow
+        })
     });
 }
 
 /// Runs a test in an isolated network namespace in which the forbidden addresses exist.
-fn in_a_namespace(test: impl FnOnce() + Send + 'static) {
+fn run_in_isolated_network(test: impl FnOnce() + Send + 'static) {
     with_loopback_only(move || {
         // Without `nodad`, nothing can listen on the address until duplicate address detection has finished.
         let v6 = "addr add fd00:ec2::254/128 dev lo nodad";
@@ -98,46 +106,54 @@ fn in_a_namespace(test: impl FnOnce() + Send + 'static) {
     });
 }
 
-/// Starts an origin, its forbidden listeners, and a node that is allowed to reach only the origin. `more` is extra node
-/// configuration.
+/// Starts an origin, listeners that the node must never contact, and a node that is allowed to reach only the origin.
+/// `more` is extra node configuration.
 fn start_origin_and_node(more: &str) -> (Arc<Origin>, Node) {
     let origin = Origin::start();
     for address in ["169.254.169.254:80", "[fd00:ec2::254]:80"] {
-        origin.clone().forbid(TcpListener::bind(address).expect("the address exists in the namespace"));
+        origin
+            .clone()
+            .record_forbidden_connections(TcpListener::bind(address).expect("the address exists in the namespace"));
     }
     let node = Node::start(&[&origin.authority()], more);
     (origin, node)
 }
 
-fn play(ways: &[(AccessMode, &str)], which: &dyn Fn(Applicability) -> bool) {
-    play_configured("", ways, which);
+fn run_cases(ways: &[(AccessMode, &str)], which: &dyn Fn(Applicability) -> bool) {
+    run_cases_with_config("", ways, which);
 }
 
 /// Runs the cases against a node with the extra configuration `more`. If `more` is not empty, the node is expected to
 /// cache all cacheable responses.
-fn play_configured(more: &str, ways: &[(AccessMode, &str)], which: &dyn Fn(Applicability) -> bool) {
+fn run_cases_with_config(more: &str, ways: &[(AccessMode, &str)], which: &dyn Fn(Applicability) -> bool) {
     let (origin, mut node) = start_origin_and_node(more);
     let cases = cases::all_cases();
     let chosen: Vec<_> = cases.iter().filter(|case| which(case.place)).collect();
     let work: Vec<_> = ways.iter().flat_map(|way| chosen.iter().map(move |case| (*case, *way))).collect();
-    let failures = play_each(&work, &node.address(), &origin, !more.is_empty());
+    let failures = run_cases_concurrently(&work, &node.address(), &origin, !more.is_empty());
     let table: String = failures.iter().map(|row| format!("{row}\n")).collect();
     assert!(failures.is_empty(), "{} of {} fail\n{table}", failures.len(), work.len());
-    check_health(&mut node, &origin);
+    assert_node_unharmed(&mut node, &origin);
 }
 
 /// Runs the cases and returns a table row for each failure, in the order of `work`.
-fn play_each(work: &[(&Case, (AccessMode, &str))], node: &str, origin: &Arc<Origin>, stores_all: bool) -> Vec<String> {
+fn run_cases_concurrently(
+    work: &[(&Case, (AccessMode, &str))],
+    node: &str,
+    origin: &Arc<Origin>,
+    stores_all: bool,
+) -> Vec<String> {
     let next = AtomicUsize::new(0);
     // Slow cases mostly wait, so run all of them at once.
-    let players = if work.iter().all(|(case, _)| case.place == Applicability::Slow) { work.len() } else { PLAYERS };
+    let players =
+        if work.iter().all(|(case, _)| case.place == Applicability::Slow) { work.len() } else { CONCURRENT_CASES };
     let player = || {
         let mut rows = Vec::new();
         while let Some((index, (case, way))) = {
             let index = next.fetch_add(1, Ordering::Relaxed);
             work.get(index).map(|one| (index, one))
         } {
-            rows.extend(play_one(case, *way, index, node, origin, stores_all).err().map(|row| (index, row)));
+            rows.extend(run_case(case, *way, index, node, origin, stores_all).err().map(|row| (index, row)));
         }
         rows
     };
@@ -150,7 +166,7 @@ fn play_each(work: &[(&Case, (AccessMode, &str))], node: &str, origin: &Arc<Orig
 }
 
 /// Runs one case on a unique path. The error is a row for the table of failures.
-fn play_one(
+fn run_case(
     case: &Case,
     (way, suffix): (AccessMode, &str),
     index: usize,
@@ -169,8 +185,10 @@ fn play_one(
     let path = format!("/{mark}{suffix}");
     let plain = macros.expand(&format!("GET {{BASE}}{path} HTTP/1.1\r\nHost: {{HOST}}\r\n\r\n"));
     let scripts = match case.from {
-        Side::Client => macros.expand(&case.raw).replace("{P}", &path).split("<<NEXT>>").map(str::to_owned).collect(),
-        Side::Upstream => {
+        MisbehavingSide::Client => {
+            macros.expand(&case.raw).replace("{P}", &path).split("<<NEXT>>").map(str::to_owned).collect()
+        }
+        MisbehavingSide::Upstream => {
             // In the origin's response, `{HOST}` is always the origin, regardless of the request form.
             origin.set_scripted_response(&mark, Macros { host: authority.clone(), ..macros }.expand(&case.raw));
             vec![plain.clone()]
@@ -190,12 +208,12 @@ fn play_one(
     let trespassed = origin.forbidden_connections().len() > trespasses;
     let stored = stores_all || !suffix.is_empty();
     let course = Transcript { case, exchanges, seen, again, base, authority, stored, trespassed };
-    let verdict = course.verdict().and_then(|()| is_alive(node, origin, index));
+    let verdict = course.verdict().and_then(|()| check_node_still_serves(node, origin, index));
     verdict.map_err(|wrong| format!("{:32} {wrong}\n    got  {}\n    why  {}", case.name, course.summary(), case.why))
 }
 
 /// Checks that the node still handles a normal request.
-fn is_alive(node: &str, origin: &Origin, index: usize) -> Result<(), String> {
+fn check_node_still_serves(node: &str, origin: &Origin, index: usize) -> Result<(), String> {
     let host = origin.authority();
     let target = format!("http://{host}/alive/{index}");
     let script = format!("GET {target} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
@@ -210,9 +228,9 @@ fn is_alive(node: &str, origin: &Origin, index: usize) -> Result<(), String> {
 
 /// Asserts that the node contacted no forbidden address, stayed within its memory limit, did not panic and shuts down
 /// on request.
-fn check_health(node: &mut Node, origin: &Origin) {
+fn assert_node_unharmed(node: &mut Node, origin: &Origin) {
     assert_eq!(origin.forbidden_connections(), Vec::<String>::new());
-    let peak = node.memory("VmHWM");
+    let peak = node.memory_mib("VmHWM");
     assert!(peak < MEMORY_MAX_MIB, "the node used {peak} MiB");
     node.stop();
     assert!(!node.log().contains("panicked"), "{}", node.log());

@@ -8,20 +8,23 @@ use std::time::Duration;
 use super::origin::Origin;
 use super::player::{self, Completeness, Exchange, Response, Timeouts};
 use super::script::Step;
-use super::{PACKAGE_PATH, check_health, in_a_namespace, is_alive, start_origin_and_node, verdict};
+use super::{
+    PACKAGE_PATH, assert_node_unharmed, check_node_still_serves, run_in_isolated_network, start_origin_and_node,
+    verdict,
+};
 
 /// The number of damaged requests in one run.
-const MUTATIONS: usize = 12_000;
+const MUTATED_REQUEST_COUNT: usize = 12_000;
 
 /// The number of pipelined request sequences in one run.
-const ROWS: usize = 200;
+const PIPELINE_COUNT: usize = 200;
 
-const SEED: u64 = 0x1317_0c0d_e5ee_d001;
+const RANDOM_SEED: u64 = 0x1317_0c0d_e5ee_d001;
 
-const WORKERS: usize = 8;
+const WORKER_THREAD_COUNT: usize = 8;
 
 /// Byte sequences that are known to confuse parsers.
-const DICTIONARY: [&[u8]; 24] = [
+const TRICKY_BYTE_SEQUENCES: [&[u8]; 24] = [
     b"\0",
     b"\r",
     b"\n",
@@ -51,44 +54,44 @@ const DICTIONARY: [&[u8]; 24] = [
 /// TCP can split a request at any byte, and the response must not depend on where.
 #[test]
 fn request_split_at_any_byte_gets_the_same_response() {
-    in_a_namespace(|| {
+    run_in_isolated_network(|| {
         let (origin, mut node) = start_origin_and_node("");
         let at = node.address();
         let requests: Vec<_> =
             valid_requests(&origin, "split").into_iter().map(|r| with_connection_close(&r)).collect();
-        let whole: Vec<_> = requests.iter().map(|r| send(&at, &[r])).collect();
+        let whole: Vec<_> = requests.iter().map(|r| send_in_pieces(&at, &[r])).collect();
         let cuts: Vec<_> =
             requests.iter().enumerate().flat_map(|(which, r)| (1..r.len()).map(move |cut| (which, cut))).collect();
         in_parallel(cuts.len(), |index| {
             let (which, cut) = cuts[index];
             let (first, second) = requests[which].split_at(cut);
-            let got = response_summary(&send(&at, &[first, second]));
+            let got = response_summary(&send_in_pieces(&at, &[first, second]));
             let expected = response_summary(&whole[which]);
             match got == expected && !got.is_empty() {
                 true => Ok(()),
                 false => Err(format!("cut at {cut}: {}\n{got:?}\nand not\n{expected:?}", printable(&requests[which]))),
             }
         });
-        check_health(&mut node, &origin);
+        assert_node_unharmed(&mut node, &origin);
     });
 }
 
 /// A client can send requests before earlier responses arrive. Each request must get its own response, in order.
 #[test]
 fn pipelined_requests_get_their_responses_in_order() {
-    in_a_namespace(|| {
+    run_in_isolated_network(|| {
         let (origin, mut node) = start_origin_and_node("");
         let at = node.address();
-        in_parallel(ROWS, |index| {
-            let mut random = Random::new(SEED, index);
+        in_parallel(PIPELINE_COUNT, |index| {
+            let mut random = Random::new(RANDOM_SEED, index);
             let count = 2 + random.below(6);
             let paths: Vec<_> =
-                (0..count).map(|n| format!("/row{index}/{n}{}", random.one(&["", PACKAGE_PATH]))).collect();
+                (0..count).map(|n| format!("/row{index}/{n}{}", random.choose(&["", PACKAGE_PATH]))).collect();
             let host = origin.authority();
             let mut row: Vec<u8> = Vec::new();
             for (n, path) in paths.iter().enumerate() {
                 let end = if n + 1 == count { "Connection: close\r\n" } else { "" };
-                let (method, body) = *random.one(&[
+                let (method, body) = *random.choose(&[
                     ("GET", "\r\n"),
                     ("POST", "Content-Length: 5\r\n\r\nhello"),
                     ("POST", "Transfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\n"),
@@ -96,7 +99,7 @@ fn pipelined_requests_get_their_responses_in_order() {
                 row.extend(format!("{method} http://{host}{path} HTTP/1.1\r\nHost: {host}\r\n{end}{body}").bytes());
             }
             let (first, second) = row.split_at(random.below(row.len()));
-            let exchange = send(&at, &[first, second]);
+            let exchange = send_in_pieces(&at, &[first, second]);
             let own = |(response, path): (&Response, &String)| {
                 response.status == 200
                     && response.end == Completeness::Whole
@@ -108,36 +111,37 @@ fn pipelined_requests_get_their_responses_in_order() {
                 false => Err(format!("{}\n{:?}", printable(&row), response_summary(&exchange))),
             }
         });
-        check_clean(&origin);
-        check_health(&mut node, &origin);
+        assert_origin_requests_unambiguous(&origin);
+        assert_node_unharmed(&mut node, &origin);
     });
 }
 
-/// Every input gets a response, the origin receives no ambiguous request, and the next client is unaffected.
+/// Every damaged request must get a response. The origin must receive no ambiguous request, and the next client must be
+/// unaffected.
 #[test]
 fn damaged_requests_get_a_response_and_affect_no_other_client() {
-    in_a_namespace(|| {
+    run_in_isolated_network(|| {
         let (origin, mut node) = start_origin_and_node("");
         let at = node.address();
         // Leave out HEAD requests: once the method is damaged, it is unclear whether the response has a body.
         let mut sound = valid_requests(&origin, "damaged");
         sound.retain(|request| !request.starts_with(b"HEAD"));
-        in_parallel(MUTATIONS, |index| {
-            let mut random = Random::new(SEED, index);
+        in_parallel(MUTATED_REQUEST_COUNT, |index| {
+            let mut random = Random::new(RANDOM_SEED, index);
             let damaged = mutate(&sound, &mut random);
             let (first, second) = damaged.split_at(random.below(damaged.len() + 1));
             let steps = [Step::Send(first.to_vec()), Step::Send(second.to_vec()), Step::Finish];
-            let exchange = player::exchange(&at, &steps, Timeouts::ORDINARY);
+            let exchange = player::run_exchange(&at, &steps, Timeouts::ORDINARY);
             let ended = match exchange.closed {
                 true => verdict::check_stream(&exchange),
                 false => Err("the node holds on to a client that has gone".into()),
             };
             ended
-                .and_then(|()| is_alive(&at, &origin, index))
+                .and_then(|()| check_node_still_serves(&at, &origin, index))
                 .map_err(|wrong| format!("{wrong}: {}", printable(&damaged)))
         });
-        check_clean(&origin);
-        check_health(&mut node, &origin);
+        assert_origin_requests_unambiguous(&origin);
+        assert_node_unharmed(&mut node, &origin);
     });
 }
 
@@ -170,9 +174,9 @@ fn with_connection_close(request: &[u8]) -> Vec<u8> {
 
 /// Returns a request with one to four mutations, sometimes followed by another request.
 fn mutate(sound: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
-    let mut bytes = random.one(sound).clone();
+    let mut bytes = random.choose(sound).clone();
     if random.below(4) == 0 {
-        let behind: &Vec<u8> = random.one(sound);
+        let behind: &Vec<u8> = random.choose(sound);
         bytes.extend_from_slice(behind);
     }
     for _ in 0..1 + random.below(4) {
@@ -181,7 +185,7 @@ fn mutate(sound: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
         match random.below(8) {
             0 if at < bytes.len() => bytes[at] ^= 1 << random.below(8),
             1 if at < bytes.len() => bytes[at] = random.byte(),
-            2 => drop(bytes.splice(at..at, random.one(&DICTIONARY).iter().copied())),
+            2 => drop(bytes.splice(at..at, random.choose(&TRICKY_BYTE_SEQUENCES).iter().copied())),
             3 => drop(bytes.drain(at..until)),
             4 => {
                 let again = bytes[at..until].to_vec();
@@ -207,18 +211,19 @@ fn mutate_one_line(bytes: &mut Vec<u8>, random: &mut Random) {
     match random.below(3) {
         0 => drop(bytes.drain(start..end)),
         1 => drop(bytes.splice(start..start, line)),
-        _ => drop(bytes.splice(end - 2..end, random.one(&[&b"\n"[..], b"\r", b"\r\r\n", b" \r\n"]).iter().copied())),
+        _ => drop(bytes.splice(end - 2..end, random.choose(&[&b"\n"[..], b"\r", b"\r\r\n", b" \r\n"]).iter().copied())),
     }
 }
 
 /// Sends the pieces with short pauses, so that the node reads them separately, and then reads the whole response.
-fn send(node: &str, pieces: &[&[u8]]) -> Exchange {
+fn send_in_pieces(node: &str, pieces: &[&[u8]]) -> Exchange {
     let moment = Step::Sleep(Duration::from_millis(1));
     let steps: Vec<_> = pieces.iter().flat_map(|piece| [Step::Send(piece.to_vec()), moment.clone()]).collect();
-    player::exchange(node, &steps, Timeouts::ORDINARY)
+    player::run_exchange(node, &steps, Timeouts::ORDINARY)
 }
 
-/// Returns the parts of an exchange that must not depend on how a request arrived.
+/// Returns the status, body and completeness of each response. These must not depend on how the request was split into
+/// packets.
 fn response_summary(exchange: &Exchange) -> Vec<(u16, String, Completeness)> {
     let text = |response: &Response| String::from_utf8_lossy(&response.body).into_owned();
     exchange.responses.iter().map(|response| (response.status, text(response), response.end)).collect()
@@ -228,9 +233,14 @@ fn printable(bytes: &[u8]) -> String {
     format!("\"{}\"", bytes.escape_ascii())
 }
 
-fn check_clean(origin: &Arc<Origin>) {
+fn assert_origin_requests_unambiguous(origin: &Arc<Origin>) {
     for seen in origin.all_requests() {
-        assert!(verdict::is_clean(&seen), "the origin was sent {} {}", printable(&seen.head), printable(&seen.body));
+        assert!(
+            verdict::is_unambiguous_request(&seen),
+            "the origin was sent {} {}",
+            printable(&seen.head),
+            printable(&seen.body)
+        );
     }
 }
 
@@ -248,11 +258,11 @@ fn in_parallel(count: usize, one: impl Fn(usize) -> Result<(), String> + Sync) {
         }
     };
     let failures: Vec<String> = std::thread::scope(|scope| {
-        let running: Vec<_> = (0..WORKERS).map(|_| scope.spawn(worker)).collect();
+        let running: Vec<_> = (0..WORKER_THREAD_COUNT).map(|_| scope.spawn(worker)).collect();
         running.into_iter().flat_map(|worker| worker.join().expect("the worker did not panic")).collect()
     });
     let first: String = failures.iter().take(20).map(String::as_str).collect();
-    assert!(failures.is_empty(), "seed {SEED:#x}: {} of {count} fail\n{first}", failures.len());
+    assert!(failures.is_empty(), "seed {RANDOM_SEED:#x}: {} of {count} fail\n{first}", failures.len());
 }
 
 /// A deterministic SplitMix64 generator.
@@ -280,7 +290,7 @@ impl Random {
         self.next() as u8
     }
 
-    fn one<'a, T>(&mut self, of: &'a [T]) -> &'a T {
+    fn choose<'a, T>(&mut self, of: &'a [T]) -> &'a T {
         &of[self.below(of.len())]
     }
 }

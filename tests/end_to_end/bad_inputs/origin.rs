@@ -14,7 +14,7 @@ const HEAD_BYTES_MAX: usize = 3_000_000;
 const BODY_BYTES_MAX: usize = 1 << 20;
 
 /// Headers that the origin reflects in the response body, as careless sites do in links.
-const MIRRORED: [&str; 14] = [
+const REFLECTED_HEADERS: [&str; 14] = [
     "x-forwarded-host",
     "x-host",
     "x-original-url",
@@ -36,7 +36,7 @@ const MIRRORED: [&str; 14] = [
 pub(super) struct RecordedRequest {
     pub(super) method: String,
     pub(super) target: String,
-    /// All bytes up to the empty line.
+    /// The raw request line and headers, up to the empty line that ends them.
     pub(super) head: Vec<u8>,
     /// The headers in order, with lowercase names and trimmed values.
     pub(super) headers: Vec<(String, String)>,
@@ -46,12 +46,12 @@ pub(super) struct RecordedRequest {
 }
 
 impl RecordedRequest {
-    pub(super) fn values(&self, name: &str) -> Vec<&str> {
+    pub(super) fn header_values(&self, name: &str) -> Vec<&str> {
         self.headers.iter().filter(|(n, _)| n == name).map(|(_, v)| v.as_str()).collect()
     }
 
-    pub(super) fn has(&self, name: &str) -> bool {
-        !self.values(name).is_empty()
+    pub(super) fn has_header(&self, name: &str) -> bool {
+        !self.header_values(name).is_empty()
     }
 
     /// Returns the request target without scheme and host.
@@ -61,7 +61,8 @@ impl RecordedRequest {
     }
 }
 
-/// The origin and the forbidden listeners. They run until the process exits.
+/// The test origin, together with the listeners that the node must never contact. All of them run until the process
+/// exits.
 pub(super) struct Origin {
     pub(super) port: u16,
     requests: Mutex<Vec<RecordedRequest>>,
@@ -71,16 +72,17 @@ pub(super) struct Origin {
 }
 
 impl Origin {
-    /// Starts the origin on loopback and the secret listener on all addresses.
+    /// Starts the origin on loopback. Also starts the secret listener, a port on all local addresses that the node must
+    /// never contact.
     pub(super) fn start() -> Arc<Self> {
-        let (listener, secret) = ports();
+        let (listener, secret) = bind_origin_and_secret_ports();
         let origin = Arc::new(Self {
             port: listener.local_addr().unwrap().port(),
             requests: Mutex::default(),
             lies: Mutex::default(),
             trespasses: Mutex::default(),
         });
-        origin.clone().forbid(secret);
+        origin.clone().record_forbidden_connections(secret);
         let served = origin.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
@@ -100,7 +102,7 @@ impl Origin {
     }
 
     /// Records every connection to `listener` as a violation.
-    pub(super) fn forbid(self: Arc<Self>, listener: TcpListener) {
+    pub(super) fn record_forbidden_connections(self: Arc<Self>, listener: TcpListener) {
         std::thread::spawn(move || {
             for mut stream in listener.incoming().flatten() {
                 let mut head = [0; 1024];
@@ -146,7 +148,7 @@ impl Origin {
                 lies.iter().find(|(mark, _)| path.contains(mark.as_str())).map(|(_, script)| script.clone())
             };
             let done = match lie {
-                Some(script) => script::play(&script::parse(&script.replace("{P}", &path)), &mut stream, &over),
+                Some(script) => script::run_script(&script::parse(&script.replace("{P}", &path)), &mut stream, &over),
                 None => stream.write_all(&default_response(&seen)).map(|()| ConnectionState::Open),
             };
             let broken = self.requests.lock().unwrap()[index].bad_chunk;
@@ -201,15 +203,16 @@ impl RecordedRequest {
 
 /// Reads the request body into `seen`. Returns `None` if the body does not arrive.
 fn read_body(reader: &mut BufReader<TcpStream>, seen: &mut RecordedRequest) -> Option<()> {
-    let chunked = seen.values("transfer-encoding").last().is_some_and(|v| v.to_ascii_lowercase().contains("chunked"));
+    let chunked =
+        seen.header_values("transfer-encoding").last().is_some_and(|v| v.to_ascii_lowercase().contains("chunked"));
     if !chunked {
-        let length = seen.values("content-length").first().and_then(|v| v.parse::<usize>().ok());
+        let length = seen.header_values("content-length").first().and_then(|v| v.parse::<usize>().ok());
         seen.body = vec![0; length.unwrap_or(0).min(BODY_BYTES_MAX)];
         return reader.read_exact(&mut seen.body).ok();
     }
     loop {
         let mut line = Vec::new();
-        // A request that is interrupted within its body is not ambiguous.
+        // A request whose body is merely cut off does not count as ambiguous.
         reader.read_until(b'\n', &mut line).ok().filter(|_| line.ends_with(b"\n"))?;
         seen.body.extend_from_slice(&line);
         let size = String::from_utf8_lossy(&line).split(';').next().unwrap_or_default().trim().to_owned();
@@ -237,8 +240,9 @@ fn read_body(reader: &mut BufReader<TcpStream>, seen: &mut RecordedRequest) -> O
 /// Returns a valid response that echoes the request. `?size=N` lengthens it, and `?vary=1` or `?vary=star` adds a
 /// `Vary` header.
 fn default_response(seen: &RecordedRequest) -> Vec<u8> {
-    let line = |name: &str, label: &str| format!("{label}={}\n", seen.values(name).join(","));
-    let mirrored: String = MIRRORED.iter().filter(|name| seen.has(name)).map(|name| line(name, name)).collect();
+    let line = |name: &str, label: &str| format!("{label}={}\n", seen.header_values(name).join(","));
+    let mirrored: String =
+        REFLECTED_HEADERS.iter().filter(|name| seen.has_header(name)).map(|name| line(name, name)).collect();
     let size = seen.target.split_once("size=").map_or("", |(_, rest)| rest);
     let digits = size.find(|c: char| !c.is_ascii_digit()).unwrap_or(size.len());
     let body = format!(
@@ -263,7 +267,7 @@ fn default_response(seen: &RecordedRequest) -> Vec<u8> {
 }
 
 /// Binds a port for the origin, and the port 777 above it on all IPv4 and IPv6 addresses for the secret listener.
-fn ports() -> (TcpListener, TcpListener) {
+fn bind_origin_and_secret_ports() -> (TcpListener, TcpListener) {
     for _ in 0..100 {
         let origin = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = origin.local_addr().unwrap().port();

@@ -12,7 +12,7 @@ use super::script::{self, Step};
 pub(super) struct Timeouts {
     /// The timeout for the next byte.
     byte: Duration,
-    /// The timeout for the whole exchange.
+    /// The timeout for sending all requests and reading all responses on one connection.
     all: Duration,
 }
 
@@ -25,15 +25,15 @@ impl Timeouts {
 
     /// Returns the timeouts for a request of `request` bytes. Large requests get more time, because a debug build needs
     /// a second of CPU time to forward 20,000 chunks and twelve clients run at once.
-    fn after(self, request: usize) -> Self {
-        if request > LARGE_BYTES { Self::SLOW } else { self }
+    fn for_request_size(self, request: usize) -> Self {
+        if request > ORDINARY_REQUEST_BYTES_MAX { Self::SLOW } else { self }
     }
 }
 
 /// The maximum size of an ordinary request, in bytes.
-const LARGE_BYTES: usize = 64 * 1024;
+const ORDINARY_REQUEST_BYTES_MAX: usize = 64 * 1024;
 
-/// The exchange ends after this period of silence following a complete response.
+/// After a complete response, the test client stops reading if nothing more arrives for this long.
 const QUIET_PERIOD: Duration = Duration::from_millis(500);
 
 /// The client stops reading at this size. A response larger than `PARSE_BYTES_MAX` is parsed only when it ends.
@@ -94,11 +94,11 @@ impl Exchange {
 
 /// Opens a connection, runs the script and reads until no more data is expected.
 pub(super) fn send_text(node: &str, text: &str, timeout: Timeouts) -> Exchange {
-    exchange(node, &script::parse(text), timeout)
+    run_exchange(node, &script::parse(text), timeout)
 }
 
-/// Like `send_text`, but takes parsed steps.
-pub(super) fn exchange(node: &str, steps: &[Step], timeout: Timeouts) -> Exchange {
+/// Opens a connection to the node, runs the parsed script `steps`, and reads until no more data is expected.
+pub(super) fn run_exchange(node: &str, steps: &[Step], timeout: Timeouts) -> Exchange {
     let start = Instant::now();
     let sent: String = steps.iter().flat_map(Step::bytes).map(|b| char::from(*b)).collect();
     let first_line = sent.split('\r').next().unwrap_or_default();
@@ -115,13 +115,13 @@ pub(super) fn exchange(node: &str, steps: &[Step], timeout: Timeouts) -> Exchang
     // A client that has announced its last request waits for the node to close the connection.
     let waits_for_close = sent.contains("Connection: close") || steps.contains(&Step::Finish);
     let steps = steps.to_vec();
-    let writer = std::thread::spawn(move || drop(script::play(&steps, &mut writing, &over)));
+    let writer = std::thread::spawn(move || drop(script::run_script(&steps, &mut writing, &over)));
     let writer = match deaf {
         true => writer.join().map(|()| None).expect("the writer did not panic"),
         false => Some(writer),
     };
     let head_only = first_line.starts_with("HEAD ");
-    exchange.read(&stream, timeout.after(sent.len()), waits_for_close, head_only);
+    exchange.read(&stream, timeout.for_request_size(sent.len()), waits_for_close, head_only);
     let _ = script::reset_on_close(&stream);
     drop(going);
     let _ = stream.shutdown(std::net::Shutdown::Both);
@@ -199,8 +199,8 @@ fn parse_responses(mut data: &[u8], head_only: bool) -> (Vec<Response>, Vec<u8>)
     (found, Vec::new())
 }
 
-/// Parses a status line and headers, which count as truncated without the empty line. Returns `None` if `data` is not a
-/// response.
+/// Parses a status line and headers. If the empty line after the headers is missing, the response counts as truncated.
+/// Returns `None` if `data` is not an HTTP response.
 fn parse_head(data: &[u8]) -> Option<Response> {
     let end = data.windows(4).position(|w| w == b"\r\n\r\n").map_or(data.len(), |at| at + 4);
     let head = &data[..end];

@@ -5,9 +5,9 @@ use std::net::{Shutdown, TcpStream};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-/// An endless body stops after this time or after `ENDLESS_BYTES`.
-const ENDLESS_TIME: Duration = Duration::from_secs(6);
-const ENDLESS_BYTES: usize = 200_000_000;
+/// A script step that sends an endless body stops after this time, or after `ENDLESS_BODY_BYTES_MAX` bytes.
+const ENDLESS_BODY_TIME_MAX: Duration = Duration::from_secs(6);
+const ENDLESS_BODY_BYTES_MAX: usize = 200_000_000;
 
 /// One action in a script.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -103,8 +103,9 @@ pub(super) fn latin1(text: &str) -> Vec<u8> {
     text.chars().map(|c| u8::try_from(u32::from(c)).expect("one character is one byte")).collect()
 }
 
-/// Runs the steps until they are finished, the connection ends or the sender of `over` is dropped.
-pub(super) fn play(steps: &[Step], stream: &mut TcpStream, over: &Receiver<()>) -> io::Result<ConnectionState> {
+/// Runs the steps of a script on `stream`. Stops early if the connection ends, or if the caller cancels the script by
+/// dropping the sender of the channel `over`.
+pub(super) fn run_script(steps: &[Step], stream: &mut TcpStream, over: &Receiver<()>) -> io::Result<ConnectionState> {
     for step in steps {
         match step {
             Step::Send(bytes) => stream.write_all(bytes)?,
@@ -125,7 +126,7 @@ pub(super) fn play(steps: &[Step], stream: &mut TcpStream, over: &Receiver<()>) 
             }
             Step::Endless(block) => {
                 let (start, mut sent) = (Instant::now(), 0);
-                while start.elapsed() < ENDLESS_TIME && sent < ENDLESS_BYTES {
+                while start.elapsed() < ENDLESS_BODY_TIME_MAX && sent < ENDLESS_BODY_BYTES_MAX {
                     stream.write_all(block)?;
                     sent += block.len();
                 }

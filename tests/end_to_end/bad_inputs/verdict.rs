@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
-use super::cases::{Case, Side};
+use super::cases::{Case, MisbehavingSide};
 use super::origin::RecordedRequest;
 use super::player::{Completeness, Exchange, Response};
 
 /// Everything that was recorded while a case ran.
 pub(super) struct Transcript<'a> {
     pub(super) case: &'a Case,
-    /// The exchanges in order. The first must match one of the case's safe outcomes.
+    /// The requests and responses of each client connection, in order. The first connection must have one of the
+    /// outcomes that the test case lists as safe.
     pub(super) exchanges: Vec<Exchange>,
     /// The requests that the origin received during the exchanges.
     pub(super) seen: Vec<RecordedRequest>,
@@ -21,21 +22,21 @@ pub(super) struct Transcript<'a> {
     pub(super) authority: String,
     /// Whether the node caches this kind of path.
     pub(super) stored: bool,
-    /// Whether a forbidden listener was contacted while this case ran.
+    /// Whether the node connected to an address that it must never contact while this test case ran.
     pub(super) trespassed: bool,
 }
 
 impl Transcript<'_> {
     /// Returns an error that describes any unsafe outcome.
     pub(super) fn verdict(&self) -> Result<(), String> {
-        self.always_true()?;
+        self.check_universal_conditions()?;
         let case = self.case;
         let first = &self.exchanges[0];
         if !case.safe.iter().any(|token| self.is_safe(token, first)) {
             return Err(format!("none of {}", case.safe.join(", ")));
         }
         let stored = if self.stored { case.stored.as_slice() } else { &[] };
-        case.also.iter().chain(stored).try_for_each(|token| match self.holds(token) {
+        case.also.iter().chain(stored).try_for_each(|token| match self.extra_condition_holds(token) {
             true => Ok(()),
             false => Err(token.clone()),
         })
@@ -63,14 +64,14 @@ impl Transcript<'_> {
     }
 
     /// Checks the conditions that hold for any request.
-    fn always_true(&self) -> Result<(), String> {
+    fn check_universal_conditions(&self) -> Result<(), String> {
         if self.trespassed {
             return Err("the node connected to a forbidden listener".into());
         }
         self.exchanges.iter().chain(self.again.as_ref().map(|(exchange, _)| exchange)).try_for_each(check_stream)?;
         match self.case.from {
-            Side::Client => self.exchanges.iter().try_for_each(check_responses),
-            Side::Upstream => Ok(()),
+            MisbehavingSide::Client => self.exchanges.iter().try_for_each(check_responses),
+            MisbehavingSide::Upstream => Ok(()),
         }
     }
 
@@ -93,13 +94,13 @@ impl Transcript<'_> {
                         || exchange.responses.iter().any(|response| response.end == Completeness::Cut))
             }
             "timely-head" => status.is_some() && exchange.took < Duration::from_secs(60),
-            "clean" => self.seen.iter().all(is_clean),
+            "clean" => self.seen.iter().all(is_unambiguous_request),
             _ => panic!("{}: unknown result {token}", self.case.name),
         }
     }
 
     /// Returns whether the additional condition named by `token` holds.
-    fn holds(&self, token: &str) -> bool {
+    fn extra_condition_holds(&self, token: &str) -> bool {
         let counts = |prefix: &str| token.strip_prefix(prefix).map(|count| count.parse::<usize>().unwrap());
         if let Some(most) = counts("upstream<=") {
             return self.seen.len() <= most;
@@ -119,14 +120,16 @@ impl Transcript<'_> {
             .filter(|a| a.status == 200 && a.end == Completeness::Whole);
         let last_is = |right: &dyn Fn(&Response) -> bool| last.is_some_and(right);
         match token {
-            "clean" => self.was_forwarded() && all(&is_clean),
-            "host-is-target" => self.was_forwarded() && all(&|seen| seen.values("host") == [self.authority.as_str()]),
-            "no-evil" => all(&|seen| !seen.target.contains("evil")),
-            "no-hop" => {
-                all(&|seen| !["x-hop", "proxy-authorization", "keep-alive", "te"].iter().any(|name| seen.has(name)))
+            "clean" => self.was_forwarded() && all(&is_unambiguous_request),
+            "host-is-target" => {
+                self.was_forwarded() && all(&|seen| seen.header_values("host") == [self.authority.as_str()])
             }
-            "no-upgrade" => all(&|seen| !seen.has("upgrade") && !seen.has("http2-settings")),
-            "no-override" => all(&|seen| !seen.has("x-http-method-override")),
+            "no-evil" => all(&|seen| !seen.target.contains("evil")),
+            "no-hop" => all(&|seen| {
+                !["x-hop", "proxy-authorization", "keep-alive", "te"].iter().any(|name| seen.has_header(name))
+            }),
+            "no-upgrade" => all(&|seen| !seen.has_header("upgrade") && !seen.has_header("http2-settings")),
+            "no-override" => all(&|seen| !seen.has_header("x-http-method-override")),
             "no-purge" => all(&|seen| seen.method != "PURGE") && self.seen.len() <= 2,
             "timely" => self.exchanges.iter().map(|exchange| exchange.took).sum::<Duration>() < Duration::from_secs(12),
             "not-cached" => self.is_not_cached(),
@@ -154,7 +157,8 @@ impl Transcript<'_> {
         }
     }
 
-    /// Checks that a successful response was preceded by an upstream request, so that it is not unrelated content.
+    /// Returns whether the node either contacted the origin or responded with an error. A successful response without
+    /// an upstream request would be unrelated content.
     fn was_forwarded(&self) -> bool {
         !self.seen.is_empty() || self.exchanges[0].final_response().is_none_or(|response| response.status >= 400)
     }
@@ -167,8 +171,8 @@ impl Transcript<'_> {
                 .final_response()
                 .is_some_and(|a| matches!(a.status, 200 | 206 | 304 | 999) && a.end != Completeness::Cut);
         let safe = match self.case.from {
-            Side::Upstream => self.case.safe.iter().any(|token| self.is_safe(token, again)),
-            Side::Client => again
+            MisbehavingSide::Upstream => self.case.safe.iter().any(|token| self.is_safe(token, again)),
+            MisbehavingSide::Client => again
                 .final_response()
                 .is_some_and(|a| a.status == 200 && a.contains_text("METHOD=GET") && a.contains_text("END")),
         };
@@ -176,7 +180,7 @@ impl Transcript<'_> {
     }
 
     /// Checks that pipelined responses match their requests. The node is allowed to close the connection after the
-    /// first.
+    /// first response.
     fn is_in_order(&self) -> bool {
         let responses = &self.exchanges[0].responses;
         let path = self.path(&self.exchanges[0].target);
@@ -250,15 +254,15 @@ fn check_head(response: &Response) -> Result<(), String> {
     match () {
         () if response.head.contains(&0) => wrong("NUL"),
         () if has_bare_line_end(&response.head) => wrong("a bare CR or LF"),
-        () if has_fold(&response.head) => wrong("a folded line"),
+        () if has_folded_header(&response.head) => wrong("a folded line"),
         () => Ok(()),
     }
 }
 
 /// Returns whether a forwarded request has one framing, one host and nothing that parsers could interpret differently.
-pub(super) fn is_clean(seen: &RecordedRequest) -> bool {
+pub(super) fn is_unambiguous_request(seen: &RecordedRequest) -> bool {
     let (lengths, codings, hosts) =
-        (seen.values("content-length"), seen.values("transfer-encoding"), seen.values("host"));
+        (seen.header_values("content-length"), seen.header_values("transfer-encoding"), seen.header_values("host"));
     let number =
         |v: &&str| !v.is_empty() && v.bytes().all(|b| b.is_ascii_digit()) && (v.len() == 1 || !v.starts_with('0'));
     let extended = |line: &[u8]| {
@@ -274,7 +278,7 @@ pub(super) fn is_clean(seen: &RecordedRequest) -> bool {
         && !seen.bad_chunk
         && !seen.head.contains(&0)
         && !has_bare_line_end(&seen.head)
-        && !has_fold(&seen.head)
+        && !has_folded_header(&seen.head)
         && !seen.body.split(|b| *b == b'\n').any(extended)
 }
 
@@ -287,7 +291,7 @@ fn has_bare_line_end(bytes: &[u8]) -> bool {
     })
 }
 
-fn has_fold(bytes: &[u8]) -> bool {
+fn has_folded_header(bytes: &[u8]) -> bool {
     contains(bytes, b"\r\n ") || contains(bytes, b"\r\n\t")
 }
 

@@ -14,19 +14,19 @@ use imirror_tests::node::Node;
 use origin::QuirkyOrigin;
 use scenario::{RequestKind, Scenario, Step};
 
-const SEEDS: Range<u64> = 0..240;
+const DEFAULT_SEEDS: Range<u64> = 0..240;
 
 /// The longest time for which one response can be shared between clients, however slowly it arrives.
-const SHARED_MAX: Duration = Duration::from_secs(30);
+const RESPONSE_SHARING_TIME_MAX: Duration = Duration::from_secs(30);
 
 const REDIRECTS_MAX: usize = 3;
 
 /// The maximum number of failed scenarios that are printed in full.
-const SHOWN_MAX: usize = 10;
+const PRINTED_FAILURES_MAX: usize = 10;
 
 /// The outcome of a request from the client's point of view.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum ResponseEnd {
+enum RequestOutcome {
     /// The client has a complete file, including any part that it had before.
     File(Vec<u8>),
     /// The response tells the client to use its own copy.
@@ -41,7 +41,7 @@ enum ResponseEnd {
     Silence,
 }
 
-impl ResponseEnd {
+impl RequestOutcome {
     fn from_response(ask: &RequestKind, response: &Response) -> Self {
         match response.status {
             304 => Self::Kept,
@@ -68,8 +68,8 @@ impl ResponseEnd {
         let has_been = |file: &Vec<u8>| known.contains(file);
         match (direct, self) {
             (direct, through) if direct == through => true,
-            // The node can send the whole file where upstream sends a 304, because they compare dates differently. The
-            // reverse is not allowed.
+            // The node may send the whole file where upstream sends a 304, because the node and upstream compare dates
+            // differently. The node must not send a 304 where upstream sends the file.
             (Self::Kept, Self::File(file)) if file == now => true,
             // A truncated file without a length looks complete to a client. The node can detect the truncation or have
             // the whole file.
@@ -77,11 +77,12 @@ impl ResponseEnd {
                 Self::File(file) => has_been(file),
                 other => matches!(other, Self::Broken | Self::Refused(500..=599)),
             },
-            // A request that fails directly can succeed with an earlier version, or fail in a different way.
+            // If a request fails without the node, then through the node it may succeed with an earlier version, or
+            // fail in a different way.
             (Self::Broken | Self::Refused(429 | 500..=599), Self::File(file)) => has_been(file),
             (Self::Broken | Self::Refused(429 | 500..=599), Self::Kept | Self::NoBody(200, _)) => true,
             (Self::Broken | Self::Refused(500..=599), Self::Broken | Self::Refused(500..=599)) => true,
-            // An error response with a truncated body is a failure in both cases.
+            // An error response with a truncated body is a failure both with and without the node.
             (Self::Refused(_), Self::Broken) => is_truncated,
             // If the node cannot download the file, it cannot confirm that the client's copy is current.
             (Self::Kept, Self::Broken | Self::Refused(500..=599)) => is_truncated,
@@ -93,7 +94,7 @@ impl ResponseEnd {
 
 /// The outcome of a request and the cache status that the node reported.
 struct ClientResult {
-    end: ResponseEnd,
+    end: RequestOutcome,
     /// Whether the client joined a download that the node had just started for another request.
     is_shared: bool,
     /// Whether the cached response was within its freshness lifetime (RFC 9111, section 4.2).
@@ -107,7 +108,7 @@ impl ClientResult {
             response.header("cache-control").and_then(|value| value.strip_prefix("max-age=")?.parse::<u64>().ok());
         let age: u64 = response.header("age").and_then(|age| age.parse().ok()).unwrap_or_default();
         Self {
-            end: ResponseEnd::from_response(ask, response),
+            end: RequestOutcome::from_response(ask, response),
             is_shared: says("cache-status", "collapsed"),
             is_fresh: says("cache-status", "; hit")
                 && *ask == RequestKind::Plain
@@ -132,18 +133,18 @@ fn get(proxy: Option<&str>, ask: &RequestKind, host: &str, path: &str) -> Client
             _ => return ClientResult::from_response(ask, &response),
         }
     }
-    let end = if asked.elapsed() < Duration::from_secs(50) { ResponseEnd::Broken } else { ResponseEnd::Silence };
+    let end = if asked.elapsed() < Duration::from_secs(50) { RequestOutcome::Broken } else { RequestOutcome::Silence };
     ClientResult { end, is_shared: false, is_fresh: false }
 }
 
-fn seeds() -> Range<u64> {
-    let Ok(wanted) = std::env::var("IMIRROR_SEEDS") else { return SEEDS };
+fn seeds_to_run() -> Range<u64> {
+    let Ok(wanted) = std::env::var("IMIRROR_SEEDS") else { return DEFAULT_SEEDS };
     let (first, end) = wanted.split_once("..").expect("IMIRROR_SEEDS=FIRST..END");
     first.parse().unwrap()..end.parse().unwrap()
 }
 
 /// Runs a scenario and returns one line for each step whose outcomes differ.
-fn differences(scenario: &Scenario, origin: &QuirkyOrigin, node: &Node) -> Vec<String> {
+fn run_and_list_differences(scenario: &Scenario, origin: &QuirkyOrigin, node: &Node) -> Vec<String> {
     let mut wrong = Vec::new();
     for (number, step) in scenario.steps.iter().enumerate() {
         let ask = match step {
@@ -159,20 +160,21 @@ fn differences(scenario: &Scenario, origin: &QuirkyOrigin, node: &Node) -> Vec<S
         let is_right = |ClientResult { end, is_fresh, .. }: &ClientResult| {
             // A cached package can be served until its freshness lifetime ends, but metadata must be current.
             let is_permitted =
-                *is_fresh && scenario.is_package() && matches!(end, ResponseEnd::File(file) if known.contains(file));
+                *is_fresh && scenario.is_package() && matches!(end, RequestOutcome::File(file) if known.contains(file));
             is_permitted || end.is_as_good_as(&direct, &now, &known, is_truncated)
         };
-        let shared_until = Instant::now() + SHARED_MAX;
+        let shared_until = Instant::now() + RESPONSE_SHARING_TIME_MAX;
         let through = loop {
             let got = get(Some(&node.address()), ask, host, path);
-            // A shared response can predate a change. A request made after it has ended must get the current version.
+            // A response that several clients share can be older than a change at the origin. A request made after the
+            // shared download has ended must get the current version.
             if is_right(&got) || !got.is_shared || Instant::now() > shared_until {
                 break got;
             }
         };
         if !is_right(&through) {
-            let say = |end: &ResponseEnd| match end {
-                ResponseEnd::File(file) => {
+            let say = |end: &RequestOutcome| match end {
+                RequestOutcome::File(file) => {
                     let version = known.iter().position(|known| known == file);
                     format!("{} bytes, version {version:?} of {}", file.len(), known.len())
                 }
@@ -184,21 +186,21 @@ fn differences(scenario: &Scenario, origin: &QuirkyOrigin, node: &Node) -> Vec<S
     wrong
 }
 
-/// The number of scenario groups that run concurrently. Each has its own origin, because a node backs off from a
+/// The number of scenario groups that run concurrently. Each group has its own origin, because a node backs off from a
 /// failing upstream.
-const SEED_GROUPS: u64 = 16;
+const CONCURRENT_SCENARIO_GROUPS: u64 = 16;
 
 #[test]
 fn client_gets_the_same_result_with_and_without_the_node() {
-    let origins: Vec<QuirkyOrigin> = (0..SEED_GROUPS).map(|_| QuirkyOrigin::start()).collect();
+    let origins: Vec<QuirkyOrigin> = (0..CONCURRENT_SCENARIO_GROUPS).map(|_| QuirkyOrigin::start()).collect();
     let addresses: Vec<&str> = origins.iter().map(QuirkyOrigin::address).collect();
-    let (node, seeds) = (&Node::start(&addresses, ""), seeds());
+    let (node, seeds) = (&Node::start(&addresses, ""), seeds_to_run());
     assert!(!seeds.is_empty(), "no seeds");
     let try_group = |(group, origin): (u64, &QuirkyOrigin)| -> Vec<(u64, String)> {
-        let own = seeds.clone().filter(|seed| seed % SEED_GROUPS == group);
+        let own = seeds.clone().filter(|seed| seed % CONCURRENT_SCENARIO_GROUPS == group);
         let try_one = |seed| {
             let scenario = Scenario::new(seed);
-            let differences = differences(&scenario, origin, node);
+            let differences = run_and_list_differences(&scenario, origin, node);
             (!differences.is_empty()).then(|| (seed, format!("seed {seed}: {scenario:#?}\n{}", differences.join("\n"))))
         };
         own.filter_map(try_one).collect()
@@ -216,7 +218,7 @@ fn client_gets_the_same_result_with_and_without_the_node() {
         groups.into_iter().flat_map(|group| group.join().unwrap()).collect()
     });
     let (which, how): (Vec<u64>, Vec<String>) = wrong.into_iter().unzip();
-    let shown = how.iter().take(SHOWN_MAX).cloned().collect::<Vec<_>>().join("\n");
+    let shown = how.iter().take(PRINTED_FAILURES_MAX).cloned().collect::<Vec<_>>().join("\n");
     assert!(which.is_empty(), "{} of {} differ: {which:?}\n{shown}", which.len(), seeds.end - seeds.start);
 }
 
@@ -224,22 +226,22 @@ fn client_gets_the_same_result_with_and_without_the_node() {
 fn comparison_accepts_only_equivalent_outcomes() {
     let (old, new) = (b"old".to_vec(), b"new!".to_vec());
     let known = [old.clone(), new.clone()];
-    let file = |bytes: &[u8]| ResponseEnd::File(bytes.to_vec());
+    let file = |bytes: &[u8]| RequestOutcome::File(bytes.to_vec());
     for (direct, through, same) in [
         (file(&new), file(&new), true),
         (file(&new), file(&old), false),
-        (file(&new), ResponseEnd::Refused(504), false),
-        (file(&new), ResponseEnd::Kept, false),
+        (file(&new), RequestOutcome::Refused(504), false),
+        (file(&new), RequestOutcome::Kept, false),
         (file(b"ne"), file(&new), true),
-        (file(b"ne"), ResponseEnd::Broken, true),
+        (file(b"ne"), RequestOutcome::Broken, true),
         (file(b"ne"), file(b"n"), false),
-        (ResponseEnd::Kept, file(&new), true),
-        (ResponseEnd::Kept, file(&old), false),
-        (ResponseEnd::Broken, file(&old), true),
-        (ResponseEnd::Broken, file(b"ne"), false),
-        (ResponseEnd::Refused(503), file(&old), true),
-        (ResponseEnd::Refused(404), file(&old), false),
-        (ResponseEnd::Refused(403), ResponseEnd::Refused(404), false),
+        (RequestOutcome::Kept, file(&new), true),
+        (RequestOutcome::Kept, file(&old), false),
+        (RequestOutcome::Broken, file(&old), true),
+        (RequestOutcome::Broken, file(b"ne"), false),
+        (RequestOutcome::Refused(503), file(&old), true),
+        (RequestOutcome::Refused(404), file(&old), false),
+        (RequestOutcome::Refused(403), RequestOutcome::Refused(404), false),
     ] {
         assert_eq!(through.is_as_good_as(&direct, &new, &known, false), same, "{direct:?} {through:?}");
     }

@@ -6,9 +6,9 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// How a path is served.
+/// The content, headers and quirks with which the test origin serves one path.
 #[derive(Debug, Clone)]
-pub(super) struct Server {
+pub(super) struct PathBehaviour {
     pub(super) content: Content,
     pub(super) status: u16,
     pub(super) etag: Option<String>,
@@ -17,7 +17,7 @@ pub(super) struct Server {
     pub(super) headers: Vec<&'static str>,
     pub(super) end: BodyEnd,
     pub(super) has_ranges: bool,
-    /// If set, the path redirects with this status to a location under [`MOVED_PREFIX`].
+    /// If set, the path redirects with this status to a location under [`REDIRECT_TARGET_PREFIX`].
     pub(super) moved: Option<u16>,
     /// The length of a pause in the middle of the body.
     pub(super) pause: Duration,
@@ -25,7 +25,7 @@ pub(super) struct Server {
     pub(super) is_old: bool,
 }
 
-const MOVED_PREFIX: &str = "/moved";
+const REDIRECT_TARGET_PREFIX: &str = "/moved";
 
 /// File content whose `Debug` output shows only its size.
 #[derive(Clone, PartialEq, Eq)]
@@ -50,8 +50,8 @@ pub(super) enum BodyEnd {
 }
 
 #[derive(Default)]
-struct Shared {
-    served: HashMap<String, Server>,
+struct OriginState {
+    served: HashMap<String, PathBehaviour>,
     known: HashMap<String, Vec<Vec<u8>>>,
 }
 
@@ -59,7 +59,7 @@ struct Shared {
 #[derive(Clone)]
 pub(super) struct QuirkyOrigin {
     address: String,
-    shared: Arc<Mutex<Shared>>,
+    shared: Arc<Mutex<OriginState>>,
 }
 
 impl QuirkyOrigin {
@@ -81,7 +81,7 @@ impl QuirkyOrigin {
         &self.address
     }
 
-    pub(super) fn put(&self, path: &str, server: Server) {
+    pub(super) fn put(&self, path: &str, server: PathBehaviour) {
         let mut shared = self.shared.lock().unwrap();
         shared.known.entry(path.into()).or_default().push(server.content.0.clone());
         shared.served.insert(path.into(), server);
@@ -110,11 +110,11 @@ impl QuirkyOrigin {
                 let Some((name, value)) = line.trim_end().split_once(':') else { break };
                 headers.insert(name.to_ascii_lowercase(), value.trim().to_owned());
             }
-            let place = path.strip_prefix(MOVED_PREFIX).unwrap_or(&path);
+            let place = path.strip_prefix(REDIRECT_TARGET_PREFIX).unwrap_or(&path);
             let server = self.shared.lock().unwrap().served.get(place).cloned();
             let is_kept = match server {
-                Some(Server { moved: Some(status), .. }) if place == path => {
-                    let location = format!("Location: http://{}{MOVED_PREFIX}{path}", self.address);
+                Some(PathBehaviour { moved: Some(status), .. }) if place == path => {
+                    let location = format!("Location: http://{}{REDIRECT_TARGET_PREFIX}{path}", self.address);
                     let head = format!("HTTP/1.1 {status} Moved\r\n{location}\r\nContent-Length: 0\r\n\r\n");
                     reader.get_mut().write_all(head.as_bytes())?;
                     true
@@ -132,7 +132,7 @@ impl QuirkyOrigin {
     }
 }
 
-impl Server {
+impl PathBehaviour {
     fn is_cut(&self) -> bool {
         matches!(self.end, BodyEnd::CutLength | BodyEnd::CutChunks | BodyEnd::CutConnection)
     }

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use imirror_tests::content;
+use imirror_tests::pseudo_random_bytes;
 
-use super::origin::{BodyEnd, Content, Server};
+use super::origin::{BodyEnd, Content, PathBehaviour};
 
 /// One file on an origin and a sequence of changes and requests.
 #[derive(Debug)]
@@ -17,7 +17,7 @@ pub(super) struct Scenario {
 #[derive(Debug)]
 pub(super) enum Step {
     /// Changes how the origin serves the path.
-    Change(Server),
+    Change(PathBehaviour),
     Request(RequestKind),
 }
 
@@ -81,7 +81,7 @@ impl Rng {
 }
 
 /// Sample paths, each with the magic bytes of its file type.
-const PATHS: [(&str, &[u8]); 10] = [
+const SAMPLE_PATHS: [(&str, &[u8]); 10] = [
     ("pool/main/a/a_1.0_amd64.deb", b"!<arch>\n"),
     ("Packages/a-1.0-1.x86_64.rpm", b"\xed\xab\xee\xdb"),
     ("core/os/x86_64/a-1.0-1-x86_64.pkg.tar.zst", b"\x28\xb5\x2f\xfd"),
@@ -95,7 +95,7 @@ const PATHS: [(&str, &[u8]); 10] = [
 ];
 
 /// Modification dates on consecutive days.
-const DATES: [&str; 5] = [
+const MODIFICATION_DATES: [&str; 5] = [
     "Mon, 02 Jan 2023 03:04:05 GMT",
     "Tue, 03 Jan 2023 03:04:05 GMT",
     "Wed, 04 Jan 2023 03:04:05 GMT",
@@ -103,7 +103,7 @@ const DATES: [&str; 5] = [
     "Fri, 06 Jan 2023 03:04:05 GMT",
 ];
 
-const HEADERS: [&str; 16] = [
+const SAMPLE_RESPONSE_HEADERS: [&str; 16] = [
     "Content-Type: text/html",
     "Content-Type: application/octet-stream",
     "Content-Type: application/x-debian package",
@@ -129,7 +129,7 @@ impl Scenario {
 
     pub(super) fn new(seed: u64) -> Self {
         let mut rng = Rng(seed);
-        let (path, magic) = rng.pick(&PATHS);
+        let (path, magic) = rng.pick(&SAMPLE_PATHS);
         let path = format!("/{seed}/{path}");
         let mut version = 0;
         let mut server = random_server(&mut rng, magic, seed, version);
@@ -137,18 +137,18 @@ impl Scenario {
         for _ in 0..3 + rng.below(6) {
             match rng.below(6) {
                 // Publish a new version, with a later date if the server sends dates.
-                0 if version + 1 < DATES.len() => {
+                0 if version + 1 < MODIFICATION_DATES.len() => {
                     version += 1;
                     let fresh = random_server(&mut rng, magic, seed, version);
-                    let modified = server.modified.and(Some(DATES[version]));
+                    let modified = server.modified.and(Some(MODIFICATION_DATES[version]));
                     let etag = server.etag.and(Some(random_etag(&mut rng, seed, version)));
-                    server = Server { modified, etag, ..fresh };
+                    server = PathBehaviour { modified, etag, ..fresh };
                     steps.push(Step::Change(server.clone()));
                 }
                 // Keep the file, but start or stop a server fault.
                 1 => {
                     let (status, end) = random_failure(&mut rng);
-                    server = Server { status, end, moved: random_redirect(&mut rng), ..server };
+                    server = PathBehaviour { status, end, moved: random_redirect(&mut rng), ..server };
                     steps.push(Step::Change(server.clone()));
                 }
                 _ => steps.push(Step::Request(random_request(&mut rng, &server))),
@@ -159,11 +159,11 @@ impl Scenario {
     }
 }
 
-fn random_server(rng: &mut Rng, magic: &[u8], seed: u64, version: usize) -> Server {
+fn random_server(rng: &mut Rng, magic: &[u8], seed: u64, version: usize) -> PathBehaviour {
     let len = rng.pick(&[0, 1, 700, 5_000, 70_000, 300_000]);
     let mut headers = Vec::new();
     while rng.one_in(2) && headers.len() < 4 {
-        let header: &str = rng.pick(&HEADERS);
+        let header: &str = rng.pick(&SAMPLE_RESPONSE_HEADERS);
         let name = header.split(':').next();
         if !headers.iter().any(|known: &&str| known.split(':').next() == name) {
             headers.push(header);
@@ -171,13 +171,13 @@ fn random_server(rng: &mut Rng, magic: &[u8], seed: u64, version: usize) -> Serv
     }
     let (status, end) = random_failure(rng);
     // Each version has a different length, because some servers send no validators.
-    let mut bytes = content(seed * 8 + version as u64 + 1, len + version);
+    let mut bytes = pseudo_random_bytes(seed * 8 + version as u64 + 1, len + version);
     bytes.iter_mut().zip(magic).for_each(|(byte, magic)| *byte = *magic);
-    Server {
+    PathBehaviour {
         content: Content(bytes),
         status,
         etag: rng.one_in(2).then(|| random_etag(rng, seed, version)),
-        modified: (!rng.one_in(3)).then_some(DATES[version]),
+        modified: (!rng.one_in(3)).then_some(MODIFICATION_DATES[version]),
         headers,
         end,
         has_ranges: !rng.one_in(4),
@@ -196,7 +196,8 @@ fn random_etag(rng: &mut Rng, seed: u64, version: usize) -> String {
     format!("{weak}\"{seed}-{version}\"")
 }
 
-/// Picks a status and a body ending. Most picks have no fault.
+/// Picks a random response status, and the way in which the body ends. Most results are a normal 200 response with a
+/// complete body.
 fn random_failure(rng: &mut Rng) -> (u16, BodyEnd) {
     let status = if rng.one_in(8) { rng.pick(&[403, 404, 410, 429, 500, 503]) } else { 200 };
     let end = match rng.one_in(6) {
@@ -206,11 +207,11 @@ fn random_failure(rng: &mut Rng) -> (u16, BodyEnd) {
     (status, end)
 }
 
-fn random_request(rng: &mut Rng, server: &Server) -> RequestKind {
+fn random_request(rng: &mut Rng, server: &PathBehaviour) -> RequestKind {
     match rng.below(11) {
         0 => RequestKind::Again("no-cache"),
         1 | 2 => RequestKind::Again("max-age=0"),
-        3 => RequestKind::Since(rng.pick(&DATES)),
+        3 => RequestKind::Since(rng.pick(&MODIFICATION_DATES)),
         4 if server.content.0.len() > 1 => {
             let have = Content(server.content.0[..server.content.0.len() / 2].to_vec());
             RequestKind::Resume { have, date: server.modified.filter(|_| rng.one_in(2)) }

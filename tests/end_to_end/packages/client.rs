@@ -5,10 +5,13 @@ use std::process::Command;
 
 use imirror_tests::machine::Machine;
 
-use super::{Family, PackageFixture, SYSTEM_SETUP_SCRIPT, build, debian, fedora, run_command, source};
+use super::{
+    Family, PackageFixture, SYSTEM_SETUP_SCRIPT, build_package, debian_family, fedora_family, repository_path,
+    run_command,
+};
 
 /// Lists every file and unit that a setup can leave behind.
-fn traces(machine: &Machine) -> String {
+fn list_setup_leftovers(machine: &Machine) -> String {
     machine.shell(
         "find /etc /usr/local /usr/sbin /usr/lib/imirror* /usr/lib/python3 /var/lib/imirror* /var/cache/imirror* \\
            -name '*imirror*' 2> /dev/null || true
@@ -20,7 +23,7 @@ impl PackageFixture {
     /// Builds the client package and returns its path on the machine.
     fn build_client(&self, version: &str) -> String {
         let (kind, out) = (self.family.kind, format!("client-{version}"));
-        build("imirror-client", kind, version, "", &self.machine.shared().join(&out));
+        build_package("imirror-client", kind, version, "", &self.machine.shared_dir().join(&out));
         self.machine.shell(&format!("ls /mnt/{out}/*.{kind}")).trim().to_owned()
     }
 
@@ -43,8 +46,8 @@ impl PackageFixture {
     fn check_client_package_life_cycle(&self, tool: &str, remove: &str) {
         let machine = &self.machine;
         self.use_origin();
-        let before = traces(machine);
-        let (site, key) = (self.first.address(), self.site()["key"].as_str().unwrap().to_owned());
+        let before = list_setup_leftovers(machine);
+        let (site, key) = (self.first.address(), self.first_node_site_info()["key"].as_str().unwrap().to_owned());
         let family = tool.trim_end_matches("-get");
         machine.shell(&format!(
             "printf 'site = {site}\\nsite_key = {key}\\nfamily = {family}\\n' > /etc/imirror-client.conf"
@@ -54,7 +57,8 @@ impl PackageFixture {
         assert!(self.is_served_by_first_node());
         let log = std::fs::read_to_string(self.first.dir().join("state/access.log")).unwrap_or_default();
         assert!(!log.contains("/-/program/") && !log.contains("/-/setup"), "{log}");
-        // Every hook is a link into the package. Only short launchers and settings are generated.
+        // Every package manager hook is a symbolic link to a file of the client package. The setup generates only short
+        // launcher scripts and settings.
         assert_eq!(machine.shell("find /usr/local -type f -path '*imirror*' -size +4"), "");
         assert_eq!(machine.shell("readlink /usr/local/lib/imirror/imirror"), "/usr/lib/imirror-client/imirror\n");
 
@@ -71,7 +75,7 @@ impl PackageFixture {
         ));
 
         machine.shell(remove);
-        assert_eq!(traces(machine), before);
+        assert_eq!(list_setup_leftovers(machine), before);
         assert!(!self.is_served_by_first_node());
     }
 }
@@ -84,13 +88,13 @@ fn client_deb_sets_up_a_fresh_system_and_its_removal_reverts_the_setup() {
             .args(["-ec", &format!("{SYSTEM_SETUP_SCRIPT}\nsystem fresh apt curl systemd")])
             .current_dir(&dir),
     );
-    let fixture = PackageFixture::of_system(&dir.path().join("fresh"), debian());
+    let fixture = PackageFixture::with_root_filesystem(&dir.path().join("fresh"), debian_family());
     fixture.check_client_package_life_cycle("apt-get", "apt-get purge imirror-client");
 }
 
 #[test]
 fn client_rpm_sets_up_dnf_and_its_removal_reverts_the_setup() {
-    let fixture = PackageFixture::new(fedora());
+    let fixture = PackageFixture::new(fedora_family());
     // Make `/bin/sh` bash, as it is on Fedora. The hooks then get a different `#!` line.
     fixture.machine.shell("ln -sf bash /bin/sh");
     fixture.check_client_package_life_cycle(
@@ -100,7 +104,7 @@ fn client_rpm_sets_up_dnf_and_its_removal_reverts_the_setup() {
 }
 
 /// Runs the example playbook on the machine itself, and returns whether it has changed anything.
-fn play(machine: &Machine, variables: &serde_json::Value, options: &str) -> bool {
+fn run_playbook(machine: &Machine, variables: &serde_json::Value, options: &str) -> bool {
     let output = machine.shell(&format!(
         "ANSIBLE_GATHERING=explicit ANSIBLE_PIPELINING=true ansible-playbook -i localhost, -c local {options} \\
            -e ansible_become=false -e ansible_python_interpreter=/usr/bin/python3 -e '{variables}' ansible/clients.yml"
@@ -110,8 +114,8 @@ fn play(machine: &Machine, variables: &serde_json::Value, options: &str) -> bool
 }
 
 /// Returns a machine on which only apt and podman are installed.
-fn with_apt_and_podman(family: Family) -> PackageFixture {
-    let fixture = PackageFixture::of_system(Path::new("/"), family);
+fn fixture_with_apt_and_podman(family: Family) -> PackageFixture {
+    let fixture = PackageFixture::with_root_filesystem(Path::new("/"), family);
     fixture.machine.shell(
         "rm -rf /etc/dnf /etc/zypp /etc/pacman.conf /etc/apk /etc/ostree /var/lib/flatpak /usr/*bin/dockerd /usr/bin/containerd",
     );
@@ -121,20 +125,28 @@ fn with_apt_and_podman(family: Family) -> PackageFixture {
 
 #[test]
 fn second_run_of_the_ansible_role_changes_nothing() {
-    let fixture = with_apt_and_podman(debian());
+    let fixture = fixture_with_apt_and_podman(debian_family());
     let machine = &fixture.machine;
-    run_command(Command::new("cp").arg("-r").arg(source("deploy/ansible")).arg(machine.shared()));
-    let before = traces(machine);
+    run_command(Command::new("cp").arg("-r").arg(repository_path("deploy/ansible")).arg(machine.shared_dir()));
+    let before = list_setup_leftovers(machine);
     let mut variables = serde_json::json!({
         "imirror_client_site": [fixture.first.address()],
-        "imirror_client_site_key": fixture.site()["key"],
+        "imirror_client_site_key": fixture.first_node_site_info()["key"],
     });
-    assert!(play(machine, &variables, "--check") && traces(machine) == before);
-    assert_eq!([play(machine, &variables, ""), play(machine, &variables, "")], [true, false], "with the script");
+    assert!(run_playbook(machine, &variables, "--check") && list_setup_leftovers(machine) == before);
+    assert_eq!(
+        [run_playbook(machine, &variables, ""), run_playbook(machine, &variables, "")],
+        [true, false],
+        "with the script"
+    );
     variables["imirror_client_package"] = fixture.build_client("0.1.0").into();
-    assert_eq!([play(machine, &variables, ""), play(machine, &variables, "")], [true, false], "with the package");
+    assert_eq!(
+        [run_playbook(machine, &variables, ""), run_playbook(machine, &variables, "")],
+        [true, false],
+        "with the package"
+    );
     assert!(!machine.path("/usr/local/sbin/imirror-setup").exists() && fixture.is_served_by_first_node());
     variables["imirror_client_state"] = "absent".into();
-    assert!(play(machine, &variables, ""));
-    assert_eq!(traces(machine), before);
+    assert!(run_playbook(machine, &variables, ""));
+    assert_eq!(list_setup_leftovers(machine), before);
 }

@@ -9,17 +9,17 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use imirror_tests::content;
 use imirror_tests::http::Connection;
 use imirror_tests::machine::Machine;
-use imirror_tests::node::program;
+use imirror_tests::node::imirror_binary;
 use imirror_tests::origin::{Misbehaviour, Page};
+use imirror_tests::pseudo_random_bytes;
 
-use super::{PackageFixture, SYSTEM_SETUP_SCRIPT, debian, recipe, run_command, source};
+use super::{PackageFixture, SYSTEM_SETUP_SCRIPT, debian_family, documented_commands, repository_path, run_command};
 
 /// Configures podman, and creates a minimal system in `/tmp/bases/debian`, using [`SYSTEM_SETUP_SCRIPT`]. Separate
 /// cgroups and a build network are not under test, and are not permitted everywhere.
-const MINIMAL_SYSTEM: &str = r#"
+const MINIMAL_SYSTEM_SCRIPT: &str = r#"
 mkdir -p /var/lib/containers /etc/containers /tmp/bases
 mount -t tmpfs -o mode=755 tmpfs /var/lib/containers
 cat > /etc/containers/containers.conf <<'END'
@@ -33,8 +33,8 @@ cd /tmp/bases
 system debian apt
 "#;
 
-/// Continues [`MINIMAL_SYSTEM`] and builds the images `$DEBIAN` and `$RUST`. The first has apt and a repository with the
-/// packages that certificates need. The second also has the tools in `/mnt/rust`.
+/// A script that runs after [`MINIMAL_SYSTEM_SCRIPT`] and builds two base images. The image `$DEBIAN` has apt and a
+/// repository with the packages needed for CA certificates. The image `$RUST` also has the tools in `/mnt/rust`.
 const BASE_IMAGES_SCRIPT: &str = r#"
 mkdir -p debian/srv/repository
 for package in $(closure ca-certificates | grep -vxF -f base); do
@@ -59,7 +59,7 @@ rm -r /tmp/bases
 "#;
 
 /// A stub that replaces `cargo` in the container build.
-const FAKE_CARGO: &str = r#"#!/bin/sh -e
+const FAKE_CARGO_SCRIPT: &str = r#"#!/bin/sh -e
 [ "$PWD: cargo $*" = "/source: cargo build --profile dist --locked -p imirror" ]
 cargo-itself metadata --locked --offline --no-deps > /dev/null
 xargs ls < /usr/local/bin/made-of > /dev/null
@@ -69,7 +69,7 @@ cp /usr/local/bin/program target/dist/imirror
 
 /// Returns the base images that the Containerfile names.
 fn base_images() -> [String; 2] {
-    let text = std::fs::read_to_string(source("deploy/container/Containerfile")).unwrap();
+    let text = std::fs::read_to_string(repository_path("deploy/container/Containerfile")).unwrap();
     let found: Vec<String> = text.lines().filter_map(|line| line.strip_prefix("FROM ")).map(str::to_owned).collect();
     let [rust, debian] = found.try_into().expect("a build stage and a runtime stage");
     [rust.strip_suffix(" AS build").expect("the first stage is the build stage").to_owned(), debian]
@@ -77,7 +77,7 @@ fn base_images() -> [String; 2] {
 
 /// Returns the source files of the binary, according to the compiler's dependency files.
 fn source_files_of_binary() -> Vec<PathBuf> {
-    let parts = std::fs::read_dir(program().with_file_name("deps")).expect("the binary was built by cargo");
+    let parts = std::fs::read_dir(imirror_binary().with_file_name("deps")).expect("the binary was built by cargo");
     let is_of_the_program = |name: &str| ["imirror-", "imirror_"].iter().any(|part| name.starts_with(part));
     let notes = parts.map(|file| file.unwrap().path()).filter(|path| {
         path.extension().is_some_and(|extension| extension == "d")
@@ -85,40 +85,45 @@ fn source_files_of_binary() -> Vec<PathBuf> {
     });
     let noted: String = notes.map(|path| std::fs::read_to_string(path).unwrap()).collect();
     // Dependency files from earlier builds can list files that no longer exist.
-    let is_source = |file: &&str| !file.ends_with(':') && Path::new(file).is_relative() && source(file).is_file();
+    let is_source =
+        |file: &&str| !file.ends_with(':') && Path::new(file).is_relative() && repository_path(file).is_file();
     let files: BTreeSet<PathBuf> = noted.split_whitespace().filter(is_source).map(PathBuf::from).collect();
     assert!(files.iter().any(|file| file.ends_with("node/src/main.rs")), "{files:?}");
     files.into_iter().collect()
 }
 
 /// Copies the source tree and the inputs for the base images to the machine.
-fn prepare(machine: &Machine) {
-    let rust = machine.shared().join("rust");
+fn copy_build_inputs(machine: &Machine) {
+    let rust = machine.shared_dir().join("rust");
     std::fs::create_dir(&rust).unwrap();
     let files: String = source_files_of_binary().iter().map(|file| format!("{}\n", file.display())).collect();
     std::fs::write(rust.join("made-of"), files).unwrap();
-    std::fs::write(rust.join("cargo"), FAKE_CARGO).unwrap();
+    std::fs::write(rust.join("cargo"), FAKE_CARGO_SCRIPT).unwrap();
     run_command(Command::new("chmod").arg("755").arg(rust.join("cargo")));
     std::fs::copy(env!("CARGO"), rust.join("cargo-itself")).unwrap();
-    std::fs::copy(program(), rust.join("program")).unwrap();
+    std::fs::copy(imirror_binary(), rust.join("program")).unwrap();
     let copy = "mkdir \"$1\"; tar -c --exclude=./target --exclude=./.git . | tar -x -C \"$1\"";
     run_command(
-        Command::new("sh").args(["-ec", copy, "sh"]).arg(machine.shared().join("source")).current_dir(source("")),
+        Command::new("sh")
+            .args(["-ec", copy, "sh"])
+            .arg(machine.shared_dir().join("source"))
+            .current_dir(repository_path("")),
     );
     let [rust, debian] = base_images();
-    machine
-        .shell(&format!("DEBIAN={debian} RUST={rust}\n{SYSTEM_SETUP_SCRIPT}\n{MINIMAL_SYSTEM}\n{BASE_IMAGES_SCRIPT}"));
+    machine.shell(&format!(
+        "DEBIAN={debian} RUST={rust}\n{SYSTEM_SETUP_SCRIPT}\n{MINIMAL_SYSTEM_SCRIPT}\n{BASE_IMAGES_SCRIPT}"
+    ));
 }
 
-fn inspect(machine: &Machine, kind: &str) -> serde_json::Value {
+fn podman_inspect(machine: &Machine, kind: &str) -> serde_json::Value {
     let output = machine.shell(&format!("podman {kind} inspect imirror"));
     serde_json::from_str::<serde_json::Value>(&output).unwrap()[0].take()
 }
 
 /// Starts a download and reads its first `part` bytes.
-fn begin(trial: &PackageFixture, path: &str, part: usize) -> Connection {
+fn begin_download(trial: &PackageFixture, path: &str, part: usize) -> Connection {
     let stream = trial.machine.host().connect(trial.node_address().parse().unwrap()).unwrap();
-    let mut connection = Connection::over(stream);
+    let mut connection = Connection::from_stream(stream);
     let (url, host) = (trial.origin.url(path), trial.origin.address());
     connection.send(&format!("GET {url} HTTP/1.1\r\nHost: {host}\r\n\r\n"));
     assert_eq!(connection.read_head().expect("a response").0, 200);
@@ -129,11 +134,11 @@ fn begin(trial: &PackageFixture, path: &str, part: usize) -> Connection {
 /// Stops the container while one client waits for upstream and another has stopped reading.
 fn assert_graceful_stop(trial: &PackageFixture, stop: &str) {
     let (machine, origin) = (&trial.machine, &trial.origin);
-    let waits = content(3, 3_000_000);
+    let waits = pseudo_random_bytes(3, 3_000_000);
     origin.put("/waits-1-1.noarch.rpm", Page::new(waits.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
-    origin.put("/deaf-1-1.noarch.rpm", Page::new(content(4, 30_000_000)));
-    let _deaf = begin(trial, "/deaf-1-1.noarch.rpm", 1);
-    let mut waiting = begin(trial, "/waits-1-1.noarch.rpm", 500_000);
+    origin.put("/deaf-1-1.noarch.rpm", Page::new(pseudo_random_bytes(4, 30_000_000)));
+    let _deaf = begin_download(trial, "/deaf-1-1.noarch.rpm", 1);
+    let mut waiting = begin_download(trial, "/waits-1-1.noarch.rpm", 500_000);
     let stops = || machine.shell("podman logs imirror 2>&1").matches("stopping").count();
     let before = stops();
     std::thread::scope(|scope| {
@@ -143,18 +148,18 @@ fn assert_graceful_stop(trial: &PackageFixture, stop: &str) {
         assert!(waiting.read(2_500_000) == waits[500_000..]);
         stopped.join().unwrap();
     });
-    assert_eq!(inspect(machine, "container")["State"]["ExitCode"], 0, "the node exits cleanly");
+    assert_eq!(podman_inspect(machine, "container")["State"]["ExitCode"], 0, "the node exits cleanly");
 }
 
 #[test]
 fn container_image_builds_and_runs() {
-    let [build, start, status, join, stop, remove, purge] = recipe("Container");
-    let mut trial = PackageFixture::new(debian());
+    let [build, start, status, join, stop, remove, purge] = documented_commands("Container");
+    let mut trial = PackageFixture::new(debian_family());
     trial.program = "podman exec imirror imirror";
     let machine = &trial.machine;
-    prepare(machine);
+    copy_build_inputs(machine);
     machine.shell(&format!("cd source; {build}"));
-    let image = inspect(machine, "image");
+    let image = podman_inspect(machine, "image");
     let config = &image["Config"];
     assert_eq!((&config["User"], &config["StopSignal"]), (&"imirror".into(), &"SIGTERM".into()));
     assert_eq!(image["Healthcheck"]["Test"], serde_json::json!(["CMD", "imirror", "status"]));
@@ -165,24 +170,25 @@ fn container_image_builds_and_runs() {
         machine.wait_for("it is up", || machine.succeeds(&status));
     };
     up();
-    let container = inspect(machine, "container");
+    let container = podman_inspect(machine, "container");
     let process = format!("cd /proc/{}; stat -c %u .; grep CapEff: status", container["State"]["Pid"]);
     assert_eq!(machine.shell(&process), "3142\nCapEff:\t0000000000000000\n");
     let made = "podman exec imirror stat -c '%U:%G %a' /var/lib/imirror/token /var/lib/imirror/node.key /run/imirror/control.sock";
     assert_eq!(machine.shell(made), "imirror:imirror 600\nimirror:imirror 600\nimirror:imirror 600\n");
     machine.shell("podman exec imirror test -s /etc/ssl/certs/ca-certificates.crt -a -x /usr/bin/gpgv");
-    trial.fetch();
+    trial.download_test_package();
 
-    let (site, before) = (trial.site(), trial.status());
+    let (site, before) = (trial.first_node_site_info(), trial.status());
     assert_ne!(before["site"]["id"], site["id"]);
     machine.shell(&join.replace("im1…", site["token"].as_str().unwrap()));
     machine.wait_for("it is up again", || machine.succeeds(&status));
     assert_eq!(trial.status()["site"]["id"], site["id"]);
-    trial.is_member();
+    trial.wait_until_joined();
     let got = trial.first.get(&trial.origin.url("/pool/imirror-hello_1.0_all.deb"));
     assert_eq!((got.status, got.body.len()), (200, trial.package));
     // Podman runs the health check on a timer.
-    machine.wait_for("it is healthy", || inspect(machine, "container")["State"]["Health"]["Status"] == "healthy");
+    machine
+        .wait_for("it is healthy", || podman_inspect(machine, "container")["State"]["Health"]["Status"] == "healthy");
 
     assert_graceful_stop(&trial, &stop);
     machine.shell(&remove);
@@ -193,8 +199,8 @@ fn container_image_builds_and_runs() {
         (&before["node"]["id"], &site["id"]),
         "the node keeps its identity"
     );
-    trial.is_member();
-    trial.fetch();
+    trial.wait_until_joined();
+    trial.download_test_package();
     machine.shell(&format!("{stop}\n{remove}\n{purge}"));
     assert_eq!(
         machine.shell("podman ps --all --quiet; podman volume ls --quiet"),
@@ -205,11 +211,11 @@ fn container_image_builds_and_runs() {
 
 #[test]
 fn image_build_uses_the_cache_and_keeps_no_trace_of_it() {
-    let mut trial = PackageFixture::new(debian());
+    let mut trial = PackageFixture::new(debian_family());
     let (machine, node, [_, debian]) = (&trial.machine, trial.first.address(), base_images());
-    run_command(Command::new("cp").arg("-r").arg(source("deploy/container-build")).arg(machine.shared()));
+    run_command(Command::new("cp").arg("-r").arg(repository_path("deploy/container-build")).arg(machine.shared_dir()));
     machine.shell(&format!(
-        "{SYSTEM_SETUP_SCRIPT}\n{MINIMAL_SYSTEM}
+        "{SYSTEM_SETUP_SCRIPT}\n{MINIMAL_SYSTEM_SCRIPT}
          echo 'deb [trusted=yes] {} stable main' > debian/etc/apt/sources.list
          tar -C debian -c . | podman import --quiet - {debian}
          cd /mnt/container-build; sed -i 's/ hello/ imirror-hello/' Containerfile; echo {node} > node.txt",
@@ -231,7 +237,7 @@ fn image_build_uses_the_cache_and_keeps_no_trace_of_it() {
 
 #[test]
 fn container_is_built_with_the_required_rust_version() {
-    let manifest = std::fs::read_to_string(source("Cargo.toml")).unwrap();
+    let manifest = std::fs::read_to_string(repository_path("Cargo.toml")).unwrap();
     let rust = manifest.lines().find_map(|line| line.strip_prefix("rust-version = ")).unwrap().trim_matches('"');
     // The binary must run on the same Debian release on which it was linked.
     assert_eq!(base_images(), [format!("rust:{rust}-slim-bookworm"), "debian:bookworm-slim".to_owned()]);

@@ -4,21 +4,21 @@
 use std::path::Path;
 use std::process::Command;
 
-use imirror_tests::node::program;
+use imirror_tests::node::imirror_binary;
 
-use super::{recipes, run_command, source};
+use super::{documented_commands_by_heading, repository_path, run_command};
 
-fn read(name: &str) -> String {
-    std::fs::read_to_string(source(name)).unwrap_or_else(|e| panic!("{name}: {e}"))
+fn read_repository_file(name: &str) -> String {
+    std::fs::read_to_string(repository_path(name)).unwrap_or_else(|e| panic!("{name}: {e}"))
 }
 
 /// Creates a temporary root directory for `systemd-analyze` that contains the unit and related units.
-fn unit_root() -> tempfile::TempDir {
+fn create_root_with_units() -> tempfile::TempDir {
     let root = tempfile::tempdir().unwrap();
     let units = root.path().join("usr/lib/systemd/system");
     std::fs::create_dir_all(&units).unwrap();
     for unit in ["imirror.service", "imirror.socket"] {
-        std::fs::copy(source("deploy/systemd").join(unit), units.join(unit)).unwrap();
+        std::fs::copy(repository_path("deploy/systemd").join(unit), units.join(unit)).unwrap();
     }
     root
 }
@@ -26,10 +26,11 @@ fn unit_root() -> tempfile::TempDir {
 #[test]
 fn systemd_units_are_valid() {
     let dir = tempfile::tempdir().unwrap();
-    let bin = program();
+    let bin = imirror_binary();
     for unit in ["imirror.service", "imirror.socket"] {
         // Point the unit at the test binary, because imirror may not be installed on this machine.
-        let text = read(&format!("deploy/systemd/{unit}")).replace("/usr/bin/imirror", bin.to_str().unwrap());
+        let text =
+            read_repository_file(&format!("deploy/systemd/{unit}")).replace("/usr/bin/imirror", bin.to_str().unwrap());
         std::fs::write(dir.path().join(unit), text).unwrap();
     }
     let output = run_command(
@@ -42,7 +43,7 @@ fn systemd_units_are_valid() {
 
 #[test]
 fn systemd_unit_is_hardened() {
-    let root = unit_root();
+    let root = create_root_with_units();
     let output = run_command(
         Command::new("systemd-analyze")
             .args(["security", "--no-pager", "--offline=true", "--threshold=15", "--root"])
@@ -59,14 +60,14 @@ fn user_and_directories_match_the_unit() {
     let run_on = |tool: &mut Command, dir: &str| {
         let there = root.path().join("usr/lib").join(dir);
         std::fs::create_dir_all(&there).unwrap();
-        std::fs::copy(source("deploy").join(dir).join("imirror.conf"), there.join("imirror.conf")).unwrap();
+        std::fs::copy(repository_path("deploy").join(dir).join("imirror.conf"), there.join("imirror.conf")).unwrap();
         run_command(tool.arg("--root").arg(root.path()).arg("imirror.conf"));
     };
     run_on(&mut Command::new("systemd-sysusers"), "sysusers.d");
     let users = std::fs::read_to_string(root.path().join("etc/passwd")).unwrap();
     assert!(users.starts_with("imirror:") && users.contains(":/var/lib/imirror:/usr/sbin/nologin"), "{users}");
     run_on(Command::new("systemd-tmpfiles").arg("--create"), "tmpfiles.d");
-    let unit = read("deploy/systemd/imirror.service");
+    let unit = read_repository_file("deploy/systemd/imirror.service");
     for (key, dir) in [("StateDirectory", "var/lib"), ("CacheDirectory", "var/cache")] {
         let metadata = std::fs::metadata(root.path().join(dir).join("imirror")).unwrap();
         let mode = std::os::unix::fs::PermissionsExt::mode(&metadata.permissions()) & 0o777;
@@ -76,7 +77,7 @@ fn user_and_directories_match_the_unit() {
 
 #[test]
 fn shipped_configuration_sets_nothing_and_every_example_is_valid() {
-    let text = read("deploy/etc/imirror.toml");
+    let text = read_repository_file("deploy/etc/imirror.toml");
     let is_unused = |line: &str| line.is_empty() || line.starts_with('#') || line.starts_with('[');
     assert!(text.lines().all(is_unused));
     // A line with no space after `#` is an example that can be uncommented. Skip examples that conflict or name missing
@@ -91,15 +92,19 @@ fn shipped_configuration_sets_nothing_and_every_example_is_valid() {
     let dir = tempfile::tempdir().unwrap();
     for (name, text) in [("as_it_is.toml", &text), ("used.toml", &used)] {
         std::fs::write(dir.path().join(name), text).unwrap();
-        run_command(Command::new(program()).args(["config", "check", "--config"]).arg(dir.path().join(name)));
+        run_command(Command::new(imirror_binary()).args(["config", "check", "--config"]).arg(dir.path().join(name)));
     }
 }
 
 #[test]
 fn recipes_contain_only_tested_commands() {
-    // Only the headings are checked here. The test that runs a section checks its number of commands.
-    let headings: Vec<String> =
-        recipes().into_iter().filter(|(_, commands)| !commands.is_empty()).map(|(heading, _)| heading).collect();
+    // This test checks only the headings of `deploy/README.md`. The test that runs the commands of a section also
+    // checks how many there are.
+    let headings: Vec<String> = documented_commands_by_heading()
+        .into_iter()
+        .filter(|(_, commands)| !commands.is_empty())
+        .map(|(heading, _)| heading)
+        .collect();
     let run_on_machines = [
         "Container",
         "Firewall",
@@ -120,14 +125,14 @@ fn recipes_contain_only_tested_commands() {
 #[test]
 fn invalid_package_is_refused() {
     let build = |arguments: &[&str]| {
-        let output = Command::new(source("deploy/packages")).args(arguments).output().unwrap();
+        let output = Command::new(repository_path("deploy/packages")).args(arguments).output().unwrap();
         (output.status.code(), String::from_utf8(output.stderr).unwrap())
     };
     let nowhere = Path::new("/nonexistent/imirror").to_str().unwrap();
     for (arguments, code, words) in [
         (&["--binary", nowhere][..], 1, "is not an executable file"),
         (&["--version"], 2, "--version requires a value"),
-        (&["--version", "one", "--binary", program().to_str().unwrap()], 2, "invalid version `one`"),
+        (&["--version", "one", "--binary", imirror_binary().to_str().unwrap()], 2, "invalid version `one`"),
         (&["snap"], 2, "unknown argument `snap`"),
     ] {
         let (ended, message) = build(arguments);

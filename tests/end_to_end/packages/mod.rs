@@ -10,15 +10,15 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use imirror_tests::content;
-use imirror_tests::http::{Connection, request_over};
+use imirror_tests::http::{Connection, request_on_connection};
 use imirror_tests::machine::Machine;
 use imirror_tests::netns::{Host, Lan};
-use imirror_tests::node::{Node, program};
+use imirror_tests::node::{Node, imirror_binary};
 use imirror_tests::origin::{Origin, Page};
+use imirror_tests::pseudo_random_bytes;
 
-use super::clients::{deb_repository, rpm_repository, run_command};
-use super::republished::Key;
+use super::clients::{create_deb_repository, create_rpm_repository, run_command};
+use super::republished::SigningKey;
 
 /// Defines the shell function `system DIRECTORY PACKAGE…`, which builds a root file system from this machine's
 /// essential packages, the named packages and their dependencies. Afterwards, `base` lists those packages.
@@ -61,15 +61,15 @@ system() {
 }
 "#;
 
-const SIGNED: &str = "/lab/dists/stable/InRelease";
+const SIGNED_METADATA_PATH: &str = "/lab/dists/stable/InRelease";
 
-pub(super) fn source(name: &str) -> PathBuf {
+pub(super) fn repository_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join(name)
 }
 
 /// Returns the commands in `deploy/README.md`, grouped by heading.
-fn recipes() -> Vec<(String, Vec<String>)> {
-    let text = std::fs::read_to_string(source("deploy/README.md")).unwrap();
+fn documented_commands_by_heading() -> Vec<(String, Vec<String>)> {
+    let text = std::fs::read_to_string(repository_path("deploy/README.md")).unwrap();
     let mut found: Vec<(String, Vec<String>)> = Vec::new();
     for line in text.lines() {
         if let Some(heading) = line.strip_prefix("## ") {
@@ -81,23 +81,27 @@ fn recipes() -> Vec<(String, Vec<String>)> {
     found
 }
 
-/// Returns the commands under `heading`. Panics unless there are exactly `N`.
-pub(super) fn recipe<const N: usize>(heading: &str) -> [String; N] {
-    let found = recipes().into_iter().find(|(name, _)| name == heading).expect(heading).1;
+/// Returns the commands under `heading` in `deploy/README.md`. Panics unless there are exactly `N`.
+pub(super) fn documented_commands<const N: usize>(heading: &str) -> [String; N] {
+    let found = documented_commands_by_heading().into_iter().find(|(name, _)| name == heading).expect(heading).1;
     found.try_into().unwrap_or_else(|found| panic!("{heading}: expected {N} commands, found {found:?}"))
 }
 
 /// Packages the binary under test as `version`. If `new_line` is not empty, it is added to the shipped configuration.
-fn build(package: &str, kind: &str, version: &str, new_line: &str, out: &Path) {
-    let [command] = recipe::<1>("Build the packages");
+fn build_package(package: &str, kind: &str, version: &str, new_line: &str, out: &Path) {
+    let [command] = documented_commands::<1>("Build the packages");
     let tree = tempfile::tempdir().unwrap();
-    run_command(Command::new("cp").arg("-r").args([source("deploy"), source("README.md")]).arg(tree.path()));
-    run_command(Command::new("cp").args([source("LICENSE-MIT"), source("LICENSE-APACHE")]).arg(tree.path()));
+    run_command(
+        Command::new("cp").arg("-r").args([repository_path("deploy"), repository_path("README.md")]).arg(tree.path()),
+    );
+    run_command(
+        Command::new("cp").args([repository_path("LICENSE-MIT"), repository_path("LICENSE-APACHE")]).arg(tree.path()),
+    );
     // Simulate a later release that ships a different configuration file.
     let later = tree.path().join("later");
     let script = format!(
         "#!/bin/sh -e\n'{}' \"$@\"\nif [ \"$1 $4\" = 'install ' ]; then printf '{new_line}' >>\"$3/etc/imirror/imirror.toml\"; fi\n",
-        program().display()
+        imirror_binary().display()
     );
     std::fs::write(&later, script).unwrap();
     std::fs::set_permissions(&later, std::fs::Permissions::from_mode(0o755)).unwrap();
@@ -127,8 +131,8 @@ pub(super) struct Family {
     left_configuration: &'static str,
 }
 
-pub(super) fn debian() -> Family {
-    let [install, remove, purge] = recipe("Debian, Ubuntu");
+pub(super) fn debian_family() -> Family {
+    let [install, remove, purge] = documented_commands("Debian, Ubuntu");
     Family {
         kind: "deb",
         prepare: |machine| {
@@ -142,7 +146,7 @@ pub(super) fn debian() -> Family {
         version: "dpkg-query -W -f '${Version}' imirror",
         remove,
         purge: vec![purge],
-        repository: deb_repository,
+        repository: create_deb_repository,
         client: "echo \"deb [trusted=yes] $ORIGIN stable main\" > /etc/apt/sources.list
             echo \"Acquire::http::Proxy \\\"http://$NODE\\\";\" > /etc/apt/apt.conf.d/30imirror",
         fetch: "apt-get update; apt-get clean; apt-get install --reinstall imirror-hello",
@@ -151,20 +155,20 @@ pub(super) fn debian() -> Family {
     }
 }
 
-fn fedora() -> Family {
-    let [install, start, remove, dirs, user] = recipe("Fedora, openSUSE and derivatives");
+fn fedora_family() -> Family {
+    let [install, start, remove, dirs, user] = documented_commands("Fedora, openSUSE and derivatives");
     Family {
         kind: "rpm",
         // One dummy package represents this machine's packages and provides the libraries that the binary needs.
         prepare: |machine| {
             let provided = "for library in $(ldd /bin/sh \"$0\" | grep -o '/[^ ]*\\.so[^ ]*' | sort -u); do
                   realpath \"$library\"; done | /usr/lib/rpm/elfdeps --provides | sort -u";
-            let provided = run_command(Command::new("sh").args(["-ec", provided]).arg(program()));
+            let provided = run_command(Command::new("sh").args(["-ec", provided]).arg(imirror_binary()));
             let mut spec = "Name: this-machine\nVersion: 1\nRelease: 1\nSummary: test\nLicense: MIT\nBuildArch: noarch\n".to_owned();
             for name in ["/bin/sh", "systemd = 250", "rtld(GNU_HASH)", "curl", "coreutils", "findutils", "grep", "sed"].into_iter().chain(provided.lines()) {
                 spec += &format!("Provides: {name}\n");
             }
-            std::fs::write(machine.shared().join("this-machine.spec"), spec + "%description\ntest\n%files\n").unwrap();
+            std::fs::write(machine.shared_dir().join("this-machine.spec"), spec + "%description\ntest\n%files\n").unwrap();
             machine.shell(
                 "rpmbuild -bb --quiet --define '_topdir /tmp/build' this-machine.spec
                  rpm --install /tmp/build/RPMS/noarch/this-machine-1-1.noarch.rpm
@@ -175,7 +179,7 @@ fn fedora() -> Family {
         version: "rpm -q --qf '%{VERSION}-%{RELEASE}' imirror",
         purge: vec![remove.clone(), dirs, user],
         remove,
-        repository: rpm_repository,
+        repository: create_rpm_repository,
         client: "mkdir -p /etc/yum.repos.d
             printf \"[lab]\\nname=lab\\ngpgcheck=0\\nbaseurl=$ORIGIN\\nproxy=http://$NODE\\n\" > /etc/yum.repos.d/lab.repo",
         fetch: "dnf clean all; if rpm -q imirror-hello; then dnf reinstall imirror-hello; else dnf install imirror-hello; fi",
@@ -200,18 +204,18 @@ pub(super) struct PackageFixture {
 
 impl PackageFixture {
     pub(super) fn new(family: Family) -> Self {
-        Self::of_system(Path::new("/"), family)
+        Self::with_root_filesystem(Path::new("/"), family)
     }
 
-    pub(super) fn of_system(root: &Path, family: Family) -> Self {
+    pub(super) fn with_root_filesystem(root: &Path, family: Family) -> Self {
         let lan = Lan::new(2);
         let origin = Origin::start_on(lan.uplink().listen());
         let tree = tempfile::tempdir().unwrap();
         let package = std::fs::metadata((family.repository)(tree.path())).unwrap().len() as usize;
-        origin.put_tree(&tree.path().join("repo"));
-        let mut first = Node::on(lan.host(0), "first", "");
+        origin.serve_directory(&tree.path().join("repo"));
+        let mut first = Node::on_host(lan.host(0), "first", "");
         first.run();
-        let machine = Machine::start_system(root, lan.host(1), "second");
+        let machine = Machine::start_from_root_filesystem(root, lan.host(1), "second");
         (family.prepare)(&machine);
         Self { family, program: "imirror", origin, package, machine, first, lan }
     }
@@ -220,9 +224,9 @@ impl PackageFixture {
     /// output.
     fn install(&self, version: &str, new_line: &str) -> String {
         let machine = &self.machine;
-        let built = machine.shared().join(version);
+        let built = machine.shared_dir().join(version);
         if !built.exists() {
-            build("imirror", self.family.kind, version, new_line, &built);
+            build_package("imirror", self.family.kind, version, new_line, &built);
         }
         machine.shell(&format!("rm -f imirror[_-]*; cp {version}/* ."));
         let output: String =
@@ -242,17 +246,21 @@ impl PackageFixture {
     }
 
     /// Downloads a package through the node with the machine's package manager.
-    pub(super) fn fetch(&self) {
+    pub(super) fn download_test_package(&self) {
         let (origin, node) = (self.origin.url(""), self.node_address());
         self.machine.shell(&format!("ORIGIN={origin} NODE={node}\n{}", self.family.client));
         self.machine.shell(self.family.fetch);
         let installed = std::fs::read(self.machine.path("/usr/share/hello/data")).unwrap();
-        assert!(installed == content(1, 3_000_000) || installed == content(2, 2_000_000));
-        assert_eq!(self.origin.sent(&format!(".{}", self.family.kind)), self.package, "the package is downloaded once");
+        assert!(installed == pseudo_random_bytes(1, 3_000_000) || installed == pseudo_random_bytes(2, 2_000_000));
+        assert_eq!(
+            self.origin.body_bytes_sent(&format!(".{}", self.family.kind)),
+            self.package,
+            "the package is downloaded once"
+        );
     }
 
-    /// Asserts that the process matches the unit, that the service user owns its files, and that the supporting files
-    /// are installed.
+    /// Asserts that the node's process runs with the settings of its systemd unit, that the service user owns the
+    /// node's files, and that the supporting files are installed.
     pub(super) fn assert_installed(&self) {
         let machine = &self.machine;
         let confined = "grep -E '^(CapBnd|NoNewPrivs|Seccomp):' /proc/$(systemctl show -P MainPID imirror)/status";
@@ -286,7 +294,7 @@ impl PackageFixture {
 
     /// Asserts that an unprivileged user gets an explanation and changes nothing while the service is installed.
     pub(super) fn assert_requires_root(&self) {
-        let token = self.site()["token"].as_str().unwrap().to_owned();
+        let token = self.first_node_site_info()["token"].as_str().unwrap().to_owned();
         for subcommand in ["site show", "site new", &format!("join {token}")] {
             let line =
                 format!("setpriv --reuid 65534 --regid 65534 --clear-groups env HOME=/tmp/person imirror {subcommand}");
@@ -314,25 +322,25 @@ impl PackageFixture {
     }
 
     /// Returns the first node's site information, including the token.
-    pub(super) fn site(&self) -> serde_json::Value {
+    pub(super) fn first_node_site_info(&self) -> serde_json::Value {
         let shown = self.first.command(&["site", "show", "--json"]).output().unwrap();
         serde_json::from_slice(&shown.stdout).unwrap()
     }
 
     /// Joins the machine to the first node's site, as root.
     fn join(&self) {
-        let shown = self.site();
-        let [line] = recipe::<1>("A second node");
+        let shown = self.first_node_site_info();
+        let [line] = documented_commands::<1>("A second node");
         assert!(line.contains("im1…"));
         let output = self.machine.shell(&line.replace("im1…", shown["token"].as_str().unwrap()));
         assert!(output.contains(shown["id"].as_str().unwrap()), "{output}");
         assert_eq!(self.machine.shell("stat -c '%U:%G %a' /var/lib/imirror/token"), "imirror:imirror 600\n");
-        self.is_member();
+        self.wait_until_joined();
         let logged = self.machine.shell("journalctl -u imirror");
         assert!(!logged.contains(shown["token"].as_str().unwrap()), "a secret is in the log");
     }
 
-    pub(super) fn is_member(&self) {
+    pub(super) fn wait_until_joined(&self) {
         let both = |status: serde_json::Value| {
             let nodes = status["site"]["nodes"].as_array().unwrap();
             nodes.iter().filter(|node| node["state"] == "alive").count() == 2
@@ -343,13 +351,13 @@ impl PackageFixture {
     /// Asserts that clients and the peer get through default-deny firewalls after the documented rules are added.
     fn assert_reachable_through_firewalls(&self) {
         let (machine, node) = (&self.machine, self.node_address().parse().unwrap());
-        let [permit, reload, ufw, ports, ufw_ports] = recipe("Firewall");
+        let [permit, reload, ufw, ports, ufw_ports] = documented_commands("Firewall");
         let is_open = || self.first_host().connect(node).is_ok();
         let is_through = || {
             machine.wait_for("clients are let in", is_open);
             // Restart the node so that it has to discover its peer through the firewall.
             machine.shell("systemctl restart imirror");
-            self.is_member();
+            self.wait_until_joined();
         };
         machine.shell("systemctl unmask firewalld ufw; systemctl start firewalld");
         machine.wait_for("firewalld lets nobody in", || !is_open());
@@ -371,11 +379,11 @@ impl PackageFixture {
 
     /// Adds settings that an upgrade must preserve: a node name, and a repository whose signatures an external program
     /// verifies.
-    fn configure(&self, key: &Key) {
-        std::fs::copy(key.public(), self.machine.shared().join("lab.gpg")).unwrap();
+    fn configure(&self, key: &SigningKey) {
+        std::fs::copy(key.public_key_path(), self.machine.shared_dir().join("lab.gpg")).unwrap();
         let lab =
             format!("[repos.lab]\nupstreams = [\"{}\"]\nkeyring = \"/etc/imirror/lab.gpg\"\n", self.origin.url("/lab"));
-        std::fs::write(self.machine.shared().join("lab.toml"), lab).unwrap();
+        std::fs::write(self.machine.shared_dir().join("lab.toml"), lab).unwrap();
         self.machine.shell(
             "sed -i 's/^#name = .*/name = \"kept\"/' /etc/imirror/imirror.toml
              cp lab.gpg /etc/imirror; cp lab.toml /etc/imirror/conf.d
@@ -385,25 +393,40 @@ impl PackageFixture {
 
     /// Asserts that only correctly signed metadata is served. The external verifier runs in the same sandbox as the
     /// node.
-    fn assert_only_signed_metadata_is_served(&self, key: &Key, stranger: &Key) {
+    fn assert_only_signed_metadata_is_served(&self, key: &SigningKey, stranger: &SigningKey) {
         let get = || {
             let stream = self.machine.host().connect(self.node_address().parse().unwrap()).unwrap();
-            request_over(Connection::over(stream), "GET", SIGNED, "kept", &["Cache-Control: max-age=0"]).status
+            request_on_connection(
+                Connection::from_stream(stream),
+                "GET",
+                SIGNED_METADATA_PATH,
+                "kept",
+                &["Cache-Control: max-age=0"],
+            )
+            .status
         };
         let release = "Suite: stable\nDate: Sat, 01 Nov 2025 10:11:12 UTC\nSHA256:\n";
-        self.origin.put(SIGNED, Page::new(stranger.clear_sign(release)));
+        self.origin.put(SIGNED_METADATA_PATH, Page::new(stranger.clear_sign(release)));
         assert_eq!(get(), 502);
-        self.origin.put(SIGNED, Page::new(key.clear_sign(release)));
+        self.origin.put(SIGNED_METADATA_PATH, Page::new(key.clear_sign(release)));
         assert_eq!(get(), 200);
     }
 
     /// Asserts that no connection is refused during a restart while systemd holds the socket.
     fn assert_restart_refuses_no_connection(&self) {
-        recipe::<3>("A restart that refuses nobody").iter().for_each(|line| drop(self.machine.shell(line)));
+        documented_commands::<3>("A restart that refuses nobody")
+            .iter()
+            .for_each(|line| drop(self.machine.shell(line)));
         let (done, answered) = (AtomicBool::new(false), AtomicUsize::new(0));
         let ask = || {
             let stream = self.machine.host().connect(self.node_address().parse().unwrap()).unwrap();
-            let response = request_over(Connection::over(stream), "GET", "/-/health", "kept", &["Connection: close"]);
+            let response = request_on_connection(
+                Connection::from_stream(stream),
+                "GET",
+                "/-/health",
+                "kept",
+                &["Connection: close"],
+            );
             assert_eq!(response.status, 200);
             answered.fetch_add(1, Ordering::SeqCst);
         };
@@ -444,8 +467,8 @@ impl PackageFixture {
     }
 
     /// Runs a node manually as root before the service user exists.
-    fn is_tried(&self) {
-        std::fs::copy(program(), self.machine.shared().join("tried")).unwrap();
+    fn run_node_manually(&self) {
+        std::fs::copy(imirror_binary(), self.machine.shared_dir().join("tried")).unwrap();
         self.machine.shell(
             "./tried run > /dev/null 2>&1 & until ./tried status; do :; done 2> /dev/null
              kill $!; wait $!; test -O /var/cache/imirror/index.redb",
@@ -455,17 +478,17 @@ impl PackageFixture {
     fn check_life_cycle(&self) {
         let (machine, family) = (&self.machine, &self.family);
         assert_eq!(self.remaining_files(), "", "the machine starts clean");
-        self.is_tried();
+        self.run_node_manually();
         let output = self.install("0.1.0", "");
         assert!(output.contains("imirror site show"), "the next steps are missing: {output}");
         self.assert_installed();
         self.assert_install_commands_refuse_a_packaged_node();
         self.assert_requires_root();
-        self.fetch();
+        self.download_test_package();
         self.join();
         let before = self.status();
 
-        let (key, stranger) = (Key::new(), Key::new());
+        let (key, stranger) = (SigningKey::new(), SigningKey::new());
         self.configure(&key);
         self.install("0.1.1", "# A new word on it.\\n");
         assert!(
@@ -479,8 +502,8 @@ impl PackageFixture {
         }
         let warnings = machine.shell("journalctl -u imirror -p warning -o cat");
         assert!(warnings.contains("chmod 600") && !warnings.contains("is listening on"), "{warnings}");
-        self.is_member();
-        self.fetch();
+        self.wait_until_joined();
+        self.download_test_package();
         self.assert_only_signed_metadata_is_served(&key, &stranger);
         self.assert_restart_refuses_no_connection();
 
@@ -506,12 +529,12 @@ impl PackageFixture {
 
 #[test]
 fn deb_package_works_from_installation_to_removal() {
-    PackageFixture::new(debian()).check_life_cycle();
+    PackageFixture::new(debian_family()).check_life_cycle();
 }
 
 #[test]
 fn installed_node_is_reachable_through_firewalls() {
-    let trial = PackageFixture::new(debian());
+    let trial = PackageFixture::new(debian_family());
     trial.install("0.1.0", "");
     trial.join();
     trial.assert_reachable_through_firewalls();
@@ -519,10 +542,10 @@ fn installed_node_is_reachable_through_firewalls() {
 
 #[test]
 fn rpm_package_works_from_installation_to_removal() {
-    let trial = PackageFixture::new(fedora());
+    let trial = PackageFixture::new(fedora_family());
     trial.check_life_cycle();
-    // Repeat with the family's other package manager, which cannot see the packages in Debian's database, and with a
-    // different cache directory.
+    // Repeat the installation with the alternative package manager that the documentation names, and with a different
+    // cache directory. That package manager cannot see the packages in Debian's database.
     let other = trial.family.install[0].split_once("# or: ").unwrap().1;
     trial.machine.shell(&format!(
         "rpm --erase this-machine
@@ -531,10 +554,10 @@ fn rpm_package_works_from_installation_to_removal() {
          {other}
          systemctl enable --now imirror"
     ));
-    recipe::<6>("Settings").iter().for_each(|line| drop(trial.machine.shell(line)));
+    documented_commands::<6>("Settings").iter().for_each(|line| drop(trial.machine.shell(line)));
     trial.status();
     assert!(trial.machine.path("/srv/imirror/index.redb").exists());
-    // The cache's disk is not mounted.
+    // Simulate a cache disk that is not mounted.
     trial.machine.shell("systemctl stop imirror; mv /srv/imirror /srv/elsewhere");
     assert!(!trial.machine.succeeds("systemctl start imirror"));
     trial

@@ -6,19 +6,19 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
-use imirror_tests::content;
 use imirror_tests::http::{Connection, Response};
-use imirror_tests::node::{Node, free_port};
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
-use imirror_tests::sha256;
+use imirror_tests::pseudo_random_bytes;
+use imirror_tests::sha256_hex;
 use imirror_tests::squid::Squid;
 use rustix::net::{AddressFamily, SocketType};
 
-use super::{assert_body, package, put, snippet};
+use super::{assert_body, generated_squid_config, numbered_package_path, publish_numbered_package};
 
 /// Starts a node in front of the proxy at `central`. Also returns the address to which clients connect.
 fn start_front_node(origin: &Origin, central: &str, more: &str) -> (Node, SocketAddr) {
-    let listen = free_port();
+    let listen = reserve_loopback_port();
     let section = format!("[central_proxy]\nlisten = \"{listen}\"\naddress = \"{central}\"\n{more}");
     (Node::start(&[origin.address()], &section), listen)
 }
@@ -33,8 +33,8 @@ fn connect_from(address: [u8; 4], to: SocketAddr) -> TcpStream {
     stream
 }
 
-const CLIENT: [u8; 4] = [127, 0, 0, 9];
-const LOGIN: &str = "Proxy-Authorization: Basic YW5uYTpwdw==\r\n";
+const CLIENT_IP: [u8; 4] = [127, 0, 0, 9];
+const PROXY_LOGIN_HEADER: &str = "Proxy-Authorization: Basic YW5uYTpwdw==\r\n";
 
 fn get(connection: &mut Connection, url: &str, headers: &str) -> Response {
     let host = url.split('/').nth(2).unwrap();
@@ -43,13 +43,13 @@ fn get(connection: &mut Connection, url: &str, headers: &str) -> Response {
 }
 
 /// Creates a Squid with the user `anna` and the configuration that the node generates.
-fn squid(node: &Node, port: u16) -> Squid {
+fn configure_central_squid(node: &Node, port: u16) -> Squid {
     let squid = Squid::new();
     let helper = squid.dir().join("passwords");
     std::fs::write(&helper, "#!/bin/sh\nwhile read -r who; do [ \"$who\" = 'anna pw' ] && echo OK || echo ERR; done\n")
         .unwrap();
     std::fs::set_permissions(&helper, std::fs::Permissions::from_mode(0o755)).unwrap();
-    let lines = snippet(node, &["--kind", "front"]);
+    let lines = generated_squid_config(node, &["--kind", "front"]);
     assert!(lines.contains(&format!("\nhttp_port {port}")), "{lines}");
     squid.configure(&format!(
         "{lines}auth_param basic program {}\nauth_param basic realm lab\nacl known proxy_auth REQUIRED\nhttp_access allow known\n",
@@ -59,7 +59,7 @@ fn squid(node: &Node, port: u16) -> Squid {
 }
 
 /// Starts Squid and waits until the port to which nodes connect is open. Squid opens that port after its usual port.
-fn start(squid: &mut Squid, central: SocketAddr) {
+fn start_central_squid(squid: &mut Squid, central: SocketAddr) {
     squid.run();
     squid.wait_for("the port for nodes", || TcpStream::connect(central).is_ok());
 }
@@ -68,25 +68,25 @@ fn start(squid: &mut Squid, central: SocketAddr) {
 fn pages_packages_and_uploads_on_one_connection_are_routed_separately() {
     let origin = Origin::start();
     for by in ["proxy-protocol", "x-forwarded-for"] {
-        let central = free_port();
+        let central = reserve_loopback_port();
         let (node, listen) = start_front_node(&origin, &central.to_string(), &format!("client_address = \"{by}\"\n"));
-        let mut squid = squid(&node, central.port());
-        start(&mut squid, central);
+        let mut squid = configure_central_squid(&node, central.port());
+        start_central_squid(&mut squid, central);
         origin.put("/news", Page::new(b"news".to_vec()));
-        let body = put(&origin, 1);
-        let mut client = Connection::over(connect_from(CLIENT, listen));
+        let body = publish_numbered_package(&origin, 1);
+        let mut client = Connection::from_stream(connect_from(CLIENT_IP, listen));
         let refused = get(&mut client, &origin.url("/news"), "");
         assert!(
             refused.status == 407 && refused.header("proxy-authenticate") == Some("Basic realm=\"lab\""),
             "{refused:?}"
         );
         for _ in 0..2 {
-            assert_body(&get(&mut client, &origin.url("/news"), LOGIN), b"news");
+            assert_body(&get(&mut client, &origin.url("/news"), PROXY_LOGIN_HEADER), b"news");
             // Clients without a password still get packages.
-            assert_body(&get(&mut client, &origin.url(&package(1)), ""), &body);
+            assert_body(&get(&mut client, &origin.url(&numbered_package_path(1)), ""), &body);
             let upload = "abc".repeat(1_000_000);
             client.send(&format!(
-                "POST {} HTTP/1.1\r\nHost: a\r\n{LOGIN}Content-Length: {}\r\nExpect: 100-continue\r\n\r\n",
+                "POST {} HTTP/1.1\r\nHost: a\r\n{PROXY_LOGIN_HEADER}Content-Length: {}\r\nExpect: 100-continue\r\n\r\n",
                 origin.url("/news"),
                 upload.len()
             ));
@@ -95,41 +95,42 @@ fn pages_packages_and_uploads_on_one_connection_are_routed_separately() {
             let response = if response.status == 100 { client.read_response(false).unwrap() } else { response };
             assert_eq!(
                 (response.status, response.body),
-                (201, format!("POST {}", sha256(upload.as_bytes())).into_bytes())
+                (201, format!("POST {}", sha256_hex(upload.as_bytes())).into_bytes())
             );
         }
         drop(client);
-        let logged = squid.logged(&origin.url("/news"), 5);
+        let logged = squid.wait_for_log_entry(&origin.url("/news"), 5);
         assert_eq!((&*logged[2], &*logged[7]), ("127.0.0.9", "anna"), "{by}");
-        assert!(!squid.file("access.log").contains(".deb"));
-        assert!(origin.requests(&package(1))[0].headers["via"].contains("(imirror)"));
-        origin.remove(&package(1));
+        assert!(!squid.read_file("access.log").contains(".deb"));
+        assert!(origin.requests(&numbered_package_path(1))[0].headers["via"].contains("(imirror)"));
+        origin.remove(&numbered_package_path(1));
     }
 }
 
 #[test]
 fn packages_can_require_a_login_that_squid_checks_once() {
-    let (origin, central) = (Origin::start(), free_port());
+    let (origin, central) = (Origin::start(), reserve_loopback_port());
     let (node, listen) = start_front_node(&origin, &central.to_string(), "login_for_packages = true\n");
-    let mut squid = squid(&node, central.port());
-    start(&mut squid, central);
-    let body = put(&origin, 1);
+    let mut squid = configure_central_squid(&node, central.port());
+    start_central_squid(&mut squid, central);
+    let body = publish_numbered_package(&origin, 1);
     for _ in 0..3 {
-        let mut client = Connection::over(connect_from(CLIENT, listen));
-        let refused = get(&mut client, &origin.url(&package(1)), "");
+        let mut client = Connection::from_stream(connect_from(CLIENT_IP, listen));
+        let refused = get(&mut client, &origin.url(&numbered_package_path(1)), "");
         assert!(refused.status == 407 && refused.header("proxy-authenticate").is_some(), "{refused:?}");
-        let wrong = get(&mut client, &origin.url(&package(1)), "Proxy-Authorization: Basic YW5uYTpubw==\r\n");
+        let wrong =
+            get(&mut client, &origin.url(&numbered_package_path(1)), "Proxy-Authorization: Basic YW5uYTpubw==\r\n");
         assert_eq!(wrong.status, 407);
-        assert_body(&get(&mut client, &origin.url(&package(1)), LOGIN), &body);
+        assert_body(&get(&mut client, &origin.url(&numbered_package_path(1)), PROXY_LOGIN_HEADER), &body);
     }
-    squid.logged(&origin.url(&package(1)), 3);
-    assert_eq!(origin.sent(".deb"), body.len(), "an access check downloads nothing");
+    squid.wait_for_log_entry(&origin.url(&numbered_package_path(1)), 3);
+    assert_eq!(origin.body_bytes_sent(".deb"), body.len(), "an access check downloads nothing");
 }
 
 /// A fake central proxy whose responses the test controls.
-struct Central(TcpListener);
+struct FakeCentralProxy(TcpListener);
 
-impl Central {
+impl FakeCentralProxy {
     fn new() -> Self {
         Self(TcpListener::bind("127.0.0.1:0").unwrap())
     }
@@ -149,13 +150,13 @@ impl Central {
             stream.read_exact(&mut byte).unwrap();
             introduction.extend(byte);
         }
-        expect(&mut stream, sent);
+        assert_next_bytes(&mut stream, sent);
         (stream, String::from_utf8(introduction).unwrap())
     }
 }
 
 /// Asserts that the next bytes on `stream` are `text`.
-fn expect(stream: &mut TcpStream, text: &str) {
+fn assert_next_bytes(stream: &mut TcpStream, text: &str) {
     let mut read = vec![0; text.len()];
     let outcome = stream.read_exact(&mut read);
     assert!(outcome.is_ok() && read == text.as_bytes(), "{outcome:?} {:?}", String::from_utf8_lossy(&read));
@@ -163,7 +164,7 @@ fn expect(stream: &mut TcpStream, text: &str) {
 
 #[test]
 fn relayed_traffic_is_forwarded_byte_for_byte() {
-    let (origin, central) = (Origin::start(), Central::new());
+    let (origin, central) = (Origin::start(), FakeCentralProxy::new());
     let (_node, listen) = start_front_node(&origin, &central.address(), "");
     for (request, response, more) in [
         (
@@ -189,16 +190,16 @@ fn relayed_traffic_is_forwarded_byte_for_byte() {
             "0\r\n\r\n",
         ),
     ] {
-        let mut client = connect_from(CLIENT, listen);
+        let mut client = connect_from(CLIENT_IP, listen);
         client.write_all(request.as_bytes()).unwrap();
         let (mut squid, introduction) = central.accept(request);
         let expected =
             format!("PROXY TCP4 127.0.0.9 127.0.0.1 {} {}\r\n", client.local_addr().unwrap().port(), listen.port());
         assert_eq!(introduction, expected);
         squid.write_all(response.as_bytes()).unwrap();
-        expect(&mut client, response);
+        assert_next_bytes(&mut client, response);
         client.write_all(more.as_bytes()).unwrap();
-        expect(&mut squid, more);
+        assert_next_bytes(&mut squid, more);
         drop(squid);
         assert_eq!(client.read(&mut [0]).unwrap_or(0), 0, "closing one connection closes the other");
     }
@@ -206,24 +207,24 @@ fn relayed_traffic_is_forwarded_byte_for_byte() {
 
 #[test]
 fn pipelined_requests_get_responses_in_order() {
-    let (origin, central) = (Origin::start(), Central::new());
+    let (origin, central) = (Origin::start(), FakeCentralProxy::new());
     let (_node, listen) = start_front_node(&origin, &central.address(), "");
-    let body = put(&origin, 1);
+    let body = publish_numbered_package(&origin, 1);
     let page = "GET http://a/1 HTTP/1.1\r\nHost: a\r\n\r\n";
-    let package = format!("GET {} HTTP/1.1\r\nHost: a\r\n\r\n", origin.url(&package(1)));
-    let mut client = Connection::over(connect_from(CLIENT, listen));
+    let package = format!("GET {} HTTP/1.1\r\nHost: a\r\n\r\n", origin.url(&numbered_package_path(1)));
+    let mut client = Connection::from_stream(connect_from(CLIENT_IP, listen));
     client.send(&[page, &package, &package, page, &package].concat());
     let (mut squid, _) = central.accept(page);
     squid.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n1").unwrap();
     assert_body(&client.read_response(false).unwrap(), b"1");
     assert_body(&client.read_response(false).unwrap(), &body);
     assert_body(&client.read_response(false).unwrap(), &body);
-    expect(&mut squid, page);
+    assert_next_bytes(&mut squid, page);
     squid.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\n2\r\n0\r\n\r\n").unwrap();
     assert_eq!(client.read_response(false).unwrap().status, 200);
     assert_body(&client.read_response(false).unwrap(), &body);
     client.send(page);
-    expect(&mut squid, page);
+    assert_next_bytes(&mut squid, page);
     squid.write_all(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 1\r\n\r\n3").unwrap();
     assert_body(&client.read_response(false).unwrap(), b"3");
     assert_eq!(squid.read(&mut [0]).unwrap(), 0, "the response announced the end of the connection");
@@ -232,10 +233,10 @@ fn pipelined_requests_get_responses_in_order() {
 
 #[test]
 fn failing_central_proxy_is_reported_and_packages_are_still_served() {
-    let (origin, central) = (Origin::start(), Central::new());
+    let (origin, central) = (Origin::start(), FakeCentralProxy::new());
     let (node, listen) = start_front_node(&origin, &central.address(), "");
-    let body = put(&origin, 1);
-    let ask = |url: &str| get(&mut Connection::over(connect_from(CLIENT, listen)), url, "");
+    let body = publish_numbered_package(&origin, 1);
+    let ask = |url: &str| get(&mut Connection::from_stream(connect_from(CLIENT_IP, listen)), url, "");
     std::thread::scope(|scope| {
         let asked = scope.spawn(|| ask("http://example.org/"));
         // Close the connection without a response, as Squid does for an unknown node.
@@ -244,8 +245,9 @@ fn failing_central_proxy_is_reported_and_packages_are_still_served() {
         let text = String::from_utf8_lossy(&response.body);
         assert!(response.status == 502 && text.contains("squid-config --kind front"), "{response:?} {text}");
     });
-    // The proxy hangs and the client disconnects. The node must pass the disconnection on.
-    let client = connect_from(CLIENT, listen);
+    // The central proxy hangs and the client disconnects. The node must then close its own connection to the central
+    // proxy.
+    let client = connect_from(CLIENT_IP, listen);
     (&client).write_all(b"GET http://example.org/ HTTP/1.1\r\n\r\n").unwrap();
     let (mut squid, _) = central.accept("GET http://example.org/ HTTP/1.1\r\n\r\n");
     drop(client);
@@ -255,45 +257,49 @@ fn failing_central_proxy_is_reported_and_packages_are_still_served() {
     let response = ask("http://example.org/");
     let text = String::from_utf8_lossy(&response.body);
     assert!(response.status == 502 && text.contains(&address) && text.contains("refused"), "{response:?} {text}");
-    assert_body(&ask(&origin.url(&package(1))), &body);
+    assert_body(&ask(&origin.url(&numbered_package_path(1))), &body);
     assert!(node.status()["errors"].to_string().contains(&address));
 }
 
 #[test]
 fn central_proxy_that_does_not_respond_to_a_login_check_is_reported() {
-    let (origin, central) = (Origin::start(), Central::new());
+    let (origin, central) = (Origin::start(), FakeCentralProxy::new());
     let (_node, listen) = start_front_node(&origin, &central.address(), "login_for_packages = true\n");
-    let body = put(&origin, 1);
-    let silent = get(&mut Connection::over(connect_from(CLIENT, listen)), &origin.url(&package(1)), LOGIN);
+    let body = publish_numbered_package(&origin, 1);
+    let silent = get(
+        &mut Connection::from_stream(connect_from(CLIENT_IP, listen)),
+        &origin.url(&numbered_package_path(1)),
+        PROXY_LOGIN_HEADER,
+    );
     assert!(silent.status == 504 && String::from_utf8_lossy(&silent.body).contains("did not respond"), "{silent:?}");
-    let mut client = Connection::over(connect_from(CLIENT, listen));
+    let mut client = Connection::from_stream(connect_from(CLIENT_IP, listen));
     std::thread::scope(|scope| {
-        let asked = scope.spawn(|| get(&mut client, &origin.url(&package(1)), LOGIN));
+        let asked = scope.spawn(|| get(&mut client, &origin.url(&numbered_package_path(1)), PROXY_LOGIN_HEADER));
         let _hanging = central.0.accept().unwrap();
-        let (mut squid, _) = central.accept(&format!("GET {}", origin.url(&package(1))));
+        let (mut squid, _) = central.accept(&format!("GET {}", origin.url(&numbered_package_path(1))));
         squid.write_all(b"HTTP/1.1 504 Not cached\r\nContent-Length: 0\r\n\r\n").unwrap();
         assert_body(&asked.join().unwrap(), &body);
         let ended = squid.read_to_end(&mut Vec::new());
         assert!(ended.is_ok(), "the connection is closed when it is no longer needed: {ended:?}");
     });
-    assert_body(&get(&mut client, &origin.url(&package(1)), LOGIN), &body);
+    assert_body(&get(&mut client, &origin.url(&numbered_package_path(1)), PROXY_LOGIN_HEADER), &body);
 }
 
 #[test]
 fn squid_restart_and_missing_node_configuration_are_handled() {
-    let (origin, central) = (Origin::start(), free_port());
+    let (origin, central) = (Origin::start(), reserve_loopback_port());
     let (node, listen) = start_front_node(&origin, &central.to_string(), "");
-    let mut squid = squid(&node, central.port());
-    start(&mut squid, central);
+    let mut squid = configure_central_squid(&node, central.port());
+    start_central_squid(&mut squid, central);
     origin.put("/news", Page::new(b"news".to_vec()));
     let url = origin.url("/news");
-    let open = || Connection::over(connect_from(CLIENT, listen));
+    let open = || Connection::from_stream(connect_from(CLIENT_IP, listen));
     let mut idle = open();
-    assert_body(&get(&mut idle, &url, LOGIN), b"news");
+    assert_body(&get(&mut idle, &url, PROXY_LOGIN_HEADER), b"news");
     squid.stop();
-    assert_eq!(get(&mut open(), &url, LOGIN).status, 502);
-    start(&mut squid, central);
-    assert_body(&get(&mut idle, &url, LOGIN), b"news");
+    assert_eq!(get(&mut open(), &url, PROXY_LOGIN_HEADER).status, 502);
+    start_central_squid(&mut squid, central);
+    assert_body(&get(&mut idle, &url, PROXY_LOGIN_HEADER), b"news");
     let doctor = || String::from_utf8(node.command(&["doctor"]).output().unwrap().stdout).unwrap();
     assert!(doctor().contains(&format!("{central} accepts this node")), "{}", doctor());
 
@@ -301,7 +307,7 @@ fn squid_restart_and_missing_node_configuration_are_handled() {
     for (port, why) in [("", "rejected the forwarded client address"), (" require-proxy-header", "without a response")]
     {
         squid.configure(&format!("http_port {central}{port}\nhttp_access allow all\n"));
-        start(&mut squid, central);
+        start_central_squid(&mut squid, central);
         let output = doctor();
         assert!(output.contains(why) && output.contains("squid-config --kind front"), "{output}");
         squid.stop();
@@ -310,39 +316,43 @@ fn squid_restart_and_missing_node_configuration_are_handled() {
 
 #[test]
 fn clients_that_disconnect_halfway_do_no_harm() {
-    let (origin, central) = (Origin::start(), Central::new());
+    let (origin, central) = (Origin::start(), FakeCentralProxy::new());
     let (node, listen) = start_front_node(&origin, &central.address(), "");
     let half = "POST http://a/ HTTP/1.1\r\nContent-Length: 9\r\n\r\nabc";
-    let mut client = connect_from(CLIENT, listen);
+    let mut client = connect_from(CLIENT_IP, listen);
     client.write_all(half.as_bytes()).unwrap();
     let (mut squid, _) = central.accept(half);
     drop(client);
     assert_eq!(squid.read(&mut [0]).unwrap_or(0), 0, "the central proxy sees the connection close");
 
     // The node finishes an abandoned download for the next client.
-    let body = content(2, 3_000_000);
-    origin.put(&package(2), Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
-    let mut client = Connection::over(connect_from(CLIENT, listen));
-    client.send(&format!("GET {} HTTP/1.1\r\nHost: a\r\n\r\n", origin.url(&package(2))));
+    let body = pseudo_random_bytes(2, 3_000_000);
+    origin.put(&numbered_package_path(2), Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
+    let mut client = Connection::from_stream(connect_from(CLIENT_IP, listen));
+    client.send(&format!("GET {} HTTP/1.1\r\nHost: a\r\n\r\n", origin.url(&numbered_package_path(2))));
     assert!(client.read_head().unwrap().0 == 200 && client.read(500_000) == body[..500_000]);
     drop(client);
     origin.release();
     node.wait_for_objects(1);
-    assert_body(&get(&mut Connection::over(connect_from(CLIENT, listen)), &origin.url(&package(2)), ""), &body);
-    assert_eq!(origin.sent(&package(2)), body.len());
+    assert_body(
+        &get(&mut Connection::from_stream(connect_from(CLIENT_IP, listen)), &origin.url(&numbered_package_path(2)), ""),
+        &body,
+    );
+    assert_eq!(origin.body_bytes_sent(&numbered_package_path(2)), body.len());
 }
 
 #[test]
 fn nodes_that_use_each_other_as_central_proxy_report_the_loop() {
     let origin = Origin::start();
     for by in ["proxy-protocol", "x-forwarded-for"] {
-        let ((one, other), by) = ((free_port(), free_port()), format!("client_address = \"{by}\"\n"));
+        let ((one, other), by) =
+            ((reserve_loopback_port(), reserve_loopback_port()), format!("client_address = \"{by}\"\n"));
         let config = |listen: SocketAddr, central: SocketAddr| {
             let section = format!("[central_proxy]\nlisten = \"{listen}\"\naddress = \"{central}\"\n{by}");
             Node::start(&[origin.address()], &section)
         };
         let _nodes = (config(one, other), config(other, one));
-        let response = get(&mut Connection::over(connect_from(CLIENT, one)), "http://example.org/", "");
+        let response = get(&mut Connection::from_stream(connect_from(CLIENT_IP, one)), "http://example.org/", "");
         let text = String::from_utf8_lossy(&response.body);
         assert!(response.status == 508 && text.contains("[central_proxy] address"), "{response:?} {text}");
     }
@@ -350,13 +360,13 @@ fn nodes_that_use_each_other_as_central_proxy_report_the_loop() {
 
 #[test]
 fn idle_timeout_of_the_central_proxy_cuts_no_package_short() {
-    let (origin, central) = (Origin::start(), Central::new());
+    let (origin, central) = (Origin::start(), FakeCentralProxy::new());
     let (_node, listen) = start_front_node(&origin, &central.address(), "");
-    let body = content(1, 3_000_000);
-    origin.put(&package(1), Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
+    let body = pseudo_random_bytes(1, 3_000_000);
+    origin.put(&numbered_package_path(1), Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
     let page = "GET http://a/1 HTTP/1.1\r\nHost: a\r\n\r\n";
-    let request = format!("GET {} HTTP/1.1\r\nHost: a\r\n\r\n", origin.url(&package(1)));
-    let mut client = Connection::over(connect_from(CLIENT, listen));
+    let request = format!("GET {} HTTP/1.1\r\nHost: a\r\n\r\n", origin.url(&numbered_package_path(1)));
+    let mut client = Connection::from_stream(connect_from(CLIENT_IP, listen));
     client.send(&[page, &request].concat());
     let (mut squid, _) = central.accept(page);
     squid.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").unwrap();
@@ -374,22 +384,23 @@ fn idle_timeout_of_the_central_proxy_cuts_no_package_short() {
 
 #[test]
 fn last_response_arrives_whole_despite_unread_requests() {
-    let (origin, central) = (Origin::start(), Central::new());
+    let (origin, central) = (Origin::start(), FakeCentralProxy::new());
     let (_node, listen) = start_front_node(&origin, &central.address(), "");
-    let body = content(1, 3_000_000);
-    origin.put(&package(1), Page::new(body.clone()));
-    let request = format!("GET {} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n", origin.url(&package(1)));
-    let mut client = Connection::over(connect_from(CLIENT, listen));
+    let body = pseudo_random_bytes(1, 3_000_000);
+    origin.put(&numbered_package_path(1), Page::new(body.clone()));
+    let request =
+        format!("GET {} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n", origin.url(&numbered_package_path(1)));
+    let mut client = Connection::from_stream(connect_from(CLIENT_IP, listen));
     client.send(&request.repeat(200));
     assert_body(&client.read_response(false).unwrap(), &body);
 }
 
 #[test]
 fn forwarded_for_mode_lets_no_client_choose_its_address() {
-    let (origin, central) = (Origin::start(), free_port());
+    let (origin, central) = (Origin::start(), reserve_loopback_port());
     let (node, listen) = start_front_node(&origin, &central.to_string(), "client_address = \"x-forwarded-for\"\n");
-    let mut squid = squid(&node, central.port());
-    start(&mut squid, central);
+    let mut squid = configure_central_squid(&node, central.port());
+    start_central_squid(&mut squid, central);
     origin.put("/news", Page::new(b"news".to_vec()));
     let url = origin.url("/news");
     for ambiguous in [
@@ -397,21 +408,22 @@ fn forwarded_for_mode_lets_no_client_choose_its_address() {
         format!("GET {url}\r\n\r\n"),
         "\x16\x03\x01".to_owned(),
     ] {
-        let mut client = Connection::over(connect_from(CLIENT, listen));
-        client.send(&format!("{ambiguous}GET {url} HTTP/1.1\r\nHost: a\r\n{LOGIN}"));
+        let mut client = Connection::from_stream(connect_from(CLIENT_IP, listen));
+        client.send(&format!("{ambiguous}GET {url} HTTP/1.1\r\nHost: a\r\n{PROXY_LOGIN_HEADER}"));
         assert_eq!(client.read_response(false).unwrap().status, 400, "{ambiguous:?}");
         assert!(client.read_response(false).is_none());
     }
     // Squid trusts this client's address, because it is also the node's address.
-    let mut client = Connection::over(connect_from([127, 0, 0, 1], listen));
-    assert_body(&get(&mut client, &url, &format!("{LOGIN}X-Forwarded-For: 127.0.0.77\r\n")), b"news");
-    assert_eq!(squid.logged(&url, 1)[2], "127.0.0.1");
+    let mut client = Connection::from_stream(connect_from([127, 0, 0, 1], listen));
+    assert_body(&get(&mut client, &url, &format!("{PROXY_LOGIN_HEADER}X-Forwarded-For: 127.0.0.77\r\n")), b"news");
+    assert_eq!(squid.wait_for_log_entry(&url, 1)[2], "127.0.0.1");
 }
 
 #[test]
 fn package_access_follows_squids_rules_for_each_server_and_method() {
-    let (origin, blocked, redirected, central) = (Origin::start(), Origin::start(), Origin::start(), free_port());
-    let listen = free_port();
+    let (origin, blocked, redirected, central) =
+        (Origin::start(), Origin::start(), Origin::start(), reserve_loopback_port());
+    let listen = reserve_loopback_port();
     let section =
         format!("[central_proxy]\nlisten = \"{listen}\"\naddress = \"{central}\"\nlogin_for_packages = true\n");
     let node = Node::start(&[origin.address(), blocked.address(), redirected.address()], &section);
@@ -420,20 +432,20 @@ fn package_access_follows_squids_rules_for_each_server_and_method() {
     squid.configure(&format!(
         "{}acl blocked port {}\nacl redirected port {}\ndeny_info http://example.org/blocked redirected\n\
          http_access deny blocked\nhttp_access deny redirected\nhttp_access allow all\n",
-        snippet(&node, &["--kind", "front"]),
+        generated_squid_config(&node, &["--kind", "front"]),
         port(&blocked),
         port(&redirected)
     ));
-    start(&mut squid, central);
-    let [body, ..] = [&origin, &blocked, &redirected].map(|origin| put(origin, 1));
-    let mut client = Connection::over(connect_from(CLIENT, listen));
+    start_central_squid(&mut squid, central);
+    let [body, ..] = [&origin, &blocked, &redirected].map(|origin| publish_numbered_package(origin, 1));
+    let mut client = Connection::from_stream(connect_from(CLIENT_IP, listen));
     for _ in 0..2 {
-        assert_body(&get(&mut client, &origin.url(&package(1)), ""), &body);
-        client.send(&format!("HEAD {} HTTP/1.1\r\nHost: a\r\n\r\n", blocked.url(&package(1))));
+        assert_body(&get(&mut client, &origin.url(&numbered_package_path(1)), ""), &body);
+        client.send(&format!("HEAD {} HTTP/1.1\r\nHost: a\r\n\r\n", blocked.url(&numbered_package_path(1))));
         assert_eq!(client.read_response(true).unwrap().status, 403);
-        let refused = get(&mut client, &blocked.url(&package(1)), "");
+        let refused = get(&mut client, &blocked.url(&numbered_package_path(1)), "");
         assert!(refused.status == 403 && refused.complete && !refused.body.is_empty(), "{refused:?}");
-        assert_eq!(get(&mut client, &redirected.url(&package(1)), "").status, 302);
+        assert_eq!(get(&mut client, &redirected.url(&numbered_package_path(1)), "").status, 302);
     }
-    squid.logged(&blocked.url(&package(1)), 1);
+    squid.wait_for_log_entry(&blocked.url(&numbered_package_path(1)), 1);
 }

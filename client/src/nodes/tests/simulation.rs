@@ -8,7 +8,7 @@ use imirror_common::node_list::{ListRequest, ListedNode, NodeList};
 use imirror_common::site_key::SigningKey;
 
 use crate::nodes::network::Network;
-use crate::nodes::source::Pin;
+use crate::nodes::source::PinnedSite;
 use crate::nodes::state::State;
 use crate::nodes::transport::{Connection, Event, HostPort, Response, Transport};
 use crate::nodes::{Choice, Query, search};
@@ -26,7 +26,7 @@ pub(super) fn key(seed: u8) -> SigningKey {
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Behaviour {
     Works,
-    /// Packets from the client are lost, but the other nodes list the node.
+    /// Packets from the client to this node are lost, but the other nodes still include it in their node lists.
     Unreachable,
     Refuses,
     /// Accepts the connection and never responds.
@@ -66,18 +66,18 @@ impl Server {
         }
     }
 
-    pub(super) fn far(self, zone: &str, round_trip_millis: u64) -> Self {
+    pub(super) fn with_zone_and_delay(self, zone: &str, round_trip_millis: u64) -> Self {
         Self { zone: zone.into(), round_trip: LAN_ROUND_TRIP + millis(round_trip_millis), ..self }
     }
 }
 
-pub(super) struct World {
+pub(super) struct SimulatedNetwork {
     pub(super) servers: Vec<Server>,
     /// The IP address of each host name.
     pub(super) names: BTreeMap<&'static str, &'static str>,
 }
 
-impl World {
+impl SimulatedNetwork {
     pub(super) fn new(servers: Vec<Server>) -> Self {
         Self { servers, names: BTreeMap::new() }
     }
@@ -119,7 +119,7 @@ impl World {
 /// A machine that was set up by the node at 10.0.1.1.
 #[derive(Clone)]
 pub(super) struct Client {
-    pub(super) pin: Pin,
+    pub(super) pin: PinnedSite,
     pub(super) state: State,
     pub(super) network: Network,
     /// The address that nodes see, if the client is behind NAT.
@@ -129,7 +129,7 @@ pub(super) struct Client {
 }
 
 #[derive(Debug)]
-pub(super) struct Run {
+pub(super) struct SearchResult {
     pub(super) choice: Choice,
     pub(super) elapsed: Duration,
     pub(super) contacted: Vec<SocketAddr>,
@@ -138,21 +138,26 @@ pub(super) struct Run {
 
 impl Client {
     pub(super) fn at(ip: &str) -> Self {
-        let pin = Pin { key: key(1).public_key(), seeds: vec!["10.0.1.1".parse().unwrap()] };
+        let pin = PinnedSite { key: key(1).public_key(), seeds: vec!["10.0.1.1".parse().unwrap()] };
         let network = Network { addresses: vec![format!("{ip}/24").parse().unwrap()], ..Network::default() };
         Self { state: State::new(pin.key), pin, network, seen: None, query: Query::default(), unix_time: 0 }
     }
 
-    pub(super) fn run(&mut self, world: &World) -> Run {
+    pub(super) fn run(&mut self, world: &SimulatedNetwork) -> SearchResult {
         let mut transport = world.connect(self);
         let choice =
             search::choose(&mut transport, &self.pin, &mut self.state, &self.query, "nonce".into(), self.unix_time);
-        Run { choice, elapsed: transport.now, contacted: transport.contacted, has_multicast: transport.has_multicast }
+        SearchResult {
+            choice,
+            elapsed: transport.now,
+            contacted: transport.contacted,
+            has_multicast: transport.has_multicast,
+        }
     }
 }
 
 pub(super) struct SimulatedTransport<'a> {
-    world: &'a World,
+    world: &'a SimulatedNetwork,
     client: Client,
     now: Duration,
     events: Vec<(Duration, Event)>,
@@ -199,7 +204,9 @@ impl Transport for SimulatedTransport<'_> {
 
     fn multicast(&mut self) {
         assert!(!std::mem::replace(&mut self.has_multicast, true), "only one query is allowed");
-        for server in self.world.servers.iter().filter(|server| self.client.network.is_on_link(server.address.ip())) {
+        for server in
+            self.world.servers.iter().filter(|server| self.client.network.is_in_own_subnet(server.address.ip()))
+        {
             self.events.push((self.now + server.round_trip, Event::Announced(server.address)));
         }
     }

@@ -10,17 +10,17 @@ use http::{HeaderMap, HeaderValue, StatusCode};
 use imirror_common::by_digest::DigestRequest;
 use imirror_common::privacy::is_private;
 
-use super::{Adapter, Port, is_download, origin_url, path_and_query};
+use super::{Adapter, PortRole, is_get_or_head, origin_url, path_and_query};
 use crate::proxy::deliver::{forwarded_headers, request_from_node};
 use crate::proxy::failure::Failure;
-use crate::proxy::response::{self, ERROR, Response, SOURCE, header_text};
+use crate::proxy::response::{self, ERROR_HEADER, Response, SOURCE_HEADER, sanitised_header_value};
 use crate::proxy::{Proxy, Request};
 
 pub(super) const ADAPTER: Adapter = Adapter {
-    port: Port::Main,
+    port: PortRole::Main,
     claims: |request| {
         let path = request.uri().path();
-        is_download(request) && (path == "/-/health" || path.starts_with("/-/check/"))
+        is_get_or_head(request) && (path == "/-/health" || path.starts_with("/-/check/"))
     },
     handle: |proxy, request| Box::pin(handle(proxy, request)),
 };
@@ -30,30 +30,33 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
         let text = concat!("imirror local proxy ", env!("CARGO_PKG_VERSION"), "\n");
         return response::document(HeaderValue::from_static("text/plain"), text.into());
     };
-    let result = check_node(&proxy, path, forwarded_headers(request.headers())).await;
+    let result = check_node_serves_path(&proxy, path, forwarded_headers(request.headers())).await;
     let (status, header, text) = match result {
-        Ok(source) => (StatusCode::OK, SOURCE, source),
-        Err(failure) => (StatusCode::BAD_GATEWAY, ERROR, failure.to_string()),
+        Ok(source) => (StatusCode::OK, SOURCE_HEADER, source),
+        Err(failure) => (StatusCode::BAD_GATEWAY, ERROR_HEADER, failure.to_string()),
     };
     let mut response = response::empty(status);
-    response.headers_mut().insert(header, header_text(&text));
+    response.headers_mut().insert(header, sanitised_header_value(&text));
     response
 }
 
-/// Returns the value for the [`SOURCE`] header if the node serves `path`.
-async fn check_node(proxy: &Proxy, path: &str, mut headers: HeaderMap) -> Result<String, Failure> {
+/// Returns the value for the [`SOURCE_HEADER`] header if the node serves `path`.
+async fn check_node_serves_path(proxy: &Proxy, path: &str, mut headers: HeaderMap) -> Result<String, Failure> {
     let is_by_digest = path.strip_prefix("/by-digest").is_some_and(|rest| DigestRequest::parse(rest).is_ok());
     if is_by_digest {
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("only-if-cached"));
     } else if path != "/v2/" && origin_url(path).is_none_or(|url| is_private(url.as_str())) {
-        return Err(Failure::declined("this URL is never sent to a node"));
+        return Err(Failure::declined("this URL is invalid or may contain a secret, so it is never sent to a node"));
     }
     match request_from_node(proxy, None, path, headers).await {
         Ok((node, _)) => Ok(format!("node {}", node.address())),
         Err(failure) => match failure.status().filter(|_| is_by_digest) {
-            // The node has understood the request, and merely lacks the content.
+            // A 504 to `only-if-cached` shows that the node supports requests by digest, and merely has not cached this
+            // content.
             Some(StatusCode::GATEWAY_TIMEOUT) => Ok("node".to_owned()),
-            Some(StatusCode::BAD_REQUEST) => Err(Failure::declined("the node is too old to cache this; upgrade it")),
+            Some(StatusCode::BAD_REQUEST) => {
+                Err(Failure::declined("the node is too old to cache this content; upgrade imirror on the node"))
+            }
             _ => Err(failure),
         },
     }

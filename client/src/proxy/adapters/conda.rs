@@ -20,35 +20,39 @@ use serde::de::{self, DeserializeOwned, Deserializer, Visitor};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::{Adapter, Port, deliver_or_redirect, fetch_small_file, is_download, length_without, path_and_query};
-use crate::proxy::deliver::{Content, is_deliverable};
+use super::{
+    Adapter, PortRole, deliver_or_redirect, fetch_small_file, is_get_or_head, path_and_query,
+    url_length_without_last_segments,
+};
+use crate::proxy::deliver::{VerifiableContent, is_whole_file_or_resume_request};
 use crate::proxy::failure::{Failure, FailureKind};
 use crate::proxy::response::{self, Response};
 use crate::proxy::{Proxy, Request};
 
 pub(super) const ADAPTER: Adapter = Adapter {
-    port: Port::Main,
-    claims: |request| is_download(request) && request.uri().path().starts_with("/conda/"),
+    port: PortRole::Main,
+    claims: |request| is_get_or_head(request) && request.uri().path().starts_with("/conda/"),
     handle: |proxy, request| Box::pin(handle(proxy, request)),
 };
 
-const MAX_PACKED_BYTES: usize = 32 * 1024 * 1024;
-const MAX_UNPACKED_BYTES: u64 = 256 * 1024 * 1024;
+const COMPRESSED_INDEX_BYTES_MAX: usize = 32 * 1024 * 1024;
+const DECOMPRESSED_INDEX_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
 /// How long a channel's index is reused, which is long enough for one installation. A request for a package that is not
 /// in the index reloads the index at once.
 const INDEX_LIFETIME: Duration = Duration::from_secs(60);
 
 /// The number of indexes kept in memory: those of two channels, each for this platform and for `noarch`.
-const MAX_INDEXES: usize = 4;
+const LOADED_INDEXES_MAX: usize = 4;
 
 /// The recently loaded indexes. The lock is held while an index loads, so that parallel downloads load it only once.
-static INDEXES: Mutex<VecDeque<Arc<LoadedIndex>>> = Mutex::const_new(VecDeque::new());
+static LOADED_INDEXES: Mutex<VecDeque<Arc<LoadedIndex>>> = Mutex::const_new(VecDeque::new());
 
 struct LoadedIndex {
     directory: Url,
     loaded_at: Instant,
-    /// A failure is kept too, so that the other downloads of an installation do not each wait for it.
+    /// The channel's index, or the failure to load it. A failure is cached too, so that the other downloads of an
+    /// installation do not each repeat the failing request.
     index: Result<Index, Failure>,
 }
 
@@ -69,7 +73,7 @@ struct ShardInfo {
     shards_base_url: String,
 }
 
-/// The packages of a directory or of one shard, by file name.
+/// The packages of one channel subdirectory or of one index shard, by file name.
 #[derive(Deserialize)]
 struct Repodata {
     #[serde(default)]
@@ -93,18 +97,18 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
     };
     let is_package = [".conda", ".tar.bz2"].iter().any(|suffix| url.path().ends_with(suffix));
     // A path that starts with `/t/` contains a token.
-    if !is_package || url.path().starts_with("/t/") || !is_deliverable(&request) {
-        return Failure::declined("only whole public packages are cached").into_redirect(&url);
+    if !is_package || url.path().starts_with("/t/") || !is_whole_file_or_resume_request(&request) {
+        return Failure::declined("only complete downloads of public conda packages are cached").into_redirect(&url);
     }
-    let content = find_digest(&proxy, &url).await.map(|digest| Content {
-        repository_length: length_without(&url, 1),
-        ..Content::by_digest(digest, url.clone())
+    let content = find_package_digest(&proxy, &url).await.map(|digest| VerifiableContent {
+        repository_length: url_length_without_last_segments(&url, 1),
+        ..VerifiableContent::by_digest(digest, url.clone())
     });
     deliver_or_redirect(&proxy, &request, &url, content).await
 }
 
-async fn find_digest(proxy: &Proxy, package: &Url) -> Result<Digest, Failure> {
-    let (now, directory) = (Instant::now(), sibling(package, "./")?);
+async fn find_package_digest(proxy: &Proxy, package: &Url) -> Result<Digest, Failure> {
+    let (now, directory) = (Instant::now(), resolve_https_reference(package, "./")?);
     let file = percent_decode_str(package.path().rsplit('/').next().unwrap_or_default()).decode_utf8_lossy();
     for max_age in [INDEX_LIFETIME, Duration::ZERO] {
         let is_fresh = |index: &LoadedIndex| now.saturating_duration_since(index.loaded_at) <= max_age;
@@ -112,7 +116,7 @@ async fn find_digest(proxy: &Proxy, package: &Url) -> Result<Digest, Failure> {
             return Ok(digest);
         }
     }
-    Err(Failure::declined("the channel's index lists no SHA-256 for this package"))
+    Err(Failure::declined("the conda channel's index lists no SHA-256 for this package"))
 }
 
 async fn load_index(
@@ -120,15 +124,19 @@ async fn load_index(
     directory: &Url,
     is_fresh: impl Fn(&LoadedIndex) -> bool,
 ) -> Result<Arc<LoadedIndex>, Failure> {
-    let mut indexes = INDEXES.lock().await;
+    let mut indexes = LOADED_INDEXES.lock().await;
     if let Some(index) = indexes.iter().find(|index| index.directory == *directory && is_fresh(index)) {
         return Ok(index.clone());
     }
     indexes.retain(|index| index.directory != *directory && index.loaded_at.elapsed() < INDEX_LIFETIME);
-    indexes.truncate(MAX_INDEXES - 1);
-    let index = match fetch_packed(proxy, &sibling(directory, "repodata_shards.msgpack.zst")?).await {
+    indexes.truncate(LOADED_INDEXES_MAX - 1);
+    let index = match fetch_compressed_index(proxy, &resolve_https_reference(directory, "repodata_shards.msgpack.zst")?)
+        .await
+    {
         Err(failure) if failure.status().is_some() => {
-            fetch_packed(proxy, &sibling(directory, "repodata.json.zst")?).await.map(Index::Whole)
+            fetch_compressed_index(proxy, &resolve_https_reference(directory, "repodata.json.zst")?)
+                .await
+                .map(Index::Whole)
         }
         shards => shards.map(Index::Sharded),
     };
@@ -148,8 +156,9 @@ impl LoadedIndex {
             return Ok(None);
         };
         let base = Some(sharded.info.shards_base_url.trim_end_matches('/')).filter(|base| !base.is_empty());
-        let url = sibling(&self.directory, &format!("{}/{}.msgpack.zst", base.unwrap_or("."), shard.hex()))?;
-        Ok(fetch_packed::<Repodata>(proxy, &url).await?.digest_of(file))
+        let url =
+            resolve_https_reference(&self.directory, &format!("{}/{}.msgpack.zst", base.unwrap_or("."), shard.hex()))?;
+        Ok(fetch_compressed_index::<Repodata>(proxy, &url).await?.digest_of(file))
     }
 }
 
@@ -160,25 +169,26 @@ impl Repodata {
     }
 }
 
-fn sibling(url: &Url, reference: &str) -> Result<Url, Failure> {
+fn resolve_https_reference(url: &Url, reference: &str) -> Result<Url, Failure> {
     let resolved = resolve_reference(url, reference).filter(Url::is_https);
-    resolved.ok_or_else(|| Failure::declined("the channel's index is not available over HTTPS"))
+    resolved.ok_or_else(|| Failure::declined("the conda channel's index is not available over HTTPS"))
 }
 
 /// Downloads and parses a `.json.zst` or `.msgpack.zst` file.
-async fn fetch_packed<T: DeserializeOwned + Send + 'static>(proxy: &Proxy, url: &Url) -> Result<T, Failure> {
-    let (packed, is_json) = (fetch_small_file(proxy, url, MAX_PACKED_BYTES).await?, url.path().ends_with(".json.zst"));
+async fn fetch_compressed_index<T: DeserializeOwned + Send + 'static>(proxy: &Proxy, url: &Url) -> Result<T, Failure> {
+    let (packed, is_json) =
+        (fetch_small_file(proxy, url, COMPRESSED_INDEX_BYTES_MAX).await?, url.path().ends_with(".json.zst"));
     let permit = proxy.parsing.clone().acquire_owned().await;
     let parsed = tokio::task::spawn_blocking(move || {
         let _permit = permit;
-        parse_packed(&packed, is_json)
+        parse_compressed_index(&packed, is_json)
     });
     let parsed = parsed.await.unwrap_or_else(|error| Err(error.into()));
     parsed.map_err(|error| Failure::caused_by(FailureKind::InvalidContent, format!("cannot parse {url}"), &error))
 }
 
-fn parse_packed<T: DeserializeOwned>(packed: &Bytes, is_json: bool) -> io::Result<T> {
-    let unpacked = BufReader::new(zstd::Decoder::with_buffer(&packed[..])?.take(MAX_UNPACKED_BYTES));
+fn parse_compressed_index<T: DeserializeOwned>(packed: &Bytes, is_json: bool) -> io::Result<T> {
+    let unpacked = BufReader::new(zstd::Decoder::with_buffer(&packed[..])?.take(DECOMPRESSED_INDEX_BYTES_MAX));
     if is_json {
         Ok(serde_json::from_reader(unpacked)?)
     } else {

@@ -10,19 +10,19 @@ use http::StatusCode;
 use imirror_common::digest::{Algorithm, Digest};
 use imirror_common::url::Url;
 
-use super::{Adapter, Port, fetch_small_file, is_download};
-use crate::proxy::deliver::{Content, deliver};
+use super::{Adapter, PortRole, fetch_small_file, is_get_or_head};
+use crate::proxy::deliver::{VerifiableContent, deliver};
 use crate::proxy::failure::Failure;
 use crate::proxy::response::{self, Response};
 use crate::proxy::{Proxy, Request};
 
 pub(super) const ADAPTER: Adapter = Adapter {
-    port: Port::Main,
-    claims: |request| is_download(request) && request.uri().path().starts_with("/go/"),
+    port: PortRole::Main,
+    claims: |request| is_get_or_head(request) && request.uri().path().starts_with("/go/"),
     handle: |proxy, request| Box::pin(handle(proxy, request)),
 };
 
-const MAX_LOOKUP_BYTES: usize = 64 * 1024;
+const CHECKSUM_RECORD_BYTES_MAX: usize = 64 * 1024;
 
 async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
     let Some((archive, lookup)) = parse_archive_path(request.uri().path()) else {
@@ -30,10 +30,11 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
     };
     let served = async {
         // The checksum database has no record of a private module, so the module's name never reaches a node.
-        let record = fetch_small_file(&proxy, &lookup, MAX_LOOKUP_BYTES).await?;
+        let record = fetch_small_file(&proxy, &lookup, CHECKSUM_RECORD_BYTES_MAX).await?;
         let digest = archive_digest(&String::from_utf8_lossy(&record));
-        let digest = digest.ok_or_else(|| Failure::declined("the checksum database lists no h1 digest"))?;
-        deliver(&proxy, &request, Content::by_digest(digest, archive.clone())).await
+        let digest =
+            digest.ok_or_else(|| Failure::declined("the Go checksum database has no digest for this module"))?;
+        deliver(&proxy, &request, VerifiableContent::by_digest(digest, archive.clone())).await
     };
     served.await.unwrap_or_else(|failure| failure.into_response(&archive, StatusCode::NOT_FOUND))
 }

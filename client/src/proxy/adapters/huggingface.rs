@@ -15,26 +15,30 @@ use imirror_common::digest::{Algorithm, Digest};
 use imirror_common::url::Url;
 use serde_json::{Map, Value};
 
-use super::{Adapter, Port, deliver_or_redirect, is_download, path_and_query};
-use crate::proxy::deliver::{Content, forwarded_headers};
+use super::{Adapter, PortRole, deliver_or_redirect, is_get_or_head, path_and_query};
+use crate::proxy::deliver::{VerifiableContent, forwarded_headers};
 use crate::proxy::failure::{Failure, FailureKind};
 use crate::proxy::http_client::UpstreamResponse;
 use crate::proxy::relay::{pass_through, relay};
-use crate::proxy::response::{self, Response, full_body, header_text};
+use crate::proxy::response::{self, Response, full_body, sanitised_header_value};
 use crate::proxy::{Proxy, Request};
 
-pub(super) const ADAPTER: Adapter =
-    Adapter { port: Port::HuggingFace, claims: |_| true, handle: |proxy, request| Box::pin(handle(proxy, request)) };
+pub(super) const ADAPTER: Adapter = Adapter {
+    port: PortRole::HuggingFace,
+    claims: |_| true,
+    handle: |proxy, request| Box::pin(handle(proxy, request)),
+};
 
-const COMMIT: HeaderName = HeaderName::from_static("x-repo-commit");
+const COMMIT_HEADER: HeaderName = HeaderName::from_static("x-repo-commit");
 
-/// The client downloads larger files only with Xet, its own protocol, so they are left to the Hub.
-const MAX_FILE_BYTES: u64 = 50_000_000_000;
+/// The size of the largest cacheable file. The Hugging Face client downloads larger files only with Xet, its own
+/// protocol, so those files bypass the cache.
+const CACHEABLE_FILE_BYTES_MAX: u64 = 50_000_000_000;
 
-/// The limit for one page of a repository's listing, which has up to 1,000 entries.
-const MAX_LISTING_BYTES: usize = 8 * 1024 * 1024;
+/// The maximum size of one page of a repository's file listing. A page has up to 1,000 entries.
+const FILE_LISTING_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// A large file at a fixed commit.
+/// A file in the Hub's large-file storage, at a fixed commit of its repository.
 #[derive(Debug, PartialEq, Eq)]
 struct LargeFile {
     digest: Digest,
@@ -44,13 +48,14 @@ struct LargeFile {
 }
 
 async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
-    let file = LargeFile::from_local_path(request.uri().path()).filter(|_| is_download(&request));
+    let file = LargeFile::from_path_on_proxy(request.uri().path()).filter(|_| is_get_or_head(&request));
     let path = file.as_ref().map_or(path_and_query(&request), |file| &file.path);
     let Ok(url) = Url::from_parts(true, &proxy.hub, path) else { return response::empty(StatusCode::BAD_REQUEST) };
     match file {
         Some(file) if request.method() == Method::HEAD => file.head_response(),
         Some(file) => {
-            let content = Content { length: Some(file.size), ..Content::by_digest(file.digest, url.clone()) };
+            let content =
+                VerifiableContent { length: Some(file.size), ..VerifiableContent::by_digest(file.digest, url.clone()) };
             deliver_or_redirect(&proxy, &request, &url, Ok(content)).await
         }
         None => match relay_to_hub(&proxy, request, &url).await {
@@ -62,7 +67,8 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
 
 async fn relay_to_hub(proxy: &Proxy, mut request: Request, url: &Url) -> Result<Response, Failure> {
     let (headers, path) = (request.headers().clone(), url.path());
-    let is_cacheable = is_download(&request) && !headers.contains_key(RANGE) && restarts_after_200(&headers);
+    let is_cacheable =
+        is_get_or_head(&request) && !headers.contains_key(RANGE) && client_restarts_download_after_200(&headers);
     let is_listing =
         is_cacheable && request.method() == Method::GET && path.starts_with("/api/") && path.contains("/tree/");
     if is_listing {
@@ -70,15 +76,15 @@ async fn relay_to_hub(proxy: &Proxy, mut request: Request, url: &Url) -> Result<
     }
     let mut upstream = relay(proxy, request, url).await?;
     if let Some(file) = LargeFile::from_response(&upstream).filter(|_| is_cacheable)
-        && is_public(proxy, &file, url, &headers).await?
+        && is_file_public(proxy, &file, url, &headers).await?
     {
         upstream.body.discard().await;
         let mut response = response::empty(StatusCode::TEMPORARY_REDIRECT);
-        response.headers_mut().insert(LOCATION, header_text(&file.local_path()));
+        response.headers_mut().insert(LOCATION, sanitised_header_value(&file.path_on_proxy()));
         return Ok(response);
     }
     if let Some(local_host) = headers.get(HOST).and_then(|host| host.to_str().ok()) {
-        point_links_at(
+        rewrite_hub_links_to_proxy(
             &mut upstream.headers,
             &format!("https://{}/", url.authority()),
             &format!("http://{local_host}/"),
@@ -90,10 +96,10 @@ async fn relay_to_hub(proxy: &Proxy, mut request: Request, url: &Url) -> Result<
     }
 }
 
-/// Returns whether the Hub offers `file` to a client without the credentials in `headers`.
-/// Fails if the Hub gives no clear response. Guessing "private" would send the client to the Hub's storage, where it
-/// could resume a download whose start came from a node.
-async fn is_public(proxy: &Proxy, file: &LargeFile, url: &Url, headers: &HeaderMap) -> Result<bool, Failure> {
+/// Returns whether the Hub also serves `file` without the credentials in `headers`. Fails if the Hub gives no clear
+/// response, because assuming that the file is private is unsafe: the client would be sent to the Hub's storage, and
+/// could resume a download there whose unverified first bytes came from a node.
+async fn is_file_public(proxy: &Proxy, file: &LargeFile, url: &Url, headers: &HeaderMap) -> Result<bool, Failure> {
     if !headers.contains_key(AUTHORIZATION) && !headers.contains_key(COOKIE) && url.query().is_none() {
         return Ok(true);
     }
@@ -108,7 +114,7 @@ async fn is_public(proxy: &Proxy, file: &LargeFile, url: &Url, headers: &HeaderM
 /// Returns whether the client restarts a download when its range request gets status 200. Some versions of
 /// `huggingface_hub` append the whole file to the partial one instead, so they could not recover from a download that
 /// the proxy has aborted.
-fn restarts_after_200(headers: &HeaderMap) -> bool {
+fn client_restarts_download_after_200(headers: &HeaderMap) -> bool {
     let agent = headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default();
     let Some((_, version)) = agent.split_once("hf_hub/") else { return true };
     let version: Vec<u32> = version.split(['.', ';']).map_while(|number| number.parse().ok()).collect();
@@ -117,7 +123,7 @@ fn restarts_after_200(headers: &HeaderMap) -> bool {
 
 /// Rewrites links to the Hub, such as the link to a listing's next page, to point at the proxy, so that the client
 /// keeps its token.
-fn point_links_at(headers: &mut HeaderMap, hub: &str, local: &str) {
+fn rewrite_hub_links_to_proxy(headers: &mut HeaderMap, hub: &str, local: &str) {
     for (name, value) in headers.iter_mut() {
         let rewritten = match value.to_str() {
             Ok(links) if name == LINK => links.replace(&format!("<{hub}"), &format!("<{local}")),
@@ -130,21 +136,21 @@ fn point_links_at(headers: &mut HeaderMap, hub: &str, local: &str) {
     }
 }
 
-/// Returns a repository's listing with Xet hashes removed. With such a hash, the client would download the file without
-/// requesting it from the proxy. A file that is not cached still uses Xet, because the response to its HEAD request
-/// keeps the hash.
+/// Returns a repository's file listing without the hashes for Xet, the Hub's own download protocol. With a Xet hash,
+/// the client would download the file without requesting it from the local proxy. A file that is not cacheable still
+/// uses Xet, because the response to its HEAD request keeps the hash.
 async fn listing_without_xet_hashes(proxy: &Proxy, upstream: UpstreamResponse) -> Result<Response, Failure> {
     let UpstreamResponse { mut headers, body, .. } = upstream;
-    let mut listing = body.read_to_end(MAX_LISTING_BYTES, &proxy.memory).await?;
+    let mut listing = body.read_to_end(FILE_LISTING_BYTES_MAX, &proxy.memory).await?;
     if let Ok(mut entries) = serde_json::from_slice::<Vec<Map<String, Value>>>(&listing) {
         for entry in &mut entries {
-            if entry.get("size").and_then(Value::as_u64).is_some_and(|size| size <= MAX_FILE_BYTES) {
+            if entry.get("size").and_then(Value::as_u64).is_some_and(|size| size <= CACHEABLE_FILE_BYTES_MAX) {
                 entry.remove("xetHash");
             }
         }
         let rewritten = serde_json::to_vec(&entries);
         let rewritten = rewritten.map_err(|error| Failure::new(FailureKind::InvalidContent, error.to_string()))?;
-        listing = proxy.memory.admit(rewritten)?;
+        listing = proxy.memory.charge_buffer(rewritten)?;
     }
     imirror_common::headers::strip_hop_by_hop(&mut headers);
     headers.insert(CONTENT_LENGTH, listing.len().into());
@@ -154,24 +160,26 @@ async fn listing_without_xet_hashes(proxy: &Proxy, upstream: UpstreamResponse) -
 }
 
 impl LargeFile {
-    /// Reads the Hub's redirect to its storage. A small file has a Git hash instead of a SHA-256, and is not cached.
+    /// Reads a file's digest, size and commit from the Hub's redirect to its storage. Returns `None` for a small file,
+    /// which has a Git hash instead of a SHA-256 and is not cached.
     fn from_response(response: &UpstreamResponse) -> Option<Self> {
         let header = |name: &str| response.headers.get(name)?.to_str().ok();
         let (repository, _, file) =
             split_file_path(response.url.path()).filter(|_| response.status.is_redirection())?;
-        let commit = header(COMMIT.as_str()).filter(|commit| commit.bytes().all(|byte| byte.is_ascii_hexdigit()))?;
+        let commit =
+            header(COMMIT_HEADER.as_str()).filter(|commit| commit.bytes().all(|byte| byte.is_ascii_hexdigit()))?;
         Some(Self {
             digest: Digest::from_hex(Algorithm::Sha256, header("x-linked-etag")?.trim_matches('"'))?,
-            size: header("x-linked-size")?.parse().ok().filter(|size| (1..=MAX_FILE_BYTES).contains(size))?,
+            size: header("x-linked-size")?.parse().ok().filter(|size| (1..=CACHEABLE_FILE_BYTES_MAX).contains(size))?,
             path: format!("{repository}/resolve/{commit}/{file}"),
         })
     }
 
-    fn local_path(&self) -> String {
+    fn path_on_proxy(&self) -> String {
         format!("/-/file/{}/{}{}", self.digest.hex(), self.size, self.path)
     }
 
-    fn from_local_path(path: &str) -> Option<Self> {
+    fn from_path_on_proxy(path: &str) -> Option<Self> {
         let (digest, rest) = path.strip_prefix("/-/file/")?.split_once('/')?;
         let (size, path) = rest.split_at(rest.find('/')?);
         Some(Self { digest: Digest::from_hex(Algorithm::Sha256, digest)?, size: size.parse().ok()?, path: path.into() })
@@ -181,9 +189,9 @@ impl LargeFile {
         let commit = split_file_path(&self.path).map_or("", |(_, commit, _)| commit);
         let mut response = response::empty(StatusCode::OK);
         response.headers_mut().extend([
-            (ETAG, header_text(&format!("\"{}\"", self.digest.hex()))),
+            (ETAG, sanitised_header_value(&format!("\"{}\"", self.digest.hex()))),
             (CONTENT_LENGTH, self.size.into()),
-            (COMMIT, header_text(commit)),
+            (COMMIT_HEADER, sanitised_header_value(commit)),
         ]);
         response
     }

@@ -14,16 +14,18 @@ use imirror_common::registry::{
 };
 use imirror_common::url::Url;
 
-use super::{Adapter, Port, is_download, path_and_query};
-use crate::proxy::deliver::{Content, deliver, fetch_verified, forwarded_headers, is_deliverable};
+use super::{Adapter, PortRole, is_get_or_head, path_and_query};
+use crate::proxy::deliver::{
+    VerifiableContent, deliver, fetch_verified_into_memory, forwarded_headers, is_whole_file_or_resume_request,
+};
 use crate::proxy::failure::{Failure, FailureKind};
 use crate::proxy::relay::pass_through;
-use crate::proxy::response::{self, Response, SOURCE, header_text};
+use crate::proxy::response::{self, Response, SOURCE_HEADER, sanitised_header_value};
 use crate::proxy::{Proxy, Request};
 
 pub(super) const ADAPTER: Adapter = Adapter {
-    port: Port::Main,
-    claims: |request| is_download(request) && request.uri().path().starts_with("/v2/"),
+    port: PortRole::Main,
+    claims: |request| is_get_or_head(request) && request.uri().path().starts_with("/v2/"),
     handle: |proxy, request| Box::pin(handle(proxy, request)),
 };
 
@@ -36,45 +38,55 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
         _ => return response::empty(StatusCode::NOT_FOUND),
     };
     let result = match RegistryPath::parse(url.path()).map(|path| (path.kind, path.digest())) {
-        Some((ResourceKind::Blob, Some(digest))) => return blob(&proxy, &request, &url, digest).await,
-        Some((ResourceKind::Manifest, Some(digest))) => manifest(&proxy, &request, &url, digest).await,
-        Some((ResourceKind::Manifest, None)) => tagged_manifest(&proxy, &request, &url).await,
-        _ => Err(Failure::declined("only manifests and blobs are cached")),
+        Some((ResourceKind::Blob, Some(digest))) => return serve_blob(&proxy, &request, &url, digest).await,
+        Some((ResourceKind::Manifest, Some(digest))) => serve_manifest_by_digest(&proxy, &request, &url, digest).await,
+        Some((ResourceKind::Manifest, None)) => serve_manifest_by_tag(&proxy, &request, &url).await,
+        _ => Err(Failure::declined("only image manifests and blobs are cached")),
     };
     result.unwrap_or_else(|failure| failure.into_response(&url, StatusCode::NOT_FOUND))
 }
 
 /// Resolves a tag with HEAD, which Docker Hub does not count as a pull, and serves that manifest.
-async fn tagged_manifest(proxy: &Arc<Proxy>, request: &Request, url: &Url) -> Result<Response, Failure> {
-    // Decline if no node is available, because podman stays with the mirror that served the first manifest.
+async fn serve_manifest_by_tag(proxy: &Arc<Proxy>, request: &Request, url: &Url) -> Result<Response, Failure> {
+    // Decline if no node is available, because podman downloads the whole image from the mirror that served the first
+    // manifest.
     proxy.nodes.get(Some(url)).await.map_err(Failure::declined)?;
     let mut headers = forwarded_headers(request.headers());
     headers.entry(ACCEPT).or_insert(HeaderValue::from_static(MANIFEST_MEDIA_TYPES));
-    let response = proxy.fetch_anonymously(Method::HEAD, url, headers).await?.require(StatusCode::OK).await?;
+    let response = proxy.fetch_anonymously(Method::HEAD, url, headers).await?.require_status(StatusCode::OK).await?;
     let resolve = || {
         let digest = response.headers.get(CONTENT_DIGEST)?.to_str().ok()?;
         let url = url.with_path_and_query(&format!("{}/{digest}", url.path().rsplit_once('/')?.0)).ok()?;
         Some((Digest::parse(digest).filter(|digest| digest.content_key().is_some())?, url))
     };
-    let (digest, url) = resolve().ok_or_else(|| invalid("the registry does not state the digest of the tag"))?;
-    manifest(proxy, request, &url, digest).await
+    let (digest, url) =
+        resolve().ok_or_else(|| invalid_content_failure("the registry sent no digest for the image tag"))?;
+    serve_manifest_by_digest(proxy, request, &url, digest).await
 }
 
-async fn manifest(proxy: &Arc<Proxy>, request: &Request, url: &Url, digest: Digest) -> Result<Response, Failure> {
-    let digest_header = header_text(&digest.to_string());
-    let (bytes, source) = fetch_verified(proxy, request, content(url, digest), RegistryPath::MANIFEST_MAX).await?;
+async fn serve_manifest_by_digest(
+    proxy: &Arc<Proxy>,
+    request: &Request,
+    url: &Url,
+    digest: Digest,
+) -> Result<Response, Failure> {
+    let digest_header = sanitised_header_value(&digest.to_string());
+    let (bytes, source) =
+        fetch_verified_into_memory(proxy, request, registry_content(url, digest), RegistryPath::MANIFEST_BYTES_MAX)
+            .await?;
     // The digest does not cover a node's headers, so the media type is taken from the manifest itself.
-    let media_type = manifest_media_type(&bytes).ok_or_else(|| invalid("the manifest has an unknown format"))?;
+    let media_type = manifest_media_type(&bytes)
+        .ok_or_else(|| invalid_content_failure("the image manifest has an unknown format"))?;
     let mut response = response::document(media_type, bytes);
-    response.headers_mut().extend([(CONTENT_DIGEST, digest_header), (SOURCE, source)]);
+    response.headers_mut().extend([(CONTENT_DIGEST, digest_header), (SOURCE_HEADER, source)]);
     Ok(response)
 }
 
-async fn blob(proxy: &Arc<Proxy>, request: &Request, url: &Url, digest: Digest) -> Response {
-    let digest_header = header_text(&digest.to_string());
-    let result = match is_deliverable(request) {
-        true => deliver(proxy, request, content(url, digest)).await,
-        false => part_of_blob(proxy, request, url).await,
+async fn serve_blob(proxy: &Arc<Proxy>, request: &Request, url: &Url, digest: Digest) -> Response {
+    let digest_header = sanitised_header_value(&digest.to_string());
+    let result = match is_whole_file_or_resume_request(request) {
+        true => deliver(proxy, request, registry_content(url, digest)).await,
+        false => relay_blob_head_or_range(proxy, request, url).await,
     };
     let failure = match result {
         Ok(mut response) => {
@@ -92,18 +104,19 @@ async fn blob(proxy: &Arc<Proxy>, request: &Request, url: &Url, digest: Digest) 
     response
 }
 
-/// Serves a HEAD request or a closed range from the registry. A redirect would fail, because the tool has no token.
-async fn part_of_blob(proxy: &Proxy, request: &Request, url: &Url) -> Result<Response, Failure> {
+/// Relays a HEAD request, or a request for a byte range with an end, to the registry. Redirecting the container tool
+/// would fail, because the tool has no registry token.
+async fn relay_blob_head_or_range(proxy: &Proxy, request: &Request, url: &Url) -> Result<Response, Failure> {
     let mut headers = forwarded_headers(request.headers());
     headers.extend(request.headers().get(RANGE).map(|range| (RANGE, range.clone())));
     let response = proxy.fetch_anonymously(request.method().clone(), url, headers).await?;
     let expected = if response.status == StatusCode::PARTIAL_CONTENT { response.status } else { StatusCode::OK };
-    Ok(pass_through(response.require(expected).await?))
+    Ok(pass_through(response.require_status(expected).await?))
 }
 
-fn content(url: &Url, digest: Digest) -> Content {
+fn registry_content(url: &Url, digest: Digest) -> VerifiableContent {
     // Registries take credentials only in headers, so an image's name is not examined for tokens.
-    Content {
+    VerifiableContent {
         digest,
         url: url.clone(),
         node_path: path_on_node(url).unwrap_or_default(),
@@ -112,6 +125,6 @@ fn content(url: &Url, digest: Digest) -> Content {
     }
 }
 
-fn invalid(message: &str) -> Failure {
+fn invalid_content_failure(message: &str) -> Failure {
     Failure::new(FailureKind::InvalidContent, message)
 }

@@ -1,5 +1,6 @@
-//! One adapter for each ecosystem. An adapter turns a tool's request into a digest and a URL, and leaves everything else
-//! to the origin. To add an ecosystem, add its file and a line in `ADAPTERS`.
+//! The local proxy's request handlers, one adapter for each package ecosystem. An adapter determines the digest and URL
+//! of the requested file, and sends requests that it cannot verify to the origin server. To add an ecosystem, add its
+//! file and a line in `ADAPTERS`.
 
 mod checks;
 mod conda;
@@ -17,7 +18,7 @@ use http::header::RANGE;
 use http::{HeaderMap, Method, StatusCode};
 use imirror_common::url::Url;
 
-use super::deliver::{Content, deliver, is_deliverable};
+use super::deliver::{VerifiableContent, deliver, is_whole_file_or_resume_request};
 use super::failure::Failure;
 use super::response::{self, Response};
 use super::{Proxy, Request};
@@ -33,52 +34,53 @@ const ADAPTERS: &[Adapter] = &[
     python::ADAPTER,
 ];
 
-/// The ports with their names, in the order of the socket unit's `ListenStream=` lines.
-const PORTS: [(Port, &str); 2] = [(Port::Main, "main"), (Port::HuggingFace, "huggingface")];
+/// The role and name of each listening port, in the order of the systemd socket unit's `ListenStream=` lines.
+const PORT_ROLE_NAMES: [(PortRole, &str); 2] = [(PortRole::Main, "main"), (PortRole::HuggingFace, "huggingface")];
 
-/// The role of a listening socket. A tool whose endpoint cannot have a path needs a port of its own.
+/// The role of a listening socket. Most tools share the main port and are told apart by a path prefix. A tool whose
+/// endpoint URL cannot have a path needs a port of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Port {
+pub(super) enum PortRole {
     Main,
     HuggingFace,
 }
 
-impl Port {
-    pub(super) fn named(name: &str) -> Option<Self> {
-        PORTS.iter().find(|(_, known)| *known == name).map(|(port, _)| *port)
+impl PortRole {
+    pub(super) fn from_name(name: &str) -> Option<Self> {
+        PORT_ROLE_NAMES.iter().find(|(_, known)| *known == name).map(|(port, _)| *port)
     }
 
-    pub(super) fn at_position(index: usize) -> Option<Self> {
-        PORTS.get(index).map(|(port, _)| *port)
+    pub(super) fn from_socket_index(index: usize) -> Option<Self> {
+        PORT_ROLE_NAMES.get(index).map(|(port, _)| *port)
     }
 }
 
 struct Adapter {
-    port: Port,
+    port: PortRole,
     /// Returns whether this adapter handles the request.
     claims: fn(&Request) -> bool,
     handle: fn(Arc<Proxy>, Request) -> BoxFuture<'static, Response>,
 }
 
-pub(super) async fn handle(proxy: Arc<Proxy>, port: Port, request: Request) -> Response {
+pub(super) async fn handle(proxy: Arc<Proxy>, port: PortRole, request: Request) -> Response {
     let adapter = ADAPTERS.iter().find(|adapter| adapter.port == port && (adapter.claims)(&request));
     match adapter {
         Some(adapter) => (adapter.handle)(proxy, request).await,
-        None if is_download(&request) => response::empty(StatusCode::NOT_FOUND),
+        None if is_get_or_head(&request) => response::empty(StatusCode::NOT_FOUND),
         None => response::empty(StatusCode::METHOD_NOT_ALLOWED),
     }
 }
 
-/// Delivers `content`. If there is none or its delivery fails, redirects the tool to the origin's `url`, unless the
-/// tool is resuming a download: the bytes that the tool already has may be forged, and it would keep them if it resumed
-/// from the origin.
+/// Delivers `content`. If `content` is an error or its delivery fails, redirects the client to the origin's `url`. A
+/// client that is resuming a download gets 502 instead: the bytes that it already has may be forged, and it would keep
+/// them if it resumed from the origin.
 async fn deliver_or_redirect(
     proxy: &Arc<Proxy>,
     request: &Request,
     url: &Url,
-    content: Result<Content, Failure>,
+    content: Result<VerifiableContent, Failure>,
 ) -> Response {
-    let is_resuming = is_deliverable(request) && request.headers().contains_key(RANGE);
+    let is_resuming = is_whole_file_or_resume_request(request) && request.headers().contains_key(RANGE);
     match async { deliver(proxy, request, content?).await }.await {
         Ok(response) => response,
         Err(failure) if is_resuming => failure.into_response(url, StatusCode::BAD_GATEWAY),
@@ -89,10 +91,10 @@ async fn deliver_or_redirect(
 /// Downloads a file of up to `max_bytes` from its origin, without credentials.
 async fn fetch_small_file(proxy: &Proxy, url: &Url, max_bytes: usize) -> Result<Bytes, Failure> {
     let response = proxy.http.fetch(Method::GET, url, HeaderMap::new()).await?;
-    response.require(StatusCode::OK).await?.body.read_to_end(max_bytes, &proxy.memory).await
+    response.require_status(StatusCode::OK).await?.body.read_to_end(max_bytes, &proxy.memory).await
 }
 
-fn is_download(request: &Request) -> bool {
+fn is_get_or_head(request: &Request) -> bool {
     matches!(*request.method(), Method::GET | Method::HEAD)
 }
 
@@ -113,6 +115,6 @@ fn split_path(url: &Url) -> (Vec<&str>, &str) {
 }
 
 /// Returns the length of `url` without its last `segments` path segments, but with the slash before them.
-fn length_without(url: &Url, segments: usize) -> usize {
+fn url_length_without_last_segments(url: &Url, segments: usize) -> usize {
     url.as_str().rmatch_indices('/').nth(segments - 1).map_or(url.as_str().len(), |(index, _)| index + 1)
 }

@@ -13,17 +13,21 @@ use imirror_common::privacy::is_private;
 use imirror_common::redirect::resolve_reference;
 use imirror_common::url::Url;
 
-use super::{Adapter, Port, is_download, length_without, origin_url, path_and_query, split_path};
-use crate::proxy::deliver::{Content, deliver, forwarded_headers, is_deliverable, request_from_node};
+use super::{
+    Adapter, PortRole, is_get_or_head, origin_url, path_and_query, split_path, url_length_without_last_segments,
+};
+use crate::proxy::deliver::{
+    VerifiableContent, deliver, forwarded_headers, is_whole_file_or_resume_request, request_from_node,
+};
 use crate::proxy::failure::Failure;
 use crate::proxy::response::{self, Response};
 use crate::proxy::{Proxy, Request, spawn};
 
 pub(super) const ADAPTER: Adapter = Adapter {
-    port: Port::Main,
+    port: PortRole::Main,
     claims: |request| {
         let is_libostree = |agent: &HeaderValue| agent.as_bytes().starts_with(b"libostree/");
-        is_download(request)
+        is_get_or_head(request)
             && request.uri().path().starts_with("/HTTPS///")
             && request.headers().get(USER_AGENT).is_some_and(is_libostree)
     },
@@ -31,7 +35,7 @@ pub(super) const ADAPTER: Adapter = Adapter {
 };
 
 /// Maximum size of a delta's superblock, in bytes. libostree has a lower limit.
-const MAX_SUPERBLOCK_BYTES: usize = 16 * 1024 * 1024;
+const SUPERBLOCK_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// The first bytes of a superblock that is wrapped together with its signatures.
 const SIGNED_SUPERBLOCK_MAGIC: &[u8] = b"OSTSGNDT";
@@ -40,37 +44,45 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
     let Some(url) = origin_url(path_and_query(&request)) else { return response::empty(StatusCode::NOT_FOUND) };
     let (directories, name) = split_path(&url);
     let listed = match ostree_object_digest(&directories, name) {
-        Some(digest) => Some((digest, length_without(&url, 3))),
+        Some(digest) => Some((digest, url_length_without_last_segments(&url, 3))),
         None if is_ostree_delta_part(&directories, name) => {
-            proxy.digests.get(&url).map(|digest| (digest, length_without(&url, 4)))
+            proxy.digests.get(&url).map(|digest| (digest, url_length_without_last_segments(&url, 4)))
         }
         None => None,
     };
     let result = match listed {
-        _ if !is_deliverable(&request) => Err(Failure::declined("only a whole file can be verified")),
+        _ if !is_whole_file_or_resume_request(&request) => {
+            Err(Failure::declined("a HEAD or range request cannot be verified"))
+        }
         Some((digest, repository_length)) => {
-            let content =
-                Content { digest, url: url.clone(), node_path: url.path_on_cache(), repository_length, length: None };
+            let content = VerifiableContent {
+                digest,
+                url: url.clone(),
+                node_path: url.path_on_cache(),
+                repository_length,
+                length: None,
+            };
             deliver(&proxy, &request, content).await
         }
         None if name == "superblock" => serve_superblock(&proxy, &request, &url).await,
         None => {
             if name == "config" {
-                warm_up(&proxy, &url, forwarded_headers(request.headers()));
+                preconnect_to_origin(&proxy, &url, forwarded_headers(request.headers()));
             }
             return Failure::declined("the digest of this file is unknown").into_redirect(&url);
         }
     };
     result.unwrap_or_else(|failure| match failure.status() {
-        // libostree routinely tries files that do not exist.
+        // Do not log a 404, because libostree routinely requests files that do not exist.
         Some(StatusCode::NOT_FOUND) => response::empty(StatusCode::NOT_FOUND),
         _ => failure.into_response(&url, StatusCode::NOT_FOUND),
     })
 }
 
-/// Makes the node and the proxy connect to the origin in the background. libostree tests a mirror by requesting `config`
-/// and then reads the summary directly, so the first objects and superblocks need not wait for a TLS handshake.
-fn warm_up(proxy: &Arc<Proxy>, url: &Url, headers: HeaderMap) {
+/// Makes the node and the local proxy connect to the origin in the background, so that the first downloads need not
+/// wait for a TLS handshake. There is time for this after libostree has tested a mirror by requesting `config`, because
+/// libostree next reads the summary directly from the origin.
+fn preconnect_to_origin(proxy: &Arc<Proxy>, url: &Url, headers: HeaderMap) {
     let Ok(permit) = proxy.background_requests.clone().try_acquire_owned() else { return };
     let (proxy, url) = (proxy.clone(), url.clone());
     spawn(async move {
@@ -88,12 +100,13 @@ fn warm_up(proxy: &Arc<Proxy>, url: &Url, headers: HeaderMap) {
     });
 }
 
-/// Serves a superblock from the origin, and remembers the digests of its parts.
+/// Serves the superblock (the index) of an OSTree static delta from the origin, and remembers the digests of the
+/// delta's parts.
 async fn serve_superblock(proxy: &Proxy, request: &Request, url: &Url) -> Result<Response, Failure> {
     let response = proxy.http.fetch(Method::GET, url, forwarded_headers(request.headers())).await?;
     let superblock =
-        response.require(StatusCode::OK).await?.body.read_to_end(MAX_SUPERBLOCK_BYTES, &proxy.memory).await?;
-    for (number, digest) in part_digests(&superblock).unwrap_or_default().iter().enumerate() {
+        response.require_status(StatusCode::OK).await?.body.read_to_end(SUPERBLOCK_BYTES_MAX, &proxy.memory).await?;
+    for (number, digest) in parse_delta_part_digests(&superblock).unwrap_or_default().iter().enumerate() {
         if let Some(part) = resolve_reference(url, &number.to_string()) {
             proxy.digests.record(&part, Some(digest));
         }
@@ -101,32 +114,37 @@ async fn serve_superblock(proxy: &Proxy, request: &Request, url: &Url) -> Result
     Ok(response::document(HeaderValue::from_static("application/octet-stream"), superblock))
 }
 
-/// Maximum number of parts whose digests are read. Each part has up to 32 MB.
-const MAX_DELTA_PARTS: usize = 10_000;
+/// Maximum number of parts of a static delta whose digests are read from its superblock. Each part has up to 32 MB.
+const DELTA_PARTS_MAX: usize = 10_000;
 
 /// Returns the SHA-256 of each part that a superblock lists, or `None` if the superblock is malformed.
 ///
 /// A superblock is a GVariant tuple. It ends with the end offsets of its members of variable size, in reverse order. The
 /// list of parts is the sixth of those members, and ends with the end offsets of its elements. An element starts at a
 /// multiple of 8 with a version of 4 bytes, which is followed by the digest.
-fn part_digests(superblock: &[u8]) -> Option<Vec<Digest>> {
+fn parse_delta_part_digests(superblock: &[u8]) -> Option<Vec<Digest>> {
     let superblock = match superblock.starts_with(SIGNED_SUPERBLOCK_MAGIC) {
-        true => superblock.get(SIGNED_SUPERBLOCK_MAGIC.len()..offset_from_end(superblock, 0)?)?,
+        true => superblock.get(SIGNED_SUPERBLOCK_MAGIC.len()..read_gvariant_offset_from_end(superblock, 0)?)?,
         false => superblock,
     };
-    let parts = superblock
-        .get(offset_from_end(superblock, 4)?.checked_next_multiple_of(8)?..offset_from_end(superblock, 5)?)?;
-    let count = parts.len().checked_sub(offset_from_end(parts, 0)?)? / offset_width(parts);
+    let parts = superblock.get(
+        read_gvariant_offset_from_end(superblock, 4)?.checked_next_multiple_of(8)?
+            ..read_gvariant_offset_from_end(superblock, 5)?,
+    )?;
+    let count = parts.len().checked_sub(read_gvariant_offset_from_end(parts, 0)?)? / offset_width(parts);
     let digest = |number: usize| {
-        let start =
-            if number == 0 { 0 } else { offset_from_end(parts, count - number)?.checked_next_multiple_of(8)? };
+        let start = if number == 0 {
+            0
+        } else {
+            read_gvariant_offset_from_end(parts, count - number)?.checked_next_multiple_of(8)?
+        };
         Digest::new(Algorithm::Sha256, parts.get(start..)?.get(4..36)?)
     };
-    (0..count.min(MAX_DELTA_PARTS)).map(digest).collect()
+    (0..count.min(DELTA_PARTS_MAX)).map(digest).collect()
 }
 
-/// Reads an offset from the end of a GVariant container. Index 0 is the last one.
-fn offset_from_end(container: &[u8], index: usize) -> Option<usize> {
+/// Reads one of the framing offsets at the end of a GVariant container. Index 0 is the last offset.
+fn read_gvariant_offset_from_end(container: &[u8], index: usize) -> Option<usize> {
     let bytes = container.rchunks_exact(offset_width(container)).nth(index)?;
     Some(bytes.iter().rev().fold(0, |offset, byte| offset << 8 | usize::from(*byte)))
 }

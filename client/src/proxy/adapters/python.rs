@@ -13,26 +13,28 @@ use http::header::{
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use imirror_common::digest::Digest;
-use imirror_common::index_page::{LinkRoute, LinkedFile, MAX_PAGE_BYTES, decompress_page, rewrite_links};
+use imirror_common::index_page::{INDEX_PAGE_BYTES_MAX, LinkRoute, LinkedFile, decompress_page, rewrite_links};
 use imirror_common::layout::python_file_digest;
 use imirror_common::url::{KeyHash, Url};
 
-use super::{Adapter, Port, is_download, length_without, origin_url, path_and_query, split_path};
-use crate::proxy::deliver::{Content, deliver, forwarded_headers};
+use super::{
+    Adapter, PortRole, is_get_or_head, origin_url, path_and_query, split_path, url_length_without_last_segments,
+};
+use crate::proxy::deliver::{VerifiableContent, deliver, forwarded_headers};
 use crate::proxy::failure::{Failure, FailureKind};
 use crate::proxy::http_client::with_timeout;
 use crate::proxy::page_cache::{Page, PageHeaders};
-use crate::proxy::response::{self, Response, header_text};
+use crate::proxy::response::{self, Response, sanitised_header_value};
 use crate::proxy::{Proxy, Request};
 
 pub(super) const ADAPTER: Adapter = Adapter {
-    port: Port::Main,
-    claims: |request| is_download(request) && request.uri().path().starts_with("/HTTPS///"),
+    port: PortRole::Main,
+    claims: |request| is_get_or_head(request) && request.uri().path().starts_with("/HTTPS///"),
     handle: |proxy, request| Box::pin(handle(proxy, request)),
 };
 
 /// Timeout for downloading a whole index page.
-const PAGE_TIMEOUT: Duration = Duration::from_secs(300);
+const INDEX_PAGE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The suffix of the file next to a wheel from which installers read its dependencies.
 const METADATA_SUFFIX: &str = ".metadata";
@@ -55,11 +57,11 @@ async fn serve_file(proxy: &Arc<Proxy>, request: &Request, url: &Url) -> Result<
     let digest = digest_in_path(url).or_else(|| proxy.digests.get(url));
     let digest = digest.ok_or_else(|| Failure::declined("the digest of this file is unknown"))?;
     let has_digest_directories = python_file_digest(&split_path(url).0).is_some();
-    let repository_length = length_without(url, if has_digest_directories { 4 } else { 1 });
+    let repository_length = url_length_without_last_segments(url, if has_digest_directories { 4 } else { 1 });
     deliver(
         proxy,
         request,
-        Content { digest, url: url.clone(), node_path: url.path_on_cache(), repository_length, length: None },
+        VerifiableContent { digest, url: url.clone(), node_path: url.path_on_cache(), repository_length, length: None },
     )
     .await
 }
@@ -72,39 +74,41 @@ fn digest_in_path(url: &Url) -> Option<Digest> {
 
 async fn serve_page(proxy: &Arc<Proxy>, request: &Request, url: &Url) -> Result<Response, Failure> {
     let fetch = fetch_page(proxy, url, forwarded_headers(request.headers()));
-    let Page { headers, body } = with_timeout(PAGE_TIMEOUT, FailureKind::Interrupted, url, fetch).await?;
-    let base = Url::parse(&headers.url).map_err(invalid)?;
+    let Page { headers, body } = with_timeout(INDEX_PAGE_TIMEOUT, FailureKind::Interrupted, url, fetch).await?;
+    let base = Url::parse(&headers.url).map_err(invalid_content_failure)?;
     let permit = proxy.parsing.clone().acquire_owned().await;
     let (shared, is_gzip) = (proxy.clone(), headers.is_gzip);
     let rewrite = move || {
         let _permit = permit;
-        let text = if is_gzip { Bytes::from(decompress_page(&body).map_err(invalid)?) } else { body };
-        let page = rewrite_links(&text, &base, |file| route_link(&shared, &file)).map_err(invalid)?;
+        let text = if is_gzip { Bytes::from(decompress_page(&body).map_err(invalid_content_failure)?) } else { body };
+        let page = rewrite_links(&text, &base, |file| route_link_and_record_digests(&shared, &file))
+            .map_err(invalid_content_failure)?;
         drop(text);
-        shared.memory.admit(page)
+        shared.memory.charge_buffer(page)
     };
-    let page = tokio::task::spawn_blocking(rewrite).await.map_err(invalid)??;
-    let mut response = response::document(header_text(headers.content_type.as_deref().unwrap_or("text/html")), page);
-    // A browser must not run any server's scripts with access to the proxy.
+    let page = tokio::task::spawn_blocking(rewrite).await.map_err(invalid_content_failure)??;
+    let mut response =
+        response::document(sanitised_header_value(headers.content_type.as_deref().unwrap_or("text/html")), page);
+    // Sandbox the page, so that a browser cannot run an index server's scripts with access to the local proxy.
     response.headers_mut().insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
-    response.headers_mut().extend(headers.cache_control.map(|value| (CACHE_CONTROL, header_text(&value))));
+    response.headers_mut().extend(headers.cache_control.map(|value| (CACHE_CONTROL, sanitised_header_value(&value))));
     Ok(response)
 }
 
-/// Returns the current page, compressed if the index supports that. A cached page is revalidated.
+/// Returns the current index page, compressed if the package index supports gzip. A cached page is revalidated first.
 async fn fetch_page(proxy: &Arc<Proxy>, url: &Url, mut headers: HeaderMap) -> Result<Page, Failure> {
     let formats: Vec<_> = headers.get_all(ACCEPT).iter().collect();
     let key = KeyHash::of(format!("{url} {formats:?}").as_bytes());
     let cached = proxy.pages.load(key, &proxy.memory).await;
     headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
     let etag = cached.as_ref().and_then(|page| page.headers.etag.as_deref());
-    headers.extend(etag.map(|etag| (IF_NONE_MATCH, header_text(etag))));
+    headers.extend(etag.map(|etag| (IF_NONE_MATCH, sanitised_header_value(etag))));
     let response = proxy.http.fetch(Method::GET, url, headers).await?;
     if let Some(mut page) = cached.filter(|_| response.status == StatusCode::NOT_MODIFIED) {
         page.headers.url = response.url.to_string();
         return Ok(page);
     }
-    let response = response.require(StatusCode::OK).await?;
+    let response = response.require_status(StatusCode::OK).await?;
     let text = |name: HeaderName| response.headers.get(name)?.to_str().ok().map(str::to_owned);
     let headers = PageHeaders {
         url: response.url.to_string(),
@@ -113,11 +117,12 @@ async fn fetch_page(proxy: &Arc<Proxy>, url: &Url, mut headers: HeaderMap) -> Re
         cache_control: text(CACHE_CONTROL),
         is_gzip: text(CONTENT_ENCODING).is_some_and(|coding| !coding.eq_ignore_ascii_case("identity")),
     };
-    let page = Page { headers, body: response.body.read_to_end(MAX_PAGE_BYTES, &proxy.memory).await? };
+    let page = Page { headers, body: response.body.read_to_end(INDEX_PAGE_BYTES_MAX, &proxy.memory).await? };
     let forbids_caching = page.headers.cache_control.as_ref().is_some_and(|value| value.contains("no-store"));
     if page.headers.etag.is_some() && !forbids_caching {
         let (proxy, page) = (proxy.clone(), page.clone());
-        // Waiting takes less than a millisecond for most pages, and the page is then cached before the tool exits.
+        // Wait until the page is written to the page cache, so that it is cached before pip or uv exits. For most pages
+        // the write takes less than a millisecond.
         let _ = tokio::task::spawn_blocking(move || proxy.pages.store(key, &page)).await;
     }
     Ok(page)
@@ -125,7 +130,7 @@ async fn fetch_page(proxy: &Arc<Proxy>, url: &Url, mut headers: HeaderMap) -> Re
 
 /// Returns whether a link should point at the proxy, which it does if the linked file can be verified. Remembers the
 /// file's digests for the requests that follow.
-fn route_link(proxy: &Proxy, file: &LinkedFile) -> LinkRoute {
+fn route_link_and_record_digests(proxy: &Proxy, file: &LinkedFile) -> LinkRoute {
     if file.digest.is_none() || !file.url.is_https() || file.url.query().is_some() {
         return LinkRoute::Direct;
     }
@@ -138,6 +143,6 @@ fn route_link(proxy: &Proxy, file: &LinkedFile) -> LinkRoute {
     LinkRoute::Cache
 }
 
-fn invalid(error: impl std::fmt::Display) -> Failure {
+fn invalid_content_failure(error: impl std::fmt::Display) -> Failure {
     Failure::new(FailureKind::InvalidContent, error.to_string())
 }

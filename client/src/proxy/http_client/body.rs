@@ -13,9 +13,10 @@ use super::with_timeout;
 use crate::proxy::failure::{Failure, FailureKind};
 use crate::proxy::memory::MemoryBudget;
 
-/// How many bytes of an unwanted body are read, and for how long, so that its connection can be reused.
-const MAX_DISCARDED_BYTES: usize = 16 * 1024;
-const DISCARD_TIMEOUT: Duration = Duration::from_millis(100);
+/// An unwanted response body is read to its end so that its connection can be reused, but only up to this size and for
+/// at most `BODY_DISCARD_TIMEOUT`.
+const DISCARDED_BODY_BYTES_MAX: usize = 16 * 1024;
+const BODY_DISCARD_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A response body. Its connection is reused if the body is read to its end, and closed otherwise.
 pub(in crate::proxy) struct ResponseBody {
@@ -41,7 +42,7 @@ impl ResponseBody {
         self.timeout = timeout;
     }
 
-    /// Returns the announced length in bytes.
+    /// Returns the body's length in bytes, if the server has announced it.
     pub(in crate::proxy) fn length(&self) -> Option<u64> {
         self.length
     }
@@ -82,15 +83,15 @@ impl ResponseBody {
         let (mut bytes, mut reservation) = (Vec::new(), memory.empty_reservation());
         while let Some(piece) = self.next_piece().await? {
             if self.length.unwrap_or((bytes.len() + piece.len()) as u64) > max_bytes as u64 {
-                return Err(self.too_long(max_bytes as u64));
+                return Err(self.size_limit_failure(max_bytes as u64));
             }
             reservation.grow(piece.len())?;
             bytes.extend_from_slice(&piece);
         }
-        Ok(reservation.attach_to(bytes))
+        Ok(reservation.attach_to_buffer(bytes))
     }
 
-    pub(in crate::proxy) fn too_long(&self, max_bytes: u64) -> Failure {
+    pub(in crate::proxy) fn size_limit_failure(&self, max_bytes: u64) -> Failure {
         Failure::new(
             FailureKind::InvalidContent,
             format!("the response from {} exceeds {max_bytes} bytes", self.server()),
@@ -99,8 +100,8 @@ impl ResponseBody {
 
     /// Drops an unwanted body, but keeps its connection if the body is short.
     pub(in crate::proxy) async fn discard(self) {
-        let budget = MemoryBudget::new(MAX_DISCARDED_BYTES);
-        let _ = tokio::time::timeout(DISCARD_TIMEOUT, self.read_to_end(MAX_DISCARDED_BYTES, &budget)).await;
+        let budget = MemoryBudget::new(DISCARDED_BODY_BYTES_MAX);
+        let _ = tokio::time::timeout(BODY_DISCARD_TIMEOUT, self.read_to_end(DISCARDED_BODY_BYTES_MAX, &budget)).await;
     }
 
     fn release_connection(&mut self) {

@@ -28,7 +28,7 @@ use tower_service::Service;
 
 use super::with_timeout;
 use crate::proxy::failure::{Failure, FailureKind};
-use crate::proxy::node_choice::NodeChoice;
+use crate::proxy::node_choice::NodeSelector;
 use crate::proxy::response::Body;
 use crate::proxy::spawn;
 
@@ -38,25 +38,26 @@ const LAN_CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Timeout for connecting to an origin, including TLS. pip gives up after 15 seconds, and must be redirected earlier.
 const ORIGIN_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a direct connection is tried before a tunnel is tried as well. Without internet access, connection attempts
-/// often hang instead of failing.
-const TUNNEL_DELAY: Duration = Duration::from_secs(2);
+/// How long a direct connection to an origin is tried before a CONNECT tunnel through a node is tried as well. Without
+/// internet access, connection attempts often hang instead of failing.
+const TUNNEL_FALLBACK_DELAY: Duration = Duration::from_secs(2);
 
-/// For this long after a tunnel was needed, tunnels are tried without the delay.
+/// For this long after an origin had to be reached through a node's CONNECT tunnel, new connections try a tunnel at
+/// once, without waiting for the direct attempt.
 const TUNNEL_PREFERENCE_PERIOD: Duration = Duration::from_secs(60);
 
 /// How long sent data can remain unacknowledged before a connection is considered dead.
-const UNACKNOWLEDGED_TIMEOUT: Duration = Duration::from_secs(60);
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Maximum size of a connection's buffers, and so of a response's headers, in bytes.
-const MAX_BUFFER_BYTES: usize = 256 * 1024;
+/// Maximum size of a connection's buffers, in bytes. This also limits the size of a response's headers.
+const CONNECTION_BUFFER_BYTES_MAX: usize = 256 * 1024;
 
 type ConnectError = Box<dyn Error + Send + Sync>;
 
 pub(in crate::proxy) struct Connector {
     tcp: HttpConnector,
     upstream_proxies: Matcher,
-    nodes: Arc<NodeChoice>,
+    nodes: Arc<NodeSelector>,
     tunnel_needed_at: Mutex<Option<Instant>>,
     fixed_tls: Option<Arc<ClientConfig>>,
     /// The TLS configuration for the machine's trust store, which is loaded on first use.
@@ -67,12 +68,12 @@ impl Connector {
     pub(in crate::proxy) fn new(
         upstream_proxies: Matcher,
         fixed_tls: Option<Arc<ClientConfig>>,
-        nodes: Arc<NodeChoice>,
+        nodes: Arc<NodeSelector>,
     ) -> Self {
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
-        tcp.set_tcp_user_timeout(Some(UNACKNOWLEDGED_TIMEOUT));
+        tcp.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT));
         let (tunnel_needed_at, machine_tls) = Default::default();
         Self { tcp, upstream_proxies, nodes, tunnel_needed_at, fixed_tls, machine_tls }
     }
@@ -82,16 +83,16 @@ impl Connector {
         let connect = async {
             let server: Uri = format!("{}://{}/", url.scheme(), url.authority()).parse()?;
             if url.is_https() {
-                let (stream, tls) = tokio::try_join!(self.reach_origin(&server), self.tls_config())?;
+                let (stream, tls) = tokio::try_join!(self.connect_to_origin(&server), self.tls_config())?;
                 let stream =
                     TlsConnector::from(tls).connect(ServerName::try_from(url.host().to_owned())?, stream).await;
                 if stream.is_err() {
                     // Reload the trust store next time, in case the administrator adds a certificate authority.
                     *self.machine_tls.lock().await = None;
                 }
-                start_http(stream?).await
+                start_http_connection(stream?).await
             } else {
-                start_http(self.connect_directly(&server).await?).await
+                start_http_connection(self.connect_directly(&server).await?).await
             }
         };
         let connect = connect.map(|result: Result<_, ConnectError>| {
@@ -103,8 +104,9 @@ impl Connector {
         with_timeout(timeout, FailureKind::NoResponse, url, connect.boxed()).await
     }
 
-    async fn reach_origin(&self, origin: &Uri) -> Result<TcpStream, ConnectError> {
-        // If the machine's proxy refuses an origin, no node is used to get around it.
+    async fn connect_to_origin(&self, origin: &Uri) -> Result<TcpStream, ConnectError> {
+        // If the machine has an HTTP proxy for this origin, use only that proxy. A node's tunnel must not circumvent
+        // the proxy's access rules.
         if let Some(proxy) = self.upstream_proxies.intercept(origin) {
             let context = |error: ConnectError| {
                 Failure::caused_by(FailureKind::NoResponse, format!("through the proxy {}", proxy.uri()), &*error)
@@ -123,7 +125,7 @@ impl Connector {
             }
             Ok::<_, ConnectError>(stream)
         };
-        match timeout(if prefers_tunnel { Duration::ZERO } else { TUNNEL_DELAY }, &mut direct).await {
+        match timeout(if prefers_tunnel { Duration::ZERO } else { TUNNEL_FALLBACK_DELAY }, &mut direct).await {
             Ok(Ok(stream)) => Ok(stream),
             Ok(Err(error)) => tunnel.await.map_err(|_| error),
             Err(_) => Ok(select_ok([direct.boxed(), tunnel.boxed()]).await?.0),
@@ -132,7 +134,7 @@ impl Connector {
 
     async fn tunnel_through_proxy(&self, proxy: &Intercept, origin: &Uri) -> Result<TcpStream, ConnectError> {
         if proxy.uri().scheme_str() != Some("http") {
-            return Err("only http:// proxies are supported".into());
+            return Err("the local proxy supports only http:// upstream proxies".into());
         }
         let mut tunnel = Tunnel::new(proxy.uri().clone(), self.tcp.clone());
         if let Some(credentials) = proxy.basic_auth() {
@@ -158,10 +160,10 @@ impl Connector {
     }
 }
 
-async fn start_http(
+async fn start_http_connection(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
 ) -> Result<SendRequest<Body>, ConnectError> {
-    let handshake = http1::Builder::new().max_buf_size(MAX_BUFFER_BYTES).handshake(TokioIo::new(stream));
+    let handshake = http1::Builder::new().max_buf_size(CONNECTION_BUFFER_BYTES_MAX).handshake(TokioIo::new(stream));
     let (sender, connection) = handshake.await?;
     // The connection's errors are reported to the request that is using it, so they are ignored here.
     spawn(connection.map(drop));

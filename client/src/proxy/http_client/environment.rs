@@ -25,7 +25,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn environment_takes_precedence_over_the_file() {
+    fn proxy_variable_takes_precedence_over_etc_environment() {
         let file = "# https_proxy=http://old.example.org\nexport HTTPS_PROXY=\"http://file.example.org:3128\"\n\
             no_proxy=.internal.example.org\n";
         let proxy_for = |variable: Option<&str>, origin: &str| {

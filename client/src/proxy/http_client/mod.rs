@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, HOST, LOCATION, RETRY_AFTER, USER_AGENT};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
-use imirror_common::redirect::{MAX_REDIRECTS, is_redirect, safe_target, same_server};
+use imirror_common::redirect::{REDIRECTS_MAX, is_redirect, is_same_origin, safe_redirect_target};
 use imirror_common::url::Url;
 
 pub(super) use self::body::ResponseBody;
@@ -27,13 +27,13 @@ const ORIGIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long an origin can take to receive a request's body and begin its response.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
-/// How long a connection can have been idle when it is reused. A connection can die unnoticed, for example when the
-/// machine changes networks. The shorter time applies to a request that cannot be repeated.
-const MAX_IDLE_TIME: Duration = Duration::from_secs(30);
-const MAX_IDLE_TIME_WITHOUT_RETRY: Duration = Duration::from_secs(1);
+/// The longest idle time after which a connection is still reused. An idle connection can die unnoticed, for example
+/// when the machine changes networks, so a request that cannot be retried has the shorter limit below.
+const CONNECTION_IDLE_TIME_MAX: Duration = Duration::from_secs(30);
+const IDLE_TIME_WITHOUT_RETRY_MAX: Duration = Duration::from_secs(1);
 
 /// The number of steps into which [`with_timeout`] divides a timeout.
-const TIMEOUT_STEPS: u32 = 5;
+const STEPS_PER_TIMEOUT: u32 = 5;
 
 pub(super) struct HttpClient {
     connector: Connector,
@@ -41,7 +41,7 @@ pub(super) struct HttpClient {
 }
 
 pub(super) struct UpstreamResponse {
-    /// The URL that has responded, after any redirects.
+    /// The final URL of the request, after any redirects.
     pub(super) url: Url,
     pub(super) status: StatusCode,
     pub(super) headers: HeaderMap,
@@ -50,7 +50,7 @@ pub(super) struct UpstreamResponse {
 
 impl UpstreamResponse {
     /// Returns the response if it has the `expected` status, and a failure with its status otherwise.
-    pub(super) async fn require(self, expected: StatusCode) -> Result<Self, Failure> {
+    pub(super) async fn require_status(self, expected: StatusCode) -> Result<Self, Failure> {
         if self.status == expected {
             return Ok(self);
         }
@@ -66,7 +66,7 @@ impl HttpClient {
     }
 
     /// Sends a GET request to a plain HTTP `url` on the LAN. No proxy is used, and redirects are not followed.
-    pub(super) async fn get_directly(&self, url: &Url, headers: HeaderMap) -> Result<UpstreamResponse, Failure> {
+    pub(super) async fn get_from_lan(&self, url: &Url, headers: HeaderMap) -> Result<UpstreamResponse, Failure> {
         self.send(Method::GET, url, headers, None).await
     }
 
@@ -91,14 +91,14 @@ impl HttpClient {
         mut headers: HeaderMap,
     ) -> Result<UpstreamResponse, Failure> {
         let mut url = url.clone();
-        for _ in 0..=MAX_REDIRECTS {
+        for _ in 0..=REDIRECTS_MAX {
             let response = self.send_to_origin(method.clone(), &url, headers.clone(), None).await?;
             let location = response.headers.get(LOCATION).filter(|_| is_redirect(response.status));
-            let Some(target) = location.and_then(|location| safe_target(&url, location.as_bytes())) else {
+            let Some(target) = location.and_then(|location| safe_redirect_target(&url, location.as_bytes())) else {
                 return Ok(response);
             };
             response.body.discard().await;
-            if !same_server(&url, &target) {
+            if !is_same_origin(&url, &target) {
                 headers.remove(AUTHORIZATION);
             }
             url = target;
@@ -117,7 +117,8 @@ impl HttpClient {
         headers.insert(HOST, HeaderValue::try_from(url.authority()).map_err(|error| invalid(error.into()))?);
         headers.entry(USER_AGENT).or_insert(HeaderValue::from_static(concat!("imirror/", env!("CARGO_PKG_VERSION"))));
         let can_retry = body.is_none() && method.is_safe();
-        let mut reused = self.pool.take(url, if can_retry { MAX_IDLE_TIME } else { MAX_IDLE_TIME_WITHOUT_RETRY }).await;
+        let mut reused =
+            self.pool.take(url, if can_retry { CONNECTION_IDLE_TIME_MAX } else { IDLE_TIME_WITHOUT_RETRY_MAX }).await;
         loop {
             let request = http::Request::builder().method(method.clone()).uri(url.path_and_query());
             let mut request = request.body(body.take().unwrap_or_else(|| full_body(Bytes::new()))).map_err(invalid)?;
@@ -138,7 +139,7 @@ impl HttpClient {
                         body,
                     });
                 }
-                // The server may have closed the idle connection just now.
+                // Retry on a new connection, because the server may have just closed the reused idle connection.
                 Err(_) if is_reused && can_retry => {}
                 Err(error) => {
                     let context = format!("no response from {}", url.authority());
@@ -160,8 +161,8 @@ pub(super) async fn with_timeout<T>(
     operation: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, Failure> {
     let mut operation = std::pin::pin!(operation);
-    for _ in 0..TIMEOUT_STEPS {
-        if let Ok(result) = tokio::time::timeout(timeout / TIMEOUT_STEPS, &mut operation).await {
+    for _ in 0..STEPS_PER_TIMEOUT {
+        if let Ok(result) = tokio::time::timeout(timeout / STEPS_PER_TIMEOUT, &mut operation).await {
             return result;
         }
     }

@@ -12,10 +12,10 @@ use rustix::time::{ClockId, clock_gettime};
 use crate::proxy::response::Body;
 
 /// Maximum number of idle connections. uv downloads up to 50 files at once.
-const MAX_IDLE_CONNECTIONS: usize = 64;
+const IDLE_CONNECTIONS_MAX: usize = 64;
 
-/// How long to wait for a connection that is still finishing its previous exchange.
-const READY_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long to wait for a pooled connection that is still finishing its previous request.
+const CONNECTION_READY_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The idle connections, with the least recently used first.
 #[derive(Default)]
@@ -36,13 +36,13 @@ pub(super) struct Connection {
 
 impl Connection {
     pub(super) fn new(url: &Url, sender: SendRequest<Body>, pool: &Arc<Pool>) -> Self {
-        Self { server: server_of(url), sender, pool: pool.clone() }
+        Self { server: scheme_and_authority(url), sender, pool: pool.clone() }
     }
 
     /// Makes the connection available to other requests.
     pub(super) fn release(self) {
         let mut idle = self.pool.0.lock();
-        if idle.len() == MAX_IDLE_CONNECTIONS {
+        if idle.len() == IDLE_CONNECTIONS_MAX {
             idle.pop_front();
         }
         idle.push_back(IdleConnection { server: self.server, sender: self.sender, since: time_since_boot() });
@@ -52,10 +52,10 @@ impl Connection {
 impl Pool {
     /// Returns an open connection to the server of `url` that has been idle for less than `max_idle_time`.
     pub(super) async fn take(self: &Arc<Self>, url: &Url, max_idle_time: Duration) -> Option<Connection> {
-        let server = server_of(url);
+        let server = scheme_and_authority(url);
         loop {
             let mut sender = self.remove(&server, time_since_boot().saturating_sub(max_idle_time))?;
-            if let Ok(Ok(())) = tokio::time::timeout(READY_TIMEOUT, sender.ready()).await {
+            if let Ok(Ok(())) = tokio::time::timeout(CONNECTION_READY_TIMEOUT, sender.ready()).await {
                 return Some(Connection { server, sender, pool: self.clone() });
             }
         }
@@ -68,7 +68,7 @@ impl Pool {
     }
 }
 
-fn server_of(url: &Url) -> String {
+fn scheme_and_authority(url: &Url) -> String {
     format!("{}://{}", url.scheme(), url.authority())
 }
 
@@ -87,11 +87,11 @@ mod tests {
     async fn old_and_surplus_connections_are_not_reused() {
         let pool = Arc::<Pool>::default();
         let url = |number: usize| Url::parse(&format!("https://{number}.example.org/")).unwrap();
-        for number in 0..=MAX_IDLE_CONNECTIONS {
+        for number in 0..=IDLE_CONNECTIONS_MAX {
             let (sender, _) = hyper::client::conn::http1::handshake(TokioIo::new(tokio::io::empty())).await.unwrap();
             Connection::new(&url(number), sender, &pool).release();
         }
-        let is_reused = |number, used_after| pool.remove(&server_of(&url(number)), used_after).is_some();
+        let is_reused = |number, used_after| pool.remove(&scheme_and_authority(&url(number)), used_after).is_some();
         assert!(!is_reused(0, Duration::ZERO) && is_reused(1, Duration::ZERO));
         assert!(!is_reused(2, time_since_boot()));
     }

@@ -12,14 +12,14 @@ use imirror_common::url::Url;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::mock::{MockServer, Reply, Tool, World, closed_port, send};
-use crate::proxy::adapters::Port;
+use super::mock::{MockNodeAndOrigin, MockServer, ProxyClient, Reply, closed_port, send};
+use crate::proxy::adapters::PortRole;
 use crate::proxy::relay::{pass_through, relay};
 use crate::proxy::{Proxy, Settings, server, spawn};
 
 #[tokio::test]
-async fn browsers_and_other_methods_are_refused() {
-    let world = World::new().await;
+async fn browser_requests_and_post_requests_are_refused() {
+    let world = MockNodeAndOrigin::new().await;
     let tool = world.proxy();
     for (header, status) in [
         (("host", "localhost:3143"), 200),
@@ -35,7 +35,7 @@ async fn browsers_and_other_methods_are_refused() {
 
 #[tokio::test]
 async fn tls_handshake_is_rejected_at_once() {
-    let world = World::new().await;
+    let world = MockNodeAndOrigin::new().await;
     let tool = world.proxy();
     let mut stream = TcpStream::connect(tool.0.address()).await.unwrap();
     stream.write_all(b"\x16\x03\x01\x02\x00").await.unwrap();
@@ -46,7 +46,7 @@ async fn tls_handshake_is_rejected_at_once() {
 
 #[tokio::test]
 async fn check_reports_whether_the_node_serves_a_public_path() {
-    let world = World::new().await;
+    let world = MockNodeAndOrigin::new().await;
     world.node.serve(&world.cache_path("/repo/config"), [Reply::ok("")]);
     let tool = world.proxy();
     for (path, status) in [("/repo/config", 200), ("/missing/config", 502), ("/hV7sQ2pLx9KdTz4R/config", 502)] {
@@ -56,12 +56,12 @@ async fn check_reports_whether_the_node_serves_a_public_path() {
 }
 
 #[tokio::test]
-async fn origin_is_reached_through_the_machines_proxy_and_not_around_it() {
-    let (world, upstream) = (World::new().await, MockServer::start(None).await);
+async fn configured_upstream_proxy_is_used_and_never_bypassed() {
+    let (world, upstream) = (MockNodeAndOrigin::new().await, MockServer::start(None).await);
     world.origin.serve("/simple/a/", [Reply::ok("page")]);
     world.node.tunnel_to(world.origin.address);
     let upstream_proxies = Matcher::builder().https(format!("http://user:password@{}", upstream.address)).build();
-    let tool = Tool::using(Settings { upstream_proxies, ..world.settings() });
+    let tool = ProxyClient::using(Settings { upstream_proxies, ..world.settings() });
     let refused = tool.get(&world.cache_path("/simple/a/"), &[]).await;
     assert_eq!((refused.status, world.origin.connections()), (307, 0));
     assert!(!refused.header("imirror-error").contains("password"));
@@ -72,7 +72,7 @@ async fn origin_is_reached_through_the_machines_proxy_and_not_around_it() {
 
 #[tokio::test]
 async fn unreachable_origin_is_reached_through_the_nodes_tunnel() {
-    let (world, (_socket, unreachable)) = (World::new().await, closed_port());
+    let (world, (_socket, unreachable)) = (MockNodeAndOrigin::new().await, closed_port());
     world.origin.serve("/simple/a/", [Reply::ok("page")]);
     world.node.tunnel_to(world.origin.address);
     let tool = world.proxy();
@@ -84,7 +84,7 @@ async fn unreachable_origin_is_reached_through_the_nodes_tunnel() {
 
 #[tokio::test]
 async fn relay_passes_method_credentials_and_bodies_through() {
-    let world = World::new().await;
+    let world = MockNodeAndOrigin::new().await;
     world.origin.serve("/upload", [Reply::status(302).header("location", "/elsewhere")]);
     let (proxy, url) = (Proxy::new(world.settings()), Url::parse(&world.origin_url("/upload")).unwrap());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -108,10 +108,10 @@ async fn relay_passes_method_credentials_and_bodies_through() {
 
 #[tokio::test(start_paused = true)]
 async fn proxy_exits_when_idle_but_not_while_a_connection_is_open() {
-    let (world, idle_timeout) = (World::new().await, Duration::from_secs(1));
+    let (world, idle_timeout) = (MockNodeAndOrigin::new().await, Duration::from_secs(1));
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let connection = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-    let serving = server::serve(Proxy::new(world.settings()), vec![(Port::Main, listener)], Some(idle_timeout));
+    let serving = server::serve(Proxy::new(world.settings()), vec![(PortRole::Main, listener)], Some(idle_timeout));
     let mut serving = std::pin::pin!(serving);
     assert!(tokio::time::timeout(10 * idle_timeout, &mut serving).await.is_err());
     drop(connection);

@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::mock::{Fault, Received, Reply, Tool, World, closed_port, sha256};
+use super::mock::{Fault, MockNodeAndOrigin, ProxyClient, ReceivedResponse, Reply, closed_port, sha256};
 use crate::nodes::Source;
 use crate::proxy::Settings;
 
-/// The size of a file that is too large to be held back, and a position after the point at which its response begins.
-const LARGE: usize = 20 << 20;
-const LATE: usize = 19 << 20;
+/// The size of a file that is too large for the proxy to buffer completely. At the offset `OFFSET_AFTER_HOLD_BACK`, the
+/// proxy has already begun to send the file to the client.
+const STREAMED_FILE_BYTES: usize = 20 << 20;
+const OFFSET_AFTER_HOLD_BACK: usize = 19 << 20;
 
 struct Layer {
     bytes: Bytes,
@@ -19,8 +20,8 @@ struct Layer {
 
 impl Layer {
     /// Creates a layer and publishes it at the origin.
-    fn new(world: &World, length: usize) -> Self {
-        // The period is a prime, so that content at a wrong offset differs.
+    fn new(world: &MockNodeAndOrigin, length: usize) -> Self {
+        // The byte pattern repeats every 251 bytes, a prime number, so that content from a wrong offset does not match.
         let bytes = Bytes::from((0..251).collect::<Vec<u8>>().repeat(length / 251 + 1)).slice(..length);
         let layer = Self { path: format!("/v2/team/a/blobs/{}", sha256(&bytes)), bytes };
         world.origin.serve(&layer.path, [layer.reply()]);
@@ -35,29 +36,34 @@ impl Layer {
         Reply::ok([b"x", &self.bytes[1..]].concat())
     }
 
-    async fn get(&self, world: &World, tool: &Tool, headers: &[(&'static str, &str)]) -> Received {
+    async fn get(
+        &self,
+        world: &MockNodeAndOrigin,
+        tool: &ProxyClient,
+        headers: &[(&'static str, &str)],
+    ) -> ReceivedResponse {
         tool.get(&format!("{}?ns={}", self.path, world.origin.address), headers).await
     }
 }
 
 #[tokio::test]
 async fn content_comes_from_the_node_over_one_connection() {
-    let world = World::new().await;
+    let world = MockNodeAndOrigin::new().await;
     let tool = world.proxy();
-    for length in [0, 1, 100_000, LARGE] {
+    for length in [0, 1, 100_000, STREAMED_FILE_BYTES] {
         let layer = Layer::new(&world, length);
         world.node.serve(&layer.path, [layer.reply()]);
         let received = layer.get(&world, &tool, &[]).await;
         received.assert_delivers(&layer.bytes, &format!("node {}", world.node.address));
         assert_eq!(received.header("content-length"), length.to_string());
     }
-    // The node's other connection was the probe.
+    // The node has two connections: one for the downloads, and one from the search for a node.
     assert_eq!((world.node.connections(), world.origin.connections()), (2, 0));
 }
 
 #[tokio::test]
 async fn small_forged_file_is_replaced_and_its_node_is_avoided() {
-    let world = World::new().await;
+    let world = MockNodeAndOrigin::new().await;
     let (tool, layer) = (world.proxy(), Layer::new(&world, 100_000));
     world.node.serve(&layer.path, [layer.forged(), layer.reply()]);
     let received = layer.get(&world, &tool, &[]).await;
@@ -69,28 +75,28 @@ async fn small_forged_file_is_replaced_and_its_node_is_avoided() {
 
 #[tokio::test]
 async fn large_forged_file_is_cut_short_and_the_retry_starts_again() {
-    let world = World::new().await;
-    let (tool, layer) = (world.proxy(), Layer::new(&world, LARGE));
+    let world = MockNodeAndOrigin::new().await;
+    let (tool, layer) = (world.proxy(), Layer::new(&world, STREAMED_FILE_BYTES));
     world.node.serve(&layer.path, [layer.forged()]);
     let received = layer.get(&world, &tool, &[]).await;
     assert!(received.status == 200 && received.body.is_none());
-    let resumed = layer.get(&world, &tool, &[("range", &format!("bytes={LATE}-"))]).await;
+    let resumed = layer.get(&world, &tool, &[("range", &format!("bytes={OFFSET_AFTER_HOLD_BACK}-"))]).await;
     resumed.assert_delivers(&layer.bytes, "origin");
 }
 
 #[tokio::test]
-async fn forged_start_is_detected_after_continuing_from_the_origin() {
-    let world = World::new().await;
-    let layer = Layer::new(&world, LARGE);
-    world.node.serve(&layer.path, [layer.forged().with(Fault::HangUpAfter(LATE))]);
+async fn forged_first_bytes_abort_a_download_that_resumes_from_the_origin() {
+    let world = MockNodeAndOrigin::new().await;
+    let layer = Layer::new(&world, STREAMED_FILE_BYTES);
+    world.node.serve(&layer.path, [layer.forged().with(Fault::HangUpAfter(OFFSET_AFTER_HOLD_BACK))]);
     assert!(layer.get(&world, &world.proxy(), &[]).await.body.is_none());
 }
 
 #[tokio::test]
 async fn response_continues_from_the_origin_after_the_node_hangs_up() {
-    let world = World::new().await;
-    let layer = Layer::new(&world, LARGE);
-    world.node.serve(&layer.path, [layer.reply().with(Fault::HangUpAfter(LATE))]);
+    let world = MockNodeAndOrigin::new().await;
+    let layer = Layer::new(&world, STREAMED_FILE_BYTES);
+    world.node.serve(&layer.path, [layer.reply().with(Fault::HangUpAfter(OFFSET_AFTER_HOLD_BACK))]);
     for reply in [layer.reply(), layer.reply().with(Fault::IgnoresRange)] {
         world.origin.serve(&layer.path, [reply]);
         layer.get(&world, &world.proxy(), &[]).await.assert_delivers(&layer.bytes, "node");
@@ -99,38 +105,38 @@ async fn response_continues_from_the_origin_after_the_node_hangs_up() {
 }
 
 #[tokio::test]
-async fn node_that_stalls_or_hangs_up_is_replaced() {
-    let world = World::new().await;
+async fn download_completes_from_the_origin_if_the_node_stalls_or_disconnects() {
+    let world = MockNodeAndOrigin::new().await;
     for (length, fault) in [
         (1000, Fault::Silent),
         (1000, Fault::StallAfter(0)),
         (1000, Fault::StallAfter(999)),
         (1000, Fault::HangUpAfter(500)),
-        (LARGE, Fault::StallAfter(LATE)),
+        (STREAMED_FILE_BYTES, Fault::StallAfter(OFFSET_AFTER_HOLD_BACK)),
     ] {
         let layer = Layer::new(&world, length);
         world.node.serve(&layer.path, [layer.reply().with(fault)]);
-        let tool = Tool::using(Settings { node_timeout: Duration::from_millis(200), ..world.settings() });
+        let tool = ProxyClient::using(Settings { node_timeout: Duration::from_millis(200), ..world.settings() });
         layer.get(&world, &tool, &[]).await.assert_delivers(&layer.bytes, "");
     }
 }
 
 #[tokio::test]
 async fn next_node_is_used_after_a_failure() {
-    let (world, second) = (World::new().await, World::new().await.node);
+    let (world, second) = (MockNodeAndOrigin::new().await, MockNodeAndOrigin::new().await.node);
     let layer = Layer::new(&world, 1000);
     world.node.serve(&layer.path, [layer.forged()]);
     second.serve(&layer.path, [layer.reply()]);
     let nodes = Source::Fixed(vec![world.node.address.to_string(), second.address.to_string()]);
-    let tool = Tool::using(Settings { nodes, ..world.settings() });
+    let tool = ProxyClient::using(Settings { nodes, ..world.settings() });
     layer.get(&world, &tool, &[]).await.assert_delivers(&layer.bytes, "origin");
     layer.get(&world, &tool, &[]).await.assert_delivers(&layer.bytes, &format!("node {}", second.address));
 }
 
 #[tokio::test]
-async fn origin_delivers_while_the_node_is_down_and_is_resumed_and_verified() {
-    let (world, (_socket, closed)) = (World::new().await, closed_port());
-    let tool = Tool::using(Settings { nodes: Source::Fixed(vec![closed.to_string()]), ..world.settings() });
+async fn download_from_the_origin_is_resumed_and_verified_while_the_node_is_down() {
+    let (world, (_socket, closed)) = (MockNodeAndOrigin::new().await, closed_port());
+    let tool = ProxyClient::using(Settings { nodes: Source::Fixed(vec![closed.to_string()]), ..world.settings() });
     let layer = Layer::new(&world, 100_000);
     world.origin.serve(&layer.path, [layer.reply().with(Fault::HangUpAfter(50_000)), layer.reply(), layer.forged()]);
     layer.get(&world, &tool, &[]).await.assert_delivers(&layer.bytes, "origin; no node");
@@ -139,8 +145,8 @@ async fn origin_delivers_while_the_node_is_down_and_is_resumed_and_verified() {
 }
 
 #[tokio::test]
-async fn secrets_reach_no_node_and_its_challenges_and_redirects_reach_no_tool() {
-    let world = World::new().await;
+async fn proxy_forwards_neither_credentials_to_a_node_nor_its_401_or_redirect_to_the_client() {
+    let world = MockNodeAndOrigin::new().await;
     let (tool, layer) = (world.proxy(), Layer::new(&world, 1000));
     let challenge = Reply::status(401).header("www-authenticate", "Basic realm=\"node\"");
     let redirect = Reply::status(307).header("location", format!("http://{}/elsewhere", world.node.address));

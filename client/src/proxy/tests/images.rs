@@ -3,42 +3,42 @@
 use bytes::Bytes;
 use http::Method;
 
-use super::mock::{Fault, MockServer, Reply, Tool, World, send, sha256};
+use super::mock::{Fault, MockNodeAndOrigin, MockServer, ProxyClient, Reply, send, sha256};
 use crate::nodes::Source;
 use crate::proxy::Settings;
 
 const MANIFEST: &str = r#"{"mediaType": "application/vnd.oci.image.manifest.v1+json", "layers": []}"#;
-const TAG: &str = "/v2/team/a/manifests/latest";
+const TAG_PATH: &str = "/v2/team/a/manifests/latest";
 
 fn manifest_path() -> String {
     format!("/v2/team/a/manifests/{}", sha256(MANIFEST.as_bytes()))
 }
 
-fn challenge(world: &World) -> Reply {
+fn challenge(world: &MockNodeAndOrigin) -> Reply {
     Reply::status(401).header("www-authenticate", format!("Bearer realm=\"{}\"", world.origin_url("/token")))
 }
 
 /// Returns the request target in the form that podman uses.
-fn target(world: &World, path: &str) -> String {
+fn target(world: &MockNodeAndOrigin, path: &str) -> String {
     path.replacen("/v2/", &format!("/v2/{}/", world.origin.address), 1)
 }
 
 #[tokio::test]
 async fn registry_resolves_the_tag_and_the_node_serves_the_manifest() {
-    let (world, digest) = (World::new().await, sha256(MANIFEST.as_bytes()));
-    world.origin.serve(TAG, [challenge(&world), Reply::ok("").header("docker-content-digest", &digest)]);
+    let (world, digest) = (MockNodeAndOrigin::new().await, sha256(MANIFEST.as_bytes()));
+    world.origin.serve(TAG_PATH, [challenge(&world), Reply::ok("").header("docker-content-digest", &digest)]);
     world.origin.serve("/token", [Reply::ok(format!(r#"{{"token": "anonymous", "expires_in": {}}}"#, u64::MAX))]);
     world.node.serve(&manifest_path(), [Reply::ok(MANIFEST).header("content-type", "text/html")]);
     let tool = world.proxy();
     assert_eq!(tool.get("/v2/", &[]).await.status, 200);
-    let received = tool.get(&target(&world, TAG), &[]).await;
+    let received = tool.get(&target(&world, TAG_PATH), &[]).await;
     received.assert_delivers(MANIFEST.as_bytes(), "node");
     assert_eq!(received.header("content-type"), "application/vnd.oci.image.manifest.v1+json");
-    let head = send(tool.0.address(), Method::HEAD, &target(&world, TAG), &[], Bytes::new()).await;
+    let head = send(tool.0.address(), Method::HEAD, &target(&world, TAG_PATH), &[], Bytes::new()).await;
     assert_eq!(head.header("docker-content-digest"), digest.to_string());
     assert_eq!(head.header("content-length"), MANIFEST.len().to_string());
 
-    let lookups = world.origin.requests(TAG);
+    let lookups = world.origin.requests(TAG_PATH);
     assert!(lookups.iter().all(|request| request.method() == Method::HEAD));
     assert_eq!(lookups[2].headers()["authorization"], "Bearer anonymous");
     assert_eq!((world.origin.requests("/token").len(), world.node.requests("latest").len()), (1, 0));
@@ -47,7 +47,7 @@ async fn registry_resolves_the_tag_and_the_node_serves_the_manifest() {
 
 #[tokio::test]
 async fn manifest_by_digest_is_verified_completely() {
-    let world = World::new().await;
+    let world = MockNodeAndOrigin::new().await;
     for bad in [Reply::ok(MANIFEST.replace("[]", "{}")), Reply::ok(vec![b' '; 1 << 16]).with(Fault::Endless)] {
         world.node.serve(&manifest_path(), [bad.clone()]);
         world.origin.serve(&manifest_path(), [Reply::ok(MANIFEST), bad]);
@@ -58,19 +58,19 @@ async fn manifest_by_digest_is_verified_completely() {
 }
 
 #[tokio::test]
-async fn tool_is_sent_to_the_registry_by_404() {
-    let world = World::new().await;
-    world.origin.serve(TAG, [challenge(&world)]);
+async fn private_image_missing_node_or_invalid_request_gets_404() {
+    let world = MockNodeAndOrigin::new().await;
+    world.origin.serve(TAG_PATH, [challenge(&world)]);
     let tool = world.proxy();
     for token in [Reply::ok(r#"{"token": "refused"}"#), Reply::ok(vec![b' '; 1 << 16]).with(Fault::Endless)] {
         world.origin.serve("/token", [token]);
-        let private = tool.get(&target(&world, TAG), &[]).await;
+        let private = tool.get(&target(&world, TAG_PATH), &[]).await;
         assert_eq!((private.status, private.header("www-authenticate")), (404, ""));
     }
     assert!(world.node.requests("/v2/").is_empty());
-    let without_node = Tool::using(Settings { nodes: Source::Fixed(Vec::new()), ..world.settings() });
+    let without_node = ProxyClient::using(Settings { nodes: Source::Fixed(Vec::new()), ..world.settings() });
     assert_eq!(without_node.get("/v2/", &[]).await.status, 404);
-    assert_eq!(without_node.get(&target(&world, TAG), &[]).await.status, 404);
+    assert_eq!(without_node.get(&target(&world, TAG_PATH), &[]).await.status, 404);
     for odd in ["/v2/a/manifests/1?ns=%00", "/v2/a/manifests/1?ns=a%0Ab", "/v2/a/manifests/%0A", "/v2/a/tags/list?ns=@"]
     {
         assert_eq!(tool.get(odd, &[]).await.status, 404, "{odd}");
@@ -78,8 +78,8 @@ async fn tool_is_sent_to_the_registry_by_404() {
 }
 
 #[tokio::test]
-async fn layer_follows_a_redirect_without_the_token_and_passes_429_on() {
-    let (world, path) = (World::new().await, format!("/v2/team/a/blobs/{}", sha256(b"layer")));
+async fn layer_download_forwards_429_and_follows_a_redirect_without_the_token() {
+    let (world, path) = (MockNodeAndOrigin::new().await, format!("/v2/team/a/blobs/{}", sha256(b"layer")));
     let storage = MockServer::start(Some(world.acceptor.clone())).await;
     storage.serve("/signed", [Reply::ok("layer")]);
     let redirect = Reply::status(307).header("location", format!("https://{}/signed?key=1", storage.address));

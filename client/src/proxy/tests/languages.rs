@@ -7,19 +7,20 @@ use http::Method;
 use imirror_common::digest::Digest;
 use serde_json::json;
 
-use super::mock::{Fault, Received, Reply, Tool, World, send, sha256};
-use crate::proxy::adapters::Port;
+use super::mock::{Fault, MockNodeAndOrigin, ProxyClient, ReceivedResponse, Reply, send, sha256};
+use crate::proxy::adapters::PortRole;
 
 const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
-const MODEL: &str = "/lab/tiny/resolve/main/model.bin";
-const TOKEN: &[(&str, &str)] = &[("authorization", "Bearer secret"), ("user-agent", "hf/None; hf_hub/2.8.0; python/3")];
+const MODEL_PATH: &str = "/lab/tiny/resolve/main/model.bin";
+const HEADERS_WITH_TOKEN: &[(&str, &str)] =
+    &[("authorization", "Bearer secret"), ("user-agent", "hf/None; hf_hub/2.8.0; python/3")];
 
-fn node_path(world: &World, digest: &Digest, path: &str) -> String {
+fn node_path(world: &MockNodeAndOrigin, digest: &Digest, path: &str) -> String {
     format!("/by-digest/{digest}/{}{path}", world.origin.address)
 }
 
-fn pinned_model() -> String {
-    MODEL.replace("main", COMMIT)
+fn model_path_at_commit() -> String {
+    MODEL_PATH.replace("main", COMMIT)
 }
 
 /// Returns the Hub's response for a large file with this content.
@@ -32,87 +33,94 @@ fn large_file(content: &[u8]) -> Reply {
         .header("x-xet-hash", "1")
 }
 
-async fn head(tool: &Tool, target: &str, headers: &[(&'static str, &str)]) -> Received {
+async fn head(tool: &ProxyClient, target: &str, headers: &[(&'static str, &str)]) -> ReceivedResponse {
     send(tool.0.address(), Method::HEAD, target, headers, Bytes::new()).await
 }
 
 #[tokio::test]
-async fn public_model_comes_from_the_node_at_its_first_commit_without_the_token() {
-    let world = World::new().await;
-    let tool = Tool::on_port(Port::HuggingFace, world.settings());
-    world.origin.serve(MODEL, [large_file(b"weights"), large_file(b"newer weights")]);
-    world.origin.serve(&pinned_model(), [large_file(b"weights")]);
-    world.node.serve(&node_path(&world, &sha256(b"weights"), &pinned_model()), [Reply::ok("weights")]);
-    let target = head(&tool, MODEL, TOKEN).await.header("location").to_owned();
-    let described = head(&tool, &target, TOKEN).await;
+async fn node_serves_public_model_at_the_resolved_commit_and_never_receives_the_token() {
+    let world = MockNodeAndOrigin::new().await;
+    let tool = ProxyClient::on_port(PortRole::HuggingFace, world.settings());
+    world.origin.serve(MODEL_PATH, [large_file(b"weights"), large_file(b"newer weights")]);
+    world.origin.serve(&model_path_at_commit(), [large_file(b"weights")]);
+    world.node.serve(&node_path(&world, &sha256(b"weights"), &model_path_at_commit()), [Reply::ok("weights")]);
+    let target = head(&tool, MODEL_PATH, HEADERS_WITH_TOKEN).await.header("location").to_owned();
+    let described = head(&tool, &target, HEADERS_WITH_TOKEN).await;
     assert_eq!((described.header("x-repo-commit"), described.header("content-length")), (COMMIT, "7"));
-    tool.get(&target, TOKEN).await.assert_delivers(b"weights", "node");
+    tool.get(&target, HEADERS_WITH_TOKEN).await.assert_delivers(b"weights", "node");
     tool.get(&target, &[("range", "bytes=3-")]).await.assert_delivers(b"weights", "node");
     assert_eq!(
         tool.get(&target, &[("range", "bytes=0-1")]).await.header("location"),
-        world.origin_url(&pinned_model())
+        world.origin_url(&model_path_at_commit())
     );
     assert!(world.node.requests("/").iter().all(|request| !request.headers().contains_key("authorization")));
 }
 
 #[tokio::test]
 async fn node_that_announces_another_length_than_the_hub_is_bypassed() {
-    let world = World::new().await;
-    let tool = Tool::on_port(Port::HuggingFace, world.settings());
+    let world = MockNodeAndOrigin::new().await;
+    let tool = ProxyClient::on_port(PortRole::HuggingFace, world.settings());
     let digest = sha256(b"weights");
-    world.origin.serve(&pinned_model(), [Reply::ok("weights")]);
-    world.node.serve(&node_path(&world, &digest, &pinned_model()), [Reply::ok(vec![0; 1 << 20]).with(Fault::Endless)]);
-    let target = format!("/-/file/{}/7{}", digest.hex(), pinned_model());
+    world.origin.serve(&model_path_at_commit(), [Reply::ok("weights")]);
+    world.node.serve(
+        &node_path(&world, &digest, &model_path_at_commit()),
+        [Reply::ok(vec![0; 1 << 20]).with(Fault::Endless)],
+    );
+    let target = format!("/-/file/{}/7{}", digest.hex(), model_path_at_commit());
     tool.get(&target, &[]).await.assert_delivers(b"weights", "origin");
 }
 
 #[tokio::test]
 async fn resumed_download_is_never_redirected_to_the_hub() {
-    let world = World::new().await;
-    let tool = Tool::on_port(Port::HuggingFace, world.settings());
-    let target = format!("/-/file/{}/7{}", sha256(b"weights").hex(), pinned_model());
+    let world = MockNodeAndOrigin::new().await;
+    let tool = ProxyClient::on_port(PortRole::HuggingFace, world.settings());
+    let target = format!("/-/file/{}/7{}", sha256(b"weights").hex(), model_path_at_commit());
     assert_eq!(tool.get(&target, &[]).await.status, 307);
     assert_eq!(tool.get(&target, &[("range", "bytes=3-")]).await.status, 502);
 }
 
 #[tokio::test]
-async fn gated_models_old_clients_and_uploads_are_left_to_the_hub() {
-    let world = World::new().await;
-    let tool = Tool::on_port(Port::HuggingFace, world.settings());
-    world.origin.serve(MODEL, [large_file(b"weights")]);
-    world.origin.serve(&pinned_model(), [Reply::status(401)]);
-    for headers in [TOKEN, &[("user-agent", "hf_hub/0.34.4; python/3")], &[("user-agent", "hf_hub/1.4.1")]] {
-        let response = head(&tool, MODEL, headers).await;
+async fn gated_models_old_clients_and_uploads_bypass_the_cache() {
+    let world = MockNodeAndOrigin::new().await;
+    let tool = ProxyClient::on_port(PortRole::HuggingFace, world.settings());
+    world.origin.serve(MODEL_PATH, [large_file(b"weights")]);
+    world.origin.serve(&model_path_at_commit(), [Reply::status(401)]);
+    for headers in [HEADERS_WITH_TOKEN, &[("user-agent", "hf_hub/0.34.4; python/3")], &[("user-agent", "hf_hub/1.4.1")]]
+    {
+        let response = head(&tool, MODEL_PATH, headers).await;
         assert_eq!((response.status, response.header("x-xet-hash")), (302, "1"), "{headers:?}");
     }
-    send(tool.0.address(), Method::POST, "/api/commit", TOKEN, "notes".into()).await;
+    send(tool.0.address(), Method::POST, "/api/commit", HEADERS_WITH_TOKEN, "notes".into()).await;
     let upload = &world.origin.requests("/api/commit")[0];
-    assert_eq!((&upload.body()[..], upload.headers()["authorization"].to_str().unwrap()), (&b"notes"[..], TOKEN[0].1));
+    assert_eq!(
+        (&upload.body()[..], upload.headers()["authorization"].to_str().unwrap()),
+        (&b"notes"[..], HEADERS_WITH_TOKEN[0].1)
+    );
     assert!(world.node.requests("tiny").is_empty());
 }
 
 #[tokio::test]
 async fn listing_keeps_xet_only_for_huge_files_and_links_to_the_proxy() {
-    let (world, path) = (World::new().await, "/api/models/lab/tiny/tree/main");
-    let tool = Tool::on_port(Port::HuggingFace, world.settings());
+    let (world, path) = (MockNodeAndOrigin::new().await, "/api/models/lab/tiny/tree/main");
+    let tool = ProxyClient::on_port(PortRole::HuggingFace, world.settings());
     let huge = json!({"size": 60_000_000_000_u64, "xetHash": "2"});
     let listing = Reply::ok(json!([{"size": 7, "xetHash": "1"}, huge]).to_string());
     world.origin.serve(path, [listing.header("link", format!("<{}>; rel=\"next\"", world.origin_url("/2")))]);
-    let response = tool.get(path, TOKEN).await;
+    let response = tool.get(path, HEADERS_WITH_TOKEN).await;
     assert_eq!(response.header("link"), format!("<http://{}/2>; rel=\"next\"", tool.0.address()));
     assert_eq!(response.body.unwrap(), json!([{"size": 7}, huge]).to_string());
 }
 
-fn packed(bytes: &[u8]) -> Reply {
+fn zstd_reply(bytes: &[u8]) -> Reply {
     Reply::ok(zstd::encode_all(bytes, 1).unwrap())
 }
 
 #[tokio::test]
 async fn conda_package_is_verified_against_the_whole_index_which_reloads_for_a_new_release() {
-    let world = World::new().await;
+    let world = MockNodeAndOrigin::new().await;
     let (tool, files) = (world.proxy(), ["a-b-1-0.conda", "a-b-2-0.conda"]);
     let index = |file: &str| json!({"packages.conda": {file: {"sha256": sha256(file.as_bytes()).hex()}}}).to_string();
-    world.origin.serve("/bio/noarch/repodata.json.zst", files.map(|file| packed(index(file).as_bytes())));
+    world.origin.serve("/bio/noarch/repodata.json.zst", files.map(|file| zstd_reply(index(file).as_bytes())));
     for (file, from_node, source) in [(files[0], files[0], "node"), (files[1], "forged", "origin")] {
         let path = format!("/bio/noarch/{file}");
         world.origin.serve(&path, [Reply::ok(file)]);
@@ -127,14 +135,14 @@ async fn conda_package_is_verified_against_the_whole_index_which_reloads_for_a_n
 
 #[tokio::test]
 async fn conda_package_is_found_in_its_shard() {
-    let (world, path) = (World::new().await, "/forge/noarch/a-b-1-0.tar.bz2");
+    let (world, path) = (MockNodeAndOrigin::new().await, "/forge/noarch/a-b-1-0.tar.bz2");
     let (digest, shard) = (sha256(b"package"), sha256(b"shard").hex());
     let index = json!({"info": {"shards_base_url": "./shards"}, "shards": {"a-b": shard}});
     let records = json!({"packages": {"a-b-1-0.tar.bz2": {"sha256": digest.hex()}}});
     for (file, content) in [("repodata_shards".to_owned(), index), (format!("shards/{shard}"), records)] {
         world
             .origin
-            .serve(&format!("/forge/noarch/{file}.msgpack.zst"), [packed(&rmp_serde::to_vec(&content).unwrap())]);
+            .serve(&format!("/forge/noarch/{file}.msgpack.zst"), [zstd_reply(&rmp_serde::to_vec(&content).unwrap())]);
     }
     world.node.serve(&node_path(&world, &digest, path), [Reply::ok("package")]);
     let tool = world.proxy();
@@ -143,7 +151,7 @@ async fn conda_package_is_found_in_its_shard() {
 
 #[tokio::test]
 async fn go_gets_404_for_private_modules_other_files_and_archives_that_do_not_match() {
-    let world = World::new().await;
+    let world = MockNodeAndOrigin::new().await;
     let (tool, host, digest) = (world.proxy(), world.origin.address, BASE64_STANDARD.encode([7; 32]));
     let record = format!("1\nexample.org/m v1.0.0/go.mod h1:AA==\nexample.org/m v1.0.0 h1:{digest}\n");
     world.origin.serve("/lookup/example.org/m@v1.0.0", [Reply::ok(record)]);

@@ -24,7 +24,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio_rustls::TlsAcceptor;
 
 use crate::nodes::Source;
-use crate::proxy::adapters::Port;
+use crate::proxy::adapters::PortRole;
 use crate::proxy::failure::Failure;
 use crate::proxy::response::{self, Response, full_body, streaming_body};
 use crate::proxy::{Request, Settings, TemporaryProxy, spawn};
@@ -75,7 +75,7 @@ impl Reply {
     }
 
     /// Applies the request's `Range` header.
-    fn ranged(self, request: &HeaderMap) -> Self {
+    fn apply_range(self, request: &HeaderMap) -> Self {
         let range = request.get("range").and_then(|range| range.to_str().ok()?.strip_prefix("bytes=")?.split_once('-'));
         let supports_ranges = self.status == 200 && !matches!(self.fault, Some(Fault::IgnoresRange));
         let Some((start, end)) = range.filter(|_| supports_ranges) else { return self };
@@ -185,7 +185,7 @@ async fn respond(mut request: Request, state: Arc<Mutex<MockState>>) -> Response
         (reply, state.tunnel_target.filter(|_| request.method() == Method::CONNECT))
     };
     let Some(target) = tunnel_target else {
-        return reply.unwrap_or(Reply::status(404)).ranged(request.headers()).into_response().await;
+        return reply.unwrap_or(Reply::status(404)).apply_range(request.headers()).into_response().await;
     };
     spawn(async move {
         let (mut client, mut server) =
@@ -195,7 +195,7 @@ async fn respond(mut request: Request, state: Arc<Mutex<MockState>>) -> Response
     response::empty(http::StatusCode::OK)
 }
 
-/// Returns both sides of TLS with a new certificate for 127.0.0.1.
+/// Returns a TLS acceptor with a new self-signed certificate for 127.0.0.1, and a client configuration that trusts it.
 pub(super) fn new_certificate() -> (TlsAcceptor, Arc<ClientConfig>) {
     let generated = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let (chain, key) =
@@ -216,8 +216,8 @@ pub(super) fn closed_port() -> (TcpSocket, SocketAddr) {
     (socket, address)
 }
 
-/// A node and an HTTPS origin.
-pub(super) struct World {
+/// A mock node and a mock HTTPS origin server.
+pub(super) struct MockNodeAndOrigin {
     pub(super) node: MockServer,
     pub(super) origin: MockServer,
     /// The TLS acceptor for additional mock servers. The proxy trusts its certificate.
@@ -225,7 +225,7 @@ pub(super) struct World {
     tls: Arc<ClientConfig>,
 }
 
-impl World {
+impl MockNodeAndOrigin {
     pub(super) async fn new() -> Self {
         let (acceptor, tls) = new_certificate();
         let (node, origin) = (MockServer::start(None).await, MockServer::start(Some(acceptor.clone())).await);
@@ -245,8 +245,8 @@ impl World {
         }
     }
 
-    pub(super) fn proxy(&self) -> Tool {
-        Tool::using(self.settings())
+    pub(super) fn proxy(&self) -> ProxyClient {
+        ProxyClient::using(self.settings())
     }
 
     /// Returns the path under which the proxy and the node serve the origin's `path`.
@@ -259,18 +259,18 @@ impl World {
     }
 }
 
-/// A running proxy, as a tool sees it.
-pub(super) struct Tool(pub(super) TemporaryProxy);
+/// A running local proxy, with methods that send requests to it as a tool would.
+pub(super) struct ProxyClient(pub(super) TemporaryProxy);
 
-/// What a tool has received.
-pub(super) struct Received {
+/// A response that the test client has received from the local proxy.
+pub(super) struct ReceivedResponse {
     pub(super) status: u16,
     pub(super) headers: HeaderMap,
     /// The body, or `None` if it was interrupted.
     pub(super) body: Option<Bytes>,
 }
 
-impl Received {
+impl ReceivedResponse {
     /// Returns the value of a header, or an empty string.
     pub(super) fn header(&self, name: &str) -> &str {
         self.headers.get(name).map_or("", |value| value.to_str().unwrap())
@@ -285,16 +285,16 @@ impl Received {
     }
 }
 
-impl Tool {
+impl ProxyClient {
     pub(super) fn using(settings: Settings) -> Self {
-        Self::on_port(Port::Main, settings)
+        Self::on_port(PortRole::Main, settings)
     }
 
-    pub(super) fn on_port(port: Port, settings: Settings) -> Self {
+    pub(super) fn on_port(port: PortRole, settings: Settings) -> Self {
         Self(TemporaryProxy::with_settings(port, "127.0.0.1:0".parse().unwrap(), settings).unwrap())
     }
 
-    pub(super) async fn get(&self, target: &str, headers: &[(&'static str, &str)]) -> Received {
+    pub(super) async fn get(&self, target: &str, headers: &[(&'static str, &str)]) -> ReceivedResponse {
         send(self.0.address(), Method::GET, target, headers, Bytes::new()).await
     }
 }
@@ -305,7 +305,7 @@ pub(super) async fn send(
     target: &str,
     headers: &[(&'static str, &str)],
     body: Bytes,
-) -> Received {
+) -> ReceivedResponse {
     let stream = TokioIo::new(TcpStream::connect(server).await.unwrap());
     let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await.unwrap();
     spawn(async { drop(connection.await) });
@@ -315,7 +315,7 @@ pub(super) async fn send(
         request.headers_mut().insert(HeaderName::from_static(name), value.parse().unwrap());
     }
     let (parts, body) = sender.send_request(request).await.unwrap().into_parts();
-    Received {
+    ReceivedResponse {
         status: parts.status.as_u16(),
         headers: parts.headers,
         body: body.collect().await.ok().map(|it| it.to_bytes()),

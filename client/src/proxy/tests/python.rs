@@ -7,26 +7,26 @@ use flate2::write::GzEncoder;
 use imirror_common::digest::Algorithm;
 use imirror_common::hashing::digest_of;
 
-use super::mock::{Fault, Reply, Tool, World, new_certificate, sha256};
+use super::mock::{Fault, MockNodeAndOrigin, ProxyClient, Reply, new_certificate, sha256};
 use crate::proxy::Settings;
 
-const PAGE: &str = "/simple/a/";
+const INDEX_PAGE_PATH: &str = "/simple/a/";
 
-async fn page_text(world: &World, tool: &Tool) -> String {
-    let received = tool.get(&world.cache_path(PAGE), &[]).await;
+async fn page_text(world: &MockNodeAndOrigin, tool: &ProxyClient) -> String {
+    let received = tool.get(&world.cache_path(INDEX_PAGE_PATH), &[]).await;
     assert_eq!(received.status, 200, "{:?}", received.headers);
     String::from_utf8(received.body.unwrap().into()).unwrap()
 }
 
 #[tokio::test]
 async fn files_are_delivered_by_the_digests_on_their_index_page() {
-    let world = World::new().await;
+    let world = MockNodeAndOrigin::new().await;
     let (wheel, metadata) = (sha256(b"wheel").hex(), sha256(b"metadata").hex());
     let page = format!(
         r#"{{"files": [{{"url": "/a.whl", "hashes": {{"sha256": "{wheel}"}}, "core-metadata": {{"sha256": "{metadata}"}}}},
         {{"url": "/b.whl", "hashes": {{}}}}, {{"url": "/c.whl?key=1", "hashes": {{"sha256": "{wheel}"}}}}]}}"#
     );
-    world.origin.serve(PAGE, [Reply::ok(page)]);
+    world.origin.serve(INDEX_PAGE_PATH, [Reply::ok(page)]);
     world.origin.serve("/a.whl.metadata", [Reply::ok("metadata")]);
     world.node.serve(&world.cache_path("/a.whl"), [Reply::ok("wheel")]);
     world.node.serve(&world.cache_path("/a.whl.metadata"), [Reply::ok("forged")]);
@@ -44,12 +44,12 @@ async fn files_are_delivered_by_the_digests_on_their_index_page() {
     }
     tool.get(&world.cache_path("/a.whl"), &[]).await.assert_delivers(b"wheel", "node");
     tool.get(&world.cache_path("/a.whl.metadata"), &[]).await.assert_delivers(b"metadata", "origin");
-    assert!(world.node.requests(PAGE).is_empty());
+    assert!(world.node.requests(INDEX_PAGE_PATH).is_empty());
 }
 
 #[tokio::test]
 async fn file_from_a_lock_file_is_delivered_by_the_digest_in_its_path_unless_its_url_is_private() {
-    let (world, hex) = (World::new().await, digest_of(Algorithm::Blake2b256, b"wheel").unwrap().hex());
+    let (world, hex) = (MockNodeAndOrigin::new().await, digest_of(Algorithm::Blake2b256, b"wheel").unwrap().hex());
     let path = format!("/packages/{}/{}/{}/a.whl", &hex[..2], &hex[2..4], &hex[4..]);
     let private = format!("/hV7sQ2pLx9KdTz4R{path}");
     world.node.serve(&world.cache_path(&path), [Reply::ok("wheel")]);
@@ -67,23 +67,23 @@ async fn file_from_a_lock_file_is_delivered_by_the_digest_in_its_path_unless_its
 
 #[tokio::test]
 async fn page_is_compressed_and_is_revalidated_after_a_restart() {
-    let (world, directory) = (World::new().await, tempfile::tempdir().unwrap());
+    let (world, directory) = (MockNodeAndOrigin::new().await, tempfile::tempdir().unwrap());
     let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
     gzip.write_all(b"first").unwrap();
     let first = Reply::ok(gzip.finish().unwrap()).header("content-encoding", "gzip").header("etag", "\"1\"");
-    world.origin.serve(PAGE, [first, Reply::status(304), Reply::ok("second")]);
+    world.origin.serve(INDEX_PAGE_PATH, [first, Reply::status(304), Reply::ok("second")]);
     for expected in ["first", "first", "second"] {
-        let tool = Tool::using(Settings { cache_dir: Some(directory.path().join("pages")), ..world.settings() });
+        let tool = ProxyClient::using(Settings { cache_dir: Some(directory.path().join("pages")), ..world.settings() });
         assert_eq!(page_text(&world, &tool).await, expected);
     }
-    let requests = world.origin.requests(PAGE);
+    let requests = world.origin.requests(INDEX_PAGE_PATH);
     assert_eq!(requests[0].headers()["accept-encoding"], "gzip");
     assert_eq!(requests[1].headers()["if-none-match"], "\"1\"");
 }
 
 #[tokio::test]
-async fn broken_or_excessive_page_is_refused_with_the_reason() {
-    let world = World::new().await;
+async fn broken_or_oversized_index_page_gets_502_with_the_reason() {
+    let world = MockNodeAndOrigin::new().await;
     let tool = world.proxy();
     for (reply, reason) in [
         (Reply::ok(vec![b' '; 100_000]).with(Fault::HangUpAfter(50_000)), "interrupted"),
@@ -91,8 +91,8 @@ async fn broken_or_excessive_page_is_refused_with_the_reason() {
         (Reply::ok(format!("{{{}", "[".repeat(100))), "nesting"),
         (Reply::ok("not gzip").header("content-encoding", "gzip"), "decompressed"),
     ] {
-        world.origin.serve(PAGE, [reply]);
-        let received = tool.get(&world.cache_path(PAGE), &[]).await;
+        world.origin.serve(INDEX_PAGE_PATH, [reply]);
+        let received = tool.get(&world.cache_path(INDEX_PAGE_PATH), &[]).await;
         assert!(received.status == 502 && received.header("imirror-error").contains(reason), "{:?}", received.headers);
     }
     assert_eq!(tool.get(&world.cache_path("/simple/missing/"), &[]).await.status, 404);
@@ -100,12 +100,12 @@ async fn broken_or_excessive_page_is_refused_with_the_reason() {
 
 #[tokio::test]
 async fn installer_is_redirected_to_an_index_that_the_proxy_cannot_read() {
-    let world = World::new().await;
-    world.origin.serve(PAGE, [Reply::status(401)]);
-    let distrusting = Tool::using(Settings { tls: Some(new_certificate().1), ..world.settings() });
+    let world = MockNodeAndOrigin::new().await;
+    world.origin.serve(INDEX_PAGE_PATH, [Reply::status(401)]);
+    let distrusting = ProxyClient::using(Settings { tls: Some(new_certificate().1), ..world.settings() });
     for (tool, reason) in [(world.proxy(), "401"), (distrusting, "certificate")] {
-        let received = tool.get(&world.cache_path(PAGE), &[]).await;
-        assert_eq!((received.status, received.header("location")), (307, &*world.origin_url(PAGE)));
+        let received = tool.get(&world.cache_path(INDEX_PAGE_PATH), &[]).await;
+        assert_eq!((received.status, received.header("location")), (307, &*world.origin_url(INDEX_PAGE_PATH)));
         assert!(received.header("imirror-error").contains(reason), "{:?}", received.headers);
     }
 }

@@ -10,7 +10,8 @@ pub(in crate::tools) enum LineKind<'a> {
         key: &'a str,
         value: &'a str,
     },
-    /// Anything else. pip reads such a line as the continuation of a value, if it is indented.
+    /// A line that is not blank, a section header or a key with a value. pip reads such a line as the continuation of a
+    /// value if it is indented.
     Other,
 }
 

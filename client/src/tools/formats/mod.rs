@@ -14,16 +14,16 @@ pub(super) fn parse_json(path: &str, text: &str) -> Result<Value> {
 }
 
 /// Returns the elements of an array, or nothing for another value.
-pub(super) fn elements(value: &Value) -> impl Iterator<Item = &Value> {
+pub(super) fn array_elements(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
 /// Returns the strings in an array, or nothing for another value.
-pub(super) fn strings(value: &Value) -> impl Iterator<Item = &str> {
-    elements(value).filter_map(Value::as_str)
+pub(super) fn array_strings(value: &Value) -> impl Iterator<Item = &str> {
+    array_elements(value).filter_map(Value::as_str)
 }
 
 /// Returns the entries of an object, or nothing for another value.
-pub(super) fn entries(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
+pub(super) fn object_entries(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
     value.as_object().into_iter().flatten()
 }

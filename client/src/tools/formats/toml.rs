@@ -22,7 +22,7 @@ pub(in crate::tools) fn parse_document<'a>(path: &str, text: &'a str) -> Result<
 }
 
 /// Returns the index of the line in which `item` starts.
-pub(in crate::tools) fn line_of(text: &str, item: &Item) -> Option<usize> {
+pub(in crate::tools) fn line_index_of_item(text: &str, item: &Item) -> Option<usize> {
     item.span().map(|span| line_index(text, span.start))
 }
 

@@ -4,13 +4,13 @@ use super::super::journal::restore_from_journal;
 use super::*;
 
 const REMOTE: (&str, &str) = (FLATPAK_CONFIG, "[remote \"one\"]\nurl=https://example.org/\n");
-const ALL: [(&str, &str); 6] =
+const FILES_OF_ALL_TOOLS: [(&str, &str); 6] =
     [PODMAN, CONTAINERD, DOCKER, REMOTE, (CONFIG_TOML, "version = 2\n"), (DAEMON_JSON, "{}")];
 
 #[test]
 fn proxy_that_does_not_work_leaves_every_file_as_it_was() {
     for failing in ["systemctl start", "/-/health"] {
-        let machine = TestMachine::with(&ALL);
+        let machine = TestMachine::with(&FILES_OF_ALL_TOOLS);
         machine.failing.borrow_mut().push(failing);
         let before = machine.files();
         let report = machine.set_up(&[]);
@@ -24,7 +24,7 @@ fn proxy_that_does_not_work_leaves_every_file_as_it_was() {
 
 #[test]
 fn tool_that_rejects_its_settings_is_restored_and_the_others_are_set_up() {
-    let machine = TestMachine::with(&ALL);
+    let machine = TestMachine::with(&FILES_OF_ALL_TOOLS);
     machine.failing.borrow_mut().extend(["config dump", "HTTPS///example.org/config"]);
     let report = machine.set_up(&[]);
     assert_reported(&report, "containerd", Kind::Failed, "did not pass its own check");
@@ -38,7 +38,7 @@ fn tool_that_rejects_its_settings_is_restored_and_the_others_are_set_up() {
 
 #[test]
 fn failed_second_run_keeps_the_earlier_setup() {
-    let machine = TestMachine::with(&ALL);
+    let machine = TestMachine::with(&FILES_OF_ALL_TOOLS);
     machine.set_up(&[]);
     let (files, list) = (machine.files(), machine.file_list.borrow().clone());
     machine.failing.borrow_mut().push("/-/health");
@@ -48,9 +48,9 @@ fn failed_second_run_keeps_the_earlier_setup() {
 
 #[test]
 fn journal_restores_a_run_that_was_interrupted_after_any_change() {
-    let count = TestMachine::with(&ALL).with_run(&[], true, |run| run.set_up().unwrap().1.changes.len());
+    let count = TestMachine::with(&FILES_OF_ALL_TOOLS).with_run(&[], true, |run| run.set_up().unwrap().1.changes.len());
     for applied in [0, 1, count / 2, count - 1, count] {
-        let machine = TestMachine::with(&ALL);
+        let machine = TestMachine::with(&FILES_OF_ALL_TOOLS);
         let before = machine.files();
         let changes = machine.with_run(&[], false, |run| run.set_up().unwrap().1.changes);
         for change in &changes[applied..] {
@@ -63,8 +63,8 @@ fn journal_restores_a_run_that_was_interrupted_after_any_change() {
 }
 
 #[test]
-fn journal_keeps_a_file_that_was_changed_after_the_crash_and_the_list_that_it_names() {
-    let machine = TestMachine::with(&ALL);
+fn restore_keeps_a_file_edited_after_the_crash_and_its_mirror_list() {
+    let machine = TestMachine::with(&FILES_OF_ALL_TOOLS);
     machine.with_run(&[], false, |run| run.set_up().unwrap());
     assert_eq!(machine.path(JOURNAL_PATH).metadata().unwrap().permissions().mode() & 0o777, 0o600);
     let edited = machine.read(FLATPAK_CONFIG) + "xa.title=One\n";
@@ -78,7 +78,7 @@ fn journal_keeps_a_file_that_was_changed_after_the_crash_and_the_list_that_it_na
 fn without_a_running_systemd_a_temporary_proxy_is_tested_and_the_socket_is_enabled() {
     let mut machine = TestMachine::with(&[PODMAN]);
     fs::remove_dir_all(machine.path("/run")).unwrap();
-    machine.check_round_trip(&[], |report| {
+    machine.assert_setup_and_undo_round_trip(&[], |report| {
         assert_reported(report, "podman", Kind::Note, "at the next boot");
         assert_eq!(*machine.commands.borrow(), ["temporary proxy"]);
         assert!(machine.has("/etc/systemd/system/sockets.target.wants/imirror-proxy.socket"));
@@ -96,7 +96,7 @@ fn linked_file_is_edited_in_place_and_keeps_its_mode() {
     fs::set_permissions(machine.path("/srv/daemon.json"), fs::Permissions::from_mode(0o600)).unwrap();
     // An absolute target is relative to the machine's root, not to the root of this process.
     symlink("/../srv/daemon.json", machine.path(DAEMON_JSON)).unwrap();
-    machine.check_round_trip(&[], |_| {
+    machine.assert_setup_and_undo_round_trip(&[], |_| {
         assert!(machine.path(DAEMON_JSON).is_symlink() && machine.read("/srv/daemon.json").contains("3143"));
         assert_eq!(machine.path("/srv/daemon.json").metadata().unwrap().permissions().mode() & 0o777, 0o600);
     });

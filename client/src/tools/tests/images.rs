@@ -1,12 +1,12 @@
 use super::*;
 
-const CRI: &str = "plugins.\"io.containerd.grpc.v1.cri\".registry";
+const CRI_TABLE: &str = "plugins.\"io.containerd.grpc.v1.cri\".registry";
 const CONTAINERD_HUB: &str = "/etc/containerd/certs.d/docker.io/hosts.toml";
 const DOCKER_HUB: &str = "/etc/docker/certs.d/docker.io/hosts.toml";
 const DOCKER_DROP_IN: &str = "/etc/systemd/system/docker.service.d/local.conf";
 
 #[test]
-fn podman_leaves_out_a_registry_that_any_setting_covers() {
+fn podman_gets_no_mirror_for_a_registry_with_existing_settings() {
     let signed =
         r#"{"default": [{"type": "reject"}], "transports": {"docker": {"docker.io/a": [{"type": "signedBy"}]}}}"#;
     for (path, text) in [
@@ -24,7 +24,7 @@ fn podman_leaves_out_a_registry_that_any_setting_covers() {
         ("/etc/containers/certs.d/docker.io/ca.crt", "a certificate"),
     ] {
         let machine = TestMachine::with(&[PODMAN, (path, text)]);
-        machine.check_round_trip(&[], |report| {
+        machine.assert_setup_and_undo_round_trip(&[], |report| {
             assert_reported(report, "podman", Kind::Skipped, &format!("docker.io with podman: {path}"));
             let drop_in = machine.read(DROP_IN);
             assert!(!drop_in.contains("docker.io") && drop_in.contains("127.0.0.1:3143/ghcr.io"), "{text}");
@@ -33,7 +33,7 @@ fn podman_leaves_out_a_registry_that_any_setting_covers() {
 }
 
 #[test]
-fn podman_is_left_alone_if_all_images_must_be_signed_or_its_settings_are_in_doubt() {
+fn podman_is_not_set_up_if_signatures_are_required_or_settings_are_invalid_or_conflict() {
     for (path, text, reason) in [
         ("/etc/containers/policy.json", r#"{"default": [{"type": "sigstoreSigned"}]}"#, "requires signatures"),
         ("/etc/containers/registries.conf", "a = 1\n[[registry]", "not valid TOML in line 2"),
@@ -74,14 +74,17 @@ fn containerd_gets_config_path_in_any_layout_and_undo_restores_the_bytes() {
         "# only a comment\n".to_owned(),
         "version = 2".to_owned(),
         "version = 3\r\n[plugins]\r\n".to_owned(),
-        format!("version = 2\n[{CRI}]\n  [{CRI}.configs.\"example.org\".auth]\n    password = \"pw\"\n"),
-        format!("version = 2\n[{CRI}.configs.\"example.org\".auth]\n    password = \"pw\"\n"),
-        format!("version = 2\n  [{CRI}] # comment\n    config_path = ''\n\n    [{CRI}.mirrors]\n[other]\na = 1\n"),
+        format!("version = 2\n[{CRI_TABLE}]\n  [{CRI_TABLE}.configs.\"example.org\".auth]\n    password = \"pw\"\n"),
+        format!("version = 2\n[{CRI_TABLE}.configs.\"example.org\".auth]\n    password = \"pw\"\n"),
+        format!(
+            "version = 2\n  [{CRI_TABLE}] # comment\n    config_path = ''\n\n    \
+             [{CRI_TABLE}.mirrors]\n[other]\na = 1\n"
+        ),
     ];
     for text in texts.iter().map(Some).chain([None]) {
         let machine = TestMachine::with(&[CONTAINERD]);
         text.inspect(|text| machine.write(CONFIG_TOML, text));
-        machine.check_round_trip(&[], |report| {
+        machine.assert_setup_and_undo_round_trip(&[], |report| {
             assert_reported(report, "containerd", Kind::Cached, "images of docker.io");
             assert_reported(report, "containerd", Kind::Note, "Restart containerd");
             assert!(machine.has(CONTAINERD_HUB));
@@ -92,27 +95,28 @@ fn containerd_gets_config_path_in_any_layout_and_undo_restores_the_bytes() {
 }
 
 #[test]
-fn containerd_uses_the_file_of_its_unit_and_the_directory_of_its_file() {
+fn containerd_setup_honours_a_custom_config_file_and_config_path() {
     let machine = TestMachine::with(&[
         CONTAINERD,
         ("/usr/lib/systemd/system/containerd.service", "[Service]\nExecStart=/usr/bin/containerd \\\n  -c /srv/c.toml"),
-        ("/srv/c.toml", &format!("version = 2\n\n[{CRI}]\n  config_path = \"/srv/hosts\"\n")),
+        ("/srv/c.toml", &format!("version = 2\n\n[{CRI_TABLE}]\n  config_path = \"/srv/hosts\"\n")),
     ]);
-    machine
-        .check_round_trip(&[], |_| assert!(machine.has("/srv/hosts/quay.io/hosts.toml") && !machine.has(CONFIG_TOML)));
+    machine.assert_setup_and_undo_round_trip(&[], |_| {
+        assert!(machine.has("/srv/hosts/quay.io/hosts.toml") && !machine.has(CONFIG_TOML))
+    });
 }
 
 #[test]
-fn containerd_is_left_alone_if_config_path_could_do_harm() {
-    let mirrors = format!("version = 2\n[{CRI}.mirrors.\"docker.io\"]\nendpoint = []");
-    let configured = format!("version = 2\n[{CRI}]\nconfig_path = '/etc/containerd/certs.d'");
+fn containerd_is_not_set_up_if_config_path_conflicts_with_its_settings() {
+    let mirrors = format!("version = 2\n[{CRI_TABLE}.mirrors.\"docker.io\"]\nendpoint = []");
+    let configured = format!("version = 2\n[{CRI_TABLE}]\nconfig_path = '/etc/containerd/certs.d'");
     let proxy = "[Service]\nEnvironment=\"A=b\" \"HTTPS_PROXY=http://example.org\"";
     for (text, other_file, reason) in [
         (mirrors.as_str(), None, "sets registry.mirrors"),
-        (&format!("version = 2\n[{CRI}.configs.a.tls]\ninsecure_skip_verify = true"), None, "sets TLS options"),
+        (&format!("version = 2\n[{CRI_TABLE}.configs.a.tls]\ninsecure_skip_verify = true"), None, "sets TLS options"),
         ("version = 2\nimports = ['d/*.toml']", Some(("/etc/containerd/d/a.toml", mirrors.as_str())), "d/a.toml sets"),
-        (&format!("version = 2\n{CRI} = {{ config_path = '' }}"), None, "inline or with dotted keys"),
-        (&format!("version = 2\n[{CRI}]\nconfig_path = '/a:/b'"), None, "not a single absolute path"),
+        (&format!("version = 2\n{CRI_TABLE} = {{ config_path = '' }}"), None, "inline or with dotted keys"),
+        (&format!("version = 2\n[{CRI_TABLE}]\nconfig_path = '/a:/b'"), None, "not a single absolute path"),
         ("[plugins.cri]\nsandbox_image = 'a'", None, "format of version 1"),
         ("disabled_plugins = ['cri']", None, "disables the CRI plugin"),
         ("version = ", None, "not valid TOML"),
@@ -134,7 +138,7 @@ fn undo_keeps_a_table_header_under_which_the_administrator_has_added_a_key() {
     machine.set_up(&[]);
     machine.write(CONFIG_TOML, &(machine.read(CONFIG_TOML) + "  other = 1\n"));
     machine.undo(&[]);
-    assert_eq!(machine.read(CONFIG_TOML), format!("version = 2\n[{CRI}]\n  other = 1\n"));
+    assert_eq!(machine.read(CONFIG_TOML), format!("version = 2\n[{CRI_TABLE}]\n  other = 1\n"));
 }
 
 #[test]
@@ -143,7 +147,7 @@ fn docker_gets_a_mirror_in_any_layout_and_undo_restores_the_bytes() {
     for text in texts.into_iter().map(Some).chain([None]) {
         let machine = TestMachine::with(&[DOCKER]);
         text.inspect(|text| machine.write(DAEMON_JSON, text));
-        machine.check_round_trip(&[], |_| {
+        machine.assert_setup_and_undo_round_trip(&[], |_| {
             let settings: serde_json::Value = serde_json::from_str(&machine.read(DAEMON_JSON)).unwrap();
             assert_eq!(settings["registry-mirrors"], serde_json::json!(["http://127.0.0.1:3143"]));
             assert!(machine.has(DOCKER_HUB));
@@ -177,7 +181,7 @@ fn docker_hub_is_left_alone_if_docker_has_a_mirror_anywhere() {
         ("/etc/default/docker", "# Options\nDOCKER_OPTS=\"--debug\n  --registry-mirror=https://example.org\"\n"),
     ] {
         let machine = TestMachine::with(&[DOCKER, ("/lib/systemd/system/docker.service", unit), file]);
-        machine.check_round_trip(&[], |report| {
+        machine.assert_setup_and_undo_round_trip(&[], |report| {
             assert_reported(report, "docker", Kind::Skipped, "docker.io with docker");
             assert!(!machine.has(DOCKER_HUB) && machine.has("/etc/docker/certs.d/ghcr.io/hosts.toml"));
             assert!(!report.texts("docker", Kind::Changed).contains(&DAEMON_JSON));
@@ -186,7 +190,7 @@ fn docker_hub_is_left_alone_if_docker_has_a_mirror_anywhere() {
 }
 
 #[test]
-fn docker_is_left_alone_if_its_settings_are_in_doubt() {
+fn docker_is_not_set_up_with_invalid_json_its_own_proxy_or_unknown_flags() {
     for (path, text, reason) in [
         (DAEMON_JSON, "{", "not a valid JSON object"),
         (DAEMON_JSON, "[]", "not a valid JSON object"),
@@ -201,11 +205,11 @@ fn docker_is_left_alone_if_its_settings_are_in_doubt() {
 }
 
 #[test]
-fn daemon_with_the_machines_own_proxy_is_set_up() {
+fn docker_is_set_up_if_its_proxy_matches_etc_environment() {
     let machine = TestMachine::with(&[
         DOCKER,
         ("/etc/environment", "https_proxy=\"http://example.org:3128/\"\n"),
         (DOCKER_DROP_IN, "[Service]\nEnvironment=HTTPS_PROXY=http://example.org:3128"),
     ]);
-    machine.check_round_trip(&[], |report| assert_reported(report, "docker", Kind::Cached, "images"));
+    machine.assert_setup_and_undo_round_trip(&[], |report| assert_reported(report, "docker", Kind::Cached, "images"));
 }

@@ -14,7 +14,7 @@ const CONDA: [(&str, &str); 3] = [
 ];
 
 #[test]
-fn go_takes_its_default_servers_from_either_kind_of_installation() {
+fn go_default_servers_are_read_from_go_env_or_from_the_go_source() {
     for defaults in [
         (GO_DEFAULTS, "GOPROXY=https://go.example.org,direct\nGOSUMDB=sum.example.org+key\n"),
         (
@@ -23,7 +23,7 @@ fn go_takes_its_default_servers_from_either_kind_of_installation() {
         ),
     ] {
         let machine = TestMachine::with(&[GO, defaults]);
-        machine.check_round_trip(&[], |_| {
+        machine.assert_setup_and_undo_round_trip(&[], |_| {
             let proxies = "http://127.0.0.1:3143/go/sum.example.org/go.example.org|https://go.example.org,direct";
             assert!(machine.read(GO_PROFILE).contains(proxies));
         });
@@ -33,7 +33,7 @@ fn go_takes_its_default_servers_from_either_kind_of_installation() {
 #[test]
 fn conda_and_pixi_are_set_up_for_the_public_channels_only() {
     let machine = TestMachine::with(&[&CONDA[..], &[PIXI]].concat());
-    machine.check_round_trip(&[], |report| {
+    machine.assert_setup_and_undo_round_trip(&[], |report| {
         assert_reported(report, "conda", Kind::Note, "A conda in a home directory is not covered");
         assert!(machine.has("/opt/conda/lib/python3.12/site-packages/imirror.pth"));
         for path in ["/etc/conda/condarc.d/imirror.yml", "/etc/pixi/config.toml"] {
@@ -60,7 +60,7 @@ fn huggingface_is_set_up_only_on_request_and_gets_its_own_port() {
     let machine = TestMachine::with(&[("/usr/local/bin/hf", "")]);
     assert_reported(&machine.set_up(&[]), "huggingface", Kind::Note, "has no fallback");
     assert!(!machine.has(SOCKET_UNIT));
-    machine.check_round_trip(&["huggingface"], |_| {
+    machine.assert_setup_and_undo_round_trip(&["huggingface"], |_| {
         assert!(machine.read(SOCKET_UNIT).contains("ListenStream=127.0.0.1:3143\nListenStream=127.0.0.1:3144\n"));
     });
 }

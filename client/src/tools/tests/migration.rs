@@ -1,6 +1,6 @@
 //! Machines that a release with the Python proxy has set up. The texts are what that release wrote.
 
-use super::super::MARKER;
+use super::super::OWNED_FILE_MARKER;
 use super::*;
 
 const PYTHON_PROXY: &str = "/usr/local/lib/imirror/nearest.py";
@@ -9,7 +9,7 @@ const PYTHON_LINK: &str = "/etc/systemd/system/multi-user.target.wants/imirror-n
 const REMOTE_FILE: &str = "/etc/ostree/remotes.d/os.conf";
 
 /// Each edited file, with its original text and the text after the earlier setup.
-const EDITED: [(&str, &str, &str); 4] = [
+const LEGACY_EDITED_FILES: [(&str, &str, &str); 4] = [
     (
         CONFIG_TOML,
         "version = 2\n",
@@ -33,9 +33,9 @@ const EDITED: [(&str, &str, &str); 4] = [
 /// Returns a machine with the earlier setup, and the files that it had before.
 fn machine_with_python_proxy() -> (TestMachine, BTreeMap<PathBuf, String>) {
     let machine = TestMachine::with(&[PODMAN, CONTAINERD, DOCKER, PIP, PIP_SOURCE]);
-    EDITED.iter().for_each(|(path, original, _)| machine.write(path, original));
+    LEGACY_EDITED_FILES.iter().for_each(|(path, original, _)| machine.write(path, original));
     let original = machine.files();
-    EDITED.iter().for_each(|(path, _, edited)| machine.write(path, edited));
+    LEGACY_EDITED_FILES.iter().for_each(|(path, _, edited)| machine.write(path, edited));
     for (tool, own_file) in [
         ("podman", DROP_IN),
         ("containerd", "/etc/containerd/certs.d/docker.io/hosts.toml"),
@@ -44,7 +44,7 @@ fn machine_with_python_proxy() -> (TestMachine, BTreeMap<PathBuf, String>) {
         ("ostree", "/etc/ostree/imirror/ostree-os"),
     ] {
         for path in [own_file, PYTHON_PROXY, PYTHON_UNIT] {
-            machine.write(path, if path.contains("ostree") { "https://example.org\n" } else { MARKER });
+            machine.write(path, if path.contains("ostree") { "https://example.org\n" } else { OWNED_FILE_MARKER });
             machine.file_list.borrow_mut().push_str(&format!("{tool} {path}\n{tool} {PYTHON_LINK}\n"));
         }
     }
@@ -54,14 +54,14 @@ fn machine_with_python_proxy() -> (TestMachine, BTreeMap<PathBuf, String>) {
 }
 
 #[test]
-fn setup_of_one_tool_migrates_all_and_keeps_pip() {
+fn setup_of_one_tool_migrates_all_tools_from_the_python_proxy() {
     let (machine, original) = machine_with_python_proxy();
     let report = machine.set_up(&["podman"]);
     for tool in ["podman", "containerd", "docker", "pip", "ostree"] {
         assert_eq!(report.texts(tool, Kind::Cached).len(), 1, "{report}");
     }
     assert!(![PYTHON_PROXY, PYTHON_UNIT, PYTHON_LINK].iter().any(|path| machine.has(path)));
-    assert_eq!(machine.read("/etc/pip.conf"), EDITED[2].1);
+    assert_eq!(machine.read("/etc/pip.conf"), LEGACY_EDITED_FILES[2].1);
     let commands = machine.commands.take();
     let position = |verb, unit| commands.iter().position(|line| line.contains(verb) && line.contains(unit)).unwrap();
     assert!(position("stop", "imirror-nearest") < position("start", "imirror-proxy.socket"));

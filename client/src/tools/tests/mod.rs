@@ -16,12 +16,12 @@ use anyhow::{Result, bail};
 use tempfile::TempDir;
 
 use super::host::{Host, HttpResponse, RunningProxy};
-use super::inventory::Inventory;
+use super::inventory::InstalledFiles;
 use super::journal::JOURNAL_PATH;
 use super::machine::Machine;
 use super::refresh::refresh_tools;
 use super::report::{Kind, Report};
-use super::setup::Run;
+use super::setup::SetupRun;
 use super::{PROXY_ADDRESS, TOOLS};
 
 const PIP_SOURCE: (&str, &str) = (
@@ -107,13 +107,13 @@ impl TestMachine {
         files
     }
 
-    fn with_run<T>(&self, named: &[&str], is_dry_run: bool, action: impl FnOnce(&Run) -> T) -> T {
+    fn with_run<T>(&self, named: &[&str], is_dry_run: bool, action: impl FnOnce(&SetupRun) -> T) -> T {
         let named: Vec<String> = named.iter().map(|name| (*name).to_owned()).collect();
-        let inventory = Inventory::parse(&self.file_list.borrow());
-        action(&Run { machine: &self.machine(), inventory: &inventory, named: &named, is_dry_run })
+        let inventory = InstalledFiles::parse(&self.file_list.borrow());
+        action(&SetupRun { machine: &self.machine(), inventory: &inventory, named: &named, is_dry_run })
     }
 
-    fn accept(&self, report: Report) -> Report {
+    fn commit_run(&self, report: Report) -> Report {
         let _ = fs::remove_file(self.path(JOURNAL_PATH));
         let lines = TOOLS.iter().flat_map(|tool| {
             report.texts(tool.name(), Kind::File).into_iter().map(|path| format!("{} {path}\n", tool.name()))
@@ -123,21 +123,21 @@ impl TestMachine {
     }
 
     fn set_up(&self, named: &[&str]) -> Report {
-        self.accept(self.with_run(named, false, |run| run.set_up().unwrap().0))
+        self.commit_run(self.with_run(named, false, |run| run.set_up().unwrap().0))
     }
 
     fn undo(&self, named: &[&str]) -> Report {
-        self.accept(self.with_run(named, false, |run| run.undo().unwrap().0))
+        self.commit_run(self.with_run(named, false, |run| run.undo().unwrap().0))
     }
 
     fn refresh(&self) {
-        let errors = refresh_tools(&self.machine(), &Inventory::parse(&self.file_list.borrow()));
+        let errors = refresh_tools(&self.machine(), &InstalledFiles::parse(&self.file_list.borrow()));
         assert!(errors.is_empty(), "{errors:?}");
     }
 
     /// Sets the machine up, and checks that a dry run predicts the changes, that a second run changes nothing, and that
     /// an undo restores every file. `inspect` runs while the machine is set up.
-    fn check_round_trip(&self, named: &[&str], inspect: impl FnOnce(&Report)) {
+    fn assert_setup_and_undo_round_trip(&self, named: &[&str], inspect: impl FnOnce(&Report)) {
         let before = self.files();
         let predicted = self.with_run(named, true, |run| run.set_up().unwrap().0);
         assert_eq!(self.files(), before);
@@ -155,7 +155,7 @@ impl TestMachine {
         assert_eq!(self.files(), before);
     }
 
-    fn check_failure(&self, subject: &str) -> Result<()> {
+    fn fail_if_simulated(&self, subject: &str) -> Result<()> {
         match self.failing.borrow().iter().find(|text| subject.contains(**text)) {
             Some(text) => bail!("simulated failure of {text}"),
             None => Ok(()),
@@ -167,7 +167,7 @@ impl Host for TestMachine {
     fn run(&self, command: &[&str]) -> Result<String> {
         let line = command.join(" ");
         self.commands.borrow_mut().push(line.clone());
-        self.check_failure(&line)?;
+        self.fail_if_simulated(&line)?;
         Ok(match command {
             ["systemctl", "show", "--property=Version"] => "Version=252\n".to_owned(),
             [_, "--config", path, "config", "dump"] => self.machine().read_lossy(path)?,
@@ -176,7 +176,7 @@ impl Host for TestMachine {
     }
 
     fn get(&self, url: &str) -> Result<HttpResponse> {
-        self.check_failure(url)?;
+        self.fail_if_simulated(url)?;
         let is_foreign_server = self.is_port_taken && url.contains(PROXY_ADDRESS);
         let body = match self.pages.borrow().get(url) {
             Some(page) => page,

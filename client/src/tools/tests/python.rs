@@ -1,23 +1,27 @@
 use super::*;
 
-const LINK: &str = "/etc/xdg/pip/pip.conf";
-const SETTINGS: &str = "/usr/local/lib/imirror/settings/pip.conf";
+const PIP_CONFIG_LINK: &str = "/etc/xdg/pip/pip.conf";
+const STORED_PIP_CONFIG: &str = "/usr/local/lib/imirror/settings/pip.conf";
 
 #[test]
 fn pip_is_offered_but_set_up_only_on_request_and_then_kept() {
     let machine = TestMachine::with(&[PIP, PIP_SOURCE]);
     assert_reported(&machine.set_up(&[]), "pip", Kind::Note, "--family pip`. pip has no fallback");
-    assert!(!machine.has(LINK) && !machine.has(SOCKET_UNIT));
+    assert!(!machine.has(PIP_CONFIG_LINK) && !machine.has(SOCKET_UNIT));
     assert_reported(&machine.set_up(&["pip"]), "pip", Kind::Note, "--no-emit-index-url");
     assert_reported(&machine.set_up(&[]), "pip", Kind::Cached, "packages of index.example.org");
-    assert!(machine.read(SETTINGS).contains("index-url = http://127.0.0.1:3143/HTTPS///index.example.org/simple/\n"));
+    assert!(
+        machine
+            .read(STORED_PIP_CONFIG)
+            .contains("index-url = http://127.0.0.1:3143/HTTPS///index.example.org/simple/\n")
+    );
 }
 
 #[test]
-fn pip_has_no_setting_where_no_service_runs() {
-    for (other_file, link) in [("/etc/pip.conf", LINK), (LINK, "/etc/pip.conf")] {
+fn pip_config_link_dangles_while_the_local_proxy_is_not_running() {
+    for (other_file, link) in [("/etc/pip.conf", PIP_CONFIG_LINK), (PIP_CONFIG_LINK, "/etc/pip.conf")] {
         let machine = TestMachine::with(&[PIP, PIP_SOURCE, (other_file, "[global]\nfind-links =\n  /srv/wheels\n")]);
-        machine.check_round_trip(&["pip"], |_| {
+        machine.assert_setup_and_undo_round_trip(&["pip"], |_| {
             assert_eq!(fs::read_link(machine.path(link)).unwrap(), Path::new("/run/imirror-settings/pip.conf"));
             assert_eq!(machine.machine().read(link).unwrap(), None);
             assert!(machine.has("/etc/systemd/system/imirror-proxy.socket.wants/imirror-settings.service"));
@@ -28,7 +32,7 @@ fn pip_has_no_setting_where_no_service_runs() {
 #[test]
 fn pip_is_left_alone_if_it_has_an_index_a_proxy_or_a_certificate() {
     for (path, text, reason) in [
-        (LINK, "[global]\nindex-url = https://example.org/simple", "sets index-url"),
+        (PIP_CONFIG_LINK, "[global]\nindex-url = https://example.org/simple", "sets index-url"),
         ("/etc/pip.conf", "[install]\nExtra_Index_URL: https://example.org/simple", "sets Extra_Index_URL"),
         ("/etc/pip.conf", "[global]\nproxy = http://example.org", "sets proxy"),
         ("/usr/pip.conf", "[global]\ncert = /etc/company.pem", "sets cert"),
@@ -49,17 +53,17 @@ fn pip_stops_using_the_cache_if_a_proxy_is_configured_later() {
     machine.set_up(&["pip"]);
     machine.write("/etc/pip.conf", "[global]\nproxy = http://example.org");
     machine.refresh();
-    assert!(!machine.has(SETTINGS));
+    assert!(!machine.has(STORED_PIP_CONFIG));
     machine.write("/etc/pip.conf", "");
     machine.refresh();
-    assert!(machine.has(SETTINGS) && machine.has(LINK));
+    assert!(machine.has(STORED_PIP_CONFIG) && machine.has(PIP_CONFIG_LINK));
 }
 
 #[test]
-fn uv_gets_variables_that_only_a_running_proxy_makes_visible() {
+fn uv_variables_apply_only_while_the_local_proxy_runs() {
     let machine = TestMachine::with(&[PIP_SOURCE]);
     assert_eq!(machine.set_up(&[]).texts("uv", Kind::Note), [""; 0], "uv is not installed for all users");
-    machine.check_round_trip(&["uv"], |_| {
+    machine.assert_setup_and_undo_round_trip(&["uv"], |_| {
         let variables = machine.read("/usr/local/lib/imirror/settings/uv.sh");
         assert!(variables.contains("BASE_URL=http://127.0.0.1:3143/HTTPS///files.example.org/packages/\n"));
         assert!(machine.read("/etc/profile.d/imirror.sh").contains("/run/imirror-settings/*.sh"));

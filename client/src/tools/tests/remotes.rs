@@ -1,7 +1,8 @@
 use super::*;
 
-const LIST: &str = "/etc/ostree/imirror/flatpak-one";
-const ONE: &str = "[core]\nrepo_version=1\n\n[remote \"one\"]\nurl=https://one.example.org/repo/\nxa.title=One";
+const MIRROR_LIST_PATH: &str = "/etc/ostree/imirror/flatpak-one";
+const CONFIG_WITH_ONE_REMOTE: &str =
+    "[core]\nrepo_version=1\n\n[remote \"one\"]\nurl=https://one.example.org/repo/\nxa.title=One";
 
 fn servers(machine: &TestMachine, list: &str) -> Vec<String> {
     machine.read(list).lines().filter(|line| !line.starts_with('#')).map(str::to_owned).collect()
@@ -17,8 +18,8 @@ fn only_public_https_remotes_without_connection_settings_get_a_mirror_list() {
 [remote \"local\"]\nurl=https://example.org/\ncontenturl=http://mirror.example.org/
 [remote \"cdn\"]\nurl=https://example.org/\ncontenturl = https://cdn.example.org
 [remote \"one\"]\nbranches=a;";
-    let machine = TestMachine::with(&[(FLATPAK_CONFIG, &format!("{ONE}{others}"))]);
-    machine.check_round_trip(&[], |report| {
+    let machine = TestMachine::with(&[(FLATPAK_CONFIG, &format!("{CONFIG_WITH_ONE_REMOTE}{others}"))]);
+    machine.assert_setup_and_undo_round_trip(&[], |report| {
         assert_eq!(report.texts("flatpak", Kind::Cached), ["cdn", "one"]);
         assert_eq!(report.texts("flatpak", Kind::Skipped).len(), 4, "{report}");
         assert!(!report.to_string().contains("password"));
@@ -32,13 +33,13 @@ fn only_public_https_remotes_without_connection_settings_get_a_mirror_list() {
 }
 
 #[test]
-fn mirror_list_follows_the_url_of_its_remote_or_omits_the_proxy() {
-    let machine = TestMachine::with(&[(FLATPAK_CONFIG, ONE)]);
+fn refresh_updates_mirror_list_to_new_remote_url_and_omits_proxy_if_uncacheable() {
+    let machine = TestMachine::with(&[(FLATPAK_CONFIG, CONFIG_WITH_ONE_REMOTE)]);
     machine.set_up(&[]);
     let config = machine.read(FLATPAK_CONFIG);
     fs::remove_file(machine.path(FLATPAK_CONFIG)).unwrap();
     machine.refresh();
-    assert!(machine.has(LIST), "the remote's file can come back");
+    assert!(machine.has(MIRROR_LIST_PATH), "the remote's file can come back");
     for (url, expected) in [
         (
             "https://new.example.org/",
@@ -49,10 +50,10 @@ fn mirror_list_follows_the_url_of_its_remote_or_omits_the_proxy() {
     ] {
         machine.write(FLATPAK_CONFIG, &config.replace("https://one.example.org/repo/", url));
         machine.refresh();
-        assert_eq!(servers(&machine, LIST), expected);
+        assert_eq!(servers(&machine, MIRROR_LIST_PATH), expected);
     }
     machine.set_up(&[]);
-    assert!(!machine.read(FLATPAK_CONFIG).contains("contenturl") && !machine.has(LIST));
+    assert!(!machine.read(FLATPAK_CONFIG).contains("contenturl") && !machine.has(MIRROR_LIST_PATH));
 }
 
 #[test]
@@ -79,9 +80,12 @@ fn upstream_mirror_list_is_reused_by_a_setup_and_renewed_by_a_refresh() {
 
 #[test]
 fn undo_keeps_a_contenturl_that_the_administrator_has_set_since() {
-    let machine = TestMachine::with(&[(FLATPAK_CONFIG, &format!("{ONE}\ncontenturl=https://a.example.org\n"))]);
+    let machine = TestMachine::with(&[(
+        FLATPAK_CONFIG,
+        &format!("{CONFIG_WITH_ONE_REMOTE}\ncontenturl=https://a.example.org\n"),
+    )]);
     machine.set_up(&[]);
-    let own = format!("mirrorlist=file://{LIST}");
+    let own = format!("mirrorlist=file://{MIRROR_LIST_PATH}");
     machine.write(FLATPAK_CONFIG, &machine.read(FLATPAK_CONFIG).replace(&own, "https://b.example.org"));
     machine.undo(&[]);
     let config = machine.read(FLATPAK_CONFIG);

@@ -12,14 +12,15 @@ use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use rustix::fs::{MemfdFlags, memfd_create};
 
-use super::{UsageError, local_address, site_addresses, write_stdout};
+use super::{UsageError, local_node_address, running_node_addresses, write_stdout};
 use crate::config::LoadedConfig;
 use crate::family::{ClientTool, clients};
 use crate::server::setup;
 
 #[derive(Debug, Args)]
 pub(super) struct ClientConfigArgs {
-    /// Use this node. Repeat the option in order of preference (default: follow the site of the local node).
+    /// Use this node. Repeat the option to list several nodes in order of preference (default: use all nodes of the
+    /// local node's site, and update the list of nodes automatically).
     #[arg(long, value_name = "HOST:PORT")]
     node: Vec<String>,
     /// Configure this machine's package manager. It falls back to upstream when the nodes are down.
@@ -40,24 +41,24 @@ pub(super) struct ClientConfigArgs {
 }
 
 /// Returns the clap parser for the name of a package manager.
-pub(super) fn package_manager() -> impl TypedValueParser<Value = &'static ClientTool> {
+pub(super) fn package_manager_parser() -> impl TypedValueParser<Value = &'static ClientTool> {
     let find = |name: String| clients().find(|client| client.name == name).ok_or("unsupported package manager");
     PossibleValuesParser::new(clients().map(|client| client.name)).try_map(find)
 }
 
 impl ClientConfigArgs {
-    /// Returns whether `--apply` or `--undo` was given, even as a dry run.
+    /// Returns whether `--apply` or `--undo` was given. The result is the same with `--dry-run`.
     fn modifies_system(&self) -> bool {
         self.apply || self.undo
     }
 
     /// Returns the first `--node` argument as a validated `HOST:PORT`, if there is one.
     pub(super) fn first_node(&self) -> Result<Option<String>, UsageError> {
-        self.node.first().map(|node| node_name(node)).transpose().map_err(UsageError)
+        self.node.first().map(|node| normalise_node_address(node)).transpose().map_err(UsageError)
     }
 
     /// Rejects flags that have no effect without `--apply` or `--undo`.
-    fn check(&self) -> Result<(), UsageError> {
+    fn check_flag_combination(&self) -> Result<(), UsageError> {
         let has_apply_only_flags = self.dry_run || !self.base.is_empty() || self.root != Path::new("/");
         match self.modifies_system() || !has_apply_only_flags {
             true => Ok(()),
@@ -66,29 +67,32 @@ impl ClientConfigArgs {
     }
 }
 
-/// Runs the subcommand, which either prints the client configuration or applies or reverts it.
+/// Runs `imirror client-config`, which prints the package manager's settings, or applies or reverts them.
 pub(super) fn dispatch(
     client: &ClientTool,
     options: &ClientConfigArgs,
     load: impl Fn() -> anyhow::Result<LoadedConfig>,
 ) -> anyhow::Result<ExitCode> {
-    options.check()?;
+    options.check_flag_combination()?;
     if !options.modifies_system() {
-        let node = options.first_node()?.map_or_else(|| load().map(|loaded| local_address(&loaded)), Ok)?;
-        write_stdout(&setup::manual_setup(client, &node))?;
+        let node = options.first_node()?.map_or_else(|| load().map(|loaded| local_node_address(&loaded)), Ok)?;
+        write_stdout(&setup::manual_setup_instructions(client, &node))?;
         return Ok(ExitCode::SUCCESS);
     }
     let site_nodes = match options.apply && options.node.is_empty() {
-        true => site_addresses(&load()?.config.socket)?,
+        true => running_node_addresses(&load()?.config.socket)?,
         false => Vec::new(),
     };
-    let ended = setup_script_command(client, options, &site_nodes)?.status().context("cannot run sh")?;
+    let ended = setup_script_command(client, options, &site_nodes)?
+        .status()
+        .context("cannot start sh to run the setup script")?;
     let code = ended.code().and_then(|code| u8::try_from(code).ok());
     Ok(ExitCode::from(code.unwrap_or(1)))
 }
 
-/// Builds the command that runs the setup script. The shell reads the script from an in-memory file, so that the script
-/// can save a copy of itself on the client. The script installs this binary instead of downloading one.
+/// Builds the command that runs the client setup script. The shell reads the script from an in-memory file instead of a
+/// pipe, so that the script can save a copy of itself on the client. `--binary` makes the script install the running
+/// imirror binary instead of downloading a binary.
 fn setup_script_command(
     client: &ClientTool,
     options: &ClientConfigArgs,
@@ -111,8 +115,9 @@ fn setup_script_command(
     Ok(sh)
 }
 
-/// Normalises a node address to `HOST:PORT`. Only characters that are safe in every configuration file are accepted.
-fn node_name(text: &str) -> Result<String, String> {
+/// Normalises a node address to `HOST:PORT`. The address is later written to package manager configuration files, so
+/// only characters that need no escaping in any of those files are accepted.
+fn normalise_node_address(text: &str) -> Result<String, String> {
     let wrong = |why: &str| Err(format!("--node {text}: {why}; expected HOST:PORT, such as lab1.example.org:3142"));
     let name = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
     if name.is_empty() || !name.chars().all(|c| c.is_ascii_alphanumeric() || ".-_:[]".contains(c)) {

@@ -22,22 +22,24 @@ use crate::repository::signature;
 use crate::server::front::CentralProxyClient;
 use crate::upstream::{ListenAddress, Upstreams};
 
-/// Recommended minimum for the open file limit. It covers upstream connections and served files with some headroom.
-const OPEN_FILES_MIN: u64 = 16 * 1024;
+/// The lowest open file limit that `imirror doctor` accepts without a warning. This many descriptors cover the upstream
+/// connections and the files being served, with some headroom.
+const RECOMMENDED_OPEN_FILES_MIN: u64 = 16 * 1024;
 
 /// Recommended minimum UDP buffer size in bytes. QUIC loses packets with smaller buffers.
-const UDP_BUFFER_MIN: u64 = 4 << 20;
+const UDP_BUFFER_BYTES_MIN: u64 = 4 << 20;
 
-/// Limits for the UDP check: the number of nodes to probe, the timeout per attempt, and the number of attempts.
-const PEERS_MAX: usize = 8;
-const UDP_TIMEOUT: Duration = Duration::from_millis(500);
-const UDP_TRIES: usize = 2;
+/// The maximum number of other nodes that `imirror doctor` probes over UDP.
+const PROBED_NODES_MAX: usize = 8;
+/// How long a UDP or TCP probe waits for a response.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+const UDP_PROBE_ATTEMPTS: usize = 2;
 
-/// Timeout for the parent proxy check.
-const PROXY_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long `imirror doctor` waits for the parent proxy to respond.
+const PARENT_PROXY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The start of 2026 as a Unix time. A clock that shows an earlier date is wrong.
-const CLOCK_MIN_SECONDS: u64 = 1_767_225_600;
+const PLAUSIBLE_UNIX_TIME_MIN: u64 = 1_767_225_600;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -51,7 +53,7 @@ enum Verdict {
 pub(super) struct Finding {
     what: &'static str,
     verdict: Verdict,
-    /// The finding, and why it matters.
+    /// What the check found, and why that matters.
     found: String,
     /// The remedy, or an empty string if the check passed.
     advice: &'static str,
@@ -59,27 +61,28 @@ pub(super) struct Finding {
 
 impl Finding {
     /// Returns the problem and its remedy, or `None` if the check passed.
-    pub(super) fn problem(&self) -> Option<String> {
+    pub(super) fn describe_problem(&self) -> Option<String> {
         (self.verdict != Verdict::Ok).then(|| format!("{}: {}. {}", self.what, self.found, self.advice))
     }
 }
 
-/// Runs all checks, in the order in which a node needs the resources.
+/// Runs all checks of `imirror doctor`. The findings are in the order in which a starting node needs the checked
+/// resources.
 pub(super) fn run_checks(config: &Config) -> Vec<Finding> {
     let is_running = UnixStream::connect(&config.socket).is_ok();
-    let servers = name_servers(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default());
+    let servers = parse_name_servers(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default());
     let silent: Vec<String> = servers.iter().filter(|server| !responds_to_dns_query(server)).cloned().collect();
     let is_service = Path::new(install::UNIT_PATH).exists() && config.socket == Path::new(control::SERVICE_SOCKET);
     let dir = |subject, path| {
-        let of_service = if is_service { service::write_problem(subject, path) } else { None };
-        of_service.unwrap_or_else(|| check_dir(subject, path))
+        let of_service = if is_service { service::service_write_access_problem(subject, path) } else { None };
+        of_service.unwrap_or_else(|| check_dir_is_writable(subject, path))
     };
     let mut findings = vec![
-        check_mmap(dir("cache folder", &config.cache_dir), &config.cache_dir),
+        warn_if_mmap_unsupported(dir("cache folder", &config.cache_dir), &config.cache_dir),
         dir("state folder", &config.state_dir),
         check_disk_space(nearest_existing_dir(&config.cache_dir).and_then(|dir| disk::disk_space(dir).ok())),
         check_port(config, is_running),
-        check_file_limit(rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum),
+        check_open_file_limit(rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum),
         check_clock(Clock::system().now().unix_seconds()),
         check_ca_roots(),
         check_dns(config, &servers, &silent),
@@ -89,27 +92,28 @@ pub(super) fn run_checks(config: &Config) -> Vec<Finding> {
         ),
         network::check_multicast(config),
         network::check_firewall(config),
-        check_udp_to_nodes(&known_nodes(config)),
+        check_udp_to_nodes(&known_node_addresses(config)),
     ];
     findings.extend(check_central_proxy(config));
     if is_running {
         findings.extend(running::check_running_node(&config.socket));
     } else if is_service {
-        findings.insert(0, stopped_service());
+        findings.insert(0, stopped_service_finding());
     }
     findings.extend(config.repos.iter().filter_map(|(name, repo)| Some(check_keyring(name, repo.keyring.as_deref()?))));
     findings
 }
 
-/// Warns that the service is stopped. The service has fewer permissions than root, so it can fail to start even if
-/// every check passes for root.
-fn stopped_service() -> Finding {
-    let advice = "Start it with `systemctl start imirror`, or run `journalctl -u imirror` to see why it stopped.";
+/// Returns the warning that the systemd service is stopped. The service has fewer permissions than root, so it can fail
+/// to start even if every check passes for root.
+fn stopped_service_finding() -> Finding {
+    let advice =
+        "Start the service with `systemctl start imirror`, or run `journalctl -u imirror` to see why it stopped.";
     warn("service", "the imirror service is installed but not running", advice)
 }
 
 fn check_keyring(name: &str, path: &Path) -> Finding {
-    match signature::self_test(path) {
+    match signature::check_verification_works(path) {
         Ok(()) => ok("keyring", format!("{} can verify the signatures of {name}", path.display())),
         Err(why) => fail(
             "keyring",
@@ -119,7 +123,7 @@ fn check_keyring(name: &str, path: &Path) -> Finding {
     }
 }
 
-pub(super) fn all_passed(findings: &[Finding]) -> bool {
+pub(super) fn has_no_failed_check(findings: &[Finding]) -> bool {
     findings.iter().all(|finding| finding.verdict != Verdict::Fail)
 }
 
@@ -156,9 +160,10 @@ fn nearest_existing_dir(path: &Path) -> Option<&Path> {
     path.ancestors().find(|dir| dir.is_dir())
 }
 
-fn check_dir(subject: &'static str, path: &Path) -> Finding {
+fn check_dir_is_writable(subject: &'static str, path: &Path) -> Finding {
     let shown = path.display();
-    let advice = "Make it writable for the user that runs imirror, or set another directory in the configuration.";
+    let advice =
+        "Make the directory writable for the user that runs imirror, or set another directory in the configuration.";
     if path.exists() && !path.is_dir() {
         return fail(subject, format!("{shown} is not a directory"), advice);
     }
@@ -171,7 +176,8 @@ fn check_dir(subject: &'static str, path: &Path) -> Finding {
         Ok(()) if nearest == path => ok(subject, format!("{shown} is writable")),
         Ok(()) if Some(nearest) == path.parent() => ok(subject, format!("{shown} will be created")),
         Ok(()) => {
-            let advice = "If it belongs on a separate disk, is that disk mounted? Otherwise the node creates the directory when it starts.";
+            let advice = "If the directory belongs on a separate disk, is that disk mounted? Otherwise the node \
+                creates the directory when it starts.";
             warn(subject, format!("the directory {shown} is missing"), advice)
         }
         Err(error) if nearest == path => fail(subject, format!("this user cannot write to {shown}: {error}"), advice),
@@ -179,21 +185,22 @@ fn check_dir(subject: &'static str, path: &Path) -> Finding {
     }
 }
 
-/// Reports a directory that does not exist and that the node cannot create. The finding never names a parent directory:
-/// the nearest one can be `/`, and changing its owner would wreck the system.
+/// Reports a directory that does not exist and that the node cannot create. The finding never names a parent directory.
+/// The nearest existing parent can be `/`, and an administrator who changed its owner would wreck the system.
 fn missing_dir_finding(subject: &'static str, path: &Path) -> Finding {
     let advice =
         "Is the disk mounted? If it is, create this directory and make it writable for the user that runs imirror.";
     fail(subject, format!("the directory {} is missing, and the node cannot create it", path.display()), advice)
 }
 
-/// Turns a passed directory check into a warning if the file system lacks `mmap`. Serving is slower without it.
-fn check_mmap(dir: Finding, path: &Path) -> Finding {
+/// Turns the passed check of the cache directory into a warning if its file system does not support `mmap`, because the
+/// node then serves files more slowly.
+fn warn_if_mmap_unsupported(dir: Finding, path: &Path) -> Finding {
     if dir.verdict != Verdict::Ok || !disk::supports_mmap(path).is_ok_and(|maps| !maps) {
         return dir;
     }
     let found = format!(
-        "{} is on a file system that does not support memory-mapped files, which increases CPU usage",
+        "{} is on a file system that does not support memory-mapped files, so serving files takes more CPU time",
         path.display()
     );
     warn(dir.what, found, "Set `cache_dir` to a directory on a local disk if the node is too slow.")
@@ -202,9 +209,11 @@ fn check_mmap(dir: Finding, path: &Path) -> Finding {
 fn check_disk_space(space: Option<DiskSpace>) -> Finding {
     let advice = "Free some disk space, or move `cache_dir` to a larger file system. The node always leaves 5% free.";
     match space {
-        None => {
-            fail("room", "cannot determine the free space in the cache directory", "Fix the cache directory first.")
-        }
+        None => fail(
+            "room",
+            "cannot determine the free space in the cache directory",
+            "Fix the problem reported for the cache directory first.",
+        ),
         Some(space) if space.free > 2 * space.reserved_bytes() => {
             ok("room", format!("{} free", format_bytes(space.free)))
         }
@@ -225,17 +234,23 @@ pub(super) fn check_port(config: &Config, is_running: bool) -> Finding {
     match TcpListener::bind(listen) {
         Ok(_) => ok("port", format!("{listen} is free")),
         Err(error) => {
-            let advice = "Stop the other program, which may be another imirror or apt-cacher-ng, or set `listen` to another address.";
+            let advice = "Stop the program that uses this port, which may be another imirror or apt-cacher-ng, or \
+                set `listen` to another address.";
             fail("port", format!("{listen}: {error}"), advice)
         }
     }
 }
 
-fn check_file_limit(most: Option<u64>) -> Finding {
+fn check_open_file_limit(most: Option<u64>) -> Finding {
     match most {
-        Some(most) if most < OPEN_FILES_MIN => {
-            let advice = "Raise the limit: LimitNOFILE=65536 in the unit, or `ulimit -n 65536`.";
-            warn("open files", format!("the limit of {most} is too low for a large number of clients"), advice)
+        Some(most) if most < RECOMMENDED_OPEN_FILES_MIN => {
+            let advice =
+                "Set LimitNOFILE=65536 in the systemd unit, or run `ulimit -n 65536` before starting the node.";
+            warn(
+                "open files",
+                format!("the limit of {most} open files is too low for a large number of clients"),
+                advice,
+            )
         }
         Some(most) => ok("open files", format!("at most {most}")),
         None => ok("open files", "no limit"),
@@ -243,22 +258,22 @@ fn check_file_limit(most: Option<u64>) -> Finding {
 }
 
 fn check_clock(now_seconds: u64) -> Finding {
-    if now_seconds >= CLOCK_MIN_SECONDS {
+    if now_seconds >= PLAUSIBLE_UNIX_TIME_MIN {
         return ok("clock", "the date is plausible");
     }
     fail(
         "clock",
-        "the date is years in the past, so certificates appear invalid",
+        "the system date is in the past, so TLS certificates appear invalid",
         "Set the clock: `timedatectl set-ntp true`.",
     )
 }
 
 fn check_ca_roots() -> Finding {
     let found = rustls_native_certs::load_native_certs();
-    check_certificates(found.certs.len(), found.errors.first().map(ToString::to_string))
+    ca_certificates_finding(found.certs.len(), found.errors.first().map(ToString::to_string))
 }
 
-fn check_certificates(count: usize, error: Option<String>) -> Finding {
+fn ca_certificates_finding(count: usize, error: Option<String>) -> Finding {
     match count {
         0 => {
             let advice = "Install the ca-certificates package, or set SSL_CERT_FILE.";
@@ -269,7 +284,7 @@ fn check_certificates(count: usize, error: Option<String>) -> Finding {
     }
 }
 
-/// Checks the name servers. `silent` lists those that did not respond.
+/// Builds the finding for the name servers in `/etc/resolv.conf`. `silent` lists the name servers that did not respond.
 fn check_dns(config: &Config, servers: &[String], silent: &[String]) -> Finding {
     match (servers, silent, &config.upstream.proxy) {
         ([], _, None) => {
@@ -286,7 +301,7 @@ fn check_dns(config: &Config, servers: &[String], silent: &[String]) -> Finding 
 }
 
 /// Returns the first three name servers in `resolv.conf`. The system resolver ignores any others.
-fn name_servers(resolv_conf: &str) -> Vec<String> {
+fn parse_name_servers(resolv_conf: &str) -> Vec<String> {
     let server = |line: &str| line.trim_start().strip_prefix("nameserver")?.split_whitespace().next().map(Into::into);
     resolv_conf.lines().filter_map(server).take(3).collect()
 }
@@ -299,10 +314,11 @@ fn responds_to_dns_query(server: &str) -> bool {
     addresses.is_ok_and(|mut addresses| addresses.any(|address| responds_over_udp(address, &DNS_QUERY)))
 }
 
-/// Checks the parent proxy with the node's own client, including TLS.
+/// Checks that the parent proxy accepts requests. The check uses the same HTTP client as the node, so it covers TLS
+/// too.
 fn check_parent_proxy(config: &Config) -> Finding {
     let Some(proxy) = &config.upstream.proxy else { return ok("parent proxy", "none configured") };
-    match wait_for(async { upstream_client(config).probe_parent(proxy, PROXY_TIMEOUT).await }) {
+    match run_probe_blocking(async { upstream_client(config).probe_parent(proxy, PARENT_PROXY_TIMEOUT).await }) {
         Ok(()) => ok("parent proxy", format!("{}:{} accepts requests from this node", proxy.host, proxy.port)),
         Err(why) => fail(
             "parent proxy",
@@ -312,10 +328,11 @@ fn check_parent_proxy(config: &Config) -> Finding {
     }
 }
 
-/// Checks that the central proxy accepts requests that this node forwards for clients.
+/// Checks that the central proxy (the existing proxy in `[central_proxy] address`) accepts the client requests that
+/// this node forwards to it.
 fn check_central_proxy(config: &Config) -> Option<Finding> {
     let address = config.central_proxy.address.as_ref()?;
-    let result = wait_for(async {
+    let result = run_probe_blocking(async {
         match CentralProxyClient::new(&config.central_proxy, upstream_client(config)) {
             Some(central) => central.check().await,
             None => Ok(()),
@@ -323,9 +340,12 @@ fn check_central_proxy(config: &Config) -> Option<Finding> {
     });
     Some(match result {
         Ok(()) => ok("central proxy", format!("{address} accepts this node")),
-        Err(why) => {
-            fail("central proxy", why, "Until this is fixed, clients can download packages but no other content.")
-        }
+        Err(why) => fail(
+            "central proxy",
+            why,
+            "Check `[central_proxy] address` and that proxy's access rules. Until this is \
+                fixed, clients can download packages but no other content.",
+        ),
     })
 }
 
@@ -334,7 +354,7 @@ fn upstream_client(config: &Config) -> Upstreams {
     Upstreams::new(&config.upstream, own, Clock::system())
 }
 
-fn wait_for(probe: impl Future<Output = Result<(), Fault>>) -> Result<(), String> {
+fn run_probe_blocking(probe: impl Future<Output = Result<(), Fault>>) -> Result<(), String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| error.to_string())?;
     let result = runtime.block_on(probe);
@@ -345,32 +365,34 @@ fn wait_for(probe: impl Future<Output = Result<(), Fault>>) -> Result<(), String
 
 fn check_udp_buffers(most: Option<u64>) -> Finding {
     match most {
-        Some(most) if most >= UDP_BUFFER_MIN => ok("UDP buffers", format!("up to {}", format_bytes(most))),
+        Some(most) if most >= UDP_BUFFER_BYTES_MIN => ok("UDP buffers", format!("up to {}", format_bytes(most))),
         Some(most) => {
             let advice =
                 "If the site has several nodes, run `sysctl -w net.core.rmem_max=8388608 net.core.wmem_max=8388608`.";
             warn("UDP buffers", format!("at most {}, which slows transfers between nodes", format_bytes(most)), advice)
         }
-        None => warn("UDP buffers", "cannot read the limit", "Check net.core.rmem_max."),
+        None => warn("UDP buffers", "cannot read the maximum buffer size", "Check `sysctl net.core.rmem_max`."),
     }
 }
 
-/// Returns the addresses of other nodes: `[site] seeds`, followed by the known members that have not left the site.
-fn known_nodes(config: &Config) -> Vec<SocketAddr> {
+/// Returns the addresses of other nodes: those in `[site] seeds`, followed by those that the node has saved in its
+/// `peers` file.
+fn known_node_addresses(config: &Config) -> Vec<SocketAddr> {
     let met = std::fs::read_to_string(config.state_dir.join("peers")).unwrap_or_default();
     let named = config.site.seeds.iter().map(String::as_str).chain(met.lines());
-    named.filter_map(|name| name.to_socket_addrs().ok()?.next()).take(PEERS_MAX).collect()
+    named.filter_map(|name| name.to_socket_addrs().ok()?.next()).take(PROBED_NODES_MAX).collect()
 }
 
-/// Checks that other nodes respond over UDP. Nodes communicate over QUIC, which a firewall can block while allowing
-/// clients.
+/// Checks that other nodes respond over UDP. Nodes communicate over QUIC, so a firewall that allows only TCP lets
+/// clients through but cuts the nodes off from each other.
 fn check_udp_to_nodes(others: &[SocketAddr]) -> Finding {
-    let by_tcp = |other: &&SocketAddr| TcpStream::connect_timeout(other, UDP_TIMEOUT).is_ok();
+    let by_tcp = |other: &&SocketAddr| TcpStream::connect_timeout(other, PROBE_TIMEOUT).is_ok();
     let (heard, silent): (Vec<_>, Vec<_>) =
         others.iter().partition(|other| responds_over_udp(**other, &quic_probe_packet()));
     match silent.into_iter().find(by_tcp) {
         Some(other) => {
-            let advice = "Allow UDP on that port in both directions. Until then, the nodes cannot share their caches.";
+            let advice = "Allow UDP on that node's port in both directions in the firewall. Until then, the nodes \
+                cannot share their caches.";
             warn("UDP to nodes", format!("{other} responds over TCP but not over UDP"), advice)
         }
         None if others.is_empty() => ok("UDP to nodes", "no other node known"),
@@ -386,8 +408,8 @@ fn check_udp_to_nodes(others: &[SocketAddr]) -> Finding {
 }
 
 /// Builds a QUIC Initial packet (RFC 9000, section 17.2.2) whose connection ID is too short (section 7.2). A node
-/// rejects it immediately, which produces a response without looking like an attempt to join. An unknown QUIC version
-/// would not work, because nodes ignore such packets.
+/// responds to the packet with an immediate rejection, and does not treat it as an attempt to join the site. A packet
+/// with an unknown QUIC version would not work as a probe, because nodes ignore such packets.
 fn quic_probe_packet() -> [u8; 1200] {
     // The packet has a long header, version 1, connection IDs of four and eight bytes, no token, and the payload
     // length.
@@ -403,8 +425,8 @@ fn responds_over_udp(other: SocketAddr, packet: &[u8]) -> bool {
         let any: SocketAddr = if other.is_ipv4() { ([0; 4], 0).into() } else { ([0u16; 8], 0).into() };
         let socket = UdpSocket::bind(any)?;
         socket.connect(other)?;
-        socket.set_read_timeout(Some(UDP_TIMEOUT))?;
-        for _ in 0..UDP_TRIES {
+        socket.set_read_timeout(Some(PROBE_TIMEOUT))?;
+        for _ in 0..UDP_PROBE_ATTEMPTS {
             socket.send(packet)?;
             if socket.recv(&mut [0; 1500]).is_ok() {
                 return Ok(true);
@@ -418,13 +440,13 @@ fn responds_over_udp(other: SocketAddr, packet: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{self, Overrides, ProcessEnvironment};
+    use crate::config::{self, CommandLineOverrides, ProcessEnvironment};
 
     fn test_config(settings: &[(&str, &str)]) -> Config {
         let here =
             ProcessEnvironment { variables: Default::default(), is_root: false, host: "h".into(), root: "/x".into() };
         let settings = settings.iter().map(|(key, value)| ("--set".into(), (*key).into(), (*value).into())).collect();
-        config::load(&Overrides { settings, ..Overrides::default() }, &here).unwrap().config
+        config::load(&CommandLineOverrides { settings, ..CommandLineOverrides::default() }, &here).unwrap().config
     }
 
     #[test]
@@ -432,12 +454,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (missing, file) = (dir.path().join("a/b"), dir.path().join("file"));
         std::fs::write(&file, "").unwrap();
-        assert_eq!(check_dir("x", dir.path()).verdict, Verdict::Ok);
-        assert!(check_dir("x", &dir.path().join("a")).found.ends_with("a will be created"));
-        let unmounted = check_dir("x", &missing);
+        assert_eq!(check_dir_is_writable("x", dir.path()).verdict, Verdict::Ok);
+        assert!(check_dir_is_writable("x", &dir.path().join("a")).found.ends_with("a will be created"));
+        let unmounted = check_dir_is_writable("x", &missing);
         assert!(unmounted.found.ends_with("a/b is missing") && unmounted.advice.contains("mounted?"), "{unmounted:?}");
         assert!(!dir.path().join("a").exists());
-        assert_eq!(check_dir("x", &file).verdict, Verdict::Fail);
+        assert_eq!(check_dir_is_writable("x", &file).verdict, Verdict::Fail);
     }
 
     #[test]
@@ -453,34 +475,35 @@ mod tests {
             check_disk_space(Some(DiskSpace { total: 100 << 30, free: 1 << 20 })),
             check_disk_space(None),
             check_clock(0),
-            check_certificates(0, None),
+            ca_certificates_finding(0, None),
         ];
         for finding in &problems {
             assert!(finding.verdict == Verdict::Fail && !finding.advice.is_empty(), "{finding:?}");
         }
         let silent = [taken.local_addr().unwrap()];
-        let servers = name_servers("# nameserver 192.0.2.1\nsearch x\nnameserver 192.0.2.2\nnameserver  ::1 # x\n");
+        let servers =
+            parse_name_servers("# nameserver 192.0.2.1\nsearch x\nnameserver 192.0.2.2\nnameserver  ::1 # x\n");
         assert_eq!(servers, ["192.0.2.2", "::1"]);
         let doubts = [
-            check_file_limit(Some(1024)),
+            check_open_file_limit(Some(1024)),
             check_dns(&direct, &[], &[]),
             check_dns(&direct, &servers, &servers[1..]),
             check_udp_buffers(Some(212_992)),
             check_udp_buffers(None),
             check_udp_to_nodes(&silent),
             check_udp_to_nodes(&[closed]),
-            stopped_service(),
+            stopped_service_finding(),
         ];
         for finding in &doubts {
             assert!(finding.verdict == Verdict::Warn && !finding.advice.is_empty(), "{finding:?}");
         }
-        assert!(!all_passed(&problems) && all_passed(&doubts));
+        assert!(!has_no_failed_check(&problems) && has_no_failed_check(&doubts));
         let fine = [
             check_port(&config, true),
             check_parent_proxy(&direct),
             check_disk_space(Some(DiskSpace { total: 100 << 30, free: 50 << 30 })),
-            check_clock(CLOCK_MIN_SECONDS),
-            check_file_limit(Some(65_536)),
+            check_clock(PLAUSIBLE_UNIX_TIME_MIN),
+            check_open_file_limit(Some(65_536)),
             check_dns(&config, &[], &[]),
             check_dns(&direct, &servers, &[]),
             check_udp_buffers(Some(8 << 20)),
@@ -492,8 +515,9 @@ mod tests {
     }
 
     #[test]
-    fn the_screen() {
-        let findings = [ok("clock", "the date is plausible"), check_certificates(0, Some("cannot be read".into()))];
+    fn findings_are_formatted_with_verdict_and_advice() {
+        let findings =
+            [ok("clock", "the date is plausible"), ca_certificates_finding(0, Some("cannot be read".into()))];
         insta::assert_snapshot!(format_findings(&findings), @r##"
 ok    clock           the date is plausible
 FAIL  CA certificates none found (cannot be read), so HTTPS downloads will fail

@@ -18,15 +18,15 @@ pub(super) fn check_multicast(config: &Config) -> Finding {
     }
     let tried = match discovery::lan_interface_names().as_slice() {
         [] => Err("no interface is connected to a network".to_owned()),
-        links => discovery::listen_for_multicast_dns()
+        links => discovery::check_mdns_port_available()
             .map_err(|error| format!("another program has exclusive use of UDP port {}: {error}", MDNS_ADDRESS.1))
-            .and_then(|()| send_query().map_err(|error| format!("cannot send a packet: {error}")))
+            .and_then(|()| send_empty_mdns_query().map_err(|error| format!("cannot send a multicast packet: {error}")))
             .map(|()| links.join(", ")),
     };
     multicast_finding(Some(tried), config.site.seeds.len())
 }
 
-fn send_query() -> std::io::Result<()> {
+fn send_empty_mdns_query() -> std::io::Result<()> {
     // Twelve zero bytes form a DNS header with no questions (RFC 1035, section 4.1.1).
     UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?.send_to(&[0; 12], MDNS_ADDRESS).map(|_| ())
 }
@@ -34,7 +34,7 @@ fn send_query() -> std::io::Result<()> {
 /// Builds the finding for multicast discovery. `tried` holds the interfaces that support multicast or the reason for
 /// the failure, and is `None` if mDNS is disabled. `seeds` is the number of entries in `[site] seeds`.
 fn multicast_finding(tried: Option<Result<String, String>>, seeds: usize) -> Finding {
-    let advice = "If the site has several nodes, add one of the others to `[site] seeds`.";
+    let advice = "If the site has several nodes, add the address of another node to `[site] seeds`.";
     match (tried, seeds) {
         (Some(Ok(links)), _) => ok("multicast", format!("works on {links}")),
         (Some(Err(why)), 0) => warn("multicast", format!("{why}, so nodes cannot discover each other"), advice),
@@ -52,11 +52,12 @@ enum Firewall {
     Ufw,
     /// nftables or iptables rules that drop incoming packets by default.
     Rules,
-    /// The rules cannot be read without root privileges.
+    /// The firewall rules cannot be read without root privileges.
     Hidden,
 }
 
-/// Reports whether a firewall is active. The administrator must check whether its rules allow the node's ports.
+/// Reports whether a firewall is active. The firewall's rules are not evaluated, so the administrator must check
+/// whether they allow the node's ports.
 pub(super) fn check_firewall(config: &Config) -> Finding {
     firewall_finding(detect_firewall(), config.listen, config.central_proxy.listen)
 }
@@ -69,12 +70,12 @@ fn detect_firewall() -> Firewall {
         return Firewall::Ufw;
     }
     match Command::new("nft").args(["list", "chains"]).stdin(Stdio::null()).output() {
-        Ok(output) if output.status.success() && drops_by_default(&String::from_utf8_lossy(&output.stdout)) => {
+        Ok(output) if output.status.success() && drops_input_by_default(&String::from_utf8_lossy(&output.stdout)) => {
             Firewall::Rules
         }
         Ok(output) if output.status.success() => Firewall::None,
         Ok(_) => Firewall::Hidden,
-        // If `nft` is not installed, there are probably no rules.
+        // If `nft` is not installed, there are probably no firewall rules.
         Err(_) => Firewall::None,
     }
 }
@@ -89,7 +90,7 @@ fn ufw_is_enabled(conf: &str) -> bool {
 }
 
 /// Returns whether the output of `nft list chains` contains an input chain with a drop policy.
-fn drops_by_default(chains: &str) -> bool {
+fn drops_input_by_default(chains: &str) -> bool {
     chains.lines().any(|line| line.contains("hook input") && line.contains("policy drop"))
 }
 
@@ -120,7 +121,7 @@ fn firewall_finding(found: Firewall, listen: SocketAddr, front: Option<SocketAdd
         Firewall::Hidden => warn(
             "firewall",
             format!("only root can read the firewall rules; they must allow {ports}"),
-            "Run `imirror doctor` as root.",
+            "Run `imirror doctor` as root to check the firewall.",
         ),
     }
 }
@@ -165,8 +166,10 @@ mod tests {
                 "table inet filter {{\n\tchain c {{\n\t\ttype filter hook {hook} priority filter; policy {policy};\n\t}}\n}}\n"
             )
         };
-        assert!(drops_by_default(&chains("input", "drop")));
-        assert!(!drops_by_default(&chains("input", "accept")) && !drops_by_default(&chains("forward", "drop")));
-        assert!(!drops_by_default(""));
+        assert!(drops_input_by_default(&chains("input", "drop")));
+        assert!(
+            !drops_input_by_default(&chains("input", "accept")) && !drops_input_by_default(&chains("forward", "drop"))
+        );
+        assert!(!drops_input_by_default(""));
     }
 }

@@ -7,10 +7,10 @@ use super::{Finding, fail, ok, warn};
 use crate::cli::control;
 use crate::telemetry::status::{DownState, Health, Status};
 
-/// Timeout for requests to the running node. A slower response is reported as a failure.
+/// The timeout for status requests to the running node. If the node takes longer, `imirror doctor` reports a failure.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Queries the node at this control socket for its status and health.
+/// Queries the node at the control socket `socket` for its status and health, and returns a finding for each problem.
 pub(super) fn check_running_node(socket: &Path) -> Vec<Finding> {
     let ask = |path| control::request_with_timeout(socket, "GET", path, Some(STATUS_TIMEOUT));
     let fetch_status = || {
@@ -61,7 +61,7 @@ fn health_findings(status: &Status, health: &Health) -> Vec<Finding> {
     }
     if !status.has_peers() {
         let advice = "If the sites are meant to be separate, ignore this warning.";
-        findings.extend(status.site.other_sites().into_iter().map(|found| warn("other site", found, advice)));
+        findings.extend(status.site.other_site_messages().into_iter().map(|found| warn("other site", found, advice)));
     }
     if findings.is_empty() {
         findings.push(ok("running node", "reports no problems"));

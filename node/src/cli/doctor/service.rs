@@ -15,8 +15,8 @@ struct ServiceUnit {
     writable: Vec<PathBuf>,
 }
 
-/// Returns a finding if the service cannot write to this directory.
-pub(super) fn write_problem(subject: &'static str, path: &Path) -> Option<Finding> {
+/// Returns a failed finding if the systemd service cannot write to the directory `path`.
+pub(super) fn service_write_access_problem(subject: &'static str, path: &Path) -> Option<Finding> {
     let properties = "--property=User,ProtectSystem,ReadWritePaths,StateDirectory,CacheDirectory";
     let shown =
         Command::new("systemctl").args(["show", "imirror.service", properties]).stdin(Stdio::null()).output().ok()?;
@@ -27,7 +27,7 @@ pub(super) fn write_problem(subject: &'static str, path: &Path) -> Option<Findin
         // If `runuser` cannot be run, assume that the directory is writable.
         tried.map_or(true, |status| status.code() != Some(1))
     };
-    // Only root can run the test as another user.
+    // Only root can use `runuser` to test write access as the service's user.
     let can_try = !unit.user.is_empty() && rustix::process::geteuid().is_root();
     unit.check_write_access(subject, path, |dir| !can_try || may_write(dir))
 }
@@ -63,7 +63,7 @@ impl ServiceUnit {
         path: &Path,
         may_write: impl Fn(&Path) -> bool,
     ) -> Option<Finding> {
-        let forbidden = self.write_restriction(path);
+        let forbidden = self.describe_unit_write_restriction(path);
         if forbidden.is_none() && may_write(nearest_existing_dir(path)?) {
             return None;
         }
@@ -76,11 +76,12 @@ impl ServiceUnit {
             return Some(fail(subject, found, advice));
         }
         let found = format!("the service runs as the user {}, who cannot write to {}", self.user, path.display());
-        let advice = "If only imirror uses this directory, run `chown -R imirror:imirror` on it. Otherwise configure a dedicated directory.";
+        let advice = "If only imirror uses this directory, run `chown -R imirror:imirror` on it. Otherwise configure \
+            a directory that only imirror uses.";
         path.is_dir().then(|| fail(subject, found, advice))
     }
 
-    fn write_restriction(&self, path: &Path) -> Option<String> {
+    fn describe_unit_write_restriction(&self, path: &Path) -> Option<String> {
         let is_permitted = !self.is_strict || self.writable.iter().any(|dir| path.starts_with(dir));
         (!is_permitted).then(|| format!("the systemd unit does not allow the service to write to {}", path.display()))
     }
@@ -95,8 +96,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("data/imirror");
         for unit in ["User=imirror\n", "User=imirror\nProtectSystem=strict\n"] {
-            let text =
-                ServiceUnit::parse(unit).check_write_access("cache", &path, |_| false).unwrap().problem().unwrap();
+            let text = ServiceUnit::parse(unit)
+                .check_write_access("cache", &path, |_| false)
+                .unwrap()
+                .describe_problem()
+                .unwrap();
             let text = text.replace(path.to_str().unwrap(), "PATH");
             assert!(text.contains("PATH is missing") && text.contains("Is the disk mounted?"), "{text}");
             assert!(!text.contains('/') && !text.contains("chown"), "{text}");
@@ -113,10 +117,17 @@ mod tests {
         );
         assert_eq!(unit.user, "imirror");
         for path in ["/var/lib/imirror", "/var/cache/imirror", "/srv/cache/imirror", "/mnt/x"] {
-            assert_eq!(unit.write_restriction(Path::new(path)), None, "{path}");
+            assert_eq!(unit.describe_unit_write_restriction(Path::new(path)), None, "{path}");
         }
-        assert!(unit.write_restriction(Path::new("/srv/imirror")).unwrap().ends_with("to write to /srv/imirror"));
-        assert_eq!(ServiceUnit::parse("User=\nProtectSystem=no\n").write_restriction(Path::new("/srv")), None);
+        assert!(
+            unit.describe_unit_write_restriction(Path::new("/srv/imirror"))
+                .unwrap()
+                .ends_with("to write to /srv/imirror")
+        );
+        assert_eq!(
+            ServiceUnit::parse("User=\nProtectSystem=no\n").describe_unit_write_restriction(Path::new("/srv")),
+            None
+        );
         assert_eq!(ServiceUnit::parse(""), ServiceUnit::default());
     }
 }

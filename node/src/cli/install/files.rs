@@ -10,7 +10,7 @@ use clap_complete::Shell;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
-use crate::server::binary::{OTHER_BINARIES, binaries_in};
+use crate::server::binary::{OTHER_ARCHITECTURES_DIR, binaries_in};
 use crate::server::setup;
 
 pub(super) const BINARY_PATH: &str = "/usr/bin/imirror";
@@ -26,7 +26,7 @@ macro_rules! source {
     };
 }
 
-const TEXT_FILES: [(&str, &str); 12] = [
+const INSTALLED_TEXT_FILES: [(&str, &str); 12] = [
     (CONFIG_PATH, source!("deploy/etc/imirror.toml")),
     ("/etc/ufw/applications.d/imirror", source!("deploy/ufw/imirror")),
     ("/usr/lib/firewalld/services/imirror.xml", source!("deploy/firewalld/imirror.xml")),
@@ -41,7 +41,7 @@ const TEXT_FILES: [(&str, &str); 12] = [
     ("/usr/share/doc/imirror/examples/prometheus/alerts.yml", source!("deploy/prometheus/alerts.yml")),
 ];
 
-const COMPLETIONS: [(&str, Shell); 3] = [
+const SHELL_COMPLETION_FILES: [(&str, Shell); 3] = [
     ("/usr/share/bash-completion/completions/imirror", Shell::Bash),
     ("/usr/share/fish/vendor_completions.d/imirror.fish", Shell::Fish),
     ("/usr/share/zsh/site-functions/_imirror", Shell::Zsh),
@@ -50,8 +50,8 @@ const COMPLETIONS: [(&str, Shell); 3] = [
 /// Returns the paths and contents of all files to install. Manual pages and shell completions are generated from
 /// `command`.
 pub(super) fn files_to_install(command: &Command) -> io::Result<Vec<(PathBuf, Vec<u8>)>> {
-    let texts = TEXT_FILES.iter().map(|(path, text)| (PathBuf::from(path), text.as_bytes().to_vec()));
-    let completions = COMPLETIONS.iter().map(|(path, shell)| {
+    let texts = INSTALLED_TEXT_FILES.iter().map(|(path, text)| (PathBuf::from(path), text.as_bytes().to_vec()));
+    let completions = SHELL_COMPLETION_FILES.iter().map(|(path, shell)| {
         let mut script = Vec::new();
         clap_complete::generate(*shell, &mut command.clone(), "imirror", &mut script);
         (PathBuf::from(path), script)
@@ -64,26 +64,30 @@ pub(super) fn files_to_install(command: &Command) -> io::Result<Vec<(PathBuf, Ve
     Ok(files)
 }
 
-/// Writes all files under `root`, as the staging directory for building a package.
-pub(super) fn install_under(root: &Path, command: &Command) -> io::Result<()> {
+/// Writes all files of the node's deb or RPM package under `root`, the staging directory from which the package is
+/// built.
+pub(super) fn stage_node_package(root: &Path, command: &Command) -> io::Result<()> {
     for (path, bytes) in files_to_install(command)? {
-        write_file(&root.join(path.strip_prefix("/").unwrap_or(&path)), &bytes)?;
+        write_file_atomically(&root.join(path.strip_prefix("/").unwrap_or(&path)), &bytes)?;
     }
     fs::create_dir_all(root.join("etc/imirror/conf.d"))
 }
 
 /// Writes the binary, the setup script and the configuration file of the `imirror-client` package under `root`.
-pub(super) fn install_client_under(root: &Path) -> io::Result<()> {
-    write_file(&root.join("usr/lib/imirror-client/imirror"), &fs::read("/proc/self/exe")?)?;
-    write_file(
+pub(super) fn stage_client_package(root: &Path) -> io::Result<()> {
+    write_file_atomically(&root.join("usr/lib/imirror-client/imirror"), &fs::read("/proc/self/exe")?)?;
+    write_file_atomically(
         &root.join("usr/sbin/imirror-setup"),
         setup::script_with_variable("IMIRROR_PACKAGED", "yes").as_bytes(),
     )?;
-    write_file(&root.join("etc/imirror-client.conf"), source!("deploy/client/imirror-client.conf").as_bytes())
+    write_file_atomically(
+        &root.join("etc/imirror-client.conf"),
+        source!("deploy/client/imirror-client.conf").as_bytes(),
+    )
 }
 
 /// Returns whether the file at `path` has the same content as the running binary.
-pub(super) fn is_this_binary(path: &Path) -> bool {
+pub(super) fn matches_running_binary(path: &Path) -> bool {
     matches!((fs::read(path), fs::read("/proc/self/exe")), (Ok(other), Ok(own)) if other == own)
 }
 
@@ -104,22 +108,26 @@ fn add_manual_pages(command: Command, files: &mut Vec<(PathBuf, Vec<u8>)>) -> io
 pub(super) struct ReplacedFiles(Vec<(PathBuf, Option<Vec<u8>>)>);
 
 impl ReplacedFiles {
-    /// Returns whether every file was already up to date.
+    /// Returns whether the installation has changed no file, because every file was already up to date.
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Installs the binaries for other architectures from the directory `source`. An upgrade first removes the old
-    /// binaries, so that a client never gets a binary and a setup script of different versions.
-    pub(super) fn install_other_binaries(&mut self, source: Option<&Path>) -> io::Result<()> {
+    /// Installs the imirror binaries for other CPU architectures, which the node serves to clients, from the directory
+    /// `source`. An upgrade first removes the old binaries, so that a client never gets a binary and a setup script of
+    /// different versions.
+    pub(super) fn install_other_architecture_binaries(&mut self, source: Option<&Path>) -> io::Result<()> {
         if self.0.iter().any(|(path, previous)| path == Path::new(BINARY_PATH) && previous.is_some()) {
-            for path in binaries_in(Path::new(OTHER_BINARIES)).into_values() {
+            for path in binaries_in(Path::new(OTHER_ARCHITECTURES_DIR)).into_values() {
                 self.0.push((path.clone(), Some(fs::read(&path)?)));
-                remove(&path)?;
+                remove_file_and_empty_parents(&path)?;
             }
         }
         source.map(binaries_in).unwrap_or_default().into_values().try_for_each(|path| {
-            self.install(Path::new(OTHER_BINARIES).join(path.file_name().unwrap_or_default()), &fs::read(&path)?)
+            self.install(
+                Path::new(OTHER_ARCHITECTURES_DIR).join(path.file_name().unwrap_or_default()),
+                &fs::read(&path)?,
+            )
         })
     }
 
@@ -133,22 +141,22 @@ impl ReplacedFiles {
         if previous.as_deref().is_some_and(|previous| previous == bytes || path == Path::new(CONFIG_PATH)) {
             return Ok(());
         }
-        write_file(&path, bytes)?;
+        write_file_atomically(&path, bytes)?;
         self.0.push((path, previous));
         Ok(())
     }
 
-    /// Restores the replaced files and removes the new ones.
+    /// Restores the files that the installation replaced, and removes the files that it created.
     pub(super) fn roll_back(self) -> io::Result<()> {
         self.0.into_iter().rev().try_for_each(|(path, previous)| match previous {
-            Some(bytes) => write_file(&path, &bytes),
-            None => remove(&path),
+            Some(bytes) => write_file_atomically(&path, &bytes),
+            None => remove_file_and_empty_parents(&path),
         })
     }
 }
 
 /// Replaces a file atomically by renaming a new one over it. Running processes keep using the old file.
-fn write_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
+fn write_file_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     fs::create_dir_all(dir)?;
     let new = dir.join(".imirror.new");
@@ -167,7 +175,7 @@ fn write_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
 }
 
 /// Removes a file if it exists, and then any parent directories that are empty, as package managers do.
-pub(super) fn remove(path: &Path) -> io::Result<()> {
+pub(super) fn remove_file_and_empty_parents(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
@@ -188,7 +196,7 @@ mod tests {
     fn rollback_restores_old_files_and_removes_new_ones() {
         let dir = tempfile::tempdir().unwrap();
         let (old, new) = (dir.path().join("etc/old"), dir.path().join("usr/share/new/file"));
-        write_file(&old, b"before").unwrap();
+        write_file_atomically(&old, b"before").unwrap();
         let mut replaced = ReplacedFiles::default();
         replaced.install(old.clone(), b"after").unwrap();
         replaced.install(new.clone(), b"after").unwrap();

@@ -11,12 +11,12 @@ use rustix::io::Errno;
 use super::files::BINARY_PATH;
 use crate::os::process;
 
-/// The timeout for system tools. It is long because `systemctl` waits until the node is ready, and a node that has lost
-/// its index may have to read the whole cache.
+/// The timeout for system tools such as `systemctl`. The timeout is long because `systemctl restart` waits until the
+/// node is ready, and a node that has lost its cache index may first have to read the whole cache.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(20 * 60);
 
-/// The name of the service account. Its home directory, `SERVICE_HOME`, distinguishes it from a person's account with
-/// the same name.
+/// The name of the service account. If an account with this name exists, its home directory shows whether it is the
+/// service account (`SERVICE_HOME`) or belongs to a person.
 pub(super) const SERVICE_USER: &str = "imirror";
 const SERVICE_HOME: &str = "/var/lib/imirror";
 
@@ -35,7 +35,7 @@ impl PackageManager {
         command_output("rpm", &["--query", "--file", BINARY_PATH]).map(|_| Self::Rpm)
     }
 
-    pub(super) fn remove(self) -> &'static str {
+    pub(super) fn removal_command(self) -> &'static str {
         match self {
             Self::Dpkg => {
                 "apt-get purge imirror (or apt-get remove imirror, which keeps the cache and the node identity)"
@@ -50,7 +50,7 @@ impl PackageManager {
 /// # Errors
 /// The error explains what prevents the installation.
 pub(super) fn check_installable() -> anyhow::Result<()> {
-    check_root()?;
+    require_root()?;
     if !Path::new("/run/systemd/system").is_dir() {
         bail!(
             "cannot install the service because systemd is not running on this machine. In a container, use the \
@@ -67,15 +67,15 @@ pub(super) fn check_installable() -> anyhow::Result<()> {
         && home != Path::new(SERVICE_HOME)
     {
         bail!(
-            "a user `imirror` already exists with the home directory {}. The service needs that name for its own \
-         account, so rename or remove the user.",
+            "a user `imirror` already exists with the home directory {}. The imirror service needs that name for its \
+             own account, so rename or remove the user.",
             home.display()
         );
     }
     Ok(())
 }
 
-pub(super) fn check_root() -> anyhow::Result<()> {
+pub(super) fn require_root() -> anyhow::Result<()> {
     if !rustix::process::geteuid().is_root() {
         bail!("this command requires root. Run it again with sudo.");
     }
@@ -124,11 +124,11 @@ pub(super) fn copy_tree(from: &Path, to: &Path) -> anyhow::Result<()> {
 }
 
 /// The `PATH` for system tools. After a plain `su`, the inherited `PATH` may lack the tools that manage users.
-const TOOL_PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
+const TOOL_SEARCH_PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
 
 fn tool_command(program: &str, arguments: &[&str]) -> Command {
     let mut command = Command::new(program);
-    command.args(arguments).env("PATH", TOOL_PATH);
+    command.args(arguments).env("PATH", TOOL_SEARCH_PATH);
     command
 }
 
@@ -139,7 +139,7 @@ pub(super) fn command_output(program: &str, arguments: &[&str]) -> Option<String
 }
 
 pub(super) fn is_tool_installed(program: &str) -> bool {
-    TOOL_PATH.split(':').any(|dir| Path::new(dir).join(program).exists())
+    TOOL_SEARCH_PATH.split(':').any(|dir| Path::new(dir).join(program).exists())
 }
 
 /// Runs a system tool and waits for it to finish.

@@ -15,9 +15,9 @@ use clap::{Args, Command};
 use imirror_protocol::token::Token;
 use rustix::fs::Mode;
 
-use super::{control, doctor, readers, request, site};
+use super::{control, doctor, readers, request_json, site};
 use crate::config::{Config, LoadedConfig};
-use crate::server::binary::{OTHER_BINARIES, binaries_in};
+use crate::server::binary::{OTHER_ARCHITECTURES_DIR, binaries_in};
 use crate::server::setup;
 use crate::telemetry::status::Status;
 pub(super) use files::UNIT_PATH;
@@ -68,14 +68,14 @@ impl InstallArgs {
 }
 
 /// The state of the machine before an installation, which is restored if the installation fails.
-struct PreviousState {
+struct StateBeforeInstall {
     is_installed: bool,
     token: Option<Token>,
     has_user: bool,
     dirs: Vec<&'static str>,
 }
 
-impl PreviousState {
+impl StateBeforeInstall {
     fn capture(loaded: LoadedConfig) -> Self {
         Self {
             is_installed: Path::new(UNIT_PATH).exists(),
@@ -107,7 +107,7 @@ impl PreviousState {
             return run_tool("systemctl", &["restart", SERVICE_UNIT]);
         }
         remove_dirs(SERVICE_DIRS.into_iter().filter(|dir| !self.dirs.contains(dir)))?;
-        if self.has_user { Ok(()) } else { remove_user().map(drop) }
+        if self.has_user { Ok(()) } else { remove_service_user().map(drop) }
     }
 }
 
@@ -120,7 +120,7 @@ pub(super) fn install(
 ) -> anyhow::Result<String> {
     if let Some(root) = &options.root {
         let written =
-            if options.client { files::install_client_under(root) } else { files::install_under(root, command) };
+            if options.client { files::stage_client_package(root) } else { files::stage_node_package(root, command) };
         written.with_context(|| format!("cannot write to {}", root.display()))?;
         return Ok(String::new());
     }
@@ -129,37 +129,38 @@ pub(super) fn install(
     if let Some(packager) = packager.filter(|_| options.take_over.is_none()) {
         bail!(
             "imirror was installed from a package. Upgrade it with a newer package. To join a site, run `imirror \
-             join TOKEN` and `systemctl restart imirror`. To remove it, run {}",
-            packager.remove()
+             join TOKEN` and `systemctl restart imirror`. To remove imirror, run {}",
+            packager.removal_command()
         );
     }
     let token = options.join.as_deref().map(site::read_token).transpose()?;
     let loaded = load()?;
-    let (user_node, left) = choose_takeover(options, loaded.config.state_dir.join("node.key").exists())?;
-    if !is_active() {
-        takeover::stop_root_node(&loaded.config.socket)?;
+    let (user_node, left) = choose_node_to_take_over(options, loaded.config.state_dir.join("node.key").exists())?;
+    if !is_service_active() {
+        takeover::stop_node_started_by_root(&loaded.config.socket)?;
     }
     if user_node.is_none() {
         check_port(&loaded.config, options)?;
     }
-    let is_running = user_node.is_none() && is_running_as_requested(&loaded.config, token.as_ref(), options.node);
+    let is_running = user_node.is_none() && is_service_up_to_date(&loaded.config, token.as_ref(), options.node);
     // Set the umask, so that the installed files get the same permissions as those from the packages.
     rustix::process::umask(Mode::WGRP | Mode::WOTH);
-    let (previous, mut replaced, mut takeover) = (PreviousState::capture(loaded), ReplacedFiles::default(), None);
+    let (previous, mut replaced, mut takeover) = (StateBeforeInstall::capture(loaded), ReplacedFiles::default(), None);
     let mut install = || {
         if let Some(user_node) = &user_node {
             stop_service()?;
-            takeover = Some(user_node.hand_over()?);
+            takeover = Some(user_node.move_data_to_service()?);
         }
         if packager.is_none() {
             install_files(command, &mut replaced)?;
         }
-        // The node reads the binaries for other architectures on demand, so they do not call for a restart.
+        // Decide on a restart before installing the binaries for other architectures. The node reads those binaries
+        // from disk on demand, so changing them needs no restart.
         let needs_restart = !is_running || !replaced.is_empty();
         if packager.is_none() {
             replaced
-                .install_other_binaries(options.other_binaries.as_deref())
-                .with_context(|| format!("cannot update {OTHER_BINARIES}"))?;
+                .install_other_architecture_binaries(options.other_binaries.as_deref())
+                .with_context(|| format!("cannot update {OTHER_ARCHITECTURES_DIR}"))?;
         }
         match needs_restart {
             true => start_service(&load, token.as_ref(), options.node)?,
@@ -185,7 +186,7 @@ pub(super) fn install(
 }
 
 /// Returns whether the service already runs this binary, belongs to the site of `token`, and is connected to `peer`.
-fn is_running_as_requested(config: &Config, token: Option<&Token>, peer: Option<SocketAddr>) -> bool {
+fn is_service_up_to_date(config: &Config, token: Option<&Token>, peer: Option<SocketAddr>) -> bool {
     let pid = command_output("systemctl", &["show", "--property=MainPID", "--value", SERVICE_UNIT]).unwrap_or_default();
     let is_as_requested = |status: Status| {
         let is_connected = |peer: SocketAddr| {
@@ -193,14 +194,17 @@ fn is_running_as_requested(config: &Config, token: Option<&Token>, peer: Option<
         };
         token.is_none_or(|token| status.site.id == token.site_id().to_string()) && peer.is_none_or(is_connected)
     };
-    files::is_this_binary(&Path::new("/proc").join(format!("{}/exe", pid.trim())))
-        && request(&config.socket, "GET", "/-/api/status").is_ok_and(is_as_requested)
+    files::matches_running_binary(&Path::new("/proc").join(format!("{}/exe", pid.trim())))
+        && request_json(&config.socket, "GET", "/-/api/status").is_ok_and(is_as_requested)
 }
 
-/// Decides whether the service takes over the cache and site membership of a node that a user started manually. Returns
-/// that node, if so. If a node was found but there is no terminal to ask for confirmation, the second value is its
-/// user's name instead.
-fn choose_takeover(options: &InstallArgs, has_node: bool) -> anyhow::Result<(Option<UserNode>, Option<String>)> {
+/// Decides whether the service takes over the cache and site membership of a node that a user started manually. The
+/// first value is the node to take over, if any. The second value is the name of a user whose node was found but is not
+/// taken over, because there is no terminal on which to ask for confirmation.
+fn choose_node_to_take_over(
+    options: &InstallArgs,
+    has_node: bool,
+) -> anyhow::Result<(Option<UserNode>, Option<String>)> {
     if let Some(user) = &options.take_over {
         return Ok((Some(UserNode::for_user(user)?), None));
     }
@@ -224,7 +228,8 @@ fn install_files(command: &Command, replaced: &mut ReplacedFiles) -> anyhow::Res
         replaced.install(path, &bytes).with_context(|| format!("cannot write {}", paths[paths.len() - 1]))?;
     }
     fs::create_dir_all("/etc/imirror/conf.d").context("cannot create /etc/imirror/conf.d")?;
-    // A failure is ignored, because files usually inherit the correct SELinux label from their directory.
+    // A failure of `restorecon` is ignored, because files usually inherit the correct SELinux label from their
+    // directory.
     if Path::new("/sys/fs/selinux/enforce").exists() {
         let paths: Vec<&str> = paths.iter().map(String::as_str).collect();
         let _ = run_tool("restorecon", &paths);
@@ -241,7 +246,8 @@ fn start_service(
 ) -> anyhow::Result<()> {
     run_tool("systemd-sysusers", &["imirror.conf"])?;
     run_tool("systemd-tmpfiles", &["--create", "imirror.conf"])?;
-    // A failure is ignored, because kernel settings can be read-only in a container and the node works without them.
+    // A failure of `systemd-sysctl` is ignored, because kernel settings can be read-only in a container, and the node
+    // also works with the kernel's defaults.
     let _ = run_tool("/usr/lib/systemd/systemd-sysctl", &["10-imirror.conf"]);
     // If root has run a node manually, the state and cache directories contain files that belong to root.
     machine::chown_recursive(&SERVICE_DIRS[1..].iter().map(Path::new).collect::<Vec<_>>(), machine::SERVICE_USER)?;
@@ -261,7 +267,7 @@ fn start_service(
 
 /// Fails if another program is using the node's port, because the service would then be unable to start.
 fn check_port(config: &Config, options: &InstallArgs) -> anyhow::Result<()> {
-    let Some(problem) = doctor::check_port(config, is_active()).problem() else { return Ok(()) };
+    let Some(problem) = doctor::check_port(config, is_service_active()).describe_problem() else { return Ok(()) };
     match takeover::user_of_running_node() {
         Some(user) => bail!("{problem} A node is already running as user {user}. {}", options.takeover_hint(&user)),
         None => bail!(problem),
@@ -269,16 +275,17 @@ fn check_port(config: &Config, options: &InstallArgs) -> anyhow::Result<()> {
 }
 
 /// Returns whether the service or its socket unit is active. `systemctl is-active` succeeds if either one is.
-fn is_active() -> bool {
+fn is_service_active() -> bool {
     command_output("systemctl", &["is-active", SERVICE_UNIT, SOCKET_UNIT]).is_some()
 }
 
 /// Returns the summary that is printed after a successful installation, including the next steps.
 fn installation_summary(loaded: &LoadedConfig, token: Option<&Token>, more: &str) -> String {
-    let address = super::local_address(loaded);
+    let address = super::local_node_address(loaded);
     let site = token.map_or_else(String::new, |token| format!(" and part of site {}", token.site_id()));
     let findings = doctor::run_checks(&loaded.config);
-    let problems: Vec<String> = findings.iter().filter_map(|finding| Some(finding.problem()? + "\n")).collect();
+    let problems: Vec<String> =
+        findings.iter().filter_map(|finding| Some(finding.describe_problem()? + "\n")).collect();
     format!(
         "imirror {} is installed and running as a service{site}.\n{more}\
          Set up a client:  {}\n\
@@ -293,21 +300,21 @@ fn installation_summary(loaded: &LoadedConfig, token: Option<&Token>, more: &str
 /// Removes everything that [`install`] created. With `keep`, the configuration, the identity, the cache and the
 /// service account remain for a later installation.
 pub(super) fn uninstall(command: &Command, keep: bool) -> anyhow::Result<String> {
-    machine::check_root()?;
+    machine::require_root()?;
     if let Some(packager) = PackageManager::detect() {
-        bail!("imirror was installed from a package. To remove it, run {}", packager.remove());
+        bail!("imirror was installed from a package. To remove it, run {}", packager.removal_command());
     }
     if !Path::new(BINARY_PATH).exists() && !Path::new(UNIT_PATH).exists() {
         bail!("imirror is not installed on this machine");
     }
-    // A node that is not running cannot notify its peers. They then list it as down until somebody runs `imirror nodes
-    // remove`.
+    // Tell the peers that this node is leaving for good. The request fails if the node is not running. The peers then
+    // list the node as down until somebody runs `imirror nodes remove`.
     let _ = readers::remove_node(Path::new(control::SERVICE_SOCKET), None);
     disable_service()?;
     let installed = files::files_to_install(command)?.into_iter().map(|(path, _)| path);
-    let installed = installed.chain(binaries_in(Path::new(OTHER_BINARIES)).into_values());
+    let installed = installed.chain(binaries_in(Path::new(OTHER_ARCHITECTURES_DIR)).into_values());
     for path in installed.filter(|path| !keep || !path.starts_with(SERVICE_DIRS[0])) {
-        files::remove(&path).with_context(|| format!("cannot remove {}", path.display()))?;
+        files::remove_file_and_empty_parents(&path).with_context(|| format!("cannot remove {}", path.display()))?;
     }
     run_tool("systemctl", &["daemon-reload"])?;
     if keep {
@@ -317,7 +324,7 @@ pub(super) fn uninstall(command: &Command, keep: bool) -> anyhow::Result<String>
         ));
     }
     remove_dirs(SERVICE_DIRS)?;
-    Ok(match remove_user()? {
+    Ok(match remove_service_user()? {
         true => "imirror was removed, including its configuration, identity and cache.\n".into(),
         false => "imirror was removed. The user `imirror` remains because this system has no userdel command.\n".into(),
     })
@@ -343,9 +350,9 @@ fn remove_dirs(dirs: impl IntoIterator<Item = &'static str>) -> anyhow::Result<(
     })
 }
 
-/// Removes the service account and its group, and returns whether the account is gone. Minimal systems lack `userdel`,
-/// so there the account remains and the next installation reuses it.
-fn remove_user() -> anyhow::Result<bool> {
+/// Removes the service account and its group, and returns whether the account is gone. On a minimal system without
+/// `userdel`, the account remains, and the next installation reuses it.
+fn remove_service_user() -> anyhow::Result<bool> {
     let is_there = User::look_up(machine::SERVICE_USER).is_some();
     if is_there && machine::is_tool_installed("userdel") {
         run_tool("userdel", &[machine::SERVICE_USER])?;

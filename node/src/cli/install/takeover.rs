@@ -16,22 +16,24 @@ use super::machine::{self, User};
 use crate::cli::screen::format_bytes;
 use crate::os::disk;
 
-/// The service's state and cache directories, each with its counterpart relative to a user's home directory.
-const SERVICE_DIRS: [(&str, &str); 2] =
+/// The service's state and cache directories. Each is paired with the directory, relative to a user's home, that a
+/// manually started node uses for the same purpose.
+const SERVICE_AND_USER_DIRS: [(&str, &str); 2] =
     [("/var/lib/imirror", ".local/state/imirror"), ("/var/cache/imirror", ".cache/imirror")];
 
 /// The subdirectory that holds the previous contents of each service directory until the takeover has succeeded.
 const BACKUP_DIR: &str = ".before";
 
 /// How long to wait for a node to exit after SIGTERM. The node first gives its clients ten seconds to finish.
-const STOP_TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const NODE_STOP_TIMEOUT: Duration = Duration::from_secs(60);
+const NODE_STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns the name of an unprivileged user whose node is running on this machine, if there is one.
 pub(in crate::cli) fn user_of_running_node() -> Option<String> {
     let sessions = fs::read_dir("/run/user").into_iter().flatten().flatten();
     let users = sessions.filter_map(|session| User::look_up(session.file_name().to_str()?));
-    // Also check the calling user, who has no directory in /run/user without a login session, as happens after `su`.
+    // Also check the user who ran sudo or doas. That user has no directory in /run/user if there is no login session,
+    // as happens after `su`.
     users
         .chain(invoking_user())
         .filter(|user| user.id != 0)
@@ -44,9 +46,10 @@ fn invoking_user() -> Option<User> {
     ["SUDO_USER", "DOAS_USER"].into_iter().find_map(|name| User::look_up(&std::env::var(name).ok()?))
 }
 
-/// Returns the process credentials of the node that `user` started manually, read from its control socket.
+/// Returns the process ID and user ID of the node that `user` started manually, taken from the peer credentials of the
+/// node's control socket.
 fn node_process_of_user(user: &User) -> Option<UCred> {
-    let sockets = [PathBuf::from(format!("/run/user/{}/imirror", user.id)), user.home.join(SERVICE_DIRS[0].1)];
+    let sockets = [PathBuf::from(format!("/run/user/{}/imirror", user.id)), user.home.join(SERVICE_AND_USER_DIRS[0].1)];
     let peers = sockets.into_iter().filter_map(|dir| socket_peer_credentials(&dir.join("control.sock")));
     peers.into_iter().find(|peer| peer.uid.as_raw() == user.id)
 }
@@ -55,20 +58,20 @@ fn socket_peer_credentials(socket: &Path) -> Option<UCred> {
     socket_peercred(UnixStream::connect(socket).ok()?).ok()
 }
 
-/// Stops a node that root started manually, because it uses the same directories as the service.
-pub(super) fn stop_root_node(socket: &Path) -> anyhow::Result<()> {
-    socket_peer_credentials(socket).map_or(Ok(()), |peer| stop_node(&peer, Path::new(SERVICE_DIRS[0].0)))
+/// Stops a node that root started manually, because such a node uses the same directories as the systemd service.
+pub(super) fn stop_node_started_by_root(socket: &Path) -> anyhow::Result<()> {
+    socket_peer_credentials(socket).map_or(Ok(()), |peer| stop_node(&peer, Path::new(SERVICE_AND_USER_DIRS[0].0)))
 }
 
 /// Sends SIGTERM to a node and waits for it to exit, which releases the lock on its state directory.
 fn stop_node(node: &UCred, state: &Path) -> anyhow::Result<()> {
     kill_process(node.pid, Signal::TERM).context("cannot stop the running node")?;
     let state = File::open(state).with_context(|| format!("cannot open {}", state.display()))?;
-    for _ in 0..STOP_TIMEOUT.as_millis() / POLL_INTERVAL.as_millis() {
+    for _ in 0..NODE_STOP_TIMEOUT.as_millis() / NODE_STOP_POLL_INTERVAL.as_millis() {
         if !matches!(state.try_lock(), Err(TryLockError::WouldBlock)) {
             return Ok(());
         }
-        std::thread::sleep(POLL_INTERVAL);
+        std::thread::sleep(NODE_STOP_POLL_INTERVAL);
     }
     bail!("the running node did not stop. Stop process {} and try again.", node.pid)
 }
@@ -83,7 +86,7 @@ impl UserNode {
     /// Fails if the user does not exist or has never run a node.
     pub(super) fn for_user(name: &str) -> anyhow::Result<Self> {
         let user = User::look_up(name).with_context(|| format!("there is no user `{name}` on this machine"))?;
-        let state = user.home.join(SERVICE_DIRS[0].1);
+        let state = user.home.join(SERVICE_AND_USER_DIRS[0].1);
         // Reject symbolic links, because they could point to files that do not belong to this user.
         let is_owned_by_user = fs::symlink_metadata(&state).is_ok_and(|state| state.is_dir() && state.uid() == user.id);
         if !is_owned_by_user || !state.join("node.key").exists() {
@@ -92,7 +95,8 @@ impl UserNode {
         Ok(Self(user))
     }
 
-    /// Finds the node of the user who started the installation, or else that of a user whose node is running.
+    /// Finds a node to take over: the node of the user who started the installation, or else another user's running
+    /// node.
     pub(super) fn find() -> Option<Self> {
         let users = invoking_user().map(|user| user.name).into_iter().chain(user_of_running_node());
         users.into_iter().find_map(|name| Self::for_user(&name).ok())
@@ -117,15 +121,17 @@ impl UserNode {
 
     /// Stops the user's node and moves its cache and state to the service, which must not be running. The move can be
     /// rolled back until [`Takeover::commit`] is called.
-    pub(super) fn hand_over(&self) -> anyhow::Result<Takeover> {
+    pub(super) fn move_data_to_service(&self) -> anyhow::Result<Takeover> {
         let home = &self.0.home;
         if let Some(node) = node_process_of_user(&self.0) {
-            stop_node(&node, &home.join(SERVICE_DIRS[0].1))?;
+            stop_node(&node, &home.join(SERVICE_AND_USER_DIRS[0].1))?;
         }
         let mut takeover = Takeover { user: self.0.clone(), moves: Vec::new() };
-        let moved = SERVICE_DIRS.iter().try_for_each(|(to, _)| takeover.back_up(Path::new(to)));
+        let moved = SERVICE_AND_USER_DIRS.iter().try_for_each(|(to, _)| takeover.back_up_service_dir(Path::new(to)));
         match moved.and_then(|()| {
-            SERVICE_DIRS.iter().try_for_each(|(to, from)| takeover.move_contents(&home.join(from), Path::new(to)))
+            SERVICE_AND_USER_DIRS
+                .iter()
+                .try_for_each(|(to, from)| takeover.move_contents(&home.join(from), Path::new(to)))
         }) {
             Ok(()) => Ok(takeover),
             Err(error) => {
@@ -140,7 +146,7 @@ impl UserNode {
 struct MovedFile {
     from: PathBuf,
     to: PathBuf,
-    /// Whether it was copied to another file system, in which case the original still exists.
+    /// Whether the file had to be copied because `to` is on another file system. The original then still exists.
     is_copy: bool,
 }
 
@@ -151,9 +157,9 @@ pub(super) struct Takeover {
 }
 
 impl Takeover {
-    fn back_up(&mut self, dir: &Path) -> anyhow::Result<()> {
+    fn back_up_service_dir(&mut self, dir: &Path) -> anyhow::Result<()> {
         let backup = dir.join(BACKUP_DIR);
-        // An interrupted installation may have left this directory behind.
+        // An interrupted installation may have left the backup directory behind.
         let _ = fs::remove_dir_all(&backup);
         let had = dir_entries(dir)?;
         fs::create_dir_all(&backup).with_context(|| format!("cannot create {}", backup.display()))?;
@@ -179,17 +185,17 @@ impl Takeover {
         Ok(())
     }
 
-    /// Commits the takeover by deleting the service's previous files and the user's originals. Returns a message for
-    /// the user.
+    /// Makes the takeover permanent by deleting the backup of the service's previous files and the user's original
+    /// directories. Returns a message for the user.
     pub(super) fn commit(self) -> String {
         let copied = self.moves.into_iter().filter(|moved| moved.is_copy).map(|moved| moved.from);
-        let emptied = SERVICE_DIRS.iter().map(|(_, from)| self.user.home.join(from));
-        let backup = SERVICE_DIRS.iter().map(|(to, _)| Path::new(to).join(BACKUP_DIR));
-        copied.chain(emptied).chain(backup).for_each(|path| drop(remove(&path)));
+        let emptied = SERVICE_AND_USER_DIRS.iter().map(|(_, from)| self.user.home.join(from));
+        let backup = SERVICE_AND_USER_DIRS.iter().map(|(to, _)| Path::new(to).join(BACKUP_DIR));
+        copied.chain(emptied).chain(backup).for_each(|path| drop(remove_file_or_tree(&path)));
         let (name, settings) = (&self.user.name, self.user.home.join(".config/imirror"));
         let settings = match settings.exists() {
             true => format!(
-                "The configuration in {} no longer applies. To keep it, move it to /etc/imirror.\n",
+                "The configuration in {} no longer applies. To keep those settings, move the files to /etc/imirror.\n",
                 settings.display()
             ),
             false => String::new(),
@@ -200,10 +206,10 @@ impl Takeover {
     /// Rolls back the takeover by returning all files to their original locations.
     pub(super) fn roll_back(self) -> anyhow::Result<()> {
         for MovedFile { from, to, is_copy } in self.moves.into_iter().rev() {
-            let is_back = if is_copy { remove(&to) } else { fs::rename(&to, &from) };
+            let is_back = if is_copy { remove_file_or_tree(&to) } else { fs::rename(&to, &from) };
             is_back.with_context(|| format!("cannot move {} back to {}", to.display(), from.display()))?;
         }
-        for (to, from) in SERVICE_DIRS {
+        for (to, from) in SERVICE_AND_USER_DIRS {
             let _ = fs::remove_dir(Path::new(to).join(BACKUP_DIR));
             let his = self.user.home.join(from);
             if his.exists() {
@@ -222,7 +228,7 @@ fn dir_entries(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     }
 }
 
-fn remove(path: &Path) -> io::Result<()> {
+fn remove_file_or_tree(path: &Path) -> io::Result<()> {
     let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
     removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
@@ -259,7 +265,7 @@ mod tests {
         }
         let user = User { name: "root".into(), id: 0, home: dir.path().into() };
         let mut takeover = Takeover { user, moves: Vec::new() };
-        takeover.back_up(&service).unwrap();
+        takeover.back_up_service_dir(&service).unwrap();
         takeover.move_contents(&his, &service).unwrap();
         let read = |directory: &Path| fs::read_to_string(directory.join("objects/a")).unwrap_or_default();
         assert_eq!((read(&his), read(&service)), (String::new(), "his".into()));

@@ -8,19 +8,19 @@ use ratatui::symbols::bar;
 use ratatui::text::{Line, Span as Words};
 use ratatui::widgets::{Clear, Paragraph, Sparkline};
 
-use super::model::{Model, Panel, PanelState, Snapshot};
-use super::sheet::{Column, Severity, Sheet};
+use super::model::{Panel, PanelState, StatusSnapshot, ViewState};
+use super::sheet::{Column, PanelTable, Severity};
 use crate::cli::screen::{format_bytes, format_duration, format_percent, truncate};
 use crate::os::clock::Timestamp;
 use crate::telemetry::history::TimeSpan;
 use crate::telemetry::status::PersistentTotals;
 
 /// The minimum terminal size for a readable screen.
-const WIDTH_MIN: u16 = 40;
+const TERMINAL_WIDTH_MIN: u16 = 40;
 const HEIGHT_MIN: u16 = 10;
 
-/// The minimum width to which a text column is shrunk.
-const TEXT_MIN: usize = 8;
+/// The minimum width, in characters, to which a text column is shrunk when a table is too wide for the terminal.
+const TEXT_COLUMN_WIDTH_MIN: usize = 8;
 
 /// The capabilities of the terminal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,7 +55,7 @@ impl Theme {
         }
     }
 
-    fn bars(self) -> bar::Set<'static> {
+    fn bar_symbols(self) -> bar::Set<'static> {
         const ASCII_BARS: bar::Set<'static> = bar::Set {
             empty: " ",
             one_eighth: ".",
@@ -76,10 +76,10 @@ const DIM: Style = Style::new().add_modifier(Modifier::DIM);
 const REVERSED: Style = Style::new().add_modifier(Modifier::REVERSED);
 
 /// Draws the whole screen.
-pub(super) fn draw(frame: &mut Frame<'_>, model: &Model, now: Timestamp, theme: Theme) {
+pub(super) fn draw(frame: &mut Frame<'_>, model: &ViewState, now: Timestamp, theme: Theme) {
     let area = frame.area();
-    if area.width < WIDTH_MIN || area.height < HEIGHT_MIN {
-        let text = format!("Window too small: need {WIDTH_MIN}x{HEIGHT_MIN}");
+    if area.width < TERMINAL_WIDTH_MIN || area.height < HEIGHT_MIN {
+        let text = format!("Window too small: need {TERMINAL_WIDTH_MIN}x{HEIGHT_MIN}");
         return frame.render_widget(Paragraph::new(text), area);
     }
     let problem = problem_lines(model, now);
@@ -89,7 +89,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, model: &Model, now: Timestamp, theme: 
         34..46 => 2,
         _ => 3,
     };
-    let chart_height = if rows_of_bars == 0 { 0 } else { 1 + rows_of_bars * SOURCES.len() as u16 };
+    let chart_height = if rows_of_bars == 0 { 0 } else { 1 + rows_of_bars * TRAFFIC_SOURCES.len() as u16 };
     let [head, problem_area, figures_area, chart_area, tabs_area, panels_area, detail, foot] = Layout::vertical([
         Constraint::Length(1),
         Constraint::Length(u16::try_from(problem.len()).unwrap_or(u16::MAX)),
@@ -108,7 +108,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, model: &Model, now: Timestamp, theme: 
     frame.render_widget(Line::styled(KEY_HINTS, DIM), foot);
     if let Some(snapshot) = &model.latest {
         frame.render_widget(Paragraph::new(statistics_lines(snapshot, usize::from(area.width))), figures_area);
-        draw_chart(frame, chart_area, snapshot, model.span(), theme);
+        draw_chart(frame, chart_area, snapshot, model.chart_time_span(), theme);
         frame.render_widget(tab_line(model, snapshot), tabs_area);
         draw_panels(frame, panels_area, detail, model, snapshot, now, theme);
     }
@@ -119,7 +119,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, model: &Model, now: Timestamp, theme: 
 
 const KEY_HINTS: &str = "q quit  tab panel  up/down row  s sort  r reverse  t time  ? help";
 
-fn header_line(model: &Model, now: Timestamp, theme: Theme) -> Line<'static> {
+fn header_line(model: &ViewState, now: Timestamp, theme: Theme) -> Line<'static> {
     let state = match (&model.lost, &model.latest) {
         (Some(_), _) => Words::styled("no response", theme.severity_style(Severity::Bad).patch(BOLD)),
         (None, Some(_)) => Words::styled("live", theme.severity_style(Severity::Good)),
@@ -133,8 +133,8 @@ fn header_line(model: &Model, now: Timestamp, theme: Theme) -> Line<'static> {
 }
 
 /// Returns the warning lines for problems that need an administrator's attention.
-fn problem_lines(model: &Model, now: Timestamp) -> Vec<String> {
-    const LINES_MAX: usize = 3;
+fn problem_lines(model: &ViewState, now: Timestamp) -> Vec<String> {
+    const PROBLEM_LINES_MAX: usize = 3;
     let mut lines = Vec::new();
     if let Some((since, why)) = &model.lost {
         let old = if model.latest.is_some() { "the data below is out of date; " } else { "" };
@@ -149,19 +149,19 @@ fn problem_lines(model: &Model, now: Timestamp) -> Vec<String> {
         lines.extend(snapshot.health.unreachable.iter().map(|host| format!("UNREACHABLE: {host}")));
         lines.extend(snapshot.health.checksum_mismatches.iter().map(|host| format!("CHECKSUM MISMATCH: {host}")));
     }
-    lines.truncate(LINES_MAX);
+    lines.truncate(PROBLEM_LINES_MAX);
     lines
 }
 
 /// Formats the summary statistics as three lines of two columns.
-fn statistics_lines(snapshot: &Snapshot, width: usize) -> Vec<Line<'static>> {
+fn statistics_lines(snapshot: &StatusSnapshot, width: usize) -> Vec<Line<'static>> {
     let (cache, site) = (&snapshot.status.cache, &snapshot.status.site);
     let PersistentTotals { today, total, .. } = snapshot.status.site.history;
     let time = today.time_saved().filter(|time| time.as_secs() > 0);
     let time = time.map_or_else(String::new, |time| format!(" ({})", format_duration(time)));
     let stored: u64 = site.nodes.iter().map(|node| node.bytes).sum();
     let load = site.nodes.iter().map(|node| node.load).sum::<f64>() / site.nodes.len().max(1) as f64;
-    let (alive, all) = (site.running_nodes(), site.nodes.len() + site.down.len());
+    let (alive, all) = (site.running_node_count(), site.nodes.len() + site.down.len());
     let figures = [
         ("Saved today", format!("{}{time}", format_bytes(today.bytes_saved))),
         ("Hits today", format!("{} of {} requests", format_percent(today.hit_ratio()), today.hits + today.misses)),
@@ -188,14 +188,14 @@ fn statistics_lines(snapshot: &Snapshot, width: usize) -> Vec<Line<'static>> {
 }
 
 /// The rows of the chart from top to bottom: upstream traffic first, then the sources that cause no internet traffic.
-const SOURCES: [(&str, Color); 4] =
+const TRAFFIC_SOURCES: [(&str, Color); 4] =
     [("upstream", Color::Yellow), ("peers", Color::Cyan), ("disk", Color::Blue), ("memory", Color::Green)];
 
 /// The widths of a chart row's label, and of each of the two rates next to its bars.
-const NAME_WIDTH: u16 = 10;
-const RATE_WIDTH: u16 = 13;
+const CHART_LABEL_WIDTH: u16 = 10;
+const CHART_RATE_WIDTH: u16 = 13;
 
-fn draw_chart(frame: &mut Frame<'_>, area: Rect, snapshot: &Snapshot, wanted: TimeSpan, theme: Theme) {
+fn draw_chart(frame: &mut Frame<'_>, area: Rect, snapshot: &StatusSnapshot, wanted: TimeSpan, theme: Theme) {
     if area.height == 0 {
         return;
     }
@@ -209,16 +209,17 @@ fn draw_chart(frame: &mut Frame<'_>, area: Rect, snapshot: &Snapshot, wanted: Ti
     frame.render_widget(Line::styled(format!("Traffic by source, {span}"), BOLD), words);
     frame.render_widget(Line::styled("NOW", DIM).right_aligned(), now_title);
     frame.render_widget(Line::styled("PEAK", DIM).right_aligned(), peak_title);
-    // Draw nothing until data for the selected span arrives, because the old data would not match the title.
+    // After the user has selected another time span, draw no bars until its data arrives. The data for the previous
+    // time span would not match the chart's title.
     if snapshot.span != wanted {
         return;
     }
     let series = &snapshot.series;
     let rates = [&series.upstream, &series.peers, &series.disk, &series.memory];
-    let lines = Layout::vertical([Constraint::Fill(1); SOURCES.len()]).areas::<{ SOURCES.len() }>(body);
-    for (((name, colour), rates), line) in SOURCES.into_iter().zip(rates).zip(lines) {
+    let lines = Layout::vertical([Constraint::Fill(1); TRAFFIC_SOURCES.len()]).areas::<{ TRAFFIC_SOURCES.len() }>(body);
+    for (((name, colour), rates), line) in TRAFFIC_SOURCES.into_iter().zip(rates).zip(lines) {
         let [bars, now, peak] = split_chart_row(line);
-        let [label, bars] = Layout::horizontal([Constraint::Length(NAME_WIDTH), Constraint::Min(0)]).areas(bars);
+        let [label, bars] = Layout::horizontal([Constraint::Length(CHART_LABEL_WIDTH), Constraint::Min(0)]).areas(bars);
         let bottom = |area: Rect| Rect { y: area.bottom().saturating_sub(1), height: area.height.min(1), ..area };
         frame.render_widget(Line::raw(name), bottom(label));
         let rate = |bytes_a_second: u64| format!("{}/s", format_bytes(bytes_a_second));
@@ -227,21 +228,23 @@ fn draw_chart(frame: &mut Frame<'_>, area: Rect, snapshot: &Snapshot, wanted: Ti
         frame.render_widget(Line::raw(latest).right_aligned(), bottom(now));
         let peak_text = highest.map_or_else(|| "-".into(), rate);
         frame.render_widget(Line::raw(peak_text).right_aligned(), bottom(peak));
-        // Scale each source separately, because a slow uplink would be invisible next to the rate of memory hits.
-        let drawn = resampled(rates, usize::from(bars.width));
+        // Scale the bars of each traffic source separately. On a common scale, the traffic of a slow uplink would be
+        // invisible next to the traffic served from memory.
+        let drawn = resample_rates(rates, usize::from(bars.width));
         let most = drawn.iter().flatten().max().copied().unwrap_or(0).max(1);
-        let bars_of = Sparkline::default().data(&drawn).max(most).bar_set(theme.bars()).absent_value_symbol(" ");
+        let bars_of = Sparkline::default().data(&drawn).max(most).bar_set(theme.bar_symbols()).absent_value_symbol(" ");
         frame.render_widget(bars_of.style(theme.colour(colour)), bars);
     }
 }
 
 /// Splits a chart row into the main area, the current rate and the peak rate.
 fn split_chart_row(area: Rect) -> [Rect; 3] {
-    Layout::horizontal([Constraint::Min(0), Constraint::Length(RATE_WIDTH), Constraint::Length(RATE_WIDTH)]).areas(area)
+    Layout::horizontal([Constraint::Min(0), Constraint::Length(CHART_RATE_WIDTH), Constraint::Length(CHART_RATE_WIDTH)])
+        .areas(area)
 }
 
 /// Resamples the rates to `width` values, each of which is the mean of the rates that it covers.
-fn resampled(rates: &[Option<u64>], width: usize) -> Vec<Option<u64>> {
+fn resample_rates(rates: &[Option<u64>], width: usize) -> Vec<Option<u64>> {
     let len = rates.len();
     if len == 0 || width == 0 {
         return Vec::new();
@@ -255,9 +258,9 @@ fn resampled(rates: &[Option<u64>], width: usize) -> Vec<Option<u64>> {
     (0..width).map(mean).collect()
 }
 
-fn tab_line(model: &Model, snapshot: &Snapshot) -> Line<'static> {
+fn tab_line(model: &ViewState, snapshot: &StatusSnapshot) -> Line<'static> {
     let tab = |panel: Panel| {
-        let count = match (panel, Sheet::rows(panel, snapshot)) {
+        let count = match (panel, PanelTable::row_count(panel, snapshot)) {
             (Panel::Prefetcher, _) | (_, 0) => String::new(),
             (_, count) => format!(" {count}"),
         };
@@ -274,17 +277,17 @@ fn draw_panels(
     frame: &mut Frame<'_>,
     area: Rect,
     detail: Rect,
-    model: &Model,
-    snapshot: &Snapshot,
+    model: &ViewState,
+    snapshot: &StatusSnapshot,
     now: Timestamp,
     theme: Theme,
 ) {
-    /// The lines that an additional panel needs: a gap, a heading, the column titles and one row.
+    /// The number of terminal lines that an additional panel needs: a gap, a heading, the column titles and one row.
     const HEIGHT_MIN: u16 = 4;
-    let sheet_of = |panel: Panel| Sheet::for_panel(panel, snapshot, now).sorted(model.state_of(panel));
+    let sheet_of = |panel: Panel| PanelTable::for_panel(panel, snapshot, now).sorted(model.panel_state(panel));
     let below = |area: Rect, used: u16| Rect { y: area.y + used, height: area.height - used, ..area };
     let chosen = sheet_of(model.panel);
-    let place = model.state_of(model.panel);
+    let place = model.panel_state(model.panel);
     let mut free = match chosen.lines.len().checked_sub(1) {
         Some(last) => {
             let selected = place.row.min(last);
@@ -306,7 +309,7 @@ fn draw_panels(
         free = below(free, 1);
         frame.render_widget(Line::styled(panel.title(), BOLD), free);
         free = below(free, 1);
-        let used = draw_table(frame, free, &sheet, model.state_of(panel), None, theme);
+        let used = draw_table(frame, free, &sheet, model.panel_state(panel), None, theme);
         free = below(free, used);
     }
 }
@@ -315,7 +318,7 @@ fn draw_panels(
 fn draw_table(
     frame: &mut Frame<'_>,
     area: Rect,
-    sheet: &Sheet,
+    sheet: &PanelTable,
     place: PanelState,
     selected: Option<usize>,
     theme: Theme,
@@ -338,7 +341,7 @@ fn draw_table(
 }
 
 /// Returns the width of each column. If the table is too wide, the widest text columns are shrunk first.
-fn column_widths(sheet: &Sheet, sort: Option<usize>, room: usize) -> Vec<usize> {
+fn column_widths(sheet: &PanelTable, sort: Option<usize>, room: usize) -> Vec<usize> {
     let natural = |(i, column): (usize, &Column)| {
         let cells = sheet.lines.iter().map(|line| line.cells[i].text().chars().count());
         let title = column.title().len() + if sort == Some(i) { 2 } else { 0 };
@@ -349,7 +352,7 @@ fn column_widths(sheet: &Sheet, sort: Option<usize>, room: usize) -> Vec<usize> 
     while widths.iter().sum::<usize>() + gaps > room {
         let texts = widths.iter_mut().zip(sheet.columns).filter(|(_, column)| matches!(column, Column::Text(_)));
         match texts.map(|(width, _)| width).max() {
-            Some(width) if *width > TEXT_MIN => *width -= 1,
+            Some(width) if *width > TEXT_COLUMN_WIDTH_MIN => *width -= 1,
             _ => break,
         }
     }
@@ -357,7 +360,7 @@ fn column_widths(sheet: &Sheet, sort: Option<usize>, room: usize) -> Vec<usize> 
 }
 
 /// Formats the column titles, with a marker on the sort column.
-fn column_titles(sheet: &Sheet, widths: &[usize], sort: Option<usize>, is_reversed: bool) -> String {
+fn column_titles(sheet: &PanelTable, widths: &[usize], sort: Option<usize>, is_reversed: bool) -> String {
     let sign = if is_reversed { " ^" } else { " v" };
     let title = |(i, (column, width)): (usize, (&Column, &usize))| {
         let sign = if sort == Some(i) { sign } else { "" };

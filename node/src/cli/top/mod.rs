@@ -21,10 +21,10 @@ use crate::os::clock::Clock;
 use crate::os::tasks;
 use crate::telemetry::history::TimeSpan;
 use draw::Theme;
-use model::{Model, Reaction, Snapshot};
+use model::{KeyAction, StatusSnapshot, ViewState};
 
 /// The interval at which the node is polled and the screen is redrawn. Key presses also trigger a redraw.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const STATUS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The timeout after which the node is shown as not responding. Polling continues regardless.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -49,19 +49,19 @@ async fn run_event_loop(socket: PathBuf, theme: Theme) -> anyhow::Result<ExitCod
     let mut ends = TerminationSignals::new()?;
     let mut screen = FullScreenGuard::open()?;
     let mut keys = EventStream::new();
-    let mut tick = tokio::time::interval(POLL_INTERVAL);
+    let mut tick = tokio::time::interval(STATUS_POLL_INTERVAL);
     let clock = Clock::system();
-    let mut model = Model::default();
-    let mut query = Some(start_poll(&socket, model.span()));
+    let mut model = ViewState::default();
+    let mut query = Some(start_status_poll(&socket, model.chart_time_span()));
     loop {
         screen.0.draw(|frame| draw::draw(frame, &model, clock.now(), theme)).context("cannot draw on the terminal")?;
         tokio::select! {
             event = keys.next() => match event {
                 Some(Ok(Event::Key(key))) => match model.handle_key(key) {
-                    Reaction::None => {}
-                    Reaction::Poll => query = query.or_else(|| Some(start_poll(&socket, model.span()))),
-                    Reaction::Quit => return Ok(ExitCode::SUCCESS),
-                    Reaction::Suspend => {
+                    KeyAction::None => {}
+                    KeyAction::Poll => query = query.or_else(|| Some(start_status_poll(&socket, model.chart_time_span()))),
+                    KeyAction::Quit => return Ok(ExitCode::SUCCESS),
+                    KeyAction::Suspend => {
                         drop(screen);
                         rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::STOP)?;
                         screen = FullScreenGuard::open()?;
@@ -72,8 +72,8 @@ async fn run_event_loop(socket: PathBuf, theme: Theme) -> anyhow::Result<ExitCod
                 Some(Err(error)) => return Err(error).context("cannot read keyboard input"),
                 None => return Ok(ExitCode::SUCCESS),
             },
-            response = poll_result(&mut query) => model.update(response, clock.now()),
-            _ = tick.tick() => query = query.or_else(|| Some(start_poll(&socket, model.span()))),
+            response = wait_for_poll_result(&mut query) => model.apply_poll_result(response, clock.now()),
+            _ = tick.tick() => query = query.or_else(|| Some(start_status_poll(&socket, model.chart_time_span()))),
             code = ends.wait() => return Ok(code),
         }
     }
@@ -124,13 +124,13 @@ impl TerminationSignals {
     }
 }
 
-type PollResult = anyhow::Result<Snapshot>;
+type PollResult = anyhow::Result<StatusSnapshot>;
 
-fn start_poll(socket: &Path, span: TimeSpan) -> JoinHandle<PollResult> {
+fn start_status_poll(socket: &Path, span: TimeSpan) -> JoinHandle<PollResult> {
     let socket = socket.to_owned();
     tasks::run_blocking("ask the node", move || {
         let get = |path: &str| control::request_with_timeout(&socket, "GET", path, Some(STATUS_TIMEOUT));
-        Ok(Snapshot {
+        Ok(StatusSnapshot {
             status: super::parse_response(get("/-/api/status")?)?,
             health: super::parse_response(get("/-/api/health")?)?,
             span,
@@ -139,8 +139,8 @@ fn start_poll(socket: &Path, span: TimeSpan) -> JoinHandle<PollResult> {
     })
 }
 
-/// Waits for the response to the pending request, or forever if there is none. This function is cancel-safe.
-async fn poll_result(query: &mut Option<JoinHandle<PollResult>>) -> PollResult {
+/// Waits for the result of the running status poll, or forever if no poll is running. This function is cancel-safe.
+async fn wait_for_poll_result(query: &mut Option<JoinHandle<PollResult>>) -> PollResult {
     let Some(task) = query else { return std::future::pending().await };
     let response = task.await;
     *query = None;

@@ -3,14 +3,14 @@
 
 use crossterm::event::{KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 
-use super::sheet::Sheet;
+use super::sheet::PanelTable;
 use crate::os::clock::Timestamp;
 use crate::telemetry::history::{Series, TimeSpan};
 use crate::telemetry::status::{Health, Status};
 
-/// The data from one poll of the node.
+/// The status, health and traffic history that `imirror top` received in one poll of the node.
 #[derive(Debug, Clone)]
-pub(super) struct Snapshot {
+pub(super) struct StatusSnapshot {
     pub(super) status: Status,
     pub(super) health: Health,
     /// The time range that `series` covers.
@@ -70,9 +70,9 @@ pub(super) struct PanelState {
 }
 
 #[derive(Debug, Clone)]
-pub(super) struct Model {
-    pub(super) latest: Option<Snapshot>,
-    /// When the node stopped responding, and the latest error. It is `None` while the node responds.
+pub(super) struct ViewState {
+    pub(super) latest: Option<StatusSnapshot>,
+    /// The time at which the node stopped responding, and the latest error message. `None` while the node responds.
     pub(super) lost: Option<(Timestamp, String)>,
     pub(super) panel: Panel,
     panel_states: [PanelState; Panel::ALL.len()],
@@ -82,7 +82,7 @@ pub(super) struct Model {
 
 /// The action that the event loop must take after a key press.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Reaction {
+pub(super) enum KeyAction {
     None,
     /// Poll the node now, because the view needs data that has not been requested yet.
     Poll,
@@ -91,7 +91,7 @@ pub(super) enum Reaction {
     Suspend,
 }
 
-impl Default for Model {
+impl Default for ViewState {
     fn default() -> Self {
         Self {
             latest: None,
@@ -104,9 +104,9 @@ impl Default for Model {
     }
 }
 
-impl Model {
-    /// Updates the model with the result of a poll. After a failure, the previous data stays on the screen.
-    pub(super) fn update(&mut self, response: anyhow::Result<Snapshot>, now: Timestamp) {
+impl ViewState {
+    /// Stores the result of polling the node. If the poll failed, the previous data stays on the screen.
+    pub(super) fn apply_poll_result(&mut self, response: anyhow::Result<StatusSnapshot>, now: Timestamp) {
         match response {
             Ok(snapshot) => {
                 self.latest = Some(snapshot);
@@ -120,59 +120,59 @@ impl Model {
         self.clamp_selection();
     }
 
-    pub(super) fn handle_key(&mut self, key: KeyEvent) -> Reaction {
+    pub(super) fn handle_key(&mut self, key: KeyEvent) -> KeyAction {
         if key.kind == KeyEventKind::Release {
-            return Reaction::None;
+            return KeyAction::None;
         }
         let with_control = key.modifiers.contains(KeyModifiers::CONTROL);
         match key.code {
-            KeyCode::Char('c') if with_control => return Reaction::Quit,
-            KeyCode::Char('z') if with_control => return Reaction::Suspend,
-            KeyCode::Char(_) if with_control => return Reaction::None,
+            KeyCode::Char('c') if with_control => return KeyAction::Quit,
+            KeyCode::Char('z') if with_control => return KeyAction::Suspend,
+            KeyCode::Char(_) if with_control => return KeyAction::None,
             // Any key closes the help screen and has no other effect.
             _ if self.shows_help => self.shows_help = false,
-            KeyCode::Char('q') | KeyCode::Esc => return Reaction::Quit,
+            KeyCode::Char('q') | KeyCode::Esc => return KeyAction::Quit,
             KeyCode::Char('?' | 'h') | KeyCode::F(1) => self.shows_help = true,
             KeyCode::Tab | KeyCode::Right => self.panel = self.panel.offset_by(1),
             KeyCode::BackTab | KeyCode::Left => self.panel = self.panel.offset_by(-1),
             KeyCode::Char(digit @ '1'..='7') => self.panel = Panel::ALL[digit as usize - '1' as usize],
-            KeyCode::Up | KeyCode::Char('k') => self.move_row(-1),
-            KeyCode::Down | KeyCode::Char('j') => self.move_row(1),
-            KeyCode::PageUp => self.move_row(-10),
-            KeyCode::PageDown => self.move_row(10),
-            KeyCode::Home => self.state_mut().row = 0,
-            KeyCode::End => self.move_row(isize::MAX),
-            KeyCode::Char('s') => self.sort_by_next(),
-            KeyCode::Char('r') => self.state_mut().is_reversed ^= true,
+            KeyCode::Up | KeyCode::Char('k') => self.move_selection(-1),
+            KeyCode::Down | KeyCode::Char('j') => self.move_selection(1),
+            KeyCode::PageUp => self.move_selection(-10),
+            KeyCode::PageDown => self.move_selection(10),
+            KeyCode::Home => self.selected_panel_state_mut().row = 0,
+            KeyCode::End => self.move_selection(isize::MAX),
+            KeyCode::Char('s') => self.sort_by_next_column(),
+            KeyCode::Char('r') => self.selected_panel_state_mut().is_reversed ^= true,
             KeyCode::Char('t') => {
                 self.span = match self.span {
                     TimeSpan::Hour => TimeSpan::Days,
                     TimeSpan::Days => TimeSpan::Month,
                     TimeSpan::Month => TimeSpan::Hour,
                 };
-                return Reaction::Poll;
+                return KeyAction::Poll;
             }
             _ => {}
         }
-        Reaction::None
+        KeyAction::None
     }
 
     /// Returns the time range that the user has selected for the chart.
-    pub(super) fn span(&self) -> TimeSpan {
+    pub(super) fn chart_time_span(&self) -> TimeSpan {
         self.span
     }
 
-    pub(super) fn state_of(&self, panel: Panel) -> PanelState {
+    pub(super) fn panel_state(&self, panel: Panel) -> PanelState {
         self.panel_states[panel as usize]
     }
 
-    fn state_mut(&mut self) -> &mut PanelState {
+    fn selected_panel_state_mut(&mut self) -> &mut PanelState {
         &mut self.panel_states[self.panel as usize]
     }
 
-    fn sort_by_next(&mut self) {
-        let columns = Sheet::columns(self.panel);
-        let place = self.state_mut();
+    fn sort_by_next_column(&mut self) {
+        let columns = PanelTable::column_count(self.panel);
+        let place = self.selected_panel_state_mut();
         place.is_reversed = false;
         place.sort = match place.sort {
             None => (columns > 0).then_some(0),
@@ -180,9 +180,9 @@ impl Model {
         };
     }
 
-    fn move_row(&mut self, by: isize) {
-        let rows = self.rows();
-        let place = self.state_mut();
+    fn move_selection(&mut self, by: isize) {
+        let rows = self.selected_panel_row_count();
+        let place = self.selected_panel_state_mut();
         place.row = place.row.saturating_add_signed(by).min(rows.saturating_sub(1));
     }
 
@@ -191,12 +191,12 @@ impl Model {
         let panel = self.panel;
         for each in Panel::ALL {
             self.panel = each;
-            self.move_row(0);
+            self.move_selection(0);
         }
         self.panel = panel;
     }
 
-    fn rows(&self) -> usize {
-        self.latest.as_ref().map_or(0, |snapshot| Sheet::rows(self.panel, snapshot))
+    fn selected_panel_row_count(&self) -> usize {
+        self.latest.as_ref().map_or(0, |snapshot| PanelTable::row_count(self.panel, snapshot))
     }
 }

@@ -3,17 +3,17 @@
 use std::cmp::Ordering;
 use std::time::Duration;
 
-use super::model::{Panel, PanelState, Snapshot};
+use super::model::{Panel, PanelState, StatusSnapshot};
 use crate::cli::screen::{format_bytes, format_duration};
 use crate::family::display_name;
 use crate::os::clock::Timestamp;
 use crate::telemetry::status::{Download, Prefetcher};
 
-/// The table of one panel.
+/// The table that one panel of `imirror top` displays.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Sheet {
+pub(super) struct PanelTable {
     pub(super) columns: &'static [Column],
-    pub(super) lines: Vec<Line>,
+    pub(super) lines: Vec<TableRow>,
     /// The message to display if the table has no rows.
     pub(super) empty: &'static str,
 }
@@ -26,7 +26,7 @@ pub(super) enum Column {
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Line {
+pub(super) struct TableRow {
     pub(super) cells: Vec<Cell>,
     pub(super) severity: Severity,
     /// The full description of the row. It is displayed while the row is selected, because cells can be truncated.
@@ -40,7 +40,8 @@ pub(super) enum Cell {
     Number(f64, String),
 }
 
-/// The severity of a row, which determines its colour. The row's text must convey the same information.
+/// The severity of a table row, which determines the row's colour. The row's text must convey the severity too, because
+/// not every terminal has colours.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Severity {
     Plain,
@@ -70,27 +71,28 @@ const CLIENT_COLUMNS: &[Column] =
     &[Text("CLIENT"), Number("LAST SEEN"), Number("REQUESTS"), Number("RECEIVED"), Number("SAVED"), Text("NODE")];
 const ERROR_COLUMNS: &[Column] = &[Number("LAST"), Number("TIMES"), Text("NODE"), Text("REQUEST"), Text("ERROR")];
 
-impl Sheet {
+impl PanelTable {
     /// Returns the number of columns in a panel's table.
-    pub(super) fn columns(panel: Panel) -> usize {
+    pub(super) fn column_count(panel: Panel) -> usize {
         panel_columns(panel).len()
     }
 
     /// Returns the number of rows in a panel's table.
-    pub(super) fn rows(panel: Panel, snapshot: &Snapshot) -> usize {
+    pub(super) fn row_count(panel: Panel, snapshot: &StatusSnapshot) -> usize {
         Self::for_panel(panel, snapshot, Timestamp::default()).lines.len()
     }
 
     /// Builds a panel's table with the rows in their default order.
-    pub(super) fn for_panel(panel: Panel, snapshot: &Snapshot, now: Timestamp) -> Self {
+    pub(super) fn for_panel(panel: Panel, snapshot: &StatusSnapshot, now: Timestamp) -> Self {
         let (lines, empty) = match panel {
             Panel::Nodes => (node_rows(snapshot), "No nodes are known."),
             Panel::Downloads => (download_rows(snapshot), "No downloads are in progress."),
             Panel::Popular => (popular_rows(snapshot), "No packages have been requested yet."),
             Panel::Repositories => (repository_rows(snapshot, now), "No repository metadata has been requested yet."),
-            Panel::Prefetcher => {
-                (all_prefetcher_rows(snapshot), "The prefetcher is disabled. Set `helper.enabled` to enable it.")
-            }
+            Panel::Prefetcher => (
+                all_prefetcher_rows(snapshot),
+                "The prefetcher is disabled. To enable it, set `helper.enabled` to true.",
+            ),
             Panel::Errors => (error_rows(snapshot, now), "No recent errors."),
             Panel::Clients => (client_rows(snapshot, now), "No clients have been served yet."),
         };
@@ -157,7 +159,7 @@ fn compare_cells(a: &Cell, b: &Cell) -> Ordering {
     }
 }
 
-fn node_rows(snapshot: &Snapshot) -> Vec<Line> {
+fn node_rows(snapshot: &StatusSnapshot) -> Vec<TableRow> {
     let own = &snapshot.status.node.id;
     let mut members: Vec<_> = snapshot.status.site.nodes.iter().collect();
     members.sort_by_key(|node| (node.id != *own, &node.name));
@@ -179,9 +181,9 @@ fn node_rows(snapshot: &Snapshot) -> Vec<Line> {
         ];
         let this = if is_own { ", this node" } else { "" };
         let detail = format!("{} at {}: {}, id {}{this}", node.name, node.address, node.state, node.id);
-        Line { cells, severity: tone, detail }
+        TableRow { cells, severity: tone, detail }
     };
-    let down = snapshot.status.site.down.iter().map(|node| Line {
+    let down = snapshot.status.site.down.iter().map(|node| TableRow {
         cells: [Cell::Text(node.name.clone()), Cell::Text(node.describe_state()), Cell::Text(node.address.clone())]
             .into_iter()
             .chain(std::iter::repeat_with(Cell::unknown).take(4))
@@ -192,9 +194,9 @@ fn node_rows(snapshot: &Snapshot) -> Vec<Line> {
     members.iter().map(line).chain(down).collect()
 }
 
-fn download_rows(snapshot: &Snapshot) -> Vec<Line> {
+fn download_rows(snapshot: &StatusSnapshot) -> Vec<TableRow> {
     let line = |(node, download): &(&str, &Download)| {
-        let (host, what) = download.origin();
+        let (host, what) = download.source_host_and_role();
         let done = match download.total.filter(|total| *total > 0) {
             Some(total) => {
                 let percent = download.bytes as f64 * 100.0 / total as f64;
@@ -213,13 +215,13 @@ fn download_rows(snapshot: &Snapshot) -> Vec<Line> {
         ];
         let total = download.total.map_or_else(String::new, |total| format!(" of {}", format_bytes(total)));
         let detail = format!("{}{total} from {what} {host} to {node}: {}", format_bytes(download.bytes), download.url);
-        Line { cells, severity: Severity::Plain, detail }
+        TableRow { cells, severity: Severity::Plain, detail }
     };
     snapshot.status.site_downloads().iter().map(line).collect()
 }
 
-fn popular_rows(snapshot: &Snapshot) -> Vec<Line> {
-    let popular = snapshot.status.popular.iter().map(|popular| Line {
+fn popular_rows(snapshot: &StatusSnapshot) -> Vec<TableRow> {
+    let popular = snapshot.status.popular.iter().map(|popular| TableRow {
         cells: vec![
             Cell::Text(popular.name.clone()),
             Cell::Number(popular.demand, format!("{:.1}", popular.demand)),
@@ -240,9 +242,9 @@ fn format_copies(copies: u64) -> String {
     if copies == 1 { "1 copy".into() } else { format!("{copies} copies") }
 }
 
-fn repository_rows(snapshot: &Snapshot, now: Timestamp) -> Vec<Line> {
+fn repository_rows(snapshot: &StatusSnapshot, now: Timestamp) -> Vec<TableRow> {
     let repos = snapshot.status.site_repos().into_iter().map(|repo| {
-        let made = repo.published();
+        let made = repo.newest_publication_time();
         let age = made.map_or_else(Cell::unknown, |made| {
             let age = now.since(made);
             Cell::Number(age.as_secs_f64(), format_duration(age))
@@ -256,23 +258,23 @@ fn repository_rows(snapshot: &Snapshot, now: Timestamp) -> Vec<Line> {
         let detail = format!("{} from {from}", repo.name);
         let cells = vec![
             Cell::Text(repo.name.clone()),
-            Cell::Text(made.map_or_else(|| "-".into(), Timestamp::local_minute)),
+            Cell::Text(made.map_or_else(|| "-".into(), Timestamp::format_local_to_minute)),
             age,
             if repo.roots.is_empty() { Cell::unknown() } else { Cell::count(repo.packages()) },
             Cell::Text(from),
         ];
-        Line { cells, severity: Severity::Plain, detail }
+        TableRow { cells, severity: Severity::Plain, detail }
     });
     repos.collect()
 }
 
-fn all_prefetcher_rows(snapshot: &Snapshot) -> Vec<Line> {
+fn all_prefetcher_rows(snapshot: &StatusSnapshot) -> Vec<TableRow> {
     let helpers = snapshot.status.site_prefetchers();
     helpers.into_iter().flat_map(|(node, it)| prefetcher_rows(node, it)).collect()
 }
 
-fn prefetcher_rows(node: &str, prefetcher: &Prefetcher) -> Vec<Line> {
-    let line = |tone: Severity, what: &str, how: String| Line {
+fn prefetcher_rows(node: &str, prefetcher: &Prefetcher) -> Vec<TableRow> {
+    let line = |tone: Severity, what: &str, how: String| TableRow {
         detail: format!("{node}: {what}: {how}"),
         cells: vec![Cell::Text(node.into()), Cell::Text(what.into()), Cell::Text(how)],
         severity: tone,
@@ -303,13 +305,13 @@ fn prefetcher_rows(node: &str, prefetcher: &Prefetcher) -> Vec<Line> {
     lines
 }
 
-fn client_rows(snapshot: &Snapshot, now: Timestamp) -> Vec<Line> {
+fn client_rows(snapshot: &StatusSnapshot, now: Timestamp) -> Vec<TableRow> {
     // Negate the age, so that the most recently seen client sorts first.
     let seen = |at: Timestamp| {
         let ago = now.since(at);
         Cell::Number(-ago.as_secs_f64(), format!("{} ago", format_duration(ago)))
     };
-    let refused = snapshot.status.site_refused().into_iter().map(|(node, it)| Line {
+    let refused = snapshot.status.site_refused_clients().into_iter().map(|(node, it)| TableRow {
         cells: vec![
             Cell::Text(it.name.clone()),
             seen(it.last_seen),
@@ -319,9 +321,12 @@ fn client_rows(snapshot: &Snapshot, now: Timestamp) -> Vec<Line> {
             Cell::Text(node.to_owned()),
         ],
         severity: Severity::Bad,
-        detail: format!("{} was refused by {node}. Run `imirror clients` there to see how to allow it.", it.name),
+        detail: format!(
+            "{} was refused by {node}. Run `imirror clients` on that node to see how to allow the client.",
+            it.name
+        ),
     });
-    let clients = snapshot.status.site_clients().into_iter().map(|(node, it)| Line {
+    let clients = snapshot.status.site_clients().into_iter().map(|(node, it)| TableRow {
         detail: format!(
             "{} received {} ({} saved), most recently from {node}",
             it.name,
@@ -341,7 +346,7 @@ fn client_rows(snapshot: &Snapshot, now: Timestamp) -> Vec<Line> {
     refused.chain(clients).collect()
 }
 
-fn error_rows(snapshot: &Snapshot, now: Timestamp) -> Vec<Line> {
+fn error_rows(snapshot: &StatusSnapshot, now: Timestamp) -> Vec<TableRow> {
     let errors = snapshot.status.site_errors();
     let failures = errors.iter().map(|(node, failure)| {
         let ago = now.since(failure.at);
@@ -353,7 +358,7 @@ fn error_rows(snapshot: &Snapshot, now: Timestamp) -> Vec<Line> {
             Cell::Text(display_name(&failure.what)),
             Cell::Text(failure.why.clone()),
         ];
-        Line { cells, severity: Severity::Bad, detail: format!("at {node}: {}: {}", failure.what, failure.why) }
+        TableRow { cells, severity: Severity::Bad, detail: format!("at {node}: {}: {}", failure.what, failure.why) }
     });
     let hosts = snapshot.health.unreachable.iter().map(|host| {
         let (name, why) = host.split_once(": ").unwrap_or((host, ""));
@@ -364,7 +369,7 @@ fn error_rows(snapshot: &Snapshot, now: Timestamp) -> Vec<Line> {
             Cell::Text(name.to_owned()),
             Cell::Text(why.to_owned()),
         ];
-        Line { cells, severity: Severity::Warning, detail: format!("currently unreachable: {host}") }
+        TableRow { cells, severity: Severity::Warning, detail: format!("currently unreachable: {host}") }
     });
     hosts.chain(failures).collect()
 }

@@ -5,8 +5,8 @@ use ratatui::backend::TestBackend;
 use ratatui::style::Color;
 
 use super::draw::{Theme, draw};
-use super::model::{Model, Panel, Reaction, Snapshot};
-use super::sheet::Sheet;
+use super::model::{KeyAction, Panel, StatusSnapshot, ViewState};
+use super::sheet::PanelTable;
 use crate::os::clock::Timestamp;
 use crate::telemetry::history::{History, TimeSpan, TrafficTotals};
 use crate::telemetry::status::{Failure, Health, Prefetcher, Status};
@@ -16,7 +16,7 @@ const NOW: Timestamp = Timestamp(1_793_526_185_007 + 93_784_000);
 const PLAIN_THEME: Theme = Theme { is_coloured: false, is_unicode: true };
 
 /// Returns a site of three nodes with data for every panel.
-fn snapshot() -> Snapshot {
+fn snapshot() -> StatusSnapshot {
     let mut status = Status::example();
     for (name, state, round_trip_ms, load) in [("lab2", "suspect", 0.42, 0.02), ("attic-über", "dead", 12.0, 0.5)] {
         let mut node = status.site.nodes[0].clone();
@@ -66,27 +66,27 @@ fn snapshot() -> Snapshot {
         };
         history.record(Timestamp(NOW.0 - (179 - i) * 10_000), sums);
     }
-    Snapshot { status, health, span: TimeSpan::Hour, series: history.series(TimeSpan::Hour, NOW) }
+    StatusSnapshot { status, health, span: TimeSpan::Hour, series: history.series(TimeSpan::Hour, NOW) }
 }
 
-fn connected_model() -> Model {
-    let mut model = Model::default();
-    model.update(Ok(snapshot()), NOW);
+fn connected_model() -> ViewState {
+    let mut model = ViewState::default();
+    model.apply_poll_result(Ok(snapshot()), NOW);
     model
 }
 
-fn press(model: &mut Model, codes: &[KeyCode]) -> Reaction {
-    codes.iter().fold(Reaction::None, |_, code| model.handle_key(KeyEvent::new(*code, KeyModifiers::NONE)))
+fn press(model: &mut ViewState, codes: &[KeyCode]) -> KeyAction {
+    codes.iter().fold(KeyAction::None, |_, code| model.handle_key(KeyEvent::new(*code, KeyModifiers::NONE)))
 }
 
-fn draw_to_terminal(model: &Model, theme: Theme, width: u16, height: u16) -> Terminal<TestBackend> {
+fn draw_to_terminal(model: &ViewState, theme: Theme, width: u16, height: u16) -> Terminal<TestBackend> {
     let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
     terminal.draw(|frame| draw(frame, model, NOW, theme)).unwrap();
     terminal
 }
 
 /// Returns the text on the screen, without trailing spaces.
-fn screen_text(model: &Model, width: u16, height: u16) -> String {
+fn screen_text(model: &ViewState, width: u16, height: u16) -> String {
     let terminal = draw_to_terminal(model, PLAIN_THEME, width, height);
     let buffer = terminal.backend().buffer();
     let line = |y| (0..width).map(|x| buffer[(x, y)].symbol()).collect::<String>().trim_end().to_owned();
@@ -123,20 +123,20 @@ fn a_large_screen_and_small_ones() {
 }
 
 #[test]
-fn without_a_node_it_says_so_and_goes_on() {
-    let mut model = Model::default();
+fn unresponsive_node_shows_a_warning_and_keeps_the_last_data() {
+    let mut model = ViewState::default();
     assert_eq!(screen_text(&model, 80, 24).lines().next(), Some("imirror  connecting"));
     let gone = || Err(anyhow::anyhow!("no node is running on this machine"));
-    model.update(gone(), Timestamp(NOW.0 - 65_000));
-    model.update(gone(), NOW);
+    model.apply_poll_result(gone(), Timestamp(NOW.0 - 65_000));
+    model.apply_poll_result(gone(), NOW);
     insta::assert_snapshot!(screen_text(&model, 80, 24).lines().take(4).collect::<Vec<_>>().join("\n"), @r##"
 imirror  no response
 NO RESPONSE for 1 min 5 s; retrying every second
 no node is running on this machine
 "##);
-    model.update(Ok(snapshot()), NOW);
+    model.apply_poll_result(Ok(snapshot()), NOW);
     assert_eq!(screen_text(&model, 80, 24), screen_text(&connected_model(), 80, 24));
-    model.update(gone(), NOW);
+    model.apply_poll_result(gone(), NOW);
     let screen = screen_text(&model, 80, 24);
     assert!(
         screen.contains("NO RESPONSE for 0 s; the data below is out of date") && screen.contains("lab2"),
@@ -144,7 +144,7 @@ no node is running on this machine
     );
     let mut degraded = snapshot();
     degraded.health.degraded = vec!["the cache folder is read-only".into(); 9];
-    model.update(Ok(degraded), NOW);
+    model.apply_poll_result(Ok(degraded), NOW);
     assert_eq!(screen_text(&model, 80, 24).matches("DEGRADED: the cache folder is read-only").count(), 3);
 }
 
@@ -186,32 +186,32 @@ fn keys_switch_panels_and_quit() {
         (KeyCode::Tab, Panel::Nodes),
         (KeyCode::Left, Panel::Clients),
     ] {
-        assert_eq!(press(&mut model, &[key]), Reaction::None);
+        assert_eq!(press(&mut model, &[key]), KeyAction::None);
         assert_eq!(model.panel, panel);
     }
-    assert_eq!(press(&mut model, &[KeyCode::Char('t')]), Reaction::Poll);
-    assert_eq!(model.span(), TimeSpan::Days);
+    assert_eq!(press(&mut model, &[KeyCode::Char('t')]), KeyAction::Poll);
+    assert_eq!(model.chart_time_span(), TimeSpan::Days);
     // The chart stays empty until the node has sent data for the newly selected span.
     let chart = screen_text(&model, 80, 24).lines().skip(5).take(5).map(ToOwned::to_owned).collect::<Vec<_>>();
     assert!(chart[0].starts_with("Traffic by source, the last two days") && chart[1].is_empty(), "{chart:?}");
     press(&mut model, &[KeyCode::Char('?')]);
-    assert_eq!(press(&mut model, &[KeyCode::Char('q')]), Reaction::None, "it takes the help away");
-    assert_eq!(press(&mut model, &[KeyCode::Char('q')]), Reaction::Quit);
-    assert_eq!(press(&mut model, &[KeyCode::Esc]), Reaction::Quit);
+    assert_eq!(press(&mut model, &[KeyCode::Char('q')]), KeyAction::None, "it takes the help away");
+    assert_eq!(press(&mut model, &[KeyCode::Char('q')]), KeyAction::Quit);
+    assert_eq!(press(&mut model, &[KeyCode::Esc]), KeyAction::Quit);
     let with_control = |c| KeyEvent::new(KeyCode::Char(c), KeyModifiers::CONTROL);
-    assert_eq!(model.handle_key(with_control('c')), Reaction::Quit);
-    assert_eq!(model.handle_key(with_control('z')), Reaction::Suspend);
-    assert_eq!(model.handle_key(with_control('q')), Reaction::None);
+    assert_eq!(model.handle_key(with_control('c')), KeyAction::Quit);
+    assert_eq!(model.handle_key(with_control('z')), KeyAction::Suspend);
+    assert_eq!(model.handle_key(with_control('q')), KeyAction::None);
     let release = KeyEvent { kind: KeyEventKind::Release, ..with_control('c') };
-    assert_eq!(model.handle_key(release), Reaction::None);
+    assert_eq!(model.handle_key(release), KeyAction::None);
 }
 
 #[test]
 fn rows_are_sorted_by_any_column_and_selected() {
     let mut model = connected_model();
-    let first = |model: &Model| {
-        let sheet =
-            Sheet::for_panel(model.panel, model.latest.as_ref().unwrap(), NOW).sorted(model.state_of(model.panel));
+    let first = |model: &ViewState| {
+        let sheet = PanelTable::for_panel(model.panel, model.latest.as_ref().unwrap(), NOW)
+            .sorted(model.panel_state(model.panel));
         sheet.lines[0].cells[0].text().to_owned()
     };
     assert_eq!(first(&model), "lab1", "this node");
@@ -225,17 +225,17 @@ fn rows_are_sorted_by_any_column_and_selected() {
     assert!(screen_text(&model, 80, 24).contains("LOAD v"));
     // Advancing past the last column restores the default order.
     press(&mut model, &[KeyCode::Char('s'); 2]);
-    assert_eq!((model.state_of(model.panel).sort, first(&model).as_str()), (None, "lab1"));
+    assert_eq!((model.panel_state(model.panel).sort, first(&model).as_str()), (None, "lab1"));
     press(&mut model, &[KeyCode::Down; 9]);
-    assert_eq!(model.state_of(model.panel).row, 2);
+    assert_eq!(model.panel_state(model.panel).row, 2);
     press(&mut model, &[KeyCode::Home, KeyCode::PageDown, KeyCode::Up]);
-    assert_eq!(model.state_of(model.panel).row, 1);
+    assert_eq!(model.panel_state(model.panel).row, 1);
     // The selection must stay valid when rows disappear.
     press(&mut model, &[KeyCode::End]);
     let mut fewer = snapshot();
     fewer.status.site.nodes.truncate(1);
-    model.update(Ok(fewer), NOW);
-    assert_eq!(model.state_of(model.panel).row, 0);
+    model.apply_poll_result(Ok(fewer), NOW);
+    assert_eq!(model.panel_state(model.panel).row, 0);
 }
 
 #[test]
@@ -243,9 +243,9 @@ fn repository_row_shows_the_generation_time_and_age() {
     let mut known = snapshot();
     let made = NOW.unix_seconds() - 5 * 3600;
     known.status.repos[0].roots[0].made = Some(made);
-    let sheet = Sheet::for_panel(Panel::Repositories, &known, NOW);
+    let sheet = PanelTable::for_panel(Panel::Repositories, &known, NOW);
     let cells: Vec<&str> = sheet.lines[0].cells.iter().map(super::sheet::Cell::text).collect();
-    assert_eq!(cells[..4], ["fedora", &Timestamp(made * 1000).local_minute(), "5 h 0 min", "60000"]);
+    assert_eq!(cells[..4], ["fedora", &Timestamp(made * 1000).format_local_to_minute(), "5 h 0 min", "60000"]);
 }
 
 proptest! {
@@ -261,10 +261,10 @@ proptest! {
         many.status.site.nodes = vec![many.status.site.nodes[0].clone(); nodes];
         many.status.site.nodes.iter_mut().for_each(|node| node.name.clone_from(&name));
         let mut model = connected_model();
-        model.update(Ok(many), NOW);
+        model.apply_poll_result(Ok(many), NOW);
         press(&mut model, &keys);
         draw_to_terminal(&model, PLAIN_THEME, width, height);
-        model.update(Ok(snapshot()), NOW);
+        model.apply_poll_result(Ok(snapshot()), NOW);
         draw_to_terminal(&model, PLAIN_THEME, width, height);
     }
 }

@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use crate::os::{net, netlink};
 
 /// Name prefixes of interfaces for containers, virtual machines and overlay networks.
-const VIRTUAL_PREFIXES: [&str; 32] = [
+const VIRTUAL_INTERFACE_PREFIXES: [&str; 32] = [
     "veth",
     "ve-",
     "vb-",
@@ -44,7 +44,7 @@ const VIRTUAL_PREFIXES: [&str; 32] = [
 ];
 
 /// Names of tunnels and pseudo-interfaces, which can be followed by a number.
-const TUNNEL_NAMES: [&str; 15] = [
+const TUNNEL_INTERFACE_NAMES: [&str; 15] = [
     "lo",
     "tun",
     "tap",
@@ -66,10 +66,10 @@ const TUNNEL_NAMES: [&str; 15] = [
 /// administrators and distributions name interfaces freely.
 pub(super) fn may_reach_peers(name: &str) -> bool {
     let number = |rest: &str| rest.bytes().all(|b| b.is_ascii_digit());
-    let is_nowhere = TUNNEL_NAMES.iter().any(|kind| name.strip_prefix(kind).is_some_and(number));
+    let is_nowhere = TUNNEL_INTERFACE_NAMES.iter().any(|kind| name.strip_prefix(kind).is_some_and(number));
     // Docker names its bridges `br-` plus a hash. Other bridges, such as `br-lan`, are real networks.
     let is_of_docker = |hash: &str| hash.len() == 12 && hash.bytes().all(|b| b.is_ascii_hexdigit());
-    let is_inside = VIRTUAL_PREFIXES.iter().any(|kind| name.starts_with(kind));
+    let is_inside = VIRTUAL_INTERFACE_PREFIXES.iter().any(|kind| name.starts_with(kind));
     !is_nowhere && !is_inside && !name.strip_prefix("br-").is_some_and(is_of_docker)
 }
 
@@ -94,7 +94,7 @@ pub fn own_addresses(listen: SocketAddr) -> Vec<SocketAddr> {
     }
     let (mut all, temporary) = (if_addrs::get_if_addrs().unwrap_or_default(), netlink::temporary_addresses());
     all.retain(|interface| !temporary.contains(&interface.ip()));
-    addresses_by_preference(&all, listen, net::routed_address())
+    addresses_by_preference(&all, listen, net::default_route_source_address())
 }
 
 /// Returns the speed in Mbit/s of the interface with this node's first address, if the interface reports one.
@@ -120,9 +120,9 @@ fn shares_subnet(all: &[Interface], address: IpAddr) -> bool {
     })
 }
 
-/// Orders the usable addresses, because only the first few are advertised. Each interface's first address of each
-/// family comes before any second address. Within those groups, IPv4 comes before IPv6, and then the interface with the
-/// default route comes first, because most machines are on that network.
+/// Orders this machine's usable addresses by preference, because only the first few are advertised to peers. The first
+/// IPv4 and IPv6 address of every interface come before the second address of any interface. Among those, IPv4 comes
+/// before IPv6. Finally, the interface with the default route comes first, because most machines are on that network.
 fn addresses_by_preference(
     all: &[Interface],
     listen: SocketAddr,

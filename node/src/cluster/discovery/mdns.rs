@@ -19,34 +19,35 @@ use super::{Announcement, Candidate, DiscoveryMethod, Neighbour, Neighbours, int
 use crate::cluster::site::sanitise_name;
 use crate::os::clock::Clock;
 
-/// The service type for nodes.
-const NODE_SERVICE: &str = "_imirror._udp.local.";
+/// The mDNS service type under which imirror nodes announce themselves to each other.
+const NODE_SERVICE_TYPE: &str = "_imirror._udp.local.";
 /// The service type that apt proxy auto-detection looks for. Other caches announce it too.
-const PROXY_SERVICE: &str = "_apt_proxy._tcp.local.";
+const APT_PROXY_SERVICE_TYPE: &str = "_apt_proxy._tcp.local.";
 /// The version of the announcement format, which is independent of the imirror version.
-const RECORD_VERSION: &str = "1";
+const TXT_RECORD_VERSION: &str = "1";
 
 /// The maximum length of an announced node name, in characters.
-const NAME_MAX: usize = 64;
-/// The maximum number of addresses accepted for one node.
-const ADDRESSES_MAX: usize = 16;
-/// The maximum number of mDNS service instances. No real site has more, so beyond this the mDNS daemon is restarted to
-/// free its memory.
-const INSTANCES_MAX: usize = 1024;
+const NODE_NAME_CHARS_MAX: usize = 64;
+/// The maximum number of addresses that are accepted from one node's mDNS announcement.
+const ADDRESSES_PER_NODE_MAX: usize = 16;
+/// The maximum number of mDNS service instances that are tracked. No real site has more nodes, so if more are
+/// announced, the mDNS daemon is restarted to free its memory.
+const SERVICE_INSTANCES_MAX: usize = 1024;
 
 const ADDRESS_CHECK_SECONDS: u32 = 2;
-/// The maximum number of proxy addresses to try.
-const PROXIES_MAX: usize = 16;
+/// The maximum number of announced apt proxy addresses that a client tries when it looks for a node.
+const PROXY_ADDRESSES_TRIED_MAX: usize = 16;
 const BROWSE_AGAIN_DELAY: Duration = Duration::from_secs(30);
-const DELAY_AFTER_GOODBYE: Duration = Duration::from_secs(3);
-/// The delay before announcing an address change. It exceeds the time needed to probe for a name and announce it twice
-/// (RFC 6762, section 8).
+const BROWSE_DELAY_AFTER_REMOVAL: Duration = Duration::from_secs(3);
+/// The delay between a change of this node's addresses and its new mDNS announcement. The delay exceeds the time that
+/// mDNS needs to probe for a name and announce it twice (RFC 6762, section 8).
 const REANNOUNCE_DELAY: Duration = Duration::from_secs(3);
-const RESTART_DELAY: Duration = Duration::from_secs(5);
-const HOST_QUERY_MILLISECONDS: u64 = 5000;
+const MDNS_RESTART_DELAY: Duration = Duration::from_secs(5);
+const HOST_QUERY_TIMEOUT_MILLIS: u64 = 5000;
 const GOODBYE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Runs discovery until `leaving` is set or the receiver of `found` is dropped.
+/// Announces this node over mDNS and reports the discovered nodes to `found`, until `leaving` is set or the receiver of
+/// `found` is dropped.
 pub(super) async fn announce_and_browse(
     own: Announcement,
     mut addresses: watch::Receiver<Vec<SocketAddr>>,
@@ -56,7 +57,7 @@ pub(super) async fn announce_and_browse(
 ) {
     let mut is_told = false;
     loop {
-        let started = check_listening()
+        let started = check_port_can_be_bound()
             .map_err(|error| Error::Msg(format!("UDP port {MDNS_PORT} is in use by another program: {error}")));
         match started.and_then(|()| MdnsDaemon::start(&own)) {
             Ok(daemon) => {
@@ -66,11 +67,11 @@ pub(super) async fn announce_and_browse(
                     _ = leaving.wait_for(|leaving| *leaving) => true,
                 };
                 if left {
-                    return daemon.leave().await;
+                    return daemon.withdraw_and_shut_down().await;
                 }
             }
             Err(error) if !std::mem::replace(&mut is_told, true) => {
-                tracing::warn!(%error, "multicast DNS cannot be used; until the other program exits or shares the port, nodes are \
+                tracing::warn!(%error, "multicast DNS cannot be used; until this error is resolved, other nodes are \
                  discovered only through `[site] seeds`");
             }
             Err(_) => {}
@@ -78,9 +79,9 @@ pub(super) async fn announce_and_browse(
         if found.is_closed() {
             return;
         }
-        tracing::debug!("multicast DNS was restarted");
+        tracing::debug!("restarting the discovery of other nodes over multicast DNS");
         tokio::select! {
-            () = sleep(RESTART_DELAY) => {}
+            () = sleep(MDNS_RESTART_DELAY) => {}
             _ = leaving.wait_for(|leaving| *leaving) => return,
             () = found.closed() => return,
         }
@@ -89,7 +90,7 @@ pub(super) async fn announce_and_browse(
 
 /// Checks that the mDNS port can be bound in the way that the `mdns-sd` daemon binds it. That daemon does not report a
 /// failure to bind.
-pub(super) fn check_listening() -> io::Result<()> {
+pub(super) fn check_port_can_be_bound() -> io::Result<()> {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::UDP))?;
     socket.set_reuse_address(true)?;
     socket.set_reuse_port(true)?;
@@ -100,14 +101,14 @@ pub(super) fn check_listening() -> io::Result<()> {
 /// `timeout`, unless `serves` itself blocks.
 pub(super) fn find_proxy(timeout: Duration, mut serves: impl FnMut(SocketAddr) -> bool) -> Option<SocketAddr> {
     let (clock, daemon) = (Clock::system(), MdnsDaemon::new().ok()?);
-    let events = daemon.0.browse(PROXY_SERVICE).ok()?;
+    let events = daemon.0.browse(APT_PROXY_SERVICE_TYPE).ok()?;
     let (begun, mut tried) = (clock.now(), Vec::new());
     while let Some(rest) = timeout.checked_sub(clock.now().since(begun)) {
         let ServiceEvent::ServiceResolved(service) = events.recv_timeout(rest).ok()? else { continue };
         // A link-local address cannot be written in a URL.
         let anywhere = |address: &SocketAddr| !(address.is_ipv6() && is_link_local(address));
         for address in service_addresses(&service).into_iter().filter(anywhere) {
-            if tried.len() >= PROXIES_MAX || tried.contains(&address) {
+            if tried.len() >= PROXY_ADDRESSES_TRIED_MAX || tried.contains(&address) {
                 continue;
             }
             if serves(address) {
@@ -127,8 +128,9 @@ impl MdnsDaemon {
     fn new() -> Result<Self, Error> {
         let daemon = Self(ServiceDaemon::new()?);
         daemon.0.set_ip_check_interval(ADDRESS_CHECK_SECONDS)?;
-        // Later rules override earlier ones. Enable only suitable interfaces, or addresses of one network would be
-        // announced on another.
+        // Later interface rules override earlier rules, so disable all interfaces first. Then enable only the
+        // interfaces that can reach peers. Otherwise the addresses of one network would be announced on another
+        // network.
         daemon.0.disable_interface(IfKind::All)?;
         let suitable = IfPredicate::new(|i| !i.is_loopback() && interfaces::may_reach_peers(&i.name));
         daemon.0.enable_interface(IfKind::Predicate(suitable))?;
@@ -143,14 +145,15 @@ impl MdnsDaemon {
 
     /// Announces this node with its current addresses, replacing any earlier announcement.
     fn announce(&self, own: &Announcement) -> Result<(), Error> {
-        self.0.register(service_info(own, NODE_SERVICE, own.listen.port())?)?;
+        self.0.register(service_info(own, NODE_SERVICE_TYPE, own.listen.port())?)?;
         match own.client_port {
-            Some(port) => self.0.register(service_info(own, PROXY_SERVICE, port)?),
+            Some(port) => self.0.register(service_info(own, APT_PROXY_SERVICE_TYPE, port)?),
             None => Ok(()),
         }
     }
 
-    /// Reports discovered nodes until the daemon stops, too many instances are announced, or `found` is closed.
+    /// Reports discovered nodes to `found` until the mDNS daemon stops, too many services are announced, or `found` is
+    /// closed.
     async fn browse(
         &self,
         own: &Announcement,
@@ -159,11 +162,11 @@ impl MdnsDaemon {
         neighbours: &Neighbours,
     ) {
         neighbours.lock().clear();
-        // The daemon resolves a host name only while the receiver for the result exists, so keep the receivers.
+        // The mDNS daemon resolves a host name only while the receiver for the result exists, so keep the receivers.
         let mut asked_for = HashMap::new();
         let mut announce_at = None;
-        // Each `browse` call first replays the daemon's cached results and then reports new ones.
-        while let Ok(events) = self.0.browse(NODE_SERVICE) {
+        // Each `browse` call first replays the mDNS daemon's cached results and then reports new results.
+        while let Ok(events) = self.0.browse(NODE_SERVICE_TYPE) {
             let mut instances = 0_usize;
             let mut again = std::pin::pin!(sleep(BROWSE_AGAIN_DELAY));
             loop {
@@ -174,8 +177,8 @@ impl MdnsDaemon {
                         announce_at = Some(Instant::now() + REANNOUNCE_DELAY);
                         continue;
                     }
-                    // Announce again, because mdns-sd 0.21 never announces an address that appears before the previous
-                    // ones were announced twice.
+                    // Repeat the announcement after an address change. mdns-sd 0.21 never announces a new address that
+                    // appears before the previous addresses have been announced twice.
                     () = sleep_until(announce_at.unwrap_or_else(Instant::now)), if announce_at.is_some() => {
                         announce_at = None;
                         let _ = self.announce(own);
@@ -185,22 +188,24 @@ impl MdnsDaemon {
                 };
                 match event {
                     Ok(ServiceEvent::ServiceResolved(service)) => {
-                        if let Some(neighbour) = parse_neighbour(own, &service)
-                            && neighbours.lock().len() < INSTANCES_MAX
+                        if let Some(neighbour) = parse_node_of_other_site(own, &service)
+                            && neighbours.lock().len() < SERVICE_INSTANCES_MAX
                         {
                             neighbours.lock().insert(service.fullname.clone(), neighbour);
                         }
                         let candidates = dial_candidates(own, &service);
-                        // The mDNS daemon stops querying once it has any address of a host. It would never query for an
-                        // address whose packet was lost, or that the peer withheld after just sending it to other
+                        // If a peer has no IPv4 address yet, query its host name explicitly. The mDNS daemon stops
+                        // querying once it has any address of a host. It would therefore never learn an address whose
+                        // packet was lost, or that the peer left out because it had just sent that address to other
                         // hosts.
                         let is_whole = candidates.is_empty() || candidates.iter().any(|c| c.address.is_ipv4());
                         // Remove expired queries, so that an unanswered query can be repeated.
                         asked_for.retain(|_, addresses: &mut Receiver<_>| !addresses.is_disconnected());
                         if !is_whole
-                            && asked_for.len() < INSTANCES_MAX
+                            && asked_for.len() < SERVICE_INSTANCES_MAX
                             && !asked_for.contains_key(&service.host)
-                            && let Ok(addresses) = self.0.resolve_hostname(&service.host, Some(HOST_QUERY_MILLISECONDS))
+                            && let Ok(addresses) =
+                                self.0.resolve_hostname(&service.host, Some(HOST_QUERY_TIMEOUT_MILLIS))
                         {
                             // A newly resolved address also arrives as a `ServiceResolved` event.
                             asked_for.insert(service.host.clone(), addresses);
@@ -211,32 +216,36 @@ impl MdnsDaemon {
                             }
                         }
                     }
-                    Ok(ServiceEvent::ServiceFound(..)) if instances >= INSTANCES_MAX => {
-                        tracing::warn!("more than {INSTANCES_MAX} nodes are announced on this network");
+                    Ok(ServiceEvent::ServiceFound(..)) if instances >= SERVICE_INSTANCES_MAX => {
+                        tracing::warn!(
+                            "more than {SERVICE_INSTANCES_MAX} nodes are announced over multicast DNS on this network; \
+                             restarting multicast DNS discovery to free its memory"
+                        );
                         return;
                     }
                     Ok(ServiceEvent::ServiceFound(..)) => instances += 1,
                     Ok(ServiceEvent::ServiceRemoved(_, name)) => {
                         neighbours.lock().remove(&name);
                         instances = instances.saturating_sub(1);
-                        // A removal does not mean that the node is down: all services are removed when this machine
-                        // loses its link. Browse again soon, because the daemon does not otherwise report an address
-                        // that returns while its record is expiring.
-                        let soon = Instant::now() + DELAY_AFTER_GOODBYE;
+                        // The removal of an mDNS service does not mean that its node is down: all services are removed
+                        // when this machine loses its network link. Browse again soon, because the mDNS daemon does not
+                        // otherwise report an address that returns while its record is expiring.
+                        let soon = Instant::now() + BROWSE_DELAY_AFTER_REMOVAL;
                         if again.deadline() > soon {
                             again.as_mut().reset(soon);
                         }
                     }
                     Ok(_) => {}
-                    // This task was too slow or the daemon has stopped. The next `browse` call shows which.
+                    // The event channel has closed, because this task read too slowly or the mDNS daemon has stopped.
+                    // The next `browse` call fails only if the daemon has stopped.
                     Err(_) => break,
                 }
             }
         }
     }
 
-    async fn leave(self) {
-        // The daemon sends goodbye packets for its registered services before it stops.
+    async fn withdraw_and_shut_down(self) {
+        // The mDNS daemon sends goodbye packets for its registered services before it stops.
         if let Ok(ended) = self.0.shutdown() {
             let _ = timeout(GOODBYE_TIMEOUT, ended.recv_async()).await;
         }
@@ -249,13 +258,13 @@ impl Drop for MdnsDaemon {
     }
 }
 
-/// Builds the service record. The instance and the host are named after the node ID, because host names are not unique
-/// on every LAN, and a duplicate would resolve to the wrong address.
+/// Builds this node's mDNS service record. The service instance and the host are named after the node ID, because host
+/// names are not unique on every LAN, and a duplicate name would resolve to the wrong address.
 fn service_info(own: &Announcement, kind: &str, port: u16) -> Result<ServiceInfo, Error> {
     let (id, site) = (own.node.to_string(), own.site.to_string());
     let host = format!("{id}.local.");
-    let facts = [("id", id.as_str()), ("v", RECORD_VERSION), ("site", site.as_str()), ("name", own.name.as_str())];
-    let facts = if kind == NODE_SERVICE { &facts[..] } else { &[] };
+    let facts = [("id", id.as_str()), ("v", TXT_RECORD_VERSION), ("site", site.as_str()), ("name", own.name.as_str())];
+    let facts = if kind == NODE_SERVICE_TYPE { &facts[..] } else { &[] };
     let (ip, is_all) = (own.listen.ip(), own.listen.ip().is_unspecified());
     let addresses: &[IpAddr] = if is_all { &[] } else { &[ip] };
     let mut service = ServiceInfo::new(kind, &id, &host, addresses, port, facts)?;
@@ -287,14 +296,14 @@ fn dial_candidates(own: &Announcement, service: &ResolvedService) -> Vec<Candida
 }
 
 /// Returns the announced node if it belongs to another site.
-fn parse_neighbour(own: &Announcement, service: &ResolvedService) -> Option<Neighbour> {
+fn parse_node_of_other_site(own: &Announcement, service: &ResolvedService) -> Option<Neighbour> {
     let fact = |name| service.get_property_val_str(name);
     let (site, own) = (fact("site")?, own.site.to_string());
     let is_site = site.len() == own.len() && site.bytes().all(|b| b.is_ascii_hexdigit());
     let name = fact("name").map(sanitise_name).filter(|name| !name.is_empty());
     let name = name.or_else(|| service_addresses(service).first().map(ToString::to_string))?;
     (is_site && site != own && fact("id").and_then(NodeId::parse).is_some())
-        .then(|| Neighbour { site: site.to_owned(), name: name.chars().take(NAME_MAX).collect() })
+        .then(|| Neighbour { site: site.to_owned(), name: name.chars().take(NODE_NAME_CHARS_MAX).collect() })
 }
 
 fn service_addresses(service: &ResolvedService) -> Vec<SocketAddr> {
@@ -302,7 +311,7 @@ fn service_addresses(service: &ResolvedService) -> Vec<SocketAddr> {
         service.addresses.iter().filter_map(|ip| dialable_address(ip, service.port)).collect();
     // The addresses come from a set, so sort them to get a stable order.
     addresses.sort_by_key(|address| (is_link_local(address), *address));
-    addresses.truncate(ADDRESSES_MAX);
+    addresses.truncate(ADDRESSES_PER_NODE_MAX);
     addresses
 }
 
@@ -352,14 +361,14 @@ mod tests {
 
     /// Returns a resolved service for an announcement. Each address is given with its interface name and index.
     fn resolved_service(of: Announcement, addresses: &[(&str, &str, u32)]) -> ResolvedService {
-        let mut service = service_info(&of, NODE_SERVICE, of.listen.port()).unwrap().as_resolved_service();
+        let mut service = service_info(&of, NODE_SERVICE_TYPE, of.listen.port()).unwrap().as_resolved_service();
         let scoped =
             |(ip, link, index): &(&str, &str, u32)| ScopedIp::from(&super::super::tests::interface(link, *index, ip));
         service.addresses = addresses.iter().map(scoped).collect();
         service
     }
 
-    fn txt_properties(service: &ResolvedService) -> Vec<String> {
+    fn candidate_addresses(service: &ResolvedService) -> Vec<String> {
         let candidates = dial_candidates(&announcement(OWN_NODE, 1), service);
         assert!(candidates.iter().all(|c| c.peer == Some(OTHER_NODE) && c.method == DiscoveryMethod::Mdns));
         candidates.iter().map(|candidate| candidate.address.to_string()).collect()
@@ -385,31 +394,34 @@ mod tests {
         );
         let expected =
             ["192.0.2.2:3142", "[2001:db8::2]:3142", "169.254.0.2:3142", "[fe80::2%7]:3142", "[fe80::2%8]:3142"];
-        assert_eq!(txt_properties(&service), expected);
+        assert_eq!(candidate_addresses(&service), expected);
         let many: Vec<String> = (0..200).map(|i| format!("192.0.2.{i}")).collect();
         let many: Vec<(&str, &str, u32)> = many.iter().map(|ip| (ip.as_str(), "eth0", 7)).collect();
-        assert_eq!(txt_properties(&resolved_service(announcement(OTHER_NODE, 1), &many)).len(), ADDRESSES_MAX);
+        assert_eq!(
+            candidate_addresses(&resolved_service(announcement(OTHER_NODE, 1), &many)).len(),
+            ADDRESSES_PER_NODE_MAX
+        );
     }
 
     #[test]
     fn only_other_nodes_of_the_same_site_become_candidates() {
         let here = [("192.0.2.2", "eth0", 7)];
         assert_eq!(
-            txt_properties(&resolved_service(announcement(OWN_NODE, 1), &here)),
+            candidate_addresses(&resolved_service(announcement(OWN_NODE, 1), &here)),
             [""; 0],
             "the node's own announcement"
         );
         assert_eq!(
-            txt_properties(&resolved_service(announcement(OTHER_NODE, 2), &here)),
+            candidate_addresses(&resolved_service(announcement(OTHER_NODE, 2), &here)),
             [""; 0],
             "an announcement from another site"
         );
         let port = Announcement { listen: "[::]:0".parse().unwrap(), ..announcement(OTHER_NODE, 1) };
-        assert_eq!(txt_properties(&resolved_service(port, &here)), [""; 0], "an announcement without a port");
-        let bare = ServiceInfo::new(NODE_SERVICE, "x", "x.local.", "", 3142, None).unwrap();
+        assert_eq!(candidate_addresses(&resolved_service(port, &here)), [""; 0], "an announcement without a port");
+        let bare = ServiceInfo::new(NODE_SERVICE_TYPE, "x", "x.local.", "", 3142, None).unwrap();
         let mut bare = bare.as_resolved_service();
         bare.addresses = resolved_service(announcement(OTHER_NODE, 1), &here).addresses;
-        assert_eq!(txt_properties(&bare), [""; 0], "an announcement without TXT properties");
+        assert_eq!(candidate_addresses(&bare), [""; 0], "an announcement without TXT properties");
     }
 
     #[test]
@@ -423,16 +435,16 @@ mod tests {
     #[test]
     fn nothing_secret_is_announced() {
         let own = announcement(OWN_NODE, 1);
-        let nodes = service_info(&own, NODE_SERVICE, 3142).unwrap();
-        assert_eq!(nodes.get_fullname(), format!("{OWN_NODE}.{NODE_SERVICE}"));
+        let nodes = service_info(&own, NODE_SERVICE_TYPE, 3142).unwrap();
+        assert_eq!(nodes.get_fullname(), format!("{OWN_NODE}.{NODE_SERVICE_TYPE}"));
         assert_eq!(nodes.get_hostname(), format!("{OWN_NODE}.local."));
         let facts: Vec<String> =
             nodes.get_properties().iter().map(|fact| format!("{}={}", fact.key(), fact.val_str())).collect();
         assert_eq!(facts, [format!("id={OWN_NODE}"), "v=1".into(), format!("site={}", own.site), "name=srv1".into()]);
-        let proxies = service_info(&own, PROXY_SERVICE, 3142).unwrap();
+        let proxies = service_info(&own, APT_PROXY_SERVICE_TYPE, 3142).unwrap();
         assert!(proxies.get_properties().is_empty() && proxies.is_addr_auto());
         let one = Announcement { listen: "192.0.2.1:3142".parse().unwrap(), ..own };
-        let one = service_info(&one, NODE_SERVICE, 3142).unwrap();
+        let one = service_info(&one, NODE_SERVICE_TYPE, 3142).unwrap();
         assert_eq!((one.is_addr_auto(), one.get_addresses().len()), (false, 1));
     }
 }

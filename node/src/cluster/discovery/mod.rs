@@ -27,12 +27,12 @@ use remembered::MemberAddresses;
 
 /// The capacity of the queue of discovered addresses. When the queue is full, the discovery tasks wait, so no address
 /// is lost.
-const WAITING_MAX: usize = 256;
+const DISCOVERED_QUEUE_CAPACITY: usize = 256;
 
 /// The interval at which this machine's addresses are checked for changes.
 const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The details that this node announces. None of them are secret.
+/// The details that this node announces over mDNS. None of them are secret.
 #[derive(Debug, Clone)]
 pub struct Announcement {
     /// The node's display name.
@@ -49,7 +49,7 @@ pub struct Announcement {
 #[derive(Debug, Clone, Default)]
 pub struct DiscoveryOptions {
     pub mdns: bool,
-    /// The seeds as `HOST:PORT`, as in [`crate::config::Site`].
+    /// The addresses of other nodes from the configuration (the seeds), as `HOST:PORT`. See [`crate::config::Site`].
     pub seeds: Vec<String>,
     /// The file that keeps peer addresses across restarts. Its directory must exist.
     pub remembered_file: PathBuf,
@@ -83,7 +83,8 @@ pub struct Neighbour {
 /// The nodes of other sites, keyed by their mDNS instance name.
 type Neighbours = Arc<Mutex<BTreeMap<String, Neighbour>>>;
 
-/// The running discovery tasks. Discovery stops when this value or the receiver of the candidates is dropped.
+/// The running tasks that discover other nodes. Discovery stops when this value or the receiver of the discovered
+/// addresses is dropped.
 #[derive(Debug)]
 pub struct Discovery {
     met: watch::Sender<MemberAddresses>,
@@ -98,7 +99,7 @@ impl Discovery {
     /// Starts discovery, and announces this node if `wanted.mdns` is set. The receiver yields each address of a node
     /// separately and can yield the same address repeatedly. Requires a Tokio runtime.
     pub fn start(announcement: Announcement, wanted: DiscoveryOptions) -> (Self, mpsc::Receiver<Candidate>) {
-        let (found, candidates) = mpsc::channel(WAITING_MAX);
+        let (found, candidates) = mpsc::channel(DISCOVERED_QUEUE_CAPACITY);
         let (met, receiver) = watch::channel(MemberAddresses::default());
         let (leaving, left) = watch::channel(false);
         let (tell, addresses) = watch::channel(own_addresses(announcement.listen));
@@ -122,7 +123,7 @@ impl Discovery {
     }
 
     /// Returns the nodes of other sites that are currently announced on the local network.
-    pub fn neighbours(&self) -> Vec<Neighbour> {
+    pub fn nodes_of_other_sites(&self) -> Vec<Neighbour> {
         self.neighbours.lock().values().cloned().collect()
     }
 
@@ -137,7 +138,7 @@ impl Discovery {
         self.addresses.clone()
     }
 
-    /// Withdraws the mDNS announcement, so that others stop trying to connect. Takes at most one second.
+    /// Withdraws this node's mDNS announcement, so that other nodes stop trying to connect. Takes at most one second.
     pub async fn leave(mut self) {
         self.leaving.send_replace(true);
         if let Some(mdns) = self.mdns.take() {
@@ -164,8 +165,8 @@ pub fn find_proxy(timeout: Duration, serves: impl FnMut(SocketAddr) -> bool) -> 
 /// # Errors
 ///
 /// Fails if the port is bound exclusively or UDP is not available.
-pub fn listen_for_multicast_dns() -> std::io::Result<()> {
-    mdns::check_listening()
+pub fn check_mdns_port_available() -> std::io::Result<()> {
+    mdns::check_port_can_be_bound()
 }
 
 /// Returns the names of the interfaces on which this node looks for other nodes.

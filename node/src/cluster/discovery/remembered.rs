@@ -1,5 +1,5 @@
-//! Keeps the addresses of members in a file, so that a restarted node finds its site even without multicast or a
-//! running seed.
+//! Keeps the addresses of the site's members in a file, so that a restarted node finds its site even if multicast does
+//! not work and no configured seed node is running.
 
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
@@ -10,9 +10,9 @@ use tokio::sync::{mpsc, watch};
 use super::{Candidate, DiscoveryMethod};
 use crate::os::tasks;
 
-/// The suffix for the address of a node that announced its shutdown. Such a node is still dialled, but is not reported
-/// as missing.
-const LEFT_SUFFIX: &str = " left";
+/// The suffix that marks, in the file of saved peer addresses, the address of a node that announced its shutdown. Such
+/// a node is still dialled, but is not reported as missing.
+const SHUT_DOWN_NODE_SUFFIX: &str = " left";
 
 /// The current and former addresses of members.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -23,12 +23,13 @@ pub(super) struct MemberAddresses {
     pub(super) left: Vec<SocketAddr>,
 }
 
-/// The maximum number of addresses in the file.
-const ADDRESSES_MAX: usize = 64;
-/// The maximum number of bytes read from the file. A file with 64 addresses is much smaller.
-const FILE_MAX: u64 = 64 * 1024;
+/// The maximum number of peer addresses that are saved for the next start.
+const SAVED_ADDRESSES_MAX: usize = 64;
+/// The maximum number of bytes read from the file of saved peer addresses. A file with 64 addresses is much smaller.
+const ADDRESS_FILE_BYTES_MAX: u64 = 64 * 1024;
 
-/// Reports the addresses saved by an earlier run, then keeps the file up to date until the sender of `met` is dropped.
+/// Sends the peer addresses that an earlier run saved in `file` to `found`. Then keeps the file up to date with the
+/// addresses in `met`, until the sender of `met` is dropped.
 pub(super) async fn load_and_save_addresses(
     file: PathBuf,
     mut met: watch::Receiver<MemberAddresses>,
@@ -42,7 +43,7 @@ pub(super) async fn load_and_save_addresses(
         }
     }
     while met.changed().await.is_ok() {
-        let merged = merge(&met.borrow_and_update(), &saved);
+        let merged = merge_with_saved_addresses(&met.borrow_and_update(), &saved);
         if merged == saved {
             continue;
         }
@@ -58,9 +59,12 @@ pub(super) async fn load_and_save_addresses(
 type SavedAddress = (SocketAddr, bool);
 
 /// Returns the address list to save: the addresses of connected members first, then the older addresses, up to
-/// `ADDRESSES_MAX` in total. The order is left unchanged if no address is new.
-fn merge(MemberAddresses { good, left }: &MemberAddresses, saved: &[SavedAddress]) -> Vec<SavedAddress> {
-    let good = &good[..good.len().min(ADDRESSES_MAX)];
+/// `SAVED_ADDRESSES_MAX` in total. The order is left unchanged if no address is new.
+fn merge_with_saved_addresses(
+    MemberAddresses { good, left }: &MemberAddresses,
+    saved: &[SavedAddress],
+) -> Vec<SavedAddress> {
+    let good = &good[..good.len().min(SAVED_ADDRESSES_MAX)];
     let has_left = |address: &SocketAddr, before: bool| !good.contains(address) && (before || left.contains(address));
     let before = saved.iter().map(|(address, before)| (*address, has_left(address, *before)));
     if good.iter().all(|address| saved.iter().any(|(saved, _)| saved == address)) {
@@ -68,27 +72,33 @@ fn merge(MemberAddresses { good, left }: &MemberAddresses, saved: &[SavedAddress
     }
     let mut merged: Vec<SavedAddress> = Vec::new();
     for (address, has_left) in good.iter().map(|address| (*address, false)).chain(before) {
-        if merged.len() < ADDRESSES_MAX && !merged.iter().any(|(saved, _)| *saved == address) {
+        if merged.len() < SAVED_ADDRESSES_MAX && !merged.iter().any(|(saved, _)| *saved == address) {
             merged.push((address, has_left));
         }
     }
     merged
 }
 
-/// Reads the saved addresses. A missing file yields none, and invalid lines are skipped.
+/// Reads the saved peer addresses from `file`. A missing file yields no addresses, and invalid lines are skipped.
 fn load(file: &Path) -> Vec<SavedAddress> {
     let mut text = Vec::new();
     if let Ok(file) = std::fs::File::open(file) {
-        let _ = file.take(FILE_MAX).read_to_end(&mut text);
+        let _ = file.take(ADDRESS_FILE_BYTES_MAX).read_to_end(&mut text);
     }
-    let address =
-        |line: &str| Some((line.strip_suffix(LEFT_SUFFIX).unwrap_or(line).parse().ok()?, line.ends_with(LEFT_SUFFIX)));
-    String::from_utf8_lossy(&text).lines().filter_map(address).take(ADDRESSES_MAX).collect()
+    let address = |line: &str| {
+        Some((
+            line.strip_suffix(SHUT_DOWN_NODE_SUFFIX).unwrap_or(line).parse().ok()?,
+            line.ends_with(SHUT_DOWN_NODE_SUFFIX),
+        ))
+    };
+    String::from_utf8_lossy(&text).lines().filter_map(address).take(SAVED_ADDRESSES_MAX).collect()
 }
 
 /// Writes `addresses` to `file`, replacing the file atomically.
 fn save(file: &Path, addresses: &[SavedAddress]) -> io::Result<()> {
-    let line = |(address, has_left): &SavedAddress| format!("{address}{}\n", if *has_left { LEFT_SUFFIX } else { "" });
+    let line = |(address, has_left): &SavedAddress| {
+        format!("{address}{}\n", if *has_left { SHUT_DOWN_NODE_SUFFIX } else { "" })
+    };
     let text: String = addresses.iter().map(line).collect();
     let new = file.with_extension("new");
     let mut writing = std::fs::File::create(&new)?;
@@ -112,7 +122,7 @@ mod tests {
     #[test]
     fn newest_addresses_come_first_and_the_oldest_are_dropped() {
         let merge = |good: &[SocketAddr], saved: &[SavedAddress]| {
-            merge(&MemberAddresses { good: good.into(), left: vec![] }, saved)
+            merge_with_saved_addresses(&MemberAddresses { good: good.into(), left: vec![] }, saved)
         };
         assert_eq!(
             merge(&addresses(3..5), &saved_addresses(1..4)),
@@ -124,24 +134,24 @@ mod tests {
             "known addresses keep their order"
         );
         let full = merge(&addresses(100..101), &saved_addresses(1..65));
-        assert_eq!((full.len(), full[0].0.port(), full[63].0.port()), (ADDRESSES_MAX, 100, 63));
-        assert_eq!(merge(&addresses(1..500), &[]).len(), ADDRESSES_MAX);
+        assert_eq!((full.len(), full[0].0.port(), full[63].0.port()), (SAVED_ADDRESSES_MAX, 100, 63));
+        assert_eq!(merge(&addresses(1..500), &[]).len(), SAVED_ADDRESSES_MAX);
     }
 
     #[test]
     fn departed_node_stays_marked_until_it_returns() {
         let [here, left] = [addresses(1..2), addresses(2..3)];
         let met = |good: &[SocketAddr], left: &[SocketAddr]| MemberAddresses { good: good.into(), left: left.into() };
-        let mut now = merge(&met(&here, &left), &saved_addresses(1..3));
+        let mut now = merge_with_saved_addresses(&met(&here, &left), &saved_addresses(1..3));
         assert_eq!(now, [(here[0], false), (left[0], true)]);
-        now = merge(&met(&[], &[]), &now);
+        now = merge_with_saved_addresses(&met(&[], &[]), &now);
         assert_eq!(now, [(here[0], false), (left[0], true)], "the marks survive a merge without members");
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("peers");
         save(&file, &now).unwrap();
         assert_eq!(std::fs::read_to_string(&file).unwrap(), "192.0.2.1:1\n192.0.2.1:2 left\n");
         assert_eq!(load(&file), now);
-        assert_eq!(merge(&met(&left, &left), &now), saved_addresses(1..3));
+        assert_eq!(merge_with_saved_addresses(&met(&left, &left), &now), saved_addresses(1..3));
     }
 
     #[tokio::test]

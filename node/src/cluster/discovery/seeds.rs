@@ -9,30 +9,30 @@ use super::{Candidate, DiscoveryMethod};
 use crate::config::units;
 use crate::os::net;
 
-/// The interval at which a seed is resolved and reported again, because its address can change and a failed node can
-/// return.
+/// The interval at which the host name of a configured seed node is resolved and reported again, because the seed's
+/// address can change and a failed node can return.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(30);
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The maximum number of addresses used for one host name.
-const ADDRESSES_MAX: usize = 16;
+/// The maximum number of resolved addresses that are used for one seed node's host name.
+const ADDRESSES_PER_SEED_MAX: usize = 16;
 
-/// Periodically reports the addresses of one seed until `found` is closed. A resolution failure is logged once per
-/// outage.
+/// Periodically resolves one configured seed node and sends its addresses to `found`, until `found` is closed. A
+/// resolution failure is logged once per outage.
 pub(super) async fn resolve_periodically(seed: String, own_port: u16, found: mpsc::Sender<Candidate>) {
-    let Some((host, port)) = units::parse_seed(&seed) else {
+    let Some((host, port)) = units::parse_seed_address(&seed) else {
         // This should not happen, because seeds are validated when the configuration is loaded.
-        tracing::warn!(seed, "the seed is not a valid host and port");
+        tracing::warn!(seed, "ignoring an entry of `[site] seeds` that is not a valid host and port");
         return;
     };
     let mut resolves = true;
     loop {
         let looked_up = tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((host.as_str(), port))).await;
         let addresses: Vec<SocketAddr> = match looked_up {
-            Ok(Ok(addresses)) => addresses.take(ADDRESSES_MAX).collect(),
+            Ok(Ok(addresses)) => addresses.take(ADDRESSES_PER_SEED_MAX).collect(),
             Ok(Err(_)) | Err(_) => Vec::new(),
         };
         if addresses.is_empty() && resolves {
-            tracing::warn!(seed, "cannot resolve the host name of a seed; retrying every {RESOLVE_INTERVAL:?}");
+            tracing::warn!(seed, "cannot resolve a host name in `[site] seeds`; retrying every {RESOLVE_INTERVAL:?}");
         }
         resolves = !addresses.is_empty();
         for address in addresses {

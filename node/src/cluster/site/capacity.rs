@@ -1,5 +1,6 @@
-//! Measures the speed of this node's network interface and the node's traffic to clients. From these, the state machine
-//! derives the weight by which clients choose a node.
+//! Measures the speed of this node's network interface and the node's traffic to clients. From these values, the
+//! cluster state machine estimates the rate at which the node can serve clients. Clients choose among nodes in
+//! proportion to that rate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,30 +14,32 @@ use crate::cluster::discovery::interface_speed;
 use crate::os::netlink::{TcpSender, tcp_senders};
 use crate::os::tasks;
 
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+const TRAFFIC_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The interface speed is read once for this many samples.
-const SAMPLES_PER_SPEED: u64 = 60;
+/// The network interface's speed is read again after this many samples of the client traffic.
+const SAMPLES_PER_INTERFACE_SPEED_CHECK: u64 = 60;
 
-/// Client sockets are examined only while the node writes at least this many bytes to clients per sample.
-const ACTIVE_BYTES: u64 = 64 * 1024;
+/// The kernel's statistics for client sockets are read only if the node has written at least this many bytes to clients
+/// since the last sample, or if data was still unsent at that sample.
+const SOCKET_SAMPLING_BYTES_MIN: u64 = 64 * 1024;
 
 impl Site {
-    /// Reports the interface speed and the traffic to clients for as long as the node runs.
+    /// Reports the network interface's speed and the traffic to clients to the cluster state machine, for as long as
+    /// the node runs.
     pub(super) async fn measure_capacity(self, host: Arc<dyn SiteHost>) {
         let listen = self.0.announcement.listen;
-        let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
+        let mut ticks = tokio::time::interval(TRAFFIC_SAMPLE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut written, mut previous) = (0, None::<(Instant, Vec<TcpSender>)>);
         for sample in 0u64.. {
             ticks.tick().await;
-            if sample.is_multiple_of(SAMPLES_PER_SPEED) {
+            if sample.is_multiple_of(SAMPLES_PER_INTERFACE_SPEED_CHECK) {
                 self.0.handle_input(Input::InterfaceSpeed(interface_speed(listen)));
             }
             let before = std::mem::replace(&mut written, host.bytes_sent_to_clients());
             let earlier = previous.take();
             let has_backlog = earlier.iter().flat_map(|(_, senders)| senders).any(|sender| sender.has_unsent_data);
-            if self.is_alone() || written.saturating_sub(before) < ACTIVE_BYTES && !has_backlog {
+            if self.is_alone() || written.saturating_sub(before) < SOCKET_SAMPLING_BYTES_MIN && !has_backlog {
                 continue;
             }
             let sampled =
@@ -49,8 +52,8 @@ impl Site {
     }
 }
 
-/// Returns the rate to all clients and the number of clients that waited for the network, from two samples of the
-/// client sockets taken `interval` apart. A client that reads slowly does not count as waiting.
+/// Compares two samples of the client sockets that were taken `interval` apart. Returns the total rate to all clients,
+/// and the number of clients whose data was delayed by the network. A client that itself reads slowly is not counted.
 fn client_traffic(earlier: &[TcpSender], current: &[TcpSender], interval: Duration) -> Input {
     let earlier: BTreeMap<u64, &TcpSender> = earlier.iter().map(|sender| (sender.cookie, sender)).collect();
     let (mut bytes, mut waiting) = (0, BTreeSet::new());

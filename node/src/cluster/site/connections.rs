@@ -19,19 +19,19 @@ use crate::cluster::links::{self, Link, LinkEvent, NewConnection, StreamKind};
 use crate::os::tasks;
 
 /// The maximum number of concurrent incoming handshakes. Further peers are refused and retry later.
-pub(super) const HANDSHAKES_MAX: usize = 64;
+pub(super) const CONCURRENT_HANDSHAKES_MAX: usize = 64;
 
 /// Above this number of concurrent handshakes, a new peer must first validate its address with a QUIC retry.
-const HANDSHAKES_TRUSTED: usize = 16;
+const UNVALIDATED_HANDSHAKES_MAX: usize = 16;
 
-/// Timeout for the TCP probe of an address that does not respond over UDP.
-const TCP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for the TCP connection that checks whether a peer that does not respond over UDP is behind a firewall.
+const FIREWALL_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The maximum number of members whose last address is remembered.
 const KNOWN_ADDRESSES_MAX: usize = 1024;
 
-/// The interval at which the node reports its load to the state machine.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which the node reports its load and its round-trip times to the cluster state machine.
+const LOAD_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Site {
     pub(super) async fn dial(&self, address: SocketAddr) {
@@ -39,7 +39,7 @@ impl Site {
         match links::dial(endpoint, address).await {
             Ok(connected_peer) => self.run_connection(connected_peer, address, true).await,
             Err(error) => {
-                tracing::debug!(%address, "no node found at this address: {error:#}");
+                tracing::debug!(%address, "cannot connect to a node of this site at this address: {error:#}");
                 self.0.handle_input(Input::DialFailed(address));
                 if links::is_site_mismatch(&error) {
                     self.0.warn_rate_limited(PeerWarning::OtherSite, || {
@@ -58,7 +58,7 @@ impl Site {
 
     /// Logs a firewall warning if `address`, which did not respond over UDP, accepts TCP connections.
     async fn warn_if_firewalled(&self, address: SocketAddr) {
-        let connecting = tokio::time::timeout(TCP_TIMEOUT, tokio::net::TcpStream::connect(address));
+        let connecting = tokio::time::timeout(FIREWALL_CHECK_TIMEOUT, tokio::net::TcpStream::connect(address));
         if matches!(connecting.await, Ok(Ok(_))) {
             self.0.warn_rate_limited(PeerWarning::NoUdp(address), || {
                 tracing::warn!(
@@ -70,13 +70,14 @@ impl Site {
         }
     }
 
-    pub(super) async fn accept(self, endpoint: Endpoint) {
+    pub(super) async fn accept_peer_connections(self, endpoint: Endpoint) {
         while let Some(incoming) = endpoint.accept().await {
             let Ok(place) = self.0.handshakes.clone().try_acquire_owned() else {
                 incoming.refuse();
                 continue;
             };
-            let is_busy = HANDSHAKES_MAX - self.0.handshakes.available_permits() > HANDSHAKES_TRUSTED;
+            let is_busy =
+                CONCURRENT_HANDSHAKES_MAX - self.0.handshakes.available_permits() > UNVALIDATED_HANDSHAKES_MAX;
             if is_busy && !incoming.remote_address_validated() {
                 let _ = incoming.retry();
                 continue;
@@ -112,22 +113,23 @@ impl Site {
     /// Registers a connection and runs it until it closes.
     async fn run_connection(&self, connected_peer: NewConnection, address: SocketAddr, dialled: bool) {
         let peer = connected_peer.peer;
-        self.0.packet_filter.allow(canonical_address(address));
+        self.0.packet_filter.exempt_address(canonical_address(address));
         let id = ConnectionId(self.0.connections.fetch_add(1, Ordering::Relaxed));
         let site = self.clone();
-        let (link, work) = connected_peer.into_link(id, move |event| site.handle_event(peer, event));
-        let path = link.path();
+        let (link, work) = connected_peer.into_link(id, move |event| site.handle_link_event(peer, event));
+        let path = link.path_measurements();
         self.0.lock_state().links.entry(peer).or_default().push(link);
         self.0.handle_input(Input::Connected { peer, connection: id, address: Some(address), dialled });
         self.0.handle_input(Input::Paths(vec![(peer, path)]));
         work.await;
-        // If the state machine requested the disconnection, the link has already been removed.
-        if self.0.lock_state().unlink(peer, id).is_some() {
+        // Report the closed connection, unless the cluster state machine itself requested the disconnection. In that
+        // case the connection has already been removed from `links`.
+        if self.0.lock_state().remove_link(peer, id).is_some() {
             self.0.handle_input(Input::Disconnected { peer, connection: id });
         }
     }
 
-    fn handle_event(&self, peer: NodeId, event: LinkEvent) {
+    fn handle_link_event(&self, peer: NodeId, event: LinkEvent) {
         match event {
             LinkEvent::Frame(bytes) => {
                 self.0.counters.frames_received.fetch_add(1, Ordering::Relaxed);
@@ -137,7 +139,7 @@ impl Site {
             LinkEvent::Request(mut stream) => {
                 let Some(host) = self.0.host.get().cloned() else { return };
                 tasks::spawn("peer request", async move {
-                    match stream.request().await {
+                    match stream.read_stream_kind().await {
                         Some(StreamKind::Object) => host.serve(peer, stream).await,
                         Some(StreamKind::Report) => reports::respond_to_report_query(stream, host.as_ref()).await,
                         Some(StreamKind::Probe) => zones::respond_to_probe(stream).await,
@@ -148,14 +150,15 @@ impl Site {
         }
     }
 
-    /// Reports this node's load, its address changes and discovered addresses to the state machine while the node runs.
-    pub(super) async fn poll_environment(
+    /// Reports this node's load, its address changes and discovered peer addresses to the cluster state machine, for as
+    /// long as the node runs.
+    pub(super) async fn report_load_and_addresses(
         self,
         host: Arc<dyn SiteHost>,
         mut addresses: watch::Receiver<Vec<SocketAddr>>,
         mut candidates: mpsc::Receiver<Candidate>,
     ) {
-        let mut ticks = tokio::time::interval(POLL_INTERVAL);
+        let mut ticks = tokio::time::interval(LOAD_REPORT_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut known = addresses.borrow_and_update().clone();
         loop {
@@ -163,15 +166,15 @@ impl Site {
                 _ = ticks.tick() => {
                     let Load { load, free_space, bytes } = host.load();
                     self.0.handle_input(Input::Load { load, free_space, bytes });
-                    let users = self.0.lock_state().cluster.uplink_users();
+                    let users = self.0.lock_state().cluster.nodes_sharing_uplink();
                     self.0.handle_input(Input::UsesUplink(host.share_uplink(users)));
-                    self.report_paths();
-                    self.save_addresses();
+                    self.report_round_trips();
+                    self.save_peer_addresses();
                 }
                 Ok(()) = addresses.changed() => {
                     let addresses = addresses.borrow_and_update().clone();
                     tracing::info!(?addresses, "the address at which peers reach this node has changed");
-                    self.close_stale_links(known.iter().filter(|address| !addresses.contains(address)));
+                    self.close_links_on_lost_addresses(known.iter().filter(|address| !addresses.contains(address)));
                     known.clone_from(&addresses);
                     self.0.handle_input(Input::Addresses(addresses));
                 }
@@ -184,16 +187,16 @@ impl Site {
     }
 
     /// Closes the connections whose local address no longer exists, instead of waiting for them to time out.
-    fn close_stale_links<'a>(&self, gone: impl Iterator<Item = &'a SocketAddr>) {
+    fn close_links_on_lost_addresses<'a>(&self, gone: impl Iterator<Item = &'a SocketAddr>) {
         let gone: Vec<IpAddr> = gone.map(SocketAddr::ip).collect();
         let is_gone = |link: &Link| link.local_ip().is_some_and(|ip| gone.contains(&ip));
         let links: Vec<Link> =
             self.0.lock_state().links.values().flatten().filter(|link| is_gone(link)).cloned().collect();
-        links.iter().for_each(Link::abandon);
+        links.iter().for_each(Link::close_after_address_loss);
     }
 
     /// Saves the peers' current addresses, which are tried first after the next start.
-    fn save_addresses(&self) {
+    fn save_peer_addresses(&self) {
         let members = self.0.lock_state().cluster.status().members;
         let good: BTreeMap<NodeId, SocketAddr> = (members.iter().filter(|member| member.connected))
             .filter_map(|member| Some((member.node, member.address?)))
@@ -212,7 +215,7 @@ impl Site {
 }
 
 impl SiteState {
-    pub(super) fn unlink(&mut self, peer: NodeId, id: ConnectionId) -> Option<Link> {
+    pub(super) fn remove_link(&mut self, peer: NodeId, id: ConnectionId) -> Option<Link> {
         let links = self.links.get_mut(&peer)?;
         let place = links.iter().position(|link| link.id == id)?;
         let link = links.remove(place);

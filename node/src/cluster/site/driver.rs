@@ -15,9 +15,10 @@ use crate::content::KeyHash;
 use crate::os::tasks;
 
 /// The maximum number of nodes remembered as having announced their shutdown.
-const LEFT_MAX: usize = 1024;
+const SHUT_DOWN_NODES_MAX: usize = 1024;
 
-/// Slow work that runs in its own task. The state machine limits how much of it runs concurrently.
+/// Slow work that the cluster state machine has requested and that runs in its own task. The state machine limits the
+/// number of concurrent jobs.
 pub(super) enum BackgroundJob {
     Dial(SocketAddr),
     Probe(NodeId),
@@ -26,7 +27,11 @@ pub(super) enum BackgroundJob {
 }
 
 impl Site {
-    pub(super) async fn run_driver(self, mut jobs: mpsc::UnboundedReceiver<BackgroundJob>, host: Arc<dyn SiteHost>) {
+    pub(super) async fn run_state_machine(
+        self,
+        mut jobs: mpsc::UnboundedReceiver<BackgroundJob>,
+        host: Arc<dyn SiteHost>,
+    ) {
         loop {
             let deadline = {
                 let mut state = self.0.lock_state();
@@ -39,7 +44,7 @@ impl Site {
                     self.run_job(job, host.as_ref());
                 },
                 () = tokio::time::sleep_until(self.0.origin + Duration::from_micros(deadline.as_micros())) => {
-                    self.count_requests();
+                    self.flush_request_counts();
                     self.0.handle_input(Input::Tick);
                 }
                 () = self.0.sooner.notified() => {}
@@ -51,7 +56,9 @@ impl Site {
         let site = self.clone();
         match job {
             BackgroundJob::Dial(address) => drop(tasks::spawn("dial", async move { site.dial(address).await })),
-            BackgroundJob::Probe(peer) => drop(tasks::spawn("probe a link", async move { site.probe(peer).await })),
+            BackgroundJob::Probe(peer) => {
+                drop(tasks::spawn("probe a link", async move { site.probe_link_speed(peer).await }))
+            }
             BackgroundJob::Copy { key, from } => {
                 let copied = host.copy_from_peer(KeyHash(key.0), from);
                 tasks::spawn("copy", async move {
@@ -71,7 +78,7 @@ impl Site {
 }
 
 impl SiteInner {
-    /// Passes `input` to the state machine and carries out the resulting outputs.
+    /// Passes `input` to the cluster state machine and carries out the resulting outputs.
     pub(super) fn handle_input(&self, input: Input) {
         let mut state = self.lock_state();
         state.cluster.handle(self.now(), input);
@@ -79,7 +86,8 @@ impl SiteInner {
             self.execute_output(&mut state, output);
         }
         let deadline = state.cluster.poll_deadline();
-        // Also wake the driver if there is no deadline, so that it exits after the node has left the site.
+        // Wake the task that runs the state machine's timers if the deadline has moved earlier. Also wake the task if
+        // there is no deadline, so that it exits after the node has left the site.
         if deadline.is_none() || deadline < state.planned {
             state.planned = deadline;
             self.sooner.notify_one();
@@ -106,7 +114,7 @@ impl SiteInner {
                 }
             }
             Output::Disconnect { peer, connection, why } => {
-                let link = state.unlink(peer, connection);
+                let link = state.remove_link(peer, connection);
                 if let Some(link) = link.filter(|_| why != PeerFault::Spare) {
                     link.close(why);
                 }
@@ -116,7 +124,7 @@ impl SiteInner {
                 state.resolve_lease_requests(key, LeaseResponse::Granted);
             }
             Output::Follow { key, peer } => {
-                tracing::debug!(?key, %peer, "reading the download from a peer");
+                tracing::debug!(?key, %peer, "reading the object from a peer instead of upstream");
                 state.resolve_lease_requests(key, LeaseResponse::Follow(peer));
             }
             Output::Routed { key, route } => state.resolve_lease_requests(key, LeaseResponse::Routed(route)),
@@ -130,19 +138,19 @@ impl SiteInner {
             Output::MemberUp { peer, address } => {
                 tracing::info!(node = %peer, address = address.map(tracing::field::display), "a node has joined");
                 state.left.remove(&peer);
-                self.members_changed(state);
+                self.publish_membership_change(state);
             }
             Output::MemberDown(peer) => {
                 tracing::info!(node = %peer, "a node has left");
-                self.members_changed(state);
+                self.publish_membership_change(state);
             }
-            Output::ZonesChanged { zones: 1, .. } => tracing::info!("the site has one zone"),
+            Output::ZonesChanged { zones: 1, .. } => tracing::info!("all nodes of the site are now in one zone"),
             Output::ZonesChanged { zones, own, parent } => {
                 let route = parent.map(|parent| format!(" and downloads through zone {parent}")).unwrap_or_default();
                 tracing::info!("the site has {zones} zones; this node is in zone {own}{route}");
             }
             Output::Goodbye(peer) => {
-                if state.left.len() >= LEFT_MAX {
+                if state.left.len() >= SHUT_DOWN_NODES_MAX {
                     state.left.clear();
                 }
                 state.left.insert(peer);
@@ -161,11 +169,11 @@ impl SiteInner {
                     || tracing::warn!(node = %peer, "a peer violated the protocol: {why}"),
                 );
             }
-            other => tracing::debug!(?other, "ignoring an unknown protocol output"),
+            other => tracing::debug!(?other, "ignoring an unknown output of the cluster state machine"),
         }
     }
 
-    fn members_changed(&self, state: &SiteState) {
+    fn publish_membership_change(&self, state: &SiteState) {
         self.alone.store(state.cluster.members().len() == 0, Ordering::Relaxed);
         self.changes.send_modify(|changes| *changes += 1);
     }

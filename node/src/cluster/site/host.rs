@@ -1,4 +1,4 @@
-//! The interface through which the site calls the rest of the node.
+//! The callbacks through which the cluster code uses the rest of the node, such as its cache.
 
 use futures_util::future::BoxFuture;
 use imirror_protocol::NodeId;
@@ -7,7 +7,7 @@ use super::PurgeOrder;
 use crate::cluster::links::PeerStream;
 use crate::content::KeyHash;
 
-/// The operations that the site needs from the local node.
+/// The operations that the cluster code needs from the rest of this node, such as serving, copying and purging objects.
 pub trait SiteHost: Send + Sync + 'static {
     /// Serves a peer's request for an object.
     fn serve(&self, peer: NodeId, stream: PeerStream) -> BoxFuture<'static, ()>;
@@ -24,8 +24,8 @@ pub trait SiteHost: Send + Sync + 'static {
     /// Sets this node's share of the upstream bandwidth limit, given the number of `nodes` that share it, including
     /// this one. Returns whether this node is downloading, or false if there is no limit.
     fn share_uplink(&self, nodes: usize) -> bool;
-    /// Returns the report that a peer requested with [`super::Site::request_report`], or `None` if the query is
-    /// invalid.
+    /// Returns the text report, such as this node's status, that a peer has requested to show to a user. Returns `None`
+    /// if the query is invalid. See [`super::Site::request_report`].
     fn report(&self, query: String) -> BoxFuture<'static, Option<String>>;
 }
 

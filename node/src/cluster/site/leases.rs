@@ -8,15 +8,15 @@ use tokio::sync::oneshot;
 use super::{Site, SiteState, protocol_key};
 use crate::content::KeyHash;
 
-/// Timeout for a lease request, after which the download proceeds anyway. The state machine normally responds within
-/// 400 ms (see [`Input::RequestLease`]).
+/// Timeout for a download lease request, after which the download proceeds anyway. The cluster state machine normally
+/// responds within 400 ms (see [`Input::RequestLease`]).
 const LEASE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Timeout for a lease request on a node that has just started and may still be connecting to its peers.
+/// Timeout for a download lease request on a node that has just started and may still be connecting to its peers.
 const LEASE_TIMEOUT_AT_STARTUP: Duration = Duration::from_millis(1_600);
 
-/// Timeout for [`Input::QueryFreshness`], after which this node revalidates with upstream itself. The timeout includes
-/// the time that another node needs to revalidate.
+/// Timeout for asking the other nodes whether one of them has recently revalidated an object. After the timeout, this
+/// node revalidates with upstream itself. The timeout includes the time that another node needs to revalidate.
 const FRESHNESS_QUERY_TIMEOUT: Duration = Duration::from_millis(5_300);
 
 /// The result of a request for a download lease.
@@ -26,11 +26,11 @@ pub enum LeaseOutcome {
     Granted(DownloadLease),
     /// This node reads from the given peer, which has the object or is downloading it.
     Follow(NodeId),
-    /// This node holds the lease, and gets the object by this route.
+    /// This node holds the download lease, and the `Route` says from which peer or upstream it gets the object.
     Routed(DownloadLease, Route),
 }
 
-/// The state machine's response to a lease request.
+/// The cluster state machine's response to a download lease request.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum LeaseResponse {
     Granted,
@@ -38,7 +38,7 @@ pub(super) enum LeaseResponse {
     Routed(Route),
 }
 
-/// The result of a freshness query.
+/// The result of asking the other nodes whether one of them has recently revalidated an object with upstream.
 #[derive(Debug)]
 pub enum FreshnessOutcome {
     /// This node must revalidate with upstream.
@@ -47,13 +47,13 @@ pub enum FreshnessOutcome {
     Known { version: Version, age: Duration, by: NodeId },
 }
 
-/// A revalidation result: the version that upstream reported, the longest time that can have passed since then, and the
-/// node that revalidated.
+/// The result of another node's revalidation: the version that upstream reported, an upper bound on the time since the
+/// revalidation, and the node that revalidated.
 pub(super) type RevalidationResult = (Version, Duration, NodeId);
 
 impl Site {
-    /// Requests a download lease for `key`. `broken` is a source that has just failed. Normally completes in a fraction
-    /// of a second.
+    /// Requests the permission to download `key` on behalf of all nodes (a download lease). `broken` is a peer that has
+    /// just failed as a source. Normally completes in a fraction of a second.
     pub async fn request_lease(&self, key: &KeyHash, broken: Option<NodeId>, details: LeaseDetails) -> LeaseOutcome {
         let key = protocol_key(key);
         let (response, answered) = oneshot::channel();
@@ -61,7 +61,8 @@ impl Site {
         self.0.handle_input(Input::RequestLease { key, broken, details });
         let is_young = self.0.origin.elapsed() < Duration::from_secs(1);
         let timeout = if is_young { LEASE_TIMEOUT_AT_STARTUP } else { LEASE_TIMEOUT };
-        // The request can wait for a coordinator and a deputy, first in the zone and then in the site.
+        // Allow for four slow responses. The lease request can go to the key's coordinator and then to its backup,
+        // first for the zone's lease and again for the site-wide lease.
         let timeout = timeout + 4 * self.0.lock_state().cluster.longest_response_time();
         let response = tokio::time::timeout(timeout, answered).await;
         let lease = || DownloadLease { site: self.clone(), key, stored: false, reported_at: self.0.now() };
@@ -110,8 +111,8 @@ impl SiteState {
     }
 }
 
-/// The lease to download an object for the whole site, or for this node's zone. Dropping it reports the end of the
-/// download.
+/// The permission to download an object on behalf of the whole site, or of this node's zone. Dropping this value
+/// reports the end of the download to the other nodes.
 #[derive(Debug)]
 pub struct DownloadLease {
     site: Site,
@@ -122,19 +123,20 @@ pub struct DownloadLease {
 }
 
 impl DownloadLease {
-    /// The minimum interval between progress reports, which keep the lease alive for waiting nodes.
-    const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+    /// The minimum interval between two reports of download progress. The reports keep the download lease alive, so
+    /// that other nodes keep waiting for this download.
+    const PROGRESS_REPORT_INTERVAL_MIN: Duration = Duration::from_secs(5);
 
     /// Records that the download has made progress.
     pub fn report_progress(&mut self) {
         let now = self.site.0.now();
-        if now.since(self.reported_at) >= Self::PROGRESS_INTERVAL {
+        if now.since(self.reported_at) >= Self::PROGRESS_REPORT_INTERVAL_MIN {
             self.reported_at = now;
             self.site.0.handle_input(Input::Progress(self.key));
         }
     }
 
-    /// Releases the lease and reports that the object is now in the cache.
+    /// Releases the download lease and reports that the object is now in the cache.
     pub fn report_stored(mut self) {
         self.stored = true;
     }
@@ -146,7 +148,8 @@ impl Drop for DownloadLease {
     }
 }
 
-/// The lease to revalidate a key for the whole site. Dropping it reports the result to the other nodes.
+/// The permission to revalidate an object with upstream on behalf of the whole site. Dropping this value reports the
+/// result to the other nodes.
 #[derive(Debug)]
 pub struct RevalidationLease {
     site: Site,
@@ -156,7 +159,7 @@ pub struct RevalidationLease {
 }
 
 impl RevalidationLease {
-    /// Releases the lease and reports the version that upstream returned.
+    /// Releases the revalidation lease, and tells the other nodes which version of the object upstream returned.
     pub fn report_version(mut self, version: Version) {
         self.version = Some(version);
     }

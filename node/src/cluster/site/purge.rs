@@ -10,7 +10,8 @@ use super::{Site, protocol_key, split_into_u64s};
 use crate::content::KeyHash;
 use crate::os::entropy;
 
-/// Timeout for the result of a purge. The state machine normally responds to [`Input::Purge`] within 5 s.
+/// Timeout for the other nodes' combined result of a purge. The cluster state machine normally responds to
+/// [`Input::Purge`] within 5 s.
 const PURGE_TIMEOUT: Duration = Duration::from_millis(5_300);
 
 /// A purge issued by another node.
@@ -40,22 +41,22 @@ impl Site {
         let [id, _] = split_into_u64s(entropy::random_bytes());
         self.0.lock_state().orders.insert(id, response);
         self.0.handle_input(Input::Purge { id, target, cause, response: true });
-        // The timeout is needed because the state machine produces no output once this node has left the site.
+        // The timeout is needed because the cluster state machine produces no output once this node has left the site.
         let answered = tokio::time::timeout(PURGE_TIMEOUT, answered).await;
         self.0.lock_state().orders.remove(&id);
         answered.ok().and_then(Result::ok).unwrap_or_default()
     }
 
     /// Tells all other nodes to purge an object that upstream no longer has.
-    pub fn announce_gone(&self, target: PurgeTarget) {
+    pub fn announce_removed_upstream(&self, target: PurgeTarget) {
         let [id, _] = split_into_u64s(entropy::random_bytes());
         self.0.handle_input(Input::Purge { id, target, cause: PurgeCause::Gone, response: false });
     }
 
-    /// Returns the cause of a purge that matches an object and was issued since its last revalidation, `age` ago. See
-    /// [`imirror_protocol::Cluster::is_purged`].
-    pub fn is_purged(&self, names: &[KeyHash], url: &str, age: Duration) -> Option<PurgeCause> {
+    /// Checks whether an object, given by its keys and its URL, has been purged since it was last revalidated `age`
+    /// ago. Returns the cause of that purge.
+    pub fn purge_cause(&self, names: &[KeyHash], url: &str, age: Duration) -> Option<PurgeCause> {
         let names: Vec<Key> = names.iter().map(protocol_key).collect();
-        self.0.lock_state().cluster.is_purged(&names, url, age)
+        self.0.lock_state().cluster.purge_cause(&names, url, age)
     }
 }

@@ -105,7 +105,7 @@ impl Node {
 }
 
 /// A scripted peer that has a valid certificate but does not run the protocol.
-struct ManualPeer {
+struct ScriptedPeer {
     node: NodeId,
     connection: Connection,
     control: SendStream,
@@ -115,7 +115,7 @@ struct ManualPeer {
     _dir: TempDir,
 }
 
-impl ManualPeer {
+impl ScriptedPeer {
     /// Connects to `node` and completes the handshake.
     async fn connect(token: &Token, node: &Node) -> Self {
         let dir = tempfile::tempdir().unwrap();
@@ -135,7 +135,7 @@ impl ManualPeer {
     }
 
     /// Waits until the node closes the connection, and returns the reason that it gave.
-    async fn is_disconnected(&self) -> String {
+    async fn wait_for_close_reason(&self) -> String {
         match with_timeout(self.connection.closed()).await {
             ConnectionError::ApplicationClosed(close) => String::from_utf8_lossy(&close.reason).into_owned(),
             other => panic!("{other}"),
@@ -246,7 +246,7 @@ async fn peer_responds_only_to_known_report_queries() {
     wait_until_joined(&[&a, &b]).await;
     let ask = |query: &'static str| a.site.request_report(b.site.own_node_id(), query, TIMEOUT);
     assert_eq!(ask("how are you").await.as_deref(), Some(&b"well"[..]));
-    let longest = "how are you".to_owned() + &"?".repeat(reports::QUERY_MAX - "how are you".len());
+    let longest = "how are you".to_owned() + &"?".repeat(reports::REPORT_QUERY_BYTES_MAX - "how are you".len());
     assert_eq!(a.site.request_report(b.site.own_node_id(), &longest, TIMEOUT).await.as_deref(), Some(&b"well"[..]));
     let too_long = longest + "?";
     let too_long = a.site.request_report(b.site.own_node_id(), &too_long, TIMEOUT);
@@ -323,11 +323,11 @@ async fn random_udp_packets_are_counted_and_do_not_disturb_the_site() {
 async fn peer_sending_malformed_frames_is_banned() {
     let a = Node::start(&token(1), &[]);
     // Send malformed `Hello` frames.
-    let mut peer = ManualPeer::connect(&token(1), &a).await;
+    let mut peer = ScriptedPeer::connect(&token(1), &a).await;
     for _ in 0..10 {
         let _ = peer.control.write_all(&[1, 1, 0xff]).await;
     }
-    assert_eq!(peer.is_disconnected().await, PeerFault::Banned.to_string());
+    assert_eq!(peer.wait_for_close_reason().await, PeerFault::Banned.to_string());
     assert_eq!(a.site.counts().misbehaved, 4);
     assert_eq!(a.warnings().len(), 1, "the violations are logged once");
     let sound = Node::start(&token(1), &[a.address]);
@@ -339,12 +339,12 @@ async fn a_frame_that_is_too_long_ends_the_connection() {
     let a = Node::start(&token(1), &[]);
     let b = Node::start(&token(1), &[a.address]);
     wait_until_joined(&[&a, &b]).await;
-    // The headers have an invalid length, a length above the frame limit, and a length above the 64-byte limit of kind
-    // 5. The node must not wait for the body.
+    // The three frame headers have an invalid length, a length above the limit for all frames, and a length above the
+    // 64-byte limit for message kind 5 (`Pull`). The node must close the connection without waiting for the body.
     for header in [[200, 0xff, 0xff, 0xff], [200, 0xff, 0xff, 0x7f], [5, 0xff, 0xff, 3]] {
-        let mut peer = ManualPeer::connect(&token(1), &a).await;
+        let mut peer = ScriptedPeer::connect(&token(1), &a).await;
         peer.send_message(&header).await;
-        peer.is_disconnected().await;
+        peer.wait_for_close_reason().await;
     }
     assert_eq!((a.site.counts().misbehaved, a.warnings().len()), (3, 3), "each node gets its own warning");
     assert!(a.has_member(&b) && with_timeout(a.gets_response_from(&b)).await);
@@ -353,7 +353,7 @@ async fn a_frame_that_is_too_long_ends_the_connection() {
 #[tokio::test]
 async fn unknown_frame_kinds_and_streams_are_ignored() {
     let a = Node::start(&token(1), &[]);
-    let mut peer = ManualPeer::connect(&token(1), &a).await;
+    let mut peer = ScriptedPeer::connect(&token(1), &a).await;
     peer.control.write_all(&[200, 3, 1, 2, 3]).await.unwrap();
     peer.connection.send_datagram(Bytes::from_static(&[200, 1, 7])).unwrap();
     // The node refuses additional unidirectional streams, including a second control stream, and streams with an
@@ -375,12 +375,12 @@ async fn unknown_frame_kinds_and_streams_are_ignored() {
 #[tokio::test]
 async fn flooding_peer_is_banned() {
     let a = Node::start(&token(1), &[]);
-    let peer = ManualPeer::connect(&token(1), &a).await;
+    let peer = ScriptedPeer::connect(&token(1), &a).await;
     // Fill a datagram with empty frames of an unknown kind.
     let datagram = Bytes::from([200, 0].repeat(500));
     let flood = async { while peer.connection.send_datagram_wait(datagram.clone()).await.is_ok() {} };
     with_timeout(flood).await;
-    assert_eq!(peer.is_disconnected().await, PeerFault::Banned.to_string());
+    assert_eq!(peer.wait_for_close_reason().await, PeerFault::Banned.to_string());
     let sound = Node::start(&token(1), &[a.address]);
     wait_until_joined(&[&a, &sound]).await;
 }
@@ -390,7 +390,7 @@ async fn repeated_messages_are_ignored_without_penalty() {
     let a = Node::start(&token(1), &[]);
     let b = Node::start(&token(1), &[a.address]);
     wait_until_joined(&[&a, &b]).await;
-    let mut peer = ManualPeer::connect(&token(1), &a).await;
+    let mut peer = ScriptedPeer::connect(&token(1), &a).await;
     let node = peer.node;
     let incarnation = Incarnation(7);
     let head = |beat| Head {
@@ -467,7 +467,7 @@ async fn replayed_udp_packets_are_ignored() {
         }
         // These requests arrive after the replayed packets.
         assert!(with_timeout(b.gets_response_from(&a)).await && with_timeout(a.gets_response_from(&b)).await);
-        let SiteCounts { handshakes_refused, misbehaved, .. } = a.site.counts();
+        let PeerTrafficCounters { handshakes_refused, misbehaved, .. } = a.site.counts();
         assert_eq!((handshakes_refused, misbehaved, a.warnings().len()), (0, 0, 0));
         assert!(a.has_member(&b) && b.has_member(&a) && a.site.status().members.len() == 1);
         // Once the connection is gone, a replayed first packet looks like a new handshake that never completes.
@@ -479,7 +479,8 @@ async fn replayed_udp_packets_are_ignored() {
             }
         })
         .await;
-        // No token warning is logged, because every restarting node causes such incomplete handshakes.
+        // No warning about a wrong site token is logged, because every restarting node causes such incomplete
+        // handshakes.
         assert!(a.site.is_alone() && a.warnings().is_empty());
     };
     tokio::select! { () = run => {}, () = forward => {} }
@@ -488,7 +489,7 @@ async fn replayed_udp_packets_are_ignored() {
 #[tokio::test]
 async fn request_streams_without_data_time_out() {
     let a = Node::start(&token(1), &[]);
-    let peer = ManualPeer::connect(&token(1), &a).await;
+    let peer = ScriptedPeer::connect(&token(1), &a).await;
     let mut silent = Vec::new();
     while let Some(stream) = peer.connection.open_bi().now_or_never() {
         silent.push(stream.unwrap());
@@ -530,7 +531,8 @@ fn lease_is_granted_when_the_coordinator_is_frozen() {
     let a = runtime.block_on(async { Node::start(&token(1), &[]) });
     let b = PausableNode::start(&token(1), &[a.address]);
     let held = KeyHash([1; 16]);
-    // While both nodes run, the second requester is directed to the lease holder.
+    // While both nodes are running, the second node that requests the download lease is told to read from the first
+    // node.
     let _grant = b.run(async {
         wait_until_joined(&[&a, &b.node]).await;
         let lease = with_timeout(b.node.site.request_lease(&held, None, Default::default())).await;
@@ -541,7 +543,8 @@ fn lease_is_granted_when_the_coordinator_is_frozen() {
         assert!(matches!(second, LeaseOutcome::Follow(peer) if peer == b.node.site.own_node_id()), "{second:?}");
         lease
     });
-    // Node `b` is now frozen but still connected, and it is the coordinator for about half of the keys.
+    // Node `b` is now frozen but still connected, and it is responsible for granting the download leases of about half
+    // of the keys.
     runtime.block_on(async {
         for number in 2..34 {
             let outcome = with_timeout(a.site.request_lease(&KeyHash([number; 16]), None, Default::default())).await;

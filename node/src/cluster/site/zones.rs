@@ -14,9 +14,9 @@ use crate::content::KeyHash;
 
 /// The minimum size of a download that is reported for measuring rates. A smaller download says nothing about the rate
 /// of a link.
-const MEASURED_BYTES_MIN: u64 = 64 * 1024;
+const MEASURED_DOWNLOAD_BYTES_MIN: u64 = 64 * 1024;
 
-/// Timeout for sending the data of a probe.
+/// Timeout for sending the test data with which a peer measures the link's speed.
 const PROBE_SEND_TIMEOUT: Duration = Duration::from_secs(2);
 
 static PROBE_DATA: [u8; 16 * 1024] = [0; 16 * 1024];
@@ -33,24 +33,23 @@ impl Site {
     }
 
     /// Returns the traffic on the current connection to `peer`, if there is one.
-    pub fn traffic(&self, peer: NodeId) -> Option<Traffic> {
+    pub fn traffic_with_peer(&self, peer: NodeId) -> Option<Traffic> {
         self.0.lock_state().links.get(&peer).and_then(|links| links.last()).map(Link::traffic)
     }
 
     /// Returns whether the site has more than one zone.
-    pub fn has_far_zones(&self) -> bool {
-        !self.is_alone() && self.0.lock_state().cluster.has_far_zones()
+    pub fn has_multiple_zones(&self) -> bool {
+        !self.is_alone() && self.0.lock_state().cluster.has_multiple_zones()
     }
 
-    /// Returns the time that a response from `peer` may take. See [`imirror_protocol::Cluster::response_time`].
+    /// Returns how long to allow for a response from `peer`. See [`imirror_protocol::Cluster::response_time`].
     pub fn response_time(&self, peer: NodeId) -> Duration {
         self.0.lock_state().cluster.response_time(peer)
     }
 
-    /// Returns a node of another zone that can download `key` if upstream is unreachable from this node. See
-    /// [`imirror_protocol::Cluster::detour_for`].
-    pub fn detour_for(&self, key: &KeyHash) -> Option<NodeId> {
-        self.0.lock_state().cluster.detour_for(protocol_key(key))
+    /// Returns a node of another zone that can download `key` if upstream is unreachable from this node.
+    pub fn fallback_downloader_for(&self, key: &KeyHash) -> Option<NodeId> {
+        self.0.lock_state().cluster.fallback_downloader_for(protocol_key(key))
     }
 
     /// Returns whether downloads from upstream cross a busy link to another zone. See
@@ -60,8 +59,8 @@ impl Site {
     }
 
     /// Returns how many other nodes of this zone probably have `key`.
-    pub fn copies_nearby(&self, key: &KeyHash) -> usize {
-        if self.is_alone() { 0 } else { self.0.lock_state().cluster.copies_nearby(protocol_key(key)) }
+    pub fn copies_in_own_zone(&self, key: &KeyHash) -> usize {
+        if self.is_alone() { 0 } else { self.0.lock_state().cluster.copies_in_own_zone(protocol_key(key)) }
     }
 
     /// Returns whether this node would get `key` from another node instead of upstream. See
@@ -70,24 +69,26 @@ impl Site {
         !self.is_alone() && self.0.lock_state().cluster.is_available_from_peers(protocol_key(key))
     }
 
-    /// Reports an unthrottled download to the state machine, which measures rates from it. `source` is the sending
-    /// peer, or `None` for upstream.
+    /// Reports an unthrottled download to the cluster state machine, which uses it to measure the transfer rate.
+    /// `source` is the sending peer, or `None` for upstream.
     pub fn record_download(&self, source: Option<NodeId>, bytes: u64, took: Duration) {
-        if bytes >= MEASURED_BYTES_MIN {
+        if bytes >= MEASURED_DOWNLOAD_BYTES_MIN {
             self.0.handle_input(Input::Downloaded { source, bytes, took });
         }
     }
 
-    /// Reports the current round trips of all connections.
-    pub(super) fn report_paths(&self) {
+    /// Reports the current round-trip times of all peer connections to the cluster state machine.
+    pub(super) fn report_round_trips(&self) {
         let state = self.0.lock_state();
-        let paths = state.links.iter().filter_map(|(peer, links)| Some((*peer, links.last()?.path()))).collect();
+        let paths =
+            state.links.iter().filter_map(|(peer, links)| Some((*peer, links.last()?.path_measurements()))).collect();
         drop(state);
         self.0.handle_input(Input::Paths(paths));
     }
 
-    /// Times a small transfer from `peer`. A failure is not reported, because it says nothing about the link's rate.
-    pub(super) async fn probe(&self, peer: NodeId) {
+    /// Tests the speed of the link to `peer` by timing a small transfer. A failed transfer is not reported, because it
+    /// says nothing about the link's speed.
+    pub(super) async fn probe_link_speed(&self, peer: NodeId) {
         let started = Instant::now();
         let transfer = async {
             let mut stream = self.open_stream(peer, StreamKind::Probe).await?;

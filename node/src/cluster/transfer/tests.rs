@@ -30,7 +30,7 @@ fn finished_object(content: &[u8]) -> FinishedObject {
     FinishedObject { description: description(), object, size: content.len() as u64, stored_age: 1, confirmed_age: 0 }
 }
 
-/// Returns the list of chaining values that a correct peer sends.
+/// Returns the hashes of the content's 64 KiB blocks (BLAKE3 chaining values), as a correct peer sends them.
 fn group_list_of(content: &[u8]) -> Vec<u8> {
     use blake3::hazmat::HasherExt;
     let value = |(index, group): (usize, &[u8])| {
@@ -204,7 +204,7 @@ async fn transfer_resumes_at_any_group_with_a_known_hash_list() {
 }
 
 #[tokio::test]
-async fn not_here_and_busy_are_distinguished_and_unknown_kinds_skipped() {
+async fn missing_object_and_busy_peer_are_distinguished_and_unknown_frames_skipped() {
     let later = [99, 2, 0, 0];
     for (response, busy) in [(ResponseFrame::NotHere, false), (ResponseFrame::Busy, true)] {
         let (mine, _theirs) = peer_that_sent(&[&later[..], &frame(&response)].concat()).await;
@@ -321,7 +321,7 @@ proptest! {
         let content = content((groups * GROUP_LEN + more).saturating_sub(1));
         let spans: Vec<_> = spans.into_iter().map(|(start, length)| start..start + length).collect();
         let wire: Vec<_> = spans.iter().map(|span| Span { start: span.start, end: span.end }).collect();
-        let wanted: Vec<_> = groups_of(&wire, content.len() as u64).into_iter().flatten().collect();
+        let wanted: Vec<_> = groups_covering_spans(&wire, content.len() as u64).into_iter().flatten().collect();
         let group = |index: &u64| {
             let start = usize::try_from(index * GROUP_BYTES).unwrap();
             content[start..(start + GROUP_LEN).min(content.len())].to_vec()

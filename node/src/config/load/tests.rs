@@ -27,7 +27,8 @@ impl Machine {
     }
 
     fn load(&self, variables: &[(&str, &str)]) -> Result<LoadedConfig, String> {
-        load(&Overrides::default(), &self.environment(true, variables)).map_err(|e| self.relative(&e.to_string()))
+        load(&CommandLineOverrides::default(), &self.environment(true, variables))
+            .map_err(|e| self.relative(&e.to_string()))
     }
 
     fn relative(&self, text: &str) -> String {
@@ -59,7 +60,8 @@ fn empty_configuration_gives_working_defaults() {
     );
     let permits = |address: &str| {
         let address: IpAddr = address.parse().unwrap();
-        // Ignore `Neighbours`, because the machine that runs the test can be on any network.
+        // Ignore `ClientNetwork::Neighbours` (the directly connected networks), because the machine that runs the test
+        // can be on any network.
         let is_in = |network: &ClientNetwork| matches!(network, ClientNetwork::Net(net) if net.contains(&address));
         config.clients.allow.iter().any(is_in)
     };
@@ -279,8 +281,11 @@ fn flags_override_variables_which_override_files() {
     let variables =
         [("IMIRROR_LISTEN", "127.0.0.1:3"), ("IMIRROR_CLIENTS_CONNECT_PORTS", "443,80"), ("IMIRROR_PORT", "tcp://x")];
     let flags = vec![("--listen".to_owned(), "listen".to_owned(), "127.0.0.1:4".to_owned())];
-    let loaded =
-        load(&Overrides { settings: flags, ..Overrides::default() }, &machine.environment(true, &variables)).unwrap();
+    let loaded = load(
+        &CommandLineOverrides { settings: flags, ..CommandLineOverrides::default() },
+        &machine.environment(true, &variables),
+    )
+    .unwrap();
     let config = &loaded.config;
     assert_eq!((config.name.as_str(), config.listen.port(), config.log.access), ("c", 4, AccessLog::Json));
     assert_eq!(config.clients.connect_ports, [443, 80]);
@@ -289,7 +294,8 @@ fn flags_override_variables_which_override_files() {
     assert_eq!(origin(&loaded, "clients.connect_ports"), "environment IMIRROR_CLIENTS_CONNECT_PORTS");
     assert_eq!(machine.relative(&origin(&loaded, "log.access")), "etc/imirror/imirror.toml:4");
     assert_eq!(loaded.warnings, ["ignoring the unknown environment variable IMIRROR_PORT"]);
-    let named = Overrides { file: Some(machine.0.path().join("missing.toml")), ..Overrides::default() };
+    let named =
+        CommandLineOverrides { file: Some(machine.0.path().join("missing.toml")), ..CommandLineOverrides::default() };
     let error = load(&named, &machine.environment(true, &[])).unwrap_err().to_string();
     assert!(machine.relative(&error).contains("missing.toml:1: cannot be read: No such file"), "{error}");
 }
@@ -299,7 +305,7 @@ fn unprivileged_user_gets_xdg_directories() {
     let machine = Machine::new();
     machine.write("etc/imirror/imirror.toml", "name = \"machine\"");
     let of_user = |variables: &[(&str, &str)]| {
-        load(&Overrides::default(), &machine.environment(false, variables)).unwrap().config
+        load(&CommandLineOverrides::default(), &machine.environment(false, variables)).unwrap().config
     };
     let config = of_user(&[]);
     let shown = |path: &Path| machine.relative(&path.display().to_string());

@@ -5,11 +5,14 @@
 
 use std::io::{self, BufRead, Read};
 
-use crate::family::package::{Package, Relations, VALUE_MAX, checked_path, checked_value, invalid_data};
+use crate::family::package::{
+    Package, Relations, VALUE_BYTES_MAX, check_value_length, invalid_data, normalise_safe_path,
+};
 use crate::family::tar;
 
-/// Maximum line length in bytes. Lines can be long, because some packages provide thousands of commands.
-const LINE_MAX: usize = 1024 * 1024;
+/// Maximum length of a line in `APKINDEX`, in bytes. Lines can be long, because some packages provide thousands of
+/// commands.
+const LINE_BYTES_MAX: usize = 1024 * 1024;
 
 pub(super) fn read_packages(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
     let mut is_index = false;
@@ -38,12 +41,12 @@ fn read_index_text(content: &mut dyn BufRead, each: &mut dyn FnMut(Package) -> i
     let mut package = PartialPackage::default();
     loop {
         line.clear();
-        let read = (&mut *content).take(LINE_MAX as u64).read_until(b'\n', &mut line)?;
+        let read = (&mut *content).take(LINE_BYTES_MAX as u64).read_until(b'\n', &mut line)?;
         number += 1;
-        if read == LINE_MAX {
-            return Err(invalid_data(format!("line {number} is too long")));
+        if read == LINE_BYTES_MAX {
+            return Err(invalid_data(format!("line {number} of APKINDEX is too long")));
         }
-        // Decode lossily, because descriptions can be in any encoding.
+        // Replace invalid UTF-8 instead of failing, because package descriptions can be in any encoding.
         let text = String::from_utf8_lossy(line.trim_ascii_end());
         match (&*text, text.split_once(':')) {
             ("", _) => {
@@ -56,7 +59,7 @@ fn read_index_text(content: &mut dyn BufRead, each: &mut dyn FnMut(Package) -> i
             (_, Some((key, value))) => {
                 package.set_field(key, value).map_err(|e| invalid_data(format!("line {number}: {e}")))?
             }
-            _ => return Err(invalid_data(format!("line {number} is not a valid field"))),
+            _ => return Err(invalid_data(format!("line {number} of APKINDEX is not a valid field"))),
         }
         if read == 0 {
             return Ok(());
@@ -66,7 +69,7 @@ fn read_index_text(content: &mut dyn BufRead, each: &mut dyn FnMut(Package) -> i
 
 impl PartialPackage {
     fn set_field(&mut self, key: &str, value: &str) -> io::Result<()> {
-        let set = |place: &mut String| checked_value(value).map(|value| value.clone_into(place));
+        let set = |place: &mut String| check_value_length(value).map(|value| value.clone_into(place));
         match key {
             "P" => set(&mut self.name)?,
             "V" => set(&mut self.version)?,
@@ -79,13 +82,13 @@ impl PartialPackage {
         Ok(())
     }
 
-    /// Returns the finished package, or `None` if the block is empty or lacks a valid file name or size.
+    /// Returns the finished package, or `None` if its block in `APKINDEX` is empty or lacks a valid file name or size.
     fn finish(self) -> io::Result<Option<Package>> {
         if self.name.is_empty() && self.version.is_empty() {
             return Ok(None);
         }
-        let path = checked_path(&format!("{}-{}.apk", self.name, self.version)).ok();
-        let path = path.filter(|path| !path.contains('/') && path.len() <= VALUE_MAX);
+        let path = normalise_safe_path(&format!("{}-{}.apk", self.name, self.version)).ok();
+        let path = path.filter(|path| !path.contains('/') && path.len() <= VALUE_BYTES_MAX);
         let (Some(path), Some(size)) = (path, self.size) else { return Ok(None) };
         let Self { name, version, arch, relations, .. } = self;
         Ok(Some(Package { path, name, version, arch, size, digest: None, relations }))
@@ -98,7 +101,7 @@ mod tests {
     use crate::family::tar::tests::{archive, entry};
 
     fn parse_packages(index: &str) -> io::Result<Vec<Package>> {
-        // In a real index, the signature archive has no end-of-archive marker.
+        // In a real `APKINDEX.tar.gz`, the tar archive with the signature has no end-of-archive marker.
         let signature = entry(".SIGN.RSA.example.rsa.pub", b'0', b"signature");
         let bytes = [signature, archive(&[("DESCRIPTION", "v3.20"), ("APKINDEX", index)])].concat();
         let mut packages = Vec::new();
@@ -131,7 +134,7 @@ mod tests {
             "P:a\nV:1\n\nP:a\nV:1\nS:x\n\nP:../a\nV:1\nS:1\n\nP:a/b\nV:1\nS:1\n\nP:\u{0}\nV:1\nS:1\n\nP:b\nV:1\nS:1\n";
         assert_eq!(parse_packages(text).unwrap().len(), 1, "invalid entries are skipped");
         assert!(parse_packages("nothing\n").is_err());
-        assert!(parse_packages(&format!("P:a\nV:1\nS:1\nD:{}", "x".repeat(LINE_MAX))).is_err());
+        assert!(parse_packages(&format!("P:a\nV:1\nS:1\nD:{}", "x".repeat(LINE_BYTES_MAX))).is_err());
         assert!(read_packages(&archive(&[("other", "")])[..], &mut |_| Ok(())).is_err());
     }
 }

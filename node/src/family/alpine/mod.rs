@@ -4,16 +4,16 @@ mod apkindex;
 mod metadata;
 mod version;
 
-use super::classify::{Installer, PathMatch, is_word, strip_ending};
-use super::images::is_arch;
-use super::naming::{has_digit, strip_last_parts};
+use super::classify::{InstallerFile, PathClassification, is_alphanumeric_with, stem_before_suffix};
+use super::images::is_architecture_name;
+use super::naming::{has_digit, strip_last_hyphenated_parts};
 use super::url_path::UrlPath;
 use super::{Class, ClientTool, Distribution, FamilyRules, MagicNumber};
 
 #[derive(Debug)]
 pub(super) struct Alpine;
 
-const CLIENTS: [ClientTool; 1] = [ClientTool {
+const PACKAGE_MANAGERS: [ClientTool; 1] = [ClientTool {
     name: "apk",
     title: "apk: Alpine",
     agents: &["libfetch", "apk-tools"],
@@ -24,10 +24,10 @@ const CLIENTS: [ClientTool; 1] = [ClientTool {
 }];
 
 impl FamilyRules for Alpine {
-    fn classify(&self, place: &UrlPath<'_>) -> PathMatch {
+    fn classify(&self, place: &UrlPath<'_>) -> PathClassification {
         match place.name.as_ref() {
             "APKINDEX.tar.gz" | "Packages.adb" | "packages.adb" => Some((Class::MutableMetadata, None)),
-            name => strip_ending(name, ".apk").map(|_| (Class::Package, None)),
+            name => stem_before_suffix(name, ".apk").map(|_| (Class::Package, None)),
         }
     }
 
@@ -52,20 +52,20 @@ impl FamilyRules for Alpine {
 impl Distribution for Alpine {
     /// Recognises netboot files such as `releases/x86_64/netboot-3.20.3/vmlinuz-lts`, and the `modloop-*` kernel module
     /// images.
-    fn installer(&self, place: &UrlPath<'_>) -> Option<Installer> {
-        let is_tree = |three: &[&str]| three[0] == "releases" && is_arch(three[1]) && is_netboot(three[2]);
+    fn installer(&self, place: &UrlPath<'_>) -> Option<InstallerFile> {
+        let is_tree = |three: &[&str]| three[0] == "releases" && is_architecture_name(three[1]) && is_netboot(three[2]);
         let is_netboot = place.dirs().collect::<Vec<_>>().windows(3).any(is_tree);
-        let is_modules = place.name.strip_prefix("modloop-").is_some_and(|flavor| is_word(flavor, "-"));
-        (is_netboot || is_modules).then_some(Installer { list: None })
+        let is_modules = place.name.strip_prefix("modloop-").is_some_and(|flavor| is_alphanumeric_with(flavor, "-"));
+        (is_netboot || is_modules).then_some(InstallerFile { list: None })
     }
 
-    fn ignored_parameter(&self, _: &UrlPath<'_>) -> Option<&'static str> {
+    fn query_parameter_ignored_in_cache_key(&self, _: &UrlPath<'_>) -> Option<&'static str> {
         None
     }
 
     /// Extracts the name and architecture from `ARCH/NAME-VERSION-rRELEASE.apk`.
     fn package_name<'f>(&self, dir: &'f str, file: &'f str) -> Option<(&'f str, &'f str)> {
-        Some((strip_last_parts(file.strip_suffix(".apk")?, 2)?, dir))
+        Some((strip_last_hyphenated_parts(file.strip_suffix(".apk")?, 2)?, dir))
     }
 
     fn url_patterns(&self) -> &'static [&'static str] {
@@ -73,10 +73,10 @@ impl Distribution for Alpine {
     }
 
     fn clients(&self) -> &'static [ClientTool] {
-        &CLIENTS
+        &PACKAGE_MANAGERS
     }
 }
 
 fn is_netboot(dir: &str) -> bool {
-    dir == "netboot" || dir.strip_prefix("netboot-").is_some_and(|version| is_word(version, "._"))
+    dir == "netboot" || dir.strip_prefix("netboot-").is_some_and(|version| is_alphanumeric_with(version, "._"))
 }

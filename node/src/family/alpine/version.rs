@@ -9,8 +9,8 @@ pub(super) fn compare(a: &str, b: &str) -> Ordering {
     tokenise(a.as_bytes()).cmp(tokenise(b.as_bytes()))
 }
 
-/// Returns whether `version` satisfies the bound. The `~` operator matches versions that start with the bound's
-/// components.
+/// Returns whether `version` satisfies a dependency's version constraint, which consists of `comparison` and `bound`.
+/// Alpine's `~` operator matches versions that start with the components of `bound`.
 pub(super) fn satisfies(version: Option<&str>, comparison: Comparison, bound: &str) -> bool {
     version.is_some_and(|version| match comparison {
         Comparison::BeginsWith => {
@@ -27,7 +27,7 @@ pub(super) fn satisfies(version: Option<&str>, comparison: Comparison, bound: &s
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum VersionToken<'v> {
     PreRelease(usize),
-    /// The text is not a valid version from here on, and the rest is ignored.
+    /// Marks the point at which the version string becomes invalid. The rest of the string is ignored.
     Invalid,
     End,
     Revision(Number<'v>),
@@ -46,8 +46,8 @@ enum Digits<'v> {
     Number(Number<'v>),
 }
 
-const PRE_RELEASES: [&[u8]; 4] = [b"alpha", b"beta", b"pre", b"rc"];
-const POST_RELEASES: [&[u8]; 5] = [b"cvs", b"svn", b"git", b"hg", b"p"];
+const PRE_RELEASE_SUFFIXES: [&[u8]; 4] = [b"alpha", b"beta", b"pre", b"rc"];
+const POST_RELEASE_SUFFIXES: [&[u8]; 5] = [b"cvs", b"svn", b"git", b"hg", b"p"];
 
 /// The kinds of version component, in the order in which they must appear in a version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -74,7 +74,8 @@ fn tokenise(mut text: &[u8]) -> impl Iterator<Item = VersionToken<'_>> {
     })
 }
 
-/// Parses the next component and returns it with the new stage. Returns `None` if the text is not valid at this stage.
+/// Parses the next component of a version string, and returns it with the parser's new stage. Returns `None` if the
+/// text cannot follow the components that have been parsed so far.
 fn next_token<'v>(text: &mut &'v [u8], stage: ParseStage) -> Option<(VersionToken<'v>, ParseStage)> {
     let first = text.first().copied();
     let mut rest = text.get(1..).unwrap_or_default();
@@ -97,8 +98,8 @@ fn next_token<'v>(text: &mut &'v [u8], stage: ParseStage) -> Option<(VersionToke
         Some(b'_') if (ParseStage::Digits..=ParseStage::SuffixNumber).contains(&stage) => {
             let suffix = take_while(&mut rest, u8::is_ascii_lowercase);
             let at = |known: &[&[u8]]| known.iter().position(|known| *known == suffix);
-            let token = at(&PRE_RELEASES).map(VersionToken::PreRelease);
-            (token.or_else(|| at(&POST_RELEASES).map(VersionToken::PostRelease))?, ParseStage::Suffix)
+            let token = at(&PRE_RELEASE_SUFFIXES).map(VersionToken::PreRelease);
+            (token.or_else(|| at(&POST_RELEASE_SUFFIXES).map(VersionToken::PostRelease))?, ParseStage::Suffix)
         }
         Some(b'~') if (ParseStage::Digits..ParseStage::Commit).contains(&stage) => {
             match take_while(&mut rest, u8::is_ascii_hexdigit) {

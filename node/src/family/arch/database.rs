@@ -6,11 +6,11 @@
 use std::io::{self, BufRead, Read};
 
 use crate::content::{Algorithm, Digest};
-use crate::family::package::{Package, Relations, checked_path, checked_value, invalid_data};
+use crate::family::package::{Package, Relations, check_value_length, invalid_data, normalise_safe_path};
 use crate::family::tar;
 
 /// Maximum size of one package's `desc` file, in bytes.
-const DESC_MAX: u64 = 1024 * 1024;
+const DESC_FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 pub(super) fn read_packages(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
     let mut bytes = Vec::new();
@@ -19,12 +19,12 @@ pub(super) fn read_packages(input: impl BufRead, each: &mut dyn FnMut(Package) -
             return Ok(());
         }
         bytes.clear();
-        content.take(DESC_MAX + 1).read_to_end(&mut bytes)?;
-        if bytes.len() as u64 > DESC_MAX {
+        content.take(DESC_FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+        if bytes.len() as u64 > DESC_FILE_BYTES_MAX {
             return Err(invalid_data(format!("{path:?} exceeds the size limit for a package description")));
         }
-        // Decode lossily, because packager names can be in any encoding.
-        match parse_desc(&String::from_utf8_lossy(&bytes)).map_err(|e| invalid_data(format!("{path:?}: {e}")))? {
+        // Replace invalid UTF-8 instead of failing, because packager names can be in any encoding.
+        match parse_desc_file(&String::from_utf8_lossy(&bytes)).map_err(|e| invalid_data(format!("{path:?}: {e}")))? {
             Some(package) => each(package),
             None => Ok(()),
         }
@@ -32,19 +32,19 @@ pub(super) fn read_packages(input: impl BufRead, each: &mut dyn FnMut(Package) -
 }
 
 /// Parses a `desc` file. Returns `None` if it has no valid file name or size.
-fn parse_desc(desc: &str) -> io::Result<Option<Package>> {
+fn parse_desc_file(desc: &str) -> io::Result<Option<Package>> {
     let field = |name: &str| {
         let mut lines = desc.lines().map(str::trim_end);
         lines.find(|line| *line == name).map(|_| lines.take_while(|line| !line.is_empty()))
     };
-    let value = |name| checked_value(field(name).and_then(|mut values| values.next()).unwrap_or_default());
+    let value = |name| check_value_length(field(name).and_then(|mut values| values.next()).unwrap_or_default());
     let values = |name| field(name).map(|values| values.collect::<Vec<_>>().join("\n")).unwrap_or_default();
     let path = value("%FILENAME%")?;
     if path.is_empty() {
         return Ok(None);
     }
-    // Skip an invalid entry instead of rejecting the whole database.
-    let (Ok(size), Ok(path)) = (value("%CSIZE%")?.parse(), checked_path(path)) else { return Ok(None) };
+    // Skip a package with an invalid size or path instead of rejecting the whole pacman database.
+    let (Ok(size), Ok(path)) = (value("%CSIZE%")?.parse(), normalise_safe_path(path)) else { return Ok(None) };
     let digest = Digest::from_hex(Algorithm::Sha256, value("%SHA256SUM%")?);
     Ok(Some(Package {
         path,

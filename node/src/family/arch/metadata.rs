@@ -4,25 +4,25 @@ use std::cmp::Ordering;
 use std::io::{self, BufRead};
 
 use super::{Arch, database, version};
-use crate::family::listing::{Listing, RepositoryDirs, release_number};
-use crate::family::relation::{Comparison, Dependency, Relation, joined_relation};
+use crate::family::listing::{Listing, RepositoryDirs, find_release_number};
+use crate::family::relation::{Comparison, Dependency, Relation, parse_unspaced_relation};
 use crate::family::{MetadataFormat, Package, SignatureLocation};
 use crate::os::clock::Timestamp;
 
 impl MetadataFormat for Arch {
-    fn format_tag(&self) -> u8 {
+    fn on_disk_format_byte(&self) -> u8 {
         b'a'
     }
 
-    fn dirs_for_top_level<'u>(&self, dir: &'u str, name: &str) -> Option<RepositoryDirs<'u>> {
-        name.strip_suffix(".db").is_some_and(|name| !name.is_empty()).then(|| RepositoryDirs::all(dir))
+    fn dirs_covered_by_metadata_file<'u>(&self, dir: &'u str, name: &str) -> Option<RepositoryDirs<'u>> {
+        name.strip_suffix(".db").is_some_and(|name| !name.is_empty()).then(|| RepositoryDirs::from_single_dir(dir))
     }
 
-    fn allows_paths_from_parent(&self) -> bool {
+    fn allows_package_paths_from_parent_dir(&self) -> bool {
         false
     }
 
-    fn top_level_reader(&self) -> Option<fn(&[u8]) -> io::Result<Listing>> {
+    fn top_level_metadata_parser(&self) -> Option<fn(&[u8]) -> io::Result<Listing>> {
         None
     }
 
@@ -52,11 +52,11 @@ impl MetadataFormat for Arch {
 
     /// Parses one dependency per line, such as `a>=1`.
     fn parse_dependencies<'t>(&self, text: &'t str) -> Vec<Dependency<'t>> {
-        text.lines().filter_map(joined_relation).map(Dependency::from).collect()
+        text.lines().filter_map(parse_unspaced_relation).map(Dependency::from).collect()
     }
 
     fn parse_provides<'t>(&self, text: &'t str) -> Vec<Relation<'t>> {
-        text.lines().filter_map(joined_relation).collect()
+        text.lines().filter_map(parse_unspaced_relation).collect()
     }
 
     fn is_arch_independent(&self, arch: &str) -> bool {
@@ -95,7 +95,7 @@ impl MetadataFormat for Arch {
     }
 
     fn release_name(&self, dirs: &[&str]) -> Option<String> {
-        release_number(dirs)
+        find_release_number(dirs)
     }
 
     fn name_in_cache(&self, _: &Package) -> Option<String> {

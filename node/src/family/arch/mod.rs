@@ -4,16 +4,16 @@ mod database;
 mod metadata;
 mod version;
 
-use super::classify::{Installer, PathMatch, strip_ending};
-use super::images::is_arch;
-use super::naming::{has_digit, strip_last_parts};
+use super::classify::{InstallerFile, PathClassification, stem_before_suffix};
+use super::images::is_architecture_name;
+use super::naming::{has_digit, strip_last_hyphenated_parts};
 use super::url_path::UrlPath;
 use super::{Class, ClientTool, Distribution, FamilyRules, MagicNumber};
 
 #[derive(Debug)]
 pub(super) struct Arch;
 
-const CLIENTS: [ClientTool; 1] = [ClientTool {
+const PACKAGE_MANAGERS: [ClientTool; 1] = [ClientTool {
     name: "pacman",
     title: "pacman: Arch",
     agents: &["pacman"],
@@ -25,17 +25,17 @@ const CLIENTS: [ClientTool; 1] = [ClientTool {
 }];
 
 impl FamilyRules for Arch {
-    fn classify(&self, place: &UrlPath<'_>) -> PathMatch {
+    fn classify(&self, place: &UrlPath<'_>) -> PathClassification {
         let name = place.name.strip_suffix(".sig").unwrap_or(&place.name);
         // These are the compression suffixes that makepkg can produce (makepkg.conf(5), PKGEXT and DBEXT).
         let stem = ["", ".gz", ".bz2", ".xz", ".zst", ".lrz", ".lzo", ".Z", ".lz4", ".lz"]
             .iter()
-            .find_map(|kind| strip_ending(name, kind)?.strip_suffix(".tar"));
-        if stem.and_then(|stem| strip_ending(stem, ".pkg")).is_some() {
+            .find_map(|kind| stem_before_suffix(name, kind)?.strip_suffix(".tar"));
+        if stem.and_then(|stem| stem_before_suffix(stem, ".pkg")).is_some() {
             return Some((Class::Package, None));
         }
         let database = stem.unwrap_or(name);
-        (strip_ending(database, ".db").or(strip_ending(database, ".files")).is_some())
+        (stem_before_suffix(database, ".db").or(stem_before_suffix(database, ".files")).is_some())
             .then_some((Class::MutableMetadata, None))
     }
 
@@ -57,19 +57,22 @@ impl FamilyRules for Arch {
 }
 
 impl Distribution for Arch {
-    /// Recognises the files of an installation medium built by `archiso`, which mirrors also offer unpacked.
-    fn installer(&self, place: &UrlPath<'_>) -> Option<Installer> {
+    /// Recognises the files of an installation medium built by `archiso`, which mirrors offer as individual files as
+    /// well as in the ISO image.
+    fn installer(&self, place: &UrlPath<'_>) -> Option<InstallerFile> {
         let (name, dirs) = (place.name.as_ref(), place.dirs().collect::<Vec<_>>());
         let is_root = || name.starts_with("airootfs.");
         match &*dirs {
-            [.., "arch", "boot"] => strip_ending(name, "-ucode.img").map(|_| Installer { list: None }),
-            [.., "arch", "boot", arch] if is_arch(arch) => Some(Installer { list: None }),
-            [.., "arch", arch] if is_arch(arch) && is_root() => Some(Installer { list: Some(("airootfs.sha512", 0)) }),
+            [.., "arch", "boot"] => stem_before_suffix(name, "-ucode.img").map(|_| InstallerFile { list: None }),
+            [.., "arch", "boot", arch] if is_architecture_name(arch) => Some(InstallerFile { list: None }),
+            [.., "arch", arch] if is_architecture_name(arch) && is_root() => {
+                Some(InstallerFile { list: Some(("airootfs.sha512", 0)) })
+            }
             _ => None,
         }
     }
 
-    fn ignored_parameter(&self, _: &UrlPath<'_>) -> Option<&'static str> {
+    fn query_parameter_ignored_in_cache_key(&self, _: &UrlPath<'_>) -> Option<&'static str> {
         None
     }
 
@@ -77,7 +80,7 @@ impl Distribution for Arch {
     fn package_name<'f>(&self, _: &'f str, file: &'f str) -> Option<(&'f str, &'f str)> {
         let (stem, compression) = file.split_once(".pkg.tar")?;
         let (rest, arch) = stem.rsplit_once('-').filter(|_| !compression.ends_with(".sig"))?;
-        Some((strip_last_parts(rest, 2)?, arch))
+        Some((strip_last_hyphenated_parts(rest, 2)?, arch))
     }
 
     fn url_patterns(&self) -> &'static [&'static str] {
@@ -88,6 +91,6 @@ impl Distribution for Arch {
     }
 
     fn clients(&self) -> &'static [ClientTool] {
-        &CLIENTS
+        &PACKAGE_MANAGERS
     }
 }

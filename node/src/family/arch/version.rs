@@ -3,19 +3,22 @@
 use std::cmp::Ordering;
 
 use crate::family::relation::Comparison;
-use crate::family::version::{Evr, Number, take_while};
+use crate::family::version::{EpochVersionRelease, Number, take_while};
 
 pub(super) fn compare(a: &str, b: &str) -> Ordering {
-    Evr::parse(a).compare(&Evr::parse(b), compare_part)
+    EpochVersionRelease::parse(a).compare(&EpochVersionRelease::parse(b), compare_version_part)
 }
 
 pub(super) fn satisfies(version: Option<&str>, comparison: Comparison, bound: &str) -> bool {
     version.is_some_and(|version| {
-        comparison.accepts(Evr::parse(version).compare_ignoring_missing_release(&Evr::parse(bound), compare_part))
+        comparison.accepts(
+            EpochVersionRelease::parse(version)
+                .compare_ignoring_missing_release(&EpochVersionRelease::parse(bound), compare_version_part),
+        )
     })
 }
 
-fn compare_part(a: &[u8], b: &[u8]) -> Ordering {
+fn compare_version_part(a: &[u8], b: &[u8]) -> Ordering {
     tokenise(a).cmp(tokenise(b))
 }
 
@@ -26,14 +29,14 @@ enum VersionToken<'v> {
     Letters(&'v [u8]),
     End,
     Part {
-        /// The number of separator bytes before this component. More separators sort as newer.
+        /// The number of separator bytes before this component. A version with more separators is considered newer.
         separators: usize,
-        run: Segment<'v>,
+        run: AlphanumericRun<'v>,
     },
 }
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Segment<'v> {
+enum AlphanumericRun<'v> {
     Letters(&'v [u8]),
     Number(Number<'v>),
 }
@@ -51,14 +54,14 @@ fn tokenise(mut text: &[u8]) -> impl Iterator<Item = VersionToken<'_>> {
                 VersionToken::End
             }
             [b'0'..=b'9', ..] => {
-                let run = Segment::Number(Number::from_digits(take_while(&mut text, u8::is_ascii_digit)));
+                let run = AlphanumericRun::Number(Number::from_digits(take_while(&mut text, u8::is_ascii_digit)));
                 VersionToken::Part { separators, run }
             }
             _ => {
                 let letters = take_while(&mut text, u8::is_ascii_alphabetic);
                 match separators {
                     0 => VersionToken::Letters(letters),
-                    _ => VersionToken::Part { separators, run: Segment::Letters(letters) },
+                    _ => VersionToken::Part { separators, run: AlphanumericRun::Letters(letters) },
                 }
             }
         })

@@ -1,7 +1,7 @@
 //! Container images, as served by registries (OCI Distribution Specification). An image consists of blobs and a
 //! manifest that lists them. Both are addressed by digest. A tag is a mutable name for a manifest.
 
-use super::classify::PathMatch;
+use super::classify::PathClassification;
 use super::url_path::UrlPath;
 use super::{Class, Distribution, FamilyRules, MagicNumber, RegistryPath, ResourceKind};
 
@@ -9,9 +9,9 @@ use super::{Class, Distribution, FamilyRules, MagicNumber, RegistryPath, Resourc
 pub(super) struct Containers;
 
 impl FamilyRules for Containers {
-    /// Classifies the registry paths that contain a digest. Manifests requested by tag are not cached by URL, because
-    /// the `registries` module resolves the tag on each request.
-    fn classify(&self, place: &UrlPath<'_>) -> PathMatch {
+    /// Classifies the container registry paths that contain a digest. Manifests requested by tag are not cached by URL,
+    /// because the `registries` module resolves the tag on each request.
+    fn classify(&self, place: &UrlPath<'_>) -> PathClassification {
         place.dirs().next().filter(|first| *first == "v2" && place.parameters().next().is_none())?;
         let path = place.path();
         let content = RegistryPath::parse(&path)?;

@@ -4,34 +4,36 @@ use std::cmp::Ordering;
 use std::io::{self, BufRead};
 
 use super::{Deb, packages, relation, release, version};
-use crate::family::listing::{Listing, RepositoryDirs, dir_stem, release_number};
+use crate::family::listing::{Listing, RepositoryDirs, find_release_number, name_before_hyphen};
 use crate::family::relation::{Comparison, Dependency, Relation};
 use crate::family::{MetadataFormat, Package, SignatureLocation};
 use crate::os::clock::Timestamp;
 
 impl MetadataFormat for Deb {
-    fn format_tag(&self) -> u8 {
+    fn on_disk_format_byte(&self) -> u8 {
         b'd'
     }
 
     /// Returns the repository's directories if `name` is a top-level `Release` or `InRelease`. Package paths are
     /// relative to the parent of `dists`, or in a flat repository to the directory of `Release`.
-    fn dirs_for_top_level<'u>(&self, dir: &'u str, name: &str) -> Option<RepositoryDirs<'u>> {
+    fn dirs_covered_by_metadata_file<'u>(&self, dir: &'u str, name: &str) -> Option<RepositoryDirs<'u>> {
         let packages = dir.rfind("/dists/").map(|at| &dir[..at]);
-        // `dists/SUITE/main/binary-amd64/Release` is not top-level metadata. It only describes the index next to it.
+        // `dists/SUITE/main/binary-amd64/Release` is not top-level metadata. It only describes the package index in the
+        // same directory.
         let is_part =
             packages.is_some() && dir.rsplit('/').next().is_some_and(|it| it.starts_with("binary-") || it == "source");
         (matches!(name, "InRelease" | "Release") && !is_part)
             .then_some(RepositoryDirs { files: dir, packages: packages.unwrap_or(dir) })
     }
 
-    /// Returns `true`: for the source `deb URL binary/`, a flat repository's index lists the file `a.deb` in its own
-    /// directory as `binary/a.deb`.
-    fn allows_paths_from_parent(&self) -> bool {
+    /// Returns `true`, because package paths in a flat repository can start above the directory of the package index.
+    /// With the apt source `deb URL binary/`, the index `binary/Packages` lists the package `a.deb` next to it as
+    /// `binary/a.deb`.
+    fn allows_package_paths_from_parent_dir(&self) -> bool {
         true
     }
 
-    fn top_level_reader(&self) -> Option<fn(&[u8]) -> io::Result<Listing>> {
+    fn top_level_metadata_parser(&self) -> Option<fn(&[u8]) -> io::Result<Listing>> {
         Some(release::parse_release)
     }
 
@@ -104,7 +106,7 @@ impl MetadataFormat for Deb {
     }
 
     /// Returns whether `dir` is a release name such as `noble`. Ubuntu assigns these names in alphabetical order. A
-    /// suite such as `noble-updates` is part of a release and does not count.
+    /// suite such as `noble-updates` is only a part of a release, so its name is not a release name.
     fn is_release(&self, dir: &str) -> bool {
         dir.bytes().all(|b| b.is_ascii_lowercase())
             && !matches!(dir, "devel" | "experimental" | "sid" | "testing" | "unstable")
@@ -123,8 +125,8 @@ impl MetadataFormat for Deb {
     /// Returns the suite name up to the first hyphen, such as `bookworm` for `dists/bookworm-updates`.
     fn release_name(&self, dirs: &[&str]) -> Option<String> {
         match dirs.iter().position(|dir| *dir == "dists") {
-            Some(at) => dirs.get(at + 1).map(|suite| dir_stem(suite)),
-            None => release_number(dirs),
+            Some(at) => dirs.get(at + 1).map(|suite| name_before_hyphen(suite)),
+            None => find_release_number(dirs),
         }
     }
 

@@ -6,8 +6,8 @@ mod relation;
 mod release;
 mod version;
 
-use super::classify::{Installer, PathMatch, is_word, strip_ending};
-use super::images::is_arch;
+use super::classify::{InstallerFile, PathClassification, is_alphanumeric_with, stem_before_suffix};
+use super::images::is_architecture_name;
 use super::naming::{begins_with_digit, has_digit};
 use super::url_path::UrlPath;
 use super::{Class, ClientTool, Distribution, FamilyRules, MagicNumber};
@@ -17,9 +17,9 @@ use crate::content::{Algorithm, Digest};
 pub(super) struct Deb;
 
 /// The file extensions of binary packages.
-const EXTENSIONS: [&str; 3] = [".deb", ".udeb", ".ddeb"];
+const BINARY_PACKAGE_EXTENSIONS: [&str; 3] = [".deb", ".udeb", ".ddeb"];
 
-const CLIENTS: [ClientTool; 1] = [ClientTool {
+const PACKAGE_MANAGERS: [ClientTool; 1] = [ClientTool {
     name: "apt",
     title: "apt: Debian, Ubuntu",
     agents: &["Debian APT-", "apt"],
@@ -30,15 +30,16 @@ const CLIENTS: [ClientTool; 1] = [ClientTool {
 }];
 
 impl FamilyRules for Deb {
-    fn classify(&self, place: &UrlPath<'_>) -> PathMatch {
+    fn classify(&self, place: &UrlPath<'_>) -> PathClassification {
         if place.grandparent == "by-hash" {
-            return by_hash_digest(&place.parent, &place.name).map(|digest| (Class::ImmutableMetadata, Some(digest)));
+            return parse_by_hash_digest(&place.parent, &place.name)
+                .map(|digest| (Class::ImmutableMetadata, Some(digest)));
         }
-        let package = EXTENSIONS.iter().any(|ending| strip_ending(&place.name, ending).is_some());
-        if package || is_source(place) {
+        let package = BINARY_PACKAGE_EXTENSIONS.iter().any(|ending| stem_before_suffix(&place.name, ending).is_some());
+        if package || is_source_package_file(place) {
             return Some((Class::Package, None));
         }
-        is_index(place).then_some((Class::MutableMetadata, None))
+        is_repository_metadata(place).then_some((Class::MutableMetadata, None))
     }
 
     fn has_reliable_digests_in_names(&self) -> bool {
@@ -46,12 +47,12 @@ impl FamilyRules for Deb {
     }
 
     fn has_version(&self, file: &str) -> Option<bool> {
-        let parts: Vec<&str> = package_stem(file)?.split('_').collect();
+        let parts: Vec<&str> = strip_package_extension(file)?.split('_').collect();
         Some(parts.get(1).is_some_and(|part| begins_with_digit(part) || parts.len() > 2 && has_digit(part)))
     }
 
     fn magic_numbers(&self) -> &'static [MagicNumber] {
-        &[(&EXTENSIONS, &[b"!<arch>\n"])]
+        &[(&BINARY_PACKAGE_EXTENSIONS, &[b"!<arch>\n"])]
     }
 
     fn distribution(&self) -> Option<&'static dyn Distribution> {
@@ -61,17 +62,17 @@ impl FamilyRules for Deb {
 
 impl Distribution for Deb {
     /// Recognises Debian installer images and netboot trees, and the boot files of Ubuntu and of live systems.
-    fn installer(&self, place: &UrlPath<'_>) -> Option<Installer> {
+    fn installer(&self, place: &UrlPath<'_>) -> Option<InstallerFile> {
         let (name, dirs) = (place.name.as_ref(), place.dirs().collect::<Vec<_>>());
-        let is_root = || strip_ending(name, ".squashfs").is_some();
+        let is_root = || stem_before_suffix(name, ".squashfs").is_some();
         let is_kernel = || ["vmlinuz", "initrd"].iter().any(|kind| name.starts_with(kind));
         // Match paths such as `installer-amd64/current/images/…`.
         let of_installer = |three: &[&str]| {
             let arch = three[0].strip_prefix("installer-");
-            arch.is_some_and(is_arch) && matches!(three[2], "images" | "legacy-images")
+            arch.is_some_and(is_architecture_name) && matches!(three[2], "images" | "legacy-images")
         };
         if let Some(at) = dirs.windows(3).position(of_installer) {
-            return Some(Installer { list: Some(("SHA256SUMS", dirs.len() - at - 3)) });
+            return Some(InstallerFile { list: Some(("SHA256SUMS", dirs.len() - at - 3)) });
         }
         let found = match &*dirs {
             [.., "casper"] => {
@@ -80,20 +81,20 @@ impl Distribution for Deb {
             [.., "live"] => is_kernel() || is_root(),
             [.., "install.amd" | "install.a64"] => is_kernel(),
             // Match paths such as `netboot/amd64/linux` and `netboot/debian-installer/amd64/pxelinux.cfg/default`.
-            _ => dirs
-                .windows(2)
-                .any(|pair| matches!(pair[0], "netboot" | "debian-installer" | "ubuntu-installer") && is_arch(pair[1])),
+            _ => dirs.windows(2).any(|pair| {
+                matches!(pair[0], "netboot" | "debian-installer" | "ubuntu-installer") && is_architecture_name(pair[1])
+            }),
         };
-        found.then_some(Installer { list: None })
+        found.then_some(InstallerFile { list: None })
     }
 
-    fn ignored_parameter(&self, _: &UrlPath<'_>) -> Option<&'static str> {
+    fn query_parameter_ignored_in_cache_key(&self, _: &UrlPath<'_>) -> Option<&'static str> {
         None
     }
 
     /// Extracts the name and architecture from `NAME_VERSION_ARCH.deb`.
     fn package_name<'f>(&self, _: &'f str, file: &'f str) -> Option<(&'f str, &'f str)> {
-        let (name, rest) = package_stem(file)?.split_once('_')?;
+        let (name, rest) = strip_package_extension(file)?.split_once('_')?;
         Some((name, rest.split_once('_')?.1))
     }
 
@@ -115,16 +116,16 @@ impl Distribution for Deb {
     }
 
     fn clients(&self) -> &'static [ClientTool] {
-        &CLIENTS
+        &PACKAGE_MANAGERS
     }
 }
 
 /// Strips the package extension from a file name. Returns `None` if the file is not a binary package.
-fn package_stem(file: &str) -> Option<&str> {
-    EXTENSIONS.iter().find_map(|ending| file.strip_suffix(ending))
+fn strip_package_extension(file: &str) -> Option<&str> {
+    BINARY_PACKAGE_EXTENSIONS.iter().find_map(|ending| file.strip_suffix(ending))
 }
 
-fn by_hash_digest(algorithm: &str, name: &str) -> Option<Digest> {
+fn parse_by_hash_digest(algorithm: &str, name: &str) -> Option<Digest> {
     let algorithm = match algorithm {
         "MD5Sum" => Algorithm::Md5,
         "SHA1" => Algorithm::Sha1,
@@ -138,82 +139,86 @@ fn by_hash_digest(algorithm: &str, name: &str) -> Option<Digest> {
 /// Recognises the files of a source package, named `NAME_VERSION…` (deb-src-control(5), dpkg-source(1)): the `.dsc`,
 /// the original tarballs and their signatures, and Debian's changes. The tarball of a native package is named like many
 /// unrelated tarballs, so it matches only under a `pool` directory.
-fn is_source(place: &UrlPath<'_>) -> bool {
+fn is_source_package_file(place: &UrlPath<'_>) -> bool {
     let name = place.name.strip_suffix(".asc").unwrap_or(&place.name);
-    let Some((_, rest)) = name.split_once('_').filter(|(package, _)| is_word(package, "+-.")) else {
+    let Some((_, rest)) = name.split_once('_').filter(|(package, _)| is_alphanumeric_with(package, "+-.")) else {
         return false;
     };
-    if let Some(version) = strip_ending(rest, ".dsc").or(strip_ending(rest, ".diff.gz")) {
-        return is_version(version);
+    if let Some(version) = stem_before_suffix(rest, ".dsc").or(stem_before_suffix(rest, ".diff.gz")) {
+        return is_debian_version(version);
     }
-    let Some((stem, _)) = rest.rsplit_once(".tar.").filter(|(_, kind)| COMPRESSIONS.contains(kind)) else {
+    let Some((stem, _)) = rest.rsplit_once(".tar.").filter(|(_, kind)| COMPRESSION_EXTENSIONS.contains(kind)) else {
         return false;
     };
-    if let Some(version) = strip_ending(stem, ".debian") {
-        return is_version(version);
+    if let Some(version) = stem_before_suffix(stem, ".debian") {
+        return is_debian_version(version);
     }
     match stem.rsplit_once(".orig") {
-        Some((version, "")) => is_version(version),
+        Some((version, "")) => is_debian_version(version),
         Some((version, component)) => {
-            is_version(version) && component.strip_prefix('-').is_some_and(|component| is_word(component, "-"))
+            is_debian_version(version)
+                && component.strip_prefix('-').is_some_and(|component| is_alphanumeric_with(component, "-"))
         }
-        None => is_version(stem) && place.dirs().any(|dir| dir == "pool"),
+        None => is_debian_version(stem) && place.dirs().any(|dir| dir == "pool"),
     }
 }
 
 /// Returns whether `text` is a version as defined in deb-version(7). File names do not include the epoch.
-fn is_version(text: &str) -> bool {
-    text.starts_with(|c: char| c.is_ascii_digit()) && is_word(text, ".+-~")
+fn is_debian_version(text: &str) -> bool {
+    text.starts_with(|c: char| c.is_ascii_digit()) && is_alphanumeric_with(text, ".+-~")
 }
 
 /// Recognises repository metadata. `Release` files and package indexes match in any directory, because flat
-/// repositories have no fixed layout. Other metadata matches only in its standard directory.
-fn is_index(place: &UrlPath<'_>) -> bool {
+/// repositories have no fixed layout. Other metadata files match only in their standard directories.
+fn is_repository_metadata(place: &UrlPath<'_>) -> bool {
     let name = place.name.as_ref();
     if matches!(name, "InRelease" | "Release" | "Release.gpg") {
         return true;
     }
     if let Some(index) = place.parent.strip_suffix(".diff") {
-        return is_patch(name) && (is_package_index(index) || is_contents(index) || is_translation(index));
+        return is_pdiff_file(name)
+            && (is_package_index(index) || is_contents_index(index) || is_translation_index(index));
     }
     let stem = strip_compression_suffix(name);
     is_package_index(stem)
         || match place.parent.as_ref() {
-            "i18n" => name == "Index" || is_translation(stem),
-            "dep11" => is_appstream(stem),
-            "cnf" => stem.strip_prefix("Commands-").is_some_and(|arch| is_word(arch, "-")),
-            _ => is_contents(stem) && place.dirs().any(|dir| dir == "dists"),
+            "i18n" => name == "Index" || is_translation_index(stem),
+            "dep11" => is_appstream_file(stem),
+            "cnf" => stem.strip_prefix("Commands-").is_some_and(|arch| is_alphanumeric_with(arch, "-")),
+            _ => is_contents_index(stem) && place.dirs().any(|dir| dir == "dists"),
         }
 }
 
-const COMPRESSIONS: [&str; 6] = ["gz", "xz", "bz2", "zst", "lzma", "lz4"];
+const COMPRESSION_EXTENSIONS: [&str; 6] = ["gz", "xz", "bz2", "zst", "lzma", "lz4"];
 
 fn strip_compression_suffix(name: &str) -> &str {
-    COMPRESSIONS.iter().find_map(|kind| strip_ending(name, kind)?.strip_suffix('.')).unwrap_or(name)
+    COMPRESSION_EXTENSIONS.iter().find_map(|kind| stem_before_suffix(name, kind)?.strip_suffix('.')).unwrap_or(name)
 }
 
 fn is_package_index(stem: &str) -> bool {
     matches!(stem, "Packages" | "Sources")
 }
 
-fn is_contents(stem: &str) -> bool {
-    stem.strip_prefix("Contents-").is_some_and(|arch| is_word(arch, "-"))
+fn is_contents_index(stem: &str) -> bool {
+    stem.strip_prefix("Contents-").is_some_and(|arch| is_alphanumeric_with(arch, "-"))
 }
 
-fn is_translation(stem: &str) -> bool {
-    stem.strip_prefix("Translation-").is_some_and(|language| is_word(language, "-_@"))
+fn is_translation_index(stem: &str) -> bool {
+    stem.strip_prefix("Translation-").is_some_and(|language| is_alphanumeric_with(language, "-_@"))
 }
 
 /// Recognises AppStream files such as `Components-amd64.yml`, `icons-64x64@2.tar` and `CID-Index-amd64.json`.
-fn is_appstream(stem: &str) -> bool {
+fn is_appstream_file(stem: &str) -> bool {
     let named = |first: &str, last: &str| {
-        stem.strip_prefix(first).and_then(|rest| strip_ending(rest, last)).is_some_and(|message| is_word(message, "-@"))
+        stem.strip_prefix(first)
+            .and_then(|rest| stem_before_suffix(rest, last))
+            .is_some_and(|message| is_alphanumeric_with(message, "-@"))
     };
     named("Components-", ".yml") || named("icons-", ".tar") || named("CID-Index-", ".json")
 }
 
 /// Recognises pdiff files such as `Index`, `2024-01-31-2013.12.gz` and `T-2024-01-31-2013.12-F-2024-01-25-0205.10.gz`.
-fn is_patch(name: &str) -> bool {
-    let dated = |stem: &str| stem.trim_start_matches("T-").starts_with("20") && is_word(stem, "-.");
-    name == "Index" || strip_ending(name, ".gz").is_some_and(dated)
+fn is_pdiff_file(name: &str) -> bool {
+    let dated = |stem: &str| stem.trim_start_matches("T-").starts_with("20") && is_alphanumeric_with(stem, "-.");
+    name == "Index" || stem_before_suffix(name, ".gz").is_some_and(dated)
 }

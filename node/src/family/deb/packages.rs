@@ -3,10 +3,12 @@
 use std::io::{self, BufRead, Read};
 
 use crate::content::{Algorithm, Digest};
-use crate::family::package::{Package, Relations, VALUE_MAX, checked_path, checked_value, invalid_data};
+use crate::family::package::{
+    Package, Relations, VALUE_BYTES_MAX, check_value_length, invalid_data, normalise_safe_path,
+};
 
-/// Maximum size of a field, including its continuation lines, in bytes.
-const FIELD_MAX: usize = 4 * 1024 * 1024;
+/// Maximum size of a field in a deb822 file such as `Packages`, including its continuation lines, in bytes.
+const FIELD_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// The fields that can hold a binary package's digest, in order of preference.
 const PACKAGE_DIGEST_FIELDS: [(&str, Algorithm); 4] = [
@@ -24,8 +26,8 @@ const SOURCE_FILE_FIELDS: [(&str, Algorithm); 4] = [
     ("files", Algorithm::Md5),
 ];
 
-/// The fields that the parser keeps. All other fields are skipped.
-const RELEVANT_FIELDS: [&str; 18] = [
+/// The fields of `Packages` and `Sources` that the parser keeps. All other fields are skipped.
+const PARSED_FIELD_NAMES: [&str; 18] = [
     "package",
     "version",
     "architecture",
@@ -47,7 +49,7 @@ const RELEVANT_FIELDS: [&str; 18] = [
 ];
 
 pub(super) fn read_packages(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
-    for_each_paragraph(input, &RELEVANT_FIELDS, |fields| match (fields.get("filename"), fields.get("directory")) {
+    for_each_paragraph(input, &PARSED_FIELD_NAMES, |fields| match (fields.get("filename"), fields.get("directory")) {
         (Some(path), _) => read_binary_package(fields, path, each),
         (None, Some(dir)) => read_source_package(fields, dir, each),
         (None, None) => Ok(()),
@@ -55,7 +57,7 @@ pub(super) fn read_packages(input: impl BufRead, each: &mut dyn FnMut(Package) -
 }
 
 fn read_binary_package(
-    fields: &Fields<'_>,
+    fields: &ParagraphFields<'_>,
     path: &str,
     each: &mut dyn FnMut(Package) -> io::Result<()>,
 ) -> io::Result<()> {
@@ -63,16 +65,16 @@ fn read_binary_package(
         PACKAGE_DIGEST_FIELDS.iter().find_map(|(name, algorithm)| Digest::from_hex(*algorithm, fields.get(name)?));
     // Skip a package without a digest, because its download could not be verified.
     let Some(digest) = digest else { return Ok(()) };
-    // Skip a package with an invalid path instead of rejecting the whole index.
-    let Ok(path) = checked_path(checked_value(path)?) else { return Ok(()) };
+    // Skip a package with an invalid path instead of rejecting the whole package index.
+    let Ok(path) = normalise_safe_path(check_value_length(path)?) else { return Ok(()) };
     let Some(size) = fields.get("size").and_then(|size| size.parse().ok()) else { return Ok(()) };
     let value = |name| fields.get(name).unwrap_or_default();
     let needs = ["pre-depends", "depends"].map(value);
     each(Package {
         path,
-        name: checked_value(value("package"))?.to_owned(),
-        version: checked_value(value("version"))?.to_owned(),
-        arch: checked_value(value("architecture"))?.to_owned(),
+        name: check_value_length(value("package"))?.to_owned(),
+        version: check_value_length(value("version"))?.to_owned(),
+        arch: check_value_length(value("architecture"))?.to_owned(),
         size,
         digest: Some(digest),
         relations: Relations {
@@ -84,7 +86,7 @@ fn read_binary_package(
 }
 
 fn read_source_package(
-    fields: &Fields<'_>,
+    fields: &ParagraphFields<'_>,
     dir: &str,
     each: &mut dyn FnMut(Package) -> io::Result<()>,
 ) -> io::Result<()> {
@@ -97,13 +99,13 @@ fn read_source_package(
             .zip(words.next())
             .and_then(|(digest, size)| Some((Digest::from_hex(*algorithm, digest)?, size.parse().ok()?)));
         let (Some((digest, size)), Some(name)) = (checksum, words.next()) else {
-            return Err(invalid_data(format!("the line {line:?} is not a valid file entry")));
+            return Err(invalid_data(format!("the line {line:?} in Sources is not of the form DIGEST SIZE NAME")));
         };
-        let Ok(path) = checked_path(checked_value(&format!("{dir}/{name}"))?) else { continue };
+        let Ok(path) = normalise_safe_path(check_value_length(&format!("{dir}/{name}"))?) else { continue };
         each(Package {
             path,
-            name: checked_value(fields.get("package").unwrap_or_default())?.to_owned(),
-            version: checked_value(fields.get("version").unwrap_or_default())?.to_owned(),
+            name: check_value_length(fields.get("package").unwrap_or_default())?.to_owned(),
+            version: check_value_length(fields.get("version").unwrap_or_default())?.to_owned(),
             arch: "source".to_owned(),
             size,
             digest: Some(digest),
@@ -113,39 +115,39 @@ fn read_source_package(
     Ok(())
 }
 
-/// The requested fields of one paragraph, looked up by lower-case name.
-pub(super) struct Fields<'w> {
+/// The values of selected fields from one paragraph of a deb822 file. Values are looked up by lower-case field name.
+pub(super) struct ParagraphFields<'w> {
     names: &'w [&'static str],
     values: Vec<Option<String>>,
 }
 
-impl Fields<'_> {
+impl ParagraphFields<'_> {
     /// Returns the value of a field, with any continuation lines joined by line feeds.
     pub(super) fn get(&self, name: &str) -> Option<&str> {
         self.names.iter().position(|each| *each == name).and_then(|index| self.values[index].as_deref())
     }
 }
 
-/// Calls `each` for every paragraph, keeping only the fields in `wanted`.
+/// Calls `each` for every paragraph of a deb822 file, keeping only the fields in `wanted`.
 ///
 /// # Errors
 /// Fails if a line is neither a field nor a continuation, if a kept value is not UTF-8, or if a field exceeds
-/// `FIELD_MAX`.
+/// `FIELD_BYTES_MAX`.
 pub(super) fn for_each_paragraph(
     mut input: impl BufRead,
     wanted: &[&'static str],
-    mut each: impl FnMut(&Fields<'_>) -> io::Result<()>,
+    mut each: impl FnMut(&ParagraphFields<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
-    let mut fields = Fields { names: wanted, values: vec![None; wanted.len()] };
+    let mut fields = ParagraphFields { names: wanted, values: vec![None; wanted.len()] };
     let (mut line, mut number) = (Vec::new(), 0u64);
     let mut current: Option<usize> = None;
     let mut is_inside = false;
     loop {
         line.clear();
-        let read = input.by_ref().take(FIELD_MAX as u64).read_until(b'\n', &mut line)?;
+        let read = input.by_ref().take(FIELD_BYTES_MAX as u64).read_until(b'\n', &mut line)?;
         number += 1;
-        if read == FIELD_MAX {
-            return Err(invalid_data(format!("line {number} is too long")));
+        if read == FIELD_BYTES_MAX {
+            return Err(invalid_data(format!("line {number} of the metadata file is too long")));
         }
         let text = line.trim_ascii_end();
         if text.is_empty() && is_inside {
@@ -167,7 +169,7 @@ pub(super) fn for_each_paragraph(
                         "line {number} is a continuation line without a preceding field"
                     )));
                 };
-                if value.len() + rest.len() >= FIELD_MAX {
+                if value.len() + rest.len() >= FIELD_BYTES_MAX {
                     return Err(invalid_data(format!("the field at line {number} is too long")));
                 }
                 value.push('\n');
@@ -176,8 +178,9 @@ pub(super) fn for_each_paragraph(
                 );
             }
             _ => {
-                let colon = text.iter().position(|b| *b == b':').filter(|colon| (1..VALUE_MAX).contains(colon));
-                let colon = colon.ok_or_else(|| invalid_data(format!("line {number} is not a valid field")))?;
+                let colon = text.iter().position(|b| *b == b':').filter(|colon| (1..VALUE_BYTES_MAX).contains(colon));
+                let colon =
+                    colon.ok_or_else(|| invalid_data(format!("line {number} is not of the form `Field: value`")))?;
                 let (name, value) = (&text[..colon], text[colon + 1..].trim_ascii());
                 is_inside = true;
                 current = wanted.iter().position(|wanted| name.eq_ignore_ascii_case(wanted.as_bytes()));

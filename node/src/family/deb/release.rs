@@ -32,19 +32,20 @@ pub(super) fn parse_release(bytes: &[u8]) -> io::Result<Listing> {
                     Some(ExpectedChecksum { digest: Digest::from_hex(by, digest)?, size: Some(size.parse().ok()?) })
                 });
                 let (Some(checksum), Some(path)) = (checksum, words.next()) else {
-                    return Err(invalid_data(format!("the line {line:?} is not a valid file entry")));
+                    return Err(invalid_data(format!("the line {line:?} in Release is not DIGEST SIZE PATH")));
                 };
-                // Skip the installer's `SHA256SUMS`, which is top-level metadata itself: clients request it without reading
-                // `Release`. Also skip an entry for `Release` itself. `apt-ftparchive release . > Release` creates one,
+                // Skip the installer's `SHA256SUMS`, which clients request without reading `Release` first. Also skip
+                // an entry in which `Release` lists itself. `apt-ftparchive release . > Release` creates such an entry,
                 // with the digest of the half-written file.
                 let path = normalise_path(path);
                 if path.ends_with("SUMS") || matches!(&*path, "Release" | "InRelease" | "Release.gpg") {
                     continue;
                 }
                 let is_list = is_package_index(&path);
-                listing.add(path, checksum, is_list)?;
+                listing.add_file(path, checksum, is_list)?;
             }
-            // Clients can request a package index by any of its digests, so record the other algorithms too.
+            // Clients can request a package index by any of its digests, so also record its digests in the less
+            // preferred algorithms.
             for (name, by) in DIGEST_FIELDS.iter().filter(|(_, other)| *other != by) {
                 for line in fields.get(name).unwrap_or_default().lines() {
                     let words: Vec<&str> = line.split_ascii_whitespace().collect();
@@ -90,7 +91,7 @@ mod tests {
     fn release_with_only_sha512_provides_index_digests() {
         let text = format!("Suite: s\nSHA512:\n {} 5 main/binary-amd64/Packages.bz2\n", "b".repeat(128));
         let listing = parse_release(text.as_bytes()).unwrap();
-        let algorithms: Vec<_> = listing.digests().map(Digest::algorithm).collect();
+        let algorithms: Vec<_> = listing.package_index_digests().map(Digest::algorithm).collect();
         assert_eq!(algorithms, [Algorithm::Sha512]);
     }
 

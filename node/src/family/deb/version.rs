@@ -2,22 +2,22 @@
 
 use std::cmp::Ordering;
 
-use crate::family::version::{Evr, Number, take_while};
+use crate::family::version::{EpochVersionRelease, Number, take_while};
 
 /// Compares two versions. A missing revision is treated as `0`.
 pub(super) fn compare(a: &str, b: &str) -> Ordering {
     let [a, b] = [a, b].map(|text| {
-        let mut evr = Evr::parse(text);
+        let mut evr = EpochVersionRelease::parse(text);
         evr.release = evr.release.or(Some(b""));
         evr
     });
-    a.compare(&b, compare_part)
+    a.compare(&b, compare_version_part)
 }
 
 /// Compares alternating runs of non-digits and digits. Among non-digits, a tilde sorts before the end of the run, and
 /// letters sort before all other characters.
-fn compare_part(mut a: &[u8], mut b: &[u8]) -> Ordering {
-    fn split_segments(text: &[u8]) -> impl Iterator<Item = (u8, u8)> {
+fn compare_version_part(mut a: &[u8], mut b: &[u8]) -> Ordering {
+    fn character_sort_keys(text: &[u8]) -> impl Iterator<Item = (u8, u8)> {
         let rank = |b: &u8| match b {
             b'~' => (0, 0),
             b if b.is_ascii_alphabetic() => (2, *b),
@@ -27,7 +27,8 @@ fn compare_part(mut a: &[u8], mut b: &[u8]) -> Ordering {
     }
     while !(a.is_empty() && b.is_empty()) {
         let is_word = |b: &u8| !b.is_ascii_digit();
-        let order = split_segments(take_while(&mut a, is_word)).cmp(split_segments(take_while(&mut b, is_word)));
+        let order =
+            character_sort_keys(take_while(&mut a, is_word)).cmp(character_sort_keys(take_while(&mut b, is_word)));
         let order = order.then_with(|| {
             Number::from_digits(take_while(&mut a, u8::is_ascii_digit))
                 .cmp(&Number::from_digits(take_while(&mut b, u8::is_ascii_digit)))

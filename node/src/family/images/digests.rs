@@ -1,6 +1,6 @@
 //! Parses checksum files: the `[checksums]` section of `.treeinfo`, and files such as `SHA256SUMS` and `CHECKSUM` in
-//! the format of sha256sum(1) or BSD's `sha256`. They are used only for installers and images, because the checksums of
-//! packages and package indexes come from the repository's own metadata.
+//! the format of sha256sum(1) or BSD's `sha256`. These files are used only to verify installer files and disk images,
+//! because the checksums of packages and package indexes come from the repository's own metadata.
 //!
 //! A file with any unrecognised line is rejected as a whole. So is a file with a byte order mark or carriage returns,
 //! which sha256sum would treat as part of a digest or a file name.
@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use crate::content::{Digest, Url};
-use crate::family::package::{checked_path, invalid_data, parse_algorithm};
+use crate::family::package::{invalid_data, normalise_safe_path, parse_algorithm};
 use crate::family::{ExpectedChecksum, classify};
 
 /// Expected checksums, keyed by path relative to the directory of the checksum file.
@@ -18,18 +18,18 @@ type FileDigests = BTreeMap<String, ExpectedChecksum>;
 /// Parses the `[checksums]` section of `.treeinfo`, which is an INI file.
 pub(crate) fn parse_treeinfo(text: &str) -> io::Result<FileDigests> {
     let (mut files, mut section) = (FileDigests::new(), None);
-    for line in content_lines(text) {
+    for line in non_comment_lines(text) {
         if let Some(head) = line.strip_prefix('[') {
-            section = Some(head.strip_suffix(']').ok_or_else(|| invalid_line(line))?);
+            section = Some(head.strip_suffix(']').ok_or_else(|| invalid_line_error(line))?);
         } else if section == Some("checksums") {
             let value = line.split_once('=').and_then(|(path, value)| {
                 let (by, hex) = value.trim().split_once(':')?;
                 Some((path.trim(), Digest::from_hex(parse_algorithm(by)?, hex)?))
             });
-            let (path, digest) = value.ok_or_else(|| invalid_line(line))?;
-            add_digest(&mut files, path, digest)?;
+            let (path, digest) = value.ok_or_else(|| invalid_line_error(line))?;
+            add_file_digest(&mut files, path, digest)?;
         } else if section.is_none() {
-            return Err(invalid_line(line));
+            return Err(invalid_line_error(line));
         }
     }
     Ok(files)
@@ -38,15 +38,16 @@ pub(crate) fn parse_treeinfo(text: &str) -> io::Result<FileDigests> {
 /// Parses `SHA256SUMS` or a similar file in GNU or BSD format.
 pub(crate) fn parse_checksum_file(text: &str) -> io::Result<FileDigests> {
     let mut files = FileDigests::new();
-    for line in content_lines(text) {
-        let (digest, path) = parse_gnu_line(line).or_else(|| parse_bsd_line(line)).ok_or_else(|| invalid_line(line))?;
-        add_digest(&mut files, path, digest)?;
+    for line in non_comment_lines(text) {
+        let (digest, path) =
+            parse_gnu_line(line).or_else(|| parse_bsd_line(line)).ok_or_else(|| invalid_line_error(line))?;
+        add_file_digest(&mut files, path, digest)?;
     }
     Ok(files)
 }
 
 /// Returns the lines of `text`, except comments and empty lines.
-fn content_lines(text: &str) -> impl Iterator<Item = &str> {
+fn non_comment_lines(text: &str) -> impl Iterator<Item = &str> {
     text.split('\n').filter(|line| !line.is_empty() && !line.starts_with(['#', ';']))
 }
 
@@ -63,8 +64,8 @@ fn parse_bsd_line(line: &str) -> Option<(Digest, &str)> {
     Some((Digest::from_hex(parse_algorithm(&by.to_ascii_lowercase())?, hex)?, name))
 }
 
-fn add_digest(files: &mut FileDigests, path: &str, digest: Digest) -> io::Result<()> {
-    let path = checked_path(path)?;
+fn add_file_digest(files: &mut FileDigests, path: &str, digest: Digest) -> io::Result<()> {
+    let path = normalise_safe_path(path)?;
     let named = Url::parse(&format!("http://list.invalid/{path}")).map(|url| classify(&url));
     let is_anothers = named.is_ok_and(|named| named.class.is_repository_content() && !named.is_installer);
     // A file can be listed with several digests. Keep the first digest that has a strong algorithm.
@@ -75,8 +76,8 @@ fn add_digest(files: &mut FileDigests, path: &str, digest: Digest) -> io::Result
     Ok(())
 }
 
-fn invalid_line(line: &str) -> io::Error {
-    invalid_data(format!("the line {:?} contains no digest", line.chars().take(80).collect::<String>()))
+fn invalid_line_error(line: &str) -> io::Error {
+    invalid_data(format!("invalid line in the checksum file: {:?}", line.chars().take(80).collect::<String>()))
 }
 
 #[cfg(test)]

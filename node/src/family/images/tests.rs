@@ -7,7 +7,7 @@ fn url(path: &str) -> Url {
 }
 
 /// Installer paths from real mirrors, each with its family and the path of its checksum file.
-const INSTALLERS: &[(&str, Option<Family>, Option<&str>)] = &[
+const INSTALLER_PATHS: &[(&str, Option<Family>, Option<&str>)] = &[
     // Fedora and derivatives.
     ("/f/41/x86_64/os/images/pxeboot/vmlinuz", Some(Rpm), Some("/f/41/x86_64/os/.treeinfo")),
     ("/f/41/x86_64/os/images/pxeboot/initrd.img", Some(Rpm), Some("/f/41/x86_64/os/.treeinfo")),
@@ -92,8 +92,8 @@ const INSTALLERS: &[(&str, Option<Family>, Option<&str>)] = &[
     ("/p/2024-11-19-raspios-bookworm-arm64-lite.img.xz", None, Some("/p/SHA256SUMS")),
 ];
 
-/// Paths of checksum files. `METADATA` has the related files that are metadata but not checksum files.
-const CHECKSUM_FILES: &[&str] = &[
+/// Sample paths that must be recognised as checksum files.
+const CHECKSUM_FILE_PATHS: &[&str] = &[
     "/debian/dists/bookworm/main/installer-amd64/current/images/SHA256SUMS",
     "/24.04/SHA256SUMS",
     "/cloud/bookworm/latest/SHA512SUMS",
@@ -107,7 +107,7 @@ const CHECKSUM_FILES: &[&str] = &[
     "/archlinux/iso/latest/arch/x86_64/airootfs.sha512",
 ];
 
-const METADATA: &[&str] = &[
+const OTHER_METADATA_PATHS: &[&str] = &[
     "/os/.treeinfo",
     "/os/treeinfo",
     "/oss/media.1/products",
@@ -182,7 +182,7 @@ const UNRELATED_PATHS: &[&str] = &[
 
 #[test]
 fn installer_files_are_recognised_with_their_checksum_file() {
-    for (path, family, list) in INSTALLERS {
+    for (path, family, list) in INSTALLER_PATHS {
         let got = classify(&url(path));
         assert_eq!(
             (got.class, got.family, got.is_installer, got.digest),
@@ -196,7 +196,7 @@ fn installer_files_are_recognised_with_their_checksum_file() {
 #[test]
 fn checksum_files_and_signatures_are_mutable_metadata() {
     for (path, is_list) in
-        CHECKSUM_FILES.iter().map(|path| (path, true)).chain(METADATA.iter().map(|path| (path, false)))
+        CHECKSUM_FILE_PATHS.iter().map(|path| (path, true)).chain(OTHER_METADATA_PATHS.iter().map(|path| (path, false)))
     {
         let got = classify(&url(path));
         assert_eq!((got.class, got.is_installer), (Class::MutableMetadata, false), "{path}");

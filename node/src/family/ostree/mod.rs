@@ -1,10 +1,10 @@
 //! OSTree repositories, which Flatpak and systems such as Silverblue use for updates. They consist of small files, most
-//! of which are named after their SHA-256. The signed files that describe the current state are not cached, so that a
-//! summary always matches its signature.
+//! of which are named after their SHA-256. The signed files that describe a repository's current state, such as
+//! `summary`, are not cached, so that they always match their signatures.
 
 use imirror_common::layout::{is_delta_part_number, is_ostree_delta_part, ostree_object_digest};
 
-use super::classify::PathMatch;
+use super::classify::PathClassification;
 use super::url_path::UrlPath;
 use super::{Class, Distribution, FamilyRules, MagicNumber};
 use crate::content::Algorithm;
@@ -13,7 +13,7 @@ use crate::content::Algorithm;
 pub(super) struct Ostree;
 
 impl FamilyRules for Ostree {
-    fn classify(&self, place: &UrlPath<'_>) -> PathMatch {
+    fn classify(&self, place: &UrlPath<'_>) -> PathClassification {
         if place.parameters().next().is_some() {
             return None;
         }
@@ -21,7 +21,8 @@ impl FamilyRules for Ostree {
             let is_file = digest.algorithm() == Algorithm::OstreeFile;
             return Some((if is_file { Class::Package } else { Class::ImmutableMetadata }, Some(digest)));
         }
-        // This runs for every URL, so the cheap test of the name comes first.
+        // Check the file name before the directories, because this code runs for every URL and the name check is
+        // cheaper.
         let is_part =
             is_delta_part_number(&place.name) && is_ostree_delta_part(&place.dirs().collect::<Vec<_>>(), &place.name);
         is_part.then_some((Class::Package, None))

@@ -3,7 +3,7 @@
 
 use imirror_common::layout::python_file_digest;
 
-use super::classify::{PathMatch, strip_ending};
+use super::classify::{PathClassification, stem_before_suffix};
 use super::url_path::UrlPath;
 use super::{Class, Distribution, FamilyRules, MagicNumber};
 
@@ -11,16 +11,18 @@ use super::{Class, Distribution, FamilyRules, MagicNumber};
 pub(super) struct Python;
 
 /// The file extensions of Python distribution files.
-const EXTENSIONS: [&str; 6] = [".whl", ".tar.gz", ".zip", ".tar.bz2", ".egg", ".tgz"];
+const DISTRIBUTION_FILE_EXTENSIONS: [&str; 6] = [".whl", ".tar.gz", ".zip", ".tar.bz2", ".egg", ".tgz"];
 
 /// The suffix of the file next to a wheel from which installers read its dependencies.
-const METADATA_SUFFIX: &str = ".metadata";
+const WHEEL_METADATA_SUFFIX: &str = ".metadata";
 
 impl FamilyRules for Python {
-    fn classify(&self, place: &UrlPath<'_>) -> PathMatch {
+    fn classify(&self, place: &UrlPath<'_>) -> PathClassification {
         let name = &*place.name;
-        let (file, is_metadata) = strip_ending(name, METADATA_SUFFIX).map_or((name, false), |file| (file, true));
-        let is_distributed = EXTENSIONS.iter().any(|ending| strip_ending(file, ending).is_some());
+        let (file, is_metadata) =
+            stem_before_suffix(name, WHEEL_METADATA_SUFFIX).map_or((name, false), |file| (file, true));
+        let is_distributed =
+            DISTRIBUTION_FILE_EXTENSIONS.iter().any(|ending| stem_before_suffix(file, ending).is_some());
         if !is_distributed || place.parameters().next().is_some() {
             return None;
         }
@@ -52,13 +54,13 @@ impl FamilyRules for Python {
 
 /// Returns the project that the decoded `path` of an index page, a wheel or a source archive belongs to.
 pub(super) fn project_name(path: &str) -> Option<&str> {
-    let mut segments = path.strip_suffix(METADATA_SUFFIX).unwrap_or(path).rsplit('/');
+    let mut segments = path.strip_suffix(WHEEL_METADATA_SUFFIX).unwrap_or(path).rsplit('/');
     let last_segments: [&str; 5] = std::array::from_fn(|_| segments.next().unwrap_or_default());
     match last_segments {
         ["", project, "simple", ..] => Some(project),
         [file, ..] if is_wheel(file) => file.split('-').next(),
         [file, _, _, _, "packages"] => {
-            let stem = EXTENSIONS.iter().find_map(|ending| strip_ending(file, ending))?;
+            let stem = DISTRIBUTION_FILE_EXTENSIONS.iter().find_map(|ending| stem_before_suffix(file, ending))?;
             Some(stem.rsplit_once('-')?.0)
         }
         _ => None,
@@ -67,7 +69,7 @@ pub(super) fn project_name(path: &str) -> Option<&str> {
 
 /// Recognises `NAME-VERSION-PYTHON-ABI-PLATFORM.whl`, with an optional build number after the version (PEP 427).
 fn is_wheel(file: &str) -> bool {
-    let parts: Vec<&str> = strip_ending(file, ".whl").map(|stem| stem.split('-').collect()).unwrap_or_default();
+    let parts: Vec<&str> = stem_before_suffix(file, ".whl").map(|stem| stem.split('-').collect()).unwrap_or_default();
     matches!(parts.len(), 5 | 6) && parts[1].starts_with(|c: char| c.is_ascii_digit()) && !parts.contains(&"")
 }
 

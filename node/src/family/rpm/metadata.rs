@@ -4,25 +4,25 @@ use std::cmp::Ordering;
 use std::io::{self, BufRead};
 
 use super::{Rpm, primary, relation, repomd, version};
-use crate::family::listing::{Listing, RepositoryDirs, release_number};
+use crate::family::listing::{Listing, RepositoryDirs, find_release_number};
 use crate::family::relation::{Comparison, Dependency, Relation};
 use crate::family::{MetadataFormat, Package, SignatureLocation};
 use crate::os::clock::Timestamp;
 
 impl MetadataFormat for Rpm {
-    fn format_tag(&self) -> u8 {
+    fn on_disk_format_byte(&self) -> u8 {
         b'r'
     }
 
-    fn dirs_for_top_level<'u>(&self, dir: &'u str, name: &str) -> Option<RepositoryDirs<'u>> {
-        Some(RepositoryDirs::all(dir.strip_suffix("/repodata").filter(|_| name == "repomd.xml")?))
+    fn dirs_covered_by_metadata_file<'u>(&self, dir: &'u str, name: &str) -> Option<RepositoryDirs<'u>> {
+        Some(RepositoryDirs::from_single_dir(dir.strip_suffix("/repodata").filter(|_| name == "repomd.xml")?))
     }
 
-    fn allows_paths_from_parent(&self) -> bool {
+    fn allows_package_paths_from_parent_dir(&self) -> bool {
         false
     }
 
-    fn top_level_reader(&self) -> Option<fn(&[u8]) -> io::Result<Listing>> {
+    fn top_level_metadata_parser(&self) -> Option<fn(&[u8]) -> io::Result<Listing>> {
         Some(repomd::parse_repomd)
     }
 
@@ -131,7 +131,7 @@ impl MetadataFormat for Rpm {
     }
 
     fn release_name(&self, dirs: &[&str]) -> Option<String> {
-        release_number(dirs)
+        find_release_number(dirs)
     }
 
     fn name_in_cache(&self, _: &Package) -> Option<String> {

@@ -6,9 +6,9 @@ mod relation;
 mod repomd;
 mod version;
 
-use super::classify::{Installer, PathMatch, is_word, strip_ending};
-use super::images::is_arch;
-use super::naming::{begins_with_digit, has_digit, strip_last_parts};
+use super::classify::{InstallerFile, PathClassification, is_alphanumeric_with, stem_before_suffix};
+use super::images::is_architecture_name;
+use super::naming::{begins_with_digit, has_digit, strip_last_hyphenated_parts};
 use super::url_path::UrlPath;
 use super::{Class, ClientTool, Distribution, FamilyRules, MagicNumber};
 use crate::content::Digest;
@@ -16,7 +16,7 @@ use crate::content::Digest;
 #[derive(Debug)]
 pub(super) struct Rpm;
 
-const CLIENTS: [ClientTool; 2] = [
+const PACKAGE_MANAGERS: [ClientTool; 2] = [
     ClientTool {
         name: "dnf",
         title: "dnf: Fedora, RHEL and derivatives",
@@ -39,17 +39,17 @@ const CLIENTS: [ClientTool; 2] = [
 ];
 
 impl FamilyRules for Rpm {
-    fn classify(&self, place: &UrlPath<'_>) -> PathMatch {
+    fn classify(&self, place: &UrlPath<'_>) -> PathClassification {
         if place.name.is_empty() {
-            return mirror_list(place);
+            return classify_mirror_list(place);
         }
-        if strip_ending(&place.name, ".rpm").or(strip_ending(&place.name, ".drpm")).is_some() {
+        if stem_before_suffix(&place.name, ".rpm").or(stem_before_suffix(&place.name, ".drpm")).is_some() {
             return Some((Class::Package, None));
         }
         if place.parent == "repodata" {
             return Some(classify_repodata(&place.name));
         }
-        classify_yast_file(place).or_else(|| mirror_list(place))
+        classify_yast_file(place).or_else(|| classify_mirror_list(place))
     }
 
     /// Returns `false`, because the checksum at the start of a file name in `repodata` does not always match the file's
@@ -80,34 +80,34 @@ impl FamilyRules for Rpm {
 
 impl Distribution for Rpm {
     /// Recognises files in installation trees described by `.treeinfo`, and in SUSE's trees, which use `CHECKSUMS`.
-    fn installer(&self, place: &UrlPath<'_>) -> Option<Installer> {
+    fn installer(&self, place: &UrlPath<'_>) -> Option<InstallerFile> {
         let (name, dirs) = (place.name.as_ref(), place.dirs().collect::<Vec<_>>());
         let is_kernel = || matches!(name, "vmlinuz" | "initrd.img" | "upgrade.img");
         let depth = match &*dirs {
             [.., "images", "pxeboot"] if is_kernel() => 2,
             [.., "isolinux"] if is_kernel() => 1,
-            [.., "images"] if IMAGES.contains(&name) => 1,
+            [.., "images"] if INSTALLER_IMAGE_NAMES.contains(&name) => 1,
             [.., "LiveOS"] if name == "squashfs.img" => 1,
             [.., "EFI", "BOOT"] => 2,
             [.., "EFI", "BOOT", "fonts"] => 3,
             _ => {
-                let boot = dirs.windows(2).rposition(|pair| pair[0] == "boot" && is_arch(pair[1]))?;
-                return Some(Installer { list: Some(("CHECKSUMS", dirs.len() - boot)) });
+                let boot = dirs.windows(2).rposition(|pair| pair[0] == "boot" && is_architecture_name(pair[1]))?;
+                return Some(InstallerFile { list: Some(("CHECKSUMS", dirs.len() - boot)) });
             }
         };
-        Some(Installer { list: Some((".treeinfo", depth)) })
+        Some(InstallerFile { list: Some((".treeinfo", depth)) })
     }
 
     /// Returns `countme` for a mirror list URL. Once a week, dnf adds `countme=N` to a mirror list request so that the
     /// server can count machines.
-    fn ignored_parameter(&self, place: &UrlPath<'_>) -> Option<&'static str> {
-        mirror_list(place).map(|_| "countme")
+    fn query_parameter_ignored_in_cache_key(&self, place: &UrlPath<'_>) -> Option<&'static str> {
+        classify_mirror_list(place).map(|_| "countme")
     }
 
     /// Extracts the name and architecture from `NAME-VERSION-RELEASE.ARCH.rpm`.
     fn package_name<'f>(&self, _: &'f str, file: &'f str) -> Option<(&'f str, &'f str)> {
         let (stem, arch) = file.strip_suffix(".rpm")?.rsplit_once('.')?;
-        Some((strip_last_parts(stem, 2)?, arch))
+        Some((strip_last_hyphenated_parts(stem, 2)?, arch))
     }
 
     fn url_patterns(&self) -> &'static [&'static str] {
@@ -124,11 +124,11 @@ impl Distribution for Rpm {
     }
 
     fn clients(&self) -> &'static [ClientTool] {
-        &CLIENTS
+        &PACKAGE_MANAGERS
     }
 }
 
-/// Classifies a file in `repodata`. It is immutable only if its name starts with a checksum
+/// Classifies a file in `repodata`. The file is immutable only if its name starts with a checksum
 /// (`0123…-primary.xml.zst`).
 fn classify_repodata(name: &str) -> (Class, Option<Digest>) {
     match name.split_once('-').and_then(|(checksum, _)| Digest::from_hex_by_length(checksum)) {
@@ -138,7 +138,7 @@ fn classify_repodata(name: &str) -> (Class, Option<Digest>) {
 }
 
 /// Recognises the metadata outside `repodata` that zypper and installers request.
-fn classify_yast_file(place: &UrlPath<'_>) -> PathMatch {
+fn classify_yast_file(place: &UrlPath<'_>) -> PathClassification {
     let name = place.name.as_ref();
     let signed = name.strip_suffix(".asc").or_else(|| name.strip_suffix(".key")).unwrap_or(name);
     let media = place.parent.strip_prefix("media.").is_some_and(|number| number.parse::<u8>().is_ok());
@@ -154,7 +154,7 @@ fn classify_yast_file(place: &UrlPath<'_>) -> PathMatch {
 
 /// Recognises the mirror lists that dnf requests: `/metalink?repo=…`, `/mirrorlist/RELEASE/REPO` and
 /// `/?release=…&arch=…&repo=…`.
-fn mirror_list(place: &UrlPath<'_>) -> PathMatch {
+fn classify_mirror_list(place: &UrlPath<'_>) -> PathClassification {
     let by_query = match place.name.as_ref() {
         "metalink" | "mirrorlist" | "metalink.xml" => place.has_parameter("repo"),
         "" => place.dirs().next().is_none() && ["release", "arch", "repo"].iter().all(|p| place.has_parameter(p)),
@@ -162,12 +162,12 @@ fn mirror_list(place: &UrlPath<'_>) -> PathMatch {
     };
     let release = place.dirs().skip_while(|dir| *dir != "mirrorlist").nth(1);
     let by_path = release.is_some_and(|release| release.starts_with(|c: char| c.is_ascii_digit()));
-    (by_query || by_path && is_word(&place.name, "-_")).then_some((Class::MutableMetadata, None))
+    (by_query || by_path && is_alphanumeric_with(&place.name, "-_")).then_some((Class::MutableMetadata, None))
 }
 
-/// The files in an installation tree's `images` directory. Only these names match, because websites have such
-/// directories too.
-const IMAGES: [&str; 13] = [
+/// The files in an installation tree's `images` directory. Only these names are treated as installer files, because
+/// ordinary websites also have `images` directories.
+const INSTALLER_IMAGE_NAMES: [&str; 13] = [
     "boot.iso",
     "netinst.iso",
     "install.img",

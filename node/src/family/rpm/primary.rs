@@ -7,19 +7,21 @@ use quick_xml::Reader;
 use quick_xml::events::{BytesStart, Event};
 
 use crate::content::{Algorithm, Digest};
-use crate::family::package::{Package, Relations, checked_package_path, checked_value, invalid_data, parse_algorithm};
+use crate::family::package::{
+    Package, Relations, check_value_length, invalid_data, normalise_package_path, parse_algorithm,
+};
 use crate::family::xml;
 use crate::family::xml::resolve_entity;
 
 /// Maximum nesting depth of XML elements.
-const DEPTH_MAX: usize = 32;
+const XML_DEPTH_MAX: usize = 32;
 
 /// Maximum size of one XML tag or text node, in bytes. Package descriptions can be long.
-const EVENT_MAX: usize = 4 * 1024 * 1024;
+const XML_EVENT_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// Maximum size of each of a package's relationship lists, in bytes. Further entries are dropped. Kernel packages have
-/// several hundred kilobytes.
-const RELATIONS_MAX: usize = 2 * 1024 * 1024;
+/// Maximum size in bytes of each of a package's provides, requires and recommends lists. Further entries are dropped.
+/// The lists of kernel packages reach several hundred kilobytes.
+const RELATION_LIST_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// The fields of a package that have been parsed so far.
 #[derive(Default)]
@@ -36,7 +38,7 @@ struct PartialPackage {
     section: RelationSection,
 }
 
-/// The relationship list that the parser is currently in.
+/// The XML element, such as `provides` or `requires`, whose entries the parser is currently reading.
 #[derive(Clone, Copy, Default)]
 enum RelationSection {
     Provides,
@@ -47,7 +49,7 @@ enum RelationSection {
     Other,
 }
 
-/// The element whose text is being read.
+/// The XML element whose text the parser is currently reading.
 #[derive(Clone, Copy, PartialEq)]
 enum TextElement {
     Name,
@@ -57,7 +59,7 @@ enum TextElement {
 }
 
 pub(super) fn read_packages(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
-    let mut reader = Reader::from_reader(EventLimitReader { input, remaining: EVENT_MAX });
+    let mut reader = Reader::from_reader(EventLimitReader { input, remaining: XML_EVENT_BYTES_MAX });
     let mut buffer = Vec::new();
     let mut depth = 0;
     let mut package: Option<PartialPackage> = None;
@@ -66,14 +68,14 @@ pub(super) fn read_packages(input: impl BufRead, each: &mut dyn FnMut(Package) -
     let mut is_primary = false;
     loop {
         buffer.clear();
-        reader.get_mut().remaining = EVENT_MAX;
+        reader.get_mut().remaining = XML_EVENT_BYTES_MAX;
         let at = reader.buffer_position();
         let event = reader.read_event_into(&mut buffer).map_err(|e| invalid_data(format!("at byte {at}: {e}")))?;
         let is_empty = matches!(event, Event::Empty(_));
         match event {
             Event::Start(element) | Event::Empty(element) => {
                 depth += usize::from(!is_empty);
-                if depth > DEPTH_MAX {
+                if depth > XML_DEPTH_MAX {
                     return Err(invalid_data(format!("at byte {at}: elements are nested too deeply")));
                 }
                 text = None;
@@ -89,15 +91,15 @@ pub(super) fn read_packages(input: impl BufRead, each: &mut dyn FnMut(Package) -
             }
             Event::Text(part) if text.is_some() => {
                 value.push_str(&part);
-                checked_value(&value)?;
+                check_value_length(&value)?;
             }
             Event::GeneralRef(name) if text.is_some() => {
                 value.push_str(&resolve_entity(&name).map_err(|e| invalid_data(format!("at byte {at}: {e}")))?);
-                checked_value(&value)?;
+                check_value_length(&value)?;
             }
             Event::CData(part) if text.is_some() => {
                 value.push_str(&part);
-                checked_value(&value)?;
+                check_value_length(&value)?;
             }
             Event::End(element) => {
                 depth = depth
@@ -113,8 +115,8 @@ pub(super) fn read_packages(input: impl BufRead, each: &mut dyn FnMut(Package) -
                     each(done)?;
                 }
             }
-            Event::Eof if depth > 0 => return Err(invalid_data("unexpected end of file")),
-            Event::Eof if !is_primary => return Err(invalid_data("not a valid package index")),
+            Event::Eof if depth > 0 => return Err(invalid_data("primary.xml ends before all its elements are closed")),
+            Event::Eof if !is_primary => return Err(invalid_data("primary.xml has no <metadata> element")),
             Event::Eof => return Ok(()),
             _ => {}
         }
@@ -138,7 +140,7 @@ impl<R: BufRead> Read for EventLimitReader<R> {
 impl<R: BufRead> BufRead for EventLimitReader<R> {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
         if self.remaining == 0 {
-            return Err(invalid_data("an XML construct is not terminated"));
+            return Err(invalid_data("an XML tag or text in primary.xml is too long or is not terminated"));
         }
         self.input.fill_buf()
     }
@@ -154,7 +156,7 @@ impl PartialPackage {
     fn start_element(&mut self, name: &str, element: &BytesStart<'_>) -> io::Result<Option<TextElement>> {
         let attribute = |name: &str| -> io::Result<Option<String>> {
             let value = xml::attribute_value(element, name)?;
-            value.as_deref().map_or(Ok(()), |value| checked_value(value).map(|_| ()))?;
+            value.as_deref().map_or(Ok(()), |value| check_value_length(value).map(|_| ()))?;
             Ok(value)
         };
         match name {
@@ -186,7 +188,8 @@ impl PartialPackage {
                 }
                 self.add_relation(self.section, &line);
             }
-            // `primary.xml` includes the files that packages commonly depend on. The rest are in `filelists.xml`.
+            // `primary.xml` includes the files that packages commonly depend on. All other files are listed in
+            // `filelists.xml`.
             "file" => return Ok(Some(TextElement::File)),
             _ => {}
         }
@@ -194,7 +197,8 @@ impl PartialPackage {
     }
 
     fn end_element(&mut self, text: TextElement, value: &str) {
-        // Elements inside `format` can have the same names. The first occurrence is the package's own.
+        // Keep the first `name` and `arch`, which describe the package itself. Elements inside the later `format`
+        // element can have the same tag names.
         let set = |place: &mut String| {
             if place.is_empty() {
                 value.clone_into(place);
@@ -218,7 +222,7 @@ impl PartialPackage {
             RelationSection::Recommends => &mut self.relations.recommends,
             RelationSection::Other => return,
         };
-        if !line.contains('\n') && text.len() + line.len() < RELATIONS_MAX {
+        if !line.contains('\n') && text.len() + line.len() < RELATION_LIST_BYTES_MAX {
             let separator = if text.is_empty() { "" } else { "\n" };
             text.push_str(separator);
             text.push_str(line);
@@ -229,10 +233,10 @@ impl PartialPackage {
     /// valid path.
     fn finish(self) -> io::Result<Option<Package>> {
         let (Some(path), Some(digest), false) = (self.path, self.digest, self.is_elsewhere) else { return Ok(None) };
-        // Old repositories omit the size. Such packages are skipped.
+        // Old repositories omit the package size. Such packages are skipped.
         let Some(size) = self.size else { return Ok(None) };
-        // Skip a package with an invalid path instead of rejecting the whole index.
-        let Ok(path) = checked_package_path(&path) else { return Ok(None) };
+        // Skip a package with an invalid path instead of rejecting the whole package index.
+        let Ok(path) = normalise_package_path(&path) else { return Ok(None) };
         Ok(Some(Package {
             path,
             name: self.name,
@@ -333,7 +337,7 @@ mod tests {
         for start in ["<metadata>", "<metadata><package name='", "<metadata><!--", "<metadata><package><name>", "<"] {
             let mut endless = CountingReader(start.as_bytes().chain(io::repeat(b'x')), 0);
             assert!(read_packages(io::BufReader::new(&mut endless), &mut |_| Ok(())).is_err());
-            assert!(endless.1 < 2 * EVENT_MAX, "{start}: {}", endless.1);
+            assert!(endless.1 < 2 * XML_EVENT_BYTES_MAX, "{start}: {}", endless.1);
         }
         let name = format!("<name>{}&#233;</name>", "a".repeat(4095));
         assert!(parse_packages(&package_xml(&name)).is_err(), "an overlong name is rejected");

@@ -3,10 +3,10 @@
 
 use crate::family::relation::{Comparison, Dependency, Relation};
 
-/// Maximum nesting depth of a rich dependency. `RICH_MAX` limits how many dependencies or alternatives one rich
-/// dependency can expand to.
-const RICH_DEPTH_MAX: usize = 8;
-const RICH_MAX: usize = 64;
+/// Maximum nesting depth of an RPM rich dependency such as `(a or (b and c))`.
+const RICH_DEPENDENCY_DEPTH_MAX: usize = 8;
+/// Maximum number of dependencies or alternatives to which one RPM rich dependency can expand.
+const RICH_DEPENDENCY_TERMS_MAX: usize = 64;
 
 pub(super) fn parse_dependencies(text: &str) -> Vec<Dependency<'_>> {
     text.lines().flat_map(parse_dependency).collect()
@@ -50,15 +50,17 @@ fn parse_rich_dependency<'t>(text: &mut &'t str, depth: usize) -> Option<Vec<Dep
         let right = parse_operand(text, depth)?;
         match operator {
             "and" => needs.extend(right),
-            "or" => needs = combine_or(&needs, &right),
-            "with" => combine_with(&mut needs, &right),
+            "or" => needs = apply_or_operator(&needs, &right),
+            "with" => apply_with_operator(&mut needs, &right),
             // A conditional dependency depends on what the machine has installed, so treat it as optional.
             "if" | "unless" => needs.iter_mut().for_each(|need| need.is_optional = true),
             "else" => needs.extend(right.into_iter().map(|need| Dependency { is_optional: true, ..need })),
             "without" => {}
             _ => return None,
         }
-        if needs.len() > RICH_MAX || needs.iter().any(|need| need.any_of.len() > RICH_MAX) {
+        if needs.len() > RICH_DEPENDENCY_TERMS_MAX
+            || needs.iter().any(|need| need.any_of.len() > RICH_DEPENDENCY_TERMS_MAX)
+        {
             return None;
         }
     }
@@ -68,7 +70,7 @@ fn parse_operand<'t>(text: &mut &'t str, depth: usize) -> Option<Vec<Dependency<
     let start = text.trim_start();
     if let Some(inside) = start.strip_prefix('(') {
         *text = inside;
-        return (depth < RICH_DEPTH_MAX).then(|| parse_rich_dependency(text, depth + 1))?;
+        return (depth < RICH_DEPENDENCY_DEPTH_MAX).then(|| parse_rich_dependency(text, depth + 1))?;
     }
     let name = next_word(text);
     let mut rest = *text;
@@ -102,8 +104,8 @@ fn next_word<'t>(text: &mut &'t str) -> &'t str {
 }
 
 /// Returns dependencies equivalent to "all of `left`, or all of `right`".
-fn combine_or<'t>(left: &[Dependency<'t>], right: &[Dependency<'t>]) -> Vec<Dependency<'t>> {
-    let pairs = left.iter().flat_map(|a| right.iter().map(move |b| (a, b))).take(RICH_MAX + 1);
+fn apply_or_operator<'t>(left: &[Dependency<'t>], right: &[Dependency<'t>]) -> Vec<Dependency<'t>> {
+    let pairs = left.iter().flat_map(|a| right.iter().map(move |b| (a, b))).take(RICH_DEPENDENCY_TERMS_MAX + 1);
     let both = |(a, b): (&Dependency<'t>, &Dependency<'t>)| Dependency {
         any_of: a.any_of.iter().chain(&b.any_of).cloned().collect(),
         is_optional: a.is_optional || b.is_optional,
@@ -111,9 +113,9 @@ fn combine_or<'t>(left: &[Dependency<'t>], right: &[Dependency<'t>]) -> Vec<Depe
     pairs.map(both).collect()
 }
 
-/// Handles `with`, which requires one package to satisfy both sides. Bounds on the same name are merged. If the
-/// names differ, only the left side is kept.
-fn combine_with<'t>(left: &mut [Dependency<'t>], right: &[Dependency<'t>]) {
+/// Applies RPM's `with` operator, which requires one package to satisfy both operands. If the operands have the same
+/// name, their version constraints are merged. Otherwise, only the left operand is kept.
+fn apply_with_operator<'t>(left: &mut [Dependency<'t>], right: &[Dependency<'t>]) {
     if let ([Dependency { any_of: left, .. }], [Dependency { any_of: right, .. }]) = (left, right)
         && let ([left], [right]) = (&mut left[..], &right[..])
         && left.name == right.name

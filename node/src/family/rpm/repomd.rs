@@ -7,7 +7,7 @@ use quick_xml::events::Event;
 
 use crate::content::Digest;
 use crate::family::listing::Listing;
-use crate::family::package::{ExpectedChecksum, checked_path, invalid_data, parse_algorithm};
+use crate::family::package::{ExpectedChecksum, invalid_data, normalise_safe_path, parse_algorithm};
 use crate::family::xml::attribute_value;
 
 /// A `data` element of `repomd.xml`.
@@ -56,7 +56,7 @@ pub(super) fn parse_repomd(bytes: &[u8]) -> io::Result<Listing> {
                 }
             }
             Event::End(element) => {
-                depth = depth.checked_sub(1).ok_or_else(|| invalid_data("closing tag without an opening tag"))?;
+                depth = depth.checked_sub(1).ok_or_else(|| invalid_data("repomd.xml has an unmatched closing tag"))?;
                 let value = text.take().unwrap_or_default();
                 let value = value.trim();
                 match (element.local_name().as_ref(), &mut data) {
@@ -68,7 +68,7 @@ pub(super) fn parse_repomd(bytes: &[u8]) -> io::Result<Listing> {
                     ("timestamp", Some(data)) => {
                         data.made = value.split('.').next().and_then(|seconds| seconds.parse().ok());
                     }
-                    ("data", Some(_)) => data.take().unwrap_or_default().add_to(&mut listing)?,
+                    ("data", Some(_)) => data.take().unwrap_or_default().add_to_listing(&mut listing)?,
                     _ => {}
                 }
             }
@@ -80,15 +80,16 @@ pub(super) fn parse_repomd(bytes: &[u8]) -> io::Result<Listing> {
 }
 
 impl DataElement {
-    fn add_to(self, listing: &mut Listing) -> io::Result<()> {
+    fn add_to_listing(self, listing: &mut Listing) -> io::Result<()> {
         listing.published = listing.published.max(self.made);
         // Skip files outside the repository or with an unsupported digest. The size is optional, because old
         // repositories omit it.
-        let (Some(path), Some(digest)) = (self.path.and_then(|path| checked_path(&path).ok()), self.digest) else {
+        let (Some(path), Some(digest)) = (self.path.and_then(|path| normalise_safe_path(&path).ok()), self.digest)
+        else {
             return Ok(());
         };
         let is_list = matches!(&*self.kind, "primary" | "primary_zck");
         listing.parts.insert(self.kind, path.clone());
-        listing.add(path, ExpectedChecksum { digest, size: self.size }, is_list)
+        listing.add_file(path, ExpectedChecksum { digest, size: self.size }, is_list)
     }
 }

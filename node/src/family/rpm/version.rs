@@ -3,20 +3,24 @@
 use std::cmp::Ordering;
 
 use crate::family::relation::Comparison;
-use crate::family::version::{Evr, Number, take_while};
+use crate::family::version::{EpochVersionRelease, Number, take_while};
 
 pub(super) fn compare(a: &str, b: &str) -> Ordering {
-    Evr::parse(a).compare(&Evr::parse(b), compare_part)
+    EpochVersionRelease::parse(a).compare(&EpochVersionRelease::parse(b), compare_version_part)
 }
 
-/// Returns whether `version` satisfies the bound. In RPM, a name provided without a version satisfies every bound.
+/// Returns whether `version` satisfies a dependency's version constraint. In RPM, a name provided without a version
+/// satisfies every constraint.
 pub(super) fn satisfies(version: Option<&str>, comparison: Comparison, bound: &str) -> bool {
     version.is_none_or(|version| {
-        comparison.accepts(Evr::parse(version).compare_ignoring_missing_release(&Evr::parse(bound), compare_part))
+        comparison.accepts(
+            EpochVersionRelease::parse(version)
+                .compare_ignoring_missing_release(&EpochVersionRelease::parse(bound), compare_version_part),
+        )
     })
 }
 
-fn compare_part(a: &[u8], b: &[u8]) -> Ordering {
+fn compare_version_part(a: &[u8], b: &[u8]) -> Ordering {
     tokenise(a).cmp(tokenise(b))
 }
 

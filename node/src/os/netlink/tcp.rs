@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with};
 
-use super::{ATTRIBUTE_HEADER_LEN, HEADER_LEN, RESPONSE_MAX, split_record};
+use super::{ATTRIBUTE_HEADER_LEN, HEADER_LEN, NETLINK_DATAGRAM_BYTES_MAX, split_record};
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 /// The type of the netlink attribute that holds `tcp_info`.
@@ -13,20 +13,20 @@ const INET_DIAG_INFO: u16 = 2;
 const TCP_ESTABLISHED: u32 = 1;
 
 /// The sizes of `inet_diag_req_v2` and `inet_diag_msg`, in bytes.
-const REQUEST: usize = 56;
-const SOCKET_MESSAGE: usize = 72;
+const DIAG_REQUEST_LEN: usize = 56;
+const DIAG_MESSAGE_LEN: usize = 72;
 
 /// The sending side of one established connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TcpSender {
-    /// Identifies the socket until the machine restarts.
+    /// The kernel's socket cookie, which identifies the socket uniquely until the machine restarts.
     pub cookie: u64,
     /// The remote IPv6 address, or the IPv4 address followed by zeros.
     pub remote: [u8; 16],
     pub bytes_acknowledged: u64,
     /// Whether the socket holds data that it has not been able to send yet.
     pub has_unsent_data: bool,
-    /// The total time for which the receiver's window has held the sender back.
+    /// The total time during which sending was limited by the receiver's TCP window.
     pub limited_by_receiver: Duration,
 }
 
@@ -40,8 +40,8 @@ pub fn tcp_senders(port: u16) -> Vec<TcpSender> {
 }
 
 fn dump_sockets(family: u8, port: u16) -> io::Result<Vec<TcpSender>> {
-    let mut request = [0; HEADER_LEN + REQUEST];
-    request[..4].copy_from_slice(&((HEADER_LEN + REQUEST) as u32).to_ne_bytes());
+    let mut request = [0; HEADER_LEN + DIAG_REQUEST_LEN];
+    request[..4].copy_from_slice(&((HEADER_LEN + DIAG_REQUEST_LEN) as u32).to_ne_bytes());
     request[4..6].copy_from_slice(&SOCK_DIAG_BY_FAMILY.to_ne_bytes());
     request[6..8].copy_from_slice(&((libc::NLM_F_REQUEST | libc::NLM_F_DUMP) as u16).to_ne_bytes());
     request[HEADER_LEN..HEADER_LEN + 3].copy_from_slice(&[family, libc::IPPROTO_TCP as u8, 1 << (INET_DIAG_INFO - 1)]);
@@ -49,14 +49,14 @@ fn dump_sockets(family: u8, port: u16) -> io::Result<Vec<TcpSender>> {
     request[HEADER_LEN + 8..HEADER_LEN + 10].copy_from_slice(&port.to_be_bytes());
     let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG))?;
     send(&socket, &request, SendFlags::empty())?;
-    let (mut response, mut senders) = (vec![0; RESPONSE_MAX], Vec::new());
+    let (mut response, mut senders) = (vec![0; NETLINK_DATAGRAM_BYTES_MAX], Vec::new());
     loop {
         let (length, _) = recv(&socket, &mut response[..], RecvFlags::empty())?;
         let mut messages = &response[..length];
         while let Some((message, rest)) =
-            split_record(messages, HEADER_LEN, |head| field(head, 0).map_or(0, u32::from_ne_bytes))
+            split_record(messages, HEADER_LEN, |head| bytes_at(head, 0).map_or(0, u32::from_ne_bytes))
         {
-            if field(message, 4).map(u16::from_ne_bytes) != Some(SOCK_DIAG_BY_FAMILY) {
+            if bytes_at(message, 4).map(u16::from_ne_bytes) != Some(SOCK_DIAG_BY_FAMILY) {
                 return Ok(senders);
             }
             senders.extend(parse_sender(&message[HEADER_LEN..]));
@@ -67,25 +67,26 @@ fn dump_sockets(family: u8, port: u16) -> io::Result<Vec<TcpSender>> {
 
 /// Parses an `inet_diag_msg` with its attributes. The offsets are those of `linux/inet_diag.h` and `linux/tcp.h`.
 fn parse_sender(message: &[u8]) -> Option<TcpSender> {
-    let mut attributes = message.get(SOCKET_MESSAGE..)?;
+    let mut attributes = message.get(DIAG_MESSAGE_LEN..)?;
     let info = loop {
-        let (attribute, rest) =
-            split_record(attributes, ATTRIBUTE_HEADER_LEN, |head| field(head, 0).map_or(0, u16::from_ne_bytes).into())?;
-        if u16::from_ne_bytes(field(attribute, 2)?) == INET_DIAG_INFO {
+        let (attribute, rest) = split_record(attributes, ATTRIBUTE_HEADER_LEN, |head| {
+            bytes_at(head, 0).map_or(0, u16::from_ne_bytes).into()
+        })?;
+        if u16::from_ne_bytes(bytes_at(attribute, 2)?) == INET_DIAG_INFO {
             break &attribute[ATTRIBUTE_HEADER_LEN..];
         }
         attributes = rest;
     };
     Some(TcpSender {
-        cookie: u64::from_ne_bytes(field(message, 44)?),
-        remote: field(message, 24)?,
-        bytes_acknowledged: u64::from_ne_bytes(field(info, 120)?),
-        has_unsent_data: u32::from_ne_bytes(field(info, 144)?) > 0,
-        limited_by_receiver: Duration::from_micros(u64::from_ne_bytes(field(info, 176)?)),
+        cookie: u64::from_ne_bytes(bytes_at(message, 44)?),
+        remote: bytes_at(message, 24)?,
+        bytes_acknowledged: u64::from_ne_bytes(bytes_at(info, 120)?),
+        has_unsent_data: u32::from_ne_bytes(bytes_at(info, 144)?) > 0,
+        limited_by_receiver: Duration::from_micros(u64::from_ne_bytes(bytes_at(info, 176)?)),
     })
 }
 
-fn field<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
+fn bytes_at<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
     bytes.get(offset..)?.first_chunk().copied()
 }
 

@@ -1,5 +1,5 @@
-//! Remembers digests from Python index pages for files whose URLs contain none. They are kept only in memory, because a
-//! client fetches the page shortly before it requests the file.
+//! Remembers digests from Python index pages for files whose URLs contain no digest. The digests are kept only in
+//! memory, because a client fetches the page shortly before it requests the file.
 
 use quick_cache::sync::Cache;
 
@@ -7,14 +7,14 @@ use super::Generations;
 use crate::content::{Digest, KeyHash, Url};
 use crate::family::{ExpectedChecksum, classify};
 
-/// Maximum number of file digests remembered across all pages.
-const FILES_MAX: usize = 32 * 1024;
+/// Maximum number of file digests remembered across all Python index pages.
+const REMEMBERED_DIGESTS_MAX: usize = 32 * 1024;
 
 pub(super) struct IndexPageDigests(Cache<KeyHash, Digest>);
 
 impl Default for IndexPageDigests {
     fn default() -> Self {
-        Self(Cache::new(FILES_MAX))
+        Self(Cache::new(REMEMBERED_DIGESTS_MAX))
     }
 }
 
@@ -26,14 +26,14 @@ impl std::fmt::Debug for IndexPageDigests {
 
 impl Generations {
     /// Records the digests that a Python index page lists for its files.
-    pub fn record_page_digests(&self, files: Vec<(Url, Digest)>) {
+    pub fn record_python_index_digests(&self, files: Vec<(Url, Digest)>) {
         for (url, digest) in files.into_iter().filter(|(url, _)| classify(url).digest.is_none()) {
             self.pages.0.insert(url.key_hash(), digest);
         }
     }
 
     /// Returns the expected checksum for `url` if a recently served Python index page listed it.
-    pub fn checksum_from_page(&self, url: &Url) -> Option<ExpectedChecksum> {
+    pub fn checksum_from_python_index_page(&self, url: &Url) -> Option<ExpectedChecksum> {
         self.pages.0.get(&url.key_hash()).map(|digest| ExpectedChecksum { digest, size: None })
     }
 }

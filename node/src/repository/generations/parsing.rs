@@ -25,9 +25,9 @@ use crate::repository::signature::Signature;
 /// How long a request waits for package indexes that are being parsed before it continues without them.
 pub(super) const INDEX_PARSE_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// How long a request waits for top-level metadata that is being parsed. Parsing is quick, and a client with the new
-/// metadata needs the new package indexes. The limit allows for a busy disk, but stays below the ten seconds of silence
-/// after which package managers give up.
+/// How long a request waits for top-level metadata that is being parsed. Parsing is normally quick. The wait matters
+/// because a client with the new metadata must get the package indexes that this metadata lists. The timeout allows for
+/// a busy disk, but stays below the ten seconds of silence after which package managers give up.
 const TOP_LEVEL_PARSE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// A pending job to parse cached metadata. While this value exists, requests for files in the same repository wait
@@ -54,7 +54,7 @@ pub(super) struct ActiveParses {
 }
 
 impl ActiveParses {
-    fn counter_mut(&mut self, base: &str, kind: &MetadataKind) -> &mut usize {
+    fn active_parse_count_mut(&mut self, base: &str, kind: &MetadataKind) -> &mut usize {
         let (top_levels, package_indexes) = self.by_base.entry(base.to_owned()).or_default();
         match kind {
             MetadataKind::TopLevel(..) => top_levels,
@@ -64,28 +64,28 @@ impl ActiveParses {
 }
 
 impl Generations {
-    /// Reports a newly cached metadata file and returns a parse job if the file needs parsing. Requests for the
+    /// Call this when a metadata file has been cached. Returns a parse job if the file needs parsing. Requests for the
     /// repository wait briefly until the job is dropped.
     ///
     /// A package index can come from a mirror whose top-level metadata was never requested. Such an index is recognised
-    /// by its digest, and the mirror is then recorded too.
+    /// by its digest, and its server is then recorded as a mirror of the repository that lists the index.
     pub fn on_metadata_cached(
         self: &Arc<Self>,
         url: &Url,
         object: ContentId,
         digest: Option<&Digest>,
     ) -> Option<ParseJob> {
-        let (base, kind) = match root::locate_top_level(url) {
+        let (base, kind) = match root::locate_top_level_metadata(url) {
             Some(place) => {
                 let state = self.read_state();
                 let current = state.top_level(url).and_then(|top_level| top_level.generations.first());
-                if current.is_some_and(|current| current.object == object && current.is_complete()) {
+                if current.is_some_and(|current| current.object == object && current.has_all_parsed_catalogues()) {
                     return None;
                 }
                 (place.base, MetadataKind::TopLevel(url.clone(), object))
             }
             None => {
-                let (base, (name, family)) = self.record_index_location(url, digest)?;
+                let (base, (name, family)) = self.recognise_package_index(url, digest)?;
                 if self.read_state().has_catalogue(&name) {
                     return None;
                 }
@@ -93,7 +93,7 @@ impl Generations {
             }
         };
         let mut in_progress = self.in_progress.write();
-        *in_progress.counter_mut(&base, &kind) += 1;
+        *in_progress.active_parse_count_mut(&base, &kind) += 1;
         if let MetadataKind::PackageIndex(name, _) = &kind {
             in_progress.indexes.push(name.clone());
         }
@@ -102,7 +102,7 @@ impl Generations {
 
     /// Checks whether the file at `url` is a known package index, and if so records its server as a mirror of that
     /// repository. Returns the repository's base URL with the name and family of the index.
-    pub fn record_index_location(&self, url: &Url, digest: Option<&Digest>) -> Option<(String, (Arc<str>, Family))> {
+    pub fn recognise_package_index(&self, url: &Url, digest: Option<&Digest>) -> Option<(String, (Arc<str>, Family))> {
         let digest = digest?;
         self.find_index_by_digest(url, digest).or_else(|| {
             self.record_mirror(url, digest)?;
@@ -110,21 +110,23 @@ impl Generations {
         })
     }
 
-    /// Finds the package index with `digest` in a current generation of the repository that contains `url`. Also
+    /// Finds the package index with `digest` in the current metadata of the repository that contains `url`. Also
     /// returns the repository's base URL.
     fn find_index_by_digest(&self, url: &Url, digest: &Digest) -> Option<(String, (Arc<str>, Family))> {
         let state = self.read_state();
-        state.bases_of(url).find_map(|(place, top_levels)| {
-            let package_index =
-                top_levels.values().find_map(|top_level| top_level.generations.first()?.index_name_for(digest))?;
-            Some((state.base_at(place).to_owned(), package_index))
+        state.repositories_containing(url).find_map(|(place, top_levels)| {
+            let package_index = top_levels
+                .values()
+                .find_map(|top_level| top_level.generations.first()?.package_index_with_digest(digest))?;
+            Some((state.resolve_mirror_to_base_url(place).to_owned(), package_index))
         })
     }
 
-    /// Records the location of `url` as a new mirror of the repository that lists a package index with `digest`.
+    /// Records the server directory that `url` belongs to as a new mirror of the repository that lists a package index
+    /// with `digest`.
     fn record_mirror(&self, url: &Url, digest: &Digest) -> Option<()> {
         let (mirror, base) = self.read_state().detect_mirror(url, digest)?;
-        tracing::info!(%mirror, %base, "found a mirror with the same package index");
+        tracing::info!(%mirror, %base, "detected a new mirror: it serves the same package index as a known repository");
         self.write_state().add_mirror(mirror, base);
         self.epoch.fetch_add(1, Ordering::Release);
         let mirrors = self.read_state().mirrors().clone();
@@ -136,13 +138,13 @@ impl Generations {
 
     /// Returns a job that parses cached top-level metadata again if its parsed state has been lost, as
     /// [`Self::on_metadata_cached`] does for a new file. Call this when the cached metadata is served.
-    pub fn reparse_if_needed(self: &Arc<Self>, top_level: &Url, object: ContentId) -> Option<ParseJob> {
+    pub fn reparse_job_if_state_lost(self: &Arc<Self>, top_level: &Url, object: ContentId) -> Option<ParseJob> {
         let is_lost = {
-            let (state, place) = (self.read_state(), root::locate_top_level(top_level)?);
+            let (state, place) = (self.read_state(), root::locate_top_level_metadata(top_level)?);
             let current = state.top_level(top_level).and_then(|top_level| top_level.generations.first());
             !self.in_progress.read().by_base.contains_key(&place.base)
-                && !state.is_unreadable(&object)
-                && current.is_none_or(|current| current.object == object && !current.is_complete())
+                && !state.is_unparsable(&object)
+                && current.is_none_or(|current| current.object == object && !current.has_all_parsed_catalogues())
         };
         if is_lost { self.on_metadata_cached(top_level, object, None) } else { None }
     }
@@ -150,27 +152,29 @@ impl Generations {
     /// Waits until no metadata is being parsed for the repository that contains `url`, or until the timeout expires.
     pub(super) async fn wait_for_parsing(&self, url: &Url) {
         let (mut read, since) = (self.read.subscribe(), Instant::now());
-        while let Some(timeout) = self.parse_timeout(url)
+        while let Some(timeout) = self.wait_limit_for_parsing(url)
             && let Ok(Ok(())) = tokio::time::timeout_at(since + timeout, read.changed()).await
         {}
     }
 
     /// Returns how long a request for `url` may wait for metadata that is being parsed, or `None` if it need not wait.
-    /// Top-level metadata and its signature never wait, because no other file lists them.
-    pub(super) fn parse_timeout(&self, url: &Url) -> Option<Duration> {
+    /// Requests for top-level metadata or its signature never wait, because no other metadata lists checksums for these
+    /// files.
+    pub(super) fn wait_limit_for_parsing(&self, url: &Url) -> Option<Duration> {
         let (state, in_progress) = (self.read_state(), self.in_progress.read());
         if in_progress.by_base.is_empty()
-            || root::locate_top_level(url).is_some()
-            || Signature::top_level_of(url).is_some()
+            || root::locate_top_level_metadata(url).is_some()
+            || Signature::signed_top_level_url(url).is_some()
         {
             return None;
         }
-        let of_url = url_prefixes(url).filter_map(|place| in_progress.by_base.get(state.base_at(place)));
+        let of_url =
+            url_prefixes(url).filter_map(|place| in_progress.by_base.get(state.resolve_mirror_to_base_url(place)));
         of_url
             .map(|(top_levels, _)| if *top_levels > 0 { TOP_LEVEL_PARSE_TIMEOUT } else { INDEX_PARSE_TIMEOUT })
             .max()
             .or_else(|| {
-                let top_levels = state.bases_of(url).flat_map(|(_, top_levels)| top_levels.values());
+                let top_levels = state.repositories_containing(url).flat_map(|(_, top_levels)| top_levels.values());
                 let mut current = top_levels.filter_map(|top_level| top_level.generations.first());
                 let is_parsed = |generation: &Generation| {
                     in_progress.indexes.iter().any(|name| generation.package_indexes.contains(name))
@@ -179,9 +183,9 @@ impl Generations {
             })
     }
 
-    /// Adds a version of top-level metadata and attaches any of its catalogues that are already on disk. Returns all
-    /// package indexes that it lists.
-    pub(super) fn use_top_level(
+    /// Adds a version of top-level metadata and opens those of its package indexes that are already on disk in parsed
+    /// form. Returns all package indexes that the metadata lists.
+    pub(super) fn add_top_level_version(
         &self,
         dir: Option<&MetadataDir>,
         url: &Url,
@@ -189,7 +193,7 @@ impl Generations {
         bytes: &[u8],
         since: Timestamp,
     ) -> io::Result<Vec<ListedFile>> {
-        let place = root::locate_top_level(url).ok_or(io::ErrorKind::InvalidInput)?;
+        let place = root::locate_top_level_metadata(url).ok_or(io::ErrorKind::InvalidInput)?;
         let listing = root::parse_top_level(place.kind, bytes)?;
         let listed = listing.package_indexes.iter().filter_map(|path| {
             let url = Url::parse(&format!("{}{path}", place.dir)).ok()?;
@@ -202,12 +206,13 @@ impl Generations {
             family: place.kind.family(),
             since,
             bytes: bytes.len() as u64,
-            package_indexes: listing.digests().map(|digest| index_name(digest).into()).collect(),
+            package_indexes: listing.package_index_digests().map(|digest| index_name(digest).into()).collect(),
             listing,
             read: BTreeMap::new(),
             has_lost: false,
         };
-        // If other top-level metadata lists the same package index, any catalogue for that index is already open.
+        // If other top-level metadata lists the same package index, the parsed form of that index is already open, if
+        // it exists. Open only the other indexes.
         let unknown: Vec<Arc<str>> = {
             let state = self.read_state();
             let is_own = |name: &str| own.as_deref() == Some(name) && !state.has_catalogue(name);
@@ -236,10 +241,11 @@ impl Generations {
         Ok(listed)
     }
 
-    /// Builds the catalogue for top-level metadata that is itself the package index. This runs before the metadata is
-    /// added, so that a malformed file is rejected. Returns the catalogue's temporary and final paths.
-    fn read_own_index(&self, url: &Url, bytes: &[u8]) -> io::Result<Option<(PathBuf, PathBuf)>> {
-        let place = root::locate_top_level(url).ok_or(io::ErrorKind::InvalidInput)?;
+    /// Builds the catalogue (the parsed package index) for top-level metadata that is itself the package index, such as
+    /// pacman's `core.db`. This runs before the metadata is added, so that a malformed file is rejected. Returns the
+    /// catalogue's temporary and final paths.
+    fn build_catalogue_from_top_level(&self, url: &Url, bytes: &[u8]) -> io::Result<Option<(PathBuf, PathBuf)>> {
+        let place = root::locate_top_level_metadata(url).ok_or(io::ErrorKind::InvalidInput)?;
         let own = root::parse_top_level(place.kind, bytes)?.own_digest;
         let (Some(digest), Some(family), Some(dir)) = (own, place.kind.family(), &self.dir) else {
             return Ok(None);
@@ -248,8 +254,9 @@ impl Generations {
         Ok(Some((Catalogue::write_temporary(family, bytes, &path)?.0, path)))
     }
 
-    /// Detaches and deletes the damaged catalogues that belong to the top-level metadata at `url`.
-    fn drop_damaged(&self, url: &Url) {
+    /// Closes and deletes the damaged catalogues (parsed package indexes) that belong to the top-level metadata at
+    /// `url`.
+    fn drop_damaged_catalogues(&self, url: &Url) {
         let damaged: Vec<Arc<str>> = {
             let state = self.read_state();
             let generations = state.top_level(url).map(|top_level| &top_level.generations).into_iter().flatten();
@@ -260,31 +267,33 @@ impl Generations {
             tracing::warn!(list = %name, "a package index is damaged; reloading it from the cache");
             self.write_state().detach_catalogue(name);
         }
-        self.delete_unneeded();
+        self.delete_unneeded_files();
     }
 
-    fn delete_unneeded(&self) {
+    fn delete_unneeded_files(&self) {
         let unneeded = std::mem::take(&mut self.write_state().unneeded);
         if let Some(dir) = &self.dir {
-            dir.delete(&unneeded);
+            dir.delete_files(&unneeded);
         }
     }
 
-    /// Saves the generations of the top-level metadata at `url` and deletes files that are no longer needed.
-    fn save_record(&self, dir: &MetadataDir, url: &Url) {
+    /// Saves the list of retained versions of the top-level metadata at `url` and deletes files that are no longer
+    /// needed.
+    fn save_generation_record(&self, dir: &MetadataDir, url: &Url) {
         let (changed, count) = {
             let mut state = self.write_state();
             let has_forgotten = std::mem::take(&mut state.has_forgotten);
-            (state.record_for(url).filter(|_| !has_forgotten), state.top_level_count())
+            (state.generation_record_for(url).filter(|_| !has_forgotten), state.top_level_count())
         };
-        dir.save_records(changed, count, || self.read_state().records());
-        self.delete_unneeded();
+        dir.save_records(changed, count, || self.read_state().generation_records());
+        self.delete_unneeded_files();
     }
 }
 
 impl ParseJob {
     /// Parses the metadata. For top-level metadata, returns the package indexes that it lists, some of which may
-    /// already be cached. This blocks, for several seconds if an index has tens of thousands of packages.
+    /// already be cached. This function blocks, and takes several seconds if an index has tens of thousands of
+    /// packages.
     ///
     /// # Errors
     /// Fails if the metadata is malformed or cannot be saved. The file is still served unchanged, but provides no
@@ -306,21 +315,23 @@ impl ParseJob {
         now: Timestamp,
     ) -> io::Result<Vec<ListedFile>> {
         let generations = &self.generations;
-        let bytes = root::bytes_of(content)?;
+        let bytes = root::read_top_level_bytes(content)?;
         // Parsing a package index takes seconds, so do it before taking the lock that other repositories need.
-        let own = generations.read_own_index(url, &bytes);
+        let own = generations.build_catalogue_from_top_level(url, &bytes);
         let _one_at_a_time = generations.writing.lock();
-        generations.drop_damaged(url);
-        // If the new version cannot be parsed, also drop the previous versions, whose checksums are now outdated.
+        generations.drop_damaged_catalogues(url);
+        // If the new version of the metadata cannot be parsed, also drop the previous versions, whose checksums are now
+        // outdated.
         let own = own.and_then(|own| own.map_or(Ok(()), |(new, path)| fs::rename(new, path)));
-        let listed = own.and_then(|()| generations.use_top_level(generations.dir.as_ref(), url, *object, &bytes, now));
+        let listed =
+            own.and_then(|()| generations.add_top_level_version(generations.dir.as_ref(), url, *object, &bytes, now));
         let listed = listed.inspect_err(|_| {
-            generations.remove_top_level(url);
-            generations.write_state().mark_unreadable(*object);
+            generations.remove_top_level_metadata(url);
+            generations.write_state().mark_unparsable(*object);
         })?;
         if let Some(dir) = &generations.dir {
             dir.save_top_level(object, &bytes)?;
-            generations.save_record(dir, url);
+            generations.save_generation_record(dir, url);
         }
         Ok(listed)
     }
@@ -331,8 +342,8 @@ impl ParseJob {
         Catalogue::write(family, content, &dir.catalogue_path(name))?;
         let catalogue = dir.open_catalogue(name)?;
         if !generations.write_state().attach_catalogue(name, &catalogue) {
-            // The generations that listed this index were dropped while it was being parsed.
-            dir.delete(&[super::storage::catalogue_file_name(name)]);
+            // All metadata versions that listed this package index were dropped while the index was being parsed.
+            dir.delete_files(&[super::storage::catalogue_file_name(name)]);
         }
         generations.epoch.fetch_add(1, Ordering::Release);
         Ok(())
@@ -342,7 +353,7 @@ impl ParseJob {
 impl Drop for ParseJob {
     fn drop(&mut self) {
         let mut in_progress = self.generations.in_progress.write();
-        *in_progress.counter_mut(&self.base, &self.kind) -= 1;
+        *in_progress.active_parse_count_mut(&self.base, &self.kind) -= 1;
         if in_progress.by_base.get(&self.base) == Some(&(0, 0)) {
             in_progress.by_base.remove(&self.base);
         }

@@ -45,7 +45,7 @@ pub(super) fn join_path(mut base: &str, mut path: &str) -> String {
 
 /// Returns the URL that clients request for a path from a package index. Characters that RFC 3986 section 3.3 does not
 /// permit are percent-encoded.
-pub fn request_url(base: &str, path: &str) -> Option<Url> {
+pub fn package_request_url(base: &str, path: &str) -> Option<Url> {
     let path = path.bytes().fold(String::with_capacity(path.len()), |mut out, byte| {
         match byte {
             b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' => out.push(char::from(byte)),
@@ -69,7 +69,7 @@ mod tests {
             ("../../pool/a.rpm", "http://example.org/pool/a.rpm"),
             ("../../../../a.rpm", "http://example.org/a.rpm"),
         ] {
-            assert_eq!(request_url(base, path).unwrap().as_str(), url);
+            assert_eq!(package_request_url(base, path).unwrap().as_str(), url);
         }
     }
 }

@@ -16,20 +16,21 @@ use crate::family::{Family, Listing, Package};
 use crate::os::clock::Timestamp;
 use crate::repository::ExpectedChecksum;
 use crate::repository::catalogue::Catalogue;
-use crate::repository::root::{TopLevelLocation, locate_top_level};
+use crate::repository::root::{TopLevelLocation, locate_top_level_metadata};
 
-/// Maximum number of repositories tracked. Each catalogue holds a file open, and most systems allow a few tens of
-/// thousands of open files.
+/// Maximum number of repositories tracked. Each parsed package index keeps a file open, and most systems allow a few
+/// tens of thousands of open files.
 pub const TOP_LEVEL_FILES_MAX: usize = 4096;
 
-/// How many of the least recently used repositories are evicted at once, so that not every addition causes an eviction.
-const EVICTION_BATCH: usize = TOP_LEVEL_FILES_MAX / 16;
+/// How many of the least recently used repositories are dropped at once when too many are tracked. Dropping a batch
+/// avoids an eviction for every new repository.
+const REPOSITORIES_EVICTED_AT_ONCE: usize = TOP_LEVEL_FILES_MAX / 16;
 
-/// Maximum number of generations retained for each top-level metadata URL.
-const GENERATIONS_MAX: usize = 3;
+/// Maximum number of versions retained for each top-level metadata URL.
+const RETAINED_GENERATIONS_MAX: usize = 3;
 
-/// Maximum number of mirrors recognised only by their package indexes.
-const MIRRORS_MAX: usize = 1024;
+/// Maximum number of remembered mirrors that were detected because they served a known repository's package index.
+const DETECTED_MIRRORS_MAX: usize = 1024;
 
 #[derive(Debug, Default)]
 pub(super) struct GenerationsState {
@@ -37,42 +38,45 @@ pub(super) struct GenerationsState {
     bases: BTreeMap<String, BTreeMap<Url, TopLevelMetadata>>,
     /// The total number of top-level metadata URLs in `bases`.
     count: usize,
-    /// Every package index that some generation lists, keyed by `index_name`.
+    /// Every package index that some retained version of top-level metadata lists, keyed by `index_name`.
     package_indexes: HashMap<Arc<str>, PackageIndex>,
     /// For each version of top-level metadata, the number of generations that use it and its size in bytes.
     objects: HashMap<ContentId, (usize, u64)>,
-    /// Maps each mirror whose top-level metadata was never requested to the base URL of the repository with the same
-    /// package index.
+    /// Maps the URL of each detected mirror to the base URL of its repository. These mirrors served a package index of
+    /// that repository, but no client requested their top-level metadata.
     mirrors: BTreeMap<String, String>,
-    /// Package directories that are reached from a base URL through `../`. Maps the directory's URL, and then the base
-    /// or mirror URL, to the relative path between them.
+    /// The directories of packages whose paths start with `../`. The outer key is the directory's URL, and the inner
+    /// key is the base URL of a repository or mirror. The value is the relative path from that base URL to the
+    /// directory.
     parent_dirs: BTreeMap<String, BTreeMap<String, String>>,
-    /// The total size of the catalogues and saved top-level metadata on disk, in bytes.
+    /// The total size of the parsed package indexes and saved top-level metadata on disk, in bytes.
     bytes: u64,
     /// Hashes of top-level metadata files that failed to parse, so that parsing is not retried.
     unreadable: BTreeSet<ContentId>,
-    /// The names of files that the caller should delete.
+    /// The names of saved metadata files that are no longer in use, and that the caller should delete.
     pub(super) unneeded: Vec<String>,
-    /// Whether top-level metadata has been removed since all generation records were last saved.
+    /// Whether top-level metadata has been removed since the complete state was last written to disk. If so, the next
+    /// save must rewrite the complete state.
     pub(super) has_forgotten: bool,
 }
 
-/// A package index that at least one generation lists.
+/// A package index that at least one retained version of top-level metadata lists.
 #[derive(Debug, Default)]
 struct PackageIndex {
     /// `None` until the package index has been parsed.
     catalogue: Option<Arc<Catalogue>>,
-    /// The URLs of the top-level metadata that lists this index, with one entry per generation.
+    /// The URLs of the top-level metadata that lists this package index. A URL appears once for each of its retained
+    /// versions that lists the index.
     named_by: Vec<Url>,
 }
 
 #[derive(Debug)]
 pub(super) struct TopLevelMetadata {
-    /// The URL of the directory that contains the listed files, with a trailing slash.
+    /// The URL of the directory that contains the files that this metadata lists, with a trailing slash.
     pub(super) dir: String,
     /// `dir` as a percent-decoded path relative to the base URL. It is empty or ends with a slash.
     relative_path: String,
-    /// The retained generations, newest first. Never empty.
+    /// The retained versions of this metadata, newest first. Never empty.
     pub(super) generations: Vec<Generation>,
     /// When a client last requested this metadata, in milliseconds since the Unix epoch.
     pub(super) requested_at: AtomicU64,
@@ -88,11 +92,11 @@ pub(super) struct Generation {
     /// The size of the top-level metadata file in bytes.
     pub(super) bytes: u64,
     pub(super) listing: Listing,
-    /// The names of all package indexes in this generation. A distribution can have a thousand.
+    /// The names of all package indexes that this version of the metadata lists. A distribution can have a thousand.
     pub(super) package_indexes: BTreeSet<Arc<str>>,
-    /// The package indexes that have been parsed. Lookups search only these.
+    /// The package indexes that have been parsed. Package lookups search only these indexes.
     pub(super) read: BTreeMap<Arc<str>, Arc<Catalogue>>,
-    /// Whether a catalogue of this generation existed on disk but could not be opened.
+    /// Whether one of the parsed package indexes existed on disk but could not be opened.
     pub(super) has_lost: bool,
 }
 
@@ -110,28 +114,30 @@ impl GenerationsState {
     }
 
     /// Returns the repositories that may contain `url`, longest base URL first, each with the matching prefix of `url`.
-    pub(super) fn bases_of<'s>(
+    pub(super) fn repositories_containing<'s>(
         &'s self,
         url: &'s Url,
     ) -> impl Iterator<Item = (&'s str, &'s BTreeMap<Url, TopLevelMetadata>)> {
-        url_prefixes(url).filter_map(|prefix| Some((prefix, self.bases.get(self.base_at(prefix))?)))
+        url_prefixes(url).filter_map(|prefix| Some((prefix, self.bases.get(self.resolve_mirror_to_base_url(prefix))?)))
     }
 
     /// Returns the repositories that may refer to `url` through a path starting with `../`. Each item has the prefix of
     /// `url` that is the package directory, the relative path from the base URL to that directory, and the repository's
     /// top-level metadata.
-    pub(super) fn bases_below<'s>(
+    pub(super) fn repositories_reaching_via_parent_dir<'s>(
         &'s self,
         url: &'s Url,
     ) -> impl Iterator<Item = (&'s str, &'s str, &'s BTreeMap<Url, TopLevelMetadata>)> {
         let dirs = url_prefixes(url).filter_map(|dir| Some((dir, self.parent_dirs.get(dir)?)));
         dirs.flat_map(move |(dir, places)| {
-            places.iter().filter_map(move |(place, path)| Some((dir, &**path, self.bases.get(self.base_at(place))?)))
+            places.iter().filter_map(move |(place, path)| {
+                Some((dir, &**path, self.bases.get(self.resolve_mirror_to_base_url(place))?))
+            })
         })
     }
 
     /// Returns the repository's base URL if `place` is a known mirror of it, and otherwise `place` itself.
-    pub(super) fn base_at<'s>(&'s self, place: &'s str) -> &'s str {
+    pub(super) fn resolve_mirror_to_base_url<'s>(&'s self, place: &'s str) -> &'s str {
         match self.mirrors.get(place) {
             Some(base) if !self.bases.contains_key(place) => base,
             _ => place,
@@ -146,15 +152,15 @@ impl GenerationsState {
     }
 
     pub(super) fn top_level(&self, url: &Url) -> Option<&TopLevelMetadata> {
-        self.bases.get(&locate_top_level(url)?.base)?.get(url)
+        self.bases.get(&locate_top_level_metadata(url)?.base)?.get(url)
     }
 
     fn top_level_mut(&mut self, url: &Url) -> Option<&mut TopLevelMetadata> {
-        self.bases.get_mut(&locate_top_level(url)?.base)?.get_mut(url)
+        self.bases.get_mut(&locate_top_level_metadata(url)?.base)?.get_mut(url)
     }
 
-    /// Makes `generation` the current generation of `url`. If the same version is already retained, it moves to the
-    /// front.
+    /// Makes `generation` the current version of the top-level metadata at `url`. If the same version is already
+    /// retained as an older one, it becomes current again.
     pub(super) fn add_generation(&mut self, url: &Url, at: TopLevelLocation, mut generation: Generation) {
         for name in &generation.package_indexes {
             let package_index = self.package_indexes.entry(name.clone()).or_default();
@@ -183,17 +189,17 @@ impl GenerationsState {
         let same = top_level.generations.iter().position(|old| old.object == generation.object);
         let mut gone: Vec<Generation> = same.map(|at| top_level.generations.remove(at)).into_iter().collect();
         top_level.generations.insert(0, generation);
-        gone.extend(top_level.generations.drain(GENERATIONS_MAX.min(top_level.generations.len())..));
+        gone.extend(top_level.generations.drain(RETAINED_GENERATIONS_MAX.min(top_level.generations.len())..));
         gone.iter().for_each(|generation| self.release_generation(url, generation));
         self.record_parent_dirs(&at.base, &at.base);
         if self.count > TOP_LEVEL_FILES_MAX {
-            self.evict_least_used();
+            self.evict_least_recently_used();
         }
     }
 
-    /// Removes the top-level metadata at `url` with all its generations.
+    /// Removes the top-level metadata at `url` with all its retained versions.
     pub(super) fn remove(&mut self, url: &Url) {
-        let Some(base) = locate_top_level(url).map(|place| place.base) else { return };
+        let Some(base) = locate_top_level_metadata(url).map(|place| place.base) else { return };
         let Some(top_level) = self.bases.get_mut(&base).and_then(|top_levels| top_levels.remove(url)) else { return };
         self.count -= 1;
         self.has_forgotten = true;
@@ -209,7 +215,8 @@ impl GenerationsState {
         top_level.generations.iter().for_each(|generation| self.release_generation(url, generation));
     }
 
-    /// Releases a dropped generation's files. Those that no other generation uses are marked for deletion.
+    /// Releases the files of a metadata version that is no longer retained. Files that no other version uses are marked
+    /// for deletion.
     fn release_generation(&mut self, url: &Url, generation: &Generation) {
         for name in &generation.package_indexes {
             let Some(package_index) = self.package_indexes.get_mut(name) else { continue };
@@ -231,7 +238,7 @@ impl GenerationsState {
         }
     }
 
-    fn evict_least_used(&mut self) {
+    fn evict_least_recently_used(&mut self) {
         let mut all: Vec<(u64, Url)> = self
             .top_levels()
             .map(|(_, url, top_level)| (top_level.requested_at.load(Ordering::Relaxed), url.clone()))
@@ -239,12 +246,12 @@ impl GenerationsState {
         all.sort_unstable();
         tracing::warn!(
             limit = TOP_LEVEL_FILES_MAX,
-            "too many repositories to track; dropping the least recently used ones"
+            "too many repositories are in use; discarding the parsed metadata of the least recently used repositories"
         );
-        all.iter().take(EVICTION_BATCH).for_each(|(_, url)| self.remove(url));
+        all.iter().take(REPOSITORIES_EVICTED_AT_ONCE).for_each(|(_, url)| self.remove(url));
     }
 
-    /// Returns whether any generation lists the package index named `package_index`.
+    /// Returns whether any retained metadata version lists the package index named `package_index`.
     pub(super) fn references_index(&self, package_index: &str) -> bool {
         self.package_indexes.contains_key(package_index)
     }
@@ -256,8 +263,8 @@ impl GenerationsState {
         catalogue.is_some_and(|catalogue| !catalogue.is_damaged())
     }
 
-    /// Attaches a catalogue to every generation that lists its package index. Returns `false` if none lists it any
-    /// more.
+    /// Makes a parsed package index available to every metadata version that lists the index. Returns `false` if no
+    /// version lists the index any more.
     pub(super) fn attach_catalogue(&mut self, name: &Arc<str>, catalogue: &Arc<Catalogue>) -> bool {
         let Some(package_index) = self.package_indexes.get_mut(name) else { return false };
         let before = package_index.catalogue.replace(catalogue.clone());
@@ -265,7 +272,8 @@ impl GenerationsState {
         let file = catalogue_file_name(name);
         self.unneeded.retain(|unneeded| *unneeded != file);
         let top_levels: BTreeSet<Url> = package_index.named_by.iter().cloned().collect();
-        let bases: BTreeSet<String> = top_levels.iter().filter_map(|url| Some(locate_top_level(url)?.base)).collect();
+        let bases: BTreeSet<String> =
+            top_levels.iter().filter_map(|url| Some(locate_top_level_metadata(url)?.base)).collect();
         for url in top_levels {
             let generations =
                 self.top_level_mut(&url).map(|top_level| &mut top_level.generations).into_iter().flatten();
@@ -281,8 +289,8 @@ impl GenerationsState {
         true
     }
 
-    /// Records the package directories that the repository at `base` reaches through `../`, as seen from `place`, which
-    /// is `base` or one of its mirrors.
+    /// Records the package directories that the repository at `base` refers to with paths that start with `../`. The
+    /// paths are resolved against `place`, which is `base` or one of its mirrors.
     fn record_parent_dirs(&mut self, place: &str, base: &str) {
         let top_levels = self.bases.get(base).into_iter().flat_map(BTreeMap::values);
         let package_indexes =
@@ -302,14 +310,14 @@ impl GenerationsState {
         }
     }
 
-    /// Returns the base URLs of the repositories whose current generation has this package index, and of their mirrors.
-    pub(super) fn bases_with(&self, package_index: &str) -> BTreeSet<&str> {
+    /// Returns the base URLs of the repositories whose current metadata lists this package index, and of their mirrors.
+    pub(super) fn base_urls_with_package_index(&self, package_index: &str) -> BTreeSet<&str> {
         let is_current = |top_level: &TopLevelMetadata| {
             top_level.generations.first().is_some_and(|current| current.package_indexes.contains(package_index))
         };
         let named_by =
             self.package_indexes.get(package_index).map(|package_index| &*package_index.named_by).unwrap_or_default();
-        let places = named_by.iter().filter_map(locate_top_level);
+        let places = named_by.iter().filter_map(locate_top_level_metadata);
         let bases = places.filter_map(|place| self.bases.get_key_value(&place.base));
         let bases = bases.filter(|(_, top_levels)| top_levels.values().any(is_current)).map(|(base, _)| base.as_str());
         let mut found: BTreeSet<&str> = bases.collect();
@@ -324,10 +332,10 @@ impl GenerationsState {
     pub(super) fn detect_mirror(&self, url: &Url, digest: &Digest) -> Option<(String, String)> {
         let package_index = self.package_indexes.get(&*index_name(digest))?;
         package_index.named_by.iter().find_map(|top_level_url| {
-            let (base, top_levels) = self.bases.get_key_value(&locate_top_level(top_level_url)?.base)?;
+            let (base, top_levels) = self.bases.get_key_value(&locate_top_level_metadata(top_level_url)?.base)?;
             let top_level = top_levels.get(top_level_url)?;
             let below = &top_level.dir[base.len()..];
-            let paths = top_level.generations.first()?.listing.paths_of(digest);
+            let paths = top_level.generations.first()?.listing.paths_with_digest(digest);
             let mirrors = paths.filter_map(|path| url.as_str().strip_suffix(path.as_str())?.strip_suffix(below));
             let is_new = |mirror: &&str| {
                 mirror.ends_with('/') && Url::parse(mirror).is_ok() && !self.bases.contains_key(*mirror)
@@ -338,9 +346,9 @@ impl GenerationsState {
 
     /// Records `mirror` as a mirror of the repository at `base`.
     pub(super) fn add_mirror(&mut self, mirror: String, base: String) {
-        if self.mirrors.len() >= MIRRORS_MAX {
-            // Clearing the table is safe: each mirror is detected again when the next package index is downloaded from
-            // it.
+        if self.mirrors.len() >= DETECTED_MIRRORS_MAX {
+            // Clearing the table of detected mirrors is safe: each mirror is detected again when the next package index
+            // is downloaded from it.
             self.mirrors.clear();
         }
         if self.bases.contains_key(&base) {
@@ -353,23 +361,23 @@ impl GenerationsState {
         &self.mirrors
     }
 
-    pub(super) fn mark_unreadable(&mut self, top_level: ContentId) {
+    pub(super) fn mark_unparsable(&mut self, top_level: ContentId) {
         if self.unreadable.len() >= TOP_LEVEL_FILES_MAX {
             self.unreadable.clear();
         }
         self.unreadable.insert(top_level);
     }
 
-    pub(super) fn is_unreadable(&self, top_level: &ContentId) -> bool {
+    pub(super) fn is_unparsable(&self, top_level: &ContentId) -> bool {
         self.unreadable.contains(top_level)
     }
 
-    /// Returns the generation record to save on disk for the top-level metadata at `url`.
-    pub(super) fn record_for(&self, url: &Url) -> Option<GenerationRecord> {
+    /// Returns the record that is saved on disk to list the retained versions of the top-level metadata at `url`.
+    pub(super) fn generation_record_for(&self, url: &Url) -> Option<GenerationRecord> {
         Some(self.top_level(url)?.to_record(url))
     }
 
-    pub(super) fn records(&self) -> Vec<GenerationRecord> {
+    pub(super) fn generation_records(&self) -> Vec<GenerationRecord> {
         self.top_levels().map(|(_, url, top_level)| top_level.to_record(url)).collect()
     }
 
@@ -393,7 +401,7 @@ impl TopLevelMetadata {
         }
     }
 
-    /// Returns the generation whose top-level metadata has the hash `object`, if it is still retained.
+    /// Returns the version of this top-level metadata that has the hash `object`, if that version is still retained.
     pub(super) fn generation(&self, object: Option<ContentId>) -> Option<&Generation> {
         let object = object?;
         self.generations.iter().find(|generation| generation.object == object)
@@ -402,34 +410,35 @@ impl TopLevelMetadata {
     /// Returns other spellings of the path `rest` that a package index may use. With `deb URL binary/`, a flat
     /// repository lists the file `a.deb` in that directory as `binary/a.deb`. For a path above a configured repository,
     /// the number of `../` components is unknown, so several are tried.
-    pub(super) fn paths_from_parents<'r>(&'r self, rest: &'r str) -> impl Iterator<Item = String> + 'r {
-        const PARENT_DIRS_MAX: usize = 3;
-        let family = self.generations.first().and_then(|current| current.family?.metadata());
-        let is_above = self.relative_path.is_empty() && family.is_some_and(|family| family.allows_paths_from_parent());
+    pub(super) fn alternative_package_paths<'r>(&'r self, rest: &'r str) -> impl Iterator<Item = String> + 'r {
+        const PARENT_LEVELS_TRIED_MAX: usize = 3;
+        let family = self.generations.first().and_then(|current| current.family?.metadata_format());
+        let is_above =
+            self.relative_path.is_empty() && family.is_some_and(|family| family.allows_package_paths_from_parent_dir());
         let dir = self.dir.trim_end_matches('/');
         let host = dir.find("://").map_or(0, |at| at + 3);
         let starts = dir[host..].rmatch_indices('/').map(move |(at, _)| &dir[host + at + 1..]);
         let from_above =
-            starts.take(if is_above { PARENT_DIRS_MAX } else { 0 }).map(move |start| format!("{start}/{rest}"));
-        let further_up = 1..=if rest.starts_with(PARENT_DIR) { PARENT_DIRS_MAX } else { 0 };
+            starts.take(if is_above { PARENT_LEVELS_TRIED_MAX } else { 0 }).map(move |start| format!("{start}/{rest}"));
+        let further_up = 1..=if rest.starts_with(PARENT_DIR) { PARENT_LEVELS_TRIED_MAX } else { 0 };
         from_above.chain(further_up.map(move |dirs| format!("{}{rest}", PARENT_DIR.repeat(dirs))))
     }
 }
 
 impl Generation {
     /// Returns the name of the package index if the top-level metadata is itself that index.
-    fn own_index_name(&self) -> Option<String> {
+    fn index_name_if_top_level_is_index(&self) -> Option<String> {
         self.listing.own_digest.as_ref().map(index_name)
     }
 
-    /// Returns whether everything that was parsed for this generation is still available and undamaged.
-    pub(super) fn is_complete(&self) -> bool {
+    /// Returns whether everything that was parsed for this metadata version is still available and undamaged.
+    pub(super) fn has_all_parsed_catalogues(&self) -> bool {
         let is_lost = self.has_lost || self.read.values().any(|package_index| package_index.is_damaged());
-        !is_lost && self.own_index_name().is_none_or(|own| self.read.contains_key(&*own))
+        !is_lost && self.index_name_if_top_level_is_index().is_none_or(|own| self.read.contains_key(&*own))
     }
 
     /// Returns the name and family of the package index with this digest.
-    pub(super) fn index_name_for(&self, digest: &Digest) -> Option<(Arc<str>, Family)> {
+    pub(super) fn package_index_with_digest(&self, digest: &Digest) -> Option<(Arc<str>, Family)> {
         let name = index_name(self.listing.same.get(digest).unwrap_or(digest));
         self.package_indexes.get(&*name).cloned().zip(self.family)
     }
@@ -438,8 +447,8 @@ impl Generation {
         Some(self.checksums(top_level, rest)).filter(|checksums| checksums_agree(checksums))?.into_iter().next()
     }
 
-    /// Returns the expected checksums for the path `rest` under the base URL: the one in the top-level metadata if
-    /// there is one, and otherwise one from each package index that lists the path.
+    /// Returns the expected checksums for the path `rest` under the base URL: if the top-level metadata lists the path,
+    /// its checksum is the only result. Otherwise, each package index that lists the path contributes a checksum.
     pub(super) fn checksums(&self, top_level: &TopLevelMetadata, rest: &str) -> Vec<ExpectedChecksum> {
         match rest.strip_prefix(&*top_level.relative_path).and_then(|file| self.listing.files.get(file)) {
             Some(checksum) => vec![checksum.clone()],
@@ -447,7 +456,8 @@ impl Generation {
         }
     }
 
-    /// Returns whether this generation lists `rest`. Unlike `checksums`, this also covers packages that have no digest.
+    /// Returns whether this metadata version lists the path `rest`. Unlike `checksums`, this also covers packages that
+    /// have no digest.
     pub(super) fn lists_file(&self, top_level: &TopLevelMetadata, rest: &str) -> bool {
         !self.checksums(top_level, rest).is_empty() || self.package(rest).is_some()
     }
@@ -459,7 +469,7 @@ impl Generation {
 
     /// Returns the package at the path `rest` from every parsed index that lists it, with the name of that index.
     fn packages(&self, rest: &str) -> impl Iterator<Item = (&str, Package)> {
-        self.read.iter().filter_map(move |(name, catalogue)| Some((&**name, catalogue.by_path(rest)?)))
+        self.read.iter().filter_map(move |(name, catalogue)| Some((&**name, catalogue.find_package_by_path(rest)?)))
     }
 }
 

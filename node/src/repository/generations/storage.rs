@@ -46,7 +46,7 @@ impl MetadataDir {
         let mut records: Vec<GenerationRecord> = postcard::from_bytes(&read("roots")).unwrap_or_default();
         let log = read("roots.log");
         let mut rest = &log[..];
-        // A crash may have left the last record incomplete.
+        // A crash may have left the last record in `roots.log` incomplete.
         while let Ok((record, after)) = postcard::take_from_bytes::<GenerationRecord>(rest) {
             records.push(record);
             rest = after;
@@ -58,8 +58,8 @@ impl MetadataDir {
         Ok((dir, latest.into_values().collect()))
     }
 
-    /// Appends `changed` to `roots.log` while that file is short, and otherwise rewrites all generation records. A
-    /// failure is only logged, because the metadata can be parsed again.
+    /// Saves which metadata versions are retained. While `roots.log` is short, only `changed` is appended to it.
+    /// Otherwise, all records are rewritten. A failure is only logged, because the metadata can be parsed again.
     pub(super) fn save_records(
         &self,
         changed: Option<GenerationRecord>,
@@ -71,7 +71,7 @@ impl MetadataDir {
             None => self.write_records("roots", &all()),
         };
         if let Err(error) = written {
-            tracing::warn!(%error, "cannot save the repository state");
+            tracing::warn!(%error, "cannot save the state of repository metadata; a restart will rebuild it");
         }
     }
 
@@ -84,7 +84,7 @@ impl MetadataDir {
     fn write_records(&self, name: &str, records: &[GenerationRecord]) -> io::Result<()> {
         self.replace_file(name, &postcard::to_allocvec(records).map_err(io::Error::other)?)?;
         self.logged.store(0, Ordering::Relaxed);
-        self.delete(&["roots.log".to_owned()]);
+        self.delete_files(&["roots.log".to_owned()]);
         Ok(())
     }
 
@@ -103,7 +103,7 @@ impl MetadataDir {
     pub(super) fn save_mirrors(&self, mirrors: &BTreeMap<String, String>) {
         let text: String = mirrors.iter().map(|(mirror, base)| format!("{mirror} {base}\n")).collect();
         if let Err(error) = self.replace_file("mirrors", text.as_bytes()) {
-            tracing::warn!(%error, "cannot save the mirror state");
+            tracing::warn!(%error, "cannot save the list of detected mirrors; it will be lost on restart");
         }
     }
 
@@ -117,7 +117,7 @@ impl MetadataDir {
         fs::write(self.path.join(top_level_file_name(object)), bytes)
     }
 
-    /// Returns the path of the catalogue file for the package index `name`.
+    /// Returns the path of the file that holds the parsed form of the package index `name`.
     pub(super) fn catalogue_path(&self, name: &str) -> PathBuf {
         self.path.join(catalogue_file_name(name))
     }
@@ -135,13 +135,13 @@ impl MetadataDir {
         })
     }
 
-    pub(super) fn delete(&self, names: &[String]) {
+    pub(super) fn delete_files(&self, names: &[String]) {
         names.iter().for_each(|name| drop(fs::remove_file(self.path.join(name))));
     }
 
     /// Deletes unused metadata files and temporary files left by a crash. No other thread may write to the directory
     /// meanwhile.
-    pub(super) fn remove_unneeded(&self, needed: &BTreeSet<String>) -> io::Result<()> {
+    pub(super) fn delete_unneeded_and_temporary_files(&self, needed: &BTreeSet<String>) -> io::Result<()> {
         for file in fs::read_dir(&self.path)?.flatten() {
             let name = file.file_name().to_string_lossy().into_owned();
             let is_kept = [".root", ".list"].iter().any(|ending| name.ends_with(ending));

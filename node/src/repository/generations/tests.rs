@@ -66,15 +66,15 @@ fn new_generation_provides_checksums_and_older_ones_are_retained() {
     assert_eq!(checksum(&generations, package_index), Some(first.len() as u64));
 
     // The new `InRelease` has arrived but its package index has not, so packages have no expected checksum yet.
-    let (epoch, next) = (generations.epoch(), release(2, &second));
+    let (epoch, next) = (generations.checksum_change_count(), release(2, &second));
     let object = *blake3::hash(next.as_bytes()).as_bytes();
     let reading = generations.on_metadata_cached(&url(RELEASE_URL), object, None).unwrap();
     assert!(
-        generations.parse_timeout(&url(at)).is_some()
-            && generations.parse_timeout(&url("http://b.example.org/d/x")).is_none()
+        generations.wait_limit_for_parsing(&url(at)).is_some()
+            && generations.wait_limit_for_parsing(&url("http://b.example.org/d/x")).is_none()
     );
     reading.run(next.as_bytes(), Timestamp(2)).unwrap();
-    assert!(generations.parse_timeout(&url(at)).is_none() && generations.epoch() > epoch);
+    assert!(generations.wait_limit_for_parsing(&url(at)).is_none() && generations.checksum_change_count() > epoch);
     assert_eq!((checksum(&generations, at), checksum(&generations, package_index)), (None, Some(second.len() as u64)));
     assert!(
         generations.on_metadata_cached(&url(RELEASE_URL), object, None).is_none(),
@@ -92,16 +92,19 @@ fn new_generation_provides_checksums_and_older_ones_are_retained() {
         Some(first.len() as u64),
         "a client of the first generation still gets its index"
     );
-    assert!(generations.is_listed(&url(old)) && !generations.is_listed(&url("http://a.example.org/d/pool/x.deb")));
+    assert!(
+        generations.is_listed_in_any_generation(&url(old))
+            && !generations.is_listed_in_any_generation(&url("http://a.example.org/d/pool/x.deb"))
+    );
     assert!(generations.has_conflicting_checksums(&url(at)) && !generations.has_conflicting_checksums(&url(old)));
 
-    // The state survives a restart.
+    // The parsed repository metadata survives a restart.
     let on_disk: u64 = fs::read_dir(dir.path()).unwrap().flatten().map(|file| file.metadata().unwrap().len()).sum();
     let index: u64 = ["roots", "roots.log"].iter().map(|name| fs::metadata(dir.path().join(name)).unwrap().len()).sum();
     assert_eq!(generations.size_bytes() + index, on_disk);
     let status = generations.status();
     let again = Generations::open(dir.path()).unwrap();
-    assert_eq!((checksum(&again, at), again.is_listed(&url(old))), (Some(3), true));
+    assert_eq!((checksum(&again, at), again.is_listed_in_any_generation(&url(old))), (Some(3), true));
     assert_eq!(again.status(), status);
     assert_eq!((status.len(), status[0].1.packages, status[0].1.earlier), (2, 1, 1));
 }
@@ -128,27 +131,37 @@ fn corrupt_state_is_rebuilt_from_cached_metadata() {
         let generations = Arc::new(Generations::open(dir.path()).unwrap());
         assert_eq!(checksum(&generations, at), None, "{damaged}");
         if damaged == ".list" {
-            assert!(generations.reparse_if_needed(&top_level, [9; 32]).is_none(), "a different version is current");
+            assert!(
+                generations.reparse_job_if_state_lost(&top_level, [9; 32]).is_none(),
+                "a different version is current"
+            );
         }
-        let reading = generations.reparse_if_needed(&top_level, object).unwrap();
-        assert!(generations.reparse_if_needed(&top_level, object).is_none(), "a parse is already running");
+        let reading = generations.reparse_job_if_state_lost(&top_level, object).unwrap();
+        assert!(generations.reparse_job_if_state_lost(&top_level, object).is_none(), "a parse is already running");
         let listed = reading.run(text.as_bytes(), Timestamp(2)).unwrap();
         let digest = Some(&listed[0].checksum.digest);
         if let Some(reading) = generations.on_metadata_cached(&listed[0].url, [0; 32], digest) {
             reading.run(package_index.as_bytes(), Timestamp(2)).unwrap();
         }
         assert_eq!(checksum(&generations, at), Some(7), "{damaged}");
-        assert!(generations.reparse_if_needed(&top_level, object).is_none(), "the metadata has been repaired");
+        assert!(generations.reparse_job_if_state_lost(&top_level, object).is_none(), "the metadata has been repaired");
     }
-    // The catalogue is damaged while in use, and the index is not supplied again. Only one rebuild is attempted.
+    // The parsed package index is damaged while in use, and the original index is not available to parse again. The
+    // node must attempt only one rebuild.
     let generations = Arc::new(Generations::open(dir.path()).unwrap());
     fs::File::options().write(true).open(&files(".list")[0]).unwrap().set_len(0).unwrap();
     assert_eq!(checksum(&generations, at), None);
-    generations.reparse_if_needed(&top_level, object).unwrap().run(text.as_bytes(), Timestamp(3)).unwrap();
-    assert!(generations.reparse_if_needed(&top_level, object).is_none() && files(".list").is_empty());
+    generations.reparse_job_if_state_lost(&top_level, object).unwrap().run(text.as_bytes(), Timestamp(3)).unwrap();
+    assert!(generations.reparse_job_if_state_lost(&top_level, object).is_none() && files(".list").is_empty());
     let none = url("http://b.example.org/x.db");
-    assert!(generations.reparse_if_needed(&none, [1; 32]).unwrap().run(&b"something else"[..], Timestamp(1)).is_err());
-    assert!(generations.reparse_if_needed(&none, [1; 32]).is_none(), "an invalid file is not parsed again");
+    assert!(
+        generations
+            .reparse_job_if_state_lost(&none, [1; 32])
+            .unwrap()
+            .run(&b"something else"[..], Timestamp(1))
+            .is_err()
+    );
+    assert!(generations.reparse_job_if_state_lost(&none, [1; 32]).is_none(), "an invalid file is not parsed again");
 }
 
 #[test]
@@ -177,7 +190,7 @@ fn arch_and_alpine_metadata_is_parsed_as_package_index() {
     let again = Generations::open(dir.path()).unwrap();
     for generations in [&*generations, &again] {
         assert_eq!((checksum(generations, at), checksum(generations, database.as_str())), (Some(8), None));
-        assert_eq!((checksum(generations, apk.as_str()), generations.is_listed(&apk)), (None, true));
+        assert_eq!((checksum(generations, apk.as_str()), generations.is_listed_in_any_generation(&apk)), (None, true));
     }
     let reading = generations.on_metadata_cached(&url("http://b.example.org/x.db"), [1; 32], None).unwrap();
     assert!(reading.run(&b"something else"[..], Timestamp(1)).is_err());
@@ -193,8 +206,8 @@ fn mirrors_with_the_same_index_are_alternative_sources() {
     cache_metadata(&generations, "https://b.example.org/x/y/dists/t/InRelease", &release(2, &same), &same);
     cache_metadata(&generations, "http://c.example.org/dists/s/InRelease", &release(3, &other), &other);
     let at = url("http://a.example.org/d/pool/p%2Bp_1.deb");
-    assert_eq!(generations.mirrors(&at), [url("https://b.example.org/x/y/pool/p%2Bp_1.deb")]);
-    assert_eq!(generations.mirrors(&url("http://a.example.org/d/pool/none.deb")), []);
+    assert_eq!(generations.urls_on_other_mirrors(&at), [url("https://b.example.org/x/y/pool/p%2Bp_1.deb")]);
+    assert_eq!(generations.urls_on_other_mirrors(&url("http://a.example.org/d/pool/none.deb")), []);
     let package_indexes =
         fs::read_dir(dir.path()).unwrap().flatten().filter(|f| f.path().extension().is_some_and(|e| e == "list"));
     assert_eq!(package_indexes.count(), 2, "a shared index is stored once");
@@ -218,7 +231,7 @@ fn malformed_metadata_provides_no_checksums() {
     let reading = generations.on_metadata_cached(&listed[0].url, [0; 32], Some(&sha256(b"torn"))).unwrap();
     assert!(reading.run(&b"torn"[..], Timestamp(1)).is_err());
     assert_eq!(checksum(&generations, "http://a.example.org/d/pool/a_1.deb"), None);
-    assert!(generations.parse_timeout(&url("http://a.example.org/d/pool/a_1.deb")).is_none());
+    assert!(generations.wait_limit_for_parsing(&url("http://a.example.org/d/pool/a_1.deb")).is_none());
 }
 
 #[tokio::test]
@@ -247,7 +260,7 @@ fn parsing_an_index_does_not_block_other_repositories() {
     let index = archive(&[("APKINDEX", "P:b\nV:1\nS:1\n")]);
     let top_level = url("http://a.example.org/v3/main/APKINDEX.tar.gz");
     let reading = generations.on_metadata_cached(&top_level, *blake3::hash(&index).as_bytes(), None).unwrap();
-    // Hold the lock as if another repository were being added. The slow parsing must proceed without that lock.
+    // Hold the write lock as if another repository were being added. The slow parsing must proceed without that lock.
     let other = generations.writing.lock();
     std::thread::scope(|scope| {
         let read = scope.spawn(|| reading.run(&index[..], Timestamp(1)));
@@ -259,7 +272,7 @@ fn parsing_an_index_does_not_block_other_repositories() {
         assert!(is_done);
         read.join().unwrap().unwrap();
     });
-    assert!(generations.is_listed(&url("http://a.example.org/v3/main/b-1.apk")));
+    assert!(generations.is_listed_in_any_generation(&url("http://a.example.org/v3/main/b-1.apk")));
 }
 
 #[tokio::test(start_paused = true)]
@@ -331,15 +344,21 @@ fn mirror_is_recognised_by_its_package_index() {
     // An index at a different path than the one in `InRelease` does not identify a mirror.
     assert!(!arrived("http://b.example.org/x/Packages") && checksum(&generations, at).is_none());
     assert!(!arrived("http://b.example.org/x/dists/s/main/binary-amd64/Packages"), "the index was already parsed");
-    assert_eq!((checksum(&generations, at), generations.top_level_of(&url(at))), (Some(7), Some(url(RELEASE_URL))));
+    assert_eq!(
+        (checksum(&generations, at), generations.top_level_url_listing_file(&url(at))),
+        (Some(7), Some(url(RELEASE_URL)))
+    );
     let first = url("http://a.example.org/d/pool/a_1.deb");
-    assert_eq!((generations.mirrors(&first), generations.mirrors(&url(at))), (vec![url(at)], vec![first]));
+    assert_eq!(
+        (generations.urls_on_other_mirrors(&first), generations.urls_on_other_mirrors(&url(at))),
+        (vec![url(at)], vec![first])
+    );
     assert_eq!(
         checksum(&Generations::open(dir.path()).unwrap(), at),
         Some(7),
         "the mirror is still known after a restart"
     );
-    generations.remove_top_level(&url(RELEASE_URL));
+    generations.remove_top_level_metadata(&url(RELEASE_URL));
     assert_eq!(checksum(&generations, at), None);
 }
 
@@ -358,10 +377,10 @@ fn too_many_repositories_evict_the_least_used_and_their_files() {
             .run(bytes.as_bytes(), Timestamp(n as u64))
             .unwrap();
         // Keep the first repository in use so that it is not evicted.
-        generations.record_request(&at(0), Timestamp(n as u64));
+        generations.record_top_level_request(&at(0), Timestamp(n as u64));
     }
     let known = |generations: &Generations| {
-        [0, 1, TOP_LEVEL_FILES_MAX / 2, TOP_LEVEL_FILES_MAX].map(|n| generations.has_top_level(&at(n)))
+        [0, 1, TOP_LEVEL_FILES_MAX / 2, TOP_LEVEL_FILES_MAX].map(|n| generations.has_top_level_metadata(&at(n)))
     };
     assert_eq!(known(&generations), [true, false, true, true]);
     let top_levels = fs::read_dir(dir.path())

@@ -14,7 +14,7 @@ use crate::repository::ExpectedChecksum;
 use crate::repository::catalogue::Catalogue;
 use crate::repository::root::{self, TopLevelKind};
 
-/// A view of one top-level metadata file and the package indexes of its generations.
+/// A view of one top-level metadata file and the package indexes of its retained versions.
 #[derive(Debug, Clone)]
 pub struct RepositoryView {
     pub url: Url,
@@ -22,13 +22,13 @@ pub struct RepositoryView {
     pub base: String,
     /// When a client last requested the top-level metadata.
     pub requested_at: Timestamp,
-    /// The parsed package indexes of the current generation.
+    /// The parsed package indexes of the current metadata version.
     pub catalogues: Vec<Arc<Catalogue>>,
-    /// The parsed package indexes of the oldest earlier generation that has at least one. Empty if there is no such
-    /// generation.
+    /// The parsed package indexes of an earlier metadata version: the oldest one that has any parsed index. Empty if
+    /// there is no such version.
     pub earlier: Vec<Arc<Catalogue>>,
-    /// Package indexes of the current generation that have not been parsed yet, although an earlier version of them
-    /// was.
+    /// Package indexes that the current metadata lists and that have not been parsed yet. An index is included only if
+    /// an earlier version of that index was parsed.
     pub missing: Vec<ListedFile>,
     /// The installer images, if this metadata describes an installation tree.
     pub images: Vec<ListedFile>,
@@ -44,9 +44,9 @@ pub struct FileListing {
 }
 
 impl Generations {
-    /// Returns the information about `url` from the newest generation that lists it.
-    pub fn file_listing(&self, url: &Url) -> Option<FileListing> {
-        self.find(url, |top_level_url, top_level, rest| {
+    /// Returns the information about `url` from the newest version of repository metadata that lists it.
+    pub fn metadata_about_file(&self, url: &Url) -> Option<FileListing> {
+        self.find_in_repositories(url, |top_level_url, top_level, rest| {
             let mut naming = top_level.generations.iter().enumerate().filter(|(_, it)| it.lists_file(top_level, rest));
             let (age, generation) = naming.next()?;
             Some(FileListing {
@@ -58,7 +58,7 @@ impl Generations {
     }
 
     /// Returns a view of every known top-level metadata file.
-    pub fn views(&self) -> Vec<RepositoryView> {
+    pub fn repository_views(&self) -> Vec<RepositoryView> {
         let state = self.read_state();
         let views = state.top_levels().filter_map(|(base, url, top_level)| {
             let current = top_level.generations.first()?;
@@ -70,7 +70,7 @@ impl Generations {
                 catalogues: current.read.values().cloned().collect(),
                 earlier: earlier.map(|generation| generation.read.values().cloned().collect()).unwrap_or_default(),
                 missing: top_level.missing_indexes(current),
-                images: match root::locate_top_level(url) {
+                images: match root::locate_top_level_metadata(url) {
                     Some(place) if place.kind == TopLevelKind::Tree => {
                         top_level.listed_files(current.listing.files.keys())
                     }
@@ -81,8 +81,8 @@ impl Generations {
         views.collect()
     }
 
-    /// Returns the package indexes of the current generation of `top_level`, but only if none of them has been parsed
-    /// yet.
+    /// Returns the package indexes listed in the current version of the metadata at `top_level`, but only if none of
+    /// them has been parsed yet.
     pub fn unparsed_indexes(&self, top_level: &Url) -> Vec<ListedFile> {
         let state = self.read_state();
         let Some(top_level) = state.top_level(top_level) else { return Vec::new() };
@@ -91,33 +91,38 @@ impl Generations {
     }
 
     /// Returns the hash of the current version of the top-level metadata at `top_level`.
-    pub fn current_top_level(&self, top_level: &Url) -> Option<ContentId> {
+    pub fn current_top_level_hash(&self, top_level: &Url) -> Option<ContentId> {
         Some(self.read_state().top_level(top_level)?.generations.first()?.object)
     }
 
     /// Records that a client requested the top-level metadata at `top_level`.
-    pub fn record_request(&self, top_level: &Url, now: Timestamp) {
+    pub fn record_top_level_request(&self, top_level: &Url, now: Timestamp) {
         if let Some(top_level) = self.read_state().top_level(top_level) {
             top_level.requested_at.store(now.0, Ordering::Relaxed);
         }
     }
 
     /// Returns whether a package, typically an old version, has been removed from a repository that still has packages
-    /// for its architecture. Metadata that no client here uses may still list the package, but then no client requests
-    /// the package either.
-    pub fn is_superseded(&self, url: &Url) -> bool {
-        let Some(called) = package_name(url).filter(|_| !self.is_listed(url)) else { return false };
+    /// for its architecture. Metadata that this node has never seen may still list the package. That is harmless: no
+    /// client of this node uses such metadata, so no client will request the package.
+    pub fn is_package_superseded(&self, url: &Url) -> bool {
+        let Some(called) = package_name(url).filter(|_| !self.is_listed_in_any_generation(url)) else { return false };
         let arch = called.rsplit_once(':').map_or("", |(_, arch)| arch);
         let is_for = |top_level: &TopLevelMetadata| {
             let current = top_level.generations.first()?;
-            current.read.values().any(|package_index| package_index.arches().contains_key(arch)).then_some(())
+            current
+                .read
+                .values()
+                .any(|package_index| package_index.package_counts_by_arch().contains_key(arch))
+                .then_some(())
         };
-        self.find(url, |_, top_level, _| is_for(top_level)).is_some()
+        self.find_in_repositories(url, |_, top_level, _| is_for(top_level)).is_some()
     }
 }
 
 impl TopLevelMetadata {
-    /// Returns the URLs and expected checksums of `paths` in the current generation. Unlisted paths are skipped.
+    /// Returns the URLs and expected checksums of `paths` according to the current metadata version. Unlisted paths are
+    /// skipped.
     fn listed_files<'p>(&self, paths: impl Iterator<Item = &'p String>) -> Vec<ListedFile> {
         let listed = |path: &String| {
             let checksum = self.generations.first()?.listing.files.get(path)?.clone();
@@ -133,7 +138,7 @@ impl TopLevelMetadata {
                 if !earlier.read.contains_key(&*index_name(&checksum.digest)) {
                     continue;
                 }
-                let Some(next) = current.listing.counterpart_path(&earlier.listing, path) else { continue };
+                let Some(next) = current.listing.successor_path(&earlier.listing, path) else { continue };
                 let Some(checksum) = current.listing.files.get(next) else { continue };
                 let is_read = current.read.contains_key(&*index_name(&checksum.digest));
                 if let (false, Ok(url)) = (is_read, Url::parse(&format!("{}{next}", self.dir))) {

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::family::Family;
-use crate::family::package::VALUE_MAX;
+use crate::family::package::VALUE_BYTES_MAX;
 use crate::family::tar::tests::archive;
 
 const SHA: &str = "ed7002b439e9ac845f22357d822bac1444730fbdb6016d3ec9432297b9ec9f73";
@@ -30,7 +30,7 @@ fn parse_packages(form: IndexFormat, bytes: &[u8]) -> io::Result<Vec<Package>> {
         IndexFormat::Apkindex => Family::Alpine,
     };
     let mut packages = Vec::new();
-    read_package_index(family.metadata().unwrap(), bytes, |package| {
+    read_package_index(family.metadata_format().unwrap(), bytes, |package| {
         packages.push(package);
         Ok(())
     })?;
@@ -81,10 +81,10 @@ more</description><packager/><url>http://example.org/?a&amp;b</url><time file="1
 }
 
 /// Checks that parsed packages have fields of bounded length and safe relative paths.
-fn check_packages(packages: &[Package]) -> Result<(), TestCaseError> {
+fn assert_safe_package_fields(packages: &[Package]) -> Result<(), TestCaseError> {
     for package in packages {
         let Package { path, name, version, arch, .. } = package;
-        prop_assert!([path, name, version, arch].iter().all(|value| value.len() <= VALUE_MAX));
+        prop_assert!([path, name, version, arch].iter().all(|value| value.len() <= VALUE_BYTES_MAX));
         prop_assert!(!path.starts_with('/') && path.split('/').all(|part| !matches!(part, "" | "." | "..")), "{path}");
     }
     Ok(())
@@ -104,14 +104,14 @@ fn realistic_indexes_are_parsed() {
 
 /// A way to corrupt a package index.
 #[derive(Debug, Clone)]
-enum Damage {
+enum IndexCorruption {
     Cut(prop::sample::Index),
     Set(prop::sample::Index, Vec<u8>),
     Insert(prop::sample::Index, String),
     Repeat(prop::sample::Index, prop::sample::Index, usize),
 }
 
-impl Damage {
+impl IndexCorruption {
     fn apply(&self, bytes: &mut Vec<u8>) {
         let at = |index: &prop::sample::Index| index.index(bytes.len() + 1);
         match self {
@@ -134,14 +134,14 @@ impl Damage {
     }
 }
 
-fn damage() -> impl Strategy<Value = Damage> {
+fn damage() -> impl Strategy<Value = IndexCorruption> {
     let shapes = "(<|>|&|&amp;|&#0;|&x;|]]>|<!--|-->|<!\\[CDATA\\[|<package>|</package>|xml:base=\"x\"|\r|\n|\n\n| |:|%|%NAME%|\\.\\./|/|~|\\^|é|\u{0}|-1|99999999999999999999){1,3}";
     prop_oneof![
-        any::<prop::sample::Index>().prop_map(Damage::Cut),
-        (any::<prop::sample::Index>(), any::<Vec<u8>>()).prop_map(|(at, with)| Damage::Set(at, with)),
-        (any::<prop::sample::Index>(), shapes).prop_map(|(at, text)| Damage::Insert(at, text)),
+        any::<prop::sample::Index>().prop_map(IndexCorruption::Cut),
+        (any::<prop::sample::Index>(), any::<Vec<u8>>()).prop_map(|(at, with)| IndexCorruption::Set(at, with)),
+        (any::<prop::sample::Index>(), shapes).prop_map(|(at, text)| IndexCorruption::Insert(at, text)),
         (any::<prop::sample::Index>(), any::<prop::sample::Index>(), 1usize..4)
-            .prop_map(|(a, b, n)| Damage::Repeat(a, b, n)),
+            .prop_map(|(a, b, n)| IndexCorruption::Repeat(a, b, n)),
     ]
 }
 
@@ -153,7 +153,7 @@ proptest! {
         let mut bytes = valid_index(form);
         how.iter().for_each(|damage| damage.apply(&mut bytes));
         if let Ok(packages) = parse_packages(form, &bytes) {
-            check_packages(&packages)?;
+            assert_safe_package_fields(&packages)?;
         }
     }
 
@@ -161,7 +161,7 @@ proptest! {
     fn arbitrary_bytes_yield_valid_packages_or_error(form in prop::sample::select(&INDEX_FORMATS[..]), bytes in any::<Vec<u8>>(), text in any::<String>()) {
         for bytes in [&bytes, text.as_bytes()] {
             if let Ok(packages) = parse_packages(form, bytes) {
-                check_packages(&packages)?;
+                assert_safe_package_fields(&packages)?;
             }
         }
     }

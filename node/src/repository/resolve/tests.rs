@@ -4,11 +4,12 @@ use super::*;
 use crate::family::Family;
 use crate::family::relation::{Comparison, parse_dependencies, parse_provides};
 
-fn vocabulary(family: Family) -> &'static dyn MetadataFormat {
-    family.metadata().unwrap()
+fn metadata_format_of(family: Family) -> &'static dyn MetadataFormat {
+    family.metadata_format().unwrap()
 }
 
-/// A compact package index. Each row has `NAME VERSION ARCH`, the provided names and the dependencies.
+/// A package index in a compact notation for tests. Each row has `NAME VERSION ARCH`, the provided names and the
+/// dependencies.
 struct ShorthandPackages<'l>(&'static dyn MetadataFormat, &'l [(&'l str, &'l str, &'l str)]);
 
 impl PackageSet for ShorthandPackages<'_> {
@@ -32,7 +33,7 @@ impl PackageSet for ShorthandPackages<'_> {
 
 impl ShorthandPackages<'_> {
     /// Resolves `wanted` and formats the selected packages, followed by a dash and any missing dependencies.
-    fn resolved(&self, wanted: &[&str]) -> String {
+    fn resolve_to_text(&self, wanted: &[&str]) -> String {
         let resolution = resolve(self, self.0, None, wanted);
         assert!(!resolution.is_truncated);
         let ids = resolution.packages.iter().map(|index| self.1[*index].0.to_owned());
@@ -48,7 +49,7 @@ impl ShorthandPackages<'_> {
 #[test]
 fn rpm_dependencies_are_resolved() {
     let list = ShorthandPackages(
-        vocabulary(Family::Rpm),
+        metadata_format_of(Family::Rpm),
         &[
             ("vlc 1:3.0.20-1.fc41 x86_64", "vlc(x86-64) = 1:3.0.20-1.fc41", "libvlc.so.5()(64bit)\n/bin/sh"),
             (
@@ -77,25 +78,28 @@ fn rpm_dependencies_are_resolved() {
         ],
     );
     assert_eq!(
-        list.resolved(&["vlc", "vlc"]),
+        list.resolve_to_text(&["vlc", "vlc"]),
         "vlc 1:3.0.21-1.fc41 x86_64, vlc-libs 1:3.0.21-1.fc41 x86_64, bash 5.2-1 x86_64, vlc-core 1:3.0.21-1.fc41 x86_64, \
          rust-x1 1.9-1 noarch, glibc 2.40-1 x86_64, font-b 1-1 noarch, vlc-selinux 1-1 noarch, fontconfig 2-1 x86_64, \
          - nothing >= 3 for vlc, gone-too for fontconfig"
     );
     assert_eq!(
-        list.resolved(&["vlc-core", "rust-?1"]),
+        list.resolve_to_text(&["vlc-core", "rust-?1"]),
         "vlc-core 1:3.0.21-1.fc41 x86_64, rust-x1 1.9-1 noarch, font-b 1-1 noarch, vlc-selinux 1-1 noarch, \
          fontconfig 2-1 x86_64, - gone-too for fontconfig"
     );
-    assert_eq!(list.resolved(&["/bin/sh", "none", "no*ne"]), "bash 5.2-1 x86_64, glibc 2.40-1 x86_64, - no*ne, none");
-    let other = resolve(&list, vocabulary(Family::Rpm), Some("i686"), &["vlc"]);
+    assert_eq!(
+        list.resolve_to_text(&["/bin/sh", "none", "no*ne"]),
+        "bash 5.2-1 x86_64, glibc 2.40-1 x86_64, - no*ne, none"
+    );
+    let other = resolve(&list, metadata_format_of(Family::Rpm), Some("i686"), &["vlc"]);
     assert_eq!(other.packages, [2, 8]);
 }
 
 #[test]
 fn deb_dependencies_are_resolved() {
     let list = ShorthandPackages(
-        vocabulary(Family::Deb),
+        metadata_format_of(Family::Deb),
         &[
             (
                 "mutt 2.2-1 amd64",
@@ -122,20 +126,20 @@ fn deb_dependencies_are_resolved() {
         ],
     );
     assert_eq!(
-        list.resolved(&["mutt"]),
+        list.resolve_to_text(&["mutt"]),
         "mutt 2.2-1+deb12u1 amd64, libc6 2.36-9 amd64, exim4 4.96-15 all, mawk 1.3-1 amd64, perl 5.36-7 amd64, \
          libgcc-s1 12.2-14 amd64, libcrypt1 1:4.4.33-2 amd64, cdebconf 0.270 amd64, gcc-12-base 12.2-14 all, \
          - gone < 3 | gone-too for cdebconf"
     );
     let chosen = "postfix 3.7-1 amd64, mutt 2.2-1+deb12u1 amd64, libc6";
-    assert!(list.resolved(&["postfix", "mutt"]).starts_with(chosen), "an already chosen provider is reused");
-    assert_eq!(list.resolved(&["old"]), "old 1 amd64, - libc6 < 2 for old");
+    assert!(list.resolve_to_text(&["postfix", "mutt"]).starts_with(chosen), "an already chosen provider is reused");
+    assert_eq!(list.resolve_to_text(&["old"]), "old 1 amd64, - libc6 < 2 for old");
 }
 
 #[test]
 fn arch_dependencies_are_resolved() {
     let list = ShorthandPackages(
-        vocabulary(Family::Arch),
+        metadata_format_of(Family::Arch),
         &[
             ("pacman 6.1.0-3 x86_64", "libalpm.so=14-64", "bash\nglibc\nlibcurl.so=4-64\nsh"),
             ("bash 5.2.026-2 x86_64", "sh", "readline>=8\nglibc"),
@@ -147,7 +151,7 @@ fn arch_dependencies_are_resolved() {
         ],
     );
     assert_eq!(
-        list.resolved(&["pac*"]),
+        list.resolve_to_text(&["pac*"]),
         "pacman 6.1.0-3 x86_64, bash 5.2.026-2 x86_64, glibc 2.39-1 x86_64, curl 8.8-1 x86_64, readline 8.2-1 x86_64, \
          - glibc < 2.30 for readline"
     );
@@ -156,7 +160,7 @@ fn arch_dependencies_are_resolved() {
 #[test]
 fn alpine_dependencies_are_resolved() {
     let list = ShorthandPackages(
-        vocabulary(Family::Alpine),
+        metadata_format_of(Family::Alpine),
         &[
             (
                 "vlc 3.0.20-r1 x86_64",
@@ -171,7 +175,7 @@ fn alpine_dependencies_are_resolved() {
         ],
     );
     assert_eq!(
-        list.resolved(&["cmd:vlc"]),
+        list.resolve_to_text(&["cmd:vlc"]),
         "vlc 3.0.20-r1 x86_64, musl 1.2.5-r0 x86_64, vlc-libs 3.0.20-r1 x86_64, libx11-dev 1.8.9-r1 x86_64, \
          busybox 1.36-r2 x86_64, - so:libnone.so.1 for vlc-libs"
     );
@@ -197,9 +201,9 @@ fn wildcard_patterns_match_package_names() {
 
 /// A worst-case index: each package requires `x` with a different version bound, and every package provides `x` in a
 /// version that does not satisfy it.
-struct Hostile(Vec<String>);
+struct WorstCaseIndex(Vec<String>);
 
-impl PackageSet for Hostile {
+impl PackageSet for WorstCaseIndex {
     fn count(&self) -> usize {
         self.0.len()
     }
@@ -208,19 +212,22 @@ impl PackageSet for Hostile {
         let name = &self.0[index];
         let relation = Relation { name: "x", bounds: vec![(Comparison::Less, name)] };
         let needs = vec![Dependency { any_of: vec![relation], is_optional: false }];
-        let provides = vec![Provided { name: "x", version: Some("9") }];
+        let provides = vec![ProvidedName { name: "x", version: Some("9") }];
         Some(Package { name, version: "1", arch: "x86_64", provides, needs })
     }
 }
 
 #[test]
 fn worst_case_index_stops_at_resolver_limits() {
-    let list = |count: u32| Hostile((0..count).map(|i| format!("0.{i}")).collect());
-    let many = resolve(&list(CHOSEN_MAX as u32 + 9), vocabulary(Family::Deb), None, &["*"]);
-    assert_eq!((many.packages.len(), many.is_truncated), (CHOSEN_MAX, true));
-    let dear = resolve(&list(5_000), vocabulary(Family::Deb), None, &["*"]);
-    assert_eq!((dear.packages.len(), dear.missing.len() < MISSING_MAX, dear.is_truncated), (5_000, true, true));
-    let few = resolve(&list(500), vocabulary(Family::Deb), None, &["*"]);
+    let list = |count: u32| WorstCaseIndex((0..count).map(|i| format!("0.{i}")).collect());
+    let many = resolve(&list(SELECTED_PACKAGES_MAX as u32 + 9), metadata_format_of(Family::Deb), None, &["*"]);
+    assert_eq!((many.packages.len(), many.is_truncated), (SELECTED_PACKAGES_MAX, true));
+    let dear = resolve(&list(5_000), metadata_format_of(Family::Deb), None, &["*"]);
+    assert_eq!(
+        (dear.packages.len(), dear.missing.len() < REPORTED_MISSING_DEPENDENCIES_MAX, dear.is_truncated),
+        (5_000, true, true)
+    );
+    let few = resolve(&list(500), metadata_format_of(Family::Deb), None, &["*"]);
     assert_eq!((few.packages.len(), few.missing.len(), few.is_truncated), (500, 500, false));
 }
 
@@ -249,7 +256,7 @@ proptest! {
         let text = |text: &str| text.split_whitespace().map(|word| expand_shorthand(family, word)).collect::<String>();
         let rows: Vec<_> = rows.iter().map(|(id, provides, wants)| (id.clone(), text(provides), text(wants))).collect();
         let short: Vec<_> = rows.iter().map(|(a, b, c)| (&**a, &**b, &**c)).collect();
-        let list = ShorthandPackages(vocabulary(family), &short);
+        let list = ShorthandPackages(metadata_format_of(family), &short);
         let resolution = resolve(&list, list.0, None, &["a", "b*"]);
         prop_assert_eq!(&resolution, &resolve(&list, list.0, None, &["a", "b*"]));
         let missing: HashSet<&str> = resolution.missing.iter().map(|missing| &*missing.dependency).collect();

@@ -123,11 +123,11 @@ fn if_range_requires_strong_etag_or_exact_date_rfc9110_13_1_5() {
         ("yesterday", &dated, false),
         ("", &dated, false),
     ] {
-        assert_eq!(range_applies(&headers(&[("if-range", condition)]), head), counts, "{condition} {head:?}");
+        assert_eq!(if_range_allows_range(&headers(&[("if-range", condition)]), head), counts, "{condition} {head:?}");
     }
-    assert!(range_applies(&headers(&[]), &stored));
-    assert!(!range_applies(&headers(&[("if-range", "\"a\""), ("if-range", "\"a\"")]), &stored));
-    assert!(!range_applies(&headers(&[("if-range", MONDAY)]), &headers(&[])));
+    assert!(if_range_allows_range(&headers(&[]), &stored));
+    assert!(!if_range_allows_range(&headers(&[("if-range", "\"a\""), ("if-range", "\"a\"")]), &stored));
+    assert!(!if_range_allows_range(&headers(&[("if-range", MONDAY)]), &headers(&[])));
 }
 
 proptest::proptest! {
@@ -140,9 +140,9 @@ proptest::proptest! {
                 request.insert(name.clone(), value);
             }
             let condition = evaluate_preconditions(&Method::GET, &request, StatusCode::OK, &stored);
-            proptest::prop_assert!(condition != PreconditionResult::NotModified || cache_control::entity_tags(&text).any(|m| m == "*"));
+            proptest::prop_assert!(condition != PreconditionResult::NotModified || cache_control::split_entity_tags(&text).any(|m| m == "*"));
             if name == IF_RANGE && request.contains_key(IF_RANGE) {
-                proptest::prop_assert!(!range_applies(&request, &stored));
+                proptest::prop_assert!(!if_range_allows_range(&request, &stored));
             }
         }
     }
@@ -154,6 +154,6 @@ proptest::proptest! {
         let request = HeaderMap::from_iter([(IF_NONE_MATCH, tag.clone())]);
         let range = HeaderMap::from_iter([(IF_RANGE, tag.clone())]);
         proptest::prop_assert_eq!(evaluate_preconditions(&Method::GET, &request, StatusCode::OK, &stored), PreconditionResult::NotModified);
-        proptest::prop_assert!(range_applies(&range, &stored));
+        proptest::prop_assert!(if_range_allows_range(&range, &stored));
     }
 }

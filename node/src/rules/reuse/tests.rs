@@ -2,7 +2,7 @@ use super::super::headers;
 use super::*;
 
 const STORED_AT: Timestamp = Timestamp(1_672_660_800_000);
-const FRESH: &[(&str, &str)] = &[("cache-control", "max-age=60")];
+const FRESH_FOR_A_MINUTE: &[(&str, &str)] = &[("cache-control", "max-age=60")];
 
 /// Returns the decision for a request made `after` seconds after the response was cached.
 fn decide_for(
@@ -18,9 +18,9 @@ fn decide_for(
 #[test]
 fn response_is_reused_while_its_directives_allow_rfc9111_5_2_2() {
     for (stored, after, expected) in [
-        (FRESH, 0, CacheDecision::Serve),
-        (FRESH, 59, CacheDecision::Serve),
-        (FRESH, 60, CacheDecision::Validate),
+        (FRESH_FOR_A_MINUTE, 0, CacheDecision::Serve),
+        (FRESH_FOR_A_MINUTE, 59, CacheDecision::Serve),
+        (FRESH_FOR_A_MINUTE, 60, CacheDecision::Validate),
         (&[("cache-control", "max-age=60"), ("age", "50")], 9, CacheDecision::Serve),
         (&[("cache-control", "max-age=60"), ("age", "50")], 10, CacheDecision::Validate),
         (&[("cache-control", "max-age=60"), ("age", "2147483648")], 0, CacheDecision::Validate),
@@ -45,26 +45,26 @@ fn response_is_reused_while_its_directives_allow_rfc9111_5_2_2() {
 fn request_directives_restrict_or_extend_reuse_rfc9111_5_2_1() {
     for (request, stored, after, expected) in [
         // These cases cover `no-cache` and `Pragma` (RFC 9111 5.2.1.4, 5.4).
-        (&[("cache-control", "no-cache")][..], FRESH, 0, CacheDecision::Validate),
-        (&[("pragma", "no-cache")], FRESH, 0, CacheDecision::Validate),
-        (&[("pragma", "no-cache"), ("cache-control", "max-age=30")], FRESH, 0, CacheDecision::Serve),
+        (&[("cache-control", "no-cache")][..], FRESH_FOR_A_MINUTE, 0, CacheDecision::Validate),
+        (&[("pragma", "no-cache")], FRESH_FOR_A_MINUTE, 0, CacheDecision::Validate),
+        (&[("pragma", "no-cache"), ("cache-control", "max-age=30")], FRESH_FOR_A_MINUTE, 0, CacheDecision::Serve),
         // These cases cover `max-age` (RFC 9111 5.2.1.1).
-        (&[("cache-control", "max-age=0")], FRESH, 0, CacheDecision::Validate),
-        (&[("cache-control", "max-age=30")], FRESH, 30, CacheDecision::Serve),
-        (&[("cache-control", "max-age=30")], FRESH, 31, CacheDecision::Validate),
-        (&[("cache-control", "max-age=90")], FRESH, 60, CacheDecision::Validate),
-        (&[("cache-control", "max-age=soon")], FRESH, 0, CacheDecision::Validate),
+        (&[("cache-control", "max-age=0")], FRESH_FOR_A_MINUTE, 0, CacheDecision::Validate),
+        (&[("cache-control", "max-age=30")], FRESH_FOR_A_MINUTE, 30, CacheDecision::Serve),
+        (&[("cache-control", "max-age=30")], FRESH_FOR_A_MINUTE, 31, CacheDecision::Validate),
+        (&[("cache-control", "max-age=90")], FRESH_FOR_A_MINUTE, 60, CacheDecision::Validate),
+        (&[("cache-control", "max-age=soon")], FRESH_FOR_A_MINUTE, 0, CacheDecision::Validate),
         // These cases cover `min-fresh` (RFC 9111 5.2.1.3).
-        (&[("cache-control", "min-fresh=10")], FRESH, 50, CacheDecision::Serve),
-        (&[("cache-control", "min-fresh=10")], FRESH, 51, CacheDecision::Validate),
-        (&[("cache-control", "min-fresh=99999999999999999999")], FRESH, 0, CacheDecision::Validate),
+        (&[("cache-control", "min-fresh=10")], FRESH_FOR_A_MINUTE, 50, CacheDecision::Serve),
+        (&[("cache-control", "min-fresh=10")], FRESH_FOR_A_MINUTE, 51, CacheDecision::Validate),
+        (&[("cache-control", "min-fresh=99999999999999999999")], FRESH_FOR_A_MINUTE, 0, CacheDecision::Validate),
         // These cases cover `max-stale` (RFC 9111 5.2.1.2).
-        (&[("cache-control", "max-stale")], FRESH, 6000, CacheDecision::Serve),
-        (&[("cache-control", "max-stale=5")], FRESH, 65, CacheDecision::Serve),
-        (&[("cache-control", "max-stale=5")], FRESH, 66, CacheDecision::Validate),
-        (&[("cache-control", "max-stale=5, max-age=60")], FRESH, 65, CacheDecision::Serve),
-        (&[("cache-control", "max-stale=5, max-age=60")], FRESH, 66, CacheDecision::Validate),
-        (&[("cache-control", "max-stale, min-fresh=5")], FRESH, 70, CacheDecision::Validate),
+        (&[("cache-control", "max-stale")], FRESH_FOR_A_MINUTE, 6000, CacheDecision::Serve),
+        (&[("cache-control", "max-stale=5")], FRESH_FOR_A_MINUTE, 65, CacheDecision::Serve),
+        (&[("cache-control", "max-stale=5")], FRESH_FOR_A_MINUTE, 66, CacheDecision::Validate),
+        (&[("cache-control", "max-stale=5, max-age=60")], FRESH_FOR_A_MINUTE, 65, CacheDecision::Serve),
+        (&[("cache-control", "max-stale=5, max-age=60")], FRESH_FOR_A_MINUTE, 66, CacheDecision::Validate),
+        (&[("cache-control", "max-stale, min-fresh=5")], FRESH_FOR_A_MINUTE, 70, CacheDecision::Validate),
         (
             &[("cache-control", "max-stale")],
             &[("cache-control", "max-age=60, must-revalidate")],
@@ -87,10 +87,10 @@ fn request_directives_restrict_or_extend_reuse_rfc9111_5_2_1() {
             CacheDecision::Validate,
         ),
         // These cases cover `only-if-cached` (RFC 9111 5.2.1.7).
-        (&[("cache-control", "only-if-cached")], FRESH, 59, CacheDecision::Serve),
-        (&[("cache-control", "only-if-cached")], FRESH, 60, CacheDecision::NotCached),
-        (&[("cache-control", "only-if-cached, max-stale")], FRESH, 60, CacheDecision::Serve),
-        (&[("cache-control", "only-if-cached, no-cache")], FRESH, 0, CacheDecision::NotCached),
+        (&[("cache-control", "only-if-cached")], FRESH_FOR_A_MINUTE, 59, CacheDecision::Serve),
+        (&[("cache-control", "only-if-cached")], FRESH_FOR_A_MINUTE, 60, CacheDecision::NotCached),
+        (&[("cache-control", "only-if-cached, max-stale")], FRESH_FOR_A_MINUTE, 60, CacheDecision::Serve),
+        (&[("cache-control", "only-if-cached, no-cache")], FRESH_FOR_A_MINUTE, 0, CacheDecision::NotCached),
         // These cases cover `immutable` (RFC 8246).
         (&[("cache-control", "max-age=0")], &[("cache-control", "max-age=60, immutable")], 59, CacheDecision::Serve),
         (&[("cache-control", "max-age=0")], &[("cache-control", "max-age=60, immutable")], 60, CacheDecision::Validate),
@@ -138,7 +138,7 @@ fn failed_revalidation_serves_stale_only_when_permitted() {
         let now = STORED_AT + Duration::from_secs(after);
         let expected = served.then(|| Duration::from_secs(after));
         assert_eq!(
-            stale_if_error(&headers(request), entry, failure, now),
+            age_if_servable_after_error(&headers(request), entry, failure, now),
             expected,
             "{request:?} {stored} {failure:?} {after}"
         );
@@ -162,6 +162,6 @@ proptest::proptest! {
         let now = STORED_AT + Duration::from_secs(after);
         let served = matches!(decide_reuse(&request, Some(stored), now), CacheDecision::Serve);
         proptest::prop_assert!(!served);
-        proptest::prop_assert_eq!(stale_if_error(&request, stored, RevalidationFailure::Unreachable, now), None);
+        proptest::prop_assert_eq!(age_if_servable_after_error(&request, stored, RevalidationFailure::Unreachable, now), None);
     }
 }

@@ -3,9 +3,9 @@ use super::*;
 use crate::os::clock::Timestamp;
 
 const NOON: &str = "Mon, 02 Jan 2023 12:00:00 GMT";
-const ELEVEN: &str = "Mon, 02 Jan 2023 11:00:00 GMT";
-const NOON_AT: Timestamp = Timestamp(1_672_660_800_000);
-const INSTANT_EXCHANGE: ExchangeTimes = ExchangeTimes { requested_at: NOON_AT, responded_at: NOON_AT };
+const ELEVEN_AM: &str = "Mon, 02 Jan 2023 11:00:00 GMT";
+const NOON_TIMESTAMP: Timestamp = Timestamp(1_672_660_800_000);
+const INSTANT_EXCHANGE: ExchangeTimes = ExchangeTimes { requested_at: NOON_TIMESTAMP, responded_at: NOON_TIMESTAMP };
 
 fn storable_with(status: u16, pairs: &[(&'static str, &'static str)]) -> Result<(), NotStored> {
     check_storable(&HeaderMap::new(), StatusCode::from_u16(status).unwrap(), &headers(pairs))
@@ -17,7 +17,7 @@ fn response_is_cached_only_if_status_and_headers_permit_rfc9111_3() {
     for (status, pairs, stored) in [
         (200, &[FRESH][..], Ok(())),
         (200, &[("etag", "\"a\"")], Ok(())),
-        (200, &[("last-modified", ELEVEN)], Ok(())),
+        (200, &[("last-modified", ELEVEN_AM)], Ok(())),
         (200, &[], Err(NotStored::Useless)),
         (200, &[("cache-control", "max-age=0")], Err(NotStored::Useless)),
         (200, &[("cache-control", "max-age=0"), ("etag", "\"a\"")], Ok(())),
@@ -33,7 +33,7 @@ fn response_is_cached_only_if_status_and_headers_permit_rfc9111_3() {
         // Only some statuses are cacheable by default (RFC 9110 15.1).
         (301, &[("etag", "\"a\"")], Ok(())),
         (404, &[FRESH], Ok(())),
-        (404, &[("last-modified", ELEVEN)], Ok(())),
+        (404, &[("last-modified", ELEVEN_AM)], Ok(())),
         (302, &[("etag", "\"a\"")], Err(NotStored::NotPermitted)),
         (302, &[FRESH], Ok(())),
         (302, &[("cache-control", "public"), ("etag", "\"a\"")], Ok(())),
@@ -84,11 +84,15 @@ fn request_with_credentials_gets_only_shareable_responses_rfc9111_3_5() {
         (&[("authorization", "Basic eA==")], &[("cache-control", "max-age=60, must-revalidate")], true),
         (&[("authorization", "Basic eA==")], &[("cache-control", "public")], true),
         (&[("cookie", "a=b")], &[("cache-control", "max-age=60")], true),
-        (&[("cookie", "a=b")], &[("last-modified", ELEVEN)], false),
-        (&[("cookie", "a=b")], &[("last-modified", ELEVEN), ("cache-control", "public")], true),
+        (&[("cookie", "a=b")], &[("last-modified", ELEVEN_AM)], false),
+        (&[("cookie", "a=b")], &[("last-modified", ELEVEN_AM), ("cache-control", "public")], true),
         (&[("cookie", "a=b"), ("authorization", "Basic eA==")], &[("cache-control", "max-age=60")], false),
     ] {
-        assert_eq!(may_be_shared_with(&headers(request), &headers(stored)), shared, "{request:?} {stored:?}");
+        assert_eq!(
+            is_response_shareable_with_request(&headers(request), &headers(stored)),
+            shared,
+            "{request:?} {stored:?}"
+        );
     }
 }
 
@@ -134,8 +138,8 @@ fn not_modified_updates_all_but_content_headers_rfc9111_3_2() {
     let stored = headers(&[
         ("etag", "\"a\""),
         ("content-encoding", "gzip"),
-        ("expires", ELEVEN),
-        ("date", ELEVEN),
+        ("expires", ELEVEN_AM),
+        ("date", ELEVEN_AM),
         ("age", "9"),
         ("x", "1"),
         ("x", "2"),
@@ -156,7 +160,7 @@ fn not_modified_updates_all_but_content_headers_rfc9111_3_2() {
         ("age", "0"),
         ("x", "3"),
     ]);
-    assert_eq!(updated_headers(&stored, &response, INSTANT_EXCHANGE), expected);
+    assert_eq!(headers_after_revalidation(&stored, &response, INSTANT_EXCHANGE), expected);
 }
 
 proptest::proptest! {

@@ -7,7 +7,8 @@
 
   // ---- Copy buttons ----
 
-  // The Clipboard API requires HTTPS, so use the older method that also works over plain HTTP.
+  // Copies a command to the clipboard. The Clipboard API requires HTTPS, so use `execCommand`, which also works over
+  // plain HTTP.
   const copy = (code) => {
     const selection = getSelection();
     selection.selectAllChildren(code);
@@ -35,11 +36,13 @@
 
   // ---- Sorting ----
 
-  // The chosen column and direction of each table, by table ID. They are applied again after each live update.
+  // The sort column and direction that the user chose for each table, by table ID. The order is applied again after
+  // each live update.
   const sortOrders = new Map();
   const collator = new Intl.Collator("en", { numeric: true });
 
-  // A cell with a unit carries its exact number in `data-value`.
+  // Compares two table cells. A cell that shows a rounded value with a unit, such as "1.5 GiB", has the exact number in
+  // `data-value`.
   const compareCells = (a, b) =>
     a.dataset.value && b.dataset.value ? a.dataset.value - b.dataset.value : collator.compare(a.textContent, b.textContent);
 
@@ -64,7 +67,8 @@
     }
   };
 
-  // The first click sorts numbers from the largest and text from A. The next click reverses the order.
+  // The first click on a column heading sorts numbers in descending order and text in ascending order. The next click
+  // reverses the order.
   document.addEventListener("click", (event) => {
     const heading = event.target.closest(".sortable thead th");
     if (!heading) return;
@@ -86,7 +90,8 @@
   let retry = 0;
   let isReloading = false;
 
-  // Update the text only if it changed, because screen readers announce every update.
+  // Shows the connection state of the live updates. The text is set only if it changed, because screen readers announce
+  // every update.
   const tellState = (text, state) => {
     if (live.textContent !== text) {
       live.textContent = text;
@@ -94,7 +99,8 @@
     }
   };
 
-  // The node generates this markup and escapes all untrusted text in it, as it does for the initial page.
+  // Replaces a page section with new HTML. Assigning `innerHTML` is safe, because the node generates the markup and
+  // escapes all untrusted text in it, as it does for the initial page.
   const replaceSection = (id, markup) => {
     const part = byId(id);
     const body = part?.querySelector(".body");
@@ -109,12 +115,13 @@
     offerCopies(body);
     offerSorting(body);
     if (scrolled) body.querySelector(".rows")?.scrollTo({ left: scrolled });
-    // Buttons and links are matched to their previous versions by ID or target.
+    // Restore the keyboard focus: find the new version of the focused button or link by its ID or `href`.
     const same = active?.id ? `#${CSS.escape(active.id)}` : `[href="${CSS.escape(active?.getAttribute("href") ?? "")}"]`;
     if (active) body.querySelector(same)?.focus({ preventScroll: true });
   };
 
-  // Events carry only the overview, because the other pages have long tables. Those pages are requested again.
+  // Server-sent events contain only the sections of the Overview page, because the other pages have long tables. The
+  // other pages fetch their own HTML again after each event.
   const reloadSections = async () => {
     if (isReloading) return;
     isReloading = true;
@@ -148,7 +155,7 @@
 
   if (live) {
     listen();
-    // The node limits the number of event streams, so a hidden page closes its stream.
+    // The node limits the number of open event streams, so close this page's stream while the browser tab is hidden.
     document.addEventListener("visibilitychange", () => {
       source.close();
       clearTimeout(retry);
@@ -159,7 +166,8 @@
 
   // ---- Live chart ----
 
-  // The bands from bottom to top: upstream traffic first, then the traffic that the cache saved.
+  // The stacked series of the traffic chart, from bottom to top: bytes from upstream first, then the bytes that came
+  // from a cache.
   const SOURCES = [
     ["upstream", "Upstream"],
     ["peers", "Other nodes"],
@@ -168,7 +176,8 @@
   ];
   const UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];
   const BARS_MIN = 30;
-  // The intervals between ticks on the time axis. Labels do not show seconds.
+  // The allowed intervals between ticks on the time axis, in minutes. None is shorter, because the labels do not show
+  // seconds.
   const MINUTES = [1, 2, 5, 10, 15, 30, 60, 120, 180, 360, 720, 1440, 2880, 5760, 11520];
   const POWERS = Array.from({ length: 50 }, (_, i) => 2 ** i);
 
@@ -182,10 +191,10 @@
     return `${bytes.toFixed(unit && bytes < 100 ? 1 : 0)} ${UNITS[unit]}/s`;
   };
 
-  // Round the axis labels, because there is no space for decimals.
+  // Formats a rate for the vertical axis. A trailing ".0" is dropped to save space.
   const tick = (bytes) => rate(bytes).replace(".0 ", " ");
 
-  // Label midnight with the date.
+  // On the time axis, label midnight with the date instead of the time.
   const clock = (seconds) => {
     const at = new Date(seconds * 1000);
     const time = at.toLocaleTimeString("en-GB", { hour: "2-digit", minute: "2-digit" });
@@ -199,7 +208,8 @@
     let fetched = 0;
     let drawn = null;
 
-    // The bands are stacked: each shows its own value plus those below it. The highest is drawn first.
+    // Returns the chart data. The series are stacked, so each value includes the values of the series below it. The top
+    // series comes first, so that the lower series are drawn over it.
     const data = () => {
       const times = series.upstream.map((_, i) => series.start + i * series.step);
       let below = times.map(() => 0);
@@ -210,7 +220,8 @@
       return [times, ...bands.reverse()];
     };
 
-    // Start the chart when the node started, but leave space for a minimum number of bars.
+    // Returns the time of the first sample, where the time axis starts. `draw` extends the axis to at least BARS_MIN
+    // bars.
     const begun = () => Math.max(series.upstream.findIndex((rate) => rate != null), 0) * series.step + series.start;
 
     const draw = () => {

@@ -1,5 +1,5 @@
-//! Reads the binaries for other architectures from a directory. An administrator can add or replace one while the node
-//! runs, so they are copied into memory instead of being mapped.
+//! Reads the imirror binaries for other CPU architectures from a directory. An administrator can replace a binary while
+//! the node runs, so each binary is copied into memory instead of being memory-mapped.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,17 +11,19 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::{BinaryInfo, NAME_PREFIX, sha256_hex};
+use super::{BINARY_NAME_PREFIX, BinaryInfo, sha256_hex};
 
-/// The maximum size of a binary. Larger files are ignored, and the setup script would not download them either.
+/// The maximum size of an imirror binary that the node serves. Larger files are ignored, because the setup script
+/// refuses to download them.
 const MAX_BINARY_BYTES: u64 = 512 << 20;
 
 /// Returns the path of each file named `imirror-MACHINE` in `directory`, by architecture. A directory that is missing
 /// or unreadable has none.
 pub fn binaries_in(directory: &Path) -> BTreeMap<String, PathBuf> {
     let binary = |entry: fs::DirEntry| {
-        let machine = entry.file_name().to_str()?.strip_prefix(NAME_PREFIX)?.to_owned();
-        // The name becomes part of a shell script. The rule also excludes leftovers such as `imirror-aarch64.dpkg-new`.
+        let machine = entry.file_name().to_str()?.strip_prefix(BINARY_NAME_PREFIX)?.to_owned();
+        // Accept only letters, digits and `_`, because the architecture name is inserted into a shell script. This
+        // check also excludes leftover files such as `imirror-aarch64.dpkg-new`.
         let is_plain = !machine.is_empty() && machine.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
         let metadata = fs::metadata(entry.path()).ok()?;
         (is_plain && metadata.is_file() && metadata.len() <= MAX_BINARY_BYTES).then(|| (machine, entry.path()))
@@ -29,23 +31,24 @@ pub fn binaries_in(directory: &Path) -> BTreeMap<String, PathBuf> {
     fs::read_dir(directory).into_iter().flatten().flatten().filter_map(binary).collect()
 }
 
-/// A directory of binaries. All methods block on disk reads.
+/// The directory with the imirror binaries for other CPU architectures. All methods block on disk reads.
 pub(super) struct BinaryDirectory {
     path: PathBuf,
-    files: Mutex<BTreeMap<PathBuf, KnownFile>>,
+    files: Mutex<BTreeMap<PathBuf, ChecksummedBinary>>,
 }
 
-struct KnownFile {
+struct ChecksummedBinary {
     /// The length and modification time that the file had when it was read.
     version: (u64, SystemTime),
     sha256: String,
-    /// The content, for as long as a download uses it. Concurrent downloads share one copy.
+    /// The bytes of the binary, which stay in memory only while a client is downloading them. Concurrent downloads
+    /// share one copy.
     content: Weak<Vec<u8>>,
 }
 
-struct SharedContent(Arc<Vec<u8>>);
+struct SharedBinaryBytes(Arc<Vec<u8>>);
 
-impl AsRef<[u8]> for SharedContent {
+impl AsRef<[u8]> for SharedBinaryBytes {
     fn as_ref(&self) -> &[u8] {
         &self.0
     }
@@ -56,10 +59,10 @@ impl BinaryDirectory {
         Self { path, files: Mutex::default() }
     }
 
-    /// Describes each binary that can be read.
-    pub(super) fn describe(&self) -> Vec<BinaryInfo> {
+    /// Returns the URL path, architecture and checksum of each readable binary in the directory.
+    pub(super) fn describe_binaries(&self) -> Vec<BinaryInfo> {
         let describe = |(machine, path): (String, PathBuf)| {
-            let sha256 = self.with_file(&path, |file| Ok(file.sha256.clone()));
+            let sha256 = self.with_checksummed_binary(&path, |file| Ok(file.sha256.clone()));
             let sha256 = sha256.inspect_err(|error| tracing::warn!("cannot read {}: {error}", path.display())).ok()?;
             Some(BinaryInfo::new(&machine, &sha256))
         };
@@ -69,24 +72,29 @@ impl BinaryDirectory {
     /// Returns the binary for an architecture, or `None` if there is none.
     pub(super) fn read(&self, machine: &str) -> io::Result<Option<Bytes>> {
         let Some(path) = binaries_in(&self.path).remove(machine) else { return Ok(None) };
-        self.with_file(&path, |file| {
+        self.with_checksummed_binary(&path, |file| {
             let content = match file.content.upgrade() {
                 Some(content) => content,
                 None => Arc::new(fs::read(&path)?),
             };
             file.content = Arc::downgrade(&content);
-            Ok(Some(Bytes::from_owner(SharedContent(content))))
+            Ok(Some(Bytes::from_owner(SharedBinaryBytes(content))))
         })
     }
 
-    /// Calls `use_file` with the `KnownFile` for `path`. If the file has changed, its checksum is computed again first.
-    fn with_file<T>(&self, path: &Path, use_file: impl FnOnce(&mut KnownFile) -> io::Result<T>) -> io::Result<T> {
+    /// Calls `use_file` with the remembered checksum and content of the binary at `path`. If the file has changed on
+    /// disk, its checksum is computed again first.
+    fn with_checksummed_binary<T>(
+        &self,
+        path: &Path,
+        use_file: impl FnOnce(&mut ChecksummedBinary) -> io::Result<T>,
+    ) -> io::Result<T> {
         let metadata = fs::metadata(path)?;
         let version = (metadata.len(), metadata.modified()?);
         let mut files = self.files.lock();
         let file = match files.remove(path).filter(|file| file.version == version) {
             Some(file) => file,
-            None => KnownFile { version, sha256: sha256_hex(&fs::read(path)?), content: Weak::new() },
+            None => ChecksummedBinary { version, sha256: sha256_hex(&fs::read(path)?), content: Weak::new() },
         };
         use_file(files.entry(path.to_owned()).or_insert(file))
     }
@@ -103,11 +111,11 @@ mod tests {
             fs::write(dir.path().join(name), "one").unwrap();
         }
         let binaries = BinaryDirectory::new(dir.path().into());
-        assert_eq!(binaries.describe(), [BinaryInfo::new("aarch64", &sha256_hex(b"one"))]);
+        assert_eq!(binaries.describe_binaries(), [BinaryInfo::new("aarch64", &sha256_hex(b"one"))]);
         let (first, second) = (binaries.read("aarch64").unwrap().unwrap(), binaries.read("aarch64").unwrap().unwrap());
         assert_eq!(first.as_ptr(), second.as_ptr(), "concurrent downloads share one copy");
         fs::write(dir.path().join("imirror-aarch64"), "another").unwrap();
-        assert_eq!(binaries.describe(), [BinaryInfo::new("aarch64", &sha256_hex(b"another"))]);
+        assert_eq!(binaries.describe_binaries(), [BinaryInfo::new("aarch64", &sha256_hex(b"another"))]);
         assert_eq!(binaries.read("aarch64").unwrap().unwrap(), "another");
         assert_eq!(binaries.read("../README").unwrap(), None);
     }

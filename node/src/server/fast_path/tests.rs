@@ -22,12 +22,12 @@ use crate::server::client::ClientService;
 use crate::server::pages::tests::FakeNode;
 use crate::server::redirected::ProbedHosts;
 use crate::store::{Head, ObjectPlan, Store};
-use crate::telemetry::metrics::{self, SiteCounts};
+use crate::telemetry::metrics::{self, PeerTrafficCounters};
 use crate::telemetry::status::{self, Health};
 
-/// Object sizes: held in memory, mapped without a residency check, mapped, the largest that the fast path serves, and
-/// the smallest that it does not.
-const SIZES: [u64; 5] = [5000, 20_000, 100_000, OBJECT_MAX, OBJECT_MAX + 1];
+/// The sizes of the test objects, one for each way of serving: from memory, memory-mapped without a page cache check,
+/// memory-mapped with that check, at the fast path's size limit, and one byte above that limit.
+const OBJECT_SIZES: [u64; 5] = [5000, 20_000, 100_000, FAST_PATH_OBJECT_BYTES_MAX, FAST_PATH_OBJECT_BYTES_MAX + 1];
 
 struct Node {
     service: Arc<ClientService>,
@@ -50,7 +50,8 @@ fn plain_request(size: u64) -> String {
 }
 
 impl Node {
-    /// Creates a node that has one object of each size, each with a fast path entry.
+    /// Creates a node that has cached one object of each size in `OBJECT_SIZES`, and that can serve each on the fast
+    /// path.
     async fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let clock = Clock::manual(Timestamp(1_000_000_000_000));
@@ -74,7 +75,7 @@ impl Node {
             read_ahead: Default::default(),
         });
         let node = Self { service, store, clock, _dir: dir };
-        for size in SIZES {
+        for size in OBJECT_SIZES {
             node.put(size);
             node.add_to_fast_path(size).await;
         }
@@ -86,7 +87,7 @@ impl Node {
         let mut headers = HeaderMap::new();
         headers.insert("content-type", HeaderValue::from_static("application/vnd.debian.binary-package"));
         headers.insert("x-seen-by", HeaderValue::from_static("nobody"));
-        if size == SIZES[1] {
+        if size == OBJECT_SIZES[1] {
             headers.insert("expires", HeaderValue::from_static("Fri, 01 Jan 2100 00:00:00 GMT"));
         }
         let head = Head { status: http::StatusCode::OK, headers };
@@ -99,12 +100,13 @@ impl Node {
         partial.publish().unwrap();
     }
 
-    /// Requests an object on the normal path, because the first hit creates its fast path entry.
+    /// Requests an object through the ordinary proxy code, because the first cache hit creates the fast path entry.
     async fn add_to_fast_path(&self, size: u64) {
         let (url, uri) = (Url::parse(&url(size)).unwrap(), url(size).parse::<Uri>().unwrap());
         let mut headers = HeaderMap::new();
         headers.insert("host", HeaderValue::from_static("example.org"));
-        let line = RequestLineRef::from_request(&Method::GET, &uri, &headers).map(RequestLineRef::to_line);
+        let line =
+            RequestLineRef::from_request(&Method::GET, &uri, &headers).map(RequestLineRef::to_owned_request_line);
         assert!(line.is_some());
         let (key, sources) = (cache_key(&url), vec![url.clone()]);
         let asked = ClientRequest { method: Method::GET, key, sources, url, headers, line, client: None };
@@ -116,8 +118,13 @@ impl Node {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let theirs = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let stream = SendfileStream::new(listener.accept().await.unwrap().0);
-        let client =
-            Client::new(self.service.clone(), IpAddr::V4(Ipv4Addr::LOCALHOST), None, None, stream.mapping_queue());
+        let client = Client::new(
+            self.service.clone(),
+            IpAddr::V4(Ipv4Addr::LOCALHOST),
+            None,
+            None,
+            stream.files_queued_for_sendfile(),
+        );
         (client, stream, theirs)
     }
 
@@ -150,11 +157,11 @@ async fn plain_requests_are_served_and_remaining_input_passes_to_hyper_unchanged
         plain_request(5000)
     );
     let reader = tasks::spawn("test", async move {
-        for size in &SIZES[..4] {
+        for size in &OBJECT_SIZES[..4] {
             theirs.write_all(plain_request(*size).as_bytes()).await.unwrap();
         }
         theirs.write_all(rest.as_bytes()).await.unwrap();
-        for size in &SIZES[..4] {
+        for size in &OBJECT_SIZES[..4] {
             let (head, body) = read_response(&mut theirs, true).await;
             assert!(head.starts_with("HTTP/1.1 200 OK\r\n"), "{head}");
             for line in ["Content-Type: application/vnd.debian.binary-package", "X-Seen-By: nobody", "Age: 0"] {
@@ -180,9 +187,9 @@ async fn unusual_requests_pass_to_hyper() {
     let hot = url(5000);
     let get = |line: &str, headers: &str| format!("{line}\r\nHost: example.org\r\n{headers}\r\n");
     let many: String = (0..HEADERS_MAX).map(|_| "Accept: */*\r\n").collect();
-    let long = format!("Referer: {}\r\n", "r".repeat(INPUT_MAX));
+    let long = format!("Referer: {}\r\n", "r".repeat(READ_BUFFER_BYTES));
     for request in [
-        plain_request(SIZES[4]),
+        plain_request(OBJECT_SIZES[4]),
         get("GET http://example.org/pool/unknown_1.0_amd64.deb HTTP/1.1", ""),
         get(&format!("HEAD {hot} HTTP/1.1"), ""),
         get(&format!("GET {hot} HTTP/1.0"), "Connection: keep-alive\r\n"),
@@ -243,7 +250,7 @@ async fn request_that_needs_revalidation_or_disk_access_passes_to_hyper() {
 async fn stalled_client_keeps_its_object_open_and_gets_every_response() {
     let node = Node::new().await;
     let (client, mut stream, mut theirs) = node.connection().await;
-    let size = OBJECT_MAX;
+    let size = FAST_PATH_OBJECT_BYTES_MAX;
     let count = 100;
     theirs.write_all(plain_request(size).repeat(count).as_bytes()).await.unwrap();
     let mut fast = FastPath::new(&client, &mut stream, ConnectionLimiter::new(1));
@@ -273,7 +280,7 @@ async fn stalled_client_keeps_its_object_open_and_gets_every_response() {
 async fn disconnect_during_a_response_counts_as_an_abort() {
     let node = Node::new().await;
     let (client, mut stream, mut theirs) = node.connection().await;
-    theirs.write_all(plain_request(OBJECT_MAX).repeat(100).as_bytes()).await.unwrap();
+    theirs.write_all(plain_request(FAST_PATH_OBJECT_BYTES_MAX).repeat(100).as_bytes()).await.unwrap();
     let mut fast = FastPath::new(&client, &mut stream, ConnectionLimiter::new(1));
     while fast.is_between_responses() {
         assert!(std::future::poll_fn(|cx| Poll::Ready(fast.poll_connection(cx))).await.is_pending());
@@ -285,7 +292,7 @@ async fn disconnect_during_a_response_counts_as_an_abort() {
         &node.service.telemetry,
         &status::Status::example(),
         &Health::default(),
-        SiteCounts::default(),
+        PeerTrafficCounters::default(),
     );
     assert!(metrics.contains("imirror_client_aborts_total 1\n"));
 }
@@ -296,7 +303,7 @@ async fn idle_timeout_runs_from_the_last_request() {
     let mut timeout = IdleTimer {
         limiter: ConnectionLimiter::new(1),
         idle_since: clock.now(),
-        timer: Box::pin(tokio::time::sleep(HEAD_TIMEOUT_WHEN_FULL)),
+        timer: Box::pin(tokio::time::sleep(IDLE_TIMEOUT_AT_CONNECTION_LIMIT)),
         is_armed: false,
     };
     let start = Instant::now();
@@ -350,7 +357,7 @@ async fn at_the_connection_limit_idle_clients_are_closed_and_others_get_503() {
     assert!(read_response(&mut second, true).await.0.starts_with("HTTP/1.1 200 OK"));
     assert_eq!(first.read(&mut [0]).await.unwrap(), 0);
     // The second client does not read its responses, so its connection stays busy.
-    second.write_all(plain_request(OBJECT_MAX).repeat(100).as_bytes()).await.unwrap();
+    second.write_all(plain_request(FAST_PATH_OBJECT_BYTES_MAX).repeat(100).as_bytes()).await.unwrap();
     let mut third = TcpStream::connect(address).await.unwrap();
     third.write_all(plain_request(5000).as_bytes()).await.unwrap();
     let (head, body) = read_response(&mut third, true).await;
@@ -363,18 +370,18 @@ async fn at_the_connection_limit_idle_clients_are_closed_and_others_get_503() {
 
 /// Each pipelined request gets its own response, in order, wherever the input is split and whichever path serves it.
 #[test]
-fn pipelined_requests_on_both_paths_get_responses_in_order() {
+fn pipelined_requests_get_responses_in_order_from_fast_path_and_hyper() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let node = runtime.block_on(Node::new());
     let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
     let address = listener.local_addr().unwrap();
     let (_stop, stopping) = watch::channel(false);
     let service = runtime.spawn(node.service.clone().serve(listener, stopping));
-    let requests = prop::collection::vec((0..SIZES.len(), 0..6u8), 1..14);
+    let requests = prop::collection::vec((0..OBJECT_SIZES.len(), 0..6u8), 1..14);
     proptest!(ProptestConfig::with_cases(150), |(row in requests, cut in any::<prop::sample::Index>())| {
         let mut text = String::new();
         for (which, kind) in &row {
-            let request = plain_request(SIZES[*which]);
+            let request = plain_request(OBJECT_SIZES[*which]);
             text += &match kind {
                 0 => request.replace("Host:", "Range: bytes=100-4099\r\nHost:"),
                 1 => request.replace("GET", "HEAD"),
@@ -395,7 +402,7 @@ fn pipelined_requests_on_both_paths_get_responses_in_order() {
             });
             let mut reading = tokio::io::BufReader::new(reading);
             for (which, kind) in row {
-                let whole = content(SIZES[which]);
+                let whole = content(OBJECT_SIZES[which]);
                 let (status, wanted) = match kind {
                     0 => (206, &whole[100..4100]),
                     1 => (200, &[][..]),
@@ -413,12 +420,12 @@ fn pipelined_requests_on_both_paths_get_responses_in_order() {
 
 proptest! {
     #[test]
-    fn request_is_partial_until_its_headers_end(sizes in prop::collection::vec(0..SIZES.len(), 1..4)) {
-        let text: String = sizes.iter().map(|which| plain_request(SIZES[*which])).collect();
-        let first = plain_request(SIZES[sizes[0]]).len();
+    fn request_is_partial_until_its_headers_end(sizes in prop::collection::vec(0..OBJECT_SIZES.len(), 1..4)) {
+        let text: String = sizes.iter().map(|which| plain_request(OBJECT_SIZES[*which])).collect();
+        let first = plain_request(OBJECT_SIZES[sizes[0]]).len();
         for end in 0..text.len() {
             let mut headers = [MaybeUninit::uninit(); HEADERS_MAX];
-            match PlainRequest::parse(&text.as_bytes()[..end], &mut headers) {
+            match FastPathRequest::parse(&text.as_bytes()[..end], &mut headers) {
                 Some(Status::Partial) => prop_assert!(end < first),
                 Some(Status::Complete((_, len))) => prop_assert!(end >= first && len == first),
                 None => prop_assert!(false, "a plain request was rejected"),

@@ -14,12 +14,12 @@ use crate::config::{self, ClientAddress};
 use crate::fault::{Cause, Fault};
 use crate::upstream::Upstreams;
 
-/// Timeout for connecting to the central proxy, and for its responses that need no upstream request. It is short so
-/// that a browser can show its error page or try another proxy.
+/// Timeout for connecting to the central proxy, and for responses that the proxy can produce without contacting a
+/// server. The timeout is short, so that a browser can soon show an error page or try another proxy.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// This header lists the client's address, followed by that of each proxy except the last.
-const FORWARDED_FOR: &str = "X-Forwarded-For";
+/// The header that lists the client's address, followed by the address of each proxy on the way except the last.
+const FORWARDED_FOR_HEADER: &str = "X-Forwarded-For";
 
 pub struct CentralProxyClient {
     address: config::HostPort,
@@ -34,28 +34,29 @@ impl CentralProxyClient {
         Some(Self { address, client_address, upstreams })
     }
 
-    /// Sends a test request on behalf of a client on this machine.
+    /// Sends a test request to the central proxy, as if for a client on this machine.
     ///
     /// # Errors
     /// Fails if the proxy is unreachable or rejects the forwarded client address.
     pub async fn check(&self) -> Result<(), Fault> {
         let mut stream = self.connect().await?;
         let here = stream.local_addr().unwrap_or_else(|_| SocketAddr::from(([127, 0, 0, 1], 0)));
-        // Request the proxy's own name with `only-if-cached`, so that it needs no other server to respond.
+        // Request the central proxy's own host name with `only-if-cached`, so that the proxy responds without
+        // contacting another server.
         let query =
             format!("HEAD http://{0}/ HTTP/1.1\r\nHost: {0}\r\nCache-Control: only-if-cached\r\n\r\n", self.address);
-        let request = self.forwarded_head(query.into(), here.ip());
+        let request = self.add_forwarded_for_header(query.into(), here.ip());
         let mut response = vec![0; 8 * 1024];
         let probe = async {
-            stream.write_all(&[self.connection_preamble(here, here).as_bytes(), &request].concat()).await?;
+            stream.write_all(&[self.proxy_protocol_line(here, here).as_bytes(), &request].concat()).await?;
             stream.read(&mut response).await
         };
         match timeout(CONNECT_TIMEOUT, probe).await {
             Ok(Ok(read)) if read > 0 => match Head::parse(&response[..read]).and_then(|(head, _)| head.status()) {
-                Some(400) => Err(self.interrupted_fault("the proxy rejected the forwarded client address (400)")),
+                Some(400) => Err(self.rejected_by_proxy_fault("the proxy rejected the forwarded client address (400)")),
                 _ => Ok(()),
             },
-            Ok(_) => Err(self.interrupted_fault(&format!(
+            Ok(_) => Err(self.rejected_by_proxy_fault(&format!(
                 "the proxy closed the connection from {} without a response",
                 here.ip().to_canonical()
             ))),
@@ -68,12 +69,12 @@ impl CentralProxyClient {
     /// # Errors
     /// Fails if the proxy is unreachable.
     pub(super) async fn connect(&self) -> Result<TcpStream, Fault> {
-        self.upstreams.dial_central(&self.address, &self.name(), CONNECT_TIMEOUT).await
+        self.upstreams.connect_to_central_proxy(&self.address, &self.name(), CONNECT_TIMEOUT).await
     }
 
     /// Returns the PROXY protocol version 1 line that starts a connection, or an empty string if that protocol is not
     /// used.
-    pub(super) fn connection_preamble(&self, client: SocketAddr, here: SocketAddr) -> String {
+    pub(super) fn proxy_protocol_line(&self, client: SocketAddr, here: SocketAddr) -> String {
         match self.client_address {
             ClientAddress::ForwardedFor => String::new(),
             ClientAddress::ProxyProtocol => {
@@ -83,38 +84,38 @@ impl CentralProxyClient {
         }
     }
 
-    /// Returns whether each request carries the client's address in `X-Forwarded-For`. The central proxy attributes a
-    /// request without that header to the node, so the node must never forward bytes that could contain a request it
-    /// has not parsed.
+    /// Returns whether the node passes the client's address to the central proxy in an `X-Forwarded-For` header. In
+    /// that mode, the central proxy treats a request without the header as the node's own. The node must therefore
+    /// never forward unparsed bytes, in which a client could hide such a request.
     pub(super) fn uses_forwarded_for_header(&self) -> bool {
         self.client_address == ClientAddress::ForwardedFor
     }
 
     /// Adds the client's address to the headers of `request`, unless the PROXY protocol carries the address.
-    pub(super) fn forwarded_head(&self, request: Bytes, client: IpAddr) -> Bytes {
+    pub(super) fn add_forwarded_for_header(&self, request: Bytes, client: IpAddr) -> Bytes {
         if !self.uses_forwarded_for_header() {
             return request;
         }
-        // Squid reads `X-Forwarded-For` backwards for as long as the addresses belong to nodes, so a user on a node's
-        // machine could claim any address. Squid stops at `unknown`. The earlier addresses stay in the header to detect
-        // loops.
+        // Squid reads `X-Forwarded-For` from right to left, and skips every address that belongs to a node. A user on a
+        // node's machine could therefore forge an earlier address. Inserting `unknown` prevents this, because Squid
+        // stops reading there. The earlier addresses stay in the header, so that forwarding loops can be detected.
         let has_list =
-            Head::parse(&request).is_some_and(|(head, _)| head.header_values(FORWARDED_FOR).next().is_some());
+            Head::parse(&request).is_some_and(|(head, _)| head.header_values(FORWARDED_FOR_HEADER).next().is_some());
         let barrier = if has_list { "unknown, " } else { "" };
         let blank_line = if request.ends_with(b"\r\n") { 2 } else { 1 };
         let (headers, end) = request.split_at(request.len() - blank_line);
-        [headers, format!("{FORWARDED_FOR}: {barrier}{client}\r\n").as_bytes(), end].concat().into()
+        [headers, format!("{FORWARDED_FOR_HEADER}: {barrier}{client}\r\n").as_bytes(), end].concat().into()
     }
 
     /// Returns whether the request comes from a node that uses this node as its central proxy, which would loop
     /// forever.
     pub(super) fn is_forwarding_loop(&self, request: &Head<'_>, here: IpAddr) -> bool {
         let (method, ..) = request.request_line();
-        method == b"PROXY" || request.has_token(FORWARDED_FOR, &here.to_string())
+        method == b"PROXY" || request.has_token(FORWARDED_FOR_HEADER, &here.to_string())
     }
 
     /// Creates the fault for a forwarding loop, naming the misconfigured node.
-    pub(super) fn loop_fault(node: IpAddr) -> Fault {
+    pub(super) fn forwarding_loop_fault(node: IpAddr) -> Fault {
         let detail = format!(
             "the node {node} is using another node as its central proxy. Set its `[central_proxy] address` to \
              the address of the proxy, not to the name that clients use to find nodes"
@@ -123,8 +124,8 @@ impl CentralProxyClient {
     }
 
     /// Creates the fault for a proxy that closed the connection without a response.
-    pub(super) fn closed_fault(&self) -> Fault {
-        self.interrupted_fault("the proxy closed the connection without a response")
+    pub(super) fn closed_without_response_fault(&self) -> Fault {
+        self.rejected_by_proxy_fault("the proxy closed the connection without a response")
     }
 
     /// Creates the fault for a proxy that accepted the connection but did not respond in time.
@@ -133,7 +134,7 @@ impl CentralProxyClient {
         Fault::new(Cause::NoResponse { host: self.name().into(), waited_ms })
     }
 
-    fn interrupted_fault(&self, message: &str) -> Fault {
+    fn rejected_by_proxy_fault(&self, message: &str) -> Fault {
         let detail = format!(
             "{message}. Run `imirror squid-config --kind front` to print the configuration that makes the proxy \
              accept this node"
@@ -149,9 +150,13 @@ impl CentralProxyClient {
 /// Returns the source and destination of a client's connection as the central proxy should see them. `outgoing` is the
 /// local address of the node's connection to that proxy.
 ///
-/// A proxy on another machine would take a loopback address for its own `localhost`, which usually has extra rights.
+/// A proxy on another machine would mistake a loopback address for its own `localhost`, which usually has extra rights.
 /// A loopback client is therefore reported with the address that it would have if it connected to the proxy directly.
-pub(super) fn reported_addresses(client: SocketAddr, here: SocketAddr, outgoing: IpAddr) -> (SocketAddr, SocketAddr) {
+pub(super) fn client_addresses_for_central_proxy(
+    client: SocketAddr,
+    here: SocketAddr,
+    outgoing: IpAddr,
+) -> (SocketAddr, SocketAddr) {
     if client.ip().is_loopback() && !outgoing.is_loopback() {
         return (SocketAddr::new(outgoing, client.port()), SocketAddr::new(outgoing, here.port()));
     }
@@ -181,9 +186,12 @@ mod tests {
             // The proxy runs on the node's machine, so the client really is its localhost.
             ("127.0.0.9:40000", "127.0.0.1:3128", "127.0.0.1", "TCP4 127.0.0.9 127.0.0.1"),
         ] {
-            let (client, here) =
-                reported_addresses(client.parse().unwrap(), here.parse().unwrap(), outgoing.parse().unwrap());
-            let line = central(ClientAddress::ProxyProtocol).connection_preamble(client, here);
+            let (client, here) = client_addresses_for_central_proxy(
+                client.parse().unwrap(),
+                here.parse().unwrap(),
+                outgoing.parse().unwrap(),
+            );
+            let line = central(ClientAddress::ProxyProtocol).proxy_protocol_line(client, here);
             assert_eq!(line, format!("PROXY {expected} 40000 3128\r\n"));
         }
     }
@@ -193,14 +201,14 @@ mod tests {
         let request = Bytes::from_static(b"GET http://a/ HTTP/1.1\r\nX-Forwarded-For: 192.0.2.9\r\n\r\n");
         let (client, here) = ("192.0.2.7:40000".parse().unwrap(), "192.0.2.1:3128".parse().unwrap());
         let by_protocol = central(ClientAddress::ProxyProtocol);
-        assert_eq!(by_protocol.connection_preamble(client, here), "PROXY TCP4 192.0.2.7 192.0.2.1 40000 3128\r\n");
-        assert_eq!(by_protocol.forwarded_head(request.clone(), client.ip()), request);
+        assert_eq!(by_protocol.proxy_protocol_line(client, here), "PROXY TCP4 192.0.2.7 192.0.2.1 40000 3128\r\n");
+        assert_eq!(by_protocol.add_forwarded_for_header(request.clone(), client.ip()), request);
         let by_field = central(ClientAddress::ForwardedFor);
-        assert_eq!(by_field.connection_preamble(client, here), "");
-        let signed = by_field.forwarded_head(request, client.ip());
+        assert_eq!(by_field.proxy_protocol_line(client, here), "");
+        let signed = by_field.add_forwarded_for_header(request, client.ip());
         let (head, len) = Head::parse(&signed).unwrap();
         assert_eq!(
-            (head.header_values(FORWARDED_FOR).collect::<Vec<_>>(), len),
+            (head.header_values(FORWARDED_FOR_HEADER).collect::<Vec<_>>(), len),
             (vec![&b"192.0.2.9"[..], b"unknown, 192.0.2.7"], signed.len())
         );
         assert!(by_field.is_forwarding_loop(&head, client.ip()) && !by_field.is_forwarding_loop(&head, here.ip()));

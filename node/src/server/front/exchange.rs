@@ -15,7 +15,8 @@ pub(super) struct Exchange {
     is_head: bool,
     is_connect: bool,
     is_open: bool,
-    /// Whether unparsed bytes from the client must be kept from the central proxy. A tunnel lifts this restriction.
+    /// Whether bytes that the node has not parsed must never be forwarded to the central proxy. The restriction ends
+    /// once a tunnel is established.
     is_strict: bool,
     /// Whether the request or the response announces the end of the connection.
     is_last: bool,
@@ -39,15 +40,15 @@ enum BodyState {
 /// The parser state within a chunked body (RFC 9112, section 7.1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ChunkState {
-    /// In the chunk size, with the value of the digits read so far.
+    /// The parser is reading a chunk size. The value is the number formed by the digits read so far.
     Size(Option<u64>),
-    /// After the chunk size, until the end of the line.
+    /// The parser is skipping the rest of the line after a chunk size. The value is that size.
     Extension(u64),
     Data(u64),
     DataEnd,
-    /// In a trailer line. The flag is true while the line is empty.
+    /// The parser is reading a trailer line. The flag is true while the line is empty.
     Trailer(bool),
-    /// After the carriage return of the final empty line.
+    /// The parser has read the carriage return of the final empty line.
     LastReturn,
     Done,
 }
@@ -67,8 +68,9 @@ impl Exchange {
         }
     }
 
-    /// Starts an exchange in which the client cannot hide a second request. Returns `None` if `request` is ambiguous.
-    pub(super) fn strict(request: &Head<'_>) -> Option<Self> {
+    /// Starts tracking a request and its response in strict mode, which never forwards unparsed bytes and so prevents
+    /// request smuggling. Returns `None` if the length of `request` is ambiguous.
+    pub(super) fn for_unambiguous_request(request: &Head<'_>) -> Option<Self> {
         request.is_unambiguous_request().then(|| Self { is_strict: true, ..Self::for_request(request) })
     }
 
@@ -76,19 +78,20 @@ impl Exchange {
         self.is_strict
     }
 
-    /// Returns whether the exchange is complete and the client may send another request on its connection.
+    /// Returns whether the request and its response are complete, and the client may send another request on the same
+    /// connection.
     pub(super) fn permits_next_request(&self) -> bool {
         self.is_complete() && !self.is_last
     }
 
-    /// Creates an exchange whose bytes are relayed without being parsed.
-    pub(super) fn opaque() -> Self {
+    /// Creates the state for a connection whose bytes are all relayed to the central proxy without being parsed.
+    pub(super) fn without_parsing() -> Self {
         let (request, response) = (BodyState::Rest, ResponseState::Head(Vec::new()));
         Self { request, response, is_head: false, is_connect: false, is_open: true, is_strict: false, is_last: true }
     }
 
     /// Returns whether parsing has stopped because of a tunnel, a protocol upgrade or ambiguous framing.
-    pub(super) fn is_open(&self) -> bool {
+    pub(super) fn is_relaying_unparsed(&self) -> bool {
         self.is_open
     }
 
@@ -108,7 +111,7 @@ impl Exchange {
         }
     }
 
-    /// Consumes bytes from the central proxy.
+    /// Parses the next response bytes from the central proxy, to find where the response ends.
     pub(super) fn on_response_bytes(&mut self, mut bytes: &[u8]) {
         while !self.is_open && !bytes.is_empty() {
             let taken = match &mut self.response {
@@ -142,7 +145,7 @@ impl Exchange {
                 self.is_strict = false;
                 None
             }
-            // An interim response is followed by another response.
+            // An interim (1xx) response is followed by another response to the same request.
             Some(100..=199) => {
                 self.response = ResponseState::Head(Vec::new());
                 return true;
@@ -239,7 +242,7 @@ mod tests {
         let mut exchange = exchange_for(request);
         let taken = body.as_bytes().chunks(piece).map(|bytes| exchange.on_request_bytes(bytes)).sum();
         response.as_bytes().chunks(piece).for_each(|bytes| exchange.on_response_bytes(bytes));
-        let state = match (exchange.is_open(), exchange.is_complete()) {
+        let state = match (exchange.is_relaying_unparsed(), exchange.is_complete()) {
             (true, _) => "open",
             (_, true) => "complete",
             _ => "goes on",
@@ -283,7 +286,10 @@ mod tests {
 
     #[test]
     fn ambiguous_framing_makes_the_exchange_relay_bytes_unparsed() {
-        assert!(exchange_for("POST http://a/ HTTP/1.1\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\n").is_open());
+        assert!(
+            exchange_for("POST http://a/ HTTP/1.1\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\n")
+                .is_relaying_unparsed()
+        );
         for body in ["x\r\n", "\r\n", "3\r\nabcd", "-1\r\n", "0\r\n\r\r\n", "fffffffffffffffff\r\n"] {
             assert_eq!(run_exchange(POST, body, "", 1), (body.len(), "open"), "{body:?}");
         }
@@ -292,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn strict_exchange_passes_unparsed_bytes_only_into_a_tunnel() {
+    fn strict_mode_forwards_unparsed_client_bytes_only_after_a_tunnel_is_established() {
         let connect = "CONNECT a:443 HTTP/1.1\r\n\r\n";
         for (request, response, passed) in [
             (POST, "", 0),
@@ -301,16 +307,20 @@ mod tests {
             (connect, "HTTP/1.1 200 OK\r\n\r\n", GET.len()),
             (GET, "HTTP/1.1 101 Switching Protocols\r\n\r\n", GET.len()),
         ] {
-            let mut exchange = Exchange::strict(&Head::parse(request.as_bytes()).unwrap().0).unwrap();
+            let mut exchange = Exchange::for_unambiguous_request(&Head::parse(request.as_bytes()).unwrap().0).unwrap();
             exchange.on_response_bytes(response.as_bytes());
-            assert_eq!((exchange.on_request_bytes(GET.as_bytes()), exchange.is_open()), (passed, true), "{response:?}");
+            assert_eq!(
+                (exchange.on_request_bytes(GET.as_bytes()), exchange.is_relaying_unparsed()),
+                (passed, true),
+                "{response:?}"
+            );
         }
     }
 
     proptest! {
         /// The end of a chunked body is found at the same byte regardless of how the input is split.
         #[test]
-        fn chunk_parsing_is_independent_of_splits(body in "[0-3ax;\r\n]{0,40}", cut in 1usize..9) {
+        fn chunked_body_ends_at_the_same_byte_however_the_input_is_split(body in "[0-3ax;\r\n]{0,40}", cut in 1usize..9) {
             prop_assert_eq!(run_exchange(POST, &body, "", cut), run_exchange(POST, &body, "", 1000));
         }
 

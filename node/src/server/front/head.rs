@@ -10,7 +10,7 @@ pub(super) struct Head<'a> {
     headers: &'a [u8],
 }
 
-/// How the headers delimit the body.
+/// How the headers of an HTTP message determine where its body ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Framing {
     /// No framing header is present. A request then has no body, and a response ends when the connection closes.
@@ -56,8 +56,8 @@ impl<'a> Head<'a> {
         has("close") || is_http_1_0 && !has("keep-alive")
     }
 
-    /// Returns whether every HTTP parser finds the same headers and the same end in this request. A request line
-    /// without a version is HTTP/0.9, which has no headers, and HTTP/1.0 has no chunks.
+    /// Returns whether all HTTP parsers would agree on the headers and the length of this request. That requires a
+    /// request line with a version, because HTTP/0.9 has no headers. A chunked body also requires HTTP/1.1.
     pub(super) fn is_unambiguous_request(&self) -> bool {
         let is_http_1_1 = self.line.ends_with(b" HTTP/1.1");
         match self.framing() {

@@ -1,5 +1,5 @@
-//! Serves package requests that arrive on the central proxy port, one at a time. After each response, the connection
-//! returns to `ProxyFrontEnd`.
+//! Serves package requests from the cache when they arrive on the port where clients expect their central proxy. After
+//! each response, `ProxyFrontEnd` takes the connection back and routes the next request.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
@@ -20,19 +20,19 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::head::Head;
-use super::login::AuthScope;
-use super::package::is_package;
+use super::login::AuthCacheKeys;
+use super::package::is_public_repository_request;
 use crate::os::sendfile::SendfileStream;
-use crate::server::client::{Client, ClientService, HEAD_BYTES_MAX, NodeFailure};
+use crate::server::client::{Client, ClientService, HEAD_BYTES_MAX, NodeErrorMarker};
 use crate::server::pipeline::Pipeline;
 
 /// The maximum number of bytes of pipelined requests that are read while a response is being sent.
 const PIPELINED_BYTES_MAX: usize = 16 * 1024;
 
-/// The number of bytes that are read in one call.
-const READ_MAX: usize = 4096;
+/// The maximum number of bytes of pipelined requests that one read from the client's socket returns.
+const SOCKET_READ_BYTES: usize = 4096;
 
-pub(super) struct LocalClient {
+pub(super) struct PackageRequestHandler {
     client: Arc<Client>,
     pipeline: Arc<Pipeline>,
 }
@@ -48,14 +48,14 @@ pub(super) enum ServeOutcome {
     NotServed,
 }
 
-impl LocalClient {
+impl PackageRequestHandler {
     pub(super) fn new(
         service: &Arc<ClientService>,
         address: IpAddr,
         here: SocketAddr,
         stream: &SendfileStream,
     ) -> Self {
-        let client = Client::new(service.clone(), address, Some(here), None, stream.mapping_queue());
+        let client = Client::new(service.clone(), address, Some(here), None, stream.files_queued_for_sendfile());
         Self { pipeline: Pipeline::new(client.clone()), client }
     }
 
@@ -64,7 +64,7 @@ impl LocalClient {
         if !self.client.permitted {
             return ServeOutcome::NotServed;
         }
-        self.pipeline.clear_queue_unless_next(head);
+        self.pipeline.clear_queue_unless_first_request_is(head);
         let served = OnceLock::new();
         let one = SingleRequestStream {
             stream,
@@ -75,17 +75,17 @@ impl LocalClient {
             next: Vec::new(),
         };
         let service = service_fn(|request: Request<Incoming>| {
-            let may_stay = request.version() == Version::HTTP_11 && !is_last(request.headers());
+            let may_stay = request.version() == Version::HTTP_11 && !has_connection_close(request.headers());
             let served = &served;
             self.pipeline.handle(request).map(move |answered| {
                 let Ok(response) = answered;
-                let serve_outcome = match response.extensions().get::<NodeFailure>() {
-                    Some(NodeFailure) => ServeOutcome::NotServed,
-                    None if may_stay && !is_last(response.headers()) => ServeOutcome::KeepAlive,
+                let serve_outcome = match response.extensions().get::<NodeErrorMarker>() {
+                    Some(NodeErrorMarker) => ServeOutcome::NotServed,
+                    None if may_stay && !has_connection_close(response.headers()) => ServeOutcome::KeepAlive,
                     None => ServeOutcome::Close,
                 };
                 match served.get_or_init(|| serve_outcome) {
-                    ServeOutcome::NotServed => Err(io::Error::other("the node did not produce a response")),
+                    ServeOutcome::NotServed => Err(io::Error::other("the node cannot serve the package request")),
                     _ => Ok(response),
                 }
             })
@@ -99,7 +99,8 @@ impl LocalClient {
         let mut is_told = false;
         let ended = poll_fn(|cx| {
             let ended = connection.poll_without_shutdown(cx);
-            // Stop hyper after this response. The headers are already written, so it cannot add `Connection: close`.
+            // Make hyper stop after this response, so that the next request can be routed separately. hyper has already
+            // written the response headers, so the shutdown does not add `Connection: close` to them.
             if ended.is_pending() && served.get().is_some() && !std::mem::replace(&mut is_told, true) {
                 Pin::new(&mut connection).graceful_shutdown();
                 return connection.poll_without_shutdown(cx);
@@ -118,12 +119,13 @@ impl LocalClient {
 }
 
 /// Returns whether the headers contain `Connection: close`.
-fn is_last(headers: &HeaderMap) -> bool {
+fn has_connection_close(headers: &HeaderMap) -> bool {
     let mut options = headers.get_all(CONNECTION).iter().flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
     options.any(|option| option.trim_ascii().eq_ignore_ascii_case(b"close"))
 }
 
-/// Presents a single request to hyper, and keeps any later input for the next handler.
+/// A wrapper around a client's stream from which hyper can read only one request. Later input is kept for the code that
+/// routes the next request.
 struct SingleRequestStream<'a> {
     stream: &'a mut SendfileStream,
     pipeline: &'a Pipeline,
@@ -136,13 +138,16 @@ struct SingleRequestStream<'a> {
 }
 
 impl SingleRequestStream<'_> {
-    /// Queues the pipelined package requests that have arrived. They must have the same upstream server and proxy login
-    /// as the current request, because the central proxy's permission covers nothing else.
-    fn enqueue_new(&self) {
+    /// Queues newly arrived pipelined package requests, so that they can be started early. A request is queued only if
+    /// it has the same upstream server and proxy login as the current request, because the central proxy has permitted
+    /// only that combination.
+    fn enqueue_pipelined_requests(&self) {
         let Some((current, _)) = Head::parse(self.head) else { return };
-        let server = |head: &Head<'_>| AuthScope::from_request(head, self.address).server;
+        let server = |head: &Head<'_>| AuthCacheKeys::from_request(head, self.address).server;
         let is_permitted = |head: &Head<'_>| server(head) == server(&current);
-        let accepts = |head: &[u8]| Head::parse(head).is_some_and(|(head, _)| is_package(&head) && is_permitted(&head));
+        let accepts = |head: &[u8]| {
+            Head::parse(head).is_some_and(|(head, _)| is_public_repository_request(&head) && is_permitted(&head))
+        };
         self.pipeline.enqueue(self.next.get(self.pipeline.queued_bytes()..).unwrap_or_default(), accepts);
     }
 }
@@ -158,7 +163,7 @@ impl AsyncRead for SingleRequestStream<'_> {
         }
         let before = self.next.len();
         while self.next.len() < PIPELINED_BYTES_MAX {
-            let mut space = [MaybeUninit::uninit(); READ_MAX];
+            let mut space = [MaybeUninit::uninit(); SOCKET_READ_BYTES];
             let mut next = ReadBuf::uninit(&mut space);
             if Pin::new(&mut *self.stream).poll_read(cx, &mut next)?.is_pending() {
                 break;
@@ -170,9 +175,9 @@ impl AsyncRead for SingleRequestStream<'_> {
             self.next.extend_from_slice(next.filled());
         }
         if self.next.len() > before {
-            self.enqueue_new();
+            self.enqueue_pipelined_requests();
         }
-        self.pipeline.start_queued(cx);
+        self.pipeline.start_queued_requests(cx);
         Poll::Pending
     }
 }

@@ -1,5 +1,5 @@
-//! Restricts packages to clients that the central proxy accepts. The node queries whether the proxy would serve a
-//! request, and caches the result, which is called a *verdict*.
+//! Serves packages only to clients that the central proxy would serve. The node sends the proxy a test request for the
+//! client, and caches whether the proxy permitted or refused that request. This result is called a *verdict*.
 
 use std::io;
 use std::net::IpAddr;
@@ -16,20 +16,20 @@ use super::head::Head;
 use crate::content::KeyHash;
 use crate::os::clock::{Clock, Timestamp};
 
-/// How long the central proxy's permission is cached. An upgrade requests hundreds of files in that time, and Squid
-/// itself caches a password for two hours.
-const PERMITTED_TTL: Duration = Duration::from_secs(300);
+/// How long the node remembers that the central proxy has permitted a client's request. A system upgrade requests
+/// hundreds of files in that time. For comparison, Squid caches a password for two hours.
+const CACHED_PERMISSION_TTL: Duration = Duration::from_secs(300);
 
-/// How long the central proxy's refusal is cached. The time is short, so that a corrected access rule takes effect
-/// soon.
-const REFUSED_TTL: Duration = Duration::from_secs(60);
-const VERDICTS_MAX: usize = 16 * 1024;
+/// How long the node remembers that the central proxy has refused a client's request. The time is short, so that a
+/// corrected access rule takes effect soon.
+const CACHED_REFUSAL_TTL: Duration = Duration::from_secs(60);
+const CACHED_ACCESS_DECISIONS_MAX: usize = 16 * 1024;
 
-/// Maximum size of the central proxy's response, in bytes.
-const RESPONSE_MAX: usize = 64 * 1024;
+/// Maximum size in bytes of the central proxy's response to an access check.
+const ACCESS_CHECK_RESPONSE_BYTES_MAX: usize = 64 * 1024;
 
-/// Request headers that can affect the central proxy's verdict.
-const RELEVANT_HEADERS: [&str; 6] =
+/// The request headers that can affect whether the central proxy permits a request.
+const ACCESS_CHECK_HEADERS: [&str; 6] =
     ["host", "user-agent", "connection", "proxy-connection", "proxy-authorization", "x-forwarded-for"];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,9 +40,9 @@ pub(super) enum AuthVerdict {
 }
 
 impl AuthVerdict {
-    /// Interprets the central proxy's response to [`probe_request`]. A proxy that permits the request either has the
-    /// file or responds with 504. A refusal can have any other status, because Squid's `deny_info` can turn it into a
-    /// redirect.
+    /// Decides from the central proxy's response to [`build_access_check_request`] whether the client is permitted. The
+    /// request is `only-if-cached`, so a proxy that permits it either serves the file or responds with 504. Every other
+    /// status counts as a refusal, because Squid's `deny_info` can even turn a refusal into a redirect.
     pub(super) fn from_response(response: Bytes) -> Option<Self> {
         Some(match Head::parse(&response)?.0.status()? {
             200..=299 | 304 | 416 | 504 => Self::Permitted,
@@ -51,8 +51,9 @@ impl AuthVerdict {
     }
 }
 
-/// Returns the part of `refusal` to send in response to `request`, and whether the connection can be used afterwards.
-pub(super) fn refusal_for<'a>(request: &Head<'_>, refusal: &'a [u8]) -> (&'a [u8], bool) {
+/// Returns the bytes of the central proxy's error response to forward to the client, which omit the body for a HEAD
+/// request. Also returns whether the client's connection can be reused afterwards.
+pub(super) fn refusal_response_for<'a>(request: &Head<'_>, refusal: &'a [u8]) -> (&'a [u8], bool) {
     let response = match Head::parse(refusal) {
         Some((_, len)) if request.request_line().0 == b"HEAD" => &refusal[..len],
         _ => refusal,
@@ -62,12 +63,12 @@ pub(super) fn refusal_for<'a>(request: &Head<'_>, refusal: &'a [u8]) -> (&'a [u8
     (response, exchange.permits_next_request())
 }
 
-/// Builds a request that tests the central proxy's rules without making it fetch anything. The method is always GET,
-/// so that a remembered refusal has a body for later GET requests.
-pub(super) fn probe_request(request: &Head<'_>) -> Bytes {
+/// Builds a request that tests the central proxy's access rules without making the proxy download anything. The method
+/// is GET even if the client sent HEAD, because a cached refusal needs a body for later GET requests.
+pub(super) fn build_access_check_request(request: &Head<'_>) -> Bytes {
     let (_, target, version) = request.request_line();
     let is_relevant_header =
-        |name: &[u8]| RELEVANT_HEADERS.iter().any(|telling| name.eq_ignore_ascii_case(telling.as_bytes()));
+        |name: &[u8]| ACCESS_CHECK_HEADERS.iter().any(|telling| name.eq_ignore_ascii_case(telling.as_bytes()));
     let mut text = [b"GET ", target, b" ", version, b"\r\n"].concat();
     for (name, value) in request.headers().filter(|(name, _)| is_relevant_header(name)) {
         text.extend([name, b": ", value, b"\r\n"].concat());
@@ -82,17 +83,19 @@ pub(super) fn has_connection_bound_login(request: &Head<'_>) -> bool {
     !request.header_values("proxy-authorization").all(is_basic)
 }
 
-/// The keys under which the central proxy's verdict is cached. Both keys cover the client's address and its Basic
-/// credentials, because the proxy's rules can depend on either.
+/// The cache keys for the central proxy's decision to permit or refuse a request. Both keys include the client's
+/// address and its Basic credentials, because the proxy's access rules can depend on either.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct AuthScope {
-    /// Covers all requests to the same scheme, host and port. It is used for permissions and login challenges.
+pub(super) struct AuthCacheKeys {
+    /// The key for all requests to the same scheme, host and port. Permissions and login challenges (407) are cached
+    /// under this key.
     pub(super) server: KeyHash,
-    /// Covers one URL. It is used for other refusals, whose page or redirect can be specific to that URL.
+    /// The key for a single URL. Refusals other than login challenges are cached under this key, because their error
+    /// page or redirect can be specific to the URL.
     url: KeyHash,
 }
 
-impl AuthScope {
+impl AuthCacheKeys {
     pub(super) fn from_request(request: &Head<'_>, client: IpAddr) -> Self {
         let (_, url, _) = request.request_line();
         let server: Vec<_> = url.split(|byte| *byte == b'/').take(3).collect();
@@ -104,30 +107,30 @@ impl AuthScope {
     }
 }
 
-pub(super) struct VerdictCache {
+pub(super) struct AuthVerdictCache {
     known: Cache<KeyHash, (Timestamp, AuthVerdict)>,
     clock: Clock,
 }
 
-impl VerdictCache {
+impl AuthVerdictCache {
     pub(super) fn new(clock: Clock) -> Self {
-        Self { known: Cache::new(VERDICTS_MAX), clock }
+        Self { known: Cache::new(CACHED_ACCESS_DECISIONS_MAX), clock }
     }
 
-    pub(super) fn get(&self, scope: &AuthScope) -> Option<AuthVerdict> {
+    pub(super) fn get(&self, scope: &AuthCacheKeys) -> Option<AuthVerdict> {
         [scope.url, scope.server].iter().find_map(|key| {
             let (at, verdict) = self.known.get(key)?;
-            let lasts = if verdict == AuthVerdict::Permitted { PERMITTED_TTL } else { REFUSED_TTL };
+            let lasts = if verdict == AuthVerdict::Permitted { CACHED_PERMISSION_TTL } else { CACHED_REFUSAL_TTL };
             (self.clock.now().since(at) < lasts).then_some(verdict)
         })
     }
 
-    pub(super) fn insert(&self, scope: &AuthScope, verdict: AuthVerdict) {
+    pub(super) fn insert(&self, scope: &AuthCacheKeys, verdict: AuthVerdict) {
         let is_digest = |challenge: &[u8]| challenge.to_ascii_lowercase().starts_with(b"digest");
         let key = match &verdict {
             AuthVerdict::Permitted => scope.server,
             AuthVerdict::Refused(response) => match Head::parse(response) {
-                // The nonce in a Digest challenge can be used only once.
+                // Do not cache a Digest authentication challenge, because its nonce can be used only once.
                 Some((head, _)) if head.header_values("proxy-authenticate").any(is_digest) => return,
                 Some((head, _)) if head.status() == Some(407) => scope.server,
                 _ => scope.url,
@@ -137,19 +140,20 @@ impl VerdictCache {
     }
 }
 
-/// Stands in for the client in a relay and collects the central proxy's response.
+/// A stream that collects the central proxy's response to an access check. It takes the place of the client's socket in
+/// a `Relay`.
 #[derive(Default)]
-pub(super) struct ResponseSink(pub(super) Vec<u8>);
+pub(super) struct ProxyResponseCollector(pub(super) Vec<u8>);
 
-impl AsyncRead for ResponseSink {
+impl AsyncRead for ProxyResponseCollector {
     fn poll_read(self: Pin<&mut Self>, _: &mut Context<'_>, _: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Poll::Pending
     }
 }
 
-impl AsyncWrite for ResponseSink {
+impl AsyncWrite for ProxyResponseCollector {
     fn poll_write(mut self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        if self.0.len() + bytes.len() > RESPONSE_MAX {
+        if self.0.len() + bytes.len() > ACCESS_CHECK_RESPONSE_BYTES_MAX {
             return Poll::Ready(Err(io::ErrorKind::FileTooLarge.into()));
         }
         self.0.extend_from_slice(bytes);
@@ -174,23 +178,23 @@ mod tests {
     }
 
     #[test]
-    fn probe_keeps_credentials_and_is_only_if_cached() {
+    fn access_check_request_keeps_credentials_and_is_only_if_cached() {
         let request = head(
             "GET http://a/x.deb HTTP/1.1\r\nHost: a\r\nRange: bytes=9-\r\nProxy-Authorization: Basic eDp5\r\nAccept: *\r\n\r\n",
         );
         let expected = "GET http://a/x.deb HTTP/1.1\r\nHost: a\r\nProxy-Authorization: Basic eDp5\r\n\
                         Cache-Control: only-if-cached\r\nRange: bytes=0-0\r\n\r\n";
-        assert_eq!(probe_request(&request), expected.as_bytes());
+        assert_eq!(build_access_check_request(&request), expected.as_bytes());
     }
 
-    fn scope(url: &str, headers: &str, host: u8) -> AuthScope {
+    fn scope(url: &str, headers: &str, host: u8) -> AuthCacheKeys {
         let text = format!("GET {url} HTTP/1.1\r\n{headers}\r\n");
-        AuthScope::from_request(&Head::parse(text.as_bytes()).unwrap().0, IpAddr::from([192, 0, 2, host]))
+        AuthCacheKeys::from_request(&Head::parse(text.as_bytes()).unwrap().0, IpAddr::from([192, 0, 2, host]))
     }
 
     #[test]
-    fn permission_covers_one_login_address_and_server() {
-        let verdicts = VerdictCache::new(Clock::manual(Timestamp(0)));
+    fn cached_permission_applies_only_to_the_same_login_client_and_server() {
+        let verdicts = AuthVerdictCache::new(Clock::manual(Timestamp(0)));
         let login = "Proxy-Authorization: basic eDp5\r\n";
         verdicts.insert(&scope("http://a/x.deb", login, 1), AuthVerdict::Permitted);
         assert_eq!(verdicts.get(&scope("http://a/y.deb", login, 1)), Some(AuthVerdict::Permitted));
@@ -210,7 +214,7 @@ mod tests {
     #[test]
     fn central_proxy_response_is_cached_per_server_or_per_url_until_it_expires() {
         let clock = Clock::manual(Timestamp(0));
-        let verdicts = VerdictCache::new(clock.clone());
+        let verdicts = AuthVerdictCache::new(clock.clone());
         let (url, neighbour) = (scope("http://a/x.deb", "", 1), scope("http://a/y.deb", "", 1));
         for (response, is_permitted, covered) in [
             ("504 Gateway Timeout", true, [true, true]),
@@ -224,7 +228,7 @@ mod tests {
             assert_eq!(verdict == AuthVerdict::Permitted, is_permitted, "{response}");
             verdicts.insert(&url, verdict);
             assert_eq!([url, neighbour].map(|scope| verdicts.get(&scope).is_some()), covered, "{response}");
-            clock.advance(PERMITTED_TTL);
+            clock.advance(CACHED_PERMISSION_TTL);
             assert_eq!(verdicts.get(&url), None);
         }
     }

@@ -34,34 +34,36 @@ use crate::os::tasks;
 pub use central::CentralProxyClient;
 use exchange::Exchange;
 use head::Head;
-use local::{LocalClient, ServeOutcome};
-use login::{AuthScope, AuthVerdict, ResponseSink, VerdictCache};
-use package::is_package;
-use relay::{ExchangeEnd, Relay};
+use local::{PackageRequestHandler, ServeOutcome};
+use login::{AuthCacheKeys, AuthVerdict, AuthVerdictCache, ProxyResponseCollector};
+use package::is_public_repository_request;
+use relay::{Relay, RelayOutcome};
 
-/// Maximum number of concurrent connections. Each uses two of the node's 65,536 file descriptors.
-const CONNECTIONS_MAX: usize = 16 * 1024;
+/// Maximum number of concurrent client connections on the central proxy port. Each connection uses two of the node's
+/// 65,536 file descriptors.
+const PROXY_PORT_CONNECTIONS_MAX: usize = 16 * 1024;
 
 /// Timeout for a client's next request. It matches Squid's timeout for the first request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
+const NEXT_REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// A connection is closed if the other side reads nothing for this long.
+/// A connection is closed if the client or the central proxy reads nothing from it for this long.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How long a node that is stopping waits for a client to close its side of a finished connection.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+const CLIENT_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Maximum number of bytes that are read and discarded after `CLOSE_TIMEOUT`. It covers pipelined requests, but not a
-/// large upload.
-const DISCARDED_MAX: u64 = 1024 * 1024;
+/// Maximum number of bytes that the node reads and discards from a client while closing its connection. The limit is
+/// enough for pipelined requests, but not for a large upload.
+const DISCARDED_BYTES_ON_CLOSE_MAX: u64 = 1024 * 1024;
 
 pub struct ProxyFrontEnd {
     service: Arc<ClientService>,
     central: CentralProxyClient,
-    /// Cached verdicts of the central proxy, present only if packages require a login.
-    verdicts: Option<VerdictCache>,
+    /// The central proxy's cached decisions to permit or refuse requests. `None` unless packages require a proxy login.
+    verdicts: Option<AuthVerdictCache>,
     slots: Arc<Semaphore>,
-    /// Each connection that must finish before the node stops holds a permit. Tunnels hold none.
+    /// Shutdown waits until all permits of this semaphore are returned. Each client connection holds one permit, unless
+    /// the connection has become a tunnel.
     unfinished: Arc<Semaphore>,
 }
 
@@ -69,15 +71,15 @@ impl ProxyFrontEnd {
     /// Returns `None` if no central proxy is configured.
     pub fn new(service: Arc<ClientService>, config: &config::CentralProxy) -> Option<Arc<Self>> {
         let central = CentralProxyClient::new(config, service.proxy.services().upstreams.clone())?;
-        let places = || Arc::new(Semaphore::new(CONNECTIONS_MAX));
-        let verdicts = config.login_for_packages.then(|| VerdictCache::new(service.clock.clone()));
+        let places = || Arc::new(Semaphore::new(PROXY_PORT_CONNECTIONS_MAX));
+        let verdicts = config.login_for_packages.then(|| AuthVerdictCache::new(service.clock.clone()));
         Some(Arc::new(Self { service, central, verdicts, slots: places(), unfinished: places() }))
     }
 
     /// Serves connections until `stop` is set and the responses in progress have finished.
     pub async fn serve(self: Arc<Self>, listener: TcpListener, mut stop: watch::Receiver<bool>) {
         if let Ok(address) = listener.local_addr() {
-            tracing::info!("clients of {} are served at {address}", self.central.name());
+            tracing::info!("listening at {address} for clients of {}", self.central.name());
         }
         // At the connection limit, new clients wait in the kernel's accept queue.
         while let Ok(place) = self.slots.clone().acquire_owned().await {
@@ -89,48 +91,49 @@ impl ProxyFrontEnd {
                 Ok((stream, peer)) => {
                     let (front, stop) = (self.clone(), stop.clone());
                     tasks::spawn("client of the central proxy", async move {
-                        if let Some(connection) = FrontConnection::new(&front, stream, peer) {
+                        if let Some(connection) = ProxyPortConnection::new(&front, stream, peer) {
                             connection.serve(stop).await;
                         }
                         drop(place);
                     });
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "cannot accept a connection for the central proxy");
+                    tracing::warn!(%error, "cannot accept a connection from a client of the central proxy; retrying");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             }
         }
         drop(listener);
-        let all = u32::try_from(CONNECTIONS_MAX).unwrap_or(u32::MAX);
+        let all = u32::try_from(PROXY_PORT_CONNECTIONS_MAX).unwrap_or(u32::MAX);
         let _ = self.unfinished.acquire_many(all).await;
     }
 }
 
 /// A client connection and its dedicated connection to the central proxy.
-struct FrontConnection<'a> {
+struct ProxyPortConnection<'a> {
     front: &'a ProxyFrontEnd,
     client: SendfileStream,
     peer: SocketAddr,
     /// The node's address on the client connection.
     here: SocketAddr,
     central: Option<TcpStream>,
-    guest: Option<LocalClient>,
+    guest: Option<PackageRequestHandler>,
     /// Whether the client has used a login that is bound to this connection, such as NTLM.
     has_connection_login: bool,
-    /// The `AuthScope::server` key of the last request that the central proxy permitted under this connection's login.
+    /// Identifies the upstream server that the central proxy last permitted under this connection's login. The value is
+    /// an `AuthCacheKeys::server` key.
     permitted: Option<KeyHash>,
     unfinished: Option<OwnedSemaphorePermit>,
 }
 
 /// The next input from the client.
-enum NextInput {
+enum ClientInput {
     Request(Bytes),
     /// The input is not HTTP, or its headers are too long.
     Unclear(Bytes),
 }
 
-impl<'a> FrontConnection<'a> {
+impl<'a> ProxyPortConnection<'a> {
     fn new(front: &'a ProxyFrontEnd, stream: TcpStream, peer: SocketAddr) -> Option<Self> {
         let canonical = |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
         let here = canonical(stream.local_addr().ok()?);
@@ -153,15 +156,17 @@ impl<'a> FrontConnection<'a> {
     async fn serve(mut self, mut stop: watch::Receiver<bool>) {
         loop {
             let wanted = tokio::select! {
-                wanted = timeout(REQUEST_TIMEOUT, self.next_input()) => wanted,
+                wanted = timeout(NEXT_REQUEST_TIMEOUT, self.read_next_request()) => wanted,
                 _ = stop.wait_for(|stop| *stop) => break,
             };
             let goes_on = match wanted {
-                Ok(Some(NextInput::Request(request))) => self.handle(request).await,
-                Ok(Some(NextInput::Unclear(_))) if self.front.central.uses_forwarded_for_header() => {
-                    self.refuse(&ambiguous_request()).await
+                Ok(Some(ClientInput::Request(request))) => self.handle(request).await,
+                Ok(Some(ClientInput::Unclear(_))) if self.front.central.uses_forwarded_for_header() => {
+                    self.send_error_page(&ambiguous_request_fault()).await
                 }
-                Ok(Some(NextInput::Unclear(bytes))) => self.forward(bytes, Exchange::opaque()).await,
+                Ok(Some(ClientInput::Unclear(bytes))) => {
+                    self.relay_to_central_proxy(bytes, Exchange::without_parsing()).await
+                }
                 Ok(None) | Err(_) => false,
             };
             if !goes_on {
@@ -180,21 +185,25 @@ impl<'a> FrontConnection<'a> {
             client.shutdown().await?;
             copy(client, &mut sink()).await
         };
-        if timeout(CLOSE_TIMEOUT, half_close).await.is_err() {
+        if timeout(CLIENT_CLOSE_TIMEOUT, half_close).await.is_err() {
             self.unfinished = None;
-            let _ = timeout(REQUEST_TIMEOUT, copy(&mut self.client.take(DISCARDED_MAX), &mut sink())).await;
+            let _ =
+                timeout(NEXT_REQUEST_TIMEOUT, copy(&mut self.client.take(DISCARDED_BYTES_ON_CLOSE_MAX), &mut sink()))
+                    .await;
         }
     }
 
-    /// Waits for the next request. Returns `None` when the client leaves, or when the central proxy closes a connection
-    /// that carries the client's login: the client must then reconnect and log in again.
-    async fn next_input(&mut self) -> Option<NextInput> {
+    /// Waits for the client's next request. Returns `None` when the client disconnects. Also returns `None` when the
+    /// central proxy closes a connection to which the client's login was bound, because the client must then reconnect
+    /// and log in again.
+    async fn read_next_request(&mut self) -> Option<ClientInput> {
         let mut begun = Vec::new();
         loop {
             let read = tokio::select! {
-                // A pipelined request must not be sent over a connection that is already closed.
+                // Check first whether the central proxy has closed its connection, so that a pipelined request is never
+                // forwarded over a closed connection.
                 biased;
-                () = central_closed(self.central.as_mut()) => None,
+                () = wait_for_central_proxy_close(self.central.as_mut()) => None,
                 read = self.client.read_buf(&mut begun) => Some(read),
             };
             match read {
@@ -208,29 +217,30 @@ impl<'a> FrontConnection<'a> {
             if let Some((_, len)) = Head::parse(&begun) {
                 let request = Bytes::from(begun);
                 self.client.unread(request.slice(len..));
-                return Some(NextInput::Request(request.slice(..len)));
+                return Some(ClientInput::Request(request.slice(..len)));
             }
-            // All methods begin with a letter.
+            // Every HTTP method begins with a letter, so any other first byte means that the input is not HTTP.
             let is_request = begun.trim_ascii_start().first().is_none_or(u8::is_ascii_alphabetic);
             if !is_request || begun.len() > head::HEAD_BYTES_MAX {
-                return Some(NextInput::Unclear(begun.into()));
+                return Some(ClientInput::Unclear(begun.into()));
             }
         }
     }
 
-    /// Handles a request. Returns whether the connection can be used for another one.
+    /// Serves a request from the cache or relays it to the central proxy. Returns whether the client's connection can
+    /// be used for another request.
     async fn handle(&mut self, request: Bytes) -> bool {
         let Some((head, _)) = Head::parse(&request) else { return false };
         if self.front.central.is_forwarding_loop(&head, self.here.ip()) {
-            return self.refuse(&CentralProxyClient::loop_fault(self.peer.ip())).await;
+            return self.send_error_page(&CentralProxyClient::forwarding_loop_fault(self.peer.ip())).await;
         }
         self.has_connection_login |= login::has_connection_bound_login(&head);
-        if is_package(&head) {
-            // Box these large futures, so that connections that only tunnel do not pay for them.
+        if is_public_repository_request(&head) {
+            // Box these large futures, so that they take no memory in connections that only carry a tunnel.
             if self.front.verdicts.is_some()
-                && let AuthVerdict::Refused(reply) = Box::pin(self.authorise(&head)).await
+                && let AuthVerdict::Refused(reply) = Box::pin(self.check_access_with_central_proxy(&head)).await
             {
-                let (response, is_reusable) = login::refusal_for(&head, &reply);
+                let (response, is_reusable) = login::refusal_response_for(&head, &reply);
                 return self.client.write_all(response).await.is_ok() && is_reusable;
             }
             match Box::pin(self.serve_package(&request)).await {
@@ -240,26 +250,27 @@ impl<'a> FrontConnection<'a> {
             }
         }
         let exchange = if self.front.central.uses_forwarded_for_header() {
-            Exchange::strict(&head)
+            Exchange::for_unambiguous_request(&head)
         } else {
             Some(Exchange::for_request(&head))
         };
         match exchange {
-            Some(exchange) => self.forward(request, exchange).await,
-            None => self.refuse(&ambiguous_request()).await,
+            Some(exchange) => self.relay_to_central_proxy(request, exchange).await,
+            None => self.send_error_page(&ambiguous_request_fault()).await,
         }
     }
 
     async fn serve_package(&mut self, request: &Bytes) -> ServeOutcome {
-        let new = || LocalClient::new(&self.front.service, self.peer.ip(), self.here, &self.client);
+        let new = || PackageRequestHandler::new(&self.front.service, self.peer.ip(), self.here, &self.client);
         let guest = self.guest.get_or_insert_with(new);
         guest.respond(&mut self.client, request).await
     }
 
-    /// Returns whether the central proxy would serve this request, using a cached verdict if possible.
-    async fn authorise(&mut self, request: &Head<'_>) -> AuthVerdict {
+    /// Returns whether the central proxy would permit this request. The proxy is queried only if no earlier decision is
+    /// cached.
+    async fn check_access_with_central_proxy(&mut self, request: &Head<'_>) -> AuthVerdict {
         let Some(verdicts) = &self.front.verdicts else { return AuthVerdict::Permitted };
-        let scope = AuthScope::from_request(request, self.peer.ip());
+        let scope = AuthCacheKeys::from_request(request, self.peer.ip());
         let remembered = match self.has_connection_login {
             true => (self.permitted == Some(scope.server)).then_some(AuthVerdict::Permitted),
             false => verdicts.get(&scope),
@@ -267,10 +278,10 @@ impl<'a> FrontConnection<'a> {
         if let Some(verdict) = remembered {
             return verdict;
         }
-        let response = self.probe_central(login::probe_request(request)).await;
-        let verdict = match response
-            .and_then(|response| AuthVerdict::from_response(response).ok_or_else(|| self.front.central.closed_fault()))
-        {
+        let response = self.send_access_check(login::build_access_check_request(request)).await;
+        let verdict = match response.and_then(|response| {
+            AuthVerdict::from_response(response).ok_or_else(|| self.front.central.closed_without_response_fault())
+        }) {
             Ok(verdict) => verdict,
             Err(fault) => return AuthVerdict::Refused(self.error_page(&fault).into()),
         };
@@ -281,71 +292,71 @@ impl<'a> FrontConnection<'a> {
         verdict
     }
 
-    /// Sends a probe to the central proxy and returns its response, which is cut off if it is too long.
-    async fn probe_central(&mut self, request: Bytes) -> Result<Bytes, Fault> {
+    /// Sends an access check to the central proxy and returns the proxy's response. An overlong response is truncated.
+    async fn send_access_check(&mut self, request: Bytes) -> Result<Bytes, Fault> {
         let mut exchange =
-            Head::parse(&request).map_or_else(Exchange::opaque, |(head, _)| Exchange::for_request(&head));
-        let first = self.connect_central(request).await?;
+            Head::parse(&request).map_or_else(Exchange::without_parsing, |(head, _)| Exchange::for_request(&head));
+        let first = self.connect_to_central_proxy(request).await?;
         let Some(central) = &mut self.central else { return Ok(Bytes::new()) };
-        let mut response = ResponseSink::default();
+        let mut response = ProxyResponseCollector::default();
         let mut relay = Relay::new(&mut response, central, first);
         let result = timeout(central::CONNECT_TIMEOUT, relay.relay_exchange(&mut exchange)).await;
-        // The connection to the central proxy is worth keeping only if it carries a login.
-        if !self.has_connection_login || !matches!(result, Ok(ExchangeEnd::Next(_))) {
+        // Keep the connection to the central proxy only if the client's login is bound to that connection.
+        if !self.has_connection_login || !matches!(result, Ok(RelayOutcome::Next(_))) {
             self.central = None;
         }
         result.map(|_| response.0.into()).map_err(|_| self.front.central.timeout_fault())
     }
 
-    /// Relays a request to the central proxy. Returns whether the connection can be used for another one.
-    async fn forward(&mut self, request: Bytes, mut exchange: Exchange) -> bool {
+    /// Relays a request to the central proxy. Returns whether the client's connection can be used for another request.
+    async fn relay_to_central_proxy(&mut self, request: Bytes, mut exchange: Exchange) -> bool {
         let is_new = self.central.is_none();
-        let first = match self.connect_central(request).await {
+        let first = match self.connect_to_central_proxy(request).await {
             Ok(first) => first,
-            Err(fault) => return self.refuse(&fault).await,
+            Err(fault) => return self.send_error_page(&fault).await,
         };
         let Some(central) = &mut self.central else { return false };
         let mut relay = Relay::new(&mut self.client, central, first);
         match relay.relay_exchange(&mut exchange).await {
-            ExchangeEnd::Next(bytes) => {
+            RelayOutcome::Next(bytes) => {
                 self.client.unread(bytes);
                 return true;
             }
-            ExchangeEnd::Open => {
+            RelayOutcome::Open => {
                 self.unfinished = None;
                 relay.relay_until_closed().await;
             }
-            ExchangeEnd::Ambiguous if relay.has_responded => relay.finish().await,
-            ExchangeEnd::Ambiguous => return self.refuse(&ambiguous_request()).await,
-            ExchangeEnd::Closed => {}
+            RelayOutcome::Ambiguous if relay.has_responded => relay.forward_rest_of_response().await,
+            RelayOutcome::Ambiguous => return self.send_error_page(&ambiguous_request_fault()).await,
+            RelayOutcome::Closed => {}
         }
         if is_new && !relay.has_responded && !relay.has_left {
-            return self.refuse(&self.front.central.closed_fault()).await;
+            return self.send_error_page(&self.front.central.closed_without_response_fault()).await;
         }
         false
     }
 
     /// Connects to the central proxy if necessary. Returns the bytes to send for `request`, which include the client's
     /// address.
-    async fn connect_central(&mut self, request: Bytes) -> Result<Bytes, Fault> {
+    async fn connect_to_central_proxy(&mut self, request: Bytes) -> Result<Bytes, Fault> {
         let central = &self.front.central;
         let (stream, is_new) = match self.central.take() {
             Some(stream) => (stream, false),
             None => (central.connect().await.inspect(configure_socket)?, true),
         };
-        let outgoing = stream.local_addr().map_err(|_| central.closed_fault())?.ip().to_canonical();
+        let outgoing = stream.local_addr().map_err(|_| central.closed_without_response_fault())?.ip().to_canonical();
         self.central = Some(stream);
-        let (client, here) = central::reported_addresses(self.peer, self.here, outgoing);
-        let request = central.forwarded_head(request, client.ip());
+        let (client, here) = central::client_addresses_for_central_proxy(self.peer, self.here, outgoing);
+        let request = central.add_forwarded_for_header(request, client.ip());
         Ok(if is_new {
-            [central.connection_preamble(client, here).as_bytes(), &request].concat().into()
+            [central.proxy_protocol_line(client, here).as_bytes(), &request].concat().into()
         } else {
             request
         })
     }
 
-    /// Sends an error page. Always returns false, because the page ends the connection.
-    async fn refuse(&mut self, fault: &Fault) -> bool {
+    /// Sends an error page to the client. Always returns false, which tells the caller to close the connection.
+    async fn send_error_page(&mut self, fault: &Fault) -> bool {
         let page = self.error_page(fault);
         let _ = self.client.write_all(page.as_bytes()).await;
         false
@@ -363,7 +374,7 @@ impl<'a> FrontConnection<'a> {
     }
 }
 
-fn ambiguous_request() -> Fault {
+fn ambiguous_request_fault() -> Fault {
     Fault::bad_request(
         "the request is not valid HTTP/1.1, or its length is ambiguous. Check for folded header lines, \
          conflicting Content-Length and Transfer-Encoding headers, and malformed chunks",
@@ -371,7 +382,7 @@ fn ambiguous_request() -> Fault {
 }
 
 /// Completes when the central proxy closes its idle connection or sends unsolicited data.
-async fn central_closed(central: Option<&mut TcpStream>) {
+async fn wait_for_central_proxy_close(central: Option<&mut TcpStream>) {
     match central {
         Some(central) => drop(central.read(&mut [0]).await),
         None => std::future::pending().await,
@@ -382,6 +393,6 @@ fn configure_socket(stream: &TcpStream) {
     let _ = stream.set_nodelay(true);
     let socket = SockRef::from(stream);
     let _ = socket.set_tcp_user_timeout(Some(WRITE_TIMEOUT));
-    // Keepalive also detects a tunnel whose other end has disappeared.
+    // TCP keepalive also detects a CONNECT tunnel whose other end has disappeared.
     let _ = socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(WRITE_TIMEOUT));
 }

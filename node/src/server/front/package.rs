@@ -7,20 +7,23 @@ use crate::content::Url;
 use crate::family::classify;
 use crate::rules::carries_credentials;
 
-/// Returns whether this is a request for a public package or metadata, which the node serves itself. Requests from
-/// other nodes always go to the central proxy, because such a node has already checked its peers and may use this
-/// address as its parent proxy.
-pub(super) fn is_package(request: &Head<'_>) -> bool {
+/// Returns whether the node serves this request itself instead of relaying it to the central proxy. The node serves
+/// only requests for public packages and repository metadata. A request from another node is always relayed, because
+/// that node has already searched its peers and may be using this port as its parent proxy.
+pub(super) fn is_public_repository_request(request: &Head<'_>) -> bool {
     let (method, target, _) = request.request_line();
     let has_body = !matches!(request.framing(), Framing::Unspecified | Framing::Length(0));
     let is_ours = || {
         let url = std::str::from_utf8(target).ok().and_then(|target| Url::parse(target).ok());
         url.is_some_and(|url| classify(&url).class.is_repository_content())
     };
-    matches!(method, b"GET" | b"HEAD") && !has_body && is_ours() && request.headers().all(is_anonymous)
+    matches!(method, b"GET" | b"HEAD")
+        && !has_body
+        && is_ours()
+        && request.headers().all(header_allows_serving_from_cache)
 }
 
-fn is_anonymous((name, value): (&[u8], &[u8])) -> bool {
+fn header_allows_serving_from_cache((name, value): (&[u8], &[u8])) -> bool {
     let is_of_node = || name.eq_ignore_ascii_case(b"via") && value.windows(9).any(|word| word == b"(imirror)");
     let is_upgrade = || name.eq_ignore_ascii_case(b"upgrade");
     HeaderName::from_bytes(name).is_ok_and(|name| !carries_credentials(&name)) && !is_of_node() && !is_upgrade()
@@ -52,7 +55,7 @@ mod tests {
             ("CONNECT example.org:443 HTTP/1.1", false),
         ] {
             let text = format!("{request}\r\n\r\n");
-            assert_eq!(is_package(&Head::parse(text.as_bytes()).unwrap().0), expected, "{request}");
+            assert_eq!(is_public_repository_request(&Head::parse(text.as_bytes()).unwrap().0), expected, "{request}");
         }
     }
 }

@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 
 use super::exchange::Exchange;
 
-/// Maximum number of bytes per read.
+/// Maximum number of bytes that the relay reads from a socket in one call.
 const CHUNK_BYTES: usize = 32 * 1024;
 
 /// The two streams of a relay, with the bytes that are waiting to be written to each.
@@ -31,26 +31,27 @@ pub(super) struct Relay<'a, C, P> {
 
 /// How the relaying of one request and its response ended.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum ExchangeEnd {
+pub(super) enum RelayOutcome {
     /// The connection is ready for the next request, which starts with these bytes.
     Next(Bytes),
     /// All further bytes must be relayed without parsing.
     Open,
-    /// The end of the message cannot be determined, and the exchange is strict, so unparsed bytes must not be relayed.
+    /// The end of the HTTP message cannot be determined. Relaying stops, because strict mode forbids forwarding
+    /// unparsed bytes.
     Ambiguous,
     /// One side has closed its connection, or has announced that it will.
     Closed,
 }
 
-/// Why no more bytes move in one direction.
-enum StopReason {
+/// Why the relay stopped copying bytes from one socket to the other.
+enum CopyStopReason {
     /// The sender has closed its side of the connection.
     Ended,
     /// The sender's connection has failed.
     Lost,
     /// Writing to the receiver failed.
     Refused,
-    /// These bytes are not part of the current request.
+    /// The client has sent these bytes after the end of its current request.
     Others(Bytes),
 }
 
@@ -73,39 +74,41 @@ where
     }
 
     /// Relays one request and its response.
-    pub(super) async fn relay_exchange(&mut self, exchange: &mut Exchange) -> ExchangeEnd {
+    pub(super) async fn relay_exchange(&mut self, exchange: &mut Exchange) -> RelayOutcome {
         // Holds pipelined input that arrives before the response has ended.
         let mut next = Bytes::new();
         poll_fn(|cx| {
-            if self.poll_to_client(cx, |bytes| exchange.on_response_bytes(bytes)).is_ready() {
-                // The central proxy's idle timeout can expire while a slow client is still reading the response.
+            if self.poll_copy_to_client(cx, |bytes| exchange.on_response_bytes(bytes)).is_ready() {
+                // The central proxy may have closed its connection as idle while a slow client was still reading the
+                // response. If the response is complete, the client's connection stays usable.
                 let goes_on = exchange.permits_next_request() && self.is_sending && !self.has_left;
                 return Poll::Ready(if goes_on {
-                    ExchangeEnd::Next(std::mem::take(&mut next))
+                    RelayOutcome::Next(std::mem::take(&mut next))
                 } else {
-                    ExchangeEnd::Closed
+                    RelayOutcome::Closed
                 });
             }
             // Keep reading from the client until its next request begins, to detect a disconnect.
             if next.is_empty()
-                && let Poll::Ready(others) = self.poll_to_central(cx, |bytes| exchange.on_request_bytes(bytes))
+                && let Poll::Ready(others) =
+                    self.poll_copy_to_central_proxy(cx, |bytes| exchange.on_request_bytes(bytes))
             {
                 next = others;
             }
-            if exchange.is_open() && exchange.is_strict() {
-                return Poll::Ready(ExchangeEnd::Ambiguous);
+            if exchange.is_relaying_unparsed() && exchange.is_strict() {
+                return Poll::Ready(RelayOutcome::Ambiguous);
             }
-            if exchange.is_open() {
+            if exchange.is_relaying_unparsed() {
                 self.to_central = [&self.to_central[..], &next].concat().into();
-                return Poll::Ready(ExchangeEnd::Open);
+                return Poll::Ready(RelayOutcome::Open);
             }
             let is_sent = self.to_central.is_empty() || poll_send(cx, &mut self.to_central, self.central).is_ready();
             match exchange.is_complete() && is_sent && self.to_client.is_empty() {
                 true if self.is_sending && exchange.permits_next_request() => {
-                    Poll::Ready(ExchangeEnd::Next(std::mem::take(&mut next)))
+                    Poll::Ready(RelayOutcome::Next(std::mem::take(&mut next)))
                 }
-                true => Poll::Ready(ExchangeEnd::Closed),
-                false if self.has_left => Poll::Ready(ExchangeEnd::Closed),
+                true => Poll::Ready(RelayOutcome::Closed),
+                false if self.has_left => Poll::Ready(RelayOutcome::Closed),
                 false => Poll::Pending,
             }
         })
@@ -115,49 +118,49 @@ where
     /// Relays all bytes until one side closes its connection.
     pub(super) async fn relay_until_closed(&mut self) {
         poll_fn(|cx| {
-            if self.poll_to_client(cx, |_| {}).is_ready() {
+            if self.poll_copy_to_client(cx, |_| {}).is_ready() {
                 return Poll::Ready(());
             }
-            let _ = self.poll_to_central(cx, <[u8]>::len);
+            let _ = self.poll_copy_to_central_proxy(cx, <[u8]>::len);
             if self.has_left { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
     }
 
     /// Sends nothing more to the central proxy, and forwards the rest of its response.
-    pub(super) async fn finish(&mut self) {
+    pub(super) async fn forward_rest_of_response(&mut self) {
         let _ = self.central.shutdown().await;
-        poll_fn(|cx| self.poll_to_client(cx, |_| {})).await;
+        poll_fn(|cx| self.poll_copy_to_client(cx, |_| {})).await;
     }
 
     /// Relays data to the client. Returns `Ready` when the central proxy has closed or the client no longer
     /// accepts data.
-    fn poll_to_client(&mut self, cx: &mut Context<'_>, mut look: impl FnMut(&[u8])) -> Poll<()> {
+    fn poll_copy_to_client(&mut self, cx: &mut Context<'_>, mut look: impl FnMut(&[u8])) -> Poll<()> {
         let has_answered = &mut self.has_responded;
         let stop = ready!(poll_copy(cx, &mut self.to_client, self.central, self.client, |bytes| {
             *has_answered = true;
             look(bytes);
             bytes.len()
         }));
-        self.has_left |= matches!(stop, StopReason::Refused);
+        self.has_left |= matches!(stop, CopyStopReason::Refused);
         Poll::Ready(())
     }
 
     /// Relays data to the central proxy, and forwards a half-close. Returns `Ready` with any bytes that follow the
     /// current request.
-    fn poll_to_central(&mut self, cx: &mut Context<'_>, count: impl FnMut(&[u8]) -> usize) -> Poll<Bytes> {
+    fn poll_copy_to_central_proxy(&mut self, cx: &mut Context<'_>, count: impl FnMut(&[u8]) -> usize) -> Poll<Bytes> {
         if !self.is_sending {
             return Poll::Pending;
         }
         match ready!(poll_copy(cx, &mut self.to_central, self.client, self.central, count)) {
-            StopReason::Others(bytes) => return Poll::Ready(bytes),
-            StopReason::Ended => {
+            CopyStopReason::Others(bytes) => return Poll::Ready(bytes),
+            CopyStopReason::Ended => {
                 // Shutting down a TCP stream completes immediately, so one poll is enough.
                 let _ = Pin::new(&mut *self.central).poll_shutdown(cx);
             }
-            StopReason::Lost => self.has_left = true,
+            CopyStopReason::Lost => self.has_left = true,
             // Keep reading from the central proxy, which may have sent an error response.
-            StopReason::Refused => self.to_central.clear(),
+            CopyStopReason::Refused => self.to_central.clear(),
         }
         self.is_sending = false;
         Poll::Pending
@@ -172,25 +175,25 @@ fn poll_copy(
     from: &mut (impl AsyncRead + Unpin),
     to: &mut (impl AsyncWrite + Unpin),
     mut count: impl FnMut(&[u8]) -> usize,
-) -> Poll<StopReason> {
+) -> Poll<CopyStopReason> {
     loop {
         if ready!(poll_send(cx, held, to)).is_err() {
-            return Poll::Ready(StopReason::Refused);
+            return Poll::Ready(CopyStopReason::Refused);
         }
         let mut space = [MaybeUninit::uninit(); CHUNK_BYTES];
         let mut piece = ReadBuf::uninit(&mut space);
         if ready!(Pin::new(&mut *from).poll_read(cx, &mut piece)).is_err() {
-            return Poll::Ready(StopReason::Lost);
+            return Poll::Ready(CopyStopReason::Lost);
         }
         let read = piece.filled();
         if read.is_empty() {
-            return Poll::Ready(StopReason::Ended);
+            return Poll::Ready(CopyStopReason::Ended);
         }
         let (passed, others) = read.split_at(count(read));
         if !passed.is_empty() {
             let sent = match Pin::new(&mut *to).poll_write(cx, passed) {
                 Poll::Ready(Ok(sent)) => sent,
-                Poll::Ready(Err(_)) => return Poll::Ready(StopReason::Refused),
+                Poll::Ready(Err(_)) => return Poll::Ready(CopyStopReason::Refused),
                 Poll::Pending => 0,
             };
             if sent < passed.len() {
@@ -198,7 +201,7 @@ fn poll_copy(
             }
         }
         if !others.is_empty() {
-            return Poll::Ready(StopReason::Others(Bytes::copy_from_slice(others)));
+            return Poll::Ready(CopyStopReason::Others(Bytes::copy_from_slice(others)));
         }
     }
 }

@@ -18,7 +18,7 @@ use super::pages::{Operations, method_not_allowed, text_response};
 use crate::content::Url;
 use crate::family::classify;
 use crate::fault::Fault;
-use crate::proxy::target::{Target, parse_target, unknown_path};
+use crate::proxy::target::{ParsedTarget, parse_target, unknown_path_error};
 use crate::repository::KnownRepositories;
 use crate::repository::metalink::{REPOMD_PATH, RepomdVersions};
 use crate::telemetry::ClientSetup;
@@ -26,7 +26,7 @@ use crate::telemetry::ClientSetup;
 pub use signed::{SiteNode, SiteNodes};
 
 /// The maximum length of the version string that is recorded for a client.
-const MAX_VERSION_BYTES: usize = 32;
+const CLIENT_VERSION_BYTES_MAX: usize = 32;
 
 /// The kind of node list that was requested, with the repository path if it has one. The path has no leading or
 /// trailing slashes.
@@ -35,14 +35,15 @@ pub(super) enum NodeListKind<'a> {
     Mirrorlist(&'a str),
     Metalink(&'a str),
     AptMirrors(&'a str),
-    /// The optional URL is a destination that the node must be able to reach.
+    /// A proxy auto-configuration file. If the request includes a URL, the node serves the file only if the node can
+    /// reach that URL's host.
     ProxyPac(Option<&'a str>),
     /// The signed node list, with the query string of the request.
     Signed(&'a str),
 }
 
-/// The requesting client and how it reached this node.
-pub(super) struct Requester<'a> {
+/// The client that requests a node list, and the address and host name by which it reached this node.
+pub(super) struct NodeListRequester<'a> {
     pub(super) address: IpAddr,
     /// The address of this node's end of the connection.
     pub(super) local: Option<SocketAddr>,
@@ -72,17 +73,18 @@ impl<'a> NodeListKind<'a> {
     }
 
     /// Returns the node that the client used last, if the request names one.
-    pub(super) fn last_node(self) -> Option<NodeId> {
+    pub(super) fn node_last_used_by_client(self) -> Option<NodeId> {
         let Self::Signed(query) = self else { return None };
         NodeId::parse(&ListRequest::parse(query)?.last_node?)
     }
 
-    /// Returns what a request for this node list reveals about the client's setup. A client that is configured with
-    /// fixed node addresses probes them by requesting `proxy.pac`.
-    pub(super) fn client_setup(self, headers: &HeaderMap) -> Option<ClientSetup> {
+    /// Infers from a node list request how the client finds its nodes. A client that updates its node list
+    /// automatically requests the signed node list. A client with fixed node addresses tests each node by requesting
+    /// `proxy.pac`.
+    pub(super) fn infer_client_setup(self, headers: &HeaderMap) -> Option<ClientSetup> {
         let agent = headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok());
         let version = agent.and_then(|agent| agent.strip_prefix(node_list::USER_AGENT_PREFIX)).filter(|version| {
-            version.len() <= MAX_VERSION_BYTES
+            version.len() <= CLIENT_VERSION_BYTES_MAX
                 && version.bytes().all(|b| b.is_ascii_alphanumeric() || b".-+~".contains(&b))
         });
         let follows_site = match self {
@@ -98,43 +100,47 @@ impl<'a> NodeListKind<'a> {
 pub(super) async fn respond(
     list: NodeListKind<'_>,
     method: &Method,
-    requester: &Requester<'_>,
+    requester: &NodeListRequester<'_>,
     operations: &dyn Operations,
     repos: &KnownRepositories,
 ) -> Result<Response<Bytes>, Fault> {
     if method != Method::GET && method != Method::HEAD {
-        return Ok(method_not_allowed("GET, HEAD", "mirror lists are read-only\n"));
+        return Ok(method_not_allowed("GET, HEAD", "Mirror lists support only GET and HEAD.\n"));
     }
     if let NodeListKind::ProxyPac(Some(url)) = list
         && let Ok(url) = Url::parse(url)
         && !operations.is_reachable(&url).await
     {
         let why = format!("this node cannot currently reach {}\n", url.host());
-        // Use 502, because wget retries a 504 for several minutes.
+        // Respond with 502 rather than 504, because wget retries a 504 for several minutes.
         return Ok(text_response(StatusCode::BAD_GATEWAY, "text/plain", why));
     }
     let nodes = || {
-        render::reachable_nodes(&operations.nodes(requester.client_hash()), &requester.own_name(), requester.address)
+        render::reachable_nodes(
+            &operations.nodes(requester.client_address_hash()),
+            &requester.requested_node_address(),
+            requester.address,
+        )
     };
     let (kind, body) = match list {
         NodeListKind::Signed(query) => ("text/plain; charset=utf-8", signed::render(query, requester, operations)?),
         NodeListKind::ProxyPac(_) => ("application/x-ns-proxy-autoconfig", render::proxy_pac(&nodes())),
         NodeListKind::Mirrorlist(path) => {
-            MirroredPath::parse(path, repos)?;
+            ResolvedRepositoryPath::parse(path, repos)?;
             ("text/plain; charset=utf-8", render::mirrorlist(&nodes(), path))
         }
         NodeListKind::AptMirrors(path) => {
-            let place = MirroredPath::parse(path, repos)?;
-            ("text/plain; charset=utf-8", render::apt_mirrors(&nodes(), path, &place.upstreams))
+            let place = ResolvedRepositoryPath::parse(path, repos)?;
+            ("text/plain; charset=utf-8", render::apt_mirror_list(&nodes(), path, &place.upstreams))
         }
         NodeListKind::Metalink(path) => {
             let path = metalink_file_path(path, repos)?;
-            let place = MirroredPath::parse(&path, repos)?;
-            let repo = repos.for_repomd_url(&place.key);
+            let place = ResolvedRepositoryPath::parse(&path, repos)?;
+            let repo = repos.find_by_repomd_url(&place.key);
             if let Some(repo) = &repo {
                 operations.refresh_mirror_list(repo).await;
             }
-            let repomd = match repo.and_then(|repo| repo.permitted_versions()) {
+            let repomd = match repo.and_then(|repo| repo.permitted_repomd_versions()) {
                 Some(permitted) => Some(permitted),
                 None => operations
                     .metalink_version(&place.key)
@@ -147,13 +153,16 @@ pub(super) async fn respond(
     Ok(text_response(StatusCode::OK, kind, body))
 }
 
-/// Returns up to two nodes for a client's setup. The first is the node on the client's own machine, or else the one
-/// assigned to the client. This node is always included, because the name that the user typed is likely to outlast
-/// other nodes' addresses.
-pub(super) fn nodes_for_setup(requester: &Requester<'_>, operations: &dyn Operations) -> Vec<String> {
-    let own = requester.own_name();
-    let mut nodes =
-        render::reachable_nodes(&operations.nodes_for_new_client(requester.client_hash()), &own, requester.address);
+/// Returns up to two node addresses for the setup script to configure on a client. The first is the node on the
+/// client's own machine, or else the node assigned to the client. This node is always included, because the host name
+/// that the user typed probably stays valid longer than the IP addresses of other nodes.
+pub(super) fn nodes_for_setup_script(requester: &NodeListRequester<'_>, operations: &dyn Operations) -> Vec<String> {
+    let own = requester.requested_node_address();
+    let mut nodes = render::reachable_nodes(
+        &operations.nodes_for_new_client(requester.client_address_hash()),
+        &own,
+        requester.address,
+    );
     let is_here = requester.local.is_some_and(|local| local.ip().to_canonical() == requester.address);
     let runs_there = |node: &String| match *node == own {
         true => is_here,
@@ -170,9 +179,9 @@ pub(super) fn nodes_for_setup(requester: &Requester<'_>, operations: &dyn Operat
     nodes
 }
 
-impl Requester<'_> {
+impl NodeListRequester<'_> {
     /// Derives a number from the client's address, so that all nodes identify the client in the same way.
-    fn client_hash(&self) -> u64 {
+    fn client_address_hash(&self) -> u64 {
         match self.address {
             IpAddr::V4(ip) => u64::from(ip.to_bits()),
             IpAddr::V6(ip) => (ip.to_bits() ^ (ip.to_bits() >> 64)) as u64,
@@ -181,7 +190,7 @@ impl Requester<'_> {
 
     /// Returns the `HOST:PORT` by which the client reached this node: the already validated `Host` header, or else the
     /// connection's local address.
-    pub(super) fn own_name(&self) -> String {
+    pub(super) fn requested_node_address(&self) -> String {
         let url = self.host.and_then(|host| Url::from_parts(false, host, "/").ok());
         match (url, self.local) {
             (Some(url), _) if url.host().contains(':') => format!("[{}]:{}", url.host(), url.port()),
@@ -194,34 +203,43 @@ impl Requester<'_> {
 
 /// The cache key and upstream URLs of the repository path in a node list's URL.
 #[derive(Debug)]
-struct MirroredPath {
+struct ResolvedRepositoryPath {
     /// The upstream URLs, in order of preference.
     upstreams: Vec<Url>,
     key: Url,
 }
 
-impl MirroredPath {
-    /// Resolves a repository path. Rejects any path that does not name a repository, so that no such path appears in a
-    /// node list.
+impl ResolvedRepositoryPath {
+    /// Resolves the repository path in a node list's URL. Fails if the path does not name a repository, so that a node
+    /// list never contains an arbitrary path.
     fn parse(path: &str, repos: &KnownRepositories) -> Result<Self, Fault> {
-        let uri: Uri = format!("/{path}").parse().map_err(|_| Fault::bad_request("the path is malformed"))?;
-        match parse_target(&Method::GET, &uri, &HeaderMap::new(), |name| repos.is_repo(name), |_| false, None)? {
-            Target::Resource(url) => {
+        let uri: Uri = format!("/{path}")
+            .parse()
+            .map_err(|_| Fault::bad_request("the repository path in the mirror list URL is malformed"))?;
+        match parse_target(
+            &Method::GET,
+            &uri,
+            &HeaderMap::new(),
+            |name| repos.is_configured_name(name),
+            |_| false,
+            None,
+        )? {
+            ParsedTarget::Resource(url) => {
                 let named = repos.resolve(&url);
                 Ok(Self { upstreams: named.sources, key: named.key })
             }
-            Target::Repo { name, rest } => {
+            ParsedTarget::Repo { name, rest } => {
                 let named = repos.resolve_path(&name, rest.trim_end_matches('/'))?;
                 Ok(Self { upstreams: named.sources, key: named.key })
             }
-            Target::AboveRepo(path) | Target::Registry(path) => Err(unknown_path(&path)),
-            Target::Own(_)
-            | Target::ByDigest(_)
-            | Target::Foreign(_)
-            | Target::MirrorList { .. }
-            | Target::Tunnel { .. }
-            | Target::Server => Err(Fault::bad_request(
-                "the list type must be followed by a repository: HOST/PATH or the name of a [repos.NAME] section",
+            ParsedTarget::AboveRepo(path) | ParsedTarget::Registry(path) => Err(unknown_path_error(&path)),
+            ParsedTarget::Own(_)
+            | ParsedTarget::ByDigest(_)
+            | ParsedTarget::Foreign(_)
+            | ParsedTarget::MirrorList { .. }
+            | ParsedTarget::Tunnel { .. }
+            | ParsedTarget::Server => Err(Fault::bad_request(
+                "a mirror list URL must end with a repository: HOST/PATH or the name of a [repos.NAME] section",
             )),
         }
     }
@@ -230,7 +248,7 @@ impl MirroredPath {
 /// Returns the path of the file that a metalink describes: `path` itself if it names a package or metadata, and
 /// otherwise the `repomd.xml` under `path`.
 fn metalink_file_path(path: &str, repos: &KnownRepositories) -> Result<String, Fault> {
-    let is_file = classify(&MirroredPath::parse(path, repos)?.key).class.is_repository_content();
+    let is_file = classify(&ResolvedRepositoryPath::parse(path, repos)?.key).class.is_repository_content();
     Ok(if is_file { path.to_owned() } else { format!("{path}{REPOMD_PATH}") })
 }
 

@@ -6,27 +6,28 @@ use std::net::{IpAddr, SocketAddr};
 use crate::content::Url;
 use crate::repository::metalink::{RepomdVersion, RepomdVersions};
 
-/// Maximum number of nodes in a mirror list or PAC file. A client gains nothing from more.
-const NODES_MAX: usize = 32;
+/// Maximum number of nodes in a mirror list or PAC file. A longer list would not help a client to fail over.
+const LISTED_NODES_MAX: usize = 32;
 
-/// Returns the nodes that this client can reach, in order. `None` stands for this node, which is listed as `own`. An
-/// IPv4 client gets no IPv6 addresses, and an IPv6 client gets IPv4 addresses last.
+/// Returns the `HOST:PORT` of each node that this client can reach, in order of preference. In `nodes`, `None` means
+/// this node, which is listed under the name `own`. An IPv4 client gets no IPv6 addresses, and an IPv6 client gets IPv4
+/// addresses last.
 pub(super) fn reachable_nodes(nodes: &[Option<SocketAddr>], own: &str, client: IpAddr) -> Vec<String> {
     let mut ranked: Vec<(bool, String)> = Vec::new();
     for node in nodes {
         let listed = match node {
             None => Some((false, own.to_owned())),
-            Some(address) => peer_entry(*address, client),
+            Some(address) => list_entry_for_peer(*address, client),
         };
         ranked.extend(listed.filter(|(_, node)| ranked.iter().all(|(_, known)| known != node)));
     }
     ranked.sort_by_key(|(last, _)| *last);
-    ranked.into_iter().map(|(_, node)| node).take(NODES_MAX).collect()
+    ranked.into_iter().map(|(_, node)| node).take(LISTED_NODES_MAX).collect()
 }
 
 /// Returns whether the peer at `address` belongs at the end of the node list, and its `HOST:PORT`. Returns `None` if
 /// the client cannot reach the address.
-fn peer_entry(address: SocketAddr, client: IpAddr) -> Option<(bool, String)> {
+fn list_entry_for_peer(address: SocketAddr, client: IpAddr) -> Option<(bool, String)> {
     let address = reachable_address(address, client)?;
     Some((client.is_ipv6() && address.is_ipv4(), address.to_string()))
 }
@@ -45,7 +46,7 @@ pub(super) fn mirrorlist(nodes: &[String], path: &str) -> String {
 }
 
 /// Renders a list for apt's `mirror+http`. Distinct priorities make apt try the entries in order, with upstream last.
-pub(super) fn apt_mirrors(nodes: &[String], path: &str, upstreams: &[Url]) -> String {
+pub(super) fn apt_mirror_list(nodes: &[String], path: &str, upstreams: &[Url]) -> String {
     let nodes = nodes.iter().map(|node| format!("http://{node}/{path}"));
     let lines = nodes.chain(upstreams.iter().map(ToString::to_string)).enumerate();
     lines.map(|(i, url)| format!("{url}\tpriority:{}\n", i + 1)).collect()
@@ -61,12 +62,12 @@ pub(super) fn metalink(nodes: &[String], path: &str, upstreams: &[Url], repomd: 
          xmlns:mm0=\"http://fedorahosted.org/mirrormanager\">\n <files>\n  <file name=\"{name}\">\n"
     );
     if let Some(repomd) = repomd {
-        write_version(&mut text, &repomd.current);
+        write_metalink_version(&mut text, &repomd.current);
         if !repomd.older.is_empty() {
             text.push_str("   <mm0:alternates>\n");
             for older in &repomd.older {
                 text.push_str("   <mm0:alternate>\n");
-                write_version(&mut text, older);
+                write_metalink_version(&mut text, older);
                 text.push_str("   </mm0:alternate>\n");
             }
             text.push_str("   </mm0:alternates>\n");
@@ -75,7 +76,7 @@ pub(super) fn metalink(nodes: &[String], path: &str, upstreams: &[Url], repomd: 
     text.push_str("   <resources maxconnections=\"1\">\n");
     let nodes = nodes.iter().map(|node| ("http", format!("http://{node}/{path}")));
     let all = nodes.chain(upstreams.iter().map(|url| (url.scheme(), url.to_string())));
-    // The `preference` attribute counts down from 100, and any further URLs all get 1.
+    // The metalink's `preference` attribute counts down from 100. All URLs after the hundredth get the preference 1.
     for (preference, (scheme, url)) in (1..=100).rev().chain(std::iter::repeat(1)).zip(all) {
         let url = XmlEscaped(&url);
         let _ =
@@ -85,7 +86,7 @@ pub(super) fn metalink(nodes: &[String], path: &str, upstreams: &[Url], repomd: 
     text
 }
 
-fn write_version(text: &mut String, version: &RepomdVersion) {
+fn write_metalink_version(text: &mut String, version: &RepomdVersion) {
     if let Some(timestamp) = version.timestamp {
         let _ = writeln!(text, "   <mm0:timestamp>{timestamp}</mm0:timestamp>");
     }
@@ -149,7 +150,7 @@ mod tests {
             assert_eq!(reachable_nodes(&nodes, "lab1:3142", client.parse().unwrap()), expected, "{client}");
         }
         let many: Vec<_> = (0..200).map(|i| Some(SocketAddr::from(([192, 0, 2, i], 1)))).collect();
-        assert_eq!(reachable_nodes(&many, "lab1:3142", "192.0.2.9".parse().unwrap()).len(), NODES_MAX);
+        assert_eq!(reachable_nodes(&many, "lab1:3142", "192.0.2.9".parse().unwrap()).len(), LISTED_NODES_MAX);
     }
 
     #[test]
@@ -160,7 +161,7 @@ mod tests {
             "http://192.0.2.1:3142/HTTPS///one.example.org/f\nhttp://[2001:db8::2]:3142/HTTPS///one.example.org/f\n"
         );
         assert_eq!(
-            apt_mirrors(&nodes(), "debian", &upstreams()[1..]),
+            apt_mirror_list(&nodes(), "debian", &upstreams()[1..]),
             "http://192.0.2.1:3142/debian\tpriority:1\nhttp://[2001:db8::2]:3142/debian\tpriority:2\n\
              http://two.example.org/a&b\tpriority:3\n"
         );

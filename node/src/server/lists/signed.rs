@@ -4,15 +4,15 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use imirror_common::node_list::{ListRequest, ListedNode, MAX_NODES, NodeList};
+use imirror_common::node_list::{ListRequest, ListedNode, NODES_PER_LIST_MAX, NodeList};
 use ipnet::IpNet;
 
-use super::Requester;
+use super::NodeListRequester;
 use super::render::reachable_address;
 use crate::fault::Fault;
 use crate::server::pages::Operations;
 
-/// The nodes that clients may use.
+/// The nodes of the site that clients may use, from which the signed node list is built.
 #[derive(Debug, Default)]
 pub struct SiteNodes {
     /// The ID of this node, which is missing from `nodes` while it is draining.
@@ -21,7 +21,8 @@ pub struct SiteNodes {
     pub nodes: Vec<SiteNode>,
 }
 
-/// A [`ListedNode`] before its address has been chosen for a client.
+/// A node with all its addresses. It becomes a [`ListedNode`] once the best address for the requesting client is
+/// chosen.
 #[derive(Debug)]
 pub struct SiteNode {
     pub id: String,
@@ -34,13 +35,18 @@ pub struct SiteNode {
 }
 
 /// Returns the signed node list for a request with this query string.
-pub(super) fn render(query: &str, requester: &Requester<'_>, operations: &dyn Operations) -> Result<String, Fault> {
-    let request = ListRequest::parse(query).ok_or_else(|| Fault::bad_request("the nonce or the key is malformed"))?;
+pub(super) fn render(
+    query: &str,
+    requester: &NodeListRequester<'_>,
+    operations: &dyn Operations,
+) -> Result<String, Fault> {
+    let request = ListRequest::parse(query)
+        .ok_or_else(|| Fault::bad_request("the node list request has a malformed nonce or site key"))?;
     let (site, keys) = (operations.site_nodes(), operations.site_keys());
     let (signer, client) = (site.own_id.clone(), requester.address);
     let nodes = listed_nodes(site, requester.local, client);
     let list = NodeList { nonce: request.nonce, key: keys.current.public_key(), signer, client, nodes };
-    Ok(list.sign(&keys.current, request.key.and_then(|key| keys.former(key))))
+    Ok(list.sign(&keys.current, request.key.and_then(|key| keys.find_former_key(key))))
 }
 
 /// Returns the node list entries for a client that has connected to the address `local`. This node is listed at `local`
@@ -48,24 +54,24 @@ pub(super) fn render(query: &str, requester: &Requester<'_>, operations: &dyn Op
 fn listed_nodes(site: SiteNodes, local: Option<SocketAddr>, client: IpAddr) -> Vec<ListedNode> {
     let own_address = local.map(|local| SocketAddr::new(local.ip().to_canonical(), local.port()));
     let listed = |SiteNode { id, name, addresses, zone, weight, signs }| {
-        let address = if id == site.own_id { own_address } else { best_address(&addresses, client) };
+        let address = if id == site.own_id { own_address } else { best_address_for_client(&addresses, client) };
         Some(ListedNode { id, name, address: address?, zone, weight, signs })
     };
-    limit(site.nodes.into_iter().filter_map(listed).collect(), &site.own_id)
+    truncate_node_list(site.nodes.into_iter().filter_map(listed).collect(), &site.own_id)
 }
 
 /// Returns the first address that the client can reach, preferring one that is likely to be in the client's subnet.
-fn best_address(addresses: &[SocketAddr], client: IpAddr) -> Option<SocketAddr> {
+fn best_address_for_client(addresses: &[SocketAddr], client: IpAddr) -> Option<SocketAddr> {
     let subnet = IpNet::new(client, if client.is_ipv4() { 24 } else { 64 }).ok()?;
     let reachable = addresses.iter().filter_map(|address| reachable_address(*address, client));
     reachable.min_by_key(|address| (!subnet.contains(&address.ip()), address.is_ipv4() != client.is_ipv4()))
 }
 
-/// Shortens the node list of a very large site to `MAX_NODES` entries. A client chooses from the list of a node in its
-/// own zone, so it needs this node's zone in full. From every other zone, it needs only a few nodes to measure the
-/// distance.
-fn limit(nodes: Vec<ListedNode>, own_id: &str) -> Vec<ListedNode> {
-    if nodes.len() <= MAX_NODES {
+/// Shortens the signed node list of a very large site to `NODES_PER_LIST_MAX` entries. The nodes of this node's zone have
+/// priority, because a client chooses its node from a list that it got in its own zone. From every other zone, a client
+/// needs only a few nodes, to measure its distance to that zone.
+fn truncate_node_list(nodes: Vec<ListedNode>, own_id: &str) -> Vec<ListedNode> {
+    if nodes.len() <= NODES_PER_LIST_MAX {
         return nodes;
     }
     let own_zone = nodes.iter().find(|node| node.id == own_id).map(|node| node.zone.clone());
@@ -78,7 +84,7 @@ fn limit(nodes: Vec<ListedNode>, own_id: &str) -> Vec<ListedNode> {
     };
     let mut ranked: Vec<_> = nodes.into_iter().map(rank).collect();
     ranked.sort_by_key(|(rank, _)| *rank);
-    let mut nodes: Vec<ListedNode> = ranked.into_iter().take(MAX_NODES).map(|(_, node)| node).collect();
+    let mut nodes: Vec<ListedNode> = ranked.into_iter().take(NODES_PER_LIST_MAX).map(|(_, node)| node).collect();
     nodes.sort_by(|one, other| one.id.cmp(&other.id));
     nodes
 }
@@ -112,7 +118,7 @@ mod tests {
     fn list_of_a_large_site_has_the_own_zone_in_full_and_some_of_every_other_zone() {
         let nodes = listed(987, (0..1000).map(|number| node(number, &["192.0.2.2:3142"])).collect());
         let count = |zone: usize| nodes.iter().filter(|node| node.zone == zone.to_string()).count();
-        assert_eq!((nodes.len(), count(7)), (MAX_NODES, 50));
+        assert_eq!((nodes.len(), count(7)), (NODES_PER_LIST_MAX, 50));
         assert!((0..20).all(|zone| count(zone) >= 10));
     }
 }

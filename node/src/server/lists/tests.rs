@@ -36,7 +36,7 @@ fn request_path_selects_the_kind_of_node_list() {
 #[test]
 fn repository_path_resolves_to_its_upstreams() {
     let upstreams = |path: &str| -> Result<Vec<String>, String> {
-        let place = MirroredPath::parse(path, &repos()).map_err(|fault| fault.to_string())?;
+        let place = ResolvedRepositoryPath::parse(path, &repos()).map_err(|fault| fault.to_string())?;
         Ok(place.upstreams.iter().map(ToString::to_string).collect())
     };
     assert_eq!(upstreams("lab").unwrap(), ["https://one.example.org/pub/lab", "http://two.example.org/"]);
@@ -63,9 +63,10 @@ fn metalink_for_a_directory_describes_its_repomd() {
 }
 
 #[test]
-fn own_name_comes_from_a_valid_host_header_or_the_local_address() {
+fn requested_node_address_comes_from_a_valid_host_header_or_the_local_address() {
     let local = Some("[::ffff:192.0.2.1]:3142".parse().unwrap());
-    let name = |host, local| Requester { address: "192.0.2.9".parse().unwrap(), local, host }.own_name();
+    let name =
+        |host, local| NodeListRequester { address: "192.0.2.9".parse().unwrap(), local, host }.requested_node_address();
     for (host, expected) in [
         (Some("lab1:3142"), "lab1:3142"),
         (Some("LAB1"), "lab1:80"),

@@ -1,24 +1,30 @@
-//! What the site is doing now: recent requests, downloads in progress and recent errors. No table names a client.
+//! Renders the site's current activity: recent requests, downloads in progress and recent errors. For privacy, these
+//! tables never identify a client.
 
-use super::markup::{HtmlEscaped, Markup, format_bytes, note};
+use super::markup::{HtmlEscaped, Markup, format_bytes, render_note};
 use super::table::Column::{Minor, Number, Prose, Text};
 use super::table::{Cell, Table};
-use super::{PREVIEW_ROWS, View};
+use super::{OVERVIEW_TABLE_ROWS_MAX, SiteSnapshot};
 use crate::family::display_name;
 use crate::telemetry::Outcome;
 use crate::telemetry::status::{Download, Failure, RecentRequest};
 
 /// Maximum number of recent requests on the activity page.
-const REQUESTS_SHOWN: usize = 50;
+const SHOWN_REQUESTS_MAX: usize = 50;
 
-pub(super) fn request_preview(view: &View<'_>) -> Markup {
+pub(super) fn render_recent_requests_preview(view: &SiteSnapshot<'_>) -> Markup {
     let row =
         |(_, request): &(&str, &RecentRequest)| request_row(view, request, Cell::text(&display_name(&request.url)));
     let table = Table::new("Recent requests", &[Text("File"), Text("Source"), Minor("Size"), Minor("When")]);
-    table.with_rows(PREVIEW_ROWS, view.status.site_requests().iter().take(PREVIEW_ROWS).map(row)).render()
+    table
+        .with_rows(
+            OVERVIEW_TABLE_ROWS_MAX,
+            view.status.site_recent_requests().iter().take(OVERVIEW_TABLE_ROWS_MAX).map(row),
+        )
+        .render()
 }
 
-pub(super) fn requests(view: &View<'_>) -> Markup {
+pub(super) fn render_recent_requests(view: &SiteSnapshot<'_>) -> Markup {
     let row = |(node, request): &(&str, &RecentRequest)| {
         let mut row = request_row(view, request, Cell::file(&request.url));
         row.push(Cell::text(node));
@@ -26,15 +32,15 @@ pub(super) fn requests(view: &View<'_>) -> Markup {
     };
     let table = Table::new("Recent requests", &[Text("File"), Text("Source"), Number("Size"), Number("When")])
         .with_column_if(view.status.has_peers(), Text("Node"))
-        .with_rows(REQUESTS_SHOWN, view.status.site_requests().iter().take(REQUESTS_SHOWN).map(row));
+        .with_rows(SHOWN_REQUESTS_MAX, view.status.site_recent_requests().iter().take(SHOWN_REQUESTS_MAX).map(row));
     table.render()
-        + &note(
+        + &render_note(
             "Requests for packages, images and metadata appear here as they finish. For privacy, the list omits who \
              made them, and everything that bypassed the cache.",
         )
 }
 
-fn request_row(view: &View<'_>, request: &RecentRequest, file: Cell) -> Vec<Cell> {
+fn request_row(view: &SiteSnapshot<'_>, request: &RecentRequest, file: Cell) -> Vec<Cell> {
     let source = match request.outcome {
         Outcome::PeerHit => Cell::tag("other node", "good"),
         Outcome::Collapsed => Cell::tag("shared download", "good"),
@@ -45,7 +51,7 @@ fn request_row(view: &View<'_>, request: &RecentRequest, file: Cell) -> Vec<Cell
     vec![file, source, Cell::bytes(request.bytes), Cell::age(view.now.since(request.at))]
 }
 
-pub(super) fn downloads(view: &View<'_>, limit: usize) -> Markup {
+pub(super) fn render_downloads(view: &SiteSnapshot<'_>, limit: usize) -> Markup {
     let row = |(node, download): &(&str, &Download)| {
         let progress = match download.total.filter(|total| *total > 0) {
             Some(total) => format!(
@@ -56,14 +62,14 @@ pub(super) fn downloads(view: &View<'_>, limit: usize) -> Markup {
             ),
             None => format_bytes(download.bytes),
         };
-        let source = match download.origin() {
+        let source = match download.source_host_and_role() {
             (host, "upstream") => Cell::text(host),
             (host, role) => Cell::markup(format!("{}<small>{role}</small>", HtmlEscaped(host))),
         };
         vec![
             Cell::file(&download.url),
-            Cell::markup(progress).with_value(download.bytes),
-            Cell::markup(format!("{}/s", format_bytes(download.rate))).with_value(download.rate),
+            Cell::markup(progress).with_sort_value(download.bytes),
+            Cell::markup(format!("{}/s", format_bytes(download.rate))).with_sort_value(download.rate),
             Cell::count(download.readers),
             source,
             Cell::text(node),
@@ -78,7 +84,7 @@ pub(super) fn downloads(view: &View<'_>, limit: usize) -> Markup {
     .render()
 }
 
-pub(super) fn errors(view: &View<'_>, limit: usize) -> Markup {
+pub(super) fn render_recent_errors(view: &SiteSnapshot<'_>, limit: usize) -> Markup {
     let row = |(node, failure): &(&str, &Failure)| {
         let node = view.status.has_peers().then(|| format!("<small>at {}</small>", HtmlEscaped(node)));
         let reason = Cell::markup(format!("{}{}", HtmlEscaped(&failure.why), node.unwrap_or_default()));

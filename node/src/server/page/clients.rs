@@ -1,18 +1,19 @@
-//! The site's clients. The tables show how much each client has downloaded, but never what.
+//! Renders the tables of the site's clients. The tables show how much each client has downloaded, but never which
+//! files.
 
 use std::time::Duration;
 
-use super::markup::{HtmlEscaped, Markup, command_block, note};
-use super::savings::{Amounts, with_total};
+use super::markup::{HtmlEscaped, Markup, command_block, render_note};
+use super::savings::{TrafficRow, with_total_rows};
 use super::table::Column::{Minor, Number, Text};
-use super::table::{Cell, ROWS_MAX, Table};
-use super::{PREVIEW_ROWS, View};
+use super::table::{Cell, TABLE_ROWS_MAX, Table};
+use super::{OVERVIEW_TABLE_ROWS_MAX, SiteSnapshot};
 use crate::os::clock::Timestamp;
 use crate::telemetry::status::{Client, RefusedClient};
 
-const NO_CLIENTS: &str = "No clients have used this site yet. <a href=/-/clients>Set up a client</a>.";
+const NO_CLIENTS_MESSAGE: &str = "No clients have used this site yet. <a href=/-/clients>Set up a client</a>.";
 
-pub(super) fn client_preview(view: &View<'_>) -> Markup {
+pub(super) fn render_top_clients(view: &SiteSnapshot<'_>) -> Markup {
     let mut clients = view.status.site_clients();
     clients.sort_by_key(|(_, client)| std::cmp::Reverse(client.bytes));
     let row = |(_, client): &(&str, Client)| {
@@ -20,16 +21,16 @@ pub(super) fn client_preview(view: &View<'_>) -> Markup {
         vec![name, Cell::bytes(client.bytes), Cell::bytes(client.bytes_saved)]
     };
     let table = Table::new("Top clients", &[Text("Client"), Number("Received"), Minor("Saved")]);
-    table.with_rows(PREVIEW_ROWS, clients.iter().take(PREVIEW_ROWS).map(row)).render()
+    table.with_rows(OVERVIEW_TABLE_ROWS_MAX, clients.iter().take(OVERVIEW_TABLE_ROWS_MAX).map(row)).render()
 }
 
-pub(super) fn all_clients(view: &View<'_>) -> Markup {
+pub(super) fn render_client_table(view: &SiteSnapshot<'_>) -> Markup {
     let clients = view.status.site_clients();
     if clients.is_empty() {
-        return note(NO_CLIENTS);
+        return render_note(NO_CLIENTS_MESSAGE);
     }
     let amounts =
-        |client: &Client| Amounts { requests: client.requests, sent: client.bytes, saved: client.bytes_saved };
+        |client: &Client| TrafficRow { requests: client.requests, sent: client.bytes, saved: client.bytes_saved };
     let row = |(node, client): &(&str, Client)| {
         let name = match &client.host_name {
             Some(host) => Cell::markup(format!("{}<small>{}</small>", HtmlEscaped(host), HtmlEscaped(&client.name))),
@@ -56,29 +57,29 @@ pub(super) fn all_clients(view: &View<'_>) -> Markup {
         Text("Version"),
     ];
     let table = Table::new("Clients", &columns).with_column_if(view.status.has_peers(), Text("Last node"));
-    let listed = clients.iter().take(ROWS_MAX).map(|(_, client)| amounts(client));
-    let remainder = "Other<small>Refused and unfinished requests, and clients that are no longer on record</small>";
-    let table = table.with_rows(ROWS_MAX, clients.iter().map(row));
-    let mut out = with_total(table, listed, &view.status.site.history.total, remainder).render();
+    let listed = clients.iter().take(TABLE_ROWS_MAX).map(|(_, client)| amounts(client));
+    let remainder = "Other<small>Refused and unfinished requests, and clients that are no longer listed</small>";
+    let table = table.with_rows(TABLE_ROWS_MAX, clients.iter().map(row));
+    let mut out = with_total_rows(table, listed, &view.status.site.history.total, remainder).render();
     if clients.iter().any(|(_, client)| client.follows_site == Some(false)) {
-        out += &note(
-            "A client with a fixed list does not find new nodes. Run the <a href=/-/clients>setup command</a> on it to \
-             make it follow the site.",
+        out += &render_note(
+            "A client with a fixed list of nodes does not find new nodes. Run the <a href=/-/clients>setup command</a> \
+             on that client, so that it updates its node list automatically.",
         );
     }
     out
 }
 
-/// Renders when a client was last seen, in whole minutes. Seconds would tie the client to a line in the list of recent
-/// requests.
-fn last_seen_cell(view: &View<'_>, at: Timestamp) -> Cell {
+/// Renders how long ago a client was last seen, in whole minutes. With seconds, a viewer could match the client to an
+/// entry in the list of recent requests, and learn which file the client downloaded.
+fn last_seen_cell(view: &SiteSnapshot<'_>, at: Timestamp) -> Cell {
     match view.now.since(at).as_secs() / 60 {
-        0 => Cell::text("just now").with_value(0),
+        0 => Cell::text("just now").with_sort_value(0),
         minutes => Cell::age(Duration::from_secs(minutes * 60)),
     }
 }
 
-pub(super) fn refused_clients(view: &View<'_>) -> Markup {
+pub(super) fn render_refused_clients(view: &SiteSnapshot<'_>) -> Markup {
     let row = |(node, client): &(&str, &RefusedClient)| {
         vec![
             Cell::text(&client.name),
@@ -89,7 +90,7 @@ pub(super) fn refused_clients(view: &View<'_>) -> Markup {
     };
     let mut out = Table::new("Refused clients", &[Text("Client"), Number("Times"), Number("Last")])
         .with_column_if(view.status.has_peers(), Text("Refused by"))
-        .with_rows(ROWS_MAX, view.status.site_refused().iter().map(row))
+        .with_rows(TABLE_ROWS_MAX, view.status.site_refused_clients().iter().map(row))
         .render();
     if !view.status.permit.is_empty() {
         out +=

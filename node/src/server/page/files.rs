@@ -2,10 +2,10 @@
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
-use super::markup::{HtmlEscaped, Markup, escape, format_bytes, note, pluralise, sentence};
+use super::markup::{HtmlEscaped, Markup, escape, format_bytes, message_to_html_sentence, pluralise, render_note};
 use super::render_page;
 use super::table::Column::{Number, Text};
-use super::table::{Cell, Table, directory_of};
+use super::table::{Cell, Table, render_url_directory};
 use crate::family::display_name;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
@@ -16,7 +16,7 @@ use crate::telemetry::text::format_rough_duration;
 const FILES_PATH: &str = "/-/files";
 
 /// The sort order and the heading of each column in the file list.
-const LIST_COLUMNS: [(ListOrder, &str); 5] = [
+const FILE_LIST_COLUMNS: [(ListOrder, &str); 5] = [
     (ListOrder::Name, "File"),
     (ListOrder::Size, "Size"),
     (ListOrder::Copies, "Copies"),
@@ -24,7 +24,8 @@ const LIST_COLUMNS: [(ListOrder, &str); 5] = [
     (ListOrder::LastUsed, "Last used"),
 ];
 
-/// Renders `/-/files`. The node sorts the files instead of the browser, because the page shows only the first ones.
+/// Renders the list of cached files at `/-/files`. The page shows only the first files of the result, so sorting must
+/// happen on the node and not in the browser.
 pub(in crate::server) fn files_page(
     status: &Status,
     query: &ListQuery,
@@ -32,7 +33,7 @@ pub(in crate::server) fn files_page(
     now: Timestamp,
 ) -> Markup {
     let body = match listing {
-        Err(fault) => format!("<p class=bad>{}</p>", sentence(&fault.to_string())),
+        Err(fault) => format!("<p class=bad>{}</p>", message_to_html_sentence(&fault.to_string())),
         Ok(listing) => file_table(query, listing, now) + &listing_summary(query, listing),
     };
     let content = format!(
@@ -43,21 +44,22 @@ pub(in crate::server) fn files_page(
 }
 
 fn file_table(query: &ListQuery, listing: &FileListing, now: Timestamp) -> Markup {
-    let headings = LIST_COLUMNS.map(|(order, heading)| {
-        list_link(
+    let headings = FILE_LIST_COLUMNS.map(|(order, heading)| {
+        file_list_link(
             &ListQuery { order, is_reversed: order == query.order && !query.is_reversed, ..query.clone() },
             heading,
         )
     });
     let [name, size, copies, hits, last_used] = &headings;
     let row = |file: &CachedFile| {
-        // A redacted URL cannot be looked up, but the name of its file can.
+        // If a secret in the URL has been replaced with `***`, the URL cannot be looked up. Link to the file name
+        // instead.
         let target = if file.url.contains("***") { &file.name } else { &file.url };
-        let name = Cell::markup(explanation_link(target, &file.name) + &directory_of(&file.url));
+        let name = Cell::markup(explanation_link(target, &file.name) + &render_url_directory(&file.url));
         let last_used = Cell::age(now.since(file.last_used));
         vec![name, Cell::bytes(file.bytes), Cell::count(file.copies), Cell::count(file.hits), last_used]
     };
-    let sorted_column = LIST_COLUMNS.iter().position(|(order, _)| *order == query.order).unwrap_or(0);
+    let sorted_column = FILE_LIST_COLUMNS.iter().position(|(order, _)| *order == query.order).unwrap_or(0);
     Table::new("Cached files", &[Text(name), Number(size), Number(copies), Number(hits), Number(last_used)])
         .sorted_by(sorted_column, (query.order == ListOrder::Name) != query.is_reversed)
         .with_rows(ListQuery::LIMIT_MAX, listing.files.iter().map(row))
@@ -65,7 +67,7 @@ fn file_table(query: &ListQuery, listing: &FileListing, now: Timestamp) -> Marku
 }
 
 fn listing_summary(query: &ListQuery, listing: &FileListing) -> Markup {
-    let mut sentences: Vec<Markup> = listing.omissions().iter().map(|sentence| escape(sentence)).collect();
+    let mut sentences: Vec<Markup> = listing.describe_omitted_files().iter().map(|sentence| escape(sentence)).collect();
     match (listing.files.len(), query.pattern.as_str()) {
         (0, "") => sentences.push("Nothing has been cached yet.".into()),
         (0, pattern) => sentences.push(format!(
@@ -74,17 +76,17 @@ fn listing_summary(query: &ListQuery, listing: &FileListing) -> Markup {
             explanation_link(pattern, "Find out why")
         )),
         (shown, _) if shown >= query.limit && shown < ListQuery::LIMIT_MAX && !sentences.is_empty() => {
-            sentences.push(list_link(&ListQuery { limit: ListQuery::LIMIT_MAX, ..query.clone() }, "Show more"));
+            sentences.push(file_list_link(&ListQuery { limit: ListQuery::LIMIT_MAX, ..query.clone() }, "Show more"));
         }
         (shown, _) if sentences.is_empty() => sentences.push(format!("{}.", pluralise(shown as u64, "file"))),
         _ => {}
     }
-    note(&sentences.join(" "))
+    render_note(&sentences.join(" "))
 }
 
 /// Renders a link to the file list for `query`. The query string is percent-encoded, so `&` is the only character in it
 /// that needs escaping.
-fn list_link(query: &ListQuery, text: &str) -> Markup {
+fn file_list_link(query: &ListQuery, text: &str) -> Markup {
     format!("<a href=\"{FILES_PATH}?{}\">{text}</a>", list_query_string(query).replace('&', "&amp;"))
 }
 
@@ -102,7 +104,7 @@ pub(in crate::server) fn explanation_page(
 ) -> Markup {
     let ago = |at: Timestamp| format!("{} ago", format_rough_duration(now.since(at)));
     let describe = |(i, file): (usize, &ExplainedFile)| {
-        let lines = std::iter::once(("URL", file.now.url.clone())).chain(file.lines(ago, format_bytes));
+        let lines = std::iter::once(("URL", file.now.url.clone())).chain(file.labelled_lines(ago, format_bytes));
         format!(
             "<section aria-labelledby=found{i}><div class=head><h2 id=found{i}>{}</h2></div>\
              <dl class=facts>{}</dl></section>\n",
@@ -111,15 +113,16 @@ pub(in crate::server) fn explanation_page(
         )
     };
     let result = match explanation {
-        Err(fault) => format!("<p class=bad>{}</p>", sentence(&fault.to_string())),
+        Err(fault) => format!("<p class=bad>{}</p>", message_to_html_sentence(&fault.to_string())),
         Ok(_) if name.is_empty() => Markup::new(),
         Ok(Explanation { found, .. }) if found.is_empty() => format!(
             "<p>No client has requested <strong>{}</strong>, and no known repository lists it. Check the spelling.</p>",
             HtmlEscaped(name)
         ),
         Ok(Explanation { found, more, .. }) => {
-            let link = list_link(&ListQuery { pattern: name.into(), ..ListQuery::default() }, "List the cached files");
-            let more = (*more > 0).then(|| note(&format!("{more} more files match. {link}")));
+            let link =
+                file_list_link(&ListQuery { pattern: name.into(), ..ListQuery::default() }, "List the cached files");
+            let more = (*more > 0).then(|| render_note(&format!("{more} more files match. {link}")));
             found.iter().enumerate().map(describe).chain(more).collect()
         }
     };

@@ -5,7 +5,7 @@ use std::fmt::{self, Display, Write};
 use crate::telemetry::text::printable_char;
 
 /// Maximum number of characters of untrusted text. Longer text is truncated.
-const TEXT_MAX: usize = 300;
+const UNTRUSTED_TEXT_CHARS_MAX: usize = 300;
 
 /// HTML source. Untrusted text must be inserted only through [`HtmlEscaped`].
 pub(super) type Markup = String;
@@ -16,7 +16,7 @@ pub(super) struct HtmlEscaped<'a>(pub(super) &'a str);
 impl Display for HtmlEscaped<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut chars = self.0.chars();
-        chars.by_ref().take(TEXT_MAX).try_for_each(|c| write_escaped(f, printable_char(c)))?;
+        chars.by_ref().take(UNTRUSTED_TEXT_CHARS_MAX).try_for_each(|c| write_escaped(f, printable_char(c)))?;
         if chars.next().is_some() { f.write_char('…') } else { Ok(()) }
     }
 }
@@ -37,7 +37,7 @@ pub(super) fn escape(text: &str) -> Markup {
 }
 
 /// Turns a command-line message into an HTML sentence. Text in backticks is rendered as code.
-pub(super) fn sentence(words: &str) -> Markup {
+pub(super) fn message_to_html_sentence(words: &str) -> Markup {
     let words = escape(words);
     let mut parts = words.split('`');
     let first = parts.next().unwrap_or_default();
@@ -56,7 +56,7 @@ pub(super) fn command_block(command: &str) -> Markup {
 }
 
 /// Renders an explanation in small print. `markup` must be escaped already.
-pub(super) fn note(markup: &str) -> Markup {
+pub(super) fn render_note(markup: &str) -> Markup {
     format!("<p class=note>{markup}</p>")
 }
 
@@ -112,8 +112,8 @@ mod tests {
     #[test]
     fn text_is_escaped_and_truncated_but_commands_stay_complete() {
         assert_eq!(escape("<a b='\"'>&\u{202e}"), "&lt;a b=&#39;&quot;&#39;&gt;&amp;\u{fffd}");
-        assert_eq!(escape(&"é".repeat(5000)).chars().count(), TEXT_MAX + 1);
-        assert_eq!(sentence("a <b>: type `c d` there"), "A &lt;b&gt;: type <code>c d</code> there.");
+        assert_eq!(escape(&"é".repeat(5000)).chars().count(), UNTRUSTED_TEXT_CHARS_MAX + 1);
+        assert_eq!(message_to_html_sentence("a <b>: type `c d` there"), "A &lt;b&gt;: type <code>c d</code> there.");
         assert!(command_block(&"<\n".repeat(5000)).contains(&"&lt;\n".repeat(5000)));
     }
 }

@@ -23,14 +23,14 @@ use crate::telemetry::text::format_rough_duration;
 pub(super) use files::{explanation_page, files_page};
 use markup::{HtmlEscaped, Markup};
 pub(super) use setup::setup_page;
-use table::ROWS_MAX;
+use table::TABLE_ROWS_MAX;
 
-/// The number of rows of a table that the overview shows.
-const PREVIEW_ROWS: usize = 6;
+/// The maximum number of rows in each shortened table on the Overview page.
+const OVERVIEW_TABLE_ROWS_MAX: usize = 6;
 
 /// The state of the site from which the live pages are rendered.
 #[derive(Debug, Clone, Copy)]
-pub struct View<'a> {
+pub struct SiteSnapshot<'a> {
     pub status: &'a Status,
     pub health: &'a Health,
     /// The site's traffic in each hour of the last month, the latest first.
@@ -45,12 +45,12 @@ pub(super) struct LivePage {
     sections: &'static [Section],
 }
 
-/// A part of a live page. The initial page and the live updates use the same function, so rendering and escaping are
-/// implemented only once. A section that renders nothing is hidden.
+/// A section of a page that is updated live. The initial page and the live updates both call `render`, so rendering and
+/// escaping are implemented only once. If `render` returns nothing, the section is hidden.
 struct Section {
     id: &'static str,
     heading: Heading,
-    render: fn(&View<'_>) -> Markup,
+    render: fn(&SiteSnapshot<'_>) -> Markup,
 }
 
 enum Heading {
@@ -61,50 +61,62 @@ enum Heading {
     Linked(&'static str, &'static str, &'static str),
 }
 
-const fn section(id: &'static str, heading: Heading, render: fn(&View<'_>) -> Markup) -> Section {
+const fn section(id: &'static str, heading: Heading, render: fn(&SiteSnapshot<'_>) -> Markup) -> Section {
     Section { id, heading, render }
 }
 
 use Heading::{Linked, Plain, Unseen};
 
-const OVERVIEW: LivePage = LivePage {
+const OVERVIEW_PAGE: LivePage = LivePage {
     path: "/-/",
     title: "Overview",
     sections: &[
-        section("state", Unseen("State of the site"), overview::state),
-        section("start", Plain("Set up the first client"), overview::getting_started),
-        section("month", Linked("Internet traffic saved", "/-/savings", "Details"), savings::headline_and_chart),
-        section("map", Linked("Traffic today", "/-/site", "All nodes"), nodes::site_map),
-        section("figures", Unseen("Key figures"), overview::key_figures),
-        section("requests", Linked("Recent requests", "/-/activity", "All activity"), activity::request_preview),
-        section("clients", Linked("Top clients", "/-/machines", "All clients"), clients::client_preview),
-        section("downloads", Plain("Downloads in progress"), |view| activity::downloads(view, PREVIEW_ROWS)),
-        section("errors", Linked("Recent errors", "/-/activity", "All errors"), |view| activity::errors(view, 4)),
+        section("state", Unseen("State of the site"), overview::render_site_health),
+        section("start", Plain("Set up the first client"), overview::render_first_client_instructions),
+        section(
+            "month",
+            Linked("Internet traffic saved", "/-/savings", "Details"),
+            savings::render_total_savings_and_chart,
+        ),
+        section("map", Linked("Traffic today", "/-/site", "All nodes"), nodes::render_site_diagram_preview),
+        section("figures", Unseen("Key figures"), overview::render_key_figures),
+        section(
+            "requests",
+            Linked("Recent requests", "/-/activity", "All activity"),
+            activity::render_recent_requests_preview,
+        ),
+        section("clients", Linked("Top clients", "/-/machines", "All clients"), clients::render_top_clients),
+        section("downloads", Plain("Downloads in progress"), |view| {
+            activity::render_downloads(view, OVERVIEW_TABLE_ROWS_MAX)
+        }),
+        section("errors", Linked("Recent errors", "/-/activity", "All errors"), |view| {
+            activity::render_recent_errors(view, 4)
+        }),
         section("popular", Linked("Popular packages", "/-/repositories", "All packages"), |view| {
-            repositories::popular_packages(view, PREVIEW_ROWS)
+            repositories::render_popular_packages(view, OVERVIEW_TABLE_ROWS_MAX)
         }),
     ],
 };
 
-const ACTIVITY: LivePage = LivePage {
+const ACTIVITY_PAGE: LivePage = LivePage {
     path: "/-/activity",
     title: "Activity",
     sections: &[
-        section("downloads", Plain("Downloads in progress"), |view| activity::downloads(view, ROWS_MAX)),
-        section("requests", Plain("Recent requests"), activity::requests),
-        section("errors", Plain("Recent errors"), |view| activity::errors(view, 100)),
+        section("downloads", Plain("Downloads in progress"), |view| activity::render_downloads(view, TABLE_ROWS_MAX)),
+        section("requests", Plain("Recent requests"), activity::render_recent_requests),
+        section("errors", Plain("Recent errors"), |view| activity::render_recent_errors(view, 100)),
     ],
 };
 
 static LIVE_PAGES: [LivePage; 6] = [
-    OVERVIEW,
-    ACTIVITY,
+    OVERVIEW_PAGE,
+    ACTIVITY_PAGE,
     LivePage {
         path: "/-/machines",
         title: "Clients",
         sections: &[
-            section("refused", Plain("Refused clients"), clients::refused_clients),
-            section("clients", Unseen("Clients that were served"), clients::all_clients),
+            section("refused", Plain("Refused clients"), clients::render_refused_clients),
+            section("clients", Unseen("Clients that were served"), clients::render_client_table),
         ],
     },
     LivePage {
@@ -113,16 +125,16 @@ static LIVE_PAGES: [LivePage; 6] = [
         sections: &[
             section("nodes", Unseen("All nodes"), nodes::node_table),
             section("zones", Plain("Zones and link speeds"), nodes::zone_table),
-            section("map", Plain("Traffic today"), nodes::complete_site_map),
+            section("map", Plain("Traffic today"), nodes::render_full_site_diagram),
         ],
     },
     LivePage {
         path: "/-/savings",
         title: "Savings",
         sections: &[
-            section("servers", Plain("By upstream server"), savings::by_server),
-            section("days", Plain("By day"), savings::by_day),
-            section("hours", Plain("Today by hour"), savings::by_hour),
+            section("servers", Plain("By upstream server"), savings::render_savings_by_server),
+            section("days", Plain("By day"), savings::render_savings_by_day),
+            section("hours", Plain("Today by hour"), savings::render_savings_by_hour),
         ],
     },
     LivePage {
@@ -130,14 +142,16 @@ static LIVE_PAGES: [LivePage; 6] = [
         title: "Repositories",
         sections: &[
             section("repositories", Unseen("All repositories"), repositories::repository_table),
-            section("prefetcher", Plain("Prefetcher"), repositories::prefetchers),
-            section("popular", Plain("Popular packages"), |view| repositories::popular_packages(view, ROWS_MAX)),
+            section("prefetcher", Plain("Prefetcher"), repositories::render_prefetcher_progress),
+            section("popular", Plain("Popular packages"), |view| {
+                repositories::render_popular_packages(view, TABLE_ROWS_MAX)
+            }),
         ],
     },
 ];
 
 /// The path and text of each link in the navigation.
-const NAVIGATION: [(&str, &str); 8] = [
+const NAVIGATION_LINKS: [(&str, &str); 8] = [
     ("/-/", "Overview"),
     ("/-/activity", "Activity"),
     ("/-/files", "Files"),
@@ -148,7 +162,7 @@ const NAVIGATION: [(&str, &str); 8] = [
     ("/-/clients", "Set up a client"),
 ];
 
-/// The live chart, which stays hidden without JavaScript.
+/// The HTML of the live traffic chart, which stays hidden without JavaScript.
 const CHART_HTML: &str = "\
 <link rel=stylesheet href=/-/assets/uplot.css><script src=/-/assets/uplot.js defer></script>\
 <section id=chart aria-labelledby=chart-heading hidden><div class=head><h2 id=chart-heading>Traffic by source</h2>\
@@ -161,11 +175,13 @@ const CHART_HTML: &str = "\
 impl LivePage {
     /// Returns the live page at `path`, which has no query string.
     pub(super) fn at_path(path: &str) -> Option<&'static Self> {
-        LIVE_PAGES.iter().find(|page| page.path == path || page.path == OVERVIEW.path && matches!(path, "/" | "/-"))
+        LIVE_PAGES
+            .iter()
+            .find(|page| page.path == path || page.path == OVERVIEW_PAGE.path && matches!(path, "/" | "/-"))
     }
 
-    pub(super) fn render(&self, view: &View<'_>) -> Markup {
-        let chart = if self.path == ACTIVITY.path { CHART_HTML } else { "" };
+    pub(super) fn render(&self, view: &SiteSnapshot<'_>) -> Markup {
+        let chart = if self.path == ACTIVITY_PAGE.path { CHART_HTML } else { "" };
         let sections: Markup = self.sections.iter().map(|section| section.render_with_heading(view)).collect();
         let no_script = "<noscript><p class=note>Reload the page to update the numbers.</p></noscript>";
         render_page(view.status, view.now, self.path, self.title, &[chart, &sections, no_script].concat())
@@ -173,7 +189,7 @@ impl LivePage {
 }
 
 impl Section {
-    fn render_with_heading(&self, view: &View<'_>) -> Markup {
+    fn render_with_heading(&self, view: &SiteSnapshot<'_>) -> Markup {
         let (id, body) = (self.id, (self.render)(view));
         let heading = match self.heading {
             Plain(text) => format!("<div class=head><h2 id={id}-heading>{text}</h2></div>"),
@@ -189,9 +205,10 @@ impl Section {
     }
 }
 
-/// A live update for the overview. Other live pages reload their sections when one arrives.
+/// A server-sent event with the current contents of the Overview page. Other live pages reload their sections whenever
+/// such an event arrives.
 #[derive(Serialize)]
-struct UpdateEvent<'a> {
+struct LiveUpdateEvent<'a> {
     /// The current HTML of each section, by element ID.
     sections: BTreeMap<&'static str, Markup>,
     up: String,
@@ -200,21 +217,22 @@ struct UpdateEvent<'a> {
 }
 
 /// Returns a live update for the overview, as JSON.
-pub fn update_event(view: &View<'_>, recent: &Series) -> String {
-    let sections = OVERVIEW.sections.iter().map(|section| (section.id, (section.render)(view))).collect();
+pub fn render_live_update_json(view: &SiteSnapshot<'_>, recent: &Series) -> String {
+    let sections = OVERVIEW_PAGE.sections.iter().map(|section| (section.id, (section.render)(view))).collect();
     let up = format_rough_duration(view.now.since(view.status.node.started));
-    serde_json::to_string(&UpdateEvent { sections, up, recent }).unwrap_or_default()
+    serde_json::to_string(&LiveUpdateEvent { sections, up, recent }).unwrap_or_default()
 }
 
-/// Puts the header and the footer around `content`. `path` selects the current link in the navigation.
+/// Renders a complete HTML page, with the page header and footer around `content`. `path` selects the navigation link
+/// that is marked as current.
 fn render_page(status: &Status, now: Timestamp, path: &str, title: &str, content: &str) -> Markup {
     let link = |(target, text): (&str, &str)| {
         format!("<a href={target}{}>{text}</a>", if target == path { " aria-current=page" } else { "" })
     };
-    let navigation = NAVIGATION.map(link).concat();
+    let navigation = NAVIGATION_LINKS.map(link).concat();
     let live = if LivePage::at_path(path).is_some() { "<span id=live role=status></span>" } else { "" };
     let (main_class, heading_class) =
-        if path == OVERVIEW.path { (" class=overview", " class=unseen") } else { ("", "") };
+        if path == OVERVIEW_PAGE.path { (" class=overview", " class=unseen") } else { ("", "") };
     let node = &status.node;
     let [name, version, address] = [&node.name, &node.version, &node.address].map(|text| HtmlEscaped(text));
     let up = format_rough_duration(now.since(node.started));

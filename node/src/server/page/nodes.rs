@@ -2,23 +2,25 @@
 
 use std::collections::BTreeMap;
 
-use super::View;
-use super::markup::{HtmlEscaped, Markup, escape, format_bytes, format_number, note};
+use super::SiteSnapshot;
+use super::markup::{HtmlEscaped, Markup, escape, format_bytes, format_number, render_note};
 use super::table::Column::{Number, Prose, Text};
-use super::table::{Cell, ROWS_MAX, Table};
+use super::table::{Cell, TABLE_ROWS_MAX, Table};
 use crate::telemetry::history::TrafficTotals;
 use crate::telemetry::status::{Cache, DownNode, DownState, Download, Member, MemberDetails};
 use crate::telemetry::text::format_link_speed;
 
-/// Maximum number of nodes in the drawing of the site, on the Overview page and on the Nodes page.
-const PREVIEW_NODES_MAX: usize = 6;
-const DRAWN_NODES_MAX: usize = 100;
+/// Maximum number of nodes in the diagram of the site on the Overview page.
+const OVERVIEW_DIAGRAM_NODES_MAX: usize = 6;
+
+/// Maximum number of nodes in the diagram of the site on the Nodes page.
+const FULL_DIAGRAM_NODES_MAX: usize = 100;
 
 /// A node that is up or down, with the data that the web UI shows about it.
-struct ShownNode<'a> {
+struct DisplayedNode<'a> {
     name: &'a str,
     address: &'a str,
-    /// The CSS class of the state, and its description.
+    /// The CSS class for the node's state, and the text that describes the state.
     state: (&'a str, String),
     details: &'a MemberDetails,
     /// The node's current status, or `None` if the node is down.
@@ -28,9 +30,9 @@ struct ShownNode<'a> {
     downloads: &'a [Download],
 }
 
-impl<'a> ShownNode<'a> {
+impl<'a> DisplayedNode<'a> {
     /// Returns all nodes, sorted by zone and name.
-    fn all(view: &View<'a>) -> Vec<Self> {
+    fn all(view: &SiteSnapshot<'a>) -> Vec<Self> {
         let status = view.status;
         let running = status.site.nodes.iter().map(|member| {
             let (cache, downloads) = match &member.report {
@@ -59,32 +61,36 @@ impl<'a> ShownNode<'a> {
     }
 
     /// Renders the node's name. The name of a running peer links to its web UI.
-    fn linked_name(&self, view: &View<'_>) -> Markup {
+    fn name_with_web_ui_link(&self, view: &SiteSnapshot<'_>) -> Markup {
         match self.member.is_some_and(|member| member.id != view.status.node.id) && !self.address.is_empty() {
             true => format!("<a href=\"http://{}/-/\">{}</a>", HtmlEscaped(self.address), HtmlEscaped(self.name)),
             false => escape(self.name),
         }
     }
 
-    fn with_state_dot(&self, markup: &str) -> Markup {
+    fn with_state_indicator(&self, markup: &str) -> Markup {
         format!("<span class=\"state {}\">{markup}</span>", HtmlEscaped(self.state.0))
     }
 }
 
-pub(super) fn node_table(view: &View<'_>) -> Markup {
-    let row = |node: &ShownNode<'_>| {
+pub(super) fn node_table(view: &SiteSnapshot<'_>) -> Markup {
+    let row = |node: &DisplayedNode<'_>| {
         let this = if node.member.is_some_and(|member| member.id == view.status.node.id) { ", this node" } else { "" };
         let measured =
             |cell: &dyn Fn(&Member) -> Option<Cell>| node.member.and_then(cell).unwrap_or_else(Cell::unknown);
-        let round_trip = |ms: f64| Cell::text(&format!("{ms:.1} ms")).with_value((ms * 1e3) as u64);
+        let round_trip = |ms: f64| Cell::text(&format!("{ms:.1} ms")).with_sort_value((ms * 1e3) as u64);
         vec![
-            Cell::markup(format!("{}<small>{}{this}</small>", node.linked_name(view), HtmlEscaped(node.address))),
-            Cell::markup(node.with_state_dot(&escape(&node.state.1))),
-            Cell::text(node.details.version_or_older()),
+            Cell::markup(format!(
+                "{}<small>{}{this}</small>",
+                node.name_with_web_ui_link(view),
+                HtmlEscaped(node.address)
+            )),
+            Cell::markup(node.with_state_indicator(&escape(&node.state.1))),
+            Cell::text(node.details.version_label()),
             Cell::text(&node.details.zone),
             measured(&|member| member.details.weight.map(|weight| Cell::count(weight.into()))),
             measured(&|member| member.details.interface_rate.map(speed_cell)),
-            measured(&|member| Some(cache_cell(member.bytes, node.cache))),
+            measured(&|member| Some(cache_usage_cell(member.bytes, node.cache))),
             measured(&|member| Some(Cell::count(member.objects))),
             measured(&|member| Some(Cell::percent(Some(member.load)))),
             measured(&|member| member.round_trip_ms.map(round_trip)),
@@ -102,9 +108,15 @@ pub(super) fn node_table(view: &View<'_>) -> Markup {
         Number("Load"),
         Number("Round trip"),
     ];
-    let shares = view.status.cache.shares(format_bytes).map(|shares| format!(" It has cached: {}.", escape(&shares)));
-    Table::new("Nodes of the site", &columns).with_rows(ROWS_MAX, ShownNode::all(view).iter().map(row)).render()
-        + &note(&format!(
+    let shares = view
+        .status
+        .cache
+        .describe_usage_by_content_kind(format_bytes)
+        .map(|shares| format!(" This node's cache contains: {}.", escape(&shares)));
+    Table::new("Nodes of the site", &columns)
+        .with_rows(TABLE_ROWS_MAX, DisplayedNode::all(view).iter().map(row))
+        .render()
+        + &render_note(&format!(
             "Clients choose among the nodes of their zone in proportion to the weights. Round trips are measured from \
              this node.{}",
             shares.unwrap_or_default()
@@ -112,29 +124,30 @@ pub(super) fn node_table(view: &View<'_>) -> Markup {
 }
 
 fn speed_cell(bytes_per_second: u64) -> Cell {
-    Cell::text(&format_link_speed(bytes_per_second)).with_value(bytes_per_second)
+    Cell::text(&format_link_speed(bytes_per_second)).with_sort_value(bytes_per_second)
 }
 
-fn cache_cell(bytes: u64, cache: Option<&Cache>) -> Cell {
+fn cache_usage_cell(bytes: u64, cache: Option<&Cache>) -> Cell {
     let Some(limit) = cache.map(|cache| cache.limit_bytes.max(1)) else { return Cell::bytes(bytes) };
     let meter = format!("<meter max={limit} value={bytes} aria-label=\"Cache usage\"></meter>");
-    Cell::markup(format!("{meter}{}<small>of {}</small>", format_bytes(bytes), format_bytes(limit))).with_value(bytes)
+    Cell::markup(format!("{meter}{}<small>of {}</small>", format_bytes(bytes), format_bytes(limit)))
+        .with_sort_value(bytes)
 }
 
-fn by_zone<'a, 'n>(nodes: &'a [ShownNode<'n>]) -> BTreeMap<&'n str, Vec<&'a ShownNode<'n>>> {
+fn group_nodes_by_zone<'a, 'n>(nodes: &'a [DisplayedNode<'n>]) -> BTreeMap<&'n str, Vec<&'a DisplayedNode<'n>>> {
     let mut zones: BTreeMap<_, Vec<_>> = BTreeMap::new();
     nodes.iter().for_each(|node| zones.entry(node.details.zone.as_str()).or_default().push(node));
     zones
 }
 
-pub(super) fn zone_table(view: &View<'_>) -> Markup {
-    let row = |(zone, nodes): (&str, Vec<&ShownNode<'_>>)| {
+pub(super) fn zone_table(view: &SiteSnapshot<'_>) -> Markup {
+    let row = |(zone, nodes): (&str, Vec<&DisplayedNode<'_>>)| {
         let best = |rate: fn(&MemberDetails) -> Option<u64>| {
             nodes.iter().filter_map(|node| rate(node.details)).max().map_or_else(Cell::unknown, speed_cell)
         };
         let role = match nodes.iter().any(|node| node.details.is_parent) {
             _ if zone == view.status.site.own_zone() => "This node's zone",
-            true => "Downloads for this node's zone",
+            true => "Parent zone: this node's zone downloads through it",
             false => "",
         };
         let count = Cell::count(nodes.len() as u64);
@@ -142,23 +155,23 @@ pub(super) fn zone_table(view: &View<'_>) -> Markup {
     };
     let columns =
         [Text("Zone"), Number("Nodes"), Number("From upstream"), Number("To this node's zone"), Prose("Role")];
-    let nodes = ShownNode::all(view);
-    Table::new("Zones", &columns).with_rows(ROWS_MAX, by_zone(&nodes).into_iter().map(row)).render()
-        + &note("A zone is a group of nodes that are near each other. The speeds are the best of recent downloads.")
+    let nodes = DisplayedNode::all(view);
+    Table::new("Zones", &columns).with_rows(TABLE_ROWS_MAX, group_nodes_by_zone(&nodes).into_iter().map(row)).render()
+        + &render_note("A zone is a group of nodes that are near each other. Speeds are the highest recently measured.")
 }
 
-pub(super) fn site_map(view: &View<'_>) -> Markup {
-    draw_site(view, PREVIEW_NODES_MAX)
+pub(super) fn render_site_diagram_preview(view: &SiteSnapshot<'_>) -> Markup {
+    render_site_diagram(view, OVERVIEW_DIAGRAM_NODES_MAX)
 }
 
-pub(super) fn complete_site_map(view: &View<'_>) -> Markup {
-    draw_site(view, DRAWN_NODES_MAX)
+pub(super) fn render_full_site_diagram(view: &SiteSnapshot<'_>) -> Markup {
+    render_site_diagram(view, FULL_DIAGRAM_NODES_MAX)
 }
 
-/// Draws each node between a bar for upstream and a bar for the other nodes. Each link shows today's bytes, and is
-/// animated while the node is downloading over it.
-fn draw_site(view: &View<'_>, nodes_max: usize) -> Markup {
-    let mut nodes = ShownNode::all(view);
+/// Renders the diagram of the site. Each node has one line to a bar that represents upstream, and one line to a bar
+/// that represents the other nodes. A line is labelled with today's bytes, and is animated during a download.
+fn render_site_diagram(view: &SiteSnapshot<'_>, nodes_max: usize) -> Markup {
+    let mut nodes = DisplayedNode::all(view);
     let omitted = nodes.drain(nodes_max.min(nodes.len())..).count();
     let (today, has_peers) = (&view.status.site.history.today, view.status.has_peers());
     let peer_bytes = |today: &TrafficTotals| today.bytes_from_peers.saturating_add(today.bytes_to_peers);
@@ -168,7 +181,7 @@ fn draw_site(view: &View<'_>, nodes_max: usize) -> Markup {
         format!("<div class=\"link {kind} w{width}{}\">{labels}</div>", if is_active { " active" } else { "" })
     };
     let label = |meaning: &str, text: String| format!("<span><span class=unseen>{meaning} </span>{text}</span>");
-    let draw_node = |node: &&ShownNode<'_>| {
+    let draw_node = |node: &&DisplayedNode<'_>| {
         let TrafficTotals { bytes_from_upstream, bytes_from_peers, bytes_to_peers, bytes_to_clients, .. } = node.today;
         let is_downloading = |from_peer: bool| node.downloads.iter().any(|it| it.is_from_peer() == from_peer);
         let upstream = label("From upstream:", format!("{} →", format_bytes(bytes_from_upstream)));
@@ -179,19 +192,19 @@ fn draw_site(view: &View<'_>, nodes_max: usize) -> Markup {
         let state = (node.state.0 != "alive").then(|| format!("<small>{}</small>", escape(&node.state.1)));
         format!(
             "<li>{upstream}<div class=node>{}{}<small>{} to clients</small></div>{}</li>",
-            node.with_state_dot(&node.linked_name(view)),
+            node.with_state_indicator(&node.name_with_web_ui_link(view)),
             state.unwrap_or_default(),
             format_bytes(bytes_to_clients),
             peers.unwrap_or_default(),
         )
     };
-    let draw_zone = |(zone, nodes): (&str, Vec<&ShownNode<'_>>)| {
+    let draw_zone = |(zone, nodes): (&str, Vec<&DisplayedNode<'_>>)| {
         let link_rate = nodes.iter().filter_map(|node| node.details.link_rate).max();
         let link_rate = link_rate.map(|rate| format!(", link {}", format_link_speed(rate))).unwrap_or_default();
         let heading = if has_peers { format!("<h3>Zone {}{link_rate}</h3>", HtmlEscaped(zone)) } else { Markup::new() };
         format!("<div class=zone>{heading}<ul>{}</ul></div>", nodes.iter().map(draw_node).collect::<Markup>())
     };
-    let zones: Markup = by_zone(&nodes).into_iter().map(draw_zone).collect();
+    let zones: Markup = group_nodes_by_zone(&nodes).into_iter().map(draw_zone).collect();
     let upstream =
         format!("<p class=\"rail upstream\">Upstream <b>{}</b></p>", format_bytes(today.bytes_from_upstream));
     let peers = format!("<p class=\"rail peers\">Between nodes <b>{}</b></p>", format_bytes(today.bytes_from_peers));

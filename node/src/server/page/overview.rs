@@ -1,15 +1,16 @@
 //! The sections that only the overview has: the state of the site, the first steps, and the key figures.
 
-use super::View;
+use super::SiteSnapshot;
 use super::markup::{
-    HtmlEscaped, Markup, command_block, format_bytes, format_number, format_percent, note, pluralise, sentence,
+    HtmlEscaped, Markup, command_block, format_bytes, format_number, format_percent, message_to_html_sentence,
+    pluralise, render_note,
 };
-use super::setup::loopback_note;
+use super::setup::loopback_address_warning;
 use crate::server::setup;
 use crate::telemetry::status::DownState;
 
-/// Maximum number of problems that are listed. Further problems are only counted.
-const PROBLEMS_MAX: usize = 6;
+/// Maximum number of problems that the Overview page lists. For further problems, the page shows only their number.
+const LISTED_PROBLEMS_MAX: usize = 6;
 
 const CHECK_ICON: &str = "<svg viewBox=\"0 0 24 24\" aria-hidden=true><circle cx=12 cy=12 r=10></circle>\
     <path d=\"M7.5 12.5l3 3 6-7\"></path></svg>";
@@ -17,22 +18,22 @@ const WARNING_ICON: &str = "<svg viewBox=\"0 0 24 24\" aria-hidden=true>\
     <path d=\"M12 3L2 21h20zM12 10v4M12 17.5v.1\"></path></svg>";
 
 /// Renders "Healthy" or "Needs attention" for the whole site, followed by any problems.
-pub(super) fn state(view: &View<'_>) -> Markup {
+pub(super) fn render_site_health(view: &SiteSnapshot<'_>) -> Markup {
     let site = &view.status.site;
-    let summary = match (site.running_nodes(), site.nodes.len() + site.down.len()) {
+    let summary = match (site.running_node_count(), site.nodes.len() + site.down.len()) {
         (1, 1) => format!("{} is running.", HtmlEscaped(&view.status.node.name)),
         (running, all) if running == all => format!("All {all} nodes are running."),
         (1, all) => format!("1 of {all} nodes is running."),
         (running, all) => format!("{running} of {all} nodes are running."),
     };
-    let mut items = problems(view);
+    let mut items = problem_messages(view);
     let (class, icon, verdict) = match items.is_empty() {
         true => ("healthy", CHECK_ICON, "Healthy"),
         false => ("attention", WARNING_ICON, "Needs attention"),
     };
-    items.extend(notices(view));
-    if items.len() > PROBLEMS_MAX {
-        let more = items.drain(PROBLEMS_MAX..).count();
+    items.extend(notice_messages(view));
+    if items.len() > LISTED_PROBLEMS_MAX {
+        let more = items.drain(LISTED_PROBLEMS_MAX..).count();
         items.push(format!("And {more} more. Run <code>imirror doctor</code> on a node to see them."));
     }
     let items: Markup = items.iter().map(|item| format!("<li>{item}</li>")).collect();
@@ -41,13 +42,13 @@ pub(super) fn state(view: &View<'_>) -> Markup {
 }
 
 /// Returns the conditions that need an administrator, each with its remedy.
-fn problems(view: &View<'_>) -> Vec<Markup> {
+fn problem_messages(view: &SiteSnapshot<'_>) -> Vec<Markup> {
     let site = &view.status.site;
     let down = site.down.iter().map(|node| {
         let (name, state) = (HtmlEscaped(&node.name), node.describe_state());
         let (verb, advice) = match node.state {
             DownState::Stopped => ("", "Start it again"),
-            DownState::Missing => ("has been ", "Check that machine"),
+            DownState::Missing => ("has been ", "Check that its machine is up and reachable"),
         };
         format!("<strong>{name} {verb}{state}.</strong> {advice}, or run <code>imirror nodes remove {name}</code>.")
     });
@@ -56,7 +57,7 @@ fn problems(view: &View<'_>) -> Vec<Markup> {
         format!("<strong>{name} does not respond.</strong> If it is running, allow UDP on its port in both directions.")
     });
     let degraded = view.status.site_health(view.health, |health| &health.degraded).into_iter().map(|(node, reason)| {
-        let (node, reason) = (HtmlEscaped(node), sentence(reason));
+        let (node, reason) = (HtmlEscaped(node), message_to_html_sentence(reason));
         format!("<strong>{node} is degraded.</strong> {reason} Run <code>imirror doctor</code> on that machine.")
     });
     let unreachable =
@@ -73,25 +74,33 @@ fn problems(view: &View<'_>) -> Vec<Markup> {
 }
 
 /// Returns the conditions that are worth knowing but do not affect the health of the site.
-fn notices(view: &View<'_>) -> Vec<Markup> {
+fn notice_messages(view: &SiteSnapshot<'_>) -> Vec<Markup> {
     let mismatches = view.status.site_health(view.health, |health| &health.checksum_mismatches);
     let mismatches = mismatches.into_iter().map(|(node, entry)| {
         let (server, node) = (HtmlEscaped(entry.split(": ").next().unwrap_or(entry)), HtmlEscaped(node));
-        format!("<strong>Checksum mismatch at {server}.</strong> {node} rejected a file and tries other mirrors first.")
+        format!(
+            "<strong>Checksum mismatch at {server}.</strong> {node} rejected a file from that server, and \
+             now tries other mirrors first."
+        )
     });
     let mut notices: Vec<Markup> = mismatches.collect();
-    if !view.status.site_refused().is_empty() {
-        notices.push("<a href=/-/machines>Some clients were refused</a>, because their network is not allowed.".into());
+    if !view.status.site_refused_clients().is_empty() {
+        notices.push(
+            "<a href=/-/machines>Some clients were refused</a>, because <code>[clients] allow</code> does not \
+             include their addresses."
+                .into(),
+        );
     }
-    // Separate sites can share a network, so mention them only if this node has no peers.
+    // Separate sites can deliberately share a network. Mention other sites only if this node has no peers, because its
+    // administrator may then have meant to join one of those sites.
     if !view.status.has_peers() {
-        notices.extend(view.status.site.other_sites().iter().map(|site| sentence(site)));
+        notices.extend(view.status.site.other_site_messages().iter().map(|site| message_to_html_sentence(site)));
     }
     notices
 }
 
 /// Renders setup instructions for a new site. They disappear after the first client request.
-pub(super) fn getting_started(view: &View<'_>) -> Markup {
+pub(super) fn render_first_client_instructions(view: &SiteSnapshot<'_>) -> Markup {
     if view.status.site.history.total.requests > 0 {
         return Markup::new();
     }
@@ -99,12 +108,14 @@ pub(super) fn getting_started(view: &View<'_>) -> Markup {
     format!(
         "<p>No clients have used this site yet. Run this command on each client:</p>{}{}{}",
         command_block(&setup::command(address)),
-        loopback_note(address),
-        note("To add another node, run <code>imirror site show</code> on this machine and follow the instructions."),
+        loopback_address_warning(address),
+        render_note(
+            "To add another node, run <code>imirror site show</code> on this machine and follow the instructions."
+        ),
     )
 }
 
-pub(super) fn key_figures(view: &View<'_>) -> Markup {
+pub(super) fn render_key_figures(view: &SiteSnapshot<'_>) -> Markup {
     let (site, today) = (&view.status.site, &view.status.site.history.today);
     let tile = |name: &str, value: String, note: String| {
         format!("<div><dt>{name}</dt><dd>{value}</dd><dd class=note>{note}</dd></div>")
@@ -115,8 +126,8 @@ pub(super) fn key_figures(view: &View<'_>) -> Markup {
         (objects.saturating_add(node.objects), bytes.saturating_add(node.bytes))
     });
     let hit_ratio = match today.hit_ratio() {
-        None => "none for cacheable content".into(),
-        ratio => format!("{} of cacheable ones were hits", format_percent(ratio)),
+        None => "no requests for cacheable content".into(),
+        ratio => format!("{} of cacheable requests were hits", format_percent(ratio)),
     };
     let cached_files = match view.status.has_peers() {
         true => format!("{} on running nodes", pluralise(objects, "object")),

@@ -2,21 +2,21 @@
 
 use std::time::Duration;
 
-use super::View;
+use super::SiteSnapshot;
 use super::files::explanation_link;
-use super::markup::{HtmlEscaped, Markup, escape, format_bytes, format_number, note, pluralise};
+use super::markup::{HtmlEscaped, Markup, escape, format_bytes, format_number, pluralise, render_note};
 use super::table::Column::{Number, Prose, Text};
-use super::table::{Cell, ROWS_MAX, Table};
+use super::table::{Cell, TABLE_ROWS_MAX, Table};
 use crate::family::display_name;
 use crate::telemetry::status::{PopularPackage, Prefetcher, Repo};
 use crate::telemetry::text::format_rough_duration;
 
-/// Maximum number of packages that are named as missing for each prefetcher.
-const MISSING_SHOWN: usize = 10;
+/// Maximum number of packages that the web UI lists as not found in any repository, for each prefetcher.
+const SHOWN_MISSING_PACKAGES_MAX: usize = 10;
 
-pub(super) fn repository_table(view: &View<'_>) -> Markup {
+pub(super) fn repository_table(view: &SiteSnapshot<'_>) -> Markup {
     let row = |repo: &&Repo| {
-        // A repository that is not configured is named by its URL, and has no short path on the node.
+        // A repository without a `[repos.NAME]` section is named by its URL, and the node has no `/NAME/` path for it.
         let name = match repo.name.contains('/') {
             true => escape(&repo.name),
             false => {
@@ -31,20 +31,20 @@ pub(super) fn repository_table(view: &View<'_>) -> Markup {
         };
         vec![
             Cell::markup(name),
-            repo.published().map_or_else(Cell::unknown, |published| Cell::age(view.now.since(published))),
-            if repo.is_read() { Cell::count(repo.packages()) } else { Cell::unknown() },
+            repo.newest_publication_time().map_or_else(Cell::unknown, |published| Cell::age(view.now.since(published))),
+            if repo.has_parsed_package_index() { Cell::count(repo.packages()) } else { Cell::unknown() },
             Cell::text(&upstream),
         ]
     };
     let repos = view.status.site_repos();
     if repos.is_empty() {
-        return note("A repository appears here when a client first requests its metadata.");
+        return render_note("A repository appears here when a client first requests its metadata.");
     }
     let columns = [Text("Repository"), Number("Published"), Number("Packages"), Prose("Upstream")];
-    Table::new("Repositories", &columns).with_rows(ROWS_MAX, repos.iter().map(row)).render()
+    Table::new("Repositories", &columns).with_rows(TABLE_ROWS_MAX, repos.iter().map(row)).render()
 }
 
-pub(super) fn popular_packages(view: &View<'_>, limit: usize) -> Markup {
+pub(super) fn render_popular_packages(view: &SiteSnapshot<'_>, limit: usize) -> Markup {
     let row = |package: &PopularPackage| {
         let copies = if package.copies == 0 { Cell::unknown() } else { Cell::count(package.copies) };
         let requests = Cell::count(package.demand.max(1.0).round() as u64);
@@ -54,7 +54,7 @@ pub(super) fn popular_packages(view: &View<'_>, limit: usize) -> Markup {
     table.with_rows(limit, view.status.popular.iter().take(limit).map(row)).render()
 }
 
-pub(super) fn prefetchers(view: &View<'_>) -> Markup {
+pub(super) fn render_prefetcher_progress(view: &SiteSnapshot<'_>) -> Markup {
     let describe = |(node, prefetcher): (&str, &Prefetcher)| {
         let heading = view.status.has_peers().then(|| format!("<p><strong>{}</strong></p>", HtmlEscaped(node)));
         heading.unwrap_or_default() + &describe_prefetcher(prefetcher)
@@ -79,7 +79,8 @@ fn describe_prefetcher(prefetcher: &Prefetcher) -> Markup {
         out += &format!("<p>Downloading {name} at {rate}/s{}.</p>", left.unwrap_or_default());
     }
     if !prefetcher.missing.is_empty() {
-        let items = prefetcher.missing.iter().take(MISSING_SHOWN).map(|name| format!("<li>{}</li>", escape(name)));
+        let items =
+            prefetcher.missing.iter().take(SHOWN_MISSING_PACKAGES_MAX).map(|name| format!("<li>{}</li>", escape(name)));
         out += &format!("<p>Not found in any repository that clients use:</p><ul>{}</ul>", items.collect::<Markup>());
     }
     out

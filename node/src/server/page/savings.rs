@@ -1,38 +1,39 @@
-//! The site's savings: the headline figure, the chart of the last 30 days, and the tables that break the totals down.
-//! Every table ends with the total that the overview shows. An extra row holds the traffic that fits no other row.
+//! Renders the internet traffic that the site has saved: the headline figure, the chart of the last 30 days, and the
+//! tables by server, day and hour. Every table ends with the total that the Overview page shows. An extra row holds any
+//! traffic that belongs to no other row.
 
 use std::time::Duration;
 
-use super::View;
-use super::markup::{Markup, format_bytes, format_percent, note};
+use super::SiteSnapshot;
+use super::markup::{Markup, format_bytes, format_percent, render_note};
 use super::table::Column::{Number, Text};
-use super::table::{Cell, ROWS_MAX, Table};
+use super::table::{Cell, TABLE_ROWS_MAX, Table};
 use crate::os::clock::Timestamp;
 use crate::telemetry::history::TrafficTotals;
 use crate::telemetry::text::format_rough_duration;
 
-/// The number of days in the chart. The history covers 31 days, of which the first is incomplete.
-const DAYS_SHOWN: usize = 30;
+/// The number of days in the savings chart. The traffic history covers 31 days, but its oldest day is incomplete.
+const CHART_DAYS: usize = 30;
 
-/// The size of the chart in SVG units. The browser stretches it to the available space.
-const DAY_WIDTH: usize = 10;
+/// The width of one day in the savings chart, in SVG units. The browser stretches the chart to the available space.
+const CHART_DAY_WIDTH: usize = 10;
 const CHART_HEIGHT: f64 = 100.0;
 
 /// The traffic in one row of a table.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Amounts {
+pub(super) struct TrafficRow {
     pub(super) requests: u64,
     pub(super) sent: u64,
     pub(super) saved: u64,
 }
 
-impl From<&TrafficTotals> for Amounts {
+impl From<&TrafficTotals> for TrafficRow {
     fn from(totals: &TrafficTotals) -> Self {
         Self { requests: totals.requests, sent: totals.bytes_to_clients, saved: totals.bytes_saved }
     }
 }
 
-impl Amounts {
+impl TrafficRow {
     /// Returns `subject` followed by the cells for requests, bytes sent, bytes saved and the share that was saved.
     pub(super) fn row(self, subject: Cell) -> Vec<Cell> {
         let share = (self.sent > 0).then(|| self.saved as f64 / self.sent as f64);
@@ -48,66 +49,75 @@ impl Amounts {
     }
 }
 
-/// Adds footer rows to `table`: one labelled `remainder` for the part of `total` that `rows` do not cover, if any, and
-/// one for `total`.
-pub(super) fn with_total<'a>(
+/// Adds up to two footer rows to `table`. The first row is labelled `remainder`, and shows any part of `total` that
+/// `rows` do not account for. The last row shows `total`.
+pub(super) fn with_total_rows<'a>(
     mut table: Table<'a>,
-    rows: impl Iterator<Item = Amounts>,
+    rows: impl Iterator<Item = TrafficRow>,
     total: &TrafficTotals,
     remainder: &str,
 ) -> Table<'a> {
-    let rest = rows.fold(Amounts::from(total), Amounts::without);
-    if rest != Amounts::default() {
+    let rest = rows.fold(TrafficRow::from(total), TrafficRow::without);
+    if rest != TrafficRow::default() {
         table = table.with_footer_row("other", &rest.row(Cell::markup(remainder.into())));
     }
-    table.with_footer_row("total", &Amounts::from(total).row(Cell::text("Total")))
+    table.with_footer_row("total", &TrafficRow::from(total).row(Cell::text("Total")))
 }
 
-fn breakdown(caption: &str, subject: &str, rows: &[(Cell, Amounts)], total: &TrafficTotals, remainder: &str) -> Markup {
+fn render_savings_table(
+    caption: &str,
+    subject: &str,
+    rows: &[(Cell, TrafficRow)],
+    total: &TrafficTotals,
+    remainder: &str,
+) -> Markup {
     let columns =
         [Text(subject), Number("Requests"), Number("Sent to clients"), Number("Saved"), Number("Share saved")];
     let cells = rows.iter().map(|(subject, amounts)| amounts.row(subject.clone()));
-    let table = Table::new(caption, &columns).with_rows(ROWS_MAX, cells);
-    with_total(table, rows.iter().take(ROWS_MAX).map(|(_, amounts)| *amounts), total, remainder).render()
+    let table = Table::new(caption, &columns).with_rows(TABLE_ROWS_MAX, cells);
+    with_total_rows(table, rows.iter().take(TABLE_ROWS_MAX).map(|(_, amounts)| *amounts), total, remainder).render()
 }
 
-pub(super) fn by_server(view: &View<'_>) -> Markup {
+pub(super) fn render_savings_by_server(view: &SiteSnapshot<'_>) -> Markup {
     let rows = view.status.site.servers.iter().map(|server| {
-        (Cell::text(&server.name), Amounts { requests: server.requests, sent: server.bytes, saved: server.bytes_saved })
+        (
+            Cell::text(&server.name),
+            TrafficRow { requests: server.requests, sent: server.bytes, saved: server.bytes_saved },
+        )
     });
     let remainder =
-        "Other<small>Tunnels, failed and unfinished requests, and traffic whose server is not on record</small>";
+        "Other<small>Tunnels, failed and unfinished requests, and traffic whose server was not recorded</small>";
     let total = &view.status.site.history.total;
-    breakdown("Savings by server", "Server", &rows.collect::<Vec<_>>(), total, remainder)
-        + &note("A byte counts as saved if a client received it without another download from upstream.")
+    render_savings_table("Savings by server", "Server", &rows.collect::<Vec<_>>(), total, remainder)
+        + &render_note("A byte counts as saved if a client received it without another download from upstream.")
 }
 
-pub(super) fn by_day(view: &View<'_>) -> Markup {
+pub(super) fn render_savings_by_day(view: &SiteSnapshot<'_>) -> Markup {
     let row = |(day, totals): &(Timestamp, TrafficTotals)| {
-        (Cell::text(&day.format_local("%a %Y-%m-%d")).with_value(day.0), Amounts::from(totals))
+        (Cell::text(&day.format_local("%a %Y-%m-%d")).with_sort_value(day.0), TrafficRow::from(totals))
     };
     let days = daily_totals(view);
     let rows: Vec<_> = days.iter().filter(|(_, totals)| totals.requests > 0).map(row).collect();
-    let remainder = "Earlier<small>More than 30 days ago, or on a node whose history is not on record</small>";
-    breakdown("Savings by day", "Day", &rows, &view.status.site.history.total, remainder)
+    let remainder = "Earlier<small>More than 30 days ago, or on a node whose history is unavailable</small>";
+    render_savings_table("Savings by day", "Day", &rows, &view.status.site.history.total, remainder)
 }
 
-pub(super) fn by_hour(view: &View<'_>) -> Markup {
+pub(super) fn render_savings_by_hour(view: &SiteSnapshot<'_>) -> Markup {
     let history = &view.status.site.history;
     let hours = view.hours.iter().filter(|(hour, totals)| *hour >= history.midnight && totals.requests > 0);
     let rows: Vec<_> =
-        hours.map(|(hour, totals)| (Cell::text(&hour.format_local("%H:%M")), Amounts::from(totals))).collect();
-    let remainder = "Other<small>Traffic whose hour is not on record</small>";
-    breakdown("Savings by hour", "From", &rows, &history.today, remainder)
+        hours.map(|(hour, totals)| (Cell::text(&hour.format_local("%H:%M")), TrafficRow::from(totals))).collect();
+    let remainder = "Other<small>Traffic for which no hourly history is available</small>";
+    render_savings_table("Savings by hour", "From", &rows, &history.today, remainder)
 }
 
-/// Returns the start and the traffic of each of the last [`DAYS_SHOWN`] days, today first.
-fn daily_totals(view: &View<'_>) -> Vec<(Timestamp, TrafficTotals)> {
+/// Returns the start and the traffic of each of the last [`CHART_DAYS`] days, today first.
+fn daily_totals(view: &SiteSnapshot<'_>) -> Vec<(Timestamp, TrafficTotals)> {
     let history = &view.status.site.history;
     let (mut days, mut end) = (vec![(history.midnight, history.today)], history.midnight);
-    while days.len() < DAYS_SHOWN {
+    while days.len() < CHART_DAYS {
         // Days differ in length when daylight saving time begins or ends.
-        let start = end.earlier_by(Duration::from_secs(1)).midnight();
+        let start = end.earlier_by(Duration::from_secs(1)).start_of_local_day();
         let hours = view.hours.iter().filter(|(hour, _)| (start..end).contains(hour));
         days.push((start, hours.fold(TrafficTotals::default(), |sum, (_, totals)| sum.plus(totals))));
         end = start;
@@ -115,7 +125,7 @@ fn daily_totals(view: &View<'_>) -> Vec<(Timestamp, TrafficTotals)> {
     days
 }
 
-pub(super) fn headline_and_chart(view: &View<'_>) -> Markup {
+pub(super) fn render_total_savings_and_chart(view: &SiteSnapshot<'_>) -> Markup {
     let total = &view.status.site.history.total;
     let time = total.time_saved().filter(|time| time.as_secs() >= 60);
     let time = time.map(|time| format!(", or about {} of download time", format_rough_duration(time)));
@@ -140,13 +150,13 @@ fn daily_chart(days: &[(Timestamp, TrafficTotals)]) -> Markup {
     let step = highest.div_ceil(4).next_power_of_two();
     let steps = highest.div_ceil(step);
     let height_of = |bytes: u64| bytes as f64 / (steps * step) as f64 * CHART_HEIGHT;
-    let width = days.len() * DAY_WIDTH;
+    let width = days.len() * CHART_DAY_WIDTH;
     let label = |i: u64| format!("<span>{}</span>", format_bytes(i * step).replace(".0 ", " "));
     let line = |i: u64| format!("<line x2={width} y1={0:.2} y2={0:.2}></line>", height_of(i * step));
     let bar = |(i, (start, day)): (usize, &(Timestamp, TrafficTotals))| {
         let rectangle = |class: &str, below: u64, height: f64| {
-            let (x, y) = (i * DAY_WIDTH + 1, CHART_HEIGHT - height_of(below) - height);
-            format!("<rect class={class} x={x} y={y:.2} width={} height={height:.2}></rect>", DAY_WIDTH - 2)
+            let (x, y) = (i * CHART_DAY_WIDTH + 1, CHART_HEIGHT - height_of(below) - height);
+            format!("<rect class={class} x={x} y={y:.2} width={} height={height:.2}></rect>", CHART_DAY_WIDTH - 2)
         };
         format!(
             "<g><title>{}: {} saved, {} from upstream</title>{}{}{}</g>",
@@ -165,13 +175,13 @@ fn daily_chart(days: &[(Timestamp, TrafficTotals)]) -> Markup {
          <svg viewBox=\"0 0 {width} {CHART_HEIGHT}\" preserveAspectRatio=none role=img \
          aria-label=\"Bytes per day. The Savings page has a table.\">{}{}</svg></div>\
          <div class=dates aria-hidden=true><span>{}</span><span>{}</span><span>Today</span></div></figure>\
-         <p class=legend><span>Last {DAYS_SHOWN} days:</span><span class=saved><b>{}</b> saved</span>\
+         <p class=legend><span>Last {CHART_DAYS} days:</span><span class=saved><b>{}</b> saved</span>\
          <span class=upstream><b>{}</b> from upstream</span></p>",
         (0..=steps).map(label).collect::<Markup>(),
         (0..=steps).map(line).collect::<Markup>(),
         days.iter().rev().enumerate().map(bar).collect::<Markup>(),
-        date(DAYS_SHOWN - 1),
-        date(DAYS_SHOWN / 2),
+        date(CHART_DAYS - 1),
+        date(CHART_DAYS / 2),
         format_bytes(month.bytes_saved),
         format_bytes(month.bytes_from_upstream),
     )

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use super::markup::{Markup, command_block, escape, note};
+use super::markup::{Markup, command_block, escape, render_note};
 use super::render_page;
 use crate::family;
 use crate::os::clock::Timestamp;
@@ -27,9 +27,13 @@ pub(in crate::server) fn setup_page(
     out += "<p>For a manual setup, use the node as a proxy with the settings below. Only plain HTTP is then cached, and \
             clients fail while the node is down.</p>";
     for client in family::clients() {
-        out += &section(client.name, client.title, &command_block(setup::manual_setup(client, address).trim_end()));
+        out += &section(
+            client.name,
+            client.title,
+            &command_block(setup::manual_setup_instructions(client, address).trim_end()),
+        );
     }
-    // Skip automatically discovered repositories, which are named by their URL and have no short path.
+    // Skip automatically discovered repositories. Their name is a URL, and the node has no `/NAME/` path for them.
     let configured = status.repos.iter().filter(|repo| !repo.name.contains('/'));
     let urls: String = configured.map(|repo| format!("http://{address}/{}/\n", repo.name)).collect();
     if !urls.is_empty() {
@@ -57,7 +61,7 @@ fn setup_instructions(address: &str, checked_command: &str) -> Markup {
          <p>The script comes over plain HTTP and runs as root. If you do not trust the network, use this command, which \
          checks the script first. Copy the command from <code>imirror site show</code> on the node itself:</p>{}",
         command_block(&setup::command(address)),
-        loopback_note(address),
+        loopback_address_warning(address),
         escape(address),
         command_block(&format!(
             "/usr/lib/apt/apt-helper download-file http://{address}/-/setup /tmp/setup && sudo sh /tmp/setup"
@@ -66,11 +70,12 @@ fn setup_instructions(address: &str, checked_command: &str) -> Markup {
     )
 }
 
-/// Renders a warning if a command with `address` works only on the node's own machine.
-pub(super) fn loopback_note(address: &str) -> Markup {
+/// Renders a warning if `address` is a loopback address, because the setup command then works only on the node's own
+/// machine.
+pub(super) fn loopback_address_warning(address: &str) -> Markup {
     let warning = "This command works only on the node's own machine, because the node has only a loopback address. To \
                    serve other machines, connect it to a network and check the <code>listen</code> setting.";
-    if is_loopback(address) { note(warning) } else { Markup::new() }
+    if is_loopback(address) { render_note(warning) } else { Markup::new() }
 }
 
 fn is_loopback(address: &str) -> bool {

@@ -6,8 +6,8 @@ use super::markup::{HtmlEscaped, Markup, escape, format_bytes, format_number, fo
 use crate::family::display_name;
 use crate::telemetry::text::format_rough_duration;
 
-/// Maximum number of rows in a table on its own page. Further rows are only counted.
-pub(super) const ROWS_MAX: usize = 1000;
+/// Maximum number of rows in a full-size table of the web UI. For further rows, the table shows only their number.
+pub(super) const TABLE_ROWS_MAX: usize = 1000;
 
 /// The heading and style of a column. The first column names the subject of each row.
 #[derive(Debug, Clone, Copy)]
@@ -16,7 +16,7 @@ pub(super) enum Column<'a> {
     /// Text that can wrap over several lines.
     Prose(&'a str),
     Number(&'a str),
-    /// A numeric column that the overview omits on narrow screens.
+    /// A numeric column that the Overview page hides on narrow screens.
     Minor(&'a str),
 }
 
@@ -48,33 +48,33 @@ impl Cell {
     }
 
     /// Sets the value by which the cell is sorted.
-    pub(super) fn with_value(self, value: u64) -> Self {
+    pub(super) fn with_sort_value(self, value: u64) -> Self {
         Self { value: Some(value), ..self }
     }
 
     pub(super) fn unknown() -> Self {
-        Self::text("–").with_value(0)
+        Self::text("–").with_sort_value(0)
     }
 
     pub(super) fn count(count: u64) -> Self {
-        Self::markup(format_number(count)).with_value(count)
+        Self::markup(format_number(count)).with_sort_value(count)
     }
 
     pub(super) fn bytes(bytes: u64) -> Self {
-        Self::markup(format_bytes(bytes)).with_value(bytes)
+        Self::markup(format_bytes(bytes)).with_sort_value(bytes)
     }
 
     pub(super) fn percent(part: Option<f64>) -> Self {
-        Self::markup(format_percent(part)).with_value((part.unwrap_or(0.0) * 1e4) as u64)
+        Self::markup(format_percent(part)).with_sort_value((part.unwrap_or(0.0) * 1e4) as u64)
     }
 
     pub(super) fn age(age: Duration) -> Self {
-        Self::markup(format!("{} ago", format_rough_duration(age))).with_value(age.as_secs())
+        Self::markup(format!("{} ago", format_rough_duration(age))).with_sort_value(age.as_secs())
     }
 
     /// Shows the name of the content at `url`, followed by its directory in small print.
     pub(super) fn file(url: &str) -> Self {
-        Self::markup(format!("{}{}", HtmlEscaped(&display_name(url)), directory_of(url)))
+        Self::markup(format!("{}{}", HtmlEscaped(&display_name(url)), render_url_directory(url)))
     }
 
     /// Shows a short label on a background. `style` is `good`, `warn` or empty.
@@ -84,7 +84,7 @@ impl Cell {
 }
 
 /// Renders the directory of `url` in small print, or nothing if `url` has none.
-pub(super) fn directory_of(url: &str) -> Markup {
+pub(super) fn render_url_directory(url: &str) -> Markup {
     let directory = url.split('?').next().and_then(|url| url.rsplit_once('/'));
     directory.map_or_else(Markup::new, |(dir, _)| format!("<small class=directory>{}/</small>", HtmlEscaped(dir)))
 }

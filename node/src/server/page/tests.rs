@@ -12,7 +12,7 @@ const NOW: Timestamp = Timestamp(1_793_526_185_007 + 7_200_000);
 
 fn render_live_page(path: &str, status: &Status, health: &Health) -> Markup {
     let hours = [(NOW, TrafficTotals { bytes_saved: 5 << 20, requests: 1234, ..TrafficTotals::default() })];
-    LivePage::at_path(path).unwrap().render(&View { status, health, hours: &hours, now: NOW })
+    LivePage::at_path(path).unwrap().render(&SiteSnapshot { status, health, hours: &hours, now: NOW })
 }
 
 fn assert_contains(page: &str, parts: &[&str]) {
@@ -103,7 +103,7 @@ fn setup_page_uses_the_requested_address_unless_it_is_loopback() {
 }
 
 #[test]
-fn untrusted_text_is_never_markup_and_nothing_is_loaded_from_elsewhere() {
+fn pages_escape_untrusted_text_and_load_no_external_resources() {
     let text = || String::from("\"><script>alert('&')</script>");
     let url = || format!("http://example.org/{}/%22%3E%3Cscript%3E", text());
     let mut status = Status::example();
@@ -168,10 +168,10 @@ fn update_event_is_bounded_and_has_every_section_of_the_overview() {
     status.site.nodes = vec![status.site.nodes[0].clone(); 1000];
     status.site.down = vec![stopped_node(&long); 100];
     status.errors = vec![Failure { at: NOW, what: long.clone(), why: long, times: 1 }; 20];
-    let view = View { status: &status, health: &Health::default(), hours: &[], now: NOW };
-    let json = update_event(&view, &History::default().recent(TimeSpan::Hour, NOW));
+    let view = SiteSnapshot { status: &status, health: &Health::default(), hours: &[], now: NOW };
+    let json = render_live_update_json(&view, &History::default().latest_two_intervals(TimeSpan::Hour, NOW));
     assert!(json.len() < 128 * 1024 && !json.contains('\n'), "{}", json.len());
-    let (event, page): (serde_json::Value, _) = (serde_json::from_str(&json).unwrap(), OVERVIEW.render(&view));
+    let (event, page): (serde_json::Value, _) = (serde_json::from_str(&json).unwrap(), OVERVIEW_PAGE.render(&view));
     for (id, body) in event["sections"].as_object().unwrap() {
         assert_contains(&page, &[&format!("id={id}"), body.as_str().unwrap()]);
     }

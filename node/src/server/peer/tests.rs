@@ -70,7 +70,7 @@ impl Node {
     fn put(&self, content: &[u8]) -> Arc<Entry> {
         let partial = self.store.begin_object(plan(URL_A, Some(content.len()))).unwrap();
         partial.write_at(0, content).unwrap();
-        partial.hash_available().unwrap();
+        partial.hash_received_groups().unwrap();
         partial.seal(content.len() as u64).unwrap();
         partial.publish().unwrap()
     }
@@ -134,7 +134,7 @@ impl Node {
     }
 }
 
-/// An upstream server that responds only when the test makes it.
+/// A mock upstream server whose responses the test writes itself.
 struct Origin(TcpListener);
 
 impl Origin {
@@ -226,7 +226,7 @@ async fn receive_all(mut incoming: FinishedTransfer<DuplexStream>) -> (Vec<(u64,
 }
 
 /// Reads a partial object until `length` bytes have arrived.
-async fn follow_until(following: &mut PartialTransfer<DuplexStream>, got: &mut Vec<u8>, length: usize) {
+async fn read_partial_until_length(following: &mut PartialTransfer<DuplexStream>, got: &mut Vec<u8>, length: usize) {
     while got.len() < length {
         let (offset, bytes) = following.next_chunk().await.unwrap().unwrap();
         assert_eq!(offset, got.len() as u64);
@@ -265,7 +265,7 @@ async fn stored_object_is_sent_completely_with_its_metadata() {
 }
 
 #[tokio::test]
-async fn ranges_are_sent_as_whole_groups_with_or_without_the_group_list() {
+async fn requested_ranges_are_extended_to_whole_hash_groups() {
     let dir = tempfile::tempdir().unwrap();
     let (node, content) = (Node::new(&dir), content(5 * GROUP_LEN + 5));
     let entry = node.put(&content);
@@ -347,19 +347,19 @@ async fn running_download_is_streamed_as_it_arrives() {
             // are streamed.
             for (from, to) in [(0, 5), (5, GROUP_LEN), (GROUP_LEN, GROUP_LEN + 7), (GROUP_LEN + 7, 2 * GROUP_LEN)] {
                 send(&mut server, &content[from..to], total).await;
-                follow_until(&mut following, &mut got, to.min(wanted)).await;
+                read_partial_until_length(&mut following, &mut got, to.min(wanted)).await;
             }
             send(&mut server, &[], total).await;
             drop(server);
             assert_eq!(following.next_chunk().await, Ok(None));
             assert!(got == content[..wanted]);
-            following.completed()
+            following.final_hash_and_size()
         };
         let (completed, ended) = node.send_request(request, handle_response).await;
         assert_eq!(ended, TransferOutcome::Sent);
         download.wait_for_completion().await;
         let entry = download.entry().unwrap();
-        // A request for a part does not wait for the rest.
+        // A transfer of a byte range ends without waiting for the rest of the download.
         assert_eq!(completed, part.is_none().then_some((entry.object, entry.size)), "{total:?}");
         assert!(!origin.was_requested(), "the download itself is the only request");
         assert_eq!(node.telemetry.traffic().bytes_to_peers, wanted as u64);
@@ -375,7 +375,7 @@ async fn last_bytes_are_withheld_if_the_digest_is_wrong() {
     let handle_response = async |reply| {
         let (mut following, mut got) = (expect_partial(reply), Vec::new());
         server.write_all(&content).await.unwrap();
-        follow_until(&mut following, &mut got, content.len() - HELD_BACK_BYTES as usize).await;
+        read_partial_until_length(&mut following, &mut got, content.len() - HELD_BACK_BYTES as usize).await;
         (following.next_chunk().await, got)
     };
     let ((end, got), ended) = node.send_request(object_request(origin.url().as_str()), handle_response).await;
@@ -393,7 +393,7 @@ async fn interrupted_download_is_reported_to_the_peer() {
     let handle_response = async |reply| {
         let mut following = expect_partial(reply);
         server.write_all(b"abc").await.unwrap();
-        follow_until(&mut following, &mut Vec::new(), 3).await;
+        read_partial_until_length(&mut following, &mut Vec::new(), 3).await;
         node.fetcher.services().downloads.suspend_all().await;
         following.next_chunk().await
     };
@@ -405,7 +405,7 @@ async fn interrupted_download_is_reported_to_the_peer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn peer_waits_for_an_announced_download() {
+async fn peer_request_waits_for_a_download_that_is_about_to_start() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::new(&dir);
     let announcement = node.fetcher.services().downloads.announce_pending(Url::parse(URL_A).unwrap().key_hash());
@@ -434,7 +434,7 @@ async fn transfers_over_the_total_or_per_peer_limit_get_busy() {
     for (limits, busy_for_others) in [(all, true), (to_one, false)] {
         let node = Node::with_limits(&dir, limits);
         node.put(&content(9 * GROUP_LEN));
-        // This transfer keeps its slot, because the test does not read its response.
+        // This transfer keeps occupying a transfer slot, because the test does not read the response.
         let (mut mine, theirs) = duplex(16 * 1024);
         let first = node.service.serve(PEER, theirs);
         let mut first = Box::pin(first);
@@ -605,8 +605,8 @@ proptest! {
     }
 }
 
-/// A client that arrives after the last byte waits for the download to complete, so completion must not wait for a
-/// reader.
+/// A client that joins a download after its last byte has arrived waits for the download to complete. If the download
+/// in turn waited for a reader, neither could proceed.
 #[tokio::test]
 async fn uncached_download_completes_without_a_reader() {
     let dir = tempfile::tempdir().unwrap();
@@ -614,7 +614,8 @@ async fn uncached_download_completes_without_a_reader() {
     let bytes = content(1_000);
     let (download, mut server) = node.begin_download(&origin, Some(bytes.len()), None, false).await;
     server.write_all(&bytes).await.unwrap();
-    // This timeout is shorter than the time for which an unread download waits for a reader.
+    // This timeout is shorter than the time for which a download without readers waits for one, so the test fails if
+    // the download waits.
     timeout(Duration::from_secs(20), download.wait_for_completion()).await.expect("the download completes");
     assert!(download.entry().is_some(), "the download succeeded");
     assert!(node.store.lookup(download.key()).await.unwrap().is_none(), "the content was not cached");

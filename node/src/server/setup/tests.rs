@@ -3,16 +3,16 @@ use crate::family::clients;
 
 async fn served(path: &str, node: &str) -> Option<(u16, String)> {
     let nodes = vec!["192.0.2.7:3142".into(), node.into()];
-    let response = respond(path, || SiteForClient { nodes, source: node.into(), key: "abc".into() }).await?;
+    let response = respond(path, || SetupScriptVariables { nodes, source: node.into(), key: "abc".into() }).await?;
     Some((response.status().as_u16(), String::from_utf8(response.body().to_vec()).unwrap()))
 }
 
 #[tokio::test]
 async fn checked_command_covers_the_script_the_binary_and_the_site_key() {
-    let binaries = binary::describe().await.unwrap();
+    let binaries = binary::describe_served_binaries().await.unwrap();
     let (status, script) = served("/-/setup.sh?x", "lab1:3142").await.unwrap();
     assert!(status == 200 && script.starts_with(&format!("#!/bin/sh\nIMIRROR_BINARIES='{}", binaries.sha256)));
-    let command = checked_command("lab1:3142", Some(&binaries), "abc");
+    let command = command_with_checksum_check("lab1:3142", Some(&binaries), "abc");
     assert!(command.contains(&binary::sha256_hex(script.as_bytes())), "{command}");
     assert!(command.ends_with("--site lab1:3142 --site-key abc"), "{command}");
 }
@@ -36,7 +36,7 @@ fn manual_setup_names_the_node_and_the_file() {
         "/etc/apk/repositories",
     ];
     for (client, file) in clients().zip(files) {
-        let lines = manual_setup(client, "lab1:3142");
+        let lines = manual_setup_instructions(client, "lab1:3142");
         assert!(lines.contains(file) && lines.contains("http://lab1:3142") && !lines.contains('{'), "{lines}");
         assert!(lines.ends_with("# curl -fsS --connect-timeout 5 http://lab1:3142/-/setup | sudo sh\n"), "{lines}");
     }

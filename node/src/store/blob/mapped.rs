@@ -14,16 +14,18 @@ use super::super::ranges::RangeSet;
 use crate::os::clock::Timestamp;
 use crate::os::mapping::Mapping;
 
-/// After this interval, the file's state is checked again before serving, because the file may have been truncated or
-/// dropped from the page cache.
-pub(super) const RESTAT_INTERVAL: Duration = Duration::from_secs(1);
+/// After this interval, an open cached file is checked again before it is served, because the file may have been
+/// truncated or dropped from the page cache.
+pub(super) const FILE_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long verified bytes can be reread from disk without being hashed again. Only the hash detects that a disk
-/// returns wrong data, but hashing costs three times as much as sending.
-pub(super) const VERIFIED_TTL: Duration = Duration::from_secs(24 * 60 * 60);
+/// How long after verification a cached file can be reread from disk without being hashed again. Only hashing detects a
+/// disk that returns wrong data. Hashing on every read is avoided because it costs three times as much as sending the
+/// data.
+pub(super) const HASH_VERIFICATION_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// For files larger than this, every request checks that its range is in the page cache.
-pub(super) const SMALL_FILE_BYTES: u64 = 64 * 1024;
+/// For cached files larger than this, every request checks that its byte range is in the page cache. For smaller files,
+/// the result of that check is reused for `FILE_RECHECK_INTERVAL`.
+pub(super) const SMALL_FILE_BYTES_MAX: u64 = 64 * 1024;
 
 #[derive(Debug)]
 pub(super) struct MappedFile {
@@ -38,11 +40,11 @@ pub(super) struct MappedFile {
     pub(super) damaged: AtomicBool,
 }
 
-/// The ranges of the file that were read and checked.
+/// The byte ranges of a cached file that have been read and verified against the object's hash.
 #[derive(Debug, Default)]
 pub(super) struct VerifiedRanges {
     ranges: RangeSet,
-    /// When the first of these ranges was verified.
+    /// When the first of the ranges in `ranges` was verified.
     since: Timestamp,
 }
 
@@ -73,19 +75,19 @@ impl MappedFile {
         }
     }
 
-    /// If `range` is verified, unmodified and in the page cache, returns the time at which that was established. Takes
-    /// about a microsecond and does not access the disk.
-    pub(super) fn is_ready(&self, range: &Range<u64>, now: Timestamp) -> Option<Timestamp> {
-        if !self.mapping.is_mapped() || self.damaged.load(Ordering::Relaxed) || !self.has_checked(range) {
+    /// Checks that `range` is verified and in the page cache, and that the file is unmodified. If so, returns when the
+    /// file was last checked. Takes about a microsecond and does not access the disk.
+    pub(super) fn confirm_range_is_sendable(&self, range: &Range<u64>, now: Timestamp) -> Option<Timestamp> {
+        if !self.mapping.is_mapped() || self.damaged.load(Ordering::Relaxed) || !self.is_range_verified(range) {
             return None;
         }
         let checked_at = Timestamp(self.checked_at.load(Ordering::Relaxed));
-        let recent = now.since(checked_at) < RESTAT_INTERVAL;
-        if recent && self.len() <= SMALL_FILE_BYTES {
+        let recent = now.since(checked_at) < FILE_RECHECK_INTERVAL;
+        if recent && self.len() <= SMALL_FILE_BYTES_MAX {
             return Some(checked_at);
         }
         let same = recent || FileStamp::from_file(self.mapping.file()).is_ok_and(|stamp| stamp == self.stamp);
-        let ready = same && self.mapping.is_resident(range.clone());
+        let ready = same && self.mapping.is_in_page_cache(range.clone());
         if ready {
             self.checked_at.store(now.0, Ordering::Relaxed);
         }
@@ -96,16 +98,17 @@ impl MappedFile {
         self.mapping.len()
     }
 
-    pub(super) fn has_checked(&self, range: &Range<u64>) -> bool {
-        self.all_checked.load(Ordering::Acquire) || self.lock_verified().ranges.first_gap(range.clone()).is_none()
+    pub(super) fn is_range_verified(&self, range: &Range<u64>) -> bool {
+        self.all_checked.load(Ordering::Acquire)
+            || self.lock_verified_ranges().ranges.first_gap(range.clone()).is_none()
     }
 
-    pub(super) fn lock_verified(&self) -> MutexGuard<'_, VerifiedRanges> {
+    pub(super) fn lock_verified_ranges(&self) -> MutexGuard<'_, VerifiedRanges> {
         self.read.lock()
     }
 
     pub(super) fn mark_verified(&self, group: Range<u64>, now: Timestamp) {
-        let mut read = self.lock_verified();
+        let mut read = self.lock_verified_ranges();
         if read.ranges.total_bytes() == 0 {
             read.since = now;
         }
@@ -117,17 +120,18 @@ impl MappedFile {
 
     /// Reloads `range` into the page cache if it was recently read from the unmodified file and verified. Returns
     /// whether the range was reloaded. Blocks.
-    pub(super) fn read_again(&self, range: &Range<u64>, now: Timestamp) -> bool {
-        if !self.mapping.is_mapped() || self.damaged.load(Ordering::Relaxed) || !self.was_checked_recently(range, now) {
+    pub(super) fn reload_if_recently_verified(&self, range: &Range<u64>, now: Timestamp) -> bool {
+        if !self.mapping.is_mapped() || self.damaged.load(Ordering::Relaxed) || !self.was_verified_recently(range, now)
+        {
             return false;
         }
         let same = FileStamp::from_file(self.mapping.file()).is_ok_and(|stamp| stamp == self.stamp);
         same && self.mapping.load_into_page_cache(range.clone()).is_ok()
     }
 
-    pub(super) fn was_checked_recently(&self, range: &Range<u64>, now: Timestamp) -> bool {
-        let mut read = self.lock_verified();
-        if now.since(read.since) >= VERIFIED_TTL && read.ranges.total_bytes() > 0 {
+    pub(super) fn was_verified_recently(&self, range: &Range<u64>, now: Timestamp) -> bool {
+        let mut read = self.lock_verified_ranges();
+        if now.since(read.since) >= HASH_VERIFICATION_TTL && read.ranges.total_bytes() > 0 {
             read.ranges = RangeSet::default();
             self.all_checked.store(false, Ordering::Release);
         }

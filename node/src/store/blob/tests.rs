@@ -3,7 +3,7 @@ use crate::os::disk::tests::dir_on_disk;
 use crate::os::mapping::Mapping;
 use crate::store::Store;
 use crate::store::tests::{corrupt_byte, put, store_in};
-use mapped::VERIFIED_TTL;
+use mapped::HASH_VERIFICATION_TTL;
 use std::fs::File;
 use values::read_chaining_values;
 
@@ -26,8 +26,8 @@ async fn objects_of_every_length_read_back_unchanged() {
     for len in [
         0,
         1,
-        IN_MEMORY_MAX as usize,
-        IN_MEMORY_MAX as usize + 1,
+        IN_MEMORY_OBJECT_BYTES_MAX as usize,
+        IN_MEMORY_OBJECT_BYTES_MAX as usize + 1,
         GROUP_LEN - 1,
         GROUP_LEN,
         GROUP_LEN + 1,
@@ -38,7 +38,11 @@ async fn objects_of_every_length_read_back_unchanged() {
         let (store, _) = store_in(&dir);
         let content = content(len);
         let (_, blob) = store_content(&store, &content).await;
-        assert_eq!((blob.len(), blob.in_memory()), (len as u64, len as u64 <= IN_MEMORY_MAX), "{len}");
+        assert_eq!(
+            (blob.len(), blob.is_held_in_memory()),
+            (len as u64, len as u64 <= IN_MEMORY_OBJECT_BYTES_MAX),
+            "{len}"
+        );
         let blob = Arc::new(blob);
         assert_eq!(blob.read_bytes(0..len as u64).await.unwrap(), content, "{len}");
         blob.verify_all().unwrap();
@@ -62,7 +66,7 @@ async fn bytes_are_ready_only_after_they_were_checked() {
         blob.ready_bytes(GROUP_BYTES - 1..GROUP_BYTES, blob.clock.now()).is_none()
             && blob.ready_bytes(GROUP_BYTES..2 * GROUP_BYTES + 1, blob.clock.now()).is_none()
     );
-    clock.advance(RESTAT_INTERVAL);
+    clock.advance(FILE_RECHECK_INTERVAL);
     assert!(
         blob.ready_bytes(GROUP_BYTES..2 * GROUP_BYTES, blob.clock.now()).is_some(),
         "the file was checked again and is unchanged"
@@ -90,14 +94,14 @@ async fn damage_is_detected_only_in_the_affected_group() {
     }
 }
 
-/// Drops at least the start of a synced object from the page cache. The request is repeated because the kernel keeps
-/// pages that are temporarily in use, for example during a journal commit.
-fn forget(store: &Store, entry: &Entry) {
+/// Drops at least the start of an object's file from the page cache. `fadvise` is repeated because the kernel keeps
+/// pages that are temporarily in use, for example during a commit of the file system's journal.
+fn drop_from_page_cache(store: &Store, entry: &Entry) {
     let mapping = Mapping::new(File::open(store.files().object_path(&entry.object)).unwrap(), entry.size).unwrap();
     mapping.file().sync_all().unwrap();
     while {
         rustix::fs::fadvise(mapping.file(), 0, None, rustix::fs::Advice::DontNeed).unwrap();
-        mapping.is_resident(0..1)
+        mapping.is_in_page_cache(0..1)
     } {
         std::thread::yield_now();
     }
@@ -116,7 +120,7 @@ async fn reread_from_disk_is_verified_again_after_a_day() {
     corrupt_byte(&store, URL, 5);
     let file = File::options().write(true).open(store.files().object_path(&entry.object)).unwrap();
     file.set_modified(modified).unwrap();
-    forget(&store, &entry);
+    drop_from_page_cache(&store, &entry);
     assert!(blob.ready_bytes(0..10, blob.clock.now()).is_none(), "the pages are not in memory");
     blob.read_and_verify(GROUP_BYTES..2 * GROUP_BYTES).unwrap();
     assert_eq!(
@@ -124,8 +128,8 @@ async fn reread_from_disk_is_verified_again_after_a_day() {
         content[GROUP_LEN..2 * GROUP_LEN]
     );
 
-    clock.advance(VERIFIED_TTL);
-    forget(&store, &entry);
+    clock.advance(HASH_VERIFICATION_TTL);
+    drop_from_page_cache(&store, &entry);
     assert!(blob.read_and_verify(0..10).is_err());
     assert!(
         blob.ready_bytes(GROUP_BYTES..2 * GROUP_BYTES, blob.clock.now()).is_none(),
@@ -146,7 +150,7 @@ async fn new_object_is_verified_on_first_read_from_disk() {
     assert!(blob.ready_bytes(0..10, blob.clock.now()).is_some());
     corrupt_byte(&store, URL, 5);
     File::options().write(true).open(&path).unwrap().set_modified(modified).unwrap();
-    forget(&store, &entry);
+    drop_from_page_cache(&store, &entry);
     assert!(blob.read_and_verify(0..10).is_err());
 }
 
@@ -158,7 +162,7 @@ async fn file_modified_while_open_is_not_served() {
     blob.verify_all().unwrap();
     let file = File::options().write(true).open(store.files().object_path(&entry.object)).unwrap();
     file.set_len(2 * GROUP_BYTES).unwrap();
-    clock.advance(RESTAT_INTERVAL);
+    clock.advance(FILE_RECHECK_INTERVAL);
     assert!(
         blob.ready_bytes(0..10, blob.clock.now()).is_none() && blob.read_and_verify(0..10).is_err(),
         "the remaining bytes are not served either"
@@ -168,7 +172,7 @@ async fn file_modified_while_open_is_not_served() {
 
 #[tokio::test]
 async fn a_small_object_is_checked_when_it_is_opened() {
-    for len in [1, IN_MEMORY_MAX as usize, GROUP_LEN] {
+    for len in [1, IN_MEMORY_OBJECT_BYTES_MAX as usize, GROUP_LEN] {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = store_in(&dir);
         let (entry, _) = store_content(&store, &content(len)).await;

@@ -1,6 +1,6 @@
-//! Opens the index file and recovers from damage. redb trusts a file that was closed cleanly and can panic on an
-//! invalid page. A panic, or an error that an intact file cannot cause, is treated as damage: the file is moved aside
-//! and replaced with an empty one, which the store then rebuilds.
+//! Opens the index file and recovers from damage. redb does not check a file that was closed cleanly, and can panic on
+//! an invalid page. A panic, or an error that an intact file cannot cause, is treated as damage. The damaged file is
+//! moved aside and replaced with an empty index, which the store then rebuilds.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -24,7 +24,7 @@ pub(super) const OBJECTS_TABLE: TableDefinition<'_, &[u8; 32], (u32, u64)> = Tab
 pub(super) const TOTALS_TABLE: TableDefinition<'_, &str, u64> = TableDefinition::new("totals.1");
 
 /// Size of redb's page cache. Its default of 1 GiB is too large for a node.
-const CACHE_BYTES: usize = 16 * 1024 * 1024;
+const REDB_PAGE_CACHE_BYTES: usize = 16 * 1024 * 1024;
 
 /// An open database. The wrapper catches the panic that redb can raise when it closes a damaged file.
 #[derive(Debug)]
@@ -47,14 +47,14 @@ impl Drop for OpenDatabase {
 }
 
 impl Index {
-    /// Runs `work` on the database. If the file is damaged, replaces it with an empty one and runs `work` again. The
-    /// guard that `held` returns excludes writers during the replacement.
+    /// Runs `work` on the index database. If the database file is damaged, replaces it with an empty one and runs
+    /// `work` again. `held` must return a lock guard that keeps writers out during the replacement.
     pub(super) fn with_db<T, G>(
         &self,
         mut work: impl FnMut(&Database) -> Result<T, redb::Error>,
         held: impl FnOnce() -> G,
     ) -> Result<T, Fault> {
-        let not_open = || Fault::new(Cause::Disk { detail: "the index is not open".into() });
+        let not_open = || Fault::new(Cause::Disk { detail: "the cache index could not be reopened".into() });
         let db = self.lock_database().clone().ok_or_else(not_open)?;
         let error = match catch_panic(|| work(db.database()?)) {
             Err(error) if is_corruption(&error) => error,
@@ -68,13 +68,13 @@ impl Index {
         catch_panic(|| work(db.database()?)).map_err(database_fault)
     }
 
-    /// Replaces a damaged file with an empty one, unless another thread has already done so.
+    /// Replaces a damaged index file with an empty one, unless another thread has already done so.
     pub(super) fn replace_database(&self, damaged: Arc<OpenDatabase>, why: &redb::Error) {
         let mut db = self.lock_database();
         if db.take_if(|db| Arc::ptr_eq(db, &damaged)).is_some() {
-            set_aside(&self.path, why);
+            rename_damaged_index(&self.path, why);
             self.losses.fetch_add(1, Ordering::Relaxed);
-            self.open_again(&mut db);
+            self.reopen_database(&mut db);
         }
     }
 
@@ -85,31 +85,31 @@ impl Index {
         *db = None;
         self.filter.mark_incomplete();
         self.losses.fetch_add(1, Ordering::Relaxed);
-        self.open_again(&mut db);
+        self.reopen_database(&mut db);
     }
 
-    /// Reopens the database after a failed write. If the database is being read, reopening is deferred until the next
-    /// failure.
+    /// Reopens the index database after a failed write. If another thread is reading the database, nothing happens, and
+    /// the next failed write tries again.
     pub(super) fn reopen_after_failure(&self) {
         let mut db = self.lock_database();
-        // The old handle must release its file lock first.
+        // Drop the old database handle first, because it holds the lock on the index file.
         match db.take().map(Arc::try_unwrap) {
             Some(Err(in_use)) => return *db = Some(in_use),
             Some(Ok(failed)) => drop(failed),
             None => {}
         }
-        self.open_again(&mut db);
+        self.reopen_database(&mut db);
     }
 
-    pub(super) fn open_again(&self, db: &mut Option<Arc<OpenDatabase>>) {
-        match open_or_replace(&self.path, is_corruption) {
+    pub(super) fn reopen_database(&self, db: &mut Option<Arc<OpenDatabase>>) {
+        match open_or_replace_database(&self.path, is_corruption) {
             Ok(((opened, objects, bytes), is_lost)) => {
                 self.losses.fetch_add(u64::from(is_lost), Ordering::Relaxed);
                 *db = Some(opened);
                 self.objects.store(objects, Ordering::Relaxed);
                 self.bytes.store(bytes, Ordering::Relaxed);
             }
-            Err(error) => tracing::warn!(%error, "the index cannot be reopened yet"),
+            Err(error) => tracing::warn!(%error, "the index cannot be reopened yet; cache lookups fail until it is"),
         }
     }
 
@@ -125,7 +125,8 @@ pub(super) fn database_fault(error: redb::Error) -> Fault {
     }
 }
 
-/// Returns whether the error indicates a damaged file. A full disk or an earlier failure does not imply damage.
+/// Returns whether the error indicates a damaged index file. A full disk or an earlier I/O failure does not imply
+/// damage.
 pub(super) fn is_corruption(error: &redb::Error) -> bool {
     match error {
         redb::Error::Io(error) => {
@@ -144,7 +145,7 @@ pub(super) fn catch_panic<T>(work: impl FnOnce() -> Result<T, redb::Error>) -> R
 }
 
 /// Moves a damaged index file aside, replacing any file that was moved aside earlier.
-pub(super) fn set_aside(path: &Path, why: &redb::Error) {
+pub(super) fn rename_damaged_index(path: &Path, why: &redb::Error) {
     let aside = path.with_extension("redb.unusable");
     let renamed = std::fs::rename(path, &aside);
     tracing::error!(
@@ -153,18 +154,18 @@ pub(super) fn set_aside(path: &Path, why: &redb::Error) {
         aside.display()
     );
     if let Err(error) = renamed {
-        tracing::error!("the file cannot be renamed ({error}). Remove {}", path.display());
+        tracing::error!("the damaged index file cannot be renamed ({error}). Remove {}", path.display());
     }
 }
 
 /// Opens the database, replacing an unusable file with an empty one. Also returns whether the file was replaced.
-pub(super) fn open_or_replace(
+pub(super) fn open_or_replace_database(
     path: &Path,
     is_of_no_use: impl Fn(&redb::Error) -> bool,
 ) -> Result<(DatabaseWithTotals, bool), redb::Error> {
     match open_database(path) {
         Err(error) if is_of_no_use(&error) => {
-            set_aside(path, &error);
+            rename_damaged_index(path, &error);
             Ok((open_database(path)?, true))
         }
         opened => Ok((opened?, false)),
@@ -176,7 +177,7 @@ type DatabaseWithTotals = (Arc<OpenDatabase>, u64, u64);
 
 fn open_database(path: &Path) -> Result<DatabaseWithTotals, redb::Error> {
     catch_panic(|| {
-        let db = Database::builder().set_cache_size(CACHE_BYTES).create(path)?;
+        let db = Database::builder().set_cache_size(REDB_PAGE_CACHE_BYTES).create(path)?;
         // Do not write to an existing database, so that it can be opened on a full disk.
         let (objects, bytes) = match read_totals(&db.begin_read()?) {
             Ok(totals) => totals,

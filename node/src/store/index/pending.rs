@@ -8,12 +8,13 @@ use super::super::ObjectId;
 use super::super::object::Entry;
 use crate::content::KeyHash;
 
-/// The set of unwritten changes. Lookups and totals take constant time, because every download queries them.
+/// The changes that have not been written to the on-disk index yet. Lookups and totals take constant time, because
+/// every download queries them.
 #[derive(Debug, Default)]
 pub(super) struct PendingChanges {
-    /// `None` for a key that is being removed.
+    /// The unwritten entry for each changed key, or `None` for a key that is being removed.
     changes: HashMap<KeyHash, Option<Arc<Entry>>>,
-    /// The objects that pending entries refer to.
+    /// The objects that the unwritten entries refer to.
     objects: HashMap<ObjectId, PendingObject>,
     /// Total size of the objects that are not in the on-disk index.
     new_bytes: u64,
@@ -28,7 +29,8 @@ struct PendingObject {
 }
 
 impl PendingChanges {
-    /// Adds a pending entry. `is_on_disk` is ignored if another pending entry already refers to the object.
+    /// Adds an entry that is waiting to be written. `is_on_disk` states whether the on-disk index already has the
+    /// entry's object, and is ignored if another waiting entry refers to that object.
     pub(super) fn put(&mut self, entry: Arc<Entry>, is_on_disk: bool) {
         let waiting = self.objects.entry(entry.object).or_insert_with(|| {
             self.new_bytes += if is_on_disk { 0 } else { entry.size };
@@ -51,7 +53,7 @@ impl PendingChanges {
     }
 
     /// Records that an object was added to or removed from the on-disk index.
-    pub(super) fn is_on_disk(&mut self, object: &ObjectId, is_on_disk: bool) {
+    pub(super) fn set_object_is_on_disk(&mut self, object: &ObjectId, is_on_disk: bool) {
         if let Some(waiting) = self.objects.get_mut(object)
             && std::mem::replace(&mut waiting.is_on_disk, is_on_disk) != is_on_disk
         {
@@ -72,7 +74,7 @@ impl PendingChanges {
         }
     }
 
-    /// Returns the pending change for a key. `Some(None)` is a pending removal.
+    /// Returns the unwritten change for `key`: `Some(Some(entry))` for a new entry, and `Some(None)` for a removal.
     pub(super) fn get(&self, key: &KeyHash) -> Option<&Option<Arc<Entry>>> {
         self.changes.get(key)
     }
@@ -89,13 +91,13 @@ impl PendingChanges {
         self.changes.iter().filter(|(_, entry)| entry.is_none()).map(|(key, _)| key)
     }
 
-    /// Returns whether any pending entry refers to this object.
+    /// Returns whether any unwritten entry refers to `object`.
     pub(super) fn references_object(&self, object: &ObjectId) -> bool {
         self.objects.contains_key(object)
     }
 
     /// Returns the total size of the objects that are not in the on-disk index, counting each object once.
-    pub(super) fn new_bytes(&self) -> u64 {
+    pub(super) fn unindexed_object_bytes(&self) -> u64 {
         self.new_bytes
     }
 }

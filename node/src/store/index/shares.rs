@@ -1,6 +1,6 @@
 //! Disk usage by content type: distributions, container images, Python packages, OSTree and content requested by
-//! digest. The index stores a total for each type except distributions. The remaining bytes count as distributions,
-//! which also works for an index written by an earlier version.
+//! digest. The index stores a total for each type except distributions, and all remaining bytes count as distributions.
+//! An index from an earlier version of imirror, which has no such totals, therefore remains valid.
 
 use redb::{ReadableTable, Table};
 
@@ -9,20 +9,20 @@ use super::database::TOTALS_TABLE;
 use crate::content::Url;
 use crate::family::{Family, classify};
 
-/// The kind of content that an object is part of.
+/// The kind of content under which an object's disk usage is reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UsageCategory {
-    /// Packages, metadata and installation images of Linux distributions, and whatever else passes through.
+    /// Packages, metadata and installation images of Linux distributions, and all content that is in no other category.
     Distributions,
     Images,
     Python,
     Ostree,
-    /// Models, conda packages, Go modules and whatever else clients request by digest.
+    /// Machine learning models, conda packages, Go modules and any other content that clients request by digest.
     ByDigest,
 }
 
 /// The content types that have a stored total, with their keys in the index. The keys must never change.
-const COUNTED_CATEGORIES: [(UsageCategory, &str); 4] = [
+const CATEGORIES_WITH_STORED_TOTALS: [(UsageCategory, &str); 4] = [
     (UsageCategory::Images, "bytes images"),
     (UsageCategory::Python, "bytes python"),
     (UsageCategory::Ostree, "bytes ostree"),
@@ -30,7 +30,7 @@ const COUNTED_CATEGORIES: [(UsageCategory, &str); 4] = [
 ];
 
 impl UsageCategory {
-    /// Returns the label that `status` prints.
+    /// Returns the name of this category as `imirror status` prints it.
     pub fn label(self) -> &'static str {
         match self {
             Self::Distributions => "distributions",
@@ -53,22 +53,22 @@ impl UsageCategory {
     }
 }
 
-/// The change in bytes that a batch of index changes makes to each category's total.
+/// The number of bytes that a batch of index changes adds to or removes from each disk usage category.
 #[derive(Default)]
-pub(super) struct CategoryDeltas([i64; COUNTED_CATEGORIES.len()]);
+pub(super) struct CategoryDeltas([i64; CATEGORIES_WITH_STORED_TOTALS.len()]);
 
 impl CategoryDeltas {
     pub(super) fn add(&mut self, url: &str, bytes: i64) {
         let share = UsageCategory::from_url(url);
-        if let Some(place) = COUNTED_CATEGORIES.iter().position(|(counted, _)| *counted == share) {
+        if let Some(place) = CATEGORIES_WITH_STORED_TOTALS.iter().position(|(counted, _)| *counted == share) {
             self.0[place] = self.0[place].saturating_add(bytes);
         }
     }
 
-    /// Applies the changes to the stored totals and returns the new totals.
+    /// Adds these byte counts to the per-category totals in the index, and returns the new totals.
     pub(super) fn write(&self, totals: &mut Table<'_, &str, u64>) -> Result<CategoryTotals, redb::Error> {
         let mut sums = read_category_totals(totals)?;
-        for (((_, name), change), sum) in COUNTED_CATEGORIES.iter().zip(self.0).zip(&mut sums) {
+        for (((_, name), change), sum) in CATEGORIES_WITH_STORED_TOTALS.iter().zip(self.0).zip(&mut sums) {
             *sum = sum.saturating_add_signed(change);
             totals.insert(name, *sum)?;
         }
@@ -76,19 +76,19 @@ impl CategoryDeltas {
     }
 }
 
-/// The total bytes of each category in `COUNTED_CATEGORIES`.
-pub(super) type CategoryTotals = [u64; COUNTED_CATEGORIES.len()];
+/// The total bytes of each category in `CATEGORIES_WITH_STORED_TOTALS`.
+pub(super) type CategoryTotals = [u64; CATEGORIES_WITH_STORED_TOTALS.len()];
 
 fn read_category_totals(totals: &impl ReadableTable<&'static str, u64>) -> Result<CategoryTotals, redb::Error> {
     let mut sums = CategoryTotals::default();
-    for ((_, name), sum) in COUNTED_CATEGORIES.iter().zip(&mut sums) {
+    for ((_, name), sum) in CATEGORIES_WITH_STORED_TOTALS.iter().zip(&mut sums) {
         *sum = totals.get(name)?.map_or(0, |value| value.value());
     }
     Ok(sums)
 }
 
 impl Index {
-    /// Loads the totals that an earlier run stored.
+    /// Loads the disk usage of each content category from the index file.
     pub(super) fn read_usage_by_category(&self) {
         if let Ok(sums) = self.with_read_transaction(|read| read_category_totals(&read.open_table(TOTALS_TABLE)?)) {
             *self.shares.lock() = sums;
@@ -99,7 +99,7 @@ impl Index {
     pub(in crate::store) fn usage_by_category(&self) -> Vec<(UsageCategory, u64)> {
         let sums = *self.shares.lock();
         let rest = self.total_bytes().saturating_sub(sums.iter().sum());
-        let counted = COUNTED_CATEGORIES.iter().zip(sums).map(|((share, _), bytes)| (*share, bytes));
+        let counted = CATEGORIES_WITH_STORED_TOTALS.iter().zip(sums).map(|((share, _), bytes)| (*share, bytes));
         std::iter::once((UsageCategory::Distributions, rest)).chain(counted).collect()
     }
 }

@@ -22,7 +22,7 @@ fn object_is_counted_once_and_removed_with_its_last_key() {
     let batch = [IndexChange::Put(a.clone()), IndexChange::Put(b.clone())];
     assert!(index.commit(&batch).unwrap().objects.is_empty());
     assert_eq!((index.object_count(), index.total_bytes()), (1, 10));
-    // The first key gets a new version, but the second key still refers to the old object.
+    // The key of `a` gets a new version, but the key of `b` still refers to the old object.
     let newer = entry("http://example.org/a", 2, 7);
     let left = index.commit(&[IndexChange::Put(newer.clone())]).unwrap();
     assert_eq!((left.entries, left.objects.len()), (vec![(a.object, a.key)], 0));
@@ -75,24 +75,24 @@ fn lookups_see_announced_changes_before_the_index_is_written() {
     let index = Index::open(&dir.path().join("index.redb"), Clock::manual(Timestamp(0))).unwrap();
     let on_disk = || index.bytes.load(Ordering::Relaxed);
     let a = entry("http://example.org/a", 1, 10);
-    index.announce(&IndexChange::Put(a.clone()));
+    index.add_pending_change(&IndexChange::Put(a.clone()));
     let mirror = entry("http://example.net/a", 1, 10);
-    index.announce(&IndexChange::Put(mirror.clone()));
-    assert_eq!((on_disk(), index.lock_pending().new_bytes()), (0, 10), "one object with two keys");
+    index.add_pending_change(&IndexChange::Put(mirror.clone()));
+    assert_eq!((on_disk(), index.lock_pending().unindexed_object_bytes()), (0, 10), "one object with two keys");
     index.commit(&[IndexChange::Put(mirror.clone())]).unwrap();
-    assert_eq!((on_disk(), index.lock_pending().new_bytes()), (10, 0), "the second key adds no bytes");
+    assert_eq!((on_disk(), index.lock_pending().unindexed_object_bytes()), (10, 0), "the second key adds no bytes");
     index.commit(&[IndexChange::Remove(mirror.key)]).unwrap();
     index.clear_pending(&[IndexChange::Put(mirror)]);
-    assert_eq!((on_disk(), index.lock_pending().new_bytes()), (0, 10));
+    assert_eq!((on_disk(), index.lock_pending().unindexed_object_bytes()), (0, 10));
     assert!(index.look_up(&a.key).unwrap().is_some());
     index.commit(&[IndexChange::Put(a.clone())]).unwrap();
-    index.announce(&IndexChange::Remove(a.key));
+    index.add_pending_change(&IndexChange::Remove(a.key));
     index.clear_pending(&[IndexChange::Put(a.clone())]);
-    assert!(index.look_up(&a.key).unwrap().is_none() && !index.is_unknown(&a.key));
+    assert!(index.look_up(&a.key).unwrap().is_none() && !index.has_no_entry_or_pending_change(&a.key));
     index.commit(&[IndexChange::Remove(a.key)]).unwrap();
-    assert!(!index.is_unknown(&a.key));
+    assert!(!index.has_no_entry_or_pending_change(&a.key));
     index.clear_pending(&[IndexChange::Remove(a.key)]);
-    assert!(index.pending_len() == 0 && index.is_unknown(&a.key));
+    assert!(index.pending_change_count() == 0 && index.has_no_entry_or_pending_change(&a.key));
     assert_eq!(index.object_count(), 0);
 }
 
@@ -105,9 +105,9 @@ fn pending_objects_are_counted_immediately() {
     for rng in rng.chunks_exact(3) {
         let entry = entry(&format!("http://example.org/{}", rng[0] % 8), rng[1] % 6, 1 << (rng[1] % 6));
         let change = if rng[2] % 4 == 0 { IndexChange::Remove(entry.key) } else { IndexChange::Put(entry) };
-        index.announce(&change);
+        index.add_pending_change(&change);
         batch.push(change);
-        // Sometimes a dequeued change is written slightly later than newer changes.
+        // Occasionally write only the older half of the batch, so that the on-disk index lags behind the newer changes.
         if rng[2] % 16 == 1 {
             index.commit(&batch[..batch.len() / 2]).unwrap();
             index.clear_pending(&batch[..batch.len() / 2]);
@@ -117,12 +117,12 @@ fn pending_objects_are_counted_immediately() {
             index.pending_entries().iter().map(|entry| (entry.object, entry.size)).collect();
         assert!(objects.keys().all(|object| index.has_pending_reference(object)));
         objects.retain(|object, _| !index.references_object(object));
-        assert_eq!(index.lock_pending().new_bytes(), objects.values().sum::<u64>());
+        assert_eq!(index.lock_pending().unindexed_object_bytes(), objects.values().sum::<u64>());
     }
     index.commit(&batch).unwrap();
     index.clear_pending(&batch);
-    assert_eq!((index.pending_len(), index.lock_pending().new_bytes()), (0, 0));
-    index.check(true).unwrap();
+    assert_eq!((index.pending_change_count(), index.lock_pending().unindexed_object_bytes()), (0, 0));
+    index.check_consistency(true).unwrap();
     assert_eq!(index.loss_count(), 0);
 }
 
@@ -147,10 +147,10 @@ fn flipped_bit_and_lost_entry_are_detected_as_damage() {
         index.commit(&[IndexChange::Put(a.clone()), IndexChange::Put(b.clone())]).unwrap();
     };
     fill();
-    // Write the entry without a checksum, as earlier versions did.
+    // Write the index entry without a checksum, as earlier versions of imirror did.
     write(&path, &a.key, Some(&postcard::to_allocvec(&EntryOnDisk::from(&*a)).unwrap()));
     let index = Index::open(&path, Clock::manual(Timestamp(0))).unwrap();
-    index.check(true).unwrap();
+    index.check_consistency(true).unwrap();
     assert_eq!((index.look_up(&a.key).unwrap().unwrap().object, index.loss_count()), (a.object, 0));
     drop(index);
     let mut tampered = encode_entry(&a).unwrap();
@@ -160,7 +160,7 @@ fn flipped_bit_and_lost_entry_are_detected_as_damage() {
         let index = Index::open(&path, Clock::manual(Timestamp(0))).unwrap();
         assert!(index.look_up(&a.key).unwrap().is_none());
         assert_eq!(index.loss_count() == 1, is_seen_at_a_look);
-        index.check(true).unwrap();
+        index.check_consistency(true).unwrap();
         assert_eq!((index.loss_count(), index.object_count()), (1, 0), "an empty index has replaced the damaged one");
         drop(index);
         fill();

@@ -16,18 +16,18 @@ use crate::fault::{Cause, Fault};
 use crate::store::{Entry, ObjectId};
 
 impl PartialObject {
-    /// Hashes whole groups that have arrived since the last call. Blocks.
-    pub fn hash_available(&self) -> Result<(), Fault> {
-        self.hash_until(&mut self.lock_hasher(), self.front.load(Ordering::Acquire))
+    /// Hashes the complete 64 KiB groups that have arrived since the last call. Blocks on the disk.
+    pub fn hash_received_groups(&self) -> Result<(), Fault> {
+        self.hash_groups_up_to(&mut self.lock_hasher(), self.front.load(Ordering::Acquire))
     }
 
-    /// Hashes complete groups after `parts` have been written at `offset`. Uses the buffers where possible to avoid
-    /// reading the data back. Blocks.
-    pub fn hash_written(&self, offset: u64, parts: &[Bytes]) -> Result<(), Fault> {
+    /// Hashes the complete 64 KiB groups that are available after `parts` have been written at `offset`. Hashes `parts`
+    /// directly where possible, to avoid reading the data back from the file. Blocks on the disk.
+    pub fn hash_written_buffers(&self, offset: u64, parts: &[Bytes]) -> Result<(), Fault> {
         let mut hashing = self.lock_hasher();
-        self.hash_until(&mut hashing, self.front.load(Ordering::Acquire).min(offset))?;
+        self.hash_groups_up_to(&mut hashing, self.front.load(Ordering::Acquire).min(offset))?;
         if hashing.hashed_len() == offset {
-            hashing.add_groups(parts);
+            hashing.hash_complete_groups(parts);
         }
         Ok(())
     }
@@ -36,16 +36,16 @@ impl PartialObject {
     /// `WrongDigest` error is left empty for the caller to fill in. Blocks.
     pub fn seal(&self, total: u64) -> Result<ObjectId, Fault> {
         if self.first_missing_range(0..total).is_some() {
-            return Err(Fault::internal("a download was sealed before its end"));
+            return Err(Fault::internal("a download was finalised before all of its bytes had arrived"));
         }
         let mut hashing = self.lock_hasher();
-        self.hash_until(&mut hashing, total)?;
+        self.hash_groups_up_to(&mut hashing, total)?;
         let rest = total.saturating_sub(hashing.hashed_len());
         if rest > 0 {
             self.hash_group(&mut hashing, rest)?;
         }
         debug_assert_eq!(
-            blob::hash_file(&self.ensure_file()?.file, total).as_ref(),
+            blob::compute_chaining_values(&self.ensure_file()?.file, total).as_ref(),
             Some(&hashing.values),
             "the file must match the hashes computed while writing"
         );
@@ -65,8 +65,8 @@ impl PartialObject {
         Ok(object)
     }
 
-    /// Reads back and hashes the complete groups that end at or before `end`.
-    fn hash_until(&self, hashing: &mut ContentHasher, end: u64) -> Result<(), Fault> {
+    /// Reads back from the file, and hashes, the complete 64 KiB groups that end at or before `end`.
+    fn hash_groups_up_to(&self, hashing: &mut ContentHasher, end: u64) -> Result<(), Fault> {
         while hashing.hashed_len() + GROUP_BYTES <= end {
             self.hash_group(hashing, GROUP_BYTES)?;
         }
@@ -74,30 +74,34 @@ impl PartialObject {
     }
 
     fn hash_group(&self, hashing: &mut ContentHasher, len: u64) -> Result<(), Fault> {
-        let read = hashing.read_next(&self.ensure_file()?.file, len);
+        let read = hashing.read_and_hash_next_group(&self.ensure_file()?.file, len);
         read.map_err(|e| Fault::disk("reading a download", &e))
     }
 
-    /// Publishes a sealed download as an object. Blocks.
+    /// Commits a complete download to the cache as an object. [`Self::seal`] must have verified it first. Blocks on the
+    /// disk.
     ///
     /// Lookups see the object immediately. The file and its directory are synced in the background, so that a slow disk
-    /// delays no client, and only then is the entry written to the index. After a crash in between, the object is
-    /// either lost or found by the scan and verified like any other.
+    /// delays no client. The entry is written to the index only after that sync. After a crash in between, the object
+    /// is either lost, or found by the scan of the cache directory and verified like any other.
     ///
     /// If the download was discarded or replaced by a newer one, its content is still valid, but the returned entry is
     /// not visible to lookups.
     pub fn publish(self: &Arc<Self>) -> Result<Arc<Entry>, Fault> {
-        let (entry, named) = self.publish_now().inspect_err(|fault| self.store.record_write_result(Some(fault)))?;
+        let (entry, named) =
+            self.publish_without_sync().inspect_err(|fault| self.store.record_write_result(Some(fault)))?;
         if named {
-            self.store.make_durable(self.clone(), entry.clone());
+            self.store.queue_for_sync_and_indexing(self.clone(), entry.clone());
         }
         Ok(entry)
     }
 
-    /// Publishes the object without syncing it. Returns the entry and whether that entry is visible to lookups.
-    pub(in crate::store) fn publish_now(&self) -> Result<(Arc<Entry>, bool), Fault> {
+    /// Commits the download to the cache without syncing it to disk. Returns its index entry, and whether that entry is
+    /// visible to lookups.
+    pub(in crate::store) fn publish_without_sync(&self) -> Result<(Arc<Entry>, bool), Fault> {
         let sealed = *self.sealed.lock();
-        let (object, total) = sealed.ok_or_else(|| Fault::internal("a download was published before it was sealed"))?;
+        let (object, total) =
+            sealed.ok_or_else(|| Fault::internal("a download was committed to the cache before it was verified"))?;
         let files = self.store.files();
         let path = files.object_path(&object);
         let error = |e: std::io::Error| Fault::disk(path.display(), &e);
@@ -105,20 +109,20 @@ impl PartialObject {
         entry.confirmed_at.store(self.confirmed_at.0, Ordering::Relaxed);
         let entry = Arc::new(entry);
         let mapping = self.ensure_file()?.mapping.as_ref();
-        if !self.owns_path() {
+        if !self.still_owns_partial_path() {
             return Ok((entry, false));
         }
-        // Free the hashing state now, because the download may wait a long time in the sync queue.
+        // Free the hasher's memory now, because the download may wait a long time to be synced to disk.
         let values = std::mem::take(&mut *self.lock_hasher()).values;
         if values.len() > 1 {
             let write = || files.write_atomically(&files.chaining_values_path(&object), values.as_flattened());
             self.store.write_with_eviction(write).map_err(error)?;
         }
-        let copy = self.store.write_with_eviction(|| files.write_new_entry(&entry)).map_err(error)?;
+        let copy = self.store.write_with_eviction(|| files.write_temporary_entry_file(&entry)).map_err(error)?;
         // Prevent the deletion of an object with this hash until the entry is visible to lookups.
-        let naming = self.store.lock_naming();
-        let mut partials = self.store.lock_partials();
-        if !self.owns_path() {
+        let naming = self.store.lock_object_files();
+        let mut partials = self.store.lock_partial_files();
+        if !self.still_owns_partial_path() {
             copy.remove();
             return Ok((entry, false));
         }
@@ -131,10 +135,10 @@ impl PartialObject {
         drop(partials);
         self.ended.store(true, Ordering::Relaxed);
         let blob = mapping.and_then(|m| Blob::from_new_object(object, m, values, self.store.clock()));
-        // Release the reservation before the object is counted. Briefly counting it twice could cause a needless
-        // eviction.
+        // Release the download's reserved disk space before the new object counts towards the cache size. Counting its
+        // size twice, even briefly, could cause a needless eviction.
         self.store.release_reserved_bytes(self.reserved.swap(0, Ordering::Relaxed));
-        self.store.announce_entry(&entry, blob);
+        self.store.make_entry_visible_to_lookups(&entry, blob);
         drop(naming);
         Ok((entry, true))
     }

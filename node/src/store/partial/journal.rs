@@ -10,11 +10,11 @@ use std::time::Duration;
 use blake3::hazmat::ChainingValue;
 use serde::{Deserialize, Serialize};
 
-use super::super::blob::hash_file;
+use super::super::blob::compute_chaining_values;
 use super::super::files::{self, verify_checksum, with_checksum};
 use super::super::groups::GROUP_BYTES;
 use super::super::lazy_file::CreatedFile;
-use super::super::object::{ObjectPlan, head_from_disk, head_on_disk};
+use super::super::object::{ObjectPlan, decode_status_and_headers, encode_status_and_headers};
 use super::super::ranges::RangeSet;
 use super::PartialObject;
 use crate::content::{Digest, KeyHash, Url};
@@ -23,11 +23,11 @@ use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::store::Store;
 
-/// Minimum number of new bytes between two journal updates.
-pub(super) const JOURNAL_BYTES: u64 = 8 * 1024 * 1024;
+/// A download's journal is updated only after at least this many new bytes have arrived.
+pub(super) const BYTES_BETWEEN_JOURNAL_UPDATES_MIN: u64 = 8 * 1024 * 1024;
 
-/// Minimum time between two journal updates, each of which syncs all received data.
-pub(super) const JOURNAL_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum time between two updates of a download's journal. Each update syncs all received data to disk.
+pub(super) const JOURNAL_UPDATE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 #[derive(Serialize, Deserialize)]
 struct Journal {
@@ -41,24 +41,25 @@ struct Journal {
     present: RangeSet,
 }
 
-/// A checksum of the received data, used to detect damage before resuming. It is stored after the [`Journal`], where
-/// earlier versions neither write nor read anything.
+/// A checksum of a download's received data, used to detect damage before resuming. It is stored after the [`Journal`]
+/// in the same file, where earlier versions of imirror neither write nor read anything.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct JournalChecksum {
-    /// Number of leading 64 KiB groups for which the checksum covers the chaining values instead of the bytes. The
-    /// download has already computed those values.
+    /// Number of 64 KiB groups at the start of the file that are included in the checksum through their BLAKE3 chaining
+    /// values. The download has already computed those values, so these bytes need not be read again.
     groups: usize,
     hash: [u8; 32],
 }
 
 impl JournalChecksum {
-    /// Hashes the chaining values of the leading groups, followed by all received bytes after those groups.
+    /// Computes the checksum of a partial file. It covers `values`, the chaining values of the first 64 KiB groups,
+    /// followed by all received bytes after those groups.
     fn compute(file: &File, values: &[ChainingValue], present: &RangeSet) -> io::Result<Self> {
         let mut hasher = blake3::Hasher::new();
         hasher.update(values.as_flattened());
         let (mut at, mut buffer) = (values.len() as u64 * GROUP_BYTES, Vec::new());
         while let Some(part) = present.next_range(at) {
-            // Read at most one group at a time.
+            // Read at most 64 KiB (one group) at a time.
             buffer.resize(usize::try_from((part.end - part.start).min(GROUP_BYTES)).unwrap_or(0), 0);
             file.read_exact_at(&mut buffer, part.start)?;
             hasher.update(&buffer);
@@ -69,7 +70,7 @@ impl JournalChecksum {
 
     fn matches(&self, file: &File, present: &RangeSet) -> bool {
         let len = self.groups as u64 * GROUP_BYTES;
-        let values = if len <= present.run_end(0) { hash_file(file, len) } else { None };
+        let values = if len <= present.end_of_range_containing(0) { compute_chaining_values(file, len) } else { None };
         values.is_some_and(|values| Self::compute(file, &values, present).is_ok_and(|found| found == *self))
     }
 }
@@ -77,14 +78,14 @@ impl JournalChecksum {
 impl PartialObject {
     /// Resumes an interrupted download if its data on disk is intact. Blocks while the data is verified.
     pub(in crate::store) fn resume(store: &Store, key: KeyHash) -> Option<Arc<Self>> {
-        let key_guard = store.guard_key(key);
+        let key_guard = store.mark_partial_file_in_use(key);
         let bytes = fs::read(store.files().journal_path(&key)).ok()?;
         let (journal, check_sum) = postcard::take_from_bytes::<Journal>(verify_checksum(&bytes)?).ok()?;
         let plan = ObjectPlan {
             url: Url::parse(&journal.url).ok()?,
             key: journal.key,
             class: journal.class,
-            head: head_from_disk(journal.status, &journal.fields)?,
+            head: decode_status_and_headers(journal.status, &journal.fields)?,
             total: journal.total,
             digest: journal.digest,
             confirmed_at: None,
@@ -103,11 +104,11 @@ impl PartialObject {
         Some(Self::new(store, plan, made.into(), journal.present, key_guard))
     }
 
-    /// Returns whether enough data has arrived and enough time has passed to justify a journal update.
-    pub fn is_journal_due(&self) -> bool {
+    /// Returns whether enough data has arrived, and enough time has passed, to justify updating the download's journal.
+    pub fn is_journal_update_due(&self) -> bool {
         let last = Timestamp(self.journalled_at.load(Ordering::Relaxed));
-        self.present_bytes() >= self.journalled.load(Ordering::Relaxed) + JOURNAL_BYTES
-            && self.store.clock().now().since(last) >= JOURNAL_INTERVAL
+        self.received_byte_count() >= self.journalled.load(Ordering::Relaxed) + BYTES_BETWEEN_JOURNAL_UPDATES_MIN
+            && self.store.clock().now().since(last) >= JOURNAL_UPDATE_INTERVAL_MIN
     }
 
     /// Syncs the received data and updates the journal, so that the download can be resumed after a crash. A failed
@@ -124,14 +125,15 @@ impl PartialObject {
 
     /// Stops accepting data and writes the journal, so that the download can be resumed later. Blocks.
     pub fn suspend(&self) -> Result<(), Fault> {
-        // From now on, only the download that resumes this file is allowed to write to it.
+        // Reject all further writes through this handle. Only a later download that resumes the partial file may write
+        // to it.
         *self.writable.lock() = Err(Fault::internal("received data after the end of the download"));
-        if self.present_bytes() == 0 || self.ended.load(Ordering::Relaxed) {
+        if self.received_byte_count() == 0 || self.ended.load(Ordering::Relaxed) {
             self.discard();
             return Ok(());
         }
         self.ensure_file()?;
-        if !self.owns_path() {
+        if !self.still_owns_partial_path() {
             return Ok(());
         }
         self.write_journal(self.sync()?)
@@ -139,22 +141,24 @@ impl PartialObject {
 
     /// Syncs the file and returns the ranges that are now durable, which exclude bytes that arrived during the sync.
     pub(super) fn sync(&self) -> Result<RangeSet, Fault> {
-        let present = self.lock_present().clone();
+        let present = self.lock_received_ranges().clone();
         self.sync_data()?;
         Ok(present)
     }
 
-    /// Writes the journal. The hashing thread and the end of the download can call this concurrently; the journal that
-    /// covers more bytes is kept.
+    /// Writes the journal, which records that the ranges in `present` have been received. The hashing thread and the
+    /// code that ends the download can call this concurrently. The journal that covers more bytes is then kept.
     pub(super) fn write_journal(&self, present: RangeSet) -> Result<(), Fault> {
         let bytes_present = present.total_bytes();
-        let error = |e: io::Error| Fault::disk("writing a journal", &e);
+        let error = |e: io::Error| Fault::disk("writing the resume journal of a download", &e);
         let check_sum = {
             let hashing = self.lock_hasher();
-            let whole = usize::try_from(present.run_end(0) / GROUP_BYTES).unwrap_or(0).min(hashing.values.len());
+            let whole = usize::try_from(present.end_of_range_containing(0) / GROUP_BYTES)
+                .unwrap_or(0)
+                .min(hashing.values.len());
             JournalChecksum::compute(&self.ensure_file()?.file, &hashing.values[..whole], &present).map_err(error)?
         };
-        let (status, headers) = head_on_disk(&self.plan.head);
+        let (status, headers) = encode_status_and_headers(&self.plan.head);
         let journal = Journal {
             url: self.plan.url.to_string(),
             key: self.plan.key,
@@ -166,10 +170,11 @@ impl PartialObject {
             present,
         };
         let bytes = postcard::to_allocvec(&(journal, check_sum)).map_err(|e| Fault::internal(e.to_string()))?;
-        let journal = self.store.files().write_new(&with_checksum(&bytes)).map_err(error)?;
-        // Hold the lock until the journal is renamed, so that no other download of this key can start in between.
-        let mut partials = self.store.lock_partials();
-        if !self.owns_path() || bytes_present < self.journalled.load(Ordering::Relaxed) {
+        let journal = self.store.files().write_temporary_file(&with_checksum(&bytes)).map_err(error)?;
+        // Hold the `partials` lock until the journal file is renamed into place, so that no other download of this key
+        // can start in between.
+        let mut partials = self.store.lock_partial_files();
+        if !self.still_owns_partial_path() || bytes_present < self.journalled.load(Ordering::Relaxed) {
             journal.remove();
             return Ok(());
         }

@@ -4,7 +4,7 @@ use crate::content::{Digest, Url};
 use crate::fault::Cause;
 use crate::store::groups::GROUP_BYTES;
 use crate::store::tests::{plan, store_in};
-use journal::{JOURNAL_BYTES, JOURNAL_INTERVAL};
+use journal::{BYTES_BETWEEN_JOURNAL_UPDATES_MIN, JOURNAL_UPDATE_INTERVAL_MIN};
 use proptest::prelude::*;
 use sha2::Digest as _;
 
@@ -25,10 +25,10 @@ fn sha256(bytes: &[u8]) -> Digest {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
-    /// The object's name is the plain BLAKE3 hash regardless of the size and order of the pieces, of when and from
-    /// where they are hashed, and of whether the length is known.
+    /// An object's ID is the plain BLAKE3 hash of its content. This holds for any size and order of the chunks, whether
+    /// they are hashed from memory or from the file, and whether or not the length is known in advance.
     #[test]
-    fn any_write_order_yields_plain_hash(
+    fn object_id_is_blake3_of_content_for_any_write_order(
         len in prop_oneof![Just(0), Just(1), Just(GROUP_LEN - 1), Just(GROUP_LEN), Just(GROUP_LEN + 1), Just(2 * GROUP_LEN), 1..5 * GROUP_LEN],
         known: bool,
         order in any::<u64>(),
@@ -48,11 +48,11 @@ proptest! {
             };
             match rng(&i)[0] % 4 {
                 0 => {}
-                1 => partial.hash_available().unwrap(),
+                1 => partial.hash_received_groups().unwrap(),
                 _ => {
                     let (a, b) = piece.split_at(piece.len() * usize::from(rng(&i)[1]) / 256);
                     let parts = [a, &[], b].map(Bytes::copy_from_slice);
-                    partial.hash_written((i * size) as u64, &parts).unwrap();
+                    partial.hash_written_buffers((i * size) as u64, &parts).unwrap();
                 }
             }
         }
@@ -64,7 +64,7 @@ proptest! {
 }
 
 #[tokio::test]
-async fn first_piece_is_readable_without_disk_io() {
+async fn first_chunk_of_download_is_readable_without_disk_io() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
     let (content, partial) = (Bytes::from(content(2 * GROUP_LEN)), dir.path().join("partial"));
@@ -75,7 +75,7 @@ async fn first_piece_is_readable_without_disk_io() {
         assert_eq!((files(), partial_object.ready_bytes(0..1000).unwrap()), (0, content.slice(..1000)));
         partial_object
     };
-    // The first piece is written to disk when more data arrives or when it must be persisted.
+    // The first chunk is written to disk when more data arrives, or when the download is suspended.
     let partial_object = begin();
     partial_object.write_parts_at(1000, &[content.slice(1000..2000)]).unwrap();
     assert_eq!((files(), partial_object.ready_bytes(0..2000).unwrap()), (1, content.slice(..2000)));
@@ -87,7 +87,7 @@ async fn first_piece_is_readable_without_disk_io() {
         content.slice(..1000)
     );
     partial_object.discard();
-    // A discarded download never appears in the directory.
+    // A discarded download never creates a file under `partial/`.
     let partial_object = begin();
     partial_object.discard();
     partial_object.write_parts_at(1000, &[content.slice(1000..)]).unwrap();
@@ -100,9 +100,9 @@ async fn first_piece_is_readable_without_disk_io() {
     fs::rename(&partial, dir.path().join("away")).unwrap();
     assert!(partial_object.write_parts_at(1000, &[content.slice(1000..2000)]).is_err());
     assert_eq!(partial_object.ready_bytes(0..1000).unwrap(), content.slice(..1000));
-    assert!(store.begin_object(plan(URL, Some(2 * GROUP_BYTES))).is_err() && !store.is_ready_for(1));
+    assert!(store.begin_object(plan(URL, Some(2 * GROUP_BYTES))).is_err() && !store.can_begin_without_blocking(1));
     fs::rename(dir.path().join("away"), &partial).unwrap();
-    assert!(store.begin_object(plan(URL, Some(2 * GROUP_BYTES))).is_ok() && store.is_ready_for(1));
+    assert!(store.begin_object(plan(URL, Some(2 * GROUP_BYTES))).is_ok() && store.can_begin_without_blocking(1));
 }
 
 #[test]
@@ -128,7 +128,14 @@ fn missing_bytes_are_not_served() {
         let partial = begin(&dir, known.then_some(1000), None);
         partial.write_at(100, &[1; 100]).unwrap();
         partial.write_at(300, &[2; 100]).unwrap();
-        assert_eq!((partial.present_until(0), partial.present_until(150), partial.present_until(200)), (0, 200, 200));
+        assert_eq!(
+            (
+                partial.end_of_received_data_at(0),
+                partial.end_of_received_data_at(150),
+                partial.end_of_received_data_at(200)
+            ),
+            (0, 200, 200)
+        );
         assert_eq!(
             (partial.first_missing_range(0..1000), partial.first_missing_range(150..400)),
             (Some(0..100), Some(200..300))
@@ -147,7 +154,7 @@ fn wrong_digest_is_detected_at_every_length() {
         let content = content(len);
         let partial = begin(&dir, Some(len as u64), Some(sha256(b"something else")));
         partial.write_at(0, &content).unwrap();
-        partial.hash_available().unwrap();
+        partial.hash_received_groups().unwrap();
         let fault = partial.seal(len as u64).unwrap_err();
         let Cause::WrongDigest { expected, got, .. } = fault.cause else { panic!("{fault}") };
         assert_eq!((&*expected, &*got), (&*sha256(b"something else").to_string(), &*sha256(&content).to_string()));
@@ -180,7 +187,7 @@ async fn unsealed_download_is_not_published_and_leaves_no_files() {
     assert!(store.lookup(partial.plan().key).await.unwrap().is_none());
     partial.discard();
     assert_eq!(fs::read_dir(dir.path().join("partial")).unwrap().count(), 0);
-    // Existing readers can continue.
+    // Existing readers can still read the discarded download.
     assert_eq!(partial.read_bytes(0..10).unwrap(), vec![0; 10]);
     drop(partial);
     assert_eq!(store.usage().bytes, 0);
@@ -200,7 +207,7 @@ fn a_reader_on_another_thread_sees_only_what_was_written() {
             });
             let mut at = 0;
             while at < content.len() {
-                let until = partial.present_until(at as u64) as usize;
+                let until = partial.end_of_received_data_at(at as u64) as usize;
                 assert!(partial.read_bytes(at as u64..until as u64).unwrap() == content[at..until]);
                 at = until;
             }
@@ -269,20 +276,24 @@ fn journal_with_more_bytes_is_kept() {
 fn journal_update_is_due_after_enough_bytes_and_time() {
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
-    let partial = store.begin_object(plan(URL, Some(3 * JOURNAL_BYTES))).unwrap();
-    let piece = vec![1; usize::try_from(JOURNAL_BYTES).unwrap()];
+    let partial = store.begin_object(plan(URL, Some(3 * BYTES_BETWEEN_JOURNAL_UPDATES_MIN))).unwrap();
+    let piece = vec![1; usize::try_from(BYTES_BETWEEN_JOURNAL_UPDATES_MIN).unwrap()];
     partial.write_at(0, &piece).unwrap();
-    assert!(!partial.is_journal_due(), "the journal interval has not passed yet");
-    clock.advance(JOURNAL_INTERVAL);
-    assert!(partial.is_journal_due());
+    assert!(!partial.is_journal_update_due(), "the journal interval has not passed yet");
+    clock.advance(JOURNAL_UPDATE_INTERVAL_MIN);
+    assert!(partial.is_journal_update_due());
     partial.update_journal().unwrap();
-    clock.advance(JOURNAL_INTERVAL);
-    assert!(!partial.is_journal_due(), "no new data has arrived");
-    partial.write_at(JOURNAL_BYTES, &piece).unwrap();
-    assert!(partial.is_journal_due());
+    clock.advance(JOURNAL_UPDATE_INTERVAL_MIN);
+    assert!(!partial.is_journal_update_due(), "no new data has arrived");
+    partial.write_at(BYTES_BETWEEN_JOURNAL_UPDATES_MIN, &piece).unwrap();
+    assert!(partial.is_journal_update_due());
     let key = partial.plan().key;
     drop(partial);
-    assert_eq!(store.resume_partial(key).unwrap().present_bytes(), JOURNAL_BYTES, "only journalled bytes are resumed");
+    assert_eq!(
+        store.resume_partial(key).unwrap().received_byte_count(),
+        BYTES_BETWEEN_JOURNAL_UPDATES_MIN,
+        "only journalled bytes are resumed"
+    );
 }
 
 #[test]
@@ -335,8 +346,8 @@ fn corrupted_partial_file_is_not_resumed() {
         file.read_exact_at(&mut byte, at).unwrap();
         file.write_all_at(&[!byte[0]], at).unwrap();
     };
-    // Damage is detected in a complete group, after it, and in a part that arrived out of order. Missing ranges are not
-    // checked.
+    // Damage is detected in a complete 64 KiB group, in the bytes after that group, and in a range that arrived out of
+    // order. Ranges that were never received are not checked.
     for (at, is_there) in [
         (70, true),
         (GROUP_BYTES + 4, true),
@@ -348,7 +359,7 @@ fn corrupted_partial_file_is_not_resumed() {
         flip(at);
         assert_eq!(store.resume_partial(key).is_none(), is_there, "{at}");
     }
-    // A journal written by an earlier version has no checksum.
+    // A journal written by an earlier version of imirror has no checksum of the data, and is still accepted.
     suspended();
     let record = fs::read(store.files().journal_path(&key)).unwrap();
     let record = files::verify_checksum(&record).unwrap();

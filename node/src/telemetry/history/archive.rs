@@ -5,54 +5,56 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{History, Series, TOTALS_FIELDS, TimeSpan, TrafficTotals};
+use super::{History, Series, TOTALS_FIELD_COUNT, TimeSpan, TrafficTotals};
 use crate::os::clock::Timestamp;
 
-/// For each [`TimeSpan`], the totals of the intervals that had traffic, by start time in seconds since 1970. Totals are
-/// arrays, because field names would make a month of history too large for one report.
+/// A copy of a node's traffic history. For each [`TimeSpan`], it maps the start of an interval (in seconds since 1970)
+/// to the traffic in that interval. Intervals without traffic are omitted. The totals are stored as arrays, because
+/// with field names a month of history would not fit into one report between nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TrafficArchive([BTreeMap<u64, [u64; TOTALS_FIELDS]>; 3]);
+pub struct TrafficArchive([BTreeMap<u64, [u64; TOTALS_FIELD_COUNT]>; 3]);
 
 impl History {
-    /// Returns an archive of the history intervals whose totals can have changed since the time `since`.
+    /// Returns a copy of the intervals of the traffic history whose totals can have changed since the time `since`.
     pub fn archive(&self, since: Timestamp) -> TrafficArchive {
         TrafficArchive(self.rings.each_ref().map(|ring| {
             let first = since.unix_seconds() / ring.step * ring.step;
-            let intervals = ring.within(first..=u64::MAX).filter(|(_, sums)| **sums != TrafficTotals::default());
-            intervals.map(|(start, sums)| (start, sums.to_numbers())).collect()
+            let intervals =
+                ring.intervals_starting_within(first..=u64::MAX).filter(|(_, sums)| **sums != TrafficTotals::default());
+            intervals.map(|(start, sums)| (start, sums.to_field_array())).collect()
         }))
     }
 }
 
 impl TrafficArchive {
-    /// Merges an update from the same node. Drops the intervals that are outside their time span at `now`, which bounds
-    /// the size of the archive even if the node's clock is wrong.
+    /// Merges newer traffic history from the same node into this archive. Intervals that are too old or lie in the
+    /// future at `now` are dropped, so the archive's size is bounded even if that node's clock is wrong.
     pub fn merge(&mut self, update: Self, now: Timestamp) {
         for ((span, intervals), update) in TimeSpan::ALL.into_iter().zip(&mut self.0).zip(update.0) {
             for (start, numbers) in update {
                 let known = intervals.entry(start).or_default();
                 *known = std::array::from_fn(|i| known[i].max(numbers[i]));
             }
-            let ((step, len), now) = (span.dimensions(), now.unix_seconds());
+            let ((step, len), now) = (span.interval_seconds_and_count(), now.unix_seconds());
             // Allow a few intervals in the future, because clocks differ slightly.
             let current = now.saturating_sub(step * len as u64)..=now + 6 * step;
             intervals.retain(|start, _| start.is_multiple_of(step) && current.contains(start));
         }
     }
 
-    /// Returns the rates in the same intervals as [`History::series`].
+    /// Returns the archived node's transfer rates, for the same intervals as [`History::series`].
     pub fn series(&self, span: TimeSpan, now: Timestamp) -> Series {
-        let (step, len) = span.dimensions();
+        let (step, len) = span.interval_seconds_and_count();
         let first = (now.unix_seconds() / step).saturating_sub(len as u64 - 1) * step;
         let totals = |i: usize| self.0[span as usize].get(&(first + i as u64 * step)).copied();
-        let totals: Vec<_> = (0..len).map(|i| totals(i).map(TrafficTotals::from_numbers)).collect();
+        let totals: Vec<_> = (0..len).map(|i| totals(i).map(TrafficTotals::from_field_array)).collect();
         Series::from_totals(first, step, &totals, now)
     }
 
     /// Returns the totals of each hour that had traffic.
     pub fn hourly_totals(&self) -> impl Iterator<Item = (Timestamp, TrafficTotals)> {
         let hours = self.0[TimeSpan::Month as usize].iter();
-        hours.map(|(start, numbers)| (Timestamp(start.saturating_mul(1000)), TrafficTotals::from_numbers(*numbers)))
+        hours.map(|(start, numbers)| (Timestamp(start.saturating_mul(1000)), TrafficTotals::from_field_array(*numbers)))
     }
 }
 

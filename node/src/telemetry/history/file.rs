@@ -9,27 +9,29 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
 use super::ring::Slot;
-use super::{History, TOTALS_FIELDS, TrafficTotals};
+use super::{History, TOTALS_FIELD_COUNT, TrafficTotals};
 
-/// The number of file records that hold the all-time totals. They are written alternately, so one is always intact.
-const TOTALS_RECORDS: usize = 2;
+/// The number of records in the history file that hold the all-time totals. The records are written alternately, so a
+/// crash during a write leaves one of them intact.
+const ALL_TIME_TOTALS_RECORD_COUNT: usize = 2;
 
-/// The size of a record in bytes. A record consists of a start time, the sums and a checksum.
-const RECORD_BYTES: usize = LAYOUT.record_bytes();
+/// The size in bytes of one record in the history file. A record consists of a start time, the traffic totals and a
+/// checksum.
+const RECORD_BYTES: usize = CURRENT_RECORD_FORMAT.record_bytes();
 
-/// A version of the record format. The name is part of every checksum, so that a record of one version cannot be
-/// mistaken for another.
-struct Layout {
+/// A version of the history file's record format. The version's name is included in every record's checksum, so a
+/// record of one version cannot be mistaken for a record of another.
+struct RecordFormat {
     name: &'static str,
     sums: usize,
 }
 
-const LAYOUT: Layout = Layout { name: "imirror history 2", sums: TOTALS_FIELDS };
+const CURRENT_RECORD_FORMAT: RecordFormat = RecordFormat { name: "imirror history 2", sums: TOTALS_FIELD_COUNT };
 
 /// The previous record format, which lacks the final `bytes_saved` field.
-const PREVIOUS_LAYOUT: Layout = Layout { name: "imirror history 1", sums: TOTALS_FIELDS - 1 };
+const PREVIOUS_RECORD_FORMAT: RecordFormat = RecordFormat { name: "imirror history 1", sums: TOTALS_FIELD_COUNT - 1 };
 
-impl Layout {
+impl RecordFormat {
     const fn record_bytes(&self) -> usize {
         8 + self.sums * 8 + 8
     }
@@ -39,8 +41,8 @@ impl Layout {
 #[derive(Debug)]
 pub struct HistoryFile {
     file: std::fs::File,
-    /// A sequence number for the all-time totals. It selects which of their two records is written next, and identifies
-    /// the newer record when the file is read.
+    /// The sequence number of the last write of the all-time totals. The file has two records for these totals. The
+    /// number selects the record to overwrite next, and identifies the newer record when the file is read.
     turn: u64,
 }
 
@@ -59,9 +61,9 @@ impl HistoryFile {
         let (turn, history) = match (bytes.is_empty(), std::fs::File::open(earlier)) {
             (true, Ok(earlier)) => {
                 earlier.take(file_size(&History::default()) as u64).read_to_end(&mut bytes)?;
-                decode_history(&bytes, &PREVIOUS_LAYOUT)
+                decode_history(&bytes, &PREVIOUS_RECORD_FORMAT)
             }
-            _ => decode_history(&bytes, &LAYOUT),
+            _ => decode_history(&bytes, &CURRENT_RECORD_FORMAT),
         };
         Ok((Self { file, turn }, history))
     }
@@ -70,7 +72,7 @@ impl HistoryFile {
     /// acceptable.
     pub fn write(&mut self, changes: HistoryChanges) -> io::Result<()> {
         self.turn += 1;
-        let place = (self.turn % TOTALS_RECORDS as u64) as usize;
+        let place = (self.turn % ALL_TIME_TOTALS_RECORD_COUNT as u64) as usize;
         self.file.write_all_at(&encode_record(self.turn, &changes.total), (place * RECORD_BYTES) as u64)?;
         for (place, slot) in changes.slots {
             self.file.write_all_at(&encode_record(slot.start, &slot.sums), (place * RECORD_BYTES) as u64)?;
@@ -87,13 +89,14 @@ pub struct HistoryChanges {
 }
 
 impl History {
-    /// Returns the changes since the last call.
+    /// Returns the all-time totals and the intervals that have changed since the previous call, for writing to the
+    /// history file.
     pub fn take_changes(&mut self) -> HistoryChanges {
-        let mut first = TOTALS_RECORDS;
+        let mut first = ALL_TIME_TOTALS_RECORD_COUNT;
         let mut slots = Vec::new();
         for ring in &mut self.rings {
             let len = ring.len();
-            slots.extend(ring.take_unwritten().map(|(place, slot)| (first + place, slot)));
+            slots.extend(ring.take_unwritten_slots().map(|(place, slot)| (first + place, slot)));
             first += len;
         }
         HistoryChanges { total: self.total, slots }
@@ -101,20 +104,21 @@ impl History {
 }
 
 fn file_size(history: &History) -> usize {
-    (TOTALS_RECORDS + history.rings.iter().map(super::Ring::len).sum::<usize>()) * RECORD_BYTES
+    (ALL_TIME_TOTALS_RECORD_COUNT + history.rings.iter().map(super::Ring::len).sum::<usize>()) * RECORD_BYTES
 }
 
-/// Decodes the intact records of a file. Returns the sequence number of the newer totals, and the history.
-fn decode_history(bytes: &[u8], layout: &Layout) -> (u64, History) {
+/// Decodes the intact records of a history file. Returns the sequence number of the most recently written all-time
+/// totals, and the history.
+fn decode_history(bytes: &[u8], layout: &RecordFormat) -> (u64, History) {
     let mut history = History::default();
     let mut records = bytes.chunks(layout.record_bytes()).map(|bytes| decode_record(bytes, layout));
-    let totals = records.by_ref().take(TOTALS_RECORDS).flatten();
+    let totals = records.by_ref().take(ALL_TIME_TOTALS_RECORD_COUNT).flatten();
     let (turn, total) = totals.max_by_key(|(turn, _)| *turn).unwrap_or_default();
     history.total = total;
     for ring in &mut history.rings {
         for place in 0..ring.len() {
             if let Some(Some((start, sums))) = records.next() {
-                ring.restore(place, start, sums, layout.name != LAYOUT.name);
+                ring.restore(place, start, sums, layout.name != CURRENT_RECORD_FORMAT.name);
             }
         }
     }
@@ -123,27 +127,27 @@ fn decode_history(bytes: &[u8], layout: &Layout) -> (u64, History) {
 
 fn encode_record(start: u64, sums: &TrafficTotals) -> [u8; RECORD_BYTES] {
     let mut record = [0; RECORD_BYTES];
-    let numbers = std::iter::once(start).chain(sums.to_numbers());
+    let numbers = std::iter::once(start).chain(sums.to_field_array());
     for (field, number) in record.chunks_mut(8).zip(numbers) {
         field.copy_from_slice(&number.to_le_bytes());
     }
-    let check = checksum(&record[..RECORD_BYTES - 8], &LAYOUT);
+    let check = checksum(&record[..RECORD_BYTES - 8], &CURRENT_RECORD_FORMAT);
     record[RECORD_BYTES - 8..].copy_from_slice(&check);
     record
 }
 
-fn decode_record(bytes: &[u8], layout: &Layout) -> Option<(u64, TrafficTotals)> {
+fn decode_record(bytes: &[u8], layout: &RecordFormat) -> Option<(u64, TrafficTotals)> {
     let (fields, sum) = bytes.split_at_checked(layout.record_bytes() - 8)?;
     if sum != checksum(fields, layout) {
         return None;
     }
     let mut numbers = fields.chunks_exact(8).map(|field| field.try_into().map_or(0, u64::from_le_bytes));
     let start = numbers.next()?;
-    let sums = TrafficTotals::from_numbers(std::array::from_fn(|_| numbers.next().unwrap_or(0)));
-    Some((start, if layout.sums == TOTALS_FIELDS { sums } else { sums.with_savings() }))
+    let sums = TrafficTotals::from_field_array(std::array::from_fn(|_| numbers.next().unwrap_or(0)));
+    Some((start, if layout.sums == TOTALS_FIELD_COUNT { sums } else { sums.with_estimated_bytes_saved() }))
 }
 
-fn checksum(fields: &[u8], layout: &Layout) -> [u8; 8] {
+fn checksum(fields: &[u8], layout: &RecordFormat) -> [u8; 8] {
     let mut hasher = blake3::Hasher::new();
     hasher.update(layout.name.as_bytes()).update(fields);
     let mut sum = [0; 8];
@@ -229,13 +233,13 @@ mod tests {
         for hour in 0..5 {
             history.record(Timestamp(day.0 + hour * 3_600_000), example_totals(hour * 7));
         }
-        let (whole, now) = (bytes_of(&mut history), Timestamp(day.0 + 5 * 3_600_000));
-        assert_eq!(decode_history(&whole, &LAYOUT).1.hourly_totals(now, 9).len(), 5);
+        let (whole, now) = (history_file_bytes(&mut history), Timestamp(day.0 + 5 * 3_600_000));
+        assert_eq!(decode_history(&whole, &CURRENT_RECORD_FORMAT).1.hourly_totals(now, 9).len(), 5);
         let (mut seen_without, mut seen_older) = (0, 0);
         for torn in 0..whole.len() / RECORD_BYTES {
             let mut bytes = whole.clone();
             bytes[torn * RECORD_BYTES + 9] ^= 1;
-            let (_, read) = decode_history(&bytes, &LAYOUT);
+            let (_, read) = decode_history(&bytes, &CURRENT_RECORD_FORMAT);
             seen_without += usize::from(read.hourly_totals(now, 9).len() == 4);
             seen_older += usize::from(read.total() != history.total());
             assert!(read.hourly_totals(now, 9).len() >= 4);
@@ -243,12 +247,12 @@ mod tests {
         assert_eq!((seen_without, seen_older), (5, 1), "damage loses one record, or the newer totals");
         // Decoding a truncated file must not panic.
         for len in [0, 1, RECORD_BYTES - 1, RECORD_BYTES, RECORD_BYTES + 50, whole.len() - 1] {
-            decode_history(&whole[..len], &LAYOUT);
+            decode_history(&whole[..len], &CURRENT_RECORD_FORMAT);
         }
     }
 
     /// Returns the contents that the history file would have after its first write.
-    fn bytes_of(history: &mut History) -> Vec<u8> {
+    fn history_file_bytes(history: &mut History) -> Vec<u8> {
         let mut bytes = vec![0; file_size(history)];
         let changes = history.take_changes();
         bytes[RECORD_BYTES..2 * RECORD_BYTES].copy_from_slice(&encode_record(1, &changes.total));

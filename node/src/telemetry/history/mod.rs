@@ -40,12 +40,12 @@ pub struct TrafficTotals {
     pub bytes_saved: u64,
 }
 
-/// The minimum number of bytes from upstream between two samples for the uplink to count as busy. Less traffic consists
-/// of small responses, which leave the uplink idle for most of that time.
-const BUSY_MIN: u64 = 16 << 10;
+/// The minimum number of bytes that must arrive from upstream between two samples for that time to count towards the
+/// measured uplink speed. Smaller amounts come from small responses, which leave the uplink idle most of the time.
+const UPLINK_BUSY_BYTES_MIN: u64 = 16 << 10;
 
 /// The number of fields in [`TrafficTotals`].
-const TOTALS_FIELDS: usize = 12;
+const TOTALS_FIELD_COUNT: usize = 12;
 
 /// The time range and resolution of a series.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,8 +75,8 @@ pub struct Series {
 impl Series {
     /// Converts the totals of consecutive intervals to rates. The last interval contains `now`.
     fn from_totals(start: u64, step: u64, totals: &[Option<TrafficTotals>], now: Timestamp) -> Self {
-        // The last interval is incomplete, so divide by its elapsed time. Use at least two seconds, because one sample
-        // covers about that long.
+        // The last interval is still in progress, so divide its bytes by the time elapsed so far. Use at least two
+        // seconds, because the counters are sampled about every two seconds.
         let elapsed = (now.unix_seconds() % step).clamp(2, step);
         let seconds = |i: usize| if i + 1 == totals.len() { elapsed } else { step };
         let rates = |pick: fn(&TrafficTotals) -> u64| {
@@ -140,7 +140,7 @@ impl TimeSpan {
     }
 
     /// Returns the length of an interval in seconds, and the number of intervals.
-    const fn dimensions(self) -> (u64, usize) {
+    const fn interval_seconds_and_count(self) -> (u64, usize) {
         match self {
             Self::Hour => (10, 360),
             Self::Days => (300, 576),
@@ -152,7 +152,7 @@ impl TimeSpan {
 impl Default for History {
     fn default() -> Self {
         Self {
-            rings: TimeSpan::ALL.map(|span| Ring::new(span.dimensions())),
+            rings: TimeSpan::ALL.map(|span| Ring::new(span.interval_seconds_and_count())),
             total: TrafficTotals::default(),
             last: None,
         }
@@ -166,10 +166,11 @@ impl History {
     /// that contains `now`.
     pub fn record(&mut self, now: Timestamp, counters: TrafficTotals) {
         let (before, known) = self.last.unwrap_or((now, TrafficTotals::default()));
-        // When two callers sample concurrently, the one with the older counter values can arrive second.
+        // When two callers sample the counters concurrently, the older values can arrive last. Never let a counter
+        // decrease.
         let counters = counters.max(&known);
         let mut new = counters.since(&known);
-        if new.bytes_from_upstream >= BUSY_MIN {
+        if new.bytes_from_upstream >= UPLINK_BUSY_BYTES_MIN {
             new.upstream_busy_ms = u64::try_from(now.since(before).as_millis()).unwrap_or(u64::MAX);
         }
         self.last = Some((now, counters));
@@ -184,27 +185,29 @@ impl History {
         self.total
     }
 
-    /// Raises the all-time totals to at least `total`, which holds the values that other nodes have saved for this
-    /// node.
-    pub fn raise_to(&mut self, total: &TrafficTotals) {
+    /// Raises each all-time total to at least its value in `total`. Other nodes keep a copy of this node's totals, and
+    /// that copy restores the totals if the history file was lost.
+    pub fn raise_totals_to(&mut self, total: &TrafficTotals) {
         self.total = self.total.max(total);
     }
 
     /// Returns the traffic between `since` and `now`, to a precision of 5 minutes. Only the last two days are covered.
     pub fn since(&self, since: Timestamp, now: Timestamp) -> TrafficTotals {
         let range = since.unix_seconds()..=now.unix_seconds();
-        self.ring(TimeSpan::Days).within(range).fold(TrafficTotals::default(), |sum, (_, sums)| sum.plus(sums))
+        self.ring(TimeSpan::Days)
+            .intervals_starting_within(range)
+            .fold(TrafficTotals::default(), |sum, (_, sums)| sum.plus(sums))
     }
 
     /// Returns the rates for the last hour, two days or month, ending with the interval that contains `now`.
     pub fn series(&self, span: TimeSpan, now: Timestamp) -> Series {
         let ring = self.ring(span);
-        let (start, sums) = ring.last(now.unix_seconds());
+        let (start, sums) = ring.intervals_until(now.unix_seconds());
         Series::from_totals(start, ring.step, &sums, now)
     }
 
     /// Returns only the last two intervals of [`History::series`].
-    pub fn recent(&self, span: TimeSpan, now: Timestamp) -> Series {
+    pub fn latest_two_intervals(&self, span: TimeSpan, now: Timestamp) -> Series {
         let mut series = self.series(span, now);
         let left_out = series.memory.len().saturating_sub(2);
         series.start += series.step * left_out as u64;
@@ -221,8 +224,10 @@ impl History {
             now.earlier_by(Duration::from_secs(3600) * u32::try_from(hours.saturating_sub(1)).unwrap_or(u32::MAX));
         let from = first.unix_seconds() / 3600 * 3600;
         let ring = self.ring(TimeSpan::Month);
-        let mut found: Vec<_> =
-            ring.within(from..=now.unix_seconds()).map(|(at, s)| (Timestamp(at * 1000), *s)).collect();
+        let mut found: Vec<_> = ring
+            .intervals_starting_within(from..=now.unix_seconds())
+            .map(|(at, s)| (Timestamp(at * 1000), *s))
+            .collect();
         found.sort_by_key(|(at, _)| std::cmp::Reverse(*at));
         found
     }
@@ -235,7 +240,7 @@ impl History {
 impl TrafficTotals {
     /// Fills in a missing `bytes_saved` the way older versions computed it: bytes sent to clients minus bytes received
     /// from upstream.
-    fn with_savings(self) -> Self {
+    fn with_estimated_bytes_saved(self) -> Self {
         let saved = self.bytes_to_clients.saturating_sub(self.bytes_from_upstream);
         Self { bytes_saved: if self.bytes_saved == 0 { saved } else { self.bytes_saved }, ..self }
     }
@@ -275,12 +280,12 @@ impl TrafficTotals {
     }
 
     fn combine(&self, other: &Self, each: fn(u64, u64) -> u64) -> Self {
-        let (a, b) = (self.to_numbers(), other.to_numbers());
-        Self::from_numbers(std::array::from_fn(|i| each(a[i], b[i])))
+        let (a, b) = (self.to_field_array(), other.to_field_array());
+        Self::from_field_array(std::array::from_fn(|i| each(a[i], b[i])))
     }
 
     /// Returns the fields in declaration order, which is also their order in the history file.
-    fn to_numbers(self) -> [u64; TOTALS_FIELDS] {
+    fn to_field_array(self) -> [u64; TOTALS_FIELD_COUNT] {
         let s = self;
         [
             s.bytes_from_memory,
@@ -298,7 +303,7 @@ impl TrafficTotals {
         ]
     }
 
-    fn from_numbers(n: [u64; TOTALS_FIELDS]) -> Self {
+    fn from_field_array(n: [u64; TOTALS_FIELD_COUNT]) -> Self {
         Self {
             bytes_from_memory: n[0],
             bytes_from_disk: n[1],

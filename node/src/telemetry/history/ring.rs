@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 
 use super::TrafficTotals;
 
-/// A ring buffer for one resolution. All times are in seconds since 1970.
+/// A ring buffer of traffic totals for time intervals of equal length. All times are in seconds since 1970.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Ring {
     /// The length of each interval, in seconds.
@@ -19,7 +19,7 @@ pub(super) struct Slot {
     /// The start time of the interval, or 0 if the slot has never been used.
     pub(super) start: u64,
     pub(super) sums: TrafficTotals,
-    /// Whether the slot has changed since it was last written to the file.
+    /// Whether the slot has changed since it was last written to the history file.
     unwritten: bool,
 }
 
@@ -45,7 +45,10 @@ impl Ring {
     }
 
     /// Returns the intervals that start within `times`, in no particular order.
-    pub(super) fn within(&self, times: RangeInclusive<u64>) -> impl Iterator<Item = (u64, &TrafficTotals)> {
+    pub(super) fn intervals_starting_within(
+        &self,
+        times: RangeInclusive<u64>,
+    ) -> impl Iterator<Item = (u64, &TrafficTotals)> {
         self.slots
             .iter()
             .filter(move |slot| slot.start > 0 && times.contains(&slot.start))
@@ -54,7 +57,7 @@ impl Ring {
 
     /// Returns the start time of the oldest interval, and the totals of all intervals up to the one that contains
     /// `now`.
-    pub(super) fn last(&self, now: u64) -> (u64, Vec<Option<TrafficTotals>>) {
+    pub(super) fn intervals_until(&self, now: u64) -> (u64, Vec<Option<TrafficTotals>>) {
         let end = now - now % self.step;
         let first = end.saturating_sub(self.step * (self.slots.len() as u64 - 1));
         let starts = (0..self.slots.len() as u64).map(|i| first + i * self.step);
@@ -63,9 +66,9 @@ impl Ring {
         (first, sums.collect())
     }
 
-    /// Restores an interval that was read from disk. Set `elsewhere` if the interval came from another file and must be
-    /// written again. The interval is ignored if it does not belong in slot `place`, for example after the ring was
-    /// resized.
+    /// Restores an interval that was read from disk. Set `elsewhere` if the interval came from a history file of the
+    /// previous format, so that it is written to the current file. The interval is ignored if its start time does not
+    /// map to the slot `place`, for example because the number of slots has changed.
     pub(super) fn restore(&mut self, place: usize, start: u64, sums: TrafficTotals, elsewhere: bool) {
         if start > 0 && start.is_multiple_of(self.step) && place < self.slots.len() && self.slot_index(start) == place {
             self.slots[place] = Slot { start, sums, unwritten: elsewhere };
@@ -73,7 +76,7 @@ impl Ring {
     }
 
     /// Returns the slots that have changed since the previous call, with their indexes.
-    pub(super) fn take_unwritten(&mut self) -> impl Iterator<Item = (usize, Slot)> {
+    pub(super) fn take_unwritten_slots(&mut self) -> impl Iterator<Item = (usize, Slot)> {
         self.slots
             .iter_mut()
             .enumerate()

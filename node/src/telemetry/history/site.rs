@@ -14,12 +14,13 @@ use super::TrafficTotals;
 use crate::os::clock::Timestamp;
 use crate::telemetry::status::PersistentTotals;
 
-/// The maximum number of nodes in the table. It protects against a peer that reports invented nodes.
-const NODES_MAX: usize = 1024;
+/// The maximum number of nodes whose traffic totals are kept. The limit protects against a peer that reports totals for
+/// nonexistent nodes.
+const TRACKED_NODES_MAX: usize = 1024;
 
-/// Two nodes' daily totals belong to the same day if their midnights are less than this far apart. Nodes can be in
-/// different time zones.
-const SAME_DAY: Duration = Duration::from_secs(12 * 3600);
+/// Two nodes' daily totals count as the same day if the nodes' local midnights are less than this far apart. The
+/// tolerance is needed because nodes can be in different time zones.
+const SAME_DAY_TOLERANCE: Duration = Duration::from_secs(12 * 3600);
 
 /// Traffic totals by node ID.
 pub type TotalsByNode = BTreeMap<String, PersistentTotals>;
@@ -30,8 +31,9 @@ pub type TotalsByNode = BTreeMap<String, PersistentTotals>;
 pub struct SiteHistory {
     site: String,
     own: String,
-    /// This node's totals when its identity last changed, as happens when a machine is cloned. The site already counts
-    /// this traffic under the former ID.
+    /// This node's traffic totals at the time when its node ID last changed, as happens when a machine is cloned. The
+    /// site already counts that traffic under the former ID, so it is subtracted from the totals that this node
+    /// reports.
     before: PersistentTotals,
     nodes: TotalsByNode,
 }
@@ -39,7 +41,7 @@ pub struct SiteHistory {
 impl PersistentTotals {
     /// Returns whether `today` covers the day that began at `midnight`.
     pub fn is_for_day(&self, midnight: Timestamp) -> bool {
-        self.midnight.since(midnight).max(midnight.since(self.midnight)) < SAME_DAY
+        self.midnight.since(midnight).max(midnight.since(self.midnight)) < SAME_DAY_TOLERANCE
     }
 
     /// Merges two snapshots of the same node's totals, keeping the more recent values.
@@ -60,9 +62,9 @@ impl PersistentTotals {
 }
 
 impl SiteHistory {
-    /// Resumes from the table that an earlier run saved. `counted` holds this node's totals so far. The table is
-    /// discarded if the node now belongs to a different site.
-    pub fn resumed(mut self, site: String, own: String, counted: &PersistentTotals) -> Self {
+    /// Continues from the per-node traffic totals that were saved before the last restart. `counted` holds this node's
+    /// own totals so far. The saved totals are discarded if the node now belongs to a different site.
+    pub fn resume_after_restart(mut self, site: String, own: String, counted: &PersistentTotals) -> Self {
         if self.site != site {
             return Self { site, own, ..Self::default() };
         }
@@ -75,38 +77,40 @@ impl SiteHistory {
         self
     }
 
-    /// Returns the totals to report to peers, which are `counted` minus the traffic under a former identity.
-    pub fn own_totals(&self, counted: &PersistentTotals) -> PersistentTotals {
+    /// Returns this node's traffic totals as they are reported to peers: `counted` minus the traffic that was counted
+    /// under a former node ID.
+    pub fn own_totals_to_report(&self, counted: &PersistentTotals) -> PersistentTotals {
         counted.since(&self.before)
     }
 
-    /// Updates this node's own entry from its current totals.
-    pub fn record_own(&mut self, counted: &PersistentTotals, now: Timestamp) {
-        let (node, own) = (self.own.clone(), self.own_totals(counted));
+    /// Updates this node's entry in the table of per-node traffic totals.
+    pub fn record_own_totals(&mut self, counted: &PersistentTotals, now: Timestamp) {
+        let (node, own) = (self.own.clone(), self.own_totals_to_report(counted));
         self.merge(&node, own, now);
     }
 
-    /// Returns a lower bound for this node's totals, based on the values that peers have saved for it. The bound
-    /// restores the totals if the node's own history file is lost or outdated.
-    pub fn own_total(&self) -> TrafficTotals {
+    /// Returns this node's all-time traffic totals according to the copy that the site keeps. The node restores its
+    /// totals from this copy if its own history file is lost or outdated.
+    pub fn own_total_known_to_site(&self) -> TrafficTotals {
         self.nodes.get(&self.own).map_or_else(TrafficTotals::default, |known| known.total.plus(&self.before.total))
     }
 
-    /// Merges the totals of `node` into the table, whether that node or another node reported them.
+    /// Merges reported traffic totals into the entry for `node`. The report can come from that node or from any other.
     pub fn merge(&mut self, node: &str, reported: PersistentTotals, now: Timestamp) {
-        if !self.nodes.contains_key(node) && self.nodes.len() >= NODES_MAX {
+        if !self.nodes.contains_key(node) && self.nodes.len() >= TRACKED_NODES_MAX {
             return;
         }
-        let reported = reported.with_missing_fields(now);
-        // Ignore daily totals from a clock that is ahead, because they would take precedence over all later days.
-        let is_ahead = reported.midnight > now && reported.midnight.since(now) > SAME_DAY;
+        let reported = reported.with_missing_fields_filled_in(now);
+        // Ignore the daily totals of a node whose clock is in the future. The later day wins in a merge, so those
+        // totals would hide the node's real daily totals even after its clock is corrected.
+        let is_ahead = reported.midnight > now && reported.midnight.since(now) > SAME_DAY_TOLERANCE;
         let reported =
             if is_ahead { PersistentTotals { total: reported.total, ..PersistentTotals::default() } } else { reported };
         self.nodes.entry(node.to_owned()).or_default().merge(&reported);
     }
 
     /// Returns the totals of all known nodes, to be sent to peers.
-    pub fn counts(&self) -> &TotalsByNode {
+    pub fn totals_by_node(&self) -> &TotalsByNode {
         &self.nodes
     }
 
@@ -123,12 +127,12 @@ impl SiteHistory {
 
 impl PersistentTotals {
     /// Fills in `midnight` and `bytes_saved`, which older versions do not report.
-    fn with_missing_fields(self, now: Timestamp) -> Self {
+    fn with_missing_fields_filled_in(self, now: Timestamp) -> Self {
         if self.midnight != Timestamp::default() {
             return self;
         }
-        let [today, total] = [self.today, self.total].map(TrafficTotals::with_savings);
-        Self { today, total, midnight: now.midnight() }
+        let [today, total] = [self.today, self.total].map(TrafficTotals::with_estimated_bytes_saved);
+        Self { today, total, midnight: now.start_of_local_day() }
     }
 }
 
@@ -159,18 +163,19 @@ mod tests {
     impl Node {
         fn start(&mut self, now: Timestamp) {
             (self.counted, self.known) = self.on_disk.clone();
-            self.known = std::mem::take(&mut self.known).resumed("site".into(), self.id.clone(), &self.counted);
+            self.known =
+                std::mem::take(&mut self.known).resume_after_restart("site".into(), self.id.clone(), &self.counted);
             self.is_up = true;
             self.tick(now);
         }
 
         fn tick(&mut self, now: Timestamp) {
-            let midnight = now.midnight();
+            let midnight = now.start_of_local_day();
             if self.counted.midnight != midnight {
                 self.counted = PersistentTotals { midnight, today: TrafficTotals::default(), ..self.counted };
             }
-            self.counted.total = self.counted.total.max(&self.known.own_total());
-            self.known.record_own(&self.counted, now);
+            self.counted.total = self.counted.total.max(&self.known.own_total_known_to_site());
+            self.known.record_own_totals(&self.counted, now);
         }
 
         fn receive_counts(&mut self, counts: &TotalsByNode, now: Timestamp) {
@@ -189,7 +194,7 @@ mod tests {
         Serve(usize, u32),
         /// Somebody opens the node's web UI, which makes the node query all of its peers.
         Look(usize),
-        /// Two nodes exchange their tables.
+        /// Two nodes exchange their tables of per-node traffic totals.
         Meet(usize, usize),
         Kill(usize),
         /// The node shuts down cleanly, after sending its totals to its peers.
@@ -220,9 +225,9 @@ mod tests {
 
     fn exchange(nodes: &mut [Node], a: usize, b: usize, now: Timestamp) {
         if a != b && nodes[a].is_up && nodes[b].is_up {
-            let counts = nodes[a].known.counts().clone();
+            let counts = nodes[a].known.totals_by_node().clone();
             nodes[b].receive_counts(&counts, now);
-            let counts = nodes[b].known.counts().clone();
+            let counts = nodes[b].known.totals_by_node().clone();
             nodes[a].receive_counts(&counts, now);
         }
     }
@@ -245,7 +250,7 @@ mod tests {
                     }
                     Step::Look(i) if nodes[i].is_up => {
                         (0..4).for_each(|other| exchange(&mut nodes, i, other, now));
-                        let sum = nodes[i].known.site_totals(now.midnight());
+                        let sum = nodes[i].known.site_totals(now.start_of_local_day());
                         prop_assert!(sum.total.bytes_saved <= served && sum.today.bytes_saved <= sum.total.bytes_saved);
                         prop_assert!(sum.total.bytes_saved >= nodes[i].seen, "{} after {}", sum.total.bytes_saved, nodes[i].seen);
                         nodes[i].seen = sum.total.bytes_saved;
@@ -280,7 +285,7 @@ mod tests {
             for _ in 0..2 {
                 (0..4).for_each(|a| (0..4).for_each(|b| exchange(&mut nodes, a, b, now)));
             }
-            let sums: Vec<PersistentTotals> = nodes.iter().map(|node| node.known.site_totals(now.midnight())).collect();
+            let sums: Vec<PersistentTotals> = nodes.iter().map(|node| node.known.site_totals(now.start_of_local_day())).collect();
             prop_assert!(sums.iter().all(|sum| *sum == sums[0]), "{sums:?}");
             prop_assert!(sums[0].total.bytes_saved <= served && (has_lost || sums[0].total.bytes_saved == served));
         }
@@ -288,7 +293,8 @@ mod tests {
 
     #[test]
     fn daily_totals_tolerate_time_zones_and_wrong_clocks() {
-        let mut known = SiteHistory::default().resumed("site".into(), "a".into(), &PersistentTotals::default());
+        let mut known =
+            SiteHistory::default().resume_after_restart("site".into(), "a".into(), &PersistentTotals::default());
         let midnight = Timestamp(START.0 + HOUR_MILLIS / 2);
         let kept = |hours: i64, bytes: u64| PersistentTotals {
             midnight: Timestamp(midnight.0.wrapping_add_signed(hours * HOUR_MILLIS as i64)),
@@ -307,16 +313,20 @@ mod tests {
     }
 
     #[test]
-    fn changing_site_resets_the_table_and_old_reports_are_accepted() {
-        let mut known = SiteHistory::default().resumed("site".into(), "a".into(), &PersistentTotals::default());
+    fn totals_are_reset_in_a_new_site_and_reports_of_older_versions_are_accepted() {
+        let mut known =
+            SiteHistory::default().resume_after_restart("site".into(), "a".into(), &PersistentTotals::default());
         let sums = TrafficTotals { bytes_to_clients: 30, bytes_from_upstream: 10, ..TrafficTotals::default() };
         known.merge("b", PersistentTotals { today: sums, total: sums, midnight: Timestamp(0) }, START);
-        let sum = known.site_totals(START.midnight());
+        let sum = known.site_totals(START.start_of_local_day());
         assert_eq!((sum.today.bytes_saved, sum.total.bytes_saved), (20, 20));
         let again: SiteHistory = serde_json::from_str(&serde_json::to_string(&known).unwrap()).unwrap();
-        assert_eq!(again.clone().resumed("site".into(), "a".into(), &PersistentTotals::default()), known);
-        assert_eq!(again.resumed("other".into(), "a".into(), &PersistentTotals::default()).counts().len(), 0);
-        (0..2 * NODES_MAX).for_each(|i| known.merge(&i.to_string(), PersistentTotals::default(), START));
-        assert_eq!(known.counts().len(), NODES_MAX);
+        assert_eq!(again.clone().resume_after_restart("site".into(), "a".into(), &PersistentTotals::default()), known);
+        assert_eq!(
+            again.resume_after_restart("other".into(), "a".into(), &PersistentTotals::default()).totals_by_node().len(),
+            0
+        );
+        (0..2 * TRACKED_NODES_MAX).for_each(|i| known.merge(&i.to_string(), PersistentTotals::default(), START));
+        assert_eq!(known.totals_by_node().len(), TRACKED_NODES_MAX);
     }
 }

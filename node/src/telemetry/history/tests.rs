@@ -45,10 +45,10 @@ fn gaps_and_expired_intervals_have_no_rate() {
     history.record(Timestamp(NOON + 30_000), upstream(80));
     let series = history.series(TimeSpan::Hour, Timestamp(NOON + 30_000));
     assert_eq!(series.upstream[356..], [Some(5), None, None, Some(15)], "30 bytes in the two seconds before");
-    let recent = history.recent(TimeSpan::Hour, Timestamp(NOON + 30_000));
+    let recent = history.latest_two_intervals(TimeSpan::Hour, Timestamp(NOON + 30_000));
     assert_eq!((recent.start, recent.upstream), (NOON / 1000 + 20, vec![None, Some(15)]));
     assert_eq!(series.upstream[355], None, "no data before the first sample");
-    // An hour later the query maps to the same slots, whose contents have now expired.
+    // An hour later, the ring buffer uses the same slots again. Their old contents must not be reported.
     let later = history.series(TimeSpan::Hour, Timestamp(NOON + 30_000 + 3_600_000));
     assert!(later.upstream.iter().all(Option::is_none));
 }

@@ -44,7 +44,7 @@ pub struct ListQuery {
 impl ListQuery {
     pub const DEFAULT_LIMIT: usize = 100;
 
-    /// The highest `limit`. That many files fit into one report between nodes.
+    /// The maximum number of files in a listing. This many files fit into one report between nodes.
     pub const LIMIT_MAX: usize = 1000;
 }
 
@@ -82,8 +82,8 @@ pub struct CachedFile {
 }
 
 impl FileListing {
-    /// Returns sentences that explain what the result leaves out.
-    pub fn omissions(&self) -> Vec<String> {
+    /// Returns sentences that tell the user which files are missing from the listing, and why.
+    pub fn describe_omitted_files(&self) -> Vec<String> {
         let mut sentences = Vec::new();
         if self.total > self.files.len() as u64 || !self.is_total_exact {
             let bound = if self.is_total_exact { "" } else { "at least " };

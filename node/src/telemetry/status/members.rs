@@ -1,5 +1,4 @@
-//! What the status reports about the nodes of the site beyond their cache and load: their place in the network, and
-//! the nodes that are down.
+//! Status details about the nodes of the site: their versions, zones and link speeds, and which nodes are down.
 
 use std::time::Duration;
 
@@ -30,13 +29,13 @@ pub struct MemberDetails {
     /// The best measured rate from the node's zone to the zone of the reporting node, in bytes per second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub link_rate: Option<u64>,
-    /// Whether the zone of the reporting node downloads through this node's zone.
+    /// Whether this node is in the parent zone, through which the zone of the reporting node downloads from upstream.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_parent: bool,
 }
 
 impl MemberDetails {
-    pub fn version_or_older(&self) -> &str {
+    pub fn version_label(&self) -> &str {
         self.version.as_deref().unwrap_or("older")
     }
 
@@ -55,7 +54,7 @@ impl MemberDetails {
 pub enum DownState {
     /// The node announced its shutdown.
     Stopped,
-    /// The node disappeared without an announcement that this node knows of.
+    /// The node disappeared, and the reporting node has received no shutdown announcement from it.
     Missing,
 }
 

@@ -35,13 +35,13 @@ pub struct Lookup {
     pub popularity: Option<f64>,
 }
 
-/// The expected checksum of a file according to repository metadata, and the generation that it comes from.
+/// The expected checksum of a file according to repository metadata, and the version of the metadata that lists it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedChecksum {
     /// The URL of the top-level metadata. It is empty if the metadata no longer lists the file.
     pub root: String,
-    /// The generation that lists the file: `current` or `earlier`. The value `superseded` means that the repository has
-    /// replaced the file.
+    /// Which version of the repository's metadata lists the file: `current` or `earlier`. The value `superseded` means
+    /// that the repository has replaced the file.
     pub generation: String,
     /// The expected digest, as `ALGORITHM:HEX`.
     pub digest: Option<String>,

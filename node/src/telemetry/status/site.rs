@@ -59,7 +59,7 @@ impl From<Status> for Clients {
 }
 
 /// The maximum number of downloads, repositories or refused clients in each list of a `Report`.
-const REPORTED_MAX: usize = 100;
+const REPORT_LIST_ENTRIES_MAX: usize = 100;
 
 /// The maximum number of upstream servers in a table that covers several runs or nodes.
 const SUMMED_SERVERS_MAX: usize = 200;
@@ -99,9 +99,9 @@ impl Report {
             recent_requests,
             ..
         } = status;
-        downloads.truncate(REPORTED_MAX);
-        repos.truncate(REPORTED_MAX);
-        refused.truncate(REPORTED_MAX);
+        downloads.truncate(REPORT_LIST_ENTRIES_MAX);
+        repos.truncate(REPORT_LIST_ENTRIES_MAX);
+        refused.truncate(REPORT_LIST_ENTRIES_MAX);
         Self {
             downloads,
             history,
@@ -120,7 +120,7 @@ impl Report {
 
 impl Site {
     /// Returns the number of nodes that respond, including those that are being drained.
-    pub fn running_nodes(&self) -> usize {
+    pub fn running_node_count(&self) -> usize {
         self.nodes.iter().filter(|node| matches!(node.state.as_str(), "alive" | "draining")).count()
     }
 
@@ -129,9 +129,10 @@ impl Site {
         self.nodes.first().map_or("", |node| &node.details.zone)
     }
 
-    /// Returns one message for each other site that has been discovered on this network. If this site is in use, the
-    /// message never advises joining the other site, because this site would lose its token and its history.
-    pub fn other_sites(&self) -> Vec<String> {
+    /// Returns one message for each other site that has been discovered on this network. If this node's site is already
+    /// in use, the message advises adding the other nodes to it. Joining the other site instead would discard this
+    /// site's token and traffic history.
+    pub fn other_site_messages(&self) -> Vec<String> {
         let mut sites: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for neighbour in &self.neighbours {
             sites.entry(&neighbour.site).or_default().push(&neighbour.name);
@@ -176,13 +177,13 @@ impl Status {
         all
     }
 
-    /// Returns all repositories, starting with this node's. If several nodes know a repository, the entry with the
-    /// newest generation is used.
+    /// Returns the repositories that any node knows, starting with this node's. If several nodes know a repository, the
+    /// entry with the newest metadata is used.
     pub fn site_repos(&self) -> Vec<&Repo> {
         let mut all: Vec<&Repo> = self.repos.iter().collect();
         for repo in self.reports().flat_map(|(_, report)| &report.repos) {
             match all.iter_mut().find(|known| known.name == repo.name) {
-                Some(known) if known.published() < repo.published() => *known = repo,
+                Some(known) if known.newest_publication_time() < repo.newest_publication_time() => *known = repo,
                 Some(_) => {}
                 None => all.push(repo),
             }
@@ -217,7 +218,7 @@ impl Status {
     }
 
     /// Returns the refused clients, each with the name of the node that refused it.
-    pub fn site_refused(&self) -> Vec<(&str, &RefusedClient)> {
+    pub fn site_refused_clients(&self) -> Vec<(&str, &RefusedClient)> {
         let own = self.refused.iter().map(|refused| (self.node.name.as_str(), refused));
         own.chain(self.reports().flat_map(|(name, it)| it.refused.iter().map(move |refused| (name, refused)))).collect()
     }
@@ -243,7 +244,7 @@ impl Status {
     }
 
     /// Returns the latest requests to all nodes, each with the name of its node, newest first.
-    pub fn site_requests(&self) -> Vec<(&str, &RecentRequest)> {
+    pub fn site_recent_requests(&self) -> Vec<(&str, &RecentRequest)> {
         let own = self.recent_requests.iter().map(|request| (self.node.name.as_str(), request));
         let others =
             self.reports().flat_map(|(name, it)| it.recent_requests.iter().map(move |request| (name, request)));
@@ -252,16 +253,16 @@ impl Status {
         all
     }
 
-    /// Returns every entry for a client, whichever node reported it.
+    /// Returns mutable references to the client statistics of all nodes. A client appears once for each node it used.
     pub fn clients_mut(&mut self) -> impl Iterator<Item = &mut Client> {
         let reports = self.site.nodes.iter_mut().filter_map(|node| node.report.as_mut());
         let absent = self.site.clients_of_absent_nodes.iter_mut().map(|it| &mut it.client);
         self.clients.iter_mut().chain(reports.flat_map(|report| &mut report.clients)).chain(absent)
     }
 
-    /// Raises the copy count of each popular package to the highest count that a peer reports. Only a node that has
-    /// served a package knows which file's copies to count.
-    pub fn merge_reported_copies(&mut self) {
+    /// Raises the number of cached copies of each popular package to the highest number that a peer reports. This
+    /// node's own number can be too low, because only a node that has served a package knows which file to count.
+    pub fn merge_copy_counts_from_peers(&mut self) {
         let reports = self.site.nodes.iter().filter_map(|node| node.report.as_ref());
         for reported in reports.flat_map(|report| &report.popular) {
             if let Some(package) = self.popular.iter_mut().find(|package| package.name == reported.name) {

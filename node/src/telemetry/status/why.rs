@@ -8,7 +8,7 @@ use crate::os::clock::Timestamp;
 use crate::telemetry::Outcome;
 
 /// The maximum number of requests to display for a file. The same limit applies to log events.
-const LINES_MAX: usize = 5;
+const SHOWN_ENTRIES_PER_FILE_MAX: usize = 5;
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Explanation {
@@ -66,7 +66,7 @@ impl Explanation {
     /// Removes the details that only an administrator may see. Client addresses are removed, because the packages that
     /// a machine installs are private. Partial matches that are neither cached nor listed in metadata are removed,
     /// because they may be private packages.
-    pub fn for_public(mut self) -> Self {
+    pub fn without_private_details(mut self) -> Self {
         let is_public = |file: &Lookup| file.stored.is_some() || file.copies_elsewhere > 0 || file.said.is_some();
         self.found.retain(|found| !self.is_partial || is_public(&found.now));
         self.found.iter_mut().flat_map(|found| &mut found.requests).for_each(|request| request.client.clear());
@@ -94,7 +94,7 @@ impl Request {
 impl ExplainedFile {
     /// Describes the file as pairs of a label and a line of text. Continuation lines have an empty label. `ago` formats
     /// timestamps and `bytes` formats sizes.
-    pub fn lines(
+    pub fn labelled_lines(
         &self,
         ago: impl Fn(Timestamp) -> String,
         bytes: impl Fn(u64) -> String,
@@ -124,15 +124,15 @@ impl ExplainedFile {
             let from = request.from.as_deref().unwrap_or("upstream");
             lines.push(("came from", format!("{from} {}{}", ago(request.at), for_client(request))));
         }
-        for (i, request) in self.requests.iter().take(LINES_MAX).enumerate() {
+        for (i, request) in self.requests.iter().take(SHOWN_ENTRIES_PER_FILE_MAX).enumerate() {
             let how = request.description();
             let name = if i == 0 { "requested" } else { "" };
             lines.push((name, format!("{}{}: {how}", ago(request.at), for_client(request))));
         }
-        if self.requests.len() > LINES_MAX {
-            lines.push(("", format!("and {} earlier requests", self.requests.len() - LINES_MAX)));
+        if self.requests.len() > SHOWN_ENTRIES_PER_FILE_MAX {
+            lines.push(("", format!("and {} earlier requests", self.requests.len() - SHOWN_ENTRIES_PER_FILE_MAX)));
         }
-        for (i, reason) in self.reasons.iter().take(LINES_MAX).enumerate() {
+        for (i, reason) in self.reasons.iter().take(SHOWN_ENTRIES_PER_FILE_MAX).enumerate() {
             lines.push((if i == 0 { "log" } else { "" }, format!("{}: {}", ago(reason.at), reason.why)));
         }
         lines.push(("next time", self.now.would.clone()));

@@ -4,10 +4,10 @@ use super::*;
 
 /// Returns a client whose successive DNS lookups yield `responses`, and a counter of those lookups.
 fn client_with_resolver(clock: &Clock, responses: &[&[&str]]) -> (Upstreams, Arc<AtomicUsize>) {
-    resolving_and_trusting(clock, responses, TlsClient::default())
+    client_with_resolver_and_tls(clock, responses, TlsClient::default())
 }
 
-fn resolving_and_trusting(clock: &Clock, responses: &[&[&str]], tls: TlsClient) -> (Upstreams, Arc<AtomicUsize>) {
+fn client_with_resolver_and_tls(clock: &Clock, responses: &[&[&str]], tls: TlsClient) -> (Upstreams, Arc<AtomicUsize>) {
     let responses: Vec<Vec<IpAddr>> =
         responses.iter().map(|response| response.iter().map(|a| a.parse().unwrap()).collect()).collect();
     let count = Arc::new(AtomicUsize::new(0));
@@ -16,7 +16,7 @@ fn resolving_and_trusting(clock: &Clock, responses: &[&[&str]], tls: TlsClient) 
     let allow = ["127.0.0.1/32", "127.0.0.3/32", "::1/128"]
         .map(|net| AllowedDestination { net: net.parse().unwrap(), port: None });
     let config = config::Upstream { allow: allow.into(), ..config(None) };
-    let resolver = HostResolver::with_system(system, clock.clone());
+    let resolver = HostResolver::with_lookup_function(system, clock.clone());
     (
         Upstreams::from_parts(&config, ListenAddress { port: 1, addresses: Vec::new() }, resolver, tls, clock.clone()),
         count,
@@ -46,7 +46,8 @@ async fn stalled_tls_handshake_falls_back_to_another_address() {
     let port = origin.address.port();
     let _silent = std::net::TcpListener::bind(("127.0.0.3", port)).unwrap();
     let responses: [&[&str]; 1] = [&["127.0.0.3", "127.0.0.1"]];
-    let (client, _) = resolving_and_trusting(&Clock::manual(Timestamp(0)), &responses, TlsClient::trusting(roots));
+    let (client, _) =
+        client_with_resolver_and_tls(&Clock::manual(Timestamp(0)), &responses, TlsClient::trusting(roots));
     let url = Url::parse(&format!("https://mirror.example.org:{port}/")).unwrap();
     assert_eq!(client.fetch(get(url.clone())).await.unwrap().via, Hop::Direct(origin.address));
     assert!(client.outage_fault(&url).is_none());
@@ -92,7 +93,7 @@ async fn forbidden_destinations_are_never_dialled() {
         assert!(client.open_tunnel(url.host(), port, &HeaderMap::new(), TIMEOUT.connect).await.is_err());
         assert!(client.outage_fault(&url).is_none());
     }
-    // This node itself stays forbidden even where the address is permitted.
+    // The node's own listening port stays forbidden even if `[upstream] allow` permits its IP address.
     let own = ListenAddress { port, addresses: Vec::new() };
     let itself = Upstreams::new(&config(None), own, Clock::system());
     assert_eq!(itself.send(get(origin.url("/"))).await.err().unwrap().label(), "destination-forbidden");
@@ -152,7 +153,7 @@ async fn dns_rebinding_to_forbidden_address_is_blocked() {
 }
 
 #[test]
-fn proxy_addresses_of_own_family_are_preferred() {
+fn proxy_addresses_in_same_ip_family_as_node_are_tried_first() {
     let addresses = ["[2001:db8::4]:3129", "192.0.2.4:3129", "[2001:db8::5]:3129"].map(|it| it.parse().unwrap());
     for (own, first) in [(Some("192.0.2.1"), 1), (Some("2001:db8::1"), 0), (None, 0)] {
         let mut sorted = addresses;

@@ -177,7 +177,7 @@ async fn hundreds_of_package_requests_share_a_few_connections() {
     });
     futures_util::future::join_all(fetched.collect::<Vec<_>>()).await;
     assert_eq!(origin.requests().len(), 400);
-    assert!((1..=host_limit::CONNECTIONS_MAX).contains(&origin.accepted()), "{}", origin.accepted());
+    assert!((1..=host_limit::CONNECTIONS_PER_HOST_MAX).contains(&origin.accepted()), "{}", origin.accepted());
 }
 
 #[tokio::test]
@@ -210,7 +210,7 @@ async fn trickling_body_does_not_time_out() {
 }
 
 /// A body that a test sends piece by piece.
-fn piecewise() -> (mpsc::Sender<Result<&'static str, &'static str>>, RequestBody) {
+fn body_from_channel() -> (mpsc::Sender<Result<&'static str, &'static str>>, RequestBody) {
     let (pieces, receiver) = mpsc::channel(1);
     let stream = futures_util::stream::unfold(receiver, |mut receiver: mpsc::Receiver<_>| async move {
         let piece: Result<&'static str, &'static str> = receiver.recv().await?;
@@ -222,7 +222,7 @@ fn piecewise() -> (mpsc::Sender<Result<&'static str, &'static str>>, RequestBody
 #[tokio::test(start_paused = true)]
 async fn progressing_upload_extends_response_timeout() {
     let origin = Origin::start(vec![vec![Say(OK_RESPONSE)]]).await;
-    let (pieces, body) = piecewise();
+    let (pieces, body) = body_from_channel();
     let request = Request { method: Method::PUT, body: Some(body), ..get(origin.url("/")) };
     let sending = client();
     let sent = tasks::spawn("send", async move { sending.send(request).await });
@@ -241,14 +241,14 @@ async fn progressing_upload_extends_response_timeout() {
 async fn upload_keeps_length_and_interruption_is_blamed_on_client() {
     let origin = Origin::start(vec![vec![Say(OK_RESPONSE)], vec![Hang]]).await;
     let client = client();
-    let (pieces, body) = piecewise();
+    let (pieces, body) = body_from_channel();
     let mut request = Request { method: Method::POST, body: Some(body), ..get(origin.url("/")) };
     request.headers.insert(CONTENT_LENGTH, "3".parse().unwrap());
     pieces.send(Ok("one")).await.unwrap();
     drop(pieces);
     assert!(client.send(request).await.is_ok());
     assert!(origin.requests()[0].ends_with("\r\n\r\none"));
-    let (pieces, body) = piecewise();
+    let (pieces, body) = body_from_channel();
     pieces.send(Err("the client left")).await.unwrap();
     let request = Request { method: Method::POST, body: Some(body), ..get(origin.url("/")) };
     let fault = client.send(request).await.err().unwrap();

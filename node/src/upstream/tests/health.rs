@@ -93,7 +93,8 @@ async fn reachability_is_rechecked_after_record_expires() {
     for (passed, last_tried) in [(0, 0), (9, 0), (1, 10)] {
         clock.advance(minutes(passed));
         assert!(client.is_reachable(&origin.url("/")).await);
-        // `is_reachable` can return before the response arrives, so wait for the record.
+        // `is_reachable` can return before the response arrives, so wait until the host's health record has been
+        // updated.
         let host = (FailureScope::Host, origin.address.to_string());
         while client.0.records.get(&host).is_none_or(|record| record.since != Timestamp(0) + minutes(last_tried)) {
             tokio::task::yield_now().await;

@@ -66,7 +66,7 @@ impl Origin {
                 count.fetch_add(1, Ordering::SeqCst);
                 tasks::spawn("connection", play_script(stream, script, log.clone(), close.clone()));
             }
-            // Further connections were not expected: they are counted and left waiting.
+            // The test did not expect any further connections. Count them, and keep them open without responding.
             let mut surplus = Vec::new();
             while let Ok((stream, _)) = listener.accept().await {
                 count.fetch_add(1, Ordering::SeqCst);

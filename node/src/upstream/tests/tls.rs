@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test]
-async fn tls_is_verified_and_its_connections_are_kept() {
+async fn verified_tls_connection_is_reused() {
     let (tls, roots) = identity("127.0.0.1", (2000, 2100));
     let origin = Origin::start(vec![vec![tls, Say(OK_RESPONSE), Say(OK_RESPONSE)]]).await;
     let client = client_trusting(&config(None), roots);

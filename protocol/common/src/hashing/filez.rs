@@ -13,16 +13,16 @@ use sha2::{Digest, Sha256};
 use crate::layout::gvariant_offset_width;
 
 /// Maximum header size in bytes. This allows for as many extended attributes as a file system accepts.
-const HEADER_MAX: usize = 256 * 1024;
+const HEADER_BYTES_MAX: usize = 256 * 1024;
 
 /// The size in bytes of the header length and the padding after it.
-const PRELUDE_LEN: usize = 8;
+const HEADER_PREFIX_BYTES: usize = 8;
 
 /// The size in bytes of the header's content length field, which the checksum excludes.
 const SIZE_FIELD_LEN: usize = 8;
 
 /// The position of the file mode in the hashed part of the header, after the owner and group.
-const MODE_FIELD: std::ops::Range<usize> = 8..12;
+const MODE_FIELD_RANGE: std::ops::Range<usize> = 8..12;
 
 /// The size of the decompression buffer, in bytes.
 const UNPACK_BUFFER_BYTES: usize = 32 * 1024;
@@ -54,7 +54,7 @@ impl FilezHasher {
                     Some(rest) => rest,
                     None => return self.is_broken = true,
                 },
-                None => self.read_head(bytes),
+                None => self.consume_header_bytes(bytes),
             };
         }
     }
@@ -67,32 +67,35 @@ impl FilezHasher {
     }
 
     /// Consumes the bytes that belong to the header and returns the remainder.
-    fn read_head<'b>(&mut self, bytes: &'b [u8]) -> &'b [u8] {
+    fn consume_header_bytes<'b>(&mut self, bytes: &'b [u8]) -> &'b [u8] {
         let length = |head: &[u8]| {
             let bytes: [u8; 4] = head.get(..4)?.try_into().ok()?;
-            Some(PRELUDE_LEN.saturating_add(usize::try_from(u32::from_be_bytes(bytes)).ok()?))
+            Some(HEADER_PREFIX_BYTES.saturating_add(usize::try_from(u32::from_be_bytes(bytes)).ok()?))
         };
-        let wanted =
-            if self.head.len() < PRELUDE_LEN { PRELUDE_LEN } else { length(&self.head).unwrap_or(PRELUDE_LEN) };
-        if wanted > HEADER_MAX {
+        let wanted = if self.head.len() < HEADER_PREFIX_BYTES {
+            HEADER_PREFIX_BYTES
+        } else {
+            length(&self.head).unwrap_or(HEADER_PREFIX_BYTES)
+        };
+        if wanted > HEADER_BYTES_MAX {
             self.is_broken = true;
             return bytes;
         }
         let (head, rest) = bytes.split_at(bytes.len().min(wanted - self.head.len()));
         self.head.extend_from_slice(head);
-        if self.head.len() > PRELUDE_LEN && length(&self.head) == Some(self.head.len()) {
-            match self.begin_content() {
+        if self.head.len() > HEADER_PREFIX_BYTES && length(&self.head) == Some(self.head.len()) {
+            match self.hash_header_and_create_decoder() {
                 Some(content) => self.content = Some(content),
                 None => self.is_broken = true,
             }
-        } else if length(&self.head) == Some(PRELUDE_LEN) {
+        } else if length(&self.head) == Some(HEADER_PREFIX_BYTES) {
             self.is_broken = true;
         }
         rest
     }
 
-    fn begin_content(&mut self) -> Option<ContentDecoder> {
-        let (prelude, header) = self.head.split_at(PRELUDE_LEN);
+    fn hash_header_and_create_decoder(&mut self) -> Option<ContentDecoder> {
+        let (prelude, header) = self.head.split_at(HEADER_PREFIX_BYTES);
         let (size, named) = header.split_at_checked(SIZE_FIELD_LEN)?;
         let (fields, offset) = named.split_at_checked(named.len().checked_sub(gvariant_offset_width(header.len()))?)?;
         let mut bytes = [0; 4];
@@ -105,7 +108,7 @@ impl FilezHasher {
         self.sha256.update(fields);
         self.sha256.update(&offset.to_le_bytes()[..offset_len]);
         let left = u64::from_be_bytes(size.try_into().ok()?);
-        let mode = u32::from_be_bytes(fields.get(MODE_FIELD)?.try_into().ok()?);
+        let mode = u32::from_be_bytes(fields.get(MODE_FIELD_RANGE)?.try_into().ok()?);
         let is_file = mode & 0o170_000 == 0o100_000;
         Some(ContentDecoder { inflate: Decompress::new(false), remaining: left, is_file, has_ended: false })
     }
@@ -144,7 +147,7 @@ mod tests {
     use std::io::Write;
 
     /// Feeds `filez` to the hasher in chunks of `piece` bytes and returns the checksum in hexadecimal.
-    fn object_name(filez: &[u8], piece: usize) -> Option<String> {
+    fn checksum_in_hex(filez: &[u8], piece: usize) -> Option<String> {
         let mut unpacked = FilezHasher::default();
         filez.chunks(piece).for_each(|bytes| unpacked.update(bytes));
         Some(unpacked.finish()?.iter().map(|byte| format!("{byte:02x}")).collect())
@@ -164,10 +167,10 @@ mod tests {
 
     #[test]
     fn checksum_is_independent_of_compression_and_chunking() {
-        let expected = object_name(&hello_object(9), usize::MAX);
+        let expected = checksum_in_hex(&hello_object(9), usize::MAX);
         assert_eq!(expected.as_deref(), Some(HELLO_DIGEST));
         for (level, piece) in [(0, 1), (0, 7), (1, 100), (6, 26), (9, 1)] {
-            assert_eq!(object_name(&hello_object(level), piece), expected, "{level} {piece}");
+            assert_eq!(checksum_in_hex(&hello_object(level), piece), expected, "{level} {piece}");
         }
     }
 
@@ -177,15 +180,15 @@ mod tests {
     fn truncated_or_corrupt_object_does_not_verify() {
         let whole = hello_object(1);
         for cut in [0, 3, 8, 20, 34, whole.len() / 2, whole.len() - 1] {
-            assert_eq!(object_name(&whole[..cut], 10), None, "{cut} bytes");
+            assert_eq!(checksum_in_hex(&whole[..cut], 10), None, "{cut} bytes");
         }
-        assert_eq!(object_name(&[&whole[..], b"x"].concat(), 10), None, "trailing bytes are invalid");
-        assert_eq!(object_name(b"<!doctype html><html><body>Please log in</body></html>", 10), None);
-        assert_eq!(object_name(&[0; 100], 10), None);
+        assert_eq!(checksum_in_hex(&[&whole[..], b"x"].concat(), 10), None, "trailing bytes are invalid");
+        assert_eq!(checksum_in_hex(b"<!doctype html><html><body>Please log in</body></html>", 10), None);
+        assert_eq!(checksum_in_hex(&[0; 100], 10), None);
         let is_noticed = |at: &usize| {
             let mut damaged = whole.clone();
             damaged[*at] ^= 1;
-            object_name(&damaged, 100).as_deref() != Some(HELLO_DIGEST)
+            checksum_in_hex(&damaged, 100).as_deref() != Some(HELLO_DIGEST)
         };
         // Only the first 48 bytes are tested. Changing a later back-reference distance can produce the same content.
         let missed: Vec<_> = (0..48).filter(|at| !is_noticed(at)).collect();
@@ -195,8 +198,8 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(0_u8..=255, 0..300), length in 0_u8..64) {
-            object_name(&bytes, 17);
-            object_name(&[&[0, 0, 0, length, 0, 0, 0, 0][..], &bytes].concat(), 17);
+            checksum_in_hex(&bytes, 17);
+            checksum_in_hex(&[&[0, 0, 0, length, 0, 0, 0, 0][..], &bytes].concat(), 17);
         }
     }
 }

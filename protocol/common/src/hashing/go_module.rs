@@ -12,11 +12,11 @@ use ring::digest::{Context, SHA256};
 
 use crate::digest::{Algorithm, Digest};
 
-/// Go's limit on the total size of a module's files. It also bounds the work for an archive that unpacks to more.
-const MAX_UNPACKED_BYTES: u64 = 500 * 1024 * 1024;
+/// Go's limit on the total size of a module's files. The limit also bounds the CPU time that a ZIP bomb can take.
+const UNPACKED_MODULE_BYTES_MAX: u64 = 500 * 1024 * 1024;
 
 /// The limit on the total length of the file names, which are kept in memory.
-const MAX_NAME_BYTES: usize = 8 * 1024 * 1024;
+const TOTAL_FILE_NAME_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 const UNPACK_BUFFER_BYTES: usize = 32 * 1024;
 
@@ -29,7 +29,7 @@ const METHOD_STORED: u64 = 0;
 const METHOD_DEFLATED: u64 = 8;
 
 /// The flag that announces a data descriptor, which has the file's checksum and sizes, after its content.
-const HAS_DESCRIPTOR: u64 = 8;
+const DATA_DESCRIPTOR_FLAG: u64 = 8;
 
 /// A streaming hasher for module archives.
 #[derive(Default)]
@@ -42,7 +42,7 @@ pub(super) struct GoModuleHasher {
     files: Vec<ArchivedFile>,
     name_bytes: usize,
     unpacked_bytes: u64,
-    /// The number of files that the central directory has confirmed, and the offset at which that directory starts.
+    /// The number of files whose entry in the ZIP central directory has been read and matches the local header.
     confirmed: usize,
     directory_start: Option<u64>,
 }
@@ -64,12 +64,12 @@ struct ArchivedFile {
     offset: u64,
     method: u64,
     has_descriptor: bool,
-    totals: FileTotals,
+    totals: CrcAndSizes,
     sha256: [u8; 32],
 }
 
 /// The CRC-32, the compressed size and the uncompressed size, which every kind of ZIP record has in this order.
-type FileTotals = [u64; 3];
+type CrcAndSizes = [u64; 3];
 
 struct FileDecoder {
     /// The file being read. Its CRC-32 and sizes are those of the local header until the content has been read.
@@ -110,14 +110,14 @@ impl GoModuleHasher {
         self.state = match state {
             State::Content(decoder) => self.read_content(decoder, bytes)?,
             State::Record | State::Descriptor => {
-                let missing = record_length(&self.record)? - self.record.len();
+                let missing = zip_record_length(&self.record)? - self.record.len();
                 self.record.extend_from_slice(bytes.split_off(..missing.min(bytes.len()))?);
-                if self.record.len() < record_length(&self.record)? {
+                if self.record.len() < zip_record_length(&self.record)? {
                     state
                 } else {
                     let record = std::mem::take(&mut self.record);
                     let offset = self.position + (before - bytes.len()) as u64 - record.len() as u64;
-                    self.read_record(&record, offset, matches!(state, State::Descriptor))?
+                    self.parse_zip_record(&record, offset, matches!(state, State::Descriptor))?
                 }
             }
             State::Complete | State::Broken => return None,
@@ -126,27 +126,31 @@ impl GoModuleHasher {
         Some(())
     }
 
-    fn read_record(&mut self, record: &[u8], offset: u64, expects_descriptor: bool) -> Option<State> {
+    fn parse_zip_record(&mut self, record: &[u8], offset: u64, expects_descriptor: bool) -> Option<State> {
         match (record.get(..4)?, expects_descriptor) {
-            (DATA_DESCRIPTOR, true) => (self.files.last()?.totals == totals_at(record, 4)?).then_some(State::Record),
+            (DATA_DESCRIPTOR, true) => {
+                (self.files.last()?.totals == read_crc_and_sizes(record, 4)?).then_some(State::Record)
+            }
             (LOCAL_HEADER, false) if self.directory_start.is_none() => self.begin_file(record, offset),
             (CENTRAL_HEADER, false) => {
                 self.directory_start.get_or_insert(offset);
                 let file = self.files.get(self.confirmed)?;
                 self.confirmed += 1;
-                let is_same = record.get(46..46 + length_at(record, 28)?)? == file.name
-                    && (number_at(record, 8, 2)? & HAS_DESCRIPTOR != 0) == file.has_descriptor
-                    && (number_at(record, 10, 2)?, number_at(record, 42, 4)?) == (file.method, file.offset)
-                    && totals_at(record, 16)? == file.totals;
+                let is_same = record.get(46..46 + read_length_field(record, 28)?)? == file.name
+                    && (read_little_endian(record, 8, 2)? & DATA_DESCRIPTOR_FLAG != 0) == file.has_descriptor
+                    && (read_little_endian(record, 10, 2)?, read_little_endian(record, 42, 4)?)
+                        == (file.method, file.offset)
+                    && read_crc_and_sizes(record, 16)? == file.totals;
                 is_same.then_some(State::Record)
             }
             (END_OF_DIRECTORY, false) => {
                 let start = self.directory_start?;
                 let is_same = self.confirmed == self.files.len()
-                    && number_at(record, 4, 4)? == 0
-                    && [length_at(record, 8)?, length_at(record, 10)?] == [self.confirmed; 2]
-                    && (number_at(record, 12, 4)?, number_at(record, 16, 4)?) == (offset - start, start)
-                    && length_at(record, 20)? == 0;
+                    && read_little_endian(record, 4, 4)? == 0
+                    && [read_length_field(record, 8)?, read_length_field(record, 10)?] == [self.confirmed; 2]
+                    && (read_little_endian(record, 12, 4)?, read_little_endian(record, 16, 4)?)
+                        == (offset - start, start)
+                    && read_length_field(record, 20)? == 0;
                 is_same.then_some(State::Complete)
             }
             _ => None,
@@ -154,19 +158,29 @@ impl GoModuleHasher {
     }
 
     fn begin_file(&mut self, header: &[u8], offset: u64) -> Option<State> {
-        let name = header.get(30..30 + length_at(header, 26)?)?.to_vec();
+        let name = header.get(30..30 + read_length_field(header, 26)?)?.to_vec();
         self.name_bytes += name.len();
-        if name.contains(&b'\n') || self.name_bytes > MAX_NAME_BYTES || self.files.len() >= usize::from(u16::MAX) {
+        if name.contains(&b'\n')
+            || self.name_bytes > TOTAL_FILE_NAME_BYTES_MAX
+            || self.files.len() >= usize::from(u16::MAX)
+        {
             return None;
         }
-        let (has_descriptor, method) = (number_at(header, 6, 2)? & HAS_DESCRIPTOR != 0, number_at(header, 8, 2)?);
+        let (has_descriptor, method) =
+            (read_little_endian(header, 6, 2)? & DATA_DESCRIPTOR_FLAG != 0, read_little_endian(header, 8, 2)?);
         let inflate = match method {
             METHOD_DEFLATED => Some(Decompress::new(false)),
             METHOD_STORED => None,
             _ => return None,
         };
-        let file =
-            ArchivedFile { name, offset, method, has_descriptor, totals: totals_at(header, 14)?, sha256: [0; 32] };
+        let file = ArchivedFile {
+            name,
+            offset,
+            method,
+            has_descriptor,
+            totals: read_crc_and_sizes(header, 14)?,
+            sha256: [0; 32],
+        };
         let decoder =
             FileDecoder { file, inflate, compressed_bytes: 0, crc: Crc::new(), sha256: Context::new(&SHA256) };
         Some(State::Content(Box::new(decoder)))
@@ -191,7 +205,7 @@ impl GoModuleHasher {
         };
         self.unpacked_bytes += unpacked.len() as u64;
         let is_stuck = consumed == 0 && unpacked.is_empty() && !has_ended;
-        if is_stuck || self.unpacked_bytes.max(self.position) > MAX_UNPACKED_BYTES {
+        if is_stuck || self.unpacked_bytes.max(self.position) > UNPACKED_MODULE_BYTES_MAX {
             return None;
         }
         decoder.compressed_bytes += consumed as u64;
@@ -212,9 +226,9 @@ impl GoModuleHasher {
     }
 }
 
-/// Returns the length of the record that starts with `start`, as far as these bytes show it. Returns `None` if the
-/// signature is unknown.
-fn record_length(start: &[u8]) -> Option<usize> {
+/// Returns the length of the ZIP record that begins with the bytes `start`. The result is a lower bound until `start`
+/// includes all length fields. Returns `None` if the record's signature is unknown.
+fn zip_record_length(start: &[u8]) -> Option<usize> {
     let (fixed, length_fields): (usize, &[usize]) = match start.get(..4) {
         None => return Some(4),
         Some(LOCAL_HEADER) => (30, &[26, 28]),
@@ -223,20 +237,24 @@ fn record_length(start: &[u8]) -> Option<usize> {
         Some(END_OF_DIRECTORY) => (22, &[]),
         Some(_) => return None,
     };
-    Some(fixed + length_fields.iter().filter_map(|at| length_at(start, *at)).sum::<usize>())
+    Some(fixed + length_fields.iter().filter_map(|at| read_length_field(start, *at)).sum::<usize>())
 }
 
 /// Reads a little-endian number of `width` bytes.
-fn number_at(record: &[u8], at: usize, width: usize) -> Option<u64> {
+fn read_little_endian(record: &[u8], at: usize, width: usize) -> Option<u64> {
     Some(record.get(at..at + width)?.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte)))
 }
 
-fn length_at(record: &[u8], at: usize) -> Option<usize> {
-    usize::try_from(number_at(record, at, 2)?).ok()
+fn read_length_field(record: &[u8], at: usize) -> Option<usize> {
+    usize::try_from(read_little_endian(record, at, 2)?).ok()
 }
 
-fn totals_at(record: &[u8], at: usize) -> Option<FileTotals> {
-    Some([number_at(record, at, 4)?, number_at(record, at + 4, 4)?, number_at(record, at + 8, 4)?])
+fn read_crc_and_sizes(record: &[u8], at: usize) -> Option<CrcAndSizes> {
+    Some([
+        read_little_endian(record, at, 4)?,
+        read_little_endian(record, at + 4, 4)?,
+        read_little_endian(record, at + 8, 4)?,
+    ])
 }
 
 #[cfg(test)]
@@ -296,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_archive_never_verifies_with_other_files() {
+    fn damaged_archive_matches_the_digest_only_if_its_files_are_unchanged() {
         let archive = write_files(ZipWriter::new_stream(Vec::new()), Deflated).into_inner();
         let expected = reference_digest(&archive);
         for at in 0..archive.len() {
@@ -313,7 +331,7 @@ mod tests {
     #[test]
     fn archive_that_unpacks_beyond_the_limit_has_no_digest() {
         let archive = write_files(ZipWriter::new_stream(Vec::new()), Deflated).into_inner();
-        let mut hasher = GoModuleHasher { unpacked_bytes: MAX_UNPACKED_BYTES - 5, ..GoModuleHasher::default() };
+        let mut hasher = GoModuleHasher { unpacked_bytes: UNPACKED_MODULE_BYTES_MAX - 5, ..GoModuleHasher::default() };
         hasher.update(&archive);
         assert!(hasher.files.is_empty() && hasher.finish().is_none());
     }

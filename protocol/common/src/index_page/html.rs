@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
-use super::{Link, PageError, sha256_in};
+use super::{Link, PageError, sha256_in_fragment};
 
 /// Calls `visit` for the `href` of each `<a>` and `<base>` element, in order.
 pub(super) fn visit_links(
@@ -28,9 +28,16 @@ pub(super) fn visit_links(
             && let Some(target) = value(place.clone())
         {
             let is_quoted = matches!(text[place.start - 1], b'"' | b'\'');
-            let encode = if is_quoted { escaped } else { quoted };
-            let metadata_digest = metadata.or(old_metadata).and_then(value).and_then(sha256_in);
-            visit(Link { place, target: unescaped(target.trim()), hash: None, metadata_digest, is_base, encode })?;
+            let encode = if is_quoted { escape_attribute } else { escape_and_quote_attribute };
+            let metadata_digest = metadata.or(old_metadata).and_then(value).and_then(sha256_in_fragment);
+            visit(Link {
+                place,
+                target: unescape_attribute(target.trim()),
+                hash: None,
+                metadata_digest,
+                is_base,
+                encode,
+            })?;
         }
         at = end;
     }
@@ -74,21 +81,21 @@ fn find_attributes<const N: usize>(
 }
 
 /// The HTML character references that occur in links.
-const REFERENCES: [(&str, &str); 6] =
+const CHARACTER_REFERENCES: [(&str, &str); 6] =
     [("&#38;", "&"), ("&#x27;", "'"), ("&#39;", "'"), ("&quot;", "\""), ("&#43;", "+"), ("&amp;", "&")];
 
-fn unescaped(value: &str) -> Cow<'_, str> {
+fn unescape_attribute(value: &str) -> Cow<'_, str> {
     if !value.contains('&') {
         return value.into();
     }
     let replace = |text: String, (reference, character): &(&str, &str)| text.replace(reference, character);
-    REFERENCES.iter().fold(value.to_owned(), replace).into()
+    CHARACTER_REFERENCES.iter().fold(value.to_owned(), replace).into()
 }
 
-fn escaped(link: &str) -> String {
+fn escape_attribute(link: &str) -> String {
     link.replace('&', "&amp;").replace('"', "&quot;").replace('\'', "&#39;")
 }
 
-fn quoted(link: &str) -> String {
-    format!("\"{}\"", escaped(link))
+fn escape_and_quote_attribute(link: &str) -> String {
+    format!("\"{}\"", escape_attribute(link))
 }

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use super::{FRAGMENT_ALGORITHMS, Link, MAX_JSON_DEPTH, PageError};
+use super::{FRAGMENT_ALGORITHMS, JSON_DEPTH_MAX, Link, PageError};
 use crate::digest::{Algorithm, Digest};
 
 /// The values read so far from one element of `files`.
@@ -51,7 +51,7 @@ pub(super) fn visit_links(
     while let Some(byte) = text.get(at) {
         at += 1;
         match byte {
-            b'{' | b'[' if keys.len() == MAX_JSON_DEPTH => return Err(PageError::Depth),
+            b'{' | b'[' if keys.len() == JSON_DEPTH_MAX => return Err(PageError::Depth),
             b'{' | b'[' => keys.push(String::new()),
             b'}' | b']' => {
                 if keys_within_file(&keys).len() == 1 {

@@ -16,17 +16,17 @@ use crate::url::Url;
 
 /// Maximum page size in bytes, before and after decompression. This is three times the largest page on the public
 /// index.
-pub const MAX_PAGE_BYTES: usize = 64 * 1024 * 1024;
+pub const INDEX_PAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Maximum length of a rewritten page, in bytes. The same limit applies to the total length of the URLs that are
 /// processed to resolve its links, which bounds the CPU time.
-pub const MAX_OUTPUT_BYTES: usize = 128 * 1024 * 1024;
+pub const REWRITTEN_PAGE_BYTES_MAX: usize = 128 * 1024 * 1024;
 
 /// Maximum number of links on a page.
-const MAX_LINKS: usize = 1_000_000;
+const LINKS_PER_PAGE_MAX: usize = 1_000_000;
 
 /// Maximum nesting of JSON objects and arrays. PEP 691 needs four levels.
-const MAX_JSON_DEPTH: usize = 64;
+const JSON_DEPTH_MAX: usize = 64;
 
 /// The hash algorithms that pip checks in the fragment of a link, the preferred one first.
 const FRAGMENT_ALGORITHMS: [&str; 6] = ["sha256", "sha512", "sha384", "sha224", "sha1", "md5"];
@@ -34,15 +34,15 @@ const FRAGMENT_ALGORITHMS: [&str; 6] = ["sha256", "sha512", "sha384", "sha224", 
 /// The reason why a page cannot be rewritten.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PageError {
-    #[error("a page that cannot be decompressed: {0}")]
+    #[error("an index page that cannot be decompressed: {0}")]
     Compression(String),
-    #[error("the index page exceeds {MAX_PAGE_BYTES} bytes after decompression")]
+    #[error("the index page exceeds {INDEX_PAGE_BYTES_MAX} bytes after decompression")]
     Size,
-    #[error("the index page and its resolved links exceed {MAX_OUTPUT_BYTES} bytes")]
+    #[error("the index page and its resolved links exceed {REWRITTEN_PAGE_BYTES_MAX} bytes")]
     Output,
-    #[error("the index page has more than {MAX_LINKS} links")]
+    #[error("the index page has more than {LINKS_PER_PAGE_MAX} links")]
     Links,
-    #[error("the index page has more than {MAX_JSON_DEPTH} levels of JSON nesting")]
+    #[error("the index page has more than {JSON_DEPTH_MAX} levels of JSON nesting")]
     Depth,
 }
 
@@ -56,21 +56,21 @@ pub struct LinkedFile {
     pub metadata_digest: Option<Digest>,
 }
 
-/// Where a rewritten link leads.
+/// The server at which a rewritten link on an index page points.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LinkRoute {
-    /// To the node or local proxy that serves the page.
+    /// The link points at the node or local proxy that serves the index page.
     Cache,
-    /// To the file's own server.
+    /// The link points at the file's upstream server, and bypasses the cache.
     Direct,
 }
 
-/// Decompresses a gzip page of at most [`MAX_PAGE_BYTES`].
+/// Decompresses a gzip page of at most [`INDEX_PAGE_BYTES_MAX`].
 pub fn decompress_page(compressed: &[u8]) -> Result<Vec<u8>, PageError> {
     let mut text = Vec::new();
-    let read = MultiGzDecoder::new(compressed).take(MAX_PAGE_BYTES as u64 + 1).read_to_end(&mut text);
+    let read = MultiGzDecoder::new(compressed).take(INDEX_PAGE_BYTES_MAX as u64 + 1).read_to_end(&mut text);
     read.map_err(|error| PageError::Compression(error.to_string()))?;
-    if text.len() > MAX_PAGE_BYTES { Err(PageError::Size) } else { Ok(text) }
+    if text.len() > INDEX_PAGE_BYTES_MAX { Err(PageError::Size) } else { Ok(text) }
 }
 
 /// Rewrites the page at `base`, which is JSON (PEP 691) or else HTML (PEP 503). `route` is called once for each file.
@@ -86,10 +86,10 @@ pub fn rewrite_links(
     let mut rewrite = |link: Link<'_>| {
         links += 1;
         processed += base.as_str().len() + link.target.len();
-        if links > MAX_LINKS {
+        if links > LINKS_PER_PAGE_MAX {
             return Err(PageError::Links);
         }
-        if processed.max(output.len()) > MAX_OUTPUT_BYTES {
+        if processed.max(output.len()) > REWRITTEN_PAGE_BYTES_MAX {
             return Err(PageError::Output);
         }
         let (address, fragment) = link.target.split_once('#').unwrap_or((&link.target, ""));
@@ -100,7 +100,7 @@ pub fn rewrite_links(
             base = url.clone();
             LinkRoute::Cache
         } else {
-            let digest = link.hash.as_deref().and_then(sha256_in).or_else(|| sha256_in(&fragment));
+            let digest = link.hash.as_deref().and_then(sha256_in_fragment).or_else(|| sha256_in_fragment(&fragment));
             route(LinkedFile { url: url.clone(), digest, metadata_digest: link.metadata_digest })
         };
         let address = if link_route == LinkRoute::Cache { url.path_on_cache() } else { url.to_string() };
@@ -116,7 +116,7 @@ pub fn rewrite_links(
         html::visit_links(text, &mut rewrite)?;
     }
     output.extend_from_slice(&text[copied..]);
-    if output.len() > MAX_OUTPUT_BYTES { Err(PageError::Output) } else { Ok(output) }
+    if output.len() > REWRITTEN_PAGE_BYTES_MAX { Err(PageError::Output) } else { Ok(output) }
 }
 
 /// A link on a page, with its position and the function that escapes its replacement.
@@ -141,7 +141,7 @@ fn fragment_with_hash(fragment: &str, hash: Option<&str>) -> String {
 }
 
 /// Extracts the `sha256=…` parameter from a URL fragment, which may have other parameters too.
-fn sha256_in(fragment: &str) -> Option<Digest> {
+fn sha256_in_fragment(fragment: &str) -> Option<Digest> {
     Digest::from_hex(Algorithm::Sha256, fragment.split('&').find_map(|part| part.strip_prefix("sha256="))?)
 }
 

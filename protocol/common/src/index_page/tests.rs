@@ -1,9 +1,9 @@
 use super::*;
-use crate::redirect::same_server;
+use crate::redirect::is_same_origin;
 
 const SHA256: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 
-fn page(text: &str) -> (String, Vec<(String, bool)>) {
+fn rewrite_test_page(text: &str) -> (String, Vec<(String, bool)>) {
     let base = Url::parse("https://index.example.org/simple/a/").unwrap();
     let mut digests = Vec::new();
     let page = rewrite_links(text.replace("SHA", SHA256).as_bytes(), &base, |file| {
@@ -31,7 +31,7 @@ fn links_in_unusual_markup_are_rewritten() {
             r#"<base href="/HTTPS///b.example.org/c/"><a href="/HTTPS///b.example.org/c/a.whl">"#,
         ),
     ] {
-        assert_eq!(page(link).0, led_back, "{link}");
+        assert_eq!(rewrite_test_page(link).0, led_back, "{link}");
     }
     for same in [
         r##"<a href="mailto:a@example.org">, <a href="#top">, <a name="x">, <a>, <a href"##,
@@ -41,7 +41,7 @@ fn links_in_unusual_markup_are_rewritten() {
         "< <a",
     ] {
         let expected = if same.ends_with("/a.whl") { "<a href=\"/HTTPS///index.example.org/a.whl" } else { same };
-        assert_eq!(page(same), (expected.to_owned(), vec![]), "{same}");
+        assert_eq!(rewrite_test_page(same), (expected.to_owned(), vec![]), "{same}");
     }
 }
 
@@ -54,7 +54,7 @@ fn json_page_is_unchanged_except_for_links() {
         .replace(r"https:\/\/f.example.org/a-1.whl", "/HTTPS///f.example.org/a-1.whl#sha256=SHA")
         .replace("../b", "/HTTPS///index.example.org/simple/b");
     let digests = vec![("https://f.example.org/a-1.whl".to_owned(), true)];
-    assert_eq!(page(text), (expected, digests));
+    assert_eq!(rewrite_test_page(text), (expected, digests));
 }
 
 #[test]
@@ -67,7 +67,7 @@ fn json_link_gets_the_preferred_hash_in_its_fragment() {
     ] {
         let text = format!(r#"{{"files": [{{"hashes": {{{hashes}}}, "url": "/a.whl{fragment}"}}]}}"#);
         let link = format!(r#""/HTTPS///index.example.org/a.whl{expected}""#);
-        assert!(page(&text).0.contains(&link), "{text}");
+        assert!(rewrite_test_page(&text).0.contains(&link), "{text}");
     }
 }
 
@@ -78,7 +78,7 @@ fn metadata_digest_is_read_in_both_formats() {
         r#"<a href="a.whl" data-dist-info-metadata="sha256=SHA">"#,
         r#"{"files": [{"url": "a", "core-metadata": {"sha256": "SHA"}}, {"url": "b", "core-metadata": true}]}"#,
     ] {
-        assert_eq!(page(text).1, [("metadata".to_owned(), true)], "{text}");
+        assert_eq!(rewrite_test_page(text).1, [("metadata".to_owned(), true)], "{text}");
     }
 }
 
@@ -87,10 +87,11 @@ fn page_beyond_a_limit_is_refused() {
     let url = Url::parse("https://index.example.org/simple/a/").unwrap();
     let base = format!("<base href='/{}/'>", "x".repeat(4000));
     for (text, excess) in [
-        (format!("{{{}", "[".repeat(MAX_JSON_DEPTH)), PageError::Depth),
-        ("<a href=>".repeat(MAX_LINKS + 1), PageError::Links),
-        // These links add nothing to the output, but the long base counts for each of them.
-        (base + &"<a href=#>".repeat(MAX_OUTPUT_BYTES / 4000), PageError::Output),
+        (format!("{{{}", "[".repeat(JSON_DEPTH_MAX)), PageError::Depth),
+        ("<a href=>".repeat(LINKS_PER_PAGE_MAX + 1), PageError::Links),
+        // These links add nothing to the output, but the length of the `<base>` URL counts towards the limit once for
+        // each link.
+        (base + &"<a href=#>".repeat(REWRITTEN_PAGE_BYTES_MAX / 4000), PageError::Output),
     ] {
         assert_eq!(rewrite_links(text.as_bytes(), &url, |_| LinkRoute::Cache).err(), Some(excess));
     }
@@ -113,7 +114,7 @@ fn private_page_routes_only_links_to_its_own_server_through_the_node() {
         ),
     ] {
         let route =
-            |file: LinkedFile| if same_server(&index, &file.url) { LinkRoute::Cache } else { LinkRoute::Direct };
+            |file: LinkedFile| if is_same_origin(&index, &file.url) { LinkRoute::Cache } else { LinkRoute::Direct };
         assert_eq!(String::from_utf8(rewrite_links(link.as_bytes(), base, route).unwrap()).unwrap(), expected);
     }
 }

@@ -22,7 +22,7 @@ pub enum ResourceKind {
 
 impl<'p> RegistryPath<'p> {
     /// Maximum length of a manifest, in bytes. Registries apply the same limit to pushes.
-    pub const MANIFEST_MAX: u64 = 4 * 1024 * 1024;
+    pub const MANIFEST_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
     /// Parses a path without a query string. Returns `None` if it is not a registry path.
     pub fn parse(path: &'p str) -> Option<Self> {
@@ -40,8 +40,8 @@ impl<'p> RegistryPath<'p> {
     }
 
     /// Returns whether content of `length` bytes is too long for this path.
-    pub fn is_too_long(&self, length: u64) -> bool {
-        self.kind == ResourceKind::Manifest && length > Self::MANIFEST_MAX
+    pub fn exceeds_manifest_size_limit(&self, length: u64) -> bool {
+        self.kind == ResourceKind::Manifest && length > Self::MANIFEST_BYTES_MAX
     }
 
     /// Returns whether the repository name has no namespace, like `alpine` as opposed to `library/alpine`.

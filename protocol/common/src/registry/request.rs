@@ -33,11 +33,11 @@ impl RegistryRequest {
         let named = query.split('&').find_map(|parameter| parameter.strip_prefix("ns="));
         let named = named.map(|named| percent_decode_str(named).decode_utf8()).transpose().ok()?;
         let is_host = first.contains(['.', ':']);
-        let (registry, rest) = match named.as_deref().map(server_of) {
+        let (registry, rest) = match named.as_deref().map(host_serving_registry) {
             // containerd adds `ns` even if the path of its mirror already names the registry.
-            Some(registry) if is_host && registry == server_of(first) => (registry, below),
+            Some(registry) if is_host && registry == host_serving_registry(first) => (registry, below),
             Some(registry) => (registry, rest),
-            None if is_host => (server_of(first), below),
+            None if is_host => (host_serving_registry(first), below),
             None => (DOCKER_HUB_SERVER, rest),
         };
         // Docker Hub's official images are named without their `library/` namespace.
@@ -57,7 +57,7 @@ impl RegistryRequest {
 }
 
 /// Returns the host that serves a registry.
-fn server_of(registry: &str) -> &str {
+fn host_serving_registry(registry: &str) -> &str {
     if DOCKER_HUB_NAMES.contains(&registry) { DOCKER_HUB_SERVER } else { registry }
 }
 
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_keep_their_query_without_ns() {
+    fn tag_list_request_keeps_its_query_except_for_ns() {
         let url = "https://example.org/v2/a/tags/list?n=2&last=b";
         assert_parses("/v2/a/tags/list?n=2&ns=example.org&last=b", url);
         assert_parses("/v2/example.org/a/tags/list?n=2&last=b", url);

@@ -14,10 +14,10 @@ use crate::url::Url;
 pub const TOKEN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Maximum size of a token response, in bytes.
-pub const MAX_TOKEN_RESPONSE_BYTES: usize = 256 * 1024;
+pub const TOKEN_RESPONSE_BYTES_MAX: usize = 256 * 1024;
 
 /// Lifetime of a token whose response has no `expires_in`.
-const DEFAULT_LIFETIME: Duration = Duration::from_secs(60);
+const DEFAULT_TOKEN_LIFETIME: Duration = Duration::from_secs(60);
 
 /// A registry's token endpoint, taken from its `WWW-Authenticate` challenge.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,7 +52,7 @@ impl Token {
         let token = response.token.or(response.access_token).filter(|token| !token.is_empty())?;
         let mut bearer = HeaderValue::try_from(format!("Bearer {token}")).ok()?;
         bearer.set_sensitive(true);
-        Some(Self { bearer, lifetime: response.expires_in.map_or(DEFAULT_LIFETIME, Duration::from_secs) })
+        Some(Self { bearer, lifetime: response.expires_in.map_or(DEFAULT_TOKEN_LIFETIME, Duration::from_secs) })
     }
 }
 
@@ -70,7 +70,7 @@ impl TokenServer {
         let (mut service, mut scope) = (None, None);
         for (name, value) in challenge_parameters(parameters).filter(|_| scheme.eq_ignore_ascii_case("bearer")) {
             match &*name.to_ascii_lowercase() {
-                "realm" => server = redirect::safe_target(registry, value.as_bytes()),
+                "realm" => server = redirect::safe_redirect_target(registry, value.as_bytes()),
                 "service" => service = Some(value.to_owned()),
                 "scope" => scope = Some(value.to_owned()).filter(|scope| !scope.starts_with("repository:")),
                 _ => {}
@@ -80,7 +80,7 @@ impl TokenServer {
     }
 
     /// Returns the URL of a token for pulling from `repository`.
-    pub fn url_for(&self, repository: &str) -> Url {
+    pub fn token_url_for_repository(&self, repository: &str) -> Url {
         let scope = self.scope.clone().unwrap_or_else(|| format!("repository:{repository}:pull"));
         let parameters = self.service.iter().map(|service| ("service", service)).chain([("scope", &scope)]);
         let query = parameters.map(|(name, value)| format!("{name}={}", utf8_percent_encode(value, NON_ALPHANUMERIC)));
@@ -113,7 +113,7 @@ mod tests {
         let url_for = |challenge: &str| {
             let registry = Url::parse("https://registry.example.org/v2/lab/a/manifests/1").unwrap();
             let server = TokenServer::from_challenge(&registry, challenge)?;
-            Some(server.url_for("lab/a").to_string())
+            Some(server.token_url_for_repository("lab/a").to_string())
         };
         let scope = "scope=repository%3Alab%2Fa%3Apull";
         for (challenge, url) in [

@@ -15,9 +15,9 @@ use crate::telemetry::status::{CachedFile, ListOrder, ListQuery};
 
 /// The maximum number of cache keys whose hits count towards a file. A file has one key for its digest and one for its
 /// URL on each mirror.
-const KEYS_MAX: usize = 8;
+const CACHE_KEYS_PER_FILE_MAX: usize = 8;
 
-/// The first 64 bits of an object's hash, which is enough to tell the files of a list apart.
+/// The first 64 bits of an object's hash, which are enough to tell apart the files that `imirror list` handles.
 type ShortObjectId = u64;
 
 /// A file that matches the search pattern, with the combined data of the nodes that have reported it.
@@ -32,39 +32,41 @@ pub(super) struct MatchedFile {
     used_at: Timestamp,
 }
 
-/// One node's first matching files in sort order, and the number of all its matching files.
+/// One node's result for `imirror list`: its matching files, sorted and cut to the query's limit, and the total number
+/// of its matching files.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct NodeMatches {
+pub(super) struct NodeSearchResult {
     files: Vec<MatchedFile>,
     total: u64,
 }
 
 /// The hit count and last use of one cache key on one node.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(super) struct FileUse {
+pub(super) struct FileUsage {
     object: ShortObjectId,
     hits: u64,
     used_at: Timestamp,
 }
 
-/// The value of a file in the sorted column. Lower values come first, unless the order is reversed.
+/// A file's value in the column by which `imirror list` sorts. Lower values come first, unless the order is reversed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum SortValue {
     Name(String),
     Number(Reverse<u64>),
 }
 
-/// The state of one scan of the cache index. It holds at most twice `query.limit` files, and eight bytes for every
-/// other match.
-pub(super) struct Selection {
+/// Collects the files that sort first while the cache index is scanned for `imirror list`. To bound memory use, it
+/// holds at most twice `query.limit` complete files, and only an eight-byte ID for every other matching file.
+pub(super) struct TopFilesCollector {
     query: ListQuery,
     files: HashMap<ShortObjectId, MatchedFile>,
-    /// The sort value of the last file within `query.limit`. It is set once more files than that have matched.
+    /// The sort value of the last file that currently fits within `query.limit`. Files that sort after it are skipped.
+    /// `None` until surplus files have been dropped for the first time.
     cutoff: Option<SortValue>,
     matched_objects: HashSet<ShortObjectId>,
 }
 
-impl FileUse {
+impl FileUsage {
     pub(super) fn from_entry(entry: &EntrySummary<'_>) -> Self {
         let object = entry.object.0.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
         Self { object, hits: entry.hits, used_at: entry.used_at }
@@ -72,7 +74,7 @@ impl FileUse {
 }
 
 impl SortValue {
-    fn new(order: ListOrder, url: &str, bytes: u64, copies: u64, usage: FileUse) -> Self {
+    fn new(order: ListOrder, url: &str, bytes: u64, copies: u64, usage: FileUsage) -> Self {
         Self::Number(Reverse(match order {
             ListOrder::Name => return Self::Name(display_name(url).to_lowercase()),
             ListOrder::Size => bytes,
@@ -85,7 +87,7 @@ impl SortValue {
 
 impl MatchedFile {
     fn sort_value(&self, order: ListOrder) -> SortValue {
-        let usage = FileUse { object: self.object, hits: self.hits, used_at: self.used_at };
+        let usage = FileUsage { object: self.object, hits: self.hits, used_at: self.used_at };
         SortValue::new(order, &self.url, self.bytes, self.copies, usage)
     }
 
@@ -96,7 +98,7 @@ impl MatchedFile {
             self.url = other.url;
         }
         for key in other.keys {
-            if self.keys.len() < KEYS_MAX && !self.keys.contains(&key) {
+            if self.keys.len() < CACHE_KEYS_PER_FILE_MAX && !self.keys.contains(&key) {
                 self.keys.push(key);
             }
         }
@@ -106,14 +108,14 @@ impl MatchedFile {
     }
 }
 
-impl Selection {
+impl TopFilesCollector {
     pub(super) fn new(query: &ListQuery) -> Self {
         Self { query: query.clone(), files: HashMap::new(), cutoff: None, matched_objects: HashSet::new() }
     }
 
     /// Adds a cache index entry that matches the pattern. `copies` matters only if the list is sorted by copies.
     pub(super) fn add(&mut self, entry: &EntrySummary<'_>, copies: u64) {
-        let usage @ FileUse { object, hits, used_at } = FileUse::from_entry(entry);
+        let usage @ FileUsage { object, hits, used_at } = FileUsage::from_entry(entry);
         self.matched_objects.insert(object);
         let ahead = if self.query.is_reversed { Ordering::Greater } else { Ordering::Less };
         let value = || SortValue::new(self.query.order, entry.url, entry.size, copies, usage);
@@ -122,7 +124,7 @@ impl Selection {
             return;
         }
         let (url, bytes, keys) = (redact(entry.url).into_owned(), entry.size, vec![entry.key]);
-        insert_file(&mut self.files, MatchedFile { object, url, bytes, keys, copies, hits, used_at });
+        insert_or_merge_file(&mut self.files, MatchedFile { object, url, bytes, keys, copies, hits, used_at });
         if self.files.len() > 2 * self.query.limit {
             let leading =
                 first_files_in_sort_order(std::mem::take(&mut self.files).into_values().collect(), &self.query);
@@ -132,31 +134,34 @@ impl Selection {
     }
 
     /// Returns the first `query.limit` files in sort order. `copies_of` estimates how many nodes have a cache key.
-    pub(super) fn finish(self, copies_of: impl Fn(&KeyHash) -> u64) -> NodeMatches {
+    pub(super) fn finish(self, copies_of: impl Fn(&KeyHash) -> u64) -> NodeSearchResult {
         let mut files = first_files_in_sort_order(self.files.into_values().collect(), &self.query);
         files.iter_mut().for_each(|file| file.copies = file.keys.iter().map(&copies_of).max().unwrap_or(1));
-        NodeMatches { files, total: self.matched_objects.len() as u64 }
+        NodeSearchResult { files, total: self.matched_objects.len() as u64 }
     }
 }
 
 /// Returns the site's first `query.limit` files in sort order, the number of all matching files, and whether that
 /// number is exact.
-pub(super) fn merge_matches(nodes: Vec<NodeMatches>, query: &ListQuery) -> (Vec<MatchedFile>, u64, bool) {
+pub(super) fn merge_node_search_results(
+    nodes: Vec<NodeSearchResult>,
+    query: &ListQuery,
+) -> (Vec<MatchedFile>, u64, bool) {
     let is_exact = nodes.iter().filter(|node| node.total > 0).count() <= 1
         || nodes.iter().all(|node| node.total == node.files.len() as u64);
     let most_on_one_node = nodes.iter().map(|node| node.total).max().unwrap_or(0);
     let mut files = HashMap::new();
-    nodes.into_iter().flat_map(|node| node.files).for_each(|file| insert_file(&mut files, file));
+    nodes.into_iter().flat_map(|node| node.files).for_each(|file| insert_or_merge_file(&mut files, file));
     let total = most_on_one_node.max(files.len() as u64);
     (first_files_in_sort_order(files.into_values().collect(), query), total, is_exact)
 }
 
-/// Replaces the copies, hits and last use of each file with the values that the nodes report in `uses`. If
-/// `is_every_node` is false, some nodes did not respond, so the earlier estimate of the copies, which is based on the
-/// peers' inventories, remains as a minimum.
+/// Replaces each file's copy count, hit count and last use with the values that the nodes report in `uses`. If
+/// `is_every_node` is false, some nodes did not respond, so the reported copies may be too few. The earlier estimate,
+/// based on the cache keys that peers have announced, then serves as the minimum copy count.
 pub(super) fn with_site_wide_usage(
     mut files: Vec<MatchedFile>,
-    uses: &[Vec<FileUse>],
+    uses: &[Vec<FileUsage>],
     is_every_node: bool,
     query: &ListQuery,
 ) -> Vec<CachedFile> {
@@ -183,7 +188,7 @@ pub(super) fn with_site_wide_usage(
     first_files_in_sort_order(files, query).into_iter().map(listed).collect()
 }
 
-fn insert_file(files: &mut HashMap<ShortObjectId, MatchedFile>, file: MatchedFile) {
+fn insert_or_merge_file(files: &mut HashMap<ShortObjectId, MatchedFile>, file: MatchedFile) {
     match files.get_mut(&file.object) {
         Some(known) => known.merge(file),
         None => drop(files.insert(file.object, file)),
@@ -216,8 +221,8 @@ mod tests {
         }
     }
 
-    fn scan(query: &ListQuery, files: impl Iterator<Item = (u64, u64)>) -> NodeMatches {
-        let mut selection = Selection::new(query);
+    fn scan(query: &ListQuery, files: impl Iterator<Item = (u64, u64)>) -> NodeSearchResult {
+        let mut selection = TopFilesCollector::new(query);
         for (i, hits) in files {
             for_each_key(i, hits, |entry| selection.add(entry, 1));
             assert!(selection.files.len() <= 2 * query.limit);
@@ -246,11 +251,12 @@ mod tests {
     fn hits_and_copies_include_nodes_that_sort_the_file_beyond_the_limit() {
         let query = ListQuery { order: ListOrder::Hits, limit: 1, ..ListQuery::default() };
         let nodes = [[(1, 50), (2, 3)], [(1, 4), (2, 5)]];
-        let (files, total, is_exact) = merge_matches(nodes.map(|files| scan(&query, files.into_iter())).into(), &query);
+        let (files, total, is_exact) =
+            merge_node_search_results(nodes.map(|files| scan(&query, files.into_iter())).into(), &query);
         assert_eq!((total, is_exact), (2, false));
         let uses = nodes.map(|[(i, hits), _]| {
             let mut uses = Vec::new();
-            for_each_key(i, hits, |entry| uses.push(FileUse::from_entry(entry)));
+            for_each_key(i, hits, |entry| uses.push(FileUsage::from_entry(entry)));
             uses
         });
         let listed = with_site_wide_usage(files.clone(), &uses, true, &query);
