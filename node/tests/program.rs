@@ -1,4 +1,5 @@
-//! With a test that runs the program itself, cargo builds it together with the tests: one build serves all end-to-end tests.
+//! With a test that runs the program itself, cargo builds it together with the tests: one build serves all end-to-end
+//! tests.
 
 use std::process::Command;
 

@@ -325,8 +325,8 @@ fn event_streams_are_immediate_bounded_and_closed_on_shutdown() {
     }
 }
 
-/// Takes screenshots in both colour schemes at desktop and phone sizes, ending with the dark scheme. Checks for horizontal
-/// overflow, low contrast and missing labels.
+/// Takes screenshots in both colour schemes at desktop and phone sizes, ending with the dark scheme. Checks for
+/// horizontal overflow, low contrast and missing labels.
 pub(crate) fn check_appearance(browser: &mut Browser, name: &str) {
     for scheme in ["light", "dark"] {
         browser.set_colour_scheme(scheme);

@@ -244,8 +244,8 @@ pub(super) async fn find_resumable_download(store: &Store, fetch: &FetchRequest)
     (partial.total().is_some() && is_nameable && partial.plan().digest.as_ref() == digest).then_some(partial)
 }
 
-/// Returns up to `MIRRORS_TRIED_MAX` sources in the order in which to try them. Sources that recently sent wrong bytes come
-/// after healthy sources, and sources that are known to be down come last.
+/// Returns up to `MIRRORS_TRIED_MAX` sources in the order in which to try them. Sources that recently sent wrong bytes
+/// come after healthy sources, and sources that are known to be down come last.
 pub(super) fn sources_ordered_by_health(upstreams: &Upstreams, sources: &[Url]) -> Vec<Url> {
     let mut sources = sources.to_vec();
     sources.sort_by_cached_key(|source| {

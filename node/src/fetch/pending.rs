@@ -1,8 +1,8 @@
 //! The table of fetches that have no outcome yet, through which concurrent requests share one fetch.
 //!
 //! Every request gets a [`FetchWaiter`]. The first request also gets the [`FetchLeader`], and must do the work and
-//! report the outcome. The work belongs to the node, so callers run it with [`crate::os::tasks::run_work_while_awaiting`], which
-//! continues the work when the client disconnects.
+//! report the outcome. The work belongs to the node, so callers run it with
+//! [`crate::os::tasks::run_work_while_awaiting`], which continues the work when the client disconnects.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -40,8 +40,8 @@ pub(crate) struct OtherContent {
 }
 
 impl Fetcher {
-    /// Fetches under RFC 9111, or joins an equivalent fetch. A request that cannot share the pending fetch gets an empty
-    /// [`FetchOutcome::Unshared`], and must send its own request.
+    /// Fetches under RFC 9111, or joins an equivalent fetch. A request that cannot share the pending fetch gets an
+    /// empty [`FetchOutcome::Unshared`], and must send its own request.
     pub(super) async fn fetch_other_content(&self, fetch: &FetchRequest, other: &OtherContent) -> (FetchOutcome, bool) {
         let alone = || FetchOutcome::Unshared(TakeOnce::default(), StatusCode::OK);
         let (waiter, leader) = self.join_or_register_fetch_in_slot(fetch.key, fetch);

@@ -152,8 +152,8 @@ impl Snapshots {
         }
     }
 
-    /// Responds to a peer's query for the checksum that a client expects. `query` is the text after [`CHECKSUM_QUERY_PREFIX`].
-    /// Returns `None` if the query is not valid.
+    /// Responds to a peer's query for the checksum that a client expects. `query` is the text after
+    /// [`CHECKSUM_QUERY_PREFIX`]. Returns `None` if the query is not valid.
     pub async fn report_checksum(&self, query: &str) -> Option<String> {
         let ChecksumQuery { url, client, forwards } = serde_json::from_str(query).ok()?;
         let url = Url::parse(&url).ok()?;

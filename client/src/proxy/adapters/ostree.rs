@@ -119,9 +119,9 @@ const DELTA_PARTS_MAX: usize = 10_000;
 
 /// Returns the SHA-256 of each part that a superblock lists, or `None` if the superblock is malformed.
 ///
-/// A superblock is a GVariant tuple. It ends with the end offsets of its members of variable size, in reverse order. The
-/// list of parts is the sixth of those members, and ends with the end offsets of its elements. An element starts at a
-/// multiple of 8 with a version of 4 bytes, which is followed by the digest.
+/// A superblock is a GVariant tuple. It ends with the end offsets of its members of variable size, in reverse order.
+/// The list of parts is the sixth of those members, and ends with the end offsets of its elements. An element starts at
+/// a multiple of 8 with a version of 4 bytes, which is followed by the digest.
 fn parse_delta_part_digests(superblock: &[u8]) -> Option<Vec<Digest>> {
     let superblock = match superblock.starts_with(SIGNED_SUPERBLOCK_MAGIC) {
         true => superblock.get(SIGNED_SUPERBLOCK_MAGIC.len()..read_gvariant_offset_from_end(superblock, 0)?)?,

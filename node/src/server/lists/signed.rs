@@ -67,9 +67,9 @@ fn best_address_for_client(addresses: &[SocketAddr], client: IpAddr) -> Option<S
     reachable.min_by_key(|address| (!subnet.contains(&address.ip()), address.is_ipv4() != client.is_ipv4()))
 }
 
-/// Shortens the signed node list of a very large site to `NODES_PER_LIST_MAX` entries. The nodes of this node's zone have
-/// priority, because a client chooses its node from a list that it got in its own zone. From every other zone, a client
-/// needs only a few nodes, to measure its distance to that zone.
+/// Shortens the signed node list of a very large site to `NODES_PER_LIST_MAX` entries. The nodes of this node's zone
+/// have priority, because a client chooses its node from a list that it got in its own zone. From every other zone, a
+/// client needs only a few nodes, to measure its distance to that zone.
 fn truncate_node_list(nodes: Vec<ListedNode>, own_id: &str) -> Vec<ListedNode> {
     if nodes.len() <= NODES_PER_LIST_MAX {
         return nodes;

@@ -1,5 +1,5 @@
-//! Computes Go's `h1` digest of a module archive. It is the SHA-256 of a listing with one line, `SHA256  NAME`, for each
-//! file in the ZIP archive, sorted by name.
+//! Computes Go's `h1` digest of a module archive. It is the SHA-256 of a listing with one line, `SHA256  NAME`, for
+//! each file in the ZIP archive, sorted by name.
 //!
 //! The archive is read as a stream, in the order of its local headers, whereas Go follows the central directory at its
 //! end. An archive therefore has a digest only if the local headers and the central directory describe exactly the same
