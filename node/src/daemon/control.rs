@@ -81,7 +81,13 @@ pub(super) async fn serve(
             accepted = accept => accepted,
             _ = stopping.wait_for(|stop| *stop) => return,
         };
-        let Ok((stream, _)) = accepted else { continue };
+        let stream = match accepted {
+            Ok((stream, _)) => stream,
+            Err(error) => {
+                net::back_off_after_accept_error("a Unix socket", &error).await;
+                continue;
+            }
+        };
         let (components, mut stopping) = (components.clone(), stopping.clone());
         tasks::spawn("control connection", async move {
             let _slot = slot;

@@ -5,11 +5,14 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::time::Duration;
 
 use if_addrs::IfAddr;
 use ipnet::IpNet;
 use rustix::fs::Mode;
 use socket2::{Domain, Protocol, SockAddr, SockRef, Socket, Type};
+
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Creates a TCP listener. A listener on `[::]` also accepts IPv4, and falls back to `0.0.0.0` if the machine has no
 /// IPv6.
@@ -56,6 +59,13 @@ pub fn take_inherited_tcp_listener() -> io::Result<Option<std::net::TcpListener>
 fn is_ipv6_unavailable(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::Unsupported | io::ErrorKind::AddrNotAvailable)
         || error.raw_os_error() == Some(rustix::io::Errno::AFNOSUPPORT.raw_os_error())
+}
+
+/// Logs that `accept` has failed on `listener`, and pauses. The usual cause is a lack of file descriptors or memory,
+/// which an immediate retry would only turn into a busy loop.
+pub async fn back_off_after_accept_error(listener: &str, error: &io::Error) {
+    tracing::warn!(%error, "cannot accept a connection on {listener}; retrying");
+    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
 }
 
 /// Creates a Unix socket listener that only this user can connect to, from its creation and regardless of the umask.

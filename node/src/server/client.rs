@@ -122,11 +122,7 @@ impl ClientService {
                         }
                     });
                 }
-                Err(error) => {
-                    // The node has probably run out of file descriptors or memory. Back off instead of spinning.
-                    tracing::warn!(%error, "cannot accept a client connection; retrying in 100 ms");
-                    tokio::time::sleep(Duration::from_millis(100)).await;
-                }
+                Err(error) => net::back_off_after_accept_error("the client port", &error).await,
             }
         }
         drop(listener);

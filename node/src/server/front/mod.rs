@@ -30,7 +30,7 @@ use crate::config;
 use crate::content::KeyHash;
 use crate::fault::{Cause, Fault};
 use crate::os::sendfile::SendfileStream;
-use crate::os::tasks;
+use crate::os::{net, tasks};
 pub use central::CentralProxyClient;
 use exchange::Exchange;
 use head::Head;
@@ -97,10 +97,7 @@ impl ProxyFrontEnd {
                         drop(place);
                     });
                 }
-                Err(error) => {
-                    tracing::warn!(%error, "cannot accept a connection from a client of the central proxy; retrying");
-                    tokio::time::sleep(Duration::from_millis(100)).await;
-                }
+                Err(error) => net::back_off_after_accept_error("the central proxy's port", &error).await,
             }
         }
         drop(listener);
