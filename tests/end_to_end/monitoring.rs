@@ -43,7 +43,8 @@ fn fetch_metrics(node: &Node) -> Vec<u8> {
 fn evicted_packages_are_counted_in_the_metrics() {
     const PACKAGE_SIZE: u64 = 1_000_000;
     let origin = Origin::start();
-    let mut node = Node::new(free_port(), &[origin.address()], "").with_variable("IMIRROR_CACHE_SIZE", "8MiB");
+    let mut node =
+        Node::new(reserve_loopback_port(), &[origin.address()], "").with_env_var("IMIRROR_CACHE_SIZE", "8MiB");
     node.run();
     for number in 0..12 {
         let path = format!("/p{number}_1.deb");
@@ -51,7 +52,7 @@ fn evicted_packages_are_counted_in_the_metrics() {
         assert_eq!(node.get(&origin.url(&path)).status, 200);
     }
     node.wait_for(|| {
-        let page = String::from_utf8(metrics(&node)).unwrap();
+        let page = String::from_utf8(fetch_metrics(&node)).unwrap();
         let value = |name| page.lines().find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok()).unwrap();
         let evictions = value("imirror_evictions_total ");
         evictions > 0 && value("imirror_evicted_bytes_total ") == evictions * PACKAGE_SIZE
