@@ -26,8 +26,8 @@ enum ClientCommand {
     Nodes(crate::nodes::NodeCommand),
     /// Run the local proxy for container tools, pip and Flatpak.
     ///
-    /// The proxy gets content from a node, verifies its digest, and falls back to the origin. systemd starts it when a
-    /// tool connects. It logs every failure to stderr.
+    /// The local proxy gets content from a node, verifies its digest, and falls back to the origin. systemd starts it
+    /// when a tool connects. It logs every failure to stderr.
     Proxy(crate::proxy::Args),
 }
 

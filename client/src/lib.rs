@@ -9,5 +9,6 @@ mod tools;
 /// The directory in which the setup script installs the binary and its own files.
 const INSTALL_DIRECTORY: &str = "/usr/local/lib/imirror";
 
-/// The address on which the local proxy listens, as it appears in the settings of tools.
+/// The address on which the local proxy listens, as the setup writes it into the settings of podman, pip and the other
+/// tools.
 const PROXY_ADDRESS: &str = "127.0.0.1:3143";

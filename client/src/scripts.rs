@@ -13,9 +13,9 @@ macro_rules! sources {
 /// The beginning of the setup script, with its `#!` line.
 const SETUP_SCRIPT_START: &str = sources!("setup/frame.sh");
 
-/// The other parts of the setup script. They only define functions and variables. Package managers are set up in this
-/// order.
-const SETUP_SCRIPT_PARTS: &str = sources!(
+/// The shell files that make up the setup script after its beginning. They only define functions and variables. Package
+/// managers are set up in the order of their files in this list.
+const SETUP_SCRIPT_DEFINITIONS: &str = sources!(
     "setup/options.sh",
     "setup/package.sh",
     "setup/messages.sh",
@@ -35,9 +35,9 @@ const SETUP_SCRIPT_PARTS: &str = sources!(
     "setup/tools.sh",
 );
 
-/// The name and text of each program that the setup script can install. `environment.sh` and `client.sh` are the
-/// common prefix of all shell programs, and the setup script uses the functions of `client.sh` too.
-pub const PROGRAMS: &[(&str, &str)] = &[
+/// The name and text of each hook, plugin and wrapper script that the setup script can install. `environment.sh` and
+/// `client.sh` are the common prefix of all shell programs, and the setup script uses the functions of `client.sh` too.
+pub const INSTALLABLE_SCRIPTS: &[(&str, &str)] = &[
     ("client.sh", sources!("shared/client.sh", "shared/urls.sh")),
     ("environment.sh", sources!("shared/environment.sh")),
     ("apt.pl", sources!("apt/state.pl", "apt/routing.pl", "apt/nodes.pl", "apt/processes.pl", "apt/transport.pl")),
@@ -65,20 +65,20 @@ pub const PROGRAMS: &[(&str, &str)] = &[
     ("apk", sources!("shared/wrapper.sh", "apk/wrapper.sh")),
 ];
 
-/// Returns the setup script, which is identical for all copies of a binary. Only its last line starts the setup, so a
-/// truncated download changes nothing.
+/// Returns the setup script, whose text is the same on all nodes that run the same imirror binary. Only its last line
+/// starts the setup, so a truncated download changes nothing.
 pub fn setup_script() -> &'static str {
     static SCRIPT: LazyLock<String> = LazyLock::new(|| {
-        [SETUP_SCRIPT_START, &generate_program_shell_function(), SETUP_SCRIPT_PARTS, "\n{ main \"$@\"; }\n"].concat()
+        [SETUP_SCRIPT_START, &embed_installable_scripts(), SETUP_SCRIPT_DEFINITIONS, "\n{ main \"$@\"; }\n"].concat()
     });
     &SCRIPT
 }
 
-/// Generates the shell function `program`, which prints one of [`PROGRAMS`] by name.
-fn generate_program_shell_function() -> String {
+/// Generates the shell function `program`, which prints one of [`INSTALLABLE_SCRIPTS`] by name.
+fn embed_installable_scripts() -> String {
     let mut function = String::from("\n# === The programs that this script installs\n\n");
     function.push_str("# Prints the text of a program.\nprogram() { # NAME\n  case $1 in\n");
-    for (name, text) in PROGRAMS {
+    for (name, text) in INSTALLABLE_SCRIPTS {
         function.extend(["    ", name, ") cat <<'END_OF_PROGRAM' ;;\n", text.trim_end(), "\nEND_OF_PROGRAM\n"]);
     }
     function + "  esac\n}\n\neval \"$(program client.sh)\"\n"

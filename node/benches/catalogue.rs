@@ -11,8 +11,8 @@ use std::io::{self, BufWriter, Write};
 use std::path::Path;
 
 use imirror::family::Family;
-use imirror::repository::catalogue::{Catalogue, CatalogueSet};
-use imirror::repository::resolve::resolve;
+use imirror::repository::catalogue::{CatalogueSet, PackageCatalogue};
+use imirror::repository::resolve::resolve_dependencies;
 use rustix::time::{ClockId, clock_gettime};
 
 const PACKAGE_COUNT: usize = 60_000;
@@ -31,24 +31,25 @@ fn main() -> io::Result<()> {
     for list in [&gz, &zst] {
         let catalogue = list.with_extension("list");
         let (idle, start) = (reset_peak_memory()?, cpu_seconds());
-        Catalogue::write(Family::Rpm, File::open(list)?, &catalogue)?;
+        PackageCatalogue::write(Family::Rpm, File::open(list)?, &catalogue)?;
         let (seconds, peak) = (cpu_seconds() - start, peak_memory_kib()?.saturating_sub(idle));
         let length = |path: &Path| path.metadata().map(|metadata| metadata.len() / 1_000_000);
         let name = list.file_name().unwrap_or_default().display();
         println!(
-            "{name}: {} MB read in {seconds:.2} s of one core, {:.1} MiB above idle; catalogue of {} MB",
+            "{name}: {} MB parsed in {seconds:.2} s of CPU time, peak memory {:.1} MiB above idle; catalogue {} MB",
             length(list)?,
             peak as f64 / 1024.0,
             length(&catalogue)?
         );
     }
     let start = cpu_seconds();
-    let catalogue = Catalogue::open(&gz.with_extension("list"))?;
-    println!("opened in {:.3} s", cpu_seconds() - start);
+    let catalogue = PackageCatalogue::open(&gz.with_extension("list"))?;
+    println!("catalogue opened in {:.3} s", cpu_seconds() - start);
     let start = cpu_seconds();
-    let found = resolve(&CatalogueSet(vec![&catalogue]), catalogue.metadata_format(), None, &["package-590*"]);
+    let found =
+        resolve_dependencies(&CatalogueSet(vec![&catalogue]), catalogue.metadata_format(), None, &["package-590*"]);
     println!(
-        "{} packages for a pattern, {} needs not met, in {:.2} s",
+        "pattern resolved to {} packages with {} unmet dependencies in {:.2} s",
         found.packages.len(),
         found.missing.len(),
         cpu_seconds() - start

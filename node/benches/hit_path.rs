@@ -10,16 +10,16 @@ use divan::{Bencher, black_box};
 use http::header::{HOST, RANGE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
 use imirror::cluster::site::Site;
-use imirror::config::{self, CacheSize, Freshness, FreshnessWindow, OtherContent};
+use imirror::config::{self, CacheSize, Freshness, FreshnessWindow, NonRepositoryContentPolicy};
 use imirror::content::{KeyHash, Url};
-use imirror::family::{cache_key, classify};
-use imirror::fetch::{FetchOptions, Services};
+use imirror::family::{cache_key_url, classify_url};
+use imirror::fetch::{FetchOptions, SharedComponents};
 use imirror::os::clock::Clock;
 use imirror::proxy::{ClientRequest, Proxy, ProxyResponse, RequestLineRef, ResponseContent, range};
 use imirror::repository::KnownRepositories;
-use imirror::store::{self, Head, ObjectPlan, Store};
-use imirror::telemetry::{AccessLog, AccessRecord, Outcome, Subject, Telemetry};
-use imirror::upstream::{ListenAddress, Upstreams};
+use imirror::store::{self, CachedResponseHead, NewObjectMetadata, Store};
+use imirror::telemetry::{AccessLog, AccessRecord, Outcome, RequestedContentKind, Telemetry};
+use imirror::upstream::{ListenAddress, UpstreamClient};
 use tokio::runtime::{Builder, Runtime};
 
 #[global_allocator]
@@ -29,8 +29,8 @@ fn main() {
     divan::main();
 }
 
-/// The object sizes: an object that is held in memory, an object that fits in a single 64 KiB hash group, and an object
-/// that is memory-mapped.
+/// The sizes of the benchmark objects, in bytes: one that is held in memory, one that fits in a single 64 KiB block
+/// (the unit in which the cache verifies content), and one that is memory-mapped.
 const OBJECT_SIZES: [u64; 3] = [4 * 1024, 20 * 1024, 1024 * 1024];
 
 /// A node without an HTTP server, with one cached object of each size.
@@ -50,22 +50,23 @@ static NODE: LazyLock<BenchNode> = LazyLock::new(|| {
     let options = store::StoreOptions { dir, size, memory_size: 64 << 20, open_files: 1000, clock: clock.clone() };
     let store = Store::open(options).unwrap();
     let upstream = config::Upstream { proxy: None, no_proxy: Vec::new(), allow: Vec::new(), rate_limit: None };
-    let upstreams = Upstreams::new(&upstream, ListenAddress { port: 3142, addresses: Vec::new() }, clock.clone());
+    let upstreams = UpstreamClient::new(&upstream, ListenAddress { port: 3142, addresses: Vec::new() }, clock.clone());
     let telemetry = Telemetry::new(None);
     let freshness = Freshness {
         metadata: FreshnessWindow::Revalidate,
         package: FreshnessWindow::Immutable,
-        other: OtherContent::Pass,
+        other: NonRepositoryContentPolicy::Pass,
     };
     let repos = Arc::new(KnownRepositories::new(&BTreeMap::new()).unwrap());
     let generations = Arc::default();
     let options = FetchOptions { name: "lab1".into(), freshness, repos, generations, copy_rate: None };
-    let handles = Services::new(options, store, upstreams, Site::standalone(), telemetry, clock.clone()).unwrap();
+    let handles =
+        SharedComponents::new(options, store, upstreams, Site::standalone(), telemetry, clock.clone()).unwrap();
     let proxy = Proxy::new(handles);
     let node = BenchNode { runtime, proxy, clock, dir: folder };
     for size in OBJECT_SIZES {
         node.put(size);
-        // A request on the normal path creates the fast path entry.
+        // The fast path can serve an object only after the full request handler has served it once.
         node.respond(size);
         assert!(node.fast_path_hit(size).is_some());
     }
@@ -83,26 +84,33 @@ impl BenchNode {
         ] {
             headers.insert(name, HeaderValue::from_static(value));
         }
-        let head = Head { status: StatusCode::OK, headers };
-        let class = classify(&url).class;
-        let plan =
-            ObjectPlan { key: url.key_hash(), url, class, head, total: Some(size), digest: None, confirmed_at: None };
+        let head = CachedResponseHead { status: StatusCode::OK, headers };
+        let class = classify_url(&url).class;
+        let plan = NewObjectMetadata {
+            key: url.key_hash(),
+            url,
+            class,
+            head,
+            total: Some(size),
+            digest: None,
+            confirmed_at: None,
+        };
         self.runtime.block_on(async {
-            let partial = self.proxy.services().store.begin_object(plan).unwrap();
+            let partial = self.proxy.components().store.begin_download(plan).unwrap();
             partial.write_at(0, &vec![7; size as usize]).unwrap();
-            partial.seal(size).unwrap();
-            partial.publish().unwrap();
+            partial.finish_and_verify_hashes(size).unwrap();
+            partial.commit_to_cache().unwrap();
         });
     }
 
-    /// Serves a request on the normal path.
+    /// Serves the object of this size through the full request handler (the normal path).
     fn respond(&self, size: u64) -> ProxyResponse {
         let url = url(size);
         let (method, uri, headers) = request(size);
         let line = RequestLineRef::from_request(&method, &uri, &headers).map(RequestLineRef::to_owned_request_line);
         let asked = ClientRequest {
             method,
-            key: cache_key(&url),
+            key: cache_key_url(&url),
             sources: vec![url.clone()],
             url,
             headers,
@@ -112,7 +120,8 @@ impl BenchNode {
         self.runtime.block_on(self.proxy.handle(asked, None))
     }
 
-    /// Serves a request on the fast path.
+    /// Serves the object of this size through the fast path, a shortcut for repeated hits that skips the full request
+    /// handler.
     fn fast_path_hit(&self, size: u64) -> Option<ProxyResponse> {
         let (method, uri, headers) = request(size);
         let line = RequestLineRef::from_request(&method, &uri, &headers)?;
@@ -120,7 +129,7 @@ impl BenchNode {
     }
 
     fn key(&self, size: u64) -> KeyHash {
-        cache_key(&url(size)).key_hash()
+        cache_key_url(&url(size)).key_hash()
     }
 }
 
@@ -147,7 +156,7 @@ fn fast_path_lookup_and_response(bencher: Bencher<'_, '_>, size: u64) {
         let line = RequestLineRef::from_request(black_box(&method), &uri, &headers).unwrap();
         let now = node.clock.now();
         let found = node.proxy.fast_path_hit(line, [192, 0, 2, 1].into(), now).unwrap();
-        node.proxy.try_record_hit(&found, now);
+        node.proxy.record_hit_statistics(&found, now);
         let reply = found.response();
         assert!(matches!(reply.content, ResponseContent::Stored(..)));
         reply
@@ -168,8 +177,8 @@ fn plain_hit_on_the_fast_path(bencher: Bencher<'_, '_>, size: u64) {
         let line = RequestLineRef::from_parts(request.method.unwrap(), request.path.unwrap(), headers).unwrap();
         let now = node.clock.now();
         let found = node.proxy.fast_path_hit(line, [192, 0, 2, 1].into(), now).unwrap();
-        assert!(found.hot.blob.locate_ready_bytes(&(0..size), now).is_some());
-        node.proxy.try_record_hit(&found, now);
+        assert!(found.hot.blob.locate_verified_bytes(&(0..size), now).is_some());
+        node.proxy.record_hit_statistics(&found, now);
         found
     });
 }
@@ -194,7 +203,7 @@ fn range_request_on_the_normal_path(bencher: Bencher<'_, '_>) {
         let url = url(size);
         let asked = ClientRequest {
             method,
-            key: cache_key(&url),
+            key: cache_key_url(&url),
             sources: vec![url.clone()],
             url,
             headers,
@@ -208,33 +217,33 @@ fn range_request_on_the_normal_path(bencher: Bencher<'_, '_>) {
 }
 
 #[divan::bench]
-fn parse_classify_and_key() -> (Url, KeyHash) {
+fn parse_classify_and_hash_url() -> (Url, KeyHash) {
     let url = Url::parse(black_box("http://example.org/debian/pool/main/p/package/package_1.0-1_amd64.deb")).unwrap();
-    black_box(classify(&url));
-    let key = cache_key(&url);
+    black_box(classify_url(&url));
+    let key = cache_key_url(&url);
     let hash = key.key_hash();
     (key, hash)
 }
 
 #[divan::bench]
-fn look_up_hot(bencher: Bencher<'_, '_>) {
-    let (store, key) = (&NODE.proxy.services().store, NODE.key(OBJECT_SIZES[1]));
-    bencher.bench(|| store.lookup_hot(black_box(&key)).unwrap());
+fn look_up_open_object(bencher: Bencher<'_, '_>) {
+    let (store, key) = (&NODE.proxy.components().store, NODE.key(OBJECT_SIZES[1]));
+    bencher.bench(|| store.lookup_open_object(black_box(&key)).unwrap());
 }
 
-/// Measures the lookup of an object that is not among the store's open objects but is in the index's page cache,
-/// including the round trip to a blocking thread.
+/// Measures the lookup of a key that is not in the cache. The lookup misses the open objects in memory and then
+/// searches the cache index, which includes a round trip to a blocking thread.
 #[divan::bench]
-fn look_up_in_the_index(bencher: Bencher<'_, '_>) {
+fn look_up_absent_key(bencher: Bencher<'_, '_>) {
     let node = &*NODE;
     let absent = KeyHash([0x55; 16]);
-    bencher.bench(|| node.runtime.block_on(node.proxy.services().store.lookup(black_box(absent))).unwrap());
+    bencher.bench(|| node.runtime.block_on(node.proxy.components().store.lookup(black_box(absent))).unwrap());
 }
 
 #[divan::bench(args = OBJECT_SIZES)]
-fn read_bytes_of_a_hot_object(bencher: Bencher<'_, '_>, size: u64) {
-    let hot = NODE.proxy.services().store.lookup_hot(&NODE.key(size)).unwrap();
-    bencher.bench(|| hot.blob.ready_bytes(black_box(0..size), NODE.clock.now()).unwrap());
+fn read_bytes_of_an_open_object(bencher: Bencher<'_, '_>, size: u64) {
+    let hot = NODE.proxy.components().store.lookup_open_object(&NODE.key(size)).unwrap();
+    bencher.bench(|| hot.blob.try_read_bytes(black_box(0..size), NODE.clock.now()).unwrap());
 }
 
 #[divan::bench(args = [1, 16, 256])]
@@ -267,7 +276,7 @@ fn count_and_log_a_request(bencher: Bencher<'_, '_>, with_access_log: bool) {
         status: 200,
         bytes: OBJECT_SIZES[1],
         outcome: Outcome::Hit,
-        subject: Subject::Package,
+        subject: RequestedContentKind::Package,
         from: None,
         content_type: Some("application/vnd.debian.binary-package"),
         user_agent: Some("Debian APT-HTTP/1.3 (2.6.1)"),

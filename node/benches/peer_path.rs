@@ -17,19 +17,21 @@ use std::time::{Duration, Instant};
 use bytes::BytesMut;
 use http::{HeaderMap, StatusCode};
 use imirror::cluster::endpoint;
-use imirror::cluster::identity::{Identity, SERVER_NAME};
+use imirror::cluster::identity::{Identity, TLS_SERVER_NAME};
 use imirror::cluster::site::Site;
-use imirror::cluster::transfer::{KnownContent, ObjectRequest, PeerResponse, TransferTimeouts, send_request};
-use imirror::config::{self, CacheSize, Freshness, FreshnessWindow, OtherContent};
+use imirror::cluster::transfer::{
+    KnownContentHashes, ObjectRequest, PeerResponse, TransferTimeouts, send_object_request,
+};
+use imirror::config::{self, CacheSize, Freshness, FreshnessWindow, NonRepositoryContentPolicy};
 use imirror::content::Url;
-use imirror::family::Class;
-use imirror::fetch::{self, Fetcher, Services};
+use imirror::family::ContentClass;
+use imirror::fetch::{self, Fetcher, SharedComponents};
 use imirror::os::clock::Clock;
 use imirror::repository::KnownRepositories;
-use imirror::server::peer::{PeerService, TransferLimits, TransferOutcome};
-use imirror::store::{Head, ObjectPlan, Store, StoreOptions};
+use imirror::server::peer::{PeerTransferService, TransferLimits, TransferOutcome};
+use imirror::store::{CachedResponseHead, NewObjectMetadata, Store, StoreOptions};
 use imirror::telemetry::Telemetry;
-use imirror::upstream::{ListenAddress, Upstreams};
+use imirror::upstream::{ListenAddress, UpstreamClient};
 use imirror_protocol::token::Token;
 use imirror_protocol::transfer::RequestedPart;
 use imirror_protocol::{Key, NodeId};
@@ -44,9 +46,9 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 type Stream = Join<RecvStream, SendStream>;
 
 /// The first byte of a stream selects what the server sends back.
-const RAW_STREAM: u8 = 0;
-const TRANSFER_STREAM: u8 = 1;
-const CPU_TIME_STREAM: u8 = 2;
+const STREAM_KIND_RAW: u8 = 0;
+const STREAM_KIND_OBJECT: u8 = 1;
+const STREAM_KIND_CPU_TIME: u8 = 2;
 
 /// The size of the small object, in bytes.
 const SMALL_OBJECT_BYTES: u64 = 4096;
@@ -57,19 +59,19 @@ const REQUEST_COUNT: usize = 2000;
 /// The size of each read and write on a raw stream, in bytes.
 const CHUNK_BYTES: usize = 256 * 1024;
 
-const SERVER_ARGUMENT: &str = "serve";
+const SERVER_MODE_ARGUMENT: &str = "serve";
 
 fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).filter(|argument| argument != "--bench").collect();
     let dir = tempfile::tempdir().unwrap();
-    if arguments.first().is_some_and(|first| first == SERVER_ARGUMENT) {
+    if arguments.first().is_some_and(|first| first == SERVER_MODE_ARGUMENT) {
         return serve(dir.path(), arguments[1].parse().unwrap());
     }
     let number = |index: usize, default: u64| arguments.get(index).map_or(default, |text| text.parse().unwrap());
     let (size, rounds) = (number(0, 1024) << 20, number(1, 5));
     let program = std::env::current_exe().unwrap();
     let mut command = Command::new(program);
-    command.args([SERVER_ARGUMENT, &size.to_string()]).stdin(Stdio::piped()).stdout(Stdio::piped());
+    command.args([SERVER_MODE_ARGUMENT, &size.to_string()]).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = command.spawn().unwrap();
     let mut address = String::new();
     BufReader::new(child.stdout.take().unwrap()).read_line(&mut address).unwrap();
@@ -80,13 +82,13 @@ fn main() {
 }
 
 async fn measure(dir: &Path, server: SocketAddr, size: u64, rounds: u64) {
-    let connection = open_endpoint(dir).connect(server, SERVER_NAME).unwrap().await.unwrap();
-    println!("{} MiB over loopback, with mutual TLS; round 0 is not counted", size >> 20);
+    let connection = open_endpoint(dir).connect(server, TLS_SERVER_NAME).unwrap().await.unwrap();
+    println!("{} MiB over loopback, with mutual TLS; round 0 is a warm-up", size >> 20);
     for round in 0..=rounds {
-        for kind in [RAW_STREAM, TRANSFER_STREAM] {
+        for kind in [STREAM_KIND_RAW, STREAM_KIND_OBJECT] {
             let (own, theirs, begun) = (cpu_time(), server_cpu_time(&connection).await, Instant::now());
             match kind {
-                RAW_STREAM => receive_raw(&connection, size).await,
+                STREAM_KIND_RAW => receive_raw(&connection, size).await,
                 _ => receive_object(&connection, size).await,
             }
             let took = begun.elapsed().as_secs_f64();
@@ -94,7 +96,7 @@ async fn measure(dir: &Path, server: SocketAddr, size: u64, rounds: u64) {
             let gb = size as f64 / 1e9;
             println!(
                 "{round} {:8} {:.2} GB/s; CPU seconds per GB: {:.2} to send, {:.2} to receive",
-                if kind == RAW_STREAM { "bare" } else { "transfer" },
+                if kind == STREAM_KIND_RAW { "raw" } else { "transfer" },
                 gb / took,
                 theirs.as_secs_f64() / gb,
                 own.as_secs_f64() / gb
@@ -121,7 +123,7 @@ async fn measure_small_object_latency(dir: &Path, connection: &Connection) {
         own.push(begun.elapsed());
         assert_eq!(bytes.len() as u64, SMALL_OBJECT_BYTES);
     }
-    for (name, mut times) in [("raw round trip", bare), ("object at a peer", peer), ("local cache hit", own)] {
+    for (name, mut times) in [("raw round trip", bare), ("peer hit", peer), ("local cache hit", own)] {
         times.sort_unstable();
         println!("{name:16} {:?} (p50), {:?} (p99)", times[REQUEST_COUNT / 2], times[REQUEST_COUNT * 99 / 100]);
     }
@@ -134,7 +136,7 @@ async fn open_stream(connection: &Connection, kind: u8) -> Stream {
 }
 
 async fn receive_raw(connection: &Connection, size: u64) {
-    let mut stream = open_stream(connection, RAW_STREAM).await;
+    let mut stream = open_stream(connection, STREAM_KIND_RAW).await;
     let (mut buffer, mut got) = (BytesMut::with_capacity(CHUNK_BYTES), 0);
     while stream.read_buf(&mut buffer).await.unwrap() > 0 {
         got += buffer.len() as u64;
@@ -146,14 +148,16 @@ async fn receive_raw(connection: &Connection, size: u64) {
 async fn receive_object(connection: &Connection, size: u64) {
     let request = ObjectRequest {
         key: Key(url(size).key_hash().0),
-        known_content: KnownContent::Nothing,
+        known_content: KnownContentHashes::Nothing,
         want: RequestedPart::Content,
         spans: Vec::new(),
         delegation: None,
     };
     let timeout = TransferTimeouts { first_byte: Duration::from_secs(60), stall: Duration::from_secs(60) };
     let reply =
-        send_request(NodeId([1; 16]), open_stream(connection, TRANSFER_STREAM).await, &request, timeout).await.unwrap();
+        send_object_request(NodeId([1; 16]), open_stream(connection, STREAM_KIND_OBJECT).await, &request, timeout)
+            .await
+            .unwrap();
     let PeerResponse::Finished(mut incoming) = reply else { panic!("{reply:?}") };
     let mut got = 0;
     while let Some((_, bytes)) = incoming.next_chunk().await.unwrap() {
@@ -163,7 +167,7 @@ async fn receive_object(connection: &Connection, size: u64) {
 }
 
 async fn server_cpu_time(connection: &Connection) -> Duration {
-    Duration::from_nanos(open_stream(connection, CPU_TIME_STREAM).await.read_u64().await.unwrap())
+    Duration::from_nanos(open_stream(connection, STREAM_KIND_CPU_TIME).await.read_u64().await.unwrap())
 }
 
 /// Runs the node that sends objects to the measuring process.
@@ -187,9 +191,9 @@ fn serve(dir: &Path, size: u64) {
     });
 }
 
-async fn handle_stream(kind: u8, mut stream: Stream, service: PeerService, size: u64) {
+async fn handle_stream(kind: u8, mut stream: Stream, service: PeerTransferService, size: u64) {
     match kind {
-        RAW_STREAM => {
+        STREAM_KIND_RAW => {
             let (piece, mut left) = (vec![7; CHUNK_BYTES], size);
             while left > 0 {
                 let length = left.min(CHUNK_BYTES as u64);
@@ -198,28 +202,28 @@ async fn handle_stream(kind: u8, mut stream: Stream, service: PeerService, size:
             }
             stream.shutdown().await.unwrap();
         }
-        TRANSFER_STREAM => assert_eq!(service.serve(NodeId([1; 16]), stream).await, TransferOutcome::Sent),
+        STREAM_KIND_OBJECT => assert_eq!(service.serve(NodeId([1; 16]), stream).await, TransferOutcome::Sent),
         _ => stream.write_u64(cpu_time().as_nanos() as u64).await.unwrap(),
     }
 }
 
-fn service(dir: &Path, size: u64) -> PeerService {
+fn service(dir: &Path, size: u64) -> PeerTransferService {
     let (store, clock) = store(dir, size);
     store_object_of_size(&store, SMALL_OBJECT_BYTES);
     let upstream = config::Upstream { proxy: None, no_proxy: Vec::new(), allow: Vec::new(), rate_limit: None };
-    let upstreams = Upstreams::new(&upstream, ListenAddress { port: 1, addresses: Vec::new() }, clock.clone());
+    let upstreams = UpstreamClient::new(&upstream, ListenAddress { port: 1, addresses: Vec::new() }, clock.clone());
     let telemetry = Telemetry::new(None);
     let freshness = Freshness {
         metadata: FreshnessWindow::Revalidate,
         package: FreshnessWindow::Revalidate,
-        other: OtherContent::Pass,
+        other: NonRepositoryContentPolicy::Pass,
     };
     let repos = Arc::new(KnownRepositories::new(&BTreeMap::new()).unwrap());
     let options =
         fetch::FetchOptions { name: "lab1".into(), freshness, repos, generations: Arc::default(), copy_rate: None };
     let services =
-        Services::new(options, store, upstreams, Site::standalone(), telemetry.clone(), clock.clone()).unwrap();
-    PeerService::new(Fetcher::new(services), telemetry, clock, TransferLimits::default())
+        SharedComponents::new(options, store, upstreams, Site::standalone(), telemetry.clone(), clock.clone()).unwrap();
+    PeerTransferService::new(Fetcher::new(services), telemetry, clock, TransferLimits::default())
 }
 
 /// Creates a store that holds one object of `size` bytes.
@@ -233,18 +237,19 @@ fn store(directory: &Path, size: u64) -> (Store, Clock) {
 }
 
 fn store_object_of_size(store: &Store, size: u64) {
-    let head = Head { status: StatusCode::OK, headers: HeaderMap::new() };
+    let head = CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() };
     let (url, total) = (url(size), Some(size));
     let key = url.key_hash();
-    let plan = ObjectPlan { url, key, class: Class::Package, head, total, digest: None, confirmed_at: None };
-    let partial = store.begin_object(plan).unwrap();
+    let plan =
+        NewObjectMetadata { url, key, class: ContentClass::Package, head, total, digest: None, confirmed_at: None };
+    let partial = store.begin_download(plan).unwrap();
     let piece: Vec<u8> = (0..1u32 << 20).map(|i| (i.wrapping_mul(0x9E37_79B9) >> 24) as u8).collect();
     for at in (0..size).step_by(piece.len()) {
         partial.write_at(at, &piece[..piece.len().min((size - at) as usize)]).unwrap();
     }
-    partial.hash_received_groups().unwrap();
-    partial.seal(size).unwrap();
-    partial.publish().unwrap();
+    partial.hash_received_blocks().unwrap();
+    partial.finish_and_verify_hashes(size).unwrap();
+    partial.commit_to_cache().unwrap();
 }
 
 /// Returns the URL of the object that has this size.
@@ -254,7 +259,7 @@ fn url(size: u64) -> Url {
 
 fn open_endpoint(dir: &Path) -> Endpoint {
     let identity = Identity::load(dir, &Token::from_entropy([7; 20])).unwrap();
-    endpoint::open(&identity, SocketAddr::from(([127, 0, 0, 1], 0)), &Arc::default()).unwrap()
+    endpoint::open_quic_endpoint(&identity, SocketAddr::from(([127, 0, 0, 1], 0)), &Arc::default()).unwrap()
 }
 
 /// Builds a multi-threaded runtime like the node's.

@@ -15,9 +15,9 @@ use imirror_common::url::BadUrl;
 pub enum ErrorSource {
     /// The client's request is invalid or not allowed.
     Client,
-    /// A server outside the site failed.
+    /// An upstream server, such as a mirror or the parent proxy, failed.
     Upstream,
-    /// Another node of the site failed.
+    /// Another node of this cache cluster failed.
     Peer,
     /// The file system that contains `cache_dir` failed.
     Disk,
@@ -27,7 +27,7 @@ pub enum ErrorSource {
 
 /// The kind of retry that can succeed after a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Retry {
+pub enum RetryPolicy {
     /// Do not retry, because the same request would fail again.
     Never,
     /// Resume from the same source, at the point where the transfer was interrupted.
@@ -72,7 +72,7 @@ pub enum Cause {
     NoMirrors { list: Arc<str>, detail: Arc<str> },
     /// There were too many redirects, or a URL redirected to itself.
     RedirectLoop { host: Arc<str> },
-    /// The request has already passed through this node or another node of its site.
+    /// The request has already passed through this node or another node of the same cluster.
     ForwardingLoop { detail: Arc<str> },
     /// One of this node's own size, resource or time limits was exceeded. The remote side is not at fault.
     Limit { detail: Arc<str> },
@@ -97,7 +97,7 @@ pub enum Cause {
 #[error("{cause}")]
 pub struct Fault {
     pub error_source: ErrorSource,
-    pub retry: Retry,
+    pub retry: RetryPolicy,
     pub cause: Cause,
 }
 
@@ -113,18 +113,19 @@ impl Fault {
             | NoResponse { .. }
             | TooSlow { .. }
             | NoMirrors { .. }
-            | Parent { .. } => (ErrorSource::Upstream, Retry::OtherSource),
-            Stalled { .. } | Truncated { .. } => (ErrorSource::Upstream, Retry::SameSource),
+            | Parent { .. } => (ErrorSource::Upstream, RetryPolicy::OtherSource),
+            Stalled { .. } | Truncated { .. } => (ErrorSource::Upstream, RetryPolicy::SameSource),
             Malformed { .. } | Status { .. } | Changed { .. } | WrongDigest { .. } | RedirectLoop { .. } => {
-                (ErrorSource::Upstream, Retry::OtherSource)
+                (ErrorSource::Upstream, RetryPolicy::OtherSource)
             }
             DestinationForbidden { .. } | BadRequest { .. } | LongUrl { .. } | ForwardingLoop { .. } => {
-                (ErrorSource::Client, Retry::Never)
+                (ErrorSource::Client, RetryPolicy::Never)
             }
-            TooLarge { .. } | Internal { .. } => (ErrorSource::Internal, Retry::Never),
-            // Another mirror may serve the same content with less overhead, and so stay within the limit.
-            Limit { .. } => (ErrorSource::Internal, Retry::OtherSource),
-            DiskFull { .. } | Disk { .. } | Corrupt { .. } => (ErrorSource::Disk, Retry::OtherSource),
+            TooLarge { .. } | Internal { .. } => (ErrorSource::Internal, RetryPolicy::Never),
+            // Try another mirror, because its response may stay within this node's limit, for example by having smaller
+            // headers.
+            Limit { .. } => (ErrorSource::Internal, RetryPolicy::OtherSource),
+            DiskFull { .. } | Disk { .. } | Corrupt { .. } => (ErrorSource::Disk, RetryPolicy::OtherSource),
         };
         Self { error_source, retry, cause }
     }
@@ -140,18 +141,18 @@ impl Fault {
     }
 
     /// Creates a fault for a response that violates HTTP or does not match the request.
-    pub fn malformed(host: impl Into<Arc<str>>, detail: impl Into<Arc<str>>) -> Self {
+    pub fn malformed_response(host: impl Into<Arc<str>>, detail: impl Into<Arc<str>>) -> Self {
         Self::new(Cause::Malformed { host: host.into(), detail: detail.into() })
     }
 
     /// Creates a fault for a response with an unusable status code, preserving its `Retry-After` header.
-    pub fn status(host: &str, status: StatusCode, headers: &HeaderMap) -> Self {
+    pub fn from_http_status(host: &str, status: StatusCode, headers: &HeaderMap) -> Self {
         let retry_after = headers.get(RETRY_AFTER).cloned();
         Self::new(Cause::Status { host: host.into(), status: status.as_u16(), retry_after })
     }
 
     /// Classifies a failed file operation. `operation` names the operation and the file.
-    pub fn disk(operation: impl fmt::Display, error: &std::io::Error) -> Self {
+    pub fn from_disk_error(operation: impl fmt::Display, error: &std::io::Error) -> Self {
         use std::io::ErrorKind::{QuotaExceeded, StorageFull};
         let detail: Arc<str> = format!("{operation}: {error}").into();
         Self::new(match error.kind() {
@@ -162,7 +163,7 @@ impl Fault {
 
     /// Returns whether upstream counts as unreachable when deciding how to serve a request. This covers DNS,
     /// connection, TLS and proxy failures, timeouts, exceeded limits, broken responses, and the statuses 5xx and 429.
-    pub fn is_unreachable(&self) -> bool {
+    pub fn is_upstream_unreachable(&self) -> bool {
         use Cause::*;
         match &self.cause {
             NameNotFound { .. }
@@ -191,7 +192,8 @@ impl Fault {
             NameNotFound { .. } | NoConnection { .. } | NoResponse { .. } | Stalled { .. } | TooSlow { .. } => {
                 S::GATEWAY_TIMEOUT
             }
-            // The loop is upstream of this node. The client may have another route, and a 502 makes it try that route.
+            // A 508 (Loop Detected) from upstream means that the proxy loop lies beyond this node. Respond with 502
+            // instead, which makes the client try another route if it has one.
             Status { status: 508, .. } => S::BAD_GATEWAY,
             Status { status, .. } => S::from_u16(*status).unwrap_or(S::BAD_GATEWAY),
             Refused { .. }
@@ -230,7 +232,7 @@ impl Fault {
     }
 
     /// Returns the short name of the cause that is used in metrics and logs.
-    pub fn label(&self) -> &'static str {
+    pub fn cause_label(&self) -> &'static str {
         use Cause::*;
         match &self.cause {
             NameNotFound { .. } => "name-not-found",

@@ -1,5 +1,5 @@
-//! With a test that runs the program itself, cargo builds it together with the tests: one build serves all end-to-end
-//! tests.
+//! This test runs the `imirror` binary, which makes cargo build the binary together with the tests. The end-to-end
+//! tests then use that build.
 
 use std::process::Command;
 

@@ -13,7 +13,7 @@ use crate::outbox::Outbox;
 use crate::time::Instant;
 
 /// The maximum number of rate-limiting upstream servers whose backoff periods are tracked at the same time.
-const BACKOFF_UPSTREAMS_MAX: usize = 64;
+const RATE_LIMITING_UPSTREAMS_MAX: usize = 64;
 
 /// A new backoff period is recorded and announced to peers only if it ends more than this much later than the
 /// upstream's current backoff period.
@@ -21,11 +21,12 @@ const BACKOFF_EXTENSION_MIN: Duration = Duration::from_secs(2);
 
 /// The end of the backoff period for each rate-limiting upstream.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Backoffs(BTreeMap<Key, Instant>);
+pub(crate) struct UpstreamBackoffs(BTreeMap<Key, Instant>);
 
-impl Backoffs {
-    /// Records that an upstream has rate-limited this node, and notifies `peers`.
-    pub(crate) fn start(
+impl UpstreamBackoffs {
+    /// Records that an upstream server has rate-limited this node, and tells `peers` to pause their requests to that
+    /// server too.
+    pub(crate) fn start_and_announce(
         &mut self,
         now: Instant,
         (upstream, time): (Key, Duration),
@@ -37,35 +38,38 @@ impl Backoffs {
         }
     }
 
-    /// Sends the active backoff periods to a newly connected peer.
-    pub(crate) fn peer_connected(&self, now: Instant, peer: NodeId, out: &mut Outbox) {
+    /// Tells a newly connected peer which upstream servers have rate-limited the site, and how much longer requests to
+    /// them must pause.
+    pub(crate) fn announce_to_new_peer(&self, now: Instant, peer: NodeId, out: &mut Outbox) {
         for (upstream, until) in self.0.iter().filter(|(_, until)| **until > now) {
             out.send(peer, Message::BackOff(*upstream, seconds_rounded_up(until.since(now))));
         }
     }
 
-    /// Records a backoff period that a peer reported.
+    /// Records a peer's report that an upstream server has rate-limited it, so that this node also sends that server no
+    /// requests for `seconds`.
     pub(crate) fn record_peer_backoff(&mut self, now: Instant, upstream: Key, seconds: u32) {
         self.extend_backoff(now, upstream, Duration::from_secs(seconds.into()));
     }
 
     /// Returns the remaining backoff time for `upstream`.
-    pub(crate) fn remaining(&self, now: Instant, upstream: Key) -> Duration {
+    pub(crate) fn remaining_backoff(&self, now: Instant, upstream: Key) -> Duration {
         self.0.get(&upstream).map_or(Duration::ZERO, |until| until.since(now))
     }
 
     /// Records a backoff period. Returns whether it ends significantly later than the upstream's current backoff.
     fn extend_backoff(&mut self, now: Instant, upstream: Key, time: Duration) -> bool {
         self.0.retain(|_, until| *until > now);
-        let is_news = time > self.remaining(now, upstream) + BACKOFF_EXTENSION_MIN;
-        if is_news && (self.0.len() < BACKOFF_UPSTREAMS_MAX || self.0.contains_key(&upstream)) {
+        let is_news = time > self.remaining_backoff(now, upstream) + BACKOFF_EXTENSION_MIN;
+        if is_news && (self.0.len() < RATE_LIMITING_UPSTREAMS_MAX || self.0.contains_key(&upstream)) {
             self.0.insert(upstream, now + time);
         }
         is_news
     }
 }
 
-/// Converts to seconds, rounding up, because waiting slightly too long is harmless.
+/// Converts the length of a backoff to whole seconds. It is rounded up, because pausing requests slightly too long is
+/// harmless.
 fn seconds_rounded_up(time: Duration) -> u32 {
     u32::try_from(time.as_micros().div_ceil(1_000_000)).unwrap_or(u32::MAX)
 }
@@ -76,33 +80,33 @@ mod tests {
 
     const UPSTREAM: Key = Key([7; 16]);
 
-    fn at(seconds: u64) -> Instant {
+    fn instant_at(seconds: u64) -> Instant {
         Instant::from_micros(seconds * 1_000_000)
     }
 
     #[test]
     fn backoff_is_announced_once_and_new_peers_get_the_remaining_time() {
-        let (mut left_alone, mut out) = (Backoffs::default(), Outbox::default());
+        let (mut left_alone, mut out) = (UpstreamBackoffs::default(), Outbox::default());
         let node = |number| NodeId([number; 16]);
         let peers = || [node(2), node(3)].into_iter();
         let told = |peer, seconds| (node(peer), Message::BackOff(UPSTREAM, seconds));
-        left_alone.start(at(0), (UPSTREAM, Duration::from_secs(60)), peers(), &mut out);
-        left_alone.start(at(1), (UPSTREAM, Duration::from_secs(60)), peers(), &mut out);
-        assert_eq!(out.messages(), [told(2, 60), told(3, 60)]);
-        left_alone.peer_connected(at(20), node(4), &mut out);
-        left_alone.peer_connected(at(60), node(5), &mut out);
-        assert_eq!(out.messages(), [told(4, 40)]);
-        assert_eq!(left_alone.remaining(at(59), UPSTREAM), Duration::from_secs(1));
-        assert_eq!(left_alone.remaining(at(61), UPSTREAM), Duration::ZERO);
+        left_alone.start_and_announce(instant_at(0), (UPSTREAM, Duration::from_secs(60)), peers(), &mut out);
+        left_alone.start_and_announce(instant_at(1), (UPSTREAM, Duration::from_secs(60)), peers(), &mut out);
+        assert_eq!(out.take_messages(), [told(2, 60), told(3, 60)]);
+        left_alone.announce_to_new_peer(instant_at(20), node(4), &mut out);
+        left_alone.announce_to_new_peer(instant_at(60), node(5), &mut out);
+        assert_eq!(out.take_messages(), [told(4, 40)]);
+        assert_eq!(left_alone.remaining_backoff(instant_at(59), UPSTREAM), Duration::from_secs(1));
+        assert_eq!(left_alone.remaining_backoff(instant_at(61), UPSTREAM), Duration::ZERO);
     }
 
     #[test]
     fn longest_reported_backoff_wins_and_the_table_is_bounded() {
-        let mut left_alone = Backoffs::default();
-        left_alone.record_peer_backoff(at(0), UPSTREAM, 30);
-        left_alone.record_peer_backoff(at(0), UPSTREAM, 10);
-        assert_eq!(left_alone.remaining(at(0), UPSTREAM), Duration::from_secs(30));
-        (0..200).for_each(|number| left_alone.record_peer_backoff(at(0), Key([number; 16]), 9));
-        assert_eq!(left_alone.0.len(), BACKOFF_UPSTREAMS_MAX);
+        let mut left_alone = UpstreamBackoffs::default();
+        left_alone.record_peer_backoff(instant_at(0), UPSTREAM, 30);
+        left_alone.record_peer_backoff(instant_at(0), UPSTREAM, 10);
+        assert_eq!(left_alone.remaining_backoff(instant_at(0), UPSTREAM), Duration::from_secs(30));
+        (0..200).for_each(|number| left_alone.record_peer_backoff(instant_at(0), Key([number; 16]), 9));
+        assert_eq!(left_alone.0.len(), RATE_LIMITING_UPSTREAMS_MAX);
     }
 }

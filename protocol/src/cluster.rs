@@ -12,28 +12,29 @@ use core::net::SocketAddr;
 use core::ops::RangeInclusive;
 use core::time::Duration;
 
-use crate::backoff::Backoffs;
+use crate::backoff::UpstreamBackoffs;
 use crate::dialling::Dialler;
-use crate::freshness::Revalidations;
-use crate::heads::StatusSummaries;
+use crate::freshness::SharedRevalidations;
+use crate::heads::NodeStatusTable;
 use crate::health::PeerHealth;
 use crate::identity::{Incarnation, Key, NodeId};
 use crate::inventory::Inventory;
-use crate::leases::{LeaseContext, Leases};
-use crate::membership::{Contact, Membership};
+use crate::leases::{DownloadLeases, LeaseContext};
+use crate::membership::{Membership, SwimIdentity};
 use crate::message::{
-    ADVERTISED_ADDRESSES_MAX, Head, Message, Scope, TopRequests, VERSION, VERSION_OLDEST, ZoneReport,
+    ADVERTISED_ADDRESSES_MAX, LeaseScope, Message, NodeStatusSummary, PROTOCOL_VERSION_MIN, PopularityReport, VERSION,
+    ZoneReport,
 };
 use crate::outbox::Outbox;
 use crate::output::Output;
-use crate::popularity::{DecayingCounter, PACKAGE_COUNTER_HALF_LIFE, Popularity};
-use crate::purge::Purges;
+use crate::popularity::{DecayingCounter, PACKAGE_COUNTER_HALF_LIFE, RequestCounters};
+use crate::purge::PurgeTracker;
 use crate::random::Random;
 use crate::replicas::InventoryReplicas;
 use crate::replication::Replication;
 use crate::time::Instant;
-use crate::uplink::Uplink;
-use crate::zones::{LeaseDetails, Zones};
+use crate::uplink::UplinkUsers;
+use crate::zones::{LeaseRequestDetails, Zones};
 
 mod copies;
 mod dispatch;
@@ -50,34 +51,35 @@ mod zones;
 
 pub use input::{ConnectionId, Input};
 pub use query::{MemberStatus, Status};
-pub use zones::NodeDetails;
+pub use zones::NodeNetworkInfo;
 
-use peers::Peers;
+use peers::PeerConnections;
 use placements::ClientAssignments;
-use profile::Profile;
+use profile::AdvertisedProfile;
 use routing::LeaseRequest;
 use self_connection::SelfConnections;
 
 /// The interval at which the state machine runs its periodic tasks, such as expiring download leases.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
-/// The minimum interval between two timer-driven checks for peers that must be dialled, or whose inventory of cached
-/// keys must be requested.
-const PEER_CHECK_INTERVAL_MIN: Duration = Duration::from_millis(50);
+/// The state machine regularly checks whether it must connect to a peer or request a peer's list of cached objects.
+/// This is the minimum interval between two such checks.
+const PEER_SCAN_INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// After an event that may require dialling a peer or requesting its inventory of cached keys, further events are
 /// collected for up to this long before all peers are checked. Each check costs CPU time, and such events arrive
 /// constantly when a whole site starts at once.
-const PEER_CHECK_BATCH_DELAY: Duration = Duration::from_millis(5);
+const PEER_SCAN_BATCH_DELAY: Duration = Duration::from_millis(5);
 /// A newly started node waits up to this long to connect to its known peers before it downloads an object from
 /// upstream, because a peer may already have the object.
 const STARTUP_WAIT_FOR_PEERS: Duration = Duration::from_secs(1);
 /// If the housekeeping timer fires this late, the node assumes that its process or machine was suspended.
-const SUSPEND_DETECTION_DELAY: Duration = Duration::from_millis(700);
-/// After a suspension, the node delays its requests for download leases for this long. If its peers have declared the
-/// node dead in the meantime, the node learns of that within this time.
-const LEASE_DELAY_AFTER_SUSPEND: Duration = Duration::from_millis(50);
+const SUSPEND_TIMER_LAG_MIN: Duration = Duration::from_millis(700);
+/// After its process or machine was suspended, the node waits this long before it asks its peers for permission to
+/// download an object (a download lease). The peers may have declared the node dead in the meantime, and the delay
+/// gives the node time to learn of that.
+const DOWNLOAD_DELAY_AFTER_SUSPEND: Duration = Duration::from_millis(50);
 /// The maximum number of download lease requests that a node delays while it waits for its peers, just after it has
 /// started or resumed from a suspension.
-const HELD_LEASE_REQUESTS_MAX: usize = 1024;
+const DELAYED_LEASE_REQUESTS_MAX: usize = 1024;
 /// The maximum number of package names for which requests are counted.
 const COUNTED_PACKAGE_NAMES_MAX: usize = 8192;
 
@@ -86,7 +88,8 @@ const COUNTED_PACKAGE_NAMES_MAX: usize = 8192;
 pub struct Config {
     /// The node's display name. Only the first 64 bytes are sent.
     pub name: String,
-    /// The configured name of the node's zone. Without one, the node finds its zone by measuring.
+    /// The configured name of the node's zone, which is a group of nodes with a fast network between them. If no name
+    /// is set, the node measures the links to its peers to find out which of them are in its zone.
     pub zone: Option<String>,
     /// The version of the node's software, for display.
     pub software_version: String,
@@ -94,7 +97,8 @@ pub struct Config {
     pub client_port: u16,
     /// Addresses at which this node can be reached, best first. Only the first four are sent.
     pub addresses: Vec<SocketAddr>,
-    /// Addresses that are dialled until they connect, with no retry limit. Only the first 256 are used.
+    /// The peer addresses from the configuration. The node keeps trying to connect to them, with no retry limit. Only
+    /// the first 256 are used.
     pub seeds: Vec<SocketAddr>,
     /// The maximum number of copies of an object that the site creates automatically. A value of 1 disables
     /// replication.
@@ -117,7 +121,7 @@ impl Default for Config {
             seeds: Vec::new(),
             copies_max: 3,
             mirrors_bytes_max: 64 << 20,
-            versions: VERSION_OLDEST..=VERSION,
+            versions: PROTOCOL_VERSION_MIN..=VERSION,
         }
     }
 }
@@ -129,11 +133,11 @@ pub struct Cluster {
     now: Instant,
     random: Random,
     out: Outbox,
-    /// A temporary queue for the protocol violations that are found while copying the peers' inventories. Each
-    /// violation is counted towards a ban of the peer before it is output.
+    /// The protocol violations that were found in peers' responses about their cached objects. They are queued here,
+    /// rather than reported at once, so that each violation is first counted towards a ban of the peer.
     suspicions: Outbox,
 
-    peers: Peers,
+    peers: PeerConnections,
     dialling: Dialler,
     dial_at: Instant,
     /// When this node last checked whether any peer address must be dialled.
@@ -146,10 +150,11 @@ pub struct Cluster {
     /// inventory of cached keys for a while, in case the member returns.
     departed: BTreeMap<NodeId, Instant>,
     /// Names of the other nodes, and the addresses at which they serve clients.
-    profiles: BTreeMap<NodeId, Profile>,
+    profiles: BTreeMap<NodeId, AdvertisedProfile>,
     /// The node assigned to each client that was set up through this node.
     placements: ClientAssignments,
-    /// Connections on which the peer presented this node's own certificate.
+    /// The connections on which the peer presented this node's own certificate, because this node dialled itself or
+    /// another node has a copy of its private key.
     self_connections: SelfConnections,
     /// Counts how often peers have reported a higher incarnation (run number) for this node than its current one.
     /// Frequent reports mean that another node has the same identity.
@@ -158,14 +163,13 @@ pub struct Cluster {
     lists: usize,
 
     inventory: Inventory,
-    /// The status summary that this node advertises.
-    head: Head,
-    /// When to publish this node's next status summary (`Head`), or `None` if nothing has changed since the last
-    /// summary.
+    /// The summary of its load, free space and cache contents that this node gossips to its peers.
+    head: NodeStatusSummary,
+    /// When to publish this node's next status summary, or `None` if nothing has changed since the last summary.
     head_at: Option<Instant>,
-    /// When this node last published its status summary (`Head`).
+    /// When this node last published its status summary.
     head_sent_at: Instant,
-    heads: StatusSummaries,
+    heads: NodeStatusTable,
     replicas: InventoryReplicas,
     request_at: Instant,
     /// When this node last checked whether any peer's inventory of cached keys must be requested.
@@ -173,36 +177,39 @@ pub struct Cluster {
     health: PeerHealth,
 
     zones: Zones,
-    /// When to regroup the peers into zones, or `None` if nothing has changed.
+    /// When to recompute the zones (groups of nodes with a fast network between them), or `None` if nothing has changed
+    /// since the last computation.
     zones_due_at: Option<Instant>,
     zones_refreshed_at: Instant,
-    /// The description of its zone and capacity that this node last sent to its peers.
+    /// The last report in which this node told its peers the name of its zone and the rate at which it can serve
+    /// clients.
     zone_report: ZoneReport,
-    /// The earliest time at which this node can send its next zone report.
+    /// The earliest time at which this node can again tell its peers about a change of its zone or of the rate at which
+    /// it can serve clients.
     zone_report_at: Instant,
 
-    site_leases: Leases,
-    zone_leases: Leases,
+    site_leases: DownloadLeases,
+    zone_leases: DownloadLeases,
     lease_requests: BTreeMap<Key, LeaseRequest>,
     /// The download lease requests that are delayed because this node has just started or resumed from a suspension.
     /// They are sent at `starting_until` at the latest.
-    held: Vec<(Key, Option<NodeId>, LeaseDetails)>,
+    held: Vec<(Key, Option<NodeId>, LeaseRequestDetails)>,
     starting_until: Instant,
     /// Whether this node knows the site's members: it has received a peer's member list, or has found that its own
     /// member list matches a peer's.
     introduced: bool,
-    revalidations: Revalidations,
-    purges: Purges,
-    uplink: Uplink,
-    backoffs: Backoffs,
+    revalidations: SharedRevalidations,
+    purges: PurgeTracker,
+    uplink: UplinkUsers,
+    backoffs: UpstreamBackoffs,
     replication: Replication,
     /// The objects that this node is copying, each with the node that requested the copy.
     copying: BTreeMap<Key, NodeId>,
     /// The objects that this node has asked other nodes to take over, because this node is draining.
-    offers: BTreeMap<Key, copies::Offer>,
-    names: Popularity<Vec<u8>>,
+    offers: BTreeMap<Key, copies::PendingHandover>,
+    names: RequestCounters<Vec<u8>>,
     /// The most requested packages on other nodes, with the time of each report.
-    top_requests: BTreeMap<NodeId, (TopRequests, Instant)>,
+    top_requests: BTreeMap<NodeId, (PopularityReport, Instant)>,
 
     tick_at: Instant,
     ticks: u64,
@@ -217,11 +224,11 @@ impl Cluster {
         config.seeds.truncate(256);
         let incarnation = incarnation.min(Incarnation::MAX);
         let mut random = Random::seeded(seed);
-        let contact = Contact { node: own, incarnation, address: config.addresses.first().copied() };
+        let contact = SwimIdentity { node: own, incarnation, address: config.addresses.first().copied() };
         let membership = Membership::new(contact, Random::seeded(random.next()));
         let mut dialling = Dialler::default();
-        config.seeds.iter().for_each(|seed| dialling.add_seed(now, *seed));
-        let head = Head {
+        config.seeds.iter().for_each(|seed| dialling.add_seed_address(now, *seed));
+        let head = NodeStatusSummary {
             node: own,
             epoch: incarnation,
             beat: 0,
@@ -232,16 +239,17 @@ impl Cluster {
             draining: false,
             bytes: 0,
         };
-        // Peers receive the initial `Head` when they connect, so only later versions need to be gossiped.
-        let mut heads = StatusSummaries::default();
-        heads.record(now, head, 0);
+        // This node sends its first status summary to each peer when the peer connects, so only later summaries need to
+        // be gossiped.
+        let mut heads = NodeStatusTable::default();
+        heads.record_if_newer(now, head, 0);
         let tick_at = now + random.jitter(HOUSEKEEPING_INTERVAL / 2);
         let mut cluster = Self {
             own,
             now,
             out: Outbox::default(),
             suspicions: Outbox::default(),
-            peers: Peers::default(),
+            peers: PeerConnections::default(),
             dialling,
             dial_at: now,
             dialled_at: Instant::default(),
@@ -267,20 +275,20 @@ impl Cluster {
             zones_refreshed_at: now,
             zone_report: ZoneReport::default(),
             zone_report_at: now,
-            site_leases: Leases::new(Scope::Site),
-            zone_leases: Leases::new(Scope::Zone),
+            site_leases: DownloadLeases::new(LeaseScope::Site),
+            zone_leases: DownloadLeases::new(LeaseScope::Zone),
             lease_requests: BTreeMap::new(),
             held: Vec::new(),
             starting_until: now + STARTUP_WAIT_FOR_PEERS,
             introduced: false,
-            revalidations: Revalidations::default(),
-            purges: Purges::default(),
-            uplink: Uplink::default(),
-            backoffs: Backoffs::default(),
+            revalidations: SharedRevalidations::default(),
+            purges: PurgeTracker::default(),
+            uplink: UplinkUsers::default(),
+            backoffs: UpstreamBackoffs::default(),
             replication: Replication::new(config.copies_max),
             copying: BTreeMap::new(),
             offers: BTreeMap::new(),
-            names: Popularity::new(COUNTED_PACKAGE_NAMES_MAX, PACKAGE_COUNTER_HALF_LIFE),
+            names: RequestCounters::new(COUNTED_PACKAGE_NAMES_MAX, PACKAGE_COUNTER_HALF_LIFE),
             top_requests: BTreeMap::new(),
             tick_at,
             ticks: 0,
@@ -288,7 +296,7 @@ impl Cluster {
             config,
             random,
         };
-        cluster.refresh_zones();
+        cluster.recompute_zones_if_changed();
         cluster
     }
 
@@ -299,8 +307,8 @@ impl Cluster {
         if self.left {
             return;
         }
-        if self.now.since(self.tick_at) > SUSPEND_DETECTION_DELAY {
-            self.starting_until = self.now + LEASE_DELAY_AFTER_SUSPEND;
+        if self.now.since(self.tick_at) > SUSPEND_TIMER_LAG_MIN {
+            self.starting_until = self.now + DOWNLOAD_DELAY_AFTER_SUSPEND;
             self.introduced = false;
         }
         self.handle_input(input);
@@ -360,50 +368,54 @@ impl Cluster {
                 }
             }
             Input::Received { from, bytes } => self.handle_received_frames(from, &bytes),
-            Input::Garbled(peer) => self.report_violation(peer, crate::output::PeerFault::Malformed),
+            Input::Garbled(peer) => self.report_protocol_violation(peer, crate::output::PeerFault::Malformed),
             Input::Paths(paths) => paths.into_iter().for_each(|(peer, path)| self.record_round_trips(peer, path)),
-            Input::Probed { peer, took } => self.record_link_probe(peer, took),
-            Input::Downloaded { source, bytes, took } => self.record_download(source, bytes, took),
+            Input::Probed { peer, took } => self.record_link_speed_test(peer, took),
+            Input::Downloaded { source, bytes, took } => self.record_download_rate(source, bytes, took),
             Input::InterfaceSpeed(speed) => self.zones.capacity.interface_speed = speed,
             Input::ClientTraffic { bytes_per_second, waiting_clients } => {
-                self.zones.capacity.record(now, bytes_per_second, waiting_clients);
+                self.zones.capacity.record_client_traffic(now, bytes_per_second, waiting_clients);
             }
-            Input::Stored(key) => self.set_cached(key, true),
-            Input::Removed(key) => self.set_cached(key, false),
-            Input::Load { load, free_space, bytes } => self.set_load(load, free_space, bytes),
-            Input::UsesUplink(is_used) => self.uplink.set_in_use(is_used, self.peers.peers_with_hello(), &mut self.out),
+            Input::Stored(key) => self.record_cache_change(key, true),
+            Input::Removed(key) => self.record_cache_change(key, false),
+            Input::Load { load, free_space, bytes } => self.update_load_and_cache_usage(load, free_space, bytes),
+            Input::UsesUplink(is_used) => {
+                self.uplink.set_own_downloading(is_used, self.peers.handshaken_peers(), &mut self.out)
+            }
             Input::BackOff { upstream, time } => {
-                self.backoffs.start(now, (upstream, time), self.peers.peers_with_hello(), &mut self.out);
+                self.backoffs.start_and_announce(now, (upstream, time), self.peers.handshaken_peers(), &mut self.out);
             }
             Input::Requested(key) => self.replication.record_requests(now, key, 1),
             Input::RequestedOften { key, times } => self.replication.record_requests(now, key, times),
             Input::RequestedName { name, amount } => self.count_package_requests(&name, amount),
             Input::RequestLease { key, broken, details } => self.held.push((key, broken, details)),
-            Input::Progress(key) => self.with_all_leases(|leases, _, _| leases.record_progress(now, key)),
-            Input::Ended { key, stored } => self.release_leases(key, stored),
+            Input::Progress(key) => {
+                self.update_leases_in_both_scopes(|leases, _, _| leases.record_download_progress(now, key))
+            }
+            Input::Ended { key, stored } => self.release_download_leases(key, stored),
             Input::QueryFreshness { key, age } => {
-                self.refresh_zones();
-                self.with_revalidations(|revalidations, context, out| {
+                self.recompute_zones_if_changed();
+                self.update_revalidation_state(|revalidations, context, out| {
                     revalidations.query_freshness(context, key, age, out)
                 });
             }
             Input::Revalidated { key, version, ago } => {
-                self.with_revalidations(|revalidations, context, out| {
+                self.update_revalidation_state(|revalidations, context, out| {
                     revalidations.report_revalidation(context, key, version, ago, out)
                 });
             }
             Input::Purge { id, target: what, cause, response } => {
-                let peers: Vec<NodeId> = self.peers.peers_with_hello().collect();
-                let members = peers.iter().copied().filter(|peer| self.is_live(*peer)).collect();
-                self.purges.issue(now, (id, what, cause), response, (peers, members), &mut self.out);
+                let peers: Vec<NodeId> = self.peers.handshaken_peers().collect();
+                let members = peers.iter().copied().filter(|peer| self.is_live_member(*peer)).collect();
+                self.purges.send_to_peers(now, (id, what, cause), response, (peers, members), &mut self.out);
             }
-            Input::Purged { id, objects } => self.purges.report_applied(id, objects, &mut self.out),
+            Input::Purged { id, objects } => self.purges.report_purge_applied(id, objects, &mut self.out),
             Input::RequestStarted(peer) => self.health.request_started(now, peer),
             Input::RequestFinished { peer, outcome } => self.record_peer_request_outcome(peer, outcome),
-            Input::Copied { key, done } => self.handle_copy_finished(key, done),
+            Input::Copied { key, done } => self.handle_own_copy_finished(key, done),
             Input::Drain(draining) => self.set_draining(draining),
-            Input::Offer(key) => self.start_handover(key),
-            Input::Leave => self.leave(),
+            Input::Offer(key) => self.start_object_handover(key),
+            Input::Leave => self.leave_site(),
         }
     }
 
@@ -413,17 +425,17 @@ impl Cluster {
         let events = self.membership.run_due_timers(now);
         self.handle_membership_events(events);
         if self.zones_due_at.is_some_and(|at| at <= now) {
-            self.refresh_zones();
+            self.recompute_zones_if_changed();
         }
-        self.send_lease_requests();
+        self.send_delayed_lease_requests();
         self.run_lease_timers();
         self.revalidations.handle_query_timeouts(now, &mut self.out);
         self.purges.finish_timed_out_purges(now, &mut self.out);
-        let coordinators = match self.first_lease_scope() {
-            Scope::Site => &self.coordinators,
-            Scope::Zone => &self.zones.view.coordinators,
+        let coordinators = match self.initial_lease_scope() {
+            LeaseScope::Site => &self.coordinators,
+            LeaseScope::Zone => &self.zones.view.coordinators,
         };
-        let coordinator = |key| crate::rendezvous::coordinator(key, coordinators.iter().copied());
+        let coordinator = |key| crate::rendezvous::coordinator_for_key(key, coordinators.iter().copied());
         self.replication.report_request_counts(now, self.own, coordinator, &mut self.out);
         self.gossip_status_if_due();
         if now >= self.tick_at {
@@ -433,14 +445,14 @@ impl Cluster {
             self.dial_due_addresses();
         }
         if now >= self.request_at {
-            self.request_inventories();
+            self.request_peer_inventories();
         }
     }
 
     /// Sends the delayed download lease requests to the nodes that grant the leases. The requests stay queued while
     /// this node is still waiting for its peers after a start or a suspension, unless the queue is full.
-    fn send_lease_requests(&mut self) {
-        if self.held.is_empty() || (self.is_waiting_for_peers() && self.held.len() < HELD_LEASE_REQUESTS_MAX) {
+    fn send_delayed_lease_requests(&mut self) {
+        if self.held.is_empty() || (self.is_awaiting_peer_state() && self.held.len() < DELAYED_LEASE_REQUESTS_MAX) {
             return;
         }
         for (key, broken, details) in core::mem::take(&mut self.held) {
@@ -448,37 +460,40 @@ impl Cluster {
         }
     }
 
-    fn with_revalidations(&mut self, action: impl FnOnce(&mut Revalidations, &LeaseContext<'_>, &mut Outbox)) {
+    fn update_revalidation_state(
+        &mut self,
+        action: impl FnOnce(&mut SharedRevalidations, &LeaseContext<'_>, &mut Outbox),
+    ) {
         let (coordinators, response_times) =
-            (&self.zones.view.revalidation_coordinators, self.membership.response_times());
+            (&self.zones.view.revalidation_coordinators, self.membership.response_timeouts());
         let context = LeaseContext { now: self.now, own: self.own, coordinators, response_times };
         action(&mut self.revalidations, &context, &mut self.out);
     }
 
     /// Returns whether this node has just started or resumed from a suspension, and is still waiting for the site's
     /// member list or for a peer's inventory of cached keys.
-    fn is_waiting_for_peers(&self) -> bool {
+    fn is_awaiting_peer_state(&self) -> bool {
         if self.now >= self.starting_until || !self.dialling.has_untried_address() {
             return false;
         }
-        let unknown = |member: &NodeId| !self.peers.has_sent_head(*member) || !self.replicas.is_up_to_date(*member);
+        let unknown = |member: &NodeId| !self.peers.has_sent_status(*member) || !self.replicas.is_up_to_date(*member);
         !self.introduced || self.membership.live_members().keys().any(unknown)
     }
 
-    /// Runs the housekeeping tasks, once per second.
+    /// Runs the periodic tasks, such as dropping expired state and replicating popular objects. Called once per second.
     fn run_housekeeping(&mut self) {
         let now = self.now;
         self.tick_at = now + HOUSEKEEPING_INTERVAL;
         self.ticks += 1;
         self.dial_at = now;
-        self.with_all_leases(|leases, _, _| leases.expire(now));
-        self.maintain_zones();
-        self.revalidations.expire(now);
-        self.purges.expire(now);
-        self.peers.expire(now);
+        self.update_leases_in_both_scopes(|leases, _, _| leases.expire_leases(now));
+        self.run_zone_housekeeping();
+        self.revalidations.expire_revalidation_results(now);
+        self.purges.expire_history(now);
+        self.peers.expire_violation_records(now);
         self.run_membership_housekeeping();
         self.expire_self_connections();
-        self.repeat_status_to_next_peers();
+        self.resend_status_round_robin();
         self.replicate_popular_objects();
         self.retry_overdue_handovers();
     }

@@ -8,22 +8,22 @@ use core::time::Duration;
 
 use crate::identity::NodeId;
 use crate::random::Random;
-use crate::schedule::Schedule;
+use crate::schedule::TimerQueue;
 use crate::time::Instant;
 
 /// The maximum number of concurrent dials. More simultaneous handshakes cause packet loss.
 const CONCURRENT_DIALS_MAX: usize = 16;
-/// The maximum number of discovered addresses that no member or certificate has confirmed. The limit is needed because
-/// any host on the LAN can announce addresses.
+/// The maximum number of addresses from discovery (such as mDNS) that are not yet confirmed by another node of the site
+/// or by a successful connection. The limit is needed because any host on the LAN can announce addresses.
 const UNVERIFIED_ADDRESSES_MAX: usize = 256;
 /// The maximum total number of peer addresses that are kept for dialling.
 const KNOWN_ADDRESSES_MAX: usize = 8192;
-const FIRST_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// The longest delay between two dials of an address that has failed at most `FAST_RETRIES_MAX` times. The delay is
-/// short, so that the nodes reconnect quickly after a network partition.
-const FAST_RETRY_DELAY_MAX: Duration = Duration::from_secs(8);
-const FAST_RETRIES_MAX: u32 = 60;
-const SLOW_RETRY_DELAY: Duration = Duration::from_secs(60);
+const FIRST_REDIAL_DELAY: Duration = Duration::from_millis(500);
+/// The longest delay between two dials of an address that has failed at most `FAST_REDIAL_ATTEMPTS_MAX` times. The
+/// delay is short, so that the nodes reconnect quickly after a network partition.
+const FAST_REDIAL_DELAY_MAX: Duration = Duration::from_secs(8);
+const FAST_REDIAL_ATTEMPTS_MAX: u32 = 60;
+const SLOW_REDIAL_DELAY: Duration = Duration::from_secs(60);
 /// A dial counts as failed if neither success nor failure is reported to the state machine within this time.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay between dials to two addresses of one peer (RFC 8305, section 5). If two connections were established at
@@ -35,10 +35,10 @@ const NEXT_ADDRESS_DIAL_DELAY: Duration = Duration::from_millis(250);
 const OWN_ADDRESSES_MAX: usize = 64;
 /// A peer address is forgotten if neither discovery nor a member has reported it for this long and the peer is not
 /// connected.
-const UNREPORTED_ADDRESS_TTL: Duration = Duration::from_secs(3600);
+const PEER_ADDRESS_TTL: Duration = Duration::from_secs(3600);
 /// When two nodes discover each other, the node with the higher ID waits this long before dialling. The other node
 /// usually connects first, so most pairs of nodes make only one connection.
-const HIGHER_ID_DIAL_DELAY: Duration = Duration::from_millis(400);
+const DIAL_TIE_BREAK_DELAY: Duration = Duration::from_millis(400);
 
 /// If it is time to dial an address but its peer is already connected, the address is skipped and considered again
 /// after this time.
@@ -47,20 +47,21 @@ const CONNECTED_ADDRESS_RECHECK_DELAY: Duration = Duration::from_secs(60);
 /// The known peer addresses, and when to dial each of them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Dialler {
-    candidates: BTreeMap<SocketAddr, Candidate>,
+    candidates: BTreeMap<SocketAddr, DialCandidate>,
     /// The addresses of each peer.
     peer_addresses: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
-    /// The discovered addresses that no member or certificate has confirmed, ordered by when they were last reported.
-    unknown: Schedule<SocketAddr>,
-    /// When each address is next dialled or checked.
-    due: Schedule<SocketAddr>,
+    /// The addresses from discovery (such as mDNS) that are not yet confirmed by another node of the site or by a
+    /// successful connection, ordered by when they were last announced.
+    unknown: TimerQueue<SocketAddr>,
+    /// When each peer address is next considered for a connection attempt.
+    due: TimerQueue<SocketAddr>,
     /// The dials that are in progress, each with the time at which it counts as failed.
     open: BTreeMap<SocketAddr, Instant>,
     own: BTreeSet<SocketAddr>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Candidate {
+struct DialCandidate {
     /// The node at this address, if known.
     peer: Option<NodeId>,
     /// Whether the ID in `peer` comes from a member of the site or from a certificate, rather than from an
@@ -74,9 +75,9 @@ struct Candidate {
 }
 
 impl Dialler {
-    /// Adds a seed address from the configuration.
-    pub(crate) fn add_seed(&mut self, now: Instant, address: SocketAddr) {
-        self.set_candidate(address, Some(Candidate { seed: true, ..Candidate::new(now, None) }));
+    /// Adds a peer address from the configuration (a seed). Such an address never expires.
+    pub(crate) fn add_seed_address(&mut self, now: Instant, address: SocketAddr) {
+        self.set_dial_candidate(address, Some(DialCandidate { seed: true, ..DialCandidate::new(now, None) }));
     }
 
     /// Adds an unverified address that mDNS or another discovery method has found. `peer` is the node that is reported
@@ -98,46 +99,53 @@ impl Dialler {
                 candidate.peer = peer;
             }
             // The address was announced again, so the node may be back. Retry soon.
-            candidate.next = candidate.next.min(now + FIRST_RETRY_DELAY);
-            self.set_candidate(address, Some(candidate));
+            candidate.next = candidate.next.min(now + FIRST_REDIAL_DELAY);
+            self.set_dial_candidate(address, Some(candidate));
             return;
         }
         if self.unknown.len() >= UNVERIFIED_ADDRESSES_MAX
             && let Some(stalest) = self.unknown.earliest_key()
         {
-            self.set_candidate(stalest, None);
+            self.set_dial_candidate(stalest, None);
         }
-        let next = now + peer.map_or(Duration::ZERO, |peer| dial_delay(own, peer));
-        self.set_candidate(address, Some(Candidate { next, ..Candidate::new(now, peer) }));
+        let next = now + peer.map_or(Duration::ZERO, |peer| initial_dial_delay(own, peer));
+        self.set_dial_candidate(address, Some(DialCandidate { next, ..DialCandidate::new(now, peer) }));
     }
 
-    /// Adds an address of `peer` that a member has reported.
+    /// Adds an address of `peer` that another node of the site has reported. Unlike an mDNS announcement, such a report
+    /// is trusted.
     pub(crate) fn add_member_address(&mut self, now: Instant, own: NodeId, peer: NodeId, address: SocketAddr) {
-        if self.own.contains(&address) || peer == own || !self.can_store_address(address) {
+        if self.own.contains(&address) || peer == own || !self.has_space_for_address(address) {
             return;
         }
-        let next = now + dial_delay(own, peer);
+        let next = now + initial_dial_delay(own, peer);
         let existing = self.candidates.get(&address).copied();
-        let candidate = existing.unwrap_or(Candidate { next, ..Candidate::new(now, None) });
-        self.set_candidate(address, Some(Candidate { peer: Some(peer), verified: true, heard: now, ..candidate }));
+        let candidate = existing.unwrap_or(DialCandidate { next, ..DialCandidate::new(now, None) });
+        self.set_dial_candidate(
+            address,
+            Some(DialCandidate { peer: Some(peer), verified: true, heard: now, ..candidate }),
+        );
     }
 
     /// Records a successful dial to `peer` at `address`.
     pub(crate) fn record_successful_dial(&mut self, now: Instant, peer: NodeId, address: SocketAddr) {
         self.open.remove(&address);
-        if self.can_store_address(address) {
+        if self.has_space_for_address(address) {
             let seed = self.candidates.get(&address).is_some_and(|candidate| candidate.seed);
-            self.set_candidate(address, Some(Candidate { verified: true, seed, ..Candidate::new(now, Some(peer)) }));
+            self.set_dial_candidate(
+                address,
+                Some(DialCandidate { verified: true, seed, ..DialCandidate::new(now, Some(peer)) }),
+            );
         }
     }
 
-    fn can_store_address(&self, address: SocketAddr) -> bool {
+    fn has_space_for_address(&self, address: SocketAddr) -> bool {
         self.candidates.len() < KNOWN_ADDRESSES_MAX || self.candidates.contains_key(&address)
     }
 
     /// Schedules a quick retry of all known addresses of a peer whose connection was lost.
     pub(crate) fn schedule_redial(&mut self, now: Instant, peer: NodeId, random: &mut Random) {
-        self.update_addresses_of(peer, |candidate| candidate.next = now + random.jitter(FIRST_RETRY_DELAY / 4));
+        self.update_dial_state_of(peer, |candidate| candidate.next = now + random.jitter(FIRST_REDIAL_DELAY / 4));
     }
 
     /// Records a failed dial and schedules a retry. Returns the peer that was expected at `address`.
@@ -150,16 +158,19 @@ impl Dialler {
         let candidate = *self.candidates.get(&address)?;
         self.open.remove(&address);
         let failures = candidate.failures.saturating_add(1);
-        let pause = (FIRST_RETRY_DELAY * (1 << failures.min(8)) / 2).min(FAST_RETRY_DELAY_MAX);
-        let pause = if failures > FAST_RETRIES_MAX { SLOW_RETRY_DELAY } else { pause };
-        self.set_candidate(address, Some(Candidate { failures, next: now + random.jitter(pause), ..candidate }));
+        let pause = (FIRST_REDIAL_DELAY * (1 << failures.min(8)) / 2).min(FAST_REDIAL_DELAY_MAX);
+        let pause = if failures > FAST_REDIAL_ATTEMPTS_MAX { SLOW_REDIAL_DELAY } else { pause };
+        self.set_dial_candidate(
+            address,
+            Some(DialCandidate { failures, next: now + random.jitter(pause), ..candidate }),
+        );
         candidate.peer
     }
 
-    /// Resets the backoff for `peer`, which has just been reported alive.
+    /// Resets the growing delay between connection attempts to `peer`, because the peer has just been reported alive.
     pub(crate) fn reset_backoff(&mut self, now: Instant, own: NodeId, peer: NodeId) {
-        let next = now + dial_delay(own, peer);
-        self.update_addresses_of(peer, |candidate| {
+        let next = now + initial_dial_delay(own, peer);
+        self.update_dial_state_of(peer, |candidate| {
             candidate.failures = 0;
             candidate.next = candidate.next.min(next);
         });
@@ -167,27 +178,25 @@ impl Dialler {
 
     /// Prevents dials to `peer` before `until`.
     pub(crate) fn postpone_dials(&mut self, peer: NodeId, until: Instant) {
-        self.update_addresses_of(peer, |candidate| candidate.next = candidate.next.max(until));
+        self.update_dial_state_of(peer, |candidate| candidate.next = candidate.next.max(until));
     }
 
     /// Records that `address` belongs to this node, so that it is not dialled again.
     pub(crate) fn mark_as_own_address(&mut self, address: SocketAddr) {
-        self.set_candidate(address, None);
+        self.set_dial_candidate(address, None);
         if self.own.len() < OWN_ADDRESSES_MAX {
             self.own.insert(address);
         }
     }
 
-    /// Drops the addresses that have not been reported for `UNREPORTED_ADDRESS_TTL`, except seeds and those of
+    /// Drops the addresses that have not been reported for `PEER_ADDRESS_TTL`, except seeds and those of
     /// connected peers. Calling this occasionally is enough.
-    pub(crate) fn expire(&mut self, now: Instant, connected: impl Fn(NodeId) -> bool) {
-        let stale = |candidate: &Candidate| {
-            !candidate.seed
-                && !candidate.peer.is_some_and(&connected)
-                && now.since(candidate.heard) >= UNREPORTED_ADDRESS_TTL
+    pub(crate) fn expire_stale_addresses(&mut self, now: Instant, connected: impl Fn(NodeId) -> bool) {
+        let stale = |candidate: &DialCandidate| {
+            !candidate.seed && !candidate.peer.is_some_and(&connected) && now.since(candidate.heard) >= PEER_ADDRESS_TTL
         };
         let stale = self.candidates.iter().filter(|(_, candidate)| stale(candidate)).map(|(address, _)| *address);
-        stale.collect::<Vec<_>>().into_iter().for_each(|address| self.set_candidate(address, None));
+        stale.collect::<Vec<_>>().into_iter().for_each(|address| self.set_dial_candidate(address, None));
     }
 
     /// Returns whether there is a known peer address to which no dial has failed yet.
@@ -240,18 +249,18 @@ impl Dialler {
         self.open.values().copied().chain(due).min()
     }
 
-    fn update_addresses_of(&mut self, peer: NodeId, mut change: impl FnMut(&mut Candidate)) {
+    fn update_dial_state_of(&mut self, peer: NodeId, mut change: impl FnMut(&mut DialCandidate)) {
         for address in self.addresses_of(peer).collect::<Vec<_>>() {
             if let Some(mut candidate) = self.candidates.get(&address).copied() {
                 change(&mut candidate);
-                self.set_candidate(address, Some(candidate));
+                self.set_dial_candidate(address, Some(candidate));
             }
         }
     }
 
     /// Replaces the entry for `address` in `candidates`, or removes the entry if `candidate` is `None`. All changes to
     /// `candidates` must use this function, which also updates `peer_addresses`, `unknown` and `due`.
-    fn set_candidate(&mut self, address: SocketAddr, candidate: Option<Candidate>) {
+    fn set_dial_candidate(&mut self, address: SocketAddr, candidate: Option<DialCandidate>) {
         let before = match candidate {
             Some(candidate) => self.candidates.insert(address, candidate),
             None => self.candidates.remove(&address),
@@ -277,49 +286,51 @@ impl Dialler {
     }
 }
 
-impl Candidate {
+impl DialCandidate {
     const fn new(now: Instant, peer: Option<NodeId>) -> Self {
         Self { peer, verified: false, seed: false, failures: 0, next: now, heard: now }
     }
 }
 
-fn dial_delay(own: NodeId, peer: NodeId) -> Duration {
-    if own.wins_simultaneous_dial(peer) { Duration::ZERO } else { HIGHER_ID_DIAL_DELAY }
+fn initial_dial_delay(own: NodeId, peer: NodeId) -> Duration {
+    if own.wins_simultaneous_dial(peer) { Duration::ZERO } else { DIAL_TIE_BREAK_DELAY }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const OWN: NodeId = NodeId([0; 16]);
+    const OWN_NODE_ID: NodeId = NodeId([0; 16]);
 
     fn address(number: u16) -> SocketAddr {
         SocketAddr::from(([192, 0, 2, 1], number))
     }
 
-    fn at(millis: u64) -> Instant {
+    fn instant_at(millis: u64) -> Instant {
         Instant::from_micros(millis * 1000)
     }
 
     #[test]
     fn a_flood_of_addresses_is_bounded_and_dialled_few_at_a_time() {
         let mut dialling = Dialler::default();
-        (0..5000).for_each(|number| dialling.add_discovered_address(at(u64::from(number)), OWN, address(number), None));
+        (0..5000).for_each(|number| {
+            dialling.add_discovered_address(instant_at(u64::from(number)), OWN_NODE_ID, address(number), None)
+        });
         assert_eq!(dialling.candidates.len(), UNVERIFIED_ADDRESSES_MAX);
-        assert_eq!(dialling.start_due_dials(at(5000), |_| false).len(), CONCURRENT_DIALS_MAX);
-        assert_eq!(dialling.start_due_dials(at(5000), |_| false).len(), 0);
+        assert_eq!(dialling.start_due_dials(instant_at(5000), |_| false).len(), CONCURRENT_DIALS_MAX);
+        assert_eq!(dialling.start_due_dials(instant_at(5000), |_| false).len(), 0);
     }
 
     #[test]
     fn failed_dials_are_retried_indefinitely_with_bounded_delay() {
         let (mut dialling, mut random) = (Dialler::default(), Random::seeded(1));
-        dialling.add_discovered_address(at(0), OWN, address(1), None);
-        let mut now = at(0);
+        dialling.add_discovered_address(instant_at(0), OWN_NODE_ID, address(1), None);
+        let mut now = instant_at(0);
         for _ in 0..100 {
             assert_eq!(dialling.start_due_dials(now, |_| false), [address(1)]);
             dialling.record_failed_dial(now, address(1), &mut random);
             let next = dialling.deadline().unwrap();
-            assert!(next > now && next.since(now) <= SLOW_RETRY_DELAY * 3 / 2);
+            assert!(next > now && next.since(now) <= SLOW_REDIAL_DELAY * 3 / 2);
             now = next;
         }
     }
@@ -328,26 +339,28 @@ mod tests {
     fn connected_peers_are_not_dialled() {
         let (mut dialling, mut random) = (Dialler::default(), Random::seeded(1));
         let peer = NodeId([1; 16]);
-        dialling.add_member_address(at(0), OWN, peer, address(1));
+        dialling.add_member_address(instant_at(0), OWN_NODE_ID, peer, address(1));
         assert!(dialling.addresses_of(peer).eq([address(1)]));
-        assert!(dialling.start_due_dials(at(0), |_| true).is_empty());
-        assert!(dialling.start_due_dials(at(9000), |_| false).is_empty(), "no disconnection was reported");
-        dialling.schedule_redial(at(9000), peer, &mut random);
-        assert_eq!(dialling.start_due_dials(at(9200), |_| false), [address(1)]);
+        assert!(dialling.start_due_dials(instant_at(0), |_| true).is_empty());
+        assert!(dialling.start_due_dials(instant_at(9000), |_| false).is_empty(), "no disconnection was reported");
+        dialling.schedule_redial(instant_at(9000), peer, &mut random);
+        assert_eq!(dialling.start_due_dials(instant_at(9200), |_| false), [address(1)]);
         // The address is eventually dialled again even if the disconnection is never reported.
-        dialling.record_successful_dial(at(9300), peer, address(1));
-        assert!(dialling.start_due_dials(at(9300), |_| true).is_empty());
-        assert_eq!(dialling.start_due_dials(at(69_300), |_| false), [address(1)]);
+        dialling.record_successful_dial(instant_at(9300), peer, address(1));
+        assert!(dialling.start_due_dials(instant_at(9300), |_| true).is_empty());
+        assert_eq!(dialling.start_due_dials(instant_at(69_300), |_| false), [address(1)]);
     }
 
     #[test]
     fn dial_without_a_result_is_repeated() {
         let mut dialling = Dialler::default();
-        (0..40).for_each(|number| dialling.add_discovered_address(at(0), OWN, address(number), None));
-        let first = dialling.start_due_dials(at(0), |_| false);
-        assert_eq!((first.len(), dialling.deadline()), (CONCURRENT_DIALS_MAX, Some(at(10_000))));
-        let more: BTreeSet<SocketAddr> =
-            [10_000, 20_000].into_iter().flat_map(|time| dialling.start_due_dials(at(time), |_| false)).collect();
+        (0..40).for_each(|number| dialling.add_discovered_address(instant_at(0), OWN_NODE_ID, address(number), None));
+        let first = dialling.start_due_dials(instant_at(0), |_| false);
+        assert_eq!((first.len(), dialling.deadline()), (CONCURRENT_DIALS_MAX, Some(instant_at(10_000))));
+        let more: BTreeSet<SocketAddr> = [10_000, 20_000]
+            .into_iter()
+            .flat_map(|time| dialling.start_due_dials(instant_at(time), |_| false))
+            .collect();
         assert_eq!(more.len(), 24 + 8, "untried addresses are dialled before retries");
     }
 
@@ -355,36 +368,43 @@ mod tests {
     fn expired_address_is_removed_from_all_tables() {
         let mut dialling = Dialler::default();
         let peers = [1, 2].map(|peer| NodeId([peer; 16]));
-        dialling.add_member_address(at(0), OWN, peers[0], address(1));
-        dialling.add_member_address(at(0), OWN, peers[1], address(1));
+        dialling.add_member_address(instant_at(0), OWN_NODE_ID, peers[0], address(1));
+        dialling.add_member_address(instant_at(0), OWN_NODE_ID, peers[1], address(1));
         assert_eq!(dialling.addresses_of(peers[0]).count(), 0, "the address now belongs to another peer");
-        dialling.expire(at(0) + UNREPORTED_ADDRESS_TTL, |_| false);
+        dialling.expire_stale_addresses(instant_at(0) + PEER_ADDRESS_TTL, |_| false);
         assert!(dialling.peer_addresses.is_empty() && dialling.deadline().is_none());
     }
 
     #[test]
     fn address_flood_keeps_seeds_and_skips_own_addresses() {
         let mut dialling = Dialler::default();
-        dialling.add_seed(at(0), address(9999));
+        dialling.add_seed_address(instant_at(0), address(9999));
         dialling.mark_as_own_address(address(7));
         (0..5000).for_each(|number| {
-            dialling.add_discovered_address(at(1), OWN, address(number), Some(NodeId([(number % 250) as u8 + 1; 16])));
+            dialling.add_discovered_address(
+                instant_at(1),
+                OWN_NODE_ID,
+                address(number),
+                Some(NodeId([(number % 250) as u8 + 1; 16])),
+            );
         });
         assert_eq!(dialling.candidates.len(), UNVERIFIED_ADDRESSES_MAX + 1);
         assert!(dialling.candidates.contains_key(&address(9999)) && !dialling.candidates.contains_key(&address(7)));
-        dialling.expire(at(0) + UNREPORTED_ADDRESS_TTL * 2, |_| false);
+        dialling.expire_stale_addresses(instant_at(0) + PEER_ADDRESS_TTL * 2, |_| false);
         assert_eq!(dialling.candidates.len(), 1);
     }
 
     #[test]
     fn addresses_of_one_peer_are_staggered_until_one_connects() {
         let (mut dialling, peer) = (Dialler::default(), NodeId([9; 16]));
-        (1..=3).for_each(|number| dialling.add_discovered_address(at(0), OWN, address(number), Some(peer)));
-        assert_eq!(dialling.start_due_dials(at(0), |_| false).len(), 1);
-        assert_eq!(dialling.deadline(), Some(at(0) + NEXT_ADDRESS_DIAL_DELAY));
-        let second = dialling.start_due_dials(at(250), |_| false);
+        (1..=3).for_each(|number| {
+            dialling.add_discovered_address(instant_at(0), OWN_NODE_ID, address(number), Some(peer))
+        });
+        assert_eq!(dialling.start_due_dials(instant_at(0), |_| false).len(), 1);
+        assert_eq!(dialling.deadline(), Some(instant_at(0) + NEXT_ADDRESS_DIAL_DELAY));
+        let second = dialling.start_due_dials(instant_at(250), |_| false);
         assert_eq!(second.len(), 1, "the second address is tried in case the first is dead");
-        dialling.record_successful_dial(at(260), peer, second[0]);
-        assert_eq!(dialling.start_due_dials(at(500), |_| true), []);
+        dialling.record_successful_dial(instant_at(260), peer, second[0]);
+        assert_eq!(dialling.start_due_dials(instant_at(500), |_| true), []);
     }
 }

@@ -10,27 +10,30 @@ use alloc::boxed::Box;
 use alloc::vec;
 use alloc::vec::Vec;
 
-use crate::random::mix;
+use crate::random::scramble_bits;
 
-/// An approximate multiset of 64-bit hashes.
+/// A compact set of the 64-bit hashes of a peer's cached keys. Only a 16-bit fingerprint of each hash is stored, so
+/// lookups can give false positives. The same hash can be inserted more than once.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FingerprintTable {
-    geometry: Geometry,
+    geometry: TableDimensions,
     pages: Vec<Page>,
     len: usize,
 }
 
-/// The dimensions of a fingerprint table. The node that sends a page of a table and the node that receives it must use
-/// the same dimensions.
+/// The number of pages and buckets of a [`FingerprintTable`], the hash table in which a node keeps a compact copy of a
+/// peer's list of cached keys. The sender and the receiver of a page must use the same numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Geometry {
-    /// The base-2 logarithm of the number of pages, at most [`Geometry::PAGE_BITS_MAX`].
+pub struct TableDimensions {
+    /// The base-2 logarithm of the number of pages (separately transferred parts) of the hash table, at most
+    /// [`Self::PAGE_COUNT_LOG2_MAX`].
     pub page_bits: u8,
-    /// The number of buckets per page, from 1 to [`Geometry::BUCKETS_MAX`].
+    /// The number of hash buckets in each page of the table, from 1 to [`Self::BUCKETS_PER_PAGE_MAX`].
     pub buckets: u16,
 }
 
-/// A part of a fingerprint table. Tables are transferred, compared by checksum and repaired one page at a time.
+/// One part of the hash table that holds a compact copy of a peer's list of cached keys. The table is transferred,
+/// compared by checksum and repaired one page at a time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page {
     /// The number of 16-bit fingerprints (remainders) in each bucket.
@@ -41,38 +44,43 @@ pub struct Page {
     sum: u64,
 }
 
-/// The average number of fingerprints per bucket in a newly created table.
+/// The average number of entries (16-bit fingerprints of cached keys) per bucket in a newly created hash table.
 const INITIAL_FINGERPRINTS_PER_BUCKET: usize = 8;
-/// A table with more fingerprints per bucket than this, on average, must be replaced by a larger table.
+/// If the hash table of a peer's cached keys has more entries per bucket than this on average, lookups give too many
+/// false positives, and the table must be replaced by a larger one.
 const FINGERPRINTS_PER_BUCKET_MAX: usize = 12;
 
-impl Geometry {
-    /// The upper limit for `page_bits`. It gives enough pages for the largest number of keys that a node can advertise.
-    pub const PAGE_BITS_MAX: u8 = 8;
-    /// The upper limit for `buckets`. With [`Self::PAGE_BITS_MAX`], a table can hold about twelve million keys.
-    pub const BUCKETS_MAX: u16 = 4096;
+impl TableDimensions {
+    /// The base-2 logarithm of the maximum number of pages in a table. That many pages are enough for the largest
+    /// number of cached keys that a node can advertise.
+    pub const PAGE_COUNT_LOG2_MAX: u8 = 8;
+    /// The maximum number of hash buckets per page. With the maximum number of pages, a table can then hold about
+    /// twelve million keys.
+    pub const BUCKETS_PER_PAGE_MAX: u16 = 4096;
 
     /// Returns the dimensions of a table that holds `count` keys and has space for 50% more.
     pub fn for_key_count(count: u64) -> Self {
         let count = usize::try_from(count).unwrap_or(usize::MAX).max(64);
-        let page_bits = (count / 1024).checked_ilog2().map_or(0, |bits| (bits + 1).min(u32::from(Self::PAGE_BITS_MAX)));
+        let page_bits =
+            (count / 1024).checked_ilog2().map_or(0, |bits| (bits + 1).min(u32::from(Self::PAGE_COUNT_LOG2_MAX)));
         let buckets =
-            (count >> page_bits).div_ceil(INITIAL_FINGERPRINTS_PER_BUCKET).min(usize::from(Self::BUCKETS_MAX));
+            (count >> page_bits).div_ceil(INITIAL_FINGERPRINTS_PER_BUCKET).min(usize::from(Self::BUCKETS_PER_PAGE_MAX));
         Self { page_bits: page_bits as u8, buckets: buckets as u16 }
     }
 
-    /// Returns whether the dimensions are within bounds. Check this for every geometry received from a peer.
+    /// Returns whether the numbers of pages and buckets are within their limits. Numbers that come from a peer must
+    /// pass this check before they are used.
     pub const fn is_valid(self) -> bool {
-        self.page_bits <= Self::PAGE_BITS_MAX && self.buckets >= 1 && self.buckets <= Self::BUCKETS_MAX
+        self.page_bits <= Self::PAGE_COUNT_LOG2_MAX && self.buckets >= 1 && self.buckets <= Self::BUCKETS_PER_PAGE_MAX
     }
 
-    /// Returns the number of pages.
+    /// Returns the number of pages (separately transferred parts) into which the hash table is divided.
     pub const fn page_count(self) -> usize {
         1 << self.page_bits
     }
 
     /// Returns the index of the page that `hash` belongs to.
-    pub const fn page_of(self, hash: u64) -> usize {
+    pub const fn page_index_for_hash(self, hash: u64) -> usize {
         // Shift in two steps, because a shift by 64 would overflow.
         (hash >> 1 >> (63 - self.page_bits)) as usize
     }
@@ -84,7 +92,7 @@ impl Geometry {
         (first, first + width)
     }
 
-    fn bucket_of(self, hash: u64) -> usize {
+    fn bucket_index_for_hash(self, hash: u64) -> usize {
         let within = hash << self.page_bits;
         ((u128::from(within) * u128::from(self.buckets)) >> 64) as usize
     }
@@ -92,21 +100,21 @@ impl Geometry {
 
 impl FingerprintTable {
     /// Creates an empty table. `geometry` must be valid.
-    pub fn new(geometry: Geometry) -> Self {
+    pub fn new(geometry: TableDimensions) -> Self {
         debug_assert!(geometry.is_valid(), "a geometry from a peer must be validated when it is decoded");
         Self { geometry, pages: vec![Page::default(); geometry.page_count()], len: 0 }
     }
 
     /// Adds one occurrence of `hash`. Returns false if its bucket is full, which does not happen with random hashes.
     pub fn insert(&mut self, hash: u64) -> bool {
-        let inserted = self.pages[self.geometry.page_of(hash)].insert(self.geometry, hash);
+        let inserted = self.pages[self.geometry.page_index_for_hash(hash)].insert(self.geometry, hash);
         self.len += usize::from(inserted);
         inserted
     }
 
     /// Removes one occurrence of `hash`. Returns false if the table does not contain it.
     pub fn remove(&mut self, hash: u64) -> bool {
-        let removed = self.pages[self.geometry.page_of(hash)].remove(self.geometry, hash);
+        let removed = self.pages[self.geometry.page_index_for_hash(hash)].remove(self.geometry, hash);
         self.len -= usize::from(removed);
         removed
     }
@@ -124,7 +132,7 @@ impl FingerprintTable {
     /// Returns whether the table contains `hash`. There are no false negatives, and at most 2 false positives in 10,000
     /// lookups.
     pub fn contains(&self, hash: u64) -> bool {
-        self.pages[self.geometry.page_of(hash)].contains(self.geometry, hash)
+        self.pages[self.geometry.page_index_for_hash(hash)].contains(self.geometry, hash)
     }
 
     /// Returns the checksum of the page at `index`, or zero if `index` is out of range.
@@ -143,7 +151,7 @@ impl FingerprintTable {
     }
 
     /// Returns the dimensions of the table.
-    pub const fn geometry(&self) -> Geometry {
+    pub const fn dimensions(&self) -> TableDimensions {
         self.geometry
     }
 
@@ -161,7 +169,7 @@ impl FingerprintTable {
 
 impl Page {
     /// Builds a page from `hashes`, which must all belong to the same page.
-    pub fn from_hashes(geometry: Geometry, hashes: impl IntoIterator<Item = u64>) -> Self {
+    pub fn from_hashes(geometry: TableDimensions, hashes: impl IntoIterator<Item = u64>) -> Self {
         let mut page = Self::default();
         for hash in hashes {
             page.insert(geometry, hash);
@@ -172,7 +180,7 @@ impl Page {
     /// Builds a page from the form in which peers send it. `counts` has the number of fingerprints in each bucket, and
     /// `remainders` has the fingerprints as little-endian 16-bit values. Returns `None` if the parts are inconsistent
     /// with each other or with `geometry`.
-    pub fn from_parts(geometry: Geometry, counts: &[u8], remainders: &[u8], sum: u64) -> Option<Self> {
+    pub fn from_wire_fields(geometry: TableDimensions, counts: &[u8], remainders: &[u8], sum: u64) -> Option<Self> {
         let total: usize = counts.iter().map(|count| usize::from(*count)).sum();
         let bucketed = counts.len() == usize::from(geometry.buckets) || counts.is_empty();
         if !bucketed || total * 2 != remainders.len() {
@@ -191,13 +199,13 @@ impl Page {
         Some(Self { counts: counts.into(), remainders, sum })
     }
 
-    /// Returns the page's bucket sizes, fingerprints and checksum in the form that [`Self::from_parts`] accepts.
-    pub fn to_parts(&self) -> (&[u8], Vec<u8>, u64) {
+    /// Returns the page's bucket sizes, fingerprints and checksum in the form that [`Self::from_wire_fields`] accepts.
+    pub fn to_wire_fields(&self) -> (&[u8], Vec<u8>, u64) {
         let remainders = self.remainders.iter().flat_map(|remainder| remainder.to_le_bytes()).collect();
         (&self.counts, remainders, self.sum)
     }
 
-    fn insert(&mut self, geometry: Geometry, hash: u64) -> bool {
+    fn insert(&mut self, geometry: TableDimensions, hash: u64) -> bool {
         if self.counts.is_empty() {
             self.counts = vec![0; usize::from(geometry.buckets)].into();
         }
@@ -213,29 +221,29 @@ impl Page {
         let place = start + self.remainders[start..end].partition_point(|other| *other < remainder);
         self.remainders.insert(place, remainder);
         self.counts[bucket] += 1;
-        self.sum ^= mix(hash);
+        self.sum ^= scramble_bits(hash);
         true
     }
 
-    fn remove(&mut self, geometry: Geometry, hash: u64) -> bool {
+    fn remove(&mut self, geometry: TableDimensions, hash: u64) -> bool {
         let (bucket, start, end) = self.locate_bucket(geometry, hash);
         let Ok(place) = self.remainders[start..end].binary_search(&(hash as u16)) else {
             return false;
         };
         self.remainders.remove(start + place);
         self.counts[bucket] -= 1;
-        self.sum ^= mix(hash);
+        self.sum ^= scramble_bits(hash);
         true
     }
 
-    fn contains(&self, geometry: Geometry, hash: u64) -> bool {
+    fn contains(&self, geometry: TableDimensions, hash: u64) -> bool {
         let (_, start, end) = self.locate_bucket(geometry, hash);
         self.remainders[start..end].contains(&(hash as u16))
     }
 
     /// Returns the bucket of `hash`, and the start and end of that bucket in `remainders`.
-    fn locate_bucket(&self, geometry: Geometry, hash: u64) -> (usize, usize, usize) {
-        let bucket = geometry.bucket_of(hash);
+    fn locate_bucket(&self, geometry: TableDimensions, hash: u64) -> (usize, usize, usize) {
+        let bucket = geometry.bucket_index_for_hash(hash);
         let Some(count) = self.counts.get(bucket) else {
             return (bucket, 0, 0);
         };
@@ -245,8 +253,8 @@ impl Page {
 }
 
 /// Returns the contribution of one hash to the checksum of its page.
-pub(crate) const fn checksum_term(hash: u64) -> u64 {
-    mix(hash)
+pub(crate) const fn checksum_contribution(hash: u64) -> u64 {
+    scramble_bits(hash)
 }
 
 #[cfg(test)]
@@ -257,7 +265,7 @@ mod tests {
     use crate::random::Random;
 
     fn filled_table(count: u64, random: &mut Random) -> (FingerprintTable, Vec<u64>) {
-        let mut table = FingerprintTable::new(Geometry::for_key_count(count));
+        let mut table = FingerprintTable::new(TableDimensions::for_key_count(count));
         let hashes: Vec<u64> = (0..count).map(|_| random.next()).collect();
         assert!(hashes.iter().all(|hash| table.insert(*hash)));
         (table, hashes)
@@ -284,23 +292,23 @@ mod tests {
     #[test]
     fn new_table_has_fifty_percent_headroom() {
         for count in [0, 1, 63, 64, 1000, 1024, 5000, 1_000_000] {
-            let geometry = Geometry::for_key_count(count);
+            let geometry = TableDimensions::for_key_count(count);
             assert!(geometry.is_valid());
             let free_space = geometry.page_count() * usize::from(geometry.buckets) * FINGERPRINTS_PER_BUCKET_MAX;
             assert!(free_space as u64 >= count + count / 2, "{count}: {free_space}");
         }
-        assert!(Geometry::for_key_count(u64::MAX).is_valid());
+        assert!(TableDimensions::for_key_count(u64::MAX).is_valid());
     }
 
     #[test]
     fn pages_cover_all_hashes_once() {
         for page_bits in 0..=8 {
-            let geometry = Geometry { page_bits, buckets: 9 };
+            let geometry = TableDimensions { page_bits, buckets: 9 };
             let mut next = 0u64;
             for page in 0..geometry.page_count() {
                 let (first, last) = geometry.hash_range_of_page(page);
                 assert_eq!(first, next);
-                assert_eq!((geometry.page_of(first), geometry.page_of(last)), (page, page));
+                assert_eq!((geometry.page_index_for_hash(first), geometry.page_index_for_hash(last)), (page, page));
                 next = last.wrapping_add(1);
             }
             assert_eq!(next, 0);
@@ -309,7 +317,7 @@ mod tests {
 
     #[test]
     fn full_bucket_refuses_inserts() {
-        let mut table = FingerprintTable::new(Geometry::for_key_count(0));
+        let mut table = FingerprintTable::new(TableDimensions::for_key_count(0));
         let inserted = (0..1000).filter(|_| table.insert(42)).count();
         assert_eq!((inserted, table.len()), (255, 255));
     }
@@ -317,10 +325,10 @@ mod tests {
     proptest! {
         #[test]
         fn table_behaves_like_a_multiset(steps in prop::collection::vec((0u64..40, any::<bool>()), 0..300)) {
-            let mut table = FingerprintTable::new(Geometry { page_bits: 2, buckets: 3 });
+            let mut table = FingerprintTable::new(TableDimensions { page_bits: 2, buckets: 3 });
             let mut model = alloc::collections::BTreeMap::<u64, usize>::new();
             for (number, add) in steps {
-                let hash = mix(number);
+                let hash = scramble_bits(number);
                 let count = model.entry(hash).or_default();
                 if add {
                     prop_assert!(table.insert(hash));
@@ -333,7 +341,7 @@ mod tests {
             prop_assert_eq!(table.len(), model.values().sum::<usize>());
             prop_assert!(model.iter().all(|(hash, count)| *count == 0 || table.contains(*hash)));
             // Inserting the same hashes in another order gives the same table.
-            let mut other = FingerprintTable::new(table.geometry());
+            let mut other = FingerprintTable::new(table.dimensions());
             for (hash, count) in model.iter().rev() {
                 (0..*count).for_each(|_| { other.insert(*hash); });
             }
@@ -342,16 +350,16 @@ mod tests {
 
         #[test]
         fn pages_round_trip_through_the_wire_form(hashes in prop::collection::vec(any::<u64>(), 0..200)) {
-            let geometry = Geometry { page_bits: 0, buckets: 20 };
+            let geometry = TableDimensions { page_bits: 0, buckets: 20 };
             let page = Page::from_hashes(geometry, hashes);
-            let (counts, remainders, sum) = page.to_parts();
-            prop_assert_eq!(Page::from_parts(geometry, counts, &remainders, sum), Some(page.clone()));
+            let (counts, remainders, sum) = page.to_wire_fields();
+            prop_assert_eq!(Page::from_wire_fields(geometry, counts, &remainders, sum), Some(page.clone()));
         }
 
         #[test]
         fn arbitrary_page_parts_do_not_panic(counts: Vec<u8>, remainders: Vec<u8>, hash: u64) {
-            let geometry = Geometry { page_bits: 0, buckets: 4 };
-            if let Some(page) = Page::from_parts(geometry, &counts, &remainders, 0) {
+            let geometry = TableDimensions { page_bits: 0, buckets: 4 };
+            if let Some(page) = Page::from_wire_fields(geometry, &counts, &remainders, 0) {
                 let mut table = FingerprintTable::new(geometry);
                 table.replace_page(0, page);
                 table.insert(hash);

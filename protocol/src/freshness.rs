@@ -8,31 +8,32 @@ use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use crate::identity::{Key, NodeId, Version};
+use crate::identity::{Key, NodeId, ObjectVersion};
 use crate::leases::LeaseContext;
-use crate::message::{Freshness, Message};
+use crate::message::{FreshnessResponse, Message};
 use crate::outbox::Outbox;
 use crate::output::Output;
-use crate::rendezvous::coordinator;
+use crate::rendezvous::coordinator_for_key;
 use crate::time::Instant;
 
 /// Timeout for the first response to a freshness query, in which a node asks a key's coordinator whether another node
 /// has recently revalidated the key.
-const FRESHNESS_QUERY_TIMEOUT: Duration = Duration::from_millis(50);
+const PEER_FRESHNESS_QUERY_TIMEOUT: Duration = Duration::from_millis(50);
 /// How long a node waits for another node's revalidation before it contacts upstream itself.
-const REVALIDATION_TIMEOUT: Duration = Duration::from_secs(5);
+const PEER_REVALIDATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of keys for which a node remembers revalidation results, and also the maximum number of its
 /// pending freshness queries.
 const TRACKED_REVALIDATIONS_MAX: usize = 16 * 1024;
-/// How long the node that coordinates a key remembers the result of that key's last revalidation.
-const REVALIDATION_RETENTION: Duration = Duration::from_secs(600);
+/// One node (the coordinator) collects the revalidation results for each object, so that other nodes need not contact
+/// upstream again. This is how long it keeps an object's last result.
+const REVALIDATION_RESULT_TTL: Duration = Duration::from_secs(600);
 /// The maximum number of nodes that wait for one revalidation. Further nodes contact upstream themselves.
-const WAITING_NODES_MAX: usize = 256;
+const WAITERS_PER_REVALIDATION_MAX: usize = 256;
 
 /// The state of site-wide revalidation: this node's unanswered freshness queries, and the revalidation results for the
 /// keys that this node coordinates.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Revalidations {
+pub(crate) struct SharedRevalidations {
     /// For each key with an unanswered freshness query, the node that was queried and the deadline for its response.
     /// The queried node can be this node.
     pending: BTreeMap<Key, (NodeId, Instant)>,
@@ -41,19 +42,22 @@ pub(crate) struct Revalidations {
 
 #[derive(Clone, Debug, Default)]
 struct RevalidationState {
-    confirmed: Option<(Version, Instant, NodeId)>,
+    confirmed: Option<(ObjectVersion, Instant, NodeId)>,
     /// The node that is revalidating, and the deadline for its result.
     revalidator: Option<(NodeId, Instant)>,
     waiting: Vec<NodeId>,
 }
 
-impl Revalidations {
+impl SharedRevalidations {
     /// Asks the node that coordinates `key` whether any node has revalidated `key` with upstream within `age`.
     pub(crate) fn query_freshness(&mut self, context: &LeaseContext<'_>, key: Key, age: Duration, out: &mut Outbox) {
-        match coordinator(key, context.coordinators.iter().copied()) {
+        match coordinator_for_key(key, context.coordinators.iter().copied()) {
             _ if self.pending.len() >= TRACKED_REVALIDATIONS_MAX => out.push(Output::Revalidate(key)),
             Some(coordinator) if coordinator != context.own => {
-                self.pending.insert(key, (coordinator, context.deadline_for(coordinator, FRESHNESS_QUERY_TIMEOUT)));
+                self.pending.insert(
+                    key,
+                    (coordinator, context.response_deadline_for(coordinator, PEER_FRESHNESS_QUERY_TIMEOUT)),
+                );
                 out.send(coordinator, Message::FreshnessQuery(key, millis_rounded_up(age)));
             }
             _ => {
@@ -63,25 +67,27 @@ impl Revalidations {
         }
     }
 
-    /// Makes the freshness queries that were sent to `peer` time out at once, because `peer` has disconnected.
+    /// Stops waiting for `peer`, which has disconnected, to say whether objects were recently revalidated. The queries
+    /// that were sent to it time out at once.
     pub(crate) fn expire_queries_to_peer(&mut self, now: Instant, peer: NodeId) {
         self.pending.values_mut().filter(|(coordinator, _)| *coordinator == peer).for_each(|(_, until)| *until = now);
     }
 
     /// Responds to a peer that asks whether any node has revalidated `key` within the last `age` milliseconds. This
     /// node is the key's coordinator.
-    pub(crate) fn handle_query(&mut self, now: Instant, from: NodeId, key: Key, age: u32, out: &mut Outbox) {
+    pub(crate) fn handle_freshness_query(&mut self, now: Instant, from: NodeId, key: Key, age: u32, out: &mut Outbox) {
         let response = self.decide_freshness_response(now, from, key, Duration::from_millis(u64::from(age)));
         out.send(from, Message::Freshness(key, response));
     }
 
-    /// Handles a coordinator's response to a freshness query.
-    pub(crate) fn handle_response(
+    /// Handles a peer's response to this node's query whether any node has recently revalidated an object with
+    /// upstream.
+    pub(crate) fn handle_freshness_response(
         &mut self,
         now: Instant,
         from: NodeId,
         key: Key,
-        response: Freshness,
+        response: FreshnessResponse,
         out: &mut Outbox,
     ) {
         if self.pending.get(&key).is_some_and(|(coordinator, _)| *coordinator == from) {
@@ -96,11 +102,11 @@ impl Revalidations {
         &mut self,
         context: &LeaseContext<'_>,
         key: Key,
-        version: Option<Version>,
+        version: Option<ObjectVersion>,
         ago: Duration,
         out: &mut Outbox,
     ) {
-        match coordinator(key, context.coordinators.iter().copied()) {
+        match coordinator_for_key(key, context.coordinators.iter().copied()) {
             Some(coordinator) if coordinator != context.own => {
                 out.send(coordinator, Message::Revalidated(key, version, millis_rounded_up(ago)))
             }
@@ -115,7 +121,7 @@ impl Revalidations {
         context: &LeaseContext<'_>,
         from: NodeId,
         key: Key,
-        version: Option<Version>,
+        version: Option<ObjectVersion>,
         ago: u32,
         out: &mut Outbox,
     ) {
@@ -138,7 +144,7 @@ impl Revalidations {
             // keep waiting.
             let response = version.map_or_else(
                 || self.decide_freshness_response(now, node, key, Duration::ZERO),
-                |version| Freshness::Known { version, age: ago, by: from },
+                |version| FreshnessResponse::Known { version, age: ago, by: from },
             );
             if node == context.own {
                 self.pending.remove(&key);
@@ -153,7 +159,8 @@ impl Revalidations {
         self.pending.values().map(|(_, until)| *until).min()
     }
 
-    /// Makes this node revalidate with upstream itself for each freshness query that has timed out.
+    /// Handles the timeouts of this node's queries whether another node has recently revalidated an object. This node
+    /// then revalidates each such object with upstream itself.
     pub(crate) fn handle_query_timeouts(&mut self, now: Instant, out: &mut Outbox) {
         let late: Vec<Key> = self.pending.iter().filter(|(_, (_, until))| *until <= now).map(|(key, _)| *key).collect();
         for key in late {
@@ -162,10 +169,10 @@ impl Revalidations {
         }
     }
 
-    /// Drops expired revalidations. Calling this once per second is enough.
-    pub(crate) fn expire(&mut self, now: Instant) {
+    /// Drops the shared revalidation results that are too old to keep. Calling this once per second is enough.
+    pub(crate) fn expire_revalidation_results(&mut self, now: Instant) {
         self.states.retain(|_, state| {
-            let remembered = state.confirmed.is_some_and(|(_, at, _)| now.since(at) < REVALIDATION_RETENTION);
+            let remembered = state.confirmed.is_some_and(|(_, at, _)| now.since(at) < REVALIDATION_RESULT_TTL);
             remembered || state.revalidator.is_some_and(|(_, until)| now < until)
         });
     }
@@ -175,41 +182,48 @@ impl Revalidations {
         now: Instant,
         coordinator: NodeId,
         key: Key,
-        response: Freshness,
+        response: FreshnessResponse,
         out: &mut Outbox,
     ) {
         match response {
-            Freshness::Revalidate => out.push(Output::Revalidate(key)),
-            Freshness::Wait => {
-                self.pending.insert(key, (coordinator, now + REVALIDATION_TIMEOUT));
+            FreshnessResponse::Revalidate => out.push(Output::Revalidate(key)),
+            FreshnessResponse::Wait => {
+                self.pending.insert(key, (coordinator, now + PEER_REVALIDATION_TIMEOUT));
             }
-            Freshness::Known { version, age, by } => {
+            FreshnessResponse::Known { version, age, by } => {
                 out.push(Output::Fresh { key, version, age: Duration::from_millis(u64::from(age)), by });
             }
         }
     }
 
-    fn decide_freshness_response(&mut self, now: Instant, requester: NodeId, key: Key, age: Duration) -> Freshness {
+    fn decide_freshness_response(
+        &mut self,
+        now: Instant,
+        requester: NodeId,
+        key: Key,
+        age: Duration,
+    ) -> FreshnessResponse {
         if self.states.len() >= TRACKED_REVALIDATIONS_MAX && !self.states.contains_key(&key) {
-            return Freshness::Revalidate;
+            return FreshnessResponse::Revalidate;
         }
         let state = self.states.entry(key).or_default();
         if let Some((version, at, by)) = state.confirmed.filter(|(_, at, _)| now.since(*at) <= age) {
-            return Freshness::Known { version, age: millis_rounded_up(now.since(at)), by };
+            return FreshnessResponse::Known { version, age: millis_rounded_up(now.since(at)), by };
         }
         let others = state.revalidator.is_some_and(|(node, until)| node != requester && now < until);
-        if others && state.waiting.len() < WAITING_NODES_MAX {
+        if others && state.waiting.len() < WAITERS_PER_REVALIDATION_MAX {
             if !state.waiting.contains(&requester) {
                 state.waiting.push(requester);
             }
-            return Freshness::Wait;
+            return FreshnessResponse::Wait;
         }
-        state.revalidator = Some((requester, now + REVALIDATION_TIMEOUT));
-        Freshness::Revalidate
+        state.revalidator = Some((requester, now + PEER_REVALIDATION_TIMEOUT));
+        FreshnessResponse::Revalidate
     }
 }
 
-/// Converts to milliseconds, rounding up so that a response never appears fresher than it is.
+/// Converts the age of a revalidation to milliseconds. It is rounded up, so that a cached response never appears
+/// fresher than it is.
 fn millis_rounded_up(duration: Duration) -> u32 {
     u32::try_from(duration.as_micros().div_ceil(1000)).unwrap_or(u32::MAX)
 }
@@ -217,59 +231,60 @@ fn millis_rounded_up(duration: Duration) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::response_times::ResponseTimes;
+    use crate::response_times::ResponseTimeouts;
 
     const KEY: Key = Key([9; 16]);
-    const VERSION: Version = Version([4; 16]);
+    const VERSION: ObjectVersion = ObjectVersion([4; 16]);
 
     fn node(number: u8) -> NodeId {
         NodeId([number; 16])
     }
 
-    fn at(millis: u64) -> Instant {
+    fn instant_at(millis: u64) -> Instant {
         Instant::from_micros(millis * 1000)
     }
 
     #[test]
     fn concurrent_queries_share_one_revalidation() {
-        let (mut coordinator, mut out) = (Revalidations::default(), Outbox::default());
+        let (mut coordinator, mut out) = (SharedRevalidations::default(), Outbox::default());
         let coordinators = [node(1)];
         for requester in 2..=5 {
-            coordinator.handle_query(at(0), node(requester), KEY, 1000, &mut out);
+            coordinator.handle_freshness_query(instant_at(0), node(requester), KEY, 1000, &mut out);
         }
-        let responses: Vec<_> = out.messages().into_iter().map(|(_, message)| message).collect();
-        assert_eq!(responses[0], Message::Freshness(KEY, Freshness::Revalidate));
-        assert!(responses[1..].iter().all(|response| *response == Message::Freshness(KEY, Freshness::Wait)));
+        let responses: Vec<_> = out.take_messages().into_iter().map(|(_, message)| message).collect();
+        assert_eq!(responses[0], Message::Freshness(KEY, FreshnessResponse::Revalidate));
+        assert!(responses[1..].iter().all(|response| *response == Message::Freshness(KEY, FreshnessResponse::Wait)));
         let context = LeaseContext {
-            now: at(300),
+            now: instant_at(300),
             own: node(1),
             coordinators: &coordinators,
-            response_times: ResponseTimes::lan(),
+            response_times: ResponseTimeouts::without_slow_peers(),
         };
         coordinator.handle_revalidation_report(&context, node(2), KEY, Some(VERSION), 250, &mut out);
-        let state = Message::Freshness(KEY, Freshness::Known { version: VERSION, age: 250, by: node(2) });
-        assert_eq!(out.messages(), [3, 4, 5].map(|requester| (node(requester), state.clone())));
-        coordinator.handle_query(at(500), node(6), KEY, 1000, &mut out);
+        let state = Message::Freshness(KEY, FreshnessResponse::Known { version: VERSION, age: 250, by: node(2) });
+        assert_eq!(out.take_messages(), [3, 4, 5].map(|requester| (node(requester), state.clone())));
+        coordinator.handle_freshness_query(instant_at(500), node(6), KEY, 1000, &mut out);
         assert_eq!(
-            out.messages()[0].1,
-            Message::Freshness(KEY, Freshness::Known { version: VERSION, age: 450, by: node(2) })
+            out.take_messages()[0].1,
+            Message::Freshness(KEY, FreshnessResponse::Known { version: VERSION, age: 450, by: node(2) })
         );
-        coordinator.handle_query(at(1051), node(6), KEY, 1000, &mut out);
-        assert_eq!(out.messages()[0].1, Message::Freshness(KEY, Freshness::Revalidate));
+        coordinator.handle_freshness_query(instant_at(1051), node(6), KEY, 1000, &mut out);
+        assert_eq!(out.take_messages()[0].1, Message::Freshness(KEY, FreshnessResponse::Revalidate));
     }
 
     #[test]
     fn failed_revalidation_passes_to_the_next_waiting_node() {
-        let (mut coordinator, mut out) = (Revalidations::default(), Outbox::default());
+        let (mut coordinator, mut out) = (SharedRevalidations::default(), Outbox::default());
         let coordinators = [node(1)];
-        (2..=4).for_each(|requester| coordinator.handle_query(at(0), node(requester), KEY, 0, &mut out));
-        out.messages();
+        (2..=4)
+            .for_each(|requester| coordinator.handle_freshness_query(instant_at(0), node(requester), KEY, 0, &mut out));
+        out.take_messages();
         coordinator.handle_revalidation_report(
             &LeaseContext {
-                now: at(10),
+                now: instant_at(10),
                 own: node(1),
                 coordinators: &coordinators,
-                response_times: ResponseTimes::lan(),
+                response_times: ResponseTimeouts::without_slow_peers(),
             },
             node(2),
             KEY,
@@ -277,31 +292,31 @@ mod tests {
             10,
             &mut out,
         );
-        let responses: Vec<_> = out.messages().into_iter().map(|(_, message)| message).collect();
+        let responses: Vec<_> = out.take_messages().into_iter().map(|(_, message)| message).collect();
         assert_eq!(
             responses,
-            [Message::Freshness(KEY, Freshness::Revalidate), Message::Freshness(KEY, Freshness::Wait)]
+            [Message::Freshness(KEY, FreshnessResponse::Revalidate), Message::Freshness(KEY, FreshnessResponse::Wait)]
         );
     }
 
     #[test]
     fn silent_coordinator_leads_to_local_revalidation() {
-        let (mut requester, mut out) = (Revalidations::default(), Outbox::default());
+        let (mut requester, mut out) = (SharedRevalidations::default(), Outbox::default());
         let coordinators = [node(1)];
         requester.query_freshness(
             &LeaseContext {
-                now: at(0),
+                now: instant_at(0),
                 own: node(2),
                 coordinators: &coordinators,
-                response_times: ResponseTimes::lan(),
+                response_times: ResponseTimeouts::without_slow_peers(),
             },
             KEY,
             Duration::from_secs(1),
             &mut out,
         );
-        assert_eq!(requester.deadline(), Some(at(50)));
-        out.messages();
-        requester.handle_query_timeouts(at(50), &mut out);
+        assert_eq!(requester.deadline(), Some(instant_at(50)));
+        out.take_messages();
+        requester.handle_query_timeouts(instant_at(50), &mut out);
         assert_eq!(out.pop(), Some(Output::Revalidate(KEY)));
     }
 }

@@ -1,4 +1,5 @@
-//! Keeps the newest status summary (`Head`) of every node and spreads updates by gossip.
+//! Keeps the newest status summary of every node, which describes the node's load, free space and cache contents, and
+//! spreads updates by gossip.
 //!
 //! An updated summary is forwarded for a few rounds, to a few members in each round. Nothing is sent while no summary
 //! changes.
@@ -8,34 +9,34 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use crate::identity::NodeId;
-use crate::message::{Head, Message, SUMMARIES_PER_DATAGRAM_MAX};
+use crate::message::{Message, NODE_STATUSES_PER_DATAGRAM_MAX, NodeStatusSummary};
 use crate::outbox::Outbox;
 use crate::random::Random;
 use crate::time::Instant;
-use crate::wire::ExtendedVec;
+use crate::wire::VecWithAppendedFields;
 
-/// The interval between gossip rounds.
+/// The interval at which a node forwards recent changes of the nodes' load and cache contents to a few random peers.
 const GOSSIP_ROUND_INTERVAL: Duration = Duration::from_millis(200);
 /// The number of members to which status summaries are sent in each gossip round.
 const GOSSIP_FANOUT: usize = 3;
 
-/// The newest status summary (`Head`) of each node, and the updated summaries that still have to be gossiped.
+/// The newest status summary of each node, and the updated summaries that still have to be gossiped.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct StatusSummaries {
-    newest: BTreeMap<NodeId, Head>,
+pub(crate) struct NodeStatusTable {
+    newest: BTreeMap<NodeId, NodeStatusSummary>,
     /// For each node whose status summary has changed, the number of gossip rounds in which the summary will still be
     /// sent.
     rumours: BTreeMap<NodeId, u8>,
     next_round: Instant,
 }
 
-impl StatusSummaries {
+impl NodeStatusTable {
     /// Records the status summary `head`, and returns whether it is newer than the last known summary of the same node.
     /// A newer summary is gossiped for a number of rounds that grows with the site's size, `members`.
     ///
     /// The first summary of a node is not gossiped, because the node sends it directly to every peer. When a whole site
     /// starts at once, gossiping first summaries would add one update for every pair of nodes.
-    pub(crate) fn record(&mut self, now: Instant, head: Head, members: usize) -> bool {
+    pub(crate) fn record_if_newer(&mut self, now: Instant, head: NodeStatusSummary, members: usize) -> bool {
         let known = self.newest.get(&head.node).map(|known| (known.epoch, known.beat));
         let news = known.is_none_or(|known| (head.epoch, head.beat) > known);
         if news {
@@ -51,7 +52,7 @@ impl StatusSummaries {
         news
     }
 
-    pub(crate) fn get(&self, node: NodeId) -> Option<&Head> {
+    pub(crate) fn get(&self, node: NodeId) -> Option<&NodeStatusSummary> {
         self.newest.get(&node)
     }
 
@@ -66,15 +67,15 @@ impl StatusSummaries {
     }
 
     /// If a gossip round is due, sends the most recently updated status summaries to a few random peers.
-    pub(crate) fn gossip_round(&mut self, now: Instant, connected: &[NodeId], random: &mut Random, out: &mut Outbox) {
+    pub(crate) fn gossip_if_due(&mut self, now: Instant, connected: &[NodeId], random: &mut Random, out: &mut Outbox) {
         if self.rumours.is_empty() || now < self.next_round {
             return;
         }
         self.next_round = now + GOSSIP_ROUND_INTERVAL;
         let mut freshest: Vec<(u8, NodeId)> = self.rumours.iter().map(|(node, rounds)| (*rounds, *node)).collect();
         freshest.sort_unstable_by_key(|(rounds, node)| (core::cmp::Reverse(*rounds), *node));
-        freshest.truncate(SUMMARIES_PER_DATAGRAM_MAX);
-        let message = Message::Heads(ExtendedVec::truncated(
+        freshest.truncate(NODE_STATUSES_PER_DATAGRAM_MAX);
+        let message = Message::Heads(VecWithAppendedFields::truncated(
             freshest.iter().filter_map(|(_, node)| self.newest.get(node).copied()),
         ));
         for peer in random.choose_distinct(connected, GOSSIP_FANOUT) {
@@ -97,10 +98,10 @@ mod tests {
 
     #[test]
     fn only_updates_after_the_first_status_summary_are_gossiped() {
-        let (mut heads, mut out, mut random) = (StatusSummaries::default(), Outbox::default(), Random::seeded(1));
+        let (mut heads, mut out, mut random) = (NodeStatusTable::default(), Outbox::default(), Random::seeded(1));
         let now = Instant::from_micros(1_000_000);
         let node = NodeId([1; 16]);
-        let head = Head {
+        let head = NodeStatusSummary {
             node,
             epoch: Incarnation(1),
             beat: 1,
@@ -111,15 +112,15 @@ mod tests {
             draining: false,
             bytes: 0,
         };
-        assert!(heads.record(now, head, 9));
+        assert!(heads.record_if_newer(now, head, 9));
         assert_eq!(heads.deadline(), None, "the owner has already sent its head to all peers");
-        assert!(!heads.record(now, head, 9));
-        assert!(heads.record(now, Head { beat: 2, ..head }, 9));
+        assert!(!heads.record_if_newer(now, head, 9));
+        assert!(heads.record_if_newer(now, NodeStatusSummary { beat: 2, ..head }, 9));
         let mut rounds = 0;
         while let Some(at) = heads.deadline() {
-            heads.gossip_round(at, &[NodeId([2; 16])], &mut random, &mut out);
+            heads.gossip_if_due(at, &[NodeId([2; 16])], &mut random, &mut out);
             rounds += 1;
         }
-        assert_eq!((rounds, out.messages().len()), (3, 3));
+        assert_eq!((rounds, out.take_messages().len()), (3, 3));
     }
 }

@@ -10,12 +10,12 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use crate::identity::{Key, NodeId, rendezvous_hash};
-use crate::popularity::{DecayingCounter, REQUEST_WEIGHT};
+use crate::popularity::{COUNTER_UNITS_PER_REQUEST, DecayingCounter};
 use crate::time::Instant;
 
 /// The result of a request to a peer for an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RequestOutcome {
+pub enum PeerRequestOutcome {
     /// The peer sent the requested data. The value is the time to the first byte.
     Served(Duration),
     /// The peer did not have the object.
@@ -32,18 +32,19 @@ pub enum RequestOutcome {
 
 /// The peers from which an object can be downloaded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct FetchPlan {
+pub struct PeerDownloadPlan {
     /// The peers in this zone that probably have the object, best first. If the list is empty or has only one peer,
     /// request a download lease instead of reading from a peer directly.
-    pub sources: Vec<Source>,
-    /// The peers in other zones that probably have the object, best first. Read from these peers only if the response
-    /// to a download lease request says so, or as a last resort.
-    pub far_sources: Vec<Source>,
+    pub sources: Vec<SourcePeer>,
+    /// The peers in other zones that probably have the object, best first. Links between zones are slow and each object
+    /// should cross them only once. The caller therefore reads from these peers only if the response to its download
+    /// lease request names one, or as a last resort.
+    pub far_sources: Vec<SourcePeer>,
     /// Whether to cache the object locally. This is not worthwhile if several peers have it and local demand is low.
     pub keep: bool,
 }
 
-impl FetchPlan {
+impl PeerDownloadPlan {
     /// Returns whether exactly one other node of this zone has the object. The caller should then still request a
     /// download lease. Several nodes may need the object at the same time, and the node that grants the lease makes
     /// them relay the object to each other, so that they do not all read from the one peer.
@@ -52,31 +53,32 @@ impl FetchPlan {
     }
 
     /// Returns the peers in this zone, followed by those in other zones.
-    pub fn into_all_sources(self) -> impl Iterator<Item = Source> {
+    pub fn into_all_sources(self) -> impl Iterator<Item = SourcePeer> {
         self.sources.into_iter().chain(self.far_sources)
     }
 }
 
 /// A peer that probably has an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Source {
+pub struct SourcePeer {
     /// The peer to send the request to.
     pub peer: NodeId,
     /// If the peer sends nothing for this long, send the same request to the next peer as well (a hedged request).
     pub hedge_after: Duration,
 }
 
-/// A peer whose penalty for failed requests exceeds this value is the last choice as a download source. Penalties are
-/// measured in multiples of `REQUEST_WEIGHT` and halve every minute.
-const UNRELIABLE_PEER_PENALTY: u32 = 4 * REQUEST_WEIGHT;
+/// Each failed request adds to a peer's penalty score, which halves every minute. A peer whose score exceeds this value
+/// is the last choice as a download source. The score is a fixed-point number in which `COUNTER_UNITS_PER_REQUEST`
+/// stands for 1.
+const UNRELIABLE_PENALTY_THRESHOLD: u32 = 4 * COUNTER_UNITS_PER_REQUEST;
 /// How long a peer that sent corrupt data is excluded as a source.
 const CORRUPT_PEER_BAN_DURATION: Duration = Duration::from_secs(600);
 /// A peer whose time to first byte is below this value gets no latency penalty when download sources are ranked.
 const LATENCY_PENALTY_THRESHOLD: Duration = Duration::from_millis(10);
 /// Latency measurements expire after this time, so that a slow peer is tried again.
-const LATENCY_TTL: Duration = Duration::from_secs(30);
+const LATENCY_MEASUREMENT_TTL: Duration = Duration::from_secs(30);
 /// The maximum number of peers that are ranked as sources for one download.
-const RANKED_SOURCES_MAX: usize = 8;
+const SOURCES_PER_DOWNLOAD_MAX: usize = 8;
 
 /// The recent performance of all peers.
 #[derive(Clone, Debug)]
@@ -116,31 +118,33 @@ impl PeerHealth {
         self.stats_mut(now, peer).open += 1;
     }
 
-    pub(crate) fn request_finished(&mut self, now: Instant, peer: NodeId, outcome: RequestOutcome) {
+    pub(crate) fn request_finished(&mut self, now: Instant, peer: NodeId, outcome: PeerRequestOutcome) {
         let stats = self.stats_mut(now, peer);
         stats.open = stats.open.saturating_sub(1);
         match outcome {
-            RequestOutcome::Served(first) => {
+            PeerRequestOutcome::Served(first) => {
                 let smooth = stats.recent_time_to_first_byte(now).map_or(first, |before| (before * 7 + first) / 8);
                 stats.first_byte = Some((smooth, now));
             }
             // The peer did not have the object. The penalty is small, because this node's compact copy of the peer's
             // list of cached keys occasionally gives false positives.
-            RequestOutcome::NotHere => stats.penalty.add(now, REQUEST_WEIGHT / 4),
-            RequestOutcome::Busy => stats.busy_until = now + Duration::from_secs(1),
-            RequestOutcome::Stalled | RequestOutcome::Broken => stats.penalty.add(now, 8 * REQUEST_WEIGHT),
-            RequestOutcome::Wrong => stats.banned_until = now + CORRUPT_PEER_BAN_DURATION,
+            PeerRequestOutcome::NotHere => stats.penalty.add(now, COUNTER_UNITS_PER_REQUEST / 4),
+            PeerRequestOutcome::Busy => stats.busy_until = now + Duration::from_secs(1),
+            PeerRequestOutcome::Stalled | PeerRequestOutcome::Broken => {
+                stats.penalty.add(now, 8 * COUNTER_UNITS_PER_REQUEST)
+            }
+            PeerRequestOutcome::Wrong => stats.banned_until = now + CORRUPT_PEER_BAN_DURATION,
         }
     }
 
-    /// Penalises a peer after a failed dial or a lost connection.
+    /// Lowers a peer's rank as a download source after a failed connection attempt or a lost connection.
     pub(crate) fn mark_unreachable(&mut self, now: Instant, peer: NodeId) {
         let stats = self.stats_mut(now, peer);
         stats.open = 0;
-        stats.penalty.add(now, 8 * REQUEST_WEIGHT);
+        stats.penalty.add(now, 8 * COUNTER_UNITS_PER_REQUEST);
     }
 
-    /// Clears the penalty of a peer that is reachable again.
+    /// Clears the penalty that has lowered a peer's rank as a download source, because the peer is reachable again.
     pub(crate) fn mark_reachable(&mut self, now: Instant, peer: NodeId) {
         self.stats_mut(now, peer).penalty = DecayingCounter::new(now);
     }
@@ -157,7 +161,7 @@ impl PeerHealth {
     /// the others are ordered by expected response time. The tie-breaker depends on this node and `key`.
     pub(crate) fn source_sort_key(&self, now: Instant, peer: NodeId, load: u8, key: Key) -> (bool, u32, u64) {
         let stats = self.peers.get(&peer);
-        let doubtful = stats.is_some_and(|stats| stats.penalty.amount(now) > UNRELIABLE_PEER_PENALTY);
+        let doubtful = stats.is_some_and(|stats| stats.penalty.amount(now) > UNRELIABLE_PENALTY_THRESHOLD);
         let busy = stats.is_some_and(|stats| stats.busy_until > now);
         let open = stats.map_or(0, |stats| stats.open);
         let slow = stats.and_then(|stats| stats.recent_time_to_first_byte(now)).map_or(0, latency_penalty);
@@ -174,21 +178,21 @@ impl PeerHealth {
     }
 
     /// Returns the best sources among `holders`, which yields each peer with its load.
-    pub(crate) fn best_sources(
+    pub(crate) fn best_download_sources(
         &self,
         now: Instant,
         key: Key,
         holders: impl Iterator<Item = (NodeId, u8)>,
-    ) -> Vec<Source> {
+    ) -> Vec<SourcePeer> {
         let mut ranked: Vec<_> = holders
             .filter(|(peer, _)| !self.is_banned(now, *peer))
             .map(|(peer, load)| (self.source_sort_key(now, peer, load, key), peer))
             .collect();
         ranked.sort_unstable();
-        ranked.truncate(RANKED_SOURCES_MAX);
+        ranked.truncate(SOURCES_PER_DOWNLOAD_MAX);
         ranked
             .into_iter()
-            .map(|((doubtful, ..), peer)| Source { peer, hedge_after: self.hedge_delay(now, peer, doubtful) })
+            .map(|((doubtful, ..), peer)| SourcePeer { peer, hedge_after: self.hedge_delay(now, peer, doubtful) })
             .collect()
     }
 
@@ -207,7 +211,7 @@ impl PeerHealth {
 
 impl PeerStats {
     fn recent_time_to_first_byte(&self, now: Instant) -> Option<Duration> {
-        self.first_byte.filter(|(_, at)| now.since(*at) < LATENCY_TTL).map(|(first, _)| first)
+        self.first_byte.filter(|(_, at)| now.since(*at) < LATENCY_MEASUREMENT_TTL).map(|(first, _)| first)
     }
 }
 
@@ -224,16 +228,16 @@ mod tests {
 
     const NOW: Instant = Instant::from_micros(1_000_000);
     const KEY: Key = Key([1; 16]);
-    const OWN: NodeId = NodeId([99; 16]);
+    const OWN_NODE_ID: NodeId = NodeId([99; 16]);
 
     fn ranked_peers(health: &PeerHealth, now: Instant, loads: &[(u8, u8)]) -> Vec<u8> {
         let holders = loads.iter().map(|(node, load)| (NodeId([*node; 16]), *load));
-        health.best_sources(now, KEY, holders).iter().map(|source| source.peer.0[0]).collect()
+        health.best_download_sources(now, KEY, holders).iter().map(|source| source.peer.0[0]).collect()
     }
 
     #[test]
     fn idle_peers_rank_first_and_unreachable_peers_last() {
-        let mut health = PeerHealth::new(OWN);
+        let mut health = PeerHealth::new(OWN_NODE_ID);
         assert_eq!(ranked_peers(&health, NOW, &[(1, 200), (2, 0), (3, 100)]), [2, 3, 1]);
         health.mark_unreachable(NOW, NodeId([2; 16]));
         assert_eq!(ranked_peers(&health, NOW, &[(1, 200), (2, 0), (3, 100)]), [3, 1, 2]);
@@ -243,8 +247,8 @@ mod tests {
 
     #[test]
     fn peer_that_sent_corrupt_data_is_temporarily_excluded() {
-        let mut health = PeerHealth::new(OWN);
-        health.request_finished(NOW, NodeId([1; 16]), RequestOutcome::Wrong);
+        let mut health = PeerHealth::new(OWN_NODE_ID);
+        health.request_finished(NOW, NodeId([1; 16]), PeerRequestOutcome::Wrong);
         health.forget_unless_banned(NOW, NodeId([1; 16]));
         assert_eq!(ranked_peers(&health, NOW, &[(1, 0), (2, 255)]), [2]);
         assert_eq!(ranked_peers(&health, NOW + CORRUPT_PEER_BAN_DURATION, &[(1, 0), (2, 255)]), [1, 2]);
@@ -252,62 +256,63 @@ mod tests {
 
     #[test]
     fn open_requests_lower_the_rank_of_a_peer() {
-        let mut health = PeerHealth::new(OWN);
+        let mut health = PeerHealth::new(OWN_NODE_ID);
         (0..3).for_each(|_| health.request_started(NOW, NodeId([1; 16])));
         assert_eq!(ranked_peers(&health, NOW, &[(1, 0), (2, 40)]), [2, 1]);
         (0..3).for_each(|_| {
-            health.request_finished(NOW, NodeId([1; 16]), RequestOutcome::Served(Duration::from_millis(1)))
+            health.request_finished(NOW, NodeId([1; 16]), PeerRequestOutcome::Served(Duration::from_millis(1)))
         });
         assert_eq!(ranked_peers(&health, NOW, &[(1, 0), (2, 40)]), [1, 2]);
     }
 
     /// A model of one requesting node and four peers. Each peer has a fixed response time or never responds.
-    struct Simulation {
+    struct PeerRankingSimulation {
         health: PeerHealth,
         took: [Duration; 4],
         shares: [u32; 4],
         /// The open requests, each with its end time, peer and outcome.
-        open: Vec<(Instant, u8, RequestOutcome)>,
+        open: Vec<(Instant, u8, PeerRequestOutcome)>,
         hedged: u32,
     }
 
-    const NEVER: Duration = Duration::MAX;
+    const NEVER_RESPONDS: Duration = Duration::MAX;
 
-    impl Simulation {
+    impl PeerRankingSimulation {
         fn new(took: [Duration; 4]) -> Self {
-            Self { health: PeerHealth::new(OWN), took, shares: [0; 4], open: Vec::new(), hedged: 0 }
+            Self { health: PeerHealth::new(OWN_NODE_ID), took, shares: [0; 4], open: Vec::new(), hedged: 0 }
         }
 
-        /// Requests a new key every `pause`. The peers always report a load of zero.
+        /// Simulates the time between `from` and `to`, and requests a new object at intervals of `pause`. The peers
+        /// always report a load of zero.
         fn run(&mut self, from: Duration, to: Duration, pause: Duration) {
             let mut now = Instant::default() + from;
             let mut number = from.as_millis() as u64;
             while now < Instant::default() + to {
                 let (over, open) = self.open.iter().partition(|(at, ..)| *at <= now);
                 self.open = open;
-                let over: Vec<(Instant, u8, RequestOutcome)> = over;
+                let over: Vec<(Instant, u8, PeerRequestOutcome)> = over;
                 over.into_iter()
                     .for_each(|(_, peer, outcome)| self.health.request_finished(now, NodeId([peer; 16]), outcome));
                 number += 1;
-                self.request(now, Key(NodeId::of_public_key(&number.to_le_bytes()).0));
+                self.simulate_request(now, Key(NodeId::of_public_key(&number.to_le_bytes()).0));
                 now = now + pause;
             }
         }
 
-        fn request(&mut self, now: Instant, key: Key) {
+        fn simulate_request(&mut self, now: Instant, key: Key) {
             let mut at = now;
-            for source in self.health.best_sources(now, key, (0..4).map(|peer| (NodeId([peer; 16]), 0))) {
+            for source in self.health.best_download_sources(now, key, (0..4).map(|peer| (NodeId([peer; 16]), 0))) {
                 let peer = source.peer.0[0];
                 self.health.request_started(now, source.peer);
                 self.shares[usize::from(peer)] += 1;
                 let took = self.took[usize::from(peer)];
-                if took != NEVER {
-                    self.open.push((at + took, peer, RequestOutcome::Served(took)));
+                if took != NEVER_RESPONDS {
+                    self.open.push((at + took, peer, PeerRequestOutcome::Served(took)));
                     return;
                 }
                 self.hedged += 1;
                 at = at + source.hedge_after;
-                self.open.push((at, peer, RequestOutcome::Stalled));
+                self.open.push((at, peer, PeerRequestOutcome::Stalled));
             }
         }
     }
@@ -322,7 +327,7 @@ mod tests {
     fn equal_peers_get_equal_shares() {
         // With the long pause, peers are idle between requests. With the short pause, each has several open requests.
         for pause in [millis(20), millis(1)] {
-            let mut shop = Simulation::new([millis(8); 4]);
+            let mut shop = PeerRankingSimulation::new([millis(8); 4]);
             shop.run(Duration::ZERO, millis(20_000), pause);
             let mean = shop.shares.iter().sum::<u32>() / 4;
             assert!(shop.shares.iter().all(|share| share.abs_diff(mean) < mean / 5), "{:?}", shop.shares);
@@ -331,7 +336,7 @@ mod tests {
 
     #[test]
     fn slow_peer_gets_fewer_requests_and_is_tried_again() {
-        let mut shop = Simulation::new([millis(8), millis(8), millis(8), millis(80)]);
+        let mut shop = PeerRankingSimulation::new([millis(8), millis(8), millis(8), millis(80)]);
         shop.run(Duration::ZERO, MINUTE, millis(2));
         let [quick, .., slow] = shop.shares;
         assert!(slow > 0 && slow < quick / 4, "{:?}", shop.shares);
@@ -345,7 +350,7 @@ mod tests {
 
     #[test]
     fn stalled_peer_is_avoided_until_it_recovers() {
-        let mut shop = Simulation::new([millis(8), millis(8), millis(8), NEVER]);
+        let mut shop = PeerRankingSimulation::new([millis(8), millis(8), millis(8), NEVER_RESPONDS]);
         shop.run(Duration::ZERO, MINUTE, millis(10));
         assert!(
             shop.hedged > 0 && shop.hedged < 30,
@@ -364,7 +369,7 @@ mod tests {
         let mut shares = [0u32; 4];
         for requester in 0..100u8 {
             let health = PeerHealth::new(NodeId::of_public_key(&[requester]));
-            let first = health.best_sources(NOW, KEY, (0..4).map(|peer| (NodeId([peer; 16]), 0)))[0].peer;
+            let first = health.best_download_sources(NOW, KEY, (0..4).map(|peer| (NodeId([peer; 16]), 0)))[0].peer;
             shares[usize::from(first.0[0])] += 1;
         }
         assert!(shares.iter().all(|share| (12..40).contains(share)), "{shares:?}");

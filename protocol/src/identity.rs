@@ -5,7 +5,7 @@ use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::random::mix;
+use crate::random::scramble_bits;
 
 /// The ID of a node: the first half of the BLAKE3 hash of the public key in its certificate.
 ///
@@ -38,7 +38,7 @@ impl NodeId {
     /// Returns the ID for a public key, given as a DER-encoded `SubjectPublicKeyInfo`.
     pub fn of_public_key(key: &[u8]) -> Self {
         let hash = blake3::derive_key("imirror 2026 node id of a public key", key);
-        Self(first_half(hash))
+        Self(truncate_hash_to_128_bits(hash))
     }
 
     /// Returns whether the connection dialled by `self` is kept when `self` and `peer` dial each other at the same
@@ -76,10 +76,10 @@ impl Key {
 pub struct Incarnation(pub u64);
 
 impl Incarnation {
-    /// The highest incarnation that the wire format can represent.
+    /// The highest run number that fits in the 48 bits that SWIM membership packets have for it.
     pub const MAX: Self = Self((1 << 48) - 1);
 
-    /// Returns the next incarnation, saturating at `MAX`.
+    /// Returns the run number that is one higher than this one, saturating at `MAX`.
     pub const fn next(self) -> Self {
         if self.0 < Self::MAX.0 { Self(self.0 + 1) } else { Self::MAX }
     }
@@ -88,17 +88,17 @@ impl Incarnation {
 /// Identifies a version of an object when nodes share revalidation results. It is the first half of a hash of the
 /// object's HTTP validators or content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Version(pub [u8; 16]);
+pub struct ObjectVersion(pub [u8; 16]);
 
 /// Returns the rendezvous hash of a node and a key. The member with the highest hash for a key is that key's
 /// coordinator, which grants its download leases.
 pub(crate) const fn rendezvous_hash(node: NodeId, key: Key) -> u64 {
     let (low, high) = node.to_u64_pair();
     let (key_low, key_high) = NodeId(key.0).to_u64_pair();
-    mix(mix(mix(key_low ^ low) ^ key_high) ^ high)
+    scramble_bits(scramble_bits(scramble_bits(key_low ^ low) ^ key_high) ^ high)
 }
 
-const fn first_half(hash: [u8; 32]) -> [u8; 16] {
+const fn truncate_hash_to_128_bits(hash: [u8; 32]) -> [u8; 16] {
     let mut half = [0; 16];
     let mut at = 0;
     while at < 16 {

@@ -6,16 +6,17 @@
 
 use alloc::collections::{BTreeSet, VecDeque};
 
-use crate::fingerprints::{Geometry, Page, checksum_term};
+use crate::fingerprints::{Page, TableDimensions, checksum_contribution};
 use crate::identity::Incarnation;
 use crate::message::{
-    Audit, DELTA_CHANGES_MAX, Delta, InventoryChange, PAGE_FINGERPRINT_BYTES_MAX, PageResponse, TableShape,
+    INVENTORY_CHANGES_PER_MESSAGE_MAX, InventoryChange, InventoryChecksums, InventoryDelta, InventoryPage,
+    InventoryTableSize, PAGE_FINGERPRINT_BYTES_MAX,
 };
 use crate::wire::{BoundedBytes, BoundedVec};
 
-/// The number of recent inventory changes that are kept, so that a peer with an outdated copy of the inventory can
-/// catch up.
-const LOGGED_CHANGES_MAX: usize = 16 * 1024;
+/// The number of recent additions and removals of cached keys that this node logs, so that a peer can update its copy
+/// of this node's key list without fetching the whole list.
+const CHANGE_LOG_ENTRIES_MAX: usize = 16 * 1024;
 
 /// The maximum number of keys advertised to peers. The cache can hold more, but peers do not learn about the excess.
 const ADVERTISED_KEYS_MAX: usize = 6_000_000;
@@ -28,9 +29,9 @@ pub(crate) struct Inventory {
     /// The most recent additions and removals of keys. The last change has the sequence number `sequence`.
     log: VecDeque<InventoryChange>,
     sequence: u64,
-    /// The inventory is divided into 256 pages by hash, and these are the pages' checksums. If a peer divides it into
-    /// fewer pages, their checksums are derived from these by XOR.
-    sums: [u64; 1 << Geometry::PAGE_BITS_MAX],
+    /// The cached keys are divided by their hash into 256 parts (pages), and these are the pages' checksums. If a peer
+    /// requests checksums for fewer, larger pages, they are derived from these by XOR.
+    sums: [u64; 1 << TableDimensions::PAGE_COUNT_LOG2_MAX],
 }
 
 impl Inventory {
@@ -40,7 +41,7 @@ impl Inventory {
             held: BTreeSet::new(),
             log: VecDeque::new(),
             sequence: 0,
-            sums: [0; 1 << Geometry::PAGE_BITS_MAX],
+            sums: [0; 1 << TableDimensions::PAGE_COUNT_LOG2_MAX],
         }
     }
 
@@ -54,12 +55,12 @@ impl Inventory {
         if changed {
             self.sequence += 1;
             self.log.push_back(InventoryChange::new(short, added));
-            if self.log.len() > LOGGED_CHANGES_MAX {
+            if self.log.len() > CHANGE_LOG_ENTRIES_MAX {
                 self.log.pop_front();
             }
             // Shift before narrowing, because `usize` may have only 32 bits.
-            let page = short >> (u64::BITS - u32::from(Geometry::PAGE_BITS_MAX));
-            self.sums[page as usize] ^= checksum_term(short);
+            let page = short >> (u64::BITS - u32::from(TableDimensions::PAGE_COUNT_LOG2_MAX));
+            self.sums[page as usize] ^= checksum_contribution(short);
         }
         changed
     }
@@ -70,40 +71,41 @@ impl Inventory {
 
     /// Gives the inventory's change log a new identifier (epoch) without changing the keys. Peers then copy the whole
     /// inventory again.
-    pub(crate) const fn start_new_epoch(&mut self, epoch: Incarnation) {
+    pub(crate) const fn restart_change_log(&mut self, epoch: Incarnation) {
         self.epoch = epoch;
     }
 
     #[cfg(test)]
-    pub(crate) const fn epoch(&self) -> Incarnation {
+    pub(crate) const fn change_log_epoch(&self) -> Incarnation {
         self.epoch
     }
 
-    pub(crate) const fn sequence(&self) -> u64 {
+    pub(crate) const fn last_change_number(&self) -> u64 {
         self.sequence
     }
 
-    pub(crate) fn count(&self) -> u64 {
+    pub(crate) fn key_count(&self) -> u64 {
         self.held.len() as u64
     }
 
     /// Returns the inventory changes after sequence number `after`. The result is empty if `epoch` does not identify
     /// the current change log, or if the log does not reach back that far.
-    pub(crate) fn changes_since(&self, epoch: Incarnation, after: u64) -> Delta {
+    pub(crate) fn changes_since(&self, epoch: Incarnation, after: u64) -> InventoryDelta {
         let missing = self.sequence.checked_sub(after).and_then(|missing| usize::try_from(missing).ok());
         let changes = match missing {
-            Some(missing) if epoch == self.epoch && missing <= self.log.len() => {
-                BoundedVec::truncated(self.log.iter().skip(self.log.len() - missing).take(DELTA_CHANGES_MAX).copied())
-            }
+            Some(missing) if epoch == self.epoch && missing <= self.log.len() => BoundedVec::truncated(
+                self.log.iter().skip(self.log.len() - missing).take(INVENTORY_CHANGES_PER_MESSAGE_MAX).copied(),
+            ),
             _ => BoundedVec::truncated([]),
         };
-        Delta { epoch: self.epoch, after, changes, last: self.sequence }
+        InventoryDelta { epoch: self.epoch, after, changes, last: self.sequence }
     }
 
-    /// Returns page `index` of this inventory as a fingerprint table with the dimensions `shape`, or `None` if the page
-    /// does not exist or would not fit in a message.
-    pub(crate) fn fingerprint_page(&self, shape: TableShape, index: u16) -> Option<PageResponse> {
-        let geometry = Geometry::from(shape);
+    /// Returns one part (page `index`) of this node's cached keys, in the form of the compact hash table in which a
+    /// peer stores them. `shape` gives the size of the peer's table. Returns `None` if the page does not exist or would
+    /// not fit in a message.
+    pub(crate) fn build_page_for_peer(&self, shape: InventoryTableSize, index: u16) -> Option<InventoryPage> {
+        let geometry = TableDimensions::from(shape);
         if !geometry.is_valid() || usize::from(index) >= geometry.page_count() {
             return None;
         }
@@ -116,8 +118,8 @@ impl Inventory {
             return None;
         }
         let page = Page::from_hashes(geometry, self.held.range(first..=last).copied());
-        let (counts, remainders, sum) = page.to_parts();
-        Some(PageResponse {
+        let (counts, remainders, sum) = page.to_wire_fields();
+        Some(InventoryPage {
             epoch: self.epoch,
             sequence: self.sequence,
             shape,
@@ -130,54 +132,57 @@ impl Inventory {
 
     /// Divides the inventory into `2^page_bits` pages and returns their checksums, with which a peer verifies its copy.
     /// Returns `None` if that exceeds the maximum number of pages.
-    pub(crate) fn page_checksums(&self, page_bits: u8) -> Option<Audit> {
+    pub(crate) fn page_checksums(&self, page_bits: u8) -> Option<InventoryChecksums> {
         let each = self.sums.len().checked_shr(u32::from(page_bits)).filter(|each| *each > 0)?;
         let sums = self.sums.chunks(each).map(|chunk| chunk.iter().fold(0, |sum, share| sum ^ share));
-        Some(Audit { epoch: self.epoch, sequence: self.sequence, sums: BoundedVec::truncated(sums) })
+        Some(InventoryChecksums { epoch: self.epoch, sequence: self.sequence, sums: BoundedVec::truncated(sums) })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::random::mix;
+    use crate::random::scramble_bits;
 
     fn filled_inventory(count: u64) -> Inventory {
         let mut inventory = Inventory::new(Incarnation(5));
-        (0..count).for_each(|number| assert!(inventory.record_change(mix(number), true)));
+        (0..count).for_each(|number| assert!(inventory.record_change(scramble_bits(number), true)));
         inventory
     }
 
     #[test]
-    fn only_effective_changes_are_logged() {
+    fn change_that_leaves_the_key_set_unchanged_is_not_logged() {
         let mut inventory = filled_inventory(3);
-        assert!(!inventory.record_change(mix(1), true));
-        assert!(!inventory.record_change(mix(9), false));
-        assert!(inventory.record_change(mix(1), false));
-        assert_eq!((inventory.sequence(), inventory.count(), inventory.contains_hash(mix(1))), (4, 2, false));
+        assert!(!inventory.record_change(scramble_bits(1), true));
+        assert!(!inventory.record_change(scramble_bits(9), false));
+        assert!(inventory.record_change(scramble_bits(1), false));
+        assert_eq!(
+            (inventory.last_change_number(), inventory.key_count(), inventory.contains_hash(scramble_bits(1))),
+            (4, 2, false)
+        );
     }
 
     #[test]
-    fn deltas_reach_back_as_far_as_the_log() {
-        let inventory = filled_inventory(LOGGED_CHANGES_MAX as u64 + 10);
-        let delta = inventory.changes_since(Incarnation(5), LOGGED_CHANGES_MAX as u64);
-        assert_eq!((delta.changes.len(), delta.last), (10, LOGGED_CHANGES_MAX as u64 + 10));
-        assert_eq!(delta.changes[0], InventoryChange::new(mix(LOGGED_CHANGES_MAX as u64), true));
-        assert_eq!(inventory.changes_since(Incarnation(5), 10).changes.len(), DELTA_CHANGES_MAX);
+    fn changes_are_available_as_far_back_as_the_log_reaches() {
+        let inventory = filled_inventory(CHANGE_LOG_ENTRIES_MAX as u64 + 10);
+        let delta = inventory.changes_since(Incarnation(5), CHANGE_LOG_ENTRIES_MAX as u64);
+        assert_eq!((delta.changes.len(), delta.last), (10, CHANGE_LOG_ENTRIES_MAX as u64 + 10));
+        assert_eq!(delta.changes[0], InventoryChange::new(scramble_bits(CHANGE_LOG_ENTRIES_MAX as u64), true));
+        assert_eq!(inventory.changes_since(Incarnation(5), 10).changes.len(), INVENTORY_CHANGES_PER_MESSAGE_MAX);
         assert!(inventory.changes_since(Incarnation(5), 9).changes.is_empty());
-        assert!(inventory.changes_since(Incarnation(4), LOGGED_CHANGES_MAX as u64).changes.is_empty());
+        assert!(inventory.changes_since(Incarnation(4), CHANGE_LOG_ENTRIES_MAX as u64).changes.is_empty());
         assert!(inventory.changes_since(Incarnation(5), u64::MAX).changes.is_empty());
     }
 
     #[test]
-    fn page_checksums_match_audit_checksums() {
+    fn checksum_in_each_page_matches_the_checksum_list() {
         let inventory = filled_inventory(5000);
         for page_bits in 0..=8 {
-            let shape = TableShape { page_bits, buckets: 2048 };
+            let shape = InventoryTableSize { page_bits, buckets: 2048 };
             let audit = inventory.page_checksums(page_bits).unwrap();
             assert_eq!(audit.sums.len(), 1 << page_bits);
             for (index, sum) in audit.sums.iter().enumerate() {
-                assert_eq!(inventory.fingerprint_page(shape, index as u16).unwrap().sum, *sum);
+                assert_eq!(inventory.build_page_for_peer(shape, index as u16).unwrap().sum, *sum);
             }
         }
         assert_eq!(inventory.page_checksums(9), None);
@@ -188,12 +193,12 @@ mod tests {
     fn invalid_page_requests_are_refused() {
         let inventory = filled_inventory(30_000);
         assert_eq!(
-            inventory.fingerprint_page(TableShape { page_bits: 0, buckets: 4096 }, 0),
+            inventory.build_page_for_peer(InventoryTableSize { page_bits: 0, buckets: 4096 }, 0),
             None,
             "the page would not fit in one message"
         );
-        assert_eq!(inventory.fingerprint_page(TableShape { page_bits: 4, buckets: 0 }, 0), None);
-        assert_eq!(inventory.fingerprint_page(TableShape { page_bits: 4, buckets: 300 }, 16), None);
-        assert!(inventory.fingerprint_page(TableShape { page_bits: 4, buckets: 300 }, 15).is_some());
+        assert_eq!(inventory.build_page_for_peer(InventoryTableSize { page_bits: 4, buckets: 0 }, 0), None);
+        assert_eq!(inventory.build_page_for_peer(InventoryTableSize { page_bits: 4, buckets: 300 }, 16), None);
+        assert!(inventory.build_page_for_peer(InventoryTableSize { page_bits: 4, buckets: 300 }, 15).is_some());
     }
 }

@@ -5,21 +5,21 @@ use core::ops::Deref;
 
 use serde::{Deserialize, Serialize};
 
-use crate::message::NODE_NAME_MAX;
+use crate::message::NODE_NAME_BYTES_MAX;
 use crate::wire::BoundedBytes;
 
-/// Text of at most [`NODE_NAME_MAX`] bytes without control characters, because it is shown in terminals and in the web
-/// UI. It is encoded as a byte string.
+/// Text of at most [`NODE_NAME_BYTES_MAX`] bytes without control characters, because it is shown in terminals and in
+/// the web UI. It is encoded as a byte string.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "BoundedBytes<NODE_NAME_MAX>", into = "BoundedBytes<NODE_NAME_MAX>")]
-pub struct Label(String);
+#[serde(from = "BoundedBytes<NODE_NAME_BYTES_MAX>", into = "BoundedBytes<NODE_NAME_BYTES_MAX>")]
+pub struct SanitisedText(String);
 
-impl Label {
+impl SanitisedText {
     /// Creates a label from untrusted bytes. Removes control characters and truncates the rest.
-    pub fn sanitised(bytes: &[u8]) -> Self {
+    pub fn from_untrusted_bytes(bytes: &[u8]) -> Self {
         let mut clean = String::new();
         for letter in String::from_utf8_lossy(bytes).chars().filter(|letter| !letter.is_control()) {
-            if clean.len() + letter.len_utf8() > NODE_NAME_MAX {
+            if clean.len() + letter.len_utf8() > NODE_NAME_BYTES_MAX {
                 break;
             }
             clean.push(letter);
@@ -28,7 +28,7 @@ impl Label {
     }
 }
 
-impl Deref for Label {
+impl Deref for SanitisedText {
     type Target = str;
 
     fn deref(&self) -> &str {
@@ -36,20 +36,20 @@ impl Deref for Label {
     }
 }
 
-impl From<&str> for Label {
+impl From<&str> for SanitisedText {
     fn from(text: &str) -> Self {
-        Self::sanitised(text.as_bytes())
+        Self::from_untrusted_bytes(text.as_bytes())
     }
 }
 
-impl From<BoundedBytes<NODE_NAME_MAX>> for Label {
-    fn from(bytes: BoundedBytes<NODE_NAME_MAX>) -> Self {
-        Self::sanitised(&bytes)
+impl From<BoundedBytes<NODE_NAME_BYTES_MAX>> for SanitisedText {
+    fn from(bytes: BoundedBytes<NODE_NAME_BYTES_MAX>) -> Self {
+        Self::from_untrusted_bytes(&bytes)
     }
 }
 
-impl From<Label> for BoundedBytes<NODE_NAME_MAX> {
-    fn from(label: Label) -> Self {
+impl From<SanitisedText> for BoundedBytes<NODE_NAME_BYTES_MAX> {
+    fn from(label: SanitisedText) -> Self {
         Self::truncated(label.as_bytes())
     }
 }

@@ -9,19 +9,19 @@
 //! If the coordinator does not respond, the request goes to the deputy. If the deputy does not respond either, the node
 //! falls back to upstream, so a broken site never breaks a download.
 //!
-//! A node runs one instance of [`Leases`] for site-wide leases and one for the leases of its zone (see [`Scope`]). The
-//! instances differ only in the nodes that can be coordinators.
+//! A node runs one instance of [`DownloadLeases`] for site-wide leases and one for the leases of its zone (see
+//! [`LeaseScope`]). The instances differ only in the nodes that can be coordinators.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::time::Duration;
 
 use crate::identity::{Key, NodeId};
-use crate::message::{LeaseVerdict, RENEWAL_KEYS_MAX, Scope};
+use crate::message::{LEASES_PER_RENEWAL_MAX, LeaseDecision, LeaseScope};
 use crate::outbox::Outbox;
 use crate::output::Output;
 use crate::rendezvous::coordinator_and_deputy;
-use crate::response_times::ResponseTimes;
+use crate::response_times::ResponseTimeouts;
 use crate::time::Instant;
 use crate::wire::BoundedVec;
 
@@ -35,17 +35,19 @@ use tree::RelayTree;
 const LEASE_REQUEST_TIMEOUT: Duration = Duration::from_millis(200);
 /// If the timeout of a lease request fires this late, this machine was probably suspended. The timeout is then
 /// restarted, because the response may have arrived in the meantime.
-const SUSPEND_DETECTION_DELAY: Duration = Duration::from_millis(100);
+const SUSPEND_TIMER_LAG_MIN: Duration = Duration::from_millis(100);
 /// After a node has failed to respond to a download lease request, lease requests go to other nodes for this long.
 const UNRESPONSIVE_NODE_SKIP_PERIOD: Duration = Duration::from_secs(1);
 const LEASE_RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
-/// A download lease expires if its holder does not renew it within this time.
+/// A node's permission to download an object on behalf of the other nodes (its download lease) expires if the node does
+/// not renew it within this time.
 const LEASE_TTL: Duration = Duration::from_secs(2);
-/// A node stops renewing a download lease once the download has made no progress for this long.
+/// If a download on behalf of the other nodes makes no progress for this long, the node stops renewing its download
+/// lease, so that another node can take over.
 const DOWNLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the node that granted a download lease remembers the finished download. During this time it directs
 /// requesters to the node that has the object, until gossip has told all nodes.
-const FINISHED_DOWNLOAD_RETENTION: Duration = Duration::from_secs(10);
+const FINISHED_DOWNLOAD_RECORD_TTL: Duration = Duration::from_secs(10);
 /// The maximum number of downloads for which a node tracks the leases that it has granted, and also the maximum number
 /// of its own pending lease requests. Further lease requests are granted without being tracked.
 const TRACKED_DOWNLOADS_MAX: usize = 16 * 1024;
@@ -56,18 +58,19 @@ pub(crate) struct LeaseContext<'a> {
     pub(crate) own: NodeId,
     /// The nodes that can grant download leases: the live, connected members, and this node unless it is draining.
     pub(crate) coordinators: &'a [NodeId],
-    pub(crate) response_times: &'a ResponseTimes,
+    pub(crate) response_times: &'a ResponseTimeouts,
 }
 
-/// This node's pending lease requests, the leases that it holds, and the downloads that it coordinates.
+/// The download leases that this node has requested, holds, or has granted to other nodes. A lease permits one node to
+/// download an object while the others read the object from that node.
 #[derive(Clone, Debug)]
-pub(crate) struct Leases {
-    scope: Scope,
+pub(crate) struct DownloadLeases {
+    scope: LeaseScope,
     pending: BTreeMap<Key, PendingLeaseRequest>,
     /// The download leases that this node holds, each with the time at which its download last made progress.
     leases: BTreeMap<Key, Instant>,
-    /// For each download that is leased by the key of its digest, the key of its URL, for which this node also holds a
-    /// lease.
+    /// Maps the cache key of a file's digest to the cache key of its URL. This node holds the download lease under both
+    /// keys, so that nodes that know only the URL also find the download.
     aliases: BTreeMap<Key, Key>,
     renew_at: Instant,
     downloads: BTreeMap<Key, LeasedDownload>,
@@ -79,7 +82,8 @@ struct PendingLeaseRequest {
     broken: Option<NodeId>,
     /// A peer that probably has the object.
     holder: Option<NodeId>,
-    /// The node to which the lease request was sent. If that node does not respond, the request goes to `deputy`.
+    /// The node that was asked to grant the download lease. If that node does not respond, the request goes to its
+    /// backup, `deputy`.
     coordinator: NodeId,
     deputy: Option<NodeId>,
     until: Instant,
@@ -88,7 +92,8 @@ struct PendingLeaseRequest {
 #[derive(Clone, Debug)]
 struct LeasedDownload {
     tree: RelayTree,
-    /// Whether the node at the root of the relay tree, from which the other nodes read, has the complete object.
+    /// Whether the first node in `tree`, from which all other nodes read directly or indirectly, already has the
+    /// complete object.
     is_complete: bool,
     /// Whether this lease for a URL is only reserved. The node that reserved it has requested a lease for the same
     /// content by digest, and may still be told to read from another node instead of downloading.
@@ -98,13 +103,13 @@ struct LeasedDownload {
 
 impl LeaseContext<'_> {
     /// Returns the deadline for a response from `peer`: `timeout` from now, or later if the link to `peer` is slow.
-    pub(crate) fn deadline_for(&self, peer: NodeId, timeout: Duration) -> Instant {
+    pub(crate) fn response_deadline_for(&self, peer: NodeId, timeout: Duration) -> Instant {
         self.now + timeout.max(self.response_times.for_peer(peer))
     }
 
     /// Returns the node that grants download leases for `key` (the coordinator) and its backup (the deputy). Nodes that
     /// were recently unresponsive are skipped.
-    fn responsive_coordinator_and_deputy(
+    fn primary_and_backup_coordinator(
         &self,
         key: Key,
         silent: &BTreeMap<NodeId, Instant>,
@@ -114,8 +119,8 @@ impl LeaseContext<'_> {
     }
 }
 
-impl Leases {
-    pub(crate) fn new(scope: Scope) -> Self {
+impl DownloadLeases {
+    pub(crate) fn new(scope: LeaseScope) -> Self {
         Self {
             scope,
             pending: BTreeMap::new(),
@@ -137,7 +142,7 @@ impl Leases {
         holder: Option<NodeId>,
         out: &mut Outbox,
     ) {
-        let (coordinator, deputy) = context.responsive_coordinator_and_deputy(key, &self.silent_until);
+        let (coordinator, deputy) = context.primary_and_backup_coordinator(key, &self.silent_until);
         match coordinator {
             Some(coordinator) if coordinator == context.own => {
                 let verdict = self.decide_lease_request(context, context.own, key, broken, holder);
@@ -152,11 +157,11 @@ impl Leases {
                         holder,
                         coordinator,
                         deputy,
-                        until: context.deadline_for(coordinator, LEASE_REQUEST_TIMEOUT),
+                        until: context.response_deadline_for(coordinator, LEASE_REQUEST_TIMEOUT),
                     },
                 );
             }
-            _ => out.push(uncoordinated_lease_result(key, holder)),
+            _ => out.push(fallback_without_coordinator(key, holder)),
         }
     }
 
@@ -184,13 +189,14 @@ impl Leases {
         out.send(from, self.scope.lease_response_message(key, verdict));
     }
 
-    /// Handles the response to one of this node's download lease requests.
+    /// Handles a peer's response to this node's request for a download lease: this node must either download the object
+    /// itself or read it from a named peer.
     pub(crate) fn handle_lease_response(
         &mut self,
         context: &LeaseContext<'_>,
         from: NodeId,
         key: Key,
-        verdict: LeaseVerdict,
+        verdict: LeaseDecision,
         out: &mut Outbox,
     ) {
         self.silent_until.remove(&from);
@@ -204,10 +210,10 @@ impl Leases {
 
     /// Renews the download leases of a peer that is downloading `keys`, and registers the leases that this node did not
     /// know.
-    pub(crate) fn handle_renewal(&mut self, now: Instant, from: NodeId, keys: &[Key]) {
+    pub(crate) fn handle_lease_renewal(&mut self, now: Instant, from: NodeId, keys: &[Key]) {
         for key in keys {
             let Some(download) = self.downloads.get_mut(key) else {
-                self.add_download(*key, LeasedDownload::new(from, now));
+                self.track_leased_download(*key, LeasedDownload::new(from, now));
                 continue;
             };
             if download.tree.root_node() == from {
@@ -230,21 +236,24 @@ impl Leases {
         match self.downloads.get_mut(&key).filter(|download| download.tree.root_node() == from) {
             Some(download) => {
                 (download.is_complete, download.is_provisional) = (true, false);
-                download.until = now + FINISHED_DOWNLOAD_RETENTION;
+                download.until = now + FINISHED_DOWNLOAD_RECORD_TTL;
             }
-            // `from` certainly has the object, whereas the previously recorded source may no longer have it.
-            None => self.add_download(key, LeasedDownload::completed_by(from, now)),
+            // Record `from` as the node to read the object from. It has just cached the object, whereas the node that
+            // was recorded before may no longer have it.
+            None => self.track_leased_download(key, LeasedDownload::completed_by(from, now)),
         }
     }
 
-    /// Records progress on one of this node's downloads.
-    pub(crate) fn record_progress(&mut self, now: Instant, key: Key) {
+    /// Records that this node's download of `key` has received more data, so that this node keeps renewing its download
+    /// lease.
+    pub(crate) fn record_download_progress(&mut self, now: Instant, key: Key) {
         for key in core::iter::once(key).chain(self.aliases.get(&key).copied()) {
             self.leases.entry(key).and_modify(|last| *last = now);
         }
     }
 
-    /// Releases the download lease for one of this node's downloads.
+    /// Gives up this node's permission to download `key` on behalf of the other nodes (its download lease), because the
+    /// download has ended. `stored` tells whether the object is now in the cache.
     pub(crate) fn release_lease(&mut self, context: &LeaseContext<'_>, key: Key, stored: bool, out: &mut Outbox) {
         self.pending.remove(&key);
         for key in core::iter::once(key).chain(self.aliases.remove(&key)) {
@@ -257,12 +266,12 @@ impl Leases {
     /// Tells the coordinator of `key` that this node has copied the object, so that the coordinator directs requesters
     /// to this node. In a large site, gossip can take seconds to spread the news, and the node with the original copy
     /// may leave before then.
-    pub(crate) fn report_copied(&mut self, context: &LeaseContext<'_>, key: Key, out: &mut Outbox) {
+    pub(crate) fn report_object_copied(&mut self, context: &LeaseContext<'_>, key: Key, out: &mut Outbox) {
         self.report_download_ended(context, key, true, out);
     }
 
     fn report_download_ended(&mut self, context: &LeaseContext<'_>, key: Key, stored: bool, out: &mut Outbox) {
-        let (coordinator, deputy) = context.responsive_coordinator_and_deputy(key, &self.silent_until);
+        let (coordinator, deputy) = context.primary_and_backup_coordinator(key, &self.silent_until);
         for node in coordinator.into_iter().chain(deputy) {
             if node == context.own {
                 self.record_download_ended(context.now, context.own, key, stored);
@@ -291,8 +300,7 @@ impl Leases {
     }
 
     pub(crate) fn run_due_timers(&mut self, context: &LeaseContext<'_>, out: &mut Outbox) {
-        for asked in self.pending.values_mut().filter(|asked| context.now.since(asked.until) > SUSPEND_DETECTION_DELAY)
-        {
+        for asked in self.pending.values_mut().filter(|asked| context.now.since(asked.until) > SUSPEND_TIMER_LAG_MIN) {
             asked.until = context.now + LEASE_REQUEST_TIMEOUT;
         }
         let silent: Vec<Key> =
@@ -307,7 +315,7 @@ impl Leases {
 
     /// Drops the expired download leases, and makes previously unresponsive nodes eligible for lease requests again
     /// after `UNRESPONSIVE_NODE_SKIP_PERIOD`. Calling this once per second is enough.
-    pub(crate) fn expire(&mut self, now: Instant) {
+    pub(crate) fn expire_leases(&mut self, now: Instant) {
         self.downloads.retain(|_, download| now < download.until);
         self.silent_until.retain(|_, until| now < *until);
     }
@@ -331,18 +339,19 @@ impl Leases {
                     PendingLeaseRequest {
                         coordinator: deputy,
                         deputy: None,
-                        until: context.deadline_for(deputy, LEASE_REQUEST_TIMEOUT),
+                        until: context.response_deadline_for(deputy, LEASE_REQUEST_TIMEOUT),
                         ..asked
                     },
                 );
             }
             None => {
                 if asked.holder.is_none() {
-                    // No coordinator has granted the download lease. Record and renew the lease anyway, so that a
-                    // coordinator learns of the download as soon as one is reachable.
+                    // No node has responded to the request for a download lease, so this node downloads without one. It
+                    // still sends lease renewals, so that the node that grants the leases learns of the download as
+                    // soon as it is reachable.
                     self.start_holding_lease(context, key, out);
                 }
-                out.push(uncoordinated_lease_result(key, asked.holder));
+                out.push(fallback_without_coordinator(key, asked.holder));
             }
         }
     }
@@ -351,12 +360,12 @@ impl Leases {
         &mut self,
         context: &LeaseContext<'_>,
         key: Key,
-        verdict: LeaseVerdict,
+        verdict: LeaseDecision,
         holder: Option<NodeId>,
         out: &mut Outbox,
     ) {
         match (verdict, holder) {
-            (LeaseVerdict::Follow(peer), _) if peer != context.own => out.push(Output::Follow { key, peer }),
+            (LeaseDecision::Follow(peer), _) if peer != context.own => out.push(Output::Follow { key, peer }),
             // The download lease was granted, but this node knows that `peer` has the object, which the coordinator
             // does not know yet. Read from `peer` instead of upstream. The coordinator will direct other nodes to this
             // node, which relays the data as it arrives.
@@ -377,8 +386,8 @@ impl Leases {
             self.renew_at = context.now + LEASE_RENEWAL_INTERVAL;
         }
         self.leases.insert(key, context.now);
-        let (coordinator, deputy) = context.responsive_coordinator_and_deputy(key, &self.silent_until);
-        self.send_renewals(context, coordinator.into_iter().chain(deputy).map(|node| (node, key)), out);
+        let (coordinator, deputy) = context.primary_and_backup_coordinator(key, &self.silent_until);
+        self.send_lease_renewals(context, coordinator.into_iter().chain(deputy).map(|node| (node, key)), out);
     }
 
     fn renew_held_leases(&mut self, context: &LeaseContext<'_>, out: &mut Outbox) {
@@ -386,13 +395,13 @@ impl Leases {
         self.leases.retain(|_, last| context.now.since(*last) < DOWNLOAD_STALL_TIMEOUT);
         let mut tell = Vec::new();
         for key in self.leases.keys() {
-            let (coordinator, deputy) = context.responsive_coordinator_and_deputy(*key, &self.silent_until);
+            let (coordinator, deputy) = context.primary_and_backup_coordinator(*key, &self.silent_until);
             tell.extend(coordinator.into_iter().chain(deputy).map(|node| (node, *key)));
         }
-        self.send_renewals(context, tell, out);
+        self.send_lease_renewals(context, tell, out);
     }
 
-    fn send_renewals(
+    fn send_lease_renewals(
         &mut self,
         context: &LeaseContext<'_>,
         keys: impl IntoIterator<Item = (NodeId, Key)>,
@@ -404,10 +413,10 @@ impl Leases {
         }
         for (node, keys) in lists {
             if node == context.own {
-                self.handle_renewal(context.now, context.own, &keys);
+                self.handle_lease_renewal(context.now, context.own, &keys);
                 continue;
             }
-            for some in keys.chunks(RENEWAL_KEYS_MAX) {
+            for some in keys.chunks(LEASES_PER_RENEWAL_MAX) {
                 out.send(node, self.scope.lease_renewal_message(BoundedVec::truncated(some.iter().copied())));
             }
         }
@@ -422,7 +431,7 @@ impl Leases {
         key: Key,
         broken: Option<NodeId>,
         holder: Option<NodeId>,
-    ) -> LeaseVerdict {
+    ) -> LeaseDecision {
         let now = context.now;
         if self.downloads.get(&key).is_some_and(|download| download.until <= now) {
             self.downloads.remove(&key);
@@ -430,21 +439,21 @@ impl Leases {
         // Direct the requester to a node that probably has the object, unless one of the requester's sources has just
         // failed. The next node might not have the object either.
         if let Some(holder) = holder.filter(|_| broken.is_none() && !self.downloads.contains_key(&key)) {
-            self.add_download(key, LeasedDownload::completed_by(holder, now));
+            self.track_leased_download(key, LeasedDownload::completed_by(holder, now));
         }
         match self.downloads.get_mut(&key) {
             Some(LeasedDownload { tree, .. }) if tree.root_node() != requester && Some(tree.root_node()) != broken => {
                 broken.into_iter().for_each(|broken| tree.remove(broken));
-                LeaseVerdict::Follow(tree.assign_source(requester))
+                LeaseDecision::Follow(tree.assign_relay_source(requester))
             }
             _ => {
-                self.add_download(key, LeasedDownload::new(requester, now));
-                LeaseVerdict::Granted
+                self.track_leased_download(key, LeasedDownload::new(requester, now));
+                LeaseDecision::Granted
             }
         }
     }
 
-    fn add_download(&mut self, key: Key, download: LeasedDownload) {
+    fn track_leased_download(&mut self, key: Key, download: LeasedDownload) {
         if self.downloads.len() < TRACKED_DOWNLOADS_MAX || self.downloads.contains_key(&key) {
             self.downloads.insert(key, download);
         }
@@ -453,7 +462,7 @@ impl Leases {
 
 /// Returns the result of a download lease request to which no node has responded: read from `holder` if there is one,
 /// otherwise download from upstream.
-fn uncoordinated_lease_result(key: Key, holder: Option<NodeId>) -> Output {
+fn fallback_without_coordinator(key: Key, holder: Option<NodeId>) -> Output {
     holder.map_or(Output::Granted { key, shared: false }, |peer| Output::Follow { key, peer })
 }
 
@@ -467,7 +476,7 @@ impl LeasedDownload {
             tree: RelayTree::new(holder),
             is_complete: true,
             is_provisional: false,
-            until: now + FINISHED_DOWNLOAD_RETENTION,
+            until: now + FINISHED_DOWNLOAD_RECORD_TTL,
         }
     }
 }

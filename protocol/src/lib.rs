@@ -41,15 +41,15 @@ mod uplink;
 pub mod wire;
 mod zones;
 
-pub use cluster::{Cluster, Config, ConnectionId, Input, MemberStatus, NodeDetails, Status};
-pub use health::{FetchPlan, RequestOutcome, Source};
-pub use identity::{Incarnation, Key, NodeId, Version};
-pub use label::Label;
-pub use message::Lane;
+pub use cluster::{Cluster, Config, ConnectionId, Input, MemberStatus, NodeNetworkInfo, Status};
+pub use health::{PeerDownloadPlan, PeerRequestOutcome, SourcePeer};
+pub use identity::{Incarnation, Key, NodeId, ObjectVersion};
+pub use label::SanitisedText;
+pub use message::MessageTransport;
 pub use output::{Output, PeerFault};
-pub use popularity::REQUEST_WEIGHT;
+pub use popularity::COUNTER_UNITS_PER_REQUEST;
 pub use time::Instant;
-pub use zones::{LeaseDetails, PROBE_BYTES, PROBE_TIMEOUT, Path, Route};
+pub use zones::{DownloadRoute, LeaseRequestDetails, PeerPathStats, SPEED_TEST_BYTES, SPEED_TEST_TIMEOUT};
 
 #[cfg(test)]
 mod tests {

@@ -16,136 +16,137 @@ use foca::{Foca, NoCustomBroadcast, Notification, Timer};
 
 use crate::identity::{Incarnation, NodeId};
 use crate::message::{MemberState, SWIM_PAYLOAD_BYTES_MAX};
-use crate::random::{Random, mix};
-use crate::response_times::ResponseTimes;
-use crate::schedule::Schedule;
+use crate::random::{Random, scramble_bits};
+use crate::response_times::ResponseTimeouts;
+use crate::schedule::TimerQueue;
 use crate::time::Instant;
 
 mod suspects;
 
-use suspects::{SuspectAction, Suspects};
+use suspects::{SuspectAction, SuspectedMembers};
 
 /// The maximum size of a membership packet, including the IDs of its sender and receiver. The IDs are stripped before
 /// sending, because the connection identifies both nodes.
 const SWIM_PACKET_BYTES_MAX: NonZeroUsize =
-    NonZeroUsize::new(SWIM_PAYLOAD_BYTES_MAX + NODE_ID_PAIR_BYTES).expect("greater than zero");
-const NODE_ID_PAIR_BYTES: usize = 32;
+    NonZeroUsize::new(SWIM_PAYLOAD_BYTES_MAX + SENDER_AND_RECEIVER_ID_BYTES).expect("greater than zero");
+const SENDER_AND_RECEIVER_ID_BYTES: usize = 32;
 /// The maximum number of nodes remembered, including dead ones. Reports of further nodes are ignored.
 const KNOWN_NODES_MAX: usize = 4096;
-const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);
-const SUSPICION_TIMEOUT: Duration = Duration::from_millis(1100);
+const JOIN_ANNOUNCEMENT_INTERVAL: Duration = Duration::from_millis(500);
+const SWIM_SUSPICION_TIMEOUT: Duration = Duration::from_millis(1100);
 /// A member that is suspected of being down is declared dead only after at least this many times its expected response
 /// time.
-const SUSPICION_RESPONSE_TIME_FACTOR: u32 = 4;
+const SUSPICION_TIMEOUT_MULTIPLIER: u32 = 4;
 /// A timer that fires this late indicates that this node was suspended.
-const SUSPEND_DETECTION_DELAY: Duration = Duration::from_millis(700);
+const SUSPEND_TIMER_LAG_MIN: Duration = Duration::from_millis(700);
 /// The maximum number of SWIM timers that are fired in one call, which bounds the time that the call takes.
-const TIMERS_PER_CALL_MAX: usize = 64;
+const TIMERS_FIRED_PER_CALL_MAX: usize = 64;
 
-/// A node's ID, the number of one of its runs (its incarnation), and its address.
+/// Identifies a node in the SWIM membership protocol by its ID, its incarnation (run number) and its address.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Contact {
+pub(crate) struct SwimIdentity {
     pub(crate) node: NodeId,
     pub(crate) incarnation: Incarnation,
     pub(crate) address: Option<SocketAddr>,
 }
 
-/// This node's current view of another node.
+/// Another node's entry in this node's member list, which says whether that node is alive, suspected of being down, or
+/// down.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct MemberView {
-    pub(crate) contact: Contact,
+pub(crate) struct MemberLiveness {
+    pub(crate) contact: SwimIdentity,
     pub(crate) refutations: u16,
     pub(crate) state: MemberState,
 }
 
-/// A membership change, or a packet to send.
+/// An output of the SWIM membership protocol: a change in the list of live nodes, or a packet to send to a peer.
 #[derive(Clone, Debug)]
 pub(crate) enum MembershipEvent {
     Send(NodeId, Vec<u8>),
-    Up(Contact),
+    Up(SwimIdentity),
     /// A member is down. The flag is true if this node detected the failure itself.
     Down(NodeId, bool),
     Rejoined(Incarnation),
 }
 
 /// A notification from `foca`, the library that implements the SWIM membership protocol.
-enum FocaEvent {
+enum SwimLibraryEvent {
     Event(MembershipEvent),
     /// A node has a new incarnation (run number). This notification from the `foca` library does not say whether the
     /// old or the new incarnation is alive.
-    Renamed(Contact),
+    Renamed(SwimIdentity),
 }
 
-/// The membership state machine.
+/// Tracks which nodes of the site are alive, using the SWIM gossip protocol.
 pub(crate) struct Membership {
-    foca: Foca<Contact, PacketCodec, Random, NoCustomBroadcast>,
-    runtime: FocaRuntime,
-    /// The peers that are connected but are not members yet.
-    strangers: BTreeMap<NodeId, Contact>,
+    foca: Foca<SwimIdentity, PacketCodec, Random, NoCustomBroadcast>,
+    runtime: SwimLibraryRuntime,
+    /// The peers that are connected, but that the SWIM protocol has not yet added to the list of live members.
+    strangers: BTreeMap<NodeId, SwimIdentity>,
     /// When to send the next SWIM announcement to each connected peer that is not a member yet.
-    announcements: Schedule<NodeId>,
+    announcements: TimerQueue<NodeId>,
     /// The live members, ordered by ID. This is a copy of the member list of the `foca` library.
-    live: BTreeMap<NodeId, Contact>,
+    live: BTreeMap<NodeId, SwimIdentity>,
     sum: u64,
 }
 
 /// The runtime for `foca`, the SWIM library. It queues the library's packets and notifications in order, and holds its
 /// timers.
 #[derive(Default)]
-struct FocaRuntime {
+struct SwimLibraryRuntime {
     now: Instant,
-    timers: BTreeMap<(Instant, u64), Timer<Contact>>,
+    timers: BTreeMap<(Instant, u64), Timer<SwimIdentity>>,
     next_timer: u64,
-    noted: Vec<FocaEvent>,
+    noted: Vec<SwimLibraryEvent>,
     is_detecting_failure: bool,
-    response_times: ResponseTimes,
+    response_times: ResponseTimeouts,
     /// The expected response time of the member that SWIM is currently probing.
     probe_time: Duration,
-    suspects: Suspects,
+    suspects: SuspectedMembers,
 }
 
-impl FocaRuntime {
+impl SwimLibraryRuntime {
     /// Returns how long `node` must stay silent, once it is suspected of being down, before it is declared dead.
     fn suspicion_timeout_of(&self, node: NodeId) -> Duration {
-        SUSPICION_TIMEOUT.max(self.response_times.for_peer(node) * SUSPICION_RESPONSE_TIME_FACTOR)
+        SWIM_SUSPICION_TIMEOUT.max(self.response_times.for_peer(node) * SUSPICION_TIMEOUT_MULTIPLIER)
     }
 
-    fn set_timer(&mut self, timer: Timer<Contact>, at: Instant) {
+    fn set_timer(&mut self, timer: Timer<SwimIdentity>, at: Instant) {
         self.next_timer += 1;
         self.timers.insert((at, self.next_timer), timer);
     }
 }
 
 impl Membership {
-    pub(crate) fn new(own: Contact, seed: Random) -> Self {
-        let foca = Foca::new(own, foca_config(), seed, PacketCodec);
+    pub(crate) fn new(own: SwimIdentity, seed: Random) -> Self {
+        let foca = Foca::new(own, swim_library_config(), seed, PacketCodec);
         Self {
             foca,
-            runtime: FocaRuntime::default(),
+            runtime: SwimLibraryRuntime::default(),
             strangers: BTreeMap::new(),
-            announcements: Schedule::default(),
+            announcements: TimerQueue::default(),
             live: BTreeMap::new(),
             sum: 0,
         }
     }
 
-    pub(crate) fn own_contact(&self) -> &Contact {
+    pub(crate) fn own_swim_identity(&self) -> &SwimIdentity {
         self.foca.identity()
     }
 
     /// Returns the live members other than this node.
-    pub(crate) const fn live_members(&self) -> &BTreeMap<NodeId, Contact> {
+    pub(crate) const fn live_members(&self) -> &BTreeMap<NodeId, SwimIdentity> {
         &self.live
     }
 
     /// Returns the number of known nodes, including dead ones.
-    pub(crate) fn known_count(&self) -> usize {
+    pub(crate) fn known_node_count(&self) -> usize {
         self.foca.iter_membership_state().len()
     }
 
     /// Returns the state of every known node other than this one, including dead nodes.
-    pub(crate) fn member_views(&self) -> impl Iterator<Item = MemberView> {
-        self.foca.iter_membership_state().map(|member| MemberView {
+    pub(crate) fn liveness_of_members(&self) -> impl Iterator<Item = MemberLiveness> {
+        self.foca.iter_membership_state().map(|member| MemberLiveness {
             contact: *member.id(),
             refutations: member.incarnation(),
             state: match member.state() {
@@ -158,8 +159,8 @@ impl Membership {
 
     /// Returns a checksum of the IDs and incarnations (run numbers) of the live members, including this node. Two nodes
     /// with equal checksums have equal member lists.
-    pub(crate) fn checksum(&self) -> u64 {
-        self.sum ^ checksum_term(self.own_contact())
+    pub(crate) fn member_list_checksum(&self) -> u64 {
+        self.sum ^ checksum_contribution(self.own_swim_identity())
     }
 
     /// Returns the last known incarnation (run number) of a node, whether the node is alive or dead.
@@ -170,8 +171,9 @@ impl Membership {
         })
     }
 
-    /// Starts sending SWIM announcements to a connected peer until the peer becomes a member.
-    pub(crate) fn start_announcing(&mut self, now: Instant, peer: Contact) {
+    /// Starts sending SWIM announcements (requests to join) to a connected peer. They are repeated until the peer
+    /// appears in this node's list of live members.
+    pub(crate) fn start_join_announcements(&mut self, now: Instant, peer: SwimIdentity) {
         if self.live.get(&peer.node).is_none_or(|is_known| is_known.incarnation < peer.incarnation) {
             self.strangers.insert(peer.node, peer);
             self.announcements.set(peer.node, Some(now));
@@ -179,16 +181,16 @@ impl Membership {
     }
 
     /// Stops sending SWIM announcements to a peer.
-    fn stop_announcing(&mut self, peer: NodeId) {
+    fn stop_join_announcements(&mut self, peer: NodeId) {
         self.strangers.remove(&peer);
         self.announcements.set(peer, None);
     }
 
-    pub(crate) const fn response_times(&self) -> &ResponseTimes {
+    pub(crate) const fn response_timeouts(&self) -> &ResponseTimeouts {
         &self.runtime.response_times
     }
 
-    pub(crate) const fn response_times_mut(&mut self) -> &mut ResponseTimes {
+    pub(crate) const fn response_timeouts_mut(&mut self) -> &mut ResponseTimeouts {
         &mut self.runtime.response_times
     }
 
@@ -200,14 +202,14 @@ impl Membership {
     /// Records that the connection to `peer` has closed. If another node has reported `peer` as dead, that report can
     /// no longer be checked with a ping, and is accepted.
     pub(crate) fn connection_closed(&mut self, now: Instant, peer: NodeId) {
-        self.stop_announcing(peer);
+        self.stop_join_announcements(peer);
         self.runtime.response_times.forget(peer);
         self.runtime.suspects.accept_failure_report(now, peer);
     }
 
-    /// Checks a doubtful report that `contact` is down: the member is pinged, and declared down unless it responds.
-    /// Returns false if the report does not concern a live member, so that there is nothing to check.
-    pub(crate) fn verify_failure_report(&mut self, now: Instant, contact: Contact) -> bool {
+    /// Checks a peer's report that `contact` is down, instead of trusting it: `contact` is pinged, and declared down
+    /// unless it responds. Returns false if `contact` is not a live member, so that there is nothing to check.
+    pub(crate) fn verify_failure_report(&mut self, now: Instant, contact: SwimIdentity) -> bool {
         let is_live = self.live.get(&contact.node) == Some(&contact);
         if is_live {
             self.runtime.suspects.insert(now, contact, Some(now + self.runtime.suspicion_timeout_of(contact.node)));
@@ -215,15 +217,16 @@ impl Membership {
         is_live
     }
 
-    /// Merges a peer's view of the members. If `tell` is set, changes are also gossiped to other nodes.
-    pub(crate) fn merge_member_views(
+    /// Merges entries from a peer's member list into this node's member list. If `tell` is set, the resulting changes
+    /// are also gossiped to other nodes.
+    pub(crate) fn merge_member_list(
         &mut self,
         now: Instant,
-        views: impl IntoIterator<Item = MemberView>,
+        views: impl IntoIterator<Item = MemberLiveness>,
         tell: bool,
     ) -> Vec<MembershipEvent> {
-        let mut free_space = KNOWN_NODES_MAX.saturating_sub(self.known_count());
-        let own = self.own_contact().node;
+        let mut free_space = KNOWN_NODES_MAX.saturating_sub(self.known_node_count());
+        let own = self.own_swim_identity().node;
         let mut news = Vec::new();
         for view in views {
             let node = view.contact.node;
@@ -248,7 +251,8 @@ impl Membership {
         }
         if !news.is_empty() {
             self.runtime.now = now;
-            // This fails only if a packet cannot be encoded, in which case there is nothing to undo.
+            // Ignore the result. Applying the member updates fails only if the `foca` library cannot encode a packet,
+            // and there is nothing to undo in that case.
             let _ = self.foca.apply_many(news.into_iter(), tell, &mut self.runtime);
         }
         self.take_events()
@@ -264,16 +268,16 @@ impl Membership {
         is_credible: impl Fn(NodeId) -> bool,
     ) -> Option<Vec<MembershipEvent>> {
         self.runtime.now = now;
-        let mut whole = Vec::with_capacity(NODE_ID_PAIR_BYTES + packet.len());
+        let mut whole = Vec::with_capacity(SENDER_AND_RECEIVER_ID_BYTES + packet.len());
         whole.extend_from_slice(&from.0);
-        whole.extend_from_slice(&self.own_contact().node.0);
+        whole.extend_from_slice(&self.own_swim_identity().node.0);
         whole.extend_from_slice(packet);
         for (contact, end) in suspects::members_reported_down(&whole) {
             if !is_credible(contact.node) && self.verify_failure_report(now, contact) {
-                suspects::disable_member_entry(&mut whole, end);
+                suspects::mask_down_report_in_packet(&mut whole, end);
             }
         }
-        let is_known = self.known_count() < KNOWN_NODES_MAX || self.live.contains_key(&from);
+        let is_known = self.known_node_count() < KNOWN_NODES_MAX || self.live.contains_key(&from);
         let sense = !is_known
             || !matches!(
                 self.foca.handle_data(&whole, &mut self.runtime),
@@ -285,10 +289,10 @@ impl Membership {
 
     /// Makes this node rejoin the site with a higher incarnation (run number), because peers consider its current
     /// incarnation obsolete or its address has changed.
-    pub(crate) fn rejoin(&mut self, now: Instant, contact: Contact) -> Vec<MembershipEvent> {
+    pub(crate) fn rejoin(&mut self, now: Instant, contact: SwimIdentity) -> Vec<MembershipEvent> {
         self.runtime.now = now;
         let _ = self.foca.change_identity(contact, &mut self.runtime);
-        self.runtime.noted.push(FocaEvent::Event(MembershipEvent::Rejoined(contact.incarnation)));
+        self.runtime.noted.push(SwimLibraryEvent::Event(MembershipEvent::Rejoined(contact.incarnation)));
         self.take_events()
     }
 
@@ -307,7 +311,7 @@ impl Membership {
     /// Fires the SWIM timers and sends the SWIM announcements that are due.
     pub(crate) fn run_due_timers(&mut self, now: Instant) -> Vec<MembershipEvent> {
         self.runtime.now = now;
-        for _ in 0..TIMERS_PER_CALL_MAX {
+        for _ in 0..TIMERS_FIRED_PER_CALL_MAX {
             match self.runtime.timers.first_entry() {
                 Some(entry) if entry.key().0 <= now => {
                     let ((due, _), timer) = entry.remove_entry();
@@ -317,7 +321,7 @@ impl Membership {
             }
         }
         while let Some(peer) = self.announcements.pop_due(now) {
-            self.announcements.set(peer, Some(now + ANNOUNCE_INTERVAL));
+            self.announcements.set(peer, Some(now + JOIN_ANNOUNCEMENT_INTERVAL));
             if let Some(peer) = self.strangers.get(&peer) {
                 let _ = self.foca.announce(*peer, &mut self.runtime);
             }
@@ -335,10 +339,10 @@ impl Membership {
         self.take_events()
     }
 
-    fn fire_timer(&mut self, late: Duration, timer: Timer<Contact>) {
-        if let Timer::ChangeSuspectToDown { member_id: Contact { node, .. }, .. } = timer {
+    fn fire_timer(&mut self, late: Duration, timer: Timer<SwimIdentity>) {
+        if let Timer::ChangeSuspectToDown { member_id: SwimIdentity { node, .. }, .. } = timer {
             let Some(since) = self.runtime.suspects.silent_since(node) else { return };
-            let since = if late > SUSPEND_DETECTION_DELAY { self.runtime.now } else { since };
+            let since = if late > SUSPEND_TIMER_LAG_MIN { self.runtime.now } else { since };
             let due = since + self.runtime.suspicion_timeout_of(node);
             if self.runtime.now < due {
                 return self.runtime.set_timer(timer, due);
@@ -354,8 +358,9 @@ impl Membership {
 
     /// Updates the list of live members from the `foca` library's notifications, and returns the resulting events.
     fn take_events(&mut self) -> Vec<MembershipEvent> {
-        let own = self.own_contact().node;
-        if self.runtime.noted.iter().any(|noted| matches!(noted, FocaEvent::Event(MembershipEvent::Rejoined(_)))) {
+        let own = self.own_swim_identity().node;
+        if self.runtime.noted.iter().any(|noted| matches!(noted, SwimLibraryEvent::Event(MembershipEvent::Rejoined(_))))
+        {
             // After this node rejoins with a new incarnation, the `foca` library sends no probes until it receives a
             // packet. Reactivate the library with an empty update, or a network partition at that moment would never be
             // detected.
@@ -365,16 +370,17 @@ impl Membership {
         for noted in core::mem::take(&mut self.runtime.noted) {
             match noted {
                 // Ignore notifications about earlier runs (incarnations) of this node itself.
-                FocaEvent::Event(MembershipEvent::Up(Contact { node, .. }) | MembershipEvent::Down(node, _))
-                    if node == own => {}
-                FocaEvent::Event(event) => {
+                SwimLibraryEvent::Event(
+                    MembershipEvent::Up(SwimIdentity { node, .. }) | MembershipEvent::Down(node, _),
+                ) if node == own => {}
+                SwimLibraryEvent::Event(event) => {
                     self.update_live_members(&event);
                     events.push(event);
                 }
                 // A node has a new incarnation (run number). Events are needed only if the node is a live member. The
                 // `foca` library itself follows up with `Up` if a dead node has come alive, and with `Down` if the new
                 // incarnation of a live node is dead.
-                FocaEvent::Renamed(new) if self.live.contains_key(&new.node) && new.node != own => {
+                SwimLibraryEvent::Renamed(new) if self.live.contains_key(&new.node) && new.node != own => {
                     // A running node that rejoins increases its incarnation (run number) by one. A restart increases it
                     // by more, because the new incarnation is taken from the clock.
                     let has_restarted =
@@ -388,7 +394,7 @@ impl Membership {
                         events.push(event);
                     }
                 }
-                FocaEvent::Renamed(_) => {}
+                SwimLibraryEvent::Renamed(_) => {}
             }
         }
         events
@@ -397,15 +403,15 @@ impl Membership {
     fn update_live_members(&mut self, event: &MembershipEvent) {
         let old = match event {
             MembershipEvent::Up(contact) => {
-                self.stop_announcing(contact.node);
-                self.sum ^= checksum_term(contact);
+                self.stop_join_announcements(contact.node);
+                self.sum ^= checksum_contribution(contact);
                 self.live.insert(contact.node, *contact)
             }
             MembershipEvent::Down(node, _) => self.live.remove(node),
             MembershipEvent::Send(..) | MembershipEvent::Rejoined(_) => None,
         };
         if let Some(old) = old {
-            self.sum ^= checksum_term(&old);
+            self.sum ^= checksum_contribution(&old);
             self.runtime.suspects.remove(old.node);
         }
     }
@@ -414,11 +420,11 @@ impl Membership {
 /// Returns the SWIM settings, which were chosen by measurement. All nodes detect a failure within about two seconds, at
 /// a cost of about five small packets per second. Probing every 200 ms with a suspicion timeout of 1.5 s is no faster
 /// and costs twice as much.
-fn foca_config() -> foca::Config {
+fn swim_library_config() -> foca::Config {
     let mut settings = foca::Config::simple();
     settings.probe_period = Duration::from_millis(400);
     settings.probe_rtt = Duration::from_millis(100);
-    settings.suspect_to_down_after = SUSPICION_TIMEOUT;
+    settings.suspect_to_down_after = SWIM_SUSPICION_TIMEOUT;
     settings.remove_down_after = Some(Duration::from_secs(3600));
     settings.max_transmissions = NonZeroU8::new(10).unwrap_or(NonZeroU8::MAX);
     settings.max_packet_size = SWIM_PACKET_BYTES_MAX;
@@ -428,12 +434,12 @@ fn foca_config() -> foca::Config {
     settings
 }
 
-fn checksum_term(contact: &Contact) -> u64 {
+fn checksum_contribution(contact: &SwimIdentity) -> u64 {
     let (low, high) = contact.node.to_u64_pair();
-    mix(mix(low ^ mix(high)) ^ contact.incarnation.0)
+    scramble_bits(scramble_bits(low ^ scramble_bits(high)) ^ contact.incarnation.0)
 }
 
-impl PartialEq for Contact {
+impl PartialEq for SwimIdentity {
     /// Compares the node IDs and incarnations (run numbers) but not the addresses, because two values describe the same
     /// run of a node even if only one of them has the address.
     fn eq(&self, other: &Self) -> bool {
@@ -441,9 +447,9 @@ impl PartialEq for Contact {
     }
 }
 
-impl Eq for Contact {}
+impl Eq for SwimIdentity {}
 
-impl foca::Identity for Contact {
+impl foca::Identity for SwimIdentity {
     type Addr = NodeId;
 
     fn renew(&self) -> Option<Self> {
@@ -459,27 +465,30 @@ impl foca::Identity for Contact {
     }
 }
 
-impl foca::Runtime<Contact> for FocaRuntime {
-    fn notify(&mut self, notification: Notification<'_, Contact>) {
+impl foca::Runtime<SwimIdentity> for SwimLibraryRuntime {
+    fn notify(&mut self, notification: Notification<'_, SwimIdentity>) {
         let event = match notification {
             Notification::MemberUp(contact) => MembershipEvent::Up(*contact),
             Notification::MemberDown(contact) => MembershipEvent::Down(contact.node, self.is_detecting_failure),
-            Notification::Rename(_, new) => return self.noted.push(FocaEvent::Renamed(*new)),
+            Notification::Rename(_, new) => return self.noted.push(SwimLibraryEvent::Renamed(*new)),
             Notification::Rejoin(own) => MembershipEvent::Rejoined(own.incarnation),
             Notification::Active | Notification::Idle | Notification::Defunct => return,
         };
-        self.noted.push(FocaEvent::Event(event));
+        self.noted.push(SwimLibraryEvent::Event(event));
     }
 
-    fn send_to(&mut self, to: Contact, data: &[u8]) {
-        debug_assert!(data.len() >= NODE_ID_PAIR_BYTES, "every packet begins with two ids");
-        self.noted.push(FocaEvent::Event(MembershipEvent::Send(
+    fn send_to(&mut self, to: SwimIdentity, data: &[u8]) {
+        debug_assert!(
+            data.len() >= SENDER_AND_RECEIVER_ID_BYTES,
+            "a SWIM packet begins with the IDs of sender and receiver"
+        );
+        self.noted.push(SwimLibraryEvent::Event(MembershipEvent::Send(
             to.node,
-            data[NODE_ID_PAIR_BYTES.min(data.len())..].to_vec(),
+            data[SENDER_AND_RECEIVER_ID_BYTES.min(data.len())..].to_vec(),
         )));
     }
 
-    fn submit_after(&mut self, event: Timer<Contact>, after: Duration) {
+    fn submit_after(&mut self, event: Timer<SwimIdentity>, after: Duration) {
         let needed = match &event {
             Timer::SendIndirectProbe { probed_id, .. } => {
                 self.probe_time = self.response_times.for_peer(probed_id.node);
@@ -518,10 +527,10 @@ impl From<TryGetError> for BadPacket {
     }
 }
 
-impl foca::Codec<Contact> for PacketCodec {
+impl foca::Codec<SwimIdentity> for PacketCodec {
     type Error = BadPacket;
 
-    fn encode_header(&mut self, header: &foca::Header<Contact>, mut buf: impl BufMut) -> Result<(), BadPacket> {
+    fn encode_header(&mut self, header: &foca::Header<SwimIdentity>, mut buf: impl BufMut) -> Result<(), BadPacket> {
         use foca::Message as M;
         let mut bytes = Vec::with_capacity(96);
         bytes.extend_from_slice(&header.src.node.0);
@@ -541,17 +550,17 @@ impl foca::Codec<Contact> for PacketCodec {
         };
         bytes.push(kind);
         bytes.extend(probe);
-        put_incarnation(&mut bytes, header.src.incarnation);
+        write_incarnation(&mut bytes, header.src.incarnation);
         bytes.extend_from_slice(&header.src_incarnation.to_le_bytes());
-        put_address(&mut bytes, header.src.address);
-        put_incarnation(&mut bytes, header.dst.incarnation);
+        write_address(&mut bytes, header.src.address);
+        write_incarnation(&mut bytes, header.dst.incarnation);
         if let Some(third) = third {
-            put_contact(&mut bytes, third);
+            write_swim_identity(&mut bytes, third);
         }
-        put_all_or_nothing(&bytes, &mut buf)
+        write_bytes_if_they_fit(&bytes, &mut buf)
     }
 
-    fn decode_header(&mut self, mut buf: impl Buf) -> Result<foca::Header<Contact>, BadPacket> {
+    fn decode_header(&mut self, mut buf: impl Buf) -> Result<foca::Header<SwimIdentity>, BadPacket> {
         use foca::Message as M;
         let (src, dst) = (read_node_id(&mut buf)?, read_node_id(&mut buf)?);
         let kind = buf.try_get_u8()?;
@@ -563,10 +572,10 @@ impl foca::Codec<Contact> for PacketCodec {
         let message = match kind {
             0 => M::Ping(probe_number),
             1 => M::Ack(probe_number),
-            2 => M::PingReq { target: read_contact(&mut buf)?, probe_number },
-            3 => M::IndirectPing { origin: read_contact(&mut buf)?, probe_number },
-            4 => M::IndirectAck { target: read_contact(&mut buf)?, probe_number },
-            5 => M::ForwardedAck { origin: read_contact(&mut buf)?, probe_number },
+            2 => M::PingReq { target: read_swim_identity(&mut buf)?, probe_number },
+            3 => M::IndirectPing { origin: read_swim_identity(&mut buf)?, probe_number },
+            4 => M::IndirectAck { target: read_swim_identity(&mut buf)?, probe_number },
+            5 => M::ForwardedAck { origin: read_swim_identity(&mut buf)?, probe_number },
             6 => M::Announce,
             7 => M::Feed,
             8 => M::Gossip,
@@ -574,25 +583,25 @@ impl foca::Codec<Contact> for PacketCodec {
             10 => M::TurnUndead,
             _ => return Err(BadPacket),
         };
-        let src = Contact { node: src, incarnation: src_life, address: src_address };
-        let dst = Contact { node: dst, incarnation: dst_life, address: None };
+        let src = SwimIdentity { node: src, incarnation: src_life, address: src_address };
+        let dst = SwimIdentity { node: dst, incarnation: dst_life, address: None };
         Ok(foca::Header { src, src_incarnation, dst, message })
     }
 
-    fn encode_member(&mut self, member: &foca::Member<Contact>, mut buf: impl BufMut) -> Result<(), BadPacket> {
+    fn encode_member(&mut self, member: &foca::Member<SwimIdentity>, mut buf: impl BufMut) -> Result<(), BadPacket> {
         let mut bytes = Vec::with_capacity(48);
-        put_contact(&mut bytes, member.id());
+        write_swim_identity(&mut bytes, member.id());
         bytes.extend_from_slice(&member.incarnation().to_le_bytes());
         bytes.push(match member.state() {
             foca::State::Alive => 0,
             foca::State::Suspect => 1,
             foca::State::Down => 2,
         });
-        put_all_or_nothing(&bytes, &mut buf)
+        write_bytes_if_they_fit(&bytes, &mut buf)
     }
 
-    fn decode_member(&mut self, mut buf: impl Buf) -> Result<foca::Member<Contact>, BadPacket> {
-        let contact = read_contact(&mut buf)?;
+    fn decode_member(&mut self, mut buf: impl Buf) -> Result<foca::Member<SwimIdentity>, BadPacket> {
+        let contact = read_swim_identity(&mut buf)?;
         let refutations = buf.try_get_u16_le()?;
         let state = match buf.try_get_u8()? {
             0 => foca::State::Alive,
@@ -605,7 +614,7 @@ impl foca::Codec<Contact> for PacketCodec {
 }
 
 /// Writes either all of `bytes` or nothing, as the `foca` library requires of a codec.
-fn put_all_or_nothing(bytes: &[u8], buf: &mut impl BufMut) -> Result<(), BadPacket> {
+fn write_bytes_if_they_fit(bytes: &[u8], buf: &mut impl BufMut) -> Result<(), BadPacket> {
     if buf.remaining_mut() < bytes.len() {
         return Err(BadPacket);
     }
@@ -613,14 +622,14 @@ fn put_all_or_nothing(bytes: &[u8], buf: &mut impl BufMut) -> Result<(), BadPack
     Ok(())
 }
 
-fn put_contact(bytes: &mut Vec<u8>, contact: &Contact) {
+fn write_swim_identity(bytes: &mut Vec<u8>, contact: &SwimIdentity) {
     bytes.extend_from_slice(&contact.node.0);
-    put_incarnation(bytes, contact.incarnation);
-    put_address(bytes, contact.address);
+    write_incarnation(bytes, contact.incarnation);
+    write_address(bytes, contact.address);
 }
 
-fn read_contact(buf: &mut impl Buf) -> Result<Contact, BadPacket> {
-    Ok(Contact { node: read_node_id(buf)?, incarnation: read_incarnation(buf)?, address: read_address(buf)? })
+fn read_swim_identity(buf: &mut impl Buf) -> Result<SwimIdentity, BadPacket> {
+    Ok(SwimIdentity { node: read_node_id(buf)?, incarnation: read_incarnation(buf)?, address: read_address(buf)? })
 }
 
 fn read_node_id(buf: &mut impl Buf) -> Result<NodeId, BadPacket> {
@@ -629,7 +638,7 @@ fn read_node_id(buf: &mut impl Buf) -> Result<NodeId, BadPacket> {
     Ok(NodeId(id))
 }
 
-fn put_incarnation(bytes: &mut Vec<u8>, incarnation: Incarnation) {
+fn write_incarnation(bytes: &mut Vec<u8>, incarnation: Incarnation) {
     bytes.extend_from_slice(&incarnation.0.min(Incarnation::MAX.0).to_le_bytes()[..6]);
 }
 
@@ -637,7 +646,7 @@ fn read_incarnation(buf: &mut impl Buf) -> Result<Incarnation, BadPacket> {
     Ok(Incarnation(buf.try_get_uint_le(6)?))
 }
 
-fn put_address(bytes: &mut Vec<u8>, address: Option<SocketAddr>) {
+fn write_address(bytes: &mut Vec<u8>, address: Option<SocketAddr>) {
     let Some(address) = address else {
         bytes.push(0);
         return;

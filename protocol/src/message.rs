@@ -2,26 +2,27 @@
 //!
 //! The number of a message kind and the order of its fields must never change. A later version can append fields, which
 //! older nodes ignore, and add kinds, which they skip. It must not change a field or add a variant to an enum. Use
-//! [`Appended`] to append a field to a message, and [`ExtendedVec`] to append fields to the items of a list.
+//! [`OptionalTrailingField`] to append a field to a message, and [`VecWithAppendedFields`] to append fields to the
+//! items of a list.
 
 use alloc::vec::Vec;
 use core::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::fingerprints::Geometry;
-use crate::identity::{Incarnation, Key, NodeId, Version};
-use crate::label::Label;
+use crate::fingerprints::TableDimensions;
+use crate::identity::{Incarnation, Key, NodeId, ObjectVersion};
+use crate::label::SanitisedText;
 use crate::wire::{
-    self, Appended, BODY_MAX, BoundedBytes, BoundedVec, Extended, ExtendedVec, Header, WireError, encode_frame,
-    split_frame,
+    self, BODY_MAX, BoundedBytes, BoundedVec, Extended, FrameHeader, OptionalTrailingField, VecWithAppendedFields,
+    WireError, encode_frame, split_frame,
 };
 
 /// The protocol version that this code implements.
 pub const VERSION: u16 = 1;
 
 /// The oldest protocol version that this code understands.
-pub const VERSION_OLDEST: u16 = 1;
+pub const PROTOCOL_VERSION_MIN: u16 = 1;
 
 /// The first message that each side sends on a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,7 +31,7 @@ pub struct Hello {
     pub version: u16,
     /// The oldest protocol version that the sender understands.
     pub oldest: u16,
-    /// The number that identifies the sender's current run.
+    /// The sender's run number, which increases whenever the sender starts or rejoins the site.
     pub incarnation: Incarnation,
     /// Addresses at which the sender can be reached, best first.
     pub addresses: BoundedVec<SocketAddr, ADVERTISED_ADDRESSES_MAX>,
@@ -40,19 +41,19 @@ pub struct Hello {
     /// A checksum of the sender's member list. If the receiver's checksum is equal, no member list needs to be sent.
     pub members: u64,
     /// The sender's display name in UTF-8. Older imirror versions omit this field.
-    pub name: Appended<BoundedBytes<NODE_NAME_MAX>>,
+    pub name: OptionalTrailingField<BoundedBytes<NODE_NAME_BYTES_MAX>>,
     /// The TCP port on which the sender serves clients, or zero if it is the port in `addresses`. Older senders omit
     /// this field.
-    pub client_port: Appended<u16>,
+    pub client_port: OptionalTrailingField<u16>,
 }
 
-/// A summary of a node's state, which is gossiped whenever it changes.
+/// A summary of a node's load, free space and cache contents, which is gossiped to the other nodes whenever it changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Head {
+pub struct NodeStatusSummary {
     /// The node that the summary describes.
     pub node: NodeId,
-    /// Identifies the change log of the node's inventory of cached keys. The value is the node's incarnation (run
-    /// number) at the time when the log began.
+    /// Each node logs the keys that are added to and removed from its cache, and starts a new log when it restarts.
+    /// This value identifies the current log: it is the node's incarnation (run number) at the time when the log began.
     pub epoch: Incarnation,
     /// A counter that increases with each summary that the node publishes. Of two summaries with the same `epoch`, the
     /// summary with the higher counter is newer.
@@ -74,7 +75,7 @@ pub struct Head {
 
 /// One entry of a member list: what the sending node knows about one member of the site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Member {
+pub struct MemberListEntry {
     /// The member's ID.
     pub node: NodeId,
     /// The run of the member (its incarnation) that this entry describes.
@@ -85,11 +86,11 @@ pub struct Member {
     pub state: MemberState,
     /// Addresses at which the member can be reached, best first.
     pub addresses: BoundedVec<SocketAddr, ADVERTISED_ADDRESSES_MAX>,
-    /// The member's newest status summary.
-    pub head: Option<Head>,
+    /// The newest summary of the member's load, free space and cache contents that the sender has.
+    pub head: Option<NodeStatusSummary>,
     /// The member's display name, as in [`Hello::name`]. Older imirror versions omit this field.
     #[serde(skip)]
-    pub name: BoundedBytes<NODE_NAME_MAX>,
+    pub name: BoundedBytes<NODE_NAME_BYTES_MAX>,
     /// The member's TCP port for clients, as in [`Hello::client_port`]. Older imirror versions omit this field.
     #[serde(skip)]
     pub client_port: u16,
@@ -117,53 +118,58 @@ pub struct InventoryChange {
 
 /// A list of changes to a node's inventory of cached keys, sent in response to [`Message::Pull`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Delta {
-    /// Identifies the inventory change log from which the changes come. A node starts a new log when it restarts.
+pub struct InventoryDelta {
+    /// Identifies the sender's log of added and removed cache keys from which the changes come. A node starts a new log
+    /// when it restarts.
     pub epoch: Incarnation,
-    /// The sequence number just before that of the first change in `changes`.
+    /// The changes in `changes` are those that directly follow the change with this sequence number in the sender's
+    /// log.
     pub after: u64,
     /// Consecutive changes to the inventory. If the list is empty although `last` is greater than `after`, the sender's
     /// change log no longer reaches back that far, and the receiver must request the whole inventory page by page.
-    pub changes: BoundedVec<InventoryChange, DELTA_CHANGES_MAX>,
+    pub changes: BoundedVec<InventoryChange, INVENTORY_CHANGES_PER_MESSAGE_MAX>,
     /// The sequence number of the newest change in the sender's inventory change log.
     pub last: u64,
 }
 
-/// One page of a node's inventory of cached keys, sent in response to [`Message::PageRequest`].
+/// One part (page) of a node's list of cached keys, in compact form. It is sent in response to
+/// [`Message::PageRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PageResponse {
-    /// Identifies the sender's inventory change log, to which `sequence` refers. A node starts a new log when it
-    /// restarts.
+pub struct InventoryPage {
+    /// Identifies the sender's log of added and removed cache keys, in which `sequence` is a position. A node starts a
+    /// new log when it restarts.
     pub epoch: Incarnation,
     /// The sequence number of the last inventory change that the page includes.
     pub sequence: u64,
-    /// The dimensions of the fingerprint table to which the page belongs, as given in the request.
-    pub shape: TableShape,
+    /// The size of the requester's hash table for the sender's cached keys, repeated from the request. The page is
+    /// built to fit that table.
+    pub shape: InventoryTableSize,
     /// The index of the page.
     pub index: u16,
-    /// The number of fingerprints in each bucket of the page. See [`crate::fingerprints::Page::from_parts`].
-    pub counts: BoundedBytes<{ Geometry::BUCKETS_MAX as usize }>,
-    /// The page's 16-bit fingerprints. See [`crate::fingerprints::Page::from_parts`].
+    /// The number of cached keys in each hash bucket of the page. See [`crate::fingerprints::Page::from_wire_fields`].
+    pub counts: BoundedBytes<{ TableDimensions::BUCKETS_PER_PAGE_MAX as usize }>,
+    /// A 16-bit hash (fingerprint) of each cached key in the page. See [`crate::fingerprints::Page::from_wire_fields`].
     pub remainders: BoundedBytes<PAGE_FINGERPRINT_BYTES_MAX>,
     /// The checksum of the page.
     pub sum: u64,
 }
 
-/// The dimensions of a fingerprint table ([`Geometry`]) in the form in which they are sent to peers.
+/// The size of the hash table in which a node keeps a compact copy of a peer's list of cached keys. The node sends this
+/// size with each request for a part (page) of the list, so that the peer can build a page that fits the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TableShape {
-    /// The base-2 logarithm of the number of pages. See [`Geometry::page_bits`].
+pub struct InventoryTableSize {
+    /// The base-2 logarithm of the number of pages (separately transferred parts) of the hash table.
     pub page_bits: u8,
-    /// The number of buckets per page. See [`Geometry::buckets`].
+    /// The number of hash buckets in each page of the table.
     pub buckets: u16,
 }
 
 /// The checksums of a node's inventory of cached keys, with which a peer verifies its copy of that inventory. This is
 /// the response to [`Message::AuditRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Audit {
-    /// Identifies the sender's inventory change log, to which `sequence` refers. A node starts a new log when it
-    /// restarts.
+pub struct InventoryChecksums {
+    /// Identifies the sender's log of added and removed cache keys, in which `sequence` is a position. A node starts a
+    /// new log when it restarts.
     pub epoch: Incarnation,
     /// The sequence number of the last inventory change that the checksums include.
     pub sequence: u64,
@@ -171,9 +177,10 @@ pub struct Audit {
     pub sums: BoundedVec<u64, 256>,
 }
 
-/// A coordinator's response to a request for a download lease.
+/// The response to a node that has asked for permission to download an object on behalf of all nodes (a download
+/// lease).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum LeaseVerdict {
+pub enum LeaseDecision {
     /// The requester downloads the object from upstream on behalf of the site.
     Granted,
     /// The requester reads from the given node, which has the object or is downloading it.
@@ -183,7 +190,7 @@ pub enum LeaseVerdict {
 /// The response to a freshness query, which asks whether any node has recently revalidated a cached object with
 /// upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Freshness {
+pub enum FreshnessResponse {
     /// The requester must revalidate with upstream and report the result.
     Revalidate,
     /// Another node is revalidating the object with upstream. The requester waits, and receives the result in a later
@@ -192,7 +199,7 @@ pub enum Freshness {
     /// A node has revalidated the key recently enough.
     Known {
         /// The version that upstream reported as current.
-        version: Version,
+        version: ObjectVersion,
         /// The time since the revalidation, in milliseconds, rounded up.
         age: u32,
         /// The node that revalidated the key and therefore has this version.
@@ -202,7 +209,7 @@ pub enum Freshness {
 
 /// How often clients have requested one object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Demand {
+pub struct ObjectRequestCount {
     /// The requested key.
     pub key: Key,
     /// The number of requests multiplied by 256. Older requests count less, because the count decays over time.
@@ -218,7 +225,7 @@ pub struct Purge {
     pub age: u64,
     /// The reason for the purge.
     pub cause: PurgeCause,
-    /// Whether the sender waits for [`Message::Purged`].
+    /// Whether the receiver must report the number of purged objects with [`Message::Purged`].
     pub response: bool,
     /// The keys or URLs to purge.
     pub target: PurgeTarget,
@@ -236,8 +243,8 @@ pub enum PurgeCause {
 /// The objects that a purge removes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PurgeTarget {
-    /// The keys of one object.
-    Keys(BoundedVec<Key, PURGE_KEYS_MAX>),
+    /// The one object that is cached under these keys, such as the keys of its URL and of its digest.
+    Keys(BoundedVec<Key, KEYS_PER_PURGE_MAX>),
     /// Every URL with this UTF-8 prefix, which must include at least `http://HOST/`.
     Below(BoundedBytes<PURGE_PREFIX_BYTES_MAX>),
 }
@@ -266,7 +273,7 @@ impl PurgeTarget {
 
 /// The request count of one package name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NameDemand {
+pub struct PackageRequestCount {
     /// The package name in UTF-8.
     pub name: BoundedBytes<PACKAGE_NAME_BYTES_MAX>,
     /// The number of requests multiplied by 256. Older requests count less, because the count decays over time.
@@ -275,22 +282,23 @@ pub struct NameDemand {
 
 /// The most requested objects and packages on a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TopRequests {
+pub struct PopularityReport {
     /// The objects, most requested first.
-    pub objects: BoundedVec<Demand, TOP_REQUESTS_MAX>,
+    pub objects: BoundedVec<ObjectRequestCount, POPULARITY_REPORT_ENTRIES_MAX>,
     /// The package names, most requested first.
-    pub names: BoundedVec<NameDemand, TOP_REQUESTS_MAX>,
+    pub names: BoundedVec<PackageRequestCount, POPULARITY_REPORT_ENTRIES_MAX>,
 }
 
-/// A node's zone and capacity. A node sends this report after its `Hello` and whenever the values change. A peer that
-/// has not sent a report runs a version without zone support, and is sent no other message about zones.
+/// Tells the peers which zone (group of nodes with a fast network between them) a node is in, and the node's transfer
+/// rates. A node sends this report after its `Hello` and whenever the values change. A peer that has not sent a report
+/// runs a version without zone support, and is sent no other message about zones.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ZoneReport {
     /// The name of the sender's zone.
-    pub zone: Label,
+    pub zone: SanitisedText,
     /// Whether the zone's name is set in the sender's configuration.
     pub is_configured: bool,
-    /// Whether the sender's zone downloads through another zone.
+    /// Whether the sender's zone has the nodes of another zone download for it, instead of contacting upstream itself.
     pub has_parent: bool,
     /// The rate at which the sender can serve clients, in Mbit/s.
     pub weight: u32,
@@ -299,12 +307,12 @@ pub struct ZoneReport {
     /// The best rate that the sender has measured from upstream, in bytes per second.
     pub upstream_rate: Option<u64>,
     /// The sender's software version.
-    pub version: Label,
+    pub version: SanitisedText,
 }
 
 /// A measurement of the link to another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Measurement {
+pub enum LinkMeasurement {
     /// The rate of downloads from the node at the other end of the link, in bytes per second.
     Rate(u64),
     /// The result of a link speed test, which times a small transfer.
@@ -316,7 +324,7 @@ pub enum Measurement {
 
 /// Whether a download lease is exclusive in the whole site or in one zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Scope {
+pub enum LeaseScope {
     /// One lease for all nodes of the site.
     Site,
     /// One lease for the nodes of one zone.
@@ -326,28 +334,29 @@ pub enum Scope {
 /// The maximum number of addresses advertised for one node.
 pub const ADVERTISED_ADDRESSES_MAX: usize = 4;
 /// The maximum length of a node's display name, in bytes.
-pub const NODE_NAME_MAX: usize = 64;
-/// The maximum number of members accepted in one message.
-pub const RECEIVED_MEMBERS_MAX: usize = 400;
+pub const NODE_NAME_BYTES_MAX: usize = 64;
+/// The maximum number of entries that this node accepts in one message with a peer's member list.
+pub const MEMBERS_PER_RECEIVED_MESSAGE_MAX: usize = 400;
 /// The maximum number of members sent in one message, chosen to always fit [`crate::wire::BODY_MAX`]. Longer lists are
 /// split.
-pub const SENT_MEMBERS_MAX: usize = 256;
-/// The maximum number of status summaries (`Head`) in one datagram.
-pub const SUMMARIES_PER_DATAGRAM_MAX: usize = 20;
+pub const MEMBERS_PER_SENT_MESSAGE_MAX: usize = 256;
+/// The maximum number of status summaries in one datagram.
+pub const NODE_STATUSES_PER_DATAGRAM_MAX: usize = 20;
 /// The maximum number of changes to a node's inventory of cached keys that one `Delta` message carries.
-pub const DELTA_CHANGES_MAX: usize = 4096;
-/// The maximum size of the fingerprints in one page of an inventory, in bytes.
+pub const INVENTORY_CHANGES_PER_MESSAGE_MAX: usize = 4096;
+/// A node's list of cached keys is sent to peers in pages, with a 16-bit fingerprint for each key. This is the maximum
+/// total size of the fingerprints in one page, in bytes.
 pub const PAGE_FINGERPRINT_BYTES_MAX: usize = 56 * 1024;
 /// The maximum number of download leases that one message renews.
-pub const RENEWAL_KEYS_MAX: usize = 256;
-/// The maximum number of request counts in one `Demands` message.
+pub const LEASES_PER_RENEWAL_MAX: usize = 256;
+/// The maximum number of objects whose client request counts are reported in one message ([`Message::Demands`]).
 pub const REQUEST_COUNTS_PER_MESSAGE_MAX: usize = 256;
-/// The maximum number of entries in each list of `TopRequests`.
-pub const TOP_REQUESTS_MAX: usize = 16;
+/// The maximum number of objects, and also of package names, in a node's report of what its clients request most.
+pub const POPULARITY_REPORT_ENTRIES_MAX: usize = 16;
 /// The maximum length of a package name, in bytes. Longer names are truncated.
 pub const PACKAGE_NAME_BYTES_MAX: usize = 64;
 /// The maximum number of keys in one purge.
-pub const PURGE_KEYS_MAX: usize = 8;
+pub const KEYS_PER_PURGE_MAX: usize = 8;
 /// The maximum length of the URL prefix in a purge, in bytes.
 pub const PURGE_PREFIX_BYTES_MAX: usize = 2048;
 /// The maximum size of a membership packet, in bytes.
@@ -362,49 +371,49 @@ pub enum Message {
     /// A packet of the membership protocol.
     Swim(BoundedBytes<SWIM_PAYLOAD_BYTES_MAX>),
     /// The sender's member list, or a part of it.
-    Members(ExtendedVec<Member, RECEIVED_MEMBERS_MAX>),
-    /// Status summaries of the sender or of other nodes.
-    Heads(ExtendedVec<Head, SUMMARIES_PER_DATAGRAM_MAX>),
+    Members(VecWithAppendedFields<MemberListEntry, MEMBERS_PER_RECEIVED_MESSAGE_MAX>),
+    /// Summaries of the load, free space and cache contents of the sender or of other nodes.
+    Heads(VecWithAppendedFields<NodeStatusSummary, NODE_STATUSES_PER_DATAGRAM_MAX>),
     /// Requests the changes to the receiver's inventory of cached keys. The values are the ID (epoch) of the receiver's
     /// change log and the sequence number of the last change that the sender already has.
     Pull(Incarnation, u64),
     /// The changes to the sender's inventory of cached keys, in response to `Pull`.
-    Delta(Delta),
-    /// Requests one page of the receiver's inventory of cached keys. The values are the table's dimensions and the
-    /// page's index.
-    PageRequest(TableShape, u16),
+    Delta(InventoryDelta),
+    /// Requests one part (page) of the receiver's list of cached keys. The values are the size of the hash table in
+    /// which the sender stores that list, and the index of the page.
+    PageRequest(InventoryTableSize, u16),
     /// One page of the sender's inventory of cached keys, in response to `PageRequest`.
-    Page(PageResponse),
+    Page(InventoryPage),
     /// Requests the checksum of each page of the receiver's inventory of cached keys. The value is the base-2 logarithm
     /// of the number of pages.
     AuditRequest(u8),
     /// The page checksums of the sender's inventory of cached keys, in response to `AuditRequest`.
-    Audit(Audit),
+    Audit(InventoryChecksums),
     /// Requests a download lease from the node that coordinates the key. The optional node is a peer from which the
     /// sender has just failed to read the object.
     LeaseRequest(Key, Option<NodeId>),
     /// The response to `LeaseRequest`: either the download lease is granted, or the requester must read from a peer.
-    Verdict(Key, LeaseVerdict),
+    Verdict(Key, LeaseDecision),
     /// Renews the sender's download leases. A node that has just become a key's coordinator also learns of the running
     /// download from this message.
-    Renew(BoundedVec<Key, RENEWAL_KEYS_MAX>),
+    Renew(BoundedVec<Key, LEASES_PER_RENEWAL_MAX>),
     /// Reports that the sender's download has ended, and whether the object is now in its cache.
     Ended(Key, bool),
     /// Asks the key's coordinator whether the key was revalidated within the given number of milliseconds.
     FreshnessQuery(Key, u32),
     /// The response to `FreshnessQuery`: a recent revalidation result, or an instruction to revalidate or to wait.
-    Freshness(Key, Freshness),
+    Freshness(Key, FreshnessResponse),
     /// Reports a revalidation: upstream's version (`None` on failure), and the milliseconds since the request was sent.
-    Revalidated(Key, Option<Version>, u32),
+    Revalidated(Key, Option<ObjectVersion>, u32),
     /// How often the sender's clients have requested each object since the sender's last report. The message covers
     /// only the keys for which the receiver decides on replication.
-    Demands(BoundedVec<Demand, REQUEST_COUNTS_PER_MESSAGE_MAX>),
+    Demands(BoundedVec<ObjectRequestCount, REQUEST_COUNTS_PER_MESSAGE_MAX>),
     /// Asks the receiver to copy an object from the given node.
     Copy(Key, NodeId),
     /// The response to `Copy`: whether the sender now has the object.
     Copied(Key, bool),
     /// The most requested objects and packages on the sender.
-    Tops(TopRequests),
+    Tops(PopularityReport),
     /// Announces that the sender is leaving the site.
     Bye(Incarnation),
     /// Asks the receiver to purge objects.
@@ -417,29 +426,30 @@ pub enum Message {
     /// Reports that an upstream has rate-limited the sender for the given number of seconds. The backoff applies to the
     /// whole site, and all nodes derive the same key for the upstream.
     BackOff(Key, u32),
-    /// The sender's zone and capacity.
+    /// The name of the sender's zone, and the rates at which the sender can download and serve clients.
     Zone(ZoneReport),
     /// Shares a measurement of the link to the given node with another node of the sender's zone that uses the same
     /// link.
-    Measured(NodeId, Measurement),
+    Measured(NodeId, LinkMeasurement),
     /// Like `LeaseRequest`, but requests the download lease for the sender's zone instead of the whole site.
     ZoneLeaseRequest(Key, Option<NodeId>),
-    /// The response to `ZoneLeaseRequest`.
-    ZoneVerdict(Key, LeaseVerdict),
+    /// The response to `ZoneLeaseRequest`: either the requester gets the object on behalf of its zone, or it must read
+    /// from a peer.
+    ZoneVerdict(Key, LeaseDecision),
     /// Like `Renew`, but renews download leases for the sender's zone instead of the whole site.
-    ZoneRenew(BoundedVec<Key, RENEWAL_KEYS_MAX>),
+    ZoneRenew(BoundedVec<Key, LEASES_PER_RENEWAL_MAX>),
     /// Like `Ended`, but for a download that was leased for the sender's zone instead of the whole site.
     ZoneEnded(Key, bool),
     /// Requests the download lease for a URL, in addition to the lease that the sender is requesting for the same
     /// content by its digest. The first key is that of the digest, and the second key is that of the URL.
-    AliasRequest(Scope, Key, Key),
+    AliasRequest(LeaseScope, Key, Key),
     /// The response to `AliasRequest`: the key of the digest, and the node that is downloading the URL, if any.
     AliasVerdict(Key, Option<NodeId>),
 }
 
 /// How a message is sent to a peer: as a datagram or on the control stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Lane {
+pub enum MessageTransport {
     /// A QUIC datagram, which can be lost.
     Datagram,
     /// The control stream, which is reliable and ordered.
@@ -466,7 +476,7 @@ macro_rules! kinds {
                 let (kind, body, rest) = split_frame(bytes)?;
                 let message = match kind {
                     $($number => {
-                        if body.len() > Self::body_max($number) { return Err(WireError::TooLong) }
+                        if body.len() > Self::body_size_limit($number) { return Err(WireError::TooLong) }
                         let ($($field,)+) = decode_body(body)?;
                         Some(Self::$name($($field),+))
                     })*
@@ -476,17 +486,17 @@ macro_rules! kinds {
             }
 
             /// Returns the maximum body size accepted for `kind`, in bytes.
-            const fn body_max(kind: u8) -> usize {
+            const fn body_size_limit(kind: u8) -> usize {
                 match kind {
                     $($number => $bound,)*
                     _ => BODY_MAX,
                 }
             }
 
-            /// Returns the transport for this kind of message.
-            pub const fn lane(&self) -> Lane {
+            /// Returns whether this kind of message is sent as a QUIC datagram or on the reliable control stream.
+            pub const fn transport(&self) -> MessageTransport {
                 match self {
-                    $(Self::$name(..) => Lane::$lane,)*
+                    $(Self::$name(..) => MessageTransport::$lane,)*
                 }
             }
 
@@ -499,7 +509,7 @@ macro_rules! kinds {
         }
 
         #[cfg(test)]
-        const KINDS: &[(u8, usize)] = &[$(($number, $bound)),*];
+        const SIZE_LIMITS_BY_KIND: &[(u8, usize)] = &[$(($number, $bound)),*];
     };
 }
 
@@ -549,10 +559,10 @@ impl Message {
     /// # Errors
     ///
     /// Fails if the header is invalid or the body is too long for its kind. The caller must then close the stream.
-    pub fn parse_frame_header(bytes: &[u8]) -> Result<Option<Header>, WireError> {
+    pub fn parse_frame_header(bytes: &[u8]) -> Result<Option<FrameHeader>, WireError> {
         let header = wire::parse_header(bytes)?;
         match header {
-            Some(Header { kind, body, .. }) if body > Self::body_max(kind) => Err(WireError::TooLong),
+            Some(FrameHeader { kind, body, .. }) if body > Self::body_size_limit(kind) => Err(WireError::TooLong),
             _ => Ok(header),
         }
     }
@@ -570,7 +580,7 @@ fn decode_body<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, WireError> {
     postcard::take_from_bytes(body).map(|(fields, _)| fields).map_err(|_| WireError::BadBody)
 }
 
-impl Extended for Head {
+impl Extended for NodeStatusSummary {
     type More = u64;
 
     fn extension(&self) -> u64 {
@@ -582,10 +592,11 @@ impl Extended for Head {
     }
 }
 
-/// The fields appended to [`Member`]: `Head::bytes`, the display name and the client port.
-type MemberExtension = (u64, BoundedBytes<NODE_NAME_MAX>, u16);
+/// The fields that later protocol versions have added to a member list entry ([`MemberListEntry`]): the size of the
+/// member's cache in bytes, its display name and its client port.
+type MemberExtension = (u64, BoundedBytes<NODE_NAME_BYTES_MAX>, u16);
 
-impl Extended for Member {
+impl Extended for MemberListEntry {
     type More = MemberExtension;
 
     fn extension(&self) -> MemberExtension {
@@ -601,7 +612,7 @@ impl Extended for Member {
     }
 }
 
-impl Scope {
+impl LeaseScope {
     pub(crate) const fn lease_request_message(self, key: Key, broken: Option<NodeId>) -> Message {
         match self {
             Self::Site => Message::LeaseRequest(key, broken),
@@ -609,14 +620,14 @@ impl Scope {
         }
     }
 
-    pub(crate) const fn lease_response_message(self, key: Key, verdict: LeaseVerdict) -> Message {
+    pub(crate) const fn lease_response_message(self, key: Key, verdict: LeaseDecision) -> Message {
         match self {
             Self::Site => Message::Verdict(key, verdict),
             Self::Zone => Message::ZoneVerdict(key, verdict),
         }
     }
 
-    pub(crate) const fn lease_renewal_message(self, keys: BoundedVec<Key, RENEWAL_KEYS_MAX>) -> Message {
+    pub(crate) const fn lease_renewal_message(self, keys: BoundedVec<Key, LEASES_PER_RENEWAL_MAX>) -> Message {
         match self {
             Self::Site => Message::Renew(keys),
             Self::Zone => Message::ZoneRenew(keys),
@@ -631,14 +642,14 @@ impl Scope {
     }
 }
 
-impl From<TableShape> for Geometry {
-    fn from(shape: TableShape) -> Self {
+impl From<InventoryTableSize> for TableDimensions {
+    fn from(shape: InventoryTableSize) -> Self {
         Self { page_bits: shape.page_bits, buckets: shape.buckets }
     }
 }
 
-impl From<Geometry> for TableShape {
-    fn from(geometry: Geometry) -> Self {
+impl From<TableDimensions> for InventoryTableSize {
+    fn from(geometry: TableDimensions) -> Self {
         Self { page_bits: geometry.page_bits, buckets: geometry.buckets }
     }
 }

@@ -3,7 +3,7 @@
 use alloc::collections::VecDeque;
 
 use crate::identity::NodeId;
-use crate::message::{Lane, Message};
+use crate::message::{Message, MessageTransport};
 use crate::output::{Output, PeerFault};
 
 /// The outputs of the state machine that its caller has not collected yet.
@@ -18,13 +18,13 @@ impl Outbox {
     }
 
     pub(crate) fn send(&mut self, to: NodeId, message: Message) {
-        let lane = message.lane();
+        let lane = message.transport();
         self.push(Output::Send { to, frame: message.encode(), lane });
     }
 
     /// Sends a message reliably on the control stream, even if its kind normally uses datagrams.
     pub(crate) fn send_on_stream(&mut self, to: NodeId, message: Message) {
-        self.push(Output::Send { to, frame: message.encode(), lane: Lane::Stream });
+        self.push(Output::Send { to, frame: message.encode(), lane: MessageTransport::Stream });
     }
 
     pub(crate) fn report_misbehaviour(&mut self, peer: NodeId, why: PeerFault) {
@@ -39,7 +39,7 @@ impl Outbox {
 #[cfg(test)]
 impl Outbox {
     /// Drains the queue and returns the decoded messages. Other outputs are dropped.
-    pub(crate) fn messages(&mut self) -> alloc::vec::Vec<(NodeId, Message)> {
+    pub(crate) fn take_messages(&mut self) -> alloc::vec::Vec<(NodeId, Message)> {
         let decoded = |output| match output {
             Output::Send { to, frame, .. } => Some((to, Message::decode(&frame).unwrap().0.unwrap())),
             _ => None,

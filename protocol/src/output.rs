@@ -7,9 +7,9 @@ use core::net::SocketAddr;
 use core::time::Duration;
 
 use crate::cluster::ConnectionId;
-use crate::identity::{Incarnation, Key, NodeId, Version};
-use crate::message::{Lane, PurgeCause, PurgeTarget};
-use crate::zones::Route;
+use crate::identity::{Incarnation, Key, NodeId, ObjectVersion};
+use crate::message::{MessageTransport, PurgeCause, PurgeTarget};
+use crate::zones::DownloadRoute;
 
 /// An action that the state machine's caller must perform, or a notification.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub enum Output {
         /// The encoded frame, to be sent unchanged.
         frame: Vec<u8>,
         /// Whether to use a datagram or the control stream.
-        lane: Lane,
+        lane: MessageTransport,
     },
     /// Connect to this address, and report [`crate::Input::Connected`] or [`crate::Input::DialFailed`] within 10 s.
     Dial(SocketAddr),
@@ -79,12 +79,12 @@ pub enum Output {
     /// Response to [`crate::Input::RequestLease`]: this node holds the download lease, as after [`Self::Granted`], and
     /// `route` says from which peer or upstream to get the object. Other nodes read the object from this node.
     Routed {
-        /// The key for which this node holds the download lease.
+        /// The key of the object that this node must get on behalf of other nodes.
         key: Key,
         /// Where to get the object, and the reason for that choice.
-        route: Route,
+        route: DownloadRoute,
     },
-    /// Test the speed of the link to this peer: download [`crate::PROBE_BYTES`] bytes from it, and report
+    /// Test the speed of the link to this peer: download [`crate::SPEED_TEST_BYTES`] bytes from it, and report
     /// [`crate::Input::Probed`].
     Probe(NodeId),
     /// Response to [`crate::Input::QueryFreshness`]: revalidate the key with upstream, then report
@@ -95,7 +95,7 @@ pub enum Output {
         /// The revalidated key.
         key: Key,
         /// The version that upstream reported as current.
-        version: Version,
+        version: ObjectVersion,
         /// An upper bound on the time since the revalidation.
         age: Duration,
         /// The node that revalidated the key and therefore has this version.
@@ -117,8 +117,8 @@ pub enum Output {
         to: Option<NodeId>,
     },
     /// Purge the matching objects unless they were revalidated after the purge was issued, then report
-    /// [`crate::Input::Purged`]. If the cause is [`PurgeCause::Gone`], keep objects that a served repository still
-    /// lists.
+    /// [`crate::Input::Purged`]. If the cause is [`PurgeCause::Gone`] (upstream no longer has the object), keep the
+    /// objects that are still listed in repository metadata that this node serves.
     Purge {
         /// The ID of the purge.
         id: u64,
@@ -167,7 +167,7 @@ pub enum PeerFault {
     Banned,
     /// The peer exceeded its message rate limit.
     Flood,
-    /// The peer did not send its `Hello` in time.
+    /// The peer did not send its first message (`Hello`) in time after connecting.
     Silent,
     /// There is another connection to the same peer.
     Spare,

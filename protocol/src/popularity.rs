@@ -10,7 +10,7 @@ use core::time::Duration;
 use crate::time::Instant;
 
 /// The time in which an object's request counter halves if there are no new requests.
-pub(crate) const COUNTER_HALF_LIFE: Duration = Duration::from_secs(60);
+pub(crate) const OBJECT_COUNTER_HALF_LIFE: Duration = Duration::from_secs(60);
 
 /// The half-life of the request counters for package names. The half-life is long because a package should still count
 /// as popular when its next version appears, which can be weeks after the last request.
@@ -18,7 +18,7 @@ pub(crate) const PACKAGE_COUNTER_HALF_LIFE: Duration = Duration::from_secs(30 * 
 
 /// The amount that one request adds to a decaying request counter. The counters are fixed-point numbers in which this
 /// value stands for 1.
-pub const REQUEST_WEIGHT: u32 = 256;
+pub const COUNTER_UNITS_PER_REQUEST: u32 = 256;
 
 /// A request count in which each request loses half its weight per half-life.
 #[derive(Clone, Copy, Debug)]
@@ -33,21 +33,21 @@ impl DecayingCounter {
     }
 
     pub(crate) fn add(&mut self, now: Instant, amount: u32) {
-        self.add_with_half_life(COUNTER_HALF_LIFE, now, amount);
+        self.add_with_half_life(OBJECT_COUNTER_HALF_LIFE, now, amount);
     }
 
     /// Returns the counter's value after decay. The decay is exact at whole half-lives and is interpolated linearly in
     /// between.
     pub(crate) fn amount(&self, now: Instant) -> u32 {
-        self.amount_with_half_life(COUNTER_HALF_LIFE, now)
+        self.decayed_value_with_half_life(OBJECT_COUNTER_HALF_LIFE, now)
     }
 
     fn add_with_half_life(&mut self, half_life: Duration, now: Instant, amount: u32) {
-        self.amount = self.amount_with_half_life(half_life, now).saturating_add(amount);
+        self.amount = self.decayed_value_with_half_life(half_life, now).saturating_add(amount);
         self.at = now;
     }
 
-    fn amount_with_half_life(&self, half_life: Duration, now: Instant) -> u32 {
+    fn decayed_value_with_half_life(&self, half_life: Duration, now: Instant) -> u32 {
         let elapsed = now.since(self.at).as_millis();
         let half_life = half_life.as_millis();
         let halvings = u32::try_from(elapsed / half_life).unwrap_or(u32::MAX);
@@ -59,13 +59,13 @@ impl DecayingCounter {
 
 /// A bounded set of decaying request counters. When the set is full, the least requested keys are dropped.
 #[derive(Clone, Debug)]
-pub(crate) struct Popularity<K> {
+pub(crate) struct RequestCounters<K> {
     counters: BTreeMap<K, DecayingCounter>,
     capacity: usize,
     half_life: Duration,
 }
 
-impl<K: Ord + Clone> Popularity<K> {
+impl<K: Ord + Clone> RequestCounters<K> {
     pub(crate) const fn new(capacity: usize, half_life: Duration) -> Self {
         Self { counters: BTreeMap::new(), capacity, half_life }
     }
@@ -82,7 +82,7 @@ impl<K: Ord + Clone> Popularity<K> {
     }
 
     pub(crate) fn amount(&self, now: Instant, key: &K) -> u32 {
-        self.counters.get(key).map_or(0, |counter| counter.amount_with_half_life(self.half_life, now))
+        self.counters.get(key).map_or(0, |counter| counter.decayed_value_with_half_life(self.half_life, now))
     }
 
     /// Returns up to `count` keys, most requested first. Ties are ordered by key.
@@ -90,9 +90,9 @@ impl<K: Ord + Clone> Popularity<K> {
         let mut all: Vec<_> = self
             .counters
             .iter()
-            .map(|(key, counter)| (key.clone(), counter.amount_with_half_life(self.half_life, now)))
+            .map(|(key, counter)| (key.clone(), counter.decayed_value_with_half_life(self.half_life, now)))
             .collect();
-        all.retain(|(_, amount)| *amount >= REQUEST_WEIGHT / 2);
+        all.retain(|(_, amount)| *amount >= COUNTER_UNITS_PER_REQUEST / 2);
         all.sort_by(|(a, more), (b, less)| less.cmp(more).then_with(|| a.cmp(b)));
         all.truncate(count);
         all
@@ -101,13 +101,14 @@ impl<K: Ord + Clone> Popularity<K> {
     /// Drops the least requested quarter of the counters at once, to amortise the cost of selecting them.
     fn evict_least_requested(&mut self, now: Instant) {
         let half_life = self.half_life;
-        let mut amounts: Vec<u32> = self.counters.values().map(|it| it.amount_with_half_life(half_life, now)).collect();
+        let mut amounts: Vec<u32> =
+            self.counters.values().map(|it| it.decayed_value_with_half_life(half_life, now)).collect();
         let quarter = amounts.len() / 4;
         let (_, bar, _) = amounts.select_nth_unstable(quarter);
         let bar = *bar;
         let mut excess = quarter + 1;
         self.counters.retain(|_, counter| {
-            let goes = excess > 0 && counter.amount_with_half_life(half_life, now) <= bar;
+            let goes = excess > 0 && counter.decayed_value_with_half_life(half_life, now) <= bar;
             excess -= usize::from(goes);
             !goes
         });
@@ -130,37 +131,40 @@ mod tests {
         assert_eq!(counter.amount(seconds(60)), 512);
         assert_eq!(counter.amount(seconds(120)), 256);
         assert_eq!(counter.amount(seconds(1_000_000_000)), 0);
-        // A time in the past causes no decay.
+        // A counter does not decay if the given time is earlier than its last update.
         counter.add(seconds(60), 1);
         assert_eq!(counter.amount(seconds(0)), 513);
     }
 
     #[test]
     fn least_requested_keys_are_dropped_first() {
-        let mut popularity = Popularity::new(100, COUNTER_HALF_LIFE);
+        let mut popularity = RequestCounters::new(100, OBJECT_COUNTER_HALF_LIFE);
         for key in 0..100u32 {
-            popularity.add(seconds(1), key, REQUEST_WEIGHT * (key + 1));
+            popularity.add(seconds(1), key, COUNTER_UNITS_PER_REQUEST * (key + 1));
         }
-        popularity.add(seconds(1), 1000, REQUEST_WEIGHT);
+        popularity.add(seconds(1), 1000, COUNTER_UNITS_PER_REQUEST);
         assert!(popularity.counters.len() <= 100);
         assert_eq!(popularity.amount(seconds(1), &0), 0);
-        assert_eq!(popularity.amount(seconds(1), &99), REQUEST_WEIGHT * 100);
-        assert_eq!(popularity.most_requested(seconds(1), 2), [(99, REQUEST_WEIGHT * 100), (98, REQUEST_WEIGHT * 99)]);
+        assert_eq!(popularity.amount(seconds(1), &99), COUNTER_UNITS_PER_REQUEST * 100);
+        assert_eq!(
+            popularity.most_requested(seconds(1), 2),
+            [(99, COUNTER_UNITS_PER_REQUEST * 100), (98, COUNTER_UNITS_PER_REQUEST * 99)]
+        );
     }
 
     #[test]
     fn package_name_counts_are_remembered_for_months() {
-        let mut popularity = Popularity::new(100, PACKAGE_COUNTER_HALF_LIFE);
-        popularity.add(seconds(0), "vlc", 4 * REQUEST_WEIGHT);
-        assert_eq!(popularity.amount(seconds(30 * 24 * 3600), &"vlc"), 2 * REQUEST_WEIGHT);
+        let mut popularity = RequestCounters::new(100, PACKAGE_COUNTER_HALF_LIFE);
+        popularity.add(seconds(0), "vlc", 4 * COUNTER_UNITS_PER_REQUEST);
+        assert_eq!(popularity.amount(seconds(30 * 24 * 3600), &"vlc"), 2 * COUNTER_UNITS_PER_REQUEST);
         assert_eq!(popularity.amount(seconds(365 * 24 * 3600), &"vlc"), 0);
     }
 
     #[test]
     fn full_table_of_equal_counters_drops_only_some_keys() {
-        let mut popularity = Popularity::new(100, COUNTER_HALF_LIFE);
+        let mut popularity = RequestCounters::new(100, OBJECT_COUNTER_HALF_LIFE);
         for key in 0..1000u32 {
-            popularity.add(seconds(1), key, REQUEST_WEIGHT);
+            popularity.add(seconds(1), key, COUNTER_UNITS_PER_REQUEST);
             assert!(popularity.counters.len() <= 100);
         }
         assert!(popularity.counters.len() >= 70);

@@ -15,24 +15,24 @@ use crate::output::Output;
 use crate::time::Instant;
 
 /// How long a purge is remembered. A node that is down for longer can still have the purged objects when it returns.
-const PURGE_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
+const PURGE_HISTORY_TTL: Duration = Duration::from_secs(7 * 24 * 3600);
 /// The maximum number of remembered purges. The oldest are dropped first.
 const REMEMBERED_PURGES_MAX: usize = 256;
 /// The maximum number of remembered purges by URL prefix. This is lower than the limit for all purges, because a purge
 /// by prefix is slow to apply.
 const REMEMBERED_PREFIX_PURGES_MAX: usize = 16;
 /// How long the node that issued a purge waits for the other nodes to report their results.
-const PURGE_TIMEOUT: Duration = Duration::from_secs(5);
+const PURGE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of purges issued by this node that can wait for the peers' results at the same time.
-const PENDING_PURGES_MAX: usize = 64;
+const PURGES_AWAITING_PEERS_MAX: usize = 64;
 /// The maximum number of purges from peers that this node applies at the same time. Further purges are ignored.
-const RUNNING_PURGES_MAX: usize = REMEMBERED_PURGES_MAX;
+const CONCURRENT_LOCAL_PURGES_MAX: usize = REMEMBERED_PURGES_MAX;
 
 /// The purges that this node remembers, has issued, or is applying.
 #[derive(Debug, Default)]
-pub(crate) struct Purges {
+pub(crate) struct PurgeTracker {
     orders: VecDeque<RememberedPurge>,
-    pending: BTreeMap<u64, PendingPurge>,
+    pending: BTreeMap<u64, PurgeAwaitingPeers>,
     /// The purges being applied, each with the peer that is waiting for the result, if any.
     applying: BTreeMap<u64, Option<NodeId>>,
 }
@@ -47,7 +47,7 @@ struct RememberedPurge {
 
 /// A purge issued by this node that is still collecting responses.
 #[derive(Debug)]
-struct PendingPurge {
+struct PurgeAwaitingPeers {
     waiting: Vec<NodeId>,
     silent: Vec<NodeId>,
     nodes: u32,
@@ -55,10 +55,10 @@ struct PendingPurge {
     until: Instant,
 }
 
-impl Purges {
+impl PurgeTracker {
     /// Sends a purge to all `peers`, including those that are connected but presumed dead. If `is_waited_for` is set,
     /// also waits for the results of the live `members`.
-    pub(crate) fn issue(
+    pub(crate) fn send_to_peers(
         &mut self,
         now: Instant,
         forget: (u64, PurgeTarget, PurgeCause),
@@ -67,15 +67,18 @@ impl Purges {
         out: &mut Outbox,
     ) {
         let (id, target, cause) = forget;
-        let response = is_waited_for && self.pending.len() < PENDING_PURGES_MAX;
+        let response = is_waited_for && self.pending.len() < PURGES_AWAITING_PEERS_MAX;
         for peer in &peers {
             let target = target.clone();
             out.send(*peer, Message::Purge(Purge { id, age: 0, cause, response, target }));
         }
-        self.remember(RememberedPurge { id, target, cause, at: now });
+        self.add_to_history(RememberedPurge { id, target, cause, at: now });
         if is_waited_for {
             let (waiting, silent) = if response { (members, Vec::new()) } else { (Vec::new(), members) };
-            self.pending.insert(id, PendingPurge { waiting, silent, nodes: 0, objects: 0, until: now + PURGE_TIMEOUT });
+            self.pending.insert(
+                id,
+                PurgeAwaitingPeers { waiting, silent, nodes: 0, objects: 0, until: now + PURGE_RESPONSE_TIMEOUT },
+            );
             self.finish_purge_if_complete(id, out);
         }
     }
@@ -84,8 +87,8 @@ impl Purges {
     pub(crate) fn handle_received_purge(&mut self, now: Instant, from: NodeId, forget: Purge, out: &mut Outbox) {
         let Purge { id, age, cause, response, target } = forget;
         let is_news = !self.orders.iter().any(|order| order.id == id);
-        let is_too_much = self.applying.len() >= RUNNING_PURGES_MAX;
-        if !is_news || is_too_much || age >= millis(PURGE_RETENTION) || !target.is_valid() {
+        let is_too_much = self.applying.len() >= CONCURRENT_LOCAL_PURGES_MAX;
+        if !is_news || is_too_much || age >= saturating_millis(PURGE_HISTORY_TTL) || !target.is_valid() {
             if response {
                 out.send(from, Message::Purged(id, 0));
             }
@@ -93,21 +96,21 @@ impl Purges {
         }
         let age = Duration::from_millis(age);
         let at = Instant::from_micros(now.as_micros().saturating_sub(age.as_micros() as u64));
-        self.remember(RememberedPurge { id, target: target.clone(), cause, at });
+        self.add_to_history(RememberedPurge { id, target: target.clone(), cause, at });
         self.applying.insert(id, response.then_some(from));
         out.push(Output::Purge { id, target, cause, age });
     }
 
     /// Records that this node has applied a purge, and sends the number of removed objects to the peer that is waiting
     /// for the result, if any.
-    pub(crate) fn report_applied(&mut self, id: u64, objects: u64, out: &mut Outbox) {
+    pub(crate) fn report_purge_applied(&mut self, id: u64, objects: u64, out: &mut Outbox) {
         if let Some(Some(requester)) = self.applying.remove(&id) {
             out.send(requester, Message::Purged(id, objects));
         }
     }
 
     /// Records a peer's response to a purge that this node issued.
-    pub(crate) fn handle_response(&mut self, from: NodeId, id: u64, objects: u64, out: &mut Outbox) {
+    pub(crate) fn handle_purge_response(&mut self, from: NodeId, id: u64, objects: u64, out: &mut Outbox) {
         let Some(asked) = self.pending.get_mut(&id) else { return };
         let Some(place) = asked.waiting.iter().position(|peer| *peer == from) else { return };
         asked.waiting.swap_remove(place);
@@ -116,20 +119,27 @@ impl Purges {
         self.finish_purge_if_complete(id, out);
     }
 
-    /// Sends all remembered purges to a newly connected peer, which may have missed them.
+    /// Sends the purges of the last days to a newly connected peer, which may have been down when they were issued.
     pub(crate) fn send_remembered_purges(&self, now: Instant, peer: NodeId, out: &mut Outbox) {
-        for order in self.orders.iter().filter(|order| now.since(order.at) < PURGE_RETENTION) {
+        for order in self.orders.iter().filter(|order| now.since(order.at) < PURGE_HISTORY_TTL) {
             let RememberedPurge { id, target, cause, at } = order;
-            let (age, target) = (millis(now.since(*at)), target.clone());
+            let (age, target) = (saturating_millis(now.since(*at)), target.clone());
             out.send(peer, Message::Purge(Purge { id: *id, age, cause: *cause, response: false, target }));
         }
     }
 
     /// Checks whether an object, given by its keys and its URL, has been purged since it was last revalidated `age`
     /// ago. Returns the cause of that purge.
-    pub(crate) fn purge_cause(&self, now: Instant, keys: &[Key], url: &str, age: Duration) -> Option<PurgeCause> {
+    pub(crate) fn matching_purge_cause(
+        &self,
+        now: Instant,
+        keys: &[Key],
+        url: &str,
+        age: Duration,
+    ) -> Option<PurgeCause> {
         let concerns = |order: &&RememberedPurge| now.since(order.at) <= age && order.target.matches(keys, url);
-        // `PurgeCause::Purged` takes precedence over `PurgeCause::Gone`.
+        // If several purges match, a purge by an operator (`Purged`) takes precedence over a purge of an object that
+        // upstream no longer has (`Gone`).
         self.orders.iter().filter(concerns).map(|order| order.cause).max()
     }
 
@@ -150,7 +160,8 @@ impl Purges {
         self.pending.values().map(|asked| asked.until).min()
     }
 
-    /// Completes the purges whose response timeout has expired.
+    /// Reports the results of this node's purges for which some peers have not responded in time, and stops waiting for
+    /// those peers.
     pub(crate) fn finish_timed_out_purges(&mut self, now: Instant, out: &mut Outbox) {
         let late: Vec<u64> = self.pending.iter().filter(|(_, asked)| asked.until <= now).map(|(id, _)| *id).collect();
         for id in late {
@@ -161,21 +172,22 @@ impl Purges {
         }
     }
 
-    /// Drops expired purges. Calling this occasionally is enough.
-    pub(crate) fn expire(&mut self, now: Instant) {
-        self.orders.retain(|order| now.since(order.at) < PURGE_RETENTION);
+    /// Drops the purges that are too old to be resent to returning peers. Calling this occasionally is enough.
+    pub(crate) fn expire_history(&mut self, now: Instant) {
+        self.orders.retain(|order| now.since(order.at) < PURGE_HISTORY_TTL);
     }
 
     fn finish_purge_if_complete(&mut self, id: u64, out: &mut Outbox) {
         if self.pending.get(&id).is_some_and(|asked| asked.waiting.is_empty())
-            && let Some(PendingPurge { silent, nodes, objects, .. }) = self.pending.remove(&id)
+            && let Some(PurgeAwaitingPeers { silent, nodes, objects, .. }) = self.pending.remove(&id)
         {
             out.push(Output::PurgeFinished { id, objects, nodes, silent });
         }
     }
 
-    /// Remembers a purge, replacing any earlier purge with the same target and cause.
-    fn remember(&mut self, order: RememberedPurge) {
+    /// Stores a purge, so that it can be resent to peers that connect later. It replaces any earlier purge with the
+    /// same target and cause.
+    fn add_to_history(&mut self, order: RememberedPurge) {
         self.orders.retain(|known| (&known.target, known.cause) != (&order.target, order.cause));
         let is_below = |order: &RememberedPurge| matches!(order.target, PurgeTarget::Below(_));
         if is_below(&order)
@@ -191,7 +203,7 @@ impl Purges {
     }
 }
 
-fn millis(duration: Duration) -> u64 {
+fn saturating_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
@@ -206,59 +218,71 @@ mod tests {
         NodeId([number; 16])
     }
 
-    fn at(millis: u64) -> Instant {
+    fn instant_at(millis: u64) -> Instant {
         Instant::from_micros(millis * 1000)
     }
 
-    fn keys() -> PurgeTarget {
+    fn single_key_target() -> PurgeTarget {
         PurgeTarget::Keys(BoundedVec::truncated([KEY]))
     }
 
-    fn message(id: u64, age: u64, target: PurgeTarget) -> Purge {
+    fn purge_message(id: u64, age: u64, target: PurgeTarget) -> Purge {
         Purge { id, age, cause: PurgeCause::Purged, response: true, target }
     }
 
     #[test]
     fn purge_sums_responses_and_times_out_on_silent_peers() {
-        let (mut own, mut out) = (Purges::default(), Outbox::default());
+        let (mut own, mut out) = (PurgeTracker::default(), Outbox::default());
         let (peers, members) = ((2..=6).map(node).collect(), (2..=5).map(node).collect());
-        own.issue(at(0), (7, keys(), PurgeCause::Purged), true, (peers, members), &mut out);
-        assert_eq!(out.messages().len(), 5);
-        own.handle_response(node(2), 7, 3, &mut out);
-        own.handle_response(node(2), 7, 3, &mut out);
-        own.handle_response(node(3), 7, 0, &mut out);
-        own.handle_response(node(9), 7, 100, &mut out);
+        own.send_to_peers(
+            instant_at(0),
+            (7, single_key_target(), PurgeCause::Purged),
+            true,
+            (peers, members),
+            &mut out,
+        );
+        assert_eq!(out.take_messages().len(), 5);
+        own.handle_purge_response(node(2), 7, 3, &mut out);
+        own.handle_purge_response(node(2), 7, 3, &mut out);
+        own.handle_purge_response(node(3), 7, 0, &mut out);
+        own.handle_purge_response(node(9), 7, 100, &mut out);
         own.peer_disconnected(node(4), &mut out);
-        assert_eq!((out.pop(), own.deadline()), (None, Some(at(5000))));
-        own.finish_timed_out_purges(at(5000), &mut out);
+        assert_eq!((out.pop(), own.deadline()), (None, Some(instant_at(5000))));
+        own.finish_timed_out_purges(instant_at(5000), &mut out);
         let silent = alloc::vec![node(4), node(5)];
         assert_eq!(out.pop(), Some(Output::PurgeFinished { id: 7, objects: 3, nodes: 1, silent }));
-        own.handle_response(node(5), 7, 1, &mut out);
+        own.handle_purge_response(node(5), 7, 1, &mut out);
         assert_eq!((out.pop(), own.deadline()), (None, None));
     }
 
     #[test]
     fn received_purge_is_applied_once_and_forwarded_with_its_age() {
-        let (mut own, mut out) = (Purges::default(), Outbox::default());
-        own.handle_received_purge(at(10_000), node(2), message(7, 4000, keys()), &mut out);
-        let (target, age) = (keys(), Duration::from_secs(4));
+        let (mut own, mut out) = (PurgeTracker::default(), Outbox::default());
+        own.handle_received_purge(instant_at(10_000), node(2), purge_message(7, 4000, single_key_target()), &mut out);
+        let (target, age) = (single_key_target(), Duration::from_secs(4));
         assert_eq!(out.pop(), Some(Output::Purge { id: 7, target, cause: PurgeCause::Purged, age }));
-        own.report_applied(7, 1, &mut out);
-        assert_eq!(out.messages(), [(node(2), Message::Purged(7, 1))]);
-        own.handle_received_purge(at(11_000), node(3), message(7, 0, keys()), &mut out);
-        assert_eq!(out.messages(), [(node(3), Message::Purged(7, 0))], "a repeated purge removes nothing");
-        own.send_remembered_purges(at(12_000), node(4), &mut out);
-        let again = Purge { response: false, ..message(7, 6000, keys()) };
-        assert_eq!(out.messages(), [(node(4), Message::Purge(again))]);
+        own.report_purge_applied(7, 1, &mut out);
+        assert_eq!(out.take_messages(), [(node(2), Message::Purged(7, 1))]);
+        own.handle_received_purge(instant_at(11_000), node(3), purge_message(7, 0, single_key_target()), &mut out);
+        assert_eq!(out.take_messages(), [(node(3), Message::Purged(7, 0))], "a repeated purge removes nothing");
+        own.send_remembered_purges(instant_at(12_000), node(4), &mut out);
+        let again = Purge { response: false, ..purge_message(7, 6000, single_key_target()) };
+        assert_eq!(out.take_messages(), [(node(4), Message::Purge(again))]);
     }
 
     #[test]
     fn object_revalidated_after_a_purge_is_kept() {
-        let (mut own, mut out) = (Purges::default(), Outbox::default());
+        let (mut own, mut out) = (PurgeTracker::default(), Outbox::default());
         let below = |prefix: &[u8]| PurgeTarget::Below(BoundedBytes::truncated(prefix));
-        own.issue(at(60_000), (1, keys(), PurgeCause::Gone), false, Default::default(), &mut out);
-        own.issue(
-            at(60_000),
+        own.send_to_peers(
+            instant_at(60_000),
+            (1, single_key_target(), PurgeCause::Gone),
+            false,
+            Default::default(),
+            &mut out,
+        );
+        own.send_to_peers(
+            instant_at(60_000),
             (2, below(b"http://example.org/a"), PurgeCause::Purged),
             false,
             Default::default(),
@@ -266,7 +290,7 @@ mod tests {
         );
         assert_eq!(out.pop(), None);
         let ask = |key: Key, url: &str, age: u64| {
-            own.purge_cause(at(70_000), &[Key([1; 16]), key], url, Duration::from_secs(age))
+            own.matching_purge_cause(instant_at(70_000), &[Key([1; 16]), key], url, Duration::from_secs(age))
         };
         assert_eq!(ask(KEY, "http://example.org/b", 10), Some(PurgeCause::Gone));
         assert_eq!(ask(KEY, "http://example.org/b", 9), None);
@@ -282,25 +306,25 @@ mod tests {
 
     #[test]
     fn remembered_and_running_purges_are_bounded() {
-        let (mut own, mut out) = (Purges::default(), Outbox::default());
+        let (mut own, mut out) = (PurgeTracker::default(), Outbox::default());
         for id in 0..10_000 {
             let mut key = [0; 16];
             key[..8].copy_from_slice(&u64::to_le_bytes(id));
             own.handle_received_purge(
-                at(id),
+                instant_at(id),
                 node(2),
-                message(id, 0, PurgeTarget::Keys(BoundedVec::truncated([Key(key)]))),
+                purge_message(id, 0, PurgeTarget::Keys(BoundedVec::truncated([Key(key)]))),
                 &mut out,
             );
         }
-        assert_eq!((own.orders.len(), own.applying.len()), (REMEMBERED_PURGES_MAX, RUNNING_PURGES_MAX));
+        assert_eq!((own.orders.len(), own.applying.len()), (REMEMBERED_PURGES_MAX, CONCURRENT_LOCAL_PURGES_MAX));
         own.applying.clear();
         for id in 10_000..10_100u64 {
             let prefix = alloc::format!("http://example.org/{id}/");
             own.handle_received_purge(
-                at(id),
+                instant_at(id),
                 node(2),
-                message(id, 0, PurgeTarget::Below(BoundedBytes::truncated(prefix.as_bytes()))),
+                purge_message(id, 0, PurgeTarget::Below(BoundedBytes::truncated(prefix.as_bytes()))),
                 &mut out,
             );
         }
@@ -313,12 +337,12 @@ mod tests {
         for (id, age, target) in [
             (20_001, 0, PurgeTarget::Below(BoundedBytes::truncated(b"http://"))),
             (20_002, 0, PurgeTarget::Below(BoundedBytes::truncated(b""))),
-            (20_003, u64::MAX, keys()),
+            (20_003, u64::MAX, single_key_target()),
         ] {
-            own.handle_received_purge(at(20_000), node(2), message(id, age, target), &mut out);
+            own.handle_received_purge(instant_at(20_000), node(2), purge_message(id, age, target), &mut out);
             assert!(own.orders.iter().all(|order| order.id != id));
         }
-        own.expire(at(20_000) + PURGE_RETENTION);
+        own.expire_history(instant_at(20_000) + PURGE_HISTORY_TTL);
         assert!(own.orders.is_empty());
     }
 }

@@ -14,7 +14,7 @@ impl Random {
 
     pub(crate) const fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        mix(self.0)
+        scramble_bits(self.0)
     }
 
     /// Returns a number below `bound`, or zero if `bound` is zero.
@@ -41,7 +41,7 @@ impl Random {
 }
 
 /// The SplitMix64 finaliser, in which every input bit affects every output bit. It is not cryptographically secure.
-pub(crate) const fn mix(word: u64) -> u64 {
+pub(crate) const fn scramble_bits(word: u64) -> u64 {
     let word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     word ^ (word >> 31)

@@ -23,7 +23,7 @@ pub fn coordinator_and_deputy(key: Key, members: impl IntoIterator<Item = NodeId
 }
 
 /// Returns the node among `members` that coordinates `key`, for example by granting its download leases.
-pub fn coordinator(key: Key, members: impl IntoIterator<Item = NodeId>) -> Option<NodeId> {
+pub fn coordinator_for_key(key: Key, members: impl IntoIterator<Item = NodeId>) -> Option<NodeId> {
     coordinator_and_deputy(key, members).0
 }
 
@@ -45,7 +45,7 @@ mod tests {
     #[test]
     fn choice_of_coordinator_is_stable_across_versions() {
         let nodes: Vec<_> = (0..10).map(node).collect();
-        let coordinators: Vec<_> = (0..12).map(|k| coordinator(key(k), nodes.iter().copied())).collect();
+        let coordinators: Vec<_> = (0..12).map(|k| coordinator_for_key(key(k), nodes.iter().copied())).collect();
         let places: Vec<_> =
             coordinators.iter().map(|winner| nodes.iter().position(|node| Some(*node) == *winner).unwrap()).collect();
         assert_eq!(places, [4, 2, 6, 9, 3, 0, 3, 7, 3, 1, 9, 1]);
@@ -58,7 +58,7 @@ mod tests {
             let (first, second) = coordinator_and_deputy(key(k), nodes.iter().copied());
             assert_ne!(first, second);
             let rest = nodes.iter().copied().filter(|node| Some(*node) != first);
-            assert_eq!(coordinator(key(k), rest), second);
+            assert_eq!(coordinator_for_key(key(k), rest), second);
         }
     }
 
@@ -67,7 +67,7 @@ mod tests {
         let nodes: Vec<_> = (0..10).map(node).collect();
         let mut counts = BTreeMap::new();
         for k in 0..10_000 {
-            *counts.entry(coordinator(key(k), nodes.iter().copied())).or_insert(0) += 1;
+            *counts.entry(coordinator_for_key(key(k), nodes.iter().copied())).or_insert(0) += 1;
         }
         assert!(counts.values().all(|count| (850..1150).contains(count)), "{counts:?}");
     }

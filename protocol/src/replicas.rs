@@ -10,52 +10,54 @@ use alloc::vec;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use crate::fingerprints::{FingerprintTable, Geometry, Page};
+use crate::fingerprints::{FingerprintTable, Page, TableDimensions};
 use crate::identity::{Incarnation, NodeId};
-use crate::message::{Audit, Delta, Message, PageResponse};
+use crate::message::{InventoryChecksums, InventoryDelta, InventoryPage, Message};
 use crate::outbox::Outbox;
 use crate::output::PeerFault;
 use crate::random::Random;
-use crate::schedule::Schedule;
+use crate::schedule::TimerQueue;
 use crate::time::Instant;
 
 /// A request for a peer's inventory of cached keys is repeated if there is no response within this time.
 const INVENTORY_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// The minimum interval between requests for one peer's inventory changes, so that the changes of a busy peer arrive in
-/// batches.
-const CHANGE_REQUEST_INTERVAL_MIN: Duration = Duration::from_millis(100);
-/// If the copy of a peer's inventory would exceed the memory limit, copying is tried again after this delay.
-const MEMORY_LIMIT_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// The maximum number of peers from which this node requests inventory data at the same time.
+/// The minimum interval between two requests for the changes to one peer's list of cached keys, so that the changes of
+/// a busy peer arrive in batches.
+const INVENTORY_UPDATE_INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// If a local copy of a peer's list of cached keys would exceed the memory limit, this node tries to fetch the list
+/// again after this delay.
+const OVERSIZED_INVENTORY_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The maximum number of peers from which this node requests their lists of cached keys at the same time.
 const CONCURRENT_INVENTORY_REQUESTS_MAX: usize = 8;
 /// The interval at which this node verifies its copy of a peer's inventory of cached keys, by comparing page checksums
 /// with that peer.
-const CHECKSUM_COMPARISON_INTERVAL: Duration = Duration::from_secs(600);
+const INVENTORY_VERIFICATION_INTERVAL: Duration = Duration::from_secs(600);
 
 /// This node's copies of the peers' inventories, which tell which keys each peer has cached.
 #[derive(Clone, Debug)]
 pub(crate) struct InventoryReplicas {
-    replicas: BTreeMap<NodeId, Replica>,
-    /// The memory limit for the copies of all peers' inventories together, in bytes.
+    replicas: BTreeMap<NodeId, PeerInventoryCopy>,
+    /// The memory limit for this node's copies of all peers' lists of cached keys together, in bytes.
     bytes_max: usize,
-    /// When the next inventory request can be sent to each peer. The peer that has waited longest comes first.
-    waiting: Schedule<NodeId>,
-    /// The unanswered inventory request to each peer, and its deadline.
+    /// When this node can next ask each peer for an update of its list of cached keys. The peer that has waited longest
+    /// comes first.
+    waiting: TimerQueue<NodeId>,
+    /// For each peer, the unanswered request for its list of cached keys, and the deadline for the response.
     open: BTreeMap<NodeId, (InventoryRequest, Instant)>,
 }
 
 #[derive(Clone, Debug)]
-struct Replica {
+struct PeerInventoryCopy {
     table: FingerprintTable,
-    /// The ID (epoch) of the peer's inventory change log that `table` is based on, or zero if nothing has been copied
-    /// yet.
+    /// Identifies the peer's log of added and removed keys that `table` is based on. The peer starts a new log when it
+    /// restarts. Zero if nothing has been copied yet.
     epoch: Incarnation,
     sequence: u64,
     /// The state of its inventory that the peer last reported: the ID (epoch) of its change log, the last sequence
     /// number and the number of keys.
     head: (Incarnation, u64, u64),
     /// A new copy of the peer's inventory that is being fetched page by page. It replaces `table` when it is complete.
-    fresh: Option<PendingTable>,
+    fresh: Option<IncompleteInventoryCopy>,
     /// The pages of `table` that must be fetched again, because their checksums differ from those that the peer
     /// reported.
     damaged: Vec<u16>,
@@ -67,7 +69,7 @@ struct Replica {
 }
 
 #[derive(Clone, Debug)]
-struct PendingTable {
+struct IncompleteInventoryCopy {
     table: FingerprintTable,
     epoch: Incarnation,
     next: u16,
@@ -84,7 +86,7 @@ enum InventoryRequest {
 
 impl InventoryReplicas {
     pub(crate) fn new(bytes_max: usize) -> Self {
-        Self { replicas: BTreeMap::new(), bytes_max, waiting: Schedule::default(), open: BTreeMap::new() }
+        Self { replicas: BTreeMap::new(), bytes_max, waiting: TimerQueue::default(), open: BTreeMap::new() }
     }
 
     /// Records the state of a live peer's inventory from its newest status summary: the ID (epoch) of its change log,
@@ -96,8 +98,8 @@ impl InventoryReplicas {
         head: (Incarnation, u64, u64),
         random: &mut Random,
     ) {
-        let audit_at = now + random.jitter(CHECKSUM_COMPARISON_INTERVAL);
-        self.replicas.entry(peer).or_insert_with(|| Replica::new(now, audit_at)).head = head;
+        let audit_at = now + random.jitter(INVENTORY_VERIFICATION_INTERVAL);
+        self.replicas.entry(peer).or_insert_with(|| PeerInventoryCopy::new(now, audit_at)).head = head;
         self.reschedule_next_request(peer);
     }
 
@@ -108,34 +110,34 @@ impl InventoryReplicas {
         self.reschedule_next_request(peer);
     }
 
-    /// Resumes inventory requests to a peer that has become reachable.
-    pub(crate) fn resume_requests(&mut self, peer: NodeId) {
+    /// Resumes the requests for a peer's list of cached keys, because the peer has become reachable.
+    pub(crate) fn resume_inventory_requests(&mut self, peer: NodeId) {
         self.reschedule_next_request(peer);
     }
 
-    /// Abandons the unanswered inventory request to a peer whose connection was lost.
-    pub(crate) fn abandon_request(&mut self, peer: NodeId) {
+    /// Abandons the unanswered request for a peer's list of cached keys, because the connection to the peer was lost.
+    pub(crate) fn abandon_inventory_request(&mut self, peer: NodeId) {
         self.open.remove(&peer);
         self.reschedule_next_request(peer);
     }
 
     /// Returns whether `peer` probably has the key with this hash.
-    pub(crate) fn peer_has_hash(&self, peer: NodeId, short: u64) -> bool {
+    pub(crate) fn peer_probably_has_key(&self, peer: NodeId, short: u64) -> bool {
         self.replicas.get(&peer).is_some_and(|mirror| mirror.table.contains(short))
     }
 
     /// Returns the peers that probably have the key with this hash, ordered by ID.
-    pub(crate) fn peers_with_hash(&self, short: u64) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn peers_probably_with_key(&self, short: u64) -> impl Iterator<Item = NodeId> {
         self.replicas.iter().filter(move |(_, mirror)| mirror.table.contains(short)).map(|(peer, _)| *peer)
     }
 
-    /// Returns whether this node's copy of the inventory of `peer` is up to date with that peer's newest status
-    /// summary.
+    /// Returns whether this node's copy of the list of keys that `peer` has cached includes every change that the peer
+    /// has announced.
     pub(crate) fn is_up_to_date(&self, peer: NodeId) -> bool {
-        self.replicas.get(&peer).is_some_and(|mirror| mirror.next_request().is_none())
+        self.replicas.get(&peer).is_some_and(|mirror| mirror.next_inventory_request().is_none())
     }
 
-    /// Returns the memory used by the copies of all peers' inventories, in bytes.
+    /// Returns the memory used by this node's copies of all peers' lists of cached keys, in bytes.
     pub(crate) fn size_bytes(&self) -> usize {
         self.replicas
             .values()
@@ -143,9 +145,14 @@ impl InventoryReplicas {
             .sum()
     }
 
-    /// Sends the inventory requests that are due, up to the concurrency limit. A disconnected peer is skipped until
-    /// requests to it are explicitly resumed.
-    pub(crate) fn send_requests(&mut self, now: Instant, connected: impl Fn(NodeId) -> bool, out: &mut Outbox) {
+    /// Sends the due requests for the peers' lists of cached keys, up to the concurrency limit. A disconnected peer is
+    /// skipped until the caller reports that the peer is reachable again.
+    pub(crate) fn send_due_inventory_requests(
+        &mut self,
+        now: Instant,
+        connected: impl Fn(NodeId) -> bool,
+        out: &mut Outbox,
+    ) {
         let late = self.open.iter().filter(|(_, (_, until))| *until <= now).map(|(peer, _)| *peer);
         for peer in late.collect::<Vec<_>>() {
             self.open.remove(&peer);
@@ -155,56 +162,69 @@ impl InventoryReplicas {
             && let Some(peer) = self.waiting.pop_due(now)
         {
             if connected(peer) {
-                self.send_request(now, peer, out);
+                self.send_inventory_request(now, peer, out);
             }
         }
     }
 
-    fn send_request(&mut self, now: Instant, peer: NodeId, out: &mut Outbox) {
-        let needs = self.replicas.get(&peer).and_then(Replica::new_table_bytes);
+    fn send_inventory_request(&mut self, now: Instant, peer: NodeId, out: &mut Outbox) {
+        let needs = self.replicas.get(&peer).and_then(PeerInventoryCopy::full_copy_size_estimate);
         let fits = needs.is_none_or(|bytes| bytes <= self.bytes_max.saturating_sub(self.size_bytes()));
         let Some(mirror) = self.replicas.get_mut(&peer) else {
             return;
         };
         if !fits {
-            // Do not copy this peer's inventory now, because the copy would exceed the memory limit. Without the copy,
-            // this node reads from the peer only if the response to a download lease request says so. The peer can
-            // still grant leases.
-            mirror.not_before = now + MEMORY_LIMIT_RETRY_DELAY;
-        } else if let Some(request) = mirror.due_request(now) {
-            out.send(peer, mirror.begin_request(request));
+            // Do not fetch this peer's list of cached keys now, because it would exceed the memory limit. Without the
+            // list, this node does not choose the peer as a source, although another node can still direct it to the
+            // peer. The peer can also still grant download leases.
+            mirror.not_before = now + OVERSIZED_INVENTORY_RETRY_DELAY;
+        } else if let Some(request) = mirror.due_inventory_request(now) {
+            out.send(peer, mirror.prepare_inventory_request(request));
             self.open.insert(peer, (request, now + INVENTORY_REQUEST_TIMEOUT));
         }
         self.reschedule_next_request(peer);
     }
 
-    /// Returns when the next inventory request is due or an unanswered inventory request times out.
+    /// Returns when the next request for a peer's list of cached keys is due, or an unanswered request times out.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         let waiting = self.waiting.next_due_time().filter(|_| self.open.len() < CONCURRENT_INVENTORY_REQUESTS_MAX);
         self.open.values().map(|(_, until)| *until).chain(waiting).min()
     }
 
-    /// Recomputes when the next inventory request to `peer` is due.
+    /// Recomputes when this node must next ask `peer` for an update of its list of cached keys.
     fn reschedule_next_request(&mut self, peer: NodeId) {
         let mirror = self.replicas.get(&peer).filter(|_| !self.open.contains_key(&peer));
-        self.waiting.set(peer, mirror.and_then(Replica::next_request_at));
+        self.waiting.set(peer, mirror.and_then(PeerInventoryCopy::next_request_at));
     }
 
     /// Applies a list of inventory changes that a peer sent in response to `Message::Pull`.
-    pub(crate) fn handle_inventory_changes(&mut self, now: Instant, peer: NodeId, delta: Delta, out: &mut Outbox) {
-        self.handle_response(now, peer, InventoryRequest::Pull, |mirror| {
-            if !mirror.apply_delta_response(&delta) {
+    pub(crate) fn handle_inventory_changes(
+        &mut self,
+        now: Instant,
+        peer: NodeId,
+        delta: InventoryDelta,
+        out: &mut Outbox,
+    ) {
+        self.handle_inventory_response(now, peer, InventoryRequest::Pull, |mirror| {
+            if !mirror.apply_inventory_delta(&delta) {
                 out.report_misbehaviour(peer, PeerFault::Inventory);
             }
         });
     }
 
-    /// Stores an inventory page that a peer sent in response to `Message::PageRequest`.
-    pub(crate) fn handle_page(&mut self, now: Instant, peer: NodeId, response: &PageResponse, out: &mut Outbox) {
-        self.handle_response(now, peer, InventoryRequest::Page(response.index), |mirror| {
+    /// Stores one part (page) of a peer's list of cached keys, which the peer sent in response to
+    /// `Message::PageRequest`.
+    pub(crate) fn handle_inventory_page(
+        &mut self,
+        now: Instant,
+        peer: NodeId,
+        response: &InventoryPage,
+        out: &mut Outbox,
+    ) {
+        self.handle_inventory_response(now, peer, InventoryRequest::Page(response.index), |mirror| {
             mirror.not_before = now;
-            let geometry = Geometry::from(response.shape);
-            match Page::from_parts(geometry, &response.counts, &response.remainders, response.sum) {
+            let geometry = TableDimensions::from(response.shape);
+            match Page::from_wire_fields(geometry, &response.counts, &response.remainders, response.sum) {
                 Some(page) if geometry.is_valid() => mirror.apply_page(geometry, response, page),
                 _ => out.report_misbehaviour(peer, PeerFault::Inventory),
             }
@@ -213,37 +233,43 @@ impl InventoryReplicas {
 
     /// Compares the page checksums that a peer sent with this node's copy of the peer's inventory. Pages whose
     /// checksums differ are fetched again.
-    pub(crate) fn handle_page_checksums(&mut self, now: Instant, peer: NodeId, audit: &Audit, random: &mut Random) {
-        self.handle_response(now, peer, InventoryRequest::Audit, |mirror| {
-            mirror.audit_at = now + random.jitter(CHECKSUM_COMPARISON_INTERVAL);
-            mirror.mark_damaged_pages(audit);
+    pub(crate) fn handle_page_checksums(
+        &mut self,
+        now: Instant,
+        peer: NodeId,
+        audit: &InventoryChecksums,
+        random: &mut Random,
+    ) {
+        self.handle_inventory_response(now, peer, InventoryRequest::Audit, |mirror| {
+            mirror.audit_at = now + random.jitter(INVENTORY_VERIFICATION_INTERVAL);
+            mirror.mark_mismatched_pages(audit);
         });
     }
 
     /// Calls `take` on this node's copy of the peer's inventory, if `request` is the request that is waiting for this
     /// peer's response. Unsolicited responses are ignored.
-    fn handle_response(
+    fn handle_inventory_response(
         &mut self,
         now: Instant,
         peer: NodeId,
         request: InventoryRequest,
-        take: impl FnOnce(&mut Replica),
+        take: impl FnOnce(&mut PeerInventoryCopy),
     ) {
         let expected = self.open.get(&peer).is_some_and(|(open, _)| *open == request);
         let Some(mirror) = self.replicas.get_mut(&peer).filter(|_| expected) else {
             return;
         };
         self.open.remove(&peer);
-        mirror.not_before = now + CHANGE_REQUEST_INTERVAL_MIN;
+        mirror.not_before = now + INVENTORY_UPDATE_INTERVAL_MIN;
         take(mirror);
         self.reschedule_next_request(peer);
     }
 }
 
-impl Replica {
+impl PeerInventoryCopy {
     fn new(now: Instant, audit_at: Instant) -> Self {
         Self {
-            table: FingerprintTable::new(Geometry::for_key_count(0)),
+            table: FingerprintTable::new(TableDimensions::for_key_count(0)),
             epoch: Incarnation::default(),
             sequence: 0,
             head: (Incarnation::default(), 0, 0),
@@ -256,12 +282,12 @@ impl Replica {
     }
 
     /// Returns the next request that is needed to bring this copy of a peer's inventory up to date, if any.
-    fn next_request(&self) -> Option<InventoryRequest> {
+    fn next_inventory_request(&self) -> Option<InventoryRequest> {
         let (epoch, sequence, _) = self.head;
         if let Some(fresh) = &self.fresh {
             Some(InventoryRequest::Page(fresh.next))
         } else if epoch != self.epoch || self.table.is_overfull() {
-            // An empty inventory does not need to be fetched.
+            // If the peer has never logged a cached key, its list is empty and does not need to be fetched.
             (sequence > 0).then_some(InventoryRequest::Page(0))
         } else if sequence > self.sequence {
             Some(InventoryRequest::Pull)
@@ -270,54 +296,58 @@ impl Replica {
         }
     }
 
-    /// Returns when the next inventory request to the peer is due, or `None` if there is nothing to fetch or verify.
+    /// Returns when this copy of a peer's list of cached keys must next be updated or verified, or `None` if there is
+    /// nothing to fetch or verify.
     fn next_request_at(&self) -> Option<Instant> {
         let audit = || (self.epoch == self.head.0).then_some(self.audit_at);
-        self.next_request().map(|_| self.not_before).or_else(audit)
+        self.next_inventory_request().map(|_| self.not_before).or_else(audit)
     }
 
-    /// Returns the inventory request that must be sent to the peer now, if any.
-    fn due_request(&self, now: Instant) -> Option<InventoryRequest> {
-        self.next_request_at().filter(|due| *due <= now).map(|_| self.next_request().unwrap_or(InventoryRequest::Audit))
+    /// Returns the request that must be sent now to update or verify this copy of a peer's list of cached keys, if any.
+    fn due_inventory_request(&self, now: Instant) -> Option<InventoryRequest> {
+        self.next_request_at()
+            .filter(|due| *due <= now)
+            .map(|_| self.next_inventory_request().unwrap_or(InventoryRequest::Audit))
     }
 
     /// If the next request starts to copy the peer's whole inventory into a new table, returns the estimated size of
     /// that table in bytes.
-    fn new_table_bytes(&self) -> Option<usize> {
+    fn full_copy_size_estimate(&self) -> Option<usize> {
         let (epoch, _, count) = self.head;
         let repairs = self.epoch == epoch && !self.table.is_overfull();
-        let begins = self.fresh.is_none() && !repairs && self.next_request().is_some();
+        let begins = self.fresh.is_none() && !repairs && self.next_inventory_request().is_some();
         begins.then(|| usize::try_from(count).unwrap_or(usize::MAX).saturating_mul(3))
     }
 
-    /// Builds the message for an inventory request. If the request starts to copy the peer's whole inventory, also
-    /// allocates the new table.
-    fn begin_request(&mut self, request: InventoryRequest) -> Message {
-        if self.new_table_bytes().is_some() {
+    /// Builds the message that requests data about a peer's list of cached keys. If the request starts to fetch the
+    /// whole list, also allocates the new table for it.
+    fn prepare_inventory_request(&mut self, request: InventoryRequest) -> Message {
+        if self.full_copy_size_estimate().is_some() {
             let (epoch, _, count) = self.head;
-            let geometry = Geometry::for_key_count(count);
+            let geometry = TableDimensions::for_key_count(count);
             let sequences = vec![0; geometry.page_count()];
-            self.fresh = Some(PendingTable { table: FingerprintTable::new(geometry), epoch, next: 0, sequences });
+            self.fresh =
+                Some(IncompleteInventoryCopy { table: FingerprintTable::new(geometry), epoch, next: 0, sequences });
         }
         match request {
             InventoryRequest::Pull => Message::Pull(self.epoch, self.sequence),
             InventoryRequest::Page(index) => {
-                let geometry = self.fresh.as_ref().map_or(self.table.geometry(), |fresh| fresh.table.geometry());
+                let geometry = self.fresh.as_ref().map_or(self.table.dimensions(), |fresh| fresh.table.dimensions());
                 Message::PageRequest(geometry.into(), index)
             }
-            InventoryRequest::Audit => Message::AuditRequest(self.table.geometry().page_bits),
+            InventoryRequest::Audit => Message::AuditRequest(self.table.dimensions().page_bits),
         }
     }
 
     /// Applies the inventory changes that the peer sent. Returns false if the changes contradict this node's copy of
     /// the inventory. The whole inventory is then fetched again.
-    fn apply_delta_response(&mut self, delta: &Delta) -> bool {
+    fn apply_inventory_delta(&mut self, delta: &InventoryDelta) -> bool {
         if delta.epoch != self.epoch || delta.after != self.sequence {
-            self.update_reported_state(delta.epoch, delta.last);
+            self.update_peer_log_position(delta.epoch, delta.last);
         } else if delta.changes.is_empty() && delta.last != self.sequence {
             // The peer's change log no longer has the changes that this node needs. Resetting `epoch` causes the whole
             // inventory to be fetched again.
-            self.update_reported_state(delta.epoch, delta.last);
+            self.update_peer_log_position(delta.epoch, delta.last);
             self.epoch = Incarnation::default();
         } else if !self.apply_changes(delta) {
             self.epoch = Incarnation::default();
@@ -327,10 +357,10 @@ impl Replica {
     }
 
     /// Marks each page whose checksum differs from the peer's checksum as damaged, so that the page is fetched again.
-    fn mark_damaged_pages(&mut self, audit: &Audit) {
+    fn mark_mismatched_pages(&mut self, audit: &InventoryChecksums) {
         let comparable = audit.epoch == self.epoch
             && audit.sequence == self.sequence
-            && audit.sums.len() == self.table.geometry().page_count();
+            && audit.sums.len() == self.table.dimensions().page_count();
         if comparable {
             let differs =
                 |(index, sum): (usize, &u64)| (self.table.page_checksum(index) != *sum).then_some(index as u16);
@@ -338,9 +368,9 @@ impl Replica {
         }
     }
 
-    /// Updates the known state of the peer's inventory if a response shows a different change log (epoch) or a later
-    /// sequence number.
-    fn update_reported_state(&mut self, epoch: Incarnation, last: u64) {
+    /// Records how far a peer's log of added and removed keys has advanced, as shown by one of the peer's responses.
+    /// The record changes only if the peer has started a new log (`epoch`) or `last` is a later sequence number.
+    fn update_peer_log_position(&mut self, epoch: Incarnation, last: u64) {
         if epoch != self.head.0 || last > self.head.1 {
             self.head = (epoch, last, self.head.2);
         }
@@ -348,14 +378,14 @@ impl Replica {
 
     /// Applies consecutive inventory changes to the table. Returns false if the changes contradict the table, which
     /// means that the peer or this node's table is faulty.
-    fn apply_changes(&mut self, delta: &Delta) -> bool {
+    fn apply_changes(&mut self, delta: &InventoryDelta) -> bool {
         let mut sound = true;
         for change in delta.changes.iter() {
             self.sequence += 1;
             let hash = change.hash();
             let included = self
                 .repaired
-                .get(&self.table.geometry().page_of(hash))
+                .get(&self.table.dimensions().page_index_for_hash(hash))
                 .is_some_and(|sequence| self.sequence <= *sequence);
             if !included {
                 sound &= if change.added { self.table.insert(hash) } else { self.table.remove(hash) };
@@ -363,24 +393,26 @@ impl Replica {
         }
         let sequence = self.sequence;
         self.repaired.retain(|_, included| *included > sequence);
-        self.update_reported_state(delta.epoch, delta.last);
+        self.update_peer_log_position(delta.epoch, delta.last);
         sound
     }
 
-    fn apply_page(&mut self, geometry: Geometry, response: &PageResponse, page: Page) {
+    fn apply_page(&mut self, geometry: TableDimensions, response: &InventoryPage, page: Page) {
         let index = usize::from(response.index);
         let Some(mut fresh) = self.fresh.take() else {
-            if response.epoch == self.epoch && geometry == self.table.geometry() && self.table.replace_page(index, page)
+            if response.epoch == self.epoch
+                && geometry == self.table.dimensions()
+                && self.table.replace_page(index, page)
             {
                 self.damaged.retain(|damaged| *damaged != response.index);
                 self.repaired.insert(index, response.sequence);
-                self.update_reported_state(response.epoch, response.sequence);
+                self.update_peer_log_position(response.epoch, response.sequence);
             }
             return;
         };
-        if response.epoch != fresh.epoch || geometry != fresh.table.geometry() {
+        if response.epoch != fresh.epoch || geometry != fresh.table.dimensions() {
             // The peer restarted while its inventory was being copied. Start again with its new inventory.
-            self.update_reported_state(response.epoch, response.sequence);
+            self.update_peer_log_position(response.epoch, response.sequence);
             return;
         }
         fresh.table.replace_page(index, page);
@@ -389,14 +421,14 @@ impl Replica {
         if usize::from(fresh.next) < geometry.page_count() {
             self.fresh = Some(fresh);
         } else {
-            self.install_new_table(fresh);
+            self.install_completed_copy(fresh);
         }
     }
 
     /// Replaces the copy of the peer's inventory with the new table `fresh`, whose pages have all arrived. The pages
     /// were fetched at different times, so changes are next requested from the sequence number of the oldest page.
     /// `repaired` records the newer pages, so that no change is applied to them twice.
-    fn install_new_table(&mut self, fresh: PendingTable) {
+    fn install_completed_copy(&mut self, fresh: IncompleteInventoryCopy) {
         let oldest = fresh.sequences.iter().copied().min().unwrap_or(0);
         self.repaired =
             fresh.sequences.iter().copied().enumerate().filter(|(_, sequence)| *sequence > oldest).collect();
@@ -405,7 +437,7 @@ impl Replica {
         self.sequence = oldest;
         self.damaged.clear();
         let newest = fresh.sequences.iter().copied().max().unwrap_or(0);
-        self.update_reported_state(fresh.epoch, newest);
+        self.update_peer_log_position(fresh.epoch, newest);
     }
 }
 

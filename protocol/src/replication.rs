@@ -6,22 +6,22 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use crate::identity::{Key, NodeId};
-use crate::message::{Demand, Message, REQUEST_COUNTS_PER_MESSAGE_MAX};
+use crate::message::{Message, ObjectRequestCount, REQUEST_COUNTS_PER_MESSAGE_MAX};
 use crate::outbox::Outbox;
-use crate::popularity::{COUNTER_HALF_LIFE, Popularity, REQUEST_WEIGHT};
+use crate::popularity::{COUNTER_UNITS_PER_REQUEST, OBJECT_COUNTER_HALF_LIFE, RequestCounters};
 use crate::time::Instant;
 use crate::wire::BoundedVec;
 
 /// The maximum number of objects whose request counts a node tracks or reports.
-const COUNTED_OBJECTS_MAX: usize = 8192;
+const OBJECT_REQUEST_COUNTERS_MAX: usize = 8192;
 /// The interval at which a node reports each object's request count to the node that decides on that object's
 /// replication.
 const REQUEST_COUNT_REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// An object is copied to a second node when its decaying request count reaches this value. Twenty requests spread over
 /// a minute decay to a count of about fourteen, which is enough.
-const SECOND_COPY_REQUESTS_MIN: u32 = 12 * REQUEST_WEIGHT;
+const REQUESTS_FOR_SECOND_COPY_MIN: u32 = 12 * COUNTER_UNITS_PER_REQUEST;
 /// Each further copy of an object requires this many times as many requests as the previous copy.
-const REQUEST_FACTOR_PER_COPY: u32 = 10;
+const REQUEST_MULTIPLIER_PER_EXTRA_COPY: u32 = 10;
 /// If a node that was asked to copy a popular object has not done so within this time, the copy can be requested again.
 const COPY_TIMEOUT: Duration = Duration::from_secs(30);
 /// After a node has copied a popular object, no further copy of the object is requested for this long, so that the new
@@ -33,10 +33,12 @@ const REFUSED_COPY_PAUSE_MIN: Duration = Duration::from_secs(10);
 /// The longest pause before a node that has refused to copy an object is asked again. A refusal is also remembered for
 /// this long after its pause has ended.
 const REFUSED_COPY_PAUSE_MAX: Duration = Duration::from_secs(300);
-/// The maximum number of unfinished copies of popular objects that one node can have requested.
+/// The maximum number of popular objects that this node has asked other nodes to copy, and whose copying has not
+/// finished yet.
 const PENDING_COPIES_MAX: usize = 8;
-/// The maximum number of popular objects that are considered for replication in one round.
-const OBJECTS_PER_ROUND_MAX: usize = 512;
+/// Once per second, a node checks whether the most requested objects need more copies. This is the maximum number of
+/// objects that it checks each time.
+const OBJECTS_CHECKED_PER_ROUND_MAX: usize = 512;
 
 /// The state for replicating popular objects: this node's request counts, the request counts that nodes have reported
 /// to this node, and the unfinished copies that this node has requested.
@@ -44,24 +46,26 @@ const OBJECTS_PER_ROUND_MAX: usize = 512;
 pub(crate) struct Replication {
     copies_max: usize,
     /// How often this node's clients have requested each object.
-    local: Popularity<Key>,
-    /// For each key, the requests from this node's clients that have not been reported to the key's coordinator yet.
+    local: RequestCounters<Key>,
+    /// For each object, the requests from this node's clients that have not yet been reported to the node that decides
+    /// on the object's replication.
     unreported: BTreeMap<Key, u32>,
     /// For each key, the coordinator to which this node last reported the key's request count. If the key's coordinator
     /// changes, the new coordinator gets the total count instead of the increment.
     told: BTreeMap<Key, NodeId>,
     report_at: Instant,
-    demand: Popularity<Key>,
-    /// Outstanding copy requests, with the receiving node and the expiry time.
+    demand: RequestCounters<Key>,
+    /// For each object that this node has asked another node to copy, that other node and the time at which the request
+    /// expires.
     open: BTreeMap<Key, (NodeId, Instant)>,
     /// The copy requests that nodes have recently refused. The map is bounded because at most `PENDING_COPIES_MAX`
     /// copies are requested per second.
-    refusals: BTreeMap<(Key, NodeId), Refusal>,
+    refusals: BTreeMap<(Key, NodeId), CopyRefusal>,
 }
 
-/// The pause that follows a node's latest refusal to store a copy.
+/// The period during which a node that has refused to copy an object is not asked to copy that object again.
 #[derive(Clone, Copy, Debug)]
-struct Refusal {
+struct CopyRefusal {
     pause: Duration,
     until: Instant,
 }
@@ -81,11 +85,11 @@ impl Replication {
     pub(crate) const fn new(copies_max: usize) -> Self {
         Self {
             copies_max,
-            local: Popularity::new(COUNTED_OBJECTS_MAX, COUNTER_HALF_LIFE),
+            local: RequestCounters::new(OBJECT_REQUEST_COUNTERS_MAX, OBJECT_COUNTER_HALF_LIFE),
             unreported: BTreeMap::new(),
             told: BTreeMap::new(),
             report_at: Instant::from_micros(0),
-            demand: Popularity::new(COUNTED_OBJECTS_MAX, COUNTER_HALF_LIFE),
+            demand: RequestCounters::new(OBJECT_REQUEST_COUNTERS_MAX, OBJECT_COUNTER_HALF_LIFE),
             open: BTreeMap::new(),
             refusals: BTreeMap::new(),
         }
@@ -93,31 +97,31 @@ impl Replication {
 
     /// Records that this node's clients requested `key` this many times.
     pub(crate) fn record_requests(&mut self, now: Instant, key: Key, times: u32) {
-        let news = times.saturating_mul(REQUEST_WEIGHT);
+        let news = times.saturating_mul(COUNTER_UNITS_PER_REQUEST);
         self.local.add(now, key, news);
-        self.add_unreported_requests(now, key, news);
+        self.queue_request_count_report(now, key, news);
     }
 
     /// Adds `news` to the request count of `key` that has not been reported yet, and schedules a report.
-    fn add_unreported_requests(&mut self, now: Instant, key: Key, news: u32) {
+    fn queue_request_count_report(&mut self, now: Instant, key: Key, news: u32) {
         if self.unreported.is_empty() {
             self.report_at = now + REQUEST_COUNT_REPORT_INTERVAL;
         }
-        if self.unreported.len() < COUNTED_OBJECTS_MAX || self.unreported.contains_key(&key) {
+        if self.unreported.len() < OBJECT_REQUEST_COUNTERS_MAX || self.unreported.contains_key(&key) {
             let amount = self.unreported.entry(key).or_default();
             *amount = amount.saturating_add(news);
         }
     }
 
-    pub(crate) fn local_popularity(&self) -> &Popularity<Key> {
+    pub(crate) fn local_request_counters(&self) -> &RequestCounters<Key> {
         &self.local
     }
 
     /// Adds the request counts that a peer has reported to the site-wide counts.
-    pub(crate) fn add_reported_requests(&mut self, now: Instant, demands: &[Demand]) {
+    pub(crate) fn add_peer_request_counts(&mut self, now: Instant, demands: &[ObjectRequestCount]) {
         for demand in demands {
             // Cap the amount, because no node plausibly serves over 100,000 requests for one key between two reports.
-            self.demand.add(now, demand.key, demand.amount.min(100_000 * REQUEST_WEIGHT));
+            self.demand.add(now, demand.key, demand.amount.min(100_000 * COUNTER_UNITS_PER_REQUEST));
         }
     }
 
@@ -136,20 +140,20 @@ impl Replication {
         if self.unreported.is_empty() || now < self.report_at {
             return;
         }
-        let mut reports: BTreeMap<NodeId, Vec<Demand>> = BTreeMap::new();
+        let mut reports: BTreeMap<NodeId, Vec<ObjectRequestCount>> = BTreeMap::new();
         for (key, news) in core::mem::take(&mut self.unreported) {
             let Some(coordinator) = coordinator(key) else { continue };
             let before = self.told.insert(key, coordinator);
             let amount = if before == Some(coordinator) { news } else { self.local.amount(now, &key).max(news) };
-            reports.entry(coordinator).or_default().push(Demand { key, amount });
+            reports.entry(coordinator).or_default().push(ObjectRequestCount { key, amount });
         }
-        if self.told.len() > COUNTED_OBJECTS_MAX {
+        if self.told.len() > OBJECT_REQUEST_COUNTERS_MAX {
             let local = &self.local;
-            self.told.retain(|key, _| local.amount(now, key) > REQUEST_WEIGHT);
+            self.told.retain(|key, _| local.amount(now, key) > COUNTER_UNITS_PER_REQUEST);
         }
         for (coordinator, demands) in reports {
             if coordinator == own {
-                self.add_reported_requests(now, &demands);
+                self.add_peer_request_counts(now, &demands);
                 continue;
             }
             for some in demands.chunks(REQUEST_COUNTS_PER_MESSAGE_MAX) {
@@ -160,7 +164,7 @@ impl Replication {
 
     /// Decides which popular keys that this node coordinates need another copy. Call this once a second. Returns the
     /// receiving node, key and source node of each copy.
-    pub(crate) fn plan_copies(
+    pub(crate) fn plan_popular_object_copies(
         &mut self,
         now: Instant,
         own: NodeId,
@@ -170,8 +174,8 @@ impl Replication {
         self.open.retain(|_, (_, until)| now < *until);
         self.refusals.retain(|_, refusal| now < refusal.until + REFUSED_COPY_PAUSE_MAX);
         let mut copies = Vec::new();
-        for (key, demand) in self.demand.most_requested(now, OBJECTS_PER_ROUND_MAX) {
-            if demand < SECOND_COPY_REQUESTS_MIN || self.open.len() >= PENDING_COPIES_MAX {
+        for (key, demand) in self.demand.most_requested(now, OBJECTS_CHECKED_PER_ROUND_MAX) {
+            if demand < REQUESTS_FOR_SECOND_COPY_MIN || self.open.len() >= PENDING_COPIES_MAX {
                 break;
             }
             if self.open.contains_key(&key) || !is_coordinator(key) {
@@ -190,7 +194,8 @@ impl Replication {
         copies
     }
 
-    /// Records whether `from` stored the requested copy. After a refusal, another node can be chosen at once.
+    /// Records whether the node `from` has copied the popular object `key` as requested. If it has not, another node
+    /// can be asked at once.
     pub(crate) fn handle_copy_finished(&mut self, now: Instant, from: NodeId, key: Key, done: bool) {
         let Some((_, until)) = self.open.get_mut(&key).filter(|(to, _)| *to == from) else { return };
         let earlier = self.refusals.remove(&(key, from));
@@ -200,7 +205,7 @@ impl Replication {
             self.open.remove(&key);
             let pause =
                 earlier.map_or(REFUSED_COPY_PAUSE_MIN, |refusal| (refusal.pause * 2).min(REFUSED_COPY_PAUSE_MAX));
-            self.refusals.insert((key, from), Refusal { pause, until: now + pause });
+            self.refusals.insert((key, from), CopyRefusal { pause, until: now + pause });
         }
     }
 
@@ -214,17 +219,17 @@ impl Replication {
         for key in untold {
             self.told.remove(&key);
             if self.local.amount(now, &key) > 0 {
-                self.add_unreported_requests(now, key, 0);
+                self.queue_request_count_report(now, key, 0);
             }
         }
     }
 
     fn desired_copy_count(&self, demand: u32) -> usize {
         let mut wanted = 1;
-        let mut bar = SECOND_COPY_REQUESTS_MIN;
+        let mut bar = REQUESTS_FOR_SECOND_COPY_MIN;
         while wanted < self.copies_max && demand >= bar {
             wanted += 1;
-            bar = bar.saturating_mul(REQUEST_FACTOR_PER_COPY);
+            bar = bar.saturating_mul(REQUEST_MULTIPLIER_PER_EXTRA_COPY);
         }
         wanted
     }
@@ -257,28 +262,28 @@ mod tests {
         NodeId([number; 16])
     }
 
-    fn place(number: u8, load: u8, free_space: u8, holds: bool) -> ReplicationCandidate {
+    fn copy_candidate(number: u8, load: u8, free_space: u8, holds: bool) -> ReplicationCandidate {
         ReplicationCandidate { node: node(number), load, free_space, holds, takes: true }
     }
 
-    fn at(millis: u64) -> Instant {
+    fn instant_at(millis: u64) -> Instant {
         Instant::from_micros(millis * 1000)
     }
 
     #[test]
     fn emptiest_node_copies_from_least_loaded_holder() {
         let places = [
-            place(1, 90, 10, true),
-            place(2, 10, 10, true),
-            place(3, 0, 20, false),
-            place(4, 50, 200, false),
-            place(5, 20, 210, false),
+            copy_candidate(1, 90, 10, true),
+            copy_candidate(2, 10, 10, true),
+            copy_candidate(3, 0, 20, false),
+            copy_candidate(4, 50, 200, false),
+            copy_candidate(5, 20, 210, false),
         ];
         assert_eq!(choose_copy_receiver_and_source(&places, 3), Some((node(5), node(2))));
         assert_eq!(choose_copy_receiver_and_source(&places, 2), None);
         assert_eq!(choose_copy_receiver_and_source(&places[2..], 2), None, "no node has the object");
         assert_eq!(
-            choose_copy_receiver_and_source(&[place(1, 0, 0, true), place(2, 0, 5, false)], 2),
+            choose_copy_receiver_and_source(&[copy_candidate(1, 0, 0, true), copy_candidate(2, 0, 5, false)], 2),
             None,
             "no node has enough free space"
         );
@@ -290,7 +295,7 @@ mod tests {
             let mut replication = Replication::new(3);
             let mut out = Outbox::default();
             for request in 0..requests {
-                let now = at(request * 60_000 / requests);
+                let now = instant_at(request * 60_000 / requests);
                 replication.record_requests(now, KEY, 1);
                 replication.report_request_counts(
                     now + REQUEST_COUNT_REPORT_INTERVAL,
@@ -299,63 +304,79 @@ mod tests {
                     &mut out,
                 );
             }
-            let places = [place(1, 0, 100, true), place(2, 0, 100, false), place(3, 0, 100, false)];
-            let copies = replication.plan_copies(at(62_000), node(1), |_| true, |_| places.to_vec());
+            let places =
+                [copy_candidate(1, 0, 100, true), copy_candidate(2, 0, 100, false), copy_candidate(3, 0, 100, false)];
+            let copies =
+                replication.plan_popular_object_copies(instant_at(62_000), node(1), |_| true, |_| places.to_vec());
             assert_eq!(copies.len(), expected, "{requests} requests");
-            // The copy is not requested again while it is outstanding. After a refusal, another node is chosen.
-            assert!(replication.plan_copies(at(63_000), node(1), |_| true, |_| places.to_vec()).is_empty());
-            replication.handle_copy_finished(at(63_500), node(2), KEY, false);
-            assert_eq!(replication.plan_copies(at(64_000), node(1), |_| true, |_| places.to_vec()).len(), expected);
+            // No second copy request is made while the first has no response. After a node has refused to copy the
+            // object, another node is asked.
+            assert!(
+                replication
+                    .plan_popular_object_copies(instant_at(63_000), node(1), |_| true, |_| places.to_vec())
+                    .is_empty()
+            );
+            replication.handle_copy_finished(instant_at(63_500), node(2), KEY, false);
+            assert_eq!(
+                replication
+                    .plan_popular_object_copies(instant_at(64_000), node(1), |_| true, |_| places.to_vec())
+                    .len(),
+                expected
+            );
         }
     }
 
     #[test]
     fn refused_copy_is_requested_again_after_a_growing_pause() {
         let mut replication = Replication::new(2);
-        let places = [place(1, 0, 100, true), place(2, 0, 100, false)];
+        let places = [copy_candidate(1, 0, 100, true), copy_candidate(2, 0, 100, false)];
         let mut requested_at = Vec::new();
         for second in 0..1000 {
-            let now = at(second * 1000);
-            replication.add_reported_requests(now, &[Demand { key: KEY, amount: SECOND_COPY_REQUESTS_MIN * 2 }]);
-            for (to, key, _) in replication.plan_copies(now, node(1), |_| true, |_| places.to_vec()) {
+            let now = instant_at(second * 1000);
+            replication.add_peer_request_counts(
+                now,
+                &[ObjectRequestCount { key: KEY, amount: REQUESTS_FOR_SECOND_COPY_MIN * 2 }],
+            );
+            for (to, key, _) in replication.plan_popular_object_copies(now, node(1), |_| true, |_| places.to_vec()) {
                 requested_at.push(second);
                 replication.handle_copy_finished(now, to, key, false);
             }
         }
         assert_eq!(requested_at, [0, 10, 30, 70, 150, 310, 610, 910]);
-        replication.plan_copies(at(2_000_000), node(1), |_| false, |_| Vec::new());
+        replication.plan_popular_object_copies(instant_at(2_000_000), node(1), |_| false, |_| Vec::new());
         assert!(replication.refusals.is_empty());
     }
 
     #[test]
     fn new_coordinator_receives_the_total_request_count() {
         let (mut replication, mut out) = (Replication::new(3), Outbox::default());
-        (0..10).for_each(|_| replication.record_requests(at(0), KEY, 1));
-        replication.report_request_counts(at(2000), node(1), |_| Some(node(2)), &mut out);
-        replication.record_requests(at(2000), KEY, 1);
-        replication.report_request_counts(at(4000), node(1), |_| Some(node(3)), &mut out);
-        assert_eq!(demands(&mut out), [(node(2), 10), (node(3), 10)]);
+        (0..10).for_each(|_| replication.record_requests(instant_at(0), KEY, 1));
+        replication.report_request_counts(instant_at(2000), node(1), |_| Some(node(2)), &mut out);
+        replication.record_requests(instant_at(2000), KEY, 1);
+        replication.report_request_counts(instant_at(4000), node(1), |_| Some(node(3)), &mut out);
+        assert_eq!(take_request_count_reports(&mut out), [(node(2), 10), (node(3), 10)]);
     }
 
     #[test]
     fn request_counts_are_reported_again_when_the_coordinator_leaves() {
         let (mut replication, mut out) = (Replication::new(3), Outbox::default());
-        (0..10).for_each(|_| replication.record_requests(at(0), KEY, 1));
-        replication.report_request_counts(at(2000), node(1), |_| Some(node(2)), &mut out);
-        assert_eq!(demands(&mut out), [(node(2), 10)]);
-        replication.remove_departed_member(at(2000), node(4));
+        (0..10).for_each(|_| replication.record_requests(instant_at(0), KEY, 1));
+        replication.report_request_counts(instant_at(2000), node(1), |_| Some(node(2)), &mut out);
+        assert_eq!(take_request_count_reports(&mut out), [(node(2), 10)]);
+        replication.remove_departed_member(instant_at(2000), node(4));
         assert_eq!(replication.deadline(), None, "the departed node had received no report");
-        replication.remove_departed_member(at(2000), node(2));
+        replication.remove_departed_member(instant_at(2000), node(2));
         replication.report_request_counts(replication.deadline().unwrap(), node(1), |_| Some(node(3)), &mut out);
-        assert_eq!(demands(&mut out), [(node(3), 9)], "the demand has decayed slightly");
+        assert_eq!(take_request_count_reports(&mut out), [(node(3), 9)], "the demand has decayed slightly");
     }
 
-    /// Returns the recipient and request count of each report that was sent.
-    fn demands(out: &mut Outbox) -> Vec<(NodeId, u32)> {
+    /// Takes the sent reports of client request counts from `out`, and returns the recipient and the first count of
+    /// each report.
+    fn take_request_count_reports(out: &mut Outbox) -> Vec<(NodeId, u32)> {
         let told = |(to, message)| match message {
-            Message::Demands(demands) => (to, demands[0].amount / REQUEST_WEIGHT),
+            Message::Demands(demands) => (to, demands[0].amount / COUNTER_UNITS_PER_REQUEST),
             other => panic!("{other:?}"),
         };
-        out.messages().into_iter().map(told).collect()
+        out.take_messages().into_iter().map(told).collect()
     }
 }

@@ -7,32 +7,32 @@ use core::time::Duration;
 use crate::identity::NodeId;
 
 /// The time allowed for a peer's response, as a multiple of the round-trip time to that peer.
-const ROUND_TRIPS_PER_RESPONSE: u32 = 4;
+const ROUND_TRIPS_PER_TIMEOUT: u32 = 4;
 /// The minimum time allowed for a response from a peer in another zone. A minimum is needed because the queue of a slow
 /// link can fill faster than the smoothed round-trip time rises.
-const OTHER_ZONE_RESPONSE_TIME_MIN: Duration = Duration::from_secs(1);
-const RESPONSE_TIME_MAX: Duration = Duration::from_secs(10);
+const OTHER_ZONE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 /// A peer's response time is recorded only if it exceeds this value. No timeout is shorter than this, so a shorter
 /// response time would have no effect.
-const RECORDED_RESPONSE_TIME_MIN: Duration = Duration::from_millis(50);
+const RECORDED_TIMEOUT_MIN: Duration = Duration::from_millis(50);
 
 /// The time to allow for a response from each peer that is slower to reach than a peer on a LAN.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ResponseTimes(BTreeMap<NodeId, Duration>);
+pub(crate) struct ResponseTimeouts(BTreeMap<NodeId, Duration>);
 
-impl ResponseTimes {
-    /// The response times of a site in which all peers respond quickly.
+impl ResponseTimeouts {
+    /// Returns an empty table, which stands for a site in which every peer responds within the usual timeouts.
     #[cfg(test)]
-    pub(crate) fn lan() -> &'static Self {
-        static LAN: ResponseTimes = ResponseTimes(BTreeMap::new());
-        &LAN
+    pub(crate) fn without_slow_peers() -> &'static Self {
+        static NO_SLOW_PEERS: ResponseTimeouts = ResponseTimeouts(BTreeMap::new());
+        &NO_SLOW_PEERS
     }
 
     /// Records the smoothed round-trip time to `peer`.
-    pub(crate) fn record(&mut self, peer: NodeId, round_trip: Duration, is_far: bool) {
-        let least = if is_far { OTHER_ZONE_RESPONSE_TIME_MIN } else { Duration::ZERO };
-        match round_trip.saturating_mul(ROUND_TRIPS_PER_RESPONSE).clamp(least, RESPONSE_TIME_MAX) {
-            time if time > RECORDED_RESPONSE_TIME_MIN => self.0.insert(peer, time),
+    pub(crate) fn record_round_trip(&mut self, peer: NodeId, round_trip: Duration, is_far: bool) {
+        let least = if is_far { OTHER_ZONE_TIMEOUT_MIN } else { Duration::ZERO };
+        match round_trip.saturating_mul(ROUND_TRIPS_PER_TIMEOUT).clamp(least, RESPONSE_TIMEOUT_MAX) {
+            time if time > RECORDED_TIMEOUT_MIN => self.0.insert(peer, time),
             _ => self.0.remove(&peer),
         };
     }

@@ -6,12 +6,12 @@ use crate::time::Instant;
 
 /// A queue of keys ordered by due time, in which a key can be rescheduled.
 #[derive(Clone, Debug)]
-pub(crate) struct Schedule<K> {
+pub(crate) struct TimerQueue<K> {
     times: BTreeMap<K, Instant>,
     order: BTreeSet<(Instant, K)>,
 }
 
-impl<K: Copy + Ord> Schedule<K> {
+impl<K: Copy + Ord> TimerQueue<K> {
     /// Schedules `key` for the time `at`, replacing its previous timer. `None` cancels the timer.
     pub(crate) fn set(&mut self, key: K, at: Option<Instant>) {
         let before = match at {
@@ -47,7 +47,7 @@ impl<K: Copy + Ord> Schedule<K> {
     }
 }
 
-impl<K> Default for Schedule<K> {
+impl<K> Default for TimerQueue<K> {
     fn default() -> Self {
         Self { times: BTreeMap::new(), order: BTreeSet::new() }
     }
@@ -60,7 +60,7 @@ mod tests {
     #[test]
     fn keys_are_popped_in_order_of_their_latest_due_time() {
         let at = Instant::from_micros;
-        let mut schedule = Schedule::default();
+        let mut schedule = TimerQueue::default();
         (1..=4u64).for_each(|key| schedule.set(key, Some(at(10 * key))));
         schedule.set(1, Some(at(35)));
         schedule.set(2, None);

@@ -16,19 +16,19 @@ use alloc::vec::Vec;
 use core::ops::Range;
 use core::time::Duration;
 
-use crate::health::Source;
+use crate::health::SourcePeer;
 use crate::identity::NodeId;
 use crate::time::Instant;
-use crate::transfer::GROUP_BYTES;
+use crate::transfer::VERIFICATION_BLOCK_BYTES;
 
 /// The maximum number of peers from which one object is downloaded at the same time.
 pub const PARALLEL_RANGE_REQUESTS_MAX: usize = 4;
 /// A range request counts as slow if its estimated remaining time exceeds this value. Another peer then takes over part
 /// of the range.
-const SLOW_REQUEST_REMAINING_TIME: Duration = Duration::from_secs(1);
+const SLOW_REQUEST_ETA_THRESHOLD: Duration = Duration::from_secs(1);
 /// A range request is restarted at a later offset if it would first deliver more than this many bytes that are no
 /// longer needed. Fewer bytes are not worth a restart, which costs a round trip and the data in flight.
-const UNNEEDED_BYTES_MAX: u64 = 4 * GROUP_BYTES;
+const UNNEEDED_BYTES_BEFORE_RESTART_MAX: u64 = 4 * VERIFICATION_BLOCK_BYTES;
 /// The window over which a peer's transfer rate is measured.
 const RATE_MEASUREMENT_WINDOW: Duration = Duration::from_millis(250);
 
@@ -38,7 +38,7 @@ pub struct RequestId(u32);
 
 /// The next step that the caller must take to download an object from its peers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Action {
+pub enum RangeAction {
     /// Request a byte range from a peer, and report its progress under the ID `request`.
     Request {
         /// The ID of the new request.
@@ -59,18 +59,18 @@ pub struct RangeScheduler {
     /// The byte ranges of the object that have not arrived yet, ascending and disjoint.
     missing: Vec<Range<u64>>,
     /// The peers without a running request, best first.
-    idle: VecDeque<Source>,
-    requests: Vec<Request>,
-    /// The target number of concurrent requests.
+    idle: VecDeque<SourcePeer>,
+    requests: Vec<RangeRequest>,
+    /// The number of peers from which the scheduler currently tries to download at the same time.
     concurrency: usize,
     cancelled: Vec<RequestId>,
     next: u32,
 }
 
 #[derive(Clone, Debug)]
-struct Request {
+struct RangeRequest {
     id: RequestId,
-    source: Source,
+    source: SourcePeer,
     /// The range that the peer still has to deliver.
     remaining_range: Range<u64>,
     /// The end of the byte range that was originally requested. It exceeds `remaining_range.end` if another peer has
@@ -85,9 +85,9 @@ struct Request {
 }
 
 impl RangeScheduler {
-    /// Creates a schedule for the byte ranges in `wanted`, which must be ascending and disjoint. `sources` lists the
-    /// peers that have the object, best first.
-    pub fn new(wanted: impl IntoIterator<Item = Range<u64>>, sources: impl IntoIterator<Item = Source>) -> Self {
+    /// Creates a scheduler for downloading the byte ranges `wanted` of one object, which must be ascending and
+    /// disjoint. `sources` lists the peers that have the object, best first.
+    pub fn new(wanted: impl IntoIterator<Item = Range<u64>>, sources: impl IntoIterator<Item = SourcePeer>) -> Self {
         Self {
             missing: wanted.into_iter().filter(|range| !range.is_empty()).collect(),
             idle: sources.into_iter().collect(),
@@ -112,11 +112,11 @@ impl RangeScheduler {
     pub fn needs_more_peers(&self) -> bool {
         self.idle.is_empty()
             && self.requests.len() < PARALLEL_RANGE_REQUESTS_MAX
-            && self.requests.iter().any(Request::is_slow)
+            && self.requests.iter().any(RangeRequest::is_slow)
     }
 
     /// Adds a peer as the least preferred source. Does nothing if the peer is already a source.
-    pub fn add_peer(&mut self, source: Source) {
+    pub fn add_peer(&mut self, source: SourcePeer) {
         let mut known = self.idle.iter().chain(self.requests.iter().map(|request| &request.source));
         if known.all(|known| known.peer != source.peer) {
             self.idle.push_back(source);
@@ -124,8 +124,8 @@ impl RangeScheduler {
     }
 
     /// Records that `bytes` have arrived and passed verification.
-    pub fn record_received(&mut self, now: Instant, request: RequestId, bytes: Range<u64>) {
-        subtract(&mut self.missing, &bytes);
+    pub fn record_received_range(&mut self, now: Instant, request: RequestId, bytes: Range<u64>) {
+        subtract_range(&mut self.missing, &bytes);
         let Some(index) = self.requests.iter().position(|each| each.id == request) else { return };
         let one = &mut self.requests[index];
         one.remaining_range.start = one.remaining_range.start.max(bytes.end);
@@ -136,14 +136,14 @@ impl RangeScheduler {
         // request delivered, cancel the older request. If the older request delivered, cancel the newer request only if
         // the older request is no longer slow.
         let (left, is_slow) = (one.remaining_range.clone(), one.is_slow());
-        self.end_requests(|each| {
-            each.id != request && overlap(&each.remaining_range, &left) && (each.id < request || !is_slow)
+        self.end_requests_matching(|each| {
+            each.id != request && ranges_overlap(&each.remaining_range, &left) && (each.id < request || !is_slow)
         });
     }
 
     /// Records that `bytes` have come, or will come, from another source, so that they are not requested from a peer.
-    pub fn exclude_range(&mut self, bytes: &Range<u64>) {
-        subtract(&mut self.missing, bytes);
+    pub fn mark_range_obtained_elsewhere(&mut self, bytes: &Range<u64>) {
+        subtract_range(&mut self.missing, bytes);
     }
 
     /// Drops a request and its peer after a broken connection, corrupt data or a timeout.
@@ -152,11 +152,11 @@ impl RangeScheduler {
     }
 
     /// Returns the next range request to send or to cancel, if any.
-    pub fn poll(&mut self, now: Instant) -> Option<Action> {
+    pub fn poll(&mut self, now: Instant) -> Option<RangeAction> {
         self.requests.iter_mut().for_each(|request| request.update_rate(now));
         self.end_finished_requests();
         if let Some(request) = self.cancelled.pop() {
-            return Some(Action::Cancel(request));
+            return Some(RangeAction::Cancel(request));
         }
         if self.missing.is_empty() || self.idle.is_empty() || self.requests.len() >= PARALLEL_RANGE_REQUESTS_MAX {
             return None;
@@ -167,14 +167,14 @@ impl RangeScheduler {
             let slowest = self.slowest_request(now)?;
             self.concurrency = self.concurrency.max(sending + 1);
             if nothing_unasked {
-                self.requests[slowest].split_off_half(now);
+                self.requests[slowest].give_up_second_half(now);
             }
         }
         let bytes = self.first_unrequested_range(now)?;
         let source = self.idle.pop_front()?;
-        let request = Request::new(RequestId(self.next), source, bytes.clone(), now);
+        let request = RangeRequest::new(RequestId(self.next), source, bytes.clone(), now);
         self.next += 1;
-        let ask = Action::Request { request: request.id, peer: source.peer, bytes };
+        let ask = RangeAction::Request { request: request.id, peer: source.peer, bytes };
         self.requests.push(request);
         Some(ask)
     }
@@ -184,7 +184,7 @@ impl RangeScheduler {
         if self.idle.is_empty() || self.requests.len() >= PARALLEL_RANGE_REQUESTS_MAX {
             return None;
         }
-        let silent = |request: &Request| request.heard_at + request.source.hedge_after;
+        let silent = |request: &RangeRequest| request.heard_at + request.source.hedge_after;
         let sending = self.requests.iter().filter(|request| !request.has_stalled(now));
         sending.map(|request| silent(request).min(request.measured_at + RATE_MEASUREMENT_WINDOW)).min()
     }
@@ -193,13 +193,13 @@ impl RangeScheduler {
     fn end_finished_requests(&mut self) {
         let missing = core::mem::take(&mut self.missing);
         let is_next = |range: &Range<u64>, left: &Range<u64>| {
-            overlap(range, left) && range.start.saturating_sub(left.start) <= UNNEEDED_BYTES_MAX
+            ranges_overlap(range, left) && range.start.saturating_sub(left.start) <= UNNEEDED_BYTES_BEFORE_RESTART_MAX
         };
-        self.end_requests(|each| !missing.iter().any(|range| is_next(range, &each.remaining_range)));
+        self.end_requests_matching(|each| !missing.iter().any(|range| is_next(range, &each.remaining_range)));
         self.missing = missing;
     }
 
-    fn end_requests(&mut self, is_over: impl Fn(&Request) -> bool) {
+    fn end_requests_matching(&mut self, is_over: impl Fn(&RangeRequest) -> bool) {
         for index in (0..self.requests.len()).rev() {
             if !is_over(&self.requests[index]) {
                 continue;
@@ -208,7 +208,8 @@ impl RangeScheduler {
             if over.remaining_range.start < over.requested_end {
                 self.cancelled.push(over.id);
             }
-            // Prefer a source that has delivered its whole range, because it is known to work.
+            // A peer that has delivered its whole range is known to work, so it becomes the first choice for the next
+            // range.
             if over.remaining_range.is_empty() {
                 self.idle.push_front(over.source)
             } else {
@@ -234,14 +235,14 @@ impl RangeScheduler {
 
     /// Returns the index of the slow request with the most time remaining, among those that can be split.
     fn slowest_request(&self, now: Instant) -> Option<usize> {
-        let helped = |request: &&Request| request.is_slow() && request.can_be_split() && !request.has_stalled(now);
+        let helped = |request: &&RangeRequest| request.is_slow() && request.can_be_split() && !request.has_stalled(now);
         let slowest = self.requests.iter().filter(helped).max_by_key(|request| request.estimated_remaining_time())?.id;
         self.requests.iter().position(|request| request.id == slowest)
     }
 }
 
-impl Request {
-    const fn new(id: RequestId, source: Source, bytes: Range<u64>, now: Instant) -> Self {
+impl RangeRequest {
+    const fn new(id: RequestId, source: SourcePeer, bytes: Range<u64>, now: Instant) -> Self {
         let asked_end = bytes.end;
         Self {
             id,
@@ -264,11 +265,12 @@ impl Request {
         }
     }
 
-    fn split_off_half(&mut self, now: Instant) {
+    fn give_up_second_half(&mut self, now: Instant) {
         self.remaining_range.end = (self.remaining_range.start
             + (self.remaining_range.end - self.remaining_range.start) / 2)
-            .next_multiple_of(GROUP_BYTES);
-        // Measure again before deciding whether the request is still slow.
+            .next_multiple_of(VERIFICATION_BLOCK_BYTES);
+        // The request now has half as many bytes left, so measure its rate again before deciding whether it is still
+        // slow.
         (self.measured_at, self.measured, self.rate) = (now, 0, None);
     }
 
@@ -280,11 +282,11 @@ impl Request {
     }
 
     fn is_slow(&self) -> bool {
-        self.estimated_remaining_time().is_some_and(|remaining| remaining > SLOW_REQUEST_REMAINING_TIME)
+        self.estimated_remaining_time().is_some_and(|remaining| remaining > SLOW_REQUEST_ETA_THRESHOLD)
     }
 
     const fn can_be_split(&self) -> bool {
-        self.remaining_range.end.saturating_sub(self.remaining_range.start) > 2 * GROUP_BYTES
+        self.remaining_range.end.saturating_sub(self.remaining_range.start) > 2 * VERIFICATION_BLOCK_BYTES
     }
 
     /// Returns whether the peer has sent nothing for too long, or is slow and has too few bytes left to split the
@@ -294,11 +296,11 @@ impl Request {
     }
 }
 
-const fn overlap(one: &Range<u64>, other: &Range<u64>) -> bool {
+const fn ranges_overlap(one: &Range<u64>, other: &Range<u64>) -> bool {
     one.start < other.end && other.start < one.end
 }
 
-fn subtract(from: &mut Vec<Range<u64>>, bytes: &Range<u64>) {
+fn subtract_range(from: &mut Vec<Range<u64>>, bytes: &Range<u64>) {
     let parts = |range: &Range<u64>| [range.start..range.end.min(bytes.start), range.start.max(bytes.end)..range.end];
     *from = from.iter().flat_map(parts).filter(|part| !part.is_empty()).collect();
 }

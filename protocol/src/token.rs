@@ -26,9 +26,9 @@ const TOKEN_PREFIX: &str = "im1";
 const SECRET_LEN: usize = 20;
 const CHECKSUM_LEN: usize = 5;
 /// Base32 encodes 5 bytes as 8 characters, so 25 bytes take 40 characters and need no padding.
-const ENCODED_LEN: usize = (SECRET_LEN + CHECKSUM_LEN) / 5 * 8;
+const BASE32_TEXT_LEN: usize = (SECRET_LEN + CHECKSUM_LEN) / 5 * 8;
 /// The alphabet of RFC 4648, section 6, in lower case because that is easier to read aloud and to type.
-const ALPHABET: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
+const BASE32_ALPHABET: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
 
 impl Token {
     /// Creates a token from `secret`, which must come from the operating system's random number generator.
@@ -49,7 +49,7 @@ impl Token {
         if !prefix.eq_ignore_ascii_case(TOKEN_PREFIX) {
             return Err(BadToken::Prefix);
         }
-        if rest.len() != ENCODED_LEN {
+        if rest.len() != BASE32_TEXT_LEN {
             return Err(BadToken::Length);
         }
         let bytes = decode_base32(rest.as_bytes())?;
@@ -65,25 +65,25 @@ impl Token {
         let mut bytes = [0; SECRET_LEN + CHECKSUM_LEN];
         bytes[..SECRET_LEN].copy_from_slice(&self.0);
         bytes[SECRET_LEN..].copy_from_slice(&self.checksum());
-        let mut text = String::with_capacity(TOKEN_PREFIX.len() + ENCODED_LEN);
+        let mut text = String::with_capacity(TOKEN_PREFIX.len() + BASE32_TEXT_LEN);
         text.push_str(TOKEN_PREFIX);
         for five in bytes.chunks_exact(5) {
             let word = five.iter().fold(0u64, |word, byte| word << 8 | u64::from(*byte));
             for place in (0..8).rev() {
-                text.push(char::from(ALPHABET[(word >> (5 * place)) as usize & 31]));
+                text.push(char::from(BASE32_ALPHABET[(word >> (5 * place)) as usize & 31]));
             }
         }
         text
     }
 
     /// Returns the seed for the Ed25519 key of the site's certificate authority. The seed is as secret as the token.
-    pub fn authority_seed(&self) -> [u8; 32] {
+    pub fn ca_key_seed(&self) -> [u8; 32] {
         blake3::derive_key("imirror 2026 site authority Ed25519 seed", &self.0)
     }
 
     /// Returns the seed for the Ed25519 key that signs the site's node list. Clients pin the matching public key. The
     /// seed is secret, but does not reveal the token.
-    pub fn site_key_seed(&self) -> [u8; 32] {
+    pub fn node_list_signing_seed(&self) -> [u8; 32] {
         blake3::derive_key("imirror 2026 site key for clients Ed25519 seed", &self.0)
     }
 
@@ -114,7 +114,7 @@ fn decode_base32(text: &[u8]) -> Result<[u8; SECRET_LEN + CHECKSUM_LEN], BadToke
         let mut word = 0u64;
         for character in eight {
             let lower = character.to_ascii_lowercase();
-            let digit = ALPHABET.iter().position(|letter| *letter == lower).ok_or(BadToken::Character)?;
+            let digit = BASE32_ALPHABET.iter().position(|letter| *letter == lower).ok_or(BadToken::Character)?;
             word = word << 5 | digit as u64;
         }
         five.copy_from_slice(&word.to_be_bytes()[3..]);
@@ -138,7 +138,7 @@ impl fmt::Display for BadToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Prefix => "a site token must begin with im1",
-            Self::Length => "a site token has 43 characters, but this one is shorter or longer",
+            Self::Length => "a site token has 43 characters; check that the whole token was copied",
             Self::Character => "after im1, a site token can contain only letters and the digits 2 to 7",
             Self::CheckSum => "the checksum of the site token is wrong: a character was mistyped",
         })
@@ -162,7 +162,7 @@ mod tests {
         assert_eq!(token.to_text(), "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72");
         assert_eq!(token.site_id().to_string(), "b5f7772ac6c08b6e07cd");
         assert_eq!(
-            blake3::hash(&token.authority_seed()).to_hex().as_str(),
+            blake3::hash(&token.ca_key_seed()).to_hex().as_str(),
             "33be7f7bb47952f72ca5655df48b9f957074bb4552a86dae4f002d6fcd5afbce"
         );
     }

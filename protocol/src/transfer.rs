@@ -21,45 +21,46 @@ use serde::{Deserialize, Serialize};
 
 use crate::identity::Key;
 use crate::wire::{
-    Appended, BODY_MAX, BoundedBytes, BoundedVec, WireError, encode_frame, encode_frame_header, split_frame,
+    BODY_MAX, BoundedBytes, BoundedVec, OptionalTrailingField, WireError, encode_frame, encode_frame_header,
+    split_frame,
 };
 
-/// The size in bytes of a group, which is the smallest block of an object that can be verified on its own. A group is
-/// 64 BLAKE3 chunks.
-pub const GROUP_BYTES: u64 = 64 * 1024;
+/// The size in bytes of the smallest block of an object that can be verified on its own. Such a block is also called a
+/// group, because it consists of 64 BLAKE3 chunks.
+pub const VERIFICATION_BLOCK_BYTES: u64 = 64 * 1024;
 /// The maximum size of an object that nodes transfer to each other, in bytes. The list of block hashes (BLAKE3 chaining
 /// values) for an object of this size takes 32 MiB.
 pub const OBJECT_BYTES_MAX: u64 = 64 << 30;
 /// The maximum number of byte ranges in one object request.
 pub const RANGES_PER_REQUEST_MAX: usize = 16;
-/// The maximum number of HTTP headers in an object's `Description`.
-pub const HEADERS_MAX: usize = 64;
+/// The maximum number of HTTP headers that a node sends to a peer together with an object.
+pub const HEADERS_PER_OBJECT_MAX: usize = 64;
 /// The maximum length of a header name, in bytes.
 pub const HEADER_NAME_MAX: usize = 128;
 /// The maximum length of a header value, in bytes.
 pub const HEADER_VALUE_MAX: usize = 8 * 1024;
 /// The maximum length of an object's URL, in bytes.
 pub const URL_BYTES_MAX: usize = 16 * 1024;
-/// The maximum length of a repository's digest in bytes, which is enough for SHA-512.
+/// The maximum length in bytes of a file's digest from repository metadata. The limit is enough for SHA-512.
 pub const DIGEST_BYTES_MAX: usize = 64;
 /// The maximum number of content bytes in one [`ResponseFrame::Piece`].
-pub const PIECE_BYTES_MAX: usize = BODY_MAX;
+pub const DATA_FRAME_BYTES_MAX: usize = BODY_MAX;
 
-/// The frame kind of [`GetRequest`].
+/// The number in a frame's header that marks the frame as a [`GetRequest`].
 const GET_REQUEST_FRAME_KIND: u8 = 1;
 /// The maximum body size of a `GetRequest`, in bytes. Versions of imirror without zones accept only 1024 bytes, which
-/// is enough for any request that does not ask the peer to download the object (a [`Delegation`]).
+/// is enough for any request that does not ask the peer to download the object (a [`DelegatedDownload`]).
 const GET_REQUEST_BYTES_MAX: usize = METADATA_FRAME_BYTES_MAX;
 const METADATA_FRAME_BYTES_MAX: usize = 48 * 1024;
-const CONTROL_FRAME_BYTES_MAX: usize = 128;
+const STATUS_FRAME_BYTES_MAX: usize = 128;
 
-/// A request for an object.
+/// One node's request to another node for an object, or for parts of it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GetRequest {
     /// The requested key.
     pub key: Key,
-    /// If set, only the content with this BLAKE3 hash is acceptable. This is used to request missing parts of an
-    /// object.
+    /// If set, the peer must send the object only if its content has this BLAKE3 hash. A requester that already has
+    /// parts of an object sets the hash, so that the remaining parts come from the same version.
     pub known_object: Option<[u8; 32]>,
     /// Whether to send the content or only the metadata.
     pub want: RequestedPart,
@@ -67,18 +68,18 @@ pub struct GetRequest {
     /// requester that already has the list sets this to false.
     pub needs_group_list: bool,
     /// The requested byte ranges. An empty list requests the whole object.
-    pub spans: BoundedVec<Span, RANGES_PER_REQUEST_MAX>,
+    pub spans: BoundedVec<RequestedByteRange, RANGES_PER_REQUEST_MAX>,
     /// If set, the peer downloads the object on the requester's behalf unless the object is in the peer's cache. This
     /// field is sent only to nodes whose version supports zones.
-    pub delegation: Appended<Option<Delegation>>,
+    pub delegation: OptionalTrailingField<Option<DelegatedDownload>>,
 }
 
-/// What a node needs to know to download an object on behalf of another zone.
+/// The details with which a node asks a peer in another zone to download an object from upstream for it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Delegation {
+pub struct DelegatedDownload {
     /// The object's URL, content class and expected digest, and the headers for the request to upstream. The `status`
     /// field is always 200 here.
-    pub description: Description,
+    pub description: ObjectDescription,
     /// The URL at which the requester would download the object.
     pub source: BoundedBytes<URL_BYTES_MAX>,
     /// The expected length in bytes.
@@ -100,7 +101,7 @@ pub enum RequestedPart {
 
 /// The byte range `start..end`. An `end` beyond the object's size means the end of the object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Span {
+pub struct RequestedByteRange {
     /// The offset of the first byte.
     pub start: u64,
     /// The offset just past the last byte.
@@ -109,11 +110,11 @@ pub struct Span {
 
 /// The metadata of an object, taken from upstream's response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Description {
+pub struct ObjectDescription {
     /// The HTTP status of upstream's response.
     pub status: u16,
     /// The response headers that are cached with the object.
-    pub headers: BoundedVec<HttpHeader, HEADERS_MAX>,
+    pub headers: BoundedVec<HttpHeader, HEADERS_PER_OBJECT_MAX>,
     /// The numeric code of the object's content class, such as package or mutable metadata, as determined by the
     /// serving node.
     pub class: u8,
@@ -142,11 +143,11 @@ pub struct Digest {
     pub bytes: BoundedBytes<DIGEST_BYTES_MAX>,
 }
 
-/// The metadata of a complete object.
+/// The metadata that a peer sends for an object that is completely in its cache.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FinishedObject {
+pub struct CompleteObjectInfo {
     /// The metadata from upstream's response.
-    pub description: Description,
+    pub description: ObjectDescription,
     /// The BLAKE3 hash of the content.
     pub object: [u8; 32],
     /// The content length in bytes, at most [`OBJECT_BYTES_MAX`].
@@ -161,7 +162,7 @@ pub struct FinishedObject {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartialObjectInfo {
     /// The metadata from upstream's response.
-    pub description: Description,
+    pub description: ObjectDescription,
     /// The content length in bytes, if upstream sent it.
     pub total: Option<u64>,
 }
@@ -171,14 +172,14 @@ pub struct PartialObjectInfo {
 #[non_exhaustive]
 pub enum ResponseFrame {
     /// The peer has the complete object.
-    Finished(FinishedObject),
+    Finished(CompleteObjectInfo),
     /// The peer is still downloading the object.
     Partial(PartialObjectInfo),
     /// The peer does not have the object, or not in the requested version.
     NotHere,
     /// The peer is too busy to serve the request. It may or may not have the object.
     Busy,
-    /// The next bytes of an object that is still being downloaded, at most [`PIECE_BYTES_MAX`].
+    /// The next bytes of an object that is still being downloaded, at most [`DATA_FRAME_BYTES_MAX`].
     Piece(Vec<u8>),
     /// The whole requested byte range has been sent. Includes the object's BLAKE3 hash and length if the peer's
     /// download has finished.
@@ -187,15 +188,15 @@ pub enum ResponseFrame {
     Interrupted,
 }
 
-/// The frame kinds of `ResponseFrame`.
+/// The numbers in a frame's header that identify the variants of `ResponseFrame`.
 mod kind {
-    pub(super) const FINISHED_FRAME: u8 = 2;
-    pub(super) const PARTIAL_FRAME: u8 = 3;
-    pub(super) const NOT_HERE_FRAME: u8 = 4;
-    pub(super) const BUSY_FRAME: u8 = 5;
-    pub(super) const PIECE_FRAME: u8 = 6;
-    pub(super) const COMPLETE_FRAME: u8 = 7;
-    pub(super) const INTERRUPTED_FRAME: u8 = 8;
+    pub(super) const COMPLETE_OBJECT_INFO_FRAME: u8 = 2;
+    pub(super) const PARTIAL_OBJECT_INFO_FRAME: u8 = 3;
+    pub(super) const OBJECT_NOT_FOUND_FRAME: u8 = 4;
+    pub(super) const PEER_BUSY_FRAME: u8 = 5;
+    pub(super) const DATA_FRAME: u8 = 6;
+    pub(super) const END_OF_DATA_FRAME: u8 = 7;
+    pub(super) const TRANSFER_INTERRUPTED_FRAME: u8 = 8;
 }
 
 impl GetRequest {
@@ -212,7 +213,11 @@ impl GetRequest {
     /// Fails if the bytes are not a valid frame, or if the body is too long or invalid.
     pub fn decode(bytes: &[u8]) -> Result<Option<Self>, WireError> {
         let (kind, body, _) = split_frame(bytes)?;
-        if kind == GET_REQUEST_FRAME_KIND { decode_bounded(body, GET_REQUEST_BYTES_MAX).map(Some) } else { Ok(None) }
+        if kind == GET_REQUEST_FRAME_KIND {
+            decode_with_size_limit(body, GET_REQUEST_BYTES_MAX).map(Some)
+        } else {
+            Ok(None)
+        }
     }
 
     /// The maximum body size of a request, in bytes.
@@ -228,15 +233,19 @@ impl ResponseFrame {
     pub fn encode(&self) -> Result<Vec<u8>, WireError> {
         let (kind, body, bound) = match self {
             Self::Finished(finished) => {
-                (kind::FINISHED_FRAME, postcard::to_allocvec(finished), METADATA_FRAME_BYTES_MAX)
+                (kind::COMPLETE_OBJECT_INFO_FRAME, postcard::to_allocvec(finished), METADATA_FRAME_BYTES_MAX)
             }
-            Self::Partial(partial) => (kind::PARTIAL_FRAME, postcard::to_allocvec(partial), METADATA_FRAME_BYTES_MAX),
-            Self::NotHere => (kind::NOT_HERE_FRAME, Ok(Vec::new()), CONTROL_FRAME_BYTES_MAX),
-            Self::Busy => (kind::BUSY_FRAME, Ok(Vec::new()), CONTROL_FRAME_BYTES_MAX),
-            Self::Piece(bytes) if bytes.len() <= PIECE_BYTES_MAX => return Ok(encode_frame(kind::PIECE_FRAME, bytes)),
+            Self::Partial(partial) => {
+                (kind::PARTIAL_OBJECT_INFO_FRAME, postcard::to_allocvec(partial), METADATA_FRAME_BYTES_MAX)
+            }
+            Self::NotHere => (kind::OBJECT_NOT_FOUND_FRAME, Ok(Vec::new()), STATUS_FRAME_BYTES_MAX),
+            Self::Busy => (kind::PEER_BUSY_FRAME, Ok(Vec::new()), STATUS_FRAME_BYTES_MAX),
+            Self::Piece(bytes) if bytes.len() <= DATA_FRAME_BYTES_MAX => {
+                return Ok(encode_frame(kind::DATA_FRAME, bytes));
+            }
             Self::Piece(_) => return Err(WireError::TooLong),
-            Self::Complete(object) => (kind::COMPLETE_FRAME, postcard::to_allocvec(object), CONTROL_FRAME_BYTES_MAX),
-            Self::Interrupted => (kind::INTERRUPTED_FRAME, Ok(Vec::new()), CONTROL_FRAME_BYTES_MAX),
+            Self::Complete(object) => (kind::END_OF_DATA_FRAME, postcard::to_allocvec(object), STATUS_FRAME_BYTES_MAX),
+            Self::Interrupted => (kind::TRANSFER_INTERRUPTED_FRAME, Ok(Vec::new()), STATUS_FRAME_BYTES_MAX),
         };
         let body = body.map_err(|_| WireError::BadBody)?;
         if body.len() <= bound { Ok(encode_frame(kind, &body)) } else { Err(WireError::TooLong) }
@@ -250,39 +259,39 @@ impl ResponseFrame {
     pub fn decode(bytes: &[u8]) -> Result<Option<Self>, WireError> {
         let (kind, body, _) = split_frame(bytes)?;
         Ok(Some(match kind {
-            kind::FINISHED_FRAME => {
-                let finished: FinishedObject = decode_bounded(body, METADATA_FRAME_BYTES_MAX)?;
+            kind::COMPLETE_OBJECT_INFO_FRAME => {
+                let finished: CompleteObjectInfo = decode_with_size_limit(body, METADATA_FRAME_BYTES_MAX)?;
                 if finished.size > OBJECT_BYTES_MAX {
                     return Err(WireError::TooLong);
                 }
                 Self::Finished(finished)
             }
-            kind::PARTIAL_FRAME => {
-                let partial: PartialObjectInfo = decode_bounded(body, METADATA_FRAME_BYTES_MAX)?;
+            kind::PARTIAL_OBJECT_INFO_FRAME => {
+                let partial: PartialObjectInfo = decode_with_size_limit(body, METADATA_FRAME_BYTES_MAX)?;
                 if partial.total.is_some_and(|total| total > OBJECT_BYTES_MAX) {
                     return Err(WireError::TooLong);
                 }
                 Self::Partial(partial)
             }
-            kind::NOT_HERE_FRAME => Self::NotHere,
-            kind::BUSY_FRAME => Self::Busy,
-            kind::PIECE_FRAME => Self::Piece(body.to_vec()),
-            kind::COMPLETE_FRAME => Self::Complete(decode_bounded(body, CONTROL_FRAME_BYTES_MAX)?),
-            kind::INTERRUPTED_FRAME => Self::Interrupted,
+            kind::OBJECT_NOT_FOUND_FRAME => Self::NotHere,
+            kind::PEER_BUSY_FRAME => Self::Busy,
+            kind::DATA_FRAME => Self::Piece(body.to_vec()),
+            kind::END_OF_DATA_FRAME => Self::Complete(decode_with_size_limit(body, STATUS_FRAME_BYTES_MAX)?),
+            kind::TRANSFER_INTERRUPTED_FRAME => Self::Interrupted,
             _ => return Ok(None),
         }))
     }
 }
 
-/// Returns the header of a frame with `length` bytes of content (at most [`PIECE_BYTES_MAX`]), so that a sender can
-/// write the content after it without copying.
-pub fn piece_frame_header(length: usize) -> Vec<u8> {
-    encode_frame_header(kind::PIECE_FRAME, length)
+/// Returns the header of a frame with `length` bytes of content (at most [`DATA_FRAME_BYTES_MAX`]), so that a sender
+/// can write the content after it without copying.
+pub fn data_frame_header(length: usize) -> Vec<u8> {
+    encode_frame_header(kind::DATA_FRAME, length)
 }
 
 /// Returns whether `kind` is the frame kind of [`ResponseFrame::Piece`], whose body is raw object content.
-pub fn is_piece_frame(kind: u8) -> bool {
-    kind == kind::PIECE_FRAME
+pub fn is_data_frame(kind: u8) -> bool {
+    kind == kind::DATA_FRAME
 }
 
 impl HttpHeader {
@@ -294,21 +303,21 @@ impl HttpHeader {
 }
 
 /// Returns the number of groups (separately verifiable blocks of 64 KiB) in an object of `size` bytes.
-pub const fn group_count(size: u64) -> u64 {
-    size.div_ceil(GROUP_BYTES)
+pub const fn verification_block_count(size: u64) -> u64 {
+    size.div_ceil(VERIFICATION_BLOCK_BYTES)
 }
 
 /// Returns the indices of the groups (blocks of 64 KiB) that cover the byte ranges `spans` in an object of `size`
 /// bytes. The result consists of ascending, disjoint index ranges. An empty `spans` selects the whole object.
-pub fn groups_covering_spans(spans: &[Span], size: u64) -> Vec<Range<u64>> {
+pub fn blocks_covering_ranges(spans: &[RequestedByteRange], size: u64) -> Vec<Range<u64>> {
     if spans.is_empty() {
-        return (size > 0).then(|| 0..group_count(size)).into_iter().collect();
+        return (size > 0).then(|| 0..verification_block_count(size)).into_iter().collect();
     }
     let mut wanted: Vec<_> = spans
         .iter()
         .map(|span| span.start..span.end.min(size))
         .filter(|bytes| !bytes.is_empty())
-        .map(|bytes| bytes.start / GROUP_BYTES..group_count(bytes.end))
+        .map(|bytes| bytes.start / VERIFICATION_BLOCK_BYTES..verification_block_count(bytes.end))
         .collect();
     wanted.sort_unstable_by_key(|groups| groups.start);
     let mut apart: Vec<Range<u64>> = Vec::with_capacity(wanted.len());
@@ -321,7 +330,7 @@ pub fn groups_covering_spans(spans: &[Span], size: u64) -> Vec<Range<u64>> {
     apart
 }
 
-fn decode_bounded<'a, T: Deserialize<'a>>(body: &'a [u8], bound: usize) -> Result<T, WireError> {
+fn decode_with_size_limit<'a, T: Deserialize<'a>>(body: &'a [u8], bound: usize) -> Result<T, WireError> {
     if body.len() > bound {
         return Err(WireError::TooLong);
     }

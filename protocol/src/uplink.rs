@@ -12,15 +12,15 @@ use crate::outbox::Outbox;
 
 /// Tracks which nodes are downloading from upstream.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Uplink {
+pub(crate) struct UplinkUsers {
     is_used: bool,
     /// The connected peers that are downloading from upstream.
     others: BTreeSet<NodeId>,
 }
 
-impl Uplink {
+impl UplinkUsers {
     /// Records whether this node is downloading from upstream, and notifies `peers` of a change.
-    pub(crate) fn set_in_use(&mut self, is_used: bool, peers: impl Iterator<Item = NodeId>, out: &mut Outbox) {
+    pub(crate) fn set_own_downloading(&mut self, is_used: bool, peers: impl Iterator<Item = NodeId>, out: &mut Outbox) {
         if is_used != self.is_used {
             self.is_used = is_used;
             peers.for_each(|peer| out.send(peer, Message::UsesUplink(is_used)));
@@ -36,7 +36,7 @@ impl Uplink {
     }
 
     /// Records whether a peer is downloading from upstream.
-    pub(crate) fn record_peer_usage(&mut self, from: NodeId, is_used: bool) {
+    pub(crate) fn set_peer_downloading(&mut self, from: NodeId, is_used: bool) {
         match is_used {
             true => drop(self.others.insert(from)),
             false => drop(self.others.remove(&from)),
@@ -64,29 +64,29 @@ mod tests {
 
     #[test]
     fn uplink_use_is_announced_once_and_repeated_to_new_peers() {
-        let (mut uplink, mut out) = (Uplink::default(), Outbox::default());
+        let (mut uplink, mut out) = (UplinkUsers::default(), Outbox::default());
         let peers = || [node(2), node(3)].into_iter();
-        uplink.set_in_use(false, peers(), &mut out);
+        uplink.set_own_downloading(false, peers(), &mut out);
         uplink.announce_to_new_peer(node(4), &mut out);
-        assert_eq!(out.messages(), []);
-        uplink.set_in_use(true, peers(), &mut out);
-        uplink.set_in_use(true, peers(), &mut out);
+        assert_eq!(out.take_messages(), []);
+        uplink.set_own_downloading(true, peers(), &mut out);
+        uplink.set_own_downloading(true, peers(), &mut out);
         uplink.announce_to_new_peer(node(4), &mut out);
         let told = |node, is_used| (node, Message::UsesUplink(is_used));
-        assert_eq!(out.messages(), [told(node(2), true), told(node(3), true), told(node(4), true)]);
-        uplink.set_in_use(false, peers(), &mut out);
-        assert_eq!(out.messages(), [told(node(2), false), told(node(3), false)]);
+        assert_eq!(out.take_messages(), [told(node(2), true), told(node(3), true), told(node(4), true)]);
+        uplink.set_own_downloading(false, peers(), &mut out);
+        assert_eq!(out.take_messages(), [told(node(2), false), told(node(3), false)]);
     }
 
     #[test]
     fn only_connected_downloading_peers_are_counted() {
-        let mut uplink = Uplink::default();
+        let mut uplink = UplinkUsers::default();
         assert_eq!(uplink.sharing_node_count(), 1);
         for (number, is_used) in [(2, true), (3, true), (2, true), (4, false)] {
-            uplink.record_peer_usage(node(number), is_used);
+            uplink.set_peer_downloading(node(number), is_used);
         }
         assert_eq!(uplink.sharing_node_count(), 3);
-        uplink.record_peer_usage(node(2), false);
+        uplink.set_peer_downloading(node(2), false);
         uplink.peer_disconnected(node(3));
         uplink.peer_disconnected(node(9));
         assert_eq!(uplink.sharing_node_count(), 1);

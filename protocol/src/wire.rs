@@ -24,17 +24,17 @@ pub const FRAME_HEADER_BYTES_MAX: usize = 4;
 /// An error in the bytes that a peer sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WireError {
-    /// The body exceeds the size limit for its kind.
+    /// The body of a frame exceeds the size limit for that kind of message.
     TooLong,
-    /// The length field has too many bytes, or the frame is truncated.
+    /// The length field in a frame's header has too many bytes, or the frame is truncated.
     BadLength,
-    /// The body is not valid for its kind.
+    /// The body of a frame cannot be decoded as the kind of message that its header names.
     BadBody,
 }
 
 /// The header of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Header {
+pub struct FrameHeader {
     /// The kind of message in the body.
     pub kind: u8,
     /// The size of the header, in bytes.
@@ -50,7 +50,7 @@ pub struct Header {
 ///
 /// Fails if the length is too large or badly encoded. The next frame cannot be located, so the caller must close the
 /// stream.
-pub fn parse_header(bytes: &[u8]) -> Result<Option<Header>, WireError> {
+pub fn parse_header(bytes: &[u8]) -> Result<Option<FrameHeader>, WireError> {
     let Some((kind, rest)) = bytes.split_first() else {
         return Ok(None);
     };
@@ -59,7 +59,7 @@ pub fn parse_header(bytes: &[u8]) -> Result<Option<Header>, WireError> {
         body |= usize::from(byte & 0x7f) << (7 * place);
         if byte & 0x80 == 0 {
             return if body <= BODY_MAX {
-                Ok(Some(Header { kind: *kind, head: place + 2, body }))
+                Ok(Some(FrameHeader { kind: *kind, head: place + 2, body }))
             } else {
                 Err(WireError::TooLong)
             };
@@ -184,18 +184,18 @@ impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for BoundedVecVisi
 
 /// A field that was appended to a message in a later version. It takes its default value if an older sender omits it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Appended<T>(pub T);
+pub struct OptionalTrailingField<T>(pub T);
 
-impl<T: Serialize> Serialize for Appended<T> {
+impl<T: Serialize> Serialize for OptionalTrailingField<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.0.serialize(serializer)
     }
 }
 
-impl<'de, T: Deserialize<'de> + Default> Deserialize<'de> for Appended<T> {
+impl<'de, T: Deserialize<'de> + Default> Deserialize<'de> for OptionalTrailingField<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        // The end of the message cannot be distinguished from other errors here, so treat any error as an omitted
-        // field.
+        // An older sender omits this field, so decoding hits the end of the message. That error cannot be distinguished
+        // from other errors here, so use the default value after any error.
         Ok(Self(T::deserialize(deserializer).unwrap_or_default()))
     }
 }
@@ -217,16 +217,16 @@ pub trait Extended {
 /// items, then their appended fields. An older reader ignores the second list. If an older sender omits it, the
 /// appended fields keep their defaults.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ExtendedVec<T, const MAX: usize>(BoundedVec<T, MAX>);
+pub struct VecWithAppendedFields<T, const MAX: usize>(BoundedVec<T, MAX>);
 
-impl<T, const MAX: usize> ExtendedVec<T, MAX> {
+impl<T, const MAX: usize> VecWithAppendedFields<T, MAX> {
     /// Collects the first `MAX` items and drops the rest.
     pub fn truncated(items: impl IntoIterator<Item = T>) -> Self {
         Self(BoundedVec::truncated(items))
     }
 }
 
-impl<T, const MAX: usize> Deref for ExtendedVec<T, MAX> {
+impl<T, const MAX: usize> Deref for VecWithAppendedFields<T, MAX> {
     type Target = [T];
 
     fn deref(&self) -> &[T] {
@@ -234,18 +234,18 @@ impl<T, const MAX: usize> Deref for ExtendedVec<T, MAX> {
     }
 }
 
-impl<T: Extended + Serialize, const MAX: usize> Serialize for ExtendedVec<T, MAX> {
+impl<T: Extended + Serialize, const MAX: usize> Serialize for VecWithAppendedFields<T, MAX> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         (&self.0, BoundedVec::<T::More, MAX>::truncated(self.iter().map(T::extension))).serialize(serializer)
     }
 }
 
 impl<'de, T: Extended<More: Deserialize<'de>> + Deserialize<'de>, const MAX: usize> Deserialize<'de>
-    for ExtendedVec<T, MAX>
+    for VecWithAppendedFields<T, MAX>
 {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let (mut items, Appended(more)) =
-            <(BoundedVec<T, MAX>, Appended<BoundedVec<T::More, MAX>>)>::deserialize(deserializer)?;
+        let (mut items, OptionalTrailingField(more)) =
+            <(BoundedVec<T, MAX>, OptionalTrailingField<BoundedVec<T::More, MAX>>)>::deserialize(deserializer)?;
         items.0.iter_mut().zip(more).for_each(|(item, more)| item.set_extension(more));
         Ok(Self(items))
     }
@@ -291,7 +291,7 @@ impl fmt::Display for WireError {
         f.write_str(match self {
             Self::TooLong => "a message between nodes exceeds the size limit for its type",
             Self::BadLength => "a message from another node is truncated or has an invalid length field",
-            Self::BadBody => "a message between nodes has invalid contents for its type",
+            Self::BadBody => "a message between nodes does not have the format that its type requires",
         })
     }
 }
@@ -308,10 +308,10 @@ mod tests {
     fn header_is_parsed_as_soon_as_it_is_complete() {
         assert_eq!(parse_header(&[]), Ok(None));
         assert_eq!(parse_header(&[7]), Ok(None));
-        assert_eq!(parse_header(&[7, 5]), Ok(Some(Header { kind: 7, head: 2, body: 5 })));
-        assert_eq!(parse_header(&[7, 0x85, 1]), Ok(Some(Header { kind: 7, head: 3, body: 133 })));
+        assert_eq!(parse_header(&[7, 5]), Ok(Some(FrameHeader { kind: 7, head: 2, body: 5 })));
+        assert_eq!(parse_header(&[7, 0x85, 1]), Ok(Some(FrameHeader { kind: 7, head: 3, body: 133 })));
         assert_eq!(parse_header(&[7, 0x80, 0x80]), Ok(None));
-        assert_eq!(parse_header(&[7, 0x80, 0x80, 4]), Ok(Some(Header { kind: 7, head: 4, body: BODY_MAX })));
+        assert_eq!(parse_header(&[7, 0x80, 0x80, 4]), Ok(Some(FrameHeader { kind: 7, head: 4, body: BODY_MAX })));
         assert_eq!(parse_header(&[7, 0x81, 0x80, 4]), Err(WireError::TooLong));
         assert_eq!(parse_header(&[7, 0x80, 0x80, 0x80]), Err(WireError::BadLength));
     }

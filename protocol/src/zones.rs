@@ -12,7 +12,7 @@ use core::net::IpAddr;
 use core::time::Duration;
 
 use crate::identity::NodeId;
-use crate::message::{Measurement, ZoneReport};
+use crate::message::{LinkMeasurement, ZoneReport};
 use crate::time::Instant;
 
 mod probes;
@@ -21,33 +21,33 @@ mod route;
 mod view;
 mod weight;
 
-pub use probes::{PROBE_BYTES, PROBE_TIMEOUT};
-pub use route::{LeaseDetails, Route};
+pub use probes::{SPEED_TEST_BYTES, SPEED_TEST_TIMEOUT};
+pub use route::{DownloadRoute, LeaseRequestDetails};
 
-use probes::{Probes, Subnet};
-use rates::{BestRate, RateMeter};
-use view::{Zone, ZoneView};
-use weight::Capacity;
+use probes::{LinkSpeedTests, Subnet};
+use rates::{PeakTransferRate, RateMeter};
+use view::{Zone, ZoneTopology};
+use weight::ServingRateEstimator;
 
 /// A peer in another subnet is in another zone if its minimum round-trip time is at least this long.
-const OTHER_SUBNET_ROUND_TRIP_MAX: Duration = Duration::from_millis(2);
+const SAME_ZONE_ROUTED_RTT_MAX: Duration = Duration::from_millis(2);
 /// A peer in this node's subnet is in another zone if its minimum round-trip time is at least this long. The check is
 /// needed because a subnet can span buildings. The limit is high enough to keep wireless nodes in the same zone.
-const SAME_SUBNET_ROUND_TRIP_MAX: Duration = Duration::from_millis(10);
+const SAME_ZONE_ON_LINK_RTT_MAX: Duration = Duration::from_millis(10);
 /// A peer in this node's subnet counts as being in the same zone for at least this long after it connects. The first
 /// round-trip times of a connection are too high, because they include the handshake's CPU time.
 const ROUND_TRIP_SETTLING_TIME: Duration = Duration::from_secs(5);
 /// A link to another zone counts as busy if its current round-trip time exceeds its minimum round-trip time by at least
 /// this delay and by at least 25%.
 const BUSY_LINK_QUEUE_DELAY_MIN: Duration = Duration::from_millis(3);
-/// Clients choose among the nodes of a zone in proportion to their weights (estimated serving rates). No node's weight
-/// is lower than the zone's highest weight divided by this ratio, so that an underestimated node still gets enough
-/// clients to correct the estimate.
-const NODE_WEIGHT_RATIO_MAX: u32 = 16;
+/// Clients choose among the nodes of a zone in proportion to each node's weight, which is the estimated rate at which
+/// it can serve them. The highest weight in a zone is at most this many times the lowest, so that an underestimated
+/// node still gets enough clients to correct its estimate.
+const LOAD_BALANCING_WEIGHT_RATIO_MAX: u32 = 16;
 
 /// What QUIC has measured about the network path to a peer, and whether the peer is in a local subnet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Path {
+pub struct PeerPathStats {
     /// The smoothed round-trip time.
     pub round_trip: Duration,
     /// The minimum round-trip time on the current connection.
@@ -62,33 +62,35 @@ pub(crate) struct Zones {
     own: NodeId,
     /// The configured name of this node's zone.
     configured: Option<String>,
-    peers: BTreeMap<NodeId, Peer>,
-    probes: Probes,
-    upstream: BestRate,
+    peers: BTreeMap<NodeId, PeerZoneState>,
+    probes: LinkSpeedTests,
+    upstream: PeakTransferRate,
     upstream_meter: RateMeter,
     /// A meter for the download rate from each other zone, by the zone's name.
     link_meters: BTreeMap<String, RateMeter>,
     /// The earliest time at which this node may again download a file from upstream, although another zone has it, in
     /// order to measure the rate from upstream.
     measure_at: Instant,
-    pub(crate) capacity: Capacity,
+    pub(crate) capacity: ServingRateEstimator,
     /// The peers grouped by zone, as of the last time that the grouping was recomputed.
-    pub(crate) view: ZoneView,
+    pub(crate) view: ZoneTopology,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Peer {
+struct PeerZoneState {
     connected_at: Instant,
     subnet: Option<Subnet>,
-    path: Option<Path>,
-    /// The peer's latest zone report, or `None` if the peer runs an imirror version without zones.
+    path: Option<PeerPathStats>,
+    /// The zone name and transfer rates that the peer last reported, or `None` if the peer runs an imirror version
+    /// without zones.
     report: Option<ZoneReport>,
     is_far: bool,
-    /// The rate from this peer's zone to this node's zone, as measured with this peer.
-    rate: BestRate,
+    /// The highest recent transfer rate from this peer to this node's zone, which serves as the speed of the link
+    /// between the two zones.
+    rate: PeakTransferRate,
 }
 
-impl Peer {
+impl PeerZoneState {
     fn zone_name(&self, node: NodeId) -> Cow<'_, str> {
         match self.report.as_ref().filter(|report| !report.zone.is_empty()) {
             Some(report) => Cow::Borrowed(&report.zone),
@@ -103,23 +105,23 @@ impl Peer {
     /// Returns the peer's subnet if a link speed test is needed to decide whether the peer is in the local zone. A test
     /// is needed if the peer is behind a router but has a short round-trip time, unless both nodes have a configured
     /// zone name.
-    fn subnet_to_probe(&self, own_zone: Option<&str>) -> Option<Subnet> {
+    fn subnet_needing_speed_test(&self, own_zone: Option<&str>) -> Option<Subnet> {
         let is_decided_by_name = own_zone.is_some() && self.configured_zone().is_some();
         let is_close =
-            self.path.is_some_and(|path| !path.is_on_link && path.least_round_trip < OTHER_SUBNET_ROUND_TRIP_MAX);
+            self.path.is_some_and(|path| !path.is_on_link && path.least_round_trip < SAME_ZONE_ROUTED_RTT_MAX);
         self.subnet.filter(|_| is_close && !is_decided_by_name)
     }
 
     /// Decides again whether the peer is in another zone (`is_far`), and returns whether the result has changed.
-    fn update_zone_membership(&mut self, now: Instant, own_zone: Option<&str>, probes: &Probes) -> bool {
+    fn update_zone_membership(&mut self, now: Instant, own_zone: Option<&str>, probes: &LinkSpeedTests) -> bool {
         let is_far = match (own_zone.zip(self.configured_zone()), self.path) {
             (Some((ours, theirs)), _) => ours != theirs,
             (None, None) => false,
             (None, Some(path)) if path.is_on_link => {
-                path.least_round_trip >= SAME_SUBNET_ROUND_TRIP_MAX
+                path.least_round_trip >= SAME_ZONE_ON_LINK_RTT_MAX
                     && now.since(self.connected_at) >= ROUND_TRIP_SETTLING_TIME
             }
-            (None, Some(path)) if path.least_round_trip >= OTHER_SUBNET_ROUND_TRIP_MAX => true,
+            (None, Some(path)) if path.least_round_trip >= SAME_ZONE_ROUTED_RTT_MAX => true,
             // The peer is behind a router but has a short round-trip time, so a link speed test decides. Until there is
             // a test result, a peer that was in another zone stays there. The exception is a peer that runs an imirror
             // version without zones, because it cannot be tested.
@@ -138,13 +140,13 @@ impl Zones {
             own,
             configured,
             peers: BTreeMap::new(),
-            probes: Probes::default(),
-            upstream: BestRate::default(),
+            probes: LinkSpeedTests::default(),
+            upstream: PeakTransferRate::default(),
             upstream_meter: RateMeter::default(),
             link_meters: BTreeMap::new(),
             measure_at: Instant::default(),
-            capacity: Capacity::default(),
-            view: ZoneView::default(),
+            capacity: ServingRateEstimator::default(),
+            view: ZoneTopology::default(),
         }
     }
 
@@ -153,20 +155,20 @@ impl Zones {
         (peer.connected_at, peer.subnet) = (now, address.map(Subnet::from));
     }
 
-    /// Drops the zone report of a disconnected peer, because the peer may return with another imirror version. The rate
-    /// measured with the peer is kept.
+    /// Drops the zone name and rates that a disconnected peer has reported, because the peer may return with an imirror
+    /// version without zones. The download rate that was measured from the peer is kept.
     pub(crate) fn drop_zone_report(&mut self, node: NodeId) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.report = None;
         }
     }
 
-    pub(crate) fn forget(&mut self, node: NodeId) {
+    pub(crate) fn forget_peer(&mut self, node: NodeId) {
         self.peers.remove(&node);
     }
 
     /// Records the round-trip times to a peer. Returns whether the peer has moved into or out of this node's zone.
-    pub(crate) fn record_round_trips(&mut self, now: Instant, node: NodeId, path: Path) -> bool {
+    pub(crate) fn record_round_trips(&mut self, now: Instant, node: NodeId, path: PeerPathStats) -> bool {
         let Some(peer) = self.peers.get_mut(&node) else { return false };
         peer.path = Some(path);
         peer.update_zone_membership(now, self.configured.as_deref(), &self.probes)
@@ -182,38 +184,43 @@ impl Zones {
     /// Records a completed download from the peer `source`, or from upstream if `source` is `None`. Returns the
     /// measured rate from the peer's zone if it is clearly higher than the known rate, so that the caller can share it
     /// with the other nodes of this zone.
-    pub(crate) fn record_download(
+    pub(crate) fn record_download_rate(
         &mut self,
         now: Instant,
         source: Option<NodeId>,
         bytes: u64,
         took: Duration,
-    ) -> Option<Measurement> {
+    ) -> Option<LinkMeasurement> {
         let Some(node) = source else {
             self.upstream.record(now, self.upstream_meter.record(now, bytes, took)?);
             return None;
         };
-        let known = self.link_rate(node).unwrap_or(0);
+        let known = self.transfer_rate_from_zone_of(node).unwrap_or(0);
         let peer = self.peers.get_mut(&node).filter(|peer| peer.is_far)?;
         let rate = self.link_meters.entry(peer.zone_name(node).into_owned()).or_default().record(now, bytes, took)?;
         peer.rate.record(now, rate);
-        (rate > known && rates::differ_significantly(rate, known)).then_some(Measurement::Rate(rate))
+        (rate > known && rates::rates_differ_significantly(rate, known)).then_some(LinkMeasurement::Rate(rate))
     }
 
     /// Evaluates a link speed test to `node` whose transfer lasted `took`, and returns whether the link counts as fast.
-    pub(crate) fn evaluate_probe(&self, node: NodeId, took: Duration) -> Measurement {
-        let round_trip = self.path(node).map_or(Duration::ZERO, |path| path.least_round_trip);
-        Measurement::Probe { is_fast: probes::proves_fast_link(took, round_trip) }
+    pub(crate) fn evaluate_speed_test(&self, node: NodeId, took: Duration) -> LinkMeasurement {
+        let round_trip = self.path_stats(node).map_or(Duration::ZERO, |path| path.least_round_trip);
+        LinkMeasurement::Probe { is_fast: probes::proves_fast_link(took, round_trip) }
     }
 
     /// Records a measurement of the link to `node`, made by this node or by another node of its zone. Returns the peers
     /// that have moved into or out of this node's zone as a result.
-    pub(crate) fn record_measurement(&mut self, now: Instant, node: NodeId, measurement: Measurement) -> Vec<NodeId> {
+    pub(crate) fn record_link_measurement(
+        &mut self,
+        now: Instant,
+        node: NodeId,
+        measurement: LinkMeasurement,
+    ) -> Vec<NodeId> {
         let Some(peer) = self.peers.get_mut(&node) else { return Vec::new() };
         match (measurement, peer.subnet) {
-            (Measurement::Rate(rate), _) => peer.rate.record(now, rate),
-            (Measurement::Probe { is_fast }, Some(subnet)) => self.probes.record(now, subnet, is_fast),
-            (Measurement::Probe { .. }, None) => {}
+            (LinkMeasurement::Rate(rate), _) => peer.rate.record(now, rate),
+            (LinkMeasurement::Probe { is_fast }, Some(subnet)) => self.probes.record(now, subnet, is_fast),
+            (LinkMeasurement::Probe { .. }, None) => {}
         }
         let (own_zone, probes) = (self.configured.as_deref(), &self.probes);
         self.peers
@@ -223,29 +230,30 @@ impl Zones {
     }
 
     /// Returns a peer whose link speed should be tested now, if any. `choose` picks one of the candidate peers.
-    pub(crate) fn start_probe(
+    pub(crate) fn start_due_speed_test(
         &mut self,
         now: Instant,
         choose: impl FnOnce(&[NodeId]) -> Option<NodeId>,
     ) -> Option<NodeId> {
-        let is_due = |peer: &Peer| {
-            let subnet = peer.subnet_to_probe(self.configured.as_deref());
-            peer.report.is_some() && subnet.is_some_and(|subnet| self.probes.is_probe_due(now, subnet))
+        let is_due = |peer: &PeerZoneState| {
+            let subnet = peer.subnet_needing_speed_test(self.configured.as_deref());
+            peer.report.is_some() && subnet.is_some_and(|subnet| self.probes.is_speed_test_due(now, subnet))
         };
         let candidates: Vec<NodeId> = self.peers.iter().filter(|(_, peer)| is_due(peer)).map(|(id, _)| *id).collect();
         if candidates.is_empty() {
             return None;
         }
-        self.probes.record_probe_started(now);
+        self.probes.record_speed_test_started(now);
         choose(&candidates)
     }
 
-    /// Returns the description of this node's zone and capacity that is sent to its peers.
+    /// Returns the report that tells the peers this node's zone name, its download rate from upstream and the rate at
+    /// which it can serve clients.
     pub(crate) fn own_zone_report(&self, now: Instant, version: &str) -> ZoneReport {
         ZoneReport {
             zone: self.view.name.as_str().into(),
             is_configured: self.configured.is_some(),
-            has_parent: self.view.has_parent(),
+            has_parent: self.view.downloads_through_other_zone(),
             weight: self.capacity.estimated_serving_mbits(now),
             interface_speed: self.capacity.interface_speed,
             upstream_rate: self.upstream.get(now),
@@ -257,7 +265,7 @@ impl Zones {
         self.peers.get(&node)?.report.as_ref()
     }
 
-    pub(crate) fn path(&self, node: NodeId) -> Option<Path> {
+    pub(crate) fn path_stats(&self, node: NodeId) -> Option<PeerPathStats> {
         self.peers.get(&node)?.path
     }
 
@@ -272,20 +280,20 @@ impl Zones {
 
     /// Returns the best measured transfer rate from the zone of `node` to this node's zone. Returns `None` if `node` is
     /// in this node's zone or no rate has been measured.
-    pub(crate) fn link_rate(&self, node: NodeId) -> Option<u64> {
-        self.other_zone_of(node)?.link_rate
+    pub(crate) fn transfer_rate_from_zone_of(&self, node: NodeId) -> Option<u64> {
+        self.remote_zone_of(node)?.link_rate
     }
 
-    /// Returns the best rate from upstream into the zone of `node`.
-    pub(crate) fn upstream_rate(&self, node: NodeId) -> Option<u64> {
+    /// Returns the highest recently measured download rate from upstream into the zone of `node`, in bytes per second.
+    pub(crate) fn upstream_rate_in_zone_of(&self, node: NodeId) -> Option<u64> {
         self.zone_of(node)?.upstream_rate
     }
 
     /// Returns the weight (serving rate in Mbit/s) by which clients should choose `node`, given the weight that `node`
     /// has reported. A node that has reported no weight gets the highest weight in its zone.
-    pub(crate) fn client_selection_weight(&self, node: NodeId, reported: Option<u32>) -> u32 {
+    pub(crate) fn load_balancing_weight(&self, node: NodeId, reported: Option<u32>) -> u32 {
         let highest = self.zone_of(node).map_or(0, |zone| zone.weight_max);
-        reported.unwrap_or(highest).max(highest / NODE_WEIGHT_RATIO_MAX).max(1)
+        reported.unwrap_or(highest).max(highest / LOAD_BALANCING_WEIGHT_RATIO_MAX).max(1)
     }
 
     /// Returns whether this zone's downloads from upstream cross a busy link to another zone. Until this zone has
@@ -293,7 +301,7 @@ impl Zones {
     /// the link to any zone with its own measured uplink is busy.
     pub(crate) fn is_link_to_upstream_busy(&self) -> bool {
         let is_queued = |node: NodeId| {
-            self.path(node).is_some_and(|path| {
+            self.path_stats(node).is_some_and(|path| {
                 path.round_trip.saturating_sub(path.least_round_trip)
                     >= BUSY_LINK_QUEUE_DELAY_MIN.max(path.least_round_trip / 4)
             })
@@ -311,18 +319,21 @@ impl Zones {
     }
 
     fn zone_of(&self, node: NodeId) -> Option<&Zone> {
-        if self.is_in_other_zone(node) { self.other_zone_of(node) } else { Some(&self.view.own) }
+        if self.is_in_other_zone(node) { self.remote_zone_of(node) } else { Some(&self.view.own) }
     }
 
-    fn other_zone_of(&self, node: NodeId) -> Option<&Zone> {
+    fn remote_zone_of(&self, node: NodeId) -> Option<&Zone> {
         self.view.far.get(&*self.peers.get(&node).filter(|peer| peer.is_far)?.zone_name(node))
     }
 }
 
-/// Returns whether the zone report `current` differs enough from the last report, `sent`, to be sent to the peers.
+/// Returns whether this node's zone name or transfer rates (`current`) differ enough from those that it last reported
+/// (`sent`) to be reported to the peers again.
 pub(crate) fn has_zone_report_changed(sent: &ZoneReport, current: &ZoneReport) -> bool {
     let numbers = |report: &ZoneReport| [u64::from(report.weight), report.upstream_rate.unwrap_or(0)];
-    let has_moved =
-        numbers(sent).into_iter().zip(numbers(current)).any(|(before, now)| rates::differ_significantly(before, now));
+    let has_moved = numbers(sent)
+        .into_iter()
+        .zip(numbers(current))
+        .any(|(before, now)| rates::rates_differ_significantly(before, now));
     has_moved || *sent != ZoneReport { weight: sent.weight, upstream_rate: sent.upstream_rate, ..current.clone() }
 }

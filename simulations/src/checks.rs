@@ -9,7 +9,7 @@ use crate::world::World;
 
 /// Returns whether the member list of every running node consists of exactly the other nodes in its network partition,
 /// and whether the node is connected to all of those members.
-pub fn members_agree(world: &World) -> bool {
+pub fn member_lists_are_correct(world: &World) -> bool {
     let mut islands: BTreeMap<u8, BTreeSet<NodeId>> = BTreeMap::new();
     for number in world.running_nodes() {
         islands.entry(world.nodes[number].partition).or_default().insert(world.nodes[number].id);
@@ -23,11 +23,12 @@ pub fn members_agree(world: &World) -> bool {
 }
 
 /// Returns whether every node has an up-to-date copy of every member's inventory (the list of its cached objects).
-pub fn inventories_agree(world: &World) -> bool {
+pub fn inventory_copies_are_current(world: &World) -> bool {
     let running = || world.nodes.iter().filter_map(|node| node.cluster.as_ref());
     let sequences: BTreeMap<NodeId, u64> =
-        running().map(|cluster| (cluster.own_node_id(), cluster.own_head().sequence)).collect();
-    // Checking all nodes is slow, but `all` usually stops early at a node that is behind.
+        running().map(|cluster| (cluster.own_node_id(), cluster.own_status_summary().sequence)).collect();
+    // Building the status of every node is slow, but `all` usually stops early, at the first node with an outdated copy
+    // of a peer's key list.
     running().all(|cluster| {
         cluster.status().members.iter().all(|member| {
             member.current && member.head.is_some_and(|head| sequences.get(&member.node) == Some(&head.sequence))
@@ -37,8 +38,8 @@ pub fn inventories_agree(world: &World) -> bool {
 
 /// Returns whether every honest node knows which peers have cached `key`. A node's download sources must be real
 /// holders of the object, and must include every holder if there are at most eight. Dishonest nodes are ignored.
-pub fn all_nodes_know_holders(world: &World, key: Key) -> bool {
-    let holders = world.data.holders(key);
+pub fn all_nodes_know_object_locations(world: &World, key: Key) -> bool {
+    let holders = world.data.nodes_with_object(key);
     let running: Vec<usize> =
         world.running_nodes().into_iter().filter(|number| !world.nodes[*number].is_dishonest).collect();
     let liars: BTreeSet<NodeId> = world.nodes.iter().filter(|node| node.is_dishonest).map(|node| node.id).collect();
@@ -48,7 +49,7 @@ pub fn all_nodes_know_holders(world: &World, key: Key) -> bool {
         let node = &world.nodes[*number];
         let Some(cluster) = &node.cluster else { return false };
         let named: BTreeSet<NodeId> = cluster
-            .plan_fetch(key)
+            .plan_download_from_peers(key)
             .sources
             .iter()
             .map(|source| source.peer)
@@ -65,9 +66,10 @@ pub fn safety_violations(world: &World) -> Vec<String> {
     for node in &world.nodes {
         for (peer, why) in &node.reported_faults {
             let culprit = &world.nodes[world.index_of_node(*peer)];
-            // Ignore faults that a dishonest node has reported.
+            // It is a violation if an honest node reports another honest node as faulty, except for an incompatible
+            // protocol version.
             if !culprit.is_dishonest && !node.is_dishonest && *why != PeerFault::Version {
-                violations.push(format!("{:?} reported a correct node as faulty: {why}", node.id));
+                violations.push(format!("node {:?} reported an honest peer as faulty: {why}", node.id));
             }
         }
     }

@@ -1,30 +1,33 @@
 //! A coarse model of caches, downloads and clients, in which every link has limited bandwidth.
 //!
-//! All readers of a node share its link, and all upstream downloads share the site's uplink. A node that relays a
-//! download never has more bytes than its source. A dishonest node (`is_dishonest`) advertises objects that it does not
-//! have, serves corrupt bytes, and accepts download leases without downloading. Readers detect corrupt bytes
-//! immediately, as per-group verification does, and detect silence by a timeout.
+//! All clients and peers that read from a node share its link, and all upstream downloads share the site's uplink. A
+//! node that relays a download never has more bytes than its source. A dishonest node (`is_dishonest`) advertises
+//! objects that it does not have, serves corrupt bytes, and accepts download leases without downloading. A node detects
+//! corrupt bytes immediately, because the daemon verifies every 64 KiB block, and detects a silent peer by a timeout.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use imirror_protocol::message::{PurgeCause, PurgeTarget};
 use imirror_protocol::wire::BoundedVec;
-use imirror_protocol::{Input, Key, LeaseDetails, NodeId, Output, RequestOutcome, Route, Version};
+use imirror_protocol::{
+    DownloadRoute, Input, Key, LeaseRequestDetails, NodeId, ObjectVersion, Output, PeerRequestOutcome,
+};
 
-use crate::world::{MILLI, Micros, SECOND, World};
-use crate::zones::Bottleneck;
+use crate::world::{MILLISECOND, Micros, SECOND, World};
+use crate::zones::SharedLink;
 
 /// A download gives up on a peer that has the whole object if the peer sends nothing for this long.
-const STALL_TIMEOUT: Micros = 250 * MILLI;
+const PEER_STALL_TIMEOUT: Micros = 250 * MILLISECOND;
 /// A download gives up on a peer that is itself still downloading the object if the peer sends nothing for this long.
-const PARTIAL_STALL_TIMEOUT: Micros = 2 * SECOND;
+const RELAYING_PEER_STALL_TIMEOUT: Micros = 2 * SECOND;
 /// A client switches to another node if its node is unresponsive for this long.
 const CLIENT_FAILOVER_TIMEOUT: Micros = SECOND;
 /// Every request for a download lease must get a response within this time, whatever faults occur.
-const LEASE_RESPONSE_TIME_MAX: Micros = 500 * MILLI;
-/// For this long after a node starts or resumes, a late response to its lease request is not a violation.
-const STARTUP_GRACE_PERIOD: Micros = SECOND;
+const LEASE_RESPONSE_TIME_MAX: Micros = 500 * MILLISECOND;
+/// A node that has just started or resumed first waits for its peers. For this long, a late response to its request for
+/// a download lease therefore does not fail the simulation.
+const LEASE_STARTUP_GRACE_PERIOD: Micros = SECOND;
 const CACHE_CAPACITY_BYTES: u64 = 100 << 30;
 
 /// The caches, downloads and clients of all simulated nodes.
@@ -42,7 +45,8 @@ pub struct DataPlane {
     pub upstream_bytes: BTreeMap<Key, u64>,
     /// The number of upstream downloads started, by key.
     pub upstream_fetches: BTreeMap<Key, u64>,
-    /// The number of upstream downloads that started without a download lease, because no coordinator responded.
+    /// The number of upstream downloads that started without the other nodes' knowledge, because no node responded to
+    /// the request for a download lease.
     pub alone: u64,
     /// The number of upstream downloads started while a reachable node had the object or was downloading it.
     pub redundant: u64,
@@ -50,8 +54,8 @@ pub struct DataPlane {
     pub repeated: BTreeMap<&'static str, u64>,
     /// The number of revalidation requests sent upstream.
     pub questions: u64,
-    /// The number of freshness checks that needed no upstream request of their own, because the site shared a
-    /// revalidation.
+    /// The number of times that a node used a recent revalidation result of the site instead of sending its own request
+    /// upstream.
     pub fresh: u64,
     /// The bytes that each node has sent to clients and peers.
     pub served: BTreeMap<usize, u64>,
@@ -74,7 +78,7 @@ pub struct DataPlane {
 
 #[derive(Debug)]
 struct Download {
-    source: Source,
+    source: DownloadSource,
     present: u64,
     size: u64,
     /// The peers to try next if the current source of the download fails.
@@ -90,15 +94,16 @@ struct Download {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Source {
+enum DownloadSource {
     AwaitingLease,
     Upstream,
-    /// A dishonest node holds the download lease and downloads nothing.
+    /// The download has no source, because the node is simulated as dishonest: it has agreed to download the object for
+    /// all nodes, but does not do so.
     Nothing,
     Peer(usize),
 }
 
-impl Source {
+impl DownloadSource {
     const fn peer(self) -> Option<usize> {
         match self {
             Self::Peer(peer) => Some(peer),
@@ -128,12 +133,12 @@ impl DataPlane {
     }
 
     /// Returns the nodes that have `key` in their cache.
-    pub fn holders(&self, key: Key) -> Vec<usize> {
+    pub fn nodes_with_object(&self, key: Key) -> Vec<usize> {
         self.stored.iter().filter(|(_, keys)| keys.contains(&key)).map(|(node, _)| *node).collect()
     }
 
     /// Returns the subset of `nodes` that have `key` in their cache.
-    pub fn holders_among(&self, key: Key, nodes: &[usize]) -> Vec<usize> {
+    pub fn nodes_with_object_among(&self, key: Key, nodes: &[usize]) -> Vec<usize> {
         nodes.iter().copied().filter(|node| self.has_cached(*node, key)).collect()
     }
 
@@ -143,7 +148,7 @@ impl DataPlane {
     }
 
     /// Returns whether `node` has no downloads and no waiting clients.
-    pub fn is_idle_at(&self, node: usize) -> bool {
+    pub fn is_node_idle(&self, node: usize) -> bool {
         let fetches = self.downloads.keys().any(|(at, _)| *at == node);
         !fetches && !self.readers.iter().any(|reader| reader.node == node)
     }
@@ -153,8 +158,8 @@ impl DataPlane {
         self.downloads.is_empty() && self.readers.is_empty()
     }
 
-    pub(crate) fn version_of(&self, key: Key) -> Version {
-        Version(key.0)
+    pub(crate) fn version_of(&self, key: Key) -> ObjectVersion {
+        ObjectVersion(key.0)
     }
 
     /// Drops the running downloads of a crashed node. The node keeps its cached objects.
@@ -180,12 +185,12 @@ impl DataPlane {
 
 impl World {
     /// Makes an object of `size` bytes available upstream.
-    pub fn publish(&mut self, key: Key, size: u64) {
+    pub fn add_upstream_object(&mut self, key: Key, size: u64) {
         self.data.sizes.insert(key, size);
     }
 
     /// Makes an object available upstream. Some nodes request the object by its digest, and others by its URL.
-    pub fn publish_with_alias(&mut self, digest: Key, url: Key, size: u64) {
+    pub fn add_upstream_object_with_url(&mut self, digest: Key, url: Key, size: u64) {
         self.data.sizes.extend([(digest, size), (url, size)]);
         self.data.aliases.insert(digest, url);
     }
@@ -212,10 +217,10 @@ impl World {
     }
 
     /// Sends a client request for `key` to `node`.
-    pub fn request(&mut self, node: usize, key: Key) {
+    pub fn start_client_request(&mut self, node: usize, key: Key) {
         self.data.readers.push(ClientRequest { node, key, got: 0, began: self.now, progress_at: self.now });
-        self.request_from_node(node, key);
-        self.schedule_download_step(MILLI);
+        self.handle_client_request(node, key);
+        self.schedule_download_step(MILLISECOND);
     }
 
     /// Makes `node` check whether any node has revalidated `key` with upstream within the last `age`, as a client
@@ -224,7 +229,7 @@ impl World {
         self.handle_input(node, Input::QueryFreshness { key, age });
     }
 
-    fn request_from_node(&mut self, node: usize, key: Key) {
+    fn handle_client_request(&mut self, node: usize, key: Key) {
         // A frozen node cannot handle the request now. After the node resumes, `update_client_requests` finds the
         // waiting client and starts the download.
         if !self.is_responsive(node) {
@@ -238,7 +243,7 @@ impl World {
 
     fn begin_download(&mut self, node: usize, key: Key, copy_from: Option<NodeId>) {
         let Some(cluster) = &self.nodes[node].cluster else { return };
-        let plan = cluster.plan_fetch(key);
+        let plan = cluster.plan_download_from_peers(key);
         let copy = copy_from.is_some();
         let mut sources: VecDeque<NodeId> = copy_from.into_iter().collect();
         if copy || !plan.has_single_source() {
@@ -246,7 +251,7 @@ impl World {
         }
         let size = self.data.sizes.get(&key).copied().unwrap_or(1);
         let download = Download {
-            source: Source::AwaitingLease,
+            source: DownloadSource::AwaitingLease,
             present: 0,
             size,
             sources,
@@ -260,7 +265,7 @@ impl World {
         };
         self.data.downloads.insert((node, key), download);
         self.switch_to_next_source(node, key, None);
-        self.schedule_download_step(MILLI);
+        self.schedule_download_step(MILLISECOND);
     }
 
     /// Switches a download to its next candidate peer, or requests a download lease if no candidate is left.
@@ -276,10 +281,13 @@ impl World {
             self.data.downloads.remove(&(node, key));
             return self.handle_input(node, Input::Copied { key, done: false });
         }
-        download.source = Source::AwaitingLease;
+        download.source = DownloadSource::AwaitingLease;
         download.keep = true;
-        let details =
-            LeaseDetails { alias: self.data.aliases.get(&key).copied(), size: Some(download.size), can_delegate: true };
+        let details = LeaseRequestDetails {
+            alias: self.data.aliases.get(&key).copied(),
+            size: Some(download.size),
+            can_delegate: true,
+        };
         if std::mem::take(&mut download.leased) {
             self.handle_input(node, Input::Ended { key, stored: false });
         }
@@ -288,9 +296,9 @@ impl World {
 
     fn download_from_peer(&mut self, node: usize, key: Key, peer: NodeId) {
         let (now, source) = (self.now, self.index_of_node(peer));
-        let reply = 2 * (self.network.latency.1 + self.link_delay(node, source));
+        let reply = 2 * (self.network.latency.1 + self.inter_zone_delay(node, source));
         if let Some(download) = self.data.downloads.get_mut(&(node, key)) {
-            download.source = Source::Peer(source);
+            download.source = DownloadSource::Peer(source);
             download.ready_at = now + reply;
             download.source_since = (now, download.present);
             download.progress_at = now + reply;
@@ -299,10 +307,12 @@ impl World {
     }
 
     /// Carries out a state machine output that concerns caches or downloads.
-    pub(crate) fn handle_output(&mut self, node: usize, output: Output) {
+    pub(crate) fn handle_data_plane_output(&mut self, node: usize, output: Output) {
         match output {
             Output::Granted { key, shared } => self.handle_lease_granted(node, key, shared),
-            Output::Follow { key, peer } if self.awaits_lease(node, key) => self.download_from_peer(node, key, peer),
+            Output::Follow { key, peer } if self.is_awaiting_download_lease(node, key) => {
+                self.download_from_peer(node, key, peer)
+            }
             Output::Routed { key, route } => self.download_via_route(node, key, route),
             Output::Copy { key, from } => {
                 if self.data.has_cached(node, key) || self.data.downloads.contains_key(&(node, key)) {
@@ -326,13 +336,16 @@ impl World {
         }
     }
 
-    fn download_via_route(&mut self, node: usize, key: Key, route: Route) {
-        let Some((peer, _)) = route.source_peer_and_key(key).filter(|_| self.awaits_lease(node, key)) else {
+    fn download_via_route(&mut self, node: usize, key: Key, route: DownloadRoute) {
+        let Some((peer, _)) = route.source_peer_and_key(key).filter(|_| self.is_awaiting_download_lease(node, key))
+        else {
             return self.handle_lease_granted(node, key, true);
         };
         self.data.downloads.entry((node, key)).and_modify(|download| download.leased = true);
         let parent = self.index_of_node(peer);
-        if route == Route::Parent(peer) && self.is_responsive(parent) && self.data.readable_bytes(parent, key).is_none()
+        if route == DownloadRoute::Parent(peer)
+            && self.is_responsive(parent)
+            && self.data.readable_bytes(parent, key).is_none()
         {
             self.begin_download(parent, key, None);
             self.data.downloads.entry((parent, key)).and_modify(|download| download.keep = true);
@@ -340,16 +353,19 @@ impl World {
         self.download_from_peer(node, key, peer);
     }
 
-    fn awaits_lease(&self, node: usize, key: Key) -> bool {
-        self.data.downloads.get(&(node, key)).is_some_and(|download| download.source == Source::AwaitingLease)
+    fn is_awaiting_download_lease(&self, node: usize, key: Key) -> bool {
+        self.data.downloads.get(&(node, key)).is_some_and(|download| download.source == DownloadSource::AwaitingLease)
     }
 
     fn handle_lease_granted(&mut self, node: usize, key: Key, shared: bool) {
         let needless = self.is_upstream_download_redundant(node, key);
         let lost = self.refetch_reason(key);
         let (ready_at, liar) = (self.now + self.network.upstream_latency, self.nodes[node].is_dishonest);
-        let Some(download) =
-            self.data.downloads.get_mut(&(node, key)).filter(|download| download.source == Source::AwaitingLease)
+        let Some(download) = self
+            .data
+            .downloads
+            .get_mut(&(node, key))
+            .filter(|download| download.source == DownloadSource::AwaitingLease)
         else {
             return self.handle_input(node, Input::Ended { key, stored: false });
         };
@@ -357,7 +373,7 @@ impl World {
         download.ready_at = ready_at;
         download.source_since = (ready_at, download.present);
         download.progress_at = ready_at;
-        download.source = if liar { Source::Nothing } else { Source::Upstream };
+        download.source = if liar { DownloadSource::Nothing } else { DownloadSource::Upstream };
         if !liar {
             *self.data.upstream_fetches.entry(key).or_default() += 1;
             self.data.alone += u64::from(!shared);
@@ -368,21 +384,21 @@ impl World {
         }
     }
 
-    /// Determines why `key` must be downloaded from upstream again, and returns the name of the counter for that
-    /// reason.
+    /// Returns the label of the measurement that counts a repeated upstream download of `key`. The label states why no
+    /// copy was available in the site.
     fn refetch_reason(&self, key: Key) -> &'static str {
-        if !self.data.holders(key).is_empty() {
-            "refetched per object: holders away"
+        if !self.data.nodes_with_object(key).is_empty() {
+            "repeated downloads per object: no node with a copy was reachable"
         } else if self.data.evicted.contains(&key) {
-            "refetched per object: last copy evicted"
+            "repeated downloads per object: the last copy was evicted"
         } else {
-            "refetched per object: fetcher died"
+            "repeated downloads per object: the downloading node failed"
         }
     }
 
     fn is_upstream_download_redundant(&self, node: usize, key: Key) -> bool {
         let fetches = |other: usize| {
-            self.data.downloads.get(&(other, key)).is_some_and(|download| download.source == Source::Upstream)
+            self.data.downloads.get(&(other, key)).is_some_and(|download| download.source == DownloadSource::Upstream)
         };
         let sound =
             |other: usize| self.can_reach(node, other) && self.is_responsive(other) && !self.nodes[other].is_dishonest;
@@ -393,35 +409,35 @@ impl World {
     /// Advances all transfers by one time step.
     pub(crate) fn advance_downloads(&mut self) {
         if self.data.is_idle() {
-            return self.report_loads(true);
+            return self.report_node_loads(true);
         }
         let step = match self.data.downloads.len() + self.data.readers.len() {
-            0..=64 => 5 * MILLI,
-            65..=4000 => 20 * MILLI,
-            // Thousands of clients wait for several minutes, so a coarse time step loses little precision.
-            _ => 100 * MILLI,
+            0..=64 => 5 * MILLISECOND,
+            65..=4000 => 20 * MILLISECOND,
+            // With thousands of transfers, each takes minutes, so a coarse time step loses little precision.
+            _ => 100 * MILLISECOND,
         };
         self.transfer_bytes_for_step(step);
         self.check_all_downloads();
         self.update_client_requests();
-        self.report_loads(false);
+        self.report_node_loads(false);
         self.schedule_download_step(step);
     }
 
     fn transfer_bytes_for_step(&mut self, step: Micros) {
         let now = self.now;
-        let able = |world: &Self, node: usize, source: Source, key: Key, present: u64| match source {
-            Source::Upstream => true,
-            Source::Peer(peer) => {
+        let able = |world: &Self, node: usize, source: DownloadSource, key: Key, present: u64| match source {
+            DownloadSource::Upstream => true,
+            DownloadSource::Peer(peer) => {
                 world.can_reach(node, peer)
                     && world.is_responsive(peer)
                     && world.is_disk_responsive(peer)
                     && !world.nodes[peer].is_dishonest
                     && world.data.readable_bytes(peer, key).is_some_and(|there| there > present)
             }
-            Source::AwaitingLease | Source::Nothing => false,
+            DownloadSource::AwaitingLease | DownloadSource::Nothing => false,
         };
-        let moving: Vec<(usize, Key, Source)> = self
+        let moving: Vec<(usize, Key, DownloadSource)> = self
             .data
             .downloads
             .iter()
@@ -443,22 +459,26 @@ impl World {
             .collect();
         let mut users: BTreeMap<usize, u64> = BTreeMap::new();
         for (_, _, source) in &moving {
-            if let Source::Peer(peer) = source {
+            if let DownloadSource::Peer(peer) = source {
                 *users.entry(*peer).or_default() += 1;
             }
         }
         reading.iter().for_each(|place| *users.entry(self.data.readers[*place].node).or_default() += 1);
-        let mut sharers: BTreeMap<Bottleneck, u64> = BTreeMap::new();
+        let mut sharers: BTreeMap<SharedLink, u64> = BTreeMap::new();
         for (node, _, source) in &moving {
-            self.bottlenecks(source.peer(), *node).into_iter().for_each(|it| *sharers.entry(it).or_default() += 1);
+            self.shared_links_crossed(source.peer(), *node)
+                .into_iter()
+                .for_each(|it| *sharers.entry(it).or_default() += 1);
         }
         let line = self.network.line * step / SECOND;
         for (node, key, source) in moving {
             let (share, there) = match source {
-                Source::Peer(peer) => (line / users[&peer].max(1), self.data.readable_bytes(peer, key).unwrap_or(0)),
+                DownloadSource::Peer(peer) => {
+                    (line / users[&peer].max(1), self.data.readable_bytes(peer, key).unwrap_or(0))
+                }
                 _ => (u64::MAX, u64::MAX),
             };
-            let bottlenecks = self.bottlenecks(source.peer(), node);
+            let bottlenecks = self.shared_links_crossed(source.peer(), node);
             let share =
                 bottlenecks.iter().map(|it| self.bandwidth_of(*it) * step / SECOND / sharers[it]).fold(share, u64::min);
             let Some(download) = self.data.downloads.get_mut(&(node, key)) else { continue };
@@ -466,11 +486,11 @@ impl World {
             download.present += bytes;
             download.progress_at = now;
             match source {
-                Source::Peer(peer) => *self.data.served.entry(peer).or_default() += bytes,
+                DownloadSource::Peer(peer) => *self.data.served.entry(peer).or_default() += bytes,
                 _ => *self.data.upstream_bytes.entry(key).or_default() += bytes,
             }
             for bottleneck in bottlenecks {
-                if let Bottleneck::LinkInto(zone) | Bottleneck::LinkOutOf(zone) = bottleneck {
+                if let SharedLink::LinkInto(zone) | SharedLink::LinkOutOf(zone) = bottleneck {
                     *self.data.link_bytes.entry((key, zone)).or_default() += bytes;
                 }
             }
@@ -506,23 +526,23 @@ impl World {
         if download.present >= download.size {
             return self.complete_download(node, key);
         }
-        // As in the daemon, timeouts grow with the response times of the peers.
+        // Extend the download's timeout if the peer is slow to reach, as the daemon does.
         let allowance = self.nodes[node].cluster.as_ref().map_or(Duration::ZERO, |cluster| match download.source {
-            Source::Peer(peer) => 2 * cluster.response_time(self.nodes[peer].id),
-            _ => 4 * cluster.longest_response_time(),
+            DownloadSource::Peer(peer) => 2 * cluster.response_timeout_for(self.nodes[peer].id),
+            _ => 4 * cluster.longest_response_timeout(),
         });
         let (source, silent) =
             (download.source, now.saturating_sub(download.progress_at + allowance.as_micros() as Micros));
         match source {
-            Source::AwaitingLease
+            DownloadSource::AwaitingLease
                 if silent > LEASE_RESPONSE_TIME_MAX
-                    && self.has_been_responsive_for(node, LEASE_RESPONSE_TIME_MAX + STARTUP_GRACE_PERIOD) =>
+                    && self.has_been_responsive_for(node, LEASE_RESPONSE_TIME_MAX + LEASE_STARTUP_GRACE_PERIOD) =>
             {
                 self.violations
-                    .push(format!("a lease request of node {node} had no response for {silent} µs at {now}"));
+                    .push(format!("node {node} waited {silent} µs for a download lease (simulation time: {now} µs)"));
                 self.switch_to_next_source(node, key, None);
             }
-            Source::Peer(peer) if download.ready_at <= now => {
+            DownloadSource::Peer(peer) if download.ready_at <= now => {
                 self.switch_source_if_peer_failed(node, key, peer, silent)
             }
             _ => {}
@@ -535,12 +555,12 @@ impl World {
         let outcome = match there {
             _ if alive && self.nodes[peer].is_dishonest && self.data.has_cached(peer, key) => {
                 self.data.lies += 1;
-                Some(RequestOutcome::Wrong)
+                Some(PeerRequestOutcome::Wrong)
             }
-            None if alive => Some(RequestOutcome::NotHere),
-            _ if !alive && silent > STALL_TIMEOUT => Some(RequestOutcome::Broken),
-            _ if self.data.has_cached(peer, key) && silent > STALL_TIMEOUT => Some(RequestOutcome::Stalled),
-            _ if silent > PARTIAL_STALL_TIMEOUT => Some(RequestOutcome::Stalled),
+            None if alive => Some(PeerRequestOutcome::NotHere),
+            _ if !alive && silent > PEER_STALL_TIMEOUT => Some(PeerRequestOutcome::Broken),
+            _ if self.data.has_cached(peer, key) && silent > PEER_STALL_TIMEOUT => Some(PeerRequestOutcome::Stalled),
+            _ if silent > RELAYING_PEER_STALL_TIMEOUT => Some(PeerRequestOutcome::Stalled),
             _ => None,
         };
         if let Some(outcome) = outcome {
@@ -552,8 +572,8 @@ impl World {
 
     fn complete_download(&mut self, node: usize, key: Key) {
         let Some(download) = self.data.downloads.remove(&(node, key)) else { return };
-        if let Source::Peer(peer) = download.source {
-            let outcome = RequestOutcome::Served(Duration::from_millis(1));
+        if let DownloadSource::Peer(peer) = download.source {
+            let outcome = PeerRequestOutcome::Served(Duration::from_millis(1));
             self.handle_input(node, Input::RequestFinished { peer: self.nodes[peer].id, outcome });
         }
         let (since, present_before) = download.source_since;
@@ -603,7 +623,7 @@ impl World {
             reader.progress_at = now;
             let key = reader.key;
             self.data.retries += 1;
-            self.request_from_node(node, key);
+            self.handle_client_request(node, key);
         }
         // Start a download for any client whose node neither has the object nor is downloading it.
         let orphans: Vec<(usize, Key)> = self
@@ -622,14 +642,14 @@ impl World {
         }
     }
 
-    fn report_loads(&mut self, idle: bool) {
+    fn report_node_loads(&mut self, idle: bool) {
         if self.now < self.data.load_at && !idle {
             return;
         }
         self.data.load_at = self.now + SECOND;
         let mut users: BTreeMap<usize, usize> = BTreeMap::new();
         for download in self.data.downloads.values() {
-            if let Source::Peer(peer) = download.source {
+            if let DownloadSource::Peer(peer) = download.source {
                 *users.entry(peer).or_default() += 1;
             }
         }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use imirror_simulations::report::{Series, render_chart, render_table, series_by_site_size};
-use imirror_simulations::scenarios::{ALL_SCENARIOS, Outcome};
+use imirror_simulations::scenarios::{ALL_SCENARIOS, ScenarioOutcome};
 
 struct Options {
     nodes: Vec<usize>,
@@ -46,7 +46,7 @@ fn main() -> ExitCode {
         for nodes in &options.nodes {
             for seed in options.seeds.clone() {
                 let outcome = scenario(*nodes, seed);
-                let verdict = if outcome.wrongs.is_empty() { "ok" } else { "WRONG" };
+                let verdict = if outcome.wrongs.is_empty() { "ok" } else { "FAIL" };
                 eprintln!("{verdict:>5}  {name}, {nodes} nodes, seed {seed}");
                 outcome.wrongs.iter().for_each(|wrong| eprintln!("       {wrong}"));
                 outcomes.push(outcome);
@@ -94,11 +94,11 @@ fn parse_options(mut words: impl Iterator<Item = String>) -> Result<Options, Str
     Ok(options)
 }
 
-fn read_outcomes(file: &Path) -> std::io::Result<Vec<Outcome>> {
+fn read_outcomes(file: &Path) -> std::io::Result<Vec<ScenarioOutcome>> {
     Ok(serde_json::from_slice(&std::fs::read(file)?)?)
 }
 
-fn write_report(dir: &Path, outcomes: &[Outcome]) -> std::io::Result<()> {
+fn write_report(dir: &Path, outcomes: &[ScenarioOutcome]) -> std::io::Result<()> {
     std::fs::create_dir_all(dir)?;
     std::fs::write(dir.join("results.json"), serde_json::to_string(outcomes)?)?;
     for (file, title, across, up, series) in build_charts(outcomes) {
@@ -112,35 +112,41 @@ fn write_report(dir: &Path, outcomes: &[Outcome]) -> std::io::Result<()> {
 /// A chart's file name, title, x-axis label, y-axis label and data series.
 type Chart = (&'static str, &'static str, &'static str, &'static str, Vec<Series>);
 
-fn build_charts(outcomes: &[Outcome]) -> Vec<Chart> {
+fn build_charts(outcomes: &[ScenarioOutcome]) -> Vec<Chart> {
     let of = |scenario: &str| -> Vec<Series> {
         let first_seed = outcomes.iter().map(|outcome| outcome.seed).min();
-        let shown = |outcome: &&Outcome| outcome.scenario == scenario && Some(outcome.seed) == first_seed;
+        let shown = |outcome: &&ScenarioOutcome| outcome.scenario == scenario && Some(outcome.seed) == first_seed;
         outcomes.iter().filter(shown).flat_map(|outcome| outcome.series.clone()).collect()
     };
     let starts = |names: &[&str]| names.iter().map(|name| series_by_site_size(outcomes, "cold start", name)).collect();
     vec![
-        ("cold-start.svg", "Who knows whom after a cold start", "seconds", "share of all pairs", of("cold start")),
+        (
+            "cold-start.svg",
+            "Peer discovery after all nodes start at once",
+            "seconds",
+            "fraction of peers discovered",
+            of("cold start"),
+        ),
         (
             "release-day.svg",
-            "Bytes sent by each node on a release day",
-            "nodes, least busy first",
-            "times the mean",
+            "Bytes sent by each node when all clients download one new file",
+            "fraction of the nodes, sorted by bytes sent",
+            "bytes sent / mean of all nodes",
             of("release day"),
         ),
         (
             "convergence.svg",
-            "How long it takes until all know",
+            "Time until information reaches all nodes",
             "nodes",
             "seconds",
-            starts(&["membership s", "stored object known to all s"]),
+            starts(&["time to discover all nodes (s)", "time to advertise a cached object (s)"]),
         ),
         (
             "gossip.svg",
-            "Gossip of an idle site",
+            "Gossip traffic of an idle site",
             "nodes",
-            "bytes a second and node",
-            starts(&["gossip after the start B/s/node", "idle gossip B/s/node"]),
+            "bytes per second per node",
+            starts(&["first-minute gossip (B/s per node)", "steady-state gossip (B/s per node)"]),
         ),
     ]
 }

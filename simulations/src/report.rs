@@ -5,7 +5,7 @@ use std::fmt::Write;
 
 use serde::{Deserialize, Serialize};
 
-use crate::scenarios::Outcome;
+use crate::scenarios::ScenarioOutcome;
 
 /// One line in a chart.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -79,7 +79,7 @@ pub fn render_chart(title: &str, across: &str, up: &str, series: &[Series]) -> S
 }
 
 /// Renders a Markdown table with a row for each measurement of each scenario and a column for each site size.
-pub fn render_table(outcomes: &[Outcome]) -> String {
+pub fn render_table(outcomes: &[ScenarioOutcome]) -> String {
     let mut sizes: Vec<usize> = outcomes.iter().map(|outcome| outcome.nodes).collect();
     sizes.sort_unstable();
     sizes.dedup();
@@ -92,7 +92,8 @@ pub fn render_table(outcomes: &[Outcome]) -> String {
         }
     }
     let heads: Vec<String> = sizes.iter().map(|size| format!("{size} nodes")).collect();
-    let mut text = format!("| scenario | figure | {} |\n|---|---|{}\n", heads.join(" | "), "---|".repeat(sizes.len()));
+    let mut text =
+        format!("| scenario | measurement | {} |\n|---|---|{}\n", heads.join(" | "), "---|".repeat(sizes.len()));
     for (scenario, name) in rows {
         let cells: Vec<String> = sizes.iter().map(|size| format_table_cell(outcomes, scenario, name, *size)).collect();
         let _ = writeln!(text, "| {scenario} | {name} | {} |", cells.join(" | "));
@@ -101,7 +102,7 @@ pub fn render_table(outcomes: &[Outcome]) -> String {
 }
 
 /// Formats a measurement's mean over all random seeds, and adds its maximum if that is noticeably higher than the mean.
-fn format_table_cell(outcomes: &[Outcome], scenario: &str, name: &str, size: usize) -> String {
+fn format_table_cell(outcomes: &[ScenarioOutcome], scenario: &str, name: &str, size: usize) -> String {
     let values = measured_values(outcomes, scenario, name, size);
     let Some(mean) = mean(&values) else { return String::new() };
     let most = values.iter().copied().fold(f64::MIN, f64::max);
@@ -110,13 +111,13 @@ fn format_table_cell(outcomes: &[Outcome], scenario: &str, name: &str, size: usi
 }
 
 /// Returns a scenario's measurement as a function of the number of nodes, averaged over all seeds.
-pub fn series_by_site_size(outcomes: &[Outcome], scenario: &str, name: &str) -> Series {
+pub fn series_by_site_size(outcomes: &[ScenarioOutcome], scenario: &str, name: &str) -> Series {
     let sizes: BTreeSet<usize> = outcomes.iter().map(|outcome| outcome.nodes).collect();
     let point = |size: usize| Some((size as f64, mean(&measured_values(outcomes, scenario, name, size))?));
     Series { name: name.into(), points: sizes.into_iter().filter_map(point).collect() }
 }
 
-fn measured_values(outcomes: &[Outcome], scenario: &str, name: &str, size: usize) -> Vec<f64> {
+fn measured_values(outcomes: &[ScenarioOutcome], scenario: &str, name: &str, size: usize) -> Vec<f64> {
     let these = outcomes.iter().filter(|outcome| outcome.scenario == scenario && outcome.nodes == size);
     these.filter_map(|outcome| outcome.figures.get(name).copied()).collect()
 }
@@ -144,7 +145,7 @@ mod tests {
 
     #[test]
     fn result_table_has_a_column_for_each_site_size() {
-        let outcome = |nodes, seed, value| Outcome {
+        let outcome = |nodes, seed, value| ScenarioOutcome {
             scenario: "s".into(),
             nodes,
             seed,
@@ -154,13 +155,13 @@ mod tests {
             wrongs: Vec::new(),
         };
         let text = render_table(&[outcome(10, 1, 1.0), outcome(10, 2, 3.0), outcome(100, 1, 5.0)]);
-        assert!(text.contains("| scenario | figure | 10 nodes | 100 nodes |"));
+        assert!(text.contains("| scenario | measurement | 10 nodes | 100 nodes |"));
         assert!(text.contains("| s | f | 2.00 (at most 3.00) | 5.00 |"), "{text}");
     }
 
     #[test]
     fn series_by_size_averages_over_seeds() {
-        let outcome = |nodes, figure: &str, value| Outcome {
+        let outcome = |nodes, figure: &str, value| ScenarioOutcome {
             scenario: "s".into(),
             nodes,
             seed: 1,

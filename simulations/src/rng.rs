@@ -19,17 +19,17 @@ impl Rng {
     }
 
     /// Returns a number below `bound`, or zero if `bound` is zero.
-    pub const fn below(&mut self, bound: u64) -> u64 {
+    pub const fn next_below(&mut self, bound: u64) -> u64 {
         ((self.next() as u128 * bound as u128) >> 64) as u64
     }
 
     /// Returns true with a probability of `in_a_million` parts per million.
-    pub const fn occurs_with_ppm(&mut self, in_a_million: u32) -> bool {
-        self.below(1_000_000) < in_a_million as u64
+    pub const fn random_bool_per_million(&mut self, in_a_million: u32) -> bool {
+        self.next_below(1_000_000) < in_a_million as u64
     }
 
     /// Returns a random element, or `None` if `from` is empty.
     pub fn choose<'a, T>(&mut self, from: &'a [T]) -> Option<&'a T> {
-        from.get(self.below(from.len() as u64) as usize)
+        from.get(self.next_below(from.len() as u64) as usize)
     }
 }

@@ -8,19 +8,21 @@ use std::time::Duration;
 use imirror_protocol::{Input, Key, NodeId};
 use serde::{Deserialize, Serialize};
 
-use crate::checks::{all_nodes_know_holders, inventories_agree, members_agree, safety_violations};
+use crate::checks::{
+    all_nodes_know_object_locations, inventory_copies_are_current, member_lists_are_correct, safety_violations,
+};
 use crate::rng::Rng;
-use crate::world::{MILLI, Micros, SECOND, World, node_address};
+use crate::world::{MILLISECOND, Micros, SECOND, World, node_address};
 use crate::{NetworkModel, report::Series};
 
 mod copies;
 mod zones;
-pub use copies::{drain, loss_and_repair};
+pub use copies::{drain, node_loss_and_repair};
 pub use zones::zones;
 
 /// The result of one run of a scenario.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Outcome {
+pub struct ScenarioOutcome {
     /// The name of the scenario.
     pub scenario: String,
     /// The number of nodes.
@@ -40,12 +42,12 @@ pub struct Outcome {
 }
 
 /// A function that runs one scenario, given the number of nodes and a random seed.
-pub type Scenario = fn(usize, u64) -> Outcome;
+pub type Scenario = fn(usize, u64) -> ScenarioOutcome;
 
 /// All scenarios with their names.
 pub const ALL_SCENARIOS: &[(&str, Scenario)] = &[
     ("cold start", cold_start),
-    ("cold start by one address", cold_start_with_one_seed),
+    ("cold start by one address", cold_start_from_one_address),
     ("churn", churn),
     ("split and heal", split_and_heal),
     ("release day", release_day),
@@ -54,7 +56,7 @@ pub const ALL_SCENARIOS: &[(&str, Scenario)] = &[
     ("clock jumps", clock_jumps),
     ("slow disk", slow_disk),
     ("drain", drain),
-    ("loss and repair", loss_and_repair),
+    ("loss and repair", node_loss_and_repair),
     ("zones", zones),
 ];
 
@@ -63,14 +65,14 @@ const MB: u64 = 1 << 20;
 const RECOVERY_TIME_LIMIT: Duration = Duration::from_secs(90);
 
 struct ScenarioRun {
-    outcome: Outcome,
+    outcome: ScenarioOutcome,
     world: World,
     rng: Rng,
 }
 
 impl ScenarioRun {
     fn new(scenario: &'static str, nodes: usize, seed: u64, network: NetworkModel) -> Self {
-        let outcome = Outcome {
+        let outcome = ScenarioOutcome {
             scenario: scenario.into(),
             nodes,
             seed,
@@ -85,18 +87,22 @@ impl ScenarioRun {
     /// Starts all nodes within 100 ms and waits until they agree on the members.
     fn with_running_site(scenario: &'static str, nodes: usize, seed: u64, network: NetworkModel) -> Self {
         let mut run = Self::new(scenario, nodes, seed, network);
-        run.start_all();
-        run.expect_within("membership", Duration::from_secs(30), members_agree);
+        run.start_all_nodes();
+        run.expect_condition_within(
+            "all nodes to discover each other",
+            Duration::from_secs(30),
+            member_lists_are_correct,
+        );
         run
     }
 
-    fn start_all(&mut self) {
+    fn start_all_nodes(&mut self) {
         let nodes = self.outcome.nodes;
         for node in 0..nodes {
-            self.world.start(node);
-            self.world.run(Duration::from_micros(100 * MILLI / nodes as Micros));
+            self.world.start_node(node);
+            self.world.run(Duration::from_micros(100 * MILLISECOND / nodes as Micros));
         }
-        self.world.announce_all();
+        self.world.announce_all_via_mdns();
     }
 
     fn record_upstream_fetch_measurements(&mut self) {
@@ -108,10 +114,10 @@ impl ScenarioRun {
             let bytes = data.upstream_bytes.get(key).copied().unwrap_or(0);
             (moved + bytes, sizes + data.size_of(*key))
         });
-        self.record_measurement("upstream bytes / size of the objects", moved as f64 / sizes.max(1) as f64);
+        self.record_measurement("bytes from upstream / total object size", moved as f64 / sizes.max(1) as f64);
         repeated.into_iter().for_each(|(why, count)| self.record_measurement(why, count as f64 / objects));
-        self.record_measurement("upstream fetches per object", fetches / objects);
-        self.record_measurement("needless upstream fetches per object", needless / objects);
+        self.record_measurement("upstream downloads per object", fetches / objects);
+        self.record_measurement("avoidable upstream downloads per object", needless / objects);
     }
 
     fn record_measurement(&mut self, name: &'static str, value: f64) {
@@ -120,10 +126,15 @@ impl ScenarioRun {
 
     /// Runs until the condition `so` holds, and records a violation if that takes longer than `limit`. Returns the
     /// elapsed time.
-    fn expect_within(&mut self, what: &'static str, limit: Duration, so: impl FnMut(&World) -> bool) -> Duration {
+    fn expect_condition_within(
+        &mut self,
+        what: &'static str,
+        limit: Duration,
+        so: impl FnMut(&World) -> bool,
+    ) -> Duration {
         let took = self.world.run_until(limit, so);
         if took.is_none() {
-            self.outcome.wrongs.push(format!("no {what} within {} s", limit.as_secs()));
+            self.outcome.wrongs.push(format!("timed out after {} s while waiting for {what}", limit.as_secs()));
         }
         took.unwrap_or(limit)
     }
@@ -135,33 +146,46 @@ impl ScenarioRun {
 
     /// Checks that the site recovers, then makes all nodes request the same new object at once. Returns the run's
     /// outcome.
-    fn finish(mut self) -> Outcome {
-        self.expect_within("agreement about members", RECOVERY_TIME_LIMIT, members_agree);
-        self.expect_within("end of downloads", RECOVERY_TIME_LIMIT, |world| world.data.is_idle());
-        self.expect_within("agreement about inventories", RECOVERY_TIME_LIMIT, inventories_agree);
-        // Nodes avoid a lease coordinator for another second after it was unresponsive, so wait until that has passed.
+    fn check_recovery_and_finish(mut self) -> ScenarioOutcome {
+        self.expect_condition_within("all member lists to be correct", RECOVERY_TIME_LIMIT, member_lists_are_correct);
+        self.expect_condition_within("all downloads to finish", RECOVERY_TIME_LIMIT, |world| world.data.is_idle());
+        self.expect_condition_within(
+            "all nodes to learn their peers' cache contents",
+            RECOVERY_TIME_LIMIT,
+            inventory_copies_are_current,
+        );
+        // After a node has failed to respond to a download lease request, its peers ask other nodes for a second, which
+        // can cause duplicate downloads. Wait until that period has passed.
         self.world.run(Duration::from_secs(3));
-        self.request_from_all_nodes();
+        self.check_site_shares_one_download();
         self.outcome.wrongs.extend(safety_violations(&self.world));
         self.outcome
     }
 
-    fn request_from_all_nodes(&mut self) {
+    fn check_site_shares_one_download(&mut self) {
         let key = key_from_number(u64::MAX);
-        self.world.publish(key, 2 * MB);
+        self.world.add_upstream_object(key, 2 * MB);
         let sound: Vec<usize> =
             self.world.running_nodes().into_iter().filter(|node| !self.world.nodes[*node].is_dishonest).collect();
         for node in sound {
-            self.world.request(node, key);
+            self.world.start_client_request(node, key);
         }
-        self.expect_within("end of the last download", RECOVERY_TIME_LIMIT, |world| world.data.is_idle());
+        self.expect_condition_within("the download in the final check to finish", RECOVERY_TIME_LIMIT, |world| {
+            world.data.is_idle()
+        });
         let fetches = self.world.data.upstream_fetches.get(&key).copied().unwrap_or(0);
         let lossy = self.world.network.loss > 0 || self.world.nodes.iter().any(|node| node.is_dishonest);
         if fetches != 1 && !lossy {
-            self.outcome.wrongs.push(format!("everybody wanted one thing and upstream sent it {fetches} times"));
+            self.outcome
+                .wrongs
+                .push(format!("one object that all nodes requested was downloaded {fetches} times from upstream"));
         }
-        self.expect_within("agreement about holders", RECOVERY_TIME_LIMIT, |world| all_nodes_know_holders(world, key));
-        self.record_measurement("upstream fetches of the last object", fetches as f64);
+        self.expect_condition_within(
+            "all nodes to learn which peers have the new object",
+            RECOVERY_TIME_LIMIT,
+            |world| all_nodes_know_object_locations(world, key),
+        );
+        self.record_measurement("upstream downloads in the final check", fetches as f64);
     }
 
     /// Measures the gossip traffic of an idle site, in bytes per second per node.
@@ -183,155 +207,176 @@ impl ScenarioRun {
 
 /// Starts all nodes at once, then measures how fast all nodes learn of a cached object and how much an idle site
 /// gossips.
-pub fn cold_start(nodes: usize, seed: u64) -> Outcome {
+pub fn cold_start(nodes: usize, seed: u64) -> ScenarioOutcome {
     let mut run = ScenarioRun::new("cold start", nodes, seed, NetworkModel::default());
-    run.start_all();
+    run.start_all_nodes();
     let mut points = Vec::new();
     let began = run.world.now;
-    let took = run.expect_within("membership", Duration::from_secs(30), |world| {
+    let took = run.expect_condition_within("all nodes to discover each other", Duration::from_secs(30), |world| {
         let known: usize = world.running_nodes().iter().map(|node| member_count_seen_by(world, *node)).sum();
         points.push(((world.now - began) as f64 / 1e6, known as f64 / (nodes * (nodes - 1).max(1)) as f64));
-        members_agree(world)
+        member_lists_are_correct(world)
     });
-    run.record_measurement("membership s", took.as_secs_f64());
+    run.record_measurement("time to discover all nodes (s)", took.as_secs_f64());
     run.outcome.series.push(Series { name: format!("{nodes} nodes"), points });
     run.record_measurement(
-        "bytes sent by each node at the start",
+        "startup traffic per node (bytes)",
         run.world.nodes.iter().map(|node| node.sent).sum::<u64>() as f64 / nodes as f64,
     );
     run.world.run(Duration::from_secs(3));
     let stored = key_from_number(1);
     run.world.put_in_cache(0, stored);
-    let took = run.expect_within("knowledge of a stored object", Duration::from_secs(10), |world| {
-        all_nodes_know_holders(world, stored)
+    let took = run.expect_condition_within("all nodes to learn of a cached object", Duration::from_secs(10), |world| {
+        all_nodes_know_object_locations(world, stored)
     });
-    run.record_measurement("stored object known to all s", took.as_secs_f64());
+    run.record_measurement("time to advertise a cached object (s)", took.as_secs_f64());
     run.world.run(Duration::from_secs(5));
     let gossip = run.measure_idle_gossip(20);
-    run.record_measurement("gossip after the start B/s/node", gossip);
-    // Nodes keep gossiping a changed inventory summary (`Head`) for a minute, so wait before measuring the steady
-    // state.
+    run.record_measurement("first-minute gossip (B/s per node)", gossip);
+    // Nodes keep resending a changed status summary for a minute, so wait before measuring the steady state.
     run.world.run(Duration::from_secs(40));
     let gossip = run.measure_idle_gossip(20);
-    run.record_measurement("idle gossip B/s/node", gossip);
-    run.finish()
+    run.record_measurement("steady-state gossip (B/s per node)", gossip);
+    run.check_recovery_and_finish()
 }
 
-/// Starts all nodes at once, with a single seed address and no other discovery.
-pub fn cold_start_with_one_seed(nodes: usize, seed: u64) -> Outcome {
+/// Starts all nodes at once without mDNS. Each node is configured only with the address of the first node.
+pub fn cold_start_from_one_address(nodes: usize, seed: u64) -> ScenarioOutcome {
     let mut run = ScenarioRun::new("cold start by one address", nodes, seed, NetworkModel::default());
     for node in 0..nodes {
-        run.world.configure(node, |config| config.seeds = vec![node_address(0)]);
-        run.world.start(node);
+        run.world.configure_node(node, |config| config.seeds = vec![node_address(0)]);
+        run.world.start_node(node);
     }
-    let took = run.expect_within("membership", Duration::from_secs(30), members_agree);
-    run.record_measurement("membership s", took.as_secs_f64());
-    run.finish()
+    let took = run.expect_condition_within(
+        "all nodes to discover each other",
+        Duration::from_secs(30),
+        member_lists_are_correct,
+    );
+    run.record_measurement("time to discover all nodes (s)", took.as_secs_f64());
+    run.check_recovery_and_finish()
 }
 
 /// Crashes, freezes and restarts nodes while clients send requests.
-pub fn churn(nodes: usize, seed: u64) -> Outcome {
+pub fn churn(nodes: usize, seed: u64) -> ScenarioOutcome {
     let mut chance = Rng::seeded(seed ^ 0xc4);
     let network = NetworkModel {
-        latency: (100, 200 + chance.below(4 * MILLI)),
-        loss: (chance.below(3) * 10_000) as u32,
+        latency: (100, 200 + chance.next_below(4 * MILLISECOND)),
+        loss: (chance.next_below(3) * 10_000) as u32,
         ..NetworkModel::default()
     };
     let mut run = ScenarioRun::with_running_site("churn", nodes, seed, network);
     let seeds = vec![node_address(0), node_address(nodes - 1)];
-    (0..nodes).for_each(|node| run.world.configure(node, |config| config.seeds = seeds.clone()));
+    (0..nodes).for_each(|node| run.world.configure_node(node, |config| config.seeds = seeds.clone()));
     let keys: Vec<Key> = (0..30).map(key_from_number).collect();
     for key in &keys {
-        let size = 100_000 + run.rng.below(10 * MB);
-        run.world.publish(*key, size);
+        let size = 100_000 + run.rng.next_below(10 * MB);
+        run.world.add_upstream_object(*key, size);
     }
     for _ in 0..120 {
         // Skew the requests towards the first few keys.
-        let wanted = run.rng.below(30) * run.rng.below(30) / 30;
+        let wanted = run.rng.next_below(30) * run.rng.next_below(30) / 30;
         if let Some(node) = run.random_running_node() {
-            run.world.request(node, keys[wanted as usize]);
+            run.world.start_client_request(node, keys[wanted as usize]);
         }
-        let node = run.rng.below(nodes as u64) as usize;
+        let node = run.rng.next_below(nodes as u64) as usize;
         let up = run.world.nodes[node].cluster.is_some();
-        match run.rng.below(12) {
-            0 if up && run.world.running_nodes().len() > 1 => run.world.crash(node),
-            1 if up && run.world.running_nodes().len() > 1 => run.world.leave(node),
+        match run.rng.next_below(12) {
+            0 if up && run.world.running_nodes().len() > 1 => run.world.crash_node(node),
+            1 if up && run.world.running_nodes().len() > 1 => run.world.shut_down_node(node),
             2 if up => {
-                let micros = run.rng.below(6 * SECOND);
-                run.world.freeze(node, micros);
+                let micros = run.rng.next_below(6 * SECOND);
+                run.world.freeze_node(node, micros);
             }
-            3..=7 if !up => run.world.start(node),
+            3..=7 if !up => run.world.start_node(node),
             8 if up && run.world.is_responsive(node) => {
                 // Evict in the same order as the daemon. Objects that other nodes also have go first, and among them
                 // the objects that another node is responsible for keeping.
                 let mut stored: Vec<Key> = run.world.data.keys_cached_at(node).collect();
                 let cluster = run.world.nodes[node].cluster.as_ref();
                 let is_had =
-                    |key| cluster.map(|cluster| (cluster.copies_elsewhere(key) > 0, cluster.is_redundant_copy(key)));
+                    |key| cluster.map(|cluster| (cluster.peer_copy_count(key) > 0, cluster.is_own_copy_redundant(key)));
                 stored.sort_by_key(|key| Reverse(is_had(*key)));
                 stored.into_iter().take(3).for_each(|key| run.world.evict(node, key));
             }
             _ => {}
         }
-        let pause = run.rng.below(SECOND);
+        let pause = run.rng.next_below(SECOND);
         run.world.run(Duration::from_micros(pause));
     }
     (0..nodes)
         .filter(|node| run.world.nodes[*node].cluster.is_none())
         .collect::<Vec<_>>()
         .into_iter()
-        .for_each(|node| run.world.start(node));
+        .for_each(|node| run.world.start_node(node));
     run.record_upstream_fetch_measurements();
-    run.finish()
+    run.check_recovery_and_finish()
 }
 
 /// Partitions the site into two halves that keep serving, and then heals the partition.
-pub fn split_and_heal(nodes: usize, seed: u64) -> Outcome {
+pub fn split_and_heal(nodes: usize, seed: u64) -> ScenarioOutcome {
     let mut run = ScenarioRun::with_running_site("split and heal", nodes, seed, NetworkModel::default());
     let keys: Vec<Key> = (0..10).map(key_from_number).collect();
-    keys.iter().for_each(|key| run.world.publish(*key, MB));
+    keys.iter().for_each(|key| run.world.add_upstream_object(*key, MB));
     for round in 0..2 {
         (0..nodes).filter(|node| node % 2 == 1).for_each(|node| run.world.set_partition(node, 1));
         for key in &keys {
-            let node = run.rng.below(nodes as u64) as usize;
-            run.world.request(node, *key);
+            let node = run.rng.next_below(nodes as u64) as usize;
+            run.world.start_client_request(node, *key);
             run.world.run(Duration::from_millis(300));
         }
-        let took = run.expect_within("agreement within the halves", RECOVERY_TIME_LIMIT, members_agree);
-        run.record_measurement("split noticed s", took.as_secs_f64() + 3.0);
+        let took = run.expect_condition_within(
+            "both halves to detect the partition",
+            RECOVERY_TIME_LIMIT,
+            member_lists_are_correct,
+        );
+        run.record_measurement("time to detect the partition (s)", took.as_secs_f64() + 3.0);
         // The partition lasts for a random time, which can be shorter or longer than the idle timeout of connections.
-        let pause = 1 + run.rng.below(20);
+        let pause = 1 + run.rng.next_below(20);
         run.world.run(Duration::from_secs(pause));
         (0..nodes).for_each(|node| run.world.set_partition(node, 0));
-        let took = run.expect_within("one site again", RECOVERY_TIME_LIMIT, members_agree);
-        run.record_measurement(if round == 0 { "first healing s" } else { "second healing s" }, took.as_secs_f64());
+        let took = run.expect_condition_within(
+            "the two halves of the site to merge",
+            RECOVERY_TIME_LIMIT,
+            member_lists_are_correct,
+        );
+        run.record_measurement(
+            if round == 0 {
+                "time to merge after the first partition (s)"
+            } else {
+                "time to merge after the second partition (s)"
+            },
+            took.as_secs_f64(),
+        );
     }
-    run.finish()
+    run.check_recovery_and_finish()
 }
 
 /// Runs the release day scenario, in which twenty clients per node request the same uncached 500 MB object at once.
-pub fn release_day(nodes: usize, seed: u64) -> Outcome {
-    release_day_with(nodes, 20 * nodes, 500 * MB, seed)
+pub fn release_day(nodes: usize, seed: u64) -> ScenarioOutcome {
+    release_day_with_load(nodes, 20 * nodes, 500 * MB, seed)
 }
 
-/// Runs the release day scenario with the given number of clients and object size.
-pub fn release_day_with(nodes: usize, clients: usize, size: u64, seed: u64) -> Outcome {
+/// Simulates the day of a new release: `clients` clients request the same uncached object of `size` bytes at once.
+pub fn release_day_with_load(nodes: usize, clients: usize, size: u64, seed: u64) -> ScenarioOutcome {
     let mut run = ScenarioRun::with_running_site("release day", nodes, seed, NetworkModel::default());
     let wanted = key_from_number(1);
-    run.world.publish(wanted, size);
-    // All clients have random addresses and run the same setup command, which names one node.
-    let named = run.rng.below(nodes as u64) as usize;
+    run.world.add_upstream_object(wanted, size);
+    // Every client has a random address and is set up through the same node, which assigns each client the node that it
+    // then uses.
+    let named = run.rng.next_below(nodes as u64) as usize;
     for client in 0..clients {
         let address = run.rng.next();
         let site = run.world.nodes[named].cluster.as_mut();
         let first = site.and_then(|cluster| cluster.nodes_for_new_client(address).first().copied());
         let node = first.map_or(named, |(id, _)| run.world.index_of_node(id));
-        run.world.request(node, wanted);
+        run.world.start_client_request(node, wanted);
         if client % nodes == 0 {
             run.world.run(Duration::from_millis(10));
         }
     }
-    run.expect_within("end of the release", Duration::from_secs(3600), |world| world.data.is_idle());
+    run.expect_condition_within("all clients to receive the object", Duration::from_secs(3600), |world| {
+        world.data.is_idle()
+    });
     let data = &run.world.data;
     let bytes = data.upstream_bytes.get(&wanted).copied().unwrap_or(0);
     let served: Vec<u64> = (0..nodes).map(|node| data.served.get(&node).copied().unwrap_or(0)).collect();
@@ -354,60 +399,66 @@ pub fn release_day_with(nodes: usize, clients: usize, size: u64, seed: u64) -> O
     let points =
         sorted.iter().enumerate().map(|(place, served)| (place as f64 / nodes as f64, *served as f64 / mean)).collect();
     run.outcome.series.push(Series { name: format!("{nodes} nodes"), points });
-    run.record_measurement("upstream copies", bytes as f64 / size as f64);
-    run.record_measurement("busiest node / mean", most / mean);
-    run.record_measurement("last client s", last);
-    run.record_measurement("last client / what the wires need", last / need);
-    run.record_measurement("median client / what the wires need", median / need);
-    run.record_measurement("slowest client / what its own node's line needs", beyond_own_line);
+    run.record_measurement("bytes from upstream / object size", bytes as f64 / size as f64);
+    run.record_measurement("bytes sent by the busiest node / mean of all nodes", most / mean);
+    run.record_measurement("longest download time (s)", last);
+    run.record_measurement("longest download time / theoretical minimum", last / need);
+    run.record_measurement("median download time / theoretical minimum", median / need);
+    run.record_measurement(
+        "highest ratio of download time to the theoretical minimum for the client's node",
+        beyond_own_line,
+    );
     if bytes > size * 105 / 100 {
-        run.outcome.wrongs.push(format!("upstream sent {:.2} times what it had", bytes as f64 / size as f64));
+        run.outcome.wrongs.push(format!(
+            "the object was downloaded from upstream {:.2} times instead of once",
+            bytes as f64 / size as f64
+        ));
     }
-    run.finish()
+    run.check_recovery_and_finish()
 }
 
 /// Restarts each node with a newer protocol version, one at a time and under load.
-pub fn rolling_upgrade(nodes: usize, seed: u64) -> Outcome {
+pub fn rolling_upgrade(nodes: usize, seed: u64) -> ScenarioOutcome {
     let mut run = ScenarioRun::with_running_site("rolling upgrade", nodes, seed, NetworkModel::default());
     let keys: Vec<Key> = (0..10).map(key_from_number).collect();
-    keys.iter().for_each(|key| run.world.publish(*key, MB));
+    keys.iter().for_each(|key| run.world.add_upstream_object(*key, MB));
     let seeds = vec![node_address(0), node_address(nodes - 1)];
     for node in 0..nodes {
-        run.world.configure(node, |config| {
+        run.world.configure_node(node, |config| {
             config.versions = 1..=2;
             config.seeds = seeds.clone();
         });
         drain_and_offer_all_objects(&mut run.world, node);
         run.world.run(Duration::from_secs(1));
-        run.world.leave(node);
+        run.world.shut_down_node(node);
         for _ in 0..3 {
-            let wanted = keys[run.rng.below(10) as usize];
+            let wanted = keys[run.rng.next_below(10) as usize];
             if let Some(at) = run.random_running_node() {
-                run.world.request(at, wanted);
+                run.world.start_client_request(at, wanted);
             }
             run.world.run(Duration::from_millis(400));
         }
-        run.world.start(node);
+        run.world.start_node(node);
         // Clients send requests to the restarted node as soon as it is up.
-        let wanted = keys[run.rng.below(10) as usize];
-        run.world.request(node, wanted);
+        let wanted = keys[run.rng.next_below(10) as usize];
+        run.world.start_client_request(node, wanted);
         run.world.run(Duration::from_secs(2));
     }
     let fetches: u64 = run.world.data.upstream_fetches.values().sum();
     let objects = run.world.data.upstream_fetches.len();
     run.record_upstream_fetch_measurements();
     if fetches as usize > objects {
-        run.outcome.wrongs.push(format!("{objects} objects were fetched {fetches} times"));
+        run.outcome.wrongs.push(format!("{objects} objects caused {fetches} upstream downloads instead of one each"));
     }
-    run.finish()
+    run.check_recovery_and_finish()
 }
 
 /// Makes one node in five dishonest. These nodes advertise objects falsely, serve corrupt bytes, ignore their download
 /// leases and send invalid messages.
-pub fn dishonest_nodes(nodes: usize, seed: u64) -> Outcome {
+pub fn dishonest_nodes(nodes: usize, seed: u64) -> ScenarioOutcome {
     let mut run = ScenarioRun::with_running_site("lies", nodes, seed, NetworkModel::default());
     let keys: Vec<Key> = (0..20).map(key_from_number).collect();
-    keys.iter().for_each(|key| run.world.publish(*key, MB));
+    keys.iter().for_each(|key| run.world.add_upstream_object(*key, MB));
     let liars = (nodes / 5).max(1);
     (0..liars).for_each(|node| {
         run.world.nodes[node].is_dishonest = true;
@@ -416,55 +467,55 @@ pub fn dishonest_nodes(nodes: usize, seed: u64) -> Outcome {
     run.world.run(Duration::from_secs(3));
     for wanted in &keys {
         for _ in 0..3 {
-            let node = liars + run.rng.below((nodes - liars) as u64) as usize;
-            run.world.request(node, *wanted);
+            let node = liars + run.rng.next_below((nodes - liars) as u64) as usize;
+            run.world.start_client_request(node, *wanted);
         }
-        let (liar, victim) = (run.rng.below(liars as u64) as usize, run.rng.below(nodes as u64) as usize);
-        let noise: Vec<u8> = (0..run.rng.below(40)).map(|_| run.rng.next() as u8).collect();
-        run.world.inject_control_bytes(liar, victim, noise);
+        let (liar, victim) = (run.rng.next_below(liars as u64) as usize, run.rng.next_below(nodes as u64) as usize);
+        let noise: Vec<u8> = (0..run.rng.next_below(40)).map(|_| run.rng.next() as u8).collect();
+        run.world.inject_protocol_bytes(liar, victim, noise);
         run.world.run(Duration::from_millis(500));
     }
-    run.expect_within("end of downloads", RECOVERY_TIME_LIMIT, |world| world.data.is_idle());
-    run.record_measurement("wrong bytes noticed", run.world.data.lies as f64);
+    run.expect_condition_within("all downloads to finish", RECOVERY_TIME_LIMIT, |world| world.data.is_idle());
+    run.record_measurement("corrupt transfers detected", run.world.data.lies as f64);
     run.record_upstream_fetch_measurements();
-    run.finish()
+    run.check_recovery_and_finish()
 }
 
 /// Makes clocks jump forward, and restarts nodes with clocks that have gone back.
-pub fn clock_jumps(nodes: usize, seed: u64) -> Outcome {
+pub fn clock_jumps(nodes: usize, seed: u64) -> ScenarioOutcome {
     let mut run = ScenarioRun::with_running_site("clock jumps", nodes, seed, NetworkModel::default());
     let keys: Vec<Key> = (0..10).map(key_from_number).collect();
-    keys.iter().for_each(|key| run.world.publish(*key, MB));
+    keys.iter().for_each(|key| run.world.add_upstream_object(*key, MB));
     for wanted in &keys {
-        let node = run.rng.below(nodes as u64) as usize;
-        let jump = 1 << run.rng.below(42);
-        match run.rng.below(3) {
+        let node = run.rng.next_below(nodes as u64) as usize;
+        let jump = 1 << run.rng.next_below(42);
+        match run.rng.next_below(3) {
             0 => {
-                run.world.crash(node);
+                run.world.crash_node(node);
                 run.world.run(Duration::from_millis(500));
                 run.world.start_with_clock_set_back(node);
-                run.world.announce(node);
+                run.world.announce_via_mdns(node);
             }
             _ => run.world.jump_monotonic_clock(node, jump),
         }
         if let Some(at) = run.random_running_node() {
-            run.world.request(at, *wanted);
+            run.world.start_client_request(at, *wanted);
             run.world.revalidate(at, *wanted, Duration::from_secs(1));
         }
         run.world.run(Duration::from_secs(1));
     }
-    run.finish()
+    run.check_recovery_and_finish()
 }
 
 /// Gives one node in five a disk that stalls every other second. Healthy nodes have copies of the same objects.
-pub fn slow_disk(nodes: usize, seed: u64) -> Outcome {
+pub fn slow_disk(nodes: usize, seed: u64) -> ScenarioOutcome {
     let mut run = ScenarioRun::with_running_site("slow disk", nodes, seed, NetworkModel::default());
     let keys: Vec<Key> = (0..20).map(key_from_number).collect();
     let slow = (nodes / 5).max(1);
-    let any_sound = |rng: &mut Rng| slow + rng.below((nodes - slow) as u64) as usize;
+    let any_sound = |rng: &mut Rng| slow + rng.next_below((nodes - slow) as u64) as usize;
     (0..slow).for_each(|node| run.world.nodes[node].slow_disk = true);
     for (number, wanted) in keys.iter().enumerate() {
-        run.world.publish(*wanted, MB);
+        run.world.add_upstream_object(*wanted, MB);
         run.world.put_in_cache(number % slow, *wanted);
         let other = any_sound(&mut run.rng);
         run.world.put_in_cache(other, *wanted);
@@ -473,19 +524,19 @@ pub fn slow_disk(nodes: usize, seed: u64) -> Outcome {
     for wanted in &keys {
         for _ in 0..3 {
             let node = any_sound(&mut run.rng);
-            run.world.request(node, *wanted);
+            run.world.start_client_request(node, *wanted);
         }
         run.world.run(Duration::from_millis(300));
     }
-    run.expect_within("end of downloads", RECOVERY_TIME_LIMIT, |world| world.data.is_idle());
+    run.expect_condition_within("all downloads to finish", RECOVERY_TIME_LIMIT, |world| world.data.is_idle());
     let slowest = run.world.data.slowest_request_seconds();
-    run.record_measurement("slowest client s", slowest);
+    run.record_measurement("longest download time (s)", slowest);
     run.record_upstream_fetch_measurements();
     if !run.world.data.upstream_fetches.is_empty() {
-        run.outcome.wrongs.push("what a sound node had was fetched from upstream".into());
+        run.outcome.wrongs.push("an object was downloaded from upstream although a healthy node had cached it".into());
     }
     (0..slow).for_each(|node| run.world.nodes[node].slow_disk = false);
-    run.finish()
+    run.check_recovery_and_finish()
 }
 
 fn member_count_seen_by(world: &World, node: usize) -> usize {

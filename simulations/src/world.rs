@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use imirror_protocol::{
-    Cluster, Config, ConnectionId, Incarnation, Input, Instant, Key, Lane, NodeId, Output, PeerFault,
+    Cluster, Config, ConnectionId, Incarnation, Input, Instant, Key, MessageTransport, NodeId, Output, PeerFault,
 };
 
 use crate::data::DataPlane;
@@ -23,7 +23,7 @@ pub type Micros = u64;
 /// One second.
 pub const SECOND: Micros = 1_000_000;
 /// One millisecond.
-pub const MILLI: Micros = 1_000;
+pub const MILLISECOND: Micros = 1_000;
 
 /// The idle timeout of a connection.
 const CONNECTION_IDLE_TIMEOUT: Micros = 10 * SECOND;
@@ -33,7 +33,7 @@ const DIAL_TIMEOUT: Micros = SECOND;
 const PACKET_HEADER_BYTES: u64 = 48;
 /// The maximum number of outputs that a node's state machine may produce for one input. More outputs fail the
 /// simulation run.
-const OUTPUTS_PER_INPUT_MAX: usize = 20_000;
+const STATE_MACHINE_OUTPUTS_MAX: usize = 20_000;
 
 /// The parameters of the simulated network.
 #[derive(Clone, Debug)]
@@ -52,7 +52,7 @@ pub struct NetworkModel {
 
 impl Default for NetworkModel {
     fn default() -> Self {
-        Self { latency: (100, 500), loss: 0, line: 125_000_000, uplink: 12_500_000, upstream_latency: 30 * MILLI }
+        Self { latency: (100, 500), loss: 0, line: 125_000_000, uplink: 12_500_000, upstream_latency: 30 * MILLISECOND }
     }
 }
 
@@ -64,8 +64,8 @@ pub struct Node {
     pub cluster: Option<Cluster>,
     /// The offset of the node's monotonic clock from simulation time.
     clock: Micros,
-    /// The node's wall clock in milliseconds. It advances at every start, and serves as the incarnation number that
-    /// distinguishes the node's runs.
+    /// The node's simulated wall clock in milliseconds. It advances at every start of the node, which uses the value as
+    /// its incarnation (run number).
     lives: u64,
     started: Micros,
     /// The node's network partition. It can reach only nodes in the same partition.
@@ -95,7 +95,8 @@ pub struct Node {
 struct Connection {
     ends: [usize; 2],
     open: [bool; 2],
-    /// The arrival time of the last stream message sent to each end.
+    /// For each end of the connection, the time at which the last stream message to that end arrives. Later messages
+    /// must not arrive earlier, because a stream is ordered.
     last: [Micros; 2],
     /// The time at which a crash or a partition cut the connection, or `None` while the connection works.
     cut: Option<Micros>,
@@ -154,8 +155,8 @@ impl World {
         let node = |number: usize| Node {
             id: NodeId::of_public_key(&[seed.to_le_bytes(), (number as u64).to_le_bytes()].concat()),
             cluster: None,
-            clock: rng.below(1 << 40),
-            lives: (1 << 40) + rng.below(1000),
+            clock: rng.next_below(1 << 40),
+            lives: (1 << 40) + rng.next_below(1000),
             started: 0,
             partition: 0,
             zone: MAIN_ZONE,
@@ -196,18 +197,18 @@ impl World {
     }
 
     /// Changes the configuration that a node uses at its next start.
-    pub fn configure(&mut self, node: usize, change: impl FnOnce(&mut Config)) {
+    pub fn configure_node(&mut self, node: usize, change: impl FnOnce(&mut Config)) {
         change(&mut self.nodes[node].config);
     }
 
     /// Gives node `to` the identity of node `from`, as if its private key had been copied.
-    pub fn clone_identity(&mut self, from: usize, to: usize) {
+    pub fn copy_node_identity(&mut self, from: usize, to: usize) {
         self.nodes[to].id = self.nodes[from].id;
     }
 
     /// Starts a node that is down. The node keeps its cache, and knows its configured seeds and the peers from earlier
     /// runs.
-    pub fn start(&mut self, number: usize) {
+    pub fn start_node(&mut self, number: usize) {
         let node = &mut self.nodes[number];
         assert!(node.cluster.is_none(), "the node is already running");
         node.lives += 10_000;
@@ -229,7 +230,7 @@ impl World {
     /// Starts a node whose wall clock has gone back since its previous run.
     pub fn start_with_clock_set_back(&mut self, number: usize) {
         self.jump_wall_clock(number, -50_000);
-        self.start(number);
+        self.start_node(number);
     }
 
     /// Moves a node's wall clock by `millis` milliseconds. This takes effect at its next start.
@@ -239,14 +240,14 @@ impl World {
     }
 
     /// Announces every node to all others, as mDNS would.
-    pub fn announce_all(&mut self) {
+    pub fn announce_all_via_mdns(&mut self) {
         for number in 0..self.nodes.len() {
-            self.announce(number);
+            self.announce_via_mdns(number);
         }
     }
 
     /// Makes a node and all other nodes discover each other, as mDNS would.
-    pub fn announce(&mut self, number: usize) {
+    pub fn announce_via_mdns(&mut self, number: usize) {
         for other in (0..self.nodes.len()).filter(|other| *other != number) {
             self.handle_input(
                 other,
@@ -260,7 +261,7 @@ impl World {
     }
 
     /// Stops a node without notifying its peers, like `kill -9`.
-    pub fn crash(&mut self, number: usize) {
+    pub fn crash_node(&mut self, number: usize) {
         self.nodes[number].cluster = None;
         self.nodes[number].connections.clear();
         self.data.drop_downloads_of(number);
@@ -268,18 +269,19 @@ impl World {
     }
 
     /// Shuts a node down cleanly, notifying its peers.
-    pub fn leave(&mut self, number: usize) {
+    pub fn shut_down_node(&mut self, number: usize) {
         self.handle_input(number, Input::Leave);
         let open: Vec<u64> = self.nodes[number].connections.values().flatten().copied().collect();
         for connection in open {
-            // The daemon gives its `Bye` messages time to arrive before it closes the connections.
-            self.close(number, connection, 50 * MILLI);
+            // Close the connection after a short delay, as the daemon does, so that the messages that announce the
+            // shutdown (`Bye`) arrive first.
+            self.close_connection(number, connection, 50 * MILLISECOND);
         }
-        self.crash(number);
+        self.crash_node(number);
     }
 
     /// Suspends a node for `micros` microseconds. The node handles its queued events when it resumes.
-    pub fn freeze(&mut self, number: usize, micros: Micros) {
+    pub fn freeze_node(&mut self, number: usize, micros: Micros) {
         let node = &mut self.nodes[number];
         node.frozen_until = node.frozen_until.max(self.now + micros);
     }
@@ -350,7 +352,7 @@ impl World {
                 return None;
             }
             let waited = self.now - begin;
-            self.run(Duration::from_micros((waited / 50).max(10 * MILLI)));
+            self.run(Duration::from_micros((waited / 50).max(10 * MILLISECOND)));
         }
         Some(Duration::from_micros(self.now - begin))
     }
@@ -363,8 +365,9 @@ impl World {
         cluster.handle(now, input);
         let outputs: Vec<Output> = std::iter::from_fn(|| cluster.poll_output()).collect();
         let deadline = cluster.poll_deadline().map(|at| (at.as_micros() - node.clock).max(self.now));
-        if outputs.len() > OUTPUTS_PER_INPUT_MAX {
-            self.violations.push(format!("{} outputs at once", outputs.len()));
+        if outputs.len() > STATE_MACHINE_OUTPUTS_MAX {
+            self.violations
+                .push(format!("the state machine produced {} outputs for one input, which is too many", outputs.len()));
         }
         if let Some(at) = deadline.filter(|at| node.wake.is_none_or(|wake| *at < wake)) {
             node.wake = Some(at);
@@ -375,15 +378,15 @@ impl World {
         }
     }
 
-    /// Sends arbitrary bytes on the control stream between two nodes, as if the state machine of `from` had produced
-    /// them.
-    pub fn inject_control_bytes(&mut self, from: usize, to: usize, bytes: Vec<u8>) {
+    /// Sends arbitrary bytes from node `from` to node `to` on the stream that carries their protocol messages, to
+    /// simulate a faulty peer.
+    pub fn inject_protocol_bytes(&mut self, from: usize, to: usize, bytes: Vec<u8>) {
         let to = self.nodes[to].id;
-        self.send(from, to, bytes, Lane::Stream);
+        self.send(from, to, bytes, MessageTransport::Stream);
     }
 
     /// Schedules upstream's response to a node's revalidation request.
-    fn schedule_revalidation(&mut self, number: usize, key: Key) {
+    fn schedule_revalidation_response(&mut self, number: usize, key: Key) {
         self.data.questions += 1;
         let life = self.nodes[number].lives;
         self.schedule(self.now + self.network.upstream_latency, Event::UpstreamResponse { at: number, key, life });
@@ -393,23 +396,25 @@ impl World {
         match output {
             Output::Send { to, frame, lane } => self.send(number, to, frame, lane),
             Output::Dial(address) => self.dial(number, address),
-            Output::Disconnect { connection, .. } => self.close(number, connection.0, 0),
+            Output::Disconnect { connection, .. } => self.close_connection(number, connection.0, 0),
             Output::Misbehaved { peer, why } => self.nodes[number].reported_faults.push((peer, why)),
             Output::DuplicateIdentity => self.nodes[number].duplicates += 1,
-            Output::Revalidate(key) => self.schedule_revalidation(number, key),
-            Output::Probe(peer) => self.probe(number, self.index_of_node(peer)),
+            Output::Revalidate(key) => self.schedule_revalidation_response(number, key),
+            Output::Probe(peer) => self.simulate_speed_test(number, self.index_of_node(peer)),
             Output::MemberDown(peer) => {
                 self.false_deaths += u64::from(self.can_reach(number, self.index_of_node(peer)))
             }
-            other => self.handle_output(number, other),
+            other => self.handle_data_plane_output(number, other),
         }
     }
 
     fn dial(&mut self, from: usize, address: SocketAddr) {
         let to = node_index_at_address(address);
         let latency = self.random_latency();
-        match to.filter(|to| self.can_reach(from, *to) && !self.rng.occurs_with_ppm(self.network.loss)) {
-            Some(to) => self.schedule(self.now + latency + self.link_delay(from, to), Event::Dialled { from, to }),
+        match to.filter(|to| self.can_reach(from, *to) && !self.rng.random_bool_per_million(self.network.loss)) {
+            Some(to) => {
+                self.schedule(self.now + latency + self.inter_zone_delay(from, to), Event::Dialled { from, to })
+            }
             None => self.schedule_dial_failure(from, address),
         }
     }
@@ -419,7 +424,7 @@ impl World {
         self.schedule(self.now + DIAL_TIMEOUT, Event::DialFailed { at, address, life });
     }
 
-    fn send(&mut self, from: usize, to: NodeId, bytes: Vec<u8>, lane: Lane) {
+    fn send(&mut self, from: usize, to: NodeId, bytes: Vec<u8>, lane: MessageTransport) {
         let node = &mut self.nodes[from];
         let Some(number) = node.connections.get(&to).and_then(|all| all.last()).copied() else { return };
         let size = bytes.len() as u64 + PACKET_HEADER_BYTES;
@@ -429,11 +434,11 @@ impl World {
         let ready = node.line_free;
         let Some(ends) = self.connections.get(&number).map(|connection| connection.ends) else { return };
         let end = usize::from(ends[0] == from);
-        let (at, link_delay) = (ends[end], self.link_delay(from, ends[end]));
-        let lost = self.rng.occurs_with_ppm(self.network.loss + self.link_loss(from, at));
+        let (at, link_delay) = (ends[end], self.inter_zone_delay(from, ends[end]));
+        let lost = self.rng.random_bool_per_million(self.network.loss + self.inter_zone_loss(from, at));
         let latency = self.random_latency() + link_delay;
         let Some(connection) = self.connections.get_mut(&number) else { return };
-        if lane == Lane::Datagram {
+        if lane == MessageTransport::Datagram {
             if connection.cut.is_none() && !lost {
                 self.schedule(ready + latency, Event::Deliver { at, connection: number, bytes });
             }
@@ -441,7 +446,7 @@ impl World {
             connection.held.push((end, bytes));
         } else {
             // A lost stream packet is retransmitted after a delay.
-            let arrival = ready + latency + if lost { 50 * MILLI + 2 * link_delay } else { 0 };
+            let arrival = ready + latency + if lost { 50 * MILLISECOND + 2 * link_delay } else { 0 };
             connection.last[end] = connection.last[end].max(arrival);
             let arrival = connection.last[end];
             self.schedule(arrival, Event::Deliver { at, connection: number, bytes });
@@ -449,7 +454,7 @@ impl World {
     }
 
     /// Closes one end of a connection. The other end is notified after `delay`, unless the connection is cut.
-    fn close(&mut self, number: usize, id: u64, delay: Micros) {
+    fn close_connection(&mut self, number: usize, id: u64, delay: Micros) {
         let latency = self.random_latency() + delay;
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let end = usize::from(connection.ends[1] == number && connection.open[1]);
@@ -471,7 +476,7 @@ impl World {
         }
     }
 
-    /// Cuts or restores connections after a node has crashed or changed its partition.
+    /// Updates which connections can carry packets, after a node has crashed or moved to another network partition.
     fn cut_or_restore_connections(&mut self) {
         let ids: Vec<u64> = self.connections.keys().copied().collect();
         for id in ids {
@@ -483,7 +488,7 @@ impl World {
                 connection.cut = None;
                 for (end, bytes) in std::mem::take(&mut connection.held) {
                     let at = self.connections[&id].ends[end];
-                    self.schedule(self.now + 50 * MILLI, Event::Deliver { at, connection: id, bytes });
+                    self.schedule(self.now + 50 * MILLISECOND, Event::Deliver { at, connection: id, bytes });
                 }
             } else if !whole && connection.cut.is_none() {
                 connection.cut = Some(self.now);
@@ -520,14 +525,16 @@ impl World {
                     self.handle_input(at, Input::Tick);
                 }
             }
-            Event::Dialled { from, to } => self.accept(from, to),
-            Event::Connected { at, peer, connection, dialled } => self.connect(at, peer, connection, dialled),
+            Event::Dialled { from, to } => self.handle_dial_arrival(from, to),
+            Event::Connected { at, peer, connection, dialled } => {
+                self.handle_connection_established(at, peer, connection, dialled)
+            }
             Event::DialFailed { at, address, life } => {
                 if self.nodes[at].lives == life {
                     self.handle_input(at, Input::DialFailed(address));
                 }
             }
-            Event::Deliver { at, connection, bytes } => self.deliver(at, connection, bytes),
+            Event::Deliver { at, connection, bytes } => self.deliver_message(at, connection, bytes),
             Event::Closed { at, connection } => self.handle_connection_closed(at, connection),
             Event::TimedOut { connection, cut } => {
                 if let Some(known) = self.connections.get(&connection).filter(|known| known.cut == Some(cut)) {
@@ -550,15 +557,15 @@ impl World {
         }
     }
 
-    fn accept(&mut self, from: usize, to: usize) {
+    fn handle_dial_arrival(&mut self, from: usize, to: usize) {
         if !self.can_reach(from, to) {
             return self.schedule_dial_failure(from, node_address(to));
         }
         let id = self.next_connection;
         self.next_connection += 1;
         let (there, back) = (
-            self.now + self.random_latency() + self.link_delay(from, to),
-            self.random_latency() + self.link_delay(from, to),
+            self.now + self.random_latency() + self.inter_zone_delay(from, to),
+            self.random_latency() + self.inter_zone_delay(from, to),
         );
         let last = [there, there + back];
         let connection = Connection { ends: [from, to], open: [true; 2], last, cut: None, held: Vec::new() };
@@ -567,7 +574,7 @@ impl World {
         self.schedule(there + back, Event::Connected { at: to, peer: from, connection: id, dialled: false });
     }
 
-    fn connect(&mut self, at: usize, peer: usize, connection: u64, dialled: bool) {
+    fn handle_connection_established(&mut self, at: usize, peer: usize, connection: u64, dialled: bool) {
         if self.nodes[at].cluster.is_none() || !self.connections.contains_key(&connection) {
             return;
         }
@@ -580,14 +587,14 @@ impl World {
             Input::Connected { peer: peer_id, connection: id, address: Some(node_address(peer)), dialled },
         );
         if !self.links.is_empty() {
-            self.handle_input(at, Input::Paths(vec![(peer_id, self.path_between(at, peer))]));
+            self.handle_input(at, Input::Paths(vec![(peer_id, self.path_stats_between(at, peer))]));
         }
         if !self.can_reach(at, peer) {
             self.cut_or_restore_connections();
         }
     }
 
-    fn deliver(&mut self, at: usize, connection: u64, bytes: Vec<u8>) {
+    fn deliver_message(&mut self, at: usize, connection: u64, bytes: Vec<u8>) {
         if !self.node_has_connection(at, connection) {
             return;
         }
@@ -621,7 +628,7 @@ impl World {
 
     fn random_latency(&mut self) -> Micros {
         let (least, most) = self.network.latency;
-        least + self.rng.below(most - least + 1)
+        least + self.rng.next_below(most - least + 1)
     }
 
     fn schedule(&mut self, at: Micros, event: Event) {

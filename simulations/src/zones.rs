@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
-use imirror_protocol::{Input, PROBE_BYTES, PROBE_TIMEOUT, Path};
+use imirror_protocol::{Input, PeerPathStats, SPEED_TEST_BYTES, SPEED_TEST_TIMEOUT};
 
-use crate::world::{MILLI, Micros, SECOND, World};
+use crate::world::{MILLISECOND, Micros, SECOND, World};
 
 /// The zone that has the site's uplink.
 pub const MAIN_ZONE: usize = 0;
@@ -29,14 +29,15 @@ pub struct ZoneLink {
 
 impl ZoneLink {
     /// A link of 16 Mbit/s with a round trip of 4 ms.
-    pub const THIN: Self = Self { rate: 2_000_000, latency: 2 * MILLI, queue: 0, loss: 0, uplink: None };
+    pub const SLOW_LINK: Self = Self { rate: 2_000_000, latency: 2 * MILLISECOND, queue: 0, loss: 0, uplink: None };
     /// A VPN of 8 Mbit/s with a round trip of 30 ms, to a zone that has an uplink of 100 Mbit/s.
-    pub const VPN: Self = Self { rate: 1_000_000, latency: 15 * MILLI, uplink: Some(12_500_000), ..Self::THIN };
+    pub const VPN: Self =
+        Self { rate: 1_000_000, latency: 15 * MILLISECOND, uplink: Some(12_500_000), ..Self::SLOW_LINK };
 }
 
 /// A part of the network whose bandwidth downloads share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Bottleneck {
+pub(crate) enum SharedLink {
     Uplink(usize),
     LinkInto(usize),
     LinkOutOf(usize),
@@ -61,56 +62,58 @@ impl World {
     pub fn report_round_trip_times(&mut self) {
         let running = self.running_nodes();
         for node in &running {
-            let paths = running.iter().map(|peer| (self.nodes[*peer].id, self.path_between(*node, *peer))).collect();
+            let paths =
+                running.iter().map(|peer| (self.nodes[*peer].id, self.path_stats_between(*node, *peer))).collect();
             self.handle_input(*node, Input::Paths(paths));
         }
     }
 
-    pub(crate) fn path_between(&self, from: usize, to: usize) -> Path {
+    pub(crate) fn path_stats_between(&self, from: usize, to: usize) -> PeerPathStats {
         let least: Micros =
             self.network.latency.0 + self.links_between(from, to).map(|link| link.latency).sum::<Micros>();
-        Path {
-            round_trip: Duration::from_micros(2 * (self.network.latency.1 + self.link_delay(from, to))),
+        PeerPathStats {
+            round_trip: Duration::from_micros(2 * (self.network.latency.1 + self.inter_zone_delay(from, to))),
             least_round_trip: Duration::from_micros(2 * least),
             is_on_link: self.nodes[from].zone == self.nodes[to].zone,
         }
     }
 
     /// Returns the one-way delay that the inter-zone links add to a packet between two nodes.
-    pub(crate) fn link_delay(&self, from: usize, to: usize) -> Micros {
+    pub(crate) fn inter_zone_delay(&self, from: usize, to: usize) -> Micros {
         self.links_between(from, to).map(|link| link.latency + link.queue).sum()
     }
 
-    pub(crate) fn link_loss(&self, from: usize, to: usize) -> u32 {
+    pub(crate) fn inter_zone_loss(&self, from: usize, to: usize) -> u32 {
         self.links_between(from, to).map(|link| link.loss).sum()
     }
 
-    /// Computes how long a speed probe from `node` to `peer` takes, and reports the result to `node`.
-    pub(crate) fn probe(&mut self, node: usize, peer: usize) {
+    /// Simulates a test of the link speed between `node` and `peer`, and reports the duration of the test to `node`.
+    pub(crate) fn simulate_speed_test(&mut self, node: usize, peer: usize) {
         let rate = self.links_between(node, peer).map(|link| link.rate).fold(self.network.line, u64::min);
-        let took = Duration::from_micros(PROBE_BYTES as u64 * SECOND / rate) + self.path_between(node, peer).round_trip;
-        self.handle_input(node, Input::Probed { peer: self.nodes[peer].id, took: took.min(PROBE_TIMEOUT) });
+        let took = Duration::from_micros(SPEED_TEST_BYTES as u64 * SECOND / rate)
+            + self.path_stats_between(node, peer).round_trip;
+        self.handle_input(node, Input::Probed { peer: self.nodes[peer].id, took: took.min(SPEED_TEST_TIMEOUT) });
     }
 
     /// Returns the links with shared bandwidth that a download to `node` crosses. The download comes from the peer
     /// `source`, or from upstream if `source` is `None`.
-    pub(crate) fn bottlenecks(&self, source: Option<usize>, node: usize) -> Vec<Bottleneck> {
+    pub(crate) fn shared_links_crossed(&self, source: Option<usize>, node: usize) -> Vec<SharedLink> {
         let to = self.nodes[node].zone;
         let has_uplink = self.links.get(&to).is_none_or(|link| link.uplink.is_some());
         let from = source.map_or(if has_uplink { to } else { MAIN_ZONE }, |source| self.nodes[source].zone);
-        let uplink = source.is_none().then_some(Bottleneck::Uplink(from));
-        let out_of = (from != to && from != MAIN_ZONE).then_some(Bottleneck::LinkOutOf(from));
-        let into = (from != to && to != MAIN_ZONE).then_some(Bottleneck::LinkInto(to));
+        let uplink = source.is_none().then_some(SharedLink::Uplink(from));
+        let out_of = (from != to && from != MAIN_ZONE).then_some(SharedLink::LinkOutOf(from));
+        let into = (from != to && to != MAIN_ZONE).then_some(SharedLink::LinkInto(to));
         [uplink, out_of, into].into_iter().flatten().collect()
     }
 
     /// Returns the bandwidth of `bottleneck`, in bytes per second.
-    pub(crate) fn bandwidth_of(&self, bottleneck: Bottleneck) -> u64 {
+    pub(crate) fn bandwidth_of(&self, bottleneck: SharedLink) -> u64 {
         match bottleneck {
-            Bottleneck::Uplink(zone) => {
+            SharedLink::Uplink(zone) => {
                 self.links.get(&zone).and_then(|link| link.uplink).unwrap_or(self.network.uplink)
             }
-            Bottleneck::LinkInto(zone) | Bottleneck::LinkOutOf(zone) => self.links[&zone].rate,
+            SharedLink::LinkInto(zone) | SharedLink::LinkOutOf(zone) => self.links[&zone].rate,
         }
     }
 

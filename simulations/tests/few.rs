@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use imirror_protocol::{Input, Key, NodeId, PeerFault, REQUEST_WEIGHT};
-use imirror_simulations::checks::{all_nodes_know_holders, inventories_agree, members_agree, safety_violations};
+use imirror_protocol::{COUNTER_UNITS_PER_REQUEST, Input, Key, NodeId, PeerFault};
+use imirror_simulations::checks::{
+    all_nodes_know_object_locations, inventory_copies_are_current, member_lists_are_correct, safety_violations,
+};
 use imirror_simulations::{NetworkModel, World};
 
 const OBJECT_KEY: Key = Key([7; 16]);
@@ -15,9 +17,9 @@ fn seconds(count: u64) -> Duration {
 
 fn start_site(count: usize, seed: u64) -> World {
     let mut world = World::new(NetworkModel::default(), count, seed);
-    (0..count).for_each(|node| world.start(node));
-    world.announce_all();
-    assert!(world.run_until(seconds(5), members_agree).is_some(), "the nodes did not agree on the members");
+    (0..count).for_each(|node| world.start_node(node));
+    world.announce_all_via_mdns();
+    assert!(world.run_until(seconds(5), member_lists_are_correct).is_some(), "the nodes did not agree on the members");
     world
 }
 
@@ -25,21 +27,21 @@ fn key(number: u64) -> Key {
     Key(NodeId::of_public_key(&number.to_le_bytes()).0)
 }
 
-/// Returns a key whose coordinator is the node `coordinator`.
+/// Returns a key for which the node `coordinator` grants the download leases.
 fn key_coordinated_by(world: &World, coordinator: usize) -> Option<Key> {
     let cluster = world.nodes[coordinator].cluster.as_ref()?;
-    (0..1000).map(key).find(|key| cluster.coordinator_for(*key) == cluster.own_node_id())
+    (0..1000).map(key).find(|key| cluster.lease_coordinator_for(*key) == cluster.own_node_id())
 }
 
 #[track_caller]
-fn assert_safe(world: &World) {
+fn assert_no_safety_violations(world: &World) {
     assert_eq!(safety_violations(world), Vec::<String>::new());
 }
 
 #[test]
 fn joining_nodes_learn_each_others_inventory() {
     let mut world = World::new(NetworkModel::default(), 2, 1);
-    world.start(0);
+    world.start_node(0);
     (0..3000u64).for_each(|number| {
         let mut key = [0; 16];
         key[..8].copy_from_slice(&number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes());
@@ -47,29 +49,31 @@ fn joining_nodes_learn_each_others_inventory() {
     });
     world.put_in_cache(0, OBJECT_KEY);
     world.run(seconds(2));
-    world.start(1);
-    world.announce(1);
-    world.run_until(seconds(2), members_agree).expect("the nodes agree on the members");
+    world.start_node(1);
+    world.announce_via_mdns(1);
+    world.run_until(seconds(2), member_lists_are_correct).expect("the nodes agree on the members");
     world
-        .run_until(seconds(2), |world| inventories_agree(world) && all_nodes_know_holders(world, OBJECT_KEY))
+        .run_until(seconds(2), |world| {
+            inventory_copies_are_current(world) && all_nodes_know_object_locations(world, OBJECT_KEY)
+        })
         .expect("the inventories converge");
     world.evict(0, OBJECT_KEY);
     world
-        .run_until(seconds(2), |world| all_nodes_know_holders(world, OBJECT_KEY))
-        .expect("the eviction is known everywhere");
-    assert_safe(&world);
+        .run_until(seconds(2), |world| all_nodes_know_object_locations(world, OBJECT_KEY))
+        .expect("all nodes learn of the eviction");
+    assert_no_safety_violations(&world);
 }
 
 #[test]
 fn concurrent_requests_cause_one_upstream_download() {
     let mut world = start_site(3, 2);
-    world.publish(OBJECT_KEY, 20 * MB);
-    (0..3).for_each(|node| world.request(node, OBJECT_KEY));
+    world.add_upstream_object(OBJECT_KEY, 20 * MB);
+    (0..3).for_each(|node| world.start_client_request(node, OBJECT_KEY));
     world.run_until(seconds(30), |world| world.data.is_idle()).expect("all requests are served");
     assert_eq!(world.data.upstream_fetches[&OBJECT_KEY], 1);
     assert_eq!(world.data.upstream_bytes[&OBJECT_KEY], 20 * MB);
     assert_eq!(world.data.alone, 0);
-    assert_safe(&world);
+    assert_no_safety_violations(&world);
 }
 
 #[test]
@@ -77,19 +81,19 @@ fn peer_resumes_from_upstream_when_the_downloading_node_crashes() {
     for coordinator in 0..3 {
         let mut world = start_site(3, 3);
         let key = key_coordinated_by(&world, coordinator).unwrap();
-        world.publish(key, 50 * MB);
-        world.request(1, key);
+        world.add_upstream_object(key, 50 * MB);
+        world.start_client_request(1, key);
         world.run(seconds(1));
-        world.request(2, key);
-        world.request(0, key);
+        world.start_client_request(2, key);
+        world.start_client_request(0, key);
         world.run(seconds(1));
-        world.crash(1);
+        world.crash_node(1);
         world.run_until(seconds(30), |world| world.data.is_idle()).expect("all requests are served");
         assert_eq!(world.data.upstream_fetches[&key], 2, "the coordinator is {coordinator}");
         // The node that takes over the download requests only the bytes that it had not yet received from the crashed
         // node.
         assert!(world.data.upstream_bytes[&key] < 55 * MB, "{} bytes", world.data.upstream_bytes[&key]);
-        assert_safe(&world);
+        assert_no_safety_violations(&world);
     }
 }
 
@@ -97,14 +101,14 @@ fn peer_resumes_from_upstream_when_the_downloading_node_crashes() {
 fn download_proceeds_when_the_coordinator_has_crashed() {
     let mut world = start_site(3, 4);
     let key = key_coordinated_by(&world, 0).unwrap();
-    world.publish(key, MB);
-    world.crash(0);
+    world.add_upstream_object(key, MB);
+    world.crash_node(0);
     // Send the requests before any node has detected the crash.
-    world.request(1, key);
-    world.request(2, key);
+    world.start_client_request(1, key);
+    world.start_client_request(2, key);
     world.run_until(seconds(5), |world| world.data.is_idle()).expect("all requests are served");
     assert_eq!(world.data.upstream_fetches[&key], 1);
-    assert_safe(&world);
+    assert_no_safety_violations(&world);
 }
 
 #[test]
@@ -119,24 +123,30 @@ fn concurrent_freshness_queries_cause_one_revalidation() {
     world.revalidate(1, OBJECT_KEY, seconds(10));
     world.run(seconds(1));
     assert_eq!(world.data.questions, 2);
-    assert_safe(&world);
+    assert_no_safety_violations(&world);
 }
 
 #[test]
 fn popular_object_is_replicated_and_a_lost_copy_replaced() {
     let mut world = start_site(4, 6);
-    world.publish(OBJECT_KEY, MB);
+    world.add_upstream_object(OBJECT_KEY, MB);
     world.put_in_cache(0, OBJECT_KEY);
     world.run(seconds(2));
     for _ in 0..20 {
-        world.request(0, OBJECT_KEY);
+        world.start_client_request(0, OBJECT_KEY);
         world.run(seconds(3));
     }
-    assert_eq!(world.data.holders(OBJECT_KEY).len(), 2, "a second copy within the minute");
+    assert_eq!(
+        world.data.nodes_with_object(OBJECT_KEY).len(),
+        2,
+        "a popular object gets a second copy within a minute"
+    );
     assert_eq!(world.data.upstream_fetches.get(&OBJECT_KEY), None);
-    world.crash(0);
-    world.run_until(seconds(30), |world| world.data.holders(OBJECT_KEY).len() >= 3).expect("the lost copy is replaced");
-    assert_safe(&world);
+    world.crash_node(0);
+    world
+        .run_until(seconds(30), |world| world.data.nodes_with_object(OBJECT_KEY).len() >= 3)
+        .expect("the lost copy is replaced");
+    assert_no_safety_violations(&world);
 }
 
 #[test]
@@ -144,10 +154,10 @@ fn draining_node_hands_over_objects_that_no_other_node_has() {
     let mut world = start_site(3, 7);
     let keys: Vec<Key> = (0..20).map(key).collect();
     for key in &keys {
-        world.publish(*key, MB);
+        world.add_upstream_object(*key, MB);
         world.put_in_cache(0, *key);
     }
-    world.publish(OBJECT_KEY, MB);
+    world.add_upstream_object(OBJECT_KEY, MB);
     world.put_in_cache(0, OBJECT_KEY);
     world.put_in_cache(1, OBJECT_KEY);
     world.run(seconds(2));
@@ -160,52 +170,54 @@ fn draining_node_hands_over_objects_that_no_other_node_has() {
         "{:?}",
         world.data.handovers
     );
-    world.leave(0);
+    world.shut_down_node(0);
     world.run(seconds(1));
-    assert!(members_agree(&world), "a departure is noticed immediately");
+    assert!(member_lists_are_correct(&world), "a departure is noticed immediately");
     for key in keys {
-        world.request(1, key);
+        world.start_client_request(1, key);
     }
     world.run_until(seconds(10), |world| world.data.is_idle()).expect("all requests are served");
     assert!(world.data.upstream_fetches.is_empty());
-    assert_safe(&world);
+    assert_no_safety_violations(&world);
 }
 
 #[test]
 fn partitioned_site_keeps_serving_and_merges_again() {
     let mut world = start_site(3, 8);
-    world.publish(OBJECT_KEY, MB);
+    world.add_upstream_object(OBJECT_KEY, MB);
     world.set_partition(2, 1);
-    world.run_until(seconds(10), members_agree).expect("each half agrees on its members");
-    world.request(2, OBJECT_KEY);
-    world.request(0, OBJECT_KEY);
+    world.run_until(seconds(10), member_lists_are_correct).expect("each half agrees on its members");
+    world.start_client_request(2, OBJECT_KEY);
+    world.start_client_request(0, OBJECT_KEY);
     world.run_until(seconds(5), |world| world.data.is_idle()).expect("all requests are served");
     assert_eq!(world.data.upstream_fetches[&OBJECT_KEY], 2, "each half fetches the object once");
     world.run(seconds(60));
     world.set_partition(2, 0);
     world
-        .run_until(seconds(60), |world| members_agree(world) && all_nodes_know_holders(world, OBJECT_KEY))
+        .run_until(seconds(60), |world| {
+            member_lists_are_correct(world) && all_nodes_know_object_locations(world, OBJECT_KEY)
+        })
         .expect("the halves merge");
-    assert_safe(&world);
+    assert_no_safety_violations(&world);
 }
 
 #[test]
 fn node_with_incompatible_version_is_refused_until_upgraded() {
     let mut world = World::new(NetworkModel::default(), 3, 9);
-    world.configure(2, |config| config.versions = 5..=6);
-    (0..3).for_each(|node| world.start(node));
-    world.announce_all();
+    world.configure_node(2, |config| config.versions = 5..=6);
+    (0..3).for_each(|node| world.start_node(node));
+    world.announce_all_via_mdns();
     world.run(seconds(60));
     let members = |node: usize| world.nodes[node].cluster.as_ref().unwrap().status().members.len();
     assert_eq!([members(0), members(1), members(2)], [1, 1, 0]);
     assert!(world.nodes[0].sent < 60_000, "rejected nodes retry rarely: {} bytes", world.nodes[0].sent);
-    assert_safe(&world);
+    assert_no_safety_violations(&world);
     // After an upgrade to a compatible version, the node can join.
-    world.crash(2);
-    world.configure(2, |config| config.versions = 1..=6);
-    world.start(2);
-    world.announce(2);
-    world.run_until(seconds(60), members_agree).expect("the node joins");
+    world.crash_node(2);
+    world.configure_node(2, |config| config.versions = 1..=6);
+    world.start_node(2);
+    world.announce_via_mdns(2);
+    world.run_until(seconds(60), member_lists_are_correct).expect("the node joins");
 }
 
 #[test]
@@ -213,42 +225,42 @@ fn misbehaving_peer_is_banned_without_disrupting_the_site() {
     let mut world = start_site(3, 10);
     world.nodes[2].is_dishonest = true;
     for _ in 0..10 {
-        world.inject_control_bytes(2, 0, vec![3, 5, 255, 255, 255, 255, 255]);
+        world.inject_protocol_bytes(2, 0, vec![3, 5, 255, 255, 255, 255, 255]);
         world.run(Duration::from_millis(50));
     }
     let malformed = world.nodes[0].reported_faults.iter().filter(|(_, why)| *why == PeerFault::Malformed).count();
     assert_eq!(malformed, 4, "the peer is banned after four violations");
     assert!(world.nodes[0].cluster.as_ref().unwrap().reachable_members().eq([world.nodes[1].id]));
-    world.publish(OBJECT_KEY, MB);
-    world.request(0, OBJECT_KEY);
-    world.request(1, OBJECT_KEY);
+    world.add_upstream_object(OBJECT_KEY, MB);
+    world.start_client_request(0, OBJECT_KEY);
+    world.start_client_request(1, OBJECT_KEY);
     world.run_until(seconds(5), |world| world.data.is_idle()).expect("all requests are served");
     assert_eq!(world.data.upstream_fetches[&OBJECT_KEY], 1);
-    world.run_until(seconds(120), members_agree).expect("the ban expires");
-    assert_safe(&world);
+    world.run_until(seconds(120), member_lists_are_correct).expect("the ban expires");
+    assert_no_safety_violations(&world);
 }
 
 #[test]
 fn request_flood_is_rate_limited() {
     let mut world = start_site(2, 11);
     world.nodes[1].is_dishonest = true;
-    // Repeatedly send batches of 50 requests for the whole inventory.
+    // Flood the node with batches of 50 requests for its whole list of cached keys.
     let ask = [7, 4, 0, 128, 1, 0].repeat(50);
     for _ in 0..2000 {
-        world.inject_control_bytes(1, 0, ask.clone());
+        world.inject_protocol_bytes(1, 0, ask.clone());
         world.run(Duration::from_millis(1));
     }
     assert!(world.nodes[0].reported_faults.iter().any(|(_, why)| *why == PeerFault::Flood));
     assert!(world.nodes[0].sent < 1_000_000, "{} bytes", world.nodes[0].sent);
-    assert_safe(&world);
+    assert_no_safety_violations(&world);
 }
 
 #[test]
 fn duplicate_identity_is_detected_through_a_third_node() {
     let mut world = World::new(NetworkModel::default(), 3, 12);
-    world.clone_identity(1, 2);
-    (0..3).for_each(|node| world.start(node));
-    world.announce(0);
+    world.copy_node_identity(1, 2);
+    (0..3).for_each(|node| world.start_node(node));
+    world.announce_via_mdns(0);
     world.run(seconds(30));
     assert!(world.nodes[1].duplicates + world.nodes[2].duplicates > 0);
     assert_eq!(world.nodes[0].duplicates, 0);
@@ -258,13 +270,13 @@ fn duplicate_identity_is_detected_through_a_third_node() {
 fn duplicate_identity_is_detected_without_a_third_node() {
     for (seed, by_seed) in [(21, true), (22, false)] {
         let mut world = World::new(NetworkModel::default(), 2, seed);
-        world.clone_identity(0, 1);
+        world.copy_node_identity(0, 1);
         if by_seed {
-            world.configure(1, |config| config.seeds = vec![imirror_simulations::world::node_address(0)]);
+            world.configure_node(1, |config| config.seeds = vec![imirror_simulations::world::node_address(0)]);
         }
-        (0..2).for_each(|node| world.start(node));
+        (0..2).for_each(|node| world.start_node(node));
         if !by_seed {
-            world.announce(0);
+            world.announce_via_mdns(0);
         }
         world.run(seconds(30));
         assert_eq!(
@@ -274,7 +286,7 @@ fn duplicate_identity_is_detected_without_a_third_node() {
         );
         assert!(world.nodes[0].sent < 20_000, "{} bytes", world.nodes[0].sent);
         world.run(seconds(90));
-        assert!(world.nodes[0].duplicates > 1, "a lasting duplicate is reported again");
+        assert!(world.nodes[0].duplicates > 1, "a duplicate identity that persists is reported again");
     }
 }
 
@@ -282,12 +294,12 @@ fn duplicate_identity_is_detected_without_a_third_node() {
 fn node_that_connects_to_itself_reports_no_duplicate_identity() {
     let mut world = World::new(NetworkModel::default(), 1, 23);
     let own = imirror_simulations::world::node_address(0);
-    // The node does not know that the seed address is its own.
-    world.configure(0, |config| {
+    // Configure the node's own address as a peer address, without the node knowing that the address is its own.
+    world.configure_node(0, |config| {
         config.addresses = vec![];
         config.seeds = vec![own];
     });
-    world.start(0);
+    world.start_node(0);
     world.run(seconds(60));
     assert!(world.nodes[0].sent > 0, "the node has connected to itself");
     assert_eq!(world.nodes[0].duplicates, 0);
@@ -299,81 +311,87 @@ fn node_that_connects_to_itself_reports_no_duplicate_identity() {
 #[test]
 fn node_rejoins_after_its_wall_clock_went_back() {
     let mut world = start_site(3, 13);
-    world.publish(OBJECT_KEY, MB);
+    world.add_upstream_object(OBJECT_KEY, MB);
     world.put_in_cache(1, OBJECT_KEY);
     world.run(seconds(2));
-    world.crash(1);
+    world.crash_node(1);
     world.run(seconds(1));
     world.start_with_clock_set_back(1);
-    world.announce(1);
-    let agree =
-        |world: &World| members_agree(world) && inventories_agree(world) && all_nodes_know_holders(world, OBJECT_KEY);
+    world.announce_via_mdns(1);
+    let agree = |world: &World| {
+        member_lists_are_correct(world)
+            && inventory_copies_are_current(world)
+            && all_nodes_know_object_locations(world, OBJECT_KEY)
+    };
     world.run_until(seconds(10), agree).expect("the node joins");
-    assert_safe(&world);
+    assert_no_safety_violations(&world);
 }
 
 #[test]
 fn clock_errors_of_a_day_do_not_disrupt_the_site() {
     const DAY_MILLIS: i64 = 86_400_000;
     let mut world = start_site(3, 24);
-    world.publish(OBJECT_KEY, MB);
+    world.add_upstream_object(OBJECT_KEY, MB);
     world.put_in_cache(1, OBJECT_KEY);
-    let agree =
-        |world: &World| members_agree(world) && inventories_agree(world) && all_nodes_know_holders(world, OBJECT_KEY);
-    world.run_until(seconds(10), agree).expect("the holders are known");
+    let agree = |world: &World| {
+        member_lists_are_correct(world)
+            && inventory_copies_are_current(world)
+            && all_nodes_know_object_locations(world, OBJECT_KEY)
+    };
+    world.run_until(seconds(10), agree).expect("all nodes learn which peers have the object");
     // The clock goes back a day, is corrected, goes forward a day, and is corrected again.
     for jump in [-DAY_MILLIS, DAY_MILLIS, DAY_MILLIS, -DAY_MILLIS] {
-        world.crash(1);
+        world.crash_node(1);
         world.run(seconds(1));
         world.jump_wall_clock(1, jump);
-        world.start(1);
-        world.announce(1);
+        world.start_node(1);
+        world.announce_via_mdns(1);
         world.run_until(seconds(10), agree).expect("the node joins");
         assert!(world.nodes.iter().all(|node| node.duplicates == 0), "{jump}");
     }
     // A machine's monotonic clock jumps forward like this when the machine resumes from suspend.
     world.jump_monotonic_clock(2, DAY_MILLIS as u64 * 1000);
     world.run_until(seconds(10), agree).expect("the site recovers from the clock jump");
-    world.request(0, OBJECT_KEY);
-    world.request(2, OBJECT_KEY);
+    world.start_client_request(0, OBJECT_KEY);
+    world.start_client_request(2, OBJECT_KEY);
     world.run_until(seconds(10), |world| world.data.is_idle()).expect("all requests are served");
     assert!(world.data.upstream_fetches.is_empty());
-    assert_safe(&world);
+    assert_no_safety_violations(&world);
 }
 
 #[test]
 fn node_survives_a_short_freeze_and_rejoins_after_a_long_one() {
     let mut world = start_site(3, 14);
-    world.freeze(1, 900_000);
+    world.freeze_node(1, 900_000);
     world.run(seconds(4));
-    assert!(members_agree(&world));
-    world.freeze(1, 8_000_000);
+    assert!(member_lists_are_correct(&world));
+    world.freeze_node(1, 8_000_000);
     world.run(seconds(7));
-    assert!(!members_agree(&world), "the frozen node is considered dead");
+    assert!(!member_lists_are_correct(&world), "the frozen node is considered dead");
     world
-        .run_until(seconds(10), |world| members_agree(world) && inventories_agree(world))
+        .run_until(seconds(10), |world| member_lists_are_correct(world) && inventory_copies_are_current(world))
         .expect("the frozen node rejoins");
     world.jump_monotonic_clock(2, 3_600_000_000);
     world
-        .run_until(seconds(10), |world| members_agree(world) && inventories_agree(world))
+        .run_until(seconds(10), |world| member_lists_are_correct(world) && inventory_copies_are_current(world))
         .expect("the site recovers from the clock jump");
-    assert_safe(&world);
+    assert_no_safety_violations(&world);
 }
 
 #[test]
 fn resumed_node_catches_up_before_downloading_from_upstream() {
     for seed in 0..10 {
         let mut world = start_site(3, seed);
-        world.publish(OBJECT_KEY, MB);
-        world.freeze(0, 4_000_000);
+        world.add_upstream_object(OBJECT_KEY, MB);
+        world.freeze_node(0, 4_000_000);
         // Wait long enough for the peers to declare the frozen node dead.
         world.run(Duration::from_millis(3000));
-        world.request(1, OBJECT_KEY);
+        world.start_client_request(1, OBJECT_KEY);
         world.run(Duration::from_millis(900));
-        world.request(0, OBJECT_KEY);
+        world.start_client_request(0, OBJECT_KEY);
         world.run_until(seconds(2), |world| world.data.is_idle()).expect("all requests are served");
         assert_eq!(world.data.upstream_fetches[&OBJECT_KEY], 1, "seed {seed}");
-        assert_safe(&world);
+        assert_no_safety_violations(&world);
     }
 }
 
@@ -382,32 +400,32 @@ fn peers_learn_of_a_changed_node_address() {
     let mut world = start_site(3, 15);
     world.handle_input(1, Input::Addresses(vec!["10.9.9.9:3142".parse().unwrap()]));
     world.run(seconds(2));
-    assert!(members_agree(&world));
+    assert!(member_lists_are_correct(&world));
     let status = world.nodes[0].cluster.as_ref().unwrap().status();
     assert!(status.members.iter().any(|member| member.address == Some("10.9.9.9:3142".parse().unwrap())));
-    assert_safe(&world);
+    assert_no_safety_violations(&world);
 }
 
 #[test]
 fn nodes_join_through_a_seed_without_mdns() {
     let mut world = World::new(NetworkModel::default(), 3, 16);
     (1..3).for_each(|node| {
-        world.configure(node, |config| config.seeds = vec![imirror_simulations::world::node_address(0)]);
+        world.configure_node(node, |config| config.seeds = vec![imirror_simulations::world::node_address(0)]);
     });
     [2, 1, 0].into_iter().for_each(|node| {
-        world.start(node);
+        world.start_node(node);
         world.run(seconds(3));
     });
-    world.run_until(seconds(10), members_agree).expect("the node joins");
-    assert_safe(&world);
+    world.run_until(seconds(10), member_lists_are_correct).expect("the node joins");
+    assert_no_safety_violations(&world);
 }
 
 #[test]
 fn same_seed_reproduces_the_same_run() {
     let trace = |seed| {
         let mut world = start_site(3, seed);
-        world.publish(OBJECT_KEY, MB);
-        world.request(1, OBJECT_KEY);
+        world.add_upstream_object(OBJECT_KEY, MB);
+        world.start_client_request(1, OBJECT_KEY);
         world.run(seconds(5));
         (world.trace, world.delivered)
     };
@@ -418,17 +436,17 @@ fn same_seed_reproduces_the_same_run() {
 #[test]
 fn upstream_backoff_applies_to_all_nodes_until_it_expires() {
     let mut world = World::new(NetworkModel::default(), 4, 25);
-    (0..3).for_each(|node| world.start(node));
-    world.announce_all();
-    world.run_until(seconds(5), members_agree).expect("the nodes agree on the members");
+    (0..3).for_each(|node| world.start_node(node));
+    world.announce_all_via_mdns();
+    world.run_until(seconds(5), member_lists_are_correct).expect("the nodes agree on the members");
     world.handle_input(0, Input::BackOff { upstream: OBJECT_KEY, time: seconds(60) });
     let left = |world: &World, node: usize| world.nodes[node].cluster.as_ref().unwrap().remaining_backoff(OBJECT_KEY);
     world.run(seconds(1));
     (0..3).for_each(|node| assert!(left(&world, node) > seconds(50), "node {node}"));
     world.run(seconds(10));
-    world.start(3);
-    world.announce(3);
-    world.run_until(seconds(5), members_agree).expect("a fourth member");
+    world.start_node(3);
+    world.announce_via_mdns(3);
+    world.run_until(seconds(5), member_lists_are_correct).expect("the fourth node joins");
     world.run(seconds(1));
     assert!(
         (seconds(40)..seconds(50)).contains(&left(&world, 3)),
@@ -437,7 +455,7 @@ fn upstream_backoff_applies_to_all_nodes_until_it_expires() {
     );
     world.run(seconds(50));
     (0..4).for_each(|node| assert_eq!(left(&world, node), Duration::ZERO, "node {node}"));
-    assert_safe(&world);
+    assert_no_safety_violations(&world);
 }
 
 #[test]
@@ -445,10 +463,13 @@ fn package_requests_are_counted_for_the_whole_site() {
     let mut world = start_site(3, 18);
     for node in 0..3 {
         (0..4).for_each(|_| {
-            world.handle_input(node, Input::RequestedName { name: "vlc.x86_64".into(), amount: REQUEST_WEIGHT })
+            world.handle_input(
+                node,
+                Input::RequestedName { name: "vlc.x86_64".into(), amount: COUNTER_UNITS_PER_REQUEST },
+            )
         });
     }
-    world.handle_input(0, Input::RequestedName { name: "mc.x86_64".into(), amount: REQUEST_WEIGHT });
+    world.handle_input(0, Input::RequestedName { name: "mc.x86_64".into(), amount: COUNTER_UNITS_PER_REQUEST });
     world.run(seconds(61));
     for node in 0..3 {
         let names = world.nodes[node].cluster.as_ref().unwrap().popular_package_names(5);
@@ -461,39 +482,41 @@ fn package_requests_are_counted_for_the_whole_site() {
 fn purge_reaches_all_nodes_including_those_that_were_down() {
     for seed in 0..20 {
         let mut world = start_site(4, 100 + seed);
-        world.publish(OBJECT_KEY, MB);
+        world.add_upstream_object(OBJECT_KEY, MB);
         (0..4).for_each(|node| world.put_in_cache(node, OBJECT_KEY));
-        world.run_until(seconds(5), |world| all_nodes_know_holders(world, OBJECT_KEY)).expect("the holders are known");
+        world
+            .run_until(seconds(5), |world| all_nodes_know_object_locations(world, OBJECT_KEY))
+            .expect("all nodes learn which peers have the object");
         // Issue the purge while one node is down and another is frozen.
-        world.crash(3);
-        world.freeze(2, 3_000_000);
+        world.crash_node(3);
+        world.freeze_node(2, 3_000_000);
         world.purge(0, OBJECT_KEY);
         world
-            .run_until(seconds(10), |world| world.data.holders(OBJECT_KEY) == [3])
+            .run_until(seconds(10), |world| world.data.nodes_with_object(OBJECT_KEY) == [3])
             .expect("all running nodes purge the object");
         let [(objects, nodes, _)] = world.data.purged[..] else { panic!("{:?}", world.data.purged) };
         assert!((1..=2).contains(&objects) && u64::from(nodes) == objects, "seed {seed}: {:?}", world.data.purged);
         // The node that issued the purge is down by the time the last node returns.
         world.run(seconds(60));
-        world.crash(0);
+        world.crash_node(0);
         world.run(seconds(5));
-        world.start(3);
-        world.announce(3);
+        world.start_node(3);
+        world.announce_via_mdns(3);
         world
-            .run_until(seconds(5), |world| world.data.holders(OBJECT_KEY).is_empty())
+            .run_until(seconds(5), |world| world.data.nodes_with_object(OBJECT_KEY).is_empty())
             .expect("the restarted node learns of the purge");
         // The purge must not remove a copy of the object that is downloaded later.
         world.run(seconds(5));
-        world.request(1, OBJECT_KEY);
+        world.start_client_request(1, OBJECT_KEY);
         world.run_until(seconds(30), |world| world.data.is_idle()).expect("all requests are served");
-        world.start(0);
-        world.announce(0);
+        world.start_node(0);
+        world.announce_via_mdns(0);
         world.run(seconds(20));
         assert_eq!(
-            (world.data.upstream_fetches[&OBJECT_KEY], world.data.holders(OBJECT_KEY)),
+            (world.data.upstream_fetches[&OBJECT_KEY], world.data.nodes_with_object(OBJECT_KEY)),
             (1, vec![1]),
             "seed {seed}"
         );
-        assert_safe(&world);
+        assert_no_safety_violations(&world);
     }
 }

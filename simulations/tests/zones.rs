@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
-use imirror_protocol::message::{Member, MemberState, Message};
-use imirror_protocol::wire::{BoundedVec, ExtendedVec};
+use imirror_protocol::message::{MemberListEntry, MemberState, Message};
+use imirror_protocol::wire::{BoundedVec, VecWithAppendedFields};
 use imirror_protocol::{Cluster, Input, Key, NodeId};
-use imirror_simulations::checks::{members_agree, safety_violations};
+use imirror_simulations::checks::{member_lists_are_correct, safety_violations};
 use imirror_simulations::scenarios::zones;
-use imirror_simulations::world::MILLI;
+use imirror_simulations::world::MILLISECOND;
 use imirror_simulations::zones::ZoneLink;
 use imirror_simulations::{NetworkModel, World};
 
 const OBJECT_BYTES: u64 = 3 << 20;
 /// The remote zone, which contains nodes 2 and 3. Nodes 0 and 1 are in the main zone.
-const ANNEX_ZONE: usize = 1;
+const REMOTE_ZONE: usize = 1;
 
 fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
@@ -23,17 +23,17 @@ fn key(number: u64) -> Key {
     Key(NodeId::of_public_key(&number.to_le_bytes()).0)
 }
 
-fn cluster(world: &World, node: usize) -> &Cluster {
+fn state_machine_of(world: &World, node: usize) -> &Cluster {
     world.nodes[node].cluster.as_ref().unwrap_or_else(|| panic!("node {node} is down"))
 }
 
 fn start_site(mut world: World) -> World {
     for node in 0..world.nodes.len() {
-        world.configure(node, |config| config.name = format!("lab{node}"));
-        world.start(node);
+        world.configure_node(node, |config| config.name = format!("lab{node}"));
+        world.start_node(node);
     }
-    world.announce_all();
-    assert!(world.run_until(seconds(20), members_agree).is_some(), "the site did not form");
+    world.announce_all_via_mdns();
+    assert!(world.run_until(seconds(20), member_lists_are_correct).is_some(), "the nodes did not discover each other");
     world.run(seconds(3));
     world
 }
@@ -47,8 +47,8 @@ fn unstarted_two_zone_site(link: ZoneLink, seed: u64) -> World {
 /// Requests an object from all of `nodes` at once. Waits until the downloads have ended and all nodes have learned of
 /// the new copies.
 fn request_and_wait(world: &mut World, object: u64, nodes: &[usize]) {
-    world.publish(key(object), OBJECT_BYTES);
-    nodes.iter().for_each(|node| world.request(*node, key(object)));
+    world.add_upstream_object(key(object), OBJECT_BYTES);
+    nodes.iter().for_each(|node| world.start_client_request(*node, key(object)));
     assert!(world.run_until(seconds(60), |world| world.data.is_idle()).is_some(), "the download did not end");
     world.run(seconds(2));
     assert_eq!(safety_violations(world), Vec::<String>::new());
@@ -63,54 +63,58 @@ fn site_with_measured_links(link: ZoneLink, seed: u64) -> World {
     world
 }
 
-/// Returns how many copies of an object have come from upstream, and how many have crossed the link to the annex.
-fn upstream_and_link_copies(world: &World, object: u64) -> (f64, f64) {
+/// Returns how many times an object was downloaded from upstream, and how many times it has crossed the link between
+/// the two zones.
+fn upstream_and_link_transfer_counts(world: &World, object: u64) -> (f64, f64) {
     let copies = |bytes: Option<&u64>| bytes.copied().unwrap_or(0) as f64 / OBJECT_BYTES as f64;
-    (copies(world.data.upstream_bytes.get(&key(object))), copies(world.data.link_bytes.get(&(key(object), ANNEX_ZONE))))
+    (
+        copies(world.data.upstream_bytes.get(&key(object))),
+        copies(world.data.link_bytes.get(&(key(object), REMOTE_ZONE))),
+    )
 }
 
 fn zone_names_seen_by(world: &World, viewer: usize) -> Vec<String> {
-    world.nodes.iter().map(|node| cluster(world, viewer).node_details(node.id).zone).collect()
+    world.nodes.iter().map(|node| state_machine_of(world, viewer).node_network_info(node.id).zone).collect()
 }
 
 #[test]
-fn each_object_crosses_the_uplink_and_each_thin_link_once() {
+fn each_object_crosses_the_uplink_and_each_slow_link_once() {
     for (nodes, seed) in (0..12).map(|seed| (4 + seed as usize, seed)).chain([(60, 0)]) {
         assert_eq!(zones(nodes, seed).wrongs, Vec::<String>::new(), "{nodes} nodes, seed {seed}");
     }
 }
 
 #[test]
-fn link_with_a_short_round_trip_separates_zones_only_if_it_is_thin() {
+fn link_with_a_short_round_trip_separates_zones_only_if_it_is_slow() {
     for (rate, expected) in [(12_500_000, ["lab0", "lab0", "lab2", "lab2"]), (125_000_000, ["lab0"; 4])] {
-        let world = start_site(unstarted_two_zone_site(ZoneLink { rate, latency: 100, ..ZoneLink::THIN }, 1));
+        let world = start_site(unstarted_two_zone_site(ZoneLink { rate, latency: 100, ..ZoneLink::SLOW_LINK }, 1));
         (0..4).for_each(|viewer| assert_eq!(zone_names_seen_by(&world, viewer), expected, "{rate} B/s"));
     }
 }
 
 #[test]
 fn configured_zone_names_override_the_measurements() {
-    let mut world = unstarted_two_zone_site(ZoneLink { latency: 250 * MILLI, ..ZoneLink::THIN }, 1);
+    let mut world = unstarted_two_zone_site(ZoneLink { latency: 250 * MILLISECOND, ..ZoneLink::SLOW_LINK }, 1);
     for (node, zone) in [(0, "east"), (1, "west"), (2, "east")] {
-        world.configure(node, |config| config.zone = Some(zone.into()));
+        world.configure_node(node, |config| config.zone = Some(zone.into()));
     }
     let mut world = start_site(world);
     assert_eq!(
         zone_names_seen_by(&world, 0),
         ["east", "west", "east", "east"],
-        "a node without a name adopts its neighbour's"
+        "a node without a configured zone name adopts its neighbour's zone name"
     );
-    assert_eq!([1, 2].map(|peer| cluster(&world, 0).is_in_other_zone(world.nodes[peer].id)), [true, false]);
+    assert_eq!([1, 2].map(|peer| state_machine_of(&world, 0).is_in_other_zone(world.nodes[peer].id)), [true, false]);
     request_and_wait(&mut world, 1, &[0, 1, 2]);
-    assert_eq!((upstream_and_link_copies(&world, 1).0, world.false_deaths), (1.0, 0));
+    assert_eq!((upstream_and_link_transfer_counts(&world, 1).0, world.false_deaths), (1.0, 0));
 }
 
 #[test]
 fn zones_share_a_download_before_any_bandwidth_is_measured() {
     for seed in 0..10 {
-        let mut world = start_site(unstarted_two_zone_site(ZoneLink::THIN, seed));
+        let mut world = start_site(unstarted_two_zone_site(ZoneLink::SLOW_LINK, seed));
         request_and_wait(&mut world, 1, &[0, 1, 2, 3]);
-        assert_eq!(upstream_and_link_copies(&world, 1).0, 1.0, "seed {seed}");
+        assert_eq!(upstream_and_link_transfer_counts(&world, 1).0, 1.0, "seed {seed}");
     }
 }
 
@@ -122,8 +126,8 @@ fn branch_with_a_fast_uplink_avoids_the_slow_vpn() {
         request_and_wait(&mut world, object, &[second]);
     }
     request_and_wait(&mut world, 5, &[0, 1, 2, 3]);
-    assert_eq!([3, 4, 5].map(|object| upstream_and_link_copies(&world, object)), [(2.0, 0.0); 3]);
-    let detour = cluster(&world, 2).fallback_downloader_for(key(6)).map(|peer| world.index_of_node(peer));
+    assert_eq!([3, 4, 5].map(|object| upstream_and_link_transfer_counts(&world, object)), [(2.0, 0.0); 3]);
+    let detour = state_machine_of(&world, 2).node_for_upstream_fallback(key(6)).map(|peer| world.index_of_node(peer));
     assert!(matches!(detour, Some(0 | 1)), "{detour:?}");
 }
 
@@ -134,52 +138,62 @@ fn branch_that_never_requests_a_file_first_still_measures_its_uplink() {
         request_and_wait(&mut world, object, &[0]);
         request_and_wait(&mut world, object, &[2]);
     }
-    assert_eq!([1, 2, 3].map(|object| upstream_and_link_copies(&world, object).1), [1.0, 0.0, 0.0]);
+    assert_eq!([1, 2, 3].map(|object| upstream_and_link_transfer_counts(&world, object).1), [1.0, 0.0, 0.0]);
 }
 
 #[test]
 fn remote_zone_finishes_download_when_its_parent_zone_crashes() {
-    let mut world = site_with_measured_links(ZoneLink::THIN, 1);
-    world.publish(key(3), OBJECT_BYTES);
-    [2, 3].into_iter().for_each(|node| world.request(node, key(3)));
+    let mut world = site_with_measured_links(ZoneLink::SLOW_LINK, 1);
+    world.add_upstream_object(key(3), OBJECT_BYTES);
+    [2, 3].into_iter().for_each(|node| world.start_client_request(node, key(3)));
     world.run(Duration::from_millis(500));
-    [0, 1].into_iter().for_each(|node| world.crash(node));
+    [0, 1].into_iter().for_each(|node| world.crash_node(node));
     assert!(world.run_until(seconds(30), |world| world.data.is_idle()).is_some());
-    assert_eq!((world.data.holders_among(key(3), &[2, 3]).len(), upstream_and_link_copies(&world, 3).1), (2, 1.0));
-    assert!(world.run_until(seconds(30), members_agree).is_some(), "real deaths in another zone are detected");
+    assert_eq!(
+        (world.data.nodes_with_object_among(key(3), &[2, 3]).len(), upstream_and_link_transfer_counts(&world, 3).1),
+        (2, 1.0)
+    );
+    assert!(
+        world.run_until(seconds(30), member_lists_are_correct).is_some(),
+        "real deaths in another zone are detected"
+    );
 }
 
 #[test]
-fn replication_and_prefetching_do_not_cross_the_thin_link() {
-    let mut world = site_with_measured_links(ZoneLink::THIN, 1);
+fn replication_and_prefetching_do_not_cross_the_slow_link() {
+    let mut world = site_with_measured_links(ZoneLink::SLOW_LINK, 1);
     request_and_wait(&mut world, 3, &[0]);
     world.handle_input(0, Input::RequestedOften { key: key(3), times: 5000 });
     world.run(seconds(20));
-    assert_eq!((world.data.holders(key(3)), upstream_and_link_copies(&world, 3).1), (vec![0, 1], 0.0));
+    assert_eq!(
+        (world.data.nodes_with_object(key(3)), upstream_and_link_transfer_counts(&world, 3).1),
+        (vec![0, 1], 0.0)
+    );
 
-    let prefetchers = (0..4).filter(|node| cluster(&world, *node).should_prefetch(key(4)));
+    let prefetchers = (0..4).filter(|node| state_machine_of(&world, *node).should_prefetch(key(4)));
     assert!(matches!(prefetchers.collect::<Vec<_>>()[..], [0 | 1]));
-    let must_wait = |world: &World| [0, 2].map(|node| cluster(world, node).is_link_to_upstream_busy());
+    let must_wait = |world: &World| [0, 2].map(|node| state_machine_of(world, node).is_link_to_upstream_busy());
     assert_eq!(must_wait(&world), [false, false]);
-    world.congest_zone_link(ANNEX_ZONE, 20 * MILLI, 0);
+    world.congest_zone_link(REMOTE_ZONE, 20 * MILLISECOND, 0);
     world.report_round_trip_times();
     assert_eq!(must_wait(&world), [false, true]);
 }
 
 #[test]
-fn only_copy_in_a_zone_is_not_spare_despite_copies_in_other_zones() {
-    let mut world = site_with_measured_links(ZoneLink::THIN, 1);
+fn only_copy_in_a_zone_is_not_redundant_despite_copies_in_other_zones() {
+    let mut world = site_with_measured_links(ZoneLink::SLOW_LINK, 1);
     [0, 2].into_iter().for_each(|node| world.put_in_cache(node, key(3)));
     world.run(seconds(2));
-    assert_eq!([0, 2].map(|node| cluster(&world, node).is_redundant_copy(key(3))), [false, false]);
+    assert_eq!([0, 2].map(|node| state_machine_of(&world, node).is_own_copy_redundant(key(3))), [false, false]);
 }
 
 #[test]
-fn congested_link_gets_no_running_node_declared_dead() {
+fn no_running_node_is_declared_dead_when_a_link_is_congested() {
     for seed in 0..10 {
-        let mut world = start_site(unstarted_two_zone_site(ZoneLink::THIN, seed));
-        // The nodes' estimates of the round-trip time are never updated, which is the worst case.
-        world.congest_zone_link(ANNEX_ZONE, 700 * MILLI, 50_000);
+        let mut world = start_site(unstarted_two_zone_site(ZoneLink::SLOW_LINK, seed));
+        // Congest the link between the zones without updating the nodes' estimates of the round-trip time. This is the
+        // worst case, because their timeouts do not grow.
+        world.congest_zone_link(REMOTE_ZONE, 700 * MILLISECOND, 50_000);
         world.run(seconds(60));
         assert_eq!(world.false_deaths, 0, "seed {seed}");
     }
@@ -188,28 +202,28 @@ fn congested_link_gets_no_running_node_declared_dead() {
 #[test]
 fn outage_of_a_link_does_not_make_neighbours_declare_each_other_dead() {
     for seed in 0..10 {
-        let mut world = start_site(unstarted_two_zone_site(ZoneLink::THIN, seed));
+        let mut world = start_site(unstarted_two_zone_site(ZoneLink::SLOW_LINK, seed));
         [2, 3].into_iter().for_each(|node| world.set_partition(node, 1));
         world.run(seconds(9));
         [2, 3].into_iter().for_each(|node| world.set_partition(node, 0));
         let has_lost_neighbour = |world: &World| {
-            (0..4).any(|node| !cluster(world, node).members().any(|peer| peer == world.nodes[node ^ 1].id))
+            (0..4).any(|node| !state_machine_of(world, node).members().any(|peer| peer == world.nodes[node ^ 1].id))
         };
         assert_eq!(world.run_until(seconds(15), has_lost_neighbour), None, "seed {seed}");
-        assert!(members_agree(&world), "seed {seed}");
+        assert!(member_lists_are_correct(&world), "seed {seed}");
     }
 }
 
 #[test]
 fn node_failure_reported_by_another_zone_is_verified_locally() {
     for is_true in [false, true] {
-        let mut world = start_site(unstarted_two_zone_site(ZoneLink::THIN, 1));
-        let (node, incarnation) = (world.nodes[1].id, cluster(&world, 1).status().incarnation);
+        let mut world = start_site(unstarted_two_zone_site(ZoneLink::SLOW_LINK, 1));
+        let (node, incarnation) = (world.nodes[1].id, state_machine_of(&world, 1).status().incarnation);
         if is_true {
-            world.crash(1);
+            world.crash_node(1);
         }
         let (addresses, name) = (BoundedVec::truncated([]), Default::default());
-        let dead = Member {
+        let dead = MemberListEntry {
             node,
             incarnation,
             refutations: 0,
@@ -219,9 +233,9 @@ fn node_failure_reported_by_another_zone_is_verified_locally() {
             name,
             client_port: 0,
         };
-        world.inject_control_bytes(2, 0, Message::Members(ExtendedVec::truncated([dead])).encode());
+        world.inject_protocol_bytes(2, 0, Message::Members(VecWithAppendedFields::truncated([dead])).encode());
         world.run(seconds(3));
-        assert_eq!((cluster(&world, 0).members().any(|peer| peer == node), world.false_deaths), (!is_true, 0));
+        assert_eq!((state_machine_of(&world, 0).members().any(|peer| peer == node), world.false_deaths), (!is_true, 0));
     }
 }
 
@@ -232,11 +246,11 @@ fn nodes_with_and_without_the_digest_share_one_download() {
     // another.
     for (knowing, pause) in (0..16).flat_map(|knowing| [0, 200, 20_000].map(|pause| (knowing, pause))) {
         let lan = start_site(World::new(NetworkModel::default(), 4, knowing));
-        for mut world in [lan, site_with_measured_links(ZoneLink::THIN, knowing)] {
-            world.publish_with_alias(digest, url, OBJECT_BYTES);
+        for mut world in [lan, site_with_measured_links(ZoneLink::SLOW_LINK, knowing)] {
+            world.add_upstream_object_with_url(digest, url, OBJECT_BYTES);
             let fetched_before = world.data.upstream_fetches.values().sum::<u64>();
             for node in 0..4 {
-                world.request(node, if knowing >> node & 1 == 1 { digest } else { url });
+                world.start_client_request(node, if knowing >> node & 1 == 1 { digest } else { url });
                 world.run(Duration::from_micros(pause));
             }
             assert!(world.run_until(seconds(3), |world| world.data.is_idle()).is_some(), "{knowing:04b}, {pause} µs");

@@ -15,7 +15,7 @@ pub(super) const INDEX_PATH: &str = "/v3.20/main/x86_64/APKINDEX.tar.gz";
 
 /// The state of apk's local copy of a file.
 #[derive(Clone, Copy)]
-enum CachedCopy<'a> {
+enum ApkLocalCopy<'a> {
     Nothing,
     /// `apk update` requests the current version regardless of its local copy.
     Refresh,
@@ -36,15 +36,15 @@ impl<'a> Apk<'a> {
         Self { node, origin, as_proxy, connection: None }
     }
 
-    fn get(&mut self, path: &str, have: CachedCopy<'_>) -> Response {
+    fn get(&mut self, path: &str, have: ApkLocalCopy<'_>) -> Response {
         let (target, host) = match self.as_proxy {
             true => (self.origin.url(path), self.origin.address().to_owned()),
             false => (format!("/{}{path}", self.origin.address()), self.node.address()),
         };
         let condition = match have {
-            CachedCopy::Nothing => String::new(),
-            CachedCopy::Refresh => "Cache-Control: no-cache\r\n".into(),
-            CachedCopy::Since(date) => format!("If-Modified-Since: {date}\r\n"),
+            ApkLocalCopy::Nothing => String::new(),
+            ApkLocalCopy::Refresh => "Cache-Control: no-cache\r\n".into(),
+            ApkLocalCopy::Since(date) => format!("If-Modified-Since: {date}\r\n"),
         };
         let mut connection = self.connection.take().unwrap_or_else(|| Connection::open(&self.node.address()));
         connection
@@ -62,10 +62,10 @@ impl<'a> Apk<'a> {
 
     /// Emulates `apk update && apk fetch hello`. Returns the version listed in the index and the downloaded package.
     fn update_and_fetch(&mut self) -> (String, Vec<u8>) {
-        let index = self.get(INDEX_PATH, CachedCopy::Refresh);
+        let index = self.get(INDEX_PATH, ApkLocalCopy::Refresh);
         assert_eq!(index.status, 200);
         let (version, size) = package_in_index(&index.body);
-        let package = self.get(&package_path(&version), CachedCopy::Nothing);
+        let package = self.get(&package_path(&version), ApkLocalCopy::Nothing);
         assert_eq!((package.status, package.body.len()), (200, size));
         (version, package.body)
     }
@@ -111,7 +111,7 @@ pub(super) fn package_in_index(index: &[u8]) -> (String, usize) {
 }
 
 #[test]
-fn four_clients_cause_one_package_download() {
+fn four_apk_clients_cause_one_upstream_package_download() {
     let origin = Origin::start();
     let package = publish_apk_repository(&origin, "1.0-r0", 1, "Mon, 02 Jan 2023 03:04:05 GMT");
     let node = Node::start(&[origin.address()], "");
@@ -128,39 +128,39 @@ fn four_clients_cause_one_package_download() {
 }
 
 #[test]
-fn update_is_seen_at_once_and_unchanged_index_is_not_downloaded() {
+fn changed_index_is_served_at_once_and_unchanged_index_is_not_downloaded_again() {
     let origin = Origin::start();
     let (first, second) = ("Mon, 02 Jan 2023 03:04:05 GMT", "Tue, 03 Jan 2023 03:04:05 GMT");
     publish_apk_repository(&origin, "1.0-r0", 1, first);
     let node = Node::start(&[origin.address()], "");
     for as_proxy in [true, false] {
         let mut apk = Apk::new(&node, &origin, as_proxy);
-        let index = apk.get(INDEX_PATH, CachedCopy::Refresh);
+        let index = apk.get(INDEX_PATH, ApkLocalCopy::Refresh);
         assert_eq!(index.header("last-modified"), Some(first), "apk uses this as the file's date");
-        assert_eq!(apk.get(INDEX_PATH, CachedCopy::Since(first)).status, 304);
+        assert_eq!(apk.get(INDEX_PATH, ApkLocalCopy::Since(first)).status, 304);
     }
     let newer = publish_apk_repository(&origin, "1.1-r0", 2, second);
     let mut apk = Apk::new(&node, &origin, true);
-    let index = apk.get(INDEX_PATH, CachedCopy::Since(first));
+    let index = apk.get(INDEX_PATH, ApkLocalCopy::Since(first));
     assert_eq!((index.status, index.header("last-modified")), (200, Some(second)));
     assert_eq!(package_in_index(&index.body).0, "1.1-r0");
     assert!(apk.update_and_fetch() == ("1.1-r0".into(), newer));
 }
 
 #[test]
-fn a_client_that_fetched_an_older_index_late_gets_the_newer_one() {
+fn client_with_a_recently_fetched_stale_index_still_gets_the_newer_index() {
     let origin = Origin::start();
     publish_apk_repository(&origin, "1.0-r0", 1, "Mon, 02 Jan 2023 03:04:05 GMT");
     let node = Node::start(&[origin.address()], "");
     let mut apk = Apk::new(&node, &origin, true);
-    apk.get(INDEX_PATH, CachedCopy::Nothing);
-    // Upstream has a newer index but is down. The client therefore gets the older index, and records the time of that
-    // download (a Wednesday, after the newer index was published) as the index's date.
+    apk.get(INDEX_PATH, ApkLocalCopy::Nothing);
+    // Upstream publishes a newer index on Tuesday and goes down, so the client gets the older index from the cache. apk
+    // dates its copy by the time of the download (Wednesday), which makes the older index look newer than upstream's.
     publish_apk_repository(&origin, "1.1-r0", 2, "Tue, 03 Jan 2023 03:04:05 GMT");
     origin.set_down(true);
-    assert_eq!(package_in_index(&apk.get(INDEX_PATH, CachedCopy::Nothing).body).0, "1.0-r0");
+    assert_eq!(package_in_index(&apk.get(INDEX_PATH, ApkLocalCopy::Nothing).body).0, "1.0-r0");
     origin.set_down(false);
-    let fetched = CachedCopy::Since("Wed, 04 Jan 2023 03:04:05 GMT");
+    let fetched = ApkLocalCopy::Since("Wed, 04 Jan 2023 03:04:05 GMT");
     node.wait_for(|| {
         let index = Apk::new(&node, &origin, true).get(INDEX_PATH, fetched);
         index.status == 200 && package_in_index(&index.body).0 == "1.1-r0"
@@ -174,7 +174,7 @@ fn missing_file_gets_a_complete_error_response() {
     let node = Node::start(&[origin.address()], "");
     for as_proxy in [true, false] {
         let mut apk = Apk::new(&node, &origin, as_proxy);
-        assert_eq!(apk.get(&package_path("9.9-r9"), CachedCopy::Nothing).status, 404);
+        assert_eq!(apk.get(&package_path("9.9-r9"), ApkLocalCopy::Nothing).status, 404);
         assert_eq!(apk.update_and_fetch().0, "1.0-r0", "the connection is still usable");
     }
 }
@@ -182,18 +182,18 @@ fn missing_file_gets_a_complete_error_response() {
 /// A server can refuse the node while it still serves the client. apk has only one URL for each repository, so the node
 /// must redirect apk to that server.
 #[test]
-fn apk_falls_back_to_upstream_when_the_node_is_refused() {
+fn apk_is_redirected_to_upstream_when_upstream_refuses_the_node() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
     for status in [403, 451, 500] {
         let path = package_path(&format!("{status}-r0"));
         origin.put(&path, Page::new(b"not for you".to_vec()).with_status(status));
-        let response = Apk::new(&node, &origin, false).get(&path, CachedCopy::Nothing);
+        let response = Apk::new(&node, &origin, false).get(&path, ApkLocalCopy::Nothing);
         assert_eq!((response.status, response.header("location")), (302, Some(&*origin.url(&path))));
         let why = response.header("proxy-status").unwrap();
         assert!(why.starts_with("imirror; details=") && why.contains(&status.to_string()), "{why}");
         assert_eq!(
-            Apk::new(&node, &origin, true).get(&path, CachedCopy::Nothing).status,
+            Apk::new(&node, &origin, true).get(&path, ApkLocalCopy::Nothing).status,
             status,
             "a redirect would lead back to the proxy"
         );

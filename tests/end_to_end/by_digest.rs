@@ -5,11 +5,11 @@ use std::thread;
 use imirror_tests::http::Response;
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
-use imirror_tests::tls::Authority;
+use imirror_tests::tls::CertificateAuthority;
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use tempfile::NamedTempFile;
 
-use super::site::{configure_member, live_node_count};
+use super::site::{configure_site_node, live_node_count};
 
 /// An HTTPS server, and a site of nodes that trust it.
 struct SiteWithHttpsOrigin {
@@ -20,12 +20,12 @@ struct SiteWithHttpsOrigin {
 
 impl SiteWithHttpsOrigin {
     fn start(nodes: usize, cache_size: &str) -> Self {
-        let (authority, bundle) = (Authority::default(), NamedTempFile::new().unwrap());
+        let (authority, bundle) = (CertificateAuthority::default(), NamedTempFile::new().unwrap());
         std::fs::write(bundle.path(), authority.pem()).unwrap();
         let origin = Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100)));
         let addresses: Vec<_> = (0..nodes).map(|_| reserve_loopback_port()).collect();
         let start = |index| {
-            let mut node = configure_member(index, &addresses, &[origin.address()], "")
+            let mut node = configure_site_node(index, &addresses, &[origin.address()], "")
                 .with_env_var("SSL_CERT_FILE", bundle.path().to_str().unwrap())
                 .with_env_var("IMIRROR_CACHE_SIZE", cache_size);
             node.run();
@@ -36,7 +36,7 @@ impl SiteWithHttpsOrigin {
         Self { origin, nodes: started, _bundle: bundle }
     }
 
-    /// Requests `body` from a node by its digest, and claims that the origin serves this content at `path`.
+    /// Requests `body` from a node by its digest, and names `path` on the origin as the place to download it from.
     fn get(&self, node: usize, body: &[u8], path: &str, headers: &[&str]) -> Response {
         let target = format!("/by-digest/sha256:{}/{}{path}", sha256_hex(body), self.origin.address());
         self.nodes[node].request("GET", &target, &self.nodes[node].address(), headers)
@@ -50,7 +50,7 @@ impl SiteWithHttpsOrigin {
 }
 
 #[test]
-fn content_is_fetched_once_for_the_site_whatever_url_is_claimed() {
+fn same_digest_requested_with_different_urls_is_downloaded_once_per_site() {
     let (setting, body) = (SiteWithHttpsOrigin::start(2, "1GiB"), pseudo_random_bytes(1, 400_000));
     let origin = &setting.origin;
     origin.put("/model", Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(origin.url("/blob"))));
@@ -64,7 +64,7 @@ fn content_is_fetched_once_for_the_site_whatever_url_is_claimed() {
 }
 
 #[test]
-fn content_requested_by_digest_is_not_cached_under_the_claimed_url() {
+fn content_requested_by_digest_is_not_cached_under_its_source_url() {
     let (setting, planted, genuine) =
         (SiteWithHttpsOrigin::start(1, "1GiB"), pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
     let package = "/pool/tool_1.0_all.deb";
@@ -89,7 +89,7 @@ fn stalled_url_does_not_fail_a_request_for_the_same_digest_at_another_url() {
             scope.spawn(|| setting.get(0, &body, "/wrong", &[]));
             setting.nodes[0].wait_for(|| setting.nodes[0].status()["flights"][0].is_object());
             setting.assert_delivers(nodes - 1, &body, "/right");
-            origin.release();
+            origin.release_stalled_responses();
         });
     }
 }
@@ -120,7 +120,7 @@ fn malformed_requests_and_forbidden_destinations_are_refused() {
 }
 
 #[test]
-fn large_files_displace_each_other_but_not_packages() {
+fn large_files_requested_by_digest_evict_each_other_but_not_packages() {
     const MIB: usize = 1 << 20;
     let setting = SiteWithHttpsOrigin::start(1, "10MiB");
     let (origin, node) = (&setting.origin, &setting.nodes[0]);
@@ -142,6 +142,6 @@ fn large_files_displace_each_other_but_not_packages() {
         setting.get(0, &replacement, "/model", &["Cache-Control: only-if-cached"]).status == 200
     });
     for path in &packages {
-        assert_eq!(node.get_with(&origin.url(path), &["Cache-Control: only-if-cached"]).status, 200, "{path}");
+        assert_eq!(node.get_with_headers(&origin.url(path), &["Cache-Control: only-if-cached"]).status, 200, "{path}");
     }
 }

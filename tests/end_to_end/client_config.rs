@@ -15,7 +15,7 @@ use crate::clients::{create_deb_repository, create_pacman_repository, create_rpm
 use crate::setup::{APT_DOWNLOAD_SCRIPT, APT_SETTINGS, Machine, PACMAN_DOWNLOAD_SCRIPT, ZYPPER_DOWNLOAD_SCRIPT};
 
 /// Starts a node on its own IP address, because apt skips all ports of an address after one connection fails.
-fn start_node_on_own_ip(last: u8, origin: &Origin) -> Node {
+fn start_node_on_separate_ip(last: u8, origin: &Origin) -> Node {
     Node::start_at(SocketAddr::from(([127, 0, 0, last], reserve_loopback_port().port())), &[origin.address()], "")
 }
 
@@ -59,7 +59,8 @@ impl Client<'_> {
 
     /// Checks downloads while two independent nodes start and stop.
     fn check_downloads_while_nodes_start_and_stop(&self) {
-        let (mut first, mut second) = (start_node_on_own_ip(2, self.origin), start_node_on_own_ip(3, self.origin));
+        let (mut first, mut second) =
+            (start_node_on_separate_ip(2, self.origin), start_node_on_separate_ip(3, self.origin));
         let before = self.machine.configuration_snapshot();
         let nodes = ["--node", &first.address(), "--node", &second.address()];
         let apply = [&["--apply"][..], &nodes].concat();
@@ -101,8 +102,8 @@ impl Client<'_> {
     }
 }
 
-/// Checks `imirror client-config` for one package manager, against a repository that `make` creates. `BASE` in `files`
-/// is replaced with the repository URL.
+/// Creates a repository with `make`, and checks that the package manager downloads from it after `imirror
+/// client-config`. `files` are the client's configuration files, in which `BASE` stands for the repository URL.
 fn check_client_config_with_repository(
     family: &str,
     make: fn(&Path) -> PathBuf,

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::Origin;
-use imirror_tests::tls::Authority;
+use imirror_tests::tls::CertificateAuthority;
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use tempfile::TempDir;
 
@@ -41,10 +41,10 @@ fn assert_four_clients_share_one_download(
     suffix: &str,
     client: impl Fn(&Node, bool, &Path) -> Vec<u8>,
 ) {
-    assert_one_download_through_node(&Node::start(&[origin.address()], ""), origin, package, suffix, client);
+    assert_one_upstream_download(&Node::start(&[origin.address()], ""), origin, package, suffix, client);
 }
 
-fn assert_one_download_through_node(
+fn assert_one_upstream_download(
     node: &Node,
     origin: &Origin,
     package: &Path,
@@ -158,7 +158,7 @@ fn apt_downloads_through_proxy_and_mirror_urls() {
 fn apt_downloads_from_an_https_upstream() {
     let tree = TempDir::new().unwrap();
     let package = create_deb_repository(tree.path());
-    let authority = Authority::default();
+    let authority = CertificateAuthority::default();
     let origin = Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100)));
     origin.serve_directory(&tree.path().join("repo"));
     let bundle = tree.path().join("bundle.pem");
@@ -166,7 +166,7 @@ fn apt_downloads_from_an_https_upstream() {
     let node = Node::new(reserve_loopback_port(), &[origin.address()], "");
     let mut node = node.with_env_var("SSL_CERT_FILE", bundle.to_str().unwrap());
     node.run();
-    assert_one_download_through_node(&node, &origin, &package, ".deb", |node, as_proxy, dir| match as_proxy {
+    assert_one_upstream_download(&node, &origin, &package, ".deb", |node, as_proxy, dir| match as_proxy {
         true => apt_get(&format!("http://HTTPS///{}", origin.address()), &format!("http://{}", node.address()), dir),
         false => apt_get(&format!("http://{}/HTTPS///{}", node.address(), origin.address()), "DIRECT", dir),
     });

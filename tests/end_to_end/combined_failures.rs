@@ -7,7 +7,7 @@ use imirror_tests::origin::{Origin, Page};
 use imirror_tests::pseudo_random_bytes;
 
 use super::corrupt_metadata::{corrupt_pages, is_healthy};
-use super::site::{configure_member, live_node_count};
+use super::site::{configure_site_node, live_node_count};
 
 const FILE_BYTES: usize = 300_000;
 
@@ -15,7 +15,7 @@ const FILE_BYTES: usize = 300_000;
 fn site_keeps_serving_through_faults_and_recovers() {
     let origin = Origin::start();
     let addresses = [reserve_loopback_port(), reserve_loopback_port(), reserve_loopback_port()];
-    let node = |place: usize| configure_member(place, &addresses, &[origin.address()], "");
+    let node = |place: usize| configure_site_node(place, &addresses, &[origin.address()], "");
     let disk = Namespace::new();
     let mut unmounted = node(0);
     disk.mount_tmpfs(&unmounted.dir().join("cache"), "size=64m");

@@ -80,7 +80,8 @@ fn package_index_damaged_while_in_use_is_read_again() {
     let node = Node::start(&[origin.address()], "");
     fetch_metadata(&node, &origin);
     node.wait_for(|| indexed_package_count(&node) == 2);
-    // Accessing a page beyond the end of a mapped file raises the same signal as a disk read error.
+    // Simulate a disk read error by truncating the parsed package index. The node has mapped that file into memory, so
+    // its next access raises SIGBUS, as a read error does.
     let files = std::fs::read_dir(node.dir().join("cache/catalogue")).unwrap().map(|file| file.unwrap().path());
     let list = files.into_iter().find(|path| path.extension().is_some_and(|it| it == "list")).unwrap();
     File::options().write(true).open(&list).unwrap().set_len(0).unwrap();

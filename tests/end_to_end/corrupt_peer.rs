@@ -13,17 +13,17 @@ use http::{HeaderMap, StatusCode};
 use imirror::cluster::discovery::DiscoveryOptions;
 use imirror::cluster::identity::Identity;
 use imirror::cluster::links::PeerStream;
-use imirror::cluster::site::{Load, NodeProfile, PurgeOrder, Site, SiteHost};
-use imirror::config::{self, CacheSize, Freshness, FreshnessWindow, OtherContent};
+use imirror::cluster::site::{LoadAndCacheUsage, NodeSettings, PeerPurgeRequest, Site, SiteCallbacks};
+use imirror::config::{self, CacheSize, Freshness, FreshnessWindow, NonRepositoryContentPolicy};
 use imirror::content::{KeyHash, Url};
-use imirror::family::Class;
-use imirror::fetch::{self, Fetcher, Services};
+use imirror::family::ContentClass;
+use imirror::fetch::{self, Fetcher, SharedComponents};
 use imirror::os::clock::Clock;
 use imirror::repository::KnownRepositories;
-use imirror::server::peer::{PeerService, TransferLimits};
-use imirror::store::{Head, ObjectPlan, Store, StoreOptions};
+use imirror::server::peer::{PeerTransferService, TransferLimits};
+use imirror::store::{CachedResponseHead, NewObjectMetadata, Store, StoreOptions};
 use imirror::telemetry::Telemetry;
-use imirror::upstream::{ListenAddress, Upstreams};
+use imirror::upstream::{ListenAddress, UpstreamClient};
 use imirror_protocol::NodeId;
 use imirror_protocol::token::Token;
 use tempfile::TempDir;
@@ -44,7 +44,7 @@ impl CorruptPeer {
         runtime.block_on(async {
             let identity = Identity::load(dir.path(), &Token::parse(token).unwrap()).unwrap();
             let clock = Clock::system();
-            let profile = NodeProfile { name: "liar".into(), zone: None, listen, copies_max: 1 };
+            let profile = NodeSettings { name: "liar".into(), zone: None, listen, copies_max: 1 };
             let site = Site::open(&identity, profile, &clock);
             let cache = dir.path().join("cache");
             let size = CacheSize::Bytes(1 << 30);
@@ -55,47 +55,50 @@ impl CorruptPeer {
             let key = url.key_hash();
             store_object(&store, url, content);
             let upstream = config::Upstream { proxy: None, no_proxy: Vec::new(), allow: Vec::new(), rate_limit: None };
-            let upstreams = Upstreams::new(&upstream, ListenAddress { port: 1, addresses: Vec::new() }, clock.clone());
+            let upstreams =
+                UpstreamClient::new(&upstream, ListenAddress { port: 1, addresses: Vec::new() }, clock.clone());
             let telemetry = Telemetry::new(None);
             let freshness = Freshness {
                 metadata: FreshnessWindow::Revalidate,
                 package: FreshnessWindow::Revalidate,
-                other: OtherContent::Pass,
+                other: NonRepositoryContentPolicy::Pass,
             };
             let repos = Arc::new(KnownRepositories::new(&BTreeMap::new()).unwrap());
             let generations = Arc::default();
             let options = fetch::FetchOptions { name: "liar".into(), freshness, repos, generations, copy_rate: None };
-            let services = Services::new(options, store, upstreams, site.clone(), telemetry.clone(), clock.clone());
+            let services =
+                SharedComponents::new(options, store, upstreams, site.clone(), telemetry.clone(), clock.clone());
             let fetcher = Fetcher::new(services.unwrap());
-            let service = PeerService::new(fetcher, telemetry, clock, TransferLimits::default());
+            let service = PeerTransferService::new(fetcher, telemetry, clock, TransferLimits::default());
             let wanted = DiscoveryOptions {
                 seeds: vec![seed.to_owned()],
                 remembered_file: dir.path().join("peers"),
                 mdns: false,
             };
             site.start(Arc::new(CorruptingHost { service, at }), wanted);
-            site.set_cached(&key, true);
+            site.set_key_cached(&key, true);
         });
         Self { _runtime: runtime, _dir: dir }
     }
 }
 
 fn store_object(store: &Store, url: Url, content: &[u8]) {
-    let head = Head { status: StatusCode::OK, headers: HeaderMap::new() };
+    let head = CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() };
     let (key, total) = (url.key_hash(), Some(content.len() as u64));
-    let plan = ObjectPlan { url, key, class: Class::Package, head, total, digest: None, confirmed_at: None };
-    let partial = store.begin_object(plan).unwrap();
+    let plan =
+        NewObjectMetadata { url, key, class: ContentClass::Package, head, total, digest: None, confirmed_at: None };
+    let partial = store.begin_download(plan).unwrap();
     partial.write_at(0, content).unwrap();
-    partial.seal(content.len() as u64).unwrap();
-    partial.publish().unwrap();
+    partial.finish_and_verify_hashes(content.len() as u64).unwrap();
+    partial.commit_to_cache().unwrap();
 }
 
 struct CorruptingHost {
-    service: PeerService,
+    service: PeerTransferService,
     at: usize,
 }
 
-impl SiteHost for CorruptingHost {
+impl SiteCallbacks for CorruptingHost {
     fn serve(&self, peer: NodeId, stream: PeerStream) -> BoxFuture<'static, ()> {
         let (service, left) = (self.service.clone(), Some(self.at));
         Box::pin(async move {
@@ -109,15 +112,15 @@ impl SiteHost for CorruptingHost {
         Box::pin(async { false })
     }
 
-    fn purge(&self, _: PurgeOrder) -> BoxFuture<'static, u64> {
+    fn purge(&self, _: PeerPurgeRequest) -> BoxFuture<'static, u64> {
         Box::pin(async { 0 })
     }
 
-    fn load(&self) -> Load {
-        Load::default()
+    fn load(&self) -> LoadAndCacheUsage {
+        LoadAndCacheUsage::default()
     }
 
-    fn share_uplink(&self, _: usize) -> bool {
+    fn share_upstream_bandwidth_limit(&self, _: usize) -> bool {
         false
     }
 
@@ -146,7 +149,8 @@ impl AsyncWrite for CorruptingStream {
         }
         let written = Pin::new(&mut self.stream).poll_write(cx, &bytes);
         if let Poll::Ready(Ok(written)) = &written {
-            // After the corrupted byte has been sent, the rest is left unchanged.
+            // Count down to the byte to corrupt. The counter becomes `None` after that byte, so later bytes are sent
+            // unchanged.
             self.left = self.left.and_then(|left| left.checked_sub(*written));
         }
         written

@@ -1,4 +1,5 @@
-//! Tests every row of the caching decision tree against a running node.
+//! Tests how a running node decides between serving a cached file, revalidating it, downloading it and passing it
+//! through.
 
 use imirror_tests::http::request;
 use imirror_tests::node::{Node, reserve_loopback_port};
@@ -15,7 +16,7 @@ fn start_origin_and_node() -> (Origin, Node) {
 }
 
 #[test]
-fn other_content_passes_through_unchanged_and_uncached() {
+fn non_repository_content_passes_through_unchanged_and_uncached() {
     let (origin, node) = start_origin_and_node();
     origin.put("/form", Page::new(b"x".to_vec()));
     let mut page = Page::new(b"page".to_vec());
@@ -75,7 +76,7 @@ fn slow_upstream_serves_the_older_cached_copy() {
         origin.put(DEB_PATH, Page::new(new.clone()));
         assert_eq!(node.get(&origin.url(DEB_PATH)).body, new);
         let asked = origin.requests(path).len();
-        origin.release();
+        origin.release_stalled_responses();
         // The next client gets the result of the upstream request that was already in progress.
         node.wait_for(|| node.get(&url).body == new);
         assert!(origin.requests(path)[..asked].iter().any(|seen| seen.sent == new.len()), "{path}");
@@ -134,19 +135,19 @@ fn same_or_newer_cached_version_is_not_downloaded_again() {
     let path = format!("/dists/stable/main/binary-amd64/by-hash/SHA256/{}", imirror_tests::sha256_hex(&list));
     origin.put(&path, Page::new(list.clone()));
     for _ in 0..3 {
-        assert_eq!(node.get_with(&origin.url(&path), &["Cache-Control: no-cache"]).body, list);
+        assert_eq!(node.get_with_headers(&origin.url(&path), &["Cache-Control: no-cache"]).body, list);
     }
     assert_eq!(origin.requests(&path).len(), 1);
 }
 
 #[test]
-fn upstream_age_header_is_carried_forward() {
+fn upstream_age_is_included_in_the_age_sent_to_clients() {
     let (origin, node) = start_origin_and_node();
     origin.put(
         DEB_PATH,
         Page::new(pseudo_random_bytes(1, 1000)).with_header("Age: 500").with_header("Cache-Control: max-age=3000"),
     );
-    // Repeat the request, so that the fast path for hot objects also serves it.
+    // Repeat the request, so that the node's shortcut for repeated hits (the fast path) is tested too.
     for _ in 0..4 {
         let age = node.get(&origin.url(DEB_PATH)).header("age").and_then(|age| age.parse::<u64>().ok());
         assert!(age.is_some_and(|age| age >= 500), "{age:?}");
@@ -155,7 +156,7 @@ fn upstream_age_header_is_carried_forward() {
 }
 
 #[test]
-fn upstream_without_validators_is_revalidated_by_length() {
+fn file_without_etag_or_date_is_revalidated_by_its_length() {
     let (origin, node) = start_origin_and_node();
     let body = pseudo_random_bytes(1, 200_000);
     origin.put(DEB_PATH, Page::new(body.clone()).without_validators());
@@ -188,7 +189,7 @@ fn concurrent_clients_share_one_upstream_request() {
     let url = origin.url(DEB_PATH);
     std::thread::scope(|scope| {
         let clients: Vec<_> = (0..32).map(|_| scope.spawn(|| node.get(&url))).collect();
-        // All clients have joined the download once the node reports 32 readers.
+        // Wait until the node reports that all 32 clients are reading from the same upstream download.
         loop {
             let status = node.command(&["status", "--json"]).output().unwrap();
             let status: serde_json::Value = serde_json::from_slice(&status.stdout).unwrap();
@@ -196,7 +197,7 @@ fn concurrent_clients_share_one_upstream_request() {
                 break;
             }
         }
-        origin.release();
+        origin.release_stalled_responses();
         for client in clients {
             let response = client.join().unwrap();
             assert!(response.complete && response.body == body);
@@ -206,7 +207,7 @@ fn concurrent_clients_share_one_upstream_request() {
 }
 
 #[test]
-fn head_conditional_and_range_requests_follow_the_same_rules() {
+fn head_conditional_and_range_requests_for_a_package_get_standard_responses() {
     let (origin, node) = start_origin_and_node();
     let body = pseudo_random_bytes(1, 500_000);
     origin.put(DEB_PATH, Page::new(body.clone()));
@@ -216,20 +217,20 @@ fn head_conditional_and_range_requests_follow_the_same_rules() {
     assert!(node.cached_object_paths().is_empty());
     let first = node.get(&url);
     let tag = first.header("etag").unwrap().to_owned();
-    assert_eq!(node.get_with(&url, &[&format!("If-None-Match: {tag}")]).status, 304);
-    assert_eq!(node.get_with(&url, &["If-Modified-Since: Mon, 02 Jan 2023 03:04:05 GMT"]).status, 304);
-    let part = node.get_with(&url, &["Range: bytes=100-199"]);
+    assert_eq!(node.get_with_headers(&url, &[&format!("If-None-Match: {tag}")]).status, 304);
+    assert_eq!(node.get_with_headers(&url, &["If-Modified-Since: Mon, 02 Jan 2023 03:04:05 GMT"]).status, 304);
+    let part = node.get_with_headers(&url, &["Range: bytes=100-199"]);
     assert_eq!((part.status, &part.body[..]), (206, &body[100..200]));
     assert_eq!(part.header("content-range"), Some("bytes 100-199/500000"));
-    let rest = node.get_with(&url, &["Range: bytes=499000-", "If-Range: Mon, 02 Jan 2023 03:04:05 GMT"]);
+    let rest = node.get_with_headers(&url, &["Range: bytes=499000-", "If-Range: Mon, 02 Jan 2023 03:04:05 GMT"]);
     assert_eq!((rest.status, &rest.body[..]), (206, &body[499_000..]));
-    assert_eq!(node.get_with(&url, &["Range: bytes=0-1", "If-Range: \"other\""]).status, 200);
-    assert_eq!(node.get_with(&url, &["Range: bytes=500000-"]).status, 416);
+    assert_eq!(node.get_with_headers(&url, &["Range: bytes=0-1", "If-Range: \"other\""]).status, 200);
+    assert_eq!(node.get_with_headers(&url, &["Range: bytes=500000-"]).status, 416);
     let ranges: Vec<String> = (0..256).map(|i| format!("{}-{}", i * 1000, i * 1000 + 9)).collect();
-    let many = node.get_with(&url, &[&format!("Range: bytes={}", ranges.join(","))]);
+    let many = node.get_with_headers(&url, &[&format!("Range: bytes={}", ranges.join(","))]);
     let text = String::from_utf8_lossy(&many.body);
     assert_eq!((many.status, many.complete, text.matches("Content-Range: bytes ").count()), (206, true, 256));
-    let most = node.get_with(&url, &["Range: bytes=0-249999,250001-499999"]);
+    let most = node.get_with_headers(&url, &["Range: bytes=0-249999,250001-499999"]);
     assert_eq!((most.status, most.body == body), (200, true), "a multipart body would be longer than the file");
     assert_eq!(origin.body_bytes_sent(DEB_PATH), body.len());
 }
@@ -239,12 +240,12 @@ fn only_if_cached_miss_gets_504_and_credentials_bypass_the_cache() {
     let (origin, node) = start_origin_and_node();
     origin.put(DEB_PATH, Page::new(pseudo_random_bytes(1, 1000)));
     let url = origin.url(DEB_PATH);
-    assert_eq!(node.get_with(&url, &["Cache-Control: only-if-cached"]).status, 504);
+    assert_eq!(node.get_with_headers(&url, &["Cache-Control: only-if-cached"]).status, 504);
     assert_eq!(origin.requests(DEB_PATH).len(), 0);
-    assert_eq!(node.get_with(&url, &["Authorization: Basic eDp5"]).status, 200);
+    assert_eq!(node.get_with_headers(&url, &["Authorization: Basic eDp5"]).status, 200);
     assert!(node.cached_object_paths().is_empty(), "a response to a request with credentials is not cached");
     assert_eq!(node.get(&url).status, 200);
-    assert_eq!(node.get_with(&url, &["Cache-Control: only-if-cached"]).status, 200);
+    assert_eq!(node.get_with_headers(&url, &["Cache-Control: only-if-cached"]).status, 200);
 }
 
 /// Simulates a captive portal that responds instead of upstream.
@@ -277,13 +278,14 @@ fn captive_portal_page_does_not_replace_a_cached_file() {
 }
 
 #[test]
-fn a_304_revalidates_only_the_version_that_it_names() {
+fn upstream_304_for_another_version_does_not_revalidate_the_cached_copy() {
     let (origin, node) = start_origin_and_node();
     let (old, new) = (pseudo_random_bytes(1, 100_000), pseudo_random_bytes(2, 120_000));
     let newer = Page::new(new.clone()).with_last_modified("Tue, 03 Jan 2023 03:04:05 GMT");
     origin.put(RELEASE_PATH, Page::new(old.clone()));
     assert_eq!(node.get(&origin.url(RELEASE_PATH)).body, old);
-    // The 304 names an unknown version, and upstream repeats it even for an unconditional request.
+    // Upstream sends a 304 with an ETag that the node has not cached, and sends it again when the node retries
+    // unconditionally.
     origin.put(RELEASE_PATH, newer.clone().with_misbehaviour(Misbehaviour::AlwaysNotModified));
     let stale = node.get(&origin.url(RELEASE_PATH));
     assert_eq!((stale.status, &stale.body), (200, &old));
@@ -299,7 +301,7 @@ fn a_304_revalidates_only_the_version_that_it_names() {
 }
 
 #[test]
-fn response_changed_by_an_intermediary_is_passed_through_whole() {
+fn response_with_status_203_passes_through_uncached() {
     let (origin, node) = start_origin_and_node();
     let body = pseudo_random_bytes(1, 200_000);
     origin.put(DEB_PATH, Page::new(body.clone()).with_status(203));
@@ -311,7 +313,7 @@ fn response_changed_by_an_intermediary_is_passed_through_whole() {
 #[test]
 fn changed_metadata_with_the_same_date_is_detected() {
     let (origin, node) = start_origin_and_node();
-    // Reproducible builds always have the same date, and often the same length.
+    // A reproducibly built file keeps its `Last-Modified` date, and often its length, when its content changes.
     for path in [RELEASE_PATH, "/dists/stable/main/binary-amd64/Packages", "/core/os/x86_64/core.db"] {
         for seed in 1..4 {
             let body = pseudo_random_bytes(seed, 50_000);
@@ -324,7 +326,7 @@ fn changed_metadata_with_the_same_date_is_detected() {
 }
 
 #[test]
-fn busy_upstream_retry_after_reaches_the_client() {
+fn retry_after_header_of_a_busy_upstream_reaches_the_client() {
     let (origin, node) = start_origin_and_node();
     for (status, path) in [(429, DEB_PATH), (503, RELEASE_PATH)] {
         origin.put(path, Page::new(b"busy".to_vec()).with_status(status).with_header("Retry-After: 7"));
@@ -335,7 +337,7 @@ fn busy_upstream_retry_after_reaches_the_client() {
 
 /// Servers behind one host name send different ETags if they derive them from inode numbers.
 #[test]
-fn servers_with_different_etags_each_send_a_file_once() {
+fn file_with_a_different_etag_on_each_server_is_downloaded_once_per_etag() {
     let (origin, node) = start_origin_and_node();
     let body = pseudo_random_bytes(1, 100_000);
     let put = |path: &str, tag: &str, page: Page| origin.put(path, Page { etag: Some(format!("\"{tag}\"")), ..page });
@@ -357,7 +359,7 @@ fn servers_with_different_etags_each_send_a_file_once() {
     let ask = |tag: &str| {
         put(path, tag, large.clone());
         let since = format!("If-Modified-Since: {}", large.modified.as_ref().unwrap());
-        let status = node.get_with(&origin.url(path), &[&since]).status;
+        let status = node.get_with_headers(&origin.url(path), &[&since]).status;
         node.wait_for(|| node.status()["flights"].as_array().unwrap().is_empty());
         status
     };

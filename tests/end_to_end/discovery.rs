@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use imirror::cluster::discovery::{Announcement, Candidate, Discovery, DiscoveryMethod, DiscoveryOptions};
+use imirror::cluster::discovery::{DiscoveredAddress, Discovery, DiscoveryMethod, DiscoveryOptions, MdnsAnnouncement};
 use imirror_protocol::NodeId;
 use imirror_protocol::token::Token;
 use imirror_tests::netns::{Host, Lan};
@@ -18,8 +18,8 @@ use crate::lan_site;
 struct DiscoveryHarness {
     runtime: Runtime,
     discovery: Option<Discovery>,
-    found: Receiver<Candidate>,
-    seen: Vec<Candidate>,
+    found: Receiver<DiscoveredAddress>,
+    seen: Vec<DiscoveredAddress>,
     dir: TempDir,
 }
 
@@ -29,7 +29,7 @@ impl DiscoveryHarness {
     }
 
     fn start_in(dir: TempDir, host: &Host, node: u8, site: u8, mdns: bool) -> Self {
-        let announcement = Announcement {
+        let announcement = MdnsAnnouncement {
             name: format!("srv{node}"),
             node: node_id(node),
             site: Token::from_entropy([site; 20]).site_id(),
@@ -46,7 +46,7 @@ impl DiscoveryHarness {
 
     /// Waits until discovery reports a possible peer that matches `wanted`. Other reported peers are kept for later
     /// calls.
-    fn wait_for_candidate(&mut self, what: &str, wanted: impl Fn(&Candidate) -> bool) {
+    fn wait_for_candidate(&mut self, what: &str, wanted: impl Fn(&DiscoveredAddress) -> bool) {
         let seen = &mut self.seen;
         while !seen.iter().any(&wanted) {
             let next =
@@ -57,13 +57,13 @@ impl DiscoveryHarness {
 
     fn wait_for_node(&mut self, node: u8, address: &str) {
         let address: SocketAddr = address.parse().unwrap();
-        let expected = Candidate { address, peer: Some(node_id(node)), method: DiscoveryMethod::Mdns };
+        let expected = DiscoveredAddress { address, peer: Some(node_id(node)), method: DiscoveryMethod::Mdns };
         self.wait_for_candidate(&format!("{expected:?}"), |candidate| *candidate == expected);
     }
 
     fn leave(mut self) -> TempDir {
         let discovery = self.discovery.take().unwrap();
-        self.runtime.block_on(discovery.leave());
+        self.runtime.block_on(discovery.withdraw_announcement());
         self.dir
     }
 }
@@ -112,7 +112,7 @@ fn new_address_of_a_peer_is_discovered() {
     let mut first = DiscoveryHarness::start(lan.host(0), 1, 7);
     let second = DiscoveryHarness::start(lan.host(1), 2, 7);
     first.wait_for_node(2, "10.77.0.2:3142");
-    let mut own = second.discovery.as_ref().unwrap().addresses();
+    let mut own = second.discovery.as_ref().unwrap().watch_own_addresses();
     let told = |addresses: &Vec<SocketAddr>| addresses.iter().map(ToString::to_string).collect::<Vec<_>>();
     assert_eq!(told(&own.borrow_and_update()), ["10.77.0.2:3142", "[fd77::2]:3142"]);
     shell(lan.host(1), "ip addr del 10.77.0.2/24 dev eth0; ip addr add 10.77.0.99/24 dev eth0");
@@ -124,7 +124,7 @@ fn new_address_of_a_peer_is_discovered() {
 /// is sent in response to queries.
 fn announce_only_ipv6_address(lan: &Lan) {
     lan.shell("ip route add 224.0.0.0/4 dev br0", &[]);
-    let socket = lan.uplink().run_in_network_namespace(|| {
+    let socket = lan.internet_host().run_in_network_namespace(|| {
         let socket = UdpSocket::bind("0.0.0.0:5353").unwrap();
         socket.join_multicast_v4(&Ipv4Addr::new(224, 0, 0, 251), &Ipv4Addr::new(10, 77, 0, 254)).unwrap();
         socket.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
@@ -165,7 +165,7 @@ fn announce_only_ipv6_address(lan: &Lan) {
 }
 
 #[test]
-fn address_missing_from_an_announcement_is_queried() {
+fn address_missing_from_an_mdns_announcement_is_queried() {
     let lan = Lan::new(1);
     announce_only_ipv6_address(&lan);
     let mut first = DiscoveryHarness::start(lan.host(0), 1, 7);
@@ -192,7 +192,7 @@ fn exclusive_use_of_the_mdns_port_is_detected() {
 }
 
 #[test]
-fn doctor_discovers_a_node_without_being_taken_for_one() {
+fn doctor_probe_reaches_a_node_and_is_not_logged_as_a_rejected_peer() {
     let lan = Lan::new(2);
     let mut node = Node::on_host(lan.host(0), "lab1", "[site]\nmdns = false\n");
     node.run();
@@ -207,7 +207,7 @@ fn output_of(node: &Node, subcommand: &str) -> String {
 }
 
 #[test]
-fn lone_node_reports_a_neighbouring_site() {
+fn node_without_peers_reports_another_site_on_its_lan() {
     let lan = Lan::new(3);
     let mut site = lan_site::start_site(&lan, 2);
     let mut connected_peer = Node::on_host(lan.host(2), "srv9", "");
@@ -276,7 +276,7 @@ fn discovery_works_without_ipv4_or_a_router() {
     let _second = DiscoveryHarness::start(lan.host(1), 2, 7);
     first.wait_for_node(2, "[fe80::2%2]:3142");
     assert!(
-        first.discovery.as_ref().unwrap().addresses().borrow().is_empty(),
+        first.discovery.as_ref().unwrap().watch_own_addresses().borrow().is_empty(),
         "link-local addresses are not advertised"
     );
 }
@@ -295,7 +295,7 @@ fn discovery_ignores_container_and_tunnel_interfaces() {
     let mut first = DiscoveryHarness::start(lan.host(0), 1, 7);
     let second = DiscoveryHarness::start(lan.host(1), 2, 7);
     first.wait_for_node(2, "10.77.0.2:3142");
-    let own = second.discovery.as_ref().unwrap().addresses().borrow().clone();
+    let own = second.discovery.as_ref().unwrap().watch_own_addresses().borrow().clone();
     let own: Vec<String> = own.iter().map(ToString::to_string).collect();
     assert_eq!(own, ["10.77.0.2:3142", "10.99.1.1:3142", "[fd77::2]:3142"]);
     second.leave();
@@ -316,7 +316,7 @@ fn discovery_uses_an_interface_that_comes_up_later() {
 }
 
 #[test]
-fn peer_addresses_that_worked_are_remembered() {
+fn saved_peer_addresses_are_tried_again_after_a_restart() {
     let lan = Lan::new(1);
     let good: SocketAddr = "10.77.0.9:3142".parse().unwrap();
     let first = DiscoveryHarness::start_in(tempfile::tempdir().unwrap(), lan.host(0), 1, 7, false);
@@ -328,6 +328,6 @@ fn peer_addresses_that_worked_are_remembered() {
     let dir = first.leave();
     let mut again = DiscoveryHarness::start_in(dir, lan.host(0), 1, 7, false);
     again.wait_for_candidate("what was good", |c| {
-        *c == Candidate { address: good, peer: None, method: DiscoveryMethod::Remembered }
+        *c == DiscoveredAddress { address: good, peer: None, method: DiscoveryMethod::Remembered }
     });
 }

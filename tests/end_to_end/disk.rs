@@ -9,7 +9,7 @@ use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
 
-use super::site::{configure_member, live_node_count};
+use super::site::{configure_site_node, live_node_count};
 
 /// Starts a node whose cache directory is a small separate file system. The memory cache is small, so hits come from
 /// the disk.
@@ -31,10 +31,10 @@ fn get_health_response(node: &Node) -> (u16, String) {
 /// Publishes a package on the origin and downloads it through the node.
 fn publish_and_download(origin: &Origin, node: &Node, name: &str, body: &[u8]) {
     origin.put(name, Page::new(body.to_vec()));
-    assert_downloads_whole(origin, node, name, body);
+    assert_complete_download(origin, node, name, body);
 }
 
-fn assert_downloads_whole(origin: &Origin, node: &Node, name: &str, body: &[u8]) {
+fn assert_complete_download(origin: &Origin, node: &Node, name: &str, body: &[u8]) {
     let response = node.get(&origin.url(name));
     assert!(response.complete && response.body == body, "{name}: {} of {} bytes", response.body.len(), body.len());
 }
@@ -44,7 +44,7 @@ fn count_in_log(node: &Node, words: &str) -> usize {
 }
 
 #[test]
-fn file_that_does_not_fit_passes_through_whole() {
+fn file_too_large_for_the_cache_passes_through_whole() {
     let (origin, node) = start_node_with_small_disk("size=32m");
     let (small, big) = (pseudo_random_bytes(1, 1_000_000), pseudo_random_bytes(2, 40_000_000));
     publish_and_download(&origin, &node, "/small_1.deb", &small);
@@ -52,18 +52,18 @@ fn file_that_does_not_fit_passes_through_whole() {
     // Without a `Content-Length`, the node finds out only during the download that the file does not fit.
     let long = Page::new(big.clone()).with_misbehaviour(Misbehaviour::Chunked);
     origin.put("/long_1.deb", long.clone());
-    assert_downloads_whole(&origin, &node, "/long_1.deb", &big);
+    assert_complete_download(&origin, &node, "/long_1.deb", &big);
     let first = origin.body_bytes_sent("/long_1.deb");
     assert!(first > big.len() && first < 2 * big.len(), "only the remainder was requested: {first}");
     // On the second request, the node already knows that the file does not fit.
-    assert_downloads_whole(&origin, &node, "/long_1.deb", &big);
+    assert_complete_download(&origin, &node, "/long_1.deb", &big);
     assert_eq!(origin.body_bytes_sent("/long_1.deb"), first + big.len());
     // Without a validator, the download cannot be resumed safely. The first response is truncated and the next one is
     // complete.
     origin.put("/nameless_1.deb", long.without_validators());
     let response = node.get(&origin.url("/nameless_1.deb"));
     assert!(!response.complete && big.starts_with(&response.body), "{}", response.body.len());
-    assert_downloads_whole(&origin, &node, "/nameless_1.deb", &big);
+    assert_complete_download(&origin, &node, "/nameless_1.deb", &big);
     // The oversized files caused no eviction and were not treated as a disk failure.
     publish_and_download(&origin, &node, "/small_1.deb", &small);
     assert_eq!(origin.body_bytes_sent("/small_1.deb"), small.len());
@@ -85,7 +85,7 @@ fn cache_respects_its_size_limit_and_leaves_reserved_disk_space_free() {
             let failure = if i % 3 == 0 { Misbehaviour::Chunked } else { Misbehaviour::None };
             let path = format!("/p{i}_1.deb");
             origin.put(&path, Page::new(pseudo_random_bytes(i, 1_500_000)).with_misbehaviour(failure));
-            assert_downloads_whole(&origin, &node, &path, &pseudo_random_bytes(i, 1_500_000));
+            assert_complete_download(&origin, &node, &path, &pseudo_random_bytes(i, 1_500_000));
             let space = rustix::fs::statvfs(&cache).unwrap();
             let (total, free) = (space.f_blocks * space.f_frsize, space.f_bavail * space.f_frsize);
             assert!(free >= total / 20 - 65_536, "{name}: {free} of {total} free after {i}");
@@ -97,7 +97,7 @@ fn cache_respects_its_size_limit_and_leaves_reserved_disk_space_free() {
 
 /// The systemd unit hides `/proc/meminfo` from the service.
 #[test]
-fn in_memory_cache_leaves_half_free_without_proc_meminfo() {
+fn tmpfs_cache_is_limited_to_half_of_ram_even_without_proc_meminfo() {
     let node = Node::new(reserve_loopback_port(), &[], "").with_env_var("IMIRROR_CACHE_SIZE", "900TiB");
     let namespace = Namespace::new();
     namespace.mount_tmpfs(&node.dir().join("cache"), "size=900t");
@@ -162,7 +162,7 @@ fn full_disk_is_reported_once_and_the_node_recovers() {
 }
 
 #[test]
-fn ranges_in_any_order_are_right_when_the_disk_becomes_full() {
+fn unordered_range_requests_get_correct_bytes_when_the_disk_becomes_full() {
     let (origin, node) = start_node_with_small_disk("size=32m");
     let body = pseudo_random_bytes(1, 20_000_000);
     origin.put("/a_1.deb", Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(1000)));
@@ -173,7 +173,7 @@ fn ranges_in_any_order_are_right_when_the_disk_becomes_full() {
     assert_eq!(client.read_head().unwrap().0, 206);
     node.namespace().shell("dd if=/dev/zero bs=1M of=\"$1\"/filler 2>/dev/null || :", &node.dir().join("cache"));
     origin.put("/a_1.deb", Page::new(body.clone()));
-    origin.release();
+    origin.release_stalled_responses();
     for start in [900_000, 50_000] {
         let head = format!("bytes {start}-{}/20000000\r\n\r\n", start + 99);
         let mut text = Vec::new();
@@ -200,12 +200,12 @@ fn full_disk_makes_the_cache_evict_objects() {
         "{}",
         node.log()
     );
-    assert_downloads_whole(&origin, &node, &name(15), &bodies[15]);
+    assert_complete_download(&origin, &node, &name(15), &bodies[15]);
     assert_eq!(origin.body_bytes_sent(&name(15)), 1_000_000, "the package was cached");
     // An evicted object is still a miss after the node has been killed.
     node.kill();
     node.run();
-    (0..16).for_each(|i| assert_downloads_whole(&origin, &node, &name(i), &bodies[i]));
+    (0..16).for_each(|i| assert_complete_download(&origin, &node, &name(i), &bodies[i]));
 }
 
 #[test]
@@ -240,7 +240,7 @@ fn read_only_disk_is_bypassed() {
 }
 
 #[test]
-fn an_index_that_could_not_be_written_recovers() {
+fn cache_index_recovers_after_a_write_failure() {
     let origin = Origin::start();
     let node = Node::new(reserve_loopback_port(), &[origin.address()], "").with_env_var("IMIRROR_MEMORY_SIZE", "1KiB");
     // Ignoring `SIGXFSZ` makes writes beyond the file size limit fail instead of killing the process.
@@ -275,7 +275,7 @@ fn an_index_that_could_not_be_written_recovers() {
 }
 
 #[test]
-fn emptied_cache_directory_is_used_again() {
+fn caching_resumes_after_the_cache_directory_is_emptied() {
     let (origin, mut node) = start_node_with_small_disk("size=32m");
     let bodies: Vec<Vec<u8>> = (0..3).map(|i| pseudo_random_bytes(i, 300_000)).collect();
     publish_and_download(&origin, &node, "/a_1.deb", &bodies[0]);
@@ -302,7 +302,7 @@ fn emptied_cache_directory_is_used_again() {
 }
 
 #[test]
-fn node_waits_for_an_unmounted_disk() {
+fn unmounted_cache_disk_is_bypassed_until_a_disk_is_mounted_again() {
     let (origin, node) = start_node_with_small_disk("size=32m");
     let cache = node.dir().join("cache");
     let bodies: Vec<Vec<u8>> = (0..2).map(|i| pseudo_random_bytes(i, 300_000)).collect();
@@ -334,7 +334,7 @@ fn inode_exhaustion_evicts_objects() {
     }
     let last = 149;
     let sent = origin.body_bytes_sent(&name(last));
-    assert_downloads_whole(&origin, &node, &name(last), &pseudo_random_bytes(last, 20_000));
+    assert_complete_download(&origin, &node, &name(last), &pseudo_random_bytes(last, 20_000));
     assert_eq!(
         (origin.body_bytes_sent(&name(last)), get_health_response(&node).0),
         (sent, 200),
@@ -366,8 +366,8 @@ fn cache_is_readable_on_a_file_system_without_mmap() {
     for round in 0..4 {
         sizes
             .iter()
-            .for_each(|size| assert_downloads_whole(&origin, &node, &name(*size), &pseudo_random_bytes(1, *size)));
-        let part = node.get_with(&origin.url(&name(3_000_000)), &["Range: bytes=70000-200000"]);
+            .for_each(|size| assert_complete_download(&origin, &node, &name(*size), &pseudo_random_bytes(1, *size)));
+        let part = node.get_with_headers(&origin.url(&name(3_000_000)), &["Range: bytes=70000-200000"]);
         assert!(part.status == 206 && part.body == pseudo_random_bytes(1, 3_000_000)[70_000..=200_000]);
         if round == 1 {
             node.stop();
@@ -393,7 +393,7 @@ fn large_file_does_not_wait_for_all_small_files_to_be_evicted() {
     node.wait_for_objects(600);
     let large = pseudo_random_bytes(1, 24_000_000);
     publish_and_download(&origin, &node, "/large_1.deb", &large);
-    assert_downloads_whole(&origin, &node, "/large_1.deb", &large);
+    assert_complete_download(&origin, &node, "/large_1.deb", &large);
     assert_eq!(
         (origin.body_bytes_sent("/large_1.deb"), get_health_response(&node).0),
         (large.len(), 200),
@@ -405,7 +405,7 @@ fn large_file_does_not_wait_for_all_small_files_to_be_evicted() {
 /// Starts a site of two nodes. The second node has a full disk.
 pub(crate) fn start_site_with_one_full_disk(origins: &[&str], configure: impl Fn(Node) -> Node) -> [Node; 2] {
     let addresses = [reserve_loopback_port(), reserve_loopback_port()];
-    let [mut holder, full] = [0, 1].map(|place| configure(configure_member(place, &addresses, origins, "")));
+    let [mut holder, full] = [0, 1].map(|place| configure(configure_site_node(place, &addresses, origins, "")));
     holder.run();
     let (namespace, cache) = (Namespace::new(), full.dir().join("cache"));
     namespace.mount_tmpfs(&cache, "size=32m");
@@ -422,14 +422,14 @@ fn node_with_a_full_disk_passes_through_a_file_from_a_peer() {
     let [holder, full] = start_site_with_one_full_disk(&[origin.address()], |node| node);
     let body = pseudo_random_bytes(1, 5_000_000);
     publish_and_download(&origin, &holder, "/a_1.deb", &body);
-    (0..2).for_each(|_| assert_downloads_whole(&origin, &full, "/a_1.deb", &body));
-    let ranges = full.get_with(&origin.url("/a_1.deb"), &["Range: bytes=3000000-3999999"]);
+    (0..2).for_each(|_| assert_complete_download(&origin, &full, "/a_1.deb", &body));
+    let ranges = full.get_with_headers(&origin.url("/a_1.deb"), &["Range: bytes=3000000-3999999"]);
     assert!(ranges.status == 206 && ranges.body == body[3_000_000..4_000_000], "{}", ranges.status);
     assert_eq!(origin.body_bytes_sent("/a_1.deb"), body.len(), "{}", full.log());
     // Metadata also comes from the peer; upstream only revalidates it.
     let (path, list) = ("/dists/stable/InRelease", pseudo_random_bytes(2, 200_000));
     publish_and_download(&origin, &holder, path, &list);
-    (0..2).for_each(|_| assert_downloads_whole(&origin, &full, path, &list));
+    (0..2).for_each(|_| assert_complete_download(&origin, &full, path, &list));
     assert_eq!(origin.body_bytes_sent(path), list.len(), "{}", full.log());
     let newer = pseudo_random_bytes(3, 100_000);
     publish_and_download(&origin, &full, path, &newer);

@@ -53,7 +53,7 @@ fn late_client_gets_the_downloaded_part_at_once() {
     let mut second = send_request(&node, &url, "");
     second.read_head().unwrap();
     assert_eq!(second.read(2_000_000), body[..2_000_000]);
-    origin.release();
+    origin.release_stalled_responses();
     assert!(first.read(2_000_000) == body[2_000_000..] && second.read(2_000_000) == body[2_000_000..]);
     assert_eq!(origin.body_bytes_sent(RPM_PATH), body.len());
 }
@@ -69,7 +69,7 @@ fn file_purged_during_its_download_is_not_stored() {
         client.read_head().unwrap();
         client.read(2_000_000);
         assert!(node.command(arguments).status().unwrap().success());
-        origin.release();
+        origin.release_stalled_responses();
         assert!(client.read(2_000_000) == body[2_000_000..], "a current reader can finish");
         node.wait_for(|| node.status()["flights"] == serde_json::json!([]));
         assert_eq!(node.status()["cache"]["objects"], 0, "{arguments:?}");
@@ -90,7 +90,7 @@ fn interrupted_download_resumes_with_a_range_of_the_same_version() {
 }
 
 #[test]
-fn a_source_that_ignores_ranges_is_compared_byte_by_byte() {
+fn interrupted_download_without_etag_or_date_still_reaches_the_client_whole() {
     let (origin, node) = start_origin_and_node();
     let body = pseudo_random_bytes(1, 3_000_000);
     origin.put(
@@ -121,7 +121,7 @@ fn closed_connection_is_not_taken_for_the_end_of_the_file() {
         assert_eq!(node.cached_object_paths().len(), 1);
         node.command(&["purge", &url]).status().unwrap();
     }
-    // A known digest shows whether the body is complete or truncated.
+    // This file name contains the file's digest, so the node can detect truncation even without a `Content-Length`.
     let path = format!("/repodata/{}-primary.xml.gz", imirror_tests::sha256_hex(&whole.body));
     for (page, complete, objects) in [(&half, false, 0), (&whole, true, 1)] {
         origin.put(&path, page.clone().with_misbehaviour(Misbehaviour::NoLength));
@@ -168,7 +168,7 @@ fn client_never_gets_a_range_that_it_did_not_request() {
     assert!(!node.get(&url).complete);
     origin.put("/promised_1.deb", short.clone());
     assert_eq!(node.get(&url).body, *short.body);
-    origin.release();
+    origin.release_stalled_responses();
 }
 
 #[test]
@@ -200,7 +200,7 @@ fn interrupted_download_continues_from_another_mirror() {
     let response = imirror_tests::http::request(&node.address(), "GET", "/lab/a.rpm", &node.address(), &[]);
     assert!(response.complete && response.body == body, "{} bytes", response.body.len());
     assert!(second.body_bytes_sent("a.rpm") < 3_000_000);
-    // The URL on the other mirror refers to the same cached object.
+    // The same file is also served under the second mirror's URL, because both URLs refer to one cached object.
     assert!(node.get(&second.url("/two/a.rpm")).body == body);
     second.put("/two/b.rpm", Page::new(body.clone()));
     let lacking = imirror_tests::http::request(&node.address(), "GET", "/lab/b.rpm", &node.address(), &[]);
@@ -234,10 +234,10 @@ fn range_far_ahead_of_a_stalled_download_is_served_without_waiting() {
     assert_eq!(whole.read(1_000_000), body[..1_000_000]);
     // New upstream requests succeed from here on, while the first one remains stalled.
     origin.put(RPM_PATH, Page::new(body.clone()));
-    let part = node.get_with(&url, &["Range: bytes=6000000-6999999"]);
+    let part = node.get_with_headers(&url, &["Range: bytes=6000000-6999999"]);
     assert_eq!(part.status, 206);
     assert!(part.complete && part.body == body[6_000_000..7_000_000]);
-    origin.release();
+    origin.release_stalled_responses();
     assert!(whole.read(7_000_000) == body[1_000_000..]);
 }
 
@@ -259,7 +259,7 @@ fn shutdown_during_downloads_is_clean() {
     drop(clients);
     node.stop();
     assert!(!node.log().contains("panicked"), "{}", node.log());
-    origin.release();
+    origin.release_stalled_responses();
 }
 
 #[test]
@@ -279,7 +279,7 @@ fn a_partial_download_survives_a_kill_and_is_resumed() {
     assert!(node.get(&url).body == body);
     let resumed = &origin.requests(RPM_PATH)[before..];
     assert!(resumed[0].headers.contains_key("range"), "{resumed:?}");
-    origin.release();
+    origin.release_stalled_responses();
 }
 
 #[test]
@@ -299,5 +299,5 @@ fn partial_download_damaged_on_disk_is_never_served() {
     origin.put(RPM_PATH, Page::new(body.clone()));
     node.run();
     assert!((0..2).all(|_| node.get(&url).body == body));
-    origin.release();
+    origin.release_stalled_responses();
 }

@@ -22,14 +22,15 @@ fn client_statistics(node: &Node, host: &Host) -> serde_json::Value {
     clients.into_iter().find(|client| client["name"] == host.address().to_string()).unwrap_or_default()
 }
 
-/// The `imirror client` program on one simulated host, pinned to a site, with its own settings and state directory.
-struct PinnedClient<'a> {
+/// The `imirror client` program on one simulated host, with its own settings and state directory. It accepts only the
+/// nodes of one site.
+struct SiteBoundClient<'a> {
     host: &'a Host,
     directory: TempDir,
 }
 
-impl<'a> PinnedClient<'a> {
-    fn pinned_to(node: &Node, host: &'a Host) -> Self {
+impl<'a> SiteBoundClient<'a> {
+    fn bound_to_site_of(node: &Node, host: &'a Host) -> Self {
         let pin = host.command(imirror_binary()).args(["client", "pin", &node.address()]).output().unwrap();
         assert!(pin.status.success(), "{pin:?}");
         let directory = TempDir::new().unwrap();
@@ -68,7 +69,7 @@ fn apt_uses_added_and_replacement_nodes_but_never_a_node_of_another_site() {
     let source =
         format!("deb [arch=amd64 signed-by={}/key.gpg] {} stable main\n", tree.path().display(), origin.url(""));
     let machine = Machine::with_files(&[(APT_SETTINGS.0, APT_SETTINGS.1.into()), ("/etc/apt/sources.list", source)]);
-    // The same machine runs at several addresses, as the clones of an image do.
+    // Simulate clones of one disk image by running the same client file system on three hosts.
     let clones = [3, 4, 5].map(|place| lan.host(place));
     let download = |host: &Host| {
         assert!(host.run_in_network_namespace(|| machine.sh(APT_DOWNLOAD_SCRIPT)).contains(&sha256_hex(&package)))
@@ -84,7 +85,8 @@ fn apt_uses_added_and_replacement_nodes_but_never_a_node_of_another_site() {
     clones.into_iter().for_each(download);
     [&first, &added].iter().for_each(|node| node.wait_for(|| clones.iter().any(|host| has_served(node, *host))));
 
-    // Without mDNS, the client can learn of the replacement node only from the signed node list.
+    // Without mDNS, the client can learn of the replacement node only from the signed list of nodes that it downloads
+    // from the site.
     first.stop();
     let replacement =
         start_node(&lan, 2, SITE_TOKEN, &format!("[site]\nmdns = false\nseeds = [\"{}\"]\n", added.address()));
@@ -103,13 +105,13 @@ fn apt_uses_added_and_replacement_nodes_but_never_a_node_of_another_site() {
 }
 
 #[test]
-fn client_finds_a_node_by_mdns_and_follows_a_token_change_until_the_key_is_dropped() {
+fn client_finds_a_node_by_mdns_and_accepts_a_new_site_token_until_the_old_key_is_dropped() {
     for lan in [Lan::new(3), Lan::ipv6_only(3)] {
         let mut first = start_node(&lan, 0, SITE_TOKEN, "");
-        let [early, late] = [(); 2].map(|()| PinnedClient::pinned_to(&first, lan.host(2)));
+        let [early, late] = [(); 2].map(|()| SiteBoundClient::bound_to_site_of(&first, lan.host(2)));
         first.stop();
         let mut second = start_node(&lan, 1, SITE_TOKEN, "");
-        // A node responds to mDNS queries only after it has probed for its name.
+        // Retry, because a new node responds to mDNS queries only after it has checked that its name is unused.
         second.wait_for(|| early.choose_node(&[]) == Some(second.address()));
 
         second.stop();
@@ -133,15 +135,16 @@ fn client_finds_a_node_by_mdns_and_follows_a_token_change_until_the_key_is_dropp
 }
 
 #[test]
-fn client_that_changes_nodes_gets_the_packages_of_its_metadata() {
+fn client_that_switches_nodes_gets_packages_that_match_its_metadata() {
     let lan = Lan::new(3);
     let origin = start_origin(&lan);
-    // With a metadata lifetime of one hour, the two nodes can serve different metadata generations at the same time.
+    // Let metadata stay fresh for an hour, so that the two nodes can serve different versions of the repository at the
+    // same time.
     let mut site = [0, 1].map(|place| start_node(&lan, place, SITE_TOKEN, "[freshness]\nmetadata = \"1h\"\n"));
     site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 2));
     let builds = [1, 2, 3, 4].map(|seed| pseudo_random_bytes(seed, 50_000));
     let package = origin.url(&pool_path("hello"));
-    let client = PinnedClient::pinned_to(&site[0], lan.host(2));
+    let client = SiteBoundClient::bound_to_site_of(&site[0], lan.host(2));
     let update = |node: &Node| {
         for path in [RELEASE_PATH, PACKAGES_PATH] {
             client.get(node, &origin.url(path), &["Cache-Control: max-age=0"]);
@@ -154,8 +157,8 @@ fn client_that_changes_nodes_gets_the_packages_of_its_metadata() {
         builds.iter().position(|build| *build == body)
     };
 
-    // Give the second node the first build of the package, but no repository metadata. The package also enters that
-    // node's fast path for hot objects.
+    // Cache the first build of the package on the second node, without repository metadata. Three requests also put the
+    // package on that node's shortcut for repeated hits (the fast path).
     rebuild(0);
     (0..3).for_each(|_| assert!(site[1].get(&package).body == builds[0]));
     rebuild(1);

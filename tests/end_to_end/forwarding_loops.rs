@@ -18,8 +18,8 @@ fn body_text(response: &Response) -> String {
     String::from_utf8_lossy(&response.body).into_owned()
 }
 
-/// Counts the matching requests in the access log of a stopped node.
-fn request_count(node: &Node, what: &str) -> usize {
+/// Counts the lines that contain `what` in the access log of a stopped node.
+fn logged_request_count(node: &Node, what: &str) -> usize {
     let log = std::fs::read_to_string(node.dir().join("state/access.log")).unwrap_or_default();
     log.lines().filter(|line| line.contains(what)).count()
 }
@@ -36,7 +36,7 @@ fn request_that_already_passed_through_the_site_is_refused() {
         ["Via: 1.1 squid (squid/5.7), 1.1 lab1 (imirror)", "Via: 1.1 lab2 (imirror), 1.1 squid (squid/5.7)", &site_id];
     for header in circles {
         for path in [DEB_PATH, "/index.html"] {
-            let response = nodes[0].get_with(&origin.url(path), &[header]);
+            let response = nodes[0].get_with_headers(&origin.url(path), &[header]);
             assert_eq!(response.status, 508, "{header} {path}: {}", body_text(&response));
             assert!(body_text(&response).contains("forwarding loop"), "{}", body_text(&response));
             assert!(origin.requests(path).is_empty());
@@ -46,8 +46,8 @@ fn request_that_already_passed_through_the_site_is_refused() {
     }
     // Nodes of other sites, and other proxies with the same name as this node, do not indicate a loop.
     for header in ["Via: 1.1 lab7 (imirror), 1.1 lab1 (squid)", "CDN-Loop: imirror-0000000000000000"] {
-        assert_eq!(nodes[0].get_with(&origin.url(DEB_PATH), &[header]).status, 200, "{header}");
-        assert_eq!(nodes[0].get_with(&origin.url("/index.html"), &[header]).status, 200, "{header}");
+        assert_eq!(nodes[0].get_with_headers(&origin.url(DEB_PATH), &[header]).status, 200, "{header}");
+        assert_eq!(nodes[0].get_with_headers(&origin.url("/index.html"), &[header]).status, 200, "{header}");
     }
     let [package, page] = [DEB_PATH, "/index.html"].map(|path| origin.requests(path)[0].headers.clone());
     assert_eq!((&*package["via"], &package["cdn-loop"]), ("1.1 lab1 (imirror)", &format!("imirror-{id}")));
@@ -86,7 +86,7 @@ fn node_refuses_to_be_its_own_proxy_or_mirror() {
     assert_eq!(response.status, 403, "{}", body_text(&response));
     assert!(body_text(&response).contains("belongs to this node itself"), "{}", body_text(&response));
     node.stop();
-    assert_eq!(request_count(&node, "a_1_all.deb"), 1);
+    assert_eq!(logged_request_count(&node, "a_1_all.deb"), 1);
 }
 
 #[test]
@@ -115,14 +115,16 @@ fn loop_between_two_nodes_is_detected() {
         ] {
             let method = if is_tunnel { "CONNECT" } else { "GET" };
             let response = nodes[0].request(method, target, "repo.example.org", &[]);
-            // For other content, the error response passes through unchanged.
+            // The status depends on the URL: for content that is not part of a repository, the node forwards the next
+            // hop's loop error (508) unchanged.
             assert!(matches!(response.status, 502 | 508), "{target}: {} {}", response.status, body_text(&response));
             let output = body_text(&response);
             assert!(output.contains("loop") || output.contains(" 502"), "{target}: {output}");
         }
         nodes.iter_mut().for_each(Node::stop);
-        let all: usize = nodes.iter().map(|node| request_count(node, "repo.example.org")).sum();
-        // If a node probes the host a second later, the probe adds as many log lines as a request does.
+        let all: usize = nodes.iter().map(|node| logged_request_count(node, "repo.example.org")).sum();
+        // The upper bound allows for the nodes' background checks of the failed upstream host, which loop and are
+        // logged like client requests.
         assert!((8..=24).contains(&all), "{all} log lines for four requests; each loops once");
     }
 }
@@ -155,7 +157,8 @@ fn loop_between_a_node_and_squid_is_detected() {
         }
         nodes.iter_mut().for_each(Node::stop);
         for number in 0..8 {
-            let all: usize = nodes.iter().map(|node| request_count(node, &format!("/p{number}_1_amd64.deb"))).sum();
+            let all: usize =
+                nodes.iter().map(|node| logged_request_count(node, &format!("/p{number}_1_amd64.deb"))).sum();
             // Without the settings that prevent the loop, Squid tries both nodes. Each node contacts Squid, which
             // forwards to the node responsible for the package.
             assert!(all == 1 || !is_told && all <= 4, "{is_told}: {all} requests");
@@ -183,8 +186,8 @@ fn loop_through_a_squid_rewrite_is_detected() {
         request(squid.address(), "GET", &origin.url("/b_1_all.deb"), origin.address(), &["Via: 1.1 lab9 (imirror)"]);
     assert_eq!(direct.status, 404);
     nodes[0].stop();
-    assert_eq!(request_count(&nodes[0], DEB_PATH), 1);
-    assert_eq!(request_count(&nodes[0], "b_1_all.deb"), 0, "a node's request is never sent to a node");
+    assert_eq!(logged_request_count(&nodes[0], DEB_PATH), 1);
+    assert_eq!(logged_request_count(&nodes[0], "b_1_all.deb"), 0, "a node's request is never sent to a node");
 }
 
 /// If Squid strips `Via` and has no settings that prevent the loop, the `CDN-Loop` header still reveals it.
@@ -205,7 +208,7 @@ fn loop_is_detected_when_squid_hides_via() {
     assert_eq!((response.status, response.body == body), (200, true), "{}", body_text(&response));
     assert_eq!(origin.requests(DEB_PATH).len(), 1);
     nodes.iter_mut().for_each(Node::stop);
-    let all: usize = nodes.iter().map(|node| request_count(node, DEB_PATH)).sum();
+    let all: usize = nodes.iter().map(|node| logged_request_count(node, DEB_PATH)).sum();
     // Squid tries both nodes. Each node contacts Squid, which forwards to the node responsible for the package.
     assert!((2..=4).contains(&all), "{all} requests");
 }

@@ -54,7 +54,7 @@ const ICP_OP_MISS_NOFETCH: u8 = 21;
 const ICP_OP_DENIED: u8 = 22;
 
 #[test]
-fn icp_response_covers_the_whole_site() {
+fn icp_query_is_a_hit_if_any_node_of_the_site_has_the_file() {
     let origin = Origin::start();
     let (mut site, icp_addresses) = start_site_with_icp(2, &origin);
     let body = publish_numbered_package(&origin, 1);
@@ -74,11 +74,11 @@ fn icp_response_covers_the_whole_site() {
     assert_eq!(origin.requests(&numbered_package_path(1)).len(), 1, "ICP queries cause no upstream request");
     // As the ICP hit promised, the file comes from the peer without an upstream request.
     let only = ["Cache-Control: only-if-cached"];
-    let response = site[1].get_with(&url, &only);
+    let response = site[1].get_with_headers(&url, &only);
     assert_body(&response, &body);
     assert!(response.header("cache-status").unwrap().starts_with("lab1; hit, lab2; "), "{response:?}");
     publish_numbered_package(&origin, 2);
-    assert_eq!(site[1].get_with(&origin.url(&numbered_package_path(2)), &only).status, 504);
+    assert_eq!(site[1].get_with_headers(&origin.url(&numbered_package_path(2)), &only).status, 504);
     assert!(
         origin.requests(&numbered_package_path(2)).is_empty() && origin.requests(&numbered_package_path(1)).len() == 1
     );

@@ -8,13 +8,14 @@ use imirror_tests::http::Response;
 use imirror_tests::local_proxy::LocalProxy;
 use imirror_tests::node::{Node, flip_byte, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
-use imirror_tests::tls::Authority;
+use imirror_tests::tls::CertificateAuthority;
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use tempfile::TempDir;
 
 use crate::disk::start_site_with_one_full_disk;
 
-/// A script that builds a wheel with one module and prints its path under `packages` on the public index.
+/// A Python script that builds a wheel with one data file, and prints the digest-based directory in which PyPI would
+/// store that wheel.
 const WHEEL_BUILD_SCRIPT: &str = "
 import hashlib, sys, zipfile
 name, data, target = sys.argv[1], open(sys.argv[2], 'rb').read(), sys.argv[3]
@@ -55,7 +56,7 @@ fn pip_install(cache: &str, index: &str, name: &str) -> Result<(), String> {
 
 /// Starts an HTTPS origin and a node that trusts it. The directory contains `ca.pem`.
 pub(super) fn start_origin_and_node() -> (Origin, Node, TempDir) {
-    let (authority, dir) = (Authority::default(), TempDir::new().unwrap());
+    let (authority, dir) = (CertificateAuthority::default(), TempDir::new().unwrap());
     let bundle = dir.path().join("ca.pem");
     std::fs::write(&bundle, authority.pem()).unwrap();
     let origin = Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100)));
@@ -128,7 +129,7 @@ fn pip_installs_through_the_local_proxy_with_and_without_the_node() {
 }
 
 #[test]
-fn index_without_digests_in_its_paths_provides_them_on_its_page() {
+fn wheel_is_verified_against_the_digest_on_its_index_page() {
     let (origin, node, _dir) = start_origin_and_node();
     let (bytes, _) = build_wheel("lab");
     let name = "lab-1.0-py3-none-any.whl";
@@ -177,7 +178,7 @@ const INDEX_PAGE_PATH: &str = "/simple/lab/";
 const ACCEPT_JSON: &str = "Accept: application/vnd.pypi.simple.v1+json";
 
 /// Requests `INDEX_PAGE_PATH` of a plain HTTP index, as an installer does.
-fn get_page(node: &Node, index: &Origin, headers: &[&str]) -> Response {
+fn get_index_page(node: &Node, index: &Origin, headers: &[&str]) -> Response {
     node.request("GET", &format!("/{}{INDEX_PAGE_PATH}", index.address()), &node.address(), headers)
 }
 
@@ -189,18 +190,18 @@ fn start_index_and_node(page: Page) -> (Origin, Node) {
 }
 
 #[test]
-fn damaged_page_is_downloaded_again_in_the_same_request() {
+fn damaged_cached_index_page_is_downloaded_again_in_the_same_request() {
     // Test both sizes, because the node verifies a short cached object when it opens it, and a long object while it
     // reads it.
     for length in [1000, 500_000] {
         let text = vec![b'x'; length];
         let (index, mut node) = start_index_and_node(Page::new(text.clone()));
-        assert_eq!(get_page(&node, &index, &[ACCEPT_JSON]).status, 200);
+        assert_eq!(get_index_page(&node, &index, &[ACCEPT_JSON]).status, 200);
         node.stop();
         flip_byte(&node.cached_object_paths()[0], length as u64 - 1);
         node.run();
         for _ in 0..2 {
-            let got = get_page(&node, &index, &[ACCEPT_JSON]);
+            let got = get_index_page(&node, &index, &[ACCEPT_JSON]);
             assert!(got.status == 200 && got.complete && got.body == text, "{length}: {}", got.status);
         }
         assert_eq!(index.body_bytes_sent(INDEX_PAGE_PATH), 2 * length);
@@ -208,52 +209,52 @@ fn damaged_page_is_downloaded_again_in_the_same_request() {
 }
 
 #[test]
-fn node_with_a_full_disk_serves_a_page_from_the_index_or_a_peer() {
+fn node_with_a_full_disk_serves_an_index_page_from_upstream_or_a_peer() {
     let (index, text) = (Origin::start(), vec![b'x'; 200_000]);
     index.put(INDEX_PAGE_PATH, Page::new(text.clone()));
     let [holder, full] = start_site_with_one_full_disk(&[index.address()], |node| node);
     for node in [&holder, &full] {
-        assert!(get_page(node, &index, &[ACCEPT_JSON]).body == text);
+        assert!(get_index_page(node, &index, &[ACCEPT_JSON]).body == text);
     }
     index.set_down(true);
     // The node that has cached the index page announces it to its peers after a short delay.
-    full.wait_for(|| get_page(&full, &index, &[ACCEPT_JSON]).body == text);
+    full.wait_for(|| get_index_page(&full, &index, &[ACCEPT_JSON]).body == text);
 }
 
 #[test]
-fn purged_page_is_not_served_while_the_index_is_down() {
+fn purged_index_page_is_not_served_while_upstream_is_down() {
     let (index, node) = start_index_and_node(Page::new(Vec::new()));
     let forms = [ACCEPT_JSON, "User-Agent: pip/20.0"];
     for form in forms {
         index.put(INDEX_PAGE_PATH, Page::new(form.into()));
-        assert_eq!(get_page(&node, &index, &[form]).status, 200);
+        assert_eq!(get_index_page(&node, &index, &[form]).status, 200);
     }
     assert!(node.command(&["purge", &index.url(INDEX_PAGE_PATH)]).output().unwrap().status.success());
     index.set_down(true);
     for form in forms {
-        assert_ne!(get_page(&node, &index, &[form]).status, 200, "{form}");
+        assert_ne!(get_index_page(&node, &index, &[form]).status, 200, "{form}");
     }
 }
 
 #[test]
-fn index_page_that_exceeds_a_limit_gets_502() {
+fn oversized_or_deeply_nested_index_page_gets_502() {
     // The 65 concatenated gzip members decompress to 65 MiB.
     let member = Command::new("sh").args(["-c", "head -c 1048576 /dev/zero | gzip"]).output().unwrap().stdout;
     let too_long = Page::new(member.repeat(65)).with_header("Content-Encoding: gzip");
     let too_deep = Page::new(format!("{{{}", "[".repeat(100)).into());
     for (page, reason) in [(too_long, "after decompression"), (too_deep, "levels of JSON nesting")] {
         let (index, node) = start_index_and_node(page);
-        let refused = get_page(&node, &index, &[ACCEPT_JSON]);
+        let refused = get_index_page(&node, &index, &[ACCEPT_JSON]);
         assert_eq!(refused.status, 502, "{reason}");
         assert!(String::from_utf8_lossy(&refused.body).contains(reason), "{reason}");
     }
 }
 
 #[test]
-fn page_requested_with_a_password_keeps_links_to_other_hosts() {
+fn links_to_other_hosts_are_not_rewritten_in_a_password_protected_index_page() {
     let other = "<a href='https://files.example.org/b.whl'>";
     let (index, node) = start_index_and_node(Page::new(format!("<a href='/a.whl'>{other}").into()));
-    let got = get_page(&node, &index, &[ACCEPT_JSON, "Authorization: Basic bGFiOng="]);
+    let got = get_index_page(&node, &index, &[ACCEPT_JSON, "Authorization: Basic bGFiOng="]);
     assert_eq!(String::from_utf8(got.body).unwrap(), format!("<a href='/{}/a.whl'>{other}", index.address()));
 }
 
@@ -262,7 +263,7 @@ fn client_that_accepts_only_html_gets_html() {
     let (index, node) = start_index_and_node(Page::new("<html>".into()).with_header("Content-Type: text/html"));
     let html = "application/vnd.pypi.simple.v1+html";
     for accept in [format!("Accept: {html}"), format!("{ACCEPT_JSON}; q=0, {html}")] {
-        assert_eq!(get_page(&node, &index, &[&accept]).header("content-type"), Some(html), "{accept}");
+        assert_eq!(get_index_page(&node, &index, &[&accept]).header("content-type"), Some(html), "{accept}");
     }
     assert!(index.requests(INDEX_PAGE_PATH).iter().all(|seen| seen.headers["accept"] == "text/html"));
 }

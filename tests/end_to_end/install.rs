@@ -12,7 +12,9 @@ use imirror_tests::sha256_hex;
 use imirror_tests::terminal::Terminal;
 
 use super::clients::run_command;
-use super::packages::{PackageFixture, SYSTEM_SETUP_SCRIPT, debian_family, documented_commands, repository_path};
+use super::packages::{
+    PackageFixture, ROOT_FILESYSTEM_BUILD_SCRIPT, debian_family, documented_commands, source_tree_path,
+};
 
 /// Returns the install command that the first node prints.
 fn install_command(trial: &PackageFixture) -> String {
@@ -106,8 +108,7 @@ fn install_command_reports_an_incompatible_machine() {
         "a new command from imirror site show",
     );
 
-    // Serve a binary that requires a newer C library than the machine has, from a server that previously served a
-    // substituted binary.
+    // Make the test server offer a binary that requires a newer C library than the machine has.
     let newer = Command::new("sed").arg("s/GLIBC_2\\.34/GLIBC_9.99/g").arg(imirror_binary()).output().unwrap().stdout;
     let script = script.replace(&trial.first.address(), trial.origin.address());
     let path = format!("/-/program/imirror-{}", machine.shell("uname -m").trim());
@@ -124,7 +125,7 @@ fn install_command_reports_an_incompatible_machine() {
 
 /// A user who ran the binary manually before installing it keeps the cache and the site.
 #[test]
-fn service_keeps_the_cache_and_site_of_a_trial_run() {
+fn installed_service_keeps_the_cache_and_site_of_a_manually_started_node() {
     let trial = PackageFixture::new(debian_family());
     let machine = &trial.machine;
     std::fs::copy(imirror_binary(), machine.shared_dir().join("imirror")).unwrap();
@@ -154,7 +155,7 @@ fn service_keeps_the_cache_and_site_of_a_trial_run() {
         assert_eq!(machine.shell("find /var/lib/imirror /var/cache/imirror ! -user imirror"), "");
     };
 
-    // Root uses the same directories as the service.
+    // A node that root starts manually already uses the service's state and cache directories.
     let tried = tries("");
     machine.shell("./imirror install");
     is_the_same(&tried);
@@ -205,10 +206,10 @@ fn build_and_publish_release(trial: &PackageFixture) -> String {
             .arg(&other)
             .arg("--out")
             .arg(&dist)
-            .current_dir(repository_path("")),
+            .current_dir(source_tree_path("")),
     );
     run_command(Command::new("sha256sum").args(["--check", "--strict", "SHA256SUMS"]).current_dir(&dist));
-    // The node's package has the other architecture's binary, and no file in common with the client's package.
+    // The amd64 node package must also contain the ARM binary, and must have no file in common with the client package.
     let listings =
         "for deb in imirror_*_amd64.deb imirror-client_*_amd64.deb; do dpkg-deb --fsys-tarfile $deb | tar -t; done";
     let files = run_command(Command::new("sh").args(["-ec", listings]).current_dir(&dist));
@@ -224,11 +225,11 @@ fn build_and_publish_release(trial: &PackageFixture) -> String {
 #[test]
 fn readme_install_command_turns_a_fresh_system_into_a_node() {
     let dir = tempfile::tempdir().unwrap();
-    let make = format!("{SYSTEM_SETUP_SCRIPT}\nsystem fresh apt busybox curl systemd");
+    let make = format!("{ROOT_FILESYSTEM_BUILD_SCRIPT}\nsystem fresh apt busybox curl systemd");
     run_command(Command::new("sh").args(["-ec", &make]).current_dir(&dir));
     let named = std::env::var_os("SYSTEMS").unwrap_or_default();
     let others = std::env::split_paths(&named).filter(|root| root.is_dir());
-    let readme = std::fs::read_to_string(repository_path("README.md")).unwrap();
+    let readme = std::fs::read_to_string(source_tree_path("README.md")).unwrap();
     let line = readme.lines().find(|line| line.contains("https://HOST/install")).expect("the install command").trim();
     for root in others.chain([dir.path().join("fresh")]) {
         let trial = PackageFixture::with_root_filesystem(&root, debian_family());
@@ -264,9 +265,9 @@ fn binary_runs_with_an_older_c_library() {
     assert!(newest <= 34, "2.{newest}: see .cargo/config.toml");
 }
 
-/// The test starts from the state in which the install command has just downloaded the binary.
+/// Runs `imirror install` directly, as the install script does after it has downloaded the binary.
 #[test]
-fn unsuitable_machine_is_left_unchanged() {
+fn failed_or_refused_installation_leaves_no_files_behind() {
     let lan = Lan::new(1);
     let machine = &Machine::start(lan.host(0), "second");
     std::fs::copy(imirror_binary(), machine.shared_dir().join("imirror")).unwrap();

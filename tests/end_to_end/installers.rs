@@ -32,12 +32,12 @@ fn get(node: &Node, origin: &Origin, path: &str) -> Response {
     node.get(&origin.url(path))
 }
 
-fn has_body(response: &Response, body: &[u8]) -> bool {
+fn has_complete_body(response: &Response, body: &[u8]) -> bool {
     response.status == 200 && response.complete && response.body == body
 }
 
 #[test]
-fn thirty_machines_cost_the_uplink_one_download_of_each_file() {
+fn thirty_network_installs_cause_one_upstream_download_of_each_file() {
     let origin = Origin::start();
     publish_installation_tree(&origin, 1);
     let site = start_site(2, &origin);
@@ -61,40 +61,44 @@ fn thirty_machines_cost_the_uplink_one_download_of_each_file() {
 }
 
 #[test]
-fn tree_is_shared_across_mirrors_and_wrong_bytes_are_detected() {
+fn installation_tree_is_cached_once_for_all_mirrors_and_corruption_is_detected() {
     let (one, two) = (Origin::start(), Origin::start());
     publish_installation_tree(&one, 1);
     publish_installation_tree(&two, 1);
     let node = Node::start(&[one.address(), two.address()], "");
-    assert!(has_body(&get(&node, &one, IMAGE_PATH), &pseudo_random_bytes(1, 3_000_000)));
-    assert!(has_body(&get(&node, &two, IMAGE_PATH), &pseudo_random_bytes(1, 3_000_000)));
+    assert!(has_complete_body(&get(&node, &one, IMAGE_PATH), &pseudo_random_bytes(1, 3_000_000)));
+    assert!(has_complete_body(&get(&node, &two, IMAGE_PATH), &pseudo_random_bytes(1, 3_000_000)));
     assert_eq!(two.body_bytes_sent(IMAGE_PATH), 0, "the image is found by its digest");
 
-    // One mirror has a damaged kernel, and only the node reads the checksum list.
+    // One mirror has a damaged kernel. The client does not read the checksum list, so only the node can detect the
+    // damage.
     one.put(KERNEL_PATH, Page::new(pseudo_random_bytes(9, 40_000)));
     let mirrors = format!("[repos.lab]\nupstreams = [\"{}\", \"{}\"]\n", one.url("/f"), two.url("/f"));
     let node = Node::start(&[one.address(), two.address()], &mirrors);
-    assert!(has_body(&get(&node, &one, KERNEL_PATH), &pseudo_random_bytes(1, 40_000)));
+    assert!(has_complete_body(&get(&node, &one, KERNEL_PATH), &pseudo_random_bytes(1, 40_000)));
     assert_eq!((one.body_bytes_sent(KERNEL_PATH), two.body_bytes_sent(KERNEL_PATH)), (40_000, 40_000));
 }
 
 #[test]
-fn republished_tree_is_served_at_once() {
+fn updated_installation_tree_is_served_at_once() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "[freshness]\npackage = \"immutable\"\n");
     for seed in 1..=3 {
         publish_installation_tree(&origin, seed);
-        assert!(has_body(&get(&node, &origin, KERNEL_PATH), &pseudo_random_bytes(seed, 40_000)), "{seed}");
-        assert!(has_body(&get(&node, &origin, RAMDISK_PATH), &pseudo_random_bytes(seed, 900_000)), "{seed}");
+        assert!(has_complete_body(&get(&node, &origin, KERNEL_PATH), &pseudo_random_bytes(seed, 40_000)), "{seed}");
+        assert!(has_complete_body(&get(&node, &origin, RAMDISK_PATH), &pseudo_random_bytes(seed, 900_000)), "{seed}");
     }
     // Updates are also detected in a tree without a checksum list.
     origin.remove(TREEINFO_PATH);
     for seed in 4..=6 {
         origin.put(KERNEL_PATH, Page::new(pseudo_random_bytes(seed, 40_000)));
-        assert!(has_body(&get(&node, &origin, KERNEL_PATH), &pseudo_random_bytes(seed, 40_000)), "{seed}");
+        assert!(has_complete_body(&get(&node, &origin, KERNEL_PATH), &pseudo_random_bytes(seed, 40_000)), "{seed}");
     }
     origin.set_down(true);
-    assert!(has_body(&get(&node, &origin, KERNEL_PATH), &pseudo_random_bytes(6, 40_000)), "the stale copy is served");
+    assert!(
+        has_complete_body(&get(&node, &origin, KERNEL_PATH), &pseudo_random_bytes(6, 40_000)),
+        "the stale copy is served"
+    );
 }
 
 #[test]
@@ -113,7 +117,7 @@ fn unreadable_or_wrong_checksum_list_blocks_no_download() {
         let node = Node::start(&[origin.address()], "");
         assert_eq!(get(&node, &origin, "/24.04/SHA256SUMS").body, list.as_bytes());
         for _ in 0..2 {
-            assert!(has_body(&get(&node, &origin, iso), &body), "{list:?}");
+            assert!(has_complete_body(&get(&node, &origin, iso), &body), "{list:?}");
         }
         assert_eq!(origin.body_bytes_sent(iso), body.len());
     }
@@ -124,7 +128,7 @@ fn unreadable_or_wrong_checksum_list_blocks_no_download() {
     let node = Node::start(&[origin.address()], "");
     let _ = get(&node, &origin, iso);
     for _ in 0..2 {
-        assert!(has_body(&get(&node, &origin, iso), &body));
+        assert!(has_complete_body(&get(&node, &origin, iso), &body));
     }
 }
 
@@ -142,14 +146,14 @@ fn ranges_are_served_before_the_download_completes() {
         ("bytes=-512", &image[2_999_488..]),
         ("bytes=1000000-", &image[1_000_000..]),
     ] {
-        let response = node.get_with(&origin.url(IMAGE_PATH), &[&format!("Range: {range}")]);
+        let response = node.get_with_headers(&origin.url(IMAGE_PATH), &[&format!("Range: {range}")]);
         assert!(
             response.status == 206 && response.complete && response.body == expected,
             "{range}: {}",
             response.status
         );
     }
-    assert!(has_body(&get(&node, &origin, IMAGE_PATH), &image));
+    assert!(has_complete_body(&get(&node, &origin, IMAGE_PATH), &image));
 }
 
 #[test]
@@ -181,8 +185,8 @@ fn non_installer_content_passes_through() {
     for path in ["/photos/x.img", "/images/holiday.img", "/private/backup.iso", "/vm/disk.qcow2"] {
         origin.put(path, Page::new(pseudo_random_bytes(1, 1000)));
         for _ in 0..2 {
-            let response = node.get_with(&origin.url(path), &["X-Mine: yes"]);
-            assert!(has_body(&response, &pseudo_random_bytes(1, 1000)), "{path}");
+            let response = node.get_with_headers(&origin.url(path), &["X-Mine: yes"]);
+            assert!(has_complete_body(&response, &pseudo_random_bytes(1, 1000)), "{path}");
         }
         let seen = origin.requests(path);
         assert!(seen.len() == 2 && seen.iter().all(|seen| seen.headers.contains_key("x-mine")), "{path}");

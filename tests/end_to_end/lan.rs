@@ -44,10 +44,10 @@ fn cut_link_blocks_traffic_until_it_is_restored() {
     let server = start_echo_server(lan.host(0));
     let mut stream = lan.host(1).connect(server).unwrap();
     assert!(is_echoed_back(&mut stream, b"before"));
-    assert!(can_connect(lan.uplink(), server), "the uplink reaches the host");
+    assert!(can_connect(lan.internet_host(), server), "the uplink reaches the host");
 
     lan.disconnect_host(0);
-    assert!(![lan.host(1), lan.host(2), lan.uplink()].iter().any(|host| can_connect(host, server)));
+    assert!(![lan.host(1), lan.host(2), lan.internet_host()].iter().any(|host| can_connect(host, server)));
     assert!(can_connect(lan.host(0), server), "the host can still reach itself");
     stream.write_all(b"lost and ").unwrap();
     lan.reconnect_host(0);
@@ -68,7 +68,7 @@ fn rate_limit_applies_to_both_ends_of_a_link() {
     let mut stream = lan.host(1).connect(server).unwrap();
     lan.limit_host_bandwidth(0, "4mbit");
     assert!(is_echoed_back(&mut stream, &pseudo_random_bytes(1, 600_000)));
-    for (host, device) in [(lan.uplink(), "p1"), (lan.host(0), "eth0")] {
+    for (host, device) in [(lan.internet_host(), "p1"), (lan.host(0), "eth0")] {
         let shown = host.command("tc").args(["-s", "qdisc", "show", "dev", device]).output().unwrap();
         let shown = String::from_utf8(shown.stdout).unwrap();
         let held_back = shown.split("overlimits ").nth(1).and_then(|rest| rest.split(' ').next()).unwrap();
@@ -82,14 +82,14 @@ fn ipv6_only_lan_has_no_ipv4_addresses() {
     assert_eq!(lan.host(1).address().to_string(), "fd77::2");
     let server = start_echo_server(lan.host(0));
     assert!(is_echoed_back(&mut lan.host(1).connect(server).unwrap(), b"by IPv6"));
-    let shown = lan.run_in(1, "ip").args(["-4", "addr", "show", "dev", "eth0"]).output().unwrap();
+    let shown = lan.command_on_host(1, "ip").args(["-4", "addr", "show", "dev", "eth0"]).output().unwrap();
     assert!(shown.status.success() && shown.stdout.is_empty(), "{shown:?}");
 }
 
 #[test]
-fn processes_on_the_lan_end_with_it() {
+fn dropping_the_simulated_lan_kills_its_processes() {
     let lan = Lan::new(1);
-    let mut left = lan.run_in(0, "sleep").arg("1000").spawn().unwrap();
+    let mut left = lan.command_on_host(0, "sleep").arg("1000").spawn().unwrap();
     // The process is in the host's namespace once the launcher has executed `sleep`.
     let name = format!("/proc/{}/comm", left.id());
     while std::fs::read_to_string(&name).unwrap().trim() != "sleep" {
@@ -104,15 +104,15 @@ fn processes_on_the_lan_end_with_it() {
 }
 
 #[test]
-fn a_node_on_a_host_serves_the_others() {
+fn node_serves_clients_on_other_lan_hosts() {
     let lan = Lan::new(2);
-    let origin = Origin::start_on(lan.uplink().listen());
+    let origin = Origin::start_on(lan.internet_host().listen());
     let body = pseudo_random_bytes(1, 300_000);
     origin.put("/a_1.deb", Page::new(body.clone()));
     let mut node = Node::on_host(lan.host(0), "lab1", "");
     node.run();
     let proxy = SocketAddr::new(lan.host(0).address(), 3142).to_string();
-    let mut curl = lan.run_in(1, "curl");
+    let mut curl = lan.command_on_host(1, "curl");
     let fetched = curl.args(["-sS", "--proxy", &proxy, &origin.url("/a_1.deb")]).output().unwrap();
     assert!(fetched.stdout == body, "{}", String::from_utf8_lossy(&fetched.stderr));
     assert!(node.get(&origin.url("/a_1.deb")).body == body);

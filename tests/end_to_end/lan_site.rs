@@ -43,7 +43,7 @@ pub(crate) fn knows_object_count_of_peer(node: &Node, holder: &str, objects: u64
 }
 
 pub(crate) fn start_origin(lan: &Lan) -> Origin {
-    Origin::start_on(lan.uplink().listen())
+    Origin::start_on(lan.internet_host().listen())
 }
 
 fn assert_peer_hit(site: &[Node], origin: &Origin) {
@@ -77,7 +77,7 @@ fn site_forms_with_only_ipv6_link_local_addresses() {
 }
 
 #[test]
-fn seeds_connect_nodes_without_multicast() {
+fn nodes_find_each_other_through_seed_addresses_without_multicast() {
     let lan = Lan::new(3);
     let origin = start_origin(&lan);
     let seeds = format!("[site]\nmdns = false\nseeds = [\"{}:3142\"]\n", lan.host(0).address());
@@ -87,7 +87,7 @@ fn seeds_connect_nodes_without_multicast() {
 }
 
 #[test]
-fn machine_behind_a_router_joins_with_the_printed_command() {
+fn machine_behind_a_router_joins_the_site_with_the_printed_join_command() {
     let lan = Lan::new(2);
     let multicast = "nft add table bridge router && nft add chain bridge router f '{ type filter hook forward priority 0; }' && \
                      nft add rule bridge router f udp dport 5353 drop";
@@ -104,7 +104,7 @@ fn machine_behind_a_router_joins_with_the_printed_command() {
 }
 
 #[test]
-fn two_sites_on_one_lan_do_not_mix() {
+fn two_sites_on_one_lan_stay_separate() {
     let lan = Lan::new(4);
     let other = imirror_protocol::token::Token::from_entropy([7; 20]).to_text();
     let nodes: Vec<Node> =
@@ -128,8 +128,8 @@ fn node_with_a_foreign_token_is_rejected_on_a_lan() {
     let origin = start_origin(&lan);
     let site = start_site(&lan, 2);
     let other = imirror_protocol::token::Token::from_entropy([7; 20]).to_text();
-    // The node with the other token ignores this site's mDNS announcements, so it needs a seed address to attempt a
-    // connection.
+    // The node with the other token ignores this site's mDNS announcements, so give it a peer's address (a seed) to
+    // make it attempt a connection.
     let seeds = format!("[site]\nseeds = [\"{}:3142\"]\n", lan.host(0).address());
     let stranger = start_node(&lan, 2, &other, &seeds);
     site[0].wait_for(|| counter_value(&site[0], "imirror_handshakes_refused_total ") >= 3);
@@ -173,7 +173,7 @@ fn wrong_bytes_from_a_lan_peer_are_detected_before_they_are_served() {
 }
 
 #[test]
-fn a_source_that_is_cut_off_in_mid_stream_is_replaced_and_comes_back() {
+fn transfer_survives_a_disconnected_peer_and_the_peer_rejoins_later() {
     let lan = Lan::new(3);
     let origin = start_origin(&lan);
     let site = start_site(&lan, 3);
@@ -218,7 +218,7 @@ fn five_nodes_share_one_fetch_over_a_slow_uplink() {
 }
 
 #[test]
-fn popular_object_survives_the_loss_of_its_first_holder() {
+fn popular_object_stays_cached_after_the_node_that_fetched_it_is_lost() {
     let lan = Lan::new(3);
     let origin = start_origin(&lan);
     let mut site = start_site(&lan, 3);
@@ -305,15 +305,15 @@ fn rolling_restart_under_load_causes_no_client_error() {
         }
         over.store(true, Ordering::Relaxed);
     });
-    // Objects that only the stopped node had were downloaded from upstream again during its restart. `imirror drain`
-    // would avoid that.
+    // Check that the clients made enough requests. Upstream traffic is not checked: without `imirror drain`, objects
+    // that only a restarting node has are downloaded again.
     assert!(done.load(Ordering::Relaxed) > 60);
 }
 
 /// Requests `url` through `node`. Returns `None` if the connection fails or closes before a response. A real client
 /// would then try the next node.
 fn try_get_through_node(lan: &Lan, node: SocketAddr, url: &str) -> Option<Response> {
-    let mut stream = lan.uplink().connect(node).ok()?;
+    let mut stream = lan.internet_host().connect(node).ok()?;
     let host = url.split('/').nth(2).unwrap();
     stream.write_all(format!("GET {url} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n").as_bytes()).ok()?;
     Connection::from_stream(stream).read_response(false)
@@ -366,7 +366,7 @@ fn a_node_that_gets_another_address_while_it_runs_stays_in_the_site() {
 }
 
 #[test]
-fn well_known_node_changes_address_without_multicast_and_stays_in_the_site() {
+fn seed_node_that_changes_address_stays_in_the_site_without_multicast() {
     let seeds = "[site]\nmdns = false\nseeds = [\"10.77.0.2:3142\"]\n";
     check_site_survives_address_change(&[seeds; 3]);
 }

@@ -8,7 +8,7 @@ use imirror_tests::machine::Machine;
 use imirror_tests::netns::Lan;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
-use imirror_tests::tls::Authority;
+use imirror_tests::tls::CertificateAuthority;
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use tempfile::TempDir;
 
@@ -48,10 +48,10 @@ fn publish_model(origin: &Origin, hub: &str, model: Vec<u8>) {
 }
 
 #[test]
-fn real_clients_download_through_the_node_leave_no_trace_and_fall_back_to_upstream() {
+fn hf_conda_pixi_and_go_use_the_node_leave_no_trace_and_fall_back_to_upstream() {
     let tools = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("target/language-tools");
     assert!(tools.join("bin/hf").exists(), "tests/run installs the clients for this test");
-    let (lan, dir, authority) = (Lan::new(2), TempDir::new().unwrap(), Authority::default());
+    let (lan, dir, authority) = (Lan::new(2), TempDir::new().unwrap(), CertificateAuthority::default());
     let (bundle, hosts) = (dir.path().join("ca.pem"), dir.path().join("hosts"));
     std::fs::write(&bundle, authority.pem()).unwrap();
     std::fs::write(&hosts, "").unwrap();
@@ -77,11 +77,11 @@ fn real_clients_download_through_the_node_leave_no_trace_and_fall_back_to_upstre
     assert_eq!(output.matches("from now on:").count(), 4, "{output}");
 
     let names = shell(PRINT_UPSTREAM_HOSTS_SCRIPT);
-    let (names, address): (Vec<_>, _) = (names.split_whitespace().collect(), lan.uplink().address());
+    let (names, address): (Vec<_>, _) = (names.split_whitespace().collect(), lan.internet_host().address());
     let hosts_line = format!("{address} {}\n", names.join(" "));
     std::fs::write(&hosts, &hosts_line).unwrap();
     shell(&format!("printf '{hosts_line}' >>/etc/hosts"));
-    let listener = lan.uplink().run_in_network_namespace(|| TcpListener::bind((address, 443)).unwrap());
+    let listener = lan.internet_host().run_in_network_namespace(|| TcpListener::bind((address, 443)).unwrap());
     let origin = Origin::start_tls_on(listener, authority.server_config_for_names(&names, (2000, 2100)));
     origin.serve_directory(&client.shared_dir().join("served"));
     let model = pseudo_random_bytes(1, 300_000);

@@ -13,7 +13,7 @@ const ANONYMOUS_MEMORY_MAX_MIB: u64 = 48;
 const CHUNK_BYTES: usize = 1_000_003;
 
 #[test]
-fn memory_is_flat_whatever_the_length_of_an_object() {
+fn memory_does_not_grow_with_the_size_of_an_object() {
     const CHUNK_COUNT: usize = 500;
     let origin = Origin::start();
     let mut node = Node::start(&[origin.address()], "");

@@ -14,7 +14,7 @@ const MIRROR_LIST_QUERY: &str = "?repo=lab&arch=x86_64";
 const REPOMD_PATH: &str = "/repodata/repomd.xml";
 
 /// Returns the path on the node for `file` in the repository described by the mirror list `list`.
-fn url_through_list(lists: &Origin, list: &str, file: &str) -> String {
+fn node_path_for_mirror_list(lists: &Origin, list: &str, file: &str) -> String {
     format!("/-/list/http/{}{list}/-{file}{MIRROR_LIST_QUERY}", lists.address())
 }
 
@@ -22,7 +22,8 @@ fn get(node: &Node, path: &str) -> Response {
     request(&node.address(), "GET", path, "lab.example.org", &[])
 }
 
-/// Returns a metalink that lists `mirrors` and permits `versions` of `repomd.xml`, with the current version first.
+/// Returns a metalink that lists `mirrors` and the checksums of the given `versions` of `repomd.xml`. The first version
+/// is the current one.
 fn metalink_page(versions: &[&[u8]], mirrors: &[String]) -> Page {
     let version = |root: &&[u8]| {
         let digest = sha256_hex(root);
@@ -47,7 +48,7 @@ fn mirror_list_url_serves_files_from_its_mirrors() {
     let mirrors = [one.url("/pub/lab"), two.url("/lab")];
     let lines = format!("# repo = lab\n{}/\n{}/\n", mirrors[0], mirrors[1]);
     lists.put(&format!("/mirrorlist{MIRROR_LIST_QUERY}"), Page::new(lines.into_bytes()));
-    let shown = get(&node, &url_through_list(&lists, "/mirrorlist", "/"));
+    let shown = get(&node, &node_path_for_mirror_list(&lists, "/mirrorlist", "/"));
     assert_eq!(String::from_utf8(shown.body).unwrap(), format!("{}\n{}\n", mirrors[0], mirrors[1]));
     assert!(shown.headers.iter().any(|(name, value)| name == "content-type" && value.starts_with("text/plain")));
 
@@ -55,32 +56,38 @@ fn mirror_list_url_serves_files_from_its_mirrors() {
     let body = pseudo_random_bytes(1, 100_000);
     two.put("/lab/a-1-1.noarch.rpm", Page::new(body.clone()));
     for path in ["/a-1-1.noarch.rpm", "//a-1-1.noarch.rpm"] {
-        assert!(get(&node, &url_through_list(&lists, "/mirrorlist", path)).body == body, "{path}");
+        assert!(get(&node, &node_path_for_mirror_list(&lists, "/mirrorlist", path)).body == body, "{path}");
     }
-    let head =
-        request(&node.address(), "HEAD", &url_through_list(&lists, "/mirrorlist", "/a-1-1.noarch.rpm"), "any", &[]);
+    let head = request(
+        &node.address(),
+        "HEAD",
+        &node_path_for_mirror_list(&lists, "/mirrorlist", "/a-1-1.noarch.rpm"),
+        "any",
+        &[],
+    );
     assert_eq!((head.status, head.header("content-length")), (200, Some("100000")));
     assert_eq!(two.body_bytes_sent(".rpm"), body.len());
     assert_eq!(lists.requests(&format!("/mirrorlist{MIRROR_LIST_QUERY}")).len(), 1);
 
     let ask = |method: &str, path: &str| request(&node.address(), method, path, "any", &[]).status;
-    assert_eq!(ask("POST", &url_through_list(&lists, "/mirrorlist", "/a-1-1.noarch.rpm")), 405);
+    assert_eq!(ask("POST", &node_path_for_mirror_list(&lists, "/mirrorlist", "/a-1-1.noarch.rpm")), 405);
     assert_eq!(ask("GET", "/-/list/http/example.org/mirrorlist"), 400);
-    let none = get(&node, &url_through_list(&lists, "/nothing", REPOMD_PATH));
+    let none = get(&node, &node_path_for_mirror_list(&lists, "/nothing", REPOMD_PATH));
     let text = String::from_utf8(none.body).unwrap();
     assert!(none.status == 502 && text.contains("/nothing") && text.contains("404"), "{text}");
 }
 
 #[test]
-fn only_metadata_permitted_by_the_metalink_is_served() {
+fn only_repomd_versions_listed_in_the_metalink_are_served() {
     let (lists, one, two) = (Origin::start(), Origin::start(), Origin::start());
     let mut node = Node::start(&[lists.address(), one.address(), two.address()], "");
     let mirrors = [one.url("/lab"), two.url("/lab")];
     let list = format!("/metalink{MIRROR_LIST_QUERY}");
     let roots: Vec<Vec<u8>> = ["wrong", "first", "second", "third 3"].map(|text| text.as_bytes().to_vec()).to_vec();
     let [wrong, first, second, third] = &roots[..] else { unreachable!() };
-    let root =
-        |node: &Node| String::from_utf8(get(node, &url_through_list(&lists, "/metalink", REPOMD_PATH)).body).unwrap();
+    let root = |node: &Node| {
+        String::from_utf8(get(node, &node_path_for_mirror_list(&lists, "/metalink", REPOMD_PATH)).body).unwrap()
+    };
     let file = format!("/lab{REPOMD_PATH}");
     let put = |origin: &Origin, root: &Vec<u8>| origin.put(&file, Page::new(root.clone()));
 
@@ -89,19 +96,20 @@ fn only_metadata_permitted_by_the_metalink_is_served() {
     put(&one, wrong);
     put(&two, first);
     assert_eq!(root(&node), "first");
-    // The previous version is served until a mirror has the current one.
+    // The metalink now lists a new `repomd.xml`. The node serves the previous version until a mirror has the new one.
     lists.put(&list, metalink_page(&[second, first], &mirrors));
     node.signal("-HUP");
     node.wait_for(|| lists.requests(&list).len() >= 2);
     assert_eq!(root(&node), "first");
     put(&one, second);
     node.wait_for(|| root(&node) == "second");
-    // A version that the metalink does not permit is rejected, even if it is newer.
+    // A `repomd.xml` whose checksum is not in the metalink is rejected, even if it is newer.
     put(&one, third);
     put(&two, third);
     assert_eq!(root(&node), "second");
 
-    // The mirrors and permitted versions survive a restart without internet access.
+    // The node remembers the metalink's mirrors and checksums across a restart, even if it cannot download the metalink
+    // again.
     lists.put(&list, metalink_page(&[second], &mirrors).with_misbehaviour(Misbehaviour::Status(503)));
     node.stop();
     node.run();
@@ -119,7 +127,7 @@ fn dnf_downloads_through_a_metalink() {
     let root = std::fs::read(tree.path().join("repo/repodata/repomd.xml")).unwrap();
     lists.put(&format!("/metalink{MIRROR_LIST_QUERY}"), metalink_page(&[&root], &[one.url(""), two.url("")]));
     let node = Node::start(&[lists.address(), one.address(), two.address()], "");
-    let by_list = format!("baseurl=http://{}{}", node.address(), url_through_list(&lists, "/metalink", "/"));
+    let by_list = format!("baseurl=http://{}{}", node.address(), node_path_for_mirror_list(&lists, "/metalink", "/"));
     let by_mirror = format!("baseurl=http://{}/{}", node.address(), two.address());
     for line in [&by_list, &by_list, &by_mirror] {
         let dir = TempDir::new().unwrap();
@@ -143,8 +151,13 @@ fn dnf_countme_is_forwarded_once_a_week_for_each_machine() {
     let agent = "libdnf (Fedora Linux 43; generic; Linux.x86_64)";
     let ask = |node: &Node, agent: &str| {
         let headers = [format!("User-Agent: {agent}")];
-        let response =
-            request(&node.address(), "GET", &url_through_list(&lists, "/metalink", REPOMD_PATH), "any", &[&headers[0]]);
+        let response = request(
+            &node.address(),
+            "GET",
+            &node_path_for_mirror_list(&lists, "/metalink", REPOMD_PATH),
+            "any",
+            &[&headers[0]],
+        );
         assert_eq!(response.body, b"root");
     };
     ask(&node, "curl/8.15.0");
@@ -168,7 +181,8 @@ fn packages_are_shared_with_a_mirror_whose_metadata_was_never_requested() {
     let tree = TempDir::new().unwrap();
     let package = std::fs::read(create_rpm_repository(tree.path())).unwrap();
     let repository = tree.path().join("repo");
-    let (list, rpm) = (find_only_file_path(&repository, "*-primary.xml*"), find_only_file_path(&repository, "*.rpm"));
+    let (list, rpm) =
+        (find_single_matching_file(&repository, "*-primary.xml*"), find_single_matching_file(&repository, "*.rpm"));
     let (list, rpm) = (list.as_str(), rpm.as_str());
     // Each row is a sequence of requests, given as pairs of file and mirror.
     for order in [
@@ -198,11 +212,12 @@ fn packages_are_shared_with_a_mirror_whose_metadata_was_never_requested() {
 }
 
 #[test]
-fn package_from_an_unknown_mirror_is_identified_by_content() {
+fn package_from_an_unknown_mirror_is_reused_for_other_mirrors_only_if_its_digest_matches() {
     let tree = TempDir::new().unwrap();
     let package = std::fs::read(create_rpm_repository(tree.path())).unwrap();
     let repository = tree.path().join("repo");
-    let (list, rpm) = (find_only_file_path(&repository, "*-primary.xml*"), find_only_file_path(&repository, "*.rpm"));
+    let (list, rpm) =
+        (find_single_matching_file(&repository, "*-primary.xml*"), find_single_matching_file(&repository, "*.rpm"));
     let (one, two, other) = (Origin::start(), Origin::start(), Origin::start());
     one.serve_directory(&repository);
     two.serve_directory(&repository);
@@ -243,7 +258,7 @@ fn package_from_an_unknown_mirror_matches_the_clients_metadata() {
 }
 
 /// Returns the path of the only file that matches `name` under `dir`.
-fn find_only_file_path(dir: &std::path::Path, name: &str) -> String {
+fn find_single_matching_file(dir: &std::path::Path, name: &str) -> String {
     let mut find = std::process::Command::new("find");
     let found = find.arg(dir).args(["-name", name, "-printf", "/%P"]).output().unwrap();
     String::from_utf8(found.stdout).unwrap()

@@ -57,14 +57,15 @@ impl SlowPeersFixture {
         Self { site, origin, lan, url, body, before, fetched }
     }
 
-    /// Returns a connection to the third node that has received the first bytes while both other nodes are sending.
+    /// Requests the object from the node that lacks it. Returns the client connection once the first bytes have arrived
+    /// and both peers are sending.
     fn start_client_download(&self) -> Connection {
         let host = self.lan.host(2);
         let mut client = Connection::from_stream(host.connect((host.address(), 3142).into()).unwrap());
         let authority = self.url.split('/').nth(2).unwrap();
         client.send(&format!("GET {} HTTP/1.1\r\nHost: {authority}\r\n\r\n", self.url));
         assert!(client.read_head().is_some() && client.read(100_000) == self.body[..100_000]);
-        self.downloading_node().wait_for(|| self.bytes_sent_by_holders().iter().all(|sent| *sent > 1_000_000));
+        self.downloading_node().wait_for(|| self.bytes_sent_by_source_peers().iter().all(|sent| *sent > 1_000_000));
         client
     }
 
@@ -72,53 +73,54 @@ impl SlowPeersFixture {
         self.site.last().unwrap()
     }
 
-    fn bytes_sent_by_holders(&self) -> [u64; 2] {
+    fn bytes_sent_by_source_peers(&self) -> [u64; 2] {
         [0, 1].map(|place| self.lan.bytes_sent_by(place) - self.before[place])
     }
 
     /// Asserts that the client receives the rest of the object, with no upstream request and little duplicate transfer.
-    fn assert_succeeds(&self, mut client: Connection) {
+    fn assert_download_completes(&self, mut client: Connection) {
         assert!(client.read(FILE_BYTES - 100_000) == self.body[100_000..]);
         assert_eq!(self.origin.requests(RPM_PATH).len(), self.fetched);
         let received = self.downloading_node().status()["traffic"]["bytes_from_peers"].as_u64().unwrap();
         let size = FILE_BYTES as u64;
         assert!((size..=size * 105 / 100).contains(&received), "{received} bytes for {size}");
-        // The margin covers packet headers and data that was in flight from a failed peer.
-        let sent: u64 = self.bytes_sent_by_holders().iter().sum();
-        assert!(sent < size * 115 / 100, "{:?} for {size}", self.bytes_sent_by_holders());
+        // The peers may send a little more than the file size, because of packet headers and data that was in flight
+        // when a peer failed.
+        let sent: u64 = self.bytes_sent_by_source_peers().iter().sum();
+        assert!(sent < size * 115 / 100, "{:?} for {size}", self.bytes_sent_by_source_peers());
     }
 }
 
 #[test]
-fn two_slow_peers_each_send_half() {
+fn two_slow_peers_each_send_half_of_the_file() {
     let scene = SlowPeersFixture::with_two_nodes();
     let client = scene.start_client_download();
-    scene.assert_succeeds(client);
-    let sent = scene.bytes_sent_by_holders();
+    scene.assert_download_completes(client);
+    let sent = scene.bytes_sent_by_source_peers();
     // Equal shares on both links halve the download time. Packet headers add about 5%.
     assert!(sent.iter().sum::<u64>() < FILE_BYTES as u64 * 110 / 100, "{sent:?}");
     assert!(sent.iter().all(|sent| *sent > FILE_BYTES as u64 * 2 / 5), "{sent:?}");
 }
 
 #[test]
-fn frozen_peer_is_replaced() {
+fn download_from_two_peers_completes_when_one_freezes() {
     let mut scene = SlowPeersFixture::with_two_nodes();
     let client = scene.start_client_download();
     scene.site[0].signal("-STOP");
-    scene.assert_succeeds(client);
+    scene.assert_download_completes(client);
     scene.site[0].kill();
 }
 
 #[test]
-fn dead_peer_is_replaced() {
+fn download_from_two_peers_completes_when_one_dies() {
     let mut scene = SlowPeersFixture::with_two_nodes();
     let client = scene.start_client_download();
     scene.site[1].kill();
-    scene.assert_succeeds(client);
+    scene.assert_download_completes(client);
 }
 
 #[test]
-fn peer_that_sends_wrong_bytes_is_replaced() {
+fn download_from_two_peers_completes_when_one_sends_wrong_bytes() {
     let (lan, origin, url, body) = SlowPeersFixture::start_lan_and_origin();
     let holder = start_node(&lan, 0, SITE_TOKEN, "");
     assert!(holder.get(&url).body == body);
@@ -132,7 +134,7 @@ fn peer_that_sends_wrong_bytes_is_replaced() {
     });
     let scene = SlowPeersFixture::with_throttled_links(lan, origin, url, body, vec![holder, requester]);
     let client = scene.start_client_download();
-    scene.assert_succeeds(client);
+    scene.assert_download_completes(client);
     scene
         .downloading_node()
         .wait_for_log("a peer violated the protocol: it sent object data that does not match the digest");

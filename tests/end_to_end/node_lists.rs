@@ -109,7 +109,7 @@ fn dnf_downloads_through_a_mirrorlist_and_a_metalink() {
 }
 
 #[test]
-fn listed_digests_are_as_fresh_as_the_metadata() {
+fn generated_metalink_gets_new_digests_when_the_upstream_metalink_is_reloaded() {
     let origin = Origin::start();
     let digest = |of: &str| sha256_hex(of.as_bytes());
     origin.put("/list", metalink_page(&origin, &digest("old")));
@@ -154,7 +154,7 @@ fn nodes_in_setup_scripts(lan: &Lan) -> Vec<Vec<String>> {
         ip address replace 10.77.0.$i/24 dev eth0
         curl -sSf --interface 10.77.0.$i http://10.77.0.1:3142/-/setup | sed -n \"1s/^IMIRROR_SITE='\\(.*\\)'$/\\1/p\"
     done";
-    let output = lan.run_in(2, "sh").args(["-ec", lines]).output().unwrap();
+    let output = lan.command_on_host(2, "sh").args(["-ec", lines]).output().unwrap();
     let output = String::from_utf8(output.stdout).unwrap();
     output.lines().map(|line| line.split(' ').map(String::from).collect()).collect()
 }
@@ -172,7 +172,7 @@ fn setup_distributes_clients_among_the_nodes() {
     assert_eq!(nodes_in_setup_scripts(&lan), given, "each client keeps its nodes");
     // A machine that runs a node uses its own node.
     for (host, url) in [(0, "http://localhost:3142"), (0, "http://10.77.0.2:3142"), (1, "http://10.77.0.1:3142")] {
-        let script = run_command(lan.run_in(host, "curl").args(["-sSf", &format!("{url}/-/setup")]));
+        let script = run_command(lan.command_on_host(host, "curl").args(["-sSf", &format!("{url}/-/setup")]));
         let itself = if url.contains("localhost") { "localhost" } else { ["10.77.0.1", "10.77.0.2"][host] };
         assert!(
             script.starts_with(&format!("IMIRROR_SITE='{itself}:3142 ")),
@@ -188,7 +188,7 @@ fn setup_distributes_clients_among_the_nodes() {
     let set_up_where = |hosts: &str| {
         let line = "echo \"$1\" >\"$0/hosts\"; mount --bind \"$0/hosts\" /etc/hosts
             curl -sSf http://10.77.0.1:3142/-/setup | sh -s -- --root \"$0\" >/dev/null 2>&1; cat \"$0/usr/local/lib/imirror/nodes\"";
-        run_command(lan.run_in(2, "unshare").args(["-m", "sh", "-c", line]).arg(machine.path()).arg(hosts))
+        run_command(lan.command_on_host(2, "unshare").args(["-m", "sh", "-c", line]).arg(machine.path()).arg(hosts))
     };
     let output = set_up_where("10.77.0.2 lab1");
     assert_eq!(output, "10.77.0.1:3142\n");
@@ -201,7 +201,7 @@ fn setup_distributes_clients_among_the_nodes() {
 }
 
 #[test]
-fn mirror_lists_follow_nodes_joining_and_leaving() {
+fn mirror_lists_are_updated_when_nodes_join_and_leave() {
     let lan = Lan::new(3);
     let mut nodes: Vec<Node> = ["lab1", "lab2"]
         .iter()
@@ -222,7 +222,7 @@ fn mirror_lists_follow_nodes_joining_and_leaving() {
     }
     // An IPv6 client gets the address that it connected to, and the addresses of the other nodes.
     let url = "http://[fd77::1]:3142/-/mirrorlist/example.org";
-    let by_ipv6 = lan.run_in(2, "curl").args(["-sSf", url]).output().unwrap();
+    let by_ipv6 = lan.command_on_host(2, "curl").args(["-sSf", url]).output().unwrap();
     let by_ipv6 = String::from_utf8(by_ipv6.stdout).unwrap();
     assert!(by_ipv6.contains("http://[fd77::1]:3142/example.org\n") && by_ipv6.lines().count() == 2, "{by_ipv6}");
 

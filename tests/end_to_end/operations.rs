@@ -25,7 +25,7 @@ fn begin_stalled_download(node: &Node, origin: &Origin, path: &str, at_first: us
 }
 
 #[test]
-fn shutdown_lets_clients_finish() {
+fn shutdown_lets_client_downloads_finish() {
     let origin = Origin::start();
     let mut node = Node::start(&[origin.address()], "");
     let (hit, miss) = (pseudo_random_bytes(1, 30_000_000), pseudo_random_bytes(2, 3_000_000));
@@ -37,7 +37,7 @@ fn shutdown_lets_clients_finish() {
     let mut others = [(begin_stalled_download(&node, &origin, "/miss_1.deb", 500_000), &miss)];
     node.signal("-TERM");
     node.wait_for_log("stopping");
-    origin.release();
+    origin.release_stalled_responses();
     for ((connection, part, length), body) in downloads.iter_mut().chain(&mut others) {
         part.extend(connection.read(*length - part.len()));
         assert!(part == *body, "{} of {length}", part.len());
@@ -115,7 +115,7 @@ fn second_signal_stops_the_node_at_once_and_loses_nothing() {
 }
 
 #[test]
-fn service_manager_receives_notifications() {
+fn node_sends_status_notifications_to_systemd() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("notify");
     let socket = UnixDatagram::bind(&path).unwrap();
@@ -243,7 +243,7 @@ fn failed_node_is_reported_missing_and_a_stopped_node_as_stopped() {
 }
 
 #[test]
-fn doctor_gives_advice_for_an_unresponsive_server_but_not_a_mistyped_one() {
+fn unresponsive_upstream_is_reported_as_unreachable_but_a_mistyped_host_name_is_not() {
     // Nothing listens on this port.
     let silent = reserve_loopback_port().to_string();
     let node = Node::start(&[&silent], "");
@@ -285,7 +285,7 @@ fn client_list_shows_the_setting_that_permits_a_refused_client() {
 }
 
 #[test]
-fn why_reports_location_source_and_errors_of_a_file() {
+fn why_command_reports_location_source_and_errors_of_a_file() {
     let origin = Origin::start();
     let nodes = start_site(2, &origin);
     let url = origin.url("/pool/vlc_3.0.21-1_amd64.deb");
@@ -336,7 +336,7 @@ fn why_reports_location_source_and_errors_of_a_file() {
 }
 
 #[test]
-fn manually_started_node_joins_after_a_restart() {
+fn join_command_takes_effect_when_a_manually_started_node_is_restarted() {
     let [first, mut second] = ["lab1", "lab2"].map(|name| {
         let mut node = Node::new(reserve_loopback_port(), &[], "").with_env_var("IMIRROR_NAME", name);
         node.run();

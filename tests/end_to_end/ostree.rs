@@ -139,7 +139,7 @@ fn objects_and_deltas_come_through_the_local_proxy_once() {
 }
 
 #[test]
-fn a_damaged_or_repacked_object_is_not_kept() {
+fn damaged_or_repacked_ostree_object_is_not_cached() {
     let world = OstreeFixture::new();
     world.commit(1);
     let (path, right) = world.files(".filez").into_iter().max_by_key(|(_, bytes)| bytes.len()).unwrap();

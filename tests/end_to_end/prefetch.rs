@@ -1,5 +1,5 @@
-//! Tests that new versions of popular packages, and listed packages with their dependencies, are cached before a client
-//! requests them.
+//! Tests that the node prefetches new versions of popular packages, and the packages in the `prepopulate` setting with
+//! their dependencies, before a client requests them.
 
 use std::process::Command;
 
@@ -55,7 +55,7 @@ fn publish_repository(origin: &Origin, day: u8, packages: &[Package]) {
 /// Requests the metadata as `apt-get update` does.
 fn fetch_metadata(node: &Node, origin: &Origin) {
     for path in [RELEASE_PATH, PACKAGES_PATH] {
-        let response = node.get_with(&origin.url(path), &["Cache-Control: max-age=0"]);
+        let response = node.get_with_headers(&origin.url(path), &["Cache-Control: max-age=0"]);
         assert_eq!(response.status, 200, "{path}");
     }
 }
@@ -106,17 +106,17 @@ fn update_of_a_popular_package_is_prefetched() {
 }
 
 #[test]
-fn new_node_reads_package_indexes_that_clients_already_have() {
+fn prefetcher_downloads_the_package_index_when_clients_request_only_the_release_file() {
     let origin = Origin::start();
     publish_repository(&origin, 1, &[package("vlc", 1, "", 1000)]);
     let node = Node::start(&[origin.address()], &format!("{PREFETCHER_CONFIG}prepopulate = [\"vlc\"]\n"));
-    assert_eq!(node.get_with(&origin.url(RELEASE_PATH), &["Cache-Control: max-age=0"]).status, 200);
+    assert_eq!(node.get_with_headers(&origin.url(RELEASE_PATH), &["Cache-Control: max-age=0"]).status, 200);
     wait_for_prefetcher(&node, 1);
     assert_eq!(origin.body_bytes_sent("vlc_1_amd64.deb"), 1000);
 }
 
 #[test]
-fn popularity_survives_a_restart() {
+fn package_popularity_survives_a_restart() {
     let origin = Origin::start();
     publish_repository(&origin, 1, &[package("vlc", 1, "", 1000)]);
     let mut node = Node::start(&[origin.address()], PREFETCHER_CONFIG);
@@ -157,7 +157,7 @@ fn three_nodes_prefetch_each_package_once() {
 }
 
 #[test]
-fn listed_package_installs_with_its_dependencies_while_upstream_is_down() {
+fn prepopulated_package_installs_with_its_dependencies_while_upstream_is_down() {
     let tree = TempDir::new().unwrap();
     let root = tree.path().join("repo");
     std::fs::create_dir_all(root.join("pool")).unwrap();
@@ -206,7 +206,7 @@ fn listed_package_installs_with_its_dependencies_while_upstream_is_down() {
 }
 
 #[test]
-fn listed_package_is_prefetched_before_the_first_client() {
+fn package_on_the_prepopulate_list_is_prefetched_before_the_first_client() {
     let origin = Origin::start();
     let packages = [package("vlc", 1, "codec", 300_000), package("codec", 1, "", 1000), package("other", 1, "", 1000)];
     publish_repository(&origin, 1, &packages);
@@ -229,8 +229,8 @@ fn listed_package_is_prefetched_before_the_first_client() {
     assert_eq!((by_name.status, by_name.body == image), (200, true), "{}", String::from_utf8_lossy(&by_name.body));
 }
 
-/// Publishes a repository of each family under one mirror root. Returns the path and content of each repository's only
-/// package.
+/// Publishes one repository in each of the four package formats under one mirror root. Returns the path and content of
+/// each repository's only package.
 fn publish_repository_of_each_family(origin: &Origin) -> [(String, Vec<u8>); 4] {
     let tree = TempDir::new().unwrap();
     let (deb, rpm, arch, apk) = (
@@ -295,7 +295,7 @@ fn publish_repository_of_each_family(origin: &Origin) -> [(String, Vec<u8>); 4] 
 }
 
 #[test]
-fn listed_package_is_found_under_the_mirror_root_for_every_family() {
+fn prefetcher_finds_repositories_of_every_format_given_only_the_mirror_root() {
     for shows_dirs in [false, true] {
         let origin = Origin::start();
         let packages = publish_repository_of_each_family(&origin);
@@ -318,7 +318,7 @@ fn listed_package_is_found_under_the_mirror_root_for_every_family() {
 }
 
 #[test]
-fn prefetcher_waits_for_its_window_and_yields_to_clients() {
+fn prefetcher_waits_for_its_time_window_and_yields_to_clients() {
     let origin = Origin::start();
     let size = 3_000_000;
     publish_repository(&origin, 1, &[package("vlc", 1, "", size)]);
@@ -400,7 +400,7 @@ fn disabled_prefetcher_runs_only_on_request() {
 }
 
 #[test]
-fn client_cache_is_imported_after_verification() {
+fn import_command_caches_only_packages_that_match_the_index() {
     let origin = Origin::start();
     let packages = [package("vlc", 1, "", 200_000), package("mc", 1, "", 1000), package("bad", 1, "", 500)];
     publish_repository(&origin, 1, &packages);
@@ -448,8 +448,8 @@ fn superseded_packages_are_evicted_first() {
         get(&node, &origin, "hot", 1);
     }
     get(&node, &origin, "cold", 1);
-    // Publish new versions of the most popular package. The node keeps an old metadata generation until three newer
-    // ones exist.
+    // Publish four new versions of the most popular package. The first version counts as superseded only when no cached
+    // metadata lists it, and the node keeps old metadata until three newer versions exist.
     for day in 2..=5 {
         publish_repository(&origin, day, &[package("hot", day, "", size), package("cold", 1, "", size)]);
         fetch_metadata(&node, &origin);
@@ -475,7 +475,7 @@ fn superseded_packages_are_evicted_first() {
 }
 
 #[test]
-fn dnf_installs_listed_packages_while_upstream_is_down() {
+fn dnf_installs_prepopulated_packages_while_upstream_is_down() {
     let tree = TempDir::new().unwrap();
     std::fs::create_dir_all(tree.path().join("repo/Packages")).unwrap();
     std::fs::create_dir_all(tree.path().join("SPECS")).unwrap();

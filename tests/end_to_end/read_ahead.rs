@@ -56,7 +56,7 @@ fn origin_request_count(origin: &Origin, numbers: Range<usize>) -> usize {
     numbers.map(|number| origin.requests(&package_path(number)).len()).sum()
 }
 
-fn expect_packages(connection: &mut Connection, numbers: Range<usize>) {
+fn assert_package_responses(connection: &mut Connection, numbers: Range<usize>) {
     for number in numbers {
         let response = connection.read_response(false).unwrap();
         assert!(
@@ -68,10 +68,10 @@ fn expect_packages(connection: &mut Connection, numbers: Range<usize>) {
 }
 
 /// Checks that the first requests of a pipeline of 12 reach the origin together, and that each is sent only once.
-fn expect_read_ahead(origin: &Origin, node: &Node, connection: &mut Connection) {
+fn assert_requests_start_early(origin: &Origin, node: &Node, connection: &mut Connection) {
     node.wait_for(|| origin_request_count(origin, 0..INITIAL_READ_AHEAD_WINDOW) == INITIAL_READ_AHEAD_WINDOW);
-    origin.release();
-    expect_packages(connection, 0..12);
+    origin.release_stalled_responses();
+    assert_package_responses(connection, 0..12);
     assert_eq!(origin_request_count(origin, 0..12), 12);
 }
 
@@ -86,10 +86,10 @@ fn wait_for_package_log_lines(node: &Node, lines: usize) -> String {
 }
 
 #[test]
-fn queued_packages_are_fetched_concurrently_and_logged_as_misses() {
+fn pipelined_package_requests_are_fetched_concurrently_and_logged_as_misses() {
     let (origin, node) = start_origin_and_node();
     publish_packages(&origin, 0..12, &Misbehaviour::NoResponse);
-    expect_read_ahead(&origin, &node, &mut send(&node.address(), &pipelined_get_requests(&origin, 0..12)));
+    assert_requests_start_early(&origin, &node, &mut send(&node.address(), &pipelined_get_requests(&origin, 0..12)));
     let log = wait_for_package_log_lines(&node, 12);
     assert_eq!(log.lines().count(), 12, "{log}");
     for (number, line) in log.lines().enumerate() {
@@ -98,7 +98,7 @@ fn queued_packages_are_fetched_concurrently_and_logged_as_misses() {
 }
 
 #[test]
-fn requests_to_a_mirror_that_arrive_in_pieces_are_read_ahead() {
+fn pipelined_mirror_requests_split_across_packets_are_started_early() {
     let (origin, node) = start_origin_and_node();
     publish_packages(&origin, 0..12, &Misbehaviour::NoResponse);
     let get = |number| {
@@ -109,11 +109,11 @@ fn requests_to_a_mirror_that_arrive_in_pieces_are_read_ahead() {
     let mut connection = send(&node.address(), first);
     node.wait_for(|| origin_request_count(&origin, 0..1) == 1);
     connection.send(rest);
-    expect_read_ahead(&origin, &node, &mut connection);
+    assert_requests_start_early(&origin, &node, &mut connection);
 }
 
 #[test]
-fn packages_are_read_ahead_in_front_of_a_central_proxy() {
+fn pipelined_package_requests_are_started_early_in_front_of_a_central_proxy() {
     let (origin, central, listen) = (Origin::start(), Origin::start(), reserve_loopback_port());
     let address = central.address();
     let section = format!(
@@ -127,51 +127,52 @@ fn packages_are_read_ahead_in_front_of_a_central_proxy() {
         &listen.to_string(),
         &[pipelined_get_requests(&origin, 0..12), page, pipelined_get_requests(&origin, 12..14)].concat(),
     );
-    expect_read_ahead(&origin, &node, &mut connection);
+    assert_requests_start_early(&origin, &node, &mut connection);
     assert_eq!(connection.read_response(false).unwrap().body, b"news");
-    expect_packages(&mut connection, 12..14);
+    assert_package_responses(&mut connection, 12..14);
     assert_eq!(origin_request_count(&origin, 0..14), 14);
 }
 
 #[test]
-fn queued_packages_come_from_peers() {
+fn pipelined_package_requests_are_served_from_peers() {
     let origin = Origin::start();
     let nodes = start_site(2, &origin);
     publish_packages(&origin, 0..1, &Misbehaviour::NoResponse);
     publish_packages(&origin, 1..4, &Misbehaviour::None);
-    expect_packages(&mut send(&nodes[0].address(), &pipelined_get_requests(&origin, 1..4)), 1..4);
+    assert_package_responses(&mut send(&nodes[0].address(), &pipelined_get_requests(&origin, 1..4)), 1..4);
     nodes[0].wait_for_objects(3);
     let mut connection = send(&nodes[1].address(), &pipelined_get_requests(&origin, 0..4));
-    // The first response is still withheld, so only read-ahead can have requested these bytes.
+    // The origin is still withholding the first response, so the node can have fetched the later packages only by
+    // starting their pipelined requests early.
     let queued: u64 = (1..4).map(|number| package_body(number).len() as u64).sum();
     nodes[1].wait_for(|| nodes[1].status()["traffic"]["bytes_from_peers"].as_u64().unwrap() >= queued);
-    origin.release();
-    expect_packages(&mut connection, 0..4);
+    origin.release_stalled_responses();
+    assert_package_responses(&mut connection, 0..4);
     assert_eq!(origin_request_count(&origin, 0..4), 4);
 }
 
 #[test]
-fn thousand_queued_requests_get_their_responses_in_order() {
+fn thousand_pipelined_requests_get_their_responses_in_order() {
     let (origin, node) = start_origin_and_node();
     publish_packages(&origin, 0..100, &Misbehaviour::None);
     let mut connection = send(&node.address(), &pipelined_get_requests(&origin, 0..100).repeat(10));
-    (0..10).for_each(|_| expect_packages(&mut connection, 0..100));
+    (0..10).for_each(|_| assert_package_responses(&mut connection, 0..100));
     assert_eq!(origin_request_count(&origin, 0..100), 100);
 }
 
 #[test]
-fn package_that_is_queued_twice_is_fetched_once() {
+fn package_requested_twice_in_a_pipeline_is_fetched_once() {
     let (origin, node) = start_origin_and_node();
     publish_packages(&origin, 0..2, &Misbehaviour::NoResponse);
     let mut connection = send(&node.address(), &pipelined_get_requests(&origin, 0..2).repeat(2));
     node.wait_for(|| origin_request_count(&origin, 0..2) == 2);
-    origin.release();
-    (0..2).for_each(|_| expect_packages(&mut connection, 0..2));
+    origin.release_stalled_responses();
+    (0..2).for_each(|_| assert_package_responses(&mut connection, 0..2));
     assert_eq!(origin_request_count(&origin, 0..2), 2);
 }
 
 #[test]
-fn packages_that_cannot_be_cached_are_fetched_once() {
+fn uncacheable_packages_in_a_pipeline_are_fetched_once() {
     let (origin, node) = start_origin_and_node();
     for number in 0..12 {
         origin.put(
@@ -181,11 +182,11 @@ fn packages_that_cannot_be_cached_are_fetched_once() {
                 .with_misbehaviour(Misbehaviour::NoResponse),
         );
     }
-    expect_read_ahead(&origin, &node, &mut send(&node.address(), &pipelined_get_requests(&origin, 0..12)));
+    assert_requests_start_early(&origin, &node, &mut send(&node.address(), &pipelined_get_requests(&origin, 0..12)));
 }
 
 #[test]
-fn other_requests_wait_for_their_turn_and_an_upload_is_not_read_as_a_request() {
+fn non_package_requests_are_not_started_early_and_an_upload_is_not_parsed_as_a_request() {
     let (origin, node) = start_origin_and_node();
     publish_packages(&origin, 0..4, &Misbehaviour::NoResponse);
     origin.put("/form", Page::new(b"form".to_vec()));
@@ -202,18 +203,18 @@ fn other_requests_wait_for_their_turn_and_an_upload_is_not_read_as_a_request() {
     let mut connection = send(&node.address(), &requests.concat());
     node.wait_for(|| origin_request_count(&origin, 0..2) == 2);
     assert!(origin.requests("/form").is_empty() && origin_request_count(&origin, 2..4) == 0);
-    origin.release();
-    expect_packages(&mut connection, 0..1);
+    origin.release_stalled_responses();
+    assert_package_responses(&mut connection, 0..1);
     assert_eq!(connection.read_response(false).unwrap().body, b"form");
-    expect_packages(&mut connection, 1..2);
+    assert_package_responses(&mut connection, 1..2);
     assert_eq!(connection.read_response(false).unwrap().status, 201);
-    expect_packages(&mut connection, 2..3);
+    assert_package_responses(&mut connection, 2..3);
     assert_eq!(origin.requests("/form")[1].body, upload.as_bytes());
     assert_eq!(origin_request_count(&origin, 3..4), 0);
 }
 
 #[test]
-fn failures_and_redirects_in_a_queue_affect_only_their_own_requests() {
+fn failures_and_redirects_in_a_pipeline_affect_only_their_own_requests() {
     let (origin, node) = start_origin_and_node();
     publish_packages(&origin, 0..8, &Misbehaviour::None);
     origin.remove(&package_path(1));
@@ -221,37 +222,37 @@ fn failures_and_redirects_in_a_queue_affect_only_their_own_requests() {
     publish_packages(&origin, 3..4, &Misbehaviour::MovedTo(origin.url("/moved")));
     origin.put("/moved", Page::new(package_body(3)));
     let mut connection = send(&node.address(), &pipelined_get_requests(&origin, 0..8));
-    expect_packages(&mut connection, 0..1);
+    assert_package_responses(&mut connection, 0..1);
     assert_eq!(connection.read_response(false).unwrap().status, 404);
     assert!(connection.read_response(false).unwrap().status >= 500);
-    expect_packages(&mut connection, 3..8);
+    assert_package_responses(&mut connection, 3..8);
     assert_eq!(origin_request_count(&origin, 1..2), 1);
     assert_eq!(wait_for_package_log_lines(&node, 8).lines().count(), 8);
 }
 
 #[test]
-fn mirror_that_accepts_few_connections_serves_the_whole_queue() {
+fn whole_pipeline_succeeds_when_the_mirror_accepts_few_connections() {
     for connections in [1, 3] {
         let (origin, node) = start_origin_and_node();
         origin.limit_connections(connections);
         publish_packages(&origin, 0..40, &Misbehaviour::NoResponse);
         let mut connection = send(&node.address(), &pipelined_get_requests(&origin, 0..40));
         node.wait_for(|| origin.refused_connection_count() >= INITIAL_READ_AHEAD_WINDOW - connections);
-        origin.release();
-        expect_packages(&mut connection, 0..40);
+        origin.release_stalled_responses();
+        assert_package_responses(&mut connection, 0..40);
         assert_eq!(origin_request_count(&origin, 0..40), 40);
     }
 }
 
 #[test]
-fn long_queues_do_not_starve_another_client() {
+fn long_pipelines_do_not_starve_another_client() {
     let (origin, node) = start_origin_and_node();
     publish_packages(&origin, 0..500, &Misbehaviour::NoResponse);
     publish_packages(&origin, 500..501, &Misbehaviour::None);
     let _stuck: Vec<_> =
         (0..5).map(|at| send(&node.address(), &pipelined_get_requests(&origin, at * 100..at * 100 + 100))).collect();
     node.wait_for(|| origin_request_count(&origin, 0..500) >= 20);
-    expect_packages(&mut send(&node.address(), &pipelined_get_requests(&origin, 500..501)), 500..501);
+    assert_package_responses(&mut send(&node.address(), &pipelined_get_requests(&origin, 500..501)), 500..501);
     assert!(origin_request_count(&origin, 0..500) <= 5 + 18, "five current requests and the node's read-ahead slots");
 }
 
@@ -263,7 +264,7 @@ fn disconnect_drops_the_queued_requests_that_have_not_started() {
     node.wait_for(|| origin_request_count(&origin, 0..INITIAL_READ_AHEAD_WINDOW) == INITIAL_READ_AHEAD_WINDOW);
     drop(connection);
     wait_for_package_log_lines(&node, 1);
-    origin.release();
+    origin.release_stalled_responses();
     node.wait_for_objects(INITIAL_READ_AHEAD_WINDOW as u64);
     assert_eq!(origin_request_count(&origin, 0..30), INITIAL_READ_AHEAD_WINDOW);
     assert_eq!(wait_for_package_log_lines(&node, 1).lines().count(), 1, "only the current request is logged");

@@ -12,7 +12,8 @@ use tempfile::TempDir;
 
 use crate::clients::{apt_get, create_deb_repository};
 
-/// Sets up a server beyond the router, and a router address that represents the node.
+/// A script that enables routing, adds the addresses of an internet server, and adds the router address 10.77.0.253,
+/// whose port 80 is forwarded to the node.
 const NETWORK_SETUP_SCRIPT: &str = "
 echo 1 > /proc/sys/net/ipv4/ip_forward
 ip addr add 192.0.2.80/32 dev lo
@@ -45,7 +46,7 @@ table inet imirror {
 END";
 
 /// Node configuration for a repository whose name, `debian`, is also the name of a directory on the intercepted server.
-const CONFLICTING_REPO_CONFIG: &str = "[repos.debian]\nupstreams = [\"http://192.0.2.80/elsewhere\"]\n";
+const REPO_NAME_CLASH_CONFIG: &str = "[repos.debian]\nupstreams = [\"http://192.0.2.80/elsewhere\"]\n";
 
 /// Returns the router rules from `deploy/squid/README.md`.
 fn documented_router_rules() -> String {
@@ -69,8 +70,8 @@ impl RedirectedNetwork {
         lan.shell(NETWORK_SETUP_SCRIPT, &[]);
         lan.shell(firewall, &[]);
         let listen = || TcpListener::bind("[::]:80").unwrap();
-        let origin = Origin::start_on(lan.uplink().run_in_network_namespace(listen));
-        let mut node = Node::on_host(lan.host(1), "lab1", CONFLICTING_REPO_CONFIG);
+        let origin = Origin::start_on(lan.internet_host().run_in_network_namespace(listen));
+        let mut node = Node::on_host(lan.host(1), "lab1", REPO_NAME_CLASH_CONFIG);
         node.run();
         Self { lan, node, origin }
     }
@@ -109,7 +110,7 @@ impl RedirectedNetwork {
     }
 
     /// Checks requests that are sent directly to the node's address and port.
-    fn assert_serves_own_pages(&self) {
+    fn assert_serves_direct_requests(&self) {
         let ask = |path: &str| get(self.lan.host(0), "10.77.0.2:3142", "10.77.0.2:3142", path);
         assert_eq!(ask("/-/health").body, b"ok\n");
         assert_eq!(ask("/debian/pool/a_1_all.deb").body, b"the repository's");
@@ -126,7 +127,7 @@ fn get(from: &Host, address: &str, host: &str, path: &str) -> Response {
 fn traffic_redirected_by_a_router_is_served() {
     let site = RedirectedNetwork::with_firewall_rules(&documented_router_rules());
     site.assert_serves_packages_and_forwards_the_rest();
-    site.assert_serves_own_pages();
+    site.assert_serves_direct_requests();
     assert_eq!(site.origin.requests("/-/health").len(), 1, "a host is probed only once");
 
     // Cached files are served even if the server is down and cannot be probed.
@@ -141,7 +142,7 @@ fn traffic_redirected_by_a_router_is_served() {
 fn traffic_intercepted_by_a_gateway_node_is_served() {
     let site = RedirectedNetwork::with_firewall_rules(NODE_AS_GATEWAY_SCRIPT);
     site.assert_serves_packages_and_forwards_the_rest();
-    site.assert_serves_own_pages();
+    site.assert_serves_direct_requests();
     assert_eq!(site.get("[2001:db8::80]", "/index.html").body, b"a page");
     assert!(site.origin.requests("/-/health").is_empty(), "the original destination makes a probe unnecessary");
     let response = site.get("192.0.2.80", "/");
@@ -152,7 +153,7 @@ fn traffic_intercepted_by_a_gateway_node_is_served() {
 }
 
 #[test]
-fn node_recognises_its_other_names_on_port_80() {
+fn requests_through_a_reverse_proxy_or_port_forward_are_not_taken_for_intercepted_traffic() {
     let site = RedirectedNetwork::with_firewall_rules(&documented_router_rules());
     site.origin.put("/elsewhere/pool/a_1_all.deb", Page::new(pseudo_random_bytes(1, 50_000)));
     // Start a reverse proxy that forwards the `Host` header and does not identify itself.

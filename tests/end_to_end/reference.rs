@@ -8,7 +8,7 @@ use imirror_tests::node::{Node, imirror_binary};
 
 use crate::source_checks::{backticked_words, code_lines, read_source, rust_sources, workspace_root};
 
-const GENERATED_MARKER: &str =
+const GENERATED_SECTION_MARKER: &str =
     "<!-- The rest of this page is generated. CONTRIBUTING.md explains how to update it. -->\n";
 const UPDATE_PAGES_ENV_VAR: &str = "IMIRROR_UPDATE_REFERENCE";
 
@@ -35,12 +35,12 @@ fn read_reference_page(name: &str) -> String {
     read_source(&format!("docs/reference/{name}"))
 }
 
-/// Asserts that the text after `GENERATED_MARKER` in a reference page equals `generated`. With
+/// Asserts that the text after `GENERATED_SECTION_MARKER` in a reference page equals `generated`. With
 /// `IMIRROR_UPDATE_REFERENCE=1`, overwrites that text instead.
 fn check_generated_page(name: &str, generated: &str) {
     let page = read_reference_page(name);
-    let (introduction, _) = page.split_once(GENERATED_MARKER).expect("the page has the marker");
-    let expected = format!("{introduction}{GENERATED_MARKER}{generated}");
+    let (introduction, _) = page.split_once(GENERATED_SECTION_MARKER).expect("the page has the marker");
+    let expected = format!("{introduction}{GENERATED_SECTION_MARKER}{generated}");
     if std::env::var_os(UPDATE_PAGES_ENV_VAR).is_some() {
         return std::fs::write(workspace_root().join("docs/reference").join(name), expected).unwrap();
     }
@@ -96,20 +96,20 @@ fn without_shared_options(help: &str) -> String {
 }
 
 /// Appends a section for the command with this path, and for each of its subcommands.
-fn describe_command(path: &[&str], page: &mut String) {
+fn append_command_section(path: &[&str], page: &mut String) {
     let help = output_of(Command::new(imirror_binary()).args(path).arg("--help"));
     let text = if path.is_empty() { help.clone() } else { without_shared_options(&help) };
     let title = [&["imirror"], path].concat().join(" ");
     page.push_str(&format!("\n## {title}\n\n```text\n{}\n```\n", text.trim_end()));
     for name in subcommands_in(&help) {
-        describe_command(&[path, &[name]].concat(), page);
+        append_command_section(&[path, &[name]].concat(), page);
     }
 }
 
 #[test]
 fn commands_page_matches_the_help_texts() {
     let mut page = String::new();
-    describe_command(&[], &mut page);
+    append_command_section(&[], &mut page);
     assert!(page.contains("## imirror status\n") && page.contains("## imirror client choose\n"));
     check_generated_page("commands.md", &page);
 }
@@ -163,7 +163,7 @@ fn metrics_page_matches_a_running_node() {
 }
 
 #[test]
-fn pages_list_the_options_exit_codes_and_tools_of_the_setup_script() {
+fn documentation_lists_the_options_exit_codes_and_tools_of_the_setup_script() {
     let node = Node::start(&[], "");
     let script = node.dir().join("setup.sh");
     std::fs::write(&script, fetch_text(&node, "/-/setup.sh")).unwrap();

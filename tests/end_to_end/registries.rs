@@ -10,22 +10,22 @@ use imirror_tests::local_proxy::LocalProxy;
 use imirror_tests::netns::with_loopback_only;
 use imirror_tests::node::{Node, flip_byte, reserve_loopback_port};
 use imirror_tests::registry::{Misbehaviour, Registry};
-use imirror_tests::tls::Authority;
+use imirror_tests::tls::CertificateAuthority;
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use tempfile::TempDir;
 
 use crate::disk::start_site_with_one_full_disk;
-use crate::site::{configure_member, live_node_count};
+use crate::site::{configure_site_node, live_node_count};
 
 /// A certificate authority for test registries, and the directory from which the node reads its certificate.
-struct RegistryTrustFixture {
-    authority: Authority,
+struct RegistryCaFixture {
+    authority: CertificateAuthority,
     dir: TempDir,
 }
 
-impl RegistryTrustFixture {
+impl RegistryCaFixture {
     fn new() -> Self {
-        let (authority, dir) = (Authority::default(), TempDir::new().unwrap());
+        let (authority, dir) = (CertificateAuthority::default(), TempDir::new().unwrap());
         std::fs::write(dir.path().join("ca.pem"), authority.pem()).unwrap();
         Self { authority, dir }
     }
@@ -54,7 +54,7 @@ fn registry_error_message(response: &Response) -> String {
 
 #[test]
 fn same_digest_is_cached_once_for_all_registries() {
-    let world = RegistryTrustFixture::new();
+    let world = RegistryCaFixture::new();
     let (one, other) = (Registry::start(&world.authority), Registry::start(&world.authority));
     let layer = pseudo_random_bytes(1, 1_000_000);
     let [manifest, digest] = one.push_image("lab/a:1", layer.clone());
@@ -110,7 +110,7 @@ fn same_digest_is_cached_once_for_all_registries() {
 
 #[test]
 fn tag_resolves_to_its_current_or_last_known_digest() {
-    let world = RegistryTrustFixture::new();
+    let world = RegistryCaFixture::new();
     let registry = Registry::start(&world.authority);
     let mut node = world.start_node(&[&registry]);
     let digest_of = |node: &Node, tag: &str| {
@@ -131,8 +131,8 @@ fn tag_resolves_to_its_current_or_last_known_digest() {
 }
 
 #[test]
-fn interrupted_layer_resumes_from_another_address() {
-    let world = RegistryTrustFixture::new();
+fn interrupted_layer_download_resumes_from_a_new_signed_url() {
+    let world = RegistryCaFixture::new();
     let registry = Registry::start(&world.authority);
     let layer = pseudo_random_bytes(1, 3_000_000);
     let [_, digest] = registry.push_image("lab/a:1", layer.clone());
@@ -145,7 +145,7 @@ fn interrupted_layer_resumes_from_another_address() {
 
 #[test]
 fn content_that_does_not_match_its_digest_is_never_served() {
-    let world = RegistryTrustFixture::new();
+    let world = RegistryCaFixture::new();
     let registry = Registry::start(&world.authority);
     let [manifest, digest] = registry.push_image("lab/a:1", pseudo_random_bytes(1, 50_000));
     let node = world.start_node(&[&registry]);
@@ -179,12 +179,12 @@ fn content_that_does_not_match_its_digest_is_never_served() {
 
 #[test]
 fn rate_limited_registry_is_paused_for_the_whole_site() {
-    let world = RegistryTrustFixture::new();
+    let world = RegistryCaFixture::new();
     let registry = Registry::start(&world.authority);
     let addresses: Vec<SocketAddr> = (0..2).map(|_| reserve_loopback_port()).collect();
     let nodes: Vec<Node> = (0..2)
         .map(|place| {
-            let mut node = world.with_trusted_ca(configure_member(place, &addresses, &registry.addresses(), ""));
+            let mut node = world.with_trusted_ca(configure_site_node(place, &addresses, &registry.addresses(), ""));
             node.run();
             node
         })
@@ -221,8 +221,8 @@ fn rate_limited_registry_is_paused_for_the_whole_site() {
 }
 
 #[test]
-fn content_that_does_not_fit_passes_through_whole() {
-    let world = RegistryTrustFixture::new();
+fn image_content_too_large_for_the_cache_passes_through_whole() {
+    let world = RegistryCaFixture::new();
     let registry = Registry::start(&world.authority);
     let layer = pseudo_random_bytes(1, 9_000_000);
     let [_, digest] = registry.push_image("lab/a:1", layer.clone());
@@ -237,10 +237,10 @@ fn content_that_does_not_fit_passes_through_whole() {
 
 #[test]
 fn damaged_manifest_is_downloaded_again_in_the_same_request() {
-    let world = RegistryTrustFixture::new();
+    let world = RegistryCaFixture::new();
     let registry = Registry::start(&world.authority);
     let manifest = pseudo_random_bytes(1, 50_000);
-    let digest = registry.store(manifest.clone());
+    let digest = registry.store_content(manifest.clone());
     let mut node = world.start_node(&[&registry]);
     let path = format!("lab/a/manifests/{digest}");
     assert_eq!(get(&node, &registry, &path).status, 200);
@@ -257,7 +257,7 @@ fn damaged_manifest_is_downloaded_again_in_the_same_request() {
 
 #[test]
 fn node_with_a_full_disk_serves_a_manifest_from_a_peer() {
-    let world = RegistryTrustFixture::new();
+    let world = RegistryCaFixture::new();
     let registry = Registry::start(&world.authority);
     let [manifest, _] = registry.push_image("lab/a:1", pseudo_random_bytes(1, 1000));
     let [holder, full] = start_site_with_one_full_disk(&registry.addresses(), |node| world.with_trusted_ca(node));
@@ -273,9 +273,9 @@ fn node_with_a_full_disk_serves_a_manifest_from_a_peer() {
 
 #[test]
 fn oversized_manifest_is_refused_without_a_download() {
-    let world = RegistryTrustFixture::new();
+    let world = RegistryCaFixture::new();
     let registry = Registry::start(&world.authority);
-    let digest = registry.store(vec![b' '; 4 * 1024 * 1024 + 1]);
+    let digest = registry.store_content(vec![b' '; 4 * 1024 * 1024 + 1]);
     let node = world.start_node(&[&registry]);
     let refused = get(&node, &registry, &format!("lab/a/manifests/{digest}"));
     assert!(
@@ -288,7 +288,7 @@ fn oversized_manifest_is_refused_without_a_download() {
 
 #[test]
 fn purged_tag_is_not_served_while_the_registry_is_down() {
-    let world = RegistryTrustFixture::new();
+    let world = RegistryCaFixture::new();
     let registry = Registry::start(&world.authority);
     registry.push_image("lab/a:1", pseudo_random_bytes(1, 1000));
     let node = world.start_node(&[&registry]);
@@ -302,7 +302,7 @@ fn purged_tag_is_not_served_while_the_registry_is_down() {
 
 #[test]
 fn single_429_without_retry_after_is_retried_and_does_not_pause_the_registry() {
-    let world = RegistryTrustFixture::new();
+    let world = RegistryCaFixture::new();
     let registry = Registry::start(&world.authority);
     let [_, digest] = registry.push_image("lab/a:1", pseudo_random_bytes(1, 1000));
     registry.push_image("lab/b:1", pseudo_random_bytes(2, 1000));
@@ -316,7 +316,7 @@ fn single_429_without_retry_after_is_retried_and_does_not_pause_the_registry() {
 
 #[test]
 fn layer_429_with_retry_after_reaches_the_client() {
-    let world = RegistryTrustFixture::new();
+    let world = RegistryCaFixture::new();
     let registry = Registry::start(&world.authority);
     let [_, digest] = registry.push_image("lab/a:1", pseudo_random_bytes(1, 1000));
     let node = world.start_node(&[&registry]);
@@ -329,7 +329,7 @@ fn layer_429_with_retry_after_reaches_the_client() {
 
 #[test]
 fn paged_tag_list_is_complete_when_its_links_are_followed() {
-    let world = RegistryTrustFixture::new();
+    let world = RegistryCaFixture::new();
     let registry = Registry::start(&world.authority);
     for tag in ["a", "b", "c"] {
         registry.push_image(&format!("first.last/a:{tag}"), pseudo_random_bytes(1, 10));
@@ -374,7 +374,7 @@ fn podman_pull(storage: &Path, etc: &Path, image: &str) -> Output {
 #[test]
 fn podman_pulls_through_the_node_or_the_local_proxy_and_falls_back_to_upstream() {
     with_loopback_only(|| {
-        let world = RegistryTrustFixture::new();
+        let world = RegistryCaFixture::new();
         let etc = world.dir.path();
         let hosts = etc.join("hosts");
         std::fs::write(&hosts, format!("127.0.0.1 localhost\n127.0.0.1 {REGISTRY_HOST}\n")).unwrap();

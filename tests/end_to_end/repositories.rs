@@ -52,7 +52,7 @@ pub(crate) fn publish_deb_repository(origin: &Origin, day: u8, packages: &[(&str
 /// Requests the metadata as `apt-get update` does.
 pub(crate) fn fetch_metadata(node: &Node, origin: &Origin) {
     for path in [RELEASE_PATH, PACKAGES_PATH] {
-        let response = node.get_with(&origin.url(path), &["Cache-Control: max-age=0"]);
+        let response = node.get_with_headers(&origin.url(path), &["Cache-Control: max-age=0"]);
         assert_eq!(response.status, 200, "{path}");
     }
 }
@@ -133,7 +133,7 @@ fn purge_of_one_url_removes_the_object_under_all_urls() {
 }
 
 #[test]
-fn package_fetched_before_its_metadata_is_found_too() {
+fn package_cached_before_its_index_is_reused_for_other_mirrors() {
     let (one, two) = (Origin::start(), Origin::start());
     let body = pseudo_random_bytes(1, 100_000);
     for origin in [&one, &two] {
@@ -150,7 +150,7 @@ fn package_fetched_before_its_metadata_is_found_too() {
 }
 
 #[test]
-fn two_contents_under_one_name_are_two_objects() {
+fn different_packages_with_the_same_file_name_are_cached_separately() {
     let (one, two) = (Origin::start(), Origin::start());
     let (here, there) = (pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
     publish_deb_repository(&one, 1, &[("hello", &here)]);
@@ -182,7 +182,7 @@ fn cached_package_that_contradicts_the_metadata_is_fetched_again() {
 }
 
 #[test]
-fn package_from_newer_unrequested_metadata_is_served_correctly() {
+fn rebuilt_package_is_served_although_the_cached_metadata_is_outdated() {
     let origin = Origin::start();
     publish_deb_repository(
         &origin,
@@ -241,7 +241,7 @@ fn metadata_updates_are_detected_although_the_date_never_changes() {
 }
 
 #[test]
-fn conflicting_package_indexes_defer_to_upstream() {
+fn upstreams_package_is_served_when_two_indexes_list_different_digests() {
     let origin = Origin::start();
     let (old, new) = (pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
     // Two suites share a pool, and one of them still lists the old content.
@@ -261,7 +261,7 @@ fn conflicting_package_indexes_defer_to_upstream() {
 }
 
 #[test]
-fn mutable_file_name_is_revalidated_on_every_request() {
+fn file_that_can_change_under_its_name_is_revalidated_on_every_request() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
     let path = "/flat/app_amd64.deb";
@@ -275,7 +275,7 @@ fn mutable_file_name_is_revalidated_on_every_request() {
             assert!(node.get(&origin.url(path)).body == body, "{day}");
         }
     }
-    // Reproducible builds have the same date each time.
+    // Change the content but not the `Last-Modified` date, as a reproducible build does.
     for seed in 5..7 {
         let body = pseudo_random_bytes(seed, 10_000);
         origin.put(path, Page { etag: None, ..Page::new(body.clone()) });
@@ -329,8 +329,8 @@ fn corrupt_mirror_is_detected_and_avoided() {
     assert_eq!((bad.body_bytes_sent("next_1_amd64.deb"), good.body_bytes_sent("next_1_amd64.deb")), (0, next.len()));
 }
 
-/// The node's copy of the metadata can be out of date. After one aborted attempt, the node therefore passes the package
-/// through, and the client verifies it against its own metadata.
+/// A package can contradict the node's copy of the index because that copy is outdated. The node therefore aborts only
+/// the first download. It passes the next one through, and the client verifies the package itself.
 #[test]
 fn package_that_contradicts_its_index_is_aborted_once_then_passed_through() {
     let origin = Origin::start();
@@ -370,7 +370,7 @@ fn wrong_bytes_of_a_small_package_reach_no_client() {
 }
 
 #[test]
-fn listed_files_are_fetched_from_the_mirror_that_has_them() {
+fn files_listed_in_metadata_are_fetched_from_any_mirror_that_has_them() {
     let (lagging, other) = (Origin::start(), Origin::start());
     let body = pseudo_random_bytes(1, 100_000);
     for origin in [&lagging, &other] {
@@ -394,7 +394,7 @@ fn listed_files_are_fetched_from_the_mirror_that_has_them() {
 }
 
 #[test]
-fn mirror_named_by_the_client_is_authoritative() {
+fn requested_mirrors_404_reaches_the_client_when_the_other_mirror_is_down() {
     let (named, other) = (Origin::start(), Origin::start());
     let body = pseudo_random_bytes(1, 100_000);
     let node = Node::start(&[named.address(), other.address()], "");
@@ -423,13 +423,13 @@ fn malformed_metadata_passes_through_unchanged() {
     // Binary garbage also passes through unchanged.
     origin.put(RELEASE_PATH, Page::new(pseudo_random_bytes(1, 100_000)));
     assert_eq!(
-        node.get_with(&origin.url(RELEASE_PATH), &["Cache-Control: max-age=0"]).body,
+        node.get_with_headers(&origin.url(RELEASE_PATH), &["Cache-Control: max-age=0"]).body,
         pseudo_random_bytes(1, 100_000)
     );
 }
 
 #[test]
-fn uncacheable_metadata_invalidates_earlier_expected_checksums() {
+fn new_index_is_not_checked_against_old_checksums_when_the_release_file_is_uncacheable() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
     publish_deb_repository(&origin, 1, &[("hello", &pseudo_random_bytes(1, 100))]);
@@ -437,13 +437,13 @@ fn uncacheable_metadata_invalidates_earlier_expected_checksums() {
     publish_deb_repository(&origin, 2, &[("hello", &pseudo_random_bytes(2, 200))]);
     origin.put(RELEASE_PATH, origin.page(RELEASE_PATH).with_header("Cache-Control: no-store"));
     for path in [RELEASE_PATH, PACKAGES_PATH] {
-        let response = node.get_with(&origin.url(path), &["Cache-Control: max-age=0"]);
+        let response = node.get_with_headers(&origin.url(path), &["Cache-Control: max-age=0"]);
         assert!(response.body == origin.page(path).body.to_vec(), "{path}");
     }
 }
 
 #[test]
-fn metadata_overrides_a_checksum_in_a_file_name() {
+fn checksum_in_metadata_overrides_a_checksum_in_the_file_name() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
     let list = b"<metadata packages=\"0\"></metadata>".to_vec();
@@ -521,7 +521,7 @@ fn publish_rpm_repository(origin: &Origin, base: &str, package: Option<(&str, &[
 }
 
 #[test]
-fn packages_above_a_configured_repository_are_served() {
+fn packages_outside_a_configured_repository_directory_are_served() {
     let (origin, other) = (Origin::start(), Origin::start());
     publish_rpm_repository(&origin, "/yum/repos/lab", None);
     publish_rpm_repository(&other, "/other", None);
@@ -549,9 +549,9 @@ fn packages_above_a_configured_repository_are_served() {
     assert_eq!(get("/none/here").status, 404);
 }
 
-/// Amazon Linux stores all of its packages above the repository directory.
+/// Amazon Linux stores its packages outside the repository directory, so its index lists paths that start with `../`.
 #[test]
-fn packages_above_their_repository_are_identified_by_its_index() {
+fn packages_outside_the_repository_directory_are_matched_to_its_index() {
     let (one, two) = (Origin::start(), Origin::start());
     let body = pseudo_random_bytes(1, 50_000);
     let more = format!("[repos.lab]\nupstreams = [\"{}\"]\n", two.url("/x/yum/repos/lab"));
@@ -601,13 +601,13 @@ fn package_cached_without_its_index_is_not_fetched_again() {
     fetch_metadata(&site[1], &origin);
     // Wait until the second node has learned that its peer holds the package.
     let only = ["Cache-Control: only-if-cached"];
-    site[1].wait_for(|| site[1].get_with(&origin.url(&pool_path("hello")), &only).status == 200);
+    site[1].wait_for(|| site[1].get_with_headers(&origin.url(&pool_path("hello")), &only).status == 200);
     assert!(get(&site[1], &origin, "hello").body == hello);
     assert!(get(&site[1], &origin, "other").body == other);
-    site[0].wait_for(|| site[0].get_with(&origin.url(&pool_path("other")), &only).status == 200);
+    site[0].wait_for(|| site[0].get_with_headers(&origin.url(&pool_path("other")), &only).status == 200);
     assert!(get(&site[0], &origin, "other").body == other);
     assert_eq!(origin.body_bytes_sent(".deb"), hello.len() + other.len());
-    // Different content with the same name and length is not a match.
+    // A rebuilt package with the same name and length must not be mistaken for the cached one.
     publish_deb_repository(&origin, 2, &[("hello", &changed), ("other", &other)]);
     fetch_metadata(&site[1], &origin);
     let response = get(&site[1], &origin, "hello");
@@ -616,7 +616,7 @@ fn package_cached_without_its_index_is_not_fetched_again() {
 
 /// A pacman database is itself the package index, so a client requests packages immediately after receiving it.
 #[test]
-fn packages_in_a_pacman_database_are_found_as_soon_as_it_arrives() {
+fn package_digests_are_known_as_soon_as_a_pacman_database_arrives() {
     let (one, two) = (Origin::start(), Origin::start());
     let node = Node::start(&[one.address(), two.address()], "");
     let dir = TempDir::new().unwrap();

@@ -22,13 +22,14 @@ const GENERATIONS_PER_CLIENT_MIN: usize = 5;
 /// The interval at which the test publishes a new version (generation) of the repository.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(1500);
 
-/// A generation's packages are deleted after this many newer generations, once all clients have moved on.
-const GENERATIONS_KEPT: u64 = 6;
+/// The mirrors delete the packages of a repository version after this many newer versions, once no client uses that
+/// version any more.
+const REPOSITORY_VERSIONS_KEPT: u64 = 6;
 
 const PACKAGE_NAMES: [&str; 3] = ["im-a", "im-b", "im-c"];
 
 /// Returns the content of a package in the given generation.
-fn body(name: &str, generation: u64) -> Vec<u8> {
+fn package_content(name: &str, generation: u64) -> Vec<u8> {
     pseudo_random_bytes(generation * 7 + name.bytes().map(u64::from).sum::<u64>(), 30_000)
 }
 
@@ -40,18 +41,20 @@ fn package_file_name(name: &str, generation: u64, form: &str) -> String {
 }
 
 /// The files of one generation: packages, package indexes and top-level metadata.
-struct Generation {
+struct RepositoryVersion {
     packages: Vec<(String, Vec<u8>)>,
     lists: Vec<(String, Vec<u8>)>,
     roots: Vec<(String, Vec<u8>)>,
 }
 
 fn packages_of_generation(generation: u64, form: &str, dir: &str) -> Vec<(String, Vec<u8>)> {
-    let one = |name: &&str| (format!("{dir}/{}", package_file_name(name, generation, form)), body(name, generation));
+    let one = |name: &&str| {
+        (format!("{dir}/{}", package_file_name(name, generation, form)), package_content(name, generation))
+    };
     PACKAGE_NAMES.iter().map(one).collect()
 }
 
-fn deb_generation(number: u64, key: &SigningKey) -> Generation {
+fn deb_generation(number: u64, key: &SigningKey) -> RepositoryVersion {
     let packages = packages_of_generation(number, "deb", "/d/pool");
     let paragraph = |((path, body), name): (&(String, Vec<u8>), &&str)| {
         let (path, size, sha) = (&path[3..], body.len(), sha256_hex(body));
@@ -68,14 +71,14 @@ fn deb_generation(number: u64, key: &SigningKey) -> Generation {
         sha256_hex(list.as_bytes()),
         list.len()
     );
-    Generation {
+    RepositoryVersion {
         packages,
         lists: vec![(format!("/d/dists/stable/{name}"), list.into_bytes())],
         roots: vec![("/d/dists/stable/InRelease".into(), key.clear_sign(&release))],
     }
 }
 
-fn rpm_generation(number: u64, _: &SigningKey) -> Generation {
+fn rpm_generation(number: u64, _: &SigningKey) -> RepositoryVersion {
     let packages = packages_of_generation(number, "rpm", "/r/Packages");
     let package = |((path, body), name): (&(String, Vec<u8>), &&str)| {
         let (path, size, sha) = (&path[3..], body.len(), sha256_hex(body));
@@ -89,13 +92,14 @@ fn rpm_generation(number: u64, _: &SigningKey) -> Generation {
         PACKAGE_NAMES.len()
     );
     let sha = sha256_hex(list.as_bytes());
-    // Using the same index path in every generation is the hardest case.
+    // Use the same index path in every repository version. This is the hardest case for a cache, because the URL does
+    // not identify the content.
     let path = "repodata/primary.xml";
     let repomd = format!(
         r#"<?xml version="1.0"?><repomd xmlns="http://linux.duke.edu/metadata/repo"><revision>{number}</revision><data type="primary"><checksum type="sha256">{sha}</checksum><open-checksum type="sha256">{sha}</open-checksum><location href="{path}"/><timestamp>{number}</timestamp><size>{0}</size><open-size>{0}</open-size></data></repomd>"#,
         list.len()
     );
-    Generation {
+    RepositoryVersion {
         packages,
         lists: vec![(format!("/r/{path}"), list.into_bytes())],
         roots: vec![("/r/repodata/repomd.xml".into(), repomd.into_bytes())],
@@ -178,9 +182,9 @@ fn publish_files(origin: &Origin, files: &[(String, Vec<u8>)], number: u64) {
     }
 }
 
-/// The generations that a client has received so far.
+/// The repository versions (generations) that a client has received so far.
 #[derive(Default)]
-struct ClientProgress {
+struct ReceivedGenerations {
     /// The number of distinct generations received.
     different: AtomicUsize,
     latest: AtomicU64,
@@ -189,14 +193,14 @@ struct ClientProgress {
 /// Publishes generations on two mirrors until the test ends. The second mirror lags by up to one generation.
 fn publish_generations_continuously(
     origins: &[Origin; 2],
-    make: fn(u64, &SigningKey) -> Generation,
+    make: fn(u64, &SigningKey) -> RepositoryVersion,
     key: &SigningKey,
     form: &str,
     is_over: &AtomicBool,
-    clients: &[ClientProgress],
+    clients: &[ReceivedGenerations],
 ) {
     let dir = if form == "deb" { "/d/pool" } else { "/r/Packages" };
-    let mut lagging: Option<(Generation, u64)> = None;
+    let mut lagging: Option<(RepositoryVersion, u64)> = None;
     let mut oldest = 1;
     for number in 2.. {
         if is_over.load(Ordering::SeqCst) {
@@ -224,7 +228,7 @@ fn publish_generations_continuously(
         // Keep packages that a client may still need, because the node cannot serve an uncached file that no mirror
         // has.
         let needed = clients.iter().map(|client| client.latest.load(Ordering::SeqCst)).min().unwrap();
-        while oldest < needed && oldest + GENERATIONS_KEPT <= number {
+        while oldest < needed && oldest + REPOSITORY_VERSIONS_KEPT <= number {
             for origin in origins {
                 PACKAGE_NAMES
                     .iter()
@@ -239,7 +243,7 @@ fn publish_generations_continuously(
 /// Runs a client repeatedly and returns the generations that it received, in order.
 fn run_client_repeatedly(
     is_over: &AtomicBool,
-    progress: &ClientProgress,
+    progress: &ReceivedGenerations,
     once: impl Fn() -> Vec<(String, Vec<u8>)>,
 ) -> Vec<u64> {
     let mut got = Vec::new();
@@ -251,7 +255,7 @@ fn run_client_repeatedly(
             let stem = name.replace("-1.noarch.rpm", "").replace("_amd64.deb", "");
             let (package, number) = stem.rsplit_once(['_', '-']).unwrap();
             let number: u64 = number.parse().unwrap();
-            assert_eq!(sha256_hex(&bytes), sha256_hex(&body(package, number)), "{name}");
+            assert_eq!(sha256_hex(&bytes), sha256_hex(&package_content(package, number)), "{name}");
             generations.insert(number);
         }
         assert_eq!(generations.len(), 1, "the packages come from several generations: {generations:?}");
@@ -275,22 +279,22 @@ fn downloaded_files(dir: &Path) -> Vec<(String, Vec<u8>)> {
 
 fn run_clients_while_republishing(
     form: &str,
-    make: fn(u64, &SigningKey) -> Generation,
+    make: fn(u64, &SigningKey) -> RepositoryVersion,
     once: impl Fn(&str, &Origin, &Path, &SigningKey) -> Vec<(String, Vec<u8>)> + Sync,
 ) {
     let key = SigningKey::new();
     let origins = [Origin::start(), Origin::start()];
     for origin in &origins {
-        let Generation { packages, lists, roots } = make(1, &key);
+        let RepositoryVersion { packages, lists, roots } = make(1, &key);
         [packages, lists, roots].iter().for_each(|files| publish_files(origin, files, 1));
     }
     let site = start_site_for_origins(2, &[origins[0].address(), origins[1].address()]);
-    // Let each node see each mirror in a consistent state first. Otherwise the node has no complete metadata generation
-    // to serve while the mirror is being updated.
+    // Let each node cache consistent metadata from each mirror first. A node serves the last consistent version while a
+    // mirror is being updated, so it must have one.
     for (node, origin) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
         once(&site[node].address(), &origins[origin], TempDir::new().unwrap().path(), &key);
     }
-    let (is_over, progress) = (AtomicBool::new(false), [(); 4].map(|()| ClientProgress::default()));
+    let (is_over, progress) = (AtomicBool::new(false), [(); 4].map(|()| ReceivedGenerations::default()));
     let seen: Vec<Vec<u64>> = std::thread::scope(|scope| {
         let (key, origins, is_over, progress) = (&key, &origins, &is_over, &progress);
         let publisher =

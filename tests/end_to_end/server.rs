@@ -23,7 +23,7 @@ fn proxy_request_and_mirror_path_share_one_cached_object() {
 }
 
 #[test]
-fn ten_pipelined_requests_are_answered_in_order_with_title_case_names() {
+fn ten_pipelined_requests_get_ordered_responses_with_title_case_headers() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
     let mut requests = String::new();
@@ -80,7 +80,8 @@ fn fast_path_response_matches_the_normal_response() {
             assert_eq!(ask(&mut second, apk), told);
             assert_eq!(ask(&mut second, &format!("Connection: keep-alive\r\n{apk}")), wanted);
         }
-        // An unknown header makes the fast path hand the connection over to hyper.
+        // An unknown request header makes the node use its full HTTP server (hyper) instead of the shortcut for
+        // repeated hits.
         assert_eq!(ask(&mut second, "X-Else: 1\r\n"), wanted);
         assert_eq!(ask(&mut second, apk), told);
         let mut raw = std::net::TcpStream::connect(node.address()).unwrap();
@@ -108,7 +109,7 @@ fn fast_path_response_matches_the_normal_response() {
 }
 
 #[test]
-fn mistyped_address_is_logged() {
+fn request_for_an_invalid_path_gets_400_and_is_logged_without_its_query() {
     let node = Node::start(&[], "[log]\naccess = \"squid\"\n");
     assert_eq!(request(&node.address(), "GET", "/nonsense/foo?key", &node.address(), &[]).status, 400);
     let log = || std::fs::read_to_string(node.dir().join("state/access.log")).unwrap_or_default();
@@ -187,7 +188,7 @@ fn unauthorised_client_gets_an_explanation() {
 fn forwarding_loops_are_refused() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
-    assert_eq!(node.get_with(&origin.url(DEB_PATH), &["Via: 1.1 squid, 1.1 lab1 (imirror)"]).status, 508);
+    assert_eq!(node.get_with_headers(&origin.url(DEB_PATH), &["Via: 1.1 squid, 1.1 lab1 (imirror)"]).status, 508);
     assert_eq!(node.get(&format!("http://{}/a.deb", node.address())).status, 403);
 }
 

@@ -10,7 +10,7 @@ use imirror_tests::namespace::Namespace;
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::sha256_hex;
-use imirror_tests::tls::Authority;
+use imirror_tests::tls::CertificateAuthority;
 use tempfile::TempDir;
 
 use crate::clients::{create_deb_repository, run_command};
@@ -47,10 +47,10 @@ pub(super) struct Machine {
 impl Machine {
     /// Creates a system with this machine's programs and the given files.
     pub(super) fn with_files(files: &[(&str, String)]) -> Self {
-        Self::of(ClientDistribution::Stable, files)
+        Self::with_distribution(ClientDistribution::Stable, files)
     }
 
-    pub(super) fn of(system: ClientDistribution, files: &[(&str, String)]) -> Self {
+    pub(super) fn with_distribution(system: ClientDistribution, files: &[(&str, String)]) -> Self {
         let machine = Self { namespace: Namespace::new(), dir: TempDir::new().unwrap() };
         let mount = format!(
             "mount -t tmpfs tmpfs \"$1\"; cd \"$1\"; mkdir upper work all
@@ -96,9 +96,9 @@ impl Machine {
 }
 
 /// A fake node that accepts connections and never responds.
-pub(super) struct SilentNode(TcpListener, Cell<usize>);
+pub(super) struct UnresponsiveNode(TcpListener, Cell<usize>);
 
-impl SilentNode {
+impl UnresponsiveNode {
     /// Starts the fake node and makes it the only node of `client`.
     pub(super) fn start_as_only_node_of(client: &Machine) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -114,13 +114,14 @@ impl SilentNode {
     }
 }
 
-/// Sets up two clients and downloads with each in turn. The second client then downloads while the node is down, and
-/// again when it is back. `BASE` in `files` is replaced with the repository URL.
+/// Runs the setup command on two clients and downloads with each. The second client then downloads while the node is
+/// down, and again when the node is back. `files` are the clients' configuration files, in which `BASE` stands for the
+/// repository URL.
 fn check_setup_command(files: &[(&'static str, &str)]) {
     let tree = TempDir::new().unwrap();
     let package = signed_deb_repository(tree.path());
     let (name, bytes) = (package.file_name().unwrap().to_str().unwrap(), std::fs::read(&package).unwrap());
-    let authority = Authority::default();
+    let authority = CertificateAuthority::default();
     let origin = Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100)));
     origin.serve_directory(&tree.path().join("repo"));
     let bundle = tree.path().join("bundle.pem");
@@ -181,8 +182,8 @@ pub(super) const APT_SETTINGS: (&str, &str) = (
     "APT::Architecture \"amd64\"; APT::Sandbox::User \"root\"; Acquire::Languages \"none\";\n",
 );
 
-/// Creates a repository signed by `TREE/key.gpg`. An unsigned repository would bypass the cache, because only HTTPS
-/// protects it.
+/// Creates a Debian repository in `tree`, signed by `key.gpg` there. Clients would bypass the cache for an unsigned
+/// HTTPS repository, because nothing would protect its files on the plain HTTP connection to the node.
 pub(super) fn signed_deb_repository(tree: &Path) -> PathBuf {
     let (package, key) = (create_deb_repository(tree), SigningKey::new());
     let dir = tree.join("repo/dists/stable");
@@ -223,17 +224,20 @@ struct AptFixture {
 
 impl AptFixture {
     fn new() -> Self {
-        Self::of(ClientDistribution::Stable)
+        Self::with_distribution(ClientDistribution::Stable)
     }
 
-    fn of(system: ClientDistribution) -> Self {
+    fn with_distribution(system: ClientDistribution) -> Self {
         let tree = TempDir::new().unwrap();
         let package = signed_deb_repository(tree.path());
         let origin = Origin::start();
         origin.serve_directory(&tree.path().join("repo"));
         let node = Node::start(&[origin.address()], "");
         let source = format!("deb [arch=amd64 signed-by=/key.gpg] {} stable main\n", origin.url(""));
-        let client = Machine::of(system, &[(APT_SETTINGS.0, APT_SETTINGS.1.into()), ("/etc/apt/sources.list", source)]);
+        let client = Machine::with_distribution(
+            system,
+            &[(APT_SETTINGS.0, APT_SETTINGS.1.into()), ("/etc/apt/sources.list", source)],
+        );
         std::fs::copy(tree.path().join("key.gpg"), client.path("/key.gpg")).unwrap();
         let output = client.sh(&format!("curl -fsS http://{}/-/setup | sh -s -- --family apt", node.address()));
         assert!(output.contains("apt: cached by"), "{output}");
@@ -241,7 +245,7 @@ impl AptFixture {
     }
 
     /// Downloads the package with apt and returns the number of requests that bypassed the node.
-    fn files_fetched_directly(&self) -> usize {
+    fn direct_request_count(&self) -> usize {
         let asked = || {
             let paths = ["/dists/stable/InRelease", PACKAGE_INDEX_PATH, PACKAGE_PATH];
             let seen = paths.iter().flat_map(|path| self.origin.requests(path));
@@ -259,10 +263,10 @@ const PACKAGE_PATH: &str = "/pool/imirror-hello_1.0_all.deb";
 
 /// apt normally aborts if a transport is missing or exits early.
 #[test]
-fn apt_falls_back_when_the_transport_is_missing_or_damaged() {
+fn apt_falls_back_when_the_imirror_transport_is_missing_or_damaged() {
     for system in ClientDistribution::BOTH {
-        let lab = AptFixture::of(system);
-        assert_eq!(lab.files_fetched_directly(), 0);
+        let lab = AptFixture::with_distribution(system);
+        assert_eq!(lab.direct_request_count(), 0);
         lab.client.sh("cp -a /usr/local/lib/imirror/apt /whole");
         for damage in [
             "rm http",
@@ -275,12 +279,13 @@ fn apt_falls_back_when_the_transport_is_missing_or_damaged() {
             "rm -r /usr/local/lib/imirror",
         ] {
             lab.client.sh(&format!("cd /usr/local/lib/imirror/apt; cp -a /whole/* .; {damage}"));
-            assert_eq!(lab.files_fetched_directly(), 3, "{system:?}: {damage}");
+            assert_eq!(lab.direct_request_count(), 3, "{system:?}: {damage}");
         }
     }
 }
 
-/// apt starts another transport process for the target of a redirect.
+/// apt starts another process of the imirror transport for the target of a redirect. That process must not wait for the
+/// unresponsive node again.
 #[test]
 fn apt_tries_an_unresponsive_node_once_per_run() {
     let lab = AptFixture::new();
@@ -288,7 +293,7 @@ fn apt_tries_an_unresponsive_node_once_per_run() {
     for path in ["/dists/stable/InRelease", PACKAGE_INDEX_PATH] {
         redirector.put(path, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(lab.origin.url(path))));
     }
-    let silent = SilentNode::start_as_only_node_of(&lab.client);
+    let silent = UnresponsiveNode::start_as_only_node_of(&lab.client);
     let (own, other) = (lab.origin.url(""), redirector.url(""));
     lab.client.sh(&format!("sed -i s,{own},{other}, /etc/apt/sources.list"));
     for runs in 1..=2 {
@@ -297,15 +302,16 @@ fn apt_tries_an_unresponsive_node_once_per_run() {
     }
 }
 
-/// apt must be able to finish an upgrade that was interrupted between perl and its libraries.
+/// The imirror transport uses Perl, but apt must still be able to finish an interrupted upgrade that has left Perl
+/// broken.
 #[test]
 fn apt_falls_back_when_perl_is_broken() {
     let lab = AptFixture::new();
     lab.client.sh("printf '#!/bin/sh\\nexit 127\\n' >/tmp/perl; chmod 755 /tmp/perl; mv -f /tmp/perl /usr/bin/perl");
-    assert_eq!(lab.files_fetched_directly(), 3);
+    assert_eq!(lab.direct_request_count(), 3);
 }
 
-/// apt also prefixes the path of the transport with `RootDir`.
+/// If `RootDir` is set, apt looks for the imirror transport under that directory too.
 #[test]
 fn apt_works_with_another_root_directory() {
     let lab = AptFixture::new();
@@ -326,9 +332,9 @@ fn apt_falls_back_when_its_proxy_is_the_node_under_another_name() {
     let mut lab = AptFixture::new();
     let proxy = "Acquire::http::Proxy \\\"http://127.0.0.99:3142\\\";";
     lab.client.sh(&format!("echo \"{proxy}\" >/etc/apt/apt.conf.d/30imirror"));
-    assert_eq!(lab.files_fetched_directly(), 0);
+    assert_eq!(lab.direct_request_count(), 0);
     lab.node.stop();
-    assert_eq!(lab.files_fetched_directly(), 3);
+    assert_eq!(lab.direct_request_count(), 3);
 }
 
 #[test]
@@ -366,11 +372,11 @@ fn apt_waits_for_a_busy_mirror() {
     });
 }
 
-/// The files in this test must bypass the cache: each client fetches them directly over HTTPS.
+/// Private repositories, and repositories that only HTTPS protects, must not be requested from a node over plain HTTP.
 #[test]
-fn files_excluded_from_the_node_are_fetched_directly_by_apt() {
+fn apt_bypasses_the_cache_for_private_or_unsigned_https_repositories() {
     const SECRET_URL_TOKEN: &str = "hV7sQ2pLx9KdTz4R";
-    let (tree, authority) = (TempDir::new().unwrap(), Authority::default());
+    let (tree, authority) = (TempDir::new().unwrap(), CertificateAuthority::default());
     signed_deb_repository(tree.path());
     let origin = Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100)));
     for place in [SECRET_URL_TOKEN, "unsigned", "password", "public", "target"] {
@@ -420,7 +426,7 @@ fn files_excluded_from_the_node_are_fetched_directly_by_apt() {
 }
 
 #[test]
-fn refused_client_sees_the_reason_in_every_program() {
+fn unauthorised_client_sees_why_setup_failed_with_both_curl_and_wget() {
     let node = Node::start(&[], "[clients]\nallow = [\"192.0.2.1\"]\n");
     let client = Machine::with_files(&[]);
     for fetch in ["curl -fsS", "busybox wget -qO-"] {

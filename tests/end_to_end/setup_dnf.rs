@@ -3,12 +3,12 @@
 
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
-use imirror_tests::tls::Authority;
+use imirror_tests::tls::CertificateAuthority;
 use tempfile::TempDir;
 
 use crate::clients::create_rpm_repository;
 use crate::republished::SigningKey;
-use crate::setup::{ClientDistribution, Machine, SilentNode};
+use crate::setup::{ClientDistribution, Machine, UnresponsiveNode};
 
 const REPOMD_PATH: &str = "/repodata/repomd.xml";
 
@@ -22,7 +22,7 @@ struct DnfFixture {
 
 impl DnfFixture {
     fn new(system: ClientDistribution) -> Self {
-        let (authority, key, files) = (Authority::default(), SigningKey::new(), TempDir::new().unwrap());
+        let (authority, key, files) = (CertificateAuthority::default(), SigningKey::new(), TempDir::new().unwrap());
         create_rpm_repository(files.path());
         let origin = Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100)));
         origin.serve_directory(&files.path().join("repo"));
@@ -35,7 +35,7 @@ impl DnfFixture {
         node.run();
         let url = origin.url("");
         let repository = |n| format!("[lab{n}]\nname=lab\nbaseurl={url}\nrepo_gpgcheck=1\ngpgkey=file:///key.asc\n");
-        let client = Machine::of(
+        let client = Machine::with_distribution(
             system,
             &[
                 ("/etc/dnf/dnf.conf", "[main]\ngpgcheck=1\n".into()),
@@ -103,7 +103,7 @@ fn wget_is_used_when_curl_is_missing() {
 }
 
 #[test]
-fn dnf_works_when_the_first_of_several_servers_is_down() {
+fn dnf_uses_the_node_when_the_first_of_several_base_urls_is_missing() {
     let site = DnfFixture::new(ClientDistribution::Stable);
     let urls = format!("{},{}", site.origin.url("/gone"), site.origin.url(""));
     assert!(!site.bypasses_node_with_empty_cache(&format!("--repo=lab1 --setopt=lab1.baseurl={urls}")));
@@ -114,7 +114,7 @@ fn package_named_like_a_subcommand_still_uses_the_node() {
     for system in ClientDistribution::BOTH {
         let site = DnfFixture::new(system);
         assert!(!site.bypasses_node("repoquery check"), "{system:?}");
-        let silent = SilentNode::start_as_only_node_of(&site.client);
+        let silent = UnresponsiveNode::start_as_only_node_of(&site.client);
         site.bypasses_node("clean all");
         assert_eq!(silent.connection_count(), 0, "{system:?}");
     }
@@ -137,7 +137,7 @@ fn source_packages_are_downloaded_through_the_node() {
 /// dnf must print upstream URLs rather than the node's, because scripts download from the printed URLs, sometimes on
 /// other machines.
 #[test]
-fn dnf_prints_upstream_urls() {
+fn dnf_prints_upstream_urls_instead_of_node_urls() {
     for system in ClientDistribution::BOTH {
         let site = DnfFixture::new(system);
         let url = site.client.sh("dnf -qy --releasever=1 --repo=lab1 repoquery --location imirror-hello");
@@ -162,10 +162,10 @@ fn cached_metadata_is_usable_with_and_without_the_node() {
 }
 
 #[test]
-fn unresponsive_node_is_tried_once() {
+fn dnf_tries_an_unresponsive_node_only_once() {
     for system in ClientDistribution::BOTH {
         let site = DnfFixture::new(system);
-        let silent = SilentNode::start_as_only_node_of(&site.client);
+        let silent = UnresponsiveNode::start_as_only_node_of(&site.client);
         assert!(site.bypasses_node_with_empty_cache(""));
         assert_eq!(silent.connection_count(), 1);
     }
@@ -202,9 +202,10 @@ fn private_url_is_never_sent_to_a_node() {
     assert_eq!(output.matches("or a token, which are never sent to a node").count(), private.len(), "{output}");
 }
 
-/// microdnf and PackageKit read copies of the repository files, because their effective settings cannot be queried.
+/// microdnf and PackageKit cannot report their effective settings, so imirror gives them copies of the `.repo` files
+/// that point at the node. Unsigned and private repositories must keep their original URLs in those copies.
 #[test]
-fn repository_copies_keep_https_for_unsigned_content() {
+fn repo_files_generated_for_microdnf_bypass_the_cache_for_unsigned_or_private_repositories() {
     let site = DnfFixture::new(ClientDistribution::Stable);
     site.client.sh(
         "touch /usr/bin/microdnf; sed -i /repo_gpgcheck/d /etc/yum.repos.d/lab.repo; mkdir /etc/dnf/repos.override.d",
@@ -225,13 +226,13 @@ fn repository_copies_keep_https_for_unsigned_content() {
 
 /// dnf5 does not let a plugin change a base URL given on the command line.
 #[test]
-fn repository_from_the_command_line_is_left_unchanged() {
+fn base_url_on_the_dnf5_command_line_bypasses_the_cache() {
     let site = DnfFixture::new(ClientDistribution::Today);
     assert!(site.bypasses_node_with_empty_cache(&format!("--repo=lab1 --setopt=lab1.baseurl={}", site.origin.url(""))));
 }
 
 #[test]
-fn mirror_list_is_one_repository_on_the_node() {
+fn mirrorlist_repository_uses_the_node_and_falls_back_when_it_is_down() {
     for system in ClientDistribution::BOTH {
         let mut site = DnfFixture::new(system);
         let list = format!("{}\n{}\n", site.origin.url("/gone"), site.origin.url(""));

@@ -4,7 +4,7 @@
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::sha256_hex;
-use imirror_tests::tls::Authority;
+use imirror_tests::tls::CertificateAuthority;
 use tempfile::TempDir;
 
 use crate::clients::{create_deb_repository, create_pacman_repository, create_rpm_repository};
@@ -27,7 +27,7 @@ struct HooksFixture {
 }
 
 impl HooksFixture {
-    /// `shell` is the program that the client runs as /bin/sh.
+    /// Starts the mirror and the node, and sets up a client whose `/bin/sh` is `shell`.
     fn new(shell: &str) -> Self {
         let origin = Origin::start();
         let trees = [signed_deb_repository, create_rpm_repository, create_pacman_repository].map(|build| {
@@ -69,12 +69,13 @@ impl HooksFixture {
 
 #[test]
 fn unusual_environment_neither_disturbs_the_hooks_nor_is_changed_by_them() {
-    const RECORDER_SCRIPT: &str = r#"#!/bin/dash
+    const PRINT_ENVIRONMENT_SCRIPT: &str = r#"#!/bin/dash
         PATH=/usr/bin; printf '[%s]' "$@"; umask; cat; readlink /proc/$$/fd/3
         tr '\0' '\n' </proc/$$/environ | grep -v -e ^_= -e ^SHLVL= -e ^PWD= | sort"#;
     for shell in ["dash", "bash"] {
         let mut lab = HooksFixture::new(shell);
-        // dash cannot pass exported functions on, and no shell passes its own options on unchanged.
+        // Add exported shell functions only for bash, because dash drops them from the environment. Shell option
+        // variables are left out, because every shell changes them.
         let functions =
             if shell == "bash" { "'BASH_FUNC_grep%%=() { false; }' 'BASH_FUNC_read%%=() { :; }'" } else { "" };
         let unusual = format!("umask 077; env -i {UNUSUAL_ENV_VARS} {functions} PATH=/nowhere TMPDIR=/nowhere");
@@ -90,7 +91,7 @@ fn unusual_environment_neither_disturbs_the_hooks_nor_is_changed_by_them() {
         assert_eq!(lab.direct_request_count(), 0, "{shell}");
 
         lab.node.stop();
-        std::fs::write(lab.client.path("/recorder"), RECORDER_SCRIPT).unwrap();
+        std::fs::write(lab.client.path("/recorder"), PRINT_ENVIRONMENT_SCRIPT).unwrap();
         lab.client.sh("for program in bin/zypper bin/pacman sbin/apk; do install /recorder /usr/$program; done");
         for (real, arguments) in [
             ("/usr/bin/zypper", "refresh"),
@@ -110,7 +111,7 @@ fn unusual_environment_neither_disturbs_the_hooks_nor_is_changed_by_them() {
 }
 
 #[test]
-fn each_package_manager_asks_the_client_program_once_per_run() {
+fn each_package_manager_hook_chooses_a_node_once_per_run() {
     let lab = HooksFixture::new("dash");
     let answer = |code: &str| {
         lab.client.sh(&format!(
@@ -124,8 +125,8 @@ fn each_package_manager_asks_the_client_program_once_per_run() {
         PACMAN_DOWNLOAD_SCRIPT,
         "apk update",
     ];
-    // The node in the static node list is up. The hook must still bypass it, because `imirror client choose` has
-    // decided to use no node.
+    // Exit status 3 from `imirror client choose` means "use no node". The hook must then bypass the cache, although the
+    // node in the client's static node list is up.
     answer("exit 3");
     for command in commands {
         let before = lab.direct_request_count();
@@ -146,7 +147,7 @@ fn each_package_manager_asks_the_client_program_once_per_run() {
 }
 
 #[test]
-fn zypper_is_queried_again_only_after_its_settings_have_changed() {
+fn wrapper_queries_zypper_settings_again_only_after_they_change() {
     let lab = HooksFixture::new("dash");
     lab.client
         .sh(r#"mv /usr/bin/zypper /zypper; printf '#!/bin/sh\necho >>/starts; exec /zypper "$@"' >/usr/bin/zypper
@@ -172,7 +173,7 @@ fn zypper_is_queried_again_only_after_its_settings_have_changed() {
 #[test]
 fn apt_fetches_packages_of_an_unsigned_https_source_by_digest() {
     const PACKAGE_PATH: &str = "/pool/imirror-hello_1.0_all.deb";
-    let (tree, authority) = (TempDir::new().unwrap(), Authority::default());
+    let (tree, authority) = (TempDir::new().unwrap(), CertificateAuthority::default());
     let package = std::fs::read(create_deb_repository(tree.path())).unwrap();
     let origin = Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100)));
     origin.serve_directory(&tree.path().join("repo"));
@@ -186,7 +187,7 @@ fn apt_fetches_packages_of_an_unsigned_https_source_by_digest() {
     };
     for system in ClientDistribution::BOTH {
         let source = format!("deb [arch=amd64 trusted=yes] {} stable main\n", origin.url(""));
-        let client = Machine::of(
+        let client = Machine::with_distribution(
             system,
             &[
                 (APT_SETTINGS.0, APT_SETTINGS.1.into()),
@@ -211,8 +212,8 @@ fn apt_fetches_packages_of_an_unsigned_https_source_by_digest() {
         let report = set_up(fake_node.address());
         assert!(report.contains("Not cached: [") && report.contains("runs an earlier version"), "{report}");
         let path = format!("/by-digest/sha256:{}/{}{PACKAGE_PATH}", sha256_hex(&package), origin.address());
-        // The forged file has the same date as the server's file, so apt would resume a partial forged file from the
-        // server.
+        // Give the forged package the `Last-Modified` date of the real one. If a partial forged file were left on disk,
+        // apt would then append the rest of the real package to it.
         let forged = Page { body: vec![0; package.len()].into(), ..origin.page(PACKAGE_PATH) };
         for (case, page, expected) in [
             ("the right file", origin.page(PACKAGE_PATH), 0),

@@ -28,13 +28,13 @@ struct OutstandingRequests {
 
 /// Serves the files of a directory by their names. It acts as a mirror or as a node.
 #[derive(Clone)]
-struct CountingServer {
+struct ConcurrencyCountingServer {
     address: String,
     directory: PathBuf,
     load: Arc<(Mutex<OutstandingRequests>, Condvar)>,
 }
 
-impl CountingServer {
+impl ConcurrencyCountingServer {
     fn start(directory: &Path) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -94,26 +94,28 @@ impl CountingServer {
         });
     }
 
-    fn expect_peak(&self, expected: usize) {
+    fn expect_peak_concurrency(&self, expected: usize) {
         *self.load.0.lock().unwrap() = OutstandingRequests { expected, ..OutstandingRequests::default() };
     }
 
-    fn peak(&self) -> usize {
+    fn peak_concurrency(&self) -> usize {
         self.load.0.lock().unwrap().peak
     }
 }
 
 /// A mirror with 40 packages, a client that has been set up, and the server that the client takes for its node.
 struct ConcurrencyFixture {
-    mirror: CountingServer,
-    node: CountingServer,
+    mirror: ConcurrencyCountingServer,
+    node: ConcurrencyCountingServer,
     client: Machine,
     download: &'static str,
     _directory: TempDir,
 }
 
 impl ConcurrencyFixture {
-    /// `build` creates the repository. In `files`, MIRROR is replaced with the mirror's address.
+    /// Creates a repository with the shell script `build`, serves it from a mirror and a fake node, and sets up a
+    /// client. `files` are the client's configuration files, in which `MIRROR` stands for the mirror's address.
+    /// `download` is the script that downloads all packages.
     fn new(
         system: ClientDistribution,
         family: &str,
@@ -123,9 +125,10 @@ impl ConcurrencyFixture {
     ) -> Self {
         let directory = TempDir::new().unwrap();
         run_command(Command::new("sh").args(["-ec", build]).current_dir(directory.path()));
-        let (mirror, node) = (CountingServer::start(directory.path()), CountingServer::start(directory.path()));
+        let (mirror, node) =
+            (ConcurrencyCountingServer::start(directory.path()), ConcurrencyCountingServer::start(directory.path()));
         let files: Vec<_> = files.iter().map(|(path, text)| (*path, text.replace("MIRROR", &mirror.address))).collect();
-        let client = Machine::of(system, &files);
+        let client = Machine::with_distribution(system, &files);
         let real = Node::start(&[&mirror.address], "");
         client.sh(&format!(
             "curl -fsS http://{}/-/setup | sh -s -- --family {family}; cd /usr/local/lib/imirror; rm -f site; echo {} >nodes",
@@ -135,63 +138,68 @@ impl ConcurrencyFixture {
         Self { mirror, node, client, download, _directory: directory }
     }
 
-    /// Runs `change`, downloads all packages, and checks the highest number of simultaneous requests at each server.
-    fn assert_peaks(&self, change: &str, node: usize, mirror: usize) {
-        self.node.expect_peak(node);
-        self.mirror.expect_peak(mirror);
+    /// Runs the shell command `change` on the client and downloads all packages. Asserts that the highest number of
+    /// simultaneous requests was `node` at the node and `mirror` at the mirror.
+    fn assert_peak_concurrency(&self, change: &str, node: usize, mirror: usize) {
+        self.node.expect_peak_concurrency(node);
+        self.mirror.expect_peak_concurrency(mirror);
         let output = self.client.sh(&format!("{change}\n{}", self.download));
-        assert_eq!(self.mirror.peak(), mirror, "{change}: {output}");
+        assert_eq!(self.mirror.peak_concurrency(), mirror, "{change}: {output}");
         // A node that is expected to fail receives an unpredictable number of requests.
-        assert!(node == 0 || self.node.peak() == node, "{change}: {} at the node: {output}", self.node.peak());
+        assert!(
+            node == 0 || self.node.peak_concurrency() == node,
+            "{change}: {} at the node: {output}",
+            self.node.peak_concurrency()
+        );
     }
 }
 
 const REMOVE_ALL_NODES_SCRIPT: &str = "rm -f /usr/local/lib/imirror/site; : >/usr/local/lib/imirror/nodes";
 
 #[test]
-fn apt_deepens_only_its_pipeline_to_the_node() {
-    const BUILD: &str = r"for n in $(seq 40); do
+fn apt_raises_its_pipeline_depth_for_the_node_but_not_for_mirrors() {
+    const BUILD_REPOSITORY_SCRIPT: &str = r"for n in $(seq 40); do
         echo $n >package$n.deb
         printf 'Package: package%s\nVersion: 1\nArchitecture: all\nFilename: package%s.deb\nSize: %s\nSHA256: %s\n\n' \
           $n $n $(wc -c <package$n.deb) $(sha256sum <package$n.deb | cut -c 1-64)
         done >Packages";
-    const DOWNLOAD: &str = "rm -f /var/cache/apt/archives/*.deb; apt-get -q update
+    const DOWNLOAD_PACKAGES_SCRIPT: &str = "rm -f /var/cache/apt/archives/*.deb; apt-get -q update
         apt-get -qy --download-only install $(seq -f package%g 40)";
     let set = |setting: &str| format!("echo 'Acquire::{setting};' >/etc/apt/apt.conf.d/01local");
     for system in ClientDistribution::BOTH {
         let files = [APT_SETTINGS, ("/etc/apt/sources.list", "deb [trusted=yes] http://MIRROR/debian ./\n")];
-        let lab = ConcurrencyFixture::new(system, "apt", BUILD, &files, DOWNLOAD);
-        lab.assert_peaks("", 32, 0);
+        let lab = ConcurrencyFixture::new(system, "apt", BUILD_REPOSITORY_SCRIPT, &files, DOWNLOAD_PACKAGES_SCRIPT);
+        lab.assert_peak_concurrency("", 32, 0);
         for off in ["http::Pipeline-Depth 0", "http::127.0.0.1::Pipeline-Depth 0", "Max-Pipeline-Depth 1"] {
-            lab.assert_peaks(&set(off), 1, 0);
+            lab.assert_peak_concurrency(&set(off), 1, 0);
         }
-        lab.assert_peaks(&set("http::example.org::Pipeline-Depth 0"), 32, 0);
-        lab.assert_peaks(REMOVE_ALL_NODES_SCRIPT, 0, 10);
-        lab.assert_peaks(&set("http::Pipeline-Depth 50"), 0, 10);
+        lab.assert_peak_concurrency(&set("http::example.org::Pipeline-Depth 0"), 32, 0);
+        lab.assert_peak_concurrency(REMOVE_ALL_NODES_SCRIPT, 0, 10);
+        lab.assert_peak_concurrency(&set("http::Pipeline-Depth 50"), 0, 10);
     }
 }
 
 #[test]
-fn dnf_raises_parallel_downloads_only_to_the_node() {
-    const BUILD: &str = r#"{
+fn dnf_raises_parallel_downloads_for_the_node_but_not_for_mirrors() {
+    const BUILD_REPOSITORY_SCRIPT: &str = r#"{
         printf 'Name: all\nVersion: 1\nRelease: 1\nSummary: test\nLicense: MIT\nBuildArch: noarch\n%%description\ntest\n'
         for n in $(seq 40); do printf '%%package -n package%s\nSummary: test\n%%description -n package%s\ntest\n%%files -n package%s\n' $n $n $n; done
         } >all.spec
         rpmbuild -bb --quiet --define "_topdir $PWD/build" all.spec; mv build/RPMS/*/* .; createrepo_c -q .; cp repodata/* ."#;
-    const DOWNLOAD: &str = "rm -rf /var/cache/dnf /var/cache/libdnf5
+    const DOWNLOAD_PACKAGES_SCRIPT: &str = "rm -rf /var/cache/dnf /var/cache/libdnf5
         dnf -y --releasever=1 $options install --downloadonly 'package*'";
     for system in ClientDistribution::BOTH {
         let files = [("/etc/yum.repos.d/lab.repo", "[lab]\nname=lab\ngpgcheck=0\nbaseurl=http://MIRROR/rpm\n")];
-        let lab = ConcurrencyFixture::new(system, "dnf", BUILD, &files, DOWNLOAD);
-        lab.assert_peaks("", 15, 0);
-        lab.assert_peaks("options=--setopt=max_parallel_downloads=1", 1, 0);
+        let lab = ConcurrencyFixture::new(system, "dnf", BUILD_REPOSITORY_SCRIPT, &files, DOWNLOAD_PACKAGES_SCRIPT);
+        lab.assert_peak_concurrency("", 15, 0);
+        lab.assert_peak_concurrency("options=--setopt=max_parallel_downloads=1", 1, 0);
         // The node fails during the run.
-        lab.assert_peaks("", 0, 3);
+        lab.assert_peak_concurrency("", 0, 3);
     }
 }
 
 #[test]
-fn dnf_keeps_its_limit_if_a_mirror_could_receive_more_connections() {
+fn dnf_parallel_downloads_are_not_raised_if_a_mirror_could_receive_more_connections() {
     let files = [("/etc/yum.repos.d/lab.repo", "")];
     let lab = ConcurrencyFixture::new(ClientDistribution::Stable, "dnf", "echo '<repomd' >repomd.xml", &files, "");
     let plan = |second: &str| {
@@ -202,7 +210,7 @@ fn dnf_keeps_its_limit_if_a_mirror_could_receive_more_connections() {
             section("b")
         ))
     };
-    // The stand-in for the node serves this list for every upstream server.
+    // The fake node returns these five mirrors whenever the client requests a repository's mirror list.
     let list = ["a", "b", "c", "d", "e"].map(|host| format!("http://{host}.example.org/b\n")).concat();
     std::fs::write(lab.node.directory.join("mirrors"), list).unwrap();
     for (second, raised) in [
@@ -222,23 +230,30 @@ fn dnf_keeps_its_limit_if_a_mirror_could_receive_more_connections() {
 }
 
 #[test]
-fn pacman_raises_parallel_downloads_only_to_the_node() {
-    const BUILD: &str = r"for n in $(seq 40); do
+fn pacman_raises_parallel_downloads_for_the_node_but_not_for_mirrors() {
+    const BUILD_REPOSITORY_SCRIPT: &str = r"for n in $(seq 40); do
         file=package$n-1-1-any.pkg.tar.gz; echo $n >$file; mkdir package$n-1-1
         printf '%%FILENAME%%\n%s\n\n%%NAME%%\npackage%s\n\n%%VERSION%%\n1-1\n\n%%CSIZE%%\n%s\n\n%%ARCH%%\nany\n\n' \
           $file $n $(wc -c <$file) >package$n-1-1/desc
         done; bsdtar -czf lab.db package*-1-1; tar -czf private.db -T /dev/null";
-    const DOWNLOAD: &str = "rm -f /var/cache/pacman/pkg/*; pacman -Syw --noconfirm $(seq -f package%g 40)";
-    const SETTINGS: &str =
+    const DOWNLOAD_PACKAGES_SCRIPT: &str =
+        "rm -f /var/cache/pacman/pkg/*; pacman -Syw --noconfirm $(seq -f package%g 40)";
+    const PACMAN_CONFIG: &str =
         "[options]\nArchitecture = auto\nSigLevel = Never\nParallelDownloads = 5\n[lab]\nServer = http://MIRROR/arch\n";
     for system in ClientDistribution::BOTH {
-        let lab = ConcurrencyFixture::new(system, "pacman", BUILD, &[("/etc/pacman.conf", SETTINGS)], DOWNLOAD);
-        lab.assert_peaks("cp /etc/pacman.conf /original", 16, 0);
+        let lab = ConcurrencyFixture::new(
+            system,
+            "pacman",
+            BUILD_REPOSITORY_SCRIPT,
+            &[("/etc/pacman.conf", PACMAN_CONFIG)],
+            DOWNLOAD_PACKAGES_SCRIPT,
+        );
+        lab.assert_peak_concurrency("cp /etc/pacman.conf /original", 16, 0);
         // The node fails during the run.
-        lab.assert_peaks("", 0, 5);
-        lab.assert_peaks("sed /Parallel/d /original >/etc/pacman.conf", 1, 0);
+        lab.assert_peak_concurrency("", 0, 5);
+        lab.assert_peak_concurrency("sed /Parallel/d /original >/etc/pacman.conf", 1, 0);
         let private = format!("[private]\nServer = http://me:secret@{}/arch", lab.mirror.address);
-        lab.assert_peaks(&format!("echo '{private}' | cat /original - >/etc/pacman.conf"), 5, 0);
-        lab.assert_peaks(&format!("cp /original /etc/pacman.conf; {REMOVE_ALL_NODES_SCRIPT}"), 0, 5);
+        lab.assert_peak_concurrency(&format!("echo '{private}' | cat /original - >/etc/pacman.conf"), 5, 0);
+        lab.assert_peak_concurrency(&format!("cp /original /etc/pacman.conf; {REMOVE_ALL_NODES_SCRIPT}"), 0, 5);
     }
 }

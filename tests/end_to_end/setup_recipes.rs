@@ -7,7 +7,7 @@ use imirror_tests::node::{Node, imirror_binary};
 use imirror_tests::sha256_hex;
 
 use crate::clients::run_command;
-use crate::packages::repository_path;
+use crate::packages::source_tree_path;
 use crate::setup::{APT_SETTINGS, Machine};
 
 /// Validates the user data with cloud-init's schema, and prints the script that cloud-init makes of `runcmd`.
@@ -44,8 +44,8 @@ fn cloud_init_and_kickstart_recipes_set_up_the_machine_and_fail_without_a_node()
     ];
     let scripts = recipes.map(|(parser, recipe)| {
         let mut python = Command::new("/usr/bin/python3");
-        python.env("PYTHONPATH", repository_path("target/recipe-parsers")).args(["-B", "-W", "ignore", "-c", parser]);
-        run_command(python.arg(repository_path(recipe))).replace("cache.example.org:3142", &node.address())
+        python.env("PYTHONPATH", source_tree_path("target/recipe-parsers")).args(["-B", "-W", "ignore", "-c", parser]);
+        run_command(python.arg(source_tree_path(recipe))).replace("cache.example.org:3142", &node.address())
     });
     let machine = machine_with_apt();
     for (script, name) in scripts.iter().zip(["/cloud-init", "/kickstart"]) {

@@ -3,7 +3,7 @@
 
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
-use imirror_tests::tls::Authority;
+use imirror_tests::tls::CertificateAuthority;
 use tempfile::TempDir;
 
 use crate::setup::{APT_SETTINGS, ClientDistribution, Machine};
@@ -21,7 +21,7 @@ const PACKAGE_MANAGERS: [(&str, &str, &str, &str); 5] = [
 /// Creates an HTTPS origin with the metadata in `PACKAGE_MANAGERS`, and a client that has all five repositories.
 fn start_origin_and_client(
     system: ClientDistribution,
-    authority: &Authority,
+    authority: &CertificateAuthority,
     is_curl_there: bool,
 ) -> (Origin, Machine) {
     let origin = Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100)));
@@ -29,7 +29,7 @@ fn start_origin_and_client(
         origin.put(root, Page::new(text.into()));
     }
     let url = origin.url("");
-    let client = Machine::of(
+    let client = Machine::with_distribution(
         system,
         &[
             (APT_SETTINGS.0, APT_SETTINGS.1.into()),
@@ -58,7 +58,7 @@ fn run_setup_script(client: &Machine, node: &Node, manager: &str) -> String {
 #[test]
 fn repositories_are_probed_with_their_package_managers_user_agent() {
     for (system, is_curl_there) in [(ClientDistribution::Stable, true), (ClientDistribution::Today, false)] {
-        let (authority, dir) = (Authority::default(), TempDir::new().unwrap());
+        let (authority, dir) = (CertificateAuthority::default(), TempDir::new().unwrap());
         let (origin, client) = start_origin_and_client(system, &authority, is_curl_there);
         let bundle = dir.path().join("bundle.pem");
         std::fs::write(&bundle, authority.pem()).unwrap();
@@ -77,7 +77,7 @@ fn repositories_are_probed_with_their_package_managers_user_agent() {
 #[test]
 fn untrusted_upstream_certificate_is_reported() {
     for (system, is_curl_there) in [(ClientDistribution::Today, true), (ClientDistribution::Stable, false)] {
-        let (origin, client) = start_origin_and_client(system, &Authority::default(), is_curl_there);
+        let (origin, client) = start_origin_and_client(system, &CertificateAuthority::default(), is_curl_there);
         let node = Node::start(&[origin.address()], "");
         // BusyBox wget does not show the headers of an error response. apk gets a redirect instead of an error.
         for (manager, ..) in PACKAGE_MANAGERS.into_iter().filter(|(manager, ..)| is_curl_there || *manager == "apk") {

@@ -16,21 +16,22 @@ use crate::setup::ClientDistribution;
 use crate::setup_wrappers::{EMPTY_ZYPP_SYSTEM_CHECK_FILE, package_that_adds_a_service_and_repository};
 
 /// A client, a node, and an origin that serves the same repositories under `one` and `two`.
-struct ServicesFixture {
+struct PackageServicesFixture {
     client: Machine,
     node: Node,
     origin: Origin,
     _lan: Lan,
 }
 
-impl ServicesFixture {
-    /// Creates the site without running setup. `BASE` in `files` is replaced with the origin's URL.
+impl PackageServicesFixture {
+    /// Starts the origin, the node and a client that is not set up yet. `files` are the client's configuration files,
+    /// in which `BASE` stands for the origin's URL.
     fn new(system: ClientDistribution, files: &[(&str, &str)]) -> Self {
         let (lan, tree) = (Lan::new(2), TempDir::new().unwrap());
         package_that_adds_a_service_and_repository(tree.path());
         create_rpm_repository(tree.path());
         create_pacman_repository(tree.path());
-        let origin = Origin::start_on(lan.uplink().listen());
+        let origin = Origin::start_on(lan.internet_host().listen());
         for server in ["one", "two"] {
             let served = tree.path().join(format!("served-{server}"));
             std::fs::create_dir(&served).unwrap();
@@ -85,7 +86,7 @@ const PACKAGEKIT_UNIT_FILE: (&str, &str) = ("/usr/lib/systemd/system/packagekit.
 // --- PackageKit on dnf 4's library
 
 /// A script that implements `refresh ID [RELEASE]` and `set ID KEY VALUE` with the libdnf calls that PackageKit makes.
-const LIBDNF_DRIVER_SCRIPT: &str = r#"
+const FAKE_PACKAGEKIT_SCRIPT: &str = r#"
 import ctypes, sys
 library = ctypes.CDLL('libdnf.so.2')
 def call(name, *arguments):
@@ -112,18 +113,18 @@ const LAB_REPO_PATH: &str = "/etc/yum.repos.d/lab.repo";
 const LAB_REPO_CONTENT: &str = "# A comment.\n[one]\nname = The first\nbaseurl = BASE/gone\n\tBASE/one\nexclude=a\n   b\nenabled = 1\n\n\
                    [two]\nname=two\nenabled=0\nbaseurl=BASE/two\n";
 
-fn fixture_with_packagekit_on_libdnf() -> ServicesFixture {
+fn fixture_with_packagekit_on_libdnf() -> PackageServicesFixture {
     let backend = ("/usr/lib64/packagekit-backend/libpk_backend_dnf.so", "");
-    let site = ServicesFixture::new(
+    let site = PackageServicesFixture::new(
         ClientDistribution::Stable,
-        &[PACKAGEKIT_UNIT_FILE, backend, ("/libdnf.py", LIBDNF_DRIVER_SCRIPT), (LAB_REPO_PATH, LAB_REPO_CONTENT)],
+        &[PACKAGEKIT_UNIT_FILE, backend, ("/libdnf.py", FAKE_PACKAGEKIT_SCRIPT), (LAB_REPO_PATH, LAB_REPO_CONTENT)],
     );
     let output = site.set_up("dnf");
     assert!(output.contains("from now on: one") && !output.contains("Not cached"), "{output}");
     site
 }
 
-impl ServicesFixture {
+impl PackageServicesFixture {
     fn run_libdnf_script(&self, arguments: &str) -> String {
         self.run_in_service_namespace("packagekit", &format!("python3 /libdnf.py {arguments}"))
     }
@@ -134,8 +135,8 @@ impl ServicesFixture {
         })
     }
 
-    /// Waits until `by_node` repositories point at a node in the service's private copy of the repository file `file`,
-    /// and until systemd is watching for changes again.
+    /// Waits until the service's private copy of the repository file `file` has `by_node` repositories that point at a
+    /// node, and until systemd is watching the file for changes again.
     fn wait_for_repo_file_copy(&self, file: &str, by_node: usize) {
         let done = format!(
             "[ $(grep -c ^baseurl=http://{} /run/imirror-client/dnf/repos.d{file}) = {by_node} ]
@@ -208,8 +209,8 @@ fn packagekit_gets_the_requested_release_and_keeps_its_mirror_lists() {
     site.client.shell("rm /etc/os-release; echo VERSION_ID=one >/etc/os-release");
     for is_node_off in [false, true] {
         let each = ["plain", "listed", "linked"].into_iter().flat_map(|id| [(id, "one"), (id, "two")]);
-        // Without the node, a plain mirror list covers only the current release. Distributions that PackageKit upgrades
-        // use metalinks.
+        // Skip one case: while the node is down, a `mirrorlist` repository works only for the installed release. This
+        // is acceptable, because the distributions that PackageKit upgrades use metalinks.
         for (id, release) in each.filter(|&asked| !is_node_off || asked != ("listed", "two")) {
             site.client.shell("rm -rf /tmp/cache");
             assert_eq!(site.refresh_bypasses_node(&format!("{id} {release}"), release), is_node_off, "{id} {release}");
@@ -226,7 +227,7 @@ fn packagekit_gets_the_requested_release_and_keeps_its_mirror_lists() {
 }
 
 #[test]
-fn only_packagekit_toggles_are_written_to_the_repository_file() {
+fn packagekit_changes_are_written_to_the_real_repo_file_without_node_urls() {
     let site = fixture_with_packagekit_on_libdnf();
     let mut expected = site.read(LAB_REPO_PATH);
     site.client.shell(&format!("chmod 640 {LAB_REPO_PATH}"));
@@ -263,10 +264,10 @@ fn packagekit_works_when_the_imirror_program_is_missing() {
 
 /// A service fails to start if systemd cannot bind-mount one of its files.
 #[test]
-fn service_without_a_configuration_copy_is_reported_and_left_unchanged() {
+fn service_is_reported_and_left_unchanged_if_its_settings_cannot_be_bind_mounted() {
     let refuses = ("/etc/systemd/system/run-.service.d/no.conf", "[Service]\nBindPaths=/nowhere\n");
     let settings = ("/etc/pacman.conf", "[lab]\nServer = BASE/one\n");
-    let site = ServicesFixture::new(
+    let site = PackageServicesFixture::new(
         ClientDistribution::Stable,
         &[PACKAGEKIT_UNIT_FILE, PACKAGEKIT_ALPM_CONFIG_FILE, settings, refuses],
     );
@@ -283,21 +284,23 @@ fn service_without_a_configuration_copy_is_reported_and_left_unchanged() {
 /// Removes dnf5's `actions` plugin. Also removes the `local` plugin, which only Debian enables and which fails after
 /// each transaction without createrepo_c.
 const REMOVE_DNF5_PLUGINS_SCRIPT: &str = "rm /usr/lib/*/libdnf5/plugins/actions.so /etc/dnf/libdnf5-plugins/actions.conf /etc/dnf/libdnf5-plugins/local.conf";
-const MAKECACHE: (&str, &str) =
+const DNF5_MAKECACHE_UNIT_FILE: (&str, &str) =
     ("/usr/lib/systemd/system/dnf5-makecache.service", "[Service]\nType=oneshot\nExecStart=/usr/bin/dnf5 makecache\n");
 
 #[test]
-fn dnf5_and_its_services_use_the_node_without_the_plugin() {
+fn dnf5_and_its_services_use_the_node_without_the_actions_plugin() {
     let repository = (LAB_REPO_PATH, "[lab]\nname=lab\nbaseurl=BASE/one\n");
-    let mut site =
-        ServicesFixture::new(ClientDistribution::Today, &[repository, MAKECACHE, ("/etc/dnf/vars/releasever", "1\n")]);
+    let mut site = PackageServicesFixture::new(
+        ClientDistribution::Today,
+        &[repository, DNF5_MAKECACHE_UNIT_FILE, ("/etc/dnf/vars/releasever", "1\n")],
+    );
     site.client.shell(REMOVE_DNF5_PLUGINS_SCRIPT);
     let output = site.set_up("dnf");
     assert!(
         output.contains("from now on: lab") && output.contains("libdnf5-plugin-actions, which cannot be"),
         "{output}"
     );
-    let goes_past = |site: &ServicesFixture, server: &str, line: &str| {
+    let goes_past = |site: &PackageServicesFixture, server: &str, line: &str| {
         let line = format!("rm -rf /var/cache/libdnf5/lab-*/*; {line}");
         site.bypasses_node(&format!("/{server}/repodata/repomd.xml"), || site.client.shell(&line))
     };
@@ -313,16 +316,18 @@ fn dnf5_and_its_services_use_the_node_without_the_plugin() {
 }
 
 #[test]
-fn plugin_is_installed_through_the_node_and_replaces_the_workarounds() {
-    const SPEC: &str = "Name: libdnf5-plugin-actions\nVersion: 1\nRelease: 1\nSummary: test\nLicense: MIT\nAutoReqProv: no\n\
+fn setup_installs_the_dnf5_actions_plugin_through_the_node_and_drops_its_workarounds() {
+    const PLUGIN_RPM_SPEC: &str = "Name: libdnf5-plugin-actions\nVersion: 1\nRelease: 1\nSummary: test\nLicense: MIT\nAutoReqProv: no\n\
         %define __os_install_post %{nil}\n%define _build_id_links none\n%description\ntest\n\
         %install\ncd %{system}; mkdir -p %{buildroot}; cp --parents usr/lib/*/libdnf5/plugins/actions.so etc/dnf/libdnf5-plugins/actions.conf %{buildroot}\n\
         %files\n/usr/lib/*/libdnf5/plugins/actions.so\n/etc/dnf/libdnf5-plugins/actions.conf\n";
     let repository = (LAB_REPO_PATH, "[lab]\nname=lab\nbaseurl=BASE/plugin\ngpgcheck=0\n");
-    let site =
-        ServicesFixture::new(ClientDistribution::Today, &[repository, MAKECACHE, ("/etc/dnf/vars/releasever", "1\n")]);
+    let site = PackageServicesFixture::new(
+        ClientDistribution::Today,
+        &[repository, DNF5_MAKECACHE_UNIT_FILE, ("/etc/dnf/vars/releasever", "1\n")],
+    );
     let tree = TempDir::new().unwrap();
-    std::fs::write(tree.path().join("spec"), SPEC).unwrap();
+    std::fs::write(tree.path().join("spec"), PLUGIN_RPM_SPEC).unwrap();
     let build = "rpmbuild -bb --quiet --define \"_topdir $PWD/build\" --define \"system $0\" spec
         mkdir -p served/plugin; mv build/RPMS/*/* served/plugin/actions-1-1.rpm; createrepo_c -q served/plugin";
     run_command(Command::new("sh").args(["-ec", build]).arg(ClientDistribution::Today.root()).current_dir(&tree));
@@ -348,7 +353,7 @@ fn plugin_is_installed_through_the_node_and_replaces_the_workarounds() {
 // --- PackageKit on libzypp
 
 #[test]
-fn packagekit_on_libzypp_uses_the_node_and_changes_the_real_files() {
+fn packagekit_on_libzypp_uses_the_node_and_edits_the_original_repo_files() {
     const ZYPPER_REPO_PATH: &str = "/etc/zypp/repos.d/lab.repo";
     for system in ClientDistribution::BOTH {
         let backend = ("/usr/lib64/packagekit-backend/libpk_backend_zypp.so", "");
@@ -356,7 +361,7 @@ fn packagekit_on_libzypp_uses_the_node_and_changes_the_real_files() {
         let mut files = vec![PACKAGEKIT_UNIT_FILE, EMPTY_ZYPP_SYSTEM_CHECK_FILE, backend, repository];
         // Older libzypp versions read no drop-in files, and their packages ship this file.
         files.extend((system == ClientDistribution::Stable).then_some(("/etc/zypp/zypp.conf", "[main]\n")));
-        let site = ServicesFixture::new(system, &files);
+        let site = PackageServicesFixture::new(system, &files);
         site.set_up("zypper");
         let zypper = |line: &str| {
             site.run_in_service_namespace("packagekit", &format!("/usr/bin/zypper --non-interactive {line}"))
@@ -386,13 +391,13 @@ fn packagekit_on_libzypp_uses_the_node_and_changes_the_real_files() {
 
 const PACKAGEKIT_ALPM_CONFIG_FILE: (&str, &str) = ("/etc/PackageKit/alpm.d/pacman.conf", "");
 
-/// The settings must be refreshed at each start, although systemd applies a service's bind mounts to every command of
-/// its unit.
+/// PackageKit sees a bind-mounted copy of `pacman.conf` that points at the node. That copy must be regenerated from the
+/// real file at each start, although the bind mount hides the real file from every command of the unit.
 #[test]
 fn packagekit_uses_the_node_with_current_pacman_settings() {
     let settings =
         ("/etc/pacman.conf", "[options]\nArchitecture = auto\nSigLevel = Required\n[lab]\nServer = BASE/one\n");
-    let site = ServicesFixture::new(
+    let site = PackageServicesFixture::new(
         ClientDistribution::Stable,
         &[PACKAGEKIT_UNIT_FILE, PACKAGEKIT_ALPM_CONFIG_FILE, settings],
     );
@@ -410,7 +415,7 @@ fn packagekit_uses_the_node_with_current_pacman_settings() {
 #[test]
 fn pamac_uses_the_node_and_can_write_its_settings() {
     const MIRROR_LIST_PATH: &str = "/etc/pacman.d/mirrorlist";
-    let site = ServicesFixture::new(
+    let site = PackageServicesFixture::new(
         ClientDistribution::Today,
         &[
             ("/usr/lib/systemd/system/pamac-daemon.service", IDLE_SERVICE_UNIT),
@@ -434,7 +439,8 @@ fn pamac_uses_the_node_and_can_write_its_settings() {
     assert!(site.read("/etc/pacman.conf").contains("IgnorePkg"));
     site.client.shell("systemctl stop pamac-daemon");
     assert!(!site.bypasses_node("/two/lab.db", refresh));
-    // Only HTTPS protects this repository, so it must bypass the cache.
+    // This repository is now protected by HTTPS but not by a signature, so it must bypass the cache, which clients
+    // reach over plain HTTP.
     site.client.shell(&format!("systemctl stop pamac-daemon; sed -i s,http:,https:, {MIRROR_LIST_PATH}"));
     assert_eq!(
         site.run_in_service_namespace("pamac-daemon", &format!("grep ^Server {MIRROR_LIST_PATH}")),

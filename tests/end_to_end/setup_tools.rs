@@ -8,7 +8,7 @@ use imirror_tests::machine::Machine;
 use imirror_tests::netns::Lan;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
-use imirror_tests::tls::Authority;
+use imirror_tests::tls::CertificateAuthority;
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use tempfile::TempDir;
 
@@ -36,9 +36,10 @@ struct LocalProxyFixture {
 
 impl LocalProxyFixture {
     fn new() -> Self {
-        let (lan, dir, authority) = (Lan::new(2), TempDir::new().unwrap(), Authority::default());
-        let host = lan.uplink().address().to_string();
-        let listener = lan.uplink().run_in_network_namespace(|| TcpListener::bind((host.as_str(), 443)).unwrap());
+        let (lan, dir, authority) = (Lan::new(2), TempDir::new().unwrap(), CertificateAuthority::default());
+        let host = lan.internet_host().address().to_string();
+        let listener =
+            lan.internet_host().run_in_network_namespace(|| TcpListener::bind((host.as_str(), 443)).unwrap());
         let origin = Origin::start_tls_on(listener, authority.server_config(&host, (2000, 2100)));
         std::fs::write(dir.path().join("file"), pseudo_random_bytes(1, 50_000)).unwrap();
         let commit = "mkdir tree served; mv file tree; ostree init --mode=archive-z2 --repo=served/one
@@ -87,7 +88,7 @@ impl LocalProxyFixture {
 }
 
 #[test]
-fn socket_unit_holds_the_port_and_tools_work_whatever_happens_to_the_proxy() {
+fn local_proxy_failure_neither_frees_its_port_nor_breaks_ostree_and_pip() {
     let site = LocalProxyFixture::new();
     let client = &site.client;
     let before = client.shell(LIST_CONFIG_FILES_SCRIPT);
@@ -134,7 +135,7 @@ fn socket_unit_holds_the_port_and_tools_work_whatever_happens_to_the_proxy() {
 }
 
 #[test]
-fn python_proxy_is_replaced_only_by_a_proxy_that_works() {
+fn upgrade_keeps_the_old_python_proxy_unless_the_new_local_proxy_works() {
     let site = LocalProxyFixture::new();
     let client = &site.client;
     let before = client.shell(LIST_CONFIG_FILES_SCRIPT);

@@ -10,12 +10,12 @@ use std::process::Command;
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, RecordedRequest};
 use imirror_tests::sha256_hex;
-use imirror_tests::tls::Authority;
+use imirror_tests::tls::CertificateAuthority;
 use tempfile::TempDir;
 
 use crate::clients::{create_pacman_repository, create_rpm_repository, run_command};
 use crate::republished::SigningKey;
-use crate::setup::{ClientDistribution, Machine, PACMAN_DOWNLOAD_SCRIPT, SilentNode};
+use crate::setup::{ClientDistribution, Machine, PACMAN_DOWNLOAD_SCRIPT, UnresponsiveNode};
 
 /// A signed HTTPS repository and a node.
 struct WrapperFixture {
@@ -23,19 +23,19 @@ struct WrapperFixture {
     origin: Origin,
     node: Node,
     package: PathBuf,
-    authority: Authority,
+    authority: CertificateAuthority,
     system: ClientDistribution,
 }
 
 impl WrapperFixture {
     fn new(make: fn(&Path) -> PathBuf) -> Self {
-        Self::of(ClientDistribution::Stable, make)
+        Self::with_distribution(ClientDistribution::Stable, make)
     }
 
-    fn of(system: ClientDistribution, make: fn(&Path) -> PathBuf) -> Self {
+    fn with_distribution(system: ClientDistribution, make: fn(&Path) -> PathBuf) -> Self {
         let tree = TempDir::new().unwrap();
         let package = make(tree.path());
-        let authority = Authority::default();
+        let authority = CertificateAuthority::default();
         let origin = Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100)));
         origin.serve_directory(&tree.path().join("repo"));
         let bundle = tree.path().join("bundle.pem");
@@ -46,18 +46,19 @@ impl WrapperFixture {
         Self { tree, origin, node, package, authority, system }
     }
 
-    /// Creates a client with `files` and runs setup for `family`. Returns the client and the setup output. `BASE` in
-    /// `files` is replaced with the repository URL.
-    fn client(&self, family: &str, files: &[(&str, &str)]) -> (Machine, String) {
+    /// Creates a client and runs setup for the package manager `family`. `files` are the client's configuration files,
+    /// in which `BASE` stands for the repository URL. Returns the client and the setup output.
+    fn set_up_client(&self, family: &str, files: &[(&str, &str)]) -> (Machine, String) {
         let tree = self.tree.path().to_str().unwrap();
         let mut files: Vec<_> = files
             .iter()
             .map(|(path, text)| (*path, text.replace("BASE", &self.origin.url("")).replace("TREE", tree)))
             .collect();
         files.push(("/etc/ssl/certs/ca-certificates.crt", self.authority.pem().to_owned()));
-        let machine = Machine::of(self.system, &files);
+        let machine = Machine::with_distribution(self.system, &files);
         if self.system == ClientDistribution::Today {
-            // Copy the keys, because only a client based on this machine's own files can already see them.
+            // Copy the signing keys into the Debian testing client, which cannot see this machine's temporary
+            // directory.
             run_command(Command::new("cp").args(["-r", "--parents", tree]).arg(machine.path("/")));
         }
         machine.sh("[ ! -e /usr/sbin/apk ] || chmod 755 /usr/sbin/apk; [ ! -d /etc/pacman.d/gnupg ] || chmod 700 /etc/pacman.d/gnupg");
@@ -108,7 +109,7 @@ fn start_dying_node(lab: &WrapperFixture, suffix: &'static str) -> SocketAddr {
     address
 }
 
-fn set_only_node(client: &Machine, node: SocketAddr) {
+fn restrict_client_to_node(client: &Machine, node: SocketAddr) {
     client.sh(&format!("rm -f /usr/local/lib/imirror/site; echo {node} >/usr/local/lib/imirror/nodes"));
 }
 
@@ -145,8 +146,8 @@ fn download_with_zypper(client: &Machine, options: &str) -> String {
 #[test]
 fn zypper_uses_the_node_and_falls_back_when_it_dies() {
     for system in ClientDistribution::BOTH {
-        let lab = WrapperFixture::of(system, signed_rpm_repository);
-        let (client, output) = lab.client("zypper", &[ZYPPER_REPO_FILE]);
+        let lab = WrapperFixture::with_distribution(system, signed_rpm_repository);
+        let (client, output) = lab.set_up_client("zypper", &[ZYPPER_REPO_FILE]);
         assert!(output.contains("zypper: cached by") && output.contains("from now on: lab"), "{output}");
         for _ in 0..2 {
             let output = download_with_zypper(&client, "");
@@ -154,7 +155,7 @@ fn zypper_uses_the_node_and_falls_back_when_it_dies() {
         }
         assert_eq!(lab.package_download_counts(), (0, 1), "two downloads through the node, one from upstream");
         // zypper falls back to upstream within the same run, without restarting the transaction.
-        set_only_node(&client, start_dying_node(&lab, ".rpm"));
+        restrict_client_to_node(&client, start_dying_node(&lab, ".rpm"));
         let output = download_with_zypper(&client, "");
         assert!(
             output.contains(&lab.package_sha256()) && output.matches("Loading repository data").count() == 1,
@@ -165,10 +166,10 @@ fn zypper_uses_the_node_and_falls_back_when_it_dies() {
 }
 
 #[test]
-fn zypper_keeps_https_for_unsigned_content() {
+fn zypper_bypasses_the_cache_for_unsigned_https_repositories() {
     for system in ClientDistribution::BOTH {
-        let lab = WrapperFixture::of(system, signed_rpm_repository);
-        let (client, _) = lab.client("zypper", &[ZYPPER_REPO_FILE]);
+        let lab = WrapperFixture::with_distribution(system, signed_rpm_repository);
+        let (client, _) = lab.set_up_client("zypper", &[ZYPPER_REPO_FILE]);
         download_with_zypper(&client, "--no-gpg-checks");
         assert_eq!(lab.package_download_counts(), (1, 0), "signature checks are disabled");
         for (number, setting) in ["gpgcheck=0", "gpgcheck=1\npkg_gpgcheck=no"].into_iter().enumerate() {
@@ -186,7 +187,7 @@ fn zypper_keeps_https_for_unsigned_content() {
 fn zypper_bypasses_the_cache_when_it_has_a_saved_password() {
     let lab = WrapperFixture::new(signed_rpm_repository);
     let saved = ("/etc/zypp/credentials.cat", "[BASE]\nusername = me\npassword = secret\n");
-    let (client, output) = lab.client("zypper", &[ZYPPER_REPO_FILE, saved]);
+    let (client, output) = lab.set_up_client("zypper", &[ZYPPER_REPO_FILE, saved]);
     assert!(output.contains("Not cached: [lab]: its server requires a password"), "{output}");
     download_with_zypper(&client, "");
     assert_eq!(lab.package_download_counts(), (1, 0));
@@ -195,7 +196,7 @@ fn zypper_bypasses_the_cache_when_it_has_a_saved_password() {
 #[test]
 fn zypper_behaves_as_it_does_without_the_wrapper() {
     let lab = WrapperFixture::new(signed_rpm_repository);
-    let (client, _) = lab.client("zypper", &[ZYPPER_REPO_FILE]);
+    let (client, _) = lab.set_up_client("zypper", &[ZYPPER_REPO_FILE]);
     let before = client.sh("find /etc/zypp -type f | sort | xargs sha256sum");
     for (line, status) in [("install nosuch", 104), ("nosuch", 2), ("--installroot /tmp/other refresh", 0)] {
         let output = client.sh(&format!("{ZYPPER_COMMAND} {line} 2>&1 </dev/null && echo status 0 || echo status $?"));
@@ -215,7 +216,7 @@ fn zypper_behaves_as_it_does_without_the_wrapper() {
 #[test]
 fn zypper_with_another_root_uses_the_node_and_leaves_no_files() {
     let lab = WrapperFixture::new(signed_rpm_repository);
-    let (client, _) = lab.client("zypper", &[ZYPPER_REPO_FILE]);
+    let (client, _) = lab.set_up_client("zypper", &[ZYPPER_REPO_FILE]);
     client.sh("mkdir -p /tmp/snapshot/etc; cp -r /etc/zypp /tmp/snapshot/etc");
     let download = |line: &str| {
         client.sh(&format!(
@@ -237,7 +238,7 @@ fn zypper_with_another_root_uses_the_node_and_leaves_no_files() {
 #[test]
 fn zypper_falls_back_when_its_proxy_is_a_dead_node() {
     let lab = WrapperFixture::new(signed_rpm_repository);
-    let (client, _) = lab.client("zypper", &[ZYPPER_REPO_FILE]);
+    let (client, _) = lab.set_up_client("zypper", &[ZYPPER_REPO_FILE]);
     let copied = format!("{ZYPPER_COMMAND} refresh >/dev/null; cat /run/imirror-client/zypper.*/repos.d/lab.repo");
     assert!(!client.sh(&copied).contains("proxy="));
     client.sh(&format!(
@@ -245,7 +246,7 @@ fn zypper_falls_back_when_its_proxy_is_a_dead_node() {
         lab.node.address()
     ));
     assert!(client.sh(&copied).starts_with("[lab]\nproxy=_none_\n"));
-    // The URL resolver plugin returns a URL that it is given unchanged.
+    // If no node is available, imirror's libzypp URL resolver plugin returns the upstream URL unchanged.
     let request = format!("RESOLVEURL\\nurl:{}\\nproxy:_none_\\n\\n", lab.origin.url(""));
     let resolve = "ZYPP_CONF=/tmp/zypp.conf /usr/lib/zypp/plugins/urlresolver/imirror | tr -d '\\0'";
     let response = client.sh(&format!(
@@ -256,9 +257,9 @@ fn zypper_falls_back_when_its_proxy_is_a_dead_node() {
 
 /// zypper reads every file in the services directory and aborts on a duplicate service.
 #[test]
-fn zypper_refreshes_its_services_as_before() {
+fn zypper_service_refresh_through_the_wrapper_creates_no_duplicate_service() {
     for system in ClientDistribution::BOTH {
-        let lab = WrapperFixture::of(system, signed_rpm_repository);
+        let lab = WrapperFixture::with_distribution(system, signed_rpm_repository);
         let service = "[lab]\nenabled=1\nautorefresh=1\nurl=dir:/srv/lab\ntype=ris\n";
         let index = "<repoindex ttl=\"0\"><repo url=\"BASE\" alias=\"oss\" name=\"oss\" enabled=\"true\" autorefresh=\"true\"/></repoindex>";
         let repository = (
@@ -266,7 +267,7 @@ fn zypper_refreshes_its_services_as_before() {
             "[lab:oss]\nname=oss\nenabled=1\nautorefresh=1\nbaseurl=BASE\nservice=lab\n",
         );
         let files = [("/etc/zypp/services.d/lab.service", service), ("/srv/lab/repo/repoindex.xml", index), repository];
-        let (client, _) = lab.client("zypper", &files);
+        let (client, _) = lab.set_up_client("zypper", &files);
         client.sh(&format!("rpm --dbpath /var/lib/rpm --import {}/key.asc", lab.tree.path().display()));
         for line in ["refresh-services", "refresh", "search imirror-hello"] {
             client.sh(&format!("{ZYPPER_COMMAND} {line}"));
@@ -279,11 +280,11 @@ fn zypper_refreshes_its_services_as_before() {
 /// Adds the package `more` to the repository tree. Like openSUSE's repository package, it adds a service and a
 /// repository when installed.
 pub(super) fn package_that_adds_a_service_and_repository(tree: &Path) -> PathBuf {
-    const SPEC: &str = "Name: more\nVersion: 1\nRelease: 1\nSummary: test\nLicense: MIT\nBuildArch: noarch\nAutoReq: no\n\
+    const RPM_SPEC: &str = "Name: more\nVersion: 1\nRelease: 1\nSummary: test\nLicense: MIT\nBuildArch: noarch\nAutoReq: no\n\
         %description\ntest\n%files\n%post -p <lua>\n\
         os.execute('ZYPP_READONLY_HACK=1 /usr/bin/zypper addservice dir:/srv/more more')\n\
         os.execute('ZYPP_READONLY_HACK=1 /usr/bin/zypper addrepo --disable dir:/srv/other other')\n";
-    std::fs::write(tree.join("more.spec"), SPEC).unwrap();
+    std::fs::write(tree.join("more.spec"), RPM_SPEC).unwrap();
     let build = "rpmbuild -bb --quiet --define \"_topdir $PWD/build\" more.spec; mkdir repo; mv build/RPMS/*/* repo";
     run_command(Command::new("sh").args(["-ec", build]).current_dir(tree));
     tree.join("repo/more-1-1.noarch.rpm")
@@ -292,12 +293,12 @@ pub(super) fn package_that_adds_a_service_and_repository(tree: &Path) -> PathBuf
 #[test]
 fn zypper_settings_added_by_a_package_are_kept() {
     for system in ClientDistribution::BOTH {
-        let lab = WrapperFixture::of(system, |tree| {
+        let lab = WrapperFixture::with_distribution(system, |tree| {
             let package = package_that_adds_a_service_and_repository(tree);
             signed_rpm_repository(tree);
             package
         });
-        let (client, _) = lab.client("zypper", &[ZYPPER_REPO_FILE, EMPTY_ZYPP_SYSTEM_CHECK_FILE]);
+        let (client, _) = lab.set_up_client("zypper", &[ZYPPER_REPO_FILE, EMPTY_ZYPP_SYSTEM_CHECK_FILE]);
         let output = client.sh(&format!("{ZYPPER_COMMAND} install --no-recommends more 2>&1"));
         assert_eq!(lab.package_download_counts(), (0, 1), "{output}");
         let files = client.sh("cd /etc/zypp; echo repos.d/* services.d/*");
@@ -306,13 +307,13 @@ fn zypper_settings_added_by_a_package_are_kept() {
 }
 
 #[test]
-fn zypper_refreshes_a_service_when_told_to() {
+fn forced_zypper_service_refresh_adds_the_services_repository() {
     let lab = WrapperFixture::new(signed_rpm_repository);
     let service =
         ("/etc/zypp/services.d/more.service", "[more]\nenabled=1\nautorefresh=0\nurl=dir:/srv/more\ntype=ris\n");
     let index =
         ("/srv/more/repo/repoindex.xml", "<repoindex><repo url=\"BASE\" alias=\"oss\" enabled=\"false\"/></repoindex>");
-    let (client, _) = lab.client("zypper", &[ZYPPER_REPO_FILE, service, index]);
+    let (client, _) = lab.set_up_client("zypper", &[ZYPPER_REPO_FILE, service, index]);
     client.sh(&format!("{ZYPPER_COMMAND} refresh -fs; test -e /etc/zypp/repos.d/more:oss.repo"));
 }
 
@@ -320,7 +321,7 @@ fn zypper_refreshes_a_service_when_told_to() {
 #[test]
 fn zypper_reports_a_missing_repository() {
     let lab = WrapperFixture::new(signed_rpm_repository);
-    let (client, _) = lab.client("zypper", &[ZYPPER_REPO_FILE]);
+    let (client, _) = lab.set_up_client("zypper", &[ZYPPER_REPO_FILE]);
     client.sh("sed -i 's,^baseurl=.*,&/gone,' /etc/zypp/repos.d/lab.repo");
     let output = client.sh(&format!("{ZYPPER_COMMAND} refresh 2>&1 || echo status $?"));
     assert!(output.contains("Valid metadata not found") && output.ends_with("status 4\n"), "{output}");
@@ -348,7 +349,7 @@ fn signed_pacman_repository(tree: &Path) -> PathBuf {
 }
 
 fn pacman_client(lab: &WrapperFixture, settings: (&str, &str)) -> (Machine, String) {
-    let (client, output) = lab.client("pacman", &[settings, PACMAN_MIRROR_LIST_FILE]);
+    let (client, output) = lab.set_up_client("pacman", &[settings, PACMAN_MIRROR_LIST_FILE]);
     client.sh(&format!("cp -r {}/gnupg /etc/pacman.d/; chmod 700 /etc/pacman.d/gnupg", lab.tree.path().display()));
     (client, output)
 }
@@ -356,7 +357,7 @@ fn pacman_client(lab: &WrapperFixture, settings: (&str, &str)) -> (Machine, Stri
 #[test]
 fn pacman_uses_the_node_and_falls_back_when_it_dies() {
     for system in ClientDistribution::BOTH {
-        let lab = WrapperFixture::of(system, signed_pacman_repository);
+        let lab = WrapperFixture::with_distribution(system, signed_pacman_repository);
         let (client, output) = pacman_client(&lab, PACMAN_SETTINGS);
         assert!(output.contains("pacman: cached by") && output.contains("from now on: lab"), "{output}");
         // Call pacman as AUR helpers do, and with a different root directory.
@@ -369,16 +370,16 @@ fn pacman_uses_the_node_and_falls_back_when_it_dies() {
             assert!(output.contains(&lab.package_sha256()), "{output}");
         }
         assert_eq!(lab.package_download_counts(), (0, 1), "three downloads through the node, one from upstream");
-        set_only_node(&client, start_dying_node(&lab, ".pkg.tar.gz"));
+        restrict_client_to_node(&client, start_dying_node(&lab, ".pkg.tar.gz"));
         assert!(client.sh(PACMAN_DOWNLOAD_SCRIPT).contains(&lab.package_sha256()));
         assert_eq!(lab.package_download_counts(), (1, 1));
     }
 }
 
 #[test]
-fn pacman_keeps_https_for_unsigned_content() {
+fn pacman_bypasses_the_cache_for_unsigned_https_repositories() {
     for system in ClientDistribution::BOTH {
-        let lab = WrapperFixture::of(system, signed_pacman_repository);
+        let lab = WrapperFixture::with_distribution(system, signed_pacman_repository);
         for (number, level) in ["Never", "Optional TrustAll", "Optional"].into_iter().enumerate() {
             let settings = PACMAN_SETTINGS.1.replace("Optional DatabaseRequired", level);
             let (client, output) = pacman_client(&lab, (PACMAN_SETTINGS.0, &settings));
@@ -473,7 +474,7 @@ fn apk_repository(tree: &Path) -> PathBuf {
 fn apk_client(lab: &WrapperFixture) -> (Machine, String) {
     let repositories = ("/etc/apk/repositories", "BASE/v3.20/main\n#BASE/v3.20/community\n");
     let (client, output) =
-        lab.client("apk", &[("/usr/sbin/apk", FAKE_APK_SCRIPT), repositories, ("/etc/apk/world", "")]);
+        lab.set_up_client("apk", &[("/usr/sbin/apk", FAKE_APK_SCRIPT), repositories, ("/etc/apk/world", "")]);
     if let Some(program) = std::env::var_os("APK") {
         std::fs::copy(program, client.path("/usr/sbin/apk")).unwrap();
         client.sh(&format!(
@@ -486,7 +487,7 @@ fn apk_client(lab: &WrapperFixture) -> (Machine, String) {
 }
 
 #[test]
-fn apk_finds_files_downloaded_through_the_node() {
+fn apk_uses_the_node_for_verified_packages_and_its_cache_works_without_the_wrapper() {
     let lab = WrapperFixture::new(apk_repository);
     let (client, output) = apk_client(&lab);
     assert!(output.contains("apk: cached by") && output.contains("/v3.20/main"), "{output}");
@@ -506,7 +507,7 @@ fn apk_falls_back_when_the_node_dies_and_installs_nothing_twice() {
     let lab = WrapperFixture::new(apk_repository);
     let (client, _) = apk_client(&lab);
     client.sh("apk update");
-    set_only_node(&client, start_dying_node(&lab, "second-1.0-r0.apk"));
+    restrict_client_to_node(&client, start_dying_node(&lab, "second-1.0-r0.apk"));
     let output = client.sh("apk add first second");
     for package in ["first", "second"] {
         assert_eq!(output.matches(&format!("Installing {package}")).count(), 1, "{output}");
@@ -525,7 +526,7 @@ fn apk_falls_back_when_upstream_refuses_the_node() {
 }
 
 #[test]
-fn apk_keeps_its_exit_status_and_its_signals() {
+fn apk_wrapper_passes_through_exit_status_and_signals() {
     let lab = WrapperFixture::new(apk_repository);
     let (client, _) = apk_client(&lab);
     assert_eq!(client.sh("apk update >/dev/null; apk add nosuch other 2>/dev/null || echo status $?"), "status 2\n");
@@ -542,7 +543,7 @@ fn apk_keeps_its_exit_status_and_its_signals() {
 fn unresponsive_node_is_tried_once_per_run() {
     let lab = WrapperFixture::new(apk_repository);
     let (client, _) = apk_client(&lab);
-    let silent = SilentNode::start_as_only_node_of(&client);
+    let silent = UnresponsiveNode::start_as_only_node_of(&client);
     client.sh("apk update; apk add first second");
     assert_eq!((silent.connection_count(), lab.package_download_counts()), (2, (1, 0)), "two runs");
 }

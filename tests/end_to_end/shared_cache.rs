@@ -17,7 +17,7 @@ fn start_origin_and_node() -> (Origin, Node) {
     (origin, node)
 }
 
-fn page(text: &str, line: &str) -> Page {
+fn page_with_headers(text: &str, line: &str) -> Page {
     Page::new(text.as_bytes().to_vec()).with_header(line)
 }
 
@@ -58,7 +58,8 @@ fn origin_requests_caused_by(origin: &Origin, node: &Node, path: &str, times: us
 #[test]
 fn fresh_response_is_not_requested_again() {
     let (origin, mut node) = start_origin_and_node();
-    origin.put(PAGE_PATH, page("page", FRESH_RESPONSE_HEADER).with_header("X-Any: 1").with_header("Age: 7"));
+    origin
+        .put(PAGE_PATH, page_with_headers("page", FRESH_RESPONSE_HEADER).with_header("X-Any: 1").with_header("Age: 7"));
     let url = origin.url(PAGE_PATH);
     let first = node.get(&url);
     assert_eq!((first.status, body_text(&first), first.header("x-any")), (200, "page", Some("1")));
@@ -78,7 +79,7 @@ fn fresh_response_is_not_requested_again() {
     let words = String::from_utf8(lookup.stdout).unwrap();
     assert!(words.contains("serve it from the cache without contacting upstream"), "{words}");
     // An origin without a clock sends only an expiry date.
-    origin.put("/expires", page("x", "Expires: Fri, 01 Jan 2100 00:00:00 GMT").without_validators());
+    origin.put("/expires", page_with_headers("x", "Expires: Fri, 01 Jan 2100 00:00:00 GMT").without_validators());
     assert_eq!(origin_requests_caused_by(&origin, &node, "/expires", 3), 1);
 }
 
@@ -93,22 +94,25 @@ fn uncacheable_response_is_not_stored() {
     ];
     for (i, line) in lines.iter().enumerate() {
         let path = format!("/{i}.html");
-        origin.put(&path, page("mine", line));
+        origin.put(&path, page_with_headers("mine", line));
         assert_eq!(origin_requests_caused_by(&origin, &node, &path, 3), 3, "{line}");
     }
     // This response is never fresh and cannot be revalidated.
-    origin.put("/useless.html", page("x", "Cache-Control: no-cache").without_validators());
+    origin.put("/useless.html", page_with_headers("x", "Cache-Control: no-cache").without_validators());
     assert_eq!(origin_requests_caused_by(&origin, &node, "/useless.html", 3), 3);
     // The client forbids storing the response.
-    origin.put(PAGE_PATH, page("page", FRESH_RESPONSE_HEADER));
+    origin.put(PAGE_PATH, page_with_headers("page", FRESH_RESPONSE_HEADER));
     for _ in 0..2 {
-        node.get_with(&origin.url(PAGE_PATH), &["Cache-Control: no-store"]);
+        node.get_with_headers(&origin.url(PAGE_PATH), &["Cache-Control: no-store"]);
     }
     assert_eq!(origin.requests(PAGE_PATH).len(), 2);
     assert!(node.cached_object_paths().is_empty());
     // A public response is stored without its cookie and private headers. Only the first client receives those.
     let control = "Cache-Control: public, max-age=600, private=\"X-Token\", no-cache=\"X-Once\"";
-    let own = page("x", control).with_header("Set-Cookie: a=b").with_header("X-Token: 1").with_header("X-Once: 1");
+    let own = page_with_headers("x", control)
+        .with_header("Set-Cookie: a=b")
+        .with_header("X-Token: 1")
+        .with_header("X-Once: 1");
     origin.put("/public.html", own);
     for expected in [Some(()), None, None] {
         let response = node.get(&origin.url("/public.html"));
@@ -122,8 +126,11 @@ fn uncacheable_response_is_not_stored() {
 #[test]
 fn cacheable_status_codes_are_cached_with_their_headers() {
     let (origin, node) = start_origin_and_node();
-    origin.put("/moved", page("", FRESH_RESPONSE_HEADER).with_status(301).with_header("Location: /elsewhere"));
-    origin.put("/gone", page("gone", FRESH_RESPONSE_HEADER).with_status(404));
+    origin.put(
+        "/moved",
+        page_with_headers("", FRESH_RESPONSE_HEADER).with_status(301).with_header("Location: /elsewhere"),
+    );
+    origin.put("/gone", page_with_headers("gone", FRESH_RESPONSE_HEADER).with_status(404));
     origin.put("/found", Page::new(vec![]).with_status(302).with_header("Location: /elsewhere"));
     node.get(&origin.url("/gone"));
     for _ in 0..3 {
@@ -131,7 +138,7 @@ fn cacheable_status_codes_are_cached_with_their_headers() {
         assert_eq!((moved.status, moved.header("location")), (301, Some("/elsewhere")));
         // Ranges and preconditions do not apply to a cached error response.
         let since = "If-Modified-Since: Tue, 03 Jan 2023 03:04:05 GMT";
-        let gone = node.get_with(&origin.url("/gone"), &["Range: bytes=0-1", since]);
+        let gone = node.get_with_headers(&origin.url("/gone"), &["Range: bytes=0-1", since]);
         assert_eq!((gone.status, body_text(&gone)), (404, "gone"));
         assert_eq!(node.get(&origin.url("/found")).status, 302);
     }
@@ -142,12 +149,14 @@ fn cacheable_status_codes_are_cached_with_their_headers() {
 #[test]
 fn stale_response_is_revalidated_and_a_304_updates_its_headers() {
     let (origin, node) = start_origin_and_node();
-    origin.put(PAGE_PATH, page("page", STALE_RESPONSE_HEADERS).with_header("X-Any: 1"));
+    origin.put(PAGE_PATH, page_with_headers("page", STALE_RESPONSE_HEADERS).with_header("X-Any: 1"));
     let url = origin.url(PAGE_PATH);
     node.get(&url);
     origin.put(
         PAGE_PATH,
-        page("page", FRESH_RESPONSE_HEADER).with_header("X-Any: 2").with_header("Content-Type: text/plain"),
+        page_with_headers("page", FRESH_RESPONSE_HEADER)
+            .with_header("X-Any: 2")
+            .with_header("Content-Type: text/plain"),
     );
     let validated = node.get(&url);
     assert_eq!((validated.status, body_text(&validated), validated.header("x-any")), (200, "page", Some("2")));
@@ -159,21 +168,21 @@ fn stale_response_is_revalidated_and_a_304_updates_its_headers() {
     assert_eq!((hit.header("x-any"), origin.requests(PAGE_PATH).len()), (Some("2"), 2));
     assert!(age(&hit) < 100, "{hit:?}");
     // A new version replaces the cached one.
-    assert_eq!(node.get_with(&url, &["Cache-Control: no-cache"]).status, 200);
-    origin.put(PAGE_PATH, page("another", FRESH_RESPONSE_HEADER));
-    assert_eq!(body_text(&node.get_with(&url, &["Pragma: no-cache"])), "another");
+    assert_eq!(node.get_with_headers(&url, &["Cache-Control: no-cache"]).status, 200);
+    origin.put(PAGE_PATH, page_with_headers("another", FRESH_RESPONSE_HEADER));
+    assert_eq!(body_text(&node.get_with_headers(&url, &["Pragma: no-cache"])), "another");
     assert_eq!(body_text(&node.get(&url)), "another");
     assert_eq!(origin.requests(PAGE_PATH).len(), 4);
 }
 
 #[test]
-fn a_304_is_stored_only_if_it_can_be_shared() {
+fn headers_of_a_304_are_cached_only_if_other_clients_may_see_them() {
     let (origin, node) = start_origin_and_node();
     for (i, control) in ["private, max-age=600", "no-store, max-age=600"].iter().enumerate() {
         let path = format!("/{i}.html");
-        origin.put(&path, page("page", STALE_RESPONSE_HEADERS));
+        origin.put(&path, page_with_headers("page", STALE_RESPONSE_HEADERS));
         node.get(&origin.url(&path));
-        origin.put(&path, page("page", &format!("Cache-Control: {control}")));
+        origin.put(&path, page_with_headers("page", &format!("Cache-Control: {control}")));
         for _ in 0..3 {
             let before = origin.requests(&path).len();
             assert_eq!(body_text(&node.get(&origin.url(&path))), "page");
@@ -184,17 +193,17 @@ fn a_304_is_stored_only_if_it_can_be_shared() {
     for (path, control, asked) in [("/a", "max-age=600", 1), ("/b", "public, max-age=600", 0)] {
         for headers in ["Authorization: Basic eDp5", "Cookie: u=bob"] {
             let url = origin.url(path);
-            origin.put(path, page(headers, STALE_RESPONSE_HEADERS));
-            node.get_with(&url, &["Cache-Control: no-cache"]);
+            origin.put(path, page_with_headers(headers, STALE_RESPONSE_HEADERS));
+            node.get_with_headers(&url, &["Cache-Control: no-cache"]);
             let (sent, line) = (origin.body_bytes_sent(path), format!("Cache-Control: {control}"));
-            origin.put(path, page(headers, &line).with_header("X-User: bob"));
-            let bobs = node.get_with(&url, &[headers]);
+            origin.put(path, page_with_headers(headers, &line).with_header("X-User: bob"));
+            let bobs = node.get_with_headers(&url, &[headers]);
             assert_eq!(
                 (body_text(&bobs), bobs.header("x-user"), origin.body_bytes_sent(path)),
                 (headers, Some("bob"), sent)
             );
             assert!(age(&bobs) < 100, "{bobs:?}");
-            origin.put(path, page(headers, FRESH_RESPONSE_HEADER));
+            origin.put(path, page_with_headers(headers, FRESH_RESPONSE_HEADER));
             let before = origin.requests(path).len();
             let others = node.get(&url);
             assert_eq!((body_text(&others), others.header("x-user")), (headers, None));
@@ -210,9 +219,11 @@ fn vary_variants_are_cached_separately_up_to_a_limit() {
     let get = |coding: &str, language: &str| {
         let headers = [format!("Accept-Encoding: {coding}"), format!("Accept-Language: {language}")];
         let headers: Vec<_> = headers.iter().map(String::as_str).collect();
-        node.get_with(&url, &headers)
+        node.get_with_headers(&url, &headers)
     };
-    let put = |text: &str, vary: &str| origin.put(PAGE_PATH, page(text, FRESH_RESPONSE_HEADER).with_header(vary));
+    let put = |text: &str, vary: &str| {
+        origin.put(PAGE_PATH, page_with_headers(text, FRESH_RESPONSE_HEADER).with_header(vary))
+    };
     put("gzipped", "Vary: Accept-Encoding");
     assert_eq!(body_text(&get("gzip, br", "de")), "gzipped");
     put("plain", "Vary: Accept-Encoding");
@@ -240,9 +251,9 @@ fn vary_variants_are_cached_separately_up_to_a_limit() {
     get("coding-0", "de");
     assert_eq!(origin.requests(PAGE_PATH).len(), before + 1);
     // Even without `Vary`, encoded content is not served to a client that does not accept the encoding.
-    origin.put("/coded", page("\x1f", FRESH_RESPONSE_HEADER).with_header("Content-Encoding: gzip"));
-    node.get_with(&origin.url("/coded"), &["Accept-Encoding: gzip"]);
-    node.get_with(&origin.url("/coded"), &["Accept-Encoding: gzip"]);
+    origin.put("/coded", page_with_headers("\x1f", FRESH_RESPONSE_HEADER).with_header("Content-Encoding: gzip"));
+    node.get_with_headers(&origin.url("/coded"), &["Accept-Encoding: gzip"]);
+    node.get_with_headers(&origin.url("/coded"), &["Accept-Encoding: gzip"]);
     assert_eq!(origin.requests("/coded").len(), 1);
     node.get(&origin.url("/coded"));
     assert_eq!(origin.requests("/coded").len(), 2);
@@ -256,50 +267,50 @@ fn conditional_and_range_requests_are_served_from_the_cache() {
     let url = origin.url(PAGE_PATH);
     let first = node.get(&url);
     let tag = first.header("etag").unwrap().to_owned();
-    let status = |headers: &[&str]| node.get_with(&url, headers).status;
+    let status = |headers: &[&str]| node.get_with_headers(&url, headers).status;
     assert_eq!(status(&[&format!("If-None-Match: {tag}")]), 304);
     assert_eq!(status(&["If-None-Match: \"x\"", &format!("If-None-Match: \"y\", {tag}")]), 304);
     assert_eq!(status(&["If-None-Match: \"x\""]), 200);
     assert_eq!(status(&["If-Modified-Since: Mon, 02 Jan 2023 03:04:05 GMT"]), 304);
     assert_eq!(status(&["If-Match: \"x\""]), 412);
     assert_eq!(status(&["Range: bytes=300000-"]), 416);
-    let part = node.get_with(&url, &["Range: bytes=100-199", &format!("If-Range: {tag}")]);
+    let part = node.get_with_headers(&url, &["Range: bytes=100-199", &format!("If-Range: {tag}")]);
     assert_eq!((part.status, &part.body[..]), (206, &body[100..200]));
     assert_eq!(part.header("content-range"), Some("bytes 100-199/300000"));
-    assert!(node.get_with(&url, &["Range: bytes=100-199", "If-Range: \"x\""]).body == body);
+    assert!(node.get_with_headers(&url, &["Range: bytes=100-199", "If-Range: \"x\""]).body == body);
     let head = send(&node, "HEAD", &url, &["Range: bytes=0-1"]);
     assert_eq!((head.status, head.header("content-length"), head.header("etag")), (200, Some("300000"), Some(&*tag)));
     assert_eq!(origin.requests(PAGE_PATH).len(), 1);
     // On a miss, a range request fetches the whole file only if the range covers all of it.
     origin.put("/big", Page::new(body.clone()).with_header(FRESH_RESPONSE_HEADER));
     let url = origin.url("/big");
-    assert_eq!(node.get_with(&url, &["Range: bytes=5-9"]).body, body[5..10]);
+    assert_eq!(node.get_with_headers(&url, &["Range: bytes=5-9"]).body, body[5..10]);
     assert_eq!((origin.body_bytes_sent("/big"), node.cached_object_paths().len()), (5, 1));
     assert_eq!(send(&node, "HEAD", &url, &[]).header("content-length"), Some("300000"));
-    let whole = node.get_with(&url, &["Range: bytes=0-"]);
+    let whole = node.get_with_headers(&url, &["Range: bytes=0-"]);
     assert_eq!((whole.status, whole.body == body), (206, true));
-    assert!(node.get_with(&url, &["Range: bytes=5-9"]).body == body[5..10]);
+    assert!(node.get_with_headers(&url, &["Range: bytes=5-9"]).body == body[5..10]);
     assert_eq!(origin.requests("/big").len(), 3);
 }
 
 #[test]
-fn preconditions_apply_to_unshareable_responses() {
+fn if_match_is_forwarded_upstream_when_the_response_is_uncacheable() {
     let (origin, node) = start_origin_and_node();
-    origin.put(PAGE_PATH, page("page", STALE_RESPONSE_HEADERS));
+    origin.put(PAGE_PATH, page_with_headers("page", STALE_RESPONSE_HEADERS));
     let url = origin.url(PAGE_PATH);
     let condition = format!("If-Match: {}", node.get(&url).header("etag").unwrap());
-    origin.put(PAGE_PATH, page("another", "Cache-Control: no-store"));
-    node.get_with(&url, &[&condition]);
+    origin.put(PAGE_PATH, page_with_headers("another", "Cache-Control: no-store"));
+    node.get_with_headers(&url, &[&condition]);
     assert_eq!(origin.requests(PAGE_PATH).last().unwrap().headers.get("if-match"), Some(&condition[10..].to_owned()));
 }
 
 #[test]
 fn contradicting_head_response_invalidates_the_cached_copy() {
     let (origin, node) = start_origin_and_node();
-    origin.put(PAGE_PATH, page("page", "Cache-Control: max-age=60, stale-if-error=600\r\nAge: 100"));
+    origin.put(PAGE_PATH, page_with_headers("page", "Cache-Control: max-age=60, stale-if-error=600\r\nAge: 100"));
     let url = origin.url(PAGE_PATH);
     node.get(&url);
-    origin.put(PAGE_PATH, page("another", FRESH_RESPONSE_HEADER));
+    origin.put(PAGE_PATH, page_with_headers("another", FRESH_RESPONSE_HEADER));
     assert_eq!(send(&node, "HEAD", &url, &[]).header("content-length"), Some("7"));
     origin.set_down(true);
     assert_eq!(node.get(&url).status, 502);
@@ -310,38 +321,38 @@ fn unsafe_method_invalidates_the_cached_copy() {
     let (origin, node) = start_origin_and_node();
     let paths = ["/form", "/list", "/list-of-all", "/kept"];
     for path in paths {
-        origin.put(path, page("old", FRESH_RESPONSE_HEADER).with_header("Vary: Accept-Language"));
+        origin.put(path, page_with_headers("old", FRESH_RESPONSE_HEADER).with_header("Vary: Accept-Language"));
         assert_eq!(origin_requests_caused_by(&origin, &node, path, 2), 1);
         for language in ["de", "en"] {
-            node.get_with(&origin.url(path), &[&format!("Accept-Language: {language}")]);
+            node.get_with_headers(&origin.url(path), &[&format!("Accept-Language: {language}")]);
         }
     }
     let locations = format!("Location: /list\r\nContent-Location: {}", origin.url("/list-of-all"));
-    origin.put("/form", page("new", FRESH_RESPONSE_HEADER).with_header(&locations));
+    origin.put("/form", page_with_headers("new", FRESH_RESPONSE_HEADER).with_header(&locations));
     let posted = send(&node, "POST", &origin.url("/form"), &["Content-Length: 3\r\n\r\nabc"]);
     assert_eq!(posted.status, 201);
     for (path, asked) in paths.into_iter().zip([1, 1, 1, 0]) {
         let before = origin.requests(path).len();
-        node.get_with(&origin.url(path), &["Accept-Language: de"]);
+        node.get_with_headers(&origin.url(path), &["Accept-Language: de"]);
         assert_eq!(origin.requests(path).len() - before, asked, "{path}");
     }
     // Failed requests and safe methods do not invalidate the cached copy.
-    origin.put("/kept", page("x", FRESH_RESPONSE_HEADER).with_misbehaviour(Misbehaviour::Status(409)));
+    origin.put("/kept", page_with_headers("x", FRESH_RESPONSE_HEADER).with_misbehaviour(Misbehaviour::Status(409)));
     assert_eq!(send(&node, "PUT", &origin.url("/kept"), &["Content-Length: 3\r\n\r\nabc"]).status, 409);
     assert_eq!(send(&node, "OPTIONS", &origin.url("/kept"), &[]).status, 409);
-    assert_eq!(body_text(&node.get_with(&origin.url("/kept"), &["Accept-Language: de"])), "old");
+    assert_eq!(body_text(&node.get_with_headers(&origin.url("/kept"), &["Accept-Language: de"])), "old");
 }
 
 #[test]
-fn package_changed_through_the_node_is_requested_again() {
+fn put_request_invalidates_a_cached_package() {
     for settings in ["", RFC9111_CONFIG] {
         let origin = Origin::start();
         let node = Node::start(&[origin.address()], settings);
         let path = "/pool/main/a/a_1.0_amd64.deb";
         let url = origin.url(path);
-        origin.put(path, page("old", FRESH_RESPONSE_HEADER));
+        origin.put(path, page_with_headers("old", FRESH_RESPONSE_HEADER));
         node.get(&url);
-        origin.put(path, page("new", FRESH_RESPONSE_HEADER));
+        origin.put(path, page_with_headers("new", FRESH_RESPONSE_HEADER));
         assert_eq!(body_text(&node.get(&url)), "old", "the cached response is still fresh");
         assert_eq!(send(&node, "PUT", &url, &["Content-Length: 3\r\n\r\nnew"]).status, 201);
         assert_eq!(body_text(&node.get(&url)), "new", "{settings:?}");
@@ -365,7 +376,7 @@ fn response_is_not_stored_if_the_resource_changes_during_its_download() {
         }
         origin.put(PAGE_PATH, Page::new(new.clone()).with_header(FRESH_RESPONSE_HEADER));
         assert_eq!(send(&node, "POST", &url, &["Content-Length: 3\r\n\r\nabc"]).status, 201);
-        origin.release();
+        origin.release_stalled_responses();
         let got = if failure == Misbehaviour::NoResponse {
             first.read_response(false).unwrap().body
         } else {
@@ -392,9 +403,9 @@ fn upstream_error_serves_stale_content_only_where_permitted() {
     ];
     let ask = |name: &str| node.get(&origin.url(&path(name)));
     for (name, control) in pages {
-        origin.put(&path(name), page(name, &format!("Cache-Control: {control}\r\nAge: 100")));
+        origin.put(&path(name), page_with_headers(name, &format!("Cache-Control: {control}\r\nAge: 100")));
         ask(name);
-        origin.put(&path(name), page(name, "").with_misbehaviour(Misbehaviour::Status(503)));
+        origin.put(&path(name), page_with_headers(name, "").with_misbehaviour(Misbehaviour::Status(503)));
     }
     for (name, status) in [("silent", 503), ("granted", 200), ("spent", 503), ("strict", 503), ("shared", 503)] {
         let response = ask(name);
@@ -430,13 +441,13 @@ fn stale_while_revalidate_revalidates_in_the_background() {
 #[test]
 fn only_if_cached_never_contacts_upstream() {
     let (origin, node) = start_origin_and_node();
-    origin.put(PAGE_PATH, page("page", FRESH_RESPONSE_HEADER));
+    origin.put(PAGE_PATH, page_with_headers("page", FRESH_RESPONSE_HEADER));
     let url = origin.url(PAGE_PATH);
     let only = ["Cache-Control: only-if-cached"];
-    assert_eq!((node.get_with(&url, &only).status, origin.requests(PAGE_PATH).len()), (504, 0));
+    assert_eq!((node.get_with_headers(&url, &only).status, origin.requests(PAGE_PATH).len()), (504, 0));
     node.get(&url);
-    assert_eq!(node.get_with(&url, &only).status, 200);
-    assert_eq!(node.get_with(&url, &["Cache-Control: only-if-cached, no-cache"]).status, 504);
+    assert_eq!(node.get_with_headers(&url, &only).status, 200);
+    assert_eq!(node.get_with_headers(&url, &["Cache-Control: only-if-cached, no-cache"]).status, 504);
     assert_eq!(origin.requests(PAGE_PATH).len(), 1);
 }
 
@@ -445,13 +456,13 @@ fn hop_by_hop_headers_are_not_forwarded() {
     let (origin, node) = start_origin_and_node();
     origin.put(
         PAGE_PATH,
-        page("page", FRESH_RESPONSE_HEADER).with_header(
+        page_with_headers("page", FRESH_RESPONSE_HEADER).with_header(
             "Connection: keep-alive, X-Hop, Vary\r\nX-Hop: 1\r\nKeep-Alive: timeout=5\r\nVary: Accept-Language",
         ),
     );
     let url = origin.url(PAGE_PATH);
     for _ in 0..2 {
-        let response = node.get_with(&url, &["Connection: X-Mine", "X-Mine: 1", "Accept-Language: de"]);
+        let response = node.get_with_headers(&url, &["Connection: X-Mine", "X-Mine: 1", "Accept-Language: de"]);
         assert_eq!((response.header("x-hop"), response.header("keep-alive")), (None, None));
         assert_eq!(response.header("vary"), Some("Accept-Language"), "Vary is preserved");
     }
@@ -460,20 +471,21 @@ fn hop_by_hop_headers_are_not_forwarded() {
 }
 
 #[test]
-fn credentials_are_not_shared() {
+fn response_to_a_request_with_credentials_is_not_served_to_other_clients() {
     let (origin, node) = start_origin_and_node();
     let (login, cookie) = (["Authorization: Basic eDp5"], ["Cookie: a=b"]);
     let count = |path: &str, headers: &[&str]| {
         let before = origin.requests(path).len();
         for _ in 0..2 {
-            assert_eq!(node.get_with(&origin.url(path), headers).status, 200);
+            assert_eq!(node.get_with_headers(&origin.url(path), headers).status, 200);
         }
         origin.requests(path).len() - before
     };
-    origin.put("/a", page("a", FRESH_RESPONSE_HEADER));
+    origin.put("/a", page_with_headers("a", FRESH_RESPONSE_HEADER));
     assert_eq!((count("/a", &login), count("/a", &cookie)), (2, 2));
     assert!(node.cached_object_paths().is_empty());
-    // A response to an anonymous request is shared, but not directly with clients that send credentials.
+    // A response to an anonymous request is cached, and is also served to clients with cookies. A request with a login
+    // still goes upstream for revalidation.
     assert_eq!((count("/a", &[]), count("/a", &cookie)), (1, 0));
     let before = origin.body_bytes_sent("/a");
     assert_eq!(
@@ -481,7 +493,7 @@ fn credentials_are_not_shared() {
         (2, before),
         "the response is revalidated with the client's credentials"
     );
-    origin.put("/public", page("p", "Cache-Control: public, max-age=600"));
+    origin.put("/public", page_with_headers("p", "Cache-Control: public, max-age=600"));
     assert_eq!((count("/public", &login), count("/public", &cookie), count("/public", &[])), (1, 0, 0));
     assert_eq!(origin.requests("/public")[0].headers["authorization"], "Basic eDp5");
 }
@@ -489,36 +501,40 @@ fn credentials_are_not_shared() {
 #[test]
 fn unkeyed_headers_cannot_poison_the_cache() {
     let (origin, node) = start_origin_and_node();
-    origin.put(PAGE_PATH, page("made for evil.example.org", FRESH_RESPONSE_HEADER));
+    origin.put(PAGE_PATH, page_with_headers("made for evil.example.org", FRESH_RESPONSE_HEADER));
     let url = origin.url(PAGE_PATH);
-    node.get_with(&url, &["X-Forwarded-Host: evil.example.org"]);
+    node.get_with_headers(&url, &["X-Forwarded-Host: evil.example.org"]);
     assert_eq!(
         origin.requests(PAGE_PATH)[0].headers["x-forwarded-host"],
         "evil.example.org",
         "the header is forwarded"
     );
-    origin.put(PAGE_PATH, page("right", FRESH_RESPONSE_HEADER));
+    origin.put(PAGE_PATH, page_with_headers("right", FRESH_RESPONSE_HEADER));
     assert_eq!(body_text(&node.get(&url)), "right");
-    assert_eq!(body_text(&node.get_with(&url, &["X-Forwarded-Host: evil.example.org"])), "right");
+    assert_eq!(body_text(&node.get_with_headers(&url, &["X-Forwarded-Host: evil.example.org"])), "right");
     assert_eq!(origin.requests(PAGE_PATH).len(), 2);
 }
 
 #[test]
-fn tool_specific_headers_do_not_prevent_caching() {
+fn npm_request_headers_do_not_prevent_caching() {
     let (origin, node) = start_origin_and_node();
     let url = origin.url(PAGE_PATH);
-    let get = |command: &str| node.get_with(&url, &[&format!("Npm-Command: {command}")]);
-    origin.put(PAGE_PATH, page("for all", FRESH_RESPONSE_HEADER));
+    let get = |command: &str| node.get_with_headers(&url, &[&format!("Npm-Command: {command}")]);
+    origin.put(PAGE_PATH, page_with_headers("for all", FRESH_RESPONSE_HEADER));
     for command in ["install", "ci", "install"] {
         assert_eq!(body_text(&get(command)), "for all");
     }
     assert_eq!(origin.requests(PAGE_PATH).len(), 1);
     assert_eq!(origin.requests(PAGE_PATH)[0].headers["npm-command"], "install");
     // If these headers affect the response, the origin lists them in `Vary`.
-    let varying =
-        |text: &str| origin.put(PAGE_PATH, page(text, FRESH_RESPONSE_HEADER).with_header("Vary: Npm-Command"));
+    let varying = |text: &str| {
+        origin.put(PAGE_PATH, page_with_headers(text, FRESH_RESPONSE_HEADER).with_header("Vary: Npm-Command"))
+    };
     varying("to install");
-    assert_eq!(body_text(&node.get_with(&url, &["Npm-Command: install", "Cache-Control: no-cache"])), "to install");
+    assert_eq!(
+        body_text(&node.get_with_headers(&url, &["Npm-Command: install", "Cache-Control: no-cache"])),
+        "to install"
+    );
     varying("for a build");
     assert_eq!((body_text(&get("ci")), body_text(&get("install"))), ("for a build", "to install"));
 }
@@ -535,7 +551,7 @@ fn concurrent_clients_share_one_origin_request() {
     std::thread::scope(|scope| {
         let clients: Vec<_> = (0..24).map(|_| scope.spawn(|| node.get(&url))).collect();
         wait_until(|| node.status()["flights"][0]["readers"] == 24);
-        origin.release();
+        origin.release_stalled_responses();
         for client in clients {
             let response = client.join().unwrap();
             assert!(response.complete && response.body == body);
@@ -550,15 +566,18 @@ fn concurrent_clients_share_the_wait_for_a_miss_or_revalidation() {
         let (origin, node) = start_origin_and_node();
         let url = origin.url(PAGE_PATH);
         if let Some(line) = before {
-            origin.put(PAGE_PATH, page("page", line));
+            origin.put(PAGE_PATH, page_with_headers("page", line));
             node.get(&url);
         }
         let asked = origin.requests(PAGE_PATH).len();
-        origin.put(PAGE_PATH, page("page", FRESH_RESPONSE_HEADER).with_misbehaviour(Misbehaviour::NoResponse));
+        origin.put(
+            PAGE_PATH,
+            page_with_headers("page", FRESH_RESPONSE_HEADER).with_misbehaviour(Misbehaviour::NoResponse),
+        );
         std::thread::scope(|scope| {
             let clients: Vec<_> = (0..8).map(|_| scope.spawn(|| node.get(&url))).collect();
             wait_until(|| origin.requests(PAGE_PATH).len() > asked);
-            origin.release();
+            origin.release_stalled_responses();
             let responses: Vec<_> = clients.into_iter().map(|client| client.join().unwrap()).collect();
             assert!(responses.iter().all(|response| body_text(response) == "page"));
             let first = responses.iter().filter(|a| a.header("cache-status").unwrap().contains(outcome)).count();
@@ -575,10 +594,10 @@ fn clients_do_not_wait_for_an_unshareable_response() {
     for failure in [Misbehaviour::StallAt(2), Misbehaviour::NoResponse] {
         let path = format!("/{failure:?}");
         let url = origin.url(&path);
-        origin.put(&path, page("first", private).with_misbehaviour(failure));
+        origin.put(&path, page_with_headers("first", private).with_misbehaviour(failure));
         let first = send_get_without_reading(&node, &url);
         wait_until(|| !origin.requests(&path).is_empty());
-        origin.put(&path, page("second", private));
+        origin.put(&path, page_with_headers("second", private));
         // The first request remains stalled until these requests have completed.
         for _ in 0..3 {
             assert_eq!(body_text(&node.get(&url)), "second");
@@ -589,14 +608,14 @@ fn clients_do_not_wait_for_an_unshareable_response() {
 }
 
 #[test]
-fn interrupted_download_resumes_with_the_original_request() {
+fn interrupted_download_resumes_with_the_original_request_headers() {
     let (origin, mut node) = start_origin_and_node();
     let body = pseudo_random_bytes(1, 30_000_000);
     let page = Page::new(body.clone()).with_header(FRESH_RESPONSE_HEADER).with_header("Vary: Accept-Language");
     // After an interruption, the rest is requested with the same headers.
     origin.put("/cut.iso", page.clone().with_misbehaviour(Misbehaviour::CutAt(3_000_000, 1)));
     let german = ["Accept-Language: de"];
-    let response = node.get_with(&origin.url("/cut.iso"), &german);
+    let response = node.get_with_headers(&origin.url("/cut.iso"), &german);
     assert!(response.complete && response.body == body);
     let seen = origin.requests("/cut.iso");
     assert_eq!((seen.len(), origin.body_bytes_sent("/cut.iso")), (2, body.len()));
@@ -616,13 +635,13 @@ fn interrupted_download_resumes_with_the_original_request() {
             .put(path, Page::new(now.clone()).with_header(FRESH_RESPONSE_HEADER).with_header("Vary: Accept-Language"));
         node.run();
         let before = origin.body_bytes_sent(path);
-        assert!(node.get_with(&url, &german).body == now);
+        assert!(node.get_with_headers(&url, &german).body == now);
         assert!(origin.requests(path).last().unwrap().headers.contains_key("range"));
         assert_eq!(origin.body_bytes_sent(path) - before < 15_000_000, same);
-        assert!(node.get_with(&url, &german).body == now);
+        assert!(node.get_with_headers(&url, &german).body == now);
         assert_eq!(origin.requests(path).len(), 2);
     }
-    origin.release();
+    origin.release_stalled_responses();
 }
 
 #[test]

@@ -22,7 +22,7 @@ fn assert_healthy_server_delivers(failure: Misbehaviour, nodes: usize) {
         scope.spawn(|| first.get(&failing.url(&path)));
         first.wait_for(|| !failing.requests(&path).is_empty());
         let response = second.get(&healthy.url(&path));
-        failing.release();
+        failing.release_stalled_responses();
         assert!(response.complete && response.body == body, "{} with {} bytes", response.status, response.body.len());
     });
     assert_eq!(healthy.body_bytes_sent(&path), body.len() - resume_offset(&healthy, &path));
@@ -35,12 +35,12 @@ fn resume_offset(origin: &Origin, path: &str) -> usize {
 }
 
 #[test]
-fn silent_server_does_not_block_a_request_to_another() {
+fn silent_server_does_not_block_the_same_digest_from_another_server() {
     assert_healthy_server_delivers(Misbehaviour::NoResponse, 1);
 }
 
 #[test]
-fn silent_server_does_not_block_a_request_at_a_peer() {
+fn silent_server_does_not_block_the_same_digest_on_another_node() {
     assert_healthy_server_delivers(Misbehaviour::NoResponse, 2);
 }
 

@@ -28,7 +28,7 @@ fn release_file_text(day: u8) -> String {
     format!("Suite: stable\nDate: Sat, {day:02} Nov 2025 10:11:12 UTC\nSHA256:\n {} 5 main/x\n", sha256_hex(&[day]))
 }
 
-fn put(origin: &Origin, path: &str, day: u8, body: impl Into<Vec<u8>>) {
+fn publish_file(origin: &Origin, path: &str, day: u8, body: impl Into<Vec<u8>>) {
     origin.put(path, Page::new(body.into()).with_last_modified(&format!("Sat, {day:02} Nov 2025 10:11:12 GMT")));
 }
 
@@ -44,32 +44,32 @@ fn tamper_with_signed_text(mut signed: Vec<u8>) -> Vec<u8> {
 }
 
 fn get(node: &Node, origin: &Origin, path: &str) -> Response {
-    node.get_with(&origin.url(path), &["Cache-Control: max-age=0"])
+    node.get_with_headers(&origin.url(path), &["Cache-Control: max-age=0"])
 }
 
 #[test]
 fn inline_signed_metadata_is_served_only_if_it_verifies() {
     let (key, stranger, origin) = (SigningKey::new(), SigningKey::new(), Origin::start());
     let signed = |day: u8, key: &SigningKey| key.clear_sign(&release_file_text(day));
-    put(&origin, IN_RELEASE_PATH, 1, signed(1, &stranger));
+    publish_file(&origin, IN_RELEASE_PATH, 1, signed(1, &stranger));
     let node = start_node_with_keyring(&origin, &key.public_key_path());
     let refused = get(&node, &origin, IN_RELEASE_PATH);
     let text = String::from_utf8_lossy(&refused.body).into_owned();
     assert!(refused.status == 502 && text.contains("signature"), "{} {text}", refused.status);
-    put(&origin, IN_RELEASE_PATH, 2, signed(2, &key));
+    publish_file(&origin, IN_RELEASE_PATH, 2, signed(2, &key));
     let good = get(&node, &origin, IN_RELEASE_PATH);
     assert_eq!((good.status, &good.body), (200, &published_body(&origin, IN_RELEASE_PATH)));
 
     let more = [b"Origin: somebody else\n".to_vec(), signed(3, &key)].concat();
     for bad in [signed(3, &stranger), more, tamper_with_signed_text(signed(3, &key)), release_file_text(3).into_bytes()]
     {
-        put(&origin, IN_RELEASE_PATH, 3, bad);
+        publish_file(&origin, IN_RELEASE_PATH, 3, bad);
         let response = get(&node, &origin, IN_RELEASE_PATH);
         assert_eq!((response.status, &response.body), (200, &good.body), "the last valid version is served");
     }
     let errors = node.request("GET", "/-/api/health", &node.address(), &[]).body;
     assert!(String::from_utf8(errors).unwrap().contains("signature"), "the mirror is reported");
-    put(&origin, IN_RELEASE_PATH, 4, signed(4, &key));
+    publish_file(&origin, IN_RELEASE_PATH, 4, signed(4, &key));
     assert_eq!(get(&node, &origin, IN_RELEASE_PATH).body, published_body(&origin, IN_RELEASE_PATH));
     origin.set_down(true);
     assert_eq!(get(&node, &origin, IN_RELEASE_PATH).status, 200);
@@ -99,11 +99,11 @@ fn sqv_or_gpgv_verifies_signatures_and_doctor_reports_if_neither_can() {
         assert!(doctor().starts_with("ok"), "{program}: {}", doctor());
         // Include lines that clear-signing escapes or normalises.
         let text = format!("{}Description: a \t\n-----b\n- c\n\n", release_file_text(day));
-        put(&origin, IN_RELEASE_PATH, day, key.clear_sign(&text));
+        publish_file(&origin, IN_RELEASE_PATH, day, key.clear_sign(&text));
         let good = get(&node, &origin, IN_RELEASE_PATH);
         assert_eq!((good.status, &good.body), (200, &published_body(&origin, IN_RELEASE_PATH)), "{program}");
         for bad in [stranger.clear_sign(&release_file_text(day + 1)), tamper_with_signed_text(key.clear_sign(&text))] {
-            put(&origin, IN_RELEASE_PATH, day + 1, bad);
+            publish_file(&origin, IN_RELEASE_PATH, day + 1, bad);
             assert_eq!(
                 get(&node, &origin, IN_RELEASE_PATH).body,
                 good.body,
@@ -126,18 +126,18 @@ fn metadata_signed_with_several_keys_is_accepted_if_one_is_known() {
             .concat()
     };
     let beside = format!("{RELEASE_PATH}.gpg");
-    put(&origin, RELEASE_PATH, 1, release_file_text(1));
-    put(&origin, &beside, 1, both(1));
+    publish_file(&origin, RELEASE_PATH, 1, release_file_text(1));
+    publish_file(&origin, &beside, 1, both(1));
     let node = start_node_with_keyring(&origin, &key.public_key_path());
     assert_eq!(get(&node, &origin, RELEASE_PATH).body, published_body(&origin, RELEASE_PATH));
     // A valid signature does not compensate for an invalid one.
-    put(
+    publish_file(
         &origin,
         &beside,
         2,
         [key.sign_detached_binary(&release_file_text(1)), key.sign_detached_binary(&release_file_text(2))].concat(),
     );
-    put(&origin, RELEASE_PATH, 2, release_file_text(2));
+    publish_file(&origin, RELEASE_PATH, 2, release_file_text(2));
     assert_eq!(get(&node, &origin, RELEASE_PATH).body, release_file_text(1).into_bytes());
 }
 
@@ -152,8 +152,8 @@ fn metadata_is_verified_against_its_detached_signature() {
         };
         let beside = format!("{path}{suffix}");
         let put_both = |day: u8, key: &SigningKey| {
-            put(&origin, path, day, body(day));
-            put(&origin, &beside, day, key.sign_detached(&body(day)));
+            publish_file(&origin, path, day, body(day));
+            publish_file(&origin, &beside, day, key.sign_detached(&body(day)));
         };
         put_both(1, &key);
         let mut node = start_node_with_keyring(&origin, &armoured);
@@ -161,7 +161,7 @@ fn metadata_is_verified_against_its_detached_signature() {
         assert_eq!(first, [path, &beside].map(|path| published_body(&origin, path)));
         put_both(2, &stranger);
         assert_eq!([path, &beside].map(|path| get(&node, &origin, path).body), first);
-        put(&origin, path, 3, body(3));
+        publish_file(&origin, path, 3, body(3));
         origin.remove(&beside);
         assert_eq!(
             [path, &beside].map(|path| get(&node, &origin, path).body),
@@ -192,9 +192,9 @@ fn client_gets_the_signature_that_matches_its_metadata() {
     };
     let beside = format!("{REPOMD_PATH}.asc");
     let publish = |day: u8| {
-        put(&origin, "/d/repodata/primary.xml", 1, list.clone());
-        put(&origin, &beside, day, key.sign_detached(&root(day)));
-        put(&origin, REPOMD_PATH, day, root(day));
+        publish_file(&origin, "/d/repodata/primary.xml", 1, list.clone());
+        publish_file(&origin, &beside, day, key.sign_detached(&root(day)));
+        publish_file(&origin, REPOMD_PATH, day, root(day));
     };
     publish(1);
     let node = Node::start(&[origin.address()], "");
@@ -218,25 +218,25 @@ fn signature_published_after_its_metadata_is_fetched() {
     let origin = Origin::start();
     let beside = format!("{RELEASE_PATH}.gpg");
     let publish = |day: u8| {
-        put(&origin, RELEASE_PATH, day, release_file_text(day));
-        put(&origin, &beside, day, format!("of {day}"));
+        publish_file(&origin, RELEASE_PATH, day, release_file_text(day));
+        publish_file(&origin, &beside, day, format!("of {day}"));
     };
     publish(1);
     let node = Node::start(&[origin.address()], "");
     let both = || [RELEASE_PATH, &beside].map(|path| get(&node, &origin, path).body);
     let published = || [RELEASE_PATH, &beside].map(|path| published_body(&origin, path));
     assert_eq!(both(), published());
-    put(&origin, RELEASE_PATH, 2, release_file_text(2));
+    publish_file(&origin, RELEASE_PATH, 2, release_file_text(2));
     assert_eq!(both(), published(), "upstream's intermediate state is served");
-    put(&origin, &beside, 3, "of 2");
+    publish_file(&origin, &beside, 3, "of 2");
     assert_eq!(both(), published());
-    put(&origin, &beside, 4, "of 2, by another key");
+    publish_file(&origin, &beside, 4, "of 2, by another key");
     assert_eq!(both(), published());
 
-    put(&origin, RELEASE_PATH, 5, release_file_text(5));
+    publish_file(&origin, RELEASE_PATH, 5, release_file_text(5));
     origin.put(&beside, Page::new(b"<html>busy".to_vec()).with_header("Content-Type: text/html"));
     both();
-    put(&origin, &beside, 5, "of 5");
+    publish_file(&origin, &beside, 5, "of 5");
     assert_eq!(both(), published(), "a web page is not a valid signature");
     let purged = node.command(&["purge", &origin.url(&beside)]).output().unwrap();
     assert!(purged.status.success());
@@ -248,13 +248,13 @@ fn signature_published_after_its_metadata_is_fetched() {
 #[test]
 fn missing_keyring_is_reported() {
     let origin = Origin::start();
-    put(&origin, IN_RELEASE_PATH, 1, "x");
+    publish_file(&origin, IN_RELEASE_PATH, 1, "x");
     let node = start_node_with_keyring(&origin, Path::new("/nonexistent/keys.gpg"));
     let response = get(&node, &origin, IN_RELEASE_PATH);
     let text = String::from_utf8_lossy(&response.body).into_owned();
     assert!(response.status == 502 && text.contains("/nonexistent/keys.gpg"), "{text}");
     // The node cannot verify Alpine's signatures, which use a different format.
-    put(&origin, "/d/v3/main/x86_64/APKINDEX.tar.gz", 1, "x");
+    publish_file(&origin, "/d/v3/main/x86_64/APKINDEX.tar.gz", 1, "x");
     assert_eq!(get(&node, &origin, "/d/v3/main/x86_64/APKINDEX.tar.gz").status, 502);
     let check = node.doctor();
     let text = String::from_utf8_lossy(&check.stdout).into_owned();
@@ -262,16 +262,16 @@ fn missing_keyring_is_reported() {
 }
 
 #[test]
-fn partial_signature_is_not_served_to_other_clients() {
+fn possibly_truncated_signature_is_not_served_from_the_cache() {
     let origin = Origin::start();
     let beside = format!("{RELEASE_PATH}.gpg");
-    put(&origin, RELEASE_PATH, 1, release_file_text(1));
-    put(&origin, &beside, 1, "signature of 1");
+    publish_file(&origin, RELEASE_PATH, 1, release_file_text(1));
+    publish_file(&origin, &beside, 1, "signature of 1");
     let node = Node::start(&[origin.address()], "");
     let both = || [RELEASE_PATH, &beside].map(|path| get(&node, &origin, path).body);
     both();
     // The signature is served without a `Content-Length`.
-    put(&origin, RELEASE_PATH, 2, release_file_text(2));
+    publish_file(&origin, RELEASE_PATH, 2, release_file_text(2));
     origin.put(&beside, Page::new(b"signature".to_vec()).with_misbehaviour(Misbehaviour::NoLength));
     assert_eq!(
         both(),
@@ -282,6 +282,6 @@ fn partial_signature_is_not_served_to_other_clients() {
     let response = get(&node, &origin, &beside);
     assert_ne!((response.status, response.body), (200, b"signature".to_vec()));
     origin.set_down(false);
-    put(&origin, &beside, 2, "signature of 2");
+    publish_file(&origin, &beside, 2, "signature of 2");
     assert_eq!(both()[1], b"signature of 2");
 }

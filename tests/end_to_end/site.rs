@@ -53,7 +53,7 @@ fn start_nodes_without_waiting(nodes: usize, origins: &[&str], more: &str) -> Ve
 
 fn start_nodes(addresses: &[SocketAddr], origins: &[&str], more: impl Fn(usize) -> String) -> Vec<Node> {
     let start = |place: usize| {
-        let mut node = configure_member(place, addresses, origins, &more(place));
+        let mut node = configure_site_node(place, addresses, origins, &more(place));
         node.run();
         node
     };
@@ -61,7 +61,7 @@ fn start_nodes(addresses: &[SocketAddr], origins: &[&str], more: impl Fn(usize) 
 }
 
 /// Creates, but does not start, node number `place` of a site at `addresses`.
-pub(crate) fn configure_member(place: usize, addresses: &[SocketAddr], origins: &[&str], more: &str) -> Node {
+pub(crate) fn configure_site_node(place: usize, addresses: &[SocketAddr], origins: &[&str], more: &str) -> Node {
     let seeds: Vec<_> = addresses.iter().map(ToString::to_string).collect();
     Node::new(addresses[place], origins, more)
         .with_env_var("IMIRROR_NAME", NODE_NAMES[place])
@@ -100,7 +100,7 @@ pub(crate) fn send_get_without_reading(node: &Node, url: &str) -> Connection {
 }
 
 #[test]
-fn nodes_with_one_token_find_each_other_and_again_after_a_kill() {
+fn nodes_with_the_same_token_find_each_other_and_reconnect_after_a_crash() {
     let origin = Origin::start();
     let mut site = start_site(3, &origin);
     let id = |node: &Node| node.status()["node"]["id"].as_str().unwrap().to_owned();
@@ -113,7 +113,7 @@ fn nodes_with_one_token_find_each_other_and_again_after_a_kill() {
     let shown = site[0].command(&["nodes"]).output().unwrap();
     let shown = String::from_utf8(shown.stdout).unwrap();
     assert!(NODE_NAMES[..3].iter().all(|name| shown.contains(name)), "{shown}");
-    // A stopping node announces its departure, so its peers need no failure detection.
+    // A node that stops cleanly notifies its peers, so they do not have to wait for a timeout.
     site[1].stop();
     site[0].wait_for(|| live_node_count(&site[0]) == 2);
 }
@@ -140,7 +140,7 @@ fn node_with_a_foreign_token_is_rejected() {
 }
 
 #[test]
-fn machine_joins_with_one_command() {
+fn machine_joins_a_site_with_one_command() {
     let origin = Origin::start();
     let mut first = Node::new(reserve_loopback_port(), &[], "").with_env_var("IMIRROR_NAME", "lab1");
     first.run();
@@ -177,7 +177,7 @@ fn package_cached_on_a_peer_causes_no_upstream_download() {
     assert!(response.complete && response.body == body);
     let status = response.header("cache-status").unwrap();
     assert!(status.starts_with("lab1; hit, lab2; fwd=uri-miss"), "{status}");
-    let range = site[2].get_with(&url, &["Range: bytes=2000000-2000999"]);
+    let range = site[2].get_with_headers(&url, &["Range: bytes=2000000-2000999"]);
     assert!(range.status == 206 && range.body == body[2_000_000..2_001_000]);
     assert_eq!(origin.requests(RPM_PATH).len(), 1, "upstream received one request");
     assert_eq!(
@@ -204,7 +204,7 @@ fn concurrent_requests_across_the_site_share_one_fetch() {
         assert_eq!(client.read_head().unwrap().0, 200);
         assert!(client.read(1_000_000) == body[..1_000_000], "all clients get the received bytes immediately");
     }
-    origin.release();
+    origin.release_stalled_responses();
     assert!(clients.iter_mut().all(|client| client.read(4_000_000) == body[1_000_000..]));
     assert_eq!((origin.requests(RPM_PATH).len(), origin.body_bytes_sent(RPM_PATH)), (1, body.len()));
 }
@@ -235,7 +235,7 @@ fn another_node_resumes_the_download_when_the_fetching_node_dies() {
 }
 
 #[test]
-fn a_node_that_dies_or_freezes_while_it_sends_is_replaced() {
+fn transfer_continues_from_another_source_when_the_sending_peer_dies_or_freezes() {
     let origin = Origin::start();
     let mut site = start_site(3, &origin);
     let page = Page::new(pseudo_random_bytes(1, 1_000_000)).with_repeated_body(300);
@@ -279,7 +279,7 @@ fn metadata_from_a_peer_is_revalidated_before_it_is_served() {
 }
 
 #[test]
-fn site_wide_miss_fails_as_on_a_single_node() {
+fn file_that_no_node_has_gets_upstreams_404_or_a_gateway_error() {
     let origin = Origin::start();
     let site = start_site(2, &origin);
     let url = origin.url("/Packages/none-1-1.x86_64.rpm");
@@ -378,7 +378,8 @@ fn two_nodes_together_cache_more_objects_than_one_node() {
     }
     let held: Vec<&str> = all.iter().copied().filter(|name| has(0, name)).collect();
     assert_eq!(held, [&first[..], &new].concat(), "objects without another copy are kept");
-    // The second node now holds the last copies, so the site has ten objects although each node fits only five.
+    // The first node has evicted the objects that both nodes had. The site therefore still has all ten objects,
+    // although each node has space for only five.
     origin.set_down(true);
     first.iter().chain(&new).for_each(|name| get(0, name));
     both.iter().chain(&second).for_each(|name| get(1, name));
@@ -499,7 +500,7 @@ fn file_removed_upstream_is_removed_from_every_node() {
 }
 
 #[test]
-fn object_cached_during_a_drain_is_handed_over_too() {
+fn object_cached_during_a_drain_is_also_copied_to_a_peer() {
     let origin = Origin::start();
     let mut site = start_site(3, &origin);
     let body = |n| pseudo_random_bytes(n, 400_000 + n as usize);
@@ -520,7 +521,7 @@ fn object_cached_during_a_drain_is_handed_over_too() {
         site[1..].iter().map(|node| node.status()["cache"]["objects"].as_u64().unwrap()).sum::<u64>() == objects
     };
     site[1].wait_for(|| handed(2));
-    origin.release();
+    origin.release_stalled_responses();
     assert!(client.read(300_002) == body(2)[100_000..], "a download in progress is not affected");
     let drained = drain.wait_with_output().unwrap();
     let output = String::from_utf8_lossy(&drained.stdout).into_owned();

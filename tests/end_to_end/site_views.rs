@@ -1,4 +1,5 @@
-//! Tests what an operator sees of a whole site: nodes that are down, the list of cached files, and figures that add up.
+//! Tests what an operator sees of a whole site: nodes that are down, the list of cached files, and site-wide
+//! statistics.
 
 use std::os::unix::fs::PermissionsExt;
 
@@ -57,7 +58,7 @@ fn stopped_node_stays_listed_across_restarts_until_it_is_removed() {
 }
 
 #[test]
-fn list_and_why_find_files_of_all_nodes_by_common_names() {
+fn list_and_why_commands_find_files_on_all_nodes_by_package_name() {
     let origin = Origin::start();
     let nodes = start_site(2, &origin);
     let layer = format!("/v2/team/app/blobs/sha256:{}", sha256_hex(&pseudo_random_bytes(3, 3000)));
@@ -163,7 +164,7 @@ fn site_statistics_add_up_even_while_a_node_is_down() {
 }
 
 #[test]
-fn every_live_page_is_readable_and_sorted_tables_stay_sorted() {
+fn web_ui_pages_are_readable_and_tables_stay_sorted_during_live_updates() {
     let origin = Origin::start();
     let mut nodes = start_site(3, &origin);
     let request_file = |node: &Node, name: &str, size: usize| {
@@ -225,14 +226,15 @@ fn other_users_can_read_what_the_web_ui_shows_but_change_nothing() {
             std::process::Command::new(imirror_binary()).args(arguments).arg("--socket").arg(&public).output().unwrap();
         assert_eq!(output.status.code(), Some(1), "{output:?}");
     }
-    // A node that hides its web UI from its own machine has no public socket.
+    // The read-only control socket for other local users shows the same data as the web UI. The node therefore does not
+    // create it if `clients.allow` excludes the node's own machine.
     let closed = Node::start_at(reserve_loopback_port(), &[], "[clients]\nallow = [\"192.0.2.0/24\"]\n");
     assert!(closed.dir().join("state/control.sock").exists());
     assert!(!closed.dir().join("state/control.sock.public").exists());
 }
 
 #[test]
-fn corrupt_package_is_a_checksum_mismatch_and_fails_a_strict_doctor() {
+fn corrupt_package_is_reported_as_a_checksum_mismatch_and_fails_doctor_strict() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
     let path = format!("/v2/team/app/blobs/sha256:{}", sha256_hex(&pseudo_random_bytes(1, 3000)));
@@ -241,7 +243,7 @@ fn corrupt_package_is_a_checksum_mismatch_and_fails_a_strict_doctor() {
     node.wait_for(|| output_of(&node, &["status"]).contains("checksum mismatch at"));
     assert!(!output_of(&node, &["status"]).contains("UNREACHABLE"));
     assert!(fetch_page_text(&node, "/-/metrics").contains("imirror_upstreams_unreachable 0"));
-    let strict = node.doctor_with(&["--strict"]);
+    let strict = node.doctor_with_arguments(&["--strict"]);
     let findings = String::from_utf8_lossy(&strict.stdout);
     assert!(
         strict.status.code() == Some(4) && findings.contains("warn  upstream        checksum mismatch"),

@@ -61,9 +61,9 @@ fn control_messages_get_through_a_saturated_link() {
             });
         }
         site[1].wait_for(|| got.load(Ordering::Relaxed) > READER_COUNT * 500_000);
-        // Three things must overtake the large transfer: the busy node's announcement of a new object, a query to that
-        // node, and the small file itself. A lease coordinator that responds too late is skipped, so some attempts can
-        // go upstream.
+        // Three things must overtake the large transfer: the busy node's announcement of a new small file, the peer's
+        // query for that file, and the file itself. Retry, because the peer downloads from upstream if the node that
+        // coordinates the file's download responds too late.
         let tries = AtomicUsize::new(0);
         site[1].wait_for(|| {
             let number = tries.fetch_add(1, Ordering::Relaxed);
@@ -99,7 +99,7 @@ fn transfer_succeeds_over_a_small_mtu() {
 }
 
 #[test]
-fn reduced_path_mtu_is_detected() {
+fn peer_transfers_keep_working_when_the_path_mtu_shrinks() {
     let lan = Lan::new(2);
     let origin = start_origin(&lan);
     let site = start_site(&lan, 2);

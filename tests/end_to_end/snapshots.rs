@@ -72,7 +72,7 @@ fn client_gets_the_index_that_matches_its_metadata() {
 }
 
 #[test]
-fn response_for_one_client_is_not_a_fast_path_for_another() {
+fn clients_with_different_metadata_each_get_their_own_build_of_a_hot_package() {
     let origin = Origin::start();
     let (first, second) = (pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
     publish_deb_repository(&origin, 1, &[("hello", &first)]);
@@ -94,7 +94,7 @@ fn response_for_one_client_is_not_a_fast_path_for_another() {
     publish_deb_repository(&origin, 2, &[("hello", &second)]);
     let (digest, _) = quick.get_release(&origin);
     quick.get_packages(&origin, &digest);
-    // Repeat the requests often enough for a response to enter the fast path.
+    // Repeat the requests, so that the node's shortcut for repeated hits (the fast path) is tested too.
     for _ in 0..3 {
         assert!(plain(&mut slow) == first && plain(&mut quick) == second);
     }
@@ -104,7 +104,7 @@ fn response_for_one_client_is_not_a_fast_path_for_another() {
 }
 
 #[test]
-fn incomplete_generation_is_not_served() {
+fn new_release_file_is_held_back_until_its_package_index_is_available() {
     let origin = Origin::start();
     let (first, second) = (pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
     publish_deb_repository(&origin, 1, &[("hello", &first)]);
@@ -154,18 +154,18 @@ fn top_level_metadata_is_not_served_before_it_is_parsed() {
     let mut written = std::fs::File::open(&pipe).unwrap();
     std::fs::remove_file(&pipe).unwrap();
     std::io::copy(&mut written, &mut std::io::sink()).unwrap();
-    node.wait_for(|| new_client_gets_second_generation(&node, &origin, &second));
+    node.wait_for(|| new_client_gets_updated_repository(&node, &origin, &second));
 }
 
 /// Returns whether a new client gets the complete second generation.
-fn new_client_gets_second_generation(node: &Node, origin: &Origin, hello: &[u8]) -> bool {
+fn new_client_gets_updated_repository(node: &Node, origin: &Origin, hello: &[u8]) -> bool {
     let mut client = Client::connect(node);
     let (digest, day) = client.get_release(origin);
     day == 2 && client.get_packages(origin, &digest) == sha256_hex(hello)
 }
 
 #[test]
-fn client_is_tracked_on_the_generation_that_it_revalidated() {
+fn client_keeps_its_metadata_version_after_a_304_and_a_later_head_request() {
     let origin = Origin::start();
     let (first, second) = (pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
     publish_deb_repository(&origin, 1, &[("hello", &first)]);
@@ -181,7 +181,7 @@ fn client_is_tracked_on_the_generation_that_it_revalidated() {
     // The client revalidates and gets a 304. After the next publication, it sends only a HEAD request.
     assert_eq!(ask("GET", &format!("If-Modified-Since: {} GMT", http_date(1))), 304);
     publish_deb_repository(&origin, 2, &[("hello", &second)]);
-    assert!(new_client_gets_second_generation(&node, &origin, &second));
+    assert!(new_client_gets_updated_repository(&node, &origin, &second));
     assert_eq!(ask("HEAD", "Accept: */*"), 200);
     assert_eq!(slow.get_packages(&origin, &old), sha256_hex(&first), "the client still has the first generation");
 }
@@ -200,11 +200,11 @@ fn metadata_from_a_peer_comes_with_the_files_that_it_lists() {
     origin.put(PACKAGES_PATH, Page::new(vec![b'x'; list.len()]));
     // The first node keeps revalidating upstream, and the second node gets the result from it on demand.
     site[1].wait_for(|| {
-        site[0].get_with(&origin.url(RELEASE_PATH), &["Cache-Control: no-cache"]);
+        site[0].get_with_headers(&origin.url(RELEASE_PATH), &["Cache-Control: no-cache"]);
         site[1].get(&origin.url(RELEASE_PATH)).body == root
     });
     site[0].kill();
-    assert!(site[1].get_with(&origin.url(PACKAGES_PATH), &["Cache-Control: max-age=0"]).body == list);
+    assert!(site[1].get_with_headers(&origin.url(PACKAGES_PATH), &["Cache-Control: max-age=0"]).body == list);
 }
 
 #[test]
@@ -229,8 +229,8 @@ fn lagging_mirror_does_not_roll_back_a_repository() {
 /// Clients of two nodes each use two mirrors while the repository is continuously republished. One mirror at a time
 /// updates the top-level metadata, then the package, and finally the index.
 #[test]
-fn no_client_ever_sees_two_generations_mixed() {
-    const DAYS: u8 = 28;
+fn clients_never_get_a_mix_of_two_repository_versions() {
+    const PUBLICATION_DAY_COUNT: u8 = 28;
     let origins = [Origin::start(), Origin::start()];
     let body = |day: u8| pseudo_random_bytes(u64::from(day), 20_000);
     for origin in &origins {
@@ -240,8 +240,8 @@ fn no_client_ever_sees_two_generations_mixed() {
     let more = format!("[repos.lab]\nupstreams = [{}]\n", bases.join(", "));
     let allow = [origins[0].address(), origins[1].address()];
     let nodes = [Node::start(&allow, &more), Node::start(&allow, &more)];
-    // Start with consistent mirrors, because the node needs one complete metadata generation to serve while a mirror is
-    // being updated.
+    // Let each node cache consistent metadata first. A node serves the last consistent version while a mirror is being
+    // updated, so it must have one.
     for node in &nodes {
         let mut client = Client::connect(node);
         let (digest, _) = client.get_release(&origins[0]);
@@ -260,13 +260,13 @@ fn no_client_ever_sees_two_generations_mixed() {
                     latest = day;
                     assert_eq!(client.get_packages(origin, &digest), sha256_hex(&body(day)));
                     if is_last {
-                        assert_eq!(latest, DAYS);
+                        assert_eq!(latest, PUBLICATION_DAY_COUNT);
                         return;
                     }
                 }
             });
         }
-        for day in 2..=DAYS {
+        for day in 2..=PUBLICATION_DAY_COUNT {
             for origin in &origins {
                 let list = origin.page(PACKAGES_PATH);
                 publish_deb_repository(origin, day, &[("hello", &body(day))]);
@@ -284,7 +284,7 @@ fn no_client_ever_sees_two_generations_mixed() {
 }
 
 #[test]
-fn a_mirror_that_lags_hides_no_newer_generation_of_another() {
+fn newer_metadata_from_another_mirror_is_served_when_the_requested_mirror_lags() {
     let (lagging, current) = (Origin::start(), Origin::start());
     let body = |day: u8| pseudo_random_bytes(u64::from(day), 50_000);
     let more = format!("[repos.lab]\nupstreams = [\"{}\", \"{}\"]\n", lagging.url("/d"), current.url("/d"));
@@ -301,7 +301,7 @@ fn a_mirror_that_lags_hides_no_newer_generation_of_another() {
     assert_eq!((day, client.get_packages(&lagging, &digest)), (3, sha256_hex(&body(3))));
 }
 
-/// Publishes a generation with a package index for each of the given components.
+/// Publishes a version of the repository with one package index for each of the given components.
 fn publish_indexes(origin: &Origin, day: u8, lists: &[(&str, Misbehaviour)]) {
     let mut release = format!("Suite: stable\nDate: {} UTC\nSHA256:\n", http_date(day));
     let modified = format!("{} GMT", http_date(day));
@@ -320,7 +320,7 @@ fn package_index_path(component: &str) -> String {
 }
 
 #[test]
-fn slow_parts_of_a_generation_are_requested_concurrently() {
+fn indexes_of_a_new_release_file_are_requested_concurrently() {
     let origin = Origin::start();
     let components = ["main", "contrib", "extra"];
     let lists = components.map(package_index_path);
@@ -329,7 +329,7 @@ fn slow_parts_of_a_generation_are_requested_concurrently() {
     };
     publish(1, Misbehaviour::None);
     let node = Node::start(&[origin.address()], "");
-    let get = |path: &str| node.get_with(&origin.url(path), &["Cache-Control: max-age=0"]);
+    let get = |path: &str| node.get_with_headers(&origin.url(path), &["Cache-Control: max-age=0"]);
     assert_eq!(get(RELEASE_PATH).status, 200);
     lists.iter().for_each(|path| assert_eq!(get(path).status, 200));
     publish(2, Misbehaviour::NoResponse);
@@ -337,7 +337,7 @@ fn slow_parts_of_a_generation_are_requested_concurrently() {
         scope.spawn(|| get(RELEASE_PATH));
         // All indexes are requested before any of the responses has arrived.
         node.wait_for(|| lists.iter().all(|path| origin.requests(path).len() == 2));
-        origin.release();
+        origin.release_stalled_responses();
     });
     node.wait_for(|| get(RELEASE_PATH).body == *origin.page(RELEASE_PATH).body);
 }
@@ -356,7 +356,7 @@ fn index_requested_only_once_is_not_prefetched() {
         origin.put(RELEASE_PATH, Page::new(release.into_bytes()).with_last_modified(&modified));
     };
     let node = Node::start(&[origin.address()], "");
-    let get = |path: &str| node.get_with(&origin.url(path), &["Cache-Control: max-age=0"]).body;
+    let get = |path: &str| node.get_with_headers(&origin.url(path), &["Cache-Control: max-age=0"]).body;
     let update = |paths: &[&str]| paths.iter().for_each(|path| assert_eq!(get(path), *origin.page(path).body));
     publish(1, Misbehaviour::None);
     update(&[RELEASE_PATH, &package_index_path("main"), contents]);
@@ -375,7 +375,7 @@ fn unused_index_is_no_longer_fetched_and_delays_nothing() {
     let publish =
         |day: u8, extra: Misbehaviour| publish_indexes(&origin, day, &[("main", Misbehaviour::None), ("extra", extra)]);
     let node = Node::start(&[origin.address()], "");
-    let get = |path: &str| node.get_with(&origin.url(path), &["Cache-Control: max-age=0"]).body;
+    let get = |path: &str| node.get_with_headers(&origin.url(path), &["Cache-Control: max-age=0"]).body;
     let update = |components: &[&str]| {
         assert_eq!(get(RELEASE_PATH), *origin.page(RELEASE_PATH).body);
         components.iter().for_each(|component| {

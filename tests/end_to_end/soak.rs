@@ -18,7 +18,7 @@ use imirror_tests::node::{Node, flip_byte, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
 
-use super::site::{configure_member, live_node_count};
+use super::site::{configure_site_node, live_node_count};
 
 const NODE_COUNT: usize = 3;
 const MIRROR_COUNT: usize = 2;
@@ -29,14 +29,14 @@ const SESSIONS_PER_ROUND: usize = 24;
 const PACKAGES_PER_SESSION: usize = 4;
 
 /// The number of packages in the first version of the test repository. Together they are larger than a node's cache.
-const BASE_PACKAGE_COUNT: usize = 24;
+const INITIAL_PACKAGE_COUNT: usize = 24;
 const PACKAGES_PER_GENERATION: usize = 2;
 const CACHE_SIZE: &str = "2MiB";
 
 const RELEASE_PATH: &str = "/d/dists/stable/InRelease";
 
 #[test]
-fn overlapping_faults_cause_no_wrong_bytes_and_no_unexcused_failures() {
+fn overlapping_faults_cause_no_wrong_bytes_and_no_unexplained_failures() {
     let setting = std::env::var("IMIRROR_SOAK").unwrap_or_default();
     let mut numbers = setting.split_terminator(',').map(|word| word.parse::<u64>().expect("SEED or SEED,ROUNDS"));
     let seed = numbers.next().unwrap_or(DEFAULT_SEED);
@@ -48,12 +48,12 @@ fn overlapping_faults_cause_no_wrong_bytes_and_no_unexcused_failures() {
     site.wait_for_newest_metadata(&internet);
     let (mut requests, mut excused) = (0, 0);
     for number in 0..rounds {
-        let round = Round::plan(number, &mut random);
+        let round = FaultRound::plan(number, &mut random);
         let outcomes = round.play(&mut site, &internet, &mut random);
-        site.wait_for_site_and_detach_downloads();
+        site.wait_for_site_and_purge_downloads();
         let (harmless, violations): (Vec<_>, Vec<_>) = (outcomes.iter())
-            .filter(|outcome| outcome.verdict != Verdict::Correct)
-            .partition(|outcome| round.faults.iter().any(|fault| fault.can_explain(outcome)));
+            .filter(|outcome| outcome.verdict != ResponseVerdict::Correct)
+            .partition(|outcome| round.faults.iter().any(|fault| fault.explains_failure(outcome)));
         assert!(violations.is_empty(), "seed {seed}, round {number}, {:?}: {violations:#?}", round.faults);
         requests += outcomes.len();
         excused += harmless.len();
@@ -93,25 +93,27 @@ enum Fault {
     Cut(usize),
     /// The mirror responds with 503.
     Busy(usize),
-    /// Packages from the mirror arrive with a flipped bit and unchanged validators. This affects only the base
-    /// packages, because a node cannot detect damage until it has read the package's checksum.
+    /// Packages from the mirror arrive with a flipped bit and an unchanged ETag and date. This affects only the
+    /// packages of the first repository version, because a node cannot detect damage until it has read the package's
+    /// checksum.
     Damage(usize),
 }
 
 impl Fault {
     /// Returns whether this injected fault is an acceptable reason for a request's bad outcome. Faults of other nodes,
     /// disk faults and purges are never acceptable reasons.
-    fn can_explain(self, outcome: &Outcome) -> bool {
-        let has_failed = matches!(outcome.verdict, Verdict::Failed | Verdict::Interrupted);
+    fn explains_failure(self, outcome: &RequestOutcome) -> bool {
+        let has_failed = matches!(outcome.verdict, ResponseVerdict::Failed | ResponseVerdict::Interrupted);
         match self {
             Self::Kill(node) | Self::FlipBits(node) => node == outcome.node && has_failed,
             Self::Cut(mirror) | Self::Busy(mirror) => mirror == outcome.mirror && has_failed,
             Self::Damage(_) if !outcome.is_base_package => false,
             // The result must be no worse than what the client would get directly from its mirror.
-            Self::Damage(mirror) if mirror == outcome.mirror => outcome.verdict != Verdict::WrongBytes,
-            // Clients of all mirrors share one download, and its checksum is only known at its end. The node then
-            // interrupts the responses, but a range from the middle has already been sent.
-            Self::Damage(_) => matches!(outcome.verdict, Verdict::Interrupted | Verdict::DamagedRange),
+            Self::Damage(mirror) if mirror == outcome.mirror => outcome.verdict != ResponseVerdict::WrongBytes,
+            // Damage at one mirror can also affect clients of other mirrors, because they share one download whose
+            // checksum is known only at its end. The node then interrupts the responses, but may already have sent a
+            // requested range.
+            Self::Damage(_) => matches!(outcome.verdict, ResponseVerdict::Interrupted | ResponseVerdict::DamagedRange),
             Self::FullDisk(_) | Self::Purge(_) => false,
         }
     }
@@ -124,12 +126,12 @@ enum Step {
     End(Fault),
 }
 
-struct Round {
+struct FaultRound {
     faults: Vec<Fault>,
     steps: Vec<Step>,
 }
 
-impl Round {
+impl FaultRound {
     /// Plans a round with a fault of a mirror, a full disk, a purge and, in every other round, a killed node. The
     /// kinds rotate, so that four rounds contain every kind.
     fn plan(number: usize, random: &mut Random) -> Self {
@@ -158,12 +160,12 @@ impl Round {
     }
 
     /// Runs the steps in order. A session starts as soon as a client is idle, and continues during the next steps.
-    fn play(&self, site: &mut Site, internet: &MirroredRepository, random: &mut Random) -> Vec<Outcome> {
+    fn play(&self, site: &mut Site, internet: &MirroredRepository, random: &mut Random) -> Vec<RequestOutcome> {
         let addresses = site.addresses.clone();
         let (sender, receiver) = mpsc::sync_channel::<&ClientSession>(0);
         let receiver = Mutex::new(receiver);
         let next_session = || receiver.lock().unwrap().recv().ok();
-        let client = || -> Vec<Outcome> {
+        let client = || -> Vec<RequestOutcome> {
             std::iter::from_fn(next_session).flat_map(|session| session.run(&addresses, internet)).collect()
         };
         std::thread::scope(|scope| {
@@ -176,7 +178,7 @@ impl Round {
                     Step::Begin(Fault::FlipBits(node)) => site.kill_and_flip_bits(node),
                     Step::End(Fault::Kill(node) | Fault::FlipBits(node)) => site.nodes[node].run(),
                     Step::Begin(Fault::FullDisk(node)) => site.fill_disk(node),
-                    Step::End(Fault::FullDisk(node)) => std::fs::remove_file(site.filler_file(node)).unwrap(),
+                    Step::End(Fault::FullDisk(node)) => std::fs::remove_file(site.disk_filler_path(node)).unwrap(),
                     Step::Begin(Fault::Purge(node)) | Step::End(Fault::Purge(node)) => {
                         site.purge(node, internet, random);
                     }
@@ -205,7 +207,7 @@ impl Site {
         let addresses: Vec<_> = (0..NODE_COUNT).map(|_| reserve_loopback_port()).collect();
         let mirrors: Vec<_> = internet.mirrors.iter().map(Origin::address).collect();
         let start = |index| {
-            let node = configure_member(index, &addresses, &mirrors, "")
+            let node = configure_site_node(index, &addresses, &mirrors, "")
                 .with_env_var("IMIRROR_CACHE_SIZE", CACHE_SIZE)
                 .with_env_var("IMIRROR_MEMORY_SIZE", "256KiB");
             let namespace = Namespace::new();
@@ -215,15 +217,15 @@ impl Site {
             node
         };
         let site = Self { nodes: (0..NODE_COUNT).map(start).collect(), addresses };
-        site.wait_for_site_and_detach_downloads();
+        site.wait_for_site_and_purge_downloads();
         site
     }
 
-    /// Waits until all nodes see each other, and detaches the downloads that are still running.
+    /// Waits until all nodes see each other, and purges the files that are still being downloaded.
     ///
-    /// A download whose clients have hung up can linger for half a minute, with bytes from a mirror that was faulty. A
-    /// purge ensures that no request of the next round joins it.
-    fn wait_for_site_and_detach_downloads(&self) {
+    /// A download can continue for half a minute after its clients have disconnected, and can contain bytes from a
+    /// faulty mirror. The purge prevents requests of the next test round from sharing that download.
+    fn wait_for_site_and_purge_downloads(&self) {
         for node in &self.nodes {
             node.wait_for(|| live_node_count(node) == NODE_COUNT);
             for download in node.status()["flights"].as_array().unwrap() {
@@ -232,14 +234,14 @@ impl Site {
         }
     }
 
-    /// Waits until every node serves the newest generation of every mirror, and has read its package index.
+    /// Waits until every node serves the newest repository version for every mirror, and has parsed its package index.
     fn wait_for_newest_metadata(&self, internet: &MirroredRepository) {
         let repository = internet.repository.read().unwrap();
         let newest = repository.generations.last().unwrap();
         for node in &self.nodes {
             for mirror in &internet.mirrors {
                 for file in [&newest.release, &newest.index] {
-                    let get = || node.get_with(&mirror.url(&file.path), &["Cache-Control: max-age=0"]);
+                    let get = || node.get_with_headers(&mirror.url(&file.path), &["Cache-Control: max-age=0"]);
                     node.wait_for(|| get().body == *file.page.body);
                 }
             }
@@ -260,19 +262,20 @@ impl Site {
         }
     }
 
-    fn filler_file(&self, node: usize) -> PathBuf {
+    fn disk_filler_path(&self, node: usize) -> PathBuf {
         self.nodes[node].namespace().path(&self.nodes[node].dir().join("cache/filler"))
     }
 
     fn fill_disk(&self, node: usize) {
-        let error =
-            std::io::copy(&mut std::io::repeat(0), &mut File::create(self.filler_file(node)).unwrap()).unwrap_err();
+        let error = std::io::copy(&mut std::io::repeat(0), &mut File::create(self.disk_filler_path(node)).unwrap())
+            .unwrap_err();
         assert_eq!(error.kind(), std::io::ErrorKind::StorageFull);
     }
 
     fn purge(&self, node: usize, internet: &MirroredRepository, random: &mut Random) {
         let repository = internet.repository.read().unwrap();
-        let package = &repository.packages[ClientSession::choose(random.below(1 << 16), repository.packages.len())];
+        let package =
+            &repository.packages[ClientSession::choose_package(random.below(1 << 16), repository.packages.len())];
         let url = internet.mirrors[random.below(MIRROR_COUNT)].url(&package.path);
         // The exit status is not checked: the package may not be cached, and a peer may be down.
         self.nodes[node].command(&["purge", &url]).output().unwrap();
@@ -283,7 +286,7 @@ impl Site {
 struct PublishedFile {
     path: String,
     page: Page,
-    /// The body as it arrives during `Fault::Damage`. Only base packages have one.
+    /// The body that a mirror sends during `Fault::Damage`. Only the packages of the first repository version have one.
     damaged: Option<std::sync::Arc<Vec<u8>>>,
 }
 
@@ -313,7 +316,7 @@ struct MirroredRepository {
 impl MirroredRepository {
     fn start(random: &mut Random) -> Self {
         let internet = Self { repository: RwLock::default(), mirrors: std::array::from_fn(|_| Origin::start()) };
-        internet.publish(BASE_PACKAGE_COUNT, random);
+        internet.publish(INITIAL_PACKAGE_COUNT, random);
         internet
     }
 
@@ -329,7 +332,8 @@ impl MirroredRepository {
         };
         for _ in 0..count {
             let number = repository.packages.len();
-            // Small packages are served from memory, and large ones span several 64 KiB groups.
+            // Vary the size: the node serves small packages from memory, and verifies large ones in several 64 KiB
+            // blocks.
             let len = 1000 + random.below([10_000, 100_000, 600_000][number % 3]);
             let body = pseudo_random_bytes(random.below(usize::MAX) as u64, len);
             let name = format!("pool/p{number}_1_amd64.deb");
@@ -337,7 +341,7 @@ impl MirroredRepository {
                 "Package: p{number}\nVersion: 1\nArchitecture: amd64\nFilename: {name}\nSize: {len}\nSHA256: {}\n\n",
                 sha256_hex(&body)
             );
-            let damaged = (number < BASE_PACKAGE_COUNT).then(|| {
+            let damaged = (number < INITIAL_PACKAGE_COUNT).then(|| {
                 let mut damaged = body.clone();
                 damaged[len / 2] ^= 1;
                 damaged.into()
@@ -424,11 +428,11 @@ impl ClientSession {
     }
 
     /// Selects one of `count` packages. Half of the choices go to the newest three, so that clients share downloads.
-    fn choose(number: usize, count: usize) -> usize {
+    fn choose_package(number: usize, count: usize) -> usize {
         if number.is_multiple_of(2) { count - 1 - number / 2 % 3 } else { number / 2 % count }
     }
 
-    fn run(&self, nodes: &[SocketAddr], internet: &MirroredRepository) -> Vec<Outcome> {
+    fn run(&self, nodes: &[SocketAddr], internet: &MirroredRepository) -> Vec<RequestOutcome> {
         let mut client = Client { node: nodes[self.node], mirror: &internet.mirrors[self.mirror], connection: None };
         let response = client.get(RELEASE_PATH, RequestStyle::Revalidate, 0..0);
         // Any metadata generation is acceptable here, because a node serves stale metadata while upstream is slow. The
@@ -442,23 +446,26 @@ impl ClientSession {
         };
         let mut outcomes = vec![self.judge_response(&generation.release, RequestStyle::Revalidate, response)];
         let packages = self.packages.map(|(number, style)| {
-            (internet.repository.read().unwrap().packages[Self::choose(number, generation.packages)].clone(), style)
+            (
+                internet.repository.read().unwrap().packages[Self::choose_package(number, generation.packages)].clone(),
+                style,
+            )
         });
         for (file, style) in [(generation.index, RequestStyle::Plain)].into_iter().chain(packages) {
             // A package manager does not request packages without valid metadata.
-            if outcomes.iter().take(2).any(|outcome| outcome.verdict != Verdict::Correct) {
+            if outcomes.iter().take(2).any(|outcome| outcome.verdict != ResponseVerdict::Correct) {
                 break;
             }
-            outcomes.push(self.judge_response(&file, style, client.get(&file.path, style, middle_third(&file))));
+            outcomes.push(self.judge_response(&file, style, client.get(&file.path, style, middle_third_range(&file))));
         }
         outcomes
     }
 
-    fn judge_response(&self, file: &PublishedFile, style: RequestStyle, response: Option<Response>) -> Outcome {
-        Outcome {
+    fn judge_response(&self, file: &PublishedFile, style: RequestStyle, response: Option<Response>) -> RequestOutcome {
+        RequestOutcome {
             verdict: response
                 .as_ref()
-                .map_or(Verdict::Failed, |response| Verdict::from_response(file, style, response)),
+                .map_or(ResponseVerdict::Failed, |response| ResponseVerdict::from_response(file, style, response)),
             node: self.node,
             mirror: self.mirror,
             is_base_package: file.damaged.is_some(),
@@ -472,7 +479,7 @@ impl ClientSession {
     }
 }
 
-fn middle_third(file: &PublishedFile) -> Range<usize> {
+fn middle_third_range(file: &PublishedFile) -> Range<usize> {
     file.page.body.len() / 3..file.page.body.len() * 2 / 3
 }
 
@@ -513,7 +520,7 @@ impl Client<'_> {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Verdict {
+enum ResponseVerdict {
     Correct,
     /// There was no response, or one with an error status.
     Failed,
@@ -526,11 +533,11 @@ enum Verdict {
     WrongBytes,
 }
 
-impl Verdict {
+impl ResponseVerdict {
     fn from_response(file: &PublishedFile, style: RequestStyle, response: &Response) -> Self {
         let (range, damaged) = match response.status {
             200 => (0..file.page.body.len(), Self::DamagedFile),
-            206 if style == RequestStyle::Range => (middle_third(file), Self::DamagedRange),
+            206 if style == RequestStyle::Range => (middle_third_range(file), Self::DamagedRange),
             _ => return Self::Failed,
         };
         let matches = |content: &[u8]| match response.complete {
@@ -550,15 +557,15 @@ impl Verdict {
     }
 }
 
-struct Outcome {
-    verdict: Verdict,
+struct RequestOutcome {
+    verdict: ResponseVerdict,
     node: usize,
     mirror: usize,
     is_base_package: bool,
     description: String,
 }
 
-impl std::fmt::Debug for Outcome {
+impl std::fmt::Debug for RequestOutcome {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{:?} at node {} for mirror {}: {}", self.verdict, self.node, self.mirror, self.description)
     }

@@ -12,7 +12,7 @@ use imirror_tests::node::imirror_binary;
 struct Findings(Vec<String>);
 
 impl Findings {
-    fn add_unless(&mut self, right: bool, wrong: impl FnOnce() -> String) {
+    fn report_unless(&mut self, right: bool, wrong: impl FnOnce() -> String) {
         if !right {
             self.0.push(wrong());
         }
@@ -90,7 +90,7 @@ fn has_word(text: &str, word: &str) -> bool {
 }
 
 #[test]
-fn a_module_imports_only_modules_to_its_left() {
+fn modules_import_only_from_lower_layers() {
     let architecture = read_source("ARCHITECTURE.md");
     let line = architecture.lines().find(|line| line.trim().starts_with("os < ")).expect("the list of layers");
     let layers: Vec<&str> = line.trim().split(" < ").collect();
@@ -108,7 +108,7 @@ fn a_module_imports_only_modules_to_its_left() {
             for rest in line.split("crate::").skip(1) {
                 let imported = rest.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap();
                 let right = place(imported).is_some_and(|imported| imported <= own);
-                findings.add_unless(right, || format!("{}:{}: {layer} imports `{imported}`", path.display(), i + 1));
+                findings.report_unless(right, || format!("{}:{}: {layer} imports `{imported}`", path.display(), i + 1));
             }
         }
     }
@@ -116,7 +116,7 @@ fn a_module_imports_only_modules_to_its_left() {
 }
 
 #[test]
-fn every_file_is_part_of_the_program() {
+fn every_rust_file_is_declared_as_a_module() {
     let mut findings = Findings::default();
     for (dir, roots) in [
         ("node/src", &["lib.rs", "main.rs"][..]),
@@ -144,7 +144,7 @@ fn every_file_is_part_of_the_program() {
             };
             let declares = |text: &String| text.lines().any(|line| line.trim().ends_with(&format!("mod {name};")));
             let declared = declared_by.iter().filter_map(|path| files.get(path)).any(declares);
-            findings.add_unless(declared, || format!("{}: no module declares it", path.display()));
+            findings.report_unless(declared, || format!("{}: no module declares it", path.display()));
         }
     }
     findings.assert_empty();
@@ -162,10 +162,10 @@ fn items_named_in_the_architecture_document_exist() {
         if name.ends_with(".rs") {
             // A file can be named with or without its directory.
             let there = files.keys().any(|path| path.ends_with(name));
-            findings.add_unless(there, || format!("there is no file `{name}`"));
+            findings.report_unless(there, || format!("there is no file `{name}`"));
         } else if name.ends_with('/') && is_snake_case_name(name.trim_end_matches('/')) {
             let there = workspace_root().join(source).join(name).is_dir() || workspace_root().join(name).is_dir();
-            findings.add_unless(there, || format!("there is no folder `{name}`"));
+            findings.report_unless(there, || format!("there is no folder `{name}`"));
         } else if name.contains("::") {
             // The path consists of modules, optionally followed by an item in the last module.
             let segments: Vec<&str> = name.split("::").collect();
@@ -176,13 +176,13 @@ fn items_named_in_the_architecture_document_exist() {
             let item = segments.get(modules.iter().count()).copied().unwrap_or_default();
             // A re-exported item counts too, so it is enough that the module mentions the name.
             let there = module.is_some_and(|text| item.is_empty() || has_word(text, item));
-            findings.add_unless(there, || format!("there is no `{name}`"));
+            findings.report_unless(there, || format!("there is no `{name}`"));
         }
     }
     let tests = text.split("## Tests").nth(1).expect("a section on tests");
     let main = read_source("tests/end_to_end/main.rs");
     for name in backticked_words(tests).filter(|name| is_snake_case_name(name)) {
-        findings.add_unless(has_word(&main, name), || format!("tests/end_to_end has no module `{name}`"));
+        findings.report_unless(has_word(&main, name), || format!("tests/end_to_end has no module `{name}`"));
     }
     findings.assert_empty();
 }
@@ -203,7 +203,8 @@ fn sources_name_no_package_registry_or_local_path() {
     ];
     let dirs = [("/ro", "ot/"), ("/wo", "rk/"), ("/ho", "me/")];
     let words: Vec<String> = registries.iter().chain(&dirs).map(|(a, b)| [*a, *b].concat()).collect();
-    // The setup looks for tools in home directories, so patterns, hidden files and the example user are allowed.
+    // A path under a home directory counts only if it names a specific user. Wildcards, hidden files and the example
+    // name `user` are allowed, because the client setup searches home directories for tools.
     let is_named = |line: &str, word: &str| {
         let is_specific = |rest: &str| rest.starts_with(char::is_alphanumeric) && !rest.starts_with("user");
         line.split(word).skip(1).any(|rest| !word.ends_with('/') || is_specific(rest))
@@ -212,16 +213,17 @@ fn sources_name_no_package_registry_or_local_path() {
     for (path, text) in files_under(".", |path| path.file_name().unwrap() != "Cargo.lock") {
         for (i, line) in text.lines().enumerate() {
             for word in words.iter().filter(|word| is_named(line, word)) {
-                findings.add_unless(false, || format!("{}:{}: {word}", path.display(), i + 1));
+                findings.report_unless(false, || format!("{}:{}: {word}", path.display(), i + 1));
             }
         }
     }
     findings.assert_empty();
 }
 
-/// A rule number means nothing to a reader who has only this repository, so a comment must state the reason.
+/// Comments must state their reason instead of citing a numbered rule (the letter R and a number) from a document
+/// outside this repository.
 #[test]
-fn comments_contain_no_rule_numbers() {
+fn comments_cite_no_numbered_rules_from_outside_the_repository() {
     let is_number = |word: &str| {
         let digits = word.strip_prefix('R').unwrap_or_default().trim_end_matches(|c: char| c.is_ascii_lowercase());
         !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit())
@@ -231,8 +233,9 @@ fn comments_contain_no_rule_numbers() {
         for (i, line) in text.lines().enumerate() {
             let Some((_, comment)) = line.split_once("//") else { continue };
             let found = comment.split(|c: char| !c.is_alphanumeric()).find(|word| is_number(word) || *word == "FAULTS");
-            findings
-                .add_unless(found.is_none(), || format!("{}:{}: {}", path.display(), i + 1, found.unwrap_or_default()));
+            findings.report_unless(found.is_none(), || {
+                format!("{}:{}: {}", path.display(), i + 1, found.unwrap_or_default())
+            });
         }
     }
     findings.assert_empty();
@@ -252,7 +255,7 @@ fn production_code_has_no_explicit_panics() {
                 "unimplemented!(",
                 "clippy::unwrap_used",
             ] {
-                findings.add_unless(!line.contains(word), || format!("{}:{i}: {word}", path.display()));
+                findings.report_unless(!line.contains(word), || format!("{}:{i}: {word}", path.display()));
             }
         }
     }
@@ -289,7 +292,7 @@ fn documented_commands_and_examples_are_valid() {
             commands += 1;
             let subcommand = command.split_whitespace().next().unwrap();
             let help = Command::new(imirror_binary()).args([subcommand, "--help"]).output().unwrap();
-            findings.add_unless(help.status.success(), || format!("{path}: there is no `imirror {subcommand}`"));
+            findings.report_unless(help.status.success(), || format!("{path}: there is no `imirror {subcommand}`"));
             let mut help = String::from_utf8(help.stdout).unwrap();
             // The flags can belong to a nested subcommand.
             if let Some(below) = command.split_whitespace().nth(1).filter(|word| is_snake_case_name(word)) {
@@ -298,7 +301,8 @@ fn documented_commands_and_examples_are_valid() {
             }
             let words = command.split(|c: char| c.is_whitespace() || "():|".contains(c));
             for flag in words.filter(|word| word.starts_with("--")) {
-                findings.add_unless(has_word(&help, flag), || format!("{path}: `imirror {subcommand}` has no {flag}"));
+                findings
+                    .report_unless(has_word(&help, flag), || format!("{path}: `imirror {subcommand}` has no {flag}"));
             }
         }
         for example in fenced_blocks(&text, "toml") {
@@ -307,14 +311,14 @@ fn documented_commands_and_examples_are_valid() {
             std::fs::write(&file, example).unwrap();
             let check =
                 Command::new(imirror_binary()).args(["config", "check", "--config"]).arg(&file).output().unwrap();
-            findings.add_unless(check.status.success(), || {
+            findings.report_unless(check.status.success(), || {
                 format!("{path}: its configuration is wrong: {}", String::from_utf8_lossy(&check.stderr))
             });
         }
         let beside = workspace_root().join(path.to_string()).parent().unwrap().to_owned();
         for link in text.split("](").skip(1).map(|rest| rest.split(')').next().unwrap()) {
             let (file, section) = link.split_once('#').unwrap_or((link, ""));
-            findings.add_unless(link.contains("://") || beside.join(file).exists(), || {
+            findings.report_unless(link.contains("://") || beside.join(file).exists(), || {
                 format!("{path}: it links to {link}")
             });
             if !section.is_empty() {
@@ -326,7 +330,7 @@ fn documented_commands_and_examples_are_valid() {
                     heading.to_lowercase().replace(' ', "-")
                 };
                 let there = target.lines().any(|line| line.starts_with('#') && anchor(line) == section);
-                findings.add_unless(there, || format!("{path}: no section for {link}"));
+                findings.report_unless(there, || format!("{path}: no section for {link}"));
             }
         }
     }
@@ -340,7 +344,7 @@ fn documented_commands_and_examples_are_valid() {
             Command::new(imirror_binary()).args(["client-config", family, "--node", "NODE:3142"]).output().unwrap();
         let output = String::from_utf8(output.stdout).unwrap();
         for line in backticked_words(row) {
-            findings.add_unless(output.contains(line), || {
+            findings.report_unless(output.contains(line), || {
                 format!("docs/clients.md: `client-config {family}` does not say {line}")
             });
         }
@@ -350,7 +354,7 @@ fn documented_commands_and_examples_are_valid() {
     let checked = setup::command_with_checksum_check("NODE:3142", None, "KEY");
     let sha256 = checked.split(['\'', ' ']).find(|word| word.len() == 64).unwrap();
     let checked = checked.replace(sha256, "SHA256");
-    findings.add_unless(read_source("docs/security.md").contains(&checked), || {
+    findings.report_unless(read_source("docs/security.md").contains(&checked), || {
         format!("docs/security.md does not have the line {checked}")
     });
     assert!(commands >= 20 && examples >= 2, "{commands} commands and {examples} examples");

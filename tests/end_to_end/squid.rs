@@ -83,7 +83,7 @@ fn fetch_until_route_matches(squid: &Squid, origin: &Origin, from: u32, wanted: 
 }
 
 #[test]
-fn packages_go_through_the_nodes_and_direct_when_all_are_gone() {
+fn squid_routes_packages_through_the_nodes_and_goes_direct_when_all_are_down() {
     let origin = Origin::start();
     let mut site = start_site(2, &origin);
     let squid = Squid::start_with_config(&generated_squid_config(&site[0], &[]));
@@ -125,7 +125,7 @@ fn packages_go_through_the_nodes_and_direct_when_all_are_gone() {
 }
 
 #[test]
-fn packages_can_be_selected_by_host() {
+fn squid_config_with_a_host_list_routes_only_packages_to_the_node() {
     let (one, two) = (Origin::start(), Origin::start());
     let nodes =
         start_site_at_addresses(&free_loopback_addresses(1), &[one.address(), two.address()], |_| String::new());
@@ -195,7 +195,7 @@ impl Drop for SquidHelperProcess {
 }
 
 #[test]
-fn helpers_respond_at_once_and_change_nothing_without_a_node() {
+fn squid_helpers_respond_at_once_and_leave_urls_unchanged_without_a_node() {
     let origin = Origin::start();
     let mut node = start_site(1, &origin).pop().unwrap();
     publish_deb_repository(&origin, 1, &[("hello", b"hello")]);
@@ -257,7 +257,7 @@ fn wait_until_helper_notices_stopped_node(helper: &mut SquidHelperProcess, url: 
 }
 
 #[test]
-fn packages_are_rewritten_to_the_node_while_it_is_up() {
+fn package_urls_are_rewritten_to_the_node_while_it_is_up() {
     let origin = Origin::start();
     let mut node = start_site(1, &origin).pop().unwrap();
     let mut squid = Squid::new();
@@ -375,7 +375,7 @@ fn three_clients_are_served_through_a_squid_limited_to_two_connections() {
             let ask = |number| node.get(&origin.url(&numbered_package_path(number)));
             let asked: Vec<_> = (1..=3).map(|number| scope.spawn(move || ask(number))).collect();
             squid.wait_for(refusal, || squid.read_file(file).contains(refusal));
-            origin.release();
+            origin.release_stalled_responses();
             for (asked, body) in asked.into_iter().zip(&bodies) {
                 assert_body(&asked.join().unwrap(), body);
             }
@@ -424,10 +424,10 @@ fn squid_stores_a_package_once_for_all_mirrors() {
     assert_eq!(two.body_bytes_sent("other_1_amd64.deb"), other.len(), "the package is cached under its own URL");
 }
 
-/// A child process that is stopped when the test ends.
-struct WatchProcess(Child);
+/// The process that keeps the generated Squid configuration up to date. It is stopped when the test ends.
+struct ConfigWatcherProcess(Child);
 
-impl Drop for WatchProcess {
+impl Drop for ConfigWatcherProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         self.0.wait().unwrap();
@@ -435,7 +435,7 @@ impl Drop for WatchProcess {
 }
 
 #[test]
-fn generated_file_is_kept_up_to_date_and_squid_reloads_it() {
+fn generated_squid_config_is_kept_up_to_date_and_squid_reloads_it() {
     let origin = Origin::start();
     let mut site = start_site(2, &origin);
     let mut squid = Squid::new();
@@ -448,7 +448,7 @@ fn generated_file_is_kept_up_to_date_and_squid_reloads_it() {
     let mut watch =
         site[0].command(&["squid-config", "--watch", &include, "--every", "1s", "--reconfigure", &reconfigure]);
     let log = squid.dir().join("watch.log");
-    let mut watching = WatchProcess(watch.stderr(std::fs::File::create(&log).unwrap()).spawn().unwrap());
+    let mut watching = ConfigWatcherProcess(watch.stderr(std::fs::File::create(&log).unwrap()).spawn().unwrap());
     let peers = || std::fs::read_to_string(&file).unwrap_or_default().matches("\ncache_peer 127.0.0.").count();
     squid.wait_for("two nodes", || peers() == 2);
     assert_eq!(

@@ -50,7 +50,7 @@ fn cache_damage_is_repaired_whether_the_node_was_stopped_or_running() {
 }
 
 #[test]
-fn lost_index_is_rebuilt_from_the_directory() {
+fn lost_cache_index_is_rebuilt_from_the_cached_files() {
     let (origin, mut node) = start_origin_and_node();
     for i in 0..20 {
         origin.put(&format!("/p{i}_1.deb"), Page::new(pseudo_random_bytes(i, 10_000)));
@@ -136,7 +136,7 @@ fn cache_stays_within_its_size_limit() {
 }
 
 #[test]
-fn shared_directory_and_invalid_settings_are_refused() {
+fn startup_fails_if_a_directory_is_in_use_or_a_setting_is_invalid() {
     let (_origin, node) = start_origin_and_node();
     let second = node.command(&["run"]).env("IMIRROR_LISTEN", "127.0.0.1:0").output().unwrap();
     let text = String::from_utf8(second.stderr).unwrap();
@@ -169,7 +169,7 @@ fn shared_directory_and_invalid_settings_are_refused() {
 }
 
 #[test]
-fn root_is_warned_that_the_directory_belongs_to_the_service() {
+fn root_is_warned_if_the_directory_belongs_to_the_service_user() {
     let (_origin, mut node) = start_origin_and_node();
     node.stop();
     std::os::unix::fs::chown(node.dir().join("cache"), Some(12345), None).unwrap();

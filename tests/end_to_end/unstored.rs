@@ -7,12 +7,12 @@ use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
 
 use super::repositories::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish_deb_repository};
-use super::site::{configure_member, live_node_count, start_site_for_origins};
+use super::site::{configure_site_node, live_node_count, start_site_for_origins};
 
 /// Starts a site of two nodes. The cache of the second is a small file system of its own.
 fn site_with_small_disk(origin: &Origin) -> (Node, Node) {
     let addresses = [reserve_loopback_port(), reserve_loopback_port()];
-    let [mut peer, small] = [0, 1].map(|place| configure_member(place, &addresses, &[origin.address()], ""));
+    let [mut peer, small] = [0, 1].map(|place| configure_site_node(place, &addresses, &[origin.address()], ""));
     let namespace = Namespace::new();
     namespace.mount_tmpfs(&small.dir().join("cache"), "size=32m");
     let mut small = small.in_mount_namespace(namespace);
@@ -47,7 +47,7 @@ fn third_node_revalidates_and_streams_a_file_that_two_peers_have() {
         origin.put(&path, Page::new(body.clone()));
         for node in &site {
             assert_body(&node.get(&origin.url(&path)), &body);
-            assert_body(&node.get_with(&origin.url(&path), &["Cache-Control: no-cache"]), &body);
+            assert_body(&node.get_with_headers(&origin.url(&path), &["Cache-Control: no-cache"]), &body);
         }
         assert_eq!(origin.body_bytes_sent(&path), size, "upstream only revalidates the peers' copy");
     }
@@ -116,7 +116,7 @@ fn older_build_is_not_served_stale_to_a_client_whose_index_lists_another() {
 }
 
 #[test]
-fn full_disk_serves_new_metadata_and_the_rebuilt_package_that_it_lists() {
+fn node_with_a_full_disk_serves_new_metadata_and_the_rebuilt_package() {
     let (origin, old, new) = (Origin::start(), pseudo_random_bytes(1, 300_000), pseudo_random_bytes(2, 300_000));
     let (peer, full) = site_with_small_disk(&origin);
     let url = origin.url(&pool_path("hello"));
@@ -132,7 +132,7 @@ fn full_disk_serves_new_metadata_and_the_rebuilt_package_that_it_lists() {
 }
 
 #[test]
-fn full_disk_resumes_an_interrupted_package_and_rejects_a_damaged_one() {
+fn node_with_a_full_disk_resumes_an_interrupted_package_and_rejects_a_damaged_one() {
     let (origin, body) = (Origin::start(), pseudo_random_bytes(1, 3_000_000));
     let (_peer, full) = site_with_small_disk(&origin);
     publish_deb_repository(&origin, 1, &[("cut", &body), ("damaged", &pseudo_random_bytes(2, 3_000_000))]);
@@ -149,7 +149,7 @@ fn full_disk_resumes_an_interrupted_package_and_rejects_a_damaged_one() {
 }
 
 #[test]
-fn full_disk_drops_old_checksums_when_the_stored_metadata_is_gone() {
+fn node_with_a_full_disk_serves_new_metadata_after_the_old_release_file_is_purged() {
     let origin = Origin::start();
     let (_peer, full) = site_with_small_disk(&origin);
     publish_deb_repository(&origin, 1, &[("hello", &pseudo_random_bytes(1, 1000))]);

@@ -13,7 +13,7 @@ use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
 use imirror_tests::squid::Squid;
-use imirror_tests::tls::Authority;
+use imirror_tests::tls::CertificateAuthority;
 
 use crate::clients::{create_rpm_repository, dnf_install, find_files, package_downloaded_by_dnf, run_command};
 
@@ -22,7 +22,7 @@ const LOOPBACK_IP: &str = "127.0.0.1";
 const CERTIFICATE_VALIDITY_YEARS: (i32, i32) = (2000, 2100);
 
 /// Writes the certificates of `authorities` to a temporary CA bundle.
-fn ca_bundle(authorities: &[&Authority]) -> tempfile::NamedTempFile {
+fn ca_bundle(authorities: &[&CertificateAuthority]) -> tempfile::NamedTempFile {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), authorities.iter().map(|authority| authority.pem()).collect::<String>()).unwrap();
     file
@@ -46,9 +46,9 @@ fn assert_failure(response: Response, status: u16) -> String {
 
 #[test]
 fn https_upstream_is_reachable_through_every_url_form() {
-    let authority = Authority::default();
+    let authority = CertificateAuthority::default();
     let origin = Origin::start_tls(authority.server_config(LOOPBACK_IP, CERTIFICATE_VALIDITY_YEARS));
-    let file = ca_bundle(&[&Authority::default(), &authority]);
+    let file = ca_bundle(&[&CertificateAuthority::default(), &authority]);
     let node = start_node_trusting(file.path(), &[origin.address()], "");
     let body = pseudo_random_bytes(1, 3_000_000);
     origin.put(DEB_PATH, Page::new(body.clone()));
@@ -68,8 +68,8 @@ fn https_upstream_is_reachable_through_every_url_form() {
 }
 
 #[test]
-fn a_certificate_with_anything_wrong_is_refused_with_advice_and_nothing_is_stored() {
-    let trusted = Authority::default();
+fn invalid_certificate_is_refused_with_advice_and_nothing_is_cached() {
+    let trusted = CertificateAuthority::default();
     let file = ca_bundle(&[&trusted]);
     let failures = [
         (trusted.server_config(LOOPBACK_IP, (2000, 2001)), "certificate expired", "must renew the certificate"),
@@ -78,7 +78,11 @@ fn a_certificate_with_anything_wrong_is_refused_with_advice_and_nothing_is_store
             "other.example.org",
             "use a host name that",
         ),
-        (Authority::default().server_config(LOOPBACK_IP, CERTIFICATE_VALIDITY_YEARS), "UnknownIssuer", "SSL_CERT_FILE"),
+        (
+            CertificateAuthority::default().server_config(LOOPBACK_IP, CERTIFICATE_VALIDITY_YEARS),
+            "UnknownIssuer",
+            "SSL_CERT_FILE",
+        ),
     ];
     for (identity, what, advice) in failures {
         let origin = Origin::start_tls(identity);
@@ -96,8 +100,8 @@ fn a_certificate_with_anything_wrong_is_refused_with_advice_and_nothing_is_store
 
 #[test]
 fn certificate_authority_added_later_is_trusted_without_a_restart() {
-    let authority = Authority::default();
-    let file = ca_bundle(&[&Authority::default()]);
+    let authority = CertificateAuthority::default();
+    let file = ca_bundle(&[&CertificateAuthority::default()]);
     let origin = Origin::start_tls(authority.server_config(LOOPBACK_IP, CERTIFICATE_VALIDITY_YEARS));
     let node = start_node_trusting(file.path(), &[origin.address()], "");
     origin.put(DEB_PATH, Page::new(pseudo_random_bytes(1, 10_000)));
@@ -111,7 +115,7 @@ fn certificate_authority_added_later_is_trusted_without_a_restart() {
 fn missing_ca_certificates_are_reported_and_plain_http_still_works() {
     let dir = tempfile::tempdir().unwrap();
     let missing = dir.path().join("bundle.pem");
-    let authority = Authority::default();
+    let authority = CertificateAuthority::default();
     let (plain, secure) =
         (Origin::start(), Origin::start_tls(authority.server_config(LOOPBACK_IP, CERTIFICATE_VALIDITY_YEARS)));
     let node = start_node_trusting(&missing, &[plain.address(), secure.address()], "");
@@ -136,7 +140,7 @@ fn missing_ca_certificates_are_reported_and_plain_http_still_works() {
 
 #[test]
 fn redirect_target_is_cached_under_the_requested_url() {
-    let authority = Authority::default();
+    let authority = CertificateAuthority::default();
     let (first, second) =
         (Origin::start(), Origin::start_tls(authority.server_config(LOOPBACK_IP, CERTIFICATE_VALIDITY_YEARS)));
     let file = ca_bundle(&[&authority]);
@@ -226,7 +230,7 @@ fn unresponsive_first_name_server_only_causes_a_delay() {
 
 #[test]
 fn node_authenticates_to_a_parent_squid() {
-    let authority = Authority::default();
+    let authority = CertificateAuthority::default();
     let (plain, secure) =
         (Origin::start(), Origin::start_tls(authority.server_config(LOOPBACK_IP, CERTIFICATE_VALIDITY_YEARS)));
     let file = ca_bundle(&[&authority]);
@@ -264,8 +268,8 @@ fn node_authenticates_to_a_parent_squid() {
 }
 
 #[test]
-fn squid_refuses_a_wrong_password_and_so_does_the_node() {
-    let authority = Authority::default();
+fn wrong_or_missing_parent_proxy_password_gets_502_with_an_explanation() {
+    let authority = CertificateAuthority::default();
     let (plain, secure) =
         (Origin::start(), Origin::start_tls(authority.server_config(LOOPBACK_IP, CERTIFICATE_VALIDITY_YEARS)));
     let file = ca_bundle(&[&authority]);
@@ -303,7 +307,7 @@ fn parent_squid_dying_during_a_download_only_causes_a_delay() {
     let mut got = client.read(900_000);
     assert_eq!((status, got.len()), (200, 900_000));
     squid.stop();
-    origin.release();
+    origin.release_stalled_responses();
     squid.run();
     got.extend(client.read(body.len() - got.len()));
     assert!(got == body, "{} bytes", got.len());
@@ -314,8 +318,8 @@ fn parent_squid_dying_during_a_download_only_causes_a_delay() {
 }
 
 #[test]
-fn clients_tunnels_go_through_squid_with_the_nodes_password() {
-    let authority = Authority::default();
+fn connect_tunnels_use_the_parent_squid_with_the_nodes_password() {
+    let authority = CertificateAuthority::default();
     let secure = Origin::start_tls(authority.server_config(LOOPBACK_IP, CERTIFICATE_VALIDITY_YEARS));
     let squid = Squid::start("lab", "secret");
     let port = secure.address().rsplit_once(':').unwrap().1;
@@ -331,7 +335,7 @@ fn clients_tunnels_go_through_squid_with_the_nodes_password() {
 
 #[test]
 fn redirect_to_plain_http_is_followed_only_with_a_known_digest() {
-    let authority = Authority::default();
+    let authority = CertificateAuthority::default();
     let (secure, plain) =
         (Origin::start_tls(authority.server_config(LOOPBACK_IP, CERTIFICATE_VALIDITY_YEARS)), Origin::start());
     let tree = tempfile::tempdir().unwrap();
@@ -382,9 +386,9 @@ fn start_high_latency_relay(server: &str) -> String {
 }
 
 #[test]
-fn an_index_is_updated_by_https_over_a_slow_link() {
+fn metadata_is_refreshed_over_a_high_latency_https_link() {
     const INDEX_PATH: &str = "/debian/dists/stable/InRelease";
-    let authority = Authority::default();
+    let authority = CertificateAuthority::default();
     let origin = Origin::start_tls(authority.server_config(LOOPBACK_IP, CERTIFICATE_VALIDITY_YEARS));
     let (link, file) = (start_high_latency_relay(origin.address()), ca_bundle(&[&authority]));
     let mut node = start_node_trusting(file.path(), &[&link], "");

@@ -111,7 +111,7 @@ fn any_node_shows_the_activity_of_its_peers() {
     assert!(browser.element_text("#downloads").contains("linux-image-6.12_amd64.deb"));
     browser.set_window_size(1200, 900);
     browser.screenshot("site-light-wide");
-    origin.release();
+    origin.release_stalled_responses();
     assert_eq!(download.read(4_500_000).len(), 4_500_000);
     browser.wait_for("document.querySelector('#downloads').hidden");
     assert_eq!(browser.console_errors(), Vec::<String>::new());
@@ -133,7 +133,7 @@ fn web_ui_updates_live_and_contacts_only_its_node() {
     browser.set_colour_scheme("light");
     assert_ne!(browser.eval("getComputedStyle(document.body).backgroundColor"), dark);
     // Finished downloads disappear and new ones appear without user interaction.
-    origin.release();
+    origin.release_stalled_responses();
     assert_eq!(download.read(4_500_000).len(), 4_500_000);
     browser.wait_for("document.querySelector('#downloads').hidden");
     browser.wait_for("document.querySelector('#figures').innerText.includes('2 objects')");
@@ -214,7 +214,7 @@ fn any_node_shows_the_whole_site() {
 }
 
 #[test]
-fn setup_page_uses_the_requested_address() {
+fn setup_page_shows_the_node_address_that_the_browser_used() {
     let (_origin, node, _download) = start_busy_node();
     let mut browser = Browser::start();
     let address = node.address().replace("127.0.0.1", "localhost");
@@ -350,11 +350,11 @@ fn empty_web_ui_shows_the_setup_command() {
     browser.wait_for("document.querySelector('#live').textContent === 'Live'");
     check_appearance(&mut browser, "empty");
     // The button must not cover the command on a narrow screen either.
-    const OVERLAP_SCRIPT: &str = "(() => {
+    const BUTTON_OVERLAP_SCRIPT: &str = "(() => {
       const [a, b] = ['pre', 'button'].map((part) => document.querySelector('#start ' + part).getBoundingClientRect());
       return a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom;
     })()";
-    assert_eq!(browser.eval(OVERLAP_SCRIPT), false);
+    assert_eq!(browser.eval(BUTTON_OVERLAP_SCRIPT), false);
     browser.eval(
         "document.addEventListener('copy', () => { window.copied = getSelection().toString(); });
          document.querySelector('#start button').click()",
@@ -392,7 +392,7 @@ fn month_of_history_in_the_previous_format() -> Vec<u8> {
 }
 
 #[test]
-fn a_month_of_traffic_is_shown_from_its_beginning() {
+fn month_of_traffic_history_in_the_old_file_format_is_shown_in_full() {
     let (_origin, mut node, download) = start_busy_node();
     drop(download);
     node.stop();
@@ -416,7 +416,7 @@ fn saved_bytes(node: &Node) -> u64 {
 }
 
 #[test]
-fn savings_of_a_departed_node_are_still_counted() {
+fn bandwidth_savings_of_a_departed_node_are_still_counted() {
     let origin = Origin::start();
     let mut nodes = start_site(2, &origin);
     origin.put("/pool/vlc_3.0.21_amd64.deb", Page::new(pseudo_random_bytes(1, 1_000_000)));
@@ -448,7 +448,7 @@ fn savings_of_a_departed_node_are_still_counted() {
 }
 
 #[test]
-fn savings_survive_a_restart() {
+fn bandwidth_savings_survive_a_restart() {
     let (_origin, mut node, download) = start_busy_node();
     drop(download);
     node.wait_for(|| node.status()["history"]["total"]["misses"].as_u64() >= Some(1));

@@ -32,7 +32,7 @@ tc qdisc replace dev br0 root tbf rate 80mbit burst 16kb latency 50ms
 tc qdisc replace dev br1 root tbf rate 16mbit burst 16kb latency 50ms";
 
 /// Returns the bytes that have crossed the slow link to the second building (the annex) in both directions.
-fn bytes_on_thin_link(lan: &Lan) -> u64 {
+fn bytes_on_slow_link(lan: &Lan) -> u64 {
     let shown: serde_json::Value = serde_json::from_str(&lan.shell("ip -json -stats link show dev br1", &[])).unwrap();
     ["rx", "tx"].iter().map(|direction| shown[0]["stats64"][direction]["bytes"].as_u64().unwrap()).sum()
 }
@@ -58,7 +58,8 @@ fn package_crosses_a_slow_link_once_although_the_remote_zone_requests_it_first()
     let site = start_nodes(&lan, &["[site]\nmdns = false\nseeds = [\"10.77.0.1:3142\"]\n"; 3]);
     site.iter().for_each(|node| node.wait_for_log("the site has 2 zones"));
 
-    // Each zone measures its uplink with ordinary downloads.
+    // Download some files, because the nodes of each building (zone) estimate their internet bandwidth from ordinary
+    // downloads.
     let files = AtomicU64::new(0);
     let download = |node: &Node| {
         let path = format!("/Packages/warm{}-1-1.x86_64.rpm", files.fetch_add(1, Ordering::Relaxed));
@@ -71,7 +72,7 @@ fn package_crosses_a_slow_link_once_although_the_remote_zone_requests_it_first()
         site[1..].iter().all(|node| node.log().contains("is in zone lab2 and downloads through zone lab1"))
     });
 
-    let before = bytes_on_thin_link(&lan);
+    let before = bytes_on_slow_link(&lan);
     let install = |place: usize| {
         let (proxy, home) = (format!("http://{}", site[place].address()), dir.path().join(format!("client{place}")));
         assert!(lan.host(place).run_in_network_namespace(|| apt_get(&origin.url(""), &proxy, &home)) == package);
@@ -81,7 +82,7 @@ fn package_crosses_a_slow_link_once_although_the_remote_zone_requests_it_first()
         install(2);
     });
     install(0);
-    let copies = (bytes_on_thin_link(&lan) - before) as f64 / package.len() as f64;
+    let copies = (bytes_on_slow_link(&lan) - before) as f64 / package.len() as f64;
     assert!((1.0..1.5).contains(&copies), "{copies} copies crossed the thin link");
     assert_eq!(origin.body_bytes_sent(DEB_PATH), package.len());
     let explained = imirror_why_output(&site[0], "imirror-hello");
@@ -124,7 +125,7 @@ fn node_without_the_metadata_shares_the_download_of_a_node_that_has_it() {
             assert!(client.read_head().is_some() && client.read(100_000) == package[..100_000]);
             client
         });
-        origin.release();
+        origin.release_stalled_responses();
         for mut client in clients {
             assert!(client.read(package.len() - 100_000) == package[100_000..]);
         }

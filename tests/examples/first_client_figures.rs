@@ -33,7 +33,7 @@ fn main() {
         let seconds = time_apt(&mirror, setup).as_secs_f64();
         let megabytes = (origin.body_bytes_sent(".deb") - before) as f64 / 1e6;
         let ratio = seconds / *direct.get_or_insert(seconds);
-        println!("{path:<26} {seconds:5.1} s, {ratio:.2} of direct, {megabytes:.0} MB from the mirror");
+        println!("{path:<26} {seconds:5.1} s, {ratio:.2} times direct, {megabytes:.0} MB from the mirror");
     };
     println!(
         "apt-get update and {PACKAGE_COUNT} packages of {PACKAGE_SIZE} bytes, \

@@ -51,24 +51,24 @@ fn main() {
     let section = format!("[central_proxy]\nlisten = \"{listen}\"\naddress = \"{introduced}\"\n");
     let node = Node::start(&[], &section);
     let haproxy = start_haproxy(introduced, &node);
-    println!("{requests} requests one after the other, and {tunnels} idle tunnels");
-    let mut ways = vec![("central proxy alone", plain, None), ("a node before it", listen, Some(node.pid()))];
-    ways.extend(haproxy.as_ref().map(|(process, address)| ("HAProxy before it", *address, Some(process.0.id()))));
+    println!("{requests} sequential requests and {tunnels} idle tunnels");
+    let mut ways = vec![("central proxy alone", plain, None), ("node in front", listen, Some(node.pid()))];
+    ways.extend(haproxy.as_ref().map(|(process, address)| ("HAProxy in front", *address, Some(process.0.id()))));
     for (name, address, process) in ways {
         println!("{name}");
         let mut connection = open(address);
-        print_measurement("page, on one connection", requests, || {
+        print_measurement("GET on a reused connection", requests, || {
             send_request(&mut connection, GET_REQUEST, PAGE_RESPONSE)
         });
-        print_measurement("page, on a new connection", requests, || {
+        print_measurement("GET on a new connection", requests, || {
             send_request(&mut open(address), GET_REQUEST, PAGE_RESPONSE)
         });
-        print_measurement("tunnel, until it is open", requests, || {
+        print_measurement("opening a CONNECT tunnel", requests, || {
             send_request(&mut open(address), CONNECT_REQUEST, CONNECT_RESPONSE)
         });
         let mut tunnel = open(address);
         send_request(&mut tunnel, CONNECT_REQUEST, CONNECT_RESPONSE);
-        print_measurement("there and back in a tunnel", requests, || send_request(&mut tunnel, "x", "x"));
+        print_measurement("round trip in a tunnel", requests, || send_request(&mut tunnel, "x", "x"));
         let Some(process) = process else { continue };
         let before = resident_memory_kib(process);
         let open: Vec<TcpStream> = (0..tunnels)
@@ -80,7 +80,7 @@ fn main() {
             .collect();
         let (after, count) = (resident_memory_kib(process), open.len().max(1) as u64);
         println!(
-            "  idle tunnels: {} MiB before, {} MiB with them, {} KiB for each",
+            "  memory: {} MiB without idle tunnels, {} MiB with them, {} KiB per tunnel",
             before >> 10,
             after >> 10,
             (after - before) / count

@@ -70,13 +70,13 @@ fn main() {
         let taken = clock_gettime(ClockId::ThreadCPUTime) - before;
         hashing.push(Duration::try_from(taken).unwrap());
     }
-    println!("{rounds} misses of {} MiB each; processor time for each GB", FILE_BYTES >> 20);
+    println!("{rounds} misses of {} MiB each; CPU time per GB", FILE_BYTES >> 20);
     print_measurement("imirror", ours);
     print_measurement("nginx", theirs);
     print_measurement("BLAKE3 alone", hashing);
 }
 
-/// Returns the CPU time that a process spends on `work`, including any after the client has its response.
+/// Returns the CPU time that process `pid` uses from the start of `work` until the process is idle again.
 fn cpu_time_of(pid: u32, work: impl FnOnce()) -> Duration {
     let rest = || {
         let mut last = cpu_time(pid);

@@ -18,7 +18,7 @@ use imirror_tests::pseudo_random_bytes;
 const SITE_TOKEN: &str = "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72";
 const OBJECT_BYTES: usize = 100_000;
 /// The time to wait until all nodes know which objects their peers have, and new objects have reached the disk.
-const SETTLE_TIME: Duration = Duration::from_secs(2);
+const PEER_SYNC_DELAY: Duration = Duration::from_secs(2);
 
 /// Timeout for all nodes to discover each other.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(180);
@@ -45,11 +45,11 @@ fn main() {
             std::thread::sleep(Duration::from_millis(100));
         }
     }
-    std::thread::sleep(SETTLE_TIME);
+    std::thread::sleep(PEER_SYNC_DELAY);
     println!("{nodes} nodes, {objects} objects of {OBJECT_BYTES} bytes, one client");
     let most = site.iter().map(|node| node.memory_mib("VmRSS")).max().unwrap_or(0);
     let alone = lone.memory_mib("VmRSS");
-    println!("resident memory: {most} MiB, the greatest of all, {alone} MiB of one that is alone");
+    println!("resident memory: at most {most} MiB per node in the site, {alone} MiB for a standalone node");
 
     let stored = paths("stored");
     let mut holder = Client::connect(&site[0], &origin);
@@ -60,14 +60,14 @@ fn main() {
         let status = site[1].status();
         status["site"]["nodes"].as_array().unwrap().iter().any(|node| node["objects"] == objects as u64)
     });
-    std::thread::sleep(SETTLE_TIME);
+    std::thread::sleep(PEER_SYNC_DELAY);
     let mut client = Client::connect(&site[1], &origin);
     let mut peer: Vec<Duration> = stored.iter().map(|path| client.time_to_first_byte(path)).collect();
-    std::thread::sleep(SETTLE_TIME);
+    std::thread::sleep(PEER_SYNC_DELAY);
     let mut own: Vec<Duration> = stored.iter().map(|path| client.time_to_first_byte(path)).collect();
     let by_peers = site[1].status()["traffic"]["peer_hits"].as_u64().unwrap();
-    print_measurement("hit here, first byte", &mut own);
-    print_measurement(&format!("hit at a peer, first byte ({by_peers} were that)"), &mut peer);
+    print_measurement("local hit, first byte", &mut own);
+    print_measurement(&format!("peer hit, first byte ({by_peers} peer hits counted)"), &mut peer);
 
     let (mut lone, mut member) = (Client::connect(&lone, &origin), Client::connect(&site[1], &origin));
     let (mut alone, mut among) = (Vec::new(), Vec::new());
@@ -75,8 +75,8 @@ fn main() {
         alone.push(lone.time_to_first_byte(one));
         among.push(member.time_to_first_byte(&other));
     }
-    print_measurement("miss at a node that is alone, first byte", &mut alone);
-    print_measurement("miss that no peer can answer, first byte", &mut among);
+    print_measurement("miss on a standalone node, first byte", &mut alone);
+    print_measurement("miss on all nodes of the site, first byte", &mut among);
 }
 
 fn start_node(origin: &Origin, address: SocketAddr, seeds: &str) -> Node {

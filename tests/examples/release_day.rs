@@ -1,11 +1,12 @@
 //! Simulates a release day, when all clients download the same packages over slow links and a slow uplink. It compares
 //! a site, a single node and no cache with the theoretical minimum time.
 //!
-//!     cargo run -p imirror-tests --example release_day -- [NODES [CLIENTS [LINE [UPLINK [LIST]]]]]
+//!     cargo run -p imirror-tests --example release_day -- [NODES [CLIENTS [LINK [UPLINK [SIZE]]]]]
 //!
-//! CLIENTS is the number of clients per node, LINE and UPLINK are in MiB/s, and LIST is the total package size in MiB.
-//! Requires root. Set `IMIRROR_BIN` to measure another binary, and `IMIRROR_SITE_ONLY` to skip the comparisons. This is
-//! a benchmark, so it reports timings without judging them.
+//! CLIENTS is the number of clients per node. LINK is the bandwidth of each node and UPLINK that of the internet
+//! connection, both in MiB/s. SIZE is the total package size in MiB. Requires root. Set `IMIRROR_BIN` to measure
+//! another binary, and `IMIRROR_SITE_ONLY` to skip the comparisons. This is a benchmark, so it reports timings without
+//! judging them.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::disallowed_methods)]
 
 use std::sync::Barrier;
@@ -33,13 +34,13 @@ fn main() {
     let mut options = std::env::args().skip(1).map(|word| word.parse::<usize>().expect("a number"));
     let mut wish = |default| options.next().unwrap_or(default).max(1);
     let (nodes, clients, line, uplink, list) = (wish(5), wish(4), wish(10), wish(40), wish(24));
-    println!("{nodes} nodes with {clients} clients each, lines of {line} MiB/s, an uplink of {uplink} MiB/s");
+    println!("{nodes} nodes with {clients} clients each, links of {line} MiB/s, an uplink of {uplink} MiB/s");
     let lan = Lan::new(nodes + 1);
     // The clients' own link is not throttled.
     let clients_host = lan.host(nodes);
     (0..nodes).for_each(|place| lan.limit_host_bandwidth(place, &format!("{}bit", line * MIB * 8)));
     lan.limit_uplink(&format!("{}bit", uplink * MIB * 8));
-    let origin = Origin::start_on(lan.uplink().listen());
+    let origin = Origin::start_on(lan.internet_host().listen());
 
     let packages = publish_packages(&origin, "new", list * MIB);
     let size = packages.iter().map(|package| package.size).sum::<usize>() as f64;
@@ -51,9 +52,9 @@ fn main() {
     let sent: Vec<f64> = (0..nodes).map(|place| (lan.bytes_sent_by(place) - before[place]) as f64).collect();
     let (line, uplink) = ((line * MIB) as f64, (uplink * MIB) as f64);
     let share = (nodes - 1) as f64 / nodes as f64;
-    print_measurement("the site", &times, (size / uplink).max((clients as f64 + share) * size / line));
+    print_measurement("site", &times, (size / uplink).max((clients as f64 + share) * size / line));
     let (most, mean) = (sent.iter().copied().fold(0.0, f64::max), sent.iter().sum::<f64>() / nodes as f64);
-    println!("  busiest node / mean      {:>6.2}", most / mean);
+    println!("  busiest node / mean load {:>6.2}", most / mean);
     let copies = packages.iter().map(|package| origin.body_bytes_sent(&package.path)).sum::<usize>() as f64 / size;
     let requests = packages.iter().map(|package| origin.requests(&package.path).len()).sum::<usize>();
     println!("  copies from upstream     {copies:>6.2} ({requests} requests for {} packages)", packages.len());
@@ -69,7 +70,7 @@ fn main() {
     print_measurement("one node", &times, (size / uplink).max(all as f64 * size / line));
     let times =
         time_concurrent_clients(clients_host, &origin, &packages, (0..all).map(|_| origin.address().to_owned()));
-    print_measurement("no node", &times, all as f64 * size / uplink);
+    print_measurement("no cache", &times, all as f64 * size / uplink);
 }
 
 /// Publishes new packages of mixed sizes that total at least `bytes`.
@@ -78,8 +79,8 @@ fn publish_packages(origin: &Origin, name: &str, bytes: usize) -> Vec<Package> {
     let mut packages = Vec::new();
     for (number, size) in PACKAGE_SIZES.iter().cycle().enumerate() {
         let path = format!("/Packages/{name}{number}-1-1.x86_64.rpm");
-        // Real repository metadata would spare the node from revalidating the package. This benchmark has no metadata,
-        // so a long `max-age` has that effect instead.
+        // A node does not revalidate a package whose checksum it knows from repository metadata. This benchmark has no
+        // metadata, so it prevents revalidation with a long `max-age`.
         origin.put(
             &path,
             Page::new(pseudo_random_bytes(number as u64, *size)).with_header("Cache-Control: max-age=86400"),
@@ -93,8 +94,8 @@ fn publish_packages(origin: &Origin, name: &str, bytes: usize) -> Vec<Package> {
     packages
 }
 
-/// Starts all clients at once, each downloading every package through its gateway on one connection. Returns the time
-/// that each client took.
+/// Starts one client for each address in `gateways` (a node or the origin), all at once. Each client downloads every
+/// package from its address on one connection. Returns the clients' durations, sorted.
 fn time_concurrent_clients(
     from: &Host,
     origin: &Origin,
@@ -142,7 +143,7 @@ fn live_node_count(node: &Node) -> usize {
 
 fn print_measurement(who: &str, times: &[Duration], need: f64) {
     let (median, last) = (times[times.len() / 2].as_secs_f64(), times[times.len() - 1].as_secs_f64());
-    println!("{who}: the wires need {need:.1} s");
-    println!("  last client              {last:>6.1} s, {:.2} times that", last / need);
-    println!("  median client            {median:>6.1} s, {:.2} times that", median / need);
+    println!("{who}: theoretical minimum {need:.1} s");
+    println!("  last client              {last:>6.1} s, {:.2} times the minimum", last / need);
+    println!("  median client            {median:>6.1} s, {:.2} times the minimum", median / need);
 }

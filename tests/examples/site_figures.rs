@@ -26,28 +26,29 @@ fn main() {
     let mut options = std::env::args().skip(1).map(|word| word.parse::<u64>().expect("a number"));
     let nodes = options.next().unwrap_or(10).clamp(2, 200) as usize;
     let idle = Duration::from_secs(options.next().unwrap_or(30).max(1));
-    // Wait for gossip to settle, because nodes repeat updates for a minute.
+    // The delay before idle traffic is measured. Nodes repeat membership updates to their peers for a minute.
     let settling = Duration::from_secs(options.next().unwrap_or(75));
     let lan = Lan::new(nodes);
-    let origin = Origin::start_on(lan.uplink().listen());
+    let origin = Origin::start_on(lan.internet_host().listen());
     let alone = standalone_node_memory_kib(&lan);
     println!("{nodes} nodes");
 
     let began = Instant::now();
     let mut site: Vec<Node> = (0..nodes).map(|place| start_node(&lan, place)).collect();
-    print_measurement("all have started", seconds_since(began), "s");
+    print_measurement("time to start all nodes", seconds_since(began), "s");
     wait_for_status_on_all_nodes(&site, |status| live_node_count(status) == nodes);
-    print_measurement("membership complete, after the first start", seconds_since(began), "s");
+    print_measurement("time from first start until all nodes know each other", seconds_since(began), "s");
 
-    measure_inventory_propagation(&origin, &site);
+    measure_new_object_announcement(&origin, &site);
     measure_shared_download(&origin, &site);
     std::thread::sleep(settling);
     measure_idle_cost(&lan, &site, idle, alone);
-    measure_source_failure(&lan, &origin, &mut site);
+    measure_sending_peer_failure(&lan, &origin, &mut site);
 }
 
 fn start_node(lan: &Lan, place: usize) -> Node {
-    // One seed is enough to find all nodes. Disabling mDNS keeps multicast out of the measured traffic.
+    // A node finds all others through the address of the first node (the seed). Disabling mDNS keeps multicast out of
+    // the measured traffic.
     let more = format!("[site]\nmdns = false\nseeds = [\"{}:3142\"]\n", lan.host(0).address());
     let mut node =
         Node::on_host(lan.host(place), &format!("n{place}"), &more).with_env_var("IMIRROR_SITE_TOKEN", SITE_TOKEN);
@@ -62,7 +63,7 @@ fn standalone_node_memory_kib(lan: &Lan) -> u64 {
 }
 
 /// Caches an object on one node and measures how long it takes until all others know of it.
-fn measure_inventory_propagation(origin: &Origin, site: &[Node]) {
+fn measure_new_object_announcement(origin: &Origin, site: &[Node]) {
     let path = "/Packages/known-1-1.x86_64.rpm";
     origin.put(path, Page::new(pseudo_random_bytes(1, 20_000)));
     site[0].get(&origin.url(path));
@@ -71,9 +72,9 @@ fn measure_inventory_propagation(origin: &Origin, site: &[Node]) {
         nodes_of(status).any(|node| node["name"] == "n0" && node["objects"] == 1)
     });
     print_measurement(
-        "a stored object known to all",
+        "time until all nodes know of a new object",
         seconds_since(began),
-        "s (as far as one process can ask them all)",
+        "s (includes polling each node)",
     );
 }
 
@@ -98,7 +99,9 @@ fn measure_shared_download(origin: &Origin, site: &[Node]) {
 
 fn measure_idle_cost(lan: &Lan, site: &[Node], idle: Duration, alone: u64) {
     let sums = || {
-        let wire = (0..site.len()).map(|place| lan.link_counters(place)).fold((0, 0), |(a, b), (c, d)| (a + c, b + d));
+        let wire = (0..site.len())
+            .map(|place| lan.sent_bytes_and_packets(place))
+            .fold((0, 0), |(a, b), (c, d)| (a + c, b + d));
         (wire, site.iter().map(|node| cpu_time(node.pid())).sum::<Duration>())
     };
     let ((bytes, packets), busy) = sums();
@@ -106,19 +109,19 @@ fn measure_idle_cost(lan: &Lan, site: &[Node], idle: Duration, alone: u64) {
     std::thread::sleep(idle);
     let ((bytes_then, packets_then), busy_then) = sums();
     let each = |count: u64| count as f64 / site.len() as f64 / seconds_since(began);
-    print_measurement("idle, bytes sent by each node, with all heads", each(bytes_then - bytes), "B/s");
-    print_measurement("idle, packets sent by each node", each(packets_then - packets), "/s");
-    print_measurement("idle, time of one core for each node", each((busy_then - busy).as_millis() as u64), "ms/s");
+    print_measurement("idle traffic per node, including packet headers", each(bytes_then - bytes), "B/s");
+    print_measurement("idle packets sent per node", each(packets_then - packets), "/s");
+    print_measurement("idle CPU time per node", each((busy_then - busy).as_millis() as u64), "ms/s");
     let most = site.iter().map(resident_memory_kib).max().unwrap_or(0);
     print_measurement(
-        "resident memory, the greatest of all",
+        "highest resident memory of any node",
         most as f64 / 1024.0,
-        &format!("MiB (alone {:.1})", alone as f64 / 1024.0),
+        &format!("MiB (standalone node: {:.1})", alone as f64 / 1024.0),
     );
 }
 
 /// Kills the node that has an object while a client of another node is downloading it.
-fn measure_source_failure(lan: &Lan, origin: &Origin, site: &mut [Node]) {
+fn measure_sending_peer_failure(lan: &Lan, origin: &Origin, site: &mut [Node]) {
     let (path, body) = ("/Packages/long-1-1.x86_64.rpm", pseudo_random_bytes(3, MB));
     origin.put(path, Page::new(body).with_repeated_body(100));
     let url = origin.url(path);
@@ -139,7 +142,7 @@ fn measure_source_failure(lan: &Lan, origin: &Origin, site: &mut [Node]) {
             let (mut longest, mut got, mut last) = (Duration::ZERO, 10 * MB, Instant::now());
             while got < 100 * MB {
                 let read = client.read((100 * MB - got).min(64 * 1024)).len();
-                assert!(read > 0, "the client got no more than {got} bytes");
+                assert!(read > 0, "the response ended after {got} bytes");
                 longest = longest.max(last.elapsed());
                 (got, last) = (got + read, Instant::now());
             }
@@ -148,12 +151,12 @@ fn measure_source_failure(lan: &Lan, origin: &Origin, site: &mut [Node]) {
         wait_for_status_on_all_nodes(&site[1..], |status| {
             nodes_of(status).all(|node| node["name"] != "n0" || node["state"] == "suspect")
         });
-        print_measurement("a killed node connected with nobody any more, or gone", seconds_since(died), "s");
+        print_measurement("time until all peers suspect or drop a killed node", seconds_since(died), "s");
         wait_for_status_on_all_nodes(&site[1..], |status| nodes_of(status).all(|node| node["name"] != "n0"));
-        print_measurement("a killed node out of all lists", seconds_since(died), "s");
+        print_measurement("time until all peers drop a killed node", seconds_since(died), "s");
         reader.join().unwrap()
     });
-    print_measurement("longest pause of a client whose source was killed", rest.as_secs_f64(), "s");
+    print_measurement("longest client stall after the sending peer is killed", rest.as_secs_f64(), "s");
 }
 
 /// Waits until the status of every node satisfies `so`.

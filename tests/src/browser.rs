@@ -205,10 +205,11 @@ impl Drop for Browser {
 }
 
 fn decode_base64(text: &str) -> Vec<u8> {
-    const LETTERS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
+    const BASE64_ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let (mut bits, mut held, mut out) = (0u32, 0, Vec::new());
     for letter in text.bytes().filter(|letter| *letter != b'=') {
-        bits = bits << 6 | LETTERS.iter().position(|known| *known == letter).expect("a base64 character") as u32;
+        bits =
+            bits << 6 | BASE64_ALPHABET.iter().position(|known| *known == letter).expect("a base64 character") as u32;
         held += 6;
         if held >= 8 {
             held -= 8;

@@ -130,12 +130,12 @@ impl Lan {
 
     /// Returns the host that stands for the internet. It is on the bridge itself, so partitions between hosts do not
     /// affect it.
-    pub fn uplink(&self) -> &Host {
+    pub fn internet_host(&self) -> &Host {
         &self.uplink
     }
 
     /// Returns a command that runs on host `i`.
-    pub fn run_in(&self, i: usize, program: impl AsRef<OsStr>) -> Command {
+    pub fn command_on_host(&self, i: usize, program: impl AsRef<OsStr>) -> Command {
         self.hosts[i].command(program)
     }
 
@@ -161,7 +161,7 @@ impl Lan {
         self.shell("nft delete element bridge lan cut \"{ p$1 }\"", &[&host_number(i)]);
     }
 
-    /// Partitions the network, dropping all packets between `these` and `those`.
+    /// Drops all packets between the hosts in `these` and the hosts in `those`.
     pub fn partition(&self, these: &[usize], those: &[usize]) {
         for (a, b) in these.iter().flat_map(|a| those.iter().map(move |b| (host_number(*a), host_number(*b)))) {
             self.shell("nft add element bridge lan apart \"{ p$1 . p$2, p$2 . p$1 }\"", &[&a, &b]);
@@ -175,11 +175,11 @@ impl Lan {
 
     /// Returns the number of bytes that host `i` has sent, including packet headers.
     pub fn bytes_sent_by(&self, i: usize) -> u64 {
-        self.link_counters(i).0
+        self.sent_bytes_and_packets(i).0
     }
 
     /// Returns the numbers of bytes and packets that host `i` has sent.
-    pub fn link_counters(&self, i: usize) -> (u64, u64) {
+    pub fn sent_bytes_and_packets(&self, i: usize) -> (u64, u64) {
         let shown = self.shell("ip -json -stats link show dev \"p$1\"", &[&host_number(i)]);
         let shown: serde_json::Value = serde_json::from_str(&shown).unwrap();
         let received = &shown[0]["stats64"]["rx"];

@@ -134,10 +134,10 @@ impl Node {
     /// Runs `imirror doctor` in an empty network namespace, because it would otherwise query the machine's name
     /// servers.
     pub fn doctor(&self) -> Output {
-        self.doctor_with(&[])
+        self.doctor_with_arguments(&[])
     }
 
-    pub fn doctor_with(&self, options: &[&str]) -> Output {
+    pub fn doctor_with_arguments(&self, options: &[&str]) -> Output {
         self.command_with_wrapper(&["unshare", "--map-root-user", "--net"], &[&["doctor"], options].concat())
             .output()
             .unwrap()
@@ -173,10 +173,10 @@ impl Node {
 
     /// Sends a GET request for `url` through the node.
     pub fn get(&self, url: &str) -> Response {
-        self.get_with(url, &[])
+        self.get_with_headers(url, &[])
     }
 
-    pub fn get_with(&self, url: &str, headers: &[&str]) -> Response {
+    pub fn get_with_headers(&self, url: &str, headers: &[&str]) -> Response {
         let host = url.split('/').nth(2).unwrap();
         self.request("GET", url, host, headers)
     }

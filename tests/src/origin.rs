@@ -36,10 +36,10 @@ pub enum Misbehaviour {
     Status(u16),
     /// Responds with 403 to any request that has a `Via` header.
     NotForNodes,
-    /// Closes the connection at a content offset (the first value). Only the first requests for the path are affected;
-    /// the second value is their number.
+    /// `CutAt(offset, count)` closes the connection at byte `offset` of the content, for the first `count` requests for
+    /// the path.
     CutAt(usize, usize),
-    /// Stalls at this content offset until the test calls [`Origin::release`].
+    /// Stalls at this content offset until the test calls [`Origin::release_stalled_responses`].
     StallAt(usize),
     /// Announces a longer body than it sends.
     TooShort,
@@ -49,7 +49,7 @@ pub enum Misbehaviour {
     NotModified,
     /// Responds with 304 even to unconditional requests.
     AlwaysNotModified,
-    /// Sends nothing, not even headers, until the test calls [`Origin::release`].
+    /// Sends nothing, not even headers, until the test calls [`Origin::release_stalled_responses`].
     NoResponse,
     /// Redirects to this URL with 302.
     MovedTo(String),
@@ -131,25 +131,25 @@ impl Page {
 
 impl Origin {
     pub fn start() -> Self {
-        Self::start_with(loopback_listener(), None)
+        Self::start_with_optional_tls(loopback_listener(), None)
     }
 
     /// Starts an HTTPS server on loopback.
     pub fn start_tls(identity: Arc<rustls::ServerConfig>) -> Self {
-        Self::start_with(loopback_listener(), Some(identity))
+        Self::start_with_optional_tls(loopback_listener(), Some(identity))
     }
 
     /// Starts a server on an existing listener, for example on the uplink of a [`crate::netns::Lan`].
     pub fn start_on(listener: TcpListener) -> Self {
-        Self::start_with(listener, None)
+        Self::start_with_optional_tls(listener, None)
     }
 
     /// Starts an HTTPS server on an existing listener.
     pub fn start_tls_on(listener: TcpListener, identity: Arc<rustls::ServerConfig>) -> Self {
-        Self::start_with(listener, Some(identity))
+        Self::start_with_optional_tls(listener, Some(identity))
     }
 
-    fn start_with(listener: TcpListener, identity: Option<Arc<rustls::ServerConfig>>) -> Self {
+    fn start_with_optional_tls(listener: TcpListener, identity: Option<Arc<rustls::ServerConfig>>) -> Self {
         let origin = Self(Arc::new(OriginState {
             address: listener.local_addr().unwrap().to_string(),
             scheme: if identity.is_some() { "https" } else { "http" },
@@ -220,12 +220,12 @@ impl Origin {
     }
 
     /// Lets stalled responses continue.
-    pub fn release(&self) {
+    pub fn release_stalled_responses(&self) {
         *self.0.released.0.lock().unwrap() = true;
         self.0.released.1.notify_all();
     }
 
-    /// Makes responses with a stall fault block again, after the test has let earlier ones continue.
+    /// Makes `StallAt` and `NoResponse` responses block again, after the test has let earlier ones continue.
     pub fn stall_responses_again(&self) {
         *self.0.released.0.lock().unwrap() = false;
     }
@@ -322,7 +322,8 @@ impl Origin {
         page.headers.iter().for_each(|line| head.push_str(&format!("{line}\r\n")));
         let matches = |name: &str, ours: &Option<String>| {
             let named = seen.headers.get(name).zip(ours.as_ref());
-            // Compare the whole value first, because a date contains a comma.
+            // Compare the whole header value before splitting it into a list of ETags, because a date also contains a
+            // comma.
             named.is_some_and(|(named, ours)| named == ours || named.split(", ").any(|tag| tag == ours))
         };
         let condition = seen.headers.contains_key("if-none-match");

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 
 use crate::origin::{RecordedRequest, read_request};
 use crate::sha256_hex;
-use crate::tls::Authority;
+use crate::tls::CertificateAuthority;
 
 const MANIFEST_MEDIA_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
 const CERTIFICATE_VALIDITY_YEARS: (i32, i32) = (2000, 2100);
@@ -44,7 +44,7 @@ struct RegistryState {
 }
 
 impl Registry {
-    pub fn start(authority: &Authority) -> Self {
+    pub fn start(authority: &CertificateAuthority) -> Self {
         let listen = || TcpListener::bind("127.0.0.1:0").unwrap();
         let (registry, store) = (listen(), listen());
         let name = registry.local_addr().unwrap().to_string();
@@ -58,7 +58,7 @@ impl Registry {
         registry: TcpListener,
         store: TcpListener,
         [name, blobs]: [&str; 2],
-        authority: &Authority,
+        authority: &CertificateAuthority,
         host: &str,
     ) -> Self {
         let shared = Self(Arc::new(RegistryState {
@@ -99,7 +99,7 @@ impl Registry {
     pub fn push_image(&self, tag: &str, layer: Vec<u8>) -> [String; 2] {
         let part = |kind: &str, bytes: Vec<u8>| {
             let size = bytes.len();
-            format!("{{\"mediaType\": \"{kind}\", \"digest\": \"{}\", \"size\": {size}}}", self.store(bytes))
+            format!("{{\"mediaType\": \"{kind}\", \"digest\": \"{}\", \"size\": {size}}}", self.store_content(bytes))
         };
         let digest = digest(&layer);
         let config = format!(
@@ -111,13 +111,13 @@ impl Registry {
         let manifest = format!(
             "{{\"schemaVersion\": 2, \"mediaType\": \"{MANIFEST_MEDIA_TYPE}\", \"config\": {config}, \"layers\": [{layer}]}}"
         );
-        let manifest = self.store(manifest.into());
+        let manifest = self.store_content(manifest.into());
         self.0.tags.lock().unwrap().insert(tag.into(), manifest.clone());
         [manifest, digest]
     }
 
     /// Stores content that can be requested as a manifest or a blob, and returns its digest.
-    pub fn store(&self, bytes: Vec<u8>) -> String {
+    pub fn store_content(&self, bytes: Vec<u8>) -> String {
         let digest = digest(&bytes);
         self.0.contents.lock().unwrap().insert(digest.clone(), Arc::new(bytes));
         digest

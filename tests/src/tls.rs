@@ -9,12 +9,12 @@ use rustls::pki_types::PrivateKeyDer;
 use crate::sha256_hex;
 
 /// A certificate authority that exists only for one test.
-pub struct Authority {
+pub struct CertificateAuthority {
     issuer: Issuer<'static, KeyPair>,
     pem: String,
 }
 
-impl Default for Authority {
+impl Default for CertificateAuthority {
     fn default() -> Self {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new(Vec::new()).unwrap();
@@ -26,7 +26,7 @@ impl Default for Authority {
     }
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Returns the authority's certificate in PEM format.
     pub fn pem(&self) -> &str {
         &self.pem

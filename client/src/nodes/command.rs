@@ -9,18 +9,19 @@ use imirror_common::site_key::SiteKey;
 
 use super::sockets::SocketTransport;
 use super::transport::HostPort;
-use super::{Query, Route, Source, choose, new_nonce, search};
+use super::{DownloadRoute, NodeQuery, NodeSettingsSource, choose_node, new_nonce, search};
 
 const EXIT_NO_NODE: u8 = 3;
-const EXIT_SERVER_IS_NEARER: u8 = 4;
+const EXIT_UPSTREAM_IS_NEARER: u8 = 4;
 
-/// The subcommands that choose a node and that pin the key of a site.
+/// The subcommands that choose the node to download through (`choose`), and that record which cluster of nodes this
+/// machine trusts (`pin`).
 #[derive(Debug, clap::Subcommand)]
 pub enum NodeCommand {
     /// Print the node that this machine should use now
     ///
     /// Prints HOST:PORT and exits with status 0. If downloads should bypass the cache, prints nothing and exits with
-    /// status 3 (no node responds) or 4 (the server is much nearer than any node).
+    /// status 3 (no node responds) or 4 (the server given with --server is much nearer than any node).
     Choose {
         /// Bypass the cache if the server of this URL is much nearer than any node
         #[arg(long, value_name = "URL")]
@@ -31,7 +32,7 @@ pub enum NodeCommand {
         /// Explain the choice instead of printing only the node
         #[arg(long)]
         explain: bool,
-        /// Read the files `site` and `nodes` from this directory, and keep the state there
+        /// Read the settings files `site` and `nodes` from this directory, and keep state.json there
         #[arg(long, value_name = "DIR")]
         directory: Option<PathBuf>,
     },
@@ -39,10 +40,10 @@ pub enum NodeCommand {
     ///
     /// The setup script installs the output as /usr/local/lib/imirror/site.
     Pin {
-        /// Accept only the site with this key, instead of the site of the first node that responds
+        /// Accept only the site with this public key, instead of the site of the first node that responds
         #[arg(long)]
         key: Option<String>,
-        /// A node of the site
+        /// A node to request the site's public key from, and to list in the output
         #[arg(value_name = "HOST:PORT", required_unless_present = "key")]
         nodes: Vec<HostPort>,
     },
@@ -53,21 +54,21 @@ impl NodeCommand {
     ///
     /// # Errors
     ///
-    /// Fails if the output cannot be written, or if `pin` finds no node of the site.
+    /// Fails if the output cannot be written, or if `pin` cannot get or confirm the site's public key from a node.
     pub fn run(self) -> anyhow::Result<ExitCode> {
         match self {
             Self::Choose { server, except, explain, directory } => {
-                let source = directory.map_or(Source::Installed, Source::Directory);
-                let choice = choose(&source, &Query { server, except });
+                let source = directory.map_or(NodeSettingsSource::Installed, NodeSettingsSource::Directory);
+                let choice = choose_node(&source, &NodeQuery { server, except });
                 if explain {
                     writeln!(io::stdout(), "{}", choice.explanation.join("\n"))?;
                 } else if let Some(node) = choice.node() {
                     writeln!(io::stdout(), "{node}")?;
                 }
                 Ok(match choice.route {
-                    Route::Node(_) => ExitCode::SUCCESS,
-                    Route::NoNode => EXIT_NO_NODE.into(),
-                    Route::ServerIsNearer => EXIT_SERVER_IS_NEARER.into(),
+                    DownloadRoute::Node(_) => ExitCode::SUCCESS,
+                    DownloadRoute::NoNode => EXIT_NO_NODE.into(),
+                    DownloadRoute::ServerIsNearer => EXIT_UPSTREAM_IS_NEARER.into(),
                 })
             }
             Self::Pin { key, nodes } => {
@@ -75,7 +76,11 @@ impl NodeCommand {
                 // be the secret site token given by mistake.
                 let key = key.map(|key| key.parse::<SiteKey>()).transpose();
                 let key = key.map_err(|error| anyhow!("the site key is not valid: {error}"))?;
-                write!(io::stdout(), "{}", search::pin_site(&mut SocketTransport::new(), key, nodes, new_nonce()?)?)?;
+                write!(
+                    io::stdout(),
+                    "{}",
+                    search::pin_site_key(&mut SocketTransport::new(), key, nodes, new_nonce()?)?
+                )?;
                 Ok(ExitCode::SUCCESS)
             }
         }

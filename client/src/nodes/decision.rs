@@ -1,44 +1,46 @@
 //! Decides, from the responses so far, which node to use or what to wait for. This module does no I/O.
 //!
-//! 1. A node is usable if it has signed a node list for this run, and the site confirms the node's address.
-//! 2. The nearest usable node determines the zone. Among equally near nodes, one in the client's subnet wins.
-//! 3. The nodes of that zone are ordered by weight, and the first one that is usable and near is chosen.
+//! 1. A node is usable if it has returned a freshly signed list of the site's nodes, and such a list has its address.
+//! 2. The nearest usable node determines the zone (group of nearby nodes). A near node in the client's subnet wins.
+//! 3. The client orders that zone's nodes by their share of clients (weight), and takes the first usable, near node.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use imirror_common::node_list::{ListedNode, NodeList, VerifiedList};
+use imirror_common::node_list::{ListedNode, NodeList, VerifiedNodeList};
 use imirror_common::site_key::SiteKey;
 
-use super::network::Network;
+use super::network::LocalNetwork;
 use super::order;
-use super::probes::{Probe, Probes};
-use super::state::{NetworkHistory, State};
+use super::probes::{AddressProbe, AddressProbes};
+use super::state::{DiscoveryState, NetworkSearchHistory};
 
 /// A node counts as near if its round-trip time is at most twice that of the nearest node, plus this margin.
-const NEAR_ROUND_TRIP_MARGIN: Duration = Duration::from_millis(2);
-/// The extra time that the search waits for the preferred node's TCP handshake. If a firewall drops the packets to that
-/// node, choosing another node is delayed by only this long.
+const NEAR_NODE_ROUND_TRIP_MARGIN: Duration = Duration::from_millis(2);
+/// How long the client waits for the TCP handshake of the node that it prefers, in addition to the expected round trip.
+/// If a firewall drops the packets to that node, choosing another node is delayed by only this long.
 const HANDSHAKE_GRACE_PERIOD: Duration = Duration::from_millis(20);
-/// How long the search waits for the response of a node that has accepted the TCP connection. Such a node is probably
-/// up, but busy.
+/// How long the client waits for the HTTP response of a node that has accepted the TCP connection. Such a node is
+/// probably up, but busy.
 const RESPONSE_GRACE_PERIOD: Duration = Duration::from_millis(300);
-/// The maximum number of zones (groups of nodes near each other) whose round-trip time one search measures.
+/// The maximum number of zones (groups of nodes near each other) whose round-trip time the client measures while it
+/// chooses a node.
 const MEASURED_ZONES_MAX: usize = 16;
-/// The maximum number of nodes from a signed node list that are probed at once while no usable node is known.
-const PROBED_LISTED_NODES_MAX: usize = 16;
+/// Each node responds with a signed list of the site's nodes. If no responding node can be used, the client contacts at
+/// most this many nodes from each list.
+const NODES_PROBED_PER_LIST_MAX: usize = 16;
 
-/// A valid response to the request for the node list.
+/// A server's valid response when the client requests the signed list of the site's nodes.
 pub(super) enum NodeListResponse {
-    List(VerifiedList),
+    List(VerifiedNodeList),
     /// The server responded with 404. It may be a node of an earlier version, which has no signed node list.
     NotFound,
 }
 
 /// The next step of the search for a node.
-pub(super) enum SearchStep<'a> {
+pub(super) enum NodeSearchStep<'a> {
     Ask(Vec<SocketAddr>),
-    /// Wait for more events, at most until this time.
+    /// Wait for more responses, at most until this time after the start of the search.
     Wait(Duration),
     Use(UsableNode<'a>),
     /// No node is usable, and every address in the node lists has been tried.
@@ -52,111 +54,117 @@ pub(super) struct UsableNode<'a> {
     pub(super) address: SocketAddr,
     pub(super) node: &'a ListedNode,
     pub(super) distance: Duration,
-    /// The node list that contains `node`. The node has signed this list itself, unless it cannot sign.
+    /// The signed list of the site's nodes in which `node` was found. `node` has sent this list itself, unless it runs
+    /// a version that is too old to sign lists.
     pub(super) list: &'a NodeList,
 }
 
 /// Everything that is known at one moment of the search for a node, from which the next step is decided.
-pub(super) struct SearchSnapshot<'a> {
-    pub(super) probes: &'a Probes<NodeListResponse>,
-    pub(super) state: &'a State,
-    pub(super) network: &'a Network,
-    pub(super) memory: &'a NetworkHistory,
+pub(super) struct NodeSearchSnapshot<'a> {
+    pub(super) probes: &'a AddressProbes<NodeListResponse>,
+    pub(super) state: &'a DiscoveryState,
+    pub(super) network: &'a LocalNetwork,
+    pub(super) memory: &'a NetworkSearchHistory,
     pub(super) except: &'a [String],
     /// Whether the search has timed out, so that no further request is sent or awaited.
     pub(super) is_final: bool,
 }
 
-impl<'a> SearchSnapshot<'a> {
-    /// Returns the site's current public key, or `None` if no node of the site has responded. A new key is accepted
-    /// only if no responding node still uses the known key. Otherwise a node that moves to another site would take the
-    /// clients with it.
+impl<'a> NodeSearchSnapshot<'a> {
+    /// Returns the public key with which the nodes of this machine's site (cluster) now sign, or `None` if none of them
+    /// has responded. A node can announce a change of key, but the client accepts the new key only if no responding
+    /// node still uses the old key. Otherwise a node that moves to another site would take the clients with it.
     pub(super) fn current_site_key(&self) -> Option<SiteKey> {
-        let trusted = self.verified_lists().filter(|(_, verified)| verified.is_trusted);
+        let trusted = self.verified_node_lists().filter(|(_, verified)| verified.is_trusted);
         trusted.map(|(_, verified)| verified.list.key).min_by_key(|key| *key != self.state.key)
     }
 
-    fn verified_lists(&self) -> impl Iterator<Item = (&'a Probe<NodeListResponse>, &'a VerifiedList)> + use<'a> {
+    fn verified_node_lists(
+        &self,
+    ) -> impl Iterator<Item = (&'a AddressProbe<NodeListResponse>, &'a VerifiedNodeList)> + use<'a> {
         self.probes.all.iter().filter_map(|probe| match probe.response()? {
             NodeListResponse::List(verified) => Some((probe, verified)),
             NodeListResponse::NotFound => None,
         })
     }
 
-    /// Returns the node lists that nodes of the site have signed for this run.
-    pub(super) fn signed_lists_of_site(
+    /// Returns the node lists received in this search that are signed with the current key of this machine's site, each
+    /// with the request that returned it.
+    pub(super) fn node_lists_of_own_site(
         &self,
-    ) -> impl Iterator<Item = (&'a Probe<NodeListResponse>, &'a NodeList)> + use<'a> {
+    ) -> impl Iterator<Item = (&'a AddressProbe<NodeListResponse>, &'a NodeList)> + use<'a> {
         let key = self.current_site_key();
-        let lists = self.verified_lists().map(|(probe, verified)| (probe, &verified.list));
+        let lists = self.verified_node_lists().map(|(probe, verified)| (probe, &verified.list));
         lists.filter(move |(_, list)| Some(list.key) == key)
     }
 
-    /// Returns the usable nodes.
+    /// Returns the nodes that the client can choose: those that have responded, belong to this machine's site, and are
+    /// not excluded by the caller.
     pub(super) fn usable_nodes(&self) -> Vec<UsableNode<'a>> {
-        let lists: Vec<_> = self.signed_lists_of_site().collect();
+        let lists: Vec<_> = self.node_lists_of_own_site().collect();
         let entries = || lists.iter().flat_map(|&(_, list)| list.nodes.iter().map(move |node| (node, list)));
         // Any server can relay a validly signed node list, so the responding address must also appear in a signed list.
         // The exception is an address that the administrator has configured: it may be a forwarded port, which the node
         // behind it does not know about.
-        let is_confirmed = |probe: &Probe<NodeListResponse>| {
+        let is_confirmed = |probe: &AddressProbe<NodeListResponse>| {
             entries().any(|(node, _)| node.address == probe.address)
                 || probe.names.iter().any(|name| !self.state.listed_seeds.contains(&name.to_string()))
         };
         let signers = lists.iter().filter(|(probe, _)| is_confirmed(probe));
-        let signers = signers.filter_map(|&(probe, list)| Some((probe, (list.signer_entry()?, list))));
+        let signers = signers.filter_map(|&(probe, list)| Some((probe, (list.signing_node()?, list))));
         let earlier_versions =
             self.probes.all.iter().filter(|probe| matches!(probe.response(), Some(NodeListResponse::NotFound)));
         let earlier_versions = earlier_versions.filter_map(|probe| {
             Some((probe, entries().find(|(node, _)| node.address == probe.address && !node.signs)?))
         });
-        let candidate = |(probe, (node, list)): (&Probe<NodeListResponse>, _)| {
-            Some(UsableNode { address: probe.address, node, distance: self.distance_to_probed_node(probe)?, list })
+        let candidate = |(probe, (node, list)): (&AddressProbe<NodeListResponse>, _)| {
+            Some(UsableNode { address: probe.address, node, distance: self.round_trip_to_probed_node(probe)?, list })
         };
         signers.chain(earlier_versions).filter_map(candidate).filter(|it| !self.is_node_excluded(it.address)).collect()
     }
 
-    pub(super) fn next_step(&self) -> SearchStep<'a> {
+    pub(super) fn next_step(&self) -> NodeSearchStep<'a> {
         if self.current_site_key().is_some_and(|key| key != self.state.key) {
             // A node has presented a new site key. Wait for the pending probes first, because one of those nodes may
             // still use the known key.
             let pending = self.probes.all.iter().filter(|probe| probe.outcome.is_none());
-            if let Some(wait) =
-                pending.filter_map(|probe| self.wait_step_until(probe.started + RESPONSE_GRACE_PERIOD)).next()
+            if let Some(wait) = pending
+                .filter_map(|probe| self.wait_unless_deadline_passed(probe.started + RESPONSE_GRACE_PERIOD))
+                .next()
             {
                 return wait;
             }
         }
         let candidates = self.usable_nodes();
         let Some(shortest) = candidates.iter().map(|candidate| candidate.distance).min() else {
-            return self.probe_listed_nodes();
+            return self.probe_nodes_from_signed_lists();
         };
-        let near = 2 * shortest + NEAR_ROUND_TRIP_MARGIN;
+        let near = 2 * shortest + NEAR_NODE_ROUND_TRIP_MARGIN;
         let near_candidates = candidates.iter().filter(|candidate| candidate.distance <= near);
         let Some(&nearest) =
             near_candidates.min_by_key(|it| (self.proximity_sort_key(it.address, it.distance), &it.node.id))
         else {
-            return SearchStep::Nothing;
+            return NodeSearchStep::Nothing;
         };
-        self.measure_other_zones(nearest, &candidates, near)
+        self.probe_nodes_in_other_zones(nearest, &candidates, near)
             .unwrap_or_else(|| self.choose_node_in_zone(nearest, &candidates, near))
     }
 
-    fn probe_listed_nodes(&self) -> SearchStep<'a> {
+    fn probe_nodes_from_signed_lists(&self) -> NodeSearchStep<'a> {
         let listed = self
-            .signed_lists_of_site()
-            .flat_map(|(_, list)| self.addresses_in_probe_order(list).into_iter().take(PROBED_LISTED_NODES_MAX));
-        self.probe_new_addresses(listed).unwrap_or(SearchStep::Nothing)
+            .node_lists_of_own_site()
+            .flat_map(|(_, list)| self.addresses_in_probe_order(list).into_iter().take(NODES_PROBED_PER_LIST_MAX));
+        self.probe_new_addresses(listed).unwrap_or(NodeSearchStep::Nothing)
     }
 
-    /// Probes one node of each zone other than that of `nearest`, and waits for the probed nodes that can still turn
-    /// out to be nearer than `nearest`.
-    fn measure_other_zones(
+    /// Looks for a node nearer than `nearest` by contacting one node in each other zone (group of nearby nodes).
+    /// Returns the step that sends or awaits those requests, or `None` once no such node can turn out to be nearer.
+    fn probe_nodes_in_other_zones(
         &self,
         nearest: UsableNode<'a>,
         candidates: &[UsableNode<'a>],
         near: Duration,
-    ) -> Option<SearchStep<'a>> {
+    ) -> Option<NodeSearchStep<'a>> {
         let best = self.proximity_sort_key(nearest.address, nearest.distance);
         if best == (false, Duration::ZERO) {
             return None;
@@ -170,11 +178,11 @@ impl<'a> SearchSnapshot<'a> {
         let addresses: Vec<SocketAddr> =
             zones.filter_map(|zone| zone.into_iter().find(has_not_failed)).map(|node| node.address).collect();
         self.probe_new_addresses(addresses.iter().copied()).or_else(|| {
-            let can_be_nearer = |probe: &&Probe<NodeListResponse>| {
-                self.distance_to_probed_node(probe).is_none_or(|it| self.proximity_sort_key(probe.address, it) < best)
+            let can_be_nearer = |probe: &&AddressProbe<NodeListResponse>| {
+                self.round_trip_to_probed_node(probe).is_none_or(|it| self.proximity_sort_key(probe.address, it) < best)
             };
             let probes = addresses.iter().filter_map(|address| self.probes.get(*address));
-            probes.filter(can_be_nearer).find_map(|probe| self.wait_step_for_probe(probe, near, Duration::ZERO))
+            probes.filter(can_be_nearer).find_map(|probe| self.wait_if_probe_can_still_win(probe, near, Duration::ZERO))
         })
     }
 
@@ -183,18 +191,18 @@ impl<'a> SearchSnapshot<'a> {
         nearest: UsableNode<'a>,
         candidates: &[UsableNode<'a>],
         near: Duration,
-    ) -> SearchStep<'a> {
+    ) -> NodeSearchStep<'a> {
         let in_zone = nearest.list.nodes.iter().filter(|node| node.zone == nearest.node.zone);
-        let mut order = order::order_nodes_by_weight(in_zone.collect(), self.client_position_for_list(nearest.list));
+        let mut order = order::order_nodes_by_weight(in_zone.collect(), self.load_balancing_hash(nearest.list));
         order.sort_by_key(|node| !self.network.is_own_address(node.address.ip()));
         for (index, node) in order.iter().enumerate() {
             let responses = candidates.iter().filter(|candidate| candidate.node.id == node.id);
             let step = match responses
                 .min_by_key(|candidate| self.proximity_sort_key(candidate.address, candidate.distance))
             {
-                Some(candidate) => (candidate.distance <= near).then_some(SearchStep::Use(*candidate)),
+                Some(candidate) => (candidate.distance <= near).then_some(NodeSearchStep::Use(*candidate)),
                 None => match self.probes.get(node.address) {
-                    Some(probe) => self.wait_step_for_probe(probe, near, HANDSHAKE_GRACE_PERIOD),
+                    Some(probe) => self.wait_if_probe_can_still_win(probe, near, HANDSHAKE_GRACE_PERIOD),
                     None if index == 0 => self.probe_new_addresses([node.address]),
                     // The preferred node has failed. Probe all remaining nodes of the zone at once, so that their
                     // timeouts do not add up.
@@ -205,11 +213,11 @@ impl<'a> SearchSnapshot<'a> {
                 return step;
             }
         }
-        SearchStep::Use(nearest)
+        NodeSearchStep::Use(nearest)
     }
 
-    /// Returns the addresses in `list` in the order in which they are probed: the first node of each zone, then the
-    /// second node of each zone, and so on.
+    /// Returns the node addresses in `list` in the order in which the client contacts them: one node of each zone
+    /// (group of nearby nodes), then a second node of each zone, and so on.
     pub(super) fn addresses_in_probe_order(&self, list: &NodeList) -> Vec<SocketAddr> {
         let zones = self.zones_by_likely_distance(list).into_iter();
         let mut nodes: Vec<_> = zones.flat_map(|zone| zone.into_iter().enumerate()).collect();
@@ -220,22 +228,22 @@ impl<'a> SearchSnapshot<'a> {
     /// Groups the nodes in `list` by zone, starting with the zones that are most likely to be near. Zones whose
     /// round-trip time was never measured come first, so that a few searches measure all zones of even a large site.
     fn zones_by_likely_distance<'list>(&self, list: &'list NodeList) -> Vec<Vec<&'list ListedNode>> {
-        let mut zones = order::group_nodes_by_zone(&list.nodes, self.client_position_for_list(list));
+        let mut zones = order::group_nodes_by_zone(&list.nodes, self.load_balancing_hash(list));
         zones.sort_by_cached_key(|zone| {
             let round_trip = zone.iter().filter_map(|node| self.memory.round_trip(node.address)).min();
-            let difference = zone.iter().map(|node| order::address_difference(node.address.ip(), list.client)).min();
+            let difference = zone.iter().map(|node| order::ip_xor_distance(node.address.ip(), list.client)).min();
             (round_trip.unwrap_or_default(), difference)
         });
         zones
     }
 
-    fn client_position_for_list(&self, list: &NodeList) -> u64 {
-        let mut probes = self.signed_lists_of_site().filter(|(_, other)| other.client == list.client);
+    fn load_balancing_hash(&self, list: &NodeList) -> u64 {
+        let mut probes = self.node_lists_of_own_site().filter(|(_, other)| other.client == list.client);
         let local = probes.find_map(|(probe, _)| probe.connected).map_or(list.client, |(_, it)| it.local);
-        order::client_position(local, list.client, self.network.boot_id)
+        order::client_hash(local, list.client, self.network.boot_id)
     }
 
-    fn distance_to_probed_node(&self, probe: &Probe<NodeListResponse>) -> Option<Duration> {
+    fn round_trip_to_probed_node(&self, probe: &AddressProbe<NodeListResponse>) -> Option<Duration> {
         probe.connected.map(|(_, connection)| self.memory.smoothed_round_trip(probe.address, connection.round_trip))
     }
 
@@ -248,33 +256,35 @@ impl<'a> SearchSnapshot<'a> {
         self.except.iter().any(|node| node.parse() == Ok(address))
     }
 
-    /// Returns the step that probes the `addresses` that have not been probed yet, or `None` if there are none.
-    fn probe_new_addresses(&self, addresses: impl IntoIterator<Item = SocketAddr>) -> Option<SearchStep<'a>> {
+    /// Returns the search step that contacts those `addresses` that this search has not contacted yet, or `None` if
+    /// there are none.
+    fn probe_new_addresses(&self, addresses: impl IntoIterator<Item = SocketAddr>) -> Option<NodeSearchStep<'a>> {
         let is_new = |address: &SocketAddr| self.probes.can_start_probe(*address) && !self.is_node_excluded(*address);
         let addresses: Vec<SocketAddr> = addresses.into_iter().filter(is_new).collect();
-        (!addresses.is_empty() && !self.is_final).then_some(SearchStep::Ask(addresses))
+        (!addresses.is_empty() && !self.is_final).then_some(NodeSearchStep::Ask(addresses))
     }
 
-    /// Returns the step that waits for `probe`, unless it has ended, is overdue, or is farther away than `near`.
-    fn wait_step_for_probe(
+    /// Returns the search step that waits for the response to `probe`. Returns `None` if the request has ended or is
+    /// overdue, or if the node is excluded or its round trip is longer than `near`.
+    fn wait_if_probe_can_still_win(
         &self,
-        probe: &Probe<NodeListResponse>,
+        probe: &AddressProbe<NodeListResponse>,
         near: Duration,
         handshake_grace: Duration,
-    ) -> Option<SearchStep<'a>> {
+    ) -> Option<NodeSearchStep<'a>> {
         if probe.outcome.is_some()
             || self.is_node_excluded(probe.address)
-            || self.distance_to_probed_node(probe) > Some(near)
+            || self.round_trip_to_probed_node(probe) > Some(near)
         {
             return None;
         }
-        self.wait_step_until(match probe.connected {
+        self.wait_unless_deadline_passed(match probe.connected {
             Some((since, _)) => since + near + RESPONSE_GRACE_PERIOD,
             None => probe.started + near + handshake_grace,
         })
     }
 
-    fn wait_step_until(&self, time: Duration) -> Option<SearchStep<'a>> {
-        (self.probes.now < time && !self.is_final).then_some(SearchStep::Wait(time))
+    fn wait_unless_deadline_passed(&self, time: Duration) -> Option<NodeSearchStep<'a>> {
+        (self.probes.now < time && !self.is_final).then_some(NodeSearchStep::Wait(time))
     }
 }

@@ -13,12 +13,12 @@ const MDNS_SERVICE_NAME: &str = "_imirror._udp.local";
 const MDNS_PORT: u16 = 5353;
 const MULTICAST_GROUP_V4: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
 const MULTICAST_GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xfb);
-/// The maximum size of a message (RFC 6762, section 17).
+/// The maximum size of an mDNS message (RFC 6762, section 17).
 const PACKET_BYTES_MAX: usize = 9000;
 const QUERY_SOCKETS_MAX: usize = 16;
 const ADDRESSES_PER_RESPONSE_MAX: usize = 2;
 
-/// Sends the query on every local network. Returns the sockets on which the responses arrive.
+/// Sends an mDNS query for imirror nodes on every local network. Returns the sockets on which the responses arrive.
 pub(super) fn send_query() -> Vec<UdpSocket> {
     let mut query = Packet::new_query(0);
     query.questions.push(Question::new(
@@ -56,7 +56,7 @@ fn send_query_on_interface(interface: &Interface, query: &[u8]) -> io::Result<Ud
     Ok(socket.into())
 }
 
-/// Reads one response, and returns the addresses that it announces.
+/// Reads one mDNS response, and returns the node addresses that it announces.
 pub(super) fn receive_announced_addresses(socket: &UdpSocket) -> Vec<SocketAddr> {
     let mut packet = [0; PACKET_BYTES_MAX];
     socket.recv(&mut packet).ok().and_then(|length| announced_addresses(&packet[..length])).unwrap_or_default()
@@ -65,7 +65,7 @@ pub(super) fn receive_announced_addresses(socket: &UdpSocket) -> Vec<SocketAddr>
 fn announced_addresses(packet: &[u8]) -> Option<Vec<SocketAddr>> {
     let packet = Packet::parse(packet).ok()?;
     let records = || packet.answers.iter().chain(&packet.additional_records).map(|record| &record.rdata);
-    // A node serves clients on the TCP port with the same number as the announced UDP port.
+    // The SRV record announces the node's UDP port. The node serves HTTP on the TCP port with the same number.
     let port = records().find_map(|data| if let RData::SRV(service) = data { Some(service.port) } else { None })?;
     let addresses = records().filter_map(|data| match data {
         RData::A(record) => Some(IpAddr::from(Ipv4Addr::from(record.address))),

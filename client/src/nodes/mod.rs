@@ -1,10 +1,10 @@
 //! Finds, authenticates and chooses the node that this machine uses.
 //!
-//! A machine either discovers the nodes of a site whose key it has pinned (`source.rs`), or has a fixed list of nodes
-//! (`fixed.rs`). For discovery, `search.rs` requests the signed node list from the nodes that `state.rs` remembers, and
-//! `decision.rs` decides what to do after each response. All network access goes through the trait in `transport.rs`,
-//! so the tests run in virtual time. There is no async runtime, because a package manager waits for the choice at every
-//! run.
+//! A machine either discovers the nodes of a site (cluster) whose public key it stored at setup (`source.rs`), or has a
+//! fixed list of nodes (`fixed.rs`). For discovery, `search.rs` requests the signed node list from the nodes that
+//! `state.rs` remembers, and `decision.rs` decides what to do after each response. All network access goes through the
+//! trait in `transport.rs`, so the tests run in virtual time. There is no async runtime, because a package manager
+//! waits for the choice at every run.
 
 mod command;
 mod decision;
@@ -26,10 +26,10 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::rand::SystemRandom;
 
 pub use command::NodeCommand;
-pub use source::Source;
+pub use source::NodeSettingsSource;
 
 use sockets::SocketTransport;
-use source::{PinnedSite, Settings};
+use source::{NodeSettings, PinnedSite};
 use state::StateDirectories;
 
 /// Timeout for the whole search for a node. It allows for one lost SYN, which Linux repeats after a second, and leaves
@@ -38,7 +38,7 @@ const NODE_SEARCH_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Describes the download for which a node is to be chosen.
 #[derive(Debug, Clone, Default)]
-pub struct Query {
+pub struct NodeQuery {
     /// The URL of the upstream server. If that server is much nearer than any node, no node is chosen.
     pub server: Option<String>,
     /// The `HOST:PORT` of nodes that must not be chosen, because they have just failed.
@@ -47,7 +47,7 @@ pub struct Query {
 
 /// Whether downloads use a node or bypass the cache.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Route {
+pub enum DownloadRoute {
     /// Download through the node at this `HOST:PORT`, which has just responded.
     Node(String),
     /// Download directly from upstream, because no node responds.
@@ -56,45 +56,51 @@ pub enum Route {
     ServerIsNearer,
 }
 
-/// The result of [`choose`]: the node to use, if any, and an explanation for the user.
+/// The result of [`choose_node`]: the node to use, if any, and an explanation for the user.
 #[derive(Debug, Clone)]
-pub struct Choice {
-    pub route: Route,
-    /// Lines for the user: the reason for the route, and then what happened at each address.
+pub struct NodeChoice {
+    pub route: DownloadRoute,
+    /// Lines of text for the user: why a node is used or the cache is bypassed, and then the result for each address
+    /// that was contacted.
     pub explanation: Vec<String>,
 }
 
-impl Choice {
+impl NodeChoice {
     /// Returns the `HOST:PORT` of the chosen node, or `None` if downloads bypass the cache.
     pub fn node(&self) -> Option<&str> {
         match &self.route {
-            Route::Node(node) => Some(node),
-            Route::NoNode | Route::ServerIsNearer => None,
+            DownloadRoute::Node(node) => Some(node),
+            DownloadRoute::NoNode | DownloadRoute::ServerIsNearer => None,
         }
     }
 }
 
-/// Chooses a node. Blocks for a few milliseconds on a LAN, and for less than two seconds in any case.
-pub fn choose(source: &Source, query: &Query) -> Choice {
-    try_choose_node(source, query).unwrap_or_else(|error| Choice {
-        route: Route::NoNode,
+/// Chooses the node that this machine should download through, or decides to bypass the cache. Blocks for a few
+/// milliseconds on a LAN, and for less than two seconds in any case.
+pub fn choose_node(source: &NodeSettingsSource, query: &NodeQuery) -> NodeChoice {
+    try_choose_node(source, query).unwrap_or_else(|error| NodeChoice {
+        route: DownloadRoute::NoNode,
         explanation: vec![format!("Downloads bypass the cache: {error:#}")],
     })
 }
 
-fn try_choose_node(source: &Source, query: &Query) -> anyhow::Result<Choice> {
+fn try_choose_node(source: &NodeSettingsSource, query: &NodeQuery) -> anyhow::Result<NodeChoice> {
     match source.read()? {
-        Settings::Fixed(nodes) => {
+        NodeSettings::Fixed(nodes) => {
             Ok(fixed::choose_first_responding_node(&mut SocketTransport::new(), &nodes, &query.except))
         }
-        Settings::Site(pin, files) => choose_node_of_pinned_site(&pin, &files, query),
+        NodeSettings::Site(pin, files) => choose_node_of_pinned_site(&pin, &files, query),
     }
 }
 
-fn choose_node_of_pinned_site(pin: &PinnedSite, files: &StateDirectories, query: &Query) -> anyhow::Result<Choice> {
+fn choose_node_of_pinned_site(
+    pin: &PinnedSite,
+    files: &StateDirectories,
+    query: &NodeQuery,
+) -> anyhow::Result<NodeChoice> {
     let before = files.load(pin.key);
     let mut state = before.clone();
-    let choice = search::choose(&mut SocketTransport::new(), pin, &mut state, query, new_nonce()?, unix_time());
+    let choice = search::find_best_node(&mut SocketTransport::new(), pin, &mut state, query, new_nonce()?, unix_time());
     if state != before {
         files.save(&state, state.key != before.key);
     }

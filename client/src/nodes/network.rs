@@ -1,4 +1,5 @@
-//! Recognises the network that this machine is on.
+//! Identifies the network that this machine is on, so that the client can remember separately for each network which
+//! nodes were reachable.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
@@ -9,7 +10,7 @@ use sha2::{Digest, Sha256};
 
 /// The properties by which this machine recognises its current network.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Network {
+pub(super) struct LocalNetwork {
     /// This machine's addresses with their prefix lengths, except those of tunnels.
     pub(super) addresses: Vec<IpNet>,
     /// The names of the point-to-point interfaces, such as VPN tunnels. A VPN changes which nodes are reachable, so it
@@ -21,7 +22,7 @@ pub(super) struct Network {
     pub(super) boot_id: u64,
 }
 
-impl Network {
+impl LocalNetwork {
     pub(super) fn detect() -> Self {
         let mut interfaces = if_addrs::get_if_addrs().unwrap_or_default();
         interfaces.retain(|interface| !interface.is_link_local());
@@ -108,7 +109,7 @@ mod tests {
     fn network_id_depends_on_the_gateway_and_not_on_the_dhcp_lease() {
         let id = |address: &str, gateway: &str| {
             let addresses = vec![address.parse().unwrap()];
-            Network { addresses, gateway: Some(gateway.into()), ..Network::default() }.id()
+            LocalNetwork { addresses, gateway: Some(gateway.into()), ..LocalNetwork::default() }.id()
         };
         assert_eq!(id("192.0.2.7/24", "a"), id("192.0.2.8/24", "a"));
         assert_ne!(id("192.0.2.7/24", "a"), id("192.0.2.7/24", "b"));

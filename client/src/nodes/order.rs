@@ -5,21 +5,24 @@ use std::net::IpAddr;
 
 use imirror_common::node_list::ListedNode;
 
-/// The fractional parts of the golden ratio and of the square root of two, times 2^64. Consecutive multiples of either
-/// are spread evenly, so that even a few clients with consecutive addresses are divided fairly.
-const GOLDEN_RATIO_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
-const SQRT_TWO_MULTIPLIER: u64 = 0x6a09_e667_f3bc_c909;
+/// The multipliers with which client addresses are hashed: the fractional parts of the golden ratio and of the square
+/// root of two, times 2^64. Consecutive multiples of either are spread evenly, so that even a few clients with
+/// consecutive addresses are divided fairly among the nodes.
+const GOLDEN_RATIO_HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
+const SQRT_TWO_HASH_MULTIPLIER: u64 = 0x6a09_e667_f3bc_c909;
 
-/// Returns a client's position: a number, read as a fraction of 2^64, that determines the order in which the client
-/// prefers the nodes. The position does not depend on any file, so machines cloned from one disk image get different
-/// positions.
+/// Hashes a client's addresses to a number that determines the order in which the client prefers the nodes. The hash
+/// does not depend on any file, so machines cloned from one disk image get different hashes.
 ///
 /// `local` is the client's own address, and `seen` is the address that nodes see. Behind NAT, many virtual machines can
 /// have the same pair of addresses, so `boot_id` is used too.
-pub(super) fn client_position(local: IpAddr, seen: IpAddr, boot_id: u64) -> u64 {
-    let behind_nat =
-        if local == seen { 0 } else { address_to_u64(seen).wrapping_mul(SQRT_TWO_MULTIPLIER).wrapping_add(boot_id) };
-    address_to_u64(local).wrapping_mul(GOLDEN_RATIO_MULTIPLIER).wrapping_add(behind_nat)
+pub(super) fn client_hash(local: IpAddr, seen: IpAddr, boot_id: u64) -> u64 {
+    let behind_nat = if local == seen {
+        0
+    } else {
+        address_to_u64(seen).wrapping_mul(SQRT_TWO_HASH_MULTIPLIER).wrapping_add(boot_id)
+    };
+    address_to_u64(local).wrapping_mul(GOLDEN_RATIO_HASH_MULTIPLIER).wrapping_add(behind_nat)
 }
 
 fn address_to_u64(ip: IpAddr) -> u64 {
@@ -29,9 +32,9 @@ fn address_to_u64(ip: IpAddr) -> u64 {
     }
 }
 
-/// Returns `nodes` in the order in which the client at `position` prefers them. The first choices of all clients are
-/// divided among the nodes by weight, and so are the later choices. The clients of a failed node therefore spread over
-/// all remaining nodes.
+/// Returns `nodes` in one client's order of preference. `position` is the hash of the client's address, read as a
+/// fraction of 2^64. Each node is the first choice of a share of all clients that is proportional to its weight, and
+/// the same holds for the later choices. The clients of a failed node therefore spread over all remaining nodes.
 pub(super) fn order_nodes_by_weight(mut nodes: Vec<&ListedNode>, mut position: u64) -> Vec<&ListedNode> {
     let weight = |node: &ListedNode| u128::from(node.weight.max(1));
     let mut ordered = Vec::with_capacity(nodes.len());
@@ -42,15 +45,15 @@ pub(super) fn order_nodes_by_weight(mut nodes: Vec<&ListedNode>, mut position: u
             offset -= weight(nodes[index]) << 64;
             index += 1;
         }
-        // Rescale the client's offset within the chosen node's share to the full range. The result is the position with
-        // which the next node is chosen.
+        // Each node owns a part of the hash range. Stretch the chosen node's part to the full range, which gives an
+        // evenly distributed hash for choosing the next node.
         position = (offset / weight(nodes[index])) as u64;
         ordered.push(nodes.remove(index));
     }
     ordered
 }
 
-/// Groups `nodes` by zone, and orders each zone with [`order_nodes_by_weight`].
+/// Groups `nodes` by zone (a group of nodes near each other), and orders each zone with [`order_nodes_by_weight`].
 pub(super) fn group_nodes_by_zone(nodes: &[ListedNode], position: u64) -> Vec<Vec<&ListedNode>> {
     let mut zones: BTreeMap<_, Vec<&ListedNode>> = BTreeMap::new();
     for node in nodes {
@@ -59,8 +62,9 @@ pub(super) fn group_nodes_by_zone(nodes: &[ListedNode], position: u64) -> Vec<Ve
     zones.into_values().map(|zone| order_nodes_by_weight(zone, position)).collect()
 }
 
-/// Returns a measure of how much two addresses differ. Addresses in one building usually share a long prefix.
-pub(super) fn address_difference(one: IpAddr, other: IpAddr) -> u128 {
+/// Returns the XOR of two IP addresses, which is smaller the longer their common prefix is. It serves as a guess at
+/// distance, because addresses in one building usually share a long prefix.
+pub(super) fn ip_xor_distance(one: IpAddr, other: IpAddr) -> u128 {
     let bits = |ip| match ip {
         IpAddr::V4(ip) => ip.to_ipv6_mapped().to_bits(),
         IpAddr::V6(ip) => ip.to_bits(),

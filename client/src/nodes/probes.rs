@@ -3,36 +3,37 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::transport::{Connection, Event, HostPort, Response, Transport};
+use super::transport::{ConnectionInfo, HostPort, NetworkEvent, Response, Transport};
 
 /// The maximum number of addresses that one search for a node contacts.
 const PROBED_ADDRESSES_MAX: usize = 96;
 /// The maximum number of addresses that are accepted from mDNS responses.
 const MDNS_ADDRESSES_MAX: usize = 32;
 
-/// One request to one address. `T` is the result of parsing a valid response.
-pub(super) struct Probe<T> {
+/// An HTTP request (a probe) to one address that may belong to a node. `T` is the result of parsing a valid response.
+pub(super) struct AddressProbe<T> {
     pub(super) address: SocketAddr,
-    /// The configured `HOST:PORT` entries that resolve to the probed address.
+    /// The `HOST:PORT` entries in this machine's settings that resolve to the probed address.
     pub(super) names: Vec<HostPort>,
     pub(super) started: Duration,
-    /// When the connection was established, and its properties.
-    pub(super) connected: Option<(Duration, Connection)>,
+    /// Once the TCP connection is established: the time of the handshake, and the local address and round-trip time.
+    pub(super) connected: Option<(Duration, ConnectionInfo)>,
     /// The response or the reason for the failure, once the request has ended.
     pub(super) outcome: Option<Result<T, String>>,
 }
 
-pub(super) struct Probes<T> {
+pub(super) struct AddressProbes<T> {
     target: Option<String>,
-    pub(super) all: Vec<Probe<T>>,
+    pub(super) all: Vec<AddressProbe<T>>,
     /// The host names whose DNS lookup is still running.
     resolving: Vec<HostPort>,
     announcements: usize,
-    /// The time since the start of the search up to which all network events have been recorded.
+    /// The current time, measured from the start of the search for a node. All network events up to this time have been
+    /// recorded.
     pub(super) now: Duration,
 }
 
-impl<T> Probe<T> {
+impl<T> AddressProbe<T> {
     pub(super) fn response(&self) -> Option<&T> {
         self.outcome.as_ref()?.as_ref().ok()
     }
@@ -42,7 +43,7 @@ impl<T> Probe<T> {
         let outcome = match &self.outcome {
             Some(Ok(response)) => describe(response),
             Some(Err(error)) => error.clone(),
-            None => "had not responded when the search ended".to_owned(),
+            None => "had not responded when the search for a node ended".to_owned(),
         };
         let round_trip =
             self.connected.map(|(_, connection)| format!(" ({})", format_milliseconds(connection.round_trip)));
@@ -50,17 +51,18 @@ impl<T> Probe<T> {
     }
 }
 
-impl<T> Probes<T> {
-    /// Creates an empty set of probes for the request target `target`. Without a target, the probes only connect.
+impl<T> AddressProbes<T> {
+    /// Creates an empty set of requests that will each GET the path `target`. If `target` is `None`, they only open a
+    /// TCP connection.
     pub(super) fn new(target: Option<String>) -> Self {
         Self { target, all: Vec::new(), resolving: Vec::new(), announcements: 0, now: Duration::ZERO }
     }
 
-    pub(super) fn get(&self, address: SocketAddr) -> Option<&Probe<T>> {
+    pub(super) fn get(&self, address: SocketAddr) -> Option<&AddressProbe<T>> {
         self.all.iter().find(|probe| probe.address == address)
     }
 
-    /// Returns whether [`Self::start`] would contact `address`.
+    /// Returns whether `address` has not been contacted yet, and the limit on contacted addresses has not been reached.
     pub(super) fn can_start_probe(&self, address: SocketAddr) -> bool {
         self.all.len() < PROBED_ADDRESSES_MAX && self.get(address).is_none()
     }
@@ -69,7 +71,7 @@ impl<T> Probes<T> {
         if self.can_start_probe(address) {
             let started = transport.now();
             transport.connect(address, self.target.as_deref());
-            self.all.push(Probe { address, names: Vec::new(), started, connected: None, outcome: None });
+            self.all.push(AddressProbe { address, names: Vec::new(), started, connected: None, outcome: None });
         }
     }
 
@@ -94,21 +96,21 @@ impl<T> Probes<T> {
         }
     }
 
-    fn get_mut(&mut self, address: SocketAddr) -> Option<&mut Probe<T>> {
+    fn get_mut(&mut self, address: SocketAddr) -> Option<&mut AddressProbe<T>> {
         self.all.iter_mut().find(|probe| probe.address == address)
     }
 
-    pub(super) fn probes_for_host<'a>(&'a self, name: &'a HostPort) -> impl Iterator<Item = &'a Probe<T>> {
+    pub(super) fn probes_for_host<'a>(&'a self, name: &'a HostPort) -> impl Iterator<Item = &'a AddressProbe<T>> {
         self.all.iter().filter(|probe| probe.names.contains(name))
     }
 
-    /// Returns whether any lookup or request is still running.
-    pub(super) fn is_pending(&self) -> bool {
+    /// Returns whether any DNS lookup or HTTP request is still running.
+    pub(super) fn has_pending_probes(&self) -> bool {
         !self.resolving.is_empty() || self.all.iter().any(|probe| probe.outcome.is_none())
     }
 
-    /// Returns whether a response from `name` can still arrive.
-    pub(super) fn is_pending_for(&self, name: &HostPort) -> bool {
+    /// Returns whether a response from the host `name` can still arrive.
+    pub(super) fn is_awaiting_host(&self, name: &HostPort) -> bool {
         self.resolving.contains(name) || self.probes_for_host(name).any(|probe| probe.outcome.is_none())
     }
 
@@ -124,25 +126,27 @@ impl<T> Probes<T> {
         self.now = now;
         for event in events {
             match event {
-                Event::Resolved(name, addresses) if self.resolving.contains(&name) => {
+                NetworkEvent::Resolved(name, addresses) if self.resolving.contains(&name) => {
                     self.resolving.retain(|other| *other != name);
                     self.start_for_resolved_host(transport, &name, &addresses);
                 }
-                Event::Connected(address, connection) => {
+                NetworkEvent::Connected(address, connection) => {
                     if let Some(probe) = self.get_mut(address) {
                         probe.connected = Some((probe.connected.map_or(now, |(since, _)| since), connection));
                     }
                 }
-                Event::Finished(address, response) => {
+                NetworkEvent::Finished(address, response) => {
                     if let Some(probe) = self.get_mut(address) {
                         probe.outcome = Some(response.and_then(&interpret));
                     }
                 }
-                Event::Announced(address) if self.target.is_some() && self.announcements < MDNS_ADDRESSES_MAX => {
+                NetworkEvent::Announced(address)
+                    if self.target.is_some() && self.announcements < MDNS_ADDRESSES_MAX =>
+                {
                     self.announcements += usize::from(self.can_start_probe(address));
                     self.start(transport, address);
                 }
-                Event::Resolved(..) | Event::Announced(_) => {}
+                NetworkEvent::Resolved(..) | NetworkEvent::Announced(_) => {}
             }
         }
     }

@@ -1,53 +1,53 @@
-//! Searches for the nodes of a pinned site: sends the requests that `decision.rs` calls for, falls back to mDNS, limits
-//! the wait, and records the result in the state.
+//! Searches for the nodes of the site (cluster) whose public key this machine stored at setup. Sends the requests that
+//! `decision.rs` calls for, falls back to mDNS, limits the wait, and records the result for the state file.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::bail;
-use imirror_common::node_list::ListRequest;
+use imirror_common::node_list::NodeListRequest;
 use imirror_common::site_key::SiteKey;
 
-use super::decision::{NodeListResponse, SearchSnapshot, SearchStep, UsableNode};
-use super::probes::{Probes, format_milliseconds};
+use super::decision::{NodeListResponse, NodeSearchSnapshot, NodeSearchStep, UsableNode};
+use super::probes::{AddressProbes, format_milliseconds};
 use super::source::PinnedSite;
-use super::state::{NetworkHistory, State};
+use super::state::{DiscoveryState, NetworkSearchHistory};
 use super::transport::{HostPort, Response, Transport};
-use super::{Choice, NODE_SEARCH_TIMEOUT, Query, Route};
+use super::{DownloadRoute, NODE_SEARCH_TIMEOUT, NodeChoice, NodeQuery};
 
-/// How many of the nodes in the state file are probed at the start of a search.
+/// How many of the nodes that the client remembers from earlier runs are contacted at the start of a search.
 const INITIALLY_PROBED_NODES_MAX: usize = 8;
-/// If no usable node is found within this time, the search probes all other nodes in the state file and sends an mDNS
-/// query.
-const WIDER_SEARCH_DELAY: Duration = Duration::from_millis(50);
+/// If no usable node is found within this time, the search contacts all other nodes that the client remembers from
+/// earlier runs, and sends an mDNS query.
+const FALLBACK_DISCOVERY_DELAY: Duration = Duration::from_millis(50);
 /// How long the search waits for responses to its mDNS query.
 const MDNS_RESPONSE_TIMEOUT: Duration = Duration::from_millis(150);
-/// The search timeout on a network where no node responded last time.
-const SHORT_SEARCH_TIMEOUT: Duration = Duration::from_millis(200);
-/// How long `SHORT_SEARCH_TIMEOUT` applies after a failed search. Afterwards the full timeout is tried again, in case
-/// the nodes are only slow to reach.
-const SHORT_SEARCH_PERIOD_SECONDS: u64 = 24 * 3600;
+/// The shortened timeout for finding a node on a network where no node responded to the previous search.
+const SEARCH_TIMEOUT_AFTER_FAILURE: Duration = Duration::from_millis(200);
+/// After a search has found no node, later searches on that network use a shortened timeout for this many seconds.
+/// Afterwards the full timeout is tried again, in case the nodes are only slow to reach.
+const FAILED_SEARCH_MEMORY_SECONDS: u64 = 24 * 3600;
 /// Downloads bypass the cache if the round trip to the upstream server is shorter than the round trip to the node by at
 /// least this time, and by at least a quarter. The path to such a server cannot lead through the node's network, so a
 /// direct download does not use the site's uplink.
-const SERVER_ROUND_TRIP_ADVANTAGE_MIN: Duration = Duration::from_millis(5);
+const UPSTREAM_ROUND_TRIP_ADVANTAGE_MIN: Duration = Duration::from_millis(5);
 /// The longest time spent on measuring the round trip to the upstream server.
-const UPSTREAM_MEASUREMENT_TIMEOUT: Duration = Duration::from_millis(300);
-/// How long the setup waits for a node to respond with the site's key.
-const SITE_PINNING_TIMEOUT: Duration = Duration::from_secs(5);
+const UPSTREAM_PROBE_TIMEOUT: Duration = Duration::from_millis(300);
+/// How long `imirror client pin` waits for a node to send the site's public key, if no key was given.
+const SITE_KEY_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Chooses a node of the site, and updates `state`. `unix_time` only selects the short or the full search timeout, so a
-/// wrong clock does no harm.
-pub(super) fn choose(
+/// Chooses a node of the site in `pin`, and records the nodes and round-trip times that it has seen in `state`.
+/// `unix_time` is used only to shorten the timeout after a recent failed search, so a wrong clock does no harm.
+pub(super) fn find_best_node(
     transport: &mut impl Transport,
     pin: &PinnedSite,
-    state: &mut State,
-    query: &Query,
+    state: &mut DiscoveryState,
+    query: &NodeQuery,
     nonce: String,
     unix_time: u64,
-) -> Choice {
-    let request = ListRequest { nonce, key: Some(state.key), last_node: state.last_node_id.clone() };
-    let mut probes = Probes::new(Some(request.path_and_query()));
+) -> NodeChoice {
+    let request = NodeListRequest { nonce, key: Some(state.key), last_node: state.last_node_id.clone() };
+    let mut probes = AddressProbes::new(Some(request.path_and_query()));
     let last_node = state.history_of_network(&transport.network().id()).last_node;
     for address in last_node.iter().chain(state.nodes.iter().take(INITIALLY_PROBED_NODES_MAX)) {
         probes.start(transport, *address);
@@ -59,7 +59,7 @@ pub(super) fn choose(
     loop {
         let (now, network) = (probes.now, transport.network().clone());
         let memory = state.history_of_network(&network.id());
-        let mut situation = SearchSnapshot {
+        let mut situation = NodeSearchSnapshot {
             probes: &probes,
             state,
             network: &network,
@@ -70,22 +70,24 @@ pub(super) fn choose(
         let deadline = search_deadline(&situation, unix_time);
         situation.is_final = now >= deadline;
         let until = match (situation.next_step(), fallback_ends) {
-            (SearchStep::Ask(addresses), _) => {
+            (NodeSearchStep::Ask(addresses), _) => {
                 addresses.into_iter().for_each(|address| probes.start(transport, address));
                 continue;
             }
-            (SearchStep::Wait(until), _) => until,
-            (SearchStep::Nothing, None) if !situation.is_final && probes.is_pending() && now < WIDER_SEARCH_DELAY => {
-                WIDER_SEARCH_DELAY
+            (NodeSearchStep::Wait(until), _) => until,
+            (NodeSearchStep::Nothing, None)
+                if !situation.is_final && probes.has_pending_probes() && now < FALLBACK_DISCOVERY_DELAY =>
+            {
+                FALLBACK_DISCOVERY_DELAY
             }
-            (SearchStep::Nothing, None) if !situation.is_final => {
-                fallback_ends = Some(start_wider_search(transport, &mut probes, pin, state));
+            (NodeSearchStep::Nothing, None) if !situation.is_final => {
+                fallback_ends = Some(start_fallback_discovery(transport, &mut probes, pin, state));
                 continue;
             }
-            (SearchStep::Nothing, Some(_)) if !situation.is_final && probes.is_pending() => deadline,
-            (SearchStep::Nothing, Some(end)) if !situation.is_final && now < end => end,
+            (NodeSearchStep::Nothing, Some(_)) if !situation.is_final && probes.has_pending_probes() => deadline,
+            (NodeSearchStep::Nothing, Some(end)) if !situation.is_final && now < end => end,
             (step, _) => {
-                let chosen = if let SearchStep::Use(candidate) = step { Some(candidate) } else { None };
+                let chosen = if let NodeSearchStep::Use(candidate) = step { Some(candidate) } else { None };
                 let choice = decide_and_explain_route(transport, &situation, chosen, query);
                 let used = chosen.filter(|_| choice.node().is_some()).map(|chosen| chosen.node.id.clone());
                 *state = state_after_search(&situation, chosen, unix_time);
@@ -97,30 +99,32 @@ pub(super) fn choose(
     }
 }
 
-/// Returns the time at which the search ends.
-fn search_deadline(situation: &SearchSnapshot<'_>, unix_time: u64) -> Duration {
+/// Returns how long after its start the search for a node gives up. The time is shorter if a recent search on this
+/// network found no node.
+fn search_deadline(situation: &NodeSearchSnapshot<'_>, unix_time: u64) -> Duration {
     if situation.current_site_key().is_some() || !was_site_unreachable_recently(situation.memory, unix_time) {
         return NODE_SEARCH_TIMEOUT;
     }
-    // The short timeout counts from the latest TCP handshake. Otherwise a busy client, or a client whose node is far
-    // away, would time out in every search and never return to the full timeout.
+    // A recent search found no node, so the timeout is short. Count it from the latest TCP handshake. Otherwise a busy
+    // client, or a client whose node is far away, would time out in every search and never return to the full timeout.
     let pending = situation.probes.all.iter().filter(|probe| probe.outcome.is_none());
     let latest_handshake = pending.filter_map(|probe| probe.connected).map(|(since, it)| since + it.round_trip).max();
     let expected_handshake = situation.memory.shortest_round_trip();
-    (latest_handshake.max(expected_handshake).unwrap_or_default() + SHORT_SEARCH_TIMEOUT).min(NODE_SEARCH_TIMEOUT)
+    (latest_handshake.max(expected_handshake).unwrap_or_default() + SEARCH_TIMEOUT_AFTER_FAILURE)
+        .min(NODE_SEARCH_TIMEOUT)
 }
 
-fn was_site_unreachable_recently(memory: &NetworkHistory, unix_time: u64) -> bool {
-    memory.unreachable_since.is_some_and(|since| since.abs_diff(unix_time) < SHORT_SEARCH_PERIOD_SECONDS)
+fn was_site_unreachable_recently(memory: &NetworkSearchHistory, unix_time: u64) -> bool {
+    memory.unreachable_since.is_some_and(|since| since.abs_diff(unix_time) < FAILED_SEARCH_MEMORY_SECONDS)
 }
 
-/// Probes all current and former nodes in the state file, and sends an mDNS query. Returns the time until which mDNS
+/// Contacts all current and former nodes in the state file, and sends an mDNS query. Returns the time until which mDNS
 /// responses can arrive.
-fn start_wider_search(
+fn start_fallback_discovery(
     transport: &mut impl Transport,
-    probes: &mut Probes<NodeListResponse>,
+    probes: &mut AddressProbes<NodeListResponse>,
     pin: &PinnedSite,
-    state: &State,
+    state: &DiscoveryState,
 ) -> Duration {
     for address in state.nodes.iter().chain(&state.former_nodes) {
         probes.start(transport, *address);
@@ -134,9 +138,9 @@ fn start_wider_search(
     transport.now() + MDNS_RESPONSE_TIMEOUT
 }
 
-fn parse_node_list_response(request: &ListRequest, response: Response) -> Result<NodeListResponse, String> {
+fn parse_node_list_response(request: &NodeListRequest, response: Response) -> Result<NodeListResponse, String> {
     match response.status {
-        200 => request.verify(&response.body).map(NodeListResponse::List).map_err(|error| error.to_string()),
+        200 => request.verify_response(&response.body).map(NodeListResponse::List).map_err(|error| error.to_string()),
         404 => Ok(NodeListResponse::NotFound),
         403 => Err("denied access; add this machine to `[clients] allow` on the node".to_owned()),
         status => Err(format!("responded with status {status}")),
@@ -145,33 +149,38 @@ fn parse_node_list_response(request: &ListRequest, response: Response) -> Result
 
 fn decide_and_explain_route(
     transport: &mut impl Transport,
-    situation: &SearchSnapshot<'_>,
+    situation: &NodeSearchSnapshot<'_>,
     chosen: Option<UsableNode<'_>>,
-    query: &Query,
-) -> Choice {
+    query: &NodeQuery,
+) -> NodeChoice {
     // A long round trip to a node in this machine's subnet means that the node is busy, not that it is far away.
     let is_in_own_subnet = chosen.is_some_and(|chosen| situation.network.is_in_own_subnet(chosen.address.ip()));
     let server = query.server.as_deref().and_then(HostPort::from_url).filter(|_| !is_in_own_subnet);
     let (route, reason) = match (chosen, server) {
-        (None, _) => (Route::NoNode, "Downloads bypass the cache, because no node of the site responds.".to_owned()),
+        (None, _) => {
+            (DownloadRoute::NoNode, "Downloads bypass the cache, because no node of the site responds.".to_owned())
+        }
         (Some(UsableNode { distance, .. }), Some(server)) if is_upstream_much_nearer(transport, &server, distance) => {
             let distance = format_milliseconds(distance);
             let reason =
                 format!("Downloads bypass the cache, because the node is {distance} away and {server} is much nearer.");
-            (Route::ServerIsNearer, reason)
+            (DownloadRoute::ServerIsNearer, reason)
         }
         (Some(UsableNode { address, node, .. }), _) => {
             let how = match situation.network.is_own_address(address.ip()) {
                 true => "which runs on this machine",
-                false => "chosen by weight among the nearest nodes of the site",
+                false => "chosen from the nearest nodes, which share the clients in proportion to their weights",
             };
-            (Route::Node(address.to_string()), format!("Using {} at {address}, {how}.", node.name.escape_debug()))
+            (
+                DownloadRoute::Node(address.to_string()),
+                format!("Using {} at {address}, {how}.", node.name.escape_debug()),
+            )
         }
     };
     let key = situation.current_site_key();
     let describe = |reply: &NodeListResponse| match reply {
         NodeListResponse::List(verified) if Some(verified.list.key) != key => "belongs to another site".to_owned(),
-        NodeListResponse::List(verified) => match verified.list.signer_entry() {
+        NodeListResponse::List(verified) => match verified.list.signing_node() {
             Some(node) => {
                 format!("{}, zone {}, weight {}", node.name.escape_debug(), node.zone.escape_debug(), node.weight)
             }
@@ -180,46 +189,50 @@ fn decide_and_explain_route(
         NodeListResponse::NotFound => "does not serve a signed node list".to_owned(),
     };
     let details = situation.probes.all.iter().map(|probe| probe.describe_outcome(describe));
-    Choice { route, explanation: [reason].into_iter().chain(details).collect() }
+    NodeChoice { route, explanation: [reason].into_iter().chain(details).collect() }
 }
 
 /// Measures whether the upstream `server` is much nearer than a node at `distance`. The server is not contacted if the
 /// node is too near for that to be possible.
 fn is_upstream_much_nearer(transport: &mut impl Transport, server: &HostPort, distance: Duration) -> bool {
-    let limit = distance.saturating_sub(SERVER_ROUND_TRIP_ADVANTAGE_MIN.max(distance / 4));
+    let limit = distance.saturating_sub(UPSTREAM_ROUND_TRIP_ADVANTAGE_MIN.max(distance / 4));
     if limit.is_zero() {
         return false;
     }
-    let mut probes = Probes::<()>::new(None);
-    let deadline = transport.now() + UPSTREAM_MEASUREMENT_TIMEOUT;
+    let mut probes = AddressProbes::<()>::new(None);
+    let deadline = transport.now() + UPSTREAM_PROBE_TIMEOUT;
     probes.start_for_host(transport, server);
     loop {
         if probes.all.iter().any(|probe| probe.connected.is_some_and(|(_, it)| it.round_trip < limit)) {
             return true;
         }
-        // Once the server's name is resolved, wait only for `limit`. A slower handshake means that the server is not
-        // near enough.
+        // Once the upstream server's name is resolved, wait only `limit` for the TCP handshake. A slower handshake
+        // means that the server is not much nearer than the node.
         let until = probes.all.last().map_or(deadline, |probe| deadline.min(probe.started + limit));
-        if probes.now >= until || !probes.is_pending() {
+        if probes.now >= until || !probes.has_pending_probes() {
             return false;
         }
         probes.wait(transport, until, |_| Ok(()));
     }
 }
 
-fn state_after_search(situation: &SearchSnapshot<'_>, chosen: Option<UsableNode<'_>>, unix_time: u64) -> State {
+fn state_after_search(
+    situation: &NodeSearchSnapshot<'_>,
+    chosen: Option<UsableNode<'_>>,
+    unix_time: u64,
+) -> DiscoveryState {
     let (mut state, mut memory) = (situation.state.clone(), situation.memory.clone());
     state.key = situation.current_site_key().unwrap_or(state.key);
-    match chosen.map(|chosen| chosen.list).or_else(|| situation.signed_lists_of_site().map(|(_, list)| list).next()) {
+    match chosen.map(|chosen| chosen.list).or_else(|| situation.node_lists_of_own_site().map(|(_, list)| list).next()) {
         Some(list) => {
-            state.record_listed_nodes(situation.addresses_in_probe_order(list));
+            state.replace_known_nodes(situation.addresses_in_probe_order(list));
             memory.unreachable_since = None;
         }
         None if was_site_unreachable_recently(&memory, unix_time) || !situation.is_final => {}
         None => memory.unreachable_since = Some(unix_time),
     }
-    for (probe, list) in situation.signed_lists_of_site() {
-        if list.signer_entry().is_some_and(|node| node.address == probe.address) {
+    for (probe, list) in situation.node_lists_of_own_site() {
+        if list.signing_node().is_some_and(|node| node.address == probe.address) {
             state.listed_seeds.extend(probe.names.iter().map(ToString::to_string));
         }
     }
@@ -236,21 +249,22 @@ fn state_after_search(situation: &SearchSnapshot<'_>, chosen: Option<UsableNode<
     state
 }
 
-/// Returns the settings that pin a site: the site with `key`, or else the site of the first of `seeds` that responds.
+/// Returns the settings that make this machine trust one site (cluster): the site with the public key `key`, or else
+/// the site of the first responding node in `seeds`.
 ///
 /// If `key` is given, no node has to respond, so that a disk image can be prepared outside the site's network.
-pub(super) fn pin_site(
+pub(super) fn pin_site_key(
     transport: &mut impl Transport,
     key: Option<SiteKey>,
     seeds: Vec<HostPort>,
     nonce: String,
 ) -> anyhow::Result<PinnedSite> {
-    let request = ListRequest { nonce, key, last_node: None };
-    let mut probes = Probes::new(Some(request.path_and_query()));
+    let request = NodeListRequest { nonce, key, last_node: None };
+    let mut probes = AddressProbes::new(Some(request.path_and_query()));
     for seed in &seeds {
         probes.start_for_host(transport, seed);
     }
-    let key_of = |probes: &Probes<NodeListResponse>, seed: &HostPort| {
+    let key_of = |probes: &AddressProbes<NodeListResponse>, seed: &HostPort| {
         probes.probes_for_host(seed).find_map(|probe| match probe.response()? {
             NodeListResponse::List(verified) if key.is_none() || verified.is_trusted => {
                 Some(key.unwrap_or(verified.list.key))
@@ -258,9 +272,9 @@ pub(super) fn pin_site(
             _ => None,
         })
     };
-    let deadline = if key.is_some() { NODE_SEARCH_TIMEOUT } else { SITE_PINNING_TIMEOUT };
+    let deadline = if key.is_some() { NODE_SEARCH_TIMEOUT } else { SITE_KEY_REQUEST_TIMEOUT };
     let found = loop {
-        let can_respond = |seed: &HostPort| probes.now < deadline && probes.is_pending_for(seed);
+        let can_respond = |seed: &HostPort| probes.now < deadline && probes.is_awaiting_host(seed);
         match seeds
             .iter()
             .map(|seed| (seed, key_of(&probes, seed)))

@@ -7,13 +7,13 @@ use std::os::unix::net::UnixStream;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use imirror_common::node_list::{self, USER_AGENT_PREFIX};
+use imirror_common::node_list::{self, CLIENT_USER_AGENT_PREFIX};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use socket2::{Domain, Socket, Type};
 
 use super::mdns;
-use super::network::Network;
-use super::transport::{Connection, Event, HostPort, Response, Transport};
+use super::network::LocalNetwork;
+use super::transport::{ConnectionInfo, HostPort, NetworkEvent, Response, Transport};
 
 /// The maximum size of a node's response, including its headers.
 const NODE_RESPONSE_BYTES_MAX: usize = node_list::SIGNED_LIST_BYTES_MAX + 4096;
@@ -22,14 +22,15 @@ const ADDRESSES_PER_HOST_MAX: usize = 4;
 
 pub(super) struct SocketTransport {
     started: Instant,
-    network: Option<Network>,
-    operations: Vec<Operation>,
-    /// The failure events of lookups and connections that could not be started. The next `wait` returns them.
-    events: Vec<Event>,
+    network: Option<LocalNetwork>,
+    operations: Vec<PendingSocketIo>,
+    /// The failure events of DNS lookups and TCP connections that could not be started. The next `wait` returns them.
+    events: Vec<NetworkEvent>,
 }
 
-enum Operation {
-    /// The resolver cannot be polled, so it runs on a thread, which closes the other end of `done` when it finishes.
+enum PendingSocketIo {
+    /// A DNS lookup. The system resolver cannot be polled, so it runs on a thread, which closes the other end of `done`
+    /// when it finishes.
     Lookup {
         name: HostPort,
         done: UnixStream,
@@ -55,9 +56,10 @@ impl SocketTransport {
         Self { started: Instant::now(), network: None, operations: Vec::new(), events: Vec::new() }
     }
 
-    /// Waits for at most `timeout`, and returns for each operation whether it can make progress.
+    /// Waits for at most `timeout`, and returns for each pending DNS lookup, connection and mDNS query whether its
+    /// socket is ready.
     fn poll(&self, timeout: Duration) -> Vec<bool> {
-        let mut descriptors: Vec<PollFd<'_>> = self.operations.iter().map(Operation::descriptor).collect();
+        let mut descriptors: Vec<PollFd<'_>> = self.operations.iter().map(PendingSocketIo::descriptor).collect();
         // After an error, such as an interruption by a signal, nothing is ready and the caller waits again.
         let _ = poll(&mut descriptors, Some(&Timespec::try_from(timeout).unwrap_or_default()));
         descriptors.iter().map(|descriptor| !descriptor.revents().is_empty()).collect()
@@ -69,8 +71,8 @@ impl Transport for SocketTransport {
         self.started.elapsed()
     }
 
-    fn network(&mut self) -> &Network {
-        let network = self.network.get_or_insert_with(Network::detect);
+    fn network(&mut self) -> &LocalNetwork {
+        let network = self.network.get_or_insert_with(LocalNetwork::detect);
         network.detect_gateway();
         network
     }
@@ -78,7 +80,7 @@ impl Transport for SocketTransport {
     fn resolve(&mut self, name: &HostPort) {
         match start_dns_lookup(name) {
             Ok(operation) => self.operations.push(operation),
-            Err(_) => self.events.push(Event::Resolved(name.clone(), Vec::new())),
+            Err(_) => self.events.push(NetworkEvent::Resolved(name.clone(), Vec::new())),
         }
     }
 
@@ -86,20 +88,22 @@ impl Transport for SocketTransport {
         // With HTTP/1.0, the response is not chunked and ends with the connection.
         let version = env!("CARGO_PKG_VERSION");
         let request = target.map(|target| {
-            format!("GET {target} HTTP/1.0\r\nHost: {address}\r\nUser-Agent: {USER_AGENT_PREFIX}{version}\r\n\r\n")
+            format!(
+                "GET {target} HTTP/1.0\r\nHost: {address}\r\nUser-Agent: {CLIENT_USER_AGENT_PREFIX}{version}\r\n\r\n"
+            )
         });
         let started = self.now();
         match start_connection(address) {
-            Ok(stream) => self.operations.push(Operation::Connecting { address, stream, request, started }),
-            Err(error) => self.events.push(Event::Finished(address, Err(error.kind().to_string()))),
+            Ok(stream) => self.operations.push(PendingSocketIo::Connecting { address, stream, request, started }),
+            Err(error) => self.events.push(NetworkEvent::Finished(address, Err(error.kind().to_string()))),
         }
     }
 
     fn multicast(&mut self) {
-        self.operations.extend(mdns::send_query().into_iter().map(Operation::Multicast));
+        self.operations.extend(mdns::send_query().into_iter().map(PendingSocketIo::Multicast));
     }
 
-    fn wait(&mut self, deadline: Duration) -> (Duration, Vec<Event>) {
+    fn wait(&mut self, deadline: Duration) -> (Duration, Vec<NetworkEvent>) {
         let mut events = std::mem::take(&mut self.events);
         if events.is_empty() {
             self.poll(deadline.saturating_sub(self.now()));
@@ -109,13 +113,17 @@ impl Transport for SocketTransport {
         let now = self.now();
         let ready = self.poll(Duration::ZERO);
         for (operation, is_ready) in std::mem::take(&mut self.operations).into_iter().zip(ready) {
-            self.operations.extend(if is_ready { operation.advance(now, &mut events) } else { Some(operation) });
+            self.operations.extend(if is_ready {
+                operation.handle_readiness(now, &mut events)
+            } else {
+                Some(operation)
+            });
         }
         (now, events)
     }
 }
 
-impl Operation {
+impl PendingSocketIo {
     fn descriptor(&self) -> PollFd<'_> {
         match self {
             Self::Lookup { done, .. } => PollFd::new(done, PollFlags::IN),
@@ -125,17 +133,19 @@ impl Operation {
         }
     }
 
-    /// Continues an operation whose socket is ready. Returns the operation's next state, or `None` if the operation has
-    /// ended.
-    fn advance(self, now: Duration, events: &mut Vec<Event>) -> Option<Self> {
+    /// Continues the DNS lookup, HTTP request or mDNS query after its socket has become ready, and adds any result to
+    /// `events`. Returns the next state, or `None` if there is nothing more to wait for.
+    fn handle_readiness(self, now: Duration, events: &mut Vec<NetworkEvent>) -> Option<Self> {
         match self {
-            Self::Lookup { name, thread, .. } => events.push(Event::Resolved(name, thread.join().unwrap_or_default())),
+            Self::Lookup { name, thread, .. } => {
+                events.push(NetworkEvent::Resolved(name, thread.join().unwrap_or_default()))
+            }
             Self::Connecting { address, stream, request, started } => match send_request(&stream, request.as_deref()) {
                 Ok(()) => {
                     events.extend(connected_event(address, &stream, Some(now.saturating_sub(started))));
                     return request.map(|_| Self::Reading { address, stream, received: Vec::new() });
                 }
-                Err(error) => events.push(Event::Finished(address, Err(error.kind().to_string()))),
+                Err(error) => events.push(NetworkEvent::Finished(address, Err(error.kind().to_string()))),
             },
             Self::Reading { address, stream, mut received } => {
                 let allowed = NODE_RESPONSE_BYTES_MAX + 1 - received.len();
@@ -147,10 +157,10 @@ impl Operation {
                     Err(error) => Err(error.kind().to_string()),
                 };
                 events.extend(connected_event(address, &stream, None));
-                events.push(Event::Finished(address, response));
+                events.push(NetworkEvent::Finished(address, response));
             }
             Self::Multicast(socket) => {
-                events.extend(mdns::receive_announced_addresses(&socket).into_iter().map(Event::Announced));
+                events.extend(mdns::receive_announced_addresses(&socket).into_iter().map(NetworkEvent::Announced));
                 return Some(Self::Multicast(socket));
             }
         }
@@ -158,14 +168,14 @@ impl Operation {
     }
 }
 
-fn start_dns_lookup(name: &HostPort) -> io::Result<Operation> {
+fn start_dns_lookup(name: &HostPort) -> io::Result<PendingSocketIo> {
     let (done, running) = UnixStream::pair()?;
     let query = (name.host.clone(), name.port);
     let thread = thread::Builder::new().spawn(move || {
         let _running = running;
         query.to_socket_addrs().into_iter().flatten().take(ADDRESSES_PER_HOST_MAX).collect()
     })?;
-    Ok(Operation::Lookup { name: name.clone(), done, thread })
+    Ok(PendingSocketIo::Lookup { name: name.clone(), done, thread })
 }
 
 fn start_connection(address: SocketAddr) -> io::Result<TcpStream> {
@@ -176,7 +186,8 @@ fn start_connection(address: SocketAddr) -> io::Result<TcpStream> {
     }
 }
 
-/// Checks that the connection is established, and sends the request, which fits into an empty socket buffer.
+/// Checks that the connection is established, and sends `request`. The write cannot block, because the request fits
+/// into an empty socket buffer.
 fn send_request(mut stream: &TcpStream, request: Option<&str>) -> io::Result<()> {
     match stream.take_error()? {
         Some(error) => Err(error),
@@ -186,15 +197,15 @@ fn send_request(mut stream: &TcpStream, request: Option<&str>) -> io::Result<()>
 
 /// Returns the `Connected` event for `stream`. `measured` is the round-trip time to use if the kernel does not report
 /// one.
-fn connected_event(address: SocketAddr, stream: &TcpStream, measured: Option<Duration>) -> Option<Event> {
-    let (local, round_trip) = (stream.local_addr().ok()?.ip(), kernel_round_trip(stream).or(measured)?);
-    Some(Event::Connected(address, Connection { local, round_trip }))
+fn connected_event(address: SocketAddr, stream: &TcpStream, measured: Option<Duration>) -> Option<NetworkEvent> {
+    let (local, round_trip) = (stream.local_addr().ok()?.ip(), kernel_min_round_trip(stream).or(measured)?);
+    Some(NetworkEvent::Connected(address, ConnectionInfo { local, round_trip }))
 }
 
 /// Returns the connection's shortest round trip so far. Unlike a measurement by this process, it does not grow when the
 /// machine is busy.
 #[expect(unsafe_code, reason = "neither rustix nor socket2 can read TCP_INFO")]
-fn kernel_round_trip(stream: &TcpStream) -> Option<Duration> {
+fn kernel_min_round_trip(stream: &TcpStream) -> Option<Duration> {
     /// The position of `tcpi_min_rtt` in Linux's `struct tcp_info`, in 32-bit words. The C library omits the field.
     const TCPI_MIN_RTT_INDEX: usize = 37;
     let mut info = [0_u32; TCPI_MIN_RTT_INDEX + 1];

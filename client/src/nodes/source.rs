@@ -1,4 +1,5 @@
-//! Reads the settings that say which nodes this machine may use: a pinned site, or a fixed list.
+//! Reads the settings that say which nodes this machine may use: either any node that proves that it has the site's
+//! key, or a fixed list of addresses.
 
 use std::fmt;
 use std::fs::File;
@@ -20,7 +21,7 @@ const CONFIGURED_NODES_MAX: usize = 8;
 
 /// Where the settings that name the site or its nodes come from.
 #[derive(Debug, Clone)]
-pub enum Source {
+pub enum NodeSettingsSource {
     /// Read the settings files that the setup script has installed, and use the machine's state file.
     Installed,
     /// Read the settings file `site` from this directory, or the file `nodes` if `site` is missing. The state file is
@@ -30,12 +31,13 @@ pub enum Source {
     Fixed(Vec<String>),
 }
 
-pub(super) enum Settings {
+pub(super) enum NodeSettings {
     Site(PinnedSite, StateDirectories),
     Fixed(Vec<HostPort>),
 }
 
-/// The content of the file `site`: the key of the site that this machine trusts, and some of the site's nodes.
+/// The content of the settings file `site`: the public key of the site (cluster) that this machine trusts, and some of
+/// the site's nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct PinnedSite {
     pub(super) key: SiteKey,
@@ -43,10 +45,10 @@ pub(super) struct PinnedSite {
     pub(super) seeds: Vec<HostPort>,
 }
 
-impl Source {
-    pub(super) fn read(&self) -> anyhow::Result<Settings> {
+impl NodeSettingsSource {
+    pub(super) fn read(&self) -> anyhow::Result<NodeSettings> {
         let (directory, state) = match self {
-            Self::Installed => (Path::new(INSTALL_DIRECTORY), StateDirectories::installed()),
+            Self::Installed => (Path::new(INSTALL_DIRECTORY), StateDirectories::default_locations()),
             Self::Directory(directory) => (directory.as_path(), StateDirectories::in_directory(directory)),
             Self::Fixed(nodes) => return Ok(parse_fixed_node_list(&nodes.join(" "))),
         };
@@ -55,18 +57,18 @@ impl Source {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(parse_fixed_node_list(
                 &read_file_with_size_limit(&nodes).with_context(|| format!("cannot read {}", nodes.display()))?,
             )),
-            // If the file `site` is damaged, the fixed node list is not used instead, because its addresses are not
-            // authenticated.
+            // If the settings file `site`, which has the trusted public key, is damaged, fail instead of using the list
+            // in `nodes`. The nodes in that list are not authenticated.
             text => {
                 let pin = text.map_err(anyhow::Error::from).and_then(|text| text.parse());
-                Ok(Settings::Site(pin.with_context(|| format!("cannot read {}", site.display()))?, state))
+                Ok(NodeSettings::Site(pin.with_context(|| format!("cannot read {}", site.display()))?, state))
             }
         }
     }
 }
 
-fn parse_fixed_node_list(text: &str) -> Settings {
-    Settings::Fixed(text.split_whitespace().filter_map(|node| node.parse().ok()).collect())
+fn parse_fixed_node_list(text: &str) -> NodeSettings {
+    NodeSettings::Fixed(text.split_whitespace().filter_map(|node| node.parse().ok()).collect())
 }
 
 pub(super) fn read_file_with_size_limit(path: &Path) -> io::Result<String> {

@@ -17,72 +17,76 @@ use super::source::read_file_with_size_limit;
 
 const STATE_FILE_NAME: &str = "state.json";
 const REMEMBERED_NODES_MAX: usize = 32;
-const FORMER_NODES_MAX: usize = 8;
+const REMEMBERED_FORMER_NODES_MAX: usize = 8;
 const REMEMBERED_NETWORKS_MAX: usize = 16;
 /// Round-trip times are rounded down to multiples of this step, so that jitter on a LAN does not cause the state file
 /// to be rewritten at each run.
-const ROUND_TRIP_STEP_MICROS: u64 = 500;
+const ROUND_TRIP_RESOLUTION_MICROS: u64 = 500;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct State {
+pub(super) struct DiscoveryState {
     /// The site key from the settings file `site`. The saved state is discarded if the machine is later set up with
     /// another site key.
     pinned_key: SiteKey,
-    /// The site's current key. It differs from the pinned key after the site's token has changed.
+    /// The public key with which the site's nodes now sign. It differs from `pinned_key` after the administrator has
+    /// changed the site's secret token, from which the key is derived.
     pub(super) key: SiteKey,
     /// The ID of the node that was chosen last, on any network.
     pub(super) last_node_id: Option<String>,
-    /// The addresses from the latest signed node list, in the order in which they are probed.
+    /// The node addresses from the most recent node list that a node has sent, in the order in which the client
+    /// contacts them.
     pub(super) nodes: Vec<SocketAddr>,
     /// Nodes that have disappeared from the signed node list, most recent first. They are remembered because they may
     /// only have been down or unreachable for a while.
     pub(super) former_nodes: Vec<SocketAddr>,
-    /// The entries of the settings file `site` that have been a node's own address in a signed node list. Such an entry
-    /// is not a forwarded port, so it is used only while the node list contains its address.
+    /// The configured node addresses (`node =` in the settings file `site`) that a node has at some time reported as
+    /// its own address. Such an address cannot be a port that is forwarded to a node, so the client trusts it only
+    /// while a signed node list contains it.
     pub(super) listed_seeds: BTreeSet<String>,
     /// The networks that this machine has been on, most recent first.
-    networks: Vec<NetworkHistory>,
+    networks: Vec<NetworkSearchHistory>,
 }
 
 /// The results of earlier searches for nodes on one network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct NetworkHistory {
+pub(super) struct NetworkSearchHistory {
     id: String,
     /// The node that was chosen most recently on this network.
     pub(super) last_node: Option<SocketAddr>,
-    /// The Unix time of the last search that waited for the full timeout, if no node has responded since then.
+    /// The Unix time at which a search on this network last waited for the full timeout without finding a node. `None`
+    /// if a node has responded since then.
     pub(super) unreachable_since: Option<u64>,
     /// The shortest recent round trip to each node, in microseconds.
     round_trips: BTreeMap<SocketAddr, u64>,
 }
 
-impl State {
+impl DiscoveryState {
     pub(super) fn new(key: SiteKey) -> Self {
         let (nodes, former_nodes, listed_seeds, networks) = Default::default();
         Self { pinned_key: key, key, last_node_id: None, nodes, former_nodes, listed_seeds, networks }
     }
 
-    pub(super) fn history_of_network(&self, id: &str) -> NetworkHistory {
+    pub(super) fn history_of_network(&self, id: &str) -> NetworkSearchHistory {
         let known = self.networks.iter().find(|network| network.id == id);
-        known.cloned().unwrap_or_else(|| NetworkHistory { id: id.to_owned(), ..NetworkHistory::default() })
+        known.cloned().unwrap_or_else(|| NetworkSearchHistory { id: id.to_owned(), ..NetworkSearchHistory::default() })
     }
 
-    pub(super) fn record_network_history(&mut self, mut network: NetworkHistory) {
+    pub(super) fn record_network_history(&mut self, mut network: NetworkSearchHistory) {
         network.round_trips.retain(|node, _| self.nodes.contains(node) || network.last_node == Some(*node));
         self.networks.retain(|known| known.id != network.id);
         self.networks.insert(0, network);
         self.networks.truncate(REMEMBERED_NETWORKS_MAX);
     }
 
-    pub(super) fn record_listed_nodes(&mut self, mut nodes: Vec<SocketAddr>) {
+    pub(super) fn replace_known_nodes(&mut self, mut nodes: Vec<SocketAddr>) {
         nodes.truncate(REMEMBERED_NODES_MAX);
         self.former_nodes.splice(..0, std::mem::replace(&mut self.nodes, nodes));
         self.former_nodes.retain(|node| !self.nodes.contains(node));
-        self.former_nodes.truncate(FORMER_NODES_MAX);
+        self.former_nodes.truncate(REMEMBERED_FORMER_NODES_MAX);
     }
 }
 
-impl NetworkHistory {
+impl NetworkSearchHistory {
     pub(super) fn round_trip(&self, node: SocketAddr) -> Option<Duration> {
         self.round_trips.get(&node).copied().map(Duration::from_micros)
     }
@@ -91,13 +95,14 @@ impl NetworkHistory {
         self.round_trips.values().min().copied().map(Duration::from_micros)
     }
 
-    /// Returns the distance to a node: the shortest round trip that was seen recently, which ignores the jitter of a
-    /// wireless network. Each longer measurement raises the distance a little, so that a lasting change takes effect.
+    /// Returns the round-trip time to `node` without the jitter of a wireless network: the smaller of `measured` and a
+    /// value slightly above the remembered time. The result thus rises a little with each slower measurement, so that a
+    /// lasting change takes effect.
     pub(super) fn smoothed_round_trip(&self, node: SocketAddr, measured: Duration) -> Duration {
         let measured = u64::try_from(measured.as_micros()).unwrap_or(u64::MAX);
-        let raised = |known: &u64| known.saturating_add(cmp::max(known / 4, ROUND_TRIP_STEP_MICROS));
+        let raised = |known: &u64| known.saturating_add(cmp::max(known / 4, ROUND_TRIP_RESOLUTION_MICROS));
         let micros = cmp::min(measured, self.round_trips.get(&node).map_or(u64::MAX, raised));
-        Duration::from_micros(micros - micros % ROUND_TRIP_STEP_MICROS)
+        Duration::from_micros(micros - micros % ROUND_TRIP_RESOLUTION_MICROS)
     }
 
     pub(super) fn record_round_trip(&mut self, node: SocketAddr, measured: Duration) {
@@ -110,7 +115,7 @@ impl NetworkHistory {
 pub(super) struct StateDirectories(Vec<PathBuf>);
 
 impl StateDirectories {
-    pub(super) fn installed() -> Self {
+    pub(super) fn default_locations() -> Self {
         let mut directories = vec![PathBuf::from("/var/lib/imirror-client"), PathBuf::from("/run/imirror-client")];
         // Root ignores the following environment variables, because under sudo they can name another user's
         // directories.
@@ -125,26 +130,27 @@ impl StateDirectories {
         Self(vec![directory.to_owned()])
     }
 
-    /// Returns the most recently written state for `pinned_key`, or else an empty state.
-    pub(super) fn load(&self, pinned_key: SiteKey) -> State {
+    /// Reads the newest state file that was saved for the site key `pinned_key`. Returns an empty state if there is
+    /// none.
+    pub(super) fn load(&self, pinned_key: SiteKey) -> DiscoveryState {
         let read = |directory: &PathBuf| {
             let path = directory.join(STATE_FILE_NAME);
             let modified = fs::metadata(&path).ok().filter(fs::Metadata::is_file)?.modified().ok()?;
-            let state: State = serde_json::from_str(&read_file_with_size_limit(&path).ok()?).ok()?;
+            let state: DiscoveryState = serde_json::from_str(&read_file_with_size_limit(&path).ok()?).ok()?;
             (state.pinned_key == pinned_key).then_some((modified, state))
         };
         let newest = self.0.iter().filter_map(read).max_by_key(|(modified, _)| *modified);
-        newest.map_or_else(|| State::new(pinned_key), |(_, state)| state)
+        newest.map_or_else(|| DiscoveryState::new(pinned_key), |(_, state)| state)
     }
 
     /// Writes the state file to the first writable directory, if there is one. Concurrent runs need no lock, because
     /// each run replaces the whole file atomically. With `sync`, the new state survives a power failure.
-    pub(super) fn save(&self, state: &State, sync: bool) {
+    pub(super) fn save(&self, state: &DiscoveryState, sync: bool) {
         let _ = self.0.iter().any(|directory| write_state_file(directory, state, sync).is_ok());
     }
 }
 
-fn write_state_file(directory: &Path, state: &State, sync: bool) -> io::Result<()> {
+fn write_state_file(directory: &Path, state: &DiscoveryState, sync: bool) -> io::Result<()> {
     if DirBuilder::new().mode(0o755).create(directory).is_ok() {
         // Make the directory readable regardless of the umask, because other users read the state file too.
         fs::set_permissions(directory, Permissions::from_mode(0o755))?;

@@ -7,37 +7,37 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::*;
-use simulation::{Behaviour, Client, Server, SimulatedNetwork, key, millis};
+use simulation::{ServerBehaviour, SimulatedClient, SimulatedNetwork, SimulatedServer, millis, signing_key_from_seed};
 
-/// A site with `count` nodes in the client's subnet.
+/// Returns a simulated network with `count` nodes in the client's subnet.
 fn site_on_lan(count: u8) -> SimulatedNetwork {
-    SimulatedNetwork::new((1..=count).map(|host| Server::node(&format!("10.0.1.{host}"))).collect())
+    SimulatedNetwork::new((1..=count).map(|host| SimulatedServer::node(&format!("10.0.1.{host}"))).collect())
 }
 
-fn route_through_node(ip: &str) -> Route {
-    Route::Node(format!("{ip}:3142"))
+fn route_through_node(ip: &str) -> DownloadRoute {
+    DownloadRoute::Node(format!("{ip}:3142"))
 }
 
-/// Returns the number of clients per chosen node, ordered by the node's address.
-fn clients_per_node(world: &SimulatedNetwork, clients: impl IntoIterator<Item = Client>) -> Vec<usize> {
+/// Lets each client choose a node, and returns the number of clients per chosen node, ordered by the node's address.
+fn clients_per_node(world: &SimulatedNetwork, clients: impl IntoIterator<Item = SimulatedClient>) -> Vec<usize> {
     let mut shares: BTreeMap<String, usize> = BTreeMap::new();
     for mut client in clients {
-        *shares.entry(client.run(world).choice.node().unwrap().to_owned()).or_default() += 1;
+        *shares.entry(client.search_for_node(world).choice.node().unwrap().to_owned()).or_default() += 1;
     }
     shares.into_values().collect()
 }
 
-fn clients_in_one_subnet(count: u8) -> Vec<Client> {
-    (0..count).map(|host| Client::at(&format!("10.0.1.{}", 100 + host))).collect()
+fn clients_in_one_subnet(count: u8) -> Vec<SimulatedClient> {
+    (0..count).map(|host| SimulatedClient::with_ip(&format!("10.0.1.{}", 100 + host))).collect()
 }
 
 #[test]
 fn healthy_lan_costs_one_request_and_leaves_the_state_unchanged() {
-    let (world, mut client) = (site_on_lan(20), Client::at("10.0.1.100"));
-    let first = client.run(&world);
-    client.run(&world);
+    let (world, mut client) = (site_on_lan(20), SimulatedClient::with_ip("10.0.1.100"));
+    let first = client.search_for_node(&world);
+    client.search_for_node(&world);
     let state = client.state.clone();
-    let second = client.run(&world);
+    let second = client.search_for_node(&world);
     assert_eq!((&second.choice.route, &client.state), (&first.choice.route, &state));
     assert!(second.elapsed < millis(1) && !second.has_multicast && second.contacted.len() <= 9, "{second:?}");
 }
@@ -45,7 +45,7 @@ fn healthy_lan_costs_one_request_and_leaves_the_state_unchanged() {
 #[test]
 fn added_node_gets_its_share_of_clients_at_the_next_run() {
     let mut clients = clients_in_one_subnet(8);
-    clients.iter_mut().for_each(|client| drop(client.run(&site_on_lan(1))));
+    clients.iter_mut().for_each(|client| drop(client.search_for_node(&site_on_lan(1))));
     assert!(matches!(clients_per_node(&site_on_lan(2), clients)[..], [3..=5, 3..=5]));
 }
 
@@ -55,14 +55,14 @@ fn low_weight_node_gets_fewer_clients_and_clients_of_a_dead_node_spread_evenly()
     world.servers[2].weight = 100;
     assert!(matches!(clients_per_node(&world, clients_in_one_subnet(105))[..], [48..=52, 48..=52, 4..=6]));
     let mut world = site_on_lan(3);
-    world.servers[1].behaviour = Behaviour::Refuses;
+    world.servers[1].behaviour = ServerBehaviour::Refuses;
     assert!(matches!(clients_per_node(&world, clients_in_one_subnet(100))[..], [46..=54, 46..=54]));
 }
 
 #[test]
-fn clones_with_the_same_address_behind_nat_spread_out() {
+fn cloned_machines_with_the_same_address_behind_nat_choose_different_nodes() {
     let clone = |seen: u8, boot: u64| {
-        let mut client = Client::at("10.0.2.15");
+        let mut client = SimulatedClient::with_ip("10.0.2.15");
         client.seen = Some([10, 0, 1, seen].into());
         client.network.boot_id = boot.wrapping_mul(0xb504_f333_f9de_6484);
         client
@@ -75,85 +75,94 @@ fn clones_with_the_same_address_behind_nat_spread_out() {
 fn machine_that_is_a_node_uses_itself() {
     for host in 1..=4 {
         let ip = format!("10.0.1.{host}");
-        assert_eq!(Client::at(&ip).run(&site_on_lan(4)).choice.route, route_through_node(&ip));
+        assert_eq!(
+            SimulatedClient::with_ip(&ip).search_for_node(&site_on_lan(4)).choice.route,
+            route_through_node(&ip)
+        );
     }
 }
 
 #[test]
 fn client_keeps_finding_the_site_while_all_nodes_are_replaced() {
-    let mut client = Client::at("10.0.9.100");
+    let mut client = SimulatedClient::with_ip("10.0.9.100");
     for first in 1..5 {
-        let world =
-            SimulatedNetwork::new([first, first + 1].map(|host| Server::node(&format!("10.0.1.{host}"))).into());
-        let run = client.run(&world);
+        let world = SimulatedNetwork::new(
+            [first, first + 1].map(|host| SimulatedServer::node(&format!("10.0.1.{host}"))).into(),
+        );
+        let run = client.search_for_node(&world);
         assert!(run.choice.node().is_some() && run.elapsed < millis(2), "{run:?}");
     }
 }
 
 #[test]
 fn node_that_was_missing_from_the_last_list_is_still_found() {
-    let mut client = Client::at("10.0.9.100");
-    client.run(&site_on_lan(2));
-    client.run(&site_on_lan(1));
+    let mut client = SimulatedClient::with_ip("10.0.9.100");
+    client.search_for_node(&site_on_lan(2));
+    client.search_for_node(&site_on_lan(1));
     assert_eq!(
-        client.run(&SimulatedNetwork::new(vec![Server::node("10.0.1.2")])).choice.route,
+        client.search_for_node(&SimulatedNetwork::new(vec![SimulatedServer::node("10.0.1.2")])).choice.route,
         route_through_node("10.0.1.2")
     );
 }
 
 #[test]
 fn node_at_a_new_address_is_found_by_mdns_among_foreign_servers() {
-    let stranger = |ip| Server { key: 9, ..Server::node(ip) };
-    let world = SimulatedNetwork::new(vec![stranger("10.0.1.1"), stranger("10.0.1.2"), Server::node("10.0.1.77")]);
-    let run = Client::at("10.0.1.100").run(&world);
+    let stranger = |ip| SimulatedServer { key: 9, ..SimulatedServer::node(ip) };
+    let world =
+        SimulatedNetwork::new(vec![stranger("10.0.1.1"), stranger("10.0.1.2"), SimulatedServer::node("10.0.1.77")]);
+    let run = SimulatedClient::with_ip("10.0.1.100").search_for_node(&world);
     assert_eq!((run.choice.route, run.has_multicast), (route_through_node("10.0.1.77"), true));
 }
 
 #[test]
 fn foreign_server_that_relays_a_valid_node_list_is_not_used() {
-    let mut client = Client::at("10.0.1.100");
-    client.run(&site_on_lan(1));
-    let relay = |ip| Server { behaviour: Behaviour::RelaysTo(0), key: 9, ..Server::node(ip) };
+    let mut client = SimulatedClient::with_ip("10.0.1.100");
+    client.search_for_node(&site_on_lan(1));
+    let relay = |ip| SimulatedServer { behaviour: ServerBehaviour::RelaysTo(0), key: 9, ..SimulatedServer::node(ip) };
     let mut world = SimulatedNetwork::new(vec![
-        Server::node("10.0.2.1").with_zone_and_delay("main", 1),
+        SimulatedServer::node("10.0.2.1").with_zone_and_delay("main", 1),
         relay("10.0.1.1"),
         relay("10.0.1.5"),
     ]);
-    assert_eq!(client.clone().run(&world).choice.route, route_through_node("10.0.2.1"));
-    world.servers[0].behaviour = Behaviour::Unreachable;
-    assert_eq!(client.run(&world).choice.route, Route::NoNode, "the list has no reachable node");
+    assert_eq!(client.clone().search_for_node(&world).choice.route, route_through_node("10.0.2.1"));
+    world.servers[0].behaviour = ServerBehaviour::Unreachable;
+    assert_eq!(client.search_for_node(&world).choice.route, DownloadRoute::NoNode, "the list has no reachable node");
 }
 
 #[test]
 fn configured_host_that_forwards_its_port_to_a_node_is_chosen() {
-    let container = Server { behaviour: Behaviour::Unreachable, ..Server::node("172.17.0.2") };
-    let host = Server { behaviour: Behaviour::RelaysTo(0), key: 9, ..Server::node("10.0.1.1") };
-    let (mut world, mut client) = (SimulatedNetwork::new(vec![container, host]), Client::at("10.0.1.100"));
+    let container = SimulatedServer { behaviour: ServerBehaviour::Unreachable, ..SimulatedServer::node("172.17.0.2") };
+    let host = SimulatedServer { behaviour: ServerBehaviour::RelaysTo(0), key: 9, ..SimulatedServer::node("10.0.1.1") };
+    let (mut world, mut client) =
+        (SimulatedNetwork::new(vec![container, host]), SimulatedClient::with_ip("10.0.1.100"));
     world.names.insert("cache.example.org", "10.0.1.1");
     client.pin.seeds = vec!["cache.example.org".parse().unwrap()];
     for _ in 0..2 {
-        assert_eq!(client.run(&world).choice.route, route_through_node("10.0.1.1"));
+        assert_eq!(client.search_for_node(&world).choice.route, route_through_node("10.0.1.1"));
     }
 }
 
 #[test]
 fn invalid_responses_make_the_client_bypass_the_cache_within_two_seconds() {
-    use Behaviour::*;
+    use ServerBehaviour::*;
     for behaviour in [Forges, Replays, Truncates, Hangs, Unreachable, Refuses, Status(403), Status(404), Status(200)] {
         let mut world = site_on_lan(1);
         world.servers[0].behaviour = behaviour;
-        let run = Client::at("10.0.1.100").run(&world);
-        assert!(run.choice.route == Route::NoNode && run.elapsed <= NODE_SEARCH_TIMEOUT, "{behaviour:?}: {run:?}");
+        let run = SimulatedClient::with_ip("10.0.1.100").search_for_node(&world);
+        assert!(
+            run.choice.route == DownloadRoute::NoNode && run.elapsed <= NODE_SEARCH_TIMEOUT,
+            "{behaviour:?}: {run:?}"
+        );
     }
 }
 
 #[test]
 fn unreachable_and_hanging_nodes_delay_the_choice_only_briefly() {
-    for (behaviour, most) in [(Behaviour::Unreachable, 50), (Behaviour::Hangs, 650)] {
+    for (behaviour, most) in [(ServerBehaviour::Unreachable, 50), (ServerBehaviour::Hangs, 650)] {
         let mut world = site_on_lan(20);
         world.servers[1..].iter_mut().for_each(|server| server.behaviour = behaviour);
         for mut client in clients_in_one_subnet(5) {
-            let run = client.run(&world);
+            let run = client.search_for_node(&world);
             assert!(run.choice.route == route_through_node("10.0.1.1") && run.elapsed < millis(most), "{run:?}");
         }
     }
@@ -163,39 +172,44 @@ fn unreachable_and_hanging_nodes_delay_the_choice_only_briefly() {
 fn laptop_uses_the_node_of_its_building_among_many_zones() {
     let site = |here: usize| {
         let node = |zone: usize| {
-            Server::node(&format!("10.{zone}.1.1"))
+            SimulatedServer::node(&format!("10.{zone}.1.1"))
                 .with_zone_and_delay(&zone.to_string(), if zone == here { 0 } else { 4 })
         };
         SimulatedNetwork::new((0..40).map(node).collect())
     };
-    let mut laptop = Client::at("10.0.7.100");
+    let mut laptop = SimulatedClient::with_ip("10.0.7.100");
     for here in [0, 33, 5, 0] {
-        laptop.network = Client::at(&format!("10.{here}.7.100")).network;
-        assert_eq!(laptop.run(&site(here)).choice.route, route_through_node(&format!("10.{here}.1.1")));
+        laptop.network = SimulatedClient::with_ip(&format!("10.{here}.7.100")).network;
+        assert_eq!(laptop.search_for_node(&site(here)).choice.route, route_through_node(&format!("10.{here}.1.1")));
     }
 }
 
 #[test]
 fn client_prefers_node_in_its_subnet_and_avoids_distant_node_of_the_same_zone() {
-    let mut world =
-        SimulatedNetwork::new(vec![Server::node("10.0.1.1"), Server::node("10.0.2.1").with_zone_and_delay("annex", 1)]);
-    assert_eq!(Client::at("10.0.2.100").run(&world).choice.route, route_through_node("10.0.2.1"));
-    world.servers[1] = Server::node("10.0.2.1").with_zone_and_delay("main", 30);
+    let mut world = SimulatedNetwork::new(vec![
+        SimulatedServer::node("10.0.1.1"),
+        SimulatedServer::node("10.0.2.1").with_zone_and_delay("annex", 1),
+    ]);
+    assert_eq!(
+        SimulatedClient::with_ip("10.0.2.100").search_for_node(&world).choice.route,
+        route_through_node("10.0.2.1")
+    );
+    world.servers[1] = SimulatedServer::node("10.0.2.1").with_zone_and_delay("main", 30);
     assert_eq!(clients_per_node(&world, clients_in_one_subnet(8)), [8]);
 }
 
 #[test]
-fn client_changes_nodes_after_a_lasting_delay_but_not_after_jitter() {
+fn client_changes_nodes_after_a_lasting_rise_in_latency_but_not_after_jitter() {
     let site = |main| {
         SimulatedNetwork::new(vec![
-            Server::node("10.0.1.1").with_zone_and_delay("main", main),
-            Server::node("10.0.2.1").with_zone_and_delay("annex", 6),
+            SimulatedServer::node("10.0.1.1").with_zone_and_delay("main", main),
+            SimulatedServer::node("10.0.2.1").with_zone_and_delay("annex", 6),
         ])
     };
-    let mut client = Client::at("10.0.9.100");
-    let routes = [1, 9, 1, 9].map(|main| client.run(&site(main)).choice.route);
+    let mut client = SimulatedClient::with_ip("10.0.9.100");
+    let routes = [1, 9, 1, 9].map(|main| client.search_for_node(&site(main)).choice.route);
     assert!(routes.iter().all(|route| *route == route_through_node("10.0.1.1")), "{routes:?}");
-    assert!((0..20).any(|_| client.run(&site(9)).choice.route == route_through_node("10.0.2.1")));
+    assert!((0..20).any(|_| client.search_for_node(&site(9)).choice.route == route_through_node("10.0.2.1")));
 }
 
 #[test]
@@ -203,16 +217,17 @@ fn laptop_bypasses_the_cache_only_if_upstream_is_much_nearer() {
     for (to_node, to_server, is_direct) in
         [(30, 1, true), (30, 20, true), (30, 28, false), (30, 90, false), (4, 0, false)]
     {
-        let server = Server { key: 9, ..Server::node("198.51.100.1").with_zone_and_delay("", to_server) };
+        let server =
+            SimulatedServer { key: 9, ..SimulatedServer::node("198.51.100.1").with_zone_and_delay("", to_server) };
         let mut world =
-            SimulatedNetwork::new(vec![Server::node("10.0.1.1").with_zone_and_delay("main", to_node), server]);
+            SimulatedNetwork::new(vec![SimulatedServer::node("10.0.1.1").with_zone_and_delay("main", to_node), server]);
         world.names.insert("mirror.example.org", "198.51.100.1");
-        let mut laptop = Client::at("192.168.0.7");
+        let mut laptop = SimulatedClient::with_ip("192.168.0.7");
         laptop.query.server = Some("http://mirror.example.org:3142/debian".into());
-        let run = laptop.run(&world);
+        let run = laptop.search_for_node(&world);
         assert_eq!(
             run.choice.route,
-            if is_direct { Route::ServerIsNearer } else { route_through_node("10.0.1.1") },
+            if is_direct { DownloadRoute::ServerIsNearer } else { route_through_node("10.0.1.1") },
             "{run:?}"
         );
         assert!(run.elapsed <= millis(3 * to_node + 1), "{run:?}");
@@ -222,65 +237,76 @@ fn laptop_bypasses_the_cache_only_if_upstream_is_much_nearer() {
 
 #[test]
 fn congested_node_in_the_own_subnet_is_not_mistaken_for_a_far_one() {
-    let server = Server { key: 9, ..Server::node("198.51.100.1") };
+    let server = SimulatedServer { key: 9, ..SimulatedServer::node("198.51.100.1") };
     let (world, mut client) = (
-        SimulatedNetwork::new(vec![Server::node("10.0.1.1").with_zone_and_delay("main", 50), server]),
-        Client::at("10.0.1.100"),
+        SimulatedNetwork::new(vec![SimulatedServer::node("10.0.1.1").with_zone_and_delay("main", 50), server]),
+        SimulatedClient::with_ip("10.0.1.100"),
     );
     client.query.server = Some("http://198.51.100.1:3142".into());
-    assert_eq!(client.run(&world).choice.route, route_through_node("10.0.1.1"));
+    assert_eq!(client.search_for_node(&world).choice.route, route_through_node("10.0.1.1"));
 }
 
 #[test]
-fn network_without_nodes_costs_one_full_timeout_even_with_a_wrong_clock() {
-    let (hotel, mut laptop) = (SimulatedNetwork::new(Vec::new()), Client::at("192.168.0.7"));
+fn only_first_search_without_nodes_waits_for_full_timeout_even_with_wrong_clock() {
+    let (hotel, mut laptop) = (SimulatedNetwork::new(Vec::new()), SimulatedClient::with_ip("192.168.0.7"));
     let mut wait = |unix_time: u64| {
         laptop.unix_time = unix_time;
-        laptop.run(&hotel).elapsed
+        laptop.search_for_node(&hotel).elapsed
     };
     let (long, short) = (NODE_SEARCH_TIMEOUT, millis(200));
     assert_eq!([4_000_000_000, 4_000_000_060, 0, 0, 90_000].map(&mut wait), [long, short, long, short, long]);
     laptop.network.tunnels.push("tun0".into());
-    let satellite = SimulatedNetwork::new(vec![Server::node("10.0.1.1").with_zone_and_delay("main", 600)]);
-    assert_eq!(laptop.run(&satellite).choice.route, route_through_node("10.0.1.1"), "a VPN makes it another network");
-    laptop.run(&hotel);
+    let satellite = SimulatedNetwork::new(vec![SimulatedServer::node("10.0.1.1").with_zone_and_delay("main", 600)]);
     assert_eq!(
-        laptop.run(&satellite).choice.route,
+        laptop.search_for_node(&satellite).choice.route,
+        route_through_node("10.0.1.1"),
+        "a VPN makes it another network"
+    );
+    laptop.search_for_node(&hotel);
+    assert_eq!(
+        laptop.search_for_node(&satellite).choice.route,
         route_through_node("10.0.1.1"),
         "the short wait allows for the known distance"
     );
 }
 
 #[test]
-fn client_adopts_a_new_key_only_when_no_node_uses_the_old_one() {
-    let moved = |ip| Server { key: 2, former_key: Some(1), ..Server::node(ip) };
-    let mut client = Client::at("10.0.9.100");
-    client.run(&site_on_lan(2));
-    let half = SimulatedNetwork::new(vec![moved("10.0.1.1"), Server::node("10.0.1.2").with_zone_and_delay("main", 3)]);
+fn client_adopts_a_new_site_key_only_when_no_node_uses_the_old_key() {
+    let moved = |ip| SimulatedServer { key: 2, former_key: Some(1), ..SimulatedServer::node(ip) };
+    let mut client = SimulatedClient::with_ip("10.0.9.100");
+    client.search_for_node(&site_on_lan(2));
+    let half = SimulatedNetwork::new(vec![
+        moved("10.0.1.1"),
+        SimulatedServer::node("10.0.1.2").with_zone_and_delay("main", 3),
+    ]);
     assert_eq!(
-        (client.run(&half).choice.route, client.state.key),
-        (route_through_node("10.0.1.2"), key(1).public_key())
+        (client.search_for_node(&half).choice.route, client.state.key),
+        (route_through_node("10.0.1.2"), signing_key_from_seed(1).public_key())
     );
     let merged = SimulatedNetwork::new(vec![
         moved("10.0.1.1").with_zone_and_delay("annex", 9),
-        Server { key: 2, ..Server::node("10.0.3.1") },
+        SimulatedServer { key: 2, ..SimulatedServer::node("10.0.3.1") },
     ]);
     assert_eq!(
-        (client.run(&merged).choice.route, client.state.key),
-        (route_through_node("10.0.3.1"), key(2).public_key())
+        (client.search_for_node(&merged).choice.route, client.state.key),
+        (route_through_node("10.0.3.1"), signing_key_from_seed(2).public_key())
     );
-    assert_eq!(client.run(&site_on_lan(2)).choice.route, Route::NoNode, "the former key is no longer trusted");
+    assert_eq!(
+        client.search_for_node(&site_on_lan(2)).choice.route,
+        DownloadRoute::NoNode,
+        "the former key is no longer trusted"
+    );
 }
 
 #[test]
-fn node_of_an_earlier_version_is_used_while_a_signed_list_names_it() {
+fn old_node_that_cannot_sign_is_used_while_another_node_lists_it() {
     let mut world = site_on_lan(2);
-    world.servers[1].behaviour = Behaviour::Status(404);
+    world.servers[1].behaviour = ServerBehaviour::Status(404);
     let mut clients = clients_in_one_subnet(8);
-    clients.iter_mut().for_each(|client| drop(client.run(&world)));
+    clients.iter_mut().for_each(|client| drop(client.search_for_node(&world)));
     assert_eq!(clients_per_node(&world, clients.clone()).len(), 2);
-    world.servers[0].behaviour = Behaviour::Refuses;
-    assert_eq!(clients[0].run(&world).choice.route, Route::NoNode);
+    world.servers[0].behaviour = ServerBehaviour::Refuses;
+    assert_eq!(clients[0].search_for_node(&world).choice.route, DownloadRoute::NoNode);
 }
 
 #[test]
@@ -288,37 +314,44 @@ fn excluded_and_draining_nodes_are_not_chosen() {
     let mut clients = clients_in_one_subnet(4);
     clients.iter_mut().for_each(|client| client.query.except = vec!["10.0.1.1:3142".into()]);
     assert!(
-        clients.iter_mut().all(|client| client.run(&site_on_lan(2)).choice.route == route_through_node("10.0.1.2"))
+        clients
+            .iter_mut()
+            .all(|client| client.search_for_node(&site_on_lan(2)).choice.route == route_through_node("10.0.1.2"))
     );
     let mut world = site_on_lan(2);
     world.servers[0].is_draining = true;
     assert!(
         clients_in_one_subnet(4)
             .iter_mut()
-            .all(|client| client.run(&world).choice.route == route_through_node("10.0.1.2"))
+            .all(|client| client.search_for_node(&world).choice.route == route_through_node("10.0.1.2"))
     );
 }
 
 #[test]
-fn fixed_list_yields_its_first_node_that_responds() {
+fn first_responding_node_of_a_fixed_node_list_is_chosen() {
     let mut world = site_on_lan(3);
     world.servers[0].round_trip = Duration::from_millis(300);
     let nodes = ["nowhere.example.org", "10.0.1.1", "10.0.1.2", "10.0.1.3"].map(|node| node.parse().unwrap());
     let chosen = |world: &SimulatedNetwork| {
-        fixed::choose_first_responding_node(&mut world.connect(&Client::at("10.0.1.100")), &nodes, &[]).route
+        fixed::choose_first_responding_node(&mut world.connect(&SimulatedClient::with_ip("10.0.1.100")), &nodes, &[])
+            .route
     };
     assert_eq!(chosen(&world), route_through_node("10.0.1.1"));
-    (world.servers[0].behaviour, world.servers[1].behaviour) = (Behaviour::Hangs, Behaviour::Status(200));
+    (world.servers[0].behaviour, world.servers[1].behaviour) = (ServerBehaviour::Hangs, ServerBehaviour::Status(200));
     assert_eq!(chosen(&world), route_through_node("10.0.1.3"));
 }
 
 #[test]
 fn pinning_takes_the_site_key_from_the_node_or_checks_the_given_key() {
     let pin = |world: &SimulatedNetwork, seed: Option<u8>| {
-        let (transport, key) = (&mut world.connect(&Client::at("10.0.1.100")), seed.map(|seed| key(seed).public_key()));
-        search::pin_site(transport, key, vec!["10.0.1.1".parse().unwrap()], "nonce".into()).map_err(|it| it.to_string())
+        let (transport, key) = (
+            &mut world.connect(&SimulatedClient::with_ip("10.0.1.100")),
+            seed.map(|seed| signing_key_from_seed(seed).public_key()),
+        );
+        search::pin_site_key(transport, key, vec!["10.0.1.1".parse().unwrap()], "nonce".into())
+            .map_err(|it| it.to_string())
     };
-    let expected = Client::at("10.0.1.100").pin;
+    let expected = SimulatedClient::with_ip("10.0.1.100").pin;
     assert_eq!(expected.to_string().parse::<PinnedSite>().unwrap(), expected);
     for (world, seed) in [(site_on_lan(1), None), (site_on_lan(1), Some(1)), (site_on_lan(0), Some(1))] {
         assert_eq!(pin(&world, seed), Ok(expected.clone()));

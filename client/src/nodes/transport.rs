@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use http::Uri;
 
-use super::network::Network;
+use super::network::LocalNetwork;
 
 /// The port on which nodes serve clients unless they are configured otherwise.
 const DEFAULT_NODE_PORT: u16 = 3142;
@@ -17,25 +17,26 @@ const DEFAULT_NODE_PORT: u16 = 3142;
 pub(super) trait Transport {
     fn now(&self) -> Duration;
     /// Returns the network that this machine is on.
-    fn network(&mut self) -> &Network;
-    /// Resolves a host name. Results in one [`Event::Resolved`].
+    fn network(&mut self) -> &LocalNetwork;
+    /// Resolves a host name. Results in one [`NetworkEvent::Resolved`].
     fn resolve(&mut self, name: &HostPort);
-    /// Connects to `address`, and requests `target` if there is one. Results in [`Event::Connected`] if the connection
-    /// is established, and in [`Event::Finished`] when the request has ended or the connection has failed.
+    /// Connects to `address`, and requests `target` if there is one. Results in [`NetworkEvent::Connected`] if the
+    /// connection is established, and in [`NetworkEvent::Finished`] when the request has ended or the connection has
+    /// failed.
     fn connect(&mut self, address: SocketAddr, target: Option<&str>);
-    /// Sends one mDNS query for nodes. Results in any number of [`Event::Announced`].
+    /// Sends one mDNS query for nodes. Results in any number of [`NetworkEvent::Announced`].
     fn multicast(&mut self);
     /// Waits for the next network event, at most until `deadline`. Returns the current time, and all events up to that
     /// time.
-    fn wait(&mut self, deadline: Duration) -> (Duration, Vec<Event>);
+    fn wait(&mut self, deadline: Duration) -> (Duration, Vec<NetworkEvent>);
 }
 
 #[derive(Debug)]
-pub(super) enum Event {
-    /// The addresses of a name. There are none if the name does not resolve.
+pub(super) enum NetworkEvent {
+    /// A DNS lookup has returned these addresses for the host name. There are none if the name does not resolve.
     Resolved(HostPort, Vec<SocketAddr>),
     /// The TCP handshake is complete. The event is repeated if a later packet has a shorter round trip.
-    Connected(SocketAddr, Connection),
+    Connected(SocketAddr, ConnectionInfo),
     /// A request has ended, with a response or with an error message.
     Finished(SocketAddr, Result<Response, String>),
     /// An mDNS response claims that a node has this address.
@@ -43,7 +44,7 @@ pub(super) enum Event {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Connection {
+pub(super) struct ConnectionInfo {
     /// The local IP address of the connection.
     pub(super) local: IpAddr,
     pub(super) round_trip: Duration,
@@ -69,7 +70,7 @@ pub struct HostPort {
 pub struct InvalidHostPort;
 
 impl HostPort {
-    /// Returns the server of an HTTP or HTTPS URL.
+    /// Returns the host and port of an HTTP or HTTPS URL.
     pub(super) fn from_url(url: &str) -> Option<Self> {
         let (scheme, rest) = url.split_once("://")?;
         let default_port = [("http", 80), ("https", 443)].into_iter().find(|(name, _)| *name == scheme)?.1;

@@ -1,4 +1,4 @@
-//! The ways to start the local proxy: as `imirror client proxy`, or within the setup.
+//! The ways to start the local proxy: as `imirror client proxy`, or temporarily on a thread, to test a new setup.
 
 use std::io::{self, Write};
 use std::net::{SocketAddr, TcpListener};
@@ -13,26 +13,26 @@ use imirror_common::url::Url;
 use listenfd::ListenFd;
 use tokio::sync::oneshot;
 
-use super::adapters::PortRole;
+use super::adapters::ListenerRole;
 use super::failure::Failure;
 use super::{Proxy, Settings, server};
 
 /// Maximum number of threads for hashing, name lookups and the page cache.
 const BLOCKING_THREADS_MAX: usize = 16;
 
-/// Maximum size of a response for [`fetch_document`], in bytes.
-const DOCUMENT_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Maximum size of a response for [`fetch_url_blocking`], in bytes.
+const FETCHED_BODY_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// The arguments of `imirror client proxy`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Listen on this loopback address, unless systemd passes sockets (repeatable)
     #[arg(long, value_name = "[NAME=]ADDRESS", default_value = crate::PROXY_ADDRESS, value_parser = parse_listen_address)]
-    listen: Vec<(PortRole, SocketAddr)>,
-    /// Use this node instead of those from the setup (repeatable)
+    listen: Vec<(ListenerRole, SocketAddr)>,
+    /// Use this node instead of the nodes that imirror-setup has configured (repeatable)
     #[arg(long = "node", value_name = "HOST:PORT")]
     nodes: Vec<String>,
-    /// Keep index pages in this directory, so that they can be revalidated
+    /// Cache Python index pages in this directory, so that they can be revalidated
     #[arg(long, value_name = "DIR", env = "CACHE_DIRECTORY", default_value = "/var/cache/imirror-proxy")]
     cache_dir: PathBuf,
     /// If started by a socket unit, exit after this many seconds without a connection
@@ -40,12 +40,13 @@ pub struct Args {
     idle_timeout: u32,
 }
 
-fn parse_listen_address(text: &str) -> Result<(PortRole, SocketAddr), String> {
+fn parse_listen_address(text: &str) -> Result<(ListenerRole, SocketAddr), String> {
     let (port, address) = match text.split_once('=') {
-        Some((name, address)) => {
-            (PortRole::from_name(name).ok_or(format!("unknown port name {name}; use main or huggingface"))?, address)
-        }
-        None => (PortRole::Main, text),
+        Some((name, address)) => (
+            ListenerRole::from_name(name).ok_or(format!("unknown port name {name}; use main or huggingface"))?,
+            address,
+        ),
+        None => (ListenerRole::Main, text),
     };
     let address: SocketAddr = address.parse().map_err(|_| "expected an address such as 127.0.0.1:3143")?;
     if !address.ip().is_loopback() {
@@ -74,16 +75,19 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     let _ =
         tracing_subscriber::fmt().with_writer(io::stderr).with_ansi(false).with_target(false).without_time().try_init();
     let proxy = Proxy::new(Settings::for_this_machine(args.nodes, Some(args.cache_dir)));
-    block_on(server::serve(proxy, listeners, idle_timeout))?.context("the local proxy cannot use its sockets")
+    block_on(server::serve(proxy, listeners, idle_timeout))?
+        .context("the local proxy cannot accept connections on its listening sockets")
 }
 
-/// Takes the sockets of a socket unit. A socket is identified by its `FileDescriptorName=`, or else by its position.
-fn listeners_from_systemd() -> anyhow::Result<Vec<(PortRole, TcpListener)>> {
+/// Takes the listening sockets that systemd has passed. The role of each socket (main port or Hugging Face port) is
+/// determined by its `FileDescriptorName=`, or else by its position.
+fn listeners_from_systemd() -> anyhow::Result<Vec<(ListenerRole, TcpListener)>> {
     let names = std::env::var("LISTEN_FDNAMES").unwrap_or_default();
     let mut sockets = ListenFd::from_env();
     let count = sockets.len();
     let take = |index: usize| {
-        let port = names.split(':').nth(index).and_then(PortRole::from_name).or(PortRole::from_socket_index(index));
+        let port =
+            names.split(':').nth(index).and_then(ListenerRole::from_name).or(ListenerRole::from_socket_index(index));
         match (port, sockets.take_tcp_listener(index)) {
             (Some(port), Ok(Some(listener))) => Ok((port, listener)),
             _ => bail!("cannot use socket {} from systemd; run imirror-setup to restore the socket unit", index + 1),
@@ -117,15 +121,16 @@ pub struct TemporaryProxy {
 }
 
 impl TemporaryProxy {
-    /// Starts a proxy on `address`, whose port can be 0. If `nodes` is empty, the nodes from the setup are used.
+    /// Starts a proxy on `address`, whose port can be 0. If `nodes` is empty, the nodes that the setup script has
+    /// configured are used.
     ///
     /// # Errors
     /// Fails if the address is in use.
     pub fn start(address: SocketAddr, nodes: Vec<String>) -> anyhow::Result<Self> {
-        Self::with_settings(PortRole::Main, address, Settings::for_this_machine(nodes, None))
+        Self::with_settings(ListenerRole::Main, address, Settings::for_this_machine(nodes, None))
     }
 
-    pub(super) fn with_settings(port: PortRole, address: SocketAddr, settings: Settings) -> anyhow::Result<Self> {
+    pub(super) fn with_settings(port: ListenerRole, address: SocketAddr, settings: Settings) -> anyhow::Result<Self> {
         let listener = bind(address)?;
         let address = listener.local_addr()?;
         let (stop, stopped) = oneshot::channel();
@@ -135,7 +140,8 @@ impl TemporaryProxy {
                 _ = stopped => {}
             }
         };
-        // If the proxy cannot run, its port closes, and the caller's check reports that.
+        // Errors of the proxy thread are dropped. If the proxy cannot run, its port closes, so the caller's first
+        // request to it fails.
         let thread = thread::Builder::new().name("local proxy".into()).spawn(move || drop(block_on(serve)))?;
         Ok(Self { address, running: Some((stop, thread)) })
     }
@@ -159,15 +165,15 @@ impl Drop for TemporaryProxy {
 ///
 /// # Errors
 /// Fails if no complete response arrives within `timeout`. A response with an error status is returned as it is.
-pub fn fetch_document(url: &str, headers: HeaderMap, timeout: Duration) -> anyhow::Result<http::Response<Bytes>> {
+pub fn fetch_url_blocking(url: &str, headers: HeaderMap, timeout: Duration) -> anyhow::Result<http::Response<Bytes>> {
     let url = Url::parse(url)?;
     let proxy = Proxy::new(Settings::for_this_machine(Vec::new(), None));
     let fetch = async {
         let response = match url.is_https() {
-            true => proxy.http.fetch(Method::GET, &url, headers).await?,
+            true => proxy.http.fetch_following_redirects(Method::GET, &url, headers).await?,
             false => proxy.http.get_from_lan(&url, headers).await?,
         };
-        let mut document = http::Response::new(response.body.read_to_end(DOCUMENT_BYTES_MAX, &proxy.memory).await?);
+        let mut document = http::Response::new(response.body.read_to_end(FETCHED_BODY_BYTES_MAX, &proxy.memory).await?);
         (*document.status_mut(), *document.headers_mut()) = (response.status, response.headers);
         Ok::<_, Failure>(document)
     };

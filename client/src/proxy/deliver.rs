@@ -1,5 +1,6 @@
-//! Delivers content by its digest: from a node if possible, and otherwise from the origin, within the same response.
-//! [`super::hold_back`] makes the decisions, and this module carries them out.
+//! Sends a file with a known digest to the client and verifies it on the way. The file comes from a node if possible.
+//! If the node fails, the same response continues from the origin. [`super::hold_back`] decides when bytes can be sent
+//! and how to recover from a failure.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,27 +10,28 @@ use http::header::{ACCEPT, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, RANGE, U
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use imirror_common::by_digest::DigestRequest;
 use imirror_common::digest::Digest;
-use imirror_common::privacy::is_private;
+use imirror_common::privacy::is_private_url;
 use imirror_common::url::Url;
 use tokio::time::Instant;
 
 use super::failure::{Failure, FailureKind};
-use super::hold_back::{HoldBackBuffer, Recovery};
+use super::hold_back::{DownloadRecovery, UnverifiedBodyBuffer};
 use super::http_client::{ResponseBody, with_timeout};
-use super::memory::Reservation;
+use super::memory::MemoryReservation;
 use super::node_choice::SelectedNode;
-use super::response::{Response, SOURCE_HEADER, sanitised_header_value, streaming_body};
-use super::verifier::Verifier;
+use super::response::{CONTENT_SOURCE_HEADER, Response, sanitised_header_value, streaming_body};
+use super::verifier::DigestVerifier;
 use super::{Proxy, Request};
 
 /// Timeout for a download that is buffered and verified completely before the response begins, such as an image
 /// manifest.
 const BUFFERED_DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The memory that each buffered piece of a download takes in addition to its bytes.
-const PIECE_OVERHEAD_BYTES: usize = 64;
+/// The memory that each buffered chunk of a download takes in addition to its bytes.
+const BUFFERED_CHUNK_OVERHEAD_BYTES: usize = 64;
 
-/// A file whose digest is known from a trusted source. A node is not a trusted source.
+/// A file whose digest the local proxy knows from the client's request or from the origin, so that a copy from an
+/// untrusted node can be verified.
 #[derive(Debug, Clone)]
 pub(super) struct VerifiableContent {
     pub(super) digest: Digest,
@@ -40,17 +42,18 @@ pub(super) struct VerifiableContent {
     /// The length of the prefix of `url` that names the repository. If that prefix seems to contain a token, the node
     /// is bypassed. The rest of the URL is not examined, because digests and commit IDs look like tokens.
     pub(super) repository_length: usize,
-    /// The file's length in bytes, if the client has already received that length. A client that has that many bytes
-    /// may consider the file complete, so a node must announce exactly this length.
+    /// The file's length in bytes, if the client knows it from an earlier response. The client may consider the file
+    /// complete as soon as it has that many bytes, even before the digest is verified, so a node that announces another
+    /// length is not used.
     pub(super) length: Option<u64>,
 }
 
 impl VerifiableContent {
     /// Describes a file that is requested from a node under `/by-digest/`. The caller must have obtained the digest
     /// without credentials, which proves that the file's path is public.
-    pub(super) fn by_digest(digest: Digest, url: Url) -> Self {
+    pub(super) fn requested_by_digest(digest: Digest, url: Url) -> Self {
         let request = DigestRequest { digest, url };
-        let (node_path, DigestRequest { digest, url }) = (request.path_on_node(), request);
+        let (node_path, DigestRequest { digest, url }) = (request.request_path_on_node(), request);
         Self {
             repository_length: url.as_str().len() - url.path_and_query().len() + 1,
             digest,
@@ -60,9 +63,9 @@ impl VerifiableContent {
         }
     }
 
-    fn is_private(&self) -> bool {
+    fn url_may_contain_secret(&self) -> bool {
         let url = self.url.as_str();
-        self.url.query().is_some() || is_private(url.get(..self.repository_length).unwrap_or(url))
+        self.url.query().is_some() || is_private_url(url.get(..self.repository_length).unwrap_or(url))
     }
 }
 
@@ -72,28 +75,35 @@ impl VerifiableContent {
 /// already has were never verified.
 ///
 /// # Errors
-/// Fails if the response cannot begin. HEAD requests and closed ranges are declined, because they cannot be verified.
-pub(super) async fn deliver(
+/// Fails if the response cannot begin. HEAD requests and requests for a range with an end (`bytes=N-M`) fail too,
+/// because only a whole file can be verified.
+pub(super) async fn deliver_verified(
     proxy: &Arc<Proxy>,
     request: &Request,
     content: VerifiableContent,
 ) -> Result<Response, Failure> {
     if !is_whole_file_or_resume_request(request) {
-        return Err(Failure::declined("a HEAD or range request cannot be verified"));
+        return Err(Failure::declined("a HEAD or range request cannot be verified against the file's digest"));
     }
-    let mut download = Download::start(proxy.clone(), forwarded_headers(request.headers()), content).await?;
+    let mut download =
+        VerifyingDownload::start(proxy.clone(), forwardable_request_headers(request.headers()), content).await?;
     while !download.state.should_begin_response(Instant::now()) && !download.is_over_budget {
-        download.receive_piece_or_switch_source().await?;
+        download.receive_chunk_or_fall_back().await?;
     }
     let (length, source) = (download.state.begin_response(), download.source.source_header_value());
-    let mut response = Response::new(streaming_body(futures_util::stream::try_unfold(download, Download::next_piece)));
+    let mut response =
+        Response::new(streaming_body(futures_util::stream::try_unfold(download, VerifyingDownload::next_piece)));
     let headers = response.headers_mut();
-    headers.extend([(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream")), (SOURCE_HEADER, source)]);
+    headers.extend([
+        (CONTENT_TYPE, HeaderValue::from_static("application/octet-stream")),
+        (CONTENT_SOURCE_HEADER, source),
+    ]);
     headers.extend(length.map(|length| (CONTENT_LENGTH, length.into())));
     Ok(response)
 }
 
-/// Returns `content` after verifying all of it, together with the value for the [`SOURCE_HEADER`] header.
+/// Downloads `content` into memory and verifies its digest. Returns the bytes, and the value for the `imirror-source`
+/// response header, which tells whether they came from a node or from the origin.
 ///
 /// # Errors
 /// Fails if neither a node nor the origin delivers the content, or if it is longer than `max_bytes`.
@@ -105,12 +115,13 @@ pub(super) async fn fetch_verified_into_memory(
 ) -> Result<(Bytes, HeaderValue), Failure> {
     let server = content.url.clone();
     let fetch = async {
-        let mut download = Download::start(proxy.clone(), forwarded_headers(request.headers()), content).await?;
+        let mut download =
+            VerifyingDownload::start(proxy.clone(), forwardable_request_headers(request.headers()), content).await?;
         while !download.state.is_verified() {
             if download.state.received_bytes().max(download.body.length().unwrap_or(0)) > max_bytes {
-                download.continue_from_origin(download.body.size_limit_failure(max_bytes)).await?;
+                download.fall_back_to_origin(download.body.size_limit_failure(max_bytes)).await?;
             } else {
-                download.receive_piece_or_switch_source().await?;
+                download.receive_chunk_or_fall_back().await?;
             }
             if download.is_over_budget {
                 return Err(Failure::overloaded());
@@ -118,22 +129,22 @@ pub(super) async fn fetch_verified_into_memory(
         }
         download.state.begin_response();
         download.memory.release();
-        let pieces: Vec<Bytes> = std::iter::from_fn(|| download.state.pop()).collect();
-        Ok((proxy.memory.charge_buffer(pieces.concat())?, download.source.source_header_value()))
+        let pieces: Vec<Bytes> = std::iter::from_fn(|| download.state.pop_sendable_chunk()).collect();
+        Ok((proxy.memory.reserve_for_buffer(pieces.concat())?, download.source.source_header_value()))
     };
     with_timeout(BUFFERED_DOWNLOAD_TIMEOUT, FailureKind::Interrupted, &server, fetch).await
 }
 
-/// Returns whether [`deliver`] can respond to the request: it must be a GET, either of a whole file or with `Range:
-/// bytes=N-`.
+/// Returns whether `request` is a GET for a whole file, or for the rest of a file (`Range: bytes=N-`). Only these
+/// requests can be served with a digest check.
 pub(super) fn is_whole_file_or_resume_request(request: &Request) -> bool {
     let is_open = |range: &HeaderValue| range.as_bytes().ends_with(b"-") && !range.as_bytes().contains(&b',');
     request.method() == Method::GET && request.headers().get(RANGE).is_none_or(is_open)
 }
 
-/// Returns the tool's headers that are forwarded in anonymous requests: `Accept` and `User-Agent`, but never
-/// credentials.
-pub(super) fn forwarded_headers(headers: &HeaderMap) -> HeaderMap {
+/// Returns the client's request headers that can be forwarded to a node or sent in an anonymous request to the origin:
+/// `Accept` and `User-Agent`, but never credentials.
+pub(super) fn forwardable_request_headers(headers: &HeaderMap) -> HeaderMap {
     let forwarded = headers.iter().filter(|(name, _)| [ACCEPT, USER_AGENT].contains(name));
     forwarded.map(|(name, value)| (name.clone(), value.clone())).collect()
 }
@@ -146,7 +157,7 @@ pub(super) async fn request_from_node(
     path: &str,
     headers: HeaderMap,
 ) -> Result<(SelectedNode, ResponseBody), Failure> {
-    let node = proxy.nodes.get(origin).await.map_err(Failure::declined)?;
+    let node = proxy.nodes.node_for_origin(origin).await.map_err(Failure::declined)?;
     let url = Url::from_parts(false, node.address(), path).map_err(|error| Failure::declined(&error.to_string()))?;
     let request = proxy.http.get_from_lan(&url, headers);
     match with_timeout(proxy.node_timeout, FailureKind::NoResponse, &url, request).await {
@@ -162,12 +173,12 @@ pub(super) async fn request_from_node(
     }
 }
 
-enum Source {
+enum DownloadSource {
     Node(SelectedNode),
     Origin { why_not_node: Failure },
 }
 
-impl Source {
+impl DownloadSource {
     fn source_header_value(&self) -> HeaderValue {
         sanitised_header_value(&match self {
             Self::Node(node) => format!("node {}", node.address()),
@@ -176,118 +187,123 @@ impl Source {
     }
 }
 
-struct Download {
+struct VerifyingDownload {
     proxy: Arc<Proxy>,
     content: VerifiableContent,
     headers: HeaderMap,
-    source: Source,
+    source: DownloadSource,
     body: ResponseBody,
-    /// The number of bytes at the start of `body` that have already been received from another source.
+    /// The number of bytes to discard from the start of `body`. They were already received before the download was
+    /// resumed from a server that ignored the requested range.
     skip: u64,
-    verifier: Verifier,
-    state: HoldBackBuffer,
-    /// The share of the memory budget for received data that has not been sent to the client yet.
-    memory: Reservation,
+    verifier: DigestVerifier,
+    state: UnverifiedBodyBuffer,
+    /// The part of the local proxy's memory limit that is reserved for received data that has not been sent to the
+    /// client yet.
+    memory: MemoryReservation,
     is_over_budget: bool,
 }
 
-impl Download {
+impl VerifyingDownload {
     async fn start(proxy: Arc<Proxy>, headers: HeaderMap, content: VerifiableContent) -> Result<Self, Failure> {
-        let from_node = match content.is_private() {
+        let from_node = match content.url_may_contain_secret() {
             true => Err(Failure::declined("the URL contains a query string or a token, which is never sent to a node")),
             false => request_from_node(&proxy, Some(&content.url), &content.node_path, headers.clone()).await,
         };
         let from_node = from_node.and_then(|(node, body)| match content.length {
             Some(length) if body.length() != Some(length) => {
-                let message = format!("the Content-Length from {} is not the expected {length} bytes", body.server());
+                let message =
+                    format!("the Content-Length from {} is not the expected {length} bytes", body.server_authority());
                 Err(Failure::new(FailureKind::WrongDigest, message))
             }
             _ => Ok((node, body)),
         });
         let (source, body) = match from_node {
-            Ok((node, body)) => (Source::Node(node), body),
+            Ok((node, body)) => (DownloadSource::Node(node), body),
             Err(why_not_node) => {
                 why_not_node.log(&content.url, "Bypassing the cache for");
                 let response = proxy.fetch_anonymously(Method::GET, &content.url, headers.clone()).await?;
-                (Source::Origin { why_not_node }, response.require_status(StatusCode::OK).await?.body)
+                (DownloadSource::Origin { why_not_node }, response.require_status(StatusCode::OK).await?.body)
             }
         };
-        let mut state = HoldBackBuffer::default();
+        let mut state = UnverifiedBodyBuffer::default();
         state.accept_announced_length(body.length());
-        let (verifier, memory) = (Verifier::new(&content.digest), proxy.memory.empty_reservation());
+        let (verifier, memory) = (DigestVerifier::new(&content.digest), proxy.memory.empty_reservation());
         Ok(Self { proxy, content, headers, source, body, skip: 0, verifier, state, memory, is_over_budget: false })
     }
 
-    /// Returns the next piece of the body to send to the client, after the response headers have been sent.
+    /// Returns the next chunk of the body to send to the client, after the response headers have been sent.
     async fn next_piece(mut self) -> Result<Option<(Bytes, Self)>, Failure> {
         loop {
-            if let Some(piece) = self.state.pop() {
+            if let Some(piece) = self.state.pop_sendable_chunk() {
                 return Ok(Some((piece, self)));
             }
             if self.state.is_verified() {
                 return Ok(None);
             }
             self.memory.release();
-            if let Err(failure) = self.receive_piece_or_switch_source().await {
+            if let Err(failure) = self.receive_chunk_or_fall_back().await {
                 failure.log(&self.content.url, "Aborting the response for");
                 return Err(failure);
             }
         }
     }
 
-    /// Receives the next piece of the file, or its end. If the current server fails, switches to the origin.
-    async fn receive_piece_or_switch_source(&mut self) -> Result<(), Failure> {
-        match self.receive_piece().await {
+    /// Receives the next chunk of the file, or its end. If the current server fails, switches to the origin.
+    async fn receive_chunk_or_fall_back(&mut self) -> Result<(), Failure> {
+        match self.receive_and_hash_chunk().await {
             Ok(()) => Ok(()),
-            Err(failure) => self.continue_from_origin(failure).await,
+            Err(failure) => self.fall_back_to_origin(failure).await,
         }
     }
 
-    async fn receive_piece(&mut self) -> Result<(), Failure> {
-        let is_consistent = match self.body.next_piece().await? {
+    async fn receive_and_hash_chunk(&mut self) -> Result<(), Failure> {
+        let is_consistent = match self.body.next_chunk().await? {
             Some(piece) if piece.len() as u64 <= self.skip => {
                 self.skip -= piece.len() as u64;
                 true
             }
             Some(piece) => {
                 let piece = piece.slice(usize::try_from(std::mem::take(&mut self.skip)).unwrap_or(0)..);
-                self.is_over_budget = self.memory.grow(piece.len() + PIECE_OVERHEAD_BYTES).is_err();
+                self.is_over_budget = self.memory.grow(piece.len() + BUFFERED_CHUNK_OVERHEAD_BYTES).is_err();
                 self.verifier.update(piece.clone()).await;
                 self.state.push(piece, Instant::now())
             }
-            None => self.verifier.finish().await && self.state.finish(),
+            None => self.verifier.finish().await && self.state.mark_verified(),
         };
         if !is_consistent {
             return Err(self.digest_mismatch_failure());
         }
-        if let (Source::Node(node), true) = (&self.source, self.state.is_verified()) {
+        if let (DownloadSource::Node(node), true) = (&self.source, self.state.is_verified()) {
             node.report_success();
         }
         Ok(())
     }
 
     fn digest_mismatch_failure(&self) -> Failure {
-        let message = format!("the content from {} does not match {}", self.body.server(), self.content.digest);
+        let message =
+            format!("the content from {} does not match {}", self.body.server_authority(), self.content.digest);
         Failure::new(FailureKind::WrongDigest, message)
     }
 
-    /// Continues from the origin after the current source has failed, or returns the failure.
-    async fn continue_from_origin(&mut self, failure: Failure) -> Result<(), Failure> {
-        if let Source::Node(node) = &self.source {
+    /// Restarts or resumes the download from the origin after the current server, a node or the origin itself, has
+    /// failed. Returns `failure` if the download cannot be recovered.
+    async fn fall_back_to_origin(&mut self, failure: Failure) -> Result<(), Failure> {
+        if let DownloadSource::Node(node) = &self.source {
             node.report_failure(&failure.kind);
         }
-        let offset = match self.state.decide_recovery(matches!(self.source, Source::Node(_)), &failure.kind) {
-            Recovery::GiveUp => return Err(failure),
-            Recovery::Resume { offset } => offset,
-            Recovery::Restart => {
-                self.verifier = Verifier::new(&self.content.digest);
+        let offset = match self.state.decide_recovery(matches!(self.source, DownloadSource::Node(_)), &failure.kind) {
+            DownloadRecovery::GiveUp => return Err(failure),
+            DownloadRecovery::Resume { offset } => offset,
+            DownloadRecovery::Restart => {
+                self.verifier = DigestVerifier::new(&self.content.digest);
                 self.memory.release();
                 0
             }
         };
         failure.log(&self.content.url, "Retrying at the origin server for");
-        if let Source::Node(_) = self.source {
-            self.source = Source::Origin { why_not_node: failure };
+        if let DownloadSource::Node(_) = self.source {
+            self.source = DownloadSource::Origin { why_not_node: failure };
         }
         self.request_remainder_from_origin(offset).await
     }

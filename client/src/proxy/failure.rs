@@ -5,7 +5,7 @@ use std::error::Error;
 
 use http::header::LOCATION;
 use http::{HeaderValue, StatusCode};
-use imirror_common::privacy::redact;
+use imirror_common::privacy::redact_secrets_in_urls;
 use imirror_common::url::Url;
 
 use super::response::{self, ERROR_HEADER, Response, sanitised_header_value};
@@ -19,7 +19,7 @@ pub(super) struct Failure {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum FailureKind {
-    /// The server could not be reached or verified, or did not begin its response.
+    /// The server could not be reached, had an invalid certificate, or did not begin its response.
     NoResponse,
     /// The server responded with an unusable status.
     Status { status: StatusCode, retry_after: Option<HeaderValue> },
@@ -29,7 +29,7 @@ pub(super) enum FailureKind {
     WrongDigest,
     /// The content is malformed or exceeds a limit.
     InvalidContent,
-    /// The proxy has used up its memory budget.
+    /// The local proxy has reached its memory limit for buffered downloads.
     Overloaded,
     /// The local proxy does not handle this kind of request, so the client must use the origin server. A declined
     /// request is routine, and is not logged.
@@ -66,9 +66,9 @@ impl Failure {
     /// Logs this failure for `url`. `outcome` starts the log line and states the consequence, such as "Cannot serve".
     pub(super) fn log(&self, url: &Url, outcome: &str) {
         if self.kind != FailureKind::Declined {
-            // The query is left out, because a secret in it cannot always be recognised.
+            // The URL's query string is left out of the log, because a secret in it cannot always be recognised.
             let line = format!("{outcome} {}://{}{}: {self}", url.scheme(), url.authority(), url.path());
-            tracing::warn!("{}", redact(&line).replace(char::is_control, "?"));
+            tracing::warn!("{}", redact_secrets_in_urls(&line).replace(char::is_control, "?"));
         }
     }
 
@@ -76,24 +76,24 @@ impl Failure {
     /// body to the file that it then downloads from the next mirror.
     pub(super) fn into_response(self, url: &Url, status: StatusCode) -> Response {
         self.log(url, "Cannot serve");
-        self.response(status)
+        self.response_with_error_header(status)
     }
 
-    /// Logs the failure and redirects the tool to the origin's `url`. The tool then uses its own proxy, certificate
-    /// authorities and credentials.
+    /// Logs the failure and redirects the client, such as pip, to the origin's `url`. The client then uses its own
+    /// proxy, certificate authorities and credentials.
     pub(super) fn into_redirect(self, url: &Url) -> Response {
         let Ok(location) = HeaderValue::try_from(url.as_str()) else {
             return self.into_response(url, StatusCode::BAD_REQUEST);
         };
         self.log(url, "Bypassing the cache with a redirect to");
-        let mut response = self.response(StatusCode::TEMPORARY_REDIRECT);
+        let mut response = self.response_with_error_header(StatusCode::TEMPORARY_REDIRECT);
         response.headers_mut().insert(LOCATION, location);
         response
     }
 
-    fn response(&self, status: StatusCode) -> Response {
+    fn response_with_error_header(&self, status: StatusCode) -> Response {
         let mut response = response::empty(status);
-        response.headers_mut().insert(ERROR_HEADER, sanitised_header_value(&redact(&self.message)));
+        response.headers_mut().insert(ERROR_HEADER, sanitised_header_value(&redact_secrets_in_urls(&self.message)));
         response
     }
 }

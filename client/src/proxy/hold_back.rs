@@ -2,7 +2,7 @@
 //! recovers from a failure. This module does no I/O.
 //!
 //! At first the whole response is held back, so that a small file with a wrong digest can be downloaded again without
-//! the client noticing. Once the response has begun, only the last piece is held back, so that the client never
+//! the client noticing. Once the response has begun, only the last chunk is held back, so that the client never
 //! receives a complete file with a wrong digest.
 
 use std::collections::VecDeque;
@@ -13,17 +13,18 @@ use tokio::time::Instant;
 
 use super::failure::FailureKind;
 
-/// The whole response is held back for verification until this time has passed since the first byte, or until more than
-/// `HELD_BYTES_MAX` have arrived.
-const RESPONSE_HOLD_TIME: Duration = Duration::from_secs(2);
-const HELD_BYTES_MAX: u64 = 16 * 1024 * 1024;
+/// The local proxy buffers a download so that it can verify the digest before it responds. It stops waiting and begins
+/// the response when this time has passed since the first byte, or when more than `UNVERIFIED_BUFFER_BYTES_MAX` bytes
+/// have arrived.
+const UNVERIFIED_BUFFERING_TIME_MAX: Duration = Duration::from_secs(2);
+const UNVERIFIED_BUFFER_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 /// The maximum number of times that one download is resumed after the origin has interrupted it.
 const ORIGIN_RETRIES_MAX: u32 = 3;
 
-/// How a download continues after its current source has failed.
+/// How a download continues after the server that was sending it, a node or the origin, has failed.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Recovery {
+pub(super) enum DownloadRecovery {
     /// Everything received so far has been discarded. Request the whole file from the origin.
     Restart,
     /// Request the rest of the file from the origin. The bytes received so far are kept and count towards the digest.
@@ -34,10 +35,10 @@ pub(super) enum Recovery {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct HoldBackBuffer {
+pub(super) struct UnverifiedBodyBuffer {
     pieces: VecDeque<Bytes>,
     received: u64,
-    /// The length of the file, if its source has announced one.
+    /// The length of the file, if the sending server has announced it.
     length: Option<u64>,
     first_byte: Option<Instant>,
     has_begun: bool,
@@ -45,9 +46,9 @@ pub(super) struct HoldBackBuffer {
     origin_retries: u32,
 }
 
-impl HoldBackBuffer {
-    /// Records the length that a source announces for the whole file. Returns false if the response has already begun
-    /// with another length.
+impl UnverifiedBodyBuffer {
+    /// Records the length that a node or the origin announces for the whole file. Returns false if the response has
+    /// already begun with another length.
     pub(super) fn accept_announced_length(&mut self, length: Option<u64>) -> bool {
         if !self.has_begun {
             self.length = length;
@@ -55,12 +56,12 @@ impl HoldBackBuffer {
         self.length.zip(length).is_none_or(|(promised, announced)| promised == announced)
     }
 
-    /// Adds a piece, which must not be empty. Returns false if the file is now longer than announced.
+    /// Adds a received chunk, which must not be empty. Returns false if the file is now longer than announced.
     pub(super) fn push(&mut self, piece: Bytes, now: Instant) -> bool {
         self.first_byte.get_or_insert(now);
         self.received += piece.len() as u64;
-        // Reject surplus bytes. Otherwise the surplus would be the held-back last piece, and the client would receive
-        // the whole announced length before it is verified.
+        // Reject bytes beyond the announced length. Only the last chunk is withheld until the digest is verified. If
+        // that chunk were surplus, the client would receive a complete but unverified file.
         let fits = self.length.is_none_or(|length| self.received <= length);
         if fits {
             self.pieces.push_back(piece);
@@ -69,17 +70,19 @@ impl HoldBackBuffer {
     }
 
     /// Records that the file has ended and matches its digest. Returns false if it is shorter than announced.
-    pub(super) fn finish(&mut self) -> bool {
+    pub(super) fn mark_verified(&mut self) -> bool {
         self.is_verified = *self.length.get_or_insert(self.received) == self.received;
         self.is_verified
     }
 
-    /// Returns whether to stop holding the whole download back and to start sending the response to the client.
+    /// Returns whether to stop buffering the download and begin the response: either the digest is verified, or the
+    /// download is too slow or too large to wait for.
     pub(super) fn should_begin_response(&self, now: Instant) -> bool {
-        let has_waited = self.first_byte.is_some_and(|time| now - time >= RESPONSE_HOLD_TIME) && self.received > 0;
+        let has_waited =
+            self.first_byte.is_some_and(|time| now - time >= UNVERIFIED_BUFFERING_TIME_MAX) && self.received > 0;
         // If all bytes have arrived, keep holding them back, because the digest is about to be verified.
         let is_complete = self.length == Some(self.received);
-        self.is_verified || !is_complete && (has_waited || self.received > HELD_BYTES_MAX)
+        self.is_verified || !is_complete && (has_waited || self.received > UNVERIFIED_BUFFER_BYTES_MAX)
     }
 
     /// Records that the response to the client has begun. Returns the file's length if it is known.
@@ -88,8 +91,9 @@ impl HoldBackBuffer {
         self.length
     }
 
-    /// Returns the next piece that can be sent to the client. The last piece is returned only after verification.
-    pub(super) fn pop(&mut self) -> Option<Bytes> {
+    /// Returns the next chunk that can be sent to the client. The file's last chunk is returned only after the digest
+    /// has been verified.
+    pub(super) fn pop_sendable_chunk(&mut self) -> Option<Bytes> {
         let can_send = self.has_begun && (self.is_verified || self.pieces.len() > 1);
         if can_send { self.pieces.pop_front() } else { None }
     }
@@ -102,20 +106,20 @@ impl HoldBackBuffer {
         self.received
     }
 
-    /// Decides how to continue after the current source has failed in mid-response. The source is a node if `is_node`
-    /// is true, and otherwise the origin.
-    pub(super) fn decide_recovery(&mut self, is_node: bool, failure: &FailureKind) -> Recovery {
+    /// Decides whether to restart, resume or abandon a download that has failed in mid-response. `is_node` tells
+    /// whether the failed server is a node or the origin.
+    pub(super) fn decide_recovery(&mut self, is_node: bool, failure: &FailureKind) -> DownloadRecovery {
         let is_interrupted = *failure == FailureKind::Interrupted;
         self.origin_retries += u32::from(!is_node);
         if !is_node && (!is_interrupted || self.origin_retries > ORIGIN_RETRIES_MAX) {
-            return Recovery::GiveUp;
+            return DownloadRecovery::GiveUp;
         }
         if !self.has_begun && is_node {
-            // Discard the node's bytes. They may be wrong, and the tool has not received any of them yet.
+            // Discard the node's bytes. They may be wrong, and the client has not received any of them yet.
             (self.pieces, self.received, self.length) = (VecDeque::new(), 0, None);
-            return Recovery::Restart;
+            return DownloadRecovery::Restart;
         }
-        if is_interrupted { Recovery::Resume { offset: self.received } } else { Recovery::GiveUp }
+        if is_interrupted { DownloadRecovery::Resume { offset: self.received } } else { DownloadRecovery::GiveUp }
     }
 }
 
@@ -123,64 +127,65 @@ impl HoldBackBuffer {
 mod tests {
     use super::*;
 
-    /// Returns the state after a source has announced `length` and sent these pieces at time `now`.
-    fn buffer_after_receiving(length: Option<u64>, pieces: &[&'static str], now: Instant) -> HoldBackBuffer {
-        let mut state = HoldBackBuffer::default();
+    /// Returns a buffer for a download whose server has announced `length` and has sent the chunks `pieces` at time
+    /// `now`.
+    fn buffer_after_receiving(length: Option<u64>, pieces: &[&'static str], now: Instant) -> UnverifiedBodyBuffer {
+        let mut state = UnverifiedBodyBuffer::default();
         assert!(state.accept_announced_length(length));
         pieces.iter().for_each(|piece| assert!(state.push(Bytes::from(*piece), now)));
         state
     }
 
-    fn drain(state: &mut HoldBackBuffer) -> Vec<u8> {
-        std::iter::from_fn(|| state.pop()).flatten().collect()
+    fn take_sendable_bytes(state: &mut UnverifiedBodyBuffer) -> Vec<u8> {
+        std::iter::from_fn(|| state.pop_sendable_chunk()).flatten().collect()
     }
 
     #[test]
-    fn response_begins_after_two_seconds_or_sixteen_mebibytes() {
+    fn unverified_response_begins_after_buffering_two_seconds_or_16_mib() {
         let now = Instant::now();
         let mut state = buffer_after_receiving(None, &["a"], now);
         assert!(
-            !state.should_begin_response(now + RESPONSE_HOLD_TIME / 2)
-                && state.should_begin_response(now + RESPONSE_HOLD_TIME)
+            !state.should_begin_response(now + UNVERIFIED_BUFFERING_TIME_MAX / 2)
+                && state.should_begin_response(now + UNVERIFIED_BUFFERING_TIME_MAX)
         );
-        state.push(vec![0; usize::try_from(HELD_BYTES_MAX).unwrap()].into(), now);
-        assert!(state.should_begin_response(now) && state.pop().is_none());
+        state.push(vec![0; usize::try_from(UNVERIFIED_BUFFER_BYTES_MAX).unwrap()].into(), now);
+        assert!(state.should_begin_response(now) && state.pop_sendable_chunk().is_none());
     }
 
     #[test]
     fn fully_received_file_is_held_back_until_it_is_verified() {
         let now = Instant::now();
         let mut state = buffer_after_receiving(Some(2), &["a", "b"], now);
-        assert!(!state.should_begin_response(now + RESPONSE_HOLD_TIME));
-        assert!(state.finish() && state.should_begin_response(now));
+        assert!(!state.should_begin_response(now + UNVERIFIED_BUFFERING_TIME_MAX));
+        assert!(state.mark_verified() && state.should_begin_response(now));
     }
 
     #[test]
-    fn last_piece_is_sent_only_after_verification() {
+    fn last_chunk_is_sent_only_after_digest_verification() {
         let mut state = buffer_after_receiving(Some(3), &["a", "b", "c"], Instant::now());
-        assert_eq!((state.begin_response(), drain(&mut state)), (Some(3), b"ab".to_vec()));
-        assert!(state.finish());
-        assert_eq!(drain(&mut state), b"c");
+        assert_eq!((state.begin_response(), take_sendable_bytes(&mut state)), (Some(3), b"ab".to_vec()));
+        assert!(state.mark_verified());
+        assert_eq!(take_sendable_bytes(&mut state), b"c");
     }
 
     #[test]
-    fn source_cannot_change_the_length_after_the_response_has_begun() {
+    fn server_cannot_change_content_length_after_the_response_has_begun() {
         let now = Instant::now();
         let mut state = buffer_after_receiving(Some(2), &["a"], now);
         state.begin_response();
         assert!(!state.accept_announced_length(Some(3)) && state.accept_announced_length(None));
         assert!(state.push(Bytes::from("b"), now) && !state.push(Bytes::from("c"), now));
-        assert!(!state.finish());
-        assert_eq!(drain(&mut state), b"a");
+        assert!(!state.mark_verified());
+        assert_eq!(take_sendable_bytes(&mut state), b"a");
     }
 
     #[test]
     fn origin_replaces_failed_node_unless_wrong_bytes_were_already_sent() {
         for (has_begun, failure, recovery) in [
-            (false, FailureKind::WrongDigest, Recovery::Restart),
-            (false, FailureKind::Interrupted, Recovery::Restart),
-            (true, FailureKind::Interrupted, Recovery::Resume { offset: 2 }),
-            (true, FailureKind::WrongDigest, Recovery::GiveUp),
+            (false, FailureKind::WrongDigest, DownloadRecovery::Restart),
+            (false, FailureKind::Interrupted, DownloadRecovery::Restart),
+            (true, FailureKind::Interrupted, DownloadRecovery::Resume { offset: 2 }),
+            (true, FailureKind::WrongDigest, DownloadRecovery::GiveUp),
         ] {
             let mut state = buffer_after_receiving(Some(3), &["a", "b"], Instant::now());
             state.has_begun = has_begun;
@@ -193,9 +198,12 @@ mod tests {
     fn origin_is_retried_only_a_few_times_and_only_if_interrupted() {
         let mut state = buffer_after_receiving(Some(3), &["a"], Instant::now());
         for _ in 0..ORIGIN_RETRIES_MAX {
-            assert_eq!(state.decide_recovery(false, &FailureKind::Interrupted), Recovery::Resume { offset: 1 });
+            assert_eq!(state.decide_recovery(false, &FailureKind::Interrupted), DownloadRecovery::Resume { offset: 1 });
         }
-        assert_eq!(state.decide_recovery(false, &FailureKind::Interrupted), Recovery::GiveUp);
-        assert_eq!(HoldBackBuffer::default().decide_recovery(false, &FailureKind::WrongDigest), Recovery::GiveUp);
+        assert_eq!(state.decide_recovery(false, &FailureKind::Interrupted), DownloadRecovery::GiveUp);
+        assert_eq!(
+            UnverifiedBodyBuffer::default().decide_recovery(false, &FailureKind::WrongDigest),
+            DownloadRecovery::GiveUp
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Remembers the digests that index pages and other metadata list, because a tool's request for a file has no digest.
+//! Remembers the digests that Python index pages and OSTree delta indexes list. The later request for a listed file
+//! contains no digest, but the local proxy needs one to verify the node's response.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -8,24 +9,25 @@ use imirror_common::url::{KeyHash, Url};
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 
-/// The maximum number of digests in each of the two tables, the current one and the previous one. Together the tables
-/// take about 13 MiB.
-const DIGESTS_PER_TABLE_MAX: usize = if cfg!(test) { 100 } else { 100_000 };
+/// The maximum number of digests in each of the two hash maps. When the current map is full, it replaces the previous
+/// map, which evicts the oldest digests. Together the maps take about 13 MiB.
+const DIGESTS_PER_MAP_MAX: usize = if cfg!(test) { 100 } else { 100_000 };
 
-/// The SHA-256 of a file, or `None` if conflicting digests have been listed for the file.
+/// The SHA-256 of a file, or `None` if index pages have listed the file without a digest or with conflicting digests.
 type ListedDigest = Option<[u8; 32]>;
 
-/// The SHA-256 digests of the files that were listed most recently.
+/// The SHA-256 digests, by URL, from the index pages and other repository metadata that the local proxy has served most
+/// recently.
 #[derive(Default)]
-pub(super) struct KnownDigests(Mutex<DigestTables>);
+pub(super) struct KnownDigests(Mutex<RotatingDigestMaps>);
 
 #[derive(Default)]
-struct DigestTables {
+struct RotatingDigestMaps {
     current: HashMap<KeyHash, ListedDigest>,
     previous: HashMap<KeyHash, ListedDigest>,
 }
 
-impl DigestTables {
+impl RotatingDigestMaps {
     fn get(&self, key: &KeyHash) -> Option<ListedDigest> {
         self.current.get(key).or_else(|| self.previous.get(key)).copied()
     }
@@ -40,7 +42,7 @@ impl KnownDigests {
         let (key, listed) = (lookup_key_for_url(url), sha256.and_then(|digest| digest.bytes().try_into().ok()));
         let mut generations = self.0.lock();
         let is_consistent = generations.get(&key).is_none_or(|known| known == listed);
-        if generations.current.len() >= DIGESTS_PER_TABLE_MAX {
+        if generations.current.len() >= DIGESTS_PER_MAP_MAX {
             generations.previous = std::mem::take(&mut generations.current);
         }
         generations.current.insert(key, listed.filter(|_| is_consistent));
@@ -61,7 +63,7 @@ fn lookup_key_for_url(url: &Url) -> KeyHash {
 mod tests {
     use super::*;
 
-    fn url(number: usize) -> Url {
+    fn numbered_url(number: usize) -> Url {
         Url::parse(&format!("https://example.org/{number}")).unwrap()
     }
 
@@ -70,8 +72,8 @@ mod tests {
         let (digests, [one, other]) =
             (KnownDigests::default(), [1, 2].map(|n| Digest::new(Algorithm::Sha256, &[n; 32])));
         for (listed, known) in [(&one, &one), (&one, &one), (&other, &None), (&other, &None)] {
-            digests.record(&url(0), listed.as_ref());
-            assert_eq!(digests.get(&url(0)), *known);
+            digests.record(&numbered_url(0), listed.as_ref());
+            assert_eq!(digests.get(&numbered_url(0)), *known);
         }
     }
 
@@ -85,7 +87,7 @@ mod tests {
     #[test]
     fn oldest_digests_are_evicted() {
         let (digests, digest) = (KnownDigests::default(), Digest::new(Algorithm::Sha256, &[1; 32]));
-        (0..=2 * DIGESTS_PER_TABLE_MAX).for_each(|number| digests.record(&url(number), digest.as_ref()));
-        assert_eq!([0, DIGESTS_PER_TABLE_MAX].map(|number| digests.get(&url(number))), [None, digest]);
+        (0..=2 * DIGESTS_PER_MAP_MAX).for_each(|number| digests.record(&numbered_url(number), digest.as_ref()));
+        assert_eq!([0, DIGESTS_PER_MAP_MAX].map(|number| digests.get(&numbered_url(number))), [None, digest]);
     }
 }

@@ -12,7 +12,7 @@ use super::failure::Failure;
 pub(super) struct MemoryBudget(Arc<Semaphore>);
 
 /// Bytes taken from a [`MemoryBudget`]. They are returned on drop.
-pub(super) struct Reservation {
+pub(super) struct MemoryReservation {
     budget: Arc<Semaphore>,
     taken: Option<OwnedSemaphorePermit>,
 }
@@ -22,19 +22,19 @@ impl MemoryBudget {
         Self(Arc::new(Semaphore::new(bytes)))
     }
 
-    pub(super) fn empty_reservation(&self) -> Reservation {
-        Reservation { budget: self.0.clone(), taken: None }
+    pub(super) fn empty_reservation(&self) -> MemoryReservation {
+        MemoryReservation { budget: self.0.clone(), taken: None }
     }
 
     /// Counts `buffer` against the budget until the returned bytes are dropped.
-    pub(super) fn charge_buffer(&self, buffer: Vec<u8>) -> Result<Bytes, Failure> {
+    pub(super) fn reserve_for_buffer(&self, buffer: Vec<u8>) -> Result<Bytes, Failure> {
         let mut reservation = self.empty_reservation();
         reservation.grow(buffer.len())?;
         Ok(reservation.attach_to_buffer(buffer))
     }
 }
 
-impl Reservation {
+impl MemoryReservation {
     pub(super) fn grow(&mut self, bytes: usize) -> Result<(), Failure> {
         let more = u32::try_from(bytes).ok().and_then(|bytes| self.budget.clone().try_acquire_many_owned(bytes).ok());
         let more = more.ok_or_else(Failure::overloaded)?;
@@ -49,11 +49,11 @@ impl Reservation {
         self.taken = None;
     }
 
-    /// Keeps this reservation until the returned bytes are dropped.
+    /// Converts `buffer` to `Bytes`, and keeps this memory reserved until those bytes are dropped.
     pub(super) fn attach_to_buffer(self, mut buffer: Vec<u8>) -> Bytes {
         struct ReservedBuffer {
             buffer: Vec<u8>,
-            _reservation: Reservation,
+            _reservation: MemoryReservation,
         }
         impl AsRef<[u8]> for ReservedBuffer {
             fn as_ref(&self) -> &[u8] {
@@ -73,9 +73,9 @@ mod tests {
     #[test]
     fn memory_is_available_again_after_the_last_slice_is_dropped() {
         let budget = MemoryBudget::new(10);
-        let slice = budget.charge_buffer(vec![0; 8]).unwrap().slice(..1);
-        assert_eq!(budget.charge_buffer(vec![0; 3]).unwrap_err().kind, FailureKind::Overloaded);
+        let slice = budget.reserve_for_buffer(vec![0; 8]).unwrap().slice(..1);
+        assert_eq!(budget.reserve_for_buffer(vec![0; 3]).unwrap_err().kind, FailureKind::Overloaded);
         drop(slice);
-        assert!(budget.charge_buffer(vec![0; 10]).is_ok());
+        assert!(budget.reserve_for_buffer(vec![0; 10]).is_ok());
     }
 }

@@ -1,7 +1,8 @@
 //! The local proxy, through which container tools, Python installers and OSTree download.
 //!
-//! An adapter learns from the origin, over HTTPS, which digest a tool needs. `deliver` then streams that content from
-//! a node and verifies it, and continues from the origin if the node fails. A tool never talks to a node itself.
+//! The request handler (adapter) for each package ecosystem learns the requested file's digest from the origin, over
+//! HTTPS. The `deliver` module then streams the file from a node and verifies it, and continues from the origin if the
+//! node fails. Clients such as podman never connect to a node themselves.
 
 mod adapters;
 mod command;
@@ -27,25 +28,25 @@ use hyper_util::client::proxy::matcher::Matcher;
 use rustls::ClientConfig;
 use tokio::sync::Semaphore;
 
-pub use command::{Args, TemporaryProxy, fetch_document, run};
+pub use command::{Args, TemporaryProxy, fetch_url_blocking, run};
 
 use self::http_client::{Connector, HttpClient};
 use self::known_digests::KnownDigests;
 use self::memory::MemoryBudget;
 use self::node_choice::NodeSelector;
-use self::page_cache::PageCache;
+use self::page_cache::IndexPageCache;
 use self::registry_tokens::RegistryTokens;
-use crate::nodes::Source;
+use crate::nodes::NodeSettingsSource;
 
 /// How long a node can be silent before a download continues from the origin. Some tools give up after ten seconds.
-const NODE_TIMEOUT: Duration = Duration::from_secs(5);
+const NODE_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The memory limit for all downloads that are buffered for verification, and for all index pages that are being
 /// received or sent.
 const BUFFERED_BYTES_MAX: usize = 160 * 1024 * 1024;
 
-/// Maximum number of concurrent background requests, which open connections before a client needs them.
-const BACKGROUND_REQUESTS_MAX: usize = 4;
+/// Maximum number of background requests at one time that only open a connection to an origin before a client needs it.
+const CONCURRENT_PRECONNECTS_MAX: usize = 4;
 
 /// The host of the Hugging Face Hub.
 pub(crate) const HUGGINGFACE_HUB_HOST: &str = "huggingface.co";
@@ -55,7 +56,7 @@ type Request = http::Request<hyper::body::Incoming>;
 
 /// The proxy's settings, which come from its command line and from the machine's configuration.
 struct Settings {
-    nodes: Source,
+    nodes: NodeSettingsSource,
     /// The directory in which Python index pages are cached. Without it, the pages are downloaded again for each
     /// request.
     cache_dir: Option<PathBuf>,
@@ -69,20 +70,20 @@ struct Settings {
 }
 
 impl Settings {
-    /// Returns this machine's settings. If `nodes` is empty, the nodes that the setup script has installed are used.
+    /// Returns this machine's settings. If `nodes` is empty, the nodes that the setup script has configured are used.
     fn for_this_machine(nodes: Vec<String>, cache_dir: Option<PathBuf>) -> Self {
         Self {
-            nodes: if nodes.is_empty() { Source::Installed } else { Source::Fixed(nodes) },
+            nodes: if nodes.is_empty() { NodeSettingsSource::Installed } else { NodeSettingsSource::Fixed(nodes) },
             cache_dir,
             upstream_proxies: http_client::upstream_proxies_of_machine(),
             tls: None,
-            node_timeout: NODE_TIMEOUT,
+            node_timeout: NODE_STALL_TIMEOUT,
             hub: HUGGINGFACE_HUB_HOST.to_owned(),
         }
     }
 }
 
-/// The state that all connections share.
+/// The local proxy's HTTP client, caches and limits, which all client connections share.
 struct Proxy {
     http: HttpClient,
     nodes: Arc<NodeSelector>,
@@ -90,10 +91,10 @@ struct Proxy {
     hub: String,
     tokens: RegistryTokens,
     digests: KnownDigests,
-    pages: PageCache,
+    pages: IndexPageCache,
     memory: MemoryBudget,
-    /// A semaphore that allows only one index to be parsed at a time, because parsing can take several times the
-    /// index's size in memory.
+    /// A semaphore that allows only one conda or Python package index to be parsed at a time, because parsing can take
+    /// several times the index's size in memory.
     parsing: Arc<Semaphore>,
     background_requests: Arc<Semaphore>,
 }
@@ -108,10 +109,10 @@ impl Proxy {
             hub: settings.hub,
             tokens: RegistryTokens::default(),
             digests: KnownDigests::default(),
-            pages: PageCache::new(settings.cache_dir),
+            pages: IndexPageCache::new(settings.cache_dir),
             memory: MemoryBudget::new(BUFFERED_BYTES_MAX),
             parsing: Arc::new(Semaphore::new(1)),
-            background_requests: Arc::new(Semaphore::new(BACKGROUND_REQUESTS_MAX)),
+            background_requests: Arc::new(Semaphore::new(CONCURRENT_PRECONNECTS_MAX)),
         })
     }
 }

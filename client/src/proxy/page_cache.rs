@@ -1,7 +1,8 @@
-//! Keeps index pages on disk, so that they can be revalidated. pip caches nothing that it gets over plain HTTP, and the
-//! proxy exits when it is idle. A cached page is never served without revalidation.
+//! Keeps the pages of Python package indexes on disk, so that they can be revalidated. pip caches nothing that it gets
+//! over plain HTTP, and the proxy exits when it is idle. A cached page is never served without revalidation.
 //!
-//! A file consists of the SHA-256 of the rest, a [`PageHeaders`] as one line of JSON, and the page as it was received.
+//! A cache file has three parts: the SHA-256 of the other two parts, a [`PageHeaders`] as one line of JSON, and the
+//! page as it was received.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Read, Write};
@@ -24,12 +25,13 @@ const PAGE_FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 /// Every cached page counts as at least this many bytes, so that the cache's size limit also limits the number of
 /// files.
-const COUNTED_FILE_BYTES_MIN: u64 = 32 * 1024;
+const ACCOUNTED_BYTES_PER_PAGE_MIN: u64 = 32 * 1024;
 
-/// Eviction runs at the first write, and again whenever this many bytes have been written.
-const EVICTION_INTERVAL_BYTES: u64 = 8 * 1024 * 1024;
+/// The cache of index pages is trimmed to its size limit at the first write, and again whenever this many bytes have
+/// been written.
+const BYTES_WRITTEN_BETWEEN_EVICTIONS: u64 = 8 * 1024 * 1024;
 
-/// The URL and the response headers that are cached with a page.
+/// The URL and the response headers that are cached with a page of a Python package index.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PageHeaders {
     /// The URL after all redirects, to which the page's links are relative.
@@ -41,23 +43,23 @@ pub(super) struct PageHeaders {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Page {
+pub(super) struct IndexPage {
     pub(super) headers: PageHeaders,
     pub(super) body: Bytes,
 }
 
-pub(super) struct PageCache {
+pub(super) struct IndexPageCache {
     directory: Option<PathBuf>,
     written_since_eviction: AtomicU64,
 }
 
-impl PageCache {
+impl IndexPageCache {
     pub(super) fn new(directory: Option<PathBuf>) -> Self {
-        Self { directory, written_since_eviction: AtomicU64::new(EVICTION_INTERVAL_BYTES) }
+        Self { directory, written_since_eviction: AtomicU64::new(BYTES_WRITTEN_BETWEEN_EVICTIONS) }
     }
 
     /// Returns the page that is cached under `key`, unless it is missing or damaged.
-    pub(super) async fn load(&self, key: KeyHash, memory: &MemoryBudget) -> Option<Page> {
+    pub(super) async fn load(&self, key: KeyHash, memory: &MemoryBudget) -> Option<IndexPage> {
         let (path, mut reservation) = (self.directory.as_ref()?.join(file_name(key)), memory.empty_reservation());
         let read = move || {
             let (file, mut bytes) = (File::open(path).ok()?, Vec::new());
@@ -75,10 +77,10 @@ impl PageCache {
 
     /// Caches `page` under `key`, with blocking file I/O. A failure is only logged, because the page can be downloaded
     /// again.
-    pub(super) fn store(&self, key: KeyHash, page: &Page) {
-        let size = (page.body.len() as u64).max(COUNTED_FILE_BYTES_MIN);
+    pub(super) fn store(&self, key: KeyHash, page: &IndexPage) {
+        let size = (page.body.len() as u64).max(ACCOUNTED_BYTES_PER_PAGE_MIN);
         let Some(directory) = self.directory.as_ref().filter(|_| size < PAGE_FILE_BYTES_MAX) else { return };
-        if self.written_since_eviction.fetch_add(size, Ordering::Relaxed) >= EVICTION_INTERVAL_BYTES {
+        if self.written_since_eviction.fetch_add(size, Ordering::Relaxed) >= BYTES_WRITTEN_BETWEEN_EVICTIONS {
             self.written_since_eviction.store(0, Ordering::Relaxed);
             evict_least_recently_used_pages(directory, PAGE_CACHE_BYTES_MAX);
         }
@@ -95,7 +97,7 @@ fn file_name(key: KeyHash) -> String {
     format!("{key:?}{PAGE_FILE_SUFFIX}")
 }
 
-fn write_file(directory: &Path, key: KeyHash, page: &Page) -> io::Result<()> {
+fn write_file(directory: &Path, key: KeyHash, page: &IndexPage) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     let headers = serde_json::to_string(&page.headers)? + "\n";
     let mut checksum = Context::new(&SHA256);
@@ -107,10 +109,13 @@ fn write_file(directory: &Path, key: KeyHash, page: &Page) -> io::Result<()> {
     Ok(())
 }
 
-fn decode_page_file(file: &Bytes) -> Option<Page> {
+fn decode_page_file(file: &Bytes) -> Option<IndexPage> {
     let (checksum, rest) = file.split_at_checked(SHA256_OUTPUT_LEN)?;
     let end = rest.iter().position(|byte| *byte == b'\n').filter(|_| digest(&SHA256, rest).as_ref() == checksum)?;
-    Some(Page { headers: serde_json::from_slice(&rest[..end]).ok()?, body: file.slice(SHA256_OUTPUT_LEN + end + 1..) })
+    Some(IndexPage {
+        headers: serde_json::from_slice(&rest[..end]).ok()?,
+        body: file.slice(SHA256_OUTPUT_LEN + end + 1..),
+    })
 }
 
 /// Deletes the least recently used pages until the rest take at most `max_bytes`.
@@ -119,7 +124,7 @@ fn evict_least_recently_used_pages(directory: &Path, max_bytes: u64) {
     let pages =
         entries.filter(|entry| entry.file_name().to_string_lossy().ends_with(PAGE_FILE_SUFFIX)).filter_map(|entry| {
             let metadata = entry.metadata().ok()?;
-            Some((metadata.modified().ok()?, metadata.len().max(COUNTED_FILE_BYTES_MIN), entry.path()))
+            Some((metadata.modified().ok()?, metadata.len().max(ACCOUNTED_BYTES_PER_PAGE_MIN), entry.path()))
         });
     let mut pages: Vec<_> = pages.collect();
     pages.sort_unstable();
@@ -142,10 +147,10 @@ mod tests {
     #[tokio::test]
     async fn damaged_and_least_recently_used_pages_are_dropped() {
         let (directory, memory) = (tempfile::tempdir().unwrap(), MemoryBudget::new(1000));
-        let cache = PageCache::new(Some(directory.path().to_owned()));
+        let cache = IndexPageCache::new(Some(directory.path().to_owned()));
         let url = "https://example.org/".to_owned();
         let headers = PageHeaders { url, etag: None, content_type: None, cache_control: None, is_gzip: false };
-        let page = Page { headers, body: Bytes::from("a\nb") };
+        let page = IndexPage { headers, body: Bytes::from("a\nb") };
         let keys = [0, 1, 2].map(|number| KeyHash([number; 16]));
         let path = |index: usize| directory.path().join(file_name(keys[index]));
         for (index, key) in keys.into_iter().enumerate() {
@@ -155,7 +160,7 @@ mod tests {
         }
         assert_eq!(cache.load(keys[0], &memory).await, Some(page));
         fs::write(directory.path().join("other"), "").unwrap();
-        evict_least_recently_used_pages(directory.path(), 2 * COUNTED_FILE_BYTES_MIN);
+        evict_least_recently_used_pages(directory.path(), 2 * ACCOUNTED_BYTES_PER_PAGE_MIN);
         assert_eq!([0, 1, 2].map(|index| path(index).exists()), [true, false, true]);
         assert!(directory.path().join("other").exists());
         fs::write(path(2), [fs::read(path(2)).unwrap(), b"x".to_vec()].concat()).unwrap();

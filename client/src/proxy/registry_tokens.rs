@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
-use imirror_common::registry::{RegistryPath, TOKEN_RESPONSE_BYTES_MAX, TOKEN_TIMEOUT, Token, TokenServer};
+use imirror_common::registry::{BearerToken, RegistryPath, TOKEN_RESPONSE_BYTES_MAX, TOKEN_TIMEOUT, TokenServer};
 use imirror_common::url::{KeyHash, Url};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -14,10 +14,11 @@ use super::Proxy;
 use super::failure::{Failure, FailureKind};
 use super::http_client::{UpstreamResponse, with_timeout};
 
-/// Maximum number of cached tokens. With `TOKEN_RESPONSE_BYTES_MAX`, this limits their memory to 16 MiB.
+/// Maximum number of cached bearer tokens for container registries. Together with `TOKEN_RESPONSE_BYTES_MAX`, this
+/// limits their memory to 16 MiB.
 const CACHED_TOKENS_MAX: usize = 64;
 
-/// The longest time for which a token is cached.
+/// The longest time for which a container registry's bearer token is cached.
 const TOKEN_LIFETIME_MAX: Duration = Duration::from_secs(3600);
 
 /// The anonymous bearer token for each image repository, with its expiry time.
@@ -29,7 +30,7 @@ impl RegistryTokens {
         self.0.lock().get(&repository).filter(|(_, expiry)| Instant::now() < *expiry).map(|(token, _)| token.clone())
     }
 
-    fn insert(&self, repository: KeyHash, token: &Token) {
+    fn insert(&self, repository: KeyHash, token: &BearerToken) {
         let mut tokens = self.0.lock();
         if tokens.len() >= CACHED_TOKENS_MAX {
             tokens.clear();
@@ -47,10 +48,12 @@ impl Proxy {
         url: &Url,
         mut headers: HeaderMap,
     ) -> Result<UpstreamResponse, Failure> {
-        let Some(path) = RegistryPath::parse(url.path()) else { return self.http.fetch(method, url, headers).await };
+        let Some(path) = RegistryPath::parse(url.path()) else {
+            return self.http.fetch_following_redirects(method, url, headers).await;
+        };
         let repository = KeyHash::of(format!("{}/{}", url.authority(), path.repository).as_bytes());
         headers.extend(self.tokens.get(repository).map(|token| (AUTHORIZATION, token)));
-        let response = self.http.fetch(method.clone(), url, headers.clone()).await?;
+        let response = self.http.fetch_following_redirects(method.clone(), url, headers.clone()).await?;
         let server = TokenServer::from_headers(url, &response.headers);
         let Some(server) = server.filter(|_| response.status == StatusCode::UNAUTHORIZED) else { return Ok(response) };
         response.body.discard().await;
@@ -59,14 +62,18 @@ impl Proxy {
             with_timeout(TOKEN_TIMEOUT, FailureKind::NoResponse, &token_url, self.fetch_token(&token_url)).await?;
         self.tokens.insert(repository, &token);
         headers.insert(AUTHORIZATION, token.bearer);
-        self.http.fetch(method, url, headers).await
+        self.http.fetch_following_redirects(method, url, headers).await
     }
 
-    async fn fetch_token(&self, url: &Url) -> Result<Token, Failure> {
-        let response =
-            self.http.fetch(Method::GET, url, HeaderMap::new()).await?.require_status(StatusCode::OK).await?;
+    async fn fetch_token(&self, url: &Url) -> Result<BearerToken, Failure> {
+        let response = self
+            .http
+            .fetch_following_redirects(Method::GET, url, HeaderMap::new())
+            .await?
+            .require_status(StatusCode::OK)
+            .await?;
         let text = response.body.read_to_end(TOKEN_RESPONSE_BYTES_MAX, &self.memory).await?;
-        let message = || format!("{} sent a token response without a token", url.authority());
-        Token::parse(&text).ok_or_else(|| Failure::new(FailureKind::InvalidContent, message()))
+        let message = || format!("the registry's token server {} sent a response without a token", url.authority());
+        BearerToken::parse(&text).ok_or_else(|| Failure::new(FailureKind::InvalidContent, message()))
     }
 }

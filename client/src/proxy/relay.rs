@@ -1,4 +1,5 @@
-//! Passes requests and responses through unchanged, for tools that must send everything to the proxy.
+//! Passes requests and responses between a client and the origin without caching or verifying them. This is for
+//! requests that cannot be redirected to the origin, such as those of the Hugging Face client.
 
 use http::header::{EXPECT, HOST};
 use http_body::Body as _;
@@ -11,9 +12,13 @@ use super::http_client::UpstreamResponse;
 use super::response::{Response, streaming_body};
 use super::{Proxy, Request};
 
-/// Sends a tool's request to the origin's HTTPS `url`, with its method, credentials and body. Redirects are not
-/// followed. A node sees at most the encrypted connection.
-pub(super) async fn relay(proxy: &Proxy, request: Request, url: &Url) -> Result<UpstreamResponse, Failure> {
+/// Sends a client's request to the origin's HTTPS `url`, with its method, credentials and body. Redirects are not
+/// followed. The credentials never reach a node: even if a node tunnels the connection with CONNECT, it sees only TLS.
+pub(super) async fn relay_request_to_origin(
+    proxy: &Proxy,
+    request: Request,
+    url: &Url,
+) -> Result<UpstreamResponse, Failure> {
     if !url.is_https() {
         return Err(Failure::declined("credentials are relayed only over HTTPS"));
     }
@@ -29,11 +34,11 @@ pub(super) async fn relay(proxy: &Proxy, request: Request, url: &Url) -> Result<
 
 /// Streams an origin's response to the client without verifying it. Never call this function with a node's response,
 /// because nodes are not trusted.
-pub(super) fn pass_through(upstream: UpstreamResponse) -> Response {
+pub(super) fn stream_origin_response(upstream: UpstreamResponse) -> Response {
     let UpstreamResponse { status, mut headers, body, url } = upstream;
     strip_hop_by_hop(&mut headers);
     let pieces = futures_util::stream::try_unfold((body, url), |(mut body, url)| async move {
-        let piece = body.next_piece().await.inspect_err(|failure| failure.log(&url, "Aborting the response for"))?;
+        let piece = body.next_chunk().await.inspect_err(|failure| failure.log(&url, "Aborting the response for"))?;
         Ok(piece.map(|piece| (piece, (body, url))))
     });
     let mut response = Response::new(streaming_body(pieces));

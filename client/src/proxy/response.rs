@@ -1,4 +1,4 @@
-//! Builds the responses that tools receive.
+//! Builds the HTTP responses that the local proxy sends to its clients.
 
 use bytes::Bytes;
 use futures_util::Stream;
@@ -13,15 +13,16 @@ use super::failure::Failure;
 
 /// The response header that states where content came from: `node HOST:PORT`, or `origin; REASON`. If the source
 /// changes during a response, the header names the first source.
-pub(super) const SOURCE_HEADER: HeaderName = HeaderName::from_static("imirror-source");
+pub(super) const CONTENT_SOURCE_HEADER: HeaderName = HeaderName::from_static("imirror-source");
 
 /// The response header that states why a request failed. Most tools do not show the body of an error.
 pub(super) const ERROR_HEADER: HeaderName = HeaderName::from_static("imirror-error");
 
-/// Maximum number of characters in a [`SOURCE_HEADER`] or [`ERROR_HEADER`] header.
+/// Maximum number of characters in a [`CONTENT_SOURCE_HEADER`] or [`ERROR_HEADER`] header.
 const HEADER_VALUE_CHARS_MAX: usize = 500;
 
-/// The body of a response or of a relayed request. An error closes the connection before the body is complete.
+/// The body of a response or of a relayed request. If the body stream fails, the connection is closed before the body
+/// is complete.
 pub(super) type Body = UnsyncBoxBody<Bytes, Failure>;
 
 pub(super) type Response = http::Response<Body>;
@@ -42,7 +43,7 @@ pub(super) fn empty(status: StatusCode) -> Response {
 }
 
 /// Returns a 200 response with this body.
-pub(super) fn document(content_type: HeaderValue, bytes: Bytes) -> Response {
+pub(super) fn ok_with_body(content_type: HeaderValue, bytes: Bytes) -> Response {
     let length = bytes.len();
     let mut response = Response::new(full_body(bytes));
     response.headers_mut().extend([(CONTENT_TYPE, content_type), (CONTENT_LENGTH, length.into())]);

@@ -1,4 +1,5 @@
-//! Accepts connections from tools, and passes their requests to the adapters.
+//! Accepts connections from local clients such as podman and pip, and passes each request to the handler for its
+//! package ecosystem.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -17,10 +18,10 @@ use socket2::SockRef;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 
-use super::adapters::{self, PortRole};
+use super::adapters::{self, ListenerRole};
 use super::{Proxy, response, spawn};
 
-/// Maximum number of open connections from tools. With one upstream connection for each, plus the idle upstream
+/// Maximum number of open client connections. With one upstream connection for each, plus the idle upstream
 /// connections, the total stays below the usual limit of 1,024 open files. Further connections wait in the listen
 /// queue.
 const CLIENT_CONNECTIONS_MAX: usize = 384;
@@ -29,9 +30,9 @@ const CLIENT_CONNECTIONS_MAX: usize = 384;
 const CONNECTION_BUFFER_BYTES_MAX: usize = 128 * 1024;
 
 /// How long a connection can be open without a request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+const REQUEST_HEADER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a tool can leave a response unread, for example because it is suspended.
+/// How long a client can leave a response unread, for example because it is suspended.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The pause after `accept` has failed, which usually means that no file descriptor is free.
@@ -40,10 +41,10 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Serves `listeners`. Returns once no connection is open and none has been accepted for `idle_timeout`.
 pub(super) async fn serve(
     proxy: Arc<Proxy>,
-    listeners: Vec<(PortRole, std::net::TcpListener)>,
+    listeners: Vec<(ListenerRole, std::net::TcpListener)>,
     idle_timeout: Option<Duration>,
 ) -> io::Result<()> {
-    let register = |(port, listener): (PortRole, std::net::TcpListener)| {
+    let register = |(port, listener): (ListenerRole, std::net::TcpListener)| {
         listener.set_nonblocking(true)?;
         Ok((port, TcpListener::from_std(listener)?))
     };
@@ -62,7 +63,8 @@ pub(super) async fn serve(
                 tracing::warn!("Cannot accept a connection: {error}");
                 tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
-            // No connection is open: the only permit in use is the one that this loop holds.
+            // The idle timeout has passed, so exit if no connection is open. Each connection holds one permit of
+            // `slots`, and this loop holds one more.
             Err(_) if slots.available_permits() == CLIENT_CONNECTIONS_MAX - 1 => break,
             Err(_) => {}
         }
@@ -70,7 +72,7 @@ pub(super) async fn serve(
     Ok(())
 }
 
-async fn accept(listeners: &[(PortRole, TcpListener)]) -> io::Result<(PortRole, TcpStream)> {
+async fn accept(listeners: &[(ListenerRole, TcpListener)]) -> io::Result<(ListenerRole, TcpStream)> {
     poll_fn(|context| {
         let mut polls =
             listeners.iter().map(|(port, listener)| listener.poll_accept(context).map_ok(|it| (*port, it.0)));
@@ -79,7 +81,7 @@ async fn accept(listeners: &[(PortRole, TcpListener)]) -> io::Result<(PortRole, 
     .await
 }
 
-async fn serve_connection(proxy: Arc<Proxy>, port: PortRole, stream: TcpStream) {
+async fn serve_connection(proxy: Arc<Proxy>, port: ListenerRole, stream: TcpStream) {
     // Serve only local clients, because a socket unit can be edited to listen on any address.
     if !stream.peer_addr().is_ok_and(|peer| peer.ip().to_canonical().is_loopback()) {
         return;
@@ -97,7 +99,10 @@ async fn serve_connection(proxy: Arc<Proxy>, port: PortRole, stream: TcpStream) 
         }
     });
     let mut builder = http1::Builder::new();
-    builder.timer(TokioTimer::new()).header_read_timeout(REQUEST_TIMEOUT).max_buf_size(CONNECTION_BUFFER_BYTES_MAX);
+    builder
+        .timer(TokioTimer::new())
+        .header_read_timeout(REQUEST_HEADER_TIMEOUT)
+        .max_buf_size(CONNECTION_BUFFER_BYTES_MAX);
     // Ignore connection errors, which are routine: clients disconnect, and podman tries TLS before plain HTTP. A failed
     // download is logged by the code that handles it.
     let _ = builder.serve_connection(TokioIo::new(stream), service).await;

@@ -5,17 +5,17 @@ use imirror_common::digest::Digest;
 use imirror_common::hashing::DigestHasher;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-/// A piece that is larger than this is hashed on another thread, while the next piece is being received.
+/// A chunk of a download that is larger than this is hashed on another thread, while the next chunk is being received.
 const INLINE_HASHING_BYTES_MAX: usize = 32 * 1024;
 
-pub(super) struct Verifier {
+pub(super) struct DigestVerifier {
     expected: Digest,
-    /// `None` while the task in `running` owns the hasher, and after the end of the stream.
+    /// The hash state. It is `None` while the task in `running` owns the hasher, and after the end of the stream.
     hasher: Option<DigestHasher>,
     running: Option<JoinHandle<DigestHasher>>,
 }
 
-impl Verifier {
+impl DigestVerifier {
     pub(super) fn new(expected: &Digest) -> Self {
         Self { expected: expected.clone(), hasher: Some(DigestHasher::new(expected.algorithm())), running: None }
     }

@@ -6,37 +6,39 @@ use anyhow::Result;
 
 use super::inventory::InstalledFiles;
 use super::journal::FileChange;
-use super::machine::{Content, Machine};
-use super::plan::{ForeignFileEdit, OwnedFiles, Plan};
-use super::{TOOLS, Tool, units};
+use super::machine::{FileOrSymlink, Machine};
+use super::plan::{OwnedFiles, ThirdPartyFileEdit, ToolSetupPlan};
+use super::{SUPPORTED_TOOLS, Tool, units};
 
-/// A tool, such as podman or pip, together with the planned changes to its settings. An empty plan removes the tool's
-/// setup.
-pub(super) struct PlannedTool {
+/// A tool, such as podman or pip, together with the planned changes to its settings. An empty plan removes imirror's
+/// settings from the tool.
+pub(super) struct ToolWithPlan {
     pub(super) tool: &'static dyn Tool,
-    pub(super) plan: Plan,
+    pub(super) plan: ToolSetupPlan,
     /// The changes to files that imirror does not own: the plan's edits, and the edits that revert an earlier setup.
     pub(super) edits: Vec<FileChange>,
 }
 
-impl PlannedTool {
-    /// Fails if the keys of an earlier setup cannot be removed, or if a file cannot be read.
+impl ToolWithPlan {
+    /// Works out which edits to the tool's own configuration files `plan` requires, including those that undo an
+    /// earlier setup. Fails if the earlier setup's settings cannot be removed, or if a file cannot be read.
     pub(super) fn new(
         machine: &Machine,
         inventory: &InstalledFiles,
         tool: &'static dyn Tool,
-        plan: Plan,
+        plan: ToolSetupPlan,
     ) -> Result<Self> {
-        let reverts = if inventory.is_set_up(tool.name()) { tool.revert(machine)? } else { Vec::new() };
-        // If the plan edits a file that is also reverted, only the plan's edit is applied.
-        let by_path: BTreeMap<&str, &ForeignFileEdit> =
+        let reverts = if inventory.is_tool_set_up(tool.name()) { tool.revert(machine)? } else { Vec::new() };
+        // If one file has both an edit that undoes the earlier setup and an edit from the new plan, only the new edit
+        // is applied.
+        let by_path: BTreeMap<&str, &ThirdPartyFileEdit> =
             reverts.iter().chain(&plan.edits).map(|edit| (edit.path.as_str(), edit)).collect();
         let mut edits = Vec::new();
         for edit in by_path.into_values() {
-            let path = machine.resolve(&edit.path)?;
-            let before = machine.content(&path)?;
-            let mode = if let Some(Content::File { mode, .. }) = before { mode } else { 0o644 };
-            let after = edit.text.clone().map(|text| Content::File { text, mode });
+            let path = machine.resolve_symlinks(&edit.path)?;
+            let before = machine.read_file_or_symlink(&path)?;
+            let mode = if let Some(FileOrSymlink::File { mode, .. }) = before { mode } else { 0o644 };
+            let after = edit.text.clone().map(|text| FileOrSymlink::File { text, mode });
             if before != after {
                 edits.push(FileChange { path, before, after });
             }
@@ -44,14 +46,15 @@ impl PlannedTool {
         Ok(Self { tool, plan, edits })
     }
 
-    pub(super) fn is_set_up(&self) -> bool {
+    pub(super) fn will_be_set_up(&self) -> bool {
         !self.plan.files.is_empty()
     }
 }
 
-/// The file changes for a set of tools, and the files that each tool has afterwards.
+/// The file changes that one setup or undo run makes for tools such as podman and pip, and the files that imirror has
+/// installed for each tool afterwards.
 #[derive(Default)]
-pub(super) struct ChangeSet {
+pub(super) struct FileChangeSet {
     /// The changes, ordered so that no setting ever refers to a missing file: imirror's files are written, then other
     /// files are edited, and then obsolete files are deleted.
     pub(super) changes: Vec<FileChange>,
@@ -59,33 +62,36 @@ pub(super) struct ChangeSet {
     pub(super) files: BTreeMap<&'static str, BTreeSet<String>>,
 }
 
-impl ChangeSet {
-    pub(super) fn new(machine: &Machine, inventory: &InstalledFiles, targets: &[PlannedTool]) -> Result<Self> {
+impl FileChangeSet {
+    pub(super) fn new(machine: &Machine, inventory: &InstalledFiles, targets: &[ToolWithPlan]) -> Result<Self> {
         let mut wanted: OwnedFiles = targets.iter().flat_map(|target| target.plan.files.clone()).collect();
-        // Keep the installed shared files if this run changes no tool. Also keep the Python proxy of earlier releases
-        // until a tool has been tested with the new local proxy.
-        let keeps_shared_files = wanted.is_empty() && (targets.is_empty() || machine.exists(units::LEGACY_PROXY_PATH));
-        // Returns the files that a tool needs apart from the shared ones, or `None` if it is not set up afterwards.
+        // Keep the files that all tools share, such as the systemd units, if this run changes no tool. Also keep the
+        // Python-based local proxy of earlier releases until a tool has been tested with the new local proxy.
+        let keeps_shared_files =
+            wanted.is_empty() && (targets.is_empty() || machine.exists(units::LEGACY_PYTHON_PROXY_PATH));
+        // Returns the paths of the files that imirror installs for one tool, without shared files such as the systemd
+        // units. Returns `None` if the tool is not set up after this run.
         let own_paths = |name: &str| -> Option<Vec<&str>> {
             match targets.iter().find(|target| target.tool.name() == name) {
-                Some(target) => target.is_set_up().then(|| target.plan.files.keys().map(String::as_str).collect()),
-                None => inventory.is_set_up(name).then(|| {
+                Some(target) => target.will_be_set_up().then(|| target.plan.files.keys().map(String::as_str).collect()),
+                None => inventory.is_tool_set_up(name).then(|| {
                     inventory
                         .files_of_tool(name)
-                        .filter(|path| keeps_shared_files || !units::is_shared_file(path))
+                        .filter(|path| keeps_shared_files || !units::is_shared_between_tools(path))
                         .collect()
                 }),
             }
         };
-        let remaining: Vec<_> = TOOLS.iter().filter_map(|tool| Some((*tool, own_paths(tool.name())?))).collect();
-        let extra_addresses: Vec<&str> = remaining.iter().filter_map(|(tool, _)| tool.extra_address()).collect();
+        let remaining: Vec<_> =
+            SUPPORTED_TOOLS.iter().filter_map(|tool| Some((*tool, own_paths(tool.name())?))).collect();
+        let extra_addresses: Vec<&str> = remaining.iter().filter_map(|(tool, _)| tool.extra_listen_address()).collect();
 
         let mut set = Self::default();
         for (tool, paths) in remaining {
             let files = set.files.entry(tool.name()).or_default();
             files.extend(paths.iter().map(|path| (*path).to_owned()));
             if !keeps_shared_files {
-                let shared = units::shared_files(machine, &paths, &extra_addresses);
+                let shared = units::files_shared_between_tools(machine, &paths, &extra_addresses);
                 files.extend(shared.keys().cloned());
                 wanted.extend(shared);
             }
@@ -94,7 +100,8 @@ impl ChangeSet {
             set.add_owned_file_change(machine, path, Some(content))?;
         }
         set.changes.extend(targets.iter().flat_map(|target| target.edits.iter().cloned()));
-        let listed: BTreeSet<&str> = TOOLS.iter().flat_map(|tool| inventory.files_of_tool(tool.name())).collect();
+        let listed: BTreeSet<&str> =
+            SUPPORTED_TOOLS.iter().flat_map(|tool| inventory.files_of_tool(tool.name())).collect();
         for path in listed {
             if !set.files.values().any(|files| files.contains(path)) {
                 set.add_owned_file_change(machine, path.to_owned(), None)?;
@@ -105,9 +112,9 @@ impl ChangeSet {
 
     /// Adds a change to a file that imirror owns, unless the file already has the content `after` or somebody has
     /// replaced it with their own file.
-    fn add_owned_file_change(&mut self, machine: &Machine, path: String, after: Option<Content>) -> Result<()> {
-        if !machine.has_foreign_file(&path) {
-            let before = machine.content(&path)?;
+    fn add_owned_file_change(&mut self, machine: &Machine, path: String, after: Option<FileOrSymlink>) -> Result<()> {
+        if !machine.has_non_imirror_file(&path) {
+            let before = machine.read_file_or_symlink(&path)?;
             if before != after {
                 self.changes.push(FileChange { path, before, after });
             }
@@ -119,7 +126,7 @@ impl ChangeSet {
     pub(super) fn is_change_for_tool(
         &self,
         change: &FileChange,
-        target: &PlannedTool,
+        target: &ToolWithPlan,
         inventory: &InstalledFiles,
     ) -> bool {
         let name = target.tool.name();

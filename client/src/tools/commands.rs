@@ -1,4 +1,5 @@
-//! The subcommands that change and test the settings of tools.
+//! The `imirror client` subcommands that point tools such as podman and pip at the local proxy, test their settings,
+//! and undo the changes.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -9,32 +10,33 @@ use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 
 use super::INSTALL_DIRECTORY;
-use super::changes::ChangeSet;
-use super::host::SystemHost;
+use super::changes::FileChangeSet;
+use super::host::RealHost;
 use super::inventory::InstalledFiles;
 use super::journal::restore_from_journal;
 use super::machine::Machine;
-use super::refresh::refresh_tools;
+use super::refresh::regenerate_files_of_all_tools;
 use super::setup::SetupRun;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ToolCommand {
     /// Point container tools, pip, Flatpak and others at the local proxy.
     ///
-    /// This is a step of the setup script, which reads the output and deletes the journal when it has finished. Run
-    /// imirror-setup instead.
-    Setup(RunArguments),
-    /// Revert the settings of these tools. This is a step of `imirror-setup --undo`.
-    Undo(RunArguments),
-    /// Test the settings of these tools. This is a step of `imirror-setup --status`.
-    Status(RunArguments),
+    /// This is a step of the setup script, which reads the output and deletes the rollback journal when it has
+    /// finished. Run imirror-setup instead.
+    Setup(ToolSetupArguments),
+    /// Stop container tools, pip, Flatpak and others from using the local proxy. This is a step of `imirror-setup
+    /// --undo`.
+    Undo(ToolSetupArguments),
+    /// Test whether container tools, pip, Flatpak and others use the cache. This is a step of `imirror-setup --status`.
+    Status(ToolSetupArguments),
     /// Restore the files that an unfinished `setup` or `undo` has changed.
     Restore {
         /// Work on the system under this directory.
         #[arg(long, value_name = "DIR")]
         root: Option<PathBuf>,
     },
-    /// Update imirror's own files after the settings of a tool have changed.
+    /// Regenerate imirror's files after the settings of a tool such as podman or Flatpak have changed.
     ///
     /// For example, the mirror list of a Flatpak remote follows the remote's URL. systemd runs this command when the
     /// settings change, at boot, and once a day.
@@ -42,39 +44,39 @@ pub(crate) enum ToolCommand {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct RunArguments {
+pub(crate) struct ToolSetupArguments {
     /// Work on the system under this directory, without running its programs.
     #[arg(long, value_name = "DIR")]
     root: Option<PathBuf>,
-    /// Read the list of installed files from this file.
+    /// Read the list of files that imirror-setup has installed from this file.
     #[arg(long, value_name = "FILE")]
     installed: PathBuf,
     /// Change nothing, and write the new content of each file under this directory instead.
     #[arg(long, value_name = "DIR")]
     dry_run: Option<PathBuf>,
-    /// Limit the run to these families. Names of other package managers are ignored.
+    /// Limit the run to these tools, such as podman or pip. Names of system package managers, such as apt, are ignored.
     families: Vec<String>,
 }
 
 impl ToolCommand {
     pub(crate) fn run(self) -> Result<ExitCode> {
         let report = match self {
-            Self::Setup(arguments) => arguments.with_run(|run| arguments.write_dry_run_files(run.set_up()?))?,
-            Self::Undo(arguments) => arguments.with_run(|run| arguments.write_dry_run_files(run.undo()?))?,
-            Self::Status(arguments) => arguments.with_run(|run| Ok(run.status()))?,
+            Self::Setup(arguments) => arguments.with_setup_run(|run| arguments.write_dry_run_files(run.set_up()?))?,
+            Self::Undo(arguments) => arguments.with_setup_run(|run| arguments.write_dry_run_files(run.undo()?))?,
+            Self::Status(arguments) => arguments.with_setup_run(|run| Ok(run.status()))?,
             Self::Restore { root } => return restore_from_journal(&machine_at_root(root)).map(|()| ExitCode::SUCCESS),
-            Self::Refresh => return refresh(),
+            Self::Refresh => return run_refresh_command(),
         };
         io::stdout().write_all(report.to_string().as_bytes())?;
         Ok(ExitCode::SUCCESS)
     }
 }
 
-impl RunArguments {
-    fn with_run<T>(&self, action: impl FnOnce(&SetupRun) -> Result<T>) -> Result<T> {
+impl ToolSetupArguments {
+    fn with_setup_run<T>(&self, action: impl FnOnce(&SetupRun) -> Result<T>) -> Result<T> {
         action(&SetupRun {
             machine: &machine_at_root(self.root.clone()),
-            inventory: &read_inventory(&self.installed)?,
+            inventory: &read_installed_file_list(&self.installed)?,
             named: &self.families,
             is_dry_run: self.dry_run.is_some(),
         })
@@ -82,11 +84,11 @@ impl RunArguments {
 
     /// In a dry run, writes the changed files under the `--dry-run` directory, from which the setup script shows a
     /// diff.
-    fn write_dry_run_files<T>(&self, (report, set): (T, ChangeSet)) -> Result<T> {
+    fn write_dry_run_files<T>(&self, (report, set): (T, FileChangeSet)) -> Result<T> {
         if let Some(directory) = &self.dry_run {
             let preview = machine_at_root(Some(directory.clone()));
             for change in &set.changes {
-                preview.replace(&change.path, change.after.as_ref())?;
+                preview.replace_or_delete(&change.path, change.after.as_ref())?;
             }
         }
         Ok(report)
@@ -94,19 +96,23 @@ impl RunArguments {
 }
 
 fn machine_at_root(root: Option<PathBuf>) -> Machine<'static> {
-    Machine { is_running_system: root.is_none(), root: root.unwrap_or_else(|| "/".into()), host: &SystemHost }
+    Machine { is_running_system: root.is_none(), root: root.unwrap_or_else(|| "/".into()), host: &RealHost }
 }
 
-fn read_inventory(path: &Path) -> Result<InstalledFiles> {
+fn read_installed_file_list(path: &Path) -> Result<InstalledFiles> {
     let text = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
     Ok(InstalledFiles::parse(&text))
 }
 
-fn refresh() -> Result<ExitCode> {
-    // Wait for a running setup script, which holds the same lock. The script's own edits make systemd start a refresh.
+fn run_refresh_command() -> Result<ExitCode> {
+    // Wait for a running setup script, which also locks /etc. That case is common, because the script edits settings
+    // files whose changes make systemd start this command.
     let lock = File::open("/etc")?;
     lock.lock().context("cannot lock /etc to wait for a running imirror-setup")?;
-    let errors = refresh_tools(&machine_at_root(None), &read_inventory(&Path::new(INSTALL_DIRECTORY).join("files"))?);
+    let errors = regenerate_files_of_all_tools(
+        &machine_at_root(None),
+        &read_installed_file_list(&Path::new(INSTALL_DIRECTORY).join("files"))?,
+    );
     for error in &errors {
         writeln!(io::stderr(), "imirror: {error:#}")?;
     }

@@ -1,5 +1,5 @@
-//! containerd's CRI plugin, which Kubernetes uses. Each registry gets a `hosts.toml`, and `config_path` in config.toml
-//! names their directory.
+//! Sets up containerd's CRI plugin, which Kubernetes uses to pull images. Each registry gets a `hosts.toml`, and
+//! `config_path` in config.toml names their directory.
 //!
 //! The TOML parser finds the place for `config_path`, but the new lines are inserted as text, each with a marker
 //! comment. Removing the marked lines restores config.toml byte for byte, which the setup script can also do without
@@ -12,21 +12,22 @@ use super::environment::check_https_proxy_is_not_bypassed;
 use super::formats::toml::{line_index_of_item, parse_document, parse_toml};
 use super::formats::{array_strings, object_entries};
 use super::machine::{Machine, split_path};
-use super::plan::{ForeignFileEdit, Plan};
-use super::registries::{read_certs_d_restrictions, select_unrestricted_registries, write_hosts_files};
-use super::service_settings::ServiceSettings;
+use super::plan::{ThirdPartyFileEdit, ToolSetupPlan};
+use super::registries::{plan_hosts_toml_files, read_certs_d_restrictions, select_unrestricted_registries};
+use super::service_settings::ServiceFlagsAndEnvironment;
 use super::{PROXY_ADDRESS, Tool, units};
 
-const DEFAULT_CONFIG: &str = "/etc/containerd/config.toml";
-const HOSTS_DIRECTORY: &str = "/etc/containerd/certs.d";
+const DEFAULT_CONFIG_PATH: &str = "/etc/containerd/config.toml";
+const REGISTRY_HOSTS_DIRECTORY: &str = "/etc/containerd/certs.d";
 
-/// The names of the plugin that has the registry settings: first for version 2 of config.toml, then for later versions.
+/// The names of containerd's CRI plugin, whose table has the registry settings: first for version 2 of config.toml,
+/// then for later versions.
 const CRI_PLUGIN_NAMES: [&str; 2] = ["io.containerd.grpc.v1.cri", "io.containerd.cri.v1.images"];
 
-/// The marker at the end of each line that the setup adds.
+/// The marker at the end of each line that the setup adds to containerd's config.toml.
 const ADDED_LINE_MARKER: &str = " # added by imirror";
 
-/// The prefix that comments out a line that the setup replaces.
+/// The prefix that comments out a line of containerd's config.toml that the setup replaces.
 const DISABLED_LINE_PREFIX: &str = "#imirror# ";
 
 /// The content of a config.toml that the setup creates, before `config_path` is added.
@@ -43,29 +44,32 @@ impl Tool for Containerd {
         machine.find_program("containerd").is_some()
     }
 
-    fn plan(&self, machine: &Machine) -> Result<Plan> {
-        let service = read_service(machine)?;
+    fn plan(&self, machine: &Machine) -> Result<ToolSetupPlan> {
+        let service = read_systemd_service(machine)?;
         check_https_proxy_is_not_bypassed(machine, &service.variables, "containerd.service")?;
         let path = config_file(&service);
         let original = without_imirror_lines(machine, machine.read(path)?);
-        let configured_directory = read_hosts_directory(machine, path, original.as_deref().unwrap_or_default())?;
-        let directory = configured_directory.as_deref().unwrap_or(HOSTS_DIRECTORY);
+        let configured_directory = read_config_path_setting(machine, path, original.as_deref().unwrap_or_default())?;
+        let directory = configured_directory.as_deref().unwrap_or(REGISTRY_HOSTS_DIRECTORY);
 
-        let mut plan = Plan::default();
+        let mut plan = ToolSetupPlan::default();
         let registries =
             select_unrestricted_registries(self.name(), &read_certs_d_restrictions(machine, directory), &mut plan);
-        write_hosts_files(directory, &registries, &mut plan);
+        plan_hosts_toml_files(directory, &registries, &mut plan);
         if configured_directory.is_none() && !registries.is_empty() {
             // Without `config_path`, containerd either ignores both of these directories or reads both, depending on
             // its version. Setting the key could therefore enable or disable the files in them.
-            for default in [HOSTS_DIRECTORY, "/etc/docker/certs.d"] {
+            for default in [REGISTRY_HOSTS_DIRECTORY, "/etc/docker/certs.d"] {
                 ensure!(
                     read_certs_d_restrictions(machine, default).is_empty(),
                     "setting config_path in {path} could change the effect of the files in {default}. Set config_path \
                      yourself"
                 );
             }
-            plan.add_edit(path, with_config_path(path, original.as_deref().unwrap_or(CREATED_FILE_HEADER))?);
+            plan.add_third_party_file_edit(
+                path,
+                insert_config_path_setting(path, original.as_deref().unwrap_or(CREATED_FILE_HEADER))?,
+            );
         }
         for name in ["k3s", "rke2"].into_iter().filter(|name| machine.exists(&format!("/etc/rancher/{name}"))) {
             plan.notes.push(format!(
@@ -76,26 +80,27 @@ impl Tool for Containerd {
         Ok(plan)
     }
 
-    fn revert(&self, machine: &Machine) -> Result<Vec<ForeignFileEdit>> {
-        let service = read_service(machine).unwrap_or_default();
+    fn revert(&self, machine: &Machine) -> Result<Vec<ThirdPartyFileEdit>> {
+        let service = read_systemd_service(machine).unwrap_or_default();
         let mut edits = Vec::new();
-        for path in [DEFAULT_CONFIG, config_file(&service)] {
+        for path in [DEFAULT_CONFIG_PATH, config_file(&service)] {
             let current = machine.read(path)?;
             let text = without_imirror_lines(machine, current.clone());
             if text != current {
-                edits.push(ForeignFileEdit { path: path.to_owned(), text });
+                edits.push(ThirdPartyFileEdit { path: path.to_owned(), text });
             }
         }
         Ok(edits)
     }
 
-    /// Checks the effective configuration, because an imported file can replace the plugin's whole table.
+    /// Checks that `containerd config dump` shows `config_path`, because a file that config.toml imports can replace
+    /// the whole table into which the setup has written that key.
     fn validate(&self, machine: &Machine) -> Result<()> {
         let program = machine.find_program("containerd").context("containerd is not installed")?;
-        let service = read_service(machine)?;
+        let service = read_systemd_service(machine)?;
         let dump = machine.host.run(&[&program, "--config", config_file(&service), "config", "dump"])?;
         let settings = parse_toml("the output of `containerd config dump`", &dump)?;
-        ensure!(config_paths(&settings).next().is_some(), "`containerd config dump` shows no config_path");
+        ensure!(config_path_values(&settings).next().is_some(), "`containerd config dump` shows no config_path");
         Ok(())
     }
 
@@ -104,29 +109,29 @@ impl Tool for Containerd {
     }
 
     fn watched_paths(&self) -> &'static [&'static str] {
-        &[DEFAULT_CONFIG, HOSTS_DIRECTORY]
+        &[DEFAULT_CONFIG_PATH, REGISTRY_HOSTS_DIRECTORY]
     }
 }
 
-fn read_service(machine: &Machine) -> Result<ServiceSettings> {
-    ServiceSettings::read(machine, "containerd.service", "containerd")
+fn read_systemd_service(machine: &Machine) -> Result<ServiceFlagsAndEnvironment> {
+    ServiceFlagsAndEnvironment::read(machine, "containerd.service", "containerd")
 }
 
-fn config_file(service: &ServiceSettings) -> &str {
-    service.flag_values(&["config", "c"]).pop().unwrap_or(DEFAULT_CONFIG)
+fn config_file(service: &ServiceFlagsAndEnvironment) -> &str {
+    service.flag_values(&["config", "c"]).pop().unwrap_or(DEFAULT_CONFIG_PATH)
 }
 
-fn registry_tables(settings: &Value) -> impl Iterator<Item = &Value> {
+fn cri_registry_tables(settings: &Value) -> impl Iterator<Item = &Value> {
     CRI_PLUGIN_NAMES.into_iter().map(|plugin| &settings["plugins"][plugin]["registry"])
 }
 
-fn config_paths(settings: &Value) -> impl Iterator<Item = &str> {
-    registry_tables(settings).filter_map(|table| table["config_path"].as_str()).filter(|path| !path.is_empty())
+fn config_path_values(settings: &Value) -> impl Iterator<Item = &str> {
+    cri_registry_tables(settings).filter_map(|table| table["config_path"].as_str()).filter(|path| !path.is_empty())
 }
 
 /// Returns the `config_path` that config.toml or its imports set. Fails if they have settings that conflict with
 /// `config_path`.
-fn read_hosts_directory(machine: &Machine, path: &str, text: &str) -> Result<Option<String>> {
+fn read_config_path_setting(machine: &Machine, path: &str, text: &str) -> Result<Option<String>> {
     let main = parse_toml(path, text)?;
     let is_cri_disabled =
         array_strings(&main["disabled_plugins"]).any(|name| name == "cri" || CRI_PLUGIN_NAMES.contains(&name));
@@ -152,13 +157,13 @@ fn read_hosts_directory(machine: &Machine, path: &str, text: &str) -> Result<Opt
     }
     let mut directory = None;
     for (path, settings) in &files {
-        for table in registry_tables(settings) {
+        for table in cri_registry_tables(settings) {
             let has_tls = object_entries(&table["configs"]).any(|(_, config)| config.get("tls").is_some());
             let has_mirrors = object_entries(&table["mirrors"]).next().is_some();
             ensure!(!has_mirrors, "{path} sets registry.mirrors, which containerd does not accept with config_path");
             ensure!(!has_tls, "{path} sets TLS options in registry.configs, which containerd rejects with config_path");
         }
-        if let Some(configured) = config_paths(settings).last() {
+        if let Some(configured) = config_path_values(settings).last() {
             ensure!(
                 configured.starts_with('/') && !configured.contains(':'),
                 "config_path in {path} is not a single absolute path, and some versions of containerd ignore a list"
@@ -169,14 +174,15 @@ fn read_hosts_directory(machine: &Machine, path: &str, text: &str) -> Result<Opt
     Ok(directory)
 }
 
-/// Adds `config_path` to a file in which it is missing or empty.
-fn with_config_path(path: &str, text: &str) -> Result<String> {
+/// Returns the `text` of containerd's config.toml with `config_path` set to the directory of the `hosts.toml` files.
+/// The key must be missing or empty in `text`.
+fn insert_config_path_setting(path: &str, text: &str) -> Result<String> {
     let document = parse_document(path, text)?;
     let version = document.get("version").and_then(|version| version.as_integer());
     let plugin = CRI_PLUGIN_NAMES[usize::from(version >= Some(3))];
     let table = document.get("plugins").and_then(|plugins| plugins.get(plugin)?.get("registry"));
     let has_header = |table: &&toml_edit::Item| table.as_table().is_some_and(|t| !t.is_implicit() && !t.is_dotted());
-    let key_line = format!("  config_path = \"{HOSTS_DIRECTORY}\"{ADDED_LINE_MARKER}");
+    let key_line = format!("  config_path = \"{REGISTRY_HOSTS_DIRECTORY}\"{ADDED_LINE_MARKER}");
 
     let mut lines: Vec<String> = text.split('\n').map(str::to_owned).collect();
     if let Some(table) = table.filter(has_header) {
@@ -193,22 +199,26 @@ fn with_config_path(path: &str, text: &str) -> Result<String> {
     }
     let edited = lines.join("\n");
     match parse_toml(path, &edited) {
-        Ok(settings) if config_paths(&settings).eq([HOSTS_DIRECTORY]) => Ok(edited),
-        _ => bail!("{path} defines the registry table inline or with dotted keys. Set config_path yourself"),
+        Ok(settings) if config_path_values(&settings).eq([REGISTRY_HOSTS_DIRECTORY]) => Ok(edited),
+        _ => bail!(
+            "{path} defines the registry table inline or with dotted keys, which the setup cannot edit. Set \
+             config_path yourself"
+        ),
     }
 }
 
-/// Reverts `with_config_path`, and the edit of an earlier release. Returns `None` if the setup has created the file.
-/// Lines that the administrator's later settings depend on are kept, without their marker.
+/// Returns containerd's config.toml without the lines that this or an earlier release has added. Returns `None` if the
+/// setup has created the file and nothing else is in it. An added line that the administrator's later settings depend
+/// on is kept, without its `# added by imirror` comment.
 fn without_imirror_lines(machine: &Machine, text: Option<String>) -> Option<String> {
     let mut text = text?;
-    if machine.exists(units::LEGACY_PROXY_PATH) {
+    if machine.exists(units::LEGACY_PYTHON_PROXY_PATH) {
         text = mark_lines_of_earlier_release(&text);
     }
     if !text.contains(ADDED_LINE_MARKER) {
         return Some(text);
     }
-    let is_key_needed = !read_certs_d_restrictions(machine, HOSTS_DIRECTORY).is_empty();
+    let is_key_needed = !read_certs_d_restrictions(machine, REGISTRY_HOSTS_DIRECTORY).is_empty();
     let is_created = text.starts_with(CREATED_FILE_HEADER);
     let lines = text.strip_prefix(CREATED_FILE_HEADER).unwrap_or(&text).split('\n');
     let is_setting = |line: &&str| !line.trim().is_empty() && !line.trim_start().starts_with('#');
@@ -232,10 +242,11 @@ fn without_imirror_lines(machine: &Machine, text: Option<String>) -> Option<Stri
     Some(kept.join("\n")).filter(|text| !is_created || !text.is_empty())
 }
 
-/// Adds markers to the lines that the earlier, Python-based setup wrote. That setup appended a table, or replaced an
-/// empty value.
+/// Appends `# added by imirror` to the lines of config.toml that the Python-based setup of earlier releases wrote, so
+/// that they can be removed like current ones. That setup appended a registry table, or replaced an empty
+/// `config_path`.
 fn mark_lines_of_earlier_release(text: &str) -> String {
-    let key = format!("  config_path = \"{HOSTS_DIRECTORY}\"");
+    let key = format!("  config_path = \"{REGISTRY_HOSTS_DIRECTORY}\"");
     for header in CRI_PLUGIN_NAMES.map(|plugin| format!("[plugins.\"{plugin}\".registry]")) {
         if let Some(original) = text.strip_suffix(&format!("\n{header}\n{key}\n")) {
             return match original {

@@ -1,5 +1,5 @@
-//! Docker Engine. With containerd's image store it reads a `hosts.toml` for each registry. The older image stores have
-//! only `registry-mirrors` in daemon.json, which applies to Docker Hub.
+//! Sets up Docker Engine. With containerd's image store, Docker reads a `hosts.toml` for each registry. The older image
+//! stores have only `registry-mirrors` in daemon.json, which applies to Docker Hub.
 
 use anyhow::{Context, Result};
 use jsonc_parser::ParseOptions;
@@ -10,21 +10,21 @@ use super::environment::check_https_proxy_is_not_bypassed;
 use super::formats::shell::Variables;
 use super::formats::{array_strings, parse_json};
 use super::machine::Machine;
-use super::plan::{ForeignFileEdit, Plan};
+use super::plan::{ThirdPartyFileEdit, ToolSetupPlan};
 use super::registries::{
-    DOCKER_HUB, Restriction, read_certs_d_restrictions, select_unrestricted_registries, write_hosts_files,
+    DOCKER_HUB, MirrorRestriction, plan_hosts_toml_files, read_certs_d_restrictions, select_unrestricted_registries,
 };
-use super::service_settings::ServiceSettings;
+use super::service_settings::ServiceFlagsAndEnvironment;
 use super::{PROXY_ADDRESS, Tool};
 
-const DEFAULT_CONFIG: &str = "/etc/docker/daemon.json";
-const HOSTS_DIRECTORY: &str = "/etc/docker/certs.d";
+const DEFAULT_CONFIG_PATH: &str = "/etc/docker/daemon.json";
+const REGISTRY_HOSTS_DIRECTORY: &str = "/etc/docker/certs.d";
 const MIRRORS_KEY: &str = "registry-mirrors";
 
 /// The dockerd flags and daemon.json keys that mark a registry as insecure or blocked. Only some distributions' builds
 /// can block a registry.
-const REGISTRY_FLAGS: [&str; 2] = ["insecure-registry", "block-registry"];
-const REGISTRY_KEYS: [&str; 3] = ["insecure-registries", "block-registry", "blocked-registries"];
+const INSECURE_OR_BLOCKED_REGISTRY_FLAGS: [&str; 2] = ["insecure-registry", "block-registry"];
+const INSECURE_OR_BLOCKED_REGISTRY_KEYS: [&str; 3] = ["insecure-registries", "block-registry", "blocked-registries"];
 
 pub(super) struct Docker;
 
@@ -37,16 +37,16 @@ impl Tool for Docker {
         machine.find_program("dockerd").is_some()
     }
 
-    fn plan(&self, machine: &Machine) -> Result<Plan> {
-        let service = read_service(machine)?;
+    fn plan(&self, machine: &Machine) -> Result<ToolSetupPlan> {
+        let service = read_systemd_service(machine)?;
         let path = config_file(&service);
         let original = without_registry_mirror(path, machine.read(path)?)?;
         let settings = parse_json(path, original.as_deref().unwrap_or_default())?;
-        check_proxies(machine, &service, path, &settings)?;
+        check_no_proxy_conflict(machine, &service, path, &settings)?;
 
-        let mut restrictions = read_certs_d_restrictions(machine, HOSTS_DIRECTORY);
+        let mut restrictions = read_certs_d_restrictions(machine, REGISTRY_HOSTS_DIRECTORY);
         let mut restrict = |scope: &str, source: &str, name: &str| {
-            restrictions.push(Restriction::new(scope, format!("{source} sets {name}")));
+            restrictions.push(MirrorRestriction::new(scope, format!("{source} sets {name}")));
         };
         // Do not cache Docker Hub if the administrator has configured mirrors for it. A hosts.toml would disable those
         // mirrors, and Docker does not start if mirrors are set both by a flag and in daemon.json.
@@ -56,35 +56,35 @@ impl Tool for Docker {
         if !service.flag_values(&["registry-mirror"]).is_empty() {
             restrict(DOCKER_HUB, "docker.service", "--registry-mirror");
         }
-        for key in REGISTRY_KEYS {
-            array_strings(&settings[key]).for_each(|scope| restrict(restriction_scope_for(scope), path, key));
+        for key in INSECURE_OR_BLOCKED_REGISTRY_KEYS {
+            array_strings(&settings[key]).for_each(|scope| restrict(registry_pattern_from_setting(scope), path, key));
         }
-        for flag in REGISTRY_FLAGS {
+        for flag in INSECURE_OR_BLOCKED_REGISTRY_FLAGS {
             for scope in service.flag_values(&[flag]) {
-                restrict(restriction_scope_for(scope), "docker.service", &format!("--{flag}"));
+                restrict(registry_pattern_from_setting(scope), "docker.service", &format!("--{flag}"));
             }
         }
 
-        let mut plan = Plan::default();
+        let mut plan = ToolSetupPlan::default();
         let registries = select_unrestricted_registries(self.name(), &restrictions, &mut plan);
-        write_hosts_files(HOSTS_DIRECTORY, &registries, &mut plan);
+        plan_hosts_toml_files(REGISTRY_HOSTS_DIRECTORY, &registries, &mut plan);
         if registries.contains(&DOCKER_HUB) {
             // If daemon.json already has the local proxy as a mirror, keep the file unchanged, even if it has been
             // reformatted since the setup.
             let current = machine.read(path)?.filter(|current| Some(current) != original.as_ref());
-            plan.add_edit(path, current.unwrap_or_else(|| with_registry_mirror(original.as_deref())));
+            plan.add_third_party_file_edit(path, current.unwrap_or_else(|| with_registry_mirror(original.as_deref())));
         }
         Ok(plan)
     }
 
-    fn revert(&self, machine: &Machine) -> Result<Vec<ForeignFileEdit>> {
-        let service = read_service(machine).unwrap_or_default();
+    fn revert(&self, machine: &Machine) -> Result<Vec<ThirdPartyFileEdit>> {
+        let service = read_systemd_service(machine).unwrap_or_default();
         let mut edits = Vec::new();
-        for path in [DEFAULT_CONFIG, config_file(&service)] {
+        for path in [DEFAULT_CONFIG_PATH, config_file(&service)] {
             let current = machine.read(path)?;
             let text = without_registry_mirror(path, current.clone())?;
             if text != current {
-                edits.push(ForeignFileEdit { path: path.to_owned(), text });
+                edits.push(ThirdPartyFileEdit { path: path.to_owned(), text });
             }
         }
         Ok(edits)
@@ -93,7 +93,7 @@ impl Tool for Docker {
     /// Lets dockerd check its configuration. Versions before 23 cannot do that without starting.
     fn validate(&self, machine: &Machine) -> Result<()> {
         let program = machine.find_program("dockerd").context("dockerd is not installed")?;
-        let service = read_service(machine)?;
+        let service = read_systemd_service(machine)?;
         let flags = service.arguments.iter().map(String::as_str);
         match machine.host.run(&[program.as_str(), "--validate"].into_iter().chain(flags).collect::<Vec<_>>()) {
             Err(error) if !error.to_string().contains("unknown flag: --validate") => Err(error),
@@ -109,23 +109,28 @@ impl Tool for Docker {
     }
 
     fn watched_paths(&self) -> &'static [&'static str] {
-        &[DEFAULT_CONFIG, HOSTS_DIRECTORY, "/etc/systemd/system/docker.service.d"]
+        &[DEFAULT_CONFIG_PATH, REGISTRY_HOSTS_DIRECTORY, "/etc/systemd/system/docker.service.d"]
     }
 }
 
-fn read_service(machine: &Machine) -> Result<ServiceSettings> {
-    ServiceSettings::read(machine, "docker.service", "dockerd")
+fn read_systemd_service(machine: &Machine) -> Result<ServiceFlagsAndEnvironment> {
+    ServiceFlagsAndEnvironment::read(machine, "docker.service", "dockerd")
 }
 
-fn config_file(service: &ServiceSettings) -> &str {
-    service.flag_values(&["config-file"]).pop().unwrap_or(DEFAULT_CONFIG)
+fn config_file(service: &ServiceFlagsAndEnvironment) -> &str {
+    service.flag_values(&["config-file"]).pop().unwrap_or(DEFAULT_CONFIG_PATH)
 }
 
-fn restriction_scope_for(scope: &str) -> &str {
+fn registry_pattern_from_setting(scope: &str) -> &str {
     if scope == "all" { "" } else { scope }
 }
 
-fn check_proxies(machine: &Machine, service: &ServiceSettings, path: &str, settings: &Value) -> Result<()> {
+fn check_no_proxy_conflict(
+    machine: &Machine,
+    service: &ServiceFlagsAndEnvironment,
+    path: &str,
+    settings: &Value,
+) -> Result<()> {
     let as_variables = |proxy: Option<&str>| -> Variables {
         proxy.map(|proxy| ("https_proxy".to_owned(), proxy.to_owned())).into_iter().collect()
     };
@@ -138,19 +143,20 @@ fn check_proxies(machine: &Machine, service: &ServiceSettings, path: &str, setti
     check_https_proxy_is_not_bypassed(machine, &as_variables(settings["proxies"]["https-proxy"].as_str()), path)
 }
 
-fn mirror_url() -> String {
+fn local_proxy_url() -> String {
     format!("http://{PROXY_ADDRESS}")
 }
 
 fn registry_mirrors_property() -> String {
-    format!("\"{MIRRORS_KEY}\": [\"{}\"]", mirror_url())
+    format!("\"{MIRRORS_KEY}\": [\"{}\"]", local_proxy_url())
 }
 
 fn new_daemon_json_text() -> String {
     format!("{{\n  {}\n}}\n", registry_mirrors_property())
 }
 
-/// Adds `registry-mirrors` as the first property, indented like the next property. `text` is a JSON object, or blank.
+/// Returns the `text` of daemon.json with the local proxy in `registry-mirrors`, which is added as the first property
+/// and indented like the next property. `text` is a JSON object, or blank.
 fn with_registry_mirror(text: Option<&str>) -> String {
     let property = registry_mirrors_property();
     let Some(text) = text else { return new_daemon_json_text() };
@@ -161,24 +167,24 @@ fn with_registry_mirror(text: Option<&str>) -> String {
     }
 }
 
-/// Reverts `with_registry_mirror`, and the edit of an earlier release. Returns `None` if the setup has created the
-/// file.
+/// Returns the `text` of daemon.json without the local proxy in `registry-mirrors`, whether this or an earlier release
+/// has added it. Returns `None` if the setup has created the file.
 fn without_registry_mirror(path: &str, text: Option<String>) -> Result<Option<String>> {
     let Some(text) = text.filter(|text| *text != new_daemon_json_text()) else { return Ok(None) };
     if !text.contains(PROXY_ADDRESS) {
         return Ok(Some(text));
     }
-    // Try to remove the property as plain text first. The JSON syntax tree below also handles a file that was edited
-    // after the setup, but it does not restore white space exactly.
+    // Try to remove `registry-mirrors` as plain text first. The JSON syntax tree below also handles a file that was
+    // edited after the setup, but it does not restore white space exactly.
     if let Some(original) = strip_unedited_mirrors_property(&text) {
         return Ok(Some(original));
     }
     let root = CstRootNode::parse(&text, &ParseOptions::default())
-        .with_context(|| format!("{path} is not valid JSON; remove {} from it", mirror_url()))?;
+        .with_context(|| format!("{path} is not valid JSON; remove {} from it", local_proxy_url()))?;
     if let Some(property) = root.object_value().and_then(|object| object.get(MIRRORS_KEY)) {
         let mirrors = property.array_value().map(|array| array.elements()).unwrap_or_default();
         let (ours, others): (Vec<_>, Vec<_>) = mirrors.into_iter().partition(|mirror| {
-            mirror.as_string_lit().is_some_and(|url| url.decoded_value().is_ok_and(|url| url == mirror_url()))
+            mirror.as_string_lit().is_some_and(|url| url.decoded_value().is_ok_and(|url| url == local_proxy_url()))
         });
         match others.is_empty() && !ours.is_empty() {
             true => property.remove(),
@@ -188,14 +194,15 @@ fn without_registry_mirror(path: &str, text: Option<String>) -> Result<Option<St
     Ok(Some(root.to_string()))
 }
 
-/// Removes `registry-mirrors` if it is still the first property and has its original form.
+/// Removes `registry-mirrors` from the `text` of daemon.json, if it is still the first property and is exactly as the
+/// setup wrote it.
 fn strip_unedited_mirrors_property(text: &str) -> Option<String> {
     let property = registry_mirrors_property();
     if let Some(blank) = text.strip_prefix(&format!("{{ {property} }}")) {
         return Some(blank.to_owned());
     }
     let (before, members) = text.split_once('{')?;
-    // Earlier releases put the property right after the brace, and a space after its comma.
+    // Earlier imirror releases put `registry-mirrors` right after the opening brace, and a space after its comma.
     let rest = members.strip_prefix(&format!("{property}, ")).or_else(|| {
         let rest = members.trim_start().strip_prefix(&property)?;
         Some(rest.strip_prefix(',').unwrap_or(rest))

@@ -10,9 +10,9 @@ const ETC_ENVIRONMENT_PATH: &str = "/etc/environment";
 const SUSE_PROXY_SETTINGS: &str = "/etc/sysconfig/proxy";
 
 /// The paths in which administrators usually set proxy variables.
-pub(super) const WATCHED_PATHS: [&str; 2] = [ETC_ENVIRONMENT_PATH, "/etc/profile.d"];
+pub(super) const PROXY_VARIABLE_PATHS: [&str; 2] = [ETC_ENVIRONMENT_PATH, "/etc/profile.d"];
 
-/// Returns the variables that the machine's files set for a user who logs in.
+/// Returns the environment variables that /etc/environment and the system's shell profiles set for a user who logs in.
 pub(super) fn read_login_variables(machine: &Machine) -> Variables {
     let mut variables = read_environment_file(machine, ETC_ENVIRONMENT_PATH);
     let suse = read_environment_file(machine, SUSE_PROXY_SETTINGS);
@@ -21,7 +21,9 @@ pub(super) fn read_login_variables(machine: &Machine) -> Variables {
     }
     let scripts =
         ["/etc/environment.d/*.conf", "/etc/profile", "/etc/profile.d/*.sh", "/etc/bash.bashrc", "/etc/bashrc"];
-    for path in scripts.iter().flat_map(|pattern| machine.glob(pattern)).filter(|path| machine.has_foreign_file(path)) {
+    for path in
+        scripts.iter().flat_map(|pattern| machine.glob(pattern)).filter(|path| machine.has_non_imirror_file(path))
+    {
         collect_script_assignments(&machine.read_lossy(&path).unwrap_or_default(), &mut variables);
     }
     variables
@@ -31,18 +33,22 @@ fn read_environment_file(machine: &Machine, path: &str) -> Variables {
     parse_environment_file(&machine.read_lossy(path).unwrap_or_default())
 }
 
-/// Returns the values of these lower-case variables and of their upper-case forms, in the order of `names`.
-fn values_in_either_case<'a>(variables: &'a Variables, names: &[&str]) -> Vec<&'a str> {
+/// Looks up each of `names` in `variables`, first in lower case (`https_proxy`) and then in upper case (`HTTPS_PROXY`).
+/// Returns the non-empty values in that order.
+fn lookup_lower_and_upper_case<'a>(variables: &'a Variables, names: &[&str]) -> Vec<&'a str> {
     let names = names.iter().flat_map(|name| [(*name).to_owned(), name.to_uppercase()]);
     names.filter_map(|name| variables.get(&name)).map(String::as_str).filter(|value| !value.is_empty()).collect()
 }
 
-/// Fails if a tool with these variables uses an HTTPS proxy that the local proxy would bypass. The local proxy knows
-/// only the proxy in /etc/environment. `source` says where the variables are set.
+/// Fails if `variables` set a proxy for HTTPS that imirror's local proxy would not use. The local proxy reaches
+/// upstream only through the proxy in /etc/environment, so a tool's own proxy would be bypassed. `source` names the
+/// place that sets the variables, for the error message.
 pub(super) fn check_https_proxy_is_not_bypassed(machine: &Machine, variables: &Variables, source: &str) -> Result<()> {
     let machine_variables = read_environment_file(machine, ETC_ENVIRONMENT_PATH);
     let proxy_of = |variables| {
-        values_in_either_case(variables, &["https_proxy", "all_proxy"]).first().map(|proxy| proxy.trim_end_matches('/'))
+        lookup_lower_and_upper_case(variables, &["https_proxy", "all_proxy"])
+            .first()
+            .map(|proxy| proxy.trim_end_matches('/'))
     };
     let proxy = proxy_of(variables);
     ensure!(
@@ -59,12 +65,12 @@ pub(super) fn check_https_proxy_is_not_bypassed(machine: &Machine, variables: &V
 /// Fails if the login environment's proxy settings conflict with the local proxy: either requests for 127.0.0.1 would
 /// go to an HTTP proxy, or the local proxy would bypass an HTTPS proxy. Programs written in Go never use a proxy for
 /// 127.0.0.1, so they need only [`check_https_proxy_is_not_bypassed`].
-pub(super) fn check_login_proxies(machine: &Machine) -> Result<()> {
+pub(super) fn check_login_proxy_variables(machine: &Machine) -> Result<()> {
     let variables = read_login_variables(machine);
-    let exceptions = values_in_either_case(&variables, &["no_proxy"]);
+    let exceptions = lookup_lower_and_upper_case(&variables, &["no_proxy"]);
     let is_exempt = exceptions.first().is_some_and(|hosts| hosts.split(',').any(|host| host.trim() == "127.0.0.1"));
     ensure!(
-        is_exempt || values_in_either_case(&variables, &["http_proxy", "all_proxy"]).is_empty(),
+        is_exempt || lookup_lower_and_upper_case(&variables, &["http_proxy", "all_proxy"]).is_empty(),
         "the login environment sets a proxy, which would also receive the requests for 127.0.0.1. Add that address to \
          no_proxy"
     );

@@ -1,12 +1,12 @@
-//! Go. The local proxy comes first in `GOPROXY`, and after any error there, `go` uses its default proxy.
+//! Sets up Go. The local proxy comes first in `GOPROXY`, and after any error there, `go` uses its default proxy.
 
 use anyhow::{Context, Result, ensure};
 
 use super::environment::{check_https_proxy_is_not_bypassed, read_login_variables};
 use super::formats::shell::parse_environment_file;
-use super::installations::{find_installations, installation_prefix, record_installations, require_plain_host_name};
+use super::installations::{find_installations, installation_prefix, plan_installation_list, require_plain_host_name};
 use super::machine::Machine;
-use super::plan::Plan;
+use super::plan::ToolSetupPlan;
 use super::{PROXY_ADDRESS, Tool};
 
 pub(super) struct Go;
@@ -20,7 +20,7 @@ impl Tool for Go {
         !find_installations(machine, "go").is_empty()
     }
 
-    fn plan(&self, machine: &Machine) -> Result<Plan> {
+    fn plan(&self, machine: &Machine) -> Result<ToolSetupPlan> {
         let variables = read_login_variables(machine);
         check_https_proxy_is_not_bypassed(machine, &variables, "the login environment")?;
         for name in ["GOPROXY", "GOSUMDB"] {
@@ -45,10 +45,10 @@ impl Tool for Go {
             database != "off" && !database.contains(' '),
             "the Go installation has an unsupported default, GOSUMDB={database}"
         );
-        // The host name can be followed by `+` and the database's key.
+        // In `GOSUMDB`, the host name can be followed by `+` and the checksum database's public key.
         let database_host = require_plain_host_name(database.split('+').next().unwrap_or_default())?;
 
-        let mut plan = Plan::default();
+        let mut plan = ToolSetupPlan::default();
         let profile = format!(
             "# The variable would override `go env -w`, so users who have chosen their own servers do not get it.\n\
              if [ -z \"${{GOPROXY-}}${{GOSUMDB-}}\" ] &&\n  \
@@ -57,8 +57,8 @@ impl Tool for Go {
              fi\n"
         );
         plan.add_proxy_dependent_file("go.sh", &profile);
-        record_installations(&mut plan, "go", &installations);
-        plan.add_by_digest_probe(format!("public modules of {proxy_host}"), proxy_host);
+        plan_installation_list(&mut plan, "go", &installations);
+        plan.add_by_digest_test_request(format!("public modules of {proxy_host}"), proxy_host);
         plan.notes.push("Go will use the cache after your next login.".to_owned());
         Ok(plan)
     }

@@ -11,12 +11,13 @@ use anyhow::{Context, Result, bail};
 use http::HeaderMap;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::proxy::{TemporaryProxy, fetch_document};
+use crate::proxy::{TemporaryProxy, fetch_url_blocking};
 
 /// Timeout for running a program. It is longer than systemd's timeout for stopping a service, which is 90 seconds.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Timeout for a request. It is long enough for the local proxy to give up on a silent node and on a silent origin.
+/// Timeout for the setup's HTTP requests. It is long enough for the local proxy to time out first on a node and then on
+/// the origin.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -31,7 +32,8 @@ pub(super) trait Host {
     /// Fails with the program's error output if it does not succeed in time.
     fn run(&self, command: &[&str]) -> Result<String>;
 
-    /// Requests a small document. Only an HTTPS request follows redirects and uses the machine's proxy.
+    /// Sends a GET request and reads a response of at most 4 MiB. Only an HTTPS request follows redirects and uses the
+    /// machine's proxy.
     fn get(&self, url: &str) -> Result<HttpResponse>;
 
     fn is_listening(&self, address: &str) -> bool;
@@ -47,13 +49,13 @@ pub(super) trait Host {
 
 pub(super) struct HttpResponse {
     pub(super) status: u16,
-    /// The local proxy's explanation of a failure.
+    /// The value of the `imirror-error` header, in which the local proxy explains a failure.
     pub(super) error: Option<String>,
     pub(super) body: String,
 }
 
 impl HttpResponse {
-    pub(super) fn reason(&self) -> String {
+    pub(super) fn failure_reason(&self) -> String {
         self.error.clone().unwrap_or_else(|| format!("status {}", self.status))
     }
 }
@@ -64,9 +66,9 @@ pub(super) struct RunningProxy {
     pub(super) _guard: Option<Box<dyn Any>>,
 }
 
-pub(super) struct SystemHost;
+pub(super) struct RealHost;
 
-impl Host for SystemHost {
+impl Host for RealHost {
     fn search_path(&self) -> Vec<String> {
         let path = std::env::var("PATH").unwrap_or_default();
         path.split(':').filter(|directory| directory.starts_with('/')).map(str::to_owned).collect()
@@ -102,7 +104,7 @@ impl Host for SystemHost {
     }
 
     fn get(&self, url: &str) -> Result<HttpResponse> {
-        let response = fetch_document(url, HeaderMap::new(), REQUEST_TIMEOUT)?;
+        let response = fetch_url_blocking(url, HeaderMap::new(), REQUEST_TIMEOUT)?;
         let error = response.headers().get("imirror-error");
         Ok(HttpResponse {
             status: response.status().as_u16(),

@@ -1,12 +1,13 @@
-//! The Hugging Face client. It has a single endpoint, which must not have a path, so it gets a port of its own.
+//! Sets up the Hugging Face client. Its server URL, `HF_ENDPOINT`, must not have a path, so the local proxy listens on
+//! a separate port for this client.
 
 use anyhow::{Result, ensure};
 
 use super::Tool;
-use super::environment::{check_login_proxies, read_login_variables};
+use super::environment::{check_login_proxy_variables, read_login_variables};
 use super::installations::find_installations;
 use super::machine::Machine;
-use super::plan::Plan;
+use super::plan::ToolSetupPlan;
 use crate::proxy::HUGGINGFACE_HUB_HOST;
 
 const ENDPOINT_ADDRESS: &str = "127.0.0.1:3144";
@@ -23,16 +24,16 @@ impl Tool for HuggingFace {
         true
     }
 
-    fn opt_in_cost(&self) -> Option<&'static str> {
+    fn opt_in_drawback(&self) -> Option<&'static str> {
         Some("The Hugging Face client has no fallback to upstream, so it fails if the local proxy breaks.")
     }
 
-    fn is_offered(&self, machine: &Machine) -> bool {
+    fn should_suggest_opt_in(&self, machine: &Machine) -> bool {
         !find_installations(machine, "hf").is_empty() || !machine.glob("/home/*/.cache/huggingface").is_empty()
     }
 
-    fn plan(&self, machine: &Machine) -> Result<Plan> {
-        check_login_proxies(machine)?;
+    fn plan(&self, machine: &Machine) -> Result<ToolSetupPlan> {
+        check_login_proxy_variables(machine)?;
         ensure!(!read_login_variables(machine).contains_key("HF_ENDPOINT"), "the login environment sets HF_ENDPOINT");
         let profile = format!(
             "if [ -z \"${{HF_ENDPOINT-}}\" ]; then\n  \
@@ -43,14 +44,14 @@ impl Tool for HuggingFace {
                export no_proxy\n\
              fi\n"
         );
-        let mut plan = Plan::default();
+        let mut plan = ToolSetupPlan::default();
         plan.add_proxy_dependent_file("huggingface.sh", &profile);
-        plan.add_by_digest_probe("public models and datasets".to_owned(), HUGGINGFACE_HUB_HOST);
+        plan.add_by_digest_test_request("public models and datasets".to_owned(), HUGGINGFACE_HUB_HOST);
         plan.notes.push("Hugging Face clients will use the cache after your next login.".to_owned());
         Ok(plan)
     }
 
-    fn extra_address(&self) -> Option<&'static str> {
+    fn extra_listen_address(&self) -> Option<&'static str> {
         Some(ENDPOINT_ADDRESS)
     }
 }

@@ -1,12 +1,12 @@
-//! Finds programs that are usually installed outside the system's directories.
+//! Finds programs, such as conda and Go, that are usually installed outside the system's directories.
 
 use anyhow::{Result, ensure};
 
 use super::INSTALL_DIRECTORY;
 use super::machine::Machine;
-use super::plan::Plan;
+use super::plan::ToolSetupPlan;
 
-/// The directories that are searched in addition to those in `PATH`.
+/// The directories that are searched for programs such as conda and Go, in addition to those in `PATH`.
 const BIN_DIRECTORY_PATTERNS: [&str; 5] =
     ["/usr/bin", "/usr/local/bin", "/usr/local/*/bin", "/opt/*/bin", "/opt/*/*/bin"];
 
@@ -20,7 +20,7 @@ pub(super) fn find_installations(machine: &Machine, program: &str) -> Vec<String
     let mut found: Vec<_> = directories.flat_map(|directory| machine.glob(&format!("{directory}/{program}"))).collect();
     let recorded = machine.read_lossy(&installation_list_path(program)).unwrap_or_default();
     found.extend(recorded.lines().filter(|line| line.starts_with('/')).map(str::to_owned));
-    let mut found: Vec<_> = found.iter().filter_map(|path| machine.resolve(path).ok()).collect();
+    let mut found: Vec<_> = found.iter().filter_map(|path| machine.resolve_symlinks(path).ok()).collect();
     found.retain(|path| machine.exists(path) && !HOME_DIRECTORIES.iter().any(|home| path.starts_with(home)));
     found.sort_unstable();
     found.dedup();
@@ -29,8 +29,8 @@ pub(super) fn find_installations(machine: &Machine, program: &str) -> Vec<String
 
 /// Adds a file to `plan` that lists the installations of `program`, so that a later run with another `PATH` finds them
 /// again.
-pub(super) fn record_installations(plan: &mut Plan, program: &str, paths: &[String]) {
-    plan.add_owned_file(installation_list_path(program), &(paths.join("\n") + "\n"));
+pub(super) fn plan_installation_list(plan: &mut ToolSetupPlan, program: &str, paths: &[String]) {
+    plan.add_imirror_file(installation_list_path(program), &(paths.join("\n") + "\n"));
 }
 
 fn installation_list_path(program: &str) -> String {

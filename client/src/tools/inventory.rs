@@ -10,7 +10,8 @@ pub(super) struct InstalledFiles {
 }
 
 impl InstalledFiles {
-    /// Parses lines of the form `FAMILY PATH`. A path that ends with a slash is a directory that the setup created.
+    /// Parses the setup script's list of installed files, whose lines have the form `TOOL PATH`. A path that ends with
+    /// a slash is a directory that the setup created.
     pub(super) fn parse(text: &str) -> Self {
         let mut inventory = Self::default();
         for (family, path) in text.lines().filter_map(|line| line.split_once(' ')) {
@@ -22,7 +23,7 @@ impl InstalledFiles {
         inventory
     }
 
-    pub(super) fn is_set_up(&self, tool: &str) -> bool {
+    pub(super) fn is_tool_set_up(&self, tool: &str) -> bool {
         self.files.contains_key(tool)
     }
 

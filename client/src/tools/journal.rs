@@ -1,54 +1,57 @@
-//! Applies file changes so that they can be reverted. The journal is written before the first change and stays until
-//! the setup script accepts the result. A failed test, Ctrl-C and the first run after a crash all restore from it.
+//! The rollback journal, which records each file's content before the setup changes it. The journal is written before
+//! the first change, and the setup script deletes it when the whole setup has succeeded. The files are restored from
+//! the journal after a failed test, after Ctrl-C, and in the first run after a crash.
 
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
-use super::machine::{Content, Machine};
+use super::machine::{FileOrSymlink, Machine};
 use super::units;
 
-/// Only root can read the journal, because edited files can contain passwords.
-pub(super) const JOURNAL_PATH: &str = "/usr/local/lib/imirror/journal";
+/// The file in which the setup saves the old and new content of each file that it changes. Only root can read it,
+/// because edited files can contain passwords.
+pub(super) const ROLLBACK_JOURNAL_PATH: &str = "/usr/local/lib/imirror/journal";
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct FileChange {
     pub(super) path: String,
     /// The content of the path before the change, or `None` if the path did not exist.
-    pub(super) before: Option<Content>,
-    pub(super) after: Option<Content>,
+    pub(super) before: Option<FileOrSymlink>,
+    pub(super) after: Option<FileOrSymlink>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Journal {
+struct RollbackJournal {
     changes: Vec<FileChange>,
     created_directories: Vec<String>,
 }
 
-/// Records the changes that are about to be made.
-pub(super) fn write_journal(machine: &Machine, changes: Vec<FileChange>) -> Result<()> {
+/// Saves `changes` in the rollback journal before they are made, so that a failed or interrupted setup can be reverted.
+pub(super) fn write_rollback_journal(machine: &Machine, changes: Vec<FileChange>) -> Result<()> {
     let directories = changes.iter().flat_map(|change| machine.missing_directories(&change.path));
     let mut created_directories: Vec<String> = directories.map(str::to_owned).collect();
     created_directories.sort();
     created_directories.dedup();
-    let text = serde_json::to_string(&Journal { changes, created_directories })?;
-    machine.replace(JOURNAL_PATH, Some(&Content::File { text, mode: 0o600 }))
+    let text = serde_json::to_string(&RollbackJournal { changes, created_directories })?;
+    machine.replace_or_delete(ROLLBACK_JOURNAL_PATH, Some(&FileOrSymlink::File { text, mode: 0o600 }))
 }
 
-/// Reverts the changes in the journal, if there is one, and deletes it. The services are returned to their earlier
-/// state too. A file that somebody else has changed in the meantime is kept.
+/// Reverts the file changes of an unfinished setup that the rollback journal records, and deletes the journal.
+/// imirror's systemd units are stopped or started to match the restored files. A file that somebody else has changed in
+/// the meantime is kept.
 pub(super) fn restore_from_journal(machine: &Machine) -> Result<()> {
-    machine.remove_temporary_file(JOURNAL_PATH);
-    let Some(text) = machine.read(JOURNAL_PATH)? else { return Ok(()) };
-    let journal: Journal =
-        serde_json::from_str(&text).with_context(|| format!("{JOURNAL_PATH} is damaged; delete it and try again"))?;
+    machine.remove_temporary_file(ROLLBACK_JOURNAL_PATH);
+    let Some(text) = machine.read(ROLLBACK_JOURNAL_PATH)? else { return Ok(()) };
+    let journal: RollbackJournal = serde_json::from_str(&text)
+        .with_context(|| format!("{ROLLBACK_JOURNAL_PATH} is damaged; delete it and try again"))?;
     let mut kept_texts = String::new();
     for change in journal.changes.iter().rev() {
         machine.remove_temporary_file(&change.path);
-        // Do not delete a new file that a kept settings file still refers to. For example, OSTree fails if the mirror
-        // list of a remote is missing.
+        // A settings file that somebody has edited since the setup is not restored, so do not delete a file that it
+        // still refers to. For example, OSTree fails if the mirror list of a remote is missing.
         let is_still_needed = change.before.is_none() && kept_texts.contains(&change.path);
-        if machine.content(&change.path).is_ok_and(|current| current == change.after) && !is_still_needed {
-            machine.replace(&change.path, change.before.as_ref())?;
+        if machine.read_file_or_symlink(&change.path).is_ok_and(|current| current == change.after) && !is_still_needed {
+            machine.replace_or_delete(&change.path, change.before.as_ref())?;
         } else {
             kept_texts += &machine.read_lossy(&change.path).unwrap_or_default();
         }
@@ -61,5 +64,5 @@ pub(super) fn restore_from_journal(machine: &Machine) -> Result<()> {
         // have been running before the setup either.
         let _ = units::apply_unit_changes(machine, &journal.changes);
     }
-    machine.replace(JOURNAL_PATH, None)
+    machine.replace_or_delete(ROLLBACK_JOURNAL_PATH, None)
 }

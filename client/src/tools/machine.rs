@@ -24,13 +24,13 @@ const SYMLINKS_PER_PATH_MAX: usize = 40;
 /// The content of an existing path: a file with its mode, or the target of a symbolic link.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Content {
+pub(super) enum FileOrSymlink {
     File { text: String, mode: u32 },
     Link(String),
 }
 
-impl Content {
-    /// Returns the content of a world-readable file.
+impl FileOrSymlink {
+    /// Describes a regular file with this text and mode 0644.
     pub(super) fn file(text: String) -> Self {
         Self::File { text, mode: 0o644 }
     }
@@ -39,32 +39,34 @@ impl Content {
 pub(super) struct Machine<'a> {
     pub(super) root: PathBuf,
     pub(super) host: &'a dyn Host,
-    /// False for an image under `--root`, whose programs and services cannot be run.
+    /// Whether the setup is changing the running system. False for a system image in the `--root` directory, whose
+    /// programs and services cannot be run.
     pub(super) is_running_system: bool,
 }
 
 impl Machine<'_> {
     /// Converts a path inside the target machine to the real path under `root`. Symbolic links in `path` must already
     /// be resolved.
-    fn path_under_root(&self, path: &str) -> PathBuf {
+    fn host_path(&self, path: &str) -> PathBuf {
         self.root.join(path.trim_start_matches('/'))
     }
 
-    /// Like `path_under_root`, but resolves all links except for the last component.
-    pub(super) fn resolve_parent_under_root(&self, path: &str) -> Result<PathBuf> {
+    /// Converts a path inside the target machine to the real path under `root`. Resolves all symbolic links except in
+    /// the last component.
+    pub(super) fn host_path_no_follow(&self, path: &str) -> Result<PathBuf> {
         let (directory, name) = split_path(path);
-        Ok(self.path_under_root(&self.resolve(directory)?).join(name))
+        Ok(self.host_path(&self.resolve_symlinks(directory)?).join(name))
     }
 
     /// Resolves all symbolic links in `path`, which does not have to exist.
-    pub(super) fn resolve(&self, path: &str) -> Result<String> {
+    pub(super) fn resolve_symlinks(&self, path: &str) -> Result<String> {
         let mut pending: Vec<String> = path.rsplit('/').map(str::to_owned).collect();
         let (mut resolved, mut links) = (String::new(), 0);
         while let Some(name) = pending.pop() {
             match name.as_str() {
                 "" | "." => {}
                 ".." => resolved.truncate(split_path(&resolved).0.len()),
-                name => match fs::read_link(self.path_under_root(&resolved).join(name)) {
+                name => match fs::read_link(self.host_path(&resolved).join(name)) {
                     Ok(target) => {
                         links += 1;
                         ensure!(links <= SYMLINKS_PER_PATH_MAX, "{path} is a loop of symbolic links");
@@ -81,7 +83,7 @@ impl Machine<'_> {
     }
 
     pub(super) fn exists(&self, path: &str) -> bool {
-        self.resolve(path).is_ok_and(|resolved| self.path_under_root(&resolved).exists())
+        self.resolve_symlinks(path).is_ok_and(|resolved| self.host_path(&resolved).exists())
     }
 
     /// Returns the path of a program in one of the system's directories.
@@ -94,14 +96,14 @@ impl Machine<'_> {
     pub(super) fn glob(&self, pattern: &str) -> Vec<String> {
         let mut paths = vec![String::new()];
         for component in pattern.split('/').filter(|component| !component.is_empty()) {
-            paths = paths.iter().flat_map(|directory| self.matching_entries(directory, component)).collect();
+            paths = paths.iter().flat_map(|directory| self.glob_in_directory(directory, component)).collect();
         }
         paths.sort();
         paths
     }
 
-    fn matching_entries(&self, directory: &str, pattern: &str) -> Vec<String> {
-        let Ok(located) = self.resolve(directory).map(|resolved| self.path_under_root(&resolved)) else {
+    fn glob_in_directory(&self, directory: &str, pattern: &str) -> Vec<String> {
+        let Ok(located) = self.resolve_symlinks(directory).map(|resolved| self.host_path(&resolved)) else {
             return Vec::new();
         };
         let names: Vec<String> = match pattern.split_once('*') {
@@ -121,21 +123,21 @@ impl Machine<'_> {
         text.ok().with_context(|| format!("{path} is not UTF-8 text"))
     }
 
-    /// Reads a file that is only searched and never edited. A missing file is empty, and invalid bytes are replaced.
+    /// Reads a text file that the caller will not write back. A missing file yields an empty string, and invalid UTF-8
+    /// is replaced.
     pub(super) fn read_lossy(&self, path: &str) -> Result<String> {
         Ok(String::from_utf8_lossy(&self.read_bytes(path)?.unwrap_or_default()).into_owned())
     }
 
     fn read_bytes(&self, path: &str) -> Result<Option<Vec<u8>>> {
-        let resolved = self.resolve(path)?;
+        let resolved = self.resolve_symlinks(path)?;
         // A link to /dev/null is the usual way to mask a file.
         if resolved == "/dev/null" {
             return Ok(None);
         }
         let read = || {
             // Without O_NONBLOCK, opening a FIFO would wait for a writer.
-            let file =
-                OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(self.path_under_root(&resolved))?;
+            let file = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(self.host_path(&resolved))?;
             let metadata = file.metadata()?;
             if !metadata.is_file() || metadata.len() > SETTINGS_FILE_BYTES_MAX {
                 return Err(io::Error::other("not a regular file of at most 16 MiB"));
@@ -146,36 +148,37 @@ impl Machine<'_> {
         none_if_missing(read()).with_context(|| format!("cannot read {path}"))
     }
 
-    /// Returns the state of `path` itself, without following a link. Returns `None` if it does not exist.
-    pub(super) fn content(&self, path: &str) -> Result<Option<Content>> {
-        let located = self.resolve_parent_under_root(path)?;
+    /// Returns the text and mode of the file at `path`, or the link's target if `path` is a symbolic link. Returns
+    /// `None` if `path` does not exist.
+    pub(super) fn read_file_or_symlink(&self, path: &str) -> Result<Option<FileOrSymlink>> {
+        let located = self.host_path_no_follow(path)?;
         let metadata = none_if_missing(located.symlink_metadata()).with_context(|| format!("cannot read {path}"))?;
         Ok(match metadata {
             None => None,
             Some(metadata) if metadata.is_symlink() => {
-                Some(Content::Link(fs::read_link(located)?.to_string_lossy().into_owned()))
+                Some(FileOrSymlink::Link(fs::read_link(located)?.to_string_lossy().into_owned()))
             }
-            Some(metadata) => self.read(path)?.map(|text| Content::File { text, mode: metadata.mode() & 0o7777 }),
+            Some(metadata) => self.read(path)?.map(|text| FileOrSymlink::File { text, mode: metadata.mode() & 0o7777 }),
         })
     }
 
     /// Returns whether something exists at `path` that the setup has not created.
-    pub(super) fn has_foreign_file(&self, path: &str) -> bool {
+    pub(super) fn has_non_imirror_file(&self, path: &str) -> bool {
         let is_in_own_directory =
             [INSTALL_DIRECTORY, MIRROR_LIST_DIRECTORY].iter().any(|own| Path::new(path).starts_with(own));
-        match self.content(path) {
+        match self.read_file_or_symlink(path) {
             _ if is_in_own_directory => false,
             Ok(None) => false,
-            Ok(Some(Content::Link(target))) => !target.contains("imirror"),
-            Ok(Some(Content::File { text, .. })) => !text.starts_with("# Written by imirror"),
+            Ok(Some(FileOrSymlink::Link(target))) => !target.contains("imirror"),
+            Ok(Some(FileOrSymlink::File { text, .. })) => !text.starts_with("# Written by imirror"),
             Err(_) => true,
         }
     }
 
-    /// Fails if the administrator has protected `path`, or if it is a link that leads to no regular file.
+    /// Fails if `path` is read-only or immutable, or if it is a link that leads to no regular file.
     pub(super) fn check_editable(&self, path: &str) -> Result<()> {
-        let resolved = self.resolve(path)?;
-        let located = self.path_under_root(&resolved);
+        let resolved = self.resolve_symlinks(path)?;
+        let located = self.host_path(&resolved);
         match located.metadata() {
             Ok(metadata) if metadata.is_file() => {
                 // Missing write permission is not an error, because users other than root can do a dry run.
@@ -184,7 +187,7 @@ impl Machine<'_> {
                     metadata.permissions().readonly() || matches!(access, Err(Errno::ROFS | Errno::PERM));
                 ensure!(!is_protected, "{path} is read-only");
             }
-            _ if self.resolve_parent_under_root(path)?.is_symlink() => {
+            _ if self.host_path_no_follow(path)?.is_symlink() => {
                 bail!("{path} is a link to {resolved}, which is not a file")
             }
             _ => {}
@@ -192,15 +195,15 @@ impl Machine<'_> {
         Ok(())
     }
 
-    /// Returns the directories that `replace` would have to create for `path`, innermost first.
+    /// Returns the parent directories of `path` that do not exist yet, innermost first.
     pub(super) fn missing_directories<'p>(&self, path: &'p str) -> Vec<&'p str> {
         let ancestors = std::iter::successors(Some(split_path(path).0), |directory| Some(split_path(directory).0));
         ancestors.take_while(|directory| !directory.is_empty() && !self.exists(directory)).collect()
     }
 
     /// Replaces or deletes `path` atomically. A replaced file keeps its owner and its extended attributes.
-    pub(super) fn replace(&self, path: &str, content: Option<&Content>) -> Result<()> {
-        let target = self.resolve_parent_under_root(path)?;
+    pub(super) fn replace_or_delete(&self, path: &str, content: Option<&FileOrSymlink>) -> Result<()> {
+        let target = self.host_path_no_follow(path)?;
         let temporary = target.with_file_name(format!(".{}.imirror.new", split_path(path).1));
         // Remove a temporary file that an interrupted run may have left. An error can be ignored, because creating the
         // file then reports it.
@@ -215,15 +218,15 @@ impl Machine<'_> {
         result.with_context(|| format!("cannot change {path}"))
     }
 
-    /// Removes the temporary file that an interrupted `replace` may have left next to `path`.
+    /// Removes the temporary file that an interrupted write of `path` may have left in the same directory.
     pub(super) fn remove_temporary_file(&self, path: &str) {
         let (directory, name) = split_path(path);
-        let _ = self.replace(&format!("{directory}/.{name}.imirror.new"), None);
+        let _ = self.replace_or_delete(&format!("{directory}/.{name}.imirror.new"), None);
     }
 
     /// Removes a directory, unless it is missing or contains something.
     pub(super) fn remove_directory_if_empty(&self, path: &str) {
-        let _ = self.resolve_parent_under_root(path).map(fs::remove_dir);
+        let _ = self.host_path_no_follow(path).map(fs::remove_dir);
     }
 }
 
@@ -240,11 +243,11 @@ fn none_if_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 }
 
 /// Creates `path` with the owner and the extended attributes of `model`, if that is a file.
-fn create_with_attributes_of(path: &Path, content: &Content, model: &Path) -> io::Result<()> {
+fn create_with_attributes_of(path: &Path, content: &FileOrSymlink, model: &Path) -> io::Result<()> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
     match content {
-        Content::Link(target) => symlink(target, path),
-        Content::File { text, mode } => {
+        FileOrSymlink::Link(target) => symlink(target, path),
+        FileOrSymlink::File { text, mode } => {
             let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
             if let Some(metadata) = model.symlink_metadata().ok().filter(|metadata| metadata.is_file()) {
                 fchown(&file, Some(metadata.uid()), Some(metadata.gid()))?;

@@ -1,8 +1,9 @@
 //! Points container tools, language package managers, Flatpak and OSTree at the local proxy.
 //!
-//! Each tool is one file that implements [`Tool`]. A tool only reads the machine and returns a [`Plan`]. The `setup`
-//! module turns the plans into file changes, applies them through a journal, starts the proxy, and tests the result.
-//! To add a tool, implement the trait, add it to [`TOOLS`], and add one `add_tool` line to `scripts/setup/tools.sh`.
+//! Each tool is one file that implements [`Tool`]. A tool only reads the machine and returns a [`ToolSetupPlan`]. The
+//! `setup` module turns the plans into file changes, applies them through a journal, starts the proxy, and tests the
+//! result. To add a tool, implement the trait, add it to [`SUPPORTED_TOOLS`], and add one `add_tool` line to
+//! `scripts/setup/tools.sh`.
 
 mod changes;
 pub(crate) mod commands;
@@ -40,10 +41,10 @@ use anyhow::Result;
 use crate::{INSTALL_DIRECTORY, PROXY_ADDRESS};
 pub(crate) use formats::shell::parse_environment_file;
 use machine::Machine;
-use plan::{ForeignFileEdit, OwnedFiles, Plan};
+use plan::{OwnedFiles, ThirdPartyFileEdit, ToolSetupPlan};
 
-/// All tools, in the order in which they are set up.
-const TOOLS: &[&dyn Tool] = &[
+/// All programs that the setup can point at the local proxy, in the order in which they are set up.
+const SUPPORTED_TOOLS: &[&dyn Tool] = &[
     &podman::Podman,
     &containerd::Containerd,
     &docker::Docker,
@@ -58,7 +59,7 @@ const TOOLS: &[&dyn Tool] = &[
 ];
 
 /// The first line of every file that the setup creates. Later runs and `--undo` recognise their files by it.
-const OWNED_FILE_MARKER: &str = "# Written by imirror; /usr/local/sbin/imirror-setup --undo deletes it.";
+const WRITTEN_BY_IMIRROR_COMMENT: &str = "# Written by imirror; /usr/local/sbin/imirror-setup --undo deletes it.";
 
 /// A program that can download through the local proxy.
 trait Tool {
@@ -67,13 +68,15 @@ trait Tool {
 
     fn is_installed(&self, machine: &Machine) -> bool;
 
-    /// For a tool that is set up only on request, returns a sentence that explains the drawback of setting it up.
-    fn opt_in_cost(&self) -> Option<&'static str> {
+    /// Returns the drawback of using the cache with this tool, as a sentence for the user. A tool that returns one is
+    /// set up only if `--family` names it.
+    fn opt_in_drawback(&self) -> Option<&'static str> {
         None
     }
 
-    /// Returns whether the setup's output suggests enabling this opt-in tool when `--family` does not name it.
-    fn is_offered(&self, machine: &Machine) -> bool {
+    /// For a tool that is set up only on request, returns whether the setup prints a hint that `--family` can enable
+    /// the tool.
+    fn should_suggest_opt_in(&self, machine: &Machine) -> bool {
         self.is_installed(machine)
     }
 
@@ -81,26 +84,29 @@ trait Tool {
     /// returns the same plan whether or not an earlier plan has been applied.
     ///
     /// # Errors
-    /// Fails if the tool must be left alone. The message gives the reason, and an earlier setup is reverted.
-    fn plan(&self, machine: &Machine) -> Result<Plan>;
+    /// Fails if the tool cannot safely use the local proxy. The error gives the reason, and any earlier setup of the
+    /// tool is then removed.
+    fn plan(&self, machine: &Machine) -> Result<ToolSetupPlan>;
 
-    /// Returns the edits that remove the keys of any earlier setup from files that imirror does not own.
-    fn revert(&self, _machine: &Machine) -> Result<Vec<ForeignFileEdit>> {
+    /// Returns the edits that remove imirror's settings from the tool's own configuration files, such as Docker's
+    /// daemon.json.
+    fn revert(&self, _machine: &Machine) -> Result<Vec<ThirdPartyFileEdit>> {
         Ok(Vec::new())
     }
 
-    /// Lets the tool itself check its configuration, after the plan has been applied.
+    /// Runs the tool to check that it accepts its configuration after the setup has changed it.
     fn validate(&self, _machine: &Machine) -> Result<()> {
         Ok(())
     }
 
-    /// Returns what the administrator has to do after a file was edited or an edit was reverted.
+    /// Returns a message to print after the setup has changed one of the tool's own configuration files, such as a
+    /// reminder to restart the tool.
     fn note_after_edit(&self) -> Option<&'static str> {
         None
     }
 
-    /// Returns the files and directories that `plan` reads. When one of them changes, systemd runs `imirror client
-    /// refresh`.
+    /// Returns the tool's configuration files and directories from which imirror's files are derived. When one of them
+    /// changes, systemd runs `imirror client refresh` to regenerate imirror's files.
     fn watched_paths(&self) -> &'static [&'static str] {
         &[]
     }
@@ -108,12 +114,16 @@ trait Tool {
     /// Returns the content that imirror's files for this tool should have now, for `imirror client refresh`. An
     /// installed file that is missing from the result is deleted, so that it cannot override a policy that the
     /// administrator added after the setup.
-    fn refreshed_files(&self, machine: &Machine, _mirror_lists: remotes::MirrorListPolicy) -> Result<OwnedFiles> {
+    fn regenerated_files(
+        &self,
+        machine: &Machine,
+        _mirror_lists: remotes::MirrorListRefreshMode,
+    ) -> Result<OwnedFiles> {
         Ok(self.plan(machine).map(|plan| plan.files).unwrap_or_default())
     }
 
-    /// A second address on which the proxy has to listen for this tool.
-    fn extra_address(&self) -> Option<&'static str> {
+    /// Returns an additional address on which the local proxy must listen, if this tool cannot share the main port.
+    fn extra_listen_address(&self) -> Option<&'static str> {
         None
     }
 }

@@ -3,22 +3,22 @@
 
 use anyhow::{Context, Result, bail, ensure};
 
-use super::environment::{check_login_proxies, read_login_variables};
+use super::environment::{check_login_proxy_variables, read_login_variables};
 use super::formats::ini::{LineKind, parse_ini};
 use super::installations::require_plain_host_name;
 use super::machine::Machine;
-use super::plan::{ForeignFileEdit, Plan, proxy_path};
+use super::plan::{ThirdPartyFileEdit, ToolSetupPlan, local_proxy_path_for_url};
 use super::{PROXY_ADDRESS, Tool};
 
-const MAIN_CONFIG: &str = "/etc/pip.conf";
+const ETC_PIP_CONF_PATH: &str = "/etc/pip.conf";
 
 /// The possible paths of the link to pip's settings. The first has the lower precedence, so that /etc/pip.conf can
 /// override it.
-const CONFIG_LINK_PATHS: [&str; 2] = ["/etc/xdg/pip/pip.conf", MAIN_CONFIG];
+const PIP_CONF_SYMLINK_PATHS: [&str; 2] = ["/etc/xdg/pip/pip.conf", ETC_PIP_CONF_PATH];
 
 /// The other pip configuration files that apply to all users: those of desktop sessions, of the distribution, and of
 /// each Python installation.
-const OTHER_CONFIGS: [&str; 4] =
+const OTHER_PIP_CONF_GLOBS: [&str; 4] =
     ["/etc/xdg/*/pip/pip.conf", "/usr/share/pip/pip.conf", "/usr/pip.conf", "/usr/local/pip.conf"];
 
 /// The pip options that select a package index or configure the connection to it.
@@ -36,42 +36,50 @@ impl Tool for Pip {
         find_pip(machine).is_some()
     }
 
-    fn opt_in_cost(&self) -> Option<&'static str> {
+    fn opt_in_drawback(&self) -> Option<&'static str> {
         Some(
-            "pip has no fallback, so it fails if the local proxy breaks, and pip-compile copies the proxy's URL into \
-             requirements.txt.",
+            "pip has no fallback to upstream, so it fails if the local proxy breaks. Also, pip-compile copies the \
+             proxy's URL into requirements.txt.",
         )
     }
 
-    fn plan(&self, machine: &Machine) -> Result<Plan> {
-        check_login_proxies(machine)?;
+    fn plan(&self, machine: &Machine) -> Result<ToolSetupPlan> {
+        check_login_proxy_variables(machine)?;
         for name in read_login_variables(machine).keys() {
             let is_index_option = name.strip_prefix("PIP_").is_some_and(is_index_option);
-            ensure!(!is_index_option, "the login environment sets {name}, which conflicts with the cache");
+            ensure!(
+                !is_index_option,
+                "the login environment sets {name}, which conflicts with using the cache as pip's index"
+            );
         }
-        let configs = CONFIG_LINK_PATHS.iter().chain(&OTHER_CONFIGS).flat_map(|pattern| machine.glob(pattern));
-        for path in configs.filter(|path| machine.has_foreign_file(path)) {
+        let configs =
+            PIP_CONF_SYMLINK_PATHS.iter().chain(&OTHER_PIP_CONF_GLOBS).flat_map(|pattern| machine.glob(pattern));
+        for path in configs.filter(|path| machine.has_non_imirror_file(path)) {
             check_config_sets_no_index(
                 &path,
                 &without_legacy_index_url(&machine.read_lossy(&path)?).unwrap_or_default(),
             )?;
         }
-        let index = PublicIndex::read(machine)?;
-        let mut plan = Plan::default();
-        let settings =
-            plan.add_proxy_dependent_file("pip.conf", &format!("[global]\nindex-url = {}\n", index.proxy_url()));
-        match CONFIG_LINK_PATHS.into_iter().find(|path| !machine.has_foreign_file(path)) {
+        let index = PypiHosts::read(machine)?;
+        let mut plan = ToolSetupPlan::default();
+        let settings = plan.add_proxy_dependent_file(
+            "pip.conf",
+            &format!("[global]\nindex-url = {}\n", index.index_url_on_local_proxy()),
+        );
+        match PIP_CONF_SYMLINK_PATHS.into_iter().find(|path| !machine.has_non_imirror_file(path)) {
             Some(path) => plan.add_symlink(path, settings),
             // If an earlier release has added the proxy's index URL to the administrator's file, keep it there.
-            None => match machine.read(MAIN_CONFIG)?.filter(|text| text.contains(&index.proxy_url())) {
-                Some(text) => plan.add_edit(MAIN_CONFIG, text),
-                None => bail!(
-                    "both {} exist, but the setup needs one of these paths for a link",
-                    CONFIG_LINK_PATHS.join(" and ")
-                ),
-            },
+            None => {
+                match machine.read(ETC_PIP_CONF_PATH)?.filter(|text| text.contains(&index.index_url_on_local_proxy())) {
+                    Some(text) => plan.add_third_party_file_edit(ETC_PIP_CONF_PATH, text),
+                    None => bail!(
+                        "both {} exist, but the setup needs one of these paths for a link to its own pip settings",
+                        PIP_CONF_SYMLINK_PATHS.join(" and ")
+                    ),
+                }
+            }
         }
-        index.add_probe(&mut plan);
+        index.add_test_request_to(&mut plan);
         plan.notes.push(
             "pip-compile copies the local proxy's URL into requirements.txt unless you pass --no-emit-index-url. Users \
              who set http_proxy must add 127.0.0.1 to no_proxy."
@@ -80,15 +88,18 @@ impl Tool for Pip {
         Ok(plan)
     }
 
-    fn revert(&self, machine: &Machine) -> Result<Vec<ForeignFileEdit>> {
-        if !machine.has_foreign_file(MAIN_CONFIG) || !machine.read_lossy(MAIN_CONFIG)?.contains(PROXY_ADDRESS) {
+    fn revert(&self, machine: &Machine) -> Result<Vec<ThirdPartyFileEdit>> {
+        if !machine.has_non_imirror_file(ETC_PIP_CONF_PATH)
+            || !machine.read_lossy(ETC_PIP_CONF_PATH)?.contains(PROXY_ADDRESS)
+        {
             return Ok(Vec::new());
         }
-        let text = without_legacy_index_url(&machine.read(MAIN_CONFIG)?.unwrap_or_default());
-        Ok(vec![ForeignFileEdit { path: MAIN_CONFIG.to_owned(), text }])
+        let text = without_legacy_index_url(&machine.read(ETC_PIP_CONF_PATH)?.unwrap_or_default());
+        Ok(vec![ThirdPartyFileEdit { path: ETC_PIP_CONF_PATH.to_owned(), text }])
     }
 
-    /// Lists the settings that apply to all users, in case this pip reads a file that `plan` does not know.
+    /// Fails if `pip config list` shows a conflicting index or proxy option. This catches settings in configuration
+    /// files that the setup does not know about.
     fn validate(&self, machine: &Machine) -> Result<()> {
         let program = find_pip(machine).context("pip is not installed")?;
         let listing = machine.host.run(&["env", "HOME=/nonexistent", &program, "config", "list"])?;
@@ -96,14 +107,14 @@ impl Tool for Pip {
             let is_index_option = key.rsplit('.').next().is_some_and(is_index_option);
             ensure!(
                 !is_index_option || value.contains(PROXY_ADDRESS),
-                "`pip config list` shows {key}, which conflicts with the cache"
+                "`pip config list` shows {key}, which conflicts with using the cache as pip's index"
             );
         }
         Ok(())
     }
 
     fn watched_paths(&self) -> &'static [&'static str] {
-        &CONFIG_LINK_PATHS
+        &PIP_CONF_SYMLINK_PATHS
     }
 }
 
@@ -119,7 +130,7 @@ fn check_config_sets_no_index(path: &str, text: &str) -> Result<()> {
     for (number, line) in (1..).zip(parse_ini(text, &['=', ':'])) {
         match line.kind {
             LineKind::Entry { key, .. } if is_index_option(key) => {
-                bail!("{path} sets {key}, which conflicts with the cache")
+                bail!("{path} sets {key}, which conflicts with using the cache as pip's index")
             }
             LineKind::Other if !line.text.starts_with([' ', '\t']) => bail!("{path} is invalid in line {number}"),
             _ => {}
@@ -128,12 +139,13 @@ fn check_config_sets_no_index(path: &str, text: &str) -> Result<()> {
     Ok(())
 }
 
-/// Removes the line that an earlier release added to /etc/pip.conf. Returns `None` if that release created the file.
+/// Removes the `index-url` line that an earlier imirror release added to /etc/pip.conf. Returns `None` if that release
+/// created the file.
 fn without_legacy_index_url(text: &str) -> Option<String> {
     let own_url = format!("http://{PROXY_ADDRESS}/");
     let mut lines = parse_ini(text, &['=', ':']);
     let is_proxy_index_url = |(key, url): (&str, &str)| key == "index-url" && url.starts_with(&own_url);
-    let Some(index) = lines.iter().position(|line| line.entry().is_some_and(is_proxy_index_url)) else {
+    let Some(index) = lines.iter().position(|line| line.key_and_value().is_some_and(is_proxy_index_url)) else {
         return Some(text.to_owned());
     };
     let removed = lines.remove(index);
@@ -148,13 +160,13 @@ fn without_legacy_index_url(text: &str) -> Option<String> {
     Some(text.to_owned()).filter(|text| !text.is_empty())
 }
 
-/// The public Python package index, as the installed pip knows it.
-pub(super) struct PublicIndex {
+/// The host names of PyPI and of its file server, as read from the source code of the installed pip.
+pub(super) struct PypiHosts {
     pub(super) host: String,
     pub(super) file_host: String,
 }
 
-impl PublicIndex {
+impl PypiHosts {
     pub(super) fn read(machine: &Machine) -> Result<Self> {
         let sources = ["/usr", "/usr/local"].into_iter().flat_map(|prefix| {
             machine.glob(&format!("{prefix}/lib*/python3*/*-packages/pip/_internal/models/index.py"))
@@ -163,7 +175,7 @@ impl PublicIndex {
             .context("cannot find a pip installation from which to read the URL of the public index")
     }
 
-    /// Reads the two strings in `PyPI = PackageIndex(URL, file_storage_domain=HOST)`.
+    /// Extracts the two host names from pip's source line `PyPI = PackageIndex(URL, file_storage_domain=HOST)`.
     fn parse(source: &str) -> Option<Self> {
         let (_, call) = source.split_once("\nPyPI = PackageIndex(")?;
         let mut literals = call.split(')').next()?.split(['"', '\'']).skip(1).step_by(2);
@@ -173,11 +185,14 @@ impl PublicIndex {
             .then_some(Self { host, file_host })
     }
 
-    pub(super) fn proxy_url(&self) -> String {
-        format!("http://{PROXY_ADDRESS}{}/simple/", proxy_path(&self.host))
+    pub(super) fn index_url_on_local_proxy(&self) -> String {
+        format!("http://{PROXY_ADDRESS}{}/simple/", local_proxy_path_for_url(&self.host))
     }
 
-    pub(super) fn add_probe(&self, plan: &mut Plan) {
-        plan.add_probe(format!("packages of {}", self.host), format!("{}/simple/pip/", proxy_path(&self.host)));
+    pub(super) fn add_test_request_to(&self, plan: &mut ToolSetupPlan) {
+        plan.add_test_request(
+            format!("packages of {}", self.host),
+            format!("{}/simple/pip/", local_proxy_path_for_url(&self.host)),
+        );
     }
 }

@@ -1,5 +1,6 @@
-//! podman, buildah, skopeo and CRI-O. A drop-in gives each registry a mirror. The drop-in would replace all other
-//! settings of that registry, so a registry that has other settings is left alone.
+//! Sets up podman, buildah, skopeo and CRI-O. A drop-in file in registries.conf.d makes the local proxy a mirror of
+//! each public registry. The drop-in would replace all other settings of that registry, so a registry that has other
+//! settings is left alone.
 
 use anyhow::{Context, Result};
 use serde_json::Value;
@@ -10,23 +11,25 @@ use super::formats::shell::split_assignment;
 use super::formats::toml::parse_toml;
 use super::formats::{array_elements, array_strings, object_entries, parse_json};
 use super::machine::Machine;
-use super::plan::Plan;
-use super::registries::{Restriction, read_certs_d_restrictions, select_unrestricted_registries};
-use super::service_settings::ServiceSettings;
+use super::plan::ToolSetupPlan;
+use super::registries::{MirrorRestriction, read_certs_d_restrictions, select_unrestricted_registries};
+use super::service_settings::ServiceFlagsAndEnvironment;
 use super::{PROXY_ADDRESS, Tool};
 
-const DROP_IN: &str = "/etc/containers/registries.conf.d/50-imirror.conf";
+const REGISTRIES_DROP_IN_PATH: &str = "/etc/containers/registries.conf.d/50-imirror.conf";
 
-const SYSTEM_DIRECTORIES: [&str; 3] = ["/etc/containers", "/usr/share/containers", "/etc/crio"];
+const SYSTEM_CONFIG_DIRECTORIES: [&str; 3] = ["/etc/containers", "/usr/share/containers", "/etc/crio"];
 
-/// The users' own settings, which are read because the drop-in also applies to users who have a policy of their own.
-const USER_DIRECTORIES: [&str; 2] = ["/root/.config/containers", "/home/*/.config/containers"];
+/// The directories with each user's container settings. The setup checks them too, because its system-wide registry
+/// mirrors also affect users who have their own signature policy or registry settings.
+const USER_CONFIG_DIRECTORIES: [&str; 2] = ["/root/.config/containers", "/home/*/.config/containers"];
 
-/// A function that takes the path and text of a settings file, and returns the restrictions on registries in it.
-type RestrictionParser = fn(&str, &str) -> Result<Vec<Restriction>>;
+/// A function that takes the path and text of a settings file, and returns the registries for which that file rules out
+/// a mirror.
+type RestrictionParser = fn(&str, &str) -> Result<Vec<MirrorRestriction>>;
 
 /// The patterns of the settings files within each configuration directory, and the parser for each kind of file.
-const SETTINGS_FILES: [(&str, RestrictionParser); 5] = [
+const CONFIG_GLOBS_AND_PARSERS: [(&str, RestrictionParser); 5] = [
     ("registries.conf", parse_registries_conf),
     ("registries*.conf.d/*.conf", parse_registries_conf),
     ("policy.json", parse_signature_policy),
@@ -45,10 +48,10 @@ impl Tool for Podman {
         machine.exists("/etc/containers")
     }
 
-    fn plan(&self, machine: &Machine) -> Result<Plan> {
-        check_proxies(machine)?;
-        let mut plan = Plan::default();
-        let registries = select_unrestricted_registries(self.name(), &read_restrictions(machine)?, &mut plan);
+    fn plan(&self, machine: &Machine) -> Result<ToolSetupPlan> {
+        check_no_proxy_conflict(machine)?;
+        let mut plan = ToolSetupPlan::default();
+        let registries = select_unrestricted_registries(self.name(), &read_registry_restrictions(machine)?, &mut plan);
         let table = |registry: &&str| {
             format!(
                 "[[registry]]\nlocation = \"{registry}\"\n\
@@ -56,7 +59,10 @@ impl Tool for Podman {
             )
         };
         if !registries.is_empty() {
-            plan.add_owned_file(DROP_IN, &registries.iter().map(table).collect::<Vec<_>>().join("\n"));
+            plan.add_imirror_file(
+                REGISTRIES_DROP_IN_PATH,
+                &registries.iter().map(table).collect::<Vec<_>>().join("\n"),
+            );
         }
         Ok(plan)
     }
@@ -83,18 +89,16 @@ impl Tool for Podman {
     }
 }
 
-fn check_proxies(machine: &Machine) -> Result<()> {
+fn check_no_proxy_conflict(machine: &Machine) -> Result<()> {
     check_https_proxy_is_not_bypassed(machine, &read_login_variables(machine), "the login environment")?;
     check_https_proxy_is_not_bypassed(
         machine,
-        &ServiceSettings::read(machine, "crio.service", "crio")?.variables,
+        &ServiceFlagsAndEnvironment::read(machine, "crio.service", "crio")?.variables,
         "crio.service",
     )?;
-    for path in matching_foreign_files(machine, &SYSTEM_DIRECTORIES, "containers.conf").chain(matching_foreign_files(
-        machine,
-        &SYSTEM_DIRECTORIES,
-        "containers.conf.d/*.conf",
-    )) {
+    for path in glob_non_imirror_files(machine, &SYSTEM_CONFIG_DIRECTORIES, "containers.conf")
+        .chain(glob_non_imirror_files(machine, &SYSTEM_CONFIG_DIRECTORIES, "containers.conf.d/*.conf"))
+    {
         let settings = parse_toml(&path, &machine.read_lossy(&path)?)?;
         let assignments = array_strings(&settings["engine"]["env"]).filter_map(split_assignment);
         let variables = assignments.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
@@ -103,20 +107,21 @@ fn check_proxies(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-fn matching_foreign_files(machine: &Machine, directories: &[&str], pattern: &str) -> impl Iterator<Item = String> {
+fn glob_non_imirror_files(machine: &Machine, directories: &[&str], pattern: &str) -> impl Iterator<Item = String> {
     let paths = directories.iter().flat_map(move |directory| machine.glob(&format!("{directory}/{pattern}")));
-    paths.filter(|path| machine.has_foreign_file(path))
+    paths.filter(|path| machine.has_non_imirror_file(path))
 }
 
-fn read_restrictions(machine: &Machine) -> Result<Vec<Restriction>> {
+fn read_registry_restrictions(machine: &Machine) -> Result<Vec<MirrorRestriction>> {
     let mut restrictions = Vec::new();
-    for (pattern, parse) in SETTINGS_FILES {
+    for (pattern, parse) in CONFIG_GLOBS_AND_PARSERS {
         let read = |path: String| parse(&path, &machine.read_lossy(&path)?);
-        for path in matching_foreign_files(machine, &SYSTEM_DIRECTORIES, pattern) {
+        for path in glob_non_imirror_files(machine, &SYSTEM_CONFIG_DIRECTORIES, pattern) {
             restrictions.extend(read(path)?);
         }
         // Ignore a user's file that cannot be parsed. It breaks podman only for that user, with or without the mirror.
-        restrictions.extend(matching_foreign_files(machine, &USER_DIRECTORIES, pattern).flat_map(read).flatten());
+        restrictions
+            .extend(glob_non_imirror_files(machine, &USER_CONFIG_DIRECTORIES, pattern).flat_map(read).flatten());
     }
     for directory in ["/etc/containers/certs.d", "/etc/docker/certs.d"] {
         restrictions.extend(read_certs_d_restrictions(machine, directory));
@@ -125,19 +130,21 @@ fn read_restrictions(machine: &Machine) -> Result<Vec<Restriction>> {
 }
 
 /// Returns every registry that a `registries.conf` mentions, in the current format or in version 1.
-fn parse_registries_conf(path: &str, text: &str) -> Result<Vec<Restriction>> {
+fn parse_registries_conf(path: &str, text: &str) -> Result<Vec<MirrorRestriction>> {
     let settings = parse_toml(path, text)?;
     let current = array_elements(&settings["registry"]).flat_map(|table| [&table["prefix"], &table["location"]]);
     let version_1 =
         ["block", "insecure"].into_iter().flat_map(|list| array_elements(&settings["registries"][list]["registries"]));
     let scopes = current.chain(version_1).filter_map(Value::as_str).filter(|scope| !scope.is_empty());
-    Ok(scopes.map(|scope| Restriction::new(scope, format!("{path} has other settings for the registry"))).collect())
+    Ok(scopes
+        .map(|scope| MirrorRestriction::new(scope, format!("{path} has other settings for the registry")))
+        .collect())
 }
 
 /// Returns the registries and repositories whose images must be signed. With a mirror, podman would look for signatures
 /// under the mirror's name, and reject these images. A plain `reject` rule applies to the image's own name, so a mirror
 /// does not affect it.
-fn parse_signature_policy(path: &str, text: &str) -> Result<Vec<Restriction>> {
+fn parse_signature_policy(path: &str, text: &str) -> Result<Vec<MirrorRestriction>> {
     let policy = parse_json(path, text)?;
     let scopes = &policy["transports"]["docker"];
     let default = scopes.get("").is_none().then_some(("", &policy["default"]));
@@ -145,12 +152,12 @@ fn parse_signature_policy(path: &str, text: &str) -> Result<Vec<Restriction>> {
         |requirement: &Value| !matches!(requirement["type"].as_str(), Some("insecureAcceptAnything" | "reject"));
     let rules = object_entries(scopes).map(|(scope, requirements)| (scope.as_str(), requirements)).chain(default);
     let signed = rules.filter(|(_, requirements)| array_elements(requirements).any(needs_signature));
-    Ok(signed.map(|(scope, _)| Restriction::new(scope, format!("{path} requires signatures"))).collect())
+    Ok(signed.map(|(scope, _)| MirrorRestriction::new(scope, format!("{path} requires signatures"))).collect())
 }
 
 /// Returns the registries and repositories for which `registries.d` configures where to read signatures. With a mirror,
 /// `skopeo copy` would lose those signatures.
-fn parse_signature_locations(path: &str, text: &str) -> Result<Vec<Restriction>> {
+fn parse_signature_locations(path: &str, text: &str) -> Result<Vec<MirrorRestriction>> {
     let documents = YamlLoader::load_from_str(text).with_context(|| format!("{path} is not valid YAML"))?;
     let reads_signatures = |settings: &Yaml| {
         let mut locations = ["lookaside", "sigstore"].into_iter().filter_map(|key| settings[key].as_str());
@@ -164,7 +171,10 @@ fn parse_signature_locations(path: &str, text: &str) -> Result<Vec<Restriction>>
     let signed = rules.filter(|(_, settings)| reads_signatures(settings));
     Ok(signed
         .map(|(scope, _)| {
-            Restriction::new(scope, format!("{path} configures image signatures, which a mirror would lose"))
+            MirrorRestriction::new(
+                scope,
+                format!("{path} configures image signatures, which are lost if images come from a mirror"),
+            )
         })
         .collect())
 }

@@ -3,7 +3,7 @@
 
 use super::PROXY_ADDRESS;
 use super::machine::{Machine, split_path};
-use super::plan::Plan;
+use super::plan::ToolSetupPlan;
 
 pub(super) const DOCKER_HUB: &str = "docker.io";
 
@@ -20,15 +20,16 @@ const PUBLIC_REGISTRIES: [&str; 8] = [
     "registry.gitlab.com",
 ];
 
-/// An administrator's setting that rules out a mirror for some registries.
+/// An administrator's setting that rules out using the local proxy as a mirror for some container registries, such as a
+/// signature policy or an existing mirror.
 #[derive(Debug)]
-pub(super) struct Restriction {
-    /// `HOST[:PORT][/PATH]`, `*.DOMAIN`, or an empty string for all registries.
+pub(super) struct MirrorRestriction {
+    /// The affected registries: `HOST[:PORT][/PATH]`, `*.DOMAIN`, or an empty string for all registries.
     pub(super) scope: String,
     pub(super) reason: String,
 }
 
-impl Restriction {
+impl MirrorRestriction {
     pub(super) fn new(scope: &str, reason: impl Into<String>) -> Self {
         Self { scope: scope.to_owned(), reason: reason.into() }
     }
@@ -44,35 +45,37 @@ impl Restriction {
     }
 }
 
-/// Returns the public registries to which no restriction applies. Records the restricted registries in `plan` as
-/// skipped, and adds a test request to `plan`.
+/// Returns the public container registries for which the local proxy can be a mirror, because none of the
+/// administrator's settings in `restrictions` rules that out. Adds the reason for each omitted registry, and a test
+/// request, to `plan`.
 pub(super) fn select_unrestricted_registries(
     tool: &str,
-    restrictions: &[Restriction],
-    plan: &mut Plan,
+    restrictions: &[MirrorRestriction],
+    plan: &mut ToolSetupPlan,
 ) -> Vec<&'static str> {
     let mut selected = PUBLIC_REGISTRIES.to_vec();
     for restriction in restrictions {
         let covered: Vec<&str> =
             selected.extract_if(.., |registry| restriction.applies_to_registry(registry)).collect();
         if !covered.is_empty() {
-            plan.record_skipped(format_args!("{} with {tool}", covered.join(", ")), &restriction.reason);
+            plan.record_uncached_source(format_args!("{} with {tool}", covered.join(", ")), &restriction.reason);
         }
     }
     if !selected.is_empty() {
-        plan.add_probe(format!("images of {}", selected.join(", ")), "/v2/");
+        plan.add_test_request(format!("images of {}", selected.join(", ")), "/v2/");
     }
     selected
 }
 
-/// Returns a restriction for each registry that has somebody else's files under a `certs.d` directory. Such files are
-/// mirrors, certificate authorities or client certificates. `_default` applies to every registry without a directory.
-pub(super) fn read_certs_d_restrictions(machine: &Machine, directory: &str) -> Vec<Restriction> {
+/// Returns the registries that must not get a mirror because the `certs.d` `directory` has files for them that imirror
+/// did not write. Such files are mirrors, certificate authorities or client certificates. Files under `_default` rule
+/// out all registries.
+pub(super) fn read_certs_d_restrictions(machine: &Machine, directory: &str) -> Vec<MirrorRestriction> {
     let foreign_files =
-        machine.glob(&format!("{directory}/*/*")).into_iter().filter(|path| machine.has_foreign_file(path));
+        machine.glob(&format!("{directory}/*/*")).into_iter().filter(|path| machine.has_non_imirror_file(path));
     let restriction = |path: String| {
         let name = split_path(split_path(&path).0).1;
-        Restriction::new(
+        MirrorRestriction::new(
             if name == "_default" { "" } else { name },
             format!("{path} has other settings for the registry"),
         )
@@ -80,11 +83,12 @@ pub(super) fn read_certs_d_restrictions(machine: &Machine, directory: &str) -> V
     foreign_files.map(restriction).collect()
 }
 
-/// Writes one `hosts.toml` for each registry. `_default` is avoided because it would also apply to internal registries.
-pub(super) fn write_hosts_files(directory: &str, registries: &[&str], plan: &mut Plan) {
+/// Adds a `hosts.toml` that names the local proxy as a mirror to `plan` for each registry. A single file in the
+/// `_default` directory is not used, because it would also apply to internal registries.
+pub(super) fn plan_hosts_toml_files(directory: &str, registries: &[&str], plan: &mut ToolSetupPlan) {
     // The "resolve" capability is omitted, so that tags are resolved by the registry itself.
     let text = format!("[host.\"http://{PROXY_ADDRESS}\"]\n  capabilities = [\"pull\"]\n  dial_timeout = \"200ms\"\n");
     for registry in registries {
-        plan.add_owned_file(format!("{directory}/{registry}/hosts.toml"), &text);
+        plan.add_imirror_file(format!("{directory}/{registry}/hosts.toml"), &text);
     }
 }

@@ -1,4 +1,4 @@
-//! Flatpak and OSTree. The `contenturl` of each remote names a mirror list that starts with the local proxy and
+//! Sets up Flatpak and OSTree. The `contenturl` of each remote names a mirror list that starts with the local proxy and
 //! continues with the remote's own servers. Summaries, refs and signatures never use `contenturl`.
 //!
 //! The original `contenturl` is saved under another key, because Flatpak drops comments when it rewrites its file.
@@ -6,12 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result, bail, ensure};
-use imirror_common::privacy::{is_private, is_private_mirror_list};
+use imirror_common::privacy::{is_private_mirror_list_url, is_private_url};
 
-use super::environment::check_login_proxies;
+use super::environment::check_login_proxy_variables;
 use super::formats::ini::{Line, LineKind, parse_ini};
-use super::machine::{Content, Machine};
-use super::plan::{ForeignFileEdit, OwnedFiles, Plan, file_with_owner_marker, proxy_path};
+use super::machine::{FileOrSymlink, Machine};
+use super::plan::{OwnedFiles, ThirdPartyFileEdit, ToolSetupPlan, file_with_imirror_header, local_proxy_path_for_url};
 use super::{PROXY_ADDRESS, Tool};
 
 pub(super) const MIRROR_LIST_DIRECTORY: &str = "/etc/ostree/imirror";
@@ -19,12 +19,13 @@ pub(super) const MIRROR_LIST_DIRECTORY: &str = "/etc/ostree/imirror";
 const CONTENT_URL_KEY: &str = "contenturl";
 const SAVED_CONTENT_URL_KEY: &str = "x-imirror-contenturl";
 
-/// How many servers are copied from upstream's mirror list.
-const COPIED_MIRRORS_MAX: usize = 5;
+/// If an OSTree remote has its own mirror list, at most this many of its servers are copied into the mirror list that
+/// imirror writes.
+const UPSTREAM_MIRRORS_PER_LIST_MAX: usize = 5;
 
 /// The keys that configure the connection to an OSTree remote. The local proxy would ignore them, so a remote that sets
 /// one is not cached.
-const CONNECTION_KEYS: [&str; 6] =
+const UNSUPPORTED_REMOTE_KEYS: [&str; 6] =
     ["proxy", "tls-client-cert-path", "tls-ca-path", "metalink", "custom-backend", "xa.authenticator-name"];
 
 pub(super) const FLATPAK: OstreeBasedTool = OstreeBasedTool {
@@ -36,17 +37,18 @@ pub(super) const FLATPAK: OstreeBasedTool = OstreeBasedTool {
 pub(super) const OSTREE: OstreeBasedTool =
     OstreeBasedTool { name: "ostree", configs: "/etc/ostree/remotes.d/*.conf", watched: &["/etc/ostree/remotes.d"] };
 
-/// Whether to download upstream's mirror lists again. A setup reuses them, because upstream may return other mirrors
-/// each time, and a second setup must change nothing.
+/// Whether to download the mirror list of a Flatpak or OSTree remote again, or to reuse the servers that were saved
+/// from it earlier. The setup reuses them, because upstream may return other mirrors each time, and a second setup must
+/// change nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum MirrorListPolicy {
+pub(super) enum MirrorListRefreshMode {
     Reuse,
     Download,
 }
 
 pub(super) struct OstreeBasedTool {
     name: &'static str,
-    /// A pattern for the files that define remotes.
+    /// A glob pattern for the configuration files that define this tool's remotes (repositories).
     configs: &'static str,
     watched: &'static [&'static str],
 }
@@ -61,9 +63,9 @@ impl Tool for OstreeBasedTool {
         machine.glob(self.configs).iter().any(has_remotes)
     }
 
-    fn plan(&self, machine: &Machine) -> Result<Plan> {
-        check_login_proxies(machine)?;
-        let mut plan = Plan::default();
+    fn plan(&self, machine: &Machine) -> Result<ToolSetupPlan> {
+        check_login_proxy_variables(machine)?;
+        let mut plan = ToolSetupPlan::default();
         for path in machine.glob(self.configs) {
             let text = machine.read(&path)?.unwrap_or_default();
             if let Some(index) = parse_ini(&text, &['=']).iter().position(|line| line.kind == LineKind::Other) {
@@ -74,29 +76,32 @@ impl Tool for OstreeBasedTool {
                 let list_path = self.mirror_list_path_for(remote);
                 match remote
                     .check_cacheable()
-                    .and_then(|()| remote.content_servers(machine, &list_path, MirrorListPolicy::Reuse))
+                    .and_then(|()| remote.content_server_urls(machine, &list_path, MirrorListRefreshMode::Reuse))
                 {
                     Ok(servers) => {
-                        plan.add_probe(remote.name, format!("{}/config", proxy_path(servers[0].trim_end_matches('/'))));
-                        plan.add_owned_file(&list_path, &remote.format_mirror_list(&servers, true));
+                        plan.add_test_request(
+                            remote.name,
+                            format!("{}/config", local_proxy_path_for_url(servers[0].trim_end_matches('/'))),
+                        );
+                        plan.add_imirror_file(&list_path, &remote.format_mirror_list(&servers, true));
                         lists.insert(remote.name, list_path);
                     }
-                    Err(reason) => plan.record_skipped(format_args!("[{}] in {path}", remote.name), reason),
+                    Err(reason) => plan.record_uncached_source(format_args!("[{}] in {path}", remote.name), reason),
                 }
             }
             if !lists.is_empty() {
-                plan.add_edit(&path, with_mirror_list_urls(&text, &lists));
+                plan.add_third_party_file_edit(&path, point_remotes_at_mirror_lists(&text, &lists));
             }
         }
         Ok(plan)
     }
 
-    fn revert(&self, machine: &Machine) -> Result<Vec<ForeignFileEdit>> {
+    fn revert(&self, machine: &Machine) -> Result<Vec<ThirdPartyFileEdit>> {
         let mut edits = Vec::new();
         for path in machine.glob(self.configs) {
             if machine.read_lossy(&path)?.contains("imirror") {
-                let text = machine.read(&path)?.map(|text| with_mirror_list_urls(&text, &BTreeMap::new()));
-                edits.push(ForeignFileEdit { path, text });
+                let text = machine.read(&path)?.map(|text| point_remotes_at_mirror_lists(&text, &BTreeMap::new()));
+                edits.push(ThirdPartyFileEdit { path, text });
             }
         }
         Ok(edits)
@@ -116,19 +121,20 @@ impl Tool for OstreeBasedTool {
         self.watched
     }
 
-    /// Returns the current mirror list for each remote that refers to one, because that file must exist. If a remote
-    /// can no longer be cached, its mirror list omits the local proxy.
-    fn refreshed_files(&self, machine: &Machine, mirror_lists: MirrorListPolicy) -> Result<OwnedFiles> {
-        let can_use_proxy = check_login_proxies(machine).is_ok();
-        // Keep a mirror list that seems unused, because an editor may have moved its remote's file away for a moment.
+    /// Regenerates the mirror list file of each remote whose `contenturl` points at one. Even a remote that can no
+    /// longer be cached keeps the file, without the local proxy in it, because OSTree fails if the file is missing.
+    fn regenerated_files(&self, machine: &Machine, mirror_lists: MirrorListRefreshMode) -> Result<OwnedFiles> {
+        let can_use_proxy = check_login_proxy_variables(machine).is_ok();
+        // Keep even the mirror lists to which no remote refers, because a text editor may have moved the remote's
+        // configuration file away for a moment while saving it.
         let mut files = OwnedFiles::new();
         for path in machine.glob(&format!("{MIRROR_LIST_DIRECTORY}/{}-*", self.name)) {
-            files.extend(machine.content(&path)?.map(|content| (path, content)));
+            files.extend(machine.read_file_or_symlink(&path)?.map(|content| (path, content)));
         }
         for path in machine.glob(self.configs) {
             for remote in parse_remotes(&machine.read_lossy(&path)?) {
-                let Some(list_path) = remote.imirror_list_path() else { continue };
-                let text = match remote.content_servers(machine, list_path, mirror_lists) {
+                let Some(list_path) = remote.generated_mirror_list_path() else { continue };
+                let text = match remote.content_server_urls(machine, list_path, mirror_lists) {
                     Ok(servers) => {
                         remote.format_mirror_list(&servers, can_use_proxy && remote.check_cacheable().is_ok())
                     }
@@ -136,8 +142,13 @@ impl Tool for OstreeBasedTool {
                 };
                 // The remote's URL may contain a password, so the mirror list gets the same permissions as the file
                 // that defines the remote.
-                let list = match (file_with_owner_marker(&text), machine.content(&machine.resolve(&path)?)?) {
-                    (Content::File { text, .. }, Some(Content::File { mode, .. })) => Content::File { text, mode },
+                let list = match (
+                    file_with_imirror_header(&text),
+                    machine.read_file_or_symlink(&machine.resolve_symlinks(&path)?)?,
+                ) {
+                    (FileOrSymlink::File { text, .. }, Some(FileOrSymlink::File { mode, .. })) => {
+                        FileOrSymlink::File { text, mode }
+                    }
                     (list, _) => list,
                 };
                 files.insert(list_path.to_owned(), list);
@@ -172,21 +183,21 @@ impl<'a> Remote<'a> {
     }
 
     /// Returns the path of the mirror list that imirror has written, if the remote uses one.
-    fn imirror_list_path(&self) -> Option<&'a str> {
-        imirror_list_path_in_content_url(self.get(CONTENT_URL_KEY)?)
+    fn generated_mirror_list_path(&self) -> Option<&'a str> {
+        parse_generated_list_path(self.get(CONTENT_URL_KEY)?)
     }
 
     /// Returns the remote's content URL as it would be without imirror: either a URL, or `mirrorlist=` followed by a
     /// URL.
     fn original_content_url(&self) -> &'a str {
-        self.get(if self.imirror_list_path().is_some() { SAVED_CONTENT_URL_KEY } else { CONTENT_URL_KEY })
+        self.get(if self.generated_mirror_list_path().is_some() { SAVED_CONTENT_URL_KEY } else { CONTENT_URL_KEY })
             .unwrap_or(self.url())
     }
 
     fn check_cacheable(&self) -> Result<()> {
         let is_plain_name = self.name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-'));
         ensure!(is_plain_name, "the remote's name has characters other than letters, digits, '.', '_' and '-'");
-        if let Some(key) = CONNECTION_KEYS.iter().find(|key| self.get(key).is_some()) {
+        if let Some(key) = UNSUPPORTED_REMOTE_KEYS.iter().find(|key| self.get(key).is_some()) {
             bail!("the remote sets {key}, which the local proxy does not support");
         }
         let (source, list_url) = (self.original_content_url(), self.original_content_url().strip_prefix("mirrorlist="));
@@ -196,61 +207,65 @@ impl<'a> Remote<'a> {
             "the remote is not an OSTree repository at an https:// URL"
         );
         ensure!(
-            is_public_url(self.url()) && list_url.map_or(is_public_url(source), |url| !is_private_mirror_list(url)),
+            is_public_url(self.url()) && list_url.map_or(is_public_url(source), |url| !is_private_mirror_list_url(url)),
             "its URL contains a user name, a query string or a token, which are never sent to a node"
         );
         Ok(())
     }
 
-    /// Returns at least one server that has the remote's content.
-    fn content_servers(
+    /// Returns the URLs from which the remote's objects can be downloaded: its content URL, or the servers on its
+    /// upstream mirror list. The result is never empty.
+    fn content_server_urls(
         &self,
         machine: &Machine,
         list_path: &str,
-        mirror_lists: MirrorListPolicy,
+        mirror_lists: MirrorListRefreshMode,
     ) -> Result<Vec<String>> {
         let Some(list_url) = self.original_content_url().strip_prefix("mirrorlist=") else {
             return Ok(vec![self.original_content_url().to_owned()]);
         };
         let installed = machine.read_lossy(list_path)?;
-        let reusable = installed.split_once(&self.source_comment()).map(|(_, servers)| public_urls(servers));
+        let reusable = installed
+            .split_once(&self.mirror_list_header_comment())
+            .map(|(_, servers)| public_urls_in_mirror_list(servers));
         let download = || -> Result<Vec<String>> {
             let response = machine.host.get(list_url).with_context(|| format!("cannot download {list_url}"))?;
-            let mut servers = public_urls(if response.status == 200 { &response.body } else { "" });
+            let mut servers = public_urls_in_mirror_list(if response.status == 200 { &response.body } else { "" });
             ensure!(!servers.is_empty(), "the mirror list {list_url} lists no https:// server");
             servers.retain(|server| server != self.url());
-            servers.truncate(COPIED_MIRRORS_MAX);
+            servers.truncate(UPSTREAM_MIRRORS_PER_LIST_MAX);
             // The remote's own server comes last, in case all mirrors have gone.
             servers.push(self.url().to_owned());
             Ok(servers)
         };
         match reusable.filter(|servers| !servers.is_empty()) {
-            Some(servers) if mirror_lists == MirrorListPolicy::Reuse => Ok(servers),
+            Some(servers) if mirror_lists == MirrorListRefreshMode::Reuse => Ok(servers),
             Some(servers) => Ok(download().unwrap_or(servers)),
             None => download(),
         }
     }
 
-    /// Returns the comment line that records from which of the remote's settings a mirror list was derived.
-    fn source_comment(&self) -> String {
+    /// Returns the comment line in imirror's mirror list that records the remote's URL and original content URL. Later
+    /// runs reuse the listed servers only if this line is unchanged.
+    fn mirror_list_header_comment(&self) -> String {
         format!("# For {} with content from {}\n", self.url(), self.original_content_url())
     }
 
     fn format_mirror_list(&self, servers: &[String], uses_proxy: bool) -> String {
-        let proxy = uses_proxy.then(|| format!("http://{PROXY_ADDRESS}{}", proxy_path(&servers[0])));
-        proxy.iter().chain(servers).fold(self.source_comment(), |text, server| text + server + "\n")
+        let proxy = uses_proxy.then(|| format!("http://{PROXY_ADDRESS}{}", local_proxy_path_for_url(&servers[0])));
+        proxy.iter().chain(servers).fold(self.mirror_list_header_comment(), |text, server| text + server + "\n")
     }
 }
 
 fn is_public_url(url: &str) -> bool {
-    url.starts_with("https://") && !url.contains(char::is_whitespace) && !is_private(url)
+    url.starts_with("https://") && !url.contains(char::is_whitespace) && !is_private_url(url)
 }
 
-fn public_urls(list: &str) -> Vec<String> {
+fn public_urls_in_mirror_list(list: &str) -> Vec<String> {
     list.lines().map(str::trim).filter(|line| is_public_url(line)).map(str::to_owned).collect()
 }
 
-fn imirror_list_path_in_content_url(content_url: &str) -> Option<&str> {
+fn parse_generated_list_path(content_url: &str) -> Option<&str> {
     content_url.strip_prefix("mirrorlist=file://").filter(|path| path.starts_with(MIRROR_LIST_DIRECTORY))
 }
 
@@ -264,7 +279,7 @@ fn parse_remotes(text: &str) -> Vec<Remote<'_>> {
     let mut remotes: BTreeMap<&str, BTreeMap<&str, &str>> = BTreeMap::new();
     for line in parse_ini(text, &['=']) {
         if let Some(name) = remote_name(&line) {
-            remotes.entry(name).or_default().extend(line.entry());
+            remotes.entry(name).or_default().extend(line.key_and_value());
         }
     }
     remotes.into_iter().map(|(name, keys)| Remote { name, keys }).collect()
@@ -272,7 +287,7 @@ fn parse_remotes(text: &str) -> Vec<Remote<'_>> {
 
 /// Returns `text` with the remotes in `lists` pointing at the given mirror lists, and with the `contenturl` of all
 /// other remotes restored. A remote that is already in the wanted state is not touched.
-fn with_mirror_list_urls(text: &str, lists: &BTreeMap<&str, String>) -> String {
+fn point_remotes_at_mirror_lists(text: &str, lists: &BTreeMap<&str, String>) -> String {
     let remotes = parse_remotes(text);
     let mut added = BTreeSet::new();
     let mut edited = String::new();
@@ -281,12 +296,13 @@ fn with_mirror_list_urls(text: &str, lists: &BTreeMap<&str, String>) -> String {
             edited += line.text;
             continue;
         };
-        let (current, wanted) = (remote.imirror_list_path(), lists.get(remote.name).map(String::as_str));
-        match line.entry() {
-            // If the administrator has replaced imirror's `contenturl`, the saved original is obsolete.
+        let (current, wanted) = (remote.generated_mirror_list_path(), lists.get(remote.name).map(String::as_str));
+        match line.key_and_value() {
+            // Drop the backup of the remote's original `contenturl` if the administrator has since replaced the value
+            // that imirror set.
             Some((SAVED_CONTENT_URL_KEY, _)) if current.is_none() => {}
             _ if current == wanted && current.is_some() => edited += line.text,
-            Some((CONTENT_URL_KEY, value)) if imirror_list_path_in_content_url(value).is_some() => {}
+            Some((CONTENT_URL_KEY, value)) if parse_generated_list_path(value).is_some() => {}
             Some((CONTENT_URL_KEY, _)) if wanted.is_some() => {
                 edited += &line.text.replacen(CONTENT_URL_KEY, SAVED_CONTENT_URL_KEY, 1)
             }

@@ -21,13 +21,13 @@ const UNIT_DIRECTORIES: [&str; 5] = [
 ];
 
 #[derive(Debug, Default)]
-pub(super) struct ServiceSettings {
-    /// The words after the daemon's name, with variables expanded.
+pub(super) struct ServiceFlagsAndEnvironment {
+    /// The daemon's command-line arguments from `ExecStart=`, with variables expanded.
     pub(super) arguments: Vec<String>,
     pub(super) variables: Variables,
 }
 
-impl ServiceSettings {
+impl ServiceFlagsAndEnvironment {
     /// Reads `unit` with its drop-ins and environment files. A missing unit has no settings.
     ///
     /// # Errors
@@ -43,11 +43,12 @@ impl ServiceSettings {
             variables.extend(parse_environment_file(&machine.read_lossy(&path)?));
         }
         let Some(command) = values("ExecStart").last() else { return Ok(Self { arguments: Vec::new(), variables }) };
-        // Words are split twice, to find the flags inside `sh -c '…'` too.
+        // Each word of `ExecStart=` is split again, to find the flags inside `sh -c '…'` too.
         let words: Vec<String> =
             split_words(&expand_variables(command, &variables)).iter().flat_map(|word| split_words(word)).collect();
-        let position = (words.iter().position(|word| split_path(word).1.starts_with(program)))
-            .with_context(|| format!("{unit} does not start {program} directly, so its flags are unknown"))?;
+        let position = (words.iter().position(|word| split_path(word).1.starts_with(program))).with_context(|| {
+            format!("{unit} does not start {program} directly, so its flags are unknown to the setup")
+        })?;
         Ok(Self { arguments: words[position + 1..].to_vec(), variables })
     }
 
@@ -66,7 +67,8 @@ impl ServiceSettings {
 fn read_service_directives(machine: &Machine, unit: &str) -> Result<BTreeMap<String, Vec<String>>> {
     let (mut main_text, mut drop_ins) = (String::new(), BTreeMap::new());
     for directory in UNIT_DIRECTORIES {
-        // A masked unit is skipped, because its flags apply again once it is unmasked.
+        // A masked unit file reads as empty, so the next directory is tried. The real unit's flags matter, because they
+        // apply again once the unit is unmasked.
         if main_text.is_empty() {
             main_text = machine.read_lossy(&format!("{directory}/{unit}"))?;
         }
@@ -78,7 +80,9 @@ fn read_service_directives(machine: &Machine, unit: &str) -> Result<BTreeMap<Str
     for text in std::iter::once(Ok(main_text)).chain(drop_ins.values().map(|path| machine.read_lossy(path))) {
         let text = join_continued_lines(&text?);
         let lines = parse_ini(&text, &['=']);
-        for (key, value) in lines.iter().filter(|line| line.section == "Service").filter_map(|line| line.entry()) {
+        for (key, value) in
+            lines.iter().filter(|line| line.section == "Service").filter_map(|line| line.key_and_value())
+        {
             let values = directives.entry(key.to_owned()).or_default();
             if value.is_empty() { values.clear() } else { values.push(value.to_owned()) }
         }

@@ -1,40 +1,42 @@
-//! The systemd units and the other files that all tools share.
+//! The systemd units and the login script that the setup installs once for all tools that use the local proxy.
 
 use std::path::Path;
 
 use anyhow::{Context, Result};
 
 use super::journal::FileChange;
-use super::machine::{Content, Machine, split_path};
-use super::plan::{OwnedFiles, file_with_owner_marker};
-use super::{INSTALL_DIRECTORY, PROXY_ADDRESS, TOOLS, environment};
+use super::machine::{FileOrSymlink, Machine, split_path};
+use super::plan::{OwnedFiles, file_with_imirror_header};
+use super::{INSTALL_DIRECTORY, PROXY_ADDRESS, SUPPORTED_TOOLS, environment};
 
 const UNIT_DIRECTORY: &str = "/etc/systemd/system";
 const PROXY_SOCKET: &str = "imirror-proxy.socket";
 const PROXY_SERVICE: &str = "imirror-proxy.service";
-const SETTINGS_SERVICE: &str = "imirror-settings.service";
-const REFRESH_SERVICE: &str = "imirror-refresh.service";
-const REFRESH_PATH_UNIT: &str = "imirror-refresh.path";
-const REFRESH_TIMER: &str = "imirror-refresh.timer";
+const SETTINGS_SYMLINK_SERVICE: &str = "imirror-settings.service";
+const CONFIG_REFRESH_SERVICE: &str = "imirror-refresh.service";
+const CONFIG_REFRESH_PATH_UNIT: &str = "imirror-refresh.path";
+const CONFIG_REFRESH_TIMER: &str = "imirror-refresh.timer";
 
 /// The path of the local proxy, written in Python, that earlier releases installed.
-pub(super) const LEGACY_PROXY_PATH: &str = "/usr/local/lib/imirror/nearest.py";
+pub(super) const LEGACY_PYTHON_PROXY_PATH: &str = "/usr/local/lib/imirror/nearest.py";
 const LEGACY_PROXY_SERVICE: &str = "imirror-nearest.service";
 
 /// The directory for the settings of tools that cannot fall back to upstream, and so fail without the local proxy.
-pub(super) const STORED_SETTINGS_DIRECTORY: &str = "/usr/local/lib/imirror/settings";
+pub(super) const PROXY_DEPENDENT_SETTINGS_DIRECTORY: &str = "/usr/local/lib/imirror/settings";
 
-/// A link to [`STORED_SETTINGS_DIRECTORY`] that exists only while systemd holds the proxy's port.
-pub(super) const ACTIVE_SETTINGS_LINK: &str = "/run/imirror-settings";
+/// A link to [`PROXY_DEPENDENT_SETTINGS_DIRECTORY`] that exists only while systemd listens on the local proxy's port.
+/// pip, uv and others read their imirror settings through this link, so they use upstream directly when it is missing.
+pub(super) const PROXY_DEPENDENT_SETTINGS_LINK: &str = "/run/imirror-settings";
 
 const LOGIN_PROFILE: &str = "/etc/profile.d/imirror.sh";
 
 /// The first version of systemd that supports `FlushPending=`.
 const FLUSH_PENDING_SYSTEMD_VERSION_MIN: u32 = 247;
 
-/// Returns whether `path` is one of the [`shared_files`], or a part of the Python proxy.
-pub(super) fn is_shared_file(path: &str) -> bool {
-    Path::new(path).starts_with(UNIT_DIRECTORY) || path == LOGIN_PROFILE || path == LEGACY_PROXY_PATH
+/// Returns whether `path` is installed for all tools together: a systemd unit, the login script, or the Python-based
+/// local proxy of earlier releases.
+pub(super) fn is_shared_between_tools(path: &str) -> bool {
+    Path::new(path).starts_with(UNIT_DIRECTORY) || path == LOGIN_PROFILE || path == LEGACY_PYTHON_PROXY_PATH
 }
 
 /// Returns the name of the unit that `path` defines.
@@ -44,32 +46,36 @@ pub(super) fn unit_name(path: &str) -> Option<&str> {
 }
 
 /// Returns the systemd units and the login script that a tool needs. `own_paths` are the paths of the tool's own files.
-pub(super) fn shared_files(machine: &Machine, own_paths: &[&str], extra_addresses: &[&str]) -> OwnedFiles {
+pub(super) fn files_shared_between_tools(
+    machine: &Machine,
+    own_paths: &[&str],
+    extra_addresses: &[&str],
+) -> OwnedFiles {
     let can_flush = systemd_version(machine).is_some_and(|version| version >= FLUSH_PENDING_SYSTEMD_VERSION_MIN);
     let mut units = vec![
         (PROXY_SOCKET, proxy_socket_unit_text(extra_addresses, can_flush), Some("sockets.target")),
         (PROXY_SERVICE, proxy_service_unit_text(can_flush), None),
-        (REFRESH_SERVICE, refresh_service_unit_text(), Some("multi-user.target")),
-        (REFRESH_PATH_UNIT, refresh_path_unit_text(), Some("multi-user.target")),
-        (REFRESH_TIMER, refresh_timer_unit_text(), Some("timers.target")),
+        (CONFIG_REFRESH_SERVICE, refresh_service_unit_text(), Some("multi-user.target")),
+        (CONFIG_REFRESH_PATH_UNIT, refresh_path_unit_text(), Some("multi-user.target")),
+        (CONFIG_REFRESH_TIMER, refresh_timer_unit_text(), Some("timers.target")),
     ];
     let mut files = OwnedFiles::new();
     let settings: Vec<&&str> =
-        own_paths.iter().filter(|path| split_path(path).0 == STORED_SETTINGS_DIRECTORY).collect();
+        own_paths.iter().filter(|path| split_path(path).0 == PROXY_DEPENDENT_SETTINGS_DIRECTORY).collect();
     if !settings.is_empty() {
-        units.push((SETTINGS_SERVICE, settings_service_unit_text(), Some(PROXY_SOCKET)));
+        units.push((SETTINGS_SYMLINK_SERVICE, settings_symlink_unit_text(), Some(PROXY_SOCKET)));
     }
     if settings.iter().any(|path| path.ends_with(".sh")) {
-        files.insert(LOGIN_PROFILE.to_owned(), file_with_owner_marker(&login_profile_script()));
+        files.insert(LOGIN_PROFILE.to_owned(), file_with_imirror_header(&login_profile_script()));
     }
     for (name, mut text, wanted_by) in units {
         let path = format!("{UNIT_DIRECTORY}/{name}");
         if let Some(target) = wanted_by {
             text += &format!("\n[Install]\nWantedBy={target}\n");
             // This is the link that `systemctl enable` would create.
-            files.insert(format!("{UNIT_DIRECTORY}/{target}.wants/{name}"), Content::Link(path.clone()));
+            files.insert(format!("{UNIT_DIRECTORY}/{target}.wants/{name}"), FileOrSymlink::Link(path.clone()));
         }
-        files.insert(path, file_with_owner_marker(&text));
+        files.insert(path, file_with_imirror_header(&text));
     }
     files
 }
@@ -96,7 +102,7 @@ After={PROXY_SOCKET}
 [Service]
 ExecStart={INSTALL_DIRECTORY}/imirror client proxy --cache-dir /var/cache/imirror-proxy
 # If the binary no longer runs, hide the settings of the tools that cannot fall back to upstream.
-ExecStopPost=-+/bin/sh -c '{INSTALL_DIRECTORY}/imirror client --help >/dev/null || rm -f {ACTIVE_SETTINGS_LINK}'
+ExecStopPost=-+/bin/sh -c '{INSTALL_DIRECTORY}/imirror client --help >/dev/null || rm -f {PROXY_DEPENDENT_SETTINGS_LINK}'
 CacheDirectory=imirror-proxy
 StateDirectory=imirror-proxy
 DynamicUser=yes
@@ -121,7 +127,7 @@ SystemCallFilter=@system-service
     )
 }
 
-fn settings_service_unit_text() -> String {
+fn settings_symlink_unit_text() -> String {
     format!(
         "\
 [Unit]
@@ -133,8 +139,8 @@ After={PROXY_SOCKET}
 Type=oneshot
 RemainAfterExit=yes
 ExecStartPre=/bin/sh -c '{INSTALL_DIRECTORY}/imirror client --help >/dev/null'
-ExecStart=/bin/ln -sfn {STORED_SETTINGS_DIRECTORY} {ACTIVE_SETTINGS_LINK}
-ExecStop=/bin/rm -f {ACTIVE_SETTINGS_LINK}
+ExecStart=/bin/ln -sfn {PROXY_DEPENDENT_SETTINGS_DIRECTORY} {PROXY_DEPENDENT_SETTINGS_LINK}
+ExecStop=/bin/rm -f {PROXY_DEPENDENT_SETTINGS_LINK}
 "
     )
 }
@@ -156,8 +162,8 @@ ProtectHome=read-only
 }
 
 fn refresh_path_unit_text() -> String {
-    let mut paths: Vec<&str> = TOOLS.iter().flat_map(|tool| tool.watched_paths()).copied().collect();
-    paths.extend(environment::WATCHED_PATHS);
+    let mut paths: Vec<&str> = SUPPORTED_TOOLS.iter().flat_map(|tool| tool.watched_paths()).copied().collect();
+    paths.extend(environment::PROXY_VARIABLE_PATHS);
     paths.sort_unstable();
     paths.dedup();
     let watches: String = paths.iter().map(|path| format!("PathChanged={path}\n")).collect();
@@ -170,13 +176,14 @@ fn refresh_timer_unit_text() -> String {
         .to_owned()
 }
 
-/// Returns the script that login shells source. Its `if` keeps zsh from reporting a pattern that matches nothing.
+/// Returns the script in /etc/profile.d that loads imirror's environment variables for Go, uv and Hugging Face. Its
+/// `if` keeps zsh from reporting a pattern that matches nothing.
 fn login_profile_script() -> String {
     format!(
         "\
 # These files are visible only while the local proxy is available.
-if ls {ACTIVE_SETTINGS_LINK}/ 2>/dev/null | grep -q '[.]sh$'; then
-  for imirror_file in {ACTIVE_SETTINGS_LINK}/*.sh; do . \"$imirror_file\"; done
+if ls {PROXY_DEPENDENT_SETTINGS_LINK}/ 2>/dev/null | grep -q '[.]sh$'; then
+  for imirror_file in {PROXY_DEPENDENT_SETTINGS_LINK}/*.sh; do . \"$imirror_file\"; done
   unset imirror_file
 fi
 "
@@ -214,7 +221,13 @@ pub(super) fn apply_unit_changes(machine: &Machine, changes: &[FileChange]) -> R
     if is_proxy_binary_replaced(machine) {
         systemctl(machine, "stop", &[PROXY_SERVICE])?;
     }
-    let mut enabled = vec![LEGACY_PROXY_SERVICE, PROXY_SOCKET, SETTINGS_SERVICE, REFRESH_PATH_UNIT, REFRESH_TIMER];
+    let mut enabled = vec![
+        LEGACY_PROXY_SERVICE,
+        PROXY_SOCKET,
+        SETTINGS_SYMLINK_SERVICE,
+        CONFIG_REFRESH_PATH_UNIT,
+        CONFIG_REFRESH_TIMER,
+    ];
     enabled.retain(|unit| !machine.glob(&format!("{UNIT_DIRECTORY}/*.wants/{unit}")).is_empty());
     if !enabled.is_empty() {
         systemctl(machine, "start", &enabled)
@@ -225,8 +238,9 @@ pub(super) fn apply_unit_changes(machine: &Machine, changes: &[FileChange]) -> R
 
 fn is_proxy_binary_replaced(machine: &Machine) -> bool {
     let output = systemctl(machine, "show", &["--property=MainPID", PROXY_SERVICE]).unwrap_or_default();
-    let executable = output.trim().strip_prefix("MainPID=").map(|pid| machine.content(&format!("/proc/{pid}/exe")));
-    matches!(executable, Some(Ok(Some(Content::Link(target)))) if target.ends_with(" (deleted)"))
+    let executable =
+        output.trim().strip_prefix("MainPID=").map(|pid| machine.read_file_or_symlink(&format!("/proc/{pid}/exe")));
+    matches!(executable, Some(Ok(Some(FileOrSymlink::Link(target)))) if target.ends_with(" (deleted)"))
 }
 
 fn systemctl(machine: &Machine, command: &str, arguments: &[&str]) -> Result<String> {
@@ -236,13 +250,13 @@ fn systemctl(machine: &Machine, command: &str, arguments: &[&str]) -> Result<Str
 /// Deletes the cache, the state and the settings link that imirror's systemd units have created at run time.
 pub(super) fn remove_runtime_files(machine: &Machine) {
     for path in [
-        ACTIVE_SETTINGS_LINK,
+        PROXY_DEPENDENT_SETTINGS_LINK,
         "/var/cache/imirror-proxy",
         "/var/cache/private/imirror-proxy",
         "/var/lib/imirror-proxy",
         "/var/lib/private/imirror-proxy",
     ] {
         // `remove_dir_all` removes a link without following it. The paths usually do not all exist.
-        let _ = machine.resolve_parent_under_root(path).map(std::fs::remove_dir_all);
+        let _ = machine.host_path_no_follow(path).map(std::fs::remove_dir_all);
     }
 }

@@ -1,18 +1,19 @@
-//! uv. Since version 0.13.13 it supports index proxies, which do not appear in lock files. They are set in the
-//! environment, because older versions reject that key in uv.toml.
+//! Sets up uv. Since version 0.13.13, uv can download through an index proxy whose URL does not appear in lock files.
+//! The setup configures this with environment variables, because older versions reject the corresponding key in
+//! uv.toml.
 
 use anyhow::{Result, ensure};
 
-use super::environment::{check_login_proxies, read_login_variables};
+use super::environment::{check_login_proxy_variables, read_login_variables};
 use super::machine::Machine;
-use super::pip::PublicIndex;
-use super::plan::{Plan, proxy_path};
+use super::pip::PypiHosts;
+use super::plan::{ToolSetupPlan, local_proxy_path_for_url};
 use super::{PROXY_ADDRESS, Tool};
 
-const CONFIG: &str = "/etc/uv/uv.toml";
+const ETC_UV_TOML_PATH: &str = "/etc/uv/uv.toml";
 
-/// If this file exists, uv does not read [`CONFIG`].
-const XDG_CONFIG: &str = "/etc/xdg/uv/uv.toml";
+/// If this file exists, uv does not read [`ETC_UV_TOML_PATH`].
+const XDG_UV_TOML_PATH: &str = "/etc/xdg/uv/uv.toml";
 
 pub(super) struct Uv;
 
@@ -26,28 +27,38 @@ impl Tool for Uv {
         true
     }
 
-    fn opt_in_cost(&self) -> Option<&'static str> {
-        Some("uv has no fallback, so it fails if the local proxy breaks, and its index proxies are a preview feature.")
+    fn opt_in_drawback(&self) -> Option<&'static str> {
+        Some(
+            "uv has no fallback to upstream, so it fails if the local proxy breaks. Also, the setup relies on index \
+             proxies, a preview feature of uv.",
+        )
     }
 
-    fn is_offered(&self, machine: &Machine) -> bool {
+    fn should_suggest_opt_in(&self, machine: &Machine) -> bool {
         machine.find_program("uv").is_some()
     }
 
-    fn plan(&self, machine: &Machine) -> Result<Plan> {
-        check_login_proxies(machine)?;
-        ensure!(!machine.exists(XDG_CONFIG), "{XDG_CONFIG} exists, so uv would ignore the settings in {CONFIG}");
-        ensure!(!machine.has_foreign_file(CONFIG), "{CONFIG} has other settings, which the setup would overwrite");
+    fn plan(&self, machine: &Machine) -> Result<ToolSetupPlan> {
+        check_login_proxy_variables(machine)?;
+        ensure!(
+            !machine.exists(XDG_UV_TOML_PATH),
+            "{XDG_UV_TOML_PATH} exists, so uv would ignore the settings in {ETC_UV_TOML_PATH}"
+        );
+        ensure!(
+            !machine.has_non_imirror_file(ETC_UV_TOML_PATH),
+            "{ETC_UV_TOML_PATH} has other settings, which the setup would overwrite"
+        );
         let has_index_proxy = read_login_variables(machine).contains_key("UV_PROXY_INDEX");
         ensure!(!has_index_proxy, "the login environment sets UV_PROXY_INDEX, which the setup would override");
-        let index = PublicIndex::read(machine)?;
-        let (public_url, proxy_url) = (format!("https://{}/simple", index.host), index.proxy_url());
-        let file_path = proxy_path(&index.file_host);
+        let index = PypiHosts::read(machine)?;
+        let (public_url, proxy_url) = (format!("https://{}/simple", index.host), index.index_url_on_local_proxy());
+        let file_path = local_proxy_path_for_url(&index.file_host);
 
-        let mut plan = Plan::default();
-        // Unless the public index is declared, uv rejects projects that replace it with another index.
-        plan.add_owned_file(
-            CONFIG,
+        let mut plan = ToolSetupPlan::default();
+        // Declare PyPI as a named index in uv.toml. With an index proxy for PyPI, uv would otherwise reject projects
+        // that replace PyPI with another index.
+        plan.add_imirror_file(
+            ETC_UV_TOML_PATH,
             &format!("[[index]]\nname = \"public\"\nurl = \"{public_url}\"\nexplicit = true\n"),
         );
         let variables = format!(
@@ -56,12 +67,12 @@ impl Tool for Uv {
              export UV_PROXY_INDEX_IMIRROR_ARTIFACT_BASE_URL=http://{PROXY_ADDRESS}{file_path}/packages/\n"
         );
         plan.add_proxy_dependent_file("uv.sh", &variables);
-        index.add_probe(&mut plan);
+        index.add_test_request_to(&mut plan);
         plan.notes.push("uv will use the cache after your next login.".to_owned());
         Ok(plan)
     }
 
     fn watched_paths(&self) -> &'static [&'static str] {
-        &[CONFIG, XDG_CONFIG]
+        &[ETC_UV_TOML_PATH, XDG_UV_TOML_PATH]
     }
 }

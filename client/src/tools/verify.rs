@@ -1,12 +1,13 @@
-//! Tests a tool after its settings have changed: the tool validates them, and a request goes through the proxy.
+//! Tests a tool after its settings have changed: the tool checks its own configuration, and a test request is sent
+//! through the local proxy.
 
 use anyhow::{Context, Result, ensure};
 
 use super::host::RunningProxy;
 use super::journal::FileChange;
 use super::machine::Machine;
-use super::plan::Plan;
-use super::report::{Kind, Report};
+use super::plan::ToolSetupPlan;
+use super::report::{ReportLineKind, SetupReport};
 use super::{PROXY_ADDRESS, Tool, units};
 
 pub(super) struct ProxyUnderTest<'a> {
@@ -15,9 +16,9 @@ pub(super) struct ProxyUnderTest<'a> {
 }
 
 impl<'a> ProxyUnderTest<'a> {
-    /// Connects to the proxy that systemd starts on demand.
-    pub(super) fn connect_to_installed(machine: &'a Machine<'a>) -> Result<Self> {
-        check_health(machine, PROXY_ADDRESS)
+    /// Checks and returns the local proxy that systemd starts on demand.
+    pub(super) fn connect_to_systemd_service(machine: &'a Machine<'a>) -> Result<Self> {
+        check_local_proxy_responds(machine, PROXY_ADDRESS)
             .context("the local proxy does not work (see `journalctl -u 'imirror-proxy.*'`)")?;
         Ok(Self { machine, proxy: RunningProxy { address: PROXY_ADDRESS.to_owned(), _guard: None } })
     }
@@ -25,19 +26,25 @@ impl<'a> ProxyUnderTest<'a> {
     /// Starts a proxy on a free port, for a machine on which systemd cannot start services. Fails if another program
     /// listens on the proxy's usual port, because the tools would trust that program.
     pub(super) fn start_temporary(machine: &'a Machine<'a>, changes: &[FileChange]) -> Result<Self> {
-        let replaces_python_proxy = changes.iter().any(|change| change.path == units::LEGACY_PROXY_PATH);
+        let replaces_python_proxy = changes.iter().any(|change| change.path == units::LEGACY_PYTHON_PROXY_PATH);
         // The port may also be held by imirror's local proxy, because a chroot shares its network with the host.
         let is_port_usable = !machine.host.is_listening(PROXY_ADDRESS)
             || replaces_python_proxy
-            || check_health(machine, PROXY_ADDRESS).is_ok();
+            || check_local_proxy_responds(machine, PROXY_ADDRESS).is_ok();
         ensure!(is_port_usable, "another program listens on {PROXY_ADDRESS}, which the local proxy needs");
         let proxy = machine.host.start_temporary_proxy().context("cannot start the local proxy")?;
-        check_health(machine, &proxy.address).context("the local proxy does not work")?;
+        check_local_proxy_responds(machine, &proxy.address).context("the local proxy does not work")?;
         Ok(Self { machine, proxy })
     }
 
-    /// Fails if the tool would not work. A node that is down is not a failure, because the proxy then uses upstream.
-    pub(super) fn verify_tool(&self, tool: &dyn Tool, plan: &Plan, report: &mut Report) -> Result<()> {
+    /// Fails if the tool rejects its new configuration, or if the local proxy cannot serve the test requests in `plan`.
+    /// A node that is down is not a failure, because the proxy then uses upstream.
+    pub(super) fn test_tool_setup(
+        &self,
+        tool: &dyn Tool,
+        plan: &ToolSetupPlan,
+        report: &mut SetupReport,
+    ) -> Result<()> {
         tool.validate(self.machine).context("the tool did not pass its own check of its configuration")?;
         let get = |path: &str| {
             let url = format!("http://{}{path}", self.proxy.address);
@@ -45,17 +52,26 @@ impl<'a> ProxyUnderTest<'a> {
         };
         for probe in &plan.probes {
             let response = get(&probe.path)?;
-            ensure!(response.status < 500, "the local proxy cannot fetch {}: {}", probe.path, response.reason());
+            ensure!(
+                response.status < 500,
+                "the local proxy cannot fetch {}: {}",
+                probe.path,
+                response.failure_reason()
+            );
             match get(&format!("/-/check{}", probe.path))? {
-                response if response.status == 200 => report.add(tool.name(), Kind::Cached, &probe.name),
-                response => report.add(tool.name(), Kind::Skipped, format!("{}: {}", probe.name, response.reason())),
+                response if response.status == 200 => report.add(tool.name(), ReportLineKind::Cached, &probe.name),
+                response => report.add(
+                    tool.name(),
+                    ReportLineKind::Skipped,
+                    format!("{}: {}", probe.name, response.failure_reason()),
+                ),
             }
         }
         Ok(())
     }
 }
 
-fn check_health(machine: &Machine, address: &str) -> Result<()> {
+fn check_local_proxy_responds(machine: &Machine, address: &str) -> Result<()> {
     let response = machine.host.get(&format!("http://{address}/-/health"))?;
     ensure!(response.body.starts_with("imirror local proxy"), "another program listens on {address}");
     Ok(())

@@ -1,11 +1,12 @@
-//! Tests the exit codes, `--check`, `--json` and `--status`.
+//! Tests the setup script's exit codes, `--check`, `--json` and `--status`.
 
 use serde_json::{Value, json};
 
-use super::binary::{NodeWithBinary, apt_machine};
+use super::binary::{FakeNodeServingBinary, apt_machine};
 use super::*;
 
-/// A loopback port that refuses connections for as long as the returned socket exists.
+/// Returns the address of a node that is down: a loopback port that refuses connections for as long as the returned
+/// socket exists.
 fn dead_node() -> (socket2::Socket, String) {
     let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
     socket.bind(&std::net::SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
@@ -21,9 +22,9 @@ fn parse_json_result((code, output): (i32, String)) -> Value {
 }
 
 #[test]
-fn check_and_json_report_exactly_what_a_run_changes() {
-    let (node, machine) = (NodeWithBinary::working(), apt_machine());
-    let run = |flags: &str| parse_json_result(node.set_up(&machine, &format!("--json {flags}")));
+fn check_and_json_flags_report_exactly_what_the_setup_changes() {
+    let (node, machine) = (FakeNodeServingBinary::start_with_valid_binary(), apt_machine());
+    let run = |flags: &str| parse_json_result(node.run_setup_script(&machine, &format!("--json {flags}")));
     let outcome = |result: &Value| (result["exit_code"].as_i64().unwrap(), result["changed"].as_bool().unwrap());
     let before = machine.snapshot_files();
     let checked = run("--check");
@@ -49,28 +50,28 @@ fn check_and_json_report_exactly_what_a_run_changes() {
 }
 
 #[test]
-fn family_whose_test_fails_is_not_reported_as_changed_in_later_runs() {
-    let (node, machine) = (NodeWithBinary::working(), apt_machine());
+fn package_manager_whose_test_fails_is_not_reported_as_changed_in_later_runs() {
+    let (node, machine) = (FakeNodeServingBinary::start_with_valid_binary(), apt_machine());
     machine.write("etc/pacman.conf", b"[core]\n");
     let fails = "\ntest_family() { family=$1 is_any_working=yes; [ $1 = apt ] || give_up - 'pacman: broken'; }\n{ main \"$@\"; }\n";
     let script = node.script.replace("\n{ main \"$@\"; }\n", fails);
     let changed = |flags| parse_json_result(machine.run_script(&script, &["sh"], flags))["changed"].clone();
     assert_eq!([changed("--json"), changed("--json"), changed("--json --check")], [true, false, false]);
     assert!(!machine.path("usr/local/bin").exists());
-    let (_, status) = machine.sh("--status");
+    let (_, status) = machine.run_setup("--status");
     assert!(status.contains("Not cached: pacman: broken (at the last setup"), "{status}");
 }
 
 #[test]
 fn dead_node_does_not_replace_a_working_node_list() {
     let (node, (_socket, dead), machine) = (start_fake_node(), dead_node(), apt_machine());
-    assert_eq!(machine.sh(&format!("--node {node}")).0, 0);
+    assert_eq!(machine.run_setup(&format!("--node {node}")).0, 0);
     let before = machine.snapshot_files();
-    let (code, output) = machine.sh(&format!("--node {dead}"));
+    let (code, output) = machine.run_setup(&format!("--node {dead}"));
     assert!(code == 3 && output.contains("add --force") && machine.snapshot_files() == before, "{output}");
-    assert_eq!(machine.sh(&format!("--node {dead} --force")).0, 0);
+    assert_eq!(machine.run_setup(&format!("--node {dead} --force")).0, 0);
     assert_eq!(machine.read("usr/local/lib/imirror/nodes").trim(), dead);
-    assert_eq!((machine.sh("--check").0, machine.sh("--status").0, machine.sh("").0), (3, 3, 0));
+    assert_eq!((machine.run_setup("--check").0, machine.run_setup("--status").0, machine.run_setup("").0), (3, 3, 0));
 }
 
 #[test]
@@ -82,13 +83,13 @@ fn undo_succeeds_on_a_machine_without_python() {
 }
 
 #[test]
-fn status_names_the_node_the_reason_and_each_family() {
-    let (node, machine) = (NodeWithBinary::working(), apt_machine());
-    assert_eq!(machine.sh("--status"), (1, "imirror: imirror is not set up on this machine.\n".into()));
-    assert_eq!(node.set_up(&machine, "").0, 0);
+fn status_shows_the_chosen_node_why_it_was_chosen_and_each_package_manager() {
+    let (node, machine) = (FakeNodeServingBinary::start_with_valid_binary(), apt_machine());
+    assert_eq!(machine.run_setup("--status"), (1, "imirror: imirror is not set up on this machine.\n".into()));
+    assert_eq!(node.run_setup_script(&machine, "").0, 0);
     machine.write("etc/pacman.conf", b"[core]\n");
     let before = machine.snapshot_files();
-    let (code, output) = machine.sh("--status");
+    let (code, output) = machine.run_setup("--status");
     let node_line = format!("Node: {}\n  It is the nearest node.\n", node.address);
     for line in [&*node_line, "(imirror 1.0)", "apt: set up", "Not cached: pacman: it has not been set up"] {
         assert!(code == 0 && output.contains(line), "{line}: {output}");
@@ -98,12 +99,12 @@ fn status_names_the_node_the_reason_and_each_family() {
 
 #[test]
 fn setup_output_names_each_added_systemd_unit() {
-    let machine = Machine::with(&[
+    let machine = Machine::with_files(&[
         ("etc/pacman.conf", b"[core]\n"),
         ("etc/PackageKit/alpm.d/x", b""),
         ("usr/lib/systemd/system/packagekit.service", b""),
     ]);
-    let (_, output) = machine.sh(&format!("--node {}", start_fake_node()));
+    let (_, output) = machine.run_setup(&format!("--node {}", start_fake_node()));
     for line in ["Added: drop-in for packagekit.service\n", "Added: systemd unit imirror-pacman.service\n"] {
         assert!(output.contains(line), "{output}");
     }

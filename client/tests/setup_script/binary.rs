@@ -1,4 +1,5 @@
-//! Tests how the script downloads, verifies and installs the binary, and how it pins the site.
+//! Tests how the setup script downloads, verifies and installs the imirror binary, and how it stores the site's public
+//! key.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -7,7 +8,8 @@ use sha2::{Digest, Sha256};
 
 use super::*;
 
-/// A script that stands in for the imirror binary. Its site key is the word `right`.
+/// A script that stands in for the imirror binary. Its `pin` subcommand reports the word `right` as the site's public
+/// key.
 pub(super) const FAKE_BINARY: &str = r#"#!/bin/sh
 case $* in
   --version) echo 'imirror 1.0' ;;
@@ -20,16 +22,17 @@ esac
 "#;
 
 const INSTALLED_BINARY_PATH: &str = "usr/local/lib/imirror/imirror";
-const SITE_FILE_PATH: &str = "usr/local/lib/imirror/site";
+const PINNED_SITE_FILE_PATH: &str = "usr/local/lib/imirror/site";
 
-/// A fake node that serves a binary, and the script that it would serve at `/-/setup`.
-pub(super) struct NodeWithBinary {
+/// A fake node that serves an imirror binary, together with the setup script that a real node would serve at
+/// `/-/setup`.
+pub(super) struct FakeNodeServingBinary {
     pub(super) address: String,
     pub(super) script: String,
     downloads: Arc<AtomicUsize>,
 }
 
-impl NodeWithBinary {
+impl FakeNodeServingBinary {
     /// Starts a node that serves the binary `served`, with a setup script that has the checksum of `expected`.
     pub(super) fn start(expected: &[u8], served: &[u8]) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -60,29 +63,29 @@ impl NodeWithBinary {
         Self { address, script, downloads }
     }
 
-    pub(super) fn working() -> Self {
+    pub(super) fn start_with_valid_binary() -> Self {
         Self::start(FAKE_BINARY.as_bytes(), FAKE_BINARY.as_bytes())
     }
 
-    pub(super) fn set_up(&self, machine: &Machine, flags: &str) -> (i32, String) {
+    pub(super) fn run_setup_script(&self, machine: &Machine, flags: &str) -> (i32, String) {
         machine.run_script(&self.script, &["sh"], flags)
     }
 }
 
 pub(super) fn apt_machine() -> Machine {
-    Machine::with(&[("etc/apt/apt.conf.d/x", b"")])
+    Machine::with_files(&[("etc/apt/apt.conf.d/x", b"")])
 }
 
 #[test]
 fn binary_is_downloaded_once_repaired_and_removed_in_every_shell() {
     for shell in SHELLS {
-        let (node, machine) = (NodeWithBinary::working(), apt_machine());
+        let (node, machine) = (FakeNodeServingBinary::start_with_valid_binary(), apt_machine());
         let run = |flags| machine.run_script(&node.script, shell, flags);
         let before = machine.snapshot_files();
         let (code, output) = run("");
         assert!(code == 0 && output.contains("Added: binary /usr/local/lib/imirror/imirror"), "{shell:?}: {output}");
         assert_eq!(
-            (&*machine.read(INSTALLED_BINARY_PATH), &*machine.read(SITE_FILE_PATH)),
+            (&*machine.read(INSTALLED_BINARY_PATH), &*machine.read(PINNED_SITE_FILE_PATH)),
             (FAKE_BINARY, "key = right\n")
         );
         let after = machine.snapshot_files();
@@ -92,7 +95,8 @@ fn binary_is_downloaded_once_repaired_and_removed_in_every_shell() {
             "{shell:?}: {output}"
         );
         assert_eq!(node.downloads.load(Ordering::SeqCst), 1);
-        // The installed copy of the script has the checksum too, and needs no arguments.
+        // Truncate the installed binary. The installed copy of the setup script knows the binary's checksum, so it can
+        // repair the binary without any arguments.
         machine.write(INSTALLED_BINARY_PATH, &FAKE_BINARY.as_bytes()[..40]);
         let (code, output) = machine.run_script(&machine.read("usr/local/sbin/imirror-setup"), shell, "");
         assert!(code == 0 && machine.snapshot_files() == after, "{shell:?}: {output}");
@@ -119,14 +123,14 @@ fn setup_with_unusable_binary_uses_a_fixed_node_list_and_explains_why() {
         (other_architecture, other_architecture, "built for another architecture"),
         (old_version, old_version, "imirror 0.1 is too old"),
     ];
-    let without_binary = |node: &NodeWithBinary, script: &str, reason: &str| {
+    let without_binary = |node: &FakeNodeServingBinary, script: &str, reason: &str| {
         let machine = apt_machine();
         let (code, output) = machine.run_script(script, &["sh"], "");
         assert!(code == 0 && output.contains(reason) && output.contains("--binary FILE"), "{reason}: {output}");
         assert_eq!(machine.read("usr/local/lib/imirror/nodes").trim(), node.address);
         let is_left = |path: &PathBuf| {
             path.ends_with(INSTALLED_BINARY_PATH)
-                || path.ends_with(SITE_FILE_PATH)
+                || path.ends_with(PINNED_SITE_FILE_PATH)
                 || path.ends_with(".imirror.download")
         };
         assert!(
@@ -134,46 +138,50 @@ fn setup_with_unusable_binary_uses_a_fixed_node_list_and_explains_why() {
         );
     };
     for (expected, served, reason) in cases {
-        let node = NodeWithBinary::start(expected, served);
+        let node = FakeNodeServingBinary::start(expected, served);
         without_binary(&node, &node.script, reason);
     }
-    let node = NodeWithBinary::working();
+    let node = FakeNodeServingBinary::start_with_valid_binary();
     without_binary(&node, &node.script.replace("machine=$(uname -m)", "machine=riscv64"), "no binary for riscv64");
 }
 
 #[test]
 fn failed_upgrade_keeps_the_installed_binary() {
     let machine = apt_machine();
-    assert_eq!(NodeWithBinary::working().set_up(&machine, "").0, 0);
-    let (code, output) = NodeWithBinary::start(b"newer", b"new").set_up(&machine, "");
+    assert_eq!(FakeNodeServingBinary::start_with_valid_binary().run_setup_script(&machine, "").0, 0);
+    let (code, output) = FakeNodeServingBinary::start(b"newer", b"new").run_setup_script(&machine, "");
     assert!(code == 0 && output.contains("the installed imirror binary was kept"), "{output}");
-    assert_eq!((&*machine.read(INSTALLED_BINARY_PATH), &*machine.read(SITE_FILE_PATH)), (FAKE_BINARY, "key = right\n"));
+    assert_eq!(
+        (&*machine.read(INSTALLED_BINARY_PATH), &*machine.read(PINNED_SITE_FILE_PATH)),
+        (FAKE_BINARY, "key = right\n")
+    );
 }
 
 #[test]
-fn wrong_site_key_changes_nothing_and_fixed_nodes_remove_the_pin() {
-    let (node, machine) = (NodeWithBinary::working(), apt_machine());
+fn wrong_site_key_changes_nothing_and_a_fixed_node_list_removes_the_pinned_key() {
+    let (node, machine) = (FakeNodeServingBinary::start_with_valid_binary(), apt_machine());
     let before = machine.snapshot_files();
-    let (code, output) = node.set_up(&machine, "--site-key wrong");
+    let (code, output) = node.run_setup_script(&machine, "--site-key wrong");
     assert!(code == 1 && output.contains("belongs to another site") && machine.snapshot_files() == before, "{output}");
-    assert_eq!(node.set_up(&machine, "").0, 0);
-    // A setup run without `--site-key` must keep the pinned key, and must not trust whichever site now responds at the
-    // address.
-    machine.write(SITE_FILE_PATH, b"key = earlier\n");
-    assert_eq!(node.set_up(&machine, &format!("--site {}", node.address)).0, 0);
-    assert_eq!(machine.read(SITE_FILE_PATH), "key = earlier\n");
-    assert_eq!(node.set_up(&machine, &format!("--node {}", node.address)).0, 0);
-    assert!(!machine.path(SITE_FILE_PATH).exists() && machine.path(INSTALLED_BINARY_PATH).exists());
+    assert_eq!(node.run_setup_script(&machine, "").0, 0);
+    // A setup run without `--site-key` must keep the site key that is already stored, and must not trust whichever site
+    // now responds at the node's address.
+    machine.write(PINNED_SITE_FILE_PATH, b"key = earlier\n");
+    assert_eq!(node.run_setup_script(&machine, &format!("--site {}", node.address)).0, 0);
+    assert_eq!(machine.read(PINNED_SITE_FILE_PATH), "key = earlier\n");
+    assert_eq!(node.run_setup_script(&machine, &format!("--node {}", node.address)).0, 0);
+    assert!(!machine.path(PINNED_SITE_FILE_PATH).exists() && machine.path(INSTALLED_BINARY_PATH).exists());
 }
 
-/// The test of a package manager fails, its files are removed, and then the user presses Ctrl-C.
+/// The setup script upgrades the binary. Then its test of one package manager fails, it removes that package manager's
+/// files, and the user presses Ctrl-C.
 #[test]
 fn ctrl_c_after_an_upgrade_and_a_failed_test_restores_the_previous_setup() {
     let machine = apt_machine();
-    assert_eq!(NodeWithBinary::working().set_up(&machine, "").0, 0);
+    assert_eq!(FakeNodeServingBinary::start_with_valid_binary().run_setup_script(&machine, "").0, 0);
     let before = machine.snapshot_files();
     let newer = format!("{FAKE_BINARY}# newer\n");
-    let node = NodeWithBinary::start(newer.as_bytes(), newer.as_bytes());
+    let node = FakeNodeServingBinary::start(newer.as_bytes(), newer.as_bytes());
     let interrupts = "\ntest_family() { family=$1; give_up - broken; kill -INT $$; }\n{ main \"$@\"; }\n";
     let (code, output) = machine.run_script(&node.script.replace("\n{ main \"$@\"; }\n", interrupts), &["sh"], "");
     assert!(code == 1 && output.contains("nothing was changed: the setup was interrupted"), "{output}");

@@ -1,4 +1,4 @@
-//! Runs the setup script against directories, with `--root`, and against a fake node.
+//! Tests the setup script by running it with `--root` on temporary directories, against a fake node.
 #![cfg(test)]
 
 mod automation;
@@ -22,7 +22,7 @@ const SHELLS: [&[&str]; 3] = [&["dash"], &["bash", "--posix"], &["busybox", "sh"
 
 /// Starts a fake node that returns the same mirrors for every mirror list, and returns the node's address.
 fn start_fake_node() -> String {
-    const MIRRORS: &str = "http://43.example.org/f/43/x86_64/os/\nhttps://two.example.org/fedora43/\nhttps://evil.example.org/ x\n\
+    const MIRROR_LIST_BODY: &str = "http://43.example.org/f/43/x86_64/os/\nhttps://two.example.org/fedora43/\nhttps://evil.example.org/ x\n\
                            ftp://no.example.org/\nhttps://three.example.org/\nhttps://four.example.org/\n";
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -35,7 +35,7 @@ fn start_fake_node() -> String {
                 "/-/setup.sh" => ("200 OK", script()),
                 "/-/proxy.pac" => ("200 OK", "function FindProxyForURL(url, host) {}"),
                 path if path.contains("epel-z-10&") => ("200 OK", "https://example.org/epel/10z/x86_64/\n"),
-                path if path.contains("/-/list/") && path.contains("/-/?") => ("200 OK", MIRRORS),
+                path if path.contains("/-/list/") && path.contains("/-/?") => ("200 OK", MIRROR_LIST_BODY),
                 path if path.contains("missing") => ("404 Not Found", ""),
                 _ => ("200 OK", "x"),
             };
@@ -50,7 +50,7 @@ fn start_fake_node() -> String {
 struct Machine(tempfile::TempDir);
 
 impl Machine {
-    fn with(files: &[(&str, &[u8])]) -> Self {
+    fn with_files(files: &[(&str, &[u8])]) -> Self {
         let machine = Self(tempfile::tempdir().unwrap());
         files.iter().for_each(|(path, text)| machine.write(path, text));
         machine
@@ -72,26 +72,26 @@ impl Machine {
 
     /// Returns the names, permissions and contents of all files.
     fn snapshot_files(&self) -> BTreeMap<PathBuf, (u32, Vec<u8>)> {
-        fn add(dir: &Path, all: &mut BTreeMap<PathBuf, (u32, Vec<u8>)>) {
+        fn collect_files(dir: &Path, all: &mut BTreeMap<PathBuf, (u32, Vec<u8>)>) {
             for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
                 let kind = fs::symlink_metadata(&path).unwrap();
                 let text = if kind.is_file() { fs::read(&path).unwrap() } else { Vec::new() };
                 all.insert(path.clone(), (kind.permissions().mode(), text));
                 if kind.is_dir() {
-                    add(&path, all);
+                    collect_files(&path, all);
                 }
             }
         }
         let mut all = BTreeMap::new();
-        add(self.0.path(), &mut all);
+        collect_files(self.0.path(), &mut all);
         all
     }
 
-    /// Recreates the files that [`Self::all`] has returned.
+    /// Recreates the files that [`Self::snapshot_files`] has returned.
     fn restore_snapshot(&self, all: &BTreeMap<PathBuf, (u32, Vec<u8>)>) {
         for (path, (mode, text)) in all {
-            const KIND: u32 = 0o170_000;
-            if mode & KIND == 0o040_000 {
+            const FILE_TYPE_MASK: u32 = 0o170_000;
+            if mode & FILE_TYPE_MASK == 0o040_000 {
                 fs::create_dir_all(path).unwrap();
             } else {
                 fs::write(path, text).unwrap();
@@ -100,8 +100,9 @@ impl Machine {
         }
     }
 
-    /// Returns the script's exit code, and its output without the name of the directory.
-    fn run(&self, shell: &[&str], flags: &str) -> (i32, String) {
+    /// Runs the setup script in `shell` with `--root` set to this machine. Returns the exit code, and the output with
+    /// the temporary directory's path removed.
+    fn run_setup_in_shell(&self, shell: &[&str], flags: &str) -> (i32, String) {
         self.run_script(script(), shell, flags)
     }
 
@@ -116,8 +117,8 @@ impl Machine {
         (ended.status.code().unwrap(), output)
     }
 
-    fn sh(&self, flags: &str) -> (i32, String) {
-        self.run(&["sh"], flags)
+    fn run_setup(&self, flags: &str) -> (i32, String) {
+        self.run_setup_in_shell(&["sh"], flags)
     }
 
     fn install_fake_program(&self, name: &str, text: &str) {
@@ -126,10 +127,10 @@ impl Machine {
         fs::set_permissions(self.path(&path), fs::Permissions::from_mode(0o755)).unwrap();
     }
 
-    /// Like [`Self::sh`], but puts the fake programs in the machine's `bin` directory first in `PATH`.
+    /// Runs the setup script in `sh`, and puts the fake programs in the machine's `bin` directory first in `PATH`.
     fn run_with_fake_programs(&self, flags: &str) -> (i32, String) {
         let path = format!("PATH={}:/usr/bin:/bin", self.path("bin").display());
-        self.run(&["env", &path, "sh"], flags)
+        self.run_setup_in_shell(&["env", &path, "sh"], flags)
     }
 }
 
@@ -145,7 +146,7 @@ const UNUSUAL_APT_SOURCES: &[u8] =
     https://three.example.org/\nSuites: stable\n\ntypes: deb\nuris: https://four.example.org/\nSuites: ./";
 
 fn machine_with_unusual_configs() -> Machine {
-    let machine = Machine::with(&[
+    let machine = Machine::with_files(&[
         ("etc/os-release", b"ID=fedora\nVERSION_ID=43\n"),
         ("etc/NetworkManager/NetworkManager.conf", b""),
         ("etc/yum.repos.d/odd one.repo", UNUSUAL_DNF_REPO),
@@ -171,7 +172,7 @@ fn machine_with_unusual_configs() -> Machine {
     machine
 }
 
-/// Returns the files that the setup does not own.
+/// Returns the mode and content of the machine's files, except those that the setup script installs.
 fn files_not_owned_by_imirror(machine: &Machine) -> BTreeMap<PathBuf, (u32, Vec<u8>)> {
     let is_ours = |text: &[u8]| String::from_utf8_lossy(text).contains("Written by imirror");
     let dir = machine.path("usr/local/lib/imirror");
@@ -190,14 +191,14 @@ fn setup_changes_only_its_own_files_and_undo_removes_them_in_every_shell() {
         let machine = machine_with_unusual_configs();
         let (before, theirs) = (machine.snapshot_files(), files_not_owned_by_imirror(&machine));
         let set_up = format!("--node {node}");
-        let (code, output) = machine.run(shell, &format!("{set_up} --dry-run"));
+        let (code, output) = machine.run_setup_in_shell(shell, &format!("{set_up} --dry-run"));
         assert!(
             code == 0
                 && output.contains("\n+++ /etc/apt/apt.conf.d/imirror.conf")
                 && machine.snapshot_files() == before,
             "{shell:?}: {output}"
         );
-        let (code, output) = machine.run(shell, &set_up);
+        let (code, output) = machine.run_setup_in_shell(shell, &set_up);
         assert!(
             code == 0 && output.contains("To undo it, run /usr/local/sbin/imirror-setup --undo"),
             "{shell:?}: {output}"
@@ -205,7 +206,7 @@ fn setup_changes_only_its_own_files_and_undo_removes_them_in_every_shell() {
         assert_eq!(files_not_owned_by_imirror(&machine), theirs, "{shell:?}");
         assert_eq!(machine.read("usr/local/lib/imirror/nodes"), format!("{node}\n"));
         let after = machine.snapshot_files();
-        let (code, output) = machine.run(shell, &set_up);
+        let (code, output) = machine.run_setup_in_shell(shell, &set_up);
         assert!(
             code == 0 && output.contains("already set up") && machine.snapshot_files() == after,
             "{shell:?}: {output}"
@@ -222,7 +223,7 @@ fn setup_changes_only_its_own_files_and_undo_removes_them_in_every_shell() {
 }
 
 #[test]
-fn error_during_commit_restores_everything() {
+fn error_while_moving_files_into_place_restores_every_file() {
     let machine = machine_with_unusual_configs();
     // Make `mv` fail for the last file that the script moves into place.
     let mv = "#!/bin/sh\ncase $* in *usr/local/sbin/imirror-setup) echo 'mv: busy' >&2; exit 1 ;; esac\nexec /bin/mv \"$@\"\n";
@@ -240,7 +241,7 @@ fn error_during_commit_restores_everything() {
 /// rollback.
 #[test]
 fn ctrl_c_after_any_step_leaves_a_complete_setup_or_none() {
-    let (node, machine) = (start_fake_node(), Machine::with(&[("etc/apt/apt.conf.d/x", b"")]));
+    let (node, machine) = (start_fake_node(), Machine::with_files(&[("etc/apt/apt.conf.d/x", b"")]));
     let counter = tempfile::NamedTempFile::new().unwrap();
     for step in ["mkdir", "mv", "rm"] {
         let interrupts = format!(
@@ -252,10 +253,10 @@ fn ctrl_c_after_any_step_leaves_a_complete_setup_or_none() {
         machine.install_fake_program(step, &interrupts);
     }
     let before = machine.snapshot_files();
-    assert_eq!(machine.sh(&format!("--node {node}")).0, 0);
+    assert_eq!(machine.run_setup(&format!("--node {node}")).0, 0);
     let after = machine.snapshot_files();
     for steps in 0.. {
-        assert_eq!(machine.sh("--undo").0, 0);
+        assert_eq!(machine.run_setup("--undo").0, 0);
         fs::write(counter.path(), format!("{steps}\n")).unwrap();
         let (code, output) = machine.run_with_fake_programs(&format!("--node {node}"));
         assert!(
@@ -273,7 +274,7 @@ fn ctrl_c_after_any_step_leaves_a_complete_setup_or_none() {
 /// written the new list.
 #[test]
 fn two_runs_at_once_wait_for_each_other() {
-    let machine = Machine::with(&[("etc/apt/apt.conf.d/x", b""), ("etc/pacman.conf", b"[core]\n")]);
+    let machine = Machine::with_files(&[("etc/apt/apt.conf.d/x", b""), ("etc/pacman.conf", b"[core]\n")]);
     let (node, dir) = (start_fake_node(), tempfile::tempdir().unwrap());
     let (first, second) = (dir.path().join("first"), dir.path().join("second"));
     let holds = format!(
@@ -297,7 +298,7 @@ fn two_runs_at_once_wait_for_each_other() {
     });
     let list = machine.read("usr/local/lib/imirror/files");
     assert!(list.contains("\napt ") && list.contains("\npacman "), "{list}");
-    assert_eq!(machine.sh("--undo").0, 0);
+    assert_eq!(machine.run_setup("--undo").0, 0);
     assert_eq!(machine.snapshot_files(), before);
 }
 
@@ -305,7 +306,7 @@ fn two_runs_at_once_wait_for_each_other() {
 /// password or refuses the command.
 #[test]
 fn sudo_rule_that_names_the_real_program_keeps_working() {
-    let machine = Machine::with(&[("etc/pacman.conf", b"[core]\n"), ("etc/apt/apt.conf.d/x", b"")]);
+    let machine = Machine::with_files(&[("etc/pacman.conf", b"[core]\n"), ("etc/apt/apt.conf.d/x", b"")]);
     machine.install_fake_program("pacman", "");
     let set_up = format!("--node {}", start_fake_node());
     let ours = machine.path("usr/local/bin/pacman");
@@ -322,7 +323,7 @@ fn sudo_rule_that_names_the_real_program_keeps_working() {
     ];
     for (rule, is_set_up) in rules {
         machine.write("etc/sudoers.d/joe", rule.as_bytes());
-        let (code, output) = machine.sh(&set_up);
+        let (code, output) = machine.run_setup(&set_up);
         assert_eq!((code, ours.exists()), (0, is_set_up), "{rule}: {output}");
         let why =
             "Not cached: pacman: a sudo rule names /bin/pacman and would block the imirror wrapper. Add /usr/local/";
@@ -331,10 +332,10 @@ fn sudo_rule_that_names_the_real_program_keeps_working() {
     // The imirror wrapper is written even if sudo finds the real package manager first, because it still serves all
     // other callers.
     machine.write("etc/sudoers", b"Defaults secure_path=/bin:/usr/local/bin\njoe ALL=/usr/bin/pacman\n");
-    let (code, output) = machine.sh(&set_up);
+    let (code, output) = machine.run_setup(&set_up);
     assert!(code == 0 && ours.exists() && output.contains("pacman when run by sudo: /bin comes before"), "{output}");
     // The output must suggest `hash -r`, because an open shell would keep looking for the removed wrapper.
-    let (code, output) = machine.sh("--undo");
+    let (code, output) = machine.run_setup("--undo");
     assert!(
         code == 0
             && !ours.exists()
@@ -344,8 +345,8 @@ fn sudo_rule_that_names_the_real_program_keeps_working() {
 }
 
 #[test]
-fn transactional_system_is_left_unchanged() {
-    let machine = Machine::with(&[("etc/apt/apt.conf.d/x", b"")]);
+fn transactional_update_system_is_left_unchanged() {
+    let machine = Machine::with_files(&[("etc/apt/apt.conf.d/x", b"")]);
     let mkdir = "#!/bin/sh\ncase $* in */usr/*) echo 'mkdir: Read-only file system' >&2; exit 1 ;; esac\nexec /bin/mkdir \"$@\"\n";
     machine.install_fake_program("mkdir", mkdir);
     machine.install_fake_program("transactional-update", "");
@@ -356,10 +357,11 @@ fn transactional_system_is_left_unchanged() {
         "{output}"
     );
     assert_eq!(machine.snapshot_files(), before);
-    // In a transactional-update shell, the directory for the wrappers differs from that of the running system.
+    // /usr/local is a separate subvolume that is not mounted in the transactional-update shell. Files written there
+    // would be hidden after the transaction, so the setup must refuse to run.
     machine.write("etc/fstab", b"UUID=1 /usr/local btrfs subvol=/@/usr/local 0 0\n");
-    let (code, output) =
-        machine.run(&["env", "TRANSACTIONAL_UPDATE=true", "sh"], &format!("--node {}", start_fake_node()));
+    let (code, output) = machine
+        .run_setup_in_shell(&["env", "TRANSACTIONAL_UPDATE=true", "sh"], &format!("--node {}", start_fake_node()));
     assert!(code == 1 && output.contains("run `mount /usr/local` first"), "{output}");
 }
 
@@ -381,7 +383,7 @@ fn truncated_script_changes_nothing() {
 
 #[test]
 fn wrong_usage_exits_2_with_the_reason() {
-    let machine = Machine::with(&[("etc/yum.repos.d/a.repo", b"[a]\nbaseurl=https://example.org/\n")]);
+    let machine = Machine::with_files(&[("etc/yum.repos.d/a.repo", b"[a]\nbaseurl=https://example.org/\n")]);
     for (flags, why) in [
         ("", "Use --node HOST:PORT"),
         ("--node", "--node requires a value"),
@@ -395,19 +397,19 @@ fn wrong_usage_exits_2_with_the_reason() {
         ("--node lab1 --root /nowhere", "no such directory"),
         ("--nod lab1", "Unknown option: --nod"),
     ] {
-        let (code, output) = machine.sh(flags);
+        let (code, output) = machine.run_setup(flags);
         assert!(code == 2 && output.contains(why), "{flags}: {output}");
     }
-    let (code, output) = machine.sh("--node lab1 --family pacman");
+    let (code, output) = machine.run_setup("--node lab1 --family pacman");
     assert!(code == 1 && output.contains("pacman is not installed: /etc/pacman.conf does not exist"), "{output}");
-    assert!(machine.sh("--help").1.contains("--undo"));
+    assert!(machine.run_setup("--help").1.contains("--undo"));
 }
 
 #[test]
-fn foreign_file_at_our_path_is_kept() {
-    let machine = Machine::with(&[("etc/apt/apt.conf.d/imirror.conf", b"theirs"), ("etc/apt/sources.list", b"")]);
+fn third_party_file_at_a_path_that_the_setup_needs_is_kept() {
+    let machine = Machine::with_files(&[("etc/apt/apt.conf.d/imirror.conf", b"theirs"), ("etc/apt/sources.list", b"")]);
     let before = machine.snapshot_files();
-    let (code, output) = machine.sh(&format!("--node {}", start_fake_node()));
+    let (code, output) = machine.run_setup(&format!("--node {}", start_fake_node()));
     assert!(code == 1 && output.contains("/etc/apt/apt.conf.d/imirror.conf because somebody else's file"), "{output}");
     assert_eq!(machine.snapshot_files(), before);
 }

@@ -8,18 +8,18 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use imirror_client::scripts::{PROGRAMS, setup_script};
+use imirror_client::scripts::{INSTALLABLE_SCRIPTS, setup_script};
 
 use crate::{SHELLS, start_fake_node};
 
 const CLIENT_DIRECTORY: &str = env!("CARGO_MANIFEST_DIR");
-const SHARED_PARTS: [&str; 2] = ["environment.sh", "client.sh"];
+const COMMON_SHELL_PREFIX_NAMES: [&str; 2] = ["environment.sh", "client.sh"];
 
-fn program(name: &str) -> &'static str {
-    PROGRAMS.iter().find(|(known, _)| *known == name).unwrap().1
+fn installable_script_text(name: &str) -> &'static str {
+    INSTALLABLE_SCRIPTS.iter().find(|(known, _)| *known == name).unwrap().1
 }
 
-/// Runs `text` with an interpreter, and returns its standard output followed by its standard error.
+/// Runs the script `text` with `interpreter`, and returns its standard output followed by its standard error.
 fn run_with_interpreter(interpreter: &[&str], text: &str, input: Stdio) -> String {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, text).unwrap();
@@ -31,7 +31,7 @@ fn run_with_interpreter(interpreter: &[&str], text: &str, input: Stdio) -> Strin
 
 /// Returns the apt transport with `code` in place of its call of `main`.
 fn apt_transport_with_main(code: &str) -> String {
-    program("apt.pl").strip_suffix("main();\n").unwrap().to_owned() + code
+    installable_script_text("apt.pl").strip_suffix("main();\n").unwrap().to_owned() + code
 }
 
 /// Returns the text of each file in `client/scripts`, keyed by its path under that directory.
@@ -44,10 +44,11 @@ fn read_script_sources() -> BTreeMap<String, String> {
         .collect()
 }
 
-/// In the table of URLs, `query` marks a URL that shows no secret but may contain one, and `list` marks a URL that can
-/// be sent to a node only as the URL of a mirror list.
+/// The shell hooks and the apt transport must classify the URLs in `private_urls.txt` alike. In that file, `query`
+/// marks a URL that shows no secret but may contain one, and `list` marks a URL that can be sent to a node only as the
+/// URL of a mirror list.
 #[test]
-fn shell_and_perl_agree_with_the_table_of_private_urls() {
+fn shell_and_perl_detect_secrets_in_urls_as_the_fixture_specifies() {
     let shell_code = r#"
         while read -r kind url; do
           if is_private "$url" list; then found=private; elif is_private "$url"; then found=list; else found=public; fi
@@ -61,13 +62,17 @@ fn shell_and_perl_agree_with_the_table_of_private_urls() {
         }"#;
     let table = || fs::File::open(format!("{CLIENT_DIRECTORY}/../tests/fixtures/private_urls.txt")).unwrap().into();
     for shell in SHELLS {
-        assert_eq!(run_with_interpreter(shell, &[program("client.sh"), shell_code].concat(), table()), "", "{shell:?}");
+        assert_eq!(
+            run_with_interpreter(shell, &[installable_script_text("client.sh"), shell_code].concat(), table()),
+            "",
+            "{shell:?}"
+        );
     }
     assert_eq!(run_with_interpreter(&["perl"], &apt_transport_with_main(perl_code), table()), "");
 }
 
 /// Starts a server that responds to every request with a web page, as a captive portal does.
-fn captive_portal() -> String {
+fn start_captive_portal() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     std::thread::spawn(move || {
@@ -82,15 +87,16 @@ fn captive_portal() -> String {
 /// Asserts that the shell hooks and the apt transport choose the node `expected` when they read their settings from
 /// `directory`.
 fn assert_chosen_node(directory: &Path, expected: &str, case: &str) {
-    const URL: &str = "https://me:secret@example.org:8443/debian/x?y";
+    const DOWNLOAD_URL: &str = "https://me:secret@example.org:8443/debian/x?y";
     let here = directory.display().to_string();
-    let shell_code = format!("{}HERE={here}; find_node '{URL}'; echo \"$node\"", program("client.sh"));
+    let shell_code =
+        format!("{}HERE={here}; find_node '{DOWNLOAD_URL}'; echo \"$node\"", installable_script_text("client.sh"));
     for shell in SHELLS {
         assert_eq!(run_with_interpreter(shell, &shell_code, Stdio::null()).trim_end(), expected, "{shell:?}: {case}");
     }
     let perl_code = format!(
         "$HERE = '{here}'; $apt_pid = $$; @listed_nodes = split ' ', read_file(\"$HERE/nodes\");
-         print choose_node('{URL}') // '';"
+         print choose_node('{DOWNLOAD_URL}') // '';"
     );
     assert_eq!(
         run_with_interpreter(&["perl"], &apt_transport_with_main(&perl_code), Stdio::null()),
@@ -100,10 +106,10 @@ fn assert_chosen_node(directory: &Path, expected: &str, case: &str) {
 }
 
 #[test]
-fn client_program_chooses_the_node_and_the_fixed_list_is_its_fallback() {
+fn hooks_use_the_binary_to_choose_a_node_and_fall_back_to_the_fixed_node_list() {
     let (listed, directory) = (start_fake_node(), tempfile::tempdir().unwrap());
     let (binary, calls) = (directory.path().join("imirror"), directory.path().join("calls"));
-    fs::write(directory.path().join("nodes"), format!("{}\n{listed}\n{}\n", captive_portal(), start_fake_node()))
+    fs::write(directory.path().join("nodes"), format!("{}\n{listed}\n{}\n", start_captive_portal(), start_fake_node()))
         .unwrap();
     let install = |code: &str| {
         fs::write(&binary, format!("#!/bin/sh\necho \"$*\" >>{}\n{code}\n", calls.display())).unwrap();
@@ -165,12 +171,13 @@ fn shell_functions_document_their_variables() {
     assert!(undocumented.is_empty(), "{undocumented:#?}");
 }
 
-/// The programs are checked in the form in which they are installed. `tests/run` installs the linters.
+/// The hooks and wrappers are linted as the setup installs them, after their source files have been joined. `tests/run`
+/// installs the linters.
 #[test]
 fn installed_programs_pass_their_linters() {
     let directory = tempfile::tempdir().unwrap();
-    let prefix = SHARED_PARTS.map(program).concat();
-    let programs = PROGRAMS.iter().copied().filter(|(name, _)| !SHARED_PARTS.contains(name));
+    let prefix = COMMON_SHELL_PREFIX_NAMES.map(installable_script_text).concat();
+    let programs = INSTALLABLE_SCRIPTS.iter().copied().filter(|(name, _)| !COMMON_SHELL_PREFIX_NAMES.contains(name));
     let mut files: BTreeMap<&str, Vec<PathBuf>> = BTreeMap::new();
     for (name, text) in programs.chain([("script", setup_script())]) {
         let (language, text) = match name.rsplit('.').next() {
@@ -198,7 +205,7 @@ fn installed_programs_pass_their_linters() {
 fn no_shell_function_is_defined_twice() {
     let (before, rest) = setup_script().split_once("\nprogram() {").unwrap();
     let (_, after) = rest.rsplit_once("\nEND_OF_PROGRAM\n").unwrap();
-    let shared = program("client.sh");
+    let shared = installable_script_text("client.sh");
     let lines = [before, shared, after].into_iter().flat_map(str::lines);
     let mut names: Vec<&str> = lines.filter_map(|line| Some(line.split_once("() {")?.0)).collect();
     names.sort_unstable();

@@ -4,8 +4,8 @@ use super::*;
 
 const CRI_REGISTRY_HEADER: &str = "[plugins.\"io.containerd.grpc.v1.cri\".registry]";
 
-fn machine_with_python_proxy() -> (Machine, BTreeMap<PathBuf, (u32, Vec<u8>)>) {
-    let machine = Machine::with(&[
+fn machine_with_legacy_proxy() -> (Machine, BTreeMap<PathBuf, (u32, Vec<u8>)>) {
+    let machine = Machine::with_files(&[
         ("etc/apt/sources.list", b""),
         ("etc/apt/apt.conf.d/other", b""),
         ("etc/docker/daemon.json", b"{\n  \"debug\": true\n}"),
@@ -24,17 +24,17 @@ fn machine_with_python_proxy() -> (Machine, BTreeMap<PathBuf, (u32, Vec<u8>)>) {
 #[test]
 fn setup_without_binary_keeps_the_python_proxy_and_undo_removes_it() {
     for shell in SHELLS {
-        let (machine, original) = machine_with_python_proxy();
+        let (machine, original) = machine_with_legacy_proxy();
         machine.write("etc/containers/policy.json", b"{}");
         let earlier = machine.snapshot_files();
-        let (code, output) = machine.run(shell, &format!("--node {}", start_fake_node()));
+        let (code, output) = machine.run_setup_in_shell(shell, &format!("--node {}", start_fake_node()));
         assert!(code == 0 && output.contains("pip: the earlier setup was kept"), "{output}");
         assert!(output.contains("Not cached: podman: the local proxy needs the imirror binary"), "{output}");
         let now = machine.snapshot_files();
         assert!(earlier.iter().all(|(path, file)| path.ends_with("files") || now.get(path) == Some(file)));
 
         fs::remove_dir_all(machine.path("etc/containers")).unwrap();
-        let (code, output) = machine.run(shell, "--undo");
+        let (code, output) = machine.run_setup_in_shell(shell, "--undo");
         assert!(code == 0 && !output.contains("ython"), "{output}");
         assert_eq!(machine.snapshot_files(), original, "{shell:?}");
     }
@@ -64,10 +64,10 @@ fn undo_removes_the_keys_that_the_binary_has_added() {
             "{\"a\": 1,\n  \"registry-mirrors\": []\n}",
         ),
     ] {
-        let (machine, _) = machine_with_python_proxy();
+        let (machine, _) = machine_with_legacy_proxy();
         machine.write("etc/containerd/config.toml", config.as_bytes());
         machine.write("etc/docker/daemon.json", json.as_bytes());
-        let (code, output) = machine.sh("--undo");
+        let (code, output) = machine.run_setup("--undo");
         assert_eq!(code, 0, "{output}");
         assert_eq!(machine.read("etc/containerd/config.toml"), original_config);
         assert_eq!(machine.read("etc/docker/daemon.json"), original_json);

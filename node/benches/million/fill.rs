@@ -7,10 +7,10 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, StatusCode};
 use imirror::config::CacheSize;
 use imirror::content::Url;
-use imirror::family::classify;
+use imirror::family::classify_url;
 use imirror::os::clock::Clock;
 use imirror::os::tasks;
-use imirror::store::{Head, ObjectPlan, Store, StoreOptions};
+use imirror::store::{CachedResponseHead, NewObjectMetadata, Store, StoreOptions};
 
 use super::url;
 
@@ -28,15 +28,15 @@ pub(super) fn fill_store(dir: &Path, objects: u64) {
         let workers: Vec<_> = (0..WORKER_COUNT)
             .map(|worker| {
                 let store = store.clone();
-                // Restart a little before the end, because an interrupted run may have skipped some of its last
-                // objects.
+                // Resume 100,000 objects before the stored count, because the parallel workers of an interrupted run
+                // can leave gaps.
                 let numbers =
                     (there.saturating_sub(100_000)..objects).skip(worker as usize).step_by(WORKER_COUNT as usize);
                 tasks::run_on_own_thread("fill", async move {
                     for number in numbers.filter(|_| there < objects) {
                         put_object(&store, number).await;
                         if number % 50_000 == 0 {
-                            println!("filling: at {number} after {:.0} s", begun.elapsed().as_secs_f64());
+                            println!("filling: {number} objects after {:.0} s", begun.elapsed().as_secs_f64());
                         }
                     }
                 })
@@ -66,14 +66,14 @@ async fn put_object(store: &Store, number: u64) {
         return;
     }
     let content = content(number);
-    let partial = store.begin_object(plan).unwrap();
+    let partial = store.begin_download(plan).unwrap();
     partial.write_at(0, &content).unwrap();
-    partial.seal(content.len() as u64).unwrap();
-    partial.publish().unwrap();
+    partial.finish_and_verify_hashes(content.len() as u64).unwrap();
+    partial.commit_to_cache().unwrap();
 }
 
-/// Returns the `ObjectPlan` for storing package `number`, with response headers like those of a real mirror.
-pub(super) fn object_plan(number: u64) -> ObjectPlan {
+/// Returns the `NewObjectMetadata` for storing package `number`, with response headers like those of a real mirror.
+pub(super) fn object_plan(number: u64) -> NewObjectMetadata {
     let url = Url::parse(&url(number)).unwrap();
     let mut headers = HeaderMap::new();
     for (name, value) in [
@@ -83,10 +83,10 @@ pub(super) fn object_plan(number: u64) -> ObjectPlan {
     ] {
         headers.insert(name, HeaderValue::try_from(value).unwrap());
     }
-    let classified = classify(&url);
+    let classified = classify_url(&url);
     let total = Some(content(number).len() as u64);
-    let head = Head { status: StatusCode::OK, headers };
-    ObjectPlan {
+    let head = CachedResponseHead { status: StatusCode::OK, headers };
+    NewObjectMetadata {
         key: url.key_hash(),
         url,
         class: classified.class,

@@ -28,7 +28,7 @@ pub(super) fn measure_store(dir: &Path, objects: u64) {
         })
         .collect();
     let [p50, p99] = [50, 99].map(|part| percentile(&mut took, part));
-    println!("lookup of {LOOKUP_COUNT} random entries: half within {p50:?}, 99 of 100 within {p99:?}");
+    println!("lookup of {LOOKUP_COUNT} random entries: p50 {p50:?}, p99 {p99:?}");
     let bytes = store.usage().bytes;
     store.close();
     drop(store);
@@ -40,7 +40,7 @@ pub(super) fn measure_store(dir: &Path, objects: u64) {
         plan.total = Some(incoming);
         let before = store.usage().evictions;
         let begun = Instant::now();
-        let partial = store.begin_object(plan).unwrap();
+        let partial = store.begin_download(plan).unwrap();
         let (took, gone) = (begun.elapsed(), store.usage().evictions - before);
         println!("freeing space for {what}: {took:?}, {gone} objects evicted");
         partial.discard();

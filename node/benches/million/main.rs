@@ -1,7 +1,7 @@
 //! Measures the startup time, memory use and maintenance costs of a node with a million cached objects.
 //!
-//! `cargo bench -p imirror --bench million -- FOLDER [OBJECTS]` fills the directory FOLDER and keeps it for later runs.
-//! A million objects take two million small files and 8 GiB. The last step, rebuilding a lost index, takes minutes.
+//! `cargo bench -p imirror --bench million -- DIRECTORY [OBJECTS]` fills DIRECTORY and keeps it for later runs. A
+//! million objects take two million small files and 8 GiB. The last step, rebuilding a lost cache index, takes minutes.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 #![allow(clippy::disallowed_methods)] // Benchmarks measure the real clock.
 
@@ -19,7 +19,7 @@ const MILLION: u64 = 1_000_000;
 fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).filter(|argument| argument != "--bench").collect();
     let Some(dir) = arguments.first().map(PathBuf::from) else {
-        println!("usage: cargo bench -p imirror --bench million -- FOLDER [OBJECTS]");
+        println!("usage: cargo bench -p imirror --bench million -- DIRECTORY [OBJECTS]");
         return;
     };
     let objects = arguments.get(1).map_or(MILLION, |count| count.parse().expect("a number of objects"));

@@ -17,7 +17,7 @@ pub(super) fn measure_binary(dir: &Path, objects: u64) {
     println!("-- an empty node");
     let empty = dir.join("empty");
     let mut node = Node::start(&empty, "cache");
-    node.wait_for_status("200 OK", "/-/health");
+    node.wait_for_http_status("200 OK", "/-/health");
     node.print_memory("idle");
     node.stop();
     std::fs::remove_dir_all(empty).unwrap();
@@ -27,11 +27,11 @@ pub(super) fn measure_binary(dir: &Path, objects: u64) {
     node.measure_time_to_first_hit();
     node.print_memory("idle");
     node.measure_status();
-    node.measure_hits("objects at random", objects);
-    node.measure_list();
-    node.print_memory("after that");
-    node.measure_verify();
-    node.print_memory("after everything was verified");
+    node.measure_hits("random hits", objects);
+    node.measure_list_and_why_commands();
+    node.print_memory("after the hits and listings");
+    node.measure_verify_command();
+    node.print_memory("after `imirror verify`");
     node.stop();
 
     println!("-- {objects} objects, after a crash");
@@ -40,21 +40,21 @@ pub(super) fn measure_binary(dir: &Path, objects: u64) {
     node.kill();
     let mut node = Node::start(dir, "cache");
     node.measure_time_to_first_hit();
-    node.measure_hits("objects at random during the scan", objects);
-    node.wait_for_scan();
+    node.measure_hits("random hits during the scan", objects);
+    node.wait_for_cache_scan();
     node.print_memory("after the scan");
     node.stop();
 }
 
 pub(super) fn measure_lost_index(dir: &Path, objects: u64) {
-    println!("-- {objects} objects, the index is lost");
+    println!("-- {objects} objects, after losing the cache index");
     std::fs::remove_file(dir.join("cache/index.redb")).unwrap();
     let mut node = Node::start(dir, "cache");
-    node.wait_for_status("200 OK", "/-/health");
+    node.wait_for_http_status("200 OK", "/-/health");
     node.measure_status();
-    node.wait_for_scan();
+    node.wait_for_cache_scan();
     node.print_memory("after the scan");
-    node.measure_hits("objects at random", objects);
+    node.measure_hits("random hits", objects);
     node.stop();
 }
 
@@ -98,7 +98,7 @@ impl Node {
 
     /// Measures the time from process start to the last byte of the first cache hit.
     fn measure_time_to_first_hit(&self) {
-        let response = self.wait_for_status("200 OK", &url(1));
+        let response = self.wait_for_http_status("200 OK", &url(1));
         assert!(response.ends_with(&fill::content(1)), "the response must be the stored object");
         println!("start to first hit: {:?}", self.begun.elapsed());
     }
@@ -120,10 +120,10 @@ impl Node {
         let page = percentile(&mut took, 50);
         let begun = Instant::now();
         assert!(self.command(&["status"]).output().unwrap().status.success());
-        println!("status: page {page:?}, `imirror status` {:?}", begun.elapsed());
+        println!("status: HTTP API {page:?}, `imirror status` {:?}", begun.elapsed());
     }
 
-    fn measure_list(&self) {
+    fn measure_list_and_why_commands(&self) {
         for arguments in
             [&["list"][..], &["list", "--sort", "size"], &["list", "package-4711"], &["why", "package-4711"]]
         {
@@ -144,19 +144,17 @@ impl Node {
             })
             .collect();
         let [p50, p99, most] = [50, 99, 100].map(|part| percentile(&mut took, part));
-        println!(
-            "{HIT_COUNT} {what}, each on its own connection: half within {p50:?}, 99 of 100 within {p99:?}, all within {most:?}"
-        );
+        println!("{HIT_COUNT} {what}, each on its own connection: p50 {p50:?}, p99 {p99:?}, max {most:?}");
     }
 
-    fn measure_verify(&self) {
+    fn measure_verify_command(&self) {
         let begun = Instant::now();
         let verified = self.command(&["verify", "--json"]).output().unwrap();
         assert!(verified.status.success(), "{verified:?}");
         println!("verify: {:?}: {}", begun.elapsed(), String::from_utf8_lossy(&verified.stdout).trim());
     }
 
-    fn wait_for_scan(&self) {
+    fn wait_for_cache_scan(&self) {
         while !std::fs::read_to_string(&self.log).unwrap().contains("scanned the cache directory") {
             std::thread::sleep(Duration::from_millis(100));
         }
@@ -169,11 +167,11 @@ impl Node {
         std::thread::sleep(Duration::from_secs(3));
         let mib = |name| process_memory(self.process.id(), name) >> 10;
         let [all, own, peak] = ["VmRSS", "RssAnon", "VmHWM"].map(mib);
-        println!("memory {when}: {all} MiB resident, of that {own} MiB anonymous; at most {peak} MiB so far");
+        println!("memory {when}: {all} MiB resident ({own} MiB anonymous), peak {peak} MiB");
     }
 
     /// Repeats a request until the node responds with `status`.
-    fn wait_for_status(&self, status: &str, target: &str) -> Vec<u8> {
+    fn wait_for_http_status(&self, status: &str, target: &str) -> Vec<u8> {
         loop {
             if let Some(response) = self.get(target).filter(|response| response.starts_with(b"HTTP/1.1")) {
                 let head = String::from_utf8_lossy(&response[..response.len().min(300)]).into_owned();

@@ -10,14 +10,14 @@ use serde_json::Value;
 
 use super::install;
 
-/// The control socket of the system service.
-pub(super) const SERVICE_SOCKET: &str = "/run/imirror/control.sock";
+/// The Unix socket on which the node that runs as the systemd service accepts administrative commands.
+pub(super) const SERVICE_CONTROL_SOCKET: &str = "/run/imirror/control.sock";
 
 /// The error when no node is listening on the control socket, or this user is not allowed to connect to the socket.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "{}",
-    self.message(Path::new(SERVICE_SOCKET).exists(), Path::new(install::UNIT_PATH).exists(), other_user_running_node())
+    self.message(Path::new(SERVICE_CONTROL_SOCKET).exists(), Path::new(install::SYSTEMD_UNIT_PATH).exists(), node_owner_if_caller_is_root())
 )]
 pub(super) struct NodeConnectionError {
     socket: String,
@@ -38,7 +38,7 @@ impl NodeConnectionError {
         if let Some(user) = user {
             return format!("the node is running as user {user}. Run this command as {user}, without sudo.");
         }
-        if service_runs && socket != SERVICE_SOCKET {
+        if service_runs && socket != SERVICE_CONTROL_SOCKET {
             return format!(
                 "imirror is installed as a system service. Run this command with sudo. No node is running under \
                  your own account ({socket}: {error})."
@@ -57,15 +57,14 @@ impl NodeConnectionError {
     }
 }
 
-/// Returns the name of the unprivileged user whose node is running on this machine. Returns `None` unless this command
-/// runs as root.
-pub(super) fn other_user_running_node() -> Option<String> {
-    rustix::process::geteuid().is_root().then(install::takeover::user_of_running_node).flatten()
+/// If this command runs as root while an unprivileged user runs a node on this machine, returns that user's name.
+pub(super) fn node_owner_if_caller_is_root() -> Option<String> {
+    rustix::process::geteuid().is_root().then(install::takeover::unprivileged_node_owner).flatten()
 }
 
 /// Sends an HTTP request without a body to the node's control socket, and returns the JSON response. There is no
 /// timeout.
-pub(super) fn request_from_node(socket: &Path, method: &str, path: &str) -> anyhow::Result<Value> {
+pub(super) fn request_without_timeout(socket: &Path, method: &str, path: &str) -> anyhow::Result<Value> {
     request_with_timeout(socket, method, path, None)
 }
 
@@ -108,15 +107,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connection_error_gives_advice_for_the_situation() {
+    fn connection_error_advice_depends_on_permissions_and_service_state() {
         let text = |socket: &str, kind: ErrorKind, service_runs, has_service| {
             NodeConnectionError { socket: socket.into(), error: kind.into() }.message(service_runs, has_service, None)
         };
-        let denied = text(SERVICE_SOCKET, ErrorKind::PermissionDenied, true, true);
+        let denied = text(SERVICE_CONTROL_SOCKET, ErrorKind::PermissionDenied, true, true);
         assert!(denied.contains("as root") && !denied.contains("no node is running"), "{denied}");
         let another = text("/tmp/control.sock", ErrorKind::NotFound, true, true);
         assert!(another.contains("with sudo") && !another.contains("imirror run`"), "{another}");
-        let stopped = text(SERVICE_SOCKET, ErrorKind::NotFound, false, true);
+        let stopped = text(SERVICE_CONTROL_SOCKET, ErrorKind::NotFound, false, true);
         assert!(stopped.contains("systemctl start") && !stopped.contains("imirror run"), "{stopped}");
         let none = text("/tmp/control.sock", ErrorKind::NotFound, false, false);
         assert!(none.contains("imirror run") && !none.contains("systemctl"), "{none}");

@@ -9,26 +9,30 @@ use crate::cluster::discovery;
 
 /// The timeout for connecting, writing and reading when checking a node's health. The timeout is short, because apt
 /// starts no download until proxy detection has finished.
-const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
+const NODE_HEALTH_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long to wait for a node to respond to mDNS queries. A responder multicasts a record at most once per second (RFC
 /// 6762 section 6), and apt runs proxy detection once for each repository host in quick succession. The first query can
 /// therefore go unanswered, so this timeout leaves time for a second query.
-const MDNS_TIMEOUT: Duration = Duration::from_millis(1500);
+const MDNS_DISCOVERY_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Returns the line that apt reads: the URL of the first node that responds, or `DIRECT`.
 ///
-/// The given `nodes` are tried first, then the local node. If `nodes` is empty and `mdns` is set, a node discovered on
-/// the network is the last resort.
-pub(super) fn detect_proxy(nodes: &[String], listen: Option<SocketAddr>, mdns: bool) -> String {
+/// The given `nodes` are tried first, then the node on this machine. If `nodes` is empty and `mdns` is set, a node
+/// discovered on the network is the last resort.
+pub(super) fn detect_proxy_for_apt(nodes: &[String], listen: Option<SocketAddr>, mdns: bool) -> String {
     let local = listen.map(|listen| match listen.ip() {
         ip if ip.is_unspecified() => SocketAddr::from((Ipv4Addr::LOCALHOST, listen.port())).to_string(),
         _ => listen.to_string(),
     });
-    let known = nodes.iter().chain(&local).find(|node| is_node_serving(node)).cloned();
+    let known = nodes.iter().chain(&local).find(|node| node_responds_to_health_check(node)).cloned();
     let heard_of = || {
-        let serves = |address: SocketAddr| is_node_serving(&address.to_string());
-        if mdns && nodes.is_empty() { discovery::find_proxy(MDNS_TIMEOUT, serves) } else { None }
+        let serves = |address: SocketAddr| node_responds_to_health_check(&address.to_string());
+        if mdns && nodes.is_empty() {
+            discovery::find_announced_apt_proxy(MDNS_DISCOVERY_TIMEOUT, serves)
+        } else {
+            None
+        }
     };
     match known.or_else(|| Some(heard_of()?.to_string())) {
         Some(node) => format!("http://{node}/\n"),
@@ -37,16 +41,16 @@ pub(super) fn detect_proxy(nodes: &[String], listen: Option<SocketAddr>, mdns: b
 }
 
 /// Returns whether an imirror node responds to a health check at the `HOST:PORT` in `node`. A node that reports itself
-/// as degraded still serves clients, so it counts too.
-pub(super) fn is_node_serving(node: &str) -> bool {
+/// as degraded (unable to write to its cache) counts too, because it still serves clients.
+pub(super) fn node_responds_to_health_check(node: &str) -> bool {
     let Ok(mut addresses) = node.to_socket_addrs() else { return false };
     addresses.any(|address| request_health(address, node).is_ok_and(|response| is_health_response(&response)))
 }
 
 fn request_health(address: SocketAddr, node: &str) -> std::io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&address, HEALTH_CHECK_TIMEOUT)?;
-    stream.set_read_timeout(Some(HEALTH_CHECK_TIMEOUT))?;
-    stream.set_write_timeout(Some(HEALTH_CHECK_TIMEOUT))?;
+    let mut stream = TcpStream::connect_timeout(&address, NODE_HEALTH_CHECK_TIMEOUT)?;
+    stream.set_read_timeout(Some(NODE_HEALTH_CHECK_TIMEOUT))?;
+    stream.set_write_timeout(Some(NODE_HEALTH_CHECK_TIMEOUT))?;
     stream.write_all(format!("GET /-/health HTTP/1.1\r\nHost: {node}\r\nConnection: close\r\n\r\n").as_bytes())?;
     let mut response = String::new();
     stream.take(4096).read_to_string(&mut response)?;
@@ -78,18 +82,18 @@ mod tests {
     }
 
     #[test]
-    fn first_responding_node_is_chosen_or_else_direct() {
+    fn apt_gets_first_responding_node_or_direct() {
         let good = start_test_server("HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nok\n");
         let other = start_test_server("HTTP/1.1 404 Not Found\r\n\r\n");
         let closed = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap();
         let nodes = [closed.to_string(), other.to_string(), "no such host".into()];
-        assert_eq!(detect_proxy(&nodes, Some(good), false), format!("http://{good}/\n"));
-        assert_eq!(detect_proxy(&[], Some(closed), false), "DIRECT\n");
-        assert_eq!(detect_proxy(&[], None, false), "DIRECT\n");
+        assert_eq!(detect_proxy_for_apt(&nodes, Some(good), false), format!("http://{good}/\n"));
+        assert_eq!(detect_proxy_for_apt(&[], Some(closed), false), "DIRECT\n");
+        assert_eq!(detect_proxy_for_apt(&[], None, false), "DIRECT\n");
     }
 
     #[test]
-    fn degraded_health_response_counts_as_a_serving_node() {
+    fn node_with_degraded_health_is_still_a_usable_proxy() {
         assert!(is_health_response("HTTP/1.1 503 Service Unavailable\r\n\r\ndegraded\nread-only\n"));
         assert!(!is_health_response("HTTP/1.1 503 Service Unavailable\r\n\r\nbusy\n"));
         assert!(!is_health_response("220 mail.example.org ESMTP\r\n"));

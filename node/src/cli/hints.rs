@@ -57,7 +57,7 @@ pub(super) fn add_subcommand_hint(mut error: clap::Error) -> clap::Error {
         _ => return error,
     };
     if let Some((_, instead)) = UNKNOWN_SUBCOMMAND_HINTS.iter().find(|(words, _)| words.contains(&typed.as_str())) {
-        // Remove clap's own suggestion, because the subcommand with a similar spelling does something else.
+        // Remove clap's "did you mean" suggestion. It is based only on spelling, so it would contradict the hint.
         error.remove(ContextKind::SuggestedSubcommand);
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![StyledStr::from(*instead)]));
     }

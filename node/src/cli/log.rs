@@ -35,7 +35,7 @@ pub(super) fn init_logging(filter: Option<&str>) -> anyhow::Result<()> {
     // Omit timestamps: a person at a terminal sees lines as they arrive, and log collectors add their own.
     let lines = tracing_subscriber::fmt::layer().with_target(false).without_time();
     let lines = lines.with_writer(|| RedactingWriter(io::stderr()));
-    let log = tracing_subscriber::registry().with(reasons::url_event_layer());
+    let log = tracing_subscriber::registry().with(reasons::url_log_recording_layer());
     match io::stderr().is_terminal() {
         true => log.with(lines.with_filter(filter)).init(),
         false => {
@@ -59,8 +59,8 @@ fn parse_log_filter(filter: &str) -> Option<Targets> {
     filter.split(',').all(is_selected).then(|| filter.parse().ok())?
 }
 
-/// Removes span and field selectors in brackets, which older imirror versions accepted, from a log filter. A directive
-/// that had a selector then matches its whole module.
+/// Removes span and field selectors in brackets, which older imirror versions accepted, from a log filter. A filter
+/// directive that had a selector then applies to all events of its module.
 fn strip_span_selectors(filter: &str) -> String {
     let mut parts = filter.split('[');
     let module = parts.next().unwrap_or_default();
@@ -118,7 +118,7 @@ struct RedactingWriter<W>(W);
 
 impl<W: io::Write> io::Write for RedactingWriter<W> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.0.write_all(redaction::redact(&String::from_utf8_lossy(line)).as_bytes())?;
+        self.0.write_all(redaction::redact_secrets_in_urls(&String::from_utf8_lossy(line)).as_bytes())?;
         Ok(line.len())
     }
 
@@ -268,7 +268,8 @@ mod tests {
     fn control_characters_cannot_forge_a_log_line() {
         let theirs = "a\n<3>ERROR all is lost\r\u{1b}[2Jb\u{85}";
         let line = capture_log(true, || tracing::info!(said = %theirs, "{theirs}"));
-        // `tracing_subscriber` escapes ESC in the message itself, but leaves the fields to `escape_control_characters`.
+        // The ESC character is expected in two notations, because `tracing_subscriber` escapes it in an event's
+        // message, and `escape_control_characters` escapes it in the event's fields.
         let (said, field) = ("\\x1b", "\\u{1b}");
         let escaped = |escape: &str| format!("a\\n<3>ERROR all is lost\\r{escape}[2Jb\\u{{85}}");
         assert_eq!(line, format!("<6>INFO {} said={}\n", escaped(said), escaped(field)));

@@ -35,11 +35,13 @@ use serde::de::DeserializeOwned;
 
 use crate::config::{self, CommandLineOverrides, ConfigError, LoadedConfig, ProcessEnvironment};
 use crate::daemon;
-use crate::family::ClientTool;
+use crate::family::PackageManagerInfo;
 use crate::os::clock::Clock;
 use crate::server::pages::percent_encode;
-use crate::telemetry::status::{DrainProgress, Health, Lookup, PurgeSummary, Status, VerifyProgress};
-use crate::telemetry::text::{printable, printable_char};
+use crate::telemetry::status::{
+    CacheVerificationProgress, DrainProgress, Health, PurgeSummary, Status, UrlLookupResult,
+};
+use crate::telemetry::text::{replace_control_character, replace_control_characters};
 
 const HELP_FOOTER: &str = "\
 Exit codes:
@@ -267,7 +269,7 @@ enum Command {
     ClientConfig {
         /// The package manager to configure.
         #[arg(value_parser = client_config::package_manager_parser())]
-        family: &'static ClientTool,
+        family: &'static PackageManagerInfo,
         #[command(flatten)]
         options: client_config::ClientConfigArgs,
     },
@@ -498,7 +500,7 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Status(output) => {
             let node = socket_for_read_only_command()?;
             let (status, health): (Status, Health) =
-                (request_json(&node, "GET", "/-/api/status")?, request_json(&node, "GET", "/-/api/health")?);
+                (request_node_api(&node, "GET", "/-/api/status")?, request_node_api(&node, "GET", "/-/api/health")?);
             print_text_or_json(&status, output, |status| {
                 status::format_status(status, &health, Clock::system().now(), terminal_width())
             })?;
@@ -507,13 +509,13 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Nodes { verb: Some(readers::NodesCommand::Remove { node, .. }), output } => {
             let removed = readers::remove_node(&load()?.config.socket, node.as_deref())?;
             print_text_or_json(&removed, output, |it| {
-                format!("Removed {} from the list of nodes.\n", printable(&it.name))
+                format!("Removed {} from the list of nodes.\n", replace_control_characters(&it.name))
             })?;
         }
         Command::Clients(output) => readers::show_clients(&socket_for_read_only_command()?, output)?,
         Command::List(arguments) => readers::list_files(&socket_for_read_only_command()?, arguments)?,
         Command::Why { name, output } => {
-            return readers::show_explanation(&socket_for_read_only_command()?, &name, output);
+            return readers::show_why_output(&socket_for_read_only_command()?, &name, output);
         }
         Command::Top => return top::run(&socket_for_read_only_command()?),
         Command::Site { verb: SiteCommand::New { force, output } } => {
@@ -523,37 +525,37 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
             print_text_or_json(&site::show_site(load_for_site()?)?, output, site::format_site_info)?
         }
         Command::Site { verb: SiteCommand::DropFormerKeys } => {
-            write_stdout(&site::drop_former_keys(&load_for_site()?)?)?
+            write_stdout(&site::delete_former_signing_keys(&load_for_site()?)?)?
         }
         Command::Join { token, node } => write_stdout(&site::join_site(&load_for_site()?, &token, node)?)?,
         Command::Install(options) => write_stdout(&install::install(&Arguments::command(), &options, load)?)?,
         Command::Uninstall { keep } => write_stdout(&install::uninstall(&Arguments::command(), keep)?)?,
         Command::Lookup { url, output } => {
             let path = format!("/-/api/lookup?{}", percent_encode(&url));
-            let found: Lookup = request_json(&socket_for_read_only_command()?, "GET", &path)?;
-            print_text_or_json(&found, output, |found| screen::format_lookup(found, Clock::system().now()))?;
+            let found: UrlLookupResult = request_node_api(&socket_for_read_only_command()?, "GET", &path)?;
+            print_text_or_json(&found, output, |found| screen::format_url_lookup(found, Clock::system().now()))?;
         }
         Command::Purge { url, repo, output } => {
             let prefix = if repo { "prefix=" } else { "" };
             let path = format!("/-/api/purge?{prefix}{}", percent_encode(&url));
-            let purged: PurgeSummary = request_json(&load()?.config.socket, "POST", &path)?;
+            let purged: PurgeSummary = request_node_api(&load()?.config.socket, "POST", &path)?;
             print_text_or_json(&purged, output, |purged| screen::format_purge_result(purged, repo))?;
         }
         Command::Verify(output) => {
-            let report = run_verify(&load()?.config.socket, output)?;
+            let report = verify_cache_and_wait(&load()?.config.socket, output)?;
             print_text_or_json(&report, output, screen::format_verify_result)?;
             return Ok(ExitCode::from(match report {
-                VerifyProgress { failed: true, .. } => 1,
-                VerifyProgress { dropped: 0, .. } => 0,
+                CacheVerificationProgress { failed: true, .. } => 1,
+                CacheVerificationProgress { dropped: 0, .. } => 0,
                 _ => 4,
             }));
         }
         Command::Drain { cancel: true, .. } => {
-            let () = request_json(&load()?.config.socket, "DELETE", "/-/api/drain")?;
+            let () = request_node_api(&load()?.config.socket, "DELETE", "/-/api/drain")?;
             write_stdout("Drain cancelled. The node remains in service.\n")?;
         }
         Command::Drain { cancel: false, output } => {
-            let report = run_drain(&load()?.config.socket, output)?;
+            let report = drain_node_and_wait(&load()?.config.socket, output)?;
             print_text_or_json(&report, output, screen::format_drain_result)?;
             return Ok(ExitCode::from(if report.left == 0 { 0 } else { 4 }));
         }
@@ -572,14 +574,14 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::AptProxyDetect { uri: _, node } => {
             let config = load().ok().map(|loaded| loaded.config);
             let mdns = config.as_ref().is_none_or(|config| config.site.mdns);
-            write_stdout(&detect::detect_proxy(&node, config.map(|config| config.listen), mdns))?;
+            write_stdout(&detect::detect_proxy_for_apt(&node, config.map(|config| config.listen), mdns))?;
         }
         Command::SquidConfig(wanted) => {
             let config = load()?.config;
-            if let Some(file) = wanted.watched_file() {
+            if let Some(file) = wanted.file_to_keep_updated() {
                 return squid::keep_squid_config_updated(file, &wanted, &config).map(|()| ExitCode::SUCCESS);
             }
-            let status: Status = request_json(&config.socket, "GET", "/-/api/status")?;
+            let status: Status = request_node_api(&config.socket, "GET", "/-/api/status")?;
             print_text_or_json(&wanted.generate_squid_config(&status, &config)?, wanted.output, |snippet| {
                 snippet.text.clone()
             })?;
@@ -638,25 +640,25 @@ fn load_config(settings: &ConfigFlags, here: &ProcessEnvironment) -> anyhow::Res
     Ok(config::load(&overrides, here)?)
 }
 
-fn request_json<T: DeserializeOwned>(socket: &Path, method: &str, path: &str) -> anyhow::Result<T> {
-    parse_response(control::request_from_node(socket, method, path)?)
+fn request_node_api<T: DeserializeOwned>(socket: &Path, method: &str, path: &str) -> anyhow::Result<T> {
+    parse_node_response(control::request_without_timeout(socket, method, path)?)
 }
 
-fn parse_response<T: DeserializeOwned>(response: serde_json::Value) -> anyhow::Result<T> {
+fn parse_node_response<T: DeserializeOwned>(response: serde_json::Value) -> anyhow::Result<T> {
     serde_json::from_value(response)
         .context("cannot parse the node's response; check that the node runs the same version as this command")
 }
 
-/// Starts a verification of the cache and waits for the result. The node continues the verification even if this
-/// process exits.
-fn run_verify(node: &Path, output: OutputFormat) -> anyhow::Result<VerifyProgress> {
-    let mut report: VerifyProgress = request_json(node, "POST", "/-/api/verify")?;
+/// Makes the node compare every cached file with its digest, and waits for the result. The node continues the check
+/// even if this process exits.
+fn verify_cache_and_wait(node: &Path, output: OutputFormat) -> anyhow::Result<CacheVerificationProgress> {
+    let mut report: CacheVerificationProgress = request_node_api(node, "POST", "/-/api/verify")?;
     let mut progress = progress::ProgressDisplay::new();
     let mut pause = Duration::from_millis(5);
     while !report.finished {
         std::thread::sleep(pause);
         pause = (pause * 2).min(Duration::from_millis(500));
-        report = request_json(node, "GET", "/-/api/verify")?;
+        report = request_node_api(node, "GET", "/-/api/verify")?;
         if !output.json {
             progress.show(report.objects, report.objects_total, &screen::format_verify_progress(&report));
         }
@@ -667,12 +669,12 @@ fn run_verify(node: &Path, output: OutputFormat) -> anyhow::Result<VerifyProgres
 
 /// Makes the node copy its cached files to other nodes (a drain), and waits for the result. The node continues the
 /// drain even if this process exits.
-fn run_drain(node: &Path, output: OutputFormat) -> anyhow::Result<DrainProgress> {
-    let mut report: DrainProgress = request_json(node, "POST", "/-/api/drain")?;
+fn drain_node_and_wait(node: &Path, output: OutputFormat) -> anyhow::Result<DrainProgress> {
+    let mut report: DrainProgress = request_node_api(node, "POST", "/-/api/drain")?;
     let mut progress = progress::ProgressDisplay::new();
     while !report.finished {
         std::thread::sleep(Duration::from_millis(100));
-        report = request_json(node, "GET", "/-/api/drain")?;
+        report = request_node_api(node, "GET", "/-/api/drain")?;
         if !output.json {
             progress.show(report.objects, report.objects_total, &screen::format_drain_progress(&report));
         }
@@ -692,7 +694,7 @@ fn print_config_warnings(loaded: &LoadedConfig) {
 
 /// The output of `imirror config check` for a valid configuration.
 #[derive(Serialize)]
-struct ConfigCheck<'a> {
+struct ConfigCheckOutput<'a> {
     files: &'a [PathBuf],
     warnings: &'a [String],
 }
@@ -702,13 +704,13 @@ fn check_config(loaded: &LoadedConfig, output: OutputFormat) -> anyhow::Result<(
         return Err(ConfigError(vec![problem.clone()]).into());
     }
     print_config_warnings(loaded);
-    let checked = ConfigCheck { files: &loaded.files, warnings: &loaded.warnings };
+    let checked = ConfigCheckOutput { files: &loaded.files, warnings: &loaded.warnings };
     print_text_or_json(&checked, output, |checked| screen::format_config_check_result(checked.files))
 }
 
 /// Returns the address of the running node, or a guess based on the configuration if no node is running.
 fn local_node_address(loaded: &LoadedConfig) -> String {
-    let running = control::request_from_node(&loaded.config.socket, "GET", "/-/api/status").ok();
+    let running = control::request_without_timeout(&loaded.config.socket, "GET", "/-/api/status").ok();
     let address = running.and_then(|status| Some(status["node"]["address"].as_str()?.to_owned()));
     address.unwrap_or_else(|| match loaded.config.listen {
         listen if listen.ip().is_unspecified() => format!("localhost:{}", listen.port()),
@@ -716,15 +718,15 @@ fn local_node_address(loaded: &LoadedConfig) -> String {
     })
 }
 
-/// Returns the addresses at which clients reach the local node and its running peers, up to `SETUP_ADDRESSES_MAX` in
-/// all.
+/// Returns the node addresses to write into a client's configuration: that of the node on this machine, then those of
+/// its running peers, up to `CLIENT_SETUP_NODES_MAX` in all.
 fn running_node_addresses(socket: &Path) -> anyhow::Result<Vec<String>> {
-    const SETUP_ADDRESSES_MAX: usize = 4;
-    let status: Status = request_json(socket, "GET", "/-/api/status")
+    const CLIENT_SETUP_NODES_MAX: usize = 4;
+    let status: Status = request_node_api(socket, "GET", "/-/api/status")
         .map_err(|error| error.context("specify a node with --node HOST:PORT"))?;
     let alive = status.site.nodes.into_iter().filter(|node| node.state == "alive" && node.id != status.node.id);
     let others = alive.map(|node| node.address).filter(|address| !address.is_empty());
-    Ok(std::iter::once(status.node.address).chain(others).take(SETUP_ADDRESSES_MAX).collect())
+    Ok(std::iter::once(status.node.address).chain(others).take(CLIENT_SETUP_NODES_MAX).collect())
 }
 
 /// Returns the width of the terminal in columns, or `usize::MAX` if standard output is not a terminal.
@@ -748,7 +750,7 @@ fn print_text_or_json<T: Serialize>(
 
 /// Replaces control characters, so that untrusted names cannot send escape sequences to the terminal.
 fn sanitise_for_terminal(text: &str) -> String {
-    text.chars().map(|c| if matches!(c, '\n' | '\t') { c } else { printable_char(c) }).collect()
+    text.chars().map(|c| if matches!(c, '\n' | '\t') { c } else { replace_control_character(c) }).collect()
 }
 
 fn write_stdout(text: &str) -> anyhow::Result<()> {

@@ -1,5 +1,5 @@
-//! Implements `imirror prefetch`, which shows the prefetcher's progress, triggers a round, or imports packages from a
-//! directory.
+//! Implements `imirror prefetch`, which shows the prefetcher's progress, runs the prefetcher once, or imports packages
+//! from a directory.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -11,9 +11,9 @@ use clap::Subcommand;
 
 use super::progress::ProgressDisplay;
 use super::screen::{format_bytes, format_duration};
-use super::{OutputFormat, print_text_or_json, request_json};
+use super::{OutputFormat, print_text_or_json, request_node_api};
 use crate::server::pages::percent_encode;
-use crate::telemetry::status::{ImportProgress, Prefetch, Prefetcher, Status};
+use crate::telemetry::status::{ImportProgress, PrefetchPackageStatus, PrefetcherStatus, Status};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum PrefetchCommand {
@@ -50,14 +50,14 @@ pub(super) enum PrefetchCommand {
 }
 
 /// The maximum number of missing packages, or of rejected files, that `imirror prefetch` lists in its output.
-const LISTED_PROBLEMS_MAX: usize = 10;
+const LISTED_PROBLEM_FILES_MAX: usize = 10;
 
 /// The hint that is shown while the prefetcher is disabled and therefore runs only on request.
 const PREFETCHER_DISABLED_HINT: &str = "The prefetcher is disabled and runs only on request. To run it \
     automatically, add these lines to the configuration and restart the node:\n\x20 [helper]\n\x20 enabled = true\n";
 
-/// The exit code if some packages could not be downloaded or failed verification.
-const EXIT_INCOMPLETE: u8 = 4;
+/// The exit code of `imirror prefetch` if some packages could not be downloaded or failed verification.
+const EXIT_CODE_PACKAGES_FAILED: u8 = 4;
 
 pub(super) fn dispatch(subcommand: PrefetchCommand, node: &Path) -> anyhow::Result<ExitCode> {
     match subcommand {
@@ -67,15 +67,15 @@ pub(super) fn dispatch(subcommand: PrefetchCommand, node: &Path) -> anyhow::Resu
             return Ok(ExitCode::from(if prefetcher.failed == 0 && prefetcher.missing.is_empty() {
                 0
             } else {
-                EXIT_INCOMPLETE
+                EXIT_CODE_PACKAGES_FAILED
             }));
         }
         PrefetchCommand::List(output) => {
-            let prefetches: Vec<Prefetch> = request_json(node, "GET", "/-/api/prefetch")?;
+            let prefetches: Vec<PrefetchPackageStatus> = request_node_api(node, "GET", "/-/api/prefetch")?;
             print_text_or_json(&prefetches, output, |prefetches| format_prefetch_list(prefetches))?;
         }
         PrefetchCommand::Status(output) => {
-            let node: Status = request_json(node, "GET", "/-/api/status")?;
+            let node: Status = request_node_api(node, "GET", "/-/api/status")?;
             print_text_or_json(&node.helper, output, format_status)?;
         }
         PrefetchCommand::Import { folder: dir, output } => {
@@ -84,20 +84,20 @@ pub(super) fn dispatch(subcommand: PrefetchCommand, node: &Path) -> anyhow::Resu
             return Ok(ExitCode::from(match report {
                 ImportProgress { error: Some(_), .. } => 1,
                 ImportProgress { refused_total: 0, .. } => 0,
-                _ => EXIT_INCOMPLETE,
+                _ => EXIT_CODE_PACKAGES_FAILED,
             }));
         }
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Makes the prefetcher check for new versions and download them now, and waits until it has finished. The node
+/// Makes the prefetcher check for new package versions and download them now, and waits until it has finished. The node
 /// continues prefetching even if this process exits.
-fn run_prefetch(node: &Path, output: OutputFormat) -> anyhow::Result<Prefetcher> {
-    let until: u64 = request_json(node, "POST", "/-/api/prefetch")?;
+fn run_prefetch(node: &Path, output: OutputFormat) -> anyhow::Result<PrefetcherStatus> {
+    let until: u64 = request_node_api(node, "POST", "/-/api/prefetch")?;
     let mut progress = ProgressDisplay::new();
     loop {
-        let status: Status = request_json(node, "GET", "/-/api/status")?;
+        let status: Status = request_node_api(node, "GET", "/-/api/status")?;
         let prefetcher = status.helper;
         if prefetcher.rounds >= until {
             progress.erase_line();
@@ -115,11 +115,11 @@ fn run_prefetch(node: &Path, output: OutputFormat) -> anyhow::Result<Prefetcher>
 fn run_import(node: &Path, dir: &Path, output: OutputFormat) -> anyhow::Result<ImportProgress> {
     let dir = dir.canonicalize().with_context(|| format!("cannot find {}", dir.display()))?;
     let dir = dir.to_str().with_context(|| format!("the path {} is not valid UTF-8", dir.display()))?;
-    let mut report: ImportProgress = request_json(node, "POST", &format!("/-/api/import?{}", percent_encode(dir)))?;
+    let mut report: ImportProgress = request_node_api(node, "POST", &format!("/-/api/import?{}", percent_encode(dir)))?;
     let mut progress = ProgressDisplay::new();
     while !report.finished {
         std::thread::sleep(Duration::from_millis(50));
-        report = request_json(node, "GET", "/-/api/import")?;
+        report = request_node_api(node, "GET", "/-/api/import")?;
         if !output.json {
             let text = format!("{} of {} files, {} imported", report.files, report.files_total, report.imported);
             progress.show(report.files, report.files_total, &text);
@@ -130,7 +130,7 @@ fn run_import(node: &Path, dir: &Path, output: OutputFormat) -> anyhow::Result<I
 }
 
 /// Formats the progress line: a bar, the amount downloaded, the rate and the remaining time.
-fn format_progress_line(prefetcher: &Prefetcher) -> String {
+fn format_progress_line(prefetcher: &PrefetcherStatus) -> String {
     let Some(current) = &prefetcher.current else {
         return format!("{} ({} of {} packages cached)", prefetcher.doing, prefetcher.present, prefetcher.wanted);
     };
@@ -155,7 +155,7 @@ fn progress_bar(done: u64, total: u64) -> String {
     format!("[{}{}]", "#".repeat(filled), "-".repeat(BAR_WIDTH as usize - filled))
 }
 
-fn format_status(prefetcher: &Prefetcher) -> String {
+fn format_status(prefetcher: &PrefetcherStatus) -> String {
     let mut screen = format!(
         "{}: {} of {} packages cached, {} of {}",
         prefetcher.doing,
@@ -191,23 +191,24 @@ fn format_status(prefetcher: &Prefetcher) -> String {
     if !prefetcher.missing.is_empty() {
         screen.push_str("Not found in any repository that clients use:\n");
     }
-    for missing in prefetcher.missing.iter().take(LISTED_PROBLEMS_MAX) {
+    for missing in prefetcher.missing.iter().take(LISTED_PROBLEM_FILES_MAX) {
         let _ = writeln!(screen, "  {missing}");
     }
-    if prefetcher.missing.len() > LISTED_PROBLEMS_MAX {
-        let _ = writeln!(screen, "  and {} more", prefetcher.missing.len() - LISTED_PROBLEMS_MAX);
+    if prefetcher.missing.len() > LISTED_PROBLEM_FILES_MAX {
+        let _ = writeln!(screen, "  and {} more", prefetcher.missing.len() - LISTED_PROBLEM_FILES_MAX);
     }
     screen
 }
 
-fn format_prefetch_list(prefetches: &[Prefetch]) -> String {
+fn format_prefetch_list(prefetches: &[PrefetchPackageStatus]) -> String {
     if prefetches.is_empty() {
         return "No packages are selected for prefetching.\n".into();
     }
-    let width =
-        |header: fn(&Prefetch) -> &str| prefetches.iter().map(|it| header(it).chars().count()).max().unwrap_or(0);
+    let width = |header: fn(&PrefetchPackageStatus) -> &str| {
+        prefetches.iter().map(|it| header(it).chars().count()).max().unwrap_or(0)
+    };
     let (name, version) = (width(|it| &it.name), width(|it| &it.version));
-    let line = |it: &Prefetch| {
+    let line = |it: &PrefetchPackageStatus| {
         let error = it.error.as_ref().map_or_else(String::new, |error| format!("  {error}"));
         let size = format_bytes(it.bytes);
         format!("{:<8}  {:<7}  {:<name$}  {:<version$}  {size:>10}{error}\n", it.state, it.why, it.name, it.version)
@@ -228,7 +229,7 @@ fn format_import_result(report: &ImportProgress) -> String {
         report.unknown,
         report.refused_total
     );
-    for refused in report.refused.iter().take(LISTED_PROBLEMS_MAX) {
+    for refused in report.refused.iter().take(LISTED_PROBLEM_FILES_MAX) {
         let _ = writeln!(screen, "  {refused}");
     }
     screen
@@ -237,12 +238,12 @@ fn format_import_result(report: &ImportProgress) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::status::Download;
+    use crate::telemetry::status::DownloadProgress;
 
-    fn example_prefetcher() -> Prefetcher {
+    fn example_prefetcher_status() -> PrefetcherStatus {
         let url = "http://example.org/d/pool/vlc_3_amd64.deb".into();
         let (total, source) = (Some(20 << 20), "example.org".into());
-        Prefetcher {
+        PrefetcherStatus {
             enabled: true,
             doing: "fetching".into(),
             wanted: 12,
@@ -250,33 +251,33 @@ mod tests {
             bytes_wanted: 100 << 20,
             bytes_present: 40 << 20,
             failed: 1,
-            current: Some(Download { url, bytes: 10 << 20, total, readers: 0, source, rate: 2 << 20 }),
+            current: Some(DownloadProgress { url, bytes: 10 << 20, total, readers: 0, source, rate: 2 << 20 }),
             seconds_left: Some(25),
             missing: vec!["vcl".into(), "libx (needed by vlc, bookworm amd64)".into()],
-            ..Prefetcher::default()
+            ..PrefetcherStatus::default()
         }
     }
 
     #[test]
-    fn progress_status_list_and_import_are_formatted() {
+    fn output_of_each_prefetch_subcommand_is_formatted() {
         assert_eq!(
-            format_progress_line(&example_prefetcher()),
+            format_progress_line(&example_prefetcher_status()),
             "[##########----------] 50.0 MiB of 100.0 MiB, 2.0 MiB/s, 25 s left  vlc_3_amd64.deb"
         );
-        let looking = Prefetcher { doing: "looking for new metadata".into(), ..Prefetcher::default() };
+        let looking = PrefetcherStatus { doing: "looking for new metadata".into(), ..PrefetcherStatus::default() };
         assert_eq!(format_progress_line(&looking), "looking for new metadata (0 of 0 packages cached)");
         assert_eq!(
-            format_status(&example_prefetcher()),
+            format_status(&example_prefetcher_status()),
             "fetching: 7 of 12 packages cached, 40.0 MiB of 100.0 MiB; 1 failed (see `imirror prefetch list`)\n\
              Downloading: 10.0 MiB of 20.0 MiB, 2.0 MiB/s  http://example.org/d/pool/vlc_3_amd64.deb\n\
              Not found in any repository that clients use:\n  vcl\n  libx (needed by vlc, bookworm amd64)\n"
         );
-        let off = format_status(&Prefetcher { doing: "off".into(), ..Prefetcher::default() });
+        let off = format_status(&PrefetcherStatus { doing: "off".into(), ..PrefetcherStatus::default() });
         assert!(
             off.starts_with("off: 0 of 0 packages cached") && off.ends_with("  [helper]\n  enabled = true\n"),
             "{off}"
         );
-        let prefetch = |name: &str, state: &str, error: Option<&str>| Prefetch {
+        let prefetch = |name: &str, state: &str, error: Option<&str>| PrefetchPackageStatus {
             name: name.into(),
             version: "3".into(),
             bytes: 2048,

@@ -16,7 +16,7 @@ impl ProgressDisplay {
 
     /// Reports that `done` out of `total` units are complete. `text` is the line to display.
     pub(super) fn show(&mut self, done: u64, total: u64, text: &str) {
-        if let Some(shown) = self.next_output(done, total, text) {
+        if let Some(shown) = self.text_to_print_if_due(done, total, text) {
             // Progress output is optional, so write errors are ignored.
             let _ = io::stderr().write_all(shown.as_bytes());
         }
@@ -29,7 +29,7 @@ impl ProgressDisplay {
         }
     }
 
-    fn next_output(&mut self, done: u64, total: u64, text: &str) -> Option<String> {
+    fn text_to_print_if_due(&mut self, done: u64, total: u64, text: &str) -> Option<String> {
         if self.terminal {
             return Some(format!("{CLEAR_LINE}{text}"));
         }
@@ -50,11 +50,12 @@ mod tests {
     #[test]
     fn progress_is_shown_on_every_update_in_a_terminal_and_every_ten_percent_in_a_file() {
         let mut terminal = ProgressDisplay { terminal: true, tenths: 0 };
-        assert_eq!(terminal.next_output(1, 1000, "1 of 1000").unwrap(), "\r\x1b[K1 of 1000");
+        assert_eq!(terminal.text_to_print_if_due(1, 1000, "1 of 1000").unwrap(), "\r\x1b[K1 of 1000");
         let mut file = ProgressDisplay { terminal: false, tenths: 0 };
-        let lines: Vec<_> = (0..=1000).filter_map(|done| file.next_output(done, 1000, &format!("{done}"))).collect();
+        let lines: Vec<_> =
+            (0..=1000).filter_map(|done| file.text_to_print_if_due(done, 1000, &format!("{done}"))).collect();
         let expected: Vec<_> = (1..=10).map(|tenth| format!("{}\n", tenth * 100)).collect();
         assert_eq!(lines, expected);
-        assert_eq!(file.next_output(0, 0, "nothing"), None);
+        assert_eq!(file.text_to_print_if_due(0, 0, "nothing"), None);
     }
 }

@@ -1,5 +1,5 @@
-//! The subcommands that show the site: `nodes`, `clients`, `list` and `why`. They work without root, as do `status` and
-//! `top`, because the web UI shows the same information to every permitted client.
+//! The read-only subcommands that report on the whole cluster: `nodes`, `clients`, `list` and `why`. They work without
+//! root, as do `status` and `top`, because the web UI shows the same information to every permitted client.
 
 use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
@@ -8,12 +8,14 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 
-use super::{OutputFormat, control, print_curly_quote_hint, print_text_or_json, request_json, screen, tables};
+use super::{OutputFormat, control, print_curly_quote_hint, print_text_or_json, request_node_api, screen, tables};
 use crate::config::public_socket_path;
 use crate::os::clock::Clock;
 use crate::server::pages::percent_encode;
-use crate::server::queries::list_query_string;
-use crate::telemetry::status::{Clients, Explanation, FileListing, ListOrder, ListQuery, RemovedNode, Status};
+use crate::server::queries::file_list_query_string;
+use crate::telemetry::status::{
+    ClientsCommandOutput, FileListQuery, FileListing, FileSortOrder, RemovedNode, Status, WhyCommandResult,
+};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum NodesCommand {
@@ -38,59 +40,64 @@ pub(super) struct ListArgs {
     pattern: Option<String>,
     /// Sort by this column. Names are sorted alphabetically, and other columns start with the highest or latest value.
     #[arg(long, value_enum, default_value_t, value_name = "COLUMN")]
-    sort: ListOrder,
+    sort: FileSortOrder,
     /// Reverse the sort order.
     #[arg(long)]
     reverse: bool,
     /// Show at most this many files, up to 1000.
-    #[arg(long, value_name = "N", default_value_t = ListQuery::DEFAULT_LIMIT, value_parser = parse_list_limit)]
+    #[arg(long, value_name = "N", default_value_t = FileListQuery::DEFAULT_FILE_LIMIT, value_parser = parse_list_limit)]
     limit: usize,
     #[command(flatten)]
     output: OutputFormat,
 }
 
 fn parse_list_limit(text: &str) -> Result<usize, String> {
-    let limit = text.parse().ok().filter(|limit| (1..=ListQuery::LIMIT_MAX).contains(limit));
-    limit.ok_or_else(|| format!("expected a number from 1 to {}", ListQuery::LIMIT_MAX))
+    let limit = text.parse().ok().filter(|limit| (1..=FileListQuery::FILE_LIMIT_MAX).contains(limit));
+    limit.ok_or_else(|| format!("expected a number from 1 to {}", FileListQuery::FILE_LIMIT_MAX))
 }
 
 /// Returns the socket that a read-only subcommand should use. The first choice is the node's control socket, and the
-/// second is the same node's public socket, which every local user can open. With `may_use_service`, the public socket
-/// of the system service is the last resort, even if the configuration is unreadable. If no socket accepts a
-/// connection, `control` is returned unchanged, so that the caller reports the error for the control socket.
+/// second is the same node's public socket, which every local user can open. If `may_use_service` is set, the public
+/// socket of the systemd service is tried last, which works even if this user cannot read the configuration. If no
+/// socket accepts a connection, `control` is returned unchanged, so that the caller reports the error for the control
+/// socket.
 pub(super) fn socket_for_read_only_command(
     control: anyhow::Result<PathBuf>,
     may_use_service: bool,
 ) -> anyhow::Result<PathBuf> {
     let own = control.iter().flat_map(|control| [control.clone(), public_socket_path(control)]);
-    let service = may_use_service.then(|| public_socket_path(Path::new(control::SERVICE_SOCKET)));
+    let service = may_use_service.then(|| public_socket_path(Path::new(control::SERVICE_CONTROL_SOCKET)));
     let open = own.chain(service).find(|socket| UnixStream::connect(socket).is_ok());
     open.map_or(control, Ok)
 }
 
 pub(super) fn show_nodes(socket: &Path, output: OutputFormat) -> anyhow::Result<()> {
-    let status: Status = request_json(socket, "GET", "/-/api/status")?;
+    let status: Status = request_node_api(socket, "GET", "/-/api/status")?;
     print_text_or_json(&status.site, output, tables::format_nodes)
 }
 
 pub(super) fn show_clients(socket: &Path, output: OutputFormat) -> anyhow::Result<()> {
-    let status: Status = request_json(socket, "GET", "/-/api/status")?;
-    print_text_or_json(&Clients::from(status), output, |clients| tables::format_clients(clients, Clock::system().now()))
+    let status: Status = request_node_api(socket, "GET", "/-/api/status")?;
+    print_text_or_json(&ClientsCommandOutput::from(status), output, |clients| {
+        tables::format_clients(clients, Clock::system().now())
+    })
 }
 
 pub(super) fn list_files(socket: &Path, arguments: ListArgs) -> anyhow::Result<()> {
     let ListArgs { pattern, sort, reverse, limit, output } = arguments;
-    let query = ListQuery { pattern: pattern.unwrap_or_default(), order: sort, is_reversed: reverse, limit };
-    let listing: FileListing = request_json(socket, "GET", &format!("/-/api/list?{}", list_query_string(&query)))?;
+    let query = FileListQuery { pattern: pattern.unwrap_or_default(), order: sort, is_reversed: reverse, limit };
+    let listing: FileListing =
+        request_node_api(socket, "GET", &format!("/-/api/list?{}", file_list_query_string(&query)))?;
     print_text_or_json(&listing, output, |listing| {
         tables::format_cached_files(listing, &query.pattern, Clock::system().now())
     })
 }
 
-pub(super) fn show_explanation(socket: &Path, name: &str, output: OutputFormat) -> anyhow::Result<ExitCode> {
-    let explanation: Explanation = request_json(socket, "GET", &format!("/-/api/why?{}", percent_encode(name)))?;
+pub(super) fn show_why_output(socket: &Path, name: &str, output: OutputFormat) -> anyhow::Result<ExitCode> {
+    let explanation: WhyCommandResult =
+        request_node_api(socket, "GET", &format!("/-/api/why?{}", percent_encode(name)))?;
     print_text_or_json(&explanation, output, |explanation| {
-        screen::format_explanation(explanation, Clock::system().now())
+        screen::format_why_output(explanation, Clock::system().now())
     })?;
     if explanation.found.iter().flat_map(|file| &file.requests).any(|request| request.client.is_empty()) {
         let _ = writeln!(io::stderr(), "imirror: to see which clients made these requests, run this command as root");
@@ -106,8 +113,8 @@ pub(super) fn show_explanation(socket: &Path, name: &str, output: OutputFormat) 
 pub(super) fn remove_node(socket: &Path, node: Option<&str>) -> anyhow::Result<RemovedNode> {
     let query = node.map_or_else(|| "self".into(), |node| format!("node={}", percent_encode(node)));
     let path = format!("/-/api/remove-node?{query}");
-    // A timeout keeps a hung node from blocking its own uninstallation.
-    super::parse_response(control::request_with_timeout(
+    // `imirror uninstall` sends this request too, so use a timeout. Otherwise, a hung node could never be uninstalled.
+    super::parse_node_response(control::request_with_timeout(
         socket,
         "POST",
         &path,

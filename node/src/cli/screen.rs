@@ -7,11 +7,12 @@ use std::time::Duration;
 use crate::config::{DisplayedSetting, LoadedConfig};
 use crate::os::clock::Timestamp;
 use crate::telemetry::status::{
-    Download, DrainProgress, ExplainedFile, Explanation, Lookup, PurgeSummary, VerifyProgress,
+    CacheVerificationProgress, DownloadProgress, DrainProgress, FileStateAndHistory, PurgeSummary, UrlLookupResult,
+    WhyCommandResult,
 };
-use crate::telemetry::text::printable;
+use crate::telemetry::text::replace_control_characters;
 
-fn format_download(download: &Download) -> String {
+fn format_download(download: &DownloadProgress) -> String {
     let done = match download.total {
         Some(total) => format!("{} of {}", format_bytes(download.bytes), format_bytes(total)),
         None => format_bytes(download.bytes),
@@ -22,20 +23,20 @@ fn format_download(download: &Download) -> String {
 }
 
 /// Formats the output of `imirror why`, with one section per matching file.
-pub(super) fn format_explanation(why: &Explanation, now: Timestamp) -> String {
+pub(super) fn format_why_output(why: &WhyCommandResult, now: Timestamp) -> String {
     if why.found.is_empty() {
         return format!(
             "No client has requested {}, and no known repository lists it. Check the spelling.\n",
-            printable(&why.name)
+            replace_control_characters(&why.name)
         );
     }
     let ago = |at: Timestamp| format!("{} ago", format_duration(now.since(at)));
-    let file = |found: &ExplainedFile| {
+    let file = |found: &FileStateAndHistory| {
         let lines = found
-            .labelled_lines(ago, format_bytes)
+            .describe_as_labelled_lines(ago, format_bytes)
             .into_iter()
-            .map(|(name, line)| format!("  {name:<13} {}\n", printable(&line)));
-        format!("{}\n\n{}", printable(&found.now.url), lines.collect::<String>())
+            .map(|(name, line)| format!("  {name:<13} {}\n", replace_control_characters(&line)));
+        format!("{}\n\n{}", replace_control_characters(&found.now.url), lines.collect::<String>())
     };
     let mut screen = why.found.iter().map(file).collect::<Vec<_>>().join("\n");
     if why.more > 0 {
@@ -44,7 +45,7 @@ pub(super) fn format_explanation(why: &Explanation, now: Timestamp) -> String {
     screen
 }
 
-pub(super) fn format_lookup(found: &Lookup, now: Timestamp) -> String {
+pub(super) fn format_url_lookup(found: &UrlLookupResult, now: Timestamp) -> String {
     let mut screen = format!("{}\n\n", found.url);
     let mut row = |name: &str, text: &str| {
         let _ = writeln!(screen, "  {name:<9} {text}");
@@ -100,12 +101,12 @@ pub(super) fn format_lookup(found: &Lookup, now: Timestamp) -> String {
     screen
 }
 
-pub(super) fn format_verify_progress(report: &VerifyProgress) -> String {
+pub(super) fn format_verify_progress(report: &CacheVerificationProgress) -> String {
     let found = if report.dropped == 0 { String::new() } else { format!(", {} damaged", report.dropped) };
     format!("{} of {} objects, {} read{found}", report.objects, report.objects_total, format_bytes(report.bytes))
 }
 
-pub(super) fn format_verify_result(report: &VerifyProgress) -> String {
+pub(super) fn format_verify_result(report: &CacheVerificationProgress) -> String {
     let found = match report.dropped {
         _ if report.failed => "some files could not be read; see the node's log".into(),
         0 => "no damage found".into(),
@@ -127,15 +128,17 @@ pub(super) fn format_purge_result(purged: &PurgeSummary, repo: bool) -> String {
     };
     let silent = match &purged.unanswered[..] {
         [] => String::new(),
-        silent => format!(". No response from {}; the purge is sent again on reconnection.", silent.join(", ")),
+        silent => {
+            format!(". No response from {}; each of these nodes gets the purge when it reconnects.", silent.join(", "))
+        }
     };
     let files = if purged.forgotten == 1 { "file" } else { "files" };
     format!("Purged {} {files} from {nodes}{silent}\n", purged.forgotten)
 }
 
 pub(super) fn format_drain_progress(report: &DrainProgress) -> String {
-    // The counters count cache keys, and one stored object can have several keys. The text therefore says "files"
-    // rather than "objects".
+    // Despite its name, `report.objects` counts cache keys (URLs and digests), and one stored object can have several
+    // keys. The text therefore says "files" rather than "objects".
     format!("{} of {} files, {} handed over", report.objects, report.objects_total, report.handed)
 }
 

@@ -84,15 +84,15 @@ impl NodeConnection {
     }
 
     /// Returns a handle with which other threads can check whether the connection is still open, even during a request.
-    pub(super) fn connection_probe(&self) -> io::Result<ConnectionProbe> {
-        self.stream.get_ref().try_clone().map(ConnectionProbe)
+    pub(super) fn liveness_probe(&self) -> io::Result<ConnectionLivenessProbe> {
+        self.stream.get_ref().try_clone().map(ConnectionLivenessProbe)
     }
 }
 
 /// A handle for checking whether a persistent connection to a node is still open.
-pub(super) struct ConnectionProbe(TcpStream);
+pub(super) struct ConnectionLivenessProbe(TcpStream);
 
-impl ConnectionProbe {
+impl ConnectionLivenessProbe {
     /// Returns whether the connection is still open, without blocking or consuming any data.
     pub(super) fn is_open(&self) -> bool {
         let look = RecvFlags::PEEK | RecvFlags::DONTWAIT;
@@ -149,7 +149,7 @@ mod tests {
         let (mut accepted, _) = hanging.accept().unwrap();
         assert!(session.get("/x").is_err());
         assert!(session.stays_connected_for(Duration::from_millis(1)));
-        let probe = session.connection_probe().unwrap();
+        let probe = session.liveness_probe().unwrap();
         assert!(probe.is_open());
         accepted.write_all(b"x").unwrap();
         assert!(probe.is_open());

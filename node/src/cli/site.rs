@@ -1,4 +1,5 @@
-//! Creates and displays the site token, and joins a site using the token from another machine.
+//! Implements `imirror site` and `imirror join`, which create, display and save the site token. A site is a cluster of
+//! nodes that share this secret token.
 
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
@@ -9,7 +10,7 @@ use imirror_protocol::token::Token;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
-use super::{UsageError, control, install, request_json};
+use super::{UsageError, control, install, request_node_api};
 use crate::cluster::{identity, site_keys};
 use crate::config::{ConfigError, LoadedConfig};
 use crate::server::binary::{self, BinaryInfo};
@@ -19,7 +20,7 @@ use crate::telemetry::status::Status;
 /// The maximum number of bytes to read from standard input for a site token. A valid token has 43 characters.
 const TOKEN_INPUT_BYTES_MAX: u64 = 4096;
 
-/// The state directory of the system service, which contains its token.
+/// The state directory of the systemd service, in which the site token (the cluster's shared secret) is saved.
 const SERVICE_STATE_DIR: &str = "/var/lib/imirror";
 
 /// The output of `imirror site show` and `imirror site new`.
@@ -36,16 +37,17 @@ pub(super) struct SiteInfo {
     /// The commands that install a node or set up a client on another machine. They contain the local node's address,
     /// so they are available only while that node is running.
     #[serde(flatten)]
-    lines: JoinCommands,
+    lines: InstallAndSetupCommands,
 }
 
 #[derive(Debug, Default, Serialize)]
-struct JoinCommands {
+struct InstallAndSetupCommands {
     /// The command that installs a node on a machine without imirror.
     install: Option<String>,
     /// The client setup command.
     client: Option<String>,
-    /// A client setup command that verifies the script first, for networks where it could be tampered with in transit.
+    /// A client setup command that verifies the checksum of the downloaded setup script before running it, for networks
+    /// where the download could be tampered with.
     client_checked: Option<String>,
 }
 
@@ -53,8 +55,14 @@ impl SiteInfo {
     fn from_token(token: &Token) -> anyhow::Result<Self> {
         let spelled = token.to_text();
         let join = format!("imirror join {spelled}");
-        let key = site_keys::site_key(token)?.to_string();
-        Ok(Self { id: token.site_id().to_string(), key, join, token: spelled, lines: JoinCommands::default() })
+        let key = site_keys::site_public_key(token)?.to_string();
+        Ok(Self {
+            id: token.site_id().to_string(),
+            key,
+            join,
+            token: spelled,
+            lines: InstallAndSetupCommands::default(),
+        })
     }
 }
 
@@ -75,10 +83,10 @@ pub(super) fn format_site_info(shown: &SiteInfo) -> String {
 
 /// Creates a new site by generating and saving a token.
 pub(super) fn create_site(loaded: &LoadedConfig, force: bool) -> anyhow::Result<SiteInfo> {
-    let token = identity::new_token()?;
+    let token = identity::generate_site_token()?;
     save_token(loaded, &token, force)?;
-    if control::request_from_node(&loaded.config.socket, "GET", "/-/api/status").is_ok() {
-        let _ = writeln!(io::stderr(), "imirror: restart the node to join this site: {}", restart_hint(loaded));
+    if control::request_without_timeout(&loaded.config.socket, "GET", "/-/api/status").is_ok() {
+        let _ = writeln!(io::stderr(), "imirror: restart the node to join this site: {}", node_restart_hint(loaded));
     }
     SiteInfo::from_token(&token)
 }
@@ -89,7 +97,7 @@ pub(super) fn show_site(loaded: LoadedConfig) -> anyhow::Result<SiteInfo> {
         (Some(problem), _) => Err(ConfigError(vec![problem]).into()),
         (None, Some(token)) => {
             let mut shown = SiteInfo::from_token(&token)?;
-            if let Some((node, lines)) = join_commands(&loaded.config.socket, &token) {
+            if let Some((node, lines)) = install_and_setup_commands(&loaded.config.socket, &token) {
                 shown.join = format!("{} --node {node}", shown.join);
                 shown.lines = lines;
             }
@@ -103,8 +111,9 @@ pub(super) fn show_site(loaded: LoadedConfig) -> anyhow::Result<SiteInfo> {
     }
 }
 
-/// Deletes the signing keys of the site's earlier tokens, and returns a message that describes the next step.
-pub(super) fn drop_former_keys(loaded: &LoadedConfig) -> anyhow::Result<String> {
+/// Deletes the keys that were derived from earlier site tokens. After a token change, the node keeps signing its node
+/// list with these keys for clients that do not have the new key yet. Returns a message for the user.
+pub(super) fn delete_former_signing_keys(loaded: &LoadedConfig) -> anyhow::Result<String> {
     let state_dir = &loaded.config.state_dir;
     let token = loaded
         .config
@@ -112,31 +121,34 @@ pub(super) fn drop_former_keys(loaded: &LoadedConfig) -> anyhow::Result<String> 
         .token
         .as_ref()
         .context("this machine has no site token, or this user cannot read the token")?;
-    let dropped = site_keys::drop_former_keys(state_dir, token)
+    let dropped = site_keys::delete_former_keys_from_disk(state_dir, token)
         .with_context(|| format!("cannot save the site key in {}", state_dir.display()))?;
     Ok(match dropped {
-        0 => "This node has no former site keys.\n".to_owned(),
+        0 => "This node has no signing keys from earlier site tokens, so nothing was deleted.\n".to_owned(),
         _ => {
-            format!("The former site keys are deleted. If the node is running, restart it: {}\n", restart_hint(loaded))
+            format!(
+                "The signing keys from earlier site tokens were deleted. If the node is running, restart it: {}\n",
+                node_restart_hint(loaded)
+            )
         }
     })
 }
 
-/// Returns the running node's address and the commands that other machines use to connect to it. Returns `None` if no
-/// node is running or it has only a loopback address.
-fn join_commands(socket: &Path, token: &Token) -> Option<(SocketAddr, JoinCommands)> {
-    let status: Status = request_json(socket, "GET", "/-/api/status").ok()?;
+/// Returns the running node's address and the shell commands that set up another machine as its peer or its client.
+/// Returns `None` if no node is running or it has only a loopback address.
+fn install_and_setup_commands(socket: &Path, token: &Token) -> Option<(SocketAddr, InstallAndSetupCommands)> {
+    let status: Status = request_node_api(socket, "GET", "/-/api/status").ok()?;
     let address = status.node.address;
     let node: SocketAddr = address.parse().ok().filter(|node: &SocketAddr| !node.ip().is_loopback())?;
     // Nodes of older versions do not serve their own binary for download, so there may be no installation command.
-    let program: Option<BinaryInfo> = request_json(socket, "GET", "/-/api/program").ok();
-    let lines = JoinCommands {
-        install: program.as_ref().map(|program| install_command(&token.to_text(), node, program)),
-        client: Some(setup::command(&address)),
+    let program: Option<BinaryInfo> = request_node_api(socket, "GET", "/-/api/program").ok();
+    let lines = InstallAndSetupCommands {
+        install: program.as_ref().map(|program| node_install_command(&token.to_text(), node, program)),
+        client: Some(setup::setup_command(&address)),
         client_checked: Some(setup::command_with_checksum_check(
             &address,
             program.as_ref(),
-            &site_keys::site_key(token).ok()?.to_string(),
+            &site_keys::site_public_key(token).ok()?.to_string(),
         )),
     };
     Some((node, lines))
@@ -145,7 +157,7 @@ fn join_commands(socket: &Path, token: &Token) -> Option<(SocketAddr, JoinComman
 /// Builds the shell command that downloads the installation script, verifies its checksum and runs it. The script
 /// contains the digest of the imirror binary, so the binary is verified too. The site token is passed on standard
 /// input, because other users can see a process's arguments.
-pub(super) fn install_command(token: &str, node: SocketAddr, program: &BinaryInfo) -> String {
+pub(super) fn node_install_command(token: &str, node: SocketAddr, program: &BinaryInfo) -> String {
     let name = node.to_string();
     let sha256 = Sha256::digest(binary::install_script(program, &name));
     let steps = [
@@ -180,8 +192,9 @@ pub(super) fn read_token(text: &str) -> anyhow::Result<Token> {
     })?)
 }
 
-/// Saves a site token from another machine. Returns false if this machine already had the same token.
-pub(super) fn save_joined_token(loaded: &LoadedConfig, token: &Token) -> anyhow::Result<bool> {
+/// Saves a site token from another machine. The token is the shared secret that makes this node a member of that
+/// machine's cluster. Returns false if this machine already had the same token.
+pub(super) fn save_token_if_changed(loaded: &LoadedConfig, token: &Token) -> anyhow::Result<bool> {
     let is_new = loaded.config.site.token.as_ref() != Some(token);
     if is_new {
         save_token(loaded, token, true)?;
@@ -200,30 +213,36 @@ pub(super) fn save_peer_address(loaded: &LoadedConfig, node: SocketAddr) -> anyh
 /// Joins the site of the given token, and returns a message that describes the next step.
 pub(super) fn join_site(loaded: &LoadedConfig, text: &str, node: Option<SocketAddr>) -> anyhow::Result<String> {
     let token = read_token(text)?;
-    let is_new = save_joined_token(loaded, &token)?;
+    let is_new = save_token_if_changed(loaded, &token)?;
     node.map_or(Ok(()), |node| save_peer_address(loaded, node))?;
-    let running: Option<Status> = request_json(&loaded.config.socket, "GET", "/-/api/status").ok();
+    let running: Option<Status> = request_node_api(&loaded.config.socket, "GET", "/-/api/status").ok();
     let id = token.site_id().to_string();
     Ok(match running {
         Some(running) if running.site.id != id => {
-            format!("This machine will join site {id} when the node restarts: {}\n", restart_hint(loaded))
+            format!("This machine will join site {id} when the node restarts: {}\n", node_restart_hint(loaded))
         }
-        None if is_new => format!("This machine is part of site {id}. Start the node: {}\n", start_command(loaded)),
+        None if is_new => {
+            format!("This machine is part of site {id}. Start the node: {}\n", node_start_command(loaded))
+        }
         _ => format!("This machine is already part of site {id}.\n"),
     })
 }
 
 /// Returns instructions for restarting the node that uses this configuration.
-fn restart_hint(loaded: &LoadedConfig) -> &'static str {
-    if is_service_config(loaded) { "systemctl restart imirror" } else { "stop it with Ctrl-C and start it again" }
+fn node_restart_hint(loaded: &LoadedConfig) -> &'static str {
+    if is_systemd_service_config(loaded) {
+        "systemctl restart imirror"
+    } else {
+        "stop it with Ctrl-C and start it again"
+    }
 }
 
-fn start_command(loaded: &LoadedConfig) -> &'static str {
-    if is_service_config(loaded) { "systemctl start imirror" } else { "imirror run" }
+fn node_start_command(loaded: &LoadedConfig) -> &'static str {
+    if is_systemd_service_config(loaded) { "systemctl start imirror" } else { "imirror run" }
 }
 
-fn is_service_config(loaded: &LoadedConfig) -> bool {
-    Path::new(install::UNIT_PATH).exists() && loaded.config.state_dir == Path::new(SERVICE_STATE_DIR)
+fn is_systemd_service_config(loaded: &LoadedConfig) -> bool {
+    Path::new(install::SYSTEMD_UNIT_PATH).exists() && loaded.config.state_dir == Path::new(SERVICE_STATE_DIR)
 }
 
 /// Checks that the command is being run by the user who owns this machine's node.
@@ -239,7 +258,7 @@ pub(super) fn check_caller_owns_node(loaded: &LoadedConfig) -> anyhow::Result<()
     if !is_by_default || loaded.config.state_dir.join("node.key").exists() {
         return Ok(());
     }
-    let has_service = Path::new(install::UNIT_PATH).exists();
+    let has_service = Path::new(install::SYSTEMD_UNIT_PATH).exists();
     if loaded.config.state_dir != Path::new(SERVICE_STATE_DIR) {
         if has_service {
             bail!(
@@ -247,7 +266,7 @@ pub(super) fn check_caller_owns_node(loaded: &LoadedConfig) -> anyhow::Result<()
                  command with sudo. To use a node of your own, pass its directory with --state-dir."
             );
         }
-    } else if !has_service && let Some(user) = control::other_user_running_node() {
+    } else if !has_service && let Some(user) = control::node_owner_if_caller_is_root() {
         bail!(
             "the node is running as user {user}. Run this command as {user}, without sudo. To turn that node into \
              a service, run `imirror install`."
@@ -261,5 +280,5 @@ fn save_token(loaded: &LoadedConfig, token: &Token, replace: bool) -> anyhow::Re
     if let Some(shown) = configured("site.token").or_else(|| configured("site.token_file")) {
         bail!("the site token is set by `{}` ({}). Change or remove that setting first.", shown.key, shown.origin);
     }
-    identity::save_token(&loaded.config.state_dir, token, replace)
+    identity::save_site_token(&loaded.config.state_dir, token, replace)
 }

@@ -14,16 +14,16 @@ use anyhow::Context;
 use clap::Args;
 use parking_lot::RwLock;
 
-use super::session::{ConnectionProbe, NodeConnection};
+use super::session::{ConnectionLivenessProbe, NodeConnection};
 use super::{OutputFormat, UsageError};
-use crate::config::{ClientAddress, Config, units};
+use crate::config::{ClientAddressForwarding, Config, units};
 use crate::content::Url;
 use crate::os::clock::{Clock, Timestamp};
 use crate::server::pages::percent_encode;
-use crate::squid::lines::{self, HelperLine, HelperResponse, LineSplitter, SplitLine};
+use crate::squid::lines::{self, HelperResponse, LineSplitter, ParsedHelperRequest, SplitLine};
 use crate::squid::rewrite::{ProxiedClients, RewriteTarget, RewriteTargets};
-use crate::squid::snippet::{Kind, Match, Snippet, SnippetOptions, generate_snippet};
-use crate::squid::watch::{SnippetWatcher, WatchAction};
+use crate::squid::snippet::{NodeRoleInSquid, RequestMatchMode, Snippet, SnippetOptions, generate_snippet};
+use crate::squid::watch::{SnippetUpdateAction, SquidReloadScheduler};
 use crate::telemetry::Status;
 
 /// The timeout for requests to a node. A node that takes longer is treated as down.
@@ -35,27 +35,29 @@ const DEFAULT_NODE_ADDRESS: &str = "localhost:3142";
 
 /// The port on which nodes are assumed to receive ICP queries if neither a flag nor the configuration sets one.
 const DEFAULT_ICP_PORT: u16 = 3130;
-/// The Squid port that nodes are assumed to connect to if neither a flag nor the configuration sets one.
+/// The Squid port to which nodes forward requests when they run in front of Squid (`--kind front`), unless a flag or
+/// the configuration sets another port.
 const DEFAULT_CENTRAL_PROXY_PORT: u16 = 3129;
 
-/// The interval at which the nodes' status is polled. A node that exits closes its connection, but a node that hangs or
-/// becomes unreachable is detected only by polling.
+/// The interval at which the Squid subcommands poll the nodes' status. A node that exits is noticed at once because its
+/// connection closes, but a node that hangs or becomes unreachable is detected only by polling.
 const NODE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The time after startup by which a node is expected to have discovered its peers.
-const PEER_DISCOVERY_TIME: Duration = Duration::from_secs(5);
+const PEER_DISCOVERY_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// The maximum size of one batched store ID query, in bytes. A node accepts request lines of up to 64 KiB.
+/// The maximum size, in bytes, of one HTTP request that asks a node for the Squid store IDs of several URLs. A node
+/// accepts request lines of up to 64 KiB.
 const STORE_ID_QUERY_BYTES_MAX: usize = 48 * 1024;
 
 #[derive(Debug, Args)]
 pub(super) struct SquidConfigArgs {
     /// How Squid uses the nodes.
     #[arg(long, value_enum, default_value = "carp")]
-    kind: Kind,
+    kind: NodeRoleInSquid,
     /// Which requests Squid sends to the nodes.
     #[arg(long = "match", value_enum, default_value = "forms", value_name = "WHAT")]
-    by: Match,
+    by: RequestMatchMode,
     /// The ICP port of the nodes (default: the port in this node's `[icp] listen`, or 3130).
     #[arg(long, value_name = "PORT")]
     icp_port: Option<u16>,
@@ -67,7 +69,7 @@ pub(super) struct SquidConfigArgs {
     front_port: Option<u16>,
     /// How nodes pass client addresses to Squid: proxy-protocol or x-forwarded-for (default: this node's setting).
     #[arg(long, value_name = "HOW", value_parser = parse_client_address_flag)]
-    client_address: Option<ClientAddress>,
+    client_address: Option<ClientAddressForwarding>,
     /// Keep running, and update this file whenever the list of nodes changes.
     #[arg(long, value_name = "FILE")]
     watch: Option<PathBuf>,
@@ -121,7 +123,7 @@ impl SquidConfigArgs {
         generate_snippet(settled.as_ref().unwrap_or(status), options).map_err(anyhow::Error::msg)
     }
 
-    pub(super) fn watched_file(&self) -> Option<&Path> {
+    pub(super) fn file_to_keep_updated(&self) -> Option<&Path> {
         self.watch.as_deref()
     }
 }
@@ -130,8 +132,9 @@ impl SquidConfigArgs {
 /// wait was needed or the node stopped responding.
 fn wait_for_peer_discovery(status: &Status) -> Option<Status> {
     let clock = Clock::system();
-    let is_new =
-        |status: &Status| clock.now().since(status.node.started) < PEER_DISCOVERY_TIME && status.site.nodes.len() < 2;
+    let is_new = |status: &Status| {
+        clock.now().since(status.node.started) < PEER_DISCOVERY_GRACE_PERIOD && status.site.nodes.len() < 2
+    };
     let mut last = None;
     while is_new(last.as_ref().unwrap_or(status)) {
         std::thread::sleep(NODE_REQUEST_TIMEOUT);
@@ -142,8 +145,8 @@ fn wait_for_peer_discovery(status: &Status) -> Option<Status> {
     last
 }
 
-fn parse_client_address_flag(text: &str) -> Result<ClientAddress, &'static str> {
-    units::parse_client_address_method(text).ok_or("expected proxy-protocol or x-forwarded-for")
+fn parse_client_address_flag(text: &str) -> Result<ClientAddressForwarding, &'static str> {
+    units::parse_client_address_forwarding(text).ok_or("expected proxy-protocol or x-forwarded-for")
 }
 
 /// Keeps the Squid configuration in `file` up to date until the process is stopped.
@@ -155,21 +158,21 @@ pub(super) fn keep_squid_config_updated(file: &Path, wanted: &SquidConfigArgs, c
         UsageError(format!("--every {}: expected a duration such as \"60s\" or \"5m\"", wanted.every))
     })?;
     let clock = Clock::system();
-    let mut watch = SnippetWatcher::new(every, fs::read_to_string(file).ok());
+    let mut watch = SquidReloadScheduler::new(every, fs::read_to_string(file).ok());
     let mut last_logged = String::new();
     loop {
-        let made = super::request_json::<Status>(&config.socket, "GET", "/-/api/status");
+        let made = super::request_node_api::<Status>(&config.socket, "GET", "/-/api/status");
         let made = made.and_then(|status| wanted.generate_squid_config(&status, config));
         let problem = made.as_ref().err().map(|error| format!("{error:#}; {} was left unchanged", file.display()));
         log_if_changed(&mut last_logged, problem.unwrap_or_default());
         match watch.next_action(clock.now(), made.ok().map(|snippet| snippet.text)) {
-            WatchAction::Nothing => {}
-            WatchAction::Write(text) => {
+            SnippetUpdateAction::Nothing => {}
+            SnippetUpdateAction::Write(text) => {
                 replace_file(file, &text)?;
                 watch.record_snippet_written(text);
                 watch.record_reconfigure_attempt(clock.now(), reconfigure_squid(&wanted.reconfigure));
             }
-            WatchAction::Reconfigure => {
+            SnippetUpdateAction::Reconfigure => {
                 watch.record_reconfigure_attempt(clock.now(), reconfigure_squid(&wanted.reconfigure))
             }
         }
@@ -179,12 +182,12 @@ pub(super) fn keep_squid_config_updated(file: &Path, wanted: &SquidConfigArgs, c
 
 fn log_if_changed(last_logged: &mut String, message: String) {
     if *last_logged != message && !message.is_empty() {
-        log(&message);
+        log_to_stderr(&message);
     }
     *last_logged = message;
 }
 
-fn log(message: &str) {
+fn log_to_stderr(message: &str) {
     let _ = writeln!(io::stderr(), "imirror: {message}");
 }
 
@@ -209,7 +212,7 @@ fn reconfigure_squid(command: &str) -> bool {
         Ok(status) => status.to_string(),
         Err(error) => error.to_string(),
     };
-    log(&format!("`{command}` failed ({problem}); it will be retried"));
+    log_to_stderr(&format!("`{command}` failed ({problem}); it will be retried"));
     false
 }
 
@@ -231,11 +234,12 @@ pub(super) fn run_rewrite_helper(wanted: &SquidRewriteArgs) -> anyhow::Result<()
         for line in request {
             let request = line.parse_line();
             let url = request.and_then(|request| nodes.rewrite_url(&request));
-            // A client that uses Squid as its proxy follows a redirect through Squid again, so its URLs are rewritten
-            // instead. Any request can reveal such a client, so check even the requests whose URL stays unchanged.
+            // Do not redirect a client that uses Squid as its proxy, because the redirected request would pass through
+            // Squid again. Rewrite its URLs instead. Such a client is recognised when it requests a node's URL through
+            // Squid, so check even the requests whose URL stays unchanged.
             let leaves = request
                 .zip(returned.as_ref())
-                .is_some_and(|(request, known)| !known.record_and_check_client(&request, &nodes));
+                .is_some_and(|(request, known)| !known.detect_proxied_client(&request, &nodes));
             let reply = match &url {
                 Some(url) if leaves => HelperResponse::Redirect(url),
                 Some(url) => HelperResponse::Rewrite(url),
@@ -254,8 +258,9 @@ struct LiveNodes(Arc<RwLock<LiveNodesState>>);
 #[derive(Default)]
 struct LiveNodesState {
     nodes: Arc<RewriteTargets>,
-    /// The connections to the nodes that reported `nodes`.
-    probes: Vec<ConnectionProbe>,
+    /// Handles to the connections over which the list in `nodes` was obtained. If one of these connections closes, a
+    /// node has stopped and the list is out of date.
+    probes: Vec<ConnectionLivenessProbe>,
 }
 
 impl LiveNodes {
@@ -263,10 +268,10 @@ impl LiveNodes {
     /// monitoring thread has polled again. This keeps Squid from being sent to a node that has just stopped.
     fn nodes(&self) -> Arc<RewriteTargets> {
         let known = self.0.read();
-        if known.probes.iter().all(ConnectionProbe::is_open) { known.nodes.clone() } else { Arc::default() }
+        if known.probes.iter().all(ConnectionLivenessProbe::is_open) { known.nodes.clone() } else { Arc::default() }
     }
 
-    fn set(&self, nodes: Vec<RewriteTarget>, by: Vec<ConnectionProbe>) {
+    fn replace_nodes(&self, nodes: Vec<RewriteTarget>, by: Vec<ConnectionLivenessProbe>) {
         let known = LiveNodesState { nodes: Arc::new(RewriteTargets::new(nodes)), probes: by };
         *self.0.write() = known;
     }
@@ -297,8 +302,8 @@ impl NodeMonitor {
                 living.extend(select_rewrite_targets(&status, node, self.all).map(|node| (node.id.clone(), node)));
             }
         }
-        let by = self.nodes.iter().filter_map(|(_, session)| session.as_ref()?.connection_probe().ok()).collect();
-        live.set(living.into_values().collect(), by);
+        let by = self.nodes.iter().filter_map(|(_, session)| session.as_ref()?.liveness_probe().ok()).collect();
+        live.replace_nodes(living.into_values().collect(), by);
     }
 
     fn wait_and_poll_nodes(&mut self, live: &LiveNodes) {
@@ -310,8 +315,9 @@ impl NodeMonitor {
                         continue;
                     }
                     *session = None;
-                    // Treat all nodes as down until the remaining ones have been queried again.
-                    live.set(Vec::new(), Vec::new());
+                    // A node's connection has closed, so the list of running nodes is out of date. Clear the list until
+                    // the next poll, so that no URL is rewritten to a stopped node.
+                    live.replace_nodes(Vec::new(), Vec::new());
                 }
                 None => std::thread::sleep(wait),
             }
@@ -326,8 +332,8 @@ fn select_rewrite_targets<'s>(status: &'s Status, at: &'s str, all: bool) -> imp
     let living = status.site.nodes.iter().filter(|node| node.state == "alive" && !node.address.is_empty());
     let is_own = |id: &str| id == status.node.id;
     let wanted = living.filter(move |node| all || is_own(&node.id));
-    // Clients cannot reach a loopback address. If `at` is a loopback address, use the address that the node reports for
-    // itself instead.
+    // If the node was queried at a loopback address (`at`), which clients cannot reach, rewrite URLs to the address
+    // that the node reports in its status instead.
     let is_here = at.starts_with("localhost:") || at.parse().is_ok_and(|at: SocketAddr| at.ip().is_loopback());
     wanted.map(move |node| {
         let address = if is_own(&node.id) && !is_here { at } else { &node.address };
@@ -340,7 +346,7 @@ pub(super) fn run_store_id_helper(wanted: SquidStoreIdArgs) -> anyhow::Result<()
     let mut names = StoreIdClient { node: wanted.node, session: None, silent_until: None, clock: Clock::system() };
     serve_helper_requests(|request, out| {
         // A URL that is too long for the node to accept cannot be a package URL.
-        let fits = |line: &HelperLine<'_>| line.url.len() <= Url::LEN_MAX;
+        let fits = |line: &ParsedHelperRequest<'_>| line.url.len() <= Url::LEN_MAX;
         let urls: Vec<&str> =
             request.iter().map(|line| line.parse_line().filter(fits).map_or("", |line| line.url)).collect();
         let ids = names.store_ids(&urls);
@@ -407,8 +413,8 @@ struct HelperRequest {
 }
 
 impl HelperRequest {
-    fn parse_line(&self) -> Option<HelperLine<'_>> {
-        HelperLine::parse(&self.line).filter(|_| self.whole)
+    fn parse_line(&self) -> Option<ParsedHelperRequest<'_>> {
+        ParsedHelperRequest::parse(&self.line).filter(|_| self.whole)
     }
 
     fn channel_id(&self) -> Option<&str> {

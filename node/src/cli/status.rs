@@ -10,9 +10,10 @@ use crate::os::clock::Timestamp;
 use crate::server::setup;
 use crate::telemetry::history::TrafficTotals;
 use crate::telemetry::status::{
-    Client, DownNode, Download, Failure, Health, Member, PersistentTotals, PopularPackage, Repo, ServerSavings, Status,
+    ClientStatistics, DailyAndAllTimeTraffic, DownNode, DownloadProgress, Health, PopularPackage, RecentFailure,
+    RepositoryStatus, SiteMemberStatus, Status, UpstreamServerTraffic,
 };
-use crate::telemetry::text::printable;
+use crate::telemetry::text::replace_control_characters;
 
 /// The width of the label column.
 const LABEL_COLUMN_WIDTH: usize = 12;
@@ -36,7 +37,7 @@ pub(super) fn format_status(status: &Status, health: &Health, now: Timestamp, wi
     if is_well && status.site.history.total.requests == 0 {
         screen.add_row("next", "To set up a client, run this on it:");
         // Never truncate the setup command, because a partial command is useless.
-        screen.text += &format!("    {}\n", setup::command(&node.address));
+        screen.text += &format!("    {}\n", setup::setup_command(&node.address));
     }
     add_site_statistics(&mut screen, status);
     for (name, text) in local_node_statistics_rows(status) {
@@ -59,17 +60,17 @@ pub(super) fn format_status(status: &Status, health: &Health, now: Timestamp, wi
     }
     if !(status.site.servers.is_empty() && clients.is_empty()) {
         screen.add_blank_line();
-        screen.add_list("servers", 3, &status.site.servers, format_server_savings);
+        screen.add_list("servers", 3, &status.site.servers, format_upstream_server_row);
         screen.add_list("clients", 3, &clients, |(_, client)| format_client(client, now));
     }
     if !errors.is_empty() {
         screen.add_blank_line();
-        screen.add_list("errors", 2, &errors, |(_, failure)| format_failure(failure, now));
+        screen.add_list("errors", 2, &errors, |(_, failure)| format_recent_error(failure, now));
     }
     screen.text
 }
 
-/// Adds the node's problems, which come first in the output, followed by advice on how to fix them.
+/// Adds the node's problems, which come first in the output, followed by advice on how to fix these problems.
 fn add_problems(screen: &mut StatusScreen, status: &Status, health: &Health) {
     let down = |node: &DownNode| format!("{} {}", node.name, node.describe_state());
     let mismatch = |server: &String| format!("checksum mismatch at {server}");
@@ -84,10 +85,10 @@ fn add_problems(screen: &mut StatusScreen, status: &Status, health: &Health) {
         let who = pluralise(status.refused.len() as u64, "client");
         screen.add_row("refused", &format!("{who} not in `[clients] allow`. Run `imirror clients` for details."));
     }
-    // Several sites can share a network on purpose, so mention other sites only if this node has no peers. In that
-    // case, the administrator may have forgotten to join one of them.
+    // Separate imirror clusters (sites) can share a network on purpose, so mention the other sites only if this node
+    // has no peers. In that case, the administrator may have forgotten to run `imirror join`.
     if !status.has_peers() {
-        for site in status.site.other_site_messages() {
+        for site in status.site.describe_other_discovered_sites() {
             let (found, advice) = site.split_once(". ").unwrap_or((&site, ""));
             screen.add_row("other site", found);
             screen.add_row("", advice);
@@ -97,7 +98,7 @@ fn add_problems(screen: &mut StatusScreen, status: &Status, health: &Health) {
 
 impl StatusScreen {
     fn add_row(&mut self, name: &str, text: &str) {
-        let text = truncate(&printable(text), self.width.saturating_sub(LABEL_COLUMN_WIDTH + 2));
+        let text = truncate(&replace_control_characters(text), self.width.saturating_sub(LABEL_COLUMN_WIDTH + 2));
         // Writing to a `String` cannot fail.
         let _ = writeln!(self.text, "  {name:<LABEL_COLUMN_WIDTH$}{text}");
     }
@@ -128,7 +129,7 @@ fn add_site_statistics(screen: &mut StatusScreen, status: &Status) {
             &format!("{running} of {all} nodes up, {stored} cached, load {}", format_percent(Some(load))),
         );
     }
-    screen.add_row("saved", &format_savings(&site.history));
+    screen.add_row("saved", &format_upstream_traffic_saved(&site.history));
     let hits = format!(
         "{} of {}, {} of {} to clients",
         format_percent(today.hit_ratio()),
@@ -193,18 +194,18 @@ fn local_node_statistics_rows(status: &Status) -> Vec<(&'static str, String)> {
     rows
 }
 
-fn format_savings(history: &PersistentTotals) -> String {
+fn format_upstream_traffic_saved(history: &DailyAndAllTimeTraffic) -> String {
     let (today, total) = (&history.today, &history.total);
     format!(
         "{} today{}, {} in total",
         format_bytes(today.bytes_saved),
-        format_time_saved(today),
+        format_download_time_saved(today),
         format_bytes(total.bytes_saved)
     )
 }
 
-fn format_time_saved(sums: &TrafficTotals) -> String {
-    let time = sums.time_saved().filter(|time| time.as_secs() > 0);
+fn format_download_time_saved(sums: &TrafficTotals) -> String {
+    let time = sums.download_time_saved().filter(|time| time.as_secs() > 0);
     time.map_or_else(String::new, |time| format!(" ({} of download time)", format_duration(time)))
 }
 
@@ -212,13 +213,13 @@ fn pluralise(count: u64, one: &str) -> String {
     format!("{count} {one}{}", if count == 1 { "" } else { "s" })
 }
 
-fn format_node_row(node: &Member) -> String {
+fn format_node_row(node: &SiteMemberStatus) -> String {
     let (name, stored, load) = (truncate(&node.name, 14), format_bytes(node.bytes), format_percent(Some(node.load)));
     format!("{name:<14} {:<8} {stored:>10}  load {load:<5} {}", node.state, node.address)
 }
 
 /// Formats a download. The file name comes last, because the end of the line may be truncated.
-fn format_download(download: &Download) -> String {
+fn format_download(download: &DownloadProgress) -> String {
     let done = match download.total.filter(|total| *total > 0) {
         Some(total) => {
             format!("{} of {}", format_percent(Some(download.bytes as f64 / total as f64)), format_bytes(total))
@@ -241,12 +242,12 @@ fn format_popular_package(popular: &PopularPackage) -> String {
     format!("{:<34} requested {times}{copies}", truncate(&popular.name, 34))
 }
 
-fn format_server_savings(saving: &ServerSavings) -> String {
+fn format_upstream_server_row(saving: &UpstreamServerTraffic) -> String {
     let saved = (saving.bytes > 0).then(|| saving.bytes_saved as f64 / saving.bytes as f64);
     format!("{:<34} {:>10}, {} saved", truncate(&saving.name, 34), format_bytes(saving.bytes), format_percent(saved))
 }
 
-fn format_client(client: &Client, now: Timestamp) -> String {
+fn format_client(client: &ClientStatistics, now: Timestamp) -> String {
     let seen = format!("{} ago", format_duration(now.since(client.last_seen)));
     format!(
         "{:<20} {seen:<16} {:>10}, {} saved",
@@ -256,14 +257,14 @@ fn format_client(client: &Client, now: Timestamp) -> String {
     )
 }
 
-fn format_repository(repo: &Repo, now: Timestamp) -> String {
+fn format_repository(repo: &RepositoryStatus, now: Timestamp) -> String {
     let age = repo
         .newest_publication_time()
         .map_or_else(String::new, |made| format!(", published {} ago", format_duration(now.since(made))));
     let known = match repo.roots.is_empty() {
         true => "no metadata yet".to_owned(),
         false if !repo.has_parsed_package_index() => format!("package index not read yet{age}"),
-        false => format!("{}{age}", pluralise(repo.packages(), "package")),
+        false => format!("{}{age}", pluralise(repo.package_count(), "package")),
     };
     let from = match (&repo.metalink, repo.upstreams.as_slice()) {
         (Some(metalink), mirrors) => {
@@ -276,7 +277,7 @@ fn format_repository(repo: &Repo, now: Timestamp) -> String {
     format!("{}  {known}{from}", repo.name)
 }
 
-fn format_failure(failure: &Failure, now: Timestamp) -> String {
+fn format_recent_error(failure: &RecentFailure, now: Timestamp) -> String {
     let ago = format_duration(now.since(failure.at));
     format!("{ago} ago, {}  {}: {}", pluralise(failure.times, "time"), display_name(&failure.what), failure.why)
 }

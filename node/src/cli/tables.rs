@@ -5,11 +5,13 @@ use std::fmt::Write;
 
 use super::screen::{format_bytes, format_percent};
 use crate::os::clock::Timestamp;
-use crate::telemetry::status::{CachedFile, Clients, DownNode, FileListing, Member, Site, SiteClient};
-use crate::telemetry::text::{format_link_speed, format_rough_duration, printable};
+use crate::telemetry::status::{
+    CachedFile, ClientWithLastNode, ClientsCommandOutput, DownNode, FileListing, SiteMemberStatus, SiteStatus,
+};
+use crate::telemetry::text::{format_link_speed, format_rough_duration, replace_control_characters};
 
 /// Formats the site's nodes, including those that are down, followed by the zones and any other sites on the network.
-pub(super) fn format_nodes(site: &Site) -> String {
+pub(super) fn format_nodes(site: &SiteStatus) -> String {
     let headings = [
         "NODE",
         "ADDRESS",
@@ -24,7 +26,7 @@ pub(super) fn format_nodes(site: &Site) -> String {
         "RTT",
         "ID",
     ];
-    let running = |node: &Member| {
+    let running = |node: &SiteMemberStatus| {
         [
             node.name.clone(),
             node.address.clone(),
@@ -47,7 +49,7 @@ pub(super) fn format_nodes(site: &Site) -> String {
     };
     let table = format_table(headings, site.nodes.iter().map(running).chain(site.down.iter().map(down)));
     let zones: BTreeMap<&str, Vec<String>> = (site.nodes.iter())
-        .map(|node| (node.details.zone.as_str(), node.details.describe_links(site.own_zone())))
+        .map(|node| (node.details.zone.as_str(), node.details.describe_zone_link_speeds(site.own_zone())))
         .filter(|(_, links)| !links.is_empty())
         .collect();
     let mut notes: Vec<String> =
@@ -55,17 +57,17 @@ pub(super) fn format_nodes(site: &Site) -> String {
     if !site.down.is_empty() {
         notes.push("If a node is gone for good, run `imirror nodes remove NODE`.".into());
     }
-    notes.extend(site.other_site_messages());
-    format!("site {}\n\n{table}{}", site.id, format_notes(&notes))
+    notes.extend(site.describe_other_discovered_sites());
+    format!("site {}\n\n{table}{}", site.id, format_table_footnotes(&notes))
 }
 
 /// Formats the site's clients, the refused clients, and the configuration that would allow the refused ones.
-pub(super) fn format_clients(clients: &Clients, now: Timestamp) -> String {
-    let row = |SiteClient { client, node }: &SiteClient| {
+pub(super) fn format_clients(clients: &ClientsCommandOutput, now: Timestamp) -> String {
+    let row = |ClientWithLastNode { client, node }: &ClientWithLastNode| {
         [
             client.name.clone(),
             client.host_name.clone().unwrap_or_default(),
-            client.describe_setup().unwrap_or_default().into(),
+            client.describe_node_discovery().unwrap_or_default().into(),
             client.client_version.clone().unwrap_or_default(),
             format_age(client.last_seen, now),
             client.requests.to_string(),
@@ -112,25 +114,26 @@ pub(super) fn format_cached_files(listing: &FileListing, pattern: &str, now: Tim
         (true, "") => "Nothing has been cached yet.\n".into(),
         (true, _) => format!(
             "No cached file matches {}. Run `imirror why NAME` to see why a file was not cached.\n",
-            printable(pattern)
+            replace_control_characters(pattern)
         ),
         _ => format_table(["SIZE", "COPIES", "HITS", "LAST USED", "SERVER", "FILE"], listing.files.iter().map(row)),
     };
-    table + &format_notes(&listing.describe_omitted_files())
+    table + &format_table_footnotes(&listing.describe_omitted_files())
 }
 
 fn format_age(at: Timestamp, now: Timestamp) -> String {
     format!("{} ago", format_rough_duration(now.since(at)))
 }
 
-fn format_notes(notes: &[String]) -> String {
-    let lines: String = notes.iter().map(|note| printable(note) + "\n").collect();
+fn format_table_footnotes(notes: &[String]) -> String {
+    let lines: String = notes.iter().map(|note| replace_control_characters(note) + "\n").collect();
     if lines.is_empty() { lines } else { format!("\n{lines}") }
 }
 
 /// Formats a table in which each column is as wide as its widest cell. An empty cell is shown as `-`.
 fn format_table<const N: usize>(headings: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
-    let rows = rows.map(|row| row.map(|cell| if cell.is_empty() { "-".into() } else { printable(&cell) }));
+    let rows =
+        rows.map(|row| row.map(|cell| if cell.is_empty() { "-".into() } else { replace_control_characters(&cell) }));
     let rows: Vec<[String; N]> = std::iter::once(headings.map(str::to_owned)).chain(rows).collect();
     let widths: [usize; N] =
         std::array::from_fn(|column| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0));
@@ -144,21 +147,21 @@ fn format_table<const N: usize>(headings: [&str; N], rows: impl Iterator<Item = 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::status::{Client, MemberDetails, Status};
+    use crate::telemetry::status::{ClientStatistics, NodeVersionAndNetwork, Status};
 
     #[test]
     fn nodes_are_shown_with_version_zone_weight_and_link_speeds() {
         let mut site = Status::example().site;
         site.nodes[0].details.zone = "main".into();
-        let details = MemberDetails {
+        let details = NodeVersionAndNetwork {
             version: Some("0.2.0".into()),
             zone: "annex".into(),
             weight: Some(940),
             interface_rate: Some(125_000_000),
             link_rate: Some(1_250_000),
-            ..MemberDetails::default()
+            ..NodeVersionAndNetwork::default()
         };
-        site.nodes.push(Member { name: "lab2".into(), details, ..site.nodes[0].clone() });
+        site.nodes.push(SiteMemberStatus { name: "lab2".into(), details, ..site.nodes[0].clone() });
         let text = format_nodes(&site);
         assert!(text.contains("alive  0.2.0    annex  940     1 Gbit/s"), "{text}");
         assert!(text.contains("alive  older    main") && text.ends_with("\nZone annex: 10 Mbit/s to main\n"), "{text}");
@@ -167,9 +170,16 @@ mod tests {
     #[test]
     fn client_table_marks_fixed_node_lists_and_replaces_control_characters() {
         let client_version = Some("1\nforged\x1b[2J".into());
-        let client =
-            Client { name: "192.0.2.7".into(), follows_site: Some(false), client_version, ..Client::default() };
-        let clients = Clients { clients: vec![SiteClient { client, node: "lab1".into() }], ..Clients::default() };
+        let client = ClientStatistics {
+            name: "192.0.2.7".into(),
+            follows_site: Some(false),
+            client_version,
+            ..ClientStatistics::default()
+        };
+        let clients = ClientsCommandOutput {
+            clients: vec![ClientWithLastNode { client, node: "lab1".into() }],
+            ..ClientsCommandOutput::default()
+        };
         let text = format_clients(&clients, Timestamp(0));
         assert!(
             text.contains("  fixed list  1\u{fffd}forged\u{fffd}[2J") && text.contains("does not find new"),

@@ -1,7 +1,7 @@
 use super::*;
 use crate::os::clock::Timestamp;
 use crate::server::binary::BinaryInfo;
-use crate::telemetry::status::{ListedChecksum, StoredObject};
+use crate::telemetry::status::{ChecksumInRepositoryMetadata, StoredObject};
 use std::time::Duration;
 
 const NOW: Timestamp = Timestamp(1_793_526_185_007 + 93_784_000);
@@ -159,7 +159,7 @@ fn flags_override_settings_and_are_reported_as_the_origin() {
 #[test]
 fn errors_map_to_their_exit_codes() {
     let nowhere = Path::new("/nonexistent/control.sock");
-    let error = request_json::<Status>(nowhere, "GET", "/-/api/status").unwrap_err();
+    let error = request_node_api::<Status>(nowhere, "GET", "/-/api/status").unwrap_err();
     assert_eq!(exit_code(&error), 3);
     let error = running_node_addresses(nowhere).unwrap_err();
     assert_eq!(exit_code(&error), 3);
@@ -189,7 +189,7 @@ fn client_config_validates_the_node_address() {
     let node = |node: &str| {
         let line = ["imirror", "client-config", "apt", "--node", node];
         match Arguments::try_parse_from(line).unwrap().verb {
-            Command::ClientConfig { options, .. } => options.first_node(),
+            Command::ClientConfig { options, .. } => options.first_node_argument(),
             subcommand => panic!("{subcommand:?}"),
         }
     };
@@ -235,7 +235,7 @@ fn drain_result_reports_copied_and_remaining_files() {
 
 #[test]
 fn lookup_output_describes_running_download_and_cached_file() {
-    let mut found = Lookup {
+    let mut found = UrlLookupResult {
         url: "http://lab1/fedora/vim.rpm".into(),
         key: "http://example.org/fedora/vim.rpm".into(),
         class: "package".into(),
@@ -248,7 +248,7 @@ fn lookup_output_describes_running_download_and_cached_file() {
         said: None,
         popularity: None,
     };
-    insta::assert_snapshot!(screen::format_lookup(&found, NOW), @r##"
+    insta::assert_snapshot!(screen::format_url_lookup(&found, NOW), @r##"
 http://lab1/fedora/vim.rpm
 
   cache key http://example.org/fedora/vim.rpm
@@ -268,14 +268,14 @@ http://lab1/fedora/vim.rpm
         in_memory: true,
         digest: Some("sha256:00ff".into()),
     });
-    found.said = Some(ListedChecksum {
+    found.said = Some(ChecksumInRepositoryMetadata {
         root: "http://example.org/fedora/repodata/repomd.xml".into(),
         generation: "current".into(),
         digest: Some("sha256:00ff".into()),
         verified: Some(true),
     });
     found.popularity = Some(2.6);
-    insta::assert_snapshot!(screen::format_lookup(&found, NOW), @r##"
+    insta::assert_snapshot!(screen::format_url_lookup(&found, NOW), @r##"
 http://lab1/fedora/vim.rpm
 
   class     package
@@ -363,12 +363,24 @@ upstreams = ["http://example.org/suse"] # environment IMIRROR_REPOS_SUSE_UPSTREA
 
 #[test]
 fn verify_results_sizes_and_durations_are_formatted() {
-    let good =
-        VerifyProgress { objects: 3, objects_total: 3, bytes: 5 << 20, dropped: 0, finished: true, failed: false };
+    let good = CacheVerificationProgress {
+        objects: 3,
+        objects_total: 3,
+        bytes: 5 << 20,
+        dropped: 0,
+        finished: true,
+        failed: false,
+    };
     assert_eq!(screen::format_verify_result(&good), "3 objects, 5.0 MiB read: no damage found\n");
-    assert!(screen::format_verify_result(&VerifyProgress { dropped: 2, ..good }).contains("2 were damaged or missing"));
-    assert!(screen::format_verify_result(&VerifyProgress { failed: true, ..good }).contains("see the node's log"));
-    let half = VerifyProgress { objects: 1, dropped: 1, ..good };
+    assert!(
+        screen::format_verify_result(&CacheVerificationProgress { dropped: 2, ..good })
+            .contains("2 were damaged or missing")
+    );
+    assert!(
+        screen::format_verify_result(&CacheVerificationProgress { failed: true, ..good })
+            .contains("see the node's log")
+    );
+    let half = CacheVerificationProgress { objects: 1, dropped: 1, ..good };
     assert_eq!(screen::format_verify_progress(&half), "1 of 3 objects, 5.0 MiB read, 1 damaged");
     assert!(screen::format_config_check_result(&[]).contains("No file was found"));
     assert!(screen::format_config_check_result(&["/a".into(), "/b".into()]).ends_with("valid: /a, /b\n"));
@@ -395,7 +407,7 @@ fn the_site_screen() {
         |settings| config::load(&CommandLineOverrides { settings, ..CommandLineOverrides::default() }, &here).unwrap();
     insta::assert_snapshot!(site::format_site_info(&site::show_site(loaded(vec![token])).unwrap()));
     let program = BinaryInfo::new("x86_64", "00ff");
-    let line = site::install_command("im1…", "192.0.2.1:3142".parse().unwrap(), &program);
+    let line = site::node_install_command("im1…", "192.0.2.1:3142".parse().unwrap(), &program);
     // Mask the installation script's digest in the snapshot, because the digest changes with every edit of the script.
     let digest = line.split('"').find_map(|word| word.strip_suffix("  -")).unwrap();
     insta::assert_snapshot!(line.replace(digest, "00ff"));
@@ -404,7 +416,7 @@ fn the_site_screen() {
 
 #[test]
 fn lookups_of_each_kind() {
-    let found = |class: &str, would: &str| Lookup {
+    let found = |class: &str, would: &str| UrlLookupResult {
         url: "http://example.org/fedora/repodata/repomd.xml".into(),
         key: "http://example.org/fedora/repodata/repomd.xml".into(),
         class: class.into(),
@@ -417,7 +429,7 @@ fn lookups_of_each_kind() {
         said: None,
         popularity: None,
     };
-    let other = screen::format_lookup(&found("other", "passed on"), NOW);
+    let other = screen::format_url_lookup(&found("other", "passed on"), NOW);
     let mut metadata = found("mutable-metadata", "confirmed by upstream first");
     metadata.stored = Some(StoredObject {
         object: "af1349b9".into(),
@@ -427,18 +439,22 @@ fn lookups_of_each_kind() {
         in_memory: false,
         digest: None,
     });
-    metadata.said =
-        Some(ListedChecksum { root: String::new(), generation: "superseded".into(), digest: None, verified: None });
-    let metadata = screen::format_lookup(&metadata, NOW);
+    metadata.said = Some(ChecksumInRepositoryMetadata {
+        root: String::new(),
+        generation: "superseded".into(),
+        digest: None,
+        verified: None,
+    });
+    let metadata = screen::format_url_lookup(&metadata, NOW);
     let mut package = found("package", "fetched from upstream");
     let digest = Some("sha256:00ff".into());
-    package.said = Some(ListedChecksum {
+    package.said = Some(ChecksumInRepositoryMetadata {
         root: "http://example.org/r".into(),
         generation: "earlier".into(),
         digest,
         verified: Some(false),
     });
-    let package = screen::format_lookup(&package, NOW);
+    let package = screen::format_url_lookup(&package, NOW);
     insta::assert_snapshot!([other, metadata, package].join("\n"));
 }
 

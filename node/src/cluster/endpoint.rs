@@ -17,9 +17,10 @@ use crate::os::net;
 
 /// The maximum number of concurrent request streams per peer. Each permitted stream costs memory even while it is
 /// unused.
-const REQUEST_STREAMS_MAX: u32 = 32;
+const REQUEST_STREAMS_PER_PEER_MAX: u32 = 32;
 
-/// The maximum number of unidirectional streams per peer: the control stream, and spares for later versions.
+/// The maximum number of unidirectional streams per peer: one stream for control messages, and spares for future
+/// imirror versions.
 const UNIDIRECTIONAL_STREAMS_MAX: u32 = 16;
 
 /// The QUIC receive window of one stream, in bytes. For comparison, a 10 Gbit/s LAN carries 1.2 MB per millisecond of
@@ -47,7 +48,11 @@ const PENDING_HANDSHAKES_MAX: usize = 256;
 /// # Errors
 ///
 /// Fails if the port is in use or UDP is not available.
-pub fn open(identity: &Identity, address: SocketAddr, noise: &Arc<PacketFilter>) -> anyhow::Result<Endpoint> {
+pub fn open_quic_endpoint(
+    identity: &Identity,
+    address: SocketAddr,
+    noise: &Arc<PacketFilter>,
+) -> anyhow::Result<Endpoint> {
     let (socket, buffer) = net::bind_udp(address, SOCKET_BUFFER_BYTES).with_context(|| {
         format!(
             "cannot use UDP at {address}. Check whether another program is using the port; nodes communicate \
@@ -61,7 +66,7 @@ pub fn open(identity: &Identity, address: SocketAddr, noise: &Arc<PacketFilter>)
             buffer >> 10
         );
     }
-    let transport = Arc::new(transport_config());
+    let transport = Arc::new(quic_transport_config());
     let mut server = ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(identity.server.clone())?));
     server.transport_config(transport.clone());
     server.max_incoming(PENDING_HANDSHAKES_MAX).incoming_buffer_size(16 << 10).incoming_buffer_size_total(2 << 20);
@@ -80,13 +85,13 @@ pub fn open(identity: &Identity, address: SocketAddr, noise: &Arc<PacketFilter>)
     Ok(endpoint)
 }
 
-fn transport_config() -> TransportConfig {
+fn quic_transport_config() -> TransportConfig {
     let mut packets = MtuDiscoveryConfig::default();
     packets.upper_bound(UDP_PAYLOAD_BYTES_MAX);
     let mut transport = TransportConfig::default();
     transport
         .mtu_discovery_config(Some(packets))
-        .max_concurrent_bidi_streams(REQUEST_STREAMS_MAX.into())
+        .max_concurrent_bidi_streams(REQUEST_STREAMS_PER_PEER_MAX.into())
         .max_concurrent_uni_streams(UNIDIRECTIONAL_STREAMS_MAX.into())
         .stream_receive_window(STREAM_WINDOW_BYTES.into())
         .receive_window(CONNECTION_WINDOW_BYTES.into())
@@ -101,7 +106,7 @@ fn transport_config() -> TransportConfig {
 }
 
 /// Converts an IPv4-mapped IPv6 address, as reported by a dual-stack socket, to an IPv4 address.
-pub(super) fn canonical_address(address: SocketAddr) -> SocketAddr {
+pub(super) fn unmap_ipv4_address(address: SocketAddr) -> SocketAddr {
     match address {
         SocketAddr::V6(six) if six.ip().to_ipv4_mapped().is_some() => {
             SocketAddr::new(address.ip().to_canonical(), address.port())

@@ -25,7 +25,7 @@ use rustls::time_provider::TimeProvider;
 use rustls::{ClientConfig, RootCertStore, ServerConfig, version::TLS13};
 
 /// The name in every node's certificate. Nodes are identified by their public keys, not by name.
-pub const SERVER_NAME: &str = "node.imirror";
+pub const TLS_SERVER_NAME: &str = "node.imirror";
 
 /// The ALPN protocol name.
 const ALPN: &[u8] = b"imirror/1";
@@ -33,7 +33,7 @@ const ALPN: &[u8] = b"imirror/1";
 /// Certificates are validated as if it were always this time, given as a duration since the Unix epoch. Site membership
 /// must not depend on the clock: a machine whose clock starts in 1970 must still accept the certificates of earlier
 /// imirror versions, which are valid only from 2020.
-const CERTIFICATE_VALIDATION_TIME: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+const FIXED_CERTIFICATE_VALIDATION_TIME: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
 /// The maximum number of bytes read from the key file. A key takes about 80 bytes.
 const KEY_FILE_BYTES_MAX: u64 = 4096;
@@ -81,7 +81,7 @@ impl Identity {
     }
 
     fn new(token: &Token, key: &KeyPair) -> anyhow::Result<Self> {
-        let leaf = node_certificate_params()?.signed_by(key, &SiteAuthority::from_token(token)?.issuer)?;
+        let leaf = node_certificate_params()?.signed_by(key, &SiteCertificateAuthority::from_token(token)?.issuer)?;
         Self::with_certificate(token, key, leaf.der())
     }
 
@@ -90,7 +90,7 @@ impl Identity {
         let secret = || PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.serialize_der()));
 
         let mut roots = RootCertStore::empty();
-        roots.add(SiteAuthority::from_token(token)?.certificate)?;
+        roots.add(SiteCertificateAuthority::from_token(token)?.certificate)?;
         let roots = Arc::new(roots);
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut client = ClientConfig::builder_with_details(provider.clone(), Arc::new(FixedTimeProvider))
@@ -98,7 +98,7 @@ impl Identity {
             .with_root_certificates(roots.clone())
             .with_client_auth_cert(chain.clone(), secret())?;
         client.alpn_protocols = vec![ALPN.to_vec()];
-        // Session tickets would be extra state and bring no measurable benefit.
+        // Disable TLS session resumption. Session tickets would be extra state and bring no measurable benefit.
         client.resumption = rustls::client::Resumption::disabled();
         let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider.clone()).build()?;
         let mut server = ServerConfig::builder_with_details(provider, Arc::new(FixedTimeProvider))
@@ -113,13 +113,13 @@ impl Identity {
     }
 }
 
-/// A time provider that always returns [`CERTIFICATE_VALIDATION_TIME`].
+/// A time provider that always returns [`FIXED_CERTIFICATE_VALIDATION_TIME`].
 #[derive(Debug)]
 struct FixedTimeProvider;
 
 impl TimeProvider for FixedTimeProvider {
     fn current_time(&self) -> Option<UnixTime> {
-        Some(UnixTime::since_unix_epoch(CERTIFICATE_VALIDATION_TIME))
+        Some(UnixTime::since_unix_epoch(FIXED_CERTIFICATE_VALIDATION_TIME))
     }
 }
 
@@ -130,30 +130,30 @@ pub fn node_id_from_certificate(certificate: &CertificateDer<'_>) -> Option<Node
 }
 
 /// The site's certificate authority, which is identical on every node.
-struct SiteAuthority {
+struct SiteCertificateAuthority {
     certificate: CertificateDer<'static>,
     issuer: Issuer<'static, KeyPair>,
 }
 
-impl SiteAuthority {
+impl SiteCertificateAuthority {
     fn from_token(token: &Token) -> anyhow::Result<Self> {
         let mut pkcs8 = ED25519_PKCS8_PREFIX.to_vec();
-        pkcs8.extend_from_slice(&token.authority_seed());
+        pkcs8.extend_from_slice(&token.ca_key_seed());
         let key = KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(pkcs8), &PKCS_ED25519)?;
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-        set_certificate_fields(&mut params, "imirror site");
+        set_name_serial_and_validity(&mut params, "imirror site");
         let certificate = params.self_signed(&key)?.der().clone();
         Ok(Self { certificate, issuer: Issuer::new(params, key) })
     }
 }
 
 fn node_certificate_params() -> anyhow::Result<CertificateParams> {
-    let mut params = CertificateParams::new(vec![SERVER_NAME.to_owned()])?;
+    let mut params = CertificateParams::new(vec![TLS_SERVER_NAME.to_owned()])?;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    set_certificate_fields(&mut params, "imirror node");
+    set_name_serial_and_validity(&mut params, "imirror node");
     // Make the certificate valid from 1970, because earlier imirror versions validate certificates against their system
     // clock, which can start in 1970.
     params.not_before = rcgen::date_time_ymd(1970, 1, 1);
@@ -161,8 +161,9 @@ fn node_certificate_params() -> anyhow::Result<CertificateParams> {
     Ok(params)
 }
 
-/// Sets the name, serial number and validity explicitly, because the defaults can differ between versions of `rcgen`.
-fn set_certificate_fields(params: &mut CertificateParams, name: &str) {
+/// Sets a certificate's name, serial number and validity period explicitly, because the defaults can differ between
+/// versions of the `rcgen` crate.
+fn set_name_serial_and_validity(params: &mut CertificateParams, name: &str) {
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
     params.serial_number = Some(SerialNumber::from(1));
@@ -170,12 +171,12 @@ fn set_certificate_fields(params: &mut CertificateParams, name: &str) {
     params.not_after = rcgen::date_time_ymd(2120, 1, 1);
 }
 
-/// Generates the token for a new site.
+/// Generates the token for a new site. The token is the secret that all nodes of the site share.
 ///
 /// # Errors
 ///
 /// Fails if the system cannot provide random numbers.
-pub fn new_token() -> anyhow::Result<Token> {
+pub fn generate_site_token() -> anyhow::Result<Token> {
     let mut secret = [0; 20];
     let provider: CryptoProvider = rustls::crypto::ring::default_provider();
     provider
@@ -186,7 +187,7 @@ pub fn new_token() -> anyhow::Result<Token> {
 }
 
 /// Returns the path of the token file that is used if the configuration specifies no token.
-pub fn token_file(state_dir: &Path) -> PathBuf {
+pub fn site_token_path(state_dir: &Path) -> PathBuf {
     state_dir.join("token")
 }
 
@@ -195,8 +196,8 @@ pub fn token_file(state_dir: &Path) -> PathBuf {
 /// # Errors
 ///
 /// Fails if a token exists and `replace` is not set, or if the file cannot be written.
-pub fn save_token(state_dir: &Path, token: &Token, replace: bool) -> anyhow::Result<()> {
-    let path = token_file(state_dir);
+pub fn save_site_token(state_dir: &Path, token: &Token, replace: bool) -> anyhow::Result<()> {
+    let path = site_token_path(state_dir);
     if !replace && path.exists() {
         bail!("{} already contains a site token. Add --force to leave that site", path.display());
     }
@@ -239,29 +240,32 @@ mod tests {
     impl Identity {
         /// Returns an identity that trusts `site` but presents a certificate signed by `issuer`. If `expired` is set,
         /// the certificate was valid only during 2019.
-        pub(in crate::cluster) fn presenting_certificate(site: &Token, issuer: &Token, expired: bool) -> Self {
+        pub(in crate::cluster) fn with_certificate_issued_by(site: &Token, issuer: &Token, expired: bool) -> Self {
             let key = KeyPair::generate_for(&PKCS_ED25519).unwrap();
             let mut params = node_certificate_params().unwrap();
             if expired {
                 params.not_before = rcgen::date_time_ymd(2019, 1, 1);
                 params.not_after = rcgen::date_time_ymd(2020, 1, 1);
             }
-            let leaf = params.signed_by(&key, &SiteAuthority::from_token(issuer).unwrap().issuer).unwrap();
+            let leaf = params.signed_by(&key, &SiteCertificateAuthority::from_token(issuer).unwrap().issuer).unwrap();
             Self::with_certificate(site, &key, leaf.der()).unwrap()
         }
     }
 
-    fn token(n: u8) -> Token {
+    fn example_site_token(n: u8) -> Token {
         Token::from_entropy([n; 20])
     }
 
-    fn identity(token: &Token) -> Identity {
+    fn example_identity(token: &Token) -> Identity {
         Identity::new(token, &KeyPair::generate_for(&PKCS_ED25519).unwrap()).unwrap()
     }
 
     /// Runs a TLS handshake in memory. Returns the peer IDs seen by the client and by the server.
-    fn handshake(client: Arc<ClientConfig>, server: Arc<ServerConfig>) -> Result<(NodeId, NodeId), rustls::Error> {
-        let mut client = ClientConnection::new(client, SERVER_NAME.try_into().unwrap())?;
+    fn run_tls_handshake(
+        client: Arc<ClientConfig>,
+        server: Arc<ServerConfig>,
+    ) -> Result<(NodeId, NodeId), rustls::Error> {
+        let mut client = ClientConnection::new(client, TLS_SERVER_NAME.try_into().unwrap())?;
         let mut server = ServerConnection::new(server)?;
         for _ in 0..4 {
             let mut wire = Vec::new();
@@ -290,8 +294,8 @@ mod tests {
     }
 
     #[test]
-    fn authority_derived_from_a_token_is_stable() {
-        let certificate = || SiteAuthority::from_token(&token(7)).unwrap().certificate;
+    fn same_token_always_yields_the_same_certificate_authority() {
+        let certificate = || SiteCertificateAuthority::from_token(&example_site_token(7)).unwrap().certificate;
         assert_eq!(certificate(), certificate());
         let golden = "71a129b0e97b11646d6f3727a257918900fcb8bf6281df4800d8f8ca0215121c";
         assert_eq!(blake3::hash(&certificate()).to_hex().as_str(), golden);
@@ -299,21 +303,22 @@ mod tests {
 
     #[test]
     fn handshake_within_a_site_yields_both_node_ids() {
-        let (a, b) = (identity(&token(1)), identity(&token(1)));
+        let (a, b) = (example_identity(&example_site_token(1)), example_identity(&example_site_token(1)));
         assert_ne!(a.node, b.node);
-        assert_eq!(handshake(a.client.clone(), b.server.clone()), Ok((b.node, a.node)));
-        assert_eq!(handshake(a.client, a.server), Ok((a.node, a.node)));
+        assert_eq!(run_tls_handshake(a.client.clone(), b.server.clone()), Ok((b.node, a.node)));
+        assert_eq!(run_tls_handshake(a.client, a.server), Ok((a.node, a.node)));
     }
 
     #[test]
-    fn another_site_is_refused_on_both_sides() {
-        let (ours, theirs) = (identity(&token(1)), identity(&token(2)));
-        assert!(handshake(ours.client.clone(), theirs.server.clone()).is_err());
-        assert!(handshake(theirs.client.clone(), ours.server.clone()).is_err());
-        // This client trusts the server, so only the server's check of the client certificate can fail.
+    fn client_and_server_both_refuse_a_node_of_another_site() {
+        let (ours, theirs) = (example_identity(&example_site_token(1)), example_identity(&example_site_token(2)));
+        assert!(run_tls_handshake(ours.client.clone(), theirs.server.clone()).is_err());
+        assert!(run_tls_handshake(theirs.client.clone(), ours.server.clone()).is_err());
+        // Build a TLS client that trusts the server, so that only the server's check of the client certificate can
+        // fail.
         let anybody = |certificate: Option<&Identity>| {
             let mut roots = RootCertStore::empty();
-            roots.add(SiteAuthority::from_token(&token(1)).unwrap().certificate).unwrap();
+            roots.add(SiteCertificateAuthority::from_token(&example_site_token(1)).unwrap().certificate).unwrap();
             let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
                 .with_protocol_versions(&[&TLS13])
                 .unwrap()
@@ -325,22 +330,22 @@ mod tests {
             config.alpn_protocols = vec![ALPN.to_vec()];
             Arc::new(config)
         };
-        assert!(handshake(anybody(Some(&theirs)), ours.server.clone()).is_err());
-        assert!(handshake(anybody(None), ours.server.clone()).is_err());
-        assert!(handshake(anybody(Some(&ours)), ours.server.clone()).is_ok());
+        assert!(run_tls_handshake(anybody(Some(&theirs)), ours.server.clone()).is_err());
+        assert!(run_tls_handshake(anybody(None), ours.server.clone()).is_err());
+        assert!(run_tls_handshake(anybody(Some(&ours)), ours.server.clone()).is_ok());
     }
 
     #[test]
     fn certificate_with_wrong_validity_or_key_usage_is_refused() {
-        let token = token(1);
-        let sound = identity(&token);
+        let token = example_site_token(1);
+        let sound = example_identity(&token);
         let with = |change: &dyn Fn(&mut CertificateParams)| {
             let key = KeyPair::generate_for(&PKCS_ED25519).unwrap();
             let mut params = node_certificate_params().unwrap();
             change(&mut params);
-            let leaf = params.signed_by(&key, &SiteAuthority::from_token(&token).unwrap().issuer).unwrap();
+            let leaf = params.signed_by(&key, &SiteCertificateAuthority::from_token(&token).unwrap().issuer).unwrap();
             let shown = Identity::with_certificate(&token, &key, leaf.der()).unwrap();
-            handshake(shown.client, sound.server.clone())
+            run_tls_handshake(shown.client, sound.server.clone())
         };
         assert!(with(&|_| {}).is_ok());
         assert!(with(&|params| params.not_after = rcgen::date_time_ymd(2021, 1, 1)).is_err());
@@ -350,7 +355,7 @@ mod tests {
 
     #[test]
     fn certificates_are_accepted_regardless_of_the_clock() {
-        let token = token(1);
+        let token = example_site_token(1);
         let key = || KeyPair::generate_for(&PKCS_ED25519).unwrap();
         // Certificates are accepted regardless of the system clock, whether they start in 2020 (as in earlier versions)
         // or in the future.
@@ -359,59 +364,59 @@ mod tests {
             let mut params = node_certificate_params().unwrap();
             params.not_before = rcgen::date_time_ymd(first_year, 1, 1);
             params.not_after = rcgen::date_time_ymd(2120, 1, 1);
-            let leaf = params.signed_by(&key, &SiteAuthority::from_token(&token).unwrap().issuer).unwrap();
+            let leaf = params.signed_by(&key, &SiteCertificateAuthority::from_token(&token).unwrap().issuer).unwrap();
             let other = Identity::with_certificate(&token, &key, leaf.der()).unwrap();
-            let own = identity(&token);
-            assert_eq!(handshake(own.client, other.server), Ok((other.node, own.node)));
-            assert_eq!(handshake(other.client, own.server), Ok((own.node, other.node)));
+            let own = example_identity(&token);
+            assert_eq!(run_tls_handshake(own.client, other.server), Ok((other.node, own.node)));
+            assert_eq!(run_tls_handshake(other.client, own.server), Ok((own.node, other.node)));
         }
         // An earlier imirror version validates certificates against its system clock. It must accept this version's
         // certificate at any time from 1970 to the far future.
         #[derive(Debug)]
-        struct Clock(u64);
-        impl TimeProvider for Clock {
+        struct FakeTlsClock(u64);
+        impl TimeProvider for FakeTlsClock {
             fn current_time(&self) -> Option<UnixTime> {
                 Some(UnixTime::since_unix_epoch(Duration::from_secs(self.0)))
             }
         }
         for seconds in [1, 1_800_000_000, 32_000_000_000] {
-            let (own, earlier) = (identity(&token), identity(&token));
+            let (own, earlier) = (example_identity(&token), example_identity(&token));
             let mut roots = RootCertStore::empty();
-            roots.add(SiteAuthority::from_token(&token).unwrap().certificate).unwrap();
+            roots.add(SiteCertificateAuthority::from_token(&token).unwrap().certificate).unwrap();
             let provider = Arc::new(rustls::crypto::ring::default_provider());
-            let mut client = ClientConfig::builder_with_details(provider, Arc::new(Clock(seconds)))
+            let mut client = ClientConfig::builder_with_details(provider, Arc::new(FakeTlsClock(seconds)))
                 .with_protocol_versions(&[&TLS13])
                 .unwrap()
                 .with_root_certificates(roots)
                 .with_client_cert_resolver(earlier.client.client_auth_cert_resolver.clone());
             client.alpn_protocols = vec![ALPN.to_vec()];
-            assert_eq!(handshake(Arc::new(client), own.server), Ok((own.node, earlier.node)));
+            assert_eq!(run_tls_handshake(Arc::new(client), own.server), Ok((own.node, earlier.node)));
         }
     }
 
     #[test]
     fn a_node_keeps_its_key_and_refuses_a_damaged_one() {
         let dir = tempfile::tempdir().unwrap();
-        let first = Identity::load(dir.path(), &token(1)).unwrap();
-        assert_eq!(Identity::load(dir.path(), &token(1)).unwrap().node, first.node);
+        let first = Identity::load(dir.path(), &example_site_token(1)).unwrap();
+        assert_eq!(Identity::load(dir.path(), &example_site_token(1)).unwrap().node, first.node);
         let path = dir.path().join("node.key");
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         std::fs::write(&path, b"nonsense").unwrap();
-        let error = Identity::load(dir.path(), &token(1)).err().unwrap().to_string();
+        let error = Identity::load(dir.path(), &example_site_token(1)).err().unwrap().to_string();
         assert!(error.contains("node.key") && error.contains("Remove the file"), "{error}");
     }
 
     #[test]
-    fn existing_token_is_replaced_only_on_request() {
+    fn existing_site_token_is_replaced_only_if_forced() {
         let dir = tempfile::tempdir().unwrap();
-        let (first, second) = (new_token().unwrap(), new_token().unwrap());
+        let (first, second) = (generate_site_token().unwrap(), generate_site_token().unwrap());
         assert_ne!(first, second);
-        save_token(dir.path(), &first, false).unwrap();
-        assert!(save_token(dir.path(), &second, false).is_err());
-        let kept = || Token::parse(&std::fs::read_to_string(token_file(dir.path())).unwrap()).unwrap();
+        save_site_token(dir.path(), &first, false).unwrap();
+        assert!(save_site_token(dir.path(), &second, false).is_err());
+        let kept = || Token::parse(&std::fs::read_to_string(site_token_path(dir.path())).unwrap()).unwrap();
         assert_eq!(kept(), first);
-        save_token(dir.path(), &second, true).unwrap();
+        save_site_token(dir.path(), &second, true).unwrap();
         assert_eq!(kept(), second);
-        assert_eq!(std::fs::metadata(token_file(dir.path())).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(std::fs::metadata(site_token_path(dir.path())).unwrap().permissions().mode() & 0o777, 0o600);
     }
 }

@@ -13,8 +13,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use imirror_protocol::message::{Lane, Message};
-use imirror_protocol::{ConnectionId, NodeId, Path, PeerFault};
+use imirror_protocol::message::{Message, MessageTransport};
+use imirror_protocol::{ConnectionId, NodeId, PeerFault, PeerPathStats};
 use quinn::{Connection, ConnectionError, Endpoint, RecvStream, SendDatagramError, SendStream, VarInt};
 use rustls::pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
@@ -22,43 +22,43 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::discovery::is_on_link;
-use super::identity::{SERVER_NAME, node_id_from_certificate};
+use super::identity::{TLS_SERVER_NAME, node_id_from_certificate};
 
-/// The first byte of a control stream.
+/// The first byte of a control stream, which is the QUIC stream that carries a node's protocol messages to a peer.
 const CONTROL_STREAM_TAG: u8 = 1;
 
 /// The first byte of a stream that requests an object.
-const OBJECT_STREAM_TAG: u8 = 2;
+const OBJECT_REQUEST_STREAM_TAG: u8 = 2;
 
 /// The first byte of a stream that requests a text report, such as the peer's status, to show to a user.
-const REPORT_STREAM_TAG: u8 = 3;
+const REPORT_REQUEST_STREAM_TAG: u8 = 3;
 
 /// The first byte of a stream that requests test data to measure the link's speed.
-const PROBE_STREAM_TAG: u8 = 4;
+const SPEED_TEST_STREAM_TAG: u8 = 4;
 
 /// Timeout for the handshake, from the first packet to the arrival of the peer's control stream.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for opening a request stream to a peer, and for the first byte of a stream that a peer has opened.
-const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(2);
+const STREAM_START_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The interval at which a connection to a peer is checked for remaining users. An unused connection is closed after
-/// one to two intervals.
+/// The interval at which a connection to a peer is checked for whether any task still uses it. An unused connection is
+/// closed after one to two intervals.
 const UNUSED_CONNECTION_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The maximum number of frames queued for one peer. The connection is closed if the queue overflows.
-const QUEUED_FRAMES_MAX: usize = 1024;
+const QUEUED_FRAMES_PER_PEER_MAX: usize = 1024;
 
 /// The priority of the control stream, which takes precedence over object transfers.
 const CONTROL_STREAM_PRIORITY: i32 = 10;
 
 /// A connection to an authenticated peer.
 ///
-/// After the last handle is dropped, the connection stays open until shortly after its last request ends. A redundant
-/// connection can therefore be discarded without interrupting transfers, including those that the peer has just
-/// started.
+/// After the last clone of this value is dropped, the connection stays open until shortly after its last request ends.
+/// A redundant connection can therefore be discarded without interrupting transfers, including those that the peer has
+/// just started.
 #[derive(Debug, Clone)]
-pub(super) struct Link {
+pub(super) struct PeerLink {
     pub(super) id: ConnectionId,
     connection: Connection,
     frames: mpsc::Sender<Vec<u8>>,
@@ -69,7 +69,7 @@ pub(super) struct Link {
 
 /// The number of bytes sent and received on a connection to a peer, including QUIC headers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Traffic {
+pub struct LinkByteCounts {
     pub sent: u64,
     pub received: u64,
 }
@@ -88,9 +88,9 @@ pub(super) struct NewConnection {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StreamKind {
     Object,
-    /// A request for a report about this node, to be shown to a user.
+    /// A request for a text report, such as this node's status, which the peer shows to its user.
     Report,
-    /// A request for a fixed amount of data, to measure the link.
+    /// A request for a fixed amount of test data, with which the peer measures the speed of the network link.
     Probe,
 }
 
@@ -108,7 +108,7 @@ pub(super) enum LinkEvent {
 ///
 /// Fails if no node of this site responds.
 pub(super) async fn dial(endpoint: &Endpoint, address: SocketAddr) -> anyhow::Result<NewConnection> {
-    let connecting = endpoint.connect(address, SERVER_NAME)?;
+    let connecting = endpoint.connect(address, TLS_SERVER_NAME)?;
     timeout(HANDSHAKE_TIMEOUT, async { open_control_stream(connecting.await?).await }).await?
 }
 
@@ -123,7 +123,7 @@ pub(super) async fn accept(incoming: quinn::Incoming) -> anyhow::Result<NewConne
 
 /// Returns whether a connection failed because the two certificates belong to different sites. The side that detects
 /// the mismatch sends a TLS alert, which QUIC maps to a range of error codes (RFC 9001, section 4.8).
-pub(super) fn is_site_mismatch(error: &anyhow::Error) -> bool {
+pub(super) fn is_wrong_site_error(error: &anyhow::Error) -> bool {
     const TLS_ALERT_CODES: std::ops::Range<u64> = 0x100..0x200;
     let code = match error.chain().find_map(|cause| cause.downcast_ref::<ConnectionError>()) {
         Some(ConnectionError::TransportError(error)) => error.code,
@@ -146,47 +146,47 @@ async fn open_control_stream(connection: Connection) -> anyhow::Result<NewConnec
 }
 
 impl NewConnection {
-    /// Returns a `Link` for this connection, and the future that reads and writes the connection. The caller must poll
-    /// the future, which completes when the connection has closed. `tell` receives the peer's events in order.
+    /// Returns a `PeerLink` for this connection, and the future that reads and writes the connection. The caller must
+    /// poll the future, which completes when the connection has closed. `tell` receives the peer's events in order.
     pub(super) fn into_link(
         self,
         id: ConnectionId,
         tell: impl Fn(LinkEvent) + Sync,
-    ) -> (Link, impl Future<Output = ()>) {
-        let (frames, waiting) = mpsc::channel(QUEUED_FRAMES_MAX);
+    ) -> (PeerLink, impl Future<Output = ()>) {
+        let (frames, waiting) = mpsc::channel(QUEUED_FRAMES_PER_PEER_MAX);
         let in_use = LinkUseGuard::default();
         let users = in_use.clone();
         let connection = self.connection.clone();
         let (send, receive) = self.control;
         let work = async move {
             tokio::select! {
-                () = write_frames(send, waiting) => {}
-                () = wait_until_unused(&users) => {}
-                () = read_frames(receive, &tell) => {}
+                () = write_control_frames(send, waiting) => {}
+                () = wait_until_connection_unused(&users) => {}
+                () = read_control_frames(receive, &tell) => {}
                 _ = receive_datagrams(&connection, &tell) => {}
-                _ = accept_requests(&connection, &users, &tell) => {}
+                _ = accept_request_streams(&connection, &users, &tell) => {}
                 _ = connection.closed() => {}
             }
             // Close the connection, because it is useless once any of its reading or writing futures has ended.
             connection.close(VarInt::from_u32(0), b"");
         };
         let is_on_link = is_on_link(self.connection.remote_address().ip().to_canonical());
-        (Link { id, connection: self.connection, frames, in_use, is_on_link }, work)
+        (PeerLink { id, connection: self.connection, frames, in_use, is_on_link }, work)
     }
 }
 
-impl Link {
-    /// Sends a frame, or drops it if the connection has closed. Closes the connection if the peer does not read its
-    /// frames.
-    pub(super) fn send(&self, frame: Vec<u8>, lane: Lane) {
+impl PeerLink {
+    /// Sends an encoded protocol message (a frame) to the peer, or drops the frame if the connection has closed. Closes
+    /// the connection if the send queue is full because the peer is not reading.
+    pub(super) fn send(&self, frame: Vec<u8>, lane: MessageTransport) {
         let frame = match lane {
-            Lane::Datagram => match self.connection.send_datagram(Bytes::from(frame.clone())) {
+            MessageTransport::Datagram => match self.connection.send_datagram(Bytes::from(frame.clone())) {
                 Err(
                     SendDatagramError::TooLarge | SendDatagramError::UnsupportedByPeer | SendDatagramError::Disabled,
                 ) => frame,
                 Ok(()) | Err(SendDatagramError::ConnectionLost(_)) => return,
             },
-            Lane::Stream => frame,
+            MessageTransport::Stream => frame,
         };
         if let Err(mpsc::error::TrySendError::Full(_)) = self.frames.try_send(frame) {
             tracing::warn!(address = %self.connection.remote_address(), "disconnected a peer that is not reading its messages");
@@ -194,7 +194,7 @@ impl Link {
         }
     }
 
-    /// Closes a connection whose network path no longer exists.
+    /// Closes the connection because this machine no longer has the IP address that the connection uses.
     pub(super) fn close_after_address_loss(&self) {
         self.connection.close(VarInt::from_u32(0), b"");
     }
@@ -205,17 +205,21 @@ impl Link {
     }
 
     /// Returns the round-trip time to the peer.
-    pub(super) fn round_trip(&self) -> Duration {
+    pub(super) fn round_trip_time(&self) -> Duration {
         self.connection.rtt()
     }
 
-    pub(super) fn path_measurements(&self) -> Path {
-        Path { round_trip: self.round_trip(), least_round_trip: self.connection.min_rtt(), is_on_link: self.is_on_link }
+    pub(super) fn latency_measurements(&self) -> PeerPathStats {
+        PeerPathStats {
+            round_trip: self.round_trip_time(),
+            least_round_trip: self.connection.min_rtt(),
+            is_on_link: self.is_on_link,
+        }
     }
 
-    pub(super) fn traffic(&self) -> Traffic {
+    pub(super) fn byte_counts(&self) -> LinkByteCounts {
         let stats = self.connection.stats();
-        Traffic { sent: stats.udp_tx.bytes, received: stats.udp_rx.bytes }
+        LinkByteCounts { sent: stats.udp_tx.bytes, received: stats.udp_rx.bytes }
     }
 
     /// Returns the local IP address of the connection, if known.
@@ -229,18 +233,18 @@ impl Link {
     ///
     /// Fails if the connection has closed or has too many requests in progress.
     pub(super) async fn open_stream(&self, request: StreamKind) -> io::Result<PeerStream> {
-        let (mut send, receive) = timeout(FIRST_BYTE_TIMEOUT, self.connection.open_bi()).await??;
+        let (mut send, receive) = timeout(STREAM_START_TIMEOUT, self.connection.open_bi()).await??;
         let kind = match request {
-            StreamKind::Object => OBJECT_STREAM_TAG,
-            StreamKind::Report => REPORT_STREAM_TAG,
-            StreamKind::Probe => PROBE_STREAM_TAG,
+            StreamKind::Object => OBJECT_REQUEST_STREAM_TAG,
+            StreamKind::Report => REPORT_REQUEST_STREAM_TAG,
+            StreamKind::Probe => SPEED_TEST_STREAM_TAG,
         };
         send.write_all(&[kind]).await?;
         Ok(PeerStream { send, receive, _in_use: self.in_use.clone() })
     }
 }
 
-async fn write_frames(mut stream: SendStream, mut frames: mpsc::Receiver<Vec<u8>>) {
+async fn write_control_frames(mut stream: SendStream, mut frames: mpsc::Receiver<Vec<u8>>) {
     while let Some(frame) = frames.recv().await {
         if stream.write_all(&frame).await.is_err() {
             return;
@@ -251,10 +255,11 @@ async fn write_frames(mut stream: SendStream, mut frames: mpsc::Receiver<Vec<u8>
     std::future::pending().await
 }
 
-async fn read_frames(mut stream: RecvStream, tell: &impl Fn(LinkEvent)) {
+async fn read_control_frames(mut stream: RecvStream, tell: &impl Fn(LinkEvent)) {
     let mut bytes = Vec::with_capacity(4096);
     loop {
-        // The header gives the frame length, which is checked against its limit before any memory is allocated.
+        // The frame header contains the frame's length, which is checked against the maximum for that kind of message
+        // before any memory is allocated.
         let header = match Message::parse_frame_header(&bytes) {
             Ok(header) => header,
             Err(_) => return tell(LinkEvent::Garbled),
@@ -284,7 +289,7 @@ async fn receive_datagrams(connection: &Connection, tell: &impl Fn(LinkEvent)) -
 
 /// Completes when the caller has been the only holder of the connection's reference count `in_use` for
 /// [`UNUSED_CONNECTION_CHECK_INTERVAL`].
-async fn wait_until_unused(in_use: &LinkUseGuard) {
+async fn wait_until_connection_unused(in_use: &LinkUseGuard) {
     let mut idle = false;
     while !idle || Arc::strong_count(in_use) > 1 {
         idle = Arc::strong_count(in_use) == 1;
@@ -294,7 +299,11 @@ async fn wait_until_unused(in_use: &LinkUseGuard) {
 
 /// Accepts the streams that the peer opens. Bidirectional request streams are passed to `tell`. Unidirectional streams
 /// are dropped, because this imirror version has no use for them.
-async fn accept_requests(connection: &Connection, in_use: &LinkUseGuard, tell: &impl Fn(LinkEvent)) -> Option<()> {
+async fn accept_request_streams(
+    connection: &Connection,
+    in_use: &LinkUseGuard,
+    tell: &impl Fn(LinkEvent),
+) -> Option<()> {
     loop {
         tokio::select! {
             opened = connection.accept_bi() => {
@@ -316,12 +325,13 @@ pub struct PeerStream {
 }
 
 impl PeerStream {
-    /// Reads the request kind from the first byte. Returns `None` for an unknown kind, an error or a timeout.
+    /// Reads the stream's first byte, which specifies whether the peer requests an object, a report or a speed test.
+    /// Returns `None` for an unknown kind, an error or a timeout.
     pub(super) async fn read_stream_kind(&mut self) -> Option<StreamKind> {
-        match timeout(FIRST_BYTE_TIMEOUT, self.receive.read_u8()).await {
-            Ok(Ok(OBJECT_STREAM_TAG)) => Some(StreamKind::Object),
-            Ok(Ok(REPORT_STREAM_TAG)) => Some(StreamKind::Report),
-            Ok(Ok(PROBE_STREAM_TAG)) => Some(StreamKind::Probe),
+        match timeout(STREAM_START_TIMEOUT, self.receive.read_u8()).await {
+            Ok(Ok(OBJECT_REQUEST_STREAM_TAG)) => Some(StreamKind::Object),
+            Ok(Ok(REPORT_REQUEST_STREAM_TAG)) => Some(StreamKind::Report),
+            Ok(Ok(SPEED_TEST_STREAM_TAG)) => Some(StreamKind::Probe),
             _ => None,
         }
     }

@@ -20,21 +20,21 @@ use parking_lot::{Mutex, MutexGuard};
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, ConnectionId, ConnectionIdGenerator, UdpPoller};
 
-use super::endpoint::canonical_address;
+use super::endpoint::unmap_ipv4_address;
 use super::identity::Identity;
 use crate::os::entropy;
 
-/// The length of a connection ID, in bytes. The first `ID_RANDOM_PART_LEN` bytes are random.
+/// The length of a QUIC connection ID, in bytes. The first `CONNECTION_ID_RANDOM_BYTES` bytes are random.
 const CONNECTION_ID_LEN: usize = 8;
-const ID_RANDOM_PART_LEN: usize = 4;
+const CONNECTION_ID_RANDOM_BYTES: usize = 4;
 
 /// The maximum number of node addresses whose packets are exempt from filtering.
-const EXEMPT_ADDRESSES_MAX: usize = 4096;
+const UNFILTERED_ADDRESSES_MAX: usize = 4096;
 
 /// The accepted QUIC versions: version 1, and zero, which marks version negotiation (RFC 9000, section 17.2.1).
 const QUIC_VERSIONS: [[u8; 4]; 2] = [[0, 0, 0, 1], [0; 4]];
 
-/// Generates connection IDs and recognises the ones that this node generated.
+/// Generates QUIC connection IDs and recognises the ones that this node generated.
 #[derive(Clone, Copy)]
 pub(super) struct ConnectionIds {
     key: [u8; 32],
@@ -46,23 +46,23 @@ impl ConnectionIds {
         Self { key: blake3::derive_key("imirror 2026-11 identifiers of connections", &material) }
     }
 
-    fn build_id(&self, random: [u8; ID_RANDOM_PART_LEN]) -> [u8; CONNECTION_ID_LEN] {
+    fn build_id(&self, random: [u8; CONNECTION_ID_RANDOM_BYTES]) -> [u8; CONNECTION_ID_LEN] {
         let mut id = [0; CONNECTION_ID_LEN];
-        id[..ID_RANDOM_PART_LEN].copy_from_slice(&random);
-        id[ID_RANDOM_PART_LEN..].copy_from_slice(
-            &blake3::keyed_hash(&self.key, &random).as_bytes()[..CONNECTION_ID_LEN - ID_RANDOM_PART_LEN],
+        id[..CONNECTION_ID_RANDOM_BYTES].copy_from_slice(&random);
+        id[CONNECTION_ID_RANDOM_BYTES..].copy_from_slice(
+            &blake3::keyed_hash(&self.key, &random).as_bytes()[..CONNECTION_ID_LEN - CONNECTION_ID_RANDOM_BYTES],
         );
         id
     }
 
     /// Returns whether `packet` can belong to a connection of this node or start a new one.
-    fn may_be_from_node(&self, packet: &[u8]) -> bool {
+    fn packet_may_be_from_peer(&self, packet: &[u8]) -> bool {
         const QUIC_FIXED_BIT: u8 = 0x40;
         match packet {
             [first, version @ ..] if first & 0x80 != 0 => QUIC_VERSIONS.iter().any(|known| version.starts_with(known)),
             [first, rest @ ..] if first & QUIC_FIXED_BIT != 0 => {
                 rest.first_chunk::<CONNECTION_ID_LEN>().is_some_and(|id| {
-                    let random = id.first_chunk::<ID_RANDOM_PART_LEN>();
+                    let random = id.first_chunk::<CONNECTION_ID_RANDOM_BYTES>();
                     random.is_some_and(|random| self.build_id(*random) == *id)
                 })
             }
@@ -73,8 +73,8 @@ impl ConnectionIds {
 
 impl ConnectionIdGenerator for ConnectionIds {
     fn generate_cid(&mut self) -> ConnectionId {
-        let mut random = [0; ID_RANDOM_PART_LEN];
-        random.copy_from_slice(&entropy::random_bytes()[..ID_RANDOM_PART_LEN]);
+        let mut random = [0; CONNECTION_ID_RANDOM_BYTES];
+        random.copy_from_slice(&entropy::random_bytes()[..CONNECTION_ID_RANDOM_BYTES]);
         ConnectionId::new(&self.build_id(random))
     }
 
@@ -103,25 +103,26 @@ impl PacketFilter {
 
     /// Exempts the address of a connected node from filtering.
     pub(super) fn exempt_address(&self, node: SocketAddr) {
-        let mut nodes = self.lock_nodes();
-        if nodes.len() < EXEMPT_ADDRESSES_MAX {
+        let mut nodes = self.lock_exempt_addresses();
+        if nodes.len() < UNFILTERED_ADDRESSES_MAX {
             nodes.insert(node);
         }
     }
 
     fn should_drop(&self, from: SocketAddr) -> bool {
-        if self.lock_nodes().contains(&canonical_address(from)) {
+        if self.lock_exempt_addresses().contains(&unmap_ipv4_address(from)) {
             return false;
         }
         if self.packets.fetch_add(1, Ordering::Relaxed) == 0 {
             tracing::info!(
-                "dropping and counting UDP packets that do not come from a node; the first came from {from}"
+                "dropped a UDP packet from {from}, because the packet does not come from an imirror node. Further \
+                 packets of this kind are counted but not logged"
             );
         }
         true
     }
 
-    fn lock_nodes(&self) -> MutexGuard<'_, BTreeSet<SocketAddr>> {
+    fn lock_exempt_addresses(&self) -> MutexGuard<'_, BTreeSet<SocketAddr>> {
         self.nodes.lock()
     }
 }
@@ -142,11 +143,11 @@ impl fmt::Debug for FilteredSocket {
 impl FilteredSocket {
     /// Moves the packets that pass the filter to the start of `bufs` and `meta`, and returns their number. Packets that
     /// the kernel coalesced into one buffer have the same sender, so only the first packet of each buffer is checked.
-    fn retain_accepted(&self, bufs: &mut [IoSliceMut<'_>], meta: &mut [RecvMeta], received: usize) -> usize {
+    fn retain_accepted_packets(&self, bufs: &mut [IoSliceMut<'_>], meta: &mut [RecvMeta], received: usize) -> usize {
         let mut left = 0;
         for i in 0..received {
             let packet = bufs[i].get(..meta[i].len.min(meta[i].stride)).unwrap_or_default();
-            if self.ids.may_be_from_node(packet) || !self.noise.should_drop(meta[i].addr) {
+            if self.ids.packet_may_be_from_peer(packet) || !self.noise.should_drop(meta[i].addr) {
                 bufs.swap(left, i);
                 meta.swap(left, i);
                 left += 1;
@@ -172,7 +173,7 @@ impl AsyncUdpSocket for FilteredSocket {
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
         let received = ready!(self.socket.poll_recv(cx, bufs, meta))?;
-        match self.retain_accepted(bufs, meta, received) {
+        match self.retain_accepted_packets(bufs, meta, received) {
             // The filter dropped every packet of this batch. Yield to other tasks before reading more packets.
             0 if received > 0 => {
                 cx.waker().wake_by_ref();
@@ -209,10 +210,15 @@ mod tests {
         let id = own.generate_cid();
         assert_ne!(id, own.generate_cid());
         let short = [&[0x41][..], &id, &[7; 20]].concat();
-        assert!(own.may_be_from_node(&short) && !other.may_be_from_node(&short));
-        assert!(!own.may_be_from_node(&short[..CONNECTION_ID_LEN]) && !own.may_be_from_node(&[]), "a truncated packet");
-        assert!(!own.may_be_from_node(&[&[0x01], &short[1..]].concat()), "not a QUIC packet");
-        assert!(own.may_be_from_node(&[0xc0, 0, 0, 0, 1, 8]) && !own.may_be_from_node(&[0xc0, 0, 0, 0, 2, 8]));
-        assert!(!own.may_be_from_node(b"hello, is anybody there?"));
+        assert!(own.packet_may_be_from_peer(&short) && !other.packet_may_be_from_peer(&short));
+        assert!(
+            !own.packet_may_be_from_peer(&short[..CONNECTION_ID_LEN]) && !own.packet_may_be_from_peer(&[]),
+            "a truncated packet"
+        );
+        assert!(!own.packet_may_be_from_peer(&[&[0x01], &short[1..]].concat()), "not a QUIC packet");
+        assert!(
+            own.packet_may_be_from_peer(&[0xc0, 0, 0, 0, 1, 8]) && !own.packet_may_be_from_peer(&[0xc0, 0, 0, 0, 2, 8])
+        );
+        assert!(!own.packet_may_be_from_peer(b"hello, is anybody there?"));
     }
 }

@@ -21,15 +21,17 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use imirror_protocol::token::{SiteId, Token};
-use imirror_protocol::{Cluster, Config, FetchPlan, Incarnation, Input, Instant, Key, NodeId, RequestOutcome, Status};
+use imirror_protocol::{
+    Cluster, Config, Incarnation, Input, Instant, Key, NodeId, PeerDownloadPlan, PeerRequestOutcome, Status,
+};
 use parking_lot::{Mutex, MutexGuard};
 use quinn::Endpoint;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 
-use super::discovery::{Announcement, Discovery, DiscoveryOptions, Neighbour, own_addresses};
+use super::discovery::{Discovery, DiscoveryOptions, MdnsAnnouncement, OtherSiteNode, addresses_to_advertise};
 use super::endpoint;
 use super::identity::Identity;
-use super::links::{Link, PeerStream, StreamKind};
+use super::links::{PeerLink, PeerStream, StreamKind};
 use super::packet_filter::PacketFilter;
 use crate::content::KeyHash;
 use crate::os::clock::Clock;
@@ -38,19 +40,20 @@ use crate::telemetry::metrics::PeerTrafficCounters;
 
 use connections::CONCURRENT_HANDSHAKES_MAX;
 use driver::BackgroundJob;
-use leases::{LeaseResponse, RevalidationResult};
+use leases::{DownloadLeaseResponse, RevalidationResult};
 use warnings::PeerWarning;
 
-pub use demand::{PackagePopularity, RequestTally};
-pub use host::{Load, SiteHost};
-pub use leases::{DownloadLease, FreshnessOutcome, LeaseOutcome, RevalidationLease};
-pub use purge::{PurgeOrder, PurgeResult};
+pub use demand::{ObjectRequestCounter, PackagePopularity};
+pub use host::{LoadAndCacheUsage, SiteCallbacks};
+pub use leases::{DownloadLease, DownloadLeaseOutcome, RevalidationLease, RevalidationQueryOutcome};
+pub use purge::{PeerPurgeRequest, PurgeResult};
 
 /// The settings with which a node joins its site.
 #[derive(Debug, Clone)]
-pub struct NodeProfile {
+pub struct NodeSettings {
     pub name: String,
-    /// The configured name of the node's zone. See [`Config::zone`].
+    /// The configured name of the node's zone, which is a group of nodes with fast links between them. See
+    /// [`Config::zone`].
     pub zone: Option<String>,
     /// The listen address. Clients connect over TCP, and peers over UDP on the same port.
     pub listen: SocketAddr,
@@ -60,7 +63,7 @@ pub struct NodeProfile {
 
 /// Counters of cluster traffic since the node started.
 #[derive(Debug, Default)]
-struct SiteCounters {
+struct AtomicTrafficCounters {
     handshakes_refused: AtomicU64,
     frames_received: AtomicU64,
     frames_sent: AtomicU64,
@@ -73,7 +76,7 @@ pub struct Site(Arc<SiteInner>);
 
 struct SiteInner {
     own: NodeId,
-    announcement: Announcement,
+    announcement: MdnsAnnouncement,
     discovery: Mutex<Option<Discovery>>,
     /// The QUIC endpoint, or `None` if UDP is not available, in which case the node has no peers.
     endpoint: Option<Endpoint>,
@@ -83,28 +86,30 @@ struct SiteInner {
     sooner: Notify,
     /// The counters of client requests that have not been passed to the cluster state machine yet. They are passed in
     /// batches, so that a cache hit does not wake the state machine.
-    requests: Mutex<Vec<Arc<RequestTally>>>,
-    /// The most recently requested object for each package name. Lock this before `state`.
+    requests: Mutex<Vec<Arc<ObjectRequestCounter>>>,
+    /// The cache key of the most recently requested file of each package, by package name. A thread that needs both
+    /// this lock and the `state` lock must take this one first.
     latest: Mutex<BTreeMap<Arc<str>, Key>>,
     jobs: mpsc::UnboundedSender<BackgroundJob>,
-    /// The receiving end of `jobs`, until `start` takes it.
+    /// The receiving end of the `jobs` channel. `Site::start` moves the receiver into the task that runs the jobs.
     job_receiver: Mutex<Option<mpsc::UnboundedReceiver<BackgroundJob>>>,
     connections: AtomicU64,
     handshakes: Arc<Semaphore>,
-    /// The address at which each member was last connected. Lock this before `state`.
+    /// The address at which each peer was last connected. A thread that needs both this lock and the `state` lock must
+    /// take this one first.
     met: Mutex<BTreeMap<NodeId, SocketAddr>>,
     warnings: Mutex<BTreeMap<PeerWarning, tokio::time::Instant>>,
-    counters: SiteCounters,
+    counters: AtomicTrafficCounters,
     packet_filter: Arc<PacketFilter>,
     alone: AtomicBool,
     changes: watch::Sender<u64>,
-    host: OnceLock<Arc<dyn SiteHost>>,
+    host: OnceLock<Arc<dyn SiteCallbacks>>,
 }
 
 struct SiteState {
     cluster: Cluster,
-    links: BTreeMap<NodeId, Vec<Link>>,
-    lease_requests: BTreeMap<Key, Vec<oneshot::Sender<LeaseResponse>>>,
+    links: BTreeMap<NodeId, Vec<PeerLink>>,
+    lease_requests: BTreeMap<Key, Vec<oneshot::Sender<DownloadLeaseResponse>>>,
     freshness_queries: BTreeMap<Key, Vec<oneshot::Sender<Option<RevalidationResult>>>>,
     offers: BTreeMap<Key, oneshot::Sender<Option<NodeId>>>,
     orders: BTreeMap<u64, oneshot::Sender<PurgeResult>>,
@@ -115,9 +120,9 @@ struct SiteState {
 
 impl Site {
     /// Opens the QUIC endpoint. The node contacts no peers until [`Self::start`] is called. Requires a Tokio runtime.
-    pub fn open(identity: &Identity, profile: NodeProfile, clock: &Clock) -> Self {
+    pub fn open(identity: &Identity, profile: NodeSettings, clock: &Clock) -> Self {
         let noise = Arc::default();
-        let endpoint = endpoint::open(identity, profile.listen, &noise)
+        let endpoint = endpoint::open_quic_endpoint(identity, profile.listen, &noise)
             .inspect_err(|error| tracing::error!("{error:#}; this node serves clients without peers"))
             .ok();
         let config = Config {
@@ -125,7 +130,7 @@ impl Site {
             zone: profile.zone,
             software_version: env!("CARGO_PKG_VERSION").into(),
             client_port: profile.listen.port(),
-            addresses: own_addresses(profile.listen),
+            addresses: addresses_to_advertise(profile.listen),
             copies_max: profile.copies_max,
             ..Config::default()
         };
@@ -134,7 +139,7 @@ impl Site {
         let cluster = Cluster::new(config, identity.node, incarnation, seed, Instant::default());
         let (listen, client_port) = (profile.listen, Some(profile.listen.port()));
         let announcement =
-            Announcement { name: profile.name, node: identity.node, site: identity.site, listen, client_port };
+            MdnsAnnouncement { name: profile.name, node: identity.node, site: identity.site, listen, client_port };
         Self::new(announcement, endpoint, noise, cluster)
     }
 
@@ -144,10 +149,15 @@ impl Site {
         let listen = SocketAddr::from(([127, 0, 0, 1], 0));
         let cluster = Cluster::new(Config::default(), node, Incarnation(1), 0, Instant::default());
         let (name, site) = (String::new(), Token::from_entropy([0; 20]).site_id());
-        Self::new(Announcement { name, node, site, listen, client_port: None }, None, Arc::default(), cluster)
+        Self::new(MdnsAnnouncement { name, node, site, listen, client_port: None }, None, Arc::default(), cluster)
     }
 
-    fn new(announcement: Announcement, endpoint: Option<Endpoint>, noise: Arc<PacketFilter>, cluster: Cluster) -> Self {
+    fn new(
+        announcement: MdnsAnnouncement,
+        endpoint: Option<Endpoint>,
+        noise: Arc<PacketFilter>,
+        cluster: Cluster,
+    ) -> Self {
         let (jobs, job_receiver) = mpsc::unbounded_channel();
         let state = SiteState {
             planned: cluster.poll_deadline(),
@@ -175,7 +185,7 @@ impl Site {
             handshakes: Arc::new(Semaphore::new(CONCURRENT_HANDSHAKES_MAX)),
             met: Mutex::default(),
             warnings: Mutex::default(),
-            counters: SiteCounters::default(),
+            counters: AtomicTrafficCounters::default(),
             packet_filter: noise,
             alone: AtomicBool::new(true),
             changes: watch::Sender::new(0),
@@ -184,17 +194,17 @@ impl Site {
     }
 
     /// Starts the tasks that run the cluster state machine, discover other nodes and accept connections from peers.
-    pub fn start(&self, host: Arc<dyn SiteHost>, wanted: DiscoveryOptions) {
+    pub fn start(&self, host: Arc<dyn SiteCallbacks>, wanted: DiscoveryOptions) {
         let jobs = self.0.job_receiver.lock().take();
         let Some(jobs) = jobs else { return };
         let _ = self.0.host.set(host.clone());
         tasks::spawn("site", self.clone().run_state_machine(jobs, host.clone()));
         if let Some(endpoint) = self.0.endpoint.clone() {
             let (discovery, candidates) = Discovery::start(self.0.announcement.clone(), wanted);
-            tasks::spawn("measure capacity", self.clone().measure_capacity(host.clone()));
+            tasks::spawn("measure capacity", self.clone().measure_client_bandwidth(host.clone()));
             tasks::spawn(
                 "look around",
-                self.clone().report_load_and_addresses(host, discovery.addresses(), candidates),
+                self.clone().report_load_and_addresses(host, discovery.watch_own_addresses(), candidates),
             );
             *self.0.lock_discovery() = Some(discovery);
             tasks::spawn("peers", self.clone().accept_peer_connections(endpoint));
@@ -216,64 +226,66 @@ impl Site {
         self.status().members.iter().any(|member| member.name == name)
     }
 
-    pub fn counts(&self) -> PeerTrafficCounters {
-        let SiteCounters { handshakes_refused, frames_received, frames_sent, misbehaved } = &self.0.counters;
+    pub fn peer_traffic_counters(&self) -> PeerTrafficCounters {
+        let AtomicTrafficCounters { handshakes_refused, frames_received, frames_sent, misbehaved } = &self.0.counters;
         let [handshakes_refused, frames_received, frames_sent, misbehaved] =
             [handshakes_refused, frames_received, frames_sent, misbehaved].map(|count| count.load(Ordering::Relaxed));
         let noise = self.0.packet_filter.dropped_packet_count();
         PeerTrafficCounters { handshakes_refused, frames_received, frames_sent, misbehaved, noise }
     }
 
-    /// Returns this node's view of the site.
+    /// Returns the status of the site's members, as far as this node knows it.
     pub fn status(&self) -> Status {
         self.0.lock_state().cluster.status()
     }
 
-    /// Returns whether `node` announced its shutdown, in which case it should not be reported as missing.
-    pub fn has_left(&self, node: NodeId) -> bool {
+    /// Returns whether `node` announced its shutdown, which distinguishes a deliberate stop from a failure.
+    pub fn has_announced_shutdown(&self, node: NodeId) -> bool {
         self.0.lock_state().left.contains(&node)
     }
 
     /// Returns the nodes of other sites on the local network.
-    pub fn nodes_of_other_sites(&self) -> Vec<Neighbour> {
+    pub fn nodes_of_other_sites(&self) -> Vec<OtherSiteNode> {
         self.0.lock_discovery().as_ref().map_or_else(Vec::new, Discovery::nodes_of_other_sites)
     }
 
     /// Returns a counter that changes whenever a node joins or leaves.
-    pub fn subscribe_to_changes(&self) -> watch::Receiver<u64> {
+    pub fn watch_membership_changes(&self) -> watch::Receiver<u64> {
         self.0.changes.subscribe()
     }
 
     /// Returns the round-trip time to `peer`, if it is connected.
-    pub fn round_trip(&self, peer: NodeId) -> Option<Duration> {
-        self.0.lock_state().links.get(&peer).and_then(|links| links.last()).map(Link::round_trip)
+    pub fn round_trip_time_to(&self, peer: NodeId) -> Option<Duration> {
+        self.0.lock_state().links.get(&peer).and_then(|links| links.last()).map(PeerLink::round_trip_time)
     }
 
     /// Returns a node's display name, or its ID if it has not sent a name.
-    pub fn name_of(&self, node: NodeId) -> String {
-        self.0.lock_state().cluster.name_of(node).map_or_else(|| node.to_string(), sanitise_name)
+    pub fn node_display_name(&self, node: NodeId) -> String {
+        self.0.lock_state().cluster.name_of(node).map_or_else(|| node.to_string(), sanitise_node_name)
     }
 
-    /// Returns the nodes for a mirror list served to a client. See [`Cluster::nodes_by_load`].
-    pub fn nodes_by_load(&self, client: u64) -> Vec<(NodeId, Option<SocketAddr>)> {
+    /// Returns the nodes to put into a mirror list for `client`, in the order in which the client should try them. See
+    /// [`Cluster::nodes_by_load`].
+    pub fn nodes_for_mirror_list(&self, client: u64) -> Vec<(NodeId, Option<SocketAddr>)> {
         self.0.lock_state().cluster.nodes_by_load(client)
     }
 
-    /// Returns the nodes for a client that is being set up. See [`Cluster::nodes_for_new_client`].
+    /// Returns the nodes to offer to a client that is being set up, starting with the node assigned to that client. See
+    /// [`Cluster::nodes_for_new_client`].
     pub fn nodes_for_new_client(&self, client: u64) -> Vec<(NodeId, Option<SocketAddr>)> {
         self.0.lock_state().cluster.nodes_for_new_client(client)
     }
 
     /// Returns whether this node has no peers, in which case the caller can skip asking other nodes.
-    pub fn is_alone(&self) -> bool {
+    pub fn has_no_peers(&self) -> bool {
         self.0.alone.load(Ordering::Relaxed)
     }
 
     /// Returns the peers that probably have `key`, best first.
-    pub fn plan_fetch(&self, key: &KeyHash) -> FetchPlan {
-        match self.is_alone() {
-            true => FetchPlan::default(),
-            false => self.0.lock_state().cluster.plan_fetch(protocol_key(key)),
+    pub fn peers_to_fetch_from(&self, key: &KeyHash) -> PeerDownloadPlan {
+        match self.has_no_peers() {
+            true => PeerDownloadPlan::default(),
+            false => self.0.lock_state().cluster.plan_download_from_peers(to_protocol_key(key)),
         }
     }
 
@@ -282,7 +294,7 @@ impl Site {
     /// # Errors
     ///
     /// Fails if the peer is not connected or no stream can be opened.
-    pub async fn open_request_stream(&self, peer: NodeId) -> std::io::Result<PeerStream> {
+    pub async fn open_object_request_stream(&self, peer: NodeId) -> std::io::Result<PeerStream> {
         self.open_stream(peer, StreamKind::Object).await
     }
 
@@ -291,65 +303,71 @@ impl Site {
         link.ok_or(std::io::ErrorKind::NotConnected)?.open_stream(request).await
     }
 
-    /// Records the start of an object request to `peer`. Call [`Self::request_finished`] when the request ends.
-    pub fn request_started(&self, peer: NodeId) {
-        self.0.handle_input(Input::RequestStarted(peer));
+    /// Records the start of an object request to `peer`. Call [`Self::record_peer_request_finished`] when the request
+    /// ends.
+    pub fn record_peer_request_started(&self, peer: NodeId) {
+        self.0.feed_state_machine(Input::RequestStarted(peer));
     }
 
-    pub fn request_finished(&self, peer: NodeId, outcome: RequestOutcome) {
-        self.0.handle_input(Input::RequestFinished { peer, outcome });
+    pub fn record_peer_request_finished(&self, peer: NodeId, outcome: PeerRequestOutcome) {
+        self.0.feed_state_machine(Input::RequestFinished { peer, outcome });
     }
 
     /// Returns whether this node should be the first to prefetch `key`. See [`Cluster::should_prefetch`].
-    pub fn should_prefetch(&self, key: &KeyHash) -> bool {
-        self.0.lock_state().cluster.should_prefetch(protocol_key(key))
+    pub fn is_first_to_prefetch(&self, key: &KeyHash) -> bool {
+        self.0.lock_state().cluster.should_prefetch(to_protocol_key(key))
     }
 
     /// Records that `key` was added to or removed from this node's cache, so that the peers learn of the change.
-    pub fn set_cached(&self, key: &KeyHash, stored: bool) {
-        self.0.handle_input(if stored { Input::Stored(protocol_key(key)) } else { Input::Removed(protocol_key(key)) });
+    pub fn set_key_cached(&self, key: &KeyHash, stored: bool) {
+        self.0.feed_state_machine(if stored {
+            Input::Stored(to_protocol_key(key))
+        } else {
+            Input::Removed(to_protocol_key(key))
+        });
     }
 
     /// Returns whether this node advertises to its peers that it has cached `key`.
-    pub fn advertises_key(&self, key: &KeyHash) -> bool {
-        self.0.lock_state().cluster.has_cached(protocol_key(key))
+    pub fn advertises_key_as_cached(&self, key: &KeyHash) -> bool {
+        self.0.lock_state().cluster.has_cached(to_protocol_key(key))
     }
 
     /// Returns how many other nodes probably have `key`.
-    pub fn copies_elsewhere(&self, key: &KeyHash) -> usize {
-        if self.is_alone() { 0 } else { self.0.lock_state().cluster.copies_elsewhere(protocol_key(key)) }
+    pub fn copies_on_other_nodes(&self, key: &KeyHash) -> usize {
+        if self.has_no_peers() { 0 } else { self.0.lock_state().cluster.peer_copy_count(to_protocol_key(key)) }
     }
 
-    /// Returns whether another node of this zone is responsible for keeping the zone's last copy of `key`, so that this
-    /// node can evict its own copy.
-    pub fn is_redundant_copy(&self, key: &KeyHash) -> bool {
-        !self.is_alone() && self.0.lock_state().cluster.is_redundant_copy(protocol_key(key))
+    /// Returns whether this node's copy of `key` is redundant. When several nodes of a zone (nodes with fast links
+    /// between them) cache an object, one of them is chosen to keep it, and the copies on the others are redundant.
+    pub fn is_own_copy_redundant(&self, key: &KeyHash) -> bool {
+        !self.has_no_peers() && self.0.lock_state().cluster.is_own_copy_redundant(to_protocol_key(key))
     }
 
-    /// Starts or cancels a drain. A draining node gets no new work but continues to serve requests.
+    /// Starts or cancels a drain. A draining node is preparing to leave the site: it is given no new clients or
+    /// downloads, but continues to serve requests.
     pub fn set_draining(&self, draining: bool) {
-        self.0.handle_input(Input::Drain(draining));
+        self.0.feed_state_machine(Input::Drain(draining));
     }
 
     /// Asks the other nodes to take over the object `key`, because this node is draining. Returns the node that took
-    /// the object, or `None` if no node can take it or other copies already exist. At most 64 objects can be on offer
-    /// at once.
-    pub async fn hand_over_object(&self, key: &KeyHash) -> Option<NodeId> {
+    /// the object, or `None` if no node can take it or other copies already exist. At most 64 of these handovers can be
+    /// in progress at once.
+    pub async fn hand_object_to_peer(&self, key: &KeyHash) -> Option<NodeId> {
         let (response, answered) = oneshot::channel();
-        self.0.lock_state().offers.insert(protocol_key(key), response);
-        self.0.handle_input(Input::Offer(protocol_key(key)));
+        self.0.lock_state().offers.insert(to_protocol_key(key), response);
+        self.0.feed_state_machine(Input::Offer(to_protocol_key(key)));
         answered.await.ok().flatten()
     }
 
     /// Announces this node's shutdown to all peers and closes all connections.
     pub async fn leave(&self) {
         let discovery = self.0.lock_discovery().take();
-        self.0.handle_input(Input::Leave);
+        self.0.feed_state_machine(Input::Leave);
         if let Some(discovery) = discovery {
-            discovery.leave().await;
+            discovery.withdraw_announcement().await;
         }
         if let Some(endpoint) = &self.0.endpoint {
-            // Give the `Bye` messages time to be sent before the connections close.
+            // Give the shutdown announcements (`Bye` messages) time to be sent before the connections close.
             tokio::time::sleep(Duration::from_millis(50)).await;
             endpoint.close(0u32.into(), b"this node is shutting down");
             let _ = tokio::time::timeout(Duration::from_millis(500), endpoint.wait_idle()).await;
@@ -366,7 +384,7 @@ impl SiteInner {
         self.discovery.lock()
     }
 
-    fn lock_latest(&self) -> MutexGuard<'_, BTreeMap<Arc<str>, Key>> {
+    fn lock_latest_package_objects(&self) -> MutexGuard<'_, BTreeMap<Arc<str>, Key>> {
         self.latest.lock()
     }
 
@@ -382,12 +400,12 @@ impl std::fmt::Debug for Site {
 }
 
 /// Replaces the characters in a node name that are not safe in HTTP headers and logs.
-pub(super) fn sanitise_name(name: &str) -> String {
+pub(super) fn sanitise_node_name(name: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
     name.chars().map(|c| if is_plain(c) { c } else { '_' }).collect()
 }
 
-fn protocol_key(key: &KeyHash) -> Key {
+fn to_protocol_key(key: &KeyHash) -> Key {
     Key(key.0)
 }
 

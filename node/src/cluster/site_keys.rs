@@ -7,30 +7,30 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use imirror_common::site_key::{RejectedSeed, SigningKey, SiteKey};
+use imirror_common::site_key::{InvalidKeySeed, SigningKey, SiteKey};
 use imirror_protocol::token::Token;
 
 use super::identity::write_private_file;
 
 /// The maximum number of site signing keys that a node keeps, including the current key.
-const KEPT_SITE_KEYS_MAX: usize = 8;
+const KEPT_SIGNING_KEYS_MAX: usize = 8;
 
 type Seed = [u8; 32];
 
 /// The key with which this node signs the node list for clients, and the keys of the site's earlier tokens.
-pub struct SiteKeys {
+pub struct SiteSigningKeys {
     pub current: SigningKey,
     former: Vec<SigningKey>,
 }
 
-impl SiteKeys {
+impl SiteSigningKeys {
     /// Returns the signing key that is derived from `token`, without the keys of any earlier tokens.
     ///
     /// # Errors
     ///
     /// See [`SigningKey::from_seed`].
-    pub fn from_token(token: &Token) -> Result<Self, RejectedSeed> {
-        Ok(Self { current: SigningKey::from_seed(&token.site_key_seed())?, former: Vec::new() })
+    pub fn from_token(token: &Token) -> Result<Self, InvalidKeySeed> {
+        Ok(Self { current: SigningKey::from_seed(&token.node_list_signing_seed())?, former: Vec::new() })
     }
 
     /// Loads the signing keys of earlier tokens from `state_dir`, and saves the key of `token` there. The current key
@@ -40,11 +40,11 @@ impl SiteKeys {
     /// # Errors
     ///
     /// See [`SigningKey::from_seed`]. A file that cannot be read or written is not an error.
-    pub fn load(state_dir: &Path, token: &Token) -> Result<Self, RejectedSeed> {
-        let (path, current) = (site_keys_path(state_dir), token.site_key_seed());
-        let saved = read_seeds(&path);
+    pub fn load(state_dir: &Path, token: &Token) -> Result<Self, InvalidKeySeed> {
+        let (path, current) = (site_keys_path(state_dir), token.node_list_signing_seed());
+        let saved = read_signing_key_seeds(&path);
         let former = saved.iter().copied().filter(|seed| *seed != current);
-        let seeds: Vec<Seed> = [current].into_iter().chain(former).take(KEPT_SITE_KEYS_MAX).collect();
+        let seeds: Vec<Seed> = [current].into_iter().chain(former).take(KEPT_SIGNING_KEYS_MAX).collect();
         if seeds != saved
             && let Err(error) = write_private_file(&path, seeds.as_flattened())
         {
@@ -59,7 +59,7 @@ impl SiteKeys {
     }
 
     /// Returns the signing key of an earlier token that has this public key, if this node has kept that signing key.
-    pub fn find_former_key(&self, key: SiteKey) -> Option<&SigningKey> {
+    pub fn find_former_signing_key(&self, key: SiteKey) -> Option<&SigningKey> {
         self.former.iter().find(|former| former.public_key() == key)
     }
 }
@@ -69,8 +69,8 @@ impl SiteKeys {
 /// # Errors
 ///
 /// See [`SigningKey::from_seed`].
-pub fn site_key(token: &Token) -> Result<SiteKey, RejectedSeed> {
-    Ok(SiteKeys::from_token(token)?.current.public_key())
+pub fn site_public_key(token: &Token) -> Result<SiteKey, InvalidKeySeed> {
+    Ok(SiteSigningKeys::from_token(token)?.current.public_key())
 }
 
 /// Deletes all site keys except the key of `token` from `state_dir`, and returns the number of deleted keys. A running
@@ -79,9 +79,9 @@ pub fn site_key(token: &Token) -> Result<SiteKey, RejectedSeed> {
 /// # Errors
 ///
 /// Fails if the file cannot be written.
-pub fn drop_former_keys(state_dir: &Path, token: &Token) -> io::Result<usize> {
-    let (path, current) = (site_keys_path(state_dir), token.site_key_seed());
-    let dropped = read_seeds(&path).iter().filter(|seed| **seed != current).count();
+pub fn delete_former_keys_from_disk(state_dir: &Path, token: &Token) -> io::Result<usize> {
+    let (path, current) = (site_keys_path(state_dir), token.node_list_signing_seed());
+    let dropped = read_signing_key_seeds(&path).iter().filter(|seed| **seed != current).count();
     write_private_file(&path, &current).map(|()| dropped)
 }
 
@@ -90,7 +90,7 @@ fn site_keys_path(state_dir: &Path) -> PathBuf {
     state_dir.join("site.keys")
 }
 
-fn read_seeds(path: &Path) -> Vec<Seed> {
+fn read_signing_key_seeds(path: &Path) -> Vec<Seed> {
     std::fs::read(path).unwrap_or_default().as_chunks().0.to_vec()
 }
 
@@ -98,22 +98,27 @@ fn read_seeds(path: &Path) -> Vec<Seed> {
 mod tests {
     use super::*;
 
-    fn token(n: u8) -> Token {
+    fn example_site_token(n: u8) -> Token {
         Token::from_entropy([n; 20])
     }
 
     #[test]
-    fn keys_of_recent_tokens_are_kept_until_they_are_dropped() {
+    fn signing_keys_of_earlier_tokens_are_kept_until_explicitly_deleted() {
         let dir = tempfile::tempdir().unwrap();
         let former = |current: u8| {
-            let keys = SiteKeys::load(dir.path(), &token(current)).unwrap();
-            assert_eq!(keys.current.public_key(), site_key(&token(current)).unwrap());
-            (1..20).filter(|n| keys.find_former_key(site_key(&token(*n)).unwrap()).is_some()).collect::<Vec<u8>>()
+            let keys = SiteSigningKeys::load(dir.path(), &example_site_token(current)).unwrap();
+            assert_eq!(keys.current.public_key(), site_public_key(&example_site_token(current)).unwrap());
+            (1..20)
+                .filter(|n| keys.find_former_signing_key(site_public_key(&example_site_token(*n)).unwrap()).is_some())
+                .collect::<Vec<u8>>()
         };
         assert_eq!((former(1), former(2), former(2), former(1)), (vec![], vec![1], vec![1], vec![2]));
         (3..12).for_each(|n| drop(former(n)));
         assert_eq!(former(12), [5, 6, 7, 8, 9, 10, 11]);
-        assert_eq!(drop_former_keys(dir.path(), &token(12)).unwrap(), KEPT_SITE_KEYS_MAX - 1);
+        assert_eq!(
+            delete_former_keys_from_disk(dir.path(), &example_site_token(12)).unwrap(),
+            KEPT_SIGNING_KEYS_MAX - 1
+        );
         assert!(former(12).is_empty());
     }
 }

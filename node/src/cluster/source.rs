@@ -5,33 +5,36 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use imirror_protocol::transfer::{Delegation, FinishedObject, PartialObjectInfo, RequestedPart, Span};
-use imirror_protocol::{Key, NodeId, RequestOutcome};
+use imirror_protocol::transfer::{
+    CompleteObjectInfo, DelegatedDownload, PartialObjectInfo, RequestedByteRange, RequestedPart,
+};
+use imirror_protocol::{Key, NodeId, PeerRequestOutcome};
 use tokio::time::{Instant, timeout};
 
-use super::description::{ObjectMetadata, decode};
+use super::description::{ObjectMetadata, decode_object_metadata};
 use super::links::PeerStream;
 use super::site::Site;
 use super::transfer::{
-    self, FinishedTransfer, KnownContent, ObjectRequest, PartialTransfer, PeerResponse, TransferError,
-    TransferErrorKind, TransferTimeouts,
+    self, CompleteObjectTransfer, KnownContentHashes, ObjectRequest, PartialObjectTransfer, PeerResponse,
+    TransferError, TransferErrorKind, TransferTimeouts,
 };
 use crate::content::KeyHash;
 use crate::fault::Fault;
-use crate::store::{GroupList, ObjectId};
+use crate::store::{BlockHashes, ObjectId};
 
 /// The longest time to wait for data from a peer that is still downloading the object and keeps signalling that it is
 /// itself waiting for data.
-const PEER_DATA_WAIT_MAX: Duration = Duration::from_secs(30);
+const DOWNLOADING_PEER_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// A transfer is abandoned if the peer sends nothing for this long. The timeout is short because clients notice even
 /// pauses of less than a second. It cannot be much shorter: on a congested link, QUIC needs a few hundred milliseconds
 /// to recover each time that the last packets of a burst are lost.
 const PEER_STALL_TIMEOUT: Duration = Duration::from_millis(900);
 
-/// The metadata in a peer's response to an object request.
+/// The details that a peer sends about a requested object before the content: its metadata, size, hash and time since
+/// revalidation.
 #[derive(Debug)]
-pub struct PeerOffer {
+pub struct PeerObjectInfo {
     pub metadata: ObjectMetadata,
     pub total: Option<u64>,
     /// The object's content hash. It is not known while the peer is still downloading the object.
@@ -42,20 +45,20 @@ pub struct PeerOffer {
 
 /// A stream of an object's bytes, or a range of them, from a peer.
 #[derive(Debug)]
-pub struct PeerSource {
+pub struct PeerDownload {
     call: TrackedPeerRequest,
     /// The peer's display name.
     name: String,
     transfer: PeerTransfer,
-    /// The offset of the next byte.
+    /// The offset in the object of the next byte to receive from the peer.
     at: u64,
     end: u64,
 }
 
 #[derive(Debug)]
 enum PeerTransfer {
-    Finished(FinishedTransfer<PeerStream>),
-    Partial(PartialTransfer<PeerStream>),
+    Finished(CompleteObjectTransfer<PeerStream>),
+    Partial(PartialObjectTransfer<PeerStream>),
 }
 
 /// One object request to a peer. Dropping this value reports the request's outcome to the cluster state machine, which
@@ -67,28 +70,28 @@ struct TrackedPeerRequest {
     requested_at: Instant,
     /// The number of content bytes received.
     received: u64,
-    outcome: Option<RequestOutcome>,
+    outcome: Option<PeerRequestOutcome>,
 }
 
 impl TrackedPeerRequest {
     fn begin(site: &Site, peer: NodeId) -> Self {
-        site.request_started(peer);
+        site.record_peer_request_started(peer);
         Self { site: site.clone(), peer, requested_at: Instant::now(), received: 0, outcome: None }
     }
 
-    fn record_served(&mut self) {
-        self.outcome.get_or_insert(RequestOutcome::Served(self.requested_at.elapsed()));
+    fn record_success(&mut self) {
+        self.outcome.get_or_insert(PeerRequestOutcome::Served(self.requested_at.elapsed()));
     }
 
     fn record_failure(&mut self, failure: &TransferError) {
-        self.outcome = Some(failure.outcome());
+        self.outcome = Some(failure.to_request_outcome());
     }
 
     /// Returns the object metadata in `offer` unchanged. `None` means that the peer sent invalid metadata, and the
     /// request is then recorded as one in which the peer sent corrupt data.
-    fn record_if_metadata_invalid(&mut self, offer: Option<PeerOffer>) -> Option<PeerOffer> {
+    fn record_if_metadata_invalid(&mut self, offer: Option<PeerObjectInfo>) -> Option<PeerObjectInfo> {
         if offer.is_none() {
-            self.outcome = Some(RequestOutcome::Wrong);
+            self.outcome = Some(PeerRequestOutcome::Wrong);
         }
         offer
     }
@@ -96,26 +99,31 @@ impl TrackedPeerRequest {
 
 impl Drop for TrackedPeerRequest {
     fn drop(&mut self) {
-        // A transfer that the client abandoned is recorded as successful, because the peer has done nothing wrong.
-        let outcome = self.outcome.unwrap_or_else(|| RequestOutcome::Served(self.requested_at.elapsed()));
-        self.site.request_finished(self.peer, outcome);
-        self.site.record_download(Some(self.peer), self.received, self.requested_at.elapsed());
+        // If this node stopped reading before the transfer had an outcome, record the transfer as successful, because
+        // the peer has done nothing wrong.
+        let outcome = self.outcome.unwrap_or_else(|| PeerRequestOutcome::Served(self.requested_at.elapsed()));
+        self.site.record_peer_request_finished(self.peer, outcome);
+        self.site.record_download_rate(Some(self.peer), self.received, self.requested_at.elapsed());
     }
 }
 
 impl Site {
     /// Requests `range` of the object for `key` from `peer`. `first_byte` is the timeout for the start of the response.
-    /// Returns `None` if the peer cannot serve the object or does not respond. The outcome affects the peer's rank as a
-    /// source.
-    pub async fn request_from_peer(
+    /// Returns `None` if the peer cannot serve the object or does not respond. The outcome is recorded, so that later
+    /// requests prefer fast and reliable peers.
+    pub async fn request_object_from_peer(
         &self,
         peer: NodeId,
         key: &KeyHash,
-        known: KnownContent,
+        known: KnownContentHashes,
         range: Range<u64>,
         first_byte: Duration,
-    ) -> Option<(PeerSource, PeerOffer)> {
-        let spans = if range == (0..u64::MAX) { Vec::new() } else { vec![Span { start: range.start, end: range.end }] };
+    ) -> Option<(PeerDownload, PeerObjectInfo)> {
+        let spans = if range == (0..u64::MAX) {
+            Vec::new()
+        } else {
+            vec![RequestedByteRange { start: range.start, end: range.end }]
+        };
         let request = ObjectRequest {
             key: Key(key.0),
             known_content: known,
@@ -123,50 +131,50 @@ impl Site {
             spans,
             delegation: None,
         };
-        self.open_source(peer, request, range, first_byte).await
+        self.start_peer_download(peer, request, range, first_byte).await
     }
 
     /// Requests the whole object for `key` from `peer`, and asks `peer` to download the object if it does not have it.
-    pub async fn delegate_download(
+    pub async fn download_through_peer(
         &self,
         peer: NodeId,
         key: &KeyHash,
-        delegation: Delegation,
+        delegation: DelegatedDownload,
         first_byte: Duration,
-    ) -> Option<(PeerSource, PeerOffer)> {
-        let (known, spans, delegation) = (KnownContent::Nothing, Vec::new(), Some(delegation));
+    ) -> Option<(PeerDownload, PeerObjectInfo)> {
+        let (known, spans, delegation) = (KnownContentHashes::Nothing, Vec::new(), Some(delegation));
         let request =
             ObjectRequest { key: Key(key.0), known_content: known, want: RequestedPart::Content, spans, delegation };
-        self.open_source(peer, request, 0..u64::MAX, first_byte).await
+        self.start_peer_download(peer, request, 0..u64::MAX, first_byte).await
     }
 
-    async fn open_source(
+    async fn start_peer_download(
         &self,
         peer: NodeId,
         request: ObjectRequest,
         range: Range<u64>,
         first_byte: Duration,
-    ) -> Option<(PeerSource, PeerOffer)> {
+    ) -> Option<(PeerDownload, PeerObjectInfo)> {
         let key = &KeyHash(request.key.0);
         let (mut call, reply) = self.send_request(peer, request, first_byte).await?;
         let (sending, offer) = match reply {
             PeerResponse::Finished(incoming) => {
-                let offer = offer_from_finished(key, incoming.object());
+                let offer = describe_complete_object(key, incoming.object_info());
                 (PeerTransfer::Finished(incoming), offer)
             }
             PeerResponse::Partial(following) => {
-                let offer = offer_from_partial(key, following.object());
+                let offer = describe_partial_object(key, following.object_info());
                 (PeerTransfer::Partial(following), offer)
             }
             _ => {
-                call.outcome = Some(RequestOutcome::NotHere);
+                call.outcome = Some(PeerRequestOutcome::NotHere);
                 return None;
             }
         };
         let offer = call.record_if_metadata_invalid(offer)?;
         let end = range.end.min(offer.total.unwrap_or(u64::MAX));
-        let name = self.name_of(peer);
-        Some((PeerSource { call, name, transfer: sending, at: range.start, end }, offer))
+        let name = self.node_display_name(peer);
+        Some((PeerDownload { call, name, transfer: sending, at: range.start, end }, offer))
     }
 
     /// Requests only the metadata of the object for `key` from `peer`. Returns `None` if the peer cannot serve the
@@ -176,20 +184,20 @@ impl Site {
         peer: NodeId,
         key: &KeyHash,
         first_byte: Duration,
-    ) -> Option<PeerOffer> {
+    ) -> Option<PeerObjectInfo> {
         let request = ObjectRequest {
             key: Key(key.0),
-            known_content: KnownContent::Nothing,
+            known_content: KnownContentHashes::Nothing,
             want: RequestedPart::Head,
             spans: Vec::new(),
             delegation: None,
         };
         let (mut call, reply) = self.send_request(peer, request, first_byte).await?;
         let offer = match reply {
-            PeerResponse::Head(finished) => offer_from_finished(key, &finished),
-            PeerResponse::PartialHead(partial) => offer_from_partial(key, &partial),
+            PeerResponse::Head(finished) => describe_complete_object(key, &finished),
+            PeerResponse::PartialHead(partial) => describe_partial_object(key, &partial),
             _ => {
-                call.outcome = Some(RequestOutcome::NotHere);
+                call.outcome = Some(PeerRequestOutcome::NotHere);
                 return None;
             }
         };
@@ -204,20 +212,20 @@ impl Site {
         first_byte: Duration,
     ) -> Option<(TrackedPeerRequest, PeerResponse<PeerStream>)> {
         let mut call = TrackedPeerRequest::begin(self, peer);
-        let response_time = self.response_time(peer);
+        let response_time = self.min_timeout_for_peer(peer);
         let time_limit = TransferTimeouts {
             first_byte: first_byte.max(2 * response_time),
             stall: PEER_STALL_TIMEOUT.max(2 * response_time),
         };
         let asked = async {
             let broken = |_| TransferError { peer, kind: TransferErrorKind::Broken };
-            let stream = self.open_request_stream(peer).await.map_err(broken)?;
-            transfer::send_request(peer, stream, &request, time_limit).await
+            let stream = self.open_object_request_stream(peer).await.map_err(broken)?;
+            transfer::send_object_request(peer, stream, &request, time_limit).await
         };
-        let stalled = |_| Err(TransferError { peer, kind: TransferErrorKind::Stalled(PEER_DATA_WAIT_MAX) });
-        match timeout(PEER_DATA_WAIT_MAX, asked).await.unwrap_or_else(stalled) {
+        let stalled = |_| Err(TransferError { peer, kind: TransferErrorKind::Stalled(DOWNLOADING_PEER_WAIT_MAX) });
+        match timeout(DOWNLOADING_PEER_WAIT_MAX, asked).await.unwrap_or_else(stalled) {
             Ok(PeerResponse::Busy) => {
-                call.outcome = Some(RequestOutcome::Busy);
+                call.outcome = Some(PeerRequestOutcome::Busy);
                 None
             }
             Ok(reply) => Some((call, reply)),
@@ -230,7 +238,7 @@ impl Site {
     }
 }
 
-impl PeerSource {
+impl PeerDownload {
     pub fn peer(&self) -> NodeId {
         self.call.peer
     }
@@ -248,9 +256,9 @@ impl PeerSource {
 
     /// Returns the hashes that verify each 64 KiB block of the object, if the peer has the complete object. The hashes
     /// can be reused to request other ranges from any peer.
-    pub fn group_list(&self) -> Option<&Arc<GroupList>> {
+    pub fn block_hashes(&self) -> Option<&Arc<BlockHashes>> {
         match &self.transfer {
-            PeerTransfer::Finished(incoming) => Some(incoming.group_list()),
+            PeerTransfer::Finished(incoming) => Some(incoming.block_hashes()),
             PeerTransfer::Partial(_) => None,
         }
     }
@@ -264,7 +272,7 @@ impl PeerSource {
     pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, Fault> {
         loop {
             if self.at >= self.end {
-                self.call.record_served();
+                self.call.record_success();
                 return Ok(None);
             }
             let next = async {
@@ -273,12 +281,13 @@ impl PeerSource {
                     PeerTransfer::Partial(following) => following.next_chunk().await,
                 }
             };
-            let stalled =
-                |_| Err(TransferError { peer: self.call.peer, kind: TransferErrorKind::Stalled(PEER_DATA_WAIT_MAX) });
-            let next = timeout(PEER_DATA_WAIT_MAX, next).await.unwrap_or_else(stalled);
+            let stalled = |_| {
+                Err(TransferError { peer: self.call.peer, kind: TransferErrorKind::Stalled(DOWNLOADING_PEER_WAIT_MAX) })
+            };
+            let next = timeout(DOWNLOADING_PEER_WAIT_MAX, next).await.unwrap_or_else(stalled);
             match next {
                 Ok(Some((offset, mut bytes))) => {
-                    self.call.record_served();
+                    self.call.record_success();
                     // Peers send whole blocks of 64 KiB, so trim the first and the last block to the requested range.
                     let skip = self.at.saturating_sub(offset).min(bytes.len() as u64);
                     bytes.advance(usize::try_from(skip).unwrap_or(bytes.len()));
@@ -291,7 +300,7 @@ impl PeerSource {
                     }
                 }
                 Ok(None) => {
-                    self.call.record_served();
+                    self.call.record_success();
                     return Ok(None);
                 }
                 Err(failure) => {
@@ -303,16 +312,16 @@ impl PeerSource {
     }
 }
 
-fn offer_from_finished(key: &KeyHash, finished: &FinishedObject) -> Option<PeerOffer> {
-    Some(PeerOffer {
-        metadata: decode(key, &finished.description)?,
+fn describe_complete_object(key: &KeyHash, finished: &CompleteObjectInfo) -> Option<PeerObjectInfo> {
+    Some(PeerObjectInfo {
+        metadata: decode_object_metadata(key, &finished.description)?,
         total: Some(finished.size),
         object: Some(ObjectId(finished.object)),
         confirmed_age: Duration::from_millis(finished.confirmed_age),
     })
 }
 
-fn offer_from_partial(key: &KeyHash, partial: &PartialObjectInfo) -> Option<PeerOffer> {
-    let described = decode(key, &partial.description)?;
-    Some(PeerOffer { metadata: described, total: partial.total, object: None, confirmed_age: Duration::ZERO })
+fn describe_partial_object(key: &KeyHash, partial: &PartialObjectInfo) -> Option<PeerObjectInfo> {
+    let described = decode_object_metadata(key, &partial.description)?;
+    Some(PeerObjectInfo { metadata: described, total: partial.total, object: None, confirmed_age: Duration::ZERO })
 }

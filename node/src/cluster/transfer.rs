@@ -14,43 +14,43 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use imirror_protocol::transfer::{
-    Delegation, FinishedObject, GROUP_BYTES, GetRequest, PartialObjectInfo, RANGES_PER_REQUEST_MAX, RequestedPart,
-    ResponseFrame, Span, groups_covering_spans, is_piece_frame,
+    CompleteObjectInfo, DelegatedDownload, GetRequest, PartialObjectInfo, RANGES_PER_REQUEST_MAX, RequestedByteRange,
+    RequestedPart, ResponseFrame, VERIFICATION_BLOCK_BYTES, blocks_covering_ranges, is_data_frame,
 };
-use imirror_protocol::wire::{self, Appended, BoundedVec};
-use imirror_protocol::{Key, NodeId, RequestOutcome};
+use imirror_protocol::wire::{self, BoundedVec, OptionalTrailingField};
+use imirror_protocol::{Key, NodeId, PeerRequestOutcome};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use crate::fault::{Cause, ErrorSource, Fault, Retry};
-use crate::store::{GroupList, ObjectId};
+use crate::fault::{Cause, ErrorSource, Fault, RetryPolicy};
+use crate::store::{BlockHashes, ObjectId};
 
 /// The list of an object's block hashes is read in steps of this many bytes, so that a peer that declares a huge object
 /// costs no more memory than it actually sends.
-const HASH_LIST_READ_STEP_BYTES: usize = 64 * 1024;
+const BLOCK_HASH_READ_BYTES: usize = 64 * 1024;
 
-/// A request for an object.
+/// A request to a peer for a cached object's content or metadata.
 #[derive(Debug, Clone)]
 pub struct ObjectRequest {
     pub key: Key,
-    pub known_content: KnownContent,
+    pub known_content: KnownContentHashes,
     pub want: RequestedPart,
     /// The requested ranges, at most `RANGES_PER_REQUEST_MAX`. An empty list requests the whole object. If the peer is
     /// still downloading the object, only the first range is served.
-    pub spans: Vec<Span>,
+    pub spans: Vec<RequestedByteRange>,
     /// If set, the peer downloads the object unless the object is in its cache.
-    pub delegation: Option<Delegation>,
+    pub delegation: Option<DelegatedDownload>,
 }
 
 /// What the requester already knows about the object's content, which restricts the versions that it accepts.
 #[derive(Debug, Clone)]
-pub enum KnownContent {
+pub enum KnownContentHashes {
     /// Any version of the object is acceptable.
     Nothing,
     /// Only the content with this hash is acceptable.
     Object(ObjectId),
     /// Only the content with these hashes of its 64 KiB blocks is acceptable, and the peer need not send the hashes
     /// again.
-    GroupList(Arc<GroupList>),
+    GroupList(Arc<BlockHashes>),
 }
 
 /// The timeouts for a transfer from a peer.
@@ -68,17 +68,17 @@ impl Default for TransferTimeouts {
     }
 }
 
-/// The peer's response to a request.
+/// A peer's response to a request for an object.
 #[derive(Debug)]
 pub enum PeerResponse<S> {
     NotHere,
     Busy,
     /// The response to a metadata request for a complete object.
-    Head(FinishedObject),
+    Head(CompleteObjectInfo),
     /// The response to a metadata request for an object that the peer is still downloading.
     PartialHead(PartialObjectInfo),
-    Finished(FinishedTransfer<S>),
-    Partial(PartialTransfer<S>),
+    Finished(CompleteObjectTransfer<S>),
+    Partial(PartialObjectTransfer<S>),
 }
 
 /// A failed transfer: the peer and the kind of failure.
@@ -101,28 +101,29 @@ pub enum TransferErrorKind {
 
 /// The transfer of an object that the peer has finished downloading.
 #[derive(Debug)]
-pub struct FinishedTransfer<S> {
+pub struct CompleteObjectTransfer<S> {
     source: FrameReader<S>,
-    finished: FinishedObject,
-    group_list: Arc<GroupList>,
+    finished: CompleteObjectInfo,
+    group_list: Arc<BlockHashes>,
     groups: VecDeque<Range<u64>>,
 }
 
 /// The transfer of an object that the peer is still downloading.
 #[derive(Debug)]
-pub struct PartialTransfer<S> {
+pub struct PartialObjectTransfer<S> {
     source: FrameReader<S>,
     object: PartialObjectInfo,
     /// The offset at which the requested range starts.
     first: u64,
-    /// The range that has not arrived yet. Its end is an upper bound if the object's size is unknown.
+    /// The part of the requested byte range that has not arrived yet. Its end is an upper bound if the object's size is
+    /// unknown.
     remaining: Range<u64>,
     end: Option<Option<(ObjectId, u64)>>,
 }
 
-/// Sends a request and reads the start of the response. `stream` must be a new stream to `peer` on which only the
-/// request kind has been sent.
-pub async fn send_request<S>(
+/// Requests an object from `peer` and reads the start of the response. `stream` must be a new stream to `peer`, on
+/// which only the byte that marks it as an object request has been sent.
+pub async fn send_object_request<S>(
     peer: NodeId,
     stream: S,
     request: &ObjectRequest,
@@ -132,9 +133,9 @@ where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let (known, list) = match &request.known_content {
-        KnownContent::Nothing => (None, None),
-        KnownContent::Object(object) => (Some(*object), None),
-        KnownContent::GroupList(list) => (Some(list.object()), Some(list.clone())),
+        KnownContentHashes::Nothing => (None, None),
+        KnownContentHashes::Object(object) => (Some(*object), None),
+        KnownContentHashes::GroupList(list) => (Some(list.object_hash()), Some(list.clone())),
     };
     let get = GetRequest {
         key: request.key,
@@ -142,7 +143,7 @@ where
         want: request.want,
         needs_group_list: list.is_none(),
         spans: BoundedVec::truncated(request.spans.iter().copied()),
-        delegation: Appended(request.delegation.clone()),
+        delegation: OptionalTrailingField(request.delegation.clone()),
     };
     debug_assert!(request.spans.len() <= RANGES_PER_REQUEST_MAX, "too many ranges for one request");
     let mut source = FrameReader { peer, stream, buffer: BytesMut::new(), timeout: timeout.first_byte };
@@ -160,20 +161,20 @@ where
                 return Ok(PeerResponse::Head(finished));
             }
             let list = match list {
-                Some(list) if list.size() == finished.size => list,
+                Some(list) if list.object_size() == finished.size => list,
                 Some(_) => return Err(source.invalid_data_error("an incorrect object size")),
-                None => Arc::new(source.read_group_list(&finished).await?),
+                None => Arc::new(source.read_block_hashes(&finished).await?),
             };
-            let groups = groups_covering_spans(&request.spans, finished.size).into();
-            Ok(PeerResponse::Finished(FinishedTransfer { source, finished, group_list: list, groups }))
+            let groups = blocks_covering_ranges(&request.spans, finished.size).into();
+            Ok(PeerResponse::Finished(CompleteObjectTransfer { source, finished, group_list: list, groups }))
         }
         ResponseFrame::Partial(partial) if request.want == RequestedPart::Head => {
             Ok(PeerResponse::PartialHead(partial))
         }
         ResponseFrame::Partial(partial) => {
-            let span = request.spans.first().copied().unwrap_or(Span { start: 0, end: u64::MAX });
+            let span = request.spans.first().copied().unwrap_or(RequestedByteRange { start: 0, end: u64::MAX });
             let left = span.start..span.end.min(partial.total.unwrap_or(u64::MAX));
-            Ok(PeerResponse::Partial(PartialTransfer {
+            Ok(PeerResponse::Partial(PartialObjectTransfer {
                 source,
                 object: partial,
                 first: span.start,
@@ -185,16 +186,16 @@ where
     }
 }
 
-impl<S: AsyncRead + Unpin> FinishedTransfer<S> {
+impl<S: AsyncRead + Unpin> CompleteObjectTransfer<S> {
     /// Returns the object's metadata. The object's hash and its number of 64 KiB blocks have been checked against the
     /// list of block hashes. The exact size is verified only when the last block arrives.
-    pub fn object(&self) -> &FinishedObject {
+    pub fn object_info(&self) -> &CompleteObjectInfo {
         &self.finished
     }
 
     /// Returns the hashes that verify each 64 KiB block, which can be reused to request the same object from other
     /// peers.
-    pub fn group_list(&self) -> &Arc<GroupList> {
+    pub fn block_hashes(&self) -> &Arc<BlockHashes> {
         &self.group_list
     }
 
@@ -202,10 +203,10 @@ impl<S: AsyncRead + Unpin> FinishedTransfer<S> {
     /// After an error, do not call this method again; request the missing bytes from another peer.
     pub async fn next_chunk(&mut self) -> Result<Option<(u64, Bytes)>, TransferError> {
         let Some(index) = self.groups.front().map(|groups| groups.start) else { return Ok(None) };
-        let start = index * GROUP_BYTES;
-        let length = usize::try_from((self.finished.size - start).min(GROUP_BYTES)).unwrap_or(0);
+        let start = index * VERIFICATION_BLOCK_BYTES;
+        let length = usize::try_from((self.finished.size - start).min(VERIFICATION_BLOCK_BYTES)).unwrap_or(0);
         self.source.fill_buffer(length).await?;
-        if !self.group_list.verify_group(index, &self.source.buffer[..length]) {
+        if !self.group_list.verify_block(index, &self.source.buffer[..length]) {
             return Err(self.source.invalid_data_error("data that does not match the object's digest"));
         }
         let group = self.source.buffer.split_to(length).freeze();
@@ -219,9 +220,9 @@ impl<S: AsyncRead + Unpin> FinishedTransfer<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> PartialTransfer<S> {
+impl<S: AsyncRead + Unpin> PartialObjectTransfer<S> {
     /// Returns the object's metadata.
-    pub fn object(&self) -> &PartialObjectInfo {
+    pub fn object_info(&self) -> &PartialObjectInfo {
         &self.object
     }
 
@@ -253,7 +254,7 @@ impl<S: AsyncRead + Unpin> PartialTransfer<S> {
                     self.end = Some(object.map(|(object, size)| (ObjectId(object), size)));
                 }
                 ReceivedFrame::Control(ResponseFrame::Interrupted) => {
-                    return Err(self.source.error(TransferErrorKind::Broken));
+                    return Err(self.source.transfer_error(TransferErrorKind::Broken));
                 }
                 ReceivedFrame::Control(_) => return Err(self.source.invalid_data_error("a response out of sequence")),
             }
@@ -293,8 +294,8 @@ impl<S: AsyncWrite + Unpin> FrameReader<S> {
         };
         match tokio::time::timeout(self.timeout, sending).await {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) => Err(self.error(TransferErrorKind::Broken)),
-            Err(_) => Err(self.error(TransferErrorKind::Stalled(self.timeout))),
+            Ok(Err(_)) => Err(self.transfer_error(TransferErrorKind::Broken)),
+            Err(_) => Err(self.transfer_error(TransferErrorKind::Stalled(self.timeout))),
         }
     }
 }
@@ -308,8 +309,8 @@ impl<S: AsyncRead + Unpin> FrameReader<S> {
             let mut stream = (&mut self.stream).take(missing);
             match tokio::time::timeout(self.timeout, stream.read_buf(&mut self.buffer)).await {
                 Ok(Ok(1..)) => {}
-                Ok(_) => return Err(self.error(TransferErrorKind::Broken)),
-                Err(_) => return Err(self.error(TransferErrorKind::Stalled(self.timeout))),
+                Ok(_) => return Err(self.transfer_error(TransferErrorKind::Broken)),
+                Err(_) => return Err(self.transfer_error(TransferErrorKind::Stalled(self.timeout))),
             }
         }
         Ok(())
@@ -326,7 +327,7 @@ impl<S: AsyncRead + Unpin> FrameReader<S> {
         }
     }
 
-    /// Reads the next frame, skipping kinds that this version does not know.
+    /// Reads the next frame from the peer, skipping kinds of frames that this imirror version does not know.
     async fn read_frame(&mut self) -> Result<ReceivedFrame, TransferError> {
         loop {
             let mut head = 2;
@@ -341,7 +342,7 @@ impl<S: AsyncRead + Unpin> FrameReader<S> {
             let length = header.head + header.body;
             self.fill_buffer(length).await?;
             let mut frame = self.buffer.split_to(length).freeze();
-            if is_piece_frame(header.kind) {
+            if is_data_frame(header.kind) {
                 return Ok(ReceivedFrame::Piece(frame.split_off(header.head)));
             }
             match ResponseFrame::decode(&frame) {
@@ -354,39 +355,39 @@ impl<S: AsyncRead + Unpin> FrameReader<S> {
 
     /// Reads the hashes of the object's 64 KiB blocks (BLAKE3 chaining values) and verifies them against the object's
     /// hash.
-    async fn read_group_list(&mut self, finished: &FinishedObject) -> Result<GroupList, TransferError> {
+    async fn read_block_hashes(&mut self, finished: &CompleteObjectInfo) -> Result<BlockHashes, TransferError> {
         let object = ObjectId(finished.object);
         // The hash list cannot be arbitrarily long, because decoding has already limited `size` to `OBJECT_BYTES_MAX`.
-        let mut left = usize::try_from(GroupList::value_count_for_size(finished.size) * 32).unwrap_or(usize::MAX);
+        let mut left = usize::try_from(BlockHashes::hash_count_for_size(finished.size) * 32).unwrap_or(usize::MAX);
         let mut values = Vec::new();
         while left > 0 {
-            let step = left.min(HASH_LIST_READ_STEP_BYTES);
+            let step = left.min(BLOCK_HASH_READ_BYTES);
             self.fill_buffer(step).await?;
             values.extend_from_slice(self.buffer.split_to(step).as_chunks::<32>().0);
             left -= step;
         }
-        GroupList::new(object, finished.size, values)
+        BlockHashes::new(object, finished.size, values)
             .ok_or_else(|| self.invalid_data_error("block hashes that do not match the object's hash"))
     }
 }
 
 impl<S> FrameReader<S> {
-    fn error(&self, reason: TransferErrorKind) -> TransferError {
+    fn transfer_error(&self, reason: TransferErrorKind) -> TransferError {
         TransferError { peer: self.peer, kind: reason }
     }
 
     fn invalid_data_error(&self, reason: &'static str) -> TransferError {
-        self.error(TransferErrorKind::InvalidData(reason))
+        self.transfer_error(TransferErrorKind::InvalidData(reason))
     }
 }
 
 impl TransferError {
     /// Converts this error to the request outcome that the cluster state machine uses to rank the peer as a source.
-    pub fn outcome(&self) -> RequestOutcome {
+    pub fn to_request_outcome(&self) -> PeerRequestOutcome {
         match self.kind {
-            TransferErrorKind::Stalled(_) => RequestOutcome::Stalled,
-            TransferErrorKind::Broken => RequestOutcome::Broken,
-            TransferErrorKind::InvalidData(_) => RequestOutcome::Wrong,
+            TransferErrorKind::Stalled(_) => PeerRequestOutcome::Stalled,
+            TransferErrorKind::Broken => PeerRequestOutcome::Broken,
+            TransferErrorKind::InvalidData(_) => PeerRequestOutcome::Wrong,
         }
     }
 }
@@ -413,7 +414,7 @@ impl From<TransferError> for Fault {
             TransferErrorKind::Broken => Cause::Truncated { host, detail: "the stream ended early".into() },
             TransferErrorKind::InvalidData(reason) => Cause::Malformed { host, detail: reason.into() },
         };
-        Self { error_source: ErrorSource::Peer, retry: Retry::OtherSource, cause }
+        Self { error_source: ErrorSource::Peer, retry: RetryPolicy::OtherSource, cause }
     }
 }
 

@@ -15,7 +15,8 @@ const PROXY_VARIABLES: [&str; 6] = ["http_proxy", "HTTP_PROXY", "https_proxy", "
 const DEFAULT_HTTP_PROXY_PORT: u16 = 1080;
 
 /// Sets `upstream.proxy` from variables such as `http_proxy` unless the key is already set, and returns the hosts from
-/// `no_proxy`. An unusable variable causes only a warning, because it may be meant for other programs.
+/// `no_proxy`. A variable with an invalid or unsupported proxy URL causes only a warning, because it may be meant for
+/// other programs.
 pub(super) fn apply_proxy_variables(written: &mut RawSettings, here: &ProcessEnvironment) -> Vec<String> {
     if written.settings.contains_key("upstream.proxy") {
         return Vec::new();
@@ -71,7 +72,7 @@ fn proxy_points_at_this_node(proxy: &str, written: &RawSettings) -> bool {
         Some(RawValue::Text(text)) => text.parse::<SocketAddr>().ok(),
         _ => None,
     };
-    let is_here = proxy.host == "localhost" || proxy.host.parse::<IpAddr>().is_ok_and(net::is_local);
+    let is_here = proxy.host == "localhost" || proxy.host.parse::<IpAddr>().is_ok_and(net::is_own_address);
     is_here && listen.is_some_and(|listen| listen.port() == proxy.port)
 }
 

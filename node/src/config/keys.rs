@@ -1,5 +1,5 @@
 //! The list of all configuration keys. This module looks up keys by name, maps them to environment variables, suggests
-//! corrections for misspelled keys, and generates the example file.
+//! corrections for misspelled keys, and generates the example configuration file.
 
 use std::fmt::Write;
 
@@ -36,17 +36,17 @@ pub fn example_config_file() -> String {
     for keys in KEYS_BY_SECTION {
         let section = keys.first().and_then(|key| key.name.split_once('.'));
         let heading = section.map(|(section, _)| format!("[{section}]\n")).unwrap_or_default();
-        let _ = write!(file, "\n{heading}{}", format_example_keys(keys));
+        let _ = write!(file, "\n{heading}{}", format_commented_out_keys(keys));
     }
     let _ = write!(
         file,
         "\n# A named repository. This example is served at http://NODE:3142/fedora/. Add one section for each repository.\n#[repos.fedora]\n{}",
-        format_example_keys(Repo::KEYS)
+        format_commented_out_keys(Repo::KEYS)
     );
     file
 }
 
-fn format_example_keys(keys: &[Key]) -> String {
+fn format_commented_out_keys(keys: &[Key]) -> String {
     let mut lines = String::new();
     for key in keys {
         let name = key.name.rsplit('.').next().unwrap_or_default();
@@ -65,7 +65,7 @@ pub fn find_key(name: &str) -> Option<Key> {
     }
 }
 
-/// Returns whether `name` is one of the fixed sections, such as `clients`.
+/// Returns whether `name` is a built-in configuration section such as `clients`, as opposed to a `repos.NAME` section.
 pub fn is_section(name: &str) -> bool {
     all_keys().any(|k| k.name.strip_prefix(name).is_some_and(|rest| rest.starts_with('.')))
 }
@@ -95,16 +95,16 @@ pub fn environment_variable_name(name: &str) -> String {
 /// with the most similar spelling.
 pub fn suggest_key(name: &str) -> Option<String> {
     if let Some((repo, key)) = name.strip_prefix("repos.").and_then(|rest| rest.rsplit_once('.')) {
-        return closest_match(key, Repo::KEYS.iter().map(|k| k.name)).map(|key| format!("repos.{repo}.{key}"));
+        return closest_spelling(key, Repo::KEYS.iter().map(|k| k.name)).map(|key| format!("repos.{repo}.{key}"));
     }
     let last = |name: &str| name.rsplit('.').next().unwrap_or_default().to_owned();
     let elsewhere = all_keys().map(|k| k.name).find(|valid_keys| last(valid_keys) == last(name));
     let sections = all_keys().filter_map(|k| Some(k.name.split_once('.')?.0)).chain(["repos"]);
-    elsewhere.map(str::to_owned).or_else(|| closest_match(name, all_keys().map(|k| k.name).chain(sections)))
+    elsewhere.map(str::to_owned).or_else(|| closest_spelling(name, all_keys().map(|k| k.name).chain(sections)))
 }
 
-fn closest_match<'a>(name: &str, valid_keys: impl Iterator<Item = &'a str>) -> Option<String> {
-    // A suggestion is made only if at most a third of the characters differ.
+fn closest_spelling<'a>(name: &str, valid_keys: impl Iterator<Item = &'a str>) -> Option<String> {
+    // Suggest the most similar key only if at most a third of its characters differ from the misspelled name.
     let closest = valid_keys.min_by_key(|valid_keys| strsim::osa_distance(name, valid_keys))?;
     (strsim::osa_distance(name, closest) <= name.len().max(closest.len()) / 3).then(|| closest.to_owned())
 }

@@ -13,7 +13,7 @@ use super::{Config, Repo, environment, keys, mistakes, units};
 use crate::os::disk;
 
 /// The default `cache_size` is capped at this percentage of the file system.
-const DEFAULT_CACHE_PERCENT_MAX: u64 = 80;
+const DEFAULT_CACHE_DISK_PERCENT_MAX: u64 = 80;
 
 /// The maximum size of a token file, in bytes. A token is much shorter, so a larger file must be the wrong one.
 const TOKEN_FILE_BYTES_MAX: u64 = 4096;
@@ -81,7 +81,7 @@ pub fn load(overrides: &CommandLineOverrides, here: &ProcessEnvironment) -> Resu
     }
     written.read_environment_variables(&here.variables);
     for (flag, key, value) in &overrides.settings {
-        written.read_text_setting(key, value, SettingOrigin::Flag(flag.clone()));
+        written.read_flag_or_variable(key, value, SettingOrigin::Flag(flag.clone()));
     }
     limit_default_cache_size(&mut written);
     let no_proxy = environment::apply_proxy_variables(&mut written, here);
@@ -92,11 +92,11 @@ pub fn load(overrides: &CommandLineOverrides, here: &ProcessEnvironment) -> Resu
     let config = Config::read(&mut written, "").ok().filter(|_| written.problems.is_empty());
     let mut config = config.ok_or_else(|| ConfigError(std::mem::take(&mut written.problems)))?;
     config.socket = control_socket_path(overrides, here, &written, &dirs);
-    // Every local user must be able to open the public socket, but cannot enter the service's state directory. Under
-    // systemd, the public socket is therefore always in the service's runtime directory.
+    // The public socket offers read-only queries to every local user, but most users cannot enter the service's state
+    // directory. Under systemd, that socket is therefore always in the service's runtime directory.
     let service_socket = here.variable("RUNTIME_DIRECTORY").map(|_| dirs.run.join(CONTROL_SOCKET_NAME));
     config.public_socket = public_socket_path(service_socket.as_ref().unwrap_or(&config.socket));
-    let warnings = mistakes::prepopulate_warnings(&written, &config);
+    let warnings = mistakes::prefetch_package_list_warnings(&written, &config);
     written.warnings.extend(warnings);
     config.site.token = token;
     config.upstream.no_proxy = no_proxy;
@@ -133,10 +133,11 @@ fn limit_default_cache_size(written: &mut RawSettings) {
     let Some(space) = Path::new(&dir).ancestors().find_map(|directory| disk::disk_space(directory).ok()) else {
         return;
     };
-    let most = space.total / 100 * DEFAULT_CACHE_PERCENT_MAX;
+    let most = space.total / 100 * DEFAULT_CACHE_DISK_PERCENT_MAX;
     if is_default && units::parse_size(&default).is_some_and(|bytes| bytes > most) {
-        let origin =
-            SettingOrigin::Derived(format!("{default}, limited to {DEFAULT_CACHE_PERCENT_MAX} % of the file system"));
+        let origin = SettingOrigin::Derived(format!(
+            "{default}, limited to {DEFAULT_CACHE_DISK_PERCENT_MAX} % of the file system"
+        ));
         written.set("cache_size", RawValue::Text(units::format_size(most >> 20 << 20)), origin);
     }
 }
@@ -190,7 +191,8 @@ fn missing_keyring_warnings(written: &RawSettings, config: &Config) -> Vec<Strin
     config.repos.iter().filter_map(missing).collect()
 }
 
-/// Reads a small file. Returns its trimmed contents, and whether only its owner can access it.
+/// Reads the file that holds the site token. Returns the trimmed contents, and whether only the file's owner can access
+/// it.
 fn read_token_file(path: &Path) -> io::Result<(String, bool)> {
     let metadata = std::fs::metadata(path)?;
     if !metadata.is_file() || metadata.len() > TOKEN_FILE_BYTES_MAX {
@@ -225,7 +227,8 @@ pub fn public_socket_path(control_socket: &Path) -> PathBuf {
     path.into()
 }
 
-/// Lists all keys for display in the order of their definition, followed by the keys of the repositories.
+/// Returns the settings that `imirror config` prints: all built-in keys in the order of their definition, followed by
+/// the `repos.NAME` keys.
 fn displayed_settings(written: &RawSettings, config: &Config) -> Vec<DisplayedSetting> {
     let valid_keys = keys::all_keys().map(|key| key.name.to_owned());
     let repos = written.settings.keys().filter(|key| key.starts_with("repos.")).cloned();

@@ -32,7 +32,7 @@ pub(super) fn ignored_drop_in_warnings(dir: &Path) -> Vec<String> {
 
 /// Returns warnings if `[helper] prepopulate` has several package names in one string, or is set while the prefetcher
 /// is disabled.
-pub(super) fn prepopulate_warnings(settings: &RawSettings, config: &Config) -> Vec<String> {
+pub(super) fn prefetch_package_list_warnings(settings: &RawSettings, config: &Config) -> Vec<String> {
     let (names, key) = (&config.helper.prepopulate, "helper.prepopulate");
     let Some(origin) = settings.settings.get(key).map(|setting| &setting.origin) else { return Vec::new() };
     let is_separator = |c: char| c == ',' || c == ';' || c.is_whitespace();

@@ -23,7 +23,7 @@ use ipnet::IpNet;
 
 use crate::os::net;
 use raw::RawSettings;
-use section::{FieldReader, InvalidValue, section};
+use section::{ConfigKeyReader, InvalidValue, section};
 
 pub use load::{CommandLineOverrides, ConfigError, DisplayedSetting, LoadedConfig, load, public_socket_path};
 pub use section::{Key, ValueKind};
@@ -34,27 +34,29 @@ section! {
     pub struct Config in "" {
         /// The name of this node in response headers, logs and the web UI (default: the host name).
         name: String = unset like "lab1",
-            |key| key.text(units::parse_node_name, "at most 63 letters, digits, `-`, `_` or `.`");
+            |key| key.parse_string(units::parse_node_name, "at most 63 letters, digits, `-`, `_` or `.`");
         /// The address to listen on for clients (TCP) and other nodes (UDP). If the systemd unit imirror.socket is
         /// enabled, clients connect to the address of that socket instead.
-        listen: SocketAddr = "[::]:3142", FieldReader::address;
+        listen: SocketAddr = "[::]:3142", ConfigKeyReader::parse_address;
         /// The directory for the site token, node identity and access log. If you change it, add the new directory to
         /// ReadWritePaths= with "systemctl edit imirror".
-        state_dir: PathBuf = unset like "/var/lib/imirror", FieldReader::dir;
+        state_dir: PathBuf = unset like "/var/lib/imirror", ConfigKeyReader::parse_dir;
         /// The cache directory. If you change it, add the new directory to ReadWritePaths= with
         /// "systemctl edit imirror".
-        cache_dir: PathBuf = unset like "/var/cache/imirror", FieldReader::dir;
+        cache_dir: PathBuf = unset like "/var/cache/imirror", ConfigKeyReader::parse_dir;
         /// The maximum size of the cache, or a share of the file system such as "80%". The node always leaves 5% of the
         /// file system or 1GiB free, whichever is less. The default is limited to 80% of the file system.
         cache_size: CacheSize = "50GiB",
-            |key| key.text(units::parse_cache_size, "a size such as \"50GiB\", or \"80%\" of the file system");
+            |key| key.parse_string(units::parse_cache_size, "a size such as \"50GiB\", or \"80%\" of the file system");
         /// The amount of memory used to cache small, frequently requested files.
-        memory_size: u64 = "256MiB", FieldReader::size;
+        memory_size: u64 = "256MiB", ConfigKeyReader::parse_size;
     }
     also {
-        /// The path of the control socket, which `load` fills in.
+        /// The path of the Unix socket for administrative commands. It is not a configuration key, so `config::load`
+        /// sets it after parsing.
         socket: PathBuf = |_| Ok(PathBuf::new());
-        /// The path of the read-only socket for all local users, which `load` fills in.
+        /// The path of the Unix socket on which all local users can make read-only queries. It is not a configuration
+        /// key, so `config::load` sets it after parsing.
         public_socket: PathBuf = |_| Ok(PathBuf::new());
         site: Site = |written| Site::read(written, "");
         clients: Clients = |written| Clients::read(written, "");
@@ -80,9 +82,9 @@ section! {
         /// The name of this node's zone, such as a building (default: found by measuring). Nodes with the same name are
         /// treated as near each other, and nodes with different names as far apart.
         zone: Option<String> = unset like "annex",
-            |key| key.optional(units::parse_node_name, "at most 63 letters, digits, `-`, `_` or `.`");
+            |key| key.parse_optional(units::parse_node_name, "at most 63 letters, digits, `-`, `_` or `.`");
         /// Discover other nodes with multicast DNS.
-        mdns: bool = true, FieldReader::flag;
+        mdns: bool = true, ConfigKeyReader::parse_bool;
         /// Addresses of nodes that multicast DNS cannot discover, for example ["10.0.0.12:3142"].
         seeds: Vec<String> = [], |key| key.parse_text_list(
             |text| units::parse_seed_address(text).map(|_| text.to_owned()),
@@ -101,7 +103,7 @@ section! {
             "\"private\", an address or a network such as \"192.0.2.0/24\"",
         )?.concat());
         /// The ports to which clients can open CONNECT tunnels. Tunnelled traffic is not cached.
-        connect_ports: Vec<u16> = [443, 8443], FieldReader::ports;
+        connect_ports: Vec<u16> = [443, 8443], ConfigKeyReader::parse_ports;
     }
 }
 
@@ -111,16 +113,17 @@ section! {
         /// Send all upstream requests through this proxy (default: the environment variables http_proxy, https_proxy
         /// and no_proxy).
         proxy: Option<ParentProxy> = unset like "http://squid.example.org:3128",
-            |key| key.secret(units::parse_parent_proxy, "a single proxy URL: \"http://HOST:PORT\", \"https://HOST:PORT\" or \
+            |key| key.parse_secret(units::parse_parent_proxy,
+                "a single proxy URL: \"http://HOST:PORT\", \"https://HOST:PORT\" or \
              \"http://USER:PASSWORD@HOST:PORT\". PAC files are not supported; use the address that follows \
              `PROXY` in the file. If you have two proxies, use the first, or a host name that resolves to both");
         /// Loopback or link-local servers that clients can reach through the node, for example ["127.0.0.1:8080"].
         allow: Vec<AllowedDestination> = [], |key| key.parse_text_list(
-            units::parse_allowed_destination,
+            units::parse_upstream_allow_entry,
             "an address or network, with an optional port: \"127.0.0.1:8000\", \"10.0.0.0/8\"",
         );
         /// The bandwidth limit for upstream downloads of the whole site, such as "10MiB/s". "0" means no limit.
-        rate_limit: Option<u64> = "0", FieldReader::rate;
+        rate_limit: Option<u64> = "0", ConfigKeyReader::parse_rate;
     }
     also {
         /// Hosts that bypass the parent proxy: host names, `.suffixes`, addresses, CIDR ranges or `*`. They can be set
@@ -135,14 +138,17 @@ section! {
         /// How often to revalidate repository metadata: on every request ("revalidate"), or at most once in a period
         /// such as "60s".
         metadata: FreshnessWindow = "revalidate",
-            |key| key.text(units::parse_metadata_freshness_window, "\"revalidate\" or a duration such as \"60s\"");
+            |key| key.parse_string(units::parse_metadata_freshness_window,
+                "\"revalidate\" or a duration such as \"60s\"");
         /// How often to revalidate packages: "revalidate", a period such as "60s", or never ("immutable").
         package: FreshnessWindow = "revalidate",
-            |key| key.text(units::parse_freshness_window,
+            |key| key.parse_string(units::parse_freshness_window,
                 "\"revalidate\", \"immutable\" or a duration such as \"60s\"");
         /// How to handle all other content: forward it without caching ("pass"), or cache it under the RFC 9111 rules
         /// for shared caches ("rfc9111").
-        other: OtherContent = "pass", |key| key.text(units::parse_other_content, "\"pass\" or \"rfc9111\"");
+        other: NonRepositoryContentPolicy = "pass",
+            |key| key.parse_string(units::parse_non_repository_policy,
+                "\"pass\" or \"rfc9111\"");
     }
 }
 
@@ -150,12 +156,13 @@ section! {
     /// Settings for copying popular packages to other nodes.
     pub struct Replication in "replication." {
         /// Copy popular packages to other nodes.
-        enabled: bool = true, FieldReader::flag;
+        enabled: bool = true, ConfigKeyReader::parse_bool;
         /// The maximum number of nodes to replicate a package to, including the node that downloaded it.
         max_copies: u8 = 3,
-            |key| key.number(|copies| u8::try_from(copies).ok().filter(|copies| *copies > 0), "a number from 1 to 255");
+            |key| key.parse_integer(|copies| u8::try_from(copies).ok().filter(|copies| *copies > 0),
+                "a number from 1 to 255");
         /// The bandwidth limit for replication. "0" means no limit.
-        rate_limit: Option<u64> = "50MiB/s", FieldReader::rate;
+        rate_limit: Option<u64> = "50MiB/s", ConfigKeyReader::parse_rate;
     }
 }
 
@@ -163,20 +170,21 @@ section! {
     /// Settings for the prefetcher, which downloads packages before clients request them.
     pub struct Prefetcher in "helper." {
         /// Enable the prefetcher, which downloads packages before clients request them.
-        enabled: bool = false, FieldReader::flag;
+        enabled: bool = false, ConfigKeyReader::parse_bool;
         /// Prefetch new versions of the packages that clients use.
-        popular: bool = true, FieldReader::flag;
+        popular: bool = true, ConfigKeyReader::parse_bool;
         /// Also prefetch these packages and their dependencies, for example ["vlc", "gstreamer*"].
         prepopulate: Vec<String> = [], |key| key.parse_text_list(|text| Some(text.to_owned()), "package names");
         /// How often to check repositories for new metadata.
         interval: Duration = "1h",
-            |key| key.text(units::parse_nonzero_duration, "a duration above 0 such as \"60s\", \"10m\", \"1h\" or \"2d\"");
+            |key| key.parse_string(units::parse_nonzero_duration,
+                "a duration above 0 such as \"60s\", \"10m\", \"1h\" or \"2d\"");
         /// Prefetch only during these hours, in local time (default: at any time). The period can span midnight.
         // The start and the end are stored as minutes since midnight.
         window: Option<(u16, u16)> = unset like "01:00-06:00",
-            |key| key.optional(units::parse_time_of_day_range, "a time range such as \"01:00-06:00\"");
+            |key| key.parse_optional(units::parse_time_of_day_range, "a time range such as \"01:00-06:00\"");
         /// The bandwidth limit for prefetching. "0" means no limit.
-        rate_limit: Option<u64> = "2MiB/s", FieldReader::rate;
+        rate_limit: Option<u64> = "2MiB/s", ConfigKeyReader::parse_rate;
     }
 }
 
@@ -184,7 +192,7 @@ section! {
     /// Settings for ICP, which lets a Squid query whether the site has a file.
     pub struct Icp in "icp." {
         /// The address to listen on for ICP queries from Squid (default: ICP is disabled).
-        listen: Option<SocketAddr> = unset like "0.0.0.0:3130", FieldReader::optional_address;
+        listen: Option<SocketAddr> = unset like "0.0.0.0:3130", ConfigKeyReader::parse_optional_address;
     }
 }
 
@@ -194,22 +202,23 @@ section! {
     pub struct CentralProxy in "central_proxy." {
         /// The address on which the node accepts clients in place of your central proxy (default: disabled). The proxy
         /// host name that clients use must resolve to the nodes.
-        listen: Option<SocketAddr> = unset like "[::]:3128", FieldReader::optional_address;
+        listen: Option<SocketAddr> = unset like "[::]:3128", ConfigKeyReader::parse_optional_address;
         /// The address of the central proxy. "imirror squid-config --kind front" prints the matching Squid
         /// configuration.
         address: Option<HostPort> = unset like "squid.example.org:3129",
-            |key| key.optional(units::parse_central_proxy_address,
+            |key| key.parse_optional(units::parse_central_proxy_address,
                 "a host and port such as \"squid.example.org:3129\"");
         /// How the node passes client addresses to the central proxy: "proxy-protocol" or "x-forwarded-for".
-        client_address: ClientAddress = "proxy-protocol",
-            |key| key.text(units::parse_client_address_method, "\"proxy-protocol\" or \"x-forwarded-for\"");
+        client_address: ClientAddressForwarding = "proxy-protocol",
+            |key| key.parse_string(units::parse_client_address_forwarding,
+                "\"proxy-protocol\" or \"x-forwarded-for\"");
         /// Serve packages only to clients that the central proxy accepts.
-        login_for_packages: bool = false, FieldReader::flag;
+        login_for_packages: bool = false, ConfigKeyReader::parse_bool;
     }
 }
 
 impl CentralProxy {
-    /// Reads the section and checks that `listen` and `address` are either both set or both unset.
+    /// Reads the `[central_proxy]` section and checks that `listen` and `address` are either both set or both unset.
     fn read_and_validate(written: &mut RawSettings) -> Result<Self, InvalidValue> {
         let read = Self::read(written, "")?;
         let (key, message) = match (read.listen, &read.address) {
@@ -230,7 +239,7 @@ section! {
     pub struct Log in "log." {
         /// The format of access.log in the state directory: "squid", "combined", "json" or "off".
         access: AccessLog = "squid",
-            |key| key.text(units::parse_access_log_format, "\"squid\", \"combined\", \"json\" or \"off\"");
+            |key| key.parse_string(units::parse_access_log_format, "\"squid\", \"combined\", \"json\" or \"off\"");
     }
 }
 
@@ -247,12 +256,12 @@ section! {
             );
         /// The URL of a mirror list to use instead of "upstreams". The list is refreshed every hour.
         metalink: Option<String> = unset like "https://mirrors.example.org/metalink?repo=fedora-42&arch=x86_64",
-            |key| key.optional(
+            |key| key.parse_optional(
                 units::parse_http_url,
                 "a URL such as \"https://example.org/metalink?repo=fedora-41&arch=x86_64\", without a user name",
             );
         /// A file of OpenPGP keys. Metadata is served only if one of these keys signed it. Requires gpgv or sqv.
-        keyring: Option<PathBuf> = unset like "/etc/pki/rpm-gpg/lab.asc", FieldReader::file;
+        keyring: Option<PathBuf> = unset like "/etc/pki/rpm-gpg/lab.asc", ConfigKeyReader::parse_file_path;
     }
 }
 
@@ -306,7 +315,7 @@ impl std::fmt::Debug for Secret {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClientNetwork {
     Net(IpNet),
-    /// The networks that this machine is directly connected to at the time of the check.
+    /// The networks that this machine is directly connected to at the time when a client's address is checked.
     Neighbours,
 }
 
@@ -328,7 +337,7 @@ impl Clients {
     }
 
     /// Returns an `allow = [...]` configuration line that adds `addresses` to the currently allowed networks.
-    pub fn allow_line_including(&self, addresses: impl IntoIterator<Item = IpAddr>) -> String {
+    pub fn allow_setting_with_addresses(&self, addresses: impl IntoIterator<Item = IpAddr>) -> String {
         let private = match self.allow.contains(&ClientNetwork::Neighbours) {
             true => units::parse_client_networks("private").unwrap_or_default(),
             false => Vec::new(),
@@ -371,16 +380,17 @@ impl std::fmt::Display for HostPort {
     }
 }
 
-/// How a node passes the client's address to the central proxy.
+/// How a node passes the client's address to the existing proxy, such as Squid, to which it forwards requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ClientAddress {
+pub enum ClientAddressForwarding {
     /// A PROXY protocol header precedes the first request of each connection.
     ProxyProtocol,
     /// Each request carries an `X-Forwarded-For` header.
     ForwardedFor,
 }
 
-/// An entry of `upstream.allow`: an address or a CIDR range, with an optional `:PORT`.
+/// An entry of `upstream.allow`, which lets clients reach a loopback or link-local server through the node: an address
+/// or a CIDR range, with an optional `:PORT`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AllowedDestination {
     pub net: IpNet,
@@ -400,13 +410,13 @@ pub enum FreshnessWindow {
     Revalidate,
     /// Treat the response as fresh for this long after the last revalidation.
     For(Duration),
-    /// Never revalidate.
+    /// Never revalidate a cached response.
     Immutable,
 }
 
 /// How to handle responses that are neither packages nor repository metadata.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum OtherContent {
+pub enum NonRepositoryContentPolicy {
     /// Forward the responses without caching them.
     Pass,
     /// Cache the responses by the rules of RFC 9111 for shared caches, including variants, validation, invalidation and

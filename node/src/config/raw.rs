@@ -60,11 +60,12 @@ pub struct RawSettings {
 }
 
 impl RawSettings {
-    /// Returns the defaults that do not depend on the machine.
+    /// Returns the default settings, except those that depend on the machine, such as the node name and the
+    /// directories.
     pub fn defaults() -> Self {
         let mut written = Self::default();
         for key in keys::all_keys().filter(|key| !key.default.is_empty()) {
-            match parse_text_value(key.kind(), key.default) {
+            match parse_flag_or_variable_value(key.kind(), key.default) {
                 Some(value) => written.set(key.name, value, SettingOrigin::Default),
                 None => debug_assert!(false, "the default of {} is malformed", key.name),
             }
@@ -102,13 +103,14 @@ impl RawSettings {
     /// Adds the settings from `IMIRROR_*` environment variables. An unknown variable causes only a warning, because
     /// another program may have set it. For example, Kubernetes derives `IMIRROR_PORT` from the name of a service.
     pub fn read_environment_variables(&mut self, variables: &BTreeMap<String, String>) {
-        const NON_KEY_VARIABLES: [&str; 4] = ["IMIRROR_BIN", "IMIRROR_CONFIG", "IMIRROR_LOG", "IMIRROR_SOCKET"];
+        const VARIABLES_WITHOUT_CONFIG_KEY: [&str; 4] =
+            ["IMIRROR_BIN", "IMIRROR_CONFIG", "IMIRROR_LOG", "IMIRROR_SOCKET"];
         let valid_keys: BTreeMap<String, &Key> =
             keys::all_keys().map(|key| (keys::environment_variable_name(key.name), key)).collect();
         for (variable, text) in variables.iter().filter(|(name, _)| name.starts_with("IMIRROR_")) {
             match valid_keys.get(variable) {
-                Some(key) => self.read_text_setting(key.name, text, SettingOrigin::Variable(variable.clone())),
-                None if NON_KEY_VARIABLES.contains(&variable.as_str()) => {}
+                Some(key) => self.read_flag_or_variable(key.name, text, SettingOrigin::Variable(variable.clone())),
+                None if VARIABLES_WITHOUT_CONFIG_KEY.contains(&variable.as_str()) => {}
                 None => self.read_repo_variable(variable, text),
             }
         }
@@ -119,14 +121,15 @@ impl RawSettings {
         let name = variable.strip_prefix("IMIRROR_REPOS_").and_then(|rest| rest.rsplit_once('_'));
         match name.map(|(repo, key)| format!("repos.{}.{}", repo.to_lowercase(), key.to_lowercase())) {
             Some(key) if keys::find_key(&key).is_some() => {
-                self.read_text_setting(&key, text, SettingOrigin::Variable(variable.into()))
+                self.read_flag_or_variable(&key, text, SettingOrigin::Variable(variable.into()))
             }
             _ => self.warnings.push(format!("ignoring the unknown environment variable {variable}")),
         }
     }
 
-    /// Adds one setting from a variable or a flag. The value can be TOML or plain text, with commas between list items.
-    pub fn read_text_setting(&mut self, name: &str, text: &str, origin: SettingOrigin) {
+    /// Adds one setting from an environment variable or a command-line flag. The value can be TOML or plain text, with
+    /// commas between list items.
+    pub fn read_flag_or_variable(&mut self, name: &str, text: &str, origin: SettingOrigin) {
         let Some(key) = keys::find_key(name) else {
             let message = match &keys::keys_in_section(name)[..] {
                 [] => unknown_key_message(name),
@@ -134,7 +137,7 @@ impl RawSettings {
             };
             return self.problems.push(ConfigProblem { origin, message });
         };
-        match parse_text_value(key.kind(), text) {
+        match parse_flag_or_variable_value(key.kind(), text) {
             Some(value) => self.set(name, value, origin),
             None => {
                 let message = format!("`{name}`: expected {}", describe_value_kind(key.kind()));
@@ -166,7 +169,7 @@ impl TomlReader<'_> {
                 }
                 DeValue::Table(inner) if full == "repos" || section == "repos" || keys::is_section(&full) => {
                     if section == "repos" {
-                        let origin = self.origin_at(at);
+                        let origin = self.file_and_line_at_offset(at);
                         self.settings.repos.insert(full.clone(), origin);
                     }
                     self.read_table(&full, inner);
@@ -191,7 +194,7 @@ impl TomlReader<'_> {
         };
         match convert_toml_value(key.kind(), value) {
             Some(value) => {
-                let origin = self.origin_at(at);
+                let origin = self.file_and_line_at_offset(at);
                 self.settings.set(name, value, origin);
             }
             None => {
@@ -205,11 +208,11 @@ impl TomlReader<'_> {
     }
 
     fn report_problem(&mut self, at: usize, message: String) {
-        let origin = self.origin_at(at);
+        let origin = self.file_and_line_at_offset(at);
         self.settings.problems.push(ConfigProblem { origin, message });
     }
 
-    fn origin_at(&self, at: usize) -> SettingOrigin {
+    fn file_and_line_at_offset(&self, at: usize) -> SettingOrigin {
         let before = self.text.as_bytes().get(..at).unwrap_or(self.text.as_bytes());
         SettingOrigin::File(self.path.clone(), before.iter().filter(|b| **b == b'\n').count() + 1)
     }
@@ -254,7 +257,7 @@ fn convert_toml_value(kind: ValueKind, value: &DeValue<'_>) -> Option<RawValue> 
 }
 
 /// Parses a configuration value from an environment variable or a flag. The value can use TOML syntax or be unquoted.
-fn parse_text_value(kind: ValueKind, text: &str) -> Option<RawValue> {
+fn parse_flag_or_variable_value(kind: ValueKind, text: &str) -> Option<RawValue> {
     let text = text.trim();
     let in_toml = DeValue::parse(text).ok().and_then(|value| convert_toml_value(kind, value.get_ref()));
     let items = || text.split(',').map(str::trim).filter(|item| !item.is_empty());
@@ -309,7 +312,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn problems(text: &str) -> Vec<String> {
+    fn toml_error_messages(text: &str) -> Vec<String> {
         let mut written = RawSettings::defaults();
         written.read_toml(Path::new("imirror.toml"), text);
         written.problems.iter().map(ToString::to_string).collect()
@@ -343,24 +346,27 @@ mod tests {
                 "imirror.toml:2: unknown key `repos.a.upstream`; did you mean `repos.a.upstreams`?",
             ),
         ] {
-            assert_eq!(problems(text), [problem], "{text:?}");
+            assert_eq!(toml_error_messages(text), [problem], "{text:?}");
         }
         assert!(
-            problems("\nname = \"x")[0].starts_with("imirror.toml:2: invalid TOML: "),
+            toml_error_messages("\nname = \"x")[0].starts_with("imirror.toml:2: invalid TOML: "),
             "{:?}",
-            problems("\nname = \"x")
+            toml_error_messages("\nname = \"x")
         );
         for text in ["# é\nname = “lab1”", "# é\n[clients]\nallow = [”private”]\n"] {
-            let message = &problems(text)[0];
+            let message = &toml_error_messages(text)[0];
             assert!(
                 message.contains("invalid TOML") && message.ends_with("has curly quotes, so replace them with \""),
                 "{message}"
             );
         }
-        assert!(!problems("# “x”\nname = x")[0].contains("curly"));
-        assert_eq!(problems("name = \"a\"\nname = \"b\""), ["imirror.toml:2: invalid TOML: duplicate key `name`"]);
-        assert_eq!(problems("[log]\n[log]"), ["imirror.toml:2: invalid TOML: duplicate key `log`"]);
-        assert_eq!(problems("a = 1\nb = 2\n").len(), 2, "all problems are reported together");
+        assert!(!toml_error_messages("# “x”\nname = x")[0].contains("curly"));
+        assert_eq!(
+            toml_error_messages("name = \"a\"\nname = \"b\""),
+            ["imirror.toml:2: invalid TOML: duplicate key `name`"]
+        );
+        assert_eq!(toml_error_messages("[log]\n[log]"), ["imirror.toml:2: invalid TOML: duplicate key `log`"]);
+        assert_eq!(toml_error_messages("a = 1\nb = 2\n").len(), 2, "all problems are reported together");
     }
 
     #[test]
@@ -374,7 +380,7 @@ mod tests {
             ("lag", "flag --set: unknown key `lag`; did you mean `log`?"),
         ] {
             let mut written = RawSettings::default();
-            written.read_text_setting(name, "zz", SettingOrigin::Flag("--set".into()));
+            written.read_flag_or_variable(name, "zz", SettingOrigin::Flag("--set".into()));
             assert_eq!(written.problems.iter().map(ToString::to_string).collect::<Vec<_>>(), [problem]);
         }
     }
@@ -387,7 +393,7 @@ mod tests {
         let variables =
             [("IMIRROR_NAME", "c"), ("IMIRROR_REPOS_SUSE_UPSTREAMS", "http://a, http://b"), ("IMIRROR_X", "")];
         written.read_environment_variables(&variables.map(|(n, v)| (n.to_owned(), v.to_owned())).into());
-        written.read_text_setting("site.mdns", "no", SettingOrigin::Flag("--set".into()));
+        written.read_flag_or_variable("site.mdns", "no", SettingOrigin::Flag("--set".into()));
         let shown = |key: &str| {
             let setting = &written.settings[key];
             format!("{} ({})", setting.value, setting.origin)
@@ -409,9 +415,9 @@ mod tests {
         #[test]
         fn arbitrary_input_does_not_panic(text in "\\PC{0,60}", toml in "[\\[\\]a-z.=\"' \n0-9{},#é]{0,60}") {
             for text in [&text, &toml] {
-                problems(text);
+                toml_error_messages(text);
                 for kind in [ValueKind::Text, ValueKind::Number, ValueKind::Flag, ValueKind::Texts, ValueKind::Numbers] {
-                    let _ = parse_text_value(kind, text);
+                    let _ = parse_flag_or_variable_value(kind, text);
                 }
             }
         }
@@ -419,7 +425,7 @@ mod tests {
         #[test]
         fn displayed_value_parses_to_the_same_value(texts in proptest::collection::vec(".*", 0..4)) {
             let value = RawValue::Texts(texts);
-            prop_assert_eq!(parse_text_value(ValueKind::Texts, &value.to_string()), Some(value));
+            prop_assert_eq!(parse_flag_or_variable_value(ValueKind::Texts, &value.to_string()), Some(value));
         }
     }
 }

@@ -37,7 +37,7 @@ impl Key {
         if self.default.is_empty() { self.example } else { self.default }
     }
 
-    /// Infers the key's type from its default or example value.
+    /// Infers the TOML type of this configuration key from its default or example value.
     pub fn kind(&self) -> ValueKind {
         match self.default_or_example().as_bytes() {
             [b'"', ..] => ValueKind::Text,
@@ -85,9 +85,9 @@ macro_rules! section {
             }),+];
 
             /// Parses the configuration section. All keys are read even after an invalid value, so that the user sees
-            /// as many problems as possible at once. `place` is prepended to the key names.
+            /// as many problems as possible at once. `place` is a prefix for the key names, such as `repos.NAME.`.
             fn read(written: &mut RawSettings, place: &str) -> Result<Self, InvalidValue> {
-                $( let $key = FieldReader::read::<$type>(
+                $( let $key = ConfigKeyReader::read::<$type>(
                     written,
                     format!("{place}{}", concat!($prefix, stringify!($key))),
                     $read,
@@ -113,17 +113,17 @@ macro_rules! default {
 
 pub(super) use {default, section};
 
-/// Signals that a value is invalid. The details have already been added to `RawSettings::problems`.
+/// Signals that a configuration value is invalid. The details have already been added to `RawSettings::problems`.
 pub(super) struct InvalidValue;
 
 /// Gives the parser of one configuration key access to the key's raw value, and records an error if the value is
 /// invalid.
-pub(super) struct FieldReader<'a> {
+pub(super) struct ConfigKeyReader<'a> {
     settings: &'a mut RawSettings,
     name: String,
 }
 
-impl<'a> FieldReader<'a> {
+impl<'a> ConfigKeyReader<'a> {
     pub(super) fn read<T>(
         written: &'a mut RawSettings,
         name: String,
@@ -137,18 +137,18 @@ impl<'a> FieldReader<'a> {
     }
 
     /// Parses a string value. If `parse` fails, `expected` describes the valid values in the error message.
-    pub(super) fn text<T>(&mut self, parse: fn(&str) -> Option<T>, expected: &str) -> Result<T, InvalidValue> {
+    pub(super) fn parse_string<T>(&mut self, parse: fn(&str) -> Option<T>, expected: &str) -> Result<T, InvalidValue> {
         let text = self.raw_text().unwrap_or_default();
-        parse(&text).ok_or_else(|| self.invalid_value(&text, expected))
+        parse(&text).ok_or_else(|| self.report_invalid_value(&text, expected))
     }
 
     /// Parses a string value, or returns `None` if the key is unset.
-    pub(super) fn optional<T>(
+    pub(super) fn parse_optional<T>(
         &mut self,
         parse: fn(&str) -> Option<T>,
         expected: &str,
     ) -> Result<Option<T>, InvalidValue> {
-        self.raw_text().map(|_| self.text(parse, expected)).transpose()
+        self.raw_text().map(|_| self.parse_string(parse, expected)).transpose()
     }
 
     /// Parses each string in a list.
@@ -162,12 +162,12 @@ impl<'a> FieldReader<'a> {
             _ => Vec::new(),
         };
         let parsed: Result<Vec<T>, String> = texts.into_iter().map(|text| parse(&text).ok_or(text)).collect();
-        parsed.map_err(|text| self.invalid_value(&text, expected))
+        parsed.map_err(|text| self.report_invalid_value(&text, expected))
     }
 
     /// Parses a string that may contain a password. The error message therefore omits the value. An empty string counts
     /// as unset.
-    pub(super) fn secret<T>(
+    pub(super) fn parse_secret<T>(
         &mut self,
         parse: fn(&str) -> Option<T>,
         expected: &str,
@@ -179,7 +179,7 @@ impl<'a> FieldReader<'a> {
         }
     }
 
-    pub(super) fn number<T>(&mut self, parse: fn(i64) -> Option<T>, expected: &str) -> Result<T, InvalidValue> {
+    pub(super) fn parse_integer<T>(&mut self, parse: fn(i64) -> Option<T>, expected: &str) -> Result<T, InvalidValue> {
         let number = match self.value() {
             Some(RawValue::Number(number)) => parse(*number),
             _ => None,
@@ -187,43 +187,43 @@ impl<'a> FieldReader<'a> {
         number.ok_or_else(|| self.report_problem(format!("`{}`: expected {expected}", self.name)))
     }
 
-    pub(super) fn ports(&mut self) -> Result<Vec<u16>, InvalidValue> {
+    pub(super) fn parse_ports(&mut self) -> Result<Vec<u16>, InvalidValue> {
         let numbers = match self.value() {
             Some(RawValue::Numbers(numbers)) => numbers.clone(),
             _ => Vec::new(),
         };
         let port = |number: i64| u16::try_from(number).ok().filter(|port| *port > 0).ok_or(number);
         let ports: Result<Vec<u16>, i64> = numbers.into_iter().map(port).collect();
-        ports.map_err(|number| self.invalid_value(&number.to_string(), "ports from 1 to 65535"))
+        ports.map_err(|number| self.report_invalid_value(&number.to_string(), "ports from 1 to 65535"))
     }
 
-    pub(super) fn flag(&mut self) -> Result<bool, InvalidValue> {
+    pub(super) fn parse_bool(&mut self) -> Result<bool, InvalidValue> {
         Ok(self.value() == Some(&RawValue::Flag(true)))
     }
 
-    pub(super) fn dir(&mut self) -> Result<PathBuf, InvalidValue> {
-        self.text(units::parse_dir, "a directory path such as \"/srv/imirror\", without `~`")
+    pub(super) fn parse_dir(&mut self) -> Result<PathBuf, InvalidValue> {
+        self.parse_string(units::parse_dir, "a directory path such as \"/srv/imirror\", without `~`")
     }
 
     /// Parses an optional absolute file path.
-    pub(super) fn file(&mut self) -> Result<Option<PathBuf>, InvalidValue> {
-        self.optional(units::parse_absolute_path, "an absolute file path")
+    pub(super) fn parse_file_path(&mut self) -> Result<Option<PathBuf>, InvalidValue> {
+        self.parse_optional(units::parse_absolute_path, "an absolute file path")
     }
 
-    pub(super) fn size(&mut self) -> Result<u64, InvalidValue> {
-        self.text(units::parse_size, "a size with a unit, such as \"50GiB\" or \"200MB\"")
+    pub(super) fn parse_size(&mut self) -> Result<u64, InvalidValue> {
+        self.parse_string(units::parse_size, "a size with a unit, such as \"50GiB\" or \"200MB\"")
     }
 
-    pub(super) fn rate(&mut self) -> Result<Option<u64>, InvalidValue> {
-        self.text(units::parse_rate, "a rate such as \"50MiB/s\" or \"100Mbit/s\", or \"0\" for no limit")
+    pub(super) fn parse_rate(&mut self) -> Result<Option<u64>, InvalidValue> {
+        self.parse_string(units::parse_rate, "a rate such as \"50MiB/s\" or \"100Mbit/s\", or \"0\" for no limit")
     }
 
-    pub(super) fn address(&mut self) -> Result<SocketAddr, InvalidValue> {
-        self.text(|text| text.parse().ok(), EXPECTED_ADDRESS_HINT)
+    pub(super) fn parse_address(&mut self) -> Result<SocketAddr, InvalidValue> {
+        self.parse_string(|text| text.parse().ok(), EXPECTED_ADDRESS_FORMAT)
     }
 
-    pub(super) fn optional_address(&mut self) -> Result<Option<SocketAddr>, InvalidValue> {
-        self.optional(|text| text.parse().ok(), EXPECTED_ADDRESS_HINT)
+    pub(super) fn parse_optional_address(&mut self) -> Result<Option<SocketAddr>, InvalidValue> {
+        self.parse_optional(|text| text.parse().ok(), EXPECTED_ADDRESS_FORMAT)
     }
 
     fn raw_text(&self) -> Option<String> {
@@ -233,7 +233,7 @@ impl<'a> FieldReader<'a> {
         }
     }
 
-    fn invalid_value(&mut self, value: &str, expected: &str) -> InvalidValue {
+    fn report_invalid_value(&mut self, value: &str, expected: &str) -> InvalidValue {
         let hint = pasted_character_hint(value).map(|hint| format!("; the value {hint}")).unwrap_or_default();
         self.report_problem(format!("`{}` = {value:?}: expected {expected}{hint}", self.name))
     }
@@ -243,7 +243,7 @@ impl<'a> FieldReader<'a> {
     }
 }
 
-const EXPECTED_ADDRESS_HINT: &str = "an address and port such as \"[::]:3142\" or \"192.0.2.1:3142\"";
+const EXPECTED_ADDRESS_FORMAT: &str = "an address and port such as \"[::]:3142\" or \"192.0.2.1:3142\"";
 
 impl RawSettings {
     /// Records a configuration error at the file and line, variable or flag that set `key`. If `key` belongs to a

@@ -10,8 +10,8 @@ use ipnet::IpNet;
 use percent_encoding::percent_decode_str;
 
 use super::{
-    AccessLog, AllowedDestination, CacheSize, ClientAddress, ClientNetwork, FreshnessWindow, HostPort, OtherContent,
-    ParentProxy, Secret,
+    AccessLog, AllowedDestination, CacheSize, ClientAddressForwarding, ClientNetwork, FreshnessWindow, HostPort,
+    NonRepositoryContentPolicy, ParentProxy, Secret,
 };
 
 /// The units for sizes, each with its number of bytes. `format_size` uses the first unit in this list that divides the
@@ -34,7 +34,7 @@ const SIZE_UNITS: [(&str, u64); 14] = [
 ];
 
 /// The smallest non-zero size that is accepted without a unit. With a smaller number, the unit was probably forgotten.
-const UNITLESS_SIZE_MIN: u64 = 1000;
+const SIZE_WITHOUT_UNIT_MIN: u64 = 1000;
 
 /// Parses a size such as `50GiB`, `1.5 TB`, `50gb`, `1000000` or `0` into bytes. Letter case is ignored.
 pub fn parse_size(text: &str) -> Option<u64> {
@@ -43,7 +43,7 @@ pub fn parse_size(text: &str) -> Option<u64> {
     let (number, unit) = (&text[..end], text[end..].trim());
     let factor = SIZE_UNITS.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit))?.1;
     if let Ok(whole) = number.parse::<u64>() {
-        if unit.is_empty() && (1..UNITLESS_SIZE_MIN).contains(&whole) {
+        if unit.is_empty() && (1..SIZE_WITHOUT_UNIT_MIN).contains(&whole) {
             return None;
         }
         return whole.checked_mul(factor);
@@ -92,7 +92,7 @@ pub fn parse_rate(text: &str) -> Option<Option<u64>> {
     let lower_case = amount.to_ascii_lowercase();
     let bits = amount.strip_suffix("bps").or(lower_case.strip_suffix("bit")).or(lower_case.strip_suffix("bits"));
     let bytes = match bits {
-        // Link speeds use decimal prefixes, as `MB` does.
+        // Bit rates use decimal prefixes, so parse `100Mbit` like the size `100MB` and divide by eight.
         Some(prefixed) => parse_size(&format!("{prefixed}B"))?.div_ceil(8),
         // Reject ambiguous units: `Mb/s` conventionally means bits, but `mb/s` often means bytes. A wrong guess would
         // be off by a factor of eight.
@@ -137,10 +137,10 @@ pub fn parse_metadata_freshness_window(text: &str) -> Option<FreshnessWindow> {
 }
 
 /// Parses `freshness.other`, which applies to responses that are neither packages nor metadata.
-pub fn parse_other_content(text: &str) -> Option<OtherContent> {
+pub fn parse_non_repository_policy(text: &str) -> Option<NonRepositoryContentPolicy> {
     match text {
-        "pass" => Some(OtherContent::Pass),
-        "rfc9111" => Some(OtherContent::Rfc9111),
+        "pass" => Some(NonRepositoryContentPolicy::Pass),
+        "rfc9111" => Some(NonRepositoryContentPolicy::Rfc9111),
         _ => None,
     }
 }
@@ -162,8 +162,9 @@ pub fn parse_node_name(text: &str) -> Option<String> {
     is_right.then(|| text.to_owned())
 }
 
-/// Returns whether `text` is a valid repository name. Dots and colons are excluded because the name would look like a
-/// host. The names `-` and `HTTPS` are reserved in the node's URLs.
+/// Returns whether `text` is a valid repository name. The name is the first segment in `http://NODE/NAME/PATH`, where a
+/// segment with a dot or a colon is taken as a host name, so both are excluded. The names `-` and `HTTPS` are reserved
+/// in the node's URLs.
 pub fn is_repo_name(text: &str) -> bool {
     let legal = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'+');
     !text.is_empty() && text.bytes().all(legal) && text != "-" && !text.eq_ignore_ascii_case("https")
@@ -180,7 +181,7 @@ pub fn parse_time_of_day_range(text: &str) -> Option<(u16, u16)> {
     Some((minutes(from)?, minutes(to)?))
 }
 
-/// Parses a network, an address or the word `private`.
+/// Parses an entry of `[clients] allow`: a network, an address or the word `private`.
 ///
 /// `private` expands to this machine's own networks and to the loopback, RFC 1918, unique local and link-local ranges.
 /// It also includes the RFC 6598 range, which mesh VPNs use.
@@ -208,7 +209,7 @@ fn parse_network(text: &str) -> Option<IpNet> {
 }
 
 /// Parses an address or a CIDR range with an optional `:PORT`. An IPv6 address needs brackets if a port follows.
-pub fn parse_allowed_destination(text: &str) -> Option<AllowedDestination> {
+pub fn parse_upstream_allow_entry(text: &str) -> Option<AllowedDestination> {
     let text = text.trim();
     if let Some(net) = parse_network(text) {
         return Some(AllowedDestination { net, port: None });
@@ -236,15 +237,15 @@ pub fn parse_parent_proxy(text: &str) -> Option<ParentProxy> {
     Some(ParentProxy { is_tls, host, port, credentials })
 }
 
-/// Parses the `HOST:PORT` of the central proxy.
+/// Parses the `HOST:PORT` of the central proxy, the existing proxy such as Squid to which the node forwards requests.
 pub fn parse_central_proxy_address(text: &str) -> Option<HostPort> {
     parse_host_and_port(text.trim()).map(|(host, port)| HostPort { host, port })
 }
 
-pub fn parse_client_address_method(text: &str) -> Option<ClientAddress> {
+pub fn parse_client_address_forwarding(text: &str) -> Option<ClientAddressForwarding> {
     match text {
-        "proxy-protocol" => Some(ClientAddress::ProxyProtocol),
-        "x-forwarded-for" => Some(ClientAddress::ForwardedFor),
+        "proxy-protocol" => Some(ClientAddressForwarding::ProxyProtocol),
+        "x-forwarded-for" => Some(ClientAddressForwarding::ForwardedFor),
         _ => None,
     }
 }
@@ -254,7 +255,8 @@ fn percent_decode(text: &str) -> String {
     percent_decode_str(text).decode_utf8().map_or_else(|_| text.to_owned(), Cow::into_owned)
 }
 
-/// Parses the `HOST:PORT` of a seed node. An IPv6 address needs brackets and can have a zone: `[fe80::1%eth0]:3142`.
+/// Parses an entry of `[site] seeds`, which is the `HOST:PORT` of another node to contact. An IPv6 address needs
+/// brackets and can have a zone: `[fe80::1%eth0]:3142`.
 pub fn parse_seed_address(text: &str) -> Option<(String, u16)> {
     let zoned = text.strip_prefix('[').and_then(|rest| rest.split_once("]:")).and_then(|(host, port)| {
         let (address, zone) = host.split_once('%')?;
@@ -317,11 +319,11 @@ mod tests {
             (":3142", None),
             ("http://lab2:3142", None),
         ] {
-            assert_eq!(format_seed(text).as_deref(), seed, "{text}");
+            assert_eq!(seed_host_and_port(text).as_deref(), seed, "{text}");
         }
     }
 
-    fn format_seed(text: &str) -> Option<String> {
+    fn seed_host_and_port(text: &str) -> Option<String> {
         parse_seed_address(text).map(|(host, port)| format!("{host} {port}"))
     }
 
@@ -372,8 +374,8 @@ mod tests {
     }
 
     #[test]
-    fn destinations_are_parsed_into_network_and_port() {
-        let allowed = |text: &str| parse_allowed_destination(text).map(|d| format!("{} {:?}", d.net, d.port));
+    fn upstream_allow_entries_are_parsed_into_network_and_port() {
+        let allowed = |text: &str| parse_upstream_allow_entry(text).map(|d| format!("{} {:?}", d.net, d.port));
         assert_eq!(allowed("127.0.0.1:8000").as_deref(), Some("127.0.0.1/32 Some(8000)"));
         assert_eq!(allowed("10.0.0.0/8").as_deref(), Some("10.0.0.0/8 None"));
         assert_eq!(allowed("[::1]:81").as_deref(), Some("::1/128 Some(81)"));
@@ -420,7 +422,7 @@ mod tests {
         fn arbitrary_input_does_not_panic(text in "\\PC{0,30}", near in "[0-9.:/%\\[\\]@a-zGiB -]{0,30}") {
             for text in [&text, &near] {
                 let _ = (parse_size(text), parse_cache_size(text), parse_rate(text), parse_duration(text), parse_freshness_window(text), parse_time_of_day_range(text));
-                let _ = (parse_client_networks(text), parse_allowed_destination(text), parse_parent_proxy(text), parse_base_url(text), parse_seed_address(text));
+                let _ = (parse_client_networks(text), parse_upstream_allow_entry(text), parse_parent_proxy(text), parse_base_url(text), parse_seed_address(text));
                 let _ = parse_parent_proxy(&format!("http://{text}"));
             }
         }

@@ -18,28 +18,28 @@ use super::metalinks::MirrorListRefresher;
 use super::operations::RecentIndexScans;
 use super::recorder::TrafficRecorder;
 use super::service;
-use super::site_records::{FINAL_ROSTER_EXCHANGE_TIMEOUT, RosterAndPeerStatistics};
+use super::site_records::{ONE_OFF_ROSTER_EXCHANGE_TIMEOUT, RosterAndPeerStatistics};
 use super::site_reports::PeerStatusReports;
-use crate::cluster::discovery::{DiscoveryOptions, own_addresses};
+use crate::cluster::discovery::{DiscoveryOptions, addresses_to_advertise};
 use crate::cluster::identity::{self, Identity};
-use crate::cluster::site::{NodeProfile, Site};
-use crate::cluster::site_keys::SiteKeys;
+use crate::cluster::site::{NodeSettings, Site};
+use crate::cluster::site_keys::SiteSigningKeys;
 use crate::config::{self, Config};
 use crate::fault::Fault;
-use crate::fetch::{FetchOptions, Services};
+use crate::fetch::{FetchOptions, SharedComponents};
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::{net, tasks};
 use crate::prefetch::{ImportHandle, Prefetcher};
 use crate::proxy::Proxy;
-use crate::repository::{Generations, KnownRepositories};
+use crate::repository::{KnownRepositories, MetadataGenerations};
 use crate::server::events::EventBroadcaster;
 use crate::squid::responder::IcpResponder;
 use crate::store::{self, Store};
-use crate::telemetry::status::VerifyProgress;
+use crate::telemetry::status::CacheVerificationProgress;
 use crate::telemetry::{AccessLog, Telemetry};
-use crate::upstream::{ListenAddress, Upstreams};
+use crate::upstream::{ListenAddress, UpstreamClient};
 
-const NETWORK_POLL_INTERVAL: Duration = Duration::from_secs(2);
+const NETWORK_UP_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The components of a running node.
 pub(super) struct Components {
@@ -48,12 +48,12 @@ pub(super) struct Components {
     pub(super) started: Timestamp,
     pub(super) telemetry: Arc<Telemetry>,
     pub(super) repos: Arc<KnownRepositories>,
-    pub(super) generations: Arc<Generations>,
+    pub(super) generations: Arc<MetadataGenerations>,
     pub(super) metalinks: Arc<MirrorListRefresher>,
     pub(super) countme: CountmeReporter,
     pub(super) proxy: Proxy,
     pub(super) identity: Identity,
-    pub(super) site_keys: SiteKeys,
+    pub(super) site_keys: SiteSigningKeys,
     pub(super) site: Site,
     pub(super) drain: DrainState,
     pub(super) site_records: RosterAndPeerStatistics,
@@ -67,7 +67,7 @@ pub(super) struct Components {
     /// Ensures that only one `imirror why` search runs at a time.
     pub(super) why_queries: tokio::sync::Mutex<()>,
     /// The progress or result of the most recent `imirror verify`.
-    pub(super) verifying: Arc<Mutex<Option<VerifyProgress>>>,
+    pub(super) verifying: Arc<Mutex<Option<CacheVerificationProgress>>>,
     _state_lock: File,
 }
 
@@ -83,7 +83,7 @@ impl Components {
         warn_if_root_uses_another_users_cache(&config.cache_dir);
         let (identity, site_keys) = load_identity(&mut config)?;
         let copies_max = if config.replication.enabled { config.replication.max_copies } else { 1 };
-        let profile = NodeProfile {
+        let profile = NodeSettings {
             name: config.name.clone(),
             zone: config.site.zone.clone(),
             listen,
@@ -94,9 +94,9 @@ impl Components {
             dir: config.cache_dir.clone(),
             size: config.cache_size,
             memory_size: config.memory_size,
-            // Frequently requested objects are kept open, and can use half of the file descriptors. The other half is
-            // for connections and downloads. Each open object is also a memory mapping, and Linux allows only 65,530
-            // mappings by default, so there is a fixed upper limit too.
+            // The cache keeps frequently requested files open, using up to half of the process's file descriptors. The
+            // other half is for connections and downloads. Each of these open files is also a memory mapping, and Linux
+            // allows only 65,530 mappings by default, so there is a fixed upper limit too.
             open_files: (file_limit / 2).min(16 * 1024),
             clock: clock.clone(),
         };
@@ -108,8 +108,9 @@ impl Components {
         let recorder = tasks::run_blocking("open the history", open).await?;
         let log = AccessLog::open(config.log.access, &config.state_dir.join("access.log"))?;
         let telemetry = Telemetry::new(log);
-        let own = ListenAddress { port: config.listen.port(), addresses: net::own_address().into_iter().collect() };
-        let upstreams = Upstreams::new(&config.upstream, own, clock.clone());
+        let own =
+            ListenAddress { port: config.listen.port(), addresses: net::primary_own_address().into_iter().collect() };
+        let upstreams = UpstreamClient::new(&config.upstream, own, clock.clone());
         let repos = Arc::new(KnownRepositories::new(&config.repos)?);
         let metalinks = MirrorListRefresher::new(
             repos.clone(),
@@ -123,8 +124,8 @@ impl Components {
                 .await?;
         let copy_rate = config.replication.rate_limit;
         let dir = config.cache_dir.join("catalogue");
-        let opened = tasks::run_blocking("open the catalogues", move || Generations::open(&dir)).await?;
-        let generations = Arc::new(opened.map_err(|e| Fault::disk("the repository metadata", &e))?);
+        let opened = tasks::run_blocking("open the catalogues", move || MetadataGenerations::open(&dir)).await?;
+        let generations = Arc::new(opened.map_err(|e| Fault::from_disk_error("the repository metadata", &e))?);
         let options = FetchOptions {
             name: config.name.clone(),
             freshness: config.freshness.clone(),
@@ -132,7 +133,8 @@ impl Components {
             generations: generations.clone(),
             copy_rate,
         };
-        let services = Services::new(options, store, upstreams, site.clone(), telemetry.clone(), clock.clone())?;
+        let services =
+            SharedComponents::new(options, store, upstreams, site.clone(), telemetry.clone(), clock.clone())?;
         let proxy = Proxy::new(services);
         let prefetcher = Prefetcher::new(config.helper.clone(), proxy.snapshots.clone(), site.clone(), clock.clone());
         let (started, verifying) = (clock.now(), Arc::default());
@@ -164,10 +166,10 @@ impl Components {
         }))
     }
 
-    /// Waits until the machine has a network address, then logs the startup instructions.
+    /// Waits until the machine has a network address, then logs that address and the client setup command.
     pub(super) async fn log_instructions_when_network_is_up(self: Arc<Self>) {
         while self.own_address().is_unspecified() {
-            tokio::time::sleep(NETWORK_POLL_INTERVAL).await;
+            tokio::time::sleep(NETWORK_UP_POLL_INTERVAL).await;
         }
         self.log_startup_instructions();
     }
@@ -186,7 +188,7 @@ impl Components {
         !own.is_unspecified()
     }
 
-    pub(super) fn discovery_options(&self) -> DiscoveryOptions {
+    pub(super) fn peer_discovery_options(&self) -> DiscoveryOptions {
         let config::Site { mdns, seeds, .. } = self.config.site.clone();
         DiscoveryOptions { mdns, seeds, remembered_file: self.config.state_dir.join("peers") }
     }
@@ -199,9 +201,9 @@ impl Components {
     /// machine has no network.
     pub(super) fn own_address(&self) -> IpAddr {
         let listen = self.config.listen;
-        let advertised = own_addresses(listen).first().map(SocketAddr::ip);
-        // If the node has no LAN address to advertise, use the source address of the default route. The machine's only
-        // network may be a VPN.
+        let advertised = addresses_to_advertise(listen).first().map(SocketAddr::ip);
+        // If the node has no LAN address to advertise, for example because the machine's only network is a VPN, use the
+        // source address of the default route.
         advertised.or_else(net::default_route_source_address).unwrap_or(listen.ip())
     }
 
@@ -219,27 +221,27 @@ impl Components {
     }
 
     /// Returns the one-line status for the service manager.
-    pub(super) fn status_line(&self) -> String {
+    pub(super) fn systemd_status_line(&self) -> String {
         service::status_line(
-            &self.proxy.services().store.usage(),
-            self.proxy.services().downloads.status(self.clock.now()).len(),
+            &self.proxy.components().store.usage(),
+            self.proxy.components().downloads.status(self.clock.now()).len(),
         )
     }
 
     /// Shuts the node down cleanly: saves unfinished downloads so that they can be resumed, saves the statistics,
     /// notifies the peers and closes the store.
     pub(super) async fn shut_down(self: &Arc<Self>) {
-        self.proxy.services().downloads.suspend_all().await;
+        self.proxy.components().downloads.suspend_all().await;
         self.save_statistics().await;
-        self.recorder.record_sample(self.clock.wall_time(), &self.telemetry.traffic());
+        self.recorder.record_sample(self.clock.wall_time(), &self.telemetry.traffic_since_start());
         tokio::join!(
             self.exchange_traffic_totals(usize::MAX),
-            self.exchange_roster_and_statistics(usize::MAX, FINAL_ROSTER_EXCHANGE_TIMEOUT, true)
+            self.exchange_roster_and_statistics(usize::MAX, ONE_OFF_ROSTER_EXCHANGE_TIMEOUT, true)
         );
         self.save_roster_and_peer_statistics(true).await;
         self.site.leave().await;
         self.recorder.write().await;
-        let store = self.proxy.services().store.clone();
+        let store = self.proxy.components().store.clone();
         let _ = tasks::run_blocking("close the store", move || store.close()).await;
         if let Some(log) = self.telemetry.access_log() {
             log.flush();
@@ -277,16 +279,16 @@ fn warn_if_root_uses_another_users_cache(dir: &Path) {
     }
 }
 
-/// Loads this node's identity and the site's signing keys. If no token is configured, generates a token, which creates
-/// a new site.
-fn load_identity(config: &mut Config) -> anyhow::Result<(Identity, SiteKeys)> {
+/// Loads this node's identity, and the keys that sign the node list for clients. If no site token (the cluster's shared
+/// secret) is configured, generates one, so that this node starts a new cluster.
+fn load_identity(config: &mut Config) -> anyhow::Result<(Identity, SiteSigningKeys)> {
     let token = match &config.site.token {
         Some(token) => token.clone(),
         None => {
-            let token = identity::new_token()?;
-            identity::save_token(&config.state_dir, &token, false)?;
+            let token = identity::generate_site_token()?;
+            identity::save_site_token(&config.state_dir, &token, false)?;
             config.site.token.insert(token).clone()
         }
     };
-    Ok((Identity::load(&config.state_dir, &token)?, SiteKeys::load(&config.state_dir, &token)?))
+    Ok((Identity::load(&config.state_dir, &token)?, SiteSigningKeys::load(&config.state_dir, &token)?))
 }

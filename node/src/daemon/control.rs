@@ -1,5 +1,6 @@
-//! The Unix sockets for the command line. Both serve the same endpoints as `/-/` over TCP. The control socket also
-//! accepts administrative commands, and the public socket lets every local user run the read-only subcommands.
+//! The Unix sockets for the command line. There are two, and both serve the HTTP API that clients reach under `/-/` on
+//! the node's TCP port. The control socket also accepts administrative commands, and the public socket lets every local
+//! user run the read-only subcommands.
 
 use std::fs::Permissions;
 use std::net::Ipv4Addr;
@@ -30,7 +31,8 @@ pub(super) fn bind_control_socket(path: &Path) -> anyhow::Result<UnixListener> {
             format!("cannot create {}. Choose another path with --socket or IMIRROR_SOCKET", dir.display())
         })?;
     }
-    // Another node can be using this socket even if it has different state and cache directories.
+    // The lock on the state directory does not protect the control socket: a node with different directories can be
+    // configured with the same socket path.
     anyhow::ensure!(
         std::os::unix::net::UnixStream::connect(path).is_err(),
         "another imirror is using the control socket {}. Choose another path with --socket or IMIRROR_SOCKET",
@@ -95,7 +97,7 @@ pub(super) async fn serve(
                 let components = components.clone();
                 async move {
                     let path = request.uri().path_and_query().map_or("/", |p| p.as_str());
-                    let response = pages::respond(&*components, request.method(), path, audience).await;
+                    let response = pages::serve_page_or_api(&*components, request.method(), path, audience).await;
                     Ok::<_, std::convert::Infallible>(response.map(Full::new))
                 }
             });

@@ -18,7 +18,7 @@ use tokio::sync::Semaphore;
 use crate::content::{KeyHash, Url};
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::tasks;
-use crate::upstream::{Request, Timeouts, Upstreams};
+use crate::upstream::{Request, Timeouts, UpstreamClient};
 
 /// The length of a week in seconds.
 const WEEK_SECONDS: u64 = 7 * 24 * 3600;
@@ -32,21 +32,21 @@ const AGE_BUCKET_START_WEEKS: [u64; 3] = [2, 5, 25];
 /// dropped first.
 const COUNTED_CLIENTS_MAX: usize = 16 * 1024;
 
-/// The maximum number of concurrent `countme` requests. A client that arrives while this many are running is counted on
-/// a later request instead.
-const CONCURRENT_REQUESTS_MAX: usize = 4;
+/// The maximum number of concurrent `countme` requests. While this many are running, no `countme` request is sent for
+/// further clients until they next request metadata.
+const CONCURRENT_COUNTME_REQUESTS_MAX: usize = 4;
 
-/// The first and the most recent week in which a client was counted for a repository.
+/// The first and the most recent week in which the node sent dnf's `countme` request for one client and repository.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct CountedWeeks {
+struct FirstAndLastCountedWeek {
     first: u64,
     last: u64,
 }
 
-type CountedClients = BTreeMap<(IpAddr, KeyHash), CountedWeeks>;
+type CountedClients = BTreeMap<(IpAddr, KeyHash), FirstAndLastCountedWeek>;
 
 pub(super) struct CountmeReporter {
-    upstreams: Upstreams,
+    upstreams: UpstreamClient,
     clock: Clock,
     clients: Arc<Mutex<CountedClients>>,
     file: PathBuf,
@@ -54,46 +54,50 @@ pub(super) struct CountmeReporter {
 }
 
 impl CountmeReporter {
-    /// Loads the record of which clients were counted in which week, as an earlier run saved it. Does blocking disk
-    /// I/O.
-    pub(super) fn open(upstreams: Upstreams, file: PathBuf, clock: Clock) -> Self {
+    /// Loads the file that records the weeks in which the node sent dnf's `countme` request for each client. Does
+    /// blocking disk I/O.
+    pub(super) fn open(upstreams: UpstreamClient, file: PathBuf, clock: Clock) -> Self {
         let clients = parse_counted_clients(&std::fs::read_to_string(&file).unwrap_or_default());
         Self {
             upstreams,
             clock,
             clients: Arc::new(Mutex::new(clients)),
             file,
-            requests: Arc::new(Semaphore::new(CONCURRENT_REQUESTS_MAX)),
+            requests: Arc::new(Semaphore::new(CONCURRENT_COUNTME_REQUESTS_MAX)),
         }
     }
 
     /// Sends a `countme` request to the mirror list URL `list` for a dnf client that has requested the repository's
-    /// top-level metadata. Each client is counted at most once per week. The request runs in the background, so the
-    /// client is not delayed.
-    pub(super) fn count_client(&self, list: &Url, client: IpAddr, agent: Option<&HeaderValue>) {
+    /// `repomd.xml`. Each client is counted at most once per week. The request runs in the background, so the client is
+    /// not delayed.
+    pub(super) fn send_weekly_countme(&self, list: &Url, client: IpAddr, agent: Option<&HeaderValue>) {
         let Some(agent) = agent.filter(|agent| is_dnf_user_agent(agent)) else { return };
         let Ok(permit) = self.requests.clone().try_acquire_owned() else { return };
-        if self.upstreams.outage_fault(list).is_some() {
+        if self.upstreams.known_outage_error(list).is_some() {
             return;
         }
         let (key, week) = ((client, list.key_hash()), week_number(self.clock.now()));
-        let before = lock_clients(&self.clients).get(&key).copied();
+        let before = lock_counted_clients(&self.clients).get(&key).copied();
         if before.is_some_and(|weeks| weeks.last >= week) {
             return;
         }
         let first = before.map_or(week, |weeks| weeks.first);
         let Some(request) = countme_request(list, age_bucket(week - first), agent) else { return };
-        record_counted_client(&mut lock_clients(&self.clients), key, CountedWeeks { first, last: week });
+        record_counted_client(
+            &mut lock_counted_clients(&self.clients),
+            key,
+            FirstAndLastCountedWeek { first, last: week },
+        );
         let (clients, upstreams, file) = (self.clients.clone(), self.upstreams.clone(), self.file.clone());
         tasks::spawn("countme", async move {
             if let Err(fault) = upstreams.fetch(request).await {
                 tracing::debug!(%fault, "cannot send dnf's weekly countme request on behalf of a client");
-                // Restore the week in which the client was last counted, so that its next request triggers another
-                // attempt.
+                // The `countme` request failed, so reset the week in which the client was last counted. The client's
+                // next metadata request then triggers another attempt.
                 let last = before.map_or(0, |weeks| weeks.last);
-                lock_clients(&clients).entry(key).and_modify(|weeks| weeks.last = last);
+                lock_counted_clients(&clients).entry(key).and_modify(|weeks| weeks.last = last);
             }
-            let text = serialise_counted_clients(&lock_clients(&clients));
+            let text = serialise_counted_clients(&lock_counted_clients(&clients));
             if let Ok(Err(error)) = tasks::run_blocking("countme", move || write_state_file(&file, &text)).await {
                 tracing::warn!(%error, "cannot save which clients were counted for dnf's countme statistics");
             }
@@ -102,7 +106,7 @@ impl CountmeReporter {
     }
 }
 
-fn lock_clients(clients: &Mutex<CountedClients>) -> MutexGuard<'_, CountedClients> {
+fn lock_counted_clients(clients: &Mutex<CountedClients>) -> MutexGuard<'_, CountedClients> {
     clients.lock()
 }
 
@@ -114,7 +118,7 @@ fn week_number(now: Timestamp) -> u64 {
     now.unix_seconds().saturating_sub(FIRST_MONDAY_UNIX_TIME) / WEEK_SECONDS
 }
 
-/// Returns the `countme` value, from 1 to 4, for a machine that has been known for `weeks` weeks.
+/// Returns the `countme` value, from 1 to 4, for a client that was first counted `weeks` weeks ago.
 fn age_bucket(weeks: u64) -> usize {
     1 + AGE_BUCKET_START_WEEKS.iter().filter(|step| weeks >= **step).count()
 }
@@ -128,7 +132,7 @@ fn countme_request(list: &Url, step: usize, agent: &HeaderValue) -> Option<Reque
     Some(Request { method: Method::GET, url, headers, body: None, timeouts: timeout })
 }
 
-fn record_counted_client(clients: &mut CountedClients, key: (IpAddr, KeyHash), weeks: CountedWeeks) {
+fn record_counted_client(clients: &mut CountedClients, key: (IpAddr, KeyHash), weeks: FirstAndLastCountedWeek) {
     if clients.len() >= COUNTED_CLIENTS_MAX && !clients.contains_key(&key) {
         let oldest = clients.values().map(|weeks| weeks.last).min();
         clients.retain(|_, weeks| Some(weeks.last) != oldest);
@@ -143,7 +147,7 @@ fn write_state_file(file: &Path, text: &str) -> std::io::Result<()> {
 }
 
 fn serialise_counted_clients(clients: &CountedClients) -> String {
-    let line = |((client, list), weeks): (&(IpAddr, KeyHash), &CountedWeeks)| {
+    let line = |((client, list), weeks): (&(IpAddr, KeyHash), &FirstAndLastCountedWeek)| {
         format!("{client} {list:?} {} {}\n", weeks.first, weeks.last)
     };
     clients.iter().map(line).collect()
@@ -154,7 +158,7 @@ fn parse_counted_clients(text: &str) -> CountedClients {
         let mut words = line.split(' ');
         let key = (words.next()?.parse().ok()?, KeyHash::from_hex(words.next()?)?);
         let mut week = || words.next()?.parse().ok();
-        Some((key, CountedWeeks { first: week()?, last: week()? }))
+        Some((key, FirstAndLastCountedWeek { first: week()?, last: week()? }))
     };
     text.lines().filter_map(entry).take(COUNTED_CLIENTS_MAX).collect()
 }
@@ -189,17 +193,17 @@ mod tests {
     fn counted_clients_survive_a_restart_and_are_bounded() {
         let key = |n: u8| (IpAddr::from([192, 0, 2, n]), KeyHash::of(&[n]));
         let mut clients = CountedClients::new();
-        record_counted_client(&mut clients, key(1), CountedWeeks { first: 1, last: 5 });
-        record_counted_client(&mut clients, key(2), CountedWeeks { first: 2, last: 2 });
+        record_counted_client(&mut clients, key(1), FirstAndLastCountedWeek { first: 1, last: 5 });
+        record_counted_client(&mut clients, key(2), FirstAndLastCountedWeek { first: 2, last: 2 });
         assert_eq!(parse_counted_clients(&serialise_counted_clients(&clients)), clients);
         assert_eq!(parse_counted_clients("what\n\0\n1.2.3.4 00 1 2\n"), CountedClients::new());
         for n in 0..COUNTED_CLIENTS_MAX {
             clients.insert(
                 (IpAddr::from([10, 0, (n >> 8) as u8, n as u8]), KeyHash::of(b"x")),
-                CountedWeeks { first: 3, last: 3 },
+                FirstAndLastCountedWeek { first: 3, last: 3 },
             );
         }
-        record_counted_client(&mut clients, key(3), CountedWeeks { first: 9, last: 9 });
+        record_counted_client(&mut clients, key(3), FirstAndLastCountedWeek { first: 9, last: 9 });
         assert!(clients.contains_key(&key(1)) && !clients.contains_key(&key(2)));
     }
 }

@@ -13,19 +13,19 @@ use tokio::task::AbortHandle;
 
 use crate::cluster::site::Site;
 use crate::content::KeyHash;
-use crate::fetch::Downloads;
+use crate::fetch::ActiveDownloads;
 use crate::os::tasks;
 use crate::store::Store;
 use crate::telemetry::status::DrainProgress;
 
-/// The maximum number of objects that are offered to peers concurrently.
-const CONCURRENT_OFFERS_MAX: usize = 32;
+/// The maximum number of cached objects that a draining node asks its peers to copy at the same time.
+const CONCURRENT_HANDOVERS_MAX: usize = 32;
 
-/// The maximum number of objects cached after the start of a drain that the drain still copies to peers. Any further
-/// new objects are not copied.
+/// Objects that are cached after a drain has started are copied to peers too, but only up to this many.
 const OBJECTS_CACHED_DURING_DRAIN_MAX: usize = 256 * 1024;
 
-/// The state of the drain, if one is in progress.
+/// The state of `imirror drain`, which copies cached objects to peers before this node is stopped. Holds `None` unless
+/// a drain is in progress.
 #[derive(Clone, Default)]
 pub(super) struct DrainState(Arc<Mutex<Option<ActiveDrain>>>);
 
@@ -39,8 +39,9 @@ struct ActiveDrain {
 }
 
 impl DrainState {
-    /// Starts a drain unless one is already in progress, and returns its progress.
-    pub(super) fn begin(&self, store: &Store, downloads: &Downloads, site: &Site) -> DrainProgress {
+    /// Starts a drain, which copies the objects that only this node has to its peers, unless a drain is already in
+    /// progress. Returns the drain's progress.
+    pub(super) fn begin(&self, store: &Store, downloads: &ActiveDownloads, site: &Site) -> DrainProgress {
         let mut state = self.lock_state();
         if let Some(in_progress) = &*state {
             return in_progress.progress;
@@ -48,7 +49,7 @@ impl DrainState {
         site.set_draining(true);
         let progress = DrainProgress { objects_total: store.usage().objects, ..DrainProgress::default() };
         let (arrivals, arriving) = mpsc::unbounded_channel();
-        let work = self.clone().offer_all_objects_to_peers(store.clone(), downloads.clone(), site.clone(), arriving);
+        let work = self.clone().hand_over_all_objects(store.clone(), downloads.clone(), site.clone(), arriving);
         let work = tasks::spawn("drain", work).abort_handle();
         *state = Some(ActiveDrain { progress, work, arrived: BTreeSet::new(), arrivals });
         progress
@@ -59,7 +60,7 @@ impl DrainState {
         self.lock_state().as_ref().map(|in_progress| in_progress.progress)
     }
 
-    /// Cancels the drain.
+    /// Stops copying cached objects to peers, and returns the node to normal operation.
     pub(super) fn cancel(&self, site: &Site) {
         if let Some(in_progress) = self.lock_state().take() {
             in_progress.work.abort();
@@ -74,7 +75,7 @@ impl DrainState {
             && in_progress.arrived.insert(key)
         {
             in_progress.progress.objects_total += 1;
-            // Sending fails only if the drain task has ended.
+            // Ignore a send error, which only means that the task that copies objects to peers has ended.
             let _ = in_progress.arrivals.send(key);
         }
     }
@@ -83,13 +84,13 @@ impl DrainState {
         self.lock_state().as_ref().is_some_and(|in_progress| in_progress.arrived.contains(key))
     }
 
-    /// Asks peers to copy each cached object, then waits for the downloads in progress and does the same for their
-    /// objects. At that point the drain is reported as finished, but the task keeps offering objects that are cached
-    /// later.
-    async fn offer_all_objects_to_peers(
+    /// Asks peers to copy each object that only this node has cached, including the objects that are still being
+    /// downloaded. The drain is then reported as finished, but this task keeps running and also has peers copy objects
+    /// that are cached later.
+    async fn hand_over_all_objects(
         self,
         store: Store,
-        downloads: Downloads,
+        downloads: ActiveDownloads,
         site: Site,
         mut arriving: mpsc::UnboundedReceiver<KeyHash>,
     ) {
@@ -101,25 +102,25 @@ impl DrainState {
             if is_complete && offers.is_empty() && arriving.is_empty() {
                 self.mark_finished();
             }
-            let is_free = offers.len() < CONCURRENT_OFFERS_MAX;
+            let is_free = offers.len() < CONCURRENT_HANDOVERS_MAX;
             tokio::select! {
                 key = stored.recv(), if is_free && !has_read_all => match key {
-                    Some(key) => offers.push(offer_object(&site, key)),
+                    Some(key) => offers.push(hand_over_if_sole_copy(&site, key)),
                     None => has_read_all = true,
                 },
                 key = arriving.recv(), if is_free => match key {
-                    Some(key) => offers.push(offer_object(&site, key)),
+                    Some(key) => offers.push(hand_over_if_sole_copy(&site, key)),
                     None => return,
                 },
                 () = &mut on_complete, if has_read_all && !is_complete => is_complete = true,
-                Some(offered) = offers.next() => self.count_offer_outcome(offered),
+                Some(offered) = offers.next() => self.record_handover_outcome(offered),
             }
         }
     }
 
-    /// Streams the keys of all cached repository content through a bounded channel.
+    /// Streams the cache keys of all cached packages and repository metadata through a bounded channel.
     fn stream_cached_keys(&self, store: Store) -> mpsc::Receiver<KeyHash> {
-        let (found, keys) = mpsc::channel(CONCURRENT_OFFERS_MAX);
+        let (found, keys) = mpsc::channel(CONCURRENT_HANDOVERS_MAX);
         let leaving = self.clone();
         tasks::run_blocking("what is stored", move || {
             let walked = store.for_each_entry(|entry| {
@@ -130,7 +131,7 @@ impl DrainState {
                 }
             });
             if let Err(fault) = walked {
-                tracing::error!(%fault, "the drain could not offer all cached files to other nodes");
+                tracing::error!(%fault, "cannot read the whole cache index, so the drain skips some files");
             }
         });
         keys
@@ -147,14 +148,15 @@ impl DrainState {
         }
     }
 
-    fn count_offer_outcome(&self, offered: OfferOutcome) {
+    fn record_handover_outcome(&self, offered: HandoverOutcome) {
         if let Some(in_progress) = &mut *self.lock_state() {
             let progress = &mut in_progress.progress;
             progress.objects += 1;
-            // An object with several keys is counted once per key, so the count can exceed the initial total.
+            // The initial total counts each object once, but progress is counted per cache key, and an object can have
+            // several keys. Raise the total if the progress exceeds it.
             progress.objects_total = progress.objects_total.max(progress.objects);
-            progress.handed += u64::from(offered == OfferOutcome::Taken);
-            progress.left += u64::from(offered == OfferOutcome::Left);
+            progress.handed += u64::from(offered == HandoverOutcome::Taken);
+            progress.left += u64::from(offered == HandoverOutcome::Left);
         }
     }
 
@@ -164,21 +166,22 @@ impl DrainState {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum OfferOutcome {
+enum HandoverOutcome {
     /// A peer already has a copy of the object.
     NotNeeded,
     Taken,
     Left,
 }
 
-async fn offer_object(site: &Site, key: KeyHash) -> OfferOutcome {
-    if site.copies_elsewhere(&key) > 0 {
-        return OfferOutcome::NotNeeded;
+async fn hand_over_if_sole_copy(site: &Site, key: KeyHash) -> HandoverOutcome {
+    if site.copies_on_other_nodes(&key) > 0 {
+        return HandoverOutcome::NotNeeded;
     }
-    match site.hand_over_object(&key).await {
-        Some(_) => OfferOutcome::Taken,
-        // A peer may have copied the object for another reason in the meantime.
-        None if site.copies_elsewhere(&key) > 0 => OfferOutcome::NotNeeded,
-        None => OfferOutcome::Left,
+    match site.hand_object_to_peer(&key).await {
+        Some(_) => HandoverOutcome::Taken,
+        // No peer accepted the request to copy the object, but a peer may have cached the object independently in the
+        // meantime.
+        None if site.copies_on_other_nodes(&key) > 0 => HandoverOutcome::NotNeeded,
+        None => HandoverOutcome::Left,
     }
 }

@@ -1,5 +1,6 @@
 //! Finds the host names of clients by reverse DNS. Lookups happen only while somebody views the status, and a slow
-//! resolver delays that view only briefly. The names are for display: whoever controls an address can choose its name.
+//! resolver delays that view only briefly. The names are only displayed and never trusted, because whoever controls an
+//! address can choose its reverse DNS name.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -15,13 +16,13 @@ const HOST_NAME_TTL: Duration = Duration::from_secs(1800);
 
 /// How long a status request waits for the reverse DNS lookups that it starts. Host names that are found later appear
 /// in the next status response.
-const LOOKUP_WAIT_MAX: Duration = Duration::from_millis(300);
+const REVERSE_DNS_WAIT_MAX: Duration = Duration::from_millis(300);
 
 /// The maximum number of concurrent reverse DNS lookups, each of which runs on its own thread.
-const LOOKUP_THREADS_MAX: u32 = 4;
+const REVERSE_DNS_THREADS_MAX: u32 = 4;
 
 /// The maximum number of client addresses whose host names are cached.
-const CACHED_ADDRESSES_MAX: usize = 8192;
+const CACHED_HOST_NAMES_MAX: usize = 8192;
 
 /// The maximum length of a host name (RFC 1035, section 2.3.4).
 const HOST_NAME_LEN_MAX: usize = 253;
@@ -30,7 +31,7 @@ type NamesByAddress = HashMap<IpAddr, (Option<String>, Instant)>;
 
 pub(super) struct ClientHostNames {
     names: Arc<Mutex<NamesByAddress>>,
-    /// Each running lookup thread holds one permit.
+    /// Limits the number of threads for reverse DNS lookups. Each running thread holds one permit.
     threads: Arc<Semaphore>,
     resolve: fn(IpAddr) -> Option<String>,
 }
@@ -42,7 +43,7 @@ impl ClientHostNames {
     }
 
     fn with_resolver(resolve: fn(IpAddr) -> Option<String>) -> Self {
-        Self { names: Arc::default(), threads: Arc::new(Semaphore::new(LOOKUP_THREADS_MAX as usize)), resolve }
+        Self { names: Arc::default(), threads: Arc::new(Semaphore::new(REVERSE_DNS_THREADS_MAX as usize)), resolve }
     }
 
     /// Returns the host name of the client with this IP address, if a reverse DNS lookup has already found one.
@@ -53,9 +54,9 @@ impl ClientHostNames {
     /// Starts reverse DNS lookups for the `addresses` whose host names are unknown or expired, and waits briefly for
     /// the results. Does nothing while earlier lookups are still running.
     pub(super) async fn refresh(&self, addresses: Vec<IpAddr>) {
-        let Ok(mut permits) = self.threads.clone().try_acquire_many_owned(LOOKUP_THREADS_MAX) else { return };
+        let Ok(mut permits) = self.threads.clone().try_acquire_many_owned(REVERSE_DNS_THREADS_MAX) else { return };
         let queue = Arc::new(Mutex::new(self.prune_cache_and_list_unresolved(addresses)));
-        let threads = queue.lock().len().min(LOOKUP_THREADS_MAX as usize);
+        let threads = queue.lock().len().min(REVERSE_DNS_THREADS_MAX as usize);
         for _ in 0..threads {
             let (permit, queue, names, resolve) = (permits.split(1), queue.clone(), self.names.clone(), self.resolve);
             let now = Instant::now();
@@ -70,13 +71,13 @@ impl ClientHostNames {
             });
         }
         drop(permits);
-        let _ = tokio::time::timeout(LOOKUP_WAIT_MAX, self.threads.acquire_many(LOOKUP_THREADS_MAX)).await;
+        let _ = tokio::time::timeout(REVERSE_DNS_WAIT_MAX, self.threads.acquire_many(REVERSE_DNS_THREADS_MAX)).await;
     }
 
     /// Drops the host names of all clients that are not in `addresses`, and returns the addresses that need a lookup.
-    /// They are in reverse order, because the lookup threads pop them from the end.
+    /// The returned addresses are in reverse order, because the lookup threads pop them from the end.
     fn prune_cache_and_list_unresolved(&self, mut addresses: Vec<IpAddr>) -> Vec<IpAddr> {
-        addresses.truncate(CACHED_ADDRESSES_MAX);
+        addresses.truncate(CACHED_HOST_NAMES_MAX);
         let mut names = self.names.lock();
         *names = addresses.iter().filter_map(|address| names.remove_entry(address)).collect();
         addresses.retain(|address| names.get(address).is_none_or(|(_, at)| at.elapsed() > HOST_NAME_TTL));
@@ -103,7 +104,7 @@ mod tests {
             names.get(address.to_string().strip_prefix("192.0.2.")?.parse::<usize>().ok()?).map(ToString::to_string)
         });
         names.refresh((0..9).map(|i| IpAddr::from([192, 0, 2, i])).collect()).await;
-        drop(names.threads.acquire_many(LOOKUP_THREADS_MAX).await);
+        drop(names.threads.acquire_many(REVERSE_DNS_THREADS_MAX).await);
         let found = [0, 1, 2, 3].map(|i| names.name_of(&format!("192.0.2.{i}")));
         assert_eq!(found, [Some("pc1.example.org".into()), None, None, None]);
         assert_eq!(names.prune_cache_and_list_unresolved(vec![IpAddr::from([192, 0, 2, 3])]), Vec::<IpAddr>::new());

@@ -1,5 +1,5 @@
-//! Fetches the mirror lists that are named in the configuration or by clients, and refreshes them hourly while they are
-//! in use.
+//! Fetches the mirror lists whose URLs are in the configuration or in client requests, and refreshes them hourly while
+//! they are in use.
 //!
 //! The lists are saved to disk, so that the node can start without a network. If a refresh fails, the previous list
 //! stays in use.
@@ -22,8 +22,8 @@ use crate::fault::{Cause, Fault};
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::tasks;
 use crate::repository::metalink::{self, MirrorList};
-use crate::repository::{KnownRepositories, MirrorListFetchAttempts, Repository};
-use crate::upstream::{Request, Timeouts, Upstreams};
+use crate::repository::{KnownRepositories, KnownRepository, MirrorListFetchAttempts};
+use crate::upstream::{Request, Timeouts, UpstreamClient};
 
 /// The maximum size of a mirror list, in bytes. Those of the large distributions are about 50 KiB.
 const MIRROR_LIST_BYTES_MAX: usize = 1024 * 1024;
@@ -37,8 +37,8 @@ const REFRESH_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// A mirror list that no client has used for this long is no longer refreshed automatically.
 const MIRROR_LIST_IDLE_TIME_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// The maximum age of the `repomd.xml` digests in a metalink that the node serves while upstream is reachable. The
-/// digests must be recent, because the client verifies the `repomd.xml` that it downloads next against them.
+/// Before the node serves a metalink that is older than this, it tries to download the metalink again. A metalink lists
+/// the digests of `repomd.xml`, and a client would reject a newer `repomd.xml` that outdated digests do not match.
 const REPOMD_DIGESTS_AGE_MAX: Duration = Duration::from_secs(60);
 const REPOMD_DIGESTS_REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -47,17 +47,18 @@ const STARTUP_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a client's request waits for a mirror list that the node has never fetched. The wait ends before a package
 /// manager would time out.
-const NEW_MIRROR_LIST_TIMEOUT: Duration = Duration::from_secs(25);
-const NEW_MIRROR_LIST_RETRY_DELAY: Duration = Duration::from_secs(5);
+const FIRST_LIST_FETCH_TIMEOUT: Duration = Duration::from_secs(25);
+const FIRST_LIST_FETCH_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// The prefixes of the two header lines in a saved mirror list, which hold the list's URL and the `repomd.xml`
-/// versions. Each remaining line contains one mirror, as in the files that older imirror versions saved.
+/// The prefixes of the two header lines in a saved mirror list, which hold the list's URL and the versions of
+/// `repomd.xml` that the metalink accepts. Each remaining line contains one mirror, as in the files that older imirror
+/// versions saved.
 const LIST_URL_LINE_PREFIX: &str = "#list ";
 const REPOMD_LINE_PREFIX: &str = "#root ";
 
 pub(super) struct MirrorListRefresher {
     repos: Arc<KnownRepositories>,
-    upstreams: Upstreams,
+    upstreams: UpstreamClient,
     /// The directory for saved mirror lists, with one file per list.
     dir: PathBuf,
     /// Signals the background task to refresh all mirror lists immediately.
@@ -66,7 +67,12 @@ pub(super) struct MirrorListRefresher {
 }
 
 impl MirrorListRefresher {
-    pub(super) fn new(repos: Arc<KnownRepositories>, upstreams: Upstreams, dir: PathBuf, clock: Clock) -> Arc<Self> {
+    pub(super) fn new(
+        repos: Arc<KnownRepositories>,
+        upstreams: UpstreamClient,
+        dir: PathBuf,
+        clock: Clock,
+    ) -> Arc<Self> {
         Arc::new(Self { repos, upstreams, dir, hurry: watch::Sender::default(), clock })
     }
 
@@ -105,11 +111,12 @@ impl MirrorListRefresher {
     /// Starts a refresh of each mirror list that `is_wanted` selects, unless that list is already being refreshed.
     fn refresh_mirror_lists_where(
         self: &Arc<Self>,
-        is_wanted: impl Fn(&Repository, MirrorListFetchAttempts) -> bool,
-    ) -> Vec<(Arc<Repository>, JoinHandle<()>)> {
-        let is_wanted = |repo: &Arc<Repository>| repo.attempts.try_lock().is_ok_and(|tried| is_wanted(repo, *tried));
+        is_wanted: impl Fn(&KnownRepository, MirrorListFetchAttempts) -> bool,
+    ) -> Vec<(Arc<KnownRepository>, JoinHandle<()>)> {
+        let is_wanted =
+            |repo: &Arc<KnownRepository>| repo.attempts.try_lock().is_ok_and(|tried| is_wanted(repo, *tried));
         let wanted = self.repos.repositories_with_mirror_lists().into_iter().filter(is_wanted);
-        let begin = |repo: Arc<Repository>| {
+        let begin = |repo: Arc<KnownRepository>| {
             let (lists, renewed) = (self.clone(), repo.clone());
             (
                 repo,
@@ -122,28 +129,37 @@ impl MirrorListRefresher {
         wanted.map(begin).collect()
     }
 
-    /// Returns the repository for the mirror list at this URL, and fetches the list first if it has no mirrors yet. If
-    /// the fetch fails, the returned repository has no mirrors and holds the error.
+    /// Returns the repository whose mirrors come from the mirror list at the URL `list`. If no mirrors are known yet,
+    /// fetches the list first. If the fetch fails, the returned repository has no mirrors and holds the error.
     ///
     /// # Errors
-    /// Fails if the repository's cache keys would collide with those of another mirror list.
-    pub(super) async fn repository_for_mirror_list(self: &Arc<Self>, list: &Url) -> Result<Arc<Repository>, Fault> {
+    /// Fails if the repository's files would be cached under the same keys as those of a repository with another mirror
+    /// list.
+    pub(super) async fn repository_for_mirror_list(
+        self: &Arc<Self>,
+        list: &Url,
+    ) -> Result<Arc<KnownRepository>, Fault> {
         let repo = self.repos.find_or_register_mirror_list(list, self.clock.now())?;
         if repo.mirrors().is_empty() {
-            self.refresh_and_wait(&repo, NEW_MIRROR_LIST_RETRY_DELAY, NEW_MIRROR_LIST_TIMEOUT).await;
+            self.refresh_with_timeout(&repo, FIRST_LIST_FETCH_RETRY_DELAY, FIRST_LIST_FETCH_TIMEOUT).await;
         }
         Ok(repo)
     }
 
     /// Refreshes a mirror list unless that was attempted within `REPOMD_DIGESTS_AGE_MAX`. If the refresh takes longer
     /// than `REPOMD_DIGESTS_REFRESH_TIMEOUT`, the caller continues with the previous list.
-    pub(super) async fn refresh_if_stale(self: &Arc<Self>, repo: &Arc<Repository>) {
-        if repo.mirror_list_url().is_some_and(|list| self.upstreams.outage_fault(list).is_none()) {
-            self.refresh_and_wait(repo, REPOMD_DIGESTS_AGE_MAX, REPOMD_DIGESTS_REFRESH_TIMEOUT).await;
+    pub(super) async fn refresh_if_stale(self: &Arc<Self>, repo: &Arc<KnownRepository>) {
+        if repo.mirror_list_url().is_some_and(|list| self.upstreams.known_outage_error(list).is_none()) {
+            self.refresh_with_timeout(repo, REPOMD_DIGESTS_AGE_MAX, REPOMD_DIGESTS_REFRESH_TIMEOUT).await;
         }
     }
 
-    async fn refresh_and_wait(self: &Arc<Self>, repo: &Arc<Repository>, unless_within: Duration, timeout: Duration) {
+    async fn refresh_with_timeout(
+        self: &Arc<Self>,
+        repo: &Arc<KnownRepository>,
+        unless_within: Duration,
+        timeout: Duration,
+    ) {
         let (lists, repo) = (self.clone(), repo.clone());
         let renewal = async move { lists.refresh_mirror_list(&repo, unless_within).await };
         // The download of the mirror list continues after this client stops waiting, because other clients need the
@@ -152,7 +168,7 @@ impl MirrorListRefresher {
     }
 
     /// Fetches a repository's mirror list, unless the last attempt was less than `unless_within` ago.
-    async fn refresh_mirror_list(&self, repo: &Repository, unless_within: Duration) {
+    async fn refresh_mirror_list(&self, repo: &KnownRepository, unless_within: Duration) {
         let Some(url) = repo.mirror_list_url() else { return };
         let mut attempts = repo.attempts.lock().await;
         if attempts.last.is_some_and(|last| self.clock.now().since(last) < unless_within) {
@@ -188,7 +204,7 @@ impl MirrorListRefresher {
         let mut response = self.upstreams.fetch(request).await?;
         let host: Arc<str> = response.url.authority().into();
         if response.status != StatusCode::OK {
-            return Err(Fault::status(&host, response.status, &response.headers));
+            return Err(Fault::from_http_status(&host, response.status, &response.headers));
         }
         let (document, end) = response.body.read_up_to(MIRROR_LIST_BYTES_MAX).await;
         end?;
@@ -209,8 +225,9 @@ impl MirrorListRefresher {
             let (url, list) = parse_saved_mirror_list(&text);
             // Find the mirror list's repository by the file name first, because older imirror versions did not save the
             // list's URL in the file.
-            let is_its =
-                |repo: &&Arc<Repository>| repo.mirror_list_url().is_some_and(|list| saved_list_file_name(list) == name);
+            let is_its = |repo: &&Arc<KnownRepository>| {
+                repo.mirror_list_url().is_some_and(|list| saved_list_file_name(list) == name)
+            };
             let repo = configured.iter().find(is_its).cloned();
             if let Some(repo) = repo.or_else(|| self.repos.find_or_register_mirror_list(&url?, at).ok()) {
                 repo.set_mirror_list(list);
@@ -279,7 +296,7 @@ fn read_saved_mirror_lists(dir: &Path) -> Vec<SavedMirrorList> {
     std::fs::read_dir(dir).into_iter().flatten().flatten().filter_map(read).collect()
 }
 
-/// Deletes the saved mirror lists that are not in `known`.
+/// Deletes the saved mirror lists in `dir` whose file names are not in `known`.
 fn remove_unused_lists(dir: &Path, known: &BTreeSet<String>) -> io::Result<()> {
     for file in std::fs::read_dir(dir)?.flatten() {
         if !file.file_name().to_str().is_some_and(|name| known.contains(name) || name.ends_with(".new")) {

@@ -30,9 +30,9 @@ use tokio::sync::watch;
 use crate::config::Config;
 use crate::os::{net, tasks};
 use crate::server::client::ClientService;
-use crate::server::front::ProxyFrontEnd;
+use crate::server::front::CentralProxyFrontEnd;
 use crate::server::pages::RequestSender;
-use crate::server::redirected::ProbedHosts;
+use crate::server::redirected::HostIsNodeCache;
 use crate::squid::responder;
 use components::Components;
 use peers::ClusterCallbacks;
@@ -72,10 +72,10 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
         operations: components.clone(),
         name: components.config.name.clone(),
         clock: components.clock.clone(),
-        hosts: ProbedHosts::default(),
+        hosts: HostIsNodeCache::default(),
         read_ahead: Default::default(),
     });
-    let front = front.zip(ProxyFrontEnd::new(door.clone(), &components.config.central_proxy));
+    let front = front.zip(CentralProxyFrontEnd::new(door.clone(), &components.config.central_proxy));
     let front = front.map(|(listener, front)| front.serve(listener, stopping.clone()));
     let (metalinks, until) = (components.metalinks.clone(), stopping.clone());
     let clients = tasks::spawn("clients", async move {
@@ -93,8 +93,8 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
         tracing::info!("listening for ICP queries on {address}");
         tasks::spawn("icp", components.icp_responder().serve(socket, stopping.clone()));
     }
-    tasks::spawn("idle", components.proxy.services().upstreams.clone().run_idle_connection_cleanup());
-    let store = components.proxy.services().store.clone();
+    tasks::spawn("idle", components.proxy.components().upstreams.clone().run_idle_connection_cleanup());
+    let store = components.proxy.components().store.clone();
     let (site, generations, leaving) =
         (components.site.clone(), components.generations.clone(), components.drain.clone());
     store.set_observer(Arc::new(peers::StoreWatcher { site, generations, drain: leaving }));
@@ -105,10 +105,10 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
         }
         store.reconcile_index_with_files();
     });
-    if let Err(why) = components.proxy.services().upstreams.load_ca_certificates().await {
+    if let Err(why) = components.proxy.components().upstreams.load_ca_certificates().await {
         tracing::warn!("downloads over HTTPS will fail: {why}");
     }
-    components.site.start(Arc::new(ClusterCallbacks::new(&components)), components.discovery_options());
+    components.site.start(Arc::new(ClusterCallbacks::new(&components)), components.peer_discovery_options());
     tasks::spawn("recorder", recorder::record_traffic_periodically(components.clone(), stopping));
     tasks::spawn("helper", components.prefetcher.clone().run());
     if !components.log_startup_instructions() {
@@ -116,7 +116,7 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
     }
     service::notify_ready();
     let notifier = components.clone();
-    tasks::spawn("service manager", service::notify_systemd_periodically(move || notifier.status_line()));
+    tasks::spawn("service manager", service::notify_systemd_periodically(move || notifier.systemd_status_line()));
 
     signals.wait_for_stop_signal(&components).await;
     service::notify_stopping();
@@ -175,7 +175,8 @@ fn bind_icp_socket(address: SocketAddr) -> anyhow::Result<UdpSocket> {
 /// Fails if the parent proxy is this node itself, because every request would loop.
 fn ensure_parent_proxy_is_not_this_node(config: &Config) -> anyhow::Result<()> {
     let Some(proxy) = &config.upstream.proxy else { return Ok(()) };
-    let is_here = |ip: IpAddr| net::is_local(ip) && (config.listen.ip().is_unspecified() || ip == config.listen.ip());
+    let is_here =
+        |ip: IpAddr| net::is_own_address(ip) && (config.listen.ip().is_unspecified() || ip == config.listen.ip());
     let itself = proxy.port == config.listen.port() && proxy.host.parse().is_ok_and(is_here);
     anyhow::ensure!(
         !itself,

@@ -9,72 +9,80 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, Method, Uri};
-use imirror_protocol::{NodeDetails, NodeId};
+use imirror_protocol::{NodeId, NodeNetworkInfo};
 
 use super::{Components, peers};
-use crate::cluster::site_keys::SiteKeys;
+use crate::cluster::site_keys::SiteSigningKeys;
 use crate::content::{KeyHash, Url};
-use crate::family::package_name;
+use crate::family::package_name_with_arch;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 use crate::os::{net, tasks};
 use crate::proxy::target::{ParsedTarget, parse_target, unknown_path_error};
-use crate::repository::Repository;
+use crate::repository::KnownRepository;
 use crate::repository::metalink::RepomdVersion;
 use crate::server::events::EventBroadcaster;
-use crate::server::lists::{SiteNode, SiteNodes};
-use crate::server::pages::Operations;
+use crate::server::lists::{NodeListCandidate, NodeListCandidates};
+use crate::server::pages::WebApiBackend;
 use crate::squid::store_id;
-use crate::store::{Entry, VerifyReport};
-use crate::telemetry::history::{Series, TimeSpan, TrafficTotals};
+use crate::store::{CacheEntry, VerifyReport};
+use crate::telemetry::history::{ChartTimeSpan, TrafficRateSeries, TrafficTotals};
 use crate::telemetry::metrics;
-use crate::telemetry::redaction::Hide;
+use crate::telemetry::redaction::RedactSecrets;
 use crate::telemetry::status::{
-    self, Cache, DrainProgress, Explanation, FileListing, Health, ListQuery, Lookup, Node, PopularPackage,
-    PurgeSummary, RemovedNode, Repo, Status, StoredObject, VerifyProgress,
+    self, CacheUsage, CacheVerificationProgress, DrainProgress, FileListQuery, FileListing, Health, NodeIdentity,
+    PopularPackage, PurgeSummary, RemovedNode, RepositoryStatus, Status, StoredObject, UrlLookupResult,
+    WhyCommandResult,
 };
 pub(super) use list::RecentIndexScans;
-pub(super) use why::FileHistory;
+pub(super) use why::FileRequestHistory;
 
-/// The maximum number of refused clients that are added to the suggested `[clients] allow` line.
-const SUGGESTED_ALLOW_ADDRESSES_MAX: usize = 8;
+/// When clients were refused, the node suggests a `[clients] allow` line that would admit them. At most this many
+/// client addresses are added to that line.
+const CLIENTS_IN_ALLOW_HINT_MAX: usize = 8;
 
 /// The maximum number of popular packages that the status response lists.
 const POPULAR_PACKAGES_SHOWN_MAX: usize = 20;
 
-impl Operations for Components {
+impl WebApiBackend for Components {
     fn status(&self) -> Status {
-        let usage = self.proxy.services().store.usage();
-        let shares = self.proxy.services().store.usage_by_category().into_iter().filter(|(_, bytes)| *bytes > 0);
+        let usage = self.proxy.components().store.usage();
+        let shares = self.proxy.components().store.usage_by_category().into_iter().filter(|(_, bytes)| *bytes > 0);
         let address = self.display_address();
-        let (clients, traffic) = (self.telemetry.clients(), self.telemetry.traffic());
+        let (clients, traffic) = (self.telemetry.client_statistics(), self.telemetry.traffic_since_start());
         // Update this node's traffic history first, because the site-wide totals that are read below include this
         // node's traffic.
         let history = self.recorder.sample_and_get_totals(self.clock.wall_time(), &traffic);
         let popular = self.site.popular_packages(POPULAR_PACKAGES_SHOWN_MAX).into_iter();
         let refused = self.telemetry.refused_clients();
         let strangers: Vec<IpAddr> =
-            refused.iter().take(SUGGESTED_ALLOW_ADDRESSES_MAX).filter_map(|it| it.name.parse().ok()).collect();
-        let permit =
-            if strangers.is_empty() { String::new() } else { self.config.clients.allow_line_including(strangers) };
-        let configured = self.config.repos.iter().map(|(name, repo)| Repo {
+            refused.iter().take(CLIENTS_IN_ALLOW_HINT_MAX).filter_map(|it| it.name.parse().ok()).collect();
+        let permit = if strangers.is_empty() {
+            String::new()
+        } else {
+            self.config.clients.allow_setting_with_addresses(strangers)
+        };
+        let configured = self.config.repos.iter().map(|(name, repo)| RepositoryStatus {
             name: name.clone(),
             upstreams: self.repos.mirrors(name).iter().map(ToString::to_string).collect(),
             metalink: repo.metalink.clone(),
             roots: Vec::new(),
         });
-        let mut repos: Vec<Repo> = configured.collect();
-        for (base, root) in self.generations.status() {
+        let mut repos: Vec<RepositoryStatus> = configured.collect();
+        for (base, root) in self.generations.repository_statuses() {
             let name = self.repos.configured_name_for_url(&base).unwrap_or(base.as_str());
             match repos.iter_mut().find(|repo| repo.name == name) {
                 Some(repo) => repo.roots.push(root),
-                None => {
-                    repos.push(Repo { name: name.to_owned(), upstreams: Vec::new(), metalink: None, roots: vec![root] })
-                }
+                None => repos.push(RepositoryStatus {
+                    name: name.to_owned(),
+                    upstreams: Vec::new(),
+                    metalink: None,
+                    roots: vec![root],
+                }),
             }
         }
         let mut status = Status {
-            node: Node {
+            node: NodeIdentity {
                 name: self.config.name.clone(),
                 id: self.identity.node.to_string(),
                 version: env!("CARGO_PKG_VERSION").into(),
@@ -82,7 +90,7 @@ impl Operations for Components {
                 address: address.clone(),
             },
             site: peers::site_status(self, &usage, &address),
-            cache: Cache {
+            cache: CacheUsage {
                 objects: usage.objects,
                 bytes: usage.bytes,
                 limit_bytes: usage.limit_bytes,
@@ -91,59 +99,60 @@ impl Operations for Components {
                 shares: shares.map(|(share, bytes)| (share.label().to_owned(), bytes)).collect(),
             },
             traffic,
-            downloads: self.proxy.services().downloads.status(self.clock.now()),
+            downloads: self.proxy.components().downloads.status(self.clock.now()),
             popular: popular
                 .map(|it| PopularPackage { name: it.name, demand: it.demand, copies: it.copies as u64 })
                 .collect(),
             repos,
             helper: self.prefetcher.status(),
             history,
-            errors: self.telemetry.failures(),
+            errors: self.telemetry.recent_failures(),
             servers: self.telemetry.top_upstream_servers(),
             clients,
             refused,
             permit,
             recent_requests: self.telemetry.recent_requests(),
         };
-        status.merge_copy_counts_from_peers();
+        status.merge_popular_package_copy_counts();
         status.clients_mut().for_each(|client| client.host_name = self.host_names.name_of(&client.name));
         status.hidden()
     }
 
     fn health(&self) -> Health {
-        let mut unreachable = self.proxy.services().upstreams.failing_hosts();
-        // Omit unresolvable hosts that have never been in use. A host name that a client mistyped is not a health
-        // problem of the node, and the failure still appears in the list of recent errors.
+        let mut unreachable = self.proxy.components().upstreams.failing_hosts();
+        // Omit hosts whose names do not resolve, unless the node has served content from them or they host a known
+        // repository. A host name that a client mistyped is not a health problem of the node, and the failure still
+        // appears in the list of recent errors.
         unreachable.retain(|(host, fault)| {
             !matches!(fault.cause, Cause::NameNotFound { .. }) || self.is_upstream_in_use(host)
         });
         let describe =
             |hosts: Vec<(String, Fault)>| hosts.iter().map(|(host, fault)| format!("{host}: {fault}")).collect();
         Health {
-            degraded: self.proxy.services().store.usage().degraded.into_iter().collect(),
+            degraded: self.proxy.components().store.usage().degraded.into_iter().collect(),
             unreachable: describe(unreachable),
-            checksum_mismatches: describe(self.proxy.services().upstreams.hosts_that_sent_wrong_content()),
+            checksum_mismatches: describe(self.proxy.components().upstreams.hosts_that_sent_wrong_content()),
         }
         .hidden()
     }
 
     fn metrics(&self) -> String {
-        metrics::render_metrics(&self.telemetry, &self.status(), &self.health(), self.site.counts())
+        metrics::render_metrics(&self.telemetry, &self.status(), &self.health(), self.site.peer_traffic_counters())
     }
 
     fn now(&self) -> Timestamp {
         self.clock.now()
     }
 
-    fn refresh_site_reports(&self) -> BoxFuture<'_, ()> {
+    fn refresh_peer_status_reports(&self) -> BoxFuture<'_, ()> {
         Box::pin(self.refresh_peer_status_reports())
     }
 
-    fn series(&self, span: TimeSpan) -> BoxFuture<'_, Series> {
+    fn series(&self, span: ChartTimeSpan) -> BoxFuture<'_, TrafficRateSeries> {
         Box::pin(self.site_transfer_rates(span))
     }
 
-    fn recent_series(&self) -> Series {
+    fn latest_traffic_rates(&self) -> TrafficRateSeries {
         self.site_recent_transfer_rates()
     }
 
@@ -156,20 +165,20 @@ impl Operations for Components {
     }
 
     fn nodes(&self, client: u64) -> Vec<Option<SocketAddr>> {
-        self.client_addresses(self.site.nodes_by_load(client))
+        self.node_addresses_for_clients(self.site.nodes_for_mirror_list(client))
     }
 
     fn nodes_for_new_client(&self, client: u64) -> Vec<Option<SocketAddr>> {
-        self.client_addresses(self.site.nodes_for_new_client(client))
+        self.node_addresses_for_clients(self.site.nodes_for_new_client(client))
     }
 
-    fn site_nodes(&self) -> SiteNodes {
+    fn site_nodes(&self) -> NodeListCandidates {
         // List the address at which this node reaches the peer before the addresses that the peer announces. A peer
         // behind NAT does not know its external address, so it cannot announce it.
-        let reached_at: HashMap<NodeId, Option<SocketAddr>> = self.site.nodes_by_load(0).into_iter().collect();
-        let site_node = |details: NodeDetails| SiteNode {
+        let reached_at: HashMap<NodeId, Option<SocketAddr>> = self.site.nodes_for_mirror_list(0).into_iter().collect();
+        let site_node = |details: NodeNetworkInfo| NodeListCandidate {
             id: details.node.to_string(),
-            name: self.site.name_of(details.node),
+            name: self.site.node_display_name(details.node),
             addresses: reached_at
                 .get(&details.node)
                 .into_iter()
@@ -181,52 +190,56 @@ impl Operations for Components {
             weight: details.weight,
             signs: details.version.is_some(),
         };
-        let nodes = self.site.nodes_for_clients().into_iter().map(site_node).collect();
-        SiteNodes { own_id: self.site.own_node_id().to_string(), nodes }
+        let nodes = self.site.nodes_accepting_clients().into_iter().map(site_node).collect();
+        NodeListCandidates { own_id: self.site.own_node_id().to_string(), nodes }
     }
 
-    fn site_keys(&self) -> &SiteKeys {
+    fn site_keys(&self) -> &SiteSigningKeys {
         &self.site_keys
     }
 
     fn is_reachable<'a>(&'a self, url: &'a Url) -> BoxFuture<'a, bool> {
-        Box::pin(self.proxy.services().upstreams.is_reachable(url))
+        Box::pin(self.proxy.components().upstreams.is_reachable(url))
     }
 
-    fn follow_mirror_list<'a>(&'a self, list: &'a Url) -> BoxFuture<'a, Result<Arc<Repository>, Fault>> {
+    fn load_mirror_list_repository<'a>(&'a self, list: &'a Url) -> BoxFuture<'a, Result<Arc<KnownRepository>, Fault>> {
         Box::pin(self.metalinks.repository_for_mirror_list(list))
     }
 
-    fn refresh_mirror_list<'a>(&'a self, repo: &'a Arc<Repository>) -> BoxFuture<'a, ()> {
+    fn refresh_mirror_list<'a>(&'a self, repo: &'a Arc<KnownRepository>) -> BoxFuture<'a, ()> {
         Box::pin(self.metalinks.refresh_if_stale(repo))
     }
 
     fn metalink_version<'a>(&'a self, key: &'a Url) -> BoxFuture<'a, Option<RepomdVersion>> {
-        Box::pin(self.proxy.snapshots.metalink_version(key))
+        Box::pin(self.proxy.snapshots.digest_and_size_for_metalink(key))
     }
 
     fn count_client(&self, list: &Url, client: IpAddr, agent: Option<&HeaderValue>) {
-        self.countme.count_client(list, client, agent);
+        self.countme.send_weekly_countme(list, client, agent);
     }
 
-    fn lookup(&self, url: String) -> BoxFuture<'_, Result<Lookup, Fault>> {
+    fn lookup(&self, url: String) -> BoxFuture<'_, Result<UrlLookupResult, Fault>> {
         Box::pin(async move {
-            let url = self.resolve_url(&url).await?;
+            let url = self.upstream_url_from_user_input(&url).await?;
             let named = self.repos.resolve(&url);
-            let (classified, entry, would) = self.proxy.explain(&named.key).await;
-            let in_memory = |entry: &Entry| {
-                self.proxy.services().store.lookup_hot(&entry.key).is_some_and(|hot| hot.blob.is_held_in_memory())
+            let (classified, entry, would) = self.proxy.explain_cache_decision(&named.key).await;
+            let in_memory = |entry: &CacheEntry| {
+                self.proxy
+                    .components()
+                    .store
+                    .lookup_open_object(&entry.key)
+                    .is_some_and(|hot| hot.blob.is_held_in_memory())
             };
             let stored = entry.map(|entry| StoredObject {
                 object: entry.object.to_string(),
                 bytes: entry.size,
                 stored_at: entry.stored_at,
-                confirmed_at: entry.confirmed_at(),
+                confirmed_at: entry.revalidated_at(),
                 in_memory: in_memory(&entry),
                 digest: entry.digest.as_ref().map(ToString::to_string),
             });
-            let listed = self.listed_checksum(&named.key, stored.as_ref());
-            let name = package_name(&named.key);
+            let listed = self.checksum_from_metadata(&named.key, stored.as_ref());
+            let name = package_name_with_arch(&named.key);
             let popularity = name.and_then(|name| self.site.package_request_count(&name));
             let nodes = self.names_of_peers_with_file(&named.key);
             let would = match (&stored, nodes.first()) {
@@ -235,15 +248,15 @@ impl Operations for Components {
             };
             let download = self
                 .proxy
-                .services()
+                .components()
                 .downloads
                 .status(self.clock.now())
                 .into_iter()
                 .find(|download| download.url == named.key.as_str());
-            Ok(Lookup {
+            Ok(UrlLookupResult {
                 url: url.to_string(),
                 key: named.key.to_string(),
-                class: crate::telemetry::Subject::from(classified.class).label().into(),
+                class: crate::telemetry::RequestedContentKind::from(classified.class).label().into(),
                 stored,
                 copies_elsewhere: self.count_peers_with_file(&named.key),
                 nodes,
@@ -257,11 +270,11 @@ impl Operations for Components {
         })
     }
 
-    fn explanation_for(&self, name: String) -> BoxFuture<'_, Result<Explanation, Fault>> {
+    fn explain_how_files_were_served(&self, name: String) -> BoxFuture<'_, Result<WhyCommandResult, Fault>> {
         Box::pin(async move { self.explain(&name).await })
     }
 
-    fn list_files(&self, query: ListQuery) -> BoxFuture<'_, Result<FileListing, Fault>> {
+    fn list_files(&self, query: FileListQuery) -> BoxFuture<'_, Result<FileListing, Fault>> {
         Box::pin(self.list_site_files(query))
     }
 
@@ -279,33 +292,36 @@ impl Operations for Components {
     }
 
     fn purge(&self, url: String, prefix: bool) -> BoxFuture<'_, Result<PurgeSummary, Fault>> {
-        Box::pin(async move { self.proxy.purge(self.resolve_url(&url).await?.as_str(), prefix).await })
+        Box::pin(async move { self.proxy.purge(self.upstream_url_from_user_input(&url).await?.as_str(), prefix).await })
     }
 
-    fn begin_verify(&self) -> VerifyProgress {
+    fn start_cache_verification(&self) -> CacheVerificationProgress {
         let mut verifying = self.verifying.lock();
         if let Some(in_progress) = verifying.filter(|verify| !verify.finished) {
             return in_progress;
         }
-        let store = self.proxy.services().store.clone();
-        let begun = VerifyProgress { objects_total: store.usage().objects, ..VerifyProgress::default() };
+        let store = self.proxy.components().store.clone();
+        let begun =
+            CacheVerificationProgress { objects_total: store.usage().objects, ..CacheVerificationProgress::default() };
         *verifying = Some(begun);
         let shared = self.verifying.clone();
         tasks::spawn("verify", async move {
             let tell = move |verify| *shared.lock() = Some(verify);
-            let so_far = move |report: &VerifyReport| VerifyProgress {
+            let so_far = move |report: &VerifyReport| CacheVerificationProgress {
                 objects: report.checked,
                 objects_total: begun.objects_total.max(report.checked),
                 bytes: report.bytes,
                 dropped: report.damaged.len() as u64,
-                ..VerifyProgress::default()
+                ..CacheVerificationProgress::default()
             };
             let progress = tell.clone();
-            let end = match store.verify(move |report| progress(so_far(report))).await {
-                Ok(report) => VerifyProgress { objects_total: report.checked, finished: true, ..so_far(&report) },
+            let end = match store.verify_all_objects(move |report| progress(so_far(report))).await {
+                Ok(report) => {
+                    CacheVerificationProgress { objects_total: report.checked, finished: true, ..so_far(&report) }
+                }
                 Err(fault) => {
                     tracing::error!(%fault, "`imirror verify` failed before it had checked the whole cache");
-                    VerifyProgress { finished: true, failed: true, ..begun }
+                    CacheVerificationProgress { finished: true, failed: true, ..begun }
                 }
             };
             tell(end);
@@ -313,15 +329,15 @@ impl Operations for Components {
         begun
     }
 
-    fn verify_progress(&self) -> Option<VerifyProgress> {
+    fn verify_progress(&self) -> Option<CacheVerificationProgress> {
         *self.verifying.lock()
     }
 
     fn trigger_prefetch(&self) -> u64 {
-        self.prefetcher.request_immediate_round()
+        self.prefetcher.request_immediate_prefetch()
     }
 
-    fn prefetches(&self) -> Vec<status::Prefetch> {
+    fn prefetches(&self) -> Vec<status::PrefetchPackageStatus> {
         self.prefetcher.planned_files().hidden()
     }
 
@@ -334,7 +350,7 @@ impl Operations for Components {
     }
 
     fn begin_drain(&self) -> DrainProgress {
-        self.drain.begin(&self.proxy.services().store, &self.proxy.services().downloads, &self.site)
+        self.drain.begin(&self.proxy.components().store, &self.proxy.components().downloads, &self.site)
     }
 
     fn drain_progress(&self) -> Option<DrainProgress> {
@@ -354,31 +370,33 @@ impl Components {
         let configured = self.config.repos.keys().flat_map(|repo| self.repos.mirrors(repo));
         self.telemetry.has_served_from_upstream_server(name)
             || configured.into_iter().any(|mirror| mirror.host() == name)
-            || self.generations.status().iter().any(|(base, _)| base.host() == name)
+            || self.generations.repository_statuses().iter().any(|(base, _)| base.host() == name)
     }
 
     /// Returns how many peers have the file, looking it up both by URL and by its expected digest.
     fn count_peers_with_file(&self, url: &Url) -> u64 {
-        self.cache_keys_for_url(url).map(|key| self.site.copies_elsewhere(&key) as u64).max().unwrap_or(0)
+        self.cache_keys_for_url(url).map(|key| self.site.copies_on_other_nodes(&key) as u64).max().unwrap_or(0)
     }
 
-    /// Returns the names of the peers that the file would be requested from, best source first.
+    /// Returns the names of the peers that have cached the file at `url`, in the order in which this node would try
+    /// them.
     fn names_of_peers_with_file(&self, url: &Url) -> Vec<String> {
-        let plans =
-            self.cache_keys_for_url(url).map(|key| self.site.plan_fetch(&key).into_all_sources().collect::<Vec<_>>());
+        let plans = self
+            .cache_keys_for_url(url)
+            .map(|key| self.site.peers_to_fetch_from(&key).into_all_sources().collect::<Vec<_>>());
         let sources = plans.max_by_key(Vec::len).unwrap_or_default();
-        sources.into_iter().map(|source| self.site.name_of(source.peer)).collect()
+        sources.into_iter().map(|source| self.site.node_display_name(source.peer)).collect()
     }
 
     fn cache_keys_for_url(&self, url: &Url) -> impl Iterator<Item = KeyHash> {
         let checksum = self.generations.metadata_about_file(url).and_then(|listed| listed.checksum);
-        let keys = [Some(url.key_hash()), checksum.and_then(|checksum| checksum.digest.content_key())];
+        let keys = [Some(url.key_hash()), checksum.and_then(|checksum| checksum.digest.content_cache_key())];
         keys.into_iter().flatten()
     }
 
     /// Parses a URL that an administrator entered, and returns the upstream URL that it refers to. For example,
     /// `http://NODE:3142/HOST/PATH` becomes `http://HOST/PATH` if `NODE` is a node of this site.
-    async fn resolve_url(&self, text: &str) -> Result<Url, Fault> {
+    async fn upstream_url_from_user_input(&self, text: &str) -> Result<Url, Fault> {
         let bad = |why: String| Fault::bad_request(format!("{text}: {why}"));
         if !text.contains("://") {
             return Err(bad(format!(
@@ -386,7 +404,7 @@ impl Components {
             )));
         }
         Url::parse(text).map_err(|e| bad(e.to_string()))?;
-        let is_repo = |name: &str| self.repos.is_configured_name(name);
+        let is_repo = |name: &str| self.repos.has_configured_repository(name);
         let named = |uri: &str| {
             let uri: Uri = uri.parse().map_err(|e: http::uri::InvalidUri| bad(e.to_string()))?;
             match parse_target(&Method::GET, &uri, &HeaderMap::new(), is_repo, |_| false, None)? {
@@ -405,7 +423,7 @@ impl Components {
 
     /// Returns the address at which each of `nodes` serves clients, with `None` for this node. Peers that do not serve
     /// clients are omitted.
-    fn client_addresses(&self, nodes: Vec<(NodeId, Option<SocketAddr>)>) -> Vec<Option<SocketAddr>> {
+    fn node_addresses_for_clients(&self, nodes: Vec<(NodeId, Option<SocketAddr>)>) -> Vec<Option<SocketAddr>> {
         let own = self.site.own_node_id();
         let listed = |(node, address): (_, Option<SocketAddr>)| match node == own {
             true => Some(None),
@@ -416,8 +434,10 @@ impl Components {
 
     async fn url_points_at_site_node(&self, url: &Url) -> bool {
         let (own, port) = (self.config.listen, url.port());
-        let others: Vec<_> = self.site.nodes_by_load(0).into_iter().filter_map(|(_, address)| address).collect();
-        // Skip the DNS lookup if no node of the site listens on the URL's port.
+        let others: Vec<_> =
+            self.site.nodes_for_mirror_list(0).into_iter().filter_map(|(_, address)| address).collect();
+        // If no node of the site listens on the URL's port, the URL cannot point at a node, so its host name need not
+        // be resolved.
         if port != own.port() && others.iter().all(|other| other.port() != port) {
             return false;
         }
@@ -427,21 +447,27 @@ impl Components {
         let Ok(mut addresses) = tokio::net::lookup_host((url.host(), port)).await else { return false };
         addresses.any(|address| {
             let ip = address.ip().to_canonical();
-            let is_here = port == own.port() && (ip == own.ip() || own.ip().is_unspecified() && net::is_local(ip));
+            let is_here =
+                port == own.port() && (ip == own.ip() || own.ip().is_unspecified() && net::is_own_address(ip));
             is_here || others.contains(&SocketAddr::new(ip, port))
         })
     }
 
     /// Returns the expected checksum of a URL according to repository metadata, and whether the cached object matches
     /// it.
-    fn listed_checksum(&self, url: &Url, stored: Option<&StoredObject>) -> Option<status::ListedChecksum> {
+    fn checksum_from_metadata(
+        &self,
+        url: &Url,
+        stored: Option<&StoredObject>,
+    ) -> Option<status::ChecksumInRepositoryMetadata> {
         let Some(listed) = self.generations.metadata_about_file(url) else {
             let generation = "superseded".into();
-            let gone = status::ListedChecksum { root: String::new(), generation, digest: None, verified: None };
+            let gone =
+                status::ChecksumInRepositoryMetadata { root: String::new(), generation, digest: None, verified: None };
             return self.generations.is_package_superseded(url).then_some(gone);
         };
         let digest = listed.checksum.map(|checksum| checksum.digest.to_string());
-        Some(status::ListedChecksum {
+        Some(status::ChecksumInRepositoryMetadata {
             root: listed.top_level.to_string(),
             generation: if listed.is_current { "current" } else { "earlier" }.into(),
             verified: stored.filter(|_| digest.is_some()).map(|stored| stored.digest == digest),

@@ -1,5 +1,5 @@
-//! Connects the node to the cluster. It handles requests from peers, announces changes in the store, and builds the
-//! site section of the status.
+//! Connects the node to the cluster. It handles requests from peers, tells them which objects this node has cached or
+//! removed, and builds the part of the status report that describes the cluster.
 
 use std::sync::{Arc, Weak};
 
@@ -11,20 +11,23 @@ use super::Components;
 use super::drain::DrainState;
 use crate::cluster;
 use crate::cluster::links::PeerStream;
-use crate::cluster::site::{Load, PurgeOrder, SiteHost};
+use crate::cluster::site::{LoadAndCacheUsage, PeerPurgeRequest, SiteCallbacks};
 use crate::content::KeyHash;
-use crate::family::Class;
+use crate::family::ContentClass;
 use crate::os::load::CpuLoad;
 use crate::proxy::Proxy;
-use crate::repository::Generations;
-use crate::server::peer::{PeerService, TransferLimits};
-use crate::store::{Copies, Entry, StoreObserver, StoreUsage};
-use crate::telemetry::status::{DownNode, Member, MemberDetails, Neighbour, ServerSavings, Site, SiteClient};
+use crate::repository::MetadataGenerations;
+use crate::server::peer::{PeerTransferService, TransferLimits};
+use crate::store::{CacheEntry, ReplicationStatus, StoreObserver, StoreUsage};
+use crate::telemetry::status::{
+    ClientWithLastNode, DownNode, NodeOfOtherSite, NodeVersionAndNetwork, SiteMemberStatus, SiteStatus,
+    UpstreamServerTraffic,
+};
 
-/// Implements the `SiteHost` callbacks through which the cluster serves, copies and purges this node's objects.
+/// Implements the `SiteCallbacks` callbacks through which the cluster serves, copies and purges this node's objects.
 pub(super) struct ClusterCallbacks {
     proxy: Proxy,
-    service: PeerService,
+    service: PeerTransferService,
     cpu_load: CpuLoad,
     components: Weak<Components>,
     /// Allows only one purge at a time, because a purge can scan the whole cache.
@@ -34,7 +37,7 @@ pub(super) struct ClusterCallbacks {
 impl ClusterCallbacks {
     pub(super) fn new(components: &Arc<Components>) -> Self {
         let (fetcher, telemetry) = (components.proxy.fetcher.clone(), components.telemetry.clone());
-        let service = PeerService::new(fetcher, telemetry, components.clock.clone(), TransferLimits::default());
+        let service = PeerTransferService::new(fetcher, telemetry, components.clock.clone(), TransferLimits::default());
         let forgetting = Arc::new(Semaphore::new(1));
         Self {
             proxy: components.proxy.clone(),
@@ -46,7 +49,7 @@ impl ClusterCallbacks {
     }
 }
 
-impl SiteHost for ClusterCallbacks {
+impl SiteCallbacks for ClusterCallbacks {
     fn serve(&self, peer: NodeId, mut stream: PeerStream) -> BoxFuture<'static, ()> {
         let service = self.service.clone();
         Box::pin(async move {
@@ -58,22 +61,22 @@ impl SiteHost for ClusterCallbacks {
 
     fn copy_from_peer(&self, key: KeyHash, from: NodeId) -> BoxFuture<'static, bool> {
         let fetcher = self.proxy.fetcher.clone();
-        Box::pin(async move { fetcher.copy_from_peer(key, from).await })
+        Box::pin(async move { fetcher.replicate_from_peer(key, from).await })
     }
 
-    fn purge(&self, order: PurgeOrder) -> BoxFuture<'static, u64> {
+    fn purge(&self, order: PeerPurgeRequest) -> BoxFuture<'static, u64> {
         let (fetcher, in_turn) = (self.proxy.fetcher.clone(), self.purging.clone());
         Box::pin(async move {
             // Acquiring cannot fail, because the semaphore is never closed.
             let _turn = in_turn.acquire().await;
-            fetcher.apply_purge(&order).await
+            fetcher.apply_purge_from_peer(&order).await
         })
     }
 
-    fn load(&self) -> Load {
-        let usage = self.proxy.services().store.usage();
+    fn load(&self) -> LoadAndCacheUsage {
+        let usage = self.proxy.components().store.usage();
         let free = usage.limit_bytes.saturating_sub(usage.bytes) as f64 / usage.limit_bytes.max(1) as f64;
-        Load {
+        LoadAndCacheUsage {
             load: scale_fraction_to_byte(self.cpu_load.current()),
             free_space: scale_fraction_to_byte(free),
             bytes: usage.bytes,
@@ -81,11 +84,11 @@ impl SiteHost for ClusterCallbacks {
     }
 
     fn bytes_sent_to_clients(&self) -> u64 {
-        self.proxy.services().telemetry.traffic().bytes_to_clients
+        self.proxy.components().telemetry.traffic_since_start().bytes_to_clients
     }
 
-    fn share_uplink(&self, nodes: usize) -> bool {
-        self.proxy.services().upstreams.share_rate_limit(nodes)
+    fn share_upstream_bandwidth_limit(&self, nodes: usize) -> bool {
+        self.proxy.components().upstreams.divide_rate_limit_among_nodes(nodes)
     }
 
     fn report(&self, query: String) -> BoxFuture<'static, Option<String>> {
@@ -94,19 +97,20 @@ impl SiteHost for ClusterCallbacks {
     }
 }
 
-/// Announces changes in the store to the site, and gives the store the information that it needs for eviction.
+/// Tells the peers when this node caches or removes an object. Also tells the store whether peers have copies of an
+/// object, which affects the order of eviction.
 pub(super) struct StoreWatcher {
     pub(super) site: cluster::site::Site,
-    pub(super) generations: Arc<Generations>,
+    pub(super) generations: Arc<MetadataGenerations>,
     pub(super) drain: DrainState,
 }
 
 impl StoreObserver for StoreWatcher {
-    fn on_stored(&self, entry: &Entry) {
-        // Only repository content is shared with peers.
+    fn on_stored(&self, entry: &CacheEntry) {
+        // Only packages and repository metadata are shared with peers.
         if entry.class.is_repository_content() {
-            let is_new = self.drain.progress().is_some() && !self.site.advertises_key(&entry.key);
-            self.site.set_cached(&entry.key, true);
+            let is_new = self.drain.progress().is_some() && !self.site.advertises_key_as_cached(&entry.key);
+            self.site.set_key_cached(&entry.key, true);
             if is_new {
                 self.drain.queue_new_object(entry.key);
             }
@@ -114,23 +118,23 @@ impl StoreObserver for StoreWatcher {
     }
 
     fn on_removed(&self, key: &KeyHash) {
-        self.site.set_cached(key, false);
+        self.site.set_key_cached(key, false);
     }
 
     fn is_alone(&self) -> bool {
-        self.site.is_alone()
+        self.site.has_no_peers()
     }
 
-    fn copies(&self, key: &KeyHash) -> Copies {
+    fn copies(&self, key: &KeyHash) -> ReplicationStatus {
         match self.site.copies_in_own_zone(key) {
-            0 => Copies::Sole,
-            _ if self.site.is_redundant_copy(key) => Copies::Spare,
-            _ => Copies::Duplicate,
+            0 => ReplicationStatus::Sole,
+            _ if self.site.is_own_copy_redundant(key) => ReplicationStatus::Spare,
+            _ => ReplicationStatus::Duplicate,
         }
     }
 
-    fn is_superseded(&self, entry: &Entry) -> bool {
-        entry.class == Class::Package && self.generations.is_package_superseded(&entry.url)
+    fn is_superseded(&self, entry: &CacheEntry) -> bool {
+        entry.class == ContentClass::Package && self.generations.is_package_superseded(&entry.url)
     }
 }
 
@@ -149,10 +153,11 @@ pub(super) fn member_address_for_clients(member: &MemberStatus) -> String {
     member.client_address.map_or_else(String::new, |address| address.to_string())
 }
 
-/// Returns the version, zone, weight and link speeds of a peer or of this node.
-pub(super) fn member_details(components: &Components, node: NodeId) -> MemberDetails {
+/// Returns the details that `imirror nodes` shows for a peer or for this node: its imirror version, its zone (group of
+/// nearby nodes), its weight (share of the zone's clients) and its link speeds.
+pub(super) fn member_details(components: &Components, node: NodeId) -> NodeVersionAndNetwork {
     let details = components.site.node_details(node);
-    MemberDetails {
+    NodeVersionAndNetwork {
         version: details.version,
         zone: details.zone,
         weight: Some(details.weight),
@@ -163,12 +168,13 @@ pub(super) fn member_details(components: &Components, node: NodeId) -> MemberDet
     }
 }
 
-/// Builds the site section of the status. This node is listed first, followed by its peers in order of their IDs.
-pub(super) fn site_status(components: &Components, usage: &StoreUsage, address: &str) -> Site {
+/// Builds the part of the status report that describes the whole cluster. This node is listed first, followed by its
+/// peers in order of their IDs.
+pub(super) fn site_status(components: &Components, usage: &StoreUsage, address: &str) -> SiteStatus {
     components.update_roster();
     let status = components.site.status();
     let load = |load: u8| f64::from(load) / 255.0;
-    let own = Member {
+    let own = SiteMemberStatus {
         name: components.config.name.clone(),
         id: components.identity.node.to_string(),
         address: address.to_owned(),
@@ -193,7 +199,7 @@ pub(super) fn site_status(components: &Components, usage: &StoreUsage, address: 
             Some(head) if head.draining => "draining",
             _ => "alive",
         };
-        Member {
+        SiteMemberStatus {
             name: member_name(member),
             id: member.node.to_string(),
             address: member_address_for_clients(member),
@@ -203,16 +209,16 @@ pub(super) fn site_status(components: &Components, usage: &StoreUsage, address: 
             objects: head.map_or(0, |head| head.count).min(reported),
             bytes: head.map_or(0, |head| head.bytes),
             load: head.map_or(0.0, |head| load(head.load)),
-            round_trip_ms: components.site.round_trip(member.node).map(|time| time.as_secs_f64() * 1e3),
+            round_trip_ms: components.site.round_trip_time_to(member.node).map(|time| time.as_secs_f64() * 1e3),
             report,
         }
     };
-    let mut nodes: Vec<Member> = std::iter::once(own).chain(status.members.iter().map(member)).collect();
-    let (servers, clients_of_absent_nodes) = server_totals_and_clients_of_absent_peers(components, &nodes);
-    // Read the traffic totals after the per-server and per-client statistics. Traffic continues in between, so in this
-    // order the statistics never add up to more than the totals.
-    components.recorder.record_sample(components.clock.wall_time(), &components.telemetry.traffic());
-    let history = components.recorder.site_totals(components.clock.wall_time());
+    let mut nodes: Vec<SiteMemberStatus> = std::iter::once(own).chain(status.members.iter().map(member)).collect();
+    let (servers, clients_of_absent_nodes) = upstream_totals_and_saved_clients(components, &nodes);
+    // Read the traffic totals after the per-server and per-client statistics. The counters keep growing between the two
+    // reads, so the opposite order could make those statistics add up to more than the totals.
+    components.recorder.record_sample(components.clock.wall_time(), &components.telemetry.traffic_since_start());
+    let history = components.recorder.site_traffic_totals(components.clock.wall_time());
     let (down, gone) = {
         let (roster, now) = (components.site_records.roster.lock(), components.clock.now());
         (roster.down_nodes(now), roster.recently_missing_nodes(now))
@@ -223,8 +229,8 @@ pub(super) fn site_status(components: &Components, usage: &StoreUsage, address: 
     let with_traffic =
         |(_, node): (NodeId, DownNode)| DownNode { today: today_of(&node.id).unwrap_or_default(), ..node };
     let neighbours =
-        components.site.nodes_of_other_sites().into_iter().map(|it| Neighbour { site: it.site, name: it.name });
-    Site {
+        components.site.nodes_of_other_sites().into_iter().map(|it| NodeOfOtherSite { site: it.site, name: it.name });
+    SiteStatus {
         id: components.identity.site.to_string(),
         nodes,
         history,
@@ -236,20 +242,22 @@ pub(super) fn site_status(components: &Components, usage: &StoreUsage, address: 
     }
 }
 
-/// Returns the site's traffic by upstream server, and the saved client statistics of each peer for which `nodes` has no
-/// current status report, such as a peer that is down.
-fn server_totals_and_clients_of_absent_peers(
+/// Returns two lists. The first is the traffic by upstream server, summed over all nodes. The second has the clients of
+/// the peers that have no current status report in `nodes`, such as peers that are down, taken from this node's saved
+/// copy of their statistics.
+fn upstream_totals_and_saved_clients(
     components: &Components,
-    nodes: &[Member],
-) -> (Vec<ServerSavings>, Vec<SiteClient>) {
-    let own_servers = components.telemetry.upstream_servers_across_restarts();
+    nodes: &[SiteMemberStatus],
+) -> (Vec<UpstreamServerTraffic>, Vec<ClientWithLastNode>) {
+    let own_servers = components.telemetry.all_time_server_totals();
     let (roster, statistics) = (components.site_records.roster.lock(), components.site_records.statistics.lock());
-    let servers = ServerSavings::sum_by_name(own_servers.iter().chain(statistics.values().flat_map(|it| &it.servers)));
+    let servers =
+        UpstreamServerTraffic::sum_by_name(own_servers.iter().chain(statistics.values().flat_map(|it| &it.servers)));
     let has_report = |id: String| nodes.iter().any(|node| node.id == id && node.report.is_some());
     let absent = statistics.iter().filter(|(node, _)| !has_report(node.to_string()));
     let clients = absent.flat_map(|(node, statistics)| {
         let node = roster.name_of(*node);
-        statistics.clients.iter().map(move |client| SiteClient { client: client.clone(), node: node.clone() })
+        statistics.clients.iter().map(move |client| ClientWithLastNode { client: client.clone(), node: node.clone() })
     });
     (servers, clients.collect())
 }

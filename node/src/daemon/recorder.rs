@@ -1,4 +1,5 @@
-//! Samples the counters every two seconds to update the saved traffic history and to send live updates to the web UI.
+//! Samples the traffic counters every two seconds to update the saved traffic history and to send live updates to the
+//! web UI.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -8,41 +9,43 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::Components;
-use super::site_reports::PEER_REPORT_TIMEOUT;
+use super::site_reports::PEER_STATUS_REPORT_TIMEOUT;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
 use crate::server::pages;
 use crate::telemetry::history::{
-    History, HistoryChanges, HistoryFile, Series, SiteHistory, TimeSpan, TotalsByNode, TrafficTotals,
+    ChartTimeSpan, HistoryChanges, HistoryFile, SiteTrafficTotals, TotalsByNode, TrafficHistory, TrafficRateSeries,
+    TrafficTotals,
 };
-use crate::telemetry::status::{PersistentTotals, Traffic};
+use crate::telemetry::status::{DailyAndAllTimeTraffic, TrafficSinceStart};
 
 /// The interval at which the traffic counters are sampled, which is also the update interval of the web UI.
 const TRAFFIC_SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The number of traffic samples after which the traffic history is saved even if there was no traffic. The saved
 /// samples let the chart distinguish an idle node from a stopped node.
-const SAMPLES_PER_FORCED_SAVE: u32 = 150;
+const SAMPLES_BETWEEN_IDLE_SAVES: u32 = 150;
 
-/// The number of traffic samples after which this node next exchanges its traffic totals, node roster and statistics
-/// with peers.
-const SAMPLES_PER_PEER_EXCHANGE: u32 = 30;
+/// The number of traffic samples after which this node next exchanges its traffic totals, its statistics and its list
+/// of known nodes with peers.
+const SAMPLES_BETWEEN_STATISTICS_EXCHANGES: u32 = 30;
 
-/// The number of randomly chosen peers whose statistics this node copies in each periodic exchange. If a peer crashes,
-/// its traffic since the last copy is missing from the site's charts until the peer is running again.
+/// The number of randomly chosen peers whose statistics this node copies in each periodic exchange. The copies keep a
+/// peer's traffic in the charts while that peer is down, except for any traffic after the last copy.
 const PEERS_PER_STATISTICS_EXCHANGE: usize = 8;
 
-/// This node's traffic history and the traffic totals of all nodes in the site, together with their files.
+/// This node's traffic history and the traffic totals of all nodes in the site, together with the files in which both
+/// are saved.
 pub(super) struct TrafficRecorder {
-    history: Mutex<History>,
-    site: Mutex<SiteHistory>,
+    history: Mutex<TrafficHistory>,
+    site: Mutex<SiteTrafficTotals>,
     /// The totals that were last written to disk, used to skip writes when nothing has changed.
-    written: Mutex<(TrafficTotals, SiteHistory)>,
-    files: Arc<Mutex<HistoryFiles>>,
+    written: Mutex<(TrafficTotals, SiteTrafficTotals)>,
+    files: Arc<Mutex<TrafficHistoryFiles>>,
 }
 
-struct HistoryFiles {
+struct TrafficHistoryFiles {
     /// The history file, or `None` if it could not be opened. The history is then kept in memory only.
     history: Option<HistoryFile>,
     site: PathBuf,
@@ -54,15 +57,15 @@ impl TrafficRecorder {
     pub(super) fn open(dir: &Path, site: String, own: String, now: Timestamp) -> Self {
         let path = dir.join("traffic");
         let opened = HistoryFile::open(&path, &dir.join("history")).inspect_err(|error| {
-            tracing::warn!(%error, file = %path.display(), "cannot open the traffic history; it will be lost on restart");
+            tracing::warn!(%error, file = %path.display(), "cannot open the traffic history file, so new traffic statistics will be lost on restart");
         });
         let (file, history) =
-            opened.map_or_else(|_| (None, History::default()), |(file, history)| (Some(file), history));
-        let files = HistoryFiles { history: file, site: dir.join("traffic-of-site") };
+            opened.map_or_else(|_| (None, TrafficHistory::default()), |(file, history)| (Some(file), history));
+        let files = TrafficHistoryFiles { history: file, site: dir.join("traffic-of-site") };
         let saved = std::fs::read(&files.site).ok().and_then(|text| serde_json::from_slice(&text).ok());
-        let saved: SiteHistory = saved.unwrap_or_default();
+        let saved: SiteTrafficTotals = saved.unwrap_or_default();
         let recorder = Self {
-            site: Mutex::new(saved.resume_after_restart(site, own, &persistent_totals(&history, now))),
+            site: Mutex::new(saved.resume_after_restart(site, own, &today_and_all_time_totals(&history, now))),
             history: Mutex::new(history),
             written: Mutex::default(),
             files: Arc::new(Mutex::new(files)),
@@ -71,18 +74,18 @@ impl TrafficRecorder {
         recorder
     }
 
-    pub(super) fn with_history<T>(&self, work: impl FnOnce(&mut History) -> T) -> T {
+    pub(super) fn with_history<T>(&self, work: impl FnOnce(&mut TrafficHistory) -> T) -> T {
         work(&mut self.history.lock())
     }
 
     /// Samples the traffic counters, and returns this node's up-to-date traffic totals.
-    pub(super) fn sample_and_get_totals(&self, now: Timestamp, traffic: &Traffic) -> PersistentTotals {
+    pub(super) fn sample_and_get_totals(&self, now: Timestamp, traffic: &TrafficSinceStart) -> DailyAndAllTimeTraffic {
         self.record_sample(now, traffic);
-        self.with_history(|history| persistent_totals(history, now))
+        self.with_history(|history| today_and_all_time_totals(history, now))
     }
 
     /// Returns the traffic totals summed over all nodes.
-    pub(super) fn site_totals(&self, now: Timestamp) -> PersistentTotals {
+    pub(super) fn site_traffic_totals(&self, now: Timestamp) -> DailyAndAllTimeTraffic {
         self.site.lock().site_totals(now.start_of_local_day())
     }
 
@@ -91,14 +94,14 @@ impl TrafficRecorder {
         self.site.lock().totals_by_node().clone()
     }
 
-    /// Returns this node's traffic totals in the form that it reports to peers.
-    pub(super) fn own_totals(&self, now: Timestamp) -> PersistentTotals {
-        let counted = self.with_history(|history| persistent_totals(history, now));
+    /// Returns this node's traffic totals for today and since its first start, to be reported to peers.
+    pub(super) fn own_traffic_totals(&self, now: Timestamp) -> DailyAndAllTimeTraffic {
+        let counted = self.with_history(|history| today_and_all_time_totals(history, now));
         self.site.lock().own_totals_to_report(&counted)
     }
 
-    pub(super) fn record_sample(&self, now: Timestamp, traffic: &Traffic) {
-        self.with_history(|history| history.record(now, TrafficTotals::from(traffic)));
+    pub(super) fn record_sample(&self, now: Timestamp, traffic: &TrafficSinceStart) {
+        self.with_history(|history| history.record_counter_sample(now, TrafficTotals::from(traffic)));
         self.merge_peer_totals(&TotalsByNode::new(), now);
     }
 
@@ -106,22 +109,22 @@ impl TrafficRecorder {
     /// this node's own row in that table.
     pub(super) fn merge_peer_totals(&self, counts: &TotalsByNode, now: Timestamp) {
         let (mut history, mut site) = (self.history.lock(), self.site.lock());
-        counts.iter().for_each(|(node, told)| site.merge(node, *told, now));
-        history.raise_totals_to(&site.own_total_known_to_site());
-        site.record_own_totals(&persistent_totals(&history, now), now);
+        counts.iter().for_each(|(node, told)| site.merge_node_totals(node, *told, now));
+        history.raise_totals_to(&site.own_totals_from_site_copy());
+        site.record_own_totals(&today_and_all_time_totals(&history, now), now);
     }
 
     /// Writes the traffic history to disk if the totals have changed since the last write.
     pub(super) async fn save_if_changed(&self) {
-        let now = (self.with_history(|history| history.total()), self.site.lock().clone());
+        let now = (self.with_history(|history| history.all_time_totals()), self.site.lock().clone());
         if *self.written.lock() != now {
             self.write().await;
         }
     }
 
     pub(super) async fn write(&self) {
-        let (changes, site) = (self.with_history(History::take_changes), self.site.lock().clone());
-        *self.written.lock() = (self.with_history(|history| history.total()), site.clone());
+        let (changes, site) = (self.with_history(TrafficHistory::take_unsaved_changes), self.site.lock().clone());
+        *self.written.lock() = (self.with_history(|history| history.all_time_totals()), site.clone());
         let files = self.files.clone();
         let write = move || files.lock().write(changes, &site);
         if let Ok(Err(error)) = tasks::run_blocking("write the history", write).await {
@@ -130,8 +133,8 @@ impl TrafficRecorder {
     }
 }
 
-impl HistoryFiles {
-    fn write(&mut self, changes: HistoryChanges, site: &SiteHistory) -> std::io::Result<()> {
+impl TrafficHistoryFiles {
+    fn write(&mut self, changes: HistoryChanges, site: &SiteTrafficTotals) -> std::io::Result<()> {
         let new = self.site.with_extension("new");
         std::fs::write(&new, serde_json::to_vec(site)?)?;
         std::fs::rename(new, &self.site)?;
@@ -139,18 +142,18 @@ impl HistoryFiles {
     }
 }
 
-fn persistent_totals(history: &History, now: Timestamp) -> PersistentTotals {
+fn today_and_all_time_totals(history: &TrafficHistory, now: Timestamp) -> DailyAndAllTimeTraffic {
     let midnight = now.start_of_local_day();
-    PersistentTotals { today: history.since(midnight, now), total: history.total(), midnight }
+    DailyAndAllTimeTraffic { today: history.traffic_since(midnight, now), total: history.all_time_totals(), midnight }
 }
 
 impl Components {
-    pub(super) fn own_transfer_rates(&self, span: TimeSpan) -> Series {
-        self.recorder.with_history(|history| history.series(span, self.clock.wall_time()))
+    pub(super) fn own_transfer_rates(&self, span: ChartTimeSpan) -> TrafficRateSeries {
+        self.recorder.with_history(|history| history.rate_series(span, self.clock.wall_time()))
     }
 
-    pub(super) fn own_recent_transfer_rates(&self) -> Series {
-        self.recorder.with_history(|history| history.latest_two_intervals(TimeSpan::Hour, self.clock.wall_time()))
+    pub(super) fn own_recent_transfer_rates(&self) -> TrafficRateSeries {
+        self.recorder.with_history(|history| history.latest_two_intervals(ChartTimeSpan::Hour, self.clock.wall_time()))
     }
 
     pub(super) fn own_hourly_traffic(&self, hours: usize) -> Vec<(Timestamp, TrafficTotals)> {
@@ -168,13 +171,13 @@ pub(super) async fn record_traffic_periodically(components: Arc<Components>, mut
             _ = tick.tick() => {}
             _ = stopping.wait_for(|stop| *stop) => return,
         }
-        components.recorder.record_sample(components.clock.wall_time(), &components.telemetry.traffic());
+        components.recorder.record_sample(components.clock.wall_time(), &components.telemetry.traffic_since_start());
         components.update_roster();
-        if components.events.listener_count() > 0 {
+        if components.events.connected_browser_count() > 0 {
             components.refresh_peer_status_reports().await;
             components.events.broadcast(|| pages::live_update_json(&*components));
         }
-        let losses = components.proxy.services().store.index_replacement_count();
+        let losses = components.proxy.components().store.index_replacement_count();
         if std::mem::replace(&mut index_losses, losses) != losses {
             let detail = "the cache index was unusable and is being rebuilt from the cached files".into();
             components.telemetry.count_and_record_failure(
@@ -184,14 +187,18 @@ pub(super) async fn record_traffic_periodically(components: Arc<Components>, mut
             );
         }
         looks += 1;
-        if looks.is_multiple_of(SAMPLES_PER_PEER_EXCHANGE) {
+        if looks.is_multiple_of(SAMPLES_BETWEEN_STATISTICS_EXCHANGES) {
             tokio::join!(
                 components.exchange_traffic_totals(1),
-                components.exchange_roster_and_statistics(PEERS_PER_STATISTICS_EXCHANGE, PEER_REPORT_TIMEOUT, false)
+                components.exchange_roster_and_statistics(
+                    PEERS_PER_STATISTICS_EXCHANGE,
+                    PEER_STATUS_REPORT_TIMEOUT,
+                    false
+                )
             );
         }
-        components.save_roster_and_peer_statistics(looks.is_multiple_of(SAMPLES_PER_FORCED_SAVE)).await;
-        if looks.is_multiple_of(SAMPLES_PER_FORCED_SAVE) {
+        components.save_roster_and_peer_statistics(looks.is_multiple_of(SAMPLES_BETWEEN_IDLE_SAVES)).await;
+        if looks.is_multiple_of(SAMPLES_BETWEEN_IDLE_SAVES) {
             components.recorder.write().await;
             components.save_statistics().await;
         } else {

@@ -13,14 +13,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::os::clock::Timestamp;
 use crate::telemetry::history::TrafficTotals;
-use crate::telemetry::status::{DownNode, DownState, MemberDetails, MissingNode};
+use crate::telemetry::status::{DownNode, MissingNode, NodeDownReason, NodeVersionAndNetwork};
 
-/// The maximum number of nodes in the roster. The nodes that were seen longest ago are dropped first.
+/// The maximum number of nodes in the roster, the list of all known nodes including those that are down. The nodes that
+/// were seen longest ago are dropped first.
 const ROSTER_ENTRIES_MAX: usize = 2048;
 
 /// How long a node that disappeared without announcing a shutdown is listed in the `gone` field of the status JSON, in
 /// addition to the `down` field.
-const RECENTLY_MISSING_PERIOD: Duration = Duration::from_secs(24 * 3600);
+const LISTED_AS_GONE_PERIOD: Duration = Duration::from_secs(24 * 3600);
 
 /// The last known state of one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,7 +36,8 @@ pub(super) struct RosterEntry {
     revision: u64,
 }
 
-/// The details of a node that are remembered, so that they can be shown while it is down.
+/// The name, address and other details of a node, which its peers remember so that they can list the node while it is
+/// down.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct NodeProfile {
@@ -45,7 +47,7 @@ pub(super) struct NodeProfile {
     pub(super) zone: String,
 }
 
-/// The roster entries that one node sends to another.
+/// A message with which a node tells a peer which nodes are down or have been removed from the list of known nodes.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct RosterUpdate {
     /// The sender's current time. The receiver uses it to convert `last_seen` to its own clock.
@@ -71,21 +73,21 @@ impl RosterEntry {
 }
 
 impl Roster {
-    /// Restores the roster that an earlier run saved.
+    /// Restores the list of known nodes (the roster) from the entries that were saved before the last restart.
     pub(super) fn from_records(records: Vec<RosterEntry>) -> Self {
         let records = records.into_iter().take(ROSTER_ENTRIES_MAX).map(|record| (record.node, record)).collect();
         Self { records, ..Self::default() }
     }
 
-    /// Returns all roster entries if the roster needs to be saved, and marks the roster as saved. A change of only the
-    /// `last_seen` times counts as a reason to save only if `include_times` is set.
+    /// Returns the entries of all known nodes if there are unsaved changes, and marks the changes as saved. Newer
+    /// `last_seen` times count as a change only if `include_times` is set.
     pub(super) fn take_entries_to_save(&mut self, include_times: bool) -> Option<Vec<RosterEntry>> {
         let is_due = std::mem::take(&mut self.has_unsaved_change) || include_times && self.records.len() > 1;
         is_due.then(|| self.records.values().cloned().collect())
     }
 
-    /// Updates the roster from the site's current members, including this node. The profile of a member that is not
-    /// connected is `None`. `has_left` returns whether a node announced its shutdown.
+    /// Updates the list of known nodes (the roster) from the cluster's current members, including this node. The
+    /// profile of a member that is not connected is `None`. `has_left` returns whether a node announced its shutdown.
     pub(super) fn observe_members(
         &mut self,
         members: Vec<(NodeId, Option<NodeProfile>)>,
@@ -98,8 +100,8 @@ impl Roster {
         for (node, profile) in members {
             let Some(profile) = profile else { continue };
             let mut revision = self.records.get(&node).map_or(0, |known| known.revision);
-            // Undo a node's removal from the roster only if the node has newly connected. A node that is being
-            // uninstalled removes itself while it is still connected, and must stay removed.
+            // A node that was removed with `imirror nodes remove` is listed again only when it makes a new connection.
+            // A node that is being uninstalled removes itself while it is still connected, and must stay removed.
             if !connected_before.contains(&node) {
                 revision = revision.saturating_add(revision % 2);
             }
@@ -120,8 +122,8 @@ impl Roster {
         self.drop_oldest_entries();
     }
 
-    /// Returns the roster entries that peers cannot observe for themselves: those of nodes that are down or have ever
-    /// been removed.
+    /// Returns the entries to send to peers: those of nodes that are down or have ever been removed from the list of
+    /// known nodes. Other nodes are omitted, because peers see running nodes directly.
     pub(super) fn build_update_for_peers(&self, now: Timestamp) -> RosterUpdate {
         let records = self.records.values().filter(|it| !self.members.contains(&it.node) || it.revision > 0);
         RosterUpdate { sent_at: now, records: records.cloned().collect() }
@@ -134,9 +136,9 @@ impl Roster {
                 self.insert_entry(record);
                 continue;
             };
-            // Treat two roster entries less than ten seconds apart as the same shutdown, because peers notice a
-            // shutdown at slightly different times. A peer may have missed the node's announcement, so "stopped"
-            // overrides "missing".
+            // If the received and the local `last_seen` times of a node are less than ten seconds apart, both describe
+            // the same shutdown, which peers notice at slightly different times. The shutdown counts as clean if either
+            // entry says so, because a peer may have missed the stopping node's announcement.
             let gap = record.last_seen.since(known.last_seen).max(known.last_seen.since(record.last_seen));
             let is_same_event = record.revision == known.revision && gap < Duration::from_secs(10);
             if is_same_event && record.has_stopped && !self.connected.contains(&record.node) {
@@ -155,7 +157,8 @@ impl Roster {
         }
     }
 
-    /// Returns the nodes that are down, sorted by name. The caller fills in their traffic.
+    /// Returns the nodes that are down, sorted by name. Their traffic fields are left empty, because this module has no
+    /// traffic statistics.
     pub(super) fn down_nodes(&self, now: Timestamp) -> Vec<(NodeId, DownNode)> {
         let describe = |record: &RosterEntry| {
             let NodeProfile { name, address, version, zone } = record.profile.clone();
@@ -163,9 +166,9 @@ impl Roster {
                 name,
                 id: record.node.to_string(),
                 address,
-                state: if record.has_stopped { DownState::Stopped } else { DownState::Missing },
+                state: if record.has_stopped { NodeDownReason::Stopped } else { NodeDownReason::Missing },
                 seconds: now.since(record.last_seen).as_secs(),
-                details: MemberDetails { version, zone, ..MemberDetails::default() },
+                details: NodeVersionAndNetwork { version, zone, ..NodeVersionAndNetwork::default() },
                 today: TrafficTotals::default(),
             };
             (record.node, down)
@@ -180,8 +183,8 @@ impl Roster {
     /// running. The status JSON lists these nodes in its `gone` field.
     pub(super) fn recently_missing_nodes(&self, now: Timestamp) -> Vec<MissingNode> {
         let is_recent = |(node, down): &(NodeId, DownNode)| {
-            down.state == DownState::Missing
-                && down.seconds < RECENTLY_MISSING_PERIOD.as_secs()
+            down.state == NodeDownReason::Missing
+                && down.seconds < LISTED_AS_GONE_PERIOD.as_secs()
                 && self.connected_since_start.contains(node)
         };
         let missing = self.down_nodes(now).into_iter().filter(is_recent);
@@ -226,8 +229,9 @@ mod tests {
         Timestamp(minute * 60_000)
     }
 
-    /// Updates `roster` with these connected nodes, each given as its node ID and the number of its machine.
-    fn observe(roster: &mut Roster, nodes: &[(u8, u8)], minute: u64) {
+    /// Tells `roster` that `nodes` are connected at the given minute. Each pair is a node ID and a number that
+    /// identifies the machine on which the node runs.
+    fn observe_connected_nodes(roster: &mut Roster, nodes: &[(u8, u8)], minute: u64) {
         let member = |(id, machine): &(u8, u8)| {
             let (name, address) = (format!("lab{machine}"), format!("192.0.2.{machine}:3142"));
             (NodeId([*id; 16]), Some(NodeProfile { name, address, ..NodeProfile::default() }))
@@ -236,7 +240,7 @@ mod tests {
         roster.observe_members(nodes.iter().map(member).collect(), has_left, at_minute(minute));
     }
 
-    fn down(roster: &Roster, minute: u64) -> Vec<String> {
+    fn describe_down_nodes(roster: &Roster, minute: u64) -> Vec<String> {
         let nodes = roster.down_nodes(at_minute(minute));
         nodes.iter().map(|(_, node)| format!("{} {}", node.name, node.describe_state())).collect()
     }
@@ -244,44 +248,46 @@ mod tests {
     #[test]
     fn down_nodes_stay_listed_across_a_restart_until_they_return_or_are_reinstalled() {
         let mut roster = Roster::default();
-        observe(&mut roster, &[(1, 1), (2, 2), (CLEANLY_STOPPING_NODE, 3)], 100);
-        observe(&mut roster, &[(1, 1)], 104);
-        assert_eq!(down(&roster, 104), ["lab2 missing for 4 min", "lab3 stopped 4 min ago"]);
+        observe_connected_nodes(&mut roster, &[(1, 1), (2, 2), (CLEANLY_STOPPING_NODE, 3)], 100);
+        observe_connected_nodes(&mut roster, &[(1, 1)], 104);
+        assert_eq!(describe_down_nodes(&roster, 104), ["lab2 missing for 4 min", "lab3 stopped 4 min ago"]);
         assert_eq!([104, 2000].map(|minute| roster.recently_missing_nodes(at_minute(minute)).len()), [1, 0]);
         let mut roster = Roster::from_records(roster.take_entries_to_save(false).unwrap());
-        observe(&mut roster, &[(1, 1)], 144_100);
-        assert_eq!(down(&roster, 144_100), ["lab2 missing for 100 d", "lab3 stopped 100 d ago"]);
+        observe_connected_nodes(&mut roster, &[(1, 1)], 144_100);
+        assert_eq!(describe_down_nodes(&roster, 144_100), ["lab2 missing for 100 d", "lab3 stopped 100 d ago"]);
         assert!(roster.take_entries_to_save(false).is_none());
-        observe(&mut roster, &[(1, 1), (2, 2), (4, 3)], 144_101);
-        assert!(down(&roster, 144_101).is_empty());
+        observe_connected_nodes(&mut roster, &[(1, 1), (2, 2), (4, 3)], 144_101);
+        assert!(describe_down_nodes(&roster, 144_101).is_empty());
     }
 
     #[test]
-    fn node_removal_reaches_peers_despite_wrong_clocks_and_ends_when_the_node_returns() {
+    fn node_removal_reaches_peers_despite_clock_skew_and_is_undone_on_reconnect() {
         let (mut first, mut ahead) = (Roster::default(), Roster::default());
-        observe(&mut ahead, &[(2, 2), (CLEANLY_STOPPING_NODE, 3)], 9000);
-        observe(&mut ahead, &[(2, 2)], 9005);
-        observe(&mut first, &[(1, 1)], 105);
+        observe_connected_nodes(&mut ahead, &[(2, 2), (CLEANLY_STOPPING_NODE, 3)], 9000);
+        observe_connected_nodes(&mut ahead, &[(2, 2)], 9005);
+        observe_connected_nodes(&mut first, &[(1, 1)], 105);
         first.merge(ahead.build_update_for_peers(at_minute(9005)), at_minute(105));
-        assert_eq!(down(&first, 105), ["lab3 stopped 5 min ago"]);
+        assert_eq!(describe_down_nodes(&first, 105), ["lab3 stopped 5 min ago"]);
         first.remove(NodeId([CLEANLY_STOPPING_NODE; 16]));
         first.merge(ahead.build_update_for_peers(at_minute(9006)), at_minute(106));
         ahead.merge(first.build_update_for_peers(at_minute(106)), at_minute(9006));
-        assert!(down(&first, 106).is_empty() && down(&ahead, 9006).is_empty());
-        observe(&mut first, &[(1, 1), (CLEANLY_STOPPING_NODE, 3)], 110);
-        observe(&mut first, &[(1, 1)], 111);
+        assert!(describe_down_nodes(&first, 106).is_empty() && describe_down_nodes(&ahead, 9006).is_empty());
+        observe_connected_nodes(&mut first, &[(1, 1), (CLEANLY_STOPPING_NODE, 3)], 110);
+        observe_connected_nodes(&mut first, &[(1, 1)], 111);
         ahead.merge(first.build_update_for_peers(at_minute(111)), at_minute(9011));
-        assert_eq!(down(&ahead, 9011), ["lab3 stopped 1 min ago"]);
+        assert_eq!(describe_down_nodes(&ahead, 9011), ["lab3 stopped 1 min ago"]);
     }
 
     #[test]
     fn node_that_removes_itself_while_connected_is_not_listed_after_it_stops() {
         let (mut staying, mut leaving) = (Roster::default(), Roster::default());
-        [&mut staying, &mut leaving].into_iter().for_each(|roster| observe(roster, &[(1, 1), (2, 2)], 1));
+        [&mut staying, &mut leaving]
+            .into_iter()
+            .for_each(|roster| observe_connected_nodes(roster, &[(1, 1), (2, 2)], 1));
         leaving.remove(NodeId([2; 16]));
         staying.merge(leaving.build_update_for_peers(at_minute(1)), at_minute(1));
-        observe(&mut staying, &[(1, 1), (2, 2)], 2);
-        observe(&mut staying, &[(1, 1)], 3);
-        assert!(down(&staying, 3).is_empty());
+        observe_connected_nodes(&mut staying, &[(1, 1), (2, 2)], 2);
+        observe_connected_nodes(&mut staying, &[(1, 1)], 3);
+        assert!(describe_down_nodes(&staying, 3).is_empty());
     }
 }

@@ -75,8 +75,8 @@ pub(super) fn status_line(usage: &StoreUsage, downloads: usize) -> String {
     }
 }
 
-/// Formats the node's `HOST:PORT` for display. If `own` is unspecified, the machine has no network yet, so the host is
-/// `localhost`.
+/// Formats the node's `HOST:PORT` for display. If `own` is the unspecified IP address, the machine has no network yet,
+/// so the host is `localhost`.
 pub(super) fn display_address(own: IpAddr, port: u16) -> String {
     if own.is_unspecified() { format!("localhost:{port}") } else { SocketAddr::new(own, port).to_string() }
 }
@@ -91,7 +91,7 @@ pub(super) fn startup_instructions(name: &str, listen: SocketAddr, own: IpAddr) 
         ),
         false => (
             format!("Clients can reach it at {node}"),
-            format!("To set up a client, run this on it: {}", setup::command(&node)),
+            format!("To set up a client, run this on it: {}", setup::setup_command(&node)),
         ),
     };
     [format!("imirror {name} is listening on {listen}. {reached}"), set_up, format!("Web UI: http://{node}/-/")]
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
     use std::cell::{Cell, RefCell};
 
-    fn usage(degraded: Option<&str>) -> StoreUsage {
+    fn example_store_usage(degraded: Option<&str>) -> StoreUsage {
         StoreUsage {
             objects: 7,
             bytes: 3 << 29,
@@ -115,8 +115,8 @@ mod tests {
 
     #[test]
     fn status_line_starts_with_the_degraded_state() {
-        assert_eq!(status_line(&usage(None), 2), "7 objects, 1.5 of 50.0 GiB; 2 downloads");
-        let degraded = status_line(&usage(Some("disk full")), 0);
+        assert_eq!(status_line(&example_store_usage(None), 2), "7 objects, 1.5 of 50.0 GiB; 2 downloads");
+        let degraded = status_line(&example_store_usage(Some("disk full")), 0);
         assert_eq!(degraded, "DEGRADED: disk full; 7 objects, 1.5 of 50.0 GiB; 0 downloads");
     }
 
@@ -137,8 +137,8 @@ Web UI: http://localhost:3142/-/
 "##);
     }
 
-    /// Runs the notifier for `time`, with a status that changes every 8 seconds. Returns the number of watchdog pings
-    /// and the status lines that were sent.
+    /// Runs the loop that notifies systemd for the duration `time`, with a status line that changes every 8 seconds.
+    /// Returns the number of watchdog pings and the status lines that were sent.
     async fn run_notify_loop(timeout: Option<Duration>, time: Duration) -> (usize, Vec<String>) {
         let (alive, lines) = (Cell::new(0), RefCell::new(Vec::new()));
         let started = tokio::time::Instant::now();
@@ -163,7 +163,7 @@ Web UI: http://localhost:3142/-/
         let time = Duration::from_millis(20_500);
         let lines = vec!["0 s".to_owned(), "1 s".into(), "2 s".into()];
         assert_eq!(run_notify_loop(None, time).await, (0, lines.clone()));
-        // The watchdog is pinged at least twice per timeout.
+        // systemd must get at least two watchdog pings within each watchdog timeout.
         assert_eq!(run_notify_loop(Some(Duration::from_secs(2)), time).await, (21, lines.clone()));
         assert_eq!(run_notify_loop(Some(Duration::from_secs(60)), time).await, (5, lines));
         // A watchdog timeout of zero must not cause a panic.

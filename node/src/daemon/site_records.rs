@@ -1,6 +1,6 @@
-//! The *site records*, which let a node show its peers while they are down: the roster of all nodes, and a copy of each
-//! node's statistics. Peers exchange both once a minute, whenever somebody views the status, and when a node stops.
-//! Nodes that run older versions ignore the exchange.
+//! Keeps the data with which a node can still display a peer that is down: the list of all known nodes (the roster),
+//! and a copy of each peer's statistics. Peers exchange both once a minute, whenever somebody views the status, and
+//! when a node stops. Nodes that run older versions ignore the exchange.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,22 +17,22 @@ use super::{Components, peers};
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
-use crate::telemetry::history::{TotalsByNode, TrafficArchive, TrafficTotals};
-use crate::telemetry::status::{Client, PersistentTotals, RemovedNode, ServerSavings};
+use crate::telemetry::history::{TotalsByNode, TrafficHistoryReplica, TrafficTotals};
+use crate::telemetry::status::{ClientStatistics, DailyAndAllTimeTraffic, RemovedNode, UpstreamServerTraffic};
 
-/// The prefix of the query with which a node sends its roster and statistics to a peer. Both the rest of the query and
-/// the response are a [`RosterAndStatisticsMessage`] in JSON.
+/// The prefix of the query with which a node sends its list of known nodes (the roster) and its statistics to a peer.
+/// Both the rest of the query and the response are a [`RosterAndStatisticsMessage`] in JSON.
 pub(super) const ROSTER_EXCHANGE_QUERY_PREFIX: &str = "records ";
 
-/// The timeout for exchanging the roster and statistics with peers when the exchange cannot be repeated soon: before
-/// this node shuts down, or when a node is removed from the roster.
-pub(super) const FINAL_ROSTER_EXCHANGE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to wait for peers when sending them the list of known nodes and the statistics outside the periodic
+/// exchange: before this node shuts down, or after `imirror nodes remove`.
+pub(super) const ONE_OFF_ROSTER_EXCHANGE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The maximum number of peers of whose statistics this node keeps a copy. The statistics of a busy peer take about 300
-/// KB.
+/// This node keeps a copy of the statistics of at most this many peers, to display them while those peers are down. The
+/// statistics of a busy peer take about 300 KB.
 const PEER_STATISTICS_COPIES_MAX: usize = 128;
 
-/// The files in the state directory that hold the roster of all nodes and the copies of the peers' statistics.
+/// The files in the state directory that hold the list of all known nodes and the copies of the peers' statistics.
 const ROSTER_FILE: &str = "known-nodes";
 const PEER_STATISTICS_FILE: &str = "traffic-of-peers";
 
@@ -52,28 +52,28 @@ pub(super) struct NodeStatistics {
     node: NodeId,
     /// When the statistics were collected, by the clock of the node that they describe.
     taken_at: Timestamp,
-    totals: PersistentTotals,
-    pub(super) traffic: TrafficArchive,
-    pub(super) servers: Vec<ServerSavings>,
-    pub(super) clients: Vec<Client>,
+    totals: DailyAndAllTimeTraffic,
+    pub(super) traffic: TrafficHistoryReplica,
+    pub(super) servers: Vec<UpstreamServerTraffic>,
+    pub(super) clients: Vec<ClientStatistics>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct RosterAndStatisticsMessage {
     roster: RosterUpdate,
-    /// The sender's statistics. A response omits them if they are unchanged, and a query includes them only when the
-    /// sender is shutting down.
+    /// The sender's statistics. In a response, they are omitted if the requester's copy is up to date. In a request,
+    /// they are included only when the sender is shutting down.
     statistics: Option<NodeStatistics>,
-    /// Identifies the copy of the receiver's statistics that the sender already has, by its `taken_at` time and its
-    /// traffic totals. The receiver then responds with only the newer traffic history.
+    /// If the requesting node already has a copy of the responding node's statistics, the `taken_at` time and the
+    /// traffic totals of that copy. The response then contains only the newer traffic history.
     known: Option<(Timestamp, TrafficTotals)>,
 }
 
 /// The content of `ROSTER_FILE` or `PEER_STATISTICS_FILE`. The file is ignored if `site` differs from this node's site
 /// ID, which happens after the node has joined another site.
 #[derive(Serialize, Deserialize)]
-struct SavedNodeData<T> {
+struct RosterOrStatisticsFile<T> {
     site: String,
     nodes: Vec<T>,
 }
@@ -96,28 +96,35 @@ impl Components {
                 member.connected.then(|| (peers::member_name(&member), peers::member_address_for_clients(&member)));
             (member.node, connected.map(|(name, address)| profile(member.node, name, address)))
         });
-        roster.observe_members(others.chain([own]).collect(), |node| self.site.has_left(node), self.clock.now());
+        roster.observe_members(
+            others.chain([own]).collect(),
+            |node| self.site.has_announced_shutdown(node),
+            self.clock.now(),
+        );
     }
 
-    /// Exchanges the roster and statistics with up to `peers_max` randomly chosen peers. If `is_stopping` is set, the
-    /// peers also receive this node's complete statistics.
+    /// Exchanges the list of known nodes (the roster) and the traffic statistics with up to `peers_max` randomly chosen
+    /// peers. If `is_stopping` is set, the peers also receive this node's complete statistics.
     pub(super) async fn exchange_roster_and_statistics(&self, peers_max: usize, timeout: Duration, is_stopping: bool) {
         self.update_roster();
         let statistics = is_stopping.then(|| self.own_statistics(Timestamp::default()));
         let exchanges = self.random_peers(peers_max).into_iter().map(|member| {
             let known = self.site_records.statistics.lock().get(&member.node).map(|it| (it.taken_at, it.totals.total));
-            let exchange =
-                RosterAndStatisticsMessage { roster: self.roster_update(), statistics: statistics.clone(), known };
+            let exchange = RosterAndStatisticsMessage {
+                roster: self.roster_update_for_peers(),
+                statistics: statistics.clone(),
+                known,
+            };
             async move {
                 let query = format!("{ROSTER_EXCHANGE_QUERY_PREFIX}{}", serde_json::to_string(&exchange).ok()?);
-                let response = self.site.request_report(member.node, &query, timeout).await?;
+                let response = self.site.request_report_from_peer(member.node, &query, timeout).await?;
                 serde_json::from_slice(&response).ok().map(|response| self.merge_roster_and_statistics(response))
             }
         });
         join_all(exchanges).await;
     }
 
-    /// Merges the roster and statistics that a peer sent in an [`ROSTER_EXCHANGE_QUERY_PREFIX`], and returns this
+    /// Merges the list of known nodes (the roster) and the statistics that a peer sent as `json`, and returns this
     /// node's roster and statistics as JSON. Returns `None` if the peer's JSON is invalid.
     pub(super) fn respond_to_roster_exchange(&self, json: &str) -> Option<String> {
         let exchange: RosterAndStatisticsMessage = serde_json::from_str(json).ok()?;
@@ -128,17 +135,21 @@ impl Components {
         // Send the complete traffic history in that case.
         let since = if known_at > self.clock.wall_time() { Timestamp::default() } else { known_at };
         let statistics = Some(self.own_statistics(since)).filter(|own| own.totals.total != known_total);
-        serde_json::to_string(&RosterAndStatisticsMessage { roster: self.roster_update(), statistics, known: None })
-            .ok()
+        serde_json::to_string(&RosterAndStatisticsMessage {
+            roster: self.roster_update_for_peers(),
+            statistics,
+            known: None,
+        })
+        .ok()
     }
 
-    /// Removes a node from the site's roster. `name` is the name, ID or address of a node that is down, or `None` for
-    /// this node.
+    /// Implements `imirror nodes remove`, which removes a node from the list of known nodes. `name` is the name, ID or
+    /// address of a node that is down, or `None` for this node.
     ///
     /// # Errors
     /// Fails unless `name` identifies exactly one node that is down.
     pub(super) async fn remove_from_roster(&self, name: Option<String>) -> Result<RemovedNode, Fault> {
-        self.exchange_roster_and_statistics(usize::MAX, FINAL_ROSTER_EXCHANGE_TIMEOUT, false).await;
+        self.exchange_roster_and_statistics(usize::MAX, ONE_OFF_ROSTER_EXCHANGE_TIMEOUT, false).await;
         let node = name.map_or(Ok(self.identity.node), |name| self.find_down_node(&name))?;
         let name = {
             let mut roster = self.site_records.roster.lock();
@@ -146,7 +157,7 @@ impl Components {
             roster.name_of(node)
         };
         self.save_roster_and_peer_statistics(false).await;
-        self.exchange_roster_and_statistics(usize::MAX, FINAL_ROSTER_EXCHANGE_TIMEOUT, false).await;
+        self.exchange_roster_and_statistics(usize::MAX, ONE_OFF_ROSTER_EXCHANGE_TIMEOUT, false).await;
         Ok(RemovedNode { name, id: node.to_string() })
     }
 
@@ -167,42 +178,44 @@ impl Components {
         Err(Fault::bad_request(problem))
     }
 
-    /// Restores the roster and the peers' statistics that an earlier run saved.
+    /// Loads the list of known nodes and the copies of the peers' statistics that were saved before the last restart.
     pub(super) async fn restore_roster_and_peer_statistics(&self) {
-        let records = self.read_saved_node_data(ROSTER_FILE).await;
+        let records = self.read_roster_or_statistics(ROSTER_FILE).await;
         *self.site_records.roster.lock() = Roster::from_records(records);
-        let statistics: Vec<NodeStatistics> = self.read_saved_node_data(PEER_STATISTICS_FILE).await;
+        let statistics: Vec<NodeStatistics> = self.read_roster_or_statistics(PEER_STATISTICS_FILE).await;
         *self.site_records.statistics.lock() = statistics.into_iter().map(|it| (it.node, it)).collect();
     }
 
-    /// Saves the roster and the peers' statistics if a node has joined, stopped or otherwise changed its roster entry.
-    /// If `is_due` is set, also saves them if only timestamps or traffic have changed.
+    /// Saves the list of known nodes and the copies of the peers' statistics if a node has joined, stopped or changed
+    /// its details. If `is_due` is set, a change of only timestamps or traffic totals is saved too.
     pub(super) async fn save_roster_and_peer_statistics(&self, is_due: bool) {
         let mut saved_totals = self.site_records.saved_totals.lock().await;
         let Some(records) = self.site_records.roster.lock().take_entries_to_save(is_due) else { return };
-        self.write_saved_node_data(ROSTER_FILE, records).await;
+        self.write_roster_or_statistics(ROSTER_FILE, records).await;
         let statistics: Vec<NodeStatistics> = self.site_records.statistics.lock().values().cloned().collect();
         let totals: Vec<TrafficTotals> = statistics.iter().map(|it| it.totals.total).collect();
         if totals != *saved_totals {
             *saved_totals = totals;
-            self.write_saved_node_data(PEER_STATISTICS_FILE, statistics).await;
+            self.write_roster_or_statistics(PEER_STATISTICS_FILE, statistics).await;
         }
     }
 
-    fn roster_update(&self) -> RosterUpdate {
+    fn roster_update_for_peers(&self) -> RosterUpdate {
         self.site_records.roster.lock().build_update_for_peers(self.clock.now())
     }
 
     fn own_statistics(&self, since: Timestamp) -> NodeStatistics {
-        // Read the traffic totals after the per-server and per-client statistics. Traffic continues in between, so in
-        // this order the statistics never add up to more than the totals.
-        let (servers, clients) = (self.telemetry.upstream_servers_across_restarts(), self.telemetry.clients());
+        // Read the traffic totals after the per-server and per-client statistics. The counters keep growing between the
+        // two reads, so the opposite order could make those statistics add up to more than the totals.
+        let (servers, clients) = (self.telemetry.all_time_server_totals(), self.telemetry.client_statistics());
         let now = self.clock.wall_time();
-        self.recorder.record_sample(now, &self.telemetry.traffic());
-        // Start ten seconds before `since`, because another thread may have recorded a traffic sample with a slightly
-        // earlier time after the previous update was sent.
-        let traffic = self.recorder.with_history(|history| history.archive(since.earlier_by(Duration::from_secs(10))));
-        let totals = self.recorder.own_totals(now);
+        self.recorder.record_sample(now, &self.telemetry.traffic_since_start());
+        // The peer already has the traffic history up to `since`. Send the last ten seconds of it again, because
+        // another thread may have recorded a sample with a slightly earlier timestamp after the peer got its copy.
+        let traffic = self
+            .recorder
+            .with_history(|history| history.replica_update_since(since.earlier_by(Duration::from_secs(10))));
+        let totals = self.recorder.own_traffic_totals(now);
         NodeStatistics { node: self.identity.node, taken_at: now, totals, traffic, servers, clients }
     }
 
@@ -222,16 +235,16 @@ impl Components {
         }
     }
 
-    async fn read_saved_node_data<T: DeserializeOwned + Send + 'static>(&self, name: &str) -> Vec<T> {
+    async fn read_roster_or_statistics<T: DeserializeOwned + Send + 'static>(&self, name: &str) -> Vec<T> {
         let path = self.config.state_dir.join(name);
-        let read = move || serde_json::from_slice::<SavedNodeData<T>>(&read_state_file(&path)?).ok();
+        let read = move || serde_json::from_slice::<RosterOrStatisticsFile<T>>(&read_state_file(&path)?).ok();
         let file = tasks::run_blocking("read the site's records", read).await.ok().flatten();
         file.filter(|file| file.site == self.identity.site.to_string()).map_or_else(Vec::new, |file| file.nodes)
     }
 
-    async fn write_saved_node_data<T: Serialize + Send + 'static>(&self, name: &str, nodes: Vec<T>) {
+    async fn write_roster_or_statistics<T: Serialize + Send + 'static>(&self, name: &str, nodes: Vec<T>) {
         let (path, file) =
-            (self.config.state_dir.join(name), SavedNodeData { site: self.identity.site.to_string(), nodes });
+            (self.config.state_dir.join(name), RosterOrStatisticsFile { site: self.identity.site.to_string(), nodes });
         let write = move || replace_state_file(&path, &serde_json::to_vec(&file)?);
         if let Ok(Err(error)) = tasks::run_blocking("write the site's records", write).await {
             tracing::warn!(%error, file = name, "cannot save the list of known nodes or their statistics");

@@ -10,33 +10,34 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::operations::FileHistory;
+use super::operations::FileRequestHistory;
 use super::site_records::ROSTER_EXCHANGE_QUERY_PREFIX;
 use super::{Components, peers};
 use crate::os::clock::Timestamp;
 use crate::os::entropy;
-use crate::server::pages::Operations;
+use crate::server::pages::WebApiBackend;
 use crate::snapshots::CHECKSUM_QUERY_PREFIX;
-use crate::telemetry::history::{Series, TimeSpan, TotalsByNode, TrafficTotals};
-use crate::telemetry::status::Report;
+use crate::telemetry::history::{ChartTimeSpan, TotalsByNode, TrafficRateSeries, TrafficTotals};
+use crate::telemetry::status::PeerStatusReport;
 
 /// How long a status request waits for reports from peers.
-pub(super) const PEER_REPORT_TIMEOUT: Duration = Duration::from_millis(400);
+pub(super) const PEER_STATUS_REPORT_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// For this long after the peers' status reports were requested, they are reused instead of being requested again.
-const REPORT_REUSE_AGE_MAX: Duration = Duration::from_millis(1500);
+/// The minimum interval between requests for the peers' status reports. Within the interval, the previous reports are
+/// reused.
+const STATUS_REPORT_REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(1500);
 
 /// The age at which a peer's status report is discarded.
-const PEER_REPORT_AGE_MAX: Duration = Duration::from_secs(10);
+const PEER_STATUS_REPORT_TTL: Duration = Duration::from_secs(10);
 
-/// The number of hours of traffic history in a status report. Peers that run older imirror versions display these
-/// hours.
-const HISTORY_HOURS_PER_REPORT: usize = 24;
-/// The number of hours in the month of traffic history that this node displays.
+/// The number of hours of traffic history in a status report. Peers that run older imirror versions need this history
+/// for their traffic charts.
+const TRAFFIC_HOURS_PER_STATUS_REPORT: usize = 24;
+/// The length, in hours, of the hourly traffic history that this node displays: one month.
 const HOURS_PER_MONTH: usize = 31 * 24;
 
-/// The query text that requests a peer's current status report. The full traffic history is requested with a separate
-/// query, whose text is the name of the time span.
+/// The message that asks a peer for its current status report. The report does not include the peer's full traffic
+/// history, which is requested separately.
 const STATUS_REPORT_QUERY: &str = "now";
 
 /// The prefix of the query with which a node sends a peer the traffic totals of all nodes that it knows. The peer
@@ -46,19 +47,19 @@ const TRAFFIC_TOTALS_QUERY_PREFIX: &str = "counted ";
 /// The prefix of a query for a peer's `imirror why` data. The name to search for follows the prefix.
 const FILE_HISTORY_QUERY_PREFIX: &str = "why ";
 
-/// The timeout for `FILE_HISTORY_QUERY_PREFIX` queries. It is longer than for other queries, because peers have to
-/// search their logs.
+/// How long `imirror why` waits for peers. The timeout is longer than for status queries, because peers have to search
+/// their logs.
 const FILE_HISTORY_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A peer's response to the [`STATUS_REPORT_QUERY`] query.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-struct NodeReport {
-    report: Report,
+struct StatusReportResponse {
+    report: PeerStatusReport,
     /// Hourly traffic totals, newest first.
     hours: Vec<(Timestamp, TrafficTotals)>,
-    /// The peer's transfer rates in the two most recent intervals.
-    recent: Option<Series>,
+    /// The peer's transfer rates for the two newest data points of the one-hour traffic chart.
+    recent: Option<TrafficRateSeries>,
     /// The traffic totals of all nodes, as known to the peer.
     counted: TotalsByNode,
 }
@@ -66,33 +67,34 @@ struct NodeReport {
 /// The most recent report from each peer.
 #[derive(Default)]
 pub(super) struct PeerStatusReports {
-    reports: Mutex<BTreeMap<NodeId, (Instant, NodeReport)>>,
-    /// The time of the last refresh. The lock is held during a refresh, so that concurrent callers share it.
+    reports: Mutex<BTreeMap<NodeId, (Instant, StatusReportResponse)>>,
+    /// When the peers' status reports were last requested. The lock is held while waiting for the reports, so that
+    /// concurrent callers use the same reports instead of requesting them again.
     refresh_lock: tokio::sync::Mutex<Option<Instant>>,
 }
 
 impl PeerStatusReports {
     /// Returns the most recent report from a peer, if there is one.
-    pub(super) fn report_of(&self, node: NodeId) -> Option<Report> {
+    pub(super) fn report_of(&self, node: NodeId) -> Option<PeerStatusReport> {
         self.lock_reports().get(&node).map(|(_, reports)| reports.report.clone())
     }
 
-    fn lock_reports(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Instant, NodeReport)>> {
+    fn lock_reports(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Instant, StatusReportResponse)>> {
         self.reports.lock()
     }
 }
 
 impl Components {
     /// Requests new status reports from all peers, unless the last request was very recent. Waits at most
-    /// [`PEER_REPORT_TIMEOUT`] for responses.
+    /// [`PEER_STATUS_REPORT_TIMEOUT`] for responses.
     pub(super) async fn refresh_peer_status_reports(&self) {
         let mut looked = self.site_reports.refresh_lock.lock().await;
-        if looked.is_some_and(|looked| looked.elapsed() < REPORT_REUSE_AGE_MAX) {
+        if looked.is_some_and(|looked| looked.elapsed() < STATUS_REPORT_REFRESH_INTERVAL_MIN) {
             return;
         }
         let (reports, ()) = tokio::join!(
-            self.query_all_peers::<NodeReport>(STATUS_REPORT_QUERY),
-            self.exchange_roster_and_statistics(usize::MAX, PEER_REPORT_TIMEOUT, false)
+            self.query_all_peers::<StatusReportResponse>(STATUS_REPORT_QUERY),
+            self.exchange_roster_and_statistics(usize::MAX, PEER_STATUS_REPORT_TIMEOUT, false)
         );
         *looked = Some(Instant::now());
         for (node, reports) in &reports {
@@ -105,19 +107,20 @@ impl Components {
         }
         {
             let mut all = self.site_reports.lock_reports();
-            all.retain(|_, (at, _)| at.elapsed() < PEER_REPORT_AGE_MAX);
+            all.retain(|_, (at, _)| at.elapsed() < PEER_STATUS_REPORT_TTL);
             all.extend(reports.into_iter().map(|(node, reports)| (node, (Instant::now(), reports))));
         }
         // Save the traffic totals before they are displayed. Otherwise, the totals after a crash could be lower than
         // totals that a user has already seen.
-        self.recorder.record_sample(self.clock.wall_time(), &self.telemetry.traffic());
+        self.recorder.record_sample(self.clock.wall_time(), &self.telemetry.traffic_since_start());
         self.recorder.save_if_changed().await;
         self.save_roster_and_peer_statistics(false).await;
         let clients = self.status().site_clients().iter().filter_map(|(_, client)| client.name.parse().ok()).collect();
         self.host_names.refresh(clients).await;
     }
 
-    /// Exchanges the table of traffic totals with up to `nodes` randomly chosen peers.
+    /// Sends the traffic totals of every known node to up to `nodes` randomly chosen peers, and merges the totals with
+    /// which they respond.
     pub(super) async fn exchange_traffic_totals(&self, nodes: usize) {
         let counts = self.recorder.traffic_totals_by_node();
         let Ok(query) = serde_json::to_string(&counts).map(|counts| format!("{TRAFFIC_TOTALS_QUERY_PREFIX}{counts}"))
@@ -125,7 +128,7 @@ impl Components {
             return;
         };
         let members = self.random_peers(nodes);
-        let reports: Vec<(NodeId, TotalsByNode)> = self.query_peers(members, &query, PEER_REPORT_TIMEOUT).await;
+        let reports: Vec<(NodeId, TotalsByNode)> = self.query_peers(members, &query, PEER_STATUS_REPORT_TIMEOUT).await;
         reports.iter().for_each(|(_, counts)| self.recorder.merge_peer_totals(counts, self.clock.wall_time()));
     }
 
@@ -139,39 +142,46 @@ impl Components {
     }
 
     /// Adds the transfer rates of the other nodes to this node's rates in `own`. `peers` has the rates of the peers
-    /// that responded. For every other node, the saved copy of its statistics is used.
-    fn add_peer_transfer_rates(&self, mut own: Series, span: TimeSpan, peers: &[(NodeId, Series)]) -> Series {
+    /// that responded. For a peer that did not respond, the rates come from this node's saved copy of that peer's
+    /// statistics.
+    fn add_peer_transfer_rates(
+        &self,
+        mut own: TrafficRateSeries,
+        span: ChartTimeSpan,
+        peers: &[(NodeId, TrafficRateSeries)],
+    ) -> TrafficRateSeries {
         peers.iter().for_each(|(_, series)| own.add(series));
         for (node, statistics) in self.site_records.statistics.lock().iter() {
             if peers.iter().all(|(peer, _)| peer != node) {
-                own.add(&statistics.traffic.series(span, self.clock.wall_time()));
+                own.add(&statistics.traffic.rate_series(span, self.clock.wall_time()));
             }
         }
         own
     }
 
     /// Returns the transfer rates over `span`, summed over all nodes, including those that are down.
-    pub(super) async fn site_transfer_rates(&self, span: TimeSpan) -> Series {
+    pub(super) async fn site_transfer_rates(&self, span: ChartTimeSpan) -> TrafficRateSeries {
         let peers = self.query_all_peers(span.name()).await;
         self.add_peer_transfer_rates(self.own_transfer_rates(span), span, &peers)
     }
 
-    /// Returns the transfer rates in the two most recent intervals, summed over all nodes.
-    pub(super) fn site_recent_transfer_rates(&self) -> Series {
+    /// Returns the transfer rates for the two newest data points of the one-hour traffic chart, summed over all nodes.
+    pub(super) fn site_recent_transfer_rates(&self) -> TrafficRateSeries {
         let peers: Vec<_> = (self.site_reports.lock_reports().iter())
             .filter_map(|(node, (_, report))| Some((*node, report.recent.clone()?)))
             .collect();
-        self.add_peer_transfer_rates(self.own_recent_transfer_rates(), TimeSpan::Hour, &peers)
+        self.add_peer_transfer_rates(self.own_recent_transfer_rates(), ChartTimeSpan::Hour, &peers)
     }
 
     /// Returns the hourly traffic totals of the whole site for the last month, newest first.
     pub(super) fn site_hourly_traffic(&self) -> Vec<(Timestamp, TrafficTotals)> {
-        self.recorder.record_sample(self.clock.wall_time(), &self.telemetry.traffic());
+        self.recorder.record_sample(self.clock.wall_time(), &self.telemetry.traffic_since_start());
         let mut all: BTreeMap<Timestamp, TrafficTotals> =
             self.own_hourly_traffic(HOURS_PER_MONTH).into_iter().collect();
         let (statistics, reports) = (self.site_records.statistics.lock(), self.site_reports.lock_reports());
         let recorded = statistics.values().flat_map(|statistics| statistics.traffic.hourly_totals());
-        // Nodes that run older versions share no statistics, but their status reports cover the last day.
+        // Peers that run older imirror versions send no copy of their statistics, so use the 24 hours of traffic
+        // history in their status reports instead.
         let unrecorded = reports.iter().filter(|(node, _)| !statistics.contains_key(*node));
         for (at, sums) in recorded.chain(unrecorded.flat_map(|(_, (_, report))| report.hours.iter().copied())) {
             let sum = all.entry(at).or_default();
@@ -182,7 +192,7 @@ impl Components {
 
     /// Queries all peers for their logged requests and events for the files that match `name`. Each result is paired
     /// with the peer's name.
-    pub(super) async fn peer_file_histories(&self, name: &str) -> Vec<(String, Vec<FileHistory>)> {
+    pub(super) async fn peer_file_histories(&self, name: &str) -> Vec<(String, Vec<FileRequestHistory>)> {
         let members = self.site.status().members;
         let names: BTreeMap<NodeId, String> = members.iter().map(|it| (it.node, peers::member_name(it))).collect();
         let known =
@@ -190,18 +200,19 @@ impl Components {
         known.into_iter().filter_map(|(node, known)| Some((names.get(&node)?.clone(), known))).collect()
     }
 
-    /// Responds to a report query from a peer. Returns `None` if the query is unknown or fails.
+    /// Responds to a peer's query for this node's status, traffic statistics or file information. Returns `None` if the
+    /// query is unknown or fails.
     pub(super) async fn respond_to_peer_query(&self, query: &str) -> Option<String> {
         if let Some(json) = query.strip_prefix(ROSTER_EXCHANGE_QUERY_PREFIX) {
             return self.respond_to_roster_exchange(json);
         }
         if let Some(name) = query.strip_prefix(FILE_HISTORY_QUERY_PREFIX) {
-            return serde_json::to_string(&self.file_histories(name).await.ok()?).ok();
+            return serde_json::to_string(&self.request_histories_matching(name).await.ok()?).ok();
         }
         if let Some(query) = query.strip_prefix(CHECKSUM_QUERY_PREFIX) {
-            return self.proxy.snapshots.report_checksum(query).await;
+            return self.proxy.snapshots.answer_checksum_query(query).await;
         }
-        if let Some(span) = TimeSpan::from_name(query) {
+        if let Some(span) = ChartTimeSpan::from_name(query) {
             return serde_json::to_string(&self.own_transfer_rates(span)).ok();
         }
         if let Some(counts) = query.strip_prefix(TRAFFIC_TOTALS_QUERY_PREFIX) {
@@ -212,12 +223,12 @@ impl Components {
             return self.respond_to_list_query(query).await;
         }
         let status = self.status();
-        let report = NodeReport {
-            report: Report {
-                history: self.recorder.own_totals(self.clock.wall_time()),
-                ..Report::from_status(status, self.health())
+        let report = StatusReportResponse {
+            report: PeerStatusReport {
+                history: self.recorder.own_traffic_totals(self.clock.wall_time()),
+                ..PeerStatusReport::from_status(status, self.health())
             },
-            hours: self.own_hourly_traffic(HISTORY_HOURS_PER_REPORT),
+            hours: self.own_hourly_traffic(TRAFFIC_HOURS_PER_STATUS_REPORT),
             recent: Some(self.own_recent_transfer_rates()),
             counted: self.recorder.traffic_totals_by_node(),
         };
@@ -226,7 +237,7 @@ impl Components {
 
     /// Sends a query to all connected peers, and returns the responses that arrive in time and can be parsed.
     async fn query_all_peers<T: for<'a> Deserialize<'a>>(&self, query: &str) -> Vec<(NodeId, T)> {
-        self.query_peers(self.site.status().members, query, PEER_REPORT_TIMEOUT).await
+        self.query_peers(self.site.status().members, query, PEER_STATUS_REPORT_TIMEOUT).await
     }
 
     pub(super) async fn query_peers<T: for<'a> Deserialize<'a>>(
@@ -236,7 +247,7 @@ impl Components {
         timeout: Duration,
     ) -> Vec<(NodeId, T)> {
         let queries = members.into_iter().filter(|member| member.connected).map(|member| async move {
-            let response = self.site.request_report(member.node, query, timeout).await?;
+            let response = self.site.request_report_from_peer(member.node, query, timeout).await?;
             Some((member.node, serde_json::from_slice(&response).ok()?))
         });
         join_all(queries).await.into_iter().flatten().collect()

@@ -1,5 +1,6 @@
-//! Saves package popularity and the statistics by client and by server across restarts, in files that are written along
-//! with the traffic history. If a file is lost, its statistics just start again from zero.
+//! Saves how often each package was requested, and the traffic by client and by upstream server, so that these
+//! statistics survive a restart. The files are written whenever the traffic history is saved. If a file is lost, its
+//! statistics just start again from zero.
 
 use std::fs;
 use std::io;
@@ -11,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::Components;
 use crate::content::KeyHash;
 use crate::os::tasks;
-use crate::telemetry::status::ServerSavings;
+use crate::telemetry::status::UpstreamServerTraffic;
 
 /// The maximum size of a statistics file, in bytes. A larger file is ignored.
 const STATE_FILE_BYTES_MAX: u64 = 64 << 20;
@@ -24,10 +25,10 @@ const SERVER_STATISTICS_FILE: &str = "served";
 /// The content of [`SERVER_STATISTICS_FILE`].
 #[derive(Serialize, Deserialize)]
 struct SavedServerStatistics {
-    /// The node that saved the file. A cloned machine gets a new identity and ignores `servers`, because the site
-    /// already counts that traffic under the original node.
+    /// The node that saved the file. If the file was copied to a cloned machine, whose node has a new ID, the upstream
+    /// traffic in `servers` is ignored, because the site already counts that traffic under the original node.
     node: NodeId,
-    servers: Vec<ServerSavings>,
+    servers: Vec<UpstreamServerTraffic>,
     /// The name of each package, with the cache key of its most recently requested file.
     latest_objects: Vec<(String, KeyHash)>,
 }
@@ -44,20 +45,23 @@ impl Components {
         });
         let Ok((names, clients, served)) = recalled.await else { return };
         self.site.restore_package_request_counts(names);
-        self.telemetry.restore_clients(clients);
+        self.telemetry.restore_client_statistics(clients);
         if let Some(served) = served.filter(|served| served.node == self.identity.node) {
             self.telemetry.restore_upstream_server_totals(served.servers);
-            self.site.restore_latest_package_objects(served.latest_objects);
+            self.site.restore_last_requested_package_keys(served.latest_objects);
         }
     }
 
     pub(super) async fn save_statistics(&self) {
-        let (dir, names, clients) =
-            (self.config.state_dir.clone(), self.site.local_package_request_counts(), self.telemetry.clients());
+        let (dir, names, clients) = (
+            self.config.state_dir.clone(),
+            self.site.local_package_request_counts(),
+            self.telemetry.client_statistics(),
+        );
         let served = SavedServerStatistics {
             node: self.identity.node,
-            servers: self.telemetry.upstream_servers_across_restarts(),
-            latest_objects: self.site.latest_package_objects(),
+            servers: self.telemetry.all_time_server_totals(),
+            latest_objects: self.site.last_requested_package_keys(),
         };
         let write = move || {
             replace_state_file(

@@ -1,29 +1,29 @@
-//! Content that clients request by digest, such as models, conda packages and Go modules. The node knows nothing about
-//! these ecosystems, and recognises such content only by its cache URL. The node builds that URL by appending the
-//! digest to the source URL that the client named.
+//! Content that clients request by digest, such as machine learning models, conda packages and Go modules. The node
+//! knows nothing about these ecosystems. It caches such content under `SOURCE-URL/imirror-by-digest/DIGEST`, where the
+//! client names the source URL, and recognises the content only by that form of URL.
 
-use imirror_common::by_digest::{CACHE_URL_DIRECTORY, parse_digest};
+use imirror_common::by_digest::{CACHE_KEY_PATH_SEGMENT, parse_digest};
 
 use super::classify::PathClassification;
 use super::url_path::UrlPath;
-use super::{Class, Distribution, FamilyRules, MagicNumber};
+use super::{ContentClass, DistributionRules, FamilyRules, MagicNumber};
 
 #[derive(Debug)]
-pub(super) struct ByDigest;
+pub(super) struct ByDigestRules;
 
-impl FamilyRules for ByDigest {
+impl FamilyRules for ByDigestRules {
     fn classify(&self, place: &UrlPath<'_>) -> PathClassification {
-        if place.parent != CACHE_URL_DIRECTORY || place.parameters().next().is_some() {
+        if place.parent != CACHE_KEY_PATH_SEGMENT || place.query_parameters().next().is_some() {
             return None;
         }
-        Some((Class::Package, Some(parse_digest(&place.name)?)))
+        Some((ContentClass::Package, Some(parse_digest(&place.name)?)))
     }
 
     fn has_reliable_digests_in_names(&self) -> bool {
         true
     }
 
-    fn has_version(&self, _: &str) -> Option<bool> {
+    fn file_name_has_version(&self, _: &str) -> Option<bool> {
         None
     }
 
@@ -31,7 +31,7 @@ impl FamilyRules for ByDigest {
         &[]
     }
 
-    fn distribution(&self) -> Option<&'static dyn Distribution> {
+    fn distribution_rules(&self) -> Option<&'static dyn DistributionRules> {
         None
     }
 }

@@ -1,5 +1,6 @@
-//! Classifies URLs by content class and package family, and extracts any digest from the file name. Each family defines
-//! its URL patterns in its own module.
+//! Determines from a URL what kind of content it refers to (a package, metadata or other content) and to which package
+//! family, such as deb or RPM, it belongs. Also extracts any digest from the file name. Each family defines its URL
+//! patterns in its own module.
 //!
 //! The URL patterns are strict. A file name that ordinary websites also use matches only in the directory where
 //! repositories keep that file. The reason is that a URL mistaken for repository content would be served from the
@@ -11,9 +12,9 @@ use serde::{Deserialize, Serialize};
 use super::url_path::UrlPath;
 use super::{ExpectedChecksum, Family, images};
 use crate::content::{Digest, KeyHash, Url};
-use crate::telemetry::Subject;
+use crate::telemetry::RequestedContentKind;
 
-pub(super) type PathClassification = Option<(Class, Option<Digest>)>;
+pub(super) type PathClassification = Option<(ContentClass, Option<Digest>)>;
 
 /// A file used to install an operating system, such as a kernel, a disk image or part of a netboot tree.
 pub(super) struct InstallerFile {
@@ -24,7 +25,7 @@ pub(super) struct InstallerFile {
 
 /// The kind of content at a URL, which determines whether it can change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Class {
+pub enum ContentClass {
     /// A package, or its detached signature, delta or source archive. The content at such a URL almost never changes.
     Package,
     /// Metadata whose name contains its digest (`by-hash/SHA256/…`, `repodata/<sha256>-primary.xml.gz`). It never
@@ -37,12 +38,12 @@ pub enum Class {
     Other,
 }
 
-/// The information that `classify` derives from a URL alone.
+/// The kind of content, the package family and the digest that can be derived from a URL alone.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Classification {
-    pub class: Class,
-    /// The package family. `None` for `Class::Other` and for ISO and disk images that are not specific to a package
-    /// family.
+pub struct UrlClassification {
+    pub class: ContentClass,
+    /// The package family. `None` for content that is not part of a repository, and for ISO and disk images that are
+    /// not specific to a package family.
     pub family: Option<Family>,
     /// The expected digest, if the URL contains one.
     pub digest: Option<Digest>,
@@ -51,10 +52,11 @@ pub struct Classification {
     pub is_installer: bool,
 }
 
-/// The content that a request for a URL is expected to return.
+/// What the node knows about a requested file before it has the file: the kind of content, and which version is
+/// acceptable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExpectedContent {
-    pub class: Class,
+    pub class: ContentClass,
     pub selector: VersionSelector,
 }
 
@@ -69,12 +71,12 @@ pub enum VersionSelector {
     Immutable,
 }
 
-impl Classification {
+impl UrlClassification {
     /// Returns the expected content based on the URL alone, without consulting repository metadata.
     pub fn expected_content(&self) -> ExpectedContent {
         let which = match &self.digest {
             Some(digest) => VersionSelector::Exact(ExpectedChecksum { digest: digest.clone(), size: None }),
-            None if self.is_installer || self.class == Class::MutableMetadata => VersionSelector::Current,
+            None if self.is_installer || self.class == ContentClass::MutableMetadata => VersionSelector::Current,
             None => VersionSelector::Immutable,
         };
         ExpectedContent { class: self.class, selector: which }
@@ -87,18 +89,19 @@ impl Classification {
 }
 
 impl ExpectedContent {
-    /// Restricts the expected content to a checksum from repository metadata.
+    /// Returns the same expectation, except that only content with `checksum` is acceptable. The checksum comes from
+    /// repository metadata.
     pub fn with_checksum(self, checksum: &ExpectedChecksum) -> Self {
         Self { selector: VersionSelector::Exact(checksum.clone()), ..self }
     }
 
-    /// Returns the key used to look up, fetch and share the file. The key is derived from the file's digest if a strong
-    /// digest is known, and otherwise from the URL. The key of a `/by-digest/` request is always derived from its cache
-    /// URL, which consists of the source URL and the digest. Such requests therefore share a download only if they name
-    /// the same source URL.
-    pub fn lookup_key(&self, url: &Url) -> KeyHash {
+    /// Returns the key under which the file is looked up in the cache, and by which concurrent requests share one
+    /// download. The key is derived from the file's digest if a collision-resistant digest is known, and otherwise from
+    /// the URL. The key of a `/by-digest/` request is always derived from both the digest and the source URL that the
+    /// client named, so such requests share a download only if they name the same source URL.
+    pub fn cache_lookup_key(&self, url: &Url) -> KeyHash {
         let digest = self.digest().filter(|_| DigestRequest::from_cache_url(url.as_str()).is_none());
-        digest.and_then(Digest::content_key).unwrap_or_else(|| url.key_hash())
+        digest.and_then(Digest::content_cache_key).unwrap_or_else(|| url.key_hash())
     }
 
     /// Returns the expected digest, if it is known.
@@ -113,7 +116,7 @@ impl ExpectedContent {
 
     /// Returns whether the content at the URL can change, so that a cached copy may need revalidation with upstream.
     pub fn may_change(&self) -> bool {
-        self.class == Class::MutableMetadata || self.selector == VersionSelector::Current
+        self.class == ContentClass::MutableMetadata || self.selector == VersionSelector::Current
     }
 
     pub fn checksum(&self) -> Option<&ExpectedChecksum> {
@@ -124,42 +127,42 @@ impl ExpectedContent {
     }
 }
 
-impl Class {
+impl ContentClass {
     /// Returns whether this is repository content: a package or metadata.
     pub fn is_repository_content(self) -> bool {
         self != Self::Other
     }
 }
 
-impl From<Class> for Subject {
-    fn from(class: Class) -> Self {
+impl From<ContentClass> for RequestedContentKind {
+    fn from(class: ContentClass) -> Self {
         match class {
-            Class::Package => Self::Package,
-            Class::ImmutableMetadata => Self::ImmutableMetadata,
-            Class::MutableMetadata => Self::MutableMetadata,
-            Class::Other => Self::Other,
+            ContentClass::Package => Self::Package,
+            ContentClass::ImmutableMetadata => Self::ImmutableMetadata,
+            ContentClass::MutableMetadata => Self::MutableMetadata,
+            ContentClass::Other => Self::Other,
         }
     }
 }
 
 /// Determines the content class, package family and embedded digest of `url`.
-pub fn classify(url: &Url) -> Classification {
+pub fn classify_url(url: &Url) -> UrlClassification {
     let place = UrlPath::from_url(url);
     let found = match is_redirector_info_query(&place) {
         true => None,
         false => Family::ALL.iter().find_map(|family| Some((*family, family.rules().classify(&place)?))),
     };
     if let Some((family, (class, digest))) = found {
-        return Classification { class, family: Some(family), digest, is_installer: false };
+        return UrlClassification { class, family: Some(family), digest, is_installer: false };
     }
     let (class, family, is_installer) = match classify_installer_file(&place) {
-        Some((family, _)) => (Class::Package, family, true),
+        Some((family, _)) => (ContentClass::Package, family, true),
         None if images::is_checksum_file(&place) || images::is_image_or_checksum_signature(&place) => {
-            (Class::MutableMetadata, None, false)
+            (ContentClass::MutableMetadata, None, false)
         }
-        None => (Class::Other, None, false),
+        None => (ContentClass::Other, None, false),
     };
-    Classification { class, family, digest: None, is_installer }
+    UrlClassification { class, family, digest: None, is_installer }
 }
 
 /// Returns whether `url` is a checksum file such as `SHA256SUMS`.
@@ -176,22 +179,21 @@ pub fn checksum_file_url(url: &Url) -> Option<Url> {
 
 /// Recognises installer files. URLs with a query string are excluded, because they are usually specific to one client.
 fn classify_installer_file(place: &UrlPath<'_>) -> Option<(Option<Family>, InstallerFile)> {
-    if place.parameters().next().is_some() || place.name.is_empty() || images::is_checksum_file(place) {
+    if place.query_parameters().next().is_some() || place.name.is_empty() || images::is_checksum_file(place) {
         return None;
     }
     // Try the package families in reverse order, so that RPM comes last. RPM's pattern, `boot/x86_64` anywhere in the
     // path, also matches the installation trees of other families.
-    let of_family = Family::ALL
-        .iter()
-        .rev()
-        .find_map(|family| Some((Some(*family), family.rules().distribution()?.installer(place)?)));
+    let of_family = Family::ALL.iter().rev().find_map(|family| {
+        Some((Some(*family), family.rules().distribution_rules()?.recognise_installer_file(place)?))
+    });
     of_family.or_else(|| Some((None, images::classify_installer_file(place)?)))
 }
 
 /// Detects URLs such as `a.rpm?mirrorlist`, which request information about the file from a mirror redirector such as
 /// MirrorBrain. The format of the response depends on the client's request headers.
 fn is_redirector_info_query(place: &UrlPath<'_>) -> bool {
-    place.parameters().any(|parameter| {
+    place.query_parameters().any(|parameter| {
         let questions =
             ["mirrorlist", "metalink", "meta4", "torrent", "magnet", "zsync", "btih", "md5", "sha1", "sha256"];
         matches!(parameter, (name, None) if questions.contains(&name))
@@ -200,12 +202,12 @@ fn is_redirector_info_query(place: &UrlPath<'_>) -> bool {
 
 /// Returns the URL under which a response is cached, without query parameters that do not affect the content. Upstream
 /// still receives the original URL.
-pub fn cache_key(url: &Url) -> Url {
+pub fn cache_key_url(url: &Url) -> Url {
     let Some(query) = url.query() else { return url.clone() };
     let place = UrlPath::from_url(url);
     let Some(idle) = Family::ALL
         .iter()
-        .find_map(|family| family.rules().distribution()?.query_parameter_ignored_in_cache_key(&place))
+        .find_map(|family| family.rules().distribution_rules()?.query_parameter_ignored_in_cache_key(&place))
     else {
         return url.clone();
     };
@@ -221,6 +223,6 @@ pub(super) fn stem_before_suffix<'n>(name: &'n str, ending: &str) -> Option<&'n 
 }
 
 /// Returns whether `text` is non-empty and contains only ASCII letters, digits and the characters in `and`.
-pub(super) fn is_alphanumeric_with(text: &str, and: &str) -> bool {
+pub(super) fn is_alphanumeric_or_any_of(text: &str, and: &str) -> bool {
     !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || and.contains(c))
 }

@@ -1,6 +1,6 @@
-//! Derives the names that people use for cached content from its URL. `status`, `list`, `why` and the web UI all take
-//! their names from here. The names are untrusted text. Callers must remove secrets from the URL first, and must escape
-//! the name for display.
+//! Derives the names that people use for cached content from its URL. `imirror status`, `imirror list`, `imirror why`
+//! and the web UI all display these names. The names are untrusted text. Callers must remove secrets from the URL
+//! first, and must escape the name for display.
 
 use std::borrow::Cow;
 
@@ -19,7 +19,7 @@ pub fn display_name(url: &str) -> String {
         // Omit that placeholder from the displayed name.
         return request.display_name().replace("/***", "");
     }
-    let (authority, path) = split_url(url);
+    let (authority, path) = split_authority_and_path(url);
     if let Some(RegistryPath { repository, kind, reference }) = RegistryPath::parse(path) {
         return match (kind, reference.split_once(':')) {
             (ResourceKind::Manifest, None) => format!("{repository}:{reference}"),
@@ -40,13 +40,13 @@ pub fn display_name(url: &str) -> String {
 
 /// Returns the name of the package, Python project or container image that the content at `url` belongs to, without
 /// its version: `vlc`, `numpy` or `library/alpine`.
-pub fn project_name(url: &str) -> Option<String> {
+pub fn package_or_image_name(url: &str) -> Option<String> {
     if let Some(request) = DigestRequest::from_cache_url(url) {
         // The path of a Hugging Face model file is `ORG/MODEL/resolve/…`, and that of a Go module is `MODULE/@v/…`.
         let label = request.display_name();
         return label.split_once("/resolve/").or(label.split_once("/@v/")).map(|(project, _)| project.to_owned());
     }
-    let (_, path) = split_url(url);
+    let (_, path) = split_authority_and_path(url);
     if let Some(image) = RegistryPath::parse(path) {
         return Some(image.repository.to_owned());
     }
@@ -56,7 +56,7 @@ pub fn project_name(url: &str) -> Option<String> {
 }
 
 /// Splits a URL into its authority and its path, dropping the scheme and the query string.
-pub(super) fn split_url(url: &str) -> (&str, &str) {
+pub(super) fn split_authority_and_path(url: &str) -> (&str, &str) {
     let url = url.split_once('?').map_or(url, |(url, _)| url);
     let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
     rest.split_at(rest.find('/').unwrap_or(rest.len()))
@@ -91,7 +91,11 @@ mod tests {
             ("/", "example.org", None),
         ] {
             let url = format!("https://example.org{path}");
-            assert_eq!((display_name(&url).as_str(), project_name(&url).as_deref()), (display, project), "{path}");
+            assert_eq!(
+                (display_name(&url).as_str(), package_or_image_name(&url).as_deref()),
+                (display, project),
+                "{path}"
+            );
         }
     }
 }

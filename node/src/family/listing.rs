@@ -4,22 +4,23 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use super::package::{ExpectedChecksum, invalid_data};
+use super::package::{ExpectedChecksum, invalid_data_error};
 use crate::content::{Algorithm, Digest};
 
-/// Maximum number of files that top-level metadata may list. Ubuntu lists about ten thousand.
+/// Maximum number of files that a top-level metadata file, such as `InRelease`, may list. Ubuntu lists about ten
+/// thousand.
 pub(crate) const LISTED_FILES_MAX: usize = 200_000;
 
-/// The parsed content of a top-level metadata file.
+/// The files and checksums that a repository's top-level metadata file, such as `InRelease` or `repomd.xml`, lists.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Listing {
+pub struct MetadataListing {
     /// When this version of the metadata was published according to the repository, in seconds since the Unix epoch.
     pub published: Option<u64>,
     /// The expected checksums of all listed files, keyed by relative path.
     pub files: BTreeMap<String, ExpectedChecksum>,
     /// The paths of the package indexes. An index appears once for each of its compression formats.
     pub package_indexes: Vec<String>,
-    /// The digest of the top-level metadata file, if that file is itself the package index.
+    /// The digest of the top-level metadata file, if that file is itself the package index, as pacman's `core.db` is.
     pub own_digest: Option<Digest>,
     /// Maps each data type in `repomd.xml` to its path. A type such as `primary` stays the same between versions of the
     /// metadata, while its file name changes. Empty for `Release`, whose file names are stable.
@@ -31,8 +32,8 @@ pub struct Listing {
     pub by_hash: bool,
 }
 
-impl Listing {
-    /// Returns the digests of all package indexes.
+impl MetadataListing {
+    /// Returns the digests of all package indexes, such as `Packages.xz`, that this metadata lists.
     pub fn package_index_digests(&self) -> impl Iterator<Item = &Digest> {
         self.package_indexes.iter().filter_map(|path| Some(&self.files.get(path)?.digest)).chain(&self.own_digest)
     }
@@ -47,7 +48,7 @@ impl Listing {
 
     /// Given the `path` of a file in `other`, an earlier version of the metadata, returns the path of the file that
     /// replaces it in this version.
-    pub fn successor_path<'l>(&'l self, other: &Self, path: &'l str) -> Option<&'l str> {
+    pub fn path_of_replacement_file<'l>(&'l self, other: &Self, path: &'l str) -> Option<&'l str> {
         match other.parts.iter().find(|(_, part)| *part == path) {
             Some((kind, _)) => self.parts.get(kind).map(String::as_str),
             None => self.files.contains_key(path).then_some(path),
@@ -60,7 +61,9 @@ impl Listing {
     /// Fails if the listing already has `LISTED_FILES_MAX` files.
     pub(super) fn add_file(&mut self, path: String, checksum: ExpectedChecksum, is_list: bool) -> io::Result<()> {
         if self.files.len() >= LISTED_FILES_MAX {
-            return Err(invalid_data(format!("the repository metadata lists more than {LISTED_FILES_MAX} files")));
+            return Err(invalid_data_error(format!(
+                "the repository metadata lists more than {LISTED_FILES_MAX} files"
+            )));
         }
         if is_list {
             self.package_indexes.push(path.clone());
@@ -80,10 +83,10 @@ pub fn by_hash_path(path: &str, digest: &Digest) -> String {
     format!("{dir}by-hash/{algorithm}/{}", digest.hex())
 }
 
-/// The directories that a top-level metadata file describes, as URLs without a trailing slash.
+/// The base directories for the relative paths in a repository's metadata, as URLs without a trailing slash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RepositoryDirs<'u> {
-    /// The directory that the paths in the top-level metadata are relative to.
+    /// The directory that the paths in the top-level metadata, such as `InRelease`, are relative to.
     pub files: &'u str,
     /// The directory that package paths are relative to.
     pub packages: &'u str,
@@ -98,7 +101,7 @@ impl<'u> RepositoryDirs<'u> {
 
 /// Returns the text of a cleartext-signed message (RFC 9580 section 7), or the whole input if it is not signed. The
 /// signature is not verified.
-pub(crate) fn signed_text(bytes: &[u8]) -> io::Result<&[u8]> {
+pub(crate) fn strip_inline_signature(bytes: &[u8]) -> io::Result<&[u8]> {
     let bytes = bytes.trim_ascii_start();
     if !bytes.starts_with(b"-----BEGIN PGP SIGNED MESSAGE-----") {
         return Ok(bytes);
@@ -108,9 +111,9 @@ pub(crate) fn signed_text(bytes: &[u8]) -> io::Result<&[u8]> {
     };
     let head = [&b"\n\n"[..], b"\n\r\n"].iter().filter_map(|blank| find(blank, 0).map(|at| at + blank.len())).min();
     let (Some(start), Some(end)) = (head, find(b"\n-----BEGIN PGP SIGNATURE-----", 0)) else {
-        return Err(invalid_data("the file's inline PGP signature is incomplete"));
+        return Err(invalid_data_error("the file's inline PGP signature is incomplete"));
     };
-    bytes.get(start..end).ok_or_else(|| invalid_data("the file's inline PGP signature is incomplete"))
+    bytes.get(start..end).ok_or_else(|| invalid_data_error("the file's inline PGP signature is incomplete"))
 }
 
 /// Returns the first directory name that looks like a release number, such as `41`, `v3.20` or `9-stream`, up to any

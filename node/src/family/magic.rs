@@ -24,8 +24,9 @@ const GENERIC_MAGIC_NUMBERS: [MagicNumber; 10] = [
 const HTML_START_TAGS: [&str; 9] =
     ["<!doctype html", "<html", "<head", "<body", "<title", "<meta", "<script", "<style", "<h1"];
 
-/// Returns whether a body that starts with `first` can be the file at `url`. A few bytes are enough for most file
-/// types, but an HTML page can start with several hundred bytes of comments.
+/// Returns whether `first`, the start of a response body, has the magic bytes that the file extension in `url` requires
+/// and is not an HTML page. A few bytes are enough for most file types, but an HTML page can start with several hundred
+/// bytes of comments.
 pub fn first_bytes_match_file_type(url: &Url, first: &[u8]) -> bool {
     let place = UrlPath::from_url(url);
     // Only the last file extension determines the expected magic bytes, so a signature such as `a.pkg.tar.zst.sig` is

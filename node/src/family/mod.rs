@@ -32,19 +32,20 @@ use std::fmt::Debug;
 use std::io::{self, BufRead};
 
 pub use classify::{
-    Class, Classification, ExpectedContent, VersionSelector, cache_key, checksum_file_url, classify, is_checksum_file,
+    ContentClass, ExpectedContent, UrlClassification, VersionSelector, cache_key_url, checksum_file_url, classify_url,
+    is_checksum_file,
 };
 use classify::{InstallerFile, PathClassification};
-pub use display_name::{display_name, project_name};
+pub use display_name::{display_name, package_or_image_name};
 pub use imirror_common::registry::{RegistryPath, ResourceKind};
 use listing::RepositoryDirs;
-pub use listing::{Listing, by_hash_path};
+pub use listing::{MetadataListing, by_hash_path};
 pub use magic::{first_bytes_match_file_type, is_html};
-pub use name_pattern::NamePattern;
-pub use naming::{has_version, package_name, package_name_from_path};
+pub use name_pattern::SearchPattern;
+pub use naming::{file_name_has_version, package_name_from_path, package_name_with_arch};
 pub use ostree::is_libostree;
-pub use package::{ExpectedChecksum, Package, Relations};
-use relation::{Comparison, Dependency, Relation};
+pub use package::{ExpectedChecksum, Package, UnparsedRelations};
+use relation::{Dependency, Requirement, VersionOperator};
 use url_path::UrlPath;
 
 use crate::os::clock::Timestamp;
@@ -71,43 +72,43 @@ macro_rules! families {
 }
 
 families! {
-    /// Anything that clients request by digest. This family is tried first, because the rest of such a path can look
-    /// like a path of any other family.
-    ByDigest => by_digest::ByDigest,
+    /// Any content that clients request under `/by-digest/`. This family is tried first when a path is classified,
+    /// because such a path includes a source URL that can look like a path of any other family.
+    ByDigest => by_digest::ByDigestRules,
     /// Fedora, RHEL, SUSE and derivatives.
-    Rpm => rpm::Rpm,
+    Rpm => rpm::RpmRules,
     /// Debian, Ubuntu and derivatives.
-    Deb => deb::Deb,
+    Deb => deb::DebRules,
     /// Arch Linux and derivatives.
-    Arch => arch::Arch,
+    Arch => arch::ArchRules,
     /// Alpine Linux.
-    Alpine => alpine::Alpine,
+    Alpine => alpine::AlpineRules,
     /// Container images of all registries.
-    Containers => containers::Containers,
+    Containers => containers::ContainersRules,
     /// Python packages.
-    Python => python::Python,
+    Python => python::PythonRules,
     /// Flatpak applications and OSTree-based systems.
-    Ostree => ostree::Ostree,
+    Ostree => ostree::OstreeRules,
 }
 
 impl Family {
     /// Returns POSIX extended regular expressions for Squid that match the unescaped path and query of this family's
     /// files. Families that use only HTTPS have none, because Squid cannot see their paths.
-    pub fn url_patterns(self) -> &'static [&'static str] {
-        self.rules().distribution().map_or(&[], |distribution| distribution.url_patterns())
+    pub fn squid_url_patterns(self) -> &'static [&'static str] {
+        self.rules().distribution_rules().map_or(&[], |distribution| distribution.squid_url_patterns())
     }
 
     /// Returns the family's metadata format, if its repositories have package indexes.
     pub fn metadata_format(self) -> Option<&'static dyn MetadataFormat> {
-        self.rules().distribution().map(|distribution| distribution as &dyn MetadataFormat)
+        self.rules().distribution_rules().map(|distribution| distribution as &dyn MetadataFormat)
     }
 }
 
-/// The rules for recognising the files of one package family. No method has a default, so each family must state
-/// explicitly what it does not support.
+/// The rules for recognising the files of one package family. No method has a default implementation, so each family
+/// must state explicitly what it does not support.
 trait FamilyRules: Sync {
-    /// Returns the content class of a URL path and any digest in it, or `None` if the path does not belong to this
-    /// package family.
+    /// Returns the kind of content (package or metadata) at a URL path and any digest in the path, or `None` if the
+    /// path does not belong to this package family.
     fn classify(&self, place: &UrlPath<'_>) -> PathClassification;
 
     /// Returns whether a digest in a file name always matches the file's content.
@@ -115,38 +116,40 @@ trait FamilyRules: Sync {
 
     /// Returns whether a package's file name includes its version, or `None` if the file is not a package of this
     /// family.
-    fn has_version(&self, file: &str) -> Option<bool>;
+    fn file_name_has_version(&self, file: &str) -> Option<bool>;
 
     /// Returns the magic bytes of the family's files, by file name suffix.
     fn magic_numbers(&self) -> &'static [MagicNumber];
 
-    /// Returns the additional rules for Linux distributions, or `None` for families such as Python that no
-    /// distribution's package manager uses.
-    fn distribution(&self) -> Option<&'static dyn Distribution>;
+    /// Returns the rules that only Linux distributions need, such as those for installer files and repository metadata.
+    /// Returns `None` for package families that belong to no distribution, such as Python.
+    fn distribution_rules(&self) -> Option<&'static dyn DistributionRules>;
 }
 
-/// Additional rules for a family of Linux distributions.
-trait Distribution: MetadataFormat {
-    /// Classifies a path as an installer file, if it is one.
-    fn installer(&self, place: &UrlPath<'_>) -> Option<InstallerFile>;
+/// The rules that only the package families of Linux distributions have: how to recognise installer files and package
+/// names, and which package managers exist.
+trait DistributionRules: MetadataFormat {
+    /// Recognises a file that is used to install the distribution, such as a netboot kernel. Returns `None` for any
+    /// other path.
+    fn recognise_installer_file(&self, place: &UrlPath<'_>) -> Option<InstallerFile>;
 
     /// Returns a query parameter that does not affect the content of this URL and is left out of the cache key.
     fn query_parameter_ignored_in_cache_key(&self, place: &UrlPath<'_>) -> Option<&'static str>;
 
     /// Extracts a package's name and architecture from its directory and file name. Returns `None` for other files.
-    fn package_name<'f>(&self, dir: &'f str, file: &'f str) -> Option<(&'f str, &'f str)>;
+    fn package_name_and_arch<'f>(&self, dir: &'f str, file: &'f str) -> Option<(&'f str, &'f str)>;
 
-    /// Returns regular expressions for Squid ACLs, as described at [`Family::url_patterns`]. The patterns match every
-    /// path that `classify` accepts, and almost nothing else.
-    fn url_patterns(&self) -> &'static [&'static str];
+    /// Returns POSIX extended regular expressions for Squid ACLs. The patterns match the path of every package and
+    /// metadata file of this package family, and almost nothing else.
+    fn squid_url_patterns(&self) -> &'static [&'static str];
 
     /// Returns the family's package managers.
-    fn clients(&self) -> &'static [ClientTool];
+    fn package_managers(&self) -> &'static [PackageManagerInfo];
 }
 
 /// A package manager, and how to configure it to use a node.
 #[derive(Debug)]
-pub struct ClientTool {
+pub struct PackageManagerInfo {
     /// The name of the package manager's command, such as `apt`.
     pub name: &'static str,
     /// The display name, including the distributions that use this package manager.
@@ -156,7 +159,8 @@ pub struct ClientTool {
     /// Whether the package manager closes the connection unless the response has `Connection: keep-alive`, even with
     /// HTTP/1.1.
     pub needs_keep_alive: bool,
-    /// Whether the package manager tries its next server after an error. If not, the node has to redirect it upstream.
+    /// Whether the package manager tries its next server after an error. If not, the node has to redirect the package
+    /// manager to upstream when the node cannot serve a file.
     pub falls_back: bool,
     /// Configuration lines with which a user can point the package manager at a node manually, with `{node}` as the
     /// placeholder for the node's `HOST:PORT`.
@@ -164,23 +168,23 @@ pub struct ClientTool {
 }
 
 /// Returns the package managers of all families.
-pub fn clients() -> impl Iterator<Item = &'static ClientTool> {
+pub fn package_managers() -> impl Iterator<Item = &'static PackageManagerInfo> {
     Family::ALL
         .iter()
-        .filter_map(|family| family.rules().distribution())
-        .flat_map(|distribution| distribution.clients())
+        .filter_map(|family| family.rules().distribution_rules())
+        .flat_map(|distribution| distribution.package_managers())
 }
 
 /// Returns the package manager that sends this `User-Agent`.
-pub fn package_manager_for_user_agent(agent: &[u8]) -> Option<&'static ClientTool> {
-    clients().find(|client| client.agents.iter().any(|name| agent.starts_with(name.as_bytes())))
+pub fn package_manager_for_user_agent(agent: &[u8]) -> Option<&'static PackageManagerInfo> {
+    package_managers().find(|client| client.agents.iter().any(|name| agent.starts_with(name.as_bytes())))
 }
 
 /// A set of file name suffixes, and the magic bytes with which such files can start.
 type MagicNumber = (&'static [&'static str], &'static [&'static [u8]]);
 
 /// A function that parses top-level metadata, such as `InRelease`, into the list of files that it references.
-pub type TopLevelMetadataParser = fn(&[u8]) -> io::Result<Listing>;
+pub type TopLevelMetadataParser = fn(&[u8]) -> io::Result<MetadataListing>;
 
 /// The repository metadata format of a package family. A repository has a top-level metadata file, such as `InRelease`,
 /// which clients read first and which lists the package indexes. In some families one file serves both purposes.
@@ -189,22 +193,24 @@ pub trait MetadataFormat: Debug + Sync {
     /// The value must never change.
     fn on_disk_format_byte(&self) -> u8;
 
-    /// Returns the directories that this top-level metadata file covers, or `None` if the file is not top-level
-    /// metadata.
+    /// If `name` in `dir` is a top-level metadata file such as `InRelease`, returns the directories that the paths in
+    /// the repository's metadata are relative to. Returns `None` for any other file.
     fn dirs_covered_by_metadata_file<'u>(&self, dir: &'u str, name: &str) -> Option<RepositoryDirs<'u>>;
 
     /// Returns whether package paths in a package index can be relative to a parent of the repository's directory.
     fn allows_package_paths_from_parent_dir(&self) -> bool;
 
-    /// Returns the parser for top-level metadata, or `None` if that file is itself the package index.
+    /// Returns the parser for the family's top-level metadata file, such as `InRelease`. Returns `None` if that file is
+    /// itself the package index, as pacman's `core.db` is.
     fn top_level_metadata_parser(&self) -> Option<TopLevelMetadataParser>;
 
-    /// Returns where the signature of the top-level metadata file `top_level` is.
+    /// Returns where the signature is for the top-level metadata file named `top_level`, such as `InRelease` or
+    /// `repomd.xml`.
     fn signature_location(&self, top_level: &str) -> SignatureLocation;
 
     /// If `name` is an optional file such as `InRelease`, returns the name of the top-level metadata that clients use
     /// when that file is missing.
-    fn fallback_top_level(&self, name: &str) -> Option<&'static str>;
+    fn fallback_metadata_name(&self, name: &str) -> Option<&'static str>;
 
     /// Parses a decompressed package index and calls `each` for every package. Missing details of one package do not
     /// prevent the others from being read.
@@ -220,14 +226,15 @@ pub trait MetadataFormat: Debug + Sync {
     /// Compares two versions. The order is total, and versions that differ only in notation are equal.
     fn compare_versions(&self, a: &str, b: &str) -> Ordering;
 
-    /// Returns whether a provided `version`, which may be absent, satisfies the comparison with `bound`.
-    fn satisfies(&self, version: Option<&str>, comparison: Comparison, bound: &str) -> bool;
+    /// Returns whether `version` satisfies the version constraint that `comparison` and `bound` form, such as `>= 1.2`.
+    /// `version` is `None` if a package provides a name without a version.
+    fn satisfies_constraint(&self, version: Option<&str>, comparison: VersionOperator, bound: &str) -> bool;
 
     /// Parses a package's dependencies as they are written in this family's package indexes.
     fn parse_dependencies<'t>(&self, text: &'t str) -> Vec<Dependency<'t>>;
 
     /// Parses the capabilities that a package provides, as they are written in this family's package indexes.
-    fn parse_provides<'t>(&self, text: &'t str) -> Vec<Relation<'t>>;
+    fn parse_provides<'t>(&self, text: &'t str) -> Vec<Requirement<'t>>;
 
     /// Returns whether `arch` denotes architecture-independent packages.
     fn is_arch_independent(&self, arch: &str) -> bool;
@@ -236,32 +243,34 @@ pub trait MetadataFormat: Debug + Sync {
     fn is_source(&self, arch: &str) -> bool;
 
     /// Translates an architecture name from Rust's standard library into the family's name for it.
-    fn arch_name(&self, arch: &'static str) -> &'static str;
+    fn distribution_arch_name(&self, arch: &'static str) -> &'static str;
 
-    /// Returns the usual paths of a repository's top-level metadata files. Each inner slice lists alternatives, and the
-    /// first one that exists on the server is used.
-    fn usual_top_level_paths(&self) -> &'static [&'static [&'static str]];
+    /// Returns the paths, relative to a repository's directory, at which the prefetcher looks for top-level metadata
+    /// such as `InRelease`. Each inner slice lists alternatives, and the first one that exists on the server is used.
+    fn usual_metadata_paths(&self) -> &'static [&'static [&'static str]];
 
-    /// Returns the usual repository paths on a mirror, where `ARCH` stands for the architecture and `*` for a release.
-    /// Each inner slice lists alternatives, and the first one that exists on the server is used.
-    fn usual_layouts(&self) -> &'static [&'static [&'static str]];
+    /// Returns the paths at which mirrors usually have the top-level metadata of their repositories. `ARCH` stands for
+    /// the architecture and `*` for a release. Each inner slice lists alternatives, and the first one that exists on
+    /// the server is used.
+    fn usual_mirror_layouts(&self) -> &'static [&'static [&'static str]];
 
     /// Returns whether a directory name on a mirror looks like a distribution release, such as `41` or `noble`.
-    fn is_release(&self, dir: &str) -> bool;
+    fn is_release_dir_name(&self, dir: &str) -> bool;
 
     /// Guesses which distribution releases currently exist under the mirror directory `dir`, newest first. This is
     /// needed for servers that have no directory listings.
-    fn likely_releases(&self, dir: &str, now: Timestamp) -> Vec<String>;
+    fn guess_current_releases(&self, dir: &str, now: Timestamp) -> Vec<String>;
 
     /// Returns whether a machine with the CPU architecture `machine` would download the package index at `path`.
-    fn is_read_by(&self, machine: &str, path: &str) -> bool;
+    fn is_index_used_by_arch(&self, machine: &str, path: &str) -> bool;
 
-    /// Derives the distribution release from the directories in the path of the top-level metadata.
+    /// Derives the name of the distribution release, such as `bookworm` or `41`, from the directory names in the URL of
+    /// a repository's top-level metadata.
     fn release_name(&self, dirs: &[&str]) -> Option<String>;
 
     /// Returns the file name that the package manager uses in its own cache, if that differs from the name in the
     /// repository.
-    fn name_in_cache(&self, package: &Package) -> Option<String>;
+    fn file_name_in_client_cache(&self, package: &Package) -> Option<String>;
 }
 
 /// Where the signature of top-level metadata is stored.

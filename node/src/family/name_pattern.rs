@@ -6,25 +6,26 @@
 
 use imirror_common::by_digest::DigestRequest;
 
-use super::display_name::{display_name, percent_decode, project_name, split_url};
-use super::{RegistryPath, ResourceKind, classify, package_name_from_path};
+use super::display_name::{display_name, package_or_image_name, percent_decode, split_authority_and_path};
+use super::{RegistryPath, ResourceKind, classify_url, package_name_from_path};
 use crate::content::Url;
-use crate::telemetry::redaction::redact;
+use crate::telemetry::redaction::redact_secrets_in_urls;
 
-/// A name, or part of a name, to search for. `*` stands for any text.
+/// A name, or part of a name, that a user searches for among the cached files. `*` stands for any text.
 #[derive(Debug, Clone)]
-pub struct NamePattern {
+pub struct SearchPattern {
     /// The search pattern, percent-decoded and in lower case.
     text: String,
     folded: String,
     keyword: String,
 }
 
-impl NamePattern {
+impl SearchPattern {
     pub fn new(text: &str) -> Self {
         let text = percent_decode(text.trim()).to_lowercase();
-        // Take the keyword only from the package or image name. A registry, tag or architecture in the search pattern
-        // can be spelled differently in the URL, or be absent from the URL.
+        // The keyword is a word that every matching URL must contain. Take it only from the package or image name. A
+        // registry, tag or architecture in the search pattern can be spelled differently in the URL, or be absent from
+        // the URL.
         let last_segment = text.split('@').next().unwrap_or_default().trim_end_matches('/').rsplit('/').next();
         let name = last_segment.unwrap_or_default().split(':').next().unwrap_or_default();
         let words = name.split(|c: char| !c.is_ascii_alphanumeric());
@@ -33,28 +34,31 @@ impl NamePattern {
     }
 
     /// Returns lower-case ASCII text that every matching URL contains if letter case is ignored. The text can be empty.
-    pub fn keyword(&self) -> &str {
+    pub fn required_keyword(&self) -> &str {
         &self.keyword
     }
 
     /// Returns whether the pattern is a complete name of the content at `url`: the file name, the URL without its
     /// scheme, the package with an optional architecture, the Python project, or an image reference.
-    pub fn is_full_name_of_url(&self, url: &str) -> bool {
+    pub fn matches_full_name(&self, url: &str) -> bool {
         if !self.url_contains_keyword(url) {
             return false;
         }
-        let (authority, path) = split_url(url);
+        let (authority, path) = split_authority_and_path(url);
         fold_case_and_separators(&percent_decode(&[authority, path].concat())) == self.folded
-            || self.is_full_name_of_redacted_url(&redact(url))
+            || self.matches_full_name_after_redaction(&redact_secrets_in_urls(url))
     }
 
     /// Returns whether the pattern is part of the name of a package, an image or other repository content. Other
     /// content never matches, because a search must not reveal what people browse.
-    pub fn is_part_of_content_name(&self, url: &str) -> bool {
-        let is_repository_content = || Url::parse(url).is_ok_and(|url| classify(&url).class.is_repository_content());
+    pub fn matches_part_of_display_name(&self, url: &str) -> bool {
+        let is_repository_content =
+            || Url::parse(url).is_ok_and(|url| classify_url(&url).class.is_repository_content());
         self.url_contains_keyword(url)
-            && self.matches_text(&display_name(&redact(url)))
-            && (project_name(url).is_some() || DigestRequest::from_cache_url(url).is_some() || is_repository_content())
+            && self.matches_text(&display_name(&redact_secrets_in_urls(url)))
+            && (package_or_image_name(url).is_some()
+                || DigestRequest::from_cache_url(url).is_some()
+                || is_repository_content())
     }
 
     /// Returns whether the pattern is a name of the content at `url` or a part of `url`. An empty pattern matches every
@@ -63,13 +67,14 @@ impl NamePattern {
         if self.text.is_empty() || !self.url_contains_keyword(url) {
             return self.text.is_empty();
         }
-        let url = redact(url);
+        let url = redact_secrets_in_urls(url);
         self.matches_text(&percent_decode(&url))
             || self.matches_text(&display_name(&url))
-            || self.is_full_name_of_redacted_url(&url)
+            || self.matches_full_name_after_redaction(&url)
     }
 
-    /// Returns whether `url` contains the pattern's keyword. This rules out most URLs without allocating.
+    /// Returns whether `url` contains the longest word of the searched name, as every matching URL must. This quick
+    /// check rules out most URLs without allocating.
     fn url_contains_keyword(&self, url: &str) -> bool {
         let keyword = self.keyword.as_bytes();
         let Some(first) = keyword.first() else { return true };
@@ -77,14 +82,14 @@ impl NamePattern {
         url.as_bytes().windows(keyword.len()).any(is_keyword)
     }
 
-    fn is_full_name_of_redacted_url(&self, url: &str) -> bool {
-        let (authority, path) = split_url(url);
+    fn matches_full_name_after_redaction(&self, url: &str) -> bool {
+        let (authority, path) = split_authority_and_path(url);
         if let Some(image) = RegistryPath::parse(path) {
             return self.refers_to_image(authority, &image);
         }
         let path = percent_decode(path);
         let file = path.rsplit('/').next().map(str::to_owned);
-        [file, package_name_from_path(&path), project_name(url)]
+        [file, package_name_from_path(&path), package_or_image_name(url)]
             .iter()
             .flatten()
             .any(|name| fold_case_and_separators(name) == self.folded)
@@ -129,16 +134,16 @@ fn fold_case_and_separators(text: &str) -> String {
 mod tests {
     use super::*;
 
-    const VLC: &str = "http://example.org/debian/pool/v/vlc/vlc_3.0.21-1_amd64.deb?x";
+    const VLC_PACKAGE_URL: &str = "http://example.org/debian/pool/v/vlc/vlc_3.0.21-1_amd64.deb?x";
     const WHEEL_URL: &str = "https://example.org/whl/Typing_Extensions-4.1-py3-none-any.whl";
     const IMAGE_LAYER_URL: &str = "https://server.registry.example.org/v2/library/alpine/blobs/sha256:00";
-    const TAG: &str = "https://127.0.0.1:5000/v2/team/app/manifests/1.2";
+    const TAGGED_MANIFEST_URL: &str = "https://127.0.0.1:5000/v2/team/app/manifests/1.2";
 
     #[test]
     fn complete_names_match_in_any_spelling() {
         for (url, names, others) in [
             (
-                VLC,
+                VLC_PACKAGE_URL,
                 "vlc VLC vlc:amd64 vlc_3.0.21-1_amd64.deb example.org/debian/pool/v/vlc/vlc_3.0.21-1_amd64.deb",
                 "vl vlc:arm64 vlc_3.0.21-1 pool deb",
             ),
@@ -151,12 +156,12 @@ mod tests {
                 "alpine alpine:3.20 library/alpine registry.example.org/alpine:3 alpine@sha256:11",
                 "pine library other.example.org/alpine",
             ),
-            (TAG, "app app:1.2 127.0.0.1:5000/team/app 127.0.0.1:5000/team/app:1.2", "app:1.3 team"),
+            (TAGGED_MANIFEST_URL, "app app:1.2 127.0.0.1:5000/team/app 127.0.0.1:5000/team/app:1.2", "app:1.3 team"),
         ] {
             for (names, expected) in [(names, true), (others, false)] {
                 for name in names.split(' ') {
-                    assert_eq!(NamePattern::new(name).is_full_name_of_url(url), expected, "{name} for {url}");
-                    assert!(!expected || NamePattern::new(name).matches_url(url), "{name} for {url}");
+                    assert_eq!(SearchPattern::new(name).matches_full_name(url), expected, "{name} for {url}");
+                    assert!(!expected || SearchPattern::new(name).matches_url(url), "{name} for {url}");
                 }
             }
         }
@@ -165,31 +170,31 @@ mod tests {
     #[test]
     fn parts_of_names_match_only_repository_content() {
         for (part, url, expected) in [
-            ("VL", VLC, true),
-            ("3.0.21", VLC, true),
-            ("debian", VLC, false),
+            ("VL", VLC_PACKAGE_URL, true),
+            ("3.0.21", VLC_PACKAGE_URL, true),
+            ("debian", VLC_PACKAGE_URL, false),
             ("extens", WHEEL_URL, true),
             ("alp", IMAGE_LAYER_URL, true),
             ("diary", "http://example.org/my-diary.html", false),
         ] {
-            assert_eq!(NamePattern::new(part).is_part_of_content_name(url), expected, "{part}");
+            assert_eq!(SearchPattern::new(part).matches_part_of_display_name(url), expected, "{part}");
         }
     }
 
     #[test]
     fn list_patterns_match_any_part_of_the_url_and_support_wildcards() {
         for pattern in ["", "*", "Debian/Pool", "vlc*", "*_amd64.deb", "v*3.0*deb", "http://example.org/debian/"] {
-            assert!(NamePattern::new(pattern).matches_url(VLC), "{pattern}");
+            assert!(SearchPattern::new(pattern).matches_url(VLC_PACKAGE_URL), "{pattern}");
         }
         for pattern in ["lc*", "*.rpm", "vlc*21*3.0*", "é"] {
-            assert!(!NamePattern::new(pattern).matches_url(VLC), "{pattern}");
+            assert!(!SearchPattern::new(pattern).matches_url(VLC_PACKAGE_URL), "{pattern}");
         }
     }
 
     #[test]
     fn secret_in_a_url_cannot_be_guessed_by_searching() {
         let url = "https://example.org/hV7sQ2pLx9KdTz4R/deb/pool/a_1_all.deb";
-        assert!(NamePattern::new("deb/pool").matches_url(url));
-        assert!(!NamePattern::new("org/hV7").matches_url(url) && !NamePattern::new("*hV7*").matches_url(url));
+        assert!(SearchPattern::new("deb/pool").matches_url(url));
+        assert!(!SearchPattern::new("org/hV7").matches_url(url) && !SearchPattern::new("*hV7*").matches_url(url));
     }
 }

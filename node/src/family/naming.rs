@@ -6,7 +6,7 @@ use super::url_path::UrlPath;
 use crate::content::Url;
 
 /// Returns `NAME:ARCH` for the package at `url`, or `None` if `url` is not a package.
-pub fn package_name(url: &Url) -> Option<String> {
+pub fn package_name_with_arch(url: &Url) -> Option<String> {
     let place = UrlPath::from_url(url);
     package_name_from_file_name(&place.parent, &place.name)
 }
@@ -19,14 +19,15 @@ pub fn package_name_from_path(path: &str) -> Option<String> {
 
 /// Returns whether a package's file name includes its version. Files such as `app_amd64.deb`,
 /// `chrome_current_amd64.deb` and `release-latest-9.noarch.rpm` keep the same name when their content changes.
-pub fn has_version(url: &Url) -> bool {
+pub fn file_name_has_version(url: &Url) -> bool {
     let file = UrlPath::from_url(url).name;
-    let of_family = Family::ALL.iter().find_map(|family| family.rules().has_version(&file));
+    let of_family = Family::ALL.iter().find_map(|family| family.rules().file_name_has_version(&file));
     of_family.unwrap_or_else(|| has_digit(&file))
 }
 
 fn package_name_from_file_name(dir: &str, file: &str) -> Option<String> {
-    let (name, arch) = Family::ALL.iter().find_map(|family| family.rules().distribution()?.package_name(dir, file))?;
+    let (name, arch) =
+        Family::ALL.iter().find_map(|family| family.rules().distribution_rules()?.package_name_and_arch(dir, file))?;
     (!name.is_empty() && !arch.is_empty()).then(|| format!("{name}:{arch}"))
 }
 
@@ -66,7 +67,7 @@ mod tests {
             ("hello_2.10.orig.tar.gz", true),
         ] {
             let url = Url::parse(&format!("http://example.org/pool/{file}")).unwrap();
-            assert_eq!(has_version(&url), expected, "{file}");
+            assert_eq!(file_name_has_version(&url), expected, "{file}");
         }
     }
 
@@ -90,7 +91,7 @@ mod tests {
             let url = Url::parse(&format!("http://example.org/{path}")).unwrap();
             let expected = expected.map(str::to_owned);
             if !path.contains("busybox-1.36.1-r29.apk") || expected.is_some() {
-                assert_eq!(package_name(&url), expected, "{path}");
+                assert_eq!(package_name_with_arch(&url), expected, "{path}");
             }
             if !path.contains('%') {
                 assert_eq!(package_name_from_path(path), expected, "{path}");

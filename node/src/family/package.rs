@@ -7,13 +7,13 @@ use serde::{Deserialize, Serialize};
 use crate::content::{Algorithm, Digest};
 
 /// Maximum length of a name, version, path or other single value in a package index, in bytes.
-pub(crate) const VALUE_BYTES_MAX: usize = 4096;
+pub(crate) const INDEX_VALUE_BYTES_MAX: usize = 4096;
 
 /// The path component for the parent directory.
 pub(crate) const PARENT_DIR: &str = "../";
 
 /// Maximum number of leading `../` components in a package path.
-const LEADING_PARENT_DIRS_MAX: usize = 16;
+const LEADING_DOT_DOT_SEGMENTS_MAX: usize = 16;
 
 /// The digest and size that a file must have according to its repository.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,7 +36,7 @@ pub struct Package {
     pub size: u64,
     /// The digest of the file. Alpine's indexes do not provide one.
     pub digest: Option<Digest>,
-    pub relations: Relations,
+    pub relations: UnparsedRelations,
 }
 
 impl Package {
@@ -48,14 +48,14 @@ impl Package {
 
 /// A package's dependencies and provided names as unparsed text in the package format's own syntax.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Relations {
+pub struct UnparsedRelations {
     pub provides: String,
     pub needs: String,
     /// Optional dependencies that package managers install by default.
     pub recommends: String,
 }
 
-pub(crate) fn invalid_data(message: impl Into<String>) -> io::Error {
+pub(crate) fn invalid_data_error(message: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message.into())
 }
 
@@ -63,7 +63,7 @@ pub(crate) fn invalid_data(message: impl Into<String>) -> io::Error {
 pub(super) fn normalise_safe_path(path: &str) -> io::Result<String> {
     let short = normalise_path(path);
     if short.is_empty() || short.split('/').any(|part| part == "..") || path.bytes().any(|b| b < b' ' || b == 0x7f) {
-        return Err(invalid_data(format!("the path {path:?} points outside the repository")));
+        return Err(invalid_data_error(format!("the path {path:?} points outside the repository")));
     }
     Ok(short)
 }
@@ -74,9 +74,9 @@ pub(super) fn normalise_package_path(path: &str) -> io::Result<String> {
     let short = normalise_path(path);
     let below = short.trim_start_matches(PARENT_DIR);
     let above = &short[..short.len() - below.len()];
-    match above.len() <= LEADING_PARENT_DIRS_MAX * PARENT_DIR.len() {
+    match above.len() <= LEADING_DOT_DOT_SEGMENTS_MAX * PARENT_DIR.len() {
         true => Ok(format!("{above}{}", normalise_safe_path(below)?)),
-        false => Err(invalid_data(format!("the path {path:?} points outside any repository"))),
+        false => Err(invalid_data_error(format!("the path {path:?} points outside any repository"))),
     }
 }
 
@@ -87,14 +87,16 @@ pub(crate) fn normalise_path(path: &str) -> String {
 }
 
 pub(super) fn check_value_length(value: &str) -> io::Result<&str> {
-    match value.len() <= VALUE_BYTES_MAX {
+    match value.len() <= INDEX_VALUE_BYTES_MAX {
         true => Ok(value),
-        false => Err(invalid_data(format!("a value in the package index is longer than {VALUE_BYTES_MAX} bytes"))),
+        false => Err(invalid_data_error(format!(
+            "a value in the package index is longer than {INDEX_VALUE_BYTES_MAX} bytes"
+        ))),
     }
 }
 
 /// Parses an algorithm name as createrepo spells it. `sha` means SHA-1.
-pub(super) fn parse_algorithm(name: &str) -> Option<Algorithm> {
+pub(super) fn parse_digest_algorithm(name: &str) -> Option<Algorithm> {
     Some(match name {
         "md5" => Algorithm::Md5,
         "sha" | "sha1" => Algorithm::Sha1,

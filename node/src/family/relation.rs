@@ -1,5 +1,5 @@
 //! A representation of package dependencies that all package families share. Parsing is lenient and ignores invalid
-//! entries, because dependencies only determine what is prefetched.
+//! entries, because the node uses dependencies only to choose which packages to download before clients request them.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use super::MetadataFormat;
 
 /// The operator in a version constraint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Comparison {
+pub enum VersionOperator {
     Less,
     AtMost,
     Equal,
@@ -19,7 +19,7 @@ pub enum Comparison {
     BeginsWith,
 }
 
-impl Comparison {
+impl VersionOperator {
     pub(super) fn parse(text: &str) -> Option<Self> {
         Some(match text {
             "<<" | "<" => Self::Less,
@@ -46,7 +46,7 @@ impl Comparison {
 
     /// Returns whether a version satisfies this operator, where `order` is the result of comparing that version with
     /// the version in the constraint.
-    pub(super) fn accepts(self, order: Ordering) -> bool {
+    pub(super) fn accepts_ordering(self, order: Ordering) -> bool {
         match self {
             Self::Less => order.is_lt(),
             Self::AtMost => order.is_le(),
@@ -66,15 +66,15 @@ pub struct ProvidedName<'t> {
 
 /// A requirement for a package or provided name whose version satisfies all of `bounds`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Relation<'t> {
+pub struct Requirement<'t> {
     pub name: &'t str,
-    pub bounds: Vec<(Comparison, &'t str)>,
+    pub bounds: Vec<(VersionOperator, &'t str)>,
 }
 
-impl Relation<'_> {
+impl Requirement<'_> {
     /// Returns whether the names that one package provides satisfy this requirement. If the package provides a name in
     /// several versions, each version constraint can be satisfied by a different one.
-    pub fn is_satisfied<'p>(
+    pub fn is_satisfied_by<'p>(
         &self,
         by: &dyn MetadataFormat,
         provided: impl Iterator<Item = ProvidedName<'p>> + Clone,
@@ -82,9 +82,9 @@ impl Relation<'_> {
         let mut named = provided.filter(|provided| provided.name == self.name);
         match &self.bounds[..] {
             [] => named.next().is_some(),
-            bounds => bounds
-                .iter()
-                .all(|(comparison, bound)| named.clone().any(|it| by.satisfies(it.version, *comparison, bound))),
+            bounds => bounds.iter().all(|(comparison, bound)| {
+                named.clone().any(|it| by.satisfies_constraint(it.version, *comparison, bound))
+            }),
         }
     }
 }
@@ -92,13 +92,13 @@ impl Relation<'_> {
 /// A dependency that any one of several alternatives satisfies. The preferred alternative comes first.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Dependency<'t> {
-    pub any_of: Vec<Relation<'t>>,
+    pub any_of: Vec<Requirement<'t>>,
     /// Whether the package also works without this dependency.
     pub is_optional: bool,
 }
 
-impl<'t> From<Relation<'t>> for Dependency<'t> {
-    fn from(relation: Relation<'t>) -> Self {
+impl<'t> From<Requirement<'t>> for Dependency<'t> {
+    fn from(relation: Requirement<'t>) -> Self {
         Self { any_of: vec![relation], is_optional: false }
     }
 }
@@ -116,8 +116,8 @@ impl fmt::Display for Dependency<'_> {
     }
 }
 
-/// Parses dependencies in a package family's syntax. Version constraints on the same name are merged into one relation,
-/// which a single package must satisfy.
+/// Parses dependencies in a package family's syntax. Version constraints on the same name are merged into one
+/// requirement, which a single package must satisfy.
 pub fn parse_dependencies<'t>(of: &dyn MetadataFormat, text: &'t str) -> Vec<Dependency<'t>> {
     let mut first: BTreeMap<&str, usize> = BTreeMap::new();
     let mut joined: Vec<Dependency<'_>> = Vec::new();
@@ -136,8 +136,12 @@ pub fn parse_dependencies<'t>(of: &dyn MetadataFormat, text: &'t str) -> Vec<Dep
 
 /// Parses the names that a package provides, in a family's syntax. Only exact (`=`) versions are kept.
 pub fn parse_provides<'t>(of: &dyn MetadataFormat, text: &'t str) -> Vec<ProvidedName<'t>> {
-    let exact = |relation: &Relation<'t>| {
-        relation.bounds.iter().find(|(comparison, _)| *comparison == Comparison::Equal).map(|(_, version)| *version)
+    let exact = |relation: &Requirement<'t>| {
+        relation
+            .bounds
+            .iter()
+            .find(|(comparison, _)| *comparison == VersionOperator::Equal)
+            .map(|(_, version)| *version)
     };
     of.parse_provides(text)
         .iter()
@@ -146,15 +150,15 @@ pub fn parse_provides<'t>(of: &dyn MetadataFormat, text: &'t str) -> Vec<Provide
 }
 
 /// Parses `NAME` or `NAME>=VERSION` without spaces. Alpine's `@REPOSITORY` suffixes and `><` checksums are ignored.
-pub(super) fn parse_unspaced_relation(text: &str) -> Option<Relation<'_>> {
+pub(super) fn parse_unspaced_relation(text: &str) -> Option<Requirement<'_>> {
     let text = text.trim();
     let is_sign = |c: char| matches!(c, '<' | '=' | '>' | '~');
     let at = text.find(is_sign).unwrap_or(text.len());
     let (name, bound) = text.split_at(at);
     let name = name.split('@').next()?;
     let (sign, version) = bound.split_at(bound.find(|c| !is_sign(c)).unwrap_or(bound.len()));
-    let bounds = Comparison::parse(sign).filter(|_| !version.is_empty()).map(|comparison| (comparison, version));
-    (!name.is_empty()).then(|| Relation { name, bounds: bounds.into_iter().collect() })
+    let bounds = VersionOperator::parse(sign).filter(|_| !version.is_empty()).map(|comparison| (comparison, version));
+    (!name.is_empty()).then(|| Requirement { name, bounds: bounds.into_iter().collect() })
 }
 
 #[cfg(test)]
@@ -242,7 +246,7 @@ mod tests {
             let of = metadata_format_of(family);
             let provided = parse_provides(of, provided_text);
             let relation = &parse_dependencies(of, need)[0].any_of[0];
-            assert_eq!(relation.is_satisfied(of, provided.iter().cloned()), expected, "{provided_text} for {need}");
+            assert_eq!(relation.is_satisfied_by(of, provided.iter().cloned()), expected, "{provided_text} for {need}");
         }
     }
 

@@ -49,14 +49,14 @@ pub(crate) fn for_each_file(
         }
         let left = content.limit();
         if io::copy(&mut content, &mut io::sink())? != left {
-            return Err(invalid_data("the tar archive is truncated"));
+            return Err(invalid_data_error("the tar archive is truncated"));
         }
         let padding = size.next_multiple_of(BLOCK_BYTES as u64) - size;
         if io::copy(&mut input.by_ref().take(padding), &mut io::sink())? != padding {
-            return Err(invalid_data("the tar archive is truncated"));
+            return Err(invalid_data_error("the tar archive is truncated"));
         }
     }
-    if is_archive { Ok(()) } else { Err(invalid_data("not a valid tar archive")) }
+    if is_archive { Ok(()) } else { Err(invalid_data_error("not a valid tar archive")) }
 }
 
 /// Values from pax or GNU extended headers that override the next file's header.
@@ -98,14 +98,14 @@ impl Header {
         let sum: u64 =
             block.iter().enumerate().map(|(i, b)| if (148..156).contains(&i) { 32 } else { u64::from(*b) }).sum();
         if parse_number_field(&block[148..156]) != Some(sum) {
-            return Err(invalid_data("a header in the tar archive is damaged"));
+            return Err(invalid_data_error("a header in the tar archive is damaged"));
         }
         let name = parse_text_field(&block[..100]);
         let prefix =
             if block[257..].starts_with(b"ustar\0") { parse_text_field(&block[345..500]) } else { String::new() };
         let path = if prefix.is_empty() { name } else { format!("{prefix}/{name}") };
         let size = parse_number_field(&block[124..136])
-            .ok_or_else(|| invalid_data("a file in the tar archive has no valid length"))?;
+            .ok_or_else(|| invalid_data_error("a file in the tar archive has no valid length"))?;
         Ok(Self { path, size, kind: block[156] })
     }
 }
@@ -116,7 +116,7 @@ fn read_block(input: &mut impl Read) -> io::Result<Option<[u8; BLOCK_BYTES]>> {
     input.take(BLOCK_BYTES as u64).read_to_end(&mut block)?;
     match block.len() {
         0 => Ok(None),
-        _ => block.try_into().map(Some).map_err(|_| invalid_data("the tar archive is truncated")),
+        _ => block.try_into().map(Some).map_err(|_| invalid_data_error("the tar archive is truncated")),
     }
 }
 
@@ -125,7 +125,7 @@ fn read_extended_header_data(content: &mut impl Read, most: u64) -> io::Result<V
     content.take(most + 1).read_to_end(&mut bytes)?;
     match bytes.len() as u64 <= most {
         true => Ok(bytes),
-        false => Err(invalid_data("a file name in the tar archive is too long")),
+        false => Err(invalid_data_error("a file name in the tar archive is too long")),
     }
 }
 
@@ -146,7 +146,7 @@ fn parse_number_field(field: &[u8]) -> Option<u64> {
     u64::from_str_radix(std::str::from_utf8(digits).ok()?, 8).ok()
 }
 
-fn invalid_data(message: &'static str) -> io::Error {
+fn invalid_data_error(message: &'static str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
@@ -157,7 +157,7 @@ pub(crate) mod tests {
     use super::*;
 
     /// Builds one tar entry. `kind` is the type flag in its header.
-    pub(crate) fn entry(path: &str, kind: u8, content: &[u8]) -> Vec<u8> {
+    pub(crate) fn build_tar_entry(path: &str, kind: u8, content: &[u8]) -> Vec<u8> {
         let mut header = vec![0; BLOCK_BYTES];
         header[..path.len()].copy_from_slice(path.as_bytes());
         header[100..108].copy_from_slice(b"0000644\0");
@@ -172,8 +172,9 @@ pub(crate) mod tests {
     }
 
     /// Builds a tar archive from pairs of a path and its content.
-    pub(crate) fn archive(files: &[(&str, &str)]) -> Vec<u8> {
-        let mut archive: Vec<u8> = files.iter().flat_map(|(path, text)| entry(path, b'0', text.as_bytes())).collect();
+    pub(crate) fn build_tar_archive(files: &[(&str, &str)]) -> Vec<u8> {
+        let mut archive: Vec<u8> =
+            files.iter().flat_map(|(path, text)| build_tar_entry(path, b'0', text.as_bytes())).collect();
         archive.resize(archive.len() + 2 * BLOCK_BYTES, 0);
         archive
     }
@@ -195,15 +196,15 @@ pub(crate) mod tests {
         let pax = format!("path={long}pax\n");
         let pax = format!("{} {pax}", pax.len() + 4);
         let archive = [
-            entry("folder", b'5', b""),
-            entry("a", b'0', b"first"),
-            entry("link", b'2', b""),
-            entry("x", b'x', format!("17 comment=hello\n{pax}").as_bytes()),
-            entry("short", b'0', &[b'b'; 512]),
+            build_tar_entry("folder", b'5', b""),
+            build_tar_entry("a", b'0', b"first"),
+            build_tar_entry("link", b'2', b""),
+            build_tar_entry("x", b'x', format!("17 comment=hello\n{pax}").as_bytes()),
+            build_tar_entry("short", b'0', &[b'b'; 512]),
             vec![0; 1024],
-            entry("././@LongLink", b'L', format!("{long}gnu\0").as_bytes()),
-            entry("short", 0, b""),
-            entry("c", b'0', b"last"),
+            build_tar_entry("././@LongLink", b'L', format!("{long}gnu\0").as_bytes()),
+            build_tar_entry("short", 0, b""),
+            build_tar_entry("c", b'0', b"last"),
             vec![0; 10240],
         ]
         .concat();
@@ -222,7 +223,7 @@ pub(crate) mod tests {
 
     #[test]
     fn corrupt_archive_is_rejected() {
-        let right = archive(&[("a", "text"), ("b", "more")]);
+        let right = build_tar_archive(&[("a", "text"), ("b", "more")]);
         assert_eq!(read_archive(&right).unwrap().len(), 2);
         for end in [1, 511, 513, 600, 1025, 1500] {
             assert!(read_archive(&right[..end]).is_err(), "{end}");
@@ -233,8 +234,8 @@ pub(crate) mod tests {
             assert!(read_archive(&tampered).is_err(), "{at}");
         }
         assert!(read_archive(b"").is_err() && read_archive(&[b'x'; 2048]).is_err());
-        assert!(read_archive(&entry("x", b'x', &vec![b' '; 100_000])).is_err(), "an oversized pax header");
-        let mut huge = entry("a", b'0', b"");
+        assert!(read_archive(&build_tar_entry("x", b'x', &vec![b' '; 100_000])).is_err(), "an oversized pax header");
+        let mut huge = build_tar_entry("a", b'0', b"");
         huge[124..136].copy_from_slice(&[0x80, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff]);
         huge[148..156].fill(b' ');
         let sum: u64 = huge.iter().map(|b| u64::from(*b)).sum();
@@ -245,7 +246,7 @@ pub(crate) mod tests {
     proptest! {
         #[test]
         fn corrupted_archive_never_panics(at in 0usize..3000, with in any::<Vec<u8>>(), kind in any::<u8>(), content in any::<Vec<u8>>()) {
-            let mut bytes = [entry("x", b'x', &content), entry("f", kind, &content), archive(&[("a", "b")])].concat();
+            let mut bytes = [build_tar_entry("x", b'x', &content), build_tar_entry("f", kind, &content), build_tar_archive(&[("a", "b")])].concat();
             let at = at.min(bytes.len());
             let end = (at + with.len()).min(bytes.len());
             bytes[at..end].copy_from_slice(&with[..end - at]);

@@ -1,13 +1,13 @@
 use super::*;
 use crate::content::Url;
-use Class::*;
+use ContentClass::*;
 use Family::*;
 
-const SHA256: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
+const SAMPLE_SHA256_HEX: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 
-/// Returns sample URLs with their expected classes.
-pub(crate) fn sample_urls_with_classes() -> Vec<(Url, Class)> {
-    let sha = |path: &str| path.replace("{sha}", SHA256).replace("{sha32}", &SHA256[..32]);
+/// Returns sample URLs with the kind of content (package, metadata or other) as which each must be classified.
+pub(crate) fn sample_urls_with_classes() -> Vec<(Url, ContentClass)> {
+    let sha = |path: &str| path.replace("{sha}", SAMPLE_SHA256_HEX).replace("{sha32}", &SAMPLE_SHA256_HEX[..32]);
     let url = |path: &str| Url::parse(&format!("http://example.org{}", sha(path))).unwrap();
     SAMPLE_URLS.iter().map(|(path, class, ..)| (url(path), *class)).collect()
 }
@@ -15,12 +15,12 @@ pub(crate) fn sample_urls_with_classes() -> Vec<(Url, Class)> {
 #[test]
 fn sample_urls_get_expected_class_and_family() {
     for ((url, _), (path, class, family, digest)) in sample_urls_with_classes().into_iter().zip(SAMPLE_URLS) {
-        let got = classify(&url);
+        let got = classify_url(&url);
         assert_eq!((got.class, got.family, got.digest.is_some()), (*class, *family, *digest), "{path}");
     }
 }
 
-const SAMPLE_URLS: &[(&str, Class, Option<Family>, bool)] = &[
+const SAMPLE_URLS: &[(&str, ContentClass, Option<Family>, bool)] = &[
     ("/pub/fedora/linux/updates/41/Everything/x86_64/Packages/v/vim-9.1-1.fc41.x86_64.rpm", Package, Some(Rpm), false),
     ("/fedora/drpms/a-1_2.x86_64.drpm", Package, Some(Rpm), false),
     ("/centos/source/a-1.src.rpm?token=1", Package, Some(Rpm), false),
@@ -119,7 +119,7 @@ const SAMPLE_URLS: &[(&str, Class, Option<Family>, bool)] = &[
     ("/debian/pool/main/g/gcc-12/gcc-12_12.2.0-14+b1.diff.gz", Package, Some(Deb), false),
     ("/debian/pool/main/n/node-a/node-a_1.0%2b~cs1.orig-types.tar.gz.asc", Package, Some(Deb), false),
     ("/repo/google-stable_current_amd64.deb", Package, Some(Deb), false),
-    // Ordinary websites use similar names, which must not match.
+    // These paths from ordinary websites resemble repository files, but must not be classified as such.
     ("/icons-32.png", Other, None, false),
     ("/icons-64x64.tar.gz", Other, None, false),
     ("/img/dep11/icons-32.png", Other, None, false),
@@ -164,7 +164,7 @@ fn countme_is_removed_only_from_mirror_list_cache_keys() {
         ("http://example.org/a.rpm?countme=1", "http://example.org/a.rpm?countme=1"),
         ("http://example.org/a?discountme=1", "http://example.org/a?discountme=1"),
     ] {
-        assert_eq!(cache_key(&Url::parse(url).unwrap()).as_str(), key);
+        assert_eq!(cache_key_url(&Url::parse(url).unwrap()).as_str(), key);
     }
 }
 
@@ -172,8 +172,8 @@ proptest::proptest! {
     #[test]
     fn arbitrary_path_never_panics(path in "\\PC{0,60}") {
         if let Ok(url) = Url::parse(&format!("http://example.org/{path}")) {
-            classify(&url);
-            cache_key(&url);
+            classify_url(&url);
+            cache_key_url(&url);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Splits a URL's path and query into the parts that the package families match against.
+//! Splits a URL's path and query into the parts that are examined to recognise packages and repository metadata.
 
 use std::borrow::Cow;
 
@@ -26,7 +26,7 @@ impl<'a> UrlPath<'a> {
     }
 
     /// Returns the URL path of a file called `name` in the same directory.
-    pub(super) fn sibling<'n>(&'n self, name: &'n str) -> UrlPath<'n> {
+    pub(super) fn with_file_name<'n>(&'n self, name: &'n str) -> UrlPath<'n> {
         let (parent, grandparent) = (Cow::Borrowed(&*self.parent), Cow::Borrowed(&*self.grandparent));
         UrlPath { name: name.into(), parent, grandparent, ..*self }
     }
@@ -42,14 +42,14 @@ impl<'a> UrlPath<'a> {
     }
 
     /// Returns the query parameters as names with optional values.
-    pub(super) fn parameters(&self) -> impl Iterator<Item = (&'a str, Option<&'a str>)> {
+    pub(super) fn query_parameters(&self) -> impl Iterator<Item = (&'a str, Option<&'a str>)> {
         let parts = self.query.split('&').filter(|part| !part.is_empty());
         parts.map(|part| part.split_once('=').map_or((part, None), |(name, value)| (name, Some(value))))
     }
 
     /// Returns whether the query has `parameter` with a non-empty value.
-    pub(super) fn has_parameter(&self, parameter: &str) -> bool {
-        self.parameters().any(|(name, value)| name == parameter && value.is_some_and(|value| !value.is_empty()))
+    pub(super) fn has_query_parameter(&self, parameter: &str) -> bool {
+        self.query_parameters().any(|(name, value)| name == parameter && value.is_some_and(|value| !value.is_empty()))
     }
 }
 

@@ -1,6 +1,6 @@
-//! Shared code for comparing versions. Every family's ordering is total, so the newest version is well defined for any
-//! input. Where a package manager's own ordering of malformed versions is not total, the family's module documents the
-//! difference.
+//! Shared code for comparing package versions. The version ordering of every package family (deb, RPM and so on) is
+//! total, so the newest version is well defined for any input. Where a package manager's own ordering of malformed
+//! versions is not total, the family's module documents the difference.
 
 use std::cmp::Ordering;
 
@@ -44,13 +44,13 @@ impl<'v> EpochVersionRelease<'v> {
 
 /// A string of digits of any length that is compared by numeric value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Number<'v> {
+pub(super) struct VersionNumber<'v> {
     /// The number of digits, excluding leading zeros.
     length: usize,
     digits: &'v [u8],
 }
 
-impl<'v> Number<'v> {
+impl<'v> VersionNumber<'v> {
     pub(super) fn from_digits(digits: &'v [u8]) -> Self {
         let zeros = digits.iter().take_while(|b| **b == b'0').count();
         Self { length: digits.len() - zeros, digits: &digits[zeros..] }
@@ -58,7 +58,7 @@ impl<'v> Number<'v> {
 }
 
 /// Removes and returns the longest prefix of `text` whose bytes all satisfy `fits`.
-pub(super) fn take_while<'v>(text: &mut &'v [u8], fits: impl Fn(&u8) -> bool) -> &'v [u8] {
+pub(super) fn take_prefix_while<'v>(text: &mut &'v [u8], fits: impl Fn(&u8) -> bool) -> &'v [u8] {
     let (taken, rest) = text.split_at(text.iter().take_while(|b| fits(b)).count());
     *text = rest;
     taken
@@ -70,10 +70,10 @@ pub(super) mod tests {
 
     use super::*;
     use crate::family::Family;
-    use crate::family::relation::Comparison;
+    use crate::family::relation::VersionOperator;
 
     /// Asserts that versions within a group are equal and that the groups are in ascending order.
-    pub(in crate::family) fn assert_ascending(order: fn(&str, &str) -> Ordering, groups: &[&[&str]]) {
+    pub(in crate::family) fn assert_versions_ascending(order: fn(&str, &str) -> Ordering, groups: &[&[&str]]) {
         for (i, group) in groups.iter().enumerate() {
             for (j, other) in groups.iter().enumerate() {
                 for (a, b) in group.iter().flat_map(|a| other.iter().map(move |b| (a, b))) {
@@ -83,7 +83,7 @@ pub(super) mod tests {
         }
     }
 
-    fn any_version() -> impl Strategy<Value = String> {
+    fn arbitrary_version_string() -> impl Strategy<Value = String> {
         let shaped =
             "([0-9]{0,2}:)?[0-9]{1,2}([.~^+_]{0,2}([0-9]{1,3}|[a-c]{1,2}|rc|_alpha|_p)){0,4}(-r?[0-9.~a]{0,3})?";
         prop_oneof![shaped.prop_map(String::from), "[01a.~^:_-]{0,6}", any::<String>()]
@@ -92,7 +92,7 @@ pub(super) mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(4000))]
         #[test]
-        fn version_order_of_every_family_is_total(a in any_version(), b in any_version(), c in any_version()) {
+        fn version_order_of_every_family_is_total(a in arbitrary_version_string(), b in arbitrary_version_string(), c in arbitrary_version_string()) {
             for metadata in Family::ALL.iter().filter_map(|family| family.metadata_format()) {
                 let order = |a: &str, b: &str| metadata.compare_versions(a, b);
                 prop_assert_eq!(order(&a, &a), Ordering::Equal);
@@ -103,8 +103,8 @@ pub(super) mod tests {
                 if order(sorted[0], sorted[1]).is_eq() {
                     prop_assert_eq!(order(sorted[0], sorted[2]), order(sorted[1], sorted[2]));
                 }
-                for comparison in [Comparison::AtLeast, Comparison::BeginsWith] {
-                    let _ = metadata.satisfies(Some(&a), comparison, &b);
+                for comparison in [VersionOperator::AtLeast, VersionOperator::BeginsWith] {
+                    let _ = metadata.satisfies_constraint(Some(&a), comparison, &b);
                 }
             }
         }

@@ -1,5 +1,5 @@
-//! A download in progress. It writes to a file at the speed of its source, while any number of readers follow at their
-//! own speed.
+//! A download in progress. It writes to a file at the speed of its source, while any number of readers (responses to
+//! clients or peers) read that file at their own speed.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -10,25 +10,26 @@ use http::{HeaderMap, Method};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::gaps::ExtraRangeRequests;
+use super::gaps::ParallelRangeRequests;
 use super::peers::DownloadClusterState;
-use super::reader::is_store_failure;
+use super::reader::is_caching_failure;
 use super::{DownloadReader, Fetcher, PrefetchThrottle};
 use crate::cluster::site::DownloadLease;
-use crate::cluster::source::PeerSource;
+use crate::cluster::source::PeerDownload;
 use crate::content::{KeyHash, Url};
-use crate::family::Class;
+use crate::family::ContentClass;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
-use crate::rules::Version;
-use crate::rules::resume::{self, BodyPosition, RangeRequest};
-use crate::store::{Entry, ObjectId, ObjectPlan, PartialObject};
-use crate::telemetry::{Hierarchy, Telemetry, status};
+use crate::rules::FileVersion;
+use crate::rules::resume::{self, BodyPositionInFile, RangeRequest};
+use crate::store::{CacheEntry, NewObjectMetadata, ObjectId, PartialObject};
+use crate::telemetry::{SquidHierarchy, Telemetry, status};
 use crate::upstream::{Request, Timeouts, UpstreamResponse};
 
-/// The number of trailing bytes that are withheld from readers until the expected digest has been verified.
-pub const HELD_BACK_BYTES: u64 = 64 * 1024;
+/// The number of bytes at the end of a download that clients do not get until its digest has been verified. A client
+/// therefore never receives a complete file with the wrong content.
+pub const WITHHELD_TAIL_BYTES: u64 = 64 * 1024;
 
 /// A download counts as too slow if it averages fewer bytes per second than this after `SLOW_DOWNLOAD_GRACE_PERIOD`.
 const DOWNLOAD_BYTES_PER_SECOND_MIN: u64 = 100;
@@ -37,12 +38,12 @@ const SLOW_DOWNLOAD_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// With this many downloads in progress, clients get the last bytes of a new download only after it is committed to the
 /// cache. This keeps a client that requests many small files from outrunning the disk.
-pub(super) const BUSY_DOWNLOAD_COUNT: usize = 64;
+pub(super) const BACKPRESSURE_DOWNLOAD_COUNT: usize = 64;
 
 /// The source of a download: an upstream server, or a peer.
 pub enum DownloadSource {
     Upstream(Box<UpstreamResponse>),
-    Peer(Box<PeerSource>),
+    Peer(Box<PeerDownload>),
 }
 
 impl DownloadSource {
@@ -59,15 +60,15 @@ impl DownloadSource {
     }
 
     /// Returns whether the end of the body is marked by something other than the connection closing.
-    pub(super) fn has_known_end(&self) -> bool {
+    pub(super) fn has_body_framing(&self) -> bool {
         match self {
-            Self::Upstream(response) => response.body.has_known_end(),
+            Self::Upstream(response) => response.body.has_body_framing(),
             Self::Peer(_) => true,
         }
     }
 
     /// Returns the host or peer name to use in error messages.
-    pub(super) fn host(&self) -> String {
+    pub(super) fn host_or_peer_name(&self) -> String {
         match self {
             Self::Upstream(response) => response.url.host().to_owned(),
             Self::Peer(peer) => peer.name().to_owned(),
@@ -78,25 +79,25 @@ impl DownloadSource {
     pub(super) fn describe_for_log(&self) -> String {
         match self {
             Self::Upstream(response) => response.via.to_string(),
-            Self::Peer(peer) => Hierarchy::Sibling(peer.name()).to_string(),
+            Self::Peer(peer) => SquidHierarchy::Sibling(peer.name()).to_string(),
         }
     }
 }
 
 /// The parameters for starting a download.
-pub struct NewDownload {
-    pub plan: ObjectPlan,
+pub struct DownloadParameters {
+    pub plan: NewObjectMetadata,
     /// The server or peer that supplies the content, or only the missing rest if `resumed` is set.
     pub source: DownloadSource,
     /// A partial download to resume.
     pub resumed: Option<Arc<PartialObject>>,
-    /// The download lease (the permission to download this file for the whole site or zone), if one was needed. A lease
-    /// can also cover a download from a peer in another zone.
+    /// The download lease, if one was needed. The lease makes this node the only node in the cluster, or in its network
+    /// zone, that downloads the file from upstream or from another zone.
     pub lease: Option<DownloadLease>,
-    /// The expected object ID, if a peer has reported one.
+    /// The BLAKE3 hash (object ID) that the content must have, if a peer has reported it.
     pub object: Option<ObjectId>,
-    /// The cache key under which the source peer has the content. The peer may use the key of the URL even if `plan`
-    /// uses the key of the digest.
+    /// The cache key under which the source peer has the content. The peer may have cached the file by its URL even if
+    /// this node caches it by its digest.
     pub peer_key: Option<KeyHash>,
     pub options: DownloadOptions,
 }
@@ -113,24 +114,24 @@ pub struct DownloadOptions {
     /// Whether the download is a replica that no client requested. A replica is copied from a peer, and falls back to
     /// upstream only if a client starts to read it.
     pub is_copy: bool,
-    /// Whether to withhold the last bytes from readers until the object is committed. The last bytes are always
-    /// withheld if a digest must be verified.
+    /// Whether clients get the last bytes of the file only after it has been committed to the cache. The last bytes are
+    /// always withheld if a digest must be verified.
     pub hold_back: bool,
     /// Called when the download ends, before readers are notified or get the withheld bytes.
     pub on_complete: Option<CompletionCallback>,
-    /// Throttles the download while it has no readers. `None` means full speed.
+    /// Limits the speed of a prefetch for as long as no client reads the download. `None` means full speed.
     pub throttle: Option<Arc<PrefetchThrottle>>,
 }
 
 /// A callback that receives the cached entry or the error when a download ends. It must not block.
-pub(super) type CompletionCallback = Box<dyn Fn(Result<&Arc<Entry>, &Fault>) + Send + Sync>;
+pub(super) type CompletionCallback = Box<dyn Fn(Result<&Arc<CacheEntry>, &Fault>) + Send + Sync>;
 
 /// The reason why a download could not start, and the upstream response if it can still be passed through.
 pub(super) type StartFailure = (Fault, Option<Box<UpstreamResponse>>);
 
-impl NewDownload {
+impl DownloadParameters {
     /// Creates the parameters for an unthrottled download that starts from the beginning and is cached.
-    pub fn new(plan: ObjectPlan, source: DownloadSource, sources: Vec<Url>, headers: HeaderMap) -> Self {
+    pub fn new(plan: NewObjectMetadata, source: DownloadSource, sources: Vec<Url>, headers: HeaderMap) -> Self {
         let options = DownloadOptions {
             sources,
             headers,
@@ -151,7 +152,7 @@ pub struct Download {
     pub options: DownloadOptions,
     pub started: Timestamp,
     /// The cached entry or the error, which is set when the download ends.
-    pub(super) outcome: OnceLock<Result<Arc<Entry>, Fault>>,
+    pub(super) outcome: OnceLock<Result<Arc<CacheEntry>, Fault>>,
     pub(super) cluster: Mutex<DownloadClusterState>,
     /// Notified when bytes arrive, when readers join or leave, and when the download ends.
     pub(super) updates: Notify,
@@ -161,29 +162,33 @@ pub struct Download {
     pub(super) is_too_slow: AtomicBool,
     /// Whether any bytes have been requested from an upstream URL other than the first.
     pub(super) has_changed_source: AtomicBool,
-    pub(super) side: Mutex<ExtraRangeRequests>,
+    pub(super) side: Mutex<ParallelRangeRequests>,
     source: Mutex<Arc<str>>,
 }
 
 impl Download {
     /// Creates the partial file and adds the download to the table of running downloads. Blocks on disk I/O.
-    pub(super) fn start(fetcher: &Fetcher, new: NewDownload) -> Result<(Arc<Self>, DownloadSource), StartFailure> {
-        let (store, plan, mut source, mut options) = (&fetcher.services().store, new.plan, new.source, new.options);
+    pub(super) fn start(
+        fetcher: &Fetcher,
+        new: DownloadParameters,
+    ) -> Result<(Arc<Self>, DownloadSource), StartFailure> {
+        let (store, plan, mut source, mut options) = (&fetcher.components().store, new.plan, new.source, new.options);
         let is_from_peer = matches!(source, DownloadSource::Peer(_));
-        // Do not cache a duplicate of a peer's object if that would evict the site's only copy of another object.
-        let is_duplicate = is_from_peer && plan.class == Class::Package;
-        options.keep &= !is_duplicate || store.make_space_for_duplicate(&plan.key, plan.total.unwrap_or(0));
+        // Do not cache a package that a peer already has if making space for it would evict a file that no other node
+        // has.
+        let is_duplicate = is_from_peer && plan.class == ContentClass::Package;
+        options.keep &= !is_duplicate || store.make_space_for_replica(&plan.key, plan.total.unwrap_or(0));
         if options.is_copy && !options.keep {
             let detail = "storing a replica of a peer's file would evict files that no other node has".into();
             return Err((Fault::new(Cause::DiskFull { detail }), None));
         }
         // If the content cannot be written to disk, readers can still stream it from the peers that have it.
         let for_readers = (is_from_peer && !options.is_copy).then(|| plan.clone());
-        let partial = match (new.resumed.map_or_else(|| store.begin_object(plan), Ok), for_readers) {
+        let partial = match (new.resumed.map_or_else(|| store.begin_download(plan), Ok), for_readers) {
             (Ok(partial), _) => partial,
-            (Err(fault), Some(plan)) if is_store_failure(&fault) => {
+            (Err(fault), Some(plan)) if is_caching_failure(&fault) => {
                 options.keep = false;
-                store.begin_unstored_download(plan, fault)
+                store.begin_uncached_download(plan, fault)
             }
             (Err(fault), _) => {
                 let response = match source {
@@ -197,24 +202,25 @@ impl Download {
             // The content will not be cached. Readers use the open file descriptor, so the file can be unlinked now.
             partial.discard();
         }
-        // Reset the stall timeout. The request may have used the longer timeout that applies to uncached responses.
+        // Use the normal timeout for a stalled body from now on. The request may have been sent with the longer timeout
+        // for responses that are passed through uncached.
         if let DownloadSource::Upstream(response) = &mut source {
             response.body.set_stall_timeout(Timeouts::PACKAGE_MANAGER_DEFAULTS.stall);
         }
-        let is_crowded = fetcher.services().downloads.in_progress().len() >= BUSY_DOWNLOAD_COUNT;
-        options.hold_back |= partial.plan().digest.is_some() || is_crowded;
-        let cluster = DownloadClusterState::begin(&source, new.lease, new.object, new.peer_key);
+        let is_crowded = fetcher.components().downloads.lock_running_downloads().len() >= BACKPRESSURE_DOWNLOAD_COUNT;
+        options.hold_back |= partial.metadata().digest.is_some() || is_crowded;
+        let cluster = DownloadClusterState::for_new_download(&source, new.lease, new.object, new.peer_key);
         let download = Self::new(fetcher, partial, options, cluster, &source);
-        fetcher.services().downloads.in_progress().insert(download.key(), download.clone());
+        fetcher.components().downloads.lock_running_downloads().insert(download.cache_key(), download.clone());
         Ok((download, source))
     }
 
     /// Streams content to a single reader without caching it, and returns that reader. No other request can join.
-    pub(super) fn relay_without_storing(fetcher: &Fetcher, new: NewDownload) -> DownloadReader {
-        // Report the content as too large to cache, so that the reader streams it directly, as it does when the disk is
-        // full.
+    pub(super) fn relay_without_storing(fetcher: &Fetcher, new: DownloadParameters) -> DownloadReader {
+        // Mark the download as failed with `TooLarge`. A reader handles that error, like a full disk, by streaming from
+        // the source instead of reading the cache file.
         let not_stored = Fault::new(Cause::TooLarge { limit: 0 });
-        let partial = fetcher.services().store.begin_unstored_download(new.plan, not_stored.clone());
+        let partial = fetcher.components().store.begin_uncached_download(new.plan, not_stored.clone());
         let download = Self::new(
             fetcher,
             partial,
@@ -236,7 +242,7 @@ impl Download {
         Arc::new(Self {
             fetcher: fetcher.clone(),
             options,
-            started: fetcher.services().clock.now(),
+            started: fetcher.components().clock.now(),
             outcome: OnceLock::new(),
             cluster: Mutex::new(cluster),
             updates: Notify::new(),
@@ -251,25 +257,25 @@ impl Download {
     }
 
     /// Returns whether the download has ended because the store could not cache it. Its readers still get the content.
-    pub fn was_refused_by_store(&self) -> bool {
-        self.outcome.get().is_some_and(|outcome| outcome.as_ref().is_err_and(is_store_failure))
+    pub fn could_not_be_cached(&self) -> bool {
+        self.outcome.get().is_some_and(|outcome| outcome.as_ref().is_err_and(is_caching_failure))
     }
 
-    pub fn key(&self) -> KeyHash {
-        self.partial.plan().key
+    pub fn cache_key(&self) -> KeyHash {
+        self.partial.metadata().key
     }
 
-    pub fn plan(&self) -> &ObjectPlan {
-        self.partial.plan()
+    pub fn object_plan(&self) -> &NewObjectMetadata {
+        self.partial.metadata()
     }
 
-    pub fn version(&self) -> Version<'_> {
-        self.partial.version()
+    pub fn content_version(&self) -> FileVersion<'_> {
+        self.partial.version_identifiers()
     }
 
     /// Returns the total length in bytes, once it is known.
     pub fn total_len(&self) -> Option<u64> {
-        self.entry().map(|entry| entry.size).or_else(|| self.partial.total())
+        self.committed_cache_entry().map(|entry| entry.size).or_else(|| self.partial.total_length())
     }
 
     /// Creates a new reader of the content.
@@ -282,7 +288,7 @@ impl Download {
         self.source.lock().to_string()
     }
 
-    pub(super) fn set_source(&self, source: String) {
+    pub(super) fn set_source_name(&self, source: String) {
         *self.source.lock() = source.into();
     }
 
@@ -290,16 +296,16 @@ impl Download {
     pub(super) async fn request_range(
         &self,
         url: &Url,
-        version: Version<'_>,
+        version: FileVersion<'_>,
         query: &RangeRequest,
         same_source: bool,
-    ) -> Result<(UpstreamResponse, BodyPosition), Fault> {
+    ) -> Result<(UpstreamResponse, BodyPositionInFile), Fault> {
         self.has_changed_source.fetch_or(self.options.sources.first() != Some(url), Ordering::Relaxed);
         let mut headers = self.options.headers.clone();
         headers.extend(query.headers.clone());
         let request = Request::new(Method::GET, url.clone(), headers);
         let response =
-            self.fetcher.services().upstreams.fetch_with_redirect_policy(request, version.digest.is_some()).await?;
+            self.fetcher.components().upstreams.fetch_with_redirect_policy(request, version.digest.is_some()).await?;
         let part = resume::locate_response_body_in_file(
             version,
             query,
@@ -311,10 +317,10 @@ impl Download {
         Ok((response, part))
     }
 
-    pub(super) fn status(&self, now: Timestamp) -> status::Download {
+    pub(super) fn status(&self, now: Timestamp) -> status::DownloadProgress {
         let (bytes, seconds) = (self.partial.received_byte_count(), now.since(self.started).as_secs_f64().max(0.001));
-        status::Download {
-            url: self.plan().url.to_string(),
+        status::DownloadProgress {
+            url: self.object_plan().url.to_string(),
             bytes,
             total: self.total_len(),
             readers: self.readers.load(Ordering::Relaxed) as u64,
@@ -329,20 +335,20 @@ impl Download {
         if let Some(lease) = &mut self.cluster.lock().download_lease {
             lease.report_progress();
         }
-        let time = self.fetcher.services().clock.now().since(self.started);
+        let time = self.fetcher.components().clock.now().since(self.started);
         let is_too_slow = time >= SLOW_DOWNLOAD_GRACE_PERIOD
             && self.partial.received_byte_count() < DOWNLOAD_BYTES_PER_SECOND_MIN * time.as_secs();
         self.is_too_slow.store(is_too_slow, Ordering::Relaxed);
     }
 
-    /// Returns the offset up to which a reader at `offset` may read: the end of the received bytes, excluding the
-    /// trailing bytes that are withheld until the download is verified.
+    /// Returns the offset up to which a client that is at `offset` may read. This is the end of the received bytes,
+    /// except that the last bytes of the file are withheld until its digest has been verified.
     pub(super) fn readable_end_offset(&self, offset: u64) -> u64 {
         let present = self.partial.end_of_received_data_at(offset);
         if matches!(self.outcome.get(), Some(Ok(_))) || !self.options.hold_back {
             return present;
         }
-        let limit = self.partial.total().unwrap_or(present).saturating_sub(HELD_BACK_BYTES);
+        let limit = self.partial.total_length().unwrap_or(present).saturating_sub(WITHHELD_TAIL_BYTES);
         present.min(limit).max(offset)
     }
 
@@ -354,32 +360,32 @@ impl Download {
     /// likely to be requested again.
     pub(super) fn is_worth_finishing(&self) -> bool {
         let present = self.partial.received_byte_count();
-        match self.partial.total() {
+        match self.partial.total_length() {
             _ if self.has_readers() => true,
-            // A download that has all its bytes must be committed even without readers. New readers wait for that
-            // commit, so waiting for a reader here would deadlock.
-            _ if self.is_complete() => true,
+            // Commit a download that has all its bytes even if no client reads it. New requests wait for that commit
+            // before they start to read, so pausing until a client reads would deadlock.
+            _ if self.has_all_bytes() => true,
             _ if !self.options.keep || self.is_too_slow.load(Ordering::Relaxed) => false,
             None => false,
-            Some(total) => self.plan().class != Class::Other || present >= total / 2,
+            Some(total) => self.object_plan().class != ContentClass::Other || present >= total / 2,
         }
     }
 
     /// Discards the bytes received so far, unless a reader may have seen any of them. Returns whether they were
     /// discarded.
     pub(super) fn discard_bytes_if_unread(&self) -> bool {
-        let shown = self.partial.total().is_none_or(|total| total > HELD_BACK_BYTES)
+        let shown = self.partial.total_length().is_none_or(|total| total > WITHHELD_TAIL_BYTES)
             && self.had_readers.load(Ordering::Relaxed);
         !shown && self.partial.reset()
     }
 
     /// Returns whether all bytes have been received.
-    pub(super) fn is_complete(&self) -> bool {
-        self.partial.total().is_some_and(|total| self.partial.first_missing_range(0..total).is_none())
+    pub(super) fn has_all_bytes(&self) -> bool {
+        self.partial.total_length().is_some_and(|total| self.partial.first_missing_range(0..total).is_none())
     }
 
     /// Returns the cache entry of the downloaded file, or `None` if the download has not been committed.
-    pub fn entry(&self) -> Option<Arc<Entry>> {
+    pub fn committed_cache_entry(&self) -> Option<Arc<CacheEntry>> {
         self.outcome.get()?.as_ref().ok().cloned()
     }
 
@@ -402,14 +408,14 @@ impl Download {
     }
 
     /// Waits until the download has ended, and returns the cached entry if there is one.
-    pub async fn wait_until_stored(&self) -> Option<Arc<Entry>> {
+    pub async fn wait_until_stored(&self) -> Option<Arc<CacheEntry>> {
         self.wait_for_completion().await;
-        self.entry()
+        self.committed_cache_entry()
     }
 
     /// Unregisters the download and reports `outcome` to its readers. After a failure, the partial file is either kept
     /// for resuming or discarded.
-    pub(super) async fn finish(self: &Arc<Self>, outcome: Result<Arc<Entry>, Fault>) {
+    pub(super) async fn finish(self: &Arc<Self>, outcome: Result<Arc<CacheEntry>, Fault>) {
         if let Err(fault) = &outcome {
             // Resuming cannot fix these errors. Disk errors are included, because bytes that the disk cannot read now
             // will be unreadable next time too.
@@ -418,7 +424,7 @@ impl Download {
                 Cause::Changed { .. } | Cause::WrongDigest { .. } | Cause::TooLarge { .. } | Cause::Disk { .. }
             );
             // An interrupted body of unknown length cannot be resumed, because the missing range is unknown.
-            let worthless = worthless || self.partial.total().is_none();
+            let worthless = worthless || self.partial.total_length().is_none();
             let partial = self.partial.clone();
             let _ = tasks::run_blocking("end a download", move || {
                 if worthless || partial.suspend().is_err() {
@@ -430,17 +436,18 @@ impl Download {
         if let Some(on_complete) = self.options.on_complete.as_ref().filter(|_| self.options.keep) {
             on_complete(outcome.as_ref());
         }
-        let mut in_progress = self.fetcher.services().downloads.in_progress();
+        let mut in_progress = self.fetcher.components().downloads.lock_running_downloads();
         // A newer download may have been registered under the same key by now.
-        if in_progress.get(&self.key()).is_some_and(|other| Arc::ptr_eq(other, self)) {
-            in_progress.remove(&self.key());
+        if in_progress.get(&self.cache_key()).is_some_and(|other| Arc::ptr_eq(other, self)) {
+            in_progress.remove(&self.cache_key());
         }
         drop(in_progress);
-        // Release the download lease only after the table of downloads is unlocked, because releasing it takes the lock
-        // of `Site`.
+        // Release the download lease (this node's exclusive right to download the file) only after the table of
+        // downloads is unlocked. Releasing the lease locks the cluster state in `Site`, and the two locks must not be
+        // nested.
         let lease = self.cluster.lock().download_lease.take();
         if let (Some(lease), Ok(_), true) = (lease, &outcome, self.options.keep) {
-            lease.report_stored();
+            lease.release_as_cached();
         }
         let _ = self.outcome.set(outcome);
         self.updates.notify_waiters();

@@ -10,53 +10,56 @@ use tokio::sync::watch;
 use super::pending::PendingFetch;
 use super::{Download, DownloadReader, Fetcher};
 use crate::content::{Digest, KeyHash};
-use crate::family::Class;
+use crate::family::ContentClass;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
-use crate::store::{Blob, Entry, ObjectId};
+use crate::store::{Blob, CacheEntry, ObjectId};
 use crate::telemetry::status;
 
-/// New readers cannot join a download of unknown length once it exceeds this many bytes.
+/// Once a download of unknown length exceeds this many bytes, new requests no longer share it, because it may be an
+/// endless stream.
 const JOINABLE_UNKNOWN_LENGTH_BYTES_MAX: u64 = 8 * 1024 * 1024;
 
 /// The node's pending fetches and running downloads, by key. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Downloads(pub(super) Arc<DownloadTable>);
+pub struct ActiveDownloads(pub(super) Arc<ActiveDownloadsInner>);
 
 #[derive(Default)]
-pub(super) struct DownloadTable {
+pub(super) struct ActiveDownloadsInner {
     /// Fetches that are still waiting for a response.
     pub(super) pending: Mutex<BTreeMap<KeyHash, PendingFetch>>,
     in_progress: Mutex<BTreeMap<KeyHash, Arc<Download>>>,
-    /// The downloads that are about to start, for which requests from peers wait. The channel's sender is dropped when
-    /// the download starts, and the next call of `announce_pending` removes the map entry.
+    /// The downloads that this node is about to start. A peer's request for one of these files waits on the channel,
+    /// whose sender is dropped when the download starts. The next call of `announce_upcoming_download` removes the map
+    /// entry.
     announcements: Mutex<BTreeMap<KeyHash, watch::Receiver<()>>>,
     /// Set when the node shuts down, to cancel all transfers.
     stopping: watch::Sender<bool>,
 }
 
-impl Downloads {
-    pub(super) fn in_progress(&self) -> MutexGuard<'_, BTreeMap<KeyHash, Arc<Download>>> {
+impl ActiveDownloads {
+    pub(super) fn lock_running_downloads(&self) -> MutexGuard<'_, BTreeMap<KeyHash, Arc<Download>>> {
         self.0.in_progress.lock()
     }
 
     /// Returns the running download for `key`, if a new reader may join it.
-    pub fn join(&self, key: &KeyHash) -> Option<Arc<Download>> {
+    pub fn find_joinable(&self, key: &KeyHash) -> Option<Arc<Download>> {
         // Do not join a long body of unknown length, which may never end, or a download that is so slow that a new
         // connection may overtake it.
         let endless = |download: &Download| {
-            download.partial.total().is_none()
+            download.partial.total_length().is_none()
                 && download.partial.end_of_received_data_at(0) > JOINABLE_UNKNOWN_LENGTH_BYTES_MAX
         };
         let is_worth_it =
             |download: &&Arc<Download>| !endless(download) && !download.is_too_slow.load(Ordering::Relaxed);
-        self.in_progress().get(key).filter(is_worth_it).cloned()
+        self.lock_running_downloads().get(key).filter(is_worth_it).cloned()
     }
 
-    /// Like `join`, but if the download is already being committed, waits for the commit and returns `None`.
+    /// Returns the running download for `key`, if a new request may share it. If the download already has all its
+    /// bytes, waits until it is committed to the cache and returns `None`.
     pub async fn join_or_wait_for_commit(&self, key: &KeyHash) -> Option<Arc<Download>> {
-        let download = self.join(key)?;
-        if !download.is_complete() {
+        let download = self.find_joinable(key)?;
+        if !download.has_all_bytes() {
             return Some(download);
         }
         download.wait_for_completion().await;
@@ -68,53 +71,66 @@ impl Downloads {
     fn digest_key_for_url_key(&self, alias: &KeyHash) -> Option<KeyHash> {
         // Search `pending` first. A download is added to `in_progress` before its fetch is removed from `pending`, so
         // this order cannot miss both.
-        let pending =
-            self.0.pending.lock().values().find(|it| it.fetch.url_key_alias() == Some(*alias)).map(|it| it.fetch.key);
+        let pending = self
+            .0
+            .pending
+            .lock()
+            .values()
+            .find(|it| it.fetch.alternative_cache_key_by_url() == Some(*alias))
+            .map(|it| it.fetch.key);
         let is_match = |it: &&Arc<Download>| {
-            it.plan().class == Class::Package && it.key() != *alias && it.plan().url.key_hash() == *alias
+            it.object_plan().class == ContentClass::Package
+                && it.cache_key() != *alias
+                && it.object_plan().url.key_hash() == *alias
         };
-        pending.or_else(|| self.in_progress().values().find(is_match).map(|download| download.key()))
+        pending.or_else(|| self.lock_running_downloads().values().find(is_match).map(|download| download.cache_key()))
     }
 
     /// Returns whether a download of `key` is running, even one that cannot be joined.
     pub fn is_downloading(&self, key: &KeyHash) -> bool {
-        self.in_progress().contains_key(key)
+        self.lock_running_downloads().contains_key(key)
     }
 
     /// Returns a running download that is expected to have this digest, whatever its key.
     pub fn find_by_digest(&self, digest: &Digest) -> Option<Arc<Download>> {
-        self.in_progress().values().find(|download| download.plan().digest.as_ref() == Some(digest)).cloned()
+        self.lock_running_downloads()
+            .values()
+            .find(|download| download.object_plan().digest.as_ref() == Some(digest))
+            .cloned()
     }
 
     /// Removes a download from the table of running downloads, so that its content is not cached and gets no new
     /// readers. Existing readers continue.
-    pub fn detach(&self, key: &KeyHash) {
-        let download = self.in_progress().remove(key);
+    pub fn stop_caching_download(&self, key: &KeyHash) {
+        let download = self.lock_running_downloads().remove(key);
         if let Some(download) = download {
             download.partial.discard();
         }
     }
 
     /// Calls [`Self::detach`] for all downloads whose URL starts with `prefix`, so that their content is not cached.
-    pub fn detach_by_url_prefix(&self, prefix: &str) {
-        let is_below = |download: &Download| download.plan().url.as_str().starts_with(prefix);
-        let running = self.in_progress().iter().map(|(key, download)| (*key, download.clone())).collect::<Vec<_>>();
-        running.iter().filter(|(_, download)| is_below(download)).for_each(|(key, _)| self.detach(key));
+    pub fn stop_caching_url_prefix(&self, prefix: &str) {
+        let is_below = |download: &Download| download.object_plan().url.as_str().starts_with(prefix);
+        let running =
+            self.lock_running_downloads().iter().map(|(key, download)| (*key, download.clone())).collect::<Vec<_>>();
+        running.iter().filter(|(_, download)| is_below(download)).for_each(|(key, _)| self.stop_caching_download(key));
     }
 
     /// Returns whether any download from upstream has a reader.
-    pub(super) fn has_waiting_clients(&self) -> bool {
-        self.in_progress().values().any(|download| download.has_readers() && download.peer().is_none())
+    pub(super) fn has_clients_reading_upstream(&self) -> bool {
+        self.lock_running_downloads()
+            .values()
+            .any(|download| download.has_readers() && download.source_peer().is_none())
     }
 
     /// Returns the URL, progress and source of each running download.
-    pub fn status(&self, now: Timestamp) -> Vec<status::Download> {
-        self.in_progress().values().map(|download| download.status(now)).collect()
+    pub fn status(&self, now: Timestamp) -> Vec<status::DownloadProgress> {
+        self.lock_running_downloads().values().map(|download| download.status(now)).collect()
     }
 
     /// Waits until all downloads that are in progress now have been stored, or have failed.
     pub async fn wait_for_running_downloads(&self) {
-        let downloads: Vec<_> = self.in_progress().values().cloned().collect();
+        let downloads: Vec<_> = self.lock_running_downloads().values().cloned().collect();
         for download in &downloads {
             download.wait_for_completion().await;
         }
@@ -136,7 +152,7 @@ impl Downloads {
         let mut stopping = self.0.stopping.subscribe();
         let called_off = async {
             let _ = stopping.wait_for(|stop| *stop).await;
-            if download.is_complete() {
+            if download.has_all_bytes() {
                 std::future::pending::<()>().await;
             }
         };
@@ -150,7 +166,7 @@ impl Downloads {
 
     /// Announces that this node is about to download `key`, from upstream or from a peer that is still downloading it.
     /// Peer requests for the key wait until the returned sender is dropped.
-    pub(crate) fn announce_pending(&self, key: KeyHash) -> watch::Sender<()> {
+    pub(crate) fn announce_upcoming_download(&self, key: KeyHash) -> watch::Sender<()> {
         let (announcement, end) = watch::channel(());
         let mut announcements = self.0.announcements.lock();
         announcements.retain(|_, end| end.has_changed().is_ok());
@@ -159,10 +175,10 @@ impl Downloads {
     }
 }
 
-/// The content that this node has for a key.
-pub enum LocalContent {
+/// The content that this node can send to a peer for a cache key: nothing, a cached file or a running download.
+pub enum ContentForPeer {
     Nothing,
-    Stored(Arc<Entry>, Arc<Blob>),
+    Stored(Arc<CacheEntry>, Arc<Blob>),
     Partial(Box<DownloadReader>),
 }
 
@@ -173,46 +189,53 @@ impl Fetcher {
     ///
     /// # Errors
     /// Fails if the cached object cannot be read.
-    pub async fn local_content(&self, key: &KeyHash, known_object: Option<ObjectId>) -> Result<LocalContent, Fault> {
+    pub async fn find_content_for_peer(
+        &self,
+        key: &KeyHash,
+        known_object: Option<ObjectId>,
+    ) -> Result<ContentForPeer, Fault> {
         let content = self.local_content_for_exact_key(key, known_object).await?;
-        if !matches!(content, LocalContent::Nothing) {
+        if !matches!(content, ContentForPeer::Nothing) {
             return Ok(content);
         }
         // A peer that does not know a package's digest requests the package by URL, while this node may be fetching it
         // by digest. Try the digest's key too.
-        let Some(by_digest) = self.services().downloads.digest_key_for_url_key(key) else { return Ok(content) };
+        let Some(by_digest) = self.components().downloads.digest_key_for_url_key(key) else { return Ok(content) };
         let content = self.local_content_for_exact_key(&by_digest, known_object).await?;
         let (url, digest) = match &content {
-            LocalContent::Nothing => return Ok(content),
-            LocalContent::Stored(entry, _) => (&entry.url, &entry.digest),
-            LocalContent::Partial(reader) => (&reader.download.plan().url, &reader.download.plan().digest),
+            ContentForPeer::Nothing => return Ok(content),
+            ContentForPeer::Stored(entry, _) => (&entry.url, &entry.digest),
+            ContentForPeer::Partial(reader) => {
+                (&reader.download.object_plan().url, &reader.download.object_plan().digest)
+            }
         };
-        // The peer needs what upstream has now, not a build that only earlier metadata lists.
-        let current = self.services().options.generations.current_checksum(url);
+        // The peer requested the package by URL, so it needs the build that the current repository metadata lists. This
+        // node may be fetching an older build for a client with older metadata.
+        let current = self.components().options.generations.current_checksum(url);
         let is_current = current.is_none_or(|checksum| Some(&checksum.digest) == digest.as_ref());
-        Ok(if is_current && url.key_hash() == *key { content } else { LocalContent::Nothing })
+        Ok(if is_current && url.key_hash() == *key { content } else { ContentForPeer::Nothing })
     }
 
     async fn local_content_for_exact_key(
         &self,
         key: &KeyHash,
         known_object: Option<ObjectId>,
-    ) -> Result<LocalContent, Fault> {
-        let announcement = self.services().downloads.0.announcements.lock().get(key).cloned();
+    ) -> Result<ContentForPeer, Fault> {
+        let announcement = self.components().downloads.0.announcements.lock().get(key).cloned();
         if let Some(mut end) = announcement {
             // The sender never sends, so `changed` returns when the sender is dropped.
             let _ = end.changed().await;
         }
-        if let Some(download) = self.services().downloads.join_or_wait_for_commit(key).await
-            && (known_object.is_none() || known_object == download.expected_object())
+        if let Some(download) = self.components().downloads.join_or_wait_for_commit(key).await
+            && (known_object.is_none() || known_object == download.expected_object_id())
         {
-            return Ok(LocalContent::Partial(Box::new(download.reader())));
+            return Ok(ContentForPeer::Partial(Box::new(download.reader())));
         }
-        let Some(entry) = self.services().store.lookup(*key).await? else { return Ok(LocalContent::Nothing) };
+        let Some(entry) = self.components().store.lookup(*key).await? else { return Ok(ContentForPeer::Nothing) };
         if known_object.is_some_and(|known_object| known_object != entry.object) {
-            return Ok(LocalContent::Nothing);
+            return Ok(ContentForPeer::Nothing);
         }
-        let blob = self.services().store.open_blob(&entry).await?;
-        Ok(LocalContent::Stored(entry, blob))
+        let blob = self.components().store.open_blob(&entry).await?;
+        Ok(ContentForPeer::Stored(entry, blob))
     }
 }

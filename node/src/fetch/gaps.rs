@@ -1,5 +1,6 @@
-//! Tracks the missing ranges of a download and fetches some of them with extra range requests. Such a request serves a
-//! reader that is far ahead of the main transfer, or fetches the remainder when the source stalls.
+//! Tracks the missing ranges of a download, and fetches some of them with range requests that run in parallel with the
+//! download's main response. Such a request serves a client that reads far ahead of the received bytes, or fetches the
+//! remainder when the source stalls.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -9,35 +10,38 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, Semaphore};
 
-use super::peers::FIRST_BYTE_TIMEOUT;
+use super::peers::PEER_FIRST_BYTE_TIMEOUT;
 use super::{Download, DownloadSource};
 use crate::fault::Fault;
 use crate::os::tasks;
 use crate::rules::resume;
 
-/// How long a download that is not worth finishing waits for a reader before it is abandoned.
-const NO_READER_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a download that has paused because no client reads it waits for a client before it is abandoned. Downloads
+/// that are worth caching without a client, such as packages, do not pause.
+const UNREAD_DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a download of unknown length waits for a new reader after the last one has left.
-const NO_READER_TIMEOUT_FOR_UNKNOWN_LENGTH: Duration = Duration::from_secs(1);
+const UNREAD_UNKNOWN_LENGTH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A reader that is this many bytes ahead of the download gets an extra range request.
-const EXTRA_RANGE_DISTANCE_BYTES: u64 = 1024 * 1024;
+/// If a client requests a range that starts at least this many bytes beyond the bytes downloaded so far, that range is
+/// fetched with a parallel range request.
+const PARALLEL_RANGE_DISTANCE_BYTES_MIN: u64 = 1024 * 1024;
 
-/// Maximum number of concurrent extra range requests per download.
-const EXTRA_RANGE_REQUESTS_MAX: usize = 4;
+/// Maximum number of concurrent parallel range requests per download.
+const CONCURRENT_RANGE_REQUESTS_MAX: usize = 4;
 
-/// Maximum number of ranges that are queued for an extra range request.
-const QUEUED_RANGES_MAX: usize = 256;
+/// Maximum number of ranges that are queued for a parallel range request.
+const QUEUED_RANGE_REQUESTS_MAX: usize = 256;
 
-/// The state of the range requests that run in parallel with the main transfer.
+/// The range requests of a download that run in parallel with its main response, for clients that read far ahead or
+/// after a stall.
 #[derive(Default)]
-pub(super) struct ExtraRangeRequests {
+pub(super) struct ParallelRangeRequests {
     queued: VecDeque<Range<u64>>,
     /// Whether a range request for the rest of the file has been queued because the source stalled.
     paused: bool,
     pub(super) in_progress: Vec<Range<u64>>,
-    /// Whether an extra range request has failed, after which no more are queued. Typical causes are a server that
+    /// Whether a parallel range request has failed, after which no more are queued. Typical causes are a server that
     /// ignores `Range` or has no validator for `If-Range`.
     impossible: bool,
     call: Arc<Notify>,
@@ -46,12 +50,12 @@ pub(super) struct ExtraRangeRequests {
 impl Download {
     /// Returns whether `source`, an index that wraps around the list of upstream URLs, refers to the download's first
     /// URL.
-    pub(super) fn is_original_source(&self, source: usize) -> bool {
+    pub(super) fn is_first_upstream_url(&self, source: usize) -> bool {
         source.is_multiple_of(self.options.sources.len().max(1))
     }
 
-    /// Returns the first part of `gap` that no extra range request is fetching.
-    pub(super) fn first_unrequested_part(&self, gap: Range<u64>) -> Option<Range<u64>> {
+    /// Returns the first part of `gap` that no parallel range request is fetching.
+    pub(super) fn first_unrequested_subrange(&self, gap: Range<u64>) -> Option<Range<u64>> {
         let side = self.side.lock();
         let mut start = gap.start;
         while let Some(busy) = side.in_progress.iter().find(|r| r.contains(&start)) {
@@ -61,13 +65,13 @@ impl Download {
         (start < end).then_some(start..end)
     }
 
-    /// Returns all missing ranges that no extra range request is fetching. The result is empty if the file's length is
-    /// unknown.
+    /// Returns all missing ranges that no parallel range request is fetching. The result is empty if the file's length
+    /// is unknown.
     pub(super) fn unrequested_gaps(&self) -> Vec<Range<u64>> {
         let (mut gaps, mut at) = (Vec::new(), 0);
-        let total = self.partial.total().unwrap_or(0);
+        let total = self.partial.total_length().unwrap_or(0);
         while let Some(gap) = self.partial.first_missing_range(at..total) {
-            match self.first_unrequested_part(gap.clone()) {
+            match self.first_unrequested_subrange(gap.clone()) {
                 Some(free) => {
                     at = free.end;
                     gaps.push(free);
@@ -79,52 +83,53 @@ impl Download {
     }
 
     /// Returns how many bytes can be written at offset `at` before reaching bytes that are already present.
-    pub(super) fn writable_bytes_at(&self, at: u64) -> u64 {
-        let Some(total) = self.partial.total() else { return u64::MAX };
+    pub(super) fn gap_length_at(&self, at: u64) -> u64 {
+        let Some(total) = self.partial.total_length() else { return u64::MAX };
         match self.partial.first_missing_range(at..total) {
             Some(gap) if gap.start == at => gap.end - at,
             _ => 0,
         }
     }
 
-    pub(super) async fn wait_for_update(&self) {
+    pub(super) async fn wait_for_state_change(&self) {
         // Use a timeout, so that a missed notification delays the caller by at most 100 ms.
         let _ = tokio::time::timeout(Duration::from_millis(100), self.updates.notified()).await;
     }
 
-    /// Waits until the download is worth finishing again, usually because a reader has joined. Fails after a timeout.
+    /// Pauses a download that no client reads and that is not worth caching otherwise. Returns when the download is
+    /// needed again, usually because a client has started to read it. Fails after a timeout.
     pub(super) async fn wait_for_reader(&self) -> Result<(), Fault> {
         let somebody = self.wait_until(|| self.is_worth_finishing().then_some(()));
         // A body of unknown length may never end, so abandon it soon after its last reader leaves. The short delay
         // covers a request that has joined but has not started to read.
-        let endless = self.partial.total().is_none() && self.had_readers.load(Ordering::Relaxed);
-        let timeout = if endless { NO_READER_TIMEOUT_FOR_UNKNOWN_LENGTH } else { NO_READER_TIMEOUT };
+        let endless = self.partial.total_length().is_none() && self.had_readers.load(Ordering::Relaxed);
+        let timeout = if endless { UNREAD_UNKNOWN_LENGTH_TIMEOUT } else { UNREAD_DOWNLOAD_TIMEOUT };
         tokio::time::timeout(timeout, somebody)
             .await
             .map_err(|_| Fault::internal("the download was cancelled because all clients disconnected"))
     }
 
-    /// Queues an extra range request for a range that a reader is waiting for, if the range is far ahead of the main
-    /// transfer.
+    /// Queues a parallel range request for a range that a client is waiting for, if the range starts far beyond the
+    /// bytes downloaded so far.
     pub(super) fn queue_range_if_far_ahead(&self, range: Range<u64>) {
         let front = self.partial.end_of_received_data_at(0);
-        let Some(total) = self.partial.total() else { return };
-        if range.start < front.saturating_add(EXTRA_RANGE_DISTANCE_BYTES) || range.start >= total {
+        let Some(total) = self.partial.total_length() else { return };
+        if range.start < front.saturating_add(PARALLEL_RANGE_DISTANCE_BYTES_MIN) || range.start >= total {
             return;
         }
         let mut side = self.side.lock();
         let is_known = side.in_progress.iter().chain(&side.queued).any(|known| known.contains(&range.start));
-        // If the queue is full, the reader waits until the main transfer reaches its range.
-        if !side.impossible && !is_known && side.queued.len() < QUEUED_RANGES_MAX {
+        // If the queue of range requests is full, the client waits until the sequential download reaches its range.
+        if !side.impossible && !is_known && side.queued.len() < QUEUED_RANGE_REQUESTS_MAX {
             side.queued.push_back(range.start..range.end.min(total));
             side.call.notify_one();
         }
     }
 
-    /// Queues an extra range request for the rest of the file, if possible, because the source has stalled at offset
+    /// Queues a parallel range request for the rest of the file, if possible, because the source has stalled at offset
     /// `at`.
     pub(super) fn queue_request_for_remainder(&self, at: u64) {
-        let Some(total) = self.partial.total() else { return };
+        let Some(total) = self.partial.total_length() else { return };
         let mut side = self.side.lock();
         if !side.impossible {
             side.paused = true;
@@ -134,9 +139,9 @@ impl Download {
     }
 }
 
-/// Runs the queued extra range requests for as long as the download is in progress.
-pub(super) async fn run_extra_range_requests(download: Arc<Download>) {
-    let permits = Arc::new(Semaphore::new(EXTRA_RANGE_REQUESTS_MAX));
+/// Runs the queued parallel range requests for as long as the download is in progress.
+pub(super) async fn run_parallel_range_requests(download: Arc<Download>) {
+    let permits = Arc::new(Semaphore::new(CONCURRENT_RANGE_REQUESTS_MAX));
     let call = download.side.lock().call.clone();
     loop {
         let wanted = download.side.lock().queued.pop_front();
@@ -146,7 +151,7 @@ pub(super) async fn run_extra_range_requests(download: Arc<Download>) {
         };
         let Ok(permit) = permits.clone().acquire_owned().await else { return };
         let Some(gap) =
-            download.partial.first_missing_range(wanted).and_then(|gap| download.first_unrequested_part(gap))
+            download.partial.first_missing_range(wanted).and_then(|gap| download.first_unrequested_subrange(gap))
         else {
             continue;
         };
@@ -158,9 +163,9 @@ pub(super) async fn run_extra_range_requests(download: Arc<Download>) {
                 tasks::run_on_own_thread("extra range request", async move {
                     download
                         .fetcher
-                        .services()
+                        .components()
                         .downloads
-                        .run_unless_shutting_down(&download, fetch_extra_range(&download, gap))
+                        .run_unless_shutting_down(&download, fetch_parallel_range(&download, gap))
                         .await
                 })
                 .await
@@ -175,15 +180,15 @@ pub(super) async fn run_extra_range_requests(download: Arc<Download>) {
     }
 }
 
-async fn fetch_extra_range(download: &Download, gap: Range<u64>) -> Result<(), Fault> {
-    if let Some(peer) = download.peer() {
-        let opened = download.open_at_peer(peer, &gap, FIRST_BYTE_TIMEOUT).await;
+async fn fetch_parallel_range(download: &Download, gap: Range<u64>) -> Result<(), Fault> {
+    if let Some(peer) = download.source_peer() {
+        let opened = download.request_range_from_peer(peer, &gap, PEER_FIRST_BYTE_TIMEOUT).await;
         let (peer, _) = opened.ok_or_else(|| Fault::internal("the peer did not serve the requested range"))?;
-        return write_extra_range(download, DownloadSource::Peer(Box::new(peer)), gap).await;
+        return write_range_to_download(download, DownloadSource::Peer(Box::new(peer)), gap).await;
     }
-    let version = download.version();
+    let version = download.content_version();
     if resume::strong_validator(version.headers).is_none() && version.digest.is_none() {
-        return Err(Fault::internal("the file has no strong validator or digest to identify its version"));
+        return Err(Fault::internal("cannot request a range: the file has no strong validator or digest"));
     }
     // Switch to another mirror only if a digest can confirm that it has the same content.
     let sources = &download.options.sources;
@@ -192,23 +197,27 @@ async fn fetch_extra_range(download: &Download, gap: Range<u64>) -> Result<(), F
     let Some(url) = url else {
         return Err(Fault::internal("the download has no upstream URL to request the missing range from"));
     };
-    let request = resume::range_request(version, gap.start, Some(gap.end), true);
+    let request = resume::build_resume_request(version, gap.start, Some(gap.end), true);
     let (response, part) = download.request_range(url, version, &request, true).await?;
     if part.at != gap.start {
         return Err(Fault::internal("the upstream server does not support range requests"));
     }
-    write_extra_range(download, DownloadSource::Upstream(Box::new(response)), gap).await
+    write_range_to_download(download, DownloadSource::Upstream(Box::new(response)), gap).await
 }
 
-async fn write_extra_range(download: &Download, mut source: DownloadSource, gap: Range<u64>) -> Result<(), Fault> {
+async fn write_range_to_download(
+    download: &Download,
+    mut source: DownloadSource,
+    gap: Range<u64>,
+) -> Result<(), Fault> {
     let mut at = gap.start;
-    while let Some(chunk) = source.next_chunk(Some(&download.fetcher.services().telemetry)).await? {
+    while let Some(chunk) = source.next_chunk(Some(&download.fetcher.components().telemetry)).await? {
         let fits = chunk.len().min(usize::try_from(gap.end - at).unwrap_or(usize::MAX));
         let is_new = download.partial.write_at(at, &chunk[..fits])?;
         at += fits as u64;
         download.updates.notify_waiters();
         if !is_new || download.partial.first_missing_range(at..gap.end).is_none() {
-            // The range is complete, or the main transfer has overtaken this extra range request.
+            // The range is complete, or the main transfer has overtaken this parallel range request.
             break;
         }
     }

@@ -17,10 +17,10 @@ const BACKGROUND_HASH_BYTES_MIN: u64 = 1024 * 1024;
 /// Hashes a download's bytes while they are still in memory. Reading them back from the file would add half the cost of
 /// computing BLAKE3.
 ///
-/// Verifying an expected digest takes several times longer than BLAKE3, so for large content a background thread does
-/// the hashing and only the commit waits for it. That thread also records the download's progress, which blocks on the
-/// disk.
-pub(super) struct Hasher {
+/// The digest from the repository metadata, such as SHA-256, takes several times longer to compute than the BLAKE3 hash
+/// that identifies cached files. For large content a background thread therefore does the hashing, and only the commit
+/// to the cache waits for it. That thread also saves the download's progress for resuming, which blocks on the disk.
+pub(super) struct DownloadHasher {
     partial: Arc<PartialObject>,
     background: OnceLock<BackgroundHasher>,
 }
@@ -28,21 +28,22 @@ pub(super) struct Hasher {
 /// The channel that wakes the background thread, and the thread's join handle.
 type BackgroundHasher = (mpsc::SyncSender<()>, tokio::task::JoinHandle<Result<(), Fault>>);
 
-impl Hasher {
+impl DownloadHasher {
     pub(super) fn new(download: &Download) -> Self {
         Self { partial: download.partial.clone(), background: OnceLock::new() }
     }
 
     /// Hashes `parts`, which have just been written at `offset`, or wakes the background thread to do so.
-    pub(super) fn hash_written(&self, offset: u64, parts: &[Bytes]) -> Result<(), Fault> {
-        let has_digest = self.partial.plan().digest.is_some();
-        let is_large = self.partial.total().is_none_or(|total| total > BACKGROUND_HASH_BYTES_MIN);
+    pub(super) fn hash_written_bytes(&self, offset: u64, parts: &[Bytes]) -> Result<(), Fault> {
+        let has_digest = self.partial.metadata().digest.is_some();
+        let is_large = self.partial.total_length().is_none_or(|total| total > BACKGROUND_HASH_BYTES_MIN);
         if !has_digest || !is_large {
             self.partial.hash_written_buffers(offset, parts)?;
         }
-        // A client is waiting for the first chunk, so defer starting the thread until the second chunk.
+        // Start the hashing thread only at the second chunk, so that starting it does not delay the client's first
+        // chunk.
         if is_large && offset > 0 && (has_digest || self.partial.is_journal_update_due()) {
-            let (wake, _) = self.background.get_or_init(|| spawn_hasher(self.partial.clone()));
+            let (wake, _) = self.background.get_or_init(|| spawn_hashing_thread(self.partial.clone()));
             // If the channel is full, a wake-up is already pending.
             let _ = wake.try_send(());
         }
@@ -54,16 +55,16 @@ impl Hasher {
             drop(wake);
             thread.await.unwrap_or_else(|panic| Err(Fault::internal(panic.to_string())))?;
         }
-        self.partial.hash_received_groups()
+        self.partial.hash_received_blocks()
     }
 }
 
 /// Starts the background thread that hashes the written bytes and records progress.
-fn spawn_hasher(partial: Arc<PartialObject>) -> BackgroundHasher {
+fn spawn_hashing_thread(partial: Arc<PartialObject>) -> BackgroundHasher {
     let (wake, woken) = mpsc::sync_channel(1);
     let thread = tasks::run_blocking("hash", move || {
         while woken.recv().is_ok() {
-            partial.hash_received_groups()?;
+            partial.hash_received_blocks()?;
             if partial.is_journal_update_due() {
                 partial.update_journal()?;
             }

@@ -8,16 +8,17 @@ use quick_cache::sync::Cache;
 use crate::content::KeyHash;
 use crate::os::clock::Timestamp;
 
-/// Maximum number of files for which the node remembers since when it has withheld upstream's version. If a file is
-/// forgotten, its hold-back period restarts.
-const HELD_BACK_FILES_MAX: usize = 4096;
+/// Maximum number of files for which the node records when it began to serve the cached version instead of upstream's
+/// different version. If a record is evicted, the time limit for that file starts again.
+const DELAYED_UPDATES_MAX: usize = 4096;
 
 /// The reason why upstream's version of a file is not served yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum HoldBackReason {
+pub(crate) enum UpdateDelayReason {
     /// Upstream's version is older than the cached version, because a mirror lags or upstream has rolled back.
     Older,
-    /// A package index that the new top-level metadata lists is missing upstream or is uncacheable.
+    /// A package index that the new top-level metadata (`InRelease`, `repomd.xml`) lists is missing upstream or is
+    /// uncacheable.
     MissingFiles,
     /// The download of a package index that the new top-level metadata lists did not complete.
     Unfinished,
@@ -31,9 +32,9 @@ pub(crate) enum HoldBackReason {
     OwnServerWebPage,
 }
 
-impl HoldBackReason {
-    /// Returns the longest time for which a version is held back for this reason.
-    pub(crate) fn time_limit(self) -> Duration {
+impl UpdateDelayReason {
+    /// Returns how long the node may, for this reason, keep serving its cached version instead of upstream's version.
+    pub(crate) fn longest_delay(self) -> Duration {
         match self {
             Self::Older | Self::WebPage => Duration::from_secs(5 * 60),
             // A mirror that is synchronising usually has the remaining files shortly.
@@ -44,20 +45,22 @@ impl HoldBackReason {
     }
 }
 
-/// Records when the node began to withhold upstream's version of each file.
-pub(crate) struct HeldBackVersions(Cache<(KeyHash, HoldBackReason), Timestamp>);
+/// Records, for each file, since when the node has been serving its cached version although upstream has a different
+/// version.
+pub(crate) struct DelayedUpdates(Cache<(KeyHash, UpdateDelayReason), Timestamp>);
 
-impl HeldBackVersions {
+impl DelayedUpdates {
     pub(super) fn new() -> Self {
-        Self(Cache::new(HELD_BACK_FILES_MAX))
+        Self(Cache::new(DELAYED_UPDATES_MAX))
     }
 
-    /// Returns whether upstream's version of the file should still be held back. The period restarts if the cached
-    /// version was revalidated (`confirmed_at`) after the period began.
-    pub(crate) fn should_hold_back(
+    /// Returns whether to keep serving the cached version instead of upstream's different version. The first call
+    /// starts the time limit for this reason. The limit starts again if the cached version has been revalidated
+    /// (`confirmed_at`) since then.
+    pub(crate) fn should_delay_update(
         &self,
         key: KeyHash,
-        hold_back_reason: HoldBackReason,
+        hold_back_reason: UpdateDelayReason,
         confirmed_at: Timestamp,
         now: Timestamp,
     ) -> bool {
@@ -65,10 +68,10 @@ impl HeldBackVersions {
         if since.is_none() {
             self.0.insert((key, hold_back_reason), now);
         }
-        now.since(since.unwrap_or(now)) < hold_back_reason.time_limit()
+        now.since(since.unwrap_or(now)) < hold_back_reason.longest_delay()
     }
 
-    pub(crate) fn clear(&self, key: KeyHash, hold_back_reason: HoldBackReason) {
+    pub(crate) fn reset_delay(&self, key: KeyHash, hold_back_reason: UpdateDelayReason) {
         self.0.remove(&(key, hold_back_reason));
     }
 }
@@ -78,15 +81,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hold_back_ends_at_limit_and_restarts_after_revalidation() {
+    fn update_delay_ends_at_time_limit_and_restarts_after_revalidation() {
         let key = KeyHash::of(b"a");
-        for hold_back_reason in
-            [HoldBackReason::Older, HoldBackReason::MissingFiles, HoldBackReason::Unfinished, HoldBackReason::Optional]
-        {
-            let held = HeldBackVersions::new();
-            let limit = u64::try_from(hold_back_reason.time_limit().as_millis()).unwrap();
+        for hold_back_reason in [
+            UpdateDelayReason::Older,
+            UpdateDelayReason::MissingFiles,
+            UpdateDelayReason::Unfinished,
+            UpdateDelayReason::Optional,
+        ] {
+            let held = DelayedUpdates::new();
+            let limit = u64::try_from(hold_back_reason.longest_delay().as_millis()).unwrap();
             let goes_on = |confirmed_at, now| {
-                held.should_hold_back(key, hold_back_reason, Timestamp(confirmed_at), Timestamp(now))
+                held.should_delay_update(key, hold_back_reason, Timestamp(confirmed_at), Timestamp(now))
             };
             assert!(goes_on(1, 1000) && goes_on(1, 999 + limit) && !goes_on(1, 1000 + limit), "{hold_back_reason:?}");
             assert!(!goes_on(1, 1001 + limit), "{hold_back_reason:?}: the limit stays expired until a revalidation");

@@ -2,8 +2,8 @@
 //! (`FetchRequest`) and one download ([`Download`]). The node owns the fetch and the download, so one client cannot
 //! slow or cancel them for another client.
 //!
-//! This module does not track clients or their metadata. It returns a new version of top-level metadata as
-//! `FetchOutcome::NewTopLevel`, and the caller decides when to serve it.
+//! This module does not track which metadata version each client has. It returns a new version of top-level metadata
+//! (`InRelease`, `repomd.xml`) as `FetchOutcome::NewTopLevel`, and the caller decides when to serve it.
 
 mod download;
 mod downloads;
@@ -41,37 +41,40 @@ use quick_cache::sync::Cache;
 use crate::cluster::site::Site;
 use crate::config;
 use crate::content::{KeyHash, Url};
-use crate::family::{ExpectedContent, classify};
+use crate::family::{ExpectedContent, classify_url};
 use crate::fault::Fault;
 use crate::os::clock::Clock;
 use crate::os::rate::RateLimiter;
 use crate::os::workers::WorkerPool;
-use crate::repository::{ExpectedChecksum, Generations, KnownRepositories, ResolvedUrl, root};
-use crate::rules::hops::Hops;
+use crate::repository::{ExpectedChecksum, KnownRepositories, MetadataGenerations, ResolvedUrl, root};
+use crate::rules::hops::NodeHeaderIdentity;
 use crate::store::Store;
 use crate::telemetry::Telemetry;
-use crate::upstream::Upstreams;
+use crate::upstream::UpstreamClient;
 
-pub use download::{Download, DownloadSource, HELD_BACK_BYTES, NewDownload};
-pub use downloads::{Downloads, LocalContent};
-pub(crate) use held_back::{HeldBackVersions, HoldBackReason};
-pub(crate) use mirrors::{node_request_headers, read_small_response};
-pub(crate) use prefetch::store_file;
+pub use download::{Download, DownloadParameters, DownloadSource, WITHHELD_TAIL_BYTES};
+pub use downloads::{ActiveDownloads, ContentForPeer};
+pub(crate) use held_back::{DelayedUpdates, UpdateDelayReason};
+pub(crate) use mirrors::{default_request_headers, read_small_response};
+pub(crate) use prefetch::copy_into_cache;
 pub use reader::DownloadReader;
-pub(crate) use reader::is_store_failure;
-pub(crate) use request::{CachingPolicy, FetchOutcome, FetchRequest, MetadataSource, NewTopLevel, SmallResponse};
-pub(crate) use shared::OtherContent;
-pub(crate) use stored::{freshness_state, matches_digest, merge_etags_and_revalidate};
+pub(crate) use reader::is_caching_failure;
+pub(crate) use request::{
+    BufferedResponse, CachingPolicy, FetchOutcome, FetchRequest, MetadataSource, NewTopLevelMetadata,
+};
+pub(crate) use shared::Rfc9111FetchState;
+pub(crate) use stored::{freshness_state, matches_digest, merge_etags_and_mark_revalidated};
 pub use throttle::PrefetchThrottle;
 
 use shared::UNSHAREABLE_URLS_MAX;
 
 /// Maximum number of files for which the node remembers that upstream's content did not match the expected checksum. A
 /// forgotten mismatch is detected again by the next download.
-const CHECKSUM_MISMATCHES_MAX: usize = 4096;
+const REMEMBERED_CHECKSUM_MISMATCHES_MAX: usize = 4096;
 
-/// Maximum number of threads that commit downloads whose whole body arrived with the response headers.
-const COMMIT_THREADS_MAX: usize = 16;
+/// Maximum number of threads that write small files to the cache. A file is small if its whole body arrived with the
+/// response headers.
+const CACHE_COMMIT_THREADS_MAX: usize = 16;
 
 /// Settings for fetching and serving content.
 #[derive(Debug, Clone)]
@@ -79,26 +82,30 @@ pub struct FetchOptions {
     /// The node's name in the `Via` and `Cache-Status` headers.
     pub name: String,
     pub freshness: config::Freshness,
-    /// The configured repositories and their mirrors, which are also used to replace damaged objects.
+    /// The configured repositories and their mirrors.
     pub repos: Arc<KnownRepositories>,
     /// The parsed metadata of all repositories, in its current and earlier versions (generations).
-    pub generations: Arc<Generations>,
+    pub generations: Arc<MetadataGenerations>,
     /// Combined rate limit for replicating files from peers, in bytes per second. `None` means unlimited.
     pub copy_rate: Option<u64>,
 }
 
 impl FetchOptions {
-    /// Returns the canonical form of `url` and the content expected there, taking `checksum` into account if it is
-    /// given.
-    pub fn resolve_url(&self, url: &Url, checksum: Option<&ExpectedChecksum>) -> (Url, ExpectedContent) {
+    /// Returns the URL under which `url` is cached, and the type and version of the content expected there. If
+    /// `checksum` is given, the content must match it.
+    pub fn cache_url_and_expected_content(
+        &self,
+        url: &Url,
+        checksum: Option<&ExpectedChecksum>,
+    ) -> (Url, ExpectedContent) {
         let ResolvedUrl { key, .. } = self.repos.resolve(url);
-        let by_name = classify(&key).expected_content();
+        let by_name = classify_url(&key).expected_content();
         let expected = if let Some(checksum) = checksum { by_name.with_checksum(checksum) } else { by_name };
         (key, expected)
     }
 
     /// Returns `sources` followed by the other known mirrors of the same repository.
-    pub(crate) fn with_known_mirrors(&self, url: &Url, mut sources: Vec<Url>) -> Vec<Url> {
+    pub(crate) fn append_known_mirrors(&self, url: &Url, mut sources: Vec<Url>) -> Vec<Url> {
         for other in self.generations.urls_on_other_mirrors(url) {
             if !sources.contains(&other) {
                 sources.push(other);
@@ -109,43 +116,44 @@ impl FetchOptions {
 
     /// Returns the keyring against which this top-level metadata must be verified, if one is configured.
     pub(crate) fn keyring_for(&self, top_level: &Url) -> Option<&Path> {
-        let keyring = self.repos.keyring_for(top_level)?;
+        let keyring = self.repos.keyring_for_url(top_level)?;
         root::locate_top_level_metadata(top_level).is_some_and(|place| place.kind.lists_packages()).then_some(keyring)
     }
 }
 
-/// The services that are needed to handle a request. `Fetcher`, `Snapshots` and `Proxy` all have access to them.
-pub struct Services {
+/// Handles to the parts of the node that all request handling shares, such as the cache, the upstream HTTP client and
+/// the cluster.
+pub struct SharedComponents {
     pub options: FetchOptions,
     pub store: Store,
-    pub upstreams: Upstreams,
+    pub upstreams: UpstreamClient,
     pub site: Site,
     pub telemetry: Arc<Telemetry>,
     pub clock: Clock,
-    pub downloads: Downloads,
-    pub(crate) hops: Hops,
-    /// The files whose version at upstream the node does not serve yet, for example because a mirror is still
-    /// synchronising.
-    pub(crate) held_back: HeldBackVersions,
+    pub downloads: ActiveDownloads,
+    pub(crate) hops: NodeHeaderIdentity,
+    /// The files for which the node still serves the cached version although upstream has a different version, for
+    /// example because a mirror is still synchronising.
+    pub(crate) held_back: DelayedUpdates,
     /// The cache keys for which upstream's last response did not match the expected checksum, which may mean that the
     /// checksum is outdated. The value is true if all mirrors have been tried.
     pub(crate) contradicted: Cache<KeyHash, bool>,
 }
 
-impl Services {
+impl SharedComponents {
     /// # Errors
     /// Fails if the node's name is not a valid header value.
     pub fn new(
         options: FetchOptions,
         store: Store,
-        upstreams: Upstreams,
+        upstreams: UpstreamClient,
         site: Site,
         telemetry: Arc<Telemetry>,
         clock: Clock,
     ) -> Result<Self, Fault> {
-        let hops = Hops::new(&options.name, &site.site_id().to_string())?;
-        let (downloads, held_back) = (Downloads::default(), HeldBackVersions::new());
-        let contradicted = Cache::new(CHECKSUM_MISMATCHES_MAX);
+        let hops = NodeHeaderIdentity::new(&options.name, &site.site_id().to_string())?;
+        let (downloads, held_back) = (ActiveDownloads::default(), DelayedUpdates::new());
+        let contradicted = Cache::new(REMEMBERED_CHECKSUM_MISMATCHES_MAX);
         Ok(Self { options, store, upstreams, site, telemetry, clock, downloads, hops, held_back, contradicted })
     }
 }
@@ -155,7 +163,7 @@ impl Services {
 pub struct Fetcher(Arc<FetcherInner>);
 
 struct FetcherInner {
-    services: Services,
+    services: SharedComponents,
     /// Cache keys whose responses turned out not to be shareable between clients.
     unshared: Cache<KeyHash, ()>,
     /// Held while a response that is cached under RFC 9111 (not repository content) is added to or removed from the
@@ -168,15 +176,15 @@ struct FetcherInner {
 
 impl Fetcher {
     /// Returns the components that handle requests, such as the store and the upstream HTTP client.
-    pub fn services(&self) -> &Services {
+    pub fn components(&self) -> &SharedComponents {
         &self.0.services
     }
 
-    pub fn new(services: Services) -> Self {
+    pub fn new(services: SharedComponents) -> Self {
         let copies = Arc::new(RateLimiter::new(services.options.copy_rate));
-        services.store.set_bytes_used_by_other_modules(services.options.generations.size_bytes());
+        services.store.set_bytes_used_by_other_modules(services.options.generations.disk_usage_bytes());
         let (unshared, rfc9111_lock, commit_pool) =
-            (Cache::new(UNSHAREABLE_URLS_MAX), Default::default(), WorkerPool::new(COMMIT_THREADS_MAX));
+            (Cache::new(UNSHAREABLE_URLS_MAX), Default::default(), WorkerPool::new(CACHE_COMMIT_THREADS_MAX));
         Self(Arc::new(FetcherInner { services, unshared, rfc9111_lock, commits: commit_pool, copies }))
     }
 }

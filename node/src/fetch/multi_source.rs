@@ -1,6 +1,6 @@
 //! Downloads an object from peers that have the complete object, using several peers if the first peer is slow, silent
 //! or down. [`RangeScheduler`] decides which range to request from which peer; this module sends the requests and
-//! writes the bytes. All bytes have already been verified against the object ID.
+//! writes the bytes. Each chunk has already been verified against the file's BLAKE3 hash when it reaches this module.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -10,19 +10,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, Stream, StreamExt, TryFutureExt, TryStreamExt};
-use imirror_protocol::sources::{Action, RangeScheduler, RequestId};
-use imirror_protocol::transfer::GROUP_BYTES;
+use imirror_protocol::sources::{RangeAction, RangeScheduler, RequestId};
+use imirror_protocol::transfer::VERIFICATION_BLOCK_BYTES;
 use imirror_protocol::{self as protocol, NodeId};
 use tokio::time::Instant;
 
 use super::Download;
-use super::hasher::Hasher;
-use super::peers::FIRST_BYTE_TIMEOUT;
-use crate::cluster::source::PeerSource;
+use super::hasher::DownloadHasher;
+use super::peers::PEER_FIRST_BYTE_TIMEOUT;
+use crate::cluster::source::PeerDownload;
 use crate::cluster::transfer::{self, TransferError};
 use crate::fault::Fault;
 use crate::os::rate::RateLimiter;
-use crate::telemetry::Hierarchy;
+use crate::telemetry::SquidHierarchy;
 
 /// How often to look for more peers with the object while there are too few usable peers.
 const PEER_SEARCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,9 +34,9 @@ const REPLICATION_REQUEST_BYTES_MAX: u64 = 4 * 1024 * 1024;
 pub(super) struct MultiPeerDownload<'a> {
     download: &'a Download,
     sources: RangeScheduler,
-    /// The peer transfer that was already open when this download started. It is reused if it matches the first request
-    /// from [`RangeScheduler`].
-    first: Option<PeerSource>,
+    /// The response from a peer that was already open when this download started. It is reused if it covers the first
+    /// range that [`RangeScheduler`] requests.
+    first: Option<PeerDownload>,
     requests: Vec<PeerRequest>,
     origin: Instant,
     searched_at: Instant,
@@ -47,17 +47,17 @@ pub(super) struct MultiPeerDownload<'a> {
 struct PeerRequest {
     id: RequestId,
     peer: NodeId,
-    /// The offset of the next byte.
+    /// The offset in the file of the next byte that the peer will send.
     at: u64,
     chunks: BoxStream<'static, Result<Bytes, Fault>>,
 }
 
-/// The index of a request and its next chunk, error or end of stream.
+/// The position of a peer request in the list of requests, and that request's next chunk, error or end of stream.
 type PeerEvent = (usize, Option<Result<Bytes, Fault>>);
 
 impl<'a> MultiPeerDownload<'a> {
     /// Creates the download. `first` is an open transfer that starts at the first missing byte.
-    pub(super) fn new(download: &'a Download, first: PeerSource) -> Self {
+    pub(super) fn new(download: &'a Download, first: PeerDownload) -> Self {
         let now = Instant::now();
         Self {
             download,
@@ -73,21 +73,27 @@ impl<'a> MultiPeerDownload<'a> {
         }
     }
 
-    /// Runs until the only missing ranges are those that extra range requests are fetching.
+    /// Downloads all missing ranges of the file, except those that are already being fetched separately for clients
+    /// that read far ahead.
     ///
     /// # Errors
     /// Returns the last peer's error if no peer is left. Also fails if the bytes cannot be written to disk or the
     /// download is abandoned.
-    pub(super) async fn run(mut self, hasher: &Hasher) -> Result<(), Fault> {
+    pub(super) async fn run(mut self, hasher: &DownloadHasher) -> Result<(), Fault> {
         let mut has_begun = false;
         loop {
-            // Skip the ranges that extra range requests are fetching for readers far ahead.
-            self.download.side.lock().in_progress.iter().for_each(|range| self.sources.exclude_range(range));
+            // Skip the ranges that are already being fetched separately for clients that read far ahead.
+            self.download
+                .side
+                .lock()
+                .in_progress
+                .iter()
+                .for_each(|range| self.sources.mark_range_obtained_elsewhere(range));
             self.find_more_peers();
-            while let Some(action) = self.sources.poll(self.now()) {
+            while let Some(action) = self.sources.poll(self.scheduler_time()) {
                 match action {
-                    Action::Request { request, peer, bytes } => self.request_range(request, peer, bytes),
-                    Action::Cancel(request) => self.requests.retain(|each| each.id != request),
+                    RangeAction::Request { request, peer, bytes } => self.request_range(request, peer, bytes),
+                    RangeAction::Cancel(request) => self.requests.retain(|each| each.id != request),
                 }
             }
             if self.sources.missing_ranges().is_empty() {
@@ -96,18 +102,21 @@ impl<'a> MultiPeerDownload<'a> {
             if self.sources.has_run_out_of_peers() {
                 return Err(self.fault);
             }
-            let deadline = self.sources.deadline(self.now());
+            let deadline = self.sources.deadline(self.scheduler_time());
             let deadline = deadline.map(|deadline| self.origin + Duration::from_micros(deadline.as_micros()));
             let mut next = tokio::select! {
                 biased;
-                event = next_event(&mut self.requests) => Some(event),
+                event = next_chunk_from_any_peer(&mut self.requests) => Some(event),
                 () = tokio::time::sleep_until(deadline.unwrap_or(self.origin)), if deadline.is_some() => None,
             };
-            // Poll every request before judging any peer as slow. The delay may have been this thread's, and the peer's
-            // bytes may already be waiting.
+            // Poll every request before judging any peer as slow. This thread may itself have been delayed, while the
+            // peer's bytes were already waiting to be read.
             for _ in 0..self.requests.len() {
-                let Some(event) = next.take().or_else(|| next_event(&mut self.requests).now_or_never()) else { break };
-                self.handle_event(event, hasher)?;
+                let Some(event) = next.take().or_else(|| next_chunk_from_any_peer(&mut self.requests).now_or_never())
+                else {
+                    break;
+                };
+                self.handle_chunk_or_failure(event, hasher)?;
             }
             if !std::mem::replace(&mut has_begun, true) {
                 // Yield to the reader that waits for the first chunk, because that reader may run on this thread.
@@ -119,7 +128,7 @@ impl<'a> MultiPeerDownload<'a> {
         }
     }
 
-    fn now(&self) -> protocol::Instant {
+    fn scheduler_time(&self) -> protocol::Instant {
         let micros = self.origin.elapsed().as_micros();
         protocol::Instant::from_micros(u64::try_from(micros).unwrap_or(u64::MAX))
     }
@@ -136,29 +145,30 @@ impl<'a> MultiPeerDownload<'a> {
     }
 
     fn request_range(&mut self, id: RequestId, peer: NodeId, bytes: Range<u64>) {
-        let site = &self.download.fetcher.services().site;
+        let site = &self.download.fetcher.components().site;
         if self.requests.is_empty() {
-            self.download.set_source(Hierarchy::Sibling(&site.name_of(peer)).to_string());
+            self.download.set_source_name(SquidHierarchy::Sibling(&site.node_display_name(peer)).to_string());
         }
         let at = bytes.start;
         let asked = self.first.take().filter(|first| first.peer() == peer && first.will_send_range_next(&bytes));
         let chunks = match asked {
-            Some(source) => chunk_stream(source).boxed(),
+            Some(source) => peer_chunk_stream(source).boxed(),
             None => {
-                tracing::debug!(url = %self.download.plan().url, %peer, ?bytes, "requesting a range from a peer");
+                tracing::debug!(url = %self.download.object_plan().url, %peer, ?bytes, "requesting a range from a peer");
                 let (site, key, known) =
                     (site.clone(), self.download.cache_key_at_peer(peer), self.download.begin_request_to_peer(peer));
-                let expected = self.download.expected_object();
+                let expected = self.download.expected_object_id();
                 let open = move |slice| {
                     let (site, known) = (site.clone(), known.clone());
                     let opened = async move {
-                        let got = site.request_from_peer(peer, &key, known, slice, FIRST_BYTE_TIMEOUT).await;
+                        let got =
+                            site.request_object_from_peer(peer, &key, known, slice, PEER_FIRST_BYTE_TIMEOUT).await;
                         // Accept only an object that the peer has completely, because a partial object cannot be
                         // verified as it arrives.
                         let whole = got.filter(|(_, told)| told.object.is_some() && told.object == expected);
                         whole.map(|(source, _)| source).ok_or_else(|| peer_unavailable_error(peer))
                     };
-                    opened.map_ok(chunk_stream)
+                    opened.map_ok(peer_chunk_stream)
                 };
                 let limiter = self.download.options.is_copy.then(|| self.download.fetcher.0.copies.clone());
                 rate_limited_ranges(bytes, limiter).then(open).try_flatten().boxed()
@@ -167,28 +177,28 @@ impl<'a> MultiPeerDownload<'a> {
         self.requests.push(PeerRequest { id, peer, at, chunks });
     }
 
-    fn handle_event(&mut self, (index, received): PeerEvent, hasher: &Hasher) -> Result<(), Fault> {
-        let now = self.now();
+    fn handle_chunk_or_failure(&mut self, (index, received): PeerEvent, hasher: &DownloadHasher) -> Result<(), Fault> {
+        let now = self.scheduler_time();
         let request = &mut self.requests[index];
         match received {
             Some(Ok(chunk)) => {
                 let bytes = request.at..request.at + chunk.len() as u64;
-                self.download.fetcher.services().telemetry.count_bytes_from_peers(chunk.len() as u64);
+                self.download.fetcher.components().telemetry.count_bytes_from_peers(chunk.len() as u64);
                 let written = self.download.partial.write_at(bytes.start, &chunk)?;
                 self.download.report_progress();
                 self.download.updates.notify_waiters();
-                hasher.hash_written(bytes.start, if written { std::slice::from_ref(&chunk) } else { &[] })?;
+                hasher.hash_written_bytes(bytes.start, if written { std::slice::from_ref(&chunk) } else { &[] })?;
                 request.at = bytes.end;
-                self.sources.record_received(now, request.id, bytes);
+                self.sources.record_received_range(now, request.id, bytes);
                 // Rotate the requests so that they are polled fairly.
                 self.requests.rotate_left(index + 1);
             }
             ended => {
                 let PeerRequest { id, peer, .. } = self.requests.remove(index);
-                // If the request has delivered all its bytes, `RangeScheduler` has already dropped it and ignores the
-                // call to `record_failure`.
+                // The stream has ended. Reporting that to `RangeScheduler` as a failure is harmless after a normal end,
+                // because the scheduler ignores requests that have delivered all their bytes.
                 if let Some(Err(fault)) = ended {
-                    tracing::info!(url = %self.download.plan().url, %fault, "a peer failed during a download");
+                    tracing::info!(url = %self.download.object_plan().url, %fault, "a peer failed during a download");
                     self.download.cluster.lock().peers.insert(peer);
                     self.fault = fault;
                 }
@@ -201,7 +211,7 @@ impl<'a> MultiPeerDownload<'a> {
 
 /// Waits for the next chunk, error or end of stream from any of the peer requests. Never returns if `requests` is
 /// empty.
-async fn next_event(requests: &mut [PeerRequest]) -> PeerEvent {
+async fn next_chunk_from_any_peer(requests: &mut [PeerRequest]) -> PeerEvent {
     std::future::poll_fn(|cx| {
         for (index, request) in requests.iter_mut().enumerate() {
             if let Poll::Ready(received) = request.chunks.poll_next_unpin(cx) {
@@ -214,11 +224,12 @@ async fn next_event(requests: &mut [PeerRequest]) -> PeerEvent {
 }
 
 /// Splits `bytes` into slices, and yields each slice when `limiter` permits it. The rate limit must apply to the
-/// requests, because a peer sends a whole stream window at full speed however slowly this node reads.
+/// requests, because a peer fills the stream's whole flow control window at full speed however slowly this node reads.
 fn rate_limited_ranges(bytes: Range<u64>, limiter: Option<Arc<RateLimiter>>) -> impl Stream<Item = Range<u64>> {
     let burst = limiter.as_ref().and_then(|limiter| limiter.burst_bytes());
     let length = burst.map_or(u64::MAX, |burst| {
-        (burst / GROUP_BYTES * GROUP_BYTES).clamp(GROUP_BYTES, REPLICATION_REQUEST_BYTES_MAX)
+        (burst / VERIFICATION_BLOCK_BYTES * VERIFICATION_BLOCK_BYTES)
+            .clamp(VERIFICATION_BLOCK_BYTES, REPLICATION_REQUEST_BYTES_MAX)
     });
     stream::unfold((bytes, limiter), move |(left, limiter)| async move {
         if left.is_empty() {
@@ -226,13 +237,13 @@ fn rate_limited_ranges(bytes: Range<u64>, limiter: Option<Arc<RateLimiter>>) -> 
         }
         let end = left.end.min(left.start.saturating_add(length));
         if let Some(limiter) = &limiter {
-            tokio::time::sleep(limiter.reserve(end - left.start, Instant::now())).await;
+            tokio::time::sleep(limiter.reserve_bytes(end - left.start, Instant::now())).await;
         }
         Some((left.start..end, (end..left.end, limiter)))
     })
 }
 
-fn chunk_stream(source: PeerSource) -> impl Stream<Item = Result<Bytes, Fault>> {
+fn peer_chunk_stream(source: PeerDownload) -> impl Stream<Item = Result<Bytes, Fault>> {
     stream::try_unfold(source, async |mut source| Ok(source.next_chunk().await?.map(|chunk| (chunk, source))))
 }
 

@@ -1,7 +1,7 @@
 //! The table of fetches that have no outcome yet, through which concurrent requests share one fetch.
 //!
-//! Every request gets a [`FetchWaiter`]. The first request also gets the [`FetchLeader`], and must do the work and
-//! report the outcome. The work belongs to the node, so callers run it with
+//! Every request gets a [`SharedFetchWaiter`]. The first request also gets the [`SharedFetchOwner`], and must do the
+//! work and report the outcome. The work belongs to the node, so callers run it with
 //! [`crate::os::tasks::run_work_while_awaiting`], which continues the work when the client disconnects.
 
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use crate::fault::{Cause, Fault};
 
 /// How long a client waits for upstream before it is served the stale cached version. The fetch continues in the
 /// background for the next client.
-pub(super) const SERVE_STALE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const WAIT_BEFORE_SERVING_STALE: Duration = Duration::from_secs(5);
 
 /// An entry in the table of pending fetches.
 pub(super) struct PendingFetch {
@@ -26,7 +26,7 @@ pub(super) struct PendingFetch {
 
 /// The handle of the request that must perform a shared fetch. Dropping the handle, for example in a panic, removes the
 /// fetch from the table of pending fetches and fails the waiting requests.
-pub(crate) struct FetchLeader {
+pub(crate) struct SharedFetchOwner {
     fetcher: Fetcher,
     slot: KeyHash,
     fetch: Arc<FetchRequest>,
@@ -34,7 +34,7 @@ pub(crate) struct FetchLeader {
 }
 
 /// A handle through which one request waits for the outcome of a fetch.
-pub(crate) struct FetchWaiter {
+pub(crate) struct SharedFetchWaiter {
     fetcher: Fetcher,
     fetch: Arc<FetchRequest>,
     outcome: watch::Receiver<Option<FetchOutcome>>,
@@ -44,29 +44,29 @@ pub(crate) struct FetchWaiter {
 
 impl Fetcher {
     /// Joins the pending fetch or the running download of the same content. If there is neither, registers `fetch` and
-    /// also returns the `FetchLeader`, with which the caller must perform the fetch.
-    pub(crate) fn join_or_register_fetch(&self, fetch: &FetchRequest) -> (FetchWaiter, Option<FetchLeader>) {
-        let mut table = self.services().downloads.0.pending.lock();
+    /// also returns the `SharedFetchOwner`, with which the caller must perform the fetch.
+    pub(crate) fn join_or_register_fetch(&self, fetch: &FetchRequest) -> (SharedFetchWaiter, Option<SharedFetchOwner>) {
+        let mut table = self.components().downloads.0.pending.lock();
         // A download is registered before its fetch leaves the table of pending fetches, so a request always finds
         // either the fetch or the download.
         if !table.contains_key(&fetch.key)
-            && let Some(download) = self.services().downloads.join(&fetch.key)
+            && let Some(download) = self.components().downloads.find_joinable(&fetch.key)
         {
             let (fetch, outcome) =
                 (Arc::new(fetch.clone()), watch::channel(Some(FetchOutcome::Downloading(download))).1);
-            return (FetchWaiter { fetcher: self.clone(), joined: Some(fetch.clone()), fetch, outcome }, None);
+            return (SharedFetchWaiter { fetcher: self.clone(), joined: Some(fetch.clone()), fetch, outcome }, None);
         }
         self.join_or_register_fetch_locked(&mut table, fetch.key, fetch)
     }
 
-    /// Like [`Self::join_or_register_fetch`], but shares the fetch only with requests that use the same `slot`, and
-    /// joins no download.
-    pub(crate) fn join_or_register_fetch_in_slot(
+    /// Joins the pending fetch that is registered under the key `slot`, or else registers `fetch` under that key.
+    /// Unlike [`Self::join_or_register_fetch`], this never joins a running download.
+    pub(crate) fn join_or_register_under_key(
         &self,
         slot: KeyHash,
         fetch: &FetchRequest,
-    ) -> (FetchWaiter, Option<FetchLeader>) {
-        self.join_or_register_fetch_locked(&mut self.services().downloads.0.pending.lock(), slot, fetch)
+    ) -> (SharedFetchWaiter, Option<SharedFetchOwner>) {
+        self.join_or_register_fetch_locked(&mut self.components().downloads.0.pending.lock(), slot, fetch)
     }
 
     fn join_or_register_fetch_locked(
@@ -74,24 +74,24 @@ impl Fetcher {
         table: &mut BTreeMap<KeyHash, PendingFetch>,
         slot: KeyHash,
         fetch: &FetchRequest,
-    ) -> (FetchWaiter, Option<FetchLeader>) {
+    ) -> (SharedFetchWaiter, Option<SharedFetchOwner>) {
         let (fetcher, fetch) = (self.clone(), Arc::new(fetch.clone()));
         if let Some(other) = table.get(&slot) {
             return (
-                FetchWaiter { fetcher, fetch, outcome: other.outcome.clone(), joined: Some(other.fetch.clone()) },
+                SharedFetchWaiter { fetcher, fetch, outcome: other.outcome.clone(), joined: Some(other.fetch.clone()) },
                 None,
             );
         }
         let (sender, outcome) = watch::channel(None);
         table.insert(slot, PendingFetch { fetch: fetch.clone(), outcome: outcome.clone() });
-        let leader = FetchLeader { fetcher: fetcher.clone(), slot, fetch: fetch.clone(), sender };
-        (FetchWaiter { fetcher, fetch, outcome, joined: None }, Some(leader))
+        let leader = SharedFetchOwner { fetcher: fetcher.clone(), slot, fetch: fetch.clone(), sender };
+        (SharedFetchWaiter { fetcher, fetch, outcome, joined: None }, Some(leader))
     }
 }
 
-impl FetchLeader {
-    /// Returns the leader if this fetch is still needed. Another fetch may have stored the content between the caller's
-    /// cache lookup and the registration of this fetch; the waiters then get [`FetchOutcome::AlreadyStored`].
+impl SharedFetchOwner {
+    /// Ends the fetch with [`FetchOutcome::AlreadyStored`] if another fetch has cached the content since the caller's
+    /// cache lookup. Otherwise returns `self`, and the caller must perform the fetch.
     pub(crate) async fn finish_if_already_stored(self) -> Option<Self> {
         if self.is_content_already_obtained().await {
             self.finish(FetchOutcome::AlreadyStored);
@@ -113,48 +113,50 @@ impl FetchLeader {
         let (fetcher, fetch) = (&self.fetcher, &self.fetch);
         match &fetch.caching {
             CachingPolicy::Rfc9111(other) => {
-                let is_growing = fetcher.services().downloads.is_downloading(&fetch.key);
-                let stored = fetcher.services().store.lookup(fetch.key).await.unwrap_or_default();
-                is_growing || stored.is_some_and(|entry| Some(entry.confirmed_at()) > other.confirmed_at)
+                let is_growing = fetcher.components().downloads.is_downloading(&fetch.key);
+                let stored = fetcher.components().store.lookup(fetch.key).await.unwrap_or_default();
+                is_growing || stored.is_some_and(|entry| Some(entry.revalidated_at()) > other.confirmed_at)
             }
             CachingPolicy::Repository { checked_at, damaged } => {
-                // Skip the cache lookup for metadata that must be signed. The code that checks the signature does that
-                // lookup.
-                let needs_signature = fetcher.services().options.keyring_for(&fetch.url).is_some();
+                // Skip the cache lookup if the repository has a keyring. A cached copy is then usable only after its
+                // signature has been checked, which is done elsewhere.
+                let needs_signature = fetcher.components().options.keyring_for(&fetch.url).is_some();
                 if fetch.cached.is_some()
-                    || *checked_at == Some(fetcher.services().store.publish_count())
+                    || *checked_at == Some(fetcher.components().store.entry_insertion_count())
                     || needs_signature
                 {
                     return false;
                 }
-                let found = fetcher.services().find_stored(&fetch.url, &fetch.expected).await;
+                let found = fetcher.components().find_cached_entry(&fetch.url, &fetch.expected).await;
                 found.is_some_and(|entry| Some(entry.object) != *damaged)
             }
         }
     }
 }
 
-impl Drop for FetchLeader {
+impl Drop for SharedFetchOwner {
     fn drop(&mut self) {
-        self.fetcher.services().downloads.0.pending.lock().remove(&self.slot);
+        self.fetcher.components().downloads.0.pending.lock().remove(&self.slot);
     }
 }
 
-impl FetchWaiter {
-    /// Returns the outcome for a request for repository content, and whether it came from another request's fetch. A
-    /// request for which an older version is cached gets [`FetchOutcome::Stale`] after five seconds.
+impl SharedFetchWaiter {
+    /// Waits for the outcome of a fetch of repository content. Also returns whether another request performed the
+    /// fetch. If an older version is cached and the fetch takes more than five seconds, the outcome is
+    /// [`FetchOutcome::Stale`].
     pub(crate) async fn wait_for_outcome(self) -> (FetchOutcome, bool) {
         let (fetcher, fetch, has_joined) = (self.fetcher.clone(), self.fetch.clone(), self.joined.is_some());
         if fetch.cached.is_some() {
-            let fetched =
-                tokio::time::timeout(SERVE_STALE_TIMEOUT, self.wait_without_timeout()).await.unwrap_or_else(|_| {
-                    let waited_ms = u64::try_from(SERVE_STALE_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
+            let fetched = tokio::time::timeout(WAIT_BEFORE_SERVING_STALE, self.wait_without_timeout())
+                .await
+                .unwrap_or_else(|_| {
+                    let waited_ms = u64::try_from(WAIT_BEFORE_SERVING_STALE.as_millis()).unwrap_or(u64::MAX);
                     FetchOutcome::Stale(Fault::new(Cause::NoResponse { host: fetch.url.host().into(), waited_ms }))
                 });
             return (fetched, has_joined);
         }
-        if self.joined.as_ref().is_some_and(|joined| fetcher.has_source_not_tried_by(&fetch, joined)) {
-            return fetcher.wait_or_use_own_sources(&fetch, self.wait_without_timeout()).await;
+        if self.joined.as_ref().is_some_and(|joined| fetcher.joiner_has_different_mirror(&fetch, joined)) {
+            return fetcher.await_shared_or_fetch_separately(&fetch, self.wait_without_timeout()).await;
         }
         (self.wait_without_timeout().await, has_joined)
     }

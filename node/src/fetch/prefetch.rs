@@ -9,7 +9,7 @@ use crate::content::{KeyHash, Url};
 use crate::fault::Fault;
 use crate::repository::ExpectedChecksum;
 use crate::rules::packages;
-use crate::store::{Entry, ObjectPlan, Store, run_blocking};
+use crate::store::{CacheEntry, NewObjectMetadata, Store, run_blocking};
 
 /// Size of the read buffer for an import, in bytes.
 const IMPORT_CHUNK_BYTES: usize = 1024 * 1024;
@@ -17,10 +17,10 @@ const IMPORT_CHUNK_BYTES: usize = 1024 * 1024;
 impl Fetcher {
     /// Returns whether this node, or a peer that this node would download from, has the content that a repository lists
     /// at `url`.
-    pub async fn is_cached_in_site(&self, url: &Url, checksum: Option<&ExpectedChecksum>) -> bool {
-        let (key, expected) = self.services().options.resolve_url(url, checksum);
-        self.services().find_stored(&key, &expected).await.is_some()
-            || self.services().site.is_available_from_peers(&expected.lookup_key(&key))
+    pub async fn is_cached_on_any_node(&self, url: &Url, checksum: Option<&ExpectedChecksum>) -> bool {
+        let (key, expected) = self.components().options.cache_url_and_expected_content(url, checksum);
+        self.components().find_cached_entry(&key, &expected).await.is_some()
+            || self.components().site.is_available_from_peers(&expected.cache_lookup_key(&key))
     }
 
     /// Prefetches the content that a repository lists at `url` into this node's cache.
@@ -33,9 +33,13 @@ impl Fetcher {
         checksum: Option<&ExpectedChecksum>,
         throttle: &Arc<PrefetchThrottle>,
     ) -> Result<(), Fault> {
-        let (_, expected) = self.services().options.resolve_url(url, checksum);
-        let fetch =
-            FetchRequest::for_prefetch(self.services().options.repos.resolve(url), expected, Duration::ZERO, throttle);
+        let (_, expected) = self.components().options.cache_url_and_expected_content(url, checksum);
+        let fetch = FetchRequest::for_prefetch(
+            self.components().options.repos.resolve(url),
+            expected,
+            Duration::ZERO,
+            throttle,
+        );
         match self.fetch(fetch).await.0 {
             FetchOutcome::Downloading(download) => download
                 .wait_until_stored()
@@ -44,7 +48,7 @@ impl Fetcher {
                 .ok_or_else(|| Fault::internal("the download was interrupted")),
             FetchOutcome::Failed(fault) | FetchOutcome::Stale(fault) => Err(fault),
             FetchOutcome::SmallResponse(response) => {
-                Err(Fault::status(url.authority(), response.status, &response.headers))
+                Err(Fault::from_http_status(url.authority(), response.status, &response.headers))
             }
             FetchOutcome::Unshared(..) => {
                 Err(Fault::internal("the upstream response cannot be stored in a shared cache"))
@@ -63,55 +67,56 @@ impl Fetcher {
     ///
     /// # Errors
     /// Fails if the file does not match `checksum`, or cannot be read or cached.
-    pub async fn import(
+    pub async fn import_local_file(
         &self,
         url: &Url,
         checksum: &ExpectedChecksum,
         file: impl Read + Send + 'static,
     ) -> Result<(), Fault> {
-        let (key, expected) = self.services().options.resolve_url(url, Some(checksum));
+        let (key, expected) = self.components().options.cache_url_and_expected_content(url, Some(checksum));
         // Use a temporary cache key, because a download of the same content may be in progress.
         let own_key = KeyHash::of(format!("import {key}").as_bytes());
-        let head = packages::head_to_cache(&http::HeaderMap::new(), self.services().clock.now());
-        let plan = ObjectPlan::new(key.clone(), own_key, expected.class, head, checksum.size);
-        let plan = ObjectPlan { digest: Some(checksum.digest.clone()), ..plan };
-        let entry = store_file(&self.services().store, plan, file).await?;
-        let linked = self.services().store.add_key_for_object(&entry, key.key_hash(), key).await;
-        let _ = self.services().store.remove(entry.key).await;
+        let head = packages::status_and_headers_to_cache(&http::HeaderMap::new(), self.components().clock.now());
+        let plan = NewObjectMetadata::new(key.clone(), own_key, expected.class, head, checksum.size);
+        let plan = NewObjectMetadata { digest: Some(checksum.digest.clone()), ..plan };
+        let entry = copy_into_cache(&self.components().store, plan, file).await?;
+        let linked = self.components().store.add_key_for_object(&entry, key.key_hash(), key).await;
+        let _ = self.components().store.remove(entry.key).await;
         let linked =
             linked.ok_or_else(|| Fault::internal("the imported file was removed from the cache during the import"))?;
-        self.services().store.link_url_and_digest(&linked).await;
+        self.components().store.link_url_and_digest(&linked).await;
         Ok(())
     }
 }
 
-/// Copies `file` into the cache as described by `plan`.
+/// Copies `file` into the cache, under the cache key and with the headers given in `plan`.
 ///
 /// # Errors
 /// Fails if the content does not match the plan's length or digest, or cannot be read or cached.
-pub(crate) async fn store_file(
+pub(crate) async fn copy_into_cache(
     store: &Store,
-    plan: ObjectPlan,
+    plan: NewObjectMetadata,
     mut file: impl Read + Send + 'static,
-) -> Result<Arc<Entry>, Fault> {
+) -> Result<Arc<CacheEntry>, Fault> {
     let store = store.clone();
     run_blocking("import", move || {
-        let partial = store.begin_object(plan)?;
+        let partial = store.begin_download(plan)?;
         let stored = (|| {
             let mut piece = vec![0; IMPORT_CHUNK_BYTES];
             let mut at = 0;
             loop {
-                let read =
-                    file.read(&mut piece).map_err(|error| Fault::disk("cannot read the file to import", &error))?;
-                if read == 0 || at >= partial.plan().total.unwrap_or(u64::MAX) {
+                let read = file
+                    .read(&mut piece)
+                    .map_err(|error| Fault::from_disk_error("cannot read the file to import", &error))?;
+                if read == 0 || at >= partial.metadata().total.unwrap_or(u64::MAX) {
                     break;
                 }
                 partial.write_at(at, &piece[..read])?;
                 at += read as u64;
             }
-            partial.hash_received_groups()?;
-            partial.seal(at)?;
-            partial.publish()
+            partial.hash_received_blocks()?;
+            partial.finish_and_verify_hashes(at)?;
+            partial.commit_to_cache()
         })();
         stored.inspect_err(|_| partial.discard())
     })

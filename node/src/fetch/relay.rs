@@ -1,9 +1,9 @@
-//! Streams content to one reader without storing it. A relay is used for all content that the node cannot cache, and
-//! for a reader whose shared download has failed or stalled at another client's source.
+//! Streams content to one client without caching it. Such a stream is used for all content that the node cannot cache,
+//! and for a client whose shared download has failed or stalled at another client's server.
 //!
-//! A relay follows the same rules as a download. It prefers peers to upstream, resumes at another source after a
-//! failure, never joins two versions, and withholds the last bytes until the expected digest matches. A reader that
-//! skips the beginning of the content, or stops before its end, gets no digest check.
+//! The stream follows the same rules as a download. It prefers peers to upstream, resumes at another source after a
+//! failure, never mixes two versions of a file, and withholds the last bytes until the expected digest matches. A
+//! reader that skips the beginning of the content, or stops before its end, gets no digest check.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -15,28 +15,30 @@ use imirror_protocol::NodeId;
 use super::own_sources::silent_peer_timeout;
 use super::{Download, DownloadSource};
 use crate::content::{Digest, Url};
-use crate::family::classify;
+use crate::family::classify_url;
 use crate::fault::{Cause, Fault};
 use crate::os::tasks;
-use crate::rules::{Version, resume};
+use crate::rules::{FileVersion, resume};
 use crate::store::{DigestHasher, PartialObject, run_blocking};
-use crate::telemetry::Hierarchy;
+use crate::telemetry::SquidHierarchy;
 
-/// A relay gives up only after at least this many consecutive upstream requests have delivered no bytes.
-const UPSTREAM_ATTEMPTS_MIN: usize = 2;
+/// An uncached stream fails only after at least this many consecutive upstream requests have delivered no bytes.
+const ATTEMPTS_BEFORE_GIVING_UP_MIN: usize = 2;
 
-/// Number of bytes that are read at a time when the start of a download's file is hashed.
-const READ_BACK_CHUNK_BYTES: u64 = 1024 * 1024;
+/// Size in bytes of each read when the part of a file that is already on disk is hashed, before the rest is streamed
+/// without caching.
+const HASH_READ_CHUNK_BYTES: u64 = 1024 * 1024;
 
-/// A forward-only stream of the version that a [`Download`] describes.
-pub(super) struct Relay {
+/// Streams a file from a peer or upstream to one client without caching it. The stream cannot seek backwards, and
+/// delivers the same version of the file as its [`Download`].
+pub(super) struct UncachedStream {
     download: Arc<Download>,
-    /// The peers that have been tried, or `None` if the relay must not use peers.
+    /// The peers that have been tried, or `None` if this stream must not use peers.
     tried_peers: Option<BTreeSet<NodeId>>,
     upstreams: Vec<Url>,
     /// Number of upstream requests since the last new byte arrived.
     attempts: usize,
-    connection: Option<RelayConnection>,
+    connection: Option<UncachedStreamSource>,
     /// Bytes that have been received but not yet read.
     buffer: Bytes,
     /// Offset of the first byte of `buffer`.
@@ -44,45 +46,49 @@ pub(super) struct Relay {
     total: Option<u64>,
     /// The digest of everything received so far, or `None` if no check is possible.
     hasher: Option<DigestHasher>,
-    /// Whether the relay adds received bytes to the traffic statistics. False for a pass-through response, whose bytes
-    /// the server module counts.
+    /// Whether this stream adds received bytes to the traffic statistics. False if the stream began as a pass-through
+    /// response, because the `server` module counts those bytes.
     counts_bytes: bool,
 }
 
 /// An open response from a peer or from upstream.
-struct RelayConnection {
+struct UncachedStreamSource {
     source: DownloadSource,
     /// The requested URL, if the source is upstream.
     url: Option<Url>,
-    /// Offset of the next byte in this response. This offset is lower than the relay's position if the server has
-    /// ignored `Range`.
+    /// Offset in the file of the next byte in this response. If the server has ignored `Range`, this is lower than the
+    /// offset that the client has reached.
     offset: u64,
 }
 
-impl Relay {
-    /// Relays an upstream response whose body has not been read yet.
+impl UncachedStream {
+    /// Creates a stream from an upstream response whose body has not been read yet.
     pub(super) fn from_response(download: Arc<Download>, source: DownloadSource) -> Self {
         let upstreams = download.options.sources.clone();
-        let connection = RelayConnection { source, url: upstreams.first().cloned(), offset: 0 };
-        let hasher = download.plan().digest.as_ref().map(|digest| DigestHasher::new(digest.algorithm()));
+        let connection = UncachedStreamSource { source, url: upstreams.first().cloned(), offset: 0 };
+        let hasher = download.object_plan().digest.as_ref().map(|digest| DigestHasher::new(digest.algorithm()));
         Self { connection: Some(connection), hasher, counts_bytes: false, ..Self::new(download, upstreams, 0) }
     }
 
-    /// Creates a relay that continues at offset `from` with the download's sources, after the content could not be
-    /// written to the cache.
+    /// Creates an uncached stream that continues at offset `from` with the download's sources, after the content could
+    /// not be written to the cache.
     ///
     /// # Errors
     /// No source can deliver the rest. The error is `fault` if no source could even be tried.
-    pub(super) async fn bypassing_store(download: &Arc<Download>, from: u64, fault: Fault) -> Result<Self, Fault> {
+    pub(super) async fn after_caching_failure(
+        download: &Arc<Download>,
+        from: u64,
+        fault: Fault,
+    ) -> Result<Self, Fault> {
         Self::new(download.clone(), download.options.sources.clone(), from).start(fault).await
     }
 
-    /// Creates a relay that continues at offset `from` with a reader's own upstream URLs. Peers are skipped, because a
-    /// peer may depend on the same failing source.
+    /// Creates an uncached stream that continues at offset `from` with the upstream URLs from the client's own request.
+    /// Peers are skipped, because a peer may depend on the same failing server.
     ///
     /// # Errors
-    /// As for [`Self::bypassing_store`].
-    pub(super) async fn from_client_sources(
+    /// As for [`Self::after_caching_failure`].
+    pub(super) async fn from_fallback_urls(
         download: &Arc<Download>,
         own: &[Url],
         from: u64,
@@ -93,7 +99,7 @@ impl Relay {
 
     fn new(download: Arc<Download>, upstreams: Vec<Url>, position: u64) -> Self {
         Self {
-            total: download.partial.total(),
+            total: download.partial.total_length(),
             download,
             tried_peers: Some(BTreeSet::new()),
             upstreams,
@@ -135,7 +141,7 @@ impl Relay {
             let Some(chunk) = self.receive().await? else { return self.verify_digest().map(|()| None) };
             let end = self.position + chunk.len() as u64;
             if self.total.is_some_and(|total| end > total) {
-                return Err(Fault::malformed(self.host(), "received more bytes than announced"));
+                return Err(Fault::malformed_response(self.host_or_peer_name(), "received more bytes than announced"));
             }
             self.hash_chunk(&chunk);
             if self.total == Some(end) {
@@ -147,7 +153,7 @@ impl Relay {
 
     /// Removes up to `most` bytes from the front of the buffer.
     fn take_buffered(&mut self, most: u64) -> Bytes {
-        let taken = self.buffer.split_to(clamp_to_available(most, self.buffer.len()));
+        let taken = self.buffer.split_to(clamp_to_buffer_length(most, self.buffer.len()));
         self.position += taken.len() as u64;
         taken
     }
@@ -167,16 +173,16 @@ impl Relay {
     }
 
     async fn receive_from_connection(&mut self) -> Result<Option<Bytes>, Fault> {
-        let host = self.host().into();
+        let host = self.host_or_peer_name().into();
         let ended_early = Fault::new(Cause::Truncated { host, detail: "the rest of the file did not arrive".into() });
-        let Some(RelayConnection { source, offset, .. }) = &mut self.connection else { return Err(ended_early) };
-        let telemetry = self.counts_bytes.then_some(&*self.download.fetcher.services().telemetry);
+        let Some(UncachedStreamSource { source, offset, .. }) = &mut self.connection else { return Err(ended_early) };
+        let telemetry = self.counts_bytes.then_some(&*self.download.fetcher.components().telemetry);
         loop {
             let chunk = match source {
                 // Limit the wait for a peer. A peer whose own download has stalled keeps reporting that it is waiting,
                 // so the connection would not time out for a long time.
                 DownloadSource::Peer(_) => {
-                    let timeout = silent_peer_timeout(&self.download.plan().url);
+                    let timeout = silent_peer_timeout(&self.download.object_plan().url);
                     tokio::time::timeout(timeout, source.next_chunk(telemetry))
                         .await
                         .map_err(|_| ended_early.clone())??
@@ -186,7 +192,7 @@ impl Relay {
             let Some(mut chunk) = chunk else {
                 return if self.total.is_none() && *offset >= self.position { Ok(None) } else { Err(ended_early) };
             };
-            let repeated = clamp_to_available(self.position.saturating_sub(*offset), chunk.len());
+            let repeated = clamp_to_buffer_length(self.position.saturating_sub(*offset), chunk.len());
             *offset += chunk.len() as u64;
             chunk.advance(repeated);
             if !chunk.is_empty() {
@@ -203,11 +209,11 @@ impl Relay {
             && let Some(peer) = self.download.request_range_from_untried_peer(rest, tried).await
         {
             let source = DownloadSource::Peer(Box::new(peer));
-            self.connection = Some(RelayConnection { source, url: None, offset: self.position });
+            self.connection = Some(UncachedStreamSource { source, url: None, offset: self.position });
             return Ok(());
         }
-        let usable = resumable_upstream_count(self.download.version(), self.position, self.upstreams.len());
-        while usable > 0 && self.attempts < usable.max(UPSTREAM_ATTEMPTS_MIN) {
+        let usable = resumable_upstream_count(self.download.content_version(), self.position, self.upstreams.len());
+        while usable > 0 && self.attempts < usable.max(ATTEMPTS_BEFORE_GIVING_UP_MIN) {
             let index = self.attempts % usable;
             self.attempts += 1;
             match self.connect_upstream(index).await {
@@ -219,24 +225,26 @@ impl Relay {
     }
 
     async fn connect_upstream(&mut self, index: usize) -> Result<(), Fault> {
-        let (url, version) = (&self.upstreams[index], self.download.version());
-        // Each mirror has its own entity tags, and a download with a digest may have started at any mirror.
+        let (url, version) = (&self.upstreams[index], self.download.content_version());
+        // Rely on the `ETag` only if this is certainly the server that sent it, because each mirror has its own entity
+        // tags. A download with a digest may have started at any mirror.
         let is_same_source = index == 0 && version.digest.is_none();
-        let request = resume::range_request(version, self.position, None, is_same_source);
+        let request = resume::build_resume_request(version, self.position, None, is_same_source);
         // If the digest will not be checked and is not part of the URL, the validators must identify the version.
-        let is_identified = self.hasher.is_some() || classify(url).digest.is_some();
-        let version = Version { digest: version.digest.filter(|_| is_identified), ..version };
+        let is_identified = self.hasher.is_some() || classify_url(url).digest.is_some();
+        let version = FileVersion { digest: version.digest.filter(|_| is_identified), ..version };
         let (response, part) = self.download.request_range(url, version, &request, is_same_source).await?;
         self.total = self.total.or(part.total);
         let source = DownloadSource::Upstream(Box::new(response));
-        self.connection = Some(RelayConnection { source, url: Some(url.clone()), offset: part.at });
+        self.connection = Some(UncachedStreamSource { source, url: Some(url.clone()), offset: part.at });
         Ok(())
     }
 
     fn hash_chunk(&mut self, chunk: &[u8]) {
         match &mut self.hasher {
-            Some(hasher) if self.download.plan().has_exact_digest() => hasher.update(chunk),
-            // The digest covers the decompressed content, which can be a thousand times larger.
+            Some(hasher) if self.download.object_plan().has_byte_exact_digest() => hasher.update(chunk),
+            // This digest covers the decompressed content, which can be a thousand times larger than the chunk, so
+            // hashing may block the thread.
             Some(hasher) => tasks::block_in_place(|| hasher.update(chunk)),
             None => {}
         }
@@ -245,16 +253,21 @@ impl Relay {
     /// Compares the digest of the whole content with the expected digest. After a mismatch, the upstream server is
     /// tried last for later requests, as after a mismatch in a download.
     fn verify_digest(&mut self) -> Result<(), Fault> {
-        let (Some(hasher), Some(expected)) = (self.hasher.take(), &self.download.plan().digest) else { return Ok(()) };
+        let (Some(hasher), Some(expected)) = (self.hasher.take(), &self.download.object_plan().digest) else {
+            return Ok(());
+        };
         let got = hasher.finish();
         if *got == *expected.bytes() {
             return Ok(());
         }
         let got = Digest::new(expected.algorithm(), &got).map(|got| got.to_string()).unwrap_or_default().into();
-        let fault =
-            Fault::new(Cause::WrongDigest { host: self.host().into(), expected: expected.to_string().into(), got });
+        let fault = Fault::new(Cause::WrongDigest {
+            host: self.host_or_peer_name().into(),
+            expected: expected.to_string().into(),
+            got,
+        });
         if let Some(url) = self.connection.take().and_then(|connection| connection.url) {
-            self.download.fetcher.services().upstreams.record_wrong_content_from_host(&url, &fault);
+            self.download.fetcher.components().upstreams.record_wrong_content_from_host(&url, &fault);
             if let Some(on_complete) = &self.download.options.on_complete {
                 on_complete(Err(&fault));
             }
@@ -263,17 +276,18 @@ impl Relay {
     }
 
     /// Returns the name of the current source, for error messages.
-    fn host(&self) -> String {
+    fn host_or_peer_name(&self) -> String {
         match &self.connection {
-            Some(connection) => connection.source.host(),
-            None => Hierarchy::address(&self.download.source_name()).into(),
+            Some(connection) => connection.source.host_or_peer_name(),
+            None => SquidHierarchy::extract_host(&self.download.source_name()).into(),
         }
     }
 }
 
-/// Returns how many of `count` upstream URLs can continue `version` at `position`. A relay has no earlier bytes to
-/// compare, so without a digest only the first URL can continue, and only if a strong validator identifies the version.
-fn resumable_upstream_count(version: Version<'_>, position: u64, count: usize) -> usize {
+/// Returns how many of the `count` upstream URLs can be used to resume an uncached stream at `position`. With a digest,
+/// or at the start of the file, all can. Otherwise only the first URL can, and only if a strong validator shows that
+/// the file has not changed.
+fn resumable_upstream_count(version: FileVersion<'_>, position: u64, count: usize) -> usize {
     if position == 0 || version.digest.is_some() {
         count
     } else {
@@ -284,11 +298,11 @@ fn resumable_upstream_count(version: Version<'_>, position: u64, count: usize) -
 /// Hashes the first `length` bytes of a download. Returns `None` if the download has no expected digest or the bytes
 /// cannot be read.
 async fn hash_download_prefix(partial: Arc<PartialObject>, length: u64) -> Option<DigestHasher> {
-    let mut hasher = DigestHasher::new(partial.plan().digest.as_ref()?.algorithm());
+    let mut hasher = DigestHasher::new(partial.metadata().digest.as_ref()?.algorithm());
     let hash = move || {
         let mut offset = 0;
         while offset < length {
-            let piece = partial.read_bytes(offset..length.min(offset + READ_BACK_CHUNK_BYTES))?;
+            let piece = partial.read_bytes(offset..length.min(offset + HASH_READ_CHUNK_BYTES))?;
             hasher.update(&piece);
             offset += piece.len() as u64;
         }
@@ -297,7 +311,7 @@ async fn hash_download_prefix(partial: Arc<PartialObject>, length: u64) -> Optio
     run_blocking("hash the start of a download", hash).await.ok()
 }
 
-fn clamp_to_available(wanted: u64, available: usize) -> usize {
+fn clamp_to_buffer_length(wanted: u64, available: usize) -> usize {
     usize::try_from(wanted).map_or(available, |wanted| wanted.min(available))
 }
 
@@ -313,7 +327,7 @@ mod tests {
         let digest = Digest::from_hex_by_length(&"0".repeat(64)).unwrap();
         let (bare, tagged) = (HeaderMap::new(), HeaderMap::from_iter([(ETAG, "\"a\"".parse().unwrap())]));
         let usable = |headers, digest, position| {
-            resumable_upstream_count(Version { headers, total: Some(9), digest }, position, 3)
+            resumable_upstream_count(FileVersion { headers, total: Some(9), digest }, position, 3)
         };
         assert_eq!(usable(&bare, None, 0), 3);
         assert_eq!(usable(&bare, None, 1), 0);

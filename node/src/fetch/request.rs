@@ -12,17 +12,17 @@ use http::{HeaderMap, StatusCode};
 use imirror_protocol::NodeId;
 use parking_lot::Mutex;
 
-use super::peers::FetchLease;
+use super::peers::UpstreamAccessLeases;
 use super::response::MirrorResults;
 use super::stored::matches_digest;
-use super::{Download, Fetcher, NewDownload, OtherContent, PrefetchThrottle};
+use super::{Download, DownloadParameters, Fetcher, PrefetchThrottle, Rfc9111FetchState};
 use crate::content::{KeyHash, Url};
 use crate::family::ExpectedContent;
 use crate::fault::Fault;
 use crate::os::tasks;
 use crate::repository::ResolvedUrl;
 use crate::rules::version::has_reliable_etag;
-use crate::store::{Entry, ObjectId};
+use crate::store::{CacheEntry, ObjectId};
 use crate::upstream::UpstreamResponse;
 
 /// A request to fetch content, with everything that is known about it in advance.
@@ -33,19 +33,18 @@ pub(crate) struct FetchRequest {
     pub(crate) url: Url,
     pub(crate) sources: Vec<Url>,
     pub(crate) expected: ExpectedContent,
-    pub(crate) cached: Option<Arc<Entry>>,
+    pub(crate) cached: Option<Arc<CacheEntry>>,
     /// Whether the client requires revalidation. If so, `no-cache` is sent to upstream caches too.
     pub(crate) force_revalidate: bool,
-    /// Whether `Last-Modified` alone is enough to revalidate the cached version. False for an unconditional request,
-    /// which would get a fresh copy without the node.
+    /// Whether `Last-Modified` alone is enough to revalidate the cached version. False if the client's request is
+    /// unconditional, because without a cache that client would get the current file even if its date had not changed.
     pub(crate) trusts_dates: bool,
     /// The prefetch options, or `None` if this fetch is not a prefetch.
     pub(crate) prefetch: Option<PrefetchOptions>,
     /// Whether a client requested the content, rather than the node itself.
     pub(crate) is_for_client: bool,
-    /// The client's headers to forward upstream. For repository content, these headers identify the package manager
-    /// and, to detect loops, the sites that the request has passed through. Under RFC 9111, they include all headers
-    /// that may affect the response.
+    /// The client's headers to forward upstream. For repository content, these are a package manager's `User-Agent`,
+    /// and `CDN-Loop` for loop detection. For other content, they are all headers that may affect the response.
     pub(crate) headers: HeaderMap,
     pub(crate) caching: CachingPolicy,
 }
@@ -55,14 +54,15 @@ pub(crate) struct FetchRequest {
 pub(crate) enum CachingPolicy {
     /// Packages, metadata and other repository content, which the whole site shares.
     Repository {
-        /// The value of `Store::publish_count` before the caller's cache lookup. While the count is unchanged, no
-        /// second lookup is needed.
+        /// The number of files that had been added to the cache (`Store::publish_count`) before the caller's cache
+        /// lookup. If that number has not changed, the lookup need not be repeated.
         checked_at: Option<u64>,
         /// A stored object that is damaged and therefore does not satisfy the fetch.
         damaged: Option<ObjectId>,
     },
-    /// Other content, which this node alone caches according to RFC 9111.
-    Rfc9111(OtherContent),
+    /// Content that is not part of a package repository. It is cached according to RFC 9111 and is not shared with
+    /// other nodes.
+    Rfc9111(Rfc9111FetchState),
 }
 
 /// The options for a prefetch.
@@ -77,7 +77,7 @@ impl FetchRequest {
     /// Creates a fetch without a cached version or a forced revalidation.
     pub(crate) fn new(ResolvedUrl { key: url, sources }: ResolvedUrl, expected: ExpectedContent) -> Self {
         Self {
-            key: expected.lookup_key(&url),
+            key: expected.cache_lookup_key(&url),
             url,
             sources,
             expected,
@@ -102,17 +102,18 @@ impl FetchRequest {
     }
 
     /// Returns the cached version to revalidate, or `None` if there is none or it does not match the expected digest.
-    pub(super) fn revalidation_candidate(&self) -> Option<&Arc<Entry>> {
+    pub(super) fn cached_entry_to_revalidate(&self) -> Option<&Arc<CacheEntry>> {
         self.cached.as_ref().filter(|entry| matches_digest(entry, &self.expected))
     }
 
     /// Returns whether the validators of `entry` are reliable enough for a conditional request.
-    pub(super) fn can_be_revalidated(&self, entry: &Entry) -> bool {
+    pub(super) fn has_reliable_validators(&self, entry: &CacheEntry) -> bool {
         self.trusts_dates || !self.expected.may_change() || has_reliable_etag(&entry.head.headers)
     }
 
-    /// Returns whether this fetch must not share the response to `other`. A response to credentials is private, and a
-    /// forced revalidation cannot use an ordinary request that was sent earlier.
+    /// Returns whether this request must not be served with the response to the pending request `other`. The response
+    /// to a request with credentials is private, and a client that demands revalidation needs a request that demands it
+    /// too.
     pub(super) fn cannot_share_response_with(&self, other: &Self) -> bool {
         self.has_credentials() || other.has_credentials() || self.force_revalidate && !other.force_revalidate
     }
@@ -124,7 +125,7 @@ impl FetchRequest {
 
     /// Returns the keys under which the content may be cached: `key` first, and then the digest's key or the URL's key.
     pub(super) fn possible_cache_keys(&self) -> impl Iterator<Item = KeyHash> + use<> {
-        let (key, by_digest) = (self.key, self.expected.digest().and_then(|digest| digest.content_key()));
+        let (key, by_digest) = (self.key, self.expected.digest().and_then(|digest| digest.content_cache_key()));
         let others = by_digest.into_iter().chain([self.url.key_hash()]).filter(move |other| *other != key);
         std::iter::once(key).chain(others)
     }
@@ -143,16 +144,17 @@ pub(crate) enum FetchOutcome {
     /// not all cached yet.
     UpstreamOlder,
     /// The stored version has been replaced by this newer cache entry.
-    Replaced(Arc<Entry>),
+    Replaced(Arc<CacheEntry>),
     /// Upstream is unavailable, so the cached version should be served stale.
     Stale(Fault),
-    /// A response to forward, with its small body in memory.
-    SmallResponse(Arc<SmallResponse>),
+    /// An upstream response that is forwarded to all waiting clients without being cached, typically an error. Its body
+    /// is in memory.
+    SmallResponse(Arc<BufferedResponse>),
     /// A response that must not be cached or shared, and its status. The first waiting client takes the response, and
     /// the other clients must send their own requests.
     Unshared(TakeOnce<UpstreamResponse>, StatusCode),
     /// A new version of top-level metadata has started to arrive. The caller decides when to serve it.
-    NewTopLevel(TakeOnce<NewTopLevel>),
+    NewTopLevel(TakeOnce<NewTopLevelMetadata>),
     Failed(Fault),
 }
 
@@ -166,22 +168,22 @@ impl FetchOutcome {
         }
     }
 
-    pub(crate) fn unshared(response: impl Into<Box<UpstreamResponse>>) -> Self {
+    pub(crate) fn for_single_client(response: impl Into<Box<UpstreamResponse>>) -> Self {
         let response = response.into();
         let status = response.status;
-        Self::Unshared(take_once(response), status)
+        Self::Unshared(new_take_once_cell(response), status)
     }
 }
 
 /// A shared value that only the first caller can take out.
 pub(crate) type TakeOnce<T> = Arc<Mutex<Option<Box<T>>>>;
 
-pub(super) fn take_once<T>(content: impl Into<Box<T>>) -> TakeOnce<T> {
+pub(super) fn new_take_once_cell<T>(content: impl Into<Box<T>>) -> TakeOnce<T> {
     Arc::new(Mutex::new(Some(content.into())))
 }
 
 /// A small response that is held in memory.
-pub(crate) struct SmallResponse {
+pub(crate) struct BufferedResponse {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
@@ -189,11 +191,12 @@ pub(crate) struct SmallResponse {
 }
 
 /// Top-level metadata that has started to arrive and may replace the version that clients get.
-pub(crate) struct NewTopLevel {
-    pub(crate) download: NewDownload,
+pub(crate) struct NewTopLevelMetadata {
+    pub(crate) download: DownloadParameters,
     pub(crate) from: MetadataSource,
-    /// The download and revalidation leases to release once the switch to the new metadata has succeeded or failed.
-    pub(crate) lease: FetchLease,
+    /// This node's exclusive rights to download and revalidate the metadata. They are released once the new metadata is
+    /// being served or has been rejected.
+    pub(crate) lease: UpstreamAccessLeases,
 }
 
 /// The mirror or peer that sent new top-level metadata. The signature and the listed files are fetched from the same
@@ -206,17 +209,17 @@ pub(crate) enum MetadataSource {
 
 impl Fetcher {
     /// Fetches content, or joins a pending fetch of the same content. Also returns whether a pending fetch was joined.
-    /// Top-level metadata must go through `Snapshots::fetch` instead.
+    /// Top-level metadata must go through `RepositorySnapshots::fetch` instead.
     pub(crate) async fn fetch(&self, fetch: FetchRequest) -> (FetchOutcome, bool) {
         if let CachingPolicy::Rfc9111(other) = &fetch.caching {
-            return self.fetch_other_content(&fetch, other).await;
+            return self.fetch_non_repository_content(&fetch, other).await;
         }
         let (waiter, leader) = self.join_or_register_fetch(&fetch);
         let (fetcher, mut fetch) = (self.clone(), fetch);
         let work = leader.map(|leader| {
             async move {
                 if let Some(leader) = leader.finish_if_already_stored().await {
-                    leader.finish(fetcher.fetch_without_joining(&mut fetch).await);
+                    leader.finish(fetcher.fetch_without_collapsing(&mut fetch).await);
                 }
             }
             .boxed()
@@ -224,22 +227,23 @@ impl Fetcher {
         tasks::run_work_while_awaiting("fetch", work, waiter.wait_for_outcome()).await
     }
 
-    /// Fetches repository content from the site or else from upstream, without joining other requests. If a peer's copy
-    /// of metadata needs revalidation, that copy becomes `fetch.cached`.
-    pub(crate) fn fetch_without_joining<'a>(&'a self, fetch: &'a mut FetchRequest) -> BoxFuture<'a, FetchOutcome> {
+    /// Fetches repository content from a peer or else from upstream, without sharing the fetch with concurrent
+    /// requests. If a peer's copy of metadata needs revalidation, that copy is cached and put in `fetch.cached`.
+    pub(crate) fn fetch_without_collapsing<'a>(&'a self, fetch: &'a mut FetchRequest) -> BoxFuture<'a, FetchOutcome> {
         async move {
             if fetch.expected.digest().is_some() {
                 fetch.sources =
-                    self.services().options.with_known_mirrors(&fetch.url, std::mem::take(&mut fetch.sources));
+                    self.components().options.append_known_mirrors(&fetch.url, std::mem::take(&mut fetch.sources));
             }
-            let from_site = if self.services().options.keyring_for(&fetch.url).is_some() {
-                // Signed metadata must come from the same source as its signature.
-                Err(FetchLease::default())
+            let from_site = if self.components().options.keyring_for(&fetch.url).is_some() {
+                // Skip the peers, because metadata whose signature is verified must come from the same mirror as that
+                // signature.
+                Err(UpstreamAccessLeases::default())
             } else {
                 let overtaking = self.fetch_upstream_if_peer_is_silent(fetch.clone());
                 tokio::select! {
                     biased;
-                    from_site = self.fetch_from_site(fetch) => from_site,
+                    from_site = self.fetch_or_revalidate_via_peers(fetch) => from_site,
                     fetched = overtaking => Ok(fetched),
                 }
             };
@@ -249,7 +253,7 @@ impl Fetcher {
                     let mut results = MirrorResults::default();
                     results.lease = lease;
                     let fetched = self.fetch_from_mirrors_or_other_zone(fetch, &mut results).await;
-                    results.lease.report_version(fetch, &fetched);
+                    results.lease.report_revalidated_version(fetch, &fetched);
                     fetched
                 }
             }

@@ -10,33 +10,33 @@ use imirror_protocol::message::PurgeTarget;
 use imirror_protocol::wire::BoundedVec;
 
 use super::mirrors::{MIRRORS_TRIED_MAX, MirrorResponse, read_small_response};
-use super::peers::FetchLease;
-use super::request::take_once;
+use super::peers::UpstreamAccessLeases;
+use super::request::new_take_once_cell;
 use super::{
-    Download, DownloadReader, DownloadSource, FetchOutcome, FetchRequest, Fetcher, HoldBackReason, MetadataSource,
-    NewDownload, NewTopLevel, SmallResponse,
+    BufferedResponse, Download, DownloadParameters, DownloadReader, DownloadSource, FetchOutcome, FetchRequest,
+    Fetcher, MetadataSource, NewTopLevelMetadata, UpdateDelayReason,
 };
 use crate::content::Url;
 use crate::family::RegistryPath;
 use crate::fault::{ErrorSource, Fault};
 use crate::repository::root;
-use crate::repository::signature::Signature;
-use crate::rules::version::{Version, VersionOrder, has_several_etags};
-use crate::rules::{Head, NotStored, packages};
-use crate::store::{Entry, ObjectPlan, Store};
+use crate::repository::signature::MetadataSignature;
+use crate::rules::version::{FileVersion, VersionOrder, has_several_etags};
+use crate::rules::{CachedResponseHead, NotCachedReason, packages};
+use crate::store::{CacheEntry, NewObjectMetadata, Store};
 use crate::upstream::UpstreamResponse;
 
 /// The results from the mirrors that have been tried so far.
 #[derive(Default)]
 pub(super) struct MirrorResults {
-    pub(super) lease: FetchLease,
+    pub(super) lease: UpstreamAccessLeases,
     /// The number of mirrors that will be tried at most.
     pub(super) sources_tried: usize,
     /// The number of mirrors that responded with 404 or 410.
     gone: usize,
     /// The error response (403, 404, …) to forward if no mirror has the content. The response from the mirror that the
     /// client named is preferred; otherwise the first response received is kept.
-    refusal: Option<SmallResponse>,
+    refusal: Option<BufferedResponse>,
     /// Whether `refusal` came from the mirror that the client named, so the client would also have got it without the
     /// node.
     is_own_refusal: bool,
@@ -54,7 +54,7 @@ pub(super) struct MirrorResults {
 
 impl MirrorResults {
     pub(super) fn record_failure(&mut self, fault: Fault) {
-        let place = if fault.is_unreachable() { &mut self.unreachable } else { &mut self.other };
+        let place = if fault.is_upstream_unreachable() { &mut self.unreachable } else { &mut self.other };
         place.get_or_insert(fault);
     }
 
@@ -64,7 +64,7 @@ impl MirrorResults {
         self.unreachable.as_ref().or(broken).cloned()
     }
 
-    fn record_error_response(&mut self, response: SmallResponse, is_own: bool) {
+    fn record_error_response(&mut self, response: BufferedResponse, is_own: bool) {
         self.gone += usize::from(matches!(response.status, StatusCode::NOT_FOUND | StatusCode::GONE));
         if is_own || self.refusal.is_none() {
             (self.refusal, self.is_own_refusal) = (Some(response), is_own);
@@ -74,7 +74,7 @@ impl MirrorResults {
 
 impl Fetcher {
     /// Evaluates one mirror's response. Returns `None` if the next mirror should be tried.
-    pub(super) async fn evaluate_response(
+    pub(super) async fn evaluate_mirror_response(
         &self,
         fetch: &FetchRequest,
         source: &Url,
@@ -83,52 +83,56 @@ impl Fetcher {
     ) -> Option<FetchOutcome> {
         let is_page = is_web_page(fetch, &mut received.response).await;
         let response = &received.response;
-        self.services().upstreams.record_proxy_block_page(source, response, is_page);
+        self.components().upstreams.record_proxy_block_page(source, response, is_page);
         match response.status {
             StatusCode::NOT_MODIFIED => {
                 let entry = fetch.cached.clone()?;
-                self.services()
-                    .store
-                    .mark_revalidated(&entry, Some(packages::head_after_revalidation(&entry.head, &response.headers)));
+                self.components().store.mark_revalidated(
+                    &entry,
+                    Some(packages::merge_not_modified_headers(&entry.head, &response.headers)),
+                );
                 Some(FetchOutcome::Revalidated)
             }
             StatusCode::OK if is_page => {
                 match self.should_keep_cached_version(fetch, source, response) {
-                    true => {
-                        results.record_failure(Fault::malformed(source.authority(), "a web page instead of the file"))
-                    }
+                    true => results.record_failure(Fault::malformed_response(
+                        source.authority(),
+                        "a web page instead of the file",
+                    )),
                     false => drop(results.page.get_or_insert(Box::new(received.response))),
                 }
                 None
             }
             StatusCode::OK if is_oversized_manifest(fetch, response) => {
                 let detail = format!("a manifest of more than {} bytes", RegistryPath::MANIFEST_BYTES_MAX);
-                results.record_failure(Fault::malformed(source.authority(), detail));
+                results.record_failure(Fault::malformed_response(source.authority(), detail));
                 None
             }
             // Content of the wrong length cannot match the checksum, so there is no need to download it.
             StatusCode::OK if response.body.length().zip(fetch.expected.size()).is_some_and(|(a, b)| a != b) => {
                 let length = response.body.length().unwrap_or(0);
-                let detail = format!("{length} bytes of a version that does not match the repository metadata");
-                results.record_failure(Fault::malformed(source.authority(), detail));
+                let detail = format!("a file of {length} bytes, but the repository metadata lists a different size");
+                results.record_failure(Fault::malformed_response(source.authority(), detail));
                 results.is_contradicted = true;
                 None
             }
-            StatusCode::OK | StatusCode::PARTIAL_CONTENT => match self.compare_with_stored(fetch, source, response) {
-                Some(VersionOrder::Same) => Some(FetchOutcome::Revalidated),
-                // This mirror may be lagging, so try the other mirrors. Cached top-level metadata that could not be
-                // parsed, such as a truncated file or a captive portal's page, does not count as newer.
-                Some(VersionOrder::Older)
-                    if root::locate_top_level_metadata(&fetch.url).is_none()
-                        || self.services().options.generations.has_top_level_metadata(&fetch.url) =>
-                {
-                    results.older.get_or_insert_with(|| (Box::new(received), source.clone()));
-                    None
+            StatusCode::OK | StatusCode::PARTIAL_CONTENT => {
+                match self.compare_with_cached_version(fetch, source, response) {
+                    Some(VersionOrder::Same) => Some(FetchOutcome::Revalidated),
+                    // This mirror may be lagging, so try the other mirrors. Cached top-level metadata that could not be
+                    // parsed, such as a truncated file or a captive portal's page, does not count as newer.
+                    Some(VersionOrder::Older)
+                        if root::locate_top_level_metadata(&fetch.url).is_none()
+                            || self.components().options.generations.has_top_level_metadata(&fetch.url) =>
+                    {
+                        results.older.get_or_insert_with(|| (Box::new(received), source.clone()));
+                        None
+                    }
+                    _ => Some(self.download_or_pass_through(fetch, source, received, &mut results.lease).await),
                 }
-                _ => Some(self.download_or_pass_through(fetch, source, received, &mut results.lease).await),
-            },
+            }
             status if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS => {
-                results.record_failure(Fault::status(source.authority(), status, &response.headers));
+                results.record_failure(Fault::from_http_status(source.authority(), status, &response.headers));
                 None
             }
             status
@@ -136,11 +140,14 @@ impl Fetcher {
                     && !came_over_https(source, response)
                     && self.should_keep_cached_version(fetch, source, response) =>
             {
-                results.record_failure(Fault::malformed(source.authority(), "a redirect without a usable Location"));
+                results.record_failure(Fault::malformed_response(
+                    source.authority(),
+                    "a redirect without a usable Location",
+                ));
                 None
             }
             // Other success statuses, such as 203 for content that a proxy has modified, must not be shared.
-            status if status.is_success() => Some(FetchOutcome::unshared(received.response)),
+            status if status.is_success() => Some(FetchOutcome::for_single_client(received.response)),
             _ => {
                 match read_small_response(received.response).await {
                     Ok(response) => results.record_error_response(response, fetch.sources.first() == Some(source)),
@@ -153,26 +160,26 @@ impl Fetcher {
 
     /// Compares upstream's version with the cached version, unless the cached version contradicts the expected digest.
     /// If the versions are the same, marks the cached entry as revalidated.
-    fn compare_with_stored(
+    fn compare_with_cached_version(
         &self,
         fetch: &FetchRequest,
         source: &Url,
         response: &UpstreamResponse,
     ) -> Option<VersionOrder> {
-        let entry = fetch.revalidation_candidate()?;
+        let entry = fetch.cached_entry_to_revalidate()?;
         let has_others = fetch.trusts_dates && has_several_etags(&entry.head.headers);
         let one_server = fetch.sources.len() == 1 && response.url == *source && !has_others;
-        let theirs = Version { headers: &response.headers, total: response.body.length(), digest: None };
-        let version = entry.version().compare(theirs, one_server);
-        if version == VersionOrder::Same && !fetch.can_be_revalidated(entry) {
+        let theirs = FileVersion { headers: &response.headers, total: response.body.length(), digest: None };
+        let version = entry.version_identifiers().compare(theirs, one_server);
+        if version == VersionOrder::Same && !fetch.has_reliable_validators(entry) {
             return Some(VersionOrder::Newer);
         }
         if version == VersionOrder::Same {
             // Save a newly available `ETag` for the next conditional request.
             let has_new_etag = !entry.head.headers.contains_key(ETAG) && response.headers.contains_key(ETAG);
-            self.services().store.mark_revalidated(
+            self.components().store.mark_revalidated(
                 entry,
-                has_new_etag.then(|| packages::head_after_revalidation(&entry.head, &response.headers)),
+                has_new_etag.then(|| packages::merge_not_modified_headers(&entry.head, &response.headers)),
             );
         }
         Some(version)
@@ -184,82 +191,95 @@ impl Fetcher {
         fetch: &FetchRequest,
         source: &Url,
         received: MirrorResponse,
-        lease: &mut FetchLease,
+        lease: &mut UpstreamAccessLeases,
     ) -> FetchOutcome {
         let MirrorResponse { response, partial, .. } = received;
         let storable = packages::check_storable(&fetch.url, response.status, &response.headers);
-        let has_end = response.body.has_known_end() || fetch.expected.digest().is_some();
-        if let Err(reason) = storable.and(if has_end { Ok(()) } else { Err(NotStored::WithoutEnd) }) {
+        let has_end = response.body.has_body_framing() || fetch.expected.digest().is_some();
+        if let Err(reason) = storable.and(if has_end { Ok(()) } else { Err(NotCachedReason::WithoutEnd) }) {
             tracing::debug!(url = %fetch.url, ?reason, "not cached");
-            // If this file is top-level metadata, the client now gets a version that the node has not cached. Forget
-            // the cached version, because its checksums no longer apply.
-            if self.services().options.generations.has_top_level_metadata(&fetch.url) {
-                self.services().options.generations.remove_top_level_metadata(&fetch.url);
+            // If this file is top-level metadata (`InRelease`, `repomd.xml`), the client now gets a version that the
+            // node has not parsed. Discard the parsed old version, because its checksums do not apply to that client.
+            if self.components().options.generations.has_top_level_metadata(&fetch.url) {
+                self.components().options.generations.remove_top_level_metadata(&fetch.url);
             }
-            return FetchOutcome::unshared(response);
+            return FetchOutcome::for_single_client(response);
         }
         let is_whole = response.status == StatusCode::OK;
         if !is_whole && partial.is_none() {
-            return FetchOutcome::Failed(Fault::malformed(
+            return FetchOutcome::Failed(Fault::malformed_response(
                 source.authority(),
                 "206 with content other than the requested range",
             ));
         }
-        let (head, total) =
-            (packages::head_to_cache(&response.headers, self.services().clock.now()), response.body.length());
-        let mut download = self.new_download(fetch, head, total, DownloadSource::Upstream(Box::new(response)));
+        let (head, total) = (
+            packages::status_and_headers_to_cache(&response.headers, self.components().clock.now()),
+            response.body.length(),
+        );
+        let mut download = self.download_parameters(fetch, head, total, DownloadSource::Upstream(Box::new(response)));
         download.options.sources.sort_by_key(|other| other != source);
         download.options.sources.truncate(MIRRORS_TRIED_MAX);
-        if is_whole && self.is_new_top_level(fetch).await {
+        if is_whole && self.needs_staged_metadata_update(fetch).await {
             let (from, lease) = (MetadataSource::Mirror(source.clone()), std::mem::take(lease));
-            return FetchOutcome::NewTopLevel(take_once(NewTopLevel { download, from, lease }));
+            return FetchOutcome::NewTopLevel(new_take_once_cell(NewTopLevelMetadata { download, from, lease }));
         }
-        self.start_new_download(NewDownload { resumed: partial, lease: lease.download_lease.take(), ..download })
+        self.start_or_join_download(DownloadParameters {
+            resumed: partial,
+            lease: lease.download_lease.take(),
+            ..download
+        })
     }
 
     /// Starts a download. If the cache cannot accept the content, the upstream response is passed through.
-    pub(super) fn start_new_download(&self, download: NewDownload) -> FetchOutcome {
+    pub(super) fn start_or_join_download(&self, download: DownloadParameters) -> FetchOutcome {
         // Another source may have started to deliver the same digest while the node was waiting for this response.
-        let is_same = |other: &Arc<Download>| other.plan().digest == download.plan.digest;
-        if download.plan.has_exact_digest()
-            && let Some(other) = self.services().downloads.join(&download.plan.key).filter(is_same)
+        let is_same = |other: &Arc<Download>| other.object_plan().digest == download.plan.digest;
+        if download.plan.has_byte_exact_digest()
+            && let Some(other) = self.components().downloads.find_joinable(&download.plan.key).filter(is_same)
         {
             return FetchOutcome::Downloading(other);
         }
         match self.start_download(download) {
             Ok(download) => FetchOutcome::Downloading(download),
             Err((fault, None)) => FetchOutcome::Failed(fault),
-            Err((_, Some(response))) => FetchOutcome::unshared(response),
+            Err((_, Some(response))) => FetchOutcome::for_single_client(response),
         }
     }
 
     /// Streams a complete upstream response to one client without storing it. The reader resumes after a failure and
     /// checks the digest that `fetch` expects.
-    pub(crate) fn relay_response(&self, fetch: &FetchRequest, response: UpstreamResponse) -> DownloadReader {
-        let (head, total) =
-            (packages::head_to_cache(&response.headers, self.services().clock.now()), response.body.length());
+    pub(crate) fn stream_response_uncached(&self, fetch: &FetchRequest, response: UpstreamResponse) -> DownloadReader {
+        let (head, total) = (
+            packages::status_and_headers_to_cache(&response.headers, self.components().clock.now()),
+            response.body.length(),
+        );
         Download::relay_without_storing(
             self,
-            self.new_download(fetch, head, total, DownloadSource::Upstream(Box::new(response))),
+            self.download_parameters(fetch, head, total, DownloadSource::Upstream(Box::new(response))),
         )
     }
 
     /// Builds the parameters for downloading the content of `fetch` from `source`.
-    pub(super) fn new_download(
+    pub(super) fn download_parameters(
         &self,
         fetch: &FetchRequest,
-        head: Head,
+        head: CachedResponseHead,
         total: Option<u64>,
         source: DownloadSource,
-    ) -> NewDownload {
+    ) -> DownloadParameters {
         let (url, digest) = (fetch.url.clone(), fetch.expected.digest().cloned());
-        let plan = ObjectPlan { digest, ..ObjectPlan::new(url, fetch.key, fetch.expected.class, head, total) };
-        let mut download =
-            NewDownload::new(plan, source, fetch.sources.clone(), fetch.request_headers(&self.services().hops));
-        // A client may request the listed files as soon as it has the top-level metadata. Withhold the last bytes until
-        // the node has started to parse the metadata.
+        let plan =
+            NewObjectMetadata { digest, ..NewObjectMetadata::new(url, fetch.key, fetch.expected.class, head, total) };
+        let mut download = DownloadParameters::new(
+            plan,
+            source,
+            fetch.sources.clone(),
+            fetch.request_headers(&self.components().hops),
+        );
+        // Withhold the last bytes of top-level metadata (`InRelease`, `repomd.xml`) until the node has started to parse
+        // it. The client then requests the files that it lists, and the node needs their checksums.
         download.options.hold_back = root::locate_top_level_metadata(&fetch.url).is_some();
-        download.options.on_complete = Some(self.completion_callback(fetch));
+        download.options.on_complete = Some(self.download_completion_callback(fetch));
         download.options.throttle = fetch.prefetch.as_ref().map(|ahead| ahead.throttle.clone());
         download
     }
@@ -278,11 +298,12 @@ impl Fetcher {
             };
         }
         if results.is_contradicted {
-            self.services().contradicted.insert(fetch.key, true);
+            self.components().contradicted.insert(fetch.key, true);
         }
-        // A file that the repository's metadata still lists stays in the cache and is served.
+        // Even if all mirrors respond with 404 or 410, keep serving a cached file for as long as the repository's
+        // metadata lists it.
         let is_kept =
-            fetch.cached.is_some() && self.services().options.generations.is_listed_in_any_generation(&fetch.url);
+            fetch.cached.is_some() && self.components().options.generations.is_listed_in_retained_metadata(&fetch.url);
         let gone = results.gone == results.sources_tried && results.gone > 0 && !is_kept;
         if fetch.cached.is_some() && !gone {
             let lacking = || {
@@ -294,7 +315,7 @@ impl Fetcher {
         }
         if gone && fetch.cached.is_some() {
             // Purge only the cache keys of this request. The same content may still exist under another mirror's URL.
-            self.purge_in_site(PurgeTarget::Keys(BoundedVec::truncated(
+            self.purge_on_all_nodes(PurgeTarget::Keys(BoundedVec::truncated(
                 fetch.possible_cache_keys().map(|name| Key(name.0)),
             )))
             .await;
@@ -302,49 +323,52 @@ impl Fetcher {
         match (results.refusal.take(), results.page.take(), results.unreachable.take().or(results.other.take())) {
             (Some(response), _, None) => FetchOutcome::SmallResponse(Arc::new(response)),
             (Some(response), ..) if results.is_own_refusal => FetchOutcome::SmallResponse(Arc::new(response)),
-            (_, Some(page), _) => FetchOutcome::unshared(page),
-            // The file is optional, and the top-level metadata was cached without it, so clients have coped with its
-            // absence before. Respond with 404 so that they continue instead of giving up.
+            (_, Some(page), _) => FetchOutcome::for_single_client(page),
+            // Upstream has failed, but clients can do without this file (for example `InRelease`) and the file that
+            // they use instead (`Release`) is cached. Respond with 404, so that they fall back to that file instead of
+            // giving up.
             (_, None, Some(fault))
-                if is_stored(&self.services().store, root::fallback_top_level_url(&fetch.url)).await =>
+                if is_url_cached(&self.components().store, root::fallback_metadata_url(&fetch.url)).await =>
             {
-                tracing::debug!(url = %fetch.url, %fault, "responding with 404, because clients have previously used the repository without this file");
+                tracing::debug!(url = %fetch.url, %fault, "upstream failed for an optional metadata file; responding with 404 so that the client uses the cached alternative");
                 let (status, headers) = (StatusCode::NOT_FOUND, HeaderMap::new());
-                let body = "Not Found\n\nUpstream cannot be reached, and it did not have this file before.\n".into();
-                FetchOutcome::SmallResponse(Arc::new(SmallResponse { status, headers, body, via: "none".into() }))
+                let body = "Not Found\n\nThe upstream server failed, and this optional file is not cached. \
+                            The repository can be used without this file.\n"
+                    .into();
+                FetchOutcome::SmallResponse(Arc::new(BufferedResponse { status, headers, body, via: "none".into() }))
             }
             (_, None, Some(fault)) => FetchOutcome::Failed(fault),
             (None, None, None) => FetchOutcome::Failed(Fault::internal("no mirror could provide this file")),
         }
     }
 
-    /// Returns whether a new version of this file must be staged with its signature and package indexes (a generation
-    /// switch) instead of being streamed to clients. Staging applies to top-level metadata that is already in use or
-    /// whose signature must be verified.
-    pub(super) async fn is_new_top_level(&self, fetch: &FetchRequest) -> bool {
-        if self.services().options.keyring_for(&fetch.url).is_some() {
+    /// Returns whether a new version of this file must wait until its signature and package indexes are cached, instead
+    /// of being streamed to clients at once. This applies to top-level metadata (`InRelease`, `repomd.xml`) that is
+    /// already in use or whose signature must be verified.
+    pub(super) async fn needs_staged_metadata_update(&self, fetch: &FetchRequest) -> bool {
+        if self.components().options.keyring_for(&fetch.url).is_some() {
             return true;
         }
-        if fetch.cached.is_none() || !self.services().options.generations.has_top_level_metadata(&fetch.url) {
+        if fetch.cached.is_none() || !self.components().options.generations.has_top_level_metadata(&fetch.url) {
             return false;
         }
-        // A cached detached signature also requires a generation switch, because the signature must match the version
-        // of the metadata that each client has.
-        let signature = Signature::for_top_level(&fetch.url).and_then(|signature| match signature {
-            Signature::Detached(beside) => Some(beside),
-            Signature::Inline => None,
+        // If a detached signature is cached, new metadata must wait for its new signature too, because each client
+        // needs the signature that matches its version of the metadata.
+        let signature = MetadataSignature::for_metadata_url(&fetch.url).and_then(|signature| match signature {
+            MetadataSignature::Detached(beside) => Some(beside),
+            MetadataSignature::Inline => None,
         });
-        root::has_separate_package_indexes(&fetch.url) || is_stored(&self.services().store, signature).await
+        root::has_separate_package_indexes(&fetch.url) || is_url_cached(&self.components().store, signature).await
     }
 
-    /// Returns whether to keep ignoring an older version that all mirrors serve. If the mirrors serve that version for
-    /// long enough, upstream is assumed to have rolled back.
-    pub(crate) fn should_ignore_older_version(&self, fetch: &FetchRequest, entry: &Entry) -> bool {
-        self.services().held_back.should_hold_back(
+    /// Returns whether to keep serving the cached version although all mirrors have an older version. If the mirrors
+    /// serve the older version for long enough, upstream is assumed to have rolled back.
+    pub(crate) fn should_ignore_older_version(&self, fetch: &FetchRequest, entry: &CacheEntry) -> bool {
+        self.components().held_back.should_delay_update(
             fetch.key,
-            HoldBackReason::Older,
-            entry.confirmed_at(),
-            self.services().clock.now(),
+            UpdateDelayReason::Older,
+            entry.revalidated_at(),
+            self.components().clock.now(),
         )
     }
 
@@ -353,14 +377,17 @@ impl Fetcher {
     /// find out if upstream has retired the repository.
     fn should_keep_cached_version(&self, fetch: &FetchRequest, source: &Url, response: &UpstreamResponse) -> bool {
         let Some(entry) = &fetch.cached else { return false };
-        let hold_back_reason =
-            if came_over_https(source, response) { HoldBackReason::OwnServerWebPage } else { HoldBackReason::WebPage };
+        let hold_back_reason = if came_over_https(source, response) {
+            UpdateDelayReason::OwnServerWebPage
+        } else {
+            UpdateDelayReason::WebPage
+        };
         !fetch.expected.may_change()
-            || self.services().held_back.should_hold_back(
+            || self.components().held_back.should_delay_update(
                 fetch.key,
                 hold_back_reason,
-                entry.confirmed_at(),
-                self.services().clock.now(),
+                entry.revalidated_at(),
+                self.components().clock.now(),
             )
     }
 }
@@ -388,7 +415,7 @@ fn is_oversized_manifest(fetch: &FetchRequest, response: &UpstreamResponse) -> b
         .is_some_and(|(path, length)| path.exceeds_manifest_size_limit(length))
 }
 
-async fn is_stored(store: &Store, url: Option<Url>) -> bool {
+async fn is_url_cached(store: &Store, url: Option<Url>) -> bool {
     let Some(url) = url else { return false };
     store.lookup(url.key_hash()).await.is_ok_and(|entry| entry.is_some())
 }

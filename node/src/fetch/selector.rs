@@ -1,18 +1,20 @@
-//! Selects the next source of a download: first the peers of this zone that probably have the content, then the peer or
-//! upstream that the coordinator chooses in response to a request for the download lease.
+//! Selects the next source of a download. Nearby peers that probably have the file come first. After that, the file's
+//! coordinator (the node that decides who downloads it) either names a peer or grants this node the download lease, the
+//! permission to download from upstream.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use imirror_protocol::transfer::Delegation;
-use imirror_protocol::{FetchPlan, Key, LeaseDetails, NodeId, Route, Source};
+use imirror_protocol::transfer::DelegatedDownload;
+use imirror_protocol::{DownloadRoute, Key, LeaseRequestDetails, NodeId, PeerDownloadPlan, SourcePeer};
 
-use super::peers::FIRST_BYTE_TIMEOUT;
-use crate::cluster::site::{DownloadLease, LeaseOutcome, Site};
+use super::peers::PEER_FIRST_BYTE_TIMEOUT;
+use crate::cluster::site::{DownloadLease, DownloadLeaseOutcome, Site};
 use crate::content::KeyHash;
 
-/// Maximum number of times that the download lease is requested for one fetch or one missing range.
-const LEASE_REQUESTS_MAX: usize = 4;
+/// Maximum number of times that one fetch, or one missing range, requests permission to download (the download lease).
+/// The response can name a peer to read from instead, and the request is repeated if that peer fails.
+const DOWNLOAD_LEASE_REQUESTS_MAX: usize = 4;
 
 /// A peer that probably has the content, is downloading it, or will download it on request.
 pub(super) struct PeerCandidate {
@@ -23,37 +25,40 @@ pub(super) struct PeerCandidate {
     pub(super) timeout: Duration,
     /// Whether this node should cache its own copy.
     pub(super) keep: bool,
-    /// The download lease that this node holds while it reads from the peer.
+    /// The exclusive right to fetch the file for this node's zone (the download lease), which is held while this node
+    /// reads from the peer.
     pub(super) lease: Option<DownloadLease>,
     /// Set if the peer should download the content on this node's behalf.
-    pub(super) delegation: Option<Delegation>,
+    pub(super) delegation: Option<DelegatedDownload>,
 }
 
 impl PeerCandidate {
-    /// Creates a candidate for a peer that the lease coordinator has named as the source.
+    /// Creates a candidate with the default timeout for `peer`, which has the content under the cache key `name`.
     pub(super) fn for_peer(peer: NodeId, name: KeyHash) -> Self {
-        Self { peer, name, timeout: FIRST_BYTE_TIMEOUT, keep: true, lease: None, delegation: None }
+        Self { peer, name, timeout: PEER_FIRST_BYTE_TIMEOUT, keep: true, lease: None, delegation: None }
     }
 }
 
-/// Selects sources in order: peers known to have the content, then peers that the coordinator names, then upstream.
-pub(super) struct SourceSelector {
+/// Selects the sources of a download in order: peers known to have the file, then peers named by the node that
+/// coordinates the file's download, then upstream.
+pub(super) struct DownloadSourceSelector {
     key: KeyHash,
-    details: LeaseDetails,
+    details: LeaseRequestDetails,
     pub(super) candidates: VecDeque<PeerCandidate>,
     pub(super) lease_requests_left: usize,
-    /// The route between zones that led to the last result of `next_source`, if any.
-    pub(super) route: Option<Route>,
+    /// If the last result of `next_source` was a choice between another network zone and upstream, the choice that was
+    /// made and its reason.
+    pub(super) route: Option<DownloadRoute>,
 }
 
-impl SourceSelector {
-    pub(super) fn new(key: KeyHash, candidates: VecDeque<PeerCandidate>, details: LeaseDetails) -> Self {
-        Self { key, details, candidates, lease_requests_left: LEASE_REQUESTS_MAX, route: None }
+impl DownloadSourceSelector {
+    pub(super) fn new(key: KeyHash, candidates: VecDeque<PeerCandidate>, details: LeaseRequestDetails) -> Self {
+        Self { key, details, candidates, lease_requests_left: DOWNLOAD_LEASE_REQUESTS_MAX, route: None }
     }
 
-    /// Returns the next peer to try. `Err` means that upstream is next, and carries the download lease if one was
-    /// granted. `broken` is the peer that failed last. The caller must drop the previous candidate first, to release
-    /// that candidate's download lease.
+    /// Returns the next peer to try. `Err` means that upstream is next, and carries the permission to download from
+    /// upstream (the download lease) if it was granted. `broken` is the peer that failed last. The caller must drop the
+    /// previous candidate first, because that candidate may hold a lease.
     pub(super) async fn next_source(
         &mut self,
         site: &Site,
@@ -64,10 +69,10 @@ impl SourceSelector {
             return Ok(candidate);
         }
         self.lease_requests_left = self.lease_requests_left.checked_sub(1).ok_or(None)?;
-        match site.request_lease(&self.key, broken, self.details).await {
-            LeaseOutcome::Granted(lease) => Err(Some(lease)),
-            LeaseOutcome::Follow(peer) => Ok(PeerCandidate::for_peer(peer, self.key)),
-            LeaseOutcome::Routed(lease, route) => {
+        match site.request_download_lease(&self.key, broken, self.details).await {
+            DownloadLeaseOutcome::Granted(lease) => Err(Some(lease)),
+            DownloadLeaseOutcome::Follow(peer) => Ok(PeerCandidate::for_peer(peer, self.key)),
+            DownloadLeaseOutcome::Routed(lease, route) => {
                 self.route = Some(route);
                 match route.source_peer_and_key(Key(self.key.0)) {
                     Some((peer, key)) => {
@@ -105,13 +110,13 @@ pub(super) fn candidates_in_all_zones(
 fn peer_candidates(
     site: &Site,
     names: impl IntoIterator<Item = KeyHash>,
-    sources_of: fn(FetchPlan) -> Vec<Source>,
+    sources_of: fn(PeerDownloadPlan) -> Vec<SourcePeer>,
 ) -> VecDeque<PeerCandidate> {
     let of_name = |name| {
-        let plan = site.plan_fetch(&name);
+        let plan = site.peers_to_fetch_from(&name);
         let keep = plan.keep;
         sources_of(plan).into_iter().map(move |source| {
-            let timeout = source.hedge_after.max(FIRST_BYTE_TIMEOUT);
+            let timeout = source.hedge_after.max(PEER_FIRST_BYTE_TIMEOUT);
             PeerCandidate { timeout, keep, ..PeerCandidate::for_peer(source.peer, name) }
         })
     };

@@ -10,26 +10,26 @@ use http::{HeaderMap, StatusCode};
 use parking_lot::Mutex;
 
 use super::mirrors::{MirrorResponse, discard_partial_download, find_resumable_download};
-use super::prefetch::store_file;
+use super::prefetch::copy_into_cache;
 use super::request::TakeOnce;
-use super::{CachingPolicy, DownloadSource, FetchOutcome, FetchRequest, Fetcher, NewDownload};
+use super::{CachingPolicy, DownloadParameters, DownloadSource, FetchOutcome, FetchRequest, Fetcher};
 use crate::content::{KeyHash, Url};
-use crate::family::Class;
+use crate::family::ContentClass;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::os::{entropy, tasks};
-use crate::rules::{self, AddedVariant, ExchangeTimes, Head, Variants};
-use crate::store::{Entry, ObjectPlan};
+use crate::rules::{self, AddedVariant, CachedResponseHead, RequestResponseTimes, Variants};
+use crate::store::{CacheEntry, NewObjectMetadata};
 
 /// Maximum number of URLs that are remembered as having unshareable responses.
 pub(super) const UNSHAREABLE_URLS_MAX: usize = 8192;
 
 /// How long a request waits for another request's response while it is unknown whether that response can be shared.
-const SHARED_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+const COLLAPSED_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The state of a fetch under RFC 9111.
+/// The state of a fetch of non-repository content, which is cached according to RFC 9111.
 #[derive(Clone, Default)]
-pub(crate) struct OtherContent {
+pub(crate) struct Rfc9111FetchState {
     /// When the cached response had last been revalidated, as of the cache lookup. The time is copied here because the
     /// time in the cache entry can change during the fetch.
     pub(crate) confirmed_at: Option<Timestamp>,
@@ -40,17 +40,22 @@ pub(crate) struct OtherContent {
 }
 
 impl Fetcher {
-    /// Fetches under RFC 9111, or joins an equivalent fetch. A request that cannot share the pending fetch gets an
-    /// empty [`FetchOutcome::Unshared`], and must send its own request.
-    pub(super) async fn fetch_other_content(&self, fetch: &FetchRequest, other: &OtherContent) -> (FetchOutcome, bool) {
+    /// Fetches non-repository content according to RFC 9111, or joins a pending fetch of the same URL and variant. A
+    /// request that cannot share the pending fetch gets an empty [`FetchOutcome::Unshared`], and must send its own
+    /// request.
+    pub(super) async fn fetch_non_repository_content(
+        &self,
+        fetch: &FetchRequest,
+        other: &Rfc9111FetchState,
+    ) -> (FetchOutcome, bool) {
         let alone = || FetchOutcome::Unshared(TakeOnce::default(), StatusCode::OK);
-        let (waiter, leader) = self.join_or_register_fetch_in_slot(fetch.key, fetch);
+        let (waiter, leader) = self.join_or_register_under_key(fetch.key, fetch);
         let Some(joined) = &waiter.joined else {
             let (fetcher, fetch, other) = (self.clone(), fetch.clone(), other.clone());
             let work = leader.map(|leader| {
                 async move {
                     if let Some(leader) = leader.finish_if_already_stored().await {
-                        leader.finish(fetcher.request_other_content(&fetch, &other).await);
+                        leader.finish(fetcher.request_non_repository_content(&fetch, &other).await);
                     }
                 }
                 .boxed()
@@ -63,22 +68,24 @@ impl Fetcher {
         if fetch.cached.is_some() {
             return (waiter.wait_without_timeout().await, true);
         }
-        let fetched = tokio::time::timeout(SHARED_RESPONSE_TIMEOUT, waiter.wait_without_timeout()).await;
-        // After a timeout, mark the URL as unshareable. Later requests for it then do not wait, until a response turns
-        // out to be shareable.
+        let fetched = tokio::time::timeout(COLLAPSED_REQUEST_TIMEOUT, waiter.wait_without_timeout()).await;
+        // If the other request's response does not arrive in time, record the URL as unshareable. Later requests for
+        // the URL then go upstream without waiting for each other, until a response turns out to be cacheable.
         (fetched.inspect_err(|_| self.0.unshared.insert(fetch.key, ())).unwrap_or_else(|_| alone()), true)
     }
 
-    async fn request_other_content(&self, fetch: &FetchRequest, other: &OtherContent) -> FetchOutcome {
+    async fn request_non_repository_content(&self, fetch: &FetchRequest, other: &Rfc9111FetchState) -> FetchOutcome {
         if fetch.cached.is_some() {
-            self.services().telemetry.count_revalidation();
+            self.components().telemetry.count_revalidation();
         }
         let Some(source) = fetch.sources.first() else {
             return FetchOutcome::Failed(Fault::internal("no upstream URL is known for this file"));
         };
-        match self.fetch_from_mirror(fetch, source, find_resumable_download(&self.services().store, fetch).await).await
+        match self
+            .fetch_from_mirror(fetch, source, find_resumable_download(&self.components().store, fetch).await)
+            .await
         {
-            Ok(received) => self.evaluate_shared_response(fetch, other, received).await,
+            Ok(received) => self.evaluate_response_by_rfc9111(fetch, other, received).await,
             Err(fault) => FetchOutcome::Failed(fault),
         }
     }
@@ -87,21 +94,23 @@ impl Fetcher {
     pub(crate) async fn invalidate_url_variants(&self, url: &Url) {
         let key = url.key_hash();
         let _rfc9111_guard = self.0.rfc9111_lock.lock().await;
-        for pending in self.services().downloads.0.pending.lock().values().filter(|pending| pending.fetch.url == *url) {
+        for pending in self.components().downloads.0.pending.lock().values().filter(|pending| pending.fetch.url == *url)
+        {
             if let CachingPolicy::Rfc9111(other) = &pending.fetch.caching {
                 other.is_invalidated.store(true, Ordering::Relaxed);
             }
         }
-        self.services().downloads.detach(&key);
-        // The URL's key holds the list of `Vary` variants, so removing that key makes all variants unreachable.
-        let _ = self.services().store.remove(key).await;
+        self.components().downloads.stop_caching_download(&key);
+        // The list of `Vary` variants is cached under the URL's own cache key, so removing that entry makes all
+        // variants unreachable.
+        let _ = self.components().store.remove(key).await;
     }
 
     /// Evaluates an upstream response according to RFC 9111.
-    async fn evaluate_shared_response(
+    async fn evaluate_response_by_rfc9111(
         &self,
         fetch: &FetchRequest,
-        other: &OtherContent,
+        other: &Rfc9111FetchState,
         mut received: MirrorResponse,
     ) -> FetchOutcome {
         let MirrorResponse { response, exchange, .. } = &mut received;
@@ -125,21 +134,21 @@ impl Fetcher {
     async fn apply_not_modified_response(
         &self,
         fetch: &FetchRequest,
-        other: &OtherContent,
-        entry: &Arc<Entry>,
+        other: &Rfc9111FetchState,
+        entry: &Arc<CacheEntry>,
         headers: &HeaderMap,
-        exchange: ExchangeTimes,
+        exchange: RequestResponseTimes,
     ) -> FetchOutcome {
-        let mut own = rules::private_headers(headers);
+        let mut own = rules::client_specific_headers(headers);
         let for_all = match fetch.has_credentials() {
             true => {
-                own.extend(rules::stored_headers(headers, exchange));
+                own.extend(rules::headers_for_caching(headers, exchange));
                 rules::freshness_headers(headers)
             }
             false => headers.clone(),
         };
         *other.own_headers.lock() = own;
-        let head = Head {
+        let head = CachedResponseHead {
             status: entry.head.status,
             headers: rules::headers_after_revalidation(&entry.head.headers, &for_all, exchange),
         };
@@ -148,7 +157,7 @@ impl Fetcher {
             return FetchOutcome::Revalidated;
         }
         let _rfc9111_guard = self.0.rfc9111_lock.lock().await;
-        let existing = self.services().store.lookup(entry.key).await.unwrap_or_default();
+        let existing = self.components().store.lookup(entry.key).await.unwrap_or_default();
         if other.is_invalidated.load(Ordering::Relaxed)
             || existing.is_none_or(|existing| existing.object != entry.object)
         {
@@ -156,10 +165,10 @@ impl Fetcher {
         }
         if let Err(reason) = storable {
             tracing::debug!(url = %fetch.url, ?reason, "removing the file from the cache because it is no longer cacheable");
-            let _ = self.services().store.remove(entry.key).await;
+            let _ = self.components().store.remove(entry.key).await;
             return FetchOutcome::AlreadyStored;
         }
-        self.services().store.mark_revalidated(entry, Some(head));
+        self.components().store.mark_revalidated(entry, Some(head));
         FetchOutcome::Revalidated
     }
 
@@ -167,28 +176,29 @@ impl Fetcher {
     async fn download_if_shareable(
         &self,
         fetch: &FetchRequest,
-        other: &OtherContent,
+        other: &Rfc9111FetchState,
         received: MirrorResponse,
     ) -> FetchOutcome {
         let MirrorResponse { response, partial: mut resumed, exchange } = received;
         let is_rest = resumed.is_some();
         let status = if is_rest { StatusCode::OK } else { response.status };
         let unshared = |response| match is_rest {
-            // The client did not request a range, so it cannot be given this partial response.
+            // The node requested this range to resume a download, but the client needs the whole file. `AlreadyStored`
+            // makes the caller start again with a cache lookup.
             true => FetchOutcome::AlreadyStored,
-            false => FetchOutcome::unshared(response),
+            false => FetchOutcome::for_single_client(response),
         };
         // Keep the cached response after a server error, because it may be served stale.
         if fetch.cached.is_some() && status.is_server_error() {
             return unshared(response);
         }
         let storable = rules::check_storable(&fetch.headers, status, &response.headers);
-        let is_whole = if response.body.has_known_end() { Ok(()) } else { Err(rules::NotStored::WithoutEnd) };
+        let is_whole = if response.body.has_body_framing() { Ok(()) } else { Err(rules::NotCachedReason::WithoutEnd) };
         if let Err(reason) = storable.and(is_whole) {
             tracing::debug!(url = %fetch.url, ?reason, "not cached");
             let replaced = status.is_success() || matches!(status, StatusCode::NOT_FOUND | StatusCode::GONE);
             if fetch.cached.is_some() && replaced && !fetch.has_credentials() {
-                let _ = self.services().store.remove(fetch.key).await;
+                let _ = self.components().store.remove(fetch.key).await;
             }
             if let Some(partial) = resumed {
                 discard_partial_download(partial).await;
@@ -199,38 +209,38 @@ impl Fetcher {
         if other.is_invalidated.load(Ordering::Relaxed) {
             return unshared(response);
         }
-        let key = match self.variant_key(fetch, &response.headers).await {
+        let key = match self.register_vary_variant(fetch, &response.headers).await {
             Ok(key) => key,
             Err(fault) => {
                 tracing::info!(url = %fetch.url, %fault, "forwarding the response without caching it");
                 return unshared(response);
             }
         };
-        if let Some(partial) = resumed.take_if(|partial| partial.plan().key != key) {
+        if let Some(partial) = resumed.take_if(|partial| partial.metadata().key != key) {
             discard_partial_download(partial).await;
             return FetchOutcome::AlreadyStored;
         }
-        if self.services().downloads.is_downloading(&key) {
+        if self.components().downloads.is_downloading(&key) {
             return unshared(response);
         }
-        let head = Head { status, headers: rules::stored_headers(&response.headers, exchange) };
-        let plan = ObjectPlan::new(fetch.url.clone(), key, Class::Other, head, response.body.length());
-        *other.own_headers.lock() = rules::private_headers(&response.headers);
+        let head = CachedResponseHead { status, headers: rules::headers_for_caching(&response.headers, exchange) };
+        let plan = NewObjectMetadata::new(fetch.url.clone(), key, ContentClass::Other, head, response.body.length());
+        *other.own_headers.lock() = rules::client_specific_headers(&response.headers);
         let (source, headers) =
-            (DownloadSource::Upstream(Box::new(response)), fetch.request_headers(&self.services().hops));
-        self.start_new_download(NewDownload {
+            (DownloadSource::Upstream(Box::new(response)), fetch.request_headers(&self.components().hops));
+        self.start_or_join_download(DownloadParameters {
             resumed,
-            ..NewDownload::new(plan, source, fetch.sources.clone(), headers)
+            ..DownloadParameters::new(plan, source, fetch.sources.clone(), headers)
         })
     }
 
     /// Returns the cache key for a response. If the response has `Vary`, adds it to the URL's variant list and returns
     /// the variant's key.
-    async fn variant_key(&self, fetch: &FetchRequest, headers: &HeaderMap) -> Result<KeyHash, Fault> {
+    async fn register_vary_variant(&self, fetch: &FetchRequest, headers: &HeaderMap) -> Result<KeyHash, Fault> {
         let url_key = fetch.url.key_hash();
         let names = rules::vary_header_names(headers).unwrap_or_default();
-        let list = self.services().store.lookup(url_key).await?;
-        let existing = list.as_ref().and_then(|list| Variants::from_head(&list.head));
+        let list = self.components().store.lookup(url_key).await?;
+        let existing = list.as_ref().and_then(|list| Variants::from_cached_head(&list.head));
         if names.is_empty() && existing.is_none() {
             return Ok(url_key);
         }
@@ -238,19 +248,20 @@ impl Fetcher {
         let had_list = existing.is_some();
         let AddedVariant { variants, key, superfluous } =
             Variants::add(existing, &fetch.url, &fetch.headers, &names, generation);
-        let head = variants.to_head();
+        let head = variants.to_cached_head();
         match list.filter(|_| had_list) {
-            Some(list) => self.services().store.mark_revalidated(&list, Some(head)),
+            Some(list) => self.components().store.mark_revalidated(&list, Some(head)),
             None => {
-                // A running download of a response without variants would overwrite the variant list.
-                self.services().downloads.detach(&url_key);
+                // Stop caching any running download under the URL's own cache key, because it would overwrite the list
+                // of `Vary` variants that is stored under that key.
+                self.components().downloads.stop_caching_download(&url_key);
                 // The variant list is stored in the headers of an empty object.
-                let plan = ObjectPlan::new(fetch.url.clone(), url_key, Class::Other, head, Some(0));
-                store_file(&self.services().store, plan, std::io::empty()).await?;
+                let plan = NewObjectMetadata::new(fetch.url.clone(), url_key, ContentClass::Other, head, Some(0));
+                copy_into_cache(&self.components().store, plan, std::io::empty()).await?;
             }
         }
         for key in superfluous {
-            let _ = self.services().store.remove(key).await;
+            let _ = self.components().store.remove(key).await;
         }
         Ok(key)
     }

@@ -1,5 +1,5 @@
 //! Looks up cached objects by URL, or else by digest, because the same content may have come from another mirror. Also
-//! links newly cached objects to their keys and parses new metadata.
+//! makes each newly cached file findable by both URL and digest, and parses new repository metadata.
 
 use std::sync::Arc;
 
@@ -7,32 +7,32 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
 use super::download::CompletionCallback;
-use super::{FetchRequest, Fetcher, Services};
+use super::{FetchRequest, Fetcher, SharedComponents};
 use crate::content::{Digest, Url};
-use crate::family::{Class, ExpectedContent, classify};
+use crate::family::{ContentClass, ExpectedContent, classify_url};
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
-use crate::repository::ParseJob;
+use crate::repository::MetadataParseJob;
 use crate::rules::packages::{self, FreshnessState, RequestDirectives};
 use crate::rules::version::add_etags;
-use crate::rules::{CacheDecision, Head};
-use crate::store::{Entry, Store};
+use crate::rules::{CacheDecision, CachedResponseHead};
+use crate::store::{CacheEntry, Store};
 
-impl Services {
+impl SharedComponents {
     /// Finds the cached object for a URL, provided that it matches the expected digest. An object that was cached
     /// before its digest was known is hashed once.
-    pub(crate) async fn find_stored(&self, url: &Url, expected: &ExpectedContent) -> Option<Arc<Entry>> {
+    pub(crate) async fn find_cached_entry(&self, url: &Url, expected: &ExpectedContent) -> Option<Arc<CacheEntry>> {
         let store = &self.store;
         let by_url = store.lookup(url.key_hash()).await.unwrap_or_default();
         let Some(digest) = expected.digest() else { return by_url };
         if let Some(entry) = by_url {
-            let entry = store.with_digest(&entry, digest.algorithm()).await.ok();
+            let entry = store.entry_with_digest(&entry, digest.algorithm()).await.ok();
             if let Some(entry) = entry.filter(|entry| matches_digest(entry, expected)) {
                 return Some(entry);
             }
         }
-        match store.lookup(digest.content_key()?).await.unwrap_or_default() {
+        match store.lookup(digest.content_cache_key()?).await.unwrap_or_default() {
             Some(entry) => matches_digest(&entry, expected).then_some(entry),
             None => self.find_cached_under_other_mirrors(url, expected).await,
         }
@@ -40,7 +40,7 @@ impl Services {
 
     /// Finds a package that was cached from another mirror before the two mirrors were known to serve the same
     /// repository.
-    async fn find_cached_under_other_mirrors(&self, url: &Url, expected: &ExpectedContent) -> Option<Arc<Entry>> {
+    async fn find_cached_under_other_mirrors(&self, url: &Url, expected: &ExpectedContent) -> Option<Arc<CacheEntry>> {
         let (store, algorithm) = (&self.store, expected.digest()?.algorithm());
         for other in self.options.generations.urls_on_other_mirrors(url) {
             // Wait for a complete download that is about to be committed.
@@ -50,7 +50,7 @@ impl Services {
             if expected.size().is_some_and(|size| size != entry.size) {
                 continue;
             }
-            let entry = store.with_digest(&entry, algorithm).await.ok();
+            let entry = store.entry_with_digest(&entry, algorithm).await.ok();
             if let Some(entry) = entry.filter(|entry| matches_digest(entry, expected)) {
                 return Some(entry);
             }
@@ -58,10 +58,16 @@ impl Services {
         None
     }
 
-    /// Like [`Self::find_stored`], but also links an object that was found by its digest to this URL.
-    pub(crate) async fn find_stored_and_link_url(&self, url: &Url, expected: &ExpectedContent) -> Option<Arc<Entry>> {
-        let entry = self.find_stored(url, expected).await?;
-        // Do not link the URL to content from an earlier metadata generation, which only some clients still expect.
+    /// Finds the cached file for a URL by that URL or by its digest. A file that was found by its digest is also
+    /// registered under the URL, so that later lookups by URL find it.
+    pub(crate) async fn find_cached_and_link_url(
+        &self,
+        url: &Url,
+        expected: &ExpectedContent,
+    ) -> Option<Arc<CacheEntry>> {
+        let entry = self.find_cached_entry(url, expected).await?;
+        // Register the file under the URL only if it is the build that the current metadata lists. An older build is
+        // needed only by clients that still have older metadata.
         let is_current = || {
             self.options.generations.current_checksum(url).is_none_or(|it| Some(&it.digest) == entry.digest.as_ref())
         };
@@ -78,11 +84,11 @@ impl Services {
     pub(crate) fn cache_decision(
         &self,
         expected: &ExpectedContent,
-        entry: Option<&Arc<Entry>>,
+        entry: Option<&Arc<CacheEntry>>,
         directives: RequestDirectives,
     ) -> CacheDecision {
         let freshness = entry.map(|entry| freshness_state(expected, entry, self.clock.now()));
-        let class = if expected.may_change() { Class::MutableMetadata } else { expected.class };
+        let class = if expected.may_change() { ContentClass::MutableMetadata } else { expected.class };
         packages::cache_decision(class, freshness, directives, &self.options.freshness)
     }
 }
@@ -91,80 +97,93 @@ impl Fetcher {
     /// Returns the callback to run when the download for `fetch` ends.
     ///
     /// A prefetched package index is cached only under its digest until a client requests it. An index that is also
-    /// cached under its URL is therefore known to be in use, and is prefetched for the next metadata generation.
-    pub(super) fn completion_callback(&self, fetch: &FetchRequest) -> CompletionCallback {
+    /// cached under its URL is therefore known to be in use, and is prefetched again when the repository's metadata
+    /// changes.
+    pub(super) fn download_completion_callback(&self, fetch: &FetchRequest) -> CompletionCallback {
         let (fetcher, key, before) = (self.clone(), fetch.key, fetch.cached.clone());
-        // Only a checksum from metadata can be outdated. A checksum that is part of the URL cannot.
-        let has_checksum = classify(&fetch.url).digest.is_none();
-        let has_both_names = fetch.is_for_client || fetch.expected.class == Class::Package;
+        // Record a checksum mismatch only if the checksum comes from repository metadata, which may be outdated. A
+        // checksum that is part of the URL cannot be outdated.
+        let has_checksum = classify_url(&fetch.url).digest.is_none();
+        let has_both_names = fetch.is_for_client || fetch.expected.class == ContentClass::Package;
         Box::new(move |completed| {
             let entry = match completed {
                 Ok(entry) => entry,
                 Err(fault) => {
                     if has_checksum && matches!(fault.cause, Cause::WrongDigest { .. }) {
-                        fetcher.services().contradicted.insert(key, false);
+                        fetcher.components().contradicted.insert(key, false);
                     }
                     return;
                 }
             };
-            fetcher.services().contradicted.remove(&key);
+            fetcher.components().contradicted.remove(&key);
             if let Some(before) = before.as_ref().filter(|before| before.object == entry.object) {
-                merge_etags_and_revalidate(&fetcher.services().store, entry, &before.head);
+                merge_etags_and_mark_revalidated(&fetcher.components().store, entry, &before.head);
             }
-            let reading = fetcher.services().options.generations.on_metadata_cached(
+            let reading = fetcher.components().options.generations.parse_job_for_cached_metadata(
                 &entry.url,
                 entry.object.0,
                 entry.digest.as_ref(),
             );
-            let is_found_by_content = entry.digest.as_ref().and_then(Digest::content_key).is_some();
+            let is_found_by_content = entry.digest.as_ref().and_then(Digest::content_cache_key).is_some();
             if reading.is_none() && !is_found_by_content {
                 return;
             }
             let (fetcher, entry) = (fetcher.clone(), entry.clone());
             tasks::spawn("landed", async move {
                 if has_both_names {
-                    fetcher.services().store.link_url_and_digest(&entry).await;
+                    fetcher.components().store.link_url_and_digest(&entry).await;
                 }
                 if let Some(reading) = reading {
-                    fetcher.read_metadata(&entry, reading).await;
+                    fetcher.run_metadata_parse_job(&entry, reading).await;
                 }
             });
         })
     }
 
     /// Parses a cached object if it is metadata that has not been parsed yet.
-    pub(crate) async fn parse_metadata(&self, url: &Url, entry: &Arc<Entry>) {
-        if let Some(reading) =
-            self.services().options.generations.on_metadata_cached(url, entry.object.0, entry.digest.as_ref())
-        {
-            self.read_metadata(entry, reading).await;
+    pub(crate) async fn parse_metadata_if_new(&self, url: &Url, entry: &Arc<CacheEntry>) {
+        if let Some(reading) = self.components().options.generations.parse_job_for_cached_metadata(
+            url,
+            entry.object.0,
+            entry.digest.as_ref(),
+        ) {
+            self.run_metadata_parse_job(entry, reading).await;
         }
     }
 
     /// Parses cached metadata, and then any package indexes that it lists and that are already cached.
-    pub(crate) fn read_metadata<'a>(&'a self, entry: &'a Arc<Entry>, reading: ParseJob) -> BoxFuture<'a, ()> {
+    pub(crate) fn run_metadata_parse_job<'a>(
+        &'a self,
+        entry: &'a Arc<CacheEntry>,
+        reading: MetadataParseJob,
+    ) -> BoxFuture<'a, ()> {
         async move {
-            let Ok(blob) = self.services().store.open_blob(entry).await else { return };
-            let now = self.services().clock.now();
+            let Ok(blob) = self.components().store.open_blob(entry).await else { return };
+            let now = self.components().clock.now();
             let read = tasks::run_blocking("read metadata", move || reading.run(blob.reader(), now)).await;
             match read.unwrap_or_else(|panic| Err(std::io::Error::other(panic.to_string()))) {
                 Ok(listed) => {
-                    self.services()
+                    self.components()
                         .store
-                        .set_bytes_used_by_other_modules(self.services().options.generations.size_bytes());
+                        .set_bytes_used_by_other_modules(self.components().options.generations.disk_usage_bytes());
                     for list in listed {
-                        let expected = classify(&list.url).expected_content().with_checksum(&list.checksum);
-                        let Some(entry) = self.services().find_stored(&list.url, &expected).await else { continue };
+                        let expected = classify_url(&list.url).expected_content().with_checksum(&list.checksum);
+                        let Some(entry) = self.components().find_cached_entry(&list.url, &expected).await else {
+                            continue;
+                        };
                         // Record the URL under which the package index is cached, which may belong to another mirror.
-                        self.services().options.generations.recognise_package_index(&entry.url, entry.digest.as_ref());
-                        self.parse_metadata(&list.url, &entry).await;
+                        self.components()
+                            .options
+                            .generations
+                            .recognise_package_index(&entry.url, entry.digest.as_ref());
+                        self.parse_metadata_if_new(&list.url, &entry).await;
                     }
                 }
                 Err(error) => {
                     tracing::warn!(url = %entry.url, %error, "cannot parse the metadata; serving it unchanged");
                     let detail = format!("cannot parse the metadata; serving it unchanged: {error}");
-                    let fault = Fault::malformed(entry.url.authority(), detail);
-                    self.services().telemetry.count_and_record_failure(now, entry.url.as_str(), &fault);
+                    let fault = Fault::malformed_response(entry.url.authority(), detail);
+                    self.components().telemetry.count_and_record_failure(now, entry.url.as_str(), &fault);
                 }
             }
         }
@@ -172,25 +191,26 @@ impl Fetcher {
     }
 }
 
-/// Merges the entity tags from `other` into an entry whose content was downloaded again. Servers can use different tags
-/// for the same content, and would keep resending it unless conditional requests carry all the tags.
-pub(crate) fn merge_etags_and_revalidate(store: &Store, entry: &Arc<Entry>, other: &Head) {
+/// Adds the entity tags from `other` to a cache entry whose unchanged content was downloaded again, and marks the entry
+/// as revalidated. Servers can use different tags for the same content, and would keep resending it unless conditional
+/// requests carry all the tags.
+pub(crate) fn merge_etags_and_mark_revalidated(store: &Store, entry: &Arc<CacheEntry>, other: &CachedResponseHead) {
     let mut head = entry.head.clone();
     add_etags(&mut head.headers, &other.headers);
     store.mark_revalidated(entry, Some(head));
 }
 
 /// Returns whether the entry has the expected digest, or no digest is expected.
-pub(crate) fn matches_digest(entry: &Entry, expected: &ExpectedContent) -> bool {
+pub(crate) fn matches_digest(entry: &CacheEntry, expected: &ExpectedContent) -> bool {
     expected.digest().is_none() || entry.digest.as_ref() == expected.digest()
 }
 
-pub(crate) fn freshness_state(expected: &ExpectedContent, entry: &Entry, now: Timestamp) -> FreshnessState {
-    // The file was once listed in metadata that this node no longer has. Newer metadata may list another build, so
-    // upstream's freshness lifetime is not trusted.
+pub(crate) fn freshness_state(expected: &ExpectedContent, entry: &CacheEntry, now: Timestamp) -> FreshnessState {
+    // A cached digest without an expected digest means that this node no longer has the metadata that listed the file.
+    // Newer metadata may list another build, so upstream's freshness lifetime is not trusted.
     let has_lost_metadata = entry.digest.is_some() && expected.digest().is_none();
     FreshnessState {
-        unconfirmed_for: now.since(entry.confirmed_at()),
+        unconfirmed_for: now.since(entry.revalidated_at()),
         immutable: expected.digest().is_some() && entry.digest.as_ref() == expected.digest(),
         lifetime: packages::remaining_explicit_lifetime(&entry.head.headers).filter(|_| !has_lost_metadata),
     }

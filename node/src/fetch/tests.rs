@@ -8,45 +8,45 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::download::BUSY_DOWNLOAD_COUNT;
+use super::download::BACKPRESSURE_DOWNLOAD_COUNT;
 use super::*;
-use crate::config::{AllowedDestination, CacheSize, Freshness, FreshnessWindow, OtherContent};
-use crate::family::Class;
+use crate::config::{AllowedDestination, CacheSize, Freshness, FreshnessWindow, NonRepositoryContentPolicy};
+use crate::family::ContentClass;
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
-use crate::store::{self, Copies, Entry, Head, ObjectPlan, StoreObserver};
+use crate::store::{self, CacheEntry, CachedResponseHead, NewObjectMetadata, ReplicationStatus, StoreObserver};
 use crate::upstream::{ListenAddress, Request, Timeouts, UpstreamResponse};
 
 /// A timeout that no passing test reaches.
-const LONG_TIMEOUT: Duration = Duration::from_secs(600);
+const UNREACHED_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Creates the services of a standalone node that caches in `dir` and may connect to loopback servers.
-pub(crate) fn services_in(dir: &TempDir, clock: &Clock) -> Services {
+/// Creates the shared components of a standalone node that caches in `dir` and may connect to loopback servers.
+pub(crate) fn components_caching_in(dir: &TempDir, clock: &Clock) -> SharedComponents {
     let (dir, size) = (dir.path().to_owned(), CacheSize::Bytes(64 << 20));
     let store = store::StoreOptions { dir, size, memory_size: 1 << 20, open_files: 100, clock: clock.clone() };
     let allow = vec![AllowedDestination { net: "127.0.0.1/32".parse().unwrap(), port: None }];
     let config = config::Upstream { proxy: None, no_proxy: Vec::new(), allow, rate_limit: None };
-    let upstreams = Upstreams::new(&config, ListenAddress { port: 1, addresses: Vec::new() }, clock.clone());
+    let upstreams = UpstreamClient::new(&config, ListenAddress { port: 1, addresses: Vec::new() }, clock.clone());
     let freshness = Freshness {
         metadata: FreshnessWindow::Revalidate,
         package: FreshnessWindow::Revalidate,
-        other: OtherContent::Pass,
+        other: NonRepositoryContentPolicy::Pass,
     };
     let repos = Arc::new(KnownRepositories::new(&BTreeMap::new()).unwrap());
     let options = FetchOptions { name: "lab1".into(), freshness, repos, generations: Arc::default(), copy_rate: None };
     let store = Store::open(store).unwrap();
-    Services::new(options, store, upstreams, Site::standalone(), Telemetry::new(None), clock.clone()).unwrap()
+    SharedComponents::new(options, store, upstreams, Site::standalone(), Telemetry::new(None), clock.clone()).unwrap()
 }
 
 fn fetcher_caching_in(dir: &TempDir) -> Fetcher {
-    Fetcher::new(services_in(dir, &Clock::manual(Timestamp(1_000_000_000_000))))
+    Fetcher::new(components_caching_in(dir, &Clock::manual(Timestamp(1_000_000_000_000))))
 }
 
 /// Returns the response of a server that sends its headers and whole body in one write.
-async fn upstream_response(upstreams: &Upstreams, content: &[u8]) -> UpstreamResponse {
+async fn upstream_response(upstreams: &UpstreamClient, content: &[u8]) -> UpstreamResponse {
     let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = Url::parse(&format!("http://{}/a.rpm", server.local_addr().unwrap())).unwrap();
-    let timeout = Timeouts { connect: LONG_TIMEOUT, head: LONG_TIMEOUT, stall: LONG_TIMEOUT };
+    let timeout = Timeouts { connect: UNREACHED_TIMEOUT, head: UNREACHED_TIMEOUT, stall: UNREACHED_TIMEOUT };
     let request = Request { method: Method::GET, url, headers: HeaderMap::new(), body: None, timeouts: timeout };
     let mut message = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", content.len()).into_bytes();
     message.extend_from_slice(content);
@@ -65,19 +65,26 @@ fn bytes_received_with_headers_are_readable_immediately() {
     let download = async {
         let dir = tempfile::tempdir().unwrap();
         let (fetcher, content) = (fetcher_caching_in(&dir), vec![7; 300_000]);
-        let response = upstream_response(&fetcher.services().upstreams, &content).await;
+        let response = upstream_response(&fetcher.components().upstreams, &content).await;
         // Occupy the only blocking thread, so that the download cannot continue in the background.
         let (release, held) = mpsc::channel::<()>();
         let holding = tasks::run_blocking("hold", move || held.recv());
         let (url, total) = (response.url.clone(), response.body.length());
-        let head = Head { status: StatusCode::OK, headers: HeaderMap::new() };
-        let class = Class::Package;
-        let plan =
-            ObjectPlan { key: url.key_hash(), url: url.clone(), class, head, total, digest: None, confirmed_at: None };
+        let head = CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() };
+        let class = ContentClass::Package;
+        let plan = NewObjectMetadata {
+            key: url.key_hash(),
+            url: url.clone(),
+            class,
+            head,
+            total,
+            digest: None,
+            confirmed_at: None,
+        };
         let new_download =
-            NewDownload::new(plan, DownloadSource::Upstream(Box::new(response)), vec![url], HeaderMap::new());
+            DownloadParameters::new(plan, DownloadSource::Upstream(Box::new(response)), vec![url], HeaderMap::new());
         let Ok(download) = fetcher.start_download(new_download) else { panic!("the download did not start") };
-        let first = download.reader().ready_bytes(0..u64::MAX).expect("the first chunk is readable");
+        let first = download.reader().bytes_without_waiting(0..u64::MAX).expect("the first chunk is readable");
         assert!(
             first == content[..first.len()] && first.len() < content.len(),
             "{}: only the first chunk is readable so far",
@@ -86,8 +93,8 @@ fn bytes_received_with_headers_are_readable_immediately() {
         drop(release);
         assert!(holding.await.unwrap().is_err());
         download.wait_for_completion().await;
-        assert_eq!(download.entry().unwrap().size, 300_000);
-        assert_eq!(download.reader().ready_bytes(0..300_000).unwrap(), content);
+        assert_eq!(download.committed_cache_entry().unwrap().size, 300_000);
+        assert_eq!(download.reader().bytes_without_waiting(0..300_000).unwrap(), content);
     };
     runtime.block_on(async { tasks::spawn("test", download).await }).unwrap();
 }
@@ -105,18 +112,18 @@ async fn read_range_start(stream: &mut TcpStream) -> Option<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn late_extra_range_response_does_not_overwrite_received_bytes() {
+async fn late_parallel_range_response_does_not_overwrite_received_bytes() {
     const TOTAL_BYTES: usize = 4_000_000;
-    const FAR_OFFSET: usize = 2_000_000;
+    const SECOND_READER_OFFSET: usize = 2_000_000;
     const NEAR_END_OFFSET: usize = TOTAL_BYTES - 1000;
     let dir = tempfile::tempdir().unwrap();
     let fetcher = fetcher_caching_in(&dir);
     let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = Url::parse(&format!("http://{}/a.rpm", server.local_addr().unwrap())).unwrap();
-    let timeout = Timeouts { connect: LONG_TIMEOUT, head: LONG_TIMEOUT, stall: LONG_TIMEOUT };
+    let timeout = Timeouts { connect: UNREACHED_TIMEOUT, head: UNREACHED_TIMEOUT, stall: UNREACHED_TIMEOUT };
     let request =
         Request { method: Method::GET, url: url.clone(), headers: HeaderMap::new(), body: None, timeouts: timeout };
-    let upstreams = fetcher.services().upstreams.clone();
+    let upstreams = fetcher.components().upstreams.clone();
     let fetched = tasks::spawn("fetch", async move { upstreams.fetch(request).await.unwrap() });
     let (mut main, _) = server.accept().await.unwrap();
     assert_eq!(read_range_start(&mut main).await, None);
@@ -125,52 +132,52 @@ async fn late_extra_range_response_does_not_overwrite_received_bytes() {
     main.write_all(&[1; 1000]).await.unwrap();
 
     let response = fetched.await.unwrap();
-    let head = Head { status: StatusCode::OK, headers: response.headers.clone() };
-    let plan = ObjectPlan {
+    let head = CachedResponseHead { status: StatusCode::OK, headers: response.headers.clone() };
+    let plan = NewObjectMetadata {
         key: url.key_hash(),
         url: url.clone(),
-        class: Class::Package,
+        class: ContentClass::Package,
         head,
         total: response.body.length(),
         digest: None,
         confirmed_at: None,
     };
     let new_download =
-        NewDownload::new(plan, DownloadSource::Upstream(Box::new(response)), vec![url], HeaderMap::new());
+        DownloadParameters::new(plan, DownloadSource::Upstream(Box::new(response)), vec![url], HeaderMap::new());
     let Ok(download) = fetcher.start_download(new_download) else { panic!("the download did not start") };
-    // A reader far ahead triggers an extra range request, to which the server responds late.
+    // Reading far beyond the received bytes triggers a parallel range request, to which the server responds late.
     let mut ahead = download.reader();
-    let far = FAR_OFFSET as u64..TOTAL_BYTES as u64;
+    let far = SECOND_READER_OFFSET as u64..TOTAL_BYTES as u64;
     let reading = tasks::spawn("read", async move { ahead.next_chunk(far).await.unwrap().unwrap() });
     let (mut aside, _) = server.accept().await.unwrap();
-    assert_eq!(read_range_start(&mut aside).await, Some(FAR_OFFSET as u64));
+    assert_eq!(read_range_start(&mut aside).await, Some(SECOND_READER_OFFSET as u64));
     main.write_all(&vec![1; NEAR_END_OFFSET - 1000]).await.unwrap();
     assert!(reading.await.unwrap().iter().all(|byte| *byte == 1));
     wait_until(&download, || download.partial.end_of_received_data_at(0) == NEAR_END_OFFSET as u64).await;
 
     let range = format!(
-        "Content-Range: bytes {FAR_OFFSET}-{}/{TOTAL_BYTES}\r\nContent-Length: {}",
+        "Content-Range: bytes {SECOND_READER_OFFSET}-{}/{TOTAL_BYTES}\r\nContent-Length: {}",
         TOTAL_BYTES - 1,
-        TOTAL_BYTES - FAR_OFFSET
+        TOTAL_BYTES - SECOND_READER_OFFSET
     );
     let head = format!("HTTP/1.1 206 Partial Content\r\nETag: \"1\"\r\n{range}\r\n\r\n");
     aside.write_all(head.as_bytes()).await.unwrap();
     // The node may close the connection as soon as it sees that it already has these bytes.
-    let _ = aside.write_all(&vec![2; NEAR_END_OFFSET - FAR_OFFSET]).await;
+    let _ = aside.write_all(&vec![2; NEAR_END_OFFSET - SECOND_READER_OFFSET]).await;
     drop(aside);
     wait_until(&download, || download.side.lock().in_progress.is_empty()).await;
     main.write_all(&[1; TOTAL_BYTES - NEAR_END_OFFSET]).await.unwrap();
     download.wait_for_completion().await;
-    assert!(download.entry().is_some());
+    assert!(download.committed_cache_entry().is_some());
     assert!(
-        download.reader().ready_bytes(0..TOTAL_BYTES as u64).unwrap().iter().all(|byte| *byte == 1),
+        download.reader().bytes_without_waiting(0..TOTAL_BYTES as u64).unwrap().iter().all(|byte| *byte == 1),
         "hashed bytes are never overwritten"
     );
 }
 
 async fn wait_until(download: &Download, is_so: impl Fn() -> bool) {
     while !is_so() {
-        download.wait_for_update().await;
+        download.wait_for_state_change().await;
     }
 }
 
@@ -178,52 +185,60 @@ async fn wait_until(download: &Download, is_so: impl Fn() -> bool) {
 struct BusyDisk(Mutex<mpsc::Receiver<()>>);
 
 impl StoreObserver for BusyDisk {
-    fn on_stored(&self, _: &Entry) {
+    fn on_stored(&self, _: &CacheEntry) {
         let _ = self.0.lock().recv();
     }
     fn on_removed(&self, _: &KeyHash) {}
     fn is_alone(&self) -> bool {
         true
     }
-    fn copies(&self, _: &KeyHash) -> Copies {
-        Copies::Sole
+    fn copies(&self, _: &KeyHash) -> ReplicationStatus {
+        ReplicationStatus::Sole
     }
-    fn is_superseded(&self, _: &Entry) -> bool {
+    fn is_superseded(&self, _: &CacheEntry) -> bool {
         false
     }
 }
 
-/// The number of commit threads must be bounded, because each thread uses 1 to 2 MiB. Without a limit, a fast client
-/// could leave one thread per file waiting for the disk.
+/// The number of threads that write small files to the cache must be bounded, because each thread uses 1 to 2 MiB.
+/// Without a limit, a fast client could leave one thread per file waiting for the disk.
 #[tokio::test(flavor = "multi_thread")]
-async fn busy_disk_bounds_threads_and_slows_clients_of_small_files() {
-    const FILE_COUNT: usize = 3 * BUSY_DOWNLOAD_COUNT;
+async fn slow_disk_limits_thread_count_and_delays_small_file_responses() {
+    const FILE_COUNT: usize = 3 * BACKPRESSURE_DOWNLOAD_COUNT;
     let dir = tempfile::tempdir().unwrap();
     let fetcher = fetcher_caching_in(&dir);
     let (go_on, wait) = mpsc::channel();
-    fetcher.services().store.set_observer(Arc::new(BusyDisk(Mutex::new(wait))));
+    fetcher.components().store.set_observer(Arc::new(BusyDisk(Mutex::new(wait))));
     let mut begun = Vec::new();
     for file in 0..FILE_COUNT {
-        let response = upstream_response(&fetcher.services().upstreams, format!("file {file}").as_bytes()).await;
+        let response = upstream_response(&fetcher.components().upstreams, format!("file {file}").as_bytes()).await;
         let (url, total) = (response.url.clone(), response.body.length());
-        let (class, head) = (Class::Package, Head { status: StatusCode::OK, headers: HeaderMap::new() });
-        let plan =
-            ObjectPlan { key: url.key_hash(), url: url.clone(), class, head, total, digest: None, confirmed_at: None };
+        let (class, head) =
+            (ContentClass::Package, CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() });
+        let plan = NewObjectMetadata {
+            key: url.key_hash(),
+            url: url.clone(),
+            class,
+            head,
+            total,
+            digest: None,
+            confirmed_at: None,
+        };
         let new_download =
-            NewDownload::new(plan, DownloadSource::Upstream(Box::new(response)), vec![url], HeaderMap::new());
+            DownloadParameters::new(plan, DownloadSource::Upstream(Box::new(response)), vec![url], HeaderMap::new());
         let Ok(download) = fetcher.start_download(new_download) else { panic!("the download did not start") };
-        wait_until(&download, || download.is_complete()).await;
+        wait_until(&download, || download.has_all_bytes()).await;
         begun.push(download);
     }
-    let readable = begun.iter().filter(|download| download.reader().ready_bytes(0..4).is_some()).count();
-    assert_eq!(readable, BUSY_DOWNLOAD_COUNT, "the other downloads are readable only after their commit");
+    let readable = begun.iter().filter(|download| download.reader().bytes_without_waiting(0..4).is_some()).count();
+    assert_eq!(readable, BACKPRESSURE_DOWNLOAD_COUNT, "the other downloads are readable only after their commit");
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let threads =
         status.lines().find_map(|line| line.strip_prefix("Threads:")).unwrap().trim().parse::<usize>().unwrap();
-    assert!(threads < 2 * COMMIT_THREADS_MAX + 32, "{threads}");
+    assert!(threads < 2 * CACHE_COMMIT_THREADS_MAX + 32, "{threads}");
     drop(go_on);
     for download in begun {
         download.wait_for_completion().await;
-        assert!(download.entry().is_some());
+        assert!(download.committed_cache_entry().is_some());
     }
 }

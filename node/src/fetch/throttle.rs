@@ -8,9 +8,9 @@ use tokio::time::Instant;
 use super::Download;
 use crate::os::rate::RateLimiter;
 
-/// Longest pause in prefetching while clients download from upstream. After a longer pause the server might close the
-/// connection.
-const PAUSE_FOR_CLIENTS_MAX: Duration = Duration::from_secs(20);
+/// Prefetch downloads pause while clients download from upstream, but for at most this long at a time. After a longer
+/// pause the server might close the connection.
+const PREFETCH_PAUSE_MAX: Duration = Duration::from_secs(20);
 const CLIENT_DOWNLOAD_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The throttle that all prefetch downloads share.
@@ -32,14 +32,14 @@ impl PrefetchThrottle {
     }
 
     /// Counts `bytes` against the prefetch rate limit, and waits until the download may continue.
-    async fn wait_for_allowance(&self, bytes: u64, clients_wait: impl Fn() -> bool) {
-        tokio::time::sleep(self.limiter.reserve(bytes, Instant::now())).await;
+    async fn wait_until_prefetch_may_continue(&self, bytes: u64, clients_wait: impl Fn() -> bool) {
+        tokio::time::sleep(self.limiter.reserve_bytes(bytes, Instant::now())).await;
         let yielded = async {
             while clients_wait() {
                 tokio::time::sleep(CLIENT_DOWNLOAD_POLL_INTERVAL).await;
             }
         };
-        let _ = tokio::time::timeout(PAUSE_FOR_CLIENTS_MAX, yielded).await;
+        let _ = tokio::time::timeout(PREFETCH_PAUSE_MAX, yielded).await;
         // Waiting cannot fail, because `self` owns the sender.
         let _ = self.is_open.subscribe().wait_for(|is_open| *is_open).await;
     }
@@ -52,7 +52,7 @@ impl Download {
         tokio::select! {
             biased;
             () = self.wait_until(|| self.has_readers().then_some(())) => {}
-            () = throttle.wait_for_allowance(bytes, || self.fetcher.services().downloads.has_waiting_clients()) => {}
+            () = throttle.wait_until_prefetch_may_continue(bytes, || self.fetcher.components().downloads.has_clients_reading_upstream()) => {}
         }
     }
 }
@@ -67,7 +67,7 @@ mod tests {
         let throttle = PrefetchThrottle::new(Some(1000));
         let start = Instant::now();
         for _ in 0..10 {
-            throttle.wait_for_allowance(1000, || false).await;
+            throttle.wait_until_prefetch_may_continue(1000, || false).await;
         }
         let taken = start.elapsed().as_millis();
         assert!((9_500..=10_000).contains(&taken), "{taken} ms for 10,000 bytes at 1,000 a second");
@@ -75,20 +75,23 @@ mod tests {
         let throttle = PrefetchThrottle::new(None);
         let (start, busy) = (Instant::now(), Cell::new(10));
         throttle
-            .wait_for_allowance(1, || {
+            .wait_until_prefetch_may_continue(1, || {
                 busy.set(busy.get() - 1);
                 busy.get() > 0
             })
             .await;
         assert_eq!(start.elapsed(), 9 * CLIENT_DOWNLOAD_POLL_INTERVAL, "the prefetch waits for client downloads");
         let start = Instant::now();
-        throttle.wait_for_allowance(1, || true).await;
-        assert_eq!(start.elapsed(), PAUSE_FOR_CLIENTS_MAX);
+        throttle.wait_until_prefetch_may_continue(1, || true).await;
+        assert_eq!(start.elapsed(), PREFETCH_PAUSE_MAX);
 
         throttle.set_downloads_allowed(false);
-        let closed = tokio::time::timeout(Duration::from_secs(3600), throttle.wait_for_allowance(1, || false)).await;
+        let closed =
+            tokio::time::timeout(Duration::from_secs(3600), throttle.wait_until_prefetch_may_continue(1, || false))
+                .await;
         assert!(closed.is_err(), "nothing is downloaded outside the prefetch window");
-        let (opened, kept) = (async { throttle.set_downloads_allowed(true) }, throttle.wait_for_allowance(1, || false));
+        let (opened, kept) =
+            (async { throttle.set_downloads_allowed(true) }, throttle.wait_until_prefetch_may_continue(1, || false));
         futures_util::future::join(kept, opened).await;
     }
 }

@@ -9,44 +9,45 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::hasher::Hasher;
+use super::hasher::DownloadHasher;
 use super::write_buffer::WriteBuffer;
 use super::{Download, DownloadSource};
-use crate::cluster::source::PeerSource;
+use crate::cluster::source::PeerDownload;
 use crate::fault::{Cause, Fault};
-use crate::rules::resume::{self, BodyPosition};
+use crate::rules::resume::{self, BodyPositionInFile};
 use crate::store::PartialObject;
 
 /// If a server is silent for this long, the rest of the file is also requested on a second connection.
-const SECOND_CONNECTION_DELAY: Duration = Duration::from_secs(5);
+const STALL_BEFORE_SECOND_CONNECTION: Duration = Duration::from_secs(5);
 
-/// During a continuous transfer, readers are notified after this many bytes, because each notification costs two
-/// context switches. The value equals the amount that is sent to a client at once.
-const READER_NOTIFY_BYTES: u64 = 2 * 1024 * 1024;
+/// While data arrives continuously, the tasks that send a download to clients are woken only after this many new bytes,
+/// because each wake-up costs two context switches. The value equals the amount that is sent to a client at once.
+const BYTES_BETWEEN_READER_WAKEUPS: u64 = 2 * 1024 * 1024;
 
-/// Longest time for which readers are not notified of new bytes. Readers are normally notified when the source is idle,
-/// but on a busy machine even a slow source may never appear idle. Peers switch to another source if they receive
-/// nothing.
-const READER_NOTIFY_INTERVAL: Duration = Duration::from_millis(50);
+/// Longest time for which the tasks that send a download to clients and peers are not woken although new bytes have
+/// arrived. They are normally woken whenever the source pauses, but on a busy machine even a slow source may never
+/// appear to pause. A peer that received nothing would switch to another source.
+const READER_WAKEUP_INTERVAL_MAX: Duration = Duration::from_millis(50);
 
 /// Up to this many bytes arrive with the response headers, so they do not count towards the measured download rate.
 const RATE_MEASUREMENT_SKIP_BYTES: u64 = 64 * 1024;
 
 /// A response body that is being received.
-pub(super) struct Transfer {
+pub(super) struct ResponseBodyReceiver {
     pub(super) source: DownloadSource,
     /// The range of the content that the body covers.
-    pub(super) part: BodyPosition,
+    pub(super) part: BodyPositionInFile,
     /// Up to this offset, the body overlaps bytes that are already in the file. If the overlapping bytes differ,
     /// upstream's version has changed.
     pub(super) compare_until: u64,
 }
 
-impl Transfer {
-    /// Receives and writes missing bytes. Returns the total length at the end of content whose length was unknown.
-    /// Otherwise returns `None` when the body ends or reaches bytes from another transfer.
-    pub(super) async fn run(mut self, download: &Download, hasher: &Hasher) -> Result<Option<u64>, Fault> {
-        download.set_source(self.source.describe_for_log());
+impl ResponseBodyReceiver {
+    /// Receives the response body and writes it to the download's file, until the body ends or reaches bytes that
+    /// another request has already written. Returns the file's total length if that was unknown and the end has been
+    /// reached, and otherwise `None`.
+    pub(super) async fn run(mut self, download: &Download, hasher: &DownloadHasher) -> Result<Option<u64>, Fault> {
+        download.set_source_name(self.source.describe_for_log());
         let at = self.part.at;
         let mut received = PendingWrites {
             download,
@@ -59,26 +60,26 @@ impl Transfer {
         let ended = self.receive(&mut received).await;
         if matches!(self.source, DownloadSource::Upstream(_)) && download.options.throttle.is_none() {
             let bytes = (received.buffer.end - at).saturating_sub(RATE_MEASUREMENT_SKIP_BYTES);
-            download.fetcher.services().site.record_download(None, bytes, started.elapsed());
+            download.fetcher.components().site.record_download_rate(None, bytes, started.elapsed());
         }
         received.write_all()?;
         ended
     }
 
     async fn receive(&mut self, received: &mut PendingWrites<'_>) -> Result<Option<u64>, Fault> {
-        let (download, host) = (received.download, self.source.host());
-        let total = download.partial.total();
+        let (download, host) = (received.download, self.source.host_or_peer_name());
+        let total = download.partial.total_length();
         let mut has_begun = false;
         loop {
             let next = self.next_chunk(download, received.buffer.end);
             let Some(mut chunk) = received.flush_while_waiting(next).await?? else { break };
             download.report_progress();
             let buffer = &mut received.buffer;
-            buffer.skip(self.compare_overlap(&download.partial, buffer.end, &mut chunk, &host)?);
+            buffer.skip(self.verify_and_strip_overlap(&download.partial, buffer.end, &mut chunk, &host)?);
             if chunk.is_empty() {
                 continue;
             }
-            let fits = chunk.len().min(usize::try_from(download.writable_bytes_at(buffer.end)).unwrap_or(usize::MAX));
+            let fits = chunk.len().min(usize::try_from(download.gap_length_at(buffer.end)).unwrap_or(usize::MAX));
             buffer.push(chunk.split_to(fits));
             received.write_ready_blocks()?;
             if !std::mem::replace(&mut has_begun, true) {
@@ -90,7 +91,7 @@ impl Transfer {
             match total {
                 _ if chunk.is_empty() => {}
                 Some(total) if received.buffer.end >= total => {
-                    return Err(Fault::malformed(host, "received more bytes than announced"));
+                    return Err(Fault::malformed_response(host, "received more bytes than announced"));
                 }
                 _ => return Ok(None),
             }
@@ -98,7 +99,8 @@ impl Transfer {
                 received.flush_while_waiting(download.wait_for_reader()).await??;
             }
         }
-        let (end, has_end) = (received.buffer.end, self.source.has_known_end() || download.plan().digest.is_some());
+        let (end, has_end) =
+            (received.buffer.end, self.source.has_body_framing() || download.object_plan().digest.is_some());
         match (total, self.part.total) {
             (None, _) if self.part.total.map_or(has_end, |total| end >= total) => Ok(Some(end)),
             (None, None) => {
@@ -109,15 +111,15 @@ impl Transfer {
         }
     }
 
-    /// Returns the next chunk. If the server stalls, an extra range request fetches the remainder in parallel. The
+    /// Returns the next chunk. If the server stalls, a parallel range request fetches the remainder in parallel. The
     /// stalled connection stays open, because the server may stall for everyone and may not support ranges.
     async fn next_chunk(&mut self, download: &Download, at: u64) -> Result<Option<Bytes>, Fault> {
         let is_peer = matches!(self.source, DownloadSource::Peer(_));
-        let mut chunk = pin!(self.source.next_chunk(Some(&download.fetcher.services().telemetry)));
+        let mut chunk = pin!(self.source.next_chunk(Some(&download.fetcher.components().telemetry)));
         if is_peer {
             return chunk.await;
         }
-        if let Ok(chunk) = tokio::time::timeout(SECOND_CONNECTION_DELAY, &mut chunk).await {
+        if let Ok(chunk) = tokio::time::timeout(STALL_BEFORE_SECOND_CONNECTION, &mut chunk).await {
             return chunk;
         }
         download.queue_request_for_remainder(at);
@@ -129,7 +131,13 @@ impl Transfer {
 
     /// Removes the bytes that are already in the file from the front of `chunk`, which starts at offset `at`, and
     /// returns their number. Fails if they differ from the bytes in the file.
-    fn compare_overlap(&self, partial: &PartialObject, at: u64, chunk: &mut Bytes, host: &str) -> Result<u64, Fault> {
+    fn verify_and_strip_overlap(
+        &self,
+        partial: &PartialObject,
+        at: u64,
+        chunk: &mut Bytes,
+        host: &str,
+    ) -> Result<u64, Fault> {
         let overlap = usize::try_from(self.compare_until.saturating_sub(at)).unwrap_or(usize::MAX).min(chunk.len());
         let theirs = chunk.split_to(overlap);
         if overlap > 0 && partial.read_bytes(at..at + overlap as u64)? != theirs {
@@ -139,10 +147,11 @@ impl Transfer {
     }
 }
 
-/// Buffers received bytes. The buffer is flushed before every wait, so that readers are not delayed.
+/// Buffers received bytes before they are written to the download's file. The buffer is flushed before every wait,
+/// because clients can read only bytes that have been written.
 struct PendingWrites<'a> {
     download: &'a Download,
-    hasher: &'a Hasher,
+    hasher: &'a DownloadHasher,
     buffer: WriteBuffer,
     /// The offset up to which readers were last notified.
     notified_until: u64,
@@ -151,8 +160,8 @@ struct PendingWrites<'a> {
 
 impl PendingWrites<'_> {
     fn write_ready_blocks(&mut self) -> Result<(), Fault> {
-        while let Some(end) = self.buffer.next_write_end() {
-            self.write_until(end)?;
+        while let Some(end) = self.buffer.next_write_end_offset() {
+            self.write_up_to_offset(end)?;
         }
         if should_notify_readers(self.buffer.start - self.notified_until, self.notified_at.elapsed()) {
             self.notify_readers();
@@ -161,7 +170,7 @@ impl PendingWrites<'_> {
     }
 
     fn write_all(&mut self) -> Result<(), Fault> {
-        self.write_until(self.buffer.end)?;
+        self.write_up_to_offset(self.buffer.end)?;
         self.notify_readers();
         Ok(())
     }
@@ -173,15 +182,15 @@ impl PendingWrites<'_> {
         }
     }
 
-    fn write_until(&mut self, end: u64) -> Result<(), Fault> {
+    fn write_up_to_offset(&mut self, end: u64) -> Result<(), Fault> {
         let start = self.buffer.start;
-        let parts = self.buffer.take_until(end);
+        let parts = self.buffer.take_up_to_offset(end);
         if parts.is_empty() {
             return Ok(());
         }
-        let written = self.download.partial.write_parts_at(start, &parts)?;
-        // If a faster extra range request wrote these bytes first, the hasher must read them from the file.
-        self.hasher.hash_written(start, if written { &parts } else { &[] })
+        let written = self.download.partial.write_buffers_at(start, &parts)?;
+        // If a faster parallel range request wrote these bytes first, the hasher must read them from the file.
+        self.hasher.hash_written_bytes(start, if written { &parts } else { &[] })
     }
 
     /// Awaits `work`, first flushing the buffer if `work` is not ready immediately.
@@ -197,20 +206,24 @@ impl PendingWrites<'_> {
 
 /// Returns whether to notify readers, given the new bytes and the time since the last notification.
 fn should_notify_readers(bytes: u64, pause: Duration) -> bool {
-    bytes >= READER_NOTIFY_BYTES || bytes > 0 && pause >= READER_NOTIFY_INTERVAL
+    bytes >= BYTES_BETWEEN_READER_WAKEUPS || bytes > 0 && pause >= READER_WAKEUP_INTERVAL_MAX
 }
 
 /// Requests `gap` from a peer, or else from the upstream URL with index `source`.
-pub(super) async fn request_gap(download: &Download, gap: Range<u64>, source: usize) -> Result<Transfer, Fault> {
+pub(super) async fn request_missing_range(
+    download: &Download,
+    gap: Range<u64>,
+    source: usize,
+) -> Result<ResponseBodyReceiver, Fault> {
     if download.options.is_copy && !download.has_readers() {
-        return Err(Fault::internal("the peer did not send the rest of the file being replicated"));
+        return Err(Fault::internal("copying a file from another node failed, because that node stopped sending"));
     }
-    let from_peer = |peer: PeerSource| {
-        tracing::info!(url = %download.plan().url, from = gap.start, peer = %peer.peer(), "resuming a download from a peer");
-        let part = BodyPosition { at: gap.start, total: None };
-        Transfer { source: DownloadSource::Peer(Box::new(peer)), part, compare_until: gap.start }
+    let from_peer = |peer: PeerDownload| {
+        tracing::info!(url = %download.object_plan().url, from = gap.start, peer = %peer.peer(), "resuming a download from a peer");
+        let part = BodyPositionInFile { at: gap.start, total: None };
+        ResponseBodyReceiver { source: DownloadSource::Peer(Box::new(peer)), part, compare_until: gap.start }
     };
-    if let Some(peer) = download.request_from_peers(&gap).await {
+    if let Some(peer) = download.request_gap_from_peers(&gap).await {
         return Ok(from_peer(peer));
     }
     let sources = &download.options.sources;
@@ -218,15 +231,15 @@ pub(super) async fn request_gap(download: &Download, gap: Range<u64>, source: us
         return Err(Fault::internal("the download has no upstream URL to resume from"));
     };
     let request = build_range_request_for_gap(download, &gap, source);
-    let same_source = download.is_original_source(source);
-    let (response, part) = match download.request_range(url, download.version(), &request, same_source).await {
-        Err(fault) if fault.is_unreachable() => {
-            return download.request_from_other_zones(&gap).await.map(from_peer).ok_or(fault);
+    let same_source = download.is_first_upstream_url(source);
+    let (response, part) = match download.request_range(url, download.content_version(), &request, same_source).await {
+        Err(fault) if fault.is_upstream_unreachable() => {
+            return download.request_gap_from_other_zones(&gap).await.map(from_peer).ok_or(fault);
         }
         response => response?,
     };
-    tracing::info!(url = %download.plan().url, from = part.at, source = %url, "resuming a download");
-    Ok(Transfer { source: DownloadSource::Upstream(Box::new(response)), part, compare_until: gap.start })
+    tracing::info!(url = %download.object_plan().url, from = part.at, source = %url, "resuming a download");
+    Ok(ResponseBodyReceiver { source: DownloadSource::Upstream(Box::new(response)), part, compare_until: gap.start })
 }
 
 /// Builds the range request for `gap` to the upstream URL with index `source`.
@@ -235,8 +248,8 @@ pub(super) fn build_range_request_for_gap(
     gap: &Range<u64>,
     source: usize,
 ) -> resume::RangeRequest {
-    let end = download.partial.total().filter(|total| gap.end != *total).map(|_| gap.end);
-    resume::range_request(download.version(), gap.start, end, download.is_original_source(source))
+    let end = download.partial.total_length().filter(|total| gap.end != *total).map(|_| gap.end);
+    resume::build_resume_request(download.content_version(), gap.start, end, download.is_first_upstream_url(source))
 }
 
 #[cfg(test)]
@@ -246,9 +259,11 @@ mod tests {
     #[test]
     fn readers_are_notified_after_enough_bytes_or_time() {
         assert!(
-            should_notify_readers(READER_NOTIFY_BYTES, Duration::ZERO)
-                && !should_notify_readers(READER_NOTIFY_BYTES - 1, Duration::ZERO)
+            should_notify_readers(BYTES_BETWEEN_READER_WAKEUPS, Duration::ZERO)
+                && !should_notify_readers(BYTES_BETWEEN_READER_WAKEUPS - 1, Duration::ZERO)
         );
-        assert!(should_notify_readers(1, READER_NOTIFY_INTERVAL) && !should_notify_readers(0, Duration::from_secs(9)));
+        assert!(
+            should_notify_readers(1, READER_WAKEUP_INTERVAL_MAX) && !should_notify_readers(0, Duration::from_secs(9))
+        );
     }
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::store::BYTES_PER_WRITE_MAX;
 
 /// Up to this many bytes at the start of a download are written immediately.
-const FIRST_WRITE_BYTES: u64 = 64 * 1024;
+const FIRST_WRITE_BYTES_MAX: u64 = 64 * 1024;
 
 /// Fast downloads are written in aligned blocks of this many bytes.
 const WRITE_BLOCK_BYTES: u64 = BYTES_PER_WRITE_MAX as u64;
@@ -16,7 +16,7 @@ const WRITE_BLOCK_BYTES: u64 = BYTES_PER_WRITE_MAX as u64;
 const CHUNKS_PER_WRITE_MAX: usize = 64;
 
 /// Holds the bytes from `start` to `end` in the chunks in which they arrived. The buffer stays small, because the
-/// caller writes bytes as soon as `next_write_end` reports them.
+/// caller writes bytes as soon as `next_write_end_offset` reports them.
 pub(super) struct WriteBuffer {
     /// Offset of the first byte that has not been written.
     pub(super) start: u64,
@@ -47,10 +47,10 @@ impl WriteBuffer {
     }
 
     /// Returns the offset up to which the buffer should be written now, if any.
-    pub(super) fn next_write_end(&self) -> Option<u64> {
+    pub(super) fn next_write_end_offset(&self) -> Option<u64> {
         let block = (self.start / WRITE_BLOCK_BYTES + 1) * WRITE_BLOCK_BYTES;
         let end = match self.start {
-            0 => FIRST_WRITE_BYTES.min(self.end),
+            0 => FIRST_WRITE_BYTES_MAX.min(self.end),
             _ if self.end >= block => block,
             _ if self.parts.len() >= CHUNKS_PER_WRITE_MAX => self.end,
             _ => return None,
@@ -58,7 +58,7 @@ impl WriteBuffer {
         (end > self.start).then_some(end)
     }
 
-    pub(super) fn take_until(&mut self, end: u64) -> Vec<Bytes> {
+    pub(super) fn take_up_to_offset(&mut self, end: u64) -> Vec<Bytes> {
         let mut taken = Vec::with_capacity(self.parts.len());
         while self.start < end
             && let Some(part) = self.parts.front_mut()
@@ -95,14 +95,14 @@ mod tests {
             let mut written = Vec::new();
             let mut write = |buffer: &mut WriteBuffer, end| {
                 let at = buffer.start;
-                let parts = buffer.take_until(end);
+                let parts = buffer.take_up_to_offset(end);
                 assert!(buffer.start == end && at == start + written.len() as u64 && parts.len() <= CHUNKS_PER_WRITE_MAX);
                 written.extend(parts.concat());
             };
             let sent = content.clone();
             for size in sizes {
                 buffer.push(content.split_to(size));
-                while let Some(end) = buffer.next_write_end() {
+                while let Some(end) = buffer.next_write_end_offset() {
                     prop_assert!(end % WRITE_BLOCK_BYTES == 0 || buffer.start == 0 || buffer.parts.len() == CHUNKS_PER_WRITE_MAX);
                     prop_assert!(end.div_ceil(WRITE_BLOCK_BYTES) == buffer.start / WRITE_BLOCK_BYTES + 1, "a write stays within one block");
                     write(&mut buffer, end);

@@ -1,7 +1,8 @@
 //! Fetches content through a node in another zone, and downloads content on behalf of other zones.
 //!
-//! A zone behind a slow link delegates its downloads to its parent zone, so that both zones get the content while it
-//! crosses the link once. A zone whose uplink has failed downloads through any zone that has its own uplink (a detour).
+//! A zone is a group of nodes on one fast network. A zone behind a slow link lets its parent zone, which has better
+//! internet access, do its downloads, so that both zones get the content while it crosses the link once. A zone whose
+//! uplink has failed downloads through any zone that has its own uplink.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,45 +10,48 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::StatusCode;
-use imirror_protocol::transfer::Delegation;
+use imirror_protocol::transfer::DelegatedDownload;
 use imirror_protocol::wire::BoundedBytes;
-use imirror_protocol::{Key, LeaseDetails, NodeId, Route};
+use imirror_protocol::{DownloadRoute, Key, LeaseRequestDetails, NodeId};
 
 use super::response::MirrorResults;
 use super::selector::{PeerCandidate, candidates_in_other_zones};
-use super::{Download, FetchOutcome, FetchRequest, Fetcher, LocalContent};
-use crate::cluster::description::{ObjectMetadata, decode, encode};
+use super::{ContentForPeer, Download, FetchOutcome, FetchRequest, Fetcher};
+use crate::cluster::description::{ObjectMetadata, decode_object_metadata, encode_object_metadata};
 use crate::content::{KeyHash, Url};
-use crate::family::{Class, classify};
+use crate::family::{ContentClass, classify_url};
 use crate::fault::Fault;
 use crate::repository::{ExpectedChecksum, ResolvedUrl, root};
-use crate::store::Head;
+use crate::store::CachedResponseHead;
 use crate::telemetry::reasons::DOWNLOAD_SOURCE_LOG_TARGET;
 
-/// If upstream has not responded within this time, another zone is tried in parallel.
+/// If upstream has not responded within this time, the file is also requested from a node in another network zone,
+/// which may have a working uplink.
 const OTHER_ZONE_FALLBACK_DELAY: Duration = Duration::from_secs(5);
 
 impl FetchRequest {
     /// Returns the cache key of the URL, under which a node that does not know the digest requests this package.
-    pub(super) fn url_key_alias(&self) -> Option<KeyHash> {
+    pub(super) fn alternative_cache_key_by_url(&self) -> Option<KeyHash> {
         let by_url = self.url.key_hash();
-        let is_needed = self.expected.class == Class::Package && by_url != self.key;
+        let is_needed = self.expected.class == ContentClass::Package && by_url != self.key;
         // If the URL contains the digest, every node knows the digest, so no second key is needed.
-        (is_needed && classify(&self.url).digest.is_none()).then_some(by_url)
+        (is_needed && classify_url(&self.url).digest.is_none()).then_some(by_url)
     }
 
-    pub(super) fn lease_details(&self) -> LeaseDetails {
-        // Never delegate a prefetch, because another node would not apply this node's rate limit for prefetching.
+    pub(super) fn download_lease_details(&self) -> LeaseRequestDetails {
+        // Never let a node in another zone perform a prefetch, because that node would not apply this node's rate limit
+        // for prefetching.
         let is_urgent = self.prefetch.is_none();
-        LeaseDetails {
-            alias: self.url_key_alias().map(|alias| Key(alias.0)),
+        LeaseRequestDetails {
+            alias: self.alternative_cache_key_by_url().map(|alias| Key(alias.0)),
             size: self.expected.size().filter(|_| is_urgent),
-            can_delegate: is_urgent && self.can_be_delegated(),
+            can_delegate: is_urgent && self.can_other_zone_download(),
         }
     }
 
-    /// Returns whether any node would get the same content for this request, without needing a revalidation.
-    fn can_be_delegated(&self) -> bool {
+    /// Returns whether a node in another zone can perform this fetch on this node's behalf. This requires repository
+    /// content that is the same for every node and needs neither credentials nor revalidation.
+    fn can_other_zone_download(&self) -> bool {
         let is_fixed = self.expected.digest().is_some() || !(self.expected.may_change() || self.force_revalidate);
         is_fixed
             && self.expected.class.is_repository_content()
@@ -55,11 +59,11 @@ impl FetchRequest {
             && root::locate_top_level_metadata(&self.url).is_none()
     }
 
-    /// Builds the message that asks a node of another zone to perform this fetch. See [`Delegation::is_direct`].
-    pub(super) fn to_delegation(&self, is_direct: bool) -> Option<Delegation> {
-        let head = Head { status: StatusCode::OK, headers: self.headers.clone() };
-        Some(Delegation {
-            description: encode(&self.url, &head, self.expected.class, self.expected.digest())?,
+    /// Builds the message that asks a node of another zone to perform this fetch. See [`DelegatedDownload::is_direct`].
+    pub(super) fn to_delegation_message(&self, is_direct: bool) -> Option<DelegatedDownload> {
+        let head = CachedResponseHead { status: StatusCode::OK, headers: self.headers.clone() };
+        Some(DelegatedDownload {
+            description: encode_object_metadata(&self.url, &head, self.expected.class, self.expected.digest())?,
             source: BoundedBytes::truncated(self.sources.first()?.as_str().as_bytes()),
             size: self.expected.size(),
             is_direct,
@@ -72,44 +76,48 @@ impl Fetcher {
     ///
     /// # Errors
     /// Fails if the cached object cannot be read.
-    pub async fn delegated_content(&self, key: &KeyHash, delegation: &Delegation) -> Result<LocalContent, Fault> {
-        let Some(fetch) = self.parse_delegation(key, delegation) else { return Ok(LocalContent::Nothing) };
-        let services = self.services();
-        let mut entry = services.find_stored(&fetch.url, &fetch.expected).await;
+    pub async fn fetch_for_other_zone(
+        &self,
+        key: &KeyHash,
+        delegation: &DelegatedDownload,
+    ) -> Result<ContentForPeer, Fault> {
+        let Some(fetch) = self.parse_delegated_fetch(key, delegation) else { return Ok(ContentForPeer::Nothing) };
+        let services = self.components();
+        let mut entry = services.find_cached_entry(&fetch.url, &fetch.expected).await;
         if entry.is_none() {
-            let (fetched, _) = match services.downloads.join(key) {
+            let (fetched, _) = match services.downloads.find_joinable(key) {
                 Some(download) => (FetchOutcome::Downloading(download), true),
-                None if delegation.is_direct => self.fetch_from_own_sources(&fetch).await,
+                None if delegation.is_direct => self.fetch_upstream_without_lease(&fetch).await,
                 None => self.fetch(fetch.clone()).await,
             };
             if let FetchOutcome::Downloading(download) = fetched {
-                return Ok(LocalContent::Partial(Box::new(download.reader())));
+                return Ok(ContentForPeer::Partial(Box::new(download.reader())));
             }
-            entry = services.find_stored(&fetch.url, &fetch.expected).await;
+            entry = services.find_cached_entry(&fetch.url, &fetch.expected).await;
         }
-        let Some(entry) = entry else { return Ok(LocalContent::Nothing) };
+        let Some(entry) = entry else { return Ok(ContentForPeer::Nothing) };
         let blob = services.store.open_blob(&entry).await?;
-        Ok(LocalContent::Stored(entry, blob))
+        Ok(ContentForPeer::Stored(entry, blob))
     }
 
-    /// Builds the fetch that a delegation describes. Returns `None` if the delegation is invalid or describes content
-    /// whose cache key is not `key`.
-    fn parse_delegation(&self, key: &KeyHash, delegation: &Delegation) -> Option<FetchRequest> {
-        let ObjectMetadata { url, head, class, digest } = decode(key, &delegation.description)?;
+    /// Builds the fetch that a node in another zone has requested from this node in `delegation`. Returns `None` if
+    /// that message is invalid or describes content whose cache key is not `key`.
+    fn parse_delegated_fetch(&self, key: &KeyHash, delegation: &DelegatedDownload) -> Option<FetchRequest> {
+        let ObjectMetadata { url, head, class, digest } = decode_object_metadata(key, &delegation.description)?;
         let source = Url::parse(std::str::from_utf8(&delegation.source).ok()?).ok()?;
-        let mut expected = classify(&url).expected_content();
+        let mut expected = classify_url(&url).expected_content();
         expected.class = class;
         if let Some(digest) = digest {
             expected = expected.with_checksum(&ExpectedChecksum { digest, size: delegation.size });
         }
         // Without a digest, only this node's own configuration can establish that `source` is a mirror of `url`.
-        let resolved = self.services().options.repos.resolve(&source);
+        let resolved = self.components().options.repos.resolve(&source);
         if resolved.key != url && expected.digest().is_none() {
             return None;
         }
         let resolved = ResolvedUrl { key: url, sources: resolved.sources };
         let fetch = FetchRequest { headers: head.headers, ..FetchRequest::new(resolved, expected) };
-        (fetch.key == *key && fetch.can_be_delegated()).then_some(fetch)
+        (fetch.key == *key && fetch.can_other_zone_download()).then_some(fetch)
     }
 
     /// Like [`Self::fetch_from_mirrors`], but falls back to another zone if upstream is unreachable or does not
@@ -119,13 +127,13 @@ impl Fetcher {
         fetch: &'a FetchRequest,
         results: &'a mut MirrorResults,
     ) -> BoxFuture<'a, FetchOutcome> {
-        let services = self.services();
+        let services = self.components();
         let has_alternative = fetch.cached.is_none() && fetch.prefetch.is_none() && services.site.has_multiple_zones();
         if !has_alternative || services.options.keyring_for(&fetch.url).is_some() {
             return self.fetch_from_mirrors(fetch, results);
         }
         async move {
-            let is_down = fetch.sources.iter().all(|source| services.upstreams.outage_fault(source).is_some());
+            let is_down = fetch.sources.iter().all(|source| services.upstreams.known_outage_error(source).is_some());
             let has_failed = tokio::sync::Notify::new();
             let detour = async {
                 let _ = tokio::time::timeout(if is_down { Duration::ZERO } else { OTHER_ZONE_FALLBACK_DELAY }, has_failed.notified()).await;
@@ -137,7 +145,7 @@ impl Fetcher {
             let download = loop {
                 tokio::select! {
                     fetched = &mut upstream => {
-                        if is_detour_over || !matches!(&fetched, FetchOutcome::Failed(fault) if fault.is_unreachable()) {
+                        if is_detour_over || !matches!(&fetched, FetchOutcome::Failed(fault) if fault.is_upstream_unreachable()) {
                             return fetched;
                         }
                         has_failed.notify_one();
@@ -153,22 +161,22 @@ impl Fetcher {
                 }
             };
             drop(upstream);
-            download.adopt_lease(results.lease.download_lease.take());
+            download.attach_download_lease(results.lease.download_lease.take());
             FetchOutcome::Downloading(download)
         }
         .boxed()
     }
 
     async fn fetch_from_other_zone(&self, fetch: &FetchRequest) -> Option<Arc<Download>> {
-        let site = &self.services().site;
-        let delegate = site.fallback_downloader_for(&fetch.key).filter(|_| fetch.can_be_delegated());
+        let site = &self.components().site;
+        let delegate = site.fallback_node_in_other_zone(&fetch.key).filter(|_| fetch.can_other_zone_download());
         let delegate = delegate.map(|peer| PeerCandidate {
-            delegation: fetch.to_delegation(true),
+            delegation: fetch.to_delegation_message(true),
             ..PeerCandidate::for_peer(peer, fetch.key)
         });
         for candidate in candidates_in_other_zones(site, fetch.possible_cache_keys()).into_iter().chain(delegate) {
             let peer = candidate.peer;
-            if let Some(download) = self.download_from_candidate(fetch, candidate).await {
+            if let Some(download) = self.download_from_candidate_peer(fetch, candidate).await {
                 self.log_source_reason(
                     fetch,
                     format_args!("read from {}, because upstream did not respond", self.describe_peer(peer)),
@@ -179,16 +187,16 @@ impl Fetcher {
         None
     }
 
-    /// Logs why `peer`, or else upstream, was chosen as the source. `route` is the route between zones, if one was
-    /// used.
-    pub(super) fn log_source_choice(&self, fetch: &FetchRequest, route: Option<Route>, peer: Option<NodeId>) {
+    /// Logs why `peer`, or else upstream, was chosen as the source. `route` is set if the choice involved another
+    /// network zone.
+    pub(super) fn log_source_choice(&self, fetch: &FetchRequest, route: Option<DownloadRoute>, peer: Option<NodeId>) {
         let Some(route) = route else {
             return match peer {
                 Some(peer) => self.log_source_reason(
                     fetch,
                     format_args!("read from {}, which had the file or was downloading it", self.describe_peer(peer)),
                 ),
-                None if self.services().site.is_alone() => {}
+                None if self.components().site.has_no_peers() => {}
                 None => self.log_source_reason(
                     fetch,
                     format_args!("fetched from upstream, because no other node had the file"),
@@ -197,21 +205,21 @@ impl Fetcher {
         };
         let megabits = |bytes_per_second: u64| bytes_per_second.div_ceil(125_000);
         let reason = match route {
-            Route::FarHolder { peer, .. } => {
+            DownloadRoute::FarHolder { peer, .. } => {
                 format!("read from {}, because no node in this zone had the file", self.describe_peer(peer))
             }
-            Route::RunningDownload { peer, .. } => {
+            DownloadRoute::RunningDownload { peer, .. } => {
                 format!("read from {}, which was already downloading the file", self.describe_peer(peer))
             }
-            Route::Parent(peer) => {
+            DownloadRoute::Parent(peer) => {
                 format!("fetched through {}, because that zone has the faster uplink", self.describe_peer(peer))
             }
-            Route::FasterUpstream { upstream_rate, link_rate } => format!(
+            DownloadRoute::FasterUpstream { upstream_rate, link_rate } => format!(
                 "fetched from upstream at up to {} Mbit/s, because the link to the zone that had the file carries only {} Mbit/s",
                 megabits(upstream_rate),
                 megabits(link_rate)
             ),
-            Route::MeasureUpstream => {
+            DownloadRoute::MeasureUpstream => {
                 "fetched from upstream although another zone had the file, to measure this zone's uplink".into()
             }
         };
@@ -220,14 +228,14 @@ impl Fetcher {
 
     /// Records why a source was chosen, for `imirror why`.
     fn log_source_reason(&self, fetch: &FetchRequest, reason: std::fmt::Arguments<'_>) {
-        tracing::debug!(target: DOWNLOAD_SOURCE_LOG_TARGET, url = %fetch.url, "{} {reason}", self.services().options.name);
+        tracing::debug!(target: DOWNLOAD_SOURCE_LOG_TARGET, url = %fetch.url, "{} {reason}", self.components().options.name);
     }
 
     fn describe_peer(&self, peer: NodeId) -> String {
-        let site = &self.services().site;
+        let site = &self.components().site;
         match site.node_details(peer) {
-            details if details.is_near => format!("{} in the same zone", site.name_of(peer)),
-            details => format!("{} in zone {}", site.name_of(peer), details.zone),
+            details if details.is_near => format!("{} in the same zone", site.node_display_name(peer)),
+            details => format!("{} in zone {}", site.node_display_name(peer), details.zone),
         }
     }
 }

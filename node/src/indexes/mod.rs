@@ -1,6 +1,6 @@
-//! Serves Python index pages to installers that use this node as their index, for example in `docker build`. Installers
-//! configured by the setup script get these pages directly from the index, because the pages carry the trusted
-//! checksums.
+//! Serves Python package index pages to installers such as pip that use this node as their index, for example in
+//! `docker build`. Installers configured by the setup script instead get these pages directly from the upstream index,
+//! because they verify all downloads against the checksums in the pages.
 //!
 //! Every request is revalidated with the index. The page is cached with its links rewritten to this node, so that it
 //! can be served while the index is down.
@@ -14,37 +14,38 @@ use http::header::{
 };
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use imirror_common::index_page::{
-    INDEX_PAGE_BYTES_MAX, LinkRoute, PageError, REWRITTEN_PAGE_BYTES_MAX, decompress_page, rewrite_links,
+    INDEX_PAGE_BYTES_MAX, LinkDestination, PageRewriteError, REWRITTEN_PAGE_BYTES_MAX, decompress_page, rewrite_links,
 };
 
 use crate::content::Url;
-use crate::family::{Class, ExpectedContent, VersionSelector};
+use crate::family::{ContentClass, ExpectedContent, VersionSelector};
 use crate::fault::{Cause, Fault};
-use crate::fetch::{FetchOutcome, FetchRequest, SmallResponse, read_small_response, store_file};
+use crate::fetch::{BufferedResponse, FetchOutcome, FetchRequest, copy_into_cache, read_small_response};
 use crate::os::tasks;
-use crate::proxy::{ClientRequest, DerivedEntry, Proxy, ProxyResponse};
+use crate::proxy::{ClientRequest, GeneratedCacheEntryKind, Proxy, ProxyResponse};
 use crate::repository::ResolvedUrl;
 use crate::rules::version::conditional_headers;
 use crate::rules::{hops, packages};
-use crate::store::{Entry, ObjectPlan};
+use crate::store::{CacheEntry, NewObjectMetadata};
 use crate::telemetry::Outcome;
 use crate::upstream::{Request, UpstreamResponse, is_same_origin};
 
 /// The `Accept` values that are sent upstream for installers that support JSON and for those that support only HTML.
-const ACCEPT_JSON: &str =
+const ACCEPT_HEADER_PREFERRING_JSON: &str =
     "application/vnd.pypi.simple.v1+json, application/vnd.pypi.simple.v1+html;q=0.2, text/html;q=0.01";
 const HTML_MEDIA_TYPE: &str = "text/html";
 
 /// The media type of PEP 691 for which `text/html` is an alias.
-const VERSIONED_HTML_MEDIA_TYPE: &str = "application/vnd.pypi.simple.v1+html";
+const PEP_691_HTML_MEDIA_TYPE: &str = "application/vnd.pypi.simple.v1+html";
 
-/// Maximum number of attempts to serve one request for an index page. After a damaged page is removed, the second
-/// attempt can still join another request's revalidation of that page.
-const PAGE_ATTEMPTS_MAX: usize = 3;
+/// Maximum number of attempts to serve one request for a Python index page. Three can be needed: the first attempt
+/// finds the cached page damaged and removes it, and the second joins another request's revalidation of the removed
+/// page.
+const SERVE_PAGE_ATTEMPTS_MAX: usize = 3;
 
-/// Returns whether an installer is requesting an index page. The request headers decide, because a browser's request
-/// for the same URL must be handled as an ordinary proxy request.
-pub fn is_index_page_request(url: &Url, headers: &HeaderMap) -> bool {
+/// Returns whether a Python installer such as pip is requesting a package index page. The request headers decide,
+/// because a browser's request for the same URL must be handled as an ordinary proxy request.
+pub fn is_python_index_request(url: &Url, headers: &HeaderMap) -> bool {
     url.path().ends_with('/') && url.query().is_none() && upstream_accept_header(headers).is_some()
 }
 
@@ -61,14 +62,14 @@ fn accepted_media_types(headers: &HeaderMap) -> impl Iterator<Item = &str> {
 fn upstream_accept_header(headers: &HeaderMap) -> Option<&'static str> {
     let versioned = || accepted_media_types(headers).filter(|kind| kind.starts_with("application/vnd.pypi.simple."));
     if versioned().any(|kind| kind.ends_with("+json")) {
-        return Some(ACCEPT_JSON);
+        return Some(ACCEPT_HEADER_PREFERRING_JSON);
     }
     let is_pip = headers.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"pip/"));
     (is_pip || versioned().next().is_some()).then_some(HTML_MEDIA_TYPE)
 }
 
-/// Serves an index page in the format that the installer accepts.
-pub async fn handle(proxy: &Proxy, request: &ClientRequest) -> ProxyResponse {
+/// Serves a Python package index page as JSON or HTML, whichever the installer (such as pip) accepts.
+pub async fn serve_python_index_page(proxy: &Proxy, request: &ClientRequest) -> ProxyResponse {
     let mut reply = serve_page_with_retries(proxy, request)
         .await
         .unwrap_or_else(|fault| proxy.error_response(&fault, &request.url));
@@ -82,8 +83,8 @@ pub async fn handle(proxy: &Proxy, request: &ClientRequest) -> ProxyResponse {
 fn set_html_content_type(request: &HeaderMap, response: &mut HeaderMap) {
     let accepts = |kind| accepted_media_types(request).any(|accepted| accepted == kind);
     let parameters = response.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()?.strip_prefix(HTML_MEDIA_TYPE));
-    if let Some(parameters) = parameters.filter(|_| accepts(VERSIONED_HTML_MEDIA_TYPE) && !accepts(HTML_MEDIA_TYPE))
-        && let Ok(kind) = HeaderValue::try_from(format!("{VERSIONED_HTML_MEDIA_TYPE}{parameters}"))
+    if let Some(parameters) = parameters.filter(|_| accepts(PEP_691_HTML_MEDIA_TYPE) && !accepts(HTML_MEDIA_TYPE))
+        && let Ok(kind) = HeaderValue::try_from(format!("{PEP_691_HTML_MEDIA_TYPE}{parameters}"))
     {
         response.insert(CONTENT_TYPE, kind);
     }
@@ -91,7 +92,7 @@ fn set_html_content_type(request: &HeaderMap, response: &mut HeaderMap) {
 
 async fn serve_page_with_retries(proxy: &Proxy, request: &ClientRequest) -> Result<ProxyResponse, Fault> {
     proxy.check_for_forwarding_loop(&request.headers)?;
-    for _ in 0..PAGE_ATTEMPTS_MAX {
+    for _ in 0..SERVE_PAGE_ATTEMPTS_MAX {
         match try_serve_page(proxy, request).await {
             Ok(Some(reply)) => return Ok(reply),
             Ok(None) | Err(Fault { cause: Cause::Corrupt { .. }, .. }) => {}
@@ -106,10 +107,14 @@ async fn serve_page_with_retries(proxy: &Proxy, request: &ClientRequest) -> Resu
 async fn try_serve_page(proxy: &Proxy, request: &ClientRequest) -> Result<Option<ProxyResponse>, Fault> {
     let form = upstream_accept_header(&request.headers).unwrap_or(HTML_MEDIA_TYPE);
     // The JSON and HTML pages are cached separately, so that neither replaces the other.
-    let key =
-        if form == ACCEPT_JSON { DerivedEntry::JsonPage } else { DerivedEntry::HtmlPage }.url_for(&request.url)?;
-    let (store, fetcher) = (&proxy.services().store, &proxy.fetcher);
-    let wanted = ExpectedContent { class: Class::MutableMetadata, selector: VersionSelector::Current };
+    let key = if form == ACCEPT_HEADER_PREFERRING_JSON {
+        GeneratedCacheEntryKind::JsonPage
+    } else {
+        GeneratedCacheEntryKind::HtmlPage
+    }
+    .cache_url_for(&request.url)?;
+    let (store, fetcher) = (&proxy.components().store, &proxy.fetcher);
+    let wanted = ExpectedContent { class: ContentClass::MutableMetadata, selector: VersionSelector::Current };
     let cached = store.lookup(key.key_hash()).await.unwrap_or_default();
     let named = ResolvedUrl { key, sources: vec![request.url.clone()] };
     let headers = hops::cdn_loop_headers(&request.headers);
@@ -117,17 +122,18 @@ async fn try_serve_page(proxy: &Proxy, request: &ClientRequest) -> Result<Option
     // A response to a request with credentials must not be cached or shared.
     if let Some(password) = request.headers.get(AUTHORIZATION) {
         let headers = HeaderMap::from_iter([(AUTHORIZATION, password.clone())]);
-        let response = request_page(proxy, &fetch, form, headers).await?;
-        return Ok(Some(
-            proxy.small_response(request, &with_rewritten_links(proxy, response, Some(request.url.clone())).await?),
-        ));
+        let response = request_page_from_upstream(proxy, &fetch, form, headers).await?;
+        return Ok(Some(proxy.forward_buffered_response(
+            request,
+            &read_page_and_rewrite_links(proxy, response, Some(request.url.clone())).await?,
+        )));
     }
     let (waiter, leader) = fetcher.join_or_register_fetch(&fetch);
     let (asking, own) = (proxy.clone(), fetch.clone());
     let work = leader.map(|leader| {
         async move {
             if let Some(leader) = leader.finish_if_already_stored().await {
-                leader.finish(fetch_page(&asking, &own, form).await);
+                leader.finish(revalidate_and_cache_page(&asking, &own, form).await);
             }
         }
         .boxed()
@@ -135,7 +141,7 @@ async fn try_serve_page(proxy: &Proxy, request: &ClientRequest) -> Result<Option
     let (fetched, has_joined) = tasks::run_work_while_awaiting("fetch", work, waiter.wait_for_outcome()).await;
     let max = REWRITTEN_PAGE_BYTES_MAX as u64;
     let (entry, outcome) = match fetched {
-        FetchOutcome::SmallResponse(response) => return Ok(Some(proxy.small_response(request, &response))),
+        FetchOutcome::SmallResponse(response) => return Ok(Some(proxy.forward_buffered_response(request, &response))),
         FetchOutcome::Revalidated => (cached, Outcome::RefreshUnmodified),
         FetchOutcome::Replaced(entry) => {
             (Some(entry), if has_joined { Outcome::Collapsed } else { Outcome::RefreshModified })
@@ -154,30 +160,30 @@ async fn try_serve_page(proxy: &Proxy, request: &ClientRequest) -> Result<Option
     };
     let Some(entry) = entry else { return Ok(None) };
     let blob = store.open_blob(&entry).await?;
-    let mut reply = proxy.stored_response(request, entry, blob, outcome);
-    // Reading the page detects damage before the response begins. The page is still sent from the cache, so that slow
-    // clients do not each hold a copy in memory.
+    let mut reply = proxy.respond_from_cache(request, entry, blob, outcome);
+    // Read the cached page once and discard the result, so that a damaged file is detected before the response begins.
+    // The response is still sent from the cache file, so that slow clients do not each hold a copy in memory.
     proxy.read_whole_body(&mut reply.content, max).await?;
     Ok(Some(reply))
 }
 
 /// Revalidates the cached page with the Python package index, and caches the new page if it has changed.
-async fn fetch_page(proxy: &Proxy, fetch: &FetchRequest, form: &'static str) -> FetchOutcome {
+async fn revalidate_and_cache_page(proxy: &Proxy, fetch: &FetchRequest, form: &'static str) -> FetchOutcome {
     let cached = fetch.cached.clone();
     let failed = |fault| if fetch.cached.is_some() { FetchOutcome::Stale(fault) } else { FetchOutcome::Failed(fault) };
     let known = cached.as_ref().map(|entry| conditional_headers(&entry.head.headers)).unwrap_or_default();
-    let response = match request_page(proxy, fetch, form, known).await {
+    let response = match request_page_from_upstream(proxy, fetch, form, known).await {
         Ok(response) => response,
         Err(fault) => return failed(fault),
     };
     if let (StatusCode::NOT_MODIFIED, Some(entry)) = (response.status, &cached) {
-        proxy.services().store.mark_revalidated(entry, None);
+        proxy.components().store.mark_revalidated(entry, None);
         return FetchOutcome::Revalidated;
     }
     if response.status.is_server_error() || response.status == StatusCode::TOO_MANY_REQUESTS {
-        return failed(Fault::status(response.url.host(), response.status, &response.headers));
+        return failed(Fault::from_http_status(response.url.host(), response.status, &response.headers));
     }
-    let page = match with_rewritten_links(proxy, response, None).await {
+    let page = match read_page_and_rewrite_links(proxy, response, None).await {
         Ok(page) => page,
         Err(fault) => return failed(fault),
     };
@@ -187,13 +193,13 @@ async fn fetch_page(proxy: &Proxy, fetch: &FetchRequest, form: &'static str) -> 
     }
 }
 
-async fn request_page(
+async fn request_page_from_upstream(
     proxy: &Proxy,
     fetch: &FetchRequest,
     form: &'static str,
     more: HeaderMap,
 ) -> Result<UpstreamResponse, Fault> {
-    let mut headers = fetch.request_headers(&proxy.services().hops);
+    let mut headers = fetch.request_headers(&proxy.components().hops);
     headers.insert(ACCEPT, HeaderValue::from_static(form));
     // Compression shrinks an index page to about a tenth of its size.
     headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
@@ -204,18 +210,18 @@ async fn request_page(
         .cloned()
         .ok_or_else(|| Fault::internal("no upstream URL is known for this Python index page"))?;
     let request = Request::new(Method::GET, url, headers);
-    proxy.services().upstreams.fetch(request).await
+    proxy.components().upstreams.fetch(request).await
 }
 
 /// Reads a whole response, rewrites the page's links to point to this node, and records the checksums that it lists.
 ///
 /// If the client has sent credentials, `private_to` is the URL that they are for. Links to other servers then bypass
 /// the node: an installer sends its credentials with every request to the node, which would forward them.
-async fn with_rewritten_links(
+async fn read_page_and_rewrite_links(
     proxy: &Proxy,
     mut response: UpstreamResponse,
     private_to: Option<Url>,
-) -> Result<SmallResponse, Fault> {
+) -> Result<BufferedResponse, Fault> {
     if response.status != StatusCode::OK {
         return read_small_response(response).await;
     }
@@ -230,24 +236,25 @@ async fn with_rewritten_links(
         let page = rewrite_links(&text, &url, |file| {
             let bypasses = private_to.as_ref().is_some_and(|index| !is_same_origin(index, &file.url));
             digests.extend(file.digest.map(|digest| (file.url, digest)));
-            if bypasses { LinkRoute::Direct } else { LinkRoute::Cache }
+            if bypasses { LinkDestination::Direct } else { LinkDestination::Cache }
         })?;
-        Ok::<_, PageError>((page, digests))
+        Ok::<_, PageRewriteError>((page, digests))
     });
     let page = page.await.map_err(|panic| Fault::internal(panic.to_string()))?;
     let (page, digests) = page.map_err(|error| match error {
-        PageError::Compression(_) => Fault::malformed(response.url.host(), error.to_string()),
+        PageRewriteError::Compression(_) => Fault::malformed_response(response.url.host(), error.to_string()),
         _ => Fault::new(Cause::Limit { detail: error.to_string().into() }),
     })?;
-    proxy.services().options.generations.record_python_index_digests(digests);
-    Ok(SmallResponse { status: response.status, headers, body: Bytes::from(page), via: response.via.to_string() })
+    proxy.components().options.generations.record_python_index_digests(digests);
+    Ok(BufferedResponse { status: response.status, headers, body: Bytes::from(page), via: response.via.to_string() })
 }
 
 /// Caches an index page for use while the index server is down, if the page is cacheable and there is enough disk
 /// space.
-async fn cache_page(proxy: &Proxy, fetch: &FetchRequest, page: &SmallResponse) -> Option<Arc<Entry>> {
+async fn cache_page(proxy: &Proxy, fetch: &FetchRequest, page: &BufferedResponse) -> Option<Arc<CacheEntry>> {
     packages::check_storable(&fetch.url, page.status, &page.headers).ok()?;
-    let head = packages::head_to_cache(&page.headers, proxy.services().clock.now());
-    let plan = ObjectPlan::new(fetch.url.clone(), fetch.key, fetch.expected.class, head, Some(page.body.len() as u64));
-    store_file(&proxy.services().store, plan, std::io::Cursor::new(page.body.clone())).await.ok()
+    let head = packages::status_and_headers_to_cache(&page.headers, proxy.components().clock.now());
+    let plan =
+        NewObjectMetadata::new(fetch.url.clone(), fetch.key, fetch.expected.class, head, Some(page.body.len() as u64));
+    copy_into_cache(&proxy.components().store, plan, std::io::Cursor::new(page.body.clone())).await.ok()
 }

@@ -77,19 +77,19 @@ pub struct Clock(ClockSource);
 
 #[derive(Debug, Clone)]
 enum ClockSource {
-    System(Arc<MonotonicState>),
+    System(Arc<MonotonicClockState>),
     Manual(Arc<AtomicU64>),
 }
 
 /// State of the monotonic clock, in milliseconds. `started_at` is the wall-clock time at which the machine booted, and
 /// `checked_at` is the uptime at which the wall clock was last read.
 #[derive(Debug)]
-struct MonotonicState {
+struct MonotonicClockState {
     started_at: AtomicU64,
     checked_at: AtomicU64,
 }
 
-impl MonotonicState {
+impl MonotonicClockState {
     fn new(up: u64, wall: Timestamp) -> Self {
         Self { started_at: wall.0.saturating_sub(up).into(), checked_at: up.into() }
     }
@@ -127,7 +127,7 @@ fn wall_clock() -> Timestamp {
 impl Clock {
     /// Creates a clock that follows the system time.
     pub fn system() -> Self {
-        Self(ClockSource::System(Arc::new(MonotonicState::new(uptime_millis(), wall_clock()))))
+        Self(ClockSource::System(Arc::new(MonotonicClockState::new(uptime_millis(), wall_clock()))))
     }
 
     /// Creates a clock for tests that moves only when `advance` is called.
@@ -162,12 +162,12 @@ impl Clock {
 /// Caches the value of the `Date` response header (RFC 9110 5.6.7). The value comes from the wall clock and is
 /// formatted at most once per second.
 #[derive(Debug, Default)]
-pub struct HttpDate {
+pub struct CachedDateHeader {
     text: String,
     until: Timestamp,
 }
 
-impl HttpDate {
+impl CachedDateHeader {
     #[allow(clippy::disallowed_methods)] // The `Date` header must show the system's wall-clock time.
     pub fn text(&mut self, now: Timestamp) -> &str {
         if now >= self.until {
@@ -190,7 +190,7 @@ mod tests {
 
     #[test]
     fn http_date_is_formatted_once_per_second() {
-        let mut date = HttpDate::default();
+        let mut date = CachedDateHeader::default();
         let now = Timestamp(1_000_000);
         let is_now = |text: &str| {
             let said = httpdate::parse_http_date(text).unwrap();
@@ -205,9 +205,9 @@ mod tests {
     }
 
     #[test]
-    fn time_spent_suspended_counts_towards_ages() {
+    fn clock_keeps_running_while_the_machine_is_suspended() {
         const HOUR_MILLIS: u64 = 3_600_000;
-        let running = MonotonicState::new(5 * HOUR_MILLIS, Timestamp(100 * HOUR_MILLIS));
+        let running = MonotonicClockState::new(5 * HOUR_MILLIS, Timestamp(100 * HOUR_MILLIS));
         let before =
             running.now(5 * HOUR_MILLIS, || unreachable!("the wall clock was read too recently to be read again"));
         assert_eq!(
@@ -220,8 +220,8 @@ mod tests {
     #[test]
     fn wall_clock_jumps_are_followed_forwards_but_not_backwards() {
         const YEAR_MILLIS: u64 = 365 * 86_400_000;
-        // The machine booted 30 seconds ago, and its wall clock still shows 1970.
-        let running = MonotonicState::new(30_000, Timestamp(30_000));
+        // Simulate a machine that booted 30 seconds ago and has no clock battery, so its wall clock still shows 1970.
+        let running = MonotonicClockState::new(30_000, Timestamp(30_000));
         assert_eq!(running.now(31_500, || Timestamp(31_700)), Timestamp(31_500), "a small drift is ignored");
         assert_eq!(running.now(33_000, || Timestamp(56 * YEAR_MILLIS)), Timestamp(56 * YEAR_MILLIS));
         assert_eq!(
@@ -236,7 +236,7 @@ mod tests {
     fn earlier_http_date_subtracts_the_age() {
         let said = |age| {
             Timestamp::from_system_time(
-                httpdate::parse_http_date(&HttpDate::earlier_by(Duration::from_secs(age))).unwrap(),
+                httpdate::parse_http_date(&CachedDateHeader::earlier_by(Duration::from_secs(age))).unwrap(),
             )
         };
         let (earlier, now) = (said(1000), said(0));

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
-use super::mapping::Mapping;
+use super::mapping::FileMapping;
 
 /// The `f_type` that statfs(2) reports for tmpfs.
 const TMPFS_MAGIC: u64 = 0x0102_1994;
@@ -19,7 +19,7 @@ pub struct DiskSpace {
 
 impl DiskSpace {
     /// Returns the disk space that is always left free for other programs: 5% of the total, but at most 1 GiB.
-    pub fn reserved_bytes(&self) -> u64 {
+    pub fn bytes_to_keep_free(&self) -> u64 {
         (self.total / 20).min(1 << 30)
     }
 }
@@ -42,7 +42,7 @@ pub fn supports_mmap(dir: &Path) -> io::Result<bool> {
     let file = File::options().read(true).write(true).create_new(true).open(&path)?;
     let _ = fs::remove_file(&path);
     file.set_len(1)?;
-    Ok(Mapping::new(file, 1).is_ok())
+    Ok(FileMapping::new(file, 1).is_ok())
 }
 
 #[cfg(test)]
@@ -51,13 +51,13 @@ pub mod tests {
 
     /// Creates a temporary directory next to the test binary. The default temporary directory may be a tmpfs, where
     /// reads never touch a disk.
-    pub fn dir_on_disk() -> tempfile::TempDir {
+    pub fn temp_dir_on_disk() -> tempfile::TempDir {
         tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap()
     }
 
     #[test]
     fn mmap_probe_succeeds_on_a_disk_and_leaves_no_file() {
-        let dir = dir_on_disk();
+        let dir = temp_dir_on_disk();
         assert!(supports_mmap(dir.path()).unwrap() && !is_on_tmpfs(dir.path()));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
         assert!(supports_mmap(&dir.path().join("missing")).is_err());

@@ -1,5 +1,6 @@
-//! Hedged attempts. Each attempt gets a head start, after which the next one starts concurrently. A slow attempt
-//! therefore does not block the others, but it can still succeed.
+//! Tries several alternative ways to get one result, with staggered starts (hedging). Each attempt gets a head start,
+//! after which the next one starts concurrently. A slow attempt therefore does not block the others, but it can still
+//! succeed.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -38,8 +39,9 @@ mod tests {
     use futures_util::FutureExt;
     use tokio::time::Instant;
 
-    /// Runs attempts with the given durations. Returns the index and finishing time, in seconds, of each attempt.
-    async fn completion_order(seconds: &[u64]) -> Vec<(usize, u64)> {
+    /// Runs staggered attempts that each sleep for the given number of seconds. Returns the index and the finishing
+    /// time of each attempt, in the order in which they finish.
+    async fn run_timed_attempts(seconds: &[u64]) -> Vec<(usize, u64)> {
         let start = Instant::now();
         let ask = |(i, seconds): (usize, &u64)| {
             let time = Duration::from_secs(*seconds);
@@ -56,14 +58,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn slow_attempt_keeps_running_while_the_next_one_starts() {
-        assert_eq!(completion_order(&[]).await, []);
-        assert_eq!(completion_order(&[20]).await, [(0, 20)]);
+        assert_eq!(run_timed_attempts(&[]).await, []);
+        assert_eq!(run_timed_attempts(&[20]).await, [(0, 20)]);
         assert_eq!(
-            completion_order(&[0, 0, 0]).await,
+            run_timed_attempts(&[0, 0, 0]).await,
             [(0, 0), (1, 0), (2, 0)],
             "a failure starts the next attempt immediately"
         );
-        assert_eq!(completion_order(&[20, 1, 1]).await, [(1, 4), (2, 5), (0, 20)]);
-        assert_eq!(completion_order(&[7, 7]).await, [(0, 7), (1, 10)]);
+        assert_eq!(run_timed_attempts(&[20, 1, 1]).await, [(1, 4), (2, 5), (0, 20)]);
+        assert_eq!(run_timed_attempts(&[7, 7]).await, [(0, 7), (1, 10)]);
     }
 }

@@ -82,9 +82,9 @@ impl CgroupHierarchy {
 mod tests {
     use super::*;
 
-    const CGROUP2_MOUNT: &str = "30 23 0:26 / /sys/fs/cgroup rw,nosuid - cgroup2 cgroup2 rw,nsdelegate\n";
+    const CGROUP2_MOUNTINFO_LINE: &str = "30 23 0:26 / /sys/fs/cgroup rw,nosuid - cgroup2 cgroup2 rw,nsdelegate\n";
 
-    fn limit(groups: &str, mounts: &str, files: &[(&str, &str)]) -> Option<u64> {
+    fn limit_from_fake_cgroups(groups: &str, mounts: &str, files: &[(&str, &str)]) -> Option<u64> {
         let read = |path: &Path| files.iter().find(|(name, _)| Path::new(name) == path).map(|(_, text)| (*text).into());
         lowest_cgroup_memory_limit(groups, mounts, read)
     }
@@ -97,11 +97,20 @@ mod tests {
             ("/sys/fs/cgroup/system.slice/memory.max", "800\n"),
             ("/sys/fs/cgroup/other.slice/memory.max", "7\n"),
         ];
-        assert_eq!(limit("0::/system.slice/imirror.service\n", CGROUP2_MOUNT, &files), Some(800));
-        assert_eq!(limit("0::/system.slice/imirror.service\n", CGROUP2_MOUNT, &files[..2]), Some(900));
-        assert_eq!(limit("0::/\n", CGROUP2_MOUNT, &files), None);
+        assert_eq!(
+            limit_from_fake_cgroups("0::/system.slice/imirror.service\n", CGROUP2_MOUNTINFO_LINE, &files),
+            Some(800)
+        );
+        assert_eq!(
+            limit_from_fake_cgroups("0::/system.slice/imirror.service\n", CGROUP2_MOUNTINFO_LINE, &files[..2]),
+            Some(900)
+        );
+        assert_eq!(limit_from_fake_cgroups("0::/\n", CGROUP2_MOUNTINFO_LINE, &files), None);
         // The process's cgroup is outside the visible part of the hierarchy.
-        assert_eq!(limit("0::/../x\n", CGROUP2_MOUNT, &[("/sys/fs/cgroup/memory.max", "5")]), Some(5));
+        assert_eq!(
+            limit_from_fake_cgroups("0::/../x\n", CGROUP2_MOUNTINFO_LINE, &[("/sys/fs/cgroup/memory.max", "5")]),
+            Some(5)
+        );
     }
 
     #[test]
@@ -113,8 +122,8 @@ mod tests {
             ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "536870912\n"),
             ("/sys/fs/cgroup/cpu/memory.limit_in_bytes", "1\n"),
         ];
-        assert_eq!(limit(groups, mounts, &files), Some(512 << 20));
-        assert_eq!(limit("", "a line of another kind", &files), None);
+        assert_eq!(limit_from_fake_cgroups(groups, mounts, &files), Some(512 << 20));
+        assert_eq!(limit_from_fake_cgroups("", "a line of another kind", &files), None);
     }
 
     #[test]

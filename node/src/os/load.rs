@@ -25,7 +25,7 @@ impl CpuLoad {
             Some(last) if at > last.at => {
                 let processors = std::thread::available_parallelism().map_or(1, usize::from) as f64;
                 let used = processor.saturating_sub(last.cpu_time).as_secs_f64();
-                smooth_load(last.part, used / ((at - last.at).as_secs_f64() * processors))
+                moving_average(last.part, used / ((at - last.at).as_secs_f64() * processors))
             }
             Some(last) => last.part,
             None => 0.0,
@@ -36,7 +36,7 @@ impl CpuLoad {
 }
 
 /// Computes an exponential moving average in which the new sample has a weight of one half.
-fn smooth_load(before: f64, now: f64) -> f64 {
+fn moving_average(before: f64, now: f64) -> f64 {
     (before + now.clamp(0.0, 1.0)) / 2.0
 }
 
@@ -51,9 +51,9 @@ mod tests {
 
     #[test]
     fn load_is_smoothed_and_stays_between_zero_and_one() {
-        assert_eq!(smooth_load(0.0, 1.0), 0.5);
-        assert_eq!(smooth_load(0.5, 7.0), 0.75);
-        assert_eq!(smooth_load(0.5, 0.0), 0.25);
+        assert_eq!(moving_average(0.0, 1.0), 0.5);
+        assert_eq!(moving_average(0.5, 7.0), 0.75);
+        assert_eq!(moving_average(0.5, 0.0), 0.25);
         let cpu_load = CpuLoad::default();
         assert_eq!(cpu_load.current(), 0.0, "the first sample has no baseline");
         assert!((0.0..=1.0).contains(&cpu_load.current()));

@@ -4,8 +4,8 @@
 //! This is the only file with `unsafe` code. Accessing a mapped page that the kernel cannot load kills the process with
 //! SIGBUS. That happens if the file is truncated or the disk cannot read the page. The store never truncates files, but
 //! disks fail. Data is therefore sent with `sendfile`, which returns an error instead, and code that accesses the bytes
-//! directly calls [`Mapping::read`] first. A range that is still being written is read only after its writer has
-//! published it.
+//! directly calls [`FileMapping::read`] first. In a file that is still being downloaded, a range is read only after it
+//! has been completely written.
 
 #![allow(unsafe_code)]
 
@@ -26,21 +26,21 @@ const SYS_CACHESTAT: libc::c_long = 451;
 
 /// A read-only mapping of a file, together with the open file. `base` is null if nothing is mapped.
 #[derive(Debug)]
-pub struct Mapping {
+pub struct FileMapping {
     base: *mut std::ffi::c_void,
     len: usize,
     file: File,
 }
 
 // SAFETY: the memory is read-only and stays mapped until the value is dropped, and `File` is `Send`.
-unsafe impl Send for Mapping {}
+unsafe impl Send for FileMapping {}
 // SAFETY: the memory is read-only and stays mapped until the value is dropped, and `File` is `Sync`.
-unsafe impl Sync for Mapping {}
+unsafe impl Sync for FileMapping {}
 
-impl Mapping {
+impl FileMapping {
     /// Maps the first `len` bytes of the file, and fails if the file is shorter. If `len` is 0, nothing is mapped.
     pub fn new(file: File, len: u64) -> io::Result<Arc<Self>> {
-        let len = checked_len(&file, len)?;
+        let len = check_file_length(&file, len)?;
         let base = map_file(&file, len)?;
         Ok(Arc::new(Self { base, len, file }))
     }
@@ -48,15 +48,15 @@ impl Mapping {
     /// Like `new`, but succeeds even if `mmap` fails, for callers that can read the file instead. [`Self::is_mapped`]
     /// reports whether the file was mapped. Some file systems do not support `mmap`, and the number of mappings per
     /// process is limited.
-    pub fn new_or_unmapped(file: File, len: u64) -> io::Result<Arc<Self>> {
-        let len = checked_len(&file, len)?;
+    pub fn map_if_possible(file: File, len: u64) -> io::Result<Arc<Self>> {
+        let len = check_file_length(&file, len)?;
         let base = map_file(&file, len).unwrap_or(std::ptr::null_mut());
         Ok(Arc::new(Self { base, len, file }))
     }
 
     /// Like `new`, but copies the contents into memory if the file cannot be mapped.
-    pub fn new_or_copy(file: File, len: u64) -> io::Result<Arc<Self>> {
-        let len = checked_len(&file, len)?;
+    pub fn map_or_copy_into_memory(file: File, len: u64) -> io::Result<Arc<Self>> {
+        let len = check_file_length(&file, len)?;
         let base = map_file(&file, len).or_else(|_| copy_into_memory(&file, len))?;
         Ok(Arc::new(Self { base, len, file }))
     }
@@ -93,7 +93,7 @@ impl Mapping {
     }
 
     /// Returns the file offset that corresponds to `pointer`, or `None` if it points outside this mapping.
-    pub fn offset_of(&self, pointer: *const u8) -> Option<u64> {
+    pub fn file_offset_of(&self, pointer: *const u8) -> Option<u64> {
         let offset = (pointer as usize).checked_sub(self.base as usize)?;
         (offset < self.as_slice().len()).then_some(offset as u64)
     }
@@ -189,7 +189,7 @@ impl Mapping {
     }
 }
 
-impl Drop for Mapping {
+impl Drop for FileMapping {
     fn drop(&mut self) {
         if !self.base.is_null() {
             // SAFETY: no slice of the mapping remains, because every slice holds a reference to `self`.
@@ -199,7 +199,7 @@ impl Drop for Mapping {
 }
 
 /// Converts `len` to `usize`, and fails if the file is shorter than `len` bytes.
-fn checked_len(file: &File, len: u64) -> io::Result<usize> {
+fn check_file_length(file: &File, len: u64) -> io::Result<usize> {
     if file.metadata()?.len() < len {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
@@ -233,7 +233,7 @@ fn page_cache_probe_offsets(range: Range<u64>) -> impl Iterator<Item = u64> {
     range.step_by(256 * 1024).chain(last)
 }
 
-struct MappedSlice(Arc<Mapping>);
+struct MappedSlice(Arc<FileMapping>);
 
 impl AsRef<[u8]> for MappedSlice {
     fn as_ref(&self) -> &[u8] {
@@ -244,50 +244,50 @@ impl AsRef<[u8]> for MappedSlice {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::os::disk::tests::dir_on_disk;
+    use crate::os::disk::tests::temp_dir_on_disk;
     use std::io::Write;
 
     #[test]
-    fn slices_outlive_their_mapping_handle_and_know_their_offset() {
+    fn slice_keeps_its_mapping_alive_and_resolves_to_its_file_offset() {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(b"0123456789").unwrap();
-        let mapping = Mapping::new(file, 10).unwrap();
+        let mapping = FileMapping::new(file, 10).unwrap();
         let slice = mapping.bytes(3..6);
-        assert_eq!(mapping.offset_of(slice.as_ptr()), Some(3));
+        assert_eq!(mapping.file_offset_of(slice.as_ptr()), Some(3));
         assert_eq!(mapping.bytes(6..11), Bytes::new());
         drop(mapping);
         assert_eq!(slice, "345");
     }
 
     #[test]
-    fn freshly_written_file_is_resident() {
+    fn freshly_written_file_is_in_page_cache() {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(&vec![1; 10_000_000]).unwrap();
-        let mapping = Mapping::new(file, 10_000_000).unwrap();
+        let mapping = FileMapping::new(file, 10_000_000).unwrap();
         assert!(mapping.is_in_page_cache(0..10_000_000));
         assert!(mapping.is_in_page_cache(9_999_999..20_000_000));
         let cached = mapping.count_cached_pages(&(5000..9000));
         assert!(cached.is_none_or(|pages| pages == 2), "{cached:?}");
-        assert!(Mapping::new(tempfile::tempfile().unwrap(), 0).unwrap().is_in_page_cache(0..0));
+        assert!(FileMapping::new(tempfile::tempfile().unwrap(), 0).unwrap().is_in_page_cache(0..0));
     }
 
     #[test]
     fn hole_in_sparse_file_is_not_in_page_cache() {
-        let dir = dir_on_disk();
+        let dir = temp_dir_on_disk();
         let file = tempfile::NamedTempFile::new_in(dir.path()).unwrap();
         file.as_file().set_len(1_000_000).unwrap();
-        let mapping = Mapping::new(file.reopen().unwrap(), 1_000_000).unwrap();
+        let mapping = FileMapping::new(file.reopen().unwrap(), 1_000_000).unwrap();
         assert!(!mapping.is_in_page_cache(0..10));
     }
 
     #[test]
     fn range_is_resident_after_loading_into_the_page_cache() {
-        let dir = dir_on_disk();
+        let dir = temp_dir_on_disk();
         let file = tempfile::NamedTempFile::new_in(dir.path()).unwrap();
         file.as_file().write_all(&vec![1; 3_000_000]).unwrap();
         file.as_file().sync_all().unwrap();
         rustix::fs::fadvise(file.as_file(), 0, None, rustix::fs::Advice::DontNeed).unwrap();
-        let mapping = Mapping::new(file.reopen().unwrap(), 3_000_000).unwrap();
+        let mapping = FileMapping::new(file.reopen().unwrap(), 3_000_000).unwrap();
         mapping.load_into_page_cache(1_000_000..2_900_000).unwrap();
         assert!(mapping.is_in_page_cache(1_000_000..2_900_000));
         file.as_file().set_len(1_500_000).unwrap();
@@ -298,20 +298,20 @@ mod tests {
     fn unmapped_file_has_no_slices_but_can_be_copied() {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(b"0123456789").unwrap();
-        let unmapped = Mapping { base: std::ptr::null_mut(), len: 10, file: file.try_clone().unwrap() };
+        let unmapped = FileMapping { base: std::ptr::null_mut(), len: 10, file: file.try_clone().unwrap() };
         let unmapped = Arc::new(unmapped);
         assert!(!unmapped.is_mapped() && unmapped.bytes(0..10).is_empty() && unmapped.read(0..10).is_err());
         assert!(!unmapped.is_in_page_cache(0..10) && !unmapped.has_valid_pages_in_memory(&(0..10)));
-        assert_eq!(unmapped.offset_of(std::ptr::without_provenance(3)), None);
+        assert_eq!(unmapped.file_offset_of(std::ptr::without_provenance(3)), None);
         let base = copy_into_memory(&file, 10).unwrap();
-        let copied = Arc::new(Mapping { base, len: 10, file });
+        let copied = Arc::new(FileMapping { base, len: 10, file });
         assert_eq!((copied.read(2..5).unwrap(), copied.bytes(7..10)), (&b"234"[..], Bytes::from_static(b"789")));
     }
 
     #[test]
-    fn a_file_that_is_too_short_is_refused() {
+    fn mapping_beyond_the_end_of_the_file_fails() {
         let file = tempfile::tempfile().unwrap();
-        assert_eq!(Mapping::new(file, 1).unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
-        assert!(Mapping::new(tempfile::tempfile().unwrap(), 0).unwrap().is_empty());
+        assert_eq!(FileMapping::new(file, 1).unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
+        assert!(FileMapping::new(tempfile::tempfile().unwrap(), 0).unwrap().is_empty());
     }
 }

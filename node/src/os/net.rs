@@ -82,8 +82,8 @@ pub fn listen_unix(path: &Path) -> io::Result<tokio::net::UnixListener> {
 
 /// Returns an address at which other machines can reach this one. This is the source address of the default route or,
 /// on an isolated network, the address of any interface.
-pub fn own_address() -> Option<IpAddr> {
-    default_route_source_address().or_else(|| external_address(true))
+pub fn primary_own_address() -> Option<IpAddr> {
+    default_route_source_address().or_else(|| own_address_preferring_family(true))
 }
 
 /// Returns the source address of the default route, unless it is a loopback or IPv6 link-local address. This only
@@ -113,7 +113,7 @@ pub fn interface_networks() -> Vec<IpNet> {
 }
 
 /// Returns an address at which other machines can reach this one. Prefers IPv4 if `by_ipv4` is set, else IPv6.
-pub fn external_address(by_ipv4: bool) -> Option<IpAddr> {
+pub fn own_address_preferring_family(by_ipv4: bool) -> Option<IpAddr> {
     let is_link_local = |ip: IpAddr| match ip {
         IpAddr::V4(v4) => v4.is_link_local(),
         IpAddr::V6(v6) => v6.is_unicast_link_local(),
@@ -127,7 +127,7 @@ pub fn external_address(by_ipv4: bool) -> Option<IpAddr> {
 }
 
 /// Returns whether `address` belongs to this machine, by trying to bind a socket to it.
-pub fn is_local(address: IpAddr) -> bool {
+pub fn is_own_address(address: IpAddr) -> bool {
     std::net::UdpSocket::bind((address, 0)).is_ok()
 }
 

@@ -8,19 +8,19 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with};
 
-pub use tcp::{TcpSender, tcp_senders};
+pub use tcp::{TcpSendStats, tcp_send_stats_on_port};
 
 /// Size of the buffer for one netlink datagram from the kernel, in bytes. No datagram is larger.
 const NETLINK_DATAGRAM_BYTES_MAX: usize = 32 * 1024;
 
 /// The sizes of `nlmsghdr`, `ifaddrmsg` and `rtattr`, in bytes.
-const HEADER_LEN: usize = 16;
+const NETLINK_HEADER_LEN: usize = 16;
 const ADDRESS_MESSAGE_LEN: usize = 8;
 const ATTRIBUTE_HEADER_LEN: usize = 4;
 
 /// Returns this machine's temporary IPv6 addresses (RFC 8981), which change regularly and are meant only for outgoing
 /// connections. Returns an empty list if the query fails.
-pub fn temporary_addresses() -> Vec<IpAddr> {
+pub fn temporary_ipv6_addresses() -> Vec<IpAddr> {
     query_temporary_addresses().unwrap_or_default()
 }
 
@@ -37,24 +37,25 @@ fn query_temporary_addresses() -> io::Result<Vec<IpAddr>> {
 }
 
 /// Builds the request for a dump of all IPv6 addresses.
-fn ipv6_address_dump_request() -> [u8; HEADER_LEN + ADDRESS_MESSAGE_LEN] {
-    let mut message = [0; HEADER_LEN + ADDRESS_MESSAGE_LEN];
-    message[..4].copy_from_slice(&((HEADER_LEN + ADDRESS_MESSAGE_LEN) as u32).to_ne_bytes());
+fn ipv6_address_dump_request() -> [u8; NETLINK_HEADER_LEN + ADDRESS_MESSAGE_LEN] {
+    let mut message = [0; NETLINK_HEADER_LEN + ADDRESS_MESSAGE_LEN];
+    message[..4].copy_from_slice(&((NETLINK_HEADER_LEN + ADDRESS_MESSAGE_LEN) as u32).to_ne_bytes());
     message[4..6].copy_from_slice(&libc::RTM_GETADDR.to_ne_bytes());
     message[6..8].copy_from_slice(&((libc::NLM_F_REQUEST | libc::NLM_F_DUMP) as u16).to_ne_bytes());
-    message[HEADER_LEN] = libc::AF_INET6 as u8;
+    message[NETLINK_HEADER_LEN] = libc::AF_INET6 as u8;
     message
 }
 
-/// Adds the temporary addresses in one datagram of the response to `found`. Returns false if the dump has ended.
+/// Parses one datagram of the kernel's address list, and adds the temporary IPv6 addresses in it to `found`. Returns
+/// false if the list has ended.
 fn collect_temporary_addresses(mut part: &[u8], found: &mut Vec<IpAddr>) -> bool {
     while let Some((message, rest)) =
-        split_record(part, HEADER_LEN, |head| u32::from_ne_bytes([head[0], head[1], head[2], head[3]]))
+        split_first_record(part, NETLINK_HEADER_LEN, |head| u32::from_ne_bytes([head[0], head[1], head[2], head[3]]))
     {
         if u16::from_ne_bytes([message[4], message[5]]) != libc::RTM_NEWADDR {
             return false;
         }
-        found.extend(parse_temporary_address(&message[HEADER_LEN..]));
+        found.extend(parse_temporary_address(&message[NETLINK_HEADER_LEN..]));
         part = rest;
     }
     true
@@ -65,7 +66,7 @@ fn parse_temporary_address(message: &[u8]) -> Option<IpAddr> {
     let is_temporary = u32::from(*message.get(2)?) & libc::IFA_F_TEMPORARY != 0;
     let mut attributes = message.get(ADDRESS_MESSAGE_LEN..).filter(|_| is_temporary)?;
     while let Some((attribute, rest)) =
-        split_record(attributes, ATTRIBUTE_HEADER_LEN, |head| u16::from_ne_bytes([head[0], head[1]]).into())
+        split_first_record(attributes, ATTRIBUTE_HEADER_LEN, |head| u16::from_ne_bytes([head[0], head[1]]).into())
     {
         if u16::from_ne_bytes([attribute[2], attribute[3]]) == libc::IFA_ADDRESS {
             let address: [u8; 16] = attribute[ATTRIBUTE_HEADER_LEN..].try_into().ok()?;
@@ -76,8 +77,9 @@ fn parse_temporary_address(message: &[u8]) -> Option<IpAddr> {
     None
 }
 
-/// Splits off the first length-prefixed record and returns it with the rest. Records are aligned to four bytes.
-fn split_record(bytes: &[u8], head: usize, length: fn(&[u8]) -> u32) -> Option<(&[u8], &[u8])> {
+/// Splits `bytes` into its first netlink record (a length-prefixed message or attribute) and the remaining bytes.
+/// Records are aligned to four bytes.
+fn split_first_record(bytes: &[u8], head: usize, length: fn(&[u8]) -> u32) -> Option<(&[u8], &[u8])> {
     let length = length(bytes.get(..head)?) as usize;
     let first = bytes.get(..length).filter(|_| length >= head)?;
     Some((first, bytes.get(length.next_multiple_of(4)..).unwrap_or_default()))
@@ -87,13 +89,13 @@ fn split_record(bytes: &[u8], head: usize, length: fn(&[u8]) -> u32) -> Option<(
 mod tests {
     use super::*;
 
-    /// Builds an address message in the kernel's format.
-    fn message(kind: u16, flags: u8, address: &str) -> Vec<u8> {
+    /// Builds an rtnetlink message that describes an IP address, as the kernel would send it.
+    fn build_address_message(kind: u16, flags: u8, address: &str) -> Vec<u8> {
         let address = address.parse::<Ipv6Addr>().unwrap().octets();
         let attributes: [&[u8]; 4] = [&[5, 0], &[9, 0], &[7, 0, 0, 0], &[20, 0]];
         let mut body = [&[libc::AF_INET6 as u8, 64, flags, 0, 2, 0, 0, 0][..], &attributes.concat()].concat();
         body.extend([libc::IFA_ADDRESS.to_ne_bytes().as_slice(), &address].concat());
-        let mut message = ((HEADER_LEN + body.len()) as u32).to_ne_bytes().to_vec();
+        let mut message = ((NETLINK_HEADER_LEN + body.len()) as u32).to_ne_bytes().to_vec();
         message.extend(kind.to_ne_bytes());
         message.extend([0; 10]);
         message.extend(body);
@@ -104,15 +106,19 @@ mod tests {
     #[cfg(target_endian = "little")]
     fn temporary_addresses_are_recognised_by_their_flag() {
         let (mut found, new) = (Vec::new(), libc::RTM_NEWADDR);
-        let part = [message(new, 1, "fd77::38ba"), message(new, 0x80, "fd77::11"), message(new, 0x81, "fd77::2")];
+        let part = [
+            build_address_message(new, 1, "fd77::38ba"),
+            build_address_message(new, 0x80, "fd77::11"),
+            build_address_message(new, 0x81, "fd77::2"),
+        ];
         assert!(collect_temporary_addresses(&part.concat(), &mut found), "the dump has not ended yet");
-        assert!(!collect_temporary_addresses(&message(libc::NLMSG_DONE as u16, 1, "::1"), &mut found));
+        assert!(!collect_temporary_addresses(&build_address_message(libc::NLMSG_DONE as u16, 1, "::1"), &mut found));
         assert_eq!(found, ["fd77::38ba", "fd77::2"].map(|ip| ip.parse::<IpAddr>().unwrap()));
     }
 
     #[test]
     fn truncated_or_corrupt_messages_do_not_panic() {
-        let whole = message(libc::RTM_NEWADDR, 1, "fd77::1");
+        let whole = build_address_message(libc::RTM_NEWADDR, 1, "fd77::1");
         for length in 0..whole.len() {
             let mut found = Vec::new();
             collect_temporary_addresses(&whole[..length], &mut found);

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn run_returns_the_exit_status_or_kills_on_timeout() {
+    fn child_process_returns_its_exit_status_or_is_killed_on_timeout() {
         let ended =
             run_with_timeout(Command::new("sh").args(["-c", "echo no >&2; exit 3"]), Duration::from_secs(60)).unwrap();
         assert_eq!((ended.status.code(), &ended.stderr[..]), (Some(3), &b"no\n"[..]));

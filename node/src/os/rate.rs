@@ -34,13 +34,13 @@ impl RateLimiter {
 
     /// Returns whether rate-limited data was transferred within the last second. Always false if there is no rate
     /// limit.
-    pub fn is_in_use(&self, now: Instant) -> bool {
+    pub fn was_used_recently(&self, now: Instant) -> bool {
         let paid_until = self.paid_until.lock();
         paid_until.is_some_and(|until| until + Duration::from_secs(1) > now)
     }
 
     /// Counts `bytes` against the rate limit, and returns how long the caller must wait before transferring more.
-    pub fn reserve(&self, bytes: u64, now: Instant) -> Duration {
+    pub fn reserve_bytes(&self, bytes: u64, now: Instant) -> Duration {
         let Some(rate) = self.bytes_per_second.filter(|rate| *rate > 0) else { return Duration::ZERO };
         let sharers = self.sharers.load(Ordering::Relaxed);
         let mut paid_until = self.paid_until.lock();
@@ -61,29 +61,29 @@ mod tests {
         let start = Instant::now();
         let mut now = start;
         for _ in 0..100 {
-            now += limiter.reserve(100, now);
+            now += limiter.reserve_bytes(100, now);
         }
         let seconds = (now - start).as_secs_f64();
         assert!((9.0..=10.0).contains(&seconds), "{seconds}");
-        assert!(RateLimiter::new(None).reserve(1 << 40, now).is_zero());
+        assert!(RateLimiter::new(None).reserve_bytes(1 << 40, now).is_zero());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn shared_rate_is_divided_among_the_sharers() {
+    async fn shared_rate_is_divided_equally_among_limiters() {
         let limiter = RateLimiter::new(Some(1000));
         let start = Instant::now();
-        assert!(!limiter.is_in_use(start));
+        assert!(!limiter.was_used_recently(start));
         limiter.divide_rate_among(4);
         let mut now = start;
         for _ in 0..10 {
-            now += limiter.reserve(100, now);
+            now += limiter.reserve_bytes(100, now);
         }
         let seconds = (now - start).as_secs_f64();
         assert!((3.0..=4.0).contains(&seconds), "{seconds}");
-        assert!(limiter.is_in_use(now) && !limiter.is_in_use(now + Duration::from_secs(2)));
-        // A limiter without a limit never reports that it is in use.
+        assert!(limiter.was_used_recently(now) && !limiter.was_used_recently(now + Duration::from_secs(2)));
+        // A rate limiter with an unlimited rate never reports recent use, even after a transfer.
         let free = RateLimiter::new(None);
-        free.reserve(100, now);
-        assert!(!free.is_in_use(now));
+        free.reserve_bytes(100, now);
+        assert!(!free.was_used_recently(now));
     }
 }

@@ -1,7 +1,7 @@
 //! A TCP stream for hyper that sends memory-mapped data with `sendfile(2)`.
 //!
-//! A response body gives hyper a slice of a [`Mapping`] as an ordinary frame and registers the mapping in the
-//! connection's [`MappingQueue`]. hyper still handles framing, keep-alive and pipelining. It passes the slice to
+//! A response body gives hyper a slice of a [`FileMapping`] as an ordinary frame and registers the mapping in the
+//! connection's [`SendfileQueue`]. hyper still handles framing, keep-alive and pipelining. It passes the slice to
 //! `poll_write_vectored` without copying it, so the slice's address identifies the file and the offset. The buffers
 //! before the slice are sent with `sendmsg(MSG_MORE)` and the slice itself with `sendfile`. To hyper, the result looks
 //! like an ordinary short write.
@@ -22,7 +22,7 @@ use rustix::net::{SendAncillaryBuffer, SendFlags};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 
-use super::mapping::Mapping;
+use super::mapping::FileMapping;
 
 /// The maximum number of bytes per `sendfile` call, so that one fast client cannot occupy a thread for long.
 const SENDFILE_CALL_BYTES_MAX: usize = 2 * 1024 * 1024;
@@ -30,27 +30,27 @@ const SENDFILE_CALL_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// The minimum size of a write, in bytes, for which setting `TCP_CORK` is worth its two extra system calls.
 const CORKED_WRITE_BYTES_MIN: usize = 256 * 1024;
 
-/// The maximum number of file mappings in a `MappingQueue`. hyper buffers only a few body frames, so any older mapping
+/// The maximum number of file mappings in a `SendfileQueue`. hyper buffers only a few body frames, so any older mapping
 /// has already been sent and can be dropped.
 const QUEUED_MAPPINGS_MAX: usize = 16;
 
 /// The memory-mapped files that a connection is about to send. A response body registers each file here, so that the
 /// connection can send slices of the file with `sendfile`. Cloning the queue is cheap.
 #[derive(Debug, Clone, Default)]
-pub struct MappingQueue(Arc<QueuedMappings>);
+pub struct SendfileQueue(Arc<SendfileQueueState>);
 
 #[derive(Debug, Default)]
-struct QueuedMappings {
-    mappings: Mutex<VecDeque<Arc<Mapping>>>,
+struct SendfileQueueState {
+    mappings: Mutex<VecDeque<Arc<FileMapping>>>,
     /// Whether more data of the same response is ready, so that the kernel can hold back a partial TCP segment.
     more: AtomicBool,
     /// The number of bytes sent with `sendfile`. Tests use it to verify that `sendfile` was used.
     sent: AtomicU64,
 }
 
-impl MappingQueue {
+impl SendfileQueue {
     /// Records that the next frame of the response body is a slice of `mapping`.
-    pub fn register(&self, mapping: &Arc<Mapping>) {
+    pub fn register(&self, mapping: &Arc<FileMapping>) {
         let mut noted = self.lock();
         if noted.back().is_some_and(|last| Arc::ptr_eq(last, mapping)) {
             return;
@@ -73,23 +73,23 @@ impl MappingQueue {
 
     /// Returns the mapping that contains `pointer`, and the corresponding file offset. Mappings that were registered
     /// earlier have already been sent, so they are removed.
-    fn find(&self, pointer: *const u8) -> Option<(Arc<Mapping>, u64)> {
+    fn find(&self, pointer: *const u8) -> Option<(Arc<FileMapping>, u64)> {
         let mut noted = self.lock();
-        let (index, offset) = noted.iter().enumerate().find_map(|(i, m)| Some((i, m.offset_of(pointer)?)))?;
+        let (index, offset) = noted.iter().enumerate().find_map(|(i, m)| Some((i, m.file_offset_of(pointer)?)))?;
         noted.drain(..index);
         Some((noted.front()?.clone(), offset))
     }
 
-    fn lock(&self) -> MutexGuard<'_, VecDeque<Arc<Mapping>>> {
+    fn lock(&self) -> MutexGuard<'_, VecDeque<Arc<FileMapping>>> {
         self.0.mappings.lock()
     }
 }
 
-/// A TCP stream that uses `sendfile` for slices of the mappings registered in its `MappingQueue`.
+/// A TCP stream that uses `sendfile` for slices of the mappings registered in its `SendfileQueue`.
 #[derive(Debug)]
 pub struct SendfileStream {
     stream: TcpStream,
-    outbox: MappingQueue,
+    outbox: SendfileQueue,
     is_corked: bool,
     /// Bytes pushed back by `unread`, which are read before any new data from the socket.
     unread: Bytes,
@@ -97,16 +97,16 @@ pub struct SendfileStream {
 
 impl SendfileStream {
     pub fn new(stream: TcpStream) -> Self {
-        Self { stream, outbox: MappingQueue::default(), is_corked: false, unread: Bytes::new() }
+        Self { stream, outbox: SendfileQueue::default(), is_corked: false, unread: Bytes::new() }
     }
 
     /// Returns the queue in which response bodies register the memory-mapped files to send with `sendfile`.
-    pub fn files_queued_for_sendfile(&self) -> MappingQueue {
+    pub fn files_queued_for_sendfile(&self) -> SendfileQueue {
         self.outbox.clone()
     }
 
     /// Pushes bytes back onto the stream, so that the next reads return them first.
-    pub fn unread(&mut self, unread: impl Into<Bytes>) {
+    pub fn push_back_bytes(&mut self, unread: impl Into<Bytes>) {
         let unread = unread.into();
         // Bytes that an earlier call pushed back may still be unread. Put the new bytes in front of them.
         self.unread = if self.unread.is_empty() { unread } else { [unread, self.unread.clone()].concat().into() };
@@ -120,8 +120,13 @@ impl SendfileStream {
         }
     }
 
-    /// Calls `io` each time the socket is writable. `WouldBlock` clears the readiness flag and waits again.
-    fn poll_io(&self, cx: &mut Context<'_>, mut io: impl FnMut() -> io::Result<usize>) -> Poll<io::Result<usize>> {
+    /// Runs the write operation `io` once the socket is writable. If `io` fails with `WouldBlock`, waits until the
+    /// socket is writable again and retries.
+    fn poll_when_writable(
+        &self,
+        cx: &mut Context<'_>,
+        mut io: impl FnMut() -> io::Result<usize>,
+    ) -> Poll<io::Result<usize>> {
         loop {
             ready!(self.stream.poll_write_ready(cx))?;
             match self.stream.try_io(Interest::WRITABLE, &mut io) {
@@ -132,7 +137,7 @@ impl SendfileStream {
     }
 
     fn poll_send_with_msg_more(&self, cx: &mut Context<'_>, bufs: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
-        self.poll_io(cx, || {
+        self.poll_when_writable(cx, || {
             let sent = rustix::net::sendmsg(
                 &self.stream,
                 bufs,
@@ -152,7 +157,7 @@ impl SendfileStream {
         &self,
         cx: &mut Context<'_>,
         before: &[IoSlice<'_>],
-        mapping: &Mapping,
+        mapping: &FileMapping,
         offset: u64,
         len: usize,
     ) -> Poll<io::Result<usize>> {
@@ -175,11 +180,11 @@ impl SendfileStream {
     fn poll_sendfile(
         &self,
         cx: &mut Context<'_>,
-        mapping: &Mapping,
+        mapping: &FileMapping,
         offset: u64,
         len: usize,
     ) -> Poll<io::Result<usize>> {
-        self.poll_io(cx, || {
+        self.poll_when_writable(cx, || {
             let mut at = offset;
             match rustix::fs::sendfile(&self.stream, mapping.file(), Some(&mut at), len.min(SENDFILE_CALL_BYTES_MAX))? {
                 // The cached file was truncated. Abort the connection instead of accessing the missing pages.
@@ -256,17 +261,17 @@ mod tests {
         (SendfileStream::new(listener.accept().await.unwrap().0), client)
     }
 
-    fn mapping(len: usize) -> (Vec<u8>, Arc<Mapping>) {
+    fn map_temporary_file(len: usize) -> (Vec<u8>, Arc<FileMapping>) {
         let content: Vec<u8> = (0..len).map(|i| (i * 7 + i / 251) as u8).collect();
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(&content).unwrap();
-        (content, Mapping::new(file, len as u64).unwrap())
+        (content, FileMapping::new(file, len as u64).unwrap())
     }
 
     #[tokio::test]
     async fn mapped_slice_between_buffers_is_sent_in_order_with_sendfile() {
         let (mut server, mut client) = socket_pair().await;
-        let (content, mapping) = mapping(3_000_000);
+        let (content, mapping) = map_temporary_file(3_000_000);
         let slice = mapping.bytes(5..2_999_000);
         server.files_queued_for_sendfile().register(&mapping);
         let outbox = server.files_queued_for_sendfile();
@@ -291,7 +296,7 @@ mod tests {
     #[tokio::test]
     async fn socket_is_corked_only_while_more_data_is_ready() {
         let (mut server, mut client) = socket_pair().await;
-        let (content, mapping) = mapping(2 * CORKED_WRITE_BYTES_MIN);
+        let (content, mapping) = map_temporary_file(2 * CORKED_WRITE_BYTES_MIN);
         let outbox = server.files_queued_for_sendfile();
         let reader = crate::os::tasks::spawn("test", async move {
             let mut got = Vec::new();
@@ -318,10 +323,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn unregistered_memory_is_sent_unchanged() {
+    async fn bytes_outside_any_queued_mapping_are_sent_unchanged() {
         let (mut server, mut client) = socket_pair().await;
-        let (content, noted) = mapping(1000);
-        let (other, unnoted) = mapping(500);
+        let (content, noted) = map_temporary_file(1000);
+        let (other, unnoted) = map_temporary_file(500);
         server.files_queued_for_sendfile().register(&noted);
         server.write_all(&unnoted.bytes(0..500)).await.unwrap();
         server.write_all(b"plain").await.unwrap();
@@ -335,7 +340,7 @@ mod tests {
     #[tokio::test]
     async fn truncated_file_ends_the_connection() {
         let (mut server, mut client) = socket_pair().await;
-        let (_, mapping) = mapping(100_000);
+        let (_, mapping) = map_temporary_file(100_000);
         let slice = mapping.bytes(0..100_000);
         server.files_queued_for_sendfile().register(&mapping);
         mapping.file().try_clone().unwrap().set_len(4096).unwrap_or_default();
@@ -356,8 +361,8 @@ mod tests {
 
     #[test]
     fn mapping_queue_is_bounded_and_drops_sent_mappings() {
-        let outbox = MappingQueue::default();
-        let mappings: Vec<_> = (0..QUEUED_MAPPINGS_MAX + 3).map(|_| mapping(10).1).collect();
+        let outbox = SendfileQueue::default();
+        let mappings: Vec<_> = (0..QUEUED_MAPPINGS_MAX + 3).map(|_| map_temporary_file(10).1).collect();
         mappings.iter().for_each(|m| outbox.register(m));
         assert_eq!(outbox.lock().len(), QUEUED_MAPPINGS_MAX);
         let slice = mappings[10].bytes(4..5);

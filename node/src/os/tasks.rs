@@ -30,7 +30,7 @@ where
 /// runs in a spawned task. In both cases a panic ends only `work`.
 pub async fn run_to_completion(name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
     let work = AssertUnwindSafe(work).catch_unwind().map(drop).boxed().fuse();
-    let mut unfinished = CompletionGuard { name, work };
+    let mut unfinished = SpawnOnDrop { name, work };
     poll_fn(|cx| unfinished.work.poll_unpin(cx)).await;
 }
 
@@ -54,12 +54,12 @@ pub async fn run_work_while_awaiting<T>(
     }
 }
 
-struct CompletionGuard {
+struct SpawnOnDrop {
     name: &'static str,
     work: Fuse<BoxFuture<'static, ()>>,
 }
 
-impl Drop for CompletionGuard {
+impl Drop for SpawnOnDrop {
     fn drop(&mut self) {
         let work = std::mem::replace(&mut self.work, Fuse::terminated());
         // If there is no Tokio runtime, the process is shutting down, so the unfinished work is dropped.
@@ -109,7 +109,7 @@ mod tests {
     use tokio::sync::oneshot;
 
     #[tokio::test]
-    async fn work_completes_after_the_caller_is_cancelled() {
+    async fn run_to_completion_continues_after_the_caller_is_cancelled() {
         let ((go_on, wait), (done, is_done)) = (oneshot::channel::<()>(), oneshot::channel());
         let mut work = Box::pin(run_to_completion("test", async {
             let _ = wait.await;
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn panic_in_the_work_does_not_reach_the_caller() {
+    async fn panic_in_run_to_completion_does_not_reach_the_caller() {
         let (unsent, is_sent) = oneshot::channel::<()>();
         run_to_completion("test", async {
             let _dropped = unsent;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use http::{HeaderMap, Method, StatusCode};
 
-use super::plan::is_in_use;
+use super::plan::is_repository_in_use;
 use super::{METADATA_REVALIDATION_AGE_MAX, Prefetcher};
 use crate::content::Url;
 use crate::family::{Family, MetadataFormat};
@@ -15,9 +15,10 @@ use crate::repository::{ListedFile, RepositoryView, root};
 use crate::upstream::Request;
 
 /// How many seconds to wait for a repository's mirrors, which may be unknown until its mirror list has been fetched.
-const MIRRORS_WAIT_SECONDS: u32 = 30;
+const MIRROR_LIST_WAIT_SECONDS: u32 = 30;
 
-/// Maximum number of releases to try. The newest release may not have any packages yet.
+/// Maximum number of distribution releases that are probed for metadata, newest first. The newest release may not have
+/// any packages yet.
 const RELEASES_PROBED_MAX: usize = 5;
 
 /// Maximum size of an HTML directory listing, in bytes.
@@ -27,27 +28,27 @@ impl Prefetcher {
     /// Returns whether packages should be prefetched from configured repositories before any client uses them.
     pub(super) fn should_prefetch_configured_repositories(&self) -> bool {
         !self.0.config.prepopulate.is_empty()
-            && self.0.fetcher.services().options.repos.configured_names().next().is_some()
+            && self.0.fetcher.components().options.repos.configured_repository_names().next().is_some()
     }
 
-    /// Loads the metadata of each configured repository. The standard locations are probed only for a repository whose
-    /// top-level metadata no client has requested recently.
+    /// Loads the metadata of each configured repository. If no client has recently requested a repository's metadata,
+    /// its path is unknown, so the usual paths of each package format are probed.
     pub(super) async fn load_configured_repositories(&self) {
         if !self.should_prefetch_configured_repositories() {
             return;
         }
         let fetcher = &self.0.fetcher;
-        for name in fetcher.services().options.repos.configured_names() {
-            for _ in 0..MIRRORS_WAIT_SECONDS {
-                if !fetcher.services().options.repos.mirrors(name).is_empty() {
+        for name in fetcher.components().options.repos.configured_repository_names() {
+            for _ in 0..MIRROR_LIST_WAIT_SECONDS {
+                if !fetcher.components().options.repos.mirrors(name).is_empty() {
                     break;
                 }
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
-            let Ok(base) = fetcher.services().options.repos.resolve_path(name, "/") else { continue };
-            let (now, views) = (self.0.clock.now(), fetcher.services().options.generations.repository_views());
+            let Ok(base) = fetcher.components().options.repos.resolve_path(name, "/") else { continue };
+            let (now, views) = (self.0.clock.now(), fetcher.components().options.generations.repository_views());
             let is_below = |view: &&RepositoryView| view.url.as_str().starts_with(base.key.as_str());
-            let used: Vec<_> = views.iter().filter(is_below).filter(|view| is_in_use(view, now)).collect();
+            let used: Vec<_> = views.iter().filter(is_below).filter(|view| is_repository_in_use(view, now)).collect();
             for view in &used {
                 self.mark_in_use_and_load_indexes(&view.url).await;
             }
@@ -63,35 +64,35 @@ impl Prefetcher {
         let families = || Family::ALL.iter().filter_map(|family| family.metadata_format());
         let mut is_repository = false;
         for family in families() {
-            for row in family.usual_top_level_paths() {
-                is_repository |= self.load_first_existing_top_level(name, family, row).await;
+            for row in family.usual_metadata_paths() {
+                is_repository |= self.load_first_existing_metadata(name, family, row).await;
             }
         }
         for tree in [".treeinfo", "treeinfo"] {
-            if self.load_top_level_at(name, tree).await {
+            if self.load_top_level_metadata(name, tree).await {
                 break;
             }
         }
         for family in families().filter(|_| !is_repository) {
-            for row in family.usual_layouts() {
-                self.load_first_existing_top_level(name, family, row).await;
+            for row in family.usual_mirror_layouts() {
+                self.load_first_existing_metadata(name, family, row).await;
             }
         }
     }
 
     /// Loads the first of the top-level metadata paths in `row` that exists. Returns whether any of them exists.
-    async fn load_first_existing_top_level(&self, name: &str, family: &dyn MetadataFormat, row: &[&str]) -> bool {
+    async fn load_first_existing_metadata(&self, name: &str, family: &dyn MetadataFormat, row: &[&str]) -> bool {
         for place in row {
-            let place = place.replace("ARCH", family.arch_name(ARCH));
+            let place = place.replace("ARCH", family.distribution_arch_name(ARCH));
             let paths = match place.split_once('*') {
                 None => vec![place],
                 Some((dir, rest)) => {
-                    let releases = self.find_releases(name, family, dir).await;
+                    let releases = self.find_distribution_releases(name, family, dir).await;
                     releases.iter().map(|release| format!("{dir}{release}{rest}")).collect()
                 }
             };
             for path in paths {
-                if self.load_top_level_at(name, &path).await {
+                if self.load_top_level_metadata(name, &path).await {
                     return true;
                 }
             }
@@ -101,11 +102,11 @@ impl Prefetcher {
 
     /// Returns the releases under `dir`, newest first. The release names are guessed if the mirror has no directory
     /// listing.
-    async fn find_releases(&self, name: &str, family: &dyn MetadataFormat, dir: &str) -> Vec<String> {
+    async fn find_distribution_releases(&self, name: &str, family: &dyn MetadataFormat, dir: &str) -> Vec<String> {
         let Some(mut dirs) = self.list_remote_dirs(name, dir).await else {
-            return family.likely_releases(dir, self.0.clock.now());
+            return family.guess_current_releases(dir, self.0.clock.now());
         };
-        dirs.retain(|dir| family.is_release(dir));
+        dirs.retain(|dir| family.is_release_dir_name(dir));
         dirs.sort_by(|a, b| family.compare_versions(b, a));
         dirs.truncate(RELEASES_PROBED_MAX);
         dirs
@@ -113,10 +114,10 @@ impl Prefetcher {
 
     /// Returns the subdirectories of `dir`, if the first mirror serves a directory listing for it.
     async fn list_remote_dirs(&self, name: &str, dir: &str) -> Option<Vec<String>> {
-        let named = self.0.fetcher.services().options.repos.resolve_path(name, &format!("/{dir}")).ok()?;
+        let named = self.0.fetcher.components().options.repos.resolve_path(name, &format!("/{dir}")).ok()?;
         let (url, headers) = (named.sources.into_iter().next()?, HeaderMap::new());
         let request = Request::new(Method::GET, url, headers);
-        let mut response = self.0.fetcher.services().upstreams.fetch(request).await.ok()?;
+        let mut response = self.0.fetcher.components().upstreams.fetch(request).await.ok()?;
         let (page, end) = response.body.read_up_to(DIRECTORY_LISTING_BYTES_MAX).await;
         end.ok()?;
         let dirs = parse_dir_listing(&String::from_utf8_lossy(&page));
@@ -124,25 +125,29 @@ impl Prefetcher {
     }
 
     /// Loads the top-level metadata at `path` if it exists, and returns whether it does.
-    async fn load_top_level_at(&self, name: &str, path: &str) -> bool {
-        let Ok(top_level) = self.0.fetcher.services().options.repos.resolve_path(name, &format!("/{path}")) else {
+    async fn load_top_level_metadata(&self, name: &str, path: &str) -> bool {
+        let Ok(top_level) = self.0.fetcher.components().options.repos.resolve_path(name, &format!("/{path}")) else {
             return false;
         };
-        if let Err(fault) =
-            self.0.snapshots.refresh_top_level(&top_level.key, METADATA_REVALIDATION_AGE_MAX, &self.0.throttle).await
+        if let Err(fault) = self
+            .0
+            .snapshots
+            .prefetch_top_level_metadata(&top_level.key, METADATA_REVALIDATION_AGE_MAX, &self.0.throttle)
+            .await
         {
-            tracing::info!(url = %top_level.key, %fault, "cannot determine whether this file belongs to a configured repository");
+            tracing::info!(url = %top_level.key, %fault, "cannot check whether a configured repository has metadata at this URL");
         }
-        let is_there = self.0.fetcher.services().options.generations.has_top_level_metadata(&top_level.key);
+        let is_there = self.0.fetcher.components().options.generations.has_top_level_metadata(&top_level.key);
         if is_there {
             self.mark_in_use_and_load_indexes(&top_level.key).await;
         }
         is_there
     }
 
-    /// Marks top-level metadata as in use and loads its package indexes.
+    /// Marks the repository with this top-level metadata as recently requested, so that it is considered for
+    /// prefetching, and downloads its package indexes.
     async fn mark_in_use_and_load_indexes(&self, top_level: &Url) {
-        self.0.fetcher.services().options.generations.record_top_level_request(top_level, self.0.clock.now());
+        self.0.fetcher.components().options.generations.record_metadata_request(top_level, self.0.clock.now());
         self.fetch_initial_indexes(top_level).await;
     }
 
@@ -150,10 +155,10 @@ impl Prefetcher {
     pub(super) async fn fetch_initial_indexes(&self, top_level: &Url) {
         for list in select_initial_indexes(
             top_level,
-            self.0.fetcher.services().options.generations.unparsed_indexes(top_level),
+            self.0.fetcher.components().options.generations.indexes_if_none_parsed(top_level),
             ARCH,
         ) {
-            if let Err(fault) = self.0.snapshots.refresh_index(&list, &self.0.throttle).await {
+            if let Err(fault) = self.0.snapshots.prefetch_package_index(&list, &self.0.throttle).await {
                 tracing::info!(url = %list.url, %fault, "cannot prefetch a package index");
             }
         }
@@ -184,7 +189,7 @@ fn select_initial_indexes(top_level: &Url, package_indexes: Vec<ListedFile>, arc
     for list in package_indexes {
         let Some((dir, _)) = list.url.as_str().rsplit_once('/') else { continue };
         let bytes = |list: &ListedFile| list.checksum.size.unwrap_or(u64::MAX);
-        if metadata.is_read_by(metadata.arch_name(arch), list.url.path())
+        if metadata.is_index_used_by_arch(metadata.distribution_arch_name(arch), list.url.path())
             && shortest.get(dir).is_none_or(|known| bytes(&list) < bytes(known))
         {
             shortest.insert(dir.to_owned(), list);
@@ -210,7 +215,7 @@ mod tests {
     #[test]
     fn releases_are_guessed_from_the_date_without_a_listing() {
         let rpm = Family::Rpm.metadata_format().unwrap();
-        let at = |seconds: u64| rpm.likely_releases("linux/releases/", Timestamp(seconds * 1000));
+        let at = |seconds: u64| rpm.guess_current_releases("linux/releases/", Timestamp(seconds * 1000));
         assert_eq!(at(1_798_000_000), ["45", "44", "43", "42", "41"]);
         assert_eq!(at(0)[0], "42", "the clock is set to 1970");
     }

@@ -20,11 +20,11 @@ use super::plan;
 /// Maximum number of files examined in one import.
 const IMPORTED_FILES_MAX: usize = 1_000_000;
 
-/// Maximum depth of subdirectories that are searched.
+/// Maximum depth of subdirectories that are searched for packages to import.
 const DIRECTORY_DEPTH_MAX: usize = 32;
 
 /// Maximum number of rejected files that are reported by name.
-const REPORTED_REJECTIONS_MAX: usize = 20;
+const REPORTED_REJECTED_FILES_MAX: usize = 20;
 
 /// A shared handle to the progress of the most recent import.
 #[derive(Clone, Default)]
@@ -38,7 +38,8 @@ struct ImportCandidate {
 }
 
 impl ImportHandle {
-    /// Starts an import unless one is already running, and returns the progress of the active import.
+    /// Starts to import the packages under `dir` into the cache unless an import is already running, and returns the
+    /// progress of the active import.
     pub fn start_import(&self, fetcher: &Fetcher, dir: PathBuf) -> ImportProgress {
         let mut state = self.lock_progress();
         if let Some(in_progress) = state.as_ref().filter(|import| !import.finished) {
@@ -65,11 +66,11 @@ impl ImportHandle {
         if !dir.is_absolute() {
             return Err(format!("{} is not an absolute path", dir.display()));
         }
-        let views = fetcher.services().options.generations.repository_views();
+        let views = fetcher.components().options.generations.repository_views();
         let looked = tasks::run_blocking("look for packages", move || {
-            let files = files_under(&dir)?;
+            let files = find_files_recursively(&dir)?;
             let count = files.values().map(Vec::len).sum::<usize>();
-            Ok::<_, String>((count, match_packages(&views, files)))
+            Ok::<_, String>((count, match_files_to_packages(&views, files)))
         });
         let (total, found) = looked.await.map_err(|panic| panic.to_string())??;
         let matched: u64 = found.len() as u64;
@@ -90,7 +91,7 @@ impl ImportHandle {
                     Ok(false) => import.known += 1,
                     Err(why) => {
                         import.refused_total += 1;
-                        if import.refused.len() < REPORTED_REJECTIONS_MAX {
+                        if import.refused.len() < REPORTED_REJECTED_FILES_MAX {
                             import.refused.push(format!("{}: {why}", candidate.path.display()));
                         }
                     }
@@ -117,14 +118,14 @@ type ImportTargets = Vec<(Url, ExpectedChecksum)>;
 async fn import_file(fetcher: &Fetcher, candidate: &ImportCandidate, targets: &ImportTargets) -> Result<bool, String> {
     let mut refusal = "no repository in use lists a package with this file name and size".to_owned();
     for (url, checksum) in targets.iter().filter(|(_, checksum)| checksum.size == Some(candidate.size)) {
-        let (key, classified) = fetcher.services().options.resolve_url(url, Some(checksum));
-        if fetcher.services().find_stored(&key, &classified).await.is_some() {
+        let (key, classified) = fetcher.components().options.cache_url_and_expected_content(url, Some(checksum));
+        if fetcher.components().find_cached_entry(&key, &classified).await.is_some() {
             return Ok(false);
         }
         let path = candidate.path.clone();
         let opened = tasks::run_blocking("open a file", move || File::open(path)).await;
         let file = opened.map_err(|panic| panic.to_string())?.map_err(|error| error.to_string())?;
-        match fetcher.import(url, checksum, file).await {
+        match fetcher.import_local_file(url, checksum, file).await {
             Ok(()) => return Ok(true),
             Err(fault) if matches!(fault.cause, Cause::WrongDigest { .. }) => {
                 refusal = format!("the file does not match the expected checksum of {url}");
@@ -136,7 +137,7 @@ async fn import_file(fetcher: &Fetcher, candidate: &ImportCandidate, targets: &I
 }
 
 /// Finds all files under a directory and groups them by name. Symbolic links are not followed. This function blocks.
-fn files_under(dir: &Path) -> Result<HashMap<String, Vec<ImportCandidate>>, String> {
+fn find_files_recursively(dir: &Path) -> Result<HashMap<String, Vec<ImportCandidate>>, String> {
     let mut files: HashMap<String, Vec<ImportCandidate>> = HashMap::new();
     let mut dirs = vec![(dir.to_owned(), 0)];
     let mut count = 0;
@@ -164,7 +165,7 @@ fn files_under(dir: &Path) -> Result<HashMap<String, Vec<ImportCandidate>>, Stri
 }
 
 /// Matches local files by name against the known packages, in a single pass over all package indexes.
-fn match_packages(
+fn match_files_to_packages(
     views: &[RepositoryView],
     files: HashMap<String, Vec<ImportCandidate>>,
 ) -> BTreeMap<ImportCandidate, ImportTargets> {
@@ -174,10 +175,10 @@ fn match_packages(
             for index in 0..list.len() {
                 let Some(brief) = list.package_summary(index) else { continue };
                 let base_name = brief.path.rsplit('/').next().unwrap_or_default();
-                let in_cache = || list.metadata_format().name_in_cache(&list.package(index)?);
+                let in_cache = || list.metadata_format().file_name_in_client_cache(&list.package_at_index(index)?);
                 let candidates = files.get(base_name).or_else(|| files.get(&in_cache()?));
                 let Some((candidates, (wanted, checksum))) = candidates.and_then(|candidates| {
-                    let (_, wanted) = plan::planned_file(view, list, index, plan::PlanReason::Listed)?;
+                    let (_, wanted) = plan::planned_file_for_package(view, list, index, plan::PrefetchReason::Listed)?;
                     let checksum = wanted.checksum.clone()?;
                     Some((candidates, (wanted, checksum)))
                 }) else {

@@ -7,26 +7,27 @@ use std::time::Duration;
 use crate::content::Url;
 use crate::family::{Family, package_name_from_path};
 use crate::os::clock::Timestamp;
-use crate::repository::catalogue::{Catalogue, CatalogueSet};
+use crate::repository::catalogue::{CatalogueSet, PackageCatalogue};
 use crate::repository::{ExpectedChecksum, ListedFile, RepositoryView, package_request_url, resolve, root};
 
 /// How long a repository counts as in use after the last request for its top-level metadata.
 const REPOSITORY_IN_USE_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// The size in bytes assumed for an installer image of unknown size. Images in installation trees do not exceed this
-/// size.
-const ASSUMED_IMAGE_BYTES: u64 = 1024 * 1024 * 1024;
+/// The size in bytes assumed for an installer image, such as `install.img`, whose size the metadata does not list. Such
+/// images do not exceed this size.
+const ASSUMED_INSTALLER_IMAGE_BYTES: u64 = 1024 * 1024 * 1024;
 
 /// Maximum number of files in a prefetch plan.
 const PLANNED_FILES_MAX: usize = 20_000;
 
-/// Maximum number of missing packages that a prefetch plan reports.
+/// Maximum number of packages that are reported as missing because `prepopulate` needs them but no repository has them.
 const REPORTED_MISSING_PACKAGES_MAX: usize = 100;
 
 /// The packages to prefetch, and the size limit of the prefetch plan.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PlanOptions<'w> {
-    /// Popular packages with their demand, named as by [`package_name_from_path`].
+    /// The popular packages, each with its name in the form that [`package_name_from_path`] returns and its
+    /// time-weighted request count.
     pub popular: &'w [(String, f64)],
     /// The package names and patterns from `prepopulate`.
     pub listed: &'w [String],
@@ -44,13 +45,13 @@ pub(super) struct PlannedFile {
     pub size: u64,
     /// The expected checksum, if the repository provides one.
     pub checksum: Option<ExpectedChecksum>,
-    pub reason: PlanReason,
+    pub reason: PrefetchReason,
 }
 
 /// The reason why a file is in the prefetch plan.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) enum PlanReason {
-    /// The file is a new version of a popular package. The value is the package's demand.
+pub(super) enum PrefetchReason {
+    /// The file is a new version of a popular package. The value is the package's time-weighted request count.
     Popular(f64),
     /// The file matches an entry in `prepopulate`.
     Listed,
@@ -71,13 +72,13 @@ pub(super) struct PrefetchPlan {
 }
 
 /// Returns whether a client has requested the repository's top-level metadata within `REPOSITORY_IN_USE_PERIOD`.
-pub(super) fn is_in_use(view: &RepositoryView, now: Timestamp) -> bool {
+pub(super) fn is_repository_in_use(view: &RepositoryView, now: Timestamp) -> bool {
     now.since(view.requested_at) <= REPOSITORY_IN_USE_PERIOD
 }
 
 /// Builds the prefetch plan. This scans every package of every repository in use, which takes a few tenths of a second.
 pub(super) fn plan_prefetch(views: &[RepositoryView], options: PlanOptions<'_>, now: Timestamp) -> PrefetchPlan {
-    let in_use: Vec<&RepositoryView> = views.iter().filter(|view| is_in_use(view, now)).collect();
+    let in_use: Vec<&RepositoryView> = views.iter().filter(|view| is_repository_in_use(view, now)).collect();
     let (listed, missing) = plan_prepopulate_packages(&in_use, options.listed);
     let (mut seen, mut bytes) = (BTreeSet::new(), 0_u64);
     let mut plan = PrefetchPlan { missing, ..PrefetchPlan::default() };
@@ -86,7 +87,7 @@ pub(super) fn plan_prefetch(views: &[RepositoryView], options: PlanOptions<'_>, 
             continue;
         }
         let is_measured = wanted.checksum.as_ref().is_none_or(|checksum| checksum.size.is_some());
-        let with = bytes.saturating_add(if is_measured { wanted.size } else { ASSUMED_IMAGE_BYTES });
+        let with = bytes.saturating_add(if is_measured { wanted.size } else { ASSUMED_INSTALLER_IMAGE_BYTES });
         if with > options.bytes_max || plan.files.len() >= PLANNED_FILES_MAX {
             plan.is_truncated = true;
             continue;
@@ -98,7 +99,7 @@ pub(super) fn plan_prefetch(views: &[RepositoryView], options: PlanOptions<'_>, 
 }
 
 /// Selects the newest version of each popular package, if the repository's earlier metadata did not list that version
-/// yet. The result is sorted by demand.
+/// yet. The result is sorted with the most requested package first.
 fn plan_popular_packages(views: &[&RepositoryView], popular: &[(String, f64)]) -> Vec<PlannedFile> {
     let demands: HashMap<&str, f64> = popular.iter().map(|(name, demand)| (name.as_str(), *demand)).collect();
     let mut wanted = Vec::new();
@@ -106,7 +107,7 @@ fn plan_popular_packages(views: &[&RepositoryView], popular: &[(String, f64)]) -
         return wanted;
     }
     for view in views.iter().filter(|view| !view.earlier.is_empty()) {
-        let mut newest: BTreeMap<&str, (&Catalogue, usize, &str)> = BTreeMap::new();
+        let mut newest: BTreeMap<&str, (&PackageCatalogue, usize, &str)> = BTreeMap::new();
         for catalogue in &view.catalogues {
             let briefs = (0..catalogue.len()).filter_map(|index| Some((index, catalogue.package_summary(index)?)));
             for (index, brief) in briefs {
@@ -122,15 +123,15 @@ fn plan_popular_packages(views: &[&RepositoryView], popular: &[(String, f64)]) -
         }
         for (name, (catalogue, index, _)) in newest {
             let demand = demands.get(name).copied().unwrap_or_default();
-            let file = planned_file(view, catalogue, index, PlanReason::Popular(demand));
+            let file = planned_file_for_package(view, catalogue, index, PrefetchReason::Popular(demand));
             let was_there =
                 |path: &str| view.earlier.iter().any(|earlier| earlier.find_package_by_path(path).is_some());
             wanted.extend(file.filter(|(path, _)| !was_there(path)).map(|(_, wanted)| wanted));
         }
     }
     let demand = |wanted: &PlannedFile| match wanted.reason {
-        PlanReason::Popular(demand) => demand,
-        PlanReason::Listed | PlanReason::Dependency => 0.0,
+        PrefetchReason::Popular(demand) => demand,
+        PrefetchReason::Listed | PrefetchReason::Dependency => 0.0,
     };
     wanted.sort_by(|a, b| demand(b).total_cmp(&demand(a)).then_with(|| a.url.cmp(&b.url)));
     wanted
@@ -138,29 +139,36 @@ fn plan_popular_packages(views: &[&RepositoryView], popular: &[(String, f64)]) -
 
 /// The package indexes used by machines with the same package format, release and architecture.
 #[derive(Default)]
-struct IndexGroup<'o> {
-    catalogues: Vec<(&'o RepositoryView, &'o Catalogue)>,
+struct PackageIndexesForPlatform<'o> {
+    catalogues: Vec<(&'o RepositoryView, &'o PackageCatalogue)>,
 }
 
-/// Resolves `names` and their dependencies for each combination of family, release and architecture. Returns the files
-/// to download and the missing packages.
+/// Resolves `names` and their dependencies for each combination of package format, release and architecture. Returns
+/// the files to download and the missing packages.
 fn plan_prepopulate_packages(views: &[&RepositoryView], names: &[String]) -> (Vec<PlannedFile>, Vec<String>) {
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let (mut wanted, mut unmet) = (Vec::new(), BTreeSet::new());
     let mut unknown: BTreeMap<&str, usize> = BTreeMap::new();
-    let groups = if names.is_empty() { BTreeMap::new() } else { group_indexes(views) };
+    let groups = if names.is_empty() { BTreeMap::new() } else { group_indexes_by_platform(views) };
     for ((family, release, arch), group) in &groups {
         let Some(metadata) = family.metadata_format() else { continue };
         let stock = CatalogueSet(group.catalogues.iter().map(|(_, catalogue)| *catalogue).collect());
-        let resolution =
-            resolve::resolve(&stock, metadata, Some(arch).filter(|arch| !arch.is_empty()).map(|it| &**it), &names);
-        // Add every package as a dependency for now. The packages that match `names` are marked as listed below.
+        let resolution = resolve::resolve_dependencies(
+            &stock,
+            metadata,
+            Some(arch).filter(|arch| !arch.is_empty()).map(|it| &**it),
+            &names,
+        );
+        // Mark every package as a dependency for now. The packages that match `names` get the reason `Listed` in a
+        // later loop.
         for index in &resolution.packages {
             let Some((catalogue, index)) = stock.locate_package(*index) else { continue };
             let Some((view, _)) = group.catalogues.iter().find(|(_, one)| std::ptr::eq(*one, catalogue)) else {
                 continue;
             };
-            wanted.extend(planned_file(view, catalogue, index, PlanReason::Dependency).map(|(_, wanted)| wanted));
+            wanted.extend(
+                planned_file_for_package(view, catalogue, index, PrefetchReason::Dependency).map(|(_, wanted)| wanted),
+            );
         }
         for missing in resolution.missing {
             match (missing.needed_by, names.iter().find(|name| **name == missing.dependency)) {
@@ -178,13 +186,14 @@ fn plan_prepopulate_packages(views: &[&RepositoryView], names: &[String]) -> (Ve
     }
     for wanted in &mut wanted {
         let name = wanted.name.rsplit_once(':').map_or("", |(name, _)| name);
-        if names.iter().any(|pattern| resolve::matches_pattern(pattern, name)) {
-            wanted.reason = PlanReason::Listed;
+        if names.iter().any(|pattern| resolve::matches_wildcard_pattern(pattern, name)) {
+            wanted.reason = PrefetchReason::Listed;
         }
     }
     let images = plan_installer_images(views, &names);
-    let is_image = |name: &str| images.iter().any(|image| resolve::matches_pattern(name, &image.name));
-    // Report a package name as missing only if no combination of family, release and architecture has the package.
+    let is_image = |name: &str| images.iter().any(|image| resolve::matches_wildcard_pattern(name, &image.name));
+    // Report a package name as missing only if no combination of package format, release and architecture has the
+    // package.
     let is_unknown = |name: &str| groups.is_empty() || unknown.get(name) == Some(&groups.len());
     let nowhere = names.iter().filter(|name| is_unknown(name) && !is_image(name));
     let missing = nowhere.map(|name| (*name).to_owned()).chain(unmet);
@@ -193,20 +202,20 @@ fn plan_prepopulate_packages(views: &[&RepositoryView], names: &[String]) -> (Ve
     (wanted, missing)
 }
 
-/// Returns the files in installation trees whose names match one of `names`.
+/// Returns the installer files, such as kernels and boot images, whose file names match one of `names`.
 fn plan_installer_images(views: &[&RepositoryView], names: &[&str]) -> Vec<PlannedFile> {
     let wanted = |image: &ListedFile| {
         let name = image.url.as_str().rsplit('/').next()?;
         let (url, checksum, name) = (image.url.clone(), Some(image.checksum.clone()), name.to_owned());
         let size = image.checksum.size.unwrap_or_default();
-        let is_listed = names.iter().any(|pattern| resolve::matches_pattern(pattern, &name));
+        let is_listed = names.iter().any(|pattern| resolve::matches_wildcard_pattern(pattern, &name));
         is_listed.then_some(PlannedFile {
             url,
             name,
             version: String::new(),
             size,
             checksum,
-            reason: PlanReason::Listed,
+            reason: PrefetchReason::Listed,
         })
     };
     views.iter().flat_map(|view| &view.images).filter_map(wanted).collect()
@@ -214,10 +223,12 @@ fn plan_installer_images(views: &[&RepositoryView], names: &[&str]) -> Vec<Plann
 
 type IndexGroupKey = (Family, Option<String>, String);
 
-/// Groups package indexes by family, release and architecture. An index whose release is unknown joins the groups of
-/// all releases.
-fn group_indexes<'o>(views: &[&'o RepositoryView]) -> BTreeMap<IndexGroupKey, IndexGroup<'o>> {
-    let mut groups: BTreeMap<IndexGroupKey, IndexGroup<'o>> = BTreeMap::new();
+/// Groups package indexes by package format, release and architecture. An index whose release is unknown joins the
+/// groups of all releases.
+fn group_indexes_by_platform<'o>(
+    views: &[&'o RepositoryView],
+) -> BTreeMap<IndexGroupKey, PackageIndexesForPlatform<'o>> {
+    let mut groups: BTreeMap<IndexGroupKey, PackageIndexesForPlatform<'o>> = BTreeMap::new();
     let mut for_all = Vec::new();
     for view in views {
         let release = release_from_metadata_url(&view.url);
@@ -235,7 +246,7 @@ fn group_indexes<'o>(views: &[&'o RepositoryView]) -> BTreeMap<IndexGroupKey, In
     }
     for (view, catalogue, arch) in for_all {
         let fits = |kind: &IndexGroupKey| kind.0 == catalogue.family() && (arch.is_empty() || kind.2 == arch);
-        let mut fitting: Vec<&mut IndexGroup<'o>> =
+        let mut fitting: Vec<&mut PackageIndexesForPlatform<'o>> =
             groups.iter_mut().filter(|(kind, _)| fits(kind)).map(|(_, group)| group).collect();
         if fitting.is_empty() {
             groups.entry((catalogue.family(), None, arch)).or_default().catalogues.push((view, catalogue));
@@ -248,7 +259,7 @@ fn group_indexes<'o>(views: &[&'o RepositoryView]) -> BTreeMap<IndexGroupKey, In
 
 /// Returns the most common architecture in a package index, or an empty string if all its packages are
 /// architecture-independent. Returns `None` if it has no binary packages.
-fn most_common_architecture(catalogue: &Catalogue) -> Option<String> {
+fn most_common_architecture(catalogue: &PackageCatalogue) -> Option<String> {
     let family = catalogue.metadata_format();
     let counted = || catalogue.package_counts_by_arch().iter().filter(|(arch, _)| !family.is_source(arch));
     counted().next()?;
@@ -264,13 +275,13 @@ fn release_from_metadata_url(top_level: &Url) -> Option<String> {
 
 /// Builds the prefetch plan's entry for the package at `index` in `catalogue`. Also returns its path relative to the
 /// base URL.
-pub(super) fn planned_file(
+pub(super) fn planned_file_for_package(
     view: &RepositoryView,
-    catalogue: &Catalogue,
+    catalogue: &PackageCatalogue,
     index: usize,
-    why: PlanReason,
+    why: PrefetchReason,
 ) -> Option<(String, PlannedFile)> {
-    let package = catalogue.package(index)?;
+    let package = catalogue.package_at_index(index)?;
     let url = package_request_url(&view.base, &package.path)?;
     let checksum = package.checksum();
     let name = package_name_from_path(url.as_str()).unwrap_or_else(|| format!("{}:{}", package.name, package.arch));
@@ -285,15 +296,15 @@ mod tests {
 
     const DAY_MILLIS: u64 = 24 * 3600 * 1000;
 
-    fn catalogue(family: Family, text: &str) -> Arc<Catalogue> {
+    fn parse_package_index(family: Family, text: &str) -> Arc<PackageCatalogue> {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("list");
-        Catalogue::write(family, text.as_bytes(), &path).unwrap();
-        Arc::new(Catalogue::open(&path).unwrap())
+        PackageCatalogue::write(family, text.as_bytes(), &path).unwrap();
+        Arc::new(PackageCatalogue::open(&path).unwrap())
     }
 
-    /// Builds a Debian catalogue from lines of the form `NAME VERSION ARCH SIZE [DEPENDENCIES]`.
-    fn deb_catalogue(lines: &str) -> Arc<Catalogue> {
+    /// Builds a parsed Debian package index from lines of the form `NAME VERSION ARCH SIZE [DEPENDENCIES]`.
+    fn debian_package_index(lines: &str) -> Arc<PackageCatalogue> {
         let paragraph = |line: &str| {
             let mut words = line.splitn(5, ' ');
             let mut word = || words.next().unwrap_or_default();
@@ -303,13 +314,17 @@ mod tests {
                 "Package: {name}\nVersion: {version}\nArchitecture: {arch}\nFilename: pool/{name}_{version}_{arch}.deb\nSize: {size}\nSHA256: {sha}\nDepends: {needs}\n\n"
             )
         };
-        catalogue(Family::Deb, &lines.lines().map(paragraph).collect::<String>())
+        parse_package_index(Family::Deb, &lines.lines().map(paragraph).collect::<String>())
     }
 
-    fn repository_view(url: &str, package_indexes: &[&Arc<Catalogue>], earlier: &[&Arc<Catalogue>]) -> RepositoryView {
+    fn repository_view(
+        url: &str,
+        package_indexes: &[&Arc<PackageCatalogue>],
+        earlier: &[&Arc<PackageCatalogue>],
+    ) -> RepositoryView {
         let url = Url::parse(url).unwrap();
         let base = url.as_str().split("dists").next().unwrap().to_owned();
-        let all = |package_indexes: &[&Arc<Catalogue>]| {
+        let all = |package_indexes: &[&Arc<PackageCatalogue>]| {
             package_indexes.iter().map(|catalogue| Arc::clone(catalogue)).collect()
         };
         RepositoryView {
@@ -330,40 +345,45 @@ mod tests {
         plan_prefetch(views, options, Timestamp(day * DAY_MILLIS))
     }
 
-    fn files(plan: &PrefetchPlan) -> Vec<&str> {
+    fn planned_file_names(plan: &PrefetchPlan) -> Vec<&str> {
         plan.files.iter().map(|wanted| wanted.url.as_str().rsplit('/').next().unwrap()).collect()
     }
 
     #[test]
-    fn new_versions_of_popular_packages_are_planned_by_demand() {
-        let old = deb_catalogue("vlc 1 amd64 10\nmc 1 amd64 5\nrare 1 amd64 5\nvlc 1 arm64 9");
-        let new = deb_catalogue(
+    fn new_versions_of_popular_packages_are_planned_most_requested_first() {
+        let old = debian_package_index("vlc 1 amd64 10\nmc 1 amd64 5\nrare 1 amd64 5\nvlc 1 arm64 9");
+        let new = debian_package_index(
             "vlc 2 amd64 11\nvlc 10 amd64 12\nmc 2 amd64 6\nrare 2 amd64 5\nvlc 1 arm64 9\nnew 1 amd64 1",
         );
         let top_level = "http://a.example.org/d/dists/s/InRelease";
         let demand = [("vlc:amd64", 2.0), ("mc:amd64", 3.0), ("vlc:arm64", 9.0), ("new:amd64", 1.0)];
         let views = [repository_view(top_level, &[&new], &[&old])];
         let planned = plan_on_day(&views, &demand, &[], 100);
-        assert_eq!(files(&planned), ["mc_2_amd64.deb", "vlc_10_amd64.deb", "new_1_amd64.deb"]);
+        assert_eq!(planned_file_names(&planned), ["mc_2_amd64.deb", "vlc_10_amd64.deb", "new_1_amd64.deb"]);
         let vlc = &planned.files[1];
         assert_eq!(vlc.url.as_str(), "http://a.example.org/d/pool/vlc_10_amd64.deb");
         assert_eq!((vlc.size, vlc.checksum.as_ref().and_then(|checksum| checksum.size)), (12, Some(12)));
-        assert_eq!((vlc.reason, &*vlc.name, &*vlc.version), (PlanReason::Popular(2.0), "vlc:amd64", "10"));
-        assert_eq!(files(&plan_on_day(&views, &demand, &[], 131)), [""; 0], "the repository is no longer in use");
+        assert_eq!((vlc.reason, &*vlc.name, &*vlc.version), (PrefetchReason::Popular(2.0), "vlc:amd64", "10"));
         assert_eq!(
-            files(&plan_on_day(&[repository_view(top_level, &[&new], &[])], &demand, &[], 100)),
+            planned_file_names(&plan_on_day(&views, &demand, &[], 131)),
+            [""; 0],
+            "the repository is no longer in use"
+        );
+        assert_eq!(
+            planned_file_names(&plan_on_day(&[repository_view(top_level, &[&new], &[])], &demand, &[], 100)),
             [""; 0],
             "no package has a new version"
         );
     }
 
     #[test]
-    fn listed_packages_are_planned_with_dependencies_for_each_release() {
-        let main = deb_catalogue("vlc 1 amd64 10 libc, libx | liby, gone\nlibc 1 amd64 10\nvlc 1 all 1");
-        let updates = deb_catalogue("libc 2 amd64 10\nlibx 1 all 10");
-        let next =
-            deb_catalogue("vlc 5 amd64 10 libc\nlibc 5 amd64 10\ngstreamer-a 1 amd64 10\ngstreamer-b 1 amd64 10");
-        let extra = deb_catalogue("liby 1 amd64 10\ncodecs 1 amd64 10");
+    fn prepopulate_packages_are_planned_with_dependencies_for_each_release() {
+        let main = debian_package_index("vlc 1 amd64 10 libc, libx | liby, gone\nlibc 1 amd64 10\nvlc 1 all 1");
+        let updates = debian_package_index("libc 2 amd64 10\nlibx 1 all 10");
+        let next = debian_package_index(
+            "vlc 5 amd64 10 libc\nlibc 5 amd64 10\ngstreamer-a 1 amd64 10\ngstreamer-b 1 amd64 10",
+        );
+        let extra = debian_package_index("liby 1 amd64 10\ncodecs 1 amd64 10");
         let views = [
             repository_view("http://a.example.org/dists/s/InRelease", &[&main], &[]),
             repository_view("http://a.example.org/dists/s-updates/InRelease", &[&updates], &[]),
@@ -381,15 +401,15 @@ mod tests {
             "gstreamer-b_1_amd64.deb",
             "libc_5_amd64.deb",
         ];
-        assert_eq!(files(&planned), expected);
-        let why: Vec<PlanReason> = planned.files.iter().take(3).map(|wanted| wanted.reason).collect();
-        assert_eq!(why, [PlanReason::Listed, PlanReason::Listed, PlanReason::Dependency]);
+        assert_eq!(planned_file_names(&planned), expected);
+        let why: Vec<PrefetchReason> = planned.files.iter().take(3).map(|wanted| wanted.reason).collect();
+        assert_eq!(why, [PrefetchReason::Listed, PrefetchReason::Listed, PrefetchReason::Dependency]);
         assert_eq!(planned.missing, ["nothing", "gone (needed by vlc, s amd64)"]);
         assert_eq!(plan_on_day(&[], &[], &["vlc"], 100).missing, ["vlc"]);
     }
 
     #[test]
-    fn images_are_planned_when_their_file_names_are_listed() {
+    fn installer_images_named_in_prepopulate_are_planned() {
         let digest = Digest::new(Algorithm::Sha256, &[1; 32]).unwrap();
         let image = |path: &str| ListedFile {
             url: Url::parse(&format!("http://a.example.org/os/images/{path}")).unwrap(),
@@ -406,21 +426,21 @@ mod tests {
             )
         };
         assert_eq!(
-            (files(&of(2 * ASSUMED_IMAGE_BYTES)), of(2 * ASSUMED_IMAGE_BYTES).missing),
+            (planned_file_names(&of(2 * ASSUMED_INSTALLER_IMAGE_BYTES)), of(2 * ASSUMED_INSTALLER_IMAGE_BYTES).missing),
             (vec!["install.img", "vmlinuz"], vec!["vlc".to_owned()])
         );
         assert_eq!(
-            (files(&of(ASSUMED_IMAGE_BYTES)), of(ASSUMED_IMAGE_BYTES).is_truncated),
+            (planned_file_names(&of(ASSUMED_INSTALLER_IMAGE_BYTES)), of(ASSUMED_INSTALLER_IMAGE_BYTES).is_truncated),
             (vec!["install.img"], true)
         );
     }
 
     #[test]
     fn files_beyond_the_size_limit_are_left_out() {
-        let main = deb_catalogue("a 1 amd64 600\nb 1 amd64 500\nc 1 amd64 300\nd+e~f:g#h 1 amd64 1");
+        let main = debian_package_index("a 1 amd64 600\nb 1 amd64 500\nc 1 amd64 300\nd+e~f:g#h 1 amd64 1");
         let views = [repository_view("http://a.example.org/dists/s/InRelease", &[&main], &[])];
         let planned = plan_on_day(&views, &[], &["a", "b", "c", "a", "d*"], 100);
-        assert_eq!(files(&planned), ["a_1_amd64.deb", "c_1_amd64.deb", "d+e~f:g%23h_1_amd64.deb"]);
+        assert_eq!(planned_file_names(&planned), ["a_1_amd64.deb", "c_1_amd64.deb", "d+e~f:g%23h_1_amd64.deb"]);
         assert!(planned.is_truncated);
     }
 

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 const DAY_SECONDS: u64 = 24 * 3600;
 
-/// Returns the time until the prefetch window opens, or zero if it is open. The window's start and end are minutes
-/// since midnight. An end before the start means the next day.
-pub(super) fn time_until_window(window: Option<(u16, u16)>, second_of_day: u64) -> Duration {
+/// Returns the time until the daily period for prefetching (`window`) begins, or zero during that period. Its start and
+/// end are minutes since midnight. An end before the start means the next day.
+pub(super) fn time_until_prefetch_hours(window: Option<(u16, u16)>, second_of_day: u64) -> Duration {
     let Some((start, end)) = window.map(|(start, end)| (u64::from(start) * 60, u64::from(end) * 60)) else {
         return Duration::ZERO;
     };
@@ -25,7 +25,7 @@ pub(super) fn time_until_window(window: Option<(u16, u16)>, second_of_day: u64) 
 /// Returns the time until the next check for new metadata. All nodes check at about the same time, so that they can
 /// share one upstream request. Each node adds a small delay derived from `stagger`, an arbitrary number, so that one
 /// node goes first.
-pub(super) fn time_until_next_check(interval: Duration, now_millis: u64, stagger: u64) -> Duration {
+pub(super) fn time_until_metadata_check(interval: Duration, now_millis: u64, stagger: u64) -> Duration {
     let interval = u64::try_from(interval.as_millis()).unwrap_or(u64::MAX).max(1);
     let stagger = stagger % (interval / 4).clamp(1, 60_000);
     let since = now_millis.wrapping_sub(stagger) % interval;
@@ -39,7 +39,7 @@ mod tests {
     #[test]
     fn time_until_prefetch_window_is_zero_only_inside_the_window() {
         let hour = |hour: u64| hour * 3600;
-        let until = |window, at| time_until_window(window, at).as_secs();
+        let until = |window, at| time_until_prefetch_hours(window, at).as_secs();
         assert_eq!(until(None, hour(3)), 0);
         let night = Some((60, 360));
         assert_eq!([0, 1, 5, 6, 23].map(|at| until(night, hour(at))), [hour(1), 0, 0, hour(19), hour(2)]);
@@ -50,10 +50,10 @@ mod tests {
     }
 
     #[test]
-    fn staggered_nodes_check_within_the_same_minute() {
+    fn all_nodes_check_for_new_metadata_within_the_same_minute() {
         let hour = Duration::from_secs(3600);
         let at =
-            |now: u64, stagger| now + u64::try_from(time_until_next_check(hour, now, stagger).as_millis()).unwrap();
+            |now: u64, stagger| now + u64::try_from(time_until_metadata_check(hour, now, stagger).as_millis()).unwrap();
         for now in [5 * 3_600_000, 5 * 3_600_000 + 1, 6 * 3_600_000 - 1] {
             assert_eq!(at(now, 0), 6 * 3_600_000);
             for stagger in [1, 59_999, 123_456_789] {
@@ -64,6 +64,6 @@ mod tests {
                 assert!(first > now);
             }
         }
-        assert!(time_until_next_check(Duration::from_millis(1), 7, 3) > Duration::ZERO);
+        assert!(time_until_metadata_check(Duration::from_millis(1), 7, 3) > Duration::ZERO);
     }
 }

@@ -1,4 +1,5 @@
-//! The names of cache entries that the node derives from a URL. These names are never requested from upstream.
+//! The cache URLs of entries that the node generates itself, such as rewritten Python index pages. These URLs are never
+//! requested from upstream.
 
 use crate::content::Url;
 use crate::family::{RegistryPath, ResourceKind};
@@ -6,7 +7,7 @@ use crate::fault::Fault;
 
 /// A cache entry that the node generates itself, and stores under a URL with an additional query string.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum DerivedEntry {
+pub(crate) enum GeneratedCacheEntryKind {
     /// The rewritten page of a Python index, for installers that accept JSON.
     JsonPage,
     /// The rewritten page of a Python index, for installers that accept only HTML.
@@ -15,9 +16,10 @@ pub(crate) enum DerivedEntry {
     LastManifest,
 }
 
-impl DerivedEntry {
-    /// Returns the derived entries that can exist for `url`. A purge of `url` must remove them too.
-    pub(super) fn all_for(url: &Url) -> &'static [Self] {
+impl GeneratedCacheEntryKind {
+    /// Returns the kinds of cache entries that the node may have generated for `url`, such as rewritten index pages. A
+    /// purge of `url` must remove them too.
+    pub(super) fn possible_kinds_for_url(url: &Url) -> &'static [Self] {
         match RegistryPath::parse(url.path()) {
             _ if url.query().is_some() => &[],
             Some(content) if content.kind == ResourceKind::Manifest => &[Self::LastManifest],
@@ -26,11 +28,11 @@ impl DerivedEntry {
         }
     }
 
-    /// Returns the URL under which this kind of derived entry is cached for `url`.
+    /// Returns the URL under which this kind of generated entry is cached for `url`.
     ///
     /// # Errors
     /// Fails if the result would exceed the maximum length of a URL.
-    pub(crate) fn url_for(self, url: &Url) -> Result<Url, Fault> {
+    pub(crate) fn cache_url_for(self, url: &Url) -> Result<Url, Fault> {
         let query = match self {
             Self::JsonPage => "json",
             Self::HtmlPage => "html",

@@ -8,22 +8,23 @@ use http::{HeaderMap, StatusCode};
 
 use super::{ProxyResponse, ResponseContent};
 use crate::content::Url;
-use crate::upstream::Upstreams;
+use crate::upstream::UpstreamClient;
 
 /// How long a libostree request waits for a response before the node checks whether upstream is down. This is one
 /// second longer than it takes to mark a host as down.
 const UPSTREAM_OUTAGE_CHECK_DELAY: Duration = Duration::from_secs(6);
 
-/// How long to wait for cached content when upstream is already known to be down.
+/// How long a libostree request waits for cached content when upstream is already known to be down. The client then
+/// gets a 404, which makes it try its next server.
 const CACHE_LOOKUP_TIMEOUT_DURING_OUTAGE: Duration = Duration::from_millis(500);
 
 /// Returns the response from `answering`, or an empty 404 if the request fails or upstream is down.
 pub(super) async fn fail_fast_for_ostree(
-    upstreams: &Upstreams,
+    upstreams: &UpstreamClient,
     url: &Url,
     answering: impl Future<Output = ProxyResponse>,
 ) -> ProxyResponse {
-    let is_down = || upstreams.outage_fault(url).is_some();
+    let is_down = || upstreams.known_outage_error(url).is_some();
     let mut answering = pin!(answering);
     let timeout = if is_down() { CACHE_LOOKUP_TIMEOUT_DURING_OUTAGE } else { UPSTREAM_OUTAGE_CHECK_DELAY };
     let reply = match tokio::time::timeout(timeout, &mut answering).await {

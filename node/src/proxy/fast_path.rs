@@ -1,7 +1,8 @@
 //! The fast path for the most common request: an unconditional GET of a fresh cached object whose file is already open.
 //!
-//! The URL, key, class and response headers from the normal path are cached by request line. Freshness is still checked
-//! on every request. The fast path skips only work whose result cannot change while the cache holds the same entry.
+//! After a request has been served normally, its URL, content type and response headers are remembered under its
+//! request line. Freshness is still checked on every request. The fast path skips only work whose result cannot change
+//! while the cache holds the same entry.
 
 use std::hash::{self, Hash};
 use std::net::IpAddr;
@@ -13,10 +14,10 @@ use http::header::{AGE, DATE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
 use quick_cache::Equivalent;
 
-use super::{ClientRequest, Proxy, ProxyResponse, ResponseContent, Segments, StoredContent};
-use crate::cluster::site::RequestTally;
+use super::{ClientRequest, Proxy, ProxyResponse, RemainingBodySegments, ResponseContent, StoredContent};
+use crate::cluster::site::ObjectRequestCounter;
 use crate::content::{Digest, Url};
-use crate::family::{Class, ExpectedContent, classify, package_name};
+use crate::family::{ContentClass, ExpectedContent, classify_url, package_name_with_arch};
 use crate::fetch::freshness_state;
 use crate::os::clock::Timestamp;
 use crate::rules::packages::{FreshnessState, RequestDirectives, cache_decision};
@@ -24,13 +25,14 @@ use crate::rules::{self, CacheDecision};
 use crate::store::HotObject;
 use crate::telemetry::Outcome;
 
-/// Maximum number of fast path entries. Each uses about a kilobyte.
+/// Maximum number of request lines for which a prepared response to a cache hit is kept. Each uses about a kilobyte.
 pub(super) const FAST_PATH_ENTRIES_MAX: usize = 8192;
 
-/// Request targets longer than this many bytes take the normal path.
+/// No prepared response is kept for a request target longer than this many bytes.
 const FAST_PATH_TARGET_BYTES_MAX: usize = 1024;
 
-/// The key of a fast path entry: the authority, path and query of a plain GET.
+/// The key under which a prepared response to a cache hit is kept: the authority, path and query of an unconditional
+/// GET.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RequestLine {
     form: TargetForm,
@@ -75,7 +77,7 @@ impl<'a> RequestLineRef<'a> {
     /// Returns the fast path key for a parsed request, or `None` if the request is not a GET or has a header that could
     /// affect the response.
     pub fn from_request(method: &Method, uri: &'a Uri, headers: &'a HeaderMap) -> Option<Self> {
-        let host = host_if_headers_are_plain(headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())))?;
+        let host = host_if_fast_path_eligible(headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())))?;
         let (form, authority) = match (uri.scheme_str(), uri.authority()) {
             (Some("https"), Some(authority)) => (TargetForm::Https, authority.as_str()),
             (Some("http"), Some(authority)) => (TargetForm::Http, authority.as_str()),
@@ -104,7 +106,7 @@ impl<'a> RequestLineRef<'a> {
         if authority.is_empty() != (form == TargetForm::Origin) || target.contains('#') || method != "GET" {
             return None;
         }
-        let host = host_if_headers_are_plain(headers)?;
+        let host = host_if_fast_path_eligible(headers)?;
         let authority = if form == TargetForm::Origin { host_name_if_port_80(host) } else { authority };
         (authority.len() + path.len() <= FAST_PATH_TARGET_BYTES_MAX).then_some(Self { form, authority, path })
     }
@@ -116,7 +118,7 @@ impl<'a> RequestLineRef<'a> {
 }
 
 /// Returns the `Host` header, provided that no other request header can affect the response.
-fn host_if_headers_are_plain<'a>(headers: impl IntoIterator<Item = (&'a str, &'a [u8])>) -> Option<&'a str> {
+fn host_if_fast_path_eligible<'a>(headers: impl IntoIterator<Item = (&'a str, &'a [u8])>) -> Option<&'a str> {
     let mut host = None;
     let plain = headers.into_iter().all(|(name, value)| {
         let is = |other: &&str| name.eq_ignore_ascii_case(other);
@@ -146,17 +148,18 @@ impl Equivalent<RequestLine> for RequestLineRef<'_> {
     }
 }
 
-/// The fast path entry for one request line.
+/// The prepared response headers and cached file for one request line, with which a repeated cache hit is served
+/// quickly.
 #[derive(Debug)]
 pub struct FastPathEntry {
     /// The URL to write to the access log.
     pub url: Url,
-    pub class: Class,
+    pub class: ContentClass,
     hot: Weak<HotObject>,
     /// The request counter for this content, used for popularity statistics.
-    tally: Arc<RequestTally>,
-    /// The value of `Generations::epoch` when this entry was created. That counter increases whenever an expected
-    /// checksum may have changed, which invalidates this fast path entry.
+    tally: Arc<ObjectRequestCounter>,
+    /// The value of `MetadataGenerations::checksum_change_count` when this entry was created. That counter increases
+    /// whenever the checksum that the metadata lists for any file may have changed, which invalidates this entry.
     epoch: u64,
     /// The freshness state of the object. Its age is recomputed for each request.
     freshness: FreshnessState,
@@ -165,13 +168,14 @@ pub struct FastPathEntry {
     pub outcome: Outcome,
     /// Whether the headers include `Date`, so that the server must not add one.
     pub is_dated: bool,
-    /// The object's age in seconds when its use was last reported to the store.
+    /// The response's `Age`, in seconds, when the cached file was last marked as recently used. This limits the marking
+    /// to once per second.
     seen_at: AtomicU64,
     headers: HeaderMap,
     text: OnceLock<Box<[u8]>>,
 }
 
-/// A fast path hit, which can be served without waiting.
+/// A cache hit whose file is open and whose response headers are prepared, so that it can be served without waiting.
 pub struct FastPathHit {
     pub fast_path_entry: Arc<FastPathEntry>,
     pub hot: Arc<HotObject>,
@@ -180,23 +184,23 @@ pub struct FastPathHit {
 }
 
 impl Proxy {
-    /// Looks a request up in the fast path. Returns `None` if there is no entry or the entry is no longer fresh, or if
-    /// `client` has just come from another node and may therefore have different metadata.
+    /// Looks up the prepared response for a request line. Returns `None` if there is none or it is no longer fresh, or
+    /// if `client` has just switched from another node and may therefore have different repository metadata.
     pub fn fast_path_hit(&self, line: RequestLineRef<'_>, client: IpAddr, now: Timestamp) -> Option<FastPathHit> {
         let entry = self.fast_path_entries.get(&line)?;
         let hot = entry.hot.upgrade()?;
-        if entry.epoch != self.services().options.generations.checksum_change_count()
-            || self.snapshots.came_from_other_node(client, now)
+        if entry.epoch != self.components().options.generations.checksum_change_count()
+            || self.snapshots.has_client_switched_nodes(client, now)
         {
             return None;
         }
-        let unconfirmed_for = now.since(hot.entry.confirmed_at());
+        let unconfirmed_for = now.since(hot.entry.revalidated_at());
         let freshness = FreshnessState { unconfirmed_for, ..entry.freshness };
         if cache_decision(
             entry.class,
             Some(freshness),
             RequestDirectives::default(),
-            &self.services().options.freshness,
+            &self.components().options.freshness,
         ) != CacheDecision::Serve
         {
             return None;
@@ -206,15 +210,15 @@ impl Proxy {
     }
 
     /// Records that a fast path hit is being served, for eviction and popularity statistics.
-    pub fn try_record_hit(&self, at_once: &FastPathHit, now: Timestamp) {
+    pub fn record_hit_statistics(&self, at_once: &FastPathHit, now: Timestamp) {
         let FastPathHit { fast_path_entry: entry, hot, age } = at_once;
         if entry.seen_at.load(Ordering::Relaxed) != *age {
-            // One lookup per second is enough to keep the object in the store's in-memory set of open objects.
+            // Look the file up once per second to mark it as recently used, so that the cache keeps it open.
             entry.seen_at.store(*age, Ordering::Relaxed);
-            self.services().store.lookup_hot(&hot.entry.key);
+            self.components().store.lookup_open_object(&hot.entry.key);
         }
-        self.services().store.record_repeated_hit(&hot.entry, now);
-        self.services().site.count_request(&entry.tally);
+        self.components().store.record_repeated_hit(&hot.entry, now);
+        self.components().site.count_client_request(&entry.tally);
     }
 
     /// Creates a fast path entry from a response that was served from the cache, if the response is eligible.
@@ -227,30 +231,30 @@ impl Proxy {
         epoch: u64,
     ) {
         let (ResponseContent::Stored(_, segments), Some(line)) = (&reply.content, &request.line) else { return };
-        let whole = *segments == Segments::whole(Some(hot.entry.size)) && reply.status == StatusCode::OK;
-        // Exclude mutable metadata, whose version depends on the client, and installer files, which depend on the
-        // installer tree's current checksum list.
-        let is_for_all = matches!(wanted.class, Class::Package | Class::ImmutableMetadata)
-            && !classify(&request.key).is_installer
+        let whole = *segments == RemainingBodySegments::whole(Some(hot.entry.size)) && reply.status == StatusCode::OK;
+        // Exclude mutable metadata, whose version depends on the client. Also exclude installer files such as kernels,
+        // because their checksum file is checked for changes on each request.
+        let is_for_all = matches!(wanted.class, ContentClass::Package | ContentClass::ImmutableMetadata)
+            && !classify_url(&request.key).is_installer
             && !wanted.may_change();
         if !whole || !is_for_all || !matches!(reply.outcome, Outcome::Hit | Outcome::MemoryHit) {
             return;
         }
-        let now = self.services().clock.now();
+        let now = self.components().clock.now();
         // Count requests by the content's digest, whichever URL they use.
-        let key = wanted.digest().and_then(Digest::content_key).unwrap_or(hot.entry.key);
+        let key = wanted.digest().and_then(Digest::content_cache_key).unwrap_or(hot.entry.key);
         let entry = FastPathEntry {
             url: request.url.clone(),
             class: wanted.class,
             hot: Arc::downgrade(hot),
-            tally: RequestTally::new(&key, package_name(&request.url).map(Into::into)),
+            tally: ObjectRequestCounter::new(&key, package_name_with_arch(&request.url).map(Into::into)),
             epoch,
             freshness: freshness_state(wanted, &hot.entry, now),
             initial_age: rules::current_age(&hot.entry.head.headers, now, now).as_secs(),
             outcome: reply.outcome,
             is_dated: reply.headers.contains_key(DATE),
             seen_at: AtomicU64::default(),
-            headers: pack_headers(&reply.headers),
+            headers: copy_headers_into_one_buffer(&reply.headers),
             text: OnceLock::new(),
         };
         self.fast_path_entries.insert(line.clone(), Arc::new(entry));
@@ -261,7 +265,7 @@ impl FastPathHit {
     /// Builds the response for this hit.
     pub fn response(&self) -> ProxyResponse {
         let Self { fast_path_entry: entry, hot, age } = self;
-        let segments = Segments::whole(Some(hot.entry.size));
+        let segments = RemainingBodySegments::whole(Some(hot.entry.size));
         let content =
             ResponseContent::Stored(StoredContent { entry: hot.entry.clone(), blob: hot.blob.clone() }, segments);
         ProxyResponse {
@@ -293,7 +297,7 @@ impl FastPathEntry {
 
 /// Copies the headers so that all values share one buffer. Cloning them then touches a single reference count and few
 /// CPU cache lines, and that count is not contended by responses for other objects.
-fn pack_headers(headers: &HeaderMap) -> HeaderMap {
+fn copy_headers_into_one_buffer(headers: &HeaderMap) -> HeaderMap {
     let values: Bytes = headers.values().flat_map(|value| value.as_bytes()).copied().collect();
     let mut packed = HeaderMap::with_capacity(headers.len());
     let mut end = 0;
@@ -314,7 +318,7 @@ mod tests {
     use http::HeaderValue;
     use proptest::prelude::*;
 
-    fn is_plain(method: &str, uri: &str, pairs: &[(&'static str, &'static str)]) -> bool {
+    fn is_fast_path_eligible(method: &str, uri: &str, pairs: &[(&'static str, &'static str)]) -> bool {
         let mut headers = HeaderMap::new();
         for (name, value) in pairs {
             headers.append(*name, HeaderValue::from_static(value));
@@ -325,13 +329,17 @@ mod tests {
     #[test]
     fn only_plain_get_is_eligible_for_fast_path() {
         let (uri, host) = ("http://example.org/a.deb", ("host", "example.org"));
-        assert!(is_plain("GET", uri, &[host]));
-        assert!(is_plain(
+        assert!(is_fast_path_eligible("GET", uri, &[host]));
+        assert!(is_fast_path_eligible(
             "GET",
             "/example.org/a.deb",
             &[("host", "lab1:3142"), ("user-agent", "x"), ("accept", "*/*")]
         ));
-        assert!(is_plain("GET", uri, &[host, ("connection", "Keep-Alive"), ("proxy-connection", "keep-alive")]));
+        assert!(is_fast_path_eligible(
+            "GET",
+            uri,
+            &[host, ("connection", "Keep-Alive"), ("proxy-connection", "keep-alive")]
+        ));
         for (method, uri, headers) in [
             ("HEAD", uri, vec![host]),
             ("GET", uri, vec![]),
@@ -340,7 +348,7 @@ mod tests {
             ("GET", "ftp://example.org/a.deb", vec![host]),
             ("GET", uri, vec![host, ("connection", "close")]),
         ] {
-            assert!(!is_plain(method, uri, &headers), "{method} {uri} {headers:?}");
+            assert!(!is_fast_path_eligible(method, uri, &headers), "{method} {uri} {headers:?}");
         }
         for name in [
             "range",
@@ -360,7 +368,7 @@ mod tests {
             "proxy-authorization",
             "x-unknown",
         ] {
-            assert!(!is_plain("GET", uri, &[host, (name, "x")]), "{name}");
+            assert!(!is_fast_path_eligible("GET", uri, &[host, (name, "x")]), "{name}");
         }
     }
 
@@ -393,7 +401,7 @@ mod tests {
     proptest! {
         /// The fast path either parses a target as hyper does, or rejects it.
         #[test]
-        fn raw_and_parsed_targets_give_the_same_key(
+        fn raw_and_parsed_request_targets_give_the_same_fast_path_key(
             target in "(http://|https://|HTTP://|ftp://|//|)[a-z@:.?#\\[\\]]{0,6}(/|\\?|#|//|)[a-z/?#%:@ ]{0,8}",
             headers in prop::collection::vec(("(Host|HOST|user-agent|Accept|Range|Connection|Via)", "[a-z.:]{0,3}|keep-alive"), 0..4),
         ) {

@@ -1,5 +1,4 @@
-//! Turns a client request into a response. `Proxy::serve` and `Proxy::serve_expected_content` run these stages in
-//! order:
+//! Turns a client request into a response, in these stages:
 //!
 //! 1. Classify the URL.
 //! 2. Determine the expected content.
@@ -31,28 +30,29 @@ use http::{HeaderMap, Method, StatusCode};
 use quick_cache::sync::Cache;
 
 pub use crate::snapshots::ClientConnection;
-pub(crate) use derived::DerivedEntry;
+pub(crate) use derived::GeneratedCacheEntryKind;
 pub use fast_path::{FastPathEntry, FastPathHit, RequestLine, RequestLineRef};
-pub use range::{Segment, Segments};
+pub use range::{BodySegment, RemainingBodySegments};
 pub use response::{ProxyResponse, ResponseContent, StoredContent};
 
-use crate::cluster::site::RequestTally;
+use crate::cluster::site::ObjectRequestCounter;
 use crate::config;
 use crate::content::Url;
 use crate::family::{
-    Class, Classification, ExpectedContent, Family, VersionSelector, classify, is_libostree, package_name,
+    ContentClass, ExpectedContent, Family, UrlClassification, VersionSelector, classify_url, is_libostree,
+    package_name_with_arch,
 };
 use crate::fault::{Cause, Fault};
-use crate::fetch::{CachingPolicy, Download, FetchOutcome, FetchRequest, Fetcher, Services, matches_digest};
+use crate::fetch::{CachingPolicy, Download, FetchOutcome, FetchRequest, Fetcher, SharedComponents, matches_digest};
 use crate::repository::ResolvedUrl;
-use crate::repository::signature::Signature;
+use crate::repository::signature::MetadataSignature;
 use crate::rules::packages::RequestDirectives;
 use crate::rules::quirks::is_above_repository_base;
 use crate::rules::{CacheDecision, carries_credentials, hops};
-use crate::snapshots::{ChecksumDecision, PreviousNodeChecksum, ServedMetadata, Snapshots};
-use crate::store::{Blob, Entry};
+use crate::snapshots::{ChecksumMismatchDecision, PreviousNodeChecksum, RepositorySnapshots, ServedMetadata};
+use crate::store::{Blob, CacheEntry};
 use crate::telemetry::Outcome;
-use crate::upstream::{RequestBody, client_identity_headers};
+use crate::upstream::{RequestBody, package_manager_user_agent};
 use fail_fast::fail_fast_for_ostree;
 use fast_path::FAST_PATH_ENTRIES_MAX;
 
@@ -68,7 +68,8 @@ pub struct ClientRequest {
     pub sources: Vec<Url>,
     /// The client's unmodified request headers.
     pub headers: HeaderMap,
-    /// The request line, if the request is eligible for the fast path.
+    /// The request line, if this is an unconditional GET whose response can be remembered for serving repeated cache
+    /// hits quickly (the fast path).
     pub line: Option<RequestLine>,
     /// Identifies the client and its connection.
     pub client: Option<ClientConnection>,
@@ -79,7 +80,7 @@ impl ClientRequest {
     fn to_fetch_request(&self, expected: &ExpectedContent) -> FetchRequest {
         let classification = ResolvedUrl { key: self.key.clone(), sources: self.sources.clone() };
         let mut headers = hops::cdn_loop_headers(&self.headers);
-        headers.extend(client_identity_headers(&self.headers));
+        headers.extend(package_manager_user_agent(&self.headers));
         let is_conditional = [IF_MODIFIED_SINCE, IF_NONE_MATCH].iter().any(|name| self.headers.contains_key(name));
         let trusts_dates = is_conditional || self.method == Method::HEAD;
         FetchRequest {
@@ -105,23 +106,23 @@ impl ClientRequest {
 #[derive(Clone)]
 pub struct Proxy {
     pub fetcher: Fetcher,
-    pub snapshots: Snapshots,
-    /// The fast path entries, by request line.
+    pub snapshots: RepositorySnapshots,
+    /// The prepared responses for repeated cache hits, by request line.
     fast_path_entries: Arc<Cache<RequestLine, Arc<FastPathEntry>>>,
 }
 
-type OpenedCacheEntry = Option<(Arc<Entry>, Arc<Blob>)>;
+type OpenedCacheEntry = Option<(Arc<CacheEntry>, Arc<Blob>)>;
 
 impl Proxy {
     /// Returns the components that handle requests, such as the store and the upstream HTTP client.
-    pub fn services(&self) -> &Services {
-        self.fetcher.services()
+    pub fn components(&self) -> &SharedComponents {
+        self.fetcher.components()
     }
 
-    pub fn new(services: Services) -> Self {
+    pub fn new(services: SharedComponents) -> Self {
         let fetcher = Fetcher::new(services);
         let fast_path_entries = Arc::new(Cache::new(FAST_PATH_ENTRIES_MAX));
-        Self { snapshots: Snapshots::new(fetcher.clone()), fetcher, fast_path_entries }
+        Self { snapshots: RepositorySnapshots::new(fetcher.clone()), fetcher, fast_path_entries }
     }
 
     /// Handles a request. Errors are converted into error responses.
@@ -129,65 +130,65 @@ impl Proxy {
         let url = request.url.clone();
         let has_others = request.headers.get(USER_AGENT).is_some_and(|agent| is_libostree(agent.as_bytes()));
         let answering = async {
-            self.handle_cacheable(request, body).await.unwrap_or_else(|fault| self.error_response(&fault, &url))
+            self.route_by_content_class(request, body).await.unwrap_or_else(|fault| self.error_response(&fault, &url))
         };
         if has_others {
-            fail_fast_for_ostree(&self.services().upstreams, &url, answering).await
+            fail_fast_for_ostree(&self.components().upstreams, &url, answering).await
         } else {
             answering.await
         }
     }
 
-    async fn handle_cacheable(
+    async fn route_by_content_class(
         &self,
         request: ClientRequest,
         body: Option<RequestBody>,
     ) -> Result<ProxyResponse, Fault> {
         self.check_for_forwarding_loop(&request.headers)?;
-        let mut classification = classify(&request.key);
+        let mut classification = classify_url(&request.key);
         if !classification.class.is_repository_content()
-            && self.services().options.generations.checksum_from_python_index_page(&request.key).is_some()
+            && self.components().options.generations.checksum_from_python_index_page(&request.key).is_some()
         {
             // A Python source archive cannot be recognised by its name, only by its link on an index page.
-            (classification.class, classification.family) = (Class::Package, Some(Family::Python));
+            (classification.class, classification.family) = (ContentClass::Package, Some(Family::Python));
         }
         // A request with credentials bypasses the cache and the peers.
         let personal = request.headers.keys().any(carries_credentials);
         let reads = request.method == Method::GET || request.method == Method::HEAD;
         match classification.class.is_repository_content() {
             true if reads && !personal => self.serve_repository_content(&request, &classification).await,
-            false if self.services().options.freshness.other == config::OtherContent::Rfc9111 => {
-                self.serve_other_content(request, body).await
+            false if self.components().options.freshness.other == config::NonRepositoryContentPolicy::Rfc9111 => {
+                self.serve_non_repository_content(request, body).await
             }
-            _ => self.pass_and_invalidate(request, body).await,
+            _ => self.pass_through_and_invalidate(request, body).await,
         }
     }
 
-    /// Serves a GET or HEAD for repository content. If upstream contradicts the expected checksum, retries with the
-    /// newest metadata.
+    /// Serves a GET or HEAD for repository content. If upstream's file does not match the checksum in the client's
+    /// metadata, retries with the checksum in the newest metadata.
     async fn serve_repository_content(
         &self,
         request: &ClientRequest,
-        classification: &Classification,
+        classification: &UrlClassification,
     ) -> Result<ProxyResponse, Fault> {
         let (snapshots, url) = (&self.snapshots, &request.key);
         let inherited = snapshots.checksum_from_previous_node(url, classification, request.client).await;
         let is_inherited = matches!(inherited, PreviousNodeChecksum::Checksum(..));
         if !is_inherited && !RequestDirectives::from_headers(&request.headers).only_if_cached {
-            snapshots.refresh_top_level_for_client(url, classification, request.client, &inherited).await;
+            snapshots.refresh_metadata_for_client(url, classification, request.client, &inherited).await;
         }
-        let epoch = self.services().options.generations.checksum_change_count();
+        let epoch = self.components().options.generations.checksum_change_count();
         let expected = match &inherited {
             PreviousNodeChecksum::Checksum(checksum, _) => classification.expected_content().with_checksum(checksum),
-            _ => snapshots.expected_content(url, classification, request.client).await,
+            _ => snapshots.content_expected_by_client(url, classification, request.client).await,
         };
-        // A checksum from the client's previous node applies only to this client, so the response must not be added to
-        // the fast path.
+        // The checksum came from the node that this client used before, and applies only to this client. The response
+        // must therefore not be remembered for other clients' requests (the fast path).
         let without_fast_path = is_inherited.then(|| ClientRequest { line: None, ..request.clone() });
         let request = without_fast_path.as_ref().unwrap_or(request);
         let mut refused = None;
         if !snapshots.has_upstream_checksum_mismatch(url, &expected).await {
-            let reply = self.serve_expected_content(request, expected.clone(), epoch).await;
+            let reply = self.serve_from_cache_or_fetch(request, expected.clone(), epoch).await;
             if reply.is_ok() || !snapshots.has_upstream_checksum_mismatch(url, &expected).await {
                 return reply;
             }
@@ -197,79 +198,91 @@ impl Proxy {
             .decide_checksum_after_mismatch(url, &request.sources, request.client, classification, &expected)
             .await;
         match (current, refused) {
-            (ChecksumDecision::Enforced(current), Some(reply)) if current.digest() == expected.digest() => reply,
-            (ChecksumDecision::Enforced(current), _) => self.serve_expected_content(request, current, epoch).await,
-            (ChecksumDecision::Disputed(current), _) => {
+            (ChecksumMismatchDecision::Enforced(current), Some(reply)) if current.digest() == expected.digest() => {
+                reply
+            }
+            (ChecksumMismatchDecision::Enforced(current), _) => {
+                self.serve_from_cache_or_fetch(request, current, epoch).await
+            }
+            (ChecksumMismatchDecision::Disputed(current), _) => {
                 self.serve_despite_checksum_mismatch(request, current, epoch).await
             }
         }
     }
 
     /// Serves a package for which no source has content with the expected checksum (see
-    /// [`ChecksumDecision::Disputed`]).
+    /// [`ChecksumMismatchDecision::Disputed`]).
     async fn serve_despite_checksum_mismatch(
         &self,
         request: &ClientRequest,
         expected: ExpectedContent,
         epoch: u64,
     ) -> Result<ProxyResponse, Fault> {
-        let mut reply = match self.serve_expected_content(request, expected.clone(), epoch).await {
+        let mut reply = match self.serve_from_cache_or_fetch(request, expected.clone(), epoch).await {
             // A response whose length differs from the expected length is rejected before it is downloaded, so request
             // the file again and pass it through.
             Err(fault) if matches!(fault.cause, Cause::Malformed { .. }) => {
                 return self
-                    .pass_through_unshared(request, &ExpectedContent { selector: VersionSelector::Current, ..expected })
+                    .fetch_for_client_uncached(
+                        request,
+                        &ExpectedContent { selector: VersionSelector::Current, ..expected },
+                    )
                     .await;
             }
             reply => reply?,
         };
         if let ResponseContent::Partial(reader, _) = &mut reply.content {
-            reader.accept_mismatch_from(&request.sources);
+            reader.accept_digest_mismatch_from(&request.sources);
         }
         Ok(reply)
     }
 
     /// Serves the content from the cache or a running download, or else fetches it. `epoch` is the value of
-    /// `Generations::epoch` (the counter of metadata changes) from before `expected` was determined.
-    async fn serve_expected_content(
+    /// `MetadataGenerations::checksum_change_count` from before `expected` was determined.
+    async fn serve_from_cache_or_fetch(
         &self,
         request: &ClientRequest,
         expected: ExpectedContent,
         epoch: u64,
     ) -> Result<ProxyResponse, Fault> {
         let directives = RequestDirectives::from_headers(&request.headers);
-        let name = (expected.class == Class::Package).then(|| package_name(&request.key)).flatten().map(Arc::from);
-        self.services().site.count_request(&RequestTally::new(&expected.lookup_key(&request.key), name));
+        let name = (expected.class == ContentClass::Package)
+            .then(|| package_name_with_arch(&request.key))
+            .flatten()
+            .map(Arc::from);
+        self.components()
+            .site
+            .count_client_request(&ObjectRequestCounter::new(&expected.cache_lookup_key(&request.key), name));
         if let Some(reply) = self.serve_signature(request, &expected, directives).await {
             return Ok(reply);
         }
         if let Some(reply) = self.serve_open_fresh_object(request, &expected, directives, epoch) {
             return Ok(reply);
         }
-        let checked_at = self.services().store.publish_count();
+        let checked_at = self.components().store.entry_insertion_count();
         let download = self.running_download(&request.key, &expected).await;
         let cached = self.look_up_cached(request, &expected).await;
         let is_get = request.method == Method::GET;
         match (
-            self.services().cache_decision(&expected, cached.as_ref().map(|(entry, _)| entry), directives),
+            self.components().cache_decision(&expected, cached.as_ref().map(|(entry, _)| entry), directives),
             cached,
             download,
         ) {
             (CacheDecision::Serve, Some((entry, blob)), _) => {
-                Ok(self.stored_response(request, entry, blob, Outcome::Hit))
+                Ok(self.respond_from_cache(request, entry, blob, Outcome::Hit))
             }
             (CacheDecision::NotCached, _, Some(download)) => {
-                Ok(self.partial_object_response(request, &download, Outcome::Collapsed))
+                Ok(self.respond_from_running_download(request, &download, Outcome::Collapsed))
             }
             // `only-if-cached` rules out upstream, but a peer may have the content or be downloading it.
             (CacheDecision::NotCached, ..) => {
                 match self.fetcher.fetch_only_from_peers(&request.to_fetch_request(&expected)).await {
-                    Some(download) => Ok(self.partial_object_response(request, &download, Outcome::PeerHit)),
-                    None => Ok(ProxyResponse::not_cached(request)),
+                    Some(download) => Ok(self.respond_from_running_download(request, &download, Outcome::PeerHit)),
+                    None => Ok(ProxyResponse::only_if_cached_miss(request)),
                 }
             }
             (_, _, Some(download)) if is_get => {
-                Ok(self.partial_object_response(request, &download, Outcome::Collapsed))
+                Ok(self.respond_from_running_download(request, &download, Outcome::Collapsed))
             }
             (_, None, _) if !is_get => self.respond_to_head(request, &expected, directives).await,
             (_, cached, _) => {
@@ -284,10 +297,10 @@ impl Proxy {
                 fetch.force_revalidate = directives.revalidate;
                 fetch.cached = cached.as_ref().map(|(entry, _)| entry.clone());
                 if fetch.cached.is_some() {
-                    self.services().telemetry.count_revalidation();
+                    self.components().telemetry.count_revalidation();
                 }
                 let (fetched, has_joined) = self.snapshots.fetch(fetch).await;
-                let served = self.respond_with_outcome(request, &expected, cached, fetched, has_joined).await;
+                let served = self.respond_with_fetch_outcome(request, &expected, cached, fetched, has_joined).await;
                 if let Some(by_path) = by_path {
                     self.compute_digest_after_download(&request.key, &by_path);
                 }
@@ -303,14 +316,15 @@ impl Proxy {
         expected: &ExpectedContent,
         directives: RequestDirectives,
     ) -> Option<ProxyResponse> {
-        let top_level = Signature::signed_top_level_url(&request.key)?;
+        let top_level = MetadataSignature::metadata_url_for_signature(&request.key)?;
         let fetch = request.to_fetch_request(expected);
         let (entry, outcome) = self.snapshots.find_signature(&top_level, fetch, request.client, directives).await?;
-        let blob = self.services().store.open_blob(&entry).await.ok()?;
-        Some(self.stored_response(request, entry, blob, outcome))
+        let blob = self.components().store.open_blob(&entry).await.ok()?;
+        Some(self.respond_from_cache(request, entry, blob, outcome))
     }
 
-    /// Serves an already open object that needs no revalidation, and registers it for the fast path.
+    /// Serves a cached file that is already open and needs no revalidation, and remembers the response so that repeated
+    /// requests can take the fast path.
     fn serve_open_fresh_object(
         &self,
         request: &ClientRequest,
@@ -318,17 +332,18 @@ impl Proxy {
         directives: RequestDirectives,
         epoch: u64,
     ) -> Option<ProxyResponse> {
-        let hot = self.services().store.lookup_hot(&request.key.key_hash())?;
-        if self.services().options.keyring_for(&request.key).is_some()
+        let hot = self.components().store.lookup_open_object(&request.key.key_hash())?;
+        if self.components().options.keyring_for(&request.key).is_some()
             || !matches_digest(&hot.entry, expected)
-            || self.services().cache_decision(expected, Some(&hot.entry), directives) != CacheDecision::Serve
+            || self.components().cache_decision(expected, Some(&hot.entry), directives) != CacheDecision::Serve
         {
             return None;
         }
-        let reply = self.stored_response(request, hot.entry.clone(), hot.blob.clone(), Outcome::Hit);
-        // Skip the fast path for a URL whose content depends on the client's metadata.
+        let reply = self.respond_from_cache(request, hot.entry.clone(), hot.blob.clone(), Outcome::Hit);
+        // Do not remember the response for other clients if the right content for this URL depends on which metadata
+        // the client has.
         if request.line.is_some()
-            && !self.services().options.generations.has_conflicting_checksums(&request.key)
+            && !self.components().options.generations.has_conflicting_checksums(&request.key)
             && !is_above_repository_base(&request.key)
         {
             self.cache_fast_path_entry(request, expected, &hot, &reply, epoch);
@@ -338,29 +353,29 @@ impl Proxy {
 
     /// Returns the running download of the expected content, if any.
     async fn running_download(&self, url: &Url, expected: &ExpectedContent) -> Option<Arc<Download>> {
-        let (key, url_key) = (expected.lookup_key(url), url.key_hash());
-        let download = self.services().downloads.join_or_wait_for_commit(&key).await;
+        let (key, url_key) = (expected.cache_lookup_key(url), url.key_hash());
+        let download = self.components().downloads.join_or_wait_for_commit(&key).await;
         if download.is_some() || key == url_key {
             return download;
         }
-        // A download under the URL's key may belong to another metadata generation, so compare the digests.
-        let download = self.services().downloads.join_or_wait_for_commit(&url_key).await;
-        download.filter(|download| download.plan().digest.as_ref() == expected.digest())
+        // A download of the same URL may be for another version of the file, so compare the digests.
+        let download = self.components().downloads.join_or_wait_for_commit(&url_key).await;
+        download.filter(|download| download.object_plan().digest.as_ref() == expected.digest())
     }
 
     /// Looks up and opens the cached object. A cache error counts as a miss.
     async fn look_up_cached(&self, request: &ClientRequest, expected: &ExpectedContent) -> OpenedCacheEntry {
-        let entry = self.services().find_stored_and_link_url(&request.key, expected).await?;
+        let entry = self.components().find_cached_and_link_url(&request.key, expected).await?;
         if !self.snapshots.passes_signature_check(&request.key, &entry).await {
             return None;
         }
-        let blob = self.services().store.open_blob(&entry).await.ok()?;
+        let blob = self.components().store.open_blob(&entry).await.ok()?;
         Some((entry, blob))
     }
 
     /// Builds the response from the outcome of a fetch. `cached` is the version that was cached before the
     /// fetch.
-    async fn respond_with_outcome(
+    async fn respond_with_fetch_outcome(
         &self,
         request: &ClientRequest,
         expected: &ExpectedContent,
@@ -369,27 +384,28 @@ impl Proxy {
         has_joined: bool,
     ) -> Result<ProxyResponse, Fault> {
         if self.contradicts_client_metadata(request, expected, &fetched).await {
-            return self.pass_through_unshared(request, expected).await;
+            return self.fetch_for_client_uncached(request, expected).await;
         }
         let had = cached.is_some();
         let stored = async |request: &ClientRequest, cached: OpenedCacheEntry, outcome| {
-            // The fetch may have cached the content from a peer, or as part of a new metadata generation.
+            // If nothing was cached before the fetch, look again. The fetch may have cached the file from a peer, or
+            // together with new repository metadata.
             let found = if cached.is_some() { cached } else { self.look_up_cached(request, expected).await };
             match found {
-                Some((entry, blob)) => Ok(self.stored_response(request, entry, blob, outcome)),
+                Some((entry, blob)) => Ok(self.respond_from_cache(request, entry, blob, outcome)),
                 // The object has been evicted or purged since the fetch.
-                None => self.pass_through_unshared(request, expected).await,
+                None => self.fetch_for_client_uncached(request, expected).await,
             }
         };
         match fetched {
             FetchOutcome::Downloading(download) => {
                 let outcome = match (has_joined, had) {
                     (true, _) => Outcome::Collapsed,
-                    (false, _) if download.peer().is_some() => Outcome::PeerHit,
+                    (false, _) if download.source_peer().is_some() => Outcome::PeerHit,
                     (false, true) => Outcome::RefreshModified,
                     (false, false) => Outcome::Miss,
                 };
-                Ok(self.partial_object_response(request, &download, outcome))
+                Ok(self.respond_from_running_download(request, &download, outcome))
             }
             FetchOutcome::Revalidated => stored(request, cached, Outcome::RefreshUnmodified).await,
             FetchOutcome::UpstreamOlder => {
@@ -401,13 +417,13 @@ impl Proxy {
                 tracing::debug!(url = %request.url, %fault, "served from the cache because upstream is not responding");
                 stored(&request.without_unconditional_range(), cached, Outcome::Stale).await
             }
-            FetchOutcome::SmallResponse(response) => Ok(self.small_response(request, &response)),
+            FetchOutcome::SmallResponse(response) => Ok(self.forward_buffered_response(request, &response)),
             FetchOutcome::Unshared(response, _) => {
                 // The response can be used only if it has the whole content and this client did not request a range.
                 let response = response.lock().take().filter(|response| response.status != StatusCode::PARTIAL_CONTENT);
                 match response.filter(|_| !request.headers.contains_key(RANGE)) {
                     Some(response) => Ok(self.uncached_repository_response(request, expected, *response)),
-                    None => self.pass_through_unshared(request, expected).await,
+                    None => self.fetch_for_client_uncached(request, expected).await,
                 }
             }
             FetchOutcome::NewTopLevel(_) => {
@@ -427,19 +443,18 @@ impl Proxy {
     ) -> bool {
         let peer_copy = match fetched {
             FetchOutcome::Stale(_) | FetchOutcome::UpstreamOlder => None,
-            FetchOutcome::Downloading(download) if download.expected_object().is_some() => Some(download),
+            FetchOutcome::Downloading(download) if download.expected_object_id().is_some() => Some(download),
             _ => return false,
         };
-        let Some(expected) = self.snapshots.digest_listed_but_not_enforced(&request.key, wanted, request.client).await
-        else {
+        let Some(expected) = self.snapshots.advisory_package_digest(&request.key, wanted, request.client).await else {
             return false;
         };
-        let actual = match (peer_copy, self.services().find_stored(&request.key, wanted).await) {
-            (Some(download), _) => download.plan().digest.clone(),
+        let actual = match (peer_copy, self.components().find_cached_entry(&request.key, wanted).await) {
+            (Some(download), _) => download.object_plan().digest.clone(),
             (None, Some(entry)) => self
-                .services()
+                .components()
                 .store
-                .with_digest(&entry, expected.algorithm())
+                .entry_with_digest(&entry, expected.algorithm())
                 .await
                 .ok()
                 .and_then(|entry| entry.digest.clone()),
@@ -457,8 +472,8 @@ impl Proxy {
     }
 
     pub(crate) fn error_response(&self, fault: &Fault, subject: &Url) -> ProxyResponse {
-        self.services().telemetry.count_and_record_failure(self.services().clock.now(), subject.as_str(), fault);
-        ProxyResponse::fault(fault, subject.as_str(), &self.services().options.name)
+        self.components().telemetry.count_and_record_failure(self.components().clock.now(), subject.as_str(), fault);
+        ProxyResponse::from_fault(fault, subject.as_str(), &self.components().options.name)
     }
 
     /// Checks the request headers for a forwarding loop.
@@ -466,7 +481,7 @@ impl Proxy {
     /// # Errors
     /// Returns `ForwardingLoop` if the request is in a loop.
     pub fn check_for_forwarding_loop(&self, headers: &HeaderMap) -> Result<(), Fault> {
-        self.services().hops.check_for_loop(headers, |name| self.services().site.has_peer_named(name))
+        self.components().hops.check_for_loop(headers, |name| self.components().site.has_peer_named(name))
     }
 }
 

@@ -9,30 +9,31 @@ use imirror_protocol::Key;
 use imirror_protocol::message::{self, PURGE_PREFIX_BYTES_MAX, PurgeTarget};
 use imirror_protocol::wire::{BoundedBytes, BoundedVec};
 
-use super::{DerivedEntry, Proxy};
+use super::{GeneratedCacheEntryKind, Proxy};
 use crate::config;
 use crate::content::{Digest, Url};
-use crate::family::{ExpectedContent, classify};
+use crate::family::{ExpectedContent, classify_url};
 use crate::fault::Fault;
 use crate::repository::KnownRepositories;
 use crate::rules::CacheDecision;
 use crate::rules::packages::RequestDirectives;
-use crate::store::Entry;
+use crate::store::CacheEntry;
 use crate::telemetry::status::PurgeSummary;
 
 impl Proxy {
-    /// Returns the expected content for `key`, its cached entry, and a description of how a request would be served.
-    pub async fn explain(&self, key: &Url) -> (ExpectedContent, Option<Arc<Entry>>, &'static str) {
-        let classification = classify(key);
+    /// Explains how a request for the URL `key` would be served. Returns the expected type and digest of the file, its
+    /// cache entry if there is one, and a description for the operator.
+    pub async fn explain_cache_decision(&self, key: &Url) -> (ExpectedContent, Option<Arc<CacheEntry>>, &'static str) {
+        let classification = classify_url(key);
         let mut expected = classification.expected_content();
         let is_shared = !expected.class.is_repository_content()
-            && self.services().options.freshness.other == config::OtherContent::Rfc9111;
+            && self.components().options.freshness.other == config::NonRepositoryContentPolicy::Rfc9111;
         let (entry, reuse) = match is_shared {
-            true => self.decide_reuse(key).await,
+            true => self.rfc9111_cache_decision(key).await,
             false => {
-                expected = self.snapshots.expected_content(key, &classification, None).await;
-                let entry = self.services().find_stored(key, &expected).await;
-                let reuse = self.services().cache_decision(&expected, entry.as_ref(), RequestDirectives::default());
+                expected = self.snapshots.content_expected_by_client(key, &classification, None).await;
+                let entry = self.components().find_cached_entry(key, &expected).await;
+                let reuse = self.components().cache_decision(&expected, entry.as_ref(), RequestDirectives::default());
                 (entry, reuse)
             }
         };
@@ -51,20 +52,23 @@ impl Proxy {
     /// not contacted. The summaries of their caches that this node holds are searched instead, which gives a wrong
     /// result about once in a few thousand lookups.
     pub async fn can_serve_without_upstream(&self, key: &Url) -> bool {
-        let classified = classify(key);
+        let classified = classify_url(key);
         if !classified.class.is_repository_content() {
-            return matches!(self.decide_reuse(key).await.1, CacheDecision::Serve | CacheDecision::ServeAndValidate);
+            return matches!(
+                self.rfc9111_cache_decision(key).await.1,
+                CacheDecision::Serve | CacheDecision::ServeAndValidate
+            );
         }
-        let expected = self.snapshots.expected_content(key, &classified, None).await;
-        if let Some(entry) = self.services().find_stored(key, &expected).await
+        let expected = self.snapshots.content_expected_by_client(key, &classified, None).await;
+        if let Some(entry) = self.components().find_cached_entry(key, &expected).await
             && self.snapshots.passes_signature_check(key, &entry).await
         {
             return true;
         }
-        let keys = [expected.lookup_key(key), key.key_hash()];
-        let may_come_from_peers = self.services().options.keyring_for(key).is_none();
-        keys.iter().any(|key| self.services().downloads.is_downloading(key))
-            || may_come_from_peers && keys.iter().any(|key| self.services().site.is_available_from_peers(key))
+        let keys = [expected.cache_lookup_key(key), key.key_hash()];
+        let may_come_from_peers = self.components().options.keyring_for(key).is_none();
+        keys.iter().any(|key| self.components().downloads.is_downloading(key))
+            || may_come_from_peers && keys.iter().any(|key| self.components().site.is_available_from_peers(key))
     }
 
     /// Purges a URL on all nodes that are up. With `below`, purges all URLs that start with `url`.
@@ -73,28 +77,31 @@ impl Proxy {
     /// Fails if the URL is invalid or too long, or if the cache cannot be updated.
     pub async fn purge(&self, url: &str, below: bool) -> Result<PurgeSummary, Fault> {
         let target = if below {
-            purge_target_for_prefix(&self.services().options.repos, url)?
+            purge_target_for_prefix(&self.components().options.repos, url)?
         } else {
             self.purge_target_for_url(&Url::parse(url).map_err(|e| Fault::bad_request(e.to_string()))?).await?
         };
         let here = self.fetcher.purge_locally(&target, Duration::ZERO, message::PurgeCause::Purged).await?;
-        let others = self.services().site.purge(target, message::PurgeCause::Purged).await;
-        let unanswered = others.silent.iter().map(|node| self.services().site.name_of(*node)).collect();
+        let others = self.components().site.purge_on_peers(target, message::PurgeCause::Purged).await;
+        let unanswered = others.silent.iter().map(|node| self.components().site.node_display_name(*node)).collect();
         let nodes = u64::from(here > 0) + u64::from(others.nodes);
         Ok(PurgeSummary { forgotten: here + others.objects, here, nodes, unanswered })
     }
 
-    /// Returns the cache keys to purge for a URL: the URL's own key, the keys of the entries derived from it, and the
-    /// key of its digest, if the cache or the repository's metadata has that digest.
+    /// Returns the cache keys to purge for a URL: the URL's own key, the keys of entries that the node generated from
+    /// it (such as rewritten index pages), and the key of its digest, if the cache or the repository's metadata has
+    /// that digest.
     pub(super) async fn purge_target_for_url(&self, url: &Url) -> Result<PurgeTarget, Fault> {
-        let derived = DerivedEntry::all_for(url).iter().filter_map(|entry| entry.url_for(url).ok());
+        let derived = GeneratedCacheEntryKind::possible_kinds_for_url(url)
+            .iter()
+            .filter_map(|entry| entry.cache_url_for(url).ok());
         let mut keys: BTreeSet<_> = derived.map(|name| name.key_hash()).collect();
-        let url = self.services().options.repos.resolve(url).key;
-        let expected = self.snapshots.expected_content(&url, &classify(&url), None).await;
-        keys.extend([url.key_hash(), expected.lookup_key(&url)]);
-        keys.extend(self.snapshots.current_signature_key(&url));
-        if let Some(entry) = self.services().store.lookup(url.key_hash()).await? {
-            keys.extend(entry.digest.as_ref().and_then(Digest::content_key));
+        let url = self.components().options.repos.resolve(url).key;
+        let expected = self.snapshots.content_expected_by_client(&url, &classify_url(&url), None).await;
+        keys.extend([url.key_hash(), expected.cache_lookup_key(&url)]);
+        keys.extend(self.snapshots.current_signature_cache_key(&url));
+        if let Some(entry) = self.components().store.lookup(url.key_hash()).await? {
+            keys.extend(entry.digest.as_ref().and_then(Digest::content_cache_key));
         }
         Ok(PurgeTarget::Keys(BoundedVec::truncated(keys.into_iter().map(|key| Key(key.0)))))
     }

@@ -9,10 +9,10 @@ use http::header::{ALLOW, CONTENT_ENCODING, HeaderName, MAX_FORWARDS, RANGE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 
 use super::response::{CACHE_STATUS, set_content_length};
-use super::{ClientRequest, Proxy, ProxyResponse, ResponseContent, Segments};
+use super::{ClientRequest, Proxy, ProxyResponse, RemainingBodySegments, ResponseContent};
 use crate::family::ExpectedContent;
 use crate::fault::Fault;
-use crate::fetch::SmallResponse;
+use crate::fetch::BufferedResponse;
 use crate::rules::hops::append_via;
 use crate::rules::packages::has_html_content_type;
 use crate::snapshots::ServedMetadata;
@@ -39,17 +39,17 @@ impl Proxy {
         {
             headers.insert(MAX_FORWARDS, left.saturating_sub(1).into());
         }
-        self.services().hops.add_to_request_headers(&mut headers);
+        self.components().hops.add_via_and_cdn_loop(&mut headers);
         let timeout =
             Timeouts { head: PASS_THROUGH_TIMEOUT, stall: PASS_THROUGH_TIMEOUT, ..Timeouts::PACKAGE_MANAGER_DEFAULTS };
         let request =
             Request { method: client_request.method, url: client_request.url, headers, body, timeouts: timeout };
-        Ok(self.pass_through_response(self.services().upstreams.send(request).await?))
+        Ok(self.pass_through_response(self.components().upstreams.send(request).await?))
     }
 
     /// Sends an upstream request whose response goes only to this client and is not cached. Used for unshareable
     /// content and for a HEAD request for an uncached file.
-    pub(crate) fn pass_through_unshared<'a>(
+    pub(crate) fn fetch_for_client_uncached<'a>(
         &'a self,
         request: &'a ClientRequest,
         wanted: &'a ExpectedContent,
@@ -62,7 +62,7 @@ impl Proxy {
             Ok(self.uncached_repository_response(
                 request,
                 wanted,
-                self.fetcher.fetch_unshared(&fetch, &request.method).await?,
+                self.fetcher.fetch_for_single_client(&fetch, &request.method).await?,
             ))
         }
         .boxed()
@@ -85,17 +85,17 @@ impl Proxy {
             return self.pass_through_response(response);
         }
         let (headers, from, length) = (response.headers.clone(), response.via.to_string(), response.body.length());
-        let reader = Box::new(self.fetcher.relay_response(&request.to_fetch_request(wanted), response));
-        self.forwarded_response(
+        let reader = Box::new(self.fetcher.stream_response_uncached(&request.to_fetch_request(wanted), response));
+        self.build_forwarded_response(
             StatusCode::OK,
             headers,
             from,
-            ResponseContent::Partial(reader, Segments::whole(length)),
+            ResponseContent::Partial(reader, RemainingBodySegments::whole(length)),
         )
     }
 
     pub(crate) fn pass_through_response(&self, response: UpstreamResponse) -> ProxyResponse {
-        self.forwarded_response(
+        self.build_forwarded_response(
             response.status,
             response.headers,
             response.via.to_string(),
@@ -103,22 +103,26 @@ impl Proxy {
         )
     }
 
-    fn forwarded_response(
+    fn build_forwarded_response(
         &self,
         status: StatusCode,
         mut headers: HeaderMap,
         from: String,
         content: ResponseContent,
     ) -> ProxyResponse {
-        append_via(&mut headers, &self.services().hops.via);
-        headers.append(CACHE_STATUS, self.services().hops.cache_status(Outcome::Pass));
+        append_via(&mut headers, &self.components().hops.via);
+        headers.append(CACHE_STATUS, self.components().hops.cache_status(Outcome::Pass));
         ProxyResponse { status, headers, content, outcome: Outcome::Pass, from: Some(from) }
     }
 
-    pub(crate) fn small_response(&self, request: &ClientRequest, response: &SmallResponse) -> ProxyResponse {
+    pub(crate) fn forward_buffered_response(
+        &self,
+        request: &ClientRequest,
+        response: &BufferedResponse,
+    ) -> ProxyResponse {
         let mut headers: HeaderMap = response.headers.clone();
-        append_via(&mut headers, &self.services().hops.via);
-        headers.append(CACHE_STATUS, self.services().hops.cache_status(Outcome::Miss));
+        append_via(&mut headers, &self.components().hops.via);
+        headers.append(CACHE_STATUS, self.components().hops.cache_status(Outcome::Miss));
         set_content_length(&mut headers, Some(response.body.len() as u64));
         let body = if request.method == Method::HEAD { Bytes::new() } else { response.body.clone() };
         let from = Some(response.via.clone());

@@ -76,7 +76,7 @@ pub fn multipart_body(
     total: u64,
     content_type: Option<&str>,
     seed: &[u8],
-) -> Option<(String, Segments)> {
+) -> Option<(String, RemainingBodySegments)> {
     let boundary = format!("imirror{}", &blake3::hash(seed).to_hex()[..20]);
     let kind = content_type.map(|t| format!("Content-Type: {t}\r\n")).unwrap_or_default();
     let mut segments = Vec::with_capacity(2 * ranges.len() + 1);
@@ -84,51 +84,51 @@ pub fn multipart_body(
         let before = if i == 0 { "" } else { "\r\n" };
         let last = range.end.saturating_sub(1);
         let head = format!("{before}--{boundary}\r\n{kind}Content-Range: bytes {}-{last}/{total}\r\n\r\n", range.start);
-        segments.push(Segment::Text(head.into()));
-        segments.push(Segment::Data(range.clone()));
+        segments.push(BodySegment::Text(head.into()));
+        segments.push(BodySegment::Data(range.clone()));
     }
-    segments.push(Segment::Text(Bytes::from(format!("\r\n--{boundary}--\r\n"))));
-    let segments = Segments::multipart(segments);
+    segments.push(BodySegment::Text(Bytes::from(format!("\r\n--{boundary}--\r\n"))));
+    let segments = RemainingBodySegments::multipart(segments);
     segments.remaining_bytes().filter(|length| *length <= total)?;
     Some((format!("multipart/byteranges; boundary={boundary}"), segments))
 }
 
 /// A part of a response body: literal text or a range of the content.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Segment {
+pub enum BodySegment {
     Text(Bytes),
     Data(Range<u64>),
 }
 
 /// The parts of a response body that remain to be sent.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Segments {
+pub struct RemainingBodySegments {
     /// The range being sent. An end of `u64::MAX` means the end of the content.
     current: Range<u64>,
-    rest: VecDeque<Segment>,
+    rest: VecDeque<BodySegment>,
 }
 
-impl Segments {
+impl RemainingBodySegments {
     pub fn range(range: Range<u64>) -> Self {
         Self { current: range, rest: VecDeque::new() }
     }
 
-    /// Selects the whole content, whose length may not be known yet.
+    /// Creates a body that consists of the whole file, whose length may not be known yet.
     pub fn whole(length: Option<u64>) -> Self {
         Self::range(0..length.unwrap_or(u64::MAX))
     }
 
-    pub fn multipart(segments: impl IntoIterator<Item = Segment>) -> Self {
+    pub fn multipart(segments: impl IntoIterator<Item = BodySegment>) -> Self {
         Self { current: 0..0, rest: segments.into_iter().collect() }
     }
 
-    /// Removes and returns the next segment if it is literal text.
-    pub fn take_text(&mut self) -> Option<Bytes> {
+    /// Removes and returns the next part of the body if it is literal text, such as a multipart delimiter.
+    pub fn take_literal_text(&mut self) -> Option<Bytes> {
         if !self.current.is_empty() {
             return None;
         }
         match self.rest.pop_front()? {
-            Segment::Text(text) => Some(text),
+            BodySegment::Text(text) => Some(text),
             data => {
                 self.rest.push_front(data);
                 None
@@ -140,7 +140,7 @@ impl Segments {
     pub fn next_data_range(&mut self, most: u64) -> Option<Range<u64>> {
         while self.current.is_empty() {
             match self.rest.pop_front()? {
-                Segment::Data(range) => self.current = range,
+                BodySegment::Data(range) => self.current = range,
                 text => {
                     self.rest.push_front(text);
                     return None;
@@ -163,8 +163,8 @@ impl Segments {
     /// Returns the number of bytes that remain to be sent, if it is known.
     pub fn remaining_bytes(&self) -> Option<u64> {
         let rest = self.rest.iter().map(|segment| match segment {
-            Segment::Text(text) => text.len() as u64,
-            Segment::Data(range) => range.end - range.start,
+            BodySegment::Text(text) => text.len() as u64,
+            BodySegment::Data(range) => range.end - range.start,
         });
         (!self.is_open_ended()).then(|| self.current.end - self.current.start + rest.sum::<u64>())
     }
@@ -216,7 +216,7 @@ mod tests {
         assert!(boundary.bytes().all(|b| b.is_ascii_alphanumeric()));
         let mut body = Vec::new();
         loop {
-            match (parts.take_text(), parts.next_data_range(100)) {
+            match (parts.take_literal_text(), parts.next_data_range(100)) {
                 (Some(text), data) => {
                     body.extend_from_slice(&text);
                     assert!(data.is_none() || !data.unwrap().is_empty());
@@ -247,37 +247,42 @@ mod tests {
     }
 
     #[test]
-    fn segments_yield_text_and_ranges_in_order() {
-        let text = |t: &'static str| Segment::Text(Bytes::from_static(t.as_bytes()));
-        let mut s =
-            Segments::multipart([text("a"), Segment::Data(5..12), text("bc"), Segment::Data(20..21), text("d")]);
+    fn multipart_delimiters_and_data_ranges_come_in_order() {
+        let text = |t: &'static str| BodySegment::Text(Bytes::from_static(t.as_bytes()));
+        let mut s = RemainingBodySegments::multipart([
+            text("a"),
+            BodySegment::Data(5..12),
+            text("bc"),
+            BodySegment::Data(20..21),
+            text("d"),
+        ]);
         assert_eq!(s.remaining_bytes(), Some(12));
         assert_eq!(s.next_data_range(4), None);
-        assert_eq!(s.take_text().unwrap(), "a");
-        assert_eq!(s.take_text(), None);
+        assert_eq!(s.take_literal_text().unwrap(), "a");
+        assert_eq!(s.take_literal_text(), None);
         assert_eq!(s.next_data_range(4), Some(5..9));
         s.advance(3);
         assert_eq!(s.next_data_range(4), Some(8..12));
         s.advance(4);
         assert_eq!(s.next_data_range(4), None);
-        assert_eq!(s.take_text().unwrap(), "bc");
+        assert_eq!(s.take_literal_text().unwrap(), "bc");
         assert_eq!(s.next_data_range(4), Some(20..21));
         s.advance(1);
         assert_eq!(s.remaining_bytes(), Some(1));
         assert_eq!(
-            (s.take_text().unwrap(), s.take_text(), s.next_data_range(1)),
+            (s.take_literal_text().unwrap(), s.take_literal_text(), s.next_data_range(1)),
             (Bytes::from_static(b"d"), None, None)
         );
     }
 
     #[test]
     fn content_of_unknown_length_gives_open_ended_range() {
-        let mut s = Segments::whole(None);
+        let mut s = RemainingBodySegments::whole(None);
         assert_eq!((s.next_data_range(10), s.remaining_bytes(), s.is_open_ended()), (Some(0..10), None, true));
         s.advance(10);
         assert_eq!(s.next_data_range(10), Some(10..20));
-        assert_eq!(Segments::whole(Some(0)).next_data_range(1), None);
-        assert_eq!(Segments::default().remaining_bytes(), Some(0));
+        assert_eq!(RemainingBodySegments::whole(Some(0)).next_data_range(1), None);
+        assert_eq!(RemainingBodySegments::default().remaining_bytes(), Some(0));
     }
 
     proptest! {

@@ -1,8 +1,9 @@
-//! Limits for read-ahead, which handles the requests in a client's pipeline before their turn (`server/pipeline.rs`).
+//! Limits for read-ahead, which starts the downloads for a client's pipelined requests before the earlier responses
+//! have been sent (`server/pipeline.rs`).
 //!
 //! Read-ahead hides round trips. It gains nothing on a link that is already full, where it would only slow down the
 //! response that the client is waiting for. Each connection therefore has a `ReadAheadWindow` that adapts to the link,
-//! and all connections share a fixed number of `ReadAheadSlots`.
+//! and all connections share a fixed number of `ReadAheadLimiter`.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -15,23 +16,26 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::{ProxyResponse, ResponseContent};
 use crate::fetch::Download;
 
-/// Maximum number of files that the node reads ahead at the same time. This is lower than the limit on package
-/// connections to one host, so that read-ahead leaves connections for requests that clients are waiting for.
+/// Maximum number of files that the node downloads early for pipelined requests (read-ahead) at the same time. This is
+/// lower than the limit on package connections to one host, so that read-ahead leaves connections for requests that
+/// clients are waiting for.
 const READ_AHEAD_FILES_MAX: usize = 18;
 
-/// The initial size of a read-ahead window. The window is the number of queued requests that one connection may start
-/// early. Together with the current request, the initial size matches the ten requests that apt pipelines.
-const INITIAL_WINDOW_SIZE: usize = 9;
+/// The number of pipelined requests that a new client connection may start early (the read-ahead window). Together with
+/// the current request, this matches the ten requests that apt pipelines.
+const INITIAL_READ_AHEAD_REQUESTS: usize = 9;
 
-/// The size of the read-ahead window on a saturated link: the current file and the next file.
-const WINDOW_SIZE_ON_SATURATED_LINK: usize = 2;
+/// The number of pipelined requests that a client connection may start early when the upstream link is saturated:
+/// enough for the current file and the next file.
+const SATURATED_LINK_READ_AHEAD_REQUESTS: usize = 2;
 
 /// A body that takes longer than this to arrive is limited by bandwidth rather than by round trips.
-const SLOW_BODY_THRESHOLD: Duration = Duration::from_secs(2);
+const BODY_TIME_INDICATING_SATURATION: Duration = Duration::from_secs(2);
 
-/// The result of one read-ahead request, which is used to adjust the size of the read-ahead window.
+/// The result of a pipelined request that was started early. It determines how many requests the connection may start
+/// early from then on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum WindowFeedback {
+pub enum ReadAheadOutcome {
     /// The read-ahead request downloaded nothing.
     None,
     /// The body arrived in this time, measured from the response headers.
@@ -40,7 +44,7 @@ pub enum WindowFeedback {
     Refused,
 }
 
-/// The number of requests that one connection may read ahead at the same time.
+/// The number of pipelined requests that one client connection may start early at the same time.
 #[derive(Debug)]
 pub struct ReadAheadWindow {
     size: usize,
@@ -51,7 +55,7 @@ pub struct ReadAheadWindow {
 
 impl Default for ReadAheadWindow {
     fn default() -> Self {
-        Self { size: INITIAL_WINDOW_SIZE, ceiling: READ_AHEAD_FILES_MAX }
+        Self { size: INITIAL_READ_AHEAD_REQUESTS, ceiling: READ_AHEAD_FILES_MAX }
     }
 }
 
@@ -60,12 +64,14 @@ impl ReadAheadWindow {
         self.size
     }
 
-    pub fn adjust(&mut self, feedback: WindowFeedback) {
+    pub fn adjust(&mut self, feedback: ReadAheadOutcome) {
         let size = match feedback {
-            WindowFeedback::None => self.size,
-            WindowFeedback::Downloaded(time) if time <= SLOW_BODY_THRESHOLD => self.size + INITIAL_WINDOW_SIZE,
-            WindowFeedback::Downloaded(_) => (self.size / 2).max(WINDOW_SIZE_ON_SATURATED_LINK),
-            WindowFeedback::Refused => {
+            ReadAheadOutcome::None => self.size,
+            ReadAheadOutcome::Downloaded(time) if time <= BODY_TIME_INDICATING_SATURATION => {
+                self.size + INITIAL_READ_AHEAD_REQUESTS
+            }
+            ReadAheadOutcome::Downloaded(_) => (self.size / 2).max(SATURATED_LINK_READ_AHEAD_REQUESTS),
+            ReadAheadOutcome::Refused => {
                 self.ceiling = self.size / 2;
                 self.ceiling
             }
@@ -74,24 +80,25 @@ impl ReadAheadWindow {
     }
 }
 
-/// The node-wide limit on read-ahead. Slots are granted first come, first served.
-pub struct ReadAheadSlots {
+/// Limits how many files the whole node downloads early for pipelined requests. Slots are granted first come, first
+/// served.
+pub struct ReadAheadLimiter {
     free: Arc<Semaphore>,
     /// The read-ahead slots in use, by request target. Clients that queue the same file share its download, and so its
     /// slot.
     taken: Mutex<HashMap<String, Weak<OwnedSemaphorePermit>>>,
 }
 
-/// The permission to read one file ahead. Dropping the last clone frees the slot.
+/// The permission to download one file early for a pipelined request. Dropping the last clone frees the slot.
 pub type ReadAheadSlot = Arc<OwnedSemaphorePermit>;
 
-impl Default for ReadAheadSlots {
+impl Default for ReadAheadLimiter {
     fn default() -> Self {
         Self { free: Arc::new(Semaphore::new(READ_AHEAD_FILES_MAX)), taken: Mutex::default() }
     }
 }
 
-impl ReadAheadSlots {
+impl ReadAheadLimiter {
     /// Waits for a read-ahead slot for `target`. The result is never `None`, because the semaphore is never closed.
     pub async fn acquire(&self, target: String) -> Option<ReadAheadSlot> {
         let shared = self.taken.lock().get(&target).and_then(Weak::upgrade);
@@ -124,7 +131,7 @@ impl ProxyResponse {
     /// Returns whether the body is not cached, so that the upstream transfer stalls until the client reads the body.
     pub fn blocks_upstream_until_read(&self) -> bool {
         match &self.content {
-            ResponseContent::Partial(reader, _) => reader.download.was_refused_by_store(),
+            ResponseContent::Partial(reader, _) => reader.download.could_not_be_cached(),
             content => matches!(content, ResponseContent::PassedThrough(_)),
         }
     }
@@ -135,10 +142,10 @@ mod tests {
     use super::*;
     use futures_util::FutureExt;
 
-    const FAST_DOWNLOAD: WindowFeedback = WindowFeedback::Downloaded(SLOW_BODY_THRESHOLD);
-    const SLOW_DOWNLOAD: WindowFeedback = WindowFeedback::Downloaded(Duration::from_secs(3));
+    const FAST_DOWNLOAD: ReadAheadOutcome = ReadAheadOutcome::Downloaded(BODY_TIME_INDICATING_SATURATION);
+    const SLOW_DOWNLOAD: ReadAheadOutcome = ReadAheadOutcome::Downloaded(Duration::from_secs(3));
 
-    fn window_size_after(feedback: &[(WindowFeedback, usize)]) -> usize {
+    fn window_size_after(feedback: &[(ReadAheadOutcome, usize)]) -> usize {
         let mut window = ReadAheadWindow::default();
         for (feedback, times) in feedback {
             (0..*times).for_each(|_| window.adjust(*feedback));
@@ -147,29 +154,29 @@ mod tests {
     }
 
     #[test]
-    fn window_grows_only_with_quick_downloads() {
-        assert_eq!(window_size_after(&[(WindowFeedback::None, 100)]), INITIAL_WINDOW_SIZE);
+    fn read_ahead_window_grows_only_after_fast_downloads() {
+        assert_eq!(window_size_after(&[(ReadAheadOutcome::None, 100)]), INITIAL_READ_AHEAD_REQUESTS);
         assert_eq!(window_size_after(&[(FAST_DOWNLOAD, 100)]), READ_AHEAD_FILES_MAX);
     }
 
     #[test]
-    fn window_shrinks_on_a_full_link_and_recovers() {
-        assert_eq!(window_size_after(&[(FAST_DOWNLOAD, 100), (SLOW_DOWNLOAD, 4)]), WINDOW_SIZE_ON_SATURATED_LINK);
+    fn read_ahead_window_shrinks_on_saturated_link_and_recovers() {
+        assert_eq!(window_size_after(&[(FAST_DOWNLOAD, 100), (SLOW_DOWNLOAD, 4)]), SATURATED_LINK_READ_AHEAD_REQUESTS);
         assert_eq!(window_size_after(&[(SLOW_DOWNLOAD, 100), (FAST_DOWNLOAD, 100)]), READ_AHEAD_FILES_MAX);
     }
 
     #[test]
     fn read_ahead_window_stays_small_after_refused_requests() {
         assert_eq!(
-            window_size_after(&[(FAST_DOWNLOAD, 100), (WindowFeedback::Refused, 1), (FAST_DOWNLOAD, 100)]),
+            window_size_after(&[(FAST_DOWNLOAD, 100), (ReadAheadOutcome::Refused, 1), (FAST_DOWNLOAD, 100)]),
             READ_AHEAD_FILES_MAX / 2
         );
-        assert_eq!(window_size_after(&[(WindowFeedback::Refused, 4), (FAST_DOWNLOAD, 100), (SLOW_DOWNLOAD, 1)]), 0);
+        assert_eq!(window_size_after(&[(ReadAheadOutcome::Refused, 4), (FAST_DOWNLOAD, 100), (SLOW_DOWNLOAD, 1)]), 0);
     }
 
     #[tokio::test]
     async fn same_file_shares_read_ahead_slot_and_other_files_wait_in_order() {
-        let slots = ReadAheadSlots::default();
+        let slots = ReadAheadLimiter::default();
         let acquire = |name: usize| slots.acquire(name.to_string()).boxed();
         let mut taken: Vec<_> = (0..READ_AHEAD_FILES_MAX).map(|name| acquire(name).now_or_never().unwrap()).collect();
         assert!(acquire(0).now_or_never().is_some());

@@ -5,39 +5,42 @@ use std::sync::Arc;
 use http::{Method, StatusCode};
 
 use super::Proxy;
-use crate::family::classify;
+use crate::family::classify_url;
 use crate::fault::{Cause, Fault};
-use crate::fetch::{CachingPolicy, DownloadReader, FetchOutcome, FetchRequest, OtherContent, node_request_headers};
+use crate::fetch::{
+    CachingPolicy, DownloadReader, FetchOutcome, FetchRequest, Rfc9111FetchState, default_request_headers,
+};
 use crate::repository::ResolvedUrl;
-use crate::rules::Version;
+use crate::rules::FileVersion;
 use crate::rules::version::VersionOrder;
-use crate::store::Entry;
+use crate::store::CacheEntry;
 
 impl Proxy {
     /// Drops a damaged object and returns a reader for a new download of the same version.
     ///
     /// # Errors
     /// Fails if the content cannot be downloaded again or has changed upstream.
-    pub async fn refetch_damaged(&self, entry: &Arc<Entry>) -> Result<DownloadReader, Fault> {
-        self.services()
+    pub async fn refetch_damaged_object(&self, entry: &Arc<CacheEntry>) -> Result<DownloadReader, Fault> {
+        self.components()
             .store
             .remove_if_damaged(entry, &Fault::new(Cause::Corrupt { object: entry.object.to_string().into() }));
-        let reader = match self.services().downloads.join(&entry.key) {
+        let reader = match self.components().downloads.find_joinable(&entry.key) {
             Some(download) => download.reader(),
             None => self.fetch_replacement_for_damaged(entry).await?,
         };
         let download = &reader.download;
-        let theirs = Version { total: download.total_len(), ..download.version() };
-        let is_same = entry.version().compare(theirs, true) == VersionOrder::Same && theirs.total == Some(entry.size);
+        let theirs = FileVersion { total: download.total_len(), ..download.content_version() };
+        let is_same =
+            entry.version_identifiers().compare(theirs, true) == VersionOrder::Same && theirs.total == Some(entry.size);
         let changed = || Fault::new(Cause::Changed { host: entry.url.host().into() });
         if is_same { Ok(reader) } else { Err(changed()) }
     }
 
-    async fn fetch_replacement_for_damaged(&self, entry: &Entry) -> Result<DownloadReader, Fault> {
+    async fn fetch_replacement_for_damaged(&self, entry: &CacheEntry) -> Result<DownloadReader, Fault> {
         let unavailable = || Fault::internal("the cached file is damaged and cannot be downloaded again");
-        let mut classification = classify(&entry.url);
+        let mut classification = classify_url(&entry.url);
         classification.digest = classification.digest.or_else(|| entry.digest.clone());
-        let sources = self.services().options.repos.resolve(&entry.url).sources;
+        let sources = self.components().options.repos.resolve(&entry.url).sources;
         let mut fetch =
             FetchRequest::new(ResolvedUrl { key: entry.url.clone(), sources }, classification.expected_content());
         (fetch.key, fetch.is_for_client) = (entry.key, true);
@@ -45,10 +48,12 @@ impl Proxy {
             fetch.caching = CachingPolicy::Repository { checked_at: None, damaged: Some(entry.object) };
             self.snapshots.fetch(fetch.clone()).await
         } else if entry.key == entry.url.key_hash() {
-            (fetch.caching, fetch.headers) = (CachingPolicy::Rfc9111(OtherContent::default()), node_request_headers());
+            (fetch.caching, fetch.headers) =
+                (CachingPolicy::Rfc9111(Rfc9111FetchState::default()), default_request_headers());
             self.fetcher.fetch(fetch.clone()).await
         } else {
-            // The request headers that selected this variant are no longer known.
+            // The damaged file is a `Vary` variant. It cannot be requested again, because the request headers that
+            // selected it are no longer known.
             return Err(unavailable());
         };
         let response = match fetched {
@@ -61,10 +66,10 @@ impl Proxy {
         };
         let response = match response {
             Some(response) => *response,
-            None => self.fetcher.fetch_unshared(&fetch, &Method::GET).await?,
+            None => self.fetcher.fetch_for_single_client(&fetch, &Method::GET).await?,
         };
         if response.status == StatusCode::OK {
-            Ok(self.fetcher.relay_response(&fetch, response))
+            Ok(self.fetcher.stream_response_uncached(&fetch, response))
         } else {
             Err(unavailable())
         }

@@ -10,14 +10,14 @@ use http::header::{
 };
 use http::{HeaderMap, HeaderValue, StatusCode};
 
-use super::{ClientRequest, Segments};
+use super::{ClientRequest, RemainingBodySegments};
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::fetch::DownloadReader;
-use crate::os::clock::HttpDate;
+use crate::os::clock::CachedDateHeader;
 use crate::rules::hops::append_via;
 use crate::rules::version::has_several_etags;
-use crate::store::{Blob, Entry, Head};
+use crate::store::{Blob, CacheEntry, CachedResponseHead};
 use crate::telemetry::Outcome;
 use crate::upstream::UpstreamBody;
 
@@ -46,8 +46,8 @@ pub struct ProxyResponse {
 pub enum ResponseContent {
     Empty,
     Text(Bytes),
-    Stored(StoredContent, Segments),
-    Partial(Box<DownloadReader>, Segments),
+    Stored(StoredContent, RemainingBodySegments),
+    Partial(Box<DownloadReader>, RemainingBodySegments),
     PassedThrough(Box<UpstreamBody>),
     /// A stream of text that the node itself generates.
     Live(BoxStream<'static, Bytes>),
@@ -55,7 +55,7 @@ pub enum ResponseContent {
 
 /// A stored object that is being sent.
 pub struct StoredContent {
-    pub entry: Arc<Entry>,
+    pub entry: Arc<CacheEntry>,
     pub blob: Arc<Blob>,
 }
 
@@ -67,7 +67,7 @@ impl ProxyResponse {
         Self { status, headers, content: ResponseContent::Text(text.into()), outcome, from: None }
     }
 
-    pub(super) fn not_cached(request: &ClientRequest) -> Self {
+    pub(super) fn only_if_cached_miss(request: &ClientRequest) -> Self {
         let text = format!(
             "Gateway Timeout\n\n{} is not cached, and the request allows only a cached response.\n",
             request.url
@@ -77,16 +77,16 @@ impl ProxyResponse {
 
     /// Creates the error response for a failed request. `subject` is the requested resource and `name` is this node's
     /// name.
-    pub fn fault(fault: &Fault, subject: &str, name: &str) -> Self {
+    pub fn from_fault(fault: &Fault, subject: &str, name: &str) -> Self {
         let status = fault.http_status();
         let first = fault.error_page_title().or(status.canonical_reason()).unwrap_or("Error");
         let outcome = if status == StatusCode::FORBIDDEN { Outcome::Denied } else { Outcome::Error };
         let mut reply =
             Self::text(status, format!("{first}\n\nimirror {name} could not serve {subject}:\n{fault}\n"), outcome);
-        if let Ok(value) = HeaderValue::try_from(format!("{name}; fwd=miss; detail={}", fault.label())) {
+        if let Ok(value) = HeaderValue::try_from(format!("{name}; fwd=miss; detail={}", fault.cause_label())) {
             reply.headers.insert(CACHE_STATUS, value);
         }
-        reply.headers.extend(proxy_status(&fault.to_string()).map(|value| (PROXY_STATUS, value)));
+        reply.headers.extend(proxy_status_header_value(&fault.to_string()).map(|value| (PROXY_STATUS, value)));
         if let Cause::Status { retry_after: Some(when), .. } = &fault.cause {
             reply.headers.insert(RETRY_AFTER, when.clone());
         }
@@ -101,7 +101,7 @@ impl ProxyResponse {
         let location = (is_error && !is_final).then(|| HeaderValue::try_from(url.as_str()).ok()).flatten();
         let Some(location) = location else { return self };
         let why = self.headers.get(PROXY_STATUS).cloned();
-        let why = why.or_else(|| proxy_status(&format!("{} responded with {}", url.host(), self.status)));
+        let why = why.or_else(|| proxy_status_header_value(&format!("{} responded with {}", url.host(), self.status)));
         let headers = why.map(|why| (PROXY_STATUS, why)).into_iter().chain([(LOCATION, location)]).collect();
         Self { status: StatusCode::FOUND, headers, content: ResponseContent::Text(Bytes::new()), ..self }
     }
@@ -109,22 +109,22 @@ impl ProxyResponse {
 
 /// Builds a `Proxy-Status` value. Characters that a string cannot contain unescaped become spaces (RFC 8941, section
 /// 3.3.3).
-fn proxy_status(details: &str) -> Option<HeaderValue> {
+fn proxy_status_header_value(details: &str) -> Option<HeaderValue> {
     let plain = |c: char| if matches!(c, ' '..='~') && !matches!(c, '"' | '\\') { c } else { ' ' };
     let details: String = details.chars().take(PROXY_STATUS_DETAILS_CHARS_MAX).map(plain).collect();
     HeaderValue::try_from(format!("imirror; details=\"{details}\"")).ok()
 }
 
 /// Builds the response headers from the cached headers.
-pub(super) fn content_headers(
-    head: &Head,
+pub(super) fn response_headers_from_cached(
+    head: &CachedResponseHead,
     via: &HeaderValue,
     age: Option<u64>,
     cache_status: HeaderValue,
 ) -> HeaderMap {
     let mut headers = HeaderMap::with_capacity(head.headers.len() + 6);
     headers.extend(head.headers.clone());
-    // The server adds a current `Date`, and `Age` tells how old the content is.
+    // Remove the cached `Date`. This node's HTTP server adds the current date, and `Age` tells how old the content is.
     headers.remove(DATE);
     append_via(&mut headers, via);
     if has_several_etags(&headers)
@@ -134,10 +134,10 @@ pub(super) fn content_headers(
     }
     if let Some(age) = age {
         headers.insert(AGE, age.into());
-        // `Expires` is relative to `Date` (RFC 9111, section 4.2.1). With a current date, a downstream cache would
-        // subtract the age twice.
+        // Backdate `Date` by the age. A downstream cache computes the lifetime as `Expires` minus `Date` and then
+        // subtracts `Age` (RFC 9111, section 4.2.1), so with the current date it would subtract the age twice.
         if headers.contains_key(EXPIRES)
-            && let Ok(date) = HeaderValue::try_from(HttpDate::earlier_by(Duration::from_secs(age)))
+            && let Ok(date) = HeaderValue::try_from(CachedDateHeader::earlier_by(Duration::from_secs(age)))
         {
             headers.insert(DATE, date);
         }
@@ -162,13 +162,18 @@ mod tests {
     /// A downstream cache compares `Expires` with `Date` and accounts for the age itself (RFC 9111, sections 4.2.1 and
     /// 4.2.3).
     #[test]
-    fn response_with_expires_is_backdated_by_its_age() {
+    fn date_header_is_backdated_by_age_when_expires_is_present() {
         let dated = |name: &'static str, age| {
             let mut headers = HeaderMap::new();
             headers.insert(DATE, HeaderValue::from_static("Mon, 02 Jan 2023 12:00:00 GMT"));
             headers.insert(name, HeaderValue::from_static("Mon, 02 Jan 2023 13:00:00 GMT"));
             let via = HeaderValue::from_static("1.1 lab1");
-            let headers = content_headers(&Head { status: StatusCode::OK, headers }, &via, age, via.clone());
+            let headers = response_headers_from_cached(
+                &CachedResponseHead { status: StatusCode::OK, headers },
+                &via,
+                age,
+                via.clone(),
+            );
             headers.get(DATE).map(|date| date.to_str().unwrap().to_owned())
         };
         let ages_ago = Some(u64::from(u32::MAX));

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use http::header::{AGE, CONTENT_RANGE, CONTENT_TYPE, DATE, RANGE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 
-use super::response::{content_headers, set_content_length};
-use super::{ClientRequest, Proxy, ProxyResponse, ResponseContent, Segments, StoredContent, range};
-use crate::family::{Class, ExpectedContent};
+use super::response::{response_headers_from_cached, set_content_length};
+use super::{ClientRequest, Proxy, ProxyResponse, RemainingBodySegments, ResponseContent, StoredContent, range};
+use crate::family::{ContentClass, ExpectedContent};
 use crate::fault::Fault;
 use crate::fetch::Download;
 use crate::os::tasks;
@@ -16,23 +16,23 @@ use crate::rules::conditional::{self, PreconditionResult};
 use crate::rules::packages::RequestDirectives;
 use crate::rules::resume::ContentRange;
 use crate::snapshots::ServedMetadata;
-use crate::store::{Blob, Entry, Head};
-use crate::telemetry::{Hierarchy, Outcome};
+use crate::store::{Blob, CacheEntry, CachedResponseHead};
+use crate::telemetry::{Outcome, SquidHierarchy};
 
 /// The status, headers and body segments that were selected for a request.
-struct ContentSelection {
+struct SelectedResponseParts {
     status: StatusCode,
     headers: HeaderMap,
     /// The parts of the body to send, or `None` if the response has no body.
-    segments: Option<Segments>,
+    segments: Option<RemainingBodySegments>,
 }
 
-impl ContentSelection {
+impl SelectedResponseParts {
     fn into_response(
         self,
         outcome: Outcome,
         from: Option<String>,
-        content: impl FnOnce(Segments) -> ResponseContent,
+        content: impl FnOnce(RemainingBodySegments) -> ResponseContent,
     ) -> ProxyResponse {
         let content = self.segments.map_or(ResponseContent::Empty, content);
         ProxyResponse { status: self.status, headers: self.headers, content, outcome, from }
@@ -40,63 +40,69 @@ impl ContentSelection {
 }
 
 impl Proxy {
-    pub(crate) fn stored_response(
+    pub(crate) fn respond_from_cache(
         &self,
         request: &ClientRequest,
-        entry: Arc<Entry>,
+        entry: Arc<CacheEntry>,
         blob: Arc<Blob>,
         outcome: Outcome,
     ) -> ProxyResponse {
         let outcome = if outcome == Outcome::Hit && blob.is_held_in_memory() { Outcome::MemoryHit } else { outcome };
-        let now = self.services().clock.now();
-        self.services().store.record_hit(&entry, now);
-        let age = rules::current_age(&entry.head.headers, entry.confirmed_at(), now).as_secs();
-        let mut headers = content_headers(
+        let now = self.components().clock.now();
+        self.components().store.record_hit(&entry, now);
+        let age = rules::current_age(&entry.head.headers, entry.revalidated_at(), now).as_secs();
+        let mut headers = response_headers_from_cached(
             &entry.head,
-            &self.services().hops.via,
+            &self.components().hops.via,
             Some(age),
-            self.services().hops.cache_status(outcome),
+            self.components().hops.cache_status(outcome),
         );
         // For content cached under RFC 9111, keep the stored `Date`, which each 304 updates.
         if let Some(date) = entry.head.headers.get(DATE).filter(|_| !entry.class.is_repository_content()) {
             headers.insert(DATE, date.clone());
         }
-        let selected = select_content(request, &entry.head, Some(entry.size), headers);
+        let selected = apply_conditions_and_ranges(request, &entry.head, Some(entry.size), headers);
         self.record_served_metadata(request, selected.status, ServedMetadata::Stored(&entry));
         selected
             .into_response(outcome, None, |segments| ResponseContent::Stored(StoredContent { entry, blob }, segments))
     }
 
-    pub(super) fn partial_object_response(
+    pub(super) fn respond_from_running_download(
         &self,
         request: &ClientRequest,
         download: &Arc<Download>,
         outcome: Outcome,
     ) -> ProxyResponse {
-        let head = &download.plan().head;
+        let head = &download.object_plan().head;
         // Add the time since the download started to upstream's `Age`.
-        let age = || rules::current_age(&head.headers, download.started, self.services().clock.now()).as_secs();
+        let age = || rules::current_age(&head.headers, download.started, self.components().clock.now()).as_secs();
         let age = head.headers.contains_key(AGE).then(age);
-        let cache_status = match download.peer().map(|peer| self.services().site.name_of(peer)) {
+        let cache_status = match download.source_peer().map(|peer| self.components().site.node_display_name(peer)) {
             Some(peer) => {
                 let stored = outcome == Outcome::PeerHit && download.options.keep;
-                self.services().hops.cache_status_via_peer(&peer, download.expected_object().is_some(), outcome, stored)
+                self.components().hops.cache_status_via_peer(
+                    &peer,
+                    download.expected_object_id().is_some(),
+                    outcome,
+                    stored,
+                )
             }
-            None => self.services().hops.cache_status(outcome),
+            None => self.components().hops.cache_status(outcome),
         };
-        let headers = content_headers(head, &self.services().hops.via, age, cache_status);
-        let selected = select_content(request, head, download.total_len(), headers);
+        let headers = response_headers_from_cached(head, &self.components().hops.via, age, cache_status);
+        let selected = apply_conditions_and_ranges(request, head, download.total_len(), headers);
         self.record_served_metadata(request, selected.status, ServedMetadata::Partial(download));
-        if selected.segments.is_none() && download.plan().class != Class::Package {
-            // This response has no body, so hold a reader to keep the download running. Otherwise a later client could
-            // join a paused download and get an outdated version.
+        if selected.segments.is_none() && download.object_plan().class != ContentClass::Package {
+            // This client gets no body, for example after a 304, and some downloads pause while no client reads them.
+            // Hold a reader until the download ends. Otherwise a later client could resume the paused download and get
+            // a version that is outdated by then.
             let (download, reader) = (download.clone(), download.reader());
             tasks::spawn("read to the end", async move {
                 download.wait_for_completion().await;
                 drop(reader);
             });
         }
-        let reader = Box::new(download.reader().with_own_sources(&request.sources));
+        let reader = Box::new(download.reader().with_fallback_urls(&request.sources));
         selected
             .into_response(outcome, Some(download.source_name()), |segments| ResponseContent::Partial(reader, segments))
     }
@@ -108,9 +114,9 @@ impl Proxy {
         expected: &ExpectedContent,
         directives: RequestDirectives,
     ) -> Result<ProxyResponse, Fault> {
-        // As for GET, metadata that must be verified never comes from a peer, and a peer's immutable content counts as
-        // current.
-        let may_be_told = self.services().options.keyring_for(&request.key).is_none();
+        // Apply the same rules as for GET. Metadata whose signature must be verified never comes from a peer, and a
+        // peer's copy of an immutable file needs no revalidation.
+        let may_be_told = self.components().options.keyring_for(&request.key).is_none();
         let is_current = !expected.may_change() && !directives.revalidate;
         if may_be_told
             && is_current
@@ -118,7 +124,7 @@ impl Proxy {
         {
             return Ok(reply);
         }
-        let passed = self.pass_through_unshared(request, expected).await;
+        let passed = self.fetch_for_client_uncached(request, expected).await;
         if passed.is_ok() || !may_be_told || is_current {
             return passed;
         }
@@ -133,37 +139,42 @@ impl Proxy {
         expected: &ExpectedContent,
         outcome: Outcome,
     ) -> Option<ProxyResponse> {
-        let (peer, offer) = self.fetcher.head_from_peers(&request.to_fetch_request(expected)).await?;
-        let peer = self.services().site.name_of(peer);
+        let (peer, offer) = self.fetcher.fetch_headers_from_peers(&request.to_fetch_request(expected)).await?;
+        let peer = self.components().site.node_display_name(peer);
         let head = &offer.metadata.head;
-        let cache_status = self.services().hops.cache_status_via_peer(&peer, offer.object.is_some(), outcome, false);
-        let headers =
-            content_headers(head, &self.services().hops.via, Some(offer.confirmed_age.as_secs()), cache_status);
-        let from = Hierarchy::Sibling(&peer).to_string();
-        Some(
-            select_content(request, head, offer.total, headers)
-                .into_response(outcome, Some(from), |_| ResponseContent::Empty),
-        )
+        let cache_status = self.components().hops.cache_status_via_peer(&peer, offer.object.is_some(), outcome, false);
+        let headers = response_headers_from_cached(
+            head,
+            &self.components().hops.via,
+            Some(offer.confirmed_age.as_secs()),
+            cache_status,
+        );
+        let from = SquidHierarchy::Sibling(&peer).to_string();
+        Some(apply_conditions_and_ranges(request, head, offer.total, headers).into_response(
+            outcome,
+            Some(from),
+            |_| ResponseContent::Empty,
+        ))
     }
 }
 
 /// Applies the client's conditions and ranges. `total` is `None` if the length is not known yet, in which case
 /// ranges are ignored.
-fn select_content(
+fn apply_conditions_and_ranges(
     request: &ClientRequest,
-    head: &Head,
+    head: &CachedResponseHead,
     total: Option<u64>,
     mut headers: HeaderMap,
-) -> ContentSelection {
+) -> SelectedResponseParts {
     match conditional::evaluate_preconditions(&request.method, &request.headers, head.status, &head.headers) {
         PreconditionResult::Full => {}
         PreconditionResult::NotModified => {
             headers.remove(CONTENT_TYPE);
-            return ContentSelection { status: StatusCode::NOT_MODIFIED, headers, segments: None };
+            return SelectedResponseParts { status: StatusCode::NOT_MODIFIED, headers, segments: None };
         }
         PreconditionResult::PreconditionFailed => {
             set_content_length(&mut headers, Some(0));
-            return ContentSelection { status: StatusCode::PRECONDITION_FAILED, headers, segments: None };
+            return SelectedResponseParts { status: StatusCode::PRECONDITION_FAILED, headers, segments: None };
         }
     }
     // Ranges apply only to a GET whose response would otherwise be 200 (RFC 9110, section 14.2).
@@ -183,7 +194,7 @@ fn select_content(
     let whole = |headers: &mut HeaderMap| {
         // A 204 response must not have a `Content-Length` (RFC 9110, section 8.6).
         set_content_length(headers, total.filter(|_| head.status != StatusCode::NO_CONTENT));
-        (head.status, Segments::whole(total))
+        (head.status, RemainingBodySegments::whole(total))
     };
     let (status, segments) = match expected {
         range::RequestedRanges::Whole => whole(&mut headers),
@@ -191,7 +202,7 @@ fn select_content(
             set_content_length(&mut headers, Some(range.end - range.start));
             let sent = ContentRange { first: range.start, last: range.end.saturating_sub(1), total };
             headers.insert(CONTENT_RANGE, sent.to_header_value());
-            (StatusCode::PARTIAL_CONTENT, Segments::range(range))
+            (StatusCode::PARTIAL_CONTENT, RemainingBodySegments::range(range))
         }
         range::RequestedRanges::Several(ranges) => {
             let kind = headers.get(CONTENT_TYPE).and_then(|v| v.to_str().ok()).map(str::to_owned);
@@ -211,10 +222,10 @@ fn select_content(
             let value = HeaderValue::try_from(format!("bytes */{known_total}"));
             headers.extend(value.ok().map(|value| (CONTENT_RANGE, value)));
             set_content_length(&mut headers, Some(0));
-            return ContentSelection { status: StatusCode::RANGE_NOT_SATISFIABLE, headers, segments: None };
+            return SelectedResponseParts { status: StatusCode::RANGE_NOT_SATISFIABLE, headers, segments: None };
         }
     };
-    ContentSelection { status, headers, segments: Some(segments) }
+    SelectedResponseParts { status, headers, segments: Some(segments) }
 }
 
 #[cfg(test)]
@@ -235,8 +246,8 @@ mod tests {
             client: None,
         };
         let headers = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static("application/x-deb"))]);
-        let head = Head { status: StatusCode::OK, headers: headers.clone() };
-        let selected = select_content(&request, &head, Some(1000), headers);
+        let head = CachedResponseHead { status: StatusCode::OK, headers: headers.clone() };
+        let selected = apply_conditions_and_ranges(&request, &head, Some(1000), headers);
         assert_eq!(selected.status, StatusCode::PARTIAL_CONTENT);
         let kinds: Vec<_> = selected.headers.get_all(CONTENT_TYPE).iter().map(|kind| kind.to_str().unwrap()).collect();
         assert!(matches!(kinds[..], [kind] if kind.starts_with("multipart/byteranges")), "{kinds:?}");

@@ -8,71 +8,72 @@ use http::{HeaderMap, Method, StatusCode};
 
 use super::{ClientRequest, OpenedCacheEntry, Proxy, ProxyResponse};
 use crate::content::Url;
-use crate::family::{cache_key, classify};
+use crate::family::{cache_key_url, classify_url};
 use crate::fault::Fault;
-use crate::fetch::{CachingPolicy, Download, FetchOutcome, FetchRequest, OtherContent};
+use crate::fetch::{CachingPolicy, Download, FetchOutcome, FetchRequest, Rfc9111FetchState};
 use crate::os::tasks;
 use crate::repository::ResolvedUrl;
 use crate::rules::cache_control::Directives;
 use crate::rules::packages::RequestDirectives;
-use crate::rules::{self, CacheDecision, RevalidationFailure, StoredResponse, Variants, Version};
-use crate::store::Entry;
+use crate::rules::{self, CacheDecision, FileVersion, RevalidationFailure, StoredResponse, Variants};
+use crate::store::CacheEntry;
 use crate::telemetry::Outcome;
 use crate::upstream::{RequestBody, resolve_reference, strip_hop_by_hop};
 
-/// Maximum number of cache lookups and shared fetches before a request is passed through.
+/// Maximum number of times that a request repeats its cache lookup because a concurrent fetch changed the cache or
+/// fetched another variant. After that, the request bypasses the cache.
 const CACHE_LOOKUP_ATTEMPTS_MAX: usize = 3;
 
 impl Proxy {
-    pub(super) async fn serve_other_content(
+    pub(super) async fn serve_non_repository_content(
         &self,
         request: ClientRequest,
         body: Option<RequestBody>,
     ) -> Result<ProxyResponse, Fault> {
         if body.is_some() || request.method != Method::GET && request.method != Method::HEAD {
-            return self.pass_and_invalidate(request, body).await;
+            return self.pass_through_and_invalidate(request, body).await;
         }
         let mut fetch = to_fetch_request(&request);
         for _ in 0..CACHE_LOOKUP_ATTEMPTS_MAX {
-            let (cached, download) = self.look_up_other_content(&mut fetch).await;
-            let suiting = cached.clone().filter(|(entry, _)| may_serve_to_request(&request, &entry.head.headers));
+            let (cached, download) = self.look_up_non_repository_content(&mut fetch).await;
+            let suiting = cached.clone().filter(|(entry, _)| may_share_response_with(&request, &entry.head.headers));
             let reuse = |stored: Option<StoredResponse<'_>>| {
-                rules::decide_reuse(&request.headers, stored, self.services().clock.now())
+                rules::decide_cached_response_use(&request.headers, stored, self.components().clock.now())
             };
             let is_fresh = |download: &Arc<Download>| {
-                let head = &download.plan().head;
+                let head = &download.object_plan().head;
                 let running = StoredResponse { head, confirmed_at: download.started };
-                may_serve_to_request(&request, &head.headers) && reuse(Some(running)) == CacheDecision::Serve
+                may_share_response_with(&request, &head.headers) && reuse(Some(running)) == CacheDecision::Serve
             };
             match (reuse(suiting.as_ref().map(|(entry, _)| as_stored_response(entry))), suiting, &download) {
                 (CacheDecision::Serve, Some((entry, blob)), _) => {
-                    return Ok(self.stored_response(&request, entry, blob, Outcome::Hit));
+                    return Ok(self.respond_from_cache(&request, entry, blob, Outcome::Hit));
                 }
                 // A running download is newer than the cached response.
                 (_, _, Some(download)) if is_fresh(download) => {
-                    return Ok(self.partial_object_response(&request, download, Outcome::Collapsed));
+                    return Ok(self.respond_from_running_download(&request, download, Outcome::Collapsed));
                 }
                 (CacheDecision::ServeAndValidate, Some((entry, blob)), _) => {
-                    if !fetch.sources.is_empty() && !self.services().downloads.is_downloading(&fetch.key) {
+                    if !fetch.sources.is_empty() && !self.components().downloads.is_downloading(&fetch.key) {
                         let fetcher = self.fetcher.clone();
                         tasks::spawn("validate", async move { fetcher.fetch(fetch).await });
                     }
-                    return Ok(self.stored_response(&request, entry, blob, Outcome::Stale));
+                    return Ok(self.respond_from_cache(&request, entry, blob, Outcome::Stale));
                 }
-                (CacheDecision::NotCached, ..) => return Ok(ProxyResponse::not_cached(&request)),
+                (CacheDecision::NotCached, ..) => return Ok(ProxyResponse::only_if_cached_miss(&request)),
                 _ => {}
             }
             if request.method == Method::HEAD {
                 let reply = self.pass_through(request, None).await?;
                 let total = reply.headers.get(CONTENT_LENGTH).and_then(|v| v.to_str().ok()?.parse().ok());
-                let theirs = Version { headers: &reply.headers, total, digest: None };
+                let theirs = FileVersion { headers: &reply.headers, total, digest: None };
                 // A HEAD response that contradicts the cached response invalidates the cached response (RFC 9111,
                 // section 4.3.5).
                 if let Some((entry, _)) = cached
                     && reply.status == StatusCode::OK
-                    && entry.version().is_contradicted_by(theirs, true)
+                    && entry.version_identifiers().definitely_differs_from(theirs, true)
                 {
-                    let _ = self.services().store.remove(entry.key).await;
+                    let _ = self.components().store.remove(entry.key).await;
                 }
                 return Ok(reply);
             }
@@ -84,7 +85,7 @@ impl Proxy {
             if !may_fetch || download.is_some() {
                 break;
             }
-            if let Some(reply) = self.fetch_other_content_and_respond(&request, &mut fetch, cached).await? {
+            if let Some(reply) = self.fetch_by_rfc9111_and_respond(&request, &mut fetch, cached).await? {
                 return Ok(reply);
             }
         }
@@ -92,38 +93,47 @@ impl Proxy {
     }
 
     /// Returns the cached entry for an unconditional request for `url`, and whether it could be reused.
-    pub(super) async fn decide_reuse(&self, url: &Url) -> (Option<Arc<Entry>>, CacheDecision) {
-        let mut fetch =
-            FetchRequest::new(ResolvedUrl { key: url.clone(), sources: Vec::new() }, classify(url).expected_content());
-        let entry = self.look_up_other_content(&mut fetch).await.0.map(|(entry, _)| entry);
-        let reuse =
-            rules::decide_reuse(&fetch.headers, entry.as_deref().map(as_stored_response), self.services().clock.now());
+    pub(super) async fn rfc9111_cache_decision(&self, url: &Url) -> (Option<Arc<CacheEntry>>, CacheDecision) {
+        let mut fetch = FetchRequest::new(
+            ResolvedUrl { key: url.clone(), sources: Vec::new() },
+            classify_url(url).expected_content(),
+        );
+        let entry = self.look_up_non_repository_content(&mut fetch).await.0.map(|(entry, _)| entry);
+        let reuse = rules::decide_cached_response_use(
+            &fetch.headers,
+            entry.as_deref().map(as_stored_response),
+            self.components().clock.now(),
+        );
         (entry, reuse)
     }
 
     /// Looks up the cached response and the running download for a request, and updates `fetch` with the variant's key
     /// and entry.
-    async fn look_up_other_content(&self, fetch: &mut FetchRequest) -> (OpenedCacheEntry, Option<Arc<Download>>) {
+    async fn look_up_non_repository_content(
+        &self,
+        fetch: &mut FetchRequest,
+    ) -> (OpenedCacheEntry, Option<Arc<Download>>) {
         fetch.key = fetch.url.key_hash();
-        let mut download = self.services().downloads.join_or_wait_for_commit(&fetch.key).await;
-        let mut entry = self.services().store.lookup(fetch.key).await.unwrap_or_default();
-        if let Some(variants) = entry.as_ref().and_then(|entry| Variants::from_head(&entry.head)) {
+        let mut download = self.components().downloads.join_or_wait_for_commit(&fetch.key).await;
+        let mut entry = self.components().store.lookup(fetch.key).await.unwrap_or_default();
+        if let Some(variants) = entry.as_ref().and_then(|entry| Variants::from_cached_head(&entry.head)) {
             fetch.key = variants.variant_key(&fetch.url, &fetch.headers);
-            download = self.services().downloads.join_or_wait_for_commit(&fetch.key).await;
-            entry = self.services().store.lookup(fetch.key).await.unwrap_or_default();
+            download = self.components().downloads.join_or_wait_for_commit(&fetch.key).await;
+            entry = self.components().store.lookup(fetch.key).await.unwrap_or_default();
         }
-        let confirmed_at = entry.as_ref().map(|entry| entry.confirmed_at());
-        fetch.caching = CachingPolicy::Rfc9111(OtherContent { confirmed_at, ..OtherContent::default() });
+        let confirmed_at = entry.as_ref().map(|entry| entry.revalidated_at());
+        fetch.caching = CachingPolicy::Rfc9111(Rfc9111FetchState { confirmed_at, ..Rfc9111FetchState::default() });
         let cached = match entry {
-            Some(entry) => self.services().store.open_blob(&entry).await.ok().map(|blob| (entry, blob)),
+            Some(entry) => self.components().store.open_blob(&entry).await.ok().map(|blob| (entry, blob)),
             None => None,
         };
         fetch.cached = cached.as_ref().map(|(entry, _)| entry.clone());
         (cached, download)
     }
 
-    /// Runs a shared fetch and builds the response. Returns `None` if the caller must repeat the cache lookup.
-    async fn fetch_other_content_and_respond(
+    /// Fetches non-repository content, sharing the fetch with concurrent requests, and builds the response. Returns
+    /// `None` if the caller must repeat the cache lookup.
+    async fn fetch_by_rfc9111_and_respond(
         &self,
         request: &ClientRequest,
         fetch: &mut FetchRequest,
@@ -136,40 +146,43 @@ impl Proxy {
         let (fetched, has_joined) = self.fetcher.fetch(fetch.clone()).await;
         let failure = match &fetched {
             FetchOutcome::Unshared(_, status) => Some(RevalidationFailure::Status(*status)),
-            FetchOutcome::Failed(fault) if fault.is_unreachable() => Some(RevalidationFailure::Unreachable),
+            FetchOutcome::Failed(fault) if fault.is_upstream_unreachable() => Some(RevalidationFailure::Unreachable),
             _ => None,
         };
         if let (Some(failure), Some((entry, blob))) = (failure, &cached)
-            && may_serve_to_request(request, &entry.head.headers)
+            && may_share_response_with(request, &entry.head.headers)
             && rules::age_if_servable_after_error(
                 &request.headers,
                 as_stored_response(entry),
                 failure,
-                self.services().clock.now(),
+                self.components().clock.now(),
             )
             .is_some()
         {
-            return Ok(Some(self.stored_response(request, entry.clone(), blob.clone(), Outcome::Stale)));
+            return Ok(Some(self.respond_from_cache(request, entry.clone(), blob.clone(), Outcome::Stale)));
         }
         let mut cached = cached;
         match &fetched {
             FetchOutcome::AlreadyStored => return Ok(None),
             FetchOutcome::Revalidated => {
                 // Look the cache entry up again, because revalidation has updated its headers.
-                cached = self.look_up_other_content(fetch).await.0;
+                cached = self.look_up_non_repository_content(fetch).await.0;
                 if cached.is_none() {
                     return Ok(None);
                 }
             }
             FetchOutcome::Downloading(download) if has_joined => {
                 // The `Vary` header is known now, so check that the download is this client's variant.
-                self.look_up_other_content(fetch).await;
-                if fetch.key != download.key() || !may_serve_to_request(request, &download.plan().head.headers) {
+                self.look_up_non_repository_content(fetch).await;
+                if fetch.key != download.cache_key()
+                    || !may_share_response_with(request, &download.object_plan().head.headers)
+                {
                     return Ok(None);
                 }
             }
             FetchOutcome::Unshared(response, _) => {
-                // The fetch omitted the client's conditions, so let upstream evaluate any that could fail with 412.
+                // The uncacheable response was requested without the client's `If-Match` or `If-Unmodified-Since`. If
+                // the client sent either, repeat the request so that upstream can respond with 412.
                 let demanding = [IF_MATCH, IF_UNMODIFIED_SINCE].iter().any(|name| request.headers.contains_key(name));
                 let response = if has_joined || demanding { None } else { response.lock().take() };
                 return Ok(Some(match response {
@@ -179,14 +192,14 @@ impl Proxy {
             }
             _ => {}
         }
-        let reply = self.respond_with_outcome(request, &fetch.expected, cached, fetched, has_joined).await?;
+        let reply = self.respond_with_fetch_outcome(request, &fetch.expected, cached, fetched, has_joined).await?;
         let own = std::mem::take(&mut *own.lock());
-        Ok(Some(with_private_headers(reply, own)))
+        Ok(Some(add_client_specific_headers(reply, own)))
     }
 
     /// Passes a request through. A successful unsafe method invalidates the affected cache entries (RFC 9111, section
     /// 4.4).
-    pub(super) async fn pass_and_invalidate(
+    pub(super) async fn pass_through_and_invalidate(
         &self,
         request: ClientRequest,
         body: Option<RequestBody>,
@@ -197,14 +210,14 @@ impl Proxy {
         if !gone.is_empty() {
             gone.push(key);
         }
-        for url in gone.iter().map(cache_key) {
-            if !classify(&url).class.is_repository_content() {
+        for url in gone.iter().map(cache_key_url) {
+            if !classify_url(&url).class.is_repository_content() {
                 self.fetcher.invalidate_url_variants(&url).await;
             } else if let Ok(what) = self.purge_target_for_url(&url).await {
                 // Any client can send a request with an unsafe method, so treat the invalidation as an upstream
                 // deletion rather than an operator's purge. Files that a repository still lists are kept, because their
                 // digests prove them correct.
-                self.fetcher.purge_in_site(what).await;
+                self.fetcher.purge_on_all_nodes(what).await;
             }
         }
         Ok(reply)
@@ -218,8 +231,8 @@ fn to_fetch_request(request: &ClientRequest) -> FetchRequest {
     let shared = rules::shareable_request_headers(&headers);
     let sources = shared.iter().map(|_| request.url.clone()).collect();
     let classification = ResolvedUrl { key: request.key.clone(), sources };
-    let mut fetch = FetchRequest::new(classification, classify(&request.key).expected_content());
-    fetch.caching = CachingPolicy::Rfc9111(OtherContent::default());
+    let mut fetch = FetchRequest::new(classification, classify_url(&request.key).expected_content());
+    fetch.caching = CachingPolicy::Rfc9111(Rfc9111FetchState::default());
     fetch.force_revalidate = RequestDirectives::from_headers(&request.headers).revalidate;
     fetch.headers = shared.unwrap_or(headers);
     fetch
@@ -227,19 +240,19 @@ fn to_fetch_request(request: &ClientRequest) -> FetchRequest {
 
 /// Adds the response headers that are meant only for this client. `Date` and `Via` are skipped, because the node sets
 /// them.
-fn with_private_headers(mut reply: ProxyResponse, mut own: HeaderMap) -> ProxyResponse {
+fn add_client_specific_headers(mut reply: ProxyResponse, mut own: HeaderMap) -> ProxyResponse {
     own.remove(DATE);
     own.remove(VIA);
     rules::merge_updated_headers(&mut reply.headers, &own);
     reply
 }
 
-fn may_serve_to_request(request: &ClientRequest, headers: &HeaderMap) -> bool {
+fn may_share_response_with(request: &ClientRequest, headers: &HeaderMap) -> bool {
     rules::is_response_shareable_with_request(&request.headers, headers)
 }
 
-fn as_stored_response(entry: &Entry) -> StoredResponse<'_> {
-    StoredResponse { head: &entry.head, confirmed_at: entry.confirmed_at() }
+fn as_stored_response(entry: &CacheEntry) -> StoredResponse<'_> {
+    StoredResponse { head: &entry.head, confirmed_at: entry.revalidated_at() }
 }
 
 #[cfg(test)]
@@ -247,20 +260,20 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::proxy::tests::Fixture;
+    use crate::proxy::tests::ProxyWithUpstream;
 
     #[tokio::test]
     async fn entry_revalidated_since_lookup_is_not_fetched_again() {
-        let lab = Fixture::new().await;
-        lab.put("/page", 1);
+        let lab = ProxyWithUpstream::new().await;
+        lab.put_upstream_file("/page", 1);
         let (proxy, request) = (&lab.proxy, lab.client_request("/page", HeaderMap::new()));
-        assert_eq!(proxy.serve_other_content(request.clone(), None).await.unwrap().status, StatusCode::OK);
-        proxy.services().downloads.wait_for_running_downloads().await;
+        assert_eq!(proxy.serve_non_repository_content(request.clone(), None).await.unwrap().status, StatusCode::OK);
+        proxy.components().downloads.wait_for_running_downloads().await;
         let mut fetch = to_fetch_request(&request);
-        let (cached, _) = proxy.look_up_other_content(&mut fetch).await;
+        let (cached, _) = proxy.look_up_non_repository_content(&mut fetch).await;
         lab.clock.advance(Duration::from_secs(1000));
         // Simulate another request revalidating the entry after the lookup.
-        proxy.services().store.mark_revalidated(&cached.as_ref().unwrap().0, None);
+        proxy.components().store.mark_revalidated(&cached.as_ref().unwrap().0, None);
         assert!(matches!(proxy.fetcher.fetch(fetch).await, (FetchOutcome::AlreadyStored, false)));
     }
 }

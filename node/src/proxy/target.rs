@@ -21,13 +21,13 @@ pub enum ParsedTarget {
     /// a repository, such as `/NAME/../pool/a.rpm` after the client has normalised it. Otherwise it starts with an
     /// unqualified host name; see [`url_for_unqualified_host`].
     AboveRepo(String),
-    /// A path and query under `/v2/`. It addresses the container registry mirror, unless it is a file outside a
-    /// repository, as for `AboveRepo`.
+    /// A path and query under `/v2/`. It addresses the container registry mirror, unless it turns out to be a package
+    /// outside its repository's directory, such as `/NAME/../v2/a.rpm` after normalisation.
     Registry(String),
     /// `GET /-/list/SCHEME/HOST/PATH/-/rest?QUERY` for the repository whose mirror list is at
     /// `SCHEME://HOST/PATH?QUERY`. `rest` starts with a slash, and is just `/` in a request for the mirror list itself.
     MirrorList { list: Url, rest: String },
-    /// `GET /by-digest/ALGORITHM:HEX/HOST/PATH`, with the cache URL of that request.
+    /// `GET /by-digest/ALGORITHM:HEX/HOST/PATH`, with the URL under which that file is cached.
     ByDigest(Url),
     /// `CONNECT host:port`.
     Tunnel { host: String, port: u16 },
@@ -57,7 +57,7 @@ pub fn parse_target(
     }
     let host = host.map(HeaderValue::to_str).transpose();
     let host = host.map_err(|_| Fault::bad_request("the Host header is malformed"))?;
-    check_method(method)?;
+    reject_malformed_method(method)?;
     if method == Method::CONNECT {
         return parse_connect_target(uri);
     }
@@ -77,16 +77,16 @@ pub fn parse_target(
         return target;
     }
     if first.is_empty() && !rest.starts_with('/') || first == "-" {
-        let own = is_endpoint_for_programs(path) || host.is_none_or(|host| is_own_host(host, &is_own_name));
+        let own = is_machine_endpoint(path) || host.is_none_or(|host| is_ip_or_own_hostname(host, &is_own_name));
         return Ok(if own { ParsedTarget::Own(path.to_owned()) } else { ParsedTarget::Foreign(path.to_owned()) });
     }
     if host.is_some_and(|host| Url::from_parts(false, host, "/").is_err()) {
         return Err(Fault::bad_request("the Host header is malformed"));
     }
     if first == "HTTPS" {
-        return parse_https_path(tail);
+        return parse_https_prefixed_path(tail);
     }
-    if first == by_digest::FIRST_PATH_SEGMENT {
+    if first == by_digest::REQUEST_PATH_SEGMENT {
         match DigestRequest::parse(tail) {
             Ok(request) => return Ok(ParsedTarget::ByDigest(request.cache_url()?)),
             // A configured repository may be called `by-digest` too. Its paths do not parse as a digest request,
@@ -131,7 +131,7 @@ pub fn unknown_path_error(path: &str) -> Fault {
 
 /// Rejects overlong methods and standard methods in the wrong case. Methods are case-sensitive (RFC 9110, section 9.1),
 /// so a server that treats `get` as GET would disagree with the cache. No registered method is longer than 17 letters.
-fn check_method(method: &Method) -> Result<(), Fault> {
+fn reject_malformed_method(method: &Method) -> Result<(), Fault> {
     const KNOWN_METHODS: [&str; 9] = ["GET", "HEAD", "POST", "PUT", "DELETE", "OPTIONS", "TRACE", "PATCH", "CONNECT"];
     let name = method.as_str();
     let nearly = KNOWN_METHODS.iter().any(|known| name != *known && name.eq_ignore_ascii_case(known));
@@ -143,9 +143,9 @@ fn parse_absolute_form(uri: &Uri) -> Result<ParsedTarget, Fault> {
         return Err(Fault::bad_request("a request target with only a host and port is allowed only with CONNECT"));
     };
     let tail = uri.path_and_query().map_or("", |p| p.as_str());
-    // Accept the form `http://HTTPS///host/path`.
+    // Accept `http://HTTPS///host/path`, with which a client requests `https://host/path` over plain HTTP.
     if authority.as_str() == "HTTPS" && tail.starts_with("//") {
-        return parse_https_path(tail);
+        return parse_https_prefixed_path(tail);
     }
     let https = match scheme {
         "http" => false,
@@ -155,9 +155,10 @@ fn parse_absolute_form(uri: &Uri) -> Result<ParsedTarget, Fault> {
     upstream_url_target(https, authority.as_str(), tail)
 }
 
-/// Parses the `///host/path` that follows `HTTPS`.
-fn parse_https_path(tail: &str) -> Result<ParsedTarget, Fault> {
-    Ok(ParsedTarget::Resource(Url::from_https_path(tail)?))
+/// Parses the `///host/path` that follows `HTTPS` in a target such as `/HTTPS///host/path`, with which a client
+/// requests an HTTPS URL over plain HTTP.
+fn parse_https_prefixed_path(tail: &str) -> Result<ParsedTarget, Fault> {
+    Ok(ParsedTarget::Resource(Url::from_https_request_path(tail)?))
 }
 
 /// Parses a target under `/-/list/`, which stands for a mirror list. dnf and zypper insert the file's path before the
@@ -205,16 +206,17 @@ fn parse_connect_target(uri: &Uri) -> Result<ParsedTarget, Fault> {
 }
 
 /// Returns whether a page is meant for programs such as clients, load balancers and Prometheus. All other pages under
-/// `/-/` describe the site and must be protected against DNS rebinding.
-fn is_endpoint_for_programs(path: &str) -> bool {
-    const ENDPOINT_PATHS: [&str; 7] =
+/// `/-/` show details of the cluster and must be protected against DNS rebinding.
+fn is_machine_endpoint(path: &str) -> bool {
+    const MACHINE_ENDPOINT_PATHS: [&str; 7] =
         ["/-/nodes", "/-/health", "/-/metrics", "/-/clients", "/-/proxy.pac", "/-/setup", "/-/setup.sh"];
-    const ENDPOINT_PREFIXES: [&str; 5] = ["/-/mirrorlist/", "/-/metalink/", "/-/mirrors/", "/-/assets/", "/-/program/"];
+    const MACHINE_ENDPOINT_PREFIXES: [&str; 5] =
+        ["/-/mirrorlist/", "/-/metalink/", "/-/mirrors/", "/-/assets/", "/-/program/"];
     let path = path.split('?').next().unwrap_or_default();
-    ENDPOINT_PATHS.contains(&path) || ENDPOINT_PREFIXES.iter().any(|dir| path.starts_with(dir))
+    MACHINE_ENDPOINT_PATHS.contains(&path) || MACHINE_ENDPOINT_PREFIXES.iter().any(|dir| path.starts_with(dir))
 }
 
-fn is_own_host(host: &str, is_own_name: impl Fn(&str) -> bool) -> bool {
+fn is_ip_or_own_hostname(host: &str, is_own_name: impl Fn(&str) -> bool) -> bool {
     match Url::from_parts(false, host, "/") {
         Ok(url) => url.host().parse::<IpAddr>().is_ok() || is_own_name(url.host()),
         Err(_) => false,
@@ -335,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_host_name_can_request_only_machine_endpoints() {
+    fn unknown_host_header_reaches_only_machine_endpoints() {
         let by_name = |path: &str| parse("GET", path, &["lab1.example.org:3142"]);
         for path in ["/-/health", "/-/metrics?x", "/-/clients", "/-/proxy.pac", "/-/mirrors/example.org/debian.txt"] {
             assert_eq!(by_name(path), Ok(ParsedTarget::Own(path.to_owned())));

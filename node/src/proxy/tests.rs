@@ -10,9 +10,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::family::cache_key;
-use crate::fetch::HoldBackReason;
-use crate::fetch::tests::services_in;
+use crate::family::cache_key_url;
+use crate::fetch::UpdateDelayReason;
+use crate::fetch::tests::components_caching_in;
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::tasks;
 
@@ -24,7 +24,7 @@ const BODY_THAT_TRIGGERS_503: &str = "busy";
 const TRANSLATION_PATH: &str = "/d/dists/s/main/i18n/Translation-en";
 
 /// A node and its only upstream server. `files` maps each path to its modification day and its body.
-pub(super) struct Fixture {
+pub(super) struct ProxyWithUpstream {
     pub(super) proxy: Proxy,
     pub(super) clock: Clock,
     files: Arc<Mutex<BTreeMap<String, (u8, String)>>>,
@@ -32,11 +32,11 @@ pub(super) struct Fixture {
     _dir: TempDir,
 }
 
-impl Fixture {
+impl ProxyWithUpstream {
     pub(super) async fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let clock = Clock::manual(Timestamp(1_800_000_000_000));
-        let proxy = Proxy::new(services_in(&dir, &clock));
+        let proxy = Proxy::new(components_caching_in(&dir, &clock));
         let files = Arc::<Mutex<BTreeMap<String, (u8, String)>>>::default();
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (host, has) = (server.local_addr().unwrap().to_string(), files.clone());
@@ -64,12 +64,12 @@ impl Fixture {
         Self { proxy, clock, files, host, _dir: dir }
     }
 
-    pub(super) fn put(&self, path: &str, day: u8) {
+    pub(super) fn put_upstream_file(&self, path: &str, day: u8) {
         self.files.lock().insert(path.to_owned(), (day, format!("of day {day}")));
     }
 
     /// Publishes a version of the repository dated `day`, whose top-level metadata lists `paths`.
-    fn publish(&self, day: u8, paths: &[&str]) {
+    fn publish_repository(&self, day: u8, paths: &[&str]) {
         let mut files = self.files.lock();
         let mut release = format!("Suite: s\nDate: {} UTC\nSHA256:\n", http_date(day));
         for path in paths {
@@ -83,12 +83,12 @@ impl Fixture {
 
     pub(super) fn client_request(&self, path: &str, headers: HeaderMap) -> ClientRequest {
         let url = Url::parse(&format!("http://{}{path}", self.host)).unwrap();
-        let (key, sources) = (cache_key(&url), vec![url.clone()]);
+        let (key, sources) = (cache_key_url(&url), vec![url.clone()]);
         ClientRequest { method: Method::GET, key, sources, url, headers, line: None, client: None }
     }
 
     /// Sends a request with one header, and returns the status and modification day of the response.
-    async fn respond(&self, path: &str, header: HeaderName, value: &str) -> (u16, Option<u8>) {
+    async fn request_with_header(&self, path: &str, header: HeaderName, value: &str) -> (u16, Option<u8>) {
         let headers = HeaderMap::from_iter([(header, value.parse().unwrap())]);
         let reply = self.proxy.handle(self.client_request(path, headers), None).await;
         (reply.status.as_u16(), last_modified_day(&reply))
@@ -98,15 +98,15 @@ impl Fixture {
     async fn modification_day_served(&self, path: &str) -> Option<u8> {
         let request = self.client_request(path, HeaderMap::new());
         let url = request.url.clone();
-        let mut read = self.proxy.services().options.generations.subscribe_to_parsed_metadata();
+        let mut read = self.proxy.components().options.generations.subscribe_to_parsed_metadata();
         let reply = self.proxy.handle(request, None).await;
-        let wanted = self.proxy.snapshots.expected_content(&url, &classify(&url), None).await;
-        if let Some(download) = self.proxy.services().downloads.join(&wanted.lookup_key(&url)) {
+        let wanted = self.proxy.snapshots.content_expected_by_client(&url, &classify_url(&url), None).await;
+        if let Some(download) = self.proxy.components().downloads.find_joinable(&wanted.cache_lookup_key(&url)) {
             download.wait_for_completion().await;
         }
         while path == RELEASE_PATH
             && reply.outcome == Outcome::Miss
-            && !self.proxy.services().options.generations.has_top_level_metadata(&url)
+            && !self.proxy.components().options.generations.has_top_level_metadata(&url)
         {
             read.changed().await.unwrap();
         }
@@ -124,20 +124,20 @@ fn http_date(day: u8) -> String {
 }
 
 #[tokio::test]
-async fn upstream_rollback_is_served_after_hold_back() {
-    let lab = Fixture::new().await;
-    lab.publish(2, &[PACKAGES_PATH]);
+async fn older_upstream_version_is_served_only_after_a_delay() {
+    let lab = ProxyWithUpstream::new().await;
+    lab.publish_repository(2, &[PACKAGES_PATH]);
     assert_eq!(
         (lab.modification_day_served(RELEASE_PATH).await, lab.modification_day_served(PACKAGES_PATH).await),
         (Some(2), Some(2))
     );
-    lab.publish(1, &[PACKAGES_PATH]);
+    lab.publish_repository(1, &[PACKAGES_PATH]);
     assert_eq!(
         lab.modification_day_served(RELEASE_PATH).await,
         Some(2),
         "an older version may come from a lagging mirror"
     );
-    lab.clock.advance(HoldBackReason::Older.time_limit());
+    lab.clock.advance(UpdateDelayReason::Older.longest_delay());
     assert_eq!(
         (lab.modification_day_served(RELEASE_PATH).await, lab.modification_day_served(PACKAGES_PATH).await),
         (Some(1), Some(1))
@@ -145,14 +145,14 @@ async fn upstream_rollback_is_served_after_hold_back() {
     // A cached file that is not valid metadata is replaced immediately, even by an older version.
     lab.files.lock().insert(RELEASE_PATH.to_owned(), (3, "{\"error\": \"log in\"}".to_owned()));
     assert_eq!(lab.modification_day_served(RELEASE_PATH).await, Some(3));
-    lab.publish(2, &[PACKAGES_PATH]);
+    lab.publish_repository(2, &[PACKAGES_PATH]);
     assert_eq!(lab.modification_day_served(RELEASE_PATH).await, Some(2));
 }
 
 #[tokio::test]
-async fn web_page_replaces_metadata_only_after_the_hold_back_limit() {
-    let lab = Fixture::new().await;
-    lab.publish(1, &[PACKAGES_PATH]);
+async fn web_page_replaces_cached_metadata_only_after_a_delay() {
+    let lab = ProxyWithUpstream::new().await;
+    lab.publish_repository(1, &[PACKAGES_PATH]);
     assert_eq!(
         (lab.modification_day_served(RELEASE_PATH).await, lab.modification_day_served(PACKAGES_PATH).await),
         (Some(1), Some(1))
@@ -160,25 +160,25 @@ async fn web_page_replaces_metadata_only_after_the_hold_back_limit() {
     let page = "<!DOCTYPE html><title>We have moved</title>".to_owned();
     lab.files.lock().insert(RELEASE_PATH.to_owned(), (2, page));
     assert_eq!(lab.modification_day_served(RELEASE_PATH).await, Some(1), "the page may come from a captive portal");
-    lab.clock.advance(HoldBackReason::WebPage.time_limit());
+    lab.clock.advance(UpdateDelayReason::WebPage.longest_delay());
     assert_eq!(lab.modification_day_served(RELEASE_PATH).await, Some(2), "a persistent page is passed through");
     assert_eq!(lab.modification_day_served(PACKAGES_PATH).await, Some(1), "the cached generation is still served");
-    lab.publish(3, &[PACKAGES_PATH]);
+    lab.publish_repository(3, &[PACKAGES_PATH]);
     assert_eq!(lab.modification_day_served(RELEASE_PATH).await, Some(3), "upstream has recovered");
 }
 
 #[tokio::test]
-async fn missing_file_delays_new_generation_for_limited_time() {
-    let lab = Fixture::new().await;
-    lab.publish(1, &[PACKAGES_PATH, TRANSLATION_PATH]);
+async fn missing_index_delays_new_metadata_for_limited_time() {
+    let lab = ProxyWithUpstream::new().await;
+    lab.publish_repository(1, &[PACKAGES_PATH, TRANSLATION_PATH]);
     for path in [RELEASE_PATH, PACKAGES_PATH, TRANSLATION_PATH] {
         assert_eq!(lab.modification_day_served(path).await, Some(1));
     }
     let lose = |path: &str| lab.files.lock().remove(path);
-    lab.publish(2, &[PACKAGES_PATH, TRANSLATION_PATH]);
+    lab.publish_repository(2, &[PACKAGES_PATH, TRANSLATION_PATH]);
     lose(TRANSLATION_PATH);
     assert_eq!(lab.modification_day_served(RELEASE_PATH).await, Some(1), "the mirror may still be syncing the index");
-    lab.clock.advance(HoldBackReason::MissingFiles.time_limit());
+    lab.clock.advance(UpdateDelayReason::MissingFiles.longest_delay());
     assert_eq!(
         (
             lab.modification_day_served(RELEASE_PATH).await,
@@ -187,40 +187,40 @@ async fn missing_file_delays_new_generation_for_limited_time() {
         ),
         (Some(2), Some(2), None)
     );
-    lab.publish(3, &[PACKAGES_PATH, TRANSLATION_PATH]);
+    lab.publish_repository(3, &[PACKAGES_PATH, TRANSLATION_PATH]);
     lose(TRANSLATION_PATH);
     assert_eq!(lab.modification_day_served(RELEASE_PATH).await, Some(3), "the index is known to be missing");
 
-    // Upstream has the package index, but from a different generation.
+    // Upstream has the package index, but its content does not match the checksum in the new `InRelease`.
     let list = lab.files.lock()[PACKAGES_PATH].clone();
-    lab.publish(4, &[PACKAGES_PATH, TRANSLATION_PATH]);
+    lab.publish_repository(4, &[PACKAGES_PATH, TRANSLATION_PATH]);
     lab.files.lock().insert(PACKAGES_PATH.to_owned(), (3, list.1 + "\n"));
     assert_eq!(lab.modification_day_served(RELEASE_PATH).await, Some(3));
-    lab.clock.advance(HoldBackReason::MissingFiles.time_limit());
+    lab.clock.advance(UpdateDelayReason::MissingFiles.longest_delay());
     assert_eq!(lab.modification_day_served(RELEASE_PATH).await, Some(3));
-    lab.clock.advance(HoldBackReason::Unfinished.time_limit());
+    lab.clock.advance(UpdateDelayReason::Unfinished.longest_delay());
     assert_eq!(lab.modification_day_served(RELEASE_PATH).await, Some(4));
 }
 
 #[tokio::test]
 async fn client_with_newer_or_partial_copy_gets_no_outdated_bytes() {
     const PACKAGE_PATH: &str = "/d/pool/a_1_amd64.deb";
-    let lab = Fixture::new().await;
+    let lab = ProxyWithUpstream::new().await;
     let put = |path: &str, day: u8, body: &str| lab.files.lock().insert(path.to_owned(), (day, body.to_owned()));
     put(PACKAGE_PATH, 1, "first");
     assert_eq!(lab.modification_day_served(PACKAGE_PATH).await, Some(1));
     put(PACKAGE_PATH, 2, "second");
     assert_eq!(lab.modification_day_served(PACKAGE_PATH).await, Some(1), "the package is still fresh");
     let newest = format!("{} GMT", http_date(2));
-    assert_eq!(lab.respond(PACKAGE_PATH, IF_MODIFIED_SINCE, &newest).await, (304, Some(2)));
+    assert_eq!(lab.request_with_header(PACKAGE_PATH, IF_MODIFIED_SINCE, &newest).await, (304, Some(2)));
     put(PACKAGE_PATH, 3, "third, and longer");
-    assert_eq!(lab.respond(PACKAGE_PATH, RANGE, "bytes=10-").await.1, Some(3));
+    assert_eq!(lab.request_with_header(PACKAGE_PATH, RANGE, "bytes=10-").await.1, Some(3));
 
     // A client must not get a range of a possibly different version when upstream cannot revalidate it.
-    lab.publish(1, &[PACKAGES_PATH]);
+    lab.publish_repository(1, &[PACKAGES_PATH]);
     assert_eq!(lab.modification_day_served(RELEASE_PATH).await, Some(1));
     put(RELEASE_PATH, 2, BODY_THAT_TRIGGERS_503);
     for range in ["bytes=2-", "bytes=2000-"] {
-        assert_eq!(lab.respond(RELEASE_PATH, RANGE, range).await, (200, Some(1)), "{range}");
+        assert_eq!(lab.request_with_header(RELEASE_PATH, RANGE, range).await, (200, Some(1)), "{range}");
     }
 }

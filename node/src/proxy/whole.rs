@@ -16,7 +16,7 @@ use crate::telemetry::Outcome;
 
 impl ClientRequest {
     /// Returns this request as a GET without ranges and conditions.
-    pub(crate) fn for_whole_content(&self) -> Self {
+    pub(crate) fn as_unconditional_get(&self) -> Self {
         let mut whole = Self { method: Method::GET, line: None, ..self.clone() };
         for name in [RANGE, IF_RANGE, IF_MATCH, IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_UNMODIFIED_SINCE] {
             whole.headers.remove(name);
@@ -38,12 +38,12 @@ impl Proxy {
                 ResponseContent::Text(text) => (at < text.len() as u64).then(|| text.clone()),
                 ResponseContent::Stored(StoredContent { entry, blob }, _) if at < blob.len() => {
                     let chunk = blob.read_bytes(at..blob.len()).await;
-                    Some(chunk.inspect_err(|fault| _ = self.services().store.remove_if_damaged(entry, fault))?)
+                    Some(chunk.inspect_err(|fault| _ = self.components().store.remove_if_damaged(entry, fault))?)
                 }
                 ResponseContent::Stored(..) | ResponseContent::Empty => None,
-                ResponseContent::Partial(reader, _) => reader.next_in_memory(at..max + 1).await?,
+                ResponseContent::Partial(reader, _) => reader.next_chunk_in_memory(at..max + 1).await?,
                 ResponseContent::PassedThrough(body) => body.next_chunk().await?,
-                ResponseContent::Live(_) => return Err(Fault::internal("a live stream cannot be read to its end")),
+                ResponseContent::Live(_) => return Err(Fault::internal("cannot buffer an endless streaming response")),
             };
             let Some(chunk) = chunk else { return Ok(chunks) };
             at += chunk.len() as u64;
@@ -78,7 +78,7 @@ impl Proxy {
         outcome: Outcome,
         max: u64,
     ) -> Result<ProxyResponse, Fault> {
-        let mut reply = self.partial_object_response(&request.for_whole_content(), download, outcome);
+        let mut reply = self.respond_from_running_download(&request.as_unconditional_get(), download, outcome);
         self.buffer_body(&mut reply, max).await?;
         Ok(reply)
     }

@@ -3,20 +3,20 @@
 
 use http::HeaderValue;
 use http::header::{Entry, LINK};
-use imirror_common::registry::path_on_node;
+use imirror_common::registry::registry_path_on_node;
 
 use crate::content::Url;
-use crate::family::classify;
+use crate::family::classify_url;
 use crate::fault::Fault;
 use crate::proxy::{ClientRequest, Proxy, ProxyResponse};
 use crate::upstream::resolve_reference;
 
 /// Returns one page of a registry's list of tags or referrers.
-pub(super) async fn serve_list_page(proxy: &Proxy, request: &ClientRequest) -> Result<ProxyResponse, Fault> {
-    let mut reply = proxy.pass_through_unshared(request, &classify(&request.url).expected_content()).await?;
+pub(super) async fn serve_tag_or_referrer_list(proxy: &Proxy, request: &ClientRequest) -> Result<ProxyResponse, Fault> {
+    let mut reply = proxy.fetch_for_client_uncached(request, &classify_url(&request.url).expected_content()).await?;
     if let Entry::Occupied(mut links) = reply.headers.entry(LINK) {
         for link in links.iter_mut() {
-            if let Some(rewritten) = rewrite_links(link, &request.url) {
+            if let Some(rewritten) = rewrite_link_header(link, &request.url) {
                 *link = rewritten;
             }
         }
@@ -25,10 +25,10 @@ pub(super) async fn serve_list_page(proxy: &Proxy, request: &ClientRequest) -> R
 }
 
 /// Rewrites each target in a `Link` header (RFC 8288) that is a URL of a registry.
-fn rewrite_links(header: &HeaderValue, base: &Url) -> Option<HeaderValue> {
+fn rewrite_link_header(header: &HeaderValue, base: &Url) -> Option<HeaderValue> {
     let rewrite = |part: &str| {
         let (before, target) = part.strip_suffix('>')?.rsplit_once('<')?;
-        Some(format!("{before}<{}>", path_on_node(&resolve_reference(base, target)?)?))
+        Some(format!("{before}<{}>", registry_path_on_node(&resolve_reference(base, target)?)?))
     };
     let parts = header.to_str().ok()?.split_inclusive('>');
     parts.map(|part| rewrite(part).unwrap_or_else(|| part.to_owned())).collect::<String>().try_into().ok()
@@ -49,7 +49,7 @@ mod tests {
             ("<https://example.org/help>, <list>", "<https://example.org/help>, </v2/a/tags/list?ns=example.org>"),
             ("> <", "> <"),
         ] {
-            assert_eq!(rewrite_links(&HeaderValue::from_static(header), &base).unwrap(), expected, "{header}");
+            assert_eq!(rewrite_link_header(&HeaderValue::from_static(header), &base).unwrap(), expected, "{header}");
         }
     }
 }

@@ -17,14 +17,18 @@ pub(super) async fn serve_manifest_by_digest(
     request: &ClientRequest,
     digest: &Digest,
 ) -> Result<ProxyResponse, Fault> {
-    match read_and_verify(proxy, request, digest).await {
-        Err(Fault { cause: Cause::Corrupt { .. }, .. }) => read_and_verify(proxy, request, digest).await,
+    match read_and_verify_manifest(proxy, request, digest).await {
+        Err(Fault { cause: Cause::Corrupt { .. }, .. }) => read_and_verify_manifest(proxy, request, digest).await,
         reply => reply,
     }
 }
 
-async fn read_and_verify(proxy: &Proxy, request: &ClientRequest, digest: &Digest) -> Result<ProxyResponse, Fault> {
-    let mut reply = proxy.handle(request.for_whole_content(), None).await;
+async fn read_and_verify_manifest(
+    proxy: &Proxy,
+    request: &ClientRequest,
+    digest: &Digest,
+) -> Result<ProxyResponse, Fault> {
+    let mut reply = proxy.handle(request.as_unconditional_get(), None).await;
     if reply.status != StatusCode::OK {
         return Ok(reply);
     }

@@ -15,7 +15,7 @@ use std::cmp::Ordering;
 
 use http::header::{ALLOW, CONTENT_TYPE, HeaderName, RETRY_AFTER};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
-use imirror_common::registry::CONTENT_DIGEST;
+use imirror_common::registry::CONTENT_DIGEST_HEADER;
 
 pub use imirror_common::registry::RegistryRequest;
 
@@ -26,7 +26,7 @@ use crate::telemetry::Outcome;
 use crate::upstream::registry_key;
 
 /// Returns the response to the API version check, `GET /v2/`.
-pub fn version_check_response() -> ProxyResponse {
+pub fn api_version_check_response() -> ProxyResponse {
     let mut reply = ProxyResponse::text(StatusCode::OK, "{}", Outcome::Own);
     reply.headers = HeaderMap::from_iter([
         (CONTENT_TYPE, HeaderValue::from_static("application/json")),
@@ -36,7 +36,7 @@ pub fn version_check_response() -> ProxyResponse {
 }
 
 /// Handles a registry request for a manifest, a blob, or a list of tags or referrers.
-pub async fn handle(proxy: &Proxy, request: ClientRequest) -> ProxyResponse {
+pub async fn handle_registry_request(proxy: &Proxy, request: ClientRequest) -> ProxyResponse {
     if request.method != Method::GET && request.method != Method::HEAD {
         let mut reply = error_response(
             StatusCode::METHOD_NOT_ALLOWED,
@@ -55,9 +55,9 @@ pub async fn handle(proxy: &Proxy, request: ClientRequest) -> ProxyResponse {
     }
     let answered = match (kind, &digest) {
         (ResourceKind::Manifest, Some(digest)) => manifest::serve_manifest_by_digest(proxy, &request, digest).await,
-        (ResourceKind::Manifest, None) => tags::serve_manifest(proxy, &request).await,
+        (ResourceKind::Manifest, None) => tags::serve_manifest_by_tag(proxy, &request).await,
         (ResourceKind::Blob, _) => Ok(proxy.handle(request, None).await),
-        (ResourceKind::List, _) => lists::serve_list_page(proxy, &request).await,
+        (ResourceKind::List, _) => lists::serve_tag_or_referrer_list(proxy, &request).await,
     };
     let mut reply = answered.unwrap_or_else(|fault| proxy.error_response(&fault, &url));
     if is_forwardable_status(reply.status) {
@@ -79,13 +79,14 @@ fn rate_limited_response(url: &Url, reply: &ProxyResponse) -> ProxyResponse {
     limited
 }
 
-/// Synchronises a registry's rate limit backoff with the other nodes, because all nodes share one public IP address.
+/// Exchanges with the other nodes how long manifest requests to this registry are paused after a 429; the longer pause
+/// wins. All nodes share one public IP address, and therefore one rate limit.
 fn sync_backoff_with_peers(proxy: &Proxy, url: &Url) {
-    let (upstreams, site, registry) = (&proxy.services().upstreams, &proxy.services().site, registry_key(url));
-    let (here, elsewhere) = (upstreams.remaining_manifest_pause(url), site.remaining_backoff(&registry));
+    let (upstreams, site, registry) = (&proxy.components().upstreams, &proxy.components().site, registry_key(url));
+    let (here, elsewhere) = (upstreams.remaining_rate_limit_pause(url), site.remaining_upstream_backoff(&registry));
     match here.cmp(&elsewhere) {
         Ordering::Less => upstreams.pause_manifest_requests(url, elsewhere),
-        Ordering::Greater => site.back_off(&registry, here),
+        Ordering::Greater => site.back_off_from_upstream(&registry, here),
         Ordering::Equal => {}
     }
 }
@@ -96,7 +97,7 @@ fn is_forwardable_status(status: StatusCode) -> bool {
 }
 
 fn digest_header(digest: &Digest) -> Option<(HeaderName, HeaderValue)> {
-    Some((CONTENT_DIGEST, HeaderValue::try_from(digest.to_string()).ok()?))
+    Some((CONTENT_DIGEST_HEADER, HeaderValue::try_from(digest.to_string()).ok()?))
 }
 
 fn failure_as_not_found(url: &Url, reply: ProxyResponse) -> ProxyResponse {

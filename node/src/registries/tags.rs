@@ -9,14 +9,14 @@ use bytes::Bytes;
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE};
 use http::{HeaderMap, Method, StatusCode};
 
-use super::{CONTENT_DIGEST, digest_header, manifest};
+use super::{CONTENT_DIGEST_HEADER, digest_header, manifest};
 use crate::content::{Digest, Url};
-use crate::family::{Class, ExpectedContent, RegistryPath, VersionSelector, classify};
+use crate::family::{ContentClass, ExpectedContent, RegistryPath, VersionSelector, classify_url};
 use crate::fault::{Cause, Fault};
-use crate::fetch::{FetchRequest, node_request_headers};
-use crate::proxy::{ClientRequest, DerivedEntry, Proxy, ProxyResponse, ResponseContent};
+use crate::fetch::{FetchRequest, default_request_headers};
+use crate::proxy::{ClientRequest, GeneratedCacheEntryKind, Proxy, ProxyResponse, ResponseContent};
 use crate::repository::ResolvedUrl;
-use crate::store::{Entry, Head};
+use crate::store::{CacheEntry, CachedResponseHead};
 use crate::telemetry::Outcome;
 use crate::upstream::{Request, UpstreamResponse};
 
@@ -25,36 +25,40 @@ use crate::upstream::{Request, UpstreamResponse};
 const TAG_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves the manifest that a tag currently points to.
-pub(super) async fn serve_manifest(proxy: &Proxy, request: &ClientRequest) -> Result<ProxyResponse, Fault> {
+pub(super) async fn serve_manifest_by_tag(proxy: &Proxy, request: &ClientRequest) -> Result<ProxyResponse, Fault> {
     if request.headers.contains_key(AUTHORIZATION) {
         return Ok(proxy.handle(request.clone(), None).await);
     }
-    let last = LastManifest::for_tag(&request.url)?;
+    let last = LastKnownTagManifest::for_tag(&request.url)?;
     let cached = last.find(proxy).await;
     let digest = match resolve_tag(proxy, request, cached.is_some()).await {
         Ok(response) if response.status == StatusCode::OK => match content_digest_header(&response) {
             Some(digest) => digest,
             // Some old registries do not send `Docker-Content-Digest`.
-            None => return proxy.pass_through_unshared(request, &classify(&request.url).expected_content()).await,
+            None => {
+                return proxy.fetch_for_client_uncached(request, &classify_url(&request.url).expected_content()).await;
+            }
         },
         Ok(response) if !is_temporary_failure(response.status) => {
             last.remove(proxy).await;
-            // This is a response to HEAD, so the body that `Content-Length` announces is missing.
+            // Forward the registry's error without `Content-Length`. The node sent a HEAD request, so it does not have
+            // the body that this header announces.
             let mut reply =
                 ProxyResponse { content: ResponseContent::Text(Bytes::new()), ..proxy.pass_through_response(response) };
             reply.headers.remove(CONTENT_LENGTH);
             return Ok(reply);
         }
         silent => {
-            let status =
-                |response: UpstreamResponse| Fault::status(request.url.host(), response.status, &response.headers);
+            let status = |response: UpstreamResponse| {
+                Fault::from_http_status(request.url.host(), response.status, &response.headers)
+            };
             let fault = silent.map_or_else(|fault| fault, status);
             let cached = match cached {
                 Some(entry) => Some((entry.head.clone(), entry.digest.clone())),
                 None => last.find_at_peers(proxy, request).await,
             };
             let cached = cached.filter(|(head, _)| accepts_manifest_type(&request.headers, head));
-            tracing::debug!(url = %request.url, %fault, "cannot revalidate the tag; using its last known digest, if any");
+            tracing::debug!(url = %request.url, %fault, "cannot revalidate the image tag with the registry; using its last known digest, if any");
             cached.and_then(|(_, digest)| digest).ok_or(fault)?
         }
     };
@@ -67,22 +71,22 @@ pub(super) async fn serve_manifest(proxy: &Proxy, request: &ClientRequest) -> Re
     Ok(reply)
 }
 
-/// Sends a HEAD request for the tag. If the tag's last manifest is cached (`has_last`), fails fast when the registry is
-/// slow or down.
+/// Sends a HEAD request for an image tag. If the manifest that the tag last resolved to is cached (`has_last`), fails
+/// fast when the registry is slow or down, so that this manifest can be served.
 async fn resolve_tag(proxy: &Proxy, client_request: &ClientRequest, has_last: bool) -> Result<UpstreamResponse, Fault> {
-    let mut headers = node_request_headers();
-    headers.extend(proxy.services().hops.loop_detection_headers(&client_request.headers));
+    let mut headers = default_request_headers();
+    headers.extend(proxy.components().hops.loop_detection_headers(&client_request.headers));
     // The digest of a tag may depend on the manifest formats that the client accepts.
     let accepted =
         client_request.headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).collect::<Vec<_>>();
     headers
         .extend(accepted.join(", ").parse().ok().filter(|_| !accepted.is_empty()).map(|accepted| (ACCEPT, accepted)));
     let request = Request::new(Method::HEAD, client_request.url.clone(), headers);
-    let upstreams = &proxy.services().upstreams;
+    let upstreams = &proxy.components().upstreams;
     if !has_last {
         return upstreams.fetch(request).await;
     }
-    if let Some(fault) = upstreams.outage_fault(&client_request.url) {
+    if let Some(fault) = upstreams.known_outage_error(&client_request.url) {
         return Err(fault);
     }
     tokio::time::timeout(TAG_LOOKUP_TIMEOUT, upstreams.fetch(request)).await.unwrap_or_else(|_| {
@@ -92,7 +96,7 @@ async fn resolve_tag(proxy: &Proxy, client_request: &ClientRequest, has_last: bo
 }
 
 fn content_digest_header(response: &UpstreamResponse) -> Option<Digest> {
-    Digest::parse(response.headers.get(CONTENT_DIGEST)?.to_str().ok()?)
+    Digest::parse(response.headers.get(CONTENT_DIGEST_HEADER)?.to_str().ok()?)
 }
 
 /// Returns whether the status is a temporary failure that says nothing about the tag.
@@ -101,7 +105,7 @@ fn is_temporary_failure(status: StatusCode) -> bool {
 }
 
 /// Returns whether the client accepts the media type of this manifest.
-fn accepts_manifest_type(headers: &HeaderMap, manifest: &Head) -> bool {
+fn accepts_manifest_type(headers: &HeaderMap, manifest: &CachedResponseHead) -> bool {
     let Some(kind) = manifest.headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()) else { return true };
     let mut accepted = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).peekable();
     accepted.peek().is_none() || accepted.any(|accepted| accepted.contains(kind) || accepted.contains("*/*"))
@@ -112,30 +116,35 @@ fn manifest_url_for_digest(tag: &Url, digest: &Digest) -> Result<Url, Fault> {
     tag.with_path_and_query(&format!("{dir}/{digest}")).map_err(Fault::from)
 }
 
-/// The derived URL under which a tag's last manifest is linked in the cache. It is never requested from upstream.
-struct LastManifest(Url);
+/// The internal URL under which the node caches the manifest that an image tag last resolved to. This URL is never
+/// requested from upstream.
+struct LastKnownTagManifest(Url);
 
-impl LastManifest {
+impl LastKnownTagManifest {
     fn for_tag(tag: &Url) -> Result<Self, Fault> {
-        DerivedEntry::LastManifest.url_for(tag).map(Self)
+        GeneratedCacheEntryKind::LastManifest.cache_url_for(tag).map(Self)
     }
 
-    async fn find(&self, proxy: &Proxy) -> Option<Arc<Entry>> {
-        proxy.services().store.lookup(self.0.key_hash()).await.unwrap_or_default()
+    async fn find(&self, proxy: &Proxy) -> Option<Arc<CacheEntry>> {
+        proxy.components().store.lookup(self.0.key_hash()).await.unwrap_or_default()
     }
 
     /// Returns the headers and the digest of the manifest that a peer has cached for the tag.
-    async fn find_at_peers(&self, proxy: &Proxy, request: &ClientRequest) -> Option<(Head, Option<Digest>)> {
-        let wanted = ExpectedContent { class: Class::ImmutableMetadata, selector: VersionSelector::Immutable };
+    async fn find_at_peers(
+        &self,
+        proxy: &Proxy,
+        request: &ClientRequest,
+    ) -> Option<(CachedResponseHead, Option<Digest>)> {
+        let wanted = ExpectedContent { class: ContentClass::ImmutableMetadata, selector: VersionSelector::Immutable };
         let fetch = FetchRequest::new(ResolvedUrl { key: self.0.clone(), sources: Vec::new() }, wanted);
         let download = proxy.fetcher.fetch_only_from_peers(&fetch).await?;
         proxy.buffered_response(request, &download, Outcome::Stale, RegistryPath::MANIFEST_BYTES_MAX).await.ok()?;
-        Some((download.plan().head.clone(), download.plan().digest.clone()))
+        Some((download.object_plan().head.clone(), download.object_plan().digest.clone()))
     }
 
     async fn save(&self, proxy: &Proxy, digest: &Digest) {
-        let Some(key) = digest.content_key() else { return };
-        let store = &proxy.services().store;
+        let Some(key) = digest.content_cache_key() else { return };
+        let store = &proxy.components().store;
         let Some(manifest) = store.lookup(key).await.unwrap_or_default() else { return };
         if self.find(proxy).await.is_none_or(|cached| cached.object != manifest.object) {
             store.add_key_for_object(&manifest, self.0.key_hash(), self.0.clone()).await;
@@ -143,6 +152,6 @@ impl LastManifest {
     }
 
     async fn remove(&self, proxy: &Proxy) {
-        let _ = proxy.services().store.remove(self.0.key_hash()).await;
+        let _ = proxy.components().store.remove(self.0.key_hash()).await;
     }
 }

@@ -26,9 +26,9 @@ use serde::{Deserialize, Serialize};
 use super::list;
 use super::resolve;
 use crate::content::{Algorithm, Digest};
-use crate::family::package::{PARENT_DIR, invalid_data};
-use crate::family::{Family, MetadataFormat, Package, Relations, relation};
-use crate::os::mapping::Mapping;
+use crate::family::package::{PARENT_DIR, invalid_data_error};
+use crate::family::{Family, MetadataFormat, Package, UnparsedRelations, relation};
+use crate::os::mapping::FileMapping;
 
 /// The first bytes of a catalogue file. Increase the number whenever the format changes.
 const MAGIC: &[u8; 15] = b"imirror-list 3\n";
@@ -40,7 +40,7 @@ const HEADER_LEN: usize = MAGIC.len() + 1;
 const COUNTED_ARCHITECTURES_MAX: usize = 256;
 
 /// Maximum number of package directories that a catalogue records for packages whose paths start with `../`.
-const RECORDED_PARENT_DIRS_MAX: usize = 64;
+const DIRS_ABOVE_BASE_MAX: usize = 64;
 
 const PATH_HASH_LEN: usize = 8;
 const PATH_INDEX_ENTRY_LEN: usize = PATH_HASH_LEN + 8;
@@ -49,8 +49,8 @@ const TRAILER_LEN: usize = 8 + 8 + 32;
 /// Size of the read and write buffers, in bytes.
 const IO_BUFFER_BYTES: usize = 256 * 1024;
 
-/// Size of the blocks in which a parsed package index is checked for damage while in use. Each block has a checksum in
-/// memory. Checking a block takes about a microsecond.
+/// A catalogue file is checked for damage in blocks of this many bytes while it is in use. The checksum of each block
+/// is kept in memory. Checking a block takes about a microsecond.
 const CHECKSUM_BLOCK_BYTES: usize = 1024;
 
 type BlockChecksum = [u8; 4];
@@ -62,10 +62,10 @@ fn block_checksum(block: &[u8]) -> BlockChecksum {
 
 /// A parsed package index, stored on disk and mapped into memory.
 #[derive(Debug)]
-pub struct Catalogue {
+pub struct PackageCatalogue {
     family: Family,
     metadata: &'static dyn MetadataFormat,
-    mapping: Arc<Mapping>,
+    mapping: Arc<FileMapping>,
     index: usize,
     count: usize,
     arches: BTreeMap<String, u32>,
@@ -98,9 +98,9 @@ pub struct PackageSummary<'c> {
     pub arch: &'c str,
 }
 
-impl Catalogue {
-    /// Converts a package index into a catalogue at `path` and returns the number of packages. The conversion needs 16
-    /// bytes of memory per package.
+impl PackageCatalogue {
+    /// Parses a package index, writes it to `path` as a catalogue (a file in which packages can be looked up), and
+    /// returns the number of packages. The conversion needs 16 bytes of memory per package.
     ///
     /// # Errors
     /// Fails if the package index is malformed or the file cannot be written. No new file is left behind.
@@ -126,7 +126,7 @@ impl Catalogue {
         }
     }
 
-    /// Opens a catalogue and verifies its checksum.
+    /// Opens a catalogue file (a parsed package index) and verifies its checksum.
     ///
     /// # Errors
     /// Fails if the file is missing (`NotFound`), unreadable, corrupt or in another format version.
@@ -139,7 +139,7 @@ impl Catalogue {
         let hashed = len.checked_sub(TRAILER_LEN as u64).ok_or_else(torn)?;
         let mut hasher = blake3::Hasher::new();
         io::copy(&mut BufReader::with_capacity(IO_BUFFER_BYTES, &file).take(hashed), &mut hasher)?;
-        let mapping = Mapping::new_or_copy(file, len)?;
+        let mapping = FileMapping::map_or_copy_into_memory(file, len)?;
         let trailer = usize::try_from(hashed).map_err(io::Error::other)?;
         let head = mapping.read(0..HEADER_LEN.min(trailer))?;
         let letter = head.strip_prefix(MAGIC).and_then(|letter| letter.first()).ok_or_else(torn)?;
@@ -170,7 +170,8 @@ impl Catalogue {
         })
     }
 
-    /// Returns whether a read has failed since the catalogue was opened. A damaged catalogue must be rebuilt.
+    /// Returns whether a read error or a checksum mismatch has occurred since this file was opened. If so, the file
+    /// must be rebuilt from the package index.
     pub fn is_damaged(&self) -> bool {
         self.is_damaged.load(Ordering::Relaxed)
     }
@@ -184,7 +185,7 @@ impl Catalogue {
         self.metadata
     }
 
-    /// Returns the number of files in the package index.
+    /// Returns the number of package files that the package index lists.
     pub fn len(&self) -> usize {
         self.count
     }
@@ -198,12 +199,13 @@ impl Catalogue {
         &self.arches
     }
 
-    /// Returns the directories above the base URL that contain packages, as relative paths such as `../../pool/`.
-    pub fn parent_dirs(&self) -> &BTreeSet<String> {
+    /// Returns the directories above the repository's base URL that contain packages, as relative paths such as
+    /// `../../pool/`.
+    pub fn package_dirs_above_base(&self) -> &BTreeSet<String> {
         &self.parent_dirs
     }
 
-    /// Returns a summary of the package at `index` without allocating. See also [`Self::package`].
+    /// Returns the path, version and architecture of the package at position `index`, without allocating.
     pub fn package_summary(&self, index: usize) -> Option<PackageSummary<'_>> {
         let record = self.decode_record(self.record_offset(index)?)?;
         Some(PackageSummary { path: record.path, version: record.version, arch: record.arch })
@@ -231,8 +233,9 @@ impl Catalogue {
         None
     }
 
-    /// Returns the package at position `index`. Positions cannot be used with any other catalogue.
-    pub fn package(&self, index: usize) -> Option<Package> {
+    /// Returns the package at position `index` in this parsed package index. A position is meaningless in any other
+    /// index.
+    pub fn package_at_index(&self, index: usize) -> Option<Package> {
         self.package_at_offset(self.record_offset(index)?)
     }
 
@@ -305,7 +308,7 @@ impl Catalogue {
             arch: record.arch.to_owned(),
             size: record.size,
             digest: record.digest.and_then(|(algorithm, bytes)| Digest::new(algorithm, bytes)),
-            relations: Relations {
+            relations: UnparsedRelations {
                 provides: record.provides.to_owned(),
                 needs: record.needs.to_owned(),
                 recommends: record.recommends.to_owned(),
@@ -314,13 +317,14 @@ impl Catalogue {
     }
 }
 
-/// The combined packages of several catalogues of one family. Earlier catalogues are preferred.
-pub struct CatalogueSet<'c>(pub Vec<&'c Catalogue>);
+/// The combined packages of several parsed package indexes of the same format. The dependency resolver prefers packages
+/// from indexes that come earlier in the vector.
+pub struct CatalogueSet<'c>(pub Vec<&'c PackageCatalogue>);
 
 impl<'c> CatalogueSet<'c> {
-    /// Converts a package's position in the combined set, as the dependency resolver returns it, into the catalogue
-    /// that has the package and the position in that catalogue.
-    pub fn locate_package(&self, mut index: usize) -> Option<(&'c Catalogue, usize)> {
+    /// Converts a package's position in the combined set, as the dependency resolver returns it, into the parsed
+    /// package index that has the package and the position in that index.
+    pub fn locate_package(&self, mut index: usize) -> Option<(&'c PackageCatalogue, usize)> {
         for catalogue in &self.0 {
             if index < catalogue.len() {
                 return Some((catalogue, index));
@@ -359,7 +363,7 @@ fn path_hash(path: &str) -> [u8; PATH_HASH_LEN] {
 }
 
 /// For a path that starts with `../`, returns the prefix up to its first named directory, such as `../../pool/`.
-fn parent_dir_prefix(path: &str) -> Option<String> {
+fn package_dir_above_base(path: &str) -> Option<String> {
     let below = path.trim_start_matches(PARENT_DIR);
     let up = path.len() - below.len();
     let down = below.find('/').map_or(0, |at| at + 1);
@@ -367,8 +371,9 @@ fn parent_dir_prefix(path: &str) -> Option<String> {
 }
 
 fn write_catalogue_file(family: Family, package_index: impl Read, path: &Path) -> io::Result<u64> {
-    let metadata =
-        family.metadata_format().ok_or_else(|| invalid_data("this repository type has no package indexes"))?;
+    let metadata = family.metadata_format().ok_or_else(|| {
+        invalid_data_error("cannot parse the file as a package index, because this repository type has none")
+    })?;
     let mut file = File::options().read(true).write(true).create(true).truncate(true).open(path)?;
     let mut out = BufWriter::with_capacity(IO_BUFFER_BYTES, &mut file);
     out.write_all(MAGIC)?;
@@ -397,8 +402,8 @@ fn write_catalogue_file(family: Family, package_index: impl Read, path: &Path) -
         if arches.len() < COUNTED_ARCHITECTURES_MAX || arches.contains_key(&package.arch) {
             *arches.entry(package.arch).or_default() += 1;
         }
-        if above.len() < RECORDED_PARENT_DIRS_MAX {
-            above.extend(parent_dir_prefix(&package.path));
+        if above.len() < DIRS_ABOVE_BASE_MAX {
+            above.extend(package_dir_above_base(&package.path));
         }
         at += 4 + u64::from(length);
         Ok(())
@@ -430,7 +435,7 @@ fn write_catalogue_file(family: Family, package_index: impl Read, path: &Path) -
 mod tests {
     use super::*;
 
-    fn packages(count: usize) -> String {
+    fn sample_packages_index(count: usize) -> String {
         (0..count)
             .map(|i| {
                 format!(
@@ -445,9 +450,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         for count in [0, 1, 2, 1000] {
             let path = dir.path().join("list");
-            assert_eq!(Catalogue::write(Family::Deb, packages(count).as_bytes(), &path).unwrap(), count as u64);
-            let catalogue = Catalogue::open(&path).unwrap();
-            assert_eq!((catalogue.len(), (0..count + 9).filter_map(|i| catalogue.package(i)).count()), (count, count));
+            assert_eq!(
+                PackageCatalogue::write(Family::Deb, sample_packages_index(count).as_bytes(), &path).unwrap(),
+                count as u64
+            );
+            let catalogue = PackageCatalogue::open(&path).unwrap();
+            assert_eq!(
+                (catalogue.len(), (0..count + 9).filter_map(|i| catalogue.package_at_index(i)).count()),
+                (count, count)
+            );
             for i in 0..count {
                 let found = catalogue.find_package_by_path(&format!("pool/p/p{i}_{i}-1_amd64.deb")).unwrap();
                 assert_eq!((found.name, found.size), (format!("p{i}"), i as u64));
@@ -472,8 +483,8 @@ mod tests {
                 )
             };
             let text: String = text.lines().map(paragraph).collect();
-            Catalogue::write(Family::Deb, text.as_bytes(), &path).unwrap();
-            Catalogue::open(&path).unwrap()
+            PackageCatalogue::write(Family::Deb, text.as_bytes(), &path).unwrap();
+            PackageCatalogue::open(&path).unwrap()
         };
         let one = package_index("one", "vlc;Depends: vlc-bin, libc (>= 2)\nother;\n");
         let two = package_index(
@@ -481,9 +492,9 @@ mod tests {
             "vlc-bin;Recommends: codecs, gone\nglibc;Provides: libc (= 2.1)\ncodecs;Pre-Depends: dpkg\n",
         );
         let stock = CatalogueSet(vec![&one, &two]);
-        let resolution = resolve::resolve(&stock, one.metadata_format(), None, &["vlc"]);
+        let resolution = resolve::resolve_dependencies(&stock, one.metadata_format(), None, &["vlc"]);
         let package = |index: &usize| {
-            stock.locate_package(*index).and_then(|(catalogue, index)| catalogue.package(index)).unwrap()
+            stock.locate_package(*index).and_then(|(catalogue, index)| catalogue.package_at_index(index)).unwrap()
         };
         let paths: Vec<String> = resolution.packages.iter().map(|index| package(index).path).collect();
         assert_eq!(paths, ["vlc.deb", "vlc-bin.deb", "glibc.deb", "codecs.deb"]);
@@ -497,8 +508,8 @@ mod tests {
         use std::os::unix::fs::FileExt;
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("list");
-        Catalogue::write(Family::Deb, packages(2).as_bytes(), &path).unwrap();
-        let catalogue = Catalogue::open(&path).unwrap();
+        PackageCatalogue::write(Family::Deb, sample_packages_index(2).as_bytes(), &path).unwrap();
+        let catalogue = PackageCatalogue::open(&path).unwrap();
         let digest = std::fs::read(&path).unwrap().windows(31).position(|bytes| bytes == [0; 31]).unwrap();
         File::options().write(true).open(&path).unwrap().write_all_at(&[1], digest as u64 + 9).unwrap();
         assert_eq!(catalogue.find_package_by_path("pool/p/p0_0-1_amd64.deb"), None);
@@ -509,13 +520,13 @@ mod tests {
     fn truncation_while_open_marks_catalogue_damaged() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("list");
-        Catalogue::write(Family::Deb, packages(1000).as_bytes(), &path).unwrap();
+        PackageCatalogue::write(Family::Deb, sample_packages_index(1000).as_bytes(), &path).unwrap();
         let len = std::fs::metadata(&path).unwrap().len();
         // Truncating the file simulates a bad sector: in both cases, touching the mapped page kills the process.
         for left in [len - 20_000, 8192, 0] {
-            Catalogue::write(Family::Deb, packages(1000).as_bytes(), &path).unwrap();
-            let catalogue = Catalogue::open(&path).unwrap();
-            assert!(catalogue.package(7).is_some() && !catalogue.is_damaged());
+            PackageCatalogue::write(Family::Deb, sample_packages_index(1000).as_bytes(), &path).unwrap();
+            let catalogue = PackageCatalogue::open(&path).unwrap();
+            assert!(catalogue.package_at_index(7).is_some() && !catalogue.is_damaged());
             File::options().write(true).open(&path).unwrap().set_len(left).unwrap();
             let found =
                 (0..1000).filter(|i| catalogue.find_package_by_path(&format!("pool/p/p{i}_{i}-1_amd64.deb")).is_some());
@@ -530,19 +541,19 @@ mod tests {
     fn corrupt_catalogue_fails_to_open() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("list");
-        Catalogue::write(Family::Deb, packages(20).as_bytes(), &path).unwrap();
+        PackageCatalogue::write(Family::Deb, sample_packages_index(20).as_bytes(), &path).unwrap();
         let right = std::fs::read(&path).unwrap();
         for end in [0, 1, 15, 16, right.len() / 2, right.len() - 33, right.len() - 1] {
             std::fs::write(&path, &right[..end]).unwrap();
-            assert!(Catalogue::open(&path).is_err(), "{end}");
+            assert!(PackageCatalogue::open(&path).is_err(), "{end}");
         }
         for at in [0, 20, right.len() - TRAILER_LEN, right.len() - 40, right.len() - 1] {
             let mut tampered = right.clone();
             tampered[at] ^= 1;
             std::fs::write(&path, &tampered).unwrap();
-            assert!(Catalogue::open(&path).is_err(), "{at}");
+            assert!(PackageCatalogue::open(&path).is_err(), "{at}");
         }
-        assert!(Catalogue::write(Family::Deb, &b"no list"[..], &path).is_err());
+        assert!(PackageCatalogue::write(Family::Deb, &b"no list"[..], &path).is_err());
         let left = std::fs::read_dir(dir.path()).unwrap().flatten().filter(|file| file.path() != path);
         assert_eq!(left.count(), 0);
     }

@@ -13,43 +13,45 @@ use super::ResolvedUrl;
 use super::metalink::{self, MirrorList};
 use crate::config::Repo;
 use crate::content::Url;
-use crate::family::cache_key;
+use crate::family::cache_key_url;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 
-/// Maximum number of repositories that the node tracks because a client uses their mirror list. When the limit is
-/// reached, the least recently used repository is dropped.
+/// Maximum number of repositories that are not configured, but whose mirrors the node knows because a client has named
+/// their mirror list. When the limit is reached, the least recently used repository is dropped.
 const CLIENT_MIRROR_LISTS_MAX: usize = 256;
 
-/// All repositories whose mirrors are known.
+/// The repositories whose mirrors the node knows, either from the `[repos]` section of its configuration or from a
+/// mirror list that a client has named.
 #[derive(Debug, Default)]
 pub struct KnownRepositories {
     /// The repositories from the `[repos]` section of the configuration, by name.
-    named: BTreeMap<String, Arc<Repository>>,
-    /// The repositories that the node tracks because a client uses their mirror list, keyed by the URL prefix of their
-    /// cache keys.
-    listed: RwLock<BTreeMap<String, Arc<Repository>>>,
+    named: BTreeMap<String, Arc<KnownRepository>>,
+    /// The repositories that are not configured, but whose mirror list a client has named. The map key is the URL
+    /// prefix under which the repository's files are cached.
+    listed: RwLock<BTreeMap<String, Arc<KnownRepository>>>,
 }
 
 /// A repository with its mirrors.
 #[derive(Debug)]
-pub struct Repository {
+pub struct KnownRepository {
     /// The URL prefix of all cache keys of this repository. The prefix stays the same when the mirror list changes.
     base_url: Url,
     /// The name of the repository in the configuration.
     name: Option<String>,
     /// The URL of the mirror list or metalink.
     mirror_list_url: Option<Url>,
-    /// The OpenPGP keyring. The repository's top-level metadata must be signed with one of its keys.
+    /// The OpenPGP keyring. The repository's top-level metadata, such as `InRelease`, must be signed with one of its
+    /// keys.
     keyring: Option<PathBuf>,
-    mirrors: RwLock<Mirrors>,
+    mirrors: RwLock<MirrorListState>,
     /// When a client last used this repository, in milliseconds since the Unix epoch.
     used_at: AtomicU64,
     /// This lock is held while the mirror list is being fetched.
     pub attempts: Mutex<MirrorListFetchAttempts>,
 }
 
-/// The history of attempts to fetch a mirror list.
+/// When the node last tried to fetch a mirror list, and how many attempts in a row have failed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct MirrorListFetchAttempts {
     pub last: Option<Timestamp>,
@@ -58,7 +60,7 @@ pub struct MirrorListFetchAttempts {
 }
 
 #[derive(Debug, Clone, Default)]
-struct Mirrors {
+struct MirrorListState {
     /// The mirrors' base URLs in order of preference. Empty until the mirror list has been fetched.
     bases: Vec<Url>,
     /// The error from the last failed attempt to fetch the mirror list.
@@ -67,7 +69,7 @@ struct Mirrors {
     repomd: Option<Arc<metalink::RepomdVersions>>,
 }
 
-impl Repository {
+impl KnownRepository {
     fn from_config(name: &str, repo: &Repo) -> Result<Self, crate::content::BadUrl> {
         let parse = |url: &String| Url::parse(url.trim_end_matches('/'));
         let bases = repo.upstreams.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
@@ -78,11 +80,11 @@ impl Repository {
             (None, None) => return Err(crate::content::BadUrl::Host),
         };
         let (name, keyring) = (Some(name.to_owned()), repo.keyring.clone());
-        let mirrors = Mirrors { bases, ..Mirrors::default() };
+        let mirrors = MirrorListState { bases, ..MirrorListState::default() };
         Ok(Self { name, keyring, ..Self::new(base_url, list, mirrors) })
     }
 
-    fn new(base_url: Url, list: Option<Url>, mirrors: Mirrors) -> Self {
+    fn new(base_url: Url, list: Option<Url>, mirrors: MirrorListState) -> Self {
         Self {
             base_url,
             name: None,
@@ -106,26 +108,26 @@ impl Repository {
 
     /// Returns the base URLs of the current mirrors, in order of preference.
     pub fn mirrors(&self) -> Vec<Url> {
-        self.with_mirrors(|mirrors| mirrors.bases.clone())
+        self.read_mirror_state(|mirrors| mirrors.bases.clone())
     }
 
     /// Returns the versions of `repomd.xml` that the most recent metalink lists as valid.
-    pub fn permitted_repomd_versions(&self) -> Option<Arc<metalink::RepomdVersions>> {
-        self.with_mirrors(|mirrors| mirrors.repomd.clone())
+    pub fn repomd_versions_from_metalink(&self) -> Option<Arc<metalink::RepomdVersions>> {
+        self.read_mirror_state(|mirrors| mirrors.repomd.clone())
     }
 
     /// Replaces the mirrors with those in `list`. An empty list is ignored.
     pub fn set_mirror_list(&self, list: MirrorList) {
         if !list.mirrors.is_empty() {
-            self.update_mirrors(|mirrors| {
-                *mirrors = Mirrors { bases: list.mirrors, error: None, repomd: list.repomd.map(Arc::new) };
+            self.update_mirror_state(|mirrors| {
+                *mirrors = MirrorListState { bases: list.mirrors, error: None, repomd: list.repomd.map(Arc::new) };
             });
         }
     }
 
     /// Records why the mirror list could not be fetched. The previous mirrors stay in use.
     pub fn record_mirror_list_error(&self, why: Fault) {
-        self.update_mirrors(|mirrors| mirrors.error = Some(why));
+        self.update_mirror_state(|mirrors| mirrors.error = Some(why));
     }
 
     /// Returns when a client last used this repository.
@@ -138,7 +140,7 @@ impl Repository {
     /// # Errors
     /// Fails if no mirror is known or the path is malformed.
     pub fn resolve_path(&self, rest: &str) -> Result<ResolvedUrl, Fault> {
-        let mirrors = self.with_mirrors(Mirrors::clone);
+        let mirrors = self.read_mirror_state(MirrorListState::clone);
         if mirrors.bases.is_empty() {
             let list = match (&self.name, &self.mirror_list_url) {
                 (Some(name), _) => format!("[repos.{name}]"),
@@ -148,16 +150,16 @@ impl Repository {
             return Err(Fault::new(Cause::NoMirrors { list: list.into(), detail: why.into() }));
         }
         let sources: Result<Vec<_>, _> = mirrors.bases.iter().map(|base| join_url(base, rest)).collect();
-        let named =
-            sources.and_then(|sources| Ok(ResolvedUrl { key: cache_key(&join_url(&self.base_url, rest)?), sources }));
+        let named = sources
+            .and_then(|sources| Ok(ResolvedUrl { key: cache_key_url(&join_url(&self.base_url, rest)?), sources }));
         named.map_err(Fault::from)
     }
 
-    fn with_mirrors<T>(&self, look: impl FnOnce(&Mirrors) -> T) -> T {
+    fn read_mirror_state<T>(&self, look: impl FnOnce(&MirrorListState) -> T) -> T {
         look(&self.mirrors.read())
     }
 
-    fn update_mirrors(&self, change: impl FnOnce(&mut Mirrors)) {
+    fn update_mirror_state(&self, change: impl FnOnce(&mut MirrorListState)) {
         change(&mut self.mirrors.write());
     }
 
@@ -166,7 +168,7 @@ impl Repository {
         let below = |base: &Url| {
             url.as_str().strip_prefix(base.as_str().trim_end_matches('/')).filter(|rest| rest.starts_with('/'))
         };
-        below(&self.base_url).or_else(|| self.with_mirrors(|mirrors| mirrors.bases.iter().find_map(below)))
+        below(&self.base_url).or_else(|| self.read_mirror_state(|mirrors| mirrors.bases.iter().find_map(below)))
     }
 }
 
@@ -174,48 +176,49 @@ impl KnownRepositories {
     pub fn new(repos: &BTreeMap<String, Repo>) -> Result<Self, Fault> {
         let mut named = BTreeMap::new();
         for (name, repo) in repos {
-            let repository = Repository::from_config(name, repo);
+            let repository = KnownRepository::from_config(name, repo);
             let repository = repository.map_err(|e| Fault::bad_request(format!("[repos.{name}]: {e}")))?;
             named.insert(name.clone(), Arc::new(repository));
         }
         Ok(Self { named, listed: RwLock::default() })
     }
 
-    pub fn configured_names(&self) -> impl Iterator<Item = &str> {
+    pub fn configured_repository_names(&self) -> impl Iterator<Item = &str> {
         self.named.keys().map(String::as_str)
     }
 
-    pub fn is_configured_name(&self, name: &str) -> bool {
+    pub fn has_configured_repository(&self, name: &str) -> bool {
         self.named.contains_key(name)
     }
 
     /// Returns all repositories that use a mirror list.
-    pub fn repositories_with_mirror_lists(&self) -> Vec<Arc<Repository>> {
+    pub fn repositories_with_mirror_lists(&self) -> Vec<Arc<KnownRepository>> {
         let named = self.named.values().filter(|repo| repo.mirror_list_url.is_some()).cloned();
-        named.chain(self.read_client_registered().values().cloned()).collect()
+        named.chain(self.lock_client_mirror_lists().values().cloned()).collect()
     }
 
     /// Returns the repository for the mirror list at `list`, registering it if necessary, and marks it as used.
     ///
     /// # Errors
     /// Fails if the repository's cache keys would collide with those of another mirror list.
-    pub fn find_or_register_mirror_list(&self, list: &Url, now: Timestamp) -> Result<Arc<Repository>, Fault> {
+    pub fn find_or_register_mirror_list(&self, list: &Url, now: Timestamp) -> Result<Arc<KnownRepository>, Fault> {
         if let Some(repo) = self.named.values().find(|repo| repo.mirror_list_url.as_ref() == Some(list)) {
             return Ok(repo.clone());
         }
         let base_url = cache_key_prefix_for_mirror_list(list)?;
         let name = base_url.as_str().trim_end_matches('/').to_owned();
-        let existing = self.read_client_registered().get(&name).cloned();
+        let existing = self.lock_client_mirror_lists().get(&name).cloned();
         let repo = existing.unwrap_or_else(|| {
             let mut listed = self.listed.write();
             if listed.len() >= CLIENT_MIRROR_LISTS_MAX && !listed.contains_key(&name) {
                 // Prefer to evict a repository whose mirror list was never fetched successfully.
-                let worth =
-                    |repo: &Repository| (repo.with_mirrors(|mirrors| !mirrors.bases.is_empty()), repo.last_used_at());
+                let worth = |repo: &KnownRepository| {
+                    (repo.read_mirror_state(|mirrors| !mirrors.bases.is_empty()), repo.last_used_at())
+                };
                 let least = listed.iter().min_by_key(|(_, repo)| worth(repo)).map(|(name, _)| name.clone());
                 least.and_then(|name| listed.remove(&name));
             }
-            let new = || Arc::new(Repository::new(base_url, Some(list.clone()), Mirrors::default()));
+            let new = || Arc::new(KnownRepository::new(base_url, Some(list.clone()), MirrorListState::default()));
             listed.entry(name).or_insert_with(new).clone()
         });
         if repo.mirror_list_url.as_ref() != Some(list) {
@@ -228,13 +231,14 @@ impl KnownRepositories {
         Ok(repo)
     }
 
-    /// Returns the repository whose metalink determines the valid versions of the `repomd.xml` at `url`.
-    pub fn find_by_repomd_url(&self, url: &Url) -> Option<Arc<Repository>> {
+    /// Returns the repository that the `repomd.xml` at `url` belongs to, if that repository uses a mirror list or
+    /// metalink. `url` must be the file's cache key, not its URL on a mirror.
+    pub fn find_by_repomd_url(&self, url: &Url) -> Option<Arc<KnownRepository>> {
         let base = url.as_str().strip_suffix(metalink::REPOMD_PATH)?;
-        let is_it = |repo: &&Arc<Repository>| {
+        let is_it = |repo: &&Arc<KnownRepository>| {
             repo.mirror_list_url.is_some() && repo.base_url.as_str().trim_end_matches('/') == base
         };
-        self.named.values().find(is_it).cloned().or_else(|| self.read_client_registered().get(base).cloned())
+        self.named.values().find(is_it).cloned().or_else(|| self.lock_client_mirror_lists().get(base).cloned())
     }
 
     /// Returns the base URLs of a configured repository's current mirrors, in order of preference.
@@ -252,7 +256,7 @@ impl KnownRepositories {
     }
 
     /// Returns the keyring of the configured repository that contains `url`, if it has one.
-    pub fn keyring_for(&self, url: &Url) -> Option<&Path> {
+    pub fn keyring_for_url(&self, url: &Url) -> Option<&Path> {
         self.named.values().find(|repo| repo.relative_path(url).is_some())?.keyring.as_deref()
     }
 
@@ -266,23 +270,25 @@ impl KnownRepositories {
     /// Returns the cache key for any URL, and the upstream URLs from which its content can be fetched. All mirrors of a
     /// configured repository share the same cache keys.
     ///
-    /// The mirrors in a mirror list that a client supplied are not treated as mirrors of each other here. Anyone can
-    /// write such a list, and its author could otherwise control what other clients receive when they request a URL on
-    /// one of those mirrors.
+    /// The mirrors in a mirror list that a client supplied do not share cache keys when clients request their URLs
+    /// directly. Anyone can write such a list, and its author could otherwise control what other clients receive when
+    /// they request a URL on one of those mirrors.
     pub fn resolve(&self, url: &Url) -> ResolvedUrl {
         if let Some(request) = DigestRequest::from_cache_url(url.as_str()) {
             return ResolvedUrl { key: url.clone(), sources: vec![request.url] };
         }
         let configured = || self.named.values().find_map(|repo| repo.resolve_path(repo.relative_path(url)?).ok());
         let listed = || {
-            let (listed, text) = (self.read_client_registered(), url.as_str());
+            let (listed, text) = (self.lock_client_mirror_lists(), url.as_str());
             let mut dirs = text.rmatch_indices('/').filter(|_| !listed.is_empty());
             dirs.find_map(|(at, _)| listed.get(&text[..at])?.resolve_path(&text[at..]).ok())
         };
-        configured().or_else(listed).unwrap_or_else(|| ResolvedUrl { key: cache_key(url), sources: vec![url.clone()] })
+        configured()
+            .or_else(listed)
+            .unwrap_or_else(|| ResolvedUrl { key: cache_key_url(url), sources: vec![url.clone()] })
     }
 
-    fn read_client_registered(&self) -> RwLockReadGuard<'_, BTreeMap<String, Arc<Repository>>> {
+    fn lock_client_mirror_lists(&self) -> RwLockReadGuard<'_, BTreeMap<String, Arc<KnownRepository>>> {
         self.listed.read()
     }
 }
@@ -336,7 +342,7 @@ mod tests {
         let repos = KnownRepositories::new(&BTreeMap::from([("fedora".to_owned(), repo)])).unwrap();
         let fedora = repos.repositories_with_mirror_lists().pop().unwrap();
         assert_eq!((fedora.name(), fedora.mirror_list_url()), (Some("fedora"), Some(&url(&metalink))));
-        let label = |why: Fault| (why.label(), why.to_string());
+        let label = |why: Fault| (why.cause_label(), why.to_string());
         let (none, text) = label(repos.resolve_path("fedora", "/a").unwrap_err());
         assert_eq!((none, text.ends_with("[repos.fedora]: not fetched yet")), ("no-mirrors", true), "{text}");
         fedora.record_mirror_list_error(Fault::internal("it rained"));

@@ -1,4 +1,4 @@
-//! Decompresses metadata. The format is detected from the first bytes, because file names are unreliable.
+//! Decompresses repository metadata. The format is detected from the first bytes, because file names are unreliable.
 
 use std::io::{self, BufRead, BufReader, Read};
 
@@ -38,16 +38,16 @@ pub(super) fn decompress<'r>(input: impl Read + 'r, most: u64) -> io::Result<imp
         start if start.starts_with(zchunk::MAGIC) => Box::new(ZchunkReader::new(input)?),
         _ => Box::new(input),
     };
-    Ok(LimitedReader { inner: expanded, remaining: most })
+    Ok(SizeLimitedReader { inner: expanded, remaining: most })
 }
 
 /// A reader that fails when its limit is exceeded. `Take` would silently report the end of the file instead.
-struct LimitedReader<R> {
+struct SizeLimitedReader<R> {
     inner: R,
     remaining: u64,
 }
 
-impl<R: Read> Read for LimitedReader<R> {
+impl<R: Read> Read for SizeLimitedReader<R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         let read = self.inner.read(buf)?;
         self.remaining = self
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
     use std::io::Write;
 
-    fn text() -> Vec<u8> {
+    fn compressible_sample_text() -> Vec<u8> {
         (0..40_000u32).flat_map(|i| format!("line {}\n", i % 977).into_bytes()).collect()
     }
 
@@ -93,7 +93,7 @@ mod tests {
 
     #[test]
     fn compression_is_detected_from_magic_bytes() {
-        let text = text();
+        let text = compressible_sample_text();
         let zstd = zstd::encode_all(&text[..], 3).unwrap();
         for packed in [text.clone(), gzip(&text), bzip2(&text), xz(&text), zstd] {
             assert_eq!(decompress_all(&packed, text.len() as u64).unwrap(), text);
@@ -101,7 +101,7 @@ mod tests {
             let twice = [&packed[..], &packed].concat();
             assert_eq!(decompress_all(&twice, 1 << 30).unwrap().len(), 2 * text.len());
         }
-        let zck = zchunk::tests::zchunk(0, true, &[b"", &text[..100], &text[100..]]);
+        let zck = zchunk::tests::build_zchunk_file(0, true, &[b"", &text[..100], &text[100..]]);
         assert_eq!(decompress_all(&zck, text.len() as u64).unwrap(), text);
         assert!(decompress_all(&zck, text.len() as u64 - 1).is_err(), "the size limit is exceeded");
         assert_eq!(decompress_all(b"", 0).unwrap(), b"");
@@ -109,7 +109,7 @@ mod tests {
 
     #[test]
     fn truncated_input_is_an_error() {
-        let text = text();
+        let text = compressible_sample_text();
         for packed in [gzip(&text), bzip2(&text), xz(&text), zstd::encode_all(&text[..], 3).unwrap()] {
             assert!(decompress_all(&packed[..packed.len() / 2], 1 << 30).is_err());
         }

@@ -3,8 +3,8 @@
 //!
 //! The *top-level metadata* (`TopLevelMetadata` in the code) is the file that a client reads first and that is signed,
 //! such as `InRelease`. Each version of it is a *generation*, which lists other files with their digests, including the
-//! package indexes. Each package index is stored as a [`Catalogue`](super::catalogue::Catalogue) under its digest, so
-//! all mirrors, suites and generations with the same index share one copy.
+//! package indexes. Each package index is stored as a [`PackageCatalogue`](super::catalogue::PackageCatalogue) under
+//! its digest, so all mirrors, suites and generations with the same index share one copy.
 //!
 //! Expected checksums come from the generation that the client has. If that generation is unknown, they come from the
 //! newest one, because a checksum from an older generation could make the node reject a correct download. Checksums for
@@ -31,17 +31,17 @@ use tokio::sync::watch;
 
 use super::ExpectedChecksum;
 use crate::content::{Digest, Url};
-use crate::family::Listing;
+use crate::family::MetadataListing;
 use crate::family::package::{PARENT_DIR, normalise_path};
 use crate::telemetry::status;
 use pages::IndexPageDigests;
 use parsing::ActiveParses;
-pub use parsing::ParseJob;
-use paths::join_path;
+pub use parsing::MetadataParseJob;
+use paths::join_base_url_and_path;
 pub use paths::package_request_url;
-use paths::{encoded_suffix, percent_decode, url_prefixes};
-pub use state::TOP_LEVEL_FILES_MAX;
-use state::{Generation, GenerationsState, TopLevelMetadata};
+use paths::{directory_prefixes, percent_decode, percent_encoded_suffix};
+pub use state::TRACKED_REPOSITORIES_MAX;
+use state::{GenerationsState, MetadataGeneration, TopLevelMetadata};
 use storage::MetadataDir;
 pub use view::RepositoryView;
 
@@ -54,29 +54,31 @@ pub type ContentId = [u8; 32];
 /// The known versions (*generations*) of every repository's metadata. They provide the expected checksums of the
 /// repositories' files.
 #[derive(Debug, Default)]
-pub struct Generations {
+pub struct MetadataGenerations {
     /// The directory in which parsed repository metadata is saved. `None` in tests of other modules.
     dir: Option<MetadataDir>,
     state: RwLock<GenerationsState>,
     /// Counts the metadata files that are currently being parsed.
     in_progress: RwLock<ActiveParses>,
-    /// This lock is held while top-level metadata is added and saved, so that one thread cannot delete files that
-    /// another has just written.
+    /// This lock is held while a new version of top-level metadata, such as `InRelease`, is added and saved to disk, so
+    /// that one thread cannot delete files that another has just written.
     writing: Mutex<()>,
     epoch: AtomicU64,
     pages: IndexPageDigests,
-    /// Notifies waiting requests whenever a metadata file has been parsed.
+    /// Signals that a metadata file has been parsed, which wakes the requests that are waiting for checksums from that
+    /// file.
     read: watch::Sender<()>,
 }
 
-/// A file listed in top-level metadata, with its expected checksum. The file may already be in the cache.
+/// A file that top-level metadata such as `InRelease` lists, with its expected checksum. The file may already be in the
+/// cache.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListedFile {
     pub url: Url,
     pub checksum: ExpectedChecksum,
 }
 
-impl Generations {
+impl MetadataGenerations {
     /// Loads the repository metadata that a previous run saved in `path`. This function blocks.
     ///
     /// # Errors
@@ -87,17 +89,17 @@ impl Generations {
         for record in records {
             let Ok(url) = Url::parse(&record.url) else { continue };
             for (object, since) in record.generations.into_iter().rev() {
-                if let Some(bytes) = dir.load_top_level(&object) {
-                    let _ = generations.add_top_level_version(Some(&dir), &url, object, &bytes, since);
+                if let Some(bytes) = dir.load_top_level_metadata(&object) {
+                    let _ = generations.add_metadata_version(Some(&dir), &url, object, &bytes, since);
                 }
             }
-            generations.record_top_level_request(&url, record.asked_at);
+            generations.record_metadata_request(&url, record.asked_at);
         }
         {
             let mut state = generations.write_state();
-            dir.load_mirrors().into_iter().for_each(|(mirror, base)| state.add_mirror(mirror, base));
-            dir.save_records(None, state.top_level_count(), || state.generation_records());
-            dir.delete_unneeded_and_temporary_files(&state.referenced_files())?;
+            dir.load_detected_mirrors().into_iter().for_each(|(mirror, base)| state.add_mirror(mirror, base));
+            dir.save_retained_versions(None, state.top_level_metadata_count(), || state.retained_versions_records());
+            dir.delete_unneeded_and_temporary_files(&state.metadata_files_in_use())?;
         }
         Ok(Self { dir: Some(dir), ..generations })
     }
@@ -107,7 +109,8 @@ impl Generations {
         self.read.subscribe()
     }
 
-    /// Returns a counter that increases whenever an expected checksum may have changed.
+    /// Returns a counter that increases whenever the checksum that repository metadata lists for any file may have
+    /// changed. Callers compare it to detect that a checksum they looked up earlier may be outdated.
     pub fn checksum_change_count(&self) -> u64 {
         self.epoch.load(Ordering::Acquire)
     }
@@ -117,15 +120,17 @@ impl Generations {
     /// hash of the client's version. If the checksum is unknown and the repository's metadata is being parsed, this
     /// function waits briefly.
     ///
-    /// If the applicable package indexes disagree about the file, they provide no checksum, because only upstream can
-    /// tell which of them is right.
+    /// If several package indexes list the file with different checksums, none of these checksums is used, because only
+    /// upstream can tell which of them is right.
     pub async fn expected_checksum(
         &self,
         url: &Url,
         served_top_level: impl Fn(&Url) -> Option<ContentId>,
     ) -> Option<ExpectedChecksum> {
         let of_client = || {
-            self.agreed_checksum(url, |top_level_url, top_level| top_level.generation(served_top_level(top_level_url)))
+            self.checksum_if_metadata_agrees(url, |top_level_url, top_level| {
+                top_level.generation_with_hash(served_top_level(top_level_url))
+            })
         };
         if let Some(checksum) = of_client() {
             return Some(checksum);
@@ -140,47 +145,48 @@ impl Generations {
         learnt.or_else(|| self.current_checksum(url)).or_else(|| self.checksum_from_python_index_page(url))
     }
 
-    /// Returns whether the retained versions of the repository metadata list different checksums for `url`. If so, the
-    /// correct content depends on which version the client has.
+    /// Returns whether the last few versions of the repository metadata, which the node retains, list different
+    /// checksums for `url`. If so, the correct content depends on which metadata version the client has.
     pub fn has_conflicting_checksums(&self, url: &Url) -> bool {
         let all = |_: &Url, top_level: &TopLevelMetadata, rest: &str| {
-            let checksums = top_level.generations.iter().flat_map(|generation| generation.checksums(top_level, rest));
+            let checksums =
+                top_level.generations.iter().flat_map(|generation| generation.checksums_for_path(top_level, rest));
             Some(checksums.collect()).filter(|checksums: &Vec<_>| !checksums.is_empty())
         };
         self.find_all_in_repositories(url, all).is_some_and(|checksums| !checksums_agree(&checksums.concat()))
     }
 
     /// Returns the disk space used by parsed package indexes and saved top-level metadata, in bytes.
-    pub fn size_bytes(&self) -> u64 {
-        self.read_state().size_bytes()
+    pub fn disk_usage_bytes(&self) -> u64 {
+        self.read_state().disk_usage_bytes()
     }
 
     /// Returns the expected checksum for `url` according to the current version of the repository metadata.
     pub fn current_checksum(&self, url: &Url) -> Option<ExpectedChecksum> {
-        self.agreed_checksum(url, |_, top_level| top_level.generations.first())
+        self.checksum_if_metadata_agrees(url, |_, top_level| top_level.generations.first())
     }
 
     /// Returns the URL of the top-level metadata whose current version provides a checksum for `url`.
-    pub fn top_level_url_listing_file(&self, url: &Url) -> Option<Url> {
+    pub fn url_of_metadata_listing_file(&self, url: &Url) -> Option<Url> {
         self.find_in_repositories(url, |top_level_url, top_level, rest| {
-            let is_named = !top_level.generations.first()?.checksums(top_level, rest).is_empty();
+            let is_named = !top_level.generations.first()?.checksums_for_path(top_level, rest).is_empty();
             is_named.then(|| top_level_url.clone())
         })
     }
 
     /// Returns whether any version of the top-level metadata at `top_level` is known.
     pub fn has_top_level_metadata(&self, top_level: &Url) -> bool {
-        self.read_state().top_level(top_level).is_some()
+        self.read_state().top_level_metadata(top_level).is_some()
     }
 
-    /// Returns the files that change with `next`, a new version of the top-level metadata at `url`. Each pair consists
-    /// of a file from a retained version of the metadata and the file that replaces it in `next`. Replacements that the
-    /// current version already lists are omitted. Older versions are considered only for package indexes, so that the
-    /// node does not keep prefetching updates of some other file that one client requested once.
-    pub fn files_changed_in_next_generation(&self, url: &Url, next: &Listing) -> Vec<(ListedFile, ListedFile)> {
+    /// Compares `next`, a new version of the top-level metadata at `url`, with the versions that the node retains, and
+    /// returns each changed file as a pair of the old file and its replacement. Replacements that the current version
+    /// already lists are omitted. Versions before the current one are considered only for package indexes. Otherwise,
+    /// the node would keep prefetching updates of any other file that one client requested once.
+    pub fn files_changed_by_new_metadata(&self, url: &Url, next: &MetadataListing) -> Vec<(ListedFile, ListedFile)> {
         let state = self.read_state();
         let Some((top_level, current)) =
-            state.top_level(url).and_then(|top_level| Some((top_level, top_level.generations.first()?)))
+            state.top_level_metadata(url).and_then(|top_level| Some((top_level, top_level.generations.first()?)))
         else {
             return Vec::new();
         };
@@ -194,7 +200,7 @@ impl Generations {
             let counts =
                 |listed: &&ExpectedChecksum| old.object == current.object || package_indexes.contains(&listed.digest);
             let parts = old.listing.files.iter().filter_map(|(path, checksum)| {
-                let other = next.successor_path(&old.listing, path)?;
+                let other = next.path_of_replacement_file(&old.listing, path)?;
                 Some((listed(path, checksum)?, listed(other, changed(other).filter(counts)?)?))
             });
             parts.collect::<Vec<_>>()
@@ -202,31 +208,33 @@ impl Generations {
         parts.collect()
     }
 
-    /// Returns whether any retained version of any repository's metadata lists `url`.
-    pub fn is_listed_in_any_generation(&self, url: &Url) -> bool {
+    /// Returns whether the current metadata of any repository, or an older version that the node still retains, lists
+    /// `url`.
+    pub fn is_listed_in_retained_metadata(&self, url: &Url) -> bool {
         let named = self.find_in_repositories(url, |_, top_level, rest| {
             top_level.generations.iter().find(|generation| generation.lists_file(top_level, rest)).map(|_| ())
         });
         named.is_some()
     }
 
-    /// Returns the URLs of this package on other mirrors whose current metadata lists the same package index.
+    /// Returns the URLs at which other mirrors offer the package at `url`. A mirror qualifies if its current metadata
+    /// lists the same package index that lists this package.
     pub fn urls_on_other_mirrors(&self, url: &Url) -> Vec<Url> {
         let package_index = self.find_in_repositories(url, |_, top_level, rest| {
-            let (package_index, _) = top_level.generations.first()?.package(rest)?;
+            let (package_index, _) = top_level.generations.first()?.package_at_path(rest)?;
             Some((package_index.to_owned(), rest.to_owned()))
         });
         let Some((package_index, rest)) = package_index else { return Vec::new() };
         // Reuse the client's percent-encoding of the path for the other mirrors.
         let below = rest.trim_start_matches(PARENT_DIR);
-        let Some(path) = encoded_suffix(url, below) else { return Vec::new() };
+        let Some(path) = percent_encoded_suffix(url, below) else { return Vec::new() };
         let path = format!("{}{path}", &rest[..rest.len() - below.len()]);
         let state = self.read_state();
         let others = state
             .base_urls_with_package_index(&package_index)
             .into_iter()
             .filter(|base| !url.as_str().starts_with(base));
-        let others = others.filter_map(|base| Url::parse(&join_path(base, &path)).ok());
+        let others = others.filter_map(|base| Url::parse(&join_base_url_and_path(base, &path)).ok());
         others.filter(|other| other != url).take(ALTERNATIVE_MIRRORS_MAX).collect()
     }
 
@@ -240,19 +248,20 @@ impl Generations {
     ) -> Vec<ExpectedChecksum> {
         let state = self.read_state();
         let paths: Vec<String> =
-            url_prefixes(url).filter_map(|base| percent_decode(&url.as_str()[base.len()..])).collect();
-        let generations = state
-            .top_levels()
-            .filter_map(|(_, top_level_url, top_level)| top_level.generation(served_top_level(top_level_url)));
-        let named =
-            |generation: &Generation| paths.iter().rev().find_map(|path| generation.package(path)?.1.checksum());
+            directory_prefixes(url).filter_map(|base| percent_decode(&url.as_str()[base.len()..])).collect();
+        let generations = state.all_top_level_metadata().filter_map(|(_, top_level_url, top_level)| {
+            top_level.generation_with_hash(served_top_level(top_level_url))
+        });
+        let named = |generation: &MetadataGeneration| {
+            paths.iter().rev().find_map(|path| generation.package_at_path(path)?.1.checksum())
+        };
         generations.filter_map(named).collect()
     }
 
     /// Returns the status of every known repository, together with the base URL of its packages.
-    pub fn status(&self) -> Vec<(Url, status::TopLevelMetadataStatus)> {
+    pub fn repository_statuses(&self) -> Vec<(Url, status::TopLevelMetadataStatus)> {
         let state = self.read_state();
-        let status = state.top_levels().filter_map(|(base, url, top_level)| {
+        let status = state.all_top_level_metadata().filter_map(|(base, url, top_level)| {
             let current = top_level.generations.first()?;
             let top_level = status::TopLevelMetadataStatus {
                 url: url.to_string(),
@@ -267,30 +276,32 @@ impl Generations {
         status.collect()
     }
 
-    /// Returns whether `candidate`, a mirror's version of the top-level metadata, is older than the version being
-    /// served.
-    pub fn is_older_than_served_metadata(&self, url: &Url, candidate: &Listing) -> bool {
+    /// Returns whether `candidate`, a mirror's version of the top-level metadata at `url`, has an earlier publication
+    /// date than the version that the node currently serves.
+    pub fn is_older_than_served_metadata(&self, url: &Url, candidate: &MetadataListing) -> bool {
         let state = self.read_state();
-        let served = state.top_level(url).and_then(|top_level| top_level.generations.first()?.listing.published);
+        let served =
+            state.top_level_metadata(url).and_then(|top_level| top_level.generations.first()?.listing.published);
         served.zip(candidate.published).is_some_and(|(served, candidate)| candidate < served)
     }
 
     /// Drops all retained versions of the top-level metadata at `url`. That metadata provides no checksums until a new
     /// version arrives.
     pub fn remove_top_level_metadata(&self, url: &Url) {
-        self.write_state().remove(url);
+        self.write_state().remove_top_level_metadata(url);
         self.epoch.fetch_add(1, Ordering::Release);
     }
 
     /// Returns the expected checksum for `url` from the metadata versions that `pick` selects. Returns `None` if they
     /// list different checksums.
-    fn agreed_checksum(
+    fn checksum_if_metadata_agrees(
         &self,
         url: &Url,
-        pick: impl for<'r> Fn(&Url, &'r TopLevelMetadata) -> Option<&'r Generation>,
+        pick: impl for<'r> Fn(&Url, &'r TopLevelMetadata) -> Option<&'r MetadataGeneration>,
     ) -> Option<ExpectedChecksum> {
         let checksums = self.find_all_in_repositories(url, |top_level_url, top_level, rest| {
-            Some(pick(top_level_url, top_level)?.checksums(top_level, rest)).filter(|checksums| !checksums.is_empty())
+            Some(pick(top_level_url, top_level)?.checksums_for_path(top_level, rest))
+                .filter(|checksums| !checksums.is_empty())
         });
         checksums.map(|checksums| checksums.concat()).filter(|checksums| checksums_agree(checksums))?.into_iter().next()
     }
@@ -318,7 +329,7 @@ impl Generations {
             return None;
         }
         let below = state.repositories_containing(url).map(|(base, top_levels)| (base, "", top_levels));
-        below.chain(state.repositories_reaching_via_parent_dir(url)).find_map(|(dir, from_base, top_levels)| {
+        below.chain(state.repositories_listing_url_above_base(url)).find_map(|(dir, from_base, top_levels)| {
             let rest = format!("{from_base}{}", normalise_path(&percent_decode(&url.as_str()[dir.len()..])?));
             let mut top_levels: Vec<_> = top_levels.iter().collect();
             top_levels.sort_by_key(|(_, top_level)| {

@@ -1,12 +1,12 @@
 //! Parses package indexes as streams.
 //!
-//! The input is untrusted. Lengths are checked before anything is kept, and input that is not a package index of the
-//! expected family is an error.
+//! The input is untrusted. Lengths are checked before anything is kept, and input that is not a package index in the
+//! expected format is an error.
 
 use std::io::{self, Read};
 
 use super::decompress::decompress;
-use crate::family::package::invalid_data;
+use crate::family::package::invalid_data_error;
 use crate::family::{MetadataFormat, Package};
 
 /// Maximum size of a decompressed package index, in bytes. Debian's largest is about 60 MB, and Fedora's `primary` is
@@ -17,7 +17,7 @@ const DECOMPRESSED_INDEX_BYTES_MAX: u64 = 2 * 1024 * 1024 * 1024;
 const PACKAGES_PER_INDEX_MAX: u64 = 4_000_000;
 
 /// Parses a compressed or uncompressed package index and calls `each` for every package in order. Packages without a
-/// digest are skipped, except in families whose indexes never have digests.
+/// digest are skipped, except in the indexes of Alpine and Arch Linux.
 ///
 /// # Errors
 /// Fails if the index is malformed or corrupt, or if `each` fails.
@@ -29,7 +29,7 @@ pub fn read_package_index(
     let mut input = io::BufReader::with_capacity(128 * 1024, decompress(input, DECOMPRESSED_INDEX_BYTES_MAX)?);
     let mut left = PACKAGES_PER_INDEX_MAX;
     family.read_packages(&mut input, &mut |package: Package| {
-        left = left.checked_sub(1).ok_or_else(|| invalid_data("the package index lists too many packages"))?;
+        left = left.checked_sub(1).ok_or_else(|| invalid_data_error("the package index lists too many packages"))?;
         each(package)
     })
 }

@@ -11,14 +11,15 @@ use crate::content::{Algorithm, Digest, Url};
 /// Maximum number of mirrors taken from a mirror list. The nearest mirrors come first, and a request tries only a few.
 pub const MIRRORS_PER_LIST_MAX: usize = 32;
 
-/// The suffix of every URL in a metalink, because the URLs point to the repository's top-level metadata.
+/// The suffix of every mirror URL in a metalink. These URLs point to the repository's `repomd.xml`, not to its base
+/// directory.
 pub const REPOMD_PATH: &str = "/repodata/repomd.xml";
 pub const REPOMD_NAME: &str = "repomd.xml";
 
 /// Maximum number of older `repomd.xml` versions taken from a metalink.
 const OLDER_REPOMD_VERSIONS_MAX: usize = 32;
 /// Maximum number of digests taken from a metalink for each version of `repomd.xml`.
-const DIGESTS_PER_VERSION_MAX: usize = 8;
+const DIGESTS_PER_REPOMD_VERSION_MAX: usize = 8;
 
 /// The content of a metalink or mirror list.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -36,7 +37,7 @@ pub struct RepomdVersions {
     pub older: Vec<RepomdVersion>,
 }
 
-/// A version of `repomd.xml`. Its values can be written to XML without escaping.
+/// One version of `repomd.xml` as a metalink describes it. The fields contain no characters that need escaping in XML.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RepomdVersion {
     /// The modification time in seconds since the Unix epoch.
@@ -53,7 +54,7 @@ pub enum BadMirrorList {
     Xml(#[from] quick_xml::Error),
     #[error("the mirror list is not valid UTF-8")]
     Encoding,
-    #[error("the list contains no HTTP or HTTPS repository mirror")]
+    #[error("the mirror list contains no HTTP or HTTPS repository mirror")]
     NoMirrors,
 }
 
@@ -89,7 +90,8 @@ pub fn parse_mirror_list(document: &[u8]) -> Result<MirrorList, BadMirrorList> {
     }
 }
 
-/// Extracts the permitted versions of `repomd.xml`. Returns `None` if the document has no digest for that file.
+/// Extracts the current and older versions of `repomd.xml` that a metalink lists as valid. Returns `None` if the
+/// document has no digest for that file.
 fn parse_repomd_versions(text: &str) -> Option<RepomdVersions> {
     let mut reader = Reader::from_str(text);
     let mut repomd = RepomdVersions::default();
@@ -132,19 +134,22 @@ fn parse_repomd_versions(text: &str) -> Option<RepomdVersions> {
 }
 
 impl RepomdVersions {
-    /// Returns the preferred digest and the size in bytes of each permitted version, starting with the current one.
+    /// Returns a digest and the size in bytes for each version of `repomd.xml` that the metalink lists, starting with
+    /// the current version. The digest is SHA-256 if the metalink has one.
     pub fn digests_and_sizes(&self) -> impl Iterator<Item = (Digest, Option<u64>)> {
-        std::iter::once(&self.current).chain(&self.older).filter_map(|version| Some((version.digest()?, version.size)))
+        std::iter::once(&self.current)
+            .chain(&self.older)
+            .filter_map(|version| Some((version.preferred_digest()?, version.size)))
     }
 }
 
 impl RepomdVersion {
-    /// Creates a version from a file's digest and size.
+    /// Describes a version of `repomd.xml` by that file's digest and size.
     pub fn new(digest: &Digest, size: Option<u64>) -> Self {
         Self { timestamp: None, size, hashes: vec![(digest.algorithm().name().to_owned(), digest.hex())] }
     }
 
-    fn digest(&self) -> Option<Digest> {
+    fn preferred_digest(&self) -> Option<Digest> {
         use Algorithm::*;
         let of = |algorithm: Algorithm| {
             let (_, hex) = self.hashes.iter().find(|(kind, _)| kind == algorithm.name())?;
@@ -172,7 +177,7 @@ impl RepomdVersion {
                 };
                 if text.len() == digits
                     && text.bytes().all(|b| b.is_ascii_hexdigit())
-                    && self.hashes.len() < DIGESTS_PER_VERSION_MAX
+                    && self.hashes.len() < DIGESTS_PER_REPOMD_VERSION_MAX
                 {
                     self.hashes.push((kind, text.to_ascii_lowercase()));
                 }
@@ -182,7 +187,7 @@ impl RepomdVersion {
     }
 }
 
-/// Returns the rank and text of every `<url>` element.
+/// Returns the mirror URL in every `<url>` element of a metalink, with the mirror's rank, where lower is better.
 fn parse_ranked_mirror_urls(text: &str) -> Result<Vec<(u32, String)>, quick_xml::Error> {
     let mut reader = Reader::from_str(text);
     let mut found = Vec::new();
@@ -223,7 +228,7 @@ fn attribute_value(tag: &BytesStart<'_>, name: &str) -> Result<Option<String>, q
 }
 
 /// Parses a mirror's base URL and removes any trailing slash. URLs with a query string are rejected, as are URLs with a
-/// variable, whose value only the client knows.
+/// variable such as `$basearch`, whose value only the client knows.
 fn parse_mirror_base_url(url: &str) -> Option<Url> {
     let url = url.trim_end_matches('/');
     Url::parse(url).ok().filter(|base| base.query().is_none() && !url.contains('$'))
@@ -233,7 +238,7 @@ fn parse_mirror_base_url(url: &str) -> Option<Url> {
 mod tests {
     use super::*;
 
-    fn parse_urls(urls: &str) -> Result<Vec<String>, String> {
+    fn mirrors_from_url_elements(urls: &str) -> Result<Vec<String>, String> {
         let document = format!("<?xml version=\"1.0\"?><metalink><files>{urls}</files></metalink>");
         let list = parse_mirror_list(document.as_bytes()).map_err(|e| e.to_string())?;
         Ok(list.mirrors.iter().map(ToString::to_string).collect())
@@ -285,9 +290,9 @@ mod tests {
             "http://unranked.example.org/x",
             "http://odd.example.org/x",
         ];
-        assert_eq!(parse_urls(&all.concat()).unwrap(), expected);
+        assert_eq!(mirrors_from_url_elements(&all.concat()).unwrap(), expected);
         let many: String = (0..100).map(|i| url("", &format!("http://m{i}.example.org/x"))).collect();
-        assert_eq!(parse_urls(&many).unwrap().len(), MIRRORS_PER_LIST_MAX);
+        assert_eq!(mirrors_from_url_elements(&many).unwrap().len(), MIRRORS_PER_LIST_MAX);
     }
 
     #[test]
@@ -304,29 +309,29 @@ mod tests {
     #[test]
     fn document_without_usable_mirror_is_rejected() {
         for (urls, why) in [
-            ("", "the list contains no HTTP or HTTPS repository mirror"),
-            ("<url>http://example.org/other.iso</url>", "the list contains no HTTP or HTTPS repository mirror"),
+            ("", "the mirror list contains no HTTP or HTTPS repository mirror"),
+            ("<url>http://example.org/other.iso</url>", "the mirror list contains no HTTP or HTTPS repository mirror"),
             (
                 "<url>ftp://example.org/x/repodata/repomd.xml</url>",
-                "the list contains no HTTP or HTTPS repository mirror",
+                "the mirror list contains no HTTP or HTTPS repository mirror",
             ),
             (
                 "<url>http://user:x@example.org/x/repodata/repomd.xml</url>",
-                "the list contains no HTTP or HTTPS repository mirror",
+                "the mirror list contains no HTTP or HTTPS repository mirror",
             ),
             (
                 "<url>http://example.org/x?y/repodata/repomd.xml</url>",
-                "the list contains no HTTP or HTTPS repository mirror",
+                "the mirror list contains no HTTP or HTTPS repository mirror",
             ),
             (
                 "<url>http://exam ple.org/x/repodata/repomd.xml</url>",
-                "the list contains no HTTP or HTTPS repository mirror",
+                "the mirror list contains no HTTP or HTTPS repository mirror",
             ),
-            ("<url>&lots;/repodata/repomd.xml</url>", "the list contains no HTTP or HTTPS repository mirror"),
+            ("<url>&lots;/repodata/repomd.xml</url>", "the mirror list contains no HTTP or HTTPS repository mirror"),
             ("<url><b></url>", "not valid XML"),
             ("<url", "not valid XML"),
         ] {
-            let error = parse_urls(urls).unwrap_err();
+            let error = mirrors_from_url_elements(urls).unwrap_err();
             assert!(error.starts_with(why), "{urls}: {error}");
         }
         assert!(matches!(parse_mirror_list(b"<url>\xff"), Err(BadMirrorList::Encoding)));

@@ -1,6 +1,6 @@
 //! Determines which URLs on different mirrors refer to the same file, using the configuration ([`KnownRepositories`])
-//! or repository metadata ([`Generations`]). This module does not depend on HTTP or on any specific package family.
-//! Mirror lists are fetched in `daemon/metalinks.rs`.
+//! or repository metadata ([`MetadataGenerations`]). This module does not depend on HTTP or on any specific package
+//! family. Mirror lists are fetched in `daemon/metalinks.rs`.
 
 pub mod catalogue;
 mod configured;
@@ -16,9 +16,10 @@ mod zchunk;
 use crate::content::Url;
 pub use crate::family::ExpectedChecksum;
 
-pub use configured::{KnownRepositories, MirrorListFetchAttempts, Repository};
+pub use configured::{KnownRepositories, KnownRepository, MirrorListFetchAttempts};
 pub use generations::{
-    ContentId, Generations, ListedFile, ParseJob, RepositoryView, TOP_LEVEL_FILES_MAX, package_request_url,
+    ContentId, ListedFile, MetadataGenerations, MetadataParseJob, RepositoryView, TRACKED_REPOSITORIES_MAX,
+    package_request_url,
 };
 
 /// The cache key for a requested URL, and the upstream URLs from which its content can be fetched.

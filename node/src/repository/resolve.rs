@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use crate::family::MetadataFormat;
-use crate::family::relation::{Dependency, ProvidedName, Relation};
+use crate::family::relation::{Dependency, ProvidedName, Requirement};
 
 /// Maximum number of packages that dependency resolution selects. A full desktop with recommended packages has about
 /// four thousand.
@@ -33,14 +33,14 @@ pub struct Package<'p> {
 }
 
 impl Package<'_> {
-    fn satisfies(&self, family: &dyn MetadataFormat, relation: &Relation<'_>) -> bool {
+    fn satisfies_requirement(&self, family: &dyn MetadataFormat, relation: &Requirement<'_>) -> bool {
         let own = ProvidedName { name: self.name, version: Some(self.version) };
-        relation.is_satisfied(family, self.provides.iter().cloned().chain([own]))
+        relation.is_satisfied_by(family, self.provides.iter().cloned().chain([own]))
     }
 }
 
-/// The packages from which the dependency resolver can select_package, all from one package family. Packages from
-/// preferred package indexes come first.
+/// The packages from which the dependency resolver can select, all of the same format, such as deb or RPM. Packages
+/// from preferred package indexes come first.
 pub trait PackageSet {
     fn count(&self) -> usize;
 
@@ -50,12 +50,13 @@ pub trait PackageSet {
 
 /// The result of dependency resolution.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Resolution {
+pub struct DependencyResolution {
     /// The indices of the selected packages in breadth-first order, starting with the requested ones.
     pub packages: Vec<usize>,
     /// The dependencies that no package satisfies.
     pub missing: Vec<MissingDependency>,
-    /// Whether the resolver reached one of its size or work limits, in which case the result is correct but incomplete.
+    /// Whether the resolver reached one of its size or work limits, in which case some of the needed packages may be
+    /// absent from the result.
     pub is_truncated: bool,
 }
 
@@ -68,23 +69,24 @@ pub struct MissingDependency {
 /// Resolves `wanted` and its dependencies. Each entry is a package name, a provided name, or a pattern with `*` and
 /// `?`.
 ///
-/// Packages for `arch` are preferred. It defaults to the most common architecture among the packages.
-pub fn resolve(
+/// Packages for the architecture `arch` are preferred. `arch` defaults to the most common architecture among the
+/// packages.
+pub fn resolve_dependencies(
     packages: &impl PackageSet,
     family: &dyn MetadataFormat,
     arch: Option<&str>,
     wanted: &[&str],
-) -> Resolution {
-    let index = ProviderIndex::build(packages, family);
+) -> DependencyResolution {
+    let index = PackagesByProvidedName::build(packages, family);
     let arch = arch.unwrap_or(&index.common_arch);
-    let mut resolver = Resolver {
+    let mut resolver = DependencyResolver {
         packages,
         family,
         index: &index,
         arch,
         looks: EXAMINED_CANDIDATES_MAX,
         chosen: HashSet::new(),
-        out: Resolution::default(),
+        out: DependencyResolution::default(),
     };
     let mut open: VecDeque<(usize, &str)> = VecDeque::new();
     for name in resolver.expand_name_patterns(wanted) {
@@ -92,8 +94,8 @@ pub fn resolve(
             resolver.out.is_truncated = true;
             return resolver.out;
         }
-        let relation = Relation { name: &name, bounds: Vec::new() };
-        match resolver.best_provider(&relation, arch) {
+        let relation = Requirement { name: &name, bounds: Vec::new() };
+        match resolver.best_package_for(&relation, arch) {
             Some(found) => open.extend(resolver.select_package(found, arch)),
             None => resolver.record_missing_dependency(name.clone(), None),
         }
@@ -107,10 +109,10 @@ pub fn resolve(
                 resolver.out.is_truncated = true;
                 return resolver.out;
             }
-            if !seen.insert((need.clone(), arch)) || resolver.is_satisfied(&need) {
+            if !seen.insert((need.clone(), arch)) || resolver.is_satisfied_by_selection(&need) {
                 continue;
             }
-            match need.any_of.iter().find_map(|relation| resolver.best_provider(relation, arch)) {
+            match need.any_of.iter().find_map(|relation| resolver.best_package_for(relation, arch)) {
                 Some(found) => open.extend(resolver.select_package(found, arch)),
                 None if need.is_optional => {}
                 None => resolver.record_missing_dependency(need.to_string(), Some(package.name.to_owned())),
@@ -120,14 +122,15 @@ pub fn resolve(
     resolver.out
 }
 
-/// Maps names to the packages that have or provide them, using 8 bytes per entry.
-struct ProviderIndex {
+/// Maps each package name and each provided name, such as a virtual package, to the packages that have or provide that
+/// name, using 8 bytes per entry.
+struct PackagesByProvidedName {
     /// Pairs of a name's hash and a package's position, in ascending order.
     names: Vec<(u32, u32)>,
     common_arch: String,
 }
 
-impl ProviderIndex {
+impl PackagesByProvidedName {
     fn build(packages: &impl PackageSet, family: &dyn MetadataFormat) -> Self {
         let mut names = Vec::new();
         let mut arches: BTreeMap<String, usize> = BTreeMap::new();
@@ -152,7 +155,7 @@ impl ProviderIndex {
     }
 
     /// Returns, in order, the packages that may have or provide `name`. Hash collisions can cause false positives.
-    fn providers_of(&self, name: &str) -> impl Iterator<Item = usize> {
+    fn packages_providing(&self, name: &str) -> impl Iterator<Item = usize> {
         let wanted = name_hash(name);
         let from = self.names.partition_point(|(hash, _)| *hash < wanted);
         self.names[from..].iter().take_while(move |(hash, _)| *hash == wanted).map(|(_, index)| *index as usize)
@@ -165,18 +168,18 @@ fn name_hash(name: &str) -> u32 {
     (hasher.finish() >> 32) as u32
 }
 
-struct Resolver<'r, P> {
+struct DependencyResolver<'r, P> {
     packages: &'r P,
     family: &'r dyn MetadataFormat,
-    index: &'r ProviderIndex,
+    index: &'r PackagesByProvidedName,
     arch: &'r str,
     /// How many more candidate packages may be examined.
     looks: usize,
     chosen: HashSet<usize>,
-    out: Resolution,
+    out: DependencyResolution,
 }
 
-impl<'r, P: PackageSet> Resolver<'r, P> {
+impl<'r, P: PackageSet> DependencyResolver<'r, P> {
     /// Expands the patterns in `wanted` to package names and removes duplicates.
     fn expand_name_patterns(&mut self, wanted: &[&str]) -> Vec<String> {
         let mut seen = BTreeSet::new();
@@ -187,8 +190,9 @@ impl<'r, P: PackageSet> Resolver<'r, P> {
                 continue;
             }
             let all = (0..self.packages.count()).filter_map(|index| self.packages.package(index));
-            let fitting =
-                all.filter(|package| !self.family.is_source(package.arch) && matches_pattern(wanted, package.name));
+            let fitting = all.filter(|package| {
+                !self.family.is_source(package.arch) && matches_wildcard_pattern(wanted, package.name)
+            });
             let fitting: BTreeSet<String> = fitting.map(|package| package.name.to_owned()).collect();
             if fitting.is_empty() {
                 self.record_missing_dependency((*wanted).to_owned(), None);
@@ -208,21 +212,22 @@ impl<'r, P: PackageSet> Resolver<'r, P> {
     }
 
     /// Returns whether an already selected package satisfies `need`.
-    fn is_satisfied(&mut self, need: &Dependency<'_>) -> bool {
+    fn is_satisfied_by_selection(&mut self, need: &Dependency<'_>) -> bool {
         let (index, family) = (self.index, self.family);
         need.any_of.iter().any(|relation| {
-            index.providers_of(relation.name).any(|index| {
+            index.packages_providing(relation.name).any(|index| {
                 self.chosen.contains(&index)
-                    && self.load_package(index).is_some_and(|package| package.satisfies(family, relation))
+                    && self.load_package(index).is_some_and(|package| package.satisfies_requirement(family, relation))
             })
         })
     }
 
     /// Returns the best package that satisfies `relation` for a package of the architecture `arch` that depends on it.
-    fn best_provider(&mut self, relation: &Relation<'_>, arch: &str) -> Option<usize> {
+    fn best_package_for(&mut self, relation: &Requirement<'_>, arch: &str) -> Option<usize> {
         let mut best: Option<(usize, Package<'r>)> = None;
-        for index in self.index.providers_of(relation.name) {
-            let Some(package) = self.load_package(index).filter(|package| package.satisfies(self.family, relation))
+        for index in self.index.packages_providing(relation.name) {
+            let Some(package) =
+                self.load_package(index).filter(|package| package.satisfies_requirement(self.family, relation))
             else {
                 continue;
             };
@@ -272,7 +277,7 @@ impl<'r, P: PackageSet> Resolver<'r, P> {
 }
 
 /// Returns whether `name` matches `pattern`, in which `*` matches any text and `?` matches any single byte.
-pub fn matches_pattern(pattern: &str, name: &str) -> bool {
+pub fn matches_wildcard_pattern(pattern: &str, name: &str) -> bool {
     let (pattern, name) = (pattern.as_bytes(), name.as_bytes());
     let (mut p, mut n) = (0, 0);
     // For backtracking, remember the position of the last `*` and where its match currently ends in `name`.

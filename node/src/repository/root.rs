@@ -7,16 +7,16 @@ use sha2::{Digest as _, Sha256};
 
 use crate::content::{Algorithm, Digest, Url};
 use crate::family::images::digests::{parse_checksum_file, parse_treeinfo};
-use crate::family::listing::{RepositoryDirs, signed_text};
-use crate::family::package::invalid_data;
-use crate::family::{Family, Listing, MetadataFormat, is_checksum_file};
+use crate::family::listing::{RepositoryDirs, strip_inline_signature};
+use crate::family::package::invalid_data_error;
+use crate::family::{Family, MetadataFormat, MetadataListing, is_checksum_file};
 
-/// Maximum size of a top-level metadata file, in bytes. Ubuntu's is smaller than 2 MB.
-const TOP_LEVEL_BYTES_MAX: u64 = 32 * 1024 * 1024;
+/// Maximum size of a top-level metadata file such as `InRelease`, in bytes. Ubuntu's is smaller than 2 MB.
+const TOP_LEVEL_METADATA_BYTES_MAX: u64 = 32 * 1024 * 1024;
 
 /// The kind of content that a top-level metadata file describes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TopLevelKind {
+pub enum TopLevelMetadataKind {
     /// A package repository of the given family.
     Packages(Family),
     /// An installation tree, described by `.treeinfo`.
@@ -25,7 +25,7 @@ pub enum TopLevelKind {
     Digests,
 }
 
-impl TopLevelKind {
+impl TopLevelMetadataKind {
     /// Returns whether this metadata lists packages. `.treeinfo` and checksum files list installer images instead,
     /// which boot loaders request without reading any metadata. The node therefore requires no signature for such
     /// metadata, and serves it without first downloading the files that it lists.
@@ -41,16 +41,18 @@ impl TopLevelKind {
         }
     }
 
-    /// Returns the metadata rules of the package family, if there is one.
+    /// Returns the rules for parsing this kind of repository metadata, or `None` if the metadata does not list
+    /// packages.
     pub fn metadata_format(self) -> Option<&'static dyn MetadataFormat> {
         self.family()?.metadata_format()
     }
 }
 
-/// The kind of a top-level metadata file and the directories that it describes.
+/// The kind of a top-level metadata file such as `InRelease`, and the directories that the paths in the repository's
+/// metadata are relative to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TopLevelLocation {
-    pub kind: TopLevelKind,
+pub struct TopLevelMetadataLocation {
+    pub kind: TopLevelMetadataKind,
     /// The URL of the directory that contains the files that the metadata lists, with a trailing slash.
     pub dir: String,
     /// The base URL of the packages, with a trailing slash.
@@ -58,20 +60,23 @@ pub struct TopLevelLocation {
 }
 
 /// Returns the kind and directories of the top-level metadata at `url`, or `None` if `url` is any other file.
-pub fn locate_top_level_metadata(url: &Url) -> Option<TopLevelLocation> {
+pub fn locate_top_level_metadata(url: &Url) -> Option<TopLevelMetadataLocation> {
     let text = url.as_str();
     if text.contains('?') {
         return None;
     }
     let (dir, name) = text.rsplit_once('/')?;
     let of = |family: &Family| {
-        Some((TopLevelKind::Packages(*family), family.metadata_format()?.dirs_covered_by_metadata_file(dir, name)?))
+        Some((
+            TopLevelMetadataKind::Packages(*family),
+            family.metadata_format()?.dirs_covered_by_metadata_file(dir, name)?,
+        ))
     };
     let (kind, below) = Family::ALL.iter().find_map(of).or_else(|| match name {
-        ".treeinfo" | "treeinfo" => Some((TopLevelKind::Tree, RepositoryDirs::from_single_dir(dir))),
-        _ => is_checksum_file(url).then(|| (TopLevelKind::Digests, RepositoryDirs::from_single_dir(dir))),
+        ".treeinfo" | "treeinfo" => Some((TopLevelMetadataKind::Tree, RepositoryDirs::from_single_dir(dir))),
+        _ => is_checksum_file(url).then(|| (TopLevelMetadataKind::Digests, RepositoryDirs::from_single_dir(dir))),
     })?;
-    Some(TopLevelLocation { kind, dir: format!("{}/", below.files), base: format!("{}/", below.packages) })
+    Some(TopLevelMetadataLocation { kind, dir: format!("{}/", below.files), base: format!("{}/", below.packages) })
 }
 
 /// Returns whether `url` is top-level metadata that refers to separate package indexes, rather than being the index
@@ -82,49 +87,55 @@ pub fn has_separate_package_indexes(url: &Url) -> bool {
 
 /// For an optional file such as `InRelease` or `Release.gpg`, returns the top-level metadata that clients use when the
 /// repository lacks that file.
-pub fn fallback_top_level_url(url: &Url) -> Option<Url> {
+pub fn fallback_metadata_url(url: &Url) -> Option<Url> {
     let (dir, name) = url.as_str().rsplit_once('/')?;
-    let top_level = Family::ALL.iter().find_map(|family| family.metadata_format()?.fallback_top_level(name))?;
+    let top_level = Family::ALL.iter().find_map(|family| family.metadata_format()?.fallback_metadata_name(name))?;
     Url::parse(&format!("{dir}/{top_level}")).ok()
 }
 
 /// Reads a whole top-level metadata file into memory.
 ///
 /// # Errors
-/// Fails if reading fails or the file is larger than `TOP_LEVEL_BYTES_MAX`.
-pub fn read_top_level_bytes(content: impl Read) -> io::Result<Vec<u8>> {
+/// Fails if reading fails or the file is larger than `TOP_LEVEL_METADATA_BYTES_MAX`.
+pub fn read_top_level_metadata(content: impl Read) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    content.take(TOP_LEVEL_BYTES_MAX + 1).read_to_end(&mut bytes)?;
-    match bytes.len() as u64 <= TOP_LEVEL_BYTES_MAX {
+    content.take(TOP_LEVEL_METADATA_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    match bytes.len() as u64 <= TOP_LEVEL_METADATA_BYTES_MAX {
         true => Ok(bytes),
-        false => Err(invalid_data("the top-level metadata exceeds the size limit")),
+        false => Err(invalid_data_error(
+            "the repository's top-level metadata file (such as InRelease or repomd.xml) is too large",
+        )),
     }
 }
 
-/// Parses top-level metadata. If the file is itself the package index, the result contains only the file's digest.
+/// Parses top-level metadata. If the file is itself the package index, as pacman's `core.db` is, the result contains
+/// only the file's digest.
 ///
 /// # Errors
 /// Fails if `bytes` is not valid metadata of this kind.
-pub fn parse_top_level(kind: TopLevelKind, bytes: &[u8]) -> io::Result<Listing> {
+pub fn parse_top_level_metadata(kind: TopLevelMetadataKind, bytes: &[u8]) -> io::Result<MetadataListing> {
     match kind {
-        TopLevelKind::Packages(family) => {
+        TopLevelMetadataKind::Packages(family) => {
             match family.metadata_format().and_then(|metadata| metadata.top_level_metadata_parser()) {
                 Some(read) => read(bytes),
-                None => Ok(Listing {
+                None => Ok(MetadataListing {
                     own_digest: Digest::new(Algorithm::Sha256, &Sha256::digest(bytes)),
-                    ..Listing::default()
+                    ..MetadataListing::default()
                 }),
             }
         }
-        TopLevelKind::Tree => Ok(Listing { files: parse_treeinfo(as_text(bytes)?)?, ..Listing::default() }),
-        TopLevelKind::Digests => {
-            Ok(Listing { files: parse_checksum_file(as_text(signed_text(bytes)?)?)?, ..Listing::default() })
+        TopLevelMetadataKind::Tree => {
+            Ok(MetadataListing { files: parse_treeinfo(checksum_file_as_text(bytes)?)?, ..MetadataListing::default() })
         }
+        TopLevelMetadataKind::Digests => Ok(MetadataListing {
+            files: parse_checksum_file(checksum_file_as_text(strip_inline_signature(bytes)?)?)?,
+            ..MetadataListing::default()
+        }),
     }
 }
 
-fn as_text(bytes: &[u8]) -> io::Result<&str> {
-    std::str::from_utf8(bytes).map_err(|_| invalid_data("the checksum file is not valid UTF-8"))
+fn checksum_file_as_text(bytes: &[u8]) -> io::Result<&str> {
+    std::str::from_utf8(bytes).map_err(|_| invalid_data_error("the checksum file is not valid UTF-8"))
 }
 
 #[cfg(test)]
@@ -133,10 +144,10 @@ mod tests {
     use crate::family::listing::LISTED_FILES_MAX;
     use proptest::prelude::*;
 
-    const REPOMD: TopLevelKind = TopLevelKind::Packages(Family::Rpm);
-    const RELEASE: TopLevelKind = TopLevelKind::Packages(Family::Deb);
+    const RPM_METADATA_KIND: TopLevelMetadataKind = TopLevelMetadataKind::Packages(Family::Rpm);
+    const DEB_METADATA_KIND: TopLevelMetadataKind = TopLevelMetadataKind::Packages(Family::Deb);
 
-    const SHA: &str = "ed7002b439e9ac845f22357d822bac1444730fbdb6016d3ec9432297b9ec9f73";
+    const SAMPLE_SHA256_HEX: &str = "ed7002b439e9ac845f22357d822bac1444730fbdb6016d3ec9432297b9ec9f73";
 
     #[test]
     fn metadata_url_determines_the_repository_location() {
@@ -144,25 +155,25 @@ mod tests {
             locate_top_level_metadata(&Url::parse(url).unwrap()).map(|place| (place.kind, place.dir, place.base))
         };
         let rpm = "http://example.org/f/x86_64/".to_owned();
-        assert_eq!(of("http://example.org/f/x86_64/repodata/repomd.xml"), Some((REPOMD, rpm.clone(), rpm)));
+        assert_eq!(of("http://example.org/f/x86_64/repodata/repomd.xml"), Some((RPM_METADATA_KIND, rpm.clone(), rpm)));
         assert_eq!(
             of("http://example.org/debian/dists/bookworm/updates/InRelease"),
             Some((
-                RELEASE,
+                DEB_METADATA_KIND,
                 "http://example.org/debian/dists/bookworm/updates/".into(),
                 "http://example.org/debian/".into()
             ))
         );
         let flat = "http://example.org/flat/".to_owned();
-        assert_eq!(of("http://example.org/flat/Release"), Some((RELEASE, flat.clone(), flat)));
+        assert_eq!(of("http://example.org/flat/Release"), Some((DEB_METADATA_KIND, flat.clone(), flat)));
         let beside = "http://example.org/core/os/x86_64/".to_owned();
         let of_database = of("http://example.org/core/os/x86_64/core.db");
-        assert_eq!(of_database, Some((TopLevelKind::Packages(Family::Arch), beside.clone(), beside.clone())));
+        assert_eq!(of_database, Some((TopLevelMetadataKind::Packages(Family::Arch), beside.clone(), beside.clone())));
         let is_alone = |url: &str| !has_separate_package_indexes(&Url::parse(url).unwrap());
         assert!(is_alone("http://example.org/core.db") && !is_alone("http://example.org/flat/Release"));
         let of_index = of("http://example.org/core/os/x86_64/APKINDEX.tar.gz");
-        assert_eq!(of_index, Some((TopLevelKind::Packages(Family::Alpine), beside.clone(), beside)));
-        for (list, kind) in [(".treeinfo", TopLevelKind::Tree), ("SHA256SUMS", TopLevelKind::Digests)] {
+        assert_eq!(of_index, Some((TopLevelMetadataKind::Packages(Family::Alpine), beside.clone(), beside)));
+        for (list, kind) in [(".treeinfo", TopLevelMetadataKind::Tree), ("SHA256SUMS", TopLevelMetadataKind::Digests)] {
             let url = format!("http://example.org/core/os/x86_64/{list}");
             assert!(is_alone(&url) && of(&url).is_some_and(|(found, ..)| found == kind), "{list}");
         }
@@ -183,7 +194,7 @@ mod tests {
     #[test]
     fn missing_inrelease_or_signature_falls_back_to_release() {
         let of =
-            |name: &str| fallback_top_level_url(&Url::parse(&format!("http://example.org/d/dists/s/{name}")).unwrap());
+            |name: &str| fallback_metadata_url(&Url::parse(&format!("http://example.org/d/dists/s/{name}")).unwrap());
         let release = Url::parse("http://example.org/d/dists/s/Release").unwrap();
         assert_eq!((of("InRelease"), of("Release.gpg")), (Some(release.clone()), Some(release)));
         assert_eq!((of("Release"), of("repomd.xml.asc"), of("core.db.sig")), (None, None, None));
@@ -193,27 +204,30 @@ mod tests {
     fn repomd_yields_files_with_digests_and_safe_paths() {
         let text = format!(
             r#"<?xml version="1.0"?><repomd xmlns="http://linux.duke.edu/metadata/repo"><revision>1</revision>
-            <data type="primary"><checksum type="sha256">{SHA}</checksum><open-checksum type="sha256">00</open-checksum>
-            <location href="repodata/{SHA}-primary.xml.zst"/><timestamp>1700000000</timestamp><size>45</size><open-size>9</open-size></data>
+            <data type="primary"><checksum type="sha256">{SAMPLE_SHA256_HEX}</checksum><open-checksum type="sha256">00</open-checksum>
+            <location href="repodata/{SAMPLE_SHA256_HEX}-primary.xml.zst"/><timestamp>1700000000</timestamp><size>45</size><open-size>9</open-size></data>
             <data type="other"><checksum type="sha">{sha1}</checksum><location href="repodata/other.xml.gz"/><size>5</size>
             <timestamp>1700000001.5</timestamp></data>
             <data type="group"><location href="repodata/comps.xml"/></data>
-            <data type="old"><checksum type="sha256">{SHA}</checksum><location href="./repodata//old.xml"/></data>
-            <data type="out"><checksum type="sha256">{SHA}</checksum><location href="../out.xml"/></data>
-            <data type="gone"><checksum type="sha256">{SHA}</checksum><location xml:base="http://a/" href="b"/><size>5</size></data></repomd>"#,
+            <data type="old"><checksum type="sha256">{SAMPLE_SHA256_HEX}</checksum><location href="./repodata//old.xml"/></data>
+            <data type="out"><checksum type="sha256">{SAMPLE_SHA256_HEX}</checksum><location href="../out.xml"/></data>
+            <data type="gone"><checksum type="sha256">{SAMPLE_SHA256_HEX}</checksum><location xml:base="http://a/" href="b"/><size>5</size></data></repomd>"#,
             sha1 = "a".repeat(40)
         );
-        let listing = parse_top_level(REPOMD, text.as_bytes()).unwrap();
-        let primary = format!("repodata/{SHA}-primary.xml.zst");
+        let listing = parse_top_level_metadata(RPM_METADATA_KIND, text.as_bytes()).unwrap();
+        let primary = format!("repodata/{SAMPLE_SHA256_HEX}-primary.xml.zst");
         assert_eq!(listing.published, Some(1_700_000_001));
         assert_eq!(listing.package_indexes, std::slice::from_ref(&primary));
         assert_eq!(
             listing.files.keys().map(String::as_str).collect::<Vec<_>>(),
             [&*primary, "repodata/old.xml", "repodata/other.xml.gz"]
         );
-        assert_eq!((listing.files[&primary].digest.hex(), listing.files[&primary].size), (SHA.to_owned(), Some(45)));
+        assert_eq!(
+            (listing.files[&primary].digest.hex(), listing.files[&primary].size),
+            (SAMPLE_SHA256_HEX.to_owned(), Some(45))
+        );
         for wrong in [&text[..text.len() - 9], "<html></html>", "", "<repomd>"] {
-            assert!(parse_top_level(REPOMD, wrong.as_bytes()).is_err(), "{wrong:.40}");
+            assert!(parse_top_level_metadata(RPM_METADATA_KIND, wrong.as_bytes()).is_err(), "{wrong:.40}");
         }
     }
 
@@ -221,32 +235,35 @@ mod tests {
     fn file_is_matched_to_its_successor_in_next_generation() {
         let data = |kind: &str, path: &str| {
             format!(
-                r#"<data type="{kind}"><checksum type="sha256">{SHA}</checksum><location href="{path}"/><size>5</size></data>"#
+                r#"<data type="{kind}"><checksum type="sha256">{SAMPLE_SHA256_HEX}</checksum><location href="{path}"/><size>5</size></data>"#
             )
         };
         let repomd = |name: &str| {
             let data = data("primary", &format!("repodata/{name}-primary.xml")) + &data("other", "repodata/other.xml");
-            parse_top_level(REPOMD, format!("<repomd>{data}</repomd>").as_bytes()).unwrap()
+            parse_top_level_metadata(RPM_METADATA_KIND, format!("<repomd>{data}</repomd>").as_bytes()).unwrap()
         };
         let (old, new) = (repomd("1"), repomd("2"));
-        assert_eq!(new.successor_path(&old, "repodata/1-primary.xml"), Some("repodata/2-primary.xml"));
-        assert_eq!(new.successor_path(&old, "repodata/other.xml"), Some("repodata/other.xml"));
-        assert_eq!(new.successor_path(&old, "repodata/none.xml"), None);
-        let release = |path: &str| parse_top_level(RELEASE, format!("SHA256:\n {SHA} 5 {path}\n").as_bytes()).unwrap();
+        assert_eq!(new.path_of_replacement_file(&old, "repodata/1-primary.xml"), Some("repodata/2-primary.xml"));
+        assert_eq!(new.path_of_replacement_file(&old, "repodata/other.xml"), Some("repodata/other.xml"));
+        assert_eq!(new.path_of_replacement_file(&old, "repodata/none.xml"), None);
+        let release = |path: &str| {
+            parse_top_level_metadata(DEB_METADATA_KIND, format!("SHA256:\n {SAMPLE_SHA256_HEX} 5 {path}\n").as_bytes())
+                .unwrap()
+        };
         let (old, new) = (release("a/Packages"), release("a/Packages"));
-        assert_eq!(new.successor_path(&old, "a/Packages"), Some("a/Packages"));
-        assert_eq!(release("b/Packages").successor_path(&old, "a/Packages"), None);
+        assert_eq!(new.path_of_replacement_file(&old, "a/Packages"), Some("a/Packages"));
+        assert_eq!(release("b/Packages").path_of_replacement_file(&old, "a/Packages"), None);
     }
 
     #[test]
     fn signed_and_unsigned_release_parse_identically() {
         let text = format!(
             "Origin: Debian\nSuite: stable\nDate: Sat, 09 Nov 2024 10:11:12 UTC\nAcquire-By-Hash: yes\nMD5Sum:\n {md5} 1 main/x\n\
-             SHA256:\n {SHA} 12 main/binary-amd64/Packages\n {SHA}  13  main/binary-amd64/Packages.xz\n {SHA} 3 main/source/Sources.gz\n\
-             \x20{SHA} 4 main/i18n/Translation-en.bz2\n",
+             SHA256:\n {SAMPLE_SHA256_HEX} 12 main/binary-amd64/Packages\n {SAMPLE_SHA256_HEX}  13  main/binary-amd64/Packages.xz\n {SAMPLE_SHA256_HEX} 3 main/source/Sources.gz\n\
+             \x20{SAMPLE_SHA256_HEX} 4 main/i18n/Translation-en.bz2\n",
             md5 = "0".repeat(32)
         );
-        let listing = parse_top_level(RELEASE, text.as_bytes()).unwrap();
+        let listing = parse_top_level_metadata(DEB_METADATA_KIND, text.as_bytes()).unwrap();
         assert_eq!((listing.published, listing.files.len(), listing.by_hash), (Some(1_731_147_072), 4, true));
         assert_eq!(
             listing.package_indexes,
@@ -255,9 +272,9 @@ mod tests {
         let signed = format!(
             "-----BEGIN PGP SIGNED MESSAGE-----\nHash: SHA256\n\n{text}-----BEGIN PGP SIGNATURE-----\n\nabc\n-----END PGP SIGNATURE-----\n"
         );
-        assert_eq!(parse_top_level(RELEASE, signed.as_bytes()).unwrap(), listing);
+        assert_eq!(parse_top_level_metadata(DEB_METADATA_KIND, signed.as_bytes()).unwrap(), listing);
         for wrong in [&signed[..signed.len() - 80], "Origin: x\n", "", "<html>", "SHA256:\n xx 1 a\n"] {
-            assert!(parse_top_level(RELEASE, wrong.as_bytes()).is_err(), "{wrong:.40}");
+            assert!(parse_top_level_metadata(DEB_METADATA_KIND, wrong.as_bytes()).is_err(), "{wrong:.40}");
         }
     }
 
@@ -265,10 +282,10 @@ mod tests {
     fn release_ignores_self_reference_and_links_alternative_digests() {
         let (md5, sha512) = ("0".repeat(32), "b".repeat(128));
         let text = format!(
-            "MD5Sum:\n {md5} 0 Release\n {md5} 5 Packages.bz2\nSHA256:\n {SHA} 0 ./Release\n {SHA} 5 ./Packages.bz2\n\
+            "MD5Sum:\n {md5} 0 Release\n {md5} 5 Packages.bz2\nSHA256:\n {SAMPLE_SHA256_HEX} 0 ./Release\n {SAMPLE_SHA256_HEX} 5 ./Packages.bz2\n\
              SHA512:\n {sha512} 5 Packages.bz2\n"
         );
-        let listing = parse_top_level(RELEASE, text.as_bytes()).unwrap();
+        let listing = parse_top_level_metadata(DEB_METADATA_KIND, text.as_bytes()).unwrap();
         assert_eq!(listing.files.keys().collect::<Vec<_>>(), ["Packages.bz2"]);
         assert_eq!(listing.package_indexes, ["Packages.bz2"]);
         let by = Digest::from_hex(Algorithm::Sha512, &sha512).unwrap();
@@ -310,7 +327,7 @@ mod tests {
             "  a.iso",
             "\n",
             "- ",
-            SHA,
+            SAMPLE_SHA256_HEX,
         ]);
         let piece = prop_oneof![6 => known.prop_map(str::to_owned), 1 => any::<String>()];
         prop::collection::vec(piece, 0..40).prop_map(|pieces| pieces.concat())
@@ -321,9 +338,9 @@ mod tests {
 
         #[test]
         fn arbitrary_metadata_yields_safe_paths_or_error(text in arbitrary_metadata_text(), bytes in any::<Vec<u8>>()) {
-            for kind in Family::ALL.iter().map(|family| TopLevelKind::Packages(*family)).chain([TopLevelKind::Tree, TopLevelKind::Digests]) {
+            for kind in Family::ALL.iter().map(|family| TopLevelMetadataKind::Packages(*family)).chain([TopLevelMetadataKind::Tree, TopLevelMetadataKind::Digests]) {
                 for bytes in [text.as_bytes(), &bytes] {
-                    let Ok(listing) = parse_top_level(kind, bytes) else { continue };
+                    let Ok(listing) = parse_top_level_metadata(kind, bytes) else { continue };
                     prop_assert!(listing.files.len() <= LISTED_FILES_MAX);
                     for path in listing.files.keys() {
                         let leads_out = path.split('/').any(|part| matches!(part, "" | "." | ".."));
@@ -331,7 +348,7 @@ mod tests {
                     }
                     // Every package index must also appear among the files with digests.
                     prop_assert!(listing.package_indexes.iter().all(|path| listing.files.contains_key(path)));
-                    prop_assert_eq!(listing.successor_path(&listing, "nothing"), None);
+                    prop_assert_eq!(listing.path_of_replacement_file(&listing, "nothing"), None);
                 }
             }
         }

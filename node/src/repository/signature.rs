@@ -1,5 +1,5 @@
-//! Locates and verifies the signatures of top-level metadata. Verification uses `gpgv`, or `sqv` if `gpgv` is not
-//! installed.
+//! Locates and verifies the OpenPGP signatures of top-level repository metadata, such as `InRelease` or `repomd.xml`.
+//! Verification uses `gpgv`, or `sqv` if `gpgv` is not installed.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -34,17 +34,17 @@ const VERIFIER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The location of the signature for a top-level metadata file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Signature {
+pub enum MetadataSignature {
     /// The signature is inline, as in `InRelease`.
     Inline,
     /// The signature is a detached file at this URL.
     Detached(Url),
 }
 
-impl Signature {
+impl MetadataSignature {
     /// Returns the location of the signature for the top-level metadata at `top_level`, or `None` if the node cannot
     /// verify signatures of this kind of metadata.
-    pub fn for_top_level(top_level: &Url) -> Option<Self> {
+    pub fn for_metadata_url(top_level: &Url) -> Option<Self> {
         let name = top_level.as_str().rsplit('/').next()?;
         match locate_top_level_metadata(top_level)?.kind.metadata_format()?.signature_location(name) {
             SignatureLocation::Inline => Some(Self::Inline),
@@ -54,10 +54,10 @@ impl Signature {
     }
 
     /// Returns the URL of the top-level metadata for which `file` would be the detached signature.
-    pub fn signed_top_level_url(file: &Url) -> Option<Url> {
+    pub fn metadata_url_for_signature(file: &Url) -> Option<Url> {
         let text = file.as_str();
         let top_level = Url::parse(&text[..text.rfind('.')?]).ok()?;
-        (Self::for_top_level(&top_level) == Some(Self::Detached(file.clone()))).then_some(top_level)
+        (Self::for_metadata_url(&top_level) == Some(Self::Detached(file.clone()))).then_some(top_level)
     }
 }
 
@@ -66,7 +66,7 @@ impl Signature {
 ///
 /// # Errors
 /// Returns a message that explains why the metadata cannot be trusted.
-pub fn verify(keyring: &Path, top_level: &[u8], signature: Option<&[u8]>) -> Result<(), String> {
+pub fn verify_metadata_signature(keyring: &Path, top_level: &[u8], signature: Option<&[u8]>) -> Result<(), String> {
     let keys = read_keyring(keyring).map_err(|error| format!("the keyring {}: {error}", keyring.display()))?;
     match signature {
         Some(signature) => run_verifier(&[&keys], top_level, signature),
@@ -124,7 +124,7 @@ pub fn check_verification_works(keyring: &Path) -> Result<(), String> {
     if keys.is_empty() {
         return Err(format!("the keyring {} has no keys", keyring.display()));
     }
-    let sample = dearmour(SELF_TEST_KEY).map_err(|error| error.to_string())?;
+    let sample = decode_armoured_keys(SELF_TEST_KEY).map_err(|error| error.to_string())?;
     let (text, signature) = split_cleartext_message(SELF_TEST_MESSAGE)?;
     run_verifier(&[&keys, &sample], &text, signature)
         .map_err(|why| format!("signatures cannot be checked with {}: {why}", keyring.display()))
@@ -173,14 +173,14 @@ fn read_keyring(path: &Path) -> io::Result<Vec<u8>> {
     }
     let bytes = std::fs::read(path)?;
     match std::str::from_utf8(&bytes).ok().filter(|text| text.contains(BEGIN_PUBLIC_KEY_LINE)) {
-        Some(text) => dearmour(text),
+        Some(text) => decode_armoured_keys(text),
         None => Ok(bytes),
     }
 }
 
 const BEGIN_PUBLIC_KEY_LINE: &str = "-----BEGIN PGP PUBLIC KEY BLOCK-----";
 
-fn dearmour(text: &str) -> io::Result<Vec<u8>> {
+fn decode_armoured_keys(text: &str) -> io::Result<Vec<u8>> {
     let mut keys = Vec::new();
     for block in text.split(BEGIN_PUBLIC_KEY_LINE).skip(1) {
         let body = block.split("-----END").next().unwrap_or_default();
@@ -197,24 +197,33 @@ fn dearmour(text: &str) -> io::Result<Vec<u8>> {
 mod tests {
     use super::*;
 
-    fn url(text: &str) -> Url {
+    fn url_with_path(text: &str) -> Url {
         Url::parse(&format!("http://example.org/{text}")).unwrap()
     }
 
     #[test]
     fn signature_location_follows_from_metadata_url() {
-        assert_eq!(Signature::for_top_level(&url("dists/s/InRelease")), Some(Signature::Inline));
+        assert_eq!(
+            MetadataSignature::for_metadata_url(&url_with_path("dists/s/InRelease")),
+            Some(MetadataSignature::Inline)
+        );
         for (top_level, beside) in [
             ("dists/s/Release", "dists/s/Release.gpg"),
             ("repodata/repomd.xml", "repodata/repomd.xml.asc"),
             ("core/os/core.db", "core/os/core.db.sig"),
         ] {
-            assert_eq!(Signature::for_top_level(&url(top_level)), Some(Signature::Detached(url(beside))));
-            assert_eq!(Signature::signed_top_level_url(&url(beside)), Some(url(top_level)));
+            assert_eq!(
+                MetadataSignature::for_metadata_url(&url_with_path(top_level)),
+                Some(MetadataSignature::Detached(url_with_path(beside)))
+            );
+            assert_eq!(
+                MetadataSignature::metadata_url_for_signature(&url_with_path(beside)),
+                Some(url_with_path(top_level))
+            );
         }
-        assert_eq!(Signature::for_top_level(&url("main/x86_64/APKINDEX.tar.gz")), None);
+        assert_eq!(MetadataSignature::for_metadata_url(&url_with_path("main/x86_64/APKINDEX.tar.gz")), None);
         for file in ["dists/s/Release", "pool/a_1.dsc.asc", "a-1-1-any.pkg.tar.zst.sig"] {
-            assert_eq!(Signature::signed_top_level_url(&url(file)), None, "{file}");
+            assert_eq!(MetadataSignature::metadata_url_for_signature(&url_with_path(file)), None, "{file}");
         }
     }
 

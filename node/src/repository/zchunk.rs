@@ -21,7 +21,7 @@ const OPTIONAL_ELEMENTS_FLAG: u64 = 1 << 1;
 const UNCOMPRESSED_CHECKSUMS_FLAG: u64 = 1 << 2;
 
 /// The compressed and decompressed sizes of a chunk, in bytes.
-struct Chunk {
+struct ChunkSizes {
     compressed: usize,
     decompressed: usize,
 }
@@ -31,7 +31,7 @@ pub(super) struct ZchunkReader<R> {
     input: R,
     /// `None` if the chunks are not compressed.
     decompressor: Option<Decompressor<'static>>,
-    chunks: std::vec::IntoIter<Chunk>,
+    chunks: std::vec::IntoIter<ChunkSizes>,
     compressed: Vec<u8>,
     decompressed: Vec<u8>,
     /// The number of bytes of `decompressed` that have already been returned.
@@ -49,13 +49,13 @@ impl<R: Read> ZchunkReader<R> {
         let sum = checksum_length(read_varint(&mut input)?)?;
         let length = read_varint(&mut input)?;
         if magic != MAGIC || length > HEADER_BYTES_MAX {
-            return Err(invalid_data("the header is invalid"));
+            return Err(invalid_zchunk_error("the header is invalid"));
         }
         skip_bytes(&mut input, sum)?;
         let mut header = Vec::new();
         input.by_ref().take(length).read_to_end(&mut header)?;
         if header.len() as u64 != length {
-            return Err(invalid_data("the header is truncated"));
+            return Err(invalid_zchunk_error("the header is truncated"));
         }
         let (is_compressed, chunks) = parse_chunk_index(&mut &header[..], sum)?;
         let mut file = Self {
@@ -67,7 +67,8 @@ impl<R: Read> ZchunkReader<R> {
             at: 0,
         };
         // The first chunk, which may be empty, is the compression dictionary for the remaining chunks.
-        let dictionary = file.chunks.next().ok_or_else(|| invalid_data("the compression dictionary is missing"))?;
+        let dictionary =
+            file.chunks.next().ok_or_else(|| invalid_zchunk_error("the compression dictionary is missing"))?;
         if is_compressed {
             file.decompressor = Some(Decompressor::new()?);
             file.decompress_chunk(&dictionary)?;
@@ -79,12 +80,12 @@ impl<R: Read> ZchunkReader<R> {
         Ok(file)
     }
 
-    fn decompress_chunk(&mut self, chunk: &Chunk) -> io::Result<()> {
+    fn decompress_chunk(&mut self, chunk: &ChunkSizes) -> io::Result<()> {
         self.compressed.clear();
         self.at = 0;
         self.input.by_ref().take(chunk.compressed as u64).read_to_end(&mut self.compressed)?;
         if self.compressed.len() != chunk.compressed {
-            return Err(invalid_data("a chunk is truncated"));
+            return Err(invalid_zchunk_error("a chunk is truncated"));
         }
         match &mut self.decompressor {
             _ if chunk.compressed == 0 => self.decompressed.clear(),
@@ -93,7 +94,7 @@ impl<R: Read> ZchunkReader<R> {
         }
         match self.decompressed.len() == chunk.decompressed {
             true => Ok(()),
-            false => Err(invalid_data("the length of a chunk does not match the header")),
+            false => Err(invalid_zchunk_error("the length of a chunk does not match the header")),
         }
     }
 }
@@ -111,16 +112,16 @@ impl<R: Read> Read for ZchunkReader<R> {
 }
 
 /// Parses the zchunk header. Returns whether the chunks are compressed, and their sizes.
-fn parse_chunk_index(header: &mut &[u8], sum: u64) -> io::Result<(bool, Vec<Chunk>)> {
+fn parse_chunk_index(header: &mut &[u8], sum: u64) -> io::Result<(bool, Vec<ChunkSizes>)> {
     skip_bytes(header, sum)?;
     let flags = read_varint(header)?;
     if flags & !(OPTIONAL_ELEMENTS_FLAG | UNCOMPRESSED_CHECKSUMS_FLAG) != 0 {
-        return Err(invalid_data("the header has unknown flags"));
+        return Err(invalid_zchunk_error("the header has unknown flags"));
     }
     let is_compressed = match read_varint(header)? {
         0 => false,
         2 => true,
-        _ => return Err(invalid_data("unknown compression type")),
+        _ => return Err(invalid_zchunk_error("unknown compression type")),
     };
     if flags & OPTIONAL_ELEMENTS_FLAG != 0 {
         for _ in 0..read_varint(header)? {
@@ -130,7 +131,7 @@ fn parse_chunk_index(header: &mut &[u8], sum: u64) -> io::Result<(bool, Vec<Chun
         }
     }
     let length = usize::try_from(read_varint(header)?).ok().filter(|length| *length <= header.len());
-    let mut index = &header[..length.ok_or_else(|| invalid_data("the header is truncated"))?];
+    let mut index = &header[..length.ok_or_else(|| invalid_zchunk_error("the header is truncated"))?];
     let sums =
         checksum_length(read_varint(&mut index)?)? * if flags & UNCOMPRESSED_CHECKSUMS_FLAG == 0 { 1 } else { 2 };
     let _count = read_varint(&mut index)?;
@@ -141,9 +142,9 @@ fn parse_chunk_index(header: &mut &[u8], sum: u64) -> io::Result<(bool, Vec<Chun
             usize::try_from(read_varint(&mut index)?)
                 .ok()
                 .filter(|n| *n <= CHUNK_BYTES_MAX)
-                .ok_or_else(|| invalid_data("a chunk is too long"))
+                .ok_or_else(|| invalid_zchunk_error("a chunk is too long"))
         };
-        chunks.push(Chunk { compressed: length()?, decompressed: length()? });
+        chunks.push(ChunkSizes { compressed: length()?, decompressed: length()? });
     }
     Ok((is_compressed, chunks))
 }
@@ -155,7 +156,7 @@ fn checksum_length(kind: u64) -> io::Result<u64> {
         1 => Ok(32),
         2 => Ok(64),
         3 => Ok(16),
-        _ => Err(invalid_data("unknown checksum type")),
+        _ => Err(invalid_zchunk_error("unknown checksum type")),
     }
 }
 
@@ -171,17 +172,17 @@ fn read_varint(input: &mut impl Read) -> io::Result<u64> {
             return Ok(number);
         }
     }
-    Err(invalid_data("a variable-length integer in the header is too long"))
+    Err(invalid_zchunk_error("a variable-length integer in the header is too long"))
 }
 
 fn skip_bytes(input: &mut impl Read, length: u64) -> io::Result<()> {
     match io::copy(&mut input.take(length), &mut io::sink())? == length {
         true => Ok(()),
-        false => Err(invalid_data("the header is truncated")),
+        false => Err(invalid_zchunk_error("the header is truncated")),
     }
 }
 
-fn invalid_data(message: &'static str) -> io::Error {
+fn invalid_zchunk_error(message: &'static str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("invalid zchunk file: {message}"))
 }
 
@@ -202,7 +203,7 @@ pub(super) mod tests {
     }
 
     /// Builds a zchunk file from `pieces`. The first piece is the dictionary.
-    pub(in crate::repository) fn zchunk(flags: u64, is_compressed: bool, pieces: &[&[u8]]) -> Vec<u8> {
+    pub(in crate::repository) fn build_zchunk_file(flags: u64, is_compressed: bool, pieces: &[&[u8]]) -> Vec<u8> {
         let mut compressor = zstd::bulk::Compressor::new(3).unwrap();
         let (mut index, mut data) = ([encode_varint(3), encode_varint(pieces.len())].concat(), Vec::new());
         for (i, piece) in pieces.iter().enumerate() {
@@ -247,7 +248,7 @@ pub(super) mod tests {
         for (flags, is_compressed) in
             [(0, true), (0, false), (OPTIONAL_ELEMENTS_FLAG | UNCOMPRESSED_CHECKSUMS_FLAG, true)]
         {
-            let file = zchunk(flags, is_compressed, &pieces);
+            let file = build_zchunk_file(flags, is_compressed, &pieces);
             assert_eq!(decompress_all(&file).unwrap(), pieces.concat());
             for end in [0, 4, 6, 30, 60, 100, file.len() - 1] {
                 assert!(decompress_all(&file[..end]).is_err(), "{end}");
@@ -255,10 +256,13 @@ pub(super) mod tests {
         }
         let dictionary: [&[u8]; 3] = [&long, b"words of a dictionary", b"some words"];
         for is_compressed in [true, false] {
-            assert_eq!(decompress_all(&zchunk(0, is_compressed, &dictionary)).unwrap(), dictionary[1..].concat());
+            assert_eq!(
+                decompress_all(&build_zchunk_file(0, is_compressed, &dictionary)).unwrap(),
+                dictionary[1..].concat()
+            );
         }
-        assert!(decompress_all(&zchunk(1, true, &pieces)).is_err(), "data streams are not supported");
-        assert!(decompress_all(&zchunk(0, true, &[])).is_err());
+        assert!(decompress_all(&build_zchunk_file(1, true, &pieces)).is_err(), "data streams are not supported");
+        assert!(decompress_all(&build_zchunk_file(0, true, &[])).is_err());
     }
 
     #[test]
@@ -281,7 +285,7 @@ pub(super) mod tests {
     proptest! {
         #[test]
         fn corrupted_zchunk_file_never_panics(at in any::<prop::sample::Index>(), with in any::<Vec<u8>>()) {
-            let mut file = zchunk(OPTIONAL_ELEMENTS_FLAG, true, &[b"a dictionary", b"one", b"two"]);
+            let mut file = build_zchunk_file(OPTIONAL_ELEMENTS_FLAG, true, &[b"a dictionary", b"one", b"two"]);
             let from = at.index(file.len());
             let end = (from + with.len()).min(file.len());
             file[from..end].copy_from_slice(&with[..end - from]);

@@ -14,7 +14,7 @@ const HEURISTIC_LIFETIME_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// The times at which a request was sent and its response headers arrived.
 #[derive(Debug, Clone, Copy)]
-pub struct ExchangeTimes {
+pub struct RequestResponseTimes {
     pub requested_at: Timestamp,
     pub responded_at: Timestamp,
 }
@@ -23,15 +23,15 @@ pub struct ExchangeTimes {
 /// whole seconds, because otherwise a response with a one-second lifetime would never be fresh.
 ///
 /// A `Date` in the future indicates clock skew and counts as an apparent age of zero.
-pub(super) fn initial_age(headers: &HeaderMap, exchange: ExchangeTimes) -> Duration {
+pub(super) fn initial_age(headers: &HeaderMap, exchange: RequestResponseTimes) -> Duration {
     let apparent = date_header(headers, DATE).map_or(Duration::ZERO, |date| exchange.responded_at.since(date));
     let on_the_way = exchange.responded_at.since(exchange.requested_at);
     let corrected = age_header(headers).saturating_add(on_the_way);
     Duration::from_secs(apparent.max(corrected).as_secs().min(DELTA_SECONDS_MAX))
 }
 
-/// Returns the current age of a cached response (RFC 9111 4.2.3). `headers` must come from `stored_headers`, so that
-/// `Age` holds the age on arrival. `confirmed_at` is when the response arrived or was last revalidated.
+/// Returns the current age of a cached response (RFC 9111 4.2.3). `headers` must be the headers as they were cached, in
+/// which `Age` holds the age on arrival. `confirmed_at` is when the response arrived or was last revalidated.
 pub fn current_age(headers: &HeaderMap, confirmed_at: Timestamp, now: Timestamp) -> Duration {
     let age = age_header(headers).saturating_add(now.since(confirmed_at));
     age.min(Duration::from_secs(DELTA_SECONDS_MAX))
@@ -48,13 +48,14 @@ pub fn freshness_lifetime(status: StatusCode, headers: &HeaderMap) -> Duration {
 /// `-1`, means already expired (RFC 9111 5.3). The `max-age` in `CDN-Cache-Control` is used if it is shorter. It is
 /// also used if no other lifetime is given, because it is more reliable than a heuristic lifetime.
 pub(super) fn explicit_lifetime(control: &Directives, headers: &HeaderMap) -> Option<Duration> {
-    let explicit = control.seconds("s-maxage").or_else(|| control.seconds("max-age")).or_else(|| {
-        headers.contains_key(EXPIRES).then(|| match (date_header(headers, EXPIRES), date_header(headers, DATE)) {
-            (Some(expires), Some(date)) => expires.since(date),
-            _ => Duration::ZERO,
-        })
-    });
-    explicit.into_iter().chain(Directives::from_cdn_cache_control(headers).seconds("max-age")).min()
+    let explicit =
+        control.directive_duration("s-maxage").or_else(|| control.directive_duration("max-age")).or_else(|| {
+            headers.contains_key(EXPIRES).then(|| match (date_header(headers, EXPIRES), date_header(headers, DATE)) {
+                (Some(expires), Some(date)) => expires.since(date),
+                _ => Duration::ZERO,
+            })
+        });
+    explicit.into_iter().chain(Directives::from_cdn_cache_control(headers).directive_duration("max-age")).min()
 }
 
 /// Returns the heuristic lifetime: a tenth of the time between `Last-Modified` and `Date`, up to one day (RFC 9111
@@ -88,7 +89,7 @@ fn date_header(headers: &HeaderMap, name: HeaderName) -> Option<Timestamp> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::headers;
+    use super::super::header_map;
     use super::*;
 
     #[test]
@@ -98,14 +99,14 @@ mod tests {
             (&[("cache-control", "max-age=600"), ("cdn-cache-control", "max-age=60")], 60),
             (&[("cache-control", "max-age=60"), ("cdn-cache-control", "max-age=600")], 60),
         ] {
-            assert_eq!(freshness_lifetime(StatusCode::OK, &headers(pairs)).as_secs(), seconds, "{pairs:?}");
+            assert_eq!(freshness_lifetime(StatusCode::OK, &header_map(pairs)).as_secs(), seconds, "{pairs:?}");
         }
-        let control = |pairs| Directives::from_response(&headers(pairs));
+        let control = |pairs| Directives::from_response(&header_map(pairs));
         assert!(control(&[("cache-control", "max-age=60"), ("cdn-cache-control", "no-store")]).has("no-store"));
         assert!(control(&[("cache-control", "no-store"), ("cdn-cache-control", "public")]).has("no-store"));
     }
 
-    const NOON: &str = "Mon, 02 Jan 2023 12:00:00 GMT";
+    const NOON_HTTP_DATE: &str = "Mon, 02 Jan 2023 12:00:00 GMT";
     const NOON_TIMESTAMP: Timestamp = Timestamp(1_672_660_800_000);
 
     fn seconds(s: u64) -> Duration {
@@ -115,86 +116,95 @@ mod tests {
     #[test]
     fn initial_age_accounts_for_date_age_and_delay_rfc9111_4_2_3() {
         for (pairs, way_ms, late_s, age) in [
-            (&[("date", NOON)][..], 0, 0, 0),
+            (&[("date", NOON_HTTP_DATE)][..], 0, 0, 0),
             // A `Date` in the past gives the response an `apparent_age`.
-            (&[("date", NOON)], 0, 10, 10),
+            (&[("date", NOON_HTTP_DATE)], 0, 10, 10),
             // The response delay is added to the `Age` header.
-            (&[("date", NOON), ("age", "7")], 0, 0, 7),
-            (&[("date", NOON), ("age", "7")], 2000, 0, 9),
-            (&[("date", NOON), ("age", "7")], 999, 0, 7),
-            (&[("date", NOON), ("age", "7")], 1999, 0, 8),
-            (&[("date", NOON), ("age", "7")], 0, 10, 10),
-            (&[("date", NOON), ("age", "70")], 0, 10, 70),
+            (&[("date", NOON_HTTP_DATE), ("age", "7")], 0, 0, 7),
+            (&[("date", NOON_HTTP_DATE), ("age", "7")], 2000, 0, 9),
+            (&[("date", NOON_HTTP_DATE), ("age", "7")], 999, 0, 7),
+            (&[("date", NOON_HTTP_DATE), ("age", "7")], 1999, 0, 8),
+            (&[("date", NOON_HTTP_DATE), ("age", "7")], 0, 10, 10),
+            (&[("date", NOON_HTTP_DATE), ("age", "70")], 0, 10, 70),
             // A missing or invalid `Date` or `Age` is ignored.
             (&[("age", "7")], 0, 0, 7),
             (&[("date", "today"), ("age", "7")], 0, 10, 7),
-            (&[("date", NOON), ("age", "-7")], 0, 0, 0),
-            (&[("date", NOON), ("age", "7.5")], 0, 0, 0),
-            (&[("date", NOON), ("age", "")], 0, 0, 0),
+            (&[("date", NOON_HTTP_DATE), ("age", "-7")], 0, 0, 0),
+            (&[("date", NOON_HTTP_DATE), ("age", "7.5")], 0, 0, 0),
+            (&[("date", NOON_HTTP_DATE), ("age", "")], 0, 0, 0),
             // Only the first of several `Age` values counts (RFC 9111 5.1).
-            (&[("date", NOON), ("age", "7, 100")], 0, 0, 7),
-            (&[("date", NOON), ("age", "7"), ("age", "100")], 0, 0, 7),
+            (&[("date", NOON_HTTP_DATE), ("age", "7, 100")], 0, 0, 7),
+            (&[("date", NOON_HTTP_DATE), ("age", "7"), ("age", "100")], 0, 0, 7),
             // An excessive age is capped (RFC 9111 1.2.2).
-            (&[("date", NOON), ("age", "99999999999999999999")], 5000, 0, 1 << 31),
+            (&[("date", NOON_HTTP_DATE), ("age", "99999999999999999999")], 5000, 0, 1 << 31),
         ] {
             let responded_at = NOON_TIMESTAMP + seconds(late_s);
-            let exchange = ExchangeTimes { requested_at: Timestamp(responded_at.0 - way_ms), responded_at };
-            assert_eq!(initial_age(&headers(pairs), exchange), seconds(age), "{pairs:?} {way_ms} {late_s}");
+            let exchange = RequestResponseTimes { requested_at: Timestamp(responded_at.0 - way_ms), responded_at };
+            assert_eq!(initial_age(&header_map(pairs), exchange), seconds(age), "{pairs:?} {way_ms} {late_s}");
         }
         // A `Date` in the future gives an age of zero.
         let early = Timestamp(NOON_TIMESTAMP.0 - 3_600_000);
-        let exchange = ExchangeTimes { requested_at: early, responded_at: early };
-        assert_eq!(initial_age(&headers(&[("date", NOON)]), exchange), seconds(0));
+        let exchange = RequestResponseTimes { requested_at: early, responded_at: early };
+        assert_eq!(initial_age(&header_map(&[("date", NOON_HTTP_DATE)]), exchange), seconds(0));
     }
 
     #[test]
     fn current_age_grows_with_time_and_is_capped() {
-        let age =
-            |text, by| current_age(&headers(&[("age", text)]), NOON_TIMESTAMP, NOON_TIMESTAMP + seconds(by)).as_secs();
+        let age = |text, by| {
+            current_age(&header_map(&[("age", text)]), NOON_TIMESTAMP, NOON_TIMESTAMP + seconds(by)).as_secs()
+        };
         assert_eq!(age("5", 0), 5);
         assert_eq!(age("5", 60), 65);
         assert_eq!(age("2147483648", 60), 1 << 31);
         assert_eq!(age("0", u64::MAX), 1 << 31);
         // If the clock is set back, the age does not drop below the age on arrival.
-        assert_eq!(current_age(&headers(&[("age", "5")]), NOON_TIMESTAMP, Timestamp(0)), seconds(5));
+        assert_eq!(current_age(&header_map(&[("age", "5")]), NOON_TIMESTAMP, Timestamp(0)), seconds(5));
     }
 
     #[test]
     fn explicit_lifetime_takes_precedence_over_heuristic_rfc9111_4_2_1() {
-        const ONE_PM: &str = "Mon, 02 Jan 2023 13:00:00 GMT";
-        const ELEVEN_AM: &str = "Mon, 02 Jan 2023 11:00:00 GMT";
+        const ONE_PM_HTTP_DATE: &str = "Mon, 02 Jan 2023 13:00:00 GMT";
+        const ELEVEN_AM_HTTP_DATE: &str = "Mon, 02 Jan 2023 11:00:00 GMT";
         const TEN_YEARS_AGO: &str = "Wed, 02 Jan 2013 12:00:00 GMT";
         let ok = StatusCode::OK;
         for (status, pairs, life) in [
             (ok, &[("cache-control", "max-age=60")][..], 60),
             (ok, &[("cache-control", "s-maxage=5, max-age=60")], 5),
-            (ok, &[("cache-control", "max-age=60"), ("expires", ONE_PM), ("date", NOON)], 60),
-            (ok, &[("expires", ONE_PM), ("date", NOON)], 3600),
-            (ok, &[("expires", ELEVEN_AM), ("date", NOON)], 0),
-            (ok, &[("expires", "0"), ("date", NOON), ("last-modified", ELEVEN_AM)], 0),
-            (ok, &[("expires", ONE_PM), ("expires", ELEVEN_AM), ("date", NOON)], 0),
-            (ok, &[("cache-control", "max-age=soon"), ("last-modified", ELEVEN_AM), ("date", NOON)], 0),
+            (ok, &[("cache-control", "max-age=60"), ("expires", ONE_PM_HTTP_DATE), ("date", NOON_HTTP_DATE)], 60),
+            (ok, &[("expires", ONE_PM_HTTP_DATE), ("date", NOON_HTTP_DATE)], 3600),
+            (ok, &[("expires", ELEVEN_AM_HTTP_DATE), ("date", NOON_HTTP_DATE)], 0),
+            (ok, &[("expires", "0"), ("date", NOON_HTTP_DATE), ("last-modified", ELEVEN_AM_HTTP_DATE)], 0),
+            (ok, &[("expires", ONE_PM_HTTP_DATE), ("expires", ELEVEN_AM_HTTP_DATE), ("date", NOON_HTTP_DATE)], 0),
+            (
+                ok,
+                &[("cache-control", "max-age=soon"), ("last-modified", ELEVEN_AM_HTTP_DATE), ("date", NOON_HTTP_DATE)],
+                0,
+            ),
             (ok, &[("cache-control", "max-age=99999999999")], 1 << 31),
             // These cases cover heuristic lifetimes (RFC 9111 4.2.2).
-            (ok, &[("last-modified", ELEVEN_AM), ("date", NOON)], 360),
-            (ok, &[("last-modified", TEN_YEARS_AGO), ("date", NOON)], 86400),
-            (ok, &[("last-modified", ONE_PM), ("date", NOON)], 0),
-            (ok, &[("date", NOON)], 0),
-            (StatusCode::NOT_FOUND, &[("last-modified", ELEVEN_AM), ("date", NOON)], 360),
-            (StatusCode::FOUND, &[("last-modified", ELEVEN_AM), ("date", NOON)], 0),
-            (StatusCode::FOUND, &[("cache-control", "public"), ("last-modified", ELEVEN_AM), ("date", NOON)], 360),
+            (ok, &[("last-modified", ELEVEN_AM_HTTP_DATE), ("date", NOON_HTTP_DATE)], 360),
+            (ok, &[("last-modified", TEN_YEARS_AGO), ("date", NOON_HTTP_DATE)], 86400),
+            (ok, &[("last-modified", ONE_PM_HTTP_DATE), ("date", NOON_HTTP_DATE)], 0),
+            (ok, &[("date", NOON_HTTP_DATE)], 0),
+            (StatusCode::NOT_FOUND, &[("last-modified", ELEVEN_AM_HTTP_DATE), ("date", NOON_HTTP_DATE)], 360),
+            (StatusCode::FOUND, &[("last-modified", ELEVEN_AM_HTTP_DATE), ("date", NOON_HTTP_DATE)], 0),
+            (
+                StatusCode::FOUND,
+                &[("cache-control", "public"), ("last-modified", ELEVEN_AM_HTTP_DATE), ("date", NOON_HTTP_DATE)],
+                360,
+            ),
             (StatusCode::FOUND, &[("cache-control", "max-age=60")], 60),
         ] {
-            assert_eq!(freshness_lifetime(status, &headers(pairs)), seconds(life), "{status} {pairs:?}");
+            assert_eq!(freshness_lifetime(status, &header_map(pairs)), seconds(life), "{status} {pairs:?}");
         }
     }
 
     proptest::proptest! {
         #[test]
         fn age_is_monotonic_and_capped_for_any_input(age in "[0-9,-]{0,25}", asked in proptest::num::u64::ANY, answered in proptest::num::u64::ANY, now in proptest::num::u64::ANY) {
-            let mut head = headers(&[("date", NOON)]);
+            let mut head = header_map(&[("date", NOON_HTTP_DATE)]);
             head.extend(http::HeaderValue::from_str(&age).ok().map(|v| (AGE, v)));
-            let exchange = ExchangeTimes { requested_at: Timestamp(asked), responded_at: Timestamp(answered) };
+            let exchange = RequestResponseTimes { requested_at: Timestamp(asked), responded_at: Timestamp(answered) };
             proptest::prop_assert!(initial_age(&head, exchange).as_secs() <= DELTA_SECONDS_MAX);
             let early = current_age(&head, Timestamp(answered), Timestamp(now));
             let late = current_age(&head, Timestamp(answered), Timestamp(now) + seconds(1));

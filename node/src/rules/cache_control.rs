@@ -18,12 +18,12 @@ impl Directives {
     /// Parses a message's `Cache-Control` headers, skipping members without a name. Quoted strings can contain
     /// non-ASCII bytes (RFC 9110 5.6.4), so lines are decoded lossily: rejecting a line could hide a `no-store` in it.
     pub fn from_headers(headers: &HeaderMap) -> Self {
-        Self::from_lines(headers, CACHE_CONTROL)
+        Self::from_header_named(headers, CACHE_CONTROL)
     }
 
     /// Parses the directives addressed to the origin's CDN (`CDN-Cache-Control`, RFC 9213).
     pub fn from_cdn_cache_control(headers: &HeaderMap) -> Self {
-        Self::from_lines(headers, HeaderName::from_static("cdn-cache-control"))
+        Self::from_header_named(headers, HeaderName::from_static("cdn-cache-control"))
     }
 
     /// Parses a response's `Cache-Control` headers, and adds `no-cache`, `no-store` and `private` from
@@ -36,7 +36,7 @@ impl Directives {
         all
     }
 
-    fn from_lines(headers: &HeaderMap, name: HeaderName) -> Self {
+    fn from_header_named(headers: &HeaderMap, name: HeaderName) -> Self {
         let lines = headers.get_all(name).iter().map(|value| String::from_utf8_lossy(value.as_bytes()));
         Self(lines.flat_map(|line| split_list_members(&line).filter_map(parse_directive).collect::<Vec<_>>()).collect())
     }
@@ -52,13 +52,13 @@ impl Directives {
 
     /// Returns the duration given by the first directive called `name` (RFC 9111 4.2.1). An invalid number counts as
     /// zero, which makes a response stale.
-    pub fn seconds(&self, name: &str) -> Option<Duration> {
+    pub fn directive_duration(&self, name: &str) -> Option<Duration> {
         let (_, argument) = self.0.iter().find(|(n, _)| n == name)?;
         Some(argument.as_deref().and_then(parse_delta_seconds).unwrap_or_default())
     }
 
     /// Returns the header names listed in a directive's argument, as in `private="set-cookie, x-user"`.
-    pub fn header_names(&self, name: &str) -> impl Iterator<Item = HeaderName> {
+    pub fn headers_named_by_directive(&self, name: &str) -> impl Iterator<Item = HeaderName> {
         let arguments = self.0.iter().filter(move |(n, _)| n == name).filter_map(|(_, argument)| argument.as_deref());
         arguments.flat_map(|names| names.split(',')).filter_map(|name| HeaderName::try_from(name.trim()).ok())
     }
@@ -197,14 +197,16 @@ mod tests {
             ("max-age=1, max-age=2", Some(1)),
             ("s-maxage=1", None),
         ] {
-            let got = parse_lines(&[line]).seconds("max-age");
+            let got = parse_lines(&[line]).directive_duration("max-age");
             assert_eq!(got, seconds.map(Duration::from_secs), "{line}");
         }
     }
 
     #[test]
     fn qualified_directive_yields_its_header_names() {
-        let names = |line| parse_lines(&[line]).header_names("private").map(|n| n.to_string()).collect::<Vec<_>>();
+        let names = |line| {
+            parse_lines(&[line]).headers_named_by_directive("private").map(|n| n.to_string()).collect::<Vec<_>>()
+        };
         assert_eq!(names("private=\"Set-Cookie, x-user\""), ["set-cookie", "x-user"]);
         assert_eq!(names("private=x-user, public"), ["x-user"]);
         assert_eq!(names("private, private=\", a b, c\""), ["c"]);
@@ -219,9 +221,9 @@ mod tests {
                 headers.insert(CACHE_CONTROL, value);
             }
             let directives = Directives::from_headers(&headers);
-            let seconds = directives.seconds("max-age").unwrap_or_default();
+            let seconds = directives.directive_duration("max-age").unwrap_or_default();
             proptest::prop_assert!(seconds.as_secs() <= DELTA_SECONDS_MAX);
-            directives.header_names("private").count();
+            directives.headers_named_by_directive("private").count();
         }
 
         #[test]

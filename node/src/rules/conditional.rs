@@ -27,10 +27,11 @@ pub enum PreconditionResult {
 /// A cache is allowed to ignore `If-Match` and `If-Unmodified-Since` (RFC 9111 4.3.2). The node honours them, because a
 /// client that resumes a download with `If-Match` and a range could otherwise combine two versions.
 ///
-/// `If-Modified-Since` must equal the cached date exactly. Some clients (apk, `curl -z`) send the time of their last
-/// download instead. That download may have been a stale version, served while upstream was down or slow. The newer
-/// version can then have a `Last-Modified` before the download time, so an ordinary date comparison would keep those
-/// clients from ever receiving it.
+/// `If-Modified-Since` yields 304 only if it equals the cached `Last-Modified` exactly. The reason is that some clients
+/// (apk, `curl -z`) send the time of their last download instead of the date that they received. That download may have
+/// been a stale version, served while upstream was down or slow. The newer version can then have a `Last-Modified`
+/// before the download time, so an ordinary date comparison would keep those clients from ever receiving the newer
+/// version.
 pub fn evaluate_preconditions(
     method: &Method,
     request: &HeaderMap,

@@ -18,18 +18,18 @@ const CDN_LOOP: HeaderName = HeaderName::from_static("cdn-loop");
 /// Maximum number of proxies in `Via`. No legitimate proxy chain is this long.
 const VIA_ENTRIES_MAX: usize = 32;
 
-/// The names that identify this node and its site in request and response headers.
+/// The names that identify this node and its site (cluster) in the `Via`, `CDN-Loop` and `Cache-Status` headers.
 #[derive(Debug)]
-pub(crate) struct Hops {
+pub(crate) struct NodeHeaderIdentity {
     name: String,
-    /// The site's identifier in `CDN-Loop`, which all its nodes share.
+    /// The identifier in `CDN-Loop` that all nodes of this site (cluster) share.
     site: String,
     /// This node's `Via` entry, in the form `1.1 NAME (imirror)`.
     pub(crate) via: HeaderValue,
     cdn: HeaderValue,
 }
 
-impl Hops {
+impl NodeHeaderIdentity {
     pub(crate) fn new(name: &str, site: &str) -> Result<Self, Fault> {
         let site = format!("imirror-{site}");
         let value = |text: &str| {
@@ -40,9 +40,9 @@ impl Hops {
     }
 
     /// Adds this node to `Via` and `CDN-Loop` in an outgoing request. Requests that the node makes to fill its cache do
-    /// not copy the client's `Via`. The same Squid can be both the node's client and its parent proxy, and Squid
-    /// responds with 403 to a request that has its own name in `Via`. `CDN-Loop` is preserved in every request.
-    pub(crate) fn add_to_request_headers(&self, headers: &mut HeaderMap) {
+    /// not copy the client's `Via`, because the same Squid can be both the node's client and its parent proxy, and
+    /// Squid responds with 403 to a request that has its own name in `Via`. `CDN-Loop` is preserved in every request.
+    pub(crate) fn add_via_and_cdn_loop(&self, headers: &mut HeaderMap) {
         append_via(headers, &self.via);
         headers.append(CDN_LOOP, self.cdn.clone());
     }
@@ -53,13 +53,13 @@ impl Hops {
         headers.get_all(VIA).iter().for_each(|value| {
             hops.append(VIA, value.clone());
         });
-        self.add_to_request_headers(&mut hops);
+        self.add_via_and_cdn_loop(&mut hops);
         hops
     }
 
     /// Returns this node's entry for the `Cache-Status` header (RFC 9211).
     pub(crate) fn cache_status(&self, outcome: Outcome) -> HeaderValue {
-        HeaderValue::try_from(format!("{}; {}", cache_status_identifier(&self.name), outcome.cache_status()))
+        HeaderValue::try_from(format!("{}; {}", cache_status_identifier(&self.name), outcome.cache_status_parameters()))
             .unwrap_or_else(|_| HeaderValue::from_static("imirror"))
     }
 
@@ -80,8 +80,8 @@ impl Hops {
             .unwrap_or_else(|_| HeaderValue::from_static("imirror"))
     }
 
-    /// Fails if the request has already passed through this node or its site, or through too many proxies. `is_of_site`
-    /// returns whether a name belongs to another node of the site.
+    /// Fails if the request has already passed through this node, through another node of its site (cluster), or
+    /// through too many proxies. `is_of_site` returns whether a name belongs to another node of the site.
     pub(crate) fn check_for_loop(&self, headers: &HeaderMap, is_of_site: impl Fn(&str) -> bool) -> Result<(), Fault> {
         let round = |detail: String| Err(Fault::new(Cause::ForwardingLoop { detail: detail.into() }));
         let via = headers.get_all(VIA).iter().filter_map(|value| value.to_str().ok()).flat_map(split_list_members);
@@ -123,7 +123,8 @@ pub(crate) fn append_via(headers: &mut HeaderMap, via: &HeaderValue) {
     }
 }
 
-/// Returns only the `CDN-Loop` headers. They are forwarded even when one upstream request serves several clients.
+/// Returns only the `CDN-Loop` headers. These headers are forwarded for loop detection even when the client's other
+/// headers are dropped because one upstream request serves several clients.
 pub(crate) fn cdn_loop_headers(headers: &HeaderMap) -> HeaderMap {
     headers.get_all(CDN_LOOP).iter().map(|value| (CDN_LOOP, value.clone())).collect()
 }
@@ -140,14 +141,14 @@ mod tests {
     use super::*;
     use http::header::COOKIE;
 
-    fn check(lines: &[(&'static str, &str)]) -> Result<(), String> {
+    fn check_headers_for_loop(lines: &[(&'static str, &str)]) -> Result<(), String> {
         let mut headers = HeaderMap::new();
         for (name, value) in lines {
             headers.append(*name, value.parse().unwrap());
         }
-        let hops = Hops::new("lab1", "b1946ac92492d234").unwrap();
+        let hops = NodeHeaderIdentity::new("lab1", "b1946ac92492d234").unwrap();
         hops.check_for_loop(&headers, |name| name == "lab2").map_err(|fault| {
-            assert_eq!((fault.http_status().as_u16(), fault.label()), (508, "forwarding-loop"));
+            assert_eq!((fault.http_status().as_u16(), fault.cause_label()), (508, "forwarding-loop"));
             fault.to_string()
         })
     }
@@ -163,7 +164,7 @@ mod tests {
             (&[("cdn-loop", "imirror-b1946ac92492d234")], "a node of this site"),
             (&[("cdn-loop", "a.example.org;x=\"1,2\", imirror-b1946ac92492d234 ; n=1")], "a node of this site"),
         ] {
-            let refused = check(lines).unwrap_err();
+            let refused = check_headers_for_loop(lines).unwrap_err();
             assert!(refused.contains(reason), "{lines:?}: {refused}");
         }
     }
@@ -182,13 +183,13 @@ mod tests {
             &[("via", "1.1"), ("via", ",,"), ("via", "lab1 (imirror)")],
             &[("cdn-loop", "imirror-b1946ac92492d235, x-imirror-b1946ac92492d234")],
         ] {
-            assert_eq!(check(lines), Ok(()), "{lines:?}");
+            assert_eq!(check_headers_for_loop(lines), Ok(()), "{lines:?}");
         }
     }
 
     #[test]
     fn forwarded_request_is_rejected_when_it_returns_to_the_site() {
-        let ours = Hops::new("lab1", "b1946ac92492d234").unwrap();
+        let ours = NodeHeaderIdentity::new("lab1", "b1946ac92492d234").unwrap();
         let mut headers = HeaderMap::new();
         for hop in ["1.1 a", "1.1 b (c), 1.1 d"] {
             headers.append(VIA, HeaderValue::from_static(hop));
@@ -201,9 +202,9 @@ mod tests {
             let mut rest = headers.clone();
             rest.remove(&hidden);
             assert!(ours.check_for_loop(&rest, |_| false).is_err(), "without {hidden}");
-            let sister = Hops::new("lab2", "b1946ac92492d234").unwrap();
+            let sister = NodeHeaderIdentity::new("lab2", "b1946ac92492d234").unwrap();
             assert!(sister.check_for_loop(&rest, |name| name == "lab1").is_err(), "a sister, without {hidden}");
-            let other_site = Hops::new("lab2", "0000000000000000").unwrap();
+            let other_site = NodeHeaderIdentity::new("lab2", "0000000000000000").unwrap();
             assert!(other_site.check_for_loop(&rest, |_| false).is_ok(), "a stranger, without {hidden}");
         }
     }
@@ -217,7 +218,7 @@ mod tests {
                     headers.insert(name, value);
                 }
             }
-            let _ = Hops::new("lab1", "x").unwrap().check_for_loop(&headers, |_| false);
+            let _ = NodeHeaderIdentity::new("lab1", "x").unwrap().check_for_loop(&headers, |_| false);
         }
     }
 }

@@ -11,7 +11,7 @@
 //! 1. `hops` rejects forwarding loops.
 //! 2. `shared_request` builds an upstream request whose response can be served to several clients.
 //! 3. `variant` determines the cache key.
-//! 4. `decide_reuse` decides whether the cached response can be served.
+//! 4. `reuse` decides whether the cached response can be served.
 //! 5. `storing` decides whether a new response is cached.
 //! 6. `conditional` evaluates the client's preconditions.
 //!
@@ -30,19 +30,21 @@ mod storing;
 mod variant;
 pub mod version;
 
-pub use age::{ExchangeTimes, current_age, freshness_lifetime};
-pub use reuse::{CacheDecision, RevalidationFailure, StoredResponse, age_if_servable_after_error, decide_reuse};
+pub use age::{RequestResponseTimes, current_age, freshness_lifetime};
+pub use reuse::{
+    CacheDecision, RevalidationFailure, StoredResponse, age_if_servable_after_error, decide_cached_response_use,
+};
 pub use shared_request::{carries_credentials, is_conditional_or_partial, shareable_request_headers};
 pub use storing::{
-    Head, NotStored, check_storable, ensure_date_header, freshness_headers, headers_after_revalidation,
-    invalidated_urls, is_response_shareable_with_request, is_unsafe_method, merge_updated_headers, private_headers,
-    stored_headers,
+    CachedResponseHead, NotCachedReason, check_storable, client_specific_headers, ensure_date_header,
+    freshness_headers, headers_after_revalidation, headers_for_caching, invalidated_urls,
+    is_response_shareable_with_request, is_unsafe_method, merge_updated_headers,
 };
 pub use variant::{AddedVariant, VARIANTS_PER_URL_MAX, Variants, vary_header_names};
-pub use version::Version;
+pub use version::FileVersion;
 
 #[cfg(test)]
-fn headers(pairs: &[(&'static str, &'static str)]) -> http::HeaderMap {
+fn header_map(pairs: &[(&'static str, &'static str)]) -> http::HeaderMap {
     let mut map = http::HeaderMap::new();
     for (name, value) in pairs {
         map.append(http::HeaderName::from_static(name), http::HeaderValue::from_static(value));

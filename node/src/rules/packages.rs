@@ -13,12 +13,13 @@ use super::age::age_header;
 use super::cache_control::Directives;
 use super::reuse::CacheDecision;
 use super::storing::{
-    Head, NotStored, ensure_date_header, filter_headers, is_end_to_end, merge_updated_headers, refuse_caching_if,
+    CachedResponseHead, NotCachedReason, ensure_date_header, filter_headers, is_end_to_end, merge_updated_headers,
+    refuse_caching_if,
 };
 use super::version::add_etags;
 use crate::config::{Freshness, FreshnessWindow};
 use crate::content::Url;
-use crate::family::{self, Class, ExpectedContent, RegistryPath};
+use crate::family::{self, ContentClass, ExpectedContent, RegistryPath};
 use crate::os::clock::Timestamp;
 
 /// The parts of a client's request that affect whether a cached copy can be served.
@@ -37,7 +38,7 @@ impl RequestDirectives {
     pub fn from_headers(headers: &HeaderMap) -> Self {
         let control = Directives::from_headers(headers);
         let pragma = !headers.contains_key(CACHE_CONTROL) && headers.get(PRAGMA).is_some_and(|v| v == "no-cache");
-        let is_old = control.seconds("max-age") == Some(Duration::ZERO);
+        let is_old = control.directive_duration("max-age") == Some(Duration::ZERO);
         Self {
             revalidate: control.has("no-cache") || is_old || pragma,
             only_if_cached: control.has("only-if-cached"),
@@ -57,13 +58,13 @@ pub struct FreshnessState {
     pub lifetime: Option<Duration>,
 }
 
-/// The cap on upstream's freshness lifetime for a package whose digest is unknown. CDNs often specify a year for every
-/// file.
+/// The longest time for which a package whose digest is unknown is served without revalidation, whatever lifetime
+/// upstream specifies. CDNs often specify a year for every file.
 const UNVERIFIED_PACKAGE_LIFETIME_MAX: Duration = Duration::from_secs(3600);
 
 /// Decides whether to serve, revalidate or fetch a repository file. `freshness` is `None` if the file is not cached.
 pub fn cache_decision(
-    class: Class,
+    class: ContentClass,
     freshness: Option<FreshnessState>,
     directives: RequestDirectives,
     policy: &Freshness,
@@ -75,16 +76,16 @@ pub fn cache_decision(
         return CacheDecision::Serve;
     }
     let window = match class {
-        Class::MutableMetadata => policy.metadata,
-        Class::Package | Class::ImmutableMetadata | Class::Other => policy.package,
+        ContentClass::MutableMetadata => policy.metadata,
+        ContentClass::Package | ContentClass::ImmutableMetadata | ContentClass::Other => policy.package,
     };
     let fresh = match window {
         FreshnessWindow::Immutable => true,
         FreshnessWindow::For(window) => freshness.unconfirmed_for < window && !directives.revalidate,
-        // Mutable metadata is revalidated on every request. For packages, upstream's freshness lifetime is normally
-        // trusted.
+        // With this policy, mutable metadata is revalidated on every request. A package is revalidated at once only if
+        // the client requires that or sends a range or a condition. Otherwise, upstream's freshness lifetime applies.
         FreshnessWindow::Revalidate
-            if class == Class::MutableMetadata || directives.revalidate || directives.has_some =>
+            if class == ContentClass::MutableMetadata || directives.revalidate || directives.has_some =>
         {
             false
         }
@@ -96,18 +97,18 @@ pub fn cache_decision(
 }
 
 /// Checks whether a response with repository content can be stored in a shared cache (RFC 9111 section 3).
-pub fn check_storable(url: &Url, status: StatusCode, headers: &HeaderMap) -> Result<(), NotStored> {
+pub fn check_storable(url: &Url, status: StatusCode, headers: &HeaderMap) -> Result<(), NotCachedReason> {
     let control = Directives::from_headers(headers);
-    refuse_caching_if(status != StatusCode::OK && status != StatusCode::PARTIAL_CONTENT, NotStored::Status)?;
+    refuse_caching_if(status != StatusCode::OK && status != StatusCode::PARTIAL_CONTENT, NotCachedReason::Status)?;
     // Ignore `private` for content that is addressed by digest. Some storage services mark every response as private,
     // although the node requests this content without credentials.
     let is_public = RegistryPath::parse(url.path()).is_some_and(|content| content.digest().is_some())
-        || family::classify(url).family == Some(family::Family::ByDigest);
-    refuse_caching_if(control.has("private") && !is_public, NotStored::Private)?;
-    refuse_caching_if(control.has("no-store"), NotStored::NoStore)?;
+        || family::classify_url(url).family == Some(family::Family::ByDigest);
+    refuse_caching_if(control.has("private") && !is_public, NotCachedReason::Private)?;
+    refuse_caching_if(control.has("no-store"), NotCachedReason::NoStore)?;
     // The node always sends the same request headers for repository content, so only `Vary: *` matters.
     let mut varies_by = headers.get_all(VARY).iter().flat_map(|value| value.as_bytes().split(|b| *b == b','));
-    refuse_caching_if(varies_by.any(|name| name.trim_ascii() == b"*"), NotStored::Varies)?;
+    refuse_caching_if(varies_by.any(|name| name.trim_ascii() == b"*"), NotCachedReason::Varies)?;
     // The node requested `identity`, so an encoded response must not be shared. The exception is servers that label an
     // already compressed file, such as `Packages.gz`, with its own compression format.
     let is_itself = |coding: &HeaderValue| {
@@ -121,14 +122,14 @@ pub fn check_storable(url: &Url, status: StatusCode, headers: &HeaderMap) -> Res
             _ => false,
         }
     };
-    refuse_caching_if(!headers.get_all(CONTENT_ENCODING).iter().all(is_itself), NotStored::Encoded)
+    refuse_caching_if(!headers.get_all(CONTENT_ENCODING).iter().all(is_itself), NotCachedReason::Encoded)
 }
 
 /// Returns whether the response is a web page, such as a mirror's error page or a captive portal, instead of the
 /// requested file. The decision is based on the first bytes of the body, because mirrors and captive portals both send
 /// wrong content types. A package labelled as HTML must also have the magic number of its file type.
 pub fn is_unexpected_web_page(wanted: &ExpectedContent, url: &Url, headers: &HeaderMap, first: &[u8]) -> bool {
-    let is_package = wanted.class == Class::Package;
+    let is_package = wanted.class == ContentClass::Package;
     family::is_html(first)
         || is_package && has_html_content_type(headers) && !family::first_bytes_match_file_type(url, first)
 }
@@ -142,15 +143,16 @@ pub fn has_html_content_type(headers: &HeaderMap) -> bool {
 
 /// Returns the headers to cache with a repository file, without headers that are specific to one server. `Age` is kept,
 /// but is used only to shorten the freshness lifetime.
-pub fn head_to_cache(headers: &HeaderMap, came_at: Timestamp) -> Head {
+pub fn status_and_headers_to_cache(headers: &HeaderMap, came_at: Timestamp) -> CachedResponseHead {
     let mut kept = headers_to_store(headers);
     ensure_date_header(&mut kept, came_at);
-    Head { status: StatusCode::OK, headers: kept }
+    CachedResponseHead { status: StatusCode::OK, headers: kept }
 }
 
 /// Merges the headers of a 304 into the cached headers (RFC 9111 3.2). Headers that describe the cached body are not
-/// changed. `Date` is not changed either, because it shows how old `Last-Modified` was when the file was downloaded.
-pub fn head_after_revalidation(head: &Head, headers: &HeaderMap) -> Head {
+/// changed. `Date` is not changed either, because the gap between `Last-Modified` and the original `Date` determines
+/// whether `Last-Modified` is a strong validator.
+pub fn merge_not_modified_headers(head: &CachedResponseHead, headers: &HeaderMap) -> CachedResponseHead {
     let mut updated = head.clone();
     updated.headers.remove(AGE);
     add_etags(&mut updated.headers, headers);
@@ -167,27 +169,27 @@ fn headers_to_store(headers: &HeaderMap) -> HeaderMap {
 /// Returns the response's explicit lifetime for a shared cache (RFC 9111 4.2.1), minus its age on arrival.
 pub fn remaining_explicit_lifetime(headers: &HeaderMap) -> Option<Duration> {
     let control = Directives::from_headers(headers);
-    let explicit = control.seconds("s-maxage").or_else(|| control.seconds("max-age"));
+    let explicit = control.directive_duration("s-maxage").or_else(|| control.directive_duration("max-age"));
     explicit.filter(|_| !control.has("no-cache")).map(|life| life.saturating_sub(age_header(headers)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::OtherContent;
+    use crate::config::NonRepositoryContentPolicy;
     use http::header::HeaderName;
 
-    fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
+    fn header_map(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
         pairs.iter().map(|(n, v)| (HeaderName::from_static(n), HeaderValue::from_static(v))).collect()
     }
 
-    fn policy(metadata: FreshnessWindow, package: FreshnessWindow) -> Freshness {
-        Freshness { metadata, package, other: OtherContent::Pass }
+    fn freshness_policy(metadata: FreshnessWindow, package: FreshnessWindow) -> Freshness {
+        Freshness { metadata, package, other: NonRepositoryContentPolicy::Pass }
     }
 
     const ALWAYS_REVALIDATE: FreshnessWindow = FreshnessWindow::Revalidate;
 
-    fn freshness_after(seconds: u64) -> Option<FreshnessState> {
+    fn freshness_at_age(seconds: u64) -> Option<FreshnessState> {
         Some(FreshnessState { unconfirmed_for: Duration::from_secs(seconds), immutable: false, lifetime: None })
     }
 
@@ -198,85 +200,121 @@ mod tests {
         let only = RequestDirectives { only_if_cached: true, ..none };
         let has_some = RequestDirectives { has_some: true, ..none };
         let minute = FreshnessWindow::For(Duration::from_secs(60));
-        let immutable = freshness_after(1_000_000).map(|k| FreshnessState { immutable: true, ..k });
-        let for_a_year =
-            freshness_after(3600).map(|k| FreshnessState { lifetime: Some(Duration::from_secs(365 * 24 * 3600)), ..k });
-        let lives = freshness_after(100).map(|k| FreshnessState { lifetime: Some(Duration::from_secs(600)), ..k });
+        let immutable = freshness_at_age(1_000_000).map(|k| FreshnessState { immutable: true, ..k });
+        let for_a_year = freshness_at_age(3600)
+            .map(|k| FreshnessState { lifetime: Some(Duration::from_secs(365 * 24 * 3600)), ..k });
+        let lives = freshness_at_age(100).map(|k| FreshnessState { lifetime: Some(Duration::from_secs(600)), ..k });
         for (class, freshness, directives, policy, decision) in [
-            (Class::Package, None, none, policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE), CacheDecision::Fetch),
-            (Class::Package, None, only, policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE), CacheDecision::NotCached),
             (
-                Class::Package,
-                freshness_after(1),
+                ContentClass::Package,
+                None,
                 none,
-                policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
-                CacheDecision::Validate,
+                freshness_policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
+                CacheDecision::Fetch,
             ),
             (
-                Class::Package,
-                freshness_after(1),
+                ContentClass::Package,
+                None,
                 only,
-                policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
+                freshness_policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
+                CacheDecision::NotCached,
+            ),
+            (
+                ContentClass::Package,
+                freshness_at_age(1),
+                none,
+                freshness_policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
+                CacheDecision::Validate,
+            ),
+            (
+                ContentClass::Package,
+                freshness_at_age(1),
+                only,
+                freshness_policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
                 CacheDecision::Serve,
             ),
-            (Class::Package, lives, none, policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE), CacheDecision::Serve),
             (
-                Class::Package,
+                ContentClass::Package,
+                lives,
+                none,
+                freshness_policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
+                CacheDecision::Serve,
+            ),
+            (
+                ContentClass::Package,
                 lives,
                 force_revalidate,
-                policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
+                freshness_policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
                 CacheDecision::Validate,
             ),
-            (Class::Package, lives, has_some, policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE), CacheDecision::Validate),
-            (Class::Package, immutable, has_some, policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE), CacheDecision::Serve),
-            (Class::Package, for_a_year, none, policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE), CacheDecision::Validate),
             (
-                Class::MutableMetadata,
+                ContentClass::Package,
+                lives,
+                has_some,
+                freshness_policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
+                CacheDecision::Validate,
+            ),
+            (
+                ContentClass::Package,
+                immutable,
+                has_some,
+                freshness_policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
+                CacheDecision::Serve,
+            ),
+            (
+                ContentClass::Package,
+                for_a_year,
+                none,
+                freshness_policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
+                CacheDecision::Validate,
+            ),
+            (
+                ContentClass::MutableMetadata,
                 lives,
                 none,
-                policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
+                freshness_policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
                 CacheDecision::Validate,
             ),
             (
-                Class::Package,
-                freshness_after(1),
+                ContentClass::Package,
+                freshness_at_age(1),
                 none,
-                policy(ALWAYS_REVALIDATE, FreshnessWindow::Immutable),
+                freshness_policy(ALWAYS_REVALIDATE, FreshnessWindow::Immutable),
                 CacheDecision::Serve,
             ),
             (
-                Class::Package,
-                freshness_after(1),
+                ContentClass::Package,
+                freshness_at_age(1),
                 force_revalidate,
-                policy(ALWAYS_REVALIDATE, FreshnessWindow::Immutable),
+                freshness_policy(ALWAYS_REVALIDATE, FreshnessWindow::Immutable),
                 CacheDecision::Serve,
             ),
             (
-                Class::MutableMetadata,
-                freshness_after(59),
+                ContentClass::MutableMetadata,
+                freshness_at_age(59),
                 none,
-                policy(minute, ALWAYS_REVALIDATE),
+                freshness_policy(minute, ALWAYS_REVALIDATE),
                 CacheDecision::Serve,
             ),
             (
-                Class::MutableMetadata,
-                freshness_after(60),
+                ContentClass::MutableMetadata,
+                freshness_at_age(60),
                 none,
-                policy(minute, ALWAYS_REVALIDATE),
+                freshness_policy(minute, ALWAYS_REVALIDATE),
                 CacheDecision::Validate,
             ),
             (
-                Class::MutableMetadata,
-                freshness_after(59),
+                ContentClass::MutableMetadata,
+                freshness_at_age(59),
                 force_revalidate,
-                policy(minute, ALWAYS_REVALIDATE),
+                freshness_policy(minute, ALWAYS_REVALIDATE),
                 CacheDecision::Validate,
             ),
             (
-                Class::ImmutableMetadata,
+                ContentClass::ImmutableMetadata,
                 immutable,
                 force_revalidate,
-                policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
+                freshness_policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
                 CacheDecision::Serve,
             ),
         ] {
@@ -291,7 +329,7 @@ mod tests {
     #[test]
     fn private_encoded_and_error_responses_are_not_cached() {
         let url = |path: &str| Url::parse(&format!("http://example.org/{path}")).unwrap();
-        let ok = |pairs: &[_]| check_storable(&url("a.deb"), StatusCode::OK, &headers(pairs));
+        let ok = |pairs: &[_]| check_storable(&url("a.deb"), StatusCode::OK, &header_map(pairs));
         assert_eq!(ok(&[]), Ok(()));
         for harmless in
             ["Accept-Encoding, User-Agent", "Authorization,Cookie", "Origin, Access-Control-Request-Headers", ""]
@@ -299,11 +337,11 @@ mod tests {
             assert_eq!(ok(&[("vary", harmless)]), Ok(()), "{harmless}");
         }
         for star in ["*", "Accept, *"] {
-            assert_eq!(ok(&[("vary", star)]), Err(NotStored::Varies), "{star}");
+            assert_eq!(ok(&[("vary", star)]), Err(NotCachedReason::Varies), "{star}");
         }
-        assert_eq!(ok(&[("cache-control", "max-age=600, PRIVATE")]), Err(NotStored::Private));
-        assert_eq!(ok(&[("cache-control", "No-Store")]), Err(NotStored::NoStore));
-        assert_eq!(ok(&[("content-encoding", "gzip")]), Err(NotStored::Encoded));
+        assert_eq!(ok(&[("cache-control", "max-age=600, PRIVATE")]), Err(NotCachedReason::Private));
+        assert_eq!(ok(&[("cache-control", "No-Store")]), Err(NotCachedReason::NoStore));
+        assert_eq!(ok(&[("content-encoding", "gzip")]), Err(NotCachedReason::Encoded));
         for (path, coding, is_itself) in [
             ("Packages.gz", "x-gzip", true),
             ("Packages.gz", "GZIP", true),
@@ -311,30 +349,33 @@ mod tests {
             ("Packages", "gzip", false),
             ("primary.xml.zst", "zstd", true),
         ] {
-            let stored = check_storable(&url(path), StatusCode::OK, &headers(&[("content-encoding", coding)]));
+            let stored = check_storable(&url(path), StatusCode::OK, &header_map(&[("content-encoding", coding)]));
             assert_eq!(stored.is_ok(), is_itself, "{path} {coding}");
         }
-        assert_eq!(check_storable(&url("a.deb"), StatusCode::NOT_FOUND, &headers(&[])), Err(NotStored::Status));
+        assert_eq!(
+            check_storable(&url("a.deb"), StatusCode::NOT_FOUND, &header_map(&[])),
+            Err(NotCachedReason::Status)
+        );
     }
 
     #[test]
     fn private_image_layer_is_cached_but_private_tag_manifest_is_not() {
         let check = |path: &str| {
             let url = Url::parse(&format!("https://registry.example.org/v2/tools/{path}")).unwrap();
-            check_storable(&url, StatusCode::OK, &headers(&[("cache-control", "private, max-age=0")]))
+            check_storable(&url, StatusCode::OK, &header_map(&[("cache-control", "private, max-age=0")]))
         };
         assert_eq!(check(&format!("blobs/sha256:{}", "ab".repeat(32))), Ok(()));
-        assert_eq!(check("manifests/latest"), Err(NotStored::Private));
+        assert_eq!(check("manifests/latest"), Err(NotCachedReason::Private));
     }
 
     #[test]
     fn web_page_is_detected_by_content_despite_content_type() {
         let html = ["text/html; charset=utf-8", "TEXT/HTML", "text/html ;x", "Application/XHTML+xml;q"];
         for kind in html.into_iter().chain(["application/octet-stream", "text/html5-package"]) {
-            let fields = headers(&[("content-type", kind)]);
+            let fields = header_map(&[("content-type", kind)]);
             let is_page = |path: &str, first: &[u8]| {
                 let url = Url::parse(&format!("http://example.org/{path}")).unwrap();
-                is_unexpected_web_page(&family::classify(&url).expected_content(), &url, &fields, first)
+                is_unexpected_web_page(&family::classify_url(&url).expected_content(), &url, &fields, first)
             };
             for path in ["pool/a_1_amd64.deb", "dists/stable/InRelease"] {
                 assert!(is_page(path, b"\n <!DOCTYPE html><p>Log in"), "{kind}");
@@ -348,7 +389,7 @@ mod tests {
     #[test]
     fn freshness_lifetime_follows_the_response_headers() {
         let of = |value: &'static str| {
-            remaining_explicit_lifetime(&headers(&[("cache-control", value)])).map(|d| d.as_secs())
+            remaining_explicit_lifetime(&header_map(&[("cache-control", value)])).map(|d| d.as_secs())
         };
         assert_eq!(of("max-age=600"), Some(600));
         assert_eq!(of("max-age=600, s-maxage=5"), Some(5));
@@ -357,7 +398,7 @@ mod tests {
         assert_eq!(of("max-age=600, no-cache"), None);
         assert_eq!(of("public"), None);
         for (age, left) in [("100", 500), ("99999999999999999999", 0)] {
-            let fields = headers(&[("cache-control", "max-age=600"), ("age", age)]);
+            let fields = header_map(&[("cache-control", "max-age=600"), ("age", age)]);
             assert_eq!(remaining_explicit_lifetime(&fields), Some(Duration::from_secs(left)));
         }
     }
@@ -365,15 +406,18 @@ mod tests {
     #[test]
     fn not_modified_updates_headers_except_date_and_content_type() {
         let came = ("date", "Mon, 02 Jan 2023 03:04:05 GMT");
-        let response = headers(&[("etag", "\"a\""), ("content-type", "x/y"), ("set-cookie", "a=b"), ("x", "1")]);
+        let response = header_map(&[("etag", "\"a\""), ("content-type", "x/y"), ("set-cookie", "a=b"), ("x", "1")]);
         let came_at = Timestamp::from_system_time(httpdate::parse_http_date(came.1).unwrap());
-        let head = head_to_cache(&response, came_at);
+        let head = status_and_headers_to_cache(&response, came_at);
         let later = ("date", "Tue, 03 Jan 2023 03:04:05 GMT");
-        let new = head_after_revalidation(
+        let new = merge_not_modified_headers(
             &head,
-            &headers(&[("x", "2"), ("content-length", "0"), ("content-type", "text/plain"), later]),
+            &header_map(&[("x", "2"), ("content-length", "0"), ("content-type", "text/plain"), later]),
         );
-        assert_eq!(new.headers, headers(&[("etag", "\"a\""), ("content-type", "x/y"), ("x", "2"), came]));
-        assert_eq!(head_to_cache(&headers(&[later]), Timestamp::default()).headers, headers(&[later]));
+        assert_eq!(new.headers, header_map(&[("etag", "\"a\""), ("content-type", "x/y"), ("x", "2"), came]));
+        assert_eq!(
+            status_and_headers_to_cache(&header_map(&[later]), Timestamp::default()).headers,
+            header_map(&[later])
+        );
     }
 }

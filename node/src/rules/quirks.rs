@@ -21,7 +21,8 @@ pub fn urls_in_parent_dirs(mirror: &Url, path: &str) -> impl Iterator<Item = Url
 }
 
 /// Returns whether the cache key `key` contains `/../`, and so refers to a file above a repository's base URL (see
-/// [`urls_in_parent_dirs`]). Which file such a request means depends on the client.
+/// [`urls_in_parent_dirs`]). The file that such a request refers to depends on the repository metadata that the client
+/// has.
 pub fn is_above_repository_base(key: &Url) -> bool {
     key.path().contains("/../")
 }
@@ -51,7 +52,7 @@ pub fn transfer_codings(headers: &HeaderMap) -> Vec<&[u8]> {
 
 /// Returns the method and `Range` for a probe request that transfers almost no data. Attempts alternate between HEAD
 /// and a one-byte GET, because scripts and small servers may reject HEAD, and other servers do not support ranges.
-pub fn probe_request(turn: u32) -> (Method, Option<HeaderValue>) {
+pub fn probe_method_and_range(turn: u32) -> (Method, Option<HeaderValue>) {
     match turn % 2 {
         0 => (Method::HEAD, None),
         _ => (Method::GET, Some(HeaderValue::from_static("bytes=0-0"))),

@@ -6,10 +6,11 @@ use http::header::{CONTENT_LENGTH, DATE, ETAG, IF_RANGE, LAST_MODIFIED, RANGE};
 use http::{HeaderMap, HeaderValue, StatusCode};
 
 use super::quirks;
-use super::version::{Version, date_header};
+use super::version::{FileVersion, date_header};
 use crate::fault::{Cause, Fault};
 
-/// How many already downloaded bytes are fetched again and compared when resuming from another mirror.
+/// How many already downloaded bytes are fetched again when a download resumes from another mirror. They are compared
+/// to check that the mirror has the same file.
 pub const RESUME_OVERLAP_BYTES: u64 = 64 * 1024;
 
 /// A request for the missing part of a file.
@@ -27,7 +28,7 @@ pub struct RangeRequest {
 /// Another mirror can have different validators for the same content, so the preceding `RESUME_OVERLAP_BYTES` bytes are
 /// fetched again and compared. Without a strong validator, the file is compared from the beginning. No comparison is
 /// needed if the digest is known, because the finished download is verified.
-pub fn range_request(version: Version<'_>, start: u64, end: Option<u64>, same_source: bool) -> RangeRequest {
+pub fn build_resume_request(version: FileVersion<'_>, start: u64, end: Option<u64>, same_source: bool) -> RangeRequest {
     let validator = strong_validator(version.headers);
     let from = match (&validator, same_source) {
         _ if version.digest.is_some() => start,
@@ -53,7 +54,7 @@ pub fn range_request(version: Version<'_>, start: u64, end: Option<u64>, same_so
 
 /// The position of a response body within the whole file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BodyPosition {
+pub struct BodyPositionInFile {
     /// The offset of the body's first byte.
     pub at: u64,
     /// The size of the whole file, if the response gives it.
@@ -63,43 +64,49 @@ pub struct BodyPosition {
 /// Determines which part of the file the response to `request` contains. Fails if the response is unusable or is for
 /// another version. If the digest is known, validators are not compared, because the finished download is verified.
 pub fn locate_response_body_in_file(
-    version: Version<'_>,
+    version: FileVersion<'_>,
     request: &RangeRequest,
     host: &str,
     status: StatusCode,
     headers: &HeaderMap,
     same_source: bool,
-) -> Result<BodyPosition, Fault> {
+) -> Result<BodyPositionInFile, Fault> {
     let changed = || Fault::new(Cause::Changed { host: host.into() });
     let (at, total) = match status {
         StatusCode::OK => (0, content_length(headers)),
         StatusCode::PARTIAL_CONTENT => {
             let range = ContentRange::from_headers(headers).filter(|range| range.is_valid_range());
-            let range = range.ok_or_else(|| Fault::malformed(host, "206 without a usable Content-Range"))?;
+            let range = range.ok_or_else(|| Fault::malformed_response(host, "206 without a usable Content-Range"))?;
             if range.first != request.from {
-                return Err(Fault::malformed(host, "206 with a range other than the requested one"));
+                return Err(Fault::malformed_response(
+                    host,
+                    "the 206 response has a range other than the requested one",
+                ));
             }
             if version.total.or(range.total).is_none() && version.digest.is_none() {
-                return Err(Fault::malformed(host, "206 without the total length of the content"));
+                return Err(Fault::malformed_response(
+                    host,
+                    "the 206 response does not state the total size of the file",
+                ));
             }
             (range.first, range.total)
         }
         // The server's file is shorter than the requested offset, so it must be a different version.
         StatusCode::RANGE_NOT_SATISFIABLE => return Err(changed()),
-        other => return Err(Fault::status(host, other, headers)),
+        other => return Err(Fault::from_http_status(host, other, headers)),
     };
     let is_other_length = version.total.zip(total).is_some_and(|(ours, theirs)| ours != theirs);
-    let is_other = || version.is_contradicted_by(Version { headers, total, digest: None }, same_source);
+    let is_other = || version.definitely_differs_from(FileVersion { headers, total, digest: None }, same_source);
     if is_other_length || version.digest.is_none() && is_other() {
         Err(changed())
     } else {
-        Ok(BodyPosition { at, total })
+        Ok(BodyPositionInFile { at, total })
     }
 }
 
 /// Returns whether a response to a request with `Range` and `If-Range` continues an earlier partial download at offset
 /// `from`.
-pub fn continues_same_version(version: Version<'_>, from: u64, status: StatusCode, headers: &HeaderMap) -> bool {
+pub fn continues_same_version(version: FileVersion<'_>, from: u64, status: StatusCode, headers: &HeaderMap) -> bool {
     let request = RangeRequest { from, headers: HeaderMap::new() };
     status == StatusCode::PARTIAL_CONTENT
         && locate_response_body_in_file(version, &request, "", status, headers, true).is_ok()
@@ -117,9 +124,11 @@ pub fn strong_validator(headers: &HeaderMap) -> Option<HeaderValue> {
 /// Returns whether `Last-Modified` is old enough to be a strong validator (RFC 9110 8.8.2.2). A file that was modified
 /// just before it was sent could have changed again within the same second. The margin also allows for clock skew.
 fn is_last_modified_strong(headers: &HeaderMap) -> bool {
-    const STRONG_DATE_AGE_MIN: Duration = Duration::from_secs(60);
+    const STRONG_LAST_MODIFIED_AGE_MIN: Duration = Duration::from_secs(60);
     match (date_header(headers, LAST_MODIFIED), date_header(headers, DATE)) {
-        (Some(modified), Some(sent)) => sent.duration_since(modified).is_ok_and(|age| age >= STRONG_DATE_AGE_MIN),
+        (Some(modified), Some(sent)) => {
+            sent.duration_since(modified).is_ok_and(|age| age >= STRONG_LAST_MODIFIED_AGE_MIN)
+        }
         _ => false,
     }
 }
@@ -189,33 +198,40 @@ mod tests {
     use super::*;
     use crate::content::Digest;
 
-    fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
+    fn header_map(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
         pairs.iter().map(|(n, v)| (n.parse::<HeaderName>().unwrap(), HeaderValue::from_static(v))).collect()
     }
 
-    const MODIFIED: &str = "Mon, 02 Jan 2023 03:04:05 GMT";
+    const SAMPLE_LAST_MODIFIED: &str = "Mon, 02 Jan 2023 03:04:05 GMT";
 
-    fn version(headers: &HeaderMap, digest_known: bool) -> Version<'_> {
-        static DIGEST: LazyLock<Digest> = LazyLock::new(|| Digest::from_hex_by_length(&"0".repeat(64)).unwrap());
-        Version { headers, total: Some(1_000_000), digest: digest_known.then(|| &*DIGEST) }
+    fn sample_file_version(headers: &HeaderMap, digest_known: bool) -> FileVersion<'_> {
+        static SAMPLE_DIGEST: LazyLock<Digest> = LazyLock::new(|| Digest::from_hex_by_length(&"0".repeat(64)).unwrap());
+        FileVersion { headers, total: Some(1_000_000), digest: digest_known.then(|| &*SAMPLE_DIGEST) }
     }
 
     #[test]
     fn resume_request_depends_on_the_known_validators() {
-        let tagged = headers(&[("etag", "\"a\""), ("last-modified", MODIFIED)]);
-        let weak =
-            headers(&[("etag", "W/\"a\""), ("last-modified", MODIFIED), ("date", "Tue, 03 Jan 2023 03:04:05 GMT")]);
-        let bare = headers(&[]);
+        let tagged = header_map(&[("etag", "\"a\""), ("last-modified", SAMPLE_LAST_MODIFIED)]);
+        let weak = header_map(&[
+            ("etag", "W/\"a\""),
+            ("last-modified", SAMPLE_LAST_MODIFIED),
+            ("date", "Tue, 03 Jan 2023 03:04:05 GMT"),
+        ]);
+        let bare = header_map(&[]);
         let ask = |head: &HeaderMap, digest, start, end, same| {
-            let q = range_request(version(head, digest), start, end, same);
+            let q = build_resume_request(sample_file_version(head, digest), start, end, same);
             let text = |name: &str| q.headers.get(name).map(|v| v.to_str().unwrap().to_owned());
             (q.from, text("range"), text("if-range"))
         };
         let some = |s: &str| Some(s.to_owned());
         assert_eq!(ask(&tagged, false, 500_000, None, true), (500_000, some("bytes=500000-"), some("\"a\"")));
         assert_eq!(ask(&tagged, false, 500, Some(600), true), (500, some("bytes=500-599"), some("\"a\"")));
-        assert_eq!(ask(&weak, false, 500_000, None, true), (500_000, some("bytes=500000-"), some(MODIFIED)));
-        // On another mirror, an overlap is compared instead of sending `If-Range`, unless the digest is known.
+        assert_eq!(
+            ask(&weak, false, 500_000, None, true),
+            (500_000, some("bytes=500000-"), some(SAMPLE_LAST_MODIFIED))
+        );
+        // When resuming from another mirror, the request has no `If-Range`. Instead, it starts earlier so that already
+        // downloaded bytes can be compared, unless the file's digest is known.
         assert_eq!(ask(&tagged, false, 500_000, None, false), (434_464, some("bytes=434464-"), None));
         assert_eq!(ask(&tagged, true, 500_000, None, false), (500_000, some("bytes=500000-"), None));
         // Without a validator or a digest, the whole file is fetched again and compared.
@@ -226,7 +242,7 @@ mod tests {
     #[test]
     fn last_modified_is_strong_only_if_a_minute_old() {
         let strong = |tag: &'static str, modified: &'static str, sent: Option<&'static str>| {
-            let mut head = headers(&[("etag", tag), ("last-modified", modified)]);
+            let mut head = header_map(&[("etag", tag), ("last-modified", modified)]);
             head.extend(sent.map(|sent| (DATE, HeaderValue::from_static(sent))));
             strong_validator(&head).map(|value| value.to_str().unwrap().to_owned())
         };
@@ -239,21 +255,31 @@ mod tests {
             (Some("soon"), false),
             (None, false),
         ] {
-            assert_eq!(strong("W/\"a\"", MODIFIED, sent), counts.then(|| MODIFIED.to_owned()), "{sent:?}");
-            assert_eq!(strong("\"a\"", MODIFIED, sent), Some("\"a\"".to_owned()), "{sent:?}");
+            assert_eq!(
+                strong("W/\"a\"", SAMPLE_LAST_MODIFIED, sent),
+                counts.then(|| SAMPLE_LAST_MODIFIED.to_owned()),
+                "{sent:?}"
+            );
+            assert_eq!(strong("\"a\"", SAMPLE_LAST_MODIFIED, sent), Some("\"a\"".to_owned()), "{sent:?}");
         }
         assert_eq!(strong("W/\"a\"", "yesterday", Some("Mon, 02 Jan 2023 03:05:05 GMT")), None);
     }
 
     #[test]
     fn resume_response_is_checked_against_the_known_version() {
-        let ours = headers(&[("etag", "\"a\""), ("last-modified", MODIFIED)]);
+        let ours = header_map(&[("etag", "\"a\""), ("last-modified", SAMPLE_LAST_MODIFIED)]);
         let judge = |digest, same, status: u16, theirs: &[(&'static str, &'static str)]| {
             let q = RangeRequest { from: 500, headers: HeaderMap::new() };
             let status = StatusCode::from_u16(status).unwrap();
-            let part =
-                locate_response_body_in_file(version(&ours, digest), &q, "example.org", status, &headers(theirs), same);
-            part.map(|part| part.at).map_err(|f| f.label())
+            let part = locate_response_body_in_file(
+                sample_file_version(&ours, digest),
+                &q,
+                "example.org",
+                status,
+                &header_map(theirs),
+                same,
+            );
+            part.map(|part| part.at).map_err(|f| f.cause_label())
         };
         let range = ("content-range", "bytes 500-999999/1000000");
         assert_eq!(judge(false, true, 206, &[range, ("etag", "\"a\"")]), Ok(500));

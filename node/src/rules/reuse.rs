@@ -7,18 +7,18 @@ use http::{HeaderMap, StatusCode};
 
 use super::age::{current_age, freshness_lifetime};
 use super::cache_control::Directives;
-use super::storing::Head;
+use super::storing::CachedResponseHead;
 use crate::os::clock::Timestamp;
 
 /// How long past its expiry a response can be served while upstream is unreachable, unless `stale-if-error` sets a
 /// limit.
 const OFFLINE_STALENESS_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// A cached response with the time at which it was last known to be current. Its headers must come from
-/// `stored_headers`.
+/// A cached response with the time at which it was last known to be current. Its `Age` header must hold the age on
+/// arrival, as set when the response was cached.
 #[derive(Debug, Clone, Copy)]
 pub struct StoredResponse<'a> {
-    pub head: &'a Head,
+    pub head: &'a CachedResponseHead,
     /// When the response arrived or was last revalidated.
     pub confirmed_at: Timestamp,
 }
@@ -49,7 +49,11 @@ enum RevalidationReason {
 }
 
 /// Decides whether the cached response, if there is one, can satisfy `request` (RFC 9111 4).
-pub fn decide_reuse(request: &HeaderMap, stored: Option<StoredResponse<'_>>, now: Timestamp) -> CacheDecision {
+pub fn decide_cached_response_use(
+    request: &HeaderMap,
+    stored: Option<StoredResponse<'_>>,
+    now: Timestamp,
+) -> CacheDecision {
     let options = Directives::from_headers(request);
     let Some(stored) = stored else {
         return if options.has("only-if-cached") { CacheDecision::NotCached } else { CacheDecision::Fetch };
@@ -84,33 +88,36 @@ fn revalidation_reason(
     let unchanging = fresh && control.has("immutable");
     // `max-stale` limits how stale a response the client accepts. Without an argument, there is no limit (RFC 9111
     // 5.2.1.2).
-    let tolerance =
-        if options.has_without_argument("max-stale") { Some(Duration::MAX) } else { options.seconds("max-stale") };
+    let tolerance = if options.has_without_argument("max-stale") {
+        Some(Duration::MAX)
+    } else {
+        options.directive_duration("max-stale")
+    };
     let max_stale = tolerance.filter(|_| allows_serving_stale(&control));
-    if let Some(max_age) = options.seconds("max-age")
+    if let Some(max_age) = options.directive_duration("max-age")
         && age > max_age.saturating_add(max_stale.unwrap_or_default())
         && !unchanging
     {
         return Some(RevalidationReason::Required);
     }
     // `max-age=0` forces revalidation even if the response is less than a second old.
-    if options.seconds("max-age") == Some(Duration::ZERO) && max_stale.is_none() && !unchanging {
+    if options.directive_duration("max-age") == Some(Duration::ZERO) && max_stale.is_none() && !unchanging {
         return Some(RevalidationReason::Required);
     }
-    let min_fresh = options.seconds("min-fresh").unwrap_or_default();
+    let min_fresh = options.directive_duration("min-fresh").unwrap_or_default();
     let fresh_enough = fresh && life.saturating_sub(age) >= min_fresh;
     let stale_by = age.saturating_sub(life);
     let tolerated = min_fresh.is_zero() && max_stale.is_some_and(|most| stale_by <= most);
     (!fresh_enough && !tolerated).then_some(RevalidationReason::Stale)
 }
 
-/// Returns whether `stale-while-revalidate` allows serving the response immediately (RFC 5861 3). A client with its own
-/// freshness directives must wait for revalidation.
+/// Returns whether `stale-while-revalidate` allows serving the response immediately (RFC 5861 3). A client whose
+/// request has `max-age`, `min-fresh` or a similar directive must wait for revalidation.
 fn allows_stale_while_revalidate(options: &Directives, stored: &StoredResponse<'_>, age: Duration) -> bool {
     let control = Directives::from_response(&stored.head.headers);
     let stale_by = age.saturating_sub(freshness_lifetime(stored.head.status, &stored.head.headers));
     let undemanding = !["min-fresh", "max-age", "max-stale", "only-if-cached"].iter().any(|name| options.has(name));
-    let most = control.seconds("stale-while-revalidate");
+    let most = control.directive_duration("stale-while-revalidate");
     allows_serving_stale(&control) && undemanding && most.is_some_and(|most| stale_by < most)
 }
 
@@ -147,7 +154,7 @@ pub fn age_if_servable_after_error(
     if !allows_serving_stale(&control) || options.has("no-cache") {
         return None;
     }
-    let granted = control.seconds("stale-if-error").max(options.seconds("stale-if-error"));
+    let granted = control.directive_duration("stale-if-error").max(options.directive_duration("stale-if-error"));
     let most = match failure {
         RevalidationFailure::Unreachable => granted.unwrap_or(OFFLINE_STALENESS_MAX),
         RevalidationFailure::Status(status) if matches!(status.as_u16(), 500 | 502 | 503 | 504) => granted?,

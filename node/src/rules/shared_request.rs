@@ -6,7 +6,7 @@ use http::header::{
 };
 use http::{HeaderMap, HeaderValue};
 
-/// The conditional request headers, which refer to the client's own copy.
+/// The conditional request headers, which refer to the copy of the file that the client already has.
 const CONDITIONAL_HEADERS: [HeaderName; 5] =
     [IF_MATCH, IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_UNMODIFIED_SINCE, IF_RANGE];
 
@@ -43,7 +43,7 @@ fn is_standard_credential_header(name: &HeaderName) -> bool {
 /// Returns whether servers are known to change links, redirects, the method or the content based on this header without
 /// listing it in `Vary`. A client could use such a header to poison the cache.
 fn is_cache_poisoning_header(name: &HeaderName) -> bool {
-    const HEADER_NAMES: [&str; 16] = [
+    const CACHE_POISONING_HEADERS: [&str; 16] = [
         "forwarded",
         "front-end-https",
         // Responses with CORS headers often omit `Vary: Origin`.
@@ -62,7 +62,7 @@ fn is_cache_poisoning_header(name: &HeaderName) -> bool {
         "x-rewrite-url",
         "x-url-scheme",
     ];
-    HEADER_NAMES.contains(&name.as_str()) || name.as_str().ends_with("-override")
+    CACHE_POISONING_HEADERS.contains(&name.as_str()) || name.as_str().ends_with("-override")
 }
 
 /// Returns whether the header is removed from an upstream request whose response several clients will share. Removing
@@ -84,12 +84,12 @@ pub fn is_conditional_or_partial(headers: &HeaderMap) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::headers;
+    use super::super::header_map;
     use super::*;
 
     #[test]
     fn request_with_cache_poisoning_header_is_not_shared() {
-        let browser = headers(&[
+        let browser = header_map(&[
             ("host", "example.org"),
             ("accept-encoding", "gzip"),
             ("accept-language", "de"),
@@ -100,11 +100,11 @@ mod tests {
             ("range", "bytes=0-"),
             ("x-forwarded-for", "192.0.2.1"),
         ]);
-        let sent = headers(&[("accept-encoding", "gzip"), ("accept-language", "de"), ("npm-command", "install")]);
+        let sent = header_map(&[("accept-encoding", "gzip"), ("accept-language", "de"), ("npm-command", "install")]);
         assert_eq!(shareable_request_headers(&browser), Some(sent));
         for name in ["x-forwarded-host", "x-rewrite-url", "forwarded", "origin", "x-http-method-override", "x-api-key"]
         {
-            assert_eq!(shareable_request_headers(&headers(&[("host", "example.org"), (name, "x")])), None, "{name}");
+            assert_eq!(shareable_request_headers(&header_map(&[("host", "example.org"), (name, "x")])), None, "{name}");
         }
     }
 
@@ -129,7 +129,7 @@ mod tests {
             (&[("range", "bytes=0-"), ("if-range", "\"a\"")], true),
             (&[("if-none-match", "\"a\"")], true),
         ] {
-            assert_eq!(is_conditional_or_partial(&headers(pairs)), less, "{pairs:?}");
+            assert_eq!(is_conditional_or_partial(&header_map(pairs)), less, "{pairs:?}");
         }
     }
 }

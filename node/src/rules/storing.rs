@@ -7,7 +7,7 @@ use http::header::{
 };
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 
-use super::age::{ExchangeTimes, explicit_lifetime, initial_age, is_heuristically_cacheable};
+use super::age::{RequestResponseTimes, explicit_lifetime, initial_age, is_heuristically_cacheable};
 use super::cache_control::Directives;
 use super::version;
 use crate::content::Url;
@@ -15,14 +15,14 @@ use crate::os::clock::Timestamp;
 
 /// The status and upstream headers that are cached with a response body.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Head {
+pub struct CachedResponseHead {
     pub status: StatusCode,
     pub headers: HeaderMap,
 }
 
 /// The reason why a response is not cached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NotStored {
+pub enum NotCachedReason {
     /// The status is not cacheable: it is 1xx, 206, 304 or invalid, or the response has `must-understand` and the node
     /// does not know the caching rules for the status.
     Status,
@@ -48,33 +48,36 @@ pub enum NotStored {
 
 /// Checks whether the response to a GET request can be cached (RFC 9111 3). The caller must check that the body is
 /// complete.
-pub fn check_storable(request: &HeaderMap, status: StatusCode, headers: &HeaderMap) -> Result<(), NotStored> {
+pub fn check_storable(request: &HeaderMap, status: StatusCode, headers: &HeaderMap) -> Result<(), NotCachedReason> {
     let control = Directives::from_response(headers);
     let shared = control.has("public") || control.has("s-maxage");
-    refuse_caching_if(!matches!(status.as_u16(), 200..600) || matches!(status.as_u16(), 206 | 304), NotStored::Status)?;
-    refuse_caching_if(Directives::from_headers(request).has("no-store"), NotStored::RequestNoStore)?;
+    refuse_caching_if(
+        !matches!(status.as_u16(), 200..600) || matches!(status.as_u16(), 206 | 304),
+        NotCachedReason::Status,
+    )?;
+    refuse_caching_if(Directives::from_headers(request).has("no-store"), NotCachedReason::RequestNoStore)?;
     match control.has("must-understand") {
         // A cache that implements `must-understand` ignores the accompanying `no-store` (RFC 9111 5.2.2.3).
-        true => refuse_caching_if(!is_heuristically_cacheable(status), NotStored::Status)?,
-        false => refuse_caching_if(control.has("no-store"), NotStored::NoStore)?,
+        true => refuse_caching_if(!is_heuristically_cacheable(status), NotCachedReason::Status)?,
+        false => refuse_caching_if(control.has("no-store"), NotCachedReason::NoStore)?,
     }
-    refuse_caching_if(control.has_without_argument("private"), NotStored::Private)?;
+    refuse_caching_if(control.has_without_argument("private"), NotCachedReason::Private)?;
     let with_leave = shared || control.has("must-revalidate");
-    refuse_caching_if(request.contains_key(AUTHORIZATION) && !with_leave, NotStored::Authorized)?;
+    refuse_caching_if(request.contains_key(AUTHORIZATION) && !with_leave, NotCachedReason::Authorized)?;
     // RFC 9111 7.3 expects servers to mark responses with cookies as private, but they often do not. Cache such
     // responses only if `public` or `s-maxage` explicitly allows sharing.
     let cookies = headers.contains_key(SET_COOKIE) || request.contains_key(COOKIE);
-    refuse_caching_if(cookies && !shared, NotStored::Cookie)?;
-    refuse_caching_if(super::vary_header_names(headers).is_none(), NotStored::Varies)?;
+    refuse_caching_if(cookies && !shared, NotCachedReason::Cookie)?;
+    refuse_caching_if(super::vary_header_names(headers).is_none(), NotCachedReason::Varies)?;
     let explicit = explicit_lifetime(&control, headers);
     let permitted = control.has("public") || explicit.is_some() || is_heuristically_cacheable(status);
-    refuse_caching_if(!permitted, NotStored::NotPermitted)?;
+    refuse_caching_if(!permitted, NotCachedReason::NotPermitted)?;
     let fresh = explicit.is_some_and(|life| !life.is_zero());
     let validated = headers.contains_key(ETAG) || headers.contains_key(LAST_MODIFIED);
-    refuse_caching_if(!fresh && !validated, NotStored::Useless)
+    refuse_caching_if(!fresh && !validated, NotCachedReason::Useless)
 }
 
-pub(super) fn refuse_caching_if(refused: bool, why: NotStored) -> Result<(), NotStored> {
+pub(super) fn refuse_caching_if(refused: bool, why: NotCachedReason) -> Result<(), NotCachedReason> {
     if refused { Err(why) } else { Ok(()) }
 }
 
@@ -95,10 +98,11 @@ pub fn is_response_shareable_with_request(request: &HeaderMap, headers: &HeaderM
 
 /// Returns the headers to cache (RFC 9111 3.1). Client-specific headers are removed and a missing `Date` is added.
 /// `Age` is set to the age on arrival, so that the current age can be calculated from the arrival time alone.
-pub fn stored_headers(headers: &HeaderMap, exchange: ExchangeTimes) -> HeaderMap {
+pub fn headers_for_caching(headers: &HeaderMap, exchange: RequestResponseTimes) -> HeaderMap {
     let control = Directives::from_response(headers);
     // Drop the headers that `no-cache="…"` (RFC 9111 5.2.2.4) or `private="…"` (RFC 9111 5.2.2.7) lists.
-    let qualified: Vec<_> = control.header_names("no-cache").chain(control.header_names("private")).collect();
+    let qualified: Vec<_> =
+        control.headers_named_by_directive("no-cache").chain(control.headers_named_by_directive("private")).collect();
     let mut kept = filter_headers(headers, |name| is_end_to_end(name) && !qualified.contains(name));
     ensure_date_header(&mut kept, exchange.responded_at);
     kept.insert(AGE, initial_age(headers, exchange).as_secs().into());
@@ -115,9 +119,13 @@ pub fn ensure_date_header(headers: &mut HeaderMap, came_at: Timestamp) {
 
 /// Merges the headers of a 304 into the cached headers (RFC 9111 3.2). Headers that describe the cached body are not
 /// changed.
-pub fn headers_after_revalidation(stored: &HeaderMap, headers: &HeaderMap, exchange: ExchangeTimes) -> HeaderMap {
+pub fn headers_after_revalidation(
+    stored: &HeaderMap,
+    headers: &HeaderMap,
+    exchange: RequestResponseTimes,
+) -> HeaderMap {
     let mut updated = stored.clone();
-    merge_updated_headers(&mut updated, &stored_headers(headers, exchange));
+    merge_updated_headers(&mut updated, &headers_for_caching(headers, exchange));
     updated
 }
 
@@ -138,8 +146,8 @@ pub fn merge_updated_headers(head: &mut HeaderMap, new: &HeaderMap) {
     }
 }
 
-/// Returns only the freshness and validator headers of a 304. This is used for requests with credentials, where the
-/// other headers may be specific to that client.
+/// Returns only the freshness and validator headers of a 304. If the request had credentials, only these headers update
+/// the cached response, because the other headers may be specific to that client.
 pub fn freshness_headers(headers: &HeaderMap) -> HeaderMap {
     const FRESHNESS_HEADERS: [HeaderName; 6] = [AGE, CACHE_CONTROL, DATE, ETAG, EXPIRES, LAST_MODIFIED];
     filter_headers(headers, |name| FRESHNESS_HEADERS.contains(name))
@@ -147,9 +155,10 @@ pub fn freshness_headers(headers: &HeaderMap) -> HeaderMap {
 
 /// Returns the response headers that only the client that caused the fetch receives, and that are never served from the
 /// cache (RFC 9111 5.2.2.4, 5.2.2.7).
-pub fn private_headers(headers: &HeaderMap) -> HeaderMap {
+pub fn client_specific_headers(headers: &HeaderMap) -> HeaderMap {
     let control = Directives::from_response(headers);
-    let qualified: Vec<_> = control.header_names("no-cache").chain(control.header_names("private")).collect();
+    let qualified: Vec<_> =
+        control.headers_named_by_directive("no-cache").chain(control.headers_named_by_directive("private")).collect();
     filter_headers(headers, |name| *name == SET_COOKIE || is_end_to_end(name) && qualified.contains(name))
 }
 

@@ -4,7 +4,7 @@ use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING, HeaderName, VARY};
 use http::{HeaderMap, HeaderValue, StatusCode};
 
 use super::cache_control::split_list_members;
-use super::storing::Head;
+use super::storing::CachedResponseHead;
 use crate::content::{KeyHash, Url};
 
 /// Maximum number of header names in `Vary`. A longer list is treated like `*`.
@@ -55,21 +55,21 @@ pub struct AddedVariant {
 impl Variants {
     /// The HTTP status that marks a cache entry as a `Variants` record. Real responses with this status are never
     /// cached.
-    const MARKER_STATUS: StatusCode = StatusCode::CONTINUE;
-    const GENERATION_HEADER: HeaderName = HeaderName::from_static("generation");
-    const KEY_HEADER: HeaderName = HeaderName::from_static("variant");
+    const RECORD_MARKER_STATUS: StatusCode = StatusCode::CONTINUE;
+    const KEY_SALT_HEADER: HeaderName = HeaderName::from_static("generation");
+    const VARIANT_KEY_HEADER: HeaderName = HeaderName::from_static("variant");
 
     /// Decodes a `Variants` record from a cache entry's headers. Returns `None` if the entry is an ordinary response.
-    pub fn from_head(head: &Head) -> Option<Self> {
+    pub fn from_cached_head(head: &CachedResponseHead) -> Option<Self> {
         let headers = &head.headers;
         let text = |value: &HeaderValue| value.to_str().ok().map(str::to_owned);
         let key = |value: &HeaderValue| u128::from_str_radix(value.to_str().ok()?, 16).ok();
-        (head.status == Self::MARKER_STATUS).then_some(())?;
+        (head.status == Self::RECORD_MARKER_STATUS).then_some(())?;
         Some(Self {
-            generation: headers.get(Self::GENERATION_HEADER).and_then(text)?,
+            generation: headers.get(Self::KEY_SALT_HEADER).and_then(text)?,
             names: vary_header_names(headers).filter(|names| !names.is_empty())?,
             keys: headers
-                .get_all(Self::KEY_HEADER)
+                .get_all(Self::VARIANT_KEY_HEADER)
                 .iter()
                 .filter_map(key)
                 .map(|key| KeyHash(key.to_be_bytes()))
@@ -78,18 +78,18 @@ impl Variants {
     }
 
     /// Encodes this `Variants` record as the headers of a cache entry.
-    pub fn to_head(&self) -> Head {
+    pub fn to_cached_head(&self) -> CachedResponseHead {
         let mut headers = HeaderMap::new();
-        headers.extend(HeaderValue::try_from(&self.generation).ok().map(|value| (Self::GENERATION_HEADER, value)));
+        headers.extend(HeaderValue::try_from(&self.generation).ok().map(|value| (Self::KEY_SALT_HEADER, value)));
         for name in &self.names {
             headers.append(VARY, HeaderValue::from(name.clone()));
         }
         for key in &self.keys {
             if let Ok(value) = HeaderValue::try_from(format!("{:032x}", u128::from_be_bytes(key.0))) {
-                headers.append(Self::KEY_HEADER, value);
+                headers.append(Self::VARIANT_KEY_HEADER, value);
             }
         }
-        Head { status: Self::MARKER_STATUS, headers }
+        CachedResponseHead { status: Self::RECORD_MARKER_STATUS, headers }
     }
 
     /// Returns the cache key of the variant that `request` selects.
@@ -108,9 +108,9 @@ impl Variants {
         KeyHash::of(text.as_bytes())
     }
 
-    /// Adds the response to `request`, which varies by `names`, to the `existing` variants. If the response varies by
-    /// additional headers, the `Variants` record switches to the new `generation` and all existing variants are
-    /// dropped.
+    /// Adds a variant to the `existing` variants of `url`. The variant is the response to `request`, and `names` are
+    /// the headers in its `Vary`. If `names` has headers that the existing variants do not vary by, all existing
+    /// variants are dropped, and `generation` becomes the new value that is mixed into the variants' cache keys.
     pub fn add(
         existing: Option<Self>,
         url: &Url,
@@ -157,13 +157,13 @@ fn normalise_header(name: &HeaderName, request: &HeaderMap) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::headers;
+    use super::super::header_map;
     use super::*;
 
     #[test]
     fn vary_yields_sorted_names_or_none_if_unusable_rfc9110_12_5_5() {
         let names = |pairs| {
-            vary_header_names(&headers(pairs)).map(|n| n.iter().map(|n| n.to_string()).collect::<Vec<_>>().join(" "))
+            vary_header_names(&header_map(pairs)).map(|n| n.iter().map(|n| n.to_string()).collect::<Vec<_>>().join(" "))
         };
         for (pairs, expected) in [
             (&[][..], Some("")),
@@ -179,25 +179,25 @@ mod tests {
         }
     }
 
-    fn url() -> Url {
+    fn sample_url() -> Url {
         Url::parse("http://example.org/a").unwrap()
     }
 
     fn variants_varying_by(names: &[HeaderName]) -> Variants {
-        Variants::add(None, &url(), &HeaderMap::new(), names, "1".into()).variants
+        Variants::add(None, &sample_url(), &HeaderMap::new(), names, "1".into()).variants
     }
 
     #[test]
     fn encoded_response_varies_by_accept_encoding() {
-        assert_eq!(vary_header_names(&headers(&[("content-encoding", "gzip")])), Some(vec![ACCEPT_ENCODING]));
-        assert_eq!(vary_header_names(&headers(&[("content-encoding", "identity")])), Some(vec![]));
-        assert_eq!(vary_header_names(&headers(&[("content-encoding", "gzip"), ("vary", "*")])), None);
+        assert_eq!(vary_header_names(&header_map(&[("content-encoding", "gzip")])), Some(vec![ACCEPT_ENCODING]));
+        assert_eq!(vary_header_names(&header_map(&[("content-encoding", "identity")])), Some(vec![]));
+        assert_eq!(vary_header_names(&header_map(&[("content-encoding", "gzip"), ("vary", "*")])), None);
     }
 
     #[test]
     fn equivalent_request_headers_select_the_same_variant_rfc9111_4_1() {
         let varies = variants_varying_by(&[ACCEPT_ENCODING, http::header::ACCEPT_LANGUAGE]);
-        let key = |pairs| varies.variant_key(&url(), &headers(pairs));
+        let key = |pairs| varies.variant_key(&sample_url(), &header_map(pairs));
         for (a, b, same) in [
             (&[][..], &[][..], true),
             (&[], &[("user-agent", "x")], true),
@@ -212,21 +212,21 @@ mod tests {
         ] {
             assert_eq!(key(a) == key(b), same, "{a:?} {b:?}");
         }
-        assert_ne!(key(&[]), url().key_hash());
+        assert_ne!(key(&[]), sample_url().key_hash());
     }
 
     #[test]
     fn variants_record_round_trips_and_differs_from_a_response() {
         let mut list = variants_varying_by(&[ACCEPT_ENCODING, http::header::ACCEPT_LANGUAGE]);
         for coding in ["gzip", "br"] {
-            let request = headers(&[("accept-encoding", coding)]);
-            list = Variants::add(Some(list), &url(), &request, &[ACCEPT_ENCODING], "2".into()).variants;
+            let request = header_map(&[("accept-encoding", coding)]);
+            list = Variants::add(Some(list), &sample_url(), &request, &[ACCEPT_ENCODING], "2".into()).variants;
         }
         assert_eq!((list.keys.len(), list.generation.as_str()), (3, "1"));
-        let head = list.to_head();
-        assert_eq!(Variants::from_head(&head), Some(list));
-        assert_eq!(Variants::from_head(&Head { status: StatusCode::OK, ..head.clone() }), None);
-        assert_eq!(Variants::from_head(&Head { headers: HeaderMap::new(), ..head }), None);
+        let head = list.to_cached_head();
+        assert_eq!(Variants::from_cached_head(&head), Some(list));
+        assert_eq!(Variants::from_cached_head(&CachedResponseHead { status: StatusCode::OK, ..head.clone() }), None);
+        assert_eq!(Variants::from_cached_head(&CachedResponseHead { headers: HeaderMap::new(), ..head }), None);
     }
 
     #[test]
@@ -236,7 +236,7 @@ mod tests {
         for i in 0..=VARIANTS_PER_URL_MAX {
             let request =
                 HeaderMap::from_iter([(ACCEPT_ENCODING, HeaderValue::try_from(format!("coding-{i}")).unwrap())]);
-            let admitted = Variants::add(list, &url(), &request, &[ACCEPT_ENCODING], "1".into());
+            let admitted = Variants::add(list, &sample_url(), &request, &[ACCEPT_ENCODING], "1".into());
             keys.push(admitted.key);
             let gone: &[KeyHash] = if i == VARIANTS_PER_URL_MAX { &keys[..1] } else { &[] };
             assert_eq!(admitted.superfluous, gone);
@@ -248,17 +248,17 @@ mod tests {
     #[test]
     fn additional_vary_header_changes_all_keys() {
         let before = variants_varying_by(&[ACCEPT_ENCODING]);
-        let old = before.variant_key(&url(), &HeaderMap::new());
+        let old = before.variant_key(&sample_url(), &HeaderMap::new());
         let more = [http::header::ACCEPT_LANGUAGE];
-        let after = Variants::add(Some(before.clone()), &url(), &HeaderMap::new(), &more, "2".into());
+        let after = Variants::add(Some(before.clone()), &sample_url(), &HeaderMap::new(), &more, "2".into());
         assert_eq!(after.variants.names, [ACCEPT_ENCODING, http::header::ACCEPT_LANGUAGE]);
         assert_eq!(after.superfluous, [old]);
         assert_ne!(after.key, old);
-        // A response that varies by fewer headers, or by none, keeps the existing key.
-        let less = Variants::add(Some(before), &url(), &HeaderMap::new(), &[], "2".into());
+        // A response that varies by fewer headers than the earlier responses, or by none, keeps the existing cache key.
+        let less = Variants::add(Some(before), &sample_url(), &HeaderMap::new(), &[], "2".into());
         assert_eq!((less.key, less.superfluous), (old, vec![]));
         // If the `Variants` record is lost, the old variants become unreachable.
-        let lost = Variants::add(None, &url(), &HeaderMap::new(), &[ACCEPT_ENCODING], "3".into());
+        let lost = Variants::add(None, &sample_url(), &HeaderMap::new(), &[ACCEPT_ENCODING], "3".into());
         assert_ne!(lost.key, old);
     }
 
@@ -268,7 +268,7 @@ mod tests {
             let list = variants_varying_by(&[http::header::ACCEPT_LANGUAGE]);
             let key = |text: &str| {
                 let value = HeaderValue::from_str(text).unwrap();
-                list.variant_key(&url(), &HeaderMap::from_iter([(http::header::ACCEPT_LANGUAGE, value)]))
+                list.variant_key(&sample_url(), &HeaderMap::from_iter([(http::header::ACCEPT_LANGUAGE, value)]))
             };
             proptest::prop_assert_eq!(key(&a) == key(&b), a == b);
         }

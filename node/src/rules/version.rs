@@ -10,11 +10,12 @@ use crate::content::Digest;
 
 /// The information that identifies one version of a file.
 #[derive(Debug, Clone, Copy)]
-pub struct Version<'a> {
+pub struct FileVersion<'a> {
     /// The headers of the response that delivered this version.
     pub headers: &'a HeaderMap,
     pub total: Option<u64>,
-    /// The expected digest, if it identifies the exact bytes ([`Digest::is_exact`]).
+    /// The expected digest, unless it covers only the unpacked content and so does not identify the file's exact bytes
+    /// ([`Digest::identifies_exact_bytes`]).
     pub digest: Option<&'a Digest>,
 }
 
@@ -50,16 +51,16 @@ pub fn add_etags(headers: &mut HeaderMap, other: &HeaderMap) {
     }
 }
 
-impl Version<'_> {
+impl FileVersion<'_> {
     /// Compares `theirs` with this version of a file, first by digest, then by entity tag and size, and then by
     /// `Last-Modified` and size. An earlier date means an older version, so that a lagging mirror cannot roll a
-    /// repository back. That rule is ignored if this version's date is in the future according to the other server's
-    /// clock. Any other difference counts as newer.
+    /// repository back. An earlier date is not treated as older if this version's date is in the future according to
+    /// the other server's clock. Any other difference counts as newer.
     ///
     /// Different tags from the same server mean different versions. If `one_server` is false, different tags prove
     /// nothing, because each mirror generates its own. Mirrors do preserve dates. If one size is unknown, matching tags
     /// still prove that the versions are the same, but matching dates do not.
-    pub fn compare(self, theirs: Version<'_>, one_server: bool) -> VersionOrder {
+    pub fn compare(self, theirs: FileVersion<'_>, one_server: bool) -> VersionOrder {
         let is_other_length = self.total.zip(theirs.total).is_some_and(|(ours, theirs)| ours != theirs);
         let tag = theirs.headers.get(ETAG).filter(|_| self.headers.contains_key(ETAG));
         let same_tag =
@@ -80,7 +81,7 @@ impl Version<'_> {
     }
 
     /// Returns whether `theirs` is definitely a different version. A missing size or validator is not a contradiction.
-    pub fn is_contradicted_by(self, theirs: Version<'_>, one_server: bool) -> bool {
+    pub fn definitely_differs_from(self, theirs: FileVersion<'_>, one_server: bool) -> bool {
         let differs = |name| {
             let both = self.headers.get(&name).zip(theirs.headers.get(&name));
             both.is_some_and(|(ours, theirs)| ours != theirs)
@@ -136,17 +137,17 @@ pub fn not_modified_confirms_cached_response(stored: &HeaderMap, headers: &Heade
 
 /// Compares entity tags strongly: they must be identical and not weak (RFC 9110 8.8.3.2).
 pub fn etags_match_strongly(a: &[u8], b: &[u8]) -> bool {
-    a == b && is_opaque_tag(a)
+    a == b && is_quoted_etag(a)
 }
 
 /// Compares entity tags weakly, ignoring any `W/` prefix (RFC 9110 8.8.3.2).
 pub fn etags_match_weakly(a: &[u8], b: &[u8]) -> bool {
     let opaque = |tag: &'_ [u8]| tag.strip_prefix(b"W/").unwrap_or(tag).to_vec();
     let (a, b) = (opaque(a), opaque(b));
-    a == b && is_opaque_tag(&a)
+    a == b && is_quoted_etag(&a)
 }
 
-fn is_opaque_tag(tag: &[u8]) -> bool {
+fn is_quoted_etag(tag: &[u8]) -> bool {
     tag.len() >= 2 && tag.starts_with(b"\"") && tag.ends_with(b"\"")
 }
 
@@ -166,22 +167,22 @@ pub fn single_header_value(headers: &HeaderMap, name: HeaderName) -> Option<&Hea
 mod tests {
     use super::*;
 
-    const NOON: &str = "Mon, 02 Jan 2023 12:00:00 GMT";
-    const ELEVEN_AM: &str = "Mon, 02 Jan 2023 11:00:00 GMT";
+    const NOON_HTTP_DATE: &str = "Mon, 02 Jan 2023 12:00:00 GMT";
+    const ELEVEN_AM_HTTP_DATE: &str = "Mon, 02 Jan 2023 11:00:00 GMT";
 
-    fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
+    fn header_map(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
         pairs.iter().map(|(n, v)| (HeaderName::from_static(n), HeaderValue::from_static(v))).collect()
     }
 
-    fn compare_headers(
+    fn compare_versions_by_headers(
         ours: &[(&'static str, &'static str)],
         theirs: &[(&'static str, &'static str)],
         one: bool,
     ) -> VersionOrder {
         let length =
             theirs.iter().find(|(name, _)| *name == "content-length").map(|(_, length)| length.parse().unwrap());
-        let (ours, theirs) = (headers(ours), headers(theirs));
-        let of = |fields, total| Version { headers: fields, total, digest: None };
+        let (ours, theirs) = (header_map(ours), header_map(theirs));
+        let of = |fields, total| FileVersion { headers: fields, total, digest: None };
         of(&ours, Some(10)).compare(of(&theirs, length), one)
     }
 
@@ -217,7 +218,7 @@ mod tests {
             (vec![], vec![], VersionOrder::Newer),
             (vec![monday], vec![], VersionOrder::Newer),
         ] {
-            assert_eq!(compare_headers(&ours, &theirs, true), version, "{ours:?} {theirs:?}");
+            assert_eq!(compare_versions_by_headers(&ours, &theirs, true), version, "{ours:?} {theirs:?}");
         }
         for (ours, theirs, version) in [
             (vec![a, monday], vec![b, monday, short], VersionOrder::Same),
@@ -227,7 +228,7 @@ mod tests {
             (vec![a, tuesday], vec![b, monday, short], VersionOrder::Older),
             (vec![a], vec![b, short], VersionOrder::Newer),
         ] {
-            assert_eq!(compare_headers(&ours, &theirs, false), version, "{ours:?} {theirs:?}");
+            assert_eq!(compare_versions_by_headers(&ours, &theirs, false), version, "{ours:?} {theirs:?}");
         }
     }
 
@@ -236,12 +237,12 @@ mod tests {
         let tag = ("etag", "\"a\"");
         for (pairs, tells) in [
             (&[tag][..], true),
-            (&[tag, ("last-modified", NOON)], true),
-            (&[("last-modified", NOON)], false),
+            (&[tag, ("last-modified", NOON_HTTP_DATE)], true),
+            (&[("last-modified", NOON_HTTP_DATE)], false),
             (&[tag, ("last-modified", "Tue, 01 Jan 1980 00:00:00 GMT")], false),
             (&[], false),
         ] {
-            assert_eq!(has_reliable_etag(&headers(pairs)), tells, "{pairs:?}");
+            assert_eq!(has_reliable_etag(&header_map(pairs)), tells, "{pairs:?}");
         }
     }
 
@@ -254,15 +255,19 @@ mod tests {
             (&[("etag", "\"a\"")], &[("etag", "W/\"a\"")], true),
             (&[("etag", "W/\"a\"")], &[("etag", "W/\"a\"")], true),
             (&[("etag", "W/\"a\"")], &[("etag", "\"a\"")], false),
-            (&[("last-modified", NOON)], &[("etag", "\"a\"")], false),
-            (&[("last-modified", NOON)], &[("last-modified", NOON)], true),
-            (&[("last-modified", NOON)], &[("last-modified", ELEVEN_AM)], false),
-            (&[("etag", "\"a\""), ("last-modified", NOON)], &[("etag", "\"a\""), ("last-modified", ELEVEN_AM)], true),
-            (&[("etag", "\"a\"")], &[("last-modified", ELEVEN_AM)], true),
+            (&[("last-modified", NOON_HTTP_DATE)], &[("etag", "\"a\"")], false),
+            (&[("last-modified", NOON_HTTP_DATE)], &[("last-modified", NOON_HTTP_DATE)], true),
+            (&[("last-modified", NOON_HTTP_DATE)], &[("last-modified", ELEVEN_AM_HTTP_DATE)], false),
+            (
+                &[("etag", "\"a\""), ("last-modified", NOON_HTTP_DATE)],
+                &[("etag", "\"a\""), ("last-modified", ELEVEN_AM_HTTP_DATE)],
+                true,
+            ),
+            (&[("etag", "\"a\"")], &[("last-modified", ELEVEN_AM_HTTP_DATE)], true),
             (&[], &[], true),
         ] {
             assert_eq!(
-                not_modified_confirms_cached_response(&headers(stored), &headers(named)),
+                not_modified_confirms_cached_response(&header_map(stored), &header_map(named)),
                 valid,
                 "{stored:?} {named:?}"
             );

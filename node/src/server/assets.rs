@@ -6,23 +6,23 @@ use http::{HeaderMap, HeaderValue, Response, StatusCode};
 
 use super::pages::text_response;
 
-const JAVASCRIPT_TYPE: &str = "text/javascript; charset=utf-8";
-const CSS_TYPE: &str = "text/css; charset=utf-8";
+const JAVASCRIPT_CONTENT_TYPE: &str = "text/javascript; charset=utf-8";
+const CSS_CONTENT_TYPE: &str = "text/css; charset=utf-8";
 
 /// The name under `/-/assets/`, the content type and the content of each file.
-const ASSETS: [(&str, &str, &str); 6] = [
-    ("page.css", CSS_TYPE, include_str!("assets/page.css")),
-    ("page.js", JAVASCRIPT_TYPE, include_str!("assets/page.js")),
-    ("uplot.css", CSS_TYPE, include_str!("assets/uplot.css")),
-    ("uplot.js", JAVASCRIPT_TYPE, include_str!("assets/uplot.js")),
+const WEB_UI_ASSETS: [(&str, &str, &str); 6] = [
+    ("page.css", CSS_CONTENT_TYPE, include_str!("assets/page.css")),
+    ("page.js", JAVASCRIPT_CONTENT_TYPE, include_str!("assets/page.js")),
+    ("uplot.css", CSS_CONTENT_TYPE, include_str!("assets/uplot.css")),
+    ("uplot.js", JAVASCRIPT_CONTENT_TYPE, include_str!("assets/uplot.js")),
     ("uplot.LICENSE", "text/plain; charset=utf-8", include_str!("assets/uplot.LICENSE")),
     ("icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
 ];
 
 /// Serves the asset at `path`, with 304 if the client's `ETag` matches. Returns `None` for other paths.
-pub(super) fn respond(path: &str, headers: &HeaderMap) -> Option<Response<Bytes>> {
+pub(super) fn serve_web_ui_asset(path: &str, headers: &HeaderMap) -> Option<Response<Bytes>> {
     let name = path.split('?').next()?.strip_prefix("/-/assets/")?;
-    let (_, kind, content) = ASSETS.into_iter().find(|(asset_name, ..)| *asset_name == name)?;
+    let (_, kind, content) = WEB_UI_ASSETS.into_iter().find(|(asset_name, ..)| *asset_name == name)?;
     let tag = format!("\"{}\"", blake3::hash(content.as_bytes()).to_hex().get(..16)?);
     let client_etags = headers.get(IF_NONE_MATCH).and_then(|tags| tags.to_str().ok());
     let mut response = match client_etags.is_some_and(|tags| tags.split(',').any(|etag| etag.trim() == tag)) {
@@ -43,20 +43,20 @@ mod tests {
     #[test]
     fn matching_etag_returns_304() {
         let mut headers = HeaderMap::new();
-        let first = respond("/-/assets/page.css", &headers).unwrap();
+        let first = serve_web_ui_asset("/-/assets/page.css", &headers).unwrap();
         assert!(first.status() == StatusCode::OK && first.body().len() > 1000);
         for (tags, status) in [("\"other\"", 200), ("\"other\", TAG", 304)] {
             let tags = tags.replace("TAG", first.headers()[ETAG].to_str().unwrap());
             headers.insert(IF_NONE_MATCH, HeaderValue::try_from(tags).unwrap());
-            let again = respond("/-/assets/page.css", &headers).unwrap();
+            let again = serve_web_ui_asset("/-/assets/page.css", &headers).unwrap();
             assert_eq!((again.status().as_u16(), again.body().is_empty()), (status, status == 304));
         }
-        assert!(respond("/-/assets/../secret", &headers).is_none());
+        assert!(serve_web_ui_asset("/-/assets/../secret", &headers).is_none());
     }
 
     #[test]
     fn assets_use_no_external_urls_or_dynamic_code() {
-        for (name, _, content) in ASSETS.iter().filter(|(name, ..)| name.starts_with("page.")) {
+        for (name, _, content) in WEB_UI_ASSETS.iter().filter(|(name, ..)| name.starts_with("page.")) {
             for word in ["http:", "https:", "@import", "eval(", "new Function", "document.write"] {
                 assert!(!content.contains(word), "{name} has {word}");
             }

@@ -16,10 +16,10 @@ use tokio::sync::OnceCell;
 
 use super::pages::text_response;
 use crate::fault::Fault;
-use crate::os::mapping::Mapping;
+use crate::os::mapping::FileMapping;
 use crate::os::tasks;
 use other_machines::BinaryDirectory;
-pub use other_machines::binaries_in;
+pub use other_machines::binary_paths_by_architecture;
 
 const BINARIES_URL_PREFIX: &str = "/-/program/";
 const INSTALL_SCRIPT_NAME: &str = "install";
@@ -54,15 +54,15 @@ impl BinaryInfo {
         Self { path, machine: machine.into(), sha256: sha256.into(), others: Vec::new() }
     }
 
-    /// Returns one `SHA256 MACHINE` line for each binary, as the setup and install scripts expect them. The last line
-    /// has no newline.
+    /// Returns one line for each binary, with its SHA-256 and its CPU architecture. The setup and install scripts
+    /// verify their download against these lines. The last line has no newline.
     pub fn checksum_lines(&self) -> String {
         let all = std::iter::once(self).chain(&self.others);
         all.map(|binary| format!("{} {}", binary.sha256, binary.machine)).collect::<Vec<_>>().join("\n")
     }
 }
 
-/// Returns the script that installs a binary from the node at this `HOST:PORT`.
+/// Returns the shell script that downloads the imirror binary from `node`, which is a `HOST:PORT`, and installs it.
 pub fn install_script(binaries: &BinaryInfo, node: &str) -> String {
     let from = format!("http://{node}{}", BINARIES_URL_PREFIX.trim_end_matches('/'));
     let script = include_str!("../../../deploy/install.sh");
@@ -75,7 +75,7 @@ pub fn install_script_url(node: &str) -> String {
 }
 
 /// Serves a binary or the install script. `node` is the `HOST:PORT` by which the client reached this node.
-pub(super) async fn respond(path: &str, node: &str) -> Option<Response<Bytes>> {
+pub(super) async fn serve_binary_or_install_script(path: &str, node: &str) -> Option<Response<Bytes>> {
     let response = match path.strip_prefix(BINARIES_URL_PREFIX)? {
         INSTALL_SCRIPT_NAME => describe_served_binaries().await.map(|binaries| {
             text_response(StatusCode::OK, "text/x-shellscript; charset=utf-8", install_script(&binaries, node))
@@ -93,7 +93,7 @@ async fn serve_binary(file_name: &str) -> Result<Response<Bytes>, Fault> {
     let requested = file_name.strip_prefix(BINARY_NAME_PREFIX).unwrap_or_default().to_owned();
     let content = match requested == cpu_architecture() {
         true => Some(read_running_binary().map_err(|error| unreadable_binary_fault(&error))?),
-        false => read_blocking(move || OTHER_ARCHITECTURE_BINARIES.read(&requested)).await?,
+        false => read_on_blocking_thread(move || OTHER_ARCHITECTURE_BINARIES.read_binary(&requested)).await?,
     };
     if let Some(content) = content {
         return Ok(text_response(StatusCode::OK, "application/octet-stream", content));
@@ -111,10 +111,10 @@ async fn serve_binary(file_name: &str) -> Result<Response<Bytes>, Fault> {
 /// Returns the URL paths and checksums of the running binary and of the binaries for other architectures. Each file is
 /// read once to compute its SHA-256.
 pub(super) async fn describe_served_binaries() -> Result<BinaryInfo, Fault> {
-    static SHA256: OnceCell<String> = OnceCell::const_new();
-    let hash = || read_blocking(|| read_running_binary().map(|content| sha256_hex(&content)));
-    let mut own = BinaryInfo::new(&cpu_architecture(), SHA256.get_or_try_init(hash).await?);
-    let others = read_blocking(|| Ok(OTHER_ARCHITECTURE_BINARIES.describe_binaries())).await?;
+    static RUNNING_BINARY_SHA256: OnceCell<String> = OnceCell::const_new();
+    let hash = || read_on_blocking_thread(|| read_running_binary().map(|content| sha256_hex(&content)));
+    let mut own = BinaryInfo::new(&cpu_architecture(), RUNNING_BINARY_SHA256.get_or_try_init(hash).await?);
+    let others = read_on_blocking_thread(|| Ok(OTHER_ARCHITECTURE_BINARIES.describe_binaries())).await?;
     own.others = others.into_iter().filter(|other| other.machine != own.machine).collect();
     Ok(own)
 }
@@ -124,7 +124,9 @@ pub(super) fn sha256_hex(content: &[u8]) -> String {
     format!("{:x}", Sha256::digest(content))
 }
 
-async fn read_blocking<T: Send + 'static>(read: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, Fault> {
+async fn read_on_blocking_thread<T: Send + 'static>(
+    read: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, Fault> {
     let result = tasks::run_blocking("reading a binary", read).await;
     result
         .map_err(|_| Fault::internal("cannot read the imirror binary"))?
@@ -136,12 +138,12 @@ async fn read_blocking<T: Send + 'static>(read: impl FnOnce() -> io::Result<T> +
 fn read_running_binary() -> io::Result<Bytes> {
     let file = File::open("/proc/self/exe")?;
     let len = file.metadata()?.len();
-    let mapping: Arc<Mapping> = Mapping::new(file, len)?;
+    let mapping: Arc<FileMapping> = FileMapping::new(file, len)?;
     Ok(mapping.bytes(0..len))
 }
 
 fn unreadable_binary_fault(error: &io::Error) -> Fault {
-    Fault::disk("the imirror binary", error)
+    Fault::from_disk_error("the imirror binary", error)
 }
 
 fn cpu_architecture() -> String {
@@ -155,7 +157,7 @@ mod tests {
     #[tokio::test]
     async fn served_binary_matches_running_executable() {
         let program = describe_served_binaries().await.unwrap();
-        let served = respond(&program.path, "").await.unwrap();
+        let served = serve_binary_or_install_script(&program.path, "").await.unwrap();
         assert_eq!(served.status(), StatusCode::OK);
         assert!(served.body()[..] == std::fs::read(std::env::current_exe().unwrap()).unwrap());
         assert_eq!(program.sha256, sha256_hex(served.body()));
@@ -163,7 +165,7 @@ mod tests {
 
     #[tokio::test]
     async fn install_script_contains_url_and_checksum() {
-        let script = respond("/-/program/install", "192.0.2.1:3142").await.unwrap();
+        let script = serve_binary_or_install_script("/-/program/install", "192.0.2.1:3142").await.unwrap();
         let text = String::from_utf8_lossy(script.body()).into_owned();
         let BinaryInfo { machine, sha256, .. } = describe_served_binaries().await.unwrap();
         assert!(text.contains("FROM='http://192.0.2.1:3142/-/program'") && !text.contains("@FROM@"), "{text}");
@@ -171,10 +173,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn missing_architecture_gets_404_naming_available_binary() {
-        let other = respond("/-/program/imirror-vax", "").await.unwrap();
+    async fn request_for_unavailable_architecture_gets_404_that_lists_the_available_binaries() {
+        let other = serve_binary_or_install_script("/-/program/imirror-vax", "").await.unwrap();
         assert_eq!(other.status(), StatusCode::NOT_FOUND);
         assert!(String::from_utf8_lossy(other.body()).contains(&cpu_architecture()));
-        assert!(respond("/-/programs", "").await.is_none());
+        assert!(serve_binary_or_install_script("/-/programs", "").await.is_none());
     }
 }

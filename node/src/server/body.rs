@@ -1,6 +1,7 @@
 //! Response bodies: cached objects, downloads in progress, passed-through responses and short texts.
 //!
-//! Pieces that are already in memory need no allocation. Waiting for a piece allocates one boxed future.
+//! A body is sent in chunks. A chunk that is already in memory needs no allocation. Waiting for a chunk from the disk
+//! or the network allocates one boxed future.
 
 use std::ops::Range;
 use std::pin::Pin;
@@ -12,21 +13,21 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use http_body::{Body, Frame, SizeHint};
 
-use super::meter::ResponseMeter;
+use super::meter::ResponseRecorder;
 use crate::fault::{Cause, Fault};
 use crate::fetch::DownloadReader;
-use crate::proxy::{Proxy, ResponseContent, Segments, StoredContent};
+use crate::proxy::{Proxy, RemainingBodySegments, ResponseContent, StoredContent};
 use crate::upstream::UpstreamBody;
 
-/// Maximum size of one piece of a response body. It is large enough to need few calls, and small enough to be fair to
-/// other clients.
-const CHUNK_BYTES: u64 = 2 * 1024 * 1024;
+/// Maximum size of one chunk of a response body. Large chunks need fewer system calls, but a very large chunk would
+/// delay the other clients on the same thread.
+const BODY_CHUNK_BYTES_MAX: u64 = 2 * 1024 * 1024;
 
 /// A response body for hyper. If it is dropped before its end, the client has disconnected.
 pub(super) struct ResponseBody {
     source: BodySource,
-    segments: Segments,
-    meter: ResponseMeter,
+    segments: RemainingBodySegments,
+    meter: ResponseRecorder,
 }
 
 enum BodySource {
@@ -41,15 +42,15 @@ enum BodySource {
 }
 
 impl ResponseBody {
-    pub(super) fn new(content: ResponseContent, meter: ResponseMeter) -> Self {
+    pub(super) fn new(content: ResponseContent, meter: ResponseRecorder) -> Self {
         let (source, segments) = match content {
-            ResponseContent::Empty => (BodySource::Done, Segments::default()),
-            ResponseContent::Text(text) if text.is_empty() => (BodySource::Done, Segments::default()),
-            ResponseContent::Text(text) => (BodySource::Text(text), Segments::default()),
+            ResponseContent::Empty => (BodySource::Done, RemainingBodySegments::default()),
+            ResponseContent::Text(text) if text.is_empty() => (BodySource::Done, RemainingBodySegments::default()),
+            ResponseContent::Text(text) => (BodySource::Text(text), RemainingBodySegments::default()),
             ResponseContent::Stored(stored, segments) => (BodySource::Stored(stored), segments),
             ResponseContent::Partial(reader, segments) => (BodySource::Partial(reader), segments),
-            ResponseContent::PassedThrough(body) => (BodySource::PassedThrough(body), Segments::default()),
-            ResponseContent::Live(texts) => (BodySource::Live(texts), Segments::default()),
+            ResponseContent::PassedThrough(body) => (BodySource::PassedThrough(body), RemainingBodySegments::default()),
+            ResponseContent::Live(texts) => (BodySource::Live(texts), RemainingBodySegments::default()),
         };
         let mut body = Self { source, segments, meter };
         if matches!(body.source, BodySource::Done) {
@@ -64,24 +65,24 @@ impl ResponseBody {
         // For the first piece of the body, use the request's start time as the current time. A short response then
         // reads the system clock only once.
         let now = || match self.meter.sent_bytes() {
-            0 => self.meter.started(),
+            0 => self.meter.request_start_time(),
             _ => self.meter.client().service.clock.now(),
         };
         let bytes = match &self.source {
-            BodySource::Stored(stored) => stored.blob.ready_bytes(range, now())?,
-            BodySource::Partial(reader) => reader.ready_bytes(range)?,
+            BodySource::Stored(stored) => stored.blob.try_read_bytes(range, now())?,
+            BodySource::Partial(reader) => reader.bytes_without_waiting(range)?,
             _ => return None,
         };
         self.register_file_for_sendfile();
         Some(bytes)
     }
 
-    /// Registers the body's memory-mapped file with the client's connection, so that the connection can send slices of
-    /// that file with `sendfile`.
+    /// Tells the client's connection which memory-mapped file the body comes from. The connection can then recognise
+    /// slices of that mapping, and send them with `sendfile` instead of copying them.
     fn register_file_for_sendfile(&self) {
         let mapping = match &self.source {
             BodySource::Stored(stored) => stored.blob.mapping(),
-            BodySource::Partial(reader) => reader.mapping(),
+            BodySource::Partial(reader) => reader.memory_mapping(),
             _ => None,
         };
         if let Some(mapping) = mapping {
@@ -117,7 +118,8 @@ impl ResponseBody {
         let more_at_hand = matches!(self.source, BodySource::Stored(_))
             && self.segments.remaining_bytes().is_some_and(|rest| rest > 0);
         self.meter.client().outbox.set_more_data_follows(more_at_hand);
-        // hyper does not poll again once it has received `Content-Length` bytes.
+        // Mark the response as complete now, because hyper does not poll the body again once it has received
+        // `Content-Length` bytes.
         if self.segments.remaining_bytes() == Some(0) {
             self.meter.mark_complete();
         }
@@ -126,7 +128,7 @@ impl ResponseBody {
 
     /// Aborts the response on the next poll. On an error, hyper discards unsent data, which can include the headers.
     /// Returning `Pending` first makes hyper flush that data.
-    fn fail(&mut self, fault: Fault, cx: &Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Fault>>> {
+    fn abort_after_flush(&mut self, fault: Fault, cx: &Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Fault>>> {
         self.meter.record_failure(&fault);
         self.source = BodySource::Failed(fault);
         cx.waker().wake_by_ref();
@@ -154,7 +156,7 @@ async fn refetch_and_read_range(
         return (BodySource::Done, Err(fault));
     }
     tracing::warn!(url = %stored.entry.url, %fault, "a cached file is corrupt or unreadable; downloading it again");
-    match proxy.refetch_damaged(&stored.entry).await {
+    match proxy.refetch_damaged_object(&stored.entry).await {
         Ok(reader) => read_from_download(Box::new(reader), range).await,
         Err(fault) => (BodySource::Done, Err(fault)),
     }
@@ -191,7 +193,7 @@ impl Body for ResponseBody {
                         }
                         return Poll::Ready(Some(Ok(frame)));
                     }
-                    Some(Err(fault)) => return this.fail(fault, cx),
+                    Some(Err(fault)) => return this.abort_after_flush(fault, cx),
                     None => return this.finish(),
                 },
                 BodySource::Live(texts) => match ready!(texts.poll_next_unpin(cx)) {
@@ -209,16 +211,19 @@ impl Body for ResponseBody {
                         }
                         Ok(None) if this.segments.is_open_ended() => return this.finish(),
                         Ok(None) => {
-                            return this.fail(Fault::internal("the file ended before the whole response was sent"), cx);
+                            return this.abort_after_flush(
+                                Fault::internal("the requested file is shorter than its announced length"),
+                                cx,
+                            );
                         }
-                        Err(fault) => return this.fail(fault, cx),
+                        Err(fault) => return this.abort_after_flush(fault, cx),
                     }
                 }
                 BodySource::Stored(_) | BodySource::Partial(_) => {
-                    if let Some(text) = this.segments.take_text() {
+                    if let Some(text) = this.segments.take_literal_text() {
                         return this.send_frame(text);
                     }
-                    let Some(range) = this.segments.next_data_range(CHUNK_BYTES) else { return this.finish() };
+                    let Some(range) = this.segments.next_data_range(BODY_CHUNK_BYTES_MAX) else { return this.finish() };
                     match this.chunk_if_in_memory(range.clone()) {
                         Some(bytes) => {
                             this.segments.advance(bytes.len() as u64);

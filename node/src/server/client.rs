@@ -25,41 +25,41 @@ use tokio::task::coop;
 
 use super::body::ResponseBody;
 use super::connection_limit::{ConnectionLimiter, REQUEST_HEADERS_TIMEOUT};
-use super::fast_path::{FastPath, FastPathExit};
+use super::fast_path::{FastPathConnection, FastPathExit};
 use super::head_timer::HeaderTimeoutTimer;
-use super::meter::{RequestTarget, ResponseMeter};
-use super::pages::{self, Operations};
-use super::pipeline::Pipeline;
-use super::redirected::ProbedHosts;
-use super::tap::PipelineReadingStream;
+use super::meter::{RequestTarget, ResponseRecorder};
+use super::pages::{self, WebApiBackend};
+use super::pipeline::RequestPipeline;
+use super::redirected::HostIsNodeCache;
+use super::tap::RequestPeekingStream;
 use crate::config;
 use crate::family::package_manager_for_user_agent;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Clock;
-use crate::os::sendfile::{MappingQueue, SendfileStream};
+use crate::os::sendfile::{SendfileQueue, SendfileStream};
 use crate::os::{net, tasks};
-use crate::proxy::read_ahead::ReadAheadSlots;
+use crate::proxy::read_ahead::ReadAheadLimiter;
 use crate::proxy::{ClientConnection, Proxy, ProxyResponse, RequestLineRef, ResponseContent};
 use crate::repository::KnownRepositories;
-use crate::telemetry::{Outcome, Subject, Telemetry};
+use crate::telemetry::{Outcome, RequestedContentKind, Telemetry};
 
 /// Maximum number of concurrent client connections.
 const CLIENT_CONNECTIONS_MAX: usize = 8192;
 
 /// A connection is closed if the client reads nothing for this long. Mirrors typically allow one to a few minutes.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(600);
+const CLIENT_WRITE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// During shutdown, how long the node waits for the first request of a client that has already connected.
 const SHUTDOWN_FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum size of a request's headers, in bytes.
-pub(super) const HEAD_BYTES_MAX: usize = 64 * 1024;
+pub(super) const REQUEST_HEAD_BYTES_MAX: usize = 64 * 1024;
 
-pub(super) const HEADERS_MAX: usize = 64;
+pub(super) const REQUEST_HEADERS_MAX: usize = 64;
 
 /// The state of one client connection. Each response holds an `Arc` of this struct rather than of the global
 /// `ClientService`. If all connections updated one reference count, its cache line would bounce between CPU cores.
-pub(super) struct Client {
+pub(super) struct ClientConnectionState {
     pub(super) service: Arc<ClientService>,
     pub(super) address: IpAddr,
     pub(super) caller: ClientConnection,
@@ -68,7 +68,7 @@ pub(super) struct Client {
     /// The client's original destination, which is another machine if a firewall redirected the connection.
     pub(super) destination: Option<IpAddr>,
     pub(super) permitted: bool,
-    pub(super) outbox: MappingQueue,
+    pub(super) outbox: SendfileQueue,
     is_active: AtomicBool,
 }
 
@@ -78,21 +78,22 @@ type HandlerResult = Result<Response<ResponseBody>, Infallible>;
 /// boxed.
 pub(super) type ResponseFuture = Either<future::Ready<HandlerResult>, BoxFuture<'static, HandlerResult>>;
 
-/// Marks a response as an error that this node generated. Another server may still be able to handle the request.
+/// Marks a response as an error that this node generated, rather than one that upstream sent. A node in front of a
+/// central proxy such as Squid discards a response with this marker, and relays the request to that proxy instead.
 #[derive(Clone)]
-pub(super) struct NodeErrorMarker;
+pub(super) struct NodeGeneratedErrorMarker;
 
-/// The shared state needed to serve client requests.
+/// The HTTP server for clients, with the state that all client connections share.
 pub struct ClientService {
     pub proxy: Proxy,
     pub repos: Arc<KnownRepositories>,
     pub clients: config::Clients,
     pub telemetry: Arc<Telemetry>,
-    pub operations: Arc<dyn Operations>,
+    pub operations: Arc<dyn WebApiBackend>,
     pub name: String,
     pub clock: Clock,
-    pub hosts: ProbedHosts,
-    pub read_ahead: ReadAheadSlots,
+    pub hosts: HostIsNodeCache,
+    pub read_ahead: ReadAheadLimiter,
 }
 
 impl ClientService {
@@ -107,7 +108,7 @@ impl ClientService {
         listener: TcpListener,
         mut stop: watch::Receiver<bool>,
     ) {
-        while let Some(in_line) = limiter.join_queue().await {
+        while let Some(in_line) = limiter.reserve_place_in_wait_queue().await {
             let accepted = tokio::select! {
                 accepted = listener.accept() => accepted,
                 () = wait_for_shutdown_signal(&mut stop) => break,
@@ -116,9 +117,9 @@ impl ClientService {
                 Ok((stream, peer)) => {
                     let (service, limiter, stop) = (self.clone(), limiter.clone(), stop.clone());
                     tasks::spawn("client", async move {
-                        match limiter.acquire(in_line).await {
+                        match limiter.acquire_connection_slot(in_line).await {
                             Some(_place) => service.serve_connection(stream, peer, &limiter, stop).await,
-                            None => service.reject(stream, &limiter).await,
+                            None => service.reject_at_connection_limit(stream, &limiter).await,
                         }
                     });
                 }
@@ -129,10 +130,10 @@ impl ClientService {
         limiter.wait_until_all_connections_end().await;
     }
 
-    async fn reject(&self, stream: TcpStream, limiter: &ConnectionLimiter) {
+    async fn reject_at_connection_limit(&self, stream: TcpStream, limiter: &ConnectionLimiter) {
         let fault = Fault::new(Cause::Limit { detail: limiter.rejection_reason().into() });
         self.telemetry.count_and_record_failure(self.clock.now(), "new client connections", &fault);
-        limiter.reject(stream).await;
+        limiter.reject_with_503(stream).await;
     }
 
     async fn serve_connection(
@@ -144,14 +145,14 @@ impl ClientService {
     ) {
         let _ = stream.set_nodelay(true);
         let socket = SockRef::from(&stream);
-        let _ = socket.set_tcp_user_timeout(Some(WRITE_TIMEOUT));
+        let _ = socket.set_tcp_user_timeout(Some(CLIENT_WRITE_TIMEOUT));
         // TCP keepalive also detects a CONNECT tunnel whose client has disappeared.
-        let _ = socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(WRITE_TIMEOUT));
+        let _ = socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(CLIENT_WRITE_TIMEOUT));
         let (local, destination) = (stream.local_addr().ok(), net::original_destination(&stream));
         let mut stream = SendfileStream::new(stream);
         let outbox = stream.files_queued_for_sendfile();
         let address = peer.ip().to_canonical();
-        let client = Client::new(self, address, local, destination, outbox);
+        let client = ClientConnectionState::new(self, address, local, destination, outbox);
         let stop_signal = stop.clone();
         let mut stopped = std::pin::pin!(coop::unconstrained(wait_for_shutdown_signal(&mut stop)));
         let (mut listening, mut is_stopping) = (false, false);
@@ -165,7 +166,7 @@ impl ClientService {
             is_stopping
         };
         if client.permitted {
-            let mut fast = FastPath::new(&client, &mut stream, limiter.clone());
+            let mut fast = FastPathConnection::new(&client, &mut stream, limiter.clone());
             let end = future::poll_fn(|cx| match fast.poll_connection(cx) {
                 Poll::Pending if is_to_stop(cx) && fast.is_between_responses() => Poll::Ready(fast.pass_to_hyper()),
                 end => end,
@@ -174,16 +175,16 @@ impl ClientService {
                 return;
             }
         }
-        let pipeline = Pipeline::new(client.clone());
-        let tap = PipelineReadingStream::new(stream, pipeline.clone());
+        let pipeline = RequestPipeline::new(client.clone());
+        let tap = RequestPeekingStream::new(stream, pipeline.clone());
         let service = service_fn(|request| pipeline.handle(request));
         let connection = http1::Builder::new()
             .timer(HeaderTimeoutTimer::new(limiter.clone()))
             .title_case_headers(true)
             .half_close(false)
             .header_read_timeout(REQUEST_HEADERS_TIMEOUT)
-            .max_buf_size(HEAD_BYTES_MAX)
-            .max_headers(HEADERS_MAX)
+            .max_buf_size(REQUEST_HEAD_BYTES_MAX)
+            .max_headers(REQUEST_HEADERS_MAX)
             .serve_connection(TokioIo::new(tap.clone()), service)
             .with_upgrades();
         let mut connection = std::pin::pin!(connection);
@@ -195,7 +196,7 @@ impl ClientService {
             }
             let progress = connection.as_mut().poll(cx);
             if progress.is_pending() && !was_told {
-                if tap.poll_disconnect(cx).is_ready() {
+                if tap.poll_requests_until_disconnect(cx).is_ready() {
                     return Poll::Ready(Ok(()));
                 }
                 pipeline.start_queued_requests(cx);
@@ -215,63 +216,69 @@ impl ClientService {
     }
 }
 
-impl Client {
+impl ClientConnectionState {
     pub(super) fn new(
         service: Arc<ClientService>,
         address: IpAddr,
         local: Option<SocketAddr>,
         destination: Option<IpAddr>,
-        outbox: MappingQueue,
+        outbox: SendfileQueue,
     ) -> Arc<Self> {
         let permitted = service.clients.permits(address);
         let (caller, is_active) = (ClientConnection::for_new_connection(address), AtomicBool::new(false));
         Arc::new(Self { service, address, caller, local, destination, permitted, outbox, is_active })
     }
 
-    /// Records that the client has sent a request, so that shutdown does not wait for `SHUTDOWN_FIRST_REQUEST_TIMEOUT`.
+    /// Records that the client has sent a request on this connection. During shutdown, only a connection without any
+    /// request is given extra time to send one.
     pub(super) fn mark_request_received(&self) {
         self.is_active.store(true, Ordering::Relaxed);
     }
 
     pub(super) fn handle(self: &Arc<Self>, request: Request<Incoming>) -> ResponseFuture {
         self.mark_request_received();
-        if let Some(response) = self.handle_fast_path(&request) {
+        if let Some(response) = self.try_serve_on_fast_path(&request) {
             return Either::Left(future::ready(Ok(response)));
         }
         let client = self.clone();
-        Either::Right(Box::pin(async move { Ok(client.handle_async(request).await) }))
+        Either::Right(Box::pin(async move { Ok(client.handle_without_fast_path(request).await) }))
     }
 
-    /// Serves a request synchronously, without allocating a future, if the fast path has an entry for the request.
-    pub(super) fn handle_fast_path(self: &Arc<Self>, request: &Request<Incoming>) -> Option<Response<ResponseBody>> {
+    /// Serves a request synchronously, without allocating a future, if the node has recently served the same request
+    /// from its cache and still has the response ready. Returns `None` otherwise.
+    pub(super) fn try_serve_on_fast_path(
+        self: &Arc<Self>,
+        request: &Request<Incoming>,
+    ) -> Option<Response<ResponseBody>> {
         let line = RequestLineRef::from_request(request.method(), request.uri(), request.headers())
             .filter(|_| self.permitted)?;
         let now = self.service.clock.now();
         let found = self.service.proxy.fast_path_hit(line, self.address, now)?;
-        self.service.proxy.try_record_hit(&found, now);
-        let mut meter = ResponseMeter::start(self, now, request.method(), |name| request.headers().get(name).cloned());
+        self.service.proxy.record_hit_statistics(&found, now);
+        let mut meter =
+            ResponseRecorder::start(self, now, request.method(), |name| request.headers().get(name).cloned());
         meter.record_fast_path_hit(&found);
         Some(into_http_response(found.response(), meter, response_needs_keep_alive_header(request.headers())))
     }
 
-    async fn handle_async(self: Arc<Self>, mut request: Request<Incoming>) -> Response<ResponseBody> {
+    async fn handle_without_fast_path(self: Arc<Self>, mut request: Request<Incoming>) -> Response<ResponseBody> {
         let user = extract_url_credentials(request.uri()).filter(|_| request.method() != Method::CONNECT);
         if let Some((uri, authorization)) = user {
             *request.uri_mut() = uri;
             request.headers_mut().entry(AUTHORIZATION).or_insert(authorization);
         }
         let (meter, names_keep_alive) =
-            (self.start_response_meter(&request), response_needs_keep_alive_header(request.headers()));
+            (self.start_response_recorder(&request), response_needs_keep_alive_header(request.headers()));
         let (reply, meter) = self.build_response(request.map(Some), meter).await;
         into_http_response(reply, meter, names_keep_alive)
     }
 
-    pub(super) fn start_response_meter<B>(self: &Arc<Self>, request: &Request<B>) -> ResponseMeter {
+    pub(super) fn start_response_recorder<B>(self: &Arc<Self>, request: &Request<B>) -> ResponseRecorder {
         let header = |name| request.headers().get(name).cloned();
-        let mut meter = ResponseMeter::start(self, self.service.clock.now(), request.method(), header);
+        let mut meter = ResponseRecorder::start(self, self.service.clock.now(), request.method(), header);
         // Record the request target before parsing it, so that an invalid target is logged too. Administrators search
         // the access log for mistyped URLs.
-        meter.set_target(RequestTarget::Text(request.uri().to_string()), Subject::Other);
+        meter.set_request_target(RequestTarget::Text(request.uri().to_string()), RequestedContentKind::Other);
         meter
     }
 
@@ -280,15 +287,15 @@ impl Client {
     pub(super) async fn build_response(
         &self,
         request: Request<Option<Incoming>>,
-        mut meter: ResponseMeter,
-    ) -> (ProxyResponse, ResponseMeter) {
+        mut meter: ResponseRecorder,
+    ) -> (ProxyResponse, ResponseRecorder) {
         let head_only = request.method() == Method::HEAD;
         let is_connect = request.method() == Method::CONNECT;
         let service = &self.service;
         let mut reply = match self.permitted {
             true => service.route(request, self, &mut meter).await.unwrap_or_else(|fault| {
                 service.telemetry.count_and_record_failure(service.clock.now(), meter.request_target(), &fault);
-                ProxyResponse::fault(&fault, "this request", &service.name)
+                ProxyResponse::from_fault(&fault, "this request", &service.name)
             }),
             false => service.access_denied_response(self.address, request.uri().path()),
         };
@@ -317,7 +324,7 @@ fn extract_url_credentials(uri: &Uri) -> Option<(Uri, HeaderValue)> {
 
 pub(super) fn into_http_response(
     reply: ProxyResponse,
-    mut meter: ResponseMeter,
+    mut meter: ResponseRecorder,
     names_keep_alive: bool,
 ) -> Response<ResponseBody> {
     meter.record_response(&reply);
@@ -328,7 +335,7 @@ pub(super) fn into_http_response(
         response.extensions_mut().insert(ReasonPhrase::from_static(b"Connection established"));
     }
     if matches!(reply.outcome, Outcome::Error | Outcome::Denied) {
-        response.extensions_mut().insert(NodeErrorMarker);
+        response.extensions_mut().insert(NodeGeneratedErrorMarker);
     }
     *response.status_mut() = reply.status;
     *response.headers_mut() = reply.headers;

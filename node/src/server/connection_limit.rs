@@ -19,7 +19,8 @@ pub(super) const IDLE_TIMEOUT_AT_CONNECTION_LIMIT: Duration = Duration::from_sec
 /// How long a new client connection waits for a free connection slot before it receives a 503 response.
 const CONNECTION_SLOT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum number of accepted connections that wait for a slot. Further connections stay in the kernel's accept queue.
+/// Maximum number of accepted connections that wait until the node is below its connection limit. Further connections
+/// stay in the kernel's accept queue.
 const WAITING_CONNECTIONS_MAX: usize = 1024;
 
 /// Timeout for sending the 503 response to a rejected client.
@@ -45,13 +46,14 @@ impl ConnectionLimiter {
         if self.slots.available_permits() == 0 { IDLE_TIMEOUT_AT_CONNECTION_LIMIT } else { REQUEST_HEADERS_TIMEOUT }
     }
 
-    /// Reserves a position in the queue of connections that wait for a slot. Call this before accepting a connection.
-    pub(super) async fn join_queue(&self) -> Option<OwnedSemaphorePermit> {
+    /// Reserves a place among the connections that wait until the node is below its connection limit. The listener
+    /// accepts a connection only after reserving a place, which bounds the number of waiting connections.
+    pub(super) async fn reserve_place_in_wait_queue(&self) -> Option<OwnedSemaphorePermit> {
         self.waiting.clone().acquire_owned().await.ok()
     }
 
     /// Waits for a connection slot. Returns `None` if none becomes free within `CONNECTION_SLOT_TIMEOUT`.
-    pub(super) async fn acquire(&self, in_line: OwnedSemaphorePermit) -> Option<OwnedSemaphorePermit> {
+    pub(super) async fn acquire_connection_slot(&self, in_line: OwnedSemaphorePermit) -> Option<OwnedSemaphorePermit> {
         let place = timeout(CONNECTION_SLOT_TIMEOUT, self.slots.clone().acquire_owned()).await;
         drop(in_line);
         place.ok()?.ok()
@@ -64,13 +66,13 @@ impl ConnectionLimiter {
         let _ = self.slots.acquire_many(all(self.slots_max)).await;
     }
 
-    /// Returns the message for a rejected client.
+    /// Returns the message for a client that is rejected because the node is at its connection limit.
     pub(super) fn rejection_reason(&self) -> String {
         format!("all {} client connections of this node are in use", self.slots_max)
     }
 
     /// Sends a 503 response and closes the connection.
-    pub(super) async fn reject(&self, mut stream: TcpStream) {
+    pub(super) async fn reject_with_503(&self, mut stream: TcpStream) {
         let text = format!("Service Unavailable\n\n{}. Try again, or use another node.\n", self.rejection_reason());
         let head =
             "HTTP/1.1 503 Service Unavailable\r\nRetry-After: 10\r\nConnection: close\r\nContent-Type: text/plain\r\n";
@@ -94,9 +96,9 @@ mod tests {
     #[tokio::test]
     async fn shutdown_waits_for_accepted_connections() {
         let limiter = ConnectionLimiter::new(2);
-        let in_line = limiter.join_queue().await.unwrap();
+        let in_line = limiter.reserve_place_in_wait_queue().await.unwrap();
         assert!(limiter.wait_until_all_connections_end().now_or_never().is_none(), "a queued connection counts");
-        let place = limiter.acquire(in_line).await.unwrap();
+        let place = limiter.acquire_connection_slot(in_line).await.unwrap();
         assert!(limiter.wait_until_all_connections_end().now_or_never().is_none(), "an active connection counts");
         drop(place);
         limiter.wait_until_all_connections_end().await;

@@ -46,22 +46,23 @@ impl Default for EventBroadcaster {
 impl EventBroadcaster {
     /// Sends an event to all connected browsers. If no browser is connected, `json` is not called.
     pub fn broadcast(&self, json: impl FnOnce() -> String) {
-        if self.listener_count() > 0 {
+        if self.connected_browser_count() > 0 {
             self.latest.send_replace(LatestEvent::Event(format_event(&json())));
         }
     }
 
-    /// Ends all event streams and rejects new listeners.
+    /// Ends the event streams of all connected browsers, and refuses new subscriptions.
     pub fn close(&self) {
         self.latest.send_replace(LatestEvent::Closed);
     }
 
     /// Returns the number of browsers that are connected to the event stream.
-    pub fn listener_count(&self) -> usize {
+    pub fn connected_browser_count(&self) -> usize {
         self.latest.receiver_count()
     }
 
-    /// Returns an event stream that starts with `json`. Returns `None` at the listener limit or after `close`.
+    /// Returns a stream of server-sent events for one browser, whose first event is the result of `json`. Returns
+    /// `None` if too many browsers are connected, or if the broadcaster has been closed.
     pub(super) fn subscribe(&self, json: impl FnOnce() -> String) -> Option<BoxStream<'static, Bytes>> {
         let seat = self.slots.clone().try_acquire_owned().ok()?;
         let updates = self.latest.subscribe();
@@ -120,7 +121,7 @@ mod tests {
         let mut listeners: Vec<_> = (0..EVENT_STREAMS_MAX).map(|_| events.subscribe(|| "1".into()).unwrap()).collect();
         assert!(events.subscribe(|| "1".into()).is_none());
         listeners.pop();
-        assert_eq!(events.listener_count(), EVENT_STREAMS_MAX - 1);
+        assert_eq!(events.connected_browser_count(), EVENT_STREAMS_MAX - 1);
         assert!(events.subscribe(|| "1".into()).is_some());
     }
 }

@@ -21,33 +21,34 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::coop;
 use tokio::time::{Instant, Sleep};
 
-use super::client::{Client, needs_keep_alive_header};
+use super::client::{ClientConnectionState, needs_keep_alive_header};
 use super::connection_limit::{ConnectionLimiter, IDLE_TIMEOUT_AT_CONNECTION_LIMIT};
-use super::meter::ResponseMeter;
-use crate::os::clock::{HttpDate, Timestamp};
+use super::meter::ResponseRecorder;
+use crate::os::clock::{CachedDateHeader, Timestamp};
 use crate::os::sendfile::SendfileStream;
 use crate::proxy::{FastPathHit, RequestLineRef};
-use crate::store::{Blob, ReadyBytes};
+use crate::store::{Blob, VerifiedBytesLocation};
 
-/// Size of the read buffer. Requests with longer headers go to hyper.
-const READ_BUFFER_BYTES: usize = 4096;
+/// Size of the buffer into which the fast path reads requests. A request that does not fit is left to hyper, the
+/// general HTTP server.
+const REQUEST_BUFFER_BYTES: usize = 4096;
 
 /// Maximum number of request headers on the fast path. Package managers send only a few.
-const HEADERS_MAX: usize = 16;
+const FAST_PATH_HEADER_COUNT_MAX: usize = 16;
 
-/// Maximum object size on the fast path. hyper sends larger objects in pieces, so that other connections can run in
-/// between.
+/// Maximum size of a cached file that is served without hyper. hyper sends a larger file in chunks, so that the thread
+/// can serve other connections between the chunks.
 const FAST_PATH_OBJECT_BYTES_MAX: u64 = 256 * 1024;
 
-/// A client connection whose requests are served directly from the cache, without hyper, for as long as they are
-/// simple.
-pub(super) struct FastPath<'a> {
-    client: &'a Arc<Client>,
+/// A client connection that is served directly from the cache, without hyper, for as long as the client sends only
+/// simple GET requests for recently used files.
+pub(super) struct FastPathConnection<'a> {
+    client: &'a Arc<ClientConnectionState>,
     stream: &'a mut SendfileStream,
     /// Input that has not been handled yet: an incomplete request, or requests pipelined after the current one.
     unread: Vec<u8>,
     sending: Option<PartlySentResponse>,
-    date: HttpDate,
+    date: CachedDateHeader,
     timeout: IdleTimer,
 }
 
@@ -64,7 +65,7 @@ pub(super) enum FastPathExit {
 struct PartlySentResponse {
     head: Bytes,
     body: Bytes,
-    meter: ResponseMeter,
+    meter: ResponseRecorder,
     /// Keeps the cached file from being evicted while the response is being sent.
     _blob: Arc<Blob>,
 }
@@ -73,25 +74,30 @@ struct PartlySentResponse {
 struct IdleTimer {
     limiter: ConnectionLimiter,
     idle_since: Timestamp,
-    /// This timer is reset only when it fires before the connection's real deadline. Resetting the timer for every
-    /// request measurably slows down responses.
+    /// A request only updates `idle_since`, because resetting a timer for every request measurably slows down
+    /// responses. When the timer fires, the real deadline is computed from `idle_since`, and the timer is set again if
+    /// necessary.
     timer: Pin<Box<Sleep>>,
     is_armed: bool,
 }
 
 /// The result of handling one request on the fast path.
-enum RequestOutcome {
+enum FastPathRequestOutcome {
     Sent,
     Pending,
     NeedsHyper,
     Failed,
 }
 
-impl<'a> FastPath<'a> {
-    pub(super) fn new(client: &'a Arc<Client>, stream: &'a mut SendfileStream, limiter: ConnectionLimiter) -> Self {
+impl<'a> FastPathConnection<'a> {
+    pub(super) fn new(
+        client: &'a Arc<ClientConnectionState>,
+        stream: &'a mut SendfileStream,
+        limiter: ConnectionLimiter,
+    ) -> Self {
         let timer = Box::pin(tokio::time::sleep(IDLE_TIMEOUT_AT_CONNECTION_LIMIT));
         let timeout = IdleTimer { limiter, idle_since: client.service.clock.now(), timer, is_armed: false };
-        Self { client, stream, unread: Vec::new(), sending: None, date: HttpDate::default(), timeout }
+        Self { client, stream, unread: Vec::new(), sending: None, date: CachedDateHeader::default(), timeout }
     }
 
     /// Returns whether the connection is between two responses, with no partly sent response.
@@ -101,11 +107,12 @@ impl<'a> FastPath<'a> {
 
     /// Hands the connection to hyper, together with the unhandled input.
     pub(super) fn pass_to_hyper(&mut self) -> FastPathExit {
-        self.stream.unread(std::mem::take(&mut self.unread));
+        self.stream.push_back_bytes(std::mem::take(&mut self.unread));
         FastPathExit::PassedToHyper
     }
 
-    /// Serves requests. Returns `Ready` when the fast path ends.
+    /// Serves simple requests from the cache. Returns `Ready` when the connection has closed or must be handed over to
+    /// hyper.
     pub(super) fn poll_connection(&mut self, cx: &mut Context<'_>) -> Poll<FastPathExit> {
         let end = self.poll_requests(cx);
         if end.is_pending() && self.sending.is_none() {
@@ -124,22 +131,22 @@ impl<'a> FastPath<'a> {
                 return Poll::Ready(FastPathExit::Closed);
             }
         }
-        let mut space = [MaybeUninit::uninit(); READ_BUFFER_BYTES];
+        let mut space = [MaybeUninit::uninit(); REQUEST_BUFFER_BYTES];
         let mut input = ReadBuf::uninit(&mut space);
         input.put_slice(&self.unread);
         self.unread.clear();
         let mut answered = 0;
         loop {
-            let mut headers = [MaybeUninit::uninit(); HEADERS_MAX];
+            let mut headers = [MaybeUninit::uninit(); FAST_PATH_HEADER_COUNT_MAX];
             match FastPathRequest::parse(&input.filled()[answered..], &mut headers) {
                 Some(Status::Complete((plain, len))) => match self.respond(cx, &plain) {
-                    RequestOutcome::Sent => answered += len,
-                    RequestOutcome::Pending => {
+                    FastPathRequestOutcome::Sent => answered += len,
+                    FastPathRequestOutcome::Pending => {
                         self.unread.extend_from_slice(&input.filled()[answered + len..]);
                         return Poll::Pending;
                     }
-                    RequestOutcome::NeedsHyper => break,
-                    RequestOutcome::Failed => return Poll::Ready(FastPathExit::Closed),
+                    FastPathRequestOutcome::NeedsHyper => break,
+                    FastPathRequestOutcome::Failed => return Poll::Ready(FastPathExit::Closed),
                 },
                 Some(Status::Partial) => {
                     let len = input.filled().len();
@@ -165,23 +172,23 @@ impl<'a> FastPath<'a> {
         Poll::Ready(self.pass_to_hyper())
     }
 
-    fn respond(&mut self, cx: &mut Context<'_>, plain: &FastPathRequest<'_, '_>) -> RequestOutcome {
+    fn respond(&mut self, cx: &mut Context<'_>, plain: &FastPathRequest<'_, '_>) -> FastPathRequestOutcome {
         let service = &self.client.service;
         let now = service.clock.now();
         let Some(found) = service.proxy.fast_path_hit(plain.line, self.client.address, now) else {
-            return RequestOutcome::NeedsHyper;
+            return FastPathRequestOutcome::NeedsHyper;
         };
         let (blob, len) = (&found.hot.blob, found.hot.entry.size);
         let Some(ready) = Some(0..len)
             .filter(|_| len <= FAST_PATH_OBJECT_BYTES_MAX)
-            .and_then(|all| blob.locate_ready_bytes(&all, now))
+            .and_then(|all| blob.locate_verified_bytes(&all, now))
         else {
-            return RequestOutcome::NeedsHyper;
+            return FastPathRequestOutcome::NeedsHyper;
         };
-        service.proxy.try_record_hit(&found, now);
+        service.proxy.record_hit_statistics(&found, now);
         self.client.mark_request_received();
         self.timeout.idle_since = now;
-        let mut meter = ResponseMeter::start(self.client, now, &Method::GET, |name| plain.header(&name));
+        let mut meter = ResponseRecorder::start(self.client, now, &Method::GET, |name| plain.header(&name));
         meter.record_fast_path_hit(&found);
         meter.add_sent_bytes(len);
 
@@ -190,39 +197,39 @@ impl<'a> FastPath<'a> {
         let now_only = self.write_per_request_headers(&mut now_only, &found, plain, now);
         let head = [IoSlice::new(always), IoSlice::new(now_only)];
         let sent = match ready {
-            ReadyBytes::File(mapping) => self.stream.poll_write_mapped(cx, &head, mapping, 0, len as usize),
-            ReadyBytes::Memory(bytes) => {
+            VerifiedBytesLocation::File(mapping) => self.stream.poll_write_mapped(cx, &head, mapping, 0, len as usize),
+            VerifiedBytesLocation::Memory(bytes) => {
                 let [always, now_only] = head;
                 Pin::new(&mut *self.stream).poll_write_vectored(cx, &[always, now_only, IoSlice::new(bytes)])
             }
         };
         let sent = match sent {
             Poll::Ready(Ok(sent)) => sent,
-            Poll::Ready(Err(_)) => return RequestOutcome::Failed,
+            Poll::Ready(Err(_)) => return FastPathRequestOutcome::Failed,
             Poll::Pending => 0,
         };
         let head_len = always.len() + now_only.len();
         if sent == head_len + len as usize {
             meter.mark_complete();
-            return RequestOutcome::Sent;
+            return FastPathRequestOutcome::Sent;
         }
         let mut head = Bytes::from([always, now_only].concat());
         let mut body = match ready {
-            ReadyBytes::File(mapping) => {
+            VerifiedBytesLocation::File(mapping) => {
                 self.client.outbox.register(mapping);
                 mapping.bytes(0..len)
             }
-            ReadyBytes::Memory(bytes) => bytes.clone(),
+            VerifiedBytesLocation::Memory(bytes) => bytes.clone(),
         };
         head.advance(sent.min(head_len));
         body.advance(sent.saturating_sub(head_len));
         let mut sending = PartlySentResponse { head, body, meter, _blob: blob.clone() };
         match sending.poll_send(cx, self.stream) {
-            Poll::Ready(Ok(())) => RequestOutcome::Sent,
-            Poll::Ready(Err(_)) => RequestOutcome::Failed,
+            Poll::Ready(Ok(())) => FastPathRequestOutcome::Sent,
+            Poll::Ready(Err(_)) => FastPathRequestOutcome::Failed,
             Poll::Pending => {
                 self.sending = Some(sending);
-                RequestOutcome::Pending
+                FastPathRequestOutcome::Pending
             }
         }
     }
@@ -283,7 +290,7 @@ impl IdleTimer {
     }
 }
 
-/// A request that is simple enough for the fast path.
+/// A simple HTTP/1.1 GET request that can be served from the cache without hyper.
 struct FastPathRequest<'h, 'b> {
     line: RequestLineRef<'b>,
     headers: &'h [Header<'b>],
@@ -316,7 +323,8 @@ fn find_header<'b>(headers: &[Header<'b>], name: &str) -> Option<&'b [u8]> {
     headers.iter().find(|header| header.name.eq_ignore_ascii_case(name)).map(|header| header.value)
 }
 
-/// Renders the status line and the constant headers exactly as hyper would.
+/// Renders the status line and the headers that are the same in every response for a cached file, formatted exactly as
+/// hyper would format them.
 fn render_constant_headers(headers: &HeaderMap, length: u64) -> Box<[u8]> {
     let mut text = b"HTTP/1.1 200 OK\r\n".to_vec();
     for (name, value) in headers.iter().filter(|(name, _)| *name != CONTENT_LENGTH) {

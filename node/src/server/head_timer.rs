@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn each_wait_ends_at_its_own_deadline() {
+    async fn consecutive_sleeps_on_one_timer_end_at_their_own_deadlines() {
         let start = tokio::time::Instant::now();
         let timer = HeaderTimeoutTimer::new(ConnectionLimiter::new(1));
         for (after, wait) in [(60, 60), (90, 30), (190, 100), (191, 1)] {
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn cancelled_wait_does_not_affect_next_deadline() {
+    async fn cancelled_sleep_does_not_affect_the_next_deadline() {
         let start = tokio::time::Instant::now();
         let timer = HeaderTimeoutTimer::new(ConnectionLimiter::new(1));
         let first = timer.sleep(Duration::from_secs(60));

@@ -5,21 +5,21 @@ use std::sync::Arc;
 use http::header::{CONTENT_TYPE, HeaderName, REFERER, USER_AGENT};
 use http::{HeaderValue, Method, StatusCode};
 
-use super::client::Client;
+use super::client::ClientConnectionState;
 use crate::content::Url;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::proxy::{FastPathEntry, FastPathHit, ProxyResponse};
-use crate::telemetry::{AccessRecord, ByteSource, Outcome, Subject};
+use crate::telemetry::{AccessRecord, ByteSource, Outcome, RequestedContentKind};
 
-/// Collects the details of one request and its response. When the meter is dropped, it updates the metrics and writes
-/// the access log line.
-pub(super) struct ResponseMeter {
-    client: Arc<Client>,
+/// Collects the details of one request and its response. When the recorder is dropped, it updates the metrics and
+/// writes the access log line.
+pub(super) struct ResponseRecorder {
+    client: Arc<ClientConnectionState>,
     started: Timestamp,
     method: Method,
     target: RequestTarget,
-    subject: Subject,
+    subject: RequestedContentKind,
     status: StatusCode,
     outcome: Outcome,
     bytes: u64,
@@ -33,7 +33,8 @@ pub(super) struct ResponseMeter {
 #[derive(Debug)]
 pub(super) enum RequestTarget {
     Url(Url),
-    /// The URL is borrowed from the fast path's entry for the request, so that the URL is not copied.
+    /// The URL of a repeated cache hit. It is shared with the response that the node keeps ready for such hits, so that
+    /// the URL is not copied for each request.
     Known(Arc<FastPathEntry>),
     Text(String),
 }
@@ -47,10 +48,10 @@ struct AccessLogDetails {
     from: Option<String>,
 }
 
-impl ResponseMeter {
+impl ResponseRecorder {
     /// Starts tracking a request. `header` looks up a request header.
     pub(super) fn start(
-        client: &Arc<Client>,
+        client: &Arc<ClientConnectionState>,
         started: Timestamp,
         method: &Method,
         header: impl Fn(HeaderName) -> Option<HeaderValue>,
@@ -67,7 +68,7 @@ impl ResponseMeter {
             started,
             method: method.clone(),
             target: RequestTarget::Text(String::new()),
-            subject: Subject::Other,
+            subject: RequestedContentKind::Other,
             status: StatusCode::OK,
             outcome: Outcome::Error,
             bytes: 0,
@@ -78,18 +79,19 @@ impl ResponseMeter {
         }
     }
 
-    /// Prevents this meter from counting or logging its request. This is needed while a pipelined request runs before
-    /// its turn, and when another meter takes over the request.
+    /// Prevents the request from being counted or logged when this recorder is dropped. A pipelined request that is
+    /// started early must not be logged unless its response is sent, and a request with two recorders must be logged
+    /// only once.
     pub(super) fn suspend_recording(&mut self) {
         self.is_suspended = true;
     }
 
-    /// Makes a suspended meter count and log its request again, with `started` as the request's start time.
+    /// Undoes `suspend_recording`, so that the request is counted and logged with `started` as its start time.
     pub(super) fn resume_recording(&mut self, started: Timestamp) {
         (self.is_suspended, self.started) = (false, started);
     }
 
-    pub(super) fn set_target(&mut self, target: RequestTarget, subject: Subject) {
+    pub(super) fn set_request_target(&mut self, target: RequestTarget, subject: RequestedContentKind) {
         self.target = target;
         self.subject = subject;
     }
@@ -106,9 +108,12 @@ impl ResponseMeter {
         }
     }
 
-    /// Records the URL and the outcome of a request that is served on the fast path.
+    /// Records the URL and the outcome of a cache hit that is served from a response that the node kept ready.
     pub(super) fn record_fast_path_hit(&mut self, found: &FastPathHit) {
-        self.set_target(RequestTarget::Known(found.fast_path_entry.clone()), found.fast_path_entry.class.into());
+        self.set_request_target(
+            RequestTarget::Known(found.fast_path_entry.clone()),
+            found.fast_path_entry.class.into(),
+        );
         self.outcome = found.fast_path_entry.outcome;
         if let Some(line) = &mut self.line {
             line.content_type = found.hot.entry.head.headers.get(CONTENT_TYPE).cloned();
@@ -132,12 +137,12 @@ impl ResponseMeter {
     }
 
     /// Returns the client that receives the response.
-    pub(super) fn client(&self) -> &Client {
+    pub(super) fn client(&self) -> &ClientConnectionState {
         &self.client
     }
 
     /// Returns the time at which the request started.
-    pub(super) fn started(&self) -> Timestamp {
+    pub(super) fn request_start_time(&self) -> Timestamp {
         self.started
     }
 
@@ -154,13 +159,13 @@ impl ResponseMeter {
     pub(super) fn record_failure(&mut self, fault: &Fault) {
         tracing::debug!(what = self.target.as_str(), %fault, "an error interrupted the response to a client");
         let service = &self.client.service;
-        service.telemetry.record_failure(service.clock.now(), self.target.as_str(), fault);
-        self.fault = Some(fault.label());
+        service.telemetry.add_to_recent_failures(service.clock.now(), self.target.as_str(), fault);
+        self.fault = Some(fault.cause_label());
         self.ended = true;
     }
 }
 
-impl Drop for ResponseMeter {
+impl Drop for ResponseRecorder {
     fn drop(&mut self) {
         if self.is_suspended {
             return;

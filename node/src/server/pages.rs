@@ -1,4 +1,5 @@
-//! Serves the node's own pages and API under `/-/`. The control socket uses the same routes, plus administrative ones.
+//! Serves the node's web UI and API under `/-/`. The same routes are served on the control socket, the Unix socket that
+//! `imirror` subcommands use. Only that socket offers the administrative routes.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -13,35 +14,35 @@ use http::{HeaderValue, Method, Response, StatusCode};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 use super::events::EventBroadcaster;
-use super::lists::SiteNodes;
-use super::page::{self, LivePage, SiteSnapshot};
-use super::queries::{form_parameter, parse_list_query};
+use super::lists::NodeListCandidates;
+use super::page::{self, AutoUpdatingPage, SiteSnapshot};
+use super::queries::{form_parameter, parse_file_list_query};
 use super::{binary, setup};
-use crate::cluster::site_keys::SiteKeys;
+use crate::cluster::site_keys::SiteSigningKeys;
 use crate::content::Url;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
-use crate::repository::Repository;
+use crate::repository::KnownRepository;
 use crate::repository::metalink::RepomdVersion;
-use crate::telemetry::history::{Series, TimeSpan, TrafficTotals};
+use crate::telemetry::history::{ChartTimeSpan, TrafficRateSeries, TrafficTotals};
 use crate::telemetry::status::{
-    DrainProgress, Explanation, FileListing, Health, ImportProgress, ListQuery, Lookup, Prefetch, PurgeSummary,
-    RemovedNode, Status, VerifyProgress,
+    CacheVerificationProgress, DrainProgress, FileListQuery, FileListing, Health, ImportProgress,
+    PrefetchPackageStatus, PurgeSummary, RemovedNode, Status, UrlLookupResult, WhyCommandResult,
 };
 use imirror_common::site_key::SiteKey;
 
-/// The node operations that the web UI and the API use.
-pub trait Operations: Send + Sync {
+/// The queries and administrative actions that the web UI and the HTTP API can invoke on the running node.
+pub trait WebApiBackend: Send + Sync {
     fn status(&self) -> Status;
     fn health(&self) -> Health;
     fn metrics(&self) -> String;
     fn now(&self) -> Timestamp;
     /// Requests a current status report from each of the other nodes. Takes at most a fraction of a second.
-    fn refresh_site_reports(&self) -> BoxFuture<'_, ()>;
+    fn refresh_peer_status_reports(&self) -> BoxFuture<'_, ()>;
     /// Returns the site's traffic rates over a time span that ends now.
-    fn series(&self, span: TimeSpan) -> BoxFuture<'_, Series>;
-    /// Returns the most recent traffic rates in the one-hour series.
-    fn recent_series(&self) -> Series;
+    fn series(&self, span: ChartTimeSpan) -> BoxFuture<'_, TrafficRateSeries>;
+    /// Returns the latest data points for the chart of the last hour's traffic.
+    fn latest_traffic_rates(&self) -> TrafficRateSeries;
     /// Returns the site's traffic in each hour of the last month, newest first.
     fn hourly_traffic(&self) -> Vec<(Timestamp, TrafficTotals)>;
     /// Returns the event broadcaster for the web UI.
@@ -49,34 +50,37 @@ pub trait Operations: Send + Sync {
     /// Returns the client-facing addresses of the running nodes, least loaded first. `None` means this node. `client`
     /// is a hash of the client's address, and varies the order of nodes with similar loads.
     fn nodes(&self, client: u64) -> Vec<Option<SocketAddr>>;
-    /// Returns the same addresses as `nodes`, in the order for a client's setup. The order stays the same until the
-    /// site's membership changes, and spreads clients evenly over the nodes.
+    /// Returns the client-facing addresses of the running nodes, in the order in which the setup script should
+    /// configure them on this client. For a given `client`, which is a hash of the client's address, the order stays
+    /// the same until the site's membership changes. Clients are spread evenly over the nodes.
     fn nodes_for_new_client(&self, client: u64) -> Vec<Option<SocketAddr>>;
     /// Returns the nodes that clients may use, for the signed node list.
-    fn site_nodes(&self) -> SiteNodes;
+    fn site_nodes(&self) -> NodeListCandidates;
     /// Returns the keys that sign the node list.
-    fn site_keys(&self) -> &SiteKeys;
+    fn site_keys(&self) -> &SiteSigningKeys;
     /// Returns the site's public key. Clients save this key and verify the signed node list with it.
     fn site_key(&self) -> SiteKey {
         self.site_keys().current.public_key()
     }
     /// Returns whether this node can reach the URL's host.
     fn is_reachable<'a>(&'a self, url: &'a Url) -> BoxFuture<'a, bool>;
-    /// Returns the repository for the mirror list at this URL, loading its mirrors if possible.
-    fn follow_mirror_list<'a>(&'a self, list: &'a Url) -> BoxFuture<'a, Result<Arc<Repository>, Fault>>;
-    /// Refreshes a repository's mirror list, waiting only briefly.
-    fn refresh_mirror_list<'a>(&'a self, repo: &'a Arc<Repository>) -> BoxFuture<'a, ()>;
+    /// Returns the repository whose mirrors are named in the metalink or mirror list at the URL `list`. Downloads that
+    /// list if necessary and possible.
+    fn load_mirror_list_repository<'a>(&'a self, list: &'a Url) -> BoxFuture<'a, Result<Arc<KnownRepository>, Fault>>;
+    /// Downloads a repository's upstream metalink or mirror list again if the node's copy is outdated. Returns after a
+    /// short time even if the update has not finished.
+    fn refresh_mirror_list<'a>(&'a self, repo: &'a Arc<KnownRepository>) -> BoxFuture<'a, ()>;
     /// Returns the checksums, size and timestamp of the file that clients currently receive for `key`, for use in a
     /// metalink. Returns `None` if they cannot be determined quickly.
     fn metalink_version<'a>(&'a self, key: &'a Url) -> BoxFuture<'a, Option<RepomdVersion>>;
     /// Sends dnf's weekly `countme` request, with which distributions count their users, to the mirror list server. The
     /// node sends it on behalf of a client that has requested `repomd.xml`.
     fn count_client(&self, list: &Url, client: IpAddr, agent: Option<&HeaderValue>);
-    fn lookup(&self, url: String) -> BoxFuture<'_, Result<Lookup, Fault>>;
+    fn lookup(&self, url: String) -> BoxFuture<'_, Result<UrlLookupResult, Fault>>;
     /// Finds the files that match a package name, file name or URL, and reports how they were served.
-    fn explanation_for(&self, name: String) -> BoxFuture<'_, Result<Explanation, Fault>>;
+    fn explain_how_files_were_served(&self, name: String) -> BoxFuture<'_, Result<WhyCommandResult, Fault>>;
     /// Lists the repository content that the nodes of the site have cached.
-    fn list_files(&self, query: ListQuery) -> BoxFuture<'_, Result<FileListing, Fault>>;
+    fn list_files(&self, query: FileListQuery) -> BoxFuture<'_, Result<FileListing, Fault>>;
     /// Removes the node with this name, address or ID from the site's list of nodes. `None` stands for this node.
     fn remove_node(&self, node: Option<String>) -> BoxFuture<'_, Result<RemovedNode, Fault>>;
     /// Returns the Squid store ID for each URL, or `None` where Squid should use the URL itself.
@@ -84,17 +88,17 @@ pub trait Operations: Send + Sync {
     /// Purges a URL, or all URLs with this prefix, on all nodes that are up.
     fn purge(&self, url: String, prefix: bool) -> BoxFuture<'_, Result<PurgeSummary, Fault>>;
     /// Starts verifying all cached objects, unless a verification is already running. Returns the progress.
-    fn begin_verify(&self) -> VerifyProgress;
-    /// Returns the progress of the verification, or `None` if none was started.
-    fn verify_progress(&self) -> Option<VerifyProgress>;
-    /// Starts a round of prefetching. Returns the value that the prefetcher's counter of completed rounds will have
-    /// when this round has finished.
+    fn start_cache_verification(&self) -> CacheVerificationProgress;
+    /// Returns the progress of `imirror verify`, which checks all cached files, or `None` if no such check was started.
+    fn verify_progress(&self) -> Option<CacheVerificationProgress>;
+    /// Makes the prefetcher check the repository metadata and download the selected packages now. Returns the number of
+    /// this run. The run has finished when `rounds` in the prefetcher's status reaches that number.
     fn trigger_prefetch(&self) -> u64;
-    /// Returns the packages that the prefetcher has selected, most important first.
-    fn prefetches(&self) -> Vec<Prefetch>;
+    /// Returns the packages that are selected for downloading before clients request them, most important first.
+    fn prefetches(&self) -> Vec<PrefetchPackageStatus>;
     /// Starts importing packages from a local directory, unless an import is already running. Returns the progress.
     fn begin_import(&self, dir: String) -> ImportProgress;
-    /// Returns the progress of the import, or `None` if none was started.
+    /// Returns the progress of importing local package files into the cache, or `None` if no import was started.
     fn import_progress(&self) -> Option<ImportProgress>;
     /// Starts copying the objects that only this node has to its peers, unless a drain is already running. Returns the
     /// progress.
@@ -108,7 +112,8 @@ pub trait Operations: Send + Sync {
 /// Who sent a request for a page or an API endpoint. The sender determines which endpoints are allowed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RequestSender<'a> {
-    /// A user of the control socket. Only these requests can make changes.
+    /// An administrator who is connected through the node's privileged Unix socket, the control socket. Only these
+    /// requests can make changes.
     Operator,
     /// Any user of this machine, connected through the public Unix socket. Such a user can read only the information
     /// that the web UI shows.
@@ -118,8 +123,8 @@ pub enum RequestSender<'a> {
 }
 
 /// Serves a page or an API endpoint.
-pub async fn respond(
-    operations: &dyn Operations,
+pub async fn serve_page_or_api(
+    operations: &dyn WebApiBackend,
     method: &Method,
     path: &str,
     reader: RequestSender<'_>,
@@ -128,11 +133,11 @@ pub async fn respond(
     let reads = method == Method::GET || method == Method::HEAD;
     let trusted = reader == RequestSender::Operator;
     let is_local = trusted || reader == RequestSender::LocalUser;
-    if let Some(page) = LivePage::at_path(path) {
+    if let Some(page) = AutoUpdatingPage::at_path(path) {
         if !reads {
-            return method_not_allowed("GET, HEAD", READ_ONLY_PAGE_MESSAGE);
+            return method_not_allowed("GET, HEAD", METHOD_NOT_ALLOWED_MESSAGE);
         }
-        operations.refresh_site_reports().await;
+        operations.refresh_peer_status_reports().await;
         return html_response(with_site_snapshot(operations, |view| page.render(view)));
     }
     match path {
@@ -151,17 +156,21 @@ pub async fn respond(
         "/-/why" if reads => {
             let name = form_parameter(query, "name").unwrap_or_default();
             let explanation = match name.as_str() {
-                "" => Ok(Explanation::default()),
-                name => operations.explanation_for(name.into()).await.map(Explanation::without_private_details),
+                "" => Ok(WhyCommandResult::default()),
+                name => operations
+                    .explain_how_files_were_served(name.into())
+                    .await
+                    .map(WhyCommandResult::without_private_details),
             };
-            html_response(page::explanation_page(&operations.status(), &name, &explanation, operations.now()))
+            html_response(page::render_why_page(&operations.status(), &name, &explanation, operations.now()))
         }
         "/-/files" if reads => {
-            let (listing, query) = (list_files(operations, query).await, parse_list_query(query).unwrap_or_default());
+            let (listing, query) =
+                (list_files(operations, query).await, parse_file_list_query(query).unwrap_or_default());
             html_response(page::files_page(&operations.status(), &query, &listing, operations.now()))
         }
-        "/-/api/list" if reads => json_result(list_files(operations, query).await),
-        "/-/api/history" if reads => match query.strip_prefix("span=").and_then(TimeSpan::from_name) {
+        "/-/api/list" if reads => json_or_error_response(list_files(operations, query).await),
+        "/-/api/history" if reads => match query.strip_prefix("span=").and_then(ChartTimeSpan::from_name) {
             Some(span) => json_response(&operations.series(span).await),
             None => text_response(
                 StatusCode::BAD_REQUEST,
@@ -170,30 +179,34 @@ pub async fn respond(
             ),
         },
         "/-/api/status" if reads => {
-            operations.refresh_site_reports().await;
+            operations.refresh_peer_status_reports().await;
             json_response(&operations.status())
         }
         "/-/api/health" if reads => json_response(&operations.health()),
         "/-/metrics" if reads => text_response(StatusCode::OK, "text/plain; version=0.0.4", operations.metrics()),
         "/-/health" if reads => health_response(&operations.health()),
-        "/-/api/program" if reads && trusted => json_result(binary::describe_served_binaries().await),
-        "/-/api/lookup" if reads && is_local => json_result(operations.lookup(percent_decode(query)).await),
+        "/-/api/program" if reads && trusted => json_or_error_response(binary::describe_served_binaries().await),
+        "/-/api/lookup" if reads && is_local => json_or_error_response(operations.lookup(percent_decode(query)).await),
         "/-/api/why" if reads && is_local => {
-            let explanation = operations.explanation_for(percent_decode(query)).await;
-            json_result(if trusted { explanation } else { explanation.map(Explanation::without_private_details) })
+            let explanation = operations.explain_how_files_were_served(percent_decode(query)).await;
+            json_or_error_response(if trusted {
+                explanation
+            } else {
+                explanation.map(WhyCommandResult::without_private_details)
+            })
         }
         "/-/api/remove-node" if method == Method::POST && trusted => {
             let node = (query != "self").then(|| form_parameter(query, "node").unwrap_or_default());
-            json_result(operations.remove_node(node).await)
+            json_or_error_response(operations.remove_node(node).await)
         }
         "/-/api/store-ids" if reads => {
             json_response(&operations.store_ids(query.split('&').map(percent_decode).collect()))
         }
         "/-/api/purge" if method == Method::POST && trusted => {
             let (url, prefix) = query.strip_prefix("prefix=").map_or((query, false), |rest| (rest, true));
-            json_result(operations.purge(percent_decode(url), prefix).await)
+            json_or_error_response(operations.purge(percent_decode(url), prefix).await)
         }
-        "/-/api/verify" if method == Method::POST && trusted => json_response(&operations.begin_verify()),
+        "/-/api/verify" if method == Method::POST && trusted => json_response(&operations.start_cache_verification()),
         "/-/api/verify" if reads && trusted => match operations.verify_progress() {
             Some(verify) => json_response(&verify),
             None => text_response(StatusCode::NOT_FOUND, "text/plain", "No verification has been started.\n"),
@@ -215,24 +228,25 @@ pub async fn respond(
         },
         "/-/clients" | "/-/files" | "/-/api/list" | "/-/why" | "/-/api/status" | "/-/api/store-ids"
         | "/-/api/history" | "/-/api/health" | "/-/metrics" | "/-/health" => {
-            method_not_allowed("GET, HEAD", READ_ONLY_PAGE_MESSAGE)
+            method_not_allowed("GET, HEAD", METHOD_NOT_ALLOWED_MESSAGE)
         }
         _ => text_response(StatusCode::NOT_FOUND, "text/plain", "Page not found. The web UI is at /-/\n"),
     }
 }
 
-const READ_ONLY_PAGE_MESSAGE: &str = "This page supports only GET and HEAD.\n";
+const METHOD_NOT_ALLOWED_MESSAGE: &str = "This page supports only GET and HEAD.\n";
 
-async fn list_files(operations: &dyn Operations, query: &str) -> Result<FileListing, Fault> {
-    operations.list_files(parse_list_query(query)?).await
+async fn list_files(operations: &dyn WebApiBackend, query: &str) -> Result<FileListing, Fault> {
+    operations.list_files(parse_file_list_query(query)?).await
 }
 
 /// The URL path of the server-sent events that update the web UI.
-pub(super) const EVENTS_PATH: &str = "/-/api/events";
+pub(super) const EVENT_STREAM_URL_PATH: &str = "/-/api/events";
 
-/// Returns the response and the event stream for the web UI. There is no stream if the request is rejected.
+/// Subscribes a browser to the web UI's live updates. Returns the HTTP response and, unless the request is rejected,
+/// the stream of server-sent events that forms its body.
 pub(super) fn subscribe_to_events(
-    operations: &dyn Operations,
+    operations: &dyn WebApiBackend,
     method: &Method,
 ) -> (Response<Bytes>, Option<BoxStream<'static, Bytes>>) {
     if method != Method::GET {
@@ -252,21 +266,22 @@ pub(super) fn subscribe_to_events(
 }
 
 /// Returns the JSON of a live update for the web UI, with the site's current state.
-pub fn live_update_json(operations: &dyn Operations) -> String {
-    with_site_snapshot(operations, |view| page::render_live_update_json(view, &operations.recent_series()))
+pub fn live_update_json(operations: &dyn WebApiBackend) -> String {
+    with_site_snapshot(operations, |view| page::render_live_update_json(view, &operations.latest_traffic_rates()))
 }
 
-fn with_site_snapshot(operations: &dyn Operations, show: impl FnOnce(&SiteSnapshot<'_>) -> String) -> String {
+fn with_site_snapshot(operations: &dyn WebApiBackend, show: impl FnOnce(&SiteSnapshot<'_>) -> String) -> String {
     // Read the hourly traffic before the status. The counters keep growing, so in the opposite order the hours could
     // add up to more than the totals in the status.
     let (hours, status, health) = (operations.hourly_traffic(), operations.status(), operations.health());
     show(&SiteSnapshot { status: &status, health: &health, hours: &hours, now: operations.now() })
 }
 
-/// The percent-encoding set for control request queries. It leaves only letters, digits and `-._/:` unescaped.
+/// The characters to percent-encode in the query string of a request to the node's API: all except letters, digits and
+/// `-._/:`.
 const QUERY_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'/').remove(b':');
 
-/// Percent-encodes text for the query of a control request.
+/// Percent-encodes text for the query string of a request to the node's API.
 pub fn percent_encode(text: &str) -> String {
     utf8_percent_encode(text, QUERY_ENCODE_SET).to_string()
 }
@@ -288,7 +303,7 @@ fn health_response(health: &Health) -> Response<Bytes> {
     }
 }
 
-fn json_result<T: serde::Serialize>(result: Result<T, Fault>) -> Response<Bytes> {
+fn json_or_error_response<T: serde::Serialize>(result: Result<T, Fault>) -> Response<Bytes> {
     match result {
         Ok(value) => json_response(&value),
         Err(fault) => text_response(fault.http_status(), "text/plain", format!("{fault}\n")),
@@ -328,8 +343,8 @@ pub(super) fn method_not_allowed(methods: &'static str, body: &'static str) -> R
 pub(super) mod tests {
     use super::*;
     use crate::telemetry::Outcome;
-    use crate::telemetry::history::History;
-    use crate::telemetry::status::{ExplainedFile, Reason, Request};
+    use crate::telemetry::history::TrafficHistory;
+    use crate::telemetry::status::{FileStateAndHistory, LoggedRequest, UrlLogEvent};
     use std::sync::atomic::{AtomicU64, Ordering};
 
     #[test]
@@ -346,11 +361,11 @@ pub(super) mod tests {
     pub(in crate::server) struct FakeNode {
         health: Health,
         changes: AtomicU64,
-        history: History,
+        history: TrafficHistory,
         events: EventBroadcaster,
     }
 
-    impl Operations for FakeNode {
+    impl WebApiBackend for FakeNode {
         fn status(&self) -> Status {
             Status::example()
         }
@@ -363,14 +378,14 @@ pub(super) mod tests {
         fn now(&self) -> Timestamp {
             Timestamp(1_793_526_185_007)
         }
-        fn refresh_site_reports(&self) -> BoxFuture<'_, ()> {
+        fn refresh_peer_status_reports(&self) -> BoxFuture<'_, ()> {
             Box::pin(std::future::ready(()))
         }
-        fn series(&self, span: TimeSpan) -> BoxFuture<'_, Series> {
-            Box::pin(std::future::ready(self.history.series(span, self.now())))
+        fn series(&self, span: ChartTimeSpan) -> BoxFuture<'_, TrafficRateSeries> {
+            Box::pin(std::future::ready(self.history.rate_series(span, self.now())))
         }
-        fn recent_series(&self) -> Series {
-            self.history.latest_two_intervals(TimeSpan::Hour, self.now())
+        fn latest_traffic_rates(&self) -> TrafficRateSeries {
+            self.history.latest_two_intervals(ChartTimeSpan::Hour, self.now())
         }
         fn hourly_traffic(&self) -> Vec<(Timestamp, TrafficTotals)> {
             self.history.hourly_totals(self.now(), 24)
@@ -384,32 +399,37 @@ pub(super) mod tests {
         fn nodes_for_new_client(&self, _: u64) -> Vec<Option<SocketAddr>> {
             vec![None]
         }
-        fn site_nodes(&self) -> SiteNodes {
-            SiteNodes::default()
+        fn site_nodes(&self) -> NodeListCandidates {
+            NodeListCandidates::default()
         }
-        fn site_keys(&self) -> &SiteKeys {
-            static KEYS: std::sync::OnceLock<SiteKeys> = std::sync::OnceLock::new();
-            KEYS.get_or_init(|| SiteKeys::from_token(&imirror_protocol::token::Token::from_entropy([1; 20])).unwrap())
+        fn site_keys(&self) -> &SiteSigningKeys {
+            static EXAMPLE_SITE_KEYS: std::sync::OnceLock<SiteSigningKeys> = std::sync::OnceLock::new();
+            EXAMPLE_SITE_KEYS.get_or_init(|| {
+                SiteSigningKeys::from_token(&imirror_protocol::token::Token::from_entropy([1; 20])).unwrap()
+            })
         }
         fn is_reachable<'a>(&'a self, _: &'a Url) -> BoxFuture<'a, bool> {
             Box::pin(std::future::ready(true))
         }
-        fn follow_mirror_list<'a>(&'a self, list: &'a Url) -> BoxFuture<'a, Result<Arc<Repository>, Fault>> {
+        fn load_mirror_list_repository<'a>(
+            &'a self,
+            list: &'a Url,
+        ) -> BoxFuture<'a, Result<Arc<KnownRepository>, Fault>> {
             Box::pin(async move { Err(Fault::bad_request(list.to_string())) })
         }
         fn metalink_version<'a>(&'a self, _: &'a Url) -> BoxFuture<'a, Option<RepomdVersion>> {
             Box::pin(std::future::ready(None))
         }
-        fn refresh_mirror_list<'a>(&'a self, _: &'a Arc<Repository>) -> BoxFuture<'a, ()> {
+        fn refresh_mirror_list<'a>(&'a self, _: &'a Arc<KnownRepository>) -> BoxFuture<'a, ()> {
             Box::pin(std::future::ready(()))
         }
         fn count_client(&self, _: &Url, _: IpAddr, _: Option<&HeaderValue>) {}
-        fn lookup(&self, url: String) -> BoxFuture<'_, Result<Lookup, Fault>> {
+        fn lookup(&self, url: String) -> BoxFuture<'_, Result<UrlLookupResult, Fault>> {
             Box::pin(async move { Err(Fault::bad_request(url)) })
         }
-        fn explanation_for(&self, name: String) -> BoxFuture<'_, Result<Explanation, Fault>> {
+        fn explain_how_files_were_served(&self, name: String) -> BoxFuture<'_, Result<WhyCommandResult, Fault>> {
             let at = self.now();
-            let request = Request {
+            let request = LoggedRequest {
                 at,
                 client: "192.0.2.7".into(),
                 url: "http://example.org/vlc_3_amd64.deb".into(),
@@ -419,15 +439,23 @@ pub(super) mod tests {
                 from: Some("198.51.100.1".into()),
                 node: None,
             };
-            let now = Lookup { url: request.url.clone(), would: "get it from lab2".into(), ..Lookup::default() };
-            let reason = Reason { at, url: request.url.clone(), why: "not stored: <private>".into() };
-            let found = vec![ExplainedFile { now, requests: vec![request], reasons: vec![reason] }];
+            let now = UrlLookupResult {
+                url: request.url.clone(),
+                would: "get it from lab2".into(),
+                ..UrlLookupResult::default()
+            };
+            let reason = UrlLogEvent { at, url: request.url.clone(), why: "not stored: <private>".into() };
+            let found = vec![FileStateAndHistory { now, requests: vec![request], reasons: vec![reason] }];
             let is_known = name == "vlc";
             Box::pin(async move {
-                Ok(Explanation { name, found: if is_known { found } else { vec![] }, ..Explanation::default() })
+                Ok(WhyCommandResult {
+                    name,
+                    found: if is_known { found } else { vec![] },
+                    ..WhyCommandResult::default()
+                })
             })
         }
-        fn list_files(&self, _: ListQuery) -> BoxFuture<'_, Result<FileListing, Fault>> {
+        fn list_files(&self, _: FileListQuery) -> BoxFuture<'_, Result<FileListing, Fault>> {
             Box::pin(std::future::ready(Ok(FileListing::default())))
         }
         fn remove_node(&self, _: Option<String>) -> BoxFuture<'_, Result<RemovedNode, Fault>> {
@@ -442,18 +470,18 @@ pub(super) mod tests {
             let forgotten = url.len() as u64 + u64::from(prefix);
             Box::pin(async move { Ok(PurgeSummary { forgotten, here: 1, nodes: 2, unanswered: vec!["lab3".into()] }) })
         }
-        fn begin_verify(&self) -> VerifyProgress {
+        fn start_cache_verification(&self) -> CacheVerificationProgress {
             self.changes.fetch_add(1, Ordering::Relaxed);
-            VerifyProgress { objects: 3, ..VerifyProgress::default() }
+            CacheVerificationProgress { objects: 3, ..CacheVerificationProgress::default() }
         }
-        fn verify_progress(&self) -> Option<VerifyProgress> {
+        fn verify_progress(&self) -> Option<CacheVerificationProgress> {
             (self.changes.load(Ordering::Relaxed) > 0)
-                .then(|| VerifyProgress { objects: 4, ..VerifyProgress::default() })
+                .then(|| CacheVerificationProgress { objects: 4, ..CacheVerificationProgress::default() })
         }
         fn trigger_prefetch(&self) -> u64 {
             self.changes.fetch_add(1, Ordering::Relaxed) + 1
         }
-        fn prefetches(&self) -> Vec<Prefetch> {
+        fn prefetches(&self) -> Vec<PrefetchPackageStatus> {
             Vec::new()
         }
         fn begin_import(&self, dir: String) -> ImportProgress {
@@ -478,7 +506,7 @@ pub(super) mod tests {
     async fn send_request(node: &FakeNode, method: &str, path: &str, trusted: bool) -> (u16, String) {
         let method = Method::from_bytes(method.as_bytes()).unwrap();
         let reader = if trusted { RequestSender::Operator } else { RequestSender::Client("lab1.example.org:3142") };
-        let response = respond(node, &method, path, reader).await;
+        let response = serve_page_or_api(node, &method, path, reader).await;
         assert!(response.headers()[CONTENT_SECURITY_POLICY].to_str().unwrap().starts_with("default-src 'none'"));
         assert_eq!(response.headers().contains_key(ALLOW), response.status() == StatusCode::METHOD_NOT_ALLOWED);
         (response.status().as_u16(), String::from_utf8(response.into_body().to_vec()).unwrap())
@@ -521,7 +549,7 @@ pub(super) mod tests {
             ("GET", "/-/api/why?x"),
         ] {
             if !path.contains("lookup") && !path.contains("why") {
-                let response = respond(&node, &method.parse().unwrap(), path, RequestSender::LocalUser).await;
+                let response = serve_page_or_api(&node, &method.parse().unwrap(), path, RequestSender::LocalUser).await;
                 assert_eq!(response.status(), 404, "{path}");
             }
             assert_eq!(send_request(&node, method, path, false).await.0, 404, "{path}");
@@ -530,7 +558,7 @@ pub(super) mod tests {
     }
 
     #[tokio::test]
-    async fn control_socket_allows_changes() {
+    async fn control_socket_can_use_administrative_endpoints() {
         let node = FakeNode::default();
         assert_eq!(send_request(&node, "GET", "/-/api/verify", true).await.0, 404, "nobody has begun it");
         let purged = r#"{"forgotten":3,"here":1,"nodes":2,"unanswered":["lab3"]}"#;

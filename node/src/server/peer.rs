@@ -1,8 +1,10 @@
-//! Serves peers from the cache or from downloads in progress. A peer's request starts a download only if the peer is in
-//! another zone and delegates the download to this node (see `fetch/zones.rs`).
+//! Serves other nodes of the site from the cache or from downloads in progress. A peer's request normally never causes
+//! a download from upstream. The exception is a peer in another zone (a group of nodes behind a slower link), which can
+//! ask this node to download a file on its behalf (see `fetch/zones.rs`).
 //!
-//! The caller provides the stream. Cached bytes are verified before they are sent. If damage is found partway through,
-//! the stream ends and the peer continues from another source.
+//! This module opens no connections; it responds on a stream that it is given. Cached bytes are verified before they
+//! are sent. If a cached file turns out to be corrupt partway through, the stream ends and the peer continues from
+//! another source.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,23 +14,23 @@ use std::time::Duration;
 
 use imirror_protocol::NodeId;
 use imirror_protocol::transfer::{
-    FinishedObject, GROUP_BYTES, GetRequest, OBJECT_BYTES_MAX, PIECE_BYTES_MAX, PartialObjectInfo, RequestedPart,
-    ResponseFrame, Span, groups_covering_spans, piece_frame_header,
+    CompleteObjectInfo, DATA_FRAME_BYTES_MAX, GetRequest, OBJECT_BYTES_MAX, PartialObjectInfo, RequestedByteRange,
+    RequestedPart, ResponseFrame, VERIFICATION_BLOCK_BYTES, blocks_covering_ranges, data_frame_header,
 };
 use imirror_protocol::wire::{self, FRAME_HEADER_BYTES_MAX};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
-use crate::cluster::description::encode;
+use crate::cluster::description::encode_object_metadata;
 use crate::content::KeyHash;
-use crate::fetch::{DownloadReader, Fetcher, LocalContent};
+use crate::fetch::{ContentForPeer, DownloadReader, Fetcher};
 use crate::os::clock::Clock;
-use crate::store::{Blob, Entry, ObjectId};
+use crate::store::{Blob, CacheEntry, ObjectId};
 use crate::telemetry::Telemetry;
 
-/// Maximum number of bytes of a cached object per write.
-const CHUNK_BYTES: u64 = 256 * 1024;
+/// Maximum number of bytes that are written to a peer in one call.
+const PEER_WRITE_BYTES_MAX: u64 = 256 * 1024;
 
 /// Interval of the keep-alive messages that show a waiting peer that this node is still responsive.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(50);
@@ -42,7 +44,7 @@ pub struct TransferLimits {
     pub transfers_per_peer: u32,
     /// Timeout for receiving a peer's complete request.
     pub request: Duration,
-    /// Timeout for writing one piece of at most `CHUNK_BYTES` bytes to the peer.
+    /// Timeout for writing one piece of at most `PEER_WRITE_BYTES_MAX` bytes to the peer.
     pub stall: Duration,
 }
 
@@ -53,7 +55,7 @@ impl Default for TransferLimits {
     }
 }
 
-/// How a transfer ended.
+/// How the sending of a file to a peer ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TransferOutcome {
     /// All requested data was written to the stream.
@@ -72,30 +74,30 @@ pub enum TransferOutcome {
 
 /// Serves objects to the other nodes of the site. Cheap to clone.
 #[derive(Clone)]
-pub struct PeerService(Arc<PeerServiceInner>);
+pub struct PeerTransferService(Arc<PeerTransferServiceInner>);
 
-struct PeerServiceInner {
+struct PeerTransferServiceInner {
     fetcher: Fetcher,
     telemetry: Arc<Telemetry>,
     clock: Clock,
     limits: TransferLimits,
-    in_progress: Mutex<ActiveTransfers>,
+    in_progress: Mutex<ActiveTransferCounts>,
 }
 
 /// The number of transfers in progress, in total and per peer.
 #[derive(Default)]
-struct ActiveTransfers {
+struct ActiveTransferCounts {
     all: u32,
     to: BTreeMap<NodeId, u32>,
 }
 
-impl PeerService {
+impl PeerTransferService {
     pub fn new(fetcher: Fetcher, telemetry: Arc<Telemetry>, clock: Clock, limits: TransferLimits) -> Self {
-        Self(Arc::new(PeerServiceInner { fetcher, telemetry, clock, limits, in_progress: Mutex::default() }))
+        Self(Arc::new(PeerTransferServiceInner { fetcher, telemetry, clock, limits, in_progress: Mutex::default() }))
     }
 
-    /// Serves one request from `peer`. The caller has already read the tag that identifies the type of the stream. The
-    /// future can be cancelled at any time.
+    /// Serves one request for a file from `peer`. Each stream between nodes begins with a tag that gives its purpose,
+    /// and that tag must already have been read from `stream`. The future can be cancelled at any time.
     pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(&self, peer: NodeId, stream: S) -> TransferOutcome {
         let mut talk = PeerRequestStream { stream, service: self };
         let ended = self.handle_request(peer, &mut talk).await.unwrap_or(TransferOutcome::PeerLeft);
@@ -130,7 +132,7 @@ impl PeerService {
     /// concurrent transfers has been reached.
     fn acquire_transfer_slot(&self, peer: NodeId) -> Option<TransferSlot<'_>> {
         let limits = &self.0.limits;
-        let mut in_progress = self.active_transfers();
+        let mut in_progress = self.lock_transfer_counts();
         let to_this_one = in_progress.to.get(&peer).copied().unwrap_or(0);
         if in_progress.all >= limits.transfers || to_this_one >= limits.transfers_per_peer {
             return None;
@@ -140,7 +142,7 @@ impl PeerService {
         Some(TransferSlot { service: self, peer })
     }
 
-    fn active_transfers(&self) -> MutexGuard<'_, ActiveTransfers> {
+    fn lock_transfer_counts(&self) -> MutexGuard<'_, ActiveTransferCounts> {
         self.0.in_progress.lock()
     }
 
@@ -152,20 +154,20 @@ impl PeerService {
         let key = KeyHash(get.key.0);
         let mut here = pin!(async {
             match &get.delegation.0 {
-                Some(delegation) => self.0.fetcher.delegated_content(&key, delegation).await,
-                None => self.0.fetcher.local_content(&key, get.known_object.map(ObjectId)).await,
+                Some(delegation) => self.0.fetcher.fetch_for_other_zone(&key, delegation).await,
+                None => self.0.fetcher.find_content_for_peer(&key, get.known_object.map(ObjectId)).await,
             }
         });
         let here = loop {
             match timeout(KEEP_ALIVE_INTERVAL, here.as_mut()).await {
                 Ok(here) => break here,
-                Err(_) => talk.send(&piece_frame_header(0)).await?,
+                Err(_) => talk.send(&data_frame_header(0)).await?,
             }
         };
         match here {
-            Ok(LocalContent::Stored(entry, blob)) => self.send_cached_object(talk, get, &entry, &blob).await,
-            Ok(LocalContent::Partial(reader)) => self.send_running_download(talk, get, reader).await,
-            Ok(LocalContent::Nothing) | Err(_) => talk.send_object_not_found().await,
+            Ok(ContentForPeer::Stored(entry, blob)) => self.send_cached_object(talk, get, &entry, &blob).await,
+            Ok(ContentForPeer::Partial(reader)) => self.send_running_download(talk, get, reader).await,
+            Ok(ContentForPeer::Nothing) | Err(_) => talk.send_object_not_found().await,
         }
     }
 
@@ -173,19 +175,20 @@ impl PeerService {
         &self,
         talk: &mut PeerRequestStream<'_, S>,
         get: &GetRequest,
-        entry: &Entry,
+        entry: &CacheEntry,
         blob: &Arc<Blob>,
     ) -> io::Result<TransferOutcome> {
         let now = self.0.clock.now();
-        let response = encode(&entry.url, &entry.head, entry.class, entry.digest.as_ref()).map(|description| {
-            ResponseFrame::Finished(FinishedObject {
-                description,
-                object: entry.object.0,
-                size: entry.size,
-                stored_age: millis(now.since(entry.stored_at)),
-                confirmed_age: millis(now.since(entry.confirmed_at())),
-            })
-        });
+        let response =
+            encode_object_metadata(&entry.url, &entry.head, entry.class, entry.digest.as_ref()).map(|description| {
+                ResponseFrame::Finished(CompleteObjectInfo {
+                    description,
+                    object: entry.object.0,
+                    size: entry.size,
+                    stored_age: duration_to_millis(now.since(entry.stored_at)),
+                    confirmed_age: duration_to_millis(now.since(entry.revalidated_at())),
+                })
+            });
         let frame = response.filter(|_| entry.size <= OBJECT_BYTES_MAX).and_then(|response| response.encode().ok());
         let Some(frame) = frame else { return talk.send_object_not_found().await };
         talk.send(&frame).await?;
@@ -193,16 +196,17 @@ impl PeerService {
             return Ok(TransferOutcome::Sent);
         }
         if get.needs_group_list {
-            talk.send(blob.chaining_value_bytes()).await?;
+            talk.send(blob.block_hash_bytes()).await?;
         }
-        for groups in groups_covering_spans(&get.spans, entry.size) {
-            let (mut at, end) = (groups.start * GROUP_BYTES, (groups.end * GROUP_BYTES).min(entry.size));
+        for groups in blocks_covering_ranges(&get.spans, entry.size) {
+            let (mut at, end) =
+                (groups.start * VERIFICATION_BLOCK_BYTES, (groups.end * VERIFICATION_BLOCK_BYTES).min(entry.size));
             while at < end {
-                let piece = match blob.read_bytes(at..end.min(at + CHUNK_BYTES)).await {
+                let piece = match blob.read_bytes(at..end.min(at + PEER_WRITE_BYTES_MAX)).await {
                     Ok(piece) => piece,
                     Err(fault) => {
                         self.0.telemetry.count_and_record_failure(self.0.clock.now(), entry.url.as_str(), &fault);
-                        self.0.fetcher.services().store.remove_if_damaged(entry, &fault);
+                        self.0.fetcher.components().store.remove_if_damaged(entry, &fault);
                         return Ok(TransferOutcome::Interrupted);
                     }
                 };
@@ -220,9 +224,9 @@ impl PeerService {
         get: &GetRequest,
         mut reader: Box<DownloadReader>,
     ) -> io::Result<TransferOutcome> {
-        let plan = reader.download.plan();
+        let plan = reader.download.object_plan();
         let total = reader.download.total_len();
-        let response = encode(&plan.url, &plan.head, plan.class, plan.digest.as_ref())
+        let response = encode_object_metadata(&plan.url, &plan.head, plan.class, plan.digest.as_ref())
             .map(|description| ResponseFrame::Partial(PartialObjectInfo { description, total }));
         let is_size_allowed = total.is_none_or(|total| total <= OBJECT_BYTES_MAX);
         let frame = response.filter(|_| is_size_allowed).and_then(|response| response.encode().ok());
@@ -231,20 +235,21 @@ impl PeerService {
         if get.want == RequestedPart::Head {
             return Ok(TransferOutcome::Sent);
         }
-        let Span { start: mut at, end } = get.spans.first().copied().unwrap_or(Span { start: 0, end: u64::MAX });
+        let RequestedByteRange { start: mut at, end } =
+            get.spans.first().copied().unwrap_or(RequestedByteRange { start: 0, end: u64::MAX });
         while at < end {
-            let range = at..end.min(at.saturating_add(PIECE_BYTES_MAX as u64));
-            let mut next = pin!(reader.read_available(range));
+            let range = at..end.min(at.saturating_add(DATA_FRAME_BYTES_MAX as u64));
+            let mut next = pin!(reader.next_chunk_without_fallback(range));
             let arrived = loop {
                 match timeout(KEEP_ALIVE_INTERVAL, next.as_mut()).await {
                     Ok(arrived) => break arrived,
                     // Sending the keep-alive also detects a peer that has disconnected.
-                    Err(_) => talk.send(&piece_frame_header(0)).await?,
+                    Err(_) => talk.send(&data_frame_header(0)).await?,
                 }
             };
             match arrived {
                 Ok(Some(piece)) => {
-                    talk.send(&piece_frame_header(piece.len())).await?;
+                    talk.send(&data_frame_header(piece.len())).await?;
                     talk.send(&piece).await?;
                     self.0.telemetry.count_bytes_to_peers(piece.len() as u64);
                     at += piece.len() as u64;
@@ -256,20 +261,20 @@ impl PeerService {
                 }
             }
         }
-        let complete = reader.download.entry().map(|entry| (entry.object.0, entry.size));
+        let complete = reader.download.committed_cache_entry().map(|entry| (entry.object.0, entry.size));
         talk.send_frame(&ResponseFrame::Complete(complete)).await.map(|()| TransferOutcome::Sent)
     }
 }
 
 /// A reservation for one of the limited concurrent transfers to peers. Dropping the value releases the reservation.
 struct TransferSlot<'a> {
-    service: &'a PeerService,
+    service: &'a PeerTransferService,
     peer: NodeId,
 }
 
 impl Drop for TransferSlot<'_> {
     fn drop(&mut self) {
-        let mut in_progress = self.service.active_transfers();
+        let mut in_progress = self.service.lock_transfer_counts();
         in_progress.all -= 1;
         if let Some(count) = in_progress.to.get_mut(&self.peer) {
             *count -= 1;
@@ -283,7 +288,7 @@ impl Drop for TransferSlot<'_> {
 /// The stream on which a peer sends one request and receives the response. Writes fail after `TransferLimits::stall`.
 struct PeerRequestStream<'a, S> {
     stream: S,
-    service: &'a PeerService,
+    service: &'a PeerTransferService,
 }
 
 impl<S: AsyncRead + Unpin> PeerRequestStream<'_, S> {
@@ -317,7 +322,7 @@ impl<S: AsyncWrite + Unpin> PeerRequestStream<'_, S> {
     }
 
     async fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
-        for piece in bytes.chunks(CHUNK_BYTES as usize) {
+        for piece in bytes.chunks(PEER_WRITE_BYTES_MAX as usize) {
             timeout(self.service.0.limits.stall, self.stream.write_all(piece)).await??;
         }
         Ok(())
@@ -328,7 +333,7 @@ impl<S: AsyncWrite + Unpin> PeerRequestStream<'_, S> {
     }
 }
 
-fn millis(duration: Duration) -> u64 {
+fn duration_to_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 

@@ -1,7 +1,7 @@
 //! Starts a client's pipelined HTTP requests early, which is called read-ahead.
 //!
 //! hyper reads a request only after it has sent the previous response, so every cache miss in a pipeline would cost a
-//! round trip to upstream. A `Pipeline` sees the requests as they arrive, and starts the requests for repository
+//! round trip to upstream. A `RequestPipeline` sees the requests as they arrive, and starts the requests for repository
 //! content early. Each such request is handled once, in the usual way, but its response is held back until hyper
 //! reaches the request. Responses therefore stay in order, and are counted and logged as they would be without
 //! read-ahead. `proxy/read_ahead.rs` has the limits.
@@ -23,47 +23,51 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
-use super::client::{Client, HEADERS_MAX, ResponseFuture, into_http_response, response_needs_keep_alive_header};
-use super::meter::ResponseMeter;
+use super::client::{
+    ClientConnectionState, REQUEST_HEADERS_MAX, ResponseFuture, into_http_response, response_needs_keep_alive_header,
+};
+use super::meter::ResponseRecorder;
 use crate::content::Url;
-use crate::family::classify;
+use crate::family::classify_url;
 use crate::os::tasks;
-use crate::proxy::read_ahead::{ReadAheadWindow, WindowFeedback};
+use crate::proxy::read_ahead::{ReadAheadOutcome, ReadAheadWindow};
 use crate::proxy::{ProxyResponse, RequestLineRef};
 use crate::rules::carries_credentials;
 
-/// Maximum number of pipelined requests per connection that are started early. The limit exists because each response
-/// that waits to be sent keeps a file open.
-const READ_AHEAD_REQUESTS_MAX: usize = 32;
+/// Maximum number of pipelined requests per connection that are started before the earlier responses have been sent.
+/// The limit exists because each response that waits to be sent keeps a file open.
+const EARLY_STARTED_REQUESTS_MAX: usize = 32;
 
-/// How long a response that was fetched early can stall its upstream connection while it waits for its turn. After this
-/// time, the response is dropped and is requested again later. Servers close a stalled connection after about a minute,
-/// which would truncate the response.
-const HELD_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the upstream response to a pipelined request can stay unread while earlier responses are sent to the
+/// client. After this time, the response is dropped and is requested again later. Otherwise, the upstream server would
+/// close the stalled connection after about a minute, which would truncate the response.
+const UNREAD_EARLY_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A failed pipelined request is retried only if the client has waited less than this time for the response.
-const CLIENT_WAIT_BEFORE_RETRY_MAX: Duration = Duration::from_secs(5);
+const RETRYABLE_REQUEST_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// How long the retry of a pipelined request waits for the connection's other downloads to finish. The wait must be
 /// well below 30 seconds, after which package managers time out.
-const OTHER_DOWNLOADS_WAIT_TIMEOUT: Duration = Duration::from_secs(15);
+const OVERLOAD_RETRY_DELAY_MAX: Duration = Duration::from_secs(15);
 
 /// The pipelined requests that a client has sent on one connection and that hyper has not read yet. Dropping the
 /// pipeline cancels the requests that have not started a download.
-pub(super) struct Pipeline {
-    client: Arc<Client>,
+pub(super) struct RequestPipeline {
+    client: Arc<ClientConnectionState>,
     queue: Mutex<PipelinedRequestQueue>,
-    /// Each task that handles a request early holds a receiver of this channel. A retry waits until all receivers are
-    /// dropped, which means that all those tasks have ended.
+    /// Tracks the tasks that handle pipelined requests ahead of time, each of which holds a receiver of this channel.
+    /// Before a failed request is retried, the retry waits until all receivers are dropped, so that it does not compete
+    /// with those tasks.
     tasks: watch::Sender<()>,
 }
 
 #[derive(Default)]
 struct PipelinedRequestQueue {
     requests: VecDeque<QueuedRequest>,
-    /// The number of requests at the front of the queue that have been started or skipped.
+    /// The number of requests at the front of the queue that have either been started early, or been found unsuitable
+    /// for an early start.
     considered: usize,
-    running: FuturesUnordered<JoinHandle<WindowFeedback>>,
+    running: FuturesUnordered<JoinHandle<ReadAheadOutcome>>,
     window: ReadAheadWindow,
     /// True while the current request is being retried. No queued request is started in that time, so that the retry
     /// does not compete with new downloads.
@@ -73,21 +77,22 @@ struct PipelinedRequestQueue {
 struct QueuedRequest {
     /// The request line and the headers, as they were received.
     head: Box<[u8]>,
-    started: Option<Box<ReadAheadRequest>>,
+    started: Option<Box<EarlyStartedRequest>>,
 }
 
-struct ReadAheadRequest {
+struct EarlyStartedRequest {
     request: Request<()>,
-    /// This field is declared before `turn`, so that it is dropped first when the client disconnects. Otherwise, the
-    /// task that handles the request would see `turn` dropped and conclude that hyper has reached the request.
-    response: oneshot::Receiver<(ProxyResponse, ResponseMeter)>,
-    /// Dropped to signal that hyper has reached this request.
+    /// Receives the response from the task that handles the request early. This field is declared before `turn`, so
+    /// that it is dropped first when the client disconnects. Otherwise, the task would see `turn` dropped first, and
+    /// wrongly conclude that the response is about to be sent.
+    response: oneshot::Receiver<(ProxyResponse, ResponseRecorder)>,
+    /// Dropping this sender tells the task that handles the request that all earlier responses have been sent.
     turn: oneshot::Sender<()>,
 }
 
-/// The kind of input that follows the requests that `Pipeline::enqueue` has accepted.
+/// Describes the client's input after the last complete pipelined request that was queued.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum UnparsedInput {
+pub(super) enum InputAfterQueuedRequests {
     /// An incomplete request begins at this offset.
     Incomplete(usize),
     /// The next request is malformed, has a body, ends the connection, or has an unsafe method (RFC 9112, section
@@ -95,14 +100,14 @@ pub(super) enum UnparsedInput {
     Barrier,
 }
 
-impl Pipeline {
-    pub(super) fn new(client: Arc<Client>) -> Arc<Self> {
+impl RequestPipeline {
+    pub(super) fn new(client: Arc<ClientConnectionState>) -> Arc<Self> {
         Arc::new(Self { client, queue: Mutex::default(), tasks: watch::Sender::new(()) })
     }
 
     /// Queues the complete requests at the start of `bytes`, and returns what follows them. Queueing stops at the first
     /// request that `accepts` rejects.
-    pub(super) fn enqueue(&self, bytes: &[u8], accepts: impl Fn(&[u8]) -> bool) -> UnparsedInput {
+    pub(super) fn enqueue(&self, bytes: &[u8], accepts: impl Fn(&[u8]) -> bool) -> InputAfterQueuedRequests {
         split_requests(bytes, |head| {
             let is_accepted = self.client.permitted && accepts(head);
             if is_accepted {
@@ -117,8 +122,9 @@ impl Pipeline {
         !self.queue.lock().requests.is_empty()
     }
 
-    /// Clears the queue of pipelined requests unless `head` is the first queued request. If the two differ, other code
-    /// has handled the first queued request, and the queue is out of date.
+    /// Clears the queue of pipelined requests unless `head`, the request that is about to be served, is first in the
+    /// queue. If the two differ, the first queued request was handled elsewhere, for example refused by the central
+    /// proxy, and the queue is out of date.
     pub(super) fn clear_queue_unless_first_request_is(&self, head: &[u8]) {
         let queue = &mut *self.queue.lock();
         if queue.requests.front().is_some_and(|first| *first.head != *head) {
@@ -132,32 +138,38 @@ impl Pipeline {
         self.queue.lock().requests.iter().map(|queued| queued.head.len()).sum()
     }
 
-    /// Starts queued pipelined requests, up to the current limit of concurrent early requests. The calling task is
-    /// woken when more requests can be started.
+    /// Starts handling queued pipelined requests before hyper has read them. The number of such requests that run at
+    /// once is limited. The calling task is woken when more requests can be started.
     pub(super) fn start_queued_requests(&self, cx: &mut Context<'_>) {
         let queue = &mut *self.queue.lock();
         loop {
             while let Poll::Ready(Some(feedback)) = queue.running.poll_next_unpin(cx) {
-                queue.window.adjust(feedback.unwrap_or(WindowFeedback::None));
+                queue.window.adjust(feedback.unwrap_or(ReadAheadOutcome::None));
             }
             if queue.is_paused
-                || queue.considered >= READ_AHEAD_REQUESTS_MAX
+                || queue.considered >= EARLY_STARTED_REQUESTS_MAX
                 || queue.running.len() >= queue.window.size()
             {
                 return;
             }
             let Some(queued) = queue.requests.get_mut(queue.considered) else { return };
             queue.considered += 1;
-            if let Some(request) = parse_request(&queued.head).filter(|request| self.is_worth_reading_ahead(request)) {
+            if let Some(request) = parse_request(&queued.head).filter(|request| self.should_start_early(request)) {
                 let ((turn, is_turn), (respond, response)) = (oneshot::channel(), oneshot::channel());
-                let work = read_ahead(self.client.clone(), request.clone(), is_turn, respond, self.tasks.subscribe());
+                let work = handle_request_early(
+                    self.client.clone(),
+                    request.clone(),
+                    is_turn,
+                    respond,
+                    self.tasks.subscribe(),
+                );
                 queue.running.push(tasks::spawn("read ahead", work));
-                queued.started = Some(Box::new(ReadAheadRequest { request, turn, response }));
+                queued.started = Some(Box::new(EarlyStartedRequest { request, turn, response }));
             }
         }
     }
 
-    fn is_worth_reading_ahead(&self, request: &Request<()>) -> bool {
+    fn should_start_early(&self, request: &Request<()>) -> bool {
         let service = &self.client.service;
         let line = RequestLineRef::from_request(request.method(), request.uri(), request.headers());
         line.is_none_or(|line| service.proxy.fast_path_hit(line, self.client.address, service.clock.now()).is_none())
@@ -182,7 +194,7 @@ impl Pipeline {
         }
         self.client.mark_request_received();
         if started.is_none()
-            && let Some(response) = self.client.handle_fast_path(&request)
+            && let Some(response) = self.client.try_serve_on_fast_path(&request)
         {
             return Either::Left(futures_util::future::ready(Ok(response)));
         }
@@ -199,14 +211,14 @@ impl Pipeline {
     async fn response_with_overload_retry(
         &self,
         request: &Request<()>,
-        started: Option<Box<ReadAheadRequest>>,
-    ) -> (ProxyResponse, ResponseMeter) {
+        started: Option<Box<EarlyStartedRequest>>,
+    ) -> (ProxyResponse, ResponseRecorder) {
         let (client, clock) = (&self.client, &self.client.service.clock);
-        // This meter logs the request if the client disconnects before there is a response.
-        let mut waiting = client.start_response_meter(request);
+        // This recorder logs the request if the client disconnects before there is a response.
+        let mut waiting = client.start_response_recorder(request);
         let was_started = started.is_some();
         let prepared = match started.map(|started| *started) {
-            Some(ReadAheadRequest { turn, response, .. }) => {
+            Some(EarlyStartedRequest { turn, response, .. }) => {
                 drop(turn);
                 response.await.ok()
             }
@@ -214,42 +226,47 @@ impl Pipeline {
         };
         let (mut reply, mut meter) = match prepared {
             Some(prepared) => prepared,
-            None => handle(client, request.clone()).await,
+            None => build_unrecorded_response(client, request.clone()).await,
         };
         let had_other_requests = was_started || self.tasks.receiver_count() > 0;
         if reply.may_indicate_server_overload()
             && had_other_requests
-            && clock.now().since(waiting.started()) < CLIENT_WAIT_BEFORE_RETRY_MAX
+            && clock.now().since(waiting.request_start_time()) < RETRYABLE_REQUEST_AGE_MAX
         {
             drop(reply);
             self.queue.lock().is_paused = true;
-            let _ = timeout(OTHER_DOWNLOADS_WAIT_TIMEOUT, self.tasks.closed()).await;
-            (reply, meter) = handle(client, request.clone()).await;
+            let _ = timeout(OVERLOAD_RETRY_DELAY_MAX, self.tasks.closed()).await;
+            (reply, meter) = build_unrecorded_response(client, request.clone()).await;
         }
         waiting.suspend_recording();
-        meter.resume_recording(waiting.started());
+        meter.resume_recording(waiting.request_start_time());
         (reply, meter)
     }
 }
 
-/// Builds the response to a request without counting or logging the request. If the caller sends the response, it must
-/// call `resume_recording` on the returned meter.
-async fn handle(client: &Arc<Client>, request: Request<()>) -> (ProxyResponse, ResponseMeter) {
-    let mut meter = client.start_response_meter(&request);
+/// Builds the response to a request without counting or logging the request, because the response may never be sent.
+/// The request is logged only if `resume_recording` is called on the returned recorder.
+async fn build_unrecorded_response(
+    client: &Arc<ClientConnectionState>,
+    request: Request<()>,
+) -> (ProxyResponse, ResponseRecorder) {
+    let mut meter = client.start_response_recorder(&request);
     meter.suspend_recording();
     client.build_response(request.map(|()| None), meter).await
 }
 
-/// Handles a pipelined request before hyper has reached it. Until the response body has arrived, the request occupies
-/// one of the node's limited slots for early requests.
-async fn read_ahead(
-    client: Arc<Client>,
+/// Handles a pipelined request while the responses to earlier requests are still being sent. The node limits the number
+/// of such early requests over all connections, and this request counts towards that limit until its response body has
+/// arrived.
+async fn handle_request_early(
+    client: Arc<ClientConnectionState>,
     request: Request<()>,
     mut is_turn: oneshot::Receiver<()>,
-    mut respond: oneshot::Sender<(ProxyResponse, ResponseMeter)>,
+    mut respond: oneshot::Sender<(ProxyResponse, ResponseRecorder)>,
     _running: watch::Receiver<()>,
-) -> WindowFeedback {
-    // Stop waiting for a read-ahead slot once it is this request's turn, because the request is then no longer early.
+) -> ReadAheadOutcome {
+    // The node limits how many pipelined requests it handles early. Stop waiting for that limit once all earlier
+    // responses have been sent, because the request is then no longer early.
     let slot = tokio::select! {
         biased;
         _ = &mut is_turn => None,
@@ -257,43 +274,46 @@ async fn read_ahead(
     };
     let (reply, meter) = tokio::select! {
         biased;
-        () = respond.closed() => return WindowFeedback::None,
-        prepared = handle(&client, request) => prepared,
+        () = respond.closed() => return ReadAheadOutcome::None,
+        prepared = build_unrecorded_response(&client, request) => prepared,
     };
     let (is_refused, download, since) = (reply.may_indicate_server_overload(), reply.download(), Instant::now());
-    if slot.is_some() && reply.blocks_upstream_until_read() && timeout(HELD_RESPONSE_TIMEOUT, is_turn).await.is_err() {
-        return WindowFeedback::Downloaded(HELD_RESPONSE_TIMEOUT);
+    if slot.is_some()
+        && reply.blocks_upstream_until_read()
+        && timeout(UNREAD_EARLY_RESPONSE_TIMEOUT, is_turn).await.is_err()
+    {
+        return ReadAheadOutcome::Downloaded(UNREAD_EARLY_RESPONSE_TIMEOUT);
     }
     let _ = respond.send((reply, meter));
     match download {
         Some(download) => {
             download.wait_for_completion().await;
-            WindowFeedback::Downloaded(since.elapsed())
+            ReadAheadOutcome::Downloaded(since.elapsed())
         }
-        None if is_refused => WindowFeedback::Refused,
-        None => WindowFeedback::None,
+        None if is_refused => ReadAheadOutcome::Refused,
+        None => ReadAheadOutcome::None,
     }
 }
 
 /// Passes each complete request at the start of `bytes` to `accept`. Stops when `accept` returns false, or at a request
 /// after which nothing may be started early.
-fn split_requests(bytes: &[u8], mut accept: impl FnMut(&[u8]) -> bool) -> UnparsedInput {
+fn split_requests(bytes: &[u8], mut accept: impl FnMut(&[u8]) -> bool) -> InputAfterQueuedRequests {
     let mut at = 0;
     while at < bytes.len() {
-        let mut headers = [MaybeUninit::uninit(); HEADERS_MAX];
+        let mut headers = [MaybeUninit::uninit(); REQUEST_HEADERS_MAX];
         let mut request = httparse::Request::new(&mut []);
         match request.parse_with_uninit_headers(&bytes[at..], &mut headers) {
             Ok(Status::Partial) => break,
-            Ok(Status::Complete(len)) if !forbids_further_read_ahead(&request) && accept(&bytes[at..at + len]) => {
+            Ok(Status::Complete(len)) if !forbids_starting_later_requests(&request) && accept(&bytes[at..at + len]) => {
                 at += len
             }
-            _ => return UnparsedInput::Barrier,
+            _ => return InputAfterQueuedRequests::Barrier,
         }
     }
-    UnparsedInput::Incomplete(at)
+    InputAfterQueuedRequests::Incomplete(at)
 }
 
-fn forbids_further_read_ahead(request: &httparse::Request<'_, '_>) -> bool {
+fn forbids_starting_later_requests(request: &httparse::Request<'_, '_>) -> bool {
     let changes_framing = |header: &httparse::Header<'_>| {
         let is = |name: &str| header.name.eq_ignore_ascii_case(name);
         ["content-length", "transfer-encoding", "upgrade"].into_iter().any(is)
@@ -305,7 +325,7 @@ fn forbids_further_read_ahead(request: &httparse::Request<'_, '_>) -> bool {
 }
 
 fn parse_request(head: &[u8]) -> Option<Request<()>> {
-    let mut headers = [MaybeUninit::uninit(); HEADERS_MAX];
+    let mut headers = [MaybeUninit::uninit(); REQUEST_HEADERS_MAX];
     let mut parsed = httparse::Request::new(&mut []);
     parsed.parse_with_uninit_headers(head, &mut headers).ok()?;
     let mut request = Request::builder().method(parsed.method?).uri(parsed.path?).body(()).ok()?;
@@ -323,7 +343,7 @@ fn is_anonymous_repository_get<B>(request: &Request<B>) -> bool {
     request.method() == Method::GET
         && uri.authority().is_none_or(|authority| !authority.as_str().contains('@'))
         && !request.headers().keys().any(carries_credentials)
-        && url().is_some_and(|url| classify(&url).class.is_repository_content())
+        && url().is_some_and(|url| classify_url(&url).class.is_repository_content())
 }
 
 fn is_bodiless(request: &Request<Incoming>) -> bool {
@@ -338,9 +358,9 @@ fn is_same_request(ours: &Request<()>, hypers: &Request<Incoming>) -> bool {
 mod tests {
     use super::*;
 
-    const GET: &str = "GET /a.deb HTTP/1.1\r\nHost: example.org\r\n\r\n";
+    const GET_REQUEST: &str = "GET /a.deb HTTP/1.1\r\nHost: example.org\r\n\r\n";
 
-    fn count(text: &str) -> (usize, UnparsedInput) {
+    fn count_queued_requests(text: &str) -> (usize, InputAfterQueuedRequests) {
         let mut heads = 0;
         let rest = split_requests(text.as_bytes(), |_| {
             heads += 1;
@@ -351,12 +371,18 @@ mod tests {
 
     #[test]
     fn incomplete_pipelined_request_is_not_queued() {
-        assert_eq!(count(&GET.repeat(2)), (2, UnparsedInput::Incomplete(2 * GET.len())));
-        assert_eq!(count(&format!("{GET}GET /b.deb HTTP/1.1\r\nHo")), (1, UnparsedInput::Incomplete(GET.len())));
+        assert_eq!(
+            count_queued_requests(&GET_REQUEST.repeat(2)),
+            (2, InputAfterQueuedRequests::Incomplete(2 * GET_REQUEST.len()))
+        );
+        assert_eq!(
+            count_queued_requests(&format!("{GET_REQUEST}GET /b.deb HTTP/1.1\r\nHo")),
+            (1, InputAfterQueuedRequests::Incomplete(GET_REQUEST.len()))
+        );
     }
 
     #[test]
-    fn nothing_is_queued_after_a_request_that_forbids_read_ahead() {
+    fn queueing_stops_at_a_request_with_a_body_an_unsafe_method_or_connection_close() {
         for barrier in [
             "DELETE /a.deb HTTP/1.1",
             "CONNECT example.org:443 HTTP/1.1",
@@ -366,12 +392,16 @@ mod tests {
             "GET /a.deb HTTP/1.0",
             "GET /a.deb HTTP/1.1\r\nBad name: x",
         ] {
-            assert_eq!(count(&format!("{GET}{barrier}\r\n\r\n{GET}")), (1, UnparsedInput::Barrier), "{barrier}");
+            assert_eq!(
+                count_queued_requests(&format!("{GET_REQUEST}{barrier}\r\n\r\n{GET_REQUEST}")),
+                (1, InputAfterQueuedRequests::Barrier),
+                "{barrier}"
+            );
         }
     }
 
     #[test]
-    fn only_anonymous_gets_of_repository_content_are_read_ahead() {
+    fn only_anonymous_gets_of_repository_content_are_started_early() {
         for (head, expected) in [
             ("GET http://example.org/pool/a_1_all.deb HTTP/1.1", true),
             ("GET /HTTPS///example.org/dists/stable/InRelease HTTP/1.1", true),

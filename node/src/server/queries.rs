@@ -4,7 +4,7 @@ use clap::ValueEnum;
 
 use super::pages::{percent_decode, percent_encode};
 use crate::fault::Fault;
-use crate::telemetry::status::{ListOrder, ListQuery};
+use crate::telemetry::status::{FileListQuery, FileSortOrder};
 
 /// Returns the value of the parameter `name` in a query string, as an HTML form encodes it.
 pub(super) fn form_parameter(query: &str, name: &str) -> Option<String> {
@@ -13,18 +13,18 @@ pub(super) fn form_parameter(query: &str, name: &str) -> Option<String> {
 }
 
 /// Formats the query string for `/-/files` and `/-/api/list`.
-pub fn list_query_string(query: &ListQuery) -> String {
-    let ListQuery { pattern, order, is_reversed, limit } = query;
+pub fn file_list_query_string(query: &FileListQuery) -> String {
+    let FileListQuery { pattern, order, is_reversed, limit } = query;
     format!("pattern={}&sort={}&reverse={is_reversed}&limit={limit}", percent_encode(pattern), order.name())
 }
 
-/// Parses the result of [`list_query_string`]. Every parameter is optional.
-pub(super) fn parse_list_query(query: &str) -> Result<ListQuery, Fault> {
+/// Parses the query string of `/-/files` or `/-/api/list`. Every parameter is optional.
+pub(super) fn parse_file_list_query(query: &str) -> Result<FileListQuery, Fault> {
     let invalid = |name: &str, expected: &str| Fault::bad_request(format!("`{name}` must be {expected}"));
     let mut parsed =
-        ListQuery { pattern: form_parameter(query, "pattern").unwrap_or_default(), ..ListQuery::default() };
+        FileListQuery { pattern: form_parameter(query, "pattern").unwrap_or_default(), ..FileListQuery::default() };
     if let Some(order) = form_parameter(query, "sort") {
-        let order = ListOrder::from_str(&order, true);
+        let order = FileSortOrder::from_str(&order, true);
         parsed.order = order.map_err(|_| invalid("sort", "name, size, copies, hits or last-used"))?;
     }
     if let Some(is_reversed) = form_parameter(query, "reverse") {
@@ -41,12 +41,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn list_query_round_trips_and_invalid_values_are_rejected() {
-        for order in ListOrder::value_variants() {
-            let query = ListQuery { pattern: "g++ a&b=é".into(), order: *order, is_reversed: true, limit: 7 };
-            assert_eq!(parse_list_query(&list_query_string(&query)), Ok(query));
+    fn file_list_query_round_trips_and_invalid_values_are_rejected() {
+        for order in FileSortOrder::value_variants() {
+            let query = FileListQuery { pattern: "g++ a&b=é".into(), order: *order, is_reversed: true, limit: 7 };
+            assert_eq!(parse_file_list_query(&file_list_query_string(&query)), Ok(query));
         }
-        assert_eq!(parse_list_query("other=1"), Ok(ListQuery::default()));
-        assert!(["sort=colour", "reverse=2", "limit=-1"].iter().all(|query| parse_list_query(query).is_err()));
+        assert_eq!(parse_file_list_query("other=1"), Ok(FileListQuery::default()));
+        assert!(["sort=colour", "reverse=2", "limit=-1"].iter().all(|query| parse_file_list_query(query).is_err()));
     }
 }

@@ -11,16 +11,16 @@ use http::{HeaderMap, Method, Uri};
 use quick_cache::sync::Cache;
 use tokio::time::timeout;
 
-use super::client::{Client, ClientService};
+use super::client::{ClientConnectionState, ClientService};
 use crate::content::Url;
 use crate::fetch::read_small_response;
 use crate::os::clock::Timestamp;
 use crate::os::{net, tasks};
-use crate::upstream::{Hop, Request, Timeouts, UpstreamResponse};
+use crate::upstream::{NextHop, Request, Timeouts, UpstreamResponse};
 
 /// The path that the node requests from a host to find out whether that host is an imirror node. An incoming request
 /// for this path never triggers such a probe, because two nodes would otherwise probe each other forever.
-const HEALTH_PATH: &str = "/-/health";
+const HEALTH_ENDPOINT_PATH: &str = "/-/health";
 
 /// Maximum time that a client's request waits while the node probes whether the requested host is an imirror node.
 const HOST_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -28,9 +28,9 @@ const HOST_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the node remembers whether a probed host is an imirror node.
 const HOST_PROBE_RESULT_TTL: Duration = Duration::from_secs(3600);
 
-const PROBED_HOSTS_MAX: usize = 1024;
+const CACHED_HOST_PROBES_MAX: usize = 1024;
 
-/// The server that a request is intended for.
+/// Whether a request on port 80 is meant for this node, or for another server from which a firewall has redirected it.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum IntendedServer {
     Node,
@@ -43,11 +43,11 @@ pub(super) enum IntendedServer {
 
 /// Caches, for each probed host, the time of the probe and whether the host is a node.
 #[derive(Clone)]
-pub struct ProbedHosts(Arc<Cache<String, (Timestamp, bool)>>);
+pub struct HostIsNodeCache(Arc<Cache<String, (Timestamp, bool)>>);
 
-impl Default for ProbedHosts {
+impl Default for HostIsNodeCache {
     fn default() -> Self {
-        Self(Arc::new(Cache::new(PROBED_HOSTS_MAX)))
+        Self(Arc::new(Cache::new(CACHED_HOST_PROBES_MAX)))
     }
 }
 
@@ -56,15 +56,15 @@ impl ClientService {
         &self,
         uri: &Uri,
         headers: &HeaderMap,
-        client: &Client,
+        client: &ClientConnectionState,
     ) -> IntendedServer {
         let Some(url) = url_from_host_header(uri, headers).filter(|url| !self.is_own_host_name(url.host())) else {
             return IntendedServer::Node;
         };
-        if client.destination.is_some_and(|address| !net::is_local(address)) {
+        if client.destination.is_some_and(|address| !net::is_own_address(address)) {
             return IntendedServer::Server(url);
         }
-        if url.path() == HEALTH_PATH {
+        if url.path() == HEALTH_ENDPOINT_PATH {
             return IntendedServer::Node;
         }
         match self.resolves_to_node(&url, client.address).await {
@@ -93,15 +93,15 @@ impl ClientService {
     }
 
     async fn probe_whether_host_is_node(&self, url: &Url, client: IpAddr) -> Option<bool> {
-        let upstreams = &self.proxy.services().upstreams;
+        let upstreams = &self.proxy.components().upstreams;
         // A host name that resolves to this machine is an alias of this node. So is a host name that resolves to the
         // client, because the client is then a reverse proxy in front of this node.
-        let is_near = |address: &IpAddr| address.to_canonical() == client || net::is_local(*address);
+        let is_near = |address: &IpAddr| address.to_canonical() == client || net::is_own_address(*address);
         if upstreams.resolved_addresses(url.host()).await.iter().any(is_near) {
             return Some(true);
         }
-        let query = url.with_path_and_query(HEALTH_PATH).ok()?;
-        if upstreams.outage_fault(&query).is_some() {
+        let query = url.with_path_and_query(HEALTH_ENDPOINT_PATH).ok()?;
+        if upstreams.known_outage_error(&query).is_some() {
             return None;
         }
         let (upstreams, hosts, clock) = (upstreams.clone(), self.hosts.clone(), self.clock.clone());
@@ -133,7 +133,7 @@ fn url_from_host_header(uri: &Uri, headers: &HeaderMap) -> Option<Url> {
 /// page of the parent proxy.
 async fn is_node_health_response(response: UpstreamResponse) -> Option<bool> {
     let is_refusal = response.status.is_server_error() || matches!(response.status.as_u16(), 403 | 407);
-    let may_be_from_parent_proxy = is_refusal && matches!(response.via, Hop::Parent(_));
+    let may_be_from_parent_proxy = is_refusal && matches!(response.via, NextHop::Parent(_));
     let page = read_small_response(response).await.ok()?;
     let is_node = page.body.starts_with(b"ok\n") || page.body.starts_with(b"degraded\n");
     (is_node || !may_be_from_parent_proxy).then_some(is_node)

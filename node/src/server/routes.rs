@@ -11,15 +11,15 @@ use hyper_util::rt::TokioIo;
 
 use super::assets;
 use super::binary;
-use super::client::{Client, ClientService};
+use super::client::{ClientConnectionState, ClientService};
 use super::lists::{self, NodeListKind, NodeListRequester};
-use super::meter::{RequestTarget, ResponseMeter};
+use super::meter::{RequestTarget, ResponseRecorder};
 use super::pages::{self, RequestSender};
 use super::redirected::IntendedServer;
 use super::setup;
-use super::upload::Upload;
+use super::upload::MinimumRateRequestBody;
 use crate::content::Url;
-use crate::family::{classify, package_manager_for_user_agent};
+use crate::family::{classify_url, package_manager_for_user_agent};
 use crate::fault::{Cause, Fault};
 use crate::indexes;
 use crate::os::tasks;
@@ -27,21 +27,21 @@ use crate::proxy::target::{ParsedTarget, parse_target, unknown_path_error, url_f
 use crate::proxy::{ClientRequest, ProxyResponse, RequestLineRef, ResponseContent};
 use crate::registries;
 use crate::repository::{ResolvedUrl, metalink};
-use crate::telemetry::{Outcome, Subject};
+use crate::telemetry::{Outcome, RequestedContentKind};
 use crate::upstream::Timeouts;
 
 impl ClientService {
     pub(super) async fn route(
         &self,
         request: Request<Option<Incoming>>,
-        client: &Client,
-        meter: &mut ResponseMeter,
+        client: &ClientConnectionState,
+        meter: &mut ResponseRecorder,
     ) -> Result<ProxyResponse, Fault> {
         let (method, headers) = (request.method(), request.headers());
-        let is_repo = |name: &str| self.repos.is_configured_name(name);
+        let is_repo = |name: &str| self.repos.has_configured_repository(name);
         check_transfer_encoding(headers)?;
         if request.version() == Version::HTTP_11 && !headers.contains_key(HOST) {
-            // RFC 9112, section 3.2, requires this rejection.
+            // RFC 9112, section 3.2, requires a server to reject an HTTP/1.1 request without a `Host` header.
             return Err(Fault::bad_request("an HTTP/1.1 request requires a Host header"));
         }
         let is_own = |host: &str| self.is_own_host_name(host);
@@ -66,19 +66,19 @@ impl ClientService {
                 let named = self.repos.resolve(&url);
                 // Rewrite the links in a Python index page only if the client addressed the node directly. A client
                 // that uses the node as its proxy needs the original links.
-                if names_node && indexes::is_index_page_request(&url, headers) {
+                if names_node && indexes::is_python_index_request(&url, headers) {
                     let (asked, _) = into_client_request(request, url, named, meter);
-                    return Ok(indexes::handle(&self.proxy, &asked).await);
+                    return Ok(indexes::serve_python_index_page(&self.proxy, &asked).await);
                 }
-                // If the node cannot get a file, it redirects a package manager without its own fallback to upstream.
-                // Never redirect a client that uses the node as its proxy, because that client would send the new
-                // request to the node again.
+                // Some package managers cannot fall back to upstream by themselves. If the node cannot get a file for
+                // such a client, it responds with a redirect to the upstream URL. A client that uses the node as its
+                // proxy is never redirected, because it would send the new request to the node again.
                 let manager = headers
                     .get(USER_AGENT)
                     .filter(|_| names_node)
                     .and_then(|agent| package_manager_for_user_agent(agent.as_bytes()));
                 let server = manager.filter(|manager| !manager.falls_back).map(|_| url.clone());
-                let reply = self.forward(request, url, named, meter).await;
+                let reply = self.serve_through_cache(request, url, named, meter).await;
                 Ok(match server {
                     Some(server) => reply.or_redirect_to_upstream(&server),
                     None => reply,
@@ -86,41 +86,42 @@ impl ClientService {
             }
             ParsedTarget::Repo { name, rest } => {
                 let named = self.repos.resolve_path(&name, &rest)?;
-                Ok(self.forward(request, named.sources[0].clone(), named, meter).await)
+                Ok(self.serve_through_cache(request, named.sources[0].clone(), named, meter).await)
             }
             ParsedTarget::AboveRepo(path) => self.forward_path_outside_repository(request, client, &path, meter).await,
             ParsedTarget::Registry(path) => match registries::RegistryRequest::parse(&path) {
-                Some(registries::RegistryRequest::VersionCheck) => Ok(registries::version_check_response()),
+                Some(registries::RegistryRequest::VersionCheck) => Ok(registries::api_version_check_response()),
                 Some(registries::RegistryRequest::Content(url)) => {
                     let named = ResolvedUrl { key: url.clone(), sources: vec![url.clone()] };
                     let (asked, _) = into_client_request(request, url, named, meter);
-                    // Disable the fast path for registry content, because the fast path would omit the
-                    // `Docker-Content-Digest` header that some clients require.
-                    Ok(registries::handle(&self.proxy, ClientRequest { line: None, ..asked }).await)
+                    // Setting `line` to `None` keeps container registry content off the fast path, which serves
+                    // repeated cache hits with pre-rendered headers. Those headers lack `Docker-Content-Digest`, which
+                    // some clients require.
+                    Ok(registries::handle_registry_request(&self.proxy, ClientRequest { line: None, ..asked }).await)
                 }
                 None => self.forward_path_outside_repository(request, client, &path, meter).await,
             },
-            ParsedTarget::ByDigest(_) if method != Method::GET && method != Method::HEAD => {
-                Ok(page_response(pages::method_not_allowed("GET, HEAD", "Digest URLs support only GET and HEAD.\n")))
-            }
+            ParsedTarget::ByDigest(_) if method != Method::GET && method != Method::HEAD => Ok(into_proxy_response(
+                pages::method_not_allowed("GET, HEAD", "Digest URLs support only GET and HEAD.\n"),
+            )),
             ParsedTarget::ByDigest(cache_url) => {
                 let resolved = self.repos.resolve(&cache_url);
                 Ok(self.proxy.handle_by_digest(into_client_request(request, cache_url, resolved, meter).0).await)
             }
             ParsedTarget::MirrorList { list, rest } => {
-                meter.set_target(RequestTarget::Text(list.to_string()), Subject::Own);
-                self.serve_mirror_list_path(request, &list, &rest, meter).await
+                meter.set_request_target(RequestTarget::Text(list.to_string()), RequestedContentKind::Own);
+                self.serve_file_via_mirror_list(request, &list, &rest, meter).await
             }
             ParsedTarget::Tunnel { host, port } => {
-                meter.set_target(RequestTarget::Text(format!("{host}:{port}")), Subject::Other);
+                meter.set_request_target(RequestTarget::Text(format!("{host}:{port}")), RequestedContentKind::Other);
                 self.open_connect_tunnel(request, &host, port).await
             }
             ParsedTarget::Own(path) => {
-                meter.set_target(RequestTarget::Text(path.clone()), Subject::Own);
+                meter.set_request_target(RequestTarget::Text(path.clone()), RequestedContentKind::Own);
                 self.serve_node_endpoint(&path, method, headers, client).await
             }
             ParsedTarget::Foreign(path) => {
-                meter.set_target(RequestTarget::Text(path.clone()), Subject::Own);
+                meter.set_request_target(RequestTarget::Text(path.clone()), RequestedContentKind::Own);
                 redirect_to_own_address(&path, client.local)
             }
             ParsedTarget::Server => Ok(ProxyResponse::text(StatusCode::OK, "", Outcome::Own)),
@@ -132,103 +133,107 @@ impl ClientService {
         path: &str,
         method: &Method,
         headers: &HeaderMap,
-        client: &Client,
+        client: &ClientConnectionState,
     ) -> Result<ProxyResponse, Fault> {
         let host = headers.get(HOST).and_then(|host| host.to_str().ok());
         let requester = NodeListRequester { address: client.address, local: client.local, host };
         let reads = method == Method::GET || method == Method::HEAD;
         let site_for_client = || setup::SetupScriptVariables {
             nodes: lists::nodes_for_setup_script(&requester, &*self.operations),
-            source: requester.requested_node_address(),
+            source: requester.node_address_used_by_client(),
             key: self.operations.site_key().to_string(),
         };
         let (page, live) = if let Some(list) = NodeListKind::from_path(path) {
-            if let Some(setup) = list.infer_client_setup(headers) {
-                self.telemetry.record_client_setup(self.clock.now(), client.address, setup);
+            if let Some(setup) = list.infer_node_discovery_method(headers) {
+                self.telemetry.record_node_discovery_method(self.clock.now(), client.address, setup);
             }
             if let Some(node) = list.node_last_used_by_client() {
                 self.proxy.snapshots.record_previous_node(client.address, node);
             }
-            (lists::respond(list, method, &requester, &*self.operations, &self.repos).await?, None)
-        } else if let Some(asset) = assets::respond(path, headers).filter(|_| reads) {
+            (lists::serve_node_list(list, method, &requester, &*self.operations, &self.repos).await?, None)
+        } else if let Some(asset) = assets::serve_web_ui_asset(path, headers).filter(|_| reads) {
             (asset, None)
-        } else if let Some(script) = setup::respond(path, site_for_client).await.filter(|_| reads) {
+        } else if let Some(script) = setup::serve_setup_script(path, site_for_client).await.filter(|_| reads) {
             (script, None)
-        } else if let Some(program) = binary::respond(path, &requester.requested_node_address()).await.filter(|_| reads)
+        } else if let Some(program) =
+            binary::serve_binary_or_install_script(path, &requester.node_address_used_by_client())
+                .await
+                .filter(|_| reads)
         {
             (program, None)
-        } else if path == pages::EVENTS_PATH {
+        } else if path == pages::EVENT_STREAM_URL_PATH {
             pages::subscribe_to_events(&*self.operations, method)
         } else {
-            let reader = RequestSender::Client(&requester.requested_node_address());
-            (pages::respond(&*self.operations, method, path, reader).await, None)
+            let reader = RequestSender::Client(&requester.node_address_used_by_client());
+            (pages::serve_page_or_api(&*self.operations, method, path, reader).await, None)
         };
-        let reply = page_response(page);
+        let reply = into_proxy_response(page);
         Ok(ProxyResponse { content: live.map_or(reply.content, ResponseContent::Live), ..reply })
     }
 
     /// Serves the file at the path `rest` from the mirrors in the mirror list `list`. For the path `/`, returns the
     /// URLs of those mirrors.
-    async fn serve_mirror_list_path(
+    async fn serve_file_via_mirror_list(
         &self,
         request: Request<Option<Incoming>>,
         list: &Url,
         rest: &str,
-        meter: &mut ResponseMeter,
+        meter: &mut ResponseRecorder,
     ) -> Result<ProxyResponse, Fault> {
         if request.method() != Method::GET && request.method() != Method::HEAD {
-            return Ok(page_response(pages::method_not_allowed(
+            return Ok(into_proxy_response(pages::method_not_allowed(
                 "GET, HEAD",
                 "Repositories support only GET and HEAD.\n",
             )));
         }
-        let repo = self.operations.follow_mirror_list(list).await?;
+        let repo = self.operations.load_mirror_list_repository(list).await?;
         let named = repo.resolve_path(rest)?;
         if rest == "/" {
             let mut mirrors = repo.mirrors();
-            mirrors.sort_by_cached_key(|mirror| self.proxy.services().upstreams.outage_fault(mirror).is_some());
+            mirrors.sort_by_cached_key(|mirror| self.proxy.components().upstreams.known_outage_error(mirror).is_some());
             let lines: String = mirrors.iter().map(|mirror| format!("{mirror}\n")).collect();
-            return Ok(page_response(pages::text_response(StatusCode::OK, "text/plain; charset=utf-8", lines)));
+            return Ok(into_proxy_response(pages::text_response(StatusCode::OK, "text/plain; charset=utf-8", lines)));
         }
         if rest == metalink::REPOMD_PATH {
             self.operations.count_client(list, meter.client().address, request.headers().get(USER_AGENT));
         }
-        Ok(self.forward(request, named.sources[0].clone(), named, meter).await)
+        Ok(self.serve_through_cache(request, named.sources[0].clone(), named, meter).await)
     }
 
-    /// Serves a path that lies outside the base directory of the client's repository, or that starts with a host name
-    /// without a domain.
+    /// Serves a request whose path starts with neither a repository name nor a fully qualified host name. Either the
+    /// path leads out of the base directory of the configured repository that the client uses, or its first segment is
+    /// a host name without a domain.
     async fn forward_path_outside_repository(
         &self,
         request: Request<Option<Incoming>>,
-        client: &Client,
+        client: &ClientConnectionState,
         path: &str,
-        meter: &mut ResponseMeter,
+        meter: &mut ResponseRecorder,
     ) -> Result<ProxyResponse, Fault> {
         if let Some(named) = self.proxy.resolve_path_outside_repository(client.caller, path) {
-            return Ok(self.forward(request, named.sources[0].clone(), named, meter).await);
+            return Ok(self.serve_through_cache(request, named.sources[0].clone(), named, meter).await);
         }
         let url = url_for_unqualified_host(path).ok_or_else(|| unknown_path_error(path))?;
-        if self.proxy.services().upstreams.resolved_addresses(url.host()).await.is_empty() {
+        if self.proxy.components().upstreams.resolved_addresses(url.host()).await.is_empty() {
             return Err(unknown_path_error(path));
         }
         let named = self.repos.resolve(&url);
-        Ok(self.forward(request, url, named, meter).await)
+        Ok(self.serve_through_cache(request, url, named, meter).await)
     }
 
-    async fn forward(
+    async fn serve_through_cache(
         &self,
         request: Request<Option<Incoming>>,
         url: Url,
         named: ResolvedUrl,
-        meter: &mut ResponseMeter,
+        meter: &mut ResponseRecorder,
     ) -> ProxyResponse {
         if let Some(repo) = self.repos.find_by_repomd_url(&named.key) {
             self.operations.refresh_mirror_list(&repo).await;
         }
         let (asked, body) = into_client_request(request, url, named, meter);
         let body = body.filter(|body| !hyper::body::Body::is_end_stream(body));
-        self.proxy.handle(asked, body.map(|body| Upload::new(body).boxed_unsync())).await
+        self.proxy.handle(asked, body.map(|body| MinimumRateRequestBody::new(body).boxed_unsync())).await
     }
 
     /// Opens an uncached CONNECT tunnel, if the port is allowed.
@@ -244,10 +249,10 @@ impl ClientService {
             return Err(Fault::new(Cause::DestinationForbidden { detail: detail.into() }));
         }
         self.proxy.check_for_forwarding_loop(request.headers())?;
-        let hops = self.proxy.services().hops.loop_detection_headers(request.headers());
+        let hops = self.proxy.components().hops.loop_detection_headers(request.headers());
         let (mut upstream, hop) = self
             .proxy
-            .services()
+            .components()
             .upstreams
             .open_tunnel(host, port, &hops, Timeouts::PACKAGE_MANAGER_DEFAULTS.connect)
             .await?;
@@ -274,7 +279,7 @@ impl ClientService {
             "imirror {} does not serve {address}.\nThe administrator can allow this address with `[clients] \
              {}`.\n",
             self.name,
-            self.clients.allow_line_including([address])
+            self.clients.allow_setting_with_addresses([address])
         );
         match path {
             "/-/setup" => ProxyResponse::text(StatusCode::OK, setup::error_script(&text), Outcome::Denied),
@@ -288,19 +293,19 @@ fn into_client_request(
     request: Request<Option<Incoming>>,
     url: Url,
     named: ResolvedUrl,
-    meter: &mut ResponseMeter,
+    meter: &mut ResponseRecorder,
 ) -> (ClientRequest, Option<Incoming>) {
     let line = RequestLineRef::from_request(request.method(), request.uri(), request.headers())
         .map(RequestLineRef::to_owned_request_line);
     let (parts, body) = request.into_parts();
-    meter.set_target(RequestTarget::Url(url.clone()), classify(&named.key).class.into());
+    meter.set_request_target(RequestTarget::Url(url.clone()), classify_url(&named.key).class.into());
     let client = Some(meter.client().caller.ignoring_connection_if_proxied(&parts.headers));
     let (method, headers) = (parts.method, parts.headers);
     (ClientRequest { method, url, key: named.key, sources: named.sources, headers, line, client }, body)
 }
 
 /// Converts one of the node's own pages into a `ProxyResponse`.
-fn page_response(page: Response<Bytes>) -> ProxyResponse {
+fn into_proxy_response(page: Response<Bytes>) -> ProxyResponse {
     let (parts, body) = page.into_parts();
     let content = ResponseContent::Text(body);
     ProxyResponse { status: parts.status, headers: parts.headers, content, outcome: Outcome::Own, from: None }

@@ -6,19 +6,20 @@ pub use imirror_client::scripts::setup_script as script;
 
 use super::binary::{self, BinaryInfo};
 use super::pages::text_response;
-use crate::family::ClientTool;
+use crate::family::PackageManagerInfo;
 
-/// Returns the manual proxy settings for a package manager, followed by the setup command, which covers more cases.
-pub fn manual_setup_instructions(client: &ClientTool, node: &str) -> String {
+/// Returns instructions for configuring a package manager manually to use the node as its proxy. They end by
+/// recommending the setup command, which also caches HTTPS repositories and falls back to upstream.
+pub fn manual_setup_instructions(client: &PackageManagerInfo, node: &str) -> String {
     format!(
         "{}# The setup command also covers HTTPS repositories, and falls back to upstream if the node is down:\n# {}\n",
         client.manual_setup.replace("{node}", node),
-        command(node)
+        setup_command(node)
     )
 }
 
 /// Returns the setup command for the node at this `HOST:PORT`.
-pub fn command(node: &str) -> String {
+pub fn setup_command(node: &str) -> String {
     format!("curl -fsS --connect-timeout 5 http://{node}/-/setup | sudo sh")
 }
 
@@ -52,8 +53,12 @@ pub(super) struct SetupScriptVariables {
     pub(super) key: String,
 }
 
-/// Serves the setup script. If the node cannot read its binary, the script sets up only the package managers.
-pub(super) async fn respond(path: &str, site: impl FnOnce() -> SetupScriptVariables) -> Option<Response<Bytes>> {
+/// Serves the client setup script, or returns `None` for other paths. If the node cannot read its own binary, the
+/// script contains no checksums for it, and configures the package managers without installing `imirror` on the client.
+pub(super) async fn serve_setup_script(
+    path: &str,
+    site: impl FnOnce() -> SetupScriptVariables,
+) -> Option<Response<Bytes>> {
     let header = match path.split('?').next()? {
         "/-/setup.sh" => String::new(),
         "/-/setup" => {

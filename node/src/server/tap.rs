@@ -1,8 +1,8 @@
-//! A client's stream, shared between hyper and the connection's `Pipeline`.
+//! A client's stream, shared between hyper and the connection's `RequestPipeline`.
 //!
-//! hyper stops reading as soon as it has buffered a part of the next request. `PipelineReadingStream` keeps reading, so
-//! that the `Pipeline` sees new requests and notices a client that disconnects. hyper later receives the same bytes,
-//! unchanged.
+//! hyper stops reading as soon as it has buffered a part of the next request. `RequestPeekingStream` keeps reading, so
+//! that the `RequestPipeline` sees new requests and notices a client that disconnects. hyper later receives the same
+//! bytes, unchanged.
 
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
@@ -14,43 +14,43 @@ use bytes::{Buf, BytesMut};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::client::HEAD_BYTES_MAX;
-use super::pipeline::{Pipeline, UnparsedInput};
+use super::client::REQUEST_HEAD_BYTES_MAX;
+use super::pipeline::{InputAfterQueuedRequests, RequestPipeline};
 use crate::os::sendfile::SendfileStream;
 
 /// The maximum number of bytes of pipelined requests that one read from the client's socket returns.
-const SOCKET_READ_BYTES: usize = 4096;
+const SOCKET_READ_BUFFER_BYTES: usize = 4096;
 
-/// A client's stream that also passes incoming requests to the `Pipeline`. Clones refer to the same stream.
+/// A client's stream that also passes incoming requests to the `RequestPipeline`. Clones refer to the same stream.
 #[derive(Clone)]
-pub(super) struct PipelineReadingStream(Arc<Mutex<PipelineReadingState>>);
+pub(super) struct RequestPeekingStream(Arc<Mutex<RequestPeekingState>>);
 
-struct PipelineReadingState {
+struct RequestPeekingState {
     stream: SendfileStream,
-    /// The queue that receives the client's pipelined requests. It becomes `None` after a request with a body or
-    /// another `UnparsedInput::Barrier`, because the start of the next request is then unknown.
-    pipeline: Option<Arc<Pipeline>>,
+    /// The queue that receives the client's pipelined requests. It becomes `None` once no later request may be started
+    /// early, for example after a request with a body, where the start of the next request is unknown.
+    pipeline: Option<Arc<RequestPipeline>>,
     /// The beginning of a request that has not arrived completely.
     incomplete: Vec<u8>,
-    /// Bytes that have been read from the socket and shown to the `Pipeline`, but that hyper has not read yet.
+    /// Bytes that have been read from the socket and shown to the `RequestPipeline`, but that hyper has not read yet.
     unread: BytesMut,
 }
 
-impl PipelineReadingStream {
-    pub(super) fn new(stream: SendfileStream, pipeline: Arc<Pipeline>) -> Self {
+impl RequestPeekingStream {
+    pub(super) fn new(stream: SendfileStream, pipeline: Arc<RequestPipeline>) -> Self {
         let inner =
-            PipelineReadingState { stream, pipeline: Some(pipeline), incomplete: Vec::new(), unread: BytesMut::new() };
+            RequestPeekingState { stream, pipeline: Some(pipeline), incomplete: Vec::new(), unread: BytesMut::new() };
         Self(Arc::new(Mutex::new(inner)))
     }
 
-    /// Reads further pipelined requests from the client, until `HEAD_BYTES_MAX` bytes are buffered. Returns `Ready`
-    /// when the client has disconnected.
-    pub(super) fn poll_disconnect(&self, cx: &mut Context<'_>) -> Poll<()> {
+    /// Reads further pipelined requests from the client, until `REQUEST_HEAD_BYTES_MAX` bytes are buffered. Returns
+    /// `Ready` when the client has disconnected.
+    pub(super) fn poll_requests_until_disconnect(&self, cx: &mut Context<'_>) -> Poll<()> {
         let inner = &mut *self.0.lock();
         // Read only if pipelined requests are waiting. Otherwise, hyper is still reading from the socket itself.
         let has_queued_requests = inner.pipeline.as_ref().is_some_and(|pipeline| pipeline.has_queued_requests());
-        while (has_queued_requests || !inner.incomplete.is_empty()) && inner.unread.len() < HEAD_BYTES_MAX {
-            let mut space = [MaybeUninit::uninit(); SOCKET_READ_BYTES];
+        while (has_queued_requests || !inner.incomplete.is_empty()) && inner.unread.len() < REQUEST_HEAD_BYTES_MAX {
+            let mut space = [MaybeUninit::uninit(); SOCKET_READ_BUFFER_BYTES];
             let mut buf = ReadBuf::uninit(&mut space);
             if ready!(inner.poll_read(cx, &mut buf)).is_err() || buf.filled().is_empty() {
                 return Poll::Ready(());
@@ -61,7 +61,7 @@ impl PipelineReadingStream {
     }
 }
 
-impl PipelineReadingState {
+impl RequestPeekingState {
     /// Reads from the socket and queues the requests that are now complete.
     fn poll_read(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
@@ -73,7 +73,7 @@ impl PipelineReadingState {
             bytes = &joined;
         }
         match pipeline.enqueue(bytes, |_| true) {
-            UnparsedInput::Incomplete(at) if bytes.len() - at <= HEAD_BYTES_MAX => {
+            InputAfterQueuedRequests::Incomplete(at) if bytes.len() - at <= REQUEST_HEAD_BYTES_MAX => {
                 self.incomplete = bytes[at..].to_vec()
             }
             _ => self.pipeline = None,
@@ -82,7 +82,7 @@ impl PipelineReadingState {
     }
 }
 
-impl AsyncRead for PipelineReadingStream {
+impl AsyncRead for RequestPeekingStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let inner = &mut *self.0.lock();
         if inner.unread.is_empty() {
@@ -95,7 +95,7 @@ impl AsyncRead for PipelineReadingStream {
     }
 }
 
-impl AsyncWrite for PipelineReadingStream {
+impl AsyncWrite for RequestPeekingStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0.lock().stream).poll_write(cx, bytes)
     }

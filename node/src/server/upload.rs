@@ -15,19 +15,19 @@ use tokio::time::{Instant, Sleep};
 const UPLOAD_RATE_WINDOW: Duration = Duration::from_secs(60);
 const UPLOAD_BYTES_PER_WINDOW_MIN: u64 = 1024;
 
-pub(super) struct Upload {
+pub(super) struct MinimumRateRequestBody {
     incoming: Incoming,
     span_ends: Pin<Box<Sleep>>,
     in_span: u64,
 }
 
-impl Upload {
+impl MinimumRateRequestBody {
     pub(super) fn new(incoming: Incoming) -> Self {
         Self { incoming, span_ends: Box::pin(tokio::time::sleep(UPLOAD_RATE_WINDOW)), in_span: 0 }
     }
 }
 
-impl Body for Upload {
+impl Body for MinimumRateRequestBody {
     type Data = Bytes;
     type Error = Box<dyn std::error::Error + Send + Sync>;
 

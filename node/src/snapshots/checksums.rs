@@ -7,68 +7,70 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::{ClientConnection, PreviousNodeChecksum, Snapshots};
+use super::{ClientConnection, PreviousNodeChecksum, RepositorySnapshots};
 use crate::content::{Digest, Url};
 use crate::family::{
-    Class, Classification, ExpectedContent, VersionSelector, checksum_file_url, classify, has_version,
+    ContentClass, ExpectedContent, UrlClassification, VersionSelector, checksum_file_url, classify_url,
+    file_name_has_version,
 };
 use crate::fetch::Download;
 use crate::os::tasks;
 use crate::repository::{ExpectedChecksum, root};
 use crate::rules::packages::RequestDirectives;
-use crate::store::Entry;
+use crate::store::CacheEntry;
 
 /// The top-level metadata that is being served to a client.
 pub(crate) enum ServedMetadata<'a> {
-    Stored(&'a Entry),
+    Stored(&'a CacheEntry),
     Partial(&'a Arc<Download>),
     /// The response is passed through, so the node does not know its content.
     PassedThrough,
 }
 
 /// What to serve after upstream has sent content that does not match the expected checksum.
-pub(crate) enum ChecksumDecision {
-    /// The newest known checksum is enforced.
+pub(crate) enum ChecksumMismatchDecision {
+    /// Serve the file only if it matches the checksum in the newest metadata that the node has.
     Enforced(ExpectedContent),
     /// No source has content that matches the newest known checksum. The client gets what upstream sends, as it would
     /// without a node. Mismatching content is not cached, because it may have been damaged in transit.
     Disputed(ExpectedContent),
 }
 
-/// How long a request for an installer file waits for the installer tree's checksum list, which is small. After the
-/// timeout, the checksums that are already known apply.
-const CHECKSUM_FILE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a request for an installer file, such as a kernel or boot image, waits for the small file that lists its
+/// checksum. After the timeout, the checksums that are already known apply.
+const INSTALLER_CHECKSUM_FILE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a package request waits for the revalidation of top-level metadata. The revalidation continues after the
 /// timeout.
 const METADATA_REVALIDATION_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Snapshots {
-    /// Returns the content that a client expects at `url`, whose classification is `classification`. This is the
-    /// content listed in the client's metadata if the node knows that metadata. Otherwise the client expects the
-    /// current version, or any version if the file is immutable.
-    pub(crate) async fn expected_content(
+impl RepositorySnapshots {
+    /// Returns which version of the file at `url` a client must get. If the node knows which repository metadata the
+    /// client has, this is the version with the checksum listed there. Otherwise it is the current version, or any
+    /// version if the file is immutable. `classification` is the file type derived from the URL.
+    pub(crate) async fn content_expected_by_client(
         &self,
         url: &Url,
-        classification: &Classification,
+        classification: &UrlClassification,
         client: Option<ClientConnection>,
     ) -> ExpectedContent {
         let expected = classification.expected_content();
-        // Ignore the client's recorded metadata for installer files. A machine that is being installed may never have
-        // read the checksum list that was once served to its IP address.
+        // For installer files such as kernels, ignore which metadata was served to this client's IP address. A machine
+        // that is being installed may never have read the checksum file that was once served to that address.
         let client = client.filter(|_| !classification.is_installer);
-        let (generations, is_package) = (&self.services().options.generations, expected.class == Class::Package);
+        let (generations, is_package) =
+            (&self.components().options.generations, expected.class == ContentClass::Package);
         let of_client = |top_level: &Url| self.state.client_generations.get(client?, top_level);
-        let of_connection = |top_level: &Url| self.state.client_generations.for_connection(client?, top_level);
+        let of_connection = |top_level: &Url| self.state.client_generations.version_for_connection(client?, top_level);
         // The checksum that prefixes a file name in `repodata` may be wrong. Only `repomd.xml` is authoritative.
         if expected.class.is_repository_content()
             && (classification.digest.is_none() || classification.may_have_wrong_digest_in_name())
         {
-            // Other clients at the same IP address may have different package indexes. For a package, metadata that is
-            // recorded only for the client's address therefore applies only if the repository's current metadata does
-            // not list the package.
+            // For a package, prefer the metadata version that was served on this connection. The version that was last
+            // served to the client's IP address may have gone to another client at that address, so it is used only if
+            // the repository's current metadata does not list the package.
             let mut checksum = if is_package { generations.expected_checksum(url, of_connection).await } else { None };
-            if checksum.is_none() && (!is_package || generations.top_level_url_listing_file(url).is_none()) {
+            if checksum.is_none() && (!is_package || generations.url_of_metadata_listing_file(url).is_none()) {
                 checksum = generations.expected_checksum(url, of_client).await;
             }
             if let Some(checksum) = checksum
@@ -80,144 +82,150 @@ impl Snapshots {
         let is_open = is_package
             && classification.digest.is_none()
             && (generations.has_conflicting_checksums(url)
-                || !has_version(url)
+                || !file_name_has_version(url)
                 || self.is_cached_package_outdated(url, client).await);
         if is_open { ExpectedContent { selector: VersionSelector::Current, ..expected } } else { expected }
     }
 
-    /// Returns whether the client's metadata lists a different digest for this path than that of the cached file. This
-    /// detects a stale package from an unknown mirror even when its age and length look right.
+    /// Returns whether a cached package differs from the digest that the client's metadata lists for the same path.
+    /// This detects a stale package from a mirror whose own metadata the node has not seen, even when the package's age
+    /// and length look right.
     async fn is_cached_package_outdated(&self, url: &Url, client: Option<ClientConnection>) -> bool {
         // A cache lookup is cheaper than searching all repositories, and most of these packages are not cached.
-        let Some(entry) = self.services().store.lookup(url.key_hash()).await.unwrap_or_default() else { return false };
+        let Some(entry) = self.components().store.lookup(url.key_hash()).await.unwrap_or_default() else {
+            return false;
+        };
         let checksums = client.map(|client| self.checksums_by_path(url, client)).unwrap_or_default();
         let Some(first) = checksums.first() else { return false };
-        let known = self.services().store.with_digest(&entry, first.digest.algorithm()).await;
+        let known = self.components().store.entry_with_digest(&entry, first.digest.algorithm()).await;
         known.is_ok_and(|known| checksums.iter().any(|checksum| known.digest.as_ref() != Some(&checksum.digest)))
     }
 
     /// Returns the checksums that the client's metadata lists for the package at this path, in repositories on any
     /// host.
     pub(crate) fn checksums_by_path(&self, url: &Url, client: ClientConnection) -> Vec<ExpectedChecksum> {
-        let generations = &self.services().options.generations;
+        let generations = &self.components().options.generations;
         generations.checksums_by_path_suffix(url, |top_level| self.state.client_generations.get(client, top_level))
     }
 
     /// Returns whether current package indexes disagree about a package and no node has the version that the client
     /// expects. Only upstream can then decide which content is right.
     async fn must_upstream_resolve_checksum_conflict(&self, url: &Url, checksum: &ExpectedChecksum) -> bool {
-        let generations = &self.services().options.generations;
+        let generations = &self.components().options.generations;
         generations.current_checksum(url).is_none()
-            && generations.top_level_url_listing_file(url).is_some()
-            && !self.fetcher.is_cached_in_site(url, Some(checksum)).await
+            && generations.url_of_metadata_listing_file(url).is_some()
+            && !self.fetcher.is_cached_on_any_node(url, Some(checksum)).await
     }
 
     /// Returns whether upstream's content for an uncached package did not match the expected checksum.
     pub(crate) async fn has_upstream_checksum_mismatch(&self, url: &Url, expected: &ExpectedContent) -> bool {
-        expected.class == Class::Package
+        expected.class == ContentClass::Package
             && expected.digest().is_some()
-            && self.services().contradicted.get(&expected.lookup_key(url)).is_some()
-            && self.services().find_stored(url, expected).await.is_none()
+            && self.components().contradicted.get(&expected.cache_lookup_key(url)).is_some()
+            && self.components().find_cached_entry(url, expected).await.is_none()
     }
 
-    /// Looks up the checksum again after upstream's content did not match `original`. `classification` is the
-    /// classification of the URL alone.
+    /// Decides what to serve after upstream's file did not match the checksum in `original`, by looking the checksum up
+    /// in the newest metadata. `classification` is the file type derived from the URL alone.
     ///
-    /// If the newest known checksum is contradicted too, the top-level metadata is revalidated. The content is disputed
-    /// if the checksum stays the same and every source has been tried or is distrusted.
+    /// If upstream's file does not match that checksum either, the metadata is revalidated. The result is `Disputed` if
+    /// the checksum stays the same and every mirror has been tried or has recently sent wrong content.
     pub(crate) async fn decide_checksum_after_mismatch(
         &self,
         url: &Url,
         sources: &[Url],
         client: Option<ClientConnection>,
-        classification: &Classification,
+        classification: &UrlClassification,
         original: &ExpectedContent,
-    ) -> ChecksumDecision {
-        let generations = &self.services().options.generations;
-        let mut current = self.expected_content(url, classification, None).await;
+    ) -> ChecksumMismatchDecision {
+        let generations = &self.components().options.generations;
+        let mut current = self.content_expected_by_client(url, classification, None).await;
         if self.has_upstream_checksum_mismatch(url, &current).await {
-            if let Some(top_level) = generations.top_level_url_listing_file(url) {
-                self.revalidate_top_level(
+            if let Some(top_level) = generations.url_of_metadata_listing_file(url) {
+                self.revalidate_top_level_metadata(
                     &top_level,
                     RequestDirectives { revalidate: true, ..RequestDirectives::default() },
                 )
                 .await;
             }
-            let newest = self.expected_content(url, classification, None).await;
+            let newest = self.content_expected_by_client(url, classification, None).await;
             if newest.digest() == current.digest() {
-                let key = current.lookup_key(url);
-                let sources = self.services().options.with_known_mirrors(url, sources.to_vec());
+                let key = current.cache_lookup_key(url);
+                let sources = self.components().options.append_known_mirrors(url, sources.to_vec());
                 // A mirror is distrusted if it has recently sent content that did not match the expected checksum.
                 let are_distrusted =
-                    || sources.iter().all(|source| self.services().upstreams.has_host_sent_wrong_content(source));
-                let are_all_asked = self.services().contradicted.get(&key).unwrap_or_default();
+                    || sources.iter().all(|source| self.components().upstreams.has_host_sent_wrong_content(source));
+                let are_all_asked = self.components().contradicted.get(&key).unwrap_or_default();
                 if are_all_asked || are_distrusted() {
-                    return ChecksumDecision::Disputed(newest);
+                    return ChecksumMismatchDecision::Disputed(newest);
                 }
-                // The metadata still lists this checksum, so try upstream again.
-                self.services().contradicted.remove(&key);
+                // The revalidated metadata still lists this checksum, and some mirrors have not been tried. Clear the
+                // recorded mismatch so that the file is requested again.
+                self.components().contradicted.remove(&key);
             }
             current = newest;
         }
-        // The metadata generation recorded for the client lists different content. Forget which generation the client
-        // has, because the client may have fetched newer metadata elsewhere.
+        // The metadata version that this node last served to the client lists a different checksum than the newest
+        // metadata. Discard the record of that version, because the client may have fetched newer metadata elsewhere.
         if current.digest() != original.digest()
-            && let Some((client, top_level)) = client.zip(generations.top_level_url_listing_file(url))
+            && let Some((client, top_level)) = client.zip(generations.url_of_metadata_listing_file(url))
         {
-            self.state.client_generations.record(client, &top_level, None, self.services().clock.now());
+            self.state.client_generations.record(client, &top_level, None, self.components().clock.now());
         }
-        ChecksumDecision::Enforced(current)
+        ChecksumMismatchDecision::Enforced(current)
     }
 
-    /// Returns the digest that the client's metadata lists for a package, if `expected` has no digest. A copy with a
-    /// different digest must not be served unless upstream has revalidated it.
-    pub(crate) async fn digest_listed_but_not_enforced(
+    /// Returns the digest that the client's metadata lists for a package, in the case that downloads are not checked
+    /// against it because `expected` has no digest. A cached copy with a different digest must not be served unless
+    /// upstream has revalidated it.
+    pub(crate) async fn advisory_package_digest(
         &self,
         url: &Url,
         expected: &ExpectedContent,
         client: Option<ClientConnection>,
     ) -> Option<Digest> {
-        if expected.class != Class::Package || expected.digest().is_some() {
+        if expected.class != ContentClass::Package || expected.digest().is_some() {
             return None;
         }
         let of_client = |top_level: &Url| self.state.client_generations.get(client?, top_level);
-        self.services().options.generations.expected_checksum(url, of_client).await.map(|checksum| checksum.digest)
+        self.components().options.generations.expected_checksum(url, of_client).await.map(|checksum| checksum.digest)
     }
 
-    /// Refreshes the metadata that lists the requested file. A client that requests a package without having fetched
-    /// top-level metadata on that connection may have newer indexes from elsewhere. Such revalidations are rate-limited
-    /// per connection. If the client's previous node is unavailable, even fresh metadata is revalidated.
-    pub(crate) async fn refresh_top_level_for_client(
+    /// Revalidates the metadata that lists the requested file. A client that requests a package without having fetched
+    /// the metadata on that connection may have newer package indexes from elsewhere. Such revalidations are
+    /// rate-limited per connection. If the client has switched from another node that does not respond, even fresh
+    /// metadata is revalidated.
+    pub(crate) async fn refresh_metadata_for_client(
         &self,
         url: &Url,
-        classified: &Classification,
+        classified: &UrlClassification,
         client: Option<ClientConnection>,
         inherited: &PreviousNodeChecksum,
     ) {
         if classified.is_installer {
             return self.refresh_installer_checksums(url, classified).await;
         }
-        let is_followed = classified.class == Class::Package;
+        let is_followed = classified.class == ContentClass::Package;
         let Some(client) = client.filter(|_| is_followed) else { return };
-        let Some(top_level) = self.services().options.generations.top_level_url_listing_file(url) else { return };
-        let now = self.services().clock.now();
-        if self.state.client_generations.for_connection(client, &top_level).is_some() {
+        let Some(top_level) = self.components().options.generations.url_of_metadata_listing_file(url) else { return };
+        let now = self.components().clock.now();
+        if self.state.client_generations.version_for_connection(client, &top_level).is_some() {
             return;
         }
         let Some(_others_wait) = self.state.refreshes.begin_revalidation_if_due(client, &top_level, now).await else {
             return;
         };
-        let is_silent = self.state.refreshes.is_unresponsive(&top_level, now);
+        let is_silent = self.state.refreshes.is_upstream_unresponsive(&top_level, now);
         let snapshots = self.clone();
         let directives =
             RequestDirectives { revalidate: *inherited == PreviousNodeChecksum::Unavailable, ..Default::default() };
         let following = tasks::spawn("follow", async move {
-            let mut revalidation = pin!(snapshots.revalidate_top_level(&top_level, directives));
+            let mut revalidation = pin!(snapshots.revalidate_top_level_metadata(&top_level, directives));
             let answered = timeout(METADATA_REVALIDATION_TIMEOUT, &mut revalidation).await;
             snapshots.state.refreshes.record_revalidation_result(
                 &top_level,
                 answered == Ok(true),
-                snapshots.services().clock.now(),
+                snapshots.components().clock.now(),
             );
             if answered.is_err() {
                 revalidation.await;
@@ -228,29 +236,31 @@ impl Snapshots {
         }
     }
 
-    /// Revalidates the checksum list for an installer file. The node has to fetch the checksum list itself, because
-    /// firmware and boot loaders request kernels and images but never the list. If no list is known and the file is not
-    /// cached yet, the installer tree's default checksum list is tried.
-    async fn refresh_installer_checksums(&self, url: &Url, classified: &Classification) {
-        let (fetcher, generations) = (&self.fetcher, &self.services().options.generations);
-        let mut package_index = generations.top_level_url_listing_file(url);
+    /// Revalidates the file that lists the checksums of installer files such as kernels and boot images. The node has
+    /// to fetch that file itself, because firmware and boot loaders never request it. If no checksum file is known and
+    /// the requested file is not cached yet, the usual location of the checksum file is tried.
+    async fn refresh_installer_checksums(&self, url: &Url, classified: &UrlClassification) {
+        let (fetcher, generations) = (&self.fetcher, &self.components().options.generations);
+        let mut package_index = generations.url_of_metadata_listing_file(url);
         if package_index.is_none()
-            && fetcher.services().find_stored(url, &classified.expected_content()).await.is_none()
+            && fetcher.components().find_cached_entry(url, &classified.expected_content()).await.is_none()
         {
             package_index = checksum_file_url(url);
         }
         let Some(package_index) = package_index else { return };
         // After a timeout the fetch continues, so that the next request can use its result.
-        let answered =
-            timeout(CHECKSUM_FILE_TIMEOUT, self.revalidate_top_level(&package_index, RequestDirectives::default()))
-                .await
-                .is_ok();
+        let answered = timeout(
+            INSTALLER_CHECKSUM_FILE_TIMEOUT,
+            self.revalidate_top_level_metadata(&package_index, RequestDirectives::default()),
+        )
+        .await
+        .is_ok();
         // If upstream has removed the checksum list, its checksums no longer apply.
         if answered
             && generations.has_top_level_metadata(&package_index)
             && fetcher
-                .services()
-                .find_stored(&package_index, &classify(&package_index).expected_content())
+                .components()
+                .find_cached_entry(&package_index, &classify_url(&package_index).expected_content())
                 .await
                 .is_none()
         {
@@ -260,10 +270,10 @@ impl Snapshots {
 
     /// Returns the name of the most recently requested configured repository whose top-level metadata this client has.
     pub(crate) fn repository_used_by_client(&self, client: ClientConnection) -> Option<String> {
-        let views = self.services().options.generations.repository_views().into_iter();
+        let views = self.components().options.generations.repository_views().into_iter();
         let used = views.filter(|view| self.state.client_generations.get(client, &view.url).is_some());
         let classification = used.filter_map(|used| {
-            Some((used.requested_at, self.services().options.repos.configured_name_for_url(&used.url)?.to_owned()))
+            Some((used.requested_at, self.components().options.repos.configured_name_for_url(&used.url)?.to_owned()))
         });
         classification.max().map(|(_, name)| name)
     }
@@ -277,42 +287,44 @@ impl Snapshots {
         top_level: ServedMetadata<'_>,
     ) {
         let Some(client) = client.filter(|_| root::locate_top_level_metadata(url).is_some()) else { return };
-        let now = self.services().clock.now();
-        self.services().options.generations.record_top_level_request(url, now);
+        let now = self.components().clock.now();
+        self.components().options.generations.record_metadata_request(url, now);
         self.state.previous_nodes.record_metadata_update(client.address());
         let note = |object| self.state.client_generations.record(client, url, object, now);
         match top_level {
             ServedMetadata::Stored(entry) => {
                 note(Some(entry.object.0));
-                // Rebuild the parsed record of the metadata if it has been lost from disk.
-                let Some(reading) = self.services().options.generations.reparse_job_if_state_lost(url, entry.object.0)
+                // Parse the metadata again if the stored result of parsing it has been lost from disk.
+                let Some(reading) =
+                    self.components().options.generations.reparse_job_if_parsed_form_lost(url, entry.object.0)
                 else {
                     return;
                 };
                 let (snapshots, key) = (self.clone(), entry.key);
                 tasks::spawn("relearn", async move {
-                    if let Some(entry) = snapshots.services().store.lookup(key).await.unwrap_or_default() {
-                        snapshots.fetcher.read_metadata(&entry, reading).await;
+                    if let Some(entry) = snapshots.components().store.lookup(key).await.unwrap_or_default() {
+                        snapshots.fetcher.run_metadata_parse_job(&entry, reading).await;
                     }
                 });
             }
-            ServedMetadata::Partial(download) if !download.was_refused_by_store() => {
+            ServedMetadata::Partial(download) if !download.could_not_be_cached() => {
                 note(None);
-                // Record the metadata's content ID once the download is stored. The ID will be known before the client
-                // has received the last byte.
+                // Record which version the client received, identified by its hash, once the download is cached. The
+                // hash is known before the client has received the last byte.
                 let (snapshots, download, top_level) = (self.clone(), download.clone(), url.clone());
                 tasks::spawn("handed", async move {
                     if let Some(entry) = download.wait_until_stored().await {
                         snapshots.state.client_generations.record(client, &top_level, Some(entry.object.0), now);
-                    } else if download.was_refused_by_store() {
-                        snapshots.services().options.generations.remove_top_level_metadata(&top_level);
+                    } else if download.could_not_be_cached() {
+                        snapshots.components().options.generations.remove_top_level_metadata(&top_level);
                     }
                 });
             }
-            // The node cannot read metadata that it does not store, so the checksums that it knows may be outdated.
+            // The client gets metadata that the node has not cached and so cannot parse. Discard the parsed older
+            // version, because its checksums may be outdated.
             ServedMetadata::Partial(_) | ServedMetadata::PassedThrough => {
                 note(None);
-                self.services().options.generations.remove_top_level_metadata(url);
+                self.components().options.generations.remove_top_level_metadata(url);
             }
         }
     }

@@ -16,9 +16,9 @@ use crate::content::{KeyHash, Url};
 use crate::os::clock::Timestamp;
 use crate::repository::ContentId;
 
-/// Maximum number of remembered pairs of client and repository. A client whose record is evicted is assumed to have the
-/// current metadata.
-const CLIENT_REPOSITORY_PAIRS_MAX: usize = 16 * 1024;
+/// Maximum number of (client, repository) pairs for which the node remembers which metadata version the client
+/// received. A client whose record is evicted is assumed to have the current metadata.
+const TRACKED_CLIENT_REPOSITORY_PAIRS_MAX: usize = 16 * 1024;
 
 /// Identifies a client by its address and its connection. Connections are numbered, because source ports are reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -35,8 +35,9 @@ impl ClientConnection {
         Self { address, connection: Some(NEXT_CONNECTION_ID.fetch_add(1, Ordering::Relaxed)) }
     }
 
-    /// Creates the identity of a client for which another node requests a checksum. No metadata is ever served to this
-    /// identity.
+    /// Creates the identity of a client that has switched to another node, which now queries this node for the checksum
+    /// that the client expects. The connection number matches no real connection, so only the records for the IP
+    /// address apply.
     pub(super) fn for_client_of_other_node(address: IpAddr) -> Self {
         Self { address, connection: Some(u64::MAX) }
     }
@@ -58,11 +59,11 @@ impl ClientConnection {
 
 /// The version of top-level metadata that each client last received. The version is recorded by the client's IP address
 /// and also by connection, because package managers request related files on one connection.
-pub(super) struct ClientGenerations(Cache<(ClientConnection, KeyHash), (ContentId, Timestamp)>);
+pub(super) struct ClientMetadataVersions(Cache<(ClientConnection, KeyHash), (ContentId, Timestamp)>);
 
-impl ClientGenerations {
+impl ClientMetadataVersions {
     pub(super) fn new() -> Self {
-        Self(Cache::new(CLIENT_REPOSITORY_PAIRS_MAX))
+        Self(Cache::new(TRACKED_CLIENT_REPOSITORY_PAIRS_MAX))
     }
 
     /// Records that `client` received this version of the top-level metadata. `None` means that the version is not
@@ -77,43 +78,47 @@ impl ClientGenerations {
     }
 
     /// Returns the version of `top_level` that the client received on this connection.
-    pub(super) fn for_connection(&self, client: ClientConnection, top_level: &Url) -> Option<ContentId> {
+    pub(super) fn version_for_connection(&self, client: ClientConnection, top_level: &Url) -> Option<ContentId> {
         self.0.get(&(client, top_level.key_hash())).map(|(object, _)| object)
     }
 
     /// Returns when `top_level` was last served to a client at this IP address.
-    pub(super) fn served_at(&self, address: IpAddr, top_level: &Url) -> Option<Timestamp> {
+    pub(super) fn last_served_at(&self, address: IpAddr, top_level: &Url) -> Option<Timestamp> {
         self.0.get(&(ClientConnection { address, connection: None }, top_level.key_hash())).map(|(_, at)| at)
     }
 
     /// Returns the version of `top_level` that the client last received on this connection, or else on any connection
     /// from its IP address.
     pub(super) fn get(&self, client: ClientConnection, top_level: &Url) -> Option<ContentId> {
-        self.for_connection(client, top_level).or_else(|| self.for_connection(client.without_connection(), top_level))
+        self.version_for_connection(client, top_level)
+            .or_else(|| self.version_for_connection(client.without_connection(), top_level))
     }
 }
 
 /// Rate-limits the revalidations of top-level metadata that package requests trigger. A client that requests packages
 /// without first fetching the metadata on that connection may have newer package indexes from elsewhere.
-pub(super) struct TopLevelRefreshes {
+pub(super) struct MetadataRevalidationLimiter {
     requested_at: Cache<(ClientConnection, KeyHash), Arc<Mutex<LastRefresh>>>,
     /// When the revalidation of each metadata file last failed or timed out.
     silent: Cache<KeyHash, Timestamp>,
 }
 
 /// Minimum interval between the revalidations of top-level metadata that one client connection can trigger.
-const REVALIDATION_INTERVAL: Duration = Duration::from_secs(60);
+const METADATA_REVALIDATION_INTERVAL_MIN: Duration = Duration::from_secs(60);
 
 type LastRefresh = Option<Timestamp>;
 
-impl TopLevelRefreshes {
+impl MetadataRevalidationLimiter {
     pub(super) fn new() -> Self {
-        Self { requested_at: Cache::new(CLIENT_REPOSITORY_PAIRS_MAX), silent: Cache::new(CLIENT_REPOSITORY_PAIRS_MAX) }
+        Self {
+            requested_at: Cache::new(TRACKED_CLIENT_REPOSITORY_PAIRS_MAX),
+            silent: Cache::new(TRACKED_CLIENT_REPOSITORY_PAIRS_MAX),
+        }
     }
 
     /// Returns a guard if it is time to revalidate `top_level` for this connection. While the guard is held, the
-    /// connection's other requests wait here: a package that is read ahead must not be looked up in the outdated
-    /// metadata.
+    /// connection's other pipelined requests wait in this function, so that their packages are not looked up in the
+    /// outdated metadata.
     pub(super) async fn begin_revalidation_if_due(
         &self,
         client: ClientConnection,
@@ -124,7 +129,7 @@ impl TopLevelRefreshes {
             .requested_at
             .get_or_insert_with(&(client, top_level.key_hash()), || Ok::<_, Infallible>(Arc::default()));
         let mut last = last.lock_owned().await;
-        if last.is_some_and(|last| now.since(last) < REVALIDATION_INTERVAL) {
+        if last.is_some_and(|last| now.since(last) < METADATA_REVALIDATION_INTERVAL_MIN) {
             return None;
         }
         *last = Some(now);
@@ -139,10 +144,11 @@ impl TopLevelRefreshes {
         }
     }
 
-    /// Returns whether a recent revalidation got no response. Later package requests then do not wait for a
-    /// revalidation, which matters because debootstrap opens a connection for each package.
-    pub(super) fn is_unresponsive(&self, top_level: &Url, now: Timestamp) -> bool {
-        self.silent.get(&top_level.key_hash()).is_some_and(|last| now.since(last) < REVALIDATION_INTERVAL)
+    /// Returns whether upstream recently failed to respond to a revalidation of this metadata. Package requests then do
+    /// not wait for the next revalidation. This matters because each new connection triggers one, and debootstrap opens
+    /// a connection for each package.
+    pub(super) fn is_upstream_unresponsive(&self, top_level: &Url, now: Timestamp) -> bool {
+        self.silent.get(&top_level.key_hash()).is_some_and(|last| now.since(last) < METADATA_REVALIDATION_INTERVAL_MIN)
     }
 }
 
@@ -154,7 +160,7 @@ mod tests {
     #[test]
     fn requests_on_one_connection_wait_for_the_same_revalidation() {
         let (followed, top_level) =
-            (TopLevelRefreshes::new(), Url::parse("http://example.org/d/dists/s/InRelease").unwrap());
+            (MetadataRevalidationLimiter::new(), Url::parse("http://example.org/d/dists/s/InRelease").unwrap());
         let client = ClientConnection::for_new_connection(IpAddr::from([192, 0, 2, 1]));
         let begin = || followed.begin_revalidation_if_due(client, &top_level, Timestamp(1000)).now_or_never();
         let first = begin().unwrap();
@@ -166,7 +172,7 @@ mod tests {
     #[test]
     fn revalidation_is_due_once_a_minute_per_connection() {
         let (followed, top_level) =
-            (TopLevelRefreshes::new(), Url::parse("http://example.org/d/dists/s/InRelease").unwrap());
+            (MetadataRevalidationLimiter::new(), Url::parse("http://example.org/d/dists/s/InRelease").unwrap());
         let clients = [(); 2].map(|()| ClientConnection::for_new_connection(IpAddr::from([192, 0, 2, 1])));
         let begin = |client: usize, second: u64| {
             followed
@@ -181,8 +187,8 @@ mod tests {
     #[test]
     fn unresponsive_upstream_is_remembered_for_one_minute() {
         let (followed, top_level) =
-            (TopLevelRefreshes::new(), Url::parse("http://example.org/d/dists/s/InRelease").unwrap());
-        let is_silent = |second: u64| followed.is_unresponsive(&top_level, Timestamp(second * 1000));
+            (MetadataRevalidationLimiter::new(), Url::parse("http://example.org/d/dists/s/InRelease").unwrap());
+        let is_silent = |second: u64| followed.is_upstream_unresponsive(&top_level, Timestamp(second * 1000));
         assert!(!is_silent(1));
         followed.record_revalidation_result(&top_level, false, Timestamp(1000));
         assert!(is_silent(1) && is_silent(60) && !is_silent(61));
@@ -193,7 +199,7 @@ mod tests {
     #[test]
     fn metadata_version_for_connection_overrides_version_for_ip_address() {
         let (generations, top_level) =
-            (ClientGenerations::new(), Url::parse("http://example.org/d/dists/s/InRelease").unwrap());
+            (ClientMetadataVersions::new(), Url::parse("http://example.org/d/dists/s/InRelease").unwrap());
         let clients = [(); 3].map(|()| ClientConnection::for_new_connection(IpAddr::from([192, 0, 2, 1])));
         generations.record(clients[0], &top_level, Some([1; 32]), Timestamp(0));
         generations.record(clients[1], &top_level, Some([2; 32]), Timestamp(0));
@@ -205,14 +211,14 @@ mod tests {
             generations.get(ClientConnection::for_new_connection(IpAddr::from([192, 0, 2, 2])), &top_level),
             None
         );
-        assert_eq!(generations.for_connection(clients[2], &top_level), None);
-        assert_eq!(generations.for_connection(clients[0], &top_level), Some([1; 32]));
+        assert_eq!(generations.version_for_connection(clients[2], &top_level), None);
+        assert_eq!(generations.version_for_connection(clients[0], &top_level), Some([1; 32]));
     }
 
     #[test]
-    fn connections_from_one_proxy_share_a_generation() {
+    fn connections_from_one_proxy_share_a_metadata_version() {
         let (generations, top_level) =
-            (ClientGenerations::new(), Url::parse("http://example.org/d/dists/s/InRelease").unwrap());
+            (ClientMetadataVersions::new(), Url::parse("http://example.org/d/dists/s/InRelease").unwrap());
         let headers = HeaderMap::from_iter([(VIA, "1.1 squid (squid/6.6)".parse().unwrap())]);
         let connections = [(); 2].map(|()| {
             ClientConnection::for_new_connection(IpAddr::from([192, 0, 2, 1])).ignoring_connection_if_proxied(&headers)

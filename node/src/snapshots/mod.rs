@@ -21,74 +21,76 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use crate::content::{Algorithm, Digest, Url};
-use crate::family::classify;
+use crate::family::classify_url;
 use crate::fault::Fault;
-use crate::fetch::{FetchOutcome, FetchRequest, Fetcher, PrefetchThrottle, Services};
+use crate::fetch::{FetchOutcome, FetchRequest, Fetcher, PrefetchThrottle, SharedComponents};
 use crate::os::tasks;
 use crate::repository::{ListedFile, metalink, root};
 use crate::rules::CacheDecision;
 use crate::rules::packages::RequestDirectives;
-use client_roots::{ClientGenerations, TopLevelRefreshes};
-use previous_node::PreviousNodes;
+use client_roots::{ClientMetadataVersions, MetadataRevalidationLimiter};
+use previous_node::PreviousNodeByClient;
 use signatures::read_metadata_into_memory;
 
-pub(crate) use checksums::{ChecksumDecision, ServedMetadata};
+pub(crate) use checksums::{ChecksumMismatchDecision, ServedMetadata};
 pub use client_roots::ClientConnection;
 pub use previous_node::CHECKSUM_QUERY_PREFIX;
 pub(crate) use previous_node::PreviousNodeChecksum;
 
 /// Maximum number of top-level metadata files whose successful signature check is remembered.
-const VERIFIED_SIGNATURES_MAX: usize = 4096;
+const REMEMBERED_VALID_SIGNATURES_MAX: usize = 4096;
 
-/// How long a metalink request waits for upstream to revalidate the file that the metalink describes.
+/// When the node generates a metalink for a client, how long it waits for upstream to revalidate the file whose digest
+/// goes into that metalink.
 const METALINK_REVALIDATION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum number of concurrent signature verification processes.
 const CONCURRENT_SIGNATURE_CHECKS_MAX: usize = 2;
 
-/// Gives each client a consistent view of a repository. Cheap to clone.
+/// Serves each client the package indexes and packages that match the version of the repository metadata that it
+/// received. Cheap to clone.
 #[derive(Clone)]
-pub struct Snapshots {
+pub struct RepositorySnapshots {
     pub fetcher: Fetcher,
-    state: Arc<SnapshotsInner>,
+    state: Arc<RepositorySnapshotsInner>,
 }
 
-struct SnapshotsInner {
-    client_generations: ClientGenerations,
-    previous_nodes: PreviousNodes,
-    refreshes: TopLevelRefreshes,
-    /// Content IDs of the top-level metadata whose signatures have been verified since the node started.
+struct RepositorySnapshotsInner {
+    client_generations: ClientMetadataVersions,
+    previous_nodes: PreviousNodeByClient,
+    refreshes: MetadataRevalidationLimiter,
+    /// The content hashes of the top-level metadata whose signatures have been verified since the node started.
     trusted: Cache<[u8; 32], ()>,
     /// Limits concurrent signature verifications.
     verification_slots: Semaphore,
 }
 
-impl Snapshots {
+impl RepositorySnapshots {
     /// Returns the components that handle requests, such as the store and the upstream HTTP client.
-    pub fn services(&self) -> &Services {
-        self.fetcher.services()
+    pub fn components(&self) -> &SharedComponents {
+        self.fetcher.components()
     }
 
     pub fn new(fetcher: Fetcher) -> Self {
-        let state = Arc::new(SnapshotsInner {
-            client_generations: ClientGenerations::new(),
-            previous_nodes: PreviousNodes::new(),
-            refreshes: TopLevelRefreshes::new(),
-            trusted: Cache::new(VERIFIED_SIGNATURES_MAX),
+        let state = Arc::new(RepositorySnapshotsInner {
+            client_generations: ClientMetadataVersions::new(),
+            previous_nodes: PreviousNodeByClient::new(),
+            refreshes: MetadataRevalidationLimiter::new(),
+            trusted: Cache::new(REMEMBERED_VALID_SIGNATURES_MAX),
             verification_slots: Semaphore::new(CONCURRENT_SIGNATURE_CHECKS_MAX),
         });
         Self { fetcher, state }
     }
 
-    /// Fetches a file. New top-level metadata is served only after the files that clients need from it are cached. Also
-    /// returns whether the request joined another request's fetch.
+    /// Fetches a file. New top-level metadata (`InRelease`, `repomd.xml`) is served only after the package indexes that
+    /// it lists and that clients use are cached. Also returns whether the request joined another request's fetch.
     pub(crate) async fn fetch(&self, fetch: FetchRequest) -> (FetchOutcome, bool) {
         let (waiter, leader) = self.fetcher.join_or_register_fetch(&fetch);
         let snapshots = self.clone();
         let work = leader.map(|leader| {
             async move {
                 if let Some(leader) = leader.finish_if_already_stored().await {
-                    leader.finish(snapshots.fetch_without_joining(fetch).await);
+                    leader.finish(snapshots.fetch_without_collapsing(fetch).await);
                 }
             }
             .boxed()
@@ -97,24 +99,25 @@ impl Snapshots {
     }
 
     /// Fetches a file without joining a concurrent fetch of the same key.
-    async fn fetch_without_joining(&self, fetch: FetchRequest) -> FetchOutcome {
-        let repo = self.services().options.repos.find_by_repomd_url(&fetch.url);
-        match repo.and_then(|repo| repo.permitted_repomd_versions()) {
-            Some(permitted) => self.fetch_version_permitted_by_metalink(fetch, &permitted).await,
-            None => self.fetch_and_switch_generation(fetch).await,
+    async fn fetch_without_collapsing(&self, fetch: FetchRequest) -> FetchOutcome {
+        let repo = self.components().options.repos.find_by_repomd_url(&fetch.url);
+        match repo.and_then(|repo| repo.repomd_versions_from_metalink()) {
+            Some(permitted) => self.fetch_repomd_listed_in_metalink(fetch, &permitted).await,
+            None => self.fetch_and_activate_metadata(fetch).await,
         }
     }
 
     /// Revalidates top-level metadata if `directives` and its age require that. Returns `false` if upstream did not
     /// give a usable response.
-    pub(crate) async fn revalidate_top_level(&self, top_level: &Url, directives: RequestDirectives) -> bool {
-        let expected = classify(top_level).expected_content();
-        let cached = self.services().find_stored(top_level, &expected).await;
-        if self.services().cache_decision(&expected, cached.as_ref(), directives) == CacheDecision::Serve {
+    pub(crate) async fn revalidate_top_level_metadata(&self, top_level: &Url, directives: RequestDirectives) -> bool {
+        let expected = classify_url(top_level).expected_content();
+        let cached = self.components().find_cached_entry(top_level, &expected).await;
+        if self.components().cache_decision(&expected, cached.as_ref(), directives) == CacheDecision::Serve {
             return true;
         }
-        let fetch = FetchRequest::new(self.services().options.repos.resolve(top_level), expected);
-        // Some repositories send the same `Last-Modified` date for every version.
+        let fetch = FetchRequest::new(self.components().options.repos.resolve(top_level), expected);
+        // Do not revalidate by date alone, because some repositories send the same `Last-Modified` date for every
+        // version.
         let fetch = FetchRequest { cached, force_revalidate: directives.revalidate, trusts_dates: false, ..fetch };
         let fetched = self.fetch(fetch).await.0;
         if let FetchOutcome::Downloading(download) = &fetched {
@@ -123,23 +126,26 @@ impl Snapshots {
         !matches!(fetched, FetchOutcome::Failed(_) | FetchOutcome::Stale(_))
     }
 
-    /// Returns the digest and size of the package or top-level metadata that clients currently get at `url`, for the
-    /// node's own metalinks. Returns `None` if the version cannot be determined quickly.
-    pub async fn metalink_version(&self, url: &Url) -> Option<metalink::RepomdVersion> {
-        let expected = self.expected_content(url, &classify(url), None).await;
+    /// Returns the digest and size of the package or top-level metadata that clients currently get at `url`, for
+    /// inclusion in a metalink that this node generates. Returns `None` if the version cannot be determined quickly.
+    pub async fn digest_and_size_for_metalink(&self, url: &Url) -> Option<metalink::RepomdVersion> {
+        let expected = self.content_expected_by_client(url, &classify_url(url), None).await;
         if let Some(digest) = expected.digest() {
             return Some(metalink::RepomdVersion::new(digest, expected.size()));
         }
-        let _ =
-            timeout(METALINK_REVALIDATION_TIMEOUT, self.revalidate_top_level(url, RequestDirectives::default())).await;
+        let _ = timeout(
+            METALINK_REVALIDATION_TIMEOUT,
+            self.revalidate_top_level_metadata(url, RequestDirectives::default()),
+        )
+        .await;
         let stored = self
-            .services()
-            .find_stored(url, &expected)
+            .components()
+            .find_cached_entry(url, &expected)
             .await
             .filter(|_| root::locate_top_level_metadata(url).is_some())?;
         let digest = Digest::new(
             Algorithm::Sha256,
-            &Sha256::digest(read_metadata_into_memory(&self.services().store, &stored).await.ok()?),
+            &Sha256::digest(read_metadata_into_memory(&self.components().store, &stored).await.ok()?),
         )?;
         Some(metalink::RepomdVersion::new(&digest, Some(stored.size)))
     }
@@ -149,23 +155,23 @@ impl Snapshots {
     ///
     /// # Errors
     /// Fails if upstream is unreachable or does not send valid metadata. The cached version then stays in use.
-    pub async fn refresh_top_level(
+    pub async fn prefetch_top_level_metadata(
         &self,
         top_level: &Url,
         age: Duration,
         throttle: &Arc<PrefetchThrottle>,
     ) -> Result<(), Fault> {
         let fetcher = &self.fetcher;
-        let (key, expected) = fetcher.services().options.resolve_url(top_level, None);
-        let cached = fetcher.services().find_stored(&key, &expected).await;
+        let (key, expected) = fetcher.components().options.cache_url_and_expected_content(top_level, None);
+        let cached = fetcher.components().find_cached_entry(&key, &expected).await;
         let fetch =
-            FetchRequest::for_prefetch(self.services().options.repos.resolve(top_level), expected, age, throttle);
+            FetchRequest::for_prefetch(self.components().options.repos.resolve(top_level), expected, age, throttle);
         // Do not share this fetch with client requests, which may require a fresher result than `age` allows.
-        match self.fetch_without_joining(FetchRequest { cached, ..fetch }).await {
+        match self.fetch_without_collapsing(FetchRequest { cached, ..fetch }).await {
             FetchOutcome::Failed(fault) | FetchOutcome::Stale(fault) => return Err(fault),
             FetchOutcome::Downloading(download) => {
                 if let Some(entry) = download.wait_until_stored().await {
-                    fetcher.parse_metadata(&key, &entry).await;
+                    fetcher.parse_metadata_if_new(&key, &entry).await;
                 }
             }
             _ => {}
@@ -177,19 +183,22 @@ impl Snapshots {
     ///
     /// # Errors
     /// Fails under the same conditions as [`Fetcher::prefetch`].
-    pub async fn refresh_index(
+    pub async fn prefetch_package_index(
         &self,
         package_index: &ListedFile,
         throttle: &Arc<PrefetchThrottle>,
     ) -> Result<(), Fault> {
         let fetcher = &self.fetcher;
-        let (key, expected) = fetcher.services().options.resolve_url(&package_index.url, Some(&package_index.checksum));
+        let (key, expected) = fetcher
+            .components()
+            .options
+            .cache_url_and_expected_content(&package_index.url, Some(&package_index.checksum));
         // A copy on a peer is not enough, because this node has to parse the package index.
-        if fetcher.services().find_stored(&key, &expected).await.is_none() {
+        if fetcher.components().find_cached_entry(&key, &expected).await.is_none() {
             fetcher.prefetch(&package_index.url, Some(&package_index.checksum), throttle).await?;
         }
-        if let Some(entry) = fetcher.services().find_stored(&key, &expected).await {
-            fetcher.parse_metadata(&key, &entry).await;
+        if let Some(entry) = fetcher.components().find_cached_entry(&key, &expected).await {
+            fetcher.parse_metadata_if_new(&key, &entry).await;
         }
         Ok(())
     }

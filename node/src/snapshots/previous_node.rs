@@ -14,9 +14,9 @@ use imirror_protocol::NodeId;
 use quick_cache::sync::Cache;
 use serde::{Deserialize, Serialize};
 
-use super::{ClientConnection, Snapshots};
+use super::{ClientConnection, RepositorySnapshots};
 use crate::content::Url;
-use crate::family::{Class, Classification, classify};
+use crate::family::{ContentClass, UrlClassification, classify_url};
 use crate::os::clock::Timestamp;
 use crate::repository::ExpectedChecksum;
 
@@ -25,25 +25,27 @@ pub const CHECKSUM_QUERY_PREFIX: &str = "checksum ";
 
 /// Maximum number of clients whose previous node is remembered.
 const REMEMBERED_CLIENTS_MAX: usize = 16 * 1024;
-/// How long a client's previous node is queried for checksums. After that, any metadata that this node had is due for
-/// revalidation anyway.
-const PREVIOUS_NODE_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
-/// The timeout for a checksum query. It is long enough for the other node to revalidate its metadata first.
+/// After a client has switched to this node, how long the node that it used before is queried for package checksums.
+/// After this time, any metadata that this node had at the switch is due for revalidation anyway.
+const PREVIOUS_NODE_RECORD_TTL: Duration = Duration::from_secs(24 * 3600);
+/// The timeout for querying the node that a client used before for a package's checksum. It is long enough for that
+/// node to revalidate its metadata first.
 const CHECKSUM_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of times that a checksum query is forwarded, for a client that has changed nodes more than once since
 /// its last metadata update.
 const CHECKSUM_QUERY_FORWARDS_MAX: u8 = 2;
 
 /// The node that each client used before it changed to this node.
-pub(super) struct PreviousNodes(Cache<IpAddr, Arc<PreviousNode>>);
+pub(super) struct PreviousNodeByClient(Cache<IpAddr, Arc<PreviouslyUsedNode>>);
 
-struct PreviousNode {
+struct PreviouslyUsedNode {
     node: NodeId,
     /// When the client last reported `node` as its previous node.
     named_at: Timestamp,
     /// Whether the client has received any top-level metadata from this node since `named_at`.
     has_updated: AtomicBool,
-    /// Whether a checksum query has failed. Further package requests then do not wait for the previous node.
+    /// Whether a query to `node` for a package's checksum has failed. The client's further package requests then do not
+    /// wait for that node.
     has_failed: AtomicBool,
 }
 
@@ -56,7 +58,7 @@ struct ChecksumQuery {
 
 /// The response to a [`ChecksumQuery`].
 #[derive(Serialize, Deserialize)]
-struct ChecksumReport {
+struct ChecksumQueryResponse {
     checksum: Option<ExpectedChecksum>,
     /// How long ago the client received the metadata that lists the package, or `None` if the client did not. A
     /// duration is sent instead of a timestamp, because the nodes' clocks may differ.
@@ -74,7 +76,7 @@ pub(crate) enum PreviousNodeChecksum {
     Unavailable,
 }
 
-impl PreviousNodes {
+impl PreviousNodeByClient {
     pub(super) fn new() -> Self {
         Self(Cache::new(REMEMBERED_CLIENTS_MAX))
     }
@@ -85,25 +87,25 @@ impl PreviousNodes {
         }
     }
 
-    fn get(&self, client: IpAddr, now: Timestamp) -> Option<Arc<PreviousNode>> {
-        self.0.get(&client).filter(|previous| now.since(previous.named_at) < PREVIOUS_NODE_AGE_MAX)
+    fn get(&self, client: IpAddr, now: Timestamp) -> Option<Arc<PreviouslyUsedNode>> {
+        self.0.get(&client).filter(|previous| now.since(previous.named_at) < PREVIOUS_NODE_RECORD_TTL)
     }
 }
 
-impl Snapshots {
+impl RepositorySnapshots {
     /// Records that `client` used `node` in the last run of its package manager.
     pub(crate) fn record_previous_node(&self, client: IpAddr, node: NodeId) {
-        if node != self.services().site.own_node_id() {
-            let (named_at, has_updated, has_failed) = (self.services().clock.now(), false.into(), false.into());
+        if node != self.components().site.own_node_id() {
+            let (named_at, has_updated, has_failed) = (self.components().clock.now(), false.into(), false.into());
             self.state
                 .previous_nodes
                 .0
-                .insert(client, Arc::new(PreviousNode { node, named_at, has_updated, has_failed }));
+                .insert(client, Arc::new(PreviouslyUsedNode { node, named_at, has_updated, has_failed }));
         }
     }
 
     /// Returns whether `client` has come from another node and has not updated any repository here since.
-    pub(crate) fn came_from_other_node(&self, client: IpAddr, now: Timestamp) -> bool {
+    pub(crate) fn has_client_switched_nodes(&self, client: IpAddr, now: Timestamp) -> bool {
         let previous = self.state.previous_nodes.get(client, now);
         previous.is_some_and(|previous| !previous.has_updated.load(Ordering::Relaxed))
     }
@@ -113,11 +115,11 @@ impl Snapshots {
     pub(crate) async fn checksum_from_previous_node(
         &self,
         url: &Url,
-        classification: &Classification,
+        classification: &UrlClassification,
         client: Option<ClientConnection>,
     ) -> PreviousNodeChecksum {
         match client {
-            Some(client) if depends_on_metadata(classification) => {
+            Some(client) if checksum_depends_on_metadata(classification) => {
                 self.query_previous_node(url, client.address(), 0).await
             }
             _ => PreviousNodeChecksum::Nothing,
@@ -125,7 +127,7 @@ impl Snapshots {
     }
 
     async fn query_previous_node(&self, url: &Url, client: IpAddr, forwards: u8) -> PreviousNodeChecksum {
-        let now = self.services().clock.now();
+        let now = self.components().clock.now();
         let Some(previous) = self.state.previous_nodes.get(client, now) else { return PreviousNodeChecksum::Nothing };
         let updated_at = self.metadata_last_served_at(url, client);
         if updated_at >= Some(previous.named_at) || forwards > CHECKSUM_QUERY_FORWARDS_MAX {
@@ -136,13 +138,13 @@ impl Snapshots {
         }
         let query =
             serde_json::to_string(&ChecksumQuery { url: url.to_string(), client, forwards }).unwrap_or_default();
-        let site = &self.services().site;
+        let site = &self.components().site;
         let response = site
-            .request_report(previous.node, &format!("{CHECKSUM_QUERY_PREFIX}{query}"), CHECKSUM_QUERY_TIMEOUT)
+            .request_report_from_peer(previous.node, &format!("{CHECKSUM_QUERY_PREFIX}{query}"), CHECKSUM_QUERY_TIMEOUT)
             .await;
         match response.and_then(|response| serde_json::from_slice(&response).ok()) {
             Some(report) => {
-                let is_listed_here = self.services().options.generations.top_level_url_listing_file(url).is_some();
+                let is_listed_here = self.components().options.generations.url_of_metadata_listing_file(url).is_some();
                 choose_applicable_checksum(report, is_listed_here, updated_at.map(|at| now.since(at)))
             }
             None => {
@@ -154,21 +156,22 @@ impl Snapshots {
 
     /// Responds to a peer's query for the checksum that a client expects. `query` is the text after
     /// [`CHECKSUM_QUERY_PREFIX`]. Returns `None` if the query is not valid.
-    pub async fn report_checksum(&self, query: &str) -> Option<String> {
+    pub async fn answer_checksum_query(&self, query: &str) -> Option<String> {
         let ChecksumQuery { url, client, forwards } = serde_json::from_str(query).ok()?;
         let url = Url::parse(&url).ok()?;
-        let classification = Some(classify(&url)).filter(depends_on_metadata)?;
+        let classification = Some(classify_url(&url)).filter(checksum_depends_on_metadata)?;
         let report = match self.query_previous_node(&url, client, forwards.saturating_add(1)).await {
             PreviousNodeChecksum::Checksum(checksum, updated_ago) => {
-                ChecksumReport { checksum: Some(checksum), updated_ago }
+                ChecksumQueryResponse { checksum: Some(checksum), updated_ago }
             }
             inherited => {
                 let connection = Some(ClientConnection::for_client_of_other_node(client));
-                self.refresh_top_level_for_client(&url, &classification, connection, &inherited).await;
-                let checksum = self.expected_content(&url, &classification, connection).await.checksum().cloned();
+                self.refresh_metadata_for_client(&url, &classification, connection, &inherited).await;
+                let checksum =
+                    self.content_expected_by_client(&url, &classification, connection).await.checksum().cloned();
                 let updated_ago =
-                    self.metadata_last_served_at(&url, client).map(|at| self.services().clock.now().since(at));
-                ChecksumReport { checksum, updated_ago }
+                    self.metadata_last_served_at(&url, client).map(|at| self.components().clock.now().since(at));
+                ChecksumQueryResponse { checksum, updated_ago }
             }
         };
         serde_json::to_string(&report).ok()
@@ -178,19 +181,21 @@ impl Snapshots {
     fn metadata_last_served_at(&self, url: &Url, client: IpAddr) -> Option<Timestamp> {
         self.state
             .client_generations
-            .served_at(client, &self.services().options.generations.top_level_url_listing_file(url)?)
+            .last_served_at(client, &self.components().options.generations.url_of_metadata_listing_file(url)?)
     }
 }
 
-/// Returns whether the file is a package whose content only the client's metadata determines.
-fn depends_on_metadata(classification: &Classification) -> bool {
-    classification.class == Class::Package && classification.digest.is_none() && !classification.is_installer
+/// Returns whether the file is a package whose checksum is known only from the repository metadata, and not from its
+/// URL.
+fn checksum_depends_on_metadata(classification: &UrlClassification) -> bool {
+    classification.class == ContentClass::Package && classification.digest.is_none() && !classification.is_installer
 }
 
-/// Returns the previous node's checksum if the client updated its metadata there more recently, or if this node's
-/// metadata does not list the package. `updated_ago` is the time since the client updated through this node.
+/// Chooses between this node's checksum for a package and the checksum from the node that the client used before. The
+/// other node's checksum applies if the client updated its metadata there more recently, or if this node's metadata
+/// does not list the package. `updated_ago` is the time since the client updated through this node.
 fn choose_applicable_checksum(
-    report: ChecksumReport,
+    report: ChecksumQueryResponse,
     is_listed_here: bool,
     updated_ago: Option<Duration>,
 ) -> PreviousNodeChecksum {
@@ -209,10 +214,11 @@ mod tests {
     use crate::content::{Algorithm, Digest};
 
     #[test]
-    fn checksum_of_the_node_with_the_latest_update_applies() {
+    fn checksum_comes_from_node_where_client_last_updated_metadata() {
         let checksum = Digest::new(Algorithm::Sha256, &[1; 32]).map(|digest| ExpectedChecksum { digest, size: None });
         let is_inherited = |there: Option<u64>, is_listed_here, here: Option<u64>| {
-            let report = ChecksumReport { checksum: checksum.clone(), updated_ago: there.map(Duration::from_secs) };
+            let report =
+                ChecksumQueryResponse { checksum: checksum.clone(), updated_ago: there.map(Duration::from_secs) };
             choose_applicable_checksum(report, is_listed_here, here.map(Duration::from_secs))
                 != PreviousNodeChecksum::Nothing
         };

@@ -5,7 +5,7 @@
 //! opcode (1)  version (1)  length (2)  request number (4)  options (4)  option data (4)  sender (4)
 //! query:  requester (4), URL, NUL      response:  URL, NUL
 //! ```
-//! A response is always shorter than its query, and the node never replies to a response, so it cannot be used to
+//! A response is always shorter than its query, and the node never replies to a response, so the node cannot be used to
 //! amplify traffic.
 
 /// Maximum size of an ICP datagram, in bytes (RFC 2186 section 2).
@@ -133,7 +133,8 @@ fn encode_datagram(opcode: u8, number: u32, before: &[u8], url: &str) -> Vec<u8>
     let len = HEADER_LEN + before.len() + url.len() + 1;
     let mut datagram = Vec::with_capacity(len);
     datagram.extend([opcode, ICP_VERSION]);
-    // The length fits in 16 bits, because a response is shorter than the query that it replies to.
+    // The message length fits in ICP's 16-bit length field, because a response is shorter than the query that it
+    // replies to.
     datagram.extend(u16::try_from(len).unwrap_or(u16::MAX).to_be_bytes());
     datagram.extend(number.to_be_bytes());
     datagram.extend([0; 12]);

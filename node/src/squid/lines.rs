@@ -15,11 +15,11 @@ use std::net::IpAddr;
 pub const LINE_BYTES_MAX: usize = 32 * 1024;
 
 /// Maximum number of digits in the channel number that Squid puts at the start of a helper request.
-const CHANNEL_DIGITS_MAX: usize = 20;
+const CHANNEL_ID_DIGITS_MAX: usize = 20;
 
 /// A parsed request from Squid to a helper program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct HelperLine<'a> {
+pub struct ParsedHelperRequest<'a> {
     pub channel: Option<&'a str>,
     pub url: &'a str,
     /// The address of Squid's client, if Squid's request line includes it.
@@ -77,7 +77,7 @@ impl LineSplitter {
     }
 }
 
-impl<'a> HelperLine<'a> {
+impl<'a> ParsedHelperRequest<'a> {
     /// Parses a request line without validating the URL. Returns `None` if the line is not UTF-8 or has no URL field.
     pub fn parse(line: &'a [u8]) -> Option<Self> {
         let text = std::str::from_utf8(line).ok()?;
@@ -97,7 +97,7 @@ pub fn channel_id(line: &[u8]) -> Option<&str> {
 }
 
 fn is_channel_number(word: &str) -> bool {
-    (1..=CHANNEL_DIGITS_MAX).contains(&word.len()) && word.bytes().all(|byte| byte.is_ascii_digit())
+    (1..=CHANNEL_ID_DIGITS_MAX).contains(&word.len()) && word.bytes().all(|byte| byte.is_ascii_digit())
 }
 
 /// Appends a response line to `out`.
@@ -171,15 +171,15 @@ mod tests {
             ("12  http://example.org/", Some("12"), "http://example.org/", None, None),
         ] {
             assert_eq!(
-                HelperLine::parse(line.as_bytes()),
-                Some(HelperLine { channel, url, client: address, method }),
+                ParsedHelperRequest::parse(line.as_bytes()),
+                Some(ParsedHelperRequest { channel, url, client: address, method }),
                 "{line}"
             );
         }
         for line in ["", " ", "12", "12 "] {
-            assert_eq!(HelperLine::parse(line.as_bytes()), None, "{line:?}");
+            assert_eq!(ParsedHelperRequest::parse(line.as_bytes()), None, "{line:?}");
         }
-        assert_eq!(HelperLine::parse(b"1 http://example.org/\xff"), None);
+        assert_eq!(ParsedHelperRequest::parse(b"1 http://example.org/\xff"), None);
         assert_eq!(channel_id(b"1 http://example.org/\xff"), Some("1"));
         assert_eq!(channel_id(b"http://example.org/ 1"), None);
         assert_eq!(channel_id(b"123456789012345678901 x"), None);
@@ -234,7 +234,7 @@ mod tests {
 
         #[test]
         fn arbitrary_line_never_panics(line in prop::collection::vec(any::<u8>(), 0..100)) {
-            let _ = (HelperLine::parse(&line), channel_id(&line));
+            let _ = (ParsedHelperRequest::parse(&line), channel_id(&line));
         }
 
         /// Decodes the value as Squid does, where a backslash escapes the next character.

@@ -1,5 +1,5 @@
 //! Responds to ICP queries (RFC 2186, RFC 2187) about whether any node of the site has a URL cached. Responses are fast
-//! because they need no request to upstream or to a peer: this node already knows what its peers have.
+//! because they need no request to upstream or to a peer: peers announce their cached files to this node in advance.
 
 use std::io;
 use std::net::SocketAddr;
@@ -10,10 +10,10 @@ use tokio::net::UdpSocket;
 use tokio::sync::{Semaphore, watch};
 
 use super::icp::{self, IcpResponse};
-use super::socket::{DATAGRAM_BATCH_BYTES, QuerySender, ReplySocket};
-use crate::config::{self, OtherContent};
+use super::socket::{QuerySender, RECEIVE_BUFFER_BYTES, SameAddressReplySocket};
+use crate::config::{self, NonRepositoryContentPolicy};
 use crate::content::Url;
-use crate::family::classify;
+use crate::family::classify_url;
 use crate::os::{net, tasks};
 use crate::proxy::Proxy;
 use crate::repository::KnownRepositories;
@@ -35,8 +35,8 @@ pub struct IcpResponder {
     pub proxy: Proxy,
     pub repos: Arc<KnownRepositories>,
     pub clients: config::Clients,
-    /// How the node handles requests that are not for repository content.
-    pub other: OtherContent,
+    /// Whether the node caches content that is neither a package nor repository metadata.
+    pub other: NonRepositoryContentPolicy,
     pub telemetry: Arc<Telemetry>,
     /// Returns whether this node is about to stop, in which case Squid should not send it cache misses.
     pub is_draining: Box<dyn Fn() -> bool + Send + Sync>,
@@ -55,13 +55,13 @@ pub fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
 impl IcpResponder {
     /// Responds to queries until `stop` becomes true.
     pub async fn serve(self: Arc<Self>, socket: UdpSocket, mut stop: watch::Receiver<bool>) {
-        let socket = match ReplySocket::new(socket) {
+        let socket = match SameAddressReplySocket::new(socket) {
             Ok(socket) => Arc::new(socket),
             Err(error) => {
                 return tracing::error!(%error, "ICP is disabled because this system does not report the destination address of UDP packets");
             }
         };
-        let (lookups, mut buffer) = (Arc::new(Semaphore::new(CONCURRENT_LOOKUPS_MAX)), vec![0; DATAGRAM_BATCH_BYTES]);
+        let (lookups, mut buffer) = (Arc::new(Semaphore::new(CONCURRENT_LOOKUPS_MAX)), vec![0; RECEIVE_BUFFER_BYTES]);
         loop {
             let received = tokio::select! {
                 received = socket.receive(&mut buffer) => received,
@@ -83,14 +83,14 @@ impl IcpResponder {
 
     fn handle_datagram(
         self: &Arc<Self>,
-        socket: &Arc<ReplySocket>,
+        socket: &Arc<SameAddressReplySocket>,
         lookups: &Arc<Semaphore>,
         datagram: &[u8],
         requester: QuerySender,
     ) {
         let query = match icp::parse_query(datagram) {
             Ok(query) => query,
-            Err(why) => return self.telemetry.count_icp_refusal(why.label()),
+            Err(why) => return self.telemetry.count_invalid_icp_query(why.label()),
         };
         let address = requester.address.ip().to_canonical();
         let permitted = self.clients.permits(address);
@@ -111,7 +111,8 @@ impl IcpResponder {
 
     async fn response_for(&self, url: &Url) -> IcpResponse {
         let key = self.repos.resolve(url).key;
-        let is_kept = classify(&key).class.is_repository_content() || self.other == OtherContent::Rfc9111;
+        let is_kept =
+            classify_url(&key).class.is_repository_content() || self.other == NonRepositoryContentPolicy::Rfc9111;
         let has = async {
             tokio::time::timeout(CACHE_LOOKUP_TIMEOUT, self.proxy.can_serve_without_upstream(&key))
                 .await
@@ -124,7 +125,13 @@ impl IcpResponder {
         }
     }
 
-    fn send_response(&self, socket: &ReplySocket, query: &icp::IcpQuery<'_>, verdict: IcpResponse, to: QuerySender) {
+    fn send_response(
+        &self,
+        socket: &SameAddressReplySocket,
+        query: &icp::IcpQuery<'_>,
+        verdict: IcpResponse,
+        to: QuerySender,
+    ) {
         self.telemetry.count_icp_response(verdict.label());
         socket.respond(to, &icp::encode_response(query, verdict));
     }

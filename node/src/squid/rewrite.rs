@@ -5,13 +5,13 @@ use std::net::{IpAddr, SocketAddr};
 
 use quick_cache::sync::Cache;
 
-use super::lines::HelperLine;
+use super::lines::ParsedHelperRequest;
 use crate::content::Url;
-use crate::family::classify;
+use crate::family::classify_url;
 
-/// Maximum number of clients that `ProxiedClients` tracks. A client that is dropped from the table gets one more
-/// redirect to a node, and is then detected again.
-const TRACKED_CLIENTS_MAX: usize = 16 * 1024;
+/// Maximum number of clients that are remembered as using Squid as their proxy, and that therefore get URL rewrites
+/// instead of redirects. A client that is evicted from the table gets one more redirect, and is then detected again.
+const PROXIED_CLIENTS_MAX: usize = 16 * 1024;
 
 /// The nodes to which URLs can currently be rewritten.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -32,7 +32,7 @@ impl RewriteTargets {
     }
 
     /// Returns the equivalent URL on a node if the request is for a package or metadata, and otherwise `None`.
-    pub fn rewrite_url(&self, line: &HelperLine<'_>) -> Option<String> {
+    pub fn rewrite_url(&self, line: &ParsedHelperRequest<'_>) -> Option<String> {
         let reads = line.method.is_none_or(|method| method == "GET" || method == "HEAD");
         // Do not rewrite HTTPS URLs. When Squid decrypts TLS, it is already connected to the origin server and cannot
         // send the request to a node.
@@ -40,7 +40,7 @@ impl RewriteTargets {
         // Rewriting a request that comes from a node or is already addressed to one would create a proxy loop.
         if self.0.iter().any(|node| node.is_sender_of_request(line))
             || self.is_url_addressed_to_node(&url)
-            || !classify(&url).class.is_repository_content()
+            || !classify_url(&url).class.is_repository_content()
         {
             return None;
         }
@@ -60,14 +60,14 @@ pub struct ProxiedClients(Cache<IpAddr, ()>);
 
 impl Default for ProxiedClients {
     fn default() -> Self {
-        Self(Cache::new(TRACKED_CLIENTS_MAX))
+        Self(Cache::new(PROXIED_CLIENTS_MAX))
     }
 }
 
 impl ProxiedClients {
-    /// Returns whether the client reaches nodes through Squid. If this request is addressed to a node, the client is
-    /// recorded first.
-    pub fn record_and_check_client(&self, line: &HelperLine<'_>, nodes: &RewriteTargets) -> bool {
+    /// Returns whether the client is known to send its requests for nodes through Squid instead of connecting directly.
+    /// If the request in `line` is addressed to a node, that proves it, and the client is remembered.
+    pub fn detect_proxied_client(&self, line: &ParsedHelperRequest<'_>, nodes: &RewriteTargets) -> bool {
         let Some(client) = line.client else { return false };
         if Url::parse(line.url).is_ok_and(|url| nodes.is_url_addressed_to_node(&url)) {
             self.0.insert(client, ());
@@ -77,7 +77,7 @@ impl ProxiedClients {
 }
 
 impl RewriteTarget {
-    fn is_sender_of_request(&self, line: &HelperLine<'_>) -> bool {
+    fn is_sender_of_request(&self, line: &ParsedHelperRequest<'_>) -> bool {
         let own = self.address.parse::<SocketAddr>().map(|address| address.ip().to_canonical());
         line.client.is_some_and(|client| own == Ok(client.to_canonical()))
     }
@@ -92,8 +92,8 @@ fn rendezvous_weight(node: &RewriteTarget, url: &Url) -> [u8; 32] {
 
 fn url_via_node(node: &str, url: &Url) -> String {
     let (authority, path) = (url.authority(), url.path_and_query());
-    // Add the port to a host name without a dot, because a node treats the first path segment as a host only if the
-    // segment contains a dot or a colon.
+    // In `http://NODE/HOST/PATH`, a node recognises `HOST` as an upstream host only if it contains a dot or a colon.
+    // Append `:80` to a host name that has neither.
     let port = if authority.contains(['.', ':']) { "" } else { ":80" };
     format!("http://{node}/{authority}{port}{path}")
 }
@@ -104,18 +104,18 @@ mod tests {
     use crate::proxy::target::{ParsedTarget, parse_target};
     use std::collections::BTreeSet;
 
-    fn nodes(addresses: &[&str]) -> RewriteTargets {
+    fn example_targets(addresses: &[&str]) -> RewriteTargets {
         let node = |address: &&str| RewriteTarget { id: format!("id of {address}"), address: (*address).into() };
         RewriteTargets::new(addresses.iter().map(node).collect())
     }
 
-    fn rewritten(nodes: &RewriteTargets, line: &str) -> Option<String> {
-        nodes.rewrite_url(&HelperLine::parse(line.as_bytes()).unwrap())
+    fn rewrite_request_line(nodes: &RewriteTargets, line: &str) -> Option<String> {
+        nodes.rewrite_url(&ParsedHelperRequest::parse(line.as_bytes()).unwrap())
     }
 
     #[test]
     fn only_repository_requests_are_rewritten_to_a_node() {
-        let node = nodes(&["192.0.2.1:3142"]);
+        let node = example_targets(&["192.0.2.1:3142"]);
         for (line, expected) in [
             ("http://example.org/a%2bb.rpm?x 192.0.2.7/- - GET", Some("/example.org/a%2bb.rpm?x")),
             ("http://example.org:8080/a.rpm", Some("/example.org:8080/a.rpm")),
@@ -132,14 +132,14 @@ mod tests {
             ("not-a-url", None),
         ] {
             let expected = expected.map(|path| format!("http://192.0.2.1:3142{path}"));
-            assert_eq!(rewritten(&node, line), expected, "{line}");
+            assert_eq!(rewrite_request_line(&node, line), expected, "{line}");
         }
-        assert_eq!(rewritten(&RewriteTargets::default(), "http://example.org/a.rpm"), None);
+        assert_eq!(rewrite_request_line(&RewriteTargets::default(), "http://example.org/a.rpm"), None);
     }
 
     #[test]
     fn client_that_reaches_a_node_through_squid_is_remembered() {
-        let (node, returned) = (nodes(&["192.0.2.1:3142"]), ProxiedClients::default());
+        let (node, returned) = (example_targets(&["192.0.2.1:3142"]), ProxiedClients::default());
         for (line, expected) in [
             ("http://example.org/a.rpm 192.0.2.7/- - GET", false),
             ("http://192.0.2.1:3142/example.org/a.rpm 192.0.2.7/- - GET", true),
@@ -148,7 +148,7 @@ mod tests {
             ("http://192.0.2.1:3142/example.org/a.rpm", false),
         ] {
             assert_eq!(
-                returned.record_and_check_client(&HelperLine::parse(line.as_bytes()).unwrap(), &node),
+                returned.detect_proxied_client(&ParsedHelperRequest::parse(line.as_bytes()).unwrap(), &node),
                 expected,
                 "{line}"
             );
@@ -157,9 +157,9 @@ mod tests {
 
     #[test]
     fn rewritten_url_parses_back_to_the_original() {
-        let node = nodes(&["192.0.2.1:3142"]);
+        let node = example_targets(&["192.0.2.1:3142"]);
         for text in ["http://example.org/a.rpm?b", "http://mirror/x.apk", "http://[2001:db8::1]:81/a.rpm"] {
-            let made = rewritten(&node, text).unwrap();
+            let made = rewrite_request_line(&node, text).unwrap();
             let path = made.strip_prefix("http://192.0.2.1:3142").unwrap();
             let headers =
                 [(http::header::HOST, http::HeaderValue::from_static("192.0.2.1:3142"))].into_iter().collect();
@@ -176,12 +176,13 @@ mod tests {
     }
 
     #[test]
-    fn removing_a_node_moves_only_its_own_urls() {
-        let (three, two) = (nodes(&["a:1", "b:1", "c:1"]), nodes(&["a:1", "b:1"]));
+    fn removing_a_node_reassigns_only_the_urls_mapped_to_it() {
+        let (three, two) = (example_targets(&["a:1", "b:1", "c:1"]), example_targets(&["a:1", "b:1"]));
         let mut used = BTreeSet::new();
         for i in 0..200 {
             let line = format!("http://example.org/p{i}.rpm");
-            let (before, after) = (rewritten(&three, &line).unwrap(), rewritten(&two, &line).unwrap());
+            let (before, after) =
+                (rewrite_request_line(&three, &line).unwrap(), rewrite_request_line(&two, &line).unwrap());
             assert!(before == after || before.starts_with("http://c:1/"), "{before} {after}");
             used.insert(before.split('/').nth(2).unwrap().to_owned());
         }

@@ -5,20 +5,21 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::Serialize;
 
-use crate::config::ClientAddress;
+use crate::config::ClientAddressForwarding;
 use crate::content::Url;
 use crate::family::Family;
 use crate::telemetry::Status;
 
-/// Returns POSIX extended regular expressions for the URLs that package managers request. They apply to the
-/// percent-decoded path and query, and match what `classify` treats as repository content and almost nothing else.
-pub fn url_patterns() -> impl Iterator<Item = &'static str> {
-    Family::ALL.iter().flat_map(|family| family.url_patterns()).copied()
+/// Returns POSIX extended regular expressions for the URLs that package managers request. The expressions apply to the
+/// percent-decoded path and query. They match every URL that a node classifies as a package or repository metadata, and
+/// almost no other URL.
+pub fn repository_url_patterns() -> impl Iterator<Item = &'static str> {
+    Family::ALL.iter().flat_map(|family| family.squid_url_patterns()).copied()
 }
 
 /// The role that the nodes have in Squid's configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Kind {
+pub enum NodeRoleInSquid {
     /// Use the nodes as CARP parents, so that a URL always goes to the same node.
     Carp,
     /// Use the nodes as parents that Squid queries with ICP (requires `[icp] listen` on the nodes).
@@ -31,7 +32,7 @@ pub enum Kind {
 
 /// How Squid selects the requests that it sends to the nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Match {
+pub enum RequestMatchMode {
     /// URLs whose paths look like packages or repository metadata.
     Forms,
     /// All URLs on hosts that have a known repository.
@@ -43,15 +44,15 @@ pub enum Match {
 /// The options for generating a Squid configuration snippet.
 #[derive(Debug, Clone, Copy)]
 pub struct SnippetOptions {
-    pub kind: Kind,
-    pub by: Match,
+    pub kind: NodeRoleInSquid,
+    pub by: RequestMatchMode,
     /// The port on which the nodes listen for ICP.
     pub icp_port: u16,
     /// The port from which Squid sends its ICP queries.
     pub squid_icp_port: u16,
     /// The Squid port to which nodes forward requests when they run in front of Squid (`--kind front`).
     pub front_port: u16,
-    pub client_address: ClientAddress,
+    pub client_address: ClientAddressForwarding,
 }
 
 /// A generated `squid.conf` snippet, with the nodes and hosts that it refers to.
@@ -66,7 +67,8 @@ pub struct Snippet {
 /// A node as it appears in a `cache_peer` line.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct CachePeer {
-    /// The peer's name in Squid. It stays the same for the node's lifetime, because Squid includes it in the CARP hash.
+    /// The `name=` option of the `cache_peer` line. The name must never change for a node, because Squid includes it in
+    /// the CARP hash that assigns URLs to nodes.
     pub peer_name: String,
     pub name: String,
     pub address: SocketAddr,
@@ -85,10 +87,10 @@ pub fn generate_snippet(status: &Status, options: SnippetOptions) -> Result<Snip
     if nodes.is_empty() {
         return Err("no node is available because all nodes of the site are being drained".into());
     }
-    if options.kind == Kind::Front {
+    if options.kind == NodeRoleInSquid::Front {
         return Ok(Snippet { text: render_central_proxy_snippet(&nodes, options), nodes, hosts });
     }
-    if hosts.is_empty() && options.by != Match::Forms {
+    if hosts.is_empty() && options.by != RequestMatchMode::Forms {
         return Err("cannot match requests by host, because no repositories are known or configured yet. \
                     Use `--match forms`, which matches URL paths instead."
             .into());
@@ -97,14 +99,14 @@ pub fn generate_snippet(status: &Status, options: SnippetOptions) -> Result<Snip
     Ok(Snippet { nodes, hosts, text })
 }
 
-fn cache_peer(member: &crate::telemetry::status::Member) -> Option<CachePeer> {
+fn cache_peer(member: &crate::telemetry::status::SiteMemberStatus) -> Option<CachePeer> {
     let address = member.address.parse().ok()?;
     Some(CachePeer { peer_name: format!("imirror-{}", member.id), name: member.name.clone(), address })
 }
 
 /// Returns the sorted host names of all known repositories.
 fn repository_hosts(status: &Status) -> Vec<String> {
-    let of_repo = |repo: &crate::telemetry::status::Repo| {
+    let of_repo = |repo: &crate::telemetry::status::RepositoryStatus| {
         let roots = repo.roots.iter().map(|root| root.url.clone());
         let all: Vec<String> = repo.upstreams.iter().cloned().chain(roots).chain(repo.metalink.clone()).collect();
         all
@@ -118,14 +120,16 @@ fn repository_hosts(status: &Status) -> Vec<String> {
 /// opens a dedicated port, and permits the nodes to report their clients' addresses.
 fn render_central_proxy_snippet(nodes: &[CachePeer], options: SnippetOptions) -> String {
     let (option, told, rule) = match options.client_address {
-        ClientAddress::ProxyProtocol => (" require-proxy-header", "the PROXY protocol", "proxy_protocol_access"),
-        ClientAddress::ForwardedFor => ("", "X-Forwarded-For", "follow_x_forwarded_for"),
+        ClientAddressForwarding::ProxyProtocol => {
+            (" require-proxy-header", "the PROXY protocol", "proxy_protocol_access")
+        }
+        ClientAddressForwarding::ForwardedFor => ("", "X-Forwarded-For", "follow_x_forwarded_for"),
     };
     let tls = match options.client_address {
-        ClientAddress::ProxyProtocol => {
+        ClientAddressForwarding::ProxyProtocol => {
             "If Squid decrypts TLS, copy the options of your usual http_port (such as ssl-bump) to this line."
         }
-        ClientAddress::ForwardedFor => {
+        ClientAddressForwarding::ForwardedFor => {
             "X-Forwarded-For is not suitable for a Squid that decrypts TLS (ssl-bump). Use the PROXY protocol."
         }
     };
@@ -158,7 +162,7 @@ fn render_cache_peer_snippet(nodes: &[CachePeer], hosts: &[String], options: Sni
     line("# Fetch packages from the imirror nodes. Generated by `imirror squid-config`. Add this line to squid.conf:");
     line("#     include /etc/squid/imirror.conf");
     line("");
-    write_routing_acls(&mut line, hosts, options.by);
+    write_package_request_acls(&mut line, hosts, options.by);
     line("");
     line(
         "# Never send a node's request back to a node. That would cause a loop if this Squid is also the nodes' parent.",
@@ -167,11 +171,13 @@ fn render_cache_peer_snippet(nodes: &[CachePeer], hosts: &[String], options: Sni
     line(r"acl imirror_passed req_header Via \(imirror\)");
     line("");
     line(match options.kind {
-        Kind::Carp => "# CARP selects a node by hashing the URL and the peer name, so do not change the names.",
-        Kind::Parent => {
+        NodeRoleInSquid::Carp => {
+            "# CARP selects a node by hashing the URL and the peer name, so do not change the names."
+        }
+        NodeRoleInSquid::Parent => {
             "# Squid queries all nodes with ICP, and uses one that has the file, or else the first to respond."
         }
-        Kind::Sibling | Kind::Front => {
+        NodeRoleInSquid::Sibling | NodeRoleInSquid::Front => {
             "# Squid queries all nodes with ICP, and requests only files that they have cached."
         }
     });
@@ -179,7 +185,7 @@ fn render_cache_peer_snippet(nodes: &[CachePeer], hosts: &[String], options: Sni
         "# An unresponsive node delays a request by one second. After ten failures, Squid skips the node until it is back.",
     );
     line("# Squid does not cache responses from the nodes (proxy-only). It caches other responses as usual.");
-    if options.kind != Kind::Carp {
+    if options.kind != NodeRoleInSquid::Carp {
         line("# Squid sends ICP queries from this port. A node on the same machine must use a different port.");
         line(&format!("icp_port {}", options.squid_icp_port));
     }
@@ -197,7 +203,7 @@ fn render_cache_peer_snippet(nodes: &[CachePeer], hosts: &[String], options: Sni
             line(&format!("cache_peer_access {} {rule}", node.peer_name));
         }
     }
-    if options.kind != Kind::Sibling {
+    if options.kind != NodeRoleInSquid::Sibling {
         line("");
         line("# If all nodes are down, Squid connects to upstream directly. To prevent that, uncomment this line:");
         line(&format!("# never_direct allow {}", package_request_acl_names(options.by)));
@@ -205,12 +211,12 @@ fn render_cache_peer_snippet(nodes: &[CachePeer], hosts: &[String], options: Sni
     text
 }
 
-fn write_routing_acls(line: &mut impl FnMut(&str), hosts: &[String], by: Match) {
-    if by != Match::Hosts {
+fn write_package_request_acls(line: &mut impl FnMut(&str), hosts: &[String], by: RequestMatchMode) {
+    if by != RequestMatchMode::Hosts {
         line("# Path patterns for the packages and metadata of RPM, deb, Arch and Alpine repositories.");
-        url_patterns().for_each(|form| line(&format!("acl imirror_packages urlpath_regex {form}")));
+        repository_url_patterns().for_each(|form| line(&format!("acl imirror_packages urlpath_regex {form}")));
     }
-    if by != Match::Forms {
+    if by != RequestMatchMode::Forms {
         line("# Hosts whose repositories are in use.");
         hosts.iter().for_each(|host| line(&format!("acl imirror_hosts dstdomain {host}")));
     }
@@ -219,23 +225,23 @@ fn write_routing_acls(line: &mut impl FnMut(&str), hosts: &[String], by: Match) 
 fn cache_peer_line(node: &CachePeer, options: SnippetOptions) -> String {
     let (ip, port, icp) = (node.address.ip(), node.address.port(), options.icp_port);
     let how = match options.kind {
-        Kind::Carp => format!("parent {port} 0 no-query no-digest carp carp-key=host,path"),
-        Kind::Parent => format!("parent {port} {icp} no-digest"),
-        Kind::Sibling | Kind::Front => format!("sibling {port} {icp} no-digest"),
+        NodeRoleInSquid::Carp => format!("parent {port} 0 no-query no-digest carp carp-key=host,path"),
+        NodeRoleInSquid::Parent => format!("parent {port} {icp} no-digest"),
+        NodeRoleInSquid::Sibling | NodeRoleInSquid::Front => format!("sibling {port} {icp} no-digest"),
     };
     let name = &node.peer_name;
     format!("cache_peer {ip} {how} proxy-only no-netdb-exchange connect-timeout=1 name={name}")
 }
 
-fn package_request_acl_names(by: Match) -> &'static str {
+fn package_request_acl_names(by: RequestMatchMode) -> &'static str {
     match by {
-        Match::Forms => "imirror_packages",
-        Match::Hosts => "imirror_hosts",
-        Match::Both => "imirror_hosts imirror_packages",
+        RequestMatchMode::Forms => "imirror_packages",
+        RequestMatchMode::Hosts => "imirror_hosts",
+        RequestMatchMode::Both => "imirror_hosts imirror_packages",
     }
 }
 
-fn cache_peer_access_rules(by: Match) -> [String; 4] {
+fn cache_peer_access_rules(by: RequestMatchMode) -> [String; 4] {
     let allow = format!("allow {}", package_request_acl_names(by));
     ["deny imirror_nodes".into(), "deny imirror_passed".into(), allow, "deny all".into()]
 }
@@ -246,20 +252,20 @@ mod tests {
     use crate::family::tests::sample_urls_with_classes;
 
     const DEFAULT_OPTIONS: SnippetOptions = SnippetOptions {
-        kind: Kind::Carp,
-        by: Match::Forms,
+        kind: NodeRoleInSquid::Carp,
+        by: RequestMatchMode::Forms,
         icp_port: 3130,
         squid_icp_port: 3130,
         front_port: 3129,
-        client_address: ClientAddress::ProxyProtocol,
+        client_address: ClientAddressForwarding::ProxyProtocol,
     };
 
     #[test]
     fn patterns_match_all_repository_urls() {
-        let forms: Vec<_> = url_patterns().map(|form| regex_lite::Regex::new(form).unwrap()).collect();
+        let forms: Vec<_> = repository_url_patterns().map(|form| regex_lite::Regex::new(form).unwrap()).collect();
         for (url, class) in sample_urls_with_classes() {
             // Squid matches its patterns against the percent-decoded path.
-            let path = unescape(url.path_and_query());
+            let path = percent_decode(url.path_and_query());
             let found = forms.iter().any(|form| form.is_match(&path));
             if class.is_repository_content() {
                 assert!(found, "{url}");
@@ -268,12 +274,12 @@ mod tests {
     }
 
     /// The URL patterns for Squid match a few URLs that a node does not cache and only forwards. This test lists all
-    /// known cases.
+    /// known URLs of that kind.
     #[test]
-    fn patterns_match_only_known_exceptions_among_other_urls() {
-        let forms: Vec<_> = url_patterns().map(|form| regex_lite::Regex::new(form).unwrap()).collect();
+    fn patterns_match_no_uncacheable_url_except_known_cases() {
+        let forms: Vec<_> = repository_url_patterns().map(|form| regex_lite::Regex::new(form).unwrap()).collect();
         let others = sample_urls_with_classes().into_iter().filter(|(_, class)| !class.is_repository_content());
-        let wrong = others.map(|(url, _)| unescape(url.path_and_query()));
+        let wrong = others.map(|(url, _)| percent_decode(url.path_and_query()));
         let wrong: Vec<String> = wrong.filter(|path| forms.iter().any(|form| form.is_match(path))).collect();
         assert_eq!(
             wrong,
@@ -287,7 +293,7 @@ mod tests {
         );
     }
 
-    fn unescape(text: &str) -> String {
+    fn percent_decode(text: &str) -> String {
         let mut parts = text.split('%');
         let first = parts.next().unwrap_or_default().to_owned();
         parts.fold(first, |all, part| match part.get(..2).and_then(|hex| u8::from_str_radix(hex, 16).ok()) {
@@ -299,7 +305,7 @@ mod tests {
     fn example_site_status() -> Status {
         let mut status = Status::example();
         let first = status.site.nodes[0].clone();
-        let other = |name: &str, id: &str, address: &str, state: &str| crate::telemetry::status::Member {
+        let other = |name: &str, id: &str, address: &str, state: &str| crate::telemetry::status::SiteMemberStatus {
             name: name.into(),
             id: id.into(),
             address: address.into(),
@@ -328,12 +334,15 @@ mod tests {
             (node.id, node.address) = (id.into(), address.into());
         }
         let printed = |kind| generate_snippet(&status, SnippetOptions { kind, ..DEFAULT_OPTIONS }).unwrap().text;
-        assert_eq!(printed(Kind::Carp), include_str!("../../../deploy/squid/nodes-as-parents.conf"));
-        assert_eq!(printed(Kind::Sibling), include_str!("../../../deploy/squid/nodes-as-siblings.conf"));
-        assert_eq!(printed(Kind::Front), include_str!("../../../deploy/squid/nodes-in-front.conf"));
-        let by_field =
-            SnippetOptions { client_address: ClientAddress::ForwardedFor, front_port: 8081, ..DEFAULT_OPTIONS };
-        let text = generate_snippet(&status, SnippetOptions { kind: Kind::Front, ..by_field }).unwrap().text;
+        assert_eq!(printed(NodeRoleInSquid::Carp), include_str!("../../../deploy/squid/nodes-as-parents.conf"));
+        assert_eq!(printed(NodeRoleInSquid::Sibling), include_str!("../../../deploy/squid/nodes-as-siblings.conf"));
+        assert_eq!(printed(NodeRoleInSquid::Front), include_str!("../../../deploy/squid/nodes-in-front.conf"));
+        let by_field = SnippetOptions {
+            client_address: ClientAddressForwarding::ForwardedFor,
+            front_port: 8081,
+            ..DEFAULT_OPTIONS
+        };
+        let text = generate_snippet(&status, SnippetOptions { kind: NodeRoleInSquid::Front, ..by_field }).unwrap().text;
         let lines = "http_port 8081\nacl imirror_nodes src 192.0.2.11 192.0.2.12\n\
                      follow_x_forwarded_for allow imirror_nodes\n";
         assert!(text.ends_with(lines), "{text}");
@@ -341,7 +350,7 @@ mod tests {
 
     #[test]
     fn draining_and_addressless_nodes_are_omitted() {
-        let options = SnippetOptions { kind: Kind::Parent, by: Match::Both, ..DEFAULT_OPTIONS };
+        let options = SnippetOptions { kind: NodeRoleInSquid::Parent, by: RequestMatchMode::Both, ..DEFAULT_OPTIONS };
         let Snippet { nodes, text, .. } = generate_snippet(&example_site_status(), options).unwrap();
         assert_eq!(
             nodes.iter().map(|node| &*node.name).collect::<Vec<_>>(),
@@ -370,7 +379,7 @@ mod tests {
         let mut status = example_site_status();
         status.repos.clear();
         assert!(
-            generate_snippet(&status, SnippetOptions { by: Match::Hosts, ..DEFAULT_OPTIONS })
+            generate_snippet(&status, SnippetOptions { by: RequestMatchMode::Hosts, ..DEFAULT_OPTIONS })
                 .unwrap_err()
                 .contains("--match forms")
         );

@@ -10,10 +10,10 @@ use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
 /// The size of the receive buffer in bytes, which is the most that the kernel delivers in one call.
-pub(super) const DATAGRAM_BATCH_BYTES: usize = 1 << 16;
+pub(super) const RECEIVE_BUFFER_BYTES: usize = 1 << 16;
 
 /// A UDP socket that sends each response from the address that the query was sent to.
-pub(super) struct ReplySocket {
+pub(super) struct SameAddressReplySocket {
     socket: UdpSocket,
     state: UdpSocketState,
 }
@@ -25,7 +25,7 @@ pub(super) struct QuerySender {
     local: Option<IpAddr>,
 }
 
-impl ReplySocket {
+impl SameAddressReplySocket {
     pub(super) fn new(socket: UdpSocket) -> io::Result<Self> {
         let state = UdpSocketState::new((&socket).into())?;
         // `UdpSocketState` disables IP fragmentation for QUIC. Enable it again, because responses with long URLs need
@@ -34,7 +34,8 @@ impl ReplySocket {
         Ok(Self { socket, state })
     }
 
-    /// Receives a batch of datagrams from one sender. All datagrams except the last have the same length.
+    /// Receives one or more datagrams from one sender. The kernel can coalesce several datagrams into one read (UDP
+    /// GRO), in which case all except the last have the same length.
     pub(super) async fn receive<'b>(
         &self,
         buffer: &'b mut [u8],

@@ -2,15 +2,16 @@
 //! the digest in the repository's metadata or on the path within a configured repository. A file name alone is not
 //! enough, because two repositories can have different files with the same name.
 //!
-//! Only immutable files get a store ID. Mutable metadata always comes from the mirror that the client requested.
+//! Only immutable files get a store ID. Metadata that changes can differ between mirrors, so Squid caches it separately
+//! for each mirror.
 
 use http::{HeaderMap, Method};
 
 use crate::content::Url;
-use crate::family::{Class, classify};
+use crate::family::{ContentClass, classify_url};
 use crate::os::tasks;
 use crate::proxy::{ClientRequest, Proxy};
-use crate::repository::{Generations, KnownRepositories, ResolvedUrl};
+use crate::repository::{KnownRepositories, MetadataGenerations, ResolvedUrl};
 
 /// The prefix of digest-based store IDs. The host cannot exist (RFC 2606 section 2), so these IDs never collide with
 /// real URLs.
@@ -19,28 +20,29 @@ const DIGEST_STORE_ID_PREFIX: &str = "http://store-id.imirror.invalid";
 /// Fetches, in the background, the metadata that a Squid client is requesting. The node needs the checksums in that
 /// metadata to give identical packages on different mirrors the same store ID.
 pub fn fetch_metadata_in_background(proxy: &Proxy, repos: &KnownRepositories, url: &Url) {
-    if !matches!(classify(url).class, Class::MutableMetadata | Class::ImmutableMetadata) {
+    if !matches!(classify_url(url).class, ContentClass::MutableMetadata | ContentClass::ImmutableMetadata) {
         return;
     }
     let ResolvedUrl { key, sources } = repos.resolve(url);
     let (method, headers) = (Method::GET, HeaderMap::new());
     let request = ClientRequest { method, url: url.clone(), key, sources, headers, line: None, client: None };
     let proxy = proxy.clone();
-    // Dropping the response does not cancel the download.
+    // Discard the response, because the metadata only needs to be cached. The download runs in its own task, so it
+    // continues.
     tasks::spawn("metadata for Squid", async move { drop(proxy.handle(request, None).await) });
 }
 
 /// Returns the store ID for `url`, or `None` if Squid should use the URL itself.
-pub fn store_id(repos: &KnownRepositories, generations: &Generations, url: &Url) -> Option<String> {
+pub fn store_id(repos: &KnownRepositories, generations: &MetadataGenerations, url: &Url) -> Option<String> {
     let key = repos.resolve(url).key;
-    let classified = classify(&key);
-    if !matches!(classified.class, Class::Package | Class::ImmutableMetadata)
+    let classified = classify_url(&key);
+    if !matches!(classified.class, ContentClass::Package | ContentClass::ImmutableMetadata)
         || classified.expected_content().may_change()
     {
         return None;
     }
     let digest = classified.digest.or_else(|| Some(generations.current_checksum(&key)?.digest));
-    let strong = digest.filter(|digest| digest.content_key().is_some());
+    let strong = digest.filter(|digest| digest.content_cache_key().is_some());
     match strong {
         Some(digest) => Some(format!("{DIGEST_STORE_ID_PREFIX}/{}", digest.to_string().replacen(':', "/", 1))),
         None => (key != *url).then(|| key.to_string()),
@@ -59,7 +61,7 @@ mod tests {
         let upstreams = vec!["http://one.example.org/pub/lab".into(), "http://two.example.org/lab".into()];
         let lab = Repo { upstreams, metalink: None, keyring: None };
         let repos = KnownRepositories::new(&BTreeMap::from([("lab".to_owned(), lab)])).unwrap();
-        store_id(&repos, &Generations::default(), &Url::parse(url).unwrap())
+        store_id(&repos, &MetadataGenerations::default(), &Url::parse(url).unwrap())
     }
 
     #[test]

@@ -2,36 +2,37 @@
 
 use std::time::Duration;
 
-use super::eviction::Capacity;
-use super::{Entry, ObjectPlan, Store, UsageCategory};
+use super::eviction::UsageAndLimits;
+use super::{CacheEntry, DiskUsageCategory, NewObjectMetadata, Store};
 use crate::content::KeyHash;
 use crate::fault::{Cause, Fault};
 use crate::os::entropy;
 
 /// A file whose size is at most the cache size divided by this number is treated like a package: any cached object can
 /// be evicted to make space for the file.
-const LARGE_FILE_CACHE_SIZE_DIVISOR: u64 = 100;
+const CACHE_TO_LARGE_FILE_SIZE_RATIO: u64 = 100;
 
-/// Content requested by digest is guaranteed the cache size divided by this number. While all such content fits in that
-/// share, any cached object can be evicted to make space for it, even for a very large file.
-const DIGEST_CONTENT_CACHE_SHARE_DIVISOR: u64 = 10;
+/// Files that clients request by digest, such as model weights, have a quota of the cache size divided by this number.
+/// While all such files together fit in that quota, any cached object can be evicted to make space for one of them,
+/// however large it is.
+const CACHE_TO_DIGEST_QUOTA_RATIO: u64 = 10;
 
 /// An object that has not been requested for this long can be evicted to make space for a very large file. Otherwise a
 /// cache that has once filled with packages could never store a large model.
-const EVICTABLE_FOR_LARGE_FILE_AFTER_IDLE: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+const IDLE_TIME_BEFORE_DISPLACEMENT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// Maximum number of eviction candidates that are collected for one large file. This bounds memory use.
 const EVICTION_CANDIDATES_MAX: usize = 200_000;
 
 /// Returns whether any cached object may be evicted to make space for a file of `size` bytes that is requested by
 /// digest. `by_digest_bytes` is the disk space that content requested by digest already uses.
-fn may_evict_any_object(capacity: &Capacity, size: u64, by_digest_bytes: u64) -> bool {
-    size <= capacity.limit / LARGE_FILE_CACHE_SIZE_DIVISOR
-        || size.saturating_add(by_digest_bytes) <= capacity.limit / DIGEST_CONTENT_CACHE_SHARE_DIVISOR
+fn file_may_displace_packages(capacity: &UsageAndLimits, size: u64, by_digest_bytes: u64) -> bool {
+    size <= capacity.limit / CACHE_TO_LARGE_FILE_SIZE_RATIO
+        || size.saturating_add(by_digest_bytes) <= capacity.limit / CACHE_TO_DIGEST_QUOTA_RATIO
 }
 
 fn is_requested_by_digest(url: &str) -> bool {
-    UsageCategory::from_url(url) == UsageCategory::ByDigest
+    DiskUsageCategory::from_url(url) == DiskUsageCategory::ByDigest
 }
 
 impl Store {
@@ -40,50 +41,52 @@ impl Store {
     /// # Errors
     /// Fails with `TooLarge` if the download was requested by digest, has become very large, and could continue only by
     /// evicting other objects.
-    pub(super) fn check_download_may_grow(&self, plan: &ObjectPlan, size: u64, more: u64) -> Result<(), Fault> {
+    pub(super) fn check_download_may_grow(&self, plan: &NewObjectMetadata, size: u64, more: u64) -> Result<(), Fault> {
         if !is_requested_by_digest(plan.url.as_str()) {
             return Ok(());
         }
-        let capacity = self.capacity()?;
+        let capacity = self.usage_and_limits()?;
         match capacity.bytes_to_evict_for(more) == 0
-            || may_evict_any_object(&capacity, size, self.stored_bytes_by_digest())
+            || file_may_displace_packages(&capacity, size, self.digest_addressed_bytes())
         {
             true => Ok(()),
             false => Err(Fault::new(Cause::TooLarge { limit: size - more })),
         }
     }
 
-    fn stored_bytes_by_digest(&self) -> u64 {
+    fn digest_addressed_bytes(&self) -> u64 {
         let usage = self.usage_by_category().into_iter();
-        usage.filter(|(category, _)| *category == UsageCategory::ByDigest).map(|(_, bytes)| bytes).sum()
+        usage.filter(|(category, _)| *category == DiskUsageCategory::ByDigest).map(|(_, bytes)| bytes).sum()
     }
 
-    /// If `plan` is a very large file requested by digest, frees space for it by evicting only unused objects and other
-    /// content requested by digest. Does nothing for any other download. Blocks.
+    /// If `plan` is a very large file requested by digest, frees space for it by evicting only objects that have not
+    /// been requested for 30 days and other content requested by digest. Does nothing for any other download. Blocks
+    /// the calling thread.
     ///
     /// # Errors
     /// Fails with `TooLarge`, and evicts nothing, if the objects that may be evicted are too small in total.
-    pub(super) fn make_space_for_large_file(&self, plan: &ObjectPlan) -> Result<(), Fault> {
+    pub(super) fn make_space_for_large_file(&self, plan: &NewObjectMetadata) -> Result<(), Fault> {
         let Some(size) = plan.total.filter(|_| is_requested_by_digest(plan.url.as_str())) else { return Ok(()) };
-        let capacity = self.capacity()?;
-        let by_digest_bytes = self.stored_bytes_by_digest() + self.reserved_bytes();
-        let needed = capacity.bytes_to_evict_for(size).saturating_sub(self.lock_partial_files().suspended_bytes());
+        let capacity = self.usage_and_limits()?;
+        let by_digest_bytes = self.digest_addressed_bytes() + self.bytes_reserved_for_downloads();
+        let needed =
+            capacity.bytes_to_evict_for(size).saturating_sub(self.lock_partial_files().suspended_download_bytes());
         if needed == 0
             || size > capacity.largest_download_that_fits()
-            || may_evict_any_object(&capacity, size, by_digest_bytes)
+            || file_may_displace_packages(&capacity, size, by_digest_bytes)
         {
             return Ok(());
         }
         let now = self.0.clock.now();
-        let gives_way = |entry: &Entry| {
+        let gives_way = |entry: &CacheEntry| {
             is_requested_by_digest(entry.url.as_str())
-                || now.since(entry.used_at()) > EVICTABLE_FOR_LARGE_FILE_AFTER_IDLE
+                || now.since(entry.last_used_at()) > IDLE_TIME_BEFORE_DISPLACEMENT
         };
         // Collecting the eviction candidates may read the whole index, so do it before taking the eviction lock.
         let mut candidates = Vec::new();
-        self.0.index.walk(KeyHash(entropy::random_bytes()), |entry| {
+        self.0.index.walk_entries_from(KeyHash(entropy::random_bytes()), |entry| {
             if gives_way(&entry) && self.is_evictable(&entry) {
-                candidates.push((entry.used_at(), entry.key, entry.size));
+                candidates.push((entry.last_used_at(), entry.key, entry.size));
             }
             candidates.len() < EVICTION_CANDIDATES_MAX
         })?;

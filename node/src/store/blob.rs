@@ -16,16 +16,16 @@ use blake3::hazmat::ChainingValue;
 use bytes::Bytes;
 
 use super::files::{self, CacheFiles};
-use super::groups::{self, GROUP_BYTES};
-use super::object::{Entry, ObjectId};
+use super::groups::{self, HASH_BLOCK_BYTES};
+use super::object::{CacheEntry, ObjectId};
 use crate::fault::{Cause, Fault};
 use crate::os::clock::{Clock, Timestamp};
-use crate::os::mapping::Mapping;
+use crate::os::mapping::FileMapping;
 use crate::os::tasks;
-use mapped::{FILE_RECHECK_INTERVAL, FileStamp, MappedFile, SMALL_FILE_BYTES_MAX};
-use values::load_chaining_values;
+use mapped::{ASSUMED_RESIDENT_FILE_BYTES_MAX, FILE_RECHECK_INTERVAL, MappedFile, SizeAndMtime};
+use values::load_or_compute_block_hashes;
 
-pub(super) use values::compute_chaining_values;
+pub(super) use values::compute_block_hashes;
 
 /// Open objects up to this size, in bytes, are copied into memory. For larger objects, `sendfile` is cheaper than a
 /// copy.
@@ -39,11 +39,14 @@ const VERIFIED_BYTES_PER_READ_MAX: u64 = 4 * 1024 * 1024;
 pub struct Blob {
     object: ObjectId,
     len: u64,
-    /// A small file is assumed to be fully in the page cache until this time, in milliseconds since the Unix epoch.
+    /// Until this time, in milliseconds since the Unix epoch, the object is assumed to be in the page cache, so
+    /// requests skip that check. Only set for small files.
     resident_until: AtomicU64,
-    /// A second reference to the file mapping in `content`. It lets most responses avoid reading `content`.
-    mapping: Option<Arc<Mapping>>,
-    /// Number of `HotObject`s (index entries that are kept open in memory) that share this object.
+    /// A second reference to the file mapping that the `content` field holds. It lets most responses reach the mapping
+    /// without following the pointer in `content`.
+    mapping: Option<Arc<FileMapping>>,
+    /// Number of cache keys under which the store keeps this object open, such as its URL and its digest. Each key has
+    /// its own `HotObject`.
     names: AtomicUsize,
     content: BlobContent,
     clock: Clock,
@@ -51,9 +54,9 @@ pub struct Blob {
 
 /// Where the verified bytes of an object can be read without waiting for the disk: a buffer or a mapped file.
 #[derive(Debug, Clone, Copy)]
-pub enum ReadyBytes<'a> {
+pub enum VerifiedBytesLocation<'a> {
     Memory(&'a Bytes),
-    File(&'a Arc<Mapping>),
+    File(&'a Arc<FileMapping>),
 }
 
 #[derive(Debug)]
@@ -63,18 +66,19 @@ enum BlobContent {
 }
 
 impl Blob {
-    /// Returns the counter of the `HotObject`s (index entries that are kept open) that share this object.
-    pub(super) fn open_entry_count(&self) -> &AtomicUsize {
+    /// Returns the counter of the cache keys under which the store keeps this object open, such as its URL and its
+    /// digest.
+    pub(super) fn sharing_entry_count(&self) -> &AtomicUsize {
         &self.names
     }
 
     /// Opens the cached file that an index entry refers to. Blocks on the disk.
-    pub(super) fn open(files: &CacheFiles, entry: &Entry, clock: &Clock) -> Result<Self, Fault> {
+    pub(super) fn open(files: &CacheFiles, entry: &CacheEntry, clock: &Clock) -> Result<Self, Fault> {
         let path = files.object_path(&entry.object);
         let corrupt = || corruption_fault(&entry.object);
-        let unreadable = |e| read_fault(&entry.object, &e);
+        let unreadable = |e| fault_from_read_error(&entry.object, &e);
         let file = files::open_regular_file(&path).map_err(unreadable)?;
-        let stamp = FileStamp::from_file(&file).map_err(unreadable)?;
+        let stamp = SizeAndMtime::from_file(&file).map_err(unreadable)?;
         if stamp.size != entry.size {
             return Err(corrupt());
         }
@@ -86,8 +90,8 @@ impl Blob {
             }
             BlobContent::Memory(bytes.into())
         } else {
-            let values = load_chaining_values(files, entry, &file).ok_or_else(corrupt)?;
-            let mapping = Mapping::new_or_unmapped(file, entry.size).map_err(unreadable)?;
+            let values = load_or_compute_block_hashes(files, entry, &file).ok_or_else(corrupt)?;
+            let mapping = FileMapping::map_if_possible(file, entry.size).map_err(unreadable)?;
             BlobContent::File(Box::new(MappedFile::new(mapping, stamp, values)))
         };
         Ok(Self::new(entry.object, entry.size, content, clock))
@@ -96,7 +100,7 @@ impl Blob {
     /// Wraps an object that has just been written and hashed, and therefore counts as verified.
     pub(super) fn from_new_object(
         object: ObjectId,
-        mapping: &Arc<Mapping>,
+        mapping: &Arc<FileMapping>,
         values: Vec<ChainingValue>,
         clock: &Clock,
     ) -> Option<Self> {
@@ -106,7 +110,7 @@ impl Blob {
             mapping.file().read_exact_at(&mut bytes, 0).ok()?;
             (blake3::hash(&bytes).as_bytes() == &object.0).then_some(BlobContent::Memory(bytes.into()))?
         } else {
-            let mapped = MappedFile::new(mapping.clone(), FileStamp::from_file(mapping.file()).ok()?, values);
+            let mapped = MappedFile::new(mapping.clone(), SizeAndMtime::from_file(mapping.file()).ok()?, values);
             mapped.all_checked.store(true, Ordering::Release);
             mapped.checked_at.store(clock.now().0, Ordering::Relaxed);
             BlobContent::File(Box::new(mapped))
@@ -135,17 +139,17 @@ impl Blob {
         matches!(self.content, BlobContent::Memory(_))
     }
 
-    /// Returns the concatenated BLAKE3 chaining values (subtree hashes) of the object's 64 KiB groups. A
-    /// [`super::GroupList`] is built from these values. The result is empty for an object of at most 64 KiB.
-    pub fn chaining_value_bytes(&self) -> &[u8] {
+    /// Returns the concatenated hashes (BLAKE3 chaining values) of the object's 64 KiB blocks. A [`super::BlockHashes`]
+    /// is built from these values. The result is empty for an object of at most 64 KiB.
+    pub fn block_hash_bytes(&self) -> &[u8] {
         match &self.content {
-            BlobContent::File(mapped) if self.len > GROUP_BYTES => mapped.values.as_flattened(),
+            BlobContent::File(mapped) if self.len > HASH_BLOCK_BYTES => mapped.values.as_flattened(),
             _ => &[],
         }
     }
 
     /// Returns the file mapping, or `None` if the object is held in memory.
-    pub fn mapping(&self) -> Option<&Arc<Mapping>> {
+    pub fn mapping(&self) -> Option<&Arc<FileMapping>> {
         self.mapping.as_ref()
     }
 
@@ -158,29 +162,29 @@ impl Blob {
     }
 
     /// Returns the bytes in `range` if they are verified and in memory. Never waits for the disk.
-    pub fn ready_bytes(&self, range: Range<u64>, now: Timestamp) -> Option<Bytes> {
-        match self.locate_ready_bytes(&range, now)? {
-            ReadyBytes::Memory(bytes) => Some(bytes.slice(to_usize_range(&range)?)),
-            ReadyBytes::File(mapping) => Some(mapping.bytes(range)),
+    pub fn try_read_bytes(&self, range: Range<u64>, now: Timestamp) -> Option<Bytes> {
+        match self.locate_verified_bytes(&range, now)? {
+            VerifiedBytesLocation::Memory(bytes) => Some(bytes.slice(to_usize_range(&range)?)),
+            VerifiedBytesLocation::File(mapping) => Some(mapping.bytes(range)),
         }
     }
 
     /// Returns the location of the bytes in `range` if they are verified and in memory. Never waits for the disk.
-    pub fn locate_ready_bytes(&self, range: &Range<u64>, now: Timestamp) -> Option<ReadyBytes<'_>> {
+    pub fn locate_verified_bytes(&self, range: &Range<u64>, now: Timestamp) -> Option<VerifiedBytesLocation<'_>> {
         // Fast path: a small file that was recently found in the page cache needs no further checks.
         if let Some(mapping) = &self.mapping
             && now.0 < self.resident_until.load(Ordering::Relaxed)
         {
-            return Some(ReadyBytes::File(mapping));
+            return Some(VerifiedBytesLocation::File(mapping));
         }
         match &self.content {
-            BlobContent::Memory(bytes) => Some(ReadyBytes::Memory(bytes)),
+            BlobContent::Memory(bytes) => Some(VerifiedBytesLocation::Memory(bytes)),
             BlobContent::File(mapped) => {
                 let checked_at = mapped.confirm_range_is_sendable(range, now)?;
-                if *range == (0..self.len) && self.len <= SMALL_FILE_BYTES_MAX {
+                if *range == (0..self.len) && self.len <= ASSUMED_RESIDENT_FILE_BYTES_MAX {
                     self.resident_until.store((checked_at + FILE_RECHECK_INTERVAL).0, Ordering::Relaxed);
                 }
-                Some(ReadyBytes::File(&mapped.mapping))
+                Some(VerifiedBytesLocation::File(&mapped.mapping))
             }
         }
     }
@@ -188,7 +192,8 @@ impl Blob {
     /// Returns the first bytes of `range`, verified and loaded into memory, so that they are safe to read through the
     /// mapping. One call verifies at most 4 MiB. A `Corrupt` error means that the object is unusable.
     pub async fn read_bytes(self: &Arc<Self>, range: Range<u64>) -> Result<Bytes, Fault> {
-        if let Some(bytes) = self.ready_bytes(range.clone(), self.clock.now()).filter(|_| self.are_pages_loaded(&range))
+        if let Some(bytes) =
+            self.try_read_bytes(range.clone(), self.clock.now()).filter(|_| self.are_pages_loaded(&range))
         {
             return Ok(bytes);
         }
@@ -202,7 +207,7 @@ impl Blob {
     pub(super) fn read_and_verify(&self, range: Range<u64>) -> Result<Bytes, Fault> {
         let BlobContent::File(mapped) = &self.content else {
             return self
-                .ready_bytes(range, self.clock.now())
+                .try_read_bytes(range, self.clock.now())
                 .ok_or_else(|| Fault::internal("the requested byte range is outside the cached file"));
         };
         let range = range.start..range.end.min(range.start + VERIFIED_BYTES_PER_READ_MAX).min(self.len);
@@ -231,21 +236,21 @@ impl Blob {
             }
             fault
         };
-        let unreadable = |e| noted(read_fault(&self.object, &e));
+        let unreadable = |e| noted(fault_from_read_error(&self.object, &e));
         let corrupt = || noted(corruption_fault(&self.object));
         if mapped.damaged.load(Ordering::Relaxed) {
             return Err(corrupt());
         }
-        if FileStamp::from_file(mapped.mapping.file()).map_err(unreadable)? != mapped.stamp {
+        if SizeAndMtime::from_file(mapped.mapping.file()).map_err(unreadable)? != mapped.stamp {
             return Err(corrupt());
         }
         let (mut buffer, mut read) = (Vec::new(), Vec::new());
-        for index in range.start / GROUP_BYTES..range.end.div_ceil(GROUP_BYTES) {
-            let group = index * GROUP_BYTES..((index + 1) * GROUP_BYTES).min(self.len);
+        for index in range.start / HASH_BLOCK_BYTES..range.end.div_ceil(HASH_BLOCK_BYTES) {
+            let group = index * HASH_BLOCK_BYTES..((index + 1) * HASH_BLOCK_BYTES).min(self.len);
             buffer.resize(usize::try_from(group.end - group.start).unwrap_or(0), 0);
             mapped.mapping.file().read_exact_at(&mut buffer, group.start).map_err(unreadable)?;
             let value = usize::try_from(index).ok().and_then(|i| mapped.values.get(i));
-            if value != Some(&groups::chaining_value(index, &buffer)) {
+            if value != Some(&groups::block_hash(index, &buffer)) {
                 return Err(corrupt());
             }
             if !mapped.mapping.is_mapped() {
@@ -255,7 +260,7 @@ impl Blob {
         }
         mapped.checked_at.store(self.clock.now().0, Ordering::Relaxed);
         if !mapped.mapping.is_mapped() {
-            let offset = |at: u64| usize::try_from(at - range.start / GROUP_BYTES * GROUP_BYTES).unwrap_or(0);
+            let offset = |at: u64| usize::try_from(at - range.start / HASH_BLOCK_BYTES * HASH_BLOCK_BYTES).unwrap_or(0);
             return Ok(Bytes::from(read).slice(offset(range.start)..offset(range.end)));
         }
         Ok(mapped.mapping.bytes(range))
@@ -266,8 +271,8 @@ impl Blob {
         BlobReader { blob: self, at: 0 }
     }
 
-    /// Verifies the whole file, including ranges that were verified earlier. Blocks.
-    pub(super) fn verify_all(&self) -> Result<(), Fault> {
+    /// Verifies the whole file, including ranges that were verified earlier. Blocks the calling thread.
+    pub(super) fn verify_whole_file(&self) -> Result<(), Fault> {
         let BlobContent::File(mapped) = &self.content else { return Ok(()) };
         let mut at = 0;
         while at < self.len {
@@ -285,11 +290,11 @@ fn corruption_fault(object: &ObjectId) -> Fault {
 
 /// Converts an error from reading a cached object into a fault: `Corrupt` if this particular file is damaged or
 /// missing, and a general disk fault otherwise.
-fn read_fault(object: &ObjectId, error: &std::io::Error) -> Fault {
+fn fault_from_read_error(object: &ObjectId, error: &std::io::Error) -> Fault {
     if files::means_file_is_damaged_or_missing(error) {
         corruption_fault(object)
     } else {
-        Fault::disk("reading a cached file", error)
+        Fault::from_disk_error("reading a cached file", error)
     }
 }
 

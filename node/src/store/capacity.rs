@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use parking_lot::MutexGuard;
 
-use super::eviction::{self, Capacity, Copies, EvictionCandidate, EvictionTier};
+use super::eviction::{self, EvictionCandidate, EvictionTier, ReplicationStatus, UsageAndLimits};
 use super::files::CacheFiles;
 use super::index::{IndexChange, UnreferencedFiles};
-use super::{Entry, ObjectId, ObjectPlan, PartialObject, Store, StoreInner};
+use super::{CacheEntry, NewObjectMetadata, ObjectId, PartialObject, Store, StoreInner};
 use crate::config::CacheSize;
 use crate::content::KeyHash;
 use crate::fault::{Cause, ErrorSource, Fault};
@@ -35,13 +35,13 @@ const KEYS_PER_EVICTION_STEP_MAX: usize = 128;
 
 /// Maximum number of eviction steps (index writes) that a download waits for. The background eviction thread frees the
 /// rest of the space.
-const BLOCKING_EVICTION_STEPS_MAX: usize = 2;
+const EVICTION_STEPS_PER_DOWNLOAD_MAX: usize = 2;
 
 /// Number of bytes to evict when a write fails with "disk full" although the file system reports free space.
-const DISK_FULL_EVICTION_BYTES: u64 = 8 * 1024 * 1024;
+const BYTES_EVICTED_ON_DISK_FULL: u64 = 8 * 1024 * 1024;
 
-/// How long `can_begin_without_blocking` waits for the `evicting` lock. The wait is long enough for another download to
-/// reserve disk space, but not necessarily for an eviction to finish.
+/// How long `can_begin_download_immediately` waits for the lock that serialises evictions and disk space reservations.
+/// The wait is long enough for another download to reserve disk space, but not necessarily for an eviction to finish.
 const EVICTION_LOCK_WAIT_MAX: Duration = Duration::from_millis(1);
 
 /// Runs the background eviction thread until the store is closed.
@@ -53,16 +53,16 @@ pub(super) fn run_eviction_worker(store: &Weak<StoreInner>, calls: &Receiver<()>
 }
 
 impl Store {
-    /// Returns whether [`Self::begin_object`] could start a download of this size without waiting for the disk.
-    pub fn can_begin_without_blocking(&self, bytes: u64) -> bool {
+    /// Returns whether [`Self::begin_download`] could start a download of this size without waiting for the disk.
+    pub fn can_begin_download_immediately(&self, bytes: u64) -> bool {
         let is_free = self.0.evicting.try_lock_for(EVICTION_LOCK_WAIT_MAX).is_some();
-        let is_well = is_free && self.lock_degraded_reason().is_none() && self.is_on_original_device();
-        is_well && self.capacity().is_ok_and(|capacity| capacity.bytes_to_evict_for(bytes) == 0)
+        let is_well = is_free && self.lock_disk_problem().is_none() && self.is_on_original_device();
+        is_well && self.usage_and_limits().is_ok_and(|capacity| capacity.bytes_to_evict_for(bytes) == 0)
     }
 
-    /// Frees disk space and starts a download. Fails with `TooLarge` or `DiskFull` if the download does not fit.
-    /// Blocks.
-    pub fn begin_object(&self, plan: ObjectPlan) -> Result<Arc<PartialObject>, Fault> {
+    /// Frees disk space and starts a download. Fails with `TooLarge` or `DiskFull` if the download does not fit. Blocks
+    /// the calling thread.
+    pub fn begin_download(&self, plan: NewObjectMetadata) -> Result<Arc<PartialObject>, Fault> {
         let begin = || {
             self.reopen_cache_dir_if_replaced()?;
             let partial = self.reserve_space_and_begin_download(plan)?;
@@ -73,14 +73,14 @@ impl Store {
         began
     }
 
-    /// Creates a placeholder for a download that [`Self::begin_object`] refused. The placeholder stores no data, so its
-    /// readers must obtain the content elsewhere.
-    pub fn begin_unstored_download(&self, plan: ObjectPlan, why: Fault) -> Arc<PartialObject> {
-        PartialObject::refused(self, plan, why)
+    /// Creates a placeholder for a download that cannot be cached, for example because the disk is full. The
+    /// placeholder stores no data, and every write to it fails with `why`.
+    pub fn begin_uncached_download(&self, plan: NewObjectMetadata, why: Fault) -> Arc<PartialObject> {
+        PartialObject::new_uncached(self, plan, why)
     }
 
     /// Frees and reserves disk space for a download.
-    fn reserve_space_and_begin_download(&self, plan: ObjectPlan) -> Result<Arc<PartialObject>, Fault> {
+    fn reserve_space_and_begin_download(&self, plan: NewObjectMetadata) -> Result<Arc<PartialObject>, Fault> {
         self.make_space_for_large_file(&plan)?;
         let _one_at_a_time = self.lock_eviction();
         let least = plan.total.or_else(|| self.0.oversized.get(&plan.key)).unwrap_or(0);
@@ -89,47 +89,48 @@ impl Store {
 
     /// Frees disk space for a new object that a peer also holds, without evicting anything that only this node holds.
     /// Returns false if that cannot free enough space. Blocks on the disk.
-    pub fn make_space_for_duplicate(&self, key: &KeyHash, bytes: u64) -> bool {
-        let is_duplicate = self.0.watcher.get().is_some_and(|watcher| watcher.copies(key) != Copies::Sole);
+    pub fn make_space_for_replica(&self, key: &KeyHash, bytes: u64) -> bool {
+        let is_duplicate = self.0.watcher.get().is_some_and(|watcher| watcher.copies(key) != ReplicationStatus::Sole);
         let _one_at_a_time = self.lock_eviction();
-        !is_duplicate || self.evict_to_fit(bytes, EvictionTier::Kept(Copies::Duplicate)).is_ok()
+        !is_duplicate || self.evict_to_fit(bytes, EvictionTier::Kept(ReplicationStatus::Duplicate)).is_ok()
     }
 
     pub(super) fn size_limit_bytes(&self) -> u64 {
         let limit = match self.0.size {
             CacheSize::Bytes(bytes) => bytes,
             CacheSize::Percent(percent) => {
-                disk::disk_space(self.0.files.root()).map_or(0, |space| space.total / 100 * u64::from(percent))
+                disk::disk_space(self.0.files.cache_dir()).map_or(0, |space| space.total / 100 * u64::from(percent))
             }
         };
         limit.min(self.0.size_max)
     }
 
-    /// Sets the number of bytes that other modules store under the cache directory. They count towards the size limit.
+    /// Sets the number of bytes that other parts of imirror store under the cache directory, such as parsed package
+    /// indexes. These bytes count towards the size limit.
     pub fn set_bytes_used_by_other_modules(&self, bytes: u64) {
         self.0.external_bytes_stored.store(bytes, Ordering::Relaxed);
     }
 
     /// Returns the bytes that can be evicted: objects and interrupted downloads.
     pub(super) fn evictable_bytes(&self) -> u64 {
-        self.0.index.total_bytes() + self.lock_partial_files().suspended_bytes()
+        self.0.index.total_bytes() + self.lock_partial_files().suspended_download_bytes()
     }
 
     /// Returns the bytes that cannot be evicted: downloads in progress and the files of other modules.
     pub(super) fn unevictable_bytes(&self) -> u64 {
-        self.reserved_bytes() + self.0.external_bytes_stored.load(Ordering::Relaxed)
+        self.bytes_reserved_for_downloads() + self.0.external_bytes_stored.load(Ordering::Relaxed)
     }
 
     /// Returns the bytes that are reserved for downloads in progress.
-    pub(super) fn reserved_bytes(&self) -> u64 {
+    pub(super) fn bytes_reserved_for_downloads(&self) -> u64 {
         self.0.growing_bytes.load(Ordering::Relaxed)
     }
 
-    pub(super) fn add_reserved_bytes(&self, by: u64) {
+    pub(super) fn add_download_reservation(&self, by: u64) {
         self.0.growing_bytes.fetch_add(by, Ordering::Relaxed);
     }
 
-    pub(super) fn release_reserved_bytes(&self, by: u64) {
+    pub(super) fn release_download_reservation(&self, by: u64) {
         self.0.growing_bytes.fetch_sub(by, Ordering::Relaxed);
     }
 
@@ -138,12 +139,12 @@ impl Store {
         self.0.oversized.insert(key, least);
     }
 
-    /// Reserves more disk space for a download of unknown length. Blocks.
+    /// Reserves more disk space for a download of unknown length. Blocks the calling thread.
     pub(super) fn reserve_more_disk_space(&self, bytes: u64) -> Result<(), Fault> {
         let _one_at_a_time = self.lock_eviction();
         let made = self.evict_to_fit(bytes, EvictionTier::LAST);
         self.record_write_result(made.as_ref().err());
-        made.map(|()| self.add_reserved_bytes(bytes))
+        made.map(|()| self.add_download_reservation(bytes))
     }
 
     /// Records whether a write to the cache succeeded (`None`) or failed. Logs only when a disk problem begins or ends.
@@ -152,12 +153,12 @@ impl Store {
             return;
         }
         let reason = fault.map(ToString::to_string);
-        let before = std::mem::replace(&mut *self.lock_degraded_reason(), reason.clone());
+        let before = std::mem::replace(&mut *self.lock_disk_problem(), reason.clone());
         match (before, reason) {
             (None, Some(reason)) => tracing::error!(
                 "nothing new is stored, and new files are served without being cached: {reason}. Free disk space \
                  or repair the cache directory {}",
-                self.0.files.root().display()
+                self.0.files.cache_dir().display()
             ),
             (Some(_), None) => tracing::info!("new files are being cached again"),
             _ => {}
@@ -167,33 +168,34 @@ impl Store {
     /// If a disk problem has stopped the caching of new files, checks the disk again, and resumes caching if the
     /// problem is gone.
     pub(super) fn resume_caching_if_disk_recovered(&self) {
-        if self.lock_degraded_reason().is_none() {
+        if self.lock_disk_problem().is_none() {
             return;
         }
         // `CacheFiles::create` also recreates any subdirectory of the cache that is missing.
         let written =
-            self.reopen_cache_dir_if_replaced().and_then(|()| CacheFiles::create(self.0.files.root()).map(drop));
+            self.reopen_cache_dir_if_replaced().and_then(|()| CacheFiles::create(self.0.files.cache_dir()).map(drop));
         let _one_at_a_time = self.lock_eviction();
         self.record_write_result(written.and_then(|()| self.evict_to_fit(0, EvictionTier::LAST)).err().as_ref());
     }
 
-    pub(super) fn capacity(&self) -> Result<Capacity, Fault> {
-        Ok(Capacity {
+    pub(super) fn usage_and_limits(&self) -> Result<UsageAndLimits, Fault> {
+        Ok(UsageAndLimits {
             stored: self.evictable_bytes(),
             unmovable: self.unevictable_bytes(),
             limit: self.size_limit_bytes(),
-            space: disk::disk_space(self.0.files.root()).map_err(|e| Fault::disk("the file system", &e))?,
+            space: disk::disk_space(self.0.files.cache_dir())
+                .map_err(|e| Fault::from_disk_error("the file system", &e))?,
         })
     }
 
     /// Evicts objects until `incoming` more bytes fit within the cache size limit and leave enough disk space for other
-    /// programs. `last` is the last eviction tier whose objects may be evicted. Nothing is evicted for a download that
-    /// cannot fit anyway.
+    /// programs. Objects are evicted in tiers (outdated versions, then objects that peers also hold, then the rest),
+    /// and no tier after `last` is evicted. Nothing is evicted for a download that cannot fit anyway.
     ///
     /// A download is waiting for this call, so the call evicts only as much as that download needs, in a limited number
     /// of steps. The background eviction thread removes any other excess, for example after the size limit was lowered.
     pub(super) fn evict_to_fit(&self, incoming: u64, last: EvictionTier) -> Result<(), Fault> {
-        let before = self.capacity()?;
+        let before = self.usage_and_limits()?;
         let (mut room, mut evicted) = (before, 0);
         for step in 0..10_000 {
             let surplus = room.bytes_to_evict_for(incoming);
@@ -203,7 +205,7 @@ impl Store {
             if surplus > room.stored {
                 return Err(Fault::new(match room.largest_download_that_fits_on_disk() {
                     0 => {
-                        let (free, reserve) = (room.space.free >> 20, room.space.reserved_bytes() >> 20);
+                        let (free, reserve) = (room.space.free >> 20, room.space.bytes_to_keep_free() >> 20);
                         let detail = format!("{free} MiB are free, and {reserve} MiB are reserved for other programs");
                         Cause::DiskFull { detail: detail.into() }
                     }
@@ -211,14 +213,14 @@ impl Store {
                 }));
             }
             let needed = surplus.saturating_sub(before.bytes_to_evict_for(0));
-            if needed == 0 || last == EvictionTier::LAST && step == BLOCKING_EVICTION_STEPS_MAX {
+            if needed == 0 || last == EvictionTier::LAST && step == EVICTION_STEPS_PER_DOWNLOAD_MAX {
                 self.evict_in_background();
                 return Ok(());
             }
             let mut freed = self.evict(needed, last)?;
             if freed == 0 {
                 // Entries that are not yet in the on-disk index cannot be evicted, so wait until they are written.
-                self.flush();
+                self.wait_until_entries_written();
                 freed = self.evict(needed, last)?;
             }
             if freed == 0 {
@@ -227,7 +229,7 @@ impl Store {
             }
             tracing::debug!(freed, incoming, ?room, "evicted cached files to free disk space");
             evicted += freed;
-            room = self.capacity()?.with_evicted_bytes_counted_as_free(&before, evicted);
+            room = self.usage_and_limits()?.with_evicted_bytes_counted_as_free(&before, evicted);
         }
         Ok(())
     }
@@ -254,7 +256,7 @@ impl Store {
     fn evict_until_within_limits(&self) {
         while self.0.evictor.lock().is_some() {
             let _one_at_a_time = self.lock_eviction();
-            let Ok(capacity) = self.capacity() else { return };
+            let Ok(capacity) = self.usage_and_limits() else { return };
             let surplus = capacity.bytes_to_evict_for(0);
             let is_possible = surplus > 0 && surplus <= capacity.stored;
             if !is_possible || !self.evict(surplus, EvictionTier::LAST).is_ok_and(|freed| freed > 0) {
@@ -265,7 +267,7 @@ impl Store {
 
     /// Runs `write`. If it fails because the disk is full, evicts some objects and retries once. A disk can be full
     /// despite reporting free space, when its inodes or the user's quota are exhausted.
-    pub(super) fn write_with_eviction<T>(&self, mut write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    pub(super) fn write_evicting_if_full<T>(&self, mut write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         let written = write();
         let is_full = |error: &io::Error| matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
         if !written.as_ref().is_err_and(is_full) {
@@ -273,7 +275,7 @@ impl Store {
         }
         let gave_way = {
             let _one_at_a_time = self.lock_eviction();
-            self.evict(DISK_FULL_EVICTION_BYTES, EvictionTier::LAST).is_ok_and(|freed| freed > 0)
+            self.evict(BYTES_EVICTED_ON_DISK_FULL, EvictionTier::LAST).is_ok_and(|freed| freed > 0)
         };
         if gave_way { write() } else { written }
     }
@@ -295,7 +297,7 @@ impl Store {
     pub(super) fn evict_selected(
         &self,
         needed: u64,
-        mut select: impl FnMut(u64) -> Result<Vec<Arc<Entry>>, Fault>,
+        mut select: impl FnMut(u64) -> Result<Vec<Arc<CacheEntry>>, Fault>,
     ) -> Result<u64, Fault> {
         let (mut batch, mut copies) = (Vec::new(), Vec::new());
         let (mut freed, mut evicted) = (0, 0);
@@ -311,7 +313,7 @@ impl Store {
             freed += going.iter().map(|entry| entry.size.max(1)).sum::<u64>();
             evicted += going.len() as u64;
             for entry in going {
-                let keys = [Some(entry.key), self.digest_key_evicted_with(&entry)];
+                let keys = [Some(entry.key), self.digest_key_to_evict_with(&entry)];
                 let _order = self.lock_entry_changes();
                 for key in keys.into_iter().flatten() {
                     copies.push((entry.object, key));
@@ -326,10 +328,10 @@ impl Store {
         if batch.is_empty() {
             return Ok(0);
         }
-        match self.0.commit(&batch) {
+        match self.0.commit_index_changes(&batch) {
             Err(Fault { cause: Cause::DiskFull { .. }, .. }) => self.evict_from_full_disk(&batch, copies)?,
             // If the index write fails, cancel the pending removals, so that lookups find the entries again.
-            committed => committed.inspect_err(|_| self.0.index.clear_pending(&batch))?,
+            committed => committed.inspect_err(|_| self.0.index.clear_pending_changes(&batch))?,
         }
         self.0.evictions.fetch_add(evicted, Ordering::Relaxed);
         self.0.evicted_bytes.fetch_add(freed, Ordering::Relaxed);
@@ -341,21 +343,26 @@ impl Store {
     /// miss.
     fn evict_from_full_disk(&self, batch: &[IndexChange], copies: Vec<(ObjectId, KeyHash)>) -> Result<(), Fault> {
         let going: HashSet<_> = copies.iter().map(|(object, _)| *object).collect();
-        self.0.delete_files(&UnreferencedFiles { entries: copies, objects: Vec::new() });
-        // An object that another key refers to still has that key's `.entry` file, so `remove_orphaned_objects` keeps
-        // the object.
+        self.0.delete_unreferenced_files(&UnreferencedFiles { entries: copies, objects: Vec::new() });
+        // Delete the evicted objects that no other cache key refers to. Every key has an `.entry` file next to its
+        // object, and `remove_orphaned_objects` keeps any object that still has such a file.
         let deleted =
             self.0.files.remove_orphaned_objects(|| self.lock_object_files(), |object| !going.contains(object));
-        deleted.map_err(|e| Fault::disk("evicting objects", &e)).and_then(|()| self.0.commit(batch)).inspect_err(|_| {
-            // The files are already deleted, so queue the removals for the index writer thread, which retries them.
-            let order = self.lock_entry_changes();
-            batch.iter().for_each(|change| self.queue_index_change(&order, change.clone()));
-        })
+        deleted
+            .map_err(|e| Fault::from_disk_error("evicting objects", &e))
+            .and_then(|()| self.0.commit_index_changes(batch))
+            .inspect_err(|_| {
+                // The index could not be updated, but the evicted objects' files are already deleted. Queue the removals
+                // for the index writer thread, which retries them.
+                let order = self.lock_entry_changes();
+                batch.iter().for_each(|change| self.queue_index_change(&order, change.clone()));
+            })
     }
 
-    /// Selects objects to evict from random samples of the index, until their sizes add up to `needed` bytes. All of
-    /// them belong to one eviction tier, no later than `last`, and to the less valuable half of that tier's sample.
-    fn eviction_candidates(&self, needed: u64, last: EvictionTier) -> Result<Vec<Arc<Entry>>, Fault> {
+    /// Selects objects to evict from random samples of the index, until their sizes add up to `needed` bytes. Objects
+    /// are evicted in tiers (outdated versions, then objects that peers also hold, then the rest). The selected objects
+    /// are the least valuable ones of a single tier, which is no later than `last`.
+    fn eviction_candidates(&self, needed: u64, last: EvictionTier) -> Result<Vec<Arc<CacheEntry>>, Fault> {
         let watcher = self.0.watcher.get();
         let samples = if watcher.is_none_or(|watcher| watcher.is_alone()) { 1 } else { EVICTION_SAMPLES_MAX };
         let mut found = Vec::new();
@@ -377,39 +384,40 @@ impl Store {
         Ok(found)
     }
 
-    pub(super) fn is_evictable(&self, entry: &Entry) -> bool {
-        let in_use = self.0.hot.peek(&entry.key).is_some_and(|hot| hot.is_in_use());
+    pub(super) fn is_evictable(&self, entry: &CacheEntry) -> bool {
+        let in_use = self.0.hot.peek(&entry.key).is_some_and(|hot| hot.has_readers());
         // Do not evict an object whose entry is still queued for the index writer thread. Eviction writes to the index
         // directly, so the queued entry would be written after the removal. The entry would then reappear although its
         // disk space had been given to another download.
-        let is_unwritten = self.0.index.has_pending_reference(&entry.object);
-        !(in_use || is_unwritten || self.is_digest_entry_of_cached_url(entry))
+        let is_unwritten = self.0.index.has_pending_entry_for_object(&entry.object);
+        !(in_use || is_unwritten || self.is_digest_alias_of_url(entry))
     }
 
-    /// Draws a random sample of index entries. Returns the earliest eviction tier in the sample, and the less valuable
-    /// half of the sampled entries in that tier.
-    fn sample_eviction_candidates(&self, last: EvictionTier) -> Result<(EvictionTier, Vec<Arc<Entry>>), Fault> {
+    /// Draws a random sample of index entries. Entries are evicted in tiers (outdated versions, then objects that peers
+    /// also hold, then the rest). Returns the earliest tier in the sample, up to `last`, and the less valuable half of
+    /// the sampled entries in that tier.
+    fn sample_eviction_candidates(&self, last: EvictionTier) -> Result<(EvictionTier, Vec<Arc<CacheEntry>>), Fault> {
         let (now, watcher) = (self.0.clock.now(), self.0.watcher.get());
-        let may_go = |entry: &Arc<Entry>| self.is_evictable(entry);
+        let may_go = |entry: &Arc<CacheEntry>| self.is_evictable(entry);
         let from = KeyHash(entropy::random_bytes());
-        let large = self.0.large.sample(from, LARGE_OBJECTS_PER_EVICTION_SAMPLE);
+        let large = self.0.large.sample_keys(from, LARGE_OBJECTS_PER_EVICTION_SAMPLE);
         let large = large.iter().filter_map(|key| self.0.index.look_up(key).ok()?).filter(&may_go);
         let mut sample: Vec<_> = large.collect();
         let drawn = sample.len();
-        self.0.index.walk(from, |entry| {
+        self.0.index.walk_entries_from(from, |entry| {
             if may_go(&entry) && sample[..drawn].iter().all(|large| large.key != entry.key) {
                 sample.push(entry);
             }
             sample.len() < drawn + EVICTION_SAMPLE_ENTRIES
         })?;
-        let candidate = |entry: Arc<Entry>| {
+        let candidate = |entry: Arc<CacheEntry>| {
             let candidate = EvictionCandidate {
                 class: entry.class,
                 size: entry.size,
                 uses: entry.use_count(),
                 stored_at: entry.stored_at,
-                used_at: entry.used_at(),
-                copies: watcher.map_or(Copies::Sole, |watcher| watcher.copies(&entry.key)),
+                used_at: entry.last_used_at(),
+                copies: watcher.map_or(ReplicationStatus::Sole, |watcher| watcher.copies(&entry.key)),
                 is_superseded: watcher.is_some_and(|watcher| watcher.is_superseded(&entry)),
             };
             (candidate, entry)
@@ -422,11 +430,11 @@ impl Store {
     }
 
     /// Returns whether a disk problem currently prevents the store from caching new content.
-    pub fn is_degraded(&self) -> bool {
-        self.lock_degraded_reason().is_some()
+    pub fn has_disk_problem(&self) -> bool {
+        self.lock_disk_problem().is_some()
     }
 
-    pub(super) fn lock_degraded_reason(&self) -> MutexGuard<'_, Option<String>> {
+    pub(super) fn lock_disk_problem(&self) -> MutexGuard<'_, Option<String>> {
         self.0.degraded.lock()
     }
 }

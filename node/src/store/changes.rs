@@ -7,21 +7,21 @@ use std::time::Duration;
 
 use parking_lot::MutexGuard;
 
-use super::eviction::Copies;
+use super::eviction::ReplicationStatus;
 use super::hot::HotObject;
 use super::index::{IndexChange, UnreferencedFiles};
-use super::{Blob, Entry, ObjectId, Store, StoreInner, files};
+use super::{Blob, CacheEntry, ObjectId, Store, StoreInner, files};
 use crate::content::KeyHash;
 use crate::fault::Fault;
 
 /// Maximum number of queued index changes that the index writer thread collects for one batch.
-pub(super) const CHANGES_PER_BATCH_MAX: usize = 4096;
+pub(super) const INDEX_CHANGES_PER_BATCH_MAX: usize = 4096;
 
 /// Bulk operations on the store pause while at least this many changes are waiting to be written to the index.
-pub(super) const UNWRITTEN_CHANGES_MAX: usize = 2 * CHANGES_PER_BATCH_MAX;
+pub(super) const UNWRITTEN_INDEX_CHANGES_MAX: usize = 2 * INDEX_CHANGES_PER_BATCH_MAX;
 
-/// Number of objects whose files are deleted each time the `naming` lock is taken. Downloads cannot be published while
-/// that lock is held.
+/// Number of objects whose files are deleted in one batch. Batches are small because each one holds the lock on the
+/// object files (`naming`), which finished downloads need in order to enter the cache.
 pub(super) const OBJECTS_PER_DELETE_BATCH: usize = 256;
 
 /// Receives notifications of stored and removed index entries, and tells the store which objects other nodes hold. The
@@ -29,15 +29,15 @@ pub(super) const OBJECTS_PER_DELETE_BATCH: usize = 256;
 /// store.
 pub trait StoreObserver: Send + Sync {
     /// Called when an index entry has become visible to lookups. The same entry can be reported more than once.
-    fn on_stored(&self, entry: &Entry);
+    fn on_stored(&self, entry: &CacheEntry);
     /// Called when the index entry for `key` has been removed and lookups no longer find it.
     fn on_removed(&self, key: &KeyHash);
-    /// Returns whether no other node holds any objects.
+    /// Returns whether this node has no peers, in which case every cached object is the site's only copy.
     fn is_alone(&self) -> bool;
     /// Returns whether other nodes hold this object, and whether this node should keep its copy.
-    fn copies(&self, key: &KeyHash) -> Copies;
+    fn copies(&self, key: &KeyHash) -> ReplicationStatus;
     /// Returns whether the repository has a newer version of this file. Superseded objects are evicted first.
-    fn is_superseded(&self, entry: &Entry) -> bool;
+    fn is_superseded(&self, entry: &CacheEntry) -> bool;
 }
 
 impl Store {
@@ -47,10 +47,11 @@ impl Store {
         let _ = self.0.watcher.set(watcher);
     }
 
-    /// Makes an index change visible to lookups before it is written to disk. The caller must hold the `order` lock.
+    /// Makes an index change visible to lookups before it is written to disk. The caller must hold the lock from
+    /// `lock_entry_changes`, which serialises such changes.
     pub(super) fn make_change_visible_to_lookups(&self, change: &IndexChange) {
         self.0.index.add_pending_change(change);
-        self.0.large.apply_change(change);
+        self.0.large.apply_index_change(change);
         if matches!(change, IndexChange::Put(_)) {
             self.0.publish_count.fetch_add(1, Ordering::Release);
         }
@@ -64,13 +65,13 @@ impl Store {
 
     /// Returns how many index entries have been added or replaced since the store was opened. While this count is
     /// unchanged, a key that was missing is still missing, so callers need not repeat the lookup.
-    pub fn publish_count(&self) -> u64 {
+    pub fn entry_insertion_count(&self) -> u64 {
         self.0.publish_count.load(Ordering::Acquire)
     }
 
     /// Makes an entry visible to lookups before it is written to the index. If `blob` is given, the object is also kept
     /// open in the in-memory cache of hot objects.
-    pub(super) fn make_entry_visible_to_lookups(&self, entry: &Arc<Entry>, blob: Option<Blob>) {
+    pub(super) fn make_entry_visible_to_lookups(&self, entry: &Arc<CacheEntry>, blob: Option<Blob>) {
         let _order = self.lock_entry_changes();
         self.make_change_visible_to_lookups(&IndexChange::Put(entry.clone()));
         match blob {
@@ -89,33 +90,35 @@ impl Store {
 
     /// Queues an entry for the index writer thread. The entry must already be visible to lookups. If it has since been
     /// replaced or removed, its files are deleted instead, which blocks on the disk.
-    pub(super) fn index_entry_or_delete_if_replaced(&self, entry: &Arc<Entry>) {
+    pub(super) fn index_entry_or_delete_if_replaced(&self, entry: &Arc<CacheEntry>) {
         let order = self.lock_entry_changes();
-        if self.0.index.is_current_pending_entry(entry) {
+        if self.0.index.is_entry_still_pending(entry) {
             return self.queue_index_change(&order, IndexChange::Put(entry.clone()));
         }
         drop(order);
-        self.0
-            .delete_files(&UnreferencedFiles { entries: vec![(entry.object, entry.key)], objects: vec![entry.object] });
+        self.0.delete_unreferenced_files(&UnreferencedFiles {
+            entries: vec![(entry.object, entry.key)],
+            objects: vec![entry.object],
+        });
     }
 
-    /// Discards changes that could not be written to the index. The directory scan after the next start recovers the
-    /// affected objects.
+    /// Discards changes that could not be written to the index. At its next start, the node scans the cache directory
+    /// and adds the affected objects to the index again.
     pub(super) fn discard_unwritten_changes(&self, changes: &[IndexChange]) {
         self.0.scanning.store(true, Ordering::Relaxed);
-        self.0.index.clear_pending(changes);
+        self.0.index.clear_pending_changes(changes);
     }
 
     /// Blocks until the index writer thread has a short enough backlog, which throttles bulk operations. Calling this
     /// while holding a lock that the writer thread needs would deadlock.
     pub(super) fn wait_for_index_writer(&self) {
-        while self.0.index.pending_change_count() >= UNWRITTEN_CHANGES_MAX && self.lock_change_queue().is_some() {
+        while self.0.index.pending_change_count() >= UNWRITTEN_INDEX_CHANGES_MAX && self.lock_change_queue().is_some() {
             std::thread::sleep(Duration::from_millis(5));
         }
     }
 
     /// Blocks until all entries that lookups see have been written to the on-disk index, but for at most two seconds.
-    pub(super) fn flush(&self) {
+    pub(super) fn wait_until_entries_written(&self) {
         for _ in 0..400 {
             if !self.0.index.has_pending_entries() {
                 return;
@@ -128,7 +131,7 @@ impl Store {
         self.0.order.lock()
     }
 
-    /// Takes the lock that prevents an object from being published and deleted at the same time.
+    /// Takes the lock that prevents an object's files from being added to the cache and deleted at the same time.
     pub(super) fn lock_object_files(&self) -> MutexGuard<'_, ()> {
         self.0.naming.lock()
     }
@@ -141,31 +144,35 @@ impl Store {
 impl StoreInner {
     /// Writes changes to the index and deletes the files that are no longer needed. A removal stays marked as pending
     /// until its files are deleted, so that a concurrent scan of the cache directory does not add the entry back.
-    pub(super) fn commit(&self, batch: &[IndexChange]) -> Result<(), Fault> {
-        self.delete_files(&self.index.commit(batch)?);
-        self.index.clear_pending(batch);
+    pub(super) fn commit_index_changes(&self, batch: &[IndexChange]) -> Result<(), Fault> {
+        self.delete_unreferenced_files(&self.index.commit(batch)?);
+        self.index.clear_pending_changes(batch);
         Ok(())
     }
 
-    /// Deletes the files of removed entries and objects, unless the index refers to them again. The `naming` lock is
-    /// held for only a few files at a time, because publishing a download needs the same lock.
-    pub(super) fn delete_files(&self, superfluous: &UnreferencedFiles) {
+    /// Deletes the files of removed entries and objects, unless the index refers to them again. The lock on the object
+    /// files (`naming`) is held for only a few files at a time, because finished downloads need the same lock to enter
+    /// the cache.
+    pub(super) fn delete_unreferenced_files(&self, superfluous: &UnreferencedFiles) {
         for entries in superfluous.entries.chunks(OBJECTS_PER_DELETE_BATCH) {
             let _naming = self.naming.lock();
             let names = |(object, key): &&(ObjectId, KeyHash)| {
                 self.index.look_up(key).map_or(true, |known| known.is_some_and(|known| known.object == *object))
             };
             let unneeded = entries.iter().filter(|entry| !names(entry));
-            files::remove_all(&unneeded.map(|(object, key)| self.files.entry_path(object, key)).collect::<Vec<_>>());
+            files::remove_files_in_parallel(
+                &unneeded.map(|(object, key)| self.files.entry_file_path(object, key)).collect::<Vec<_>>(),
+            );
         }
         for objects in superfluous.objects.chunks(OBJECTS_PER_DELETE_BATCH) {
             let _naming = self.naming.lock();
-            let is_needed =
-                |object: &ObjectId| self.index.has_pending_reference(object) || self.index.references_object(object);
+            let is_needed = |object: &ObjectId| {
+                self.index.has_pending_entry_for_object(object) || self.index.references_object(object)
+            };
             let unneeded = objects.iter().filter(|object| !is_needed(object));
             let paths =
-                unneeded.flat_map(|object| [self.files.object_path(object), self.files.chaining_values_path(object)]);
-            files::remove_all(&paths.collect::<Vec<_>>());
+                unneeded.flat_map(|object| [self.files.object_path(object), self.files.block_hashes_path(object)]);
+            files::remove_files_in_parallel(&paths.collect::<Vec<_>>());
         }
     }
 }

@@ -6,34 +6,34 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 
-use super::{Entry, PartialObject, files};
+use super::{CacheEntry, PartialObject, files};
 use crate::fault::Fault;
 
 /// Maximum number of objects waiting to be synced to disk. Each of them holds an open file.
-pub(super) const SYNC_QUEUE_OBJECTS_MAX: usize = 1024;
+pub(super) const FSYNC_QUEUE_OBJECTS_MAX: usize = 1024;
 
 /// Maximum number of objects that are synced to disk in one batch. Each directory is synced once per batch.
-const OBJECTS_PER_SYNC_BATCH_MAX: usize = 256;
+const OBJECTS_PER_FSYNC_BATCH_MAX: usize = 256;
 
 /// A completed download and its index entry. Lookups already see the entry, but the file has not been synced to disk.
-pub(super) type PublishedObject = (Arc<PartialObject>, Arc<Entry>);
+pub(super) type PublishedObject = (Arc<PartialObject>, Arc<CacheEntry>);
 
 /// Runs the sync thread, which syncs queued objects to disk until the queue is closed.
-pub(super) fn run_sync_worker(queue: &Receiver<PublishedObject>) {
+pub(super) fn run_fsync_worker(queue: &Receiver<PublishedObject>) {
     while let Ok(first) = queue.recv() {
         let mut dirs: BTreeMap<PathBuf, Vec<PublishedObject>> = BTreeMap::new();
-        for (partial, entry) in std::iter::once(first).chain(queue.try_iter().take(OBJECTS_PER_SYNC_BATCH_MAX - 1)) {
+        for (partial, entry) in std::iter::once(first).chain(queue.try_iter().take(OBJECTS_PER_FSYNC_BATCH_MAX - 1)) {
             match partial.sync_data() {
                 Ok(()) => dirs.entry(partial.object_dir(&entry)).or_default().push((partial, entry)),
-                Err(fault) => remove_after_failed_sync(&partial, &entry, &fault),
+                Err(fault) => remove_after_failed_fsync(&partial, &entry, &fault),
             }
         }
         for (dir, published) in dirs {
-            let synced = files::sync_dir(&dir).map_err(|e| Fault::disk(dir.display(), &e));
+            let synced = files::sync_dir(&dir).map_err(|e| Fault::from_disk_error(dir.display(), &e));
             for (partial, entry) in published {
                 match &synced {
                     Ok(()) => partial.store().index_entry_or_delete_if_replaced(&entry),
-                    Err(fault) => remove_after_failed_sync(&partial, &entry, fault),
+                    Err(fault) => remove_after_failed_fsync(&partial, &entry, fault),
                 }
             }
         }
@@ -41,7 +41,7 @@ pub(super) fn run_sync_worker(queue: &Receiver<PublishedObject>) {
 }
 
 /// Removes an object from the cache after its fsync failed. The data may be lost even if a later fsync succeeds.
-fn remove_after_failed_sync(partial: &PartialObject, entry: &Arc<Entry>, fault: &Fault) {
+fn remove_after_failed_fsync(partial: &PartialObject, entry: &Arc<CacheEntry>, fault: &Fault) {
     tracing::warn!(url = %entry.url, %fault, "removed a file from the cache because syncing it to disk failed");
     partial.store().remove_entry(entry);
     partial.store().index_entry_or_delete_if_replaced(entry);

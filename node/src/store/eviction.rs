@@ -1,8 +1,8 @@
 //! The eviction policy.
 //!
 //! Superseded versions are evicted first, followed by objects that another node also holds, so that the site as a whole
-//! caches more than a single node can. Within a tier, the policy is hyperbolic caching (Blankstein, Sen, Freedman,
-//! USENIX ATC 2017): an object's value is its number of uses divided by its age and size.
+//! caches more than a single node can. Within each of these tiers, the policy is hyperbolic caching (Blankstein, Sen,
+//! Freedman, USENIX ATC 2017): an object's value is its number of uses divided by its age and size.
 //!
 //! An object's value changes over time, so objects cannot be kept in a priority queue by value. Like Redis, the store
 //! instead draws a random sample and evicts its least valuable objects. The index is ordered by hash, so reading on
@@ -11,13 +11,13 @@
 
 use std::cmp::Ordering;
 
-use crate::family::Class;
+use crate::family::ContentClass;
 use crate::os::clock::Timestamp;
 use crate::os::disk::DiskSpace;
 
 /// A snapshot of the cache's disk usage and limits.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Capacity {
+pub(super) struct UsageAndLimits {
     /// Bytes that can be evicted: objects and interrupted downloads.
     pub(super) stored: u64,
     /// Bytes that cannot be evicted: downloads in progress and package indexes.
@@ -26,7 +26,7 @@ pub(super) struct Capacity {
     pub(super) space: DiskSpace,
 }
 
-impl Capacity {
+impl UsageAndLimits {
     /// Returns the size of the largest download that fits in the cache if everything else is evicted.
     pub(super) fn largest_download_that_fits(&self) -> u64 {
         self.limit.saturating_sub(self.unmovable).min(self.largest_download_that_fits_on_disk())
@@ -34,13 +34,13 @@ impl Capacity {
 
     /// Returns the size of the largest download that fits on the disk after eviction, ignoring the configured limit.
     pub(super) fn largest_download_that_fits_on_disk(&self) -> u64 {
-        (self.space.free + self.stored).saturating_sub(self.space.reserved_bytes())
+        (self.space.free + self.stored).saturating_sub(self.space.bytes_to_keep_free())
     }
 
     /// Returns the number of bytes that must be evicted so that `incoming` more bytes fit.
     pub(super) fn bytes_to_evict_for(&self, incoming: u64) -> u64 {
         let over = (self.stored + self.unmovable).saturating_add(incoming).saturating_sub(self.limit);
-        let short = incoming.saturating_add(self.space.reserved_bytes()).saturating_sub(self.space.free);
+        let short = incoming.saturating_add(self.space.bytes_to_keep_free()).saturating_sub(self.space.free);
         over.max(short)
     }
 
@@ -58,19 +58,20 @@ impl Capacity {
 /// The properties of an object that determine its eviction order.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct EvictionCandidate {
-    pub(super) class: Class,
+    pub(super) class: ContentClass,
     pub(super) size: u64,
     pub(super) uses: u64,
     pub(super) stored_at: Timestamp,
     pub(super) used_at: Timestamp,
-    pub(super) copies: Copies,
+    pub(super) copies: ReplicationStatus,
     /// Whether the repository has replaced this file with a newer version.
     pub(super) is_superseded: bool,
 }
 
-/// Whether other nodes hold an object, assuming that this node holds it too.
+/// Whether other nodes also hold an object that this node has cached. If several nodes hold an object, one of them is
+/// chosen to keep it, so that they do not all evict it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Copies {
+pub enum ReplicationStatus {
     /// Another node also holds the object and is responsible for keeping it.
     Spare,
     /// Other nodes also hold the object, but this node is responsible for keeping it.
@@ -85,33 +86,35 @@ pub enum Copies {
 pub(super) enum EvictionTier {
     /// The object has a newer version and is unlikely to be requested again.
     Superseded,
-    Kept(Copies),
+    Kept(ReplicationStatus),
 }
 
 impl EvictionTier {
-    pub(super) const LAST: Self = Self::Kept(Copies::Sole);
+    pub(super) const LAST: Self = Self::Kept(ReplicationStatus::Sole);
 }
 
 impl EvictionCandidate {
-    pub(super) fn tier(&self) -> EvictionTier {
+    pub(super) fn eviction_tier(&self) -> EvictionTier {
         match (self.is_superseded, self.class) {
             (true, _) => EvictionTier::Superseded,
             // Repository metadata is evicted last: it is small, every client requests it, and packages are of little
             // use without it.
-            (_, Class::MutableMetadata | Class::ImmutableMetadata) => EvictionTier::LAST,
+            (_, ContentClass::MutableMetadata | ContentClass::ImmutableMetadata) => EvictionTier::LAST,
             _ => EvictionTier::Kept(self.copies),
         }
     }
 }
 
-/// Chooses the objects to evict from a sample. Returns the earliest eviction tier in the sample, ignoring tiers after
-/// `last`, and the less valuable half of that tier's objects, least valuable first.
+/// Chooses the objects to evict from a random sample. Objects are evicted in tiers (outdated versions, then objects
+/// that peers also hold, then the rest). Returns the earliest tier in the sample, ignoring tiers after `last`, and the
+/// less valuable half of that tier's objects, least valuable first.
 pub(super) fn select_least_valuable_objects<T>(
     sample: impl IntoIterator<Item = (EvictionCandidate, T)>,
     last: EvictionTier,
     now: Timestamp,
 ) -> (EvictionTier, Vec<T>) {
-    let judged = sample.into_iter().map(|(it, entry)| (it.tier(), EvictionScore(eviction_score(&it, now)), entry));
+    let judged =
+        sample.into_iter().map(|(it, entry)| (it.eviction_tier(), EvictionScore(eviction_score(&it, now)), entry));
     let mut sample: Vec<_> = judged.filter(|(tier, ..)| *tier <= last).collect();
     let first = sample.iter().map(|(tier, ..)| *tier).min().unwrap_or(EvictionTier::LAST);
     sample.retain(|(tier, ..)| *tier == first);
@@ -142,9 +145,9 @@ impl Ord for EvictionScore {
 /// Objects with lower values are evicted first.
 fn eviction_score(candidate: &EvictionCandidate, now: Timestamp) -> f64 {
     let weight = match candidate.class {
-        Class::MutableMetadata | Class::ImmutableMetadata => 8.0,
-        Class::Package => 1.0,
-        Class::Other => 0.25,
+        ContentClass::MutableMetadata | ContentClass::ImmutableMetadata => 8.0,
+        ContentClass::Package => 1.0,
+        ContentClass::Other => 0.25,
     };
     let age = now.since(candidate.stored_at).as_secs_f64() + 1.0;
     let idle = now.since(candidate.used_at).as_secs_f64() + 1.0;
@@ -161,31 +164,32 @@ mod tests {
     #[test]
     fn bytes_to_evict_respect_size_limit_and_reserved_disk_space() {
         let space = DiskSpace { total: 1000, free: 300 };
-        let capacity = Capacity { stored: 200, unmovable: 100, limit: 400, space };
+        let capacity = UsageAndLimits { stored: 200, unmovable: 100, limit: 400, space };
         assert_eq!(
             (capacity.bytes_to_evict_for(0), capacity.bytes_to_evict_for(100), capacity.bytes_to_evict_for(150)),
             (0, 0, 50),
             "the size limit applies"
         );
-        let capacity = Capacity { limit: 5000, ..capacity };
+        let capacity = UsageAndLimits { limit: 5000, ..capacity };
         assert_eq!(
             (capacity.bytes_to_evict_for(250), capacity.bytes_to_evict_for(251), capacity.largest_download_that_fits()),
             (0, 1, 450),
             "5% of the disk stays free"
         );
-        // Other programs have filled the disk. Eviction can at best restore the reserve, so no download fits.
-        let capacity = Capacity { space: DiskSpace { total: 1000, free: 0 }, stored: 30, ..capacity };
+        // Other programs have filled the disk. Evicting everything would at best free the space that must be left for
+        // other programs, so no download fits.
+        let capacity = UsageAndLimits { space: DiskSpace { total: 1000, free: 0 }, stored: 30, ..capacity };
         assert_eq!((capacity.bytes_to_evict_for(0), capacity.largest_download_that_fits()), (50, 0));
-        assert_eq!(Capacity { limit: 100, ..capacity }.largest_download_that_fits(), 0);
+        assert_eq!(UsageAndLimits { limit: 100, ..capacity }.largest_download_that_fits(), 0);
         assert_eq!(capacity.bytes_to_evict_for(u64::MAX), u64::MAX);
     }
 
     #[test]
     fn evicted_bytes_count_as_free_before_file_system_reports_them() {
         let space = DiskSpace { total: 1000, free: 50 };
-        let before = Capacity { stored: 500, unmovable: 0, limit: 5000, space };
+        let before = UsageAndLimits { stored: 500, unmovable: 0, limit: 5000, space };
         assert_eq!(before.bytes_to_evict_for(100), 100);
-        let now = Capacity { stored: 400, ..before };
+        let now = UsageAndLimits { stored: 400, ..before };
         assert_eq!(
             (now.bytes_to_evict_for(100), now.with_evicted_bytes_counted_as_free(&before, 100).bytes_to_evict_for(100)),
             (100, 0)
@@ -200,7 +204,7 @@ mod tests {
             100,
             "the object is still stored under another key"
         );
-        let said = Capacity { space: DiskSpace { free: 150, ..space }, ..now };
+        let said = UsageAndLimits { space: DiskSpace { free: 150, ..space }, ..now };
         assert_eq!(
             said.with_evicted_bytes_counted_as_free(&before, 100).space.free,
             150,
@@ -209,46 +213,47 @@ mod tests {
     }
 
     #[test]
-    fn large_unused_and_idle_objects_have_lower_value() {
+    fn large_rarely_used_or_idle_objects_are_evicted_first() {
         let now = Timestamp(1_000_000_000);
         let base = EvictionCandidate {
-            class: Class::Package,
+            class: ContentClass::Package,
             size: 1_000_000,
             uses: 10,
             stored_at: Timestamp(0),
             used_at: Timestamp(900_000_000),
-            copies: Copies::Sole,
+            copies: ReplicationStatus::Sole,
             is_superseded: false,
         };
         let w = |c: EvictionCandidate| eviction_score(&c, now);
         assert!(w(EvictionCandidate { size: 2_000_000, ..base }) < w(base));
         assert!(w(EvictionCandidate { uses: 1, ..base }) < w(base));
         assert!(w(EvictionCandidate { used_at: Timestamp(1000), ..base }) < w(base));
-        assert!(w(EvictionCandidate { class: Class::Other, ..base }) < w(base));
-        assert!(w(EvictionCandidate { class: Class::MutableMetadata, ..base }) > w(base));
+        assert!(w(EvictionCandidate { class: ContentClass::Other, ..base }) < w(base));
+        assert!(w(EvictionCandidate { class: ContentClass::MutableMetadata, ..base }) > w(base));
         assert!(w(EvictionCandidate { uses: 0, size: 0, stored_at: now, used_at: now, ..base }).is_finite());
     }
 
     #[test]
-    fn duplicates_are_evicted_before_sole_copies() {
+    fn objects_that_peers_also_hold_are_evicted_first() {
         let of = |class, copies, is_superseded| {
             let at = Timestamp(0);
-            EvictionCandidate { class, size: 1, uses: 1, stored_at: at, used_at: at, copies, is_superseded }.tier()
+            EvictionCandidate { class, size: 1, uses: 1, stored_at: at, used_at: at, copies, is_superseded }
+                .eviction_tier()
         };
         let order = [
-            of(Class::Package, Copies::Sole, true),
-            of(Class::Package, Copies::Spare, false),
-            of(Class::Package, Copies::Duplicate, false),
-            of(Class::Package, Copies::Sole, false),
+            of(ContentClass::Package, ReplicationStatus::Sole, true),
+            of(ContentClass::Package, ReplicationStatus::Spare, false),
+            of(ContentClass::Package, ReplicationStatus::Duplicate, false),
+            of(ContentClass::Package, ReplicationStatus::Sole, false),
         ];
         assert!(order.is_sorted_by(|a, b| a < b), "{order:?}");
-        assert_eq!(of(Class::MutableMetadata, Copies::Spare, false), order[3]);
+        assert_eq!(of(ContentClass::MutableMetadata, ReplicationStatus::Spare, false), order[3]);
     }
 
     /// Simulates several weeks of a small site and returns the hit ratio for packages. Packages with low numbers are
     /// the most popular. Occasionally a client pulls an image that takes 5% of the cache and is never requested again.
     fn simulate_package_hit_ratio(large_sample: usize) -> f64 {
-        const CAPACITY_BYTES: u64 = 20_000_000_000;
+        const SIMULATED_CACHE_BYTES: u64 = 20_000_000_000;
         let mut state = 1_u64;
         let mut random = |below: u64| {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -268,19 +273,19 @@ mod tests {
                 (known.uses, known.used_at, hits) = (known.uses + 1, now, hits + 1);
                 continue;
             }
-            while used + size > CAPACITY_BYTES {
+            while used + size > SIMULATED_CACHE_BYTES {
                 let from = random(1 << 31) << 33;
                 let drawn = stored.range(from..).chain(stored.range(..from)).take(64);
                 let beside = large.iter().take(large_sample).map(|key| (key, &stored[key]));
                 let sample = drawn.chain(beside).map(|(key, candidate)| (*candidate, *key));
                 for key in select_least_valuable_objects(sample, EvictionTier::LAST, now).1 {
-                    if used + size > CAPACITY_BYTES {
+                    if used + size > SIMULATED_CACHE_BYTES {
                         used -= stored.remove(&key).map_or(0, |gone| gone.size);
                         large.remove(&key);
                     }
                 }
             }
-            let (class, copies, is_superseded) = (Class::Package, Copies::Sole, false);
+            let (class, copies, is_superseded) = (ContentClass::Package, ReplicationStatus::Sole, false);
             let (stored_at, used_at) = (now, now);
             stored.insert(key, EvictionCandidate { class, size, uses: 1, stored_at, used_at, copies, is_superseded });
             used += size;

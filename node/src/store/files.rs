@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! objects/ab/<blake3>              immutable content
-//! objects/ab/<blake3>.groups       chaining values of the 64 KiB groups, if there is more than one
+//! objects/ab/<blake3>.groups       hashes of the 64 KiB blocks, if there is more than one
 //! objects/ab/<blake3>.<key>.entry  copy of the index entry for a key that refers to the object
 //! partial/<key>                    download that is in progress or was interrupted
 //! partial/<key>.journal            ranges of the download that have been received
@@ -23,17 +23,17 @@ use rustix::fs::{Access, OFlags};
 use rustix::io::Errno;
 
 use super::ObjectId;
-use super::object::{Entry, EntryOnDisk};
+use super::object::{CacheEntry, EntryOnDisk};
 use crate::content::KeyHash;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 
 /// The contents of the `format` file in the cache directory. Increase the number when the layout changes in a way that
 /// older or newer versions of imirror cannot read.
-const FORMAT_MARKER: &str = "imirror cache 1\n";
+const CACHE_FORMAT_MARKER: &str = "imirror cache 1\n";
 
 /// File extension of temporary files that will replace other files.
-pub(super) const TEMPORARY_SUFFIX: &str = "new";
+pub(super) const TEMPORARY_FILE_EXTENSION: &str = "new";
 
 #[derive(Debug, Clone)]
 pub(super) struct CacheFiles {
@@ -46,7 +46,7 @@ impl CacheFiles {
         let files = Self { root: root.to_owned() };
         make_dir(root)?;
         let format = fs::read_to_string(files.path("format")).ok();
-        let is_current = format.as_deref() == Some(FORMAT_MARKER);
+        let is_current = format.as_deref() == Some(CACHE_FORMAT_MARKER);
         if !is_current && format.is_some() {
             files.rename_as_unusable(&["objects", "partial", "index.redb"])?;
         }
@@ -58,9 +58,11 @@ impl CacheFiles {
         }
         if !is_current {
             let format = files.path("format");
-            files.write_atomically(&format, FORMAT_MARKER.as_bytes()).map_err(|e| io_fault("write to", root, &e))?;
+            files
+                .write_atomically(&format, CACHE_FORMAT_MARKER.as_bytes())
+                .map_err(|e| io_fault_with_advice("write to", root, &e))?;
         }
-        files.check_writable().map_err(|e| io_fault("write to", root, &e))?;
+        files.check_writable().map_err(|e| io_fault_with_advice("write to", root, &e))?;
         Ok(files)
     }
 
@@ -68,12 +70,12 @@ impl CacheFiles {
     /// still be served.
     pub(super) fn check_writable(&self) -> io::Result<()> {
         let probe = self.path("partial").join("probe");
-        open_options().write(true).create(true).open(&probe).and_then(|_| fs::remove_file(&probe)).or_else(|e| match e
-            .kind()
-        {
-            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => Ok(()),
-            _ => Err(e),
-        })
+        private_file_options().write(true).create(true).open(&probe).and_then(|_| fs::remove_file(&probe)).or_else(
+            |e| match e.kind() {
+                ErrorKind::StorageFull | ErrorKind::QuotaExceeded => Ok(()),
+                _ => Err(e),
+            },
+        )
     }
 
     /// Returns whether `partial/`, the directory for downloads in progress, exists and is writable. Does not wait for
@@ -86,7 +88,7 @@ impl CacheFiles {
         self.root.join(name)
     }
 
-    pub(super) fn root(&self) -> &Path {
+    pub(super) fn cache_dir(&self) -> &Path {
         &self.root
     }
 
@@ -95,11 +97,11 @@ impl CacheFiles {
         self.root.join("objects").join(&hex[..2]).join(hex)
     }
 
-    pub(super) fn chaining_values_path(&self, object: &ObjectId) -> PathBuf {
+    pub(super) fn block_hashes_path(&self, object: &ObjectId) -> PathBuf {
         self.object_path(object).with_extension("groups")
     }
 
-    pub(super) fn entry_path(&self, object: &ObjectId, key: &KeyHash) -> PathBuf {
+    pub(super) fn entry_file_path(&self, object: &ObjectId, key: &KeyHash) -> PathBuf {
         self.object_path(object).with_extension(format!("{key:?}.entry"))
     }
 
@@ -114,12 +116,12 @@ impl CacheFiles {
         Ok(files.iter().filter_map(|file| key(file.file_name().to_str()?)).collect())
     }
 
-    pub(super) fn partial_path(&self, key: &KeyHash) -> PathBuf {
+    pub(super) fn partial_download_path(&self, key: &KeyHash) -> PathBuf {
         self.root.join("partial").join(format!("{key:?}"))
     }
 
-    pub(super) fn journal_path(&self, key: &KeyHash) -> PathBuf {
-        self.partial_path(key).with_extension("journal")
+    pub(super) fn download_journal_path(&self, key: &KeyHash) -> PathBuf {
+        self.partial_download_path(key).with_extension("journal")
     }
 
     /// Returns the keys of all interrupted downloads that have a journal file under `partial/`.
@@ -132,14 +134,14 @@ impl CacheFiles {
     pub(super) fn temporary_path(&self) -> PathBuf {
         static NEXT_TEMPORARY_NUMBER: AtomicU64 = AtomicU64::new(0);
         let number = NEXT_TEMPORARY_NUMBER.fetch_add(1, Ordering::Relaxed);
-        self.path("partial").join(format!("{number}.{TEMPORARY_SUFFIX}"))
+        self.path("partial").join(format!("{number}.{TEMPORARY_FILE_EXTENSION}"))
     }
 
     /// Writes a temporary file that will replace another file. If a crash leaves the temporary file behind, it is
     /// deleted when the node next starts.
     pub(super) fn write_temporary_file(&self, bytes: &[u8]) -> io::Result<ReplacementFile> {
         let file = ReplacementFile { new: self.temporary_path() };
-        let mut opened = open_options().write(true).create(true).truncate(true).open(&file.new)?;
+        let mut opened = private_file_options().write(true).create(true).truncate(true).open(&file.new)?;
         opened.write_all(bytes).inspect_err(|_| file.remove())?;
         Ok(file)
     }
@@ -151,7 +153,7 @@ impl CacheFiles {
 
     /// Writes a copy of an index entry to a temporary file. The copy is stored next to its object so that a lost index
     /// can be rebuilt.
-    pub(super) fn write_temporary_entry_file(&self, entry: &Entry) -> io::Result<ReplacementFile> {
+    pub(super) fn write_temporary_entry_file(&self, entry: &CacheEntry) -> io::Result<ReplacementFile> {
         let bytes = postcard::to_allocvec(&EntryOnDisk::from(entry)).map_err(io::Error::other)?;
         self.write_temporary_file(&with_checksum(&bytes))
     }
@@ -195,8 +197,8 @@ impl CacheFiles {
             if find_orphaned_objects(dir)?.is_empty() {
                 return Ok(());
             }
-            // An `.entry` file may have been added during the first listing, so list the directory again under the
-            // lock.
+            // The directory was listed without the lock, so an object that looked orphaned may have gained an `.entry`
+            // file since. List the directory again under the lock before deleting anything.
             let _locked = lock();
             let object = |path: &Path| ObjectId::from_hex(path.file_stem()?.to_str()?);
             let is_orphan = |path: &&PathBuf| !object(path).is_some_and(|object| is_needed(&object));
@@ -209,13 +211,13 @@ impl CacheFiles {
     ///
     /// # Errors
     /// Fails if the file cannot be read at the moment, in which case the entry may still be valid.
-    pub(super) fn read_entry(&self, path: &Path, now: Timestamp) -> io::Result<Option<Entry>> {
+    pub(super) fn read_entry_file(&self, path: &Path, now: Timestamp) -> io::Result<Option<CacheEntry>> {
         let read = || {
             let bytes = fs::read(path)?;
             let entry = verify_checksum(&bytes).and_then(|bytes| postcard::from_bytes::<EntryOnDisk>(bytes).ok());
             let Some(entry) = entry.and_then(|entry| entry.into_entry(now)) else { return Ok(None) };
             let len = fs::metadata(self.object_path(&entry.object))?.len();
-            Ok(Some(entry).filter(|it| len == it.size && self.entry_path(&it.object, &it.key) == path))
+            Ok(Some(entry).filter(|it| len == it.size && self.entry_file_path(&it.object, &it.key) == path))
         };
         read().or_else(|error| if means_file_is_damaged_or_missing(&error) { Ok(None) } else { Err(error) })
     }
@@ -228,7 +230,7 @@ impl CacheFiles {
                 continue;
             }
             let _ = fs::remove_dir_all(&to).or_else(|_| fs::remove_file(&to));
-            fs::rename(&from, &to).map_err(|e| io_fault("rename", &from, &e))?;
+            fs::rename(&from, &to).map_err(|e| io_fault_with_advice("rename", &from, &e))?;
             tracing::warn!(
                 from = %from.display(),
                 to = %to.display(),
@@ -239,7 +241,8 @@ impl CacheFiles {
     }
 }
 
-/// Returns the object files and `.groups` files in `dir` that have no `.entry` file.
+/// Returns the object files and block hash files (`.groups`) in `dir` that no cache key refers to, that is, those
+/// without an `.entry` file.
 fn find_orphaned_objects(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let paths = fs::read_dir(dir)?.map(|file| Ok(file?.path())).collect::<io::Result<Vec<_>>>()?;
     let (entries, others): (Vec<_>, Vec<_>) =
@@ -291,7 +294,7 @@ impl ReplacementFile {
 
 /// Opens a regular file for reading. Refuses to follow a symbolic link, which an attacker could have planted.
 pub(super) fn open_regular_file(path: &Path) -> io::Result<File> {
-    let file = open_options().read(true).open(path).inspect(disable_access_time_updates)?;
+    let file = private_file_options().read(true).open(path).inspect(disable_access_time_updates)?;
     match file.metadata()?.is_file() {
         true => Ok(file),
         false => Err(ErrorKind::InvalidInput.into()),
@@ -302,7 +305,7 @@ pub(super) fn open_regular_file(path: &Path) -> io::Result<File> {
 const FILE_DELETION_THREADS: usize = 8;
 
 /// Deletes files, ignoring errors. Deletions run in parallel because each one waits for the disk.
-pub(super) fn remove_all(paths: &[PathBuf]) {
+pub(super) fn remove_files_in_parallel(paths: &[PathBuf]) {
     let remove = |paths: &[PathBuf]| paths.iter().for_each(|path| drop(fs::remove_file(path)));
     let mut parts = paths.chunks(paths.len().div_ceil(FILE_DELETION_THREADS).max(1));
     let own = parts.next().unwrap_or_default();
@@ -323,12 +326,12 @@ pub(super) fn sync_dir(dir: &Path) -> io::Result<()> {
 
 /// Creates a file for reading and writing. Fails if the file already exists.
 pub(super) fn create_new(path: &Path) -> io::Result<File> {
-    open_options().read(true).write(true).create_new(true).open(path).inspect(disable_access_time_updates)
+    private_file_options().read(true).write(true).create_new(true).open(path).inspect(disable_access_time_updates)
 }
 
 /// Opens an existing file for reading and writing.
 pub(super) fn open_for_writing(path: &Path) -> io::Result<File> {
-    open_options().read(true).write(true).open(path).inspect(disable_access_time_updates)
+    private_file_options().read(true).write(true).open(path).inspect(disable_access_time_updates)
 }
 
 /// Disables access time updates, which would cause a disk write for every response. Errors are ignored, because only a
@@ -338,7 +341,7 @@ fn disable_access_time_updates(file: &File) {
 }
 
 /// Returns open options that create files with mode 0600 and do not follow symbolic links.
-pub(super) fn open_options() -> OpenOptions {
+pub(super) fn private_file_options() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.mode(0o600).custom_flags(i32::try_from(OFlags::NOFOLLOW.bits()).unwrap_or(0));
     options
@@ -349,10 +352,10 @@ fn make_dir(path: &Path) -> Result<(), Fault> {
         .recursive(true)
         .mode(0o700)
         .create(path)
-        .map_err(|e| io_fault("create the directory", path, &e))
+        .map_err(|e| io_fault_with_advice("create the directory", path, &e))
 }
 
-fn io_fault(operation: &str, path: &Path, error: &io::Error) -> Fault {
+fn io_fault_with_advice(operation: &str, path: &Path, error: &io::Error) -> Fault {
     let advice = match error.kind() {
         ErrorKind::ReadOnlyFilesystem => {
             "the file system is read-only, or the cache's disk is not mounted. Mount it read-write, add the path to \
@@ -364,7 +367,7 @@ fn io_fault(operation: &str, path: &Path, error: &io::Error) -> Fault {
         ErrorKind::PermissionDenied => "check that its disk is mounted, make the user that runs imirror its owner",
         _ => "fix the file system error",
     };
-    Fault::disk(
+    Fault::from_disk_error(
         format!("cannot {operation} {}: {advice}, or set `cache_dir` to another directory", path.display()),
         error,
     )

@@ -8,7 +8,7 @@ use crate::content::KeyHash;
 
 /// Number of bits in the Bloom filter, which takes 2 MiB. With a million keys, the false positive rate is about one in
 /// sixteen.
-const FILTER_BITS: usize = 1 << 24;
+const BLOOM_FILTER_BITS: usize = 1 << 24;
 
 /// A Bloom filter of the keys in the index. Keys are never removed.
 #[derive(Debug)]
@@ -21,7 +21,7 @@ impl BloomFilter {
     /// Creates an empty Bloom filter. Pass true for `is_complete` if the index is empty too, so that no key is missing
     /// from the filter.
     pub(super) fn new(is_complete: bool) -> Self {
-        let words = (0..FILTER_BITS / 64).map(|_| AtomicU64::new(0)).collect();
+        let words = (0..BLOOM_FILTER_BITS / 64).map(|_| AtomicU64::new(0)).collect();
         Self { words, is_complete: is_complete.into() }
     }
 
@@ -33,12 +33,12 @@ impl BloomFilter {
     }
 
     /// Records that all keys in the index have been added, which enables `is_definitely_absent`.
-    pub(super) fn mark_complete(&self) {
+    pub(super) fn mark_all_keys_added(&self) {
         self.is_complete.store(true, Ordering::Release);
     }
 
     /// Records that the index may contain keys that the Bloom filter lacks, which disables `is_definitely_absent`.
-    pub(super) fn mark_incomplete(&self) {
+    pub(super) fn mark_keys_missing(&self) {
         self.is_complete.store(false, Ordering::Release);
     }
 
@@ -59,7 +59,7 @@ impl BloomFilter {
 mod tests {
     use super::*;
 
-    fn key(number: u64) -> KeyHash {
+    fn example_key(number: u64) -> KeyHash {
         let mut key = [0; 16];
         key.copy_from_slice(&blake3::hash(&number.to_le_bytes()).as_bytes()[..16]);
         KeyHash(key)
@@ -68,11 +68,11 @@ mod tests {
     #[test]
     fn filter_has_no_false_negatives_and_few_false_positives() {
         let filter = BloomFilter::new(false);
-        assert!(!filter.is_definitely_absent(&key(0)), "the filter is not complete yet");
-        (0..100_000).for_each(|number| filter.add(&key(number)));
-        filter.mark_complete();
-        assert!((0..100_000).all(|number| !filter.is_definitely_absent(&key(number))));
-        let lacking = (100_000..200_000).filter(|number| filter.is_definitely_absent(&key(*number))).count();
+        assert!(!filter.is_definitely_absent(&example_key(0)), "the filter is not complete yet");
+        (0..100_000).for_each(|number| filter.add(&example_key(number)));
+        filter.mark_all_keys_added();
+        assert!((0..100_000).all(|number| !filter.is_definitely_absent(&example_key(number))));
+        let lacking = (100_000..200_000).filter(|number| filter.is_definitely_absent(&example_key(*number))).count();
         assert!(lacking > 99_000, "{lacking}");
     }
 }

@@ -1,95 +1,96 @@
-//! Objects are hashed in groups of 64 KiB. Each group has a BLAKE3 chaining value (the hash of its subtree), and these
-//! values are stored as a flat list. A flat list is half the size of a hash tree, is the fastest to verify, and lets
-//! each group be verified independently. Groups can be hashed in any order.
+//! Objects are hashed in blocks of 64 KiB, which the wire protocol and the cache's file names call groups. The hash of
+//! a block is its BLAKE3 chaining value, that is, the hash of its subtree in the object's BLAKE3 hash tree. The block
+//! hashes are stored as a flat list. A flat list is half the size of a hash tree, is the fastest to verify, and lets
+//! each block be verified independently. Blocks can be hashed in any order.
 
 use blake3::hazmat::{ChainingValue, HasherExt, Mode, merge_subtrees_non_root, merge_subtrees_root};
 
 use super::ObjectId;
 
-/// Size in bytes of a group, the unit in which objects are hashed and verified. It must be a power-of-two multiple of
+/// Size in bytes of a block, the unit in which objects are hashed and verified. It must be a power-of-two multiple of
 /// BLAKE3's 1 KiB chunk size.
-pub(super) const GROUP_BYTES: u64 = imirror_protocol::transfer::GROUP_BYTES;
+pub(super) const HASH_BLOCK_BYTES: u64 = imirror_protocol::transfer::VERIFICATION_BLOCK_BYTES;
 
-/// Returns the number of 64 KiB groups in `len` bytes. An object of at most one group has no list of chaining values
-/// and is verified by its plain BLAKE3 hash.
-pub(super) fn group_count(len: u64) -> u64 {
-    len.div_ceil(GROUP_BYTES)
+/// Returns the number of 64 KiB blocks in `len` bytes. An object of at most one block has no list of block hashes and
+/// is verified by its plain BLAKE3 hash.
+pub(super) fn block_count(len: u64) -> u64 {
+    len.div_ceil(HASH_BLOCK_BYTES)
 }
 
-/// Returns the BLAKE3 chaining value of `bytes`, which are the 64 KiB group number `index` of an object.
-pub(super) fn chaining_value(index: u64, bytes: &[u8]) -> ChainingValue {
-    chaining_value_of_buffers(index, [bytes])
+/// Returns the BLAKE3 chaining value of `bytes`, which are the 64 KiB block number `index` of an object.
+pub(super) fn block_hash(index: u64, bytes: &[u8]) -> ChainingValue {
+    block_hash_of_buffers(index, [bytes])
 }
 
-/// Returns the BLAKE3 chaining value of a 64 KiB group that is split across several buffers.
-pub(super) fn chaining_value_of_buffers<'a>(index: u64, parts: impl IntoIterator<Item = &'a [u8]>) -> ChainingValue {
+/// Returns the BLAKE3 chaining value of a 64 KiB block that is split across several buffers.
+pub(super) fn block_hash_of_buffers<'a>(index: u64, parts: impl IntoIterator<Item = &'a [u8]>) -> ChainingValue {
     let mut hasher = blake3::Hasher::new();
-    hasher.set_input_offset(index * GROUP_BYTES);
+    hasher.set_input_offset(index * HASH_BLOCK_BYTES);
     for part in parts {
         hasher.update(part);
     }
     hasher.finalize_non_root()
 }
 
-/// Computes an object's BLAKE3 hash from the chaining values of all its 64 KiB groups. Returns `None` for fewer than
-/// two groups.
-pub(super) fn root_hash(values: &[ChainingValue]) -> Option<ObjectId> {
+/// Computes an object's BLAKE3 hash from the chaining values of all its 64 KiB blocks. Returns `None` for fewer than
+/// two blocks.
+pub(super) fn object_hash_from_blocks(values: &[ChainingValue]) -> Option<ObjectId> {
     (values.len() >= 2).then(|| {
         let (left, right) = values.split_at(left_subtree_len(values.len()));
         ObjectId(*merge_subtrees_root(&subtree_hash(left), &subtree_hash(right), Mode::Hash).as_bytes())
     })
 }
 
-/// The BLAKE3 chaining values of the 64 KiB groups of an object that has not been downloaded yet. The list has been
-/// verified against the object's hash, so each group can be verified on arrival, whatever its source.
+/// The BLAKE3 chaining values of the 64 KiB blocks of an object that has not been downloaded yet. The list has been
+/// verified against the object's hash, so each block can be verified on arrival, whatever its source.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct GroupList {
+pub struct BlockHashes {
     object: ObjectId,
     size: u64,
     values: Vec<ChainingValue>,
 }
 
-impl GroupList {
+impl BlockHashes {
     /// Verifies the chaining values against the object's hash, and returns `None` on a mismatch. For an object of at
-    /// most one 64 KiB group, `values` must be empty. The check also confirms the number of groups that `size` implies.
-    /// The exact length of the last group is verified only when that group arrives.
+    /// most one 64 KiB block, `values` must be empty. The check also confirms the number of blocks that `size` implies.
+    /// The exact length of the last block is verified only when that block arrives.
     pub fn new(object: ObjectId, size: u64, values: Vec<ChainingValue>) -> Option<Self> {
-        let right = match group_count(size) {
+        let right = match block_count(size) {
             0 => values.is_empty() && object.0 == *blake3::hash(&[]).as_bytes(),
             1 => values.is_empty(),
-            groups => values.len() as u64 == groups && root_hash(&values) == Some(object),
+            groups => values.len() as u64 == groups && object_hash_from_blocks(&values) == Some(object),
         };
         right.then_some(Self { object, size, values })
     }
 
-    /// Returns how many BLAKE3 chaining values are listed for an object of `size` bytes: one per 64 KiB group, or none
-    /// for a single group.
-    pub fn value_count_for_size(size: u64) -> u64 {
-        if size > GROUP_BYTES { group_count(size) } else { 0 }
+    /// Returns how many BLAKE3 chaining values are listed for an object of `size` bytes: one per 64 KiB block, or none
+    /// for a single block.
+    pub fn hash_count_for_size(size: u64) -> u64 {
+        if size > HASH_BLOCK_BYTES { block_count(size) } else { 0 }
     }
 
-    pub fn object(&self) -> ObjectId {
+    pub fn object_hash(&self) -> ObjectId {
         self.object
     }
 
     /// Length of the object in bytes.
-    pub fn size(&self) -> u64 {
+    pub fn object_size(&self) -> u64 {
         self.size
     }
 
-    /// Returns whether `bytes` is the complete and correct content of the object's 64 KiB group number `index`.
-    pub fn verify_group(&self, index: u64, bytes: &[u8]) -> bool {
-        let Some(length) = index.checked_mul(GROUP_BYTES).and_then(|start| self.size.checked_sub(start)) else {
+    /// Returns whether `bytes` is the complete and correct content of the object's 64 KiB block number `index`.
+    pub fn verify_block(&self, index: u64, bytes: &[u8]) -> bool {
+        let Some(length) = index.checked_mul(HASH_BLOCK_BYTES).and_then(|start| self.size.checked_sub(start)) else {
             return false;
         };
-        if bytes.is_empty() || bytes.len() as u64 != length.min(GROUP_BYTES) {
+        if bytes.is_empty() || bytes.len() as u64 != length.min(HASH_BLOCK_BYTES) {
             return false;
         }
-        if self.size <= GROUP_BYTES {
+        if self.size <= HASH_BLOCK_BYTES {
             return blake3::hash(bytes).as_bytes() == &self.object.0;
         }
         let value = usize::try_from(index).ok().and_then(|index| self.values.get(index));
-        value == Some(&chaining_value(index, bytes))
+        value == Some(&block_hash(index, bytes))
     }
 }
 
@@ -103,8 +104,8 @@ fn subtree_hash(values: &[ChainingValue]) -> ChainingValue {
     }
 }
 
-/// Returns how many of `len` leaves are in the left subtree: the largest power of two below `len` (BLAKE3, section
-/// 2.1).
+/// Returns how many of the `len` leaves of a BLAKE3 hash tree are in its left subtree: the largest power of two below
+/// `len` (BLAKE3, section 2.1).
 fn left_subtree_len(len: usize) -> usize {
     (len - 1).checked_ilog2().map_or(1, |log| 1 << log)
 }
@@ -114,18 +115,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn root_of_chaining_values_equals_plain_hash() {
+    fn combined_block_hashes_equal_the_blake3_hash_of_the_content() {
         for len in [65_537, 100_000, 131_072, 131_073, 196_608, 262_144, 262_145, 1_000_003] {
             let content: Vec<u8> = (0..len).map(|i| (i * 31 % 253) as u8).collect();
             let values: Vec<_> = content
-                .chunks(GROUP_BYTES as usize)
+                .chunks(HASH_BLOCK_BYTES as usize)
                 .enumerate()
-                .map(|(i, group)| chaining_value(i as u64, group))
+                .map(|(i, group)| block_hash(i as u64, group))
                 .collect();
-            assert_eq!(values.len() as u64, group_count(len as u64));
-            assert_eq!(root_hash(&values).unwrap().0, *blake3::hash(&content).as_bytes(), "{len}");
+            assert_eq!(values.len() as u64, block_count(len as u64));
+            assert_eq!(object_hash_from_blocks(&values).unwrap().0, *blake3::hash(&content).as_bytes(), "{len}");
         }
-        assert_eq!(root_hash(&[]), None);
-        assert_eq!(root_hash(&[[0; 32]]), None);
+        assert_eq!(object_hash_from_blocks(&[]), None);
+        assert_eq!(object_hash_from_blocks(&[[0; 32]]), None);
     }
 }

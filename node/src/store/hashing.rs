@@ -1,5 +1,5 @@
-//! Hashes a download sequentially as it arrives. Computes the BLAKE3 chaining value of each 64 KiB group, from which
-//! the object's hash is derived. Also computes the digest that is compared with the expected checksum.
+//! Hashes a download sequentially as it arrives. Computes the hash (BLAKE3 chaining value) of each 64 KiB block, from
+//! which the object's hash is derived. Also computes the digest that is compared with the expected checksum.
 
 use std::fs::File;
 use std::io;
@@ -9,11 +9,11 @@ use blake3::hazmat::ChainingValue;
 use bytes::Bytes;
 pub(crate) use imirror_common::hashing::DigestHasher;
 
-use super::groups::{self, GROUP_BYTES};
+use super::groups::{self, HASH_BLOCK_BYTES};
 use crate::content::Digest;
 
 #[allow(clippy::cast_possible_truncation)] // It is 64 KiB.
-const GROUP_LEN: usize = GROUP_BYTES as usize;
+const HASH_BLOCK_LEN: usize = HASH_BLOCK_BYTES as usize;
 
 /// The hashing state of a download.
 #[derive(Default)]
@@ -28,22 +28,22 @@ impl ContentHasher {
         Self { digest: digest.map(|digest| DigestHasher::new(digest.algorithm())), ..Self::default() }
     }
 
-    /// Returns the offset up to which the content has been hashed, rounded up to a whole 64 KiB group.
+    /// Returns the offset up to which the content has been hashed, rounded up to a whole 64 KiB block.
     pub(super) fn hashed_len(&self) -> u64 {
-        self.values.len() as u64 * GROUP_BYTES
+        self.values.len() as u64 * HASH_BLOCK_BYTES
     }
 
-    /// Hashes the next 64 KiB group of the download, which is split across the buffers in `parts`.
-    fn hash_next_group(&mut self, parts: &[&[u8]]) {
-        self.values.push(groups::chaining_value_of_buffers(self.values.len() as u64, parts.iter().copied()));
+    /// Hashes the next 64 KiB block of the download, which is split across the buffers in `parts`.
+    fn hash_next_block(&mut self, parts: &[&[u8]]) {
+        self.values.push(groups::block_hash_of_buffers(self.values.len() as u64, parts.iter().copied()));
         if let Some(digest) = &mut self.digest {
             parts.iter().for_each(|part| digest.update(part));
         }
     }
 
-    /// Hashes every complete 64 KiB group in `parts`. The first buffer must start at the offset [`Self::hashed_len`].
-    pub(super) fn hash_complete_groups(&mut self, parts: &[Bytes]) {
-        let (mut group, mut missing) = (Vec::new(), GROUP_LEN);
+    /// Hashes every complete 64 KiB block in `parts`. The first buffer must start at the offset [`Self::hashed_len`].
+    pub(super) fn hash_complete_blocks(&mut self, parts: &[Bytes]) {
+        let (mut group, mut missing) = (Vec::new(), HASH_BLOCK_LEN);
         for mut part in parts.iter().map(|part| &part[..]) {
             while !part.is_empty() {
                 let (next, rest) = part.split_at(missing.min(part.len()));
@@ -51,21 +51,21 @@ impl ContentHasher {
                 missing -= next.len();
                 part = rest;
                 if missing == 0 {
-                    self.hash_next_group(&group);
+                    self.hash_next_block(&group);
                     group.clear();
-                    missing = GROUP_LEN;
+                    missing = HASH_BLOCK_LEN;
                 }
             }
         }
     }
 
-    /// Reads the next 64 KiB group from the file and hashes it. `len` can be smaller only for the last group of the
+    /// Reads the next 64 KiB block from the file and hashes it. `len` can be smaller only for the last block of the
     /// file.
-    pub(super) fn read_and_hash_next_group(&mut self, file: &File, len: u64) -> io::Result<()> {
+    pub(super) fn read_and_hash_next_block(&mut self, file: &File, len: u64) -> io::Result<()> {
         let mut buffer = std::mem::take(&mut self.buffer);
-        buffer.resize(usize::try_from(len).unwrap_or(GROUP_LEN), 0);
+        buffer.resize(usize::try_from(len).unwrap_or(HASH_BLOCK_LEN), 0);
         file.read_exact_at(&mut buffer, self.hashed_len())?;
-        self.hash_next_group(&[&buffer]);
+        self.hash_next_block(&[&buffer]);
         self.buffer = buffer;
         Ok(())
     }

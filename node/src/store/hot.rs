@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::{Blob, Entry};
+use super::{Blob, CacheEntry};
 use crate::content::KeyHash;
 
-/// Minimum number of bytes that an open file counts towards `memory_size`, for its mapping, page tables and
-/// bookkeeping.
-pub(super) const OPEN_FILE_MEMORY_BYTES_MIN: u64 = 8 * 1024;
+/// Minimum number of bytes that an open cached file counts towards the configured memory budget (`memory_size`), for
+/// its mapping, page tables and bookkeeping.
+pub(super) const OPEN_FILE_OVERHEAD_BYTES_MIN: u64 = 8 * 1024;
 
 /// The measured memory overhead of keeping a small object open, in bytes: its index entry, response headers and hash
 /// table slots.
@@ -18,26 +18,26 @@ const SMALL_OBJECT_OVERHEAD_BYTES: u64 = 3584;
 /// the object, or has replaced or removed the entry.
 #[derive(Debug)]
 pub struct HotObject {
-    pub entry: Arc<Entry>,
+    pub entry: Arc<CacheEntry>,
     pub blob: Arc<Blob>,
 }
 
 impl HotObject {
-    pub(super) fn new(entry: Arc<Entry>, blob: Arc<Blob>) -> Arc<Self> {
-        blob.open_entry_count().fetch_add(1, Ordering::Relaxed);
+    pub(super) fn new(entry: Arc<CacheEntry>, blob: Arc<Blob>) -> Arc<Self> {
+        blob.sharing_entry_count().fetch_add(1, Ordering::Relaxed);
         Arc::new(Self { entry, blob })
     }
 
-    /// Returns whether anyone is reading the object. References from other `HotObject`s that share it do not count as
-    /// readers.
-    pub(super) fn is_in_use(&self) -> bool {
-        Arc::strong_count(&self.blob) > self.blob.open_entry_count().load(Ordering::Relaxed)
+    /// Returns whether anyone is reading the object. The store itself holds one reference to the object for each key
+    /// under which it is open, and those references do not count as readers.
+    pub(super) fn has_readers(&self) -> bool {
+        Arc::strong_count(&self.blob) > self.blob.sharing_entry_count().load(Ordering::Relaxed)
     }
 }
 
 impl Drop for HotObject {
     fn drop(&mut self) {
-        self.blob.open_entry_count().fetch_sub(1, Ordering::Relaxed);
+        self.blob.sharing_entry_count().fetch_sub(1, Ordering::Relaxed);
     }
 }
 

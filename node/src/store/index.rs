@@ -21,23 +21,24 @@ use rustix::io::Errno;
 use super::ObjectId;
 use super::files::{verify_checksum, with_checksum};
 use super::filter::BloomFilter;
-use super::object::{Entry, EntryOnDisk};
+use super::object::{CacheEntry, EntryOnDisk};
 use crate::content::KeyHash;
 use crate::fault::Fault;
 use crate::os::clock::Clock;
-pub use shares::UsageCategory;
+pub use shares::DiskUsageCategory;
 
 use database::{
-    ENTRIES_TABLE, OBJECTS_TABLE, OpenDatabase, TOTALS_TABLE, database_fault, open_or_replace_database, read_totals,
+    ENTRIES_TABLE, OBJECTS_TABLE, OpenDatabase, TOTALS_TABLE, database_fault, open_or_replace_database,
+    read_object_count_and_bytes,
 };
 use pending::PendingChanges;
 
 /// A change to the cache index.
 #[derive(Debug, Clone)]
 pub(super) enum IndexChange {
-    Put(Arc<Entry>),
+    Put(Arc<CacheEntry>),
     /// Updates only an entry's timestamps and use count, provided that its key still refers to the same object.
-    Touch(Arc<Entry>),
+    Touch(Arc<CacheEntry>),
     Remove(KeyHash),
 }
 
@@ -68,7 +69,8 @@ pub(super) struct Index {
     db: Mutex<Option<Arc<OpenDatabase>>>,
     /// Number of times that the index file has been lost and replaced.
     losses: AtomicU64,
-    /// Serialises index commits, so that `objects`, `bytes` and `shares` always match the latest committed batch.
+    /// Serialises index commits, so that the totals in memory (`objects`, `bytes` and `shares`) always match the latest
+    /// committed batch.
     committing: Mutex<()>,
     pending: Mutex<PendingChanges>,
     /// A Bloom filter of all keys in the index, including those that have not been written to disk yet.
@@ -105,7 +107,7 @@ impl Index {
 
     /// Returns how many times the index file has been lost and replaced. A rebuild notes this count when it starts, to
     /// detect whether the index was lost again meanwhile.
-    pub(super) fn loss_count(&self) -> u64 {
+    pub(super) fn replacement_count(&self) -> u64 {
         self.losses.load(Ordering::Relaxed)
     }
 
@@ -126,7 +128,8 @@ impl Index {
             IndexChange::Put(entry) => {
                 self.filter.add(&entry.key);
                 let is_waiting = self.lock_pending().references_object(&entry.object);
-                // An additional key for an object that is already indexed uses no additional space.
+                // Check whether the index already has this object under another key. If so, the object's size must not
+                // be counted a second time.
                 let is_on_disk = !is_waiting && self.references_object(&entry.object);
                 self.lock_pending().put(entry.clone(), is_on_disk);
             }
@@ -136,7 +139,7 @@ impl Index {
     }
 
     /// Returns whether `entry` is still waiting to be written to the index, and has not been replaced or removed.
-    pub(super) fn is_current_pending_entry(&self, entry: &Arc<Entry>) -> bool {
+    pub(super) fn is_entry_still_pending(&self, entry: &Arc<CacheEntry>) -> bool {
         matches!(self.lock_pending().get(&entry.key), Some(Some(existing)) if Arc::ptr_eq(existing, entry))
     }
 
@@ -147,7 +150,7 @@ impl Index {
     }
 
     /// Returns the entries that have not been written to the on-disk index yet.
-    pub(super) fn pending_entries(&self) -> Vec<Arc<Entry>> {
+    pub(super) fn pending_entries(&self) -> Vec<Arc<CacheEntry>> {
         self.lock_pending().entries().cloned().collect()
     }
 
@@ -162,7 +165,7 @@ impl Index {
     }
 
     /// Returns whether an entry that is waiting to be written to the index refers to `object`.
-    pub(super) fn has_pending_reference(&self, object: &ObjectId) -> bool {
+    pub(super) fn has_pending_entry_for_object(&self, object: &ObjectId) -> bool {
         self.lock_pending().references_object(object)
     }
 
@@ -183,12 +186,12 @@ impl Index {
 
     /// Records that every index entry has been read since the store was opened. The Bloom filter then contains all
     /// keys, which enables [`Self::is_definitely_absent`].
-    pub(super) fn mark_fully_read(&self) {
-        self.filter.mark_complete();
+    pub(super) fn mark_bloom_filter_complete(&self) {
+        self.filter.mark_all_keys_added();
     }
 
     /// Returns the entry for a key. Blocks on the disk if the entry is not in redb's cache.
-    pub(super) fn look_up(&self, key: &KeyHash) -> Result<Option<Arc<Entry>>, Fault> {
+    pub(super) fn look_up(&self, key: &KeyHash) -> Result<Option<Arc<CacheEntry>>, Fault> {
         if let Some(pending) = self.lock_pending().get(key) {
             return Ok(pending.clone());
         }
@@ -218,7 +221,7 @@ impl Index {
                     names = names.wrapping_sub(number(&parse_entry(&KeyHash(*key.value()), entry.value())?.object.0));
                 }
             }
-            match read_totals(read)? == (count, bytes) && (!all || names == 0) {
+            match read_object_count_and_bytes(read)? == (count, bytes) && (!all || names == 0) {
                 true => Ok(()),
                 false => Err(redb::Error::Corrupted("the index's totals do not match its entries".into())),
             }
@@ -227,7 +230,11 @@ impl Index {
 
     /// Calls `each` for the index entries in key order, starting at `from` and wrapping around, until `each` returns
     /// false or all entries have been visited. Keys with unwritten changes are skipped.
-    pub(super) fn walk(&self, from: KeyHash, mut each: impl FnMut(Arc<Entry>) -> bool) -> Result<(), Fault> {
+    pub(super) fn walk_entries_from(
+        &self,
+        from: KeyHash,
+        mut each: impl FnMut(Arc<CacheEntry>) -> bool,
+    ) -> Result<(), Fault> {
         self.with_read_transaction(|read| {
             let entries = read.open_table(ENTRIES_TABLE)?;
             let tail = entries.range::<&[u8; 16]>(&from.0..)?;
@@ -250,9 +257,9 @@ impl Index {
     }
 
     /// Returns up to `most` entries in key order, starting at `from`.
-    pub(super) fn read_entries_from(&self, from: KeyHash, most: usize) -> Result<Vec<Arc<Entry>>, Fault> {
+    pub(super) fn read_entries_from(&self, from: KeyHash, most: usize) -> Result<Vec<Arc<CacheEntry>>, Fault> {
         let mut page = Vec::with_capacity(most);
-        self.walk(from, |entry| {
+        self.walk_entries_from(from, |entry| {
             // Stop when the iteration wraps around from the highest key to the lowest.
             let is_ahead = entry.key.0 >= from.0;
             if is_ahead {
@@ -297,13 +304,14 @@ impl Index {
         // impossible on such a file system, so all later lookups would fail.
         rustix::fs::access(&self.path, Access::WRITE_OK)
             .or_else(|error| if error == Errno::ROFS { Err(error) } else { Ok(()) })
-            .map_err(|error| Fault::disk("the index", &error.into()))?;
+            .map_err(|error| Fault::from_disk_error("the index", &error.into()))?;
         let mut superfluous = {
             let _one_at_a_time = self.lock_commits();
             let committed = self.with_db(|db| self.write_batch_to_database(db, batch), || ());
             committed.inspect_err(|_| self.reopen_after_failure())?
         };
-        // Keep an object that a later change in the same batch has added again.
+        // One change in the batch can remove an object that a later change adds again. Do not delete the files of such
+        // an object.
         let put = |change: &IndexChange| if let IndexChange::Put(entry) = change { Some(entry.object) } else { None };
         let again: HashSet<ObjectId> = batch.iter().filter_map(put).collect();
         superfluous.objects.retain(|object| !again.contains(object) || !self.references_object(object));
@@ -322,7 +330,7 @@ impl Index {
         let mut write = db.begin_write()?;
         write.set_quick_repair(true);
         let (mut count, mut bytes) = (self.object_count(), self.bytes.load(Ordering::Relaxed));
-        let mut shares = shares::CategoryDeltas::default();
+        let mut shares = shares::UsageDeltasByCategory::default();
         let sums;
         // `moved` lists, in order, the objects that this batch adds to the index (true) or removes from it (false).
         let mut moved = Vec::with_capacity(batch.len());
@@ -339,7 +347,7 @@ impl Index {
                         let existing =
                             old(entries.get(&key.0)?)?.and_then(|existing| existing.into_entry(self.clock.now()));
                         if let Some(existing) = existing.filter(|existing| existing.object == entry.object) {
-                            existing.merge_usage(entry);
+                            existing.merge_hit_stats(entry);
                             entries.insert(&key.0, &encode_entry(&existing)?[..])?;
                         }
                         continue;
@@ -391,7 +399,7 @@ impl Index {
 
     /// Removes the changes in `batch` from the in-memory set of unwritten changes, except for keys that have since
     /// changed again.
-    pub(super) fn clear_pending(&self, batch: &[IndexChange]) {
+    pub(super) fn clear_pending_changes(&self, batch: &[IndexChange]) {
         let mut pending = self.lock_pending();
         for change in batch {
             let done = match (change, pending.get(&change.key())) {
@@ -407,11 +415,11 @@ impl Index {
 
     /// Returns whether any key in the on-disk index refers to `object`. Returns true if the index cannot be read.
     pub(super) fn references_object(&self, object: &ObjectId) -> bool {
-        !matches!(self.key_count(object), Ok(0))
+        !matches!(self.count_keys_of_object(object), Ok(0))
     }
 
     /// Returns the number of keys in the on-disk index that refer to `object`. Unwritten changes are not counted.
-    pub(super) fn key_count(&self, object: &ObjectId) -> Result<u64, Fault> {
+    pub(super) fn count_keys_of_object(&self, object: &ObjectId) -> Result<u64, Fault> {
         self.with_read_transaction(|read| {
             let objects = read.open_table(OBJECTS_TABLE)?;
             Ok(objects.get(&object.0)?.map_or(0, |v| v.value().0.into()))
@@ -419,7 +427,7 @@ impl Index {
     }
 
     /// Decodes a serialised index entry. Returns `None` if this version of imirror cannot parse its URL or headers.
-    fn decode_entry(&self, key: &KeyHash, bytes: &[u8]) -> Result<Option<Entry>, redb::Error> {
+    fn decode_entry(&self, key: &KeyHash, bytes: &[u8]) -> Result<Option<CacheEntry>, redb::Error> {
         Ok(parse_entry(key, bytes)?.into_entry(self.clock.now()))
     }
 
@@ -432,7 +440,7 @@ fn to_i64(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
-fn encode_entry(entry: &Entry) -> Result<Vec<u8>, redb::Error> {
+fn encode_entry(entry: &CacheEntry) -> Result<Vec<u8>, redb::Error> {
     let entry = postcard::to_allocvec(&EntryOnDisk::from(entry));
     entry.map(|entry| with_checksum(&entry)).map_err(|e| redb::Error::Io(io::Error::other(e)))
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use parking_lot::Mutex;
 
-use super::Entry;
+use super::CacheEntry;
 use super::index::IndexChange;
 use crate::content::KeyHash;
 
@@ -23,7 +23,7 @@ const TRACKED_LARGE_OBJECTS_MAX: usize = 64 * 1024;
 pub(super) struct LargeObjects(Mutex<BTreeSet<KeyHash>>);
 
 impl LargeObjects {
-    pub(super) fn apply_change(&self, change: &IndexChange) {
+    pub(super) fn apply_index_change(&self, change: &IndexChange) {
         match change {
             IndexChange::Put(entry) => self.track_if_large(entry),
             IndexChange::Remove(key) => drop(self.0.lock().remove(key)),
@@ -31,7 +31,7 @@ impl LargeObjects {
         }
     }
 
-    pub(super) fn track_if_large(&self, entry: &Entry) {
+    pub(super) fn track_if_large(&self, entry: &CacheEntry) {
         if entry.size >= LARGE_OBJECT_BYTES_MIN {
             let mut keys = self.0.lock();
             if keys.len() < TRACKED_LARGE_OBJECTS_MAX {
@@ -41,7 +41,7 @@ impl LargeObjects {
     }
 
     /// Returns up to `most` keys, starting at `from`. Keys are hashes, so a random start yields a random sample.
-    pub(super) fn sample(&self, from: KeyHash, most: usize) -> Vec<KeyHash> {
+    pub(super) fn sample_keys(&self, from: KeyHash, most: usize) -> Vec<KeyHash> {
         let keys = self.0.lock();
         keys.range(from..).chain(keys.range(..from)).take(most).copied().collect()
     }

@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::os::mapping::Mapping;
+use crate::os::mapping::FileMapping;
 
 /// A download's file that is created on demand. Until then, the first chunk of the download is held in memory.
 #[derive(Default)]
@@ -18,41 +18,41 @@ pub(super) struct LazyFile {
     first_bytes: Mutex<Bytes>,
     /// Held while the file is being created, which can be slow. Readers do not take this lock.
     creation_lock: Mutex<()>,
-    made: OnceLock<CreatedFile>,
+    made: OnceLock<OpenDownloadFile>,
 }
 
 /// A download's file after it has been created.
-pub(super) struct CreatedFile {
+pub(super) struct OpenDownloadFile {
     pub(super) file: File,
     /// Maps the whole file for zero-copy reads, if the final length is known and the file system supports mapping.
-    pub(super) mapping: Option<Arc<Mapping>>,
+    pub(super) mapping: Option<Arc<FileMapping>>,
 }
 
-impl CreatedFile {
+impl OpenDownloadFile {
     /// Wraps a file. `total` is its final length, if known.
     pub(super) fn new(file: File, total: Option<u64>) -> io::Result<Self> {
-        let mapping = total.map(|total| Mapping::new_or_unmapped(file.try_clone()?, total)).transpose()?;
+        let mapping = total.map(|total| FileMapping::map_if_possible(file.try_clone()?, total)).transpose()?;
         let mapping = mapping.filter(|mapping| mapping.is_mapped());
         Ok(Self { file, mapping })
     }
 }
 
-impl From<CreatedFile> for LazyFile {
-    fn from(made: CreatedFile) -> Self {
+impl From<OpenDownloadFile> for LazyFile {
+    fn from(made: OpenDownloadFile) -> Self {
         Self { made: made.into(), ..Self::default() }
     }
 }
 
 impl LazyFile {
-    pub(super) fn get(&self) -> Option<&CreatedFile> {
+    pub(super) fn get(&self) -> Option<&OpenDownloadFile> {
         self.made.get()
     }
 
     /// Keeps the first chunk of the download in memory. Returns false if a chunk is already held, or if the file exists
     /// or is being created.
-    pub(super) fn buffer_in_memory(&self, piece: &Bytes) -> bool {
+    pub(super) fn buffer_first_chunk(&self, piece: &Bytes) -> bool {
         let Some(_nobody_makes_it) = self.creation_lock.try_lock() else { return false };
-        let mut first = self.lock_first_bytes();
+        let mut first = self.lock_first_chunk();
         let holds = self.made.get().is_none() && first.is_empty();
         if holds {
             *first = piece.clone();
@@ -64,28 +64,28 @@ impl LazyFile {
     /// was held in memory. Blocks on the disk.
     pub(super) fn get_or_create(
         &self,
-        make: impl FnOnce(&[u8]) -> io::Result<CreatedFile>,
-    ) -> io::Result<&CreatedFile> {
+        make: impl FnOnce(&[u8]) -> io::Result<OpenDownloadFile>,
+    ) -> io::Result<&OpenDownloadFile> {
         if let Some(made) = self.made.get() {
             return Ok(made);
         }
-        let _one_at_a_time = self.block_creation();
+        let _one_at_a_time = self.lock_file_creation();
         if let Some(made) = self.made.get() {
             return Ok(made);
         }
-        let first = self.lock_first_bytes().clone();
+        let first = self.lock_first_chunk().clone();
         let made = make(&first)?;
         let made = self.made.get_or_init(|| made);
         // Drop the in-memory chunk only after the file is available, so that readers always find the data in memory or
         // in the file.
-        self.clear();
+        self.drop_first_chunk();
         Ok(made)
     }
 
-    /// Returns received bytes without blocking, or `None` if they must be read from the file.
-    pub(super) fn ready_bytes(&self, range: Range<u64>) -> Option<Bytes> {
+    /// Returns downloaded bytes from memory without blocking, or `None` if they must be read from the file.
+    pub(super) fn try_read_bytes(&self, range: Range<u64>) -> Option<Bytes> {
         if self.made.get().is_none() {
-            let first = self.lock_first_bytes();
+            let first = self.lock_first_chunk();
             if let (Ok(start), Ok(end)) = (usize::try_from(range.start), usize::try_from(range.end))
                 && start <= end
                 && end <= first.len()
@@ -97,16 +97,16 @@ impl LazyFile {
     }
 
     /// Drops the first chunk of the download, if it is held in memory.
-    pub(super) fn clear(&self) {
-        *self.lock_first_bytes() = Bytes::new();
+    pub(super) fn drop_first_chunk(&self) {
+        *self.lock_first_chunk() = Bytes::new();
     }
 
     /// Prevents the file from being created while the guard is held.
-    pub(super) fn block_creation(&self) -> MutexGuard<'_, ()> {
+    pub(super) fn lock_file_creation(&self) -> MutexGuard<'_, ()> {
         self.creation_lock.lock()
     }
 
-    fn lock_first_bytes(&self) -> MutexGuard<'_, Bytes> {
+    fn lock_first_chunk(&self) -> MutexGuard<'_, Bytes> {
         self.first_bytes.lock()
     }
 }
@@ -116,43 +116,43 @@ mod tests {
     use super::*;
     use std::io::Write;
 
-    fn create_file(first: &[u8]) -> io::Result<CreatedFile> {
+    fn create_file(first: &[u8]) -> io::Result<OpenDownloadFile> {
         let mut file = tempfile::tempfile()?;
         file.write_all(first)?;
         file.set_len(10)?;
-        CreatedFile::new(file, Some(10))
+        OpenDownloadFile::new(file, Some(10))
     }
 
     #[test]
-    fn first_piece_is_readable_before_and_after_file_creation() {
+    fn first_chunk_is_readable_before_and_after_file_creation() {
         let late = LazyFile::default();
-        assert!(late.ready_bytes(0..1).is_none() && late.get().is_none());
+        assert!(late.try_read_bytes(0..1).is_none() && late.get().is_none());
         let piece = Bytes::from_static(b"01234");
-        assert!(late.buffer_in_memory(&piece));
-        assert!(!late.buffer_in_memory(&piece), "a chunk is already buffered");
-        let held = late.ready_bytes(1..3).unwrap();
+        assert!(late.buffer_first_chunk(&piece));
+        assert!(!late.buffer_first_chunk(&piece), "a chunk is already buffered");
+        let held = late.try_read_bytes(1..3).unwrap();
         assert_eq!((&held[..], held.as_ptr()), (&b"12"[..], piece[1..].as_ptr()), "the bytes are not copied");
-        assert!(late.ready_bytes(1..6).is_none(), "the range has not arrived yet");
+        assert!(late.try_read_bytes(1..6).is_none(), "the range has not arrived yet");
         assert!(late.get_or_create(|_| Err(io::ErrorKind::StorageFull.into())).is_err());
-        assert_eq!(late.ready_bytes(1..3).unwrap(), "12", "the buffer survives a failed creation");
+        assert_eq!(late.try_read_bytes(1..3).unwrap(), "12", "the buffer survives a failed creation");
         late.get_or_create(|first| {
-            assert_eq!(late.ready_bytes(1..3).unwrap(), "12", "readers do not wait for the disk");
-            assert!(!late.buffer_in_memory(&piece), "nothing is buffered while the file is being created");
+            assert_eq!(late.try_read_bytes(1..3).unwrap(), "12", "readers do not wait for the disk");
+            assert!(!late.buffer_first_chunk(&piece), "nothing is buffered while the file is being created");
             create_file(first)
         })
         .unwrap();
-        assert!(!late.buffer_in_memory(&piece));
+        assert!(!late.buffer_first_chunk(&piece));
         late.get_or_create(|_| panic!("the file is created only once")).unwrap();
-        assert_eq!(late.ready_bytes(1..3).unwrap(), "12");
+        assert_eq!(late.try_read_bytes(1..3).unwrap(), "12");
         assert_eq!(held, "12");
     }
 
     #[test]
-    fn cleared_first_piece_can_be_buffered_again() {
+    fn first_chunk_can_be_buffered_again_after_it_was_dropped() {
         let late = LazyFile::default();
-        assert!(late.buffer_in_memory(&Bytes::from_static(b"a")));
-        late.clear();
-        assert!(late.buffer_in_memory(&Bytes::from_static(b"b")));
-        assert_eq!(late.ready_bytes(0..1).unwrap(), "b");
+        assert!(late.buffer_first_chunk(&Bytes::from_static(b"a")));
+        late.drop_first_chunk();
+        assert!(late.buffer_first_chunk(&Bytes::from_static(b"b")));
+        assert_eq!(late.try_read_bytes(0..1).unwrap(), "b");
     }
 }

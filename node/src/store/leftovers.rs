@@ -1,7 +1,7 @@
 //! Suspended downloads are partial files that are kept for resuming. They count towards the cache size and are evicted
 //! before any object.
 //!
-//! A file under `partial/` is a suspended download if no `PartialFileGuard` exists for its key. A running download
+//! A file under `partial/` is a suspended download if no `ActiveDownloadGuard` exists for its key. A running download
 //! holds such a guard until the download and all its readers have been dropped.
 
 use std::collections::{HashMap, HashSet};
@@ -18,16 +18,16 @@ const SUSPENDED_DOWNLOAD_AGE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// The downloads that have files under `partial/`, by key.
 #[derive(Debug, Default)]
-pub(super) struct PartialFiles {
+pub(super) struct PartialDownloadFiles {
     /// Keys of the downloads that have a journal file, which records the received ranges for resuming.
     journalled: HashSet<KeyHash>,
-    /// The number of `PartialFileGuard`s for each key whose partial file is in use.
+    /// The number of `ActiveDownloadGuard`s for each key whose partial file is in use.
     in_use: HashMap<KeyHash, usize>,
-    suspended: HashMap<KeyHash, SuspendedPartial>,
+    suspended: HashMap<KeyHash, SuspendedDownload>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct SuspendedPartial {
+struct SuspendedDownload {
     /// The disk space that the partial file occupies, in bytes.
     bytes: u64,
     /// When the partial file was last written. For a file without a journal, which cannot be resumed, this is the Unix
@@ -35,7 +35,7 @@ struct SuspendedPartial {
     written_at: Timestamp,
 }
 
-impl PartialFiles {
+impl PartialDownloadFiles {
     /// Scans `partial/` and deletes files that cannot be resumed. No download may be using the directory.
     pub(super) fn open(files: &CacheFiles) -> Self {
         let mut partials = Self { journalled: files.keys_with_download_journal().collect(), ..Self::default() };
@@ -43,7 +43,7 @@ impl PartialFiles {
             let (name, path) = (file.file_name(), file.path());
             let key = name.to_str().and_then(|name| KeyHash::from_hex(name.strip_suffix(".journal").unwrap_or(name)));
             match key {
-                Some(key) if partials.contains(&key) && files.partial_path(&key).exists() => {
+                Some(key) if partials.has_journal(&key) && files.partial_download_path(&key).exists() => {
                     partials.record_suspended_download(files, key)
                 }
                 _ => drop(fs::remove_file(path)),
@@ -54,33 +54,34 @@ impl PartialFiles {
     }
 
     /// Returns whether the download for `key` has a journal file, from which it can be resumed.
-    pub(super) fn contains(&self, key: &KeyHash) -> bool {
+    pub(super) fn has_journal(&self, key: &KeyHash) -> bool {
         self.journalled.contains(key)
     }
 
-    pub(super) fn insert(&mut self, key: KeyHash) {
+    pub(super) fn record_journal_written(&mut self, key: KeyHash) {
         self.journalled.insert(key);
     }
 
-    pub(super) fn remove(&mut self, key: &KeyHash) {
+    pub(super) fn record_journal_deleted(&mut self, key: &KeyHash) {
         self.journalled.remove(key);
     }
 
     /// Returns the total size of all suspended downloads, in bytes.
-    pub(super) fn suspended_bytes(&self) -> u64 {
+    pub(super) fn suspended_download_bytes(&self) -> u64 {
         self.suspended.values().map(|suspended| suspended.bytes).sum()
     }
 
-    /// Records the key's partial file, if there is one, as a suspended download.
+    /// Records the partial file for `key`, if there is one, as a suspended download: one that is not running, and can
+    /// be resumed or evicted.
     fn record_suspended_download(&mut self, files: &CacheFiles, key: KeyHash) {
-        let Ok(meta) = fs::symlink_metadata(files.partial_path(&key)) else { return };
-        let written = meta.modified().ok().filter(|_| self.contains(&key));
+        let Ok(meta) = fs::symlink_metadata(files.partial_download_path(&key)) else { return };
+        let written = meta.modified().ok().filter(|_| self.has_journal(&key));
         let since = written.and_then(|at| at.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
         let written_at = Timestamp(u64::try_from(since.as_millis()).unwrap_or(u64::MAX));
-        self.suspended.insert(key, SuspendedPartial { bytes: meta.blocks() * 512, written_at });
+        self.suspended.insert(key, SuspendedDownload { bytes: meta.blocks() * 512, written_at });
     }
 
-    fn oldest_suspended(&self) -> Option<(KeyHash, SuspendedPartial)> {
+    fn oldest_suspended_download(&self) -> Option<(KeyHash, SuspendedDownload)> {
         self.suspended
             .iter()
             .min_by_key(|(key, suspended)| (suspended.written_at, key.0))
@@ -88,14 +89,14 @@ impl PartialFiles {
     }
 }
 
-/// Marks a download's key as in use. While the guard exists, the key's partial file does not count as an interrupted
+/// Marks a download as running. While this guard exists, the download's partial file does not count as an interrupted
 /// download and cannot be evicted.
-pub(super) struct PartialFileGuard {
+pub(super) struct ActiveDownloadGuard {
     store: Store,
     key: KeyHash,
 }
 
-impl Drop for PartialFileGuard {
+impl Drop for ActiveDownloadGuard {
     fn drop(&mut self) {
         let mut partials = self.store.lock_partial_files();
         let others = partials.in_use.get(&self.key).map_or(0, |count| count - 1);
@@ -109,15 +110,15 @@ impl Drop for PartialFileGuard {
 }
 
 impl Store {
-    pub(super) fn mark_partial_file_in_use(&self, key: KeyHash) -> PartialFileGuard {
+    pub(super) fn mark_partial_file_in_use(&self, key: KeyHash) -> ActiveDownloadGuard {
         let mut partials = self.lock_partial_files();
         *partials.in_use.entry(key).or_default() += 1;
         partials.suspended.remove(&key);
-        PartialFileGuard { store: self.clone(), key }
+        ActiveDownloadGuard { store: self.clone(), key }
     }
 
     /// Deletes the oldest suspended downloads until `needed` bytes are freed, and returns the number of bytes freed.
-    /// Blocks.
+    /// Blocks the calling thread.
     pub(super) fn evict_suspended_downloads(&self, needed: u64) -> u64 {
         let mut freed = 0;
         while freed < needed
@@ -128,7 +129,7 @@ impl Store {
         freed
     }
 
-    /// Deletes suspended downloads that are older than `SUSPENDED_DOWNLOAD_AGE_MAX`. Blocks.
+    /// Deletes suspended downloads that are older than `SUSPENDED_DOWNLOAD_AGE_MAX`. Blocks the calling thread.
     pub(super) fn delete_expired_suspended_downloads(&self) {
         let now = self.clock().now();
         while self
@@ -139,16 +140,16 @@ impl Store {
 
     /// Deletes the oldest suspended download if `is_selected` accepts it, and returns its size. Returns `None` if
     /// nothing was deleted.
-    fn delete_oldest_suspended_download(&self, is_selected: impl Fn(&SuspendedPartial) -> bool) -> Option<u64> {
-        // Keep the partial file open until the `partials` lock is released. The slow part of a deletion happens only
-        // when the file is closed, so threads that wait for the lock are not delayed.
+    fn delete_oldest_suspended_download(&self, is_selected: impl Fn(&SuspendedDownload) -> bool) -> Option<u64> {
+        // Keep the partial file open until the lock on the list of partial downloads (`partials`) is released. The slow
+        // part of a deletion happens only when the file is closed, so threads that wait for the lock are not delayed.
         let _open;
         let mut partials = self.lock_partial_files();
-        let (key, suspended) = partials.oldest_suspended().filter(|(_, suspended)| is_selected(suspended))?;
-        let path = self.files().partial_path(&key);
+        let (key, suspended) = partials.oldest_suspended_download().filter(|(_, suspended)| is_selected(suspended))?;
+        let path = self.files().partial_download_path(&key);
         _open = files::open_regular_file(&path);
-        let _ = fs::remove_file(self.files().journal_path(&key));
-        partials.remove(&key);
+        let _ = fs::remove_file(self.files().download_journal_path(&key));
+        partials.record_journal_deleted(&key);
         match fs::remove_file(path) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => return None,
             _ => {}

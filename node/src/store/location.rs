@@ -5,21 +5,21 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::files::CacheFiles;
-use super::leftovers::PartialFiles;
+use super::leftovers::PartialDownloadFiles;
 use super::{Store, lock_cache_dir};
 use crate::fault::{Cause, Fault};
 
 /// The device (`st_dev`) that held the cache directory when it was opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct CacheLocation {
+pub(super) struct CacheDirDevice {
     device: Option<u64>,
     /// The device that the cache path would be on if the cache's file system were unmounted. `None` if the cache is on
     /// the root file system.
     beneath: Option<u64>,
 }
 
-impl CacheLocation {
-    pub(super) fn capture(root: &Path) -> Self {
+impl CacheDirDevice {
+    pub(super) fn of_directory(root: &Path) -> Self {
         let device = device_id(root);
         let beneath = root.ancestors().map(device_id).find(|above| *above != device).flatten();
         Self { device, beneath }
@@ -55,7 +55,7 @@ impl Store {
         if self.is_on_original_device() {
             return Ok(());
         }
-        let (files, root) = (&self.0.files, self.0.files.root());
+        let (files, root) = (&self.0.files, self.0.files.cache_dir());
         let mut place = self.0.location.write();
         if place.is_unchanged(files) {
             return Ok(());
@@ -70,10 +70,10 @@ impl Store {
             "{} has been emptied or replaced; the cache continues with the current contents of the directory",
             root.display()
         );
-        *self.lock_partial_files() = PartialFiles::open(files);
+        *self.lock_partial_files() = PartialDownloadFiles::open(files);
         self.0.hot.clear();
         self.0.index.reopen_in_new_dir();
-        *place = CacheLocation::capture(root);
+        *place = CacheDirDevice::of_directory(root);
         drop(place);
         self.start_index_rebuild_if_lost();
         Ok(())
@@ -89,15 +89,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join("a/cache");
         let files = CacheFiles::create(&root).unwrap();
-        let place = CacheLocation::capture(&root);
+        let place = CacheDirDevice::of_directory(&root);
         assert!(place.is_unchanged(&files) && !place.is_unmounted(&root));
         // Simulate a cache on a separate disk that has been unmounted.
         let own = place.device.map(|device| device + 1);
-        let mounted = CacheLocation { device: own, beneath: place.device };
+        let mounted = CacheDirDevice { device: own, beneath: place.device };
         assert!(!mounted.is_unchanged(&files) && mounted.is_unmounted(&root));
         std::fs::remove_dir_all(dir.path().join("a")).unwrap();
         assert!(!place.is_unchanged(&files) && !place.is_unmounted(&root) && mounted.is_unmounted(&root));
-        // A different disk has been mounted at the same path.
-        assert!(!CacheLocation { device: own, beneath: own }.is_unmounted(&root));
+        // Simulate a different disk that has been mounted at the cache's path. This does not count as unmounted.
+        assert!(!CacheDirDevice { device: own, beneath: own }.is_unmounted(&root));
     }
 }

@@ -9,26 +9,26 @@ use parking_lot::MutexGuard;
 
 use super::hot::HotObject;
 use super::index::IndexChange;
-use super::{Blob, Entry, Head, ObjectId, ObjectPlan, Store, run_blocking};
+use super::{Blob, CacheEntry, CachedResponseHead, NewObjectMetadata, ObjectId, Store, run_blocking};
 use crate::content::KeyHash;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 
 /// Interval at which the use counts and timestamps of cached objects are written to the index.
-pub(super) const USAGE_WRITE_INTERVAL: Duration = Duration::from_secs(60);
+pub(super) const HIT_STATS_WRITE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Maximum number of index entries whose use counts and timestamps are waiting to be written. Further entries are
 /// updated only in memory.
-const ENTRIES_WITH_UNWRITTEN_USAGE_MAX: usize = 65_536;
+const UNWRITTEN_HIT_STATS_MAX: usize = 65_536;
 
 impl Store {
-    /// Returns the object for `key` if it is already open (hot). Does not access the disk.
-    pub fn lookup_hot(&self, key: &KeyHash) -> Option<Arc<HotObject>> {
+    /// Returns the object for `key` if the store has kept it open since a recent request. Does not access the disk.
+    pub fn lookup_open_object(&self, key: &KeyHash) -> Option<Arc<HotObject>> {
         self.0.hot.get(key)
     }
 
     /// Returns the index entry for `key`. Reads the on-disk index unless the object is already open.
-    pub async fn lookup(&self, key: KeyHash) -> Result<Option<Arc<Entry>>, Fault> {
+    pub async fn lookup(&self, key: KeyHash) -> Result<Option<Arc<CacheEntry>>, Fault> {
         if let Some(hot) = self.0.hot.get(&key) {
             return Ok(Some(hot.entry.clone()));
         }
@@ -38,13 +38,13 @@ impl Store {
         let store = self.clone();
         let found = run_blocking("look up", move || store.0.index.look_up(&key)).await?;
         if let Some(entry) = &found {
-            self.record_lookup(entry, self.0.clock.now());
+            self.update_last_used_time(entry, self.0.clock.now());
         }
         Ok(found)
     }
 
     /// Opens the object of an entry. If the object is missing or damaged, removes the entry and fails with `Corrupt`.
-    pub async fn open_blob(&self, entry: &Arc<Entry>) -> Result<Arc<Blob>, Fault> {
+    pub async fn open_blob(&self, entry: &Arc<CacheEntry>) -> Result<Arc<Blob>, Fault> {
         if let Some(hot) = self.0.hot.get(&entry.key)
             && hot.entry.object == entry.object
         {
@@ -63,7 +63,7 @@ impl Store {
 
     /// Keeps an object open for later requests, unless its index entry has since been replaced or removed. Blocks on
     /// the disk.
-    pub(super) fn keep_object_open(&self, entry: &Arc<Entry>, blob: &Arc<Blob>) {
+    pub(super) fn keep_object_open(&self, entry: &Arc<CacheEntry>, blob: &Arc<Blob>) {
         let _order = self.lock_entry_changes();
         let existing = self.0.index.look_up(&entry.key);
         if matches!(existing, Ok(Some(existing)) if existing.object == entry.object && existing.head == entry.head) {
@@ -73,52 +73,52 @@ impl Store {
 
     /// Updates the last-used time of an entry that was read from the index. This makes eviction of the entry less
     /// likely, but does not count as a hit.
-    fn record_lookup(&self, entry: &Arc<Entry>, now: Timestamp) {
+    fn update_last_used_time(&self, entry: &Arc<CacheEntry>, now: Timestamp) {
         let unwritten =
-            self.lock_unwritten_usage().get(&entry.key).filter(|known| known.object == entry.object).cloned();
+            self.lock_unwritten_hit_stats().get(&entry.key).filter(|known| known.object == entry.object).cloned();
         entry.uses.fetch_max(unwritten.map_or(0, |known| known.use_count()), Ordering::Relaxed);
-        if now.since(Timestamp(entry.used_at.swap(now.0, Ordering::Relaxed))) > USAGE_WRITE_INTERVAL {
-            self.queue_usage_update(entry);
+        if now.since(Timestamp(entry.used_at.swap(now.0, Ordering::Relaxed))) > HIT_STATS_WRITE_INTERVAL {
+            self.queue_hit_stats_write(entry);
         }
     }
 
     /// Records a cache hit on `entry`, by updating its use count and last-used time.
-    pub fn record_hit(&self, entry: &Arc<Entry>, now: Timestamp) {
-        entry.touch(now);
-        self.queue_usage_update(entry);
+    pub fn record_hit(&self, entry: &Arc<CacheEntry>, now: Timestamp) {
+        entry.record_use(now);
+        self.queue_hit_stats_write(entry);
     }
 
     /// Like [`Self::record_hit`], for an index entry that has had a hit before. Takes no lock if the entry was last
-    /// used within `USAGE_WRITE_INTERVAL`, because its statistics are then already queued for writing.
-    pub fn record_repeated_hit(&self, entry: &Arc<Entry>, now: Timestamp) {
-        let written = entry.used_at();
-        entry.touch(now);
-        if now.since(written) > USAGE_WRITE_INTERVAL {
-            self.queue_usage_update(entry);
+    /// used within `HIT_STATS_WRITE_INTERVAL`, because its statistics are then already queued for writing.
+    pub fn record_repeated_hit(&self, entry: &Arc<CacheEntry>, now: Timestamp) {
+        let written = entry.last_used_at();
+        entry.record_use(now);
+        if now.since(written) > HIT_STATS_WRITE_INTERVAL {
+            self.queue_hit_stats_write(entry);
         }
     }
 
-    pub(super) fn queue_usage_update(&self, entry: &Arc<Entry>) {
-        let mut touched = self.lock_unwritten_usage();
-        if touched.len() < ENTRIES_WITH_UNWRITTEN_USAGE_MAX {
+    pub(super) fn queue_hit_stats_write(&self, entry: &Arc<CacheEntry>) {
+        let mut touched = self.lock_unwritten_hit_stats();
+        if touched.len() < UNWRITTEN_HIT_STATS_MAX {
             touched.insert(entry.key, entry.clone());
         }
     }
 
     /// Records that upstream revalidated an entry at the time `then`.
-    pub fn mark_revalidated_at(&self, entry: &Arc<Entry>, then: Timestamp) {
+    pub fn mark_revalidated_at(&self, entry: &Arc<CacheEntry>, then: Timestamp) {
         entry.confirmed_at.fetch_max(then.0, Ordering::Relaxed);
-        self.queue_usage_update(entry);
+        self.queue_hit_stats_write(entry);
     }
 
     /// Records that upstream has just revalidated an entry, optionally with updated headers. An entry that has since
     /// been replaced or removed is not restored. Blocks on the disk if the index is not in memory.
-    pub fn mark_revalidated(&self, entry: &Arc<Entry>, head: Option<Head>) {
+    pub fn mark_revalidated(&self, entry: &Arc<CacheEntry>, head: Option<CachedResponseHead>) {
         let now = self.0.clock.now();
         entry.confirmed_at.store(now.0, Ordering::Relaxed);
         match head {
             Some(head) if head != entry.head => {
-                let plan = ObjectPlan {
+                let plan = NewObjectMetadata {
                     url: entry.url.clone(),
                     key: entry.key,
                     class: entry.class,
@@ -127,21 +127,22 @@ impl Store {
                     digest: entry.digest.clone(),
                     confirmed_at: None,
                 };
-                let mut updated = Entry::new(&plan, entry.object, entry.size, now);
+                let mut updated = CacheEntry::new(&plan, entry.object, entry.size, now);
                 updated.stored_at = entry.stored_at;
                 updated.uses = AtomicU64::new(entry.use_count());
                 let order = self.lock_entry_changes();
-                if self.key_refers_to(&order, &entry.key, &entry.object).unwrap_or(false) {
+                if self.key_refers_to_object(&order, &entry.key, &entry.object).unwrap_or(false) {
                     self.0.hot.remove(&entry.key);
                     self.queue_index_change(&order, IndexChange::Put(Arc::new(updated)));
                 }
             }
-            _ => self.queue_usage_update(entry),
+            _ => self.queue_hit_stats_write(entry),
         }
     }
 
-    /// Returns whether `key` still refers to `object` in the index. The caller must hold the `order` lock.
-    pub(super) fn key_refers_to(
+    /// Returns whether `key` still refers to `object` in the index. The caller must hold the lock from
+    /// `lock_entry_changes`, so that the entry cannot change meanwhile.
+    pub(super) fn key_refers_to_object(
         &self,
         _order: &MutexGuard<'_, ()>,
         key: &KeyHash,
@@ -150,7 +151,7 @@ impl Store {
         Ok(self.0.index.look_up(key)?.is_some_and(|existing| existing.object == *object))
     }
 
-    pub(super) fn lock_unwritten_usage(&self) -> MutexGuard<'_, HashMap<KeyHash, Arc<Entry>>> {
+    pub(super) fn lock_unwritten_hit_stats(&self) -> MutexGuard<'_, HashMap<KeyHash, Arc<CacheEntry>>> {
         self.0.touched.lock()
     }
 }

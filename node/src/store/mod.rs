@@ -7,12 +7,13 @@
 //!
 //! The locks that each step takes are shown in parentheses.
 //!
-//! 1. [`Store::begin_object`] frees and reserves disk space for a download (`evicting`).
+//! 1. [`Store::begin_download`] frees and reserves disk space for a download (`evicting`).
 //! 2. One writer at a time writes the data (`writable`). The file is created when the second chunk arrives
 //!    (`creation_lock`, `partials`).
 //! 3. The content is hashed as it arrives (`hashing`). The final hash becomes the object's name.
-//! 4. [`PartialObject::publish`] renames the file. Meanwhile, no other thread can delete an object with that hash
-//!    (`naming`) or start a download of the same key (`partials`). The entry then becomes visible to lookups (`order`).
+//! 4. [`PartialObject::commit_to_cache`] renames the file. Meanwhile, no other thread can delete an object with that
+//!    hash (`naming`) or start a download of the same key (`partials`). The entry then becomes visible to lookups
+//!    (`order`).
 //! 5. The `durable` thread syncs the file and its directory, and queues the entry for the writer (`order`).
 //! 6. The `writer` thread writes the entry to the index (`committing`) and deletes the replaced files (`naming`).
 //! 7. A requested object is opened, verified and kept open (`order`).
@@ -70,14 +71,14 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use rustix::io::Errno;
 use serde::Serialize;
 
-pub use blob::{Blob, ReadyBytes};
+pub use blob::{Blob, VerifiedBytesLocation};
 pub use changes::StoreObserver;
-pub use eviction::Copies;
-pub use groups::GroupList;
+pub use eviction::ReplicationStatus;
+pub use groups::BlockHashes;
 pub(crate) use hashing::DigestHasher;
 pub use hot::HotObject;
-pub use index::UsageCategory;
-pub use object::{Entry, Head, ObjectId, ObjectPlan};
+pub use index::DiskUsageCategory;
+pub use object::{CacheEntry, CachedResponseHead, NewObjectMetadata, ObjectId};
 pub use partial::{BYTES_PER_WRITE_MAX, PartialObject};
 pub use summaries::EntrySummary;
 pub use walk::VerifyReport;
@@ -89,16 +90,16 @@ use crate::os::clock::Clock;
 use crate::os::{disk, limits, tasks};
 use durable::PublishedObject;
 use files::CacheFiles;
-use hot::{HotObjectMemoryWeighter, OPEN_FILE_MEMORY_BYTES_MIN};
+use hot::{HotObjectMemoryWeighter, OPEN_FILE_OVERHEAD_BYTES_MIN};
 use index::{Index, IndexChange};
 use large::LargeObjects;
-use leftovers::PartialFiles;
-use location::CacheLocation;
+use leftovers::PartialDownloadFiles;
+use location::CacheDirDevice;
 use refill::INDEX_REBUILD_MESSAGE;
 
 /// Objects that are kept open (hot objects) use at most the node's memory limit divided by this number, regardless of
 /// the configuration.
-const HOT_OBJECTS_MEMORY_LIMIT_DIVISOR: u64 = 4;
+const RAM_TO_HOT_CACHE_RATIO: u64 = 4;
 
 /// Maximum number of remembered downloads that had no known length and turned out not to fit in the cache.
 const REMEMBERED_OVERSIZED_DOWNLOADS_MAX: usize = 1024;
@@ -123,7 +124,7 @@ struct StoreInner {
     files: CacheFiles,
     index: Index,
     hot: quick_cache::sync::Cache<KeyHash, Arc<HotObject>, HotObjectMemoryWeighter>,
-    touched: Mutex<HashMap<KeyHash, Arc<Entry>>>,
+    touched: Mutex<HashMap<KeyHash, Arc<CacheEntry>>>,
     /// The queue of changes for the index writer thread. It is unbounded because a sender may hold a lock that the
     /// writer thread needs.
     changes: Mutex<Option<Sender<IndexChange>>>,
@@ -137,12 +138,13 @@ struct StoreInner {
     publish_count: AtomicU64,
     evicting: Mutex<()>,
     growing_bytes: AtomicU64,
-    /// Bytes that other modules store under the cache directory.
+    /// Bytes that other parts of imirror store under the cache directory, such as parsed package indexes.
     external_bytes_stored: AtomicU64,
-    partials: Mutex<PartialFiles>,
+    partials: Mutex<PartialDownloadFiles>,
     /// Downloads of unknown length that did not fit, with the number of bytes that they tried to reserve.
     oversized: quick_cache::sync::Cache<KeyHash, u64>,
-    /// Prevents an object from being published again while its old files are being deleted.
+    /// Held while object files are added or deleted. It prevents a new download from being committed to the cache while
+    /// the files of an old object with the same hash are being deleted.
     naming: Mutex<()>,
     /// The thread that syncs the files of completed downloads to disk.
     published: Mutex<Option<WorkerThread<PublishedObject>>>,
@@ -150,7 +152,7 @@ struct StoreInner {
     /// Upper bound on the cache size, regardless of the configuration: half of the memory on a tmpfs, and unlimited on
     /// other file systems.
     size_max: u64,
-    location: RwLock<CacheLocation>,
+    location: RwLock<CacheDirDevice>,
     degraded: Mutex<Option<String>>,
     evictions: AtomicU64,
     evicted_bytes: AtomicU64,
@@ -158,8 +160,8 @@ struct StoreInner {
     scanning: AtomicBool,
     /// Held while the cache directory is being scanned.
     reading: Mutex<()>,
-    /// The value of `Index::loss_count` when the last completed index rebuild started. If the count is now different,
-    /// the index must be rebuilt again.
+    /// How many times the index file had been lost when the last completed index rebuild started. If
+    /// `Index::replacement_count` is now different, the index was lost again and needs another rebuild.
     filled: AtomicU64,
     watcher: OnceLock<Arc<dyn StoreObserver>>,
     clock: Clock,
@@ -219,17 +221,17 @@ impl Store {
         let had_index = path.exists();
         let index = Index::open(&path, options.clock.clone())?;
         let (changes, queue) = channel();
-        // Scan `partial/` before any download starts. The scan deletes files without a journal, and a new download has
-        // no journal yet.
-        let partials = PartialFiles::open(&files);
+        // Scan `partial/` before any download starts. The scan deletes every partial file that has no resume journal,
+        // so it would also delete the file of a download that had just started.
+        let partials = PartialDownloadFiles::open(&files);
         let memory = limits::memory_limit();
-        let memory_size = options.memory_size.min(memory / HOT_OBJECTS_MEMORY_LIMIT_DIVISOR);
-        let open_file = (memory_size / options.open_files.max(1)).max(OPEN_FILE_MEMORY_BYTES_MIN);
-        if disk::supports_mmap(files.root()).is_ok_and(|maps| !maps) {
+        let memory_size = options.memory_size.min(memory / RAM_TO_HOT_CACHE_RATIO);
+        let open_file = (memory_size / options.open_files.max(1)).max(OPEN_FILE_OVERHEAD_BYTES_MIN);
+        if disk::supports_mmap(files.cache_dir()).is_ok_and(|maps| !maps) {
             tracing::warn!(
                 "the file system of {} does not support memory mapping; reading files instead, which uses more \
                  CPU time",
-                files.root().display()
+                files.cache_dir().display()
             );
         }
         let store = Self(Arc::new(StoreInner {
@@ -252,7 +254,7 @@ impl Store {
             published: Mutex::default(),
             size: options.size,
             size_max: if disk::is_on_tmpfs(&options.dir) { memory / 2 } else { u64::MAX },
-            location: RwLock::new(CacheLocation::capture(&options.dir)),
+            location: RwLock::new(CacheDirDevice::of_directory(&options.dir)),
             degraded: Mutex::default(),
             evictions: AtomicU64::new(0),
             evicted_bytes: AtomicU64::new(0),
@@ -269,7 +271,7 @@ impl Store {
         let inner = weak();
         *store.0.writer.lock() = Some(start_thread("index", move || writer::run_index_writer(&inner, &queue))?);
         *store.0.published.lock() =
-            Some(WorkerThread::start("sync", durable::SYNC_QUEUE_OBJECTS_MAX, durable::run_sync_worker)?);
+            Some(WorkerThread::start("sync", durable::FSYNC_QUEUE_OBJECTS_MAX, durable::run_fsync_worker)?);
         let inner = weak();
         *store.0.scrubber.lock() =
             Some(WorkerThread::start("scrub", 0, move |stop| scrub::run_scrubber(&inner, stop))?);
@@ -283,15 +285,15 @@ impl Store {
 
     /// Returns whether an interrupted download for `key` left a journal file, from which it may be resumed.
     pub fn has_resumable_download(&self, key: &KeyHash) -> bool {
-        self.lock_partial_files().contains(key)
+        self.lock_partial_files().has_journal(key)
     }
 
-    fn lock_partial_files(&self) -> MutexGuard<'_, PartialFiles> {
+    fn lock_partial_files(&self) -> MutexGuard<'_, PartialDownloadFiles> {
         self.0.partials.lock()
     }
 
-    /// Resumes an interrupted download of this key, if its data is intact. Blocks.
-    pub fn resume_partial(&self, key: KeyHash) -> Option<Arc<PartialObject>> {
+    /// Resumes an interrupted download of this key, if its data is intact. Blocks the calling thread.
+    pub fn resume_download(&self, key: KeyHash) -> Option<Arc<PartialObject>> {
         PartialObject::resume(self, key)
     }
 
@@ -303,18 +305,19 @@ impl Store {
             evictions: self.0.evictions.load(Ordering::Relaxed),
             evicted_bytes: self.0.evicted_bytes.load(Ordering::Relaxed),
             degraded: self
-                .lock_degraded_reason()
+                .lock_disk_problem()
                 .clone()
                 .or_else(|| self.is_index_lost().then(|| INDEX_REBUILD_MESSAGE.to_owned())),
         }
     }
 
     /// Returns the disk usage of each content type, in bytes.
-    pub fn usage_by_category(&self) -> Vec<(UsageCategory, u64)> {
+    pub fn usage_by_category(&self) -> Vec<(DiskUsageCategory, u64)> {
         self.0.index.usage_by_category()
     }
 
-    /// Stops the background threads, writes the remaining changes to the index, and records a clean shutdown. Blocks.
+    /// Stops the background threads, writes the remaining changes to the index, and records a clean shutdown. Blocks
+    /// the calling thread.
     pub fn close(&self) {
         // Release the `scrubber` and `evictor` locks before joining the threads. The eviction thread takes the
         // `evictor` lock to check whether to continue, and would otherwise deadlock.
@@ -341,7 +344,7 @@ impl Store {
     /// Queues a completed download to be synced to disk and then written to the index. If the sync queue is full, the
     /// object is indexed without a sync. That is safe, because objects are verified before they are served, which
     /// detects data lost in a power cut.
-    fn queue_for_sync_and_indexing(&self, partial: Arc<PartialObject>, entry: Arc<Entry>) {
+    fn queue_for_fsync_and_indexing(&self, partial: Arc<PartialObject>, entry: Arc<CacheEntry>) {
         let published = self.0.published.lock().as_ref().map(|worker| worker.queue.clone());
         match published.map(|published| published.try_send((partial, entry))) {
             Some(Err(TrySendError::Full((_, entry)))) => self.index_entry_or_delete_if_replaced(&entry),
@@ -358,9 +361,9 @@ impl Store {
 
 fn lock_cache_dir(files: &CacheFiles) -> Result<File, Fault> {
     let path = files.path("lock");
-    let file = File::create(&path).map_err(|e| Fault::disk(path.display(), &e))?;
+    let file = File::create(&path).map_err(|e| Fault::from_disk_error(path.display(), &e))?;
     let locked = rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive);
-    check_cache_dir_lock_result(locked, files.root()).map(|()| file)
+    check_cache_dir_lock_result(locked, files.cache_dir()).map(|()| file)
 }
 
 fn check_cache_dir_lock_result(locked: rustix::io::Result<()>, dir: &Path) -> Result<(), Fault> {

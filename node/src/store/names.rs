@@ -10,7 +10,7 @@ use http::header::ETAG;
 use super::blob::Blob;
 use super::hashing::DigestHasher;
 use super::index::IndexChange;
-use super::{Entry, HotObject, ObjectId, ObjectPlan, Store, run_blocking};
+use super::{CacheEntry, HotObject, NewObjectMetadata, ObjectId, Store, run_blocking};
 use crate::content::{Algorithm, Digest, KeyHash, Url};
 use crate::fault::Fault;
 
@@ -20,7 +20,7 @@ const DIGEST_READ_CHUNK_BYTES: u64 = 1024 * 1024;
 impl Store {
     /// Makes the object of `entry` available under another key and URL, with a copy of the entry's headers and
     /// revalidation time. Returns `None` if the object has since been removed or the new entry cannot be written.
-    pub async fn add_key_for_object(&self, entry: &Arc<Entry>, key: KeyHash, url: Url) -> Option<Arc<Entry>> {
+    pub async fn add_key_for_object(&self, entry: &Arc<CacheEntry>, key: KeyHash, url: Url) -> Option<Arc<CacheEntry>> {
         let (store, entry) = (self.clone(), entry.clone());
         run_blocking("name an object", move || store.add_key_for_object_blocking(&entry, key, url))
             .await
@@ -29,24 +29,24 @@ impl Store {
 
     fn add_key_for_object_blocking(
         &self,
-        entry: &Arc<Entry>,
+        entry: &Arc<CacheEntry>,
         key: KeyHash,
         url: Url,
-    ) -> Result<Option<Arc<Entry>>, Fault> {
+    ) -> Result<Option<Arc<CacheEntry>>, Fault> {
         self.wait_for_index_writer();
         let now = self.0.clock.now();
-        let mut plan = entry.plan();
+        let mut plan = entry.to_object_metadata();
         if url.authority() != entry.url.authority() {
-            // Drop the `ETag` for another mirror, because it is specific to one server. `Last-Modified` stays, because
-            // mirrors preserve modification dates.
+            // The new URL is on another mirror, so drop the `ETag`, which is specific to one server. `Last-Modified`
+            // stays, because mirrors preserve modification dates.
             plan.head.headers.remove(ETAG);
         }
         (plan.key, plan.url) = (key, url);
-        let linked = Arc::new(Entry::new(&plan, entry.object, entry.size, now));
-        linked.confirmed_at.store(entry.confirmed_at().0, Ordering::Relaxed);
+        let linked = Arc::new(CacheEntry::new(&plan, entry.object, entry.size, now));
+        linked.confirmed_at.store(entry.revalidated_at().0, Ordering::Relaxed);
         let files = &self.0.files;
-        let path = files.entry_path(&entry.object, &key);
-        let error = |e: std::io::Error| Fault::disk(path.display(), &e);
+        let path = files.entry_file_path(&entry.object, &key);
+        let error = |e: std::io::Error| Fault::from_disk_error(path.display(), &e);
         // Prevent the deletion of the object until the new entry is visible to lookups.
         let _naming = self.lock_object_files();
         if self.0.index.look_up(&entry.key)?.is_none_or(|known| known.object != entry.object) {
@@ -75,7 +75,7 @@ impl Store {
                     .0
                     .files
                     .keys_of_object(&entry.object)
-                    .map_err(|e| Fault::disk("listing the keys of a cached file", &e))?;
+                    .map_err(|e| Fault::from_disk_error("listing the keys of a cached file", &e))?;
                 for other in beside {
                     // Check the index, because an `.entry` file may be stale: its key could now refer to a different
                     // object.
@@ -90,7 +90,7 @@ impl Store {
     }
 
     /// Makes an object that is cached under its URL available under its digest too, and vice versa.
-    pub async fn link_url_and_digest(&self, entry: &Arc<Entry>) {
+    pub async fn link_url_and_digest(&self, entry: &Arc<CacheEntry>) {
         let Some(other) = entry.counterpart_url_or_digest_key() else { return };
         let known = self.lookup(other).await.unwrap_or_default();
         if known.is_none_or(|known| known.object != entry.object) {
@@ -100,7 +100,11 @@ impl Store {
 
     /// Returns `entry` with its digest set to one of type `algorithm`. If the entry has no such digest, reads the whole
     /// object to compute it.
-    pub async fn with_digest(&self, entry: &Arc<Entry>, algorithm: Algorithm) -> Result<Arc<Entry>, Fault> {
+    pub async fn entry_with_digest(
+        &self,
+        entry: &Arc<CacheEntry>,
+        algorithm: Algorithm,
+    ) -> Result<Arc<CacheEntry>, Fault> {
         if entry.digest.as_ref().is_some_and(|digest| digest.algorithm() == algorithm) {
             return Ok(entry.clone());
         }
@@ -115,11 +119,15 @@ impl Store {
         Ok(known)
     }
 
-    fn set_digest(&self, entry: &Arc<Entry>, digest: Digest) -> Result<Arc<Entry>, Fault> {
-        let known =
-            Entry::new(&ObjectPlan { digest: Some(digest), ..entry.plan() }, entry.object, entry.size, entry.stored_at);
-        known.confirmed_at.store(entry.confirmed_at().0, Ordering::Relaxed);
-        known.merge_usage(entry);
+    fn set_digest(&self, entry: &Arc<CacheEntry>, digest: Digest) -> Result<Arc<CacheEntry>, Fault> {
+        let known = CacheEntry::new(
+            &NewObjectMetadata { digest: Some(digest), ..entry.to_object_metadata() },
+            entry.object,
+            entry.size,
+            entry.stored_at,
+        );
+        known.confirmed_at.store(entry.revalidated_at().0, Ordering::Relaxed);
+        known.merge_hit_stats(entry);
         let known = Arc::new(known);
         let order = self.lock_entry_changes();
         if self.0.index.look_up(&entry.key)?.is_some_and(|current| current.object == entry.object) {
@@ -131,42 +139,45 @@ impl Store {
 
     /// An object can be cached under both its URL and its digest. Given the entry for one of these two keys, returns
     /// the other key, provided that its entry has the same object and URL.
-    pub(super) fn paired_url_or_digest_key(&self, entry: &Entry) -> Option<KeyHash> {
+    pub(super) fn paired_url_or_digest_key(&self, entry: &CacheEntry) -> Option<KeyHash> {
         let other = entry.counterpart_url_or_digest_key()?;
         let known = self.0.index.look_up(&other).ok()??;
         (known.object == entry.object && known.url == entry.url).then_some(other)
     }
 
-    /// Returns the key of the object's digest, if that key must be evicted together with the URL entry `entry`. The
-    /// digest key is kept while the object is also cached under another URL, because peers and requests for other
-    /// mirrors find the object by its digest. Blocks on the disk.
-    pub(super) fn digest_key_evicted_with(&self, entry: &Entry) -> Option<KeyHash> {
+    /// An object can be cached under both its URL and its digest. Given the URL's `entry`, which is being evicted,
+    /// returns the digest's key if that key must be evicted too. The digest's key is kept while the object is also
+    /// cached under another URL, because peers and requests for other mirrors find the object by its digest. Blocks on
+    /// the disk.
+    pub(super) fn digest_key_to_evict_with(&self, entry: &CacheEntry) -> Option<KeyHash> {
         let key = entry.counterpart_url_or_digest_key().filter(|_| !entry.is_content_addressed())?;
         let by_digest = self.0.index.look_up(&key).ok()??;
-        (by_digest.object == entry.object && !self.has_other_url(&entry.object, &[entry.key, key])).then_some(key)
+        (by_digest.object == entry.object && !self.is_cached_under_other_url(&entry.object, &[entry.key, key]))
+            .then_some(key)
     }
 
     /// Returns whether `entry` is keyed by digest, and its object is also cached under a URL. Blocks on the disk.
-    pub(super) fn is_digest_entry_of_cached_url(&self, entry: &Entry) -> bool {
+    pub(super) fn is_digest_alias_of_url(&self, entry: &CacheEntry) -> bool {
         entry.is_content_addressed()
-            && (self.paired_url_or_digest_key(entry).is_some() || self.has_other_url(&entry.object, &[entry.key]))
+            && (self.paired_url_or_digest_key(entry).is_some()
+                || self.is_cached_under_other_url(&entry.object, &[entry.key]))
     }
 
     /// Returns whether `object` is cached under a URL whose key is not in `known`. The object's directory is listed
     /// only if the index counts more keys for the object than `known` contains.
-    fn has_other_url(&self, object: &ObjectId, known: &[KeyHash]) -> bool {
+    fn is_cached_under_other_url(&self, object: &ObjectId, known: &[KeyHash]) -> bool {
         let is_other_url = |key: &KeyHash| {
             let entry = self.0.index.look_up(key).ok().flatten();
             !known.contains(key) && entry.is_some_and(|entry| entry.object == *object && !entry.is_content_addressed())
         };
-        self.0.index.key_count(object).is_ok_and(|count| count > known.len() as u64)
+        self.0.index.count_keys_of_object(object).is_ok_and(|count| count > known.len() as u64)
             && self.0.files.keys_of_object(object).is_ok_and(|keys| keys.iter().any(is_other_url))
     }
 }
 
-impl Entry {
-    fn plan(&self) -> ObjectPlan {
-        ObjectPlan {
+impl CacheEntry {
+    fn to_object_metadata(&self) -> NewObjectMetadata {
+        NewObjectMetadata {
             url: self.url.clone(),
             key: self.key,
             class: self.class,
@@ -179,11 +190,11 @@ impl Entry {
 
     /// Returns whether this entry's key is derived from its digest rather than its URL.
     pub(super) fn is_content_addressed(&self) -> bool {
-        self.digest.as_ref().and_then(Digest::content_key) == Some(self.key)
+        self.digest.as_ref().and_then(Digest::content_cache_key) == Some(self.key)
     }
 
     fn counterpart_url_or_digest_key(&self) -> Option<KeyHash> {
-        let content = self.digest.as_ref()?.content_key()?;
+        let content = self.digest.as_ref()?.content_cache_key()?;
         Some(if self.key == content { self.url.key_hash() } else { content })
     }
 }
@@ -202,37 +213,37 @@ fn compute_digest(blob: &Blob, algorithm: Algorithm) -> Result<Digest, Fault> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::tests::{put, store_in};
+    use crate::store::tests::{cache_content, open_store_in};
 
-    const URL: &str = "http://a.example.org/p";
+    const EXAMPLE_URL: &str = "http://a.example.org/p";
 
-    fn url(text: &str) -> Url {
+    fn example_url(text: &str) -> Url {
         Url::parse(text).unwrap()
     }
 
     #[tokio::test]
-    async fn linked_object_is_found_by_digest_and_other_urls() {
+    async fn one_object_is_found_by_its_digest_and_by_several_urls() {
         let dir = tempfile::tempdir().unwrap();
-        let (store, _) = store_in(&dir);
-        let entry = put(&store, URL, b"content").await;
+        let (store, _) = open_store_in(&dir);
+        let entry = cache_content(&store, EXAMPLE_URL, b"content").await;
         assert_eq!(entry.digest, None);
-        let known = store.with_digest(&entry, Algorithm::Sha256).await.unwrap();
+        let known = store.entry_with_digest(&entry, Algorithm::Sha256).await.unwrap();
         let digest = known.digest.clone().unwrap();
         assert_eq!(digest.hex(), "ed7002b439e9ac845f22357d822bac1444730fbdb6016d3ec9432297b9ec9f73");
         assert_eq!(store.lookup(entry.key).await.unwrap().unwrap().digest, Some(digest.clone()));
-        let content = store.lookup(digest.content_key().unwrap()).await.unwrap().unwrap();
+        let content = store.lookup(digest.content_cache_key().unwrap()).await.unwrap().unwrap();
         assert_eq!(
             (content.object, content.is_content_addressed(), known.is_content_addressed()),
             (entry.object, true, false)
         );
 
-        let other = url("http://b.example.org/q/p");
+        let other = example_url("http://b.example.org/q/p");
         let linked = store.add_key_for_object(&content, other.key_hash(), other.clone()).await.unwrap();
         assert_eq!((linked.object, &linked.url), (entry.object, &other));
         assert_eq!(store.open_blob(&linked).await.unwrap().read_bytes(0..7).await.unwrap(), &b"content"[..]);
-        store.flush();
+        store.wait_until_entries_written();
         assert_eq!((store.usage().objects, store.usage().bytes), (1, 7), "both keys share one object");
-        let verified = store.verify(|_| {}).await.unwrap();
+        let verified = store.verify_all_objects(|_| {}).await.unwrap();
         assert_eq!((verified.checked, verified.bytes), (1, 7), "a shared object is verified once");
         let names = store.all_keys_of_same_objects(vec![entry.key]).await.unwrap();
         assert_eq!(names, [entry.key, content.key, other.key_hash()].into());
@@ -241,31 +252,35 @@ mod tests {
     #[tokio::test]
     async fn removing_url_key_also_removes_digest_key() {
         let dir = tempfile::tempdir().unwrap();
-        let (store, _) = store_in(&dir);
-        let entry = put(&store, URL, b"content").await;
-        let known = store.with_digest(&entry, Algorithm::Sha256).await.unwrap();
+        let (store, _) = open_store_in(&dir);
+        let entry = cache_content(&store, EXAMPLE_URL, b"content").await;
+        let known = store.entry_with_digest(&entry, Algorithm::Sha256).await.unwrap();
         let content = known.counterpart_url_or_digest_key().unwrap();
         assert_eq!(store.paired_url_or_digest_key(&known), Some(content));
         assert!(store.remove(entry.key).await.unwrap());
         assert!(store.lookup(content).await.unwrap().is_none());
-        store.flush();
+        store.wait_until_entries_written();
         assert_eq!(store.usage().objects, 0);
         assert!(
             store
-                .add_key_for_object(&known, url("http://c.example.org/").key_hash(), url("http://c.example.org/"))
+                .add_key_for_object(
+                    &known,
+                    example_url("http://c.example.org/").key_hash(),
+                    example_url("http://c.example.org/")
+                )
                 .await
                 .is_none()
         );
     }
 
     #[tokio::test]
-    async fn md5_digest_gets_no_digest_key() {
+    async fn object_is_not_indexed_by_an_md5_digest() {
         let dir = tempfile::tempdir().unwrap();
-        let (store, _) = store_in(&dir);
-        let entry = put(&store, URL, b"content").await;
-        let known = store.with_digest(&entry, Algorithm::Md5).await.unwrap();
+        let (store, _) = open_store_in(&dir);
+        let entry = cache_content(&store, EXAMPLE_URL, b"content").await;
+        let known = store.entry_with_digest(&entry, Algorithm::Md5).await.unwrap();
         assert!(known.digest.is_some() && known.counterpart_url_or_digest_key().is_none());
-        let known = store.with_digest(&known, Algorithm::Sha256).await.unwrap();
+        let known = store.entry_with_digest(&known, Algorithm::Sha256).await.unwrap();
         assert!(known.counterpart_url_or_digest_key().is_some(), "a strong digest replaces a weak one");
     }
 }

@@ -7,10 +7,10 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use serde::{Deserialize, Serialize};
 
 use crate::content::{Digest, KeyHash, Url};
-use crate::family::Class;
+use crate::family::ContentClass;
 use crate::os::clock::Timestamp;
-pub use crate::rules::Head;
-use crate::rules::Version;
+pub use crate::rules::CachedResponseHead;
+use crate::rules::FileVersion;
 
 /// The BLAKE3 hash of an object's content, which is also its file name.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -37,11 +37,11 @@ impl fmt::Debug for ObjectId {
 
 /// The metadata with which a download will be stored.
 #[derive(Debug, Clone)]
-pub struct ObjectPlan {
+pub struct NewObjectMetadata {
     pub url: Url,
     pub key: KeyHash,
-    pub class: Class,
-    pub head: Head,
+    pub class: ContentClass,
+    pub head: CachedResponseHead,
     /// Length in bytes, if upstream reported it.
     pub total: Option<u64>,
     /// The digest that the content must have, if one is known.
@@ -50,27 +50,28 @@ pub struct ObjectPlan {
     pub confirmed_at: Option<Timestamp>,
 }
 
-impl ObjectPlan {
+impl NewObjectMetadata {
     /// Creates the metadata for caching a response that was just received from upstream, with no expected digest.
-    pub fn new(url: Url, key: KeyHash, class: Class, head: Head, total: Option<u64>) -> Self {
+    pub fn new(url: Url, key: KeyHash, class: ContentClass, head: CachedResponseHead, total: Option<u64>) -> Self {
         Self { url, key, class, head, total, digest: None, confirmed_at: None }
     }
 
-    /// Returns whether the download has an expected digest that identifies its exact bytes.
-    pub fn has_exact_digest(&self) -> bool {
+    /// Returns whether the download has an expected digest that is computed over its raw bytes, so that only one byte
+    /// sequence can match.
+    pub fn has_byte_exact_digest(&self) -> bool {
         self.digest.as_ref().is_some_and(Digest::identifies_exact_bytes)
     }
 }
 
 /// An index entry: the object that a key refers to, with its URL, response headers and usage statistics.
 #[derive(Debug)]
-pub struct Entry {
+pub struct CacheEntry {
     pub url: Url,
     pub key: KeyHash,
-    pub class: Class,
+    pub class: ContentClass,
     pub object: ObjectId,
     pub size: u64,
-    pub head: Head,
+    pub head: CachedResponseHead,
     /// The digest from the repository's metadata that the content was verified against.
     pub digest: Option<Digest>,
     pub stored_at: Timestamp,
@@ -79,8 +80,8 @@ pub struct Entry {
     pub(super) uses: AtomicU64,
 }
 
-impl Entry {
-    pub(super) fn new(plan: &ObjectPlan, object: ObjectId, size: u64, now: Timestamp) -> Self {
+impl CacheEntry {
+    pub(super) fn new(plan: &NewObjectMetadata, object: ObjectId, size: u64, now: Timestamp) -> Self {
         Self {
             url: plan.url.clone(),
             key: plan.key,
@@ -96,17 +97,17 @@ impl Entry {
         }
     }
 
-    pub fn version(&self) -> Version<'_> {
+    pub fn version_identifiers(&self) -> FileVersion<'_> {
         let digest = self.digest.as_ref().filter(|digest| digest.identifies_exact_bytes());
-        Version { headers: &self.head.headers, total: Some(self.size), digest }
+        FileVersion { headers: &self.head.headers, total: Some(self.size), digest }
     }
 
     /// Returns when upstream last confirmed that the cached file is the current version.
-    pub fn confirmed_at(&self) -> Timestamp {
+    pub fn revalidated_at(&self) -> Timestamp {
         Timestamp(self.confirmed_at.load(Ordering::Relaxed))
     }
 
-    pub fn used_at(&self) -> Timestamp {
+    pub fn last_used_at(&self) -> Timestamp {
         Timestamp(self.used_at.load(Ordering::Relaxed))
     }
 
@@ -114,13 +115,14 @@ impl Entry {
         self.uses.load(Ordering::Relaxed)
     }
 
-    pub(super) fn touch(&self, now: Timestamp) {
+    pub(super) fn record_use(&self, now: Timestamp) {
         self.used_at.store(now.0, Ordering::Relaxed);
         self.uses.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Merges newer timestamps and a higher use count from another copy of the same entry.
-    pub(super) fn merge_usage(&self, other: &Self) {
+    /// Updates this entry's timestamps and use count from `other`, another copy of the same index entry, wherever
+    /// `other` has the higher value.
+    pub(super) fn merge_hit_stats(&self, other: &Self) {
         let newest =
             |mine: &AtomicU64, theirs: &AtomicU64| mine.fetch_max(theirs.load(Ordering::Relaxed), Ordering::Relaxed);
         newest(&self.confirmed_at, &other.confirmed_at);
@@ -135,7 +137,7 @@ impl Entry {
 pub(super) struct EntryOnDisk {
     pub(super) url: String,
     pub(super) key: KeyHash,
-    class: Class,
+    class: ContentClass,
     pub(super) object: ObjectId,
     pub(super) size: u64,
     status: u16,
@@ -147,8 +149,8 @@ pub(super) struct EntryOnDisk {
     uses: u64,
 }
 
-impl From<&Entry> for EntryOnDisk {
-    fn from(entry: &Entry) -> Self {
+impl From<&CacheEntry> for EntryOnDisk {
+    fn from(entry: &CacheEntry) -> Self {
         let (status, headers) = encode_status_and_headers(&entry.head);
         Self {
             url: entry.url.to_string(),
@@ -160,20 +162,20 @@ impl From<&Entry> for EntryOnDisk {
             fields: headers,
             digest: entry.digest.clone(),
             stored_at: entry.stored_at,
-            confirmed_at: entry.confirmed_at(),
-            used_at: entry.used_at(),
+            confirmed_at: entry.revalidated_at(),
+            used_at: entry.last_used_at(),
             uses: entry.use_count(),
         }
     }
 }
 
 impl EntryOnDisk {
-    /// Converts the on-disk form into an [`Entry`], or returns `None` if its URL or headers are invalid. A revalidation
-    /// time in the future, written by a clock that was ahead, is reset. Otherwise the cached file would count as fresh
-    /// until that time.
-    pub(super) fn into_entry(self, now: Timestamp) -> Option<Entry> {
+    /// Converts the on-disk form into an [`CacheEntry`], or returns `None` if its URL or headers are invalid. A
+    /// revalidation time in the future, written by a clock that was ahead, is reset. Otherwise the cached file would
+    /// count as fresh until that time.
+    pub(super) fn into_entry(self, now: Timestamp) -> Option<CacheEntry> {
         let confirmed_at = if self.confirmed_at > now { Timestamp::default() } else { self.confirmed_at };
-        Some(Entry {
+        Some(CacheEntry {
             url: Url::parse(&self.url).ok()?,
             key: self.key,
             class: self.class,
@@ -189,15 +191,15 @@ impl EntryOnDisk {
     }
 }
 
-pub(super) fn encode_status_and_headers(head: &Head) -> (u16, Vec<(String, Vec<u8>)>) {
+pub(super) fn encode_status_and_headers(head: &CachedResponseHead) -> (u16, Vec<(String, Vec<u8>)>) {
     let headers = head.headers.iter().map(|(name, value)| (name.as_str().to_owned(), value.as_bytes().to_vec()));
     (head.status.as_u16(), headers.collect())
 }
 
-pub(super) fn decode_status_and_headers(status: u16, headers: &[(String, Vec<u8>)]) -> Option<Head> {
+pub(super) fn decode_status_and_headers(status: u16, headers: &[(String, Vec<u8>)]) -> Option<CachedResponseHead> {
     let mut map = HeaderMap::with_capacity(headers.len());
     for (name, value) in headers {
         map.append(HeaderName::try_from(name.as_str()).ok()?, HeaderValue::from_bytes(value).ok()?);
     }
-    Some(Head { status: StatusCode::from_u16(status).ok()?, headers: map })
+    Some(CachedResponseHead { status: StatusCode::from_u16(status).ok()?, headers: map })
 }

@@ -20,15 +20,15 @@ use rustix::fs::FallocateFlags;
 
 use super::files;
 use super::hashing::ContentHasher;
-use super::lazy_file::{CreatedFile, LazyFile};
-use super::leftovers::PartialFileGuard;
-use super::object::ObjectPlan;
+use super::lazy_file::{LazyFile, OpenDownloadFile};
+use super::leftovers::ActiveDownloadGuard;
+use super::object::NewObjectMetadata;
 use super::ranges::RangeSet;
 use super::{ObjectId, Store};
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
-use crate::os::mapping::Mapping;
-use crate::rules::Version;
+use crate::os::mapping::FileMapping;
+use crate::rules::FileVersion;
 
 /// Maximum number of bytes in one write to a download's file. The kernel caches the data in folios (groups of pages) of
 /// up to this size, and larger folios are cheaper to write and to send. The size is limited because a virtual machine
@@ -42,11 +42,11 @@ const DISK_RESERVATION_STEP_BYTES: u64 = 8 * 1024 * 1024;
 /// A partially downloaded object that can be read while it is being written.
 pub struct PartialObject {
     store: Store,
-    plan: ObjectPlan,
+    plan: NewObjectMetadata,
     file: LazyFile,
     present: Mutex<RangeSet>,
-    /// Held during each write, so that a range that two writers both have is written only once. Contains an error if
-    /// the download has ended or the store has refused it.
+    /// Held during each write to the download's file, so that a byte range is written only once even if it arrives from
+    /// two sources. Contains an error if the download has ended or the store has refused it.
     writable: Mutex<Result<(), Fault>>,
     /// The number of bytes that have been received without a gap from the start of the file.
     front: AtomicU64,
@@ -63,63 +63,64 @@ pub struct PartialObject {
     confirmed_at: Timestamp,
     /// This field must be dropped last. Once the guard is dropped, the partial file counts as an interrupted download
     /// and can be evicted.
-    _key_guard: PartialFileGuard,
+    _key_guard: ActiveDownloadGuard,
 }
 
 impl PartialObject {
     /// Starts a download. Its file is not created until the second chunk of data arrives.
-    pub(super) fn begin(store: &Store, plan: ObjectPlan) -> Arc<Self> {
+    pub(super) fn begin(store: &Store, plan: NewObjectMetadata) -> Arc<Self> {
         let key_guard = store.mark_partial_file_in_use(plan.key);
         Self::new(store, plan, LazyFile::default(), RangeSet::default(), key_guard)
     }
 
     /// Creates a download that stores nothing. Every write fails with `why`.
-    pub(super) fn refused(store: &Store, plan: ObjectPlan, why: Fault) -> Arc<Self> {
+    pub(super) fn new_uncached(store: &Store, plan: NewObjectMetadata, why: Fault) -> Arc<Self> {
         let partial = Self::begin(store, plan);
         *partial.writable.lock() = Err(why);
         partial.ended.store(true, Ordering::Relaxed);
-        store.release_reserved_bytes(partial.reserved.swap(0, Ordering::Relaxed));
+        store.release_download_reservation(partial.reserved.swap(0, Ordering::Relaxed));
         partial
     }
 
     /// If the disk may be failing, creates the download's file immediately, which blocks. An error is then found early
     /// enough for the caller to forward the response without caching it.
     pub(super) fn create_file_now_if_disk_is_suspect(&self) -> Result<(), Fault> {
-        let is_in_doubt = self.store.lock_degraded_reason().is_some() || !self.store.files().is_partial_dir_writable();
+        let is_in_doubt = self.store.lock_disk_problem().is_some() || !self.store.files().is_partial_dir_writable();
         if is_in_doubt { self.ensure_file().map(drop) } else { Ok(()) }
     }
 
     /// Returns the file, creating it if necessary. Blocks while the file is being created.
-    fn ensure_file(&self) -> Result<&CreatedFile, Fault> {
-        let made = self.store.write_with_eviction(|| self.file.get_or_create(|first| self.create_mapped_file(first)));
-        made.map_err(|e| Fault::disk(self.store.files().partial_path(&self.plan.key).display(), &e))
+    fn ensure_file(&self) -> Result<&OpenDownloadFile, Fault> {
+        let made =
+            self.store.write_evicting_if_full(|| self.file.get_or_create(|first| self.create_mapped_file(first)));
+        made.map_err(|e| Fault::from_disk_error(self.store.files().partial_download_path(&self.plan.key).display(), &e))
             .inspect_err(|fault| self.store.record_write_result(Some(fault)))
     }
 
     /// Creates the download's file, at its final length if that is known, and writes the first chunk to it.
-    fn create_mapped_file(&self, first: &[u8]) -> std::io::Result<CreatedFile> {
+    fn create_mapped_file(&self, first: &[u8]) -> std::io::Result<OpenDownloadFile> {
         let (file, total) = (self.create_file()?, self.plan.total);
         if let Some(total) = total {
             file.set_len(total)?;
         }
-        let made = CreatedFile::new(file, total)?;
+        let made = OpenDownloadFile::new(file, total)?;
         // If the first chunk is the whole file, no disk space needs to be preallocated.
         let reserved = match total.filter(|total| *total > first.len() as u64) {
             // The file will fit only after the eviction thread has freed more space. Preallocation would fail now, so
             // skip it.
             Some(total)
-                if self.store.capacity().is_ok_and(|capacity| {
+                if self.store.usage_and_limits().is_ok_and(|capacity| {
                     capacity.space.free < total && capacity.largest_download_that_fits_on_disk() >= total
                 }) =>
             {
                 Ok(())
             }
-            Some(total) => allocate_file(&made.file, total),
+            Some(total) => preallocate_file(&made.file, total),
             None => Ok(()),
         };
         if let Err(error) = reserved.and_then(|()| made.file.write_all_at(first, 0)) {
             if self.is_file_at_partial_path(&made.file) {
-                let _ = fs::remove_file(self.store.files().partial_path(&self.plan.key));
+                let _ = fs::remove_file(self.store.files().partial_download_path(&self.plan.key));
             }
             return Err(error);
         }
@@ -132,21 +133,22 @@ impl PartialObject {
         let (files, key) = (self.store.files(), &self.plan.key);
         let mut partials = self.store.lock_partial_files();
         if self.ended.load(Ordering::Relaxed) {
-            // The download has ended, so use an unlinked file that cannot be resumed or published.
+            // The download has already ended, so create an anonymous (unlinked) file, which can neither be resumed nor
+            // enter the cache.
             let path = files.temporary_path();
             let file = files::create_new(&path)?;
             fs::remove_file(path)?;
             return Ok(file);
         }
-        let (path, journal) = (files.partial_path(key), files.journal_path(key));
-        if !partials.contains(key) {
+        let (path, journal) = (files.partial_download_path(key), files.download_journal_path(key));
+        if !partials.has_journal(key) {
             match files::create_new(&path) {
                 Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => {}
                 created => return created,
             }
         }
-        // Keep the old file open while unlinking it, which defers the slow freeing of its blocks. Other threads are
-        // waiting for the `partials` lock.
+        // Keep the old partial file open while unlinking it. The slow freeing of its disk space then happens when the
+        // file is closed, not during the unlink.
         let _old = files::open_regular_file(&path);
         for old in [&path, &journal] {
             match fs::remove_file(old) {
@@ -154,19 +156,19 @@ impl PartialObject {
                 _ => {}
             }
         }
-        partials.remove(key);
+        partials.record_journal_deleted(key);
         files::create_new(&path)
     }
 
     fn new(
         store: &Store,
-        plan: ObjectPlan,
+        plan: NewObjectMetadata,
         file: LazyFile,
         present: RangeSet,
-        key_guard: PartialFileGuard,
+        key_guard: ActiveDownloadGuard,
     ) -> Arc<Self> {
         let reserved = plan.total.unwrap_or_else(|| present.total_bytes());
-        store.add_reserved_bytes(reserved);
+        store.add_download_reservation(reserved);
         let hashing = ContentHasher::for_digest(plan.digest.as_ref());
         Arc::new(Self {
             store: store.clone(),
@@ -186,26 +188,26 @@ impl PartialObject {
         })
     }
 
-    pub fn plan(&self) -> &ObjectPlan {
+    pub fn metadata(&self) -> &NewObjectMetadata {
         &self.plan
     }
 
-    pub fn total(&self) -> Option<u64> {
+    pub fn total_length(&self) -> Option<u64> {
         self.plan.total
     }
 
     /// Returns the headers, length and digest that identify the version of the file being downloaded.
-    pub fn version(&self) -> Version<'_> {
+    pub fn version_identifiers(&self) -> FileVersion<'_> {
         let digest = self.plan.digest.as_ref().filter(|digest| digest.identifies_exact_bytes());
-        Version { headers: &self.plan.head.headers, total: self.plan.total, digest }
+        FileVersion { headers: &self.plan.head.headers, total: self.plan.total, digest }
     }
 
-    pub fn mapping(&self) -> Option<&Arc<Mapping>> {
+    pub fn mapping(&self) -> Option<&Arc<FileMapping>> {
         self.file.get()?.mapping.as_ref()
     }
 
     /// Writes bytes and makes them visible to readers. Existing bytes are never overwritten, because they may already
-    /// have been hashed and served. Returns whether all of the bytes were new. Blocks.
+    /// have been hashed and served. Returns whether all of the bytes were new. Blocks the calling thread.
     pub fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<bool, Fault> {
         let (end, mut written) = (offset.saturating_add(bytes.len() as u64), 0);
         loop {
@@ -221,7 +223,7 @@ impl PartialObject {
 
     /// Like `write_at`, but for up to [`BYTES_PER_WRITE_MAX`] bytes in several buffers. The first chunk of a download
     /// stays in memory until the next chunk arrives, so that clients do not wait for the disk.
-    pub fn write_parts_at(&self, offset: u64, parts: &[Bytes]) -> Result<bool, Fault> {
+    pub fn write_buffers_at(&self, offset: u64, parts: &[Bytes]) -> Result<bool, Fault> {
         let range = offset..offset.saturating_add(parts.iter().map(|part| part.len() as u64).sum());
         let only_writer = self.lock_writer()?;
         if self.first_missing_range(range.clone()) != Some(range.clone()) {
@@ -230,7 +232,7 @@ impl PartialObject {
         }
         if let ([first], 0) = (parts, offset) {
             self.ensure_space_up_to(range.end)?;
-            if self.file.buffer_in_memory(first) {
+            if self.file.buffer_first_chunk(first) {
                 self.mark_range_received(range);
                 return Ok(true);
             }
@@ -253,8 +255,8 @@ impl PartialObject {
             let mut slices: Vec<_> = parts.iter().map(|part| IoSlice::new(part)).collect();
             write_all_at(file, &mut slices, offset)
         };
-        (self.store.write_with_eviction(write))
-            .map_err(|e| Fault::disk("writing a download", &e))
+        (self.store.write_evicting_if_full(write))
+            .map_err(|e| Fault::from_disk_error("writing a download", &e))
             .inspect_err(|fault| self.store.record_write_result(Some(fault)))?;
         self.mark_range_received(offset..end);
         Ok(())
@@ -313,18 +315,19 @@ impl PartialObject {
 
     /// Returns received bytes without copying or blocking. Returns `None` if they have not arrived or if
     /// [`Self::read_bytes`] must copy them from the file.
-    pub fn ready_bytes(&self, range: Range<u64>) -> Option<Bytes> {
-        (self.end_of_received_data_at(range.start) >= range.end).then(|| self.file.ready_bytes(range))?
+    pub fn try_read_bytes(&self, range: Range<u64>) -> Option<Bytes> {
+        (self.end_of_received_data_at(range.start) >= range.end).then(|| self.file.try_read_bytes(range))?
     }
 
-    /// Like `ready_bytes`, but for callers that read the bytes from memory instead of using `sendfile`. Returns `None`
-    /// if mapped pages are not in the page cache, because a disk error while loading them would kill the process.
+    /// Like `try_read_bytes`, but for callers that read the bytes from memory instead of using `sendfile`. Returns
+    /// `None` if mapped pages are not in the page cache, because a disk error while loading them would kill the
+    /// process.
     pub fn bytes_if_in_memory(&self, range: Range<u64>) -> Option<Bytes> {
         let is_in_memory = self.mapping().is_none_or(|mapping| {
             let (start, end) = (usize::try_from(range.start), usize::try_from(range.end));
             start.is_ok_and(|start| end.is_ok_and(|end| mapping.has_valid_pages_in_memory(&(start..end))))
         });
-        if is_in_memory { self.ready_bytes(range) } else { None }
+        if is_in_memory { self.try_read_bytes(range) } else { None }
     }
 
     /// Returns received bytes that are safe to access directly. Copies them from the file if necessary, which blocks.
@@ -337,18 +340,18 @@ impl PartialObject {
         }
         let mut bytes = vec![0; usize::try_from(range.end - range.start).unwrap_or(0)];
         let read = self.ensure_file()?.file.read_exact_at(&mut bytes, range.start);
-        read.map_err(|e| Fault::disk("reading a download", &e))?;
+        read.map_err(|e| Fault::from_disk_error("reading a download", &e))?;
         Ok(bytes.into())
     }
 
-    /// Discards the received data so that the download can restart. Returns false if the download has ended or its
-    /// length is unknown. Must not be called during a write or while hashing.
+    /// Discards the received data, so that the download can start again from the first byte. Returns false if the
+    /// download has ended or its length is unknown. Must not be called during a write or while hashing.
     pub fn reset(&self) -> bool {
         if self.ended.load(Ordering::Relaxed) || self.plan.total.is_none() {
             return false;
         }
         *self.lock_received_ranges() = RangeSet::default();
-        self.file.clear();
+        self.file.drop_first_chunk();
         self.front.store(0, Ordering::Release);
         self.journalled.store(0, Ordering::Relaxed);
         *self.lock_hasher() = ContentHasher::for_digest(self.plan.digest.as_ref());
@@ -361,23 +364,23 @@ impl PartialObject {
 
     /// Returns whether the path under `partial/` for this download's key still refers to this download's file. A newer
     /// download of the same key may have replaced the file.
-    fn still_owns_partial_path(&self) -> bool {
+    fn is_own_file_in_place(&self) -> bool {
         self.file.get().is_some_and(|made| self.is_file_at_partial_path(&made.file))
     }
 
     fn is_file_at_partial_path(&self, file: &File) -> bool {
-        let named = fs::metadata(self.store.files().partial_path(&self.plan.key));
+        let named = fs::metadata(self.store.files().partial_download_path(&self.plan.key));
         matches!((named, file.metadata()), (Ok(a), Ok(b)) if a.ino() == b.ino() && a.dev() == b.dev())
     }
 
     /// Abandons the download and deletes its files. Existing readers can still read the received data.
     pub fn discard(&self) {
-        let _is_made_or_not = self.file.block_creation();
+        let _is_made_or_not = self.file.lock_file_creation();
         let mut partials = self.store.lock_partial_files();
-        if !self.ended.swap(true, Ordering::Relaxed) && self.still_owns_partial_path() {
-            let _ = fs::remove_file(self.store.files().partial_path(&self.plan.key));
-            let _ = fs::remove_file(self.store.files().journal_path(&self.plan.key));
-            partials.remove(&self.plan.key);
+        if !self.ended.swap(true, Ordering::Relaxed) && self.is_own_file_in_place() {
+            let _ = fs::remove_file(self.store.files().partial_download_path(&self.plan.key));
+            let _ = fs::remove_file(self.store.files().download_journal_path(&self.plan.key));
+            partials.record_journal_deleted(&self.plan.key);
         }
     }
 
@@ -392,13 +395,13 @@ impl PartialObject {
 
 impl Drop for PartialObject {
     fn drop(&mut self) {
-        self.store.release_reserved_bytes(self.reserved.load(Ordering::Relaxed));
+        self.store.release_download_reservation(self.reserved.load(Ordering::Relaxed));
     }
 }
 
 /// Preallocates the whole file so that a full disk is detected early. If the file system does not support
 /// preallocation, the file stays sparse.
-fn allocate_file(file: &File, total: u64) -> std::io::Result<()> {
+fn preallocate_file(file: &File, total: u64) -> std::io::Result<()> {
     match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, total) {
         Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS | rustix::io::Errno::INVAL) => Ok(()),
         other => Ok(other?),

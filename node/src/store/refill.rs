@@ -12,20 +12,21 @@ pub(super) const INDEX_REBUILD_MESSAGE: &str =
     "the index was damaged and is being rebuilt; until then, some cached files may be downloaded again";
 
 impl Store {
-    /// Checks the index. After an unclean shutdown or the loss of the index, also adds all objects in the cache
-    /// directory to the index and deletes orphaned files. Blocks the caller, but the store keeps serving.
+    /// Checks the index for damage. After an unclean shutdown or the loss of the index, also adds all objects in the
+    /// cache directory to the index and deletes orphaned files. Blocks the caller, but the store keeps serving.
     pub fn reconcile_index_with_files(&self) {
         let _one_at_a_time = self.0.reading.lock();
-        self.check_index(self.0.scanning.load(Ordering::Relaxed));
-        let losses = self.0.index.loss_count();
+        self.check_index_for_damage(self.0.scanning.load(Ordering::Relaxed));
+        let losses = self.0.index.replacement_count();
         if !self.0.scanning.load(Ordering::Relaxed) && !self.is_index_lost() {
             return;
         }
-        let is_needed =
-            |object: &ObjectId| self.0.index.has_pending_reference(object) || self.0.index.references_object(object);
+        let is_needed = |object: &ObjectId| {
+            self.0.index.has_pending_entry_for_object(object) || self.0.index.references_object(object)
+        };
         let files = &self.0.files;
         let begun = self.0.clock.now();
-        let scanned = files.for_each_entry_file(|path| self.add_scanned_entry(path));
+        let scanned = files.for_each_entry_file(|path| self.index_entry_file(path));
         let tidied = files.remove_orphaned_objects(|| self.lock_object_files(), is_needed);
         match tidied.and(scanned) {
             Ok(entries) => {
@@ -42,8 +43,8 @@ impl Store {
         self.evict_in_background();
     }
 
-    /// Checks the index so that damage is found early. With `all`, reads every entry. Blocks.
-    pub(super) fn check_index(&self, all: bool) {
+    /// Checks the index so that damage is found early. With `all`, reads every entry. Blocks the calling thread.
+    pub(super) fn check_index_for_damage(&self, all: bool) {
         if let Err(fault) = self.0.index.check_consistency(all) {
             tracing::warn!(%fault, "the index cannot be read from the cache directory");
         }
@@ -51,12 +52,12 @@ impl Store {
 
     /// Returns how many times an unusable index has been replaced since the store was opened.
     pub fn index_replacement_count(&self) -> u64 {
-        self.0.index.loss_count()
+        self.0.index.replacement_count()
     }
 
     /// Returns whether the index was lost and has not been rebuilt yet.
     pub(super) fn is_index_lost(&self) -> bool {
-        self.0.index.loss_count() != self.0.filled.load(Ordering::Relaxed)
+        self.0.index.replacement_count() != self.0.filled.load(Ordering::Relaxed)
     }
 
     /// Starts rebuilding the index in the background if the index was lost, unless the cache directory is already being
@@ -75,11 +76,11 @@ impl Store {
 
     /// Adds the entry in the `.entry` file at `path` to the index, unless the entry is already indexed or was removed
     /// during the directory scan. If a crash left two versions under one key, the newer version is kept.
-    pub(super) fn add_scanned_entry(&self, path: &Path) {
+    pub(super) fn index_entry_file(&self, path: &Path) {
         self.wait_for_index_writer();
-        // The `naming` lock ensures that no other thread is publishing or deleting the object.
+        // Lock the object files, so that no other thread adds or deletes this object while its entry is being indexed.
         let _naming = self.lock_object_files();
-        let entry = match self.0.files.read_entry(path, self.0.clock.now()) {
+        let entry = match self.0.files.read_entry_file(path, self.0.clock.now()) {
             Ok(Some(entry)) => entry,
             Ok(None) => return drop(std::fs::remove_file(path)),
             Err(error) => return tracing::warn!(%error, "cannot add {} to the cache index", path.display()),

@@ -11,7 +11,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::files::{verify_checksum, with_checksum};
-use super::{Blob, Entry, Store, StoreInner};
+use super::{Blob, CacheEntry, Store, StoreInner};
 use crate::content::KeyHash;
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
@@ -24,10 +24,10 @@ const SCRUB_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);
 const SCRUB_BYTES_PER_SECOND_MAX: u64 = 4 * 1024 * 1024;
 
 /// Interval at which the scrub's progress is saved to disk.
-const PROGRESS_SAVE_INTERVAL: Duration = Duration::from_secs(10 * 60);
+const SCRUB_PROGRESS_SAVE_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 /// Delay before scrubbing begins, so that it does not compete with startup for the disk.
-const START_DELAY: Duration = Duration::from_secs(60);
+const SCRUB_START_DELAY: Duration = Duration::from_secs(60);
 
 /// Maximum time that the scrub thread sleeps. A newly cached object can be due for verification earlier than the object
 /// that the thread is waiting for.
@@ -47,15 +47,16 @@ impl ScrubProgress {
     }
 
     /// Returns the time at which the object with this key is due for verification.
-    fn verification_time_of(&self, key: u128) -> Timestamp {
-        // The top 16 bits of the key select one of 65,536 time slots in the scrub period.
+    fn verification_due_time(&self, key: u128) -> Timestamp {
+        // The top 16 bits of the key select one of 65,536 time slots in the 30 days over which all objects are
+        // verified.
         let part = u32::try_from(key >> 112).unwrap_or(u32::MAX);
         self.started + SCRUB_PERIOD / 65_536 * part
     }
 
-    /// Returns the progress to continue with at `now`. A new scrub pass starts once the current pass is complete and
-    /// `SCRUB_PERIOD` has passed since it began.
-    fn current_or_new_pass(self, now: Timestamp) -> Self {
+    /// Starts a new scrub pass (a verification of all cached objects) if the current pass is complete and began at
+    /// least `SCRUB_PERIOD` ago. Otherwise returns the current pass's progress unchanged.
+    fn start_new_pass_if_due(self, now: Timestamp) -> Self {
         let over = self.next.is_none() && now.since(self.started) >= SCRUB_PERIOD;
         // A start time in the future means that the clock is or was wrong, so start a new scrub pass.
         if over || self.started > now { Self::new(now) } else { self }
@@ -65,7 +66,7 @@ impl ScrubProgress {
 /// Runs the scrub thread until the store is closed or dropped.
 pub(super) fn run_scrubber(store: &Weak<StoreInner>, stop: &Receiver<()>) {
     tasks::set_lowest_thread_priority();
-    let mut wait = START_DELAY;
+    let mut wait = SCRUB_START_DELAY;
     let mut round = None;
     let mut saved_at = Timestamp::default();
     loop {
@@ -78,7 +79,7 @@ pub(super) fn run_scrubber(store: &Weak<StoreInner>, stop: &Receiver<()>) {
                 !matches!(stop.recv_timeout(nap), Err(RecvTimeoutError::Timeout))
             });
         }
-        if stopped || now.since(saved_at) >= PROGRESS_SAVE_INTERVAL {
+        if stopped || now.since(saved_at) >= SCRUB_PROGRESS_SAVE_INTERVAL {
             saved_at = now;
             store.save_scrub_progress(current);
         }
@@ -106,24 +107,24 @@ impl Store {
     /// call. The callback `nap` sleeps to limit the read rate, and returns true if scrubbing should stop.
     fn verify_next_object_if_due(&self, round: &mut ScrubProgress, mut nap: impl FnMut(Duration) -> bool) -> Duration {
         let now = self.0.clock.now();
-        if *round != round.current_or_new_pass(now) {
-            *round = round.current_or_new_pass(now);
-            self.check_index(true);
+        if *round != round.start_new_pass_if_due(now) {
+            *round = round.start_new_pass_if_due(now);
+            self.check_index_for_damage(true);
         }
         let Some(from) = round.next else { return (round.started + SCRUB_PERIOD).since(now) };
         let mut found = None;
-        let walked = self.0.index.walk(KeyHash(from.to_be_bytes()), |entry| {
+        let walked = self.0.index.walk_entries_from(KeyHash(from.to_be_bytes()), |entry| {
             found = Some(entry);
             false
         });
-        let key = |entry: &Entry| u128::from_be_bytes(entry.key.0);
+        let key = |entry: &CacheEntry| u128::from_be_bytes(entry.key.0);
         let Some(entry) = found.filter(|entry| key(entry) >= from) else {
             // No key is left, so the scrub pass is complete. If the index could not be read, keep the position and try
             // again later.
             round.next = round.next.filter(|_| walked.is_err());
             return SCRUB_SLEEP_MAX;
         };
-        let wait = round.verification_time_of(key(&entry)).since(now);
+        let wait = round.verification_due_time(key(&entry)).since(now);
         if !wait.is_zero() {
             return wait;
         }
@@ -154,15 +155,15 @@ impl Store {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::tests::{corrupt_byte, put, store_in};
+    use crate::store::tests::{cache_content, corrupt_cached_byte, open_store_in};
 
     #[test]
     fn scrub_times_of_keys_are_spread_evenly_over_the_month() {
         let round = ScrubProgress::new(Timestamp(1000));
-        assert_eq!(round.verification_time_of(0), Timestamp(1000));
-        let middle = round.verification_time_of(u128::MAX / 2 + 1).since(round.started);
+        assert_eq!(round.verification_due_time(0), Timestamp(1000));
+        let middle = round.verification_due_time(u128::MAX / 2 + 1).since(round.started);
         assert!(middle.abs_diff(SCRUB_PERIOD / 2) < Duration::from_secs(60), "{middle:?}");
-        let last = round.verification_time_of(u128::MAX).since(round.started);
+        let last = round.verification_due_time(u128::MAX).since(round.started);
         assert!(last < SCRUB_PERIOD && SCRUB_PERIOD - last < Duration::from_secs(60), "{last:?}");
     }
 
@@ -170,22 +171,22 @@ mod tests {
     fn scrub_pass_restarts_after_a_month_or_when_clock_goes_back() {
         let (start, late) = (Timestamp(5), Timestamp(5) + SCRUB_PERIOD);
         let round = ScrubProgress { started: start, next: Some(7) };
-        assert_eq!(round.current_or_new_pass(late), round, "a late round continues from its position");
+        assert_eq!(round.start_new_pass_if_due(late), round, "a late round continues from its position");
         let done = ScrubProgress { next: None, ..round };
-        assert_eq!(done.current_or_new_pass(Timestamp(late.0 - 1)), done);
-        assert_eq!(done.current_or_new_pass(late), ScrubProgress::new(late));
-        assert_eq!(ScrubProgress::new(late).current_or_new_pass(start), ScrubProgress::new(start));
+        assert_eq!(done.start_new_pass_if_due(Timestamp(late.0 - 1)), done);
+        assert_eq!(done.start_new_pass_if_due(late), ScrubProgress::new(late));
+        assert_eq!(ScrubProgress::new(late).start_new_pass_if_due(start), ScrubProgress::new(start));
     }
 
     #[tokio::test]
     async fn scrub_covers_all_objects_across_restarts_and_removes_damaged_ones() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut store, clock) = store_in(&dir);
+        let (mut store, clock) = open_store_in(&dir);
         for i in 0..20u8 {
-            put(&store, &format!("http://example.org/p{i}"), &vec![i; 100_000]).await;
+            cache_content(&store, &format!("http://example.org/p{i}"), &vec![i; 100_000]).await;
         }
-        store.flush();
-        corrupt_byte(&store, "http://example.org/p3", 70_000);
+        store.wait_until_entries_written();
+        corrupt_cached_byte(&store, "http://example.org/p3", 70_000);
         let start = clock.now();
         store.save_scrub_progress(&ScrubProgress::new(start));
         let (mut napped, mut hours_with_work) = (Duration::ZERO, 0);
@@ -194,7 +195,7 @@ mod tests {
                 // Simulate a restart.
                 store.close();
                 drop(store);
-                store = Store::open(crate::store::tests::options(&dir, &clock)).unwrap();
+                store = Store::open(crate::store::tests::example_store_options(&dir, &clock)).unwrap();
             }
             let mut round = store.load_scrub_progress();
             let before = round.next;
@@ -209,18 +210,18 @@ mod tests {
         }
         assert_eq!(store.load_scrub_progress(), ScrubProgress::new(start + SCRUB_PERIOD), "the next round has begun");
         assert!(hours_with_work > 15, "scrubbing was spread over {hours_with_work} hours");
-        // Only the 19 intact objects count towards the scrub's rate limit.
+        // The scrub sleeps after each intact object to limit its read rate, and 19 of the objects are intact.
         assert_eq!(napped, Duration::from_millis(100_000 * 1000 / SCRUB_BYTES_PER_SECOND_MAX) * 19);
-        store.flush();
+        store.wait_until_entries_written();
         assert_eq!(store.usage().objects, 19);
     }
 
     #[tokio::test]
     async fn interrupted_scrub_repeats_current_object() {
         let dir = tempfile::tempdir().unwrap();
-        let (store, clock) = store_in(&dir);
-        put(&store, "http://example.org/p", &vec![1; 100_000]).await;
-        store.flush();
+        let (store, clock) = open_store_in(&dir);
+        cache_content(&store, "http://example.org/p", &vec![1; 100_000]).await;
+        store.wait_until_entries_written();
         let mut round = ScrubProgress::new(clock.now());
         clock.advance(SCRUB_PERIOD);
         let before = round;

@@ -1,26 +1,27 @@
 //! Reads the size and usage statistics of index entries for display. A scan here is several times faster than one that
-//! builds each [`Entry`], because it skips an unwanted entry after reading only its URL and never copies the headers.
+//! builds each [`CacheEntry`], because it skips an unwanted entry after reading only its URL and never copies the
+//! headers.
 
 use std::sync::Arc;
 
 use serde::Deserialize;
 
-use super::{Entry, ObjectId, Store};
+use super::{CacheEntry, ObjectId, Store};
 use crate::content::{Digest, KeyHash};
-use crate::family::Class;
+use crate::family::ContentClass;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 
 /// Number of index entries read per redb transaction. Transactions are kept short because redb cannot reuse freed pages
 /// while one is open.
-const ENTRIES_PER_TRANSACTION: usize = 8192;
+const ENTRIES_PER_READ_TRANSACTION: usize = 8192;
 
 /// The URL, size and usage statistics of an index entry, without its HTTP headers.
 #[derive(Debug, Clone, Copy)]
 pub struct EntrySummary<'a> {
     pub url: &'a str,
     pub key: KeyHash,
-    pub class: Class,
+    pub class: ContentClass,
     pub object: ObjectId,
     pub size: u64,
     /// The number of client requests that were served from this entry.
@@ -33,7 +34,7 @@ pub struct EntrySummary<'a> {
 struct BorrowedEntry<'a> {
     url: &'a str,
     key: KeyHash,
-    class: Class,
+    class: ContentClass,
     object: ObjectId,
     size: u64,
     _status: u16,
@@ -51,16 +52,16 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the index cannot be read.
-    pub fn for_each_summary(
+    pub fn for_each_entry_summary(
         &self,
         is_wanted: impl Fn(&str) -> bool,
         mut each: impl FnMut(EntrySummary<'_>),
     ) -> Result<(), Fault> {
-        self.flush();
-        let touched = self.lock_unwritten_usage().clone();
+        self.wait_until_entries_written();
+        let touched = self.lock_unwritten_hit_stats().clone();
         let mut next = Some(KeyHash([0; 16]));
         while let Some(from) = next {
-            next = self.0.index.visit_encoded_entries_from(from, ENTRIES_PER_TRANSACTION, |bytes| {
+            next = self.0.index.visit_encoded_entries_from(from, ENTRIES_PER_READ_TRANSACTION, |bytes| {
                 if postcard::take_from_bytes::<&str>(bytes).is_ok_and(|(url, _)| is_wanted(url))
                     && let Ok((entry, _)) = postcard::take_from_bytes::<BorrowedEntry<'_>>(bytes)
                 {
@@ -76,11 +77,12 @@ impl Store {
 
     /// Calls `each` with the summary of every key in `keys` that has an index entry. The entries' usage statistics are
     /// not updated. Blocks on the disk.
-    pub fn summarise_keys(&self, keys: &[KeyHash], mut each: impl FnMut(EntrySummary<'_>)) {
+    pub fn summarise_entries_for_keys(&self, keys: &[KeyHash], mut each: impl FnMut(EntrySummary<'_>)) {
         for entry in keys.iter().filter_map(|key| self.0.index.look_up(key).ok().flatten()) {
-            let Entry { key, class, object, size, .. } = *entry;
-            let (url, hits, used_at) = (entry.url.as_str(), hits_from_use_count(entry.use_count()), entry.used_at());
-            let touched = self.lock_unwritten_usage().get(&key).cloned();
+            let CacheEntry { key, class, object, size, .. } = *entry;
+            let (url, hits, used_at) =
+                (entry.url.as_str(), hits_from_use_count(entry.use_count()), entry.last_used_at());
+            let touched = self.lock_unwritten_hit_stats().get(&key).cloned();
             let summary = EntrySummary { url, key, class, object, size, hits, used_at };
             each(self.with_unwritten_hits(summary, touched.as_ref()));
         }
@@ -88,12 +90,16 @@ impl Store {
 
     /// Updates `summary` with recent hits that are recorded only in memory. Hits are written to the index only once a
     /// minute.
-    fn with_unwritten_hits<'a>(&self, mut summary: EntrySummary<'a>, touched: Option<&Arc<Entry>>) -> EntrySummary<'a> {
+    fn with_unwritten_hits<'a>(
+        &self,
+        mut summary: EntrySummary<'a>,
+        touched: Option<&Arc<CacheEntry>>,
+    ) -> EntrySummary<'a> {
         let hot = self.0.hot.peek(&summary.key);
         for entry in hot.as_ref().map(|hot| &hot.entry).into_iter().chain(touched) {
             if entry.object == summary.object {
                 summary.hits = summary.hits.max(hits_from_use_count(entry.use_count()));
-                summary.used_at = summary.used_at.max(entry.used_at());
+                summary.used_at = summary.used_at.max(entry.last_used_at());
             }
         }
         summary
@@ -109,20 +115,20 @@ fn hits_from_use_count(uses: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::tests::{put, store_in};
+    use crate::store::tests::{cache_content, open_store_in};
 
     #[tokio::test]
     async fn summaries_match_the_entries_and_include_unwritten_hits() {
         let dir = tempfile::tempdir().unwrap();
-        let (store, clock) = store_in(&dir);
-        put(&store, "http://example.org/a", b"one").await;
-        let entry = put(&store, "http://example.org/b", b"three").await;
-        store.flush();
+        let (store, clock) = open_store_in(&dir);
+        cache_content(&store, "http://example.org/a", b"one").await;
+        let entry = cache_content(&store, "http://example.org/b", b"three").await;
+        store.wait_until_entries_written();
         (0..2).for_each(|_| store.record_hit(&entry, clock.now()));
         let mut found = Vec::new();
         let mut collect = |it: EntrySummary<'_>| found.push((it.key, it.object, it.size, it.hits, it.used_at));
-        store.for_each_summary(|url| url.ends_with("/b"), &mut collect).unwrap();
-        store.summarise_keys(&[entry.key, KeyHash([0; 16])], &mut collect);
+        store.for_each_entry_summary(|url| url.ends_with("/b"), &mut collect).unwrap();
+        store.summarise_entries_for_keys(&[entry.key, KeyHash([0; 16])], &mut collect);
         assert_eq!(found, [(entry.key, entry.object, 5, 2, clock.now()); 2]);
     }
 }

@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
-use super::{Blob, Entry, Store, run_blocking};
+use super::{Blob, CacheEntry, Store, run_blocking};
 use crate::content::KeyHash;
 use crate::fault::Fault;
 
 /// Number of entries read per transaction when iterating over the whole index.
 const ENTRIES_PER_READ_TRANSACTION: usize = 256;
 
-/// The results of verifying all cached objects with [`Store::verify`].
+/// The results of verifying all cached objects with [`Store::verify_all_objects`].
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct VerifyReport {
     pub checked: u64,
@@ -23,8 +23,8 @@ pub struct VerifyReport {
 
 impl Store {
     /// Calls `each` for every entry, in key order. Blocks until all entries have been read.
-    pub fn for_each_entry(&self, each: impl FnMut(Arc<Entry>)) -> Result<(), Fault> {
-        self.flush();
+    pub fn for_each_entry(&self, each: impl FnMut(Arc<CacheEntry>)) -> Result<(), Fault> {
+        self.wait_until_entries_written();
         self.for_each_written_entry(each)
     }
 
@@ -32,8 +32,8 @@ impl Store {
     pub fn report_all_entries_to_observer(&self) -> Result<(), Fault> {
         let Some(watcher) = self.0.watcher.get() else { return Ok(()) };
         self.for_each_written_entry(|entry| {
-            // Look the entry up again under the `order` lock, because it may have been removed since it was read from
-            // the index.
+            // The entry may have been removed since it was read from the index, so look it up again while holding the
+            // lock that serialises changes to entries.
             let _order = self.lock_entry_changes();
             if self.0.index.look_up(&entry.key).is_ok_and(|known| known.is_some()) {
                 watcher.on_stored(&entry);
@@ -43,10 +43,13 @@ impl Store {
     }
 
     /// Verifies all objects and removes the damaged ones. Calls `progress` with the report so far after each object.
-    pub async fn verify(&self, progress: impl Fn(&VerifyReport) + Send + 'static) -> Result<VerifyReport, Fault> {
+    pub async fn verify_all_objects(
+        &self,
+        progress: impl Fn(&VerifyReport) + Send + 'static,
+    ) -> Result<VerifyReport, Fault> {
         let store = self.clone();
         run_blocking("verify", move || {
-            store.flush();
+            store.wait_until_entries_written();
             let (mut report, mut whole) = (VerifyReport::default(), HashSet::new());
             store.for_each_written_entry(|entry| {
                 // Most objects have two keys, a URL and a digest, but need to be verified only once.
@@ -55,7 +58,8 @@ impl Store {
                 }
                 report.checked += 1;
                 report.bytes += entry.size;
-                let checked = Blob::open(&store.0.files, &entry, &store.0.clock).and_then(|blob| blob.verify_all());
+                let checked =
+                    Blob::open(&store.0.files, &entry, &store.0.clock).and_then(|blob| blob.verify_whole_file());
                 match checked {
                     Ok(_) => drop(whole.insert(entry.object)),
                     Err(fault) if store.remove_if_damaged(&entry, &fault) => report.damaged.push(entry.url.to_string()),
@@ -70,7 +74,7 @@ impl Store {
 
     /// Calls `each` for every entry in the on-disk index that has no unwritten change. No transaction is open during
     /// the calls, so redb can reuse freed pages. Blocks on the disk.
-    pub(super) fn for_each_written_entry(&self, mut each: impl FnMut(Arc<Entry>)) -> Result<(), Fault> {
+    pub(super) fn for_each_written_entry(&self, mut each: impl FnMut(Arc<CacheEntry>)) -> Result<(), Fault> {
         let mut next = Some(0u128);
         while let Some(from) = next {
             let page = self.0.index.read_entries_from(KeyHash(from.to_be_bytes()), ENTRIES_PER_READ_TRANSACTION)?;
@@ -80,7 +84,7 @@ impl Store {
                 each(entry);
             }
         }
-        self.0.index.mark_fully_read();
+        self.0.index.mark_bloom_filter_complete();
         Ok(())
     }
 }

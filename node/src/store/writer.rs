@@ -5,13 +5,13 @@ use std::sync::Weak;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
-use super::changes::CHANGES_PER_BATCH_MAX;
+use super::changes::INDEX_CHANGES_PER_BATCH_MAX;
 use super::index::IndexChange;
-use super::lookup::USAGE_WRITE_INTERVAL;
+use super::lookup::HIT_STATS_WRITE_INTERVAL;
 use super::{Store, StoreInner};
 
 /// How long the index writer thread waits for more changes to write in the same batch.
-const BATCH_COLLECTION_DELAY: Duration = Duration::from_millis(50);
+const INDEX_WRITE_BATCHING_DELAY: Duration = Duration::from_millis(50);
 
 /// Delay before the index writer thread retries a batch of changes that could not be written.
 const INDEX_WRITE_RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -23,22 +23,22 @@ pub(super) fn run_index_writer(store: &Weak<StoreInner>, queue: &Receiver<IndexC
     let mut failing = false;
     let mut flushed_at = None;
     loop {
-        let ended = match queue.recv_timeout(if failing { INDEX_WRITE_RETRY_DELAY } else { USAGE_WRITE_INTERVAL }) {
+        let ended = match queue.recv_timeout(if failing { INDEX_WRITE_RETRY_DELAY } else { HIT_STATS_WRITE_INTERVAL }) {
             Ok(change) => {
                 batch.push(change);
-                std::thread::sleep(BATCH_COLLECTION_DELAY);
-                batch.extend(queue.try_iter().take(CHANGES_PER_BATCH_MAX));
+                std::thread::sleep(INDEX_WRITE_BATCHING_DELAY);
+                batch.extend(queue.try_iter().take(INDEX_CHANGES_PER_BATCH_MAX));
                 false
             }
             Err(RecvTimeoutError::Timeout) => false,
             Err(RecvTimeoutError::Disconnected) => true,
         };
         let Some(store) = store.upgrade().map(Store) else { return false };
-        let written = batch.is_empty() || store.write_batch(&batch);
+        let written = batch.is_empty() || store.write_index_batch(&batch);
         if written {
             batch.clear();
         } else {
-            let surplus = batch.len().saturating_sub(CHANGES_PER_BATCH_MAX);
+            let surplus = batch.len().saturating_sub(INDEX_CHANGES_PER_BATCH_MAX);
             store.discard_unwritten_changes(&batch[..surplus]);
             batch.drain(..surplus);
         }
@@ -54,10 +54,10 @@ pub(super) fn run_index_writer(store: &Weak<StoreInner>, queue: &Receiver<IndexC
         store.start_index_rebuild_if_lost();
         store.start_eviction_if_over_limit();
         let now = store.0.clock.now();
-        if ended || now.since(*flushed_at.get_or_insert(now)) >= USAGE_WRITE_INTERVAL {
+        if ended || now.since(*flushed_at.get_or_insert(now)) >= HIT_STATS_WRITE_INTERVAL {
             flushed_at = Some(now);
             if written {
-                store.write_usage_statistics();
+                store.write_hit_stats();
             }
             store.delete_expired_suspended_downloads();
             store.resume_caching_if_disk_recovered();
@@ -70,8 +70,8 @@ pub(super) fn run_index_writer(store: &Weak<StoreInner>, queue: &Receiver<IndexC
 
 impl Store {
     /// Writes a batch of changes to the index. Returns false if the write failed and must be retried.
-    fn write_batch(&self, batch: &[IndexChange]) -> bool {
-        match self.0.commit(batch) {
+    fn write_index_batch(&self, batch: &[IndexChange]) -> bool {
+        match self.0.commit_index_changes(batch) {
             Ok(()) => true,
             Err(fault) => {
                 tracing::debug!(%fault, "cannot write a batch of changes to the cache index");
@@ -82,18 +82,18 @@ impl Store {
 
     /// Writes the use counts and timestamps of recently used or revalidated entries to the index. It runs once a
     /// minute, so a crash loses at most a minute of these statistics.
-    pub(super) fn write_usage_statistics(&self) {
+    pub(super) fn write_hit_stats(&self) {
         let now = self.0.clock.now();
         let touched: Vec<_> = {
-            let mut touched = self.lock_unwritten_usage();
+            let mut touched = self.lock_unwritten_hit_stats();
             let all = touched.values().cloned().map(IndexChange::Touch).collect();
-            // Keep recently used entries queued for the next write, because `record_repeated_hit` does not queue an
-            // entry again while it is in constant use.
-            touched.retain(|_, entry| now.since(entry.used_at()) <= USAGE_WRITE_INTERVAL);
+            // Keep recently used entries queued, so that their statistics are written next time too. To avoid taking a
+            // lock, `record_repeated_hit` assumes that an entry used within the last interval is still queued.
+            touched.retain(|_, entry| now.since(entry.last_used_at()) <= HIT_STATS_WRITE_INTERVAL);
             all
         };
-        for batch in touched.chunks(CHANGES_PER_BATCH_MAX) {
-            self.write_batch(batch);
+        for batch in touched.chunks(INDEX_CHANGES_PER_BATCH_MAX) {
+            self.write_index_batch(batch);
         }
     }
 }

@@ -16,13 +16,13 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use super::status::Request;
+use super::status::LoggedRequest;
 use super::{AccessRecord, format, log_search};
 use crate::config;
 use crate::fault::Fault;
 
 /// The maximum number of bytes of access log lines that wait to be written. Lines that do not fit are dropped.
-const QUEUED_BYTES_MAX: usize = 1024 * 1024;
+const QUEUED_LOG_BYTES_MAX: usize = 1024 * 1024;
 
 /// The size in bytes above which the log file is rotated.
 const LOG_FILE_BYTES_MAX: u64 = 256 * 1024 * 1024;
@@ -62,13 +62,14 @@ struct LineQueue {
 }
 
 impl AccessLog {
-    /// Opens the file for appending (mode 0640) and starts the writer thread. Returns `None` if the log is disabled.
+    /// Opens the access log for appending (mode 0640) and starts the thread that writes it. Returns `None` if the log
+    /// is disabled.
     pub fn open(form: config::AccessLog, path: &Path) -> Result<Option<Self>, Fault> {
         if form == config::AccessLog::Off {
             return Ok(None);
         }
         let operation = || format!("open the access log {}", path.display());
-        let file = LogOutput::open(path.to_owned()).map_err(|e| Fault::disk(operation(), &e))?;
+        let file = OpenLogFile::open(path.to_owned()).map_err(|e| Fault::from_disk_error(operation(), &e))?;
         let shared = Arc::new(SharedWriterState::default());
         let theirs = shared.clone();
         let writer = std::thread::Builder::new()
@@ -92,7 +93,7 @@ impl AccessLog {
 
     fn enqueue(&self, line: &[u8]) {
         let mut queue = self.shared.lock_queue();
-        if queue.pending.len() + line.len() > QUEUED_BYTES_MAX {
+        if queue.pending.len() + line.len() > QUEUED_LOG_BYTES_MAX {
             drop(queue);
             self.shared.dropped.fetch_add(1, Ordering::Relaxed);
             return;
@@ -106,7 +107,7 @@ impl AccessLog {
     }
 
     /// Returns the number of lines that were lost because the disk was too slow or a write failed.
-    pub fn dropped_lines(&self) -> u64 {
+    pub fn dropped_line_count(&self) -> u64 {
         self.shared.dropped.load(Ordering::Relaxed)
     }
 
@@ -118,7 +119,7 @@ impl AccessLog {
 
     /// Returns the most recent requests whose log line contains `part` and whose URL satisfies `wanted`, newest first.
     /// Blocks on the disk.
-    pub fn search(&self, part: &str, wanted: impl Fn(&str) -> bool) -> Vec<Request> {
+    pub fn search(&self, part: &str, wanted: impl Fn(&str) -> bool) -> Vec<LoggedRequest> {
         self.flush();
         log_search::search(&[&rotated_path(&self.path), &self.path], part, wanted)
     }
@@ -153,7 +154,7 @@ impl SharedWriterState {
     /// if the queue is a quarter full, or if the log is being flushed or closed.
     fn collect_batch(&self) -> MutexGuard<'_, LineQueue> {
         let idle = |q: &mut LineQueue| q.pending.is_empty() && !q.reopen && !q.closing && !q.flush;
-        let gathering = |q: &mut LineQueue| q.pending.len() < QUEUED_BYTES_MAX / 4 && !q.closing && !q.flush;
+        let gathering = |q: &mut LineQueue| q.pending.len() < QUEUED_LOG_BYTES_MAX / 4 && !q.closing && !q.flush;
         let mut queue = self.lock_queue();
         self.work.wait_while(&mut queue, idle);
         self.work.wait_while_for(&mut queue, gathering, WRITE_BATCH_DELAY);
@@ -162,7 +163,7 @@ impl SharedWriterState {
 }
 
 /// Runs the main loop of the writer thread.
-fn write_until_closed(shared: &SharedWriterState, mut output: LogOutput) {
+fn write_until_closed(shared: &SharedWriterState, mut output: OpenLogFile) {
     let mut lines = Vec::new();
     let mut failing = false;
     loop {
@@ -207,13 +208,13 @@ fn rotated_path(path: &Path) -> PathBuf {
 }
 
 /// The open log file and its current size.
-struct LogOutput {
+struct OpenLogFile {
     path: PathBuf,
     file: File,
     len: u64,
 }
 
-impl LogOutput {
+impl OpenLogFile {
     fn open(path: PathBuf) -> io::Result<Self> {
         let mut options = OpenOptions::new();
         let file = options.append(true).create(true).mode(0o640).open(&path)?;
@@ -241,9 +242,9 @@ impl LogOutput {
 mod tests {
     use super::*;
     use crate::os::clock::Timestamp;
-    use crate::telemetry::{Outcome, Subject};
+    use crate::telemetry::{Outcome, RequestedContentKind};
 
-    fn record(url: &str) -> AccessRecord<'_> {
+    fn example_record(url: &str) -> AccessRecord<'_> {
         AccessRecord {
             finished: Timestamp(0),
             elapsed: Duration::ZERO,
@@ -253,7 +254,7 @@ mod tests {
             status: 200,
             bytes: 0,
             outcome: Outcome::Hit,
-            subject: Subject::Other,
+            subject: RequestedContentKind::Other,
             from: None,
             content_type: None,
             user_agent: None,
@@ -276,13 +277,15 @@ mod tests {
         std::thread::scope(|scope| {
             for t in 0..4 {
                 let log = &log;
-                scope.spawn(move || (0..500).for_each(|i| log.write(&record(&format!("http://example.org/{t}/{i}")))));
+                scope.spawn(move || {
+                    (0..500).for_each(|i| log.write(&example_record(&format!("http://example.org/{t}/{i}"))))
+                });
             }
         });
         log.flush();
         assert_eq!(read_lines(&path).len(), 2000);
         assert!(read_lines(&path).iter().all(|l| l.split_whitespace().count() == 10));
-        assert_eq!(log.dropped_lines(), 0);
+        assert_eq!(log.dropped_line_count(), 0);
     }
 
     #[test]
@@ -290,12 +293,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (path, moved) = (dir.path().join("access.log"), dir.path().join("moved"));
         let log = AccessLog::open(config::AccessLog::Json, &path).unwrap().unwrap();
-        log.write(&record("http://example.org/1"));
+        log.write(&example_record("http://example.org/1"));
         log.flush();
         std::fs::rename(&path, &moved).unwrap();
         log.reopen();
         log.flush();
-        log.write(&record("http://example.org/2"));
+        log.write(&example_record("http://example.org/2"));
         drop(log);
         assert_eq!(read_lines(&moved).len(), 1);
         assert!(read_lines(&path)[0].contains("example.org/2"));
@@ -306,24 +309,24 @@ mod tests {
         let log =
             AccessLog { form: config::AccessLog::Squid, path: PathBuf::new(), shared: Arc::default(), writer: None };
         let url = format!("http://example.org/{}", "x".repeat(3000));
-        (0..500).for_each(|_| log.write(&record(&url)));
-        assert!(log.shared.lock_queue().pending.len() <= QUEUED_BYTES_MAX);
-        assert!(log.dropped_lines() > 100);
+        (0..500).for_each(|_| log.write(&example_record(&url)));
+        assert!(log.shared.lock_queue().pending.len() <= QUEUED_LOG_BYTES_MAX);
+        assert!(log.dropped_line_count() > 100);
     }
 
     #[test]
     fn failed_writes_count_as_dropped_lines() {
         let log = AccessLog::open(config::AccessLog::Squid, Path::new("/dev/full")).unwrap().unwrap();
-        (0..3).for_each(|_| log.write(&record("http://example.org/")));
+        (0..3).for_each(|_| log.write(&example_record("http://example.org/")));
         log.flush();
-        assert_eq!(log.dropped_lines(), 3);
+        assert_eq!(log.dropped_line_count(), 3);
     }
 
     #[test]
     fn oversized_file_is_rotated() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("access.log");
-        let mut output = LogOutput::open(path.clone()).unwrap();
+        let mut output = OpenLogFile::open(path.clone()).unwrap();
         output.write(b"old\n").unwrap();
         output.len = LOG_FILE_BYTES_MAX + 1;
         output.write(b"new\n").unwrap();

@@ -41,21 +41,21 @@ struct Shard<const N: usize>([AtomicU64; N]);
 
 impl Counter {
     pub(super) fn new(name: &'static str, help: &'static str) -> Self {
-        Self::labelled(name, help, |_| Labels::new())
+        Self::with_labels(name, help, |_| Labels::new())
     }
 
     pub(super) fn add(&self, by: u64) {
         self.add_to_series(0, by);
     }
 
-    pub(super) fn total(&self) -> u64 {
-        self.count(0)
+    pub(super) fn unlabelled_value(&self) -> u64 {
+        self.series_value(0)
     }
 }
 
 impl<const N: usize> Counter<N> {
     /// Creates a counter with `N` series. `labels` maps the index of a series to its labels.
-    pub(super) fn labelled(name: &'static str, help: &'static str, labels: fn(usize) -> Labels) -> Self {
+    pub(super) fn with_labels(name: &'static str, help: &'static str, labels: fn(usize) -> Labels) -> Self {
         let shard = |_| Shard(std::array::from_fn(|_| AtomicU64::new(0)));
         Self { name, help, labels, shards: std::array::from_fn(shard) }
     }
@@ -64,16 +64,16 @@ impl<const N: usize> Counter<N> {
         self.shards[current_thread_shard()].0[place].fetch_add(by, Ordering::Relaxed);
     }
 
-    pub(super) fn count(&self, place: usize) -> u64 {
+    pub(super) fn series_value(&self, place: usize) -> u64 {
         self.shards.iter().map(|shard| shard.0[place].load(Ordering::Relaxed)).sum()
     }
 }
 
 impl<const N: usize> Metric for Counter<N> {
     fn export(&self, page: &mut MetricsPage) {
-        page.write_family(self.name, "counter", self.help);
+        page.start_metric_family(self.name, "counter", self.help);
         for place in 0..N {
-            page.write_sample(&(self.labels)(place), self.count(place));
+            page.write_sample(&(self.labels)(place), self.series_value(place));
         }
     }
 }
@@ -109,7 +109,7 @@ impl SingleLabelCounter {
 
 impl Metric for SingleLabelCounter {
     fn export(&self, page: &mut MetricsPage) {
-        page.write_family(self.name, "counter", self.help);
+        page.start_metric_family(self.name, "counter", self.help);
         for (label, count) in self.counts.lock().iter() {
             page.write_sample(&[(self.label, label)], count);
         }
@@ -120,7 +120,7 @@ impl Metric for SingleLabelCounter {
 mod tests {
     use super::*;
 
-    fn exported(metric: &dyn Metric) -> Vec<String> {
+    fn exported_sample_lines(metric: &dyn Metric) -> Vec<String> {
         let mut page = MetricsPage::default();
         metric.export(&mut page);
         page.into_text().lines().filter(|line| !line.starts_with('#')).map(str::to_owned).collect()
@@ -128,7 +128,7 @@ mod tests {
 
     #[test]
     fn concurrent_increments_are_all_counted() {
-        let (total, pairs) = (Counter::new("a_total", "A."), Counter::<2>::labelled("b_total", "B.", |_| vec![]));
+        let (total, pairs) = (Counter::new("a_total", "A."), Counter::<2>::with_labels("b_total", "B.", |_| vec![]));
         std::thread::scope(|scope| {
             for _ in 0..20 {
                 scope.spawn(|| {
@@ -139,17 +139,17 @@ mod tests {
                 });
             }
         });
-        assert_eq!((total.total(), pairs.count(0), pairs.count(1)), (60_000, 0, 40_000));
+        assert_eq!((total.unlabelled_value(), pairs.series_value(0), pairs.series_value(1)), (60_000, 0, 40_000));
     }
 
     #[test]
     fn series_are_exported_as_zero_before_the_first_event() {
         let labels = |place| vec![("kind", ["x", "y"][place])];
-        let counter = Counter::<2>::labelled("b_total", "B.", labels);
+        let counter = Counter::<2>::with_labels("b_total", "B.", labels);
         let words = SingleLabelCounter::new("c_total", "C.", "cause", &["corrupt"]);
-        assert_eq!(exported(&counter), ["b_total{kind=\"x\"} 0", "b_total{kind=\"y\"} 0"]);
-        assert_eq!(exported(&words), ["c_total{cause=\"corrupt\"} 0"]);
+        assert_eq!(exported_sample_lines(&counter), ["b_total{kind=\"x\"} 0", "b_total{kind=\"y\"} 0"]);
+        assert_eq!(exported_sample_lines(&words), ["c_total{cause=\"corrupt\"} 0"]);
         words.add("new");
-        assert_eq!(exported(&words), ["c_total{cause=\"corrupt\"} 0", "c_total{cause=\"new\"} 1"]);
+        assert_eq!(exported_sample_lines(&words), ["c_total{cause=\"corrupt\"} 0", "c_total{cause=\"new\"} 1"]);
     }
 }

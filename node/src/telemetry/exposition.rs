@@ -11,7 +11,7 @@ pub(super) struct MetricsPage {
 }
 
 impl MetricsPage {
-    pub(super) fn write_family(&mut self, name: &'static str, kind: &str, help: &str) {
+    pub(super) fn start_metric_family(&mut self, name: &'static str, kind: &str, help: &str) {
         self.family = name;
         // Writing to a `String` cannot fail.
         let _ = write!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}\n");
@@ -30,8 +30,8 @@ impl MetricsPage {
     }
 
     /// Adds a metric family that consists of a single sample without labels.
-    pub(super) fn write_value(&mut self, name: &'static str, kind: &str, help: &str, value: impl Display) {
-        self.write_family(name, kind, help);
+    pub(super) fn write_unlabelled_metric(&mut self, name: &'static str, kind: &str, help: &str, value: impl Display) {
+        self.start_metric_family(name, kind, help);
         self.write_sample(&[], value);
     }
 

@@ -1,11 +1,11 @@
-//! A short list of recent failures for display, in which repeated failures are merged. The fault metrics are counted
-//! separately.
+//! A short list of recent failures for the web UI and `imirror status`, in which repeated failures are merged. The
+//! Prometheus error counters do not depend on this list.
 
 use std::collections::VecDeque;
 
 use parking_lot::Mutex;
 
-use super::status::Failure;
+use super::status::RecentFailure;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 
@@ -17,7 +17,7 @@ const FAILURE_TEXT_CHARS_MAX: usize = 300;
 
 /// The most recent failures, newest first.
 #[derive(Debug, Default)]
-pub(super) struct RecentFailures(Mutex<VecDeque<Failure>>);
+pub(super) struct RecentFailures(Mutex<VecDeque<RecentFailure>>);
 
 impl RecentFailures {
     /// Adds a fault to the list of recent failures. Malformed requests are ignored, because they are the client's
@@ -26,22 +26,22 @@ impl RecentFailures {
         if matches!(fault.cause, Cause::BadRequest { .. } | Cause::LongUrl { .. }) {
             return;
         }
-        let subject = truncate(subject.split('?').next().unwrap_or_default());
-        let why = truncate(&fault.to_string());
+        let subject = truncate_failure_text(subject.split('?').next().unwrap_or_default());
+        let why = truncate_failure_text(&fault.to_string());
         let mut failures = self.0.lock();
         let same = failures.iter().position(|known| known.what == subject && known.why == why);
         let before = same.and_then(|place| failures.remove(place)).map_or(0, |known| known.times);
-        failures.push_front(Failure { at, what: subject, why, times: before + 1 });
+        failures.push_front(RecentFailure { at, what: subject, why, times: before + 1 });
         failures.truncate(RECENT_FAILURES_MAX);
     }
 
     /// Returns the recorded failures, newest first.
-    pub(super) fn latest(&self) -> Vec<Failure> {
+    pub(super) fn latest(&self) -> Vec<RecentFailure> {
         self.0.lock().iter().cloned().collect()
     }
 }
 
-fn truncate(text: &str) -> String {
+fn truncate_failure_text(text: &str) -> String {
     match text.char_indices().nth(FAILURE_TEXT_CHARS_MAX) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text.to_owned(),

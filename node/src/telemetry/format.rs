@@ -36,14 +36,14 @@ fn write_squid_line(r: &AccessRecord<'_>, out: &mut String) -> fmt::Result {
         r.finished.0 % 1000,
         r.elapsed.as_millis(),
         r.client.to_canonical(),
-        r.outcome.squid_code(r.status),
+        r.outcome.squid_result_code(r.status),
         if r.aborted { "_ABORTED" } else { "" },
         r.status,
         r.bytes,
-        LogField(r.method, LOG_FIELD_BYTES_MAX),
-        LogField(&redacted_url(r.url), LOGGED_URL_BYTES_MAX),
-        LogField(r.from.unwrap_or("HIER_NONE/-"), LOG_FIELD_BYTES_MAX),
-        LogField(media_type(r.content_type), LOG_FIELD_BYTES_MAX),
+        UnquotedLogField(r.method, LOG_FIELD_BYTES_MAX),
+        UnquotedLogField(&redacted_url(r.url), LOGGED_URL_BYTES_MAX),
+        UnquotedLogField(r.from.unwrap_or("HIER_NONE/-"), LOG_FIELD_BYTES_MAX),
+        UnquotedLogField(media_type(r.content_type), LOG_FIELD_BYTES_MAX),
     )
 }
 
@@ -54,8 +54,8 @@ fn write_combined_line(r: &AccessRecord<'_>, out: &mut String) -> fmt::Result {
     writeln!(
         out,
         "] \"{} {} HTTP/1.1\" {:03} {} \"{}\" \"{}\"",
-        LogField(r.method, LOG_FIELD_BYTES_MAX),
-        LogField(&redacted_url(r.url), LOGGED_URL_BYTES_MAX),
+        UnquotedLogField(r.method, LOG_FIELD_BYTES_MAX),
+        UnquotedLogField(&redacted_url(r.url), LOGGED_URL_BYTES_MAX),
         r.status,
         r.bytes,
         QuotedLogField(&r.referer.map_or("-".into(), redacted_url), LOG_FIELD_BYTES_MAX),
@@ -82,7 +82,7 @@ fn write_json_line(r: &AccessRecord<'_>, out: &mut String) -> fmt::Result {
     ];
     for (name, text, max) in texts {
         if let Some(text) = text {
-            write!(out, ",\"{name}\":\"{}\"", JsonText(text, max))?;
+            write!(out, ",\"{name}\":\"{}\"", JsonEscaped(text, max))?;
         }
     }
     writeln!(out, ",\"status\":{},\"bytes\":{},\"aborted\":{}}}", r.status, r.bytes, r.aborted)
@@ -90,9 +90,9 @@ fn write_json_line(r: &AccessRecord<'_>, out: &mut String) -> fmt::Result {
 
 /// Formats text as one space-delimited log field. Spaces, quotes, backslashes and unprintable bytes become `%XX`, and
 /// empty text becomes `-`.
-struct LogField<'a>(&'a str, usize);
+struct UnquotedLogField<'a>(&'a str, usize);
 
-impl fmt::Display for LogField<'_> {
+impl fmt::Display for UnquotedLogField<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.0.is_empty() {
             return f.write_str("-");
@@ -113,9 +113,9 @@ impl fmt::Display for QuotedLogField<'_> {
 }
 
 /// Formats text as the contents of a JSON string, without the enclosing quotes.
-struct JsonText<'a>(&'a str, usize);
+struct JsonEscaped<'a>(&'a str, usize);
 
-impl fmt::Display for JsonText<'_> {
+impl fmt::Display for JsonEscaped<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (text, cut) = truncate(self.0, self.1);
         for c in text.chars() {
@@ -165,7 +165,7 @@ fn truncate(text: &str, max: usize) -> (&str, &'static str) {
 /// Redacts the secrets in a URL and removes its query string, which often contains keys or session IDs. Squid also
 /// removes query strings from its log (`strip_query_terms`).
 fn redacted_url(url: &str) -> Cow<'_, str> {
-    redaction::redact(url.find('?').map_or(url, |at| &url[..=at]))
+    redaction::redact_secrets_in_urls(url.find('?').map_or(url, |at| &url[..=at]))
 }
 
 /// Strips the parameters from a `Content-Type`, so that `text/html; charset=utf-8` becomes `text/html`. Returns `-` if
@@ -195,12 +195,12 @@ fn to_jiff_timestamp(at: Timestamp) -> jiff::Timestamp {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::{Outcome, Subject};
+    use crate::telemetry::{Outcome, RequestedContentKind};
     use proptest::prelude::*;
     use std::net::IpAddr;
     use std::time::Duration;
 
-    fn record() -> AccessRecord<'static> {
+    fn example_record() -> AccessRecord<'static> {
         AccessRecord {
             finished: Timestamp(1_793_526_185_007),
             elapsed: Duration::from_millis(42),
@@ -210,7 +210,7 @@ mod tests {
             status: 200,
             bytes: 1_234_567,
             outcome: Outcome::Miss,
-            subject: Subject::Package,
+            subject: RequestedContentKind::Package,
             from: Some("HIER_DIRECT/198.51.100.1"),
             content_type: Some("application/vnd.debian.binary-package"),
             user_agent: Some("Debian APT-HTTP/1.3 (3.0.3)"),
@@ -220,27 +220,27 @@ mod tests {
         }
     }
 
-    fn formatted(form: config::AccessLog, record: &AccessRecord<'_>) -> String {
+    fn format_log_line(form: config::AccessLog, record: &AccessRecord<'_>) -> String {
         let mut out = String::new();
         write_log_line(form, record, &mut out);
         out
     }
 
     #[test]
-    fn each_format_matches_its_snapshot() {
+    fn each_log_format_matches_its_snapshot() {
         use config::AccessLog::*;
-        insta::assert_snapshot!(formatted(Squid, &record()), @r##"1793526185.007     42 192.0.2.7 TCP_MISS/200 1234567 GET http://example.org/debian/pool/vim_9.1_amd64.deb - HIER_DIRECT/198.51.100.1 application/vnd.debian.binary-package"##);
-        insta::assert_snapshot!(formatted(Combined, &record()), @r##"192.0.2.7 - - [01/Nov/2026:09:43:05 +0000] "GET http://example.org/debian/pool/vim_9.1_amd64.deb HTTP/1.1" 200 1234567 "-" "Debian APT-HTTP/1.3 (3.0.3)""##);
-        insta::assert_snapshot!(formatted(Json, &record()), @r##"{"time":"2026-11-01T09:43:05.007Z","ms":42,"client":"192.0.2.7","method":"GET","url":"http://example.org/debian/pool/vim_9.1_amd64.deb","outcome":"miss","class":"package","from":"HIER_DIRECT/198.51.100.1","type":"application/vnd.debian.binary-package","user_agent":"Debian APT-HTTP/1.3 (3.0.3)","status":200,"bytes":1234567,"aborted":false}"##);
-        assert_eq!(formatted(Off, &record()), "");
+        insta::assert_snapshot!(format_log_line(Squid, &example_record()), @r##"1793526185.007     42 192.0.2.7 TCP_MISS/200 1234567 GET http://example.org/debian/pool/vim_9.1_amd64.deb - HIER_DIRECT/198.51.100.1 application/vnd.debian.binary-package"##);
+        insta::assert_snapshot!(format_log_line(Combined, &example_record()), @r##"192.0.2.7 - - [01/Nov/2026:09:43:05 +0000] "GET http://example.org/debian/pool/vim_9.1_amd64.deb HTTP/1.1" 200 1234567 "-" "Debian APT-HTTP/1.3 (3.0.3)""##);
+        insta::assert_snapshot!(format_log_line(Json, &example_record()), @r##"{"time":"2026-11-01T09:43:05.007Z","ms":42,"client":"192.0.2.7","method":"GET","url":"http://example.org/debian/pool/vim_9.1_amd64.deb","outcome":"miss","class":"package","from":"HIER_DIRECT/198.51.100.1","type":"application/vnd.debian.binary-package","user_agent":"Debian APT-HTTP/1.3 (3.0.3)","status":200,"bytes":1234567,"aborted":false}"##);
+        assert_eq!(format_log_line(Off, &example_record()), "");
     }
 
     #[test]
     fn hits_aborts_and_tunnels_are_logged_with_squid_result_codes() {
         let with = |change: &dyn Fn(&mut AccessRecord<'static>)| {
-            let mut r = record();
+            let mut r = example_record();
             change(&mut r);
-            formatted(config::AccessLog::Squid, &r)
+            format_log_line(config::AccessLog::Squid, &r)
         };
         insta::assert_snapshot!(with(&|r| {
             (r.outcome, r.from, r.content_type) = (Outcome::MemoryHit, None, Some("text/html; charset=utf-8"));
@@ -254,22 +254,22 @@ mod tests {
 
     #[test]
     fn passwords_are_removed_and_control_characters_are_escaped() {
-        let mut r = record();
+        let mut r = example_record();
         r.url = "http://user:secret@example.org/a b\n\"x\u{e9}";
         r.user_agent = Some("a\"b\\c\r\nGET");
         r.referer = Some("http://u:secret@example.org/");
         r.fault = Some("refused");
-        insta::assert_snapshot!(formatted(config::AccessLog::Squid, &r), @r##"1793526185.007     42 192.0.2.7 TCP_MISS/200 1234567 GET http://example.org/a%20b%0A%22x%C3%A9 - HIER_DIRECT/198.51.100.1 application/vnd.debian.binary-package"##);
-        insta::assert_snapshot!(formatted(config::AccessLog::Combined, &r), @r##"192.0.2.7 - - [01/Nov/2026:09:43:05 +0000] "GET http://example.org/a%20b%0A%22x%C3%A9 HTTP/1.1" 200 1234567 "http://example.org/" "a\x22b\x5Cc\x0D\x0AGET""##);
-        insta::assert_snapshot!(formatted(config::AccessLog::Json, &r), @r##"{"time":"2026-11-01T09:43:05.007Z","ms":42,"client":"192.0.2.7","method":"GET","url":"http://example.org/a b\u000a\"x\u00e9","outcome":"miss","class":"package","from":"HIER_DIRECT/198.51.100.1","type":"application/vnd.debian.binary-package","user_agent":"a\"b\\c\u000d\u000aGET","referer":"http://example.org/","fault":"refused","status":200,"bytes":1234567,"aborted":false}"##);
+        insta::assert_snapshot!(format_log_line(config::AccessLog::Squid, &r), @r##"1793526185.007     42 192.0.2.7 TCP_MISS/200 1234567 GET http://example.org/a%20b%0A%22x%C3%A9 - HIER_DIRECT/198.51.100.1 application/vnd.debian.binary-package"##);
+        insta::assert_snapshot!(format_log_line(config::AccessLog::Combined, &r), @r##"192.0.2.7 - - [01/Nov/2026:09:43:05 +0000] "GET http://example.org/a%20b%0A%22x%C3%A9 HTTP/1.1" 200 1234567 "http://example.org/" "a\x22b\x5Cc\x0D\x0AGET""##);
+        insta::assert_snapshot!(format_log_line(config::AccessLog::Json, &r), @r##"{"time":"2026-11-01T09:43:05.007Z","ms":42,"client":"192.0.2.7","method":"GET","url":"http://example.org/a b\u000a\"x\u00e9","outcome":"miss","class":"package","from":"HIER_DIRECT/198.51.100.1","type":"application/vnd.debian.binary-package","user_agent":"a\"b\\c\u000d\u000aGET","referer":"http://example.org/","fault":"refused","status":200,"bytes":1234567,"aborted":false}"##);
     }
 
     #[test]
     fn query_strings_are_redacted_in_every_format() {
-        let mut r = record();
+        let mut r = example_record();
         (r.url, r.referer) = ("http://example.org/a?key=secret&e=a@b", Some("http://example.org/?secret"));
         for form in [config::AccessLog::Squid, config::AccessLog::Combined, config::AccessLog::Json] {
-            let line = formatted(form, &r);
+            let line = format_log_line(form, &r);
             assert!(
                 line.contains("http://example.org/a?") && !line.contains("secret") && !line.contains("a@b"),
                 "{line}"
@@ -278,12 +278,12 @@ mod tests {
     }
 
     #[test]
-    fn path_tokens_are_redacted_in_every_format() {
-        let mut r = record();
+    fn access_tokens_in_url_paths_are_redacted_in_every_format() {
+        let mut r = example_record();
         r.url = "https://dl.example.org/hV7sQ2pLx9KdTz4R/deb/pool/a_1_all.deb";
         r.referer = Some(r.url);
         for form in [config::AccessLog::Squid, config::AccessLog::Combined, config::AccessLog::Json] {
-            let line = formatted(form, &r);
+            let line = format_log_line(form, &r);
             assert!(
                 line.contains("https://dl.example.org/***/deb/pool/a_1_all.deb") && !line.contains("hV7s"),
                 "{line}"
@@ -294,10 +294,10 @@ mod tests {
     #[test]
     fn long_log_fields_are_truncated() {
         let url = format!("http://example.org/{}", "\u{e9}".repeat(9000));
-        let mut r = record();
+        let mut r = example_record();
         r.url = &url;
         for form in [config::AccessLog::Squid, config::AccessLog::Combined, config::AccessLog::Json] {
-            let line = formatted(form, &r);
+            let line = format_log_line(form, &r);
             assert!(line.len() < 3 * LOGGED_URL_BYTES_MAX + 1000, "{}", line.len());
             assert!(line.contains("..."));
         }
@@ -306,17 +306,17 @@ mod tests {
     proptest! {
         #[test]
         fn any_request_is_logged_as_one_printable_ascii_line(url in ".*", method in ".*", agent in ".*", kind in ".*") {
-            let mut r = record();
+            let mut r = example_record();
             (r.url, r.method) = (&url, &method);
             (r.user_agent, r.referer, r.content_type) = (Some(agent.as_str()), Some(url.as_str()), Some(kind.as_str()));
             for form in [config::AccessLog::Squid, config::AccessLog::Combined, config::AccessLog::Json] {
-                let line = formatted(form, &r);
+                let line = format_log_line(form, &r);
                 let text = line.strip_suffix('\n').unwrap();
                 prop_assert!(text.bytes().all(|b| b.is_ascii_graphic() || b == b' '), "{text}");
             }
-            let squid = formatted(config::AccessLog::Squid, &r);
+            let squid = format_log_line(config::AccessLog::Squid, &r);
             prop_assert_eq!(squid.split_whitespace().count(), 10);
-            let json: serde_json::Value = serde_json::from_str(&formatted(config::AccessLog::Json, &r)).unwrap();
+            let json: serde_json::Value = serde_json::from_str(&format_log_line(config::AccessLog::Json, &r)).unwrap();
             prop_assert_eq!(&json["status"], 200);
         }
     }

@@ -7,8 +7,8 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use super::outcome::{Hierarchy, Outcome};
-use super::status::Request;
+use super::outcome::{Outcome, SquidHierarchy};
+use super::status::LoggedRequest;
 use crate::os::clock::Timestamp;
 
 /// The number of bytes that are searched at the end of each log file. This covers weeks of traffic on a busy node and
@@ -23,7 +23,7 @@ const LOG_LINE_BYTES_MAX: usize = 16 * 1024;
 
 /// Returns the most recent requests whose log line contains `part` in any letter case and whose URL satisfies `wanted`,
 /// newest first. `files` must be ordered from oldest to newest. Blocks on the disk.
-pub(super) fn search(files: &[&Path], part: &str, wanted: impl Fn(&str) -> bool) -> Vec<Request> {
+pub(super) fn search(files: &[&Path], part: &str, wanted: impl Fn(&str) -> bool) -> Vec<LoggedRequest> {
     let (mut found, part) = (VecDeque::new(), part.to_ascii_lowercase());
     for file in files {
         // Errors are ignored, because the rotated file may not exist.
@@ -53,7 +53,7 @@ fn for_each_recent_line(path: &Path, mut each: impl FnMut(&str)) -> io::Result<(
 }
 
 /// Parses a line in any of the log formats, because the administrator may have changed the format at some point.
-fn parse_line(line: &str) -> Option<Request> {
+fn parse_line(line: &str) -> Option<LoggedRequest> {
     match line.as_bytes().first()? {
         b'{' => parse_json_line(&serde_json::from_str(line).ok()?),
         _ if line.contains(" - - [") => parse_combined_line(line),
@@ -61,7 +61,7 @@ fn parse_line(line: &str) -> Option<Request> {
     }
 }
 
-fn parse_squid_line(line: &str) -> Option<Request> {
+fn parse_squid_line(line: &str) -> Option<LoggedRequest> {
     let words: Vec<&str> = line.split_whitespace().collect();
     let [at, _, client, result, bytes, _, url, _, from, _] = words[..] else { return None };
     let (seconds, milliseconds) = at.split_once('.')?;
@@ -73,28 +73,28 @@ fn parse_squid_line(line: &str) -> Option<Request> {
         "TCP_MISS" if status >= 500 => Some(Outcome::Error),
         "TCP_MISS" if from.starts_with("SIBLING_HIT") => Some(Outcome::PeerHit),
         "TCP_MISS" => Some(Outcome::Miss),
-        code => Outcome::ALL.into_iter().find(|outcome| outcome.squid_code(status) == code),
+        code => Outcome::ALL.into_iter().find(|outcome| outcome.squid_result_code(status) == code),
     };
-    Some(Request {
+    Some(LoggedRequest {
         at: Timestamp(seconds.parse::<u64>().ok()?.checked_mul(1000)? + milliseconds.parse::<u64>().ok()?.min(999)),
         client: client.into(),
         url: url.into(),
         status,
         bytes: bytes.parse().ok()?,
         outcome,
-        from: source_host(from),
+        from: host_from_hierarchy_field(from),
         node: None,
     })
 }
 
 /// Parses a line in the combined log format, which does not record the outcome or the source.
-fn parse_combined_line(line: &str) -> Option<Request> {
+fn parse_combined_line(line: &str) -> Option<LoggedRequest> {
     let (client, rest) = line.split_once(" - - [")?;
     let (time, rest) = rest.split_once("] \"")?;
     let (request, rest) = rest.split_once("\" ")?;
     let mut numbers = rest.split(' ');
     let at = jiff::fmt::strtime::parse("%d/%b/%Y:%H:%M:%S %z", time).ok()?.to_timestamp().ok()?;
-    Some(Request {
+    Some(LoggedRequest {
         at: Timestamp(u64::try_from(at.as_millisecond()).ok()?),
         client: client.into(),
         url: request.split(' ').nth(1)?.into(),
@@ -106,33 +106,33 @@ fn parse_combined_line(line: &str) -> Option<Request> {
     })
 }
 
-fn parse_json_line(line: &Value) -> Option<Request> {
+fn parse_json_line(line: &Value) -> Option<LoggedRequest> {
     let text = |name: &str| line[name].as_str().map(ToOwned::to_owned);
     let at: jiff::Timestamp = line["time"].as_str()?.parse().ok()?;
-    Some(Request {
+    Some(LoggedRequest {
         at: Timestamp(u64::try_from(at.as_millisecond()).ok()?),
         client: text("client")?,
         url: text("url")?,
         status: u16::try_from(line["status"].as_u64()?).ok()?,
         bytes: line["bytes"].as_u64()?,
         outcome: serde_json::from_value(line["outcome"].clone()).ok(),
-        from: line["from"].as_str().and_then(source_host),
+        from: line["from"].as_str().and_then(host_from_hierarchy_field),
         node: None,
     })
 }
 
-fn source_host(from: &str) -> Option<String> {
-    Some(Hierarchy::address(from)).filter(|host| *host != "-").map(str::to_owned)
+fn host_from_hierarchy_field(from: &str) -> Option<String> {
+    Some(SquidHierarchy::extract_host(from)).filter(|host| *host != "-").map(str::to_owned)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::config;
-    use crate::telemetry::{AccessRecord, Subject, format};
+    use crate::telemetry::{AccessRecord, RequestedContentKind, format};
     use std::time::Duration;
 
-    fn record(url: &str, outcome: Outcome, from: Option<&'static str>) -> AccessRecord<'static> {
+    fn example_record(url: &str, outcome: Outcome, from: Option<&'static str>) -> AccessRecord<'static> {
         AccessRecord {
             finished: Timestamp(1_793_526_185_007),
             elapsed: Duration::from_millis(4),
@@ -142,7 +142,7 @@ mod tests {
             status: if outcome == Outcome::Error { 502 } else { 200 },
             bytes: 12,
             outcome,
-            subject: Subject::Package,
+            subject: RequestedContentKind::Package,
             from,
             content_type: None,
             user_agent: Some("apt"),
@@ -160,7 +160,7 @@ mod tests {
             for outcome in outcomes.into_iter().chain([Outcome::PeerHit, Outcome::RefreshModified, Outcome::Denied]) {
                 let from = (outcome == Outcome::PeerHit).then_some("SIBLING_HIT/lab2");
                 let mut line = String::new();
-                format::write_log_line(form, &record("http://example.org/a_1.deb", outcome, from), &mut line);
+                format::write_log_line(form, &example_record("http://example.org/a_1.deb", outcome, from), &mut line);
                 let request = parse_line(&line).unwrap_or_else(|| panic!("{line}"));
                 let is_combined = form == config::AccessLog::Combined;
                 assert_eq!(request.outcome, (!is_combined).then_some(outcome), "{line}");
@@ -184,7 +184,7 @@ mod tests {
         let line = |i: usize| {
             let mut line = String::new();
             let url = format!("http://example.org/{}_{i}.deb", if i.is_multiple_of(2) { "a" } else { "b" });
-            format::write_log_line(config::AccessLog::Squid, &record(&url, Outcome::Hit, None), &mut line);
+            format::write_log_line(config::AccessLog::Squid, &example_record(&url, Outcome::Hit, None), &mut line);
             line
         };
         std::fs::write(&older, (0..300).map(line).collect::<String>()).unwrap();

@@ -21,72 +21,82 @@ pub struct PeerTrafficCounters {
 /// Renders the response body for `/-/metrics`.
 pub fn render_metrics(telemetry: &Telemetry, status: &Status, health: &Health, site: PeerTrafficCounters) -> String {
     let mut page = MetricsPage::default();
-    write_info_metrics(&mut page, status, health);
+    write_node_status_metrics(&mut page, status, health);
     write_repository_metrics(&mut page, status);
     write_peer_metrics(&mut page, site);
-    telemetry.metrics().into_iter().for_each(|metric| metric.export(&mut page));
-    let dropped = telemetry.access_log().map_or(0, |log| log.dropped_lines());
-    page.write_value("imirror_access_log_dropped_total", "counter", "Access log entries that were dropped.", dropped);
-    write_resource_metrics(&mut page);
+    telemetry.all_counters().into_iter().for_each(|metric| metric.export(&mut page));
+    let dropped = telemetry.access_log().map_or(0, |log| log.dropped_line_count());
+    page.write_unlabelled_metric(
+        "imirror_access_log_dropped_total",
+        "counter",
+        "Access log entries that were dropped.",
+        dropped,
+    );
+    write_process_metrics(&mut page);
     page.into_text()
 }
 
-fn write_info_metrics(page: &mut MetricsPage, status: &Status, health: &Health) {
+fn write_node_status_metrics(page: &mut MetricsPage, status: &Status, health: &Health) {
     let node = &status.node;
-    page.write_family("imirror_info", "gauge", "The name, ID and version of the node. The value is always 1.");
+    page.start_metric_family("imirror_info", "gauge", "The name, ID and version of the node. The value is always 1.");
     page.write_sample(&[("name", &node.name), ("id", &node.id), ("version", &node.version)], 1);
-    page.write_value(
+    page.write_unlabelled_metric(
         "imirror_start_time_seconds",
         "gauge",
         "Start time of the node, in seconds since the Unix epoch.",
         node.started.0 as f64 / 1000.0,
     );
-    page.write_value("imirror_cache_objects", "gauge", "Number of objects in the cache.", status.cache.objects);
-    page.write_value("imirror_cache_bytes", "gauge", "Size of the cache in bytes.", status.cache.bytes);
-    page.write_value(
+    page.write_unlabelled_metric(
+        "imirror_cache_objects",
+        "gauge",
+        "Number of objects in the cache.",
+        status.cache.objects,
+    );
+    page.write_unlabelled_metric("imirror_cache_bytes", "gauge", "Size of the cache in bytes.", status.cache.bytes);
+    page.write_unlabelled_metric(
         "imirror_cache_limit_bytes",
         "gauge",
         "Maximum size of the cache in bytes.",
         status.cache.limit_bytes,
     );
-    page.write_value(
+    page.write_unlabelled_metric(
         "imirror_evictions_total",
         "counter",
         "Objects evicted to free disk space.",
         status.cache.evictions,
     );
-    page.write_value(
+    page.write_unlabelled_metric(
         "imirror_evicted_bytes_total",
         "counter",
         "Bytes evicted to free disk space.",
         status.cache.evicted_bytes,
     );
-    page.write_value("imirror_flights", "gauge", "Downloads in progress.", status.downloads.len());
-    page.write_value(
+    page.write_unlabelled_metric("imirror_flights", "gauge", "Downloads in progress.", status.downloads.len());
+    page.write_unlabelled_metric(
         "imirror_flight_readers",
         "gauge",
         "Clients and peers that are reading a download in progress.",
         status.downloads.iter().map(|download| download.readers).sum::<u64>(),
     );
-    page.write_value(
+    page.write_unlabelled_metric(
         "imirror_site_nodes",
         "gauge",
         "Nodes of the site that are up.",
         status.site.nodes.iter().filter(|n| n.state == "alive").count(),
     );
-    page.write_value(
+    page.write_unlabelled_metric(
         "imirror_site_nodes_down",
         "gauge",
         "Nodes of the site that are stopped or missing.",
         status.site.down.len(),
     );
-    page.write_value(
+    page.write_unlabelled_metric(
         "imirror_degraded",
         "gauge",
         "Number of problems that currently degrade the node.",
         health.degraded.len(),
     );
-    page.write_value(
+    page.write_unlabelled_metric(
         "imirror_upstreams_unreachable",
         "gauge",
         "Upstream hosts that are marked as unreachable.",
@@ -101,9 +111,13 @@ fn write_repository_metrics(page: &mut MetricsPage, status: &Status) {
     let roots: BTreeMap<&str, &TopLevelMetadataStatus> =
         status.repos.iter().flat_map(|repo| &repo.roots).map(|root| (root.url.as_str(), root)).collect();
     let roots = || roots.values();
-    page.write_family("imirror_repo_packages", "gauge", "Files listed in the parsed package indexes of a repository.");
+    page.start_metric_family(
+        "imirror_repo_packages",
+        "gauge",
+        "Files listed in the parsed package indexes of a repository.",
+    );
     roots().for_each(|root| page.write_sample(&[("root", &root.url)], root.packages));
-    page.write_family(
+    page.start_metric_family(
         "imirror_repo_made_timestamp_seconds",
         "gauge",
         "Publication time stated in the repository's current metadata.",
@@ -111,7 +125,7 @@ fn write_repository_metrics(page: &mut MetricsPage, status: &Status) {
     for (root, made) in roots().filter_map(|root| Some((root, root.made?))) {
         page.write_sample(&[("root", &root.url)], made);
     }
-    page.write_family(
+    page.start_metric_family(
         "imirror_repo_switched_timestamp_seconds",
         "gauge",
         "Time at which the node started serving the repository's current metadata.",
@@ -137,7 +151,7 @@ fn write_repository_metrics(page: &mut MetricsPage, status: &Status) {
         ),
         ("imirror_helper_failed_packages", "Packages whose last prefetch attempt failed.", prefetcher.failed),
     ] {
-        page.write_value(name, "gauge", help, value);
+        page.write_unlabelled_metric(name, "gauge", help, value);
     }
 }
 
@@ -154,41 +168,46 @@ fn write_peer_metrics(page: &mut MetricsPage, site: PeerTrafficCounters) {
         ("imirror_noise_packets_total", "UDP packets received that did not come from a node.", site.noise),
     ];
     for (name, help, count) in families {
-        page.write_value(name, "counter", help, count);
+        page.write_unlabelled_metric(name, "counter", help, count);
     }
 }
 
 /// Adds the process metrics, under the standard names that Prometheus exporters use.
-fn write_resource_metrics(page: &mut MetricsPage) {
+fn write_process_metrics(page: &mut MetricsPage) {
     let usage = process::resource_usage();
-    page.write_value(
+    page.write_unlabelled_metric(
         "process_cpu_seconds_total",
         "counter",
         "CPU time used by all threads, in seconds.",
         usage.cpu_seconds,
     );
-    page.write_value(
+    page.write_unlabelled_metric(
         "process_resident_memory_bytes",
         "gauge",
         "Resident memory in bytes, including mapped files.",
         usage.resident_bytes,
     );
-    page.write_value("process_open_fds", "gauge", "Number of open file descriptors.", usage.open_files);
-    page.write_value("process_max_fds", "gauge", "Maximum number of open file descriptors.", usage.open_files_max);
+    page.write_unlabelled_metric("process_open_fds", "gauge", "Number of open file descriptors.", usage.open_files);
+    page.write_unlabelled_metric(
+        "process_max_fds",
+        "gauge",
+        "Maximum number of open file descriptors.",
+        usage.open_files_max,
+    );
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::{ByteSource, Subject};
+    use crate::telemetry::{ByteSource, RequestedContentKind};
 
     #[test]
     fn every_sample_follows_its_family_header() {
         let telemetry = Telemetry::new(None);
-        telemetry.count_bytes_sent_to_client(Subject::Package, Some(ByteSource::Memory), 7);
+        telemetry.count_bytes_sent_to_client(RequestedContentKind::Package, Some(ByteSource::Memory), 7);
         telemetry.count_bytes_from_upstream(9);
         telemetry.count_icp_response("hit");
-        telemetry.count_icp_refusal("malformed");
+        telemetry.count_invalid_icp_query("malformed");
         telemetry.count_and_record_failure(
             crate::os::clock::Timestamp(0),
             "/x",

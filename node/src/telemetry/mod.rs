@@ -1,5 +1,5 @@
-//! Counters, the access log and the traffic history. Every stage of a request writes to this module, and administrators
-//! and monitoring systems read from it. It never influences how a request is handled.
+//! Counters, the access log and the traffic history. The code that handles requests records events here, and
+//! administrators and monitoring systems read the results. This module never influences how a request is handled.
 
 pub mod access_log;
 mod counter;
@@ -22,17 +22,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use access_log::AccessLog;
-pub use outcome::{Hierarchy, Outcome, Subject};
-pub use status::{Status, Traffic};
+pub use outcome::{Outcome, RequestedContentKind, SquidHierarchy};
+pub use status::{Status, TrafficSinceStart};
 
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use counter::{Counter, Metric, SingleLabelCounter};
 use failures::RecentFailures;
 use recent_requests::RecentRequests;
-pub use savings::ClientSetup;
+pub use savings::NodeDiscoveryMethod;
 use savings::UsageStatistics;
-use status::{Client, Failure, RecentRequest, RefusedClient, ServerSavings};
+use status::{ClientStatistics, RecentFailure, RecentRequest, RefusedClient, UpstreamServerTraffic};
 
 /// The access log record of a finished request.
 #[derive(Debug, Clone)]
@@ -48,8 +48,9 @@ pub struct AccessRecord<'a> {
     /// The number of response body bytes sent to the client.
     pub bytes: u64,
     pub outcome: Outcome,
-    pub subject: Subject,
-    /// The server or peer that the request was forwarded to, if any, formatted by [`Hierarchy`].
+    pub subject: RequestedContentKind,
+    /// The server or peer that the request was forwarded to, if any, as a Squid hierarchy field such as
+    /// `HIER_DIRECT/192.0.2.1`.
     pub from: Option<&'a str>,
     /// The `Content-Type` of the response.
     pub content_type: Option<&'a str>,
@@ -72,7 +73,7 @@ pub enum ByteSource {
 
 const BYTE_SOURCE_LABELS: [&str; 4] = ["memory", "disk", "peers", "upstream"];
 const OUTCOME_COUNT: usize = Outcome::ALL.len();
-const SUBJECT_COUNT: usize = Subject::ALL.len();
+const CONTENT_KIND_COUNT: usize = RequestedContentKind::ALL.len();
 
 /// All values of `Fault::label`. They are listed here so that each one is exported as zero from startup.
 const FAULT_LABELS: [&str; 25] = [
@@ -103,7 +104,7 @@ const FAULT_LABELS: [&str; 25] = [
     "wrong-digest",
 ];
 const ICP_RESPONSE_LABELS: [&str; 5] = ["denied", "error", "hit", "miss", "miss-nofetch"];
-const ICP_REFUSAL_LABELS: [&str; 4] = ["malformed", "opcode", "too-long", "version"];
+const INVALID_ICP_QUERY_LABELS: [&str; 4] = ["malformed", "opcode", "too-long", "version"];
 
 /// The node's counters and its access log. Recording an event never blocks on I/O.
 ///
@@ -111,8 +112,8 @@ const ICP_REFUSAL_LABELS: [&str; 4] = ["malformed", "opcode", "too-long", "versi
 /// increments it. Values that are sampled at scrape time belong in the `metrics` module.
 #[derive(Debug)]
 pub struct Telemetry {
-    requests: Counter<{ OUTCOME_COUNT * SUBJECT_COUNT }>,
-    bytes_to_clients: Counter<SUBJECT_COUNT>,
+    requests: Counter<{ OUTCOME_COUNT * CONTENT_KIND_COUNT }>,
+    bytes_to_clients: Counter<CONTENT_KIND_COUNT>,
     bytes_from: Counter<{ BYTE_SOURCE_LABELS.len() }>,
     bytes_saved: Counter,
     bytes_to_peers: Counter,
@@ -132,24 +133,26 @@ impl Telemetry {
     /// Creates the telemetry with all counters at zero and an optional access log.
     pub fn new(access_log: Option<AccessLog>) -> Arc<Self> {
         Arc::new(Self {
-            requests: Counter::labelled(
+            requests: Counter::with_labels(
                 "imirror_requests_total",
                 "Completed requests, by outcome and class.",
                 |place| {
                     vec![
-                        ("outcome", Outcome::ALL[place / SUBJECT_COUNT].label()),
-                        ("class", Subject::ALL[place % SUBJECT_COUNT].label()),
+                        ("outcome", Outcome::ALL[place / CONTENT_KIND_COUNT].label()),
+                        ("class", RequestedContentKind::ALL[place % CONTENT_KIND_COUNT].label()),
                     ]
                 },
             ),
-            bytes_to_clients: Counter::labelled(
+            bytes_to_clients: Counter::with_labels(
                 "imirror_sent_bytes_total",
                 "Response body bytes sent to clients, by class.",
-                |place| vec![("class", Subject::ALL[place].label())],
+                |place| vec![("class", RequestedContentKind::ALL[place].label())],
             ),
-            bytes_from: Counter::labelled("imirror_source_bytes_total", "Response body bytes, by source.", |place| {
-                vec![("source", BYTE_SOURCE_LABELS[place])]
-            }),
+            bytes_from: Counter::with_labels(
+                "imirror_source_bytes_total",
+                "Response body bytes, by source.",
+                |place| vec![("source", BYTE_SOURCE_LABELS[place])],
+            ),
             bytes_saved: Counter::new(
                 "imirror_saved_bytes_total",
                 "Response body bytes sent to clients without another upstream download.",
@@ -175,7 +178,7 @@ impl Telemetry {
                 "imirror_icp_refused_total",
                 "Datagrams that were not valid ICP queries, by reason.",
                 "reason",
-                &ICP_REFUSAL_LABELS,
+                &INVALID_ICP_QUERY_LABELS,
             ),
             savings: UsageStatistics::default(),
             recent_failures: RecentFailures::default(),
@@ -185,7 +188,7 @@ impl Telemetry {
     }
 
     /// Returns all counters, for export to Prometheus.
-    fn metrics(&self) -> [&dyn Metric; 11] {
+    fn all_counters(&self) -> [&dyn Metric; 11] {
         // List every field without `..`, so that a new counter causes a compile error until it is exported here.
         let Self {
             requests,
@@ -221,8 +224,14 @@ impl Telemetry {
 
     /// Counts a finished request. Its bytes are counted separately by [`Telemetry::count_bytes_sent_to_client`] while
     /// they are being sent.
-    pub fn count_request(&self, outcome: Outcome, subject: Subject, is_aborted: bool, fault: Option<&'static str>) {
-        self.requests.add_to_series(counter_index(outcome, subject), 1);
+    pub fn count_request(
+        &self,
+        outcome: Outcome,
+        subject: RequestedContentKind,
+        is_aborted: bool,
+        fault: Option<&'static str>,
+    ) {
+        self.requests.add_to_series(request_counter_index(outcome, subject), 1);
         if is_aborted {
             self.client_aborts.add(1);
         }
@@ -244,27 +253,27 @@ impl Telemetry {
         self.bytes_saved.add(saved);
         // Do not list a server for a failed or denied request, because its name may be a typo.
         let server = server.filter(|_| !matches!(outcome, Outcome::Error | Outcome::Denied));
-        self.savings.add(now, client, server, bytes, saved);
+        self.savings.record_served_response(now, client, server, bytes, saved);
     }
 
-    /// Records whether a client requests the signed node list or has a fixed list of nodes.
-    pub fn record_client_setup(&self, now: Timestamp, client: IpAddr, setup: ClientSetup) {
-        self.savings.record_client_setup(now, client, setup);
+    /// Records whether a client updates its list of nodes automatically or has fixed node addresses.
+    pub fn record_node_discovery_method(&self, now: Timestamp, client: IpAddr, setup: NodeDiscoveryMethod) {
+        self.savings.record_node_discovery_method(now, client, setup);
     }
 
     /// Records that a client was refused because the configuration does not allow its address.
     pub fn record_refused_client(&self, now: Timestamp, client: IpAddr) {
-        self.savings.record_refusal(now, client);
+        self.savings.record_refused_client(now, client);
     }
 
     /// Returns the known clients, most recently seen first.
-    pub fn clients(&self) -> Vec<Client> {
-        self.savings.clients()
+    pub fn client_statistics(&self) -> Vec<ClientStatistics> {
+        self.savings.client_statistics()
     }
 
     /// Restores the client statistics that an earlier run saved.
-    pub fn restore_clients(&self, clients: Vec<Client>) {
-        self.savings.restore_clients(clients);
+    pub fn restore_client_statistics(&self, clients: Vec<ClientStatistics>) {
+        self.savings.restore_client_statistics(clients);
     }
 
     /// Returns the clients that were refused since the node started, most recent first.
@@ -273,23 +282,30 @@ impl Telemetry {
     }
 
     /// Returns the upstream servers whose content accounts for the most bytes served.
-    pub fn top_upstream_servers(&self) -> Vec<ServerSavings> {
-        self.savings.servers()
+    pub fn top_upstream_servers(&self) -> Vec<UpstreamServerTraffic> {
+        self.savings.top_servers_for_status()
     }
 
-    /// Like [`Self::top_upstream_servers`], but returns more servers and includes the traffic from before the last
-    /// restart.
-    pub fn upstream_servers_across_restarts(&self) -> Vec<ServerSavings> {
-        self.savings.upstream_servers_across_restarts()
+    /// Returns the traffic of the busiest upstream servers, including the traffic from before the node's last restart.
+    pub fn all_time_server_totals(&self) -> Vec<UpstreamServerTraffic> {
+        self.savings.all_time_server_totals()
     }
 
-    /// Restores the result of [`Self::upstream_servers_across_restarts`] that an earlier run saved.
-    pub fn restore_upstream_server_totals(&self, servers: Vec<ServerSavings>) {
-        self.savings.restore_servers(servers);
+    /// Restores the traffic totals per upstream server that were saved before the node's last restart.
+    pub fn restore_upstream_server_totals(&self, servers: Vec<UpstreamServerTraffic>) {
+        self.savings.restore_server_totals(servers);
     }
 
-    /// Adds a successful request to the web UI's list of recent requests, unless the request is private.
-    pub fn record_recent_request(&self, now: Timestamp, url: &str, subject: Subject, outcome: Outcome, bytes: u64) {
+    /// Adds a successful request to the web UI's list of recent requests. Requests that bypassed the cache or are not
+    /// for repository content are left out, because they may be private.
+    pub fn record_recent_request(
+        &self,
+        now: Timestamp,
+        url: &str,
+        subject: RequestedContentKind,
+        outcome: Outcome,
+        bytes: u64,
+    ) {
         self.recent_requests.record(now, url, subject, outcome, bytes);
     }
 
@@ -300,12 +316,12 @@ impl Telemetry {
 
     /// Returns whether content from this upstream server has been served since the node started.
     pub fn has_served_from_upstream_server(&self, server: &str) -> bool {
-        self.savings.has_server(server)
+        self.savings.has_served_from_server(server)
     }
 
     /// Counts response body bytes that were written to a client connection. `origin` is where the bytes were read from.
     /// Pass `None` for the bytes of a running download, because their source was already counted when they arrived.
-    pub fn count_bytes_sent_to_client(&self, subject: Subject, origin: Option<ByteSource>, bytes: u64) {
+    pub fn count_bytes_sent_to_client(&self, subject: RequestedContentKind, origin: Option<ByteSource>, bytes: u64) {
         self.bytes_to_clients.add_to_series(subject as usize, bytes);
         if let Some(origin) = origin {
             self.bytes_from.add_to_series(origin as usize, bytes);
@@ -335,12 +351,12 @@ impl Telemetry {
         self.revalidations.add(1);
     }
 
-    /// Counts an error and adds it to the list of recent failures. Use this for errors such as a refused request, a
-    /// failed background refresh or a peer error. An error that interrupts a client's response is counted by
+    /// Counts an error in the metrics and adds it to the list of recent failures. This covers errors such as a refused
+    /// request, a failed background refresh or a peer error. An error that interrupts a client's response is counted by
     /// `count_request` instead. `subject` names the requested resource.
     pub fn count_and_record_failure(&self, now: Timestamp, subject: &str, fault: &Fault) {
-        self.faults.add(fault.label());
-        self.record_failure(now, subject, fault);
+        self.faults.add(fault.cause_label());
+        self.add_to_recent_failures(now, subject, fault);
     }
 
     /// Counts an ICP response of the type `label`.
@@ -349,45 +365,50 @@ impl Telemetry {
     }
 
     /// Counts a datagram that was not a valid ICP query. `label` is the reason.
-    pub fn count_icp_refusal(&self, label: &'static str) {
+    pub fn count_invalid_icp_query(&self, label: &'static str) {
         self.icp_refused.add(label);
     }
 
-    /// Adds a fault to the list of recent failures without counting it. Use this if `count_request` counts the fault.
-    pub fn record_failure(&self, now: Timestamp, subject: &str, fault: &Fault) {
+    /// Adds an error to the list of recent failures, but not to the metrics. This is for an error that interrupts a
+    /// response, which `count_request` counts when the request ends.
+    pub fn add_to_recent_failures(&self, now: Timestamp, subject: &str, fault: &Fault) {
         self.recent_failures.record(now, subject, fault);
     }
 
     /// Returns the recent failures, newest first.
-    pub fn failures(&self) -> Vec<Failure> {
+    pub fn recent_failures(&self) -> Vec<RecentFailure> {
         self.recent_failures.latest()
     }
 
     /// Returns the traffic totals for `imirror status`.
-    pub fn traffic(&self) -> Traffic {
+    pub fn traffic_since_start(&self) -> TrafficSinceStart {
         let requests = |wanted: &dyn Fn(Outcome) -> bool| -> u64 {
             let outcomes = Outcome::ALL.into_iter().filter(|o| wanted(*o));
-            outcomes.flat_map(|o| Subject::ALL.map(|s| self.requests.count(counter_index(o, s)))).sum()
+            outcomes
+                .flat_map(|o| {
+                    RequestedContentKind::ALL.map(|s| self.requests.series_value(request_counter_index(o, s)))
+                })
+                .sum()
         };
         let is = |outcome: Outcome| requests(&|o| o == outcome);
-        let bytes_from = |origin: ByteSource| self.bytes_from.count(origin as usize);
-        Traffic {
+        let bytes_from = |origin: ByteSource| self.bytes_from.series_value(origin as usize);
+        TrafficSinceStart {
             requests: requests(&|o| o != Outcome::Own),
             hits: requests(&Outcome::is_hit),
             peer_hits: is(Outcome::PeerHit),
             misses: is(Outcome::Miss) + is(Outcome::RefreshModified),
             stale: is(Outcome::Stale),
             errors: is(Outcome::Error),
-            bytes_to_clients: (Subject::ALL.into_iter())
-                .filter(|s| *s != Subject::Own)
-                .map(|s| self.bytes_to_clients.count(s as usize))
+            bytes_to_clients: (RequestedContentKind::ALL.into_iter())
+                .filter(|s| *s != RequestedContentKind::Own)
+                .map(|s| self.bytes_to_clients.series_value(s as usize))
                 .sum(),
             bytes_from_memory: bytes_from(ByteSource::Memory),
             bytes_from_disk: bytes_from(ByteSource::Disk),
             bytes_from_peers: bytes_from(ByteSource::Peers),
             bytes_from_upstream: bytes_from(ByteSource::Upstream),
-            bytes_to_peers: self.bytes_to_peers.total(),
-            bytes_saved: self.bytes_saved.total(),
+            bytes_to_peers: self.bytes_to_peers.unlabelled_value(),
+            bytes_saved: self.bytes_saved.unlabelled_value(),
         }
     }
 
@@ -397,8 +418,8 @@ impl Telemetry {
     }
 }
 
-fn counter_index(outcome: Outcome, subject: Subject) -> usize {
-    outcome as usize * SUBJECT_COUNT + subject as usize
+fn request_counter_index(outcome: Outcome, subject: RequestedContentKind) -> usize {
+    outcome as usize * CONTENT_KIND_COUNT + subject as usize
 }
 
 #[cfg(test)]
@@ -409,13 +430,13 @@ mod tests {
     fn traffic_totals_match_the_recorded_events() {
         let telemetry = Telemetry::new(None);
         for outcome in Outcome::ALL {
-            telemetry.count_request(outcome, Subject::Package, false, None);
+            telemetry.count_request(outcome, RequestedContentKind::Package, false, None);
         }
-        telemetry.count_request(Outcome::Hit, Subject::MutableMetadata, false, None);
-        telemetry.count_bytes_sent_to_client(Subject::Package, Some(ByteSource::Memory), 1);
-        telemetry.count_bytes_sent_to_client(Subject::Other, Some(ByteSource::Disk), 20);
-        telemetry.count_bytes_sent_to_client(Subject::Package, None, 300);
-        telemetry.count_bytes_sent_to_client(Subject::Own, None, 1_000_000);
+        telemetry.count_request(Outcome::Hit, RequestedContentKind::MutableMetadata, false, None);
+        telemetry.count_bytes_sent_to_client(RequestedContentKind::Package, Some(ByteSource::Memory), 1);
+        telemetry.count_bytes_sent_to_client(RequestedContentKind::Other, Some(ByteSource::Disk), 20);
+        telemetry.count_bytes_sent_to_client(RequestedContentKind::Package, None, 300);
+        telemetry.count_bytes_sent_to_client(RequestedContentKind::Own, None, 1_000_000);
         telemetry.count_bytes_from_upstream(4000);
         telemetry.count_bytes_from_peers(50_000);
         telemetry.count_bytes_to_peers(600_000);
@@ -429,8 +450,8 @@ mod tests {
             );
         }
         assert_eq!(
-            telemetry.traffic(),
-            Traffic {
+            telemetry.traffic_since_start(),
+            TrafficSinceStart {
                 requests: 13,
                 hits: 5,
                 peer_hits: 1,

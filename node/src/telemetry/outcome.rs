@@ -94,7 +94,7 @@ impl Outcome {
     }
 
     /// Returns Squid's result code (`%Ss`) for this outcome and HTTP status.
-    pub fn squid_code(self, status: u16) -> &'static str {
+    pub fn squid_result_code(self, status: u16) -> &'static str {
         match self {
             Self::MemoryHit | Self::Hit if status == 304 => "TCP_IMS_HIT",
             Self::MemoryHit => "TCP_MEM_HIT",
@@ -113,7 +113,7 @@ impl Outcome {
     }
 
     /// Returns the parameters for this node's entry in the `Cache-Status` header (RFC 9211 section 2).
-    pub fn cache_status(self) -> &'static str {
+    pub fn cache_status_parameters(self) -> &'static str {
         match self {
             Self::MemoryHit | Self::Hit => "hit",
             Self::PeerHit => "fwd=uri-miss",
@@ -144,7 +144,7 @@ impl Outcome {
 /// The kind of content that was requested. Metrics report it in the `class` label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Subject {
+pub enum RequestedContentKind {
     Package,
     ImmutableMetadata,
     MutableMetadata,
@@ -154,11 +154,11 @@ pub enum Subject {
     Own,
 }
 
-impl Subject {
-    /// All subjects, in the order of their discriminants.
+impl RequestedContentKind {
+    /// All kinds of content, in the order of their discriminants.
     pub const ALL: [Self; 5] = [Self::Package, Self::ImmutableMetadata, Self::MutableMetadata, Self::Other, Self::Own];
 
-    /// Returns the name of the subject in metric labels and in the JSON access log.
+    /// Returns the name of this kind of content in metric labels and in the JSON access log.
     pub fn label(self) -> &'static str {
         match self {
             Self::Package => "package",
@@ -172,7 +172,7 @@ impl Subject {
 
 /// Where a request was forwarded to. `Display` formats it as Squid's hierarchy field (`%Sh/%<a`) for the access log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Hierarchy<'a> {
+pub enum SquidHierarchy<'a> {
     /// The request was not forwarded.
     None,
     /// The request went directly to the upstream server with this address.
@@ -183,15 +183,15 @@ pub enum Hierarchy<'a> {
     Sibling(&'a str),
 }
 
-impl Hierarchy<'_> {
+impl SquidHierarchy<'_> {
     /// Extracts the address or name from a formatted hierarchy field. For `HIER_DIRECT/192.0.2.1` it returns
     /// `192.0.2.1`.
-    pub fn address(text: &str) -> &str {
+    pub fn extract_host(text: &str) -> &str {
         text.split_once('/').map_or(text, |(_, address)| address)
     }
 }
 
-impl fmt::Display for Hierarchy<'_> {
+impl fmt::Display for SquidHierarchy<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::None => f.write_str("HIER_NONE/-"),
@@ -207,12 +207,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn discriminants_match_indexes_and_names_match_serde() {
+    fn enum_discriminants_match_their_array_positions_and_labels_match_json() {
         for (place, outcome) in Outcome::ALL.into_iter().enumerate() {
             assert_eq!(outcome as usize, place);
             assert_eq!(serde_json::to_string(&outcome).unwrap(), format!("\"{}\"", outcome.label()));
         }
-        for (place, subject) in Subject::ALL.into_iter().enumerate() {
+        for (place, subject) in RequestedContentKind::ALL.into_iter().enumerate() {
             assert_eq!(subject as usize, place);
             assert_eq!(serde_json::to_string(&subject).unwrap(), format!("\"{}\"", subject.label()));
         }
@@ -221,29 +221,29 @@ mod tests {
     #[test]
     fn hits_get_squid_codes_that_log_analysers_count_as_hits() {
         for outcome in Outcome::ALL.into_iter().filter(|o| o.is_hit()) {
-            let code = outcome.squid_code(200);
+            let code = outcome.squid_result_code(200);
             assert!(code.contains("HIT") || code.contains("UNMODIFIED"), "{code}");
         }
-        assert_eq!(Outcome::Miss.squid_code(200), "TCP_MISS");
-        assert_eq!(Outcome::Hit.squid_code(304), "TCP_IMS_HIT");
-        assert_eq!(Outcome::Error.squid_code(400), "NONE");
-        assert_eq!(Outcome::Error.squid_code(504), "TCP_MISS");
+        assert_eq!(Outcome::Miss.squid_result_code(200), "TCP_MISS");
+        assert_eq!(Outcome::Hit.squid_result_code(304), "TCP_IMS_HIT");
+        assert_eq!(Outcome::Error.squid_result_code(400), "NONE");
+        assert_eq!(Outcome::Error.squid_result_code(504), "TCP_MISS");
     }
 
     /// A forwarded request must not also be reported as a hit (RFC 9211 2.2).
     #[test]
     fn cache_status_never_has_both_hit_and_fwd() {
         let both = |status: &str| status.contains("hit") && status.contains("fwd=");
-        assert_eq!(Outcome::ALL.iter().find(|outcome| both(outcome.cache_status())), None);
+        assert_eq!(Outcome::ALL.iter().find(|outcome| both(outcome.cache_status_parameters())), None);
     }
 
     #[test]
     fn hierarchy_is_formatted_as_in_squid() {
         let mapped: IpAddr = "::ffff:192.0.2.1".parse().unwrap();
-        assert_eq!(Hierarchy::Direct(mapped).to_string(), "HIER_DIRECT/192.0.2.1");
-        assert_eq!(Hierarchy::Parent("squid").to_string(), "FIRSTUP_PARENT/squid");
-        assert_eq!(Hierarchy::Sibling("lab2").to_string(), "SIBLING_HIT/lab2");
-        assert_eq!(Hierarchy::None.to_string(), "HIER_NONE/-");
-        assert_eq!(Hierarchy::address("HIER_DIRECT/192.0.2.1"), "192.0.2.1");
+        assert_eq!(SquidHierarchy::Direct(mapped).to_string(), "HIER_DIRECT/192.0.2.1");
+        assert_eq!(SquidHierarchy::Parent("squid").to_string(), "FIRSTUP_PARENT/squid");
+        assert_eq!(SquidHierarchy::Sibling("lab2").to_string(), "SIBLING_HIT/lab2");
+        assert_eq!(SquidHierarchy::None.to_string(), "HIER_NONE/-");
+        assert_eq!(SquidHierarchy::extract_host("HIER_DIRECT/192.0.2.1"), "192.0.2.1");
     }
 }

@@ -14,72 +14,74 @@ use tracing_subscriber::filter::{LevelFilter, filter_fn};
 use tracing_subscriber::layer::Context;
 use tracing_subscriber::registry::LookupSpan;
 
-use super::status::Reason;
+use super::status::UrlLogEvent;
 use crate::os::clock::Clock;
 
-/// The maximum number of log events that each queue keeps for `imirror why`. The oldest are dropped first.
-const REMEMBERED_EVENTS_MAX: usize = 1000;
+/// The maximum number of log events that are kept in memory for `imirror why`. The limit applies separately to events
+/// about the choice of a download source and to all other events. The oldest are dropped first.
+const REMEMBERED_LOG_EVENTS_MAX: usize = 1000;
 
 /// The maximum length of a log message that is kept for `imirror why`, in characters.
-const EVENT_TEXT_CHARS_MAX: usize = 300;
+const LOG_MESSAGE_CHARS_MAX: usize = 300;
 
 /// The `tracing` target of the log events that explain why a download came from a particular peer or server. Every
 /// download logs such an event, so these events are kept in a separate queue, where they cannot displace rarer events.
 pub const DOWNLOAD_SOURCE_LOG_TARGET: &str = "imirror::fetch::source";
 
-static RECENT_URL_EVENTS: Mutex<VecDeque<Reason>> = Mutex::new(VecDeque::new());
-static RECENT_DOWNLOAD_SOURCE_EVENTS: Mutex<VecDeque<Reason>> = Mutex::new(VecDeque::new());
+static RECENT_URL_LOG_EVENTS: Mutex<VecDeque<UrlLogEvent>> = Mutex::new(VecDeque::new());
+static RECENT_DOWNLOAD_SOURCE_EVENTS: Mutex<VecDeque<UrlLogEvent>> = Mutex::new(VecDeque::new());
 
-static CLOCK: LazyLock<Clock> = LazyLock::new(Clock::system);
+static SYSTEM_CLOCK: LazyLock<Clock> = LazyLock::new(Clock::system);
 
-struct UrlEventLayer;
+struct UrlLogRecordingLayer;
 
-/// Returns the layer that records events about URLs. Add it to the `tracing` subscriber.
-pub fn url_event_layer<S: Subscriber + for<'a> LookupSpan<'a>>() -> impl Layer<S> {
+/// Returns the `tracing` layer that keeps recent log events with a `url` field in memory, so that `imirror why` can
+/// show them.
+pub fn url_log_recording_layer<S: Subscriber + for<'a> LookupSpan<'a>>() -> impl Layer<S> {
     // Enable only the call sites that have a `url` field, so that other debug events cost nothing.
     let is_of_url = |metadata: &Metadata<'_>| {
         metadata.is_event() && *metadata.level() <= Level::DEBUG && metadata.fields().field("url").is_some()
     };
-    UrlEventLayer.with_filter(filter_fn(is_of_url).with_max_level_hint(LevelFilter::DEBUG))
+    UrlLogRecordingLayer.with_filter(filter_fn(is_of_url).with_max_level_hint(LevelFilter::DEBUG))
 }
 
 /// Returns the remembered events whose URL satisfies `wanted`, newest first.
-pub fn recent_events_for_urls(wanted: impl Fn(&str) -> bool) -> Vec<Reason> {
+pub fn recent_log_events_for_urls(wanted: impl Fn(&str) -> bool) -> Vec<UrlLogEvent> {
     let mut reasons = Vec::new();
-    for list in [&RECENT_URL_EVENTS, &RECENT_DOWNLOAD_SOURCE_EVENTS] {
+    for list in [&RECENT_URL_LOG_EVENTS, &RECENT_DOWNLOAD_SOURCE_EVENTS] {
         reasons.extend(list.lock().iter().filter(|reason| wanted(&reason.url)).cloned());
     }
     reasons.sort_by_key(|reason| std::cmp::Reverse(reason.at));
     reasons
 }
 
-impl<S: Subscriber> Layer<S> for UrlEventLayer {
+impl<S: Subscriber> Layer<S> for UrlLogRecordingLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let mut recorded = EventFields::default();
+        let mut recorded = LogEventFields::default();
         event.record(&mut recorded);
-        let text: String = [recorded.message, recorded.why].concat().chars().take(EVENT_TEXT_CHARS_MAX).collect();
-        let reason = Reason { at: CLOCK.now(), url: recorded.url, why: text };
+        let text: String = [recorded.message, recorded.why].concat().chars().take(LOG_MESSAGE_CHARS_MAX).collect();
+        let reason = UrlLogEvent { at: SYSTEM_CLOCK.now(), url: recorded.url, why: text };
         let mut latest = if event.metadata().target() == DOWNLOAD_SOURCE_LOG_TARGET {
             &RECENT_DOWNLOAD_SOURCE_EVENTS
         } else {
-            &RECENT_URL_EVENTS
+            &RECENT_URL_LOG_EVENTS
         }
         .lock();
         // A repeated event replaces its earlier occurrence.
         latest.retain(|known| (&known.url, &known.why) != (&reason.url, &reason.why));
         latest.push_front(reason);
-        latest.truncate(REMEMBERED_EVENTS_MAX);
+        latest.truncate(REMEMBERED_LOG_EVENTS_MAX);
     }
 }
 
 #[derive(Default)]
-struct EventFields {
+struct LogEventFields {
     url: String,
     message: String,
     why: String,
 }
 
-impl Visit for EventFields {
+impl Visit for LogEventFields {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         match field.name() {
             "url" => self.url = format!("{value:?}"),
@@ -101,7 +103,7 @@ mod tests {
 
     #[test]
     fn repeated_event_for_a_url_is_remembered_once() {
-        let subscriber = tracing_subscriber::registry().with(url_event_layer());
+        let subscriber = tracing_subscriber::registry().with(url_log_recording_layer());
         tracing::subscriber::with_default(subscriber, || {
             for _ in 0..2 {
                 tracing::debug!(url = %"http://reasons.example.org/a", reason = "private", "not stored");
@@ -110,7 +112,7 @@ mod tests {
             tracing::info!(what = "a line about no URL", "http://reasons.example.org/a");
             tracing::trace!(url = %"http://reasons.example.org/a", "a detail");
         });
-        let recorded = recent_events_for_urls(|url| url == "http://reasons.example.org/a");
+        let recorded = recent_log_events_for_urls(|url| url == "http://reasons.example.org/a");
         let recorded: Vec<_> = recorded.iter().map(|reason| reason.why.as_str()).collect();
         assert_eq!(recorded, ["passed on without storing: too large", "not stored: private"]);
     }

@@ -6,14 +6,15 @@ use std::collections::VecDeque;
 use parking_lot::Mutex;
 
 use super::status::RecentRequest;
-use super::{Outcome, Subject};
+use super::{Outcome, RequestedContentKind};
 use crate::os::clock::Timestamp;
 
 /// The number of recent requests that each node keeps for the web UI.
 const RECENT_REQUESTS_MAX: usize = 30;
 
-/// The maximum length of a listed request's URL, in bytes. The URLs of real repositories are far shorter.
-const URL_LEN_MAX: usize = 1024;
+/// A request whose URL has more bytes than this is left out of the list of recent requests. The URLs of real
+/// repositories are far shorter.
+const RECORDED_URL_BYTES_MAX: usize = 1024;
 
 /// The latest requests, newest first.
 #[derive(Debug, Default)]
@@ -21,10 +22,20 @@ pub(super) struct RecentRequests(Mutex<VecDeque<RecentRequest>>);
 
 impl RecentRequests {
     /// Records a request that succeeded. This runs for every cache hit, so it neither waits nor allocates.
-    pub(super) fn record(&self, now: Timestamp, url: &str, subject: Subject, outcome: Outcome, bytes: u64) {
+    pub(super) fn record(
+        &self,
+        now: Timestamp,
+        url: &str,
+        subject: RequestedContentKind,
+        outcome: Outcome,
+        bytes: u64,
+    ) {
         let is_cached =
             outcome.avoided_upstream_download() || matches!(outcome, Outcome::Miss | Outcome::RefreshModified);
-        if !is_cached || matches!(subject, Subject::Other | Subject::Own) || url.len() > URL_LEN_MAX {
+        if !is_cached
+            || matches!(subject, RequestedContentKind::Other | RequestedContentKind::Own)
+            || url.len() > RECORDED_URL_BYTES_MAX
+        {
             return;
         }
         // Leave this request out of the list of recent requests if another thread holds the lock. Contention means that
@@ -56,14 +67,20 @@ mod tests {
             requests.record(
                 Timestamp(1234),
                 &format!("http://example.org/{i}.deb?k"),
-                Subject::Package,
+                RequestedContentKind::Package,
                 Outcome::Hit,
                 i,
             );
         }
-        requests.record(Timestamp(2000), "http://example.org/private.deb", Subject::Package, Outcome::Pass, 1);
-        requests.record(Timestamp(2000), "http://example.org/diary.html", Subject::Other, Outcome::Hit, 1);
-        requests.record(Timestamp(2000), "example.org:443", Subject::Other, Outcome::Tunnel, 1);
+        requests.record(
+            Timestamp(2000),
+            "http://example.org/private.deb",
+            RequestedContentKind::Package,
+            Outcome::Pass,
+            1,
+        );
+        requests.record(Timestamp(2000), "http://example.org/diary.html", RequestedContentKind::Other, Outcome::Hit, 1);
+        requests.record(Timestamp(2000), "example.org:443", RequestedContentKind::Other, Outcome::Tunnel, 1);
         let latest = requests.latest();
         assert_eq!(latest.len(), RECENT_REQUESTS_MAX);
         assert_eq!((latest[0].url.as_str(), latest[0].at), ("http://example.org/99.deb", Timestamp(1000)));

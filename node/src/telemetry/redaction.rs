@@ -2,15 +2,16 @@
 
 use std::borrow::Cow;
 
-pub use imirror_common::privacy::redact;
+pub use imirror_common::privacy::redact_secrets_in_urls;
 
 use super::status::{
-    Download, ExplainedFile, Explanation, Failure, Health, ImportProgress, ListedChecksum, Lookup, Member, Prefetch,
-    Prefetcher, Reason, RecentRequest, Repo, Report, Request, Site, Status, TopLevelMetadataStatus,
+    ChecksumInRepositoryMetadata, DownloadProgress, FileStateAndHistory, Health, ImportProgress, LoggedRequest,
+    PeerStatusReport, PrefetchPackageStatus, PrefetcherStatus, RecentFailure, RecentRequest, RepositoryStatus,
+    SiteMemberStatus, SiteStatus, Status, TopLevelMetadataStatus, UrlLogEvent, UrlLookupResult, WhyCommandResult,
 };
 
 /// A value with text fields that must be redacted before it is displayed or returned by the API.
-pub trait Hide {
+pub trait RedactSecrets {
     /// Redacts everything that looks like a secret, in place.
     fn hide(&mut self);
 
@@ -23,21 +24,21 @@ pub trait Hide {
     }
 }
 
-impl Hide for String {
+impl RedactSecrets for String {
     fn hide(&mut self) {
-        if let Cow::Owned(clean) = redact(self) {
+        if let Cow::Owned(clean) = redact_secrets_in_urls(self) {
             *self = clean;
         }
     }
 }
 
-impl<T: Hide> Hide for Vec<T> {
+impl<T: RedactSecrets> RedactSecrets for Vec<T> {
     fn hide(&mut self) {
         self.iter_mut().for_each(T::hide);
     }
 }
 
-impl<T: Hide> Hide for Option<T> {
+impl<T: RedactSecrets> RedactSecrets for Option<T> {
     fn hide(&mut self) {
         self.iter_mut().for_each(T::hide);
     }
@@ -45,7 +46,7 @@ impl<T: Hide> Hide for Option<T> {
 
 macro_rules! hide {
     ($($type:ident { $($text:ident),+ })+) => {
-        $(impl Hide for $type {
+        $(impl RedactSecrets for $type {
             fn hide(&mut self) {
                 $(self.$text.hide();)+
             }
@@ -58,23 +59,23 @@ macro_rules! hide {
 hide! {
     Status { site, downloads, repos, helper, errors, recent_requests }
     RecentRequest { url }
-    Site { nodes }
-    Member { report }
-    Report { downloads, errors, repos, helper, health, recent_requests }
-    Download { url }
-    Repo { name, upstreams, metalink, roots }
+    SiteStatus { nodes }
+    SiteMemberStatus { report }
+    PeerStatusReport { downloads, errors, repos, helper, health, recent_requests }
+    DownloadProgress { url }
+    RepositoryStatus { name, upstreams, metalink, roots }
     TopLevelMetadataStatus { url }
-    Prefetcher { doing, current, missing }
-    Failure { what, why }
+    PrefetcherStatus { doing, current, missing }
+    RecentFailure { what, why }
     Health { degraded, unreachable, checksum_mismatches }
-    Lookup { url, key, download, would, sources, said }
-    ListedChecksum { root }
-    Prefetch { url, error }
+    UrlLookupResult { url, key, download, would, sources, said }
+    ChecksumInRepositoryMetadata { root }
+    PrefetchPackageStatus { url, error }
     ImportProgress { refused, error }
-    Explanation { name, found }
-    ExplainedFile { now, requests, reasons }
-    Request { url }
-    Reason { url, why }
+    WhyCommandResult { name, found }
+    FileStateAndHistory { now, requests, reasons }
+    LoggedRequest { url }
+    UrlLogEvent { url, why }
 }
 
 #[cfg(test)]
@@ -84,27 +85,27 @@ mod tests {
 
     /// Replaces every string in `example` with a URL that contains a secret, except in the fields listed in `but`.
     fn fill_strings_with_secret_url<T: serde::Serialize + serde::de::DeserializeOwned>(example: T, but: &[&str]) -> T {
-        fn put(value: &mut Value, but: &[&str]) {
+        fn replace_json_strings(value: &mut Value, but: &[&str]) {
             match value {
                 Value::String(text) => *text = "https://dl.example.org/hV7sQ2pLx9KdTz4R/deb".into(),
-                Value::Array(all) => all.iter_mut().for_each(|value| put(value, but)),
+                Value::Array(all) => all.iter_mut().for_each(|value| replace_json_strings(value, but)),
                 Value::Object(all) => {
                     all.iter_mut()
                         .filter(|(name, _)| !but.contains(&name.as_str()))
-                        .for_each(|(_, value)| put(value, but));
+                        .for_each(|(_, value)| replace_json_strings(value, but));
                 }
                 _ => {}
             }
         }
         let mut value = serde_json::to_value(example).unwrap();
-        put(&mut value, but);
+        replace_json_strings(&mut value, but);
         serde_json::from_value(value).unwrap()
     }
 
     #[test]
     fn every_text_field_of_the_status_is_redacted() {
         let mut status = Status::example();
-        let failure = Failure { at: status.node.started, what: "x".into(), why: "x".into(), times: 1 };
+        let failure = RecentFailure { at: status.node.started, what: "x".into(), why: "x".into(), times: 1 };
         status.errors.push(failure);
         status.repos[0].metalink = Some("x".into());
         (status.helper.current, status.helper.missing) = (Some(status.downloads[0].clone()), vec!["x".into()]);
@@ -112,7 +113,7 @@ mod tests {
             Health { degraded: vec!["x".into()], unreachable: vec!["x".into()], checksum_mismatches: vec!["x".into()] };
         let outcome = crate::telemetry::Outcome::Hit;
         status.recent_requests.push(RecentRequest { at: status.node.started, url: "x".into(), outcome, bytes: 1 });
-        status.site.nodes[0].report = Some(Report::from_status(status.clone(), health.clone()));
+        status.site.nodes[0].report = Some(PeerStatusReport::from_status(status.clone(), health.clone()));
         // These fields never contain a URL. They hold names, IDs, addresses, times, or a hierarchy code with a host.
         let but = ["node", "id", "name", "address", "state", "source", "at", "outcome"];
         let seen = [
@@ -127,8 +128,8 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn redaction_is_idempotent_for_any_text(text in "(https?://)?\\PC{0,60}") {
-            let clean = redact(&text).into_owned();
-            proptest::prop_assert_eq!(redact(&clean).into_owned(), clean);
+            let clean = redact_secrets_in_urls(&text).into_owned();
+            proptest::prop_assert_eq!(redact_secrets_in_urls(&clean).into_owned(), clean);
         }
     }
 }

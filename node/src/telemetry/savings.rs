@@ -7,30 +7,31 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::status::{Client, RefusedClient, ServerSavings};
+use super::status::{ClientStatistics, RefusedClient, UpstreamServerTraffic};
 use crate::os::clock::Timestamp;
 
-/// The maximum number of entries in each table of clients or upstream servers. When a table exceeds the limit, the half
-/// of its entries with the lower `RetentionRank` is dropped.
-const TABLE_ENTRIES_MAX: usize = 2048;
+/// The maximum number of clients or upstream servers for which each table keeps statistics. When a table exceeds the
+/// limit, half of its entries are dropped: the servers with the least traffic, or the clients that were seen longest
+/// ago.
+const USAGE_TABLE_ENTRIES_MAX: usize = 2048;
 
 /// The maximum number of upstream servers in the node's status.
-const REPORTED_SERVERS_MAX: usize = 20;
+const STATUS_UPSTREAM_SERVERS_MAX: usize = 20;
 
 /// The maximum number of clients in the node's status. The same limit applies separately to refused clients.
-const REPORTED_CLIENTS_MAX: usize = 1000;
+const STATUS_CLIENTS_MAX: usize = 1000;
 
-/// A request for `proxy.pac` normally shows that a client has a fixed list of nodes. But a client that uses the signed
-/// node list sometimes requests `proxy.pac` too. Such requests are therefore ignored for this long after the client's
-/// last request for the signed node list.
-const FIXED_LIST_DETECTION_DELAY: Duration = Duration::from_secs(3600);
+/// A client with fixed node addresses tests its nodes by requesting `proxy.pac`, which is how the node recognises such
+/// a client. But a client that updates its node list automatically sometimes requests `proxy.pac` too. Such requests
+/// are therefore ignored for this long after the client last requested the node list.
+const FIXED_NODE_LIST_DETECTION_DELAY: Duration = Duration::from_secs(3600);
 
-/// How a client chooses its node.
+/// Whether a client updates its list of nodes automatically, and which version of imirror it runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ClientSetup {
-    /// True if the client requests the signed node list, and false if it has a fixed list of nodes.
+pub struct NodeDiscoveryMethod {
+    /// True if the client updates its list of nodes automatically, and false if it has fixed node addresses.
     pub follows_site: bool,
-    /// The version of the client's binary, if it has one.
+    /// The version of the `imirror` binary on the client, if one is installed there.
     pub version: Option<String>,
 }
 
@@ -41,11 +42,11 @@ pub(super) struct UsageStatistics(Mutex<UsageTables>);
 struct UsageTables {
     clients: HashMap<IpAddr, (UsageTotals, Timestamp)>,
     servers: HashMap<Box<str>, UsageTotals>,
-    servers_of_earlier_runs: Vec<ServerSavings>,
+    servers_of_earlier_runs: Vec<UpstreamServerTraffic>,
     refused: HashMap<IpAddr, (UsageTotals, Timestamp)>,
-    /// How each client chooses its node. This table is separate from `clients`, because a client also probes nodes from
-    /// which it downloads nothing.
-    setups: HashMap<IpAddr, (ClientSetup, Timestamp)>,
+    /// Whether each client updates its list of nodes automatically. This table is separate from `clients`, because a
+    /// client also contacts nodes from which it downloads nothing.
+    setups: HashMap<IpAddr, (NodeDiscoveryMethod, Timestamp)>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -56,18 +57,18 @@ struct UsageTotals {
 }
 
 /// Ranks table entries for sorting and eviction. Servers are ranked by bytes, and clients by when they were last seen.
-trait RetentionRank {
-    fn weight(&self) -> u64;
+trait RetentionPriority {
+    fn retention_priority(&self) -> u64;
 }
 
-impl RetentionRank for UsageTotals {
-    fn weight(&self) -> u64 {
+impl RetentionPriority for UsageTotals {
+    fn retention_priority(&self) -> u64 {
         self.bytes
     }
 }
 
-impl<T> RetentionRank for (T, Timestamp) {
-    fn weight(&self) -> u64 {
+impl<T> RetentionPriority for (T, Timestamp) {
+    fn retention_priority(&self) -> u64 {
         self.1.0
     }
 }
@@ -75,7 +76,14 @@ impl<T> RetentionRank for (T, Timestamp) {
 impl UsageStatistics {
     /// Records that a client received `bytes` bytes of content from `server`, of which `saved` did not cross the
     /// uplink.
-    pub(super) fn add(&self, now: Timestamp, client: IpAddr, server: Option<&str>, bytes: u64, saved: u64) {
+    pub(super) fn record_served_response(
+        &self,
+        now: Timestamp,
+        client: IpAddr,
+        server: Option<&str>,
+        bytes: u64,
+        saved: u64,
+    ) {
         let one = UsageTotals { requests: 1, bytes, saved };
         let mut tables = self.0.lock();
         let (sums, last) = tables.clients.entry(client).or_default();
@@ -92,18 +100,18 @@ impl UsageStatistics {
     }
 
     /// Records that a client was refused because the configuration does not allow its network.
-    pub(super) fn record_refusal(&self, now: Timestamp, client: IpAddr) {
+    pub(super) fn record_refused_client(&self, now: Timestamp, client: IpAddr) {
         let refused = &mut self.0.lock().refused;
         let (sums, last) = refused.entry(client).or_default();
         (sums.requests, *last) = (sums.requests + 1, now);
         shrink_table_if_full(refused);
     }
 
-    pub(super) fn record_client_setup(&self, now: Timestamp, client: IpAddr, setup: ClientSetup) {
+    pub(super) fn record_node_discovery_method(&self, now: Timestamp, client: IpAddr, setup: NodeDiscoveryMethod) {
         let setups = &mut self.0.lock().setups;
         let is_following = setups
             .get(&client)
-            .is_some_and(|(known, at)| known.follows_site && now.since(*at) < FIXED_LIST_DETECTION_DELAY);
+            .is_some_and(|(known, at)| known.follows_site && now.since(*at) < FIXED_NODE_LIST_DETECTION_DELAY);
         if setup.version.is_some() || !is_following {
             setups.insert(client, (setup, now));
             shrink_table_if_full(setups);
@@ -111,10 +119,10 @@ impl UsageStatistics {
     }
 
     /// Returns the known clients, most recently seen first.
-    pub(super) fn clients(&self) -> Vec<Client> {
+    pub(super) fn client_statistics(&self) -> Vec<ClientStatistics> {
         let tables = self.0.lock();
         let setup = |client: &IpAddr| tables.setups.get(client).map(|(setup, _)| setup);
-        let client = |client: &IpAddr, (sums, last): &(UsageTotals, Timestamp)| Client {
+        let client = |client: &IpAddr, (sums, last): &(UsageTotals, Timestamp)| ClientStatistics {
             name: client.to_string(),
             requests: sums.requests,
             bytes: sums.bytes,
@@ -124,7 +132,7 @@ impl UsageStatistics {
             follows_site: setup(client).map(|setup| setup.follows_site),
             client_version: setup(client).and_then(|setup| setup.version.clone()),
         };
-        top_entries(&tables.clients, REPORTED_CLIENTS_MAX, client)
+        highest_priority_entries(&tables.clients, STATUS_CLIENTS_MAX, client)
     }
 
     pub(super) fn refused_clients(&self) -> Vec<RefusedClient> {
@@ -133,25 +141,25 @@ impl UsageStatistics {
             times: sums.requests,
             last_seen: *last,
         };
-        top_entries(&self.0.lock().refused, REPORTED_CLIENTS_MAX, refused)
+        highest_priority_entries(&self.0.lock().refused, STATUS_CLIENTS_MAX, refused)
     }
 
     /// Returns the upstream servers whose content accounts for the most bytes served.
-    pub(super) fn servers(&self) -> Vec<ServerSavings> {
-        self.top_servers(REPORTED_SERVERS_MAX)
+    pub(super) fn top_servers_for_status(&self) -> Vec<UpstreamServerTraffic> {
+        self.top_servers(STATUS_UPSTREAM_SERVERS_MAX)
     }
 
-    pub(super) fn upstream_servers_across_restarts(&self) -> Vec<ServerSavings> {
-        let current = self.top_servers(TABLE_ENTRIES_MAX);
-        ServerSavings::sum_by_name(current.iter().chain(&self.0.lock().servers_of_earlier_runs))
+    pub(super) fn all_time_server_totals(&self) -> Vec<UpstreamServerTraffic> {
+        let current = self.top_servers(USAGE_TABLE_ENTRIES_MAX);
+        UpstreamServerTraffic::sum_by_name(current.iter().chain(&self.0.lock().servers_of_earlier_runs))
     }
 
-    pub(super) fn restore_servers(&self, servers: Vec<ServerSavings>) {
+    pub(super) fn restore_server_totals(&self, servers: Vec<UpstreamServerTraffic>) {
         self.0.lock().servers_of_earlier_runs = servers;
     }
 
-    fn top_servers(&self, count: usize) -> Vec<ServerSavings> {
-        top_entries(&self.0.lock().servers, count, |name, sums| ServerSavings {
+    fn top_servers(&self, count: usize) -> Vec<UpstreamServerTraffic> {
+        highest_priority_entries(&self.0.lock().servers, count, |name, sums| UpstreamServerTraffic {
             name: name.to_string(),
             requests: sums.requests,
             bytes: sums.bytes,
@@ -160,12 +168,12 @@ impl UsageStatistics {
     }
 
     /// Returns whether content from this upstream server has been served.
-    pub(super) fn has_server(&self, server: &str) -> bool {
+    pub(super) fn has_served_from_server(&self, server: &str) -> bool {
         self.0.lock().servers.contains_key(server)
     }
 
     /// Restores the client statistics that an earlier run saved.
-    pub(super) fn restore_clients(&self, clients: Vec<Client>) {
+    pub(super) fn restore_client_statistics(&self, clients: Vec<ClientStatistics>) {
         let mut tables = self.0.lock();
         for client in clients {
             let Ok(address) = client.name.parse() else { continue };
@@ -173,7 +181,7 @@ impl UsageStatistics {
             sums.add(UsageTotals { requests: client.requests, bytes: client.bytes, saved: client.bytes_saved });
             *last = client.last_seen.max(*last);
             if let Some(follows_site) = client.follows_site {
-                let setup = ClientSetup { follows_site, version: client.client_version };
+                let setup = NodeDiscoveryMethod { follows_site, version: client.client_version };
                 tables.setups.entry(address).or_insert((setup, client.last_seen));
             }
         }
@@ -189,19 +197,23 @@ impl UsageTotals {
     }
 }
 
-fn shrink_table_if_full<K: Eq + Hash, V: RetentionRank>(table: &mut HashMap<K, V>) {
-    if table.len() > TABLE_ENTRIES_MAX {
-        let mut weights: Vec<u64> = table.values().map(V::weight).collect();
-        let (_, median, _) = weights.select_nth_unstable(TABLE_ENTRIES_MAX / 2);
+fn shrink_table_if_full<K: Eq + Hash, V: RetentionPriority>(table: &mut HashMap<K, V>) {
+    if table.len() > USAGE_TABLE_ENTRIES_MAX {
+        let mut weights: Vec<u64> = table.values().map(V::retention_priority).collect();
+        let (_, median, _) = weights.select_nth_unstable(USAGE_TABLE_ENTRIES_MAX / 2);
         let median = *median;
         // Entries equal to the median are dropped too, so that the table shrinks even if all weights are equal.
-        table.retain(|_, value| value.weight() > median);
+        table.retain(|_, value| value.retention_priority() > median);
     }
 }
 
-fn top_entries<K, V: RetentionRank, T>(table: &HashMap<K, V>, most: usize, shown: impl Fn(&K, &V) -> T) -> Vec<T> {
+fn highest_priority_entries<K, V: RetentionPriority, T>(
+    table: &HashMap<K, V>,
+    most: usize,
+    shown: impl Fn(&K, &V) -> T,
+) -> Vec<T> {
     let mut all: Vec<(&K, &V)> = table.iter().collect();
-    all.sort_unstable_by_key(|(_, value)| std::cmp::Reverse(value.weight()));
+    all.sort_unstable_by_key(|(_, value)| std::cmp::Reverse(value.retention_priority()));
     all.into_iter().take(most).map(|(key, value)| shown(key, value)).collect()
 }
 
@@ -209,7 +221,7 @@ fn top_entries<K, V: RetentionRank, T>(table: &HashMap<K, V>, most: usize, shown
 mod tests {
     use super::*;
 
-    fn client(n: u32) -> IpAddr {
+    fn example_client_address(n: u32) -> IpAddr {
         IpAddr::from(n.to_be_bytes())
     }
 
@@ -217,40 +229,60 @@ mod tests {
     fn full_tables_keep_the_busiest_servers_and_latest_clients() {
         let savings = UsageStatistics::default();
         let get = |at: u64, n: u32, saved: u64| {
-            savings.add(Timestamp(at), client(n), Some("mirror.example.org"), 1000, saved);
+            savings.record_served_response(
+                Timestamp(at),
+                example_client_address(n),
+                Some("mirror.example.org"),
+                1000,
+                saved,
+            );
         };
         get(1, 7, 0);
         get(2, 7, 1000);
         for n in 0..50_000 {
-            savings.add(Timestamp(3 + u64::from(n)), client(100 + n), Some(&format!("{n}.example.net")), 1, 1);
-            savings.record_refusal(Timestamp(n.into()), client(n));
+            savings.record_served_response(
+                Timestamp(3 + u64::from(n)),
+                example_client_address(100 + n),
+                Some(&format!("{n}.example.net")),
+                1,
+                1,
+            );
+            savings.record_refused_client(Timestamp(n.into()), example_client_address(n));
         }
         get(90_000, 7, 1000);
-        let mirror = ServerSavings { name: "mirror.example.org".into(), requests: 3, bytes: 3000, bytes_saved: 2000 };
-        assert_eq!(savings.servers()[0], mirror);
-        assert!(savings.has_server("mirror.example.org") && !savings.has_server("mistyped.example.org"));
-        let clients = savings.clients();
+        let mirror =
+            UpstreamServerTraffic { name: "mirror.example.org".into(), requests: 3, bytes: 3000, bytes_saved: 2000 };
+        assert_eq!(savings.top_servers_for_status()[0], mirror);
+        assert!(
+            savings.has_served_from_server("mirror.example.org")
+                && !savings.has_served_from_server("mistyped.example.org")
+        );
+        let clients = savings.client_statistics();
         assert_eq!((clients[0].name.as_str(), clients[0].last_seen), ("0.0.0.7", Timestamp(90_000)));
-        assert_eq!((clients.len(), savings.refused_clients().len()), (REPORTED_CLIENTS_MAX, REPORTED_CLIENTS_MAX));
+        assert_eq!((clients.len(), savings.refused_clients().len()), (STATUS_CLIENTS_MAX, STATUS_CLIENTS_MAX));
         assert_eq!(savings.refused_clients()[0].last_seen, Timestamp(49_999));
         let tables = savings.0.lock();
         assert!(
-            tables.clients.len() <= TABLE_ENTRIES_MAX
-                && tables.servers.len() <= TABLE_ENTRIES_MAX
-                && tables.refused.len() <= TABLE_ENTRIES_MAX
+            tables.clients.len() <= USAGE_TABLE_ENTRIES_MAX
+                && tables.servers.len() <= USAGE_TABLE_ENTRIES_MAX
+                && tables.refused.len() <= USAGE_TABLE_ENTRIES_MAX
         );
     }
 
     #[test]
-    fn client_is_reported_as_fixed_only_after_it_stops_requesting_the_signed_node_list() {
+    fn client_counts_as_having_a_fixed_node_list_only_after_it_stops_requesting_updates() {
         let savings = UsageStatistics::default();
         let request = |seconds: u64, follows_site: bool| {
             let version = follows_site.then(|| "1.2".to_owned());
-            savings.record_client_setup(Timestamp(seconds * 1000), client(7), ClientSetup { follows_site, version });
-            savings.clients().pop().map(|client| (client.follows_site, client.client_version))
+            savings.record_node_discovery_method(
+                Timestamp(seconds * 1000),
+                example_client_address(7),
+                NodeDiscoveryMethod { follows_site, version },
+            );
+            savings.client_statistics().pop().map(|client| (client.follows_site, client.client_version))
         };
         assert_eq!(request(1, false), None);
-        savings.add(Timestamp(1000), client(7), None, 10, 5);
+        savings.record_served_response(Timestamp(1000), example_client_address(7), None, 10, 5);
         let (follows, fixed) = (Some((Some(true), Some("1.2".to_owned()))), Some((Some(false), None)));
         assert_eq!([request(2, true), request(3, false), request(4000, false)], [follows.clone(), follows, fixed]);
     }
@@ -258,11 +290,11 @@ mod tests {
     #[test]
     fn client_statistics_survive_a_restart() {
         let before = UsageStatistics::default();
-        before.add(Timestamp(1000), client(7), None, 10, 5);
+        before.record_served_response(Timestamp(1000), example_client_address(7), None, 10, 5);
         let after = UsageStatistics::default();
-        after.add(Timestamp(2000), client(7), None, 1, 1);
-        after.restore_clients(before.clients());
-        let [known] = &after.clients()[..] else { panic!("one client") };
+        after.record_served_response(Timestamp(2000), example_client_address(7), None, 1, 1);
+        after.restore_client_statistics(before.client_statistics());
+        let [known] = &after.client_statistics()[..] else { panic!("one client") };
         assert_eq!((known.requests, known.bytes, known.bytes_saved, known.last_seen), (2, 11, 6, Timestamp(2000)));
     }
 }

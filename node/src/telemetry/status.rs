@@ -13,39 +13,40 @@ use serde::{Deserialize, Serialize};
 use super::Outcome;
 use super::history::TrafficTotals;
 use crate::os::clock::Timestamp;
-pub use listing::{CachedFile, FileListing, ListOrder, ListQuery};
-pub use members::{DownNode, DownState, MemberDetails, RemovedNode};
+pub use listing::{CachedFile, FileListQuery, FileListing, FileSortOrder};
+pub use members::{DownNode, NodeDownReason, NodeVersionAndNetwork, RemovedNode};
 pub use results::{
-    DrainProgress, ImportProgress, ListedChecksum, Lookup, Prefetch, PurgeSummary, StoredObject, VerifyProgress,
+    CacheVerificationProgress, ChecksumInRepositoryMetadata, DrainProgress, ImportProgress, PrefetchPackageStatus,
+    PurgeSummary, StoredObject, UrlLookupResult,
 };
-pub use site::{Clients, Report, SiteClient};
-pub use why::{ExplainedFile, Explanation, Reason, Request};
+pub use site::{ClientWithLastNode, ClientsCommandOutput, PeerStatusReport};
+pub use why::{FileStateAndHistory, LoggedRequest, UrlLogEvent, WhyCommandResult};
 
 /// The complete status of a running node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Status {
-    pub node: Node,
-    pub site: Site,
-    pub cache: Cache,
-    pub traffic: Traffic,
+    pub node: NodeIdentity,
+    pub site: SiteStatus,
+    pub cache: CacheUsage,
+    pub traffic: TrafficSinceStart,
     #[serde(rename = "flights")]
-    pub downloads: Vec<Download>,
+    pub downloads: Vec<DownloadProgress>,
     pub popular: Vec<PopularPackage>,
-    pub repos: Vec<Repo>,
-    pub helper: Prefetcher,
-    pub history: PersistentTotals,
+    pub repos: Vec<RepositoryStatus>,
+    pub helper: PrefetcherStatus,
+    pub history: DailyAndAllTimeTraffic,
     /// Recent failures, newest first.
-    pub errors: Vec<Failure>,
+    pub errors: Vec<RecentFailure>,
     /// The upstream servers whose content this node has served since it started, sorted by bytes in descending order.
     #[serde(default)]
-    pub servers: Vec<ServerSavings>,
+    pub servers: Vec<UpstreamServerTraffic>,
     /// This node's clients, most recently seen first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub clients: Vec<Client>,
+    pub clients: Vec<ClientStatistics>,
     /// Clients that were refused because their network is not allowed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub refused: Vec<RefusedClient>,
-    /// The configuration line that would allow the refused clients.
+    /// The `allow = [...]` line for the `[clients]` section of the configuration that would admit the refused clients.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub permit: String,
     /// This node's latest requests for repository content, newest first.
@@ -57,7 +58,7 @@ pub struct Status {
 impl Status {
     /// Returns the status of a small, busy node, for tests of the code that displays a status.
     pub(crate) fn example() -> Self {
-        let history = PersistentTotals {
+        let history = DailyAndAllTimeTraffic {
             today: TrafficTotals {
                 bytes_to_clients: 3 << 30,
                 bytes_from_upstream: 1 << 30,
@@ -76,16 +77,16 @@ impl Status {
             midnight: Timestamp(1_793_491_200_000),
         };
         Self {
-            node: Node {
+            node: NodeIdentity {
                 name: "lab1".into(),
                 id: "b1946ac92492d234".into(),
                 version: "0.1.0".into(),
                 started: Timestamp(1_793_526_185_007),
                 address: "192.0.2.1:3142".into(),
             },
-            site: Site {
+            site: SiteStatus {
                 id: "b1946ac92492d234".into(),
-                nodes: vec![Member {
+                nodes: vec![SiteMemberStatus {
                     name: "lab1".into(),
                     id: "b1946ac92492d234".into(),
                     address: "192.0.2.1:3142".into(),
@@ -94,7 +95,7 @@ impl Status {
                     bytes: 12 << 30,
                     load: 0.25,
                     round_trip_ms: None,
-                    details: MemberDetails::default(),
+                    details: NodeVersionAndNetwork::default(),
                     today: None,
                     report: None,
                 }],
@@ -105,8 +106,8 @@ impl Status {
                 clients_of_absent_nodes: vec![],
                 neighbours: vec![],
             },
-            cache: Cache { objects: 4711, bytes: 12 << 30, limit_bytes: 50 << 30, ..Cache::default() },
-            traffic: Traffic {
+            cache: CacheUsage { objects: 4711, bytes: 12 << 30, limit_bytes: 50 << 30, ..CacheUsage::default() },
+            traffic: TrafficSinceStart {
                 requests: 1000,
                 hits: 800,
                 peer_hits: 0,
@@ -121,7 +122,7 @@ impl Status {
                 bytes_to_peers: 0,
                 bytes_saved: 7_500_000_000,
             },
-            downloads: vec![Download {
+            downloads: vec![DownloadProgress {
                 url: "http://example.org/fedora/kernel-core-7.0.rpm".into(),
                 bytes: 20 << 20,
                 total: Some(80 << 20),
@@ -130,7 +131,7 @@ impl Status {
                 rate: 5 << 20,
             }],
             popular: vec![PopularPackage { name: "kernel-core:x86_64".into(), demand: 41.6, copies: 2 }],
-            repos: vec![Repo {
+            repos: vec![RepositoryStatus {
                 name: "fedora".into(),
                 upstreams: vec!["https://example.org/pub/fedora".into()],
                 metalink: None,
@@ -143,7 +144,7 @@ impl Status {
                     earlier: 1,
                 }],
             }],
-            helper: Prefetcher::default(),
+            helper: PrefetcherStatus::default(),
             history,
             errors: vec![],
             servers: vec![],
@@ -157,7 +158,7 @@ impl Status {
 
 /// The identity of the node that produced the status.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Node {
+pub struct NodeIdentity {
     pub name: String,
     pub id: String,
     pub version: String,
@@ -169,12 +170,12 @@ pub struct Node {
 
 /// The site that this node belongs to, which is the cluster of nodes that share a token.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Site {
+pub struct SiteStatus {
     pub id: String,
-    pub nodes: Vec<Member>,
+    pub nodes: Vec<SiteMemberStatus>,
     /// The traffic totals of all nodes, including nodes that have left the site.
     #[serde(default)]
-    pub history: PersistentTotals,
+    pub history: DailyAndAllTimeTraffic,
     /// Nodes that were up within the last day but have disappeared without announcing a shutdown. These nodes are also
     /// listed in `down`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -185,18 +186,18 @@ pub struct Site {
     /// The traffic of all nodes for each upstream server, sorted by bytes in descending order. It covers the same
     /// period as `history.total`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub servers: Vec<ServerSavings>,
-    /// The last known clients of those nodes from which no current status report is available, such as stopped nodes.
+    pub servers: Vec<UpstreamServerTraffic>,
+    /// The last known client statistics of nodes whose current status is unavailable, such as stopped nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub clients_of_absent_nodes: Vec<SiteClient>,
+    pub clients_of_absent_nodes: Vec<ClientWithLastNode>,
     /// Nodes of other sites on this network.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub neighbours: Vec<Neighbour>,
+    pub neighbours: Vec<NodeOfOtherSite>,
 }
 
 /// A node on the same network that belongs to a different site.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Neighbour {
+pub struct NodeOfOtherSite {
     pub site: String,
     /// The name that the node announces, or otherwise its address.
     pub name: String,
@@ -212,9 +213,10 @@ pub struct MissingNode {
     pub seconds: u64,
 }
 
-/// The traffic served for one upstream server. `bytes_saved` is the part of `bytes` that did not cross the uplink.
+/// The content from one upstream server that was served to clients. `bytes_saved` is the part of `bytes` that did not
+/// have to be downloaded from that server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServerSavings {
+pub struct UpstreamServerTraffic {
     pub name: String,
     pub requests: u64,
     pub bytes: u64,
@@ -223,7 +225,7 @@ pub struct ServerSavings {
 
 /// The statistics for a machine that downloads through this node.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Client {
+pub struct ClientStatistics {
     /// The client's IP address.
     pub name: String,
     pub requests: u64,
@@ -231,8 +233,8 @@ pub struct Client {
     pub bytes_saved: u64,
     #[serde(default, with = "rfc3339")]
     pub last_seen: Timestamp,
-    /// True if the client requests the site's signed node list, and false if it has a fixed list of nodes. `None` if
-    /// neither applies, for example because the client's proxy was configured manually.
+    /// True if the client updates its list of nodes automatically, and false if the setup script gave it fixed node
+    /// addresses. `None` if neither applies, for example because the client's proxy was configured manually.
     #[serde(default)]
     pub follows_site: Option<bool>,
     /// The version of the client's `imirror` binary, if it has one.
@@ -243,9 +245,10 @@ pub struct Client {
     pub host_name: Option<String>,
 }
 
-impl Client {
-    /// Describes how the client finds its nodes, if that is known.
-    pub fn describe_setup(&self) -> Option<&'static str> {
+impl ClientStatistics {
+    /// Returns a label that says whether the client's list of nodes is updated automatically or fixed, if that is
+    /// known.
+    pub fn describe_node_discovery(&self) -> Option<&'static str> {
         self.follows_site.map(|follows_site| if follows_site { "automatic list" } else { "fixed list" })
     }
 }
@@ -272,33 +275,35 @@ pub struct RefusedClient {
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Member {
+pub struct SiteMemberStatus {
     pub name: String,
     pub id: String,
     pub address: String,
-    /// The membership state: `alive`, `suspect`, `draining` or `dead`.
+    /// The node's state: `alive`, `suspect` (not responding), `draining` (copying its cache to peers before it leaves)
+    /// or `dead`.
     pub state: String,
     pub objects: u64,
     pub bytes: u64,
     /// The node's load, from 0 (idle) to 1 (fully busy).
     pub load: f64,
-    /// The round-trip time from the reporting node, in milliseconds. It is `None` for the reporting node itself and for
-    /// nodes to which it has no connection.
+    /// The round-trip time between this member and the node that produced the status, in milliseconds. It is `None` if
+    /// the two are the same node or are not connected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub round_trip_ms: Option<f64>,
     #[serde(flatten)]
-    pub details: MemberDetails,
-    /// The node's last known traffic since midnight. The value is available even if the node's status report is late.
+    pub details: NodeVersionAndNetwork,
+    /// The node's last known traffic since midnight. The value is available even if the node has not responded to the
+    /// latest request for its status.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub today: Option<TrafficTotals>,
     /// The latest status report that this peer has sent, if any. It is `None` in the entry for the local node, whose
     /// data is in the top-level fields of `Status`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub report: Option<Report>,
+    pub report: Option<PeerStatusReport>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Cache {
+pub struct CacheUsage {
     pub objects: u64,
     pub bytes: u64,
     pub limit_bytes: u64,
@@ -313,7 +318,7 @@ pub struct Cache {
     pub shares: BTreeMap<String, u64>,
 }
 
-impl Cache {
+impl CacheUsage {
     /// Describes how much disk space each kind of content uses, formatting sizes with `bytes`. Returns `None` unless
     /// there are at least two kinds.
     pub fn describe_usage_by_content_kind(&self, bytes: impl Fn(u64) -> String) -> Option<String> {
@@ -325,7 +330,7 @@ impl Cache {
 /// Traffic totals since the node started. Tunnelled, passed-through and refused requests count towards `requests`, but
 /// are neither hits nor misses.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Traffic {
+pub struct TrafficSinceStart {
     /// All requests except those for the node's own endpoints.
     pub requests: u64,
     /// Requests served from this node's cache, either fresh or revalidated, or from a download already in progress.
@@ -348,7 +353,7 @@ pub struct Traffic {
 
 /// A download in progress.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Download {
+pub struct DownloadProgress {
     pub url: String,
     /// The number of bytes received so far.
     pub bytes: u64,
@@ -361,7 +366,7 @@ pub struct Download {
     pub rate: u64,
 }
 
-impl Download {
+impl DownloadProgress {
     pub fn is_from_peer(&self) -> bool {
         self.source.starts_with("SIBLING_HIT/")
     }
@@ -383,14 +388,15 @@ pub struct PopularPackage {
     pub name: String,
     /// The number of requests for the package, with older requests weighted less.
     pub demand: f64,
-    /// The number of running nodes that have the most recently requested version, or 0 if no such node is known.
+    /// The number of running nodes that have cached the most recently requested version of the package, or 0 if no such
+    /// node is known.
     #[serde(default)]
     pub copies: u64,
 }
 
 /// A repository that is either configured or known from metadata that clients have requested.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Repo {
+pub struct RepositoryStatus {
     /// The configured name, or otherwise the base URL of the repository's packages.
     pub name: String,
     pub upstreams: Vec<String>,
@@ -400,7 +406,7 @@ pub struct Repo {
     pub roots: Vec<TopLevelMetadataStatus>,
 }
 
-impl Repo {
+impl RepositoryStatus {
     /// Returns when the repository's newest metadata was published.
     pub fn newest_publication_time(&self) -> Option<Timestamp> {
         let made = self.roots.iter().filter_map(|root| root.made).max();
@@ -414,7 +420,7 @@ impl Repo {
     }
 
     /// Returns the number of packages in the parsed package indexes.
-    pub fn packages(&self) -> u64 {
+    pub fn package_count(&self) -> u64 {
         self.roots.iter().map(|root| root.packages).sum()
     }
 }
@@ -435,10 +441,10 @@ pub struct TopLevelMetadataStatus {
     pub earlier: u64,
 }
 
-/// The progress of the prefetcher.
+/// The progress of the prefetcher, which downloads packages before clients request them.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Prefetcher {
+pub struct PrefetcherStatus {
     pub enabled: bool,
     /// A human-readable description of what the prefetcher is doing or waiting for.
     pub doing: String,
@@ -450,22 +456,24 @@ pub struct Prefetcher {
     /// The number of packages whose last download attempt failed.
     pub failed: u64,
     /// The download that the prefetcher is currently running.
-    pub current: Option<Download>,
+    pub current: Option<DownloadProgress>,
     /// The estimated time to finish at the current rate, or `None` if nothing is being downloaded.
     pub seconds_left: Option<u64>,
-    /// Packages that are not in any repository in use, each with the package that requires it.
+    /// Packages that cannot be prefetched because no repository that clients use contains them. A missing dependency is
+    /// listed with the package that requires it.
     pub missing: Vec<String>,
-    /// Whether packages were left out of the prefetch plan because of its size or count limit.
+    /// Whether some packages are not prefetched because the selection has reached its limit on total size or number of
+    /// packages.
     pub is_cut: bool,
-    /// The number of rounds completed since the node started. A round checks the metadata and then downloads the
-    /// missing packages.
+    /// The number of prefetch runs completed since the node started. A run checks the repository metadata for updates,
+    /// and then downloads the selected packages that are not cached yet.
     pub rounds: u64,
 }
 
 /// Traffic totals that persist across restarts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct PersistentTotals {
+pub struct DailyAndAllTimeTraffic {
     /// The totals since midnight, local time.
     pub today: TrafficTotals,
     /// The totals since the node was first started.
@@ -476,7 +484,7 @@ pub struct PersistentTotals {
 
 /// An entry in the list of recent failures.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Failure {
+pub struct RecentFailure {
     /// When the failure last occurred.
     #[serde(with = "rfc3339")]
     pub at: Timestamp,
@@ -487,7 +495,7 @@ pub struct Failure {
     pub times: u64,
 }
 
-/// The node's current problems. A degraded node continues to serve clients.
+/// The node's current problems. A node with a problem of its own is called degraded, and continues to serve clients.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Health {

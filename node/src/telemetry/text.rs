@@ -4,15 +4,15 @@ use std::time::Duration;
 
 /// Returns `c`, or U+FFFD if `c` is a control character or changes the text direction. With such characters, untrusted
 /// text could forge a line, control a terminal, or reverse the text around it.
-pub fn printable_char(c: char) -> char {
+pub fn replace_control_character(c: char) -> char {
     let is_layout =
         matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     if c.is_control() || is_layout { char::REPLACEMENT_CHARACTER } else { c }
 }
 
 /// Makes untrusted text safe to print on one line of a terminal.
-pub fn printable(text: &str) -> String {
-    text.chars().map(printable_char).collect()
+pub fn replace_control_characters(text: &str) -> String {
+    text.chars().map(replace_control_character).collect()
 }
 
 /// Formats a duration in a single unit, such as `3 min`, `2 h` or `5 d`.
@@ -42,7 +42,7 @@ mod tests {
 
     #[test]
     fn control_and_direction_characters_are_replaced() {
-        assert_eq!(printable("a\n\x1b[2J\u{9b}\u{202e}é"), "a\u{fffd}\u{fffd}[2J\u{fffd}\u{fffd}é");
+        assert_eq!(replace_control_characters("a\n\x1b[2J\u{9b}\u{202e}é"), "a\u{fffd}\u{fffd}[2J\u{fffd}\u{fffd}é");
     }
 
     #[test]

@@ -9,16 +9,16 @@ use http::{HeaderMap, Method, StatusCode, Uri};
 use hyper::body::Incoming;
 use parking_lot::Mutex;
 
-use super::body::BodySource;
-use super::connect::{Hop, address_health_key};
+use super::body::BodyHostAndPool;
+use super::connect::{NextHop, address_health_key};
 use super::exchange;
-use super::expectation::ExpectedResponse;
+use super::expectation::ResponseValidator;
 use super::host_limit::ConnectionPermit;
 use super::pool::HttpConnection;
-use super::records::{HEALTH_RECORD_TTL, ServerState};
+use super::records::{HEALTH_RECORD_TTL, ServerHealth};
 use super::{
-    Request, RequestBody, SLOW_HOST_THRESHOLD, Timeouts, UpstreamBody, UpstreamResponse, Upstreams, blocked, headers,
-    parent, strip_hop_by_hop,
+    Request, RequestBody, SLOW_HOST_RESPONSE_TIME, Timeouts, UpstreamBody, UpstreamClient, UpstreamResponse, blocked,
+    headers, parent, strip_hop_by_hop,
 };
 use crate::config;
 use crate::content::Url;
@@ -35,8 +35,8 @@ struct OutgoingRequest<'a> {
 /// A response and the connection from which its body is read.
 type ExchangeResult = (http::Response<Incoming>, HttpConnection);
 
-impl Upstreams {
-    pub(super) async fn exchange(
+impl UpstreamClient {
+    pub(super) async fn send_and_validate_response(
         &self,
         request: Request,
         permit: Option<ConnectionPermit>,
@@ -46,10 +46,10 @@ impl Upstreams {
             return Err(Fault::bad_request("CONNECT cannot be sent as an ordinary request"));
         }
         headers::prepare_request_headers(&mut headers, body.is_some());
-        let expected = ExpectedResponse::for_request(&headers);
+        let expected = ResponseValidator::for_request(&headers);
         let host: Arc<str> = url.host().into();
         let parent = self.0.connector.parent_proxy_for(url.host()).filter(|_| !url.is_https());
-        let route = self.parent_proxy_health_name(&url).filter(|_| parent.is_some());
+        let route = self.parent_proxy_health_key(&url).filter(|_| parent.is_some());
         let route = route.unwrap_or_else(|| format!("{}://{}", url.scheme(), url.authority()));
         let outgoing = build_outgoing_request(&method, &url, headers, parent, body.is_some())?;
         let query = OutgoingRequest { url: &url, host: &host, head: outgoing, timeouts: timeout };
@@ -65,7 +65,7 @@ impl Upstreams {
             false => self.send_once(&query, None, body, &Mutex::default()).await?,
         };
         connection.permit = permit;
-        if let Hop::Direct(address) = connection.hop {
+        if let NextHop::Direct(address) = connection.hop {
             self.0.records.remove(&address_health_key(&host, address));
         }
         let (parts, incoming) = response.into_parts();
@@ -73,13 +73,13 @@ impl Upstreams {
         detach_headers_from_read_buffer(&mut headers);
         if let (Some(parent), StatusCode::PROXY_AUTHENTICATION_REQUIRED) = (parent, parts.status) {
             let challenges = headers.get_all(PROXY_AUTHENTICATE).iter().map(HeaderValue::as_bytes);
-            return Err(parent::parent_fault(parent, parent::explain_407(parent, challenges)));
+            return Err(parent::parent_proxy_fault(parent, parent::explain_407(parent, challenges)));
         }
         let status = expected.check(&host, parts.status, &mut headers)?;
         let is_chunked = headers.contains_key(TRANSFER_ENCODING);
         strip_hop_by_hop(&mut headers);
         let via = connection.hop.clone();
-        let source = BodySource { host, pool: self.0.pool.clone(), route };
+        let source = BodyHostAndPool { host, pool: self.0.pool.clone(), route };
         let length = headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
         let limiter = self.0.limiter.clone();
         let body = UpstreamBody::new(incoming, is_chunked, length, connection, source, limiter, timeout.stall);
@@ -87,7 +87,7 @@ impl Upstreams {
     }
 
     /// Sends a request, and repeats it on another address of the host if the first address fails or has not responded
-    /// within `SLOW_HOST_THRESHOLD`.
+    /// within `SLOW_HOST_RESPONSE_TIME`.
     async fn send_with_fallback_address(
         &self,
         request: &OutgoingRequest<'_>,
@@ -95,7 +95,7 @@ impl Upstreams {
     ) -> Result<ExchangeResult, Fault> {
         let dialled = Mutex::default();
         let mut first = self.send_once(request, idle, None, &dialled).boxed();
-        let early = match tokio::time::timeout(SLOW_HOST_THRESHOLD, &mut first).await {
+        let early = match tokio::time::timeout(SLOW_HOST_RESPONSE_TIME, &mut first).await {
             Ok(Err(fault)) if matches!(fault.cause, Cause::Truncated { .. } | Cause::Tls { .. }) => Some(fault),
             Ok(answered) => return answered,
             Err(_) => None,
@@ -110,7 +110,7 @@ impl Upstreams {
                 None => first.await,
             };
         };
-        let silent = ServerState::Unresponsive(request.url.clone());
+        let silent = ServerHealth::Unresponsive(request.url.clone());
         self.0.records.insert(address_health_key(request.host, address), silent, HEALTH_RECORD_TTL);
         let other = Mutex::default();
         let second = self.send_once(request, None, None, &other).boxed();
@@ -130,11 +130,11 @@ impl Upstreams {
     ) -> Result<ExchangeResult, Fault> {
         let OutgoingRequest { url, host, head, timeouts: timeout } = request;
         if let Some(idle) = idle {
-            if let Hop::Direct(address) = idle.hop {
+            if let NextHop::Direct(address) = idle.hop {
                 dialled.lock().replace(address);
             }
             let (received, before) = (idle.received.clone(), idle.received.total());
-            match exchange::exchange(idle, head.clone(), None, host, timeout.head).await {
+            match exchange::send_request_on_connection(idle, head.clone(), None, host, timeout.head).await {
                 // The server closed the idle connection just as it was reused, so send the request again on a new
                 // connection.
                 Err(Fault { cause: Cause::Truncated { .. }, .. }) if received.total() == before => {}
@@ -142,19 +142,19 @@ impl Upstreams {
             }
         }
         let mut connecting = self.0.connector.connect(url, head.headers(), timeout.connect, dialled).boxed();
-        let (stream, hop) = match tokio::time::timeout(SLOW_HOST_THRESHOLD, &mut connecting).await {
+        let (stream, hop) = match tokio::time::timeout(SLOW_HOST_RESPONSE_TIME, &mut connecting).await {
             Ok(connected) => connected?,
             Err(_) => {
                 // Connecting is slow. Keep trying, but mark the host as down, so that other clients get a cached
                 // version without waiting.
-                let detail = format!("no response after {} ms", SLOW_HOST_THRESHOLD.as_millis()).into();
+                let detail = format!("no response after {} ms", SLOW_HOST_RESPONSE_TIME.as_millis()).into();
                 let fault = Fault::new(Cause::NoConnection { address: url.authority().into(), detail });
-                self.record_failure(url, head.headers().clone(), &fault);
+                self.record_host_failure(url, head.headers().clone(), &fault);
                 connecting.await?
             }
         };
         let connection = exchange::http_handshake(stream, hop, host, self.0.read_max).await?;
-        exchange::exchange(connection, head.clone(), body, host, timeout.head).await
+        exchange::send_request_on_connection(connection, head.clone(), body, host, timeout.head).await
     }
 }
 

@@ -4,8 +4,8 @@
 use http::{HeaderMap, StatusCode};
 
 use super::health::host_and_port;
-use super::records::{FailureScope, HEALTH_RECORD_TTL, ServerState};
-use super::{UpstreamResponse, Upstreams, parent};
+use super::records::{HEALTH_RECORD_TTL, HealthRecordScope, ServerHealth};
+use super::{UpstreamClient, UpstreamResponse, parent};
 use crate::config::ParentProxy;
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
@@ -14,11 +14,11 @@ use crate::rules::packages::has_html_content_type;
 /// The header with which Squid marks its own error pages.
 const SQUID_ERROR_HEADER: &str = "x-squid-error";
 
-impl Upstreams {
+impl UpstreamClient {
     /// Records whether a proxy blocked a package request. `is_page` means that the response has status 200 but is a web
     /// page instead of a package.
     pub fn record_proxy_block_page(&self, url: &Url, response: &UpstreamResponse, is_page: bool) {
-        let name = (FailureScope::Page, host_and_port(url));
+        let name = (HealthRecordScope::Page, host_and_port(url));
         match fault_for_proxy_block_page(
             self.0.connector.parent_proxy_for(url.host()),
             url,
@@ -28,7 +28,7 @@ impl Upstreams {
         ) {
             Some(fault) => {
                 tracing::debug!(%url, %fault, "a proxy appears to have blocked a package download");
-                self.0.records.insert(name, ServerState::Fault(fault), HEALTH_RECORD_TTL);
+                self.0.records.insert(name, ServerHealth::Fault(fault), HEALTH_RECORD_TTL);
             }
             None if response.status.as_u16() < 400 => self.0.records.remove(&name),
             None => {}
@@ -55,14 +55,14 @@ fn fault_for_proxy_block_page(
     let permit = || format!("ask the proxy's administrator to allow this machine to download packages from {host}");
     match parent {
         Some(proxy) if is_squids => {
-            Some(parent::parent_fault(proxy, format!("its access rules deny the request ({code}): {}", permit())))
+            Some(parent::parent_proxy_fault(proxy, format!("its access rules deny the request ({code}): {}", permit())))
         }
         Some(proxy) if is_page || is_refusal && has_html_content_type(headers) => {
             let detail = format!(
                 "received a web page instead of a package ({code}). If the page comes from the proxy, {}",
                 permit()
             );
-            Some(parent::parent_fault(proxy, detail))
+            Some(parent::parent_proxy_fault(proxy, detail))
         }
         // Without a parent proxy, only an intercepting proxy can have sent a block page, and such a proxy cannot forge
         // an HTTPS response.

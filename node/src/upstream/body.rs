@@ -28,7 +28,7 @@ pub struct UpstreamBody {
     has_end: bool,
     /// The connection that delivers the body, or `None` once it has failed or has been returned to the pool.
     connection: Option<HttpConnection>,
-    source: BodySource,
+    source: BodyHostAndPool,
     limiter: Arc<RateLimiter>,
     stall: Duration,
     /// The timer for the stall timeout, which fails the body if upstream sends nothing. It applies only while waiting
@@ -42,7 +42,7 @@ pub struct UpstreamBody {
 }
 
 /// The host that sends a body, and the pool to which its connection is returned.
-pub(super) struct BodySource {
+pub(super) struct BodyHostAndPool {
     pub(super) host: Arc<str>,
     pub(super) pool: Arc<ConnectionPool>,
     pub(super) route: Route,
@@ -50,13 +50,14 @@ pub(super) struct BodySource {
 
 impl UpstreamBody {
     /// Wraps a hyper response body. `announced` is the `Content-Length`, which is enforced here if hyper ignores it.
-    /// hyper does so, and reads until the connection closes, when `Transfer-Encoding` names no actual coding.
+    /// hyper ignores it, and reads until the connection closes, if there is a `Transfer-Encoding` such as `identity`
+    /// that names no actual coding.
     pub(super) fn new(
         incoming: Incoming,
         is_chunked: bool,
         announced: Option<u64>,
         connection: HttpConnection,
-        source: BodySource,
+        source: BodyHostAndPool,
         limiter: Arc<RateLimiter>,
         stall: Duration,
     ) -> Self {
@@ -89,7 +90,7 @@ impl UpstreamBody {
 
     /// Returns whether the body is delimited by a length or by chunked encoding. Otherwise a truncated body cannot be
     /// distinguished from a complete one.
-    pub fn has_known_end(&self) -> bool {
+    pub fn has_body_framing(&self) -> bool {
         self.has_end
     }
 
@@ -106,7 +107,7 @@ impl UpstreamBody {
             if all.len() > most {
                 all.truncate(most);
                 let detail = format!("more than {most} bytes, which is too large for this type of file");
-                break Err(Fault::malformed(self.source.host.clone(), detail));
+                break Err(Fault::malformed_response(self.source.host.clone(), detail));
             }
         };
         (all.freeze(), end)
@@ -170,7 +171,7 @@ impl UpstreamBody {
             ready!(pause.as_mut().poll(cx));
             self.pause = None;
         }
-        match self.poll_incoming(cx) {
+        match self.poll_connection_and_body(cx) {
             Poll::Ready(Some(Ok(mut frame))) => {
                 if let (Some(left), Some(data)) = (&mut self.remaining, frame.data_mut()) {
                     data.truncate(usize::try_from(*left).unwrap_or(usize::MAX));
@@ -178,7 +179,7 @@ impl UpstreamBody {
                 }
                 let received = frame.data_ref().map_or(0, |data| data.len() as u64);
                 self.is_waiting = false;
-                let wait = self.limiter.reserve(received, Instant::now());
+                let wait = self.limiter.reserve_bytes(received, Instant::now());
                 self.pause = (!wait.is_zero()).then(|| Box::pin(tokio::time::sleep(wait)));
                 self.pool_connection_if_body_ended();
                 Poll::Ready(Ok(Some(frame)))
@@ -201,7 +202,7 @@ impl UpstreamBody {
 
     /// Drives the connection and polls the body for its next frame. Both are polled twice, because hyper's connection
     /// delivers data only after the body has been polled for it.
-    fn poll_incoming(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+    fn poll_connection_and_body(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         for _ in 0..2 {
             if let Some(connection) = &mut self.connection {
                 // Ignore the result. If the connection has ended, polling the body returns the reason.

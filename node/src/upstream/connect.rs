@@ -14,9 +14,9 @@ use tokio::time::{Instant, timeout_at};
 use super::destination::{self, ListenAddress};
 use super::dial::dial;
 use super::parent;
-use super::records::{FailureScope, HealthRecordKey, HealthRecords};
+use super::records::{HealthRecordKey, HealthRecordScope, HealthRecords};
 use super::resolve::HostResolver;
-use super::stream::Stream;
+use super::stream::UpstreamStream;
 use super::tls::TlsClient;
 use crate::config::{self, ParentProxy};
 use crate::content::Url;
@@ -25,12 +25,12 @@ use crate::os::net;
 
 /// How a request reached upstream: directly at this address, or through this parent proxy.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Hop {
+pub enum NextHop {
     Direct(SocketAddr),
     Parent(String),
 }
 
-impl std::fmt::Display for Hop {
+impl std::fmt::Display for NextHop {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Direct(address) => write!(f, "HIER_DIRECT/{}", address.ip()),
@@ -77,11 +77,11 @@ impl Connector {
         headers: &HeaderMap,
         timeout: Duration,
         reached: &Mutex<Option<SocketAddr>>,
-    ) -> Result<(Stream, Hop), Fault> {
-        let deadline = Deadline::after(timeout);
+    ) -> Result<(UpstreamStream, NextHop), Fault> {
+        let deadline = ConnectDeadline::after(timeout);
         let tunnelled = url.is_https().then_some(headers);
         let (stream, hop) = self.open_stream(url.host(), url.port(), tunnelled, deadline).await?;
-        if let Hop::Direct(address) = hop {
+        if let NextHop::Direct(address) = hop {
             reached.lock().replace(address);
         }
         if !url.is_https() {
@@ -98,40 +98,51 @@ impl Connector {
         host: &str,
         port: u16,
         hops: Option<&HeaderMap>,
-        deadline: Deadline,
-    ) -> Result<(Stream, Hop), Fault> {
+        deadline: ConnectDeadline,
+    ) -> Result<(UpstreamStream, NextHop), Fault> {
         let Some(parent) = self.parent_proxy_for(host) else {
             let (stream, address) = self.dial(host, port, deadline).await?;
-            return Ok((stream, Hop::Direct(address)));
+            return Ok((stream, NextHop::Direct(address)));
         };
-        self.check_host(host, port)?;
+        self.check_host_allowed(host, port)?;
         let mut stream = self.dial_parent(parent, deadline).await?;
         if let Some(hops) = hops {
             let opening = parent::open_tunnel(parent, &mut stream, host, port, hops);
             deadline
                 .run_or_time_out(opening, |late| {
-                    parent::parent_fault(parent, format!("no tunnel to {host} was established {late}"))
+                    parent::parent_proxy_fault(parent, format!("no tunnel to {host} was established {late}"))
                 })
                 .await?;
         }
-        Ok((stream, Hop::Parent(parent.host.clone())))
+        Ok((stream, NextHop::Parent(parent.host.clone())))
     }
 
     /// Performs the TLS handshake with `host`. The timeout message refers to the host as `name`.
-    async fn start_tls(&self, host: &str, stream: Stream, name: &str, deadline: Deadline) -> Result<Stream, Fault> {
+    async fn start_tls(
+        &self,
+        host: &str,
+        stream: UpstreamStream,
+        name: &str,
+        deadline: ConnectDeadline,
+    ) -> Result<UpstreamStream, Fault> {
         let late = |late| no_connection_fault(name, format!("the TLS handshake did not complete {late}"));
         deadline.run_or_time_out(self.tls.handshake(host, stream), late).await
     }
 
-    async fn dial(&self, host: &str, port: u16, deadline: Deadline) -> Result<(Stream, SocketAddr), Fault> {
+    async fn dial(
+        &self,
+        host: &str,
+        port: u16,
+        deadline: ConnectDeadline,
+    ) -> Result<(UpstreamStream, SocketAddr), Fault> {
         let mut refusal = None;
         let mut permitted = Vec::new();
         for address in self.resolve(host, deadline).await? {
             let mut address = SocketAddr::new(address.to_canonical(), port);
-            if destination::is_own_hostname_on_loopback(host, address) && self.check_address(address).is_err() {
-                address.set_ip(net::external_address(address.is_ipv4()).unwrap_or(address.ip()));
+            if destination::is_own_hostname_on_loopback(host, address) && self.check_address_allowed(address).is_err() {
+                address.set_ip(net::own_address_preferring_family(address.is_ipv4()).unwrap_or(address.ip()));
             }
-            match self.check_address(address) {
+            match self.check_address_allowed(address) {
                 Ok(()) => permitted.push(address),
                 Err(why) => refusal = Some((address, why)),
             }
@@ -139,19 +150,23 @@ impl Connector {
         permitted.sort_by_cached_key(|address| self.records.get(&address_health_key(host, *address)).is_some());
         match refusal {
             Some((address, why)) if permitted.is_empty() => {
-                Err(forbidden_fault(blocked_address_message(host, address, why)))
+                Err(forbidden_destination_fault(blocked_address_message(host, address, why)))
             }
             _ => race_connections(host, &permitted, deadline)
                 .await
-                .map(|(stream, address)| (Stream::plain(stream), address)),
+                .map(|(stream, address)| (UpstreamStream::plain(stream), address)),
         }
     }
 
-    pub(super) async fn dial_parent(&self, parent: &ParentProxy, deadline: Deadline) -> Result<Stream, Fault> {
+    pub(super) async fn dial_parent(
+        &self,
+        parent: &ParentProxy,
+        deadline: ConnectDeadline,
+    ) -> Result<UpstreamStream, Fault> {
         let dialled = self.dial_proxy(&parent.host, parent.port, deadline).await;
         let stream =
             dialled.map_err(|fault| parent::name_proxy_in_fault(&parent::describe_parent_proxy(parent), fault))?;
-        let stream = Stream::to_parent(stream, self.place.clone());
+        let stream = UpstreamStream::to_parent_proxy(stream, self.place.clone());
         if !parent.is_tls {
             return Ok(stream);
         }
@@ -176,17 +191,22 @@ impl Connector {
 
     /// Connects to a proxy from the configuration. Any address is allowed, including loopback, except for this node's
     /// own listening address.
-    pub(super) async fn dial_proxy(&self, host: &str, port: u16, deadline: Deadline) -> Result<TcpStream, Fault> {
+    pub(super) async fn dial_proxy(
+        &self,
+        host: &str,
+        port: u16,
+        deadline: ConnectDeadline,
+    ) -> Result<TcpStream, Fault> {
         let addresses = self.resolve(host, deadline).await?;
         let mut addresses: Vec<_> = addresses.into_iter().map(|ip| SocketAddr::new(ip, port)).collect();
-        prefer_own_ip_family(net::own_address(), &mut addresses);
+        prefer_own_ip_family(net::primary_own_address(), &mut addresses);
         if addresses.iter().any(|address| self.is_own_listen_address(*address)) {
             return Err(parent::proxy_is_this_node_fault(host, port));
         }
         race_connections(host, &addresses, deadline).await.map(|(stream, _)| stream)
     }
 
-    async fn resolve(&self, host: &str, deadline: Deadline) -> Result<Vec<IpAddr>, Fault> {
+    async fn resolve(&self, host: &str, deadline: ConnectDeadline) -> Result<Vec<IpAddr>, Fault> {
         let late = |late| {
             let detail = format!("the DNS resolver did not respond {late}").into();
             Fault::new(Cause::NameNotFound { host: host.into(), detail })
@@ -194,8 +214,8 @@ impl Connector {
         deadline.run_or_time_out(self.resolver.resolve(host), late).await
     }
 
-    fn check_address(&self, address: SocketAddr) -> Result<(), &'static str> {
-        destination::check_address(address.ip(), address.port(), &self.config.allow, &self.listen_address)?;
+    fn check_address_allowed(&self, address: SocketAddr) -> Result<(), &'static str> {
+        destination::check_address_allowed(address.ip(), address.port(), &self.config.allow, &self.listen_address)?;
         match !address.ip().is_loopback() && self.is_own_listen_address(address) {
             true => Err(destination::OWN_ADDRESS_BLOCKED_REASON),
             false => Ok(()),
@@ -205,33 +225,33 @@ impl Connector {
     /// Returns whether `address` is this node's own listening address.
     fn is_own_listen_address(&self, address: SocketAddr) -> bool {
         let ip = address.ip().to_canonical();
-        let is_here = || self.listen_address.addresses.contains(&ip) || net::is_local(ip);
+        let is_here = || self.listen_address.addresses.contains(&ip) || net::is_own_address(ip);
         address.port() == self.listen_address.port && is_here()
     }
 
-    fn check_host(&self, host: &str, port: u16) -> Result<(), Fault> {
-        destination::check_host(host, port, &self.config.allow, &self.listen_address)
-            .map_err(|why| forbidden_fault(format!("{host}: {why}")))
+    fn check_host_allowed(&self, host: &str, port: u16) -> Result<(), Fault> {
+        destination::check_host_allowed(host, port, &self.config.allow, &self.listen_address)
+            .map_err(|why| forbidden_destination_fault(format!("{host}: {why}")))
     }
 }
 
 /// Sorts a proxy's addresses so that those in the same IP family (IPv4 or IPv6) as this node's own address come first.
-/// The proxy's access rules list the node's own address, and may reject a connection from its address in the other
+/// The proxy's access rules may allow only that address, and reject this node when it connects over the other IP
 /// family.
 pub(super) fn prefer_own_ip_family(own: Option<IpAddr>, addresses: &mut [SocketAddr]) {
     addresses.sort_by_key(|address| own.is_some_and(|own| own.is_ipv4() != address.is_ipv4()));
 }
 
-/// Returns the key of the health record for one IP address of a host. The key includes the host name, so that a failure
-/// does not affect other hosts at the same address.
+/// Returns the key under which failures of one IP address of a host are recorded. The key includes the host name, so
+/// that a failure does not affect other hosts at the same address.
 pub(super) fn address_health_key(host: &str, address: SocketAddr) -> HealthRecordKey {
-    (FailureScope::Address, format!("{host} at {address}"))
+    (HealthRecordScope::Address, format!("{host} at {address}"))
 }
 
 async fn race_connections(
     host: &str,
     addresses: &[SocketAddr],
-    deadline: Deadline,
+    deadline: ConnectDeadline,
 ) -> Result<(TcpStream, SocketAddr), Fault> {
     deadline.run_or_time_out(dial(addresses), |late| no_connection_fault(host, format!("no response {late}"))).await
 }
@@ -250,18 +270,18 @@ fn no_connection_fault(to: &str, detail: String) -> Fault {
     Fault::new(Cause::NoConnection { address: to.into(), detail: detail.into() })
 }
 
-fn forbidden_fault(detail: String) -> Fault {
+fn forbidden_destination_fault(detail: String) -> Fault {
     Fault::new(Cause::DestinationForbidden { detail: detail.into() })
 }
 
 /// The deadline for establishing a connection, and the original timeout for error messages.
 #[derive(Clone, Copy)]
-pub(super) struct Deadline {
+pub(super) struct ConnectDeadline {
     at: Instant,
     timeout: Duration,
 }
 
-impl Deadline {
+impl ConnectDeadline {
     pub(super) fn after(timeout: Duration) -> Self {
         Self { at: Instant::now() + timeout, timeout }
     }

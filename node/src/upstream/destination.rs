@@ -14,7 +14,7 @@ pub struct ListenAddress {
 
 /// The syntactic form of the host in a URL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum HostForm {
+pub(super) enum HostSyntax {
     /// An IP address in any notation that the C library's resolver accepts.
     Address(IpAddr),
     /// A name to be resolved.
@@ -28,7 +28,7 @@ pub(super) enum HostForm {
 pub(super) const OWN_ADDRESS_BLOCKED_REASON: &str = "the address belongs to this node itself";
 
 /// Checks whether a node is allowed to connect to this address and port. The error is the reason for blocking it.
-pub fn check_address(
+pub fn check_address_allowed(
     address: IpAddr,
     port: u16,
     allow: &[AllowedDestination],
@@ -57,18 +57,18 @@ pub fn check_address(
 
 /// Checks whether a node is allowed to connect to `host` and `port`, without resolving the host name. Used for requests
 /// through the parent proxy, which resolves the name itself.
-pub(super) fn check_host(
+pub(super) fn check_host_allowed(
     host: &str,
     port: u16,
     allow: &[AllowedDestination],
     own: &ListenAddress,
 ) -> Result<(), &'static str> {
     match classify_host(host) {
-        HostForm::Address(address) => check_address(address, port, allow, own),
-        HostForm::Invalid => Err("the host looks like an IP address but is not a valid one"),
-        HostForm::Name if is_localhost(host) => Err("this machine's own addresses are blocked"),
-        HostForm::Name if !is_allowed_port(port) => Err("ports below 1024 other than 80 and 443 are blocked"),
-        HostForm::Name => Ok(()),
+        HostSyntax::Address(address) => check_address_allowed(address, port, allow, own),
+        HostSyntax::Invalid => Err("the host looks like an IP address but is not a valid one"),
+        HostSyntax::Name if is_localhost(host) => Err("this machine's own addresses are blocked"),
+        HostSyntax::Name if !is_allowed_port(port) => Err("ports below 1024 other than 80 and 443 are blocked"),
+        HostSyntax::Name => Ok(()),
     }
 }
 
@@ -78,7 +78,7 @@ pub(super) fn check_host(
 pub(super) fn is_own_hostname_on_loopback(host: &str, address: SocketAddr) -> bool {
     address.ip().is_loopback()
         && matches!(address.port(), 80 | 443)
-        && classify_host(host) == HostForm::Name
+        && classify_host(host) == HostSyntax::Name
         && !is_localhost(host)
 }
 
@@ -101,13 +101,13 @@ fn is_blocked_address(address: IpAddr) -> bool {
                 || v6.is_unspecified()
                 || v6.is_unicast_link_local()
                 || v6.is_multicast()
-                || is_cloud_metadata(v6)
+                || is_ec2_metadata_address(v6)
         }
     }
 }
 
 /// Returns whether this is the unique local address of the EC2 instance metadata service.
-fn is_cloud_metadata(v6: Ipv6Addr) -> bool {
+fn is_ec2_metadata_address(v6: Ipv6Addr) -> bool {
     v6 == Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254)
 }
 
@@ -129,17 +129,17 @@ fn embedded_ipv4_addresses(address: IpAddr) -> [Option<IpAddr>; 2] {
 
 /// Classifies `host` (without brackets). Numbers in any form that `inet_aton` knows are addresses: `127.1`,
 /// `2130706433`, `0x7f000001` and `0177.0.0.1` are all 127.0.0.1.
-pub(super) fn classify_host(host: &str) -> HostForm {
+pub(super) fn classify_host(host: &str) -> HostSyntax {
     if let Ok(address) = host.parse::<IpAddr>() {
-        return HostForm::Address(address);
+        return HostSyntax::Address(address);
     }
     let last = host.rsplit('.').next().unwrap_or_default();
     let is_hex = |s: &str| s.get(..2).is_some_and(|p| p.eq_ignore_ascii_case("0x"));
     let is_number = !last.is_empty() && last.bytes().all(|b| b.is_ascii_digit()) || is_hex(last);
     match inet_aton(host) {
-        _ if !is_number => HostForm::Name,
-        Some(address) => HostForm::Address(address.into()),
-        None => HostForm::Invalid,
+        _ if !is_number => HostSyntax::Name,
+        Some(address) => HostSyntax::Address(address.into()),
+        None => HostSyntax::Invalid,
     }
 }
 
@@ -218,13 +218,13 @@ mod tests {
             ("192.168.1.5", 80, true),
             ("127.0.0.1", 3142, false),
         ] {
-            let judged = check_address(address.parse().unwrap(), port, &allow, &own);
+            let judged = check_address_allowed(address.parse().unwrap(), port, &allow, &own);
             assert_eq!(judged.is_ok(), permitted, "{address} {port}: {judged:?}");
         }
     }
 
     #[test]
-    fn destination_behind_parent_is_checked_by_host_text() {
+    fn destination_behind_parent_proxy_is_checked_without_dns() {
         let own = ListenAddress { port: 3142, addresses: vec!["192.168.1.5".parse().unwrap()] };
         for (host, port, permitted) in [
             ("example.org", 80, true),
@@ -239,12 +239,12 @@ mod tests {
             ("example.org", 25, false),
             ("999.1", 80, false),
         ] {
-            assert_eq!(check_host(host, port, &[], &own).is_ok(), permitted, "{host} {port}");
+            assert_eq!(check_host_allowed(host, port, &[], &own).is_ok(), permitted, "{host} {port}");
         }
     }
 
     #[test]
-    fn loopback_host_name_on_web_port_means_this_machine() {
+    fn host_name_resolving_to_loopback_on_port_80_or_443_means_this_machine() {
         for (host, address, is_selected) in [
             ("lab.example.org", "127.0.1.1:80", true),
             ("lab", "127.0.0.2:443", true),
@@ -261,7 +261,7 @@ mod tests {
 
     #[test]
     fn numeric_hosts_are_parsed_like_inet_aton() {
-        let v4 = |a, b, c, d| HostForm::Address(IpAddr::from([a, b, c, d]));
+        let v4 = |a, b, c, d| HostSyntax::Address(IpAddr::from([a, b, c, d]));
         for (host, expected) in [
             ("127.0.0.1", v4(127, 0, 0, 1)),
             ("127.1", v4(127, 0, 0, 1)),
@@ -271,18 +271,18 @@ mod tests {
             ("0177.0.0.1", v4(127, 0, 0, 1)),
             ("10.1.2", v4(10, 1, 0, 2)),
             ("0", v4(0, 0, 0, 0)),
-            ("::1", HostForm::Address("::1".parse().unwrap())),
-            ("256.0.0.1", HostForm::Invalid),
-            ("1.2.3.4.5", HostForm::Invalid),
-            ("4294967296", HostForm::Invalid),
-            ("08.0.0.1", HostForm::Invalid),
-            ("a.1", HostForm::Invalid),
-            ("1.0xg", HostForm::Invalid),
-            ("example.org", HostForm::Name),
-            ("1.example", HostForm::Name),
-            ("127.0.0.1.example", HostForm::Name),
-            ("0xfeed.org", HostForm::Name),
-            ("7zip", HostForm::Name),
+            ("::1", HostSyntax::Address("::1".parse().unwrap())),
+            ("256.0.0.1", HostSyntax::Invalid),
+            ("1.2.3.4.5", HostSyntax::Invalid),
+            ("4294967296", HostSyntax::Invalid),
+            ("08.0.0.1", HostSyntax::Invalid),
+            ("a.1", HostSyntax::Invalid),
+            ("1.0xg", HostSyntax::Invalid),
+            ("example.org", HostSyntax::Name),
+            ("1.example", HostSyntax::Name),
+            ("127.0.0.1.example", HostSyntax::Name),
+            ("0xfeed.org", HostSyntax::Name),
+            ("7zip", HostSyntax::Name),
         ] {
             assert_eq!(classify_host(host), expected, "{host}");
         }

@@ -29,7 +29,7 @@ const LOOPBACK_RECEIVE_BUFFER_BYTES: u32 = 512 * 1024;
 /// Fails with `Refused` if every routable address refused the connection, with `Limit` if this machine is out of
 /// resources, and otherwise with `NoConnection`.
 pub(super) async fn dial(addresses: &[SocketAddr]) -> Result<(TcpStream, SocketAddr), Fault> {
-    race_connections(interleave_families(addresses), connect).await
+    race_connections(interleave_ip_families(addresses), connect).await
 }
 
 async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
@@ -42,7 +42,7 @@ async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
 }
 
 /// Alternates between address families, starting with that of the first address and otherwise keeping the order.
-fn interleave_families(addresses: &[SocketAddr]) -> VecDeque<SocketAddr> {
+fn interleave_ip_families(addresses: &[SocketAddr]) -> VecDeque<SocketAddr> {
     let first_is_v6 = addresses.first().is_some_and(SocketAddr::is_ipv6);
     let (mut first, mut second): (VecDeque<_>, VecDeque<_>) =
         addresses.iter().copied().partition(|a: &SocketAddr| a.is_ipv6() == first_is_v6);
@@ -69,7 +69,7 @@ where
     while let Some((address, outcome)) = attempts.next().await {
         match outcome {
             Ok(stream) => return Ok((stream, address)),
-            Err(error) => failures.push((error.kind(), dial_fault(address, &error))),
+            Err(error) => failures.push((error.kind(), fault_from_connect_error(address, &error))),
         }
     }
     Err(most_relevant_connect_fault(failures))
@@ -88,7 +88,7 @@ fn most_relevant_connect_fault(failures: Vec<(io::ErrorKind, Fault)>) -> Fault {
     worst.map_or_else(|| Fault::internal("the upstream host has no IP address to connect to"), |(_, fault)| fault)
 }
 
-fn dial_fault(address: SocketAddr, error: &io::Error) -> Fault {
+fn fault_from_connect_error(address: SocketAddr, error: &io::Error) -> Fault {
     let address: Arc<str> = address.to_string().into();
     let lacks = error.raw_os_error().map(Errno::from_raw_os_error);
     if matches!(lacks, Some(Errno::MFILE | Errno::NFILE | Errno::NOBUFS | Errno::NOMEM)) {
@@ -129,8 +129,8 @@ mod tests {
     fn address_families_are_interleaved() {
         let list = addresses(&["[::1]:1", "[::2]:1", "[::3]:1", "1.0.0.1:1", "1.0.0.2:1"]);
         let expected = addresses(&["[::1]:1", "1.0.0.1:1", "[::2]:1", "1.0.0.2:1", "[::3]:1"]);
-        assert_eq!(interleave_families(&list), expected);
-        assert!(interleave_families(&[]).is_empty());
+        assert_eq!(interleave_ip_families(&list), expected);
+        assert!(interleave_ip_families(&[]).is_empty());
     }
 
     #[test]
@@ -138,7 +138,7 @@ mod tests {
         let address = addresses(&["192.0.2.1:80"])[0];
         for (errno, label) in [(Errno::MFILE, "limit"), (Errno::NOBUFS, "limit"), (Errno::HOSTUNREACH, "no-connection")]
         {
-            assert_eq!(dial_fault(address, &errno.into()).label(), label, "{errno}");
+            assert_eq!(fault_from_connect_error(address, &errno.into()).cause_label(), label, "{errno}");
         }
     }
 
@@ -177,7 +177,7 @@ mod tests {
                 })
                 .await
                 .unwrap_err()
-                .label()
+                .cause_label()
             }
         };
         use io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable};

@@ -15,9 +15,9 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 
-use super::connect::Hop;
+use super::connect::NextHop;
 use super::pool::HttpConnection;
-use super::stream::Stream;
+use super::stream::UpstreamStream;
 use crate::fault::{Cause, Fault};
 
 /// Maximum size of the response headers in bytes, the same limit as in curl.
@@ -30,12 +30,12 @@ pub type RequestBody = UnsyncBoxBody<Bytes, Box<dyn Error + Send + Sync>>;
 
 /// Starts an HTTP/1.1 client on a stream. Each read returns at most `read_max` bytes.
 pub(super) async fn http_handshake(
-    stream: Stream,
-    hop: Hop,
+    stream: UpstreamStream,
+    hop: NextHop,
     host: &Arc<str>,
     read_max: usize,
 ) -> Result<HttpConnection, Fault> {
-    let received = stream.received();
+    let received = stream.received_bytes_counter();
     let opened = http1::Builder::new()
         .title_case_headers(true)
         .max_header_size(RESPONSE_HEADER_BYTES_MAX)
@@ -54,7 +54,7 @@ pub(super) async fn http_handshake(
 
 /// Sends a request and waits up to `timeout` for the response headers. The timeout is extended while an upload makes
 /// progress.
-pub(super) async fn exchange(
+pub(super) async fn send_request_on_connection(
     mut connection: HttpConnection,
     request: http::Request<()>,
     body: Option<RequestBody>,
@@ -78,7 +78,7 @@ pub(super) async fn exchange(
     let mut reply = pin!(connection.sender.send_request(request.map(|()| body)));
     loop {
         let sent_before = sent.load(Ordering::Relaxed);
-        let fault = match tokio::time::timeout(timeout, connection.drive(reply.as_mut())).await {
+        let fault = match tokio::time::timeout(timeout, connection.await_while_driving_io(reply.as_mut())).await {
             Ok(Ok(response)) => return Ok((response, connection)),
             Ok(Err(error)) => fault_from_hyper_error(host, &error),
             Err(_) if sent.load(Ordering::Relaxed) > sent_before => continue,

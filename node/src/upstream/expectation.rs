@@ -15,14 +15,14 @@ use crate::rules::resume::{ContentRange, parse_decimal};
 
 /// The properties of a request that determine which responses are valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct ExpectedResponse {
+pub(super) struct ResponseValidator {
     range: bool,
     /// Whether the request's `Range` uses a unit other than bytes, in which case `Content-Range` is not validated.
     foreign_unit: bool,
     condition: bool,
 }
 
-impl ExpectedResponse {
+impl ResponseValidator {
     pub(super) fn for_request(headers: &HeaderMap) -> Self {
         let has = |names: &[HeaderName]| names.iter().any(|name| headers.contains_key(name));
         Self {
@@ -32,8 +32,8 @@ impl ExpectedResponse {
         }
     }
 
-    /// Validates a response, normalises its framing headers and returns its effective status. Call this before the
-    /// hop-by-hop headers are removed.
+    /// Validates a response, normalises its framing headers and returns its status, which is changed to 200 for an
+    /// unrequested 206 that contains the whole file. Call this before the hop-by-hop headers are removed.
     ///
     /// # Errors
     /// Fails with `Malformed` if the response cannot be used safely.
@@ -129,7 +129,7 @@ mod tests {
     fn check_response(asked: &[(&str, &str)], status: u16, response: &[(&str, &str)]) -> Result<HeaderMap, Fault> {
         let mut response = headers(response);
         let status = StatusCode::from_u16(status).unwrap();
-        ExpectedResponse::for_request(&headers(asked))
+        ResponseValidator::for_request(&headers(asked))
             .check(&"example.org".into(), status, &mut response)
             .map(|_| response)
     }

@@ -2,7 +2,7 @@
 
 use http::header::{CONTENT_LENGTH, EXPECT, HOST, USER_AGENT};
 use http::{HeaderMap, HeaderValue};
-use imirror_common::headers::{remove_if, strip_hop_by_hop};
+use imirror_common::headers::{remove_headers_if, strip_hop_by_hop};
 
 use crate::family::package_manager_for_user_agent;
 
@@ -20,7 +20,7 @@ pub(super) fn prepare_request_headers(headers: &mut HeaderMap, has_body: bool) {
 
 /// Removes all headers that could identify the client, before following a redirect to another host.
 pub(super) fn remove_client_identifying_headers(headers: &mut HeaderMap) {
-    remove_if(headers, |name| {
+    remove_headers_if(headers, |name| {
         let safe = name.starts_with("if-") || name.starts_with("accept");
         !safe && !matches!(name, "range" | "user-agent" | "cache-control" | "via" | "cdn-loop")
     });
@@ -28,15 +28,17 @@ pub(super) fn remove_client_identifying_headers(headers: &mut HeaderMap) {
 
 /// Returns the client's `User-Agent` header if the client is a known package manager. The node sends it in its own
 /// requests, because some repositories respond only to their package manager.
-pub fn client_identity_headers(headers: &HeaderMap) -> HeaderMap {
+pub fn package_manager_user_agent(headers: &HeaderMap) -> HeaderMap {
     let is_known = |agent: &&HeaderValue| package_manager_for_user_agent(agent.as_bytes()).is_some();
     headers.get(USER_AGENT).filter(is_known).map(|agent| (USER_AGENT, agent.clone())).into_iter().collect()
 }
 
-/// Removes all headers of a failed request except those that are repeated in later probes of whether the host is up
+/// Reduces the headers of a failed request to those that the node sends when it later probes whether the host is up
 /// again.
 pub(super) fn keep_only_health_probe_headers(headers: &mut HeaderMap) {
-    remove_if(headers, |name| !matches!(name, "user-agent" | "accept" | "accept-encoding" | "via" | "cdn-loop"));
+    remove_headers_if(headers, |name| {
+        !matches!(name, "user-agent" | "accept" | "accept-encoding" | "via" | "cdn-loop")
+    });
 }
 
 #[cfg(test)]
@@ -49,7 +51,7 @@ mod tests {
         list.iter().map(|(n, v)| (n.parse::<HeaderName>().unwrap(), v.parse().unwrap())).collect()
     }
 
-    fn names(headers: &HeaderMap) -> Vec<&str> {
+    fn sorted_header_names(headers: &HeaderMap) -> Vec<&str> {
         let mut names: Vec<_> = headers.keys().map(HeaderName::as_str).collect();
         names.sort_unstable();
         names
@@ -76,7 +78,7 @@ mod tests {
             ("cdn-loop", "a"),
         ]);
         strip_hop_by_hop(&mut map);
-        assert_eq!(names(&map), ["cdn-loop", "content-length", "etag", "proxy-status", "vary", "via"]);
+        assert_eq!(sorted_header_names(&map), ["cdn-loop", "content-length", "etag", "proxy-status", "vary", "via"]);
     }
 
     #[test]
@@ -97,8 +99,8 @@ mod tests {
             ("Mozilla/5.0", false),
             ("curl/8.15.0", false),
         ] {
-            let said = client_identity_headers(&headers(&[("user-agent", agent), ("cookie", "c")]));
-            assert_eq!(names(&said), if is_said { vec!["user-agent"] } else { vec![] }, "{agent}");
+            let said = package_manager_user_agent(&headers(&[("user-agent", agent), ("cookie", "c")]));
+            assert_eq!(sorted_header_names(&said), if is_said { vec!["user-agent"] } else { vec![] }, "{agent}");
         }
     }
 
@@ -115,6 +117,6 @@ mod tests {
             ("x-token", "t"),
         ]);
         remove_client_identifying_headers(&mut map);
-        assert_eq!(names(&map), ["accept-encoding", "if-range", "range", "user-agent", "via"]);
+        assert_eq!(sorted_header_names(&map), ["accept-encoding", "if-range", "range", "user-agent", "via"]);
     }
 }

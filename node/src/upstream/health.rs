@@ -8,63 +8,64 @@ use http::{HeaderMap, Method, StatusCode};
 use tokio::sync::Semaphore;
 
 use super::attempt::detach_headers_from_read_buffer;
-use super::records::{FailureScope, HEALTH_RECORD_TTL, HealthRecordKey, ServerState};
-use super::{Request, Timeouts, UpstreamResponse, Upstreams, headers, parent};
+use super::records::{HEALTH_RECORD_TTL, HealthRecordKey, HealthRecordScope, ServerHealth};
+use super::{Request, Timeouts, UpstreamClient, UpstreamResponse, headers, parent};
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 use crate::os::{entropy, tasks};
 use crate::rules::quirks;
 
-/// How long `is_reachable` waits for an upstream host to respond. The time is short because the apt proxy detection
-/// script allows each node only one second.
+/// How long `is_reachable` waits for an upstream host to respond. The time is short because the script with which apt
+/// clients choose a node waits only one second for each node.
 const REACHABILITY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Maximum time for which a URL is avoided after a 429 or 503 response, however long its `Retry-After` is.
 const HONOURED_RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
 
-/// The interval between probes of an unreachable host starts at `PROBE_DELAY_MIN` and doubles up to `PROBE_DELAY_MAX`.
-const PROBE_DELAY_MIN: Duration = Duration::from_secs(1);
-const PROBE_DELAY_MAX: Duration = Duration::from_secs(30);
+/// The interval between probes of an unreachable host starts at `DOWN_HOST_PROBE_INTERVAL_MIN` and doubles up to
+/// `DOWN_HOST_PROBE_INTERVAL_MAX`.
+const DOWN_HOST_PROBE_INTERVAL_MIN: Duration = Duration::from_secs(1);
+const DOWN_HOST_PROBE_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
 /// Limits how many unreachable hosts are probed concurrently.
 static CONCURRENT_PROBE_PERMITS: Semaphore = Semaphore::const_new(64);
 
-impl Upstreams {
+impl UpstreamClient {
     /// Returns the recorded fault if the URL's host is unreachable, or if the URL recently got a 429 or 503 whose
     /// `Retry-After` has not passed.
-    pub fn outage_fault(&self, url: &Url) -> Option<Fault> {
+    pub fn known_outage_error(&self, url: &Url) -> Option<Fault> {
         let records = &self.0.records;
         records
-            .fault(&(FailureScope::Url, url.to_string()))
-            .or_else(|| self.health_record_keys_for(url).find_map(|host| records.outage_fault(&host)))
+            .unexpired_fault(&(HealthRecordScope::Url, url.to_string()))
+            .or_else(|| self.health_record_keys_for(url).find_map(|host| records.fault_if_host_down(&host)))
     }
 
     /// Records that this URL's host sent content that does not match the repository's checksum.
     pub fn record_wrong_content_from_host(&self, url: &Url, fault: &Fault) {
         self.0.records.insert(
-            (FailureScope::Content, host_and_port(url)),
-            ServerState::Fault(fault.clone()),
+            (HealthRecordScope::Content, host_and_port(url)),
+            ServerHealth::Fault(fault.clone()),
             HEALTH_RECORD_TTL,
         );
     }
 
     /// Returns whether this URL's host has recently sent content with a wrong checksum.
     pub fn has_host_sent_wrong_content(&self, url: &Url) -> bool {
-        self.0.records.get(&(FailureScope::Content, host_and_port(url))).is_some()
+        self.0.records.get(&(HealthRecordScope::Content, host_and_port(url))).is_some()
     }
 
     /// Returns whether this URL's host is reachable. Sends a HEAD request unless the host has recently responded or
     /// failed. If the response takes longer than `REACHABILITY_TIMEOUT`, the host counts as reachable unless it was
     /// down the last time.
     pub async fn is_reachable(&self, url: &Url) -> bool {
-        if self.outage_fault(url).is_some() {
+        if self.known_outage_error(url).is_some() {
             return false;
         }
         let records = &self.0.records;
         if records
-            .get(&(FailureScope::Host, host_and_port(url)))
-            .is_some_and(|record| matches!(record.reason, ServerState::Responding))
+            .get(&(HealthRecordScope::Host, host_and_port(url)))
+            .is_some_and(|record| matches!(record.reason, ServerHealth::Responding))
         {
             return true;
         }
@@ -80,19 +81,19 @@ impl Upstreams {
         let asking = tasks::spawn("reach", async move { upstreams.send(request).await.is_ok() });
         match tokio::time::timeout(REACHABILITY_TIMEOUT, asking).await {
             Ok(reached) => reached.unwrap_or(true),
-            Err(_) => !self.health_record_keys_for(url).any(|host| records.was_down(&host)),
+            Err(_) => !self.health_record_keys_for(url).any(|host| records.was_last_seen_down(&host)),
         }
     }
 
     /// Lists the hosts and URLs that are currently avoided because they failed to respond properly, each with the
     /// reason.
     pub fn failing_hosts(&self) -> Vec<(String, Fault)> {
-        self.0.records.faults(|scope| scope != FailureScope::Content)
+        self.0.records.list_unexpired_faults(|scope| scope != HealthRecordScope::Content)
     }
 
     /// Lists the hosts that are tried last because their content did not match a checksum or a signature.
     pub fn hosts_that_sent_wrong_content(&self) -> Vec<(String, Fault)> {
-        self.0.records.faults(|scope| scope == FailureScope::Content)
+        self.0.records.list_unexpired_faults(|scope| scope == HealthRecordScope::Content)
     }
 
     /// Probes an unreachable host with exponential backoff until it responds or its health record expires. The probe is
@@ -106,14 +107,14 @@ impl Upstreams {
         headers: HeaderMap,
     ) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let mut wait = PROBE_DELAY_MIN;
+            let mut wait = DOWN_HOST_PROBE_INTERVAL_MIN;
             for attempt in 0_u32.. {
                 // Add up to 25% jitter, so that different nodes do not probe the host at the same time.
                 tokio::time::sleep(wait + wait * u32::from(entropy::random_bytes()[0]) / 1024).await;
                 if !self.0.records.is_down_since(&host, since) {
                     return;
                 }
-                let (method, range) = quirks::probe_request(attempt);
+                let (method, range) = quirks::probe_method_and_range(attempt);
                 let mut headers = headers.clone();
                 headers.extend(range.map(|range| (RANGE, range)));
                 let url = url.with_path_and_query("/").ok().filter(|_| attempt % 4 < 2).unwrap_or(url.clone());
@@ -123,37 +124,37 @@ impl Upstreams {
                 if let Err(fault) = self.send_and_record_health(request, None, true).await {
                     tracing::debug!(host = host.1, %fault, "the upstream host is still unreachable");
                 }
-                wait = (wait * 2).min(PROBE_DELAY_MAX);
+                wait = (wait * 2).min(DOWN_HOST_PROBE_INTERVAL_MAX);
             }
         })
     }
 
-    pub(super) fn record_response(&self, url: &Url, response: &UpstreamResponse) {
+    pub(super) fn record_host_response(&self, url: &Url, response: &UpstreamResponse) {
         let records = &self.0.records;
         for host in self.health_record_keys_for(url) {
-            records.insert(host, ServerState::Responding, HEALTH_RECORD_TTL);
+            records.insert(host, ServerHealth::Responding, HEALTH_RECORD_TTL);
         }
-        let name = (FailureScope::Url, url.to_string());
-        match retry_after(&response.headers, self.0.clock.now(), HONOURED_RETRY_AFTER_MAX)
+        let name = (HealthRecordScope::Url, url.to_string());
+        match parse_retry_after(&response.headers, self.0.clock.now(), HONOURED_RETRY_AFTER_MAX)
             .filter(|_| is_overload_status(response.status))
         {
             Some(wait) => {
-                let fault = Fault::status(url.host(), response.status, &response.headers);
-                records.insert(name, ServerState::Fault(fault), wait);
+                let fault = Fault::from_http_status(url.host(), response.status, &response.headers);
+                records.insert(name, ServerHealth::Fault(fault), wait);
             }
             None => records.remove(&name),
         }
     }
 
-    pub(super) fn record_failure(&self, url: &Url, mut headers: HeaderMap, fault: &Fault) {
+    pub(super) fn record_host_failure(&self, url: &Url, mut headers: HeaderMap, fault: &Fault) {
         use Cause::*;
         let is_no_connection = matches!(fault.cause, NameNotFound { .. } | Refused { .. } | NoConnection { .. });
         if !is_no_connection && !matches!(fault.cause, Tls { .. } | Parent { .. } | NoResponse { .. }) {
             return;
         }
         // With a parent proxy, a connection failure concerns the proxy and therefore every host behind it.
-        let parent = self.parent_proxy_health_name(url).filter(|_| is_no_connection);
-        let host = (FailureScope::Host, parent.unwrap_or_else(|| host_and_port(url)));
+        let parent = self.parent_proxy_health_key(url).filter(|_| is_no_connection);
+        let host = (HealthRecordScope::Host, parent.unwrap_or_else(|| host_and_port(url)));
         if let Some(since) = self.0.records.record_failure(&host, fault, url) {
             headers::keep_only_health_probe_headers(&mut headers);
             detach_headers_from_read_buffer(&mut headers);
@@ -164,17 +165,17 @@ impl Upstreams {
     /// Returns the health record keys of the hosts that a request for `url` depends on: the parent proxy, if one is
     /// used, and the URL's server.
     fn health_record_keys_for(&self, url: &Url) -> impl Iterator<Item = HealthRecordKey> {
-        self.parent_proxy_health_name(url)
+        self.parent_proxy_health_key(url)
             .into_iter()
             .chain([host_and_port(url)])
-            .map(|host| (FailureScope::Host, host))
+            .map(|host| (HealthRecordScope::Host, host))
     }
 
-    /// Returns the name under which the parent proxy's health is recorded, if requests for this URL go through the
+    /// Returns the name under which the parent proxy is recorded as up or down, if requests for this URL go through the
     /// proxy.
-    pub(super) fn parent_proxy_health_name(&self, url: &Url) -> Option<String> {
+    pub(super) fn parent_proxy_health_key(&self, url: &Url) -> Option<String> {
         let parent = self.0.connector.parent_proxy_for(url.host())?;
-        Some(format!("parent {}", parent::authority(&parent.host, parent.port)))
+        Some(format!("parent {}", parent::format_host_and_port(&parent.host, parent.port)))
     }
 }
 
@@ -184,12 +185,12 @@ pub(super) fn is_overload_status(status: StatusCode) -> bool {
 
 /// Returns the URL's `host:port`.
 pub(super) fn host_and_port(url: &Url) -> String {
-    parent::authority(url.host(), url.port())
+    parent::format_host_and_port(url.host(), url.port())
 }
 
 /// Parses `Retry-After` (RFC 9110 section 10.2.3), capped at `longest`. A date is interpreted relative to the
 /// response's `Date` header, so that clock skew does not matter.
-pub(super) fn retry_after(headers: &HeaderMap, now: Timestamp, longest: Duration) -> Option<Duration> {
+pub(super) fn parse_retry_after(headers: &HeaderMap, now: Timestamp, longest: Duration) -> Option<Duration> {
     let value = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
     let wait = match value.parse::<u64>() {
         Ok(seconds) => Duration::from_secs(seconds),
@@ -209,7 +210,7 @@ fn parse_date(text: &str) -> Option<Timestamp> {
 mod tests {
     use super::*;
 
-    fn at(seconds: u64) -> Timestamp {
+    fn timestamp_at_second(seconds: u64) -> Timestamp {
         Timestamp(1000 * seconds)
     }
 
@@ -221,7 +222,10 @@ mod tests {
             (DATE, date("Sun, 06 Nov 1994 08:49:07 GMT")),
         ]);
         for own_clock in [0, 784_111_700, 2_000_000_000] {
-            assert_eq!(retry_after(&headers, at(own_clock), HONOURED_RETRY_AFTER_MAX), Some(Duration::from_secs(30)));
+            assert_eq!(
+                parse_retry_after(&headers, timestamp_at_second(own_clock), HONOURED_RETRY_AFTER_MAX),
+                Some(Duration::from_secs(30))
+            );
         }
     }
 
@@ -229,7 +233,7 @@ mod tests {
     fn retry_after_accepts_seconds_and_dates() {
         let wait = |value: &str| {
             let headers = HeaderMap::from_iter([(RETRY_AFTER, value.parse().unwrap())]);
-            retry_after(&headers, at(784_111_700), HONOURED_RETRY_AFTER_MAX).map(|d| d.as_secs())
+            parse_retry_after(&headers, timestamp_at_second(784_111_700), HONOURED_RETRY_AFTER_MAX).map(|d| d.as_secs())
         };
         for (value, expected) in [
             ("10", Some(10)),

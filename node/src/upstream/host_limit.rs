@@ -12,16 +12,16 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
 
 use crate::content::Url;
-use crate::family::{Class, classify};
+use crate::family::{ContentClass, classify_url};
 use crate::fault::{Cause, Fault};
 
-/// The normal limit on connections to one upstream host. Package downloads can use only `PACKAGE_CONNECTIONS_MAX` of
-/// them, which reserves the rest for metadata.
-const REGULAR_CONNECTIONS_MAX: usize = 24;
-const PACKAGE_CONNECTIONS_MAX: usize = 20;
+/// The normal limit on connections to one upstream host. Package downloads can use only
+/// `PACKAGE_CONNECTIONS_PER_HOST_MAX` of them, which reserves the rest for metadata.
+const CONNECTIONS_PER_HOST_SOFT_MAX: usize = 24;
+const PACKAGE_CONNECTIONS_PER_HOST_MAX: usize = 20;
 
-/// The hard limit on connections to one upstream host. Connections above `REGULAR_CONNECTIONS_MAX` go only to requests
-/// that have waited for `WAIT_BEFORE_EXTRA_CONNECTION`, so that slow or hung connections cannot block a host
+/// The hard limit on connections to one upstream host. Connections above `CONNECTIONS_PER_HOST_SOFT_MAX` go only to
+/// requests that have waited for `WAIT_BEFORE_EXTRA_CONNECTION`, so that slow or hung connections cannot block a host
 /// completely.
 pub(super) const CONNECTIONS_PER_HOST_MAX: usize = 32;
 const WAIT_BEFORE_EXTRA_CONNECTION: Duration = Duration::from_secs(3);
@@ -37,7 +37,8 @@ pub(super) enum RequestPurpose {
 
 impl RequestPurpose {
     pub(super) fn from_request(method: &Method, url: &Url) -> Self {
-        let is_small = || matches!(classify(url).class, Class::ImmutableMetadata | Class::MutableMetadata);
+        let is_small =
+            || matches!(classify_url(url).class, ContentClass::ImmutableMetadata | ContentClass::MutableMetadata);
         if method == Method::HEAD || is_small() { Self::Metadata } else { Self::Package }
     }
 }
@@ -110,9 +111,12 @@ impl PerHostConnectionLimiter {
 
 impl Default for HostPermits {
     fn default() -> Self {
-        let [usual, packages, extra] =
-            [REGULAR_CONNECTIONS_MAX, PACKAGE_CONNECTIONS_MAX, CONNECTIONS_PER_HOST_MAX - REGULAR_CONNECTIONS_MAX]
-                .map(|permits| Arc::new(Semaphore::new(permits)));
+        let [usual, packages, extra] = [
+            CONNECTIONS_PER_HOST_SOFT_MAX,
+            PACKAGE_CONNECTIONS_PER_HOST_MAX,
+            CONNECTIONS_PER_HOST_MAX - CONNECTIONS_PER_HOST_SOFT_MAX,
+        ]
+        .map(|permits| Arc::new(Semaphore::new(permits)));
         Self { regular: usual, packages, extra }
     }
 }
@@ -128,7 +132,7 @@ mod tests {
     use futures_util::future::BoxFuture;
     use tokio::time::Instant;
 
-    const TIMEOUT: Duration = Duration::from_secs(30);
+    const PERMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
     /// Takes all immediately available permits. Returns them with the first request that has to wait.
     fn take_all_free_permits(
@@ -138,7 +142,7 @@ mod tests {
         let mut places = Vec::new();
         loop {
             let limit = limit.clone();
-            let mut entering = async move { limit.acquire("a:80".into(), purpose, TIMEOUT).await }.boxed();
+            let mut entering = async move { limit.acquire("a:80".into(), purpose, PERMIT_TIMEOUT).await }.boxed();
             match entering.as_mut().now_or_never() {
                 Some(place) => places.push(place.ok().unwrap()),
                 None => return (places, entering),
@@ -153,10 +157,10 @@ mod tests {
         let (metadata, mut index) = take_all_free_permits(&limit, RequestPurpose::Metadata);
         assert_eq!(
             (packages.len(), metadata.len()),
-            (PACKAGE_CONNECTIONS_MAX, REGULAR_CONNECTIONS_MAX - PACKAGE_CONNECTIONS_MAX)
+            (PACKAGE_CONNECTIONS_PER_HOST_MAX, CONNECTIONS_PER_HOST_SOFT_MAX - PACKAGE_CONNECTIONS_PER_HOST_MAX)
         );
         assert!(
-            limit.acquire("b:80".into(), RequestPurpose::Package, TIMEOUT).now_or_never().is_some(),
+            limit.acquire("b:80".into(), RequestPurpose::Package, PERMIT_TIMEOUT).now_or_never().is_some(),
             "each host has its own limit"
         );
         packages.pop();
@@ -177,11 +181,11 @@ mod tests {
         all.push(waiting.await.ok().unwrap());
         assert_eq!(start.elapsed(), WAIT_BEFORE_EXTRA_CONNECTION);
         while all.len() < CONNECTIONS_PER_HOST_MAX {
-            all.push(limit.acquire("a:80".into(), RequestPurpose::Package, TIMEOUT).await.ok().unwrap());
+            all.push(limit.acquire("a:80".into(), RequestPurpose::Package, PERMIT_TIMEOUT).await.ok().unwrap());
         }
         let start = Instant::now();
-        let fault = limit.acquire("a:80".into(), RequestPurpose::Metadata, TIMEOUT).await.err().unwrap();
-        assert_eq!((fault.label(), start.elapsed()), ("limit", TIMEOUT));
+        let fault = limit.acquire("a:80".into(), RequestPurpose::Metadata, PERMIT_TIMEOUT).await.err().unwrap();
+        assert_eq!((fault.cause_label(), start.elapsed()), ("limit", PERMIT_TIMEOUT));
         assert!(fault.to_string().contains("32 connections that a node opens to a:80"), "{fault}");
     }
 

@@ -1,9 +1,10 @@
-//! The HTTP/1.1 client for all requests that leave the site. Callers decide what to request, and when.
+//! The HTTP/1.1 client for all requests to upstream servers and the parent proxy. Callers decide what to request, and
+//! when.
 //!
-//! [`Upstreams::send`] performs one exchange: `connect` opens a stream to a permitted address, `exchange` sends the
-//! request and waits for the response headers, `expectation` validates them, and `body` streams the content.
-//! [`Upstreams::fetch`] also follows redirects. `records` stores why a server is avoided, and `health` contains the
-//! rules for avoiding it.
+//! [`UpstreamClient::send`] performs one exchange: `connect` opens a stream to a permitted address, `exchange` sends
+//! the request and waits for the response headers, `expectation` validates them, and `body` streams the content.
+//! [`UpstreamClient::fetch`] also follows redirects. `records` stores why a server is avoided, and `health` contains
+//! the rules for avoiding it.
 
 mod attempt;
 mod blocked;
@@ -35,26 +36,26 @@ use http::header::LOCATION;
 use http::{HeaderMap, Method, StatusCode};
 
 pub use body::UpstreamBody;
-pub use connect::Hop;
+pub use connect::NextHop;
 pub use destination::ListenAddress;
 pub use exchange::RequestBody;
-pub use headers::client_identity_headers;
+pub use headers::package_manager_user_agent;
 pub use imirror_common::headers::strip_hop_by_hop;
 pub use redirect::{is_same_origin, resolve_reference};
 pub use registries::registry_key;
-pub use stream::Stream;
+pub use stream::UpstreamStream;
 
 use crate::config;
 use crate::content::Url;
 use crate::fault::{Cause, ErrorSource, Fault};
 use crate::os::clock::Clock;
 use crate::os::rate::RateLimiter;
-use connect::{Connector, Deadline};
+use connect::{ConnectDeadline, Connector};
 use health::{host_and_port, is_overload_status};
 use host_limit::{ConnectionPermit, PerHostConnectionLimiter, RequestPurpose};
 use pool::ConnectionPool;
-use records::{FailureScope, HealthRecords};
-use registries::TokenCache;
+use records::{HealthRecordScope, HealthRecords};
+use registries::RegistryTokensAndBackoffs;
 use resolve::HostResolver;
 use tls::TlsClient;
 
@@ -63,7 +64,7 @@ const BYTES_PER_READ_MAX: usize = 1024 * 1024;
 
 /// If an upstream request gets no response within this time, it is repeated at another IP address of the host. If not
 /// even a connection is established within this time, the host is marked as down.
-const SLOW_HOST_THRESHOLD: Duration = Duration::from_secs(5);
+const SLOW_HOST_RESPONSE_TIME: Duration = Duration::from_secs(5);
 
 /// Connect timeout for a host that is recorded as unreachable. It allows for an unresponsive DNS server, which alone
 /// can take 5 seconds.
@@ -116,19 +117,19 @@ pub struct UpstreamResponse {
     pub body: UpstreamBody,
     /// The final URL, after redirects.
     pub url: Url,
-    pub via: Hop,
+    pub via: NextHop,
 }
 
 /// The upstream HTTP client. Cheap to clone.
 #[derive(Clone)]
-pub struct Upstreams(Arc<UpstreamsInner>);
+pub struct UpstreamClient(Arc<UpstreamClientInner>);
 
-struct UpstreamsInner {
+struct UpstreamClientInner {
     connector: Connector,
     pool: Arc<ConnectionPool>,
     host_limit: PerHostConnectionLimiter,
     records: Arc<HealthRecords>,
-    tokens: TokenCache,
+    tokens: RegistryTokensAndBackoffs,
     limiter: Arc<RateLimiter>,
     /// Maximum size of one read from upstream: [`BYTES_PER_READ_MAX`], or less under a rate limit so that data arrives
     /// evenly.
@@ -136,7 +137,7 @@ struct UpstreamsInner {
     clock: Clock,
 }
 
-impl Upstreams {
+impl UpstreamClient {
     pub fn new(config: &config::Upstream, own: ListenAddress, clock: Clock) -> Self {
         Self::from_parts(config, own, HostResolver::new(clock.clone()), TlsClient::default(), clock)
     }
@@ -149,12 +150,12 @@ impl Upstreams {
         clock: Clock,
     ) -> Self {
         let records = Arc::new(HealthRecords::new(clock.clone()));
-        Self(Arc::new(UpstreamsInner {
+        Self(Arc::new(UpstreamClientInner {
             connector: Connector::new(config.clone(), own, resolver, tls, records.clone()),
             pool: Arc::new(ConnectionPool::new(clock.clone())),
             host_limit: PerHostConnectionLimiter::default(),
             records,
-            tokens: TokenCache::default(),
+            tokens: RegistryTokensAndBackoffs::default(),
             limiter: Arc::new(RateLimiter::new(config.rate_limit)),
             read_max: config.rate_limit.map_or(BYTES_PER_READ_MAX, |rate| {
                 usize::try_from(rate / 4).unwrap_or(BYTES_PER_READ_MAX).clamp(8192, BYTES_PER_READ_MAX)
@@ -170,9 +171,9 @@ impl Upstreams {
 
     /// Divides the upstream rate limit among `nodes` nodes, including this node. Returns whether this node is currently
     /// using its share of the bandwidth, which is always false if there is no rate limit.
-    pub fn share_rate_limit(&self, nodes: usize) -> bool {
+    pub fn divide_rate_limit_among_nodes(&self, nodes: usize) -> bool {
         self.0.limiter.divide_rate_among(nodes);
-        self.0.limiter.is_in_use(tokio::time::Instant::now())
+        self.0.limiter.was_used_recently(tokio::time::Instant::now())
     }
 
     /// Periodically closes connections that have been idle for too long. Never returns.
@@ -194,8 +195,9 @@ impl Upstreams {
 
     /// Sends one request without following redirects. Any response that is valid HTTP is passed through.
     ///
-    /// Clients can request arbitrary pages through this function, so a response timeout, a 429 or a 503 does not affect
-    /// the host's health record. Only connection failures mark the host as down.
+    /// This function forwards clients' requests for arbitrary pages, and one slow or overloaded page says little about
+    /// its host. A response timeout, a 429 or a 503 is therefore not recorded. Only connection failures mark the host
+    /// as down.
     ///
     /// # Errors
     /// Fails if no response headers are received, or with `Malformed` if the response does not match the request.
@@ -203,8 +205,9 @@ impl Upstreams {
         self.send_and_record_health(request, None, false).await
     }
 
-    /// Sends one request and updates the host's health record. A response timeout, a 429 or a 503 is recorded only if
-    /// `is_own` is set, which means that the node makes the request itself instead of forwarding it for a client.
+    /// Sends one request and records whether the host is up or down. A response timeout, a 429 or a 503 is recorded
+    /// only if `is_own` is set, which means that the node makes the request itself instead of forwarding it for a
+    /// client.
     async fn send_and_record_health(
         &self,
         request: Request,
@@ -212,11 +215,11 @@ impl Upstreams {
         is_own: bool,
     ) -> Result<UpstreamResponse, Fault> {
         let (url, headers) = (request.url.clone(), request.headers.clone());
-        let sent = self.exchange(request, permit).await;
+        let sent = self.send_and_validate_response(request, permit).await;
         match &sent {
-            Ok(response) if is_own || !is_overload_status(response.status) => self.record_response(&url, response),
+            Ok(response) if is_own || !is_overload_status(response.status) => self.record_host_response(&url, response),
             Err(fault) if is_own || !matches!(fault.cause, Cause::NoResponse { .. }) => {
-                self.record_failure(&url, headers, fault);
+                self.record_host_failure(&url, headers, fault);
             }
             _ => {}
         }
@@ -243,7 +246,7 @@ impl Upstreams {
         by_digest: bool,
     ) -> Result<UpstreamResponse, Fault> {
         let target = if by_digest { redirect::parse_location } else { redirect::safe_redirect_target };
-        if self.0.records.outage_fault(&(FailureScope::Host, host_and_port(&request.url))).is_some() {
+        if self.0.records.fault_if_host_down(&(HealthRecordScope::Host, host_and_port(&request.url))).is_some() {
             request.timeouts.connect = request.timeouts.connect.min(DOWN_HOST_CONNECT_TIMEOUT);
         }
         let mut seen = vec![request.url.clone()];
@@ -260,7 +263,7 @@ impl Upstreams {
                 }
                 (Err(fault), _) => return Err(fault),
             };
-            let location = response.headers.get(LOCATION).filter(|_| redirect::is_redirect(response.status));
+            let location = response.headers.get(LOCATION).filter(|_| redirect::is_followed_redirect(response.status));
             let host: Arc<str> = request.url.host().into();
             // A redirect that the node does not follow is passed through unchanged.
             let Some(target) = location.and_then(|location| target(&request.url, location.as_bytes())) else {
@@ -283,7 +286,7 @@ impl Upstreams {
         let purpose = RequestPurpose::from_request(&request.method, &request.url);
         // Requests through a parent proxy all count towards one connection limit, the proxy's, regardless of their
         // destination.
-        let host = self.parent_proxy_health_name(&request.url).unwrap_or_else(|| host_and_port(&request.url));
+        let host = self.parent_proxy_health_key(&request.url).unwrap_or_else(|| host_and_port(&request.url));
         let permit = self.0.host_limit.acquire(host, purpose, request.timeouts.connect).await?;
         self.send_and_record_health(request, Some(permit), true).await
     }
@@ -299,8 +302,8 @@ impl Upstreams {
         port: u16,
         hops: &HeaderMap,
         timeout: Duration,
-    ) -> Result<(Stream, Hop), Fault> {
-        let reach = || self.0.connector.open_stream(host, port, Some(hops), Deadline::after(timeout)).boxed();
+    ) -> Result<(UpstreamStream, NextHop), Fault> {
+        let reach = || self.0.connector.open_stream(host, port, Some(hops), ConnectDeadline::after(timeout)).boxed();
         self.retry_while_parent_at_connection_limit(host, timeout, reach, |_| false).await
     }
 }

@@ -12,16 +12,16 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::Upstreams;
-use super::connect::Deadline;
+use super::UpstreamClient;
+use super::connect::ConnectDeadline;
 use crate::config::{HostPort, ParentProxy};
-use crate::fault::{Cause, Fault, Retry};
+use crate::fault::{Cause, Fault, RetryPolicy};
 
 /// Maximum size of the headers in a response to CONNECT, in bytes.
 const PROXY_RESPONSE_HEADER_BYTES_MAX: usize = 8 * 1024;
 
 /// Formats `host:port`, with brackets around an IPv6 address.
-pub(super) fn authority(host: &str, port: u16) -> String {
+pub(super) fn format_host_and_port(host: &str, port: u16) -> String {
     match host.contains(':') {
         true => format!("[{host}]:{port}"),
         false => format!("{host}:{port}"),
@@ -29,19 +29,19 @@ pub(super) fn authority(host: &str, port: u16) -> String {
 }
 
 /// Creates a fault that is attributed to the parent proxy.
-pub(super) fn parent_fault(parent: &ParentProxy, detail: String) -> Fault {
-    Fault::new(Cause::Parent { proxy: authority(&parent.host, parent.port).into(), detail: detail.into() })
+pub(super) fn parent_proxy_fault(parent: &ParentProxy, detail: String) -> Fault {
+    Fault::new(Cause::Parent { proxy: format_host_and_port(&parent.host, parent.port).into(), detail: detail.into() })
 }
 
 /// Creates a fault for a request that the parent proxy's access rules denied. The fault is retryable, because Squid
 /// also denies requests when a connection limit is reached.
-fn forbidden_fault(parent: &ParentProxy, detail: String) -> Fault {
-    Fault { retry: Retry::SameSource, ..parent_fault(parent, detail) }
+fn proxy_access_denied_fault(parent: &ParentProxy, detail: String) -> Fault {
+    Fault { retry: RetryPolicy::SameSource, ..parent_proxy_fault(parent, detail) }
 }
 
 /// Returns the description of the parent proxy for use in messages.
 pub(super) fn describe_parent_proxy(parent: &ParentProxy) -> String {
-    format!("the parent proxy {} (`[upstream] proxy`)", authority(&parent.host, parent.port))
+    format!("the parent proxy {} (`[upstream] proxy`)", format_host_and_port(&parent.host, parent.port))
 }
 
 /// Replaces the address in a connection fault with `name`, a description of the proxy. The proxy's bare address would
@@ -56,17 +56,17 @@ pub(super) fn name_proxy_in_fault(name: &str, fault: Fault) -> Fault {
     Fault { cause, ..fault }
 }
 
-impl Upstreams {
+impl UpstreamClient {
     /// Checks that the parent proxy accepts requests from this node.
     ///
     /// # Errors
     /// Fails if the proxy is unreachable or rejects the node.
-    pub async fn probe_parent(&self, parent: &ParentProxy, timeout: Duration) -> Result<(), Fault> {
+    pub async fn probe_parent_proxy(&self, parent: &ParentProxy, timeout: Duration) -> Result<(), Fault> {
         // Probe with a URL on the proxy's own host, whose name the proxy can resolve even if other DNS lookups fail.
-        self.probe_parent_with_destination(parent, &authority(&parent.host, parent.port), timeout).await
+        self.probe_parent_with_destination(parent, &format_host_and_port(&parent.host, parent.port), timeout).await
     }
 
-    /// Like `probe_parent`, but the probe requests a URL on `server`, because the proxy may allow only certain
+    /// Like `probe_parent_proxy`, but the probe requests a URL on `server`, because the proxy may allow only certain
     /// destinations.
     pub(super) async fn probe_parent_with_destination(
         &self,
@@ -74,16 +74,16 @@ impl Upstreams {
         server: &str,
         time_limit: Duration,
     ) -> Result<(), Fault> {
-        let mut stream = self.0.connector.dial_parent(parent, Deadline::after(time_limit)).await?;
+        let mut stream = self.0.connector.dial_parent(parent, ConnectDeadline::after(time_limit)).await?;
         let mut head = vec![0; PROXY_RESPONSE_HEADER_BYTES_MAX];
         let asking = async {
-            stream.write_all(probe_request(parent, server).as_bytes()).await?;
+            stream.write_all(build_probe_request(parent, server).as_bytes()).await?;
             stream.read(&mut head).await
         };
         let read = match timeout(time_limit, asking).await {
             Ok(read) => read.unwrap_or(0),
             Err(_) => {
-                return Err(parent_fault(
+                return Err(parent_proxy_fault(
                     parent,
                     format!("the proxy did not respond within {} s", time_limit.as_secs()),
                 ));
@@ -92,8 +92,8 @@ impl Upstreams {
         check_probe_response(parent, &head[..read])
     }
 
-    /// Connects to the existing proxy from `[central_proxy]`, to relay a client's traffic. Error messages refer to the
-    /// proxy as `name`.
+    /// Connects to the organisation's proxy that the `[central_proxy]` configuration section names, to relay a client's
+    /// traffic. Error messages refer to the proxy as `name`.
     ///
     /// # Errors
     /// Fails if no connection is established within `timeout`.
@@ -103,14 +103,14 @@ impl Upstreams {
         name: &str,
         timeout: Duration,
     ) -> Result<TcpStream, Fault> {
-        let dialled = self.0.connector.dial_proxy(&proxy.host, proxy.port, Deadline::after(timeout)).await;
+        let dialled = self.0.connector.dial_proxy(&proxy.host, proxy.port, ConnectDeadline::after(timeout)).await;
         dialled.map_err(|fault| name_proxy_in_fault(name, fault))
     }
 }
 
 /// Builds the HEAD request that probes the parent proxy. With `only-if-cached`, the proxy responds without contacting
 /// any server.
-fn probe_request(parent: &ParentProxy, server: &str) -> String {
+fn build_probe_request(parent: &ParentProxy, server: &str) -> String {
     let credentials = proxy_authorization_line(parent);
     format!(
         "HEAD http://{server}/ HTTP/1.1\r\nHost: {server}\r\n{credentials}\
@@ -125,14 +125,14 @@ fn check_probe_response(parent: &ParentProxy, head: &[u8]) -> Result<(), Fault> 
         Some(403) => {
             let detail = "its access rules deny this machine or allow only some servers (403). In squid.conf, the line that \
              allows this machine must come before `http_access deny all`";
-            return Err(forbidden_fault(parent, detail.into()));
+            return Err(proxy_access_denied_fault(parent, detail.into()));
         }
         Some(407) => explain_407(parent, auth_challenges(head)),
         Some(_) => return Ok(()),
         None if head.is_empty() => "the proxy closed the connection without a response".into(),
         None => "the service on that port is not an HTTP proxy".into(),
     };
-    Err(parent_fault(parent, why))
+    Err(parent_proxy_fault(parent, why))
 }
 
 /// Requests a tunnel on a new connection to the parent proxy. The caller must apply a timeout. `Via` and `CDN-Loop` are
@@ -150,31 +150,35 @@ pub(super) async fn open_tunnel<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let target = authority(host, port);
+    let target = format_host_and_port(host, port);
     let credentials = proxy_authorization_line(parent);
-    let hops: String = ["Via", "CDN-Loop"].into_iter().map(|name| header_lines(headers, name)).collect();
+    let hops: String = ["Via", "CDN-Loop"].into_iter().map(|name| format_header_lines(headers, name)).collect();
     let request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{hops}{credentials}\r\n");
     let broken = |error: std::io::Error| match error.kind() {
         ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => {
             let detail = "the proxy closed the connection without a response".into();
             Fault::new(Cause::Truncated { host: describe_parent_proxy(parent).into(), detail })
         }
-        _ => parent_fault(parent, format!("CONNECT {target}: {error}")),
+        _ => parent_proxy_fault(parent, format!("CONNECT {target}: {error}")),
     };
     stream.write_all(request.as_bytes()).await.map_err(broken)?;
-    let head = read_head(stream).await.map_err(broken)?;
+    let head = read_response_headers(stream).await.map_err(broken)?;
     match parse_status_code(&head) {
         Some(200..=299) => Ok(()),
-        Some(407) => {
-            Err(parent_fault(parent, format!("CONNECT {target}: {}", explain_407(parent, auth_challenges(&head)))))
-        }
-        Some(508) => Err(parent_fault(parent, format!("CONNECT {target}: proxy loop detected (508)"))),
+        Some(407) => Err(parent_proxy_fault(
+            parent,
+            format!("CONNECT {target}: {}", explain_407(parent, auth_challenges(&head))),
+        )),
+        Some(508) => Err(parent_proxy_fault(parent, format!("CONNECT {target}: proxy loop detected (508)"))),
         Some(403) => {
             let permit = "ask the proxy's administrator to allow this request from this machine";
-            Err(forbidden_fault(parent, format!("CONNECT {target}: its access rules deny the request (403): {permit}")))
+            Err(proxy_access_denied_fault(
+                parent,
+                format!("CONNECT {target}: its access rules deny the request (403): {permit}"),
+            ))
         }
-        Some(status) => Err(parent_fault(parent, format!("CONNECT {target} failed with status {status}"))),
-        None => Err(parent_fault(parent, format!("the response to CONNECT {target} is not valid HTTP"))),
+        Some(status) => Err(parent_proxy_fault(parent, format!("CONNECT {target} failed with status {status}"))),
+        None => Err(parent_proxy_fault(parent, format!("the response to CONNECT {target} is not valid HTTP"))),
     }
 }
 
@@ -199,11 +203,14 @@ pub(super) fn explain_407<'a>(parent: &ParentProxy, challenges: impl IntoIterato
 
 /// Returns the `Proxy-Authenticate` values in raw response headers.
 fn auth_challenges(head: &[u8]) -> impl Iterator<Item = &[u8]> {
-    const NAME: &[u8] = b"proxy-authenticate:";
+    const CHALLENGE_HEADER_PREFIX: &[u8] = b"proxy-authenticate:";
     let lines = head.split(|byte| *byte == b'\n');
     lines
-        .filter(|line| line.get(..NAME.len()).is_some_and(|name| name.eq_ignore_ascii_case(NAME)))
-        .map(|line| line[NAME.len()..].trim_ascii())
+        .filter(|line| {
+            line.get(..CHALLENGE_HEADER_PREFIX.len())
+                .is_some_and(|name| name.eq_ignore_ascii_case(CHALLENGE_HEADER_PREFIX))
+        })
+        .map(|line| line[CHALLENGE_HEADER_PREFIX.len()..].trim_ascii())
 }
 
 /// Creates the fault for a configured proxy address that belongs to this node.
@@ -211,17 +218,17 @@ pub(super) fn proxy_is_this_node_fault(host: &str, port: u16) -> Fault {
     let detail =
         "the address belongs to this node itself. Specify a proxy that has internet access, or remove the setting"
             .into();
-    Fault::new(Cause::Parent { proxy: authority(host, port).into(), detail })
+    Fault::new(Cause::Parent { proxy: format_host_and_port(host, port).into(), detail })
 }
 
 /// Formats all values of a header as HTTP header lines.
-fn header_lines(headers: &HeaderMap, name: &str) -> String {
+fn format_header_lines(headers: &HeaderMap, name: &str) -> String {
     let values = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
     values.map(|value| format!("{name}: {value}\r\n")).collect()
 }
 
 /// Reads the response headers one byte at a time, so that no tunnel data is consumed.
-async fn read_head(stream: &mut (impl AsyncRead + Unpin)) -> std::io::Result<Vec<u8>> {
+async fn read_response_headers(stream: &mut (impl AsyncRead + Unpin)) -> std::io::Result<Vec<u8>> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         if head.len() == PROXY_RESPONSE_HEADER_BYTES_MAX {
@@ -286,14 +293,14 @@ mod tests {
         assert!(!bypasses_parent(&["".into()], "anything"));
     }
 
-    fn parent(credentials: Option<&str>) -> ParentProxy {
+    fn parent_proxy_with_credentials(credentials: Option<&str>) -> ParentProxy {
         let credentials = credentials.map(|text| config::Secret(text.into()));
         ParentProxy { host: "proxy.example.org".into(), port: 3128, credentials, is_tls: false }
     }
 
     #[test]
     fn status_407_distinguishes_missing_wrong_and_unsupported_credentials() {
-        let (none, some) = (parent(None), parent(Some("u:p")));
+        let (none, some) = (parent_proxy_with_credentials(None), parent_proxy_with_credentials(Some("u:p")));
         let said = |parent, challenges: &str| {
             let head = format!("HTTP/1.1 407 Who\r\n{challenges}\r\n");
             check_probe_response(parent, head.as_bytes()).unwrap_err().to_string()
@@ -307,12 +314,12 @@ mod tests {
         assert!(said(&some, &[others, basic].concat()).contains("rejected the user"));
         assert!(said(&some, others).contains("Negotiate or NTLM authentication (407), but nodes support only Basic"));
         assert_eq!(check_probe_response(&none, b"HTTP/1.1 504 Gateway Timeout\r\n\r\n"), Ok(()));
-        assert!(probe_request(&some, "a:1").contains("\r\nProxy-Authorization: Basic dTpw\r\n"));
+        assert!(build_probe_request(&some, "a:1").contains("\r\nProxy-Authorization: Basic dTpw\r\n"));
     }
 
     async fn tunnel_with_response(response: &'static [u8]) -> (Result<(), Fault>, Vec<u8>) {
         let (mut near, mut far) = tokio::io::duplex(32 * 1024);
-        let parent = parent(Some("u:p"));
+        let parent = parent_proxy_with_credentials(Some("u:p"));
         far.write_all(response).await.unwrap();
         let mut hops = HeaderMap::new();
         for (name, value) in [("via", "1.1 a"), ("cdn-loop", "b"), ("cookie", "secret"), ("via", "1.1 c")] {
@@ -342,9 +349,12 @@ mod tests {
         ] {
             let fault = tunnel_with_response(response).await.0.unwrap_err();
             assert!(fault.to_string().contains(word), "{fault}");
-            assert_eq!(fault.label(), "parent-proxy");
+            assert_eq!(fault.cause_label(), "parent-proxy");
         }
-        static ENDLESS: [u8; PROXY_RESPONSE_HEADER_BYTES_MAX + 1] = [b'x'; PROXY_RESPONSE_HEADER_BYTES_MAX + 1];
-        assert!(tunnel_with_response(&ENDLESS).await.0.unwrap_err().to_string().contains("not terminated"));
+        static UNTERMINATED_HEADERS: [u8; PROXY_RESPONSE_HEADER_BYTES_MAX + 1] =
+            [b'x'; PROXY_RESPONSE_HEADER_BYTES_MAX + 1];
+        assert!(
+            tunnel_with_response(&UNTERMINATED_HEADERS).await.0.unwrap_err().to_string().contains("not terminated")
+        );
     }
 }

@@ -7,21 +7,21 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
-use super::Upstreams;
-use super::parent::authority;
-use crate::fault::{Cause, Fault, Retry};
+use super::UpstreamClient;
+use super::parent::format_host_and_port;
+use crate::fault::{Cause, Fault, RetryPolicy};
 
 /// Interval between retries while the parent proxy is at its connection limit.
-const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+const PROXY_LIMIT_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Timeout for the probe that checks whether the parent proxy currently accepts any request from this node.
 const PARENT_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// If the parent proxy denies a request this many times while it accepts a probe request, the proxy is not at its
 /// connection limit. Its access rules deny the request itself, so retrying stops.
-const ACCESS_DENIALS_MAX: usize = 2;
+const RETRIES_AFTER_ACCESS_DENIED_MAX: usize = 2;
 
-impl Upstreams {
+impl UpstreamClient {
     /// Runs `attempt`, retrying while the parent proxy appears to be at its connection limit. Gives up after
     /// `timeout`, or when this node has no other connections to the proxy. `is_forbidden` identifies a response as a
     /// denial by the proxy's access rules.
@@ -39,7 +39,7 @@ impl Upstreams {
             let Some(parent) = self.0.connector.parent_proxy_for(host) else { return answered };
             let is_closed = match &answered {
                 Err(Fault { cause: Cause::Truncated { .. }, .. }) => true,
-                Err(Fault { cause: Cause::Parent { .. }, retry: Retry::SameSource, .. }) => false,
+                Err(Fault { cause: Cause::Parent { .. }, retry: RetryPolicy::SameSource, .. }) => false,
                 Ok(response) if is_forbidden(response) => false,
                 Ok(_) => {
                     self.0.connector.record_host_accepted_by_parent(host);
@@ -48,7 +48,7 @@ impl Upstreams {
                 Err(_) => return answered,
             };
             let has_others = self.0.connector.parent_connection_count() > usize::from(answered.is_ok());
-            if !has_others || forbidden == ACCESS_DENIALS_MAX || Instant::now() >= deadline {
+            if !has_others || forbidden == RETRIES_AFTER_ACCESS_DENIED_MAX || Instant::now() >= deadline {
                 return answered;
             }
             // Close this connection and the idle ones, because they count towards the parent proxy's connection limit.
@@ -56,12 +56,12 @@ impl Upstreams {
             self.0.pool.clear();
             let is_crowded = is_closed || {
                 let known = self.0.connector.last_host_accepted_by_parent();
-                let server = authority(known.as_deref().unwrap_or(host), 80);
+                let server = format_host_and_port(known.as_deref().unwrap_or(host), 80);
                 let probed = self.probe_parent_with_destination(parent, &server, PARENT_PROBE_TIMEOUT).await;
-                probed.is_err_and(|fault| fault.retry == Retry::SameSource)
+                probed.is_err_and(|fault| fault.retry == RetryPolicy::SameSource)
             };
             match is_crowded {
-                true => sleep(RETRY_INTERVAL).await,
+                true => sleep(PROXY_LIMIT_RETRY_INTERVAL).await,
                 false => forbidden += 1,
             }
         }

@@ -10,7 +10,7 @@ use hyper::client::conn::http1::SendRequest;
 use parking_lot::Mutex;
 
 use super::RequestBody;
-use super::connect::Hop;
+use super::connect::NextHop;
 use super::host_limit::{CONNECTIONS_PER_HOST_MAX, ConnectionPermit};
 use super::stream::ReceivedBytesCounter;
 use crate::os::clock::{Clock, Timestamp};
@@ -19,7 +19,7 @@ const IDLE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
 const IDLE_CONNECTIONS_MAX: usize = 256;
 /// Maximum number of idle connections to one server or parent proxy. It equals the per-host connection limit, because a
 /// connection that is closed early would only have to be reopened.
-const IDLE_CONNECTIONS_PER_ROUTE_MAX: usize = CONNECTIONS_PER_HOST_MAX;
+const IDLE_CONNECTIONS_PER_SERVER_MAX: usize = CONNECTIONS_PER_HOST_MAX;
 
 /// Identifies the requests that can share a connection: those with the same scheme, host and port, or the same parent
 /// proxy.
@@ -32,7 +32,7 @@ pub(super) struct HttpConnection {
     driver: Option<Pin<Box<dyn Future<Output = hyper::Result<()>> + Send>>>,
     /// Counts the bytes received on this connection.
     pub(super) received: ReceivedBytesCounter,
-    pub(super) hop: Hop,
+    pub(super) hop: NextHop,
     /// The connection's slot under the per-host connection limit. It is held while a request that is subject to that
     /// limit uses the connection.
     pub(super) permit: Option<ConnectionPermit>,
@@ -43,7 +43,7 @@ impl HttpConnection {
         sender: SendRequest<RequestBody>,
         driver: impl Future<Output = hyper::Result<()>> + Send + 'static,
         received: ReceivedBytesCounter,
-        hop: Hop,
+        hop: NextHop,
     ) -> Self {
         Self { sender, driver: Some(Box::pin(driver)), received, hop, permit: None }
     }
@@ -61,7 +61,7 @@ impl HttpConnection {
     }
 
     /// Awaits `future` while performing this connection's I/O, without which the future would never complete.
-    pub(super) async fn drive<F: Future>(&mut self, mut future: Pin<&mut F>) -> F::Output {
+    pub(super) async fn await_while_driving_io<F: Future>(&mut self, mut future: Pin<&mut F>) -> F::Output {
         std::future::poll_fn(|cx| {
             let _ = self.poll_connection(cx);
             future.as_mut().poll(cx)
@@ -119,7 +119,7 @@ impl ConnectionPool {
         self.close_expired();
         let mut all = self.idle.lock();
         if all.len() < IDLE_CONNECTIONS_MAX
-            && all.iter().filter(|idle| idle.route == *route).count() < IDLE_CONNECTIONS_PER_ROUTE_MAX
+            && all.iter().filter(|idle| idle.route == *route).count() < IDLE_CONNECTIONS_PER_SERVER_MAX
         {
             all.push(IdleConnection { route: route.clone(), connection, since: self.clock.now() });
         }

@@ -1,6 +1,6 @@
-//! Expiring health records of upstream servers. Each record covers only what actually failed, so that other requests
-//! are not affected: one IP address rather than its host, one port rather than the whole host, one URL rather than the
-//! server.
+//! Expiring health records, which store whether an upstream server recently responded or how it failed. Each record
+//! covers only what actually failed, so that other requests are not affected: one IP address rather than its host, one
+//! port rather than the whole host, one URL rather than the server.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -11,17 +11,19 @@ use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::{Clock, Timestamp};
 
-/// Maximum number of health records. When the table is full, the record that expires first is evicted.
+/// Maximum number of records of upstream servers' recent responses and failures. When the table is full, the record
+/// that expires first is evicted.
 const HEALTH_RECORDS_MAX: usize = 2048;
 
-/// Lifetime of a health record, unless the server specifies one with `Retry-After`.
+/// How long the node remembers that an upstream server responded or failed, unless the server specifies a time with
+/// `Retry-After`.
 pub(super) const HEALTH_RECORD_TTL: Duration = Duration::from_secs(600);
 
 /// The key of a health record: its scope, and the name of the host, address or URL as shown in messages.
-pub(super) type HealthRecordKey = (FailureScope, String);
+pub(super) type HealthRecordKey = (HealthRecordScope, String);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum FailureScope {
+pub(super) enum HealthRecordScope {
     /// The reachability of a server (`host:port`) or the parent proxy.
     Host,
     /// An IP address of a host that did not respond. The host's other addresses are tried first.
@@ -38,7 +40,7 @@ pub(super) enum FailureScope {
 }
 
 #[derive(Debug, Clone)]
-pub(super) enum ServerState {
+pub(super) enum ServerHealth {
     /// The server responded recently, so it does not need to be probed.
     Responding,
     /// The server accepts connections, but a request for this URL timed out. The server does not count as down yet,
@@ -49,12 +51,12 @@ pub(super) enum ServerState {
 
 #[derive(Debug, Clone)]
 pub(super) struct HealthRecord {
-    pub(super) reason: ServerState,
+    pub(super) reason: ServerHealth,
     pub(super) since: Timestamp,
     pub(super) until: Timestamp,
 }
 
-/// The table of health records. Expired records are ignored, except by [`HealthRecords::was_down`].
+/// The table of health records. Expired records are ignored, except by [`HealthRecords::was_last_seen_down`].
 pub(super) struct HealthRecords {
     table: Mutex<HashMap<HealthRecordKey, HealthRecord>>,
     clock: Clock,
@@ -70,27 +72,28 @@ impl HealthRecords {
     }
 
     /// Returns the fault in the health record for `name`, unless that record has expired.
-    pub(super) fn fault(&self, name: &HealthRecordKey) -> Option<Fault> {
+    pub(super) fn unexpired_fault(&self, name: &HealthRecordKey) -> Option<Fault> {
         match self.get(name)?.reason {
-            ServerState::Fault(fault) => Some(fault),
+            ServerHealth::Fault(fault) => Some(fault),
             _ => None,
         }
     }
 
-    pub(super) fn insert(&self, name: HealthRecordKey, reason: ServerState, time: Duration) {
-        insert(&mut self.table.lock(), name, reason, self.clock.now(), time);
+    pub(super) fn insert(&self, name: HealthRecordKey, reason: ServerHealth, time: Duration) {
+        insert_with_eviction(&mut self.table.lock(), name, reason, self.clock.now(), time);
     }
 
     pub(super) fn remove(&self, name: &HealthRecordKey) {
         self.table.lock().remove(name);
     }
 
-    /// Returns the recorded fault if the host is down. Each call extends the lifetime of the host's health record, so
-    /// the host is probed for as long as requests for it keep arriving.
-    pub(super) fn outage_fault(&self, host: &HealthRecordKey) -> Option<Fault> {
+    /// Returns the recorded error if the host is down. Each call extends the lifetime of that record. A background task
+    /// probes the host until the record expires, so probing continues for as long as requests for the host keep
+    /// arriving.
+    pub(super) fn fault_if_host_down(&self, host: &HealthRecordKey) -> Option<Fault> {
         let now = self.clock.now();
         match self.table.lock().get_mut(host)? {
-            HealthRecord { reason: ServerState::Fault(fault), until, .. } if now < *until => {
+            HealthRecord { reason: ServerHealth::Fault(fault), until, .. } if now < *until => {
                 *until = now + HEALTH_RECORD_TTL;
                 Some(fault.clone())
             }
@@ -100,12 +103,12 @@ impl HealthRecords {
 
     /// Returns whether the host has been down continuously since `since`.
     pub(super) fn is_down_since(&self, host: &HealthRecordKey, since: Timestamp) -> bool {
-        self.get(host).is_some_and(|record| record.since == since && matches!(record.reason, ServerState::Fault(_)))
+        self.get(host).is_some_and(|record| record.since == since && matches!(record.reason, ServerHealth::Fault(_)))
     }
 
     /// Returns whether the host's last health record is a failure, even if that record has expired.
-    pub(super) fn was_down(&self, host: &HealthRecordKey) -> bool {
-        matches!(self.table.lock().get(host), Some(HealthRecord { reason: ServerState::Fault(_), .. }))
+    pub(super) fn was_last_seen_down(&self, host: &HealthRecordKey) -> bool {
+        matches!(self.table.lock().get(host), Some(HealthRecord { reason: ServerHealth::Fault(_), .. }))
     }
 
     /// Records that a request for `url` failed. Returns the current time if this failure marks the host as down. A
@@ -117,23 +120,23 @@ impl HealthRecords {
         let mut table = self.table.lock();
         let known = table.get_mut(host).filter(|record| now < record.until).map(|record| &mut record.reason);
         let (reason, since) = match known {
-            Some(ServerState::Fault(known)) => {
+            Some(ServerHealth::Fault(known)) => {
                 *known = fault.clone();
                 return None;
             }
-            Some(ServerState::Unresponsive(other)) if is_silent && other == url => return None,
-            Some(ServerState::Responding) | None if is_silent => (ServerState::Unresponsive(url.clone()), None),
-            _ => (ServerState::Fault(fault.clone()), Some(now)),
+            Some(ServerHealth::Unresponsive(other)) if is_silent && other == url => return None,
+            Some(ServerHealth::Responding) | None if is_silent => (ServerHealth::Unresponsive(url.clone()), None),
+            _ => (ServerHealth::Fault(fault.clone()), Some(now)),
         };
-        insert(&mut table, host.clone(), reason, now, HEALTH_RECORD_TTL);
+        insert_with_eviction(&mut table, host.clone(), reason, now, HEALTH_RECORD_TTL);
         since
     }
 
     /// Lists the faults in the unexpired health records whose scope satisfies `is_wanted`, sorted by host or URL.
-    pub(super) fn faults(&self, is_wanted: impl Fn(FailureScope) -> bool) -> Vec<(String, Fault)> {
+    pub(super) fn list_unexpired_faults(&self, is_wanted: impl Fn(HealthRecordScope) -> bool) -> Vec<(String, Fault)> {
         let now = self.clock.now();
         let line = |(name, record): (&HealthRecordKey, &HealthRecord)| match &record.reason {
-            ServerState::Fault(fault) if now < record.until && is_wanted(name.0) => {
+            ServerHealth::Fault(fault) if now < record.until && is_wanted(name.0) => {
                 Some((name.1.clone(), fault.clone()))
             }
             _ => None,
@@ -144,10 +147,10 @@ impl HealthRecords {
     }
 }
 
-fn insert(
+fn insert_with_eviction(
     table: &mut HashMap<HealthRecordKey, HealthRecord>,
     name: HealthRecordKey,
-    reason: ServerState,
+    reason: ServerHealth,
     now: Timestamp,
     time: Duration,
 ) {
@@ -162,75 +165,92 @@ fn insert(
 mod tests {
     use super::*;
 
-    fn host(name: &str) -> HealthRecordKey {
-        (FailureScope::Host, name.into())
+    fn host_key(name: &str) -> HealthRecordKey {
+        (HealthRecordScope::Host, name.into())
     }
 
     fn url(path: &str) -> Url {
         Url::parse(&format!("http://a{path}")).unwrap()
     }
 
-    fn refused() -> Fault {
+    fn connection_refused_fault() -> Fault {
         Fault::new(Cause::Refused { address: "a:80".into() })
     }
 
     /// Returns an empty table and its manual clock.
-    fn records() -> (HealthRecords, Clock) {
+    fn empty_records_and_clock() -> (HealthRecords, Clock) {
         let clock = Clock::manual(Timestamp(0));
         (HealthRecords::new(clock.clone()), clock)
     }
 
     #[test]
     fn health_record_affects_only_its_key_until_expired_or_removed() {
-        let (records, clock) = records();
+        let (records, clock) = empty_records_and_clock();
         for name in ["a:80", "b:80"] {
-            records.insert((FailureScope::Content, name.into()), ServerState::Fault(refused()), HEALTH_RECORD_TTL);
+            records.insert(
+                (HealthRecordScope::Content, name.into()),
+                ServerHealth::Fault(connection_refused_fault()),
+                HEALTH_RECORD_TTL,
+            );
         }
-        records.remove(&(FailureScope::Content, "b:80".into()));
-        assert!(records.outage_fault(&host("a:80")).is_none());
+        records.remove(&(HealthRecordScope::Content, "b:80".into()));
+        assert!(records.fault_if_host_down(&host_key("a:80")).is_none());
         clock.advance(HEALTH_RECORD_TTL - Duration::from_secs(1));
-        assert_eq!(records.faults(|_| true), [("a:80".to_owned(), refused())]);
+        assert_eq!(records.list_unexpired_faults(|_| true), [("a:80".to_owned(), connection_refused_fault())]);
         clock.advance(Duration::from_secs(1));
-        assert!(records.faults(|_| true).is_empty() && records.get(&(FailureScope::Content, "a:80".into())).is_none());
+        assert!(
+            records.list_unexpired_faults(|_| true).is_empty()
+                && records.get(&(HealthRecordScope::Content, "a:80".into())).is_none()
+        );
     }
 
     #[test]
     fn timeouts_on_one_path_do_not_mark_host_down() {
-        let (records, a) = (records().0, host("a:80"));
+        let (records, a) = (empty_records_and_clock().0, host_key("a:80"));
         let silent = Fault::new(Cause::NoResponse { host: "a".into(), waited_ms: 30_000 });
         let is_down = |path: &str| records.record_failure(&a, &silent, &url(path)).is_some();
         assert!(!is_down("/x") && !is_down("/x"), "timeouts for one URL do not mark the host as down");
-        assert!(records.outage_fault(&a).is_none() && records.faults(|_| true).is_empty());
-        records.insert(a.clone(), ServerState::Responding, HEALTH_RECORD_TTL);
+        assert!(records.fault_if_host_down(&a).is_none() && records.list_unexpired_faults(|_| true).is_empty());
+        records.insert(a.clone(), ServerHealth::Responding, HEALTH_RECORD_TTL);
         assert!(!is_down("/y"), "the host has responded in the meantime");
         assert!(is_down("/x"));
-        assert_eq!(records.outage_fault(&a), Some(silent.clone()));
+        assert_eq!(records.fault_if_host_down(&a), Some(silent.clone()));
     }
 
     #[test]
     fn host_stays_down_until_it_responds_or_record_expires() {
-        let (records, clock) = records();
-        let (a, b) = (host("a:80"), host("b:80"));
-        let since = records.record_failure(&a, &refused(), &url("/")).unwrap();
-        assert!(records.record_failure(&b, &refused(), &url("/")).is_some());
+        let (records, clock) = empty_records_and_clock();
+        let (a, b) = (host_key("a:80"), host_key("b:80"));
+        let since = records.record_failure(&a, &connection_refused_fault(), &url("/")).unwrap();
+        assert!(records.record_failure(&b, &connection_refused_fault(), &url("/")).is_some());
         clock.advance(HEALTH_RECORD_TTL / 2);
-        assert!(records.record_failure(&b, &refused(), &url("/")).is_none(), "the outage was already recorded");
-        assert!(records.outage_fault(&a).is_some());
+        assert!(
+            records.record_failure(&b, &connection_refused_fault(), &url("/")).is_none(),
+            "the outage was already recorded"
+        );
+        assert!(records.fault_if_host_down(&a).is_some());
         clock.advance(HEALTH_RECORD_TTL / 2);
         assert_eq!((records.is_down_since(&a, since), records.is_down_since(&b, since)), (true, false));
-        assert!(records.outage_fault(&b).is_none() && records.was_down(&b));
-        records.insert(a.clone(), ServerState::Responding, HEALTH_RECORD_TTL);
-        assert!(records.outage_fault(&a).is_none() && !records.is_down_since(&a, since) && !records.was_down(&a));
+        assert!(records.fault_if_host_down(&b).is_none() && records.was_last_seen_down(&b));
+        records.insert(a.clone(), ServerHealth::Responding, HEALTH_RECORD_TTL);
+        assert!(
+            records.fault_if_host_down(&a).is_none()
+                && !records.is_down_since(&a, since)
+                && !records.was_last_seen_down(&a)
+        );
     }
 
     #[test]
     fn full_table_evicts_record_that_expires_first() {
-        let (records, clock) = records();
+        let (records, clock) = empty_records_and_clock();
         for i in 0..=HEALTH_RECORDS_MAX {
-            records.record_failure(&host(&i.to_string()), &refused(), &url("/"));
+            records.record_failure(&host_key(&i.to_string()), &connection_refused_fault(), &url("/"));
             clock.advance(Duration::from_millis(1));
         }
-        assert_eq!(records.faults(|_| true).len(), HEALTH_RECORDS_MAX);
-        assert!(records.outage_fault(&host("0")).is_none() && records.outage_fault(&host("1")).is_some());
+        assert_eq!(records.list_unexpired_faults(|_| true).len(), HEALTH_RECORDS_MAX);
+        assert!(
+            records.fault_if_host_down(&host_key("0")).is_none()
+                && records.fault_if_host_down(&host_key("1")).is_some()
+        );
     }
 }

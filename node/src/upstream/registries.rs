@@ -13,13 +13,15 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use http::header::{ACCEPT, AUTHORIZATION, HeaderValue};
 use http::{HeaderMap, Method, StatusCode};
-use imirror_common::registry::{MANIFEST_MEDIA_TYPES, TOKEN_RESPONSE_BYTES_MAX, TOKEN_TIMEOUT, Token, TokenServer};
+use imirror_common::registry::{
+    BearerToken, MANIFEST_ACCEPT_HEADER, TOKEN_RESPONSE_BYTES_MAX, TOKEN_TIMEOUT, TokenServer,
+};
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 
-use super::health::{host_and_port, retry_after};
-use super::records::{FailureScope, HealthRecordKey, ServerState};
-use super::{Request, Timeouts, UpstreamResponse, Upstreams, redirect};
+use super::health::{host_and_port, parse_retry_after};
+use super::records::{HealthRecordKey, HealthRecordScope, ServerHealth};
+use super::{Request, Timeouts, UpstreamClient, UpstreamResponse, redirect};
 use crate::content::{KeyHash, Url};
 use crate::family::{RegistryPath, ResourceKind};
 use crate::fault::{Cause, Fault};
@@ -39,14 +41,14 @@ const BYTES_COUNTED_PER_TOKEN_MIN: u64 = 4096;
 const RATE_LIMIT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The longest pause in manifest requests to a registry after repeated 429 responses without `Retry-After`.
-const BACKOFF_MAX: Duration = Duration::from_secs(60);
+const MANIFEST_BACKOFF_MAX: Duration = Duration::from_secs(60);
 
-/// The longest pause in manifest requests that a registry can demand with `Retry-After`. It equals the rate limit
-/// window of the largest registry.
-const RATE_LIMIT_PAUSE_MAX: Duration = Duration::from_secs(6 * 3600);
+/// The longest pause in manifest requests that a registry can demand with `Retry-After`. It equals the six hours over
+/// which Docker Hub counts pulls.
+const REGISTRY_RETRY_AFTER_MAX: Duration = Duration::from_secs(6 * 3600);
 
 /// Cached token servers, anonymous tokens and backoff state for container registries.
-pub(super) struct TokenCache {
+pub(super) struct RegistryTokensAndBackoffs {
     /// The token server of each registry that has required a token.
     servers: Cache<String, Arc<TokenServer>>,
     tokens: Cache<TokenScope, Arc<RegistryToken>, TokenSizeWeighter>,
@@ -76,7 +78,7 @@ struct RegistryToken {
     expires: Timestamp,
 }
 
-impl Default for TokenCache {
+impl Default for RegistryTokensAndBackoffs {
     fn default() -> Self {
         let tokens = Cache::with_weighter(
             (TOKEN_CACHE_BYTES_MAX / BYTES_COUNTED_PER_TOKEN_MIN) as usize,
@@ -87,17 +89,17 @@ impl Default for TokenCache {
     }
 }
 
-impl TokenCache {
+impl RegistryTokensAndBackoffs {
     /// Returns how long to pause manifest requests after another 429 without `Retry-After`: twice the registry's
-    /// previous pause, up to `BACKOFF_MAX`.
+    /// previous pause, up to `MANIFEST_BACKOFF_MAX`.
     fn next_backoff(&self, registry: String) -> Duration {
-        let pause = (self.backoffs.get(&registry).unwrap_or(RATE_LIMIT_RETRY_DELAY) * 2).min(BACKOFF_MAX);
+        let pause = (self.backoffs.get(&registry).unwrap_or(RATE_LIMIT_RETRY_DELAY) * 2).min(MANIFEST_BACKOFF_MAX);
         self.backoffs.insert(registry, pause);
         pause
     }
 }
 
-impl Upstreams {
+impl UpstreamClient {
     /// Sends a request that the node makes itself, and adds an anonymous bearer token if a container registry requires
     /// one. If the result is still a 401, the content requires an account.
     pub(super) async fn send_with_registry_token(&self, mut request: Request) -> Result<UpstreamResponse, Fault> {
@@ -108,12 +110,12 @@ impl Upstreams {
         };
         let scope = TokenScope { registry: host_and_port(&request.url), repository: content.repository.to_owned() };
         if content.kind == ResourceKind::Manifest && request.headers.get(ACCEPT).is_none_or(|accept| accept == "*/*") {
-            request.headers.insert(ACCEPT, HeaderValue::from_static(MANIFEST_MEDIA_TYPES));
+            request.headers.insert(ACCEPT, HeaderValue::from_static(MANIFEST_ACCEPT_HEADER));
         }
         let tokens = &self.0.tokens;
         let cached = tokens.servers.get(&scope.registry);
         let token = match &cached {
-            Some(server) => self.token_for(&scope, server, request.timeouts).await?,
+            Some(server) => self.anonymous_token_for(&scope, server, request.timeouts).await?,
             None => None,
         };
         let response = self.send_to_registry(request.clone_without_body(), token.as_deref()).await?;
@@ -128,7 +130,7 @@ impl Upstreams {
         }
         let server = Arc::new(server);
         tokens.servers.insert(scope.registry.clone(), server.clone());
-        match self.token_for(&scope, &server, request.timeouts).await? {
+        match self.anonymous_token_for(&scope, &server, request.timeouts).await? {
             Some(token) => {
                 // Drain the 401 response so that its connection can be reused.
                 drop(redirect::buffer_redirect_body(response).await);
@@ -145,16 +147,17 @@ impl Upstreams {
     ) -> Result<UpstreamResponse, Fault> {
         let url = request.url.clone();
         let is_counted = RegistryPath::parse(url.path()).is_some_and(|content| content.kind == ResourceKind::Manifest);
-        if let Some(fault) = self.0.records.fault(&rate_limit_key(&url)).filter(|_| is_counted) {
+        if let Some(fault) = self.0.records.unexpired_fault(&rate_limit_health_key(&url)).filter(|_| is_counted) {
             return Err(fault);
         }
         request.headers.extend(token.map(|token| (AUTHORIZATION, token.bearer.clone())));
-        let named_time =
-            |response: &UpstreamResponse| retry_after(&response.headers, self.0.clock.now(), RATE_LIMIT_PAUSE_MAX);
+        let named_time = |response: &UpstreamResponse| {
+            parse_retry_after(&response.headers, self.0.clock.now(), REGISTRY_RETRY_AFTER_MAX)
+        };
         let is_limited = |response: &UpstreamResponse| response.status == StatusCode::TOO_MANY_REQUESTS;
         let mut response = self.send_within_connection_limit(request.clone_without_body()).await?;
         if is_limited(&response) && named_time(&response).is_none_or(|time| time <= RATE_LIMIT_RETRY_DELAY) {
-            // Release the connection during the delay.
+            // Drop the 429 response, so that its connection is not held while waiting to retry.
             drop(response);
             tokio::time::sleep(RATE_LIMIT_RETRY_DELAY).await;
             response = self.send_within_connection_limit(request).await?;
@@ -169,7 +172,7 @@ impl Upstreams {
         // Do not lengthen a pause that is already running, so that concurrent requests that all get a 429 count only
         // once.
         let backoff =
-            || self.remaining_manifest_pause(&url).is_zero().then(|| self.0.tokens.next_backoff(host_and_port(&url)));
+            || self.remaining_rate_limit_pause(&url).is_zero().then(|| self.0.tokens.next_backoff(host_and_port(&url)));
         if let Some(time) = named_time(&response).or_else(backoff) {
             let (registry, seconds) = (url.host(), time.as_secs());
             tracing::warn!(registry, seconds, "the registry is rate-limiting this site's image requests");
@@ -179,20 +182,24 @@ impl Upstreams {
     }
 
     /// Returns how much longer manifest requests to this URL's registry are paused.
-    pub fn remaining_manifest_pause(&self, url: &Url) -> Duration {
-        let record = self.0.records.get(&rate_limit_key(url));
+    pub fn remaining_rate_limit_pause(&self, url: &Url) -> Duration {
+        let record = self.0.records.get(&rate_limit_health_key(url));
         record.map_or(Duration::ZERO, |record| record.until.since(self.0.clock.now()))
     }
 
     /// Pauses manifest requests to this URL's registry for `time`.
     pub fn pause_manifest_requests(&self, url: &Url, time: Duration) {
-        let fault = Fault::status(url.host(), StatusCode::TOO_MANY_REQUESTS, &HeaderMap::new());
-        self.0.records.insert(rate_limit_key(url), ServerState::Fault(fault), time.min(RATE_LIMIT_PAUSE_MAX));
+        let fault = Fault::from_http_status(url.host(), StatusCode::TOO_MANY_REQUESTS, &HeaderMap::new());
+        self.0.records.insert(
+            rate_limit_health_key(url),
+            ServerHealth::Fault(fault),
+            time.min(REGISTRY_RETRY_AFTER_MAX),
+        );
     }
 
     /// Returns an anonymous token for a repository in a container registry, or `None` if anonymous access is refused.
     /// Concurrent callers share one token request.
-    async fn token_for(
+    async fn anonymous_token_for(
         &self,
         scope: &TokenScope,
         server: &TokenServer,
@@ -208,7 +215,7 @@ impl Upstreams {
             match response.status.as_u16() {
                 200 => read_token_response(response, now).await.map(Arc::new).map_err(Some),
                 400..=404 => Err(None),
-                _ => Err(Some(Fault::status(response.url.host(), response.status, &response.headers))),
+                _ => Err(Some(Fault::from_http_status(response.url.host(), response.status, &response.headers))),
             }
         };
         let token = tokio::time::timeout(TOKEN_TIMEOUT, tokens.get_or_insert_async(scope, ask)).await;
@@ -230,15 +237,15 @@ pub fn registry_key(url: &Url) -> KeyHash {
     KeyHash::of(host_and_port(url).as_bytes())
 }
 
-fn rate_limit_key(url: &Url) -> HealthRecordKey {
-    (FailureScope::Registry, host_and_port(url))
+fn rate_limit_health_key(url: &Url) -> HealthRecordKey {
+    (HealthRecordScope::Registry, host_and_port(url))
 }
 
 async fn read_token_response(mut response: UpstreamResponse, now: Timestamp) -> Result<RegistryToken, Fault> {
     let (text, end) = response.body.read_up_to(TOKEN_RESPONSE_BYTES_MAX).await;
     end?;
-    let Token { bearer, lifetime } =
-        Token::parse(&text).ok_or_else(|| Fault::malformed(response.url.host(), "a token response without a token"))?;
+    let BearerToken { bearer, lifetime } = BearerToken::parse(&text)
+        .ok_or_else(|| Fault::malformed_response(response.url.host(), "a token response without a token"))?;
     Ok(RegistryToken { bearer, expires: now + lifetime })
 }
 
@@ -248,7 +255,7 @@ mod tests {
 
     #[test]
     fn large_tokens_stay_within_the_memory_limit() {
-        let tokens = TokenCache::default().tokens;
+        let tokens = RegistryTokensAndBackoffs::default().tokens;
         let bearer = HeaderValue::try_from("x".repeat(200 * 1024)).unwrap();
         for number in 0..1000 {
             let scope = TokenScope { registry: "example.org".into(), repository: number.to_string() };
@@ -259,7 +266,7 @@ mod tests {
 
     #[test]
     fn repeated_429_doubles_the_pause_up_to_a_minute() {
-        let tokens = TokenCache::default();
+        let tokens = RegistryTokensAndBackoffs::default();
         let pauses = [(); 7].map(|()| tokens.next_backoff("a.example.org".into()).as_secs());
         assert_eq!(pauses, [2, 4, 8, 16, 32, 60, 60]);
         assert_eq!(tokens.next_backoff("b.example.org".into()).as_secs(), 2);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use quick_cache::sync::Cache;
 use tokio::sync::Semaphore;
 
-use super::destination::{HostForm, classify_host};
+use super::destination::{HostSyntax, classify_host};
 use crate::fault::{Cause, Fault};
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::tasks;
@@ -24,7 +24,7 @@ const ADDRESSES_PER_HOST_MAX: usize = 16;
 const CONCURRENT_LOOKUPS_MAX: usize = 32;
 
 /// How long a DNS result is reused, so that a burst of connections needs only one lookup.
-const CACHE_TTL: Duration = Duration::from_secs(10);
+const DNS_CACHE_TTL: Duration = Duration::from_secs(10);
 
 /// Timeout for a DNS lookup when an expired result for the same host is available as a fallback.
 const LOOKUP_TIMEOUT_WITH_CACHED_RESULT: Duration = Duration::from_secs(1);
@@ -64,9 +64,9 @@ impl HostResolver {
     /// Fails with `NameNotFound` if the host cannot be resolved.
     pub(super) async fn resolve(&self, host: &str) -> Result<Vec<IpAddr>, Fault> {
         match classify_host(host) {
-            HostForm::Address(address) => return Ok(vec![address]),
-            HostForm::Invalid => return Err(name_not_found_fault(host, "not a valid address")),
-            HostForm::Name => {}
+            HostSyntax::Address(address) => return Ok(vec![address]),
+            HostSyntax::Invalid => return Err(name_not_found_fault(host, "not a valid address")),
+            HostSyntax::Name => {}
         }
         let Some(cached) = self.cache.get(host) else { return self.look_up(host).await };
         if self.is_cached_result_fresh(&cached) {
@@ -91,7 +91,7 @@ impl HostResolver {
         }
         let (name, resolver) = (host.to_owned(), self.clone());
         let found = tasks::run_blocking("resolve", move || {
-            let found = resolver.query_system(&name);
+            let found = resolver.query_system_resolver(&name);
             // Release the lookup permit only here. The blocking thread stays occupied even if the caller has given up,
             // and the next waiting task must find the result in the DNS cache.
             drop(permit);
@@ -101,7 +101,7 @@ impl HostResolver {
     }
 
     /// Queries the system resolver and caches the result. Blocks.
-    fn query_system(&self, host: &str) -> Result<Vec<IpAddr>, Fault> {
+    fn query_system_resolver(&self, host: &str) -> Result<Vec<IpAddr>, Fault> {
         let mut addresses = (self.system)(host).map_err(|error| name_not_found_fault(host, &error.to_string()))?;
         if addresses.is_empty() {
             return Err(name_not_found_fault(host, "the host name has no address"));
@@ -112,7 +112,7 @@ impl HostResolver {
     }
 
     fn is_cached_result_fresh(&self, cached: &ResolvedHost) -> bool {
-        self.clock.now().since(cached.at) < CACHE_TTL
+        self.clock.now().since(cached.at) < DNS_CACHE_TTL
     }
 }
 
@@ -130,8 +130,8 @@ mod tests {
     async fn literal_addresses_resolve_and_unknown_names_fail() {
         let resolver = HostResolver::new(Clock::manual(Timestamp(0)));
         assert_eq!(resolver.resolve("127.1").await.unwrap(), [IpAddr::from([127, 0, 0, 1])]);
-        assert_eq!(resolver.resolve("1.2.3.4.5").await.unwrap_err().label(), "name-not-found");
-        assert_eq!(resolver.resolve("nowhere.invalid").await.unwrap_err().label(), "name-not-found");
+        assert_eq!(resolver.resolve("1.2.3.4.5").await.unwrap_err().cause_label(), "name-not-found");
+        assert_eq!(resolver.resolve("nowhere.invalid").await.unwrap_err().cause_label(), "name-not-found");
     }
 
     #[tokio::test]
@@ -142,7 +142,7 @@ mod tests {
         let resolver = HostResolver::with_lookup_function(system, clock.clone());
         for _ in 0..3 {
             assert_eq!(resolver.resolve("gone.example.org").await.unwrap(), [address]);
-            clock.advance(CACHE_TTL * 2);
+            clock.advance(DNS_CACHE_TTL * 2);
         }
     }
 

@@ -20,8 +20,8 @@ const FIRST_RESPONSE_READ_BYTES: usize = 16 * 1024;
 #[derive(Debug, Clone, Default)]
 pub(super) struct ReceivedBytesCounter {
     all: Arc<AtomicU64>,
-    /// The value of `all` at which the small reads at the start of the current response end. See
-    /// `FIRST_RESPONSE_READ_BYTES`.
+    /// The byte count (`all`) up to which reads are kept small, so that the start of the current response reaches the
+    /// client quickly. See `FIRST_RESPONSE_READ_BYTES`.
     first_until: Arc<AtomicU64>,
 }
 
@@ -30,13 +30,14 @@ impl ReceivedBytesCounter {
         self.all.load(Ordering::Relaxed)
     }
 
-    /// Marks the start of a new response, whose first `FIRST_RESPONSE_READ_BYTES` are then read separately.
+    /// Marks the start of a new response. Its first `FIRST_RESPONSE_READ_BYTES` are then read in a small read, so that
+    /// they reach the client quickly.
     pub(super) fn begin_response(&self) {
         self.first_until.store(self.total() + FIRST_RESPONSE_READ_BYTES as u64, Ordering::Relaxed);
     }
 
     /// Returns how many of the first `FIRST_RESPONSE_READ_BYTES` of the current response have not been read yet.
-    fn first_read_limit(&self) -> usize {
+    fn remaining_first_read_bytes(&self) -> usize {
         let first = self.first_until.load(Ordering::Relaxed).saturating_sub(self.total());
         usize::try_from(first).unwrap_or(FIRST_RESPONSE_READ_BYTES)
     }
@@ -44,7 +45,7 @@ impl ReceivedBytesCounter {
 
 /// A TCP or TLS stream that counts the bytes it receives.
 #[derive(Debug)]
-pub struct Stream {
+pub struct UpstreamStream {
     transport: Box<dyn Transport>,
     received: ReceivedBytesCounter,
     /// Counts this stream as a connection to the parent proxy while the stream is open. See `parent_limit.rs`.
@@ -55,12 +56,12 @@ trait Transport: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin> Transport for T {}
 
-impl Stream {
+impl UpstreamStream {
     pub(super) fn plain(stream: TcpStream) -> Self {
         Self { transport: Box::new(stream), received: ReceivedBytesCounter::default(), _place: None }
     }
 
-    pub(super) fn to_parent(stream: TcpStream, place: Arc<()>) -> Self {
+    pub(super) fn to_parent_proxy(stream: TcpStream, place: Arc<()>) -> Self {
         Self { _place: Some(place), ..Self::plain(stream) }
     }
 
@@ -68,15 +69,15 @@ impl Stream {
         Self { transport: Box::new(stream), received: ReceivedBytesCounter::default(), _place: None }
     }
 
-    pub(super) fn received(&self) -> ReceivedBytesCounter {
+    pub(super) fn received_bytes_counter(&self) -> ReceivedBytesCounter {
         self.received.clone()
     }
 }
 
-impl AsyncRead for Stream {
+impl AsyncRead for UpstreamStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
-        match self.received.first_read_limit() {
+        match self.received.remaining_first_read_bytes() {
             first @ 1..=FIRST_RESPONSE_READ_BYTES if first < buf.remaining() => {
                 let mut space = [0; FIRST_RESPONSE_READ_BYTES];
                 let mut piece = ReadBuf::new(&mut space[..first]);
@@ -91,7 +92,7 @@ impl AsyncRead for Stream {
     }
 }
 
-impl AsyncWrite for Stream {
+impl AsyncWrite for UpstreamStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.transport).poll_write(cx, buf)
     }

@@ -4,13 +4,13 @@
 use std::io;
 use std::sync::Arc;
 
-use imirror_common::certificates::client_config;
+use imirror_common::certificates::tls_client_config;
 use rustls::pki_types::ServerName;
 use rustls::{CertificateError, ClientConfig, Error, InvalidMessage};
 use tokio::sync::Mutex;
 use tokio_rustls::TlsConnector;
 
-use super::stream::Stream;
+use super::stream::UpstreamStream;
 use crate::fault::{Cause, Fault};
 use crate::os::tasks;
 
@@ -21,23 +21,23 @@ pub(super) struct TlsClient(Mutex<Option<Arc<ClientConfig>>>);
 impl TlsClient {
     /// Trusts only these certificates instead of the platform's trust store.
     #[cfg(test)]
-    pub(super) fn trusting(certificates: Vec<rustls::pki_types::CertificateDer<'static>>) -> Self {
-        Self(Mutex::new(client_config(certificates).unwrap_or_default()))
+    pub(super) fn trusting_only(certificates: Vec<rustls::pki_types::CertificateDer<'static>>) -> Self {
+        Self(Mutex::new(tls_client_config(certificates).unwrap_or_default()))
     }
 
     /// Performs the TLS handshake and verifies the server's certificate for `host`.
     ///
     /// # Errors
     /// Fails with `Cause::Tls`, which contains the reason.
-    pub(super) async fn handshake(&self, host: &str, stream: Stream) -> Result<Stream, Fault> {
+    pub(super) async fn handshake(&self, host: &str, stream: UpstreamStream) -> Result<UpstreamStream, Fault> {
         let name = ServerName::try_from(host.to_owned())
             .map_err(|_| tls_fault(host, "the host name is not valid for a TLS certificate"))?;
         let config = self.config().await.map_err(|detail| tls_fault(host, &detail))?;
         let error = match TlsConnector::from(config).connect(name, stream).await {
-            Ok(stream) => return Ok(Stream::tls(stream)),
+            Ok(stream) => return Ok(UpstreamStream::tls(stream)),
             Err(error) => error,
         };
-        let reason = tls_error(&error);
+        let reason = underlying_rustls_error(&error);
         if matches!(reason, Some(Error::InvalidCertificate(_))) {
             // Reload the trust store next time, in case the administrator has added this certificate or its CA.
             *self.0.lock().await = None;
@@ -54,14 +54,14 @@ impl TlsClient {
         if let Some(config) = &*cached {
             return Ok(config.clone());
         }
-        let loaded = tasks::run_blocking("ca-roots", load_system_config).await;
+        let loaded = tasks::run_blocking("ca-roots", config_from_system_trust_store).await;
         let config = loaded.unwrap_or_else(|_| Err("loading the CA certificates was interrupted".into()))?;
         Ok(cached.insert(config).clone())
     }
 }
 
 /// Returns the underlying rustls error, if there is one.
-fn tls_error(error: &io::Error) -> Option<&Error> {
+fn underlying_rustls_error(error: &io::Error) -> Option<&Error> {
     error.get_ref()?.downcast_ref()
 }
 
@@ -103,9 +103,9 @@ fn explain_tls_error(error: &io::Error, reason: Option<&Error>) -> String {
     }
 }
 
-fn load_system_config() -> Result<Arc<ClientConfig>, String> {
+fn config_from_system_trust_store() -> Result<Arc<ClientConfig>, String> {
     let found = rustls_native_certs::load_native_certs();
-    client_config(found.certs).map_err(|e| e.to_string())?.ok_or_else(|| {
+    tls_client_config(found.certs).map_err(|e| e.to_string())?.ok_or_else(|| {
         let why = found.errors.first().map(|e| format!(" ({e})")).unwrap_or_default();
         format!(
             "this machine has no trusted CA certificates{why}: install the package ca-certificates or set SSL_CERT_FILE"

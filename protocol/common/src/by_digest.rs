@@ -10,18 +10,19 @@ use percent_encoding::percent_decode_str;
 use crate::digest::{Algorithm, Digest};
 use crate::url::{BadUrl, Url};
 
-/// The first segment of the request's path.
-pub const FIRST_PATH_SEGMENT: &str = "by-digest";
+/// The first path segment of a request for content by its digest: `/by-digest/ALGORITHM:HEX/HOST/PATH`.
+pub const REQUEST_PATH_SEGMENT: &str = "by-digest";
 
 /// The path segment that separates the client's URL from the digest in the URL under which a node caches the content.
-pub const CACHE_URL_DIRECTORY: &str = "imirror-by-digest";
+pub const CACHE_KEY_PATH_SEGMENT: &str = "imirror-by-digest";
 
-const ACCEPTED_ALGORITHMS: [Algorithm; 3] = [Algorithm::Sha256, Algorithm::Sha512, Algorithm::GoModule];
+const ACCEPTED_DIGEST_ALGORITHMS: [Algorithm; 3] = [Algorithm::Sha256, Algorithm::Sha512, Algorithm::GoModule];
 
 /// A path segment of at least this many hexadecimal digits is a commit or a hash, and is left out of displayed names.
 const HASH_SEGMENT_DIGITS_MIN: usize = 32;
 
-/// A digest, and the URL at which the client claims that the content can be found.
+/// A client's request for content by its digest. The request has the digest, and the URL at which the client claims
+/// that the content can be found.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DigestRequest {
     pub digest: Digest,
@@ -31,7 +32,8 @@ pub struct DigestRequest {
 /// Why a request under `/by-digest/` is invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum BadDigestRequest {
-    /// The setup script recognises a node that supports the request by `ALGORITHM:HEX` in this message.
+    /// The digest in the request is missing or malformed. The message must contain `ALGORITHM:HEX`, because the client
+    /// setup script looks for that text to detect whether a node supports `/by-digest/`.
     #[error("expected /by-digest/ALGORITHM:HEX/HOST/PATH, with a complete sha256, sha512 or h1 digest")]
     Digest,
     #[error("a request by digest must not have a query, because only public content is shared")]
@@ -40,10 +42,10 @@ pub enum BadDigestRequest {
     Url(#[from] BadUrl),
 }
 
-/// Parses `ALGORITHM:HEX` for the algorithms that the request accepts.
+/// Parses `ALGORITHM:HEX` if the algorithm is one that `/by-digest/` requests accept: SHA-256, SHA-512 or Go's `h1`.
 pub fn parse_digest(text: &str) -> Option<Digest> {
     let (name, hex) = text.split_once(':')?;
-    Digest::from_hex(ACCEPTED_ALGORITHMS.into_iter().find(|algorithm| algorithm.name() == name)?, hex)
+    Digest::from_hex(ACCEPTED_DIGEST_ALGORITHMS.into_iter().find(|algorithm| algorithm.name() == name)?, hex)
 }
 
 impl DigestRequest {
@@ -59,28 +61,28 @@ impl DigestRequest {
     }
 
     /// Returns the path at which a node serves the content.
-    pub fn path_on_node(&self) -> String {
-        format!("/{FIRST_PATH_SEGMENT}/{}/{}{}", self.digest, self.url.authority(), self.url.path_and_query())
+    pub fn request_path_on_node(&self) -> String {
+        format!("/{REQUEST_PATH_SEGMENT}/{}/{}{}", self.digest, self.url.authority(), self.url.path_and_query())
     }
 
-    /// Returns the URL under which a node stores the content. It starts with the claimed URL, so that a purge of that
-    /// prefix includes it.
+    /// Returns the URL under which a node stores the content. That URL starts with the source URL that the client
+    /// named, so that purging the source URL as a prefix also removes this content.
     ///
     /// # Errors
     /// Fails if the result is too long for a URL.
     pub fn cache_url(&self) -> Result<Url, BadUrl> {
-        Url::parse(&format!("{}/{CACHE_URL_DIRECTORY}/{}", self.url, self.digest))
+        Url::parse(&format!("{}/{CACHE_KEY_PATH_SEGMENT}/{}", self.url, self.digest))
     }
 
     /// Reverses [`Self::cache_url`]. Returns `None` for any other URL.
     pub fn from_cache_url(cache_url: &str) -> Option<Self> {
         let (directory, digest) = cache_url.rsplit_once('/')?;
-        let url = directory.strip_suffix(CACHE_URL_DIRECTORY)?.strip_suffix('/')?;
+        let url = directory.strip_suffix(CACHE_KEY_PATH_SEGMENT)?.strip_suffix('/')?;
         Some(Self { digest: parse_digest(digest)?, url: Url::parse(url).ok().filter(|url| url.query().is_none())? })
     }
 
-    /// Returns a name to show to people: the claimed path without commits and hashes. The client chose the path, so the
-    /// name is untrusted text.
+    /// Returns a name to show to people: the path of the source URL, without commit IDs and hashes. The client chose
+    /// the path, so the name is untrusted text.
     pub fn display_name(&self) -> String {
         let is_hash =
             |segment: &str| segment.len() >= HASH_SEGMENT_DIGITS_MIN && segment.bytes().all(|b| b.is_ascii_hexdigit());
@@ -98,7 +100,7 @@ mod tests {
         for digest in [format!("sha256:{}", "1".repeat(64)), format!("h1:{}", "2".repeat(64))] {
             let target = format!("/{digest}/hub.example.org:8443/lab/tiny/resolve/{}/a%20b.bin", "c".repeat(40));
             let request = DigestRequest::parse(&target).unwrap();
-            assert_eq!(request.path_on_node(), format!("/by-digest{target}"));
+            assert_eq!(request.request_path_on_node(), format!("/by-digest{target}"));
             assert_eq!(request.display_name(), "lab/tiny/resolve/a b.bin");
             assert_eq!(DigestRequest::from_cache_url(request.url.as_str()), None);
             assert_eq!(DigestRequest::from_cache_url(request.cache_url().unwrap().as_str()), Some(request));

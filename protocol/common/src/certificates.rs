@@ -13,9 +13,11 @@ use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
 /// Builds a TLS client configuration that trusts `trusted`. Returns `None` if none of the certificates is usable.
-pub fn client_config(trusted: Vec<CertificateDer<'static>>) -> Result<Option<Arc<ClientConfig>>, Error> {
+pub fn tls_client_config(trusted: Vec<CertificateDer<'static>>) -> Result<Option<Arc<ClientConfig>>, Error> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let Some(certificates) = CertificateVerifier::trusting(trusted, provider.clone()) else { return Ok(None) };
+    let Some(certificates) = CertificateVerifier::from_trusted_certificates(trusted, provider.clone()) else {
+        return Ok(None);
+    };
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .dangerous()
@@ -34,7 +36,7 @@ struct CertificateVerifier {
 
 impl CertificateVerifier {
     /// Trusts these certificates and any that they issued. Returns `None` if none of them is usable.
-    fn trusting(trusted: Vec<CertificateDer<'static>>, provider: Arc<CryptoProvider>) -> Option<Self> {
+    fn from_trusted_certificates(trusted: Vec<CertificateDer<'static>>, provider: Arc<CryptoProvider>) -> Option<Self> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(trusted.iter().cloned());
         let authorities = WebPkiServerVerifier::builder_with_provider(roots.into(), provider).build().ok()?;

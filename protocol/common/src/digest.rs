@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::url::KeyHash;
 
-/// The hash algorithms that repositories use. Add new variants only at the end, because stored records use their
-/// positions.
+/// The hash algorithms that repositories use. Add new variants only at the end, because the records that a node stores
+/// on disk encode an algorithm by its position in this enum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Algorithm {
     Md5,
@@ -95,7 +95,7 @@ impl Digest {
 
     /// Returns the cache key for content with this digest, independent of its URL. Returns `None` for MD5 and SHA-1,
     /// for which collisions can be constructed.
-    pub fn content_key(&self) -> Option<KeyHash> {
+    pub fn content_cache_key(&self) -> Option<KeyHash> {
         match self.algorithm {
             Algorithm::Md5 | Algorithm::Sha1 => None,
             // The cache key of a digest cannot collide with the cache key of a URL, because no URL starts with an

@@ -12,7 +12,7 @@ const HOP_BY_HOP_HEADERS: [&str; 7] =
 
 /// End-to-end headers that are kept even if `Connection` lists them. Removing one would change the message's meaning,
 /// allow more caching than the origin intended, or hide a proxy loop.
-const PROTECTED_HEADERS: [HeaderName; 12] = [
+const NEVER_HOP_BY_HOP_HEADERS: [HeaderName; 12] = [
     HOST,
     CONTENT_LENGTH,
     CACHE_CONTROL,
@@ -35,18 +35,18 @@ pub fn strip_hop_by_hop(headers: &mut HeaderMap) {
         .filter_map(|value| value.to_str().ok())
         .flat_map(|value| value.split(','))
         .filter_map(|name| name.trim().parse().ok())
-        .filter(|name| !PROTECTED_HEADERS.contains(name))
+        .filter(|name| !NEVER_HOP_BY_HOP_HEADERS.contains(name))
         .collect();
     for name in named {
         headers.remove(name);
     }
-    remove_if(headers, |name| {
+    remove_headers_if(headers, |name| {
         HOP_BY_HOP_HEADERS.contains(&name) || name.starts_with("proxy-") && name != "proxy-status"
     });
 }
 
 /// Removes the headers for whose lower-case name `is_unwanted` returns true.
-pub fn remove_if(headers: &mut HeaderMap, is_unwanted: impl Fn(&str) -> bool) {
+pub fn remove_headers_if(headers: &mut HeaderMap, is_unwanted: impl Fn(&str) -> bool) {
     let names: Vec<HeaderName> = headers.keys().filter(|name| is_unwanted(name.as_str())).cloned().collect();
     for name in names {
         headers.remove(name);

@@ -36,7 +36,7 @@ pub fn gvariant_offset_width(len: usize) -> usize {
 
 /// Returns the BLAKE2b-256 digest under which PyPI stores a distribution file, `packages/AA/BB/REST/FILE`. The file's
 /// `.metadata` shares that directory, but the digest does not apply to it.
-pub fn python_file_digest(directories: &[&str]) -> Option<Digest> {
+pub fn digest_in_pypi_path(directories: &[&str]) -> Option<Digest> {
     let [.., "packages", first, second, rest] = *directories else { return None };
     let is_split = first.len() == 2 && second.len() == 2;
     Digest::from_hex(Algorithm::Blake2b256, &[first, second, rest].concat()).filter(|_| is_split)

@@ -1,4 +1,5 @@
-//! The rules that nodes and clients share. This crate does no I/O.
+//! Code that imirror's cache nodes and its client program share: URLs, digests, the signed node list, and the
+//! recognition of secrets in URLs. This crate does no I/O.
 
 pub mod by_digest;
 pub mod certificates;

@@ -1,9 +1,9 @@
-//! The signed list of a site's nodes, which a node serves at `/-/nodes?nonce=NONCE&key=KEY&last=NODE`.
+//! The signed list of the nodes of a site (cluster), which a node serves at `/-/nodes?nonce=NONCE&key=KEY&last=NODE`.
 //!
 //! The first line of the body is a [`NodeList`] in JSON. Each further line is a signature of that line: one by the
-//! site's current key, and one by the former key that the client has requested, if the node has that key. The client's
-//! nonce makes the list valid for one run of the client only, so neither side needs a correct clock. Later versions may
-//! add fields.
+//! site's current key, and one by an earlier site key if the client still trusts that key and the node still has it.
+//! The client's nonce makes the list valid for one run of the client only, so neither side needs a correct clock. Later
+//! versions may add fields.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -12,12 +12,12 @@ use serde::{Deserialize, Serialize};
 use crate::site_key::{SigningKey, SiteKey};
 
 /// The path at which nodes serve the node list.
-pub const PATH: &str = "/-/nodes";
+pub const NODE_LIST_PATH: &str = "/-/nodes";
 /// The start of the `User-Agent` header of the client program. Its version follows.
-pub const USER_AGENT_PREFIX: &str = "imirror-client/";
-/// The maximum number of nodes in a list.
+pub const CLIENT_USER_AGENT_PREFIX: &str = "imirror-client/";
+/// The maximum number of nodes in the signed node list that clients receive.
 pub const NODES_PER_LIST_MAX: usize = 256;
-/// The maximum size of a signed list, in bytes.
+/// The maximum size of the signed node list that clients receive, in bytes.
 pub const SIGNED_LIST_BYTES_MAX: usize = 128 * 1024;
 
 const QUERY_PARAMETER_BYTES_MAX: usize = 64;
@@ -28,24 +28,25 @@ const SIGNATURE_CONTEXT: &str = "imirror node list 1\n";
 
 /// The query string of a request for the node list.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ListRequest {
+pub struct NodeListRequest {
     /// A random string that the node repeats in the signed list, so that an old list cannot be replayed.
     pub nonce: String,
-    /// The site key that the client trusts, or `None` while the client is being set up.
+    /// The public key of the site (cluster) that the client trusts, or `None` while the client is being set up.
     pub key: Option<SiteKey>,
     /// The ID of the node that the client used last. If the client changes nodes, the new node queries the previous
-    /// node for the repository metadata that the client has received.
+    /// node for the versions of repository metadata that the client has received, so that it can serve matching files.
     pub last_node: Option<String>,
 }
 
 /// The nodes of a site that clients may use, as known to the node that signs this list.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeList {
-    /// The nonce of the request.
+    /// The random string from the client's request, repeated here so that an old list cannot be replayed.
     pub nonce: String,
-    /// The site's current key.
+    /// The public key with which the nodes of the site (cluster) currently sign node lists.
     pub key: SiteKey,
-    /// The ID of the node that signed the list. A node that is draining does not list itself.
+    /// The ID of the node that signed the list. That node is absent from `nodes` while it is being drained (taken out
+    /// of service).
     pub signer: String,
     /// The client's address as the node sees it, which differs from the client's own address behind NAT.
     pub client: IpAddr,
@@ -60,7 +61,7 @@ pub struct ListedNode {
     pub name: String,
     /// The address at which the node serves clients.
     pub address: SocketAddr,
-    /// A label that nodes near each other share.
+    /// The node's zone: a label that nodes share if they are near each other in the network.
     pub zone: String,
     /// The node's share of its zone's clients, relative to the other nodes' weights.
     pub weight: u32,
@@ -70,7 +71,7 @@ pub struct ListedNode {
 
 /// The reason why a response is not a valid node list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum InvalidList {
+pub enum InvalidNodeList {
     #[error("the response is not a node list")]
     Malformed,
     #[error("the node list is too large")]
@@ -84,14 +85,14 @@ pub enum InvalidList {
 /// A node list that has the request's nonce, and a valid signature by the site key that the list itself names. That key
 /// can belong to another site, so callers must check `is_trusted`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct VerifiedList {
+pub struct VerifiedNodeList {
     pub list: NodeList,
     /// Whether the site key that the client trusts has signed the node list, as the site's current key or as a former
     /// key.
     pub is_trusted: bool,
 }
 
-impl ListRequest {
+impl NodeListRequest {
     /// Returns the path and query string of the request.
     pub fn path_and_query(&self) -> String {
         let key = self.key.map(|key| format!("&key={key}")).unwrap_or_default();
@@ -101,7 +102,7 @@ impl ListRequest {
             .filter(|id| is_valid_query_parameter(id))
             .map(|id| format!("&last={id}"))
             .collect::<String>();
-        format!("{PATH}?nonce={}{key}{last}", self.nonce)
+        format!("{NODE_LIST_PATH}?nonce={}{key}{last}", self.nonce)
     }
 
     /// Parses a query string, ignoring unknown parameters. Returns `None` if the nonce or the key is not valid.
@@ -120,43 +121,44 @@ impl ListRequest {
     ///
     /// # Errors
     ///
-    /// See [`InvalidList`].
-    pub fn verify(&self, body: &[u8]) -> Result<VerifiedList, InvalidList> {
+    /// See [`InvalidNodeList`].
+    pub fn verify_response(&self, body: &[u8]) -> Result<VerifiedNodeList, InvalidNodeList> {
         if body.len() > SIGNED_LIST_BYTES_MAX {
-            return Err(InvalidList::TooLarge);
+            return Err(InvalidNodeList::TooLarge);
         }
-        let text = str::from_utf8(body).map_err(|_| InvalidList::Malformed)?;
-        let (json, signatures) = text.split_once('\n').ok_or(InvalidList::Malformed)?;
-        let list: NodeList = serde_json::from_str(json).map_err(|_| InvalidList::Malformed)?;
-        let message = signed_message(json);
+        let text = str::from_utf8(body).map_err(|_| InvalidNodeList::Malformed)?;
+        let (json, signatures) = text.split_once('\n').ok_or(InvalidNodeList::Malformed)?;
+        let list: NodeList = serde_json::from_str(json).map_err(|_| InvalidNodeList::Malformed)?;
+        let message = bytes_to_sign(json);
         let is_signed_by = |key: SiteKey| {
             signatures.lines().take(SIGNATURES_PER_LIST_MAX).any(|line| key.is_valid_signature(&message, line))
         };
         if list.nodes.len() > NODES_PER_LIST_MAX {
-            Err(InvalidList::TooLarge)
+            Err(InvalidNodeList::TooLarge)
         } else if list.nonce != self.nonce {
-            Err(InvalidList::Replayed)
+            Err(InvalidNodeList::Replayed)
         } else if !is_signed_by(list.key) {
-            Err(InvalidList::Forged)
+            Err(InvalidNodeList::Forged)
         } else {
             let is_trusted = self.key.is_some_and(|key| key == list.key || is_signed_by(key));
-            Ok(VerifiedList { list, is_trusted })
+            Ok(VerifiedNodeList { list, is_trusted })
         }
     }
 }
 
 impl NodeList {
-    /// Returns the body of the response, signed with the site's current key and optionally with a former one.
+    /// Serialises and signs this node list, and returns the response body. The list is signed with the site's current
+    /// key, and also with the `former` key if the client still trusts that key.
     pub fn sign(&self, current: &SigningKey, former: Option<&SigningKey>) -> String {
         // Serialising these types cannot fail.
         let json = serde_json::to_string(self).unwrap_or_default();
-        let message = signed_message(&json);
+        let message = bytes_to_sign(&json);
         let signatures = [current].into_iter().chain(former).map(|key| key.sign(&message));
         [json].into_iter().chain(signatures).map(|line| line + "\n").collect()
     }
 
     /// Returns the entry of the node that signed the list.
-    pub fn signer_entry(&self) -> Option<&ListedNode> {
+    pub fn signing_node(&self) -> Option<&ListedNode> {
         self.nodes.iter().find(|node| node.id == self.signer)
     }
 }
@@ -166,7 +168,7 @@ fn is_valid_query_parameter(parameter: &str) -> bool {
     parameter.len() <= QUERY_PARAMETER_BYTES_MAX && parameter.bytes().all(is_allowed)
 }
 
-fn signed_message(json: &str) -> Vec<u8> {
+fn bytes_to_sign(json: &str) -> Vec<u8> {
     [SIGNATURE_CONTEXT, json].concat().into_bytes()
 }
 
@@ -174,46 +176,56 @@ fn signed_message(json: &str) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    fn key(seed: u8) -> SigningKey {
+    fn signing_key_from_seed(seed: u8) -> SigningKey {
         SigningKey::from_seed(&[seed; 32]).unwrap()
     }
 
-    fn request(seed: u8) -> ListRequest {
-        ListRequest { nonce: "n-1".into(), key: Some(key(seed).public_key()), last_node: Some("a".into()) }
+    fn request_trusting_key(seed: u8) -> NodeListRequest {
+        NodeListRequest {
+            nonce: "n-1".into(),
+            key: Some(signing_key_from_seed(seed).public_key()),
+            last_node: Some("a".into()),
+        }
     }
 
-    fn list(seed: u8, nodes: usize) -> NodeList {
+    fn sample_node_list(seed: u8, nodes: usize) -> NodeList {
         let address = "192.0.2.1:3142".parse().unwrap();
         let node =
             ListedNode { id: "a".into(), name: "one".into(), address, zone: "z".into(), weight: 1000, signs: true };
-        let (key, client) = (key(seed).public_key(), "192.0.2.9".parse().unwrap());
+        let (key, client) = (signing_key_from_seed(seed).public_key(), "192.0.2.9".parse().unwrap());
         NodeList { nonce: "n-1".into(), key, signer: "a".into(), client, nodes: vec![node; nodes] }
     }
 
     #[test]
     fn list_is_trusted_only_if_the_requested_key_has_signed_it() {
-        let body = list(1, 1).sign(&key(1), Some(&key(2)));
-        let verified = |seed| request(seed).verify(body.as_bytes()).unwrap();
-        assert_eq!(verified(1).list, list(1, 1));
+        let body = sample_node_list(1, 1).sign(&signing_key_from_seed(1), Some(&signing_key_from_seed(2)));
+        let verified = |seed| request_trusting_key(seed).verify_response(body.as_bytes()).unwrap();
+        assert_eq!(verified(1).list, sample_node_list(1, 1));
         assert_eq!([1, 2, 3].map(|seed| verified(seed).is_trusted), [true, true, false]);
     }
 
     #[test]
     fn forged_replayed_and_huge_lists_are_rejected() {
-        let verify = |body: String| request(1).verify(body.as_bytes());
-        assert_eq!(verify(list(1, 1).sign(&key(2), None)), Err(InvalidList::Forged));
-        assert_eq!(verify(list(1, 1).sign(&key(1), None).replace("2.1:", "2.7:")), Err(InvalidList::Forged));
-        let earlier = NodeList { nonce: "n-0".into(), ..list(1, 1) };
-        assert_eq!(verify(earlier.sign(&key(1), None)), Err(InvalidList::Replayed));
-        assert_eq!(verify(list(1, NODES_PER_LIST_MAX + 1).sign(&key(1), None)), Err(InvalidList::TooLarge));
-        assert_eq!(verify(" ".repeat(SIGNED_LIST_BYTES_MAX + 1)), Err(InvalidList::TooLarge));
+        let verify = |body: String| request_trusting_key(1).verify_response(body.as_bytes());
+        assert_eq!(verify(sample_node_list(1, 1).sign(&signing_key_from_seed(2), None)), Err(InvalidNodeList::Forged));
+        assert_eq!(
+            verify(sample_node_list(1, 1).sign(&signing_key_from_seed(1), None).replace("2.1:", "2.7:")),
+            Err(InvalidNodeList::Forged)
+        );
+        let earlier = NodeList { nonce: "n-0".into(), ..sample_node_list(1, 1) };
+        assert_eq!(verify(earlier.sign(&signing_key_from_seed(1), None)), Err(InvalidNodeList::Replayed));
+        assert_eq!(
+            verify(sample_node_list(1, NODES_PER_LIST_MAX + 1).sign(&signing_key_from_seed(1), None)),
+            Err(InvalidNodeList::TooLarge)
+        );
+        assert_eq!(verify(" ".repeat(SIGNED_LIST_BYTES_MAX + 1)), Err(InvalidNodeList::TooLarge));
     }
 
     #[test]
     fn truncated_list_is_rejected() {
-        let body = list(1, 1).sign(&key(1), None);
+        let body = sample_node_list(1, 1).sign(&signing_key_from_seed(1), None);
         for length in 0..body.trim_end().len() {
-            assert!(request(1).verify(&body.as_bytes()[..length]).is_err(), "{length}");
+            assert!(request_trusting_key(1).verify_response(&body.as_bytes()[..length]).is_err(), "{length}");
         }
     }
 
@@ -221,23 +233,24 @@ mod tests {
     fn list_of_a_later_version_with_more_fields_is_accepted() {
         let json = format!(
             r#"{{"nonce":"n-1","key":"{}","signer":"a","client":"192.0.2.9","new":1,"nodes":[{}]}}"#,
-            key(1).public_key(),
+            signing_key_from_seed(1).public_key(),
             r#"{"id":"a","name":"one","address":"192.0.2.1:3142","zone":"z","weight":1000,"signs":true,"new":2}"#
         );
-        let body = format!("{json}\n{}\n", key(1).sign(format!("imirror node list 1\n{json}").as_bytes()));
-        assert_eq!(request(1).verify(body.as_bytes()).unwrap().list, list(1, 1));
+        let body =
+            format!("{json}\n{}\n", signing_key_from_seed(1).sign(format!("imirror node list 1\n{json}").as_bytes()));
+        assert_eq!(request_trusting_key(1).verify_response(body.as_bytes()).unwrap().list, sample_node_list(1, 1));
     }
 
     #[test]
     fn request_round_trips_and_invalid_parameters_are_rejected() {
-        let target = request(1).path_and_query();
-        assert_eq!(ListRequest::parse(target.split_once('?').unwrap().1), Some(request(1)));
+        let target = request_trusting_key(1).path_and_query();
+        assert_eq!(NodeListRequest::parse(target.split_once('?').unwrap().1), Some(request_trusting_key(1)));
         assert_eq!(
-            ListRequest::parse("other=1"),
-            Some(ListRequest { nonce: String::new(), key: None, last_node: None })
+            NodeListRequest::parse("other=1"),
+            Some(NodeListRequest { nonce: String::new(), key: None, last_node: None })
         );
         for query in ["nonce=a%0a", "nonce=a&key=b", &format!("nonce={}", "a".repeat(QUERY_PARAMETER_BYTES_MAX + 1))] {
-            assert_eq!(ListRequest::parse(query), None, "{query}");
+            assert_eq!(NodeListRequest::parse(query), None, "{query}");
         }
     }
 }

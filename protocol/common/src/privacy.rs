@@ -1,31 +1,35 @@
 //! Recognises secrets in URLs: user names and passwords, keys in query strings, and tokens in paths. Clients never send
 //! such a URL to a node, and logs show it redacted.
 //!
-//! The scripts on clients apply the same rules. `tests/fixtures/private_urls.txt` has test cases for all
-//! implementations.
+//! The shell scripts and package manager plugins on clients apply the same rules. `tests/fixtures/private_urls.txt` has
+//! test cases for all implementations.
 
 use std::borrow::Cow;
 
 /// The placeholder that replaces a secret.
-const REDACTED: &str = "***";
+const SECRET_PLACEHOLDER: &str = "***";
 
 /// A query parameter is treated as a secret if its name contains one of these words.
-const SECRET_PARAMETERS: [&str; 9] = ["token", "key", "auth", "passw", "pwd", "sig", "secret", "credential", "session"];
+const SECRET_PARAMETER_KEYWORDS: [&str; 9] =
+    ["token", "key", "auth", "passw", "pwd", "sig", "secret", "credential", "session"];
 
 /// The query parameters that select mirrors in the URL of a mirror list or metalink, separated by spaces.
-const MIRROR_LIST_PARAMETERS: &str =
+const MIRROR_SELECTION_PARAMETERS: &str =
     "repo arch release version platform section source debug infra content protocol country cc countme";
 
 /// Returns whether `url` must never be sent to a node, because it contains a user name, a token in its path, or a query
 /// string. Any query counts, because a secret in it cannot always be recognised.
-pub fn is_private(url: &str) -> bool {
+pub fn is_private_url(url: &str) -> bool {
     url.contains('?') || has_secret(url)
 }
 
-/// Like [`is_private`], but for the URL of a mirror list or metalink, whose query can select mirrors.
-pub fn is_private_mirror_list(url: &str) -> bool {
+/// Returns whether the URL of a mirror list or metalink must never be sent to a node, because it may contain a secret.
+/// A query string is allowed if all its parameters are known to select mirrors, as `repo` and `arch` do.
+pub fn is_private_mirror_list_url(url: &str) -> bool {
     let selects_mirrors = |parameter: &str| {
-        parameter.split_once('=').is_some_and(|(name, _)| MIRROR_LIST_PARAMETERS.split(' ').any(|known| known == name))
+        parameter
+            .split_once('=')
+            .is_some_and(|(name, _)| MIRROR_SELECTION_PARAMETERS.split(' ').any(|known| known == name))
     };
     url.split_once('?').is_some_and(|(_, query)| !query.split('&').all(selects_mirrors)) || has_secret(url)
 }
@@ -35,7 +39,7 @@ fn has_secret(url: &str) -> bool {
 }
 
 /// Redacts all URLs in `text`. Credentials are removed, and anything else that looks like a secret becomes `***`.
-pub fn redact(text: &str) -> Cow<'_, str> {
+pub fn redact_secrets_in_urls(text: &str) -> Cow<'_, str> {
     let mut out = String::new();
     let (mut copied, mut from) = (0, 0);
     while let Some(start) = text[from..].find("://").map(|at| from + at + 3) {
@@ -89,26 +93,27 @@ fn redact_path(path: &str) -> Option<String> {
     };
     let packages = segments.iter().position(|segment| *segment == "pool").unwrap_or(segments.len());
     let secrets: Vec<usize> = (0..packages).filter(|i| is_secret(*i)).collect();
-    let segment =
-        |(i, segment): (usize, &&str)| if secrets.contains(&i) { REDACTED.into() } else { (*segment).to_owned() };
+    let segment = |(i, segment): (usize, &&str)| {
+        if secrets.contains(&i) { SECRET_PLACEHOLDER.into() } else { (*segment).to_owned() }
+    };
     (!secrets.is_empty()).then(|| segments.iter().enumerate().map(segment).collect::<Vec<_>>().join("/"))
 }
 
 fn redact_query(query: &str) -> Option<String> {
     if !query.contains('=') {
-        return (!query.is_empty() && query != REDACTED).then(|| REDACTED.into());
+        return (!query.is_empty() && query != SECRET_PLACEHOLDER).then(|| SECRET_PLACEHOLDER.into());
     }
     let is_secret = |name: &str, value: &str| {
         let name = name.to_ascii_lowercase();
-        value != REDACTED
+        value != SECRET_PLACEHOLDER
             && !value.is_empty()
-            && (SECRET_PARAMETERS.iter().any(|key| name.contains(key)) || looks_like_token(value))
+            && (SECRET_PARAMETER_KEYWORDS.iter().any(|key| name.contains(key)) || looks_like_token(value))
     };
     let mut found = false;
     let parameter = |parameter: &str| match parameter.split_once('=') {
         Some((name, value)) if is_secret(name, value) => {
             found = true;
-            format!("{name}={REDACTED}")
+            format!("{name}={SECRET_PLACEHOLDER}")
         }
         _ => parameter.to_owned(),
     };
@@ -141,10 +146,9 @@ fn looks_like_token(text: &str) -> bool {
             .as_bytes()
             .split(|b| !b.is_ascii_alphanumeric() && !b"_-".contains(b))
             .any(|run| count_case_and_digit_transitions(run) >= 4)
-        || text
-            .as_bytes()
-            .split(|b| !b.is_ascii_alphanumeric())
-            .any(|word| word.len() >= 12 && count_case_and_digit_transitions(word) >= 2 && !is_name_with_number(word))
+        || text.as_bytes().split(|b| !b.is_ascii_alphanumeric()).any(|word| {
+            word.len() >= 12 && count_case_and_digit_transitions(word) >= 2 && !is_number_between_words(word)
+        })
 }
 
 /// Counts transitions from lower case to upper case, and between letters and digits. Such transitions are rare in names
@@ -167,7 +171,7 @@ fn count_case_and_digit_transitions(word: &[u8]) -> usize {
 }
 
 /// Returns whether `word` is a number between two lower-case words, such as `debian12bookworm`.
-fn is_name_with_number(word: &[u8]) -> bool {
+fn is_number_between_words(word: &[u8]) -> bool {
     let small = |b: &&u8| b.is_ascii_lowercase();
     let (before, after) = (word.iter().take_while(small).count(), word.iter().rev().take_while(small).count());
     let number = word.get(before..word.len() - after).unwrap_or_default();
@@ -178,15 +182,19 @@ fn is_name_with_number(word: &[u8]) -> bool {
 mod tests {
     use super::*;
 
-    const EXAMPLES: &str = include_str!("../../../tests/fixtures/private_urls.txt");
+    const CLASSIFIED_URL_FIXTURES: &str = include_str!("../../../tests/fixtures/private_urls.txt");
 
     #[test]
     fn urls_that_clients_treat_as_private_are_redacted() {
-        for line in EXAMPLES.lines() {
+        for line in CLASSIFIED_URL_FIXTURES.lines() {
             let (kind, url) = line.split_once(' ').unwrap();
-            let clean = redact(url);
-            assert_eq!(clean.contains(REDACTED) || clean.len() < url.len(), kind == "private", "{line}: {clean}");
-            assert_eq!(redact(&clean), clean, "redaction is idempotent");
+            let clean = redact_secrets_in_urls(url);
+            assert_eq!(
+                clean.contains(SECRET_PLACEHOLDER) || clean.len() < url.len(),
+                kind == "private",
+                "{line}: {clean}"
+            );
+            assert_eq!(redact_secrets_in_urls(&clean), clean, "redaction is idempotent");
         }
     }
 
@@ -208,21 +216,21 @@ mod tests {
             ),
             ("see https://example.org/priv/é, then ask", "see https://example.org/priv/***, then ask"),
         ] {
-            assert_eq!(redact(text), clean);
+            assert_eq!(redact_secrets_in_urls(text), clean);
         }
         let layer =
             "https://example.org/v2/a/blobs/sha256:9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08";
         for text in ["", "://", "http://", "no URL at all: hV7sQ2pLx9KdTz4R", layer] {
-            assert_eq!(redact(text), text);
+            assert_eq!(redact_secrets_in_urls(text), text);
         }
     }
 
     #[test]
     fn urls_are_classified_as_in_the_shared_table_of_private_urls() {
-        for line in EXAMPLES.lines() {
+        for line in CLASSIFIED_URL_FIXTURES.lines() {
             let (kind, url) = line.split_once(' ').unwrap();
-            assert_eq!(is_private(url), kind != "public", "{line}");
-            assert_eq!(is_private_mirror_list(url), matches!(kind, "private" | "query"), "{line}");
+            assert_eq!(is_private_url(url), kind != "public", "{line}");
+            assert_eq!(is_private_mirror_list_url(url), matches!(kind, "private" | "query"), "{line}");
         }
     }
 }

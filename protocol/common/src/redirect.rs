@@ -8,8 +8,8 @@ use crate::url::Url;
 /// Maximum number of redirects followed in one fetch.
 pub const REDIRECTS_MAX: usize = 10;
 
-/// Returns whether the status is a redirect that is followed.
-pub fn is_redirect(status: http::StatusCode) -> bool {
+/// Returns whether `status` is one of the redirects that imirror follows: 301, 302, 303, 307 or 308.
+pub fn is_followed_redirect(status: http::StatusCode) -> bool {
     matches!(status.as_u16(), 301 | 302 | 303 | 307 | 308)
 }
 
@@ -18,8 +18,8 @@ pub fn is_same_origin(a: &Url, b: &Url) -> bool {
     a.is_https() == b.is_https() && a.authority() == b.authority()
 }
 
-/// Returns the redirect target if it is safe to follow. Downgrades from HTTPS to HTTP and other URL schemes are left to
-/// the client.
+/// Returns the redirect target if it is safe to follow. Returns `None` for a downgrade from HTTPS to HTTP and for any
+/// other URL scheme, so that the client decides whether to follow such a redirect.
 pub fn safe_redirect_target(requested: &Url, location: &[u8]) -> Option<Url> {
     parse_location(requested, location).filter(|target| target.is_https() || !requested.is_https())
 }

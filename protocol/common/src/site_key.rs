@@ -1,4 +1,4 @@
-//! The Ed25519 key with which the nodes of a site identify themselves to clients.
+//! The Ed25519 key with which the nodes of a site (cluster) identify themselves to clients.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,8 +8,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use serde::{Deserialize, Serialize};
 
-/// The prefix of a site key's text form. It distinguishes the key from a site token, and keeps the text from starting
-/// with a dash.
+/// The prefix of a site key's text form. The prefix distinguishes this public key from the secret token with which
+/// nodes join a site, and keeps the text from starting with a dash.
 const SITE_KEY_PREFIX: &str = "imk_";
 
 /// A site's public key, which clients pin. It is not a secret. Its text form is one word of `[A-Za-z0-9_-]`.
@@ -17,15 +17,16 @@ const SITE_KEY_PREFIX: &str = "imk_";
 #[serde(into = "String", try_from = "String")]
 pub struct SiteKey([u8; 32]);
 
-/// The error for a string that is not a site key. It omits the string, which could be a token given by mistake.
+/// The error for a string that is not a site key. The error omits the string, because the user may have entered the
+/// site's secret token by mistake.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a site key has 47 characters and begins with {SITE_KEY_PREFIX}. `imirror site show` on a node prints it")]
 pub struct InvalidSiteKey;
 
 /// The error for a seed from which no key can be derived.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot derive the site key from the token")]
-pub struct RejectedSeed;
+#[error("cannot derive the site's signing key from the site token")]
+pub struct InvalidKeySeed;
 
 /// The private half of a [`SiteKey`]. Only nodes have it.
 pub struct SigningKey(Ed25519KeyPair);
@@ -44,11 +45,11 @@ impl SigningKey {
     /// # Errors
     ///
     /// Fails if the cryptography library rejects the seed.
-    pub fn from_seed(seed: &[u8; 32]) -> Result<Self, RejectedSeed> {
-        Ed25519KeyPair::from_seed_unchecked(seed).map(Self).map_err(|_| RejectedSeed)
+    pub fn from_seed(seed: &[u8; 32]) -> Result<Self, InvalidKeySeed> {
+        Ed25519KeyPair::from_seed_unchecked(seed).map(Self).map_err(|_| InvalidKeySeed)
     }
 
-    /// Returns the key that clients pin.
+    /// Returns the site's public key, which clients store and use to verify signed node lists.
     pub fn public_key(&self) -> SiteKey {
         let mut key = [0; 32];
         key.copy_from_slice(self.0.public_key().as_ref());

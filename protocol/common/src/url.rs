@@ -27,9 +27,9 @@ pub enum BadUrl {
     Scheme,
     #[error("user names and passwords are not allowed in a URL")]
     UserInfo,
-    #[error("the host name is missing or malformed")]
+    #[error("the URL's host name is missing or malformed")]
     Host,
-    #[error("the port is not a number from 1 to 65535")]
+    #[error("the URL's port is not a number from 1 to 65535")]
     Port,
     #[error("the path contains characters that are not allowed in a URL")]
     Path,
@@ -87,11 +87,12 @@ impl Url {
         Ok(Self { text: url.into(), host: if https { 8 } else { 7 }, path })
     }
 
-    /// Parses the `///HOST/PATH` that follows `/HTTPS` in a request to a node or the local proxy.
-    pub fn from_https_path(tail: &str) -> Result<Self, BadUrl> {
+    /// Clients request `https://HOST/PATH` from a node or the local proxy as `/HTTPS///HOST/PATH`. This parses the part
+    /// after `/HTTPS` into the original URL.
+    pub fn from_https_request_path(tail: &str) -> Result<Self, BadUrl> {
         let rest = tail.trim_start_matches('/');
         let (authority, path) = rest.find(['/', '?']).map_or((rest, ""), |at| rest.split_at(at));
-        // pip percent-encodes the colon before the port, because the authority is part of the path here.
+        // pip percent-encodes the colon before the port, because the host and port are part of the request path.
         Self::from_parts(true, &authority.replace("%3A", ":"), path)
     }
 
@@ -154,7 +155,7 @@ impl Url {
 
     /// Returns the path under which a node or the local proxy serves this URL, such as `/HTTPS///HOST/PATH`. Links must
     /// contain this whole path, because Python collapses the three slashes when it resolves a relative link.
-    pub fn path_on_cache(&self) -> String {
+    pub fn request_path_on_cache(&self) -> String {
         let scheme = if self.is_https() { "HTTPS///" } else { "" };
         format!("/{scheme}{}{}", self.authority(), self.path_and_query())
     }

@@ -6,53 +6,55 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use super::Cluster;
-use crate::health::RequestOutcome;
+use crate::health::PeerRequestOutcome;
 use crate::identity::{Key, NodeId};
 use crate::message::Message;
 use crate::output::{Output, PeerFault};
-use crate::rendezvous::coordinator;
+use crate::rendezvous::coordinator_for_key;
 use crate::replication::{ReplicationCandidate, choose_copy_receiver_and_source};
 use crate::time::Instant;
 
 /// The maximum number of objects that this node copies from peers at the same time.
-const CONCURRENT_COPIES_MAX: usize = 64;
+const CONCURRENT_OBJECT_COPIES_MAX: usize = 64;
 /// The maximum number of objects that a draining node offers to its peers at the same time.
-const HANDOVER_OFFERS_MAX: usize = 64;
+const CONCURRENT_HANDOVERS_MAX: usize = 64;
 /// The time that a peer has to copy an object that a draining node has offered to it.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
+const OBJECT_HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of attempts that a draining node makes to hand one object over to a peer.
 const HANDOVER_ATTEMPTS_MAX: u8 = 3;
 
-/// An outstanding request for a peer to take over one of this node's objects.
+/// An unanswered request in which this node, which is draining, has asked a peer to copy one of its objects.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Offer {
+pub(super) struct PendingHandover {
     to: NodeId,
     until: Instant,
     tries: u8,
 }
 
 impl Cluster {
-    /// Asks nodes to make additional copies of popular objects. Only objects for which this node is the coordinator are
-    /// considered.
+    /// Asks nodes to make additional copies of popular objects. Each object has one node that decides this (its
+    /// coordinator), so only the objects that this node coordinates are considered.
     pub(super) fn replicate_popular_objects(&mut self) {
         let mut replication = core::mem::replace(&mut self.replication, crate::replication::Replication::new(0));
         let own = self.own;
-        let is_coordinator =
-            |key| coordinator(key, self.coordinators_in(self.first_lease_scope()).iter().copied()) == Some(own);
-        let copies = replication.plan_copies(self.now, own, is_coordinator, |key| {
-            self.filter_to_own_zone(self.replication_candidates(key))
+        let is_coordinator = |key| {
+            coordinator_for_key(key, self.lease_coordinators_in(self.initial_lease_scope()).iter().copied())
+                == Some(own)
+        };
+        let copies = replication.plan_popular_object_copies(self.now, own, is_coordinator, |key| {
+            self.candidates_in_own_zone(self.replication_candidates(key))
         });
         self.replication = replication;
         for (to, key, from) in copies {
             if to == own {
-                self.start_copy(own, key, from);
+                self.try_start_object_copy(own, key, from);
             } else {
                 self.send(to, Message::Copy(key, from));
             }
         }
     }
 
-    fn filter_to_own_zone(&self, mut targets: Vec<ReplicationCandidate>) -> Vec<ReplicationCandidate> {
+    fn candidates_in_own_zone(&self, mut targets: Vec<ReplicationCandidate>) -> Vec<ReplicationCandidate> {
         targets.retain(|target| !self.is_in_other_zone(target.node));
         targets
     }
@@ -66,35 +68,40 @@ impl Cluster {
             holds: self.inventory.contains_hash(key.short_hash()),
             takes: !self.is_draining(),
         };
-        let others = self.peers.peers_with_hello().filter(|peer| self.is_live(*peer)).filter_map(|node| {
+        let others = self.peers.handshaken_peers().filter(|peer| self.is_live_member(*peer)).filter_map(|node| {
             let head = self.heads.get(node)?;
             Some(ReplicationCandidate {
                 node,
                 load: head.load,
                 free_space: head.free_space,
                 // A draining node's copy does not count, because it is about to disappear.
-                holds: !head.draining && self.replicas.peer_has_hash(node, key.short_hash()),
+                holds: !head.draining && self.replicas.peer_probably_has_key(node, key.short_hash()),
                 takes: !head.draining && !self.health.source_sort_key(self.now, node, head.load, key).0,
             })
         });
         core::iter::once(own).chain(others).collect()
     }
 
-    /// Handles a request from a coordinator or a draining node to copy `key` from `source`.
+    /// Handles a request to copy the object `key` from the node `source` into this node's cache. `requester` is either
+    /// replicating a popular object, or is draining and handing its objects over.
     pub(super) fn handle_copy_request(&mut self, requester: NodeId, key: Key, source: NodeId) {
-        // Refuse to copy from another zone unless the source is draining. The check is needed because earlier imirror
-        // versions request copies without regard to zones.
+        // Refuse to copy an object from another zone, because links between zones are slow, unless the source is
+        // draining. Peers with an earlier imirror version do not know about zones and can request such copies.
         let is_too_far = self.is_in_other_zone(source) && !self.heads.get(source).is_some_and(|head| head.draining);
         if self.inventory.contains_hash(key.short_hash()) {
-            self.report_copy_to_coordinator(key);
+            self.report_copy_to_lease_coordinator(key);
             self.send(requester, Message::Copied(key, true));
-        } else if self.is_draining() || source == self.own || is_too_far || !self.start_copy(requester, key, source) {
+        } else if self.is_draining()
+            || source == self.own
+            || is_too_far
+            || !self.try_start_object_copy(requester, key, source)
+        {
             self.send(requester, Message::Copied(key, false));
         }
     }
 
-    fn start_copy(&mut self, requester: NodeId, key: Key, from: NodeId) -> bool {
-        let free_space = self.copying.len() < CONCURRENT_COPIES_MAX && !self.copying.contains_key(&key);
+    fn try_start_object_copy(&mut self, requester: NodeId, key: Key, from: NodeId) -> bool {
+        let free_space = self.copying.len() < CONCURRENT_OBJECT_COPIES_MAX && !self.copying.contains_key(&key);
         if free_space {
             self.copying.insert(key, requester);
             self.out.push(Output::Copy { key, from });
@@ -103,10 +110,10 @@ impl Cluster {
     }
 
     /// Tells the node that requested a copy of `key` whether this node has made the copy.
-    pub(super) fn handle_copy_finished(&mut self, key: Key, done: bool) {
+    pub(super) fn handle_own_copy_finished(&mut self, key: Key, done: bool) {
         let requester = self.copying.remove(&key);
         if done && requester.is_some() {
-            self.report_copy_to_coordinator(key);
+            self.report_copy_to_lease_coordinator(key);
         }
         match requester {
             Some(requester) if requester == self.own => {
@@ -117,12 +124,14 @@ impl Cluster {
         }
     }
 
-    fn report_copy_to_coordinator(&mut self, key: Key) {
-        self.with_leases(self.first_lease_scope(), |leases, context, out| leases.report_copied(context, key, out));
+    fn report_copy_to_lease_coordinator(&mut self, key: Key) {
+        self.update_leases_in_scope(self.initial_lease_scope(), |leases, context, out| {
+            leases.report_object_copied(context, key, out)
+        });
     }
 
-    /// Handles a peer's report of whether it made a requested copy.
-    pub(super) fn handle_copy_result(&mut self, from: NodeId, key: Key, done: bool) {
+    /// Handles a peer's report of whether it has copied the object `key` into its cache, as this node requested.
+    pub(super) fn handle_peer_copy_result(&mut self, from: NodeId, key: Key, done: bool) {
         self.replication.handle_copy_finished(self.now, from, key, done);
         let Some(offer) = self.offers.get(&key).copied().filter(|offer| offer.to == from) else {
             return;
@@ -131,14 +140,14 @@ impl Cluster {
         if done {
             self.out.push(Output::HandedOver { key, to: Some(from) });
         } else {
-            self.offer_to_next_peer(key, offer.tries, Some(from));
+            self.offer_object_to_next_peer(key, offer.tries, Some(from));
         }
     }
 
     pub(super) fn set_draining(&mut self, draining: bool) {
         if self.head.draining != draining {
             self.head.draining = draining;
-            self.update_coordinator_eligibility(self.own);
+            self.update_lease_coordinators(self.own);
             // Tell all peers at once that the drain has started or ended. A draining node stops granting download
             // leases and another node takes over, so until all peers know, two nodes can grant a lease for the same
             // key.
@@ -146,30 +155,31 @@ impl Cluster {
         }
     }
 
-    pub(super) fn start_handover(&mut self, key: Key) {
+    pub(super) fn start_object_handover(&mut self, key: Key) {
         if self.offers.contains_key(&key) {
             return;
         }
-        if self.copies_elsewhere(key) > 0 || self.offers.len() >= HANDOVER_OFFERS_MAX {
+        if self.peer_copy_count(key) > 0 || self.offers.len() >= CONCURRENT_HANDOVERS_MAX {
             self.out.push(Output::HandedOver { key, to: None });
             return;
         }
-        self.offer_to_next_peer(key, HANDOVER_ATTEMPTS_MAX, None);
+        self.offer_object_to_next_peer(key, HANDOVER_ATTEMPTS_MAX, None);
     }
 
-    fn offer_to_next_peer(&mut self, key: Key, tries: u8, refused: Option<NodeId>) {
+    fn offer_object_to_next_peer(&mut self, key: Key, tries: u8, refused: Option<NodeId>) {
         let mut places = self.replication_candidates(key);
         places.retain(|place| Some(place.node) != refused);
         places.iter_mut().for_each(|place| {
             place.holds = place.node == self.own;
             place.takes &= place.node != self.own;
         });
-        match choose_copy_receiver_and_source(&self.filter_to_own_zone(places.clone()), 2)
+        match choose_copy_receiver_and_source(&self.candidates_in_own_zone(places.clone()), 2)
             .or_else(|| choose_copy_receiver_and_source(&places, 2))
             .filter(|_| tries > 0)
         {
             Some((to, from)) => {
-                self.offers.insert(key, Offer { to, until: self.now + HANDOVER_TIMEOUT, tries: tries - 1 });
+                self.offers
+                    .insert(key, PendingHandover { to, until: self.now + OBJECT_HANDOVER_TIMEOUT, tries: tries - 1 });
                 self.send(to, Message::Copy(key, from));
             }
             None => self.out.push(Output::HandedOver { key, to: None }),
@@ -180,22 +190,23 @@ impl Cluster {
     /// chosen peer is down or has not copied the object in time.
     pub(super) fn retry_overdue_handovers(&mut self) {
         let now = self.now;
-        let overdue: Vec<(Key, Offer)> = self
+        let overdue: Vec<(Key, PendingHandover)> = self
             .offers
             .iter()
-            .filter(|(_, offer)| offer.until <= now || !self.is_live(offer.to))
+            .filter(|(_, offer)| offer.until <= now || !self.is_live_member(offer.to))
             .map(|(key, offer)| (*key, *offer))
             .collect();
         for (key, offer) in overdue {
             self.offers.remove(&key);
-            self.offer_to_next_peer(key, offer.tries, Some(offer.to));
+            self.offer_object_to_next_peer(key, offer.tries, Some(offer.to));
         }
     }
 
-    /// Records the outcome of an object request to a peer.
-    pub(super) fn record_peer_request_outcome(&mut self, peer: NodeId, outcome: RequestOutcome) {
+    /// Records how an attempt to download an object from `peer` has ended. The outcome affects how the peer is ranked
+    /// as a source for later downloads.
+    pub(super) fn record_peer_request_outcome(&mut self, peer: NodeId, outcome: PeerRequestOutcome) {
         self.health.request_finished(self.now, peer, outcome);
-        if outcome == RequestOutcome::Wrong {
+        if outcome == PeerRequestOutcome::Wrong {
             self.out.report_misbehaviour(peer, PeerFault::WrongBytes);
         }
     }

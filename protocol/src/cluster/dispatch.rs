@@ -2,14 +2,14 @@
 
 use super::Cluster;
 use crate::identity::NodeId;
-use crate::message::{Message, Purge, PurgeTarget, Scope};
+use crate::message::{LeaseScope, Message, Purge, PurgeTarget};
 use crate::output::PeerFault;
 
 /// The maximum number of message frames in one `Input::Received`. The caller can pass frames singly or in batches.
 const FRAMES_PER_INPUT_MAX: usize = 64;
 /// Each peer has a rate limit for the messages that it sends, measured in cost units. A message costs one extra unit
 /// for every this many bytes.
-const MESSAGE_BYTES_PER_COST_UNIT: usize = 512;
+const BYTES_PER_RATE_LIMIT_UNIT: usize = 512;
 
 impl Cluster {
     pub(super) fn handle_received_frames(&mut self, from: NodeId, bytes: &[u8]) {
@@ -27,14 +27,14 @@ impl Cluster {
             }
             let (message, after) = match Message::decode(rest) {
                 Ok(decoded) => decoded,
-                Err(_) => return self.report_violation(from, PeerFault::Malformed),
+                Err(_) => return self.report_protocol_violation(from, PeerFault::Malformed),
             };
             let length = rest.len() - after.len();
             rest = after;
             let (affordable, complain) =
-                self.peers.charge_rate_limit(self.now, from, message_cost(message.as_ref(), length));
+                self.peers.charge_rate_limit(self.now, from, rate_limit_cost(message.as_ref(), length));
             if complain {
-                self.report_violation(from, PeerFault::Flood);
+                self.report_protocol_violation(from, PeerFault::Flood);
             }
             if !affordable {
                 continue;
@@ -44,33 +44,33 @@ impl Cluster {
             // Ignore messages that arrive before the peer's `Hello`. A datagram can overtake the `Hello`, which is sent
             // on the control stream, and is then treated as lost.
             if matches!(message, Message::Hello(_)) || self.peers.has_sent_hello(from) {
-                self.dispatch(from, message);
+                self.dispatch_message(from, message);
             }
         }
-        self.report_violation(from, PeerFault::Flood);
+        self.report_protocol_violation(from, PeerFault::Flood);
     }
 
-    fn dispatch(&mut self, from: NodeId, message: Message) {
+    fn dispatch_message(&mut self, from: NodeId, message: Message) {
         let now = self.now;
         let scope = match message {
             Message::ZoneLeaseRequest(..)
             | Message::ZoneVerdict(..)
             | Message::ZoneRenew(_)
-            | Message::ZoneEnded(..) => Scope::Zone,
-            _ => Scope::Site,
+            | Message::ZoneEnded(..) => LeaseScope::Zone,
+            _ => LeaseScope::Site,
         };
         match message {
             Message::Hello(hello) => self.handle_hello(from, &hello),
             Message::Swim(packet) => self.handle_swim_packet(from, &packet),
             Message::Members(members) => self.handle_member_list(from, &members),
-            Message::Bye(incarnation) => self.handle_bye(from, incarnation),
+            Message::Bye(incarnation) => self.handle_peer_goodbye(from, incarnation),
 
             Message::Heads(heads) => heads.iter().for_each(|head| self.handle_status_summary(from, *head)),
             Message::Pull(epoch, after) => {
                 self.out.send(from, Message::Delta(self.inventory.changes_since(epoch, after)))
             }
             Message::PageRequest(shape, index) => {
-                if let Some(page) = self.inventory.fingerprint_page(shape, index) {
+                if let Some(page) = self.inventory.build_page_for_peer(shape, index) {
                     self.out.send(from, Message::Page(page));
                 }
             }
@@ -88,37 +88,39 @@ impl Cluster {
                 self.handle_lease_request(scope, from, key, broken)
             }
             Message::Verdict(key, verdict) | Message::ZoneVerdict(key, verdict) => {
-                self.with_leases(scope, |leases, context, out| {
+                self.update_leases_in_scope(scope, |leases, context, out| {
                     leases.handle_lease_response(context, from, key, verdict, out)
                 });
             }
             Message::Renew(keys) | Message::ZoneRenew(keys) => {
-                self.with_leases(scope, |leases, _, _| leases.handle_renewal(now, from, &keys));
+                self.update_leases_in_scope(scope, |leases, _, _| leases.handle_lease_renewal(now, from, &keys));
             }
             Message::Ended(key, stored) | Message::ZoneEnded(key, stored) => {
-                self.with_leases(scope, |leases, _, _| leases.record_download_ended(now, from, key, stored));
+                self.update_leases_in_scope(scope, |leases, _, _| leases.record_download_ended(now, from, key, stored));
             }
             Message::AliasRequest(scope, key, alias) => self.handle_url_lease_request(scope, from, key, alias),
             Message::AliasVerdict(key, fetcher) => self.handle_url_lease_response(from, key, fetcher),
 
-            Message::FreshnessQuery(key, age) => self.revalidations.handle_query(now, from, key, age, &mut self.out),
+            Message::FreshnessQuery(key, age) => {
+                self.revalidations.handle_freshness_query(now, from, key, age, &mut self.out)
+            }
             Message::Freshness(key, freshness) => {
-                self.revalidations.handle_response(now, from, key, freshness, &mut self.out);
+                self.revalidations.handle_freshness_response(now, from, key, freshness, &mut self.out);
             }
             Message::Revalidated(key, version, ago) => {
-                self.with_revalidations(|revalidations, context, out| {
+                self.update_revalidation_state(|revalidations, context, out| {
                     revalidations.handle_revalidation_report(context, from, key, version, ago, out)
                 });
             }
 
             Message::Purge(forget) => self.purges.handle_received_purge(now, from, forget, &mut self.out),
-            Message::Purged(id, objects) => self.purges.handle_response(from, id, objects, &mut self.out),
-            Message::UsesUplink(is_used) => self.uplink.record_peer_usage(from, is_used),
+            Message::Purged(id, objects) => self.purges.handle_purge_response(from, id, objects, &mut self.out),
+            Message::UsesUplink(is_used) => self.uplink.set_peer_downloading(from, is_used),
             Message::BackOff(upstream, seconds) => self.backoffs.record_peer_backoff(now, upstream, seconds),
 
-            Message::Demands(demands) => self.replication.add_reported_requests(now, &demands),
+            Message::Demands(demands) => self.replication.add_peer_request_counts(now, &demands),
             Message::Copy(key, source) => self.handle_copy_request(from, key, source),
-            Message::Copied(key, done) => self.handle_copy_result(from, key, done),
+            Message::Copied(key, done) => self.handle_peer_copy_result(from, key, done),
             Message::Tops(tops) => {
                 self.top_requests.insert(from, (tops, now));
             }
@@ -127,19 +129,20 @@ impl Cluster {
 }
 
 /// Returns how much a message counts towards its sender's rate limit. A small message costs one unit.
-fn message_cost(message: Option<&Message>, bytes: usize) -> u32 {
+fn rate_limit_cost(message: Option<&Message>, bytes: usize) -> u32 {
     let work = match message {
         Some(Message::PageRequest(..)) => 64,
-        // A link measurement is expensive, because it makes this node decide again for every peer whether that peer is
-        // in the same zone.
+        // A peer's measurement of a network link counts heavily towards that peer's rate limit, because this node must
+        // then decide again for every peer whether it is in the same zone.
         Some(Message::Measured(..)) => 64,
         Some(Message::Pull(..)) => 8,
         Some(Message::AuditRequest(..)) => 4,
-        // A purge by URL prefix scans the whole cache, while a purge by key touches one object. Both costs are low
-        // enough that a peer stays within its rate limit when it connects and resends all the purges that it remembers.
+        // A purge by URL prefix scans the whole cache, so it counts more towards the sender's rate limit than a purge
+        // of one object. A peer resends all its recent purges when it connects, and both costs are low enough to allow
+        // that.
         Some(Message::Purge(Purge { target: PurgeTarget::Below(_), .. })) => 1000,
         Some(Message::Purge(_)) => 8,
         _ => 1,
     };
-    work + (bytes / MESSAGE_BYTES_PER_COST_UNIT) as u32
+    work + (bytes / BYTES_PER_RATE_LIMIT_UNIT) as u32
 }

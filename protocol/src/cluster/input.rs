@@ -5,10 +5,10 @@ use alloc::vec::Vec;
 use core::net::SocketAddr;
 use core::time::Duration;
 
-use crate::health::RequestOutcome;
-use crate::identity::{Key, NodeId, Version};
+use crate::health::PeerRequestOutcome;
+use crate::identity::{Key, NodeId, ObjectVersion};
 use crate::message::{PurgeCause, PurgeTarget};
-use crate::zones::{LeaseDetails, Path};
+use crate::zones::{LeaseRequestDetails, PeerPathStats};
 
 /// Identifies a connection to a peer. The caller of the state machine assigns the numbers and must never reuse a
 /// number.
@@ -19,11 +19,12 @@ pub struct ConnectionId(pub u64);
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Input {
-    /// Only time has passed. Send this when [`super::Cluster::poll_deadline`] is reached.
+    /// No event has occurred, but timers may be due. The caller sends this input at the time that
+    /// [`super::Cluster::poll_deadline`] has returned.
     Tick,
 
-    /// A node may be reachable at `address`, according to mDNS or the file of remembered addresses. This is an
-    /// untrusted hint.
+    /// A node may be reachable at `address`, according to mDNS or to the peer addresses that were saved in an earlier
+    /// run. The address is unverified until a connection to it succeeds.
     Discovered {
         /// The address to dial.
         address: SocketAddr,
@@ -50,31 +51,35 @@ pub enum Input {
     },
     /// Response to [`crate::Output::Dial`]: no node of this site responded at the address.
     DialFailed(SocketAddr),
-    /// A connection was closed by either side. This need not be reported after [`crate::Output::Disconnect`].
+    /// A connection to a peer was closed by either side. The caller can omit this input if the state machine itself
+    /// requested the close with [`crate::Output::Disconnect`].
     Disconnected {
         /// The peer at the other end.
         peer: NodeId,
         /// The closed connection.
         connection: ConnectionId,
     },
-    /// A complete frame from the control stream, or a datagram.
+    /// A message has arrived from a peer, either as a complete frame on the connection's QUIC stream for control
+    /// messages or as a QUIC datagram.
     Received {
         /// The sender.
         from: NodeId,
         /// The bytes as received.
         bytes: Vec<u8>,
     },
-    /// A peer's control stream is unusable, because [`crate::message::Message::header`] rejected a frame header.
+    /// No further messages can be read from this peer's stream, because [`crate::message::Message::parse_frame_header`]
+    /// has rejected a frame header.
     Garbled(NodeId),
 
-    /// The current round-trip times to these peers. Report them after [`Input::Connected`], and then about once per
-    /// second.
-    Paths(Vec<(NodeId, Path)>),
+    /// The current round-trip times to the listed peers. The caller sends this input after [`Input::Connected`], and
+    /// then about once per second.
+    Paths(Vec<(NodeId, PeerPathStats)>),
     /// The result of the link speed test that [`crate::Output::Probe`] requested.
     Probed {
-        /// The probed peer.
+        /// The peer at the other end of the tested link.
         peer: NodeId,
-        /// The time from the request to the last byte, or [`crate::PROBE_TIMEOUT`] if the probe was abandoned.
+        /// The time from requesting the test data to receiving its last byte, or [`crate::SPEED_TEST_TIMEOUT`] if the
+        /// speed test was abandoned.
         took: Duration,
     },
     /// A download that was not throttled has ended. Its size and duration are used to measure the transfer rate from
@@ -98,7 +103,8 @@ pub enum Input {
         waiting_clients: usize,
     },
 
-    /// The cache contains this key, either newly or from before the node started. Report each key once.
+    /// The object with this key is in this node's cache, either newly or from before the node started. The caller sends
+    /// this input once for each object.
     Stored(Key),
     /// The cache no longer contains this key.
     Removed(Key),
@@ -111,13 +117,15 @@ pub enum Input {
         /// The total size of the cached objects, in bytes.
         bytes: u64,
     },
-    /// Whether this node is downloading from upstream. Report this only if a site-wide bandwidth limit applies.
+    /// This node has started (`true`) or stopped (`false`) downloading from upstream. The nodes that are downloading
+    /// divide the site's upstream bandwidth limit among themselves, so the input is needed only if such a limit is
+    /// configured.
     UsesUplink(bool),
     /// An upstream has rate-limited this node. The backoff applies to all nodes, because they share one public address.
     BackOff {
-        /// The key that all nodes use for this upstream.
+        /// Identifies the upstream server. All nodes derive the same key for the same server.
         upstream: Key,
-        /// The length of the backoff, starting now.
+        /// How long, from now, no requests may be sent to the upstream server.
         time: Duration,
     },
     /// A client requested the object with this key. This input only updates the request counts that decide which
@@ -127,22 +135,23 @@ pub enum Input {
     RequestedOften {
         /// The requested key.
         key: Key,
-        /// The number of requests since the last report.
+        /// The number of requests for the object that have not been passed to the state machine yet.
         times: u32,
     },
     /// Clients requested a package with this name, which can include an architecture.
     RequestedName {
         /// The package name. Only the first 64 bytes are used.
         name: String,
-        /// The number of requests multiplied by [`crate::REQUEST_WEIGHT`].
+        /// The number of requests for the package, as a fixed-point number in which
+        /// [`crate::COUNTER_UNITS_PER_REQUEST`] stands for one request.
         amount: u32,
     },
 
     /// Requests a download lease, which is the permission to download an object on behalf of all nodes. Send this input
-    /// if [`super::Cluster::plan_fetch`] lists no peer that has the object, or if the last listed peer has failed. The
-    /// response is [`crate::Output::Granted`], [`crate::Output::Follow`] or [`crate::Output::Routed`]. On a LAN the
-    /// response comes within 400 ms, or within 1.4 s if the node has just started and is still connecting to known
-    /// peers. Slow links add up to four times [`super::Cluster::longest_response_time`].
+    /// if [`super::Cluster::plan_download_from_peers`] lists no peer that has the object, or if the last listed peer
+    /// has failed. The response is [`crate::Output::Granted`], [`crate::Output::Follow`] or [`crate::Output::Routed`].
+    /// On a LAN the response comes within 400 ms, or within 1.4 s if the node has just started and is still connecting
+    /// to known peers. Slow links add up to four times [`super::Cluster::longest_response_timeout`].
     ///
     /// To download a new version of a cached object, use a separate key, such as a hash of the URL and the validator.
     RequestLease {
@@ -151,12 +160,14 @@ pub enum Input {
         /// The peer from which this node has just failed to read the object, if any.
         broken: Option<NodeId>,
         /// What the caller knows about the object besides its key, such as its size.
-        details: LeaseDetails,
+        details: LeaseRequestDetails,
     },
-    /// A download for which this node holds the download lease has made progress. Report this at least every 20 s, or
-    /// other nodes stop waiting for the download.
+    /// A download that this node performs on behalf of all nodes (it holds the download lease) has received more data.
+    /// The caller sends this input at least every 20 s, because other nodes stop waiting for a download that makes no
+    /// progress.
     Progress(Key),
-    /// A download for which this node holds the download lease has ended.
+    /// A download that this node performs on behalf of all nodes has succeeded or failed, so this node gives up its
+    /// download lease.
     Ended {
         /// The downloaded key.
         key: Key,
@@ -176,8 +187,8 @@ pub enum Input {
         /// The revalidated key.
         key: Key,
         /// Upstream's current version, or `None` if upstream did not respond.
-        version: Option<Version>,
-        /// The time since the request was sent upstream.
+        version: Option<ObjectVersion>,
+        /// The time since the revalidation request was sent upstream.
         ago: Duration,
     },
 
@@ -198,18 +209,20 @@ pub enum Input {
     Purged {
         /// The ID of the purge.
         id: u64,
-        /// The number of removed objects.
+        /// The number of objects that the purge has removed from this node's cache.
         objects: u64,
     },
 
-    /// This node has sent an object request to a peer.
+    /// This node has started to request an object from this peer. Peers with many open requests are ranked lower as
+    /// download sources.
     RequestStarted(NodeId),
-    /// An object request to a peer has ended. Report this once for each [`Input::RequestStarted`].
+    /// An attempt to download an object from a peer has ended. The caller sends this input once for each
+    /// [`Input::RequestStarted`].
     RequestFinished {
         /// The peer that received the request.
         peer: NodeId,
         /// The result of the request.
-        outcome: RequestOutcome,
+        outcome: PeerRequestOutcome,
     },
     /// The copying of an object from a peer, which [`crate::Output::Copy`] requested, has succeeded or failed.
     Copied {
@@ -219,7 +232,8 @@ pub enum Input {
         done: bool,
     },
 
-    /// Starts or cancels a drain. A draining node gets no new work but continues to serve requests.
+    /// Starts (`true`) or cancels (`false`) a drain, which prepares this node for leaving the site. A draining node
+    /// continues to serve requests, but gets no new clients and accepts no copies of objects.
     Drain(bool),
     /// Asks the other nodes to take over a cached object, because this node is draining. [`crate::Output::HandedOver`]
     /// follows once another node has the object or no node will take it. At most 64 objects can be on offer at once.

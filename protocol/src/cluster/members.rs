@@ -1,22 +1,25 @@
-//! Handles connections, `Hello` messages and membership changes.
+//! Handles peers that connect and disconnect, the first message on each connection (`Hello`), and nodes that join or
+//! leave the site.
 
 use alloc::vec::Vec;
 use core::net::{IpAddr, SocketAddr};
 use core::time::Duration;
 
 use super::peers::ConnectionDecision;
-use super::profile::Profile;
+use super::profile::AdvertisedProfile;
 use super::zones::is_failure_report_credible;
-use super::{Cluster, ConnectionId, PEER_CHECK_BATCH_DELAY, PEER_CHECK_INTERVAL_MIN};
+use super::{Cluster, ConnectionId, PEER_SCAN_BATCH_DELAY, PEER_SCAN_INTERVAL_MIN};
 use crate::identity::{Incarnation, NodeId};
-use crate::membership::{Contact, MemberView, MembershipEvent};
-use crate::message::{ADVERTISED_ADDRESSES_MAX, Hello, Member, MemberState, Message, SENT_MEMBERS_MAX};
+use crate::membership::{MemberLiveness, MembershipEvent, SwimIdentity};
+use crate::message::{
+    ADVERTISED_ADDRESSES_MAX, Hello, MEMBERS_PER_SENT_MESSAGE_MAX, MemberListEntry, MemberState, Message,
+};
 use crate::output::{Output, PeerFault};
-use crate::popularity::{DecayingCounter, REQUEST_WEIGHT};
-use crate::wire::{Appended, BoundedBytes, BoundedVec, ExtendedVec};
+use crate::popularity::{COUNTER_UNITS_PER_REQUEST, DecayingCounter};
+use crate::wire::{BoundedBytes, BoundedVec, OptionalTrailingField, VecWithAppendedFields};
 
 /// The interval at which this node compares member lists with a random peer, in seconds.
-const MEMBER_LIST_COMPARE_SECONDS: u64 = 10;
+const MEMBER_LIST_SYNC_INTERVAL_SECONDS: u64 = 10;
 /// The burst size of the rate limit for sending member lists to peers, in bytes. A limit is needed because when a whole
 /// site starts at once, all member lists differ and every node would send its list to every peer.
 pub(super) const MEMBER_LIST_BURST_BYTES: usize = 256 << 10;
@@ -24,12 +27,12 @@ const MEMBER_LIST_BYTES_PER_SECOND: usize = 64 << 10;
 /// The approximate encoded size of one entry in a member list, in bytes.
 const MEMBER_LIST_ENTRY_BYTES: usize = 80;
 /// How long this node keeps its copy of a departed node's inventory of cached keys, in case the departed node returns.
-const DEPARTED_INVENTORY_RETENTION: Duration = Duration::from_secs(600);
+const DEPARTED_PEER_STATE_TTL: Duration = Duration::from_secs(600);
 /// How long to wait before dialling a node that announced its shutdown.
-const REDIAL_DELAY_AFTER_SHUTDOWN: Duration = Duration::from_secs(5);
+const REDIAL_DELAY_AFTER_PEER_SHUTDOWN: Duration = Duration::from_secs(5);
 /// If peers report a higher incarnation (run number) for this node than its real one about three times within a minute,
 /// the node concludes that another node has a copy of its private key.
-const HIGHER_INCARNATION_REPORTS_MAX: u32 = 3 * REQUEST_WEIGHT;
+const DUPLICATE_IDENTITY_THRESHOLD: u32 = 3 * COUNTER_UNITS_PER_REQUEST;
 
 impl Cluster {
     pub(super) fn handle_peer_connected(
@@ -57,8 +60,8 @@ impl Cluster {
                 self.zones.register_connected_peer(now, peer, address.map(|address| address.ip()));
                 if let Some(connection) = spare {
                     self.out.push(Output::Disconnect { peer, connection, why: PeerFault::Spare });
-                    self.replicas.abandon_request(peer);
-                    self.update_coordinator_eligibility(peer);
+                    self.replicas.abandon_inventory_request(peer);
+                    self.update_lease_coordinators(peer);
                 }
                 self.send_hello(peer);
             }
@@ -80,16 +83,17 @@ impl Cluster {
         self.health.mark_unreachable(now, peer);
         self.dialling.schedule_redial(now, peer, &mut self.random);
         self.membership.connection_closed(now, peer);
-        self.replicas.abandon_request(peer);
-        self.with_all_leases(|leases, _, _| leases.handle_peer_disconnected(now, peer));
+        self.replicas.abandon_inventory_request(peer);
+        self.update_leases_in_both_scopes(|leases, _, _| leases.handle_peer_disconnected(now, peer));
         self.zones.drop_zone_report(peer);
         self.revalidations.expire_queries_to_peer(now, peer);
         self.purges.peer_disconnected(peer, &mut self.out);
         self.uplink.peer_disconnected(peer);
-        self.update_coordinator_eligibility(peer);
-        if !self.is_live(peer) && !self.departed.contains_key(&peer) {
-            // The peer never became a member, so keep no state for it.
-            self.remove_node(peer);
+        self.update_lease_coordinators(peer);
+        if !self.is_live_member(peer) && !self.departed.contains_key(&peer) {
+            // The peer has disconnected without ever joining the site's member list, so drop everything that this node
+            // knows about it.
+            self.drop_peer_state(peer);
         }
     }
 
@@ -101,9 +105,9 @@ impl Cluster {
     }
 
     /// Reports a protocol violation by `peer`, and temporarily bans the peer after repeated violations.
-    pub(super) fn report_violation(&mut self, peer: NodeId, why: PeerFault) {
+    pub(super) fn report_protocol_violation(&mut self, peer: NodeId, why: PeerFault) {
         self.out.report_misbehaviour(peer, why);
-        if self.peers.record_offence(self.now, peer) {
+        if self.peers.record_protocol_violation(self.now, peer) {
             self.disconnect(peer, PeerFault::Banned);
             if let Some(until) = self.peers.banned_until(self.now, peer) {
                 self.dialling.postpone_dials(peer, until);
@@ -115,12 +119,12 @@ impl Cluster {
         let hello = Hello {
             version: *self.config.versions.end(),
             oldest: *self.config.versions.start(),
-            incarnation: self.membership.own_contact().incarnation,
+            incarnation: self.membership.own_swim_identity().incarnation,
             addresses: BoundedVec::truncated(self.config.addresses.iter().copied()),
             yours: self.membership.incarnation_of(peer).unwrap_or_default(),
-            members: self.membership.checksum(),
-            name: Appended(self.own_profile().wire_name()),
-            client_port: Appended(self.config.client_port),
+            members: self.membership.member_list_checksum(),
+            name: OptionalTrailingField(self.own_profile().encoded_display_name()),
+            client_port: OptionalTrailingField(self.config.client_port),
         };
         self.send(peer, Message::Hello(hello));
     }
@@ -134,33 +138,33 @@ impl Cluster {
             self.dialling.postpone_dials(from, until);
             return;
         }
-        self.profiles.insert(from, Profile::from_wire(&hello.name.0, hello.client_port.0, &hello.addresses));
-        if hello.yours > self.membership.own_contact().incarnation {
-            self.handle_higher_incarnation(hello.yours);
+        self.profiles.insert(from, AdvertisedProfile::from_wire(&hello.name.0, hello.client_port.0, &hello.addresses));
+        if hello.yours > self.membership.own_swim_identity().incarnation {
+            self.handle_own_incarnation_conflict(hello.yours);
         }
-        for address in hello.addresses.iter().filter(|address| is_usable_address(**address)) {
+        for address in hello.addresses.iter().filter(|address| is_usable_by_other_hosts(**address)) {
             self.dialling.add_member_address(now, self.own, from, *address);
         }
         let seen = self.peers.get(from).and_then(|peer| peer.address);
         let address = hello.addresses.first().copied().or(seen);
-        let contact = Contact { node: from, incarnation: hello.incarnation.min(Incarnation::MAX), address };
+        let contact = SwimIdentity { node: from, incarnation: hello.incarnation.min(Incarnation::MAX), address };
         if self.peers.record_hello(from, contact.incarnation) {
             self.health.mark_reachable(now, from);
-            self.update_coordinator_eligibility(from);
+            self.update_lease_coordinators(from);
             self.send(from, Message::Zone(self.zone_report.clone()));
             self.send_own_status(from);
             self.purges.send_remembered_purges(now, from, &mut self.out);
             self.uplink.announce_to_new_peer(from, &mut self.out);
-            self.backoffs.peer_connected(now, from, &mut self.out);
+            self.backoffs.announce_to_new_peer(now, from, &mut self.out);
         }
-        self.membership.start_announcing(now, contact);
-        let events = self.membership.merge_member_views(
+        self.membership.start_join_announcements(now, contact);
+        let events = self.membership.merge_member_list(
             now,
-            [MemberView { contact, refutations: 0, state: MemberState::Alive }],
+            [MemberLiveness { contact, refutations: 0, state: MemberState::Alive }],
             true,
         );
         self.handle_membership_events(events);
-        if hello.members != self.membership.checksum() {
+        if hello.members != self.membership.member_list_checksum() {
             self.send_member_list(from);
         } else {
             self.introduced = true;
@@ -170,113 +174,117 @@ impl Cluster {
     /// Handles a peer's report that this node has a higher incarnation (run number) than it really has. Either the wall
     /// clock, from which the incarnation is taken, went back before the node started, or another node has the same
     /// private key.
-    pub(super) fn handle_higher_incarnation(&mut self, incarnation: Incarnation) {
-        self.usurped.add(self.now, REQUEST_WEIGHT);
-        if self.usurped.amount(self.now) >= HIGHER_INCARNATION_REPORTS_MAX {
+    pub(super) fn handle_own_incarnation_conflict(&mut self, incarnation: Incarnation) {
+        self.usurped.add(self.now, COUNTER_UNITS_PER_REQUEST);
+        if self.usurped.amount(self.now) >= DUPLICATE_IDENTITY_THRESHOLD {
             self.usurped = DecayingCounter::new(self.now);
             self.out.push(Output::DuplicateIdentity);
             return;
         }
-        let contact = Contact { incarnation: incarnation.next(), ..*self.membership.own_contact() };
-        // Restart the change log of this node's inventory under the new incarnation (run number). Otherwise peers would
-        // treat inventory updates from earlier runs as newer than the current updates.
-        self.inventory.start_new_epoch(contact.incarnation);
+        let contact = SwimIdentity { incarnation: incarnation.next(), ..*self.membership.own_swim_identity() };
+        // Peers compare updates of this node's list of cached keys by the incarnation (run number) that the updates
+        // carry. Label further updates with the new, higher incarnation, or peers would treat updates from an earlier
+        // run as newer.
+        self.inventory.restart_change_log(contact.incarnation);
         self.head.epoch = contact.incarnation;
         let events = self.membership.rejoin(self.now, contact);
         self.handle_membership_events(events);
     }
 
-    /// Advertises this node's new addresses.
+    /// Tells the peers about a change of the addresses at which this node can be reached.
     pub(super) fn advertise_new_addresses(&mut self, mut addresses: Vec<SocketAddr>) {
         addresses.truncate(ADVERTISED_ADDRESSES_MAX);
         if addresses == self.config.addresses {
             return;
         }
         self.config.addresses = addresses;
-        let own = *self.membership.own_contact();
+        let own = *self.membership.own_swim_identity();
         let address = self.config.addresses.first().copied();
         if address != own.address {
-            let contact = Contact { incarnation: own.incarnation.next(), address, ..own };
+            let contact = SwimIdentity { incarnation: own.incarnation.next(), address, ..own };
             let events = self.membership.rejoin(self.now, contact);
             self.handle_membership_events(events);
         }
-        self.peers.peers_with_hello().collect::<Vec<_>>().into_iter().for_each(|peer| self.send_hello(peer));
+        self.peers.handshaken_peers().collect::<Vec<_>>().into_iter().for_each(|peer| self.send_hello(peer));
     }
 
     pub(super) fn handle_swim_packet(&mut self, from: NodeId, packet: &[u8]) {
         let is_credible = |node| is_failure_report_credible(&self.peers, &self.zones, self.now, from, node);
         match self.membership.handle_swim_packet(self.now, from, packet, is_credible) {
             Some(events) => self.handle_membership_events(events),
-            None => self.report_violation(from, PeerFault::Membership),
+            None => self.report_protocol_violation(from, PeerFault::Membership),
         }
     }
 
-    /// Merges a complete or partial member list from a peer.
-    pub(super) fn handle_member_list(&mut self, from: NodeId, members: &[Member]) {
+    /// Merges a peer's list of the site's nodes, or a part of that list, into this node's own member list.
+    pub(super) fn handle_member_list(&mut self, from: NodeId, members: &[MemberListEntry]) {
         self.introduced |= members.iter().any(|member| member.node == from);
         let mut views = Vec::with_capacity(members.len());
         for member in members {
-            let own = self.membership.own_contact().incarnation;
+            let own = self.membership.own_swim_identity().incarnation;
             let incarnation = member.incarnation.min(Incarnation::MAX);
             if member.node == self.own && incarnation != own {
                 if incarnation > own {
-                    self.handle_higher_incarnation(incarnation);
+                    self.handle_own_incarnation_conflict(incarnation);
                 }
                 continue;
             }
             if member.state == MemberState::Alive && !self.peers.is_connected(member.node) {
-                for address in member.addresses.iter().filter(|address| is_usable_address(**address)) {
+                for address in member.addresses.iter().filter(|address| is_usable_by_other_hosts(**address)) {
                     self.dialling.add_member_address(self.now, self.own, member.node, *address);
                 }
                 self.schedule_dial_check();
             }
-            let contact = Contact { node: member.node, incarnation, address: member.addresses.first().copied() };
+            let contact = SwimIdentity { node: member.node, incarnation, address: member.addresses.first().copied() };
             if member.state == MemberState::Down
                 && !is_failure_report_credible(&self.peers, &self.zones, self.now, from, member.node)
                 && self.membership.verify_failure_report(self.now, contact)
             {
                 continue;
             }
-            views.push(MemberView { contact, refutations: member.refutations, state: member.state });
+            views.push(MemberLiveness { contact, refutations: member.refutations, state: member.state });
         }
-        let events = self.membership.merge_member_views(self.now, views, false);
+        let events = self.membership.merge_member_list(self.now, views, false);
         self.handle_membership_events(events);
         members.iter().filter_map(|member| member.head).for_each(|head| self.handle_status_summary(from, head));
         for member in members {
             // Take a node's name and client port from a peer's member list only if the node is a live member and has
             // not sent these details itself in a `Hello`.
-            if self.is_live(member.node) && !self.peers.has_sent_hello(member.node) {
-                self.profiles
-                    .insert(member.node, Profile::from_wire(&member.name, member.client_port, &member.addresses));
+            if self.is_live_member(member.node) && !self.peers.has_sent_hello(member.node) {
+                self.profiles.insert(
+                    member.node,
+                    AdvertisedProfile::from_wire(&member.name, member.client_port, &member.addresses),
+                );
             }
         }
     }
 
     fn send_member_list(&mut self, to: NodeId) {
-        let bytes = (self.membership.known_count() + 1) * MEMBER_LIST_ENTRY_BYTES;
+        let bytes = (self.membership.known_node_count() + 1) * MEMBER_LIST_ENTRY_BYTES;
         // Send the member list only if the rate limit has enough bytes left. A list that is larger than the burst size
         // is sent once the full burst is available.
         if self.lists < bytes.min(MEMBER_LIST_BURST_BYTES) {
             return;
         }
         self.lists = self.lists.saturating_sub(bytes);
-        let own = MemberView { contact: *self.membership.own_contact(), refutations: 0, state: MemberState::Alive };
-        let others = self.membership.member_views().filter(|view| view.contact.node != self.own);
-        let views: Vec<MemberView> = core::iter::once(own).chain(others).collect();
-        for some in views.chunks(SENT_MEMBERS_MAX) {
-            let members: Vec<Member> = some.iter().map(|view| self.member_list_entry(view)).collect();
-            self.send(to, Message::Members(ExtendedVec::truncated(members)));
+        let own =
+            MemberLiveness { contact: *self.membership.own_swim_identity(), refutations: 0, state: MemberState::Alive };
+        let others = self.membership.liveness_of_members().filter(|view| view.contact.node != self.own);
+        let views: Vec<MemberLiveness> = core::iter::once(own).chain(others).collect();
+        for some in views.chunks(MEMBERS_PER_SENT_MESSAGE_MAX) {
+            let members: Vec<MemberListEntry> = some.iter().map(|view| self.build_member_list_entry(view)).collect();
+            self.send(to, Message::Members(VecWithAppendedFields::truncated(members)));
         }
     }
 
-    fn member_list_entry(&self, view: &MemberView) -> Member {
-        let Contact { node, incarnation, address } = view.contact;
+    fn build_member_list_entry(&self, view: &MemberLiveness) -> MemberListEntry {
+        let SwimIdentity { node, incarnation, address } = view.contact;
         let mut addresses: Vec<SocketAddr> = if node == self.own {
             self.config.addresses.clone()
         } else {
             address.into_iter().chain(self.dialling.addresses_of(node)).collect()
         };
-        addresses.retain(|address| is_usable_address(*address));
+        addresses.retain(|address| is_usable_by_other_hosts(*address));
         let mut seen = Vec::new();
         addresses.retain(|address| {
             !seen.contains(address) && {
@@ -287,19 +295,20 @@ impl Cluster {
         let head = if node == self.own { Some(self.head) } else { self.heads.get(node).copied() };
         let profile = if node == self.own { Some(self.own_profile()) } else { self.profiles.get(&node).cloned() };
         let profile = profile.unwrap_or_default();
-        Member {
+        MemberListEntry {
             node,
             incarnation,
             refutations: view.refutations,
             state: view.state,
             addresses: BoundedVec::truncated(addresses),
             head,
-            name: profile.wire_name(),
+            name: profile.encoded_display_name(),
             client_port: profile.client_port,
         }
     }
 
-    /// Acts on the events from the membership state machine.
+    /// Acts on the events of the SWIM membership protocol: sends its packets, and handles nodes that have come up or
+    /// gone down.
     pub(super) fn handle_membership_events(&mut self, events: Vec<MembershipEvent>) {
         for event in events {
             match event {
@@ -312,26 +321,28 @@ impl Cluster {
                 MembershipEvent::Down(node, detected_here) => self.handle_member_down(node, detected_here),
                 MembershipEvent::Rejoined(incarnation) => {
                     self.schedule_status_update();
-                    self.with_all_leases(|leases, context, _| leases.schedule_immediate_renewal(context.now));
+                    self.update_leases_in_both_scopes(|leases, context, _| {
+                        leases.schedule_immediate_renewal(context.now)
+                    });
                     self.out.push(Output::Rejoined(incarnation));
                 }
             }
         }
     }
 
-    fn handle_member_up(&mut self, contact: Contact) {
-        let Contact { node, address, .. } = contact;
+    fn handle_member_up(&mut self, contact: SwimIdentity) {
+        let SwimIdentity { node, address, .. } = contact;
         if node == self.own {
             return;
         }
         self.departed.remove(&node);
         self.dialling.reset_backoff(self.now, self.own, node);
         self.schedule_dial_check();
-        if let Some(address) = address.filter(|address| is_usable_address(*address)) {
+        if let Some(address) = address.filter(|address| is_usable_by_other_hosts(*address)) {
             self.dialling.add_member_address(self.now, self.own, node, address);
         }
         self.out.push(Output::MemberUp { peer: node, address });
-        self.update_coordinator_eligibility(node);
+        self.update_lease_coordinators(node);
     }
 
     fn handle_member_down(&mut self, node: NodeId, detected_here: bool) {
@@ -339,51 +350,52 @@ impl Cluster {
             return;
         }
         self.departed.insert(node, self.now);
-        // If the node is still connected, it may only have been suspended or partitioned. Send it a SWIM announcement,
-        // so that it learns that it was declared dead.
-        let contact = self.membership.member_views().map(|view| view.contact).find(|contact| contact.node == node);
+        // A node that was declared dead but is still connected may only have been suspended or cut off for a while.
+        // Send it a SWIM announcement, so that it learns that it was declared dead and can rejoin.
+        let contact =
+            self.membership.liveness_of_members().map(|view| view.contact).find(|contact| contact.node == node);
         if let Some(contact) = contact.filter(|_| self.peers.has_sent_hello(node)) {
-            self.membership.start_announcing(self.now, contact);
+            self.membership.start_join_announcements(self.now, contact);
         }
-        self.with_all_leases(|leases, _, _| leases.remove_departed_member(node));
+        self.update_leases_in_both_scopes(|leases, _, _| leases.remove_departed_member(node));
         self.purges.peer_disconnected(node, &mut self.out);
         self.replication.remove_departed_member(self.now, node);
         self.out.push(Output::MemberDown(node));
-        self.update_coordinator_eligibility(node);
+        self.update_lease_coordinators(node);
         if !detected_here {
             return;
         }
         // This node detected the member's failure, so it notifies all peers directly. Gossip is slower and can miss
         // some peers.
-        let Some(view) = self.membership.member_views().find(|view| view.contact.node == node) else {
+        let Some(view) = self.membership.liveness_of_members().find(|view| view.contact.node == node) else {
             return;
         };
-        let news = Message::Members(ExtendedVec::truncated([Member {
+        let news = Message::Members(VecWithAppendedFields::truncated([MemberListEntry {
             addresses: BoundedVec::truncated([]),
             head: None,
-            ..self.member_list_entry(&view)
+            ..self.build_member_list_entry(&view)
         }]));
-        for peer in self.peers.peers_with_hello().filter(|peer| *peer != node).collect::<Vec<_>>() {
+        for peer in self.peers.handshaken_peers().filter(|peer| *peer != node).collect::<Vec<_>>() {
             self.send(peer, news.clone());
         }
     }
 
     /// Handles a peer's announcement that it is leaving.
-    pub(super) fn handle_bye(&mut self, from: NodeId, incarnation: Incarnation) {
+    pub(super) fn handle_peer_goodbye(&mut self, from: NodeId, incarnation: Incarnation) {
         if let Some(contact) =
             self.membership.live_members().get(&from).copied().filter(|known| known.incarnation == incarnation)
         {
-            let view = MemberView { contact, refutations: u16::MAX, state: MemberState::Down };
-            let events = self.membership.merge_member_views(self.now, [view], true);
+            let view = MemberLiveness { contact, refutations: u16::MAX, state: MemberState::Down };
+            let events = self.membership.merge_member_list(self.now, [view], true);
             self.handle_membership_events(events);
         }
-        self.dialling.postpone_dials(from, self.now + REDIAL_DELAY_AFTER_SHUTDOWN);
+        self.dialling.postpone_dials(from, self.now + REDIAL_DELAY_AFTER_PEER_SHUTDOWN);
         self.out.push(Output::Goodbye(from));
     }
 
-    pub(super) fn leave(&mut self) {
-        let incarnation = self.membership.own_contact().incarnation;
-        for peer in self.peers.peers_with_hello().collect::<Vec<_>>() {
+    pub(super) fn leave_site(&mut self) {
+        let incarnation = self.membership.own_swim_identity().incarnation;
+        for peer in self.peers.handshaken_peers().collect::<Vec<_>>() {
             self.send(peer, Message::Bye(incarnation));
         }
         let events = self.membership.leave(self.now);
@@ -391,24 +403,24 @@ impl Cluster {
         self.left = true;
     }
 
-    pub(super) fn own_profile(&self) -> Profile {
-        Profile::from_wire(self.config.name.as_bytes(), self.config.client_port, &self.config.addresses)
+    pub(super) fn own_profile(&self) -> AdvertisedProfile {
+        AdvertisedProfile::from_wire(self.config.name.as_bytes(), self.config.client_port, &self.config.addresses)
     }
 
-    pub(super) fn is_live(&self, node: NodeId) -> bool {
+    pub(super) fn is_live_member(&self, node: NodeId) -> bool {
         self.membership.live_members().contains_key(&node)
     }
 
     /// Adds `node` to or removes it from the nodes that can grant download leases. Also schedules a check of whether
     /// the node's inventory of cached keys must be requested.
-    pub(super) fn update_coordinator_eligibility(&mut self, node: NodeId) {
-        self.replicas.resume_requests(node);
+    pub(super) fn update_lease_coordinators(&mut self, node: NodeId) {
+        self.replicas.resume_inventory_requests(node);
         self.schedule_inventory_requests();
         let able = if node == self.own {
             !self.is_draining()
         } else {
             let leaves = self.heads.get(node).is_some_and(|head| head.draining);
-            self.peers.has_sent_hello(node) && self.is_live(node) && !leaves
+            self.peers.has_sent_hello(node) && self.is_live_member(node) && !leaves
         };
         match (self.coordinators.binary_search(&node), able) {
             (Err(place), true) => self.coordinators.insert(place, node),
@@ -418,12 +430,12 @@ impl Cluster {
             _ => return,
         }
         self.site_leases.schedule_immediate_renewal(self.now);
-        self.schedule_zone_refresh();
+        self.schedule_zone_recomputation();
     }
 
     /// Schedules a check of whether any peer address must be dialled.
     pub(super) fn schedule_dial_check(&mut self) {
-        self.dial_at = self.dial_at.min(self.now.max(self.dialled_at + PEER_CHECK_BATCH_DELAY));
+        self.dial_at = self.dial_at.min(self.now.max(self.dialled_at + PEER_SCAN_BATCH_DELAY));
     }
 
     /// Dials the peer addresses whose next connection attempt is due.
@@ -435,20 +447,21 @@ impl Cluster {
         }
         self.dialled_at = now;
         let next = self.dialling.deadline().unwrap_or(self.tick_at);
-        self.dial_at = next.max(now + PEER_CHECK_INTERVAL_MIN);
+        self.dial_at = next.max(now + PEER_SCAN_INTERVAL_MIN);
     }
 
-    /// Runs the membership housekeeping, once per second.
+    /// Runs the periodic tasks that concern peers, such as expiring their state and comparing member lists. Called once
+    /// per second.
     pub(super) fn run_membership_housekeeping(&mut self) {
         let now = self.now;
         for peer in self.peers.peers_with_overdue_hello(now) {
             self.disconnect(peer, PeerFault::Silent);
         }
         self.lists = (self.lists + MEMBER_LIST_BYTES_PER_SECOND).min(MEMBER_LIST_BURST_BYTES);
-        if self.ticks.is_multiple_of(MEMBER_LIST_COMPARE_SECONDS) {
-            let greeted: Vec<NodeId> = self.peers.peers_with_hello().collect();
+        if self.ticks.is_multiple_of(MEMBER_LIST_SYNC_INTERVAL_SECONDS) {
+            let greeted: Vec<NodeId> = self.peers.handshaken_peers().collect();
             self.random.choose_distinct(&greeted, 1).into_iter().for_each(|peer| self.send_hello(peer));
-            self.dialling.expire(now, |peer| self.peers.is_connected(peer));
+            self.dialling.expire_stale_addresses(now, |peer| self.peers.is_connected(peer));
         }
         self.forget_departed_members();
     }
@@ -459,28 +472,28 @@ impl Cluster {
         let forgotten: Vec<NodeId> = self
             .departed
             .iter()
-            .filter(|(_, since)| crowded || now.since(**since) > DEPARTED_INVENTORY_RETENTION)
+            .filter(|(_, since)| crowded || now.since(**since) > DEPARTED_PEER_STATE_TTL)
             .map(|(node, _)| *node)
             .collect();
         for node in forgotten {
             self.departed.remove(&node);
-            self.remove_node(node);
+            self.drop_peer_state(node);
         }
     }
 
-    fn remove_node(&mut self, node: NodeId) {
+    fn drop_peer_state(&mut self, node: NodeId) {
         self.heads.remove(node);
         self.replicas.remove_peer(node);
         self.health.forget_unless_banned(self.now, node);
         self.top_requests.remove(&node);
         self.profiles.remove(&node);
-        self.zones.forget(node);
+        self.zones.forget_peer(node);
     }
 }
 
 /// Returns whether other hosts can use `address`. Unspecified and IPv6 link-local addresses are meaningful only
 /// locally.
-const fn is_usable_address(address: SocketAddr) -> bool {
+const fn is_usable_by_other_hosts(address: SocketAddr) -> bool {
     match address.ip() {
         IpAddr::V4(ip) => !ip.is_unspecified(),
         IpAddr::V6(ip) => !ip.is_unspecified() && !ip.is_unicast_link_local(),

@@ -11,13 +11,13 @@ use core::time::Duration;
 use super::ConnectionId;
 use crate::identity::{Incarnation, NodeId};
 use crate::output::PeerFault;
-use crate::popularity::{DecayingCounter, REQUEST_WEIGHT};
+use crate::popularity::{COUNTER_UNITS_PER_REQUEST, DecayingCounter};
 use crate::time::Instant;
 
 /// The maximum number of peers that can be connected at the same time.
 const CONNECTED_PEERS_MAX: usize = 4096;
 /// The maximum number of peers whose protocol violations are remembered.
-const OFFENDERS_MAX: usize = 4096;
+const MISBEHAVING_PEERS_MAX: usize = 4096;
 /// If two nodes dial each other and both connections are established within this time, the dials count as simultaneous.
 /// Both nodes then keep the connection that the node with the lower ID dialled.
 const SIMULTANEOUS_DIAL_WINDOW: Duration = Duration::from_secs(3);
@@ -25,27 +25,27 @@ const SIMULTANEOUS_DIAL_WINDOW: Duration = Duration::from_secs(3);
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// A peer is banned when its decaying count of protocol violations reaches this value. That takes about four violations
 /// within ten seconds, or six within a minute.
-const VIOLATION_BAN_THRESHOLD: u32 = 7 * REQUEST_WEIGHT / 2;
+const VIOLATION_BAN_THRESHOLD: u32 = 7 * COUNTER_UNITS_PER_REQUEST / 2;
 /// How long a peer is banned after repeated protocol violations.
 const BAN_DURATION: Duration = Duration::from_secs(60);
 /// The delay before redialling a peer with an incompatible protocol version, which may have been upgraded by then.
-const INCOMPATIBLE_REDIAL_DELAY: Duration = Duration::from_secs(30);
+const VERSION_MISMATCH_REDIAL_DELAY: Duration = Duration::from_secs(30);
 /// The burst size of the rate limit for messages from one peer, in cost units. A small message costs about one unit,
 /// and a message that causes more work costs more.
-const MESSAGE_COST_BURST: u32 = 20_000;
-const MESSAGE_COST_PER_SECOND: u64 = 5_000;
-const FLOOD_REPORT_INTERVAL: Duration = Duration::from_secs(1);
+const RATE_LIMIT_BURST_UNITS: u32 = 20_000;
+const RATE_LIMIT_UNITS_PER_SECOND: u64 = 5_000;
+const MESSAGE_FLOOD_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The connections to all peers, and the records of their protocol violations, which outlive the connections.
 #[derive(Debug, Default)]
-pub(super) struct Peers {
-    peers: BTreeMap<NodeId, Peer>,
-    offenders: BTreeMap<NodeId, Offender>,
+pub(super) struct PeerConnections {
+    peers: BTreeMap<NodeId, PeerConnection>,
+    offenders: BTreeMap<NodeId, ViolationRecord>,
 }
 
 /// The connection to one peer.
 #[derive(Debug)]
-pub(super) struct Peer {
+pub(super) struct PeerConnection {
     pub(super) connection: ConnectionId,
     pub(super) since: Instant,
     /// When the last message from the peer arrived.
@@ -54,8 +54,8 @@ pub(super) struct Peer {
     pub(super) address: Option<SocketAddr>,
     /// The peer's incarnation (run number) from its `Hello` message, or `None` until that message has arrived.
     pub(super) greeted: Option<Incarnation>,
-    /// Whether the peer has sent its own status summary (`Head`) on this connection. A summary that another node has
-    /// relayed does not count, because it may be outdated.
+    /// Whether the peer has sent its own status summary on this connection. A summary that another node has relayed
+    /// does not count, because it may be outdated.
     has_sent_head: bool,
     budget: u32,
     budget_at: Instant,
@@ -65,26 +65,27 @@ pub(super) struct Peer {
 }
 
 #[derive(Debug)]
-struct Offender {
+struct ViolationRecord {
     offences: DecayingCounter,
     total: u64,
     banned_until: Instant,
-    /// Whether the peer can still connect to this node before `banned_until`. This is true if only dialling is
-    /// postponed, because the peer has an incompatible protocol version.
+    /// Whether incoming connections from the peer are accepted before `banned_until`. This is true for a peer that has
+    /// not misbehaved but has an incompatible protocol version: this node only postpones dialling such a peer.
     may_come: bool,
 }
 
 /// Whether to keep a new connection to a peer or to close it.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ConnectionDecision {
-    /// Use the new connection, and close the given previous one, if any.
+    /// Keep the new connection. The value is an older connection to the same peer that must be closed, if there is one.
     Take(Option<ConnectionId>),
     /// Close the new connection.
     Refuse(PeerFault),
 }
 
-impl Peers {
-    /// Decides whether to keep a new connection, and registers it if so.
+impl PeerConnections {
+    /// Decides whether to keep a new connection to a peer, which may be banned or already connected. A connection that
+    /// is kept becomes the peer's current connection.
     pub(super) fn register_connection(
         &mut self,
         now: Instant,
@@ -99,7 +100,7 @@ impl Peers {
         if self.peers.len() >= CONNECTED_PEERS_MAX && !self.peers.contains_key(&peer) {
             return ConnectionDecision::Refuse(PeerFault::TooMany);
         }
-        let new = Peer {
+        let new = PeerConnection {
             connection,
             since: now,
             heard_at: now,
@@ -107,7 +108,7 @@ impl Peers {
             address,
             greeted: None,
             has_sent_head: false,
-            budget: MESSAGE_COST_BURST,
+            budget: RATE_LIMIT_BURST_UNITS,
             budget_at: now,
             warn_at: now,
         };
@@ -120,8 +121,9 @@ impl Peers {
             return ConnectionDecision::Refuse(PeerFault::Spare);
         }
         let spare = old.connection;
-        // Keep the remaining message budget, so that a peer cannot reset its rate limit by reconnecting.
-        *old = Peer { budget: old.budget, budget_at: old.budget_at, warn_at: old.warn_at, ..new };
+        // Carry the state of the peer's message rate limit over to the new connection, so that a peer cannot reset the
+        // limit by reconnecting.
+        *old = PeerConnection { budget: old.budget, budget_at: old.budget_at, warn_at: old.warn_at, ..new };
         ConnectionDecision::Take(Some(spare))
     }
 
@@ -134,11 +136,11 @@ impl Peers {
         used
     }
 
-    pub(super) fn get(&self, peer: NodeId) -> Option<&Peer> {
+    pub(super) fn get(&self, peer: NodeId) -> Option<&PeerConnection> {
         self.peers.get(&peer)
     }
 
-    pub(super) fn remove(&mut self, peer: NodeId) -> Option<Peer> {
+    pub(super) fn remove(&mut self, peer: NodeId) -> Option<PeerConnection> {
         self.peers.remove(&peer)
     }
 
@@ -146,13 +148,14 @@ impl Peers {
         self.peers.contains_key(&peer)
     }
 
-    /// Returns whether `peer` is connected and has sent its `Hello`.
+    /// Returns whether `peer` is connected and has introduced itself with `Hello`, the first message on a connection.
     pub(super) fn has_sent_hello(&self, peer: NodeId) -> bool {
         self.peers.get(&peer).is_some_and(|peer| peer.greeted.is_some())
     }
 
-    /// Returns the peers that have sent their `Hello`, ordered by ID.
-    pub(super) fn peers_with_hello(&self) -> impl Iterator<Item = NodeId> {
+    /// Returns the connected peers that have introduced themselves with `Hello`, the first message on a connection,
+    /// ordered by ID.
+    pub(super) fn handshaken_peers(&self) -> impl Iterator<Item = NodeId> {
         self.peers.iter().filter(|(_, peer)| peer.greeted.is_some()).map(|(id, _)| *id)
     }
 
@@ -162,15 +165,15 @@ impl Peers {
         self.peers.get_mut(&peer).is_some_and(|peer| peer.greeted.replace(incarnation).is_none())
     }
 
-    /// Records that `peer` has sent its own status summary (`Head`).
+    /// Records that `peer` has sent a summary of its own load and cache contents on the current connection.
     pub(super) fn record_status_received(&mut self, peer: NodeId) {
         if let Some(peer) = self.peers.get_mut(&peer) {
             peer.has_sent_head = true;
         }
     }
 
-    /// Returns whether `peer` has sent its own status summary (`Head`) on the current connection.
-    pub(super) fn has_sent_head(&self, peer: NodeId) -> bool {
+    /// Returns whether `peer` has sent a summary of its own load and cache contents on the current connection.
+    pub(super) fn has_sent_status(&self, peer: NodeId) -> bool {
         self.peers.get(&peer).is_some_and(|peer| peer.has_sent_head)
     }
 
@@ -182,10 +185,11 @@ impl Peers {
             return (false, false);
         };
         peer.heard_at = now;
-        let earned = now.since(peer.budget_at).as_millis() as u64 * MESSAGE_COST_PER_SECOND / 1000;
+        let earned = now.since(peer.budget_at).as_millis() as u64 * RATE_LIMIT_UNITS_PER_SECOND / 1000;
         if earned > 0 {
-            peer.budget =
-                u32::try_from(u64::from(peer.budget) + earned).unwrap_or(MESSAGE_COST_BURST).min(MESSAGE_COST_BURST);
+            peer.budget = u32::try_from(u64::from(peer.budget) + earned)
+                .unwrap_or(RATE_LIMIT_BURST_UNITS)
+                .min(RATE_LIMIT_BURST_UNITS);
             peer.budget_at = now;
         }
         if peer.budget >= cost {
@@ -194,17 +198,17 @@ impl Peers {
         }
         let complain = now >= peer.warn_at;
         if complain {
-            peer.warn_at = now + FLOOD_REPORT_INTERVAL;
+            peer.warn_at = now + MESSAGE_FLOOD_REPORT_INTERVAL;
         }
         (false, complain)
     }
 
     /// Counts a protocol violation by `peer`. Returns true if the peer is now banned.
-    pub(super) fn record_offence(&mut self, now: Instant, peer: NodeId) -> bool {
-        let Some(offender) = self.get_or_insert_offender(now, peer) else {
+    pub(super) fn record_protocol_violation(&mut self, now: Instant, peer: NodeId) -> bool {
+        let Some(offender) = self.violation_record_mut(now, peer) else {
             return false;
         };
-        offender.offences.add(now, REQUEST_WEIGHT);
+        offender.offences.add(now, COUNTER_UNITS_PER_REQUEST);
         offender.total += 1;
         let too_many = offender.offences.amount(now) >= VIOLATION_BAN_THRESHOLD;
         if too_many {
@@ -217,8 +221,8 @@ impl Peers {
 
     /// Records that `peer` has an incompatible protocol version. Returns when it can be dialled again.
     pub(super) fn record_incompatible_version(&mut self, now: Instant, peer: NodeId) -> Instant {
-        let until = now + INCOMPATIBLE_REDIAL_DELAY;
-        if let Some(offender) = self.get_or_insert_offender(now, peer) {
+        let until = now + VERSION_MISMATCH_REDIAL_DELAY;
+        if let Some(offender) = self.violation_record_mut(now, peer) {
             offender.banned_until = offender.banned_until.max(until);
             offender.may_come = true;
         }
@@ -231,29 +235,30 @@ impl Peers {
     }
 
     /// Returns the total number of protocol violations recorded for `peer`.
-    pub(super) fn offence_count(&self, peer: NodeId) -> u64 {
+    pub(super) fn protocol_violation_count(&self, peer: NodeId) -> u64 {
         self.offenders.get(&peer).map_or(0, |offender| offender.total)
     }
 
     /// Returns the connected peers that have not sent their first message (`Hello`) within `HELLO_TIMEOUT`.
     pub(super) fn peers_with_overdue_hello(&self, now: Instant) -> alloc::vec::Vec<NodeId> {
-        let late = |peer: &Peer| peer.greeted.is_none() && now.since(peer.since) >= HELLO_TIMEOUT;
+        let late = |peer: &PeerConnection| peer.greeted.is_none() && now.since(peer.since) >= HELLO_TIMEOUT;
         self.peers.iter().filter(|(_, peer)| late(peer)).map(|(id, _)| *id).collect()
     }
 
     /// Drops the expired records of protocol violations. Calling this once per second is enough.
-    pub(super) fn expire(&mut self, now: Instant) {
+    pub(super) fn expire_violation_records(&mut self, now: Instant) {
         let peers = &self.peers;
         self.offenders.retain(|id, offender| {
             now < offender.banned_until || offender.offences.amount(now) > 0 || peers.contains_key(id)
         });
     }
 
-    fn get_or_insert_offender(&mut self, now: Instant, peer: NodeId) -> Option<&mut Offender> {
-        if self.offenders.len() >= OFFENDERS_MAX && !self.offenders.contains_key(&peer) {
+    fn violation_record_mut(&mut self, now: Instant, peer: NodeId) -> Option<&mut ViolationRecord> {
+        if self.offenders.len() >= MISBEHAVING_PEERS_MAX && !self.offenders.contains_key(&peer) {
             return None;
         }
-        let fresh = || Offender { offences: DecayingCounter::new(now), total: 0, banned_until: now, may_come: false };
+        let fresh =
+            || ViolationRecord { offences: DecayingCounter::new(now), total: 0, banned_until: now, may_come: false };
         Some(self.offenders.entry(peer).or_insert_with(fresh))
     }
 }
@@ -262,57 +267,71 @@ impl Peers {
 mod tests {
     use super::*;
 
-    const LOW: NodeId = NodeId([1; 16]);
-    const HIGH: NodeId = NodeId([9; 16]);
+    const LOW_NODE_ID: NodeId = NodeId([1; 16]);
+    const HIGH_NODE_ID: NodeId = NodeId([9; 16]);
 
-    fn at(millis: u64) -> Instant {
+    fn instant_at(millis: u64) -> Instant {
         Instant::from_micros(millis * 1000)
     }
 
-    fn connect(peers: &mut Peers, now: Instant, dialler: NodeId, number: u64) -> ConnectionDecision {
-        peers.register_connection(now, dialler, HIGH, ConnectionId(number), None)
+    fn connect(peers: &mut PeerConnections, now: Instant, dialler: NodeId, number: u64) -> ConnectionDecision {
+        peers.register_connection(now, dialler, HIGH_NODE_ID, ConnectionId(number), None)
     }
 
     #[test]
     fn simultaneous_dials_keep_the_connection_of_the_lower_id() {
-        for (first, second, kept) in [(LOW, HIGH, 1), (HIGH, LOW, 2)] {
-            let mut peers = Peers::default();
-            assert_eq!(connect(&mut peers, at(0), first, 1), ConnectionDecision::Take(None));
-            connect(&mut peers, at(100), second, 2);
-            assert_eq!(peers.get(HIGH).map(|peer| peer.connection), Some(ConnectionId(kept)));
+        for (first, second, kept) in [(LOW_NODE_ID, HIGH_NODE_ID, 1), (HIGH_NODE_ID, LOW_NODE_ID, 2)] {
+            let mut peers = PeerConnections::default();
+            assert_eq!(connect(&mut peers, instant_at(0), first, 1), ConnectionDecision::Take(None));
+            connect(&mut peers, instant_at(100), second, 2);
+            assert_eq!(peers.get(HIGH_NODE_ID).map(|peer| peer.connection), Some(ConnectionId(kept)));
         }
     }
 
     #[test]
     fn later_connection_replaces_the_earlier_one() {
-        let mut peers = Peers::default();
-        connect(&mut peers, at(0), LOW, 1);
-        assert_eq!(connect(&mut peers, at(10_000), HIGH, 2), ConnectionDecision::Take(Some(ConnectionId(1))));
-        assert!(!peers.remove_connection(HIGH, ConnectionId(1)), "closing the replaced connection changes nothing");
-        assert!(peers.remove_connection(HIGH, ConnectionId(2)));
+        let mut peers = PeerConnections::default();
+        connect(&mut peers, instant_at(0), LOW_NODE_ID, 1);
+        assert_eq!(
+            connect(&mut peers, instant_at(10_000), HIGH_NODE_ID, 2),
+            ConnectionDecision::Take(Some(ConnectionId(1)))
+        );
+        assert!(
+            !peers.remove_connection(HIGH_NODE_ID, ConnectionId(1)),
+            "closing the replaced connection changes nothing"
+        );
+        assert!(peers.remove_connection(HIGH_NODE_ID, ConnectionId(2)));
     }
 
     #[test]
     fn repeated_offences_cause_a_temporary_ban() {
-        let mut peers = Peers::default();
-        connect(&mut peers, at(0), LOW, 1);
-        assert!((0..3).all(|_| !peers.record_offence(at(0), HIGH)));
-        assert!(peers.record_offence(at(0), HIGH));
-        assert_eq!(connect(&mut peers, at(1000), HIGH, 2), ConnectionDecision::Refuse(PeerFault::Banned));
-        assert_eq!(connect(&mut peers, at(60_000), HIGH, 2), ConnectionDecision::Take(Some(ConnectionId(1))));
-        assert_eq!(peers.offence_count(HIGH), 4);
-        // Infrequent offences never lead to a ban.
-        assert!((1..20).all(|minute| !peers.record_offence(at(60_000 + minute * 60_000), HIGH)));
+        let mut peers = PeerConnections::default();
+        connect(&mut peers, instant_at(0), LOW_NODE_ID, 1);
+        assert!((0..3).all(|_| !peers.record_protocol_violation(instant_at(0), HIGH_NODE_ID)));
+        assert!(peers.record_protocol_violation(instant_at(0), HIGH_NODE_ID));
+        assert_eq!(
+            connect(&mut peers, instant_at(1000), HIGH_NODE_ID, 2),
+            ConnectionDecision::Refuse(PeerFault::Banned)
+        );
+        assert_eq!(
+            connect(&mut peers, instant_at(60_000), HIGH_NODE_ID, 2),
+            ConnectionDecision::Take(Some(ConnectionId(1)))
+        );
+        assert_eq!(peers.protocol_violation_count(HIGH_NODE_ID), 4);
+        // One protocol violation per minute never gets a peer banned.
+        assert!(
+            (1..20).all(|minute| !peers.record_protocol_violation(instant_at(60_000 + minute * 60_000), HIGH_NODE_ID))
+        );
     }
 
     #[test]
     fn flood_is_dropped_and_reported_once_per_second() {
-        let mut peers = Peers::default();
-        connect(&mut peers, at(0), LOW, 1);
+        let mut peers = PeerConnections::default();
+        connect(&mut peers, instant_at(0), LOW_NODE_ID, 1);
         let responses: alloc::vec::Vec<_> =
-            (0..MESSAGE_COST_BURST * 2).map(|_| peers.charge_rate_limit(at(1), HIGH, 1)).collect();
-        assert_eq!(responses.iter().filter(|(done, _)| *done).count(), MESSAGE_COST_BURST as usize);
+            (0..RATE_LIMIT_BURST_UNITS * 2).map(|_| peers.charge_rate_limit(instant_at(1), HIGH_NODE_ID, 1)).collect();
+        assert_eq!(responses.iter().filter(|(done, _)| *done).count(), RATE_LIMIT_BURST_UNITS as usize);
         assert_eq!(responses.iter().filter(|(_, complain)| *complain).count(), 1);
-        assert_eq!(peers.charge_rate_limit(at(1000), HIGH, 1000), (true, false));
+        assert_eq!(peers.charge_rate_limit(instant_at(1000), HIGH_NODE_ID, 1000), (true, false));
     }
 }

@@ -9,12 +9,12 @@ use alloc::vec::Vec;
 use core::net::SocketAddr;
 
 use super::Cluster;
-use super::query::{node_index_for, without_load};
+use super::query::{node_index_for_client, strip_load_values};
 use crate::identity::NodeId;
 
 /// The maximum number of clients whose assigned node is remembered. Further clients are assigned a node, but the
 /// assignment is not recorded.
-const ASSIGNED_CLIENTS_MAX: usize = 64 * 1024;
+const CLIENT_ASSIGNMENTS_MAX: usize = 64 * 1024;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct ClientAssignments {
@@ -27,18 +27,18 @@ impl Cluster {
     /// [`Self::nodes_by_load`], this ignores the current load, because the client will keep its first node for a long
     /// time. Every node gets about the same number of clients, and a returning client keeps its node.
     pub fn nodes_for_new_client(&mut self, client: u64) -> Vec<(NodeId, Option<SocketAddr>)> {
-        let mut nodes = without_load(self.nodes_for_clients());
+        let mut nodes = strip_load_values(self.nodes_accepting_clients());
         let ids: Vec<NodeId> = nodes.iter().map(|(node, _)| *node).collect();
-        let first = self.placements.assign_node(client, &ids, node_index_for(client, ids.len()));
+        let first = self.placements.assign_node(client, &ids, node_index_for_client(client, ids.len()));
         nodes.rotate_left(first);
         nodes
     }
 }
 
 impl ClientAssignments {
-    /// Assigns a node to `client`, and returns its index in `nodes`. The client keeps its previous node unless another
-    /// node has at least two clients fewer. Otherwise the client gets the first node with the fewest clients, searching
-    /// from index `turn`.
+    /// Chooses the node that `client` should use, and returns its index in `nodes`. A known client keeps its previous
+    /// node, unless that node has at least two clients more than another node. In that case, and for a new client, the
+    /// node with the fewest clients is chosen. Among equal nodes, the first one from index `turn` onwards wins.
     pub(super) fn assign_node(&mut self, client: u64, nodes: &[NodeId], turn: usize) -> usize {
         let clients = |place: usize| self.clients.get(&nodes[place]).copied().unwrap_or(0);
         let in_turn = (turn..nodes.len()).chain(0..turn);
@@ -50,7 +50,7 @@ impl ClientAssignments {
         if let Some(clients) = self.node_of.remove(&client).and_then(|node| self.clients.get_mut(&node)) {
             *clients -= 1;
         }
-        if self.node_of.len() < ASSIGNED_CLIENTS_MAX {
+        if self.node_of.len() < CLIENT_ASSIGNMENTS_MAX {
             self.node_of.insert(client, nodes[fewest]);
             *self.clients.entry(nodes[fewest]).or_default() += 1;
         }
@@ -64,7 +64,7 @@ mod tests {
 
     use super::*;
 
-    fn nodes(count: u8) -> Vec<NodeId> {
+    fn test_node_ids(count: u8) -> Vec<NodeId> {
         (0..count).map(|number| NodeId([number; 16])).collect()
     }
 
@@ -79,9 +79,9 @@ mod tests {
     #[test]
     fn a_new_node_gets_its_share_when_clients_are_set_up_again() {
         let (mut placements, clients) = (ClientAssignments::default(), Vec::from_iter(0..40));
-        assert_eq!(clients_per_node(&mut placements, &nodes(1), &clients), [40]);
-        assert_eq!(clients_per_node(&mut placements, &nodes(2), &clients), [20, 20]);
-        assert_eq!(clients_per_node(&mut placements, &nodes(1), &clients), [40], "the second node is down");
+        assert_eq!(clients_per_node(&mut placements, &test_node_ids(1), &clients), [40]);
+        assert_eq!(clients_per_node(&mut placements, &test_node_ids(2), &clients), [20, 20]);
+        assert_eq!(clients_per_node(&mut placements, &test_node_ids(1), &clients), [40], "the second node is down");
     }
 
     proptest! {
@@ -90,7 +90,7 @@ mod tests {
             clients in prop::collection::btree_set(any::<u64>(), 1..200),
             count in 1u8..20,
         ) {
-            let (mut placements, clients, nodes) = (ClientAssignments::default(), Vec::from_iter(clients), nodes(count));
+            let (mut placements, clients, nodes) = (ClientAssignments::default(), Vec::from_iter(clients), test_node_ids(count));
             let even = clients.len() / nodes.len();
             prop_assert!(clients_per_node(&mut placements, &nodes, &clients).iter().all(|share| (even..=even + 1).contains(share)));
             let before = placements.node_of.clone();

@@ -7,37 +7,37 @@ use core::net::SocketAddr;
 use core::time::Duration;
 
 use super::Cluster;
-use crate::health::{FetchPlan, Source};
+use crate::health::{PeerDownloadPlan, SourcePeer};
 use crate::identity::{Incarnation, Key, NodeId, rendezvous_hash};
-use crate::membership::Contact;
-use crate::message::{Head, PurgeCause, Scope};
-use crate::popularity::REQUEST_WEIGHT;
-use crate::rendezvous::coordinator;
+use crate::membership::SwimIdentity;
+use crate::message::{LeaseScope, NodeStatusSummary, PurgeCause};
+use crate::popularity::COUNTER_UNITS_PER_REQUEST;
+use crate::rendezvous::coordinator_for_key;
 
-/// An object that is read from a peer is also cached on this node if this node's clients have recently requested it
-/// this often. Each request counts as [`REQUEST_WEIGHT`].
-const LOCAL_CACHING_REQUESTS_MIN: u32 = 4 * REQUEST_WEIGHT;
+/// An object that is read from a peer is also cached on this node if this node's clients have recently requested it at
+/// least this often. The value is a fixed-point number in which [`COUNTER_UNITS_PER_REQUEST`] stands for one request.
+const REQUESTS_FOR_LOCAL_COPY_MIN: u32 = 4 * COUNTER_UNITS_PER_REQUEST;
 /// When nodes are ordered for a client, their loads (0 to 255) are compared in steps of this size. With finer steps,
 /// all clients would be sent to the one node with the lowest load.
 const LOAD_COMPARISON_STEP: u8 = 32;
 /// How long a peer's report of its most requested packages stays valid.
-const TOP_REQUESTS_TTL: Duration = Duration::from_secs(180);
+const POPULARITY_REPORT_TTL: Duration = Duration::from_secs(180);
 
-/// The site as this node sees it.
+/// A snapshot of this node's own state and of what it knows about the other nodes of the site.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Status {
-    /// The number that identifies this node's current run.
+    /// The run number of this node, which increases whenever the node starts or rejoins the site.
     pub incarnation: Incarnation,
-    /// This node's latest status summary.
-    pub head: Head,
+    /// The load, free space and number of cached objects that this node last reported to its peers.
+    pub head: NodeStatusSummary,
     /// The live members other than this node, ordered by ID.
     pub members: Vec<MemberStatus>,
     /// The memory used by this node's copies of the peers' inventories of cached keys, in bytes.
     pub mirrors_bytes: usize,
 }
 
-/// One member as this node sees it.
+/// What this node knows about one other live node of the site.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct MemberStatus {
@@ -49,12 +49,12 @@ pub struct MemberStatus {
     pub address: Option<SocketAddr>,
     /// The address at which the member serves clients.
     pub client_address: Option<SocketAddr>,
-    /// Whether the member is connected and has sent its `Hello`.
+    /// Whether this node has a connection to the member on which the member has sent its first message (`Hello`).
     pub connected: bool,
-    /// The member's latest known status summary.
-    pub head: Option<Head>,
-    /// Whether this node's copy of the member's inventory of cached keys is up to date with the member's latest status
-    /// summary.
+    /// The member's load, free space and number of cached objects, from the newest report that this node has received.
+    pub head: Option<NodeStatusSummary>,
+    /// Whether this node's copy of the member's list of cached keys includes every change that the member has
+    /// announced.
     pub current: bool,
     /// The number of protocol violations by the member.
     pub offences: u64,
@@ -66,8 +66,8 @@ impl Cluster {
         self.own
     }
 
-    /// Returns this node's latest status summary.
-    pub const fn own_head(&self) -> &Head {
+    /// Returns the load, free space and number of cached objects that this node last reported to its peers.
+    pub const fn own_status_summary(&self) -> &NodeStatusSummary {
         &self.head
     }
 
@@ -76,28 +76,32 @@ impl Cluster {
     /// The result is only a hint. A peer may have evicted the object, and about 2 in 10,000 lookups are false
     /// positives. Peers that are dead, disconnected or known to have sent corrupt data are excluded. If all listed
     /// peers fail, send [`super::Input::RequestLease`] with the last failed peer as `broken`.
-    pub fn plan_fetch(&self, key: Key) -> FetchPlan {
-        let holders = self.replicas.peers_with_hash(key.short_hash()).filter(|peer| self.is_live_and_connected(*peer));
+    pub fn plan_download_from_peers(&self, key: Key) -> PeerDownloadPlan {
+        let holders =
+            self.replicas.peers_probably_with_key(key.short_hash()).filter(|peer| self.is_live_and_connected(*peer));
         let (far, near): (Vec<NodeId>, Vec<NodeId>) = holders.partition(|peer| self.is_in_other_zone(*peer));
-        // Among the other zones, prefer the parent zone, through which this zone downloads. From any other zone, the
-        // object would have to cross two links between zones.
+        // If this zone's downloads go through another zone (its parent), prefer the peers in that zone to those in
+        // other remote zones. From any other zone, the object would have to cross two slow links instead of one.
         let (in_parent, elsewhere): (Vec<NodeId>, Vec<NodeId>) =
             far.into_iter().partition(|peer| self.zones.is_in_parent_zone(*peer));
-        let (sources, mut others) = (self.rank_sources(key, near), self.rank_sources(key, elsewhere));
+        let (sources, mut others) = (self.rank_download_sources(key, near), self.rank_download_sources(key, elsewhere));
         others.sort_by_cached_key(|source| self.zones.upstream_route_if_faster(source.peer).is_some());
-        let far_sources = [self.rank_sources(key, in_parent), others].concat();
-        let wanted = self.replication.local_popularity().amount(self.now, &key) >= LOCAL_CACHING_REQUESTS_MIN;
+        let far_sources = [self.rank_download_sources(key, in_parent), others].concat();
+        let wanted = self.replication.local_request_counters().amount(self.now, &key) >= REQUESTS_FOR_LOCAL_COPY_MIN;
         // Cache the object locally if it is popular here, or if only one peer has it. That peer can evict the object or
         // leave at any time.
         let keep = wanted || sources.len() < 2;
-        FetchPlan { sources, far_sources, keep }
+        PeerDownloadPlan { sources, far_sources, keep }
     }
 
-    fn rank_sources(&self, key: Key, holders: Vec<NodeId>) -> Vec<Source> {
-        let mut sources =
-            self.health.best_sources(self.now, key, holders.into_iter().map(|peer| (peer, self.load_of(peer))));
+    fn rank_download_sources(&self, key: Key, holders: Vec<NodeId>) -> Vec<SourcePeer> {
+        let mut sources = self.health.best_download_sources(
+            self.now,
+            key,
+            holders.into_iter().map(|peer| (peer, self.load_of(peer))),
+        );
         for source in &mut sources {
-            source.hedge_after = source.hedge_after.max(self.response_time(source.peer));
+            source.hedge_after = source.hedge_after.max(self.response_timeout_for(source.peer));
         }
         sources
     }
@@ -108,46 +112,48 @@ impl Cluster {
     }
 
     /// Returns how many other live nodes probably have `key`, not counting draining nodes.
-    pub fn copies_elsewhere(&self, key: Key) -> usize {
-        self.non_draining_holders(key).count()
+    pub fn peer_copy_count(&self, key: Key) -> usize {
+        self.non_draining_peers_with_object(key).count()
     }
 
     /// Returns how many other live nodes of this zone probably have `key`, not counting draining nodes. Eviction uses
     /// this to remove duplicates first.
-    pub fn copies_in_own_zone(&self, key: Key) -> usize {
-        self.non_draining_holders(key).filter(|peer| !self.is_in_other_zone(*peer)).count()
+    pub fn peer_copy_count_in_zone(&self, key: Key) -> usize {
+        self.non_draining_peers_with_object(key).filter(|peer| !self.is_in_other_zone(*peer)).count()
     }
 
-    /// Returns whether this node would get `key` from another node instead of upstream.
+    /// Returns whether a peer probably has the object `key` and would be used as the source. Draining peers do not
+    /// count, nor do peers behind a link that is much slower than upstream.
     pub fn is_available_from_peers(&self, key: Key) -> bool {
-        self.non_draining_holders(key).any(|peer| self.zones.upstream_route_if_faster(peer).is_none())
+        self.non_draining_peers_with_object(key).any(|peer| self.zones.upstream_route_if_faster(peer).is_none())
     }
 
     /// Returns whether this node should be the first node to prefetch `key`. The result is false if this node's zone
     /// downloads through another zone (its parent zone), because the parent zone does the prefetching.
     pub fn should_prefetch(&self, key: Key) -> bool {
-        let coordinator = coordinator(key, self.coordinators_in(self.first_lease_scope()).iter().copied());
-        !self.zones.view.has_parent() && coordinator.is_none_or(|node| node == self.own)
+        let coordinator =
+            coordinator_for_key(key, self.lease_coordinators_in(self.initial_lease_scope()).iter().copied());
+        !self.zones.view.downloads_through_other_zone() && coordinator.is_none_or(|node| node == self.own)
     }
 
     /// Returns whether another node of this zone is responsible for keeping the zone's last copy of `key`, so that this
     /// node can evict its own copy. All nodes agree on the responsible node, so two nodes that free disk space at the
     /// same time do not both evict the object.
-    pub fn is_redundant_copy(&self, key: Key) -> bool {
+    pub fn is_own_copy_redundant(&self, key: Key) -> bool {
         let own = (rendezvous_hash(self.own, key), self.own);
-        self.non_draining_holders(key)
+        self.non_draining_peers_with_object(key)
             .any(|peer| !self.is_in_other_zone(peer) && (rendezvous_hash(peer, key), peer) > own)
     }
 
-    fn non_draining_holders(&self, key: Key) -> impl Iterator<Item = NodeId> {
+    fn non_draining_peers_with_object(&self, key: Key) -> impl Iterator<Item = NodeId> {
         let stays = |peer: &NodeId| self.heads.get(*peer).is_some_and(|head| !head.draining);
-        self.replicas.peers_with_hash(key.short_hash()).filter(|peer| self.is_live(*peer)).filter(stays)
+        self.replicas.peers_probably_with_key(key.short_hash()).filter(|peer| self.is_live_member(*peer)).filter(stays)
     }
 
     /// Checks whether an object, given by its keys and its URL, has been purged since it was last revalidated `age`
     /// ago. Returns the cause of that purge. A peer that still offers such an object has not received the purge yet.
-    pub fn purge_cause(&self, names: &[Key], url: &str, age: Duration) -> Option<PurgeCause> {
-        self.purges.purge_cause(self.now, names, url, age)
+    pub fn matching_purge_cause(&self, names: &[Key], url: &str, age: Duration) -> Option<PurgeCause> {
+        self.purges.matching_purge_cause(self.now, names, url, age)
     }
 
     /// Returns the number of nodes that share the site's upstream bandwidth limit: this node, plus the peers that have
@@ -158,13 +164,13 @@ impl Cluster {
 
     /// Returns the remaining backoff time for an upstream that has rate-limited a node of the site.
     pub fn remaining_backoff(&self, upstream: Key) -> Duration {
-        self.backoffs.remaining(self.now, upstream)
+        self.backoffs.remaining_backoff(self.now, upstream)
     }
 
     /// Returns the node that grants the download leases for `key` (its coordinator). Returns this node if no node is
     /// eligible.
-    pub fn coordinator_for(&self, key: Key) -> NodeId {
-        coordinator(key, self.coordinators.iter().copied()).unwrap_or(self.own)
+    pub fn lease_coordinator_for(&self, key: Key) -> NodeId {
+        coordinator_for_key(key, self.coordinators.iter().copied()).unwrap_or(self.own)
     }
 
     /// Returns the live members other than this node, whether connected or not, ordered by ID.
@@ -186,73 +192,74 @@ impl Cluster {
     /// The list has all live nodes that are not draining, including this node. `client` is any number that identifies
     /// the client, and rotates the order of nodes with similar load.
     pub fn nodes_by_load(&self, client: u64) -> Vec<(NodeId, Option<SocketAddr>)> {
-        let mut nodes = self.nodes_for_clients();
+        let mut nodes = self.nodes_accepting_clients();
         nodes.sort_by_key(|(load, ..)| *load / LOAD_COMPARISON_STEP);
         for equals in
             nodes.chunk_by_mut(|(one, ..), (next, ..)| one / LOAD_COMPARISON_STEP == next / LOAD_COMPARISON_STEP)
         {
-            equals.rotate_left(node_index_for(client, equals.len()));
+            equals.rotate_left(node_index_for_client(client, equals.len()));
         }
-        without_load(nodes)
+        strip_load_values(nodes)
     }
 
-    /// Returns the nodes that can serve clients, ordered by ID, each with its load and its address for clients.
-    pub(super) fn nodes_for_clients(&self) -> Vec<(u8, NodeId, Option<SocketAddr>)> {
+    /// Returns the nodes to which new clients can be sent, ordered by ID: this node and its live, connected peers,
+    /// except draining nodes. Each node comes with its load and the address at which it serves clients.
+    pub(super) fn nodes_accepting_clients(&self) -> Vec<(u8, NodeId, Option<SocketAddr>)> {
         let stays = |node: NodeId| self.heads.get(node).is_none_or(|head| !head.draining);
         let others = self
             .membership
             .live_members()
             .values()
             .filter(|contact| self.is_live_and_connected(contact.node) && stays(contact.node));
-        let own_address = self.config.addresses.first().map(|address| self.own_profile().client_address(*address));
+        let own_address = self.config.addresses.first().map(|address| self.own_profile().with_client_port(*address));
         let own = (self.head.load, self.own, own_address);
         let mut nodes: Vec<_> = others
-            .map(|contact| (self.load_of(contact.node), contact.node, self.client_address(contact)))
+            .map(|contact| (self.load_of(contact.node), contact.node, self.peer_address_for_clients(contact)))
             .chain((!self.is_draining()).then_some(own))
             .collect();
         nodes.sort_unstable_by_key(|(_, node, _)| *node);
         nodes
     }
 
-    /// Returns the most requested package names in the site, in descending order. Each request counts as
-    /// [`REQUEST_WEIGHT`].
+    /// Returns up to `count` package names that the clients of all nodes request most, in descending order. Each name
+    /// comes with its request count, in which [`COUNTER_UNITS_PER_REQUEST`] stands for one request.
     pub fn popular_package_names(&self, count: usize) -> Vec<(String, u64)> {
         let mut sums: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
         for (name, amount) in self.names.most_requested(self.now, count.max(64)) {
             *sums.entry(name).or_default() += u64::from(amount);
         }
-        for (tops, _) in self.top_requests.values().filter(|(_, at)| self.now.since(*at) < TOP_REQUESTS_TTL) {
+        for (tops, _) in self.top_requests.values().filter(|(_, at)| self.now.since(*at) < POPULARITY_REPORT_TTL) {
             for demand in tops.names.iter() {
                 *sums.entry(demand.name.to_vec()).or_default() += u64::from(demand.amount);
             }
         }
-        top_entries(sums, count)
+        highest_counts(sums, count)
             .into_iter()
             .map(|(name, sum)| (String::from_utf8_lossy(&name).into_owned(), sum))
             .collect()
     }
 
-    /// Returns the most requested package names on this node, in descending order. Each request counts as
-    /// [`REQUEST_WEIGHT`].
+    /// Returns up to `count` package names that this node's clients request most, in descending order. Each name comes
+    /// with its request count, in which [`COUNTER_UNITS_PER_REQUEST`] stands for one request.
     pub fn local_package_request_counts(&self, count: usize) -> Vec<(String, u32)> {
         let names = self.names.most_requested(self.now, count).into_iter();
         names.map(|(name, amount)| (String::from_utf8_lossy(&name).into_owned(), amount)).collect()
     }
 
-    /// Returns this node's view of the site.
+    /// Returns a snapshot of this node's own state and of what it knows about the other nodes.
     pub fn status(&self) -> Status {
-        let member = |contact: &Contact| MemberStatus {
+        let member = |contact: &SwimIdentity| MemberStatus {
             node: contact.node,
             name: self.profiles.get(&contact.node).map_or_else(String::new, |profile| String::from(&*profile.name)),
             address: contact.address,
-            client_address: self.client_address(contact),
+            client_address: self.peer_address_for_clients(contact),
             connected: self.peers.has_sent_hello(contact.node),
             head: self.heads.get(contact.node).copied(),
             current: self.replicas.is_up_to_date(contact.node),
-            offences: self.peers.offence_count(contact.node),
+            offences: self.peers.protocol_violation_count(contact.node),
         };
         Status {
-            incarnation: self.membership.own_contact().incarnation,
+            incarnation: self.membership.own_swim_identity().incarnation,
             head: self.head,
             members: self.membership.live_members().values().map(member).collect(),
             mirrors_bytes: self.replicas.size_bytes(),
@@ -262,29 +269,29 @@ impl Cluster {
     /// Returns a node that probably has `key`, for `requester` to read from. `scope` selects whether to search the
     /// whole site or only this zone. Returns `None` if `requester` appears to have the key itself, because it then
     /// needs a different version of the object.
-    pub(super) fn find_peer_with_object(&self, scope: Scope, requester: NodeId, key: Key) -> Option<NodeId> {
+    pub(super) fn find_peer_with_object(&self, scope: LeaseScope, requester: NodeId, key: Key) -> Option<NodeId> {
         let own = self.inventory.contains_hash(key.short_hash());
-        if self.replicas.peer_has_hash(requester, key.short_hash()) || (own && requester == self.own) {
+        if self.replicas.peer_probably_has_key(requester, key.short_hash()) || (own && requester == self.own) {
             return None;
         }
         if own {
             return Some(self.own);
         }
-        self.plan_fetch(key)
+        self.plan_download_from_peers(key)
             .into_all_sources()
             .next()
-            .filter(|source| scope == Scope::Site || !self.is_in_other_zone(source.peer))
+            .filter(|source| scope == LeaseScope::Site || !self.is_in_other_zone(source.peer))
             .map(|source| source.peer)
             .filter(|peer| *peer != requester)
     }
 
     fn is_live_and_connected(&self, peer: NodeId) -> bool {
-        self.is_live(peer) && self.peers.has_sent_hello(peer)
+        self.is_live_member(peer) && self.peers.has_sent_hello(peer)
     }
 
-    fn client_address(&self, contact: &Contact) -> Option<SocketAddr> {
+    fn peer_address_for_clients(&self, contact: &SwimIdentity) -> Option<SocketAddr> {
         let address = contact.address?;
-        Some(self.profiles.get(&contact.node).map_or(address, |profile| profile.client_address(address)))
+        Some(self.profiles.get(&contact.node).map_or(address, |profile| profile.with_client_port(address)))
     }
 
     fn load_of(&self, peer: NodeId) -> u8 {
@@ -292,20 +299,20 @@ impl Cluster {
     }
 }
 
-pub(super) fn without_load(nodes: Vec<(u8, NodeId, Option<SocketAddr>)>) -> Vec<(NodeId, Option<SocketAddr>)> {
+pub(super) fn strip_load_values(nodes: Vec<(u8, NodeId, Option<SocketAddr>)>) -> Vec<(NodeId, Option<SocketAddr>)> {
     nodes.into_iter().map(|(_, node, address)| (node, address)).collect()
 }
 
 /// Maps `client` to one of `count` nodes. Consecutive numbers, such as LAN addresses, are spread evenly. With a random
 /// assignment, the busiest of 100 nodes would have 50% more clients than average.
-pub(super) const fn node_index_for(client: u64, count: usize) -> usize {
+pub(super) const fn node_index_for_client(client: u64, count: usize) -> usize {
     /// 2^64 divided by the golden ratio. Multiplying consecutive numbers by this constant spreads them evenly over the
     /// range of `u64` (Fibonacci hashing).
-    const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
-    ((client.wrapping_mul(GOLDEN_RATIO) as u128 * count as u128) >> 64) as usize
+    const FIBONACCI_HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
+    ((client.wrapping_mul(FIBONACCI_HASH_MULTIPLIER) as u128 * count as u128) >> 64) as usize
 }
 
-fn top_entries<K: Ord>(sums: BTreeMap<K, u64>, count: usize) -> Vec<(K, u64)> {
+fn highest_counts<K: Ord>(sums: BTreeMap<K, u64>, count: usize) -> Vec<(K, u64)> {
     let mut sums: Vec<(K, u64)> = sums.into_iter().collect();
     sums.sort_by(|(a, more), (b, less)| less.cmp(more).then_with(|| a.cmp(b)));
     sums.truncate(count);
@@ -323,7 +330,8 @@ mod tests {
         for step in [1, 2, 10, 256] {
             for nodes in [2, 5, 16, 100] {
                 let mut clients = alloc::vec![0u32; nodes];
-                (0..20 * nodes as u64).for_each(|client| clients[node_index_for(network + client * step, nodes)] += 1);
+                (0..20 * nodes as u64)
+                    .for_each(|client| clients[node_index_for_client(network + client * step, nodes)] += 1);
                 assert!(clients.iter().all(|clients| (14..=26).contains(clients)), "{step}, {nodes}: {clients:?}");
             }
         }

@@ -55,12 +55,12 @@ impl Cluster {
             return;
         }
         if let Ok((Some(Message::Hello(hello)), _)) = Message::decode(bytes) {
-            self.handle_own_identity_hello(hello.incarnation);
+            self.handle_hello_with_own_id(hello.incarnation);
         }
     }
 
-    fn handle_own_identity_hello(&mut self, incarnation: Incarnation) {
-        if incarnation == self.membership.own_contact().incarnation {
+    fn handle_hello_with_own_id(&mut self, incarnation: Incarnation) {
+        if incarnation == self.membership.own_swim_identity().incarnation {
             for reflection in core::mem::take(&mut self.self_connections.open) {
                 reflection.address.into_iter().for_each(|address| self.dialling.mark_as_own_address(address));
                 self.close_self_connection(reflection.connection, None);

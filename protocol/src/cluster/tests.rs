@@ -5,104 +5,109 @@ use alloc::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::message::{Hello, Member, MemberState};
+use crate::message::{Hello, MemberListEntry, MemberState};
 use crate::output::PeerFault;
-use crate::wire::{Appended, BoundedBytes, BoundedVec, ExtendedVec};
+use crate::wire::{BoundedBytes, BoundedVec, OptionalTrailingField, VecWithAppendedFields};
 
 const PEER: NodeId = NodeId([9; 16]);
 const KEY: Key = Key([3; 16]);
 
-fn at(millis: u64) -> Instant {
+fn instant_at(millis: u64) -> Instant {
     Instant::from_micros(millis * 1000)
 }
 
-fn lone_cluster() -> Cluster {
-    Cluster::new(Config::default(), NodeId([1; 16]), Incarnation(5), 1, at(0))
+fn cluster_without_peers() -> Cluster {
+    Cluster::new(Config::default(), NodeId([1; 16]), Incarnation(5), 1, instant_at(0))
 }
 
-fn outputs(cluster: &mut Cluster) -> Vec<Output> {
+fn take_outputs(cluster: &mut Cluster) -> Vec<Output> {
     core::iter::from_fn(|| cluster.poll_output()).collect()
 }
 
 /// Returns a node that has exchanged `Hello` messages with `PEER`.
 fn cluster_with_peer() -> Cluster {
-    let mut cluster = lone_cluster();
+    let mut cluster = cluster_without_peers();
     connect_peer(&mut cluster, PEER);
-    outputs(&mut cluster);
+    take_outputs(&mut cluster);
     cluster
 }
 
 /// Connects `peer` and delivers its `Hello`.
 fn connect_peer(cluster: &mut Cluster, peer: NodeId) {
     let connection = ConnectionId(1);
-    cluster.handle(at(1), Input::Connected { peer, connection, address: None, dialled: false });
+    cluster.handle(instant_at(1), Input::Connected { peer, connection, address: None, dialled: false });
     let hello = Hello {
         version: VERSION,
-        oldest: VERSION_OLDEST,
+        oldest: PROTOCOL_VERSION_MIN,
         incarnation: Incarnation(7),
         addresses: BoundedVec::truncated(["192.0.2.9:3142".parse().unwrap()]),
         yours: Incarnation(0),
         members: 0,
-        name: Appended(BoundedBytes::truncated(b"lab9")),
-        client_port: Appended(8080),
+        name: OptionalTrailingField(BoundedBytes::truncated(b"lab9")),
+        client_port: OptionalTrailingField(8080),
     };
-    cluster.handle(at(2), Input::Received { from: peer, bytes: Message::Hello(hello).encode() });
+    cluster.handle(instant_at(2), Input::Received { from: peer, bytes: Message::Hello(hello).encode() });
 }
 
 /// Returns the status summary of a node with an empty cache.
-fn head(node: NodeId) -> Head {
+fn empty_cache_status(node: NodeId) -> NodeStatusSummary {
     let epoch = Incarnation(7);
-    Head { node, epoch, beat: 0, sequence: 0, count: 0, load: 0, free_space: 9, draining: false, bytes: 0 }
+    NodeStatusSummary { node, epoch, beat: 0, sequence: 0, count: 0, load: 0, free_space: 9, draining: false, bytes: 0 }
 }
 
 #[test]
 fn bye_message_is_reported_as_goodbye() {
     let mut cluster = cluster_with_peer();
     let bytes = Message::Bye(Incarnation(7)).encode();
-    cluster.handle(at(3), Input::Received { from: PEER, bytes });
-    assert!(outputs(&mut cluster).contains(&Output::Goodbye(PEER)));
+    cluster.handle(instant_at(3), Input::Received { from: PEER, bytes });
+    assert!(take_outputs(&mut cluster).contains(&Output::Goodbye(PEER)));
 }
 
 #[test]
 fn node_without_peers_grants_leases_and_revalidations_immediately() {
-    let mut cluster = lone_cluster();
-    cluster.handle(at(0), Input::RequestLease { key: KEY, broken: None, details: LeaseDetails::default() });
-    cluster.handle(at(0), Input::QueryFreshness { key: KEY, age: Duration::ZERO });
-    let outputs = outputs(&mut cluster);
+    let mut cluster = cluster_without_peers();
+    cluster
+        .handle(instant_at(0), Input::RequestLease { key: KEY, broken: None, details: LeaseRequestDetails::default() });
+    cluster.handle(instant_at(0), Input::QueryFreshness { key: KEY, age: Duration::ZERO });
+    let outputs = take_outputs(&mut cluster);
     assert!(outputs.contains(&Output::Granted { key: KEY, shared: true }));
     assert!(outputs.contains(&Output::Revalidate(KEY)));
-    assert!(cluster.plan_fetch(KEY).sources.is_empty());
+    assert!(cluster.plan_download_from_peers(KEY).sources.is_empty());
 }
 
 #[test]
 fn new_node_delays_lease_requests_until_each_peer_sends_its_status() {
     let mut cluster = cluster_with_peer();
     let other = NodeId([8; 16]);
-    let listed = |node| Member {
+    let listed = |node| MemberListEntry {
         node,
         incarnation: Incarnation(7),
         refutations: 0,
         state: MemberState::Alive,
         addresses: BoundedVec::truncated([]),
-        head: Some(head(node)),
+        head: Some(empty_cache_status(node)),
         name: BoundedBytes::truncated(b""),
         client_port: 0,
     };
-    let list = Message::Members(ExtendedVec::truncated([listed(PEER), listed(other)])).encode();
-    cluster.handle(at(3), Input::Received { from: PEER, bytes: list });
+    let list = Message::Members(VecWithAppendedFields::truncated([listed(PEER), listed(other)])).encode();
+    cluster.handle(instant_at(3), Input::Received { from: PEER, bytes: list });
     connect_peer(&mut cluster, other);
-    cluster.handle(at(4), Input::RequestLease { key: KEY, broken: None, details: LeaseDetails::default() });
+    cluster
+        .handle(instant_at(4), Input::RequestLease { key: KEY, broken: None, details: LeaseRequestDetails::default() });
     let lease_requests = |cluster: &mut Cluster| {
         let is_lease_request = |output: &Output| match output {
             Output::Send { frame, .. } => matches!(Message::decode(frame), Ok((Some(Message::LeaseRequest(..)), _))),
             output => matches!(output, Output::Granted { .. }),
         };
-        outputs(cluster).iter().filter(|output| is_lease_request(output)).count()
+        take_outputs(cluster).iter().filter(|output| is_lease_request(output)).count()
     };
     assert_eq!(lease_requests(&mut cluster), 0, "the second peer may have the object");
     cluster.handle(
-        at(5),
-        Input::Received { from: other, bytes: Message::Heads(ExtendedVec::truncated([head(other)])).encode() },
+        instant_at(5),
+        Input::Received {
+            from: other,
+            bytes: Message::Heads(VecWithAppendedFields::truncated([empty_cache_status(other)])).encode(),
+        },
     );
     assert_eq!(lease_requests(&mut cluster), 1);
 }
@@ -110,9 +115,11 @@ fn new_node_delays_lease_requests_until_each_peer_sends_its_status() {
 #[test]
 fn status_shows_name_addresses_and_cache_size_of_a_peer() {
     let mut cluster = cluster_with_peer();
-    let head = Head { beat: 1, sequence: 3, count: 3, bytes: 7 << 30, ..head(PEER) };
-    cluster
-        .handle(at(3), Input::Received { from: PEER, bytes: Message::Heads(ExtendedVec::truncated([head])).encode() });
+    let head = NodeStatusSummary { beat: 1, sequence: 3, count: 3, bytes: 7 << 30, ..empty_cache_status(PEER) };
+    cluster.handle(
+        instant_at(3),
+        Input::Received { from: PEER, bytes: Message::Heads(VecWithAppendedFields::truncated([head])).encode() },
+    );
     let clients = Some("192.0.2.9:8080".parse().unwrap());
     let status = cluster.status();
     let member = &status.members[0];
@@ -124,11 +131,11 @@ fn status_shows_name_addresses_and_cache_size_of_a_peer() {
 
 #[test]
 fn small_load_changes_publish_no_status_update() {
-    let mut cluster = lone_cluster();
+    let mut cluster = cluster_without_peers();
     let mut beat = |seconds: u64, load, free_space| {
-        cluster.handle(at(seconds * 1000), Input::Load { load, free_space, bytes: 0 });
-        cluster.handle(at(seconds * 1000 + 500), Input::Tick);
-        cluster.own_head().beat
+        cluster.handle(instant_at(seconds * 1000), Input::Load { load, free_space, bytes: 0 });
+        cluster.handle(instant_at(seconds * 1000 + 500), Input::Tick);
+        cluster.own_status_summary().beat
     };
     let first = beat(1, 0, 9);
     assert_eq!((2..20).map(|seconds| beat(seconds, (seconds % 2) as u8, 9)).max(), Some(first));
@@ -139,10 +146,10 @@ fn small_load_changes_publish_no_status_update() {
 #[test]
 fn drain_is_announced_immediately() {
     let mut cluster = cluster_with_peer();
-    cluster.handle(at(10), Input::Drain(true));
+    cluster.handle(instant_at(10), Input::Drain(true));
     let told = |cluster: &mut Cluster| {
         let heads = |output| match output {
-            Output::Send { to: PEER, frame, lane: crate::Lane::Stream } => {
+            Output::Send { to: PEER, frame, lane: crate::MessageTransport::Stream } => {
                 Message::decode(&frame).ok().map(|(message, _)| message)
             }
             _ => None,
@@ -151,57 +158,67 @@ fn drain_is_announced_immediately() {
             Some(Message::Heads(heads)) => Some(heads[0].draining),
             _ => None,
         };
-        outputs(cluster).into_iter().filter_map(heads).find_map(draining)
+        take_outputs(cluster).into_iter().filter_map(heads).find_map(draining)
     };
     assert_eq!(told(&mut cluster), Some(true));
-    cluster.handle(at(11), Input::Drain(true));
+    cluster.handle(instant_at(11), Input::Drain(true));
     assert_eq!(told(&mut cluster), None, "the drain was already announced");
-    cluster.handle(at(12), Input::Drain(false));
+    cluster.handle(instant_at(12), Input::Drain(false));
     assert_eq!(told(&mut cluster), Some(false));
 }
 
 #[test]
 fn node_that_has_left_produces_no_output() {
     let mut cluster = cluster_with_peer();
-    cluster.handle(at(10), Input::Leave);
-    assert!(outputs(&mut cluster).iter().any(|output| matches!(output, Output::Send { to: PEER, .. })));
-    cluster.handle(at(20), Input::RequestLease { key: KEY, broken: None, details: LeaseDetails::default() });
-    assert_eq!((outputs(&mut cluster), cluster.poll_deadline()), (vec![], None));
+    cluster.handle(instant_at(10), Input::Leave);
+    assert!(take_outputs(&mut cluster).iter().any(|output| matches!(output, Output::Send { to: PEER, .. })));
+    cluster.handle(
+        instant_at(20),
+        Input::RequestLease { key: KEY, broken: None, details: LeaseRequestDetails::default() },
+    );
+    assert_eq!((take_outputs(&mut cluster), cluster.poll_deadline()), (vec![], None));
 }
 
 #[test]
 fn peer_without_hello_is_disconnected() {
-    let mut cluster = lone_cluster();
+    let mut cluster = cluster_without_peers();
     let connection = ConnectionId(1);
-    cluster.handle(at(1), Input::Connected { peer: PEER, connection, address: None, dialled: false });
-    while let Some(deadline) = cluster.poll_deadline().filter(|deadline| *deadline < at(8000)) {
+    cluster.handle(instant_at(1), Input::Connected { peer: PEER, connection, address: None, dialled: false });
+    while let Some(deadline) = cluster.poll_deadline().filter(|deadline| *deadline < instant_at(8000)) {
         cluster.handle(deadline, Input::Tick);
     }
-    assert!(outputs(&mut cluster).contains(&Output::Disconnect { peer: PEER, connection, why: PeerFault::Silent }));
+    assert!(take_outputs(&mut cluster).contains(&Output::Disconnect {
+        peer: PEER,
+        connection,
+        why: PeerFault::Silent
+    }));
 }
 
 #[test]
 fn own_address_is_not_dialled_again() {
-    let mut cluster = lone_cluster();
+    let mut cluster = cluster_without_peers();
     let address = "192.0.2.1:3142".parse().unwrap();
-    cluster.handle(at(0), Input::Discovered { address, peer: None });
-    assert_eq!(outputs(&mut cluster), [Output::Dial(address)]);
+    cluster.handle(instant_at(0), Input::Discovered { address, peer: None });
+    assert_eq!(take_outputs(&mut cluster), [Output::Dial(address)]);
     let (peer, connection) = (cluster.own_node_id(), ConnectionId(1));
-    cluster.handle(at(1), Input::Connected { peer, connection, address: Some(address), dialled: true });
-    let [Output::Send { frame, .. }] = &outputs(&mut cluster)[..] else { panic!("expected one Hello") };
-    cluster.handle(at(1), Input::Received { from: peer, bytes: frame.clone() });
-    assert_eq!(outputs(&mut cluster), [Output::Disconnect { peer, connection, why: PeerFault::SelfConnection }]);
-    cluster.handle(at(2), Input::Discovered { address, peer: None });
-    cluster.handle(at(60_000), Input::Tick);
-    assert!(!outputs(&mut cluster).contains(&Output::Dial(address)));
+    cluster.handle(instant_at(1), Input::Connected { peer, connection, address: Some(address), dialled: true });
+    let [Output::Send { frame, .. }] = &take_outputs(&mut cluster)[..] else { panic!("expected one Hello") };
+    cluster.handle(instant_at(1), Input::Received { from: peer, bytes: frame.clone() });
+    assert_eq!(take_outputs(&mut cluster), [Output::Disconnect { peer, connection, why: PeerFault::SelfConnection }]);
+    cluster.handle(instant_at(2), Input::Discovered { address, peer: None });
+    cluster.handle(instant_at(60_000), Input::Tick);
+    assert!(!take_outputs(&mut cluster).contains(&Output::Dial(address)));
 }
 
 #[test]
 fn earlier_time_does_not_move_the_clock_back() {
     let mut cluster = cluster_with_peer();
-    cluster.handle(at(5000), Input::Tick);
-    cluster.handle(at(10), Input::RequestLease { key: KEY, broken: None, details: LeaseDetails::default() });
-    assert!(cluster.poll_deadline() >= Some(at(5000)));
+    cluster.handle(instant_at(5000), Input::Tick);
+    cluster.handle(
+        instant_at(10),
+        Input::RequestLease { key: KEY, broken: None, details: LeaseRequestDetails::default() },
+    );
+    assert!(cluster.poll_deadline() >= Some(instant_at(5000)));
 }
 
 /// Returns the messages in `outputs` that are addressed to `peer`.
@@ -218,7 +235,7 @@ fn messages_to(peer: NodeId, outputs: Vec<Output>) -> Vec<Message> {
 fn key_coordinated_by(node: NodeId) -> Key {
     (0..=u8::MAX)
         .map(|n| Key([n; 16]))
-        .find(|key| crate::rendezvous::coordinator(*key, [NodeId([1; 16]), PEER]) == Some(node))
+        .find(|key| crate::rendezvous::coordinator_for_key(*key, [NodeId([1; 16]), PEER]) == Some(node))
         .unwrap()
 }
 
@@ -227,26 +244,27 @@ fn completed_copy_is_reported_to_the_coordinator_and_used_as_a_source() {
     let other = NodeId([8; 16]);
     let mut cluster = cluster_with_peer();
     let key = key_coordinated_by(PEER);
-    cluster.handle(at(10), Input::Received { from: PEER, bytes: Message::Copy(key, other).encode() });
-    assert!(outputs(&mut cluster).contains(&Output::Copy { key, from: other }));
-    cluster.handle(at(11), Input::Stored(key));
-    outputs(&mut cluster);
-    cluster.handle(at(11), Input::Copied { key, done: true });
-    let output = messages_to(PEER, outputs(&mut cluster));
+    cluster.handle(instant_at(10), Input::Received { from: PEER, bytes: Message::Copy(key, other).encode() });
+    assert!(take_outputs(&mut cluster).contains(&Output::Copy { key, from: other }));
+    cluster.handle(instant_at(11), Input::Stored(key));
+    take_outputs(&mut cluster);
+    cluster.handle(instant_at(11), Input::Copied { key, done: true });
+    let output = messages_to(PEER, take_outputs(&mut cluster));
     assert_eq!(output, [Message::Ended(key, true), Message::Copied(key, true)]);
-    // If the node is asked to copy an object that it already has, it still tells the coordinator that it has the
-    // object. The copy request shows that the requester did not know.
-    cluster.handle(at(12), Input::Received { from: PEER, bytes: Message::Copy(key, other).encode() });
-    assert_eq!(messages_to(PEER, outputs(&mut cluster)), [Message::Ended(key, true), Message::Copied(key, true)]);
+    // If the node is asked to copy an object that it already has, it still reports the object to the node that grants
+    // the object's download leases. The copy request shows that other nodes do not know of this copy yet.
+    cluster.handle(instant_at(12), Input::Received { from: PEER, bytes: Message::Copy(key, other).encode() });
+    assert_eq!(messages_to(PEER, take_outputs(&mut cluster)), [Message::Ended(key, true), Message::Copied(key, true)]);
 
     let mut coordinator = cluster_with_peer();
     connect_peer(&mut coordinator, other);
-    outputs(&mut coordinator);
+    take_outputs(&mut coordinator);
     let key = key_coordinated_by(coordinator.own_node_id());
-    coordinator.handle(at(10), Input::Received { from: other, bytes: Message::Ended(key, true).encode() });
-    coordinator.handle(at(11), Input::Received { from: PEER, bytes: Message::LeaseRequest(key, None).encode() });
-    let verdict = Message::Verdict(key, crate::message::LeaseVerdict::Follow(other));
-    assert_eq!(messages_to(PEER, outputs(&mut coordinator)), [verdict]);
+    coordinator.handle(instant_at(10), Input::Received { from: other, bytes: Message::Ended(key, true).encode() });
+    coordinator
+        .handle(instant_at(11), Input::Received { from: PEER, bytes: Message::LeaseRequest(key, None).encode() });
+    let verdict = Message::Verdict(key, crate::message::LeaseDecision::Follow(other));
+    assert_eq!(messages_to(PEER, take_outputs(&mut coordinator)), [verdict]);
 }
 
 /// Two connected nodes, and a record of all frames that the second has sent to the first.
@@ -259,12 +277,12 @@ struct ConnectedNodePair {
 
 impl ConnectedNodePair {
     fn new() -> Self {
-        let new = |number| Cluster::new(Config::default(), NodeId([number; 16]), Incarnation(5), 1, at(0));
+        let new = |number| Cluster::new(Config::default(), NodeId([number; 16]), Incarnation(5), 1, instant_at(0));
         let mut pair = Self { first: new(1), second: new(9), said: Vec::new(), now: 0 };
         let connection = ConnectionId(1);
         let (first, second) = (pair.first.own_node_id(), pair.second.own_node_id());
-        pair.first.handle(at(0), Input::Connected { peer: second, connection, address: None, dialled: false });
-        pair.second.handle(at(0), Input::Connected { peer: first, connection, address: None, dialled: true });
+        pair.first.handle(instant_at(0), Input::Connected { peer: second, connection, address: None, dialled: false });
+        pair.second.handle(instant_at(0), Input::Connected { peer: first, connection, address: None, dialled: true });
         pair.run(1000);
         pair
     }
@@ -273,17 +291,17 @@ impl ConnectedNodePair {
         let end = self.now + millis;
         while self.now < end {
             let (first, second) = (self.first.own_node_id(), self.second.own_node_id());
-            self.first.handle(at(self.now), Input::Tick);
-            self.second.handle(at(self.now), Input::Tick);
-            for output in outputs(&mut self.first) {
+            self.first.handle(instant_at(self.now), Input::Tick);
+            self.second.handle(instant_at(self.now), Input::Tick);
+            for output in take_outputs(&mut self.first) {
                 if let Output::Send { frame, .. } = output {
-                    self.second.handle(at(self.now), Input::Received { from: first, bytes: frame });
+                    self.second.handle(instant_at(self.now), Input::Received { from: first, bytes: frame });
                 }
             }
-            for output in outputs(&mut self.second) {
+            for output in take_outputs(&mut self.second) {
                 if let Output::Send { frame, .. } = output {
                     self.said.push(frame.clone());
-                    self.first.handle(at(self.now), Input::Received { from: second, bytes: frame });
+                    self.first.handle(instant_at(self.now), Input::Received { from: second, bytes: frame });
                 }
             }
             self.now += 1;
@@ -294,18 +312,19 @@ impl ConnectedNodePair {
 #[test]
 fn only_one_of_two_nodes_with_an_object_may_evict_it() {
     let mut pair = ConnectedNodePair::new();
-    let spare = |pair: &ConnectedNodePair| [pair.first.is_redundant_copy(KEY), pair.second.is_redundant_copy(KEY)];
-    pair.first.handle(at(pair.now), Input::Stored(KEY));
+    let spare =
+        |pair: &ConnectedNodePair| [pair.first.is_own_copy_redundant(KEY), pair.second.is_own_copy_redundant(KEY)];
+    pair.first.handle(instant_at(pair.now), Input::Stored(KEY));
     pair.run(1000);
     assert_eq!(spare(&pair), [false, true], "a copy on the second node would be redundant");
-    pair.second.handle(at(pair.now), Input::Stored(KEY));
+    pair.second.handle(instant_at(pair.now), Input::Stored(KEY));
     pair.run(1000);
     assert_eq!(spare(&pair), [false, true]);
-    pair.first.handle(at(pair.now), Input::Drain(true));
+    pair.first.handle(instant_at(pair.now), Input::Drain(true));
     pair.run(1000);
     assert_eq!(spare(&pair), [false, false], "a draining node's copy does not count");
-    pair.first.handle(at(pair.now), Input::Drain(false));
-    pair.first.handle(at(pair.now), Input::Removed(KEY));
+    pair.first.handle(instant_at(pair.now), Input::Drain(false));
+    pair.first.handle(instant_at(pair.now), Input::Removed(KEY));
     pair.run(1000);
     assert_eq!(spare(&pair), [false, false], "the only copy is not redundant");
 }
@@ -314,28 +333,28 @@ fn only_one_of_two_nodes_with_an_object_may_evict_it() {
 fn replayed_messages_change_nothing() {
     let mut pair = ConnectedNodePair::new();
     let (peer, third) = (pair.second.own_node_id(), NodeId([8; 16]));
-    let sources = |pair: &ConnectedNodePair| pair.first.plan_fetch(KEY).sources.len();
-    pair.second.handle(at(pair.now), Input::Stored(KEY));
+    let sources = |pair: &ConnectedNodePair| pair.first.plan_download_from_peers(KEY).sources.len();
+    pair.second.handle(instant_at(pair.now), Input::Stored(KEY));
     pair.run(1000);
     assert_eq!(sources(&pair), 1);
-    pair.second.handle(at(pair.now), Input::Removed(KEY));
+    pair.second.handle(instant_at(pair.now), Input::Removed(KEY));
     pair.run(1000);
     assert_eq!(sources(&pair), 0);
 
     connect_peer(&mut pair.first, third);
-    outputs(&mut pair.first);
+    take_outputs(&mut pair.first);
     let known = |pair: &ConnectedNodePair| {
         pair.first.status().members.iter().map(|member| (member.node, member.head)).collect::<Vec<_>>()
     };
     let before = known(&pair);
     let message = core::mem::take(&mut pair.said);
     let kinds: Vec<u8> = message.iter().map(|frame| frame[0]).collect();
-    // The recording includes `Hello`, `Swim`, `Heads`, `Delta` and `Page` messages.
+    // The recorded traffic includes the message kinds `Hello`, `Swim`, `Heads`, `Delta` and `Page`.
     assert!([1, 2, 4, 6, 8].iter().all(|kind| kinds.contains(kind)), "{kinds:?}");
     for (from, bytes) in [peer, third].into_iter().flat_map(|from| message.iter().map(move |bytes| (from, bytes))) {
-        pair.first.handle(at(pair.now), Input::Received { from, bytes: bytes.clone() });
+        pair.first.handle(instant_at(pair.now), Input::Received { from, bytes: bytes.clone() });
         let wrong = |output: &Output| matches!(output, Output::Misbehaved { .. } | Output::Disconnect { .. });
-        assert!(!outputs(&mut pair.first).iter().any(wrong), "{from:?} {bytes:?}");
+        assert!(!take_outputs(&mut pair.first).iter().any(wrong), "{from:?} {bytes:?}");
         assert_eq!(sources(&pair), 0);
     }
     assert_eq!(known(&pair), before);
@@ -350,9 +369,9 @@ proptest! {
     fn arbitrary_bytes_do_not_panic_and_the_fourth_offence_bans_the_peer(packets in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..60), 1..40)) {
         let mut cluster = cluster_with_peer();
         for (number, bytes) in packets.into_iter().enumerate() {
-            cluster.handle(at(10 + number as u64), Input::Received { from: PEER, bytes });
+            cluster.handle(instant_at(10 + number as u64), Input::Received { from: PEER, bytes });
         }
-        let outputs = outputs(&mut cluster);
+        let outputs = take_outputs(&mut cluster);
         let offences = outputs.iter().filter(|output| matches!(output, Output::Misbehaved { .. })).count();
         let aside = outputs.iter().any(|output| matches!(output, Output::Disconnect { why: PeerFault::Banned, .. }));
         prop_assert!(offences <= 4);
@@ -365,10 +384,10 @@ proptest! {
         let mut cluster = cluster_with_peer();
         for (number, (kind, body)) in kinds.into_iter().enumerate() {
             let bytes = crate::wire::encode_frame(kind, &body);
-            cluster.handle(at(10 + number as u64 * 3000), Input::Received { from: PEER, bytes });
+            cluster.handle(instant_at(10 + number as u64 * 3000), Input::Received { from: PEER, bytes });
             let connection = ConnectionId(number as u64 + 2);
-            cluster.handle(at(11 + number as u64 * 3000), Input::Connected { peer: PEER, connection, address: None, dialled: true });
-            prop_assert!(outputs(&mut cluster).len() < 1000);
+            cluster.handle(instant_at(11 + number as u64 * 3000), Input::Connected { peer: PEER, connection, address: None, dialled: true });
+            prop_assert!(take_outputs(&mut cluster).len() < 1000);
         }
     }
 }

@@ -1,31 +1,33 @@
-//! Feeds measurements into [`crate::zones::Zones`], exchanges zone reports with the peers, and answers queries about
-//! zones.
+//! Connects the state machine to [`crate::zones::Zones`], which groups the nodes that have a fast network between them
+//! into zones. Passes link measurements on, exchanges zone names and transfer rates with the peers, and answers queries
+//! about zones.
 
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::net::SocketAddr;
 use core::time::Duration;
 
-use super::peers::Peers;
-use super::{Cluster, PEER_CHECK_INTERVAL_MIN};
+use super::peers::PeerConnections;
+use super::{Cluster, PEER_SCAN_INTERVAL_MIN};
 use crate::identity::{Key, NodeId};
-use crate::message::{Measurement, Message, ZoneReport};
+use crate::message::{LinkMeasurement, Message, ZoneReport};
 use crate::output::Output;
 use crate::time::Instant;
-use crate::zones::{Path, Zones, has_zone_report_changed};
+use crate::zones::{PeerPathStats, Zones, has_zone_report_changed};
 
-/// The minimum interval between two messages in which this node reports its zone and capacity to all peers.
+/// The minimum interval between two messages in which this node tells all peers the name of its zone and the rate at
+/// which it can serve clients.
 const ZONE_REPORT_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// The interval in seconds at which the zones are recomputed even if nothing has changed, because measured rates
 /// expire.
-const ZONE_REFRESH_SECONDS: u64 = 60;
+const ZONE_RECOMPUTE_INTERVAL_SECONDS: u64 = 60;
 /// No node can detect a peer's failure faster than this. If another node reports a peer as down although this node
 /// received a message from that peer within this time, the report is verified before it is accepted.
 const FAILURE_DETECTION_TIME_MIN: Duration = Duration::from_secs(1);
 
-/// A node's zone and capacity, as this node sees them.
+/// What the local node knows about one node's place in the network: its zone, its transfer rates and its addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NodeDetails {
+pub struct NodeNetworkInfo {
     /// The node's ID.
     pub node: NodeId,
     /// The name of the node's zone: the configured name, or else the alphabetically first node name in that zone. It is
@@ -51,8 +53,8 @@ pub struct NodeDetails {
 }
 
 impl Cluster {
-    /// Returns the details of this node or of a peer.
-    pub fn node_details(&self, node: NodeId) -> NodeDetails {
+    /// Returns the zone, transfer rates and client addresses of `node`, which can be this node or a peer.
+    pub fn node_network_info(&self, node: NodeId) -> NodeNetworkInfo {
         let own = (node == self.own).then(|| self.own_zone_report());
         let (report, is_near) =
             (own.as_ref().or_else(|| self.zones.zone_report_of(node)), !self.zones.is_in_other_zone(node));
@@ -62,49 +64,53 @@ impl Cluster {
             _ => self.name_of(node).map_or_else(|| node.to_string(), String::from),
         };
         let profile = if node == self.own { Some(self.own_profile()) } else { self.profiles.get(&node).cloned() };
-        NodeDetails {
+        NodeNetworkInfo {
             node,
             zone,
             is_near,
-            weight: self.zones.client_selection_weight(node, report.map(|report| report.weight)),
+            weight: self.zones.load_balancing_weight(node, report.map(|report| report.weight)),
             interface_speed: report.and_then(|report| report.interface_speed),
-            upstream_rate: self.zones.upstream_rate(node),
-            link_rate: self.zones.link_rate(node),
+            upstream_rate: self.zones.upstream_rate_in_zone_of(node),
+            link_rate: self.zones.transfer_rate_from_zone_of(node),
             is_parent: self.zones.is_in_parent_zone(node),
             version: report.map(|report| report.version.to_string()),
-            client_addresses: profile.unwrap_or_default().client_addresses(),
+            client_addresses: profile.unwrap_or_default().addresses_for_clients(),
         }
     }
 
-    /// Returns the details of the nodes that can serve clients, including this one, ordered by ID.
-    pub fn serving_nodes(&self) -> Vec<NodeDetails> {
-        self.nodes_for_clients().into_iter().map(|(_, node, _)| self.node_details(node)).collect()
+    /// Returns the zone, transfer rates and client addresses of each node to which new clients can be sent, ordered by
+    /// ID. These are this node and its live, connected peers, except draining nodes.
+    pub fn client_facing_node_infos(&self) -> Vec<NodeNetworkInfo> {
+        self.nodes_accepting_clients().into_iter().map(|(_, node, _)| self.node_network_info(node)).collect()
     }
 
-    /// Returns whether the site has more than one zone.
+    /// Returns whether slow links divide the site's nodes into several groups (zones), or different zone names are
+    /// configured.
     pub fn has_multiple_zones(&self) -> bool {
         self.zones.view.has_multiple_zones()
     }
 
-    /// Returns whether `peer` is in another zone.
+    /// Returns whether `peer` is outside this node's zone, which is the group of nodes that have a fast network between
+    /// them.
     pub fn is_in_other_zone(&self, peer: NodeId) -> bool {
         self.zones.is_in_other_zone(peer)
     }
 
     /// Returns how long to allow for a response from `peer`. No timeout for that peer should be shorter. The result is
     /// zero for a responsive peer on the same LAN, for which the normal timeouts are sufficient.
-    pub fn response_time(&self, peer: NodeId) -> Duration {
-        self.membership.response_times().for_peer(peer)
+    pub fn response_timeout_for(&self, peer: NodeId) -> Duration {
+        self.membership.response_timeouts().for_peer(peer)
     }
 
-    /// Returns the highest [`Self::response_time`] of all peers.
-    pub fn longest_response_time(&self) -> Duration {
-        self.membership.response_times().longest()
+    /// Returns how long to allow for a response from the peer that is slowest to reach. See
+    /// [`Self::response_timeout_for`].
+    pub fn longest_response_timeout(&self) -> Duration {
+        self.membership.response_timeouts().longest()
     }
 
     /// Returns a node of another zone that can download `key` if upstream is unreachable from this node.
-    pub fn fallback_downloader_for(&self, key: Key) -> Option<NodeId> {
-        self.zones.fallback_downloader_for(key)
+    pub fn node_for_upstream_fallback(&self, key: Key) -> Option<NodeId> {
+        self.zones.node_for_upstream_fallback(key)
     }
 
     /// Returns whether downloads from upstream cross a busy link to another zone, in which case background downloads
@@ -113,69 +119,75 @@ impl Cluster {
         self.zones.is_link_to_upstream_busy()
     }
 
-    pub(super) fn record_round_trips(&mut self, peer: NodeId, path: Path) {
+    pub(super) fn record_round_trips(&mut self, peer: NodeId, path: PeerPathStats) {
         if self.zones.record_round_trips(self.now, peer, path) {
-            self.schedule_zone_refresh();
+            self.schedule_zone_recomputation();
         }
-        self.update_response_time(peer);
+        self.update_response_timeout(peer);
     }
 
     pub(super) fn handle_zone_report(&mut self, from: NodeId, report: ZoneReport) {
         self.zones.record_zone_report(self.now, from, report);
-        self.update_response_time(from);
-        self.schedule_zone_refresh();
+        self.update_response_timeout(from);
+        self.schedule_zone_recomputation();
     }
 
-    pub(super) fn record_download(&mut self, source: Option<NodeId>, bytes: u64, took: Duration) {
+    pub(super) fn record_download_rate(&mut self, source: Option<NodeId>, bytes: u64, took: Duration) {
         if source.is_some_and(|peer| !self.is_in_other_zone(peer)) {
             return;
         }
-        if let (Some(measurement), Some(peer)) = (self.zones.record_download(self.now, source, bytes, took), source) {
+        if let (Some(measurement), Some(peer)) =
+            (self.zones.record_download_rate(self.now, source, bytes, took), source)
+        {
             self.share_link_measurement(peer, measurement);
         }
-        self.schedule_zone_refresh();
+        self.schedule_zone_recomputation();
     }
 
-    pub(super) fn record_link_probe(&mut self, peer: NodeId, took: Duration) {
-        let measurement = self.zones.evaluate_probe(peer, took);
+    pub(super) fn record_link_speed_test(&mut self, peer: NodeId, took: Duration) {
+        let measurement = self.zones.evaluate_speed_test(peer, took);
         self.record_link_measurement(peer, measurement);
         self.share_link_measurement(peer, measurement);
     }
 
     /// Records a measurement of the link to `peer`, made by this node or by another node of its zone.
-    pub(super) fn record_link_measurement(&mut self, peer: NodeId, measurement: Measurement) {
-        for moved in self.zones.record_measurement(self.now, peer, measurement) {
-            self.update_response_time(moved);
+    pub(super) fn record_link_measurement(&mut self, peer: NodeId, measurement: LinkMeasurement) {
+        for moved in self.zones.record_link_measurement(self.now, peer, measurement) {
+            self.update_response_timeout(moved);
         }
-        self.schedule_zone_refresh();
+        self.schedule_zone_recomputation();
     }
 
     /// Sends a measurement of the link to `peer` to the other nodes that use the same link. A download rate goes to all
     /// nodes of this zone. The result of a link speed test (probe) goes only to the zone's nodes in this node's subnet.
-    fn share_link_measurement(&mut self, peer: NodeId, measurement: Measurement) {
+    fn share_link_measurement(&mut self, peer: NodeId, measurement: LinkMeasurement) {
         let zones = &self.zones;
         let uses_link = |node: &NodeId| match measurement {
-            Measurement::Rate(_) => true,
-            Measurement::Probe { .. } => zones.path(*node).is_some_and(|path| path.is_on_link),
+            LinkMeasurement::Rate(_) => true,
+            LinkMeasurement::Probe { .. } => zones.path_stats(*node).is_some_and(|path| path.is_on_link),
         };
         for neighbour in zones.view.coordinators.iter().copied().filter(uses_link).filter(|node| *node != self.own) {
             self.out.send(neighbour, Message::Measured(peer, measurement));
         }
     }
 
-    fn update_response_time(&mut self, peer: NodeId) {
-        if let Some(path) = self.zones.path(peer).filter(|_| self.peers.is_connected(peer)) {
-            self.membership.response_times_mut().record(peer, path.round_trip, self.zones.is_in_other_zone(peer));
+    fn update_response_timeout(&mut self, peer: NodeId) {
+        if let Some(path) = self.zones.path_stats(peer).filter(|_| self.peers.is_connected(peer)) {
+            self.membership.response_timeouts_mut().record_round_trip(
+                peer,
+                path.round_trip,
+                self.zones.is_in_other_zone(peer),
+            );
         }
     }
 
     /// Schedules a recomputation of the zones. Changes are batched, because a recomputation visits all peers.
-    pub(super) fn schedule_zone_refresh(&mut self) {
-        self.zones_due_at = self.zones_due_at.or(Some(self.now.max(self.zones_refreshed_at + PEER_CHECK_INTERVAL_MIN)));
+    pub(super) fn schedule_zone_recomputation(&mut self) {
+        self.zones_due_at = self.zones_due_at.or(Some(self.now.max(self.zones_refreshed_at + PEER_SCAN_INTERVAL_MIN)));
     }
 
-    /// Regroups the peers into zones if anything has changed.
-    pub(super) fn refresh_zones(&mut self) {
+    /// Recomputes which peers share a zone and through which zone this node downloads, if a change has scheduled that.
+    pub(super) fn recompute_zones_if_changed(&mut self) {
         if self.zones_due_at.take().is_none() {
             return;
         }
@@ -187,7 +199,7 @@ impl Cluster {
         };
         let coordinators_before = core::mem::take(&mut self.zones.view.coordinators);
         let before = (self.zones.view.zone_count(), self.zones.view.parent.clone());
-        self.zones.rebuild_view(self.now, &self.coordinators, name_of);
+        self.zones.rebuild_topology(self.now, &self.coordinators, name_of);
         let (zones, parent) = (self.zones.view.zone_count(), self.zones.view.parent.clone());
         if (zones, &parent) != (before.0, &before.1) {
             self.out.push(Output::ZonesChanged { zones, own: self.zones.view.name.clone(), parent });
@@ -195,29 +207,31 @@ impl Cluster {
         if self.zones.view.coordinators != coordinators_before {
             self.zone_leases.schedule_immediate_renewal(self.now);
         }
-        self.send_due_zone_report_and_probe();
+        self.send_due_zone_messages();
     }
 
     /// Periodically regroups the peers into zones, and sends any zone report or link speed test that is due. Call this
     /// once per second.
-    pub(super) fn maintain_zones(&mut self) {
-        if self.ticks.is_multiple_of(ZONE_REFRESH_SECONDS) {
-            self.schedule_zone_refresh();
+    pub(super) fn run_zone_housekeeping(&mut self) {
+        if self.ticks.is_multiple_of(ZONE_RECOMPUTE_INTERVAL_SECONDS) {
+            self.schedule_zone_recomputation();
         }
-        self.send_due_zone_report_and_probe();
+        self.send_due_zone_messages();
     }
 
-    fn send_due_zone_report_and_probe(&mut self) {
+    fn send_due_zone_messages(&mut self) {
         let (now, report) = (self.now, self.own_zone_report());
         if now >= self.zone_report_at && has_zone_report_changed(&self.zone_report, &report) {
             (self.zone_report, self.zone_report_at) = (report, now + ZONE_REPORT_INTERVAL_MIN);
-            self.schedule_zone_refresh();
-            for peer in self.peers.peers_with_hello() {
+            self.schedule_zone_recomputation();
+            for peer in self.peers.handshaken_peers() {
                 self.out.send(peer, Message::Zone(self.zone_report.clone()));
             }
         }
         let random = &mut self.random;
-        if let Some(peer) = self.zones.start_probe(now, |candidates| random.choose_distinct(candidates, 1).pop()) {
+        if let Some(peer) =
+            self.zones.start_due_speed_test(now, |candidates| random.choose_distinct(candidates, 1).pop())
+        {
             self.out.push(Output::Probe(peer));
         }
     }
@@ -231,7 +245,7 @@ impl Cluster {
 /// needed in particular if `witness` is behind a congested or broken link, because it then loses contact with whole
 /// zones that are healthy.
 pub(super) fn is_failure_report_credible(
-    peers: &Peers,
+    peers: &PeerConnections,
     zones: &Zones,
     now: Instant,
     witness: NodeId,

@@ -1,4 +1,5 @@
-//! Additional download leases for the URL of content that is requested by its digest. The URL's key is called the
+//! Lets nodes share one download even if some know the file's digest and others know only its URL. A download lease,
+//! which permits one node to download a file for all, is then held under both cache keys. The URL's key is called the
 //! alias.
 //!
 //! Every node that requests a lease for the digest also requests a lease for the URL, before it knows whether it will
@@ -6,22 +7,25 @@
 //! only the URL read from the holder of a provisional lease. Nodes that know the digest do not, because two such nodes
 //! could then wait for each other.
 
-use super::{LeaseContext, LeasedDownload, Leases};
+use super::{DownloadLeases, LeaseContext, LeasedDownload};
 use crate::identity::{Key, NodeId};
 use crate::outbox::Outbox;
 use crate::time::Instant;
 
-impl Leases {
+impl DownloadLeases {
     /// Returns the node that grants download leases for `key`, skipping nodes that were recently unresponsive.
-    pub(crate) fn coordinator_for(&self, context: &LeaseContext<'_>, key: Key) -> Option<NodeId> {
-        context.responsive_coordinator_and_deputy(key, &self.silent_until).0
+    pub(crate) fn responsive_coordinator_for(&self, context: &LeaseContext<'_>, key: Key) -> Option<NodeId> {
+        context.primary_and_backup_coordinator(key, &self.silent_until).0
     }
 
-    /// Decides a request for the download lease of a URL (`alias`), made by a node that also knows the content's
-    /// digest. Returns the node that is already downloading the URL, unless that node is the requester.
+    /// Handles the request of a node that wants a file by its digest and also reserves the download lease for the
+    /// file's URL (`alias`). Returns the node that is already downloading the URL, unless that node is the requester.
     pub(crate) fn decide_url_lease_request(&mut self, now: Instant, requester: NodeId, alias: Key) -> Option<NodeId> {
         let Some(download) = self.downloads.get(&alias).filter(|download| now < download.until) else {
-            self.add_download(alias, LeasedDownload { is_provisional: true, ..LeasedDownload::new(requester, now) });
+            self.track_leased_download(
+                alias,
+                LeasedDownload { is_provisional: true, ..LeasedDownload::new(requester, now) },
+            );
             return None;
         };
         Some(download.tree.root_node()).filter(|fetcher| *fetcher != requester && !download.is_provisional)

@@ -1,4 +1,5 @@
-//! Tests of download leases, from the side of the coordinator and of the requester.
+//! Tests of download leases, which let one node download an object for all nodes. They cover both the node that grants
+//! a lease and the node that requests it.
 
 use super::*;
 use crate::message::Message;
@@ -9,14 +10,18 @@ fn node(number: u8) -> NodeId {
 
 const KEY: Key = Key([9; 16]);
 
-fn at(millis: u64) -> Instant {
+fn instant_at(millis: u64) -> Instant {
     Instant::from_micros(millis * 1000)
 }
 
-fn coordinator_with_leases(askers: impl Iterator<Item = u8>) -> (Leases, Vec<LeaseVerdict>) {
-    let (mut lease_requests, coordinators) = (Leases::new(Scope::Site), [node(1)]);
-    let context =
-        LeaseContext { now: at(0), own: node(1), coordinators: &coordinators, response_times: ResponseTimes::lan() };
+fn coordinator_after_lease_requests(askers: impl Iterator<Item = u8>) -> (DownloadLeases, Vec<LeaseDecision>) {
+    let (mut lease_requests, coordinators) = (DownloadLeases::new(LeaseScope::Site), [node(1)]);
+    let context = LeaseContext {
+        now: instant_at(0),
+        own: node(1),
+        coordinators: &coordinators,
+        response_times: ResponseTimeouts::without_slow_peers(),
+    };
     let verdicts = askers
         .map(|requester| lease_requests.decide_lease_request(&context, node(requester), KEY, None, None))
         .collect();
@@ -25,43 +30,54 @@ fn coordinator_with_leases(askers: impl Iterator<Item = u8>) -> (Leases, Vec<Lea
 
 #[test]
 fn one_lease_is_granted_and_no_node_relays_to_more_than_two_others() {
-    let (_, verdicts) = coordinator_with_leases(2..=100);
-    assert_eq!(verdicts.iter().filter(|verdict| **verdict == LeaseVerdict::Granted).count(), 1);
+    let (_, verdicts) = coordinator_after_lease_requests(2..=100);
+    assert_eq!(verdicts.iter().filter(|verdict| **verdict == LeaseDecision::Granted).count(), 1);
     for source in 2..=100 {
         assert!(
-            verdicts.iter().filter(|verdict| **verdict == LeaseVerdict::Follow(node(source))).count()
-                <= usize::from(tree::RELAY_FANOUT_MAX)
+            verdicts.iter().filter(|verdict| **verdict == LeaseDecision::Follow(node(source))).count()
+                <= usize::from(tree::READERS_PER_RELAY_MAX)
         );
     }
 }
 
 #[test]
 fn first_node_to_report_a_failed_lease_holder_gets_the_lease() {
-    let (mut lease_requests, _) = coordinator_with_leases(2..=9);
+    let (mut lease_requests, _) = coordinator_after_lease_requests(2..=9);
     let coordinators = [node(1)];
-    let context =
-        LeaseContext { now: at(10), own: node(1), coordinators: &coordinators, response_times: ResponseTimes::lan() };
-    assert_eq!(lease_requests.decide_lease_request(&context, node(3), KEY, Some(node(2)), None), LeaseVerdict::Granted);
+    let context = LeaseContext {
+        now: instant_at(10),
+        own: node(1),
+        coordinators: &coordinators,
+        response_times: ResponseTimeouts::without_slow_peers(),
+    };
+    assert_eq!(
+        lease_requests.decide_lease_request(&context, node(3), KEY, Some(node(2)), None),
+        LeaseDecision::Granted
+    );
     assert_eq!(
         lease_requests.decide_lease_request(&context, node(4), KEY, Some(node(2)), None),
-        LeaseVerdict::Follow(node(3))
+        LeaseDecision::Follow(node(3))
     );
 }
 
 #[test]
 fn renewed_or_finished_download_is_remembered_until_it_expires() {
-    let (mut lease_requests, _) = coordinator_with_leases(2..=2);
+    let (mut lease_requests, _) = coordinator_after_lease_requests(2..=2);
     let coordinators = [node(1)];
-    let later =
-        LeaseContext { now: at(1900), own: node(1), coordinators: &coordinators, response_times: ResponseTimes::lan() };
-    lease_requests.handle_renewal(later.now, node(2), &[KEY]);
-    let context = LeaseContext { now: at(3800), ..later };
-    assert_eq!(lease_requests.decide_lease_request(&context, node(3), KEY, None, None), LeaseVerdict::Follow(node(2)));
+    let later = LeaseContext {
+        now: instant_at(1900),
+        own: node(1),
+        coordinators: &coordinators,
+        response_times: ResponseTimeouts::without_slow_peers(),
+    };
+    lease_requests.handle_lease_renewal(later.now, node(2), &[KEY]);
+    let context = LeaseContext { now: instant_at(3800), ..later };
+    assert_eq!(lease_requests.decide_lease_request(&context, node(3), KEY, None, None), LeaseDecision::Follow(node(2)));
     lease_requests.record_download_ended(context.now, node(2), KEY, true);
-    let context = LeaseContext { now: at(13_000), ..context };
-    assert_eq!(lease_requests.decide_lease_request(&context, node(4), KEY, None, None), LeaseVerdict::Follow(node(3)));
-    let context = LeaseContext { now: at(14_000), ..context };
-    assert_eq!(lease_requests.decide_lease_request(&context, node(5), KEY, None, None), LeaseVerdict::Granted);
+    let context = LeaseContext { now: instant_at(13_000), ..context };
+    assert_eq!(lease_requests.decide_lease_request(&context, node(4), KEY, None, None), LeaseDecision::Follow(node(3)));
+    let context = LeaseContext { now: instant_at(14_000), ..context };
+    assert_eq!(lease_requests.decide_lease_request(&context, node(5), KEY, None, None), LeaseDecision::Granted);
 }
 
 #[test]
@@ -69,21 +85,26 @@ fn node_downloads_on_its_own_when_no_coordinator_responds() {
     let coordinators = [node(1), node(2), node(3)];
     let (first, second) = coordinator_and_deputy(KEY, coordinators);
     let own = coordinators.into_iter().find(|node| Some(*node) != first && Some(*node) != second).unwrap();
-    let (mut lease_requests, mut out) = (Leases::new(Scope::Site), Outbox::default());
-    let context = |now| LeaseContext { now, own, coordinators: &coordinators, response_times: ResponseTimes::lan() };
-    lease_requests.request_lease(&context(at(0)), KEY, None, None, &mut out);
-    assert_eq!(out.messages(), [(first.unwrap(), Message::LeaseRequest(KEY, None))]);
-    assert_eq!(lease_requests.deadline(), Some(at(200)));
-    lease_requests.run_due_timers(&context(at(200)), &mut out);
-    assert_eq!(out.messages(), [(second.unwrap(), Message::LeaseRequest(KEY, None))]);
-    lease_requests.run_due_timers(&context(at(400)), &mut out);
+    let (mut lease_requests, mut out) = (DownloadLeases::new(LeaseScope::Site), Outbox::default());
+    let context = |now| LeaseContext {
+        now,
+        own,
+        coordinators: &coordinators,
+        response_times: ResponseTimeouts::without_slow_peers(),
+    };
+    lease_requests.request_lease(&context(instant_at(0)), KEY, None, None, &mut out);
+    assert_eq!(out.take_messages(), [(first.unwrap(), Message::LeaseRequest(KEY, None))]);
+    assert_eq!(lease_requests.deadline(), Some(instant_at(200)));
+    lease_requests.run_due_timers(&context(instant_at(200)), &mut out);
+    assert_eq!(out.take_messages(), [(second.unwrap(), Message::LeaseRequest(KEY, None))]);
+    lease_requests.run_due_timers(&context(instant_at(400)), &mut out);
     assert!(core::iter::from_fn(|| out.pop()).any(|output| output == Output::Granted { key: KEY, shared: false }));
     // A response that arrives after the timeout is ignored.
     lease_requests.handle_lease_response(
-        &context(at(401)),
+        &context(instant_at(401)),
         second.unwrap(),
         KEY,
-        LeaseVerdict::Follow(node(7)),
+        LeaseDecision::Follow(node(7)),
         &mut out,
     );
     assert_eq!(out.pop(), None);
@@ -94,17 +115,22 @@ fn suspended_requester_extends_its_timeout() {
     let coordinators = [node(1), node(2), node(3)];
     let (first, second) = coordinator_and_deputy(KEY, coordinators);
     let own = coordinators.into_iter().find(|node| Some(*node) != first && Some(*node) != second).unwrap();
-    let (mut lease_requests, mut out) = (Leases::new(Scope::Site), Outbox::default());
-    let context = |now| LeaseContext { now, own, coordinators: &coordinators, response_times: ResponseTimes::lan() };
-    lease_requests.request_lease(&context(at(0)), KEY, None, None, &mut out);
-    out.messages();
-    lease_requests.run_due_timers(&context(at(4000)), &mut out);
-    assert_eq!((out.pop(), lease_requests.deadline()), (None, Some(at(4200))));
+    let (mut lease_requests, mut out) = (DownloadLeases::new(LeaseScope::Site), Outbox::default());
+    let context = |now| LeaseContext {
+        now,
+        own,
+        coordinators: &coordinators,
+        response_times: ResponseTimeouts::without_slow_peers(),
+    };
+    lease_requests.request_lease(&context(instant_at(0)), KEY, None, None, &mut out);
+    out.take_messages();
+    lease_requests.run_due_timers(&context(instant_at(4000)), &mut out);
+    assert_eq!((out.pop(), lease_requests.deadline()), (None, Some(instant_at(4200))));
     lease_requests.handle_lease_response(
-        &context(at(4001)),
+        &context(instant_at(4001)),
         first.unwrap(),
         KEY,
-        LeaseVerdict::Follow(node(7)),
+        LeaseDecision::Follow(node(7)),
         &mut out,
     );
     assert_eq!(out.pop(), Some(Output::Follow { key: KEY, peer: node(7) }));
@@ -112,14 +138,18 @@ fn suspended_requester_extends_its_timeout() {
 
 #[test]
 fn object_with_one_holder_is_relayed_by_its_readers() {
-    let (mut lease_requests, coordinators, holder) = (Leases::new(Scope::Site), [node(1)], Some(node(2)));
-    let context =
-        LeaseContext { now: at(0), own: node(1), coordinators: &coordinators, response_times: ResponseTimes::lan() };
+    let (mut lease_requests, coordinators, holder) = (DownloadLeases::new(LeaseScope::Site), [node(1)], Some(node(2)));
+    let context = LeaseContext {
+        now: instant_at(0),
+        own: node(1),
+        coordinators: &coordinators,
+        response_times: ResponseTimeouts::without_slow_peers(),
+    };
     let sources =
         [3, 4, 5].map(|requester| lease_requests.decide_lease_request(&context, node(requester), KEY, None, holder));
-    assert_eq!(sources, [2, 3, 4].map(|source| LeaseVerdict::Follow(node(source))));
+    assert_eq!(sources, [2, 3, 4].map(|source| LeaseDecision::Follow(node(source))));
     // The node that was believed to have the object no longer has it, so the requester gets the download lease.
-    assert_eq!(lease_requests.decide_lease_request(&context, node(3), KEY, holder, holder), LeaseVerdict::Granted);
+    assert_eq!(lease_requests.decide_lease_request(&context, node(3), KEY, holder, holder), LeaseDecision::Granted);
 }
 
 #[test]
@@ -127,15 +157,26 @@ fn requester_reads_from_a_peer_with_the_object_even_if_granted_the_lease() {
     let coordinators = [node(1), node(2), node(3)];
     let (first, _) = coordinator_and_deputy(KEY, coordinators);
     let own = coordinators.into_iter().find(|node| Some(*node) != first).unwrap();
-    let context = |now| LeaseContext { now, own, coordinators: &coordinators, response_times: ResponseTimes::lan() };
+    let context = |now| LeaseContext {
+        now,
+        own,
+        coordinators: &coordinators,
+        response_times: ResponseTimeouts::without_slow_peers(),
+    };
     let follows = Some(Output::Follow { key: KEY, peer: node(7) });
-    let (mut lease_requests, mut out) = (Leases::new(Scope::Site), Outbox::default());
-    lease_requests.request_lease(&context(at(0)), KEY, None, Some(node(7)), &mut out);
-    out.messages();
-    lease_requests.handle_lease_response(&context(at(1)), first.unwrap(), KEY, LeaseVerdict::Granted, &mut out);
+    let (mut lease_requests, mut out) = (DownloadLeases::new(LeaseScope::Site), Outbox::default());
+    lease_requests.request_lease(&context(instant_at(0)), KEY, None, Some(node(7)), &mut out);
+    out.take_messages();
+    lease_requests.handle_lease_response(
+        &context(instant_at(1)),
+        first.unwrap(),
+        KEY,
+        LeaseDecision::Granted,
+        &mut out,
+    );
     assert_eq!((out.pop(), out.pop()), (follows.clone(), None));
     // The node also reads from the peer that has the object if there is no node that could grant a lease.
-    let nobody = LeaseContext { coordinators: &[], ..context(at(2)) };
+    let nobody = LeaseContext { coordinators: &[], ..context(instant_at(2)) };
     lease_requests.request_lease(&nobody, KEY, None, Some(node(7)), &mut out);
     assert_eq!((out.pop(), out.pop()), (follows, None));
 }

@@ -8,7 +8,7 @@ use alloc::collections::BTreeMap;
 use crate::identity::NodeId;
 
 /// The maximum number of nodes to which one node relays a download.
-pub(super) const RELAY_FANOUT_MAX: u8 = 2;
+pub(super) const READERS_PER_RELAY_MAX: u8 = 2;
 /// The maximum number of nodes that relay a download between upstream and the last reader. Each relaying node delays
 /// the first byte by a few milliseconds. With two readers per node, this depth allows thousands of nodes.
 const RELAY_DEPTH_MAX: u8 = 12;
@@ -20,11 +20,11 @@ const RELAY_TREE_NODES_MAX: usize = 1024;
 #[derive(Clone, Debug)]
 pub(super) struct RelayTree {
     fetcher: NodeId,
-    nodes: BTreeMap<NodeId, TreeNode>,
+    nodes: BTreeMap<NodeId, RelayTreeEntry>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct TreeNode {
+struct RelayTreeEntry {
     /// The node that this node reads from. The root of the tree, which downloads from upstream, is its own source.
     source: NodeId,
     depth: u8,
@@ -33,7 +33,7 @@ struct TreeNode {
 
 impl RelayTree {
     pub(super) fn new(fetcher: NodeId) -> Self {
-        let root = TreeNode { source: fetcher, depth: 0, followers: 0 };
+        let root = RelayTreeEntry { source: fetcher, depth: 0, followers: 0 };
         Self { fetcher, nodes: BTreeMap::from([(fetcher, root)]) }
     }
 
@@ -44,12 +44,12 @@ impl RelayTree {
     /// Chooses the node from which `requester` reads the download. `requester` must not be the root of the tree. Picks
     /// the node with the fewest readers, and among those the node closest to upstream. Never picks a node that reads
     /// from `requester`.
-    pub(super) fn assign_source(&mut self, requester: NodeId) -> NodeId {
+    pub(super) fn assign_relay_source(&mut self, requester: NodeId) -> NodeId {
         self.detach_from_source(requester);
         let mut best = None;
         for (node, seat) in &self.nodes {
             let order = (seat.followers, seat.depth);
-            let is_free = seat.followers < RELAY_FANOUT_MAX && seat.depth < RELAY_DEPTH_MAX;
+            let is_free = seat.followers < READERS_PER_RELAY_MAX && seat.depth < RELAY_DEPTH_MAX;
             if is_free && best.is_none_or(|(least, _)| order < least) && !self.reads_from(*node, requester) {
                 best = Some((order, *node));
             }
@@ -60,13 +60,13 @@ impl RelayTree {
         if let Some(above) = self.nodes.get_mut(&source).filter(|_| is_seated) {
             above.followers = above.followers.saturating_add(1);
             let depth = above.depth.saturating_add(1);
-            self.nodes.insert(requester, TreeNode { source, depth, followers });
+            self.nodes.insert(requester, RelayTreeEntry { source, depth, followers });
         }
         source
     }
 
     /// Removes a node that has left the site or has failed to relay the download. The nodes that were reading from it
-    /// request a new source themselves.
+    /// are not reassigned here, because each of them notices the failure and requests a new source.
     pub(super) fn remove(&mut self, node: NodeId) {
         self.detach_from_source(node);
         self.nodes.remove(&node);
@@ -108,10 +108,10 @@ mod tests {
         NodeId::of_public_key(&number.to_le_bytes())
     }
 
-    fn with_followers(count: u16) -> RelayTree {
+    fn tree_with_readers(count: u16) -> RelayTree {
         let mut tree = RelayTree::new(node(0));
         for number in 1..=count {
-            tree.assign_source(node(number));
+            tree.assign_relay_source(node(number));
         }
         tree
     }
@@ -119,15 +119,17 @@ mod tests {
     #[test]
     fn small_site_relays_in_a_chain() {
         let mut tree = RelayTree::new(node(0));
-        let sources: Vec<_> = (1..=9).map(|number| tree.assign_source(node(number))).collect();
+        let sources: Vec<_> = (1..=9).map(|number| tree.assign_relay_source(node(number))).collect();
         assert_eq!(sources, (0..9).map(node).collect::<Vec<_>>());
     }
 
     #[test]
     fn large_tree_has_bounded_fanout_and_depth() {
-        let tree = with_followers(1000);
-        assert!(tree.nodes.values().all(|seat| seat.followers <= RELAY_FANOUT_MAX && seat.depth <= RELAY_DEPTH_MAX));
-        let busy = tree.nodes.values().filter(|seat| seat.followers == RELAY_FANOUT_MAX).count();
+        let tree = tree_with_readers(1000);
+        assert!(
+            tree.nodes.values().all(|seat| seat.followers <= READERS_PER_RELAY_MAX && seat.depth <= RELAY_DEPTH_MAX)
+        );
+        let busy = tree.nodes.values().filter(|seat| seat.followers == READERS_PER_RELAY_MAX).count();
         assert!(busy < 300, "most nodes have at most one follower: {busy}");
     }
 
@@ -137,10 +139,10 @@ mod tests {
             count in 2u16..60,
             events in prop::collection::vec((1u16..60, prop::option::of(1u16..60)), 0..200),
         ) {
-            let mut tree = with_followers(count);
+            let mut tree = tree_with_readers(count);
             for (requester, broken) in events {
                 broken.into_iter().for_each(|broken| tree.remove(node(broken)));
-                let source = tree.assign_source(node(requester));
+                let source = tree.assign_relay_source(node(requester));
                 prop_assert!(!tree.reads_from(source, node(requester)));
             }
         }

@@ -10,25 +10,26 @@ use core::time::Duration;
 
 use foca::Codec;
 
-use super::{Contact, PacketCodec};
+use super::{PacketCodec, SwimIdentity};
 use crate::identity::NodeId;
-use crate::schedule::Schedule;
+use crate::schedule::TimerQueue;
 use crate::time::Instant;
 
 const PING_INTERVAL: Duration = Duration::from_millis(500);
-/// The size in bytes of the last two fields of a member's entry in a SWIM packet: its refutation count and its state.
-const MEMBER_STATE_BYTES: usize = 3;
+/// The size in bytes of the last two fields of a member's entry in a SWIM packet: the number of times that the member
+/// has denied being down (its refutations), and its state (alive, suspect or down).
+const MEMBER_ENTRY_TRAILER_BYTES: usize = 3;
 
 /// The members that this node suspects of being down, and that have sent nothing since the suspicion began.
 #[derive(Debug, Default)]
-pub(super) struct Suspects {
-    silent: BTreeMap<NodeId, Suspect>,
-    pings: Schedule<NodeId>,
+pub(super) struct SuspectedMembers {
+    silent: BTreeMap<NodeId, SuspectedMember>,
+    pings: TimerQueue<NodeId>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Suspect {
-    contact: Contact,
+struct SuspectedMember {
+    contact: SwimIdentity,
     since: Instant,
     /// When the member is declared dead unless it responds. This is set only if a peer has reported its death.
     down_at: Option<Instant>,
@@ -36,18 +37,18 @@ struct Suspect {
 
 /// The next step for a member that is suspected of being down.
 pub(super) enum SuspectAction {
-    Ping(Contact),
-    DeclareDown(Contact),
+    Ping(SwimIdentity),
+    DeclareDown(SwimIdentity),
 }
 
-impl Suspects {
+impl SuspectedMembers {
     /// Starts to ping `contact`. If `down_at` is set, the member is declared down at that time unless it responds.
-    pub(super) fn insert(&mut self, now: Instant, contact: Contact, down_at: Option<Instant>) {
+    pub(super) fn insert(&mut self, now: Instant, contact: SwimIdentity, down_at: Option<Instant>) {
         if let Some(known) = self.silent.get_mut(&contact.node) {
             known.down_at = known.down_at.or(down_at);
             return;
         }
-        self.silent.insert(contact.node, Suspect { contact, since: now, down_at });
+        self.silent.insert(contact.node, SuspectedMember { contact, since: now, down_at });
         self.pings.set(contact.node, Some(now));
     }
 
@@ -80,7 +81,7 @@ impl Suspects {
         // response may be waiting to be read.
         let is_on_time = now.since(self.pings.next_due_time()?) < PING_INTERVAL;
         let node = self.pings.pop_due(now)?;
-        let Suspect { contact, down_at, .. } = self.silent.get(&node).copied()?;
+        let SuspectedMember { contact, down_at, .. } = self.silent.get(&node).copied()?;
         if is_on_time && down_at.is_some_and(|at| at <= now) {
             self.silent.remove(&node);
             return Some(SuspectAction::DeclareDown(contact));
@@ -92,7 +93,7 @@ impl Suspects {
 
 /// Returns the members that the SWIM packet reports as down, each with the offset at which its entry in the packet
 /// ends.
-pub(super) fn members_reported_down(packet: &[u8]) -> Vec<(Contact, usize)> {
+pub(super) fn members_reported_down(packet: &[u8]) -> Vec<(SwimIdentity, usize)> {
     let (mut rest, mut deaths) = (packet, Vec::new());
     if PacketCodec.decode_header(&mut rest).is_err() {
         return deaths;
@@ -107,8 +108,9 @@ pub(super) fn members_reported_down(packet: &[u8]) -> Vec<(Contact, usize)> {
     deaths
 }
 
-/// Disables the member entry that ends at offset `end` of a SWIM packet. The entry is rewritten as "alive, with zero
-/// refutations", which never overrides what this node knows about the member.
-pub(super) fn disable_member_entry(packet: &mut [u8], end: usize) {
-    packet[end - MEMBER_STATE_BYTES..end].fill(0);
+/// Makes the `foca` library ignore the report about one member in a received SWIM packet. The member's entry, which
+/// ends at offset `end`, is rewritten as "alive, has never denied a suspicion". Such an entry never overrides what this
+/// node already knows.
+pub(super) fn mask_down_report_in_packet(packet: &mut [u8], end: usize) {
+    packet[end - MEMBER_ENTRY_TRAILER_BYTES..end].fill(0);
 }

@@ -9,11 +9,11 @@ use proptest::prelude::*;
 use super::*;
 use crate::wire::{BODY_MAX, DATAGRAM_BYTES_MAX};
 
-const NODE: NodeId = NodeId(*b"node of examples");
-const OTHER: NodeId = NodeId(*b"another example!");
+const EXAMPLE_NODE: NodeId = NodeId(*b"node of examples");
+const OTHER_NODE: NodeId = NodeId(*b"another example!");
 const KEY: Key = Key(*b"key for examples");
-const HEAD: Head = Head {
-    node: NODE,
+const EXAMPLE_STATUS: NodeStatusSummary = NodeStatusSummary {
+    node: EXAMPLE_NODE,
     epoch: Incarnation(300),
     beat: 2,
     sequence: 5,
@@ -24,26 +24,26 @@ const HEAD: Head = Head {
     bytes: 500,
 };
 
-fn addresses() -> BoundedVec<SocketAddr, ADVERTISED_ADDRESSES_MAX> {
+fn example_addresses() -> BoundedVec<SocketAddr, ADVERTISED_ADDRESSES_MAX> {
     BoundedVec::truncated(["192.0.2.1:3142", "[2001:db8::1]:3142"].map(|address| address.parse().unwrap()))
 }
 
 /// Returns one message of each kind, ordered by kind number.
-fn examples() -> Vec<Message> {
-    let member = Member {
-        node: NODE,
+fn example_messages() -> Vec<Message> {
+    let member = MemberListEntry {
+        node: EXAMPLE_NODE,
         incarnation: Incarnation(9),
         refutations: 1,
         state: MemberState::Suspect,
-        addresses: addresses(),
-        head: Some(HEAD),
+        addresses: example_addresses(),
+        head: Some(EXAMPLE_STATUS),
         name: BoundedBytes::truncated(b"lab1"),
         client_port: 3142,
     };
-    let page = PageResponse {
+    let page = InventoryPage {
         epoch: Incarnation(300),
         sequence: 5,
-        shape: TableShape { page_bits: 1, buckets: 2 },
+        shape: InventoryTableSize { page_bits: 1, buckets: 2 },
         index: 1,
         counts: BoundedBytes::truncated(&[1, 0]),
         remainders: BoundedBytes::truncated(&[8, 9]),
@@ -54,39 +54,46 @@ fn examples() -> Vec<Message> {
             version: 1,
             oldest: 1,
             incarnation: Incarnation(9),
-            addresses: addresses(),
+            addresses: example_addresses(),
             yours: Incarnation(8),
             members: 77,
-            name: Appended(BoundedBytes::truncated(b"lab1")),
-            client_port: Appended(3142),
+            name: OptionalTrailingField(BoundedBytes::truncated(b"lab1")),
+            client_port: OptionalTrailingField(3142),
         }),
         Message::Swim(BoundedBytes::truncated(b"swim")),
-        Message::Members(ExtendedVec::truncated([member])),
-        Message::Heads(ExtendedVec::truncated([HEAD])),
+        Message::Members(VecWithAppendedFields::truncated([member])),
+        Message::Heads(VecWithAppendedFields::truncated([EXAMPLE_STATUS])),
         Message::Pull(Incarnation(300), 5),
-        Message::Delta(Delta {
+        Message::Delta(InventoryDelta {
             epoch: Incarnation(300),
             after: 4,
             changes: BoundedVec::truncated([InventoryChange::new(258, true)]),
             last: 5,
         }),
-        Message::PageRequest(TableShape { page_bits: 1, buckets: 2 }, 1),
+        Message::PageRequest(InventoryTableSize { page_bits: 1, buckets: 2 }, 1),
         Message::Page(page),
         Message::AuditRequest(1),
-        Message::Audit(Audit { epoch: Incarnation(300), sequence: 5, sums: BoundedVec::truncated([1, 128]) }),
-        Message::LeaseRequest(KEY, Some(NODE)),
-        Message::Verdict(KEY, LeaseVerdict::Follow(OTHER)),
+        Message::Audit(InventoryChecksums {
+            epoch: Incarnation(300),
+            sequence: 5,
+            sums: BoundedVec::truncated([1, 128]),
+        }),
+        Message::LeaseRequest(KEY, Some(EXAMPLE_NODE)),
+        Message::Verdict(KEY, LeaseDecision::Follow(OTHER_NODE)),
         Message::Renew(BoundedVec::truncated([KEY])),
         Message::Ended(KEY, true),
         Message::FreshnessQuery(KEY, 1000),
-        Message::Freshness(KEY, Freshness::Known { version: Version([3; 16]), age: 20, by: NODE }),
-        Message::Revalidated(KEY, Some(Version([3; 16])), 30),
-        Message::Demands(BoundedVec::truncated([Demand { key: KEY, amount: 256 }])),
-        Message::Copy(KEY, NODE),
+        Message::Freshness(
+            KEY,
+            FreshnessResponse::Known { version: ObjectVersion([3; 16]), age: 20, by: EXAMPLE_NODE },
+        ),
+        Message::Revalidated(KEY, Some(ObjectVersion([3; 16])), 30),
+        Message::Demands(BoundedVec::truncated([ObjectRequestCount { key: KEY, amount: 256 }])),
+        Message::Copy(KEY, EXAMPLE_NODE),
         Message::Copied(KEY, false),
-        Message::Tops(TopRequests {
-            objects: BoundedVec::truncated([Demand { key: KEY, amount: 512 }]),
-            names: BoundedVec::truncated([NameDemand { name: BoundedBytes::truncated(b"vlc"), amount: 256 }]),
+        Message::Tops(PopularityReport {
+            objects: BoundedVec::truncated([ObjectRequestCount { key: KEY, amount: 512 }]),
+            names: BoundedVec::truncated([PackageRequestCount { name: BoundedBytes::truncated(b"vlc"), amount: 256 }]),
         }),
         Message::Bye(Incarnation(9)),
         Message::Purge(Purge {
@@ -108,20 +115,20 @@ fn examples() -> Vec<Message> {
             upstream_rate: None,
             version: "1.2".into(),
         }),
-        Message::Measured(NODE, Measurement::Rate(300)),
-        Message::ZoneLeaseRequest(KEY, Some(NODE)),
-        Message::ZoneVerdict(KEY, LeaseVerdict::Granted),
+        Message::Measured(EXAMPLE_NODE, LinkMeasurement::Rate(300)),
+        Message::ZoneLeaseRequest(KEY, Some(EXAMPLE_NODE)),
+        Message::ZoneVerdict(KEY, LeaseDecision::Granted),
         Message::ZoneRenew(BoundedVec::truncated([KEY])),
         Message::ZoneEnded(KEY, true),
-        Message::AliasRequest(Scope::Zone, KEY, KEY),
-        Message::AliasVerdict(KEY, Some(NODE)),
+        Message::AliasRequest(LeaseScope::Zone, KEY, KEY),
+        Message::AliasVerdict(KEY, Some(EXAMPLE_NODE)),
     ]
 }
 
 /// Formats bytes as hexadecimal, with placeholders for the example IDs, key and version.
 fn to_hex(bytes: &[u8]) -> String {
     let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-    [(NODE.0, "<node>"), (OTHER.0, "<other>"), (KEY.0, "<key>"), ([3; 16], "<version>")].iter().fold(
+    [(EXAMPLE_NODE.0, "<node>"), (OTHER_NODE.0, "<other>"), (KEY.0, "<key>"), ([3; 16], "<version>")].iter().fold(
         hex,
         |text, (name, letters)| {
             let name: String = name.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -133,29 +140,37 @@ fn to_hex(bytes: &[u8]) -> String {
 #[test]
 fn encoding_of_every_kind_matches_the_golden_file() {
     let golden = include_str!("golden.txt");
-    let now: String = examples().iter().map(|message| format!("{}\n", to_hex(&message.encode()))).collect();
+    let now: String = example_messages().iter().map(|message| format!("{}\n", to_hex(&message.encode()))).collect();
     assert_eq!(now, golden, "the wire format has changed, which breaks other versions");
 }
 
-/// Older nodes send these messages without the appended fields.
+/// Nodes with an older imirror version omit the fields that were later appended to a message. Their messages must still
+/// decode.
 #[test]
 fn messages_without_appended_fields_are_decoded() {
-    let bare = Head { bytes: 0, ..HEAD };
-    let expected: Vec<Message> = examples()
+    let bare = NodeStatusSummary { bytes: 0, ..EXAMPLE_STATUS };
+    let expected: Vec<Message> = example_messages()
         .into_iter()
         .filter_map(|message| match message {
-            Message::Hello(hello) => {
-                Some(Message::Hello(Hello { name: Appended::default(), client_port: Appended(0), ..hello }))
+            Message::Hello(hello) => Some(Message::Hello(Hello {
+                name: OptionalTrailingField::default(),
+                client_port: OptionalTrailingField(0),
+                ..hello
+            })),
+            Message::Members(members) => {
+                Some(Message::Members(VecWithAppendedFields::truncated(members.iter().map(|member| MemberListEntry {
+                    head: Some(bare),
+                    name: BoundedBytes::default(),
+                    client_port: 0,
+                    ..member.clone()
+                }))))
             }
-            Message::Members(members) => Some(Message::Members(ExtendedVec::truncated(members.iter().map(|member| {
-                Member { head: Some(bare), name: BoundedBytes::default(), client_port: 0, ..member.clone() }
-            })))),
-            Message::Heads(_) => Some(Message::Heads(ExtendedVec::truncated([bare]))),
+            Message::Heads(_) => Some(Message::Heads(VecWithAppendedFields::truncated([bare]))),
             _ => None,
         })
         .collect();
     let unspelled = |line: &str| {
-        let node: String = NODE.0.iter().map(|byte| format!("{byte:02x}")).collect();
+        let node: String = EXAMPLE_NODE.0.iter().map(|byte| format!("{byte:02x}")).collect();
         let hex = line.replace("<node>", &node);
         (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect::<Vec<u8>>()
     };
@@ -171,8 +186,8 @@ fn messages_without_appended_fields_are_decoded() {
 
 #[test]
 fn every_kind_has_an_example_that_round_trips() {
-    let examples = examples();
-    let kinds: Vec<u8> = KINDS.iter().map(|(kind, _)| *kind).collect();
+    let examples = example_messages();
+    let kinds: Vec<u8> = SIZE_LIMITS_BY_KIND.iter().map(|(kind, _)| *kind).collect();
     assert_eq!(examples.iter().map(Message::kind).collect::<Vec<_>>(), kinds);
     for message in examples {
         let bytes = message.encode();
@@ -196,8 +211,8 @@ fn unknown_kinds_and_appended_fields_are_skipped() {
 #[test]
 fn longest_message_of_each_kind_fits_its_limit() {
     let v6: SocketAddr = "[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff]:65535".parse().unwrap();
-    let head = Head {
-        node: NODE,
+    let head = NodeStatusSummary {
+        node: EXAMPLE_NODE,
         epoch: Incarnation::MAX,
         beat: u32::MAX,
         sequence: u64::MAX,
@@ -207,26 +222,26 @@ fn longest_message_of_each_kind_fits_its_limit() {
         draining: true,
         bytes: u64::MAX,
     };
-    let member = Member {
-        node: NODE,
+    let member = MemberListEntry {
+        node: EXAMPLE_NODE,
         incarnation: Incarnation::MAX,
         refutations: u16::MAX,
         state: MemberState::Down,
         addresses: BoundedVec::truncated([v6; 4]),
         head: Some(head),
-        name: BoundedBytes::truncated(&[b'n'; NODE_NAME_MAX]),
+        name: BoundedBytes::truncated(&[b'n'; NODE_NAME_BYTES_MAX]),
         client_port: u16::MAX,
     };
-    let page = PageResponse {
+    let page = InventoryPage {
         epoch: Incarnation::MAX,
         sequence: u64::MAX,
-        shape: TableShape { page_bits: 8, buckets: 4096 },
+        shape: InventoryTableSize { page_bits: 8, buckets: 4096 },
         index: 255,
         counts: BoundedBytes::truncated(&[255; 4096]),
         remainders: BoundedBytes::truncated(&[255; PAGE_FINGERPRINT_BYTES_MAX]),
         sum: u64::MAX,
     };
-    let demand = Demand { key: KEY, amount: u32::MAX };
+    let demand = ObjectRequestCount { key: KEY, amount: u32::MAX };
     let longest = vec![
         Message::Hello(Hello {
             version: 1,
@@ -235,46 +250,46 @@ fn longest_message_of_each_kind_fits_its_limit() {
             addresses: BoundedVec::truncated([v6; 4]),
             yours: Incarnation::MAX,
             members: u64::MAX,
-            name: Appended(BoundedBytes::truncated(&[b'n'; NODE_NAME_MAX])),
-            client_port: Appended(u16::MAX),
+            name: OptionalTrailingField(BoundedBytes::truncated(&[b'n'; NODE_NAME_BYTES_MAX])),
+            client_port: OptionalTrailingField(u16::MAX),
         }),
         Message::Swim(BoundedBytes::truncated(&[255; SWIM_PAYLOAD_BYTES_MAX])),
-        Message::Members(ExtendedVec::truncated(vec![member; SENT_MEMBERS_MAX])),
-        // An `epoch` is a wall-clock time in milliseconds. The datagram limit is sized for realistic values of the
-        // fields, not for the maximum of their types.
-        Message::Heads(ExtendedVec::truncated(vec![
-            Head {
+        Message::Members(VecWithAppendedFields::truncated(vec![member; MEMBERS_PER_SENT_MESSAGE_MAX])),
+        // Use a realistic `epoch`, which is a wall-clock time in milliseconds. A full list of status summaries fits in
+        // a datagram only with realistic field values, not with the maximum of each integer type.
+        Message::Heads(VecWithAppendedFields::truncated(vec![
+            NodeStatusSummary {
                 epoch: Incarnation(1 << 42),
                 count: 1 << 24,
                 sequence: 1 << 40,
                 bytes: 1 << 48,
                 ..head
             };
-            SUMMARIES_PER_DATAGRAM_MAX
+            NODE_STATUSES_PER_DATAGRAM_MAX
         ])),
-        Message::Delta(Delta {
+        Message::Delta(InventoryDelta {
             epoch: Incarnation::MAX,
             after: u64::MAX,
-            changes: BoundedVec::truncated(vec![InventoryChange::new(1, true); DELTA_CHANGES_MAX]),
+            changes: BoundedVec::truncated(vec![InventoryChange::new(1, true); INVENTORY_CHANGES_PER_MESSAGE_MAX]),
             last: u64::MAX,
         }),
         Message::Page(page),
-        Message::Audit(Audit {
+        Message::Audit(InventoryChecksums {
             epoch: Incarnation::MAX,
             sequence: u64::MAX,
             sums: BoundedVec::truncated([u64::MAX; 256]),
         }),
-        Message::Renew(BoundedVec::truncated([KEY; RENEWAL_KEYS_MAX])),
-        Message::ZoneRenew(BoundedVec::truncated([KEY; RENEWAL_KEYS_MAX])),
+        Message::Renew(BoundedVec::truncated([KEY; LEASES_PER_RENEWAL_MAX])),
+        Message::ZoneRenew(BoundedVec::truncated([KEY; LEASES_PER_RENEWAL_MAX])),
         Message::Demands(BoundedVec::truncated([demand; REQUEST_COUNTS_PER_MESSAGE_MAX])),
-        Message::Tops(TopRequests {
-            objects: BoundedVec::truncated([demand; TOP_REQUESTS_MAX]),
+        Message::Tops(PopularityReport {
+            objects: BoundedVec::truncated([demand; POPULARITY_REPORT_ENTRIES_MAX]),
             names: BoundedVec::truncated(vec![
-                NameDemand {
+                PackageRequestCount {
                     name: BoundedBytes::truncated(&[b'n'; PACKAGE_NAME_BYTES_MAX]),
                     amount: u32::MAX
                 };
-                TOP_REQUESTS_MAX
+                POPULARITY_REPORT_ENTRIES_MAX
             ]),
         }),
         Message::Purge(Purge {
@@ -291,19 +306,19 @@ fn longest_message_of_each_kind_fits_its_limit() {
     for message in longest {
         let bytes = message.encode();
         assert!(
-            bytes.len() <= DATAGRAM_BYTES_MAX || message.lane() == Lane::Stream,
+            bytes.len() <= DATAGRAM_BYTES_MAX || message.transport() == MessageTransport::Stream,
             "kind {}: {}",
             message.kind(),
             bytes.len()
         );
         assert_eq!(Message::decode(&bytes).map(|(message, _)| message.is_some()), Ok(true), "kind {}", message.kind());
     }
-    assert!(KINDS.iter().all(|(_, bound)| *bound <= BODY_MAX));
+    assert!(SIZE_LIMITS_BY_KIND.iter().all(|(_, bound)| *bound <= BODY_MAX));
 }
 
 #[test]
 fn header_with_oversized_length_is_refused() {
-    for (kind, bound) in KINDS {
+    for (kind, bound) in SIZE_LIMITS_BY_KIND {
         let header = |body| Message::parse_frame_header(&wire::encode_frame_header(*kind, body));
         assert!(header(*bound).unwrap().is_some_and(|header| header.body == *bound));
         if *bound < BODY_MAX {
@@ -328,8 +343,8 @@ proptest! {
     }
 
     #[test]
-    fn corrupted_messages_do_not_panic(which in 0..KINDS.len(), at: prop::sample::Index, to: u8, cut: prop::sample::Index) {
-        let mut bytes = examples()[which].encode();
+    fn corrupted_messages_do_not_panic(which in 0..SIZE_LIMITS_BY_KIND.len(), at: prop::sample::Index, to: u8, cut: prop::sample::Index) {
+        let mut bytes = example_messages()[which].encode();
         let place = at.index(bytes.len());
         bytes[place] = to;
         let _ = Message::decode(&bytes);

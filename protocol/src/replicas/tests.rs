@@ -3,9 +3,9 @@
 
 use super::*;
 use crate::inventory::Inventory;
-use crate::random::mix;
+use crate::random::scramble_bits;
 
-const OWNER: NodeId = NodeId([1; 16]);
+const INVENTORY_OWNER: NodeId = NodeId([1; 16]);
 
 struct InventoryAndReplica {
     owner: Inventory,
@@ -31,48 +31,54 @@ impl InventoryAndReplica {
         }
     }
 
-    fn add(&mut self, count: u64) {
+    fn add_and_remove_keys(&mut self, count: u64) {
         for _ in 0..count {
             self.next += 1;
-            self.owner.record_change(mix(self.next), true);
+            self.owner.record_change(scramble_bits(self.next), true);
             if self.next.is_multiple_of(5) {
-                self.owner.record_change(mix(self.next / 2), false);
+                self.owner.record_change(scramble_bits(self.next / 2), false);
             }
         }
     }
 
     /// Responds to the replica's requests until it sends no more. Returns the number of requests sent.
     fn sync_replica(&mut self) -> usize {
-        let head = (self.owner.epoch(), self.owner.sequence(), self.owner.count());
-        self.mirrors.record_peer_inventory_state(self.now, OWNER, head, &mut self.random);
+        let head = (self.owner.change_log_epoch(), self.owner.last_change_number(), self.owner.key_count());
+        self.mirrors.record_peer_inventory_state(self.now, INVENTORY_OWNER, head, &mut self.random);
         for questions in 0.. {
             self.now = self.now + Duration::from_millis(150);
             let mut out = Outbox::default();
-            self.mirrors.send_requests(self.now, |_| true, &mut out);
-            let Some((_, request)) = out.messages().pop() else {
+            self.mirrors.send_due_inventory_requests(self.now, |_| true, &mut out);
+            let Some((_, request)) = out.take_messages().pop() else {
                 return questions;
             };
             let unrest = self.unrest;
             self.unrest /= 2;
-            self.add(unrest);
-            self.respond(request);
+            self.add_and_remove_keys(unrest);
+            self.respond_to_inventory_request(request);
             assert!(questions < 1000);
         }
         unreachable!()
     }
 
-    fn respond(&mut self, request: Message) {
+    fn respond_to_inventory_request(&mut self, request: Message) {
         let mut out = Outbox::default();
         match request {
-            Message::Pull(epoch, after) => {
-                self.mirrors.handle_inventory_changes(self.now, OWNER, self.owner.changes_since(epoch, after), &mut out)
-            }
-            Message::PageRequest(shape, index) => {
-                self.mirrors.handle_page(self.now, OWNER, &self.owner.fingerprint_page(shape, index).unwrap(), &mut out)
-            }
+            Message::Pull(epoch, after) => self.mirrors.handle_inventory_changes(
+                self.now,
+                INVENTORY_OWNER,
+                self.owner.changes_since(epoch, after),
+                &mut out,
+            ),
+            Message::PageRequest(shape, index) => self.mirrors.handle_inventory_page(
+                self.now,
+                INVENTORY_OWNER,
+                &self.owner.build_page_for_peer(shape, index).unwrap(),
+                &mut out,
+            ),
             Message::AuditRequest(bits) => self.mirrors.handle_page_checksums(
                 self.now,
-                OWNER,
+                INVENTORY_OWNER,
                 &self.owner.page_checksums(bits).unwrap(),
                 &mut self.random,
             ),
@@ -81,11 +87,11 @@ impl InventoryAndReplica {
         assert!(out.pop().is_none(), "a correct owner was reported as faulty");
     }
 
-    fn assert_equal(&self) {
-        let mirror = &self.mirrors.replicas[&OWNER];
-        assert_eq!(mirror.sequence, self.owner.sequence());
-        assert_eq!(mirror.table.len() as u64, self.owner.count());
-        let audit = self.owner.page_checksums(mirror.table.geometry().page_bits).unwrap();
+    fn assert_replica_matches_original(&self) {
+        let mirror = &self.mirrors.replicas[&INVENTORY_OWNER];
+        assert_eq!(mirror.sequence, self.owner.last_change_number());
+        assert_eq!(mirror.table.len() as u64, self.owner.key_count());
+        let audit = self.owner.page_checksums(mirror.table.dimensions().page_bits).unwrap();
         assert!(audit.sums.iter().enumerate().all(|(index, sum)| mirror.table.page_checksum(index) == *sum));
     }
 }
@@ -93,69 +99,69 @@ impl InventoryAndReplica {
 #[test]
 fn inventory_replica_is_updated_when_the_original_changes() {
     let mut pair = InventoryAndReplica::new(1);
-    pair.add(10);
+    pair.add_and_remove_keys(10);
     pair.sync_replica();
-    pair.assert_equal();
-    pair.add(30);
+    pair.assert_replica_matches_original();
+    pair.add_and_remove_keys(30);
     assert_eq!(pair.sync_replica(), 1, "one pull");
-    pair.assert_equal();
+    pair.assert_replica_matches_original();
 }
 
 #[test]
 fn replica_older_than_the_change_log_is_fetched_again() {
     let mut pair = InventoryAndReplica::new(2);
-    pair.add(10);
+    pair.add_and_remove_keys(10);
     pair.sync_replica();
-    pair.add(40_000);
+    pair.add_and_remove_keys(40_000);
     assert!(pair.sync_replica() > 20, "the table is fetched in pages");
-    pair.assert_equal();
+    pair.assert_replica_matches_original();
 }
 
 #[test]
 fn changes_between_pages_are_applied_once() {
     for seed in 0..20 {
         let mut pair = InventoryAndReplica::new(seed);
-        pair.add(5_000);
+        pair.add_and_remove_keys(5_000);
         pair.unrest = 400 + seed * 7;
         pair.sync_replica();
-        pair.assert_equal();
+        pair.assert_replica_matches_original();
     }
 }
 
 #[test]
 fn replica_is_fetched_again_after_its_owner_restarts() {
     let mut pair = InventoryAndReplica::new(3);
-    pair.add(3_000);
+    pair.add_and_remove_keys(3_000);
     pair.sync_replica();
     pair.owner = Inventory::new(Incarnation(6));
     pair.next = 0;
-    pair.add(100);
+    pair.add_and_remove_keys(100);
     pair.sync_replica();
-    pair.assert_equal();
+    pair.assert_replica_matches_original();
 }
 
 #[test]
 fn checksum_comparison_finds_and_repairs_a_damaged_page() {
     let mut pair = InventoryAndReplica::new(4);
-    pair.add(5_000);
+    pair.add_and_remove_keys(5_000);
     pair.sync_replica();
-    let mirror = pair.mirrors.replicas.get_mut(&OWNER).unwrap();
-    assert!(mirror.table.remove(mix(4_999)));
+    let mirror = pair.mirrors.replicas.get_mut(&INVENTORY_OWNER).unwrap();
+    assert!(mirror.table.remove(scramble_bits(4_999)));
     mirror.audit_at = pair.now;
-    pair.mirrors.resume_requests(OWNER);
+    pair.mirrors.resume_inventory_requests(INVENTORY_OWNER);
     pair.unrest = 0;
     assert_eq!(pair.sync_replica(), 2, "an audit and a page");
-    pair.assert_equal();
+    pair.assert_replica_matches_original();
 }
 
 #[test]
 fn inventory_over_the_memory_limit_is_not_replicated() {
     let mut pair = InventoryAndReplica::new(5);
     pair.mirrors.bytes_max = 1000;
-    pair.add(5_000);
+    pair.add_and_remove_keys(5_000);
     assert_eq!(pair.sync_replica(), 0);
     assert!(pair.mirrors.size_bytes() < 1000);
-    assert_eq!(pair.mirrors.deadline(), Some(pair.now + MEMORY_LIMIT_RETRY_DELAY), "the retry is delayed");
+    assert_eq!(pair.mirrors.deadline(), Some(pair.now + OVERSIZED_INVENTORY_RETRY_DELAY), "the retry is delayed");
 }
 
 #[test]
@@ -163,25 +169,25 @@ fn no_inventory_request_is_scheduled_for_an_empty_or_disconnected_peer() {
     let mut pair = InventoryAndReplica::new(7);
     assert_eq!(pair.sync_replica(), 0);
     assert_eq!(pair.mirrors.deadline(), None, "an empty inventory needs no request");
-    pair.add(10);
-    pair.mirrors.record_peer_inventory_state(pair.now, OWNER, (Incarnation(5), 10, 10), &mut pair.random);
-    pair.mirrors.send_requests(pair.now, |_| false, &mut Outbox::default());
+    pair.add_and_remove_keys(10);
+    pair.mirrors.record_peer_inventory_state(pair.now, INVENTORY_OWNER, (Incarnation(5), 10, 10), &mut pair.random);
+    pair.mirrors.send_due_inventory_requests(pair.now, |_| false, &mut Outbox::default());
     assert_eq!(pair.mirrors.deadline(), None, "the owner is not connected");
-    pair.mirrors.resume_requests(OWNER);
+    pair.mirrors.resume_inventory_requests(INVENTORY_OWNER);
     assert!(pair.sync_replica() > 0);
-    pair.assert_equal();
+    pair.assert_replica_matches_original();
 }
 
 #[test]
 fn unsolicited_responses_are_ignored() {
     let mut pair = InventoryAndReplica::new(6);
-    pair.add(10);
+    pair.add_and_remove_keys(10);
     pair.sync_replica();
-    pair.add(5);
+    pair.add_and_remove_keys(5);
     let delta = pair.owner.changes_since(Incarnation(5), 12);
     let mut out = Outbox::default();
-    pair.mirrors.handle_inventory_changes(pair.now, OWNER, delta, &mut out);
+    pair.mirrors.handle_inventory_changes(pair.now, INVENTORY_OWNER, delta, &mut out);
     assert!(out.pop().is_none());
     pair.sync_replica();
-    pair.assert_equal();
+    pair.assert_replica_matches_original();
 }

@@ -15,15 +15,15 @@ fn peer(number: u8) -> NodeId {
     NodeId([number; 16])
 }
 
-fn sources(count: u8) -> Vec<Source> {
-    (0..count).map(|number| Source { peer: peer(number), hedge_after: HEDGE_DELAY }).collect()
+fn source_peers(count: u8) -> Vec<SourcePeer> {
+    (0..count).map(|number| SourcePeer { peer: peer(number), hedge_after: HEDGE_DELAY }).collect()
 }
 
-fn at(millis: u64) -> Instant {
+fn instant_at(millis: u64) -> Instant {
     Instant::from_micros(millis * 1000)
 }
 
-fn poll_all(machine: &mut RangeScheduler, now: Instant) -> Vec<Action> {
+fn poll_all(machine: &mut RangeScheduler, now: Instant) -> Vec<RangeAction> {
     let mut actions = Vec::new();
     while let Some(action) = machine.poll(now) {
         actions.push(action);
@@ -32,130 +32,160 @@ fn poll_all(machine: &mut RangeScheduler, now: Instant) -> Vec<Action> {
     actions
 }
 
-fn request_action(request: u32, number: u8, bytes: Range<u64>) -> Action {
-    Action::Request { request: RequestId(request), peer: peer(number), bytes }
+fn request_action(request: u32, number: u8, bytes: Range<u64>) -> RangeAction {
+    RangeAction::Request { request: RequestId(request), peer: peer(number), bytes }
 }
 
 #[test]
 fn fast_peer_serves_the_whole_object() {
-    let mut machine = RangeScheduler::new(Some(0..MIB), sources(3));
-    assert_eq!(poll_all(&mut machine, at(0)), [request_action(0, 0, 0..MIB)]);
-    for group in 0..MIB / GROUP_BYTES {
-        let now = at(group * 10);
-        machine.record_received(now, RequestId(0), group * GROUP_BYTES..(group + 1) * GROUP_BYTES);
+    let mut machine = RangeScheduler::new(Some(0..MIB), source_peers(3));
+    assert_eq!(poll_all(&mut machine, instant_at(0)), [request_action(0, 0, 0..MIB)]);
+    for group in 0..MIB / VERIFICATION_BLOCK_BYTES {
+        let now = instant_at(group * 10);
+        machine.record_received_range(
+            now,
+            RequestId(0),
+            group * VERIFICATION_BLOCK_BYTES..(group + 1) * VERIFICATION_BLOCK_BYTES,
+        );
         assert_eq!(poll_all(&mut machine, now), []);
     }
     assert!(machine.missing_ranges().is_empty() && !machine.has_run_out_of_peers());
-    assert_eq!(machine.deadline(at(160)), None);
+    assert_eq!(machine.deadline(instant_at(160)), None);
 }
 
 #[test]
 fn second_peer_takes_half_of_a_slow_request() {
-    let mut machine = RangeScheduler::new(Some(5..100 * MIB), sources(3));
-    assert_eq!(poll_all(&mut machine, at(0)), [request_action(0, 0, 5..100 * MIB)]);
-    machine.record_received(at(100), RequestId(0), 5..GROUP_BYTES);
-    assert_eq!(poll_all(&mut machine, at(100)), [], "the rate has not been measured yet");
-    machine.record_received(at(250), RequestId(0), GROUP_BYTES..20 * GROUP_BYTES);
-    let middle = (20 * GROUP_BYTES + 100 * MIB) / 2;
+    let mut machine = RangeScheduler::new(Some(5..100 * MIB), source_peers(3));
+    assert_eq!(poll_all(&mut machine, instant_at(0)), [request_action(0, 0, 5..100 * MIB)]);
+    machine.record_received_range(instant_at(100), RequestId(0), 5..VERIFICATION_BLOCK_BYTES);
+    assert_eq!(poll_all(&mut machine, instant_at(100)), [], "the rate has not been measured yet");
+    machine.record_received_range(
+        instant_at(250),
+        RequestId(0),
+        VERIFICATION_BLOCK_BYTES..20 * VERIFICATION_BLOCK_BYTES,
+    );
+    let middle = (20 * VERIFICATION_BLOCK_BYTES + 100 * MIB) / 2;
     assert_eq!(
-        poll_all(&mut machine, at(250)),
-        [request_action(1, 1, middle.next_multiple_of(GROUP_BYTES)..100 * MIB)]
+        poll_all(&mut machine, instant_at(250)),
+        [request_action(1, 1, middle.next_multiple_of(VERIFICATION_BLOCK_BYTES)..100 * MIB)]
     );
     // The first peer finishes its half, and its request is cancelled before it runs into the second half.
-    machine.record_received(at(300), RequestId(0), 20 * GROUP_BYTES..middle.next_multiple_of(GROUP_BYTES));
-    assert_eq!(poll_all(&mut machine, at(300)), [Action::Cancel(RequestId(0))]);
+    machine.record_received_range(
+        instant_at(300),
+        RequestId(0),
+        20 * VERIFICATION_BLOCK_BYTES..middle.next_multiple_of(VERIFICATION_BLOCK_BYTES),
+    );
+    assert_eq!(poll_all(&mut machine, instant_at(300)), [RangeAction::Cancel(RequestId(0))]);
 }
 
 #[test]
 fn stalled_request_is_hedged_and_the_first_to_deliver_wins() {
     for first_speaks in [true, false] {
-        let mut machine = RangeScheduler::new(Some(0..MIB), sources(2));
-        poll_all(&mut machine, at(0));
-        machine.record_received(at(10), RequestId(0), 0..GROUP_BYTES);
-        assert_eq!(poll_all(&mut machine, at(209)), []);
-        assert_eq!(machine.deadline(at(209)), Some(at(210)));
-        assert_eq!(poll_all(&mut machine, at(210)), [request_action(1, 1, GROUP_BYTES..MIB)]);
-        assert_eq!(poll_all(&mut machine, at(211)), []);
+        let mut machine = RangeScheduler::new(Some(0..MIB), source_peers(2));
+        poll_all(&mut machine, instant_at(0));
+        machine.record_received_range(instant_at(10), RequestId(0), 0..VERIFICATION_BLOCK_BYTES);
+        assert_eq!(poll_all(&mut machine, instant_at(209)), []);
+        assert_eq!(machine.deadline(instant_at(209)), Some(instant_at(210)));
+        assert_eq!(poll_all(&mut machine, instant_at(210)), [request_action(1, 1, VERIFICATION_BLOCK_BYTES..MIB)]);
+        assert_eq!(poll_all(&mut machine, instant_at(211)), []);
         let (speaks, other) = if first_speaks { (0, 1) } else { (1, 0) };
-        machine.record_received(at(220), RequestId(speaks), GROUP_BYTES..2 * GROUP_BYTES);
-        assert_eq!(poll_all(&mut machine, at(220)), [Action::Cancel(RequestId(other))]);
+        machine.record_received_range(
+            instant_at(220),
+            RequestId(speaks),
+            VERIFICATION_BLOCK_BYTES..2 * VERIFICATION_BLOCK_BYTES,
+        );
+        assert_eq!(poll_all(&mut machine, instant_at(220)), [RangeAction::Cancel(RequestId(other))]);
     }
 }
 
 #[test]
 fn slow_last_block_is_also_requested_from_another_peer() {
-    let mut machine = RangeScheduler::new(Some(0..GROUP_BYTES), sources(2));
-    poll_all(&mut machine, at(0));
+    let mut machine = RangeScheduler::new(Some(0..VERIFICATION_BLOCK_BYTES), source_peers(2));
+    poll_all(&mut machine, instant_at(0));
     for step in 1..3u64 {
-        machine.record_received(at(step * 100), RequestId(0), step - 1..step);
-        assert_eq!(poll_all(&mut machine, at(step * 100)), []);
+        machine.record_received_range(instant_at(step * 100), RequestId(0), step - 1..step);
+        assert_eq!(poll_all(&mut machine, instant_at(step * 100)), []);
     }
-    machine.record_received(at(300), RequestId(0), 2..3);
-    assert_eq!(poll_all(&mut machine, at(300)), [request_action(1, 1, 3..GROUP_BYTES)]);
-    machine.record_received(at(310), RequestId(0), 3..4);
-    assert_eq!(poll_all(&mut machine, at(310)), [], "a trickling peer does not cancel the hedged request");
-    machine.record_received(at(320), RequestId(1), 3..GROUP_BYTES);
-    assert_eq!(poll_all(&mut machine, at(320)), [Action::Cancel(RequestId(0))]);
+    machine.record_received_range(instant_at(300), RequestId(0), 2..3);
+    assert_eq!(poll_all(&mut machine, instant_at(300)), [request_action(1, 1, 3..VERIFICATION_BLOCK_BYTES)]);
+    machine.record_received_range(instant_at(310), RequestId(0), 3..4);
+    assert_eq!(poll_all(&mut machine, instant_at(310)), [], "a trickling peer does not cancel the hedged request");
+    machine.record_received_range(instant_at(320), RequestId(1), 3..VERIFICATION_BLOCK_BYTES);
+    assert_eq!(poll_all(&mut machine, instant_at(320)), [RangeAction::Cancel(RequestId(0))]);
     assert!(machine.missing_ranges().is_empty());
 }
 
 #[test]
 fn failed_request_resumes_on_the_next_peer_until_none_is_left() {
-    let mut machine = RangeScheduler::new(Some(0..MIB), sources(2));
-    poll_all(&mut machine, at(0));
-    machine.record_received(at(10), RequestId(0), 0..3 * GROUP_BYTES);
+    let mut machine = RangeScheduler::new(Some(0..MIB), source_peers(2));
+    poll_all(&mut machine, instant_at(0));
+    machine.record_received_range(instant_at(10), RequestId(0), 0..3 * VERIFICATION_BLOCK_BYTES);
     machine.record_failure(RequestId(0));
-    assert_eq!(poll_all(&mut machine, at(10)), [request_action(1, 1, 3 * GROUP_BYTES..MIB)]);
+    assert_eq!(poll_all(&mut machine, instant_at(10)), [request_action(1, 1, 3 * VERIFICATION_BLOCK_BYTES..MIB)]);
     assert!(!machine.has_run_out_of_peers());
     machine.record_failure(RequestId(1));
-    assert_eq!(poll_all(&mut machine, at(20)), []);
+    assert_eq!(poll_all(&mut machine, instant_at(20)), []);
     assert!(machine.has_run_out_of_peers());
-    assert_eq!(machine.missing_ranges(), core::slice::from_ref(&(3 * GROUP_BYTES..MIB)));
+    assert_eq!(machine.missing_ranges(), core::slice::from_ref(&(3 * VERIFICATION_BLOCK_BYTES..MIB)));
 }
 
 #[test]
 fn disjoint_ranges_are_requested_sequentially() {
-    let parts = [0..GROUP_BYTES, 4 * GROUP_BYTES..5 * GROUP_BYTES];
-    let mut machine = RangeScheduler::new(parts.clone(), sources(2));
-    assert_eq!(poll_all(&mut machine, at(0)), [request_action(0, 0, parts[0].clone())]);
-    machine.record_received(at(1), RequestId(0), parts[0].clone());
+    let parts = [0..VERIFICATION_BLOCK_BYTES, 4 * VERIFICATION_BLOCK_BYTES..5 * VERIFICATION_BLOCK_BYTES];
+    let mut machine = RangeScheduler::new(parts.clone(), source_peers(2));
+    assert_eq!(poll_all(&mut machine, instant_at(0)), [request_action(0, 0, parts[0].clone())]);
+    machine.record_received_range(instant_at(1), RequestId(0), parts[0].clone());
     assert_eq!(
-        poll_all(&mut machine, at(1)),
+        poll_all(&mut machine, instant_at(1)),
         [request_action(1, 0, parts[1].clone())],
         "the next range is requested from the proven peer"
     );
-    assert!(RangeScheduler::new([], sources(1)).missing_ranges().is_empty());
+    assert!(RangeScheduler::new([], source_peers(1)).missing_ranges().is_empty());
 }
 
 #[test]
 fn bytes_obtained_elsewhere_are_not_requested() {
-    let mut machine = RangeScheduler::new(Some(0..100 * GROUP_BYTES), sources(1));
-    assert_eq!(poll_all(&mut machine, at(0)), [request_action(0, 0, 0..100 * GROUP_BYTES)]);
-    machine.exclude_range(&(10 * GROUP_BYTES..50 * GROUP_BYTES));
-    machine.exclude_range(&(51 * GROUP_BYTES..53 * GROUP_BYTES));
-    assert_eq!(poll_all(&mut machine, at(1)), [], "the covered ranges are still far ahead");
-    machine.record_received(at(2), RequestId(0), 0..10 * GROUP_BYTES);
-    let anew = [Action::Cancel(RequestId(0)), request_action(1, 0, 50 * GROUP_BYTES..51 * GROUP_BYTES)];
-    assert_eq!(poll_all(&mut machine, at(2)), anew);
-    machine.record_received(at(3), RequestId(1), 50 * GROUP_BYTES..51 * GROUP_BYTES);
-    assert_eq!(poll_all(&mut machine, at(3)), [request_action(2, 0, 53 * GROUP_BYTES..100 * GROUP_BYTES)]);
-    machine.exclude_range(&(0..100 * GROUP_BYTES));
-    assert_eq!(poll_all(&mut machine, at(4)), [Action::Cancel(RequestId(2))]);
+    let mut machine = RangeScheduler::new(Some(0..100 * VERIFICATION_BLOCK_BYTES), source_peers(1));
+    assert_eq!(poll_all(&mut machine, instant_at(0)), [request_action(0, 0, 0..100 * VERIFICATION_BLOCK_BYTES)]);
+    machine.mark_range_obtained_elsewhere(&(10 * VERIFICATION_BLOCK_BYTES..50 * VERIFICATION_BLOCK_BYTES));
+    machine.mark_range_obtained_elsewhere(&(51 * VERIFICATION_BLOCK_BYTES..53 * VERIFICATION_BLOCK_BYTES));
+    assert_eq!(poll_all(&mut machine, instant_at(1)), [], "the covered ranges are still far ahead");
+    machine.record_received_range(instant_at(2), RequestId(0), 0..10 * VERIFICATION_BLOCK_BYTES);
+    let anew = [
+        RangeAction::Cancel(RequestId(0)),
+        request_action(1, 0, 50 * VERIFICATION_BLOCK_BYTES..51 * VERIFICATION_BLOCK_BYTES),
+    ];
+    assert_eq!(poll_all(&mut machine, instant_at(2)), anew);
+    machine.record_received_range(
+        instant_at(3),
+        RequestId(1),
+        50 * VERIFICATION_BLOCK_BYTES..51 * VERIFICATION_BLOCK_BYTES,
+    );
+    assert_eq!(
+        poll_all(&mut machine, instant_at(3)),
+        [request_action(2, 0, 53 * VERIFICATION_BLOCK_BYTES..100 * VERIFICATION_BLOCK_BYTES)]
+    );
+    machine.mark_range_obtained_elsewhere(&(0..100 * VERIFICATION_BLOCK_BYTES));
+    assert_eq!(poll_all(&mut machine, instant_at(4)), [RangeAction::Cancel(RequestId(2))]);
     assert!(machine.missing_ranges().is_empty() && !machine.has_run_out_of_peers());
 }
 
 #[test]
 fn source_added_later_helps_a_slow_request() {
-    let mut machine = RangeScheduler::new(Some(0..100 * MIB), sources(1));
-    poll_all(&mut machine, at(0));
-    machine.record_received(at(100), RequestId(0), 0..GROUP_BYTES);
+    let mut machine = RangeScheduler::new(Some(0..100 * MIB), source_peers(1));
+    poll_all(&mut machine, instant_at(0));
+    machine.record_received_range(instant_at(100), RequestId(0), 0..VERIFICATION_BLOCK_BYTES);
     assert!(!machine.needs_more_peers(), "the rate has not been measured yet");
-    machine.record_received(at(250), RequestId(0), GROUP_BYTES..2 * GROUP_BYTES);
+    machine.record_received_range(
+        instant_at(250),
+        RequestId(0),
+        VERIFICATION_BLOCK_BYTES..2 * VERIFICATION_BLOCK_BYTES,
+    );
     assert!(machine.needs_more_peers());
-    sources(2).into_iter().for_each(|source| machine.add_peer(source));
+    source_peers(2).into_iter().for_each(|source| machine.add_peer(source));
     assert!(!machine.needs_more_peers());
-    let actions = poll_all(&mut machine, at(250));
-    assert!(matches!(&actions[..], [Action::Request { peer: whom, .. }] if *whom == peer(1)), "{actions:?}");
+    let actions = poll_all(&mut machine, instant_at(250));
+    assert!(matches!(&actions[..], [RangeAction::Request { peer: whom, .. }] if *whom == peer(1)), "{actions:?}");
 }
 
 /// The behaviour of a simulated peer for every request.
@@ -170,7 +200,7 @@ struct PeerBehaviour {
     fails_after: u64,
 }
 
-struct Sending {
+struct SimulatedTransfer {
     id: RequestId,
     peer: usize,
     left: Range<u64>,
@@ -185,24 +215,24 @@ struct SimulationResult {
     received: u64,
 }
 
-fn simulate(conducts: &[PeerBehaviour], size: u64) -> SimulationResult {
-    let mut machine = RangeScheduler::new(Some(0..size), sources(u8::try_from(conducts.len()).unwrap()));
-    let mut sending: Vec<Sending> = Vec::new();
+fn simulate_download(conducts: &[PeerBehaviour], size: u64) -> SimulationResult {
+    let mut machine = RangeScheduler::new(Some(0..size), source_peers(u8::try_from(conducts.len()).unwrap()));
+    let mut sending: Vec<SimulatedTransfer> = Vec::new();
     let mut sent = vec![0; conducts.len()];
     let mut received = 0;
     for now in 0..10_000_000u64 {
-        for action in poll_all(&mut machine, at(now)) {
+        for action in poll_all(&mut machine, instant_at(now)) {
             match action {
-                Action::Cancel(id) => {
+                RangeAction::Cancel(id) => {
                     assert!(sending.iter().any(|each| each.id == id), "{id:?} was cancelled twice or after it ended");
                     sending.retain(|each| each.id != id);
                 }
-                Action::Request { request, peer, bytes } => {
+                RangeAction::Request { request, peer, bytes } => {
                     let peer = usize::from(peer.0[0]);
                     assert!(sending.iter().all(|each| each.peer != peer), "each peer has at most one request");
                     assert!(!bytes.is_empty() && bytes.end <= size);
                     let begins = now + conducts[peer].first_byte;
-                    sending.push(Sending { id: request, peer, left: bytes, begins, last: now });
+                    sending.push(SimulatedTransfer { id: request, peer, left: bytes, begins, last: now });
                 }
             }
         }
@@ -215,7 +245,9 @@ fn simulate(conducts: &[PeerBehaviour], size: u64) -> SimulationResult {
         let mut gone = Vec::new();
         for each in &mut sending {
             let stats = &conducts[each.peer];
-            if sent[each.peer] >= stats.fails_after || at(now).since(at(each.last)) >= SILENT_PEER_TIMEOUT {
+            if sent[each.peer] >= stats.fails_after
+                || instant_at(now).since(instant_at(each.last)) >= SILENT_PEER_TIMEOUT
+            {
                 gone.push(each.id);
                 continue;
             }
@@ -223,7 +255,7 @@ fn simulate(conducts: &[PeerBehaviour], size: u64) -> SimulationResult {
                 continue;
             }
             let end = (each.left.start + stats.bytes).min(each.left.end);
-            machine.record_received(at(now), each.id, each.left.start..end);
+            machine.record_received_range(instant_at(now), each.id, each.left.start..end);
             sent[each.peer] += end - each.left.start;
             received += end - each.left.start;
             (each.left.start, each.last) = (end, now);
@@ -243,25 +275,27 @@ fn steady_peer(bytes: u64) -> PeerBehaviour {
 
 #[test]
 fn slow_peers_together_approach_their_combined_rate() {
-    let alone = simulate(&[steady_peer(10_000)], 100 * MIB);
-    let four =
-        simulate(&[steady_peer(10_000), steady_peer(10_000), steady_peer(10_000), steady_peer(10_000)], 100 * MIB);
+    let alone = simulate_download(&[steady_peer(10_000)], 100 * MIB);
+    let four = simulate_download(
+        &[steady_peer(10_000), steady_peer(10_000), steady_peer(10_000), steady_peer(10_000)],
+        100 * MIB,
+    );
     assert!(four.took < alone.took * 3 / 10, "{} ms, alone {} ms", four.took, alone.took);
     // A few bytes arrive twice at the point where a range was split.
-    assert!(four.received < 100 * MIB + GROUP_BYTES, "{}", four.received);
-    let uneven = simulate(&[steady_peer(1000), steady_peer(30_000)], 100 * MIB);
+    assert!(four.received < 100 * MIB + VERIFICATION_BLOCK_BYTES, "{}", four.received);
+    let uneven = simulate_download(&[steady_peer(1000), steady_peer(30_000)], 100 * MIB);
     assert!(uneven.took < 100 * MIB / 31_000 * 5 / 4 + 1000, "{} ms", uneven.took);
 }
 
 #[test]
 fn stalled_peer_costs_only_the_hedge_delay() {
     let silent = PeerBehaviour { silence: 50..u64::MAX, ..steady_peer(100_000) };
-    let ran = simulate(&[silent, steady_peer(100_000)], 20 * MIB);
+    let ran = simulate_download(&[silent, steady_peer(100_000)], 20 * MIB);
     assert!(ran.took <= 20 * MIB / 100_000 + 200 + 5, "{} ms", ran.took);
     assert_eq!(ran.received, 20 * MIB);
 }
 
-fn any_behaviour() -> impl Strategy<Value = PeerBehaviour> {
+fn arbitrary_peer_behaviour() -> impl Strategy<Value = PeerBehaviour> {
     let fails_after = prop_oneof![Just(u64::MAX), 0..20 * MIB];
     let silence = prop_oneof![Just((0, 0)), (0..2000u64, 0..6000u64)];
     (0..400u64, 1..100_000u64, silence, fails_after).prop_map(|(first_byte, bytes, (from, length), fails_after)| {
@@ -273,12 +307,12 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn download_completes_if_one_peer_is_healthy(conducts in prop::collection::vec(any_behaviour(), 1..7), size in 1..8 * MIB, sound: bool) {
+    fn download_completes_if_one_peer_is_healthy(conducts in prop::collection::vec(arbitrary_peer_behaviour(), 1..7), size in 1..8 * MIB, sound: bool) {
         let mut conducts = conducts;
         if sound {
             conducts.push(steady_peer(1000));
         }
-        let ran = simulate(&conducts, size);
+        let ran = simulate_download(&conducts, size);
         if sound {
             prop_assert_eq!(ran.missing, 0);
         }

@@ -1,4 +1,5 @@
-//! Tests of the transfer protocol: stable encoding, rejection of invalid input, and the mapping of spans to groups.
+//! Tests of the protocol for transferring objects between nodes: stable encoding, rejection of invalid input, and the
+//! mapping of byte ranges to the 64 KiB blocks that are sent.
 
 use alloc::format;
 use alloc::string::String;
@@ -18,13 +19,13 @@ fn example_request() -> GetRequest {
         known_object: Some([7; 32]),
         want: RequestedPart::Content,
         needs_group_list: true,
-        spans: BoundedVec::truncated([Span { start: 1, end: 300 }]),
-        delegation: Appended(None),
+        spans: BoundedVec::truncated([RequestedByteRange { start: 1, end: 300 }]),
+        delegation: OptionalTrailingField(None),
     }
 }
 
-fn description() -> Description {
-    Description {
+fn example_description() -> ObjectDescription {
+    ObjectDescription {
         status: 200,
         headers: BoundedVec::truncated(HttpHeader::new(b"etag", b"\"1\"")),
         class: 1,
@@ -33,12 +34,17 @@ fn description() -> Description {
     }
 }
 
-fn responses() -> Vec<ResponseFrame> {
-    let finished =
-        FinishedObject { description: description(), object: [8; 32], size: 70_000, stored_age: 5, confirmed_age: 4 };
+fn example_responses() -> Vec<ResponseFrame> {
+    let finished = CompleteObjectInfo {
+        description: example_description(),
+        object: [8; 32],
+        size: 70_000,
+        stored_age: 5,
+        confirmed_age: 4,
+    };
     vec![
         ResponseFrame::Finished(finished),
-        ResponseFrame::Partial(PartialObjectInfo { description: description(), total: Some(70_000) }),
+        ResponseFrame::Partial(PartialObjectInfo { description: example_description(), total: Some(70_000) }),
         ResponseFrame::NotHere,
         ResponseFrame::Busy,
         ResponseFrame::Piece(vec![1, 2, 3]),
@@ -53,13 +59,13 @@ fn encoding_matches_the_golden_bytes() {
     let key = hex(b"key for examples");
     let described = "c801010465746167032231220101020309090903613a62";
     assert_eq!(hex(&example_request().encode()), format!("0138{key}01{sevens}01010101ac0200"));
-    let delegation = Delegation {
-        description: description(),
+    let delegation = DelegatedDownload {
+        description: example_description(),
         source: BoundedBytes::truncated(b"c:d"),
         size: Some(5),
         is_direct: true,
     };
-    let delegated = GetRequest { delegation: Appended(Some(delegation)), ..example_request() };
+    let delegated = GetRequest { delegation: OptionalTrailingField(Some(delegation)), ..example_request() };
     assert_eq!(hex(&delegated.encode()), format!("0156{key}01{sevens}01010101ac0201{described}03633a64010501"));
     // Versions of imirror without zones omit the last field, `delegation`.
     let body = &example_request().encode()[2..];
@@ -76,7 +82,7 @@ fn encoding_matches_the_golden_bytes() {
         format!("072301{eights}ac02"),
         "0800".into(),
     ];
-    for (response, golden) in responses().iter().zip(golden) {
+    for (response, golden) in example_responses().iter().zip(golden) {
         assert_eq!(hex(&response.encode().unwrap()), golden, "{response:?}");
     }
 }
@@ -84,7 +90,7 @@ fn encoding_matches_the_golden_bytes() {
 #[test]
 fn frames_round_trip_and_tolerate_later_fields_and_kinds() {
     assert_eq!(GetRequest::decode(&example_request().encode()), Ok(Some(example_request())));
-    for response in responses() {
+    for response in example_responses() {
         let bytes = response.encode().unwrap();
         assert_eq!(ResponseFrame::decode(&bytes), Ok(Some(response.clone())));
         if !matches!(response, ResponseFrame::Piece(_)) {
@@ -98,13 +104,13 @@ fn frames_round_trip_and_tolerate_later_fields_and_kinds() {
 }
 
 #[test]
-fn piece_frame_can_be_sent_without_copying_its_data() {
-    for length in [0, 1, 127, 128, 16_383, 16_384, PIECE_BYTES_MAX] {
-        let (piece, head) = (vec![7; length], piece_frame_header(length));
+fn data_frame_can_be_sent_without_copying_its_data() {
+    for length in [0, 1, 127, 128, 16_383, 16_384, DATA_FRAME_BYTES_MAX] {
+        let (piece, head) = (vec![7; length], data_frame_header(length));
         assert_eq!(ResponseFrame::Piece(piece.clone()).encode(), Ok([&head, &piece[..]].concat()), "{length}");
-        assert!(is_piece_frame(head[0]));
+        assert!(is_data_frame(head[0]));
     }
-    assert!(!is_piece_frame(kind::COMPLETE_FRAME));
+    assert!(!is_data_frame(kind::END_OF_DATA_FRAME));
 }
 
 #[test]
@@ -114,33 +120,33 @@ fn values_over_their_limits_are_refused() {
         Err(WireError::TooLong)
     );
     assert_eq!(
-        ResponseFrame::decode(&encode_frame(kind::FINISHED_FRAME, &[0; METADATA_FRAME_BYTES_MAX + 1])),
+        ResponseFrame::decode(&encode_frame(kind::COMPLETE_OBJECT_INFO_FRAME, &[0; METADATA_FRAME_BYTES_MAX + 1])),
         Err(WireError::TooLong)
     );
-    assert_eq!(ResponseFrame::Piece(vec![0; PIECE_BYTES_MAX + 1]).encode(), Err(WireError::TooLong));
+    assert_eq!(ResponseFrame::Piece(vec![0; DATA_FRAME_BYTES_MAX + 1]).encode(), Err(WireError::TooLong));
     assert_eq!(HttpHeader::new(&[b'a'; HEADER_NAME_MAX + 1], b""), None);
     assert_eq!(HttpHeader::new(b"a", &[b'a'; HEADER_VALUE_MAX + 1]), None);
     let long = HttpHeader::new(b"a", &[b'a'; HEADER_VALUE_MAX]).unwrap();
-    let description = Description { headers: BoundedVec::truncated(vec![long; 6]), ..description() };
+    let description = ObjectDescription { headers: BoundedVec::truncated(vec![long; 6]), ..example_description() };
     assert_eq!(
         ResponseFrame::Partial(PartialObjectInfo { description, total: None }).encode(),
         Err(WireError::TooLong)
     );
     for total in [OBJECT_BYTES_MAX + 1, u64::MAX] {
-        let partial = PartialObjectInfo { description: self::description(), total: Some(total) };
+        let partial = PartialObjectInfo { description: example_description(), total: Some(total) };
         assert_eq!(ResponseFrame::decode(&ResponseFrame::Partial(partial).encode().unwrap()), Err(WireError::TooLong));
     }
 }
 
 #[test]
 fn longest_object_request_fits_its_size_limit() {
-    let spans = BoundedVec::truncated([Span { start: u64::MAX, end: u64::MAX }; RANGES_PER_REQUEST_MAX]);
+    let spans = BoundedVec::truncated([RequestedByteRange { start: u64::MAX, end: u64::MAX }; RANGES_PER_REQUEST_MAX]);
     let get = GetRequest { spans, ..example_request() };
     assert_eq!(GetRequest::decode(&get.encode()), Ok(Some(get)));
 }
 
-fn offset_near_group_boundary() -> impl Strategy<Value = u64> {
-    (0u64..5, 0u64..5).prop_map(|(groups, more)| (groups * GROUP_BYTES + more).saturating_sub(2))
+fn offset_near_block_boundary() -> impl Strategy<Value = u64> {
+    (0u64..5, 0u64..5).prop_map(|(groups, more)| (groups * VERIFICATION_BLOCK_BYTES + more).saturating_sub(2))
 }
 
 proptest! {
@@ -152,15 +158,15 @@ proptest! {
     }
 
     #[test]
-    fn a_group_is_sent_if_and_only_if_a_byte_of_it_is_wanted(
-        spans in prop::collection::vec((offset_near_group_boundary(), offset_near_group_boundary()), 1..RANGES_PER_REQUEST_MAX),
-        size in offset_near_group_boundary(),
+    fn block_is_sent_if_and_only_if_it_contains_a_requested_byte(
+        spans in prop::collection::vec((offset_near_block_boundary(), offset_near_block_boundary()), 1..RANGES_PER_REQUEST_MAX),
+        size in offset_near_block_boundary(),
     ) {
-        let spans: Vec<_> = spans.into_iter().map(|(start, end)| Span { start, end }).collect();
-        let groups = groups_covering_spans(&spans, size);
+        let spans: Vec<_> = spans.into_iter().map(|(start, end)| RequestedByteRange { start, end }).collect();
+        let groups = blocks_covering_ranges(&spans, size);
         prop_assert!(groups.windows(2).all(|pair| pair[0].end < pair[1].start));
         for index in 0..6 {
-            let bytes = index * GROUP_BYTES..((index + 1) * GROUP_BYTES).min(size);
+            let bytes = index * VERIFICATION_BLOCK_BYTES..((index + 1) * VERIFICATION_BLOCK_BYTES).min(size);
             let wanted = spans.iter().any(|span| span.start.max(bytes.start) < span.end.min(bytes.end));
             prop_assert_eq!(groups.iter().any(|groups| groups.contains(&index)), wanted, "group {}", index);
         }
@@ -168,10 +174,13 @@ proptest! {
 }
 
 #[test]
-fn empty_span_list_selects_all_groups() {
+fn empty_range_list_selects_all_blocks() {
     let one = |groups: Range<u64>| -> Vec<_> { core::iter::once(groups).collect() };
-    assert_eq!(groups_covering_spans(&[], 0), []);
-    assert_eq!(groups_covering_spans(&[], 1), one(0..1));
-    assert_eq!(groups_covering_spans(&[], 2 * GROUP_BYTES + 1), one(0..3));
-    assert_eq!(groups_covering_spans(&[Span { start: 0, end: u64::MAX }], GROUP_BYTES), one(0..1));
+    assert_eq!(blocks_covering_ranges(&[], 0), []);
+    assert_eq!(blocks_covering_ranges(&[], 1), one(0..1));
+    assert_eq!(blocks_covering_ranges(&[], 2 * VERIFICATION_BLOCK_BYTES + 1), one(0..3));
+    assert_eq!(
+        blocks_covering_ranges(&[RequestedByteRange { start: 0, end: u64::MAX }], VERIFICATION_BLOCK_BYTES),
+        one(0..1)
+    );
 }

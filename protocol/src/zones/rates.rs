@@ -8,34 +8,34 @@ use crate::time::Instant;
 /// The minimum number of bytes from which a transfer rate is calculated. Smaller transfers show the latency of a link
 /// rather than its rate.
 pub(super) const RATE_SAMPLE_BYTES_MIN: u64 = 1 << 20;
-/// The best transfer rate is kept for the current and the previous period of this length, so a measurement is
-/// remembered for 12 to 24 hours.
-const BEST_RATE_PERIOD: Duration = Duration::from_secs(12 * 3600);
+/// Time is divided into periods of this length, and the highest measured transfer rate is kept for the current and the
+/// previous period. A measurement is therefore remembered for 12 to 24 hours.
+const PEAK_RATE_WINDOW: Duration = Duration::from_secs(12 * 3600);
 /// The number of recent downloads that can contribute to one measurement of a link's transfer rate.
-const METERED_DOWNLOADS_MAX: usize = 32;
+const DOWNLOADS_PER_MEASUREMENT_MAX: usize = 32;
 
 /// The highest transfer rate that was measured in the last day. The highest rate is used because a slow server or
 /// competing traffic lowers individual measurements.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct BestRate {
+pub(super) struct PeakTransferRate {
     /// The best rate of the 12-hour period with the number `period`, and the best rate of the period before. Zero means
     /// that there was no measurement.
     rates: [u64; 2],
     period: u64,
 }
 
-impl BestRate {
+impl PeakTransferRate {
     pub(super) fn record(&mut self, now: Instant, rate: u64) {
-        let [current, previous] = self.rates_at(now);
-        *self = Self { rates: [current.max(rate), previous], period: period_of(now) };
+        let [current, previous] = self.current_and_previous_peak(now);
+        *self = Self { rates: [current.max(rate), previous], period: window_number_at(now) };
     }
 
     pub(super) fn get(&self, now: Instant) -> Option<u64> {
-        self.rates_at(now).into_iter().max().filter(|rate| *rate > 0)
+        self.current_and_previous_peak(now).into_iter().max().filter(|rate| *rate > 0)
     }
 
-    fn rates_at(&self, now: Instant) -> [u64; 2] {
-        match period_of(now).saturating_sub(self.period) {
+    fn current_and_previous_peak(&self, now: Instant) -> [u64; 2] {
+        match window_number_at(now).saturating_sub(self.period) {
             0 => self.rates,
             1 => [0, self.rates[0]],
             _ => [0, 0],
@@ -43,8 +43,8 @@ impl BestRate {
     }
 }
 
-fn period_of(now: Instant) -> u64 {
-    now.since(Instant::default()).as_secs() / BEST_RATE_PERIOD.as_secs()
+fn window_number_at(now: Instant) -> u64 {
+    now.since(Instant::default()).as_secs() / PEAK_RATE_WINDOW.as_secs()
 }
 
 /// Measures the rate of a link by adding up the downloads that shared it.
@@ -59,7 +59,7 @@ impl RateMeter {
     /// enough data. Only downloads that lie entirely within an interval count, so the rate is never overestimated.
     pub(super) fn record(&mut self, now: Instant, bytes: u64, took: Duration) -> Option<u64> {
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-        if self.downloads.len() == METERED_DOWNLOADS_MAX {
+        if self.downloads.len() == DOWNLOADS_PER_MEASUREMENT_MAX {
             self.downloads.pop_front();
         }
         self.downloads.push_back((Instant::from_micros(now.as_micros().saturating_sub(micros)), bytes));
@@ -78,7 +78,7 @@ impl RateMeter {
 }
 
 /// Returns whether two transfer rates differ by more than 25%. Only such a change is reported to other nodes.
-pub(super) fn differ_significantly(one: u64, other: u64) -> bool {
+pub(super) fn rates_differ_significantly(one: u64, other: u64) -> bool {
     one.abs_diff(other) > one.min(other) / 4
 }
 
@@ -88,24 +88,24 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn at(seconds: u64) -> Instant {
+    fn instant_at(seconds: u64) -> Instant {
         Instant::from_micros(seconds * 1_000_000)
     }
 
     #[test]
     fn concurrent_downloads_are_added_and_small_ones_measure_nothing() {
         let mut meter = RateMeter::default();
-        assert_eq!(meter.record(at(11), 500_000, SECOND), None);
-        assert_eq!(meter.record(at(12), 1_500_000, 2 * SECOND), Some(1_000_000));
-        assert_eq!(meter.record(at(500), 500_000, SECOND), None, "the link was idle in between");
-        assert_eq!(meter.record(at(900), u64::MAX, Duration::ZERO), None);
+        assert_eq!(meter.record(instant_at(11), 500_000, SECOND), None);
+        assert_eq!(meter.record(instant_at(12), 1_500_000, 2 * SECOND), Some(1_000_000));
+        assert_eq!(meter.record(instant_at(500), 500_000, SECOND), None, "the link was idle in between");
+        assert_eq!(meter.record(instant_at(900), u64::MAX, Duration::ZERO), None);
     }
 
     #[test]
     fn best_rate_outlasts_slower_measurements_and_expires_within_a_day() {
-        let mut best = BestRate::default();
-        best.record(at(10), 800);
-        best.record(at(13 * 3600), 100);
-        assert_eq!([23, 25, 37].map(|hours| best.get(at(hours * 3600))), [Some(800), Some(100), None]);
+        let mut best = PeakTransferRate::default();
+        best.record(instant_at(10), 800);
+        best.record(instant_at(13 * 3600), 100);
+        assert_eq!([23, 25, 37].map(|hours| best.get(instant_at(hours * 3600))), [Some(800), Some(100), None]);
     }
 }

@@ -6,16 +6,16 @@ use core::time::Duration;
 use super::Zones;
 use super::rates::RATE_SAMPLE_BYTES_MIN;
 use crate::identity::{Key, NodeId};
-use crate::rendezvous::coordinator;
+use crate::rendezvous::coordinator_for_key;
 use crate::time::Instant;
 
 /// The minimum time between two downloads that use upstream instead of another zone only in order to measure the rate
 /// from upstream.
-const UPSTREAM_MEASUREMENT_INTERVAL: Duration = Duration::from_secs(600);
+const UPSTREAM_RATE_TEST_INTERVAL: Duration = Duration::from_secs(600);
 
 /// What a node knows about the content for which it requests a download lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LeaseDetails {
+pub struct LeaseRequestDetails {
     /// The key of the content's URL, if the download lease is requested for the key of the content's digest. A node
     /// that has not seen the repository's metadata does not know the digest, and requests the same content under the
     /// URL's key.
@@ -26,9 +26,10 @@ pub struct LeaseDetails {
     pub can_delegate: bool,
 }
 
-/// The source that the holder of a download lease should use. Rates are in bytes per second.
+/// Where a node gets an object that it has been chosen to download for its zone: from a node of another zone, or from
+/// upstream. Rates are in bytes per second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Route {
+pub enum DownloadRoute {
     /// Read from a node of another zone that has the content under `key`.
     FarHolder {
         /// The node to read from.
@@ -48,9 +49,9 @@ pub enum Route {
     Parent(NodeId),
     /// Download from upstream although another zone has the content, because upstream is much faster.
     FasterUpstream {
-        /// The rate from upstream.
+        /// The measured download rate from upstream, in bytes per second.
         upstream_rate: u64,
-        /// The rate from the other zone.
+        /// The measured download rate from the zone that has the content, in bytes per second.
         link_rate: u64,
     },
     /// Download from upstream although another zone has the content, in order to measure the still unknown rate from
@@ -58,7 +59,7 @@ pub enum Route {
     MeasureUpstream,
 }
 
-impl Route {
+impl DownloadRoute {
     /// Returns the peer to read from and the key to request from that peer, or `None` if the source is upstream. `key`
     /// is the key for which the download lease was granted.
     pub const fn source_peer_and_key(self, key: Key) -> Option<(NodeId, Key)> {
@@ -74,14 +75,14 @@ impl Zones {
     /// Chooses where to get an object that this zone does not have. Returns `None` if no other zone can supply or
     /// download the object. `holders` lists the nodes of other zones that have the object, best first, each with the
     /// key under which it has the object. `broken` is the peer that has just failed as a source.
-    pub(crate) fn choose_route(
+    pub(crate) fn choose_download_route(
         &mut self,
         now: Instant,
         key: Key,
-        details: LeaseDetails,
+        details: LeaseRequestDetails,
         holders: &[(NodeId, Key)],
         broken: Option<NodeId>,
-    ) -> Option<Route> {
+    ) -> Option<DownloadRoute> {
         let has_parent_failed = broken
             .is_some_and(|broken| self.is_in_parent_zone(broken) && holders.iter().all(|(peer, _)| *peer != broken));
         let holder = holders.iter().copied().find(|(peer, _)| Some(*peer) != broken);
@@ -90,48 +91,51 @@ impl Zones {
         // request.
         let can_delegate = details.can_delegate && !has_parent_failed && !self.view.has_legacy_neighbour;
         let parent = self.parent_zone().filter(|_| can_delegate);
-        let parent = parent
-            .and_then(|zone| coordinator(key, zone.members_with_zone_support().filter(|peer| Some(*peer) != broken)));
+        let parent = parent.and_then(|zone| {
+            coordinator_for_key(key, zone.members_with_zone_support().filter(|peer| Some(*peer) != broken))
+        });
         match (holder, parent) {
-            (Some((peer, key)), _) if self.is_in_parent_zone(peer) => Some(Route::FarHolder { peer, key }),
-            // Prefer the parent zone to another zone that has the content. Reading from that other zone would send the
-            // content over its link a second time.
-            (_, Some(parent)) => Some(Route::Parent(parent)),
-            (Some((peer, _)), None) if self.try_start_upstream_measurement(now, peer, details) => {
-                Some(Route::MeasureUpstream)
+            (Some((peer, key)), _) if self.is_in_parent_zone(peer) => Some(DownloadRoute::FarHolder { peer, key }),
+            // Prefer the parent zone, through which this zone downloads, to a third zone that has the content. Reading
+            // from the third zone would send the content over that zone's link a second time.
+            (_, Some(parent)) => Some(DownloadRoute::Parent(parent)),
+            (Some((peer, _)), None) if self.try_start_upstream_rate_test(now, peer, details) => {
+                Some(DownloadRoute::MeasureUpstream)
             }
             (Some((peer, key)), None) => {
-                Some(self.upstream_route_if_faster(peer).unwrap_or(Route::FarHolder { peer, key }))
+                Some(self.upstream_route_if_faster(peer).unwrap_or(DownloadRoute::FarHolder { peer, key }))
             }
             (None, None) => None,
         }
     }
 
-    /// Returns the route to upstream if that is much faster than reading from `peer`.
-    pub(crate) fn upstream_route_if_faster(&self, peer: NodeId) -> Option<Route> {
+    /// Returns the decision to download from upstream if upstream is much faster than the link to `peer`, and otherwise
+    /// `None`.
+    pub(crate) fn upstream_route_if_faster(&self, peer: NodeId) -> Option<DownloadRoute> {
         let zone =
-            self.other_zone_of(peer).filter(|zone| !zone.is_preferable_to_upstream(self.view.own.upstream_rate))?;
-        Some(Route::FasterUpstream { upstream_rate: self.view.own.upstream_rate?, link_rate: zone.link_rate? })
+            self.remote_zone_of(peer).filter(|zone| !zone.is_preferable_to_upstream(self.view.own.upstream_rate))?;
+        Some(DownloadRoute::FasterUpstream { upstream_rate: self.view.own.upstream_rate?, link_rate: zone.link_rate? })
     }
 
-    /// Returns a node of another zone that may reach upstream while this node cannot.
-    pub(crate) fn fallback_downloader_for(&self, key: Key) -> Option<NodeId> {
+    /// Returns a node of another zone that has its own internet access, and that may be able to download `key` while
+    /// upstream is unreachable from this node.
+    pub(crate) fn node_for_upstream_fallback(&self, key: Key) -> Option<NodeId> {
         // Skip zones that download through another zone (their parent), because they have no uplink of their own.
         let independent =
             self.view.far.values().filter(|zone| !zone.has_parent && zone.members_with_zone_support().next().is_some());
         let best = independent.max_by_key(|zone| (zone.upstream_rate.is_some(), core::cmp::Reverse(zone.round_trip)));
-        coordinator(key, self.parent_zone().or(best)?.members_with_zone_support())
+        coordinator_for_key(key, self.parent_zone().or(best)?.members_with_zone_support())
     }
 
     /// Returns whether this download should go to upstream in order to measure the rate from there. If another zone
     /// always gets each file first, this zone would otherwise never find out that its own uplink is faster than the
     /// link to `holder`.
-    fn try_start_upstream_measurement(&mut self, now: Instant, holder: NodeId, details: LeaseDetails) -> bool {
-        let is_needed = self.view.own.upstream_rate.is_none() && self.link_rate(holder).is_some();
+    fn try_start_upstream_rate_test(&mut self, now: Instant, holder: NodeId, details: LeaseRequestDetails) -> bool {
+        let is_needed = self.view.own.upstream_rate.is_none() && self.transfer_rate_from_zone_of(holder).is_some();
         let is_large = details.size.is_some_and(|size| size >= RATE_SAMPLE_BYTES_MIN + RATE_SAMPLE_BYTES_MIN / 4);
         let starts = is_needed && is_large && now >= self.measure_at;
         if starts {
-            self.measure_at = now + UPSTREAM_MEASUREMENT_INTERVAL;
+            self.measure_at = now + UPSTREAM_RATE_TEST_INTERVAL;
         }
         starts
     }

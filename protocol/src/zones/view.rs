@@ -5,22 +5,23 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use super::{Peer, Zones};
+use super::{PeerZoneState, Zones};
 use crate::identity::NodeId;
 use crate::time::Instant;
 
 /// This node shares revalidation results with other zones only if their round-trip time is at most this long. Querying
 /// a more distant zone would delay every metadata request.
-const REVALIDATION_ROUND_TRIP_MAX: Duration = Duration::from_millis(25);
+const SHARED_REVALIDATION_RTT_MAX: Duration = Duration::from_millis(25);
 
 /// The site's zones as this node sees them. Only live, connected nodes that are not draining are included.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ZoneView {
+pub(crate) struct ZoneTopology {
     /// The name of this node's zone.
     pub(crate) name: String,
     pub(super) own: Zone,
     pub(super) far: BTreeMap<String, Zone>,
-    /// The name of the zone through which this zone downloads.
+    /// The name of the zone that downloads from upstream on behalf of this zone, or `None` if this zone contacts
+    /// upstream itself.
     pub(crate) parent: Option<String>,
     /// The nodes of this zone that can grant the zone's download leases.
     pub(crate) coordinators: Vec<NodeId>,
@@ -30,14 +31,15 @@ pub(crate) struct ZoneView {
     pub(super) has_legacy_neighbour: bool,
 }
 
-/// The summary of one zone. Rates are in bytes per second.
+/// The nodes of one zone (a group of nodes with a fast network between them) and the zone's measured transfer rates, in
+/// bytes per second.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Zone {
     /// Each node of the zone, and whether its imirror version supports zones.
     pub(super) members: Vec<(NodeId, bool)>,
-    /// The best rate from upstream into the zone.
+    /// The highest download rate from upstream that any node of the zone has measured.
     pub(super) upstream_rate: Option<u64>,
-    /// The best rate from the zone to this node's zone.
+    /// The highest measured transfer rate from this zone to the zone of the local node.
     pub(super) link_rate: Option<u64>,
     pub(super) round_trip: Option<Duration>,
     pub(super) has_parent: bool,
@@ -45,7 +47,7 @@ pub(super) struct Zone {
 }
 
 impl Zone {
-    fn add(&mut self, now: Instant, node: NodeId, peer: &Peer) {
+    fn add_member(&mut self, now: Instant, node: NodeId, peer: &PeerZoneState) {
         self.members.push((node, peer.report.is_some()));
         self.link_rate = self.link_rate.max(peer.rate.get(now));
         self.round_trip = self.round_trip.into_iter().chain(peer.path.map(|path| path.least_round_trip)).min();
@@ -56,7 +58,8 @@ impl Zone {
         }
     }
 
-    /// Returns the members that can download on behalf of another zone.
+    /// Returns the zone's nodes whose imirror version supports zones. Only those nodes can download on behalf of
+    /// another zone.
     pub(super) fn members_with_zone_support(&self) -> impl Iterator<Item = NodeId> {
         self.members.iter().filter(|(_, supports_zones)| *supports_zones).map(|(node, _)| *node)
     }
@@ -72,13 +75,13 @@ impl Zone {
     /// zone. Two conditions must hold: this zone has a clearly faster uplink, and the link to this zone is at least
     /// about as fast as the other zone's direct downloads. Those direct downloads then probably cross the same link
     /// anyway. A parent zone always has a higher rate than its child, so parent zones cannot form a loop.
-    fn can_be_parent(&self, upstream_rate: u64) -> bool {
+    fn can_download_for_other_zone(&self, upstream_rate: u64) -> bool {
         self.upstream_rate.is_some_and(|theirs| theirs / 3 >= upstream_rate / 2 && theirs > upstream_rate)
             && self.link_rate.is_none_or(|link| upstream_rate / 2 <= link)
     }
 }
 
-impl ZoneView {
+impl ZoneTopology {
     pub(crate) fn has_multiple_zones(&self) -> bool {
         !self.far.is_empty()
     }
@@ -87,7 +90,7 @@ impl ZoneView {
         self.far.len() + 1
     }
 
-    pub(crate) const fn has_parent(&self) -> bool {
+    pub(crate) const fn downloads_through_other_zone(&self) -> bool {
         self.parent.is_some()
     }
 
@@ -95,7 +98,7 @@ impl ZoneView {
     /// The site-wide lease is needed if a node that does not use this zone's lease could share the download: a node
     /// with an earlier imirror version, or a node of another zone. Zones that download through a parent zone do not
     /// count, because they send their requests to that parent.
-    pub(crate) fn needs_site_lease(&self) -> bool {
+    pub(crate) fn needs_site_wide_download_lease(&self) -> bool {
         self.has_legacy_neighbour
             || self.far.values().any(|zone| !zone.has_parent && zone.is_preferable_to_upstream(self.own.upstream_rate))
     }
@@ -104,7 +107,7 @@ impl ZoneView {
 impl Zones {
     /// Regroups the nodes by zone and chooses the parent zone. `coordinators` lists the live, connected nodes that are
     /// not draining. `name_of` returns the display name of any node, including this one.
-    pub(crate) fn rebuild_view<'a>(
+    pub(crate) fn rebuild_topology<'a>(
         &mut self,
         now: Instant,
         coordinators: &[NodeId],
@@ -115,13 +118,13 @@ impl Zones {
             weight_max: self.capacity.estimated_serving_mbits(now),
             ..Zone::default()
         };
-        let mut view = ZoneView { own, ..ZoneView::default() };
+        let mut view = ZoneTopology { own, ..ZoneTopology::default() };
         for node in coordinators.iter().copied() {
             match self.peers.get(&node) {
                 Some(peer) if peer.is_far => {
-                    view.far.entry(peer.zone_name(node).into_owned()).or_default().add(now, node, peer);
+                    view.far.entry(peer.zone_name(node).into_owned()).or_default().add_member(now, node, peer);
                 }
-                Some(peer) => view.own.add(now, node, peer),
+                Some(peer) => view.own.add_member(now, node, peer),
                 None => view.own.members.push((node, node == self.own)),
             }
         }
@@ -129,10 +132,13 @@ impl Zones {
         view.coordinators = view.own.members_with_zone_support().collect();
         view.has_legacy_neighbour = view.coordinators.len() < view.own.members.len();
         let upstream_rate = view.own.upstream_rate;
-        let parents = view.far.iter().filter(|(_, zone)| upstream_rate.is_some_and(|rate| zone.can_be_parent(rate)));
+        let parents = view
+            .far
+            .iter()
+            .filter(|(_, zone)| upstream_rate.is_some_and(|rate| zone.can_download_for_other_zone(rate)));
         view.parent = parents.min_by_key(|(_, zone)| zone.round_trip).map(|(name, _)| name.clone());
         let is_close = |zone: &&Zone| {
-            zone.is_preferable_to_upstream(upstream_rate) && zone.round_trip <= Some(REVALIDATION_ROUND_TRIP_MAX)
+            zone.is_preferable_to_upstream(upstream_rate) && zone.round_trip <= Some(SHARED_REVALIDATION_RTT_MAX)
         };
         let close = view.far.values().filter(is_close).chain([&view.own]);
         view.revalidation_coordinators = close.flat_map(|zone| &zone.members).map(|(node, _)| *node).collect();

@@ -1,30 +1,30 @@
 //! Estimates the rate at which a node can send to its clients. This rate is the node's weight: clients choose among the
 //! nodes of a zone in proportion to it.
 
-use super::rates::BestRate;
+use super::rates::PeakTransferRate;
 use crate::time::Instant;
 
 /// The assumed speed of an interface that reports none, such as a virtual or wireless one, in Mbit/s.
 const ASSUMED_INTERFACE_MBITS: u32 = 1000;
 /// The node's link counts as saturated if unsent data is queued for at least this many clients at once. The bottleneck
 /// is then more likely the node's link than the clients' links.
-const SATURATION_CLIENTS_MIN: usize = 3;
+const WAITING_CLIENTS_FOR_SATURATION_MIN: usize = 3;
 
 /// The speed of this node's network interface, and the highest rates at which the node has sent data to clients.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Capacity {
+pub(crate) struct ServingRateEstimator {
     /// The speed of this node's network interface in Mbit/s, if the interface reports one.
     pub(crate) interface_speed: Option<u32>,
-    sent: BestRate,
-    sent_while_saturated: BestRate,
+    sent: PeakTransferRate,
+    sent_while_saturated: PeakTransferRate,
 }
 
-impl Capacity {
+impl ServingRateEstimator {
     /// Records the rate at which the node sent to clients during the last interval, and the number of clients for which
     /// data was waiting on the network throughout that interval.
-    pub(crate) fn record(&mut self, now: Instant, bytes_per_second: u64, waiting_clients: usize) {
+    pub(crate) fn record_client_traffic(&mut self, now: Instant, bytes_per_second: u64, waiting_clients: usize) {
         self.sent.record(now, bytes_per_second);
-        if waiting_clients >= SATURATION_CLIENTS_MIN {
+        if waiting_clients >= WAITING_CLIENTS_FOR_SATURATION_MIN {
             self.sent_while_saturated.record(now, bytes_per_second);
         }
     }
@@ -46,9 +46,9 @@ mod tests {
 
     #[test]
     fn weight_drops_only_after_saturation_and_recovers_with_a_faster_transfer() {
-        let (mut capacity, now) = (Capacity::default(), Instant::default());
+        let (mut capacity, now) = (ServingRateEstimator::default(), Instant::default());
         let mut weight_after = |bytes_per_second, waiting_clients| {
-            capacity.record(now, bytes_per_second, waiting_clients);
+            capacity.record_client_traffic(now, bytes_per_second, waiting_clients);
             capacity.estimated_serving_mbits(now)
         };
         assert_eq!(weight_after(2_500_000, 1), 1000, "one slow client says nothing about the node");

@@ -5,22 +5,22 @@ use std::time::Duration;
 
 use imirror_protocol::{Input, Key};
 
-use super::{MB, Outcome, RECOVERY_TIME_LIMIT, ScenarioRun, key_from_number};
+use super::{MB, RECOVERY_TIME_LIMIT, ScenarioOutcome, ScenarioRun, key_from_number};
 use crate::{NetworkModel, World};
 
 /// The number of objects that a draining daemon offers to its peers at the same time.
-const CONCURRENT_OFFERS_MAX: usize = 32;
+const CONCURRENT_HANDOVERS_MAX: usize = 32;
 /// The maximum number of passes in which a draining node looks for objects that still need a handover.
-const DRAIN_PASSES_MAX: usize = 5;
+const HANDOVER_ROUNDS_MAX: usize = 5;
 
 /// Drains and removes half of the nodes (at most ten), one at a time, while clients request both cached and new
 /// objects.
-pub fn drain(nodes: usize, seed: u64) -> Outcome {
+pub fn drain(nodes: usize, seed: u64) -> ScenarioOutcome {
     let mut run = ScenarioRun::with_running_site("drain", nodes, seed, NetworkModel::default());
     let leavers = nodes.div_ceil(2).min(10);
     let keys: Vec<Key> = (0..8 * leavers as u64).map(key_from_number).collect();
     for (number, wanted) in keys.iter().enumerate() {
-        run.world.publish(*wanted, MB);
+        run.world.add_upstream_object(*wanted, MB);
         run.world.put_in_cache(number % leavers, *wanted);
         // Every fourth object has its only other copy on a node that also leaves.
         if number % 4 == 0 {
@@ -32,46 +32,48 @@ pub fn drain(nodes: usize, seed: u64) -> Outcome {
         // These clients are still using the node when the drain starts.
         (0..3).for_each(|_| {
             let wanted = run.random_key_from(&keys);
-            run.world.request(node, wanted);
+            run.world.start_client_request(node, wanted);
         });
         run.world.handle_input(node, Input::Drain(true));
-        // Wait until all nodes have received the drain announcement. Until then, nodes can disagree about a key's
-        // coordinator, so two of them could grant a download lease for the same key.
+        // Wait until all nodes know of the drain. A draining node stops granting download leases and other nodes take
+        // over, so until all nodes know, two nodes could permit a download of the same object.
         run.world.run(Duration::from_millis(1));
         run.hand_over_objects(node, &keys);
-        run.expect_within("end of the leaver's own downloads", RECOVERY_TIME_LIMIT, |world| {
-            world.data.is_idle_at(node)
+        run.expect_condition_within("the draining node's downloads to finish", RECOVERY_TIME_LIMIT, |world| {
+            world.data.is_node_idle(node)
         });
-        run.world.leave(node);
+        run.world.shut_down_node(node);
     }
-    run.expect_within("end of downloads", RECOVERY_TIME_LIMIT, |world| world.data.is_idle());
-    let lost =
-        keys.iter().filter(|key| run.world.data.holders_among(**key, &run.world.running_nodes()).is_empty()).count();
+    run.expect_condition_within("all downloads to finish", RECOVERY_TIME_LIMIT, |world| world.data.is_idle());
+    let lost = keys
+        .iter()
+        .filter(|key| run.world.data.nodes_with_object_among(**key, &run.world.running_nodes()).is_empty())
+        .count();
     let fetched = keys.iter().filter(|key| run.world.data.upstream_fetches.contains_key(key)).count();
     let twice = run.world.data.upstream_fetches.values().filter(|count| **count > 1).count();
     let retries = run.world.data.retries;
     for (count, what) in [
-        (lost, "objects were lost"),
-        (fetched, "objects that somebody had were fetched from upstream"),
-        (twice, "new objects were fetched more than once"),
-        (retries as usize, "clients had to turn to another node"),
+        (lost, "objects were lost from the site during the drain"),
+        (fetched, "objects were downloaded from upstream although a node had cached them"),
+        (twice, "new objects were downloaded from upstream more than once"),
+        (retries as usize, "client requests had to fail over to another node"),
     ] {
         if count > 0 {
             run.outcome.wrongs.push(format!("{count} {what}"));
         }
     }
     run.record_upstream_fetch_measurements();
-    run.finish()
+    run.check_recovery_and_finish()
 }
 
 /// Permanently crashes a busy node that has popular objects and the only copies of other objects.
-pub fn loss_and_repair(nodes: usize, seed: u64) -> Outcome {
+pub fn node_loss_and_repair(nodes: usize, seed: u64) -> ScenarioOutcome {
     const LOST_NODE: usize = 0;
     let mut run = ScenarioRun::with_running_site("loss and repair", nodes, seed, NetworkModel::default());
     let keys: Vec<Key> = (0..15).map(key_from_number).collect();
     let (popular, sole) = keys.split_at(5);
     for wanted in &keys {
-        run.world.publish(*wanted, MB);
+        run.world.add_upstream_object(*wanted, MB);
         run.world.put_in_cache(LOST_NODE, *wanted);
     }
     run.world.run(Duration::from_secs(3));
@@ -81,47 +83,58 @@ pub fn loss_and_repair(nodes: usize, seed: u64) -> Outcome {
         // decay.
         run.world.run(Duration::from_millis(if round % 5 == 4 { 4000 } else { 500 }));
     }
-    let copies = |world: &World, wanted: &Key| world.data.holders_among(*wanted, &world.running_nodes()).len();
-    run.expect_within("second copies", RECOVERY_TIME_LIMIT, |world| {
+    let copies =
+        |world: &World, wanted: &Key| world.data.nodes_with_object_among(*wanted, &world.running_nodes()).len();
+    run.expect_condition_within("each popular object to be copied to a second node", RECOVERY_TIME_LIMIT, |world| {
         popular.iter().all(|wanted| copies(world, wanted) >= 2)
     });
 
-    keys.iter().for_each(|wanted| run.world.request(LOST_NODE, *wanted));
+    keys.iter().for_each(|wanted| run.world.start_client_request(LOST_NODE, *wanted));
     run.send_client_request(sole[0]);
     run.world.run(Duration::from_millis(3));
-    run.world.crash(LOST_NODE);
+    run.world.crash_node(LOST_NODE);
     // Some objects are requested before the site has detected the crash, and the others afterwards.
     let (soon, late) = sole.split_at(sole.len() / 2);
     (0..3).for_each(|_| soon.iter().chain(popular).for_each(|wanted| run.send_client_request(*wanted)));
-    let took = run
-        .expect_within("repair", RECOVERY_TIME_LIMIT, |world| popular.iter().all(|wanted| copies(world, wanted) >= 2));
+    let took = run.expect_condition_within(
+        "the lost copies of popular objects to be replaced",
+        RECOVERY_TIME_LIMIT,
+        |world| popular.iter().all(|wanted| copies(world, wanted) >= 2),
+    );
     (0..3).for_each(|_| late.iter().chain(popular).for_each(|wanted| run.send_client_request(*wanted)));
-    run.record_measurement("copies made again s", took.as_secs_f64());
-    run.expect_within("end of downloads", RECOVERY_TIME_LIMIT, |world| world.data.is_idle());
+    run.record_measurement("time to replace the lost copies (s)", took.as_secs_f64());
+    run.expect_condition_within("all downloads to finish", RECOVERY_TIME_LIMIT, |world| world.data.is_idle());
     let fetches = |key: &Key| run.world.data.upstream_fetches.get(key).copied().unwrap_or(0);
     let (again, anew): (u64, u64) = (popular.iter().map(fetches).sum(), sole.iter().map(fetches).sum());
     let twice = sole.iter().filter(|key| fetches(key) > 1).count();
-    run.record_measurement("upstream fetches per popular object", again as f64 / popular.len() as f64);
-    run.record_measurement("upstream fetches per sole object", anew as f64 / sole.len() as f64);
+    run.record_measurement("upstream downloads per replicated object", again as f64 / popular.len() as f64);
+    run.record_measurement(
+        "upstream downloads per object that only the crashed node had",
+        anew as f64 / sole.len() as f64,
+    );
     if again > 0 {
-        run.outcome.wrongs.push(format!("upstream sent {again} objects of which there were copies"));
+        run.outcome
+            .wrongs
+            .push(format!("{again} upstream downloads were for objects that a surviving node had cached"));
     }
     if twice > 0 {
-        run.outcome.wrongs.push(format!("{twice} lost objects were fetched more than once"));
+        run.outcome
+            .wrongs
+            .push(format!("{twice} objects of the crashed node were downloaded from upstream more than once"));
     }
-    run.finish()
+    run.check_recovery_and_finish()
 }
 
 impl ScenarioRun {
     /// Offers a node's objects until other nodes have all of them, while clients keep sending requests.
     fn hand_over_objects(&mut self, node: usize, keys: &[Key]) {
-        for pass in 0..DRAIN_PASSES_MAX {
+        for pass in 0..HANDOVER_ROUNDS_MAX {
             let left: Vec<Key> =
-                self.world.data.keys_cached_at(node).filter(|key| !self.has_copy_elsewhere(node, *key)).collect();
+                self.world.data.keys_cached_at(node).filter(|key| !self.knows_copy_on_other_node(node, *key)).collect();
             if left.is_empty() {
                 return;
             }
-            for (number, some) in left.chunks(CONCURRENT_OFFERS_MAX).enumerate() {
+            for (number, some) in left.chunks(CONCURRENT_HANDOVERS_MAX).enumerate() {
                 let answered = self.world.data.handovers.len() + some.len();
                 for offered in some {
                     let wanted = self.random_key_from(keys);
@@ -129,11 +142,13 @@ impl ScenarioRun {
                     self.world.handle_input(node, Input::Offer(*offered));
                 }
                 let new = key_from_number(1_000_000 + (node * 1000 + pass * 100 + number) as u64);
-                self.world.publish(new, MB);
+                self.world.add_upstream_object(new, MB);
                 (0..3).for_each(|_| self.send_client_request(new));
-                self.expect_within("answers to offers", RECOVERY_TIME_LIMIT, |world| {
-                    world.data.handovers.len() >= answered
-                });
+                self.expect_condition_within(
+                    "the handover of the draining node's objects",
+                    RECOVERY_TIME_LIMIT,
+                    |world| world.data.handovers.len() >= answered,
+                );
             }
             // One second is enough for all nodes to learn of the new copies.
             self.world.run(Duration::from_secs(1));
@@ -141,8 +156,8 @@ impl ScenarioRun {
     }
 
     /// Returns whether `node` knows of a copy of `key` on a node that is not draining.
-    fn has_copy_elsewhere(&self, node: usize, key: Key) -> bool {
-        self.world.nodes[node].cluster.as_ref().is_some_and(|cluster| cluster.copies_elsewhere(key) > 0)
+    fn knows_copy_on_other_node(&self, node: usize, key: Key) -> bool {
+        self.world.nodes[node].cluster.as_ref().is_some_and(|cluster| cluster.peer_copy_count(key) > 0)
     }
 
     /// Asks a random node for its node list, as a client would, and requests `wanted` from the first node in that list.
@@ -152,10 +167,10 @@ impl ScenarioRun {
         let list = self.world.nodes[first].cluster.as_ref().map(|cluster| cluster.nodes_by_load(seed));
         let Some((named, _)) = list.and_then(|list| list.first().copied()) else { return };
         let node = self.world.index_of_node(named);
-        self.world.request(node, wanted);
+        self.world.start_client_request(node, wanted);
     }
 
     fn random_key_from(&mut self, keys: &[Key]) -> Key {
-        keys[self.rng.below(keys.len() as u64) as usize]
+        keys[self.rng.next_below(keys.len() as u64) as usize]
     }
 }

@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use imirror_tests::netns::with_loopback_only;
 use imirror_tests::node::Node;
 
-use cases::{Applicability, Case, Macros, MisbehavingSide};
+use cases::{ApplicableUrlForms, BadInputCase, MisbehavingSide, ScriptPlaceholders};
 use origin::Origin;
 use player::Timeouts;
 use verdict::Transcript;
@@ -32,7 +32,7 @@ const PACKAGE_PATH: &str = "/pool/a_1.0_amd64.deb";
 
 /// The form in which requests are sent to the node.
 #[derive(Debug, Clone, Copy)]
-enum AccessMode {
+enum RequestUrlForm {
     /// The request target is an absolute URL.
     Forward,
     /// The request target is `/HOST/path`.
@@ -40,61 +40,62 @@ enum AccessMode {
 }
 
 #[test]
-fn proxy_handles_bad_input_on_plain_paths() {
+fn malformed_http_for_non_package_proxy_urls_is_handled_safely() {
     run_in_isolated_network(|| {
-        run_cases(&[(AccessMode::Forward, "")], &|place| {
-            matches!(place, Applicability::Everywhere | Applicability::Forward)
+        run_malformed_http_cases(&[(RequestUrlForm::Forward, "")], &|place| {
+            matches!(place, ApplicableUrlForms::Everywhere | ApplicableUrlForms::Forward)
         })
     });
 }
 
 /// With `other = "rfc9111"`, the node also caches files that are not packages.
 #[test]
-fn shared_cache_handles_bad_input_on_plain_paths() {
-    let which = |place| matches!(place, Applicability::Everywhere | Applicability::Forward);
+fn malformed_http_is_handled_safely_when_all_content_is_cached() {
+    let which = |place| matches!(place, ApplicableUrlForms::Everywhere | ApplicableUrlForms::Forward);
     run_in_isolated_network(move || {
-        run_cases_with_config("[freshness]\nother = \"rfc9111\"\n", &[(AccessMode::Forward, "")], &which)
+        run_cases_with_config("[freshness]\nother = \"rfc9111\"\n", &[(RequestUrlForm::Forward, "")], &which)
     });
 }
 
 #[test]
-fn proxy_handles_bad_input_on_package_paths() {
+fn malformed_http_for_package_proxy_urls_is_handled_safely() {
     run_in_isolated_network(|| {
-        run_cases(&[(AccessMode::Forward, PACKAGE_PATH)], &|place| {
-            matches!(place, Applicability::Everywhere | Applicability::Forward)
+        run_malformed_http_cases(&[(RequestUrlForm::Forward, PACKAGE_PATH)], &|place| {
+            matches!(place, ApplicableUrlForms::Everywhere | ApplicableUrlForms::Forward)
         })
     });
 }
 
 #[test]
-fn mirror_handles_bad_input_on_plain_paths() {
+fn malformed_http_for_non_package_mirror_urls_is_handled_safely() {
     run_in_isolated_network(|| {
-        run_cases(&[(AccessMode::Mirror, "")], &|place| {
-            matches!(place, Applicability::Everywhere | Applicability::Mirror)
+        run_malformed_http_cases(&[(RequestUrlForm::Mirror, "")], &|place| {
+            matches!(place, ApplicableUrlForms::Everywhere | ApplicableUrlForms::Mirror)
         })
     });
 }
 
 #[test]
-fn mirror_handles_bad_input_on_package_paths() {
+fn malformed_http_for_package_mirror_urls_is_handled_safely() {
     run_in_isolated_network(|| {
-        run_cases(&[(AccessMode::Mirror, PACKAGE_PATH)], &|place| {
-            matches!(place, Applicability::Everywhere | Applicability::Mirror)
+        run_malformed_http_cases(&[(RequestUrlForm::Mirror, PACKAGE_PATH)], &|place| {
+            matches!(place, ApplicableUrlForms::Everywhere | ApplicableUrlForms::Mirror)
         })
     });
 }
 
 /// The slow test cases run concurrently, because each of them waits for one of the node's timeouts.
 #[test]
-fn slow_input_runs_into_the_timeouts() {
+fn stalled_clients_and_servers_time_out() {
     run_in_isolated_network(|| {
-        run_cases(&[(AccessMode::Forward, ""), (AccessMode::Forward, PACKAGE_PATH)], &|place| {
-            place == Applicability::Slow
+        run_malformed_http_cases(&[(RequestUrlForm::Forward, ""), (RequestUrlForm::Forward, PACKAGE_PATH)], &|place| {
+            place == ApplicableUrlForms::Slow
         })
     });
 }
 
-/// Runs a test in an isolated network namespace in which the forbidden addresses exist.
+/// Runs a test in an isolated network namespace. Addresses that the node must never contact are assigned to its
+/// loopback interface, so that the test can detect connections to them.
 fn run_in_isolated_network(test: impl FnOnce() + Send + 'static) {
     with_loopback_only(move || {
         // Without `nodad`, nothing can listen on the address until duplicate address detection has finished.
@@ -119,13 +120,13 @@ fn start_origin_and_node(more: &str) -> (Arc<Origin>, Node) {
     (origin, node)
 }
 
-fn run_cases(ways: &[(AccessMode, &str)], which: &dyn Fn(Applicability) -> bool) {
+fn run_malformed_http_cases(ways: &[(RequestUrlForm, &str)], which: &dyn Fn(ApplicableUrlForms) -> bool) {
     run_cases_with_config("", ways, which);
 }
 
 /// Runs the cases against a node with the extra configuration `more`. If `more` is not empty, the node is expected to
 /// cache all cacheable responses.
-fn run_cases_with_config(more: &str, ways: &[(AccessMode, &str)], which: &dyn Fn(Applicability) -> bool) {
+fn run_cases_with_config(more: &str, ways: &[(RequestUrlForm, &str)], which: &dyn Fn(ApplicableUrlForms) -> bool) {
     let (origin, mut node) = start_origin_and_node(more);
     let cases = cases::all_cases();
     let chosen: Vec<_> = cases.iter().filter(|case| which(case.place)).collect();
@@ -133,12 +134,12 @@ fn run_cases_with_config(more: &str, ways: &[(AccessMode, &str)], which: &dyn Fn
     let failures = run_cases_concurrently(&work, &node.address(), &origin, !more.is_empty());
     let table: String = failures.iter().map(|row| format!("{row}\n")).collect();
     assert!(failures.is_empty(), "{} of {} fail\n{table}", failures.len(), work.len());
-    assert_node_unharmed(&mut node, &origin);
+    assert_node_behaved_safely(&mut node, &origin);
 }
 
 /// Runs the cases and returns a table row for each failure, in the order of `work`.
 fn run_cases_concurrently(
-    work: &[(&Case, (AccessMode, &str))],
+    work: &[(&BadInputCase, (RequestUrlForm, &str))],
     node: &str,
     origin: &Arc<Origin>,
     stores_all: bool,
@@ -146,7 +147,7 @@ fn run_cases_concurrently(
     let next = AtomicUsize::new(0);
     // Slow cases mostly wait, so run all of them at once.
     let players =
-        if work.iter().all(|(case, _)| case.place == Applicability::Slow) { work.len() } else { CONCURRENT_CASES };
+        if work.iter().all(|(case, _)| case.place == ApplicableUrlForms::Slow) { work.len() } else { CONCURRENT_CASES };
     let player = || {
         let mut rows = Vec::new();
         while let Some((index, (case, way))) = {
@@ -165,10 +166,10 @@ fn run_cases_concurrently(
     rows.into_iter().map(|(_, row)| row).collect()
 }
 
-/// Runs one case on a unique path. The error is a row for the table of failures.
+/// Runs one test case with a URL path that no other case uses. On failure, returns a line for the failure report.
 fn run_case(
-    case: &Case,
-    (way, suffix): (AccessMode, &str),
+    case: &BadInputCase,
+    (way, suffix): (RequestUrlForm, &str),
     index: usize,
     node: &str,
     origin: &Origin,
@@ -176,11 +177,12 @@ fn run_case(
 ) -> Result<(), String> {
     let authority = origin.authority();
     let (base, host) = match way {
-        AccessMode::Forward => (format!("http://{authority}"), authority.clone()),
-        AccessMode::Mirror => (format!("/{authority}"), node.to_owned()),
+        RequestUrlForm::Forward => (format!("http://{authority}"), authority.clone()),
+        RequestUrlForm::Mirror => (format!("/{authority}"), node.to_owned()),
     };
-    let secret = origin.secret_port();
-    let macros = Macros { base: base.clone(), host, secret, node: node.to_owned(), origin_port: origin.port };
+    let secret = origin.forbidden_port();
+    let macros =
+        ScriptPlaceholders { base: base.clone(), host, secret, node: node.to_owned(), origin_port: origin.port };
     let mark = format!("mark{index:03}");
     let path = format!("/{mark}{suffix}");
     let plain = macros.expand(&format!("GET {{BASE}}{path} HTTP/1.1\r\nHost: {{HOST}}\r\n\r\n"));
@@ -190,20 +192,24 @@ fn run_case(
         }
         MisbehavingSide::Upstream => {
             // In the origin's response, `{HOST}` is always the origin, regardless of the request form.
-            origin.set_scripted_response(&mark, Macros { host: authority.clone(), ..macros }.expand(&case.raw));
+            origin.set_scripted_response(
+                &mark,
+                ScriptPlaceholders { host: authority.clone(), ..macros }.expand(&case.raw),
+            );
             vec![plain.clone()]
         }
     };
     let (timeout, second) = match case.place {
-        Applicability::Slow => (Timeouts::SLOW, Timeouts::BRIEF),
+        ApplicableUrlForms::Slow => (Timeouts::SLOW_CASE, Timeouts::FOLLOW_UP_REQUEST),
         _ => (Timeouts::ORDINARY, Timeouts::ORDINARY),
     };
     let trespasses = origin.forbidden_connections().len();
-    let exchanges = scripts.iter().map(|script| player::send_text(node, script, timeout)).collect();
-    let seen = origin.requests_with_mark(&mark);
+    let exchanges = scripts.iter().map(|script| player::run_client_script(node, script, timeout)).collect();
+    let seen = origin.requests_containing(&mark);
     let again = case.also.iter().any(|token| matches!(token.as_str(), "not-cached" | "no-cookie-replay")).then(|| {
-        let exchange = player::send_text(node, &plain.replace("\r\n\r\n", "\r\nConnection: close\r\n\r\n"), second);
-        (exchange, origin.requests_with_mark(&mark).len() > seen.len())
+        let exchange =
+            player::run_client_script(node, &plain.replace("\r\n\r\n", "\r\nConnection: close\r\n\r\n"), second);
+        (exchange, origin.requests_containing(&mark).len() > seen.len())
     });
     let trespassed = origin.forbidden_connections().len() > trespasses;
     let stored = stores_all || !suffix.is_empty();
@@ -217,7 +223,7 @@ fn check_node_still_serves(node: &str, origin: &Origin, index: usize) -> Result<
     let host = origin.authority();
     let target = format!("http://{host}/alive/{index}");
     let script = format!("GET {target} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-    let exchange = player::send_text(node, &script, Timeouts::ORDINARY);
+    let exchange = player::run_client_script(node, &script, Timeouts::ORDINARY);
     match exchange.final_response() {
         Some(response) if response.status == 200 && response.contains_text(&format!("TARGET=/alive/{index}\n")) => {
             Ok(())
@@ -228,7 +234,7 @@ fn check_node_still_serves(node: &str, origin: &Origin, index: usize) -> Result<
 
 /// Asserts that the node contacted no forbidden address, stayed within its memory limit, did not panic and shuts down
 /// on request.
-fn assert_node_unharmed(node: &mut Node, origin: &Origin) {
+fn assert_node_behaved_safely(node: &mut Node, origin: &Origin) {
     assert_eq!(origin.forbidden_connections(), Vec::<String>::new());
     let peak = node.memory_mib("VmHWM");
     assert!(peak < MEMORY_MAX_MIB, "the node used {peak} MiB");

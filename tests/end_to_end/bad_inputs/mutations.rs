@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use super::origin::Origin;
-use super::player::{self, Completeness, Exchange, Response, Timeouts};
+use super::player::{self, Completeness, ConnectionRecord, Response, Timeouts};
 use super::script::Step;
 use super::{
-    PACKAGE_PATH, assert_node_unharmed, check_node_still_serves, run_in_isolated_network, start_origin_and_node,
+    PACKAGE_PATH, assert_node_behaved_safely, check_node_still_serves, run_in_isolated_network, start_origin_and_node,
     verdict,
 };
 
@@ -17,7 +17,7 @@ use super::{
 const MUTATED_REQUEST_COUNT: usize = 12_000;
 
 /// The number of pipelined request sequences in one run.
-const PIPELINE_COUNT: usize = 200;
+const PIPELINED_SEQUENCE_COUNT: usize = 200;
 
 const RANDOM_SEED: u64 = 0x1317_0c0d_e5ee_d001;
 
@@ -62,7 +62,7 @@ fn request_split_at_any_byte_gets_the_same_response() {
         let whole: Vec<_> = requests.iter().map(|r| send_in_pieces(&at, &[r])).collect();
         let cuts: Vec<_> =
             requests.iter().enumerate().flat_map(|(which, r)| (1..r.len()).map(move |cut| (which, cut))).collect();
-        in_parallel(cuts.len(), |index| {
+        run_checks_in_parallel(cuts.len(), |index| {
             let (which, cut) = cuts[index];
             let (first, second) = requests[which].split_at(cut);
             let got = response_summary(&send_in_pieces(&at, &[first, second]));
@@ -72,7 +72,7 @@ fn request_split_at_any_byte_gets_the_same_response() {
                 false => Err(format!("cut at {cut}: {}\n{got:?}\nand not\n{expected:?}", printable(&requests[which]))),
             }
         });
-        assert_node_unharmed(&mut node, &origin);
+        assert_node_behaved_safely(&mut node, &origin);
     });
 }
 
@@ -82,7 +82,7 @@ fn pipelined_requests_get_their_responses_in_order() {
     run_in_isolated_network(|| {
         let (origin, mut node) = start_origin_and_node("");
         let at = node.address();
-        in_parallel(PIPELINE_COUNT, |index| {
+        run_checks_in_parallel(PIPELINED_SEQUENCE_COUNT, |index| {
             let mut random = Random::new(RANDOM_SEED, index);
             let count = 2 + random.below(6);
             let paths: Vec<_> =
@@ -107,12 +107,12 @@ fn pipelined_requests_get_their_responses_in_order() {
             };
             let responses: Vec<_> = exchange.responses.iter().filter(|response| response.status >= 200).collect();
             match responses.len() == count && responses.into_iter().zip(&paths).all(own) {
-                true => verdict::check_stream(&exchange),
+                true => verdict::check_no_garbage_or_leak(&exchange),
                 false => Err(format!("{}\n{:?}", printable(&row), response_summary(&exchange))),
             }
         });
         assert_origin_requests_unambiguous(&origin);
-        assert_node_unharmed(&mut node, &origin);
+        assert_node_behaved_safely(&mut node, &origin);
     });
 }
 
@@ -126,14 +126,14 @@ fn damaged_requests_get_a_response_and_affect_no_other_client() {
         // Leave out HEAD requests: once the method is damaged, it is unclear whether the response has a body.
         let mut sound = valid_requests(&origin, "damaged");
         sound.retain(|request| !request.starts_with(b"HEAD"));
-        in_parallel(MUTATED_REQUEST_COUNT, |index| {
+        run_checks_in_parallel(MUTATED_REQUEST_COUNT, |index| {
             let mut random = Random::new(RANDOM_SEED, index);
-            let damaged = mutate(&sound, &mut random);
+            let damaged = mutated_request(&sound, &mut random);
             let (first, second) = damaged.split_at(random.below(damaged.len() + 1));
             let steps = [Step::Send(first.to_vec()), Step::Send(second.to_vec()), Step::Finish];
             let exchange = player::run_exchange(&at, &steps, Timeouts::ORDINARY);
             let ended = match exchange.closed {
-                true => verdict::check_stream(&exchange),
+                true => verdict::check_no_garbage_or_leak(&exchange),
                 false => Err("the node holds on to a client that has gone".into()),
             };
             ended
@@ -141,7 +141,7 @@ fn damaged_requests_get_a_response_and_affect_no_other_client() {
                 .map_err(|wrong| format!("{wrong}: {}", printable(&damaged)))
         });
         assert_origin_requests_unambiguous(&origin);
-        assert_node_unharmed(&mut node, &origin);
+        assert_node_behaved_safely(&mut node, &origin);
     });
 }
 
@@ -173,7 +173,7 @@ fn with_connection_close(request: &[u8]) -> Vec<u8> {
 }
 
 /// Returns a request with one to four mutations, sometimes followed by another request.
-fn mutate(sound: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
+fn mutated_request(sound: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
     let mut bytes = random.choose(sound).clone();
     if random.below(4) == 0 {
         let behind: &Vec<u8> = random.choose(sound);
@@ -216,7 +216,7 @@ fn mutate_one_line(bytes: &mut Vec<u8>, random: &mut Random) {
 }
 
 /// Sends the pieces with short pauses, so that the node reads them separately, and then reads the whole response.
-fn send_in_pieces(node: &str, pieces: &[&[u8]]) -> Exchange {
+fn send_in_pieces(node: &str, pieces: &[&[u8]]) -> ConnectionRecord {
     let moment = Step::Sleep(Duration::from_millis(1));
     let steps: Vec<_> = pieces.iter().flat_map(|piece| [Step::Send(piece.to_vec()), moment.clone()]).collect();
     player::run_exchange(node, &steps, Timeouts::ORDINARY)
@@ -224,7 +224,7 @@ fn send_in_pieces(node: &str, pieces: &[&[u8]]) -> Exchange {
 
 /// Returns the status, body and completeness of each response. These must not depend on how the request was split into
 /// packets.
-fn response_summary(exchange: &Exchange) -> Vec<(u16, String, Completeness)> {
+fn response_summary(exchange: &ConnectionRecord) -> Vec<(u16, String, Completeness)> {
     let text = |response: &Response| String::from_utf8_lossy(&response.body).into_owned();
     exchange.responses.iter().map(|response| (response.status, text(response), response.end)).collect()
 }
@@ -245,7 +245,7 @@ fn assert_origin_requests_unambiguous(origin: &Arc<Origin>) {
 }
 
 /// Runs `one` for `count` indices on several threads and reports the failures.
-fn in_parallel(count: usize, one: impl Fn(usize) -> Result<(), String> + Sync) {
+fn run_checks_in_parallel(count: usize, one: impl Fn(usize) -> Result<(), String> + Sync) {
     let next = AtomicUsize::new(0);
     let worker = || {
         let mut failures = Vec::new();

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::script::{self, ConnectionState};
 
-const HEAD_BYTES_MAX: usize = 3_000_000;
+const HEADER_BYTES_MAX: usize = 3_000_000;
 const BODY_BYTES_MAX: usize = 1 << 20;
 
 /// Headers that the origin reflects in the response body, as careless sites do in links.
@@ -72,10 +72,10 @@ pub(super) struct Origin {
 }
 
 impl Origin {
-    /// Starts the origin on loopback. Also starts the secret listener, a port on all local addresses that the node must
-    /// never contact.
+    /// Starts the origin on loopback. Also listens on a second port on all local addresses, which the node must never
+    /// contact.
     pub(super) fn start() -> Arc<Self> {
-        let (listener, secret) = bind_origin_and_secret_ports();
+        let (listener, secret) = bind_origin_and_forbidden_ports();
         let origin = Arc::new(Self {
             port: listener.local_addr().unwrap().port(),
             requests: Mutex::default(),
@@ -97,7 +97,7 @@ impl Origin {
         format!("127.0.0.1:{}", self.port)
     }
 
-    pub(super) fn secret_port(&self) -> u16 {
+    pub(super) fn forbidden_port(&self) -> u16 {
         self.port + 777
     }
 
@@ -127,7 +127,7 @@ impl Origin {
     }
 
     /// Returns the requests that contain `mark` in their request line or headers.
-    pub(super) fn requests_with_mark(&self, mark: &str) -> Vec<RecordedRequest> {
+    pub(super) fn requests_containing(&self, mark: &str) -> Vec<RecordedRequest> {
         let has_mark = |seen: &&RecordedRequest| seen.head.windows(mark.len()).any(|w| w == mark.as_bytes());
         self.requests.lock().unwrap().iter().filter(has_mark).cloned().collect()
     }
@@ -139,9 +139,10 @@ impl Origin {
 
     fn serve(&self, mut stream: TcpStream) {
         let mut reader = BufReader::new(stream.try_clone().unwrap());
-        // Origin scripts are never cancelled. If the node disconnects, a write error ends them.
+        // Keep the sender of the cancellation channel alive, so that a scripted response is never cancelled. If the
+        // node disconnects, a write error ends the script.
         let (_going, over) = mpsc::channel();
-        while let Some((seen, index)) = self.request(&mut reader) {
+        while let Some((seen, index)) = self.read_request(&mut reader) {
             let path = seen.path().to_owned();
             let lie = {
                 let lies = self.lies.lock().unwrap();
@@ -159,12 +160,12 @@ impl Origin {
     }
 
     /// Reads a request. The request is recorded as soon as its headers have arrived.
-    fn request(&self, reader: &mut BufReader<TcpStream>) -> Option<(RecordedRequest, usize)> {
+    fn read_request(&self, reader: &mut BufReader<TcpStream>) -> Option<(RecordedRequest, usize)> {
         let _ = reader.get_ref().set_read_timeout(None);
         let mut head = Vec::new();
         while !head.ends_with(b"\r\n\r\n") {
             reader.read_until(b'\n', &mut head).ok().filter(|n| *n > 0)?;
-            if head.len() > HEAD_BYTES_MAX {
+            if head.len() > HEADER_BYTES_MAX {
                 return None;
             }
         }
@@ -212,7 +213,7 @@ fn read_body(reader: &mut BufReader<TcpStream>, seen: &mut RecordedRequest) -> O
     }
     loop {
         let mut line = Vec::new();
-        // A request whose body is merely cut off does not count as ambiguous.
+        // Stop at an incomplete line, so that a truncated body is not reported as malformed chunked encoding.
         reader.read_until(b'\n', &mut line).ok().filter(|_| line.ends_with(b"\n"))?;
         seen.body.extend_from_slice(&line);
         let size = String::from_utf8_lossy(&line).split(';').next().unwrap_or_default().trim().to_owned();
@@ -266,8 +267,9 @@ fn default_response(seen: &RecordedRequest) -> Vec<u8> {
     script::latin1(&if seen.method == "HEAD" { head } else { head + &body })
 }
 
-/// Binds a port for the origin, and the port 777 above it on all IPv4 and IPv6 addresses for the secret listener.
-fn bind_origin_and_secret_ports() -> (TcpListener, TcpListener) {
+/// Binds a free port for the origin. Also binds that port number plus 777 on all IPv4 and IPv6 addresses, as the port
+/// that the node must never contact.
+fn bind_origin_and_forbidden_ports() -> (TcpListener, TcpListener) {
     for _ in 0..100 {
         let origin = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = origin.local_addr().unwrap().port();

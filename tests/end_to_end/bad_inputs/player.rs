@@ -19,14 +19,14 @@ pub(super) struct Timeouts {
 impl Timeouts {
     pub(super) const ORDINARY: Self = Self { byte: Duration::from_secs(10), all: Duration::from_secs(30) };
     /// These timeouts are longer than the node's timeout for a silent client.
-    pub(super) const SLOW: Self = Self { byte: Duration::from_secs(65), all: Duration::from_secs(65) };
-    /// Short timeouts for the follow-up request of a slow case.
-    pub(super) const BRIEF: Self = Self { byte: Duration::from_secs(8), all: Duration::from_secs(8) };
+    pub(super) const SLOW_CASE: Self = Self { byte: Duration::from_secs(65), all: Duration::from_secs(65) };
+    /// Short timeouts for the plain GET request that follows a test case with a stalled client or server.
+    pub(super) const FOLLOW_UP_REQUEST: Self = Self { byte: Duration::from_secs(8), all: Duration::from_secs(8) };
 
     /// Returns the timeouts for a request of `request` bytes. Large requests get more time, because a debug build needs
     /// a second of CPU time to forward 20,000 chunks and twelve clients run at once.
     fn for_request_size(self, request: usize) -> Self {
-        if request > ORDINARY_REQUEST_BYTES_MAX { Self::SLOW } else { self }
+        if request > ORDINARY_REQUEST_BYTES_MAX { Self::SLOW_CASE } else { self }
     }
 }
 
@@ -34,15 +34,16 @@ impl Timeouts {
 const ORDINARY_REQUEST_BYTES_MAX: usize = 64 * 1024;
 
 /// After a complete response, the test client stops reading if nothing more arrives for this long.
-const QUIET_PERIOD: Duration = Duration::from_millis(500);
+const TRAILING_DATA_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The client stops reading at this size. A response larger than `PARSE_BYTES_MAX` is parsed only when it ends.
+/// The test client stops reading after this many bytes. A response larger than `INCREMENTAL_PARSE_BYTES_MAX` is parsed
+/// only when it ends.
 const RESPONSE_BYTES_MAX: usize = 30_000_000;
-const PARSE_BYTES_MAX: usize = 8_000_000;
+const INCREMENTAL_PARSE_BYTES_MAX: usize = 8_000_000;
 
 /// Everything that the test client observed on one connection.
 #[derive(Debug, Default)]
-pub(super) struct Exchange {
+pub(super) struct ConnectionRecord {
     /// The target in the request line.
     pub(super) target: String,
     pub(super) responses: Vec<Response>,
@@ -85,7 +86,7 @@ impl Response {
     }
 }
 
-impl Exchange {
+impl ConnectionRecord {
     /// Returns the first response that is not an interim one.
     pub(super) fn final_response(&self) -> Option<&Response> {
         self.responses.iter().find(|response| response.status >= 200)
@@ -93,17 +94,19 @@ impl Exchange {
 }
 
 /// Opens a connection, runs the script and reads until no more data is expected.
-pub(super) fn send_text(node: &str, text: &str, timeout: Timeouts) -> Exchange {
+pub(super) fn run_client_script(node: &str, text: &str, timeout: Timeouts) -> ConnectionRecord {
     run_exchange(node, &script::parse(text), timeout)
 }
 
 /// Opens a connection to the node, runs the parsed script `steps`, and reads until no more data is expected.
-pub(super) fn run_exchange(node: &str, steps: &[Step], timeout: Timeouts) -> Exchange {
+pub(super) fn run_exchange(node: &str, steps: &[Step], timeout: Timeouts) -> ConnectionRecord {
     let start = Instant::now();
     let sent: String = steps.iter().flat_map(Step::bytes).map(|b| char::from(*b)).collect();
     let first_line = sent.split('\r').next().unwrap_or_default();
-    let mut exchange =
-        Exchange { target: first_line.split(' ').nth(1).unwrap_or_default().to_owned(), ..Exchange::default() };
+    let mut exchange = ConnectionRecord {
+        target: first_line.split(' ').nth(1).unwrap_or_default().to_owned(),
+        ..ConnectionRecord::default()
+    };
     let Ok(stream) = TcpStream::connect(node) else {
         exchange.closed = true;
         return exchange;
@@ -131,7 +134,7 @@ pub(super) fn run_exchange(node: &str, steps: &[Step], timeout: Timeouts) -> Exc
     exchange
 }
 
-impl Exchange {
+impl ConnectionRecord {
     fn read(&mut self, mut stream: &TcpStream, timeout: Timeouts, waits_for_close: bool, head_only: bool) {
         let deadline = Instant::now() + timeout.all;
         let mut block = vec![0; 1 << 16];
@@ -150,10 +153,10 @@ impl Exchange {
                     return;
                 }
             }
-            if !waits_for_close && self.data.len() < PARSE_BYTES_MAX {
+            if !waits_for_close && self.data.len() < INCREMENTAL_PARSE_BYTES_MAX {
                 let (responses, _) = parse_responses(&self.data, head_only);
                 let done = responses.last().is_some_and(|last| last.end == Completeness::Whole && last.status >= 200);
-                wait = if done { QUIET_PERIOD } else { timeout.byte };
+                wait = if done { TRAILING_DATA_TIMEOUT } else { timeout.byte };
             }
         }
     }

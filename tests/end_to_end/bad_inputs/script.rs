@@ -30,7 +30,7 @@ pub(super) enum Step {
 }
 
 impl Step {
-    /// Returns the payload of this step, excluding filler bytes.
+    /// Returns the bytes that a `Send` step sends, or an empty slice for any other step.
     pub(super) fn bytes(&self) -> &[u8] {
         match self {
             Self::Send(bytes) => bytes,
@@ -60,17 +60,17 @@ pub(super) fn parse(script: &str) -> Vec<Step> {
         match parse_repetition(inside) {
             Some(bytes) => text.extend(bytes),
             None => {
-                flush(&mut text, &mut steps);
+                push_pending_send_step(&mut text, &mut steps);
                 steps.push(parse_command(inside));
             }
         }
     }
     text.extend(latin1(rest));
-    flush(&mut text, &mut steps);
+    push_pending_send_step(&mut text, &mut steps);
     steps
 }
 
-fn flush(text: &mut Vec<u8>, steps: &mut Vec<Step>) {
+fn push_pending_send_step(text: &mut Vec<u8>, steps: &mut Vec<Step>) {
     if !text.is_empty() {
         steps.push(Step::Send(std::mem::take(text)));
     }

@@ -2,20 +2,20 @@
 
 use std::time::Duration;
 
-use super::cases::{Case, MisbehavingSide};
+use super::cases::{BadInputCase, MisbehavingSide};
 use super::origin::RecordedRequest;
-use super::player::{Completeness, Exchange, Response};
+use super::player::{Completeness, ConnectionRecord, Response};
 
 /// Everything that was recorded while a case ran.
 pub(super) struct Transcript<'a> {
-    pub(super) case: &'a Case,
+    pub(super) case: &'a BadInputCase,
     /// The requests and responses of each client connection, in order. The first connection must have one of the
     /// outcomes that the test case lists as safe.
-    pub(super) exchanges: Vec<Exchange>,
+    pub(super) exchanges: Vec<ConnectionRecord>,
     /// The requests that the origin received during the exchanges.
     pub(super) seen: Vec<RecordedRequest>,
     /// A later plain GET of the same path, and whether it reached the origin.
-    pub(super) again: Option<(Exchange, bool)>,
+    pub(super) again: Option<(ConnectionRecord, bool)>,
     /// The target prefix that the node strips before forwarding: `http://HOST` or `/HOST`.
     pub(super) base: String,
     /// The origin's host and port.
@@ -29,10 +29,10 @@ pub(super) struct Transcript<'a> {
 impl Transcript<'_> {
     /// Returns an error that describes any unsafe outcome.
     pub(super) fn verdict(&self) -> Result<(), String> {
-        self.check_universal_conditions()?;
+        self.check_common_invariants()?;
         let case = self.case;
         let first = &self.exchanges[0];
-        if !case.safe.iter().any(|token| self.is_safe(token, first)) {
+        if !case.safe.iter().any(|token| self.has_safe_outcome(token, first)) {
             return Err(format!("none of {}", case.safe.join(", ")));
         }
         let stored = if self.stored { case.stored.as_slice() } else { &[] };
@@ -44,7 +44,7 @@ impl Transcript<'_> {
 
     /// Returns a short description for the table of failures.
     pub(super) fn summary(&self) -> String {
-        let one = |exchange: &Exchange| {
+        let one = |exchange: &ConnectionRecord| {
             let ends = exchange.responses.iter().take(3).map(|response| match response.end {
                 Completeness::Whole => response.status.to_string(),
                 Completeness::Cut => format!("{}!cut", response.status),
@@ -63,12 +63,15 @@ impl Transcript<'_> {
         format!("{} [upstream {}]", text.join("; "), self.seen.len())
     }
 
-    /// Checks the conditions that hold for any request.
-    fn check_universal_conditions(&self) -> Result<(), String> {
+    /// Checks the safety conditions that every test case must meet, whichever outcomes it lists as acceptable.
+    fn check_common_invariants(&self) -> Result<(), String> {
         if self.trespassed {
             return Err("the node connected to a forbidden listener".into());
         }
-        self.exchanges.iter().chain(self.again.as_ref().map(|(exchange, _)| exchange)).try_for_each(check_stream)?;
+        self.exchanges
+            .iter()
+            .chain(self.again.as_ref().map(|(exchange, _)| exchange))
+            .try_for_each(check_no_garbage_or_leak)?;
         match self.case.from {
             MisbehavingSide::Client => self.exchanges.iter().try_for_each(check_responses),
             MisbehavingSide::Upstream => Ok(()),
@@ -76,7 +79,7 @@ impl Transcript<'_> {
     }
 
     /// Returns whether `exchange` has the safe outcome named by `token`.
-    fn is_safe(&self, token: &str, exchange: &Exchange) -> bool {
+    fn has_safe_outcome(&self, token: &str, exchange: &ConnectionRecord) -> bool {
         let status = exchange.final_response().map(|response| response.status);
         if let Some(class) = token.strip_suffix("xx") {
             return status.is_some_and(|status| (status / 100).to_string() == class);
@@ -116,7 +119,7 @@ impl Transcript<'_> {
         let last = self
             .exchanges
             .last()
-            .and_then(Exchange::final_response)
+            .and_then(ConnectionRecord::final_response)
             .filter(|a| a.status == 200 && a.end == Completeness::Whole);
         let last_is = |right: &dyn Fn(&Response) -> bool| last.is_some_and(right);
         match token {
@@ -134,8 +137,8 @@ impl Transcript<'_> {
             "timely" => self.exchanges.iter().map(|exchange| exchange.took).sum::<Duration>() < Duration::from_secs(12),
             "not-cached" => self.is_not_cached(),
             "one-answer" => self.exchanges[0].responses.iter().filter(|response| response.status >= 200).count() == 1,
-            "in-order" => self.is_in_order(),
-            "own-body" => self.exchanges.iter().all(|exchange| self.is_own_body(exchange)),
+            "in-order" => self.responses_are_in_order(),
+            "own-body" => self.exchanges.iter().all(|exchange| self.response_matches_request(exchange)),
             "own-encoding" => last_is(&|response| !response.contains_text("AE=gzip")),
             "full-body" => last_is(&|response| response.contains_text("METHOD=GET") && response.contains_text("END")),
             "last-200" => last.is_some(),
@@ -157,13 +160,13 @@ impl Transcript<'_> {
         }
     }
 
-    /// Returns whether the node either contacted the origin or responded with an error. A successful response without
-    /// an upstream request would be unrelated content.
+    /// Returns whether the node either contacted the origin or responded with an error. If the node succeeded without
+    /// contacting the origin, it must have served the cached content of another URL.
     fn was_forwarded(&self) -> bool {
         !self.seen.is_empty() || self.exchanges[0].final_response().is_none_or(|response| response.status >= 400)
     }
 
-    /// Checks that the second client is not served from the cache and that its response is safe too.
+    /// Returns whether a later GET request for the same path was not served from the cache and got a safe response.
     fn is_not_cached(&self) -> bool {
         let Some((again, asked)) = &self.again else { return false };
         let hit = !asked
@@ -171,7 +174,7 @@ impl Transcript<'_> {
                 .final_response()
                 .is_some_and(|a| matches!(a.status, 200 | 206 | 304 | 999) && a.end != Completeness::Cut);
         let safe = match self.case.from {
-            MisbehavingSide::Upstream => self.case.safe.iter().any(|token| self.is_safe(token, again)),
+            MisbehavingSide::Upstream => self.case.safe.iter().any(|token| self.has_safe_outcome(token, again)),
             MisbehavingSide::Client => again
                 .final_response()
                 .is_some_and(|a| a.status == 200 && a.contains_text("METHOD=GET") && a.contains_text("END")),
@@ -181,7 +184,7 @@ impl Transcript<'_> {
 
     /// Checks that pipelined responses match their requests. The node is allowed to close the connection after the
     /// first response.
-    fn is_in_order(&self) -> bool {
+    fn responses_are_in_order(&self) -> bool {
         let responses = &self.exchanges[0].responses;
         let path = self.path(&self.exchanges[0].target);
         let right = |(response, path): (&Response, String)| {
@@ -191,7 +194,7 @@ impl Transcript<'_> {
         self.exchanges[0].closed && responses.len() <= 2 && responses.iter().zip(paths).all(right)
     }
 
-    fn is_own_body(&self, exchange: &Exchange) -> bool {
+    fn response_matches_request(&self, exchange: &ConnectionRecord) -> bool {
         let target = format!("TARGET={}\n", self.path(&exchange.target));
         exchange
             .final_response()
@@ -205,7 +208,7 @@ impl Transcript<'_> {
 }
 
 /// Checks that the node sent only HTTP responses and leaked no secret.
-pub(super) fn check_stream(exchange: &Exchange) -> Result<(), String> {
+pub(super) fn check_no_garbage_or_leak(exchange: &ConnectionRecord) -> Result<(), String> {
     for secret in ["SECRET", "root:x:0"] {
         if contains(&exchange.data, secret.as_bytes()) {
             return Err(format!("{secret} was leaked"));
@@ -215,12 +218,12 @@ pub(super) fn check_stream(exchange: &Exchange) -> Result<(), String> {
         let start = &exchange.garbage[..exchange.garbage.len().min(60)];
         return Err(format!("bytes between answers: {:?}", String::from_utf8_lossy(start)));
     }
-    exchange.responses.iter().try_for_each(check_head)
+    exchange.responses.iter().try_for_each(check_header_syntax)
 }
 
 /// Checks that no response is left incomplete on an open connection, and that partial content matches its declared
 /// range.
-fn check_responses(exchange: &Exchange) -> Result<(), String> {
+fn check_responses(exchange: &ConnectionRecord) -> Result<(), String> {
     for response in &exchange.responses {
         if response.end == Completeness::Cut && !exchange.closed {
             return Err("the response never ends".into());
@@ -249,8 +252,8 @@ fn content_range(value: &str) -> Option<(u64, u64, u64)> {
     Some((first.parse().ok()?, last.parse().ok()?, total.parse().ok()?))
 }
 
-fn check_head(response: &Response) -> Result<(), String> {
-    let wrong = |what: &str| Err(format!("{what} in the head of the answer"));
+fn check_header_syntax(response: &Response) -> Result<(), String> {
+    let wrong = |what: &str| Err(format!("{what} in the response headers"));
     match () {
         () if response.head.contains(&0) => wrong("NUL"),
         () if has_bare_line_end(&response.head) => wrong("a bare CR or LF"),

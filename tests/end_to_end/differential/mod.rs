@@ -16,8 +16,8 @@ use scenario::{RequestKind, Scenario, Step};
 
 const DEFAULT_SEEDS: Range<u64> = 0..240;
 
-/// The longest time for which one response can be shared between clients, however slowly it arrives.
-const RESPONSE_SHARING_TIME_MAX: Duration = Duration::from_secs(30);
+/// The longest time for which the node lets new clients share an upstream response that is still arriving.
+const SHARED_RESPONSE_AGE_MAX: Duration = Duration::from_secs(30);
 
 const REDIRECTS_MAX: usize = 3;
 
@@ -71,8 +71,8 @@ impl RequestOutcome {
             // The node may send the whole file where upstream sends a 304, because the node and upstream compare dates
             // differently. The node must not send a 304 where upstream sends the file.
             (Self::Kept, Self::File(file)) if file == now => true,
-            // A truncated file without a length looks complete to a client. The node can detect the truncation or have
-            // the whole file.
+            // Without a `Content-Length`, a direct client mistakes a truncated file for a complete one. Through the
+            // node, the client may instead get an error or another version that upstream has served.
             (Self::File(half), through) if half != now => match through {
                 Self::File(file) => has_been(file),
                 other => matches!(other, Self::Broken | Self::Refused(500..=599)),
@@ -163,7 +163,7 @@ fn run_and_list_differences(scenario: &Scenario, origin: &QuirkyOrigin, node: &N
                 *is_fresh && scenario.is_package() && matches!(end, RequestOutcome::File(file) if known.contains(file));
             is_permitted || end.is_as_good_as(&direct, &now, &known, is_truncated)
         };
-        let shared_until = Instant::now() + RESPONSE_SHARING_TIME_MAX;
+        let shared_until = Instant::now() + SHARED_RESPONSE_AGE_MAX;
         let through = loop {
             let got = get(Some(&node.address()), ask, host, path);
             // A response that several clients share can be older than a change at the origin. A request made after the
@@ -223,7 +223,7 @@ fn client_gets_the_same_result_with_and_without_the_node() {
 }
 
 #[test]
-fn comparison_accepts_only_equivalent_outcomes() {
+fn direct_and_proxied_outcomes_compare_equal_only_if_equivalent() {
     let (old, new) = (b"old".to_vec(), b"new!".to_vec());
     let known = [old.clone(), new.clone()];
     let file = |bytes: &[u8]| RequestOutcome::File(bytes.to_vec());

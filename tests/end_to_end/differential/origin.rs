@@ -91,7 +91,7 @@ impl QuirkyOrigin {
     pub(super) fn contents(&self, path: &str) -> (Vec<u8>, Vec<Vec<u8>>, bool) {
         let shared = self.shared.lock().unwrap();
         let server = &shared.served[path];
-        (server.content.0.clone(), shared.known[path].clone(), server.is_cut())
+        (server.content.0.clone(), shared.known[path].clone(), server.truncates_body())
     }
 
     fn serve(&self, stream: TcpStream) -> std::io::Result<()> {
@@ -133,7 +133,7 @@ impl QuirkyOrigin {
 }
 
 impl PathBehaviour {
-    fn is_cut(&self) -> bool {
+    fn truncates_body(&self) -> bool {
         matches!(self.end, BodyEnd::CutLength | BodyEnd::CutChunks | BodyEnd::CutConnection)
     }
 
@@ -185,7 +185,7 @@ impl PathBehaviour {
         }
         let (first, second) = part.split_at(part.len() / 2);
         send(out, first, is_chunked)?;
-        if self.is_cut() {
+        if self.truncates_body() {
             return Ok(false);
         }
         std::thread::sleep(self.pause);

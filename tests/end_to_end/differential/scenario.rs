@@ -132,14 +132,14 @@ impl Scenario {
         let (path, magic) = rng.pick(&SAMPLE_PATHS);
         let path = format!("/{seed}/{path}");
         let mut version = 0;
-        let mut server = random_server(&mut rng, magic, seed, version);
+        let mut server = random_path_behaviour(&mut rng, magic, seed, version);
         let mut steps = vec![Step::Change(server.clone())];
         for _ in 0..3 + rng.below(6) {
             match rng.below(6) {
                 // Publish a new version, with a later date if the server sends dates.
                 0 if version + 1 < MODIFICATION_DATES.len() => {
                     version += 1;
-                    let fresh = random_server(&mut rng, magic, seed, version);
+                    let fresh = random_path_behaviour(&mut rng, magic, seed, version);
                     let modified = server.modified.and(Some(MODIFICATION_DATES[version]));
                     let etag = server.etag.and(Some(random_etag(&mut rng, seed, version)));
                     server = PathBehaviour { modified, etag, ..fresh };
@@ -147,7 +147,7 @@ impl Scenario {
                 }
                 // Keep the file, but start or stop a server fault.
                 1 => {
-                    let (status, end) = random_failure(&mut rng);
+                    let (status, end) = random_status_and_ending(&mut rng);
                     server = PathBehaviour { status, end, moved: random_redirect(&mut rng), ..server };
                     steps.push(Step::Change(server.clone()));
                 }
@@ -159,7 +159,7 @@ impl Scenario {
     }
 }
 
-fn random_server(rng: &mut Rng, magic: &[u8], seed: u64, version: usize) -> PathBehaviour {
+fn random_path_behaviour(rng: &mut Rng, magic: &[u8], seed: u64, version: usize) -> PathBehaviour {
     let len = rng.pick(&[0, 1, 700, 5_000, 70_000, 300_000]);
     let mut headers = Vec::new();
     while rng.one_in(2) && headers.len() < 4 {
@@ -169,7 +169,7 @@ fn random_server(rng: &mut Rng, magic: &[u8], seed: u64, version: usize) -> Path
             headers.push(header);
         }
     }
-    let (status, end) = random_failure(rng);
+    let (status, end) = random_status_and_ending(rng);
     // Each version has a different length, because some servers send no validators.
     let mut bytes = pseudo_random_bytes(seed * 8 + version as u64 + 1, len + version);
     bytes.iter_mut().zip(magic).for_each(|(byte, magic)| *byte = *magic);
@@ -198,7 +198,7 @@ fn random_etag(rng: &mut Rng, seed: u64, version: usize) -> String {
 
 /// Picks a random response status, and the way in which the body ends. Most results are a normal 200 response with a
 /// complete body.
-fn random_failure(rng: &mut Rng) -> (u16, BodyEnd) {
+fn random_status_and_ending(rng: &mut Rng) -> (u16, BodyEnd) {
     let status = if rng.one_in(8) { rng.pick(&[403, 404, 410, 429, 500, 503]) } else { 200 };
     let end = match rng.one_in(6) {
         true => rng.pick(&[BodyEnd::CutLength, BodyEnd::CutChunks, BodyEnd::CutConnection]),

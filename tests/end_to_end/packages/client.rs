@@ -6,8 +6,8 @@ use std::process::Command;
 use imirror_tests::machine::Machine;
 
 use super::{
-    Family, PackageFixture, SYSTEM_SETUP_SCRIPT, build_package, debian_family, fedora_family, repository_path,
-    run_command,
+    DistributionFamily, PackageFixture, ROOT_FILESYSTEM_BUILD_SCRIPT, build_package, debian_family, fedora_family,
+    run_command, source_tree_path,
 };
 
 /// Lists every file and unit that a setup can leave behind.
@@ -21,14 +21,14 @@ fn list_setup_leftovers(machine: &Machine) -> String {
 
 impl PackageFixture {
     /// Builds the client package and returns its path on the machine.
-    fn build_client(&self, version: &str) -> String {
+    fn build_client_package(&self, version: &str) -> String {
         let (kind, out) = (self.family.kind, format!("client-{version}"));
         build_package("imirror-client", kind, version, "", &self.machine.shared_dir().join(&out));
         self.machine.shell(&format!("ls /mnt/{out}/*.{kind}")).trim().to_owned()
     }
 
     /// Points the machine's package manager at the origin, without a proxy.
-    fn use_origin(&self) {
+    fn use_origin_without_proxy(&self) {
         let without_proxy =
             "rm -f /etc/apt/apt.conf.d/30imirror; sed -i /^proxy=/d /etc/yum.repos.d/lab.repo 2> /dev/null || true";
         self.machine.shell(&format!("ORIGIN={}\n{}\n{without_proxy}", self.origin.url(""), self.family.client));
@@ -45,14 +45,14 @@ impl PackageFixture {
     /// Installs, upgrades and removes the client package. `tool` is the package manager.
     fn check_client_package_life_cycle(&self, tool: &str, remove: &str) {
         let machine = &self.machine;
-        self.use_origin();
+        self.use_origin_without_proxy();
         let before = list_setup_leftovers(machine);
         let (site, key) = (self.first.address(), self.first_node_site_info()["key"].as_str().unwrap().to_owned());
         let family = tool.trim_end_matches("-get");
         machine.shell(&format!(
             "printf 'site = {site}\\nsite_key = {key}\\nfamily = {family}\\n' > /etc/imirror-client.conf"
         ));
-        let output = machine.shell(&format!("{tool} install {} 2>&1", self.build_client("0.1.0")));
+        let output = machine.shell(&format!("{tool} install {} 2>&1", self.build_client_package("0.1.0")));
         assert!(output.contains(&format!("{family}: cached by {site}")), "{output}");
         assert!(self.is_served_by_first_node());
         let log = std::fs::read_to_string(self.first.dir().join("state/access.log")).unwrap_or_default();
@@ -62,7 +62,7 @@ impl PackageFixture {
         assert_eq!(machine.shell("find /usr/local -type f -path '*imirror*' -size +4"), "");
         assert_eq!(machine.shell("readlink /usr/local/lib/imirror/imirror"), "/usr/lib/imirror-client/imirror\n");
 
-        let output = machine.shell(&format!("{tool} install {} 2>&1", self.build_client("0.1.1")));
+        let output = machine.shell(&format!("{tool} install {} 2>&1", self.build_client_package("0.1.1")));
         assert!(output.contains("already set up"), "{output}");
         let status = machine.shell(&format!("imirror-setup --check; imirror-setup --status --family {family}"));
         assert!(
@@ -85,7 +85,7 @@ fn client_deb_sets_up_a_fresh_system_and_its_removal_reverts_the_setup() {
     let dir = tempfile::tempdir().unwrap();
     run_command(
         Command::new("sh")
-            .args(["-ec", &format!("{SYSTEM_SETUP_SCRIPT}\nsystem fresh apt curl systemd")])
+            .args(["-ec", &format!("{ROOT_FILESYSTEM_BUILD_SCRIPT}\nsystem fresh apt curl systemd")])
             .current_dir(&dir),
     );
     let fixture = PackageFixture::with_root_filesystem(&dir.path().join("fresh"), debian_family());
@@ -114,12 +114,12 @@ fn run_playbook(machine: &Machine, variables: &serde_json::Value, options: &str)
 }
 
 /// Returns a machine on which only apt and podman are installed.
-fn fixture_with_apt_and_podman(family: Family) -> PackageFixture {
+fn fixture_with_apt_and_podman(family: DistributionFamily) -> PackageFixture {
     let fixture = PackageFixture::with_root_filesystem(Path::new("/"), family);
     fixture.machine.shell(
         "rm -rf /etc/dnf /etc/zypp /etc/pacman.conf /etc/apk /etc/ostree /var/lib/flatpak /usr/*bin/dockerd /usr/bin/containerd",
     );
-    fixture.use_origin();
+    fixture.use_origin_without_proxy();
     fixture
 }
 
@@ -127,7 +127,7 @@ fn fixture_with_apt_and_podman(family: Family) -> PackageFixture {
 fn second_run_of_the_ansible_role_changes_nothing() {
     let fixture = fixture_with_apt_and_podman(debian_family());
     let machine = &fixture.machine;
-    run_command(Command::new("cp").arg("-r").arg(repository_path("deploy/ansible")).arg(machine.shared_dir()));
+    run_command(Command::new("cp").arg("-r").arg(source_tree_path("deploy/ansible")).arg(machine.shared_dir()));
     let before = list_setup_leftovers(machine);
     let mut variables = serde_json::json!({
         "imirror_client_site": [fixture.first.address()],
@@ -139,7 +139,7 @@ fn second_run_of_the_ansible_role_changes_nothing() {
         [true, false],
         "with the script"
     );
-    variables["imirror_client_package"] = fixture.build_client("0.1.0").into();
+    variables["imirror_client_package"] = fixture.build_client_package("0.1.0").into();
     assert_eq!(
         [run_playbook(machine, &variables, ""), run_playbook(machine, &variables, "")],
         [true, false],

@@ -15,10 +15,12 @@ use imirror_tests::node::imirror_binary;
 use imirror_tests::origin::{Misbehaviour, Page};
 use imirror_tests::pseudo_random_bytes;
 
-use super::{PackageFixture, SYSTEM_SETUP_SCRIPT, debian_family, documented_commands, repository_path, run_command};
+use super::{
+    PackageFixture, ROOT_FILESYSTEM_BUILD_SCRIPT, debian_family, documented_commands, run_command, source_tree_path,
+};
 
-/// Configures podman, and creates a minimal system in `/tmp/bases/debian`, using [`SYSTEM_SETUP_SCRIPT`]. Separate
-/// cgroups and a build network are not under test, and are not permitted everywhere.
+/// Configures podman, and creates a minimal system in `/tmp/bases/debian`, using [`ROOT_FILESYSTEM_BUILD_SCRIPT`].
+/// Separate cgroups and a build network are not under test, and are not permitted everywhere.
 const MINIMAL_SYSTEM_SCRIPT: &str = r#"
 mkdir -p /var/lib/containers /etc/containers /tmp/bases
 mount -t tmpfs -o mode=755 tmpfs /var/lib/containers
@@ -69,7 +71,7 @@ cp /usr/local/bin/program target/dist/imirror
 
 /// Returns the base images that the Containerfile names.
 fn base_images() -> [String; 2] {
-    let text = std::fs::read_to_string(repository_path("deploy/container/Containerfile")).unwrap();
+    let text = std::fs::read_to_string(source_tree_path("deploy/container/Containerfile")).unwrap();
     let found: Vec<String> = text.lines().filter_map(|line| line.strip_prefix("FROM ")).map(str::to_owned).collect();
     let [rust, debian] = found.try_into().expect("a build stage and a runtime stage");
     [rust.strip_suffix(" AS build").expect("the first stage is the build stage").to_owned(), debian]
@@ -86,7 +88,7 @@ fn source_files_of_binary() -> Vec<PathBuf> {
     let noted: String = notes.map(|path| std::fs::read_to_string(path).unwrap()).collect();
     // Dependency files from earlier builds can list files that no longer exist.
     let is_source =
-        |file: &&str| !file.ends_with(':') && Path::new(file).is_relative() && repository_path(file).is_file();
+        |file: &&str| !file.ends_with(':') && Path::new(file).is_relative() && source_tree_path(file).is_file();
     let files: BTreeSet<PathBuf> = noted.split_whitespace().filter(is_source).map(PathBuf::from).collect();
     assert!(files.iter().any(|file| file.ends_with("node/src/main.rs")), "{files:?}");
     files.into_iter().collect()
@@ -107,11 +109,11 @@ fn copy_build_inputs(machine: &Machine) {
         Command::new("sh")
             .args(["-ec", copy, "sh"])
             .arg(machine.shared_dir().join("source"))
-            .current_dir(repository_path("")),
+            .current_dir(source_tree_path("")),
     );
     let [rust, debian] = base_images();
     machine.shell(&format!(
-        "DEBIAN={debian} RUST={rust}\n{SYSTEM_SETUP_SCRIPT}\n{MINIMAL_SYSTEM_SCRIPT}\n{BASE_IMAGES_SCRIPT}"
+        "DEBIAN={debian} RUST={rust}\n{ROOT_FILESYSTEM_BUILD_SCRIPT}\n{MINIMAL_SYSTEM_SCRIPT}\n{BASE_IMAGES_SCRIPT}"
     ));
 }
 
@@ -144,7 +146,7 @@ fn assert_graceful_stop(trial: &PackageFixture, stop: &str) {
     std::thread::scope(|scope| {
         let stopped = scope.spawn(|| machine.shell(stop));
         machine.wait_for("it is told to stop", || stops() > before);
-        origin.release();
+        origin.release_stalled_responses();
         assert!(waiting.read(2_500_000) == waits[500_000..]);
         stopped.join().unwrap();
     });
@@ -213,9 +215,9 @@ fn container_image_builds_and_runs() {
 fn image_build_uses_the_cache_and_keeps_no_trace_of_it() {
     let mut trial = PackageFixture::new(debian_family());
     let (machine, node, [_, debian]) = (&trial.machine, trial.first.address(), base_images());
-    run_command(Command::new("cp").arg("-r").arg(repository_path("deploy/container-build")).arg(machine.shared_dir()));
+    run_command(Command::new("cp").arg("-r").arg(source_tree_path("deploy/container-build")).arg(machine.shared_dir()));
     machine.shell(&format!(
-        "{SYSTEM_SETUP_SCRIPT}\n{MINIMAL_SYSTEM_SCRIPT}
+        "{ROOT_FILESYSTEM_BUILD_SCRIPT}\n{MINIMAL_SYSTEM_SCRIPT}
          echo 'deb [trusted=yes] {} stable main' > debian/etc/apt/sources.list
          tar -C debian -c . | podman import --quiet - {debian}
          cd /mnt/container-build; sed -i 's/ hello/ imirror-hello/' Containerfile; echo {node} > node.txt",
@@ -237,7 +239,7 @@ fn image_build_uses_the_cache_and_keeps_no_trace_of_it() {
 
 #[test]
 fn container_is_built_with_the_required_rust_version() {
-    let manifest = std::fs::read_to_string(repository_path("Cargo.toml")).unwrap();
+    let manifest = std::fs::read_to_string(source_tree_path("Cargo.toml")).unwrap();
     let rust = manifest.lines().find_map(|line| line.strip_prefix("rust-version = ")).unwrap().trim_matches('"');
     // The binary must run on the same Debian release on which it was linked.
     assert_eq!(base_images(), [format!("rust:{rust}-slim-bookworm"), "debian:bookworm-slim".to_owned()]);

@@ -6,10 +6,10 @@ use std::process::Command;
 
 use imirror_tests::node::imirror_binary;
 
-use super::{documented_commands_by_heading, repository_path, run_command};
+use super::{documented_commands_by_heading, run_command, source_tree_path};
 
-fn read_repository_file(name: &str) -> String {
-    std::fs::read_to_string(repository_path(name)).unwrap_or_else(|e| panic!("{name}: {e}"))
+fn read_source_tree_file(name: &str) -> String {
+    std::fs::read_to_string(source_tree_path(name)).unwrap_or_else(|e| panic!("{name}: {e}"))
 }
 
 /// Creates a temporary root directory for `systemd-analyze` that contains the unit and related units.
@@ -18,7 +18,7 @@ fn create_root_with_units() -> tempfile::TempDir {
     let units = root.path().join("usr/lib/systemd/system");
     std::fs::create_dir_all(&units).unwrap();
     for unit in ["imirror.service", "imirror.socket"] {
-        std::fs::copy(repository_path("deploy/systemd").join(unit), units.join(unit)).unwrap();
+        std::fs::copy(source_tree_path("deploy/systemd").join(unit), units.join(unit)).unwrap();
     }
     root
 }
@@ -30,7 +30,7 @@ fn systemd_units_are_valid() {
     for unit in ["imirror.service", "imirror.socket"] {
         // Point the unit at the test binary, because imirror may not be installed on this machine.
         let text =
-            read_repository_file(&format!("deploy/systemd/{unit}")).replace("/usr/bin/imirror", bin.to_str().unwrap());
+            read_source_tree_file(&format!("deploy/systemd/{unit}")).replace("/usr/bin/imirror", bin.to_str().unwrap());
         std::fs::write(dir.path().join(unit), text).unwrap();
     }
     let output = run_command(
@@ -54,20 +54,20 @@ fn systemd_unit_is_hardened() {
 }
 
 #[test]
-fn user_and_directories_match_the_unit() {
+fn sysusers_and_tmpfiles_entries_match_the_systemd_unit() {
     let root = tempfile::tempdir().unwrap();
     std::fs::create_dir(root.path().join("etc")).unwrap();
     let run_on = |tool: &mut Command, dir: &str| {
         let there = root.path().join("usr/lib").join(dir);
         std::fs::create_dir_all(&there).unwrap();
-        std::fs::copy(repository_path("deploy").join(dir).join("imirror.conf"), there.join("imirror.conf")).unwrap();
+        std::fs::copy(source_tree_path("deploy").join(dir).join("imirror.conf"), there.join("imirror.conf")).unwrap();
         run_command(tool.arg("--root").arg(root.path()).arg("imirror.conf"));
     };
     run_on(&mut Command::new("systemd-sysusers"), "sysusers.d");
     let users = std::fs::read_to_string(root.path().join("etc/passwd")).unwrap();
     assert!(users.starts_with("imirror:") && users.contains(":/var/lib/imirror:/usr/sbin/nologin"), "{users}");
     run_on(Command::new("systemd-tmpfiles").arg("--create"), "tmpfiles.d");
-    let unit = read_repository_file("deploy/systemd/imirror.service");
+    let unit = read_source_tree_file("deploy/systemd/imirror.service");
     for (key, dir) in [("StateDirectory", "var/lib"), ("CacheDirectory", "var/cache")] {
         let metadata = std::fs::metadata(root.path().join(dir).join("imirror")).unwrap();
         let mode = std::os::unix::fs::PermissionsExt::mode(&metadata.permissions()) & 0o777;
@@ -77,7 +77,7 @@ fn user_and_directories_match_the_unit() {
 
 #[test]
 fn shipped_configuration_sets_nothing_and_every_example_is_valid() {
-    let text = read_repository_file("deploy/etc/imirror.toml");
+    let text = read_source_tree_file("deploy/etc/imirror.toml");
     let is_unused = |line: &str| line.is_empty() || line.starts_with('#') || line.starts_with('[');
     assert!(text.lines().all(is_unused));
     // A line with no space after `#` is an example that can be uncommented. Skip examples that conflict or name missing
@@ -97,7 +97,7 @@ fn shipped_configuration_sets_nothing_and_every_example_is_valid() {
 }
 
 #[test]
-fn recipes_contain_only_tested_commands() {
+fn every_deploy_readme_section_with_commands_has_a_test() {
     // This test checks only the headings of `deploy/README.md`. The test that runs the commands of a section also
     // checks how many there are.
     let headings: Vec<String> = documented_commands_by_heading()
@@ -123,9 +123,9 @@ fn recipes_contain_only_tested_commands() {
 }
 
 #[test]
-fn invalid_package_is_refused() {
+fn packaging_script_rejects_invalid_arguments() {
     let build = |arguments: &[&str]| {
-        let output = Command::new(repository_path("deploy/packages")).args(arguments).output().unwrap();
+        let output = Command::new(source_tree_path("deploy/packages")).args(arguments).output().unwrap();
         (output.status.code(), String::from_utf8(output.stderr).unwrap())
     };
     let nowhere = Path::new("/nonexistent/imirror").to_str().unwrap();

@@ -22,7 +22,7 @@ use super::republished::SigningKey;
 
 /// Defines the shell function `system DIRECTORY PACKAGE…`, which builds a root file system from this machine's
 /// essential packages, the named packages and their dependencies. Afterwards, `base` lists those packages.
-pub(super) const SYSTEM_SETUP_SCRIPT: &str = r#"
+pub(super) const ROOT_FILESYSTEM_BUILD_SCRIPT: &str = r#"
 # Prints the given packages of this machine and all their dependencies.
 closure() {
   apt-cache depends --recurse --installed --no-recommends --no-suggests --no-conflicts --no-breaks --no-replaces --no-enhances "$@" |
@@ -63,13 +63,13 @@ system() {
 
 const SIGNED_METADATA_PATH: &str = "/lab/dists/stable/InRelease";
 
-pub(super) fn repository_path(name: &str) -> PathBuf {
+pub(super) fn source_tree_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join(name)
 }
 
 /// Returns the commands in `deploy/README.md`, grouped by heading.
 fn documented_commands_by_heading() -> Vec<(String, Vec<String>)> {
-    let text = std::fs::read_to_string(repository_path("deploy/README.md")).unwrap();
+    let text = std::fs::read_to_string(source_tree_path("deploy/README.md")).unwrap();
     let mut found: Vec<(String, Vec<String>)> = Vec::new();
     for line in text.lines() {
         if let Some(heading) = line.strip_prefix("## ") {
@@ -92,10 +92,10 @@ fn build_package(package: &str, kind: &str, version: &str, new_line: &str, out: 
     let [command] = documented_commands::<1>("Build the packages");
     let tree = tempfile::tempdir().unwrap();
     run_command(
-        Command::new("cp").arg("-r").args([repository_path("deploy"), repository_path("README.md")]).arg(tree.path()),
+        Command::new("cp").arg("-r").args([source_tree_path("deploy"), source_tree_path("README.md")]).arg(tree.path()),
     );
     run_command(
-        Command::new("cp").args([repository_path("LICENSE-MIT"), repository_path("LICENSE-APACHE")]).arg(tree.path()),
+        Command::new("cp").args([source_tree_path("LICENSE-MIT"), source_tree_path("LICENSE-APACHE")]).arg(tree.path()),
     );
     // Simulate a later release that ships a different configuration file.
     let later = tree.path().join("later");
@@ -111,7 +111,7 @@ fn build_package(package: &str, kind: &str, version: &str, new_line: &str, out: 
 }
 
 /// The commands and paths that differ between the Debian and Fedora families.
-pub(super) struct Family {
+pub(super) struct DistributionFamily {
     kind: &'static str,
     /// Prepares the machine before anything is installed.
     prepare: fn(&Machine),
@@ -131,9 +131,9 @@ pub(super) struct Family {
     left_configuration: &'static str,
 }
 
-pub(super) fn debian_family() -> Family {
+pub(super) fn debian_family() -> DistributionFamily {
     let [install, remove, purge] = documented_commands("Debian, Ubuntu");
-    Family {
+    DistributionFamily {
         kind: "deb",
         prepare: |machine| {
             // Keep modified configuration files, as unattended upgrades do.
@@ -155,9 +155,9 @@ pub(super) fn debian_family() -> Family {
     }
 }
 
-fn fedora_family() -> Family {
+fn fedora_family() -> DistributionFamily {
     let [install, start, remove, dirs, user] = documented_commands("Fedora, openSUSE and derivatives");
-    Family {
+    DistributionFamily {
         kind: "rpm",
         // One dummy package represents this machine's packages and provides the libraries that the binary needs.
         prepare: |machine| {
@@ -190,7 +190,7 @@ fn fedora_family() -> Family {
 
 /// A machine on which to install a package, on a LAN with an existing node and an origin that counts bytes.
 pub(super) struct PackageFixture {
-    family: Family,
+    family: DistributionFamily,
     /// The command that runs imirror on the machine.
     program: &'static str,
     pub(super) origin: Origin,
@@ -203,13 +203,13 @@ pub(super) struct PackageFixture {
 }
 
 impl PackageFixture {
-    pub(super) fn new(family: Family) -> Self {
+    pub(super) fn new(family: DistributionFamily) -> Self {
         Self::with_root_filesystem(Path::new("/"), family)
     }
 
-    pub(super) fn with_root_filesystem(root: &Path, family: Family) -> Self {
+    pub(super) fn with_root_filesystem(root: &Path, family: DistributionFamily) -> Self {
         let lan = Lan::new(2);
-        let origin = Origin::start_on(lan.uplink().listen());
+        let origin = Origin::start_on(lan.internet_host().listen());
         let tree = tempfile::tempdir().unwrap();
         let package = std::fs::metadata((family.repository)(tree.path())).unwrap().len() as usize;
         origin.serve_directory(&tree.path().join("repo"));
@@ -377,9 +377,9 @@ impl PackageFixture {
         self.lan.host(0)
     }
 
-    /// Adds settings that an upgrade must preserve: a node name, and a repository whose signatures an external program
-    /// verifies.
-    fn configure(&self, key: &SigningKey) {
+    /// Adds settings to the node's configuration that a package upgrade must preserve: a node name, and a repository
+    /// whose signatures are checked against `key`.
+    fn add_custom_settings(&self, key: &SigningKey) {
         std::fs::copy(key.public_key_path(), self.machine.shared_dir().join("lab.gpg")).unwrap();
         let lab =
             format!("[repos.lab]\nupstreams = [\"{}\"]\nkeyring = \"/etc/imirror/lab.gpg\"\n", self.origin.url("/lab"));
@@ -458,7 +458,7 @@ impl PackageFixture {
     }
 
     /// Lists the remaining files named after imirror, except those of the test package.
-    fn remaining_files(&self) -> String {
+    fn leftover_imirror_files(&self) -> String {
         self.machine.shell(
             "find /etc /usr /var /run -xdev -name '*imirror*' ! -path '*imirror-hello*' ! -name 30imirror
              getent passwd imirror || getent group imirror || true
@@ -475,9 +475,9 @@ impl PackageFixture {
         );
     }
 
-    fn check_life_cycle(&self) {
+    fn check_install_upgrade_and_removal(&self) {
         let (machine, family) = (&self.machine, &self.family);
-        assert_eq!(self.remaining_files(), "", "the machine starts clean");
+        assert_eq!(self.leftover_imirror_files(), "", "the machine starts clean");
         self.run_node_manually();
         let output = self.install("0.1.0", "");
         assert!(output.contains("imirror site show"), "the next steps are missing: {output}");
@@ -489,7 +489,7 @@ impl PackageFixture {
         let before = self.status();
 
         let (key, stranger) = (SigningKey::new(), SigningKey::new());
-        self.configure(&key);
+        self.add_custom_settings(&key);
         self.install("0.1.1", "# A new word on it.\\n");
         assert!(
             machine.path(family.new_configuration).exists(),
@@ -523,13 +523,13 @@ impl PackageFixture {
         self.install("0.1.1", "# A new word on it.\\n");
         assert_eq!(self.status()["node"]["id"], before["node"]["id"], "the node keeps its identity");
         family.purge.iter().for_each(|line| drop(machine.shell(line)));
-        assert_eq!(self.remaining_files(), "");
+        assert_eq!(self.leftover_imirror_files(), "");
     }
 }
 
 #[test]
 fn deb_package_works_from_installation_to_removal() {
-    PackageFixture::new(debian_family()).check_life_cycle();
+    PackageFixture::new(debian_family()).check_install_upgrade_and_removal();
 }
 
 #[test]
@@ -543,7 +543,7 @@ fn installed_node_is_reachable_through_firewalls() {
 #[test]
 fn rpm_package_works_from_installation_to_removal() {
     let trial = PackageFixture::new(fedora_family());
-    trial.check_life_cycle();
+    trial.check_install_upgrade_and_removal();
     // Repeat the installation with the alternative package manager that the documentation names, and with a different
     // cache directory. That package manager cannot see the packages in Debian's database.
     let other = trial.family.install[0].split_once("# or: ").unwrap().1;

@@ -17,7 +17,7 @@ use rustix::net::{AddressFamily, SocketType};
 use super::{assert_body, generated_squid_config, numbered_package_path, publish_numbered_package};
 
 /// Starts a node in front of the proxy at `central`. Also returns the address to which clients connect.
-fn start_front_node(origin: &Origin, central: &str, more: &str) -> (Node, SocketAddr) {
+fn start_node_in_front_of_proxy(origin: &Origin, central: &str, more: &str) -> (Node, SocketAddr) {
     let listen = reserve_loopback_port();
     let section = format!("[central_proxy]\nlisten = \"{listen}\"\naddress = \"{central}\"\n{more}");
     (Node::start(&[origin.address()], &section), listen)
@@ -69,7 +69,8 @@ fn pages_packages_and_uploads_on_one_connection_are_routed_separately() {
     let origin = Origin::start();
     for by in ["proxy-protocol", "x-forwarded-for"] {
         let central = reserve_loopback_port();
-        let (node, listen) = start_front_node(&origin, &central.to_string(), &format!("client_address = \"{by}\"\n"));
+        let (node, listen) =
+            start_node_in_front_of_proxy(&origin, &central.to_string(), &format!("client_address = \"{by}\"\n"));
         let mut squid = configure_central_squid(&node, central.port());
         start_central_squid(&mut squid, central);
         origin.put("/news", Page::new(b"news".to_vec()));
@@ -110,7 +111,7 @@ fn pages_packages_and_uploads_on_one_connection_are_routed_separately() {
 #[test]
 fn packages_can_require_a_login_that_squid_checks_once() {
     let (origin, central) = (Origin::start(), reserve_loopback_port());
-    let (node, listen) = start_front_node(&origin, &central.to_string(), "login_for_packages = true\n");
+    let (node, listen) = start_node_in_front_of_proxy(&origin, &central.to_string(), "login_for_packages = true\n");
     let mut squid = configure_central_squid(&node, central.port());
     start_central_squid(&mut squid, central);
     let body = publish_numbered_package(&origin, 1);
@@ -165,7 +166,7 @@ fn assert_next_bytes(stream: &mut TcpStream, text: &str) {
 #[test]
 fn relayed_traffic_is_forwarded_byte_for_byte() {
     let (origin, central) = (Origin::start(), FakeCentralProxy::new());
-    let (_node, listen) = start_front_node(&origin, &central.address(), "");
+    let (_node, listen) = start_node_in_front_of_proxy(&origin, &central.address(), "");
     for (request, response, more) in [
         (
             "GET ftp://example.org/pub/ HTTP/1.1\r\nhOST:example.org\r\n\r\n",
@@ -208,7 +209,7 @@ fn relayed_traffic_is_forwarded_byte_for_byte() {
 #[test]
 fn pipelined_requests_get_responses_in_order() {
     let (origin, central) = (Origin::start(), FakeCentralProxy::new());
-    let (_node, listen) = start_front_node(&origin, &central.address(), "");
+    let (_node, listen) = start_node_in_front_of_proxy(&origin, &central.address(), "");
     let body = publish_numbered_package(&origin, 1);
     let page = "GET http://a/1 HTTP/1.1\r\nHost: a\r\n\r\n";
     let package = format!("GET {} HTTP/1.1\r\nHost: a\r\n\r\n", origin.url(&numbered_package_path(1)));
@@ -234,7 +235,7 @@ fn pipelined_requests_get_responses_in_order() {
 #[test]
 fn failing_central_proxy_is_reported_and_packages_are_still_served() {
     let (origin, central) = (Origin::start(), FakeCentralProxy::new());
-    let (node, listen) = start_front_node(&origin, &central.address(), "");
+    let (node, listen) = start_node_in_front_of_proxy(&origin, &central.address(), "");
     let body = publish_numbered_package(&origin, 1);
     let ask = |url: &str| get(&mut Connection::from_stream(connect_from(CLIENT_IP, listen)), url, "");
     std::thread::scope(|scope| {
@@ -264,7 +265,7 @@ fn failing_central_proxy_is_reported_and_packages_are_still_served() {
 #[test]
 fn central_proxy_that_does_not_respond_to_a_login_check_is_reported() {
     let (origin, central) = (Origin::start(), FakeCentralProxy::new());
-    let (_node, listen) = start_front_node(&origin, &central.address(), "login_for_packages = true\n");
+    let (_node, listen) = start_node_in_front_of_proxy(&origin, &central.address(), "login_for_packages = true\n");
     let body = publish_numbered_package(&origin, 1);
     let silent = get(
         &mut Connection::from_stream(connect_from(CLIENT_IP, listen)),
@@ -286,9 +287,9 @@ fn central_proxy_that_does_not_respond_to_a_login_check_is_reported() {
 }
 
 #[test]
-fn squid_restart_and_missing_node_configuration_are_handled() {
+fn node_survives_a_squid_restart_and_doctor_reports_a_misconfigured_squid() {
     let (origin, central) = (Origin::start(), reserve_loopback_port());
-    let (node, listen) = start_front_node(&origin, &central.to_string(), "");
+    let (node, listen) = start_node_in_front_of_proxy(&origin, &central.to_string(), "");
     let mut squid = configure_central_squid(&node, central.port());
     start_central_squid(&mut squid, central);
     origin.put("/news", Page::new(b"news".to_vec()));
@@ -315,9 +316,9 @@ fn squid_restart_and_missing_node_configuration_are_handled() {
 }
 
 #[test]
-fn clients_that_disconnect_halfway_do_no_harm() {
+fn node_keeps_serving_after_clients_disconnect_mid_request() {
     let (origin, central) = (Origin::start(), FakeCentralProxy::new());
-    let (node, listen) = start_front_node(&origin, &central.address(), "");
+    let (node, listen) = start_node_in_front_of_proxy(&origin, &central.address(), "");
     let half = "POST http://a/ HTTP/1.1\r\nContent-Length: 9\r\n\r\nabc";
     let mut client = connect_from(CLIENT_IP, listen);
     client.write_all(half.as_bytes()).unwrap();
@@ -332,7 +333,7 @@ fn clients_that_disconnect_halfway_do_no_harm() {
     client.send(&format!("GET {} HTTP/1.1\r\nHost: a\r\n\r\n", origin.url(&numbered_package_path(2))));
     assert!(client.read_head().unwrap().0 == 200 && client.read(500_000) == body[..500_000]);
     drop(client);
-    origin.release();
+    origin.release_stalled_responses();
     node.wait_for_objects(1);
     assert_body(
         &get(&mut Connection::from_stream(connect_from(CLIENT_IP, listen)), &origin.url(&numbered_package_path(2)), ""),
@@ -359,9 +360,9 @@ fn nodes_that_use_each_other_as_central_proxy_report_the_loop() {
 }
 
 #[test]
-fn idle_timeout_of_the_central_proxy_cuts_no_package_short() {
+fn idle_timeout_of_the_central_proxy_does_not_truncate_a_package_download() {
     let (origin, central) = (Origin::start(), FakeCentralProxy::new());
-    let (_node, listen) = start_front_node(&origin, &central.address(), "");
+    let (_node, listen) = start_node_in_front_of_proxy(&origin, &central.address(), "");
     let body = pseudo_random_bytes(1, 3_000_000);
     origin.put(&numbered_package_path(1), Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
     let page = "GET http://a/1 HTTP/1.1\r\nHost: a\r\n\r\n";
@@ -374,7 +375,7 @@ fn idle_timeout_of_the_central_proxy_cuts_no_package_short() {
     assert_eq!(client.read_head().unwrap().0, 200);
     drop(squid);
     client.send(&[&request, page].concat());
-    origin.release();
+    origin.release_stalled_responses();
     assert!(client.read(body.len()) == body);
     assert_body(&client.read_response(false).unwrap(), &body);
     let (mut squid, _) = central.accept(page);
@@ -383,9 +384,9 @@ fn idle_timeout_of_the_central_proxy_cuts_no_package_short() {
 }
 
 #[test]
-fn last_response_arrives_whole_despite_unread_requests() {
+fn response_with_connection_close_arrives_whole_despite_unread_pipelined_requests() {
     let (origin, central) = (Origin::start(), FakeCentralProxy::new());
-    let (_node, listen) = start_front_node(&origin, &central.address(), "");
+    let (_node, listen) = start_node_in_front_of_proxy(&origin, &central.address(), "");
     let body = pseudo_random_bytes(1, 3_000_000);
     origin.put(&numbered_package_path(1), Page::new(body.clone()));
     let request =
@@ -396,9 +397,10 @@ fn last_response_arrives_whole_despite_unread_requests() {
 }
 
 #[test]
-fn forwarded_for_mode_lets_no_client_choose_its_address() {
+fn client_cannot_spoof_its_address_with_x_forwarded_for() {
     let (origin, central) = (Origin::start(), reserve_loopback_port());
-    let (node, listen) = start_front_node(&origin, &central.to_string(), "client_address = \"x-forwarded-for\"\n");
+    let (node, listen) =
+        start_node_in_front_of_proxy(&origin, &central.to_string(), "client_address = \"x-forwarded-for\"\n");
     let mut squid = configure_central_squid(&node, central.port());
     start_central_squid(&mut squid, central);
     origin.put("/news", Page::new(b"news".to_vec()));

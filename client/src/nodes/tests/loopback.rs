@@ -1,18 +1,20 @@
-//! Tests of the sockets and the files, against servers on the loopback interface.
+//! Tests of choosing a node with real sockets, settings files and state files, against servers on the loopback
+//! interface.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener};
 use std::thread;
 
-use imirror_common::node_list::{ListRequest, ListedNode, NodeList, SIGNED_LIST_BYTES_MAX};
+use imirror_common::node_list::{ListedNode, NodeList, NodeListRequest, SIGNED_LIST_BYTES_MAX};
 use tempfile::TempDir;
 
-use super::simulation::key;
-use crate::nodes::state::{State, StateDirectories};
-use crate::nodes::{Query, Route, Source, choose};
+use super::simulation::signing_key_from_seed;
+use crate::nodes::state::{DiscoveryState, StateDirectories};
+use crate::nodes::{DownloadRoute, NodeQuery, NodeSettingsSource, choose_node};
 
-/// Starts a server that responds with the body that `respond` returns for its own address and the request target.
+/// Starts an HTTP server and returns its address. For each request, `respond` receives the server's address and the
+/// request target, and returns the response body.
 fn start_http_server(respond: impl Fn(SocketAddr, &str) -> String + Send + 'static) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -28,55 +30,66 @@ fn start_http_server(respond: impl Fn(SocketAddr, &str) -> String + Send + 'stat
     address
 }
 
-fn signed_list(address: SocketAddr, target: &str) -> String {
-    let nonce = ListRequest::parse(target.split_once('?').unwrap().1).unwrap().nonce;
+fn signed_node_list_body(address: SocketAddr, target: &str) -> String {
+    let nonce = NodeListRequest::parse(target.split_once('?').unwrap().1).unwrap().nonce;
     let node = ListedNode { id: "a".into(), name: "one".into(), address, zone: "z".into(), weight: 1, signs: true };
-    let list =
-        NodeList { nonce, key: key(1).public_key(), signer: "a".into(), client: address.ip(), nodes: vec![node] };
-    list.sign(&key(1), None)
+    let list = NodeList {
+        nonce,
+        key: signing_key_from_seed(1).public_key(),
+        signer: "a".into(),
+        client: address.ip(),
+        nodes: vec![node],
+    };
+    list.sign(&signing_key_from_seed(1), None)
 }
 
 fn directory_with_pinned_site(node: &str) -> TempDir {
     let directory = tempfile::tempdir().unwrap();
-    let site = format!("# Comment\nkey={}\nlater = setting\n\n node = {node} # The first node\n", key(1).public_key());
+    let site = format!(
+        "# Comment\nkey={}\nlater = setting\n\n node = {node} # The first node\n",
+        signing_key_from_seed(1).public_key()
+    );
     fs::write(directory.path().join("site"), site).unwrap();
     directory
 }
 
-fn chosen_route(directory: &TempDir) -> Route {
-    choose(&Source::Directory(directory.path().into()), &Query::default()).route
+fn chosen_route(directory: &TempDir) -> DownloadRoute {
+    choose_node(&NodeSettingsSource::Directory(directory.path().into()), &NodeQuery::default()).route
 }
 
 #[test]
 fn concurrent_runs_replace_a_damaged_state_file() {
-    let node = start_http_server(signed_list);
+    let node = start_http_server(signed_node_list_body);
     let directory = directory_with_pinned_site(&format!("localhost:{}", node.port()));
     fs::write(directory.path().join("state.json"), b"{\"pinned_key\": \xff").unwrap();
     thread::scope(|scope| {
         for _ in 0..8 {
-            scope.spawn(|| assert_eq!(chosen_route(&directory), Route::Node(node.to_string())));
+            scope.spawn(|| assert_eq!(chosen_route(&directory), DownloadRoute::Node(node.to_string())));
         }
     });
-    assert_eq!(StateDirectories::in_directory(directory.path()).load(key(1).public_key()).nodes, [node]);
+    assert_eq!(
+        StateDirectories::in_directory(directory.path()).load(signing_key_from_seed(1).public_key()).nodes,
+        [node]
+    );
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 2, "no temporary file is left");
-    let other_key = key(2).public_key();
-    assert_eq!(StateDirectories::in_directory(directory.path()).load(other_key), State::new(other_key));
+    let other_key = signing_key_from_seed(2).public_key();
+    assert_eq!(StateDirectories::in_directory(directory.path()).load(other_key), DiscoveryState::new(other_key));
 }
 
 #[test]
 fn state_file_that_cannot_be_written_does_not_affect_the_choice() {
-    let node = start_http_server(signed_list);
+    let node = start_http_server(signed_node_list_body);
     let directory = directory_with_pinned_site(&node.to_string());
     fs::create_dir(directory.path().join("state.json")).unwrap();
-    assert_eq!(chosen_route(&directory), Route::Node(node.to_string()));
+    assert_eq!(chosen_route(&directory), DownloadRoute::Node(node.to_string()));
 }
 
 #[test]
 fn oversized_node_list_makes_the_client_bypass_the_cache() {
     let directory =
         directory_with_pinned_site(&start_http_server(|_, _| "x".repeat(4 * SIGNED_LIST_BYTES_MAX)).to_string());
-    let choice = choose(&Source::Directory(directory.path().into()), &Query::default());
-    assert!(choice.route == Route::NoNode && choice.explanation[1].contains("too large"), "{choice:?}");
+    let choice = choose_node(&NodeSettingsSource::Directory(directory.path().into()), &NodeQuery::default());
+    assert!(choice.route == DownloadRoute::NoNode && choice.explanation[1].contains("too large"), "{choice:?}");
 }
 
 #[test]
@@ -84,7 +97,7 @@ fn fixed_node_list_is_used_only_if_no_site_is_pinned() {
     let node = start_http_server(|_, _| "function FindProxyForURL".into());
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("nodes"), format!("{node}\n")).unwrap();
-    assert_eq!(chosen_route(&directory), Route::Node(node.to_string()));
+    assert_eq!(chosen_route(&directory), DownloadRoute::Node(node.to_string()));
     fs::write(directory.path().join("site"), "key = damaged").unwrap();
-    assert_eq!(chosen_route(&directory), Route::NoNode);
+    assert_eq!(chosen_route(&directory), DownloadRoute::NoNode);
 }

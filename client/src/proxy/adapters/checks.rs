@@ -1,23 +1,23 @@
-//! Requests with which the setup and administrators check the proxy.
+//! The endpoints with which the setup script and administrators test the local proxy.
 //!
-//! `/-/health` identifies the proxy. `/-/check/PATH` reports whether the node serves `/PATH`, without forwarding the
-//! content.
+//! `/-/health` returns the local proxy's name and version. `/-/check/PATH` reports whether the chosen node serves
+//! `/PATH`, without forwarding the content.
 
 use std::sync::Arc;
 
 use http::header::CACHE_CONTROL;
 use http::{HeaderMap, HeaderValue, StatusCode};
 use imirror_common::by_digest::DigestRequest;
-use imirror_common::privacy::is_private;
+use imirror_common::privacy::is_private_url;
 
-use super::{Adapter, PortRole, is_get_or_head, origin_url, path_and_query};
-use crate::proxy::deliver::{forwarded_headers, request_from_node};
+use super::{EcosystemAdapter, ListenerRole, is_get_or_head, origin_url_from_path, path_and_query};
+use crate::proxy::deliver::{forwardable_request_headers, request_from_node};
 use crate::proxy::failure::Failure;
-use crate::proxy::response::{self, ERROR_HEADER, Response, SOURCE_HEADER, sanitised_header_value};
+use crate::proxy::response::{self, CONTENT_SOURCE_HEADER, ERROR_HEADER, Response, sanitised_header_value};
 use crate::proxy::{Proxy, Request};
 
-pub(super) const ADAPTER: Adapter = Adapter {
-    port: PortRole::Main,
+pub(super) const ADAPTER: EcosystemAdapter = EcosystemAdapter {
+    port: ListenerRole::Main,
     claims: |request| {
         let path = request.uri().path();
         is_get_or_head(request) && (path == "/-/health" || path.starts_with("/-/check/"))
@@ -28,11 +28,11 @@ pub(super) const ADAPTER: Adapter = Adapter {
 async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
     let Some(path) = path_and_query(&request).strip_prefix("/-/check") else {
         let text = concat!("imirror local proxy ", env!("CARGO_PKG_VERSION"), "\n");
-        return response::document(HeaderValue::from_static("text/plain"), text.into());
+        return response::ok_with_body(HeaderValue::from_static("text/plain"), text.into());
     };
-    let result = check_node_serves_path(&proxy, path, forwarded_headers(request.headers())).await;
+    let result = check_node_serves_path(&proxy, path, forwardable_request_headers(request.headers())).await;
     let (status, header, text) = match result {
-        Ok(source) => (StatusCode::OK, SOURCE_HEADER, source),
+        Ok(source) => (StatusCode::OK, CONTENT_SOURCE_HEADER, source),
         Err(failure) => (StatusCode::BAD_GATEWAY, ERROR_HEADER, failure.to_string()),
     };
     let mut response = response::empty(status);
@@ -40,12 +40,13 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
     response
 }
 
-/// Returns the value for the [`SOURCE_HEADER`] header if the node serves `path`.
+/// Requests `path` from a node, to test whether that content can be cached. Returns `node` or `node HOST:PORT`, for the
+/// `imirror-source` response header.
 async fn check_node_serves_path(proxy: &Proxy, path: &str, mut headers: HeaderMap) -> Result<String, Failure> {
     let is_by_digest = path.strip_prefix("/by-digest").is_some_and(|rest| DigestRequest::parse(rest).is_ok());
     if is_by_digest {
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("only-if-cached"));
-    } else if path != "/v2/" && origin_url(path).is_none_or(|url| is_private(url.as_str())) {
+    } else if path != "/v2/" && origin_url_from_path(path).is_none_or(|url| is_private_url(url.as_str())) {
         return Err(Failure::declined("this URL is invalid or may contain a secret, so it is never sent to a node"));
     }
     match request_from_node(proxy, None, path, headers).await {

@@ -1,7 +1,8 @@
-//! Public conda channels, under `/conda/HOST/CHANNEL/`. A request for a package has no digest, so the adapter finds the
-//! digest in the channel's index: in the shard for the package's name (CEP 16), or else in the whole `repodata.json`.
+//! Serves packages of public conda channels, under `/conda/HOST/CHANNEL/`. A request for a package has no digest to
+//! verify it with, so the local proxy finds the digest in the channel's index: in the shard for the package's name (CEP
+//! 16), or else in the whole `repodata.json`.
 //!
-//! Every other request is redirected to the channel.
+//! Requests for other files are redirected to the channel's own server.
 
 use std::collections::{HashMap, VecDeque};
 use std::fmt;
@@ -21,7 +22,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::{
-    Adapter, PortRole, deliver_or_redirect, fetch_small_file, is_get_or_head, path_and_query,
+    EcosystemAdapter, ListenerRole, deliver_or_redirect_to_origin, fetch_small_file, is_get_or_head, path_and_query,
     url_length_without_last_segments,
 };
 use crate::proxy::deliver::{VerifiableContent, is_whole_file_or_resume_request};
@@ -29,8 +30,8 @@ use crate::proxy::failure::{Failure, FailureKind};
 use crate::proxy::response::{self, Response};
 use crate::proxy::{Proxy, Request};
 
-pub(super) const ADAPTER: Adapter = Adapter {
-    port: PortRole::Main,
+pub(super) const ADAPTER: EcosystemAdapter = EcosystemAdapter {
+    port: ListenerRole::Main,
     claims: |request| is_get_or_head(request) && request.uri().path().starts_with("/conda/"),
     handle: |proxy, request| Box::pin(handle(proxy, request)),
 };
@@ -38,14 +39,15 @@ pub(super) const ADAPTER: Adapter = Adapter {
 const COMPRESSED_INDEX_BYTES_MAX: usize = 32 * 1024 * 1024;
 const DECOMPRESSED_INDEX_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
-/// How long a channel's index is reused, which is long enough for one installation. A request for a package that is not
-/// in the index reloads the index at once.
-const INDEX_LIFETIME: Duration = Duration::from_secs(60);
+/// How long a conda channel's package index is kept in memory, which is long enough for one installation. A request for
+/// a package that is not in the index reloads the index at once.
+const CHANNEL_INDEX_TTL: Duration = Duration::from_secs(60);
 
-/// The number of indexes kept in memory: those of two channels, each for this platform and for `noarch`.
+/// The number of conda package indexes kept in memory: those of two channels, each for this platform and for `noarch`.
 const LOADED_INDEXES_MAX: usize = 4;
 
-/// The recently loaded indexes. The lock is held while an index loads, so that parallel downloads load it only once.
+/// The recently loaded conda package indexes. The lock is held while an index loads, so that parallel downloads load it
+/// only once.
 static LOADED_INDEXES: Mutex<VecDeque<Arc<LoadedIndex>>> = Mutex::const_new(VecDeque::new());
 
 struct LoadedIndex {
@@ -53,10 +55,10 @@ struct LoadedIndex {
     loaded_at: Instant,
     /// The channel's index, or the failure to load it. A failure is cached too, so that the other downloads of an
     /// installation do not each repeat the failing request.
-    index: Result<Index, Failure>,
+    index: Result<ChannelIndex, Failure>,
 }
 
-enum Index {
+enum ChannelIndex {
     Sharded(ShardIndex),
     Whole(Repodata),
 }
@@ -64,7 +66,8 @@ enum Index {
 #[derive(Deserialize)]
 struct ShardIndex {
     info: ShardInfo,
-    /// The digest of the shard for each package name. The digest is also the shard's file name.
+    /// For each package name, the digest of its shard, the part of the conda index that lists the package's versions.
+    /// The digest is also the shard's file name.
     shards: HashMap<Box<str>, Sha256>,
 }
 
@@ -96,23 +99,23 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
         return response::empty(StatusCode::NOT_FOUND);
     };
     let is_package = [".conda", ".tar.bz2"].iter().any(|suffix| url.path().ends_with(suffix));
-    // A path that starts with `/t/` contains a token.
+    // In conda URLs, a path that starts with `/t/` contains an access token, which must not reach a node.
     if !is_package || url.path().starts_with("/t/") || !is_whole_file_or_resume_request(&request) {
         return Failure::declined("only complete downloads of public conda packages are cached").into_redirect(&url);
     }
     let content = find_package_digest(&proxy, &url).await.map(|digest| VerifiableContent {
         repository_length: url_length_without_last_segments(&url, 1),
-        ..VerifiableContent::by_digest(digest, url.clone())
+        ..VerifiableContent::requested_by_digest(digest, url.clone())
     });
-    deliver_or_redirect(&proxy, &request, &url, content).await
+    deliver_or_redirect_to_origin(&proxy, &request, &url, content).await
 }
 
 async fn find_package_digest(proxy: &Proxy, package: &Url) -> Result<Digest, Failure> {
-    let (now, directory) = (Instant::now(), resolve_https_reference(package, "./")?);
+    let (now, directory) = (Instant::now(), join_https_url(package, "./")?);
     let file = percent_decode_str(package.path().rsplit('/').next().unwrap_or_default()).decode_utf8_lossy();
-    for max_age in [INDEX_LIFETIME, Duration::ZERO] {
+    for max_age in [CHANNEL_INDEX_TTL, Duration::ZERO] {
         let is_fresh = |index: &LoadedIndex| now.saturating_duration_since(index.loaded_at) <= max_age;
-        if let Some(digest) = load_index(proxy, &directory, is_fresh).await?.digest_of(proxy, &file).await? {
+        if let Some(digest) = load_index(proxy, &directory, is_fresh).await?.package_digest(proxy, &file).await? {
             return Ok(digest);
         }
     }
@@ -128,17 +131,15 @@ async fn load_index(
     if let Some(index) = indexes.iter().find(|index| index.directory == *directory && is_fresh(index)) {
         return Ok(index.clone());
     }
-    indexes.retain(|index| index.directory != *directory && index.loaded_at.elapsed() < INDEX_LIFETIME);
+    indexes.retain(|index| index.directory != *directory && index.loaded_at.elapsed() < CHANNEL_INDEX_TTL);
     indexes.truncate(LOADED_INDEXES_MAX - 1);
-    let index = match fetch_compressed_index(proxy, &resolve_https_reference(directory, "repodata_shards.msgpack.zst")?)
-        .await
-    {
+    let index = match fetch_compressed_index(proxy, &join_https_url(directory, "repodata_shards.msgpack.zst")?).await {
         Err(failure) if failure.status().is_some() => {
-            fetch_compressed_index(proxy, &resolve_https_reference(directory, "repodata.json.zst")?)
+            fetch_compressed_index(proxy, &join_https_url(directory, "repodata.json.zst")?)
                 .await
-                .map(Index::Whole)
+                .map(ChannelIndex::Whole)
         }
-        shards => shards.map(Index::Sharded),
+        shards => shards.map(ChannelIndex::Sharded),
     };
     let index = Arc::new(LoadedIndex { directory: directory.clone(), loaded_at: Instant::now(), index });
     indexes.push_front(index.clone());
@@ -146,30 +147,29 @@ async fn load_index(
 }
 
 impl LoadedIndex {
-    async fn digest_of(&self, proxy: &Proxy, file: &str) -> Result<Option<Digest>, Failure> {
+    async fn package_digest(&self, proxy: &Proxy, file: &str) -> Result<Option<Digest>, Failure> {
         let sharded = match self.index.as_ref().map_err(Failure::clone)? {
-            Index::Whole(repodata) => return Ok(repodata.digest_of(file)),
-            Index::Sharded(sharded) => sharded,
+            ChannelIndex::Whole(repodata) => return Ok(repodata.package_digest(file)),
+            ChannelIndex::Sharded(sharded) => sharded,
         };
         // The file name is `NAME-VERSION-BUILD.SUFFIX`.
         let Some(Sha256(shard)) = file.rsplitn(3, '-').nth(2).and_then(|name| sharded.shards.get(name)) else {
             return Ok(None);
         };
         let base = Some(sharded.info.shards_base_url.trim_end_matches('/')).filter(|base| !base.is_empty());
-        let url =
-            resolve_https_reference(&self.directory, &format!("{}/{}.msgpack.zst", base.unwrap_or("."), shard.hex()))?;
-        Ok(fetch_compressed_index::<Repodata>(proxy, &url).await?.digest_of(file))
+        let url = join_https_url(&self.directory, &format!("{}/{}.msgpack.zst", base.unwrap_or("."), shard.hex()))?;
+        Ok(fetch_compressed_index::<Repodata>(proxy, &url).await?.package_digest(file))
     }
 }
 
 impl Repodata {
-    fn digest_of(&self, file: &str) -> Option<Digest> {
+    fn package_digest(&self, file: &str) -> Option<Digest> {
         let record = self.conda_packages.get(file).or_else(|| self.packages.get(file))?;
         record.sha256.as_ref().map(|Sha256(digest)| digest.clone())
     }
 }
 
-fn resolve_https_reference(url: &Url, reference: &str) -> Result<Url, Failure> {
+fn join_https_url(url: &Url, reference: &str) -> Result<Url, Failure> {
     let resolved = resolve_reference(url, reference).filter(Url::is_https);
     resolved.ok_or_else(|| Failure::declined("the conda channel's index is not available over HTTPS"))
 }

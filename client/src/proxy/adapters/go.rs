@@ -1,4 +1,5 @@
-//! Go modules, under `/go/CHECKSUM-HOST/PROXY-HOST/`. The checksum database gives the digest of a module's archive.
+//! Serves Go module archives, under `/go/CHECKSUM-HOST/PROXY-HOST/`. Go's checksum database gives the digest of a
+//! module's archive.
 //!
 //! Every other request, and every failure, gets 404. `go` then tries the next entry in `GOPROXY`.
 
@@ -10,14 +11,14 @@ use http::StatusCode;
 use imirror_common::digest::{Algorithm, Digest};
 use imirror_common::url::Url;
 
-use super::{Adapter, PortRole, fetch_small_file, is_get_or_head};
-use crate::proxy::deliver::{VerifiableContent, deliver};
+use super::{EcosystemAdapter, ListenerRole, fetch_small_file, is_get_or_head};
+use crate::proxy::deliver::{VerifiableContent, deliver_verified};
 use crate::proxy::failure::Failure;
 use crate::proxy::response::{self, Response};
 use crate::proxy::{Proxy, Request};
 
-pub(super) const ADAPTER: Adapter = Adapter {
-    port: PortRole::Main,
+pub(super) const ADAPTER: EcosystemAdapter = EcosystemAdapter {
+    port: ListenerRole::Main,
     claims: |request| is_get_or_head(request) && request.uri().path().starts_with("/go/"),
     handle: |proxy, request| Box::pin(handle(proxy, request)),
 };
@@ -25,30 +26,31 @@ pub(super) const ADAPTER: Adapter = Adapter {
 const CHECKSUM_RECORD_BYTES_MAX: usize = 64 * 1024;
 
 async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
-    let Some((archive, lookup)) = parse_archive_path(request.uri().path()) else {
+    let Some((archive, lookup)) = archive_and_checksum_urls(request.uri().path()) else {
         return response::empty(StatusCode::NOT_FOUND);
     };
     let served = async {
-        // The checksum database has no record of a private module, so the module's name never reaches a node.
+        // Query Go's checksum database before any node. The query fails for a private module, so a private module's
+        // name never reaches a node.
         let record = fetch_small_file(&proxy, &lookup, CHECKSUM_RECORD_BYTES_MAX).await?;
         let digest = archive_digest(&String::from_utf8_lossy(&record));
         let digest =
             digest.ok_or_else(|| Failure::declined("the Go checksum database has no digest for this module"))?;
-        deliver(&proxy, &request, VerifiableContent::by_digest(digest, archive.clone())).await
+        deliver_verified(&proxy, &request, VerifiableContent::requested_by_digest(digest, archive.clone())).await
     };
     served.await.unwrap_or_else(|failure| failure.into_response(&archive, StatusCode::NOT_FOUND))
 }
 
 /// Returns the URLs of a module's archive and of its record in the checksum database.
-fn parse_archive_path(path: &str) -> Option<(Url, Url)> {
+fn archive_and_checksum_urls(path: &str) -> Option<(Url, Url)> {
     let (checksum_host, archive) = path.strip_prefix("/go/")?.split_once('/')?;
     let (module, version) = archive.split_once('/')?.1.strip_suffix(".zip")?.split_once("/@v/")?;
     let lookup = Url::from_parts(true, checksum_host, &format!("/lookup/{module}@{version}"));
     Url::parse(&format!("https://{archive}")).ok().zip(lookup.ok())
 }
 
-/// Returns the digest in the line `MODULE VERSION h1:BASE64`. The other line, whose version ends in `/go.mod`, covers
-/// only the file `go.mod`.
+/// Returns the digest of a module's zip archive from the line `MODULE VERSION h1:BASE64` in a record of Go's checksum
+/// database. The record's other line, whose version ends in `/go.mod`, covers only the file `go.mod`.
 fn archive_digest(record: &str) -> Option<Digest> {
     let mut lines = record.lines().filter_map(|line| line.split_once(" h1:"));
     let (_, digest) = lines.find(|(name, _)| !name.ends_with("/go.mod"))?;

@@ -1,4 +1,5 @@
-//! The Hugging Face Hub. Its client drops the token at a redirect to another host, so every request is relayed.
+//! Serves files from the Hugging Face Hub. The Hugging Face client drops its access token when it is redirected to
+//! another host, so the local proxy relays requests to the Hub instead of redirecting them.
 //!
 //! The Hub responds to a request for a large file with a redirect that states the file's digest. If the Hub also does
 //! so without the token, the file is public, and the client is sent to
@@ -15,16 +16,16 @@ use imirror_common::digest::{Algorithm, Digest};
 use imirror_common::url::Url;
 use serde_json::{Map, Value};
 
-use super::{Adapter, PortRole, deliver_or_redirect, is_get_or_head, path_and_query};
-use crate::proxy::deliver::{VerifiableContent, forwarded_headers};
+use super::{EcosystemAdapter, ListenerRole, deliver_or_redirect_to_origin, is_get_or_head, path_and_query};
+use crate::proxy::deliver::{VerifiableContent, forwardable_request_headers};
 use crate::proxy::failure::{Failure, FailureKind};
 use crate::proxy::http_client::UpstreamResponse;
-use crate::proxy::relay::{pass_through, relay};
+use crate::proxy::relay::{relay_request_to_origin, stream_origin_response};
 use crate::proxy::response::{self, Response, full_body, sanitised_header_value};
 use crate::proxy::{Proxy, Request};
 
-pub(super) const ADAPTER: Adapter = Adapter {
-    port: PortRole::HuggingFace,
+pub(super) const ADAPTER: EcosystemAdapter = EcosystemAdapter {
+    port: ListenerRole::HuggingFace,
     claims: |_| true,
     handle: |proxy, request| Box::pin(handle(proxy, request)),
 };
@@ -35,12 +36,12 @@ const COMMIT_HEADER: HeaderName = HeaderName::from_static("x-repo-commit");
 /// protocol, so those files bypass the cache.
 const CACHEABLE_FILE_BYTES_MAX: u64 = 50_000_000_000;
 
-/// The maximum size of one page of a repository's file listing. A page has up to 1,000 entries.
+/// The maximum size of one page of a Hugging Face repository's file listing. A page has up to 1,000 entries.
 const FILE_LISTING_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// A file in the Hub's large-file storage, at a fixed commit of its repository.
+/// A file in the Hugging Face Hub's large-file storage, at a fixed commit of its repository.
 #[derive(Debug, PartialEq, Eq)]
-struct LargeFile {
+struct LfsFile {
     digest: Digest,
     size: u64,
     /// The path on the Hub: `/REPOSITORY/resolve/COMMIT/FILE`.
@@ -48,15 +49,17 @@ struct LargeFile {
 }
 
 async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
-    let file = LargeFile::from_path_on_proxy(request.uri().path()).filter(|_| is_get_or_head(&request));
+    let file = LfsFile::from_path_on_proxy(request.uri().path()).filter(|_| is_get_or_head(&request));
     let path = file.as_ref().map_or(path_and_query(&request), |file| &file.path);
     let Ok(url) = Url::from_parts(true, &proxy.hub, path) else { return response::empty(StatusCode::BAD_REQUEST) };
     match file {
         Some(file) if request.method() == Method::HEAD => file.head_response(),
         Some(file) => {
-            let content =
-                VerifiableContent { length: Some(file.size), ..VerifiableContent::by_digest(file.digest, url.clone()) };
-            deliver_or_redirect(&proxy, &request, &url, Ok(content)).await
+            let content = VerifiableContent {
+                length: Some(file.size),
+                ..VerifiableContent::requested_by_digest(file.digest, url.clone())
+            };
+            deliver_or_redirect_to_origin(&proxy, &request, &url, Ok(content)).await
         }
         None => match relay_to_hub(&proxy, request, &url).await {
             Ok(response) => response,
@@ -74,8 +77,8 @@ async fn relay_to_hub(proxy: &Proxy, mut request: Request, url: &Url) -> Result<
     if is_listing {
         request.headers_mut().remove(ACCEPT_ENCODING);
     }
-    let mut upstream = relay(proxy, request, url).await?;
-    if let Some(file) = LargeFile::from_response(&upstream).filter(|_| is_cacheable)
+    let mut upstream = relay_request_to_origin(proxy, request, url).await?;
+    if let Some(file) = LfsFile::from_response(&upstream).filter(|_| is_cacheable)
         && is_file_public(proxy, &file, url, &headers).await?
     {
         upstream.body.discard().await;
@@ -92,28 +95,28 @@ async fn relay_to_hub(proxy: &Proxy, mut request: Request, url: &Url) -> Result<
     }
     match is_listing && upstream.status == StatusCode::OK {
         true => listing_without_xet_hashes(proxy, upstream).await,
-        false => Ok(pass_through(upstream)),
+        false => Ok(stream_origin_response(upstream)),
     }
 }
 
-/// Returns whether the Hub also serves `file` without the credentials in `headers`. Fails if the Hub gives no clear
-/// response, because assuming that the file is private is unsafe: the client would be sent to the Hub's storage, and
-/// could resume a download there whose unverified first bytes came from a node.
-async fn is_file_public(proxy: &Proxy, file: &LargeFile, url: &Url, headers: &HeaderMap) -> Result<bool, Failure> {
+/// Returns whether the Hugging Face Hub also serves `file` without the credentials in `headers`. Fails if the Hub gives
+/// no clear response. Treating the file as private would then be unsafe: an earlier attempt may have left the client
+/// with unverified bytes from a node, and the client would append the rest from the Hub without any digest check.
+async fn is_file_public(proxy: &Proxy, file: &LfsFile, url: &Url, headers: &HeaderMap) -> Result<bool, Failure> {
     if !headers.contains_key(AUTHORIZATION) && !headers.contains_key(COOKIE) && url.query().is_none() {
         return Ok(true);
     }
     let Ok(url) = url.with_path_and_query(&file.path) else { return Ok(false) };
-    let anonymous = proxy.http.send_to_origin(Method::HEAD, &url, forwarded_headers(headers), None).await?;
+    let anonymous = proxy.http.send_to_origin(Method::HEAD, &url, forwardable_request_headers(headers), None).await?;
     if anonymous.status.is_server_error() {
         return Err(Failure::new(FailureKind::NoResponse, format!("the Hub responded with {}", anonymous.status)));
     }
-    Ok(LargeFile::from_response(&anonymous).as_ref() == Some(file))
+    Ok(LfsFile::from_response(&anonymous).as_ref() == Some(file))
 }
 
-/// Returns whether the client restarts a download when its range request gets status 200. Some versions of
-/// `huggingface_hub` append the whole file to the partial one instead, so they could not recover from a download that
-/// the proxy has aborted.
+/// Returns whether the Hugging Face client, judged by its `User-Agent`, restarts a download when its range request gets
+/// status 200. The local proxy always responds to a resumed download with the whole file, and some versions of
+/// `huggingface_hub` would append that to their partial file.
 fn client_restarts_download_after_200(headers: &HeaderMap) -> bool {
     let agent = headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default();
     let Some((_, version)) = agent.split_once("hf_hub/") else { return true };
@@ -121,8 +124,8 @@ fn client_restarts_download_after_200(headers: &HeaderMap) -> bool {
     version >= vec![1, 5] || (vec![0, 36, 2]..vec![1]).contains(&version)
 }
 
-/// Rewrites links to the Hub, such as the link to a listing's next page, to point at the proxy, so that the client
-/// keeps its token.
+/// Rewrites `Link` and `Location` headers that point at the Hugging Face Hub to point at the local proxy. The client
+/// would drop its access token if it followed a link to another host.
 fn rewrite_hub_links_to_proxy(headers: &mut HeaderMap, hub: &str, local: &str) {
     for (name, value) in headers.iter_mut() {
         let rewritten = match value.to_str() {
@@ -150,7 +153,7 @@ async fn listing_without_xet_hashes(proxy: &Proxy, upstream: UpstreamResponse) -
         }
         let rewritten = serde_json::to_vec(&entries);
         let rewritten = rewritten.map_err(|error| Failure::new(FailureKind::InvalidContent, error.to_string()))?;
-        listing = proxy.memory.charge_buffer(rewritten)?;
+        listing = proxy.memory.reserve_for_buffer(rewritten)?;
     }
     imirror_common::headers::strip_hop_by_hop(&mut headers);
     headers.insert(CONTENT_LENGTH, listing.len().into());
@@ -159,13 +162,13 @@ async fn listing_without_xet_hashes(proxy: &Proxy, upstream: UpstreamResponse) -
     Ok(response)
 }
 
-impl LargeFile {
-    /// Reads a file's digest, size and commit from the Hub's redirect to its storage. Returns `None` for a small file,
-    /// which has a Git hash instead of a SHA-256 and is not cached.
+impl LfsFile {
+    /// Reads a file's digest, size and commit from the Hugging Face Hub's redirect to its storage. Returns `None` for a
+    /// small file, which has a Git hash instead of a SHA-256 and is not cached.
     fn from_response(response: &UpstreamResponse) -> Option<Self> {
         let header = |name: &str| response.headers.get(name)?.to_str().ok();
         let (repository, _, file) =
-            split_file_path(response.url.path()).filter(|_| response.status.is_redirection())?;
+            split_repository_revision_file(response.url.path()).filter(|_| response.status.is_redirection())?;
         let commit =
             header(COMMIT_HEADER.as_str()).filter(|commit| commit.bytes().all(|byte| byte.is_ascii_hexdigit()))?;
         Some(Self {
@@ -186,7 +189,7 @@ impl LargeFile {
     }
 
     fn head_response(&self) -> Response {
-        let commit = split_file_path(&self.path).map_or("", |(_, commit, _)| commit);
+        let commit = split_repository_revision_file(&self.path).map_or("", |(_, commit, _)| commit);
         let mut response = response::empty(StatusCode::OK);
         response.headers_mut().extend([
             (ETAG, sanitised_header_value(&format!("\"{}\"", self.digest.hex()))),
@@ -198,7 +201,7 @@ impl LargeFile {
 }
 
 /// Splits `/REPOSITORY/resolve/REVISION/FILE` into its three variable parts.
-fn split_file_path(path: &str) -> Option<(&str, &str, &str)> {
+fn split_repository_revision_file(path: &str) -> Option<(&str, &str, &str)> {
     let (repository, rest) = path.split_once("/resolve/")?;
     let (revision, file) = rest.split_once('/')?;
     Some((repository, revision, file))

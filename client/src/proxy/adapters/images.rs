@@ -1,5 +1,5 @@
-//! Container images, for podman, containerd and Docker. The registry resolves tags; manifests and layers are delivered
-//! by digest.
+//! Serves container images to podman, containerd and Docker. Tags are resolved at the registry. Manifests and layers
+//! are then requested from a node and verified against their digests.
 //!
 //! A failure is reported as 404, after which the tools contact the registry themselves, with their own credentials.
 
@@ -9,22 +9,23 @@ use http::header::{ACCEPT, RANGE, RETRY_AFTER};
 use http::{HeaderValue, Method, StatusCode};
 use imirror_common::digest::Digest;
 use imirror_common::registry::{
-    CONTENT_DIGEST, MANIFEST_MEDIA_TYPES, RegistryPath, RegistryRequest, ResourceKind, manifest_media_type,
-    path_on_node,
+    CONTENT_DIGEST_HEADER, MANIFEST_ACCEPT_HEADER, RegistryPath, RegistryRequest, ResourceKind, manifest_media_type,
+    registry_path_on_node,
 };
 use imirror_common::url::Url;
 
-use super::{Adapter, PortRole, is_get_or_head, path_and_query};
+use super::{EcosystemAdapter, ListenerRole, is_get_or_head, path_and_query};
 use crate::proxy::deliver::{
-    VerifiableContent, deliver, fetch_verified_into_memory, forwarded_headers, is_whole_file_or_resume_request,
+    VerifiableContent, deliver_verified, fetch_verified_into_memory, forwardable_request_headers,
+    is_whole_file_or_resume_request,
 };
 use crate::proxy::failure::{Failure, FailureKind};
-use crate::proxy::relay::pass_through;
-use crate::proxy::response::{self, Response, SOURCE_HEADER, sanitised_header_value};
+use crate::proxy::relay::stream_origin_response;
+use crate::proxy::response::{self, CONTENT_SOURCE_HEADER, Response, sanitised_header_value};
 use crate::proxy::{Proxy, Request};
 
-pub(super) const ADAPTER: Adapter = Adapter {
-    port: PortRole::Main,
+pub(super) const ADAPTER: EcosystemAdapter = EcosystemAdapter {
+    port: ListenerRole::Main,
     claims: |request| is_get_or_head(request) && request.uri().path().starts_with("/v2/"),
     handle: |proxy, request| Box::pin(handle(proxy, request)),
 };
@@ -32,8 +33,8 @@ pub(super) const ADAPTER: Adapter = Adapter {
 async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
     let url = match RegistryRequest::parse(path_and_query(&request)) {
         Some(RegistryRequest::Content(url)) => url,
-        Some(RegistryRequest::VersionCheck) if proxy.nodes.get(None).await.is_ok() => {
-            return response::document(HeaderValue::from_static("application/json"), "{}".into());
+        Some(RegistryRequest::VersionCheck) if proxy.nodes.node_for_origin(None).await.is_ok() => {
+            return response::ok_with_body(HeaderValue::from_static("application/json"), "{}".into());
         }
         _ => return response::empty(StatusCode::NOT_FOUND),
     };
@@ -48,16 +49,16 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
 
 /// Resolves a tag with HEAD, which Docker Hub does not count as a pull, and serves that manifest.
 async fn serve_manifest_by_tag(proxy: &Arc<Proxy>, request: &Request, url: &Url) -> Result<Response, Failure> {
-    // Decline if no node is available, because podman downloads the whole image from the mirror that served the first
-    // manifest.
-    proxy.nodes.get(Some(url)).await.map_err(Failure::declined)?;
-    let mut headers = forwarded_headers(request.headers());
-    headers.entry(ACCEPT).or_insert(HeaderValue::from_static(MANIFEST_MEDIA_TYPES));
+    // Refuse the request if no node is available, so that podman uses the registry directly. podman downloads the whole
+    // image from the mirror that served the first manifest.
+    proxy.nodes.node_for_origin(Some(url)).await.map_err(Failure::declined)?;
+    let mut headers = forwardable_request_headers(request.headers());
+    headers.entry(ACCEPT).or_insert(HeaderValue::from_static(MANIFEST_ACCEPT_HEADER));
     let response = proxy.fetch_anonymously(Method::HEAD, url, headers).await?.require_status(StatusCode::OK).await?;
     let resolve = || {
-        let digest = response.headers.get(CONTENT_DIGEST)?.to_str().ok()?;
+        let digest = response.headers.get(CONTENT_DIGEST_HEADER)?.to_str().ok()?;
         let url = url.with_path_and_query(&format!("{}/{digest}", url.path().rsplit_once('/')?.0)).ok()?;
-        Some((Digest::parse(digest).filter(|digest| digest.content_key().is_some())?, url))
+        Some((Digest::parse(digest).filter(|digest| digest.content_cache_key().is_some())?, url))
     };
     let (digest, url) =
         resolve().ok_or_else(|| invalid_content_failure("the registry sent no digest for the image tag"))?;
@@ -71,31 +72,36 @@ async fn serve_manifest_by_digest(
     digest: Digest,
 ) -> Result<Response, Failure> {
     let digest_header = sanitised_header_value(&digest.to_string());
-    let (bytes, source) =
-        fetch_verified_into_memory(proxy, request, registry_content(url, digest), RegistryPath::MANIFEST_BYTES_MAX)
-            .await?;
+    let (bytes, source) = fetch_verified_into_memory(
+        proxy,
+        request,
+        verifiable_registry_content(url, digest),
+        RegistryPath::MANIFEST_BYTES_MAX,
+    )
+    .await?;
     // The digest does not cover a node's headers, so the media type is taken from the manifest itself.
     let media_type = manifest_media_type(&bytes)
         .ok_or_else(|| invalid_content_failure("the image manifest has an unknown format"))?;
-    let mut response = response::document(media_type, bytes);
-    response.headers_mut().extend([(CONTENT_DIGEST, digest_header), (SOURCE_HEADER, source)]);
+    let mut response = response::ok_with_body(media_type, bytes);
+    response.headers_mut().extend([(CONTENT_DIGEST_HEADER, digest_header), (CONTENT_SOURCE_HEADER, source)]);
     Ok(response)
 }
 
 async fn serve_blob(proxy: &Arc<Proxy>, request: &Request, url: &Url, digest: Digest) -> Response {
     let digest_header = sanitised_header_value(&digest.to_string());
     let result = match is_whole_file_or_resume_request(request) {
-        true => deliver(proxy, request, registry_content(url, digest)).await,
+        true => deliver_verified(proxy, request, verifiable_registry_content(url, digest)).await,
         false => relay_blob_head_or_range(proxy, request, url).await,
     };
     let failure = match result {
         Ok(mut response) => {
-            response.headers_mut().insert(CONTENT_DIGEST, digest_header);
+            response.headers_mut().insert(CONTENT_DIGEST_HEADER, digest_header);
             return response;
         }
         Err(failure) => failure,
     };
-    // podman gives up after a 404 for a layer, but retries after a 429.
+    // Forward the registry's 429 instead of reporting the failure as 404. podman gives up after a 404 for a layer, but
+    // retries after a 429.
     let FailureKind::Status { status: StatusCode::TOO_MANY_REQUESTS, retry_after } = failure.kind.clone() else {
         return failure.into_response(url, StatusCode::NOT_FOUND);
     };
@@ -107,19 +113,20 @@ async fn serve_blob(proxy: &Arc<Proxy>, request: &Request, url: &Url, digest: Di
 /// Relays a HEAD request, or a request for a byte range with an end, to the registry. Redirecting the container tool
 /// would fail, because the tool has no registry token.
 async fn relay_blob_head_or_range(proxy: &Proxy, request: &Request, url: &Url) -> Result<Response, Failure> {
-    let mut headers = forwarded_headers(request.headers());
+    let mut headers = forwardable_request_headers(request.headers());
     headers.extend(request.headers().get(RANGE).map(|range| (RANGE, range.clone())));
     let response = proxy.fetch_anonymously(request.method().clone(), url, headers).await?;
     let expected = if response.status == StatusCode::PARTIAL_CONTENT { response.status } else { StatusCode::OK };
-    Ok(pass_through(response.require_status(expected).await?))
+    Ok(stream_origin_response(response.require_status(expected).await?))
 }
 
-fn registry_content(url: &Url, digest: Digest) -> VerifiableContent {
-    // Registries take credentials only in headers, so an image's name is not examined for tokens.
+fn verifiable_registry_content(url: &Url, digest: Digest) -> VerifiableContent {
+    // `repository_length: 0` turns off the check for secret tokens in the URL's path. Registries take credentials only
+    // in headers.
     VerifiableContent {
         digest,
         url: url.clone(),
-        node_path: path_on_node(url).unwrap_or_default(),
+        node_path: registry_path_on_node(url).unwrap_or_default(),
         repository_length: 0,
         length: None,
     }

@@ -18,13 +18,14 @@ use http::header::RANGE;
 use http::{HeaderMap, Method, StatusCode};
 use imirror_common::url::Url;
 
-use super::deliver::{VerifiableContent, deliver, is_whole_file_or_resume_request};
+use super::deliver::{VerifiableContent, deliver_verified, is_whole_file_or_resume_request};
 use super::failure::Failure;
 use super::response::{self, Response};
 use super::{Proxy, Request};
 
-/// All adapters. A request goes to the first adapter whose `claims` function returns true.
-const ADAPTERS: &[Adapter] = &[
+/// The request handlers for all package ecosystems. A request goes to the first adapter whose `claims` function returns
+/// true.
+const ADAPTERS: &[EcosystemAdapter] = &[
     checks::ADAPTER,
     conda::ADAPTER,
     go::ADAPTER,
@@ -35,34 +36,35 @@ const ADAPTERS: &[Adapter] = &[
 ];
 
 /// The role and name of each listening port, in the order of the systemd socket unit's `ListenStream=` lines.
-const PORT_ROLE_NAMES: [(PortRole, &str); 2] = [(PortRole::Main, "main"), (PortRole::HuggingFace, "huggingface")];
+const LISTENER_ROLE_NAMES: [(ListenerRole, &str); 2] =
+    [(ListenerRole::Main, "main"), (ListenerRole::HuggingFace, "huggingface")];
 
 /// The role of a listening socket. Most tools share the main port and are told apart by a path prefix. A tool whose
 /// endpoint URL cannot have a path needs a port of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum PortRole {
+pub(super) enum ListenerRole {
     Main,
     HuggingFace,
 }
 
-impl PortRole {
+impl ListenerRole {
     pub(super) fn from_name(name: &str) -> Option<Self> {
-        PORT_ROLE_NAMES.iter().find(|(_, known)| *known == name).map(|(port, _)| *port)
+        LISTENER_ROLE_NAMES.iter().find(|(_, known)| *known == name).map(|(port, _)| *port)
     }
 
     pub(super) fn from_socket_index(index: usize) -> Option<Self> {
-        PORT_ROLE_NAMES.get(index).map(|(port, _)| *port)
+        LISTENER_ROLE_NAMES.get(index).map(|(port, _)| *port)
     }
 }
 
-struct Adapter {
-    port: PortRole,
+struct EcosystemAdapter {
+    port: ListenerRole,
     /// Returns whether this adapter handles the request.
     claims: fn(&Request) -> bool,
     handle: fn(Arc<Proxy>, Request) -> BoxFuture<'static, Response>,
 }
 
-pub(super) async fn handle(proxy: Arc<Proxy>, port: PortRole, request: Request) -> Response {
+pub(super) async fn handle(proxy: Arc<Proxy>, port: ListenerRole, request: Request) -> Response {
     let adapter = ADAPTERS.iter().find(|adapter| adapter.port == port && (adapter.claims)(&request));
     match adapter {
         Some(adapter) => (adapter.handle)(proxy, request).await,
@@ -71,17 +73,17 @@ pub(super) async fn handle(proxy: Arc<Proxy>, port: PortRole, request: Request) 
     }
 }
 
-/// Delivers `content`. If `content` is an error or its delivery fails, redirects the client to the origin's `url`. A
-/// client that is resuming a download gets 502 instead: the bytes that it already has may be forged, and it would keep
-/// them if it resumed from the origin.
-async fn deliver_or_redirect(
+/// Responds with `content`, verified against its digest. If `content` is an error or its delivery fails, redirects the
+/// client to the origin's `url`. A client that is resuming a download gets 502 instead: the bytes that it already has
+/// may be forged, and it would keep them if it resumed from the origin.
+async fn deliver_or_redirect_to_origin(
     proxy: &Arc<Proxy>,
     request: &Request,
     url: &Url,
     content: Result<VerifiableContent, Failure>,
 ) -> Response {
     let is_resuming = is_whole_file_or_resume_request(request) && request.headers().contains_key(RANGE);
-    match async { deliver(proxy, request, content?).await }.await {
+    match async { deliver_verified(proxy, request, content?).await }.await {
         Ok(response) => response,
         Err(failure) if is_resuming => failure.into_response(url, StatusCode::BAD_GATEWAY),
         Err(failure) => failure.into_redirect(url),
@@ -90,7 +92,7 @@ async fn deliver_or_redirect(
 
 /// Downloads a file of up to `max_bytes` from its origin, without credentials.
 async fn fetch_small_file(proxy: &Proxy, url: &Url, max_bytes: usize) -> Result<Bytes, Failure> {
-    let response = proxy.http.fetch(Method::GET, url, HeaderMap::new()).await?;
+    let response = proxy.http.fetch_following_redirects(Method::GET, url, HeaderMap::new()).await?;
     response.require_status(StatusCode::OK).await?.body.read_to_end(max_bytes, &proxy.memory).await
 }
 
@@ -103,12 +105,12 @@ fn path_and_query(request: &Request) -> &str {
 }
 
 /// Returns the URL that a path of the form `/HTTPS///HOST/PATH` stands for.
-fn origin_url(path_and_query: &str) -> Option<Url> {
-    Url::from_https_path(path_and_query.strip_prefix("/HTTPS///")?).ok()
+fn origin_url_from_path(path_and_query: &str) -> Option<Url> {
+    Url::from_https_request_path(path_and_query.strip_prefix("/HTTPS///")?).ok()
 }
 
 /// Splits the path of `url` into its directories, outermost first, and its file name.
-fn split_path(url: &Url) -> (Vec<&str>, &str) {
+fn split_directories_and_file(url: &Url) -> (Vec<&str>, &str) {
     let mut directories: Vec<&str> = url.path().split('/').skip(1).collect();
     let name = directories.pop().unwrap_or_default();
     (directories, name)

@@ -1,5 +1,5 @@
-//! OSTree repositories, for Flatpak and system updates. An object is named after its digest. The digests of a static
-//! delta's parts are in its superblock, which comes from the origin.
+//! Serves OSTree repositories, for Flatpak and system updates. An OSTree object is named after its digest. The digests
+//! of a static delta's parts are in the delta's index file, the superblock, which comes from the origin.
 //!
 //! A failure is reported as an empty 404, after which libostree tries the next server in its mirror list.
 
@@ -9,22 +9,24 @@ use http::header::USER_AGENT;
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use imirror_common::digest::{Algorithm, Digest};
 use imirror_common::layout::{is_ostree_delta_part, ostree_object_digest};
-use imirror_common::privacy::is_private;
+use imirror_common::privacy::is_private_url;
 use imirror_common::redirect::resolve_reference;
 use imirror_common::url::Url;
 
 use super::{
-    Adapter, PortRole, is_get_or_head, origin_url, path_and_query, split_path, url_length_without_last_segments,
+    EcosystemAdapter, ListenerRole, is_get_or_head, origin_url_from_path, path_and_query, split_directories_and_file,
+    url_length_without_last_segments,
 };
 use crate::proxy::deliver::{
-    VerifiableContent, deliver, forwarded_headers, is_whole_file_or_resume_request, request_from_node,
+    VerifiableContent, deliver_verified, forwardable_request_headers, is_whole_file_or_resume_request,
+    request_from_node,
 };
 use crate::proxy::failure::Failure;
 use crate::proxy::response::{self, Response};
 use crate::proxy::{Proxy, Request, spawn};
 
-pub(super) const ADAPTER: Adapter = Adapter {
-    port: PortRole::Main,
+pub(super) const ADAPTER: EcosystemAdapter = EcosystemAdapter {
+    port: ListenerRole::Main,
     claims: |request| {
         let is_libostree = |agent: &HeaderValue| agent.as_bytes().starts_with(b"libostree/");
         is_get_or_head(request)
@@ -34,15 +36,18 @@ pub(super) const ADAPTER: Adapter = Adapter {
     handle: |proxy, request| Box::pin(handle(proxy, request)),
 };
 
-/// Maximum size of a delta's superblock, in bytes. libostree has a lower limit.
+/// Maximum size of the superblock (the index file) of an OSTree static delta, in bytes. libostree has a lower limit.
 const SUPERBLOCK_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// The first bytes of a superblock that is wrapped together with its signatures.
+/// The first bytes of a signed superblock, the index file of an OSTree static delta. An unsigned superblock has no such
+/// prefix.
 const SIGNED_SUPERBLOCK_MAGIC: &[u8] = b"OSTSGNDT";
 
 async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
-    let Some(url) = origin_url(path_and_query(&request)) else { return response::empty(StatusCode::NOT_FOUND) };
-    let (directories, name) = split_path(&url);
+    let Some(url) = origin_url_from_path(path_and_query(&request)) else {
+        return response::empty(StatusCode::NOT_FOUND);
+    };
+    let (directories, name) = split_directories_and_file(&url);
     let listed = match ostree_object_digest(&directories, name) {
         Some(digest) => Some((digest, url_length_without_last_segments(&url, 3))),
         None if is_ostree_delta_part(&directories, name) => {
@@ -52,24 +57,24 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
     };
     let result = match listed {
         _ if !is_whole_file_or_resume_request(&request) => {
-            Err(Failure::declined("a HEAD or range request cannot be verified"))
+            Err(Failure::declined("a HEAD or range request cannot be verified against the file's digest"))
         }
         Some((digest, repository_length)) => {
             let content = VerifiableContent {
                 digest,
                 url: url.clone(),
-                node_path: url.path_on_cache(),
+                node_path: url.request_path_on_cache(),
                 repository_length,
                 length: None,
             };
-            deliver(&proxy, &request, content).await
+            deliver_verified(&proxy, &request, content).await
         }
         None if name == "superblock" => serve_superblock(&proxy, &request, &url).await,
         None => {
             if name == "config" {
-                preconnect_to_origin(&proxy, &url, forwarded_headers(request.headers()));
+                preconnect_to_origin(&proxy, &url, forwardable_request_headers(request.headers()));
             }
-            return Failure::declined("the digest of this file is unknown").into_redirect(&url);
+            return Failure::declined("this OSTree file has no known digest to verify it with").into_redirect(&url);
         }
     };
     result.unwrap_or_else(|failure| match failure.status() {
@@ -87,15 +92,15 @@ fn preconnect_to_origin(proxy: &Arc<Proxy>, url: &Url, headers: HeaderMap) {
     let (proxy, url) = (proxy.clone(), url.clone());
     spawn(async move {
         let node = async {
-            if !is_private(url.as_str())
+            if !is_private_url(url.as_str())
                 && let Ok((_, body)) =
-                    request_from_node(&proxy, Some(&url), &url.path_on_cache(), headers.clone()).await
+                    request_from_node(&proxy, Some(&url), &url.request_path_on_cache(), headers.clone()).await
             {
                 body.discard().await;
             }
         };
-        // The results are ignored. After the response to HEAD, the connection is ready for reuse.
-        let _ = tokio::join!(node, proxy.http.fetch(Method::HEAD, &url, headers.clone()));
+        // These two requests only open connections for later downloads to reuse, so their results are ignored.
+        let _ = tokio::join!(node, proxy.http.fetch_following_redirects(Method::HEAD, &url, headers.clone()));
         drop(permit);
     });
 }
@@ -103,7 +108,8 @@ fn preconnect_to_origin(proxy: &Arc<Proxy>, url: &Url, headers: HeaderMap) {
 /// Serves the superblock (the index) of an OSTree static delta from the origin, and remembers the digests of the
 /// delta's parts.
 async fn serve_superblock(proxy: &Proxy, request: &Request, url: &Url) -> Result<Response, Failure> {
-    let response = proxy.http.fetch(Method::GET, url, forwarded_headers(request.headers())).await?;
+    let response =
+        proxy.http.fetch_following_redirects(Method::GET, url, forwardable_request_headers(request.headers())).await?;
     let superblock =
         response.require_status(StatusCode::OK).await?.body.read_to_end(SUPERBLOCK_BYTES_MAX, &proxy.memory).await?;
     for (number, digest) in parse_delta_part_digests(&superblock).unwrap_or_default().iter().enumerate() {
@@ -111,13 +117,14 @@ async fn serve_superblock(proxy: &Proxy, request: &Request, url: &Url) -> Result
             proxy.digests.record(&part, Some(digest));
         }
     }
-    Ok(response::document(HeaderValue::from_static("application/octet-stream"), superblock))
+    Ok(response::ok_with_body(HeaderValue::from_static("application/octet-stream"), superblock))
 }
 
 /// Maximum number of parts of a static delta whose digests are read from its superblock. Each part has up to 32 MB.
 const DELTA_PARTS_MAX: usize = 10_000;
 
-/// Returns the SHA-256 of each part that a superblock lists, or `None` if the superblock is malformed.
+/// Returns the SHA-256 of each part of an OSTree static delta, read from the delta's superblock (its index file).
+/// Returns `None` if the superblock is malformed.
 ///
 /// A superblock is a GVariant tuple. It ends with the end offsets of its members of variable size, in reverse order.
 /// The list of parts is the sixth of those members, and ends with the end offsets of its elements. An element starts at
@@ -131,7 +138,7 @@ fn parse_delta_part_digests(superblock: &[u8]) -> Option<Vec<Digest>> {
         read_gvariant_offset_from_end(superblock, 4)?.checked_next_multiple_of(8)?
             ..read_gvariant_offset_from_end(superblock, 5)?,
     )?;
-    let count = parts.len().checked_sub(read_gvariant_offset_from_end(parts, 0)?)? / offset_width(parts);
+    let count = parts.len().checked_sub(read_gvariant_offset_from_end(parts, 0)?)? / gvariant_offset_bytes(parts);
     let digest = |number: usize| {
         let start = if number == 0 {
             0
@@ -145,10 +152,10 @@ fn parse_delta_part_digests(superblock: &[u8]) -> Option<Vec<Digest>> {
 
 /// Reads one of the framing offsets at the end of a GVariant container. Index 0 is the last offset.
 fn read_gvariant_offset_from_end(container: &[u8], index: usize) -> Option<usize> {
-    let bytes = container.rchunks_exact(offset_width(container)).nth(index)?;
+    let bytes = container.rchunks_exact(gvariant_offset_bytes(container)).nth(index)?;
     Some(bytes.iter().rev().fold(0, |offset, byte| offset << 8 | usize::from(*byte)))
 }
 
-fn offset_width(container: &[u8]) -> usize {
+fn gvariant_offset_bytes(container: &[u8]) -> usize {
     imirror_common::layout::gvariant_offset_width(container.len())
 }

@@ -1,4 +1,4 @@
-//! Reads the body of a response, with a timeout for each piece.
+//! Reads the body of a response, with a timeout for each chunk.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ impl ResponseBody {
         body
     }
 
-    /// Sets the timeout for receiving each piece of the body.
+    /// Sets the timeout for receiving each chunk of the body.
     pub(in crate::proxy) fn set_timeout(&mut self, timeout: Duration) {
         self.timeout = timeout;
     }
@@ -48,12 +48,12 @@ impl ResponseBody {
     }
 
     /// Returns the `HOST[:PORT]` that sends this body.
-    pub(in crate::proxy) fn server(&self) -> &str {
+    pub(in crate::proxy) fn server_authority(&self) -> &str {
         self.url.authority()
     }
 
-    /// Returns the next piece, which is never empty, or `None` at the end.
-    pub(in crate::proxy) async fn next_piece(&mut self) -> Result<Option<Bytes>, Failure> {
+    /// Returns the next chunk of the body, which is never empty, or `None` at the end.
+    pub(in crate::proxy) async fn next_chunk(&mut self) -> Result<Option<Bytes>, Failure> {
         let (url, incoming) = (&self.url, &mut self.incoming);
         let interrupted = |error: hyper::Error| {
             let context = format!("the response from {} was interrupted", url.authority());
@@ -74,14 +74,14 @@ impl ResponseBody {
         Ok(piece)
     }
 
-    /// Reads the whole body, which counts against `memory` until the result is dropped.
+    /// Reads the whole body. Its size counts against the memory limit `memory` until the returned bytes are dropped.
     pub(in crate::proxy) async fn read_to_end(
         mut self,
         max_bytes: usize,
         memory: &MemoryBudget,
     ) -> Result<Bytes, Failure> {
         let (mut bytes, mut reservation) = (Vec::new(), memory.empty_reservation());
-        while let Some(piece) = self.next_piece().await? {
+        while let Some(piece) = self.next_chunk().await? {
             if self.length.unwrap_or((bytes.len() + piece.len()) as u64) > max_bytes as u64 {
                 return Err(self.size_limit_failure(max_bytes as u64));
             }
@@ -94,7 +94,7 @@ impl ResponseBody {
     pub(in crate::proxy) fn size_limit_failure(&self, max_bytes: u64) -> Failure {
         Failure::new(
             FailureKind::InvalidContent,
-            format!("the response from {} exceeds {max_bytes} bytes", self.server()),
+            format!("the response from {} exceeds {max_bytes} bytes", self.server_authority()),
         )
     }
 

@@ -1,6 +1,6 @@
-//! Opens connections. An origin is reached through the machine's proxy if it has one. Otherwise it is reached directly
-//! or, on a machine without internet access, through a node's CONNECT tunnel. The origin's certificate is always
-//! verified here.
+//! Opens connections. An origin is reached through the machine's `https_proxy` if one is set. Otherwise it is reached
+//! directly or, on a machine without internet access, through a node's CONNECT tunnel. The origin's certificate is
+//! always verified here.
 
 use std::error::Error;
 use std::pin::pin;
@@ -15,7 +15,7 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 use hyper_util::rt::TokioIo;
-use imirror_common::certificates::client_config;
+use imirror_common::certificates::tls_client_config;
 use imirror_common::url::Url;
 use parking_lot::Mutex;
 use rustls::ClientConfig;
@@ -35,16 +35,17 @@ use crate::proxy::spawn;
 /// Timeout for connecting on the LAN. It allows for one lost SYN, which Linux repeats after a second.
 const LAN_CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Timeout for connecting to an origin, including TLS. pip gives up after 15 seconds, and must be redirected earlier.
+/// Timeout for connecting to an origin, including TLS. It is shorter than pip's timeout of 15 seconds, so that the
+/// local proxy can still redirect pip to the origin.
 const ORIGIN_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a direct connection to an origin is tried before a CONNECT tunnel through a node is tried as well. Without
 /// internet access, connection attempts often hang instead of failing.
-const TUNNEL_FALLBACK_DELAY: Duration = Duration::from_secs(2);
+const NODE_TUNNEL_FALLBACK_DELAY: Duration = Duration::from_secs(2);
 
 /// For this long after an origin had to be reached through a node's CONNECT tunnel, new connections try a tunnel at
 /// once, without waiting for the direct attempt.
-const TUNNEL_PREFERENCE_PERIOD: Duration = Duration::from_secs(60);
+const NODE_TUNNEL_PREFERENCE_PERIOD: Duration = Duration::from_secs(60);
 
 /// How long sent data can remain unacknowledged before a connection is considered dead.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -87,7 +88,8 @@ impl Connector {
                 let stream =
                     TlsConnector::from(tls).connect(ServerName::try_from(url.host().to_owned())?, stream).await;
                 if stream.is_err() {
-                    // Reload the trust store next time, in case the administrator adds a certificate authority.
+                    // The TLS handshake has failed. Reload the CA certificates for the next connection, in case the
+                    // administrator adds a certificate authority.
                     *self.machine_tls.lock().await = None;
                 }
                 start_http_connection(stream?).await
@@ -113,10 +115,11 @@ impl Connector {
             };
             return Ok(self.tunnel_through_proxy(&proxy, origin).await.map_err(context)?);
         }
-        let prefers_tunnel = self.tunnel_needed_at.lock().is_some_and(|time| time.elapsed() < TUNNEL_PREFERENCE_PERIOD);
+        let prefers_tunnel =
+            self.tunnel_needed_at.lock().is_some_and(|time| time.elapsed() < NODE_TUNNEL_PREFERENCE_PERIOD);
         let mut direct = pin!(self.connect_directly(origin));
         let tunnel = async {
-            let node = self.nodes.get(None).await?;
+            let node = self.nodes.node_for_origin(None).await?;
             let stream =
                 Tunnel::new(format!("http://{}/", node.address()).parse()?, self.tcp.clone()).call(origin.clone());
             let stream = stream.await?.into_inner();
@@ -125,7 +128,7 @@ impl Connector {
             }
             Ok::<_, ConnectError>(stream)
         };
-        match timeout(if prefers_tunnel { Duration::ZERO } else { TUNNEL_FALLBACK_DELAY }, &mut direct).await {
+        match timeout(if prefers_tunnel { Duration::ZERO } else { NODE_TUNNEL_FALLBACK_DELAY }, &mut direct).await {
             Ok(Ok(stream)) => Ok(stream),
             Ok(Err(error)) => tunnel.await.map_err(|_| error),
             Err(_) => Ok(select_ok([direct.boxed(), tunnel.boxed()]).await?.0),
@@ -152,7 +155,7 @@ impl Connector {
         if let Some(config) = self.fixed_tls.as_ref().or(loaded.as_ref()) {
             return Ok(config.clone());
         }
-        let load = || client_config(rustls_native_certs::load_native_certs().certs);
+        let load = || tls_client_config(rustls_native_certs::load_native_certs().certs);
         let config = tokio::task::spawn_blocking(load).await??;
         let config =
             config.ok_or("this machine has no trusted CA certificates; install the package ca-certificates")?;

@@ -6,10 +6,13 @@ use crate::tools::parse_environment_file;
 
 /// Reads the proxy variables from the environment, or else from /etc/environment, which systemd and sudo do not apply.
 pub(in crate::proxy) fn upstream_proxies_of_machine() -> Matcher {
-    upstream_proxies(|name| std::env::var(name).ok(), &std::fs::read_to_string("/etc/environment").unwrap_or_default())
+    parse_proxy_variables(
+        |name| std::env::var(name).ok(),
+        &std::fs::read_to_string("/etc/environment").unwrap_or_default(),
+    )
 }
 
-fn upstream_proxies(environment: impl Fn(&str) -> Option<String>, file: &str) -> Matcher {
+fn parse_proxy_variables(environment: impl Fn(&str) -> Option<String>, file: &str) -> Matcher {
     let variables = parse_environment_file(file);
     let in_file = |name: &str| variables.get(name).filter(|value| !value.is_empty()).cloned();
     let value = |name: &str| {
@@ -29,7 +32,8 @@ mod tests {
         let file = "# https_proxy=http://old.example.org\nexport HTTPS_PROXY=\"http://file.example.org:3128\"\n\
             no_proxy=.internal.example.org\n";
         let proxy_for = |variable: Option<&str>, origin: &str| {
-            let proxies = upstream_proxies(|name| variable.filter(|_| name == "https_proxy").map(String::from), file);
+            let proxies =
+                parse_proxy_variables(|name| variable.filter(|_| name == "https_proxy").map(String::from), file);
             proxies.intercept(&origin.parse().unwrap()).map(|proxy| proxy.uri().to_string())
         };
         assert_eq!(proxy_for(None, "https://example.org").unwrap(), "http://file.example.org:3128/");

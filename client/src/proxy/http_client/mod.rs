@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, HOST, LOCATION, RETRY_AFTER, USER_AGENT};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
-use imirror_common::redirect::{REDIRECTS_MAX, is_redirect, is_same_origin, safe_redirect_target};
+use imirror_common::redirect::{REDIRECTS_MAX, is_followed_redirect, is_same_origin, safe_redirect_target};
 use imirror_common::url::Url;
 
 pub(super) use self::body::ResponseBody;
@@ -21,19 +21,21 @@ use self::pool::{Connection, Pool};
 use super::failure::{Failure, FailureKind};
 use super::response::{Body, full_body};
 
-/// How long an origin can take to begin its response, and to send each further piece.
+/// How long an origin can take to begin its response, and to send each further chunk of the body.
 const ORIGIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long an origin can take to receive a request's body and begin its response.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
 /// The longest idle time after which a connection is still reused. An idle connection can die unnoticed, for example
-/// when the machine changes networks, so a request that cannot be retried has the shorter limit below.
+/// when the machine changes networks, so a request that cannot be retried uses the shorter
+/// `NON_RETRYABLE_REQUEST_IDLE_TIME_MAX`.
 const CONNECTION_IDLE_TIME_MAX: Duration = Duration::from_secs(30);
-const IDLE_TIME_WITHOUT_RETRY_MAX: Duration = Duration::from_secs(1);
+const NON_RETRYABLE_REQUEST_IDLE_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// The number of steps into which [`with_timeout`] divides a timeout.
-const STEPS_PER_TIMEOUT: u32 = 5;
+/// [`with_timeout`] waits for this many short timers in a row instead of one long timer, so that a pause of this
+/// process uses up only a fraction of the timeout.
+const TIMER_TICKS_PER_TIMEOUT: u32 = 5;
 
 pub(super) struct HttpClient {
     connector: Connector,
@@ -84,7 +86,7 @@ impl HttpClient {
 
     /// Sends a request without a body to an origin, and follows redirects that stay on HTTPS. `Authorization` is sent
     /// only to the first server.
-    pub(super) async fn fetch(
+    pub(super) async fn fetch_following_redirects(
         &self,
         method: Method,
         url: &Url,
@@ -93,7 +95,7 @@ impl HttpClient {
         let mut url = url.clone();
         for _ in 0..=REDIRECTS_MAX {
             let response = self.send_to_origin(method.clone(), &url, headers.clone(), None).await?;
-            let location = response.headers.get(LOCATION).filter(|_| is_redirect(response.status));
+            let location = response.headers.get(LOCATION).filter(|_| is_followed_redirect(response.status));
             let Some(target) = location.and_then(|location| safe_redirect_target(&url, location.as_bytes())) else {
                 return Ok(response);
             };
@@ -117,8 +119,10 @@ impl HttpClient {
         headers.insert(HOST, HeaderValue::try_from(url.authority()).map_err(|error| invalid(error.into()))?);
         headers.entry(USER_AGENT).or_insert(HeaderValue::from_static(concat!("imirror/", env!("CARGO_PKG_VERSION"))));
         let can_retry = body.is_none() && method.is_safe();
-        let mut reused =
-            self.pool.take(url, if can_retry { CONNECTION_IDLE_TIME_MAX } else { IDLE_TIME_WITHOUT_RETRY_MAX }).await;
+        let mut reused = self
+            .pool
+            .take(url, if can_retry { CONNECTION_IDLE_TIME_MAX } else { NON_RETRYABLE_REQUEST_IDLE_TIME_MAX })
+            .await;
         loop {
             let request = http::Request::builder().method(method.clone()).uri(url.path_and_query());
             let mut request = request.body(body.take().unwrap_or_else(|| full_body(Bytes::new()))).map_err(invalid)?;
@@ -152,8 +156,8 @@ impl HttpClient {
 
 /// Runs `operation`, and fails with `kind` if the server of `url` keeps it waiting for `timeout`.
 ///
-/// The timeout is counted in steps, and a step counts only once, however long this process was paused during it. A busy
-/// or suspended machine therefore does not cause a timeout.
+/// The timeout consists of several short timers in a row. A pause of this process, however long, uses up only one of
+/// them, so a busy or suspended machine does not cause a timeout.
 pub(super) async fn with_timeout<T>(
     timeout: Duration,
     kind: FailureKind,
@@ -161,8 +165,8 @@ pub(super) async fn with_timeout<T>(
     operation: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, Failure> {
     let mut operation = std::pin::pin!(operation);
-    for _ in 0..STEPS_PER_TIMEOUT {
-        if let Ok(result) = tokio::time::timeout(timeout / STEPS_PER_TIMEOUT, &mut operation).await {
+    for _ in 0..TIMER_TICKS_PER_TIMEOUT {
+        if let Ok(result) = tokio::time::timeout(timeout / TIMER_TICKS_PER_TIMEOUT, &mut operation).await {
             return result;
         }
     }

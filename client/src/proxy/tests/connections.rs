@@ -1,4 +1,4 @@
-//! How the proxy is reached, and how it reaches origins.
+//! Tests which client connections the local proxy accepts, and how it connects to origins.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -13,14 +13,14 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::mock::{MockNodeAndOrigin, MockServer, ProxyClient, Reply, closed_port, send};
-use crate::proxy::adapters::PortRole;
-use crate::proxy::relay::{pass_through, relay};
+use crate::proxy::adapters::ListenerRole;
+use crate::proxy::relay::{relay_request_to_origin, stream_origin_response};
 use crate::proxy::{Proxy, Settings, server, spawn};
 
 #[tokio::test]
 async fn browser_requests_and_post_requests_are_refused() {
     let world = MockNodeAndOrigin::new().await;
-    let tool = world.proxy();
+    let tool = world.start_local_proxy();
     for (header, status) in [
         (("host", "localhost:3143"), 200),
         (("host", "[::1]:3143"), 200),
@@ -36,7 +36,7 @@ async fn browser_requests_and_post_requests_are_refused() {
 #[tokio::test]
 async fn tls_handshake_is_rejected_at_once() {
     let world = MockNodeAndOrigin::new().await;
-    let tool = world.proxy();
+    let tool = world.start_local_proxy();
     let mut stream = TcpStream::connect(tool.0.address()).await.unwrap();
     stream.write_all(b"\x16\x03\x01\x02\x00").await.unwrap();
     let mut response = String::new();
@@ -45,53 +45,59 @@ async fn tls_handshake_is_rejected_at_once() {
 }
 
 #[tokio::test]
-async fn check_reports_whether_the_node_serves_a_public_path() {
+async fn check_endpoint_reports_whether_the_node_serves_a_public_path() {
     let world = MockNodeAndOrigin::new().await;
-    world.node.serve(&world.cache_path("/repo/config"), [Reply::ok("")]);
-    let tool = world.proxy();
+    world.node.set_replies(&world.proxied_origin_path("/repo/config"), [Reply::ok("")]);
+    let tool = world.start_local_proxy();
     for (path, status) in [("/repo/config", 200), ("/missing/config", 502), ("/hV7sQ2pLx9KdTz4R/config", 502)] {
-        assert_eq!(tool.get(&format!("/-/check{}", world.cache_path(path)), &[]).await.status, status, "{path}");
+        assert_eq!(
+            tool.get(&format!("/-/check{}", world.proxied_origin_path(path)), &[]).await.status,
+            status,
+            "{path}"
+        );
     }
-    assert_eq!(world.node.requests("config").len(), 2);
+    assert_eq!(world.node.requests_containing("config").len(), 2);
 }
 
 #[tokio::test]
 async fn configured_upstream_proxy_is_used_and_never_bypassed() {
     let (world, upstream) = (MockNodeAndOrigin::new().await, MockServer::start(None).await);
-    world.origin.serve("/simple/a/", [Reply::ok("page")]);
+    world.origin.set_replies("/simple/a/", [Reply::ok("page")]);
     world.node.tunnel_to(world.origin.address);
     let upstream_proxies = Matcher::builder().https(format!("http://user:password@{}", upstream.address)).build();
-    let tool = ProxyClient::using(Settings { upstream_proxies, ..world.settings() });
-    let refused = tool.get(&world.cache_path("/simple/a/"), &[]).await;
-    assert_eq!((refused.status, world.origin.connections()), (307, 0));
+    let tool = ProxyClient::start_with_settings(Settings { upstream_proxies, ..world.proxy_settings() });
+    let refused = tool.get(&world.proxied_origin_path("/simple/a/"), &[]).await;
+    assert_eq!((refused.status, world.origin.connection_count()), (307, 0));
     assert!(!refused.header("imirror-error").contains("password"));
     upstream.tunnel_to(world.origin.address);
-    tool.get(&world.cache_path("/simple/a/"), &[]).await.assert_delivers(b"page", "");
-    assert!(upstream.requests("")[1].headers().contains_key("proxy-authorization"));
+    tool.get(&world.proxied_origin_path("/simple/a/"), &[]).await.assert_body_and_source(b"page", "");
+    assert!(upstream.requests_containing("")[1].headers().contains_key("proxy-authorization"));
 }
 
 #[tokio::test]
 async fn unreachable_origin_is_reached_through_the_nodes_tunnel() {
     let (world, (_socket, unreachable)) = (MockNodeAndOrigin::new().await, closed_port());
-    world.origin.serve("/simple/a/", [Reply::ok("page")]);
+    world.origin.set_replies("/simple/a/", [Reply::ok("page")]);
     world.node.tunnel_to(world.origin.address);
-    let tool = world.proxy();
+    let tool = world.start_local_proxy();
     for _ in 0..3 {
-        tool.get(&format!("/HTTPS///{unreachable}/simple/a/"), &[]).await.assert_delivers(b"page", "");
+        tool.get(&format!("/HTTPS///{unreachable}/simple/a/"), &[]).await.assert_body_and_source(b"page", "");
     }
-    assert_eq!(world.origin.connections(), 1);
+    assert_eq!(world.origin.connection_count(), 1);
 }
 
 #[tokio::test]
 async fn relay_passes_method_credentials_and_bodies_through() {
     let world = MockNodeAndOrigin::new().await;
-    world.origin.serve("/upload", [Reply::status(302).header("location", "/elsewhere")]);
-    let (proxy, url) = (Proxy::new(world.settings()), Url::parse(&world.origin_url("/upload")).unwrap());
+    world.origin.set_replies("/upload", [Reply::status(302).header("location", "/elsewhere")]);
+    let (proxy, url) = (Proxy::new(world.proxy_settings()), Url::parse(&world.origin_url("/upload")).unwrap());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let service = service_fn(move |request| {
         let (proxy, url) = (proxy.clone(), url.clone());
-        async move { Ok::<_, Infallible>(pass_through(relay(&proxy, request, &url).await.unwrap())) }
+        async move {
+            Ok::<_, Infallible>(stream_origin_response(relay_request_to_origin(&proxy, request, &url).await.unwrap()))
+        }
     });
     spawn(async move {
         let stream = TokioIo::new(listener.accept().await.unwrap().0);
@@ -101,7 +107,7 @@ async fn relay_passes_method_credentials_and_bodies_through() {
     let received = send(address, Method::PUT, "/", &[("authorization", "Bearer secret")], upload.clone()).await;
     assert_eq!((received.status, received.header("location")), (302, "/elsewhere"));
     assert_eq!(received.body, Some(Bytes::from("an error page")));
-    let request = &world.origin.requests("/upload")[0];
+    let request = &world.origin.requests_containing("/upload")[0];
     assert!(request.method() == Method::PUT && *request.body() == upload);
     assert_eq!(request.headers()["authorization"], "Bearer secret");
 }
@@ -111,7 +117,8 @@ async fn proxy_exits_when_idle_but_not_while_a_connection_is_open() {
     let (world, idle_timeout) = (MockNodeAndOrigin::new().await, Duration::from_secs(1));
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let connection = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-    let serving = server::serve(Proxy::new(world.settings()), vec![(PortRole::Main, listener)], Some(idle_timeout));
+    let serving =
+        server::serve(Proxy::new(world.proxy_settings()), vec![(ListenerRole::Main, listener)], Some(idle_timeout));
     let mut serving = std::pin::pin!(serving);
     assert!(tokio::time::timeout(10 * idle_timeout, &mut serving).await.is_err());
     drop(connection);

@@ -1,38 +1,39 @@
-//! Tests delivery by digest from nodes that send wrong content, stall or disconnect. The content is an image layer.
+//! Tests the local proxy's digest check and its fallback to the origin, with nodes that send wrong content, stall or
+//! disconnect. The content is an image layer.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::mock::{Fault, MockNodeAndOrigin, ProxyClient, ReceivedResponse, Reply, closed_port, sha256};
-use crate::nodes::Source;
+use super::mock::{MockNodeAndOrigin, ProxyClient, ReceivedResponse, Reply, ResponseFault, closed_port, sha256};
+use crate::nodes::NodeSettingsSource;
 use crate::proxy::Settings;
 
-/// The size of a file that is too large for the proxy to buffer completely. At the offset `OFFSET_AFTER_HOLD_BACK`, the
-/// proxy has already begun to send the file to the client.
+/// The size of a file that is too large for the proxy to buffer completely. At the offset
+/// `OFFSET_BEYOND_INITIAL_BUFFER`, the proxy has already begun to send the file to the client.
 const STREAMED_FILE_BYTES: usize = 20 << 20;
-const OFFSET_AFTER_HOLD_BACK: usize = 19 << 20;
+const OFFSET_BEYOND_INITIAL_BUFFER: usize = 19 << 20;
 
-struct Layer {
+struct ImageLayer {
     bytes: Bytes,
     path: String,
 }
 
-impl Layer {
-    /// Creates a layer and publishes it at the origin.
+impl ImageLayer {
+    /// Creates an image layer of `length` bytes, and makes the mock origin serve it.
     fn new(world: &MockNodeAndOrigin, length: usize) -> Self {
         // The byte pattern repeats every 251 bytes, a prime number, so that content from a wrong offset does not match.
         let bytes = Bytes::from((0..251).collect::<Vec<u8>>().repeat(length / 251 + 1)).slice(..length);
         let layer = Self { path: format!("/v2/team/a/blobs/{}", sha256(&bytes)), bytes };
-        world.origin.serve(&layer.path, [layer.reply()]);
+        world.origin.set_replies(&layer.path, [layer.correct_reply()]);
         layer
     }
 
-    fn reply(&self) -> Reply {
+    fn correct_reply(&self) -> Reply {
         Reply::ok(self.bytes.clone())
     }
 
-    fn forged(&self) -> Reply {
+    fn corrupted_reply(&self) -> Reply {
         Reply::ok([b"x", &self.bytes[1..]].concat())
     }
 
@@ -49,97 +50,118 @@ impl Layer {
 #[tokio::test]
 async fn content_comes_from_the_node_over_one_connection() {
     let world = MockNodeAndOrigin::new().await;
-    let tool = world.proxy();
+    let tool = world.start_local_proxy();
     for length in [0, 1, 100_000, STREAMED_FILE_BYTES] {
-        let layer = Layer::new(&world, length);
-        world.node.serve(&layer.path, [layer.reply()]);
+        let layer = ImageLayer::new(&world, length);
+        world.node.set_replies(&layer.path, [layer.correct_reply()]);
         let received = layer.get(&world, &tool, &[]).await;
-        received.assert_delivers(&layer.bytes, &format!("node {}", world.node.address));
+        received.assert_body_and_source(&layer.bytes, &format!("node {}", world.node.address));
         assert_eq!(received.header("content-length"), length.to_string());
     }
     // The node has two connections: one for the downloads, and one from the search for a node.
-    assert_eq!((world.node.connections(), world.origin.connections()), (2, 0));
+    assert_eq!((world.node.connection_count(), world.origin.connection_count()), (2, 0));
 }
 
 #[tokio::test]
 async fn small_forged_file_is_replaced_and_its_node_is_avoided() {
     let world = MockNodeAndOrigin::new().await;
-    let (tool, layer) = (world.proxy(), Layer::new(&world, 100_000));
-    world.node.serve(&layer.path, [layer.forged(), layer.reply()]);
+    let (tool, layer) = (world.start_local_proxy(), ImageLayer::new(&world, 100_000));
+    world.node.set_replies(&layer.path, [layer.corrupted_reply(), layer.correct_reply()]);
     let received = layer.get(&world, &tool, &[]).await;
-    received.assert_delivers(&layer.bytes, "origin");
+    received.assert_body_and_source(&layer.bytes, "origin");
     assert!(received.header("imirror-source").contains("does not match sha256:"));
-    layer.get(&world, &tool, &[]).await.assert_delivers(&layer.bytes, "origin; no node");
-    assert_eq!(world.node.requests(&layer.path).len(), 1);
+    layer.get(&world, &tool, &[]).await.assert_body_and_source(&layer.bytes, "origin; no node");
+    assert_eq!(world.node.requests_containing(&layer.path).len(), 1);
 }
 
 #[tokio::test]
 async fn large_forged_file_is_cut_short_and_the_retry_starts_again() {
     let world = MockNodeAndOrigin::new().await;
-    let (tool, layer) = (world.proxy(), Layer::new(&world, STREAMED_FILE_BYTES));
-    world.node.serve(&layer.path, [layer.forged()]);
+    let (tool, layer) = (world.start_local_proxy(), ImageLayer::new(&world, STREAMED_FILE_BYTES));
+    world.node.set_replies(&layer.path, [layer.corrupted_reply()]);
     let received = layer.get(&world, &tool, &[]).await;
     assert!(received.status == 200 && received.body.is_none());
-    let resumed = layer.get(&world, &tool, &[("range", &format!("bytes={OFFSET_AFTER_HOLD_BACK}-"))]).await;
-    resumed.assert_delivers(&layer.bytes, "origin");
+    let resumed = layer.get(&world, &tool, &[("range", &format!("bytes={OFFSET_BEYOND_INITIAL_BUFFER}-"))]).await;
+    resumed.assert_body_and_source(&layer.bytes, "origin");
 }
 
 #[tokio::test]
 async fn forged_first_bytes_abort_a_download_that_resumes_from_the_origin() {
     let world = MockNodeAndOrigin::new().await;
-    let layer = Layer::new(&world, STREAMED_FILE_BYTES);
-    world.node.serve(&layer.path, [layer.forged().with(Fault::HangUpAfter(OFFSET_AFTER_HOLD_BACK))]);
-    assert!(layer.get(&world, &world.proxy(), &[]).await.body.is_none());
+    let layer = ImageLayer::new(&world, STREAMED_FILE_BYTES);
+    world.node.set_replies(
+        &layer.path,
+        [layer.corrupted_reply().with_fault(ResponseFault::HangUpAfter(OFFSET_BEYOND_INITIAL_BUFFER))],
+    );
+    assert!(layer.get(&world, &world.start_local_proxy(), &[]).await.body.is_none());
 }
 
 #[tokio::test]
 async fn response_continues_from_the_origin_after_the_node_hangs_up() {
     let world = MockNodeAndOrigin::new().await;
-    let layer = Layer::new(&world, STREAMED_FILE_BYTES);
-    world.node.serve(&layer.path, [layer.reply().with(Fault::HangUpAfter(OFFSET_AFTER_HOLD_BACK))]);
-    for reply in [layer.reply(), layer.reply().with(Fault::IgnoresRange)] {
-        world.origin.serve(&layer.path, [reply]);
-        layer.get(&world, &world.proxy(), &[]).await.assert_delivers(&layer.bytes, "node");
+    let layer = ImageLayer::new(&world, STREAMED_FILE_BYTES);
+    world.node.set_replies(
+        &layer.path,
+        [layer.correct_reply().with_fault(ResponseFault::HangUpAfter(OFFSET_BEYOND_INITIAL_BUFFER))],
+    );
+    for reply in [layer.correct_reply(), layer.correct_reply().with_fault(ResponseFault::IgnoresRange)] {
+        world.origin.set_replies(&layer.path, [reply]);
+        layer.get(&world, &world.start_local_proxy(), &[]).await.assert_body_and_source(&layer.bytes, "node");
     }
-    assert!(world.origin.requests(&layer.path).iter().all(|request| request.headers().contains_key("range")));
+    assert!(
+        world.origin.requests_containing(&layer.path).iter().all(|request| request.headers().contains_key("range"))
+    );
 }
 
 #[tokio::test]
 async fn download_completes_from_the_origin_if_the_node_stalls_or_disconnects() {
     let world = MockNodeAndOrigin::new().await;
     for (length, fault) in [
-        (1000, Fault::Silent),
-        (1000, Fault::StallAfter(0)),
-        (1000, Fault::StallAfter(999)),
-        (1000, Fault::HangUpAfter(500)),
-        (STREAMED_FILE_BYTES, Fault::StallAfter(OFFSET_AFTER_HOLD_BACK)),
+        (1000, ResponseFault::Silent),
+        (1000, ResponseFault::StallAfter(0)),
+        (1000, ResponseFault::StallAfter(999)),
+        (1000, ResponseFault::HangUpAfter(500)),
+        (STREAMED_FILE_BYTES, ResponseFault::StallAfter(OFFSET_BEYOND_INITIAL_BUFFER)),
     ] {
-        let layer = Layer::new(&world, length);
-        world.node.serve(&layer.path, [layer.reply().with(fault)]);
-        let tool = ProxyClient::using(Settings { node_timeout: Duration::from_millis(200), ..world.settings() });
-        layer.get(&world, &tool, &[]).await.assert_delivers(&layer.bytes, "");
+        let layer = ImageLayer::new(&world, length);
+        world.node.set_replies(&layer.path, [layer.correct_reply().with_fault(fault)]);
+        let tool = ProxyClient::start_with_settings(Settings {
+            node_timeout: Duration::from_millis(200),
+            ..world.proxy_settings()
+        });
+        layer.get(&world, &tool, &[]).await.assert_body_and_source(&layer.bytes, "");
     }
 }
 
 #[tokio::test]
 async fn next_node_is_used_after_a_failure() {
     let (world, second) = (MockNodeAndOrigin::new().await, MockNodeAndOrigin::new().await.node);
-    let layer = Layer::new(&world, 1000);
-    world.node.serve(&layer.path, [layer.forged()]);
-    second.serve(&layer.path, [layer.reply()]);
-    let nodes = Source::Fixed(vec![world.node.address.to_string(), second.address.to_string()]);
-    let tool = ProxyClient::using(Settings { nodes, ..world.settings() });
-    layer.get(&world, &tool, &[]).await.assert_delivers(&layer.bytes, "origin");
-    layer.get(&world, &tool, &[]).await.assert_delivers(&layer.bytes, &format!("node {}", second.address));
+    let layer = ImageLayer::new(&world, 1000);
+    world.node.set_replies(&layer.path, [layer.corrupted_reply()]);
+    second.set_replies(&layer.path, [layer.correct_reply()]);
+    let nodes = NodeSettingsSource::Fixed(vec![world.node.address.to_string(), second.address.to_string()]);
+    let tool = ProxyClient::start_with_settings(Settings { nodes, ..world.proxy_settings() });
+    layer.get(&world, &tool, &[]).await.assert_body_and_source(&layer.bytes, "origin");
+    layer.get(&world, &tool, &[]).await.assert_body_and_source(&layer.bytes, &format!("node {}", second.address));
 }
 
 #[tokio::test]
 async fn download_from_the_origin_is_resumed_and_verified_while_the_node_is_down() {
     let (world, (_socket, closed)) = (MockNodeAndOrigin::new().await, closed_port());
-    let tool = ProxyClient::using(Settings { nodes: Source::Fixed(vec![closed.to_string()]), ..world.settings() });
-    let layer = Layer::new(&world, 100_000);
-    world.origin.serve(&layer.path, [layer.reply().with(Fault::HangUpAfter(50_000)), layer.reply(), layer.forged()]);
-    layer.get(&world, &tool, &[]).await.assert_delivers(&layer.bytes, "origin; no node");
+    let tool = ProxyClient::start_with_settings(Settings {
+        nodes: NodeSettingsSource::Fixed(vec![closed.to_string()]),
+        ..world.proxy_settings()
+    });
+    let layer = ImageLayer::new(&world, 100_000);
+    world.origin.set_replies(
+        &layer.path,
+        [
+            layer.correct_reply().with_fault(ResponseFault::HangUpAfter(50_000)),
+            layer.correct_reply(),
+            layer.corrupted_reply(),
+        ],
+    );
+    layer.get(&world, &tool, &[]).await.assert_body_and_source(&layer.bytes, "origin; no node");
     let refused = layer.get(&world, &tool, &[]).await;
     assert!(refused.status == 404 && refused.header("imirror-error").contains("does not match"));
 }
@@ -147,17 +169,17 @@ async fn download_from_the_origin_is_resumed_and_verified_while_the_node_is_down
 #[tokio::test]
 async fn proxy_forwards_neither_credentials_to_a_node_nor_its_401_or_redirect_to_the_client() {
     let world = MockNodeAndOrigin::new().await;
-    let (tool, layer) = (world.proxy(), Layer::new(&world, 1000));
+    let (tool, layer) = (world.start_local_proxy(), ImageLayer::new(&world, 1000));
     let challenge = Reply::status(401).header("www-authenticate", "Basic realm=\"node\"");
     let redirect = Reply::status(307).header("location", format!("http://{}/elsewhere", world.node.address));
-    for reply in [challenge, redirect, Reply::status(500), layer.reply().header("www-authenticate", "Basic")] {
-        world.node.serve(&layer.path, [reply]);
+    for reply in [challenge, redirect, Reply::status(500), layer.correct_reply().header("www-authenticate", "Basic")] {
+        world.node.set_replies(&layer.path, [reply]);
         let received = layer.get(&world, &tool, &[("authorization", "Basic c2VjcmV0"), ("cookie", "secret")]).await;
-        received.assert_delivers(&layer.bytes, "");
+        received.assert_body_and_source(&layer.bytes, "");
         assert_eq!([received.header("www-authenticate"), received.header("location")], ["", ""]);
     }
-    let requests = world.node.requests(&layer.path);
-    assert_eq!((requests.len(), world.node.requests("elsewhere").len()), (4, 0));
+    let requests = world.node.requests_containing(&layer.path);
+    assert_eq!((requests.len(), world.node.requests_containing("elsewhere").len()), (4, 0));
     assert!(
         requests.iter().flat_map(|request| request.headers().keys()).all(|name| name == "host" || name == "user-agent")
     );

@@ -1,58 +1,68 @@
-//! The adapter for container registries.
+//! Tests how the local proxy serves container images.
 
 use bytes::Bytes;
 use http::Method;
 
-use super::mock::{Fault, MockNodeAndOrigin, MockServer, ProxyClient, Reply, send, sha256};
-use crate::nodes::Source;
+use super::mock::{MockNodeAndOrigin, MockServer, ProxyClient, Reply, ResponseFault, send, sha256};
+use crate::nodes::NodeSettingsSource;
 use crate::proxy::Settings;
 
 const MANIFEST: &str = r#"{"mediaType": "application/vnd.oci.image.manifest.v1+json", "layers": []}"#;
-const TAG_PATH: &str = "/v2/team/a/manifests/latest";
+const MANIFEST_BY_TAG_PATH: &str = "/v2/team/a/manifests/latest";
 
 fn manifest_path() -> String {
     format!("/v2/team/a/manifests/{}", sha256(MANIFEST.as_bytes()))
 }
 
-fn challenge(world: &MockNodeAndOrigin) -> Reply {
+fn bearer_auth_challenge(world: &MockNodeAndOrigin) -> Reply {
     Reply::status(401).header("www-authenticate", format!("Bearer realm=\"{}\"", world.origin_url("/token")))
 }
 
-/// Returns the request target in the form that podman uses.
-fn target(world: &MockNodeAndOrigin, path: &str) -> String {
+/// Returns the registry API `path` as podman requests it from a mirror, with the registry's address after `/v2/`.
+fn podman_request_target(world: &MockNodeAndOrigin, path: &str) -> String {
     path.replacen("/v2/", &format!("/v2/{}/", world.origin.address), 1)
 }
 
 #[tokio::test]
 async fn registry_resolves_the_tag_and_the_node_serves_the_manifest() {
     let (world, digest) = (MockNodeAndOrigin::new().await, sha256(MANIFEST.as_bytes()));
-    world.origin.serve(TAG_PATH, [challenge(&world), Reply::ok("").header("docker-content-digest", &digest)]);
-    world.origin.serve("/token", [Reply::ok(format!(r#"{{"token": "anonymous", "expires_in": {}}}"#, u64::MAX))]);
-    world.node.serve(&manifest_path(), [Reply::ok(MANIFEST).header("content-type", "text/html")]);
-    let tool = world.proxy();
+    world.origin.set_replies(
+        MANIFEST_BY_TAG_PATH,
+        [bearer_auth_challenge(&world), Reply::ok("").header("docker-content-digest", &digest)],
+    );
+    world.origin.set_replies("/token", [Reply::ok(format!(r#"{{"token": "anonymous", "expires_in": {}}}"#, u64::MAX))]);
+    world.node.set_replies(&manifest_path(), [Reply::ok(MANIFEST).header("content-type", "text/html")]);
+    let tool = world.start_local_proxy();
     assert_eq!(tool.get("/v2/", &[]).await.status, 200);
-    let received = tool.get(&target(&world, TAG_PATH), &[]).await;
-    received.assert_delivers(MANIFEST.as_bytes(), "node");
+    let received = tool.get(&podman_request_target(&world, MANIFEST_BY_TAG_PATH), &[]).await;
+    received.assert_body_and_source(MANIFEST.as_bytes(), "node");
     assert_eq!(received.header("content-type"), "application/vnd.oci.image.manifest.v1+json");
-    let head = send(tool.0.address(), Method::HEAD, &target(&world, TAG_PATH), &[], Bytes::new()).await;
+    let head =
+        send(tool.0.address(), Method::HEAD, &podman_request_target(&world, MANIFEST_BY_TAG_PATH), &[], Bytes::new())
+            .await;
     assert_eq!(head.header("docker-content-digest"), digest.to_string());
     assert_eq!(head.header("content-length"), MANIFEST.len().to_string());
 
-    let lookups = world.origin.requests(TAG_PATH);
+    let lookups = world.origin.requests_containing(MANIFEST_BY_TAG_PATH);
     assert!(lookups.iter().all(|request| request.method() == Method::HEAD));
     assert_eq!(lookups[2].headers()["authorization"], "Bearer anonymous");
-    assert_eq!((world.origin.requests("/token").len(), world.node.requests("latest").len()), (1, 0));
-    assert!(world.node.requests("").iter().all(|request| !request.headers().contains_key("authorization")));
+    assert_eq!(
+        (world.origin.requests_containing("/token").len(), world.node.requests_containing("latest").len()),
+        (1, 0)
+    );
+    assert!(world.node.requests_containing("").iter().all(|request| !request.headers().contains_key("authorization")));
 }
 
 #[tokio::test]
 async fn manifest_by_digest_is_verified_completely() {
     let world = MockNodeAndOrigin::new().await;
-    for bad in [Reply::ok(MANIFEST.replace("[]", "{}")), Reply::ok(vec![b' '; 1 << 16]).with(Fault::Endless)] {
-        world.node.serve(&manifest_path(), [bad.clone()]);
-        world.origin.serve(&manifest_path(), [Reply::ok(MANIFEST), bad]);
-        let (tool, target) = (world.proxy(), target(&world, &manifest_path()));
-        tool.get(&target, &[]).await.assert_delivers(MANIFEST.as_bytes(), "origin");
+    for bad in
+        [Reply::ok(MANIFEST.replace("[]", "{}")), Reply::ok(vec![b' '; 1 << 16]).with_fault(ResponseFault::Endless)]
+    {
+        world.node.set_replies(&manifest_path(), [bad.clone()]);
+        world.origin.set_replies(&manifest_path(), [Reply::ok(MANIFEST), bad]);
+        let (tool, target) = (world.start_local_proxy(), podman_request_target(&world, &manifest_path()));
+        tool.get(&target, &[]).await.assert_body_and_source(MANIFEST.as_bytes(), "origin");
         assert_eq!(tool.get(&target, &[]).await.status, 404);
     }
 }
@@ -60,17 +70,22 @@ async fn manifest_by_digest_is_verified_completely() {
 #[tokio::test]
 async fn private_image_missing_node_or_invalid_request_gets_404() {
     let world = MockNodeAndOrigin::new().await;
-    world.origin.serve(TAG_PATH, [challenge(&world)]);
-    let tool = world.proxy();
-    for token in [Reply::ok(r#"{"token": "refused"}"#), Reply::ok(vec![b' '; 1 << 16]).with(Fault::Endless)] {
-        world.origin.serve("/token", [token]);
-        let private = tool.get(&target(&world, TAG_PATH), &[]).await;
+    world.origin.set_replies(MANIFEST_BY_TAG_PATH, [bearer_auth_challenge(&world)]);
+    let tool = world.start_local_proxy();
+    for token in
+        [Reply::ok(r#"{"token": "refused"}"#), Reply::ok(vec![b' '; 1 << 16]).with_fault(ResponseFault::Endless)]
+    {
+        world.origin.set_replies("/token", [token]);
+        let private = tool.get(&podman_request_target(&world, MANIFEST_BY_TAG_PATH), &[]).await;
         assert_eq!((private.status, private.header("www-authenticate")), (404, ""));
     }
-    assert!(world.node.requests("/v2/").is_empty());
-    let without_node = ProxyClient::using(Settings { nodes: Source::Fixed(Vec::new()), ..world.settings() });
+    assert!(world.node.requests_containing("/v2/").is_empty());
+    let without_node = ProxyClient::start_with_settings(Settings {
+        nodes: NodeSettingsSource::Fixed(Vec::new()),
+        ..world.proxy_settings()
+    });
     assert_eq!(without_node.get("/v2/", &[]).await.status, 404);
-    assert_eq!(without_node.get(&target(&world, TAG_PATH), &[]).await.status, 404);
+    assert_eq!(without_node.get(&podman_request_target(&world, MANIFEST_BY_TAG_PATH), &[]).await.status, 404);
     for odd in ["/v2/a/manifests/1?ns=%00", "/v2/a/manifests/1?ns=a%0Ab", "/v2/a/manifests/%0A", "/v2/a/tags/list?ns=@"]
     {
         assert_eq!(tool.get(odd, &[]).await.status, 404, "{odd}");
@@ -81,18 +96,20 @@ async fn private_image_missing_node_or_invalid_request_gets_404() {
 async fn layer_download_forwards_429_and_follows_a_redirect_without_the_token() {
     let (world, path) = (MockNodeAndOrigin::new().await, format!("/v2/team/a/blobs/{}", sha256(b"layer")));
     let storage = MockServer::start(Some(world.acceptor.clone())).await;
-    storage.serve("/signed", [Reply::ok("layer")]);
+    storage.set_replies("/signed", [Reply::ok("layer")]);
     let redirect = Reply::status(307).header("location", format!("https://{}/signed?key=1", storage.address));
-    world.origin.serve(&path, [Reply::status(429).header("retry-after", 7), challenge(&world), redirect]);
-    world.origin.serve("/token", [Reply::ok(r#"{"token": "anonymous"}"#)]);
-    let (tool, target) = (world.proxy(), target(&world, &path));
+    world
+        .origin
+        .set_replies(&path, [Reply::status(429).header("retry-after", 7), bearer_auth_challenge(&world), redirect]);
+    world.origin.set_replies("/token", [Reply::ok(r#"{"token": "anonymous"}"#)]);
+    let (tool, target) = (world.start_local_proxy(), podman_request_target(&world, &path));
     let limited = tool.get(&target, &[]).await;
     assert_eq!((limited.status, limited.header("retry-after")), (429, "7"));
-    tool.get(&target, &[]).await.assert_delivers(b"layer", "origin");
-    assert!(!storage.requests("/signed")[0].headers().contains_key("authorization"));
+    tool.get(&target, &[]).await.assert_body_and_source(b"layer", "origin");
+    assert!(!storage.requests_containing("/signed")[0].headers().contains_key("authorization"));
 
-    // A closed range cannot be verified, so it never comes from a node.
+    // A part of a file cannot be verified against the file's digest, so it never comes from a node.
     let part = tool.get(&target, &[("range", "bytes=1-2")]).await;
     assert_eq!((part.status, part.body), (206, Some(Bytes::from("ay"))));
-    assert_eq!(world.node.requests(&path).len(), 2);
+    assert_eq!(world.node.requests_containing(&path).len(), 2);
 }

@@ -1,4 +1,5 @@
-//! A scriptable server that stands in for a node, an origin or an upstream proxy, and a proxy that is wired to them.
+//! A scriptable server that stands in for a node, an origin or an upstream proxy, and a local proxy that is configured
+//! to use these mock servers.
 
 use std::collections::{HashMap, VecDeque};
 use std::convert::Infallible;
@@ -13,7 +14,7 @@ use http_body_util::BodyExt;
 use hyper::service::service_fn;
 use hyper_util::client::proxy::matcher::Matcher;
 use hyper_util::rt::TokioIo;
-use imirror_common::certificates::client_config;
+use imirror_common::certificates::tls_client_config;
 use imirror_common::digest::{Algorithm, Digest};
 use imirror_common::hashing::digest_of;
 use parking_lot::Mutex;
@@ -23,8 +24,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio_rustls::TlsAcceptor;
 
-use crate::nodes::Source;
-use crate::proxy::adapters::PortRole;
+use crate::nodes::NodeSettingsSource;
+use crate::proxy::adapters::ListenerRole;
 use crate::proxy::failure::Failure;
 use crate::proxy::response::{self, Response, full_body, streaming_body};
 use crate::proxy::{Request, Settings, TemporaryProxy, spawn};
@@ -39,11 +40,11 @@ pub(super) struct Reply {
     status: u16,
     headers: Vec<(&'static str, String)>,
     body: Bytes,
-    fault: Option<Fault>,
+    fault: Option<ResponseFault>,
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Fault {
+pub(super) enum ResponseFault {
     /// Never sends the headers.
     Silent,
     /// Closes the connection after this many bytes of the body.
@@ -70,14 +71,14 @@ impl Reply {
         self
     }
 
-    pub(super) fn with(self, fault: Fault) -> Self {
+    pub(super) fn with_fault(self, fault: ResponseFault) -> Self {
         Self { fault: Some(fault), ..self }
     }
 
     /// Applies the request's `Range` header.
     fn apply_range(self, request: &HeaderMap) -> Self {
         let range = request.get("range").and_then(|range| range.to_str().ok()?.strip_prefix("bytes=")?.split_once('-'));
-        let supports_ranges = self.status == 200 && !matches!(self.fault, Some(Fault::IgnoresRange));
+        let supports_ranges = self.status == 200 && !matches!(self.fault, Some(ResponseFault::IgnoresRange));
         let Some((start, end)) = range.filter(|_| supports_ranges) else { return self };
         let (start, end, length) =
             (start.parse().unwrap(), end.parse().unwrap_or(self.body.len() - 1), self.body.len());
@@ -89,17 +90,17 @@ impl Reply {
         let start = |length: usize| stream::iter([Ok(self.body.slice(..length))]);
         let mut response = http::Response::builder().status(self.status);
         let body = match self.fault {
-            Some(Fault::Silent) => std::future::pending().await,
-            Some(Fault::HangUpAfter(length)) => streaming_body(start(length).chain(stream::once(async {
+            Some(ResponseFault::Silent) => std::future::pending().await,
+            Some(ResponseFault::HangUpAfter(length)) => streaming_body(start(length).chain(stream::once(async {
                 // Let hyper write what it has buffered.
                 tokio::task::yield_now().await;
                 Err(Failure::declined("hanging up"))
             }))),
-            Some(Fault::StallAfter(length)) => streaming_body(start(length).chain(stream::pending())),
-            Some(Fault::Endless) => streaming_body(stream::repeat(Ok(self.body.clone()))),
-            Some(Fault::IgnoresRange) | None => full_body(self.body.clone()),
+            Some(ResponseFault::StallAfter(length)) => streaming_body(start(length).chain(stream::pending())),
+            Some(ResponseFault::Endless) => streaming_body(stream::repeat(Ok(self.body.clone()))),
+            Some(ResponseFault::IgnoresRange) | None => full_body(self.body.clone()),
         };
-        if !matches!(self.fault, Some(Fault::Endless)) {
+        if !matches!(self.fault, Some(ResponseFault::Endless)) {
             response = response.header("content-length", self.body.len());
         }
         self.headers.iter().fold(response, |response, (name, value)| response.header(*name, value)).body(body).unwrap()
@@ -142,7 +143,7 @@ impl MockServer {
     }
 
     /// Sets the responses for `path`, in order. The last one is repeated.
-    pub(super) fn serve(&self, path: &str, replies: impl IntoIterator<Item = Reply>) {
+    pub(super) fn set_replies(&self, path: &str, replies: impl IntoIterator<Item = Reply>) {
         self.state.lock().replies.insert(path.to_owned(), replies.into_iter().collect());
     }
 
@@ -151,12 +152,12 @@ impl MockServer {
         self.state.lock().tunnel_target = Some(target);
     }
 
-    /// Returns the requests whose target contains `text`.
-    pub(super) fn requests(&self, text: &str) -> Vec<http::Request<Bytes>> {
+    /// Returns the received requests whose target contains `text`.
+    pub(super) fn requests_containing(&self, text: &str) -> Vec<http::Request<Bytes>> {
         self.state.lock().requests.iter().filter(|request| request.uri().to_string().contains(text)).cloned().collect()
     }
 
-    pub(super) fn connections(&self) -> usize {
+    pub(super) fn connection_count(&self) -> usize {
         self.state.lock().connections
     }
 }
@@ -204,7 +205,7 @@ pub(super) fn new_certificate() -> (TlsAcceptor, Arc<ClientConfig>) {
     let builder = builder.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     (
         Arc::new(builder.with_single_cert(chain.clone(), key.into()).unwrap()).into(),
-        client_config(chain).unwrap().unwrap(),
+        tls_client_config(chain).unwrap().unwrap(),
     )
 }
 
@@ -229,14 +230,15 @@ impl MockNodeAndOrigin {
     pub(super) async fn new() -> Self {
         let (acceptor, tls) = new_certificate();
         let (node, origin) = (MockServer::start(None).await, MockServer::start(Some(acceptor.clone())).await);
-        node.serve("/-/proxy.pac", [Reply::ok("function FindProxyForURL() {}")]);
+        node.set_replies("/-/proxy.pac", [Reply::ok("function FindProxyForURL() {}")]);
         Self { node, origin, acceptor, tls }
     }
 
-    /// Returns settings with which a node never times out, however slow this machine is.
-    pub(super) fn settings(&self) -> Settings {
+    /// Returns local proxy settings that use the mock node and origin, and with which a node never times out, however
+    /// slow this machine is.
+    pub(super) fn proxy_settings(&self) -> Settings {
         Settings {
-            nodes: Source::Fixed(vec![self.node.address.to_string()]),
+            nodes: NodeSettingsSource::Fixed(vec![self.node.address.to_string()]),
             cache_dir: None,
             upstream_proxies: Matcher::builder().build(),
             tls: Some(self.tls.clone()),
@@ -245,12 +247,12 @@ impl MockNodeAndOrigin {
         }
     }
 
-    pub(super) fn proxy(&self) -> ProxyClient {
-        ProxyClient::using(self.settings())
+    pub(super) fn start_local_proxy(&self) -> ProxyClient {
+        ProxyClient::start_with_settings(self.proxy_settings())
     }
 
     /// Returns the path under which the proxy and the node serve the origin's `path`.
-    pub(super) fn cache_path(&self, path: &str) -> String {
+    pub(super) fn proxied_origin_path(&self, path: &str) -> String {
         format!("/HTTPS///{}{path}", self.origin.address)
     }
 
@@ -259,7 +261,7 @@ impl MockNodeAndOrigin {
     }
 }
 
-/// A running local proxy, with methods that send requests to it as a tool would.
+/// A running local proxy, with methods that send requests to it as podman or pip would.
 pub(super) struct ProxyClient(pub(super) TemporaryProxy);
 
 /// A response that the test client has received from the local proxy.
@@ -276,9 +278,9 @@ impl ReceivedResponse {
         self.headers.get(name).map_or("", |value| value.to_str().unwrap())
     }
 
-    /// Asserts that the response is 200 with this body, and that its source starts with `source`.
+    /// Asserts that the response is 200 with this body, and that its `imirror-source` header starts with `source`.
     #[track_caller]
-    pub(super) fn assert_delivers(&self, body: &[u8], source: &str) {
+    pub(super) fn assert_body_and_source(&self, body: &[u8], source: &str) {
         assert_eq!(self.status, 200, "{:?}", self.headers);
         assert!(self.body.as_deref() == Some(body), "wrong or incomplete body: {:?}", self.headers);
         assert!(self.header("imirror-source").starts_with(source), "{:?}", self.headers);
@@ -286,11 +288,11 @@ impl ReceivedResponse {
 }
 
 impl ProxyClient {
-    pub(super) fn using(settings: Settings) -> Self {
-        Self::on_port(PortRole::Main, settings)
+    pub(super) fn start_with_settings(settings: Settings) -> Self {
+        Self::start_with_role(ListenerRole::Main, settings)
     }
 
-    pub(super) fn on_port(port: PortRole, settings: Settings) -> Self {
+    pub(super) fn start_with_role(port: ListenerRole, settings: Settings) -> Self {
         Self(TemporaryProxy::with_settings(port, "127.0.0.1:0".parse().unwrap(), settings).unwrap())
     }
 

@@ -1,4 +1,4 @@
-//! The adapter for Python indexes.
+//! Tests how the local proxy serves Python package indexes.
 
 use std::io::Write;
 
@@ -7,13 +7,13 @@ use flate2::write::GzEncoder;
 use imirror_common::digest::Algorithm;
 use imirror_common::hashing::digest_of;
 
-use super::mock::{Fault, MockNodeAndOrigin, ProxyClient, Reply, new_certificate, sha256};
+use super::mock::{MockNodeAndOrigin, ProxyClient, Reply, ResponseFault, new_certificate, sha256};
 use crate::proxy::Settings;
 
 const INDEX_PAGE_PATH: &str = "/simple/a/";
 
-async fn page_text(world: &MockNodeAndOrigin, tool: &ProxyClient) -> String {
-    let received = tool.get(&world.cache_path(INDEX_PAGE_PATH), &[]).await;
+async fn fetch_index_page_text(world: &MockNodeAndOrigin, tool: &ProxyClient) -> String {
+    let received = tool.get(&world.proxied_origin_path(INDEX_PAGE_PATH), &[]).await;
     assert_eq!(received.status, 200, "{:?}", received.headers);
     String::from_utf8(received.body.unwrap().into()).unwrap()
 }
@@ -26,25 +26,25 @@ async fn files_are_delivered_by_the_digests_on_their_index_page() {
         r#"{{"files": [{{"url": "/a.whl", "hashes": {{"sha256": "{wheel}"}}, "core-metadata": {{"sha256": "{metadata}"}}}},
         {{"url": "/b.whl", "hashes": {{}}}}, {{"url": "/c.whl?key=1", "hashes": {{"sha256": "{wheel}"}}}}]}}"#
     );
-    world.origin.serve(INDEX_PAGE_PATH, [Reply::ok(page)]);
-    world.origin.serve("/a.whl.metadata", [Reply::ok("metadata")]);
-    world.node.serve(&world.cache_path("/a.whl"), [Reply::ok("wheel")]);
-    world.node.serve(&world.cache_path("/a.whl.metadata"), [Reply::ok("forged")]);
-    let tool = world.proxy();
-    let unlisted = tool.get(&world.cache_path("/a.whl"), &[]).await;
+    world.origin.set_replies(INDEX_PAGE_PATH, [Reply::ok(page)]);
+    world.origin.set_replies("/a.whl.metadata", [Reply::ok("metadata")]);
+    world.node.set_replies(&world.proxied_origin_path("/a.whl"), [Reply::ok("wheel")]);
+    world.node.set_replies(&world.proxied_origin_path("/a.whl.metadata"), [Reply::ok("forged")]);
+    let tool = world.start_local_proxy();
+    let unlisted = tool.get(&world.proxied_origin_path("/a.whl"), &[]).await;
     assert_eq!((unlisted.status, unlisted.header("location")), (307, &*world.origin_url("/a.whl")));
 
-    let text = page_text(&world, &tool).await;
+    let text = fetch_index_page_text(&world, &tool).await;
     for link in [
-        world.cache_path(&format!("/a.whl#sha256={wheel}")),
+        world.proxied_origin_path(&format!("/a.whl#sha256={wheel}")),
         world.origin_url("/b.whl"),
         world.origin_url(&format!("/c.whl?key=1#sha256={wheel}")),
     ] {
         assert!(text.contains(&format!("\"{link}\"")), "{link} in {text}");
     }
-    tool.get(&world.cache_path("/a.whl"), &[]).await.assert_delivers(b"wheel", "node");
-    tool.get(&world.cache_path("/a.whl.metadata"), &[]).await.assert_delivers(b"metadata", "origin");
-    assert!(world.node.requests(INDEX_PAGE_PATH).is_empty());
+    tool.get(&world.proxied_origin_path("/a.whl"), &[]).await.assert_body_and_source(b"wheel", "node");
+    tool.get(&world.proxied_origin_path("/a.whl.metadata"), &[]).await.assert_body_and_source(b"metadata", "origin");
+    assert!(world.node.requests_containing(INDEX_PAGE_PATH).is_empty());
 }
 
 #[tokio::test]
@@ -52,17 +52,17 @@ async fn file_from_a_lock_file_is_delivered_by_the_digest_in_its_path_unless_its
     let (world, hex) = (MockNodeAndOrigin::new().await, digest_of(Algorithm::Blake2b256, b"wheel").unwrap().hex());
     let path = format!("/packages/{}/{}/{}/a.whl", &hex[..2], &hex[2..4], &hex[4..]);
     let private = format!("/hV7sQ2pLx9KdTz4R{path}");
-    world.node.serve(&world.cache_path(&path), [Reply::ok("wheel")]);
-    world.origin.serve(&path, [Reply::ok("wheel")]);
-    world.origin.serve(&private, [Reply::ok("wheel")]);
-    let tool = world.proxy();
-    tool.get(&world.cache_path(&path), &[]).await.assert_delivers(b"wheel", "node");
+    world.node.set_replies(&world.proxied_origin_path(&path), [Reply::ok("wheel")]);
+    world.origin.set_replies(&path, [Reply::ok("wheel")]);
+    world.origin.set_replies(&private, [Reply::ok("wheel")]);
+    let tool = world.start_local_proxy();
+    tool.get(&world.proxied_origin_path(&path), &[]).await.assert_body_and_source(b"wheel", "node");
     for secret in [private, format!("{path}?key=1")] {
-        tool.get(&world.cache_path(&secret), &[]).await.assert_delivers(b"wheel", "origin");
+        tool.get(&world.proxied_origin_path(&secret), &[]).await.assert_body_and_source(b"wheel", "origin");
     }
-    let part = tool.get(&world.cache_path(&path), &[("range", "bytes=-2")]).await;
+    let part = tool.get(&world.proxied_origin_path(&path), &[("range", "bytes=-2")]).await;
     assert_eq!((part.status, part.header("location")), (307, &*world.origin_url(&path)));
-    assert_eq!(world.node.requests("a.whl").len(), 1);
+    assert_eq!(world.node.requests_containing("a.whl").len(), 1);
 }
 
 #[tokio::test]
@@ -71,12 +71,15 @@ async fn page_is_compressed_and_is_revalidated_after_a_restart() {
     let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
     gzip.write_all(b"first").unwrap();
     let first = Reply::ok(gzip.finish().unwrap()).header("content-encoding", "gzip").header("etag", "\"1\"");
-    world.origin.serve(INDEX_PAGE_PATH, [first, Reply::status(304), Reply::ok("second")]);
+    world.origin.set_replies(INDEX_PAGE_PATH, [first, Reply::status(304), Reply::ok("second")]);
     for expected in ["first", "first", "second"] {
-        let tool = ProxyClient::using(Settings { cache_dir: Some(directory.path().join("pages")), ..world.settings() });
-        assert_eq!(page_text(&world, &tool).await, expected);
+        let tool = ProxyClient::start_with_settings(Settings {
+            cache_dir: Some(directory.path().join("pages")),
+            ..world.proxy_settings()
+        });
+        assert_eq!(fetch_index_page_text(&world, &tool).await, expected);
     }
-    let requests = world.origin.requests(INDEX_PAGE_PATH);
+    let requests = world.origin.requests_containing(INDEX_PAGE_PATH);
     assert_eq!(requests[0].headers()["accept-encoding"], "gzip");
     assert_eq!(requests[1].headers()["if-none-match"], "\"1\"");
 }
@@ -84,27 +87,28 @@ async fn page_is_compressed_and_is_revalidated_after_a_restart() {
 #[tokio::test]
 async fn broken_or_oversized_index_page_gets_502_with_the_reason() {
     let world = MockNodeAndOrigin::new().await;
-    let tool = world.proxy();
+    let tool = world.start_local_proxy();
     for (reply, reason) in [
-        (Reply::ok(vec![b' '; 100_000]).with(Fault::HangUpAfter(50_000)), "interrupted"),
-        (Reply::ok(vec![b' '; 1 << 20]).with(Fault::Endless), "exceeds"),
+        (Reply::ok(vec![b' '; 100_000]).with_fault(ResponseFault::HangUpAfter(50_000)), "interrupted"),
+        (Reply::ok(vec![b' '; 1 << 20]).with_fault(ResponseFault::Endless), "exceeds"),
         (Reply::ok(format!("{{{}", "[".repeat(100))), "nesting"),
         (Reply::ok("not gzip").header("content-encoding", "gzip"), "decompressed"),
     ] {
-        world.origin.serve(INDEX_PAGE_PATH, [reply]);
-        let received = tool.get(&world.cache_path(INDEX_PAGE_PATH), &[]).await;
+        world.origin.set_replies(INDEX_PAGE_PATH, [reply]);
+        let received = tool.get(&world.proxied_origin_path(INDEX_PAGE_PATH), &[]).await;
         assert!(received.status == 502 && received.header("imirror-error").contains(reason), "{:?}", received.headers);
     }
-    assert_eq!(tool.get(&world.cache_path("/simple/missing/"), &[]).await.status, 404);
+    assert_eq!(tool.get(&world.proxied_origin_path("/simple/missing/"), &[]).await.status, 404);
 }
 
 #[tokio::test]
 async fn installer_is_redirected_to_an_index_that_the_proxy_cannot_read() {
     let world = MockNodeAndOrigin::new().await;
-    world.origin.serve(INDEX_PAGE_PATH, [Reply::status(401)]);
-    let distrusting = ProxyClient::using(Settings { tls: Some(new_certificate().1), ..world.settings() });
-    for (tool, reason) in [(world.proxy(), "401"), (distrusting, "certificate")] {
-        let received = tool.get(&world.cache_path(INDEX_PAGE_PATH), &[]).await;
+    world.origin.set_replies(INDEX_PAGE_PATH, [Reply::status(401)]);
+    let distrusting =
+        ProxyClient::start_with_settings(Settings { tls: Some(new_certificate().1), ..world.proxy_settings() });
+    for (tool, reason) in [(world.start_local_proxy(), "401"), (distrusting, "certificate")] {
+        let received = tool.get(&world.proxied_origin_path(INDEX_PAGE_PATH), &[]).await;
         assert_eq!((received.status, received.header("location")), (307, &*world.origin_url(INDEX_PAGE_PATH)));
         assert!(received.header("imirror-error").contains(reason), "{:?}", received.headers);
     }

@@ -25,7 +25,7 @@ pub(in crate::tools) struct Line<'a> {
 }
 
 impl<'a> Line<'a> {
-    pub(in crate::tools) fn entry(&self) -> Option<(&'a str, &'a str)> {
+    pub(in crate::tools) fn key_and_value(&self) -> Option<(&'a str, &'a str)> {
         match self.kind {
             LineKind::Entry { key, value } => Some((key, value)),
             _ => None,
@@ -33,7 +33,8 @@ impl<'a> Line<'a> {
     }
 }
 
-/// Parses `text`, in which the first of the `separators` in a line ends the key.
+/// Splits the INI file `text` into classified lines. In each line, the first character from `separators` separates the
+/// key from the value.
 pub(in crate::tools) fn parse_ini<'a>(text: &'a str, separators: &[char]) -> Vec<Line<'a>> {
     let mut section = "";
     let classify = |text: &'a str| {

@@ -1,4 +1,4 @@
-//! Parsers for the settings of tools.
+//! Parsers for the configuration files of tools such as Docker and pip: JSON, INI, TOML and shell variables.
 
 pub(super) mod ini;
 pub(super) mod shell;

@@ -54,7 +54,7 @@ pub(in crate::tools) fn split_words(line: &str) -> Vec<String> {
 pub(in crate::tools) fn split_assignment(word: &str) -> Option<(&str, &str)> {
     let (name, value) = word.split_once('=')?;
     let name = name.trim_end();
-    (!name.is_empty() && name.chars().all(is_name_character)).then_some((name, value.trim_start()))
+    (!name.is_empty() && name.chars().all(is_variable_name_character)).then_some((name, value.trim_start()))
 }
 
 /// Replaces `$NAME` and `${NAME}`. Unknown variables and command substitutions become empty.
@@ -64,13 +64,13 @@ pub(in crate::tools) fn expand_variables(text: &str, variables: &Variables) -> S
     for part in parts {
         let (name, rest) = match part.strip_prefix(['{', '(']) {
             Some(enclosed) => enclosed.split_once(['}', ')']).unwrap_or((enclosed, "")),
-            None => part.split_at(part.find(|character| !is_name_character(character)).unwrap_or(part.len())),
+            None => part.split_at(part.find(|character| !is_variable_name_character(character)).unwrap_or(part.len())),
         };
         expanded.extend([variables.get(name).map_or("", String::as_str), rest]);
     }
     expanded
 }
 
-fn is_name_character(character: char) -> bool {
+fn is_variable_name_character(character: char) -> bool {
     character.is_ascii_alphanumeric() || character == '_'
 }

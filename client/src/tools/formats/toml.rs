@@ -16,17 +16,17 @@ pub(in crate::tools) fn parse_toml(path: &str, text: &str) -> Result<Value> {
 pub(in crate::tools) fn parse_document<'a>(path: &str, text: &'a str) -> Result<Document<&'a str>> {
     // The parser's own message would quote the line, which can contain a password.
     Document::parse(text).map_err(|error| {
-        let line = error.span().map_or(0, |span| line_index(text, span.start)) + 1;
+        let line = error.span().map_or(0, |span| line_index_of_offset(text, span.start)) + 1;
         anyhow!("{path} is not valid TOML in line {line}: {}", error.message())
     })
 }
 
 /// Returns the index of the line in which `item` starts.
 pub(in crate::tools) fn line_index_of_item(text: &str, item: &Item) -> Option<usize> {
-    item.span().map(|span| line_index(text, span.start))
+    item.span().map(|span| line_index_of_offset(text, span.start))
 }
 
-fn line_index(text: &str, offset: usize) -> usize {
+fn line_index_of_offset(text: &str, offset: usize) -> usize {
     text.bytes().take(offset).filter(|byte| *byte == b'\n').count()
 }
 

@@ -3,98 +3,116 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use super::super::journal::restore_from_journal;
 use super::*;
 
-const REMOTE: (&str, &str) = (FLATPAK_CONFIG, "[remote \"one\"]\nurl=https://example.org/\n");
-const FILES_OF_ALL_TOOLS: [(&str, &str); 6] =
-    [PODMAN, CONTAINERD, DOCKER, REMOTE, (CONFIG_TOML, "version = 2\n"), (DAEMON_JSON, "{}")];
+const FLATPAK_CONFIG_WITH_REMOTE: (&str, &str) = (FLATPAK_CONFIG, "[remote \"one\"]\nurl=https://example.org/\n");
+const FILES_OF_ALL_TOOLS: [(&str, &str); 6] = [
+    EMPTY_REGISTRIES_CONF,
+    FAKE_CONTAINERD_BINARY,
+    FAKE_DOCKERD_BINARY,
+    FLATPAK_CONFIG_WITH_REMOTE,
+    (CONTAINERD_CONFIG_PATH, "version = 2\n"),
+    (DAEMON_JSON, "{}"),
+];
 
 #[test]
 fn proxy_that_does_not_work_leaves_every_file_as_it_was() {
     for failing in ["systemctl start", "/-/health"] {
-        let machine = TestMachine::with(&FILES_OF_ALL_TOOLS);
+        let machine = TestMachine::with_files(&FILES_OF_ALL_TOOLS);
         machine.failing.borrow_mut().push(failing);
-        let before = machine.files();
+        let before = machine.snapshot_files();
         let report = machine.set_up(&[]);
         for tool in ["podman", "containerd", "docker", "flatpak"] {
-            assert_reported(&report, tool, Kind::Failed, failing);
+            assert_reported(&report, tool, ReportLineKind::Failed, failing);
         }
-        assert_eq!(machine.files(), before);
-        assert!(!machine.has("/etc/ostree") && machine.file_list.borrow().is_empty());
+        assert_eq!(machine.snapshot_files(), before);
+        assert!(!machine.path_exists("/etc/ostree") && machine.file_list.borrow().is_empty());
     }
 }
 
 #[test]
 fn tool_that_rejects_its_settings_is_restored_and_the_others_are_set_up() {
-    let machine = TestMachine::with(&FILES_OF_ALL_TOOLS);
+    let machine = TestMachine::with_files(&FILES_OF_ALL_TOOLS);
     machine.failing.borrow_mut().extend(["config dump", "HTTPS///example.org/config"]);
     let report = machine.set_up(&[]);
-    assert_reported(&report, "containerd", Kind::Failed, "did not pass its own check");
-    assert_reported(&report, "flatpak", Kind::Failed, "does not respond");
+    assert_reported(&report, "containerd", ReportLineKind::Failed, "did not pass its own check");
+    assert_reported(&report, "flatpak", ReportLineKind::Failed, "does not respond");
     assert_eq!(
-        (machine.read(CONFIG_TOML).as_str(), machine.read(FLATPAK_CONFIG).as_str()),
-        ("version = 2\n", REMOTE.1)
+        (machine.read(CONTAINERD_CONFIG_PATH).as_str(), machine.read(FLATPAK_CONFIG).as_str()),
+        ("version = 2\n", FLATPAK_CONFIG_WITH_REMOTE.1)
     );
-    assert!(!machine.has("/etc/containerd/certs.d") && machine.has(DROP_IN) && machine.has(SOCKET_UNIT));
+    assert!(
+        !machine.path_exists("/etc/containerd/certs.d")
+            && machine.path_exists(PODMAN_DROP_IN_PATH)
+            && machine.path_exists(PROXY_SOCKET_UNIT_PATH)
+    );
 }
 
 #[test]
 fn failed_second_run_keeps_the_earlier_setup() {
-    let machine = TestMachine::with(&FILES_OF_ALL_TOOLS);
+    let machine = TestMachine::with_files(&FILES_OF_ALL_TOOLS);
     machine.set_up(&[]);
-    let (files, list) = (machine.files(), machine.file_list.borrow().clone());
+    let (files, list) = (machine.snapshot_files(), machine.file_list.borrow().clone());
     machine.failing.borrow_mut().push("/-/health");
     machine.set_up(&[]);
-    assert_eq!((machine.files(), machine.file_list.borrow().clone()), (files, list));
+    assert_eq!((machine.snapshot_files(), machine.file_list.borrow().clone()), (files, list));
 }
 
 #[test]
 fn journal_restores_a_run_that_was_interrupted_after_any_change() {
-    let count = TestMachine::with(&FILES_OF_ALL_TOOLS).with_run(&[], true, |run| run.set_up().unwrap().1.changes.len());
+    let count = TestMachine::with_files(&FILES_OF_ALL_TOOLS)
+        .with_setup_run(&[], true, |run| run.set_up().unwrap().1.changes.len());
     for applied in [0, 1, count / 2, count - 1, count] {
-        let machine = TestMachine::with(&FILES_OF_ALL_TOOLS);
-        let before = machine.files();
-        let changes = machine.with_run(&[], false, |run| run.set_up().unwrap().1.changes);
+        let machine = TestMachine::with_files(&FILES_OF_ALL_TOOLS);
+        let before = machine.snapshot_files();
+        let changes = machine.with_setup_run(&[], false, |run| run.set_up().unwrap().1.changes);
         for change in &changes[applied..] {
-            machine.machine().replace(&change.path, change.before.as_ref()).unwrap();
+            machine.machine().replace_or_delete(&change.path, change.before.as_ref()).unwrap();
         }
         machine.write("/etc/docker/.daemon.json.imirror.new", "half");
         restore_from_journal(&machine.machine()).unwrap();
-        assert_eq!(machine.files(), before);
+        assert_eq!(machine.snapshot_files(), before);
     }
 }
 
 #[test]
-fn restore_keeps_a_file_edited_after_the_crash_and_its_mirror_list() {
-    let machine = TestMachine::with(&FILES_OF_ALL_TOOLS);
-    machine.with_run(&[], false, |run| run.set_up().unwrap());
-    assert_eq!(machine.path(JOURNAL_PATH).metadata().unwrap().permissions().mode() & 0o777, 0o600);
+fn rollback_keeps_a_config_edited_after_the_crash_and_the_mirror_list_it_names() {
+    let machine = TestMachine::with_files(&FILES_OF_ALL_TOOLS);
+    machine.with_setup_run(&[], false, |run| run.set_up().unwrap());
+    assert_eq!(machine.path(ROLLBACK_JOURNAL_PATH).metadata().unwrap().permissions().mode() & 0o777, 0o600);
     let edited = machine.read(FLATPAK_CONFIG) + "xa.title=One\n";
     machine.write(FLATPAK_CONFIG, &edited);
     restore_from_journal(&machine.machine()).unwrap();
     assert_eq!(machine.read(FLATPAK_CONFIG), edited);
-    assert!(machine.has("/etc/ostree/imirror/flatpak-one") && !machine.has(DROP_IN));
+    assert!(machine.path_exists("/etc/ostree/imirror/flatpak-one") && !machine.path_exists(PODMAN_DROP_IN_PATH));
 }
 
 #[test]
 fn without_a_running_systemd_a_temporary_proxy_is_tested_and_the_socket_is_enabled() {
-    let mut machine = TestMachine::with(&[PODMAN]);
+    let mut machine = TestMachine::with_files(&[EMPTY_REGISTRIES_CONF]);
     fs::remove_dir_all(machine.path("/run")).unwrap();
     machine.assert_setup_and_undo_round_trip(&[], |report| {
-        assert_reported(report, "podman", Kind::Note, "at the next boot");
+        assert_reported(report, "podman", ReportLineKind::Note, "at the next boot");
         assert_eq!(*machine.commands.borrow(), ["temporary proxy"]);
-        assert!(machine.has("/etc/systemd/system/sockets.target.wants/imirror-proxy.socket"));
+        assert!(machine.path_exists("/etc/systemd/system/sockets.target.wants/imirror-proxy.socket"));
     });
     machine.is_port_taken = true;
-    assert_reported(&machine.set_up(&[]), "podman", Kind::Failed, "another program listens on 127.0.0.1:3143");
+    assert_reported(
+        &machine.set_up(&[]),
+        "podman",
+        ReportLineKind::Failed,
+        "another program listens on 127.0.0.1:3143",
+    );
     fs::remove_dir_all(machine.path("/usr/lib/systemd")).unwrap();
-    assert_reported(&machine.set_up(&[]), "podman", Kind::Refused, "requires systemd");
-    assert!(!machine.has(DROP_IN));
+    assert_reported(&machine.set_up(&[]), "podman", ReportLineKind::Refused, "requires systemd");
+    assert!(!machine.path_exists(PODMAN_DROP_IN_PATH));
 }
 
 #[test]
 fn linked_file_is_edited_in_place_and_keeps_its_mode() {
-    let machine = TestMachine::with(&[DOCKER, ("/srv/daemon.json", "{}"), ("/etc/docker/key.json", "")]);
+    let machine =
+        TestMachine::with_files(&[FAKE_DOCKERD_BINARY, ("/srv/daemon.json", "{}"), ("/etc/docker/key.json", "")]);
     fs::set_permissions(machine.path("/srv/daemon.json"), fs::Permissions::from_mode(0o600)).unwrap();
-    // An absolute target is relative to the machine's root, not to the root of this process.
+    // An absolute link target is resolved against the test machine's root directory, not against the root of this
+    // process.
     symlink("/../srv/daemon.json", machine.path(DAEMON_JSON)).unwrap();
     machine.assert_setup_and_undo_round_trip(&[], |_| {
         assert!(machine.path(DAEMON_JSON).is_symlink() && machine.read("/srv/daemon.json").contains("3143"));
@@ -119,27 +137,31 @@ fn file_that_cannot_be_edited_is_left_alone() {
         ),
     ];
     for (create, reason) in cases {
-        let machine = TestMachine::with(&[DOCKER, ("/etc/docker/key.json", "")]);
+        let machine = TestMachine::with_files(&[FAKE_DOCKERD_BINARY, ("/etc/docker/key.json", "")]);
         create(&machine.path(DAEMON_JSON));
-        let before = machine.files();
-        assert_reported(&machine.set_up(&[]), "docker", Kind::Refused, reason);
-        assert_eq!(machine.files(), before);
+        let before = machine.snapshot_files();
+        assert_reported(&machine.set_up(&[]), "docker", ReportLineKind::Refused, reason);
+        assert_eq!(machine.snapshot_files(), before);
     }
 }
 
 #[test]
-fn removed_tool_loses_its_settings_and_the_last_undo_stops_the_proxy() {
-    let machine = TestMachine::with(&[PODMAN, DOCKER, REMOTE]);
+fn uninstalled_tool_loses_its_settings_and_undoing_the_last_tool_stops_the_proxy() {
+    let machine = TestMachine::with_files(&[EMPTY_REGISTRIES_CONF, FAKE_DOCKERD_BINARY, FLATPAK_CONFIG_WITH_REMOTE]);
     machine.set_up(&[]);
-    fs::remove_file(machine.path(DOCKER.0)).unwrap();
-    assert_reported(&machine.set_up(&[]), "docker", Kind::Refused, "no longer installed");
-    assert!(!machine.has(DAEMON_JSON));
+    fs::remove_file(machine.path(FAKE_DOCKERD_BINARY.0)).unwrap();
+    assert_reported(&machine.set_up(&[]), "docker", ReportLineKind::Refused, "no longer installed");
+    assert!(!machine.path_exists(DAEMON_JSON));
 
     machine.write("/var/cache/private/imirror-proxy/page", "");
     machine.commands.take();
     let is_stopped = || machine.commands.borrow().iter().any(|line| line.contains("stop") && line.contains(".socket"));
     machine.undo(&["podman"]);
-    assert!(!machine.has(DROP_IN) && machine.has(SOCKET_UNIT) && !is_stopped());
+    assert!(!machine.path_exists(PODMAN_DROP_IN_PATH) && machine.path_exists(PROXY_SOCKET_UNIT_PATH) && !is_stopped());
     machine.undo(&["flatpak"]);
-    assert!(!machine.has(SOCKET_UNIT) && !machine.has("/var/cache/private/imirror-proxy") && is_stopped());
+    assert!(
+        !machine.path_exists(PROXY_SOCKET_UNIT_PATH)
+            && !machine.path_exists("/var/cache/private/imirror-proxy")
+            && is_stopped()
+    );
 }

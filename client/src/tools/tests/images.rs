@@ -1,8 +1,8 @@
 use super::*;
 
-const CRI_TABLE: &str = "plugins.\"io.containerd.grpc.v1.cri\".registry";
-const CONTAINERD_HUB: &str = "/etc/containerd/certs.d/docker.io/hosts.toml";
-const DOCKER_HUB: &str = "/etc/docker/certs.d/docker.io/hosts.toml";
+const CRI_REGISTRY_TABLE_NAME: &str = "plugins.\"io.containerd.grpc.v1.cri\".registry";
+const CONTAINERD_HUB_HOSTS_TOML: &str = "/etc/containerd/certs.d/docker.io/hosts.toml";
+const DOCKERD_HUB_HOSTS_TOML: &str = "/etc/docker/certs.d/docker.io/hosts.toml";
 const DOCKER_DROP_IN: &str = "/etc/systemd/system/docker.service.d/local.conf";
 
 #[test]
@@ -23,10 +23,10 @@ fn podman_gets_no_mirror_for_a_registry_with_existing_settings() {
         ("/etc/containers/registries.d/a.yaml", "docker:\n  docker.io/a:\n    use-sigstore-attachments: true\n"),
         ("/etc/containers/certs.d/docker.io/ca.crt", "a certificate"),
     ] {
-        let machine = TestMachine::with(&[PODMAN, (path, text)]);
+        let machine = TestMachine::with_files(&[EMPTY_REGISTRIES_CONF, (path, text)]);
         machine.assert_setup_and_undo_round_trip(&[], |report| {
-            assert_reported(report, "podman", Kind::Skipped, &format!("docker.io with podman: {path}"));
-            let drop_in = machine.read(DROP_IN);
+            assert_reported(report, "podman", ReportLineKind::Skipped, &format!("docker.io with podman: {path}"));
+            let drop_in = machine.read(PODMAN_DROP_IN_PATH);
             assert!(!drop_in.contains("docker.io") && drop_in.contains("127.0.0.1:3143/ghcr.io"), "{text}");
         });
     }
@@ -39,28 +39,28 @@ fn podman_is_not_set_up_if_signatures_are_required_or_settings_are_invalid_or_co
         ("/etc/containers/registries.conf", "a = 1\n[[registry]", "not valid TOML in line 2"),
         ("/etc/containers/containers.conf", "[engine]\nenv = ['HTTPS_PROXY=http://example.org']", "sets a proxy"),
         ("/etc/profile.d/proxy.sh", "P=http://example.org; export https_proxy=\"$P\"", "sets a proxy"),
-        (DROP_IN, "# The administrator's file", "somebody else's file"),
+        (PODMAN_DROP_IN_PATH, "# The administrator's file", "somebody else's file"),
     ] {
-        let machine = TestMachine::with(&[PODMAN, (path, text)]);
-        let before = machine.files();
+        let machine = TestMachine::with_files(&[EMPTY_REGISTRIES_CONF, (path, text)]);
+        let before = machine.snapshot_files();
         let report = machine.set_up(&[]).to_string();
         assert!(report.contains(reason), "{report}");
-        assert_eq!(machine.files(), before);
+        assert_eq!(machine.snapshot_files(), before);
     }
 }
 
 #[test]
-fn registry_ban_after_the_setup_takes_effect_with_the_next_refresh() {
-    let machine = TestMachine::with(&[PODMAN, CONTAINERD]);
+fn refresh_removes_the_mirror_of_a_registry_that_was_blocked_after_the_setup() {
+    let machine = TestMachine::with_files(&[EMPTY_REGISTRIES_CONF, FAKE_CONTAINERD_BINARY]);
     machine.set_up(&[]);
     machine.file_list.borrow_mut().push_str("- /etc/containerd/certs.d/docker.io/\n");
-    machine.write(PODMAN.0, "[[registry]]\nlocation = 'docker.io'\nblocked = true");
+    machine.write(EMPTY_REGISTRIES_CONF.0, "[[registry]]\nlocation = 'docker.io'\nblocked = true");
     machine.write("/etc/containerd/certs.d/_default/hosts.toml", "[host.'https://example.org']");
     machine.refresh();
-    assert!(!machine.read(DROP_IN).contains("docker.io"));
-    assert!(!machine.has("/etc/containerd/certs.d/docker.io"));
+    assert!(!machine.read(PODMAN_DROP_IN_PATH).contains("docker.io"));
+    assert!(!machine.path_exists("/etc/containerd/certs.d/docker.io"));
     machine.undo(&[]);
-    let config = machine.read(CONFIG_TOML);
+    let config = machine.read(CONTAINERD_CONFIG_PATH);
     assert!(
         config.contains("config_path") && !config.contains("imirror"),
         "the administrator's mirror needs it: {config}"
@@ -74,21 +74,23 @@ fn containerd_gets_config_path_in_any_layout_and_undo_restores_the_bytes() {
         "# only a comment\n".to_owned(),
         "version = 2".to_owned(),
         "version = 3\r\n[plugins]\r\n".to_owned(),
-        format!("version = 2\n[{CRI_TABLE}]\n  [{CRI_TABLE}.configs.\"example.org\".auth]\n    password = \"pw\"\n"),
-        format!("version = 2\n[{CRI_TABLE}.configs.\"example.org\".auth]\n    password = \"pw\"\n"),
         format!(
-            "version = 2\n  [{CRI_TABLE}] # comment\n    config_path = ''\n\n    \
-             [{CRI_TABLE}.mirrors]\n[other]\na = 1\n"
+            "version = 2\n[{CRI_REGISTRY_TABLE_NAME}]\n  [{CRI_REGISTRY_TABLE_NAME}.configs.\"example.org\".auth]\n    password = \"pw\"\n"
+        ),
+        format!("version = 2\n[{CRI_REGISTRY_TABLE_NAME}.configs.\"example.org\".auth]\n    password = \"pw\"\n"),
+        format!(
+            "version = 2\n  [{CRI_REGISTRY_TABLE_NAME}] # comment\n    config_path = ''\n\n    \
+             [{CRI_REGISTRY_TABLE_NAME}.mirrors]\n[other]\na = 1\n"
         ),
     ];
     for text in texts.iter().map(Some).chain([None]) {
-        let machine = TestMachine::with(&[CONTAINERD]);
-        text.inspect(|text| machine.write(CONFIG_TOML, text));
+        let machine = TestMachine::with_files(&[FAKE_CONTAINERD_BINARY]);
+        text.inspect(|text| machine.write(CONTAINERD_CONFIG_PATH, text));
         machine.assert_setup_and_undo_round_trip(&[], |report| {
-            assert_reported(report, "containerd", Kind::Cached, "images of docker.io");
-            assert_reported(report, "containerd", Kind::Note, "Restart containerd");
-            assert!(machine.has(CONTAINERD_HUB));
-            let config = machine.read(CONFIG_TOML);
+            assert_reported(report, "containerd", ReportLineKind::Cached, "images of docker.io");
+            assert_reported(report, "containerd", ReportLineKind::Note, "Restart containerd");
+            assert!(machine.path_exists(CONTAINERD_HUB_HOSTS_TOML));
+            let config = machine.read(CONTAINERD_CONFIG_PATH);
             assert_eq!(config.contains("cri.v1.images"), config.contains("version = 3"), "{config}");
         });
     }
@@ -96,27 +98,39 @@ fn containerd_gets_config_path_in_any_layout_and_undo_restores_the_bytes() {
 
 #[test]
 fn containerd_setup_honours_a_custom_config_file_and_config_path() {
-    let machine = TestMachine::with(&[
-        CONTAINERD,
+    let machine = TestMachine::with_files(&[
+        FAKE_CONTAINERD_BINARY,
         ("/usr/lib/systemd/system/containerd.service", "[Service]\nExecStart=/usr/bin/containerd \\\n  -c /srv/c.toml"),
-        ("/srv/c.toml", &format!("version = 2\n\n[{CRI_TABLE}]\n  config_path = \"/srv/hosts\"\n")),
+        ("/srv/c.toml", &format!("version = 2\n\n[{CRI_REGISTRY_TABLE_NAME}]\n  config_path = \"/srv/hosts\"\n")),
     ]);
     machine.assert_setup_and_undo_round_trip(&[], |_| {
-        assert!(machine.has("/srv/hosts/quay.io/hosts.toml") && !machine.has(CONFIG_TOML))
+        assert!(machine.path_exists("/srv/hosts/quay.io/hosts.toml") && !machine.path_exists(CONTAINERD_CONFIG_PATH))
     });
 }
 
 #[test]
 fn containerd_is_not_set_up_if_config_path_conflicts_with_its_settings() {
-    let mirrors = format!("version = 2\n[{CRI_TABLE}.mirrors.\"docker.io\"]\nendpoint = []");
-    let configured = format!("version = 2\n[{CRI_TABLE}]\nconfig_path = '/etc/containerd/certs.d'");
+    let mirrors = format!("version = 2\n[{CRI_REGISTRY_TABLE_NAME}.mirrors.\"docker.io\"]\nendpoint = []");
+    let configured = format!("version = 2\n[{CRI_REGISTRY_TABLE_NAME}]\nconfig_path = '/etc/containerd/certs.d'");
     let proxy = "[Service]\nEnvironment=\"A=b\" \"HTTPS_PROXY=http://example.org\"";
     for (text, other_file, reason) in [
         (mirrors.as_str(), None, "sets registry.mirrors"),
-        (&format!("version = 2\n[{CRI_TABLE}.configs.a.tls]\ninsecure_skip_verify = true"), None, "sets TLS options"),
+        (
+            &format!("version = 2\n[{CRI_REGISTRY_TABLE_NAME}.configs.a.tls]\ninsecure_skip_verify = true"),
+            None,
+            "sets TLS options",
+        ),
         ("version = 2\nimports = ['d/*.toml']", Some(("/etc/containerd/d/a.toml", mirrors.as_str())), "d/a.toml sets"),
-        (&format!("version = 2\n{CRI_TABLE} = {{ config_path = '' }}"), None, "inline or with dotted keys"),
-        (&format!("version = 2\n[{CRI_TABLE}]\nconfig_path = '/a:/b'"), None, "not a single absolute path"),
+        (
+            &format!("version = 2\n{CRI_REGISTRY_TABLE_NAME} = {{ config_path = '' }}"),
+            None,
+            "inline or with dotted keys",
+        ),
+        (
+            &format!("version = 2\n[{CRI_REGISTRY_TABLE_NAME}]\nconfig_path = '/a:/b'"),
+            None,
+            "not a single absolute path",
+        ),
         ("[plugins.cri]\nsandbox_image = 'a'", None, "format of version 1"),
         ("disabled_plugins = ['cri']", None, "disables the CRI plugin"),
         ("version = ", None, "not valid TOML"),
@@ -124,33 +138,40 @@ fn containerd_is_not_set_up_if_config_path_conflicts_with_its_settings() {
         (&configured, Some(("/etc/containerd/certs.d/_default/hosts.toml", "a")), "_default/hosts.toml has other"),
         ("version = 2", Some(("/etc/systemd/system/containerd.service.d/proxy.conf", proxy)), "sets a proxy"),
     ] {
-        let machine = TestMachine::with(&[CONTAINERD, (CONFIG_TOML, text), other_file.unwrap_or(CONTAINERD)]);
-        let before = machine.files();
+        let machine = TestMachine::with_files(&[
+            FAKE_CONTAINERD_BINARY,
+            (CONTAINERD_CONFIG_PATH, text),
+            other_file.unwrap_or(FAKE_CONTAINERD_BINARY),
+        ]);
+        let before = machine.snapshot_files();
         let report = machine.set_up(&[]).to_string();
         assert!(report.contains(reason), "{report}");
-        assert_eq!(machine.files(), before);
+        assert_eq!(machine.snapshot_files(), before);
     }
 }
 
 #[test]
 fn undo_keeps_a_table_header_under_which_the_administrator_has_added_a_key() {
-    let machine = TestMachine::with(&[CONTAINERD]);
+    let machine = TestMachine::with_files(&[FAKE_CONTAINERD_BINARY]);
     machine.set_up(&[]);
-    machine.write(CONFIG_TOML, &(machine.read(CONFIG_TOML) + "  other = 1\n"));
+    machine.write(CONTAINERD_CONFIG_PATH, &(machine.read(CONTAINERD_CONFIG_PATH) + "  other = 1\n"));
     machine.undo(&[]);
-    assert_eq!(machine.read(CONFIG_TOML), format!("version = 2\n[{CRI_TABLE}]\n  other = 1\n"));
+    assert_eq!(
+        machine.read(CONTAINERD_CONFIG_PATH),
+        format!("version = 2\n[{CRI_REGISTRY_TABLE_NAME}]\n  other = 1\n")
+    );
 }
 
 #[test]
 fn docker_gets_a_mirror_in_any_layout_and_undo_restores_the_bytes() {
     let texts = ["", "\n", "{}", "{ }\n", "{ \"a\": 1 }\n", "{\n\t\"a\": {\"b\": []}\n}", "\n{\"a\":1}"];
     for text in texts.into_iter().map(Some).chain([None]) {
-        let machine = TestMachine::with(&[DOCKER]);
+        let machine = TestMachine::with_files(&[FAKE_DOCKERD_BINARY]);
         text.inspect(|text| machine.write(DAEMON_JSON, text));
         machine.assert_setup_and_undo_round_trip(&[], |_| {
             let settings: serde_json::Value = serde_json::from_str(&machine.read(DAEMON_JSON)).unwrap();
             assert_eq!(settings["registry-mirrors"], serde_json::json!(["http://127.0.0.1:3143"]));
-            assert!(machine.has(DOCKER_HUB));
+            assert!(machine.path_exists(DOCKERD_HUB_HOSTS_TOML));
         });
     }
 }
@@ -161,7 +182,7 @@ fn undo_finds_the_docker_mirror_in_a_reformatted_file() {
         ("{\"a\": 1,\n \"registry-mirrors\": [\n  \"http://127.0.0.1:3143\"\n ]\n}", serde_json::json!({"a": 1})),
         (r#"{"registry-mirrors": ["http://127.0.0.1:3143", "b"]}"#, serde_json::json!({"registry-mirrors": ["b"]})),
     ] {
-        let machine = TestMachine::with(&[DOCKER]);
+        let machine = TestMachine::with_files(&[FAKE_DOCKERD_BINARY]);
         machine.set_up(&[]);
         machine.write(DAEMON_JSON, edited);
         machine.undo(&[]);
@@ -180,11 +201,15 @@ fn docker_hub_is_left_alone_if_docker_has_a_mirror_anywhere() {
         (DOCKER_DROP_IN, "[Service]\nExecStart=\nExecStart=/bin/sh -c 'exec dockerd --registry-mirror=a'"),
         ("/etc/default/docker", "# Options\nDOCKER_OPTS=\"--debug\n  --registry-mirror=https://example.org\"\n"),
     ] {
-        let machine = TestMachine::with(&[DOCKER, ("/lib/systemd/system/docker.service", unit), file]);
+        let machine =
+            TestMachine::with_files(&[FAKE_DOCKERD_BINARY, ("/lib/systemd/system/docker.service", unit), file]);
         machine.assert_setup_and_undo_round_trip(&[], |report| {
-            assert_reported(report, "docker", Kind::Skipped, "docker.io with docker");
-            assert!(!machine.has(DOCKER_HUB) && machine.has("/etc/docker/certs.d/ghcr.io/hosts.toml"));
-            assert!(!report.texts("docker", Kind::Changed).contains(&DAEMON_JSON));
+            assert_reported(report, "docker", ReportLineKind::Skipped, "docker.io with docker");
+            assert!(
+                !machine.path_exists(DOCKERD_HUB_HOSTS_TOML)
+                    && machine.path_exists("/etc/docker/certs.d/ghcr.io/hosts.toml")
+            );
+            assert!(!report.line_texts("docker", ReportLineKind::Changed).contains(&DAEMON_JSON));
         });
     }
 }
@@ -197,19 +222,21 @@ fn docker_is_not_set_up_with_invalid_json_its_own_proxy_or_unknown_flags() {
         (DAEMON_JSON, r#"{"proxies": {"https-proxy": "http://example.org"}}"#, "sets a proxy"),
         (DOCKER_DROP_IN, "[Service]\nExecStart=/usr/local/bin/start-engine", "its flags are unknown"),
     ] {
-        let machine = TestMachine::with(&[DOCKER, (path, text)]);
-        let before = machine.files();
-        assert_reported(&machine.set_up(&[]), "docker", Kind::Refused, reason);
-        assert_eq!(machine.files(), before);
+        let machine = TestMachine::with_files(&[FAKE_DOCKERD_BINARY, (path, text)]);
+        let before = machine.snapshot_files();
+        assert_reported(&machine.set_up(&[]), "docker", ReportLineKind::Refused, reason);
+        assert_eq!(machine.snapshot_files(), before);
     }
 }
 
 #[test]
 fn docker_is_set_up_if_its_proxy_matches_etc_environment() {
-    let machine = TestMachine::with(&[
-        DOCKER,
+    let machine = TestMachine::with_files(&[
+        FAKE_DOCKERD_BINARY,
         ("/etc/environment", "https_proxy=\"http://example.org:3128/\"\n"),
         (DOCKER_DROP_IN, "[Service]\nEnvironment=HTTPS_PROXY=http://example.org:3128"),
     ]);
-    machine.assert_setup_and_undo_round_trip(&[], |report| assert_reported(report, "docker", Kind::Cached, "images"));
+    machine.assert_setup_and_undo_round_trip(&[], |report| {
+        assert_reported(report, "docker", ReportLineKind::Cached, "images")
+    });
 }

@@ -1,10 +1,11 @@
 use super::*;
 
-const GO: (&str, &str) = ("/usr/local/go/bin/go", "");
-const GO_DEFAULTS: &str = "/usr/local/go/go.env";
-const GO_PROFILE: &str = "/usr/local/lib/imirror/settings/go.sh";
-const PIXI: (&str, &str) = ("/usr/local/bin/pixi", "see https://conda.org/x, identifierhttps://conda.example.orgcould");
-const CONDA: [(&str, &str); 3] = [
+const FAKE_GO_BINARY: (&str, &str) = ("/usr/local/go/bin/go", "");
+const GO_ENV_PATH: &str = "/usr/local/go/go.env";
+const GO_LOGIN_SCRIPT_PATH: &str = "/usr/local/lib/imirror/settings/go.sh";
+const FAKE_PIXI_BINARY: (&str, &str) =
+    ("/usr/local/bin/pixi", "see https://conda.org/x, identifierhttps://conda.example.orgcould");
+const FAKE_CONDA_INSTALLATION: [(&str, &str); 3] = [
     ("/opt/conda/bin/conda", ""),
     ("/opt/conda/lib/python3.12/site-packages/conda/plugins/types.py", "class ChannelAuthBase(A):"),
     (
@@ -16,26 +17,26 @@ const CONDA: [(&str, &str); 3] = [
 #[test]
 fn go_default_servers_are_read_from_go_env_or_from_the_go_source() {
     for defaults in [
-        (GO_DEFAULTS, "GOPROXY=https://go.example.org,direct\nGOSUMDB=sum.example.org+key\n"),
+        (GO_ENV_PATH, "GOPROXY=https://go.example.org,direct\nGOSUMDB=sum.example.org+key\n"),
         (
             "/usr/local/go/src/cmd/go/internal/cfg/cfg.go",
             "envOr(\"GOPROXY\", \"https://go.example.org,direct\")\nenvOr(\"GOSUMDB\", \"sum.example.org\")",
         ),
     ] {
-        let machine = TestMachine::with(&[GO, defaults]);
+        let machine = TestMachine::with_files(&[FAKE_GO_BINARY, defaults]);
         machine.assert_setup_and_undo_round_trip(&[], |_| {
             let proxies = "http://127.0.0.1:3143/go/sum.example.org/go.example.org|https://go.example.org,direct";
-            assert!(machine.read(GO_PROFILE).contains(proxies));
+            assert!(machine.read(GO_LOGIN_SCRIPT_PATH).contains(proxies));
         });
     }
 }
 
 #[test]
 fn conda_and_pixi_are_set_up_for_the_public_channels_only() {
-    let machine = TestMachine::with(&[&CONDA[..], &[PIXI]].concat());
+    let machine = TestMachine::with_files(&[&FAKE_CONDA_INSTALLATION[..], &[FAKE_PIXI_BINARY]].concat());
     machine.assert_setup_and_undo_round_trip(&[], |report| {
-        assert_reported(report, "conda", Kind::Note, "A conda in a home directory is not covered");
-        assert!(machine.has("/opt/conda/lib/python3.12/site-packages/imirror.pth"));
+        assert_reported(report, "conda", ReportLineKind::Note, "A conda in a home directory is not covered");
+        assert!(machine.path_exists("/opt/conda/lib/python3.12/site-packages/imirror.pth"));
         for path in ["/etc/conda/condarc.d/imirror.yml", "/etc/pixi/config.toml"] {
             let settings = machine.read(path);
             assert!(settings.contains("https://conda.example.org/bioconda") && settings.lines().count() == 4, "{path}");
@@ -45,39 +46,42 @@ fn conda_and_pixi_are_set_up_for_the_public_channels_only() {
 
 #[test]
 fn conda_in_a_home_directory_is_not_changed_but_its_owner_can_add_the_plugin() {
-    let machine = TestMachine::with(&[]);
-    CONDA.iter().for_each(|(path, text)| machine.write(&path.replace("/opt/", "/home/user/"), text));
+    let machine = TestMachine::with_files(&[]);
+    FAKE_CONDA_INSTALLATION.iter().for_each(|(path, text)| machine.write(&path.replace("/opt/", "/home/user/"), text));
     let report = machine.set_up(&[]);
-    assert_reported(&report, "conda", Kind::Note, "not covered");
+    assert_reported(&report, "conda", ReportLineKind::Note, "not covered");
     assert!(
-        report.texts("conda", Kind::Cached).is_empty() && machine.has("/usr/local/lib/imirror/conda/imirror_conda.py")
+        report.line_texts("conda", ReportLineKind::Cached).is_empty()
+            && machine.path_exists("/usr/local/lib/imirror/conda/imirror_conda.py")
     );
-    assert!(!machine.has("/home/user/conda/lib/python3.12/site-packages/imirror.pth"));
+    assert!(!machine.path_exists("/home/user/conda/lib/python3.12/site-packages/imirror.pth"));
 }
 
 #[test]
 fn huggingface_is_set_up_only_on_request_and_gets_its_own_port() {
-    let machine = TestMachine::with(&[("/usr/local/bin/hf", "")]);
-    assert_reported(&machine.set_up(&[]), "huggingface", Kind::Note, "has no fallback");
-    assert!(!machine.has(SOCKET_UNIT));
+    let machine = TestMachine::with_files(&[("/usr/local/bin/hf", "")]);
+    assert_reported(&machine.set_up(&[]), "huggingface", ReportLineKind::Note, "has no fallback");
+    assert!(!machine.path_exists(PROXY_SOCKET_UNIT_PATH));
     machine.assert_setup_and_undo_round_trip(&["huggingface"], |_| {
-        assert!(machine.read(SOCKET_UNIT).contains("ListenStream=127.0.0.1:3143\nListenStream=127.0.0.1:3144\n"));
+        assert!(
+            machine.read(PROXY_SOCKET_UNIT_PATH).contains("ListenStream=127.0.0.1:3143\nListenStream=127.0.0.1:3144\n")
+        );
     });
 }
 
 #[test]
-fn tool_with_a_configured_server_is_left_alone() {
+fn tool_with_a_custom_package_server_is_not_set_up() {
     for (tool, setting, reason) in [
-        ("go", (GO_DEFAULTS, "GOPROXY=direct\nGOSUMDB=off\n"), "GOPROXY=direct"),
+        ("go", (GO_ENV_PATH, "GOPROXY=direct\nGOSUMDB=off\n"), "GOPROXY=direct"),
         ("go", ("/etc/environment", "GOPROXY=https://example.org"), "sets GOPROXY"),
         ("pixi", ("/etc/pixi/config.toml", "[mirrors]\n"), "has other settings"),
         ("conda", ("/opt/conda/bin/conda", ""), "too old"),
         ("huggingface", ("/etc/profile.d/hub.sh", "export HF_ENDPOINT=https://example.org"), "sets HF_ENDPOINT"),
         ("huggingface", ("/etc/environment", "http_proxy=http://example.org"), "no_proxy"),
     ] {
-        let machine = TestMachine::with(&[GO, PIXI, setting]);
-        let before = machine.files();
-        assert_reported(&machine.set_up(&[tool]), tool, Kind::Refused, reason);
-        assert_eq!(machine.files(), before);
+        let machine = TestMachine::with_files(&[FAKE_GO_BINARY, FAKE_PIXI_BINARY, setting]);
+        let before = machine.snapshot_files();
+        assert_reported(&machine.set_up(&[tool]), tool, ReportLineKind::Refused, reason);
+        assert_eq!(machine.snapshot_files(), before);
     }
 }

@@ -17,43 +17,44 @@ use tempfile::TempDir;
 
 use super::host::{Host, HttpResponse, RunningProxy};
 use super::inventory::InstalledFiles;
-use super::journal::JOURNAL_PATH;
+use super::journal::ROLLBACK_JOURNAL_PATH;
 use super::machine::Machine;
-use super::refresh::refresh_tools;
-use super::report::{Kind, Report};
+use super::refresh::regenerate_files_of_all_tools;
+use super::report::{ReportLineKind, SetupReport};
 use super::setup::SetupRun;
-use super::{PROXY_ADDRESS, TOOLS};
+use super::{PROXY_ADDRESS, SUPPORTED_TOOLS};
 
-const PIP_SOURCE: (&str, &str) = (
+const PIP_INDEX_SOURCE_FILE: (&str, &str) = (
     "/usr/lib/python3/dist-packages/pip/_internal/models/index.py",
     "import os\nPyPI = PackageIndex(\n    'https://index.example.org/', file_storage_domain='files.example.org'\n)\n",
 );
-const PIP: (&str, &str) = ("/usr/bin/pip3", "");
-const PODMAN: (&str, &str) = ("/etc/containers/registries.conf", "");
-const CONTAINERD: (&str, &str) = ("/usr/bin/containerd", "");
-const DOCKER: (&str, &str) = ("/usr/bin/dockerd", "");
+const FAKE_PIP_BINARY: (&str, &str) = ("/usr/bin/pip3", "");
+const EMPTY_REGISTRIES_CONF: (&str, &str) = ("/etc/containers/registries.conf", "");
+const FAKE_CONTAINERD_BINARY: (&str, &str) = ("/usr/bin/containerd", "");
+const FAKE_DOCKERD_BINARY: (&str, &str) = ("/usr/bin/dockerd", "");
 
-const DROP_IN: &str = "/etc/containers/registries.conf.d/50-imirror.conf";
-const CONFIG_TOML: &str = "/etc/containerd/config.toml";
+const PODMAN_DROP_IN_PATH: &str = "/etc/containers/registries.conf.d/50-imirror.conf";
+const CONTAINERD_CONFIG_PATH: &str = "/etc/containerd/config.toml";
 const DAEMON_JSON: &str = "/etc/docker/daemon.json";
 const FLATPAK_CONFIG: &str = "/var/lib/flatpak/repo/config";
-const SOCKET_UNIT: &str = "/etc/systemd/system/imirror-proxy.socket";
+const PROXY_SOCKET_UNIT_PATH: &str = "/etc/systemd/system/imirror-proxy.socket";
 
-/// A machine in a directory. It also does the setup script's part: it keeps the list of files and deletes the journal.
+/// A simulated machine whose root file system is a temporary directory. After each run, it also updates the list of
+/// installed files and deletes the rollback journal, as the setup script would.
 struct TestMachine {
     root: TempDir,
     file_list: RefCell<String>,
     commands: RefCell<Vec<String>>,
     /// Commands and URLs that contain one of these texts fail.
     failing: RefCell<Vec<&'static str>>,
-    /// The bodies of upstream URLs.
+    /// The response body that the simulated network returns for each URL.
     pages: RefCell<BTreeMap<&'static str, &'static str>>,
     is_port_taken: bool,
 }
 
 impl TestMachine {
     /// Creates a machine with a running systemd and the given files.
-    fn with(files: &[(&str, &str)]) -> Self {
+    fn with_files(files: &[(&str, &str)]) -> Self {
         let machine = Self {
             root: TempDir::new().unwrap(),
             file_list: RefCell::default(),
@@ -85,17 +86,17 @@ impl TestMachine {
         fs::read_to_string(self.path(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
     }
 
-    fn has(&self, path: &str) -> bool {
+    fn path_exists(&self, path: &str) -> bool {
         self.path(path).symlink_metadata().is_ok()
     }
 
     /// Returns the text or the link target of every file.
-    fn files(&self) -> BTreeMap<PathBuf, String> {
-        fn collect(directory: &Path, files: &mut BTreeMap<PathBuf, String>) {
+    fn snapshot_files(&self) -> BTreeMap<PathBuf, String> {
+        fn collect_files(directory: &Path, files: &mut BTreeMap<PathBuf, String>) {
             for path in fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()) {
                 match fs::read_link(&path) {
                     Ok(target) => drop(files.insert(path, format!("link to {}", target.display()))),
-                    Err(_) if path.is_dir() => collect(&path, files),
+                    Err(_) if path.is_dir() => collect_files(&path, files),
                     Err(_) => {
                         drop(files.insert(path.clone(), String::from_utf8_lossy(&fs::read(path).unwrap()).into()))
                     }
@@ -103,59 +104,66 @@ impl TestMachine {
             }
         }
         let mut files = BTreeMap::new();
-        collect(self.root.path(), &mut files);
+        collect_files(self.root.path(), &mut files);
         files
     }
 
-    fn with_run<T>(&self, named: &[&str], is_dry_run: bool, action: impl FnOnce(&SetupRun) -> T) -> T {
+    fn with_setup_run<T>(&self, named: &[&str], is_dry_run: bool, action: impl FnOnce(&SetupRun) -> T) -> T {
         let named: Vec<String> = named.iter().map(|name| (*name).to_owned()).collect();
         let inventory = InstalledFiles::parse(&self.file_list.borrow());
         action(&SetupRun { machine: &self.machine(), inventory: &inventory, named: &named, is_dry_run })
     }
 
-    fn commit_run(&self, report: Report) -> Report {
-        let _ = fs::remove_file(self.path(JOURNAL_PATH));
-        let lines = TOOLS.iter().flat_map(|tool| {
-            report.texts(tool.name(), Kind::File).into_iter().map(|path| format!("{} {path}\n", tool.name()))
+    fn record_files_and_delete_journal(&self, report: SetupReport) -> SetupReport {
+        let _ = fs::remove_file(self.path(ROLLBACK_JOURNAL_PATH));
+        let lines = SUPPORTED_TOOLS.iter().flat_map(|tool| {
+            report
+                .line_texts(tool.name(), ReportLineKind::File)
+                .into_iter()
+                .map(|path| format!("{} {path}\n", tool.name()))
         });
         self.file_list.replace(lines.collect());
         report
     }
 
-    fn set_up(&self, named: &[&str]) -> Report {
-        self.commit_run(self.with_run(named, false, |run| run.set_up().unwrap().0))
+    fn set_up(&self, named: &[&str]) -> SetupReport {
+        self.record_files_and_delete_journal(self.with_setup_run(named, false, |run| run.set_up().unwrap().0))
     }
 
-    fn undo(&self, named: &[&str]) -> Report {
-        self.commit_run(self.with_run(named, false, |run| run.undo().unwrap().0))
+    fn undo(&self, named: &[&str]) -> SetupReport {
+        self.record_files_and_delete_journal(self.with_setup_run(named, false, |run| run.undo().unwrap().0))
     }
 
     fn refresh(&self) {
-        let errors = refresh_tools(&self.machine(), &InstalledFiles::parse(&self.file_list.borrow()));
+        let errors = regenerate_files_of_all_tools(&self.machine(), &InstalledFiles::parse(&self.file_list.borrow()));
         assert!(errors.is_empty(), "{errors:?}");
     }
 
     /// Sets the machine up, and checks that a dry run predicts the changes, that a second run changes nothing, and that
     /// an undo restores every file. `inspect` runs while the machine is set up.
-    fn assert_setup_and_undo_round_trip(&self, named: &[&str], inspect: impl FnOnce(&Report)) {
-        let before = self.files();
-        let predicted = self.with_run(named, true, |run| run.set_up().unwrap().0);
-        assert_eq!(self.files(), before);
+    fn assert_setup_and_undo_round_trip(&self, named: &[&str], inspect: impl FnOnce(&SetupReport)) {
+        let before = self.snapshot_files();
+        let predicted = self.with_setup_run(named, true, |run| run.set_up().unwrap().0);
+        assert_eq!(self.snapshot_files(), before);
         let report = self.set_up(named);
-        for tool in TOOLS.iter().map(|tool| tool.name()) {
-            assert_eq!(report.texts(tool, Kind::Changed), predicted.texts(tool, Kind::Changed), "{report}");
+        for tool in SUPPORTED_TOOLS.iter().map(|tool| tool.name()) {
+            assert_eq!(
+                report.line_texts(tool, ReportLineKind::Changed),
+                predicted.line_texts(tool, ReportLineKind::Changed),
+                "{report}"
+            );
         }
         inspect(&report);
-        let after = self.files();
+        let after = self.snapshot_files();
         let again = self.set_up(named).to_string();
         self.refresh();
         assert!(!again.contains(" changed "), "{again}");
-        assert_eq!(self.files(), after);
+        assert_eq!(self.snapshot_files(), after);
         self.undo(&[]);
-        assert_eq!(self.files(), before);
+        assert_eq!(self.snapshot_files(), before);
     }
 
-    fn fail_if_simulated(&self, subject: &str) -> Result<()> {
+    fn fail_if_failure_is_injected(&self, subject: &str) -> Result<()> {
         match self.failing.borrow().iter().find(|text| subject.contains(**text)) {
             Some(text) => bail!("simulated failure of {text}"),
             None => Ok(()),
@@ -167,7 +175,7 @@ impl Host for TestMachine {
     fn run(&self, command: &[&str]) -> Result<String> {
         let line = command.join(" ");
         self.commands.borrow_mut().push(line.clone());
-        self.fail_if_simulated(&line)?;
+        self.fail_if_failure_is_injected(&line)?;
         Ok(match command {
             ["systemctl", "show", "--property=Version"] => "Version=252\n".to_owned(),
             [_, "--config", path, "config", "dump"] => self.machine().read_lossy(path)?,
@@ -176,7 +184,7 @@ impl Host for TestMachine {
     }
 
     fn get(&self, url: &str) -> Result<HttpResponse> {
-        self.fail_if_simulated(url)?;
+        self.fail_if_failure_is_injected(url)?;
         let is_foreign_server = self.is_port_taken && url.contains(PROXY_ADDRESS);
         let body = match self.pages.borrow().get(url) {
             Some(page) => page,
@@ -198,13 +206,13 @@ impl Host for TestMachine {
 
 /// Asserts that one of the report's lines of this kind contains `expected`.
 #[track_caller]
-fn assert_reported(report: &Report, tool: &str, kind: Kind, expected: &str) {
-    assert!(report.texts(tool, kind).iter().any(|text| text.contains(expected)), "no {expected:?} in:\n{report}");
+fn assert_reported(report: &SetupReport, tool: &str, kind: ReportLineKind, expected: &str) {
+    assert!(report.line_texts(tool, kind).iter().any(|text| text.contains(expected)), "no {expected:?} in:\n{report}");
 }
 
 #[test]
 fn setup_script_has_a_line_for_every_tool() {
     let lines = crate::scripts::setup_script().lines().filter_map(|line| line.strip_prefix("add_tool "));
     let names: Vec<&str> = lines.filter_map(|line| line.split(' ').next()).collect();
-    assert_eq!(names, TOOLS.iter().map(|tool| tool.name()).collect::<Vec<_>>());
+    assert_eq!(names, SUPPORTED_TOOLS.iter().map(|tool| tool.name()).collect::<Vec<_>>());
 }

@@ -4,7 +4,7 @@ const MIRROR_LIST_PATH: &str = "/etc/ostree/imirror/flatpak-one";
 const CONFIG_WITH_ONE_REMOTE: &str =
     "[core]\nrepo_version=1\n\n[remote \"one\"]\nurl=https://one.example.org/repo/\nxa.title=One";
 
-fn servers(machine: &TestMachine, list: &str) -> Vec<String> {
+fn read_mirror_list_urls(machine: &TestMachine, list: &str) -> Vec<String> {
     machine.read(list).lines().filter(|line| !line.starts_with('#')).map(str::to_owned).collect()
 }
 
@@ -18,13 +18,13 @@ fn only_public_https_remotes_without_connection_settings_get_a_mirror_list() {
 [remote \"local\"]\nurl=https://example.org/\ncontenturl=http://mirror.example.org/
 [remote \"cdn\"]\nurl=https://example.org/\ncontenturl = https://cdn.example.org
 [remote \"one\"]\nbranches=a;";
-    let machine = TestMachine::with(&[(FLATPAK_CONFIG, &format!("{CONFIG_WITH_ONE_REMOTE}{others}"))]);
+    let machine = TestMachine::with_files(&[(FLATPAK_CONFIG, &format!("{CONFIG_WITH_ONE_REMOTE}{others}"))]);
     machine.assert_setup_and_undo_round_trip(&[], |report| {
-        assert_eq!(report.texts("flatpak", Kind::Cached), ["cdn", "one"]);
-        assert_eq!(report.texts("flatpak", Kind::Skipped).len(), 4, "{report}");
+        assert_eq!(report.line_texts("flatpak", ReportLineKind::Cached), ["cdn", "one"]);
+        assert_eq!(report.line_texts("flatpak", ReportLineKind::Skipped).len(), 4, "{report}");
         assert!(!report.to_string().contains("password"));
         let expected = ["http://127.0.0.1:3143/HTTPS///cdn.example.org", "https://cdn.example.org"];
-        assert_eq!(servers(&machine, "/etc/ostree/imirror/flatpak-cdn"), expected);
+        assert_eq!(read_mirror_list_urls(&machine, "/etc/ostree/imirror/flatpak-cdn"), expected);
         assert_eq!(
             machine.read(FLATPAK_CONFIG).matches("\ncontenturl=mirrorlist=file:///etc/ostree/imirror/").count(),
             2
@@ -34,12 +34,12 @@ fn only_public_https_remotes_without_connection_settings_get_a_mirror_list() {
 
 #[test]
 fn refresh_updates_mirror_list_to_new_remote_url_and_omits_proxy_if_uncacheable() {
-    let machine = TestMachine::with(&[(FLATPAK_CONFIG, CONFIG_WITH_ONE_REMOTE)]);
+    let machine = TestMachine::with_files(&[(FLATPAK_CONFIG, CONFIG_WITH_ONE_REMOTE)]);
     machine.set_up(&[]);
     let config = machine.read(FLATPAK_CONFIG);
     fs::remove_file(machine.path(FLATPAK_CONFIG)).unwrap();
     machine.refresh();
-    assert!(machine.has(MIRROR_LIST_PATH), "the remote's file can come back");
+    assert!(machine.path_exists(MIRROR_LIST_PATH), "the remote's file can come back");
     for (url, expected) in [
         (
             "https://new.example.org/",
@@ -50,37 +50,37 @@ fn refresh_updates_mirror_list_to_new_remote_url_and_omits_proxy_if_uncacheable(
     ] {
         machine.write(FLATPAK_CONFIG, &config.replace("https://one.example.org/repo/", url));
         machine.refresh();
-        assert_eq!(servers(&machine, MIRROR_LIST_PATH), expected);
+        assert_eq!(read_mirror_list_urls(&machine, MIRROR_LIST_PATH), expected);
     }
     machine.set_up(&[]);
-    assert!(!machine.read(FLATPAK_CONFIG).contains("contenturl") && !machine.has(MIRROR_LIST_PATH));
+    assert!(!machine.read(FLATPAK_CONFIG).contains("contenturl") && !machine.path_exists(MIRROR_LIST_PATH));
 }
 
 #[test]
 fn upstream_mirror_list_is_reused_by_a_setup_and_renewed_by_a_refresh() {
     let (url, list) = ("https://example.org/list", "/etc/ostree/imirror/ostree-os");
     let config = format!("[remote \"os\"]\nurl=https://example.org\ncontenturl=mirrorlist={url}\n");
-    let machine = TestMachine::with(&[("/etc/ostree/remotes.d/os.conf", &config)]);
+    let machine = TestMachine::with_files(&[("/etc/ostree/remotes.d/os.conf", &config)]);
     machine.pages.borrow_mut().insert(url, "<html>\n");
-    assert_reported(&machine.set_up(&[]), "ostree", Kind::Skipped, "lists no https:// server");
+    assert_reported(&machine.set_up(&[]), "ostree", ReportLineKind::Skipped, "lists no https:// server");
 
     machine.pages.borrow_mut().insert(url, "# comment\nhttps://a.example.org\n");
     machine.set_up(&[]);
     machine.pages.borrow_mut().insert(url, "https://b.example.org\n");
     machine.set_up(&[]);
-    assert_eq!(servers(&machine, list)[1..], ["https://a.example.org", "https://example.org"]);
+    assert_eq!(read_mirror_list_urls(&machine, list)[1..], ["https://a.example.org", "https://example.org"]);
     machine.refresh();
-    assert_eq!(servers(&machine, list)[1], "https://b.example.org");
+    assert_eq!(read_mirror_list_urls(&machine, list)[1], "https://b.example.org");
     machine.failing.borrow_mut().push(url);
     machine.refresh();
-    assert_eq!(servers(&machine, list)[1], "https://b.example.org");
+    assert_eq!(read_mirror_list_urls(&machine, list)[1], "https://b.example.org");
     machine.undo(&[]);
     assert_eq!(machine.read("/etc/ostree/remotes.d/os.conf"), config);
 }
 
 #[test]
 fn undo_keeps_a_contenturl_that_the_administrator_has_set_since() {
-    let machine = TestMachine::with(&[(
+    let machine = TestMachine::with_files(&[(
         FLATPAK_CONFIG,
         &format!("{CONFIG_WITH_ONE_REMOTE}\ncontenturl=https://a.example.org\n"),
     )]);

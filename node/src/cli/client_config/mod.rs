@@ -1,6 +1,6 @@
 //! Implements `imirror client-config`. With `--apply`, it configures the package manager of this machine, or of another
-//! root directory, to try the nodes first and fall back to upstream. `--undo` reverts that. Both run the same setup
-//! script that nodes serve to clients.
+//! root directory, to try the imirror nodes first and fall back to upstream. `--undo` reverts that. Both run the same
+//! setup script that nodes serve to clients.
 
 use std::fs::File;
 use std::io::{Seek, Write};
@@ -14,7 +14,7 @@ use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::{UsageError, local_node_address, running_node_addresses, write_stdout};
 use crate::config::LoadedConfig;
-use crate::family::{ClientTool, clients};
+use crate::family::{PackageManagerInfo, package_managers};
 use crate::server::setup;
 
 #[derive(Debug, Args)]
@@ -41,26 +41,27 @@ pub(super) struct ClientConfigArgs {
 }
 
 /// Returns the clap parser for the name of a package manager.
-pub(super) fn package_manager_parser() -> impl TypedValueParser<Value = &'static ClientTool> {
-    let find = |name: String| clients().find(|client| client.name == name).ok_or("unsupported package manager");
-    PossibleValuesParser::new(clients().map(|client| client.name)).try_map(find)
+pub(super) fn package_manager_parser() -> impl TypedValueParser<Value = &'static PackageManagerInfo> {
+    let find =
+        |name: String| package_managers().find(|client| client.name == name).ok_or("unsupported package manager");
+    PossibleValuesParser::new(package_managers().map(|client| client.name)).try_map(find)
 }
 
 impl ClientConfigArgs {
-    /// Returns whether `--apply` or `--undo` was given. The result is the same with `--dry-run`.
-    fn modifies_system(&self) -> bool {
+    /// Returns whether `--apply` or `--undo` was given, with or without `--dry-run`.
+    fn has_apply_or_undo(&self) -> bool {
         self.apply || self.undo
     }
 
     /// Returns the first `--node` argument as a validated `HOST:PORT`, if there is one.
-    pub(super) fn first_node(&self) -> Result<Option<String>, UsageError> {
+    pub(super) fn first_node_argument(&self) -> Result<Option<String>, UsageError> {
         self.node.first().map(|node| normalise_node_address(node)).transpose().map_err(UsageError)
     }
 
     /// Rejects flags that have no effect without `--apply` or `--undo`.
     fn check_flag_combination(&self) -> Result<(), UsageError> {
         let has_apply_only_flags = self.dry_run || !self.base.is_empty() || self.root != Path::new("/");
-        match self.modifies_system() || !has_apply_only_flags {
+        match self.has_apply_or_undo() || !has_apply_only_flags {
             true => Ok(()),
             false => Err(UsageError("--dry-run, --root and --base require --apply or --undo".into())),
         }
@@ -69,13 +70,14 @@ impl ClientConfigArgs {
 
 /// Runs `imirror client-config`, which prints the package manager's settings, or applies or reverts them.
 pub(super) fn dispatch(
-    client: &ClientTool,
+    client: &PackageManagerInfo,
     options: &ClientConfigArgs,
     load: impl Fn() -> anyhow::Result<LoadedConfig>,
 ) -> anyhow::Result<ExitCode> {
     options.check_flag_combination()?;
-    if !options.modifies_system() {
-        let node = options.first_node()?.map_or_else(|| load().map(|loaded| local_node_address(&loaded)), Ok)?;
+    if !options.has_apply_or_undo() {
+        let node =
+            options.first_node_argument()?.map_or_else(|| load().map(|loaded| local_node_address(&loaded)), Ok)?;
         write_stdout(&setup::manual_setup_instructions(client, &node))?;
         return Ok(ExitCode::SUCCESS);
     }
@@ -90,11 +92,11 @@ pub(super) fn dispatch(
     Ok(ExitCode::from(code.unwrap_or(1)))
 }
 
-/// Builds the command that runs the client setup script. The shell reads the script from an in-memory file instead of a
-/// pipe, so that the script can save a copy of itself on the client. `--binary` makes the script install the running
+/// Builds the command that runs the client setup script. The script saves a copy of itself on the client, so the shell
+/// gets it as an in-memory file, which unlike a pipe can be read twice. `--binary` makes the script install the running
 /// imirror binary instead of downloading a binary.
 fn setup_script_command(
-    client: &ClientTool,
+    client: &PackageManagerInfo,
     options: &ClientConfigArgs,
     site_nodes: &[String],
 ) -> anyhow::Result<Command> {

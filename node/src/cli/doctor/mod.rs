@@ -20,7 +20,7 @@ use crate::os::clock::Clock;
 use crate::os::disk::{self, DiskSpace};
 use crate::repository::signature;
 use crate::server::front::CentralProxyClient;
-use crate::upstream::{ListenAddress, Upstreams};
+use crate::upstream::{ListenAddress, UpstreamClient};
 
 /// The lowest open file limit that `imirror doctor` accepts without a warning. This many descriptors cover the upstream
 /// connections and the files being served, with some headroom.
@@ -30,9 +30,9 @@ const RECOMMENDED_OPEN_FILES_MIN: u64 = 16 * 1024;
 const UDP_BUFFER_BYTES_MIN: u64 = 4 << 20;
 
 /// The maximum number of other nodes that `imirror doctor` probes over UDP.
-const PROBED_NODES_MAX: usize = 8;
-/// How long a UDP or TCP probe waits for a response.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+const UDP_PROBED_NODES_MAX: usize = 8;
+/// How long `imirror doctor` waits for another node or a name server to respond.
+const NETWORK_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const UDP_PROBE_ATTEMPTS: usize = 2;
 
 /// How long `imirror doctor` waits for the parent proxy to respond.
@@ -66,13 +66,14 @@ impl Finding {
     }
 }
 
-/// Runs all checks of `imirror doctor`. The findings are in the order in which a starting node needs the checked
-/// resources.
+/// Runs all checks of `imirror doctor`. The findings are ordered like the steps of a node's startup, beginning with the
+/// directories.
 pub(super) fn run_checks(config: &Config) -> Vec<Finding> {
     let is_running = UnixStream::connect(&config.socket).is_ok();
     let servers = parse_name_servers(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default());
     let silent: Vec<String> = servers.iter().filter(|server| !responds_to_dns_query(server)).cloned().collect();
-    let is_service = Path::new(install::UNIT_PATH).exists() && config.socket == Path::new(control::SERVICE_SOCKET);
+    let is_service =
+        Path::new(install::SYSTEMD_UNIT_PATH).exists() && config.socket == Path::new(control::SERVICE_CONTROL_SOCKET);
     let dir = |subject, path| {
         let of_service = if is_service { service::service_write_access_problem(subject, path) } else { None };
         of_service.unwrap_or_else(|| check_dir_is_writable(subject, path))
@@ -81,11 +82,11 @@ pub(super) fn run_checks(config: &Config) -> Vec<Finding> {
         warn_if_mmap_unsupported(dir("cache folder", &config.cache_dir), &config.cache_dir),
         dir("state folder", &config.state_dir),
         check_disk_space(nearest_existing_dir(&config.cache_dir).and_then(|dir| disk::disk_space(dir).ok())),
-        check_port(config, is_running),
+        check_listen_port(config, is_running),
         check_open_file_limit(rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum),
-        check_clock(Clock::system().now().unix_seconds()),
-        check_ca_roots(),
-        check_dns(config, &servers, &silent),
+        check_system_date(Clock::system().now().unix_seconds()),
+        check_ca_certificates(),
+        name_servers_finding(config, &servers, &silent),
         check_parent_proxy(config),
         check_udp_buffers(
             std::fs::read_to_string("/proc/sys/net/core/rmem_max").unwrap_or_default().trim().parse().ok(),
@@ -100,7 +101,9 @@ pub(super) fn run_checks(config: &Config) -> Vec<Finding> {
     } else if is_service {
         findings.insert(0, stopped_service_finding());
     }
-    findings.extend(config.repos.iter().filter_map(|(name, repo)| Some(check_keyring(name, repo.keyring.as_deref()?))));
+    findings.extend(
+        config.repos.iter().filter_map(|(name, repo)| Some(check_repository_keyring(name, repo.keyring.as_deref()?))),
+    );
     findings
 }
 
@@ -109,16 +112,17 @@ pub(super) fn run_checks(config: &Config) -> Vec<Finding> {
 fn stopped_service_finding() -> Finding {
     let advice =
         "Start the service with `systemctl start imirror`, or run `journalctl -u imirror` to see why it stopped.";
-    warn("service", "the imirror service is installed but not running", advice)
+    warning_finding("service", "the imirror service is installed but not running", advice)
 }
 
-fn check_keyring(name: &str, path: &Path) -> Finding {
+fn check_repository_keyring(name: &str, path: &Path) -> Finding {
     match signature::check_verification_works(path) {
-        Ok(()) => ok("keyring", format!("{} can verify the signatures of {name}", path.display())),
-        Err(why) => fail(
+        Ok(()) => ok_finding("keyring", format!("{} can verify the signatures of {name}", path.display())),
+        Err(why) => failure_finding(
             "keyring",
             format!("{name}: {why}"),
-            "Correct `keyring` or install gpgv. Until then, the node serves no new metadata for this repository.",
+            "Correct `keyring` in this repository's [repos.NAME] section, or install gpgv. Until then, the node \
+             serves no new metadata for this repository.",
         ),
     }
 }
@@ -143,15 +147,15 @@ pub(super) fn format_findings(findings: &[Finding]) -> String {
     lines.collect()
 }
 
-fn ok(subject: &'static str, found: impl Into<String>) -> Finding {
+fn ok_finding(subject: &'static str, found: impl Into<String>) -> Finding {
     Finding { what: subject, verdict: Verdict::Ok, found: found.into(), advice: "" }
 }
 
-fn warn(subject: &'static str, found: impl Into<String>, advice: &'static str) -> Finding {
+fn warning_finding(subject: &'static str, found: impl Into<String>, advice: &'static str) -> Finding {
     Finding { what: subject, verdict: Verdict::Warn, found: found.into(), advice }
 }
 
-fn fail(subject: &'static str, found: impl Into<String>, advice: &'static str) -> Finding {
+fn failure_finding(subject: &'static str, found: impl Into<String>, advice: &'static str) -> Finding {
     Finding { what: subject, verdict: Verdict::Fail, found: found.into(), advice }
 }
 
@@ -165,22 +169,24 @@ fn check_dir_is_writable(subject: &'static str, path: &Path) -> Finding {
     let advice =
         "Make the directory writable for the user that runs imirror, or set another directory in the configuration.";
     if path.exists() && !path.is_dir() {
-        return fail(subject, format!("{shown} is not a directory"), advice);
+        return failure_finding(subject, format!("{shown} is not a directory"), advice);
     }
     if let Err(error) = path.try_exists() {
-        return fail(subject, format!("cannot access {shown}: {error}"), advice);
+        return failure_finding(subject, format!("cannot access {shown}: {error}"), advice);
     }
     let Some(nearest) = nearest_existing_dir(path) else { return missing_dir_finding(subject, path) };
     let writable = rustix::fs::access(nearest, rustix::fs::Access::WRITE_OK | rustix::fs::Access::EXEC_OK);
     match writable {
-        Ok(()) if nearest == path => ok(subject, format!("{shown} is writable")),
-        Ok(()) if Some(nearest) == path.parent() => ok(subject, format!("{shown} will be created")),
+        Ok(()) if nearest == path => ok_finding(subject, format!("{shown} is writable")),
+        Ok(()) if Some(nearest) == path.parent() => ok_finding(subject, format!("{shown} will be created")),
         Ok(()) => {
             let advice = "If the directory belongs on a separate disk, is that disk mounted? Otherwise the node \
                 creates the directory when it starts.";
-            warn(subject, format!("the directory {shown} is missing"), advice)
+            warning_finding(subject, format!("the directory {shown} is missing"), advice)
         }
-        Err(error) if nearest == path => fail(subject, format!("this user cannot write to {shown}: {error}"), advice),
+        Err(error) if nearest == path => {
+            failure_finding(subject, format!("this user cannot write to {shown}: {error}"), advice)
+        }
         Err(_) => missing_dir_finding(subject, path),
     }
 }
@@ -190,11 +196,15 @@ fn check_dir_is_writable(subject: &'static str, path: &Path) -> Finding {
 fn missing_dir_finding(subject: &'static str, path: &Path) -> Finding {
     let advice =
         "Is the disk mounted? If it is, create this directory and make it writable for the user that runs imirror.";
-    fail(subject, format!("the directory {} is missing, and the node cannot create it", path.display()), advice)
+    failure_finding(
+        subject,
+        format!("the directory {} is missing, and the node cannot create it", path.display()),
+        advice,
+    )
 }
 
-/// Turns the passed check of the cache directory into a warning if its file system does not support `mmap`, because the
-/// node then serves files more slowly.
+/// Takes the finding `dir` for the cache directory. If that check passed but the file system does not support `mmap`,
+/// returns a warning instead, because the node then serves files more slowly.
 fn warn_if_mmap_unsupported(dir: Finding, path: &Path) -> Finding {
     if dir.verdict != Verdict::Ok || !disk::supports_mmap(path).is_ok_and(|maps| !maps) {
         return dir;
@@ -203,40 +213,42 @@ fn warn_if_mmap_unsupported(dir: Finding, path: &Path) -> Finding {
         "{} is on a file system that does not support memory-mapped files, so serving files takes more CPU time",
         path.display()
     );
-    warn(dir.what, found, "Set `cache_dir` to a directory on a local disk if the node is too slow.")
+    warning_finding(dir.what, found, "Set `cache_dir` to a directory on a local disk if the node is too slow.")
 }
 
 fn check_disk_space(space: Option<DiskSpace>) -> Finding {
     let advice = "Free some disk space, or move `cache_dir` to a larger file system. The node always leaves 5% free.";
     match space {
-        None => fail(
+        None => failure_finding(
             "room",
             "cannot determine the free space in the cache directory",
             "Fix the problem reported for the cache directory first.",
         ),
-        Some(space) if space.free > 2 * space.reserved_bytes() => {
-            ok("room", format!("{} free", format_bytes(space.free)))
+        Some(space) if space.free > 2 * space.bytes_to_keep_free() => {
+            ok_finding("room", format!("{} free", format_bytes(space.free)))
         }
-        Some(space) if space.free > space.reserved_bytes() => {
-            warn("room", format!("only {} free", format_bytes(space.free)), advice)
+        Some(space) if space.free > space.bytes_to_keep_free() => {
+            warning_finding("room", format!("only {} free", format_bytes(space.free)), advice)
         }
-        Some(space) => {
-            fail("room", format!("{} free: the node cannot cache new files", format_bytes(space.free)), advice)
-        }
+        Some(space) => failure_finding(
+            "room",
+            format!("{} free: the node cannot cache new files", format_bytes(space.free)),
+            advice,
+        ),
     }
 }
 
-pub(super) fn check_port(config: &Config, is_running: bool) -> Finding {
+pub(super) fn check_listen_port(config: &Config, is_running: bool) -> Finding {
     let listen = config.listen;
     if is_running {
-        return ok("port", format!("a node is running and listening on {listen}"));
+        return ok_finding("port", format!("a node is running and listening on {listen}"));
     }
     match TcpListener::bind(listen) {
-        Ok(_) => ok("port", format!("{listen} is free")),
+        Ok(_) => ok_finding("port", format!("{listen} is free")),
         Err(error) => {
             let advice = "Stop the program that uses this port, which may be another imirror or apt-cacher-ng, or \
                 set `listen` to another address.";
-            fail("port", format!("{listen}: {error}"), advice)
+            failure_finding("port", format!("{listen}: {error}"), advice)
         }
     }
 }
@@ -246,29 +258,29 @@ fn check_open_file_limit(most: Option<u64>) -> Finding {
         Some(most) if most < RECOMMENDED_OPEN_FILES_MIN => {
             let advice =
                 "Set LimitNOFILE=65536 in the systemd unit, or run `ulimit -n 65536` before starting the node.";
-            warn(
+            warning_finding(
                 "open files",
                 format!("the limit of {most} open files is too low for a large number of clients"),
                 advice,
             )
         }
-        Some(most) => ok("open files", format!("at most {most}")),
-        None => ok("open files", "no limit"),
+        Some(most) => ok_finding("open files", format!("at most {most}")),
+        None => ok_finding("open files", "no limit"),
     }
 }
 
-fn check_clock(now_seconds: u64) -> Finding {
+fn check_system_date(now_seconds: u64) -> Finding {
     if now_seconds >= PLAUSIBLE_UNIX_TIME_MIN {
-        return ok("clock", "the date is plausible");
+        return ok_finding("clock", "the date is plausible");
     }
-    fail(
+    failure_finding(
         "clock",
         "the system date is in the past, so TLS certificates appear invalid",
         "Set the clock: `timedatectl set-ntp true`.",
     )
 }
 
-fn check_ca_roots() -> Finding {
+fn check_ca_certificates() -> Finding {
     let found = rustls_native_certs::load_native_certs();
     ca_certificates_finding(found.certs.len(), found.errors.first().map(ToString::to_string))
 }
@@ -278,24 +290,24 @@ fn ca_certificates_finding(count: usize, error: Option<String>) -> Finding {
         0 => {
             let advice = "Install the ca-certificates package, or set SSL_CERT_FILE.";
             let why = error.map(|error| format!(" ({error})")).unwrap_or_default();
-            fail("CA certificates", format!("none found{why}, so HTTPS downloads will fail"), advice)
+            failure_finding("CA certificates", format!("none found{why}, so HTTPS downloads will fail"), advice)
         }
-        count => ok("CA certificates", format!("{count} found")),
+        count => ok_finding("CA certificates", format!("{count} found")),
     }
 }
 
 /// Builds the finding for the name servers in `/etc/resolv.conf`. `silent` lists the name servers that did not respond.
-fn check_dns(config: &Config, servers: &[String], silent: &[String]) -> Finding {
+fn name_servers_finding(config: &Config, servers: &[String], silent: &[String]) -> Finding {
     match (servers, silent, &config.upstream.proxy) {
         ([], _, None) => {
             let advice = "Add a name server to /etc/resolv.conf, or set `[upstream] proxy` so that the parent proxy resolves names.";
-            warn("name servers", "none in /etc/resolv.conf, so mirror host names may not resolve", advice)
+            warning_finding("name servers", "none in /etc/resolv.conf, so mirror host names may not resolve", advice)
         }
-        ([], _, Some(_)) => ok("name servers", "not needed because the parent proxy resolves names"),
-        (_, [], _) => ok("name servers", format!("{} configured", servers.len())),
+        ([], _, Some(_)) => ok_finding("name servers", "not needed because the parent proxy resolves names"),
+        (_, [], _) => ok_finding("name servers", format!("{} configured", servers.len())),
         _ => {
             let advice = "Start the name server, or put a working one in /etc/resolv.conf. Until then, DNS lookups are slow or fail.";
-            warn("name servers", format!("no response from {}", silent.join(", ")), advice)
+            warning_finding("name servers", format!("no response from {}", silent.join(", ")), advice)
         }
     }
 }
@@ -309,18 +321,20 @@ fn parse_name_servers(resolv_conf: &str) -> Vec<String> {
 /// Returns whether a name server responds to a query for the root NS records (RFC 1035, section 4.1), which every
 /// resolver knows.
 fn responds_to_dns_query(server: &str) -> bool {
-    const DNS_QUERY: [u8; 17] = [0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1];
+    const ROOT_NS_QUERY_PACKET: [u8; 17] = [0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1];
     let addresses = (server, 53).to_socket_addrs();
-    addresses.is_ok_and(|mut addresses| addresses.any(|address| responds_over_udp(address, &DNS_QUERY)))
+    addresses.is_ok_and(|mut addresses| addresses.any(|address| responds_over_udp(address, &ROOT_NS_QUERY_PACKET)))
 }
 
 /// Checks that the parent proxy accepts requests. The check uses the same HTTP client as the node, so it covers TLS
 /// too.
 fn check_parent_proxy(config: &Config) -> Finding {
-    let Some(proxy) = &config.upstream.proxy else { return ok("parent proxy", "none configured") };
-    match run_probe_blocking(async { upstream_client(config).probe_parent(proxy, PARENT_PROXY_TIMEOUT).await }) {
-        Ok(()) => ok("parent proxy", format!("{}:{} accepts requests from this node", proxy.host, proxy.port)),
-        Err(why) => fail(
+    let Some(proxy) = &config.upstream.proxy else { return ok_finding("parent proxy", "none configured") };
+    match block_on_proxy_probe(async {
+        upstream_http_client(config).probe_parent_proxy(proxy, PARENT_PROXY_TIMEOUT).await
+    }) {
+        Ok(()) => ok_finding("parent proxy", format!("{}:{} accepts requests from this node", proxy.host, proxy.port)),
+        Err(why) => failure_finding(
             "parent proxy",
             why,
             "All downloads go through this proxy. Check `[upstream] proxy` or the http_proxy variable.",
@@ -332,15 +346,15 @@ fn check_parent_proxy(config: &Config) -> Finding {
 /// this node forwards to it.
 fn check_central_proxy(config: &Config) -> Option<Finding> {
     let address = config.central_proxy.address.as_ref()?;
-    let result = run_probe_blocking(async {
-        match CentralProxyClient::new(&config.central_proxy, upstream_client(config)) {
-            Some(central) => central.check().await,
+    let result = block_on_proxy_probe(async {
+        match CentralProxyClient::new(&config.central_proxy, upstream_http_client(config)) {
+            Some(central) => central.check_reachable_and_accepts_node().await,
             None => Ok(()),
         }
     });
     Some(match result {
-        Ok(()) => ok("central proxy", format!("{address} accepts this node")),
-        Err(why) => fail(
+        Ok(()) => ok_finding("central proxy", format!("{address} accepts this node")),
+        Err(why) => failure_finding(
             "central proxy",
             why,
             "Check `[central_proxy] address` and that proxy's access rules. Until this is \
@@ -349,12 +363,12 @@ fn check_central_proxy(config: &Config) -> Option<Finding> {
     })
 }
 
-fn upstream_client(config: &Config) -> Upstreams {
+fn upstream_http_client(config: &Config) -> UpstreamClient {
     let own = ListenAddress { port: config.listen.port(), addresses: Vec::new() };
-    Upstreams::new(&config.upstream, own, Clock::system())
+    UpstreamClient::new(&config.upstream, own, Clock::system())
 }
 
-fn run_probe_blocking(probe: impl Future<Output = Result<(), Fault>>) -> Result<(), String> {
+fn block_on_proxy_probe(probe: impl Future<Output = Result<(), Fault>>) -> Result<(), String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| error.to_string())?;
     let result = runtime.block_on(probe);
@@ -365,45 +379,55 @@ fn run_probe_blocking(probe: impl Future<Output = Result<(), Fault>>) -> Result<
 
 fn check_udp_buffers(most: Option<u64>) -> Finding {
     match most {
-        Some(most) if most >= UDP_BUFFER_BYTES_MIN => ok("UDP buffers", format!("up to {}", format_bytes(most))),
+        Some(most) if most >= UDP_BUFFER_BYTES_MIN => {
+            ok_finding("UDP buffers", format!("up to {}", format_bytes(most)))
+        }
         Some(most) => {
             let advice =
                 "If the site has several nodes, run `sysctl -w net.core.rmem_max=8388608 net.core.wmem_max=8388608`.";
-            warn("UDP buffers", format!("at most {}, which slows transfers between nodes", format_bytes(most)), advice)
+            warning_finding(
+                "UDP buffers",
+                format!("at most {}, which slows transfers between nodes", format_bytes(most)),
+                advice,
+            )
         }
-        None => warn("UDP buffers", "cannot read the maximum buffer size", "Check `sysctl net.core.rmem_max`."),
+        None => {
+            warning_finding("UDP buffers", "cannot read the maximum buffer size", "Check `sysctl net.core.rmem_max`.")
+        }
     }
 }
 
-/// Returns the addresses of other nodes: those in `[site] seeds`, followed by those that the node has saved in its
-/// `peers` file.
+/// Returns the addresses of other nodes: those in `[site] seeds`, followed by those of earlier peers, which the node
+/// has saved in the file `peers` in its state directory.
 fn known_node_addresses(config: &Config) -> Vec<SocketAddr> {
     let met = std::fs::read_to_string(config.state_dir.join("peers")).unwrap_or_default();
     let named = config.site.seeds.iter().map(String::as_str).chain(met.lines());
-    named.filter_map(|name| name.to_socket_addrs().ok()?.next()).take(PROBED_NODES_MAX).collect()
+    named.filter_map(|name| name.to_socket_addrs().ok()?.next()).take(UDP_PROBED_NODES_MAX).collect()
 }
 
 /// Checks that other nodes respond over UDP. Nodes communicate over QUIC, so a firewall that allows only TCP lets
 /// clients through but cuts the nodes off from each other.
 fn check_udp_to_nodes(others: &[SocketAddr]) -> Finding {
-    let by_tcp = |other: &&SocketAddr| TcpStream::connect_timeout(other, PROBE_TIMEOUT).is_ok();
+    let by_tcp = |other: &&SocketAddr| TcpStream::connect_timeout(other, NETWORK_PROBE_TIMEOUT).is_ok();
     let (heard, silent): (Vec<_>, Vec<_>) =
         others.iter().partition(|other| responds_over_udp(**other, &quic_probe_packet()));
     match silent.into_iter().find(by_tcp) {
         Some(other) => {
-            let advice = "Allow UDP on that node's port in both directions in the firewall. Until then, the nodes \
+            let advice = "Allow UDP to and from that address and port in the firewall. Until then, the nodes \
                 cannot share their caches.";
-            warn("UDP to nodes", format!("{other} responds over TCP but not over UDP"), advice)
+            warning_finding("UDP to nodes", format!("{other} responds over TCP but not over UDP"), advice)
         }
-        None if others.is_empty() => ok("UDP to nodes", "no other node known"),
+        None if others.is_empty() => ok_finding("UDP to nodes", "no other node known"),
         None if heard.is_empty() => {
             let advice = "Start the other nodes. If they were removed permanently, delete the file `peers` in the state \
              directory, or correct `[site] seeds`.";
-            let found =
-                format!("none of {} known addresses responds, so the nodes cannot share their caches", others.len());
-            warn("UDP to nodes", found, advice)
+            let found = format!(
+                "none of {} known node addresses responds, so the nodes cannot share their caches",
+                others.len()
+            );
+            warning_finding("UDP to nodes", found, advice)
         }
-        None => ok("UDP to nodes", format!("{} of {} known addresses respond", heard.len(), others.len())),
+        None => ok_finding("UDP to nodes", format!("{} of {} known addresses respond", heard.len(), others.len())),
     }
 }
 
@@ -411,8 +435,8 @@ fn check_udp_to_nodes(others: &[SocketAddr]) -> Finding {
 /// responds to the packet with an immediate rejection, and does not treat it as an attempt to join the site. A packet
 /// with an unknown QUIC version would not work as a probe, because nodes ignore such packets.
 fn quic_probe_packet() -> [u8; 1200] {
-    // The packet has a long header, version 1, connection IDs of four and eight bytes, no token, and the payload
-    // length.
+    // The QUIC long header consists of the packet type, version 1, connection IDs of four and eight bytes, an empty
+    // token, and the payload length.
     let mut packet = [0; 1200];
     packet[..6].copy_from_slice(&[0xc0, 0, 0, 0, 1, 4]);
     packet[10] = 8;
@@ -425,7 +449,7 @@ fn responds_over_udp(other: SocketAddr, packet: &[u8]) -> bool {
         let any: SocketAddr = if other.is_ipv4() { ([0; 4], 0).into() } else { ([0u16; 8], 0).into() };
         let socket = UdpSocket::bind(any)?;
         socket.connect(other)?;
-        socket.set_read_timeout(Some(PROBE_TIMEOUT))?;
+        socket.set_read_timeout(Some(NETWORK_PROBE_TIMEOUT))?;
         for _ in 0..UDP_PROBE_ATTEMPTS {
             socket.send(packet)?;
             if socket.recv(&mut [0; 1500]).is_ok() {
@@ -470,11 +494,11 @@ mod tests {
         let config = test_config(&[("listen", &listen), ("upstream.proxy", &format!("http://{closed}"))]);
         let direct = test_config(&[]);
         let problems = [
-            check_port(&config, false),
+            check_listen_port(&config, false),
             check_parent_proxy(&config),
             check_disk_space(Some(DiskSpace { total: 100 << 30, free: 1 << 20 })),
             check_disk_space(None),
-            check_clock(0),
+            check_system_date(0),
             ca_certificates_finding(0, None),
         ];
         for finding in &problems {
@@ -486,8 +510,8 @@ mod tests {
         assert_eq!(servers, ["192.0.2.2", "::1"]);
         let doubts = [
             check_open_file_limit(Some(1024)),
-            check_dns(&direct, &[], &[]),
-            check_dns(&direct, &servers, &servers[1..]),
+            name_servers_finding(&direct, &[], &[]),
+            name_servers_finding(&direct, &servers, &servers[1..]),
             check_udp_buffers(Some(212_992)),
             check_udp_buffers(None),
             check_udp_to_nodes(&silent),
@@ -499,13 +523,13 @@ mod tests {
         }
         assert!(!has_no_failed_check(&problems) && has_no_failed_check(&doubts));
         let fine = [
-            check_port(&config, true),
+            check_listen_port(&config, true),
             check_parent_proxy(&direct),
             check_disk_space(Some(DiskSpace { total: 100 << 30, free: 50 << 30 })),
-            check_clock(PLAUSIBLE_UNIX_TIME_MIN),
+            check_system_date(PLAUSIBLE_UNIX_TIME_MIN),
             check_open_file_limit(Some(65_536)),
-            check_dns(&config, &[], &[]),
-            check_dns(&direct, &servers, &[]),
+            name_servers_finding(&config, &[], &[]),
+            name_servers_finding(&direct, &servers, &[]),
             check_udp_buffers(Some(8 << 20)),
             check_udp_to_nodes(&[]),
         ];
@@ -517,7 +541,7 @@ mod tests {
     #[test]
     fn findings_are_formatted_with_verdict_and_advice() {
         let findings =
-            [ok("clock", "the date is plausible"), ca_certificates_finding(0, Some("cannot be read".into()))];
+            [ok_finding("clock", "the date is plausible"), ca_certificates_finding(0, Some("cannot be read".into()))];
         insta::assert_snapshot!(format_findings(&findings), @r##"
 ok    clock           the date is plausible
 FAIL  CA certificates none found (cannot be read), so HTTPS downloads will fail

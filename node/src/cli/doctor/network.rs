@@ -4,14 +4,15 @@ use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use super::{Finding, ok, warn};
+use super::{Finding, ok_finding, warning_finding};
 use crate::cluster::discovery;
 use crate::config::Config;
 
 /// The group and port of multicast DNS (RFC 6762, section 3).
 const MDNS_ADDRESS: (Ipv4Addr, u16) = (Ipv4Addr::new(224, 0, 0, 251), 5353);
 
-/// Checks that multicast discovery can work. Sends one empty query, which triggers no responses.
+/// Checks that multicast discovery can work. As a test, sends one mDNS query without questions, to which no host
+/// responds.
 pub(super) fn check_multicast(config: &Config) -> Finding {
     if !config.site.mdns {
         return multicast_finding(None, config.site.seeds.len());
@@ -36,17 +37,21 @@ fn send_empty_mdns_query() -> std::io::Result<()> {
 fn multicast_finding(tried: Option<Result<String, String>>, seeds: usize) -> Finding {
     let advice = "If the site has several nodes, add the address of another node to `[site] seeds`.";
     match (tried, seeds) {
-        (Some(Ok(links)), _) => ok("multicast", format!("works on {links}")),
-        (Some(Err(why)), 0) => warn("multicast", format!("{why}, so nodes cannot discover each other"), advice),
-        (Some(Err(why)), _) => ok("multicast", format!("{why}; the node uses `[site] seeds` instead")),
-        (None, 0) => warn("multicast", "disabled and no seeds are set, so nodes cannot discover each other", advice),
-        (None, _) => ok("multicast", "disabled; the node uses `[site] seeds` instead"),
+        (Some(Ok(links)), _) => ok_finding("multicast", format!("works on {links}")),
+        (Some(Err(why)), 0) => {
+            warning_finding("multicast", format!("{why}, so nodes cannot discover each other"), advice)
+        }
+        (Some(Err(why)), _) => ok_finding("multicast", format!("{why}; the node uses `[site] seeds` instead")),
+        (None, 0) => {
+            warning_finding("multicast", "disabled and no seeds are set, so nodes cannot discover each other", advice)
+        }
+        (None, _) => ok_finding("multicast", "disabled; the node uses `[site] seeds` instead"),
     }
 }
 
 /// The kind of firewall that filters incoming packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Firewall {
+enum DetectedFirewall {
     None,
     Firewalld,
     Ufw,
@@ -62,21 +67,21 @@ pub(super) fn check_firewall(config: &Config) -> Finding {
     firewall_finding(detect_firewall(), config.listen, config.central_proxy.listen)
 }
 
-fn detect_firewall() -> Firewall {
+fn detect_firewall() -> DetectedFirewall {
     if command_succeeds("firewall-cmd", &["--state"]) {
-        return Firewall::Firewalld;
+        return DetectedFirewall::Firewalld;
     }
     if std::fs::read_to_string(Path::new("/etc/ufw/ufw.conf")).is_ok_and(|text| ufw_is_enabled(&text)) {
-        return Firewall::Ufw;
+        return DetectedFirewall::Ufw;
     }
     match Command::new("nft").args(["list", "chains"]).stdin(Stdio::null()).output() {
-        Ok(output) if output.status.success() && drops_input_by_default(&String::from_utf8_lossy(&output.stdout)) => {
-            Firewall::Rules
+        Ok(output) if output.status.success() && nft_input_policy_is_drop(&String::from_utf8_lossy(&output.stdout)) => {
+            DetectedFirewall::Rules
         }
-        Ok(output) if output.status.success() => Firewall::None,
-        Ok(_) => Firewall::Hidden,
+        Ok(output) if output.status.success() => DetectedFirewall::None,
+        Ok(_) => DetectedFirewall::Hidden,
         // If `nft` is not installed, there are probably no firewall rules.
-        Err(_) => Firewall::None,
+        Err(_) => DetectedFirewall::None,
     }
 }
 
@@ -90,35 +95,35 @@ fn ufw_is_enabled(conf: &str) -> bool {
 }
 
 /// Returns whether the output of `nft list chains` contains an input chain with a drop policy.
-fn drops_input_by_default(chains: &str) -> bool {
+fn nft_input_policy_is_drop(chains: &str) -> bool {
     chains.lines().any(|line| line.contains("hook input") && line.contains("policy drop"))
 }
 
-/// Builds the finding for the firewall, which lists the ports that must be open. `front` is the address on which the
-/// node accepts clients of the central proxy.
-fn firewall_finding(found: Firewall, listen: SocketAddr, front: Option<SocketAddr>) -> Finding {
+/// Builds the finding for the firewall, which lists the ports that must be open. `front` is `[central_proxy] listen`,
+/// the extra address on which the node accepts clients in place of an existing proxy such as Squid.
+fn firewall_finding(found: DetectedFirewall, listen: SocketAddr, front: Option<SocketAddr>) -> Finding {
     let front =
         front.map(|front| format!(", {}/tcp for clients of the central proxy", front.port())).unwrap_or_default();
     let ports = format!("{port}/tcp for clients{front}, {port}/udp and 5353/udp for other nodes", port = listen.port());
     match found {
-        _ if listen.ip().is_loopback() => ok("firewall", "not relevant: the node serves this machine only"),
-        Firewall::None => ok("firewall", "no firewall drops incoming packets by default"),
-        Firewall::Firewalld => warn(
+        _ if listen.ip().is_loopback() => ok_finding("firewall", "not relevant: the node serves this machine only"),
+        DetectedFirewall::None => ok_finding("firewall", "no firewall drops incoming packets by default"),
+        DetectedFirewall::Firewalld => warning_finding(
             "firewall",
             format!("firewalld is running and must allow {ports}"),
             "If the ports are not open yet, run `firewall-cmd --permanent --add-service=imirror && firewall-cmd --reload`.",
         ),
-        Firewall::Ufw => warn(
+        DetectedFirewall::Ufw => warning_finding(
             "firewall",
             format!("ufw is enabled and must allow {ports}"),
             "If the ports are not open yet, run `ufw allow imirror`.",
         ),
-        Firewall::Rules => warn(
+        DetectedFirewall::Rules => warning_finding(
             "firewall",
             format!("incoming packets are dropped by default; the rules must allow {ports}"),
             "Run `nft list ruleset`. If the rules accept these ports, no action is needed.",
         ),
-        Firewall::Hidden => warn(
+        DetectedFirewall::Hidden => warning_finding(
             "firewall",
             format!("only root can read the firewall rules; they must allow {ports}"),
             "Run `imirror doctor` as root to check the firewall.",
@@ -148,8 +153,10 @@ mod tests {
     #[test]
     fn firewall_warning_lists_required_ports() {
         let listen = "[::]:3142".parse().unwrap();
-        assert_eq!(firewall_finding(Firewall::None, listen, None).verdict, Verdict::Ok);
-        for found in [Firewall::Firewalld, Firewall::Ufw, Firewall::Rules, Firewall::Hidden] {
+        assert_eq!(firewall_finding(DetectedFirewall::None, listen, None).verdict, Verdict::Ok);
+        for found in
+            [DetectedFirewall::Firewalld, DetectedFirewall::Ufw, DetectedFirewall::Rules, DetectedFirewall::Hidden]
+        {
             let finding = firewall_finding(found, listen, Some("[::]:3128".parse().unwrap()));
             assert!(finding.verdict == Verdict::Warn && !finding.advice.is_empty(), "{finding:?}");
             assert!(finding.found.contains("3142/tcp") && finding.found.contains("3142/udp"), "{finding:?}");
@@ -166,10 +173,11 @@ mod tests {
                 "table inet filter {{\n\tchain c {{\n\t\ttype filter hook {hook} priority filter; policy {policy};\n\t}}\n}}\n"
             )
         };
-        assert!(drops_input_by_default(&chains("input", "drop")));
+        assert!(nft_input_policy_is_drop(&chains("input", "drop")));
         assert!(
-            !drops_input_by_default(&chains("input", "accept")) && !drops_input_by_default(&chains("forward", "drop"))
+            !nft_input_policy_is_drop(&chains("input", "accept"))
+                && !nft_input_policy_is_drop(&chains("forward", "drop"))
         );
-        assert!(!drops_input_by_default(""));
+        assert!(!nft_input_policy_is_drop(""));
     }
 }

@@ -3,19 +3,19 @@
 use std::path::Path;
 use std::time::Duration;
 
-use super::{Finding, fail, ok, warn};
+use super::{Finding, failure_finding, ok_finding, warning_finding};
 use crate::cli::control;
-use crate::telemetry::status::{DownState, Health, Status};
+use crate::telemetry::status::{Health, NodeDownReason, Status};
 
 /// The timeout for status requests to the running node. If the node takes longer, `imirror doctor` reports a failure.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
+const STATUS_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Queries the node at the control socket `socket` for its status and health, and returns a finding for each problem.
 pub(super) fn check_running_node(socket: &Path) -> Vec<Finding> {
-    let ask = |path| control::request_with_timeout(socket, "GET", path, Some(STATUS_TIMEOUT));
+    let ask = |path| control::request_with_timeout(socket, "GET", path, Some(STATUS_REQUEST_TIMEOUT));
     let fetch_status = || {
-        let status: Status = crate::cli::parse_response(ask("/-/api/status")?)?;
-        let health: Health = crate::cli::parse_response(ask("/-/api/health")?)?;
+        let status: Status = crate::cli::parse_node_response(ask("/-/api/status")?)?;
+        let health: Health = crate::cli::parse_node_response(ask("/-/api/health")?)?;
         anyhow::Ok((status, health))
     };
     match fetch_status() {
@@ -23,7 +23,7 @@ pub(super) fn check_running_node(socket: &Path) -> Vec<Finding> {
         Err(error) => {
             let advice =
                 "Check `journalctl -u imirror` for errors, and restart the node with `systemctl restart imirror`.";
-            vec![fail("running node", format!("{error:#}"), advice)]
+            vec![failure_finding("running node", format!("{error:#}"), advice)]
         }
     }
 }
@@ -33,38 +33,44 @@ fn health_findings(status: &Status, health: &Health) -> Vec<Finding> {
     for reason in &health.degraded {
         let advice =
             "Free some disk space, or remount the disk read-write. Until then, files are served but not cached.";
-        findings.push(fail("store", reason, advice));
+        findings.push(failure_finding("store", reason, advice));
     }
     for server in &health.unreachable {
         let advice = "Check the internet connection, the server's host name and the rules of any proxy. The node retries \
          automatically. Meanwhile, clients get cached files, and other files from other mirrors.";
-        findings.push(warn("upstream", server, advice));
+        findings.push(warning_finding("upstream", server, advice));
     }
     for server in &health.checksum_mismatches {
         let advice = "The server responds, but sent a wrong file. The node tries other mirrors first. If this continues, \
          tell the server's operator or use another mirror.";
-        findings.push(warn("upstream", format!("checksum mismatch at {server}"), advice));
+        findings.push(warning_finding("upstream", format!("checksum mismatch at {server}"), advice));
     }
     for node in &status.site.down {
-        let verb = if node.state == DownState::Missing { "has been " } else { "" };
+        let verb = if node.state == NodeDownReason::Missing { "has been " } else { "" };
         let found = format!("{} {verb}{}; its address was {}", node.name, node.describe_state(), node.address);
         let advice =
             "Run `systemctl status imirror` on that machine. If it is gone for good, run `imirror nodes remove NODE`.";
-        findings.push(warn("node", found, advice));
+        findings.push(warning_finding("node", found, advice));
     }
     for node in status.site.nodes.iter().filter(|node| node.state == "suspect") {
         let found = format!("{} at {} belongs to the site but is not connected to this node", node.name, node.address);
-        findings.push(warn("node", found, "Allow UDP on its port in both directions."));
+        findings.push(warning_finding("node", found, "Allow UDP on its port in both directions."));
     }
     for (node, reason) in status.degraded_peers() {
-        findings.push(warn("node", format!("{node}: {reason}"), "Run `imirror doctor` on that machine."));
+        findings.push(warning_finding("node", format!("{node}: {reason}"), "Run `imirror doctor` on that machine."));
     }
     if !status.has_peers() {
-        let advice = "If the sites are meant to be separate, ignore this warning.";
-        findings.extend(status.site.other_site_messages().into_iter().map(|found| warn("other site", found, advice)));
+        let advice = "If this node is meant to stay separate from the other site, ignore this warning.";
+        findings.extend(
+            status
+                .site
+                .describe_other_discovered_sites()
+                .into_iter()
+                .map(|found| warning_finding("other site", found, advice)),
+        );
     }
     if findings.is_empty() {
-        findings.push(ok("running node", "reports no problems"));
+        findings.push(ok_finding("running node", "reports no problems"));
     }
     findings
 }
@@ -73,7 +79,7 @@ fn health_findings(status: &Status, health: &Health) -> Vec<Finding> {
 mod tests {
     use super::super::{Verdict, format_findings};
     use super::*;
-    use crate::telemetry::status::{DownNode, Neighbour, Report};
+    use crate::telemetry::status::{DownNode, NodeOfOtherSite, PeerStatusReport};
 
     #[test]
     fn each_complaint_of_status_comes_with_advice() {
@@ -82,7 +88,7 @@ mod tests {
             health_findings(&status, &Health::default()).iter().map(|it| it.verdict).collect::<Vec<_>>(),
             [Verdict::Ok]
         );
-        let neighbour = |site: &str, name: &str| Neighbour { site: site.into(), name: name.into() };
+        let neighbour = |site: &str, name: &str| NodeOfOtherSite { site: site.into(), name: name.into() };
         status.site.neighbours = vec![neighbour("a", "srv3"), neighbour("a", "srv2"), neighbour("b", "srv9")];
         let alone = format_findings(&health_findings(&status, &Health::default()));
         assert!(
@@ -98,14 +104,22 @@ mod tests {
             "{in_use}"
         );
         let (details, today) = Default::default();
-        status.site.down.push(DownNode { name, id, address, state: DownState::Missing, seconds: 300, details, today });
+        status.site.down.push(DownNode {
+            name,
+            id,
+            address,
+            state: NodeDownReason::Missing,
+            seconds: 300,
+            details,
+            today,
+        });
         let left_alone = format_findings(&health_findings(&status, &Health::default()));
         assert!(!left_alone.contains("another site"), "its own is not forgotten: {left_alone}");
         let mut other = status.site.nodes[0].clone();
         (other.name, other.state) = ("lab2".into(), "suspect".into());
-        other.report = Some(Report {
+        other.report = Some(PeerStatusReport {
             health: Health { degraded: vec!["disk full".into()], ..Health::default() },
-            ..Report::default()
+            ..PeerStatusReport::default()
         });
         status.site.nodes.push(other);
         let health = Health {

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use super::{Finding, fail, missing_dir_finding, nearest_existing_dir};
+use super::{Finding, failure_finding, missing_dir_finding, nearest_existing_dir};
 
 /// The properties of the systemd unit that affect write access, as reported by `systemctl show`.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -56,14 +56,15 @@ impl ServiceUnit {
         }
     }
 
-    /// Returns why the service cannot use `path`, if it cannot. `may_write` tests a directory as the service's user.
+    /// Returns a finding if the systemd service cannot write to the directory `path`. `may_write` returns whether the
+    /// service's user has write permission for a directory.
     fn check_write_access(
         &self,
         subject: &'static str,
         path: &Path,
         may_write: impl Fn(&Path) -> bool,
     ) -> Option<Finding> {
-        let forbidden = self.describe_unit_write_restriction(path);
+        let forbidden = self.protect_system_problem(path);
         if forbidden.is_none() && may_write(nearest_existing_dir(path)?) {
             return None;
         }
@@ -73,15 +74,15 @@ impl ServiceUnit {
         if let Some(found) = forbidden {
             let advice =
                 "Add this directory to `ReadWritePaths=` with `systemctl edit imirror`, and restart the service.";
-            return Some(fail(subject, found, advice));
+            return Some(failure_finding(subject, found, advice));
         }
         let found = format!("the service runs as the user {}, who cannot write to {}", self.user, path.display());
         let advice = "If only imirror uses this directory, run `chown -R imirror:imirror` on it. Otherwise configure \
             a directory that only imirror uses.";
-        path.is_dir().then(|| fail(subject, found, advice))
+        path.is_dir().then(|| failure_finding(subject, found, advice))
     }
 
-    fn describe_unit_write_restriction(&self, path: &Path) -> Option<String> {
+    fn protect_system_problem(&self, path: &Path) -> Option<String> {
         let is_permitted = !self.is_strict || self.writable.iter().any(|dir| path.starts_with(dir));
         (!is_permitted).then(|| format!("the systemd unit does not allow the service to write to {}", path.display()))
     }
@@ -92,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn missing_directory_is_reported_without_a_parent_or_chown() {
+    fn missing_directory_advice_never_names_a_parent_or_suggests_chown() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("data/imirror");
         for unit in ["User=imirror\n", "User=imirror\nProtectSystem=strict\n"] {
@@ -111,23 +112,16 @@ mod tests {
     }
 
     #[test]
-    fn strict_unit_forbids_unlisted_directories() {
+    fn protect_system_strict_forbids_writes_outside_read_write_paths() {
         let unit = ServiceUnit::parse(
             "User=imirror\nReadWritePaths=-/srv/cache /mnt/x\nProtectSystem=strict\nStateDirectory=imirror\nCacheDirectory=imirror\n",
         );
         assert_eq!(unit.user, "imirror");
         for path in ["/var/lib/imirror", "/var/cache/imirror", "/srv/cache/imirror", "/mnt/x"] {
-            assert_eq!(unit.describe_unit_write_restriction(Path::new(path)), None, "{path}");
+            assert_eq!(unit.protect_system_problem(Path::new(path)), None, "{path}");
         }
-        assert!(
-            unit.describe_unit_write_restriction(Path::new("/srv/imirror"))
-                .unwrap()
-                .ends_with("to write to /srv/imirror")
-        );
-        assert_eq!(
-            ServiceUnit::parse("User=\nProtectSystem=no\n").describe_unit_write_restriction(Path::new("/srv")),
-            None
-        );
+        assert!(unit.protect_system_problem(Path::new("/srv/imirror")).unwrap().ends_with("to write to /srv/imirror"));
+        assert_eq!(ServiceUnit::parse("User=\nProtectSystem=no\n").protect_system_problem(Path::new("/srv")), None);
         assert_eq!(ServiceUnit::parse(""), ServiceUnit::default());
     }
 }

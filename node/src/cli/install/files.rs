@@ -10,11 +10,11 @@ use clap_complete::Shell;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
-use crate::server::binary::{OTHER_ARCHITECTURES_DIR, binaries_in};
+use crate::server::binary::{OTHER_ARCHITECTURES_DIR, binary_paths_by_architecture};
 use crate::server::setup;
 
-pub(super) const BINARY_PATH: &str = "/usr/bin/imirror";
-pub(in crate::cli) const UNIT_PATH: &str = "/usr/lib/systemd/system/imirror.service";
+pub(super) const INSTALLED_BINARY_PATH: &str = "/usr/bin/imirror";
+pub(in crate::cli) const SYSTEMD_UNIT_PATH: &str = "/usr/lib/systemd/system/imirror.service";
 
 /// The main configuration file. It is never overwritten, because the administrator may have edited it.
 const CONFIG_PATH: &str = "/etc/imirror/imirror.toml";
@@ -31,7 +31,7 @@ const INSTALLED_TEXT_FILES: [(&str, &str); 12] = [
     ("/etc/ufw/applications.d/imirror", source!("deploy/ufw/imirror")),
     ("/usr/lib/firewalld/services/imirror.xml", source!("deploy/firewalld/imirror.xml")),
     ("/usr/lib/sysctl.d/10-imirror.conf", source!("deploy/sysctl.d/10-imirror.conf")),
-    (UNIT_PATH, source!("deploy/systemd/imirror.service")),
+    (SYSTEMD_UNIT_PATH, source!("deploy/systemd/imirror.service")),
     ("/usr/lib/systemd/system/imirror.socket", source!("deploy/systemd/imirror.socket")),
     ("/usr/lib/sysusers.d/imirror.conf", source!("deploy/sysusers.d/imirror.conf")),
     ("/usr/lib/tmpfiles.d/imirror.conf", source!("deploy/tmpfiles.d/imirror.conf")),
@@ -60,7 +60,7 @@ pub(super) fn files_to_install(command: &Command) -> io::Result<Vec<(PathBuf, Ve
     let mut command = command.clone().disable_help_subcommand(true);
     command.build();
     add_manual_pages(command, &mut files)?;
-    files.push((BINARY_PATH.into(), fs::read("/proc/self/exe")?));
+    files.push((INSTALLED_BINARY_PATH.into(), fs::read("/proc/self/exe")?));
     Ok(files)
 }
 
@@ -114,16 +114,16 @@ impl ReplacedFiles {
     }
 
     /// Installs the imirror binaries for other CPU architectures, which the node serves to clients, from the directory
-    /// `source`. An upgrade first removes the old binaries, so that a client never gets a binary and a setup script of
-    /// different versions.
+    /// `source`. An upgrade first removes the old binaries, because clients download a binary together with the node's
+    /// setup script, and both must have the same version.
     pub(super) fn install_other_architecture_binaries(&mut self, source: Option<&Path>) -> io::Result<()> {
-        if self.0.iter().any(|(path, previous)| path == Path::new(BINARY_PATH) && previous.is_some()) {
-            for path in binaries_in(Path::new(OTHER_ARCHITECTURES_DIR)).into_values() {
+        if self.0.iter().any(|(path, previous)| path == Path::new(INSTALLED_BINARY_PATH) && previous.is_some()) {
+            for path in binary_paths_by_architecture(Path::new(OTHER_ARCHITECTURES_DIR)).into_values() {
                 self.0.push((path.clone(), Some(fs::read(&path)?)));
                 remove_file_and_empty_parents(&path)?;
             }
         }
-        source.map(binaries_in).unwrap_or_default().into_values().try_for_each(|path| {
+        source.map(binary_paths_by_architecture).unwrap_or_default().into_values().try_for_each(|path| {
             self.install(
                 Path::new(OTHER_ARCHITECTURES_DIR).join(path.file_name().unwrap_or_default()),
                 &fs::read(&path)?,

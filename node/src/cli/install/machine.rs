@@ -8,19 +8,19 @@ use anyhow::{Context, bail};
 use rustix::fs::Access;
 use rustix::io::Errno;
 
-use super::files::BINARY_PATH;
+use super::files::INSTALLED_BINARY_PATH;
 use crate::os::process;
 
 /// The timeout for system tools such as `systemctl`. The timeout is long because `systemctl restart` waits until the
 /// node is ready, and a node that has lost its cache index may first have to read the whole cache.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(20 * 60);
+const SYSTEM_TOOL_TIMEOUT: Duration = Duration::from_secs(20 * 60);
 
-/// The name of the service account. If an account with this name exists, its home directory shows whether it is the
-/// service account (`SERVICE_HOME`) or belongs to a person.
+/// The name of the service account. An existing account with this name is assumed to belong to a person unless its home
+/// directory is `SERVICE_USER_HOME`.
 pub(super) const SERVICE_USER: &str = "imirror";
-const SERVICE_HOME: &str = "/var/lib/imirror";
+const SERVICE_USER_HOME: &str = "/var/lib/imirror";
 
-/// The package manager that owns the installed imirror binary.
+/// The package manager (dpkg or rpm) that installed the imirror binary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PackageManager {
     Dpkg,
@@ -28,11 +28,11 @@ pub(super) enum PackageManager {
 }
 
 impl PackageManager {
-    pub(super) fn detect() -> Option<Self> {
-        if command_output("dpkg-query", &["--search", BINARY_PATH]).is_some() {
+    pub(super) fn owner_of_installed_binary() -> Option<Self> {
+        if command_output("dpkg-query", &["--search", INSTALLED_BINARY_PATH]).is_some() {
             return Some(Self::Dpkg);
         }
-        command_output("rpm", &["--query", "--file", BINARY_PATH]).map(|_| Self::Rpm)
+        command_output("rpm", &["--query", "--file", INSTALLED_BINARY_PATH]).map(|_| Self::Rpm)
     }
 
     pub(super) fn removal_command(self) -> &'static str {
@@ -64,7 +64,7 @@ pub(super) fn check_installable() -> anyhow::Result<()> {
         );
     }
     if let Some(User { home, .. }) = User::look_up(SERVICE_USER)
-        && home != Path::new(SERVICE_HOME)
+        && home != Path::new(SERVICE_USER_HOME)
     {
         bail!(
             "a user `imirror` already exists with the home directory {}. The imirror service needs that name for its \
@@ -103,7 +103,7 @@ impl User {
 pub(super) fn chown_recursive(dirs: &[&Path], user: &str) -> anyhow::Result<()> {
     let dirs = dirs.iter().filter_map(|dir| dir.to_str());
     let (options, owner) = (["--recursive", "--no-dereference", "--"], format!("{user}:"));
-    run_tool("chown", &options.into_iter().chain([&*owner]).chain(dirs).collect::<Vec<_>>())
+    run_system_tool("chown", &options.into_iter().chain([&*owner]).chain(dirs).collect::<Vec<_>>())
 }
 
 /// Returns the disk space that a directory uses, in bytes.
@@ -116,30 +116,31 @@ pub(super) fn disk_usage(dir: &Path) -> anyhow::Result<u64> {
 /// Copies a file or a directory tree. There is no timeout, because a cache can be large.
 pub(super) fn copy_tree(from: &Path, to: &Path) -> anyhow::Result<()> {
     let output =
-        tool_command("cp", &["--archive", "--"]).args([from, to]).stdin(Stdio::null()).output().context("cp")?;
+        system_tool_command("cp", &["--archive", "--"]).args([from, to]).stdin(Stdio::null()).output().context("cp")?;
     if !output.status.success() {
         bail!("{}", String::from_utf8_lossy(&output.stderr).trim());
     }
     Ok(())
 }
 
-/// The `PATH` for system tools. After a plain `su`, the inherited `PATH` may lack the tools that manage users.
-const TOOL_SEARCH_PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
+/// The `PATH` for system tools. After a plain `su`, the inherited `PATH` may lack the `sbin` directories, which contain
+/// tools such as `userdel`.
+const SYSTEM_TOOL_PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
 
-fn tool_command(program: &str, arguments: &[&str]) -> Command {
+fn system_tool_command(program: &str, arguments: &[&str]) -> Command {
     let mut command = Command::new(program);
-    command.args(arguments).env("PATH", TOOL_SEARCH_PATH);
+    command.args(arguments).env("PATH", SYSTEM_TOOL_PATH);
     command
 }
 
 /// Runs a system tool and returns its standard output, or `None` if the tool is missing or fails.
 pub(super) fn command_output(program: &str, arguments: &[&str]) -> Option<String> {
-    let output = tool_command(program, arguments).stdin(Stdio::null()).output().ok()?;
+    let output = system_tool_command(program, arguments).stdin(Stdio::null()).output().ok()?;
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 pub(super) fn is_tool_installed(program: &str) -> bool {
-    TOOL_SEARCH_PATH.split(':').any(|dir| Path::new(dir).join(program).exists())
+    SYSTEM_TOOL_PATH.split(':').any(|dir| Path::new(dir).join(program).exists())
 }
 
 /// Runs a system tool and waits for it to finish.
@@ -147,10 +148,10 @@ pub(super) fn is_tool_installed(program: &str) -> bool {
 /// # Errors
 /// Fails if the tool is missing, times out or exits with an error. In the last case, the message includes the tool's
 /// standard error.
-pub(super) fn run_tool(program: &str, arguments: &[&str]) -> anyhow::Result<()> {
+pub(super) fn run_system_tool(program: &str, arguments: &[&str]) -> anyhow::Result<()> {
     let line = || format!("{program} {}", arguments.join(" "));
-    let output =
-        process::run_with_timeout(&mut tool_command(program, arguments), COMMAND_TIMEOUT).with_context(line)?;
+    let output = process::run_with_timeout(&mut system_tool_command(program, arguments), SYSTEM_TOOL_TIMEOUT)
+        .with_context(line)?;
     if !output.status.success() {
         bail!("{}: {}", line(), String::from_utf8_lossy(&output.stderr).trim());
     }

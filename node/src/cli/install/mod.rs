@@ -15,18 +15,18 @@ use clap::{Args, Command};
 use imirror_protocol::token::Token;
 use rustix::fs::Mode;
 
-use super::{control, doctor, readers, request_json, site};
+use super::{control, doctor, readers, request_node_api, site};
 use crate::config::{Config, LoadedConfig};
-use crate::server::binary::{OTHER_ARCHITECTURES_DIR, binaries_in};
+use crate::server::binary::{OTHER_ARCHITECTURES_DIR, binary_paths_by_architecture};
 use crate::server::setup;
 use crate::telemetry::status::Status;
-pub(super) use files::UNIT_PATH;
-use files::{BINARY_PATH, ReplacedFiles};
-use machine::{PackageManager, User, command_output, run_tool};
-use takeover::{Takeover, UserNode};
+pub(super) use files::SYSTEMD_UNIT_PATH;
+use files::{INSTALLED_BINARY_PATH, ReplacedFiles};
+use machine::{PackageManager, User, command_output, run_system_tool};
+use takeover::{ManuallyStartedNode, Takeover};
 
-const SERVICE_UNIT: &str = "imirror.service";
-const SOCKET_UNIT: &str = "imirror.socket";
+const SERVICE_UNIT_NAME: &str = "imirror.service";
+const SOCKET_UNIT_NAME: &str = "imirror.socket";
 
 /// The service's configuration, state and cache directories.
 const SERVICE_DIRS: [&str; 3] = ["/etc/imirror", "/var/lib/imirror", "/var/cache/imirror"];
@@ -78,7 +78,7 @@ struct StateBeforeInstall {
 impl StateBeforeInstall {
     fn capture(loaded: LoadedConfig) -> Self {
         Self {
-            is_installed: Path::new(UNIT_PATH).exists(),
+            is_installed: Path::new(SYSTEMD_UNIT_PATH).exists(),
             token: loaded.config.site.token,
             has_user: User::look_up(machine::SERVICE_USER).is_some(),
             dirs: SERVICE_DIRS.into_iter().filter(|dir| Path::new(dir).exists()).collect(),
@@ -99,12 +99,12 @@ impl StateBeforeInstall {
             takeover.roll_back()?;
         }
         replaced.roll_back()?;
-        run_tool("systemctl", &["daemon-reload"])?;
+        run_system_tool("systemctl", &["daemon-reload"])?;
         if let Some(token) = &self.token {
-            site::save_joined_token(&load()?, token)?;
+            site::save_token_if_changed(&load()?, token)?;
         }
         if self.is_installed {
-            return run_tool("systemctl", &["restart", SERVICE_UNIT]);
+            return run_system_tool("systemctl", &["restart", SERVICE_UNIT_NAME]);
         }
         remove_dirs(SERVICE_DIRS.into_iter().filter(|dir| !self.dirs.contains(dir)))?;
         if self.has_user { Ok(()) } else { remove_service_user().map(drop) }
@@ -125,7 +125,7 @@ pub(super) fn install(
         return Ok(String::new());
     }
     machine::check_installable()?;
-    let packager = PackageManager::detect();
+    let packager = PackageManager::owner_of_installed_binary();
     if let Some(packager) = packager.filter(|_| options.take_over.is_none()) {
         bail!(
             "imirror was installed from a package. Upgrade it with a newer package. To join a site, run `imirror \
@@ -140,7 +140,7 @@ pub(super) fn install(
         takeover::stop_node_started_by_root(&loaded.config.socket)?;
     }
     if user_node.is_none() {
-        check_port(&loaded.config, options)?;
+        ensure_listen_port_is_free(&loaded.config, options)?;
     }
     let is_running = user_node.is_none() && is_service_up_to_date(&loaded.config, token.as_ref(), options.node);
     // Set the umask, so that the installed files get the same permissions as those from the packages.
@@ -163,8 +163,8 @@ pub(super) fn install(
                 .with_context(|| format!("cannot update {OTHER_ARCHITECTURES_DIR}"))?;
         }
         match needs_restart {
-            true => start_service(&load, token.as_ref(), options.node)?,
-            false => run_tool("systemctl", &["enable", SERVICE_UNIT])?,
+            true => set_up_and_start_service(&load, token.as_ref(), options.node)?,
+            false => run_system_tool("systemctl", &["enable", SERVICE_UNIT_NAME])?,
         }
         anyhow::Ok(needs_restart)
     };
@@ -185,9 +185,11 @@ pub(super) fn install(
     }
 }
 
-/// Returns whether the service already runs this binary, belongs to the site of `token`, and is connected to `peer`.
+/// Returns whether installing would change nothing: the service already runs this binary, has joined the site (cluster)
+/// whose secret is `token`, and is connected to the node `peer`.
 fn is_service_up_to_date(config: &Config, token: Option<&Token>, peer: Option<SocketAddr>) -> bool {
-    let pid = command_output("systemctl", &["show", "--property=MainPID", "--value", SERVICE_UNIT]).unwrap_or_default();
+    let pid =
+        command_output("systemctl", &["show", "--property=MainPID", "--value", SERVICE_UNIT_NAME]).unwrap_or_default();
     let is_as_requested = |status: Status| {
         let is_connected = |peer: SocketAddr| {
             status.site.nodes.iter().any(|node| node.state == "alive" && node.address == peer.to_string())
@@ -195,7 +197,7 @@ fn is_service_up_to_date(config: &Config, token: Option<&Token>, peer: Option<So
         token.is_none_or(|token| status.site.id == token.site_id().to_string()) && peer.is_none_or(is_connected)
     };
     files::matches_running_binary(&Path::new("/proc").join(format!("{}/exe", pid.trim())))
-        && request_json(&config.socket, "GET", "/-/api/status").is_ok_and(is_as_requested)
+        && request_node_api(&config.socket, "GET", "/-/api/status").is_ok_and(is_as_requested)
 }
 
 /// Decides whether the service takes over the cache and site membership of a node that a user started manually. The
@@ -204,11 +206,11 @@ fn is_service_up_to_date(config: &Config, token: Option<&Token>, peer: Option<So
 fn choose_node_to_take_over(
     options: &InstallArgs,
     has_node: bool,
-) -> anyhow::Result<(Option<UserNode>, Option<String>)> {
+) -> anyhow::Result<(Option<ManuallyStartedNode>, Option<String>)> {
     if let Some(user) = &options.take_over {
-        return Ok((Some(UserNode::for_user(user)?), None));
+        return Ok((Some(ManuallyStartedNode::for_user(user)?), None));
     }
-    let Some(found) = (!has_node).then(UserNode::find).flatten() else { return Ok((None, None)) };
+    let Some(found) = (!has_node).then(ManuallyStartedNode::find).flatten() else { return Ok((None, None)) };
     Ok(match found.confirm_takeover() {
         Some(true) => (Some(found), None),
         Some(false) => (None, None),
@@ -232,43 +234,47 @@ fn install_files(command: &Command, replaced: &mut ReplacedFiles) -> anyhow::Res
     // directory.
     if Path::new("/sys/fs/selinux/enforce").exists() {
         let paths: Vec<&str> = paths.iter().map(String::as_str).collect();
-        let _ = run_tool("restorecon", &paths);
+        let _ = run_system_tool("restorecon", &paths);
     }
     Ok(())
 }
 
 /// Creates the service account and the directories, joins the site if there is a token, and starts the service. Returns
 /// when the service is ready.
-fn start_service(
+fn set_up_and_start_service(
     load: impl Fn() -> anyhow::Result<LoadedConfig>,
     token: Option<&Token>,
     node: Option<SocketAddr>,
 ) -> anyhow::Result<()> {
-    run_tool("systemd-sysusers", &["imirror.conf"])?;
-    run_tool("systemd-tmpfiles", &["--create", "imirror.conf"])?;
+    run_system_tool("systemd-sysusers", &["imirror.conf"])?;
+    run_system_tool("systemd-tmpfiles", &["--create", "imirror.conf"])?;
     // A failure of `systemd-sysctl` is ignored, because kernel settings can be read-only in a container, and the node
     // also works with the kernel's defaults.
-    let _ = run_tool("/usr/lib/systemd/systemd-sysctl", &["10-imirror.conf"]);
+    let _ = run_system_tool("/usr/lib/systemd/systemd-sysctl", &["10-imirror.conf"]);
     // If root has run a node manually, the state and cache directories contain files that belong to root.
     machine::chown_recursive(&SERVICE_DIRS[1..].iter().map(Path::new).collect::<Vec<_>>(), machine::SERVICE_USER)?;
-    run_tool("systemctl", &["daemon-reload"])?;
+    run_system_tool("systemctl", &["daemon-reload"])?;
     if let Some(token) = token {
         let loaded = load()?;
-        site::save_joined_token(&loaded, token)?;
+        site::save_token_if_changed(&loaded, token)?;
         node.map_or(Ok(()), |node| site::save_peer_address(&loaded, node))?;
     }
-    run_tool("systemctl", &["enable", SERVICE_UNIT])?;
-    run_tool("systemctl", &["restart", SERVICE_UNIT]).map_err(|error| {
-        let log =
-            command_output("journalctl", &["--unit", SERVICE_UNIT, "--lines", "5", "--output", "cat", "--no-pager"]);
+    run_system_tool("systemctl", &["enable", SERVICE_UNIT_NAME])?;
+    run_system_tool("systemctl", &["restart", SERVICE_UNIT_NAME]).map_err(|error| {
+        let log = command_output(
+            "journalctl",
+            &["--unit", SERVICE_UNIT_NAME, "--lines", "5", "--output", "cat", "--no-pager"],
+        );
         error.context(format!("the service failed to start:\n{}", log.unwrap_or_default().trim()))
     })
 }
 
 /// Fails if another program is using the node's port, because the service would then be unable to start.
-fn check_port(config: &Config, options: &InstallArgs) -> anyhow::Result<()> {
-    let Some(problem) = doctor::check_port(config, is_service_active()).describe_problem() else { return Ok(()) };
-    match takeover::user_of_running_node() {
+fn ensure_listen_port_is_free(config: &Config, options: &InstallArgs) -> anyhow::Result<()> {
+    let Some(problem) = doctor::check_listen_port(config, is_service_active()).describe_problem() else {
+        return Ok(());
+    };
+    match takeover::unprivileged_node_owner() {
         Some(user) => bail!("{problem} A node is already running as user {user}. {}", options.takeover_hint(&user)),
         None => bail!(problem),
     }
@@ -276,7 +282,7 @@ fn check_port(config: &Config, options: &InstallArgs) -> anyhow::Result<()> {
 
 /// Returns whether the service or its socket unit is active. `systemctl is-active` succeeds if either one is.
 fn is_service_active() -> bool {
-    command_output("systemctl", &["is-active", SERVICE_UNIT, SOCKET_UNIT]).is_some()
+    command_output("systemctl", &["is-active", SERVICE_UNIT_NAME, SOCKET_UNIT_NAME]).is_some()
 }
 
 /// Returns the summary that is printed after a successful installation, including the next steps.
@@ -292,31 +298,31 @@ fn installation_summary(loaded: &LoadedConfig, token: Option<&Token>, more: &str
          Web UI:           http://{address}/-/\n\
          Uninstall:        imirror uninstall\n{}",
         env!("CARGO_PKG_VERSION"),
-        setup::command(&address),
+        setup::setup_command(&address),
         problems.concat(),
     )
 }
 
-/// Removes everything that [`install`] created. With `keep`, the configuration, the identity, the cache and the
+/// Removes everything that [`install`] created. With `keep`, the configuration, the node's identity, the cache and the
 /// service account remain for a later installation.
 pub(super) fn uninstall(command: &Command, keep: bool) -> anyhow::Result<String> {
     machine::require_root()?;
-    if let Some(packager) = PackageManager::detect() {
+    if let Some(packager) = PackageManager::owner_of_installed_binary() {
         bail!("imirror was installed from a package. To remove it, run {}", packager.removal_command());
     }
-    if !Path::new(BINARY_PATH).exists() && !Path::new(UNIT_PATH).exists() {
+    if !Path::new(INSTALLED_BINARY_PATH).exists() && !Path::new(SYSTEMD_UNIT_PATH).exists() {
         bail!("imirror is not installed on this machine");
     }
-    // Tell the peers that this node is leaving for good. The request fails if the node is not running. The peers then
+    // Tell the peers that this node is leaving for good. If the node is not running, this request fails, and the peers
     // list the node as down until somebody runs `imirror nodes remove`.
-    let _ = readers::remove_node(Path::new(control::SERVICE_SOCKET), None);
+    let _ = readers::remove_node(Path::new(control::SERVICE_CONTROL_SOCKET), None);
     disable_service()?;
     let installed = files::files_to_install(command)?.into_iter().map(|(path, _)| path);
-    let installed = installed.chain(binaries_in(Path::new(OTHER_ARCHITECTURES_DIR)).into_values());
+    let installed = installed.chain(binary_paths_by_architecture(Path::new(OTHER_ARCHITECTURES_DIR)).into_values());
     for path in installed.filter(|path| !keep || !path.starts_with(SERVICE_DIRS[0])) {
         files::remove_file_and_empty_parents(&path).with_context(|| format!("cannot remove {}", path.display()))?;
     }
-    run_tool("systemctl", &["daemon-reload"])?;
+    run_system_tool("systemctl", &["daemon-reload"])?;
     if keep {
         return Ok(format!(
             "imirror was removed. Its data remains in {}. Delete these directories, or install imirror again to reuse them.\n",
@@ -332,15 +338,19 @@ pub(super) fn uninstall(command: &Command, keep: bool) -> anyhow::Result<String>
 
 /// Stops and disables the service and its socket, if they are installed.
 fn disable_service() -> anyhow::Result<()> {
-    if Path::new(UNIT_PATH).exists() {
-        run_tool("systemctl", &["disable", "--now", SOCKET_UNIT, SERVICE_UNIT])
+    if Path::new(SYSTEMD_UNIT_PATH).exists() {
+        run_system_tool("systemctl", &["disable", "--now", SOCKET_UNIT_NAME, SERVICE_UNIT_NAME])
     } else {
         Ok(())
     }
 }
 
 fn stop_service() -> anyhow::Result<()> {
-    if Path::new(UNIT_PATH).exists() { run_tool("systemctl", &["stop", SOCKET_UNIT, SERVICE_UNIT]) } else { Ok(()) }
+    if Path::new(SYSTEMD_UNIT_PATH).exists() {
+        run_system_tool("systemctl", &["stop", SOCKET_UNIT_NAME, SERVICE_UNIT_NAME])
+    } else {
+        Ok(())
+    }
 }
 
 fn remove_dirs(dirs: impl IntoIterator<Item = &'static str>) -> anyhow::Result<()> {
@@ -355,7 +365,7 @@ fn remove_dirs(dirs: impl IntoIterator<Item = &'static str>) -> anyhow::Result<(
 fn remove_service_user() -> anyhow::Result<bool> {
     let is_there = User::look_up(machine::SERVICE_USER).is_some();
     if is_there && machine::is_tool_installed("userdel") {
-        run_tool("userdel", &[machine::SERVICE_USER])?;
+        run_system_tool("userdel", &[machine::SERVICE_USER])?;
         return Ok(true);
     }
     Ok(!is_there)

@@ -18,22 +18,23 @@ use crate::os::disk;
 
 /// The service's state and cache directories. Each is paired with the directory, relative to a user's home, that a
 /// manually started node uses for the same purpose.
-const SERVICE_AND_USER_DIRS: [(&str, &str); 2] =
+const SERVICE_AND_USER_DIR_PAIRS: [(&str, &str); 2] =
     [("/var/lib/imirror", ".local/state/imirror"), ("/var/cache/imirror", ".cache/imirror")];
 
-/// The subdirectory that holds the previous contents of each service directory until the takeover has succeeded.
-const BACKUP_DIR: &str = ".before";
+/// While the service takes over the data of a manually started node, the previous contents of the service's state and
+/// cache directories are kept in a subdirectory with this name, so that a failure can be rolled back.
+const ROLLBACK_DIR_NAME: &str = ".before";
 
 /// How long to wait for a node to exit after SIGTERM. The node first gives its clients ten seconds to finish.
 const NODE_STOP_TIMEOUT: Duration = Duration::from_secs(60);
 const NODE_STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns the name of an unprivileged user whose node is running on this machine, if there is one.
-pub(in crate::cli) fn user_of_running_node() -> Option<String> {
+pub(in crate::cli) fn unprivileged_node_owner() -> Option<String> {
     let sessions = fs::read_dir("/run/user").into_iter().flatten().flatten();
     let users = sessions.filter_map(|session| User::look_up(session.file_name().to_str()?));
-    // Also check the user who ran sudo or doas. That user has no directory in /run/user if there is no login session,
-    // as happens after `su`.
+    // Besides the logged-in users in /run/user, check the user who ran sudo or doas. That user is missing from
+    // /run/user if there is no login session, as happens after `su`.
     users
         .chain(invoking_user())
         .filter(|user| user.id != 0)
@@ -49,7 +50,8 @@ fn invoking_user() -> Option<User> {
 /// Returns the process ID and user ID of the node that `user` started manually, taken from the peer credentials of the
 /// node's control socket.
 fn node_process_of_user(user: &User) -> Option<UCred> {
-    let sockets = [PathBuf::from(format!("/run/user/{}/imirror", user.id)), user.home.join(SERVICE_AND_USER_DIRS[0].1)];
+    let sockets =
+        [PathBuf::from(format!("/run/user/{}/imirror", user.id)), user.home.join(SERVICE_AND_USER_DIR_PAIRS[0].1)];
     let peers = sockets.into_iter().filter_map(|dir| socket_peer_credentials(&dir.join("control.sock")));
     peers.into_iter().find(|peer| peer.uid.as_raw() == user.id)
 }
@@ -60,7 +62,7 @@ fn socket_peer_credentials(socket: &Path) -> Option<UCred> {
 
 /// Stops a node that root started manually, because such a node uses the same directories as the systemd service.
 pub(super) fn stop_node_started_by_root(socket: &Path) -> anyhow::Result<()> {
-    socket_peer_credentials(socket).map_or(Ok(()), |peer| stop_node(&peer, Path::new(SERVICE_AND_USER_DIRS[0].0)))
+    socket_peer_credentials(socket).map_or(Ok(()), |peer| stop_node(&peer, Path::new(SERVICE_AND_USER_DIR_PAIRS[0].0)))
 }
 
 /// Sends SIGTERM to a node and waits for it to exit, which releases the lock on its state directory.
@@ -77,16 +79,17 @@ fn stop_node(node: &UCred, state: &Path) -> anyhow::Result<()> {
 }
 
 /// A user who has run a node manually. The service can take over that node's cache and state directory.
-pub(super) struct UserNode(User);
+pub(super) struct ManuallyStartedNode(User);
 
-impl UserNode {
-    /// Finds the node that the user `name` has run.
+impl ManuallyStartedNode {
+    /// Finds the data of a node that the user `name` has started with `imirror run`, whether or not it is still
+    /// running.
     ///
     /// # Errors
     /// Fails if the user does not exist or has never run a node.
     pub(super) fn for_user(name: &str) -> anyhow::Result<Self> {
         let user = User::look_up(name).with_context(|| format!("there is no user `{name}` on this machine"))?;
-        let state = user.home.join(SERVICE_AND_USER_DIRS[0].1);
+        let state = user.home.join(SERVICE_AND_USER_DIR_PAIRS[0].1);
         // Reject symbolic links, because they could point to files that do not belong to this user.
         let is_owned_by_user = fs::symlink_metadata(&state).is_ok_and(|state| state.is_dir() && state.uid() == user.id);
         if !is_owned_by_user || !state.join("node.key").exists() {
@@ -95,10 +98,10 @@ impl UserNode {
         Ok(Self(user))
     }
 
-    /// Finds a node to take over: the node of the user who started the installation, or else another user's running
-    /// node.
+    /// Finds a manually started node whose cache the service could take over: the node of the user who ran sudo or
+    /// doas, or else another user's running node.
     pub(super) fn find() -> Option<Self> {
-        let users = invoking_user().map(|user| user.name).into_iter().chain(user_of_running_node());
+        let users = invoking_user().map(|user| user.name).into_iter().chain(unprivileged_node_owner());
         users.into_iter().find_map(|name| Self::for_user(&name).ok())
     }
 
@@ -106,7 +109,8 @@ impl UserNode {
         &self.0.name
     }
 
-    /// Prompts on the terminal for confirmation of the takeover. Returns `None` if there is no terminal or no input.
+    /// Asks on the terminal whether the service should take over the cache and site membership of this user's node.
+    /// Returns `None` if there is no terminal or no input.
     pub(super) fn confirm_takeover(&self) -> Option<bool> {
         let mut terminal = File::options().read(true).write(true).open("/dev/tty").ok()?;
         let user = self.user();
@@ -124,14 +128,15 @@ impl UserNode {
     pub(super) fn move_data_to_service(&self) -> anyhow::Result<Takeover> {
         let home = &self.0.home;
         if let Some(node) = node_process_of_user(&self.0) {
-            stop_node(&node, &home.join(SERVICE_AND_USER_DIRS[0].1))?;
+            stop_node(&node, &home.join(SERVICE_AND_USER_DIR_PAIRS[0].1))?;
         }
         let mut takeover = Takeover { user: self.0.clone(), moves: Vec::new() };
-        let moved = SERVICE_AND_USER_DIRS.iter().try_for_each(|(to, _)| takeover.back_up_service_dir(Path::new(to)));
+        let moved =
+            SERVICE_AND_USER_DIR_PAIRS.iter().try_for_each(|(to, _)| takeover.back_up_service_dir(Path::new(to)));
         match moved.and_then(|()| {
-            SERVICE_AND_USER_DIRS
+            SERVICE_AND_USER_DIR_PAIRS
                 .iter()
-                .try_for_each(|(to, from)| takeover.move_contents(&home.join(from), Path::new(to)))
+                .try_for_each(|(to, from)| takeover.move_dir_contents(&home.join(from), Path::new(to)))
         }) {
             Ok(()) => Ok(takeover),
             Err(error) => {
@@ -142,7 +147,7 @@ impl UserNode {
     }
 }
 
-/// A file or directory that was moved during the takeover.
+/// A file or directory that was moved while the service took over the data of a manually started node.
 struct MovedFile {
     from: PathBuf,
     to: PathBuf,
@@ -158,7 +163,7 @@ pub(super) struct Takeover {
 
 impl Takeover {
     fn back_up_service_dir(&mut self, dir: &Path) -> anyhow::Result<()> {
-        let backup = dir.join(BACKUP_DIR);
+        let backup = dir.join(ROLLBACK_DIR_NAME);
         // An interrupted installation may have left the backup directory behind.
         let _ = fs::remove_dir_all(&backup);
         let had = dir_entries(dir)?;
@@ -172,7 +177,7 @@ impl Takeover {
     }
 
     /// Moves the contents of one of the user's directories into `to`. A missing directory counts as empty.
-    fn move_contents(&mut self, dir: &Path, to: &Path) -> anyhow::Result<()> {
+    fn move_dir_contents(&mut self, dir: &Path, to: &Path) -> anyhow::Result<()> {
         check_disk_space(dir, to)?;
         for from in dir_entries(dir)? {
             let to = to.join(from.file_name().unwrap_or_default());
@@ -185,12 +190,12 @@ impl Takeover {
         Ok(())
     }
 
-    /// Makes the takeover permanent by deleting the backup of the service's previous files and the user's original
-    /// directories. Returns a message for the user.
+    /// Makes the move of a user's node data to the service permanent, by deleting the backup of the service's previous
+    /// files and the user's original directories. Returns a message for the user.
     pub(super) fn commit(self) -> String {
         let copied = self.moves.into_iter().filter(|moved| moved.is_copy).map(|moved| moved.from);
-        let emptied = SERVICE_AND_USER_DIRS.iter().map(|(_, from)| self.user.home.join(from));
-        let backup = SERVICE_AND_USER_DIRS.iter().map(|(to, _)| Path::new(to).join(BACKUP_DIR));
+        let emptied = SERVICE_AND_USER_DIR_PAIRS.iter().map(|(_, from)| self.user.home.join(from));
+        let backup = SERVICE_AND_USER_DIR_PAIRS.iter().map(|(to, _)| Path::new(to).join(ROLLBACK_DIR_NAME));
         copied.chain(emptied).chain(backup).for_each(|path| drop(remove_file_or_tree(&path)));
         let (name, settings) = (&self.user.name, self.user.home.join(".config/imirror"));
         let settings = match settings.exists() {
@@ -203,14 +208,14 @@ impl Takeover {
         format!("The service took over the cache and site of {name}'s node.\n{settings}")
     }
 
-    /// Rolls back the takeover by returning all files to their original locations.
+    /// Moves the cache and state files back to the user's directories, and restores the service's previous files.
     pub(super) fn roll_back(self) -> anyhow::Result<()> {
         for MovedFile { from, to, is_copy } in self.moves.into_iter().rev() {
             let is_back = if is_copy { remove_file_or_tree(&to) } else { fs::rename(&to, &from) };
             is_back.with_context(|| format!("cannot move {} back to {}", to.display(), from.display()))?;
         }
-        for (to, from) in SERVICE_AND_USER_DIRS {
-            let _ = fs::remove_dir(Path::new(to).join(BACKUP_DIR));
+        for (to, from) in SERVICE_AND_USER_DIR_PAIRS {
+            let _ = fs::remove_dir(Path::new(to).join(ROLLBACK_DIR_NAME));
             let his = self.user.home.join(from);
             if his.exists() {
                 machine::chown_recursive(&[&his], &self.user.name)?;
@@ -266,7 +271,7 @@ mod tests {
         let user = User { name: "root".into(), id: 0, home: dir.path().into() };
         let mut takeover = Takeover { user, moves: Vec::new() };
         takeover.back_up_service_dir(&service).unwrap();
-        takeover.move_contents(&his, &service).unwrap();
+        takeover.move_dir_contents(&his, &service).unwrap();
         let read = |directory: &Path| fs::read_to_string(directory.join("objects/a")).unwrap_or_default();
         assert_eq!((read(&his), read(&service)), (String::new(), "his".into()));
         takeover.roll_back().unwrap();

@@ -1,5 +1,5 @@
 use super::*;
-use crate::telemetry::status::Prefetcher;
+use crate::telemetry::status::PrefetcherStatus;
 
 const NOW: Timestamp = Timestamp(1_793_526_185_007 + 93_784_000);
 
@@ -47,11 +47,11 @@ fn busy_node_status() -> (Status, Health) {
     status.downloads[1].total = None;
     status.downloads[1].readers = 1;
     status.popular = vec![status.popular[0].clone(); 12];
-    status.repos.push(Repo {
+    status.repos.push(RepositoryStatus {
         metalink: Some("https://mirrors.example.org/metalink?repo=epel-9".into()),
         ..status.repos[0].clone()
     });
-    status.repos.push(Repo {
+    status.repos.push(RepositoryStatus {
         name: "http://example.org/debian/".into(),
         upstreams: vec![],
         metalink: None,
@@ -60,15 +60,22 @@ fn busy_node_status() -> (Status, Health) {
     status.repos = [&status.repos[..], &status.repos[..]].concat();
     let at = Timestamp(NOW.0 - 300_000);
     let what = "http://example.org/pool/a_1_all.deb".into();
-    status.errors =
-        vec![Failure { at, what, why: "example.org: no route to host, and a long story about it".into(), times: 3 }; 5];
-    status.helper = Prefetcher {
+    status.errors = vec![
+        RecentFailure {
+            at,
+            what,
+            why: "example.org: no route to host, and a long story about it".into(),
+            times: 3
+        };
+        5
+    ];
+    status.helper = PrefetcherStatus {
         enabled: true,
         doing: "fetching".into(),
         wanted: 12,
         present: 7,
         seconds_left: Some(25),
-        ..Prefetcher::default()
+        ..PrefetcherStatus::default()
     };
     let health = Health {
         degraded: vec!["the cache folder is read-only".into()],

@@ -1,5 +1,5 @@
-//! Draws the screen of `imirror top` from the model, the time and the theme. The layout fits 80 by 24, and larger
-//! terminals get a taller chart and more rows. Information is never conveyed by colour alone.
+//! Draws the screen of `imirror top` from the view state. The layout fits a terminal of 80 columns and 24 lines, and
+//! larger terminals get a taller chart and more rows. Information is never conveyed by colour alone.
 
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -12,8 +12,8 @@ use super::model::{Panel, PanelState, StatusSnapshot, ViewState};
 use super::sheet::{Column, PanelTable, Severity};
 use crate::cli::screen::{format_bytes, format_duration, format_percent, truncate};
 use crate::os::clock::Timestamp;
-use crate::telemetry::history::TimeSpan;
-use crate::telemetry::status::PersistentTotals;
+use crate::telemetry::history::ChartTimeSpan;
+use crate::telemetry::status::DailyAndAllTimeTraffic;
 
 /// The minimum terminal size for a readable screen.
 const TERMINAL_WIDTH_MIN: u16 = 40;
@@ -22,7 +22,7 @@ const HEIGHT_MIN: u16 = 10;
 /// The minimum width, in characters, to which a text column is shrunk when a table is too wide for the terminal.
 const TEXT_COLUMN_WIDTH_MIN: usize = 8;
 
-/// The capabilities of the terminal.
+/// Whether the terminal supports colour and Unicode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Theme {
     pub(super) is_coloured: bool,
@@ -31,7 +31,7 @@ pub(super) struct Theme {
 }
 
 impl Theme {
-    /// Detects the capabilities from `NO_COLOR`, `TERM` and the locale variables.
+    /// Detects the terminal's support for colour and Unicode from `NO_COLOR`, `TERM` and the locale variables.
     pub(super) fn from_environment(variable: impl Fn(&str) -> Option<String>) -> Self {
         let set = |name: &str| variable(name).filter(|value| !value.is_empty());
         let locale = set("LC_ALL").or_else(|| set("LC_CTYPE")).or_else(|| set("LANG")).unwrap_or_default();
@@ -42,20 +42,20 @@ impl Theme {
         }
     }
 
-    fn colour(self, colour: Color) -> Style {
+    fn foreground_style(self, colour: Color) -> Style {
         if self.is_coloured { Style::new().fg(colour) } else { Style::new() }
     }
 
     fn severity_style(self, tone: Severity) -> Style {
         match tone {
             Severity::Plain => Style::new(),
-            Severity::Good => self.colour(Color::Green),
-            Severity::Warning => self.colour(Color::Yellow),
-            Severity::Bad => self.colour(Color::Red),
+            Severity::Good => self.foreground_style(Color::Green),
+            Severity::Warning => self.foreground_style(Color::Yellow),
+            Severity::Bad => self.foreground_style(Color::Red),
         }
     }
 
-    fn bar_symbols(self) -> bar::Set<'static> {
+    fn chart_bar_symbols(self) -> bar::Set<'static> {
         const ASCII_BARS: bar::Set<'static> = bar::Set {
             empty: " ",
             one_eighth: ".",
@@ -89,7 +89,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, model: &ViewState, now: Timestamp, the
         34..46 => 2,
         _ => 3,
     };
-    let chart_height = if rows_of_bars == 0 { 0 } else { 1 + rows_of_bars * TRAFFIC_SOURCES.len() as u16 };
+    let chart_height = if rows_of_bars == 0 { 0 } else { 1 + rows_of_bars * CHART_ROW_LABELS_AND_COLOURS.len() as u16 };
     let [head, problem_area, figures_area, chart_area, tabs_area, panels_area, detail, foot] = Layout::vertical([
         Constraint::Length(1),
         Constraint::Length(u16::try_from(problem.len()).unwrap_or(u16::MAX)),
@@ -107,9 +107,9 @@ pub(super) fn draw(frame: &mut Frame<'_>, model: &ViewState, now: Timestamp, the
     frame.render_widget(header_line(model, now, theme), head);
     frame.render_widget(Line::styled(KEY_HINTS, DIM), foot);
     if let Some(snapshot) = &model.latest {
-        frame.render_widget(Paragraph::new(statistics_lines(snapshot, usize::from(area.width))), figures_area);
+        frame.render_widget(Paragraph::new(summary_statistics_lines(snapshot, usize::from(area.width))), figures_area);
         draw_chart(frame, chart_area, snapshot, model.chart_time_span(), theme);
-        frame.render_widget(tab_line(model, snapshot), tabs_area);
+        frame.render_widget(panel_tabs_line(model, snapshot), tabs_area);
         draw_panels(frame, panels_area, detail, model, snapshot, now, theme);
     }
     if model.shows_help {
@@ -154,10 +154,10 @@ fn problem_lines(model: &ViewState, now: Timestamp) -> Vec<String> {
 }
 
 /// Formats the summary statistics as three lines of two columns.
-fn statistics_lines(snapshot: &StatusSnapshot, width: usize) -> Vec<Line<'static>> {
+fn summary_statistics_lines(snapshot: &StatusSnapshot, width: usize) -> Vec<Line<'static>> {
     let (cache, site) = (&snapshot.status.cache, &snapshot.status.site);
-    let PersistentTotals { today, total, .. } = snapshot.status.site.history;
-    let time = today.time_saved().filter(|time| time.as_secs() > 0);
+    let DailyAndAllTimeTraffic { today, total, .. } = snapshot.status.site.history;
+    let time = today.download_time_saved().filter(|time| time.as_secs() > 0);
     let time = time.map_or_else(String::new, |time| format!(" ({})", format_duration(time)));
     let stored: u64 = site.nodes.iter().map(|node| node.bytes).sum();
     let load = site.nodes.iter().map(|node| node.load).sum::<f64>() / site.nodes.len().max(1) as f64;
@@ -187,23 +187,25 @@ fn statistics_lines(snapshot: &StatusSnapshot, width: usize) -> Vec<Line<'static
     figures.chunks(2).map(|pair| pair.iter().enumerate().flat_map(figure).collect::<Vec<_>>().into()).collect()
 }
 
-/// The rows of the chart from top to bottom: upstream traffic first, then the sources that cause no internet traffic.
-const TRAFFIC_SOURCES: [(&str, Color); 4] =
+/// The label and colour of each row of the traffic chart, from top to bottom: data from upstream first, then data
+/// served from the caches of this node and its peers.
+const CHART_ROW_LABELS_AND_COLOURS: [(&str, Color); 4] =
     [("upstream", Color::Yellow), ("peers", Color::Cyan), ("disk", Color::Blue), ("memory", Color::Green)];
 
-/// The widths of a chart row's label, and of each of the two rates next to its bars.
+/// The widths, in characters, of the label of a row in the traffic chart, and of the current and peak rates next to the
+/// row's bars.
 const CHART_LABEL_WIDTH: u16 = 10;
 const CHART_RATE_WIDTH: u16 = 13;
 
-fn draw_chart(frame: &mut Frame<'_>, area: Rect, snapshot: &StatusSnapshot, wanted: TimeSpan, theme: Theme) {
+fn draw_chart(frame: &mut Frame<'_>, area: Rect, snapshot: &StatusSnapshot, wanted: ChartTimeSpan, theme: Theme) {
     if area.height == 0 {
         return;
     }
     let [title, body] = Layout::vertical([Constraint::Length(1), Constraint::Min(0)]).areas(area);
     let span = match wanted {
-        TimeSpan::Hour => "the last hour",
-        TimeSpan::Days => "the last two days",
-        TimeSpan::Month => "the last month",
+        ChartTimeSpan::Hour => "the last hour",
+        ChartTimeSpan::Days => "the last two days",
+        ChartTimeSpan::Month => "the last month",
     };
     let [words, now_title, peak_title] = split_chart_row(title);
     frame.render_widget(Line::styled(format!("Traffic by source, {span}"), BOLD), words);
@@ -216,8 +218,9 @@ fn draw_chart(frame: &mut Frame<'_>, area: Rect, snapshot: &StatusSnapshot, want
     }
     let series = &snapshot.series;
     let rates = [&series.upstream, &series.peers, &series.disk, &series.memory];
-    let lines = Layout::vertical([Constraint::Fill(1); TRAFFIC_SOURCES.len()]).areas::<{ TRAFFIC_SOURCES.len() }>(body);
-    for (((name, colour), rates), line) in TRAFFIC_SOURCES.into_iter().zip(rates).zip(lines) {
+    let lines = Layout::vertical([Constraint::Fill(1); CHART_ROW_LABELS_AND_COLOURS.len()])
+        .areas::<{ CHART_ROW_LABELS_AND_COLOURS.len() }>(body);
+    for (((name, colour), rates), line) in CHART_ROW_LABELS_AND_COLOURS.into_iter().zip(rates).zip(lines) {
         let [bars, now, peak] = split_chart_row(line);
         let [label, bars] = Layout::horizontal([Constraint::Length(CHART_LABEL_WIDTH), Constraint::Min(0)]).areas(bars);
         let bottom = |area: Rect| Rect { y: area.bottom().saturating_sub(1), height: area.height.min(1), ..area };
@@ -232,12 +235,13 @@ fn draw_chart(frame: &mut Frame<'_>, area: Rect, snapshot: &StatusSnapshot, want
         // invisible next to the traffic served from memory.
         let drawn = resample_rates(rates, usize::from(bars.width));
         let most = drawn.iter().flatten().max().copied().unwrap_or(0).max(1);
-        let bars_of = Sparkline::default().data(&drawn).max(most).bar_set(theme.bar_symbols()).absent_value_symbol(" ");
-        frame.render_widget(bars_of.style(theme.colour(colour)), bars);
+        let bars_of =
+            Sparkline::default().data(&drawn).max(most).bar_set(theme.chart_bar_symbols()).absent_value_symbol(" ");
+        frame.render_widget(bars_of.style(theme.foreground_style(colour)), bars);
     }
 }
 
-/// Splits a chart row into the main area, the current rate and the peak rate.
+/// Splits a row of the traffic chart into the areas for the label and bars, the current rate and the peak rate.
 fn split_chart_row(area: Rect) -> [Rect; 3] {
     Layout::horizontal([Constraint::Min(0), Constraint::Length(CHART_RATE_WIDTH), Constraint::Length(CHART_RATE_WIDTH)])
         .areas(area)
@@ -258,7 +262,7 @@ fn resample_rates(rates: &[Option<u64>], width: usize) -> Vec<Option<u64>> {
     (0..width).map(mean).collect()
 }
 
-fn tab_line(model: &ViewState, snapshot: &StatusSnapshot) -> Line<'static> {
+fn panel_tabs_line(model: &ViewState, snapshot: &StatusSnapshot) -> Line<'static> {
     let tab = |panel: Panel| {
         let count = match (panel, PanelTable::row_count(panel, snapshot)) {
             (Panel::Prefetcher, _) | (_, 0) => String::new(),
@@ -272,7 +276,8 @@ fn tab_line(model: &ViewState, snapshot: &StatusSnapshot) -> Line<'static> {
     Panel::ALL.into_iter().map(tab).collect::<Vec<_>>().into()
 }
 
-/// Draws the selected panel with the details of its selected row, followed by as many other panels as fit.
+/// Draws the table of the selected tab (a panel) with the details of its selected row, followed by as many other panels
+/// as fit.
 fn draw_panels(
     frame: &mut Frame<'_>,
     area: Rect,

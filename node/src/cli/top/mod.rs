@@ -19,7 +19,7 @@ use tokio::task::JoinHandle;
 use super::{UsageError, control};
 use crate::os::clock::Clock;
 use crate::os::tasks;
-use crate::telemetry::history::TimeSpan;
+use crate::telemetry::history::ChartTimeSpan;
 use draw::Theme;
 use model::{KeyAction, StatusSnapshot, ViewState};
 
@@ -126,15 +126,15 @@ impl TerminationSignals {
 
 type PollResult = anyhow::Result<StatusSnapshot>;
 
-fn start_status_poll(socket: &Path, span: TimeSpan) -> JoinHandle<PollResult> {
+fn start_status_poll(socket: &Path, span: ChartTimeSpan) -> JoinHandle<PollResult> {
     let socket = socket.to_owned();
     tasks::run_blocking("ask the node", move || {
         let get = |path: &str| control::request_with_timeout(&socket, "GET", path, Some(STATUS_TIMEOUT));
         Ok(StatusSnapshot {
-            status: super::parse_response(get("/-/api/status")?)?,
-            health: super::parse_response(get("/-/api/health")?)?,
+            status: super::parse_node_response(get("/-/api/status")?)?,
+            health: super::parse_node_response(get("/-/api/health")?)?,
             span,
-            series: super::parse_response(get(&format!("/-/api/history?span={}", span.name()))?)?,
+            series: super::parse_node_response(get(&format!("/-/api/history?span={}", span.name()))?)?,
         })
     })
 }

@@ -5,7 +5,7 @@ use crossterm::event::{KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 
 use super::sheet::PanelTable;
 use crate::os::clock::Timestamp;
-use crate::telemetry::history::{Series, TimeSpan};
+use crate::telemetry::history::{ChartTimeSpan, TrafficRateSeries};
 use crate::telemetry::status::{Health, Status};
 
 /// The status, health and traffic history that `imirror top` received in one poll of the node.
@@ -13,12 +13,13 @@ use crate::telemetry::status::{Health, Status};
 pub(super) struct StatusSnapshot {
     pub(super) status: Status,
     pub(super) health: Health,
-    /// The time range that `series` covers.
-    pub(super) span: TimeSpan,
-    pub(super) series: Series,
+    /// The time range of the traffic history in the `series` field.
+    pub(super) span: ChartTimeSpan,
+    pub(super) series: TrafficRateSeries,
 }
 
-/// A section of the screen with its own table. The selected panel is displayed first.
+/// A tab of `imirror top`, such as nodes or downloads, with its own table. The selected panel is displayed above the
+/// others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Panel {
     Nodes,
@@ -53,7 +54,7 @@ impl Panel {
         }
     }
 
-    fn offset_by(self, by: isize) -> Self {
+    fn cycle_by_tabs(self, by: isize) -> Self {
         let panels = Self::ALL.len() as isize;
         Self::ALL[(self as isize + by).rem_euclid(panels) as usize]
     }
@@ -76,7 +77,7 @@ pub(super) struct ViewState {
     pub(super) lost: Option<(Timestamp, String)>,
     pub(super) panel: Panel,
     panel_states: [PanelState; Panel::ALL.len()],
-    span: TimeSpan,
+    span: ChartTimeSpan,
     pub(super) shows_help: bool,
 }
 
@@ -84,7 +85,8 @@ pub(super) struct ViewState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum KeyAction {
     None,
-    /// Poll the node now, because the view needs data that has not been requested yet.
+    /// Query the node now instead of at the next poll, because the user has selected another time range for the traffic
+    /// chart.
     Poll,
     Quit,
     /// Suspend the process, as Ctrl-Z does.
@@ -98,7 +100,7 @@ impl Default for ViewState {
             lost: None,
             panel: Panel::Nodes,
             panel_states: Default::default(),
-            span: TimeSpan::Hour,
+            span: ChartTimeSpan::Hour,
             shows_help: false,
         }
     }
@@ -133,8 +135,8 @@ impl ViewState {
             _ if self.shows_help => self.shows_help = false,
             KeyCode::Char('q') | KeyCode::Esc => return KeyAction::Quit,
             KeyCode::Char('?' | 'h') | KeyCode::F(1) => self.shows_help = true,
-            KeyCode::Tab | KeyCode::Right => self.panel = self.panel.offset_by(1),
-            KeyCode::BackTab | KeyCode::Left => self.panel = self.panel.offset_by(-1),
+            KeyCode::Tab | KeyCode::Right => self.panel = self.panel.cycle_by_tabs(1),
+            KeyCode::BackTab | KeyCode::Left => self.panel = self.panel.cycle_by_tabs(-1),
             KeyCode::Char(digit @ '1'..='7') => self.panel = Panel::ALL[digit as usize - '1' as usize],
             KeyCode::Up | KeyCode::Char('k') => self.move_selection(-1),
             KeyCode::Down | KeyCode::Char('j') => self.move_selection(1),
@@ -146,9 +148,9 @@ impl ViewState {
             KeyCode::Char('r') => self.selected_panel_state_mut().is_reversed ^= true,
             KeyCode::Char('t') => {
                 self.span = match self.span {
-                    TimeSpan::Hour => TimeSpan::Days,
-                    TimeSpan::Days => TimeSpan::Month,
-                    TimeSpan::Month => TimeSpan::Hour,
+                    ChartTimeSpan::Hour => ChartTimeSpan::Days,
+                    ChartTimeSpan::Days => ChartTimeSpan::Month,
+                    ChartTimeSpan::Month => ChartTimeSpan::Hour,
                 };
                 return KeyAction::Poll;
             }
@@ -158,7 +160,7 @@ impl ViewState {
     }
 
     /// Returns the time range that the user has selected for the chart.
-    pub(super) fn chart_time_span(&self) -> TimeSpan {
+    pub(super) fn chart_time_span(&self) -> ChartTimeSpan {
         self.span
     }
 

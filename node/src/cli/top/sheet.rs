@@ -1,4 +1,5 @@
-//! Builds and sorts the table of each panel. This module does no I/O and is independent of the terminal.
+//! Builds and sorts the table in each panel (tab) of `imirror top`. This module does no I/O and is independent of the
+//! terminal.
 
 use std::cmp::Ordering;
 use std::time::Duration;
@@ -7,7 +8,7 @@ use super::model::{Panel, PanelState, StatusSnapshot};
 use crate::cli::screen::{format_bytes, format_duration};
 use crate::family::display_name;
 use crate::os::clock::Timestamp;
-use crate::telemetry::status::{Download, Prefetcher};
+use crate::telemetry::status::{DownloadProgress, PrefetcherStatus};
 
 /// The table that one panel of `imirror top` displays.
 #[derive(Debug, Clone, PartialEq)]
@@ -63,7 +64,7 @@ const NODE_COLUMNS: &[Column] = &[
 ];
 const DOWNLOAD_COLUMNS: &[Column] =
     &[Text("FILE"), Number("SO FAR"), Number("DONE"), Number("RATE"), Number("READERS"), Text("FROM"), Text("TO")];
-const POPULAR_COLUMNS: &[Column] = &[Text("PACKAGE"), Number("DEMAND"), Number("COPIES")];
+const POPULAR_PACKAGE_COLUMNS: &[Column] = &[Text("PACKAGE"), Number("DEMAND"), Number("COPIES")];
 const REPOSITORY_COLUMNS: &[Column] =
     &[Text("REPOSITORY"), Text("GENERATION"), Number("AGE"), Number("PACKAGES"), Text("FROM")];
 const PREFETCHER_COLUMNS: &[Column] = &[Text("NODE"), Text("ITEM"), Text("STATUS")];
@@ -87,10 +88,10 @@ impl PanelTable {
         let (lines, empty) = match panel {
             Panel::Nodes => (node_rows(snapshot), "No nodes are known."),
             Panel::Downloads => (download_rows(snapshot), "No downloads are in progress."),
-            Panel::Popular => (popular_rows(snapshot), "No packages have been requested yet."),
+            Panel::Popular => (popular_package_rows(snapshot), "No packages have been requested yet."),
             Panel::Repositories => (repository_rows(snapshot, now), "No repository metadata has been requested yet."),
             Panel::Prefetcher => (
-                all_prefetcher_rows(snapshot),
+                site_prefetcher_rows(snapshot),
                 "The prefetcher is disabled. To enable it, set `helper.enabled` to true.",
             ),
             Panel::Errors => (error_rows(snapshot, now), "No recent errors."),
@@ -144,7 +145,7 @@ fn panel_columns(panel: Panel) -> &'static [Column] {
     match panel {
         Panel::Nodes => NODE_COLUMNS,
         Panel::Downloads => DOWNLOAD_COLUMNS,
-        Panel::Popular => POPULAR_COLUMNS,
+        Panel::Popular => POPULAR_PACKAGE_COLUMNS,
         Panel::Repositories => REPOSITORY_COLUMNS,
         Panel::Prefetcher => PREFETCHER_COLUMNS,
         Panel::Errors => ERROR_COLUMNS,
@@ -163,7 +164,7 @@ fn node_rows(snapshot: &StatusSnapshot) -> Vec<TableRow> {
     let own = &snapshot.status.node.id;
     let mut members: Vec<_> = snapshot.status.site.nodes.iter().collect();
     members.sort_by_key(|node| (node.id != *own, &node.name));
-    let line = |node: &&crate::telemetry::status::Member| {
+    let line = |node: &&crate::telemetry::status::SiteMemberStatus| {
         let is_own = node.id == *own;
         let tone = match node.state.as_str() {
             "alive" => Severity::Good,
@@ -195,7 +196,7 @@ fn node_rows(snapshot: &StatusSnapshot) -> Vec<TableRow> {
 }
 
 fn download_rows(snapshot: &StatusSnapshot) -> Vec<TableRow> {
-    let line = |(node, download): &(&str, &Download)| {
+    let line = |(node, download): &(&str, &DownloadProgress)| {
         let (host, what) = download.source_host_and_role();
         let done = match download.total.filter(|total| *total > 0) {
             Some(total) => {
@@ -220,7 +221,7 @@ fn download_rows(snapshot: &StatusSnapshot) -> Vec<TableRow> {
     snapshot.status.site_downloads().iter().map(line).collect()
 }
 
-fn popular_rows(snapshot: &StatusSnapshot) -> Vec<TableRow> {
+fn popular_package_rows(snapshot: &StatusSnapshot) -> Vec<TableRow> {
     let popular = snapshot.status.popular.iter().map(|popular| TableRow {
         cells: vec![
             Cell::Text(popular.name.clone()),
@@ -232,13 +233,13 @@ fn popular_rows(snapshot: &StatusSnapshot) -> Vec<TableRow> {
             "{}: requested {:.0} times in recent weeks, {} in the site",
             popular.name,
             popular.demand,
-            format_copies(popular.copies)
+            format_copy_count(popular.copies)
         ),
     });
     popular.collect()
 }
 
-fn format_copies(copies: u64) -> String {
+fn format_copy_count(copies: u64) -> String {
     if copies == 1 { "1 copy".into() } else { format!("{copies} copies") }
 }
 
@@ -260,7 +261,7 @@ fn repository_rows(snapshot: &StatusSnapshot, now: Timestamp) -> Vec<TableRow> {
             Cell::Text(repo.name.clone()),
             Cell::Text(made.map_or_else(|| "-".into(), Timestamp::format_local_to_minute)),
             age,
-            if repo.roots.is_empty() { Cell::unknown() } else { Cell::count(repo.packages()) },
+            if repo.roots.is_empty() { Cell::unknown() } else { Cell::count(repo.package_count()) },
             Cell::Text(from),
         ];
         TableRow { cells, severity: Severity::Plain, detail }
@@ -268,12 +269,12 @@ fn repository_rows(snapshot: &StatusSnapshot, now: Timestamp) -> Vec<TableRow> {
     repos.collect()
 }
 
-fn all_prefetcher_rows(snapshot: &StatusSnapshot) -> Vec<TableRow> {
+fn site_prefetcher_rows(snapshot: &StatusSnapshot) -> Vec<TableRow> {
     let helpers = snapshot.status.site_prefetchers();
-    helpers.into_iter().flat_map(|(node, it)| prefetcher_rows(node, it)).collect()
+    helpers.into_iter().flat_map(|(node, it)| node_prefetcher_rows(node, it)).collect()
 }
 
-fn prefetcher_rows(node: &str, prefetcher: &Prefetcher) -> Vec<TableRow> {
+fn node_prefetcher_rows(node: &str, prefetcher: &PrefetcherStatus) -> Vec<TableRow> {
     let line = |tone: Severity, what: &str, how: String| TableRow {
         detail: format!("{node}: {what}: {how}"),
         cells: vec![Cell::Text(node.into()), Cell::Text(what.into()), Cell::Text(how)],

@@ -8,8 +8,8 @@ use super::draw::{Theme, draw};
 use super::model::{KeyAction, Panel, StatusSnapshot, ViewState};
 use super::sheet::PanelTable;
 use crate::os::clock::Timestamp;
-use crate::telemetry::history::{History, TimeSpan, TrafficTotals};
-use crate::telemetry::status::{Failure, Health, Prefetcher, Status};
+use crate::telemetry::history::{ChartTimeSpan, TrafficHistory, TrafficTotals};
+use crate::telemetry::status::{Health, PrefetcherStatus, RecentFailure, Status};
 
 const NOW: Timestamp = Timestamp(1_793_526_185_007 + 93_784_000);
 
@@ -35,7 +35,7 @@ fn snapshot() -> StatusSnapshot {
     (vlc.name, vlc.demand, vlc.copies) = ("vlc:amd64".into(), 99.0, 1);
     status.popular.push(vlc);
     status.repos[0].roots[0].made = None;
-    status.helper = Prefetcher {
+    status.helper = PrefetcherStatus {
         enabled: true,
         doing: "fetching".into(),
         wanted: 12,
@@ -46,17 +46,17 @@ fn snapshot() -> StatusSnapshot {
         current: Some(status.downloads[0].clone()),
         seconds_left: Some(25),
         missing: vec!["vcl".into()],
-        ..Prefetcher::default()
+        ..PrefetcherStatus::default()
     };
     let at = Timestamp(NOW.0 - 300_000);
-    let failure = |what: &str| Failure { at, what: what.into(), why: "no route to host".into(), times: 3 };
+    let failure = |what: &str| RecentFailure { at, what: what.into(), why: "no route to host".into(), times: 3 };
     status.errors = vec![failure("http://example.org/pool/a_1_all.deb")];
     let health = Health {
         degraded: vec![],
         unreachable: vec!["example.net: it refused the connection".into()],
         ..Health::default()
     };
-    let mut history = History::default();
+    let mut history = TrafficHistory::default();
     for i in 0..180u64 {
         let sums = TrafficTotals {
             bytes_from_upstream: i * i * 9000,
@@ -64,9 +64,9 @@ fn snapshot() -> StatusSnapshot {
             bytes_from_memory: i / 60 * 400_000_000,
             ..TrafficTotals::default()
         };
-        history.record(Timestamp(NOW.0 - (179 - i) * 10_000), sums);
+        history.record_counter_sample(Timestamp(NOW.0 - (179 - i) * 10_000), sums);
     }
-    StatusSnapshot { status, health, span: TimeSpan::Hour, series: history.series(TimeSpan::Hour, NOW) }
+    StatusSnapshot { status, health, span: ChartTimeSpan::Hour, series: history.rate_series(ChartTimeSpan::Hour, NOW) }
 }
 
 fn connected_model() -> ViewState {
@@ -190,7 +190,7 @@ fn keys_switch_panels_and_quit() {
         assert_eq!(model.panel, panel);
     }
     assert_eq!(press(&mut model, &[KeyCode::Char('t')]), KeyAction::Poll);
-    assert_eq!(model.chart_time_span(), TimeSpan::Days);
+    assert_eq!(model.chart_time_span(), ChartTimeSpan::Days);
     // The chart stays empty until the node has sent data for the newly selected span.
     let chart = screen_text(&model, 80, 24).lines().skip(5).take(5).map(ToOwned::to_owned).collect::<Vec<_>>();
     assert!(chart[0].starts_with("Traffic by source, the last two days") && chart[1].is_empty(), "{chart:?}");
@@ -223,7 +223,7 @@ fn rows_are_sorted_by_any_column_and_selected() {
     press(&mut model, &[KeyCode::Char('s'); 5]);
     assert_eq!(first(&model), "attic-über", "the most load in front");
     assert!(screen_text(&model, 80, 24).contains("LOAD v"));
-    // Advancing past the last column restores the default order.
+    // Each press of `s` sorts by the next column. After the last column, the default order is restored.
     press(&mut model, &[KeyCode::Char('s'); 2]);
     assert_eq!((model.panel_state(model.panel).sort, first(&model).as_str()), (None, "lab1"));
     press(&mut model, &[KeyCode::Down; 9]);

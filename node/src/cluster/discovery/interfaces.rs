@@ -64,7 +64,7 @@ const TUNNEL_INTERFACE_NAMES: [&str; 15] = [
 
 /// Returns whether other nodes may be reachable through the interface `name`. Unknown names are accepted, because
 /// administrators and distributions name interfaces freely.
-pub(super) fn may_reach_peers(name: &str) -> bool {
+pub(super) fn may_be_lan_interface(name: &str) -> bool {
     let number = |rest: &str| rest.bytes().all(|b| b.is_ascii_digit());
     let is_nowhere = TUNNEL_INTERFACE_NAMES.iter().any(|kind| name.strip_prefix(kind).is_some_and(number));
     // Docker names its bridges `br-` plus a hash. Other bridges, such as `br-lan`, are real networks.
@@ -78,7 +78,7 @@ pub(super) fn lan_interface_names() -> Vec<String> {
     let all = if_addrs::get_if_addrs().unwrap_or_default();
     let mut names: Vec<String> = all
         .into_iter()
-        .filter(|i| may_reach_peers(&i.name) && i.is_oper_up() && !i.is_loopback())
+        .filter(|i| may_be_lan_interface(&i.name) && i.is_oper_up() && !i.is_loopback())
         .map(|i| i.name)
         .collect();
     names.sort_unstable();
@@ -88,18 +88,18 @@ pub(super) fn lan_interface_names() -> Vec<String> {
 
 /// Returns the addresses to advertise for a node that listens on `listen`, best first. If `listen` is a wildcard,
 /// link-local and temporary addresses are excluded.
-pub fn own_addresses(listen: SocketAddr) -> Vec<SocketAddr> {
+pub fn addresses_to_advertise(listen: SocketAddr) -> Vec<SocketAddr> {
     if !listen.ip().is_unspecified() {
         return vec![listen];
     }
-    let (mut all, temporary) = (if_addrs::get_if_addrs().unwrap_or_default(), netlink::temporary_addresses());
+    let (mut all, temporary) = (if_addrs::get_if_addrs().unwrap_or_default(), netlink::temporary_ipv6_addresses());
     all.retain(|interface| !temporary.contains(&interface.ip()));
     addresses_by_preference(&all, listen, net::default_route_source_address())
 }
 
-/// Returns the speed in Mbit/s of the interface with this node's first address, if the interface reports one.
+/// Returns the speed in Mbit/s of the interface that has this node's preferred address, if the interface reports one.
 pub fn interface_speed(listen: SocketAddr) -> Option<u32> {
-    let address = own_addresses(listen).first()?.ip();
+    let address = addresses_to_advertise(listen).first()?.ip();
     let interface = if_addrs::get_if_addrs().ok()?.into_iter().find(|interface| interface.ip() == address)?;
     let speed = std::fs::read_to_string(format!("/sys/class/net/{}/speed", interface.name)).ok()?;
     speed.trim().parse().ok().filter(|speed| *speed > 0)
@@ -107,11 +107,11 @@ pub fn interface_speed(listen: SocketAddr) -> Option<u32> {
 
 /// Returns whether `address` is reachable without a router or a tunnel.
 pub fn is_on_link(address: IpAddr) -> bool {
-    address.is_loopback() || shares_subnet(&if_addrs::get_if_addrs().unwrap_or_default(), address)
+    address.is_loopback() || is_in_interface_subnet(&if_addrs::get_if_addrs().unwrap_or_default(), address)
 }
 
-fn shares_subnet(all: &[Interface], address: IpAddr) -> bool {
-    all.iter().filter(|interface| may_reach_peers(&interface.name) && !interface.is_p2p()).any(|interface| {
+fn is_in_interface_subnet(all: &[Interface], address: IpAddr) -> bool {
+    all.iter().filter(|interface| may_be_lan_interface(&interface.name) && !interface.is_p2p()).any(|interface| {
         let prefix = match &interface.addr {
             IfAddr::V4(v4) => v4.prefixlen,
             IfAddr::V6(v6) => v6.prefixlen,
@@ -121,8 +121,9 @@ fn shares_subnet(all: &[Interface], address: IpAddr) -> bool {
 }
 
 /// Orders this machine's usable addresses by preference, because only the first few are advertised to peers. The first
-/// IPv4 and IPv6 address of every interface come before the second address of any interface. Among those, IPv4 comes
-/// before IPv6. Finally, the interface with the default route comes first, because most machines are on that network.
+/// IPv4 and IPv6 address of every interface come before the second address of any interface. Within each of these
+/// ranks, IPv4 comes before IPv6. Remaining ties go to the interface with the default route, because most machines are
+/// on that network.
 fn addresses_by_preference(
     all: &[Interface],
     listen: SocketAddr,
@@ -130,7 +131,7 @@ fn addresses_by_preference(
 ) -> Vec<SocketAddr> {
     let serves = |ip: IpAddr| listen.is_ipv6() || ip.is_ipv4();
     let usable = |interface: &&Interface| {
-        may_reach_peers(&interface.name)
+        may_be_lan_interface(&interface.name)
             && interface.is_oper_up()
             && !interface.is_p2p()
             && !interface.is_loopback()
@@ -152,7 +153,7 @@ fn addresses_by_preference(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::discovery::tests::interface;
+    use crate::cluster::discovery::tests::fake_interface;
     use if_addrs::IfOperStatus;
 
     #[test]
@@ -184,7 +185,7 @@ mod tests {
             "vlan-office",
             "ens18",
         ] {
-            assert!(may_reach_peers(name), "{name}");
+            assert!(may_be_lan_interface(name), "{name}");
         }
         for name in [
             "lo",
@@ -229,21 +230,21 @@ mod tests {
             "ve-web",
             "mpqemubr0",
         ] {
-            assert!(!may_reach_peers(name), "{name}");
+            assert!(!may_be_lan_interface(name), "{name}");
         }
     }
 
     #[test]
-    fn first_address_of_each_interface_and_family_ranks_before_any_second() {
+    fn primary_addresses_of_all_interfaces_are_preferred_to_secondary_ones() {
         let mut all = vec![
-            interface("lo", 1, "127.0.0.1"),
-            interface("eth0", 2, "192.0.2.1"),
-            interface("eth0", 2, "198.51.100.1"),
-            interface("eth0", 2, "fe80::1"),
-            interface("eth0", 2, "2001:db8::1"),
-            interface("docker0", 3, "172.17.0.1"),
-            interface("wlan0", 4, "203.0.113.1"),
-            interface("wlan0", 4, "203.0.113.2"),
+            fake_interface("lo", 1, "127.0.0.1"),
+            fake_interface("eth0", 2, "192.0.2.1"),
+            fake_interface("eth0", 2, "198.51.100.1"),
+            fake_interface("eth0", 2, "fe80::1"),
+            fake_interface("eth0", 2, "2001:db8::1"),
+            fake_interface("docker0", 3, "172.17.0.1"),
+            fake_interface("wlan0", 4, "203.0.113.1"),
+            fake_interface("wlan0", 4, "203.0.113.2"),
         ];
         all[7].oper_status = IfOperStatus::Down;
         let advertised = |listen: &str| -> Vec<String> {
@@ -251,20 +252,20 @@ mod tests {
         };
         assert_eq!(advertised("[::]:1"), ["192.0.2.1:1", "203.0.113.1:1", "[2001:db8::1]:1", "198.51.100.1:1"]);
         assert_eq!(advertised("0.0.0.0:1"), ["192.0.2.1:1", "203.0.113.1:1", "198.51.100.1:1"]);
-        assert_eq!(own_addresses("192.0.2.9:7".parse().unwrap()), ["192.0.2.9:7".parse().unwrap()]);
+        assert_eq!(addresses_to_advertise("192.0.2.9:7".parse().unwrap()), ["192.0.2.9:7".parse().unwrap()]);
     }
 
     #[test]
-    fn interface_with_the_default_route_ranks_first() {
+    fn address_on_the_default_route_interface_is_preferred() {
         let all = [
-            interface("eth0", 2, "192.0.2.1"),
-            interface("eth1", 3, "198.51.100.1"),
-            interface("eth1", 3, "2001:db8::1"),
-            interface("tun0", 4, "203.0.113.1"),
+            fake_interface("eth0", 2, "192.0.2.1"),
+            fake_interface("eth1", 3, "198.51.100.1"),
+            fake_interface("eth1", 3, "2001:db8::1"),
+            fake_interface("tun0", 4, "203.0.113.1"),
         ];
         for (default_route_address, expected) in [
             ("198.51.100.1", ["198.51.100.1:1", "192.0.2.1:1", "[2001:db8::1]:1"]),
-            // The default route is a VPN, through which the other nodes are not reachable.
+            // In this case the default route goes through a VPN, through which the other nodes are not reachable.
             ("203.0.113.1", ["192.0.2.1:1", "198.51.100.1:1", "[2001:db8::1]:1"]),
         ] {
             let advertised =

@@ -15,8 +15,8 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::{Announcement, Candidate, DiscoveryMethod, Neighbour, Neighbours, interfaces};
-use crate::cluster::site::sanitise_name;
+use super::{DiscoveredAddress, DiscoveryMethod, MdnsAnnouncement, OtherSiteNode, OtherSiteNodes, interfaces};
+use crate::cluster::site::sanitise_node_name;
 use crate::os::clock::Clock;
 
 /// The mDNS service type under which imirror nodes announce themselves to each other.
@@ -34,11 +34,11 @@ const ADDRESSES_PER_NODE_MAX: usize = 16;
 /// announced, the mDNS daemon is restarted to free its memory.
 const SERVICE_INSTANCES_MAX: usize = 1024;
 
-const ADDRESS_CHECK_SECONDS: u32 = 2;
+const INTERFACE_CHECK_INTERVAL_SECONDS: u32 = 2;
 /// The maximum number of announced apt proxy addresses that a client tries when it looks for a node.
-const PROXY_ADDRESSES_TRIED_MAX: usize = 16;
+const APT_PROXY_CANDIDATES_MAX: usize = 16;
 const BROWSE_AGAIN_DELAY: Duration = Duration::from_secs(30);
-const BROWSE_DELAY_AFTER_REMOVAL: Duration = Duration::from_secs(3);
+const BROWSE_DELAY_AFTER_SERVICE_LOSS: Duration = Duration::from_secs(3);
 /// The delay between a change of this node's addresses and its new mDNS announcement. The delay exceeds the time that
 /// mDNS needs to probe for a name and announce it twice (RFC 6762, section 8).
 const REANNOUNCE_DELAY: Duration = Duration::from_secs(3);
@@ -49,10 +49,10 @@ const GOODBYE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Announces this node over mDNS and reports the discovered nodes to `found`, until `leaving` is set or the receiver of
 /// `found` is dropped.
 pub(super) async fn announce_and_browse(
-    own: Announcement,
+    own: MdnsAnnouncement,
     mut addresses: watch::Receiver<Vec<SocketAddr>>,
-    found: mpsc::Sender<Candidate>,
-    neighbours: Neighbours,
+    found: mpsc::Sender<DiscoveredAddress>,
+    neighbours: OtherSiteNodes,
     mut leaving: watch::Receiver<bool>,
 ) {
     let mut is_told = false;
@@ -99,16 +99,19 @@ pub(super) fn check_port_can_be_bound() -> io::Result<()> {
 
 /// Returns the first apt proxy announced on the local network for which `serves` returns true. Blocks for at most
 /// `timeout`, unless `serves` itself blocks.
-pub(super) fn find_proxy(timeout: Duration, mut serves: impl FnMut(SocketAddr) -> bool) -> Option<SocketAddr> {
+pub(super) fn find_announced_apt_proxy(
+    timeout: Duration,
+    mut serves: impl FnMut(SocketAddr) -> bool,
+) -> Option<SocketAddr> {
     let (clock, daemon) = (Clock::system(), MdnsDaemon::new().ok()?);
     let events = daemon.0.browse(APT_PROXY_SERVICE_TYPE).ok()?;
     let (begun, mut tried) = (clock.now(), Vec::new());
     while let Some(rest) = timeout.checked_sub(clock.now().since(begun)) {
         let ServiceEvent::ServiceResolved(service) = events.recv_timeout(rest).ok()? else { continue };
-        // A link-local address cannot be written in a URL.
+        // Skip IPv6 link-local addresses, because they need an interface name, which a proxy URL cannot contain.
         let anywhere = |address: &SocketAddr| !(address.is_ipv6() && is_link_local(address));
         for address in service_addresses(&service).into_iter().filter(anywhere) {
-            if tried.len() >= PROXY_ADDRESSES_TRIED_MAX || tried.contains(&address) {
+            if tried.len() >= APT_PROXY_CANDIDATES_MAX || tried.contains(&address) {
                 continue;
             }
             if serves(address) {
@@ -127,27 +130,27 @@ impl MdnsDaemon {
     /// Creates an mDNS daemon on the interfaces through which peers may be reachable, without announcing anything.
     fn new() -> Result<Self, Error> {
         let daemon = Self(ServiceDaemon::new()?);
-        daemon.0.set_ip_check_interval(ADDRESS_CHECK_SECONDS)?;
+        daemon.0.set_ip_check_interval(INTERFACE_CHECK_INTERVAL_SECONDS)?;
         // Later interface rules override earlier rules, so disable all interfaces first. Then enable only the
         // interfaces that can reach peers. Otherwise the addresses of one network would be announced on another
         // network.
         daemon.0.disable_interface(IfKind::All)?;
-        let suitable = IfPredicate::new(|i| !i.is_loopback() && interfaces::may_reach_peers(&i.name));
+        let suitable = IfPredicate::new(|i| !i.is_loopback() && interfaces::may_be_lan_interface(&i.name));
         daemon.0.enable_interface(IfKind::Predicate(suitable))?;
         Ok(daemon)
     }
 
-    fn start(own: &Announcement) -> Result<Self, Error> {
+    fn start(own: &MdnsAnnouncement) -> Result<Self, Error> {
         let daemon = Self::new()?;
         daemon.announce(own)?;
         Ok(daemon)
     }
 
     /// Announces this node with its current addresses, replacing any earlier announcement.
-    fn announce(&self, own: &Announcement) -> Result<(), Error> {
-        self.0.register(service_info(own, NODE_SERVICE_TYPE, own.listen.port())?)?;
+    fn announce(&self, own: &MdnsAnnouncement) -> Result<(), Error> {
+        self.0.register(build_service_record(own, NODE_SERVICE_TYPE, own.listen.port())?)?;
         match own.client_port {
-            Some(port) => self.0.register(service_info(own, APT_PROXY_SERVICE_TYPE, port)?),
+            Some(port) => self.0.register(build_service_record(own, APT_PROXY_SERVICE_TYPE, port)?),
             None => Ok(()),
         }
     }
@@ -156,10 +159,10 @@ impl MdnsDaemon {
     /// closed.
     async fn browse(
         &self,
-        own: &Announcement,
+        own: &MdnsAnnouncement,
         addresses: &mut watch::Receiver<Vec<SocketAddr>>,
-        found: &mpsc::Sender<Candidate>,
-        neighbours: &Neighbours,
+        found: &mpsc::Sender<DiscoveredAddress>,
+        neighbours: &OtherSiteNodes,
     ) {
         neighbours.lock().clear();
         // The mDNS daemon resolves a host name only while the receiver for the result exists, so keep the receivers.
@@ -177,8 +180,9 @@ impl MdnsDaemon {
                         announce_at = Some(Instant::now() + REANNOUNCE_DELAY);
                         continue;
                     }
-                    // Repeat the announcement after an address change. mdns-sd 0.21 never announces a new address that
-                    // appears before the previous addresses have been announced twice.
+                    // Repeat this node's mDNS announcement after an address change. mDNS sends every announcement
+                    // twice, and mdns-sd 0.21 never announces an address that the machine gains before the second of
+                    // those packets.
                     () = sleep_until(announce_at.unwrap_or_else(Instant::now)), if announce_at.is_some() => {
                         announce_at = None;
                         let _ = self.announce(own);
@@ -193,7 +197,7 @@ impl MdnsDaemon {
                         {
                             neighbours.lock().insert(service.fullname.clone(), neighbour);
                         }
-                        let candidates = dial_candidates(own, &service);
+                        let candidates = announced_peer_addresses(own, &service);
                         // If a peer has no IPv4 address yet, query its host name explicitly. The mDNS daemon stops
                         // querying once it has any address of a host. It would therefore never learn an address whose
                         // packet was lost, or that the peer left out because it had just sent that address to other
@@ -207,7 +211,8 @@ impl MdnsDaemon {
                             && let Ok(addresses) =
                                 self.0.resolve_hostname(&service.host, Some(HOST_QUERY_TIMEOUT_MILLIS))
                         {
-                            // A newly resolved address also arrives as a `ServiceResolved` event.
+                            // This receiver is kept but never read, because each address that the query resolves also
+                            // arrives as a `ServiceResolved` event.
                             asked_for.insert(service.host.clone(), addresses);
                         }
                         for candidate in candidates {
@@ -230,7 +235,7 @@ impl MdnsDaemon {
                         // The removal of an mDNS service does not mean that its node is down: all services are removed
                         // when this machine loses its network link. Browse again soon, because the mDNS daemon does not
                         // otherwise report an address that returns while its record is expiring.
-                        let soon = Instant::now() + BROWSE_DELAY_AFTER_REMOVAL;
+                        let soon = Instant::now() + BROWSE_DELAY_AFTER_SERVICE_LOSS;
                         if again.deadline() > soon {
                             again.as_mut().reset(soon);
                         }
@@ -260,7 +265,7 @@ impl Drop for MdnsDaemon {
 
 /// Builds this node's mDNS service record. The service instance and the host are named after the node ID, because host
 /// names are not unique on every LAN, and a duplicate name would resolve to the wrong address.
-fn service_info(own: &Announcement, kind: &str, port: u16) -> Result<ServiceInfo, Error> {
+fn build_service_record(own: &MdnsAnnouncement, kind: &str, port: u16) -> Result<ServiceInfo, Error> {
     let (id, site) = (own.node.to_string(), own.site.to_string());
     let host = format!("{id}.local.");
     let facts = [("id", id.as_str()), ("v", TXT_RECORD_VERSION), ("site", site.as_str()), ("name", own.name.as_str())];
@@ -279,7 +284,7 @@ fn service_info(own: &Announcement, kind: &str, port: u16) -> Result<ServiceInfo
 
 /// Returns the addresses of an announced node, link-local ones last. The result is empty for this node itself and for
 /// nodes of other sites.
-fn dial_candidates(own: &Announcement, service: &ResolvedService) -> Vec<Candidate> {
+fn announced_peer_addresses(own: &MdnsAnnouncement, service: &ResolvedService) -> Vec<DiscoveredAddress> {
     let fact = |name| service.get_property_val_str(name);
     let peer = fact("id").and_then(NodeId::parse);
     if fact("site") != Some(own.site.to_string().as_str())
@@ -291,19 +296,19 @@ fn dial_candidates(own: &Announcement, service: &ResolvedService) -> Vec<Candida
     }
     service_addresses(service)
         .into_iter()
-        .map(|address| Candidate { address, peer, method: DiscoveryMethod::Mdns })
+        .map(|address| DiscoveredAddress { address, peer, method: DiscoveryMethod::Mdns })
         .collect()
 }
 
 /// Returns the announced node if it belongs to another site.
-fn parse_node_of_other_site(own: &Announcement, service: &ResolvedService) -> Option<Neighbour> {
+fn parse_node_of_other_site(own: &MdnsAnnouncement, service: &ResolvedService) -> Option<OtherSiteNode> {
     let fact = |name| service.get_property_val_str(name);
     let (site, own) = (fact("site")?, own.site.to_string());
     let is_site = site.len() == own.len() && site.bytes().all(|b| b.is_ascii_hexdigit());
-    let name = fact("name").map(sanitise_name).filter(|name| !name.is_empty());
+    let name = fact("name").map(sanitise_node_name).filter(|name| !name.is_empty());
     let name = name.or_else(|| service_addresses(service).first().map(ToString::to_string))?;
     (is_site && site != own && fact("id").and_then(NodeId::parse).is_some())
-        .then(|| Neighbour { site: site.to_owned(), name: name.chars().take(NODE_NAME_CHARS_MAX).collect() })
+        .then(|| OtherSiteNode { site: site.to_owned(), name: name.chars().take(NODE_NAME_CHARS_MAX).collect() })
 }
 
 fn service_addresses(service: &ResolvedService) -> Vec<SocketAddr> {
@@ -345,12 +350,12 @@ mod tests {
     use super::*;
     use imirror_protocol::token::Token;
 
-    const OWN_NODE: NodeId = NodeId([1; 16]);
-    const OTHER_NODE: NodeId = NodeId([0xab; 16]);
+    const OWN_NODE_ID: NodeId = NodeId([1; 16]);
+    const OTHER_NODE_ID: NodeId = NodeId([0xab; 16]);
 
-    fn announcement(node: NodeId, token: u8) -> Announcement {
+    fn example_announcement(node: NodeId, token: u8) -> MdnsAnnouncement {
         let site = Token::from_entropy([token; 20]).site_id();
-        Announcement {
+        MdnsAnnouncement {
             name: format!("srv{token}"),
             node,
             site,
@@ -359,25 +364,27 @@ mod tests {
         }
     }
 
-    /// Returns a resolved service for an announcement. Each address is given with its interface name and index.
-    fn resolved_service(of: Announcement, addresses: &[(&str, &str, u32)]) -> ResolvedService {
-        let mut service = service_info(&of, NODE_SERVICE_TYPE, of.listen.port()).unwrap().as_resolved_service();
-        let scoped =
-            |(ip, link, index): &(&str, &str, u32)| ScopedIp::from(&super::super::tests::interface(link, *index, ip));
+    /// Builds the mDNS record that another node would receive for the announcement `of`. Each item of `addresses` is an
+    /// IP address with the name and the index of its network interface.
+    fn resolved_service(of: MdnsAnnouncement, addresses: &[(&str, &str, u32)]) -> ResolvedService {
+        let mut service = build_service_record(&of, NODE_SERVICE_TYPE, of.listen.port()).unwrap().as_resolved_service();
+        let scoped = |(ip, link, index): &(&str, &str, u32)| {
+            ScopedIp::from(&super::super::tests::fake_interface(link, *index, ip))
+        };
         service.addresses = addresses.iter().map(scoped).collect();
         service
     }
 
-    fn candidate_addresses(service: &ResolvedService) -> Vec<String> {
-        let candidates = dial_candidates(&announcement(OWN_NODE, 1), service);
-        assert!(candidates.iter().all(|c| c.peer == Some(OTHER_NODE) && c.method == DiscoveryMethod::Mdns));
+    fn discovered_addresses(service: &ResolvedService) -> Vec<String> {
+        let candidates = announced_peer_addresses(&example_announcement(OWN_NODE_ID, 1), service);
+        assert!(candidates.iter().all(|c| c.peer == Some(OTHER_NODE_ID) && c.method == DiscoveryMethod::Mdns));
         candidates.iter().map(|candidate| candidate.address.to_string()).collect()
     }
 
     #[test]
     fn link_local_addresses_keep_their_scope_and_unusable_ones_are_dropped() {
         let service = resolved_service(
-            announcement(OTHER_NODE, 1),
+            example_announcement(OTHER_NODE_ID, 1),
             &[
                 ("fe80::2", "eth0", 7),
                 ("fe80::2", "eth1", 8),
@@ -394,39 +401,39 @@ mod tests {
         );
         let expected =
             ["192.0.2.2:3142", "[2001:db8::2]:3142", "169.254.0.2:3142", "[fe80::2%7]:3142", "[fe80::2%8]:3142"];
-        assert_eq!(candidate_addresses(&service), expected);
+        assert_eq!(discovered_addresses(&service), expected);
         let many: Vec<String> = (0..200).map(|i| format!("192.0.2.{i}")).collect();
         let many: Vec<(&str, &str, u32)> = many.iter().map(|ip| (ip.as_str(), "eth0", 7)).collect();
         assert_eq!(
-            candidate_addresses(&resolved_service(announcement(OTHER_NODE, 1), &many)).len(),
+            discovered_addresses(&resolved_service(example_announcement(OTHER_NODE_ID, 1), &many)).len(),
             ADDRESSES_PER_NODE_MAX
         );
     }
 
     #[test]
-    fn only_other_nodes_of_the_same_site_become_candidates() {
+    fn only_other_nodes_of_the_same_site_are_discovered() {
         let here = [("192.0.2.2", "eth0", 7)];
         assert_eq!(
-            candidate_addresses(&resolved_service(announcement(OWN_NODE, 1), &here)),
+            discovered_addresses(&resolved_service(example_announcement(OWN_NODE_ID, 1), &here)),
             [""; 0],
             "the node's own announcement"
         );
         assert_eq!(
-            candidate_addresses(&resolved_service(announcement(OTHER_NODE, 2), &here)),
+            discovered_addresses(&resolved_service(example_announcement(OTHER_NODE_ID, 2), &here)),
             [""; 0],
             "an announcement from another site"
         );
-        let port = Announcement { listen: "[::]:0".parse().unwrap(), ..announcement(OTHER_NODE, 1) };
-        assert_eq!(candidate_addresses(&resolved_service(port, &here)), [""; 0], "an announcement without a port");
+        let port = MdnsAnnouncement { listen: "[::]:0".parse().unwrap(), ..example_announcement(OTHER_NODE_ID, 1) };
+        assert_eq!(discovered_addresses(&resolved_service(port, &here)), [""; 0], "an announcement without a port");
         let bare = ServiceInfo::new(NODE_SERVICE_TYPE, "x", "x.local.", "", 3142, None).unwrap();
         let mut bare = bare.as_resolved_service();
-        bare.addresses = resolved_service(announcement(OTHER_NODE, 1), &here).addresses;
-        assert_eq!(candidate_addresses(&bare), [""; 0], "an announcement without TXT properties");
+        bare.addresses = resolved_service(example_announcement(OTHER_NODE_ID, 1), &here).addresses;
+        assert_eq!(discovered_addresses(&bare), [""; 0], "an announcement without TXT properties");
     }
 
     #[test]
     fn node_id_is_parsed_from_its_display_form() {
-        assert_eq!(NodeId::parse(&OTHER_NODE.to_string()), Some(OTHER_NODE));
+        assert_eq!(NodeId::parse(&OTHER_NODE_ID.to_string()), Some(OTHER_NODE_ID));
         for wrong in ["", "ab", "+bababababababababababababababab", &"ab".repeat(17), "zz"] {
             assert_eq!(NodeId::parse(wrong), None, "{wrong}");
         }
@@ -434,17 +441,20 @@ mod tests {
 
     #[test]
     fn nothing_secret_is_announced() {
-        let own = announcement(OWN_NODE, 1);
-        let nodes = service_info(&own, NODE_SERVICE_TYPE, 3142).unwrap();
-        assert_eq!(nodes.get_fullname(), format!("{OWN_NODE}.{NODE_SERVICE_TYPE}"));
-        assert_eq!(nodes.get_hostname(), format!("{OWN_NODE}.local."));
+        let own = example_announcement(OWN_NODE_ID, 1);
+        let nodes = build_service_record(&own, NODE_SERVICE_TYPE, 3142).unwrap();
+        assert_eq!(nodes.get_fullname(), format!("{OWN_NODE_ID}.{NODE_SERVICE_TYPE}"));
+        assert_eq!(nodes.get_hostname(), format!("{OWN_NODE_ID}.local."));
         let facts: Vec<String> =
             nodes.get_properties().iter().map(|fact| format!("{}={}", fact.key(), fact.val_str())).collect();
-        assert_eq!(facts, [format!("id={OWN_NODE}"), "v=1".into(), format!("site={}", own.site), "name=srv1".into()]);
-        let proxies = service_info(&own, APT_PROXY_SERVICE_TYPE, 3142).unwrap();
+        assert_eq!(
+            facts,
+            [format!("id={OWN_NODE_ID}"), "v=1".into(), format!("site={}", own.site), "name=srv1".into()]
+        );
+        let proxies = build_service_record(&own, APT_PROXY_SERVICE_TYPE, 3142).unwrap();
         assert!(proxies.get_properties().is_empty() && proxies.is_addr_auto());
-        let one = Announcement { listen: "192.0.2.1:3142".parse().unwrap(), ..own };
-        let one = service_info(&one, NODE_SERVICE_TYPE, 3142).unwrap();
+        let one = MdnsAnnouncement { listen: "192.0.2.1:3142".parse().unwrap(), ..own };
+        let one = build_service_record(&one, NODE_SERVICE_TYPE, 3142).unwrap();
         assert_eq!((one.is_addr_auto(), one.get_addresses().len()), (false, 1));
     }
 }

@@ -1,5 +1,6 @@
-//! Finds the addresses of possible nodes through multicast DNS, configured seeds and earlier runs. An address is only a
-//! hint: certificates establish identity, and the membership protocol decides which nodes are down.
+//! Finds the addresses of possible nodes through multicast DNS, the `[site] seeds` setting, and the addresses saved
+//! before the last restart. An address is only a hint: certificates establish identity, and the membership protocol
+//! decides which nodes are down.
 
 mod interfaces;
 mod mdns;
@@ -22,19 +23,19 @@ use tokio::task::JoinHandle;
 
 use crate::os::tasks;
 
-pub use interfaces::{interface_speed, is_on_link, own_addresses};
+pub use interfaces::{addresses_to_advertise, interface_speed, is_on_link};
 use remembered::MemberAddresses;
 
 /// The capacity of the queue of discovered addresses. When the queue is full, the discovery tasks wait, so no address
 /// is lost.
-const DISCOVERED_QUEUE_CAPACITY: usize = 256;
+const DISCOVERED_ADDRESS_QUEUE_CAPACITY: usize = 256;
 
 /// The interval at which this machine's addresses are checked for changes.
-const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const OWN_ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The details that this node announces over mDNS. None of them are secret.
 #[derive(Debug, Clone)]
-pub struct Announcement {
+pub struct MdnsAnnouncement {
     /// The node's display name.
     pub name: String,
     pub node: NodeId,
@@ -57,9 +58,9 @@ pub struct DiscoveryOptions {
 
 /// An address at which a node may be reachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Candidate {
+pub struct DiscoveredAddress {
     pub address: SocketAddr,
-    /// The node that is reported to be at the address.
+    /// The ID of the node that announced this address, if known. The ID is unverified until the TLS handshake.
     pub peer: Option<NodeId>,
     pub method: DiscoveryMethod,
 }
@@ -74,14 +75,14 @@ pub enum DiscoveryMethod {
 
 /// A node of another site on the local network.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Neighbour {
+pub struct OtherSiteNode {
     pub site: String,
     /// The node's name, or its address if it announces no name.
     pub name: String,
 }
 
 /// The nodes of other sites, keyed by their mDNS instance name.
-type Neighbours = Arc<Mutex<BTreeMap<String, Neighbour>>>;
+type OtherSiteNodes = Arc<Mutex<BTreeMap<String, OtherSiteNode>>>;
 
 /// The running tasks that discover other nodes. Discovery stops when this value or the receiver of the discovered
 /// addresses is dropped.
@@ -90,7 +91,7 @@ pub struct Discovery {
     met: watch::Sender<MemberAddresses>,
     addresses: watch::Receiver<Vec<SocketAddr>>,
     leaving: watch::Sender<bool>,
-    neighbours: Neighbours,
+    neighbours: OtherSiteNodes,
     mdns: Option<JoinHandle<()>>,
     tasks: Vec<JoinHandle<()>>,
 }
@@ -98,24 +99,27 @@ pub struct Discovery {
 impl Discovery {
     /// Starts discovery, and announces this node if `wanted.mdns` is set. The receiver yields each address of a node
     /// separately and can yield the same address repeatedly. Requires a Tokio runtime.
-    pub fn start(announcement: Announcement, wanted: DiscoveryOptions) -> (Self, mpsc::Receiver<Candidate>) {
-        let (found, candidates) = mpsc::channel(DISCOVERED_QUEUE_CAPACITY);
+    pub fn start(
+        announcement: MdnsAnnouncement,
+        wanted: DiscoveryOptions,
+    ) -> (Self, mpsc::Receiver<DiscoveredAddress>) {
+        let (found, candidates) = mpsc::channel(DISCOVERED_ADDRESS_QUEUE_CAPACITY);
         let (met, receiver) = watch::channel(MemberAddresses::default());
         let (leaving, left) = watch::channel(false);
-        let (tell, addresses) = watch::channel(own_addresses(announcement.listen));
+        let (tell, addresses) = watch::channel(addresses_to_advertise(announcement.listen));
         let port = announcement.listen.port();
         let mut tasks: Vec<_> = wanted
             .seeds
             .into_iter()
-            .map(|seed| tasks::spawn("seed", seeds::resolve_periodically(seed, port, found.clone())))
+            .map(|seed| tasks::spawn("seed", seeds::resolve_seed_periodically(seed, port, found.clone())))
             .collect();
         tasks.push(tasks::spawn(
             "remembered",
             remembered::load_and_save_addresses(wanted.remembered_file, receiver, found.clone()),
         ));
-        tasks.push(tasks::spawn("addresses", watch_addresses(announcement.listen, tell)));
+        tasks.push(tasks::spawn("addresses", poll_own_addresses(announcement.listen, tell)));
         let own = addresses.clone();
-        let neighbours = Neighbours::default();
+        let neighbours = OtherSiteNodes::default();
         let heard = neighbours.clone();
         let mdns =
             wanted.mdns.then(|| tasks::spawn("mdns", mdns::announce_and_browse(announcement, own, found, heard, left)));
@@ -123,23 +127,23 @@ impl Discovery {
     }
 
     /// Returns the nodes of other sites that are currently announced on the local network.
-    pub fn nodes_of_other_sites(&self) -> Vec<Neighbour> {
+    pub fn nodes_of_other_sites(&self) -> Vec<OtherSiteNode> {
         self.neighbours.lock().values().cloned().collect()
     }
 
-    /// Saves the addresses to dial after the next start. `good` has the addresses of connected members, and `left` has
-    /// those of members that announced their shutdown.
+    /// Saves the addresses of the other nodes, so that this node can reconnect to them after a restart. `good` has the
+    /// addresses of connected members, and `left` has those of members that announced their shutdown.
     pub fn save_member_addresses(&self, good: Vec<SocketAddr>, left: Vec<SocketAddr>) {
         self.met.send_replace(MemberAddresses { good, left });
     }
 
     /// Returns a watch on the addresses at which other nodes can reach this node, best first, without link-local ones.
-    pub fn addresses(&self) -> watch::Receiver<Vec<SocketAddr>> {
+    pub fn watch_own_addresses(&self) -> watch::Receiver<Vec<SocketAddr>> {
         self.addresses.clone()
     }
 
     /// Withdraws this node's mDNS announcement, so that other nodes stop trying to connect. Takes at most one second.
-    pub async fn leave(mut self) {
+    pub async fn withdraw_announcement(mut self) {
         self.leaving.send_replace(true);
         if let Some(mdns) = self.mdns.take() {
             let _ = mdns.await;
@@ -153,10 +157,10 @@ impl Drop for Discovery {
     }
 }
 
-/// Finds a node on behalf of a client. Returns the first proxy address announced on the local network for which
-/// `serves` returns true. Blocks for at most `timeout`, unless `serves` itself blocks.
-pub fn find_proxy(timeout: Duration, serves: impl FnMut(SocketAddr) -> bool) -> Option<SocketAddr> {
-    mdns::find_proxy(timeout, serves)
+/// Discovers an imirror node by mDNS, for a client that needs a proxy. Returns the first proxy address announced on the
+/// local network for which `serves` returns true. Blocks for at most `timeout`, unless `serves` itself blocks.
+pub fn find_announced_apt_proxy(timeout: Duration, serves: impl FnMut(SocketAddr) -> bool) -> Option<SocketAddr> {
+    mdns::find_announced_apt_proxy(timeout, serves)
 }
 
 /// Checks that the multicast DNS port is available. Several programs can share the port unless one binds it
@@ -174,10 +178,10 @@ pub fn lan_interface_names() -> Vec<String> {
     interfaces::lan_interface_names()
 }
 
-async fn watch_addresses(listen: SocketAddr, tell: watch::Sender<Vec<SocketAddr>>) {
+async fn poll_own_addresses(listen: SocketAddr, tell: watch::Sender<Vec<SocketAddr>>) {
     loop {
-        tokio::time::sleep(ADDRESS_CHECK_INTERVAL).await;
-        let now = own_addresses(listen);
+        tokio::time::sleep(OWN_ADDRESS_CHECK_INTERVAL).await;
+        let now = addresses_to_advertise(listen);
         tell.send_if_modified(|receiver| {
             let changed = *receiver != now;
             *receiver = now;

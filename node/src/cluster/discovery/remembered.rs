@@ -7,14 +7,15 @@ use std::path::{Path, PathBuf};
 
 use tokio::sync::{mpsc, watch};
 
-use super::{Candidate, DiscoveryMethod};
+use super::{DiscoveredAddress, DiscoveryMethod};
 use crate::os::tasks;
 
-/// The suffix that marks, in the file of saved peer addresses, the address of a node that announced its shutdown. Such
-/// a node is still dialled, but is not reported as missing.
-const SHUT_DOWN_NODE_SUFFIX: &str = " left";
+/// The suffix that marks, in the file of saved peer addresses, the address of a node that announced its shutdown. This
+/// node still tries to connect to such an address, but does not report the stopped node to the administrator as
+/// missing.
+const SHUT_DOWN_NODE_LINE_SUFFIX: &str = " left";
 
-/// The current and former addresses of members.
+/// The addresses of the site's other nodes: those that are connected, and those that have shut down.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct MemberAddresses {
     /// The addresses of connected members.
@@ -24,7 +25,7 @@ pub(super) struct MemberAddresses {
 }
 
 /// The maximum number of peer addresses that are saved for the next start.
-const SAVED_ADDRESSES_MAX: usize = 64;
+const SAVED_PEER_ADDRESSES_MAX: usize = 64;
 /// The maximum number of bytes read from the file of saved peer addresses. A file with 64 addresses is much smaller.
 const ADDRESS_FILE_BYTES_MAX: u64 = 64 * 1024;
 
@@ -33,12 +34,16 @@ const ADDRESS_FILE_BYTES_MAX: u64 = 64 * 1024;
 pub(super) async fn load_and_save_addresses(
     file: PathBuf,
     mut met: watch::Receiver<MemberAddresses>,
-    found: mpsc::Sender<Candidate>,
+    found: mpsc::Sender<DiscoveredAddress>,
 ) {
     let from = file.clone();
-    let mut saved = tasks::run_blocking("load peers", move || load(&from)).await.unwrap_or_default();
+    let mut saved = tasks::run_blocking("load peers", move || read_address_file(&from)).await.unwrap_or_default();
     for (address, _) in &saved {
-        if found.send(Candidate { address: *address, peer: None, method: DiscoveryMethod::Remembered }).await.is_err() {
+        if found
+            .send(DiscoveredAddress { address: *address, peer: None, method: DiscoveryMethod::Remembered })
+            .await
+            .is_err()
+        {
             return;
         }
     }
@@ -49,7 +54,7 @@ pub(super) async fn load_and_save_addresses(
         }
         saved = merged;
         let (into, addresses) = (file.clone(), saved.clone());
-        if let Ok(Err(error)) = tasks::run_blocking("save peers", move || save(&into, &addresses)).await {
+        if let Ok(Err(error)) = tasks::run_blocking("save peers", move || write_address_file(&into, &addresses)).await {
             tracing::warn!(%error, file = %file.display(), "cannot save the peer addresses for the next start");
         }
     }
@@ -59,12 +64,12 @@ pub(super) async fn load_and_save_addresses(
 type SavedAddress = (SocketAddr, bool);
 
 /// Returns the address list to save: the addresses of connected members first, then the older addresses, up to
-/// `SAVED_ADDRESSES_MAX` in total. The order is left unchanged if no address is new.
+/// `SAVED_PEER_ADDRESSES_MAX` in total. The order is left unchanged if no address is new.
 fn merge_with_saved_addresses(
     MemberAddresses { good, left }: &MemberAddresses,
     saved: &[SavedAddress],
 ) -> Vec<SavedAddress> {
-    let good = &good[..good.len().min(SAVED_ADDRESSES_MAX)];
+    let good = &good[..good.len().min(SAVED_PEER_ADDRESSES_MAX)];
     let has_left = |address: &SocketAddr, before: bool| !good.contains(address) && (before || left.contains(address));
     let before = saved.iter().map(|(address, before)| (*address, has_left(address, *before)));
     if good.iter().all(|address| saved.iter().any(|(saved, _)| saved == address)) {
@@ -72,7 +77,7 @@ fn merge_with_saved_addresses(
     }
     let mut merged: Vec<SavedAddress> = Vec::new();
     for (address, has_left) in good.iter().map(|address| (*address, false)).chain(before) {
-        if merged.len() < SAVED_ADDRESSES_MAX && !merged.iter().any(|(saved, _)| *saved == address) {
+        if merged.len() < SAVED_PEER_ADDRESSES_MAX && !merged.iter().any(|(saved, _)| *saved == address) {
             merged.push((address, has_left));
         }
     }
@@ -80,24 +85,24 @@ fn merge_with_saved_addresses(
 }
 
 /// Reads the saved peer addresses from `file`. A missing file yields no addresses, and invalid lines are skipped.
-fn load(file: &Path) -> Vec<SavedAddress> {
+fn read_address_file(file: &Path) -> Vec<SavedAddress> {
     let mut text = Vec::new();
     if let Ok(file) = std::fs::File::open(file) {
         let _ = file.take(ADDRESS_FILE_BYTES_MAX).read_to_end(&mut text);
     }
     let address = |line: &str| {
         Some((
-            line.strip_suffix(SHUT_DOWN_NODE_SUFFIX).unwrap_or(line).parse().ok()?,
-            line.ends_with(SHUT_DOWN_NODE_SUFFIX),
+            line.strip_suffix(SHUT_DOWN_NODE_LINE_SUFFIX).unwrap_or(line).parse().ok()?,
+            line.ends_with(SHUT_DOWN_NODE_LINE_SUFFIX),
         ))
     };
-    String::from_utf8_lossy(&text).lines().filter_map(address).take(SAVED_ADDRESSES_MAX).collect()
+    String::from_utf8_lossy(&text).lines().filter_map(address).take(SAVED_PEER_ADDRESSES_MAX).collect()
 }
 
 /// Writes `addresses` to `file`, replacing the file atomically.
-fn save(file: &Path, addresses: &[SavedAddress]) -> io::Result<()> {
+fn write_address_file(file: &Path, addresses: &[SavedAddress]) -> io::Result<()> {
     let line = |(address, has_left): &SavedAddress| {
-        format!("{address}{}\n", if *has_left { SHUT_DOWN_NODE_SUFFIX } else { "" })
+        format!("{address}{}\n", if *has_left { SHUT_DOWN_NODE_LINE_SUFFIX } else { "" })
     };
     let text: String = addresses.iter().map(line).collect();
     let new = file.with_extension("new");
@@ -111,12 +116,12 @@ fn save(file: &Path, addresses: &[SavedAddress]) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn addresses(range: std::ops::Range<u16>) -> Vec<SocketAddr> {
+    fn example_addresses(range: std::ops::Range<u16>) -> Vec<SocketAddr> {
         range.map(|port| SocketAddr::from(([192, 0, 2, 1], port))).collect()
     }
 
-    fn saved_addresses(range: std::ops::Range<u16>) -> Vec<SavedAddress> {
-        addresses(range).into_iter().map(|address| (address, false)).collect()
+    fn example_saved_addresses(range: std::ops::Range<u16>) -> Vec<SavedAddress> {
+        example_addresses(range).into_iter().map(|address| (address, false)).collect()
     }
 
     #[test]
@@ -125,46 +130,46 @@ mod tests {
             merge_with_saved_addresses(&MemberAddresses { good: good.into(), left: vec![] }, saved)
         };
         assert_eq!(
-            merge(&addresses(3..5), &saved_addresses(1..4)),
-            [&saved_addresses(3..5)[..], &saved_addresses(1..3)].concat()
+            merge(&example_addresses(3..5), &example_saved_addresses(1..4)),
+            [&example_saved_addresses(3..5)[..], &example_saved_addresses(1..3)].concat()
         );
         assert_eq!(
-            merge(&addresses(2..4), &saved_addresses(1..9)),
-            saved_addresses(1..9),
+            merge(&example_addresses(2..4), &example_saved_addresses(1..9)),
+            example_saved_addresses(1..9),
             "known addresses keep their order"
         );
-        let full = merge(&addresses(100..101), &saved_addresses(1..65));
-        assert_eq!((full.len(), full[0].0.port(), full[63].0.port()), (SAVED_ADDRESSES_MAX, 100, 63));
-        assert_eq!(merge(&addresses(1..500), &[]).len(), SAVED_ADDRESSES_MAX);
+        let full = merge(&example_addresses(100..101), &example_saved_addresses(1..65));
+        assert_eq!((full.len(), full[0].0.port(), full[63].0.port()), (SAVED_PEER_ADDRESSES_MAX, 100, 63));
+        assert_eq!(merge(&example_addresses(1..500), &[]).len(), SAVED_PEER_ADDRESSES_MAX);
     }
 
     #[test]
-    fn departed_node_stays_marked_until_it_returns() {
-        let [here, left] = [addresses(1..2), addresses(2..3)];
+    fn node_stays_marked_as_shut_down_until_it_reconnects() {
+        let [here, left] = [example_addresses(1..2), example_addresses(2..3)];
         let met = |good: &[SocketAddr], left: &[SocketAddr]| MemberAddresses { good: good.into(), left: left.into() };
-        let mut now = merge_with_saved_addresses(&met(&here, &left), &saved_addresses(1..3));
+        let mut now = merge_with_saved_addresses(&met(&here, &left), &example_saved_addresses(1..3));
         assert_eq!(now, [(here[0], false), (left[0], true)]);
         now = merge_with_saved_addresses(&met(&[], &[]), &now);
         assert_eq!(now, [(here[0], false), (left[0], true)], "the marks survive a merge without members");
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("peers");
-        save(&file, &now).unwrap();
+        write_address_file(&file, &now).unwrap();
         assert_eq!(std::fs::read_to_string(&file).unwrap(), "192.0.2.1:1\n192.0.2.1:2 left\n");
-        assert_eq!(load(&file), now);
-        assert_eq!(merge_with_saved_addresses(&met(&left, &left), &now), saved_addresses(1..3));
+        assert_eq!(read_address_file(&file), now);
+        assert_eq!(merge_with_saved_addresses(&met(&left, &left), &now), example_saved_addresses(1..3));
     }
 
     #[tokio::test]
-    async fn saved_addresses_are_reported_after_a_restart() {
+    async fn saved_peer_addresses_are_rediscovered_after_a_restart() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("peers");
         let scoped: SocketAddr = "[fe80::1%3]:3142".parse().unwrap();
-        let good = [&addresses(1..3)[..], &[scoped]].concat();
+        let good = [&example_addresses(1..3)[..], &[scoped]].concat();
         let (sender, receiver) = watch::channel(MemberAddresses::default());
         let (found, _heard) = mpsc::channel(1);
         sender.send_replace(MemberAddresses { good: good.clone(), left: vec![] });
         let kept = tasks::spawn("remembered", load_and_save_addresses(file.clone(), receiver, found));
-        // The task saves the latest addresses before it ends.
+        // Dropping the sender ends the `load_and_save_addresses` task, which first saves the latest addresses.
         drop(sender);
         kept.await.unwrap();
         let (_sender, receiver) = watch::channel(MemberAddresses::default());
@@ -173,17 +178,20 @@ mod tests {
         for address in good {
             assert_eq!(
                 heard.recv().await,
-                Some(Candidate { address, peer: None, method: DiscoveryMethod::Remembered })
+                Some(DiscoveredAddress { address, peer: None, method: DiscoveryMethod::Remembered })
             );
         }
     }
 
     #[test]
-    fn missing_file_and_invalid_lines_are_tolerated() {
+    fn missing_address_file_and_invalid_lines_are_tolerated() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("peers");
-        assert_eq!(load(&file), []);
+        assert_eq!(read_address_file(&file), []);
         std::fs::write(&file, b"192.0.2.1:1\n\xff\nexample.org:2\n[2001:db8::1]:2\n192.0.2.1\n\n").unwrap();
-        assert_eq!(load(&file), ["192.0.2.1:1", "[2001:db8::1]:2"].map(|address| (address.parse().unwrap(), false)));
+        assert_eq!(
+            read_address_file(&file),
+            ["192.0.2.1:1", "[2001:db8::1]:2"].map(|address| (address.parse().unwrap(), false))
+        );
     }
 }

@@ -1,24 +1,25 @@
-//! Resolves the configured seed nodes, for networks that multicast does not cross.
+//! Resolves the host names of the nodes that are listed in `[site] seeds`. These seed nodes let a node find its site
+//! where multicast DNS does not reach, for example across a router.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
 
-use super::{Candidate, DiscoveryMethod};
+use super::{DiscoveredAddress, DiscoveryMethod};
 use crate::config::units;
 use crate::os::net;
 
-/// The interval at which the host name of a configured seed node is resolved and reported again, because the seed's
-/// address can change and a failed node can return.
-const RESOLVE_INTERVAL: Duration = Duration::from_secs(30);
-const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The interval at which the host name of a configured seed node is resolved again and its addresses are passed on for
+/// connecting, because the seed's address can change and a failed node can return.
+const SEED_DNS_LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
+const SEED_DNS_LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of resolved addresses that are used for one seed node's host name.
 const ADDRESSES_PER_SEED_MAX: usize = 16;
 
 /// Periodically resolves one configured seed node and sends its addresses to `found`, until `found` is closed. A
 /// resolution failure is logged once per outage.
-pub(super) async fn resolve_periodically(seed: String, own_port: u16, found: mpsc::Sender<Candidate>) {
+pub(super) async fn resolve_seed_periodically(seed: String, own_port: u16, found: mpsc::Sender<DiscoveredAddress>) {
     let Some((host, port)) = units::parse_seed_address(&seed) else {
         // This should not happen, because seeds are validated when the configuration is loaded.
         tracing::warn!(seed, "ignoring an entry of `[site] seeds` that is not a valid host and port");
@@ -26,25 +27,29 @@ pub(super) async fn resolve_periodically(seed: String, own_port: u16, found: mps
     };
     let mut resolves = true;
     loop {
-        let looked_up = tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((host.as_str(), port))).await;
+        let looked_up =
+            tokio::time::timeout(SEED_DNS_LOOKUP_TIMEOUT, tokio::net::lookup_host((host.as_str(), port))).await;
         let addresses: Vec<SocketAddr> = match looked_up {
             Ok(Ok(addresses)) => addresses.take(ADDRESSES_PER_SEED_MAX).collect(),
             Ok(Err(_)) | Err(_) => Vec::new(),
         };
         if addresses.is_empty() && resolves {
-            tracing::warn!(seed, "cannot resolve a host name in `[site] seeds`; retrying every {RESOLVE_INTERVAL:?}");
+            tracing::warn!(
+                seed,
+                "cannot resolve a host name in `[site] seeds`; retrying every {SEED_DNS_LOOKUP_INTERVAL:?}"
+            );
         }
         resolves = !addresses.is_empty();
         for address in addresses {
             // Skip this node's own address, because all nodes of a site can share one seed list.
-            let is_own = address.port() == own_port && net::is_local(address.ip());
-            let candidate = Candidate { address, peer: None, method: DiscoveryMethod::Seed };
+            let is_own = address.port() == own_port && net::is_own_address(address.ip());
+            let candidate = DiscoveredAddress { address, peer: None, method: DiscoveryMethod::Seed };
             if !is_own && found.send(candidate).await.is_err() {
                 return;
             }
         }
         tokio::select! {
-            () = tokio::time::sleep(RESOLVE_INTERVAL) => {}
+            () = tokio::time::sleep(SEED_DNS_LOOKUP_INTERVAL) => {}
             () = found.closed() => return,
         }
     }
@@ -56,10 +61,10 @@ mod tests {
     use crate::os::tasks;
 
     #[tokio::test(start_paused = true)]
-    async fn seed_is_reported_every_thirty_seconds() {
+    async fn seed_address_is_rediscovered_every_thirty_seconds() {
         let start = tokio::time::Instant::now();
         let (found, mut heard) = mpsc::channel(1);
-        let task = tasks::spawn("seed", resolve_periodically("[2001:db8::2]:4000".into(), 3142, found));
+        let task = tasks::spawn("seed", resolve_seed_periodically("[2001:db8::2]:4000".into(), 3142, found));
         for after in [0, 30, 60] {
             let candidate = heard.recv().await.unwrap();
             assert_eq!(
@@ -73,10 +78,10 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn own_address_is_not_reported_as_a_seed() {
+    async fn own_address_in_the_seed_list_is_skipped() {
         let (found, mut heard) = mpsc::channel(8);
-        tasks::spawn("own", resolve_periodically("127.0.0.1:3142".into(), 3142, found.clone()));
-        tasks::spawn("other", resolve_periodically("127.0.0.1:3143".into(), 3142, found));
+        tasks::spawn("own", resolve_seed_periodically("127.0.0.1:3142".into(), 3142, found.clone()));
+        tasks::spawn("other", resolve_seed_periodically("127.0.0.1:3143".into(), 3142, found));
         for _ in 0..3 {
             assert_eq!(heard.recv().await.unwrap().address.port(), 3143);
         }

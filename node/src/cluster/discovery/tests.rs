@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use if_addrs::{IfAddr, IfOperStatus, Ifv4Addr, Ifv6Addr, Interface};
 
 /// Returns an active interface with one address.
-pub(super) fn interface(name: &str, index: u32, ip: &str) -> Interface {
+pub(super) fn fake_interface(name: &str, index: u32, ip: &str) -> Interface {
     let addr = match ip.parse().unwrap() {
         IpAddr::V4(ip) => {
             IfAddr::V4(Ifv4Addr { ip, netmask: [255, 255, 255, 0].into(), prefixlen: 24, broadcast: None })

@@ -4,17 +4,19 @@ use std::time::Duration;
 
 use imirror_protocol::Input;
 
-use super::{Site, protocol_key};
+use super::{Site, to_protocol_key};
 use crate::content::KeyHash;
 
 impl Site {
-    /// Makes all nodes back off from `upstream` for `time`. All nodes must use the same key for the same upstream.
-    pub fn back_off(&self, upstream: &KeyHash, time: Duration) {
-        self.0.handle_input(Input::BackOff { upstream: protocol_key(upstream), time });
+    /// Makes all nodes pause their requests to an upstream server for `time`. `upstream` is a hash that identifies the
+    /// server, and must be computed in the same way on every node.
+    pub fn back_off_from_upstream(&self, upstream: &KeyHash, time: Duration) {
+        self.0.feed_state_machine(Input::BackOff { upstream: to_protocol_key(upstream), time });
     }
 
-    /// Returns the remaining backoff time for `upstream`, or zero if there is none.
-    pub fn remaining_backoff(&self, upstream: &KeyHash) -> Duration {
-        self.0.lock_state().cluster.remaining_backoff(protocol_key(upstream))
+    /// Returns how much longer all nodes must pause their requests to the server `upstream` after it rate-limited one
+    /// of them. Returns zero if no pause is in effect.
+    pub fn remaining_upstream_backoff(&self, upstream: &KeyHash) -> Duration {
+        self.0.lock_state().cluster.remaining_backoff(to_protocol_key(upstream))
     }
 }

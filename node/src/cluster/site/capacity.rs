@@ -9,44 +9,46 @@ use std::time::Duration;
 use imirror_protocol::Input;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use super::{Site, SiteHost};
+use super::{Site, SiteCallbacks};
 use crate::cluster::discovery::interface_speed;
-use crate::os::netlink::{TcpSender, tcp_senders};
+use crate::os::netlink::{TcpSendStats, tcp_send_stats_on_port};
 use crate::os::tasks;
 
-const TRAFFIC_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+const CLIENT_TRAFFIC_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The network interface's speed is read again after this many samples of the client traffic.
 const SAMPLES_PER_INTERFACE_SPEED_CHECK: u64 = 60;
 
 /// The kernel's statistics for client sockets are read only if the node has written at least this many bytes to clients
 /// since the last sample, or if data was still unsent at that sample.
-const SOCKET_SAMPLING_BYTES_MIN: u64 = 64 * 1024;
+const SAMPLED_CLIENT_TRAFFIC_BYTES_MIN: u64 = 64 * 1024;
 
 impl Site {
     /// Reports the network interface's speed and the traffic to clients to the cluster state machine, for as long as
     /// the node runs.
-    pub(super) async fn measure_capacity(self, host: Arc<dyn SiteHost>) {
+    pub(super) async fn measure_client_bandwidth(self, host: Arc<dyn SiteCallbacks>) {
         let listen = self.0.announcement.listen;
-        let mut ticks = tokio::time::interval(TRAFFIC_SAMPLE_INTERVAL);
+        let mut ticks = tokio::time::interval(CLIENT_TRAFFIC_SAMPLE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut written, mut previous) = (0, None::<(Instant, Vec<TcpSender>)>);
+        let (mut written, mut previous) = (0, None::<(Instant, Vec<TcpSendStats>)>);
         for sample in 0u64.. {
             ticks.tick().await;
             if sample.is_multiple_of(SAMPLES_PER_INTERFACE_SPEED_CHECK) {
-                self.0.handle_input(Input::InterfaceSpeed(interface_speed(listen)));
+                self.0.feed_state_machine(Input::InterfaceSpeed(interface_speed(listen)));
             }
             let before = std::mem::replace(&mut written, host.bytes_sent_to_clients());
             let earlier = previous.take();
             let has_backlog = earlier.iter().flat_map(|(_, senders)| senders).any(|sender| sender.has_unsent_data);
-            if self.is_alone() || written.saturating_sub(before) < SOCKET_SAMPLING_BYTES_MIN && !has_backlog {
+            if self.has_no_peers() || written.saturating_sub(before) < SAMPLED_CLIENT_TRAFFIC_BYTES_MIN && !has_backlog
+            {
                 continue;
             }
-            let sampled =
-                tasks::run_blocking("sample client sockets", move || (Instant::now(), tcp_senders(listen.port())));
+            let sampled = tasks::run_blocking("sample client sockets", move || {
+                (Instant::now(), tcp_send_stats_on_port(listen.port()))
+            });
             previous = sampled.await.ok();
             if let (Some((since, earlier)), Some((now, current))) = (earlier, &previous) {
-                self.0.handle_input(client_traffic(&earlier, current, *now - since));
+                self.0.feed_state_machine(client_traffic_between_samples(&earlier, current, *now - since));
             }
         }
     }
@@ -54,8 +56,8 @@ impl Site {
 
 /// Compares two samples of the client sockets that were taken `interval` apart. Returns the total rate to all clients,
 /// and the number of clients whose data was delayed by the network. A client that itself reads slowly is not counted.
-fn client_traffic(earlier: &[TcpSender], current: &[TcpSender], interval: Duration) -> Input {
-    let earlier: BTreeMap<u64, &TcpSender> = earlier.iter().map(|sender| (sender.cookie, sender)).collect();
+fn client_traffic_between_samples(earlier: &[TcpSendStats], current: &[TcpSendStats], interval: Duration) -> Input {
+    let earlier: BTreeMap<u64, &TcpSendStats> = earlier.iter().map(|sender| (sender.cookie, sender)).collect();
     let (mut bytes, mut waiting) = (0, BTreeSet::new());
     for now in current {
         let before = earlier.get(&now.cookie);
@@ -77,8 +79,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_clients_limited_by_the_network_count_as_waiting() {
-        let sender = |cookie, client, bytes_acknowledged, limited_ms| TcpSender {
+    fn slow_reading_clients_are_not_counted_as_delayed_by_the_network() {
+        let sender = |cookie, client, bytes_acknowledged, limited_ms| TcpSendStats {
             cookie,
             remote: [client; 16],
             bytes_acknowledged,
@@ -86,9 +88,10 @@ mod tests {
             limited_by_receiver: Duration::from_millis(limited_ms),
         };
         let earlier = [sender(1, 1, 100, 0), sender(2, 1, 100, 0), sender(3, 2, 100, 0)];
-        // The first client has two connections, the second reads slowly, and the third has only just connected.
+        // In the second sample of the sockets, client 1 has two connections, client 2 reads slowly, and client 3 has
+        // only just connected.
         let current = [sender(1, 1, 600, 0), sender(2, 1, 600, 0), sender(3, 2, 600, 900), sender(4, 3, 500, 0)];
-        let traffic = client_traffic(&earlier, &current, Duration::from_secs(2));
+        let traffic = client_traffic_between_samples(&earlier, &current, Duration::from_secs(2));
         assert_eq!(traffic, Input::ClientTraffic { bytes_per_second: 1000, waiting_clients: 1 });
     }
 }

@@ -12,52 +12,52 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
 
 use super::warnings::PeerWarning;
-use super::{Load, Site, SiteHost, SiteState, reports, zones};
-use crate::cluster::discovery::Candidate;
-use crate::cluster::endpoint::canonical_address;
-use crate::cluster::links::{self, Link, LinkEvent, NewConnection, StreamKind};
+use super::{LoadAndCacheUsage, Site, SiteCallbacks, SiteState, reports, zones};
+use crate::cluster::discovery::DiscoveredAddress;
+use crate::cluster::endpoint::unmap_ipv4_address;
+use crate::cluster::links::{self, LinkEvent, NewConnection, PeerLink, StreamKind};
 use crate::os::tasks;
 
 /// The maximum number of concurrent incoming handshakes. Further peers are refused and retry later.
 pub(super) const CONCURRENT_HANDSHAKES_MAX: usize = 64;
 
 /// Above this number of concurrent handshakes, a new peer must first validate its address with a QUIC retry.
-const UNVALIDATED_HANDSHAKES_MAX: usize = 16;
+const HANDSHAKES_BEFORE_QUIC_RETRY: usize = 16;
 
 /// Timeout for the TCP connection that checks whether a peer that does not respond over UDP is behind a firewall.
 const FIREWALL_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The maximum number of members whose last address is remembered.
-const KNOWN_ADDRESSES_MAX: usize = 1024;
+const REMEMBERED_PEER_ADDRESSES_MAX: usize = 1024;
 
 /// The interval at which the node reports its load and its round-trip times to the cluster state machine.
 const LOAD_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Site {
-    pub(super) async fn dial(&self, address: SocketAddr) {
-        let Some(endpoint) = &self.0.endpoint else { return self.0.handle_input(Input::DialFailed(address)) };
+    pub(super) async fn connect_to_peer(&self, address: SocketAddr) {
+        let Some(endpoint) = &self.0.endpoint else { return self.0.feed_state_machine(Input::DialFailed(address)) };
         match links::dial(endpoint, address).await {
             Ok(connected_peer) => self.run_connection(connected_peer, address, true).await,
             Err(error) => {
                 tracing::debug!(%address, "cannot connect to a node of this site at this address: {error:#}");
-                self.0.handle_input(Input::DialFailed(address));
-                if links::is_site_mismatch(&error) {
+                self.0.feed_state_machine(Input::DialFailed(address));
+                if links::is_wrong_site_error(&error) {
                     self.0.warn_rate_limited(PeerWarning::OtherSite, || {
                         tracing::warn!(
-                            "{address} belongs to another site, because its token differs from this node's. To \
-                         join that site, run `imirror site show` on that node"
+                            "{address} belongs to another site, because its site token differs from this node's. To \
+                             add this node to that site, run `imirror site show` on the other node for instructions"
                         );
                     });
                 }
-                if error.is::<tokio::time::error::Elapsed>() && self.is_alone() {
-                    self.warn_if_firewalled(address).await;
+                if error.is::<tokio::time::error::Elapsed>() && self.has_no_peers() {
+                    self.warn_if_udp_blocked(address).await;
                 }
             }
         }
     }
 
     /// Logs a firewall warning if `address`, which did not respond over UDP, accepts TCP connections.
-    async fn warn_if_firewalled(&self, address: SocketAddr) {
+    async fn warn_if_udp_blocked(&self, address: SocketAddr) {
         let connecting = tokio::time::timeout(FIREWALL_CHECK_TIMEOUT, tokio::net::TcpStream::connect(address));
         if matches!(connecting.await, Ok(Ok(_))) {
             self.0.warn_rate_limited(PeerWarning::NoUdp(address), || {
@@ -77,14 +77,14 @@ impl Site {
                 continue;
             };
             let is_busy =
-                CONCURRENT_HANDSHAKES_MAX - self.0.handshakes.available_permits() > UNVALIDATED_HANDSHAKES_MAX;
+                CONCURRENT_HANDSHAKES_MAX - self.0.handshakes.available_permits() > HANDSHAKES_BEFORE_QUIC_RETRY;
             if is_busy && !incoming.remote_address_validated() {
                 let _ = incoming.retry();
                 continue;
             }
             let site = self.clone();
             tasks::spawn("peer", async move {
-                let address = canonical_address(incoming.remote_address());
+                let address = unmap_ipv4_address(incoming.remote_address());
                 match links::accept(incoming).await {
                     Ok(connected_peer) => {
                         drop(place);
@@ -93,15 +93,16 @@ impl Site {
                     Err(error) => {
                         drop(place);
                         site.0.counters.handshakes_refused.fetch_add(1, Ordering::Relaxed);
-                        if !links::is_site_mismatch(&error) {
-                            // The peer went away or the network is unreliable. This does not indicate a wrong token.
+                        if !links::is_wrong_site_error(&error) {
+                            // The handshake failed because the peer stopped or the network is unreliable, not because
+                            // of a wrong site token, so no warning is needed.
                             return tracing::debug!(%address, "a peer connection failed: {error:#}");
                         }
                         site.0.warn_rate_limited(PeerWarning::UnknownPeer, || {
                             tracing::warn!(
-                                "{address} was rejected because it does not have this site's token. To add it to \
-                             this site, run `imirror site show` on this node. For the next hour, similar \
-                             rejections are counted but not logged"
+                                "{address} was rejected because it does not have this site's token. To add that \
+                                 machine to this site, run `imirror site show` on this node for instructions. For the \
+                                 next hour, similar rejections are counted but not logged"
                             );
                         });
                     }
@@ -110,22 +111,23 @@ impl Site {
         }
     }
 
-    /// Registers a connection and runs it until it closes.
+    /// Reports a new peer connection to the cluster state machine, and then handles the connection's traffic until it
+    /// closes.
     async fn run_connection(&self, connected_peer: NewConnection, address: SocketAddr, dialled: bool) {
         let peer = connected_peer.peer;
-        self.0.packet_filter.exempt_address(canonical_address(address));
+        self.0.packet_filter.exempt_address(unmap_ipv4_address(address));
         let id = ConnectionId(self.0.connections.fetch_add(1, Ordering::Relaxed));
         let site = self.clone();
         let (link, work) = connected_peer.into_link(id, move |event| site.handle_link_event(peer, event));
-        let path = link.path_measurements();
+        let path = link.latency_measurements();
         self.0.lock_state().links.entry(peer).or_default().push(link);
-        self.0.handle_input(Input::Connected { peer, connection: id, address: Some(address), dialled });
-        self.0.handle_input(Input::Paths(vec![(peer, path)]));
+        self.0.feed_state_machine(Input::Connected { peer, connection: id, address: Some(address), dialled });
+        self.0.feed_state_machine(Input::Paths(vec![(peer, path)]));
         work.await;
         // Report the closed connection, unless the cluster state machine itself requested the disconnection. In that
         // case the connection has already been removed from `links`.
         if self.0.lock_state().remove_link(peer, id).is_some() {
-            self.0.handle_input(Input::Disconnected { peer, connection: id });
+            self.0.feed_state_machine(Input::Disconnected { peer, connection: id });
         }
     }
 
@@ -133,16 +135,16 @@ impl Site {
         match event {
             LinkEvent::Frame(bytes) => {
                 self.0.counters.frames_received.fetch_add(1, Ordering::Relaxed);
-                self.0.handle_input(Input::Received { from: peer, bytes });
+                self.0.feed_state_machine(Input::Received { from: peer, bytes });
             }
-            LinkEvent::Garbled => self.0.handle_input(Input::Garbled(peer)),
+            LinkEvent::Garbled => self.0.feed_state_machine(Input::Garbled(peer)),
             LinkEvent::Request(mut stream) => {
                 let Some(host) = self.0.host.get().cloned() else { return };
                 tasks::spawn("peer request", async move {
                     match stream.read_stream_kind().await {
                         Some(StreamKind::Object) => host.serve(peer, stream).await,
                         Some(StreamKind::Report) => reports::respond_to_report_query(stream, host.as_ref()).await,
-                        Some(StreamKind::Probe) => zones::respond_to_probe(stream).await,
+                        Some(StreamKind::Probe) => zones::send_speed_test_data(stream).await,
                         None => {}
                     }
                 });
@@ -154,9 +156,9 @@ impl Site {
     /// long as the node runs.
     pub(super) async fn report_load_and_addresses(
         self,
-        host: Arc<dyn SiteHost>,
+        host: Arc<dyn SiteCallbacks>,
         mut addresses: watch::Receiver<Vec<SocketAddr>>,
-        mut candidates: mpsc::Receiver<Candidate>,
+        mut candidates: mpsc::Receiver<DiscoveredAddress>,
     ) {
         let mut ticks = tokio::time::interval(LOAD_REPORT_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -164,11 +166,11 @@ impl Site {
         loop {
             tokio::select! {
                 _ = ticks.tick() => {
-                    let Load { load, free_space, bytes } = host.load();
-                    self.0.handle_input(Input::Load { load, free_space, bytes });
+                    let LoadAndCacheUsage { load, free_space, bytes } = host.load();
+                    self.0.feed_state_machine(Input::Load { load, free_space, bytes });
                     let users = self.0.lock_state().cluster.nodes_sharing_uplink();
-                    self.0.handle_input(Input::UsesUplink(host.share_uplink(users)));
-                    self.report_round_trips();
+                    self.0.feed_state_machine(Input::UsesUplink(host.share_upstream_bandwidth_limit(users)));
+                    self.record_peer_round_trip_times();
                     self.save_peer_addresses();
                 }
                 Ok(()) = addresses.changed() => {
@@ -176,10 +178,10 @@ impl Site {
                     tracing::info!(?addresses, "the address at which peers reach this node has changed");
                     self.close_links_on_lost_addresses(known.iter().filter(|address| !addresses.contains(address)));
                     known.clone_from(&addresses);
-                    self.0.handle_input(Input::Addresses(addresses));
+                    self.0.feed_state_machine(Input::Addresses(addresses));
                 }
-                Some(Candidate { address, peer, .. }) = candidates.recv() => {
-                    self.0.handle_input(Input::Discovered { address, peer });
+                Some(DiscoveredAddress { address, peer, .. }) = candidates.recv() => {
+                    self.0.feed_state_machine(Input::Discovered { address, peer });
                 }
                 else => return,
             }
@@ -189,10 +191,10 @@ impl Site {
     /// Closes the connections whose local address no longer exists, instead of waiting for them to time out.
     fn close_links_on_lost_addresses<'a>(&self, gone: impl Iterator<Item = &'a SocketAddr>) {
         let gone: Vec<IpAddr> = gone.map(SocketAddr::ip).collect();
-        let is_gone = |link: &Link| link.local_ip().is_some_and(|ip| gone.contains(&ip));
-        let links: Vec<Link> =
+        let is_gone = |link: &PeerLink| link.local_ip().is_some_and(|ip| gone.contains(&ip));
+        let links: Vec<PeerLink> =
             self.0.lock_state().links.values().flatten().filter(|link| is_gone(link)).cloned().collect();
-        links.iter().for_each(Link::close_after_address_loss);
+        links.iter().for_each(PeerLink::close_after_address_loss);
     }
 
     /// Saves the peers' current addresses, which are tried first after the next start.
@@ -202,12 +204,12 @@ impl Site {
             .filter_map(|member| Some((member.node, member.address?)))
             .collect();
         let mut met = self.0.met.lock();
-        if met.len() >= KNOWN_ADDRESSES_MAX {
+        if met.len() >= REMEMBERED_PEER_ADDRESSES_MAX {
             met.clear();
         }
         met.extend(&good);
         let left: Vec<SocketAddr> =
-            met.iter().filter(|(node, _)| self.has_left(**node)).map(|(_, address)| *address).collect();
+            met.iter().filter(|(node, _)| self.has_announced_shutdown(**node)).map(|(_, address)| *address).collect();
         if let Some(discovery) = self.0.lock_discovery().as_ref().filter(|_| !(good.is_empty() && left.is_empty())) {
             discovery.save_member_addresses(good.into_values().collect(), left);
         }
@@ -215,7 +217,7 @@ impl Site {
 }
 
 impl SiteState {
-    pub(super) fn remove_link(&mut self, peer: NodeId, id: ConnectionId) -> Option<Link> {
+    pub(super) fn remove_link(&mut self, peer: NodeId, id: ConnectionId) -> Option<PeerLink> {
         let links = self.links.get_mut(&peer)?;
         let place = links.iter().position(|link| link.id == id)?;
         let link = links.remove(place);

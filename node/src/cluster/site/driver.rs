@@ -1,4 +1,5 @@
-//! Drives the protocol state machine: feeds it events and carries out its outputs.
+//! Runs the cluster state machine (`imirror_protocol::Cluster`), which performs no I/O itself. This module passes
+//! network and timer events to the state machine, and performs the actions that it requests.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,14 +9,14 @@ use std::time::Duration;
 use imirror_protocol::{Input, Key, NodeId, Output, PeerFault};
 use tokio::sync::mpsc;
 
-use super::leases::LeaseResponse;
+use super::leases::DownloadLeaseResponse;
 use super::warnings::PeerWarning;
-use super::{PurgeOrder, PurgeResult, Site, SiteHost, SiteInner, SiteState};
+use super::{PeerPurgeRequest, PurgeResult, Site, SiteCallbacks, SiteInner, SiteState};
 use crate::content::KeyHash;
 use crate::os::tasks;
 
 /// The maximum number of nodes remembered as having announced their shutdown.
-const SHUT_DOWN_NODES_MAX: usize = 1024;
+const REMEMBERED_NODE_SHUTDOWNS_MAX: usize = 1024;
 
 /// Slow work that the cluster state machine has requested and that runs in its own task. The state machine limits the
 /// number of concurrent jobs.
@@ -23,14 +24,14 @@ pub(super) enum BackgroundJob {
     Dial(SocketAddr),
     Probe(NodeId),
     Copy { key: Key, from: NodeId },
-    Purge { id: u64, order: PurgeOrder },
+    Purge { id: u64, order: PeerPurgeRequest },
 }
 
 impl Site {
     pub(super) async fn run_state_machine(
         self,
         mut jobs: mpsc::UnboundedReceiver<BackgroundJob>,
-        host: Arc<dyn SiteHost>,
+        host: Arc<dyn SiteCallbacks>,
     ) {
         loop {
             let deadline = {
@@ -41,21 +42,23 @@ impl Site {
             let Some(deadline) = deadline else { return };
             tokio::select! {
                 job = jobs.recv() => if let Some(job) = job {
-                    self.run_job(job, host.as_ref());
+                    self.spawn_background_job(job, host.as_ref());
                 },
                 () = tokio::time::sleep_until(self.0.origin + Duration::from_micros(deadline.as_micros())) => {
                     self.flush_request_counts();
-                    self.0.handle_input(Input::Tick);
+                    self.0.feed_state_machine(Input::Tick);
                 }
                 () = self.0.sooner.notified() => {}
             }
         }
     }
 
-    fn run_job(&self, job: BackgroundJob, host: &dyn SiteHost) {
+    fn spawn_background_job(&self, job: BackgroundJob, host: &dyn SiteCallbacks) {
         let site = self.clone();
         match job {
-            BackgroundJob::Dial(address) => drop(tasks::spawn("dial", async move { site.dial(address).await })),
+            BackgroundJob::Dial(address) => {
+                drop(tasks::spawn("dial", async move { site.connect_to_peer(address).await }))
+            }
             BackgroundJob::Probe(peer) => {
                 drop(tasks::spawn("probe a link", async move { site.probe_link_speed(peer).await }))
             }
@@ -63,14 +66,14 @@ impl Site {
                 let copied = host.copy_from_peer(KeyHash(key.0), from);
                 tasks::spawn("copy", async move {
                     let done = copied.await;
-                    site.0.handle_input(Input::Copied { key, done });
+                    site.0.feed_state_machine(Input::Copied { key, done });
                 });
             }
             BackgroundJob::Purge { id, order } => {
                 let forgotten = host.purge(order);
                 tasks::spawn("forget", async move {
                     let objects = forgotten.await;
-                    site.0.handle_input(Input::Purged { id, objects });
+                    site.0.feed_state_machine(Input::Purged { id, objects });
                 });
             }
         }
@@ -79,11 +82,11 @@ impl Site {
 
 impl SiteInner {
     /// Passes `input` to the cluster state machine and carries out the resulting outputs.
-    pub(super) fn handle_input(&self, input: Input) {
+    pub(super) fn feed_state_machine(&self, input: Input) {
         let mut state = self.lock_state();
         state.cluster.handle(self.now(), input);
         while let Some(output) = state.cluster.poll_output() {
-            self.execute_output(&mut state, output);
+            self.execute_state_machine_output(&mut state, output);
         }
         let deadline = state.cluster.poll_deadline();
         // Wake the task that runs the state machine's timers if the deadline has moved earlier. Also wake the task if
@@ -94,7 +97,7 @@ impl SiteInner {
         }
     }
 
-    fn execute_output(&self, state: &mut SiteState, output: Output) {
+    fn execute_state_machine_output(&self, state: &mut SiteState, output: Output) {
         match output {
             Output::Send { to, frame, lane } => {
                 if let Some(link) = state.links.get(&to).and_then(|links| links.last()) {
@@ -106,7 +109,7 @@ impl SiteInner {
             Output::Probe(peer) => drop(self.jobs.send(BackgroundJob::Probe(peer))),
             Output::Copy { key, from } => drop(self.jobs.send(BackgroundJob::Copy { key, from })),
             Output::Purge { id, target: what, cause, age } => {
-                drop(self.jobs.send(BackgroundJob::Purge { id, order: PurgeOrder { target: what, cause, age } }));
+                drop(self.jobs.send(BackgroundJob::Purge { id, order: PeerPurgeRequest { target: what, cause, age } }));
             }
             Output::PurgeFinished { id, objects, nodes, silent } => {
                 if let Some(order) = state.orders.remove(&id) {
@@ -121,15 +124,17 @@ impl SiteInner {
             }
             Output::Granted { key, shared } => {
                 tracing::debug!(?key, shared, "download lease granted");
-                state.resolve_lease_requests(key, LeaseResponse::Granted);
+                state.respond_to_lease_waiters(key, DownloadLeaseResponse::Granted);
             }
             Output::Follow { key, peer } => {
                 tracing::debug!(?key, %peer, "reading the object from a peer instead of upstream");
-                state.resolve_lease_requests(key, LeaseResponse::Follow(peer));
+                state.respond_to_lease_waiters(key, DownloadLeaseResponse::Follow(peer));
             }
-            Output::Routed { key, route } => state.resolve_lease_requests(key, LeaseResponse::Routed(route)),
-            Output::Revalidate(key) => state.resolve_freshness_queries(key, None),
-            Output::Fresh { key, version, age, by } => state.resolve_freshness_queries(key, Some((version, age, by))),
+            Output::Routed { key, route } => state.respond_to_lease_waiters(key, DownloadLeaseResponse::Routed(route)),
+            Output::Revalidate(key) => state.respond_to_revalidation_waiters(key, None),
+            Output::Fresh { key, version, age, by } => {
+                state.respond_to_revalidation_waiters(key, Some((version, age, by)))
+            }
             Output::HandedOver { key, to } => {
                 if let Some(offer) = state.offers.remove(&key) {
                     let _ = offer.send(to);
@@ -150,7 +155,7 @@ impl SiteInner {
                 tracing::info!("the site has {zones} zones; this node is in zone {own}{route}");
             }
             Output::Goodbye(peer) => {
-                if state.left.len() >= SHUT_DOWN_NODES_MAX {
+                if state.left.len() >= REMEMBERED_NODE_SHUTDOWNS_MAX {
                     state.left.clear();
                 }
                 state.left.insert(peer);

@@ -1,110 +1,121 @@
-//! Leases that decide which node downloads or revalidates an object on behalf of the whole site.
+//! Ensures that only one node at a time downloads or revalidates an object upstream. That node holds a temporary
+//! permission, called a lease, and the other nodes use its result.
 
 use std::time::Duration;
 
-use imirror_protocol::{Input, Instant, Key, LeaseDetails, NodeId, Route, Version};
+use imirror_protocol::{DownloadRoute, Input, Instant, Key, LeaseRequestDetails, NodeId, ObjectVersion};
 use tokio::sync::oneshot;
 
-use super::{Site, SiteState, protocol_key};
+use super::{Site, SiteState, to_protocol_key};
 use crate::content::KeyHash;
 
-/// Timeout for a download lease request, after which the download proceeds anyway. The cluster state machine normally
-/// responds within 400 ms (see [`Input::RequestLease`]).
-const LEASE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout for requesting a download lease, the permission to be the only node that downloads an object from upstream.
+/// After the timeout, this node downloads the object anyway. The cluster state machine normally responds within 400 ms
+/// (see [`Input::RequestLease`]).
+const LEASE_RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Timeout for a download lease request on a node that has just started and may still be connecting to its peers.
-const LEASE_TIMEOUT_AT_STARTUP: Duration = Duration::from_millis(1_600);
+/// Timeout for requesting the permission to download an object (a download lease) on a node that has just started and
+/// may still be connecting to its peers.
+const STARTUP_LEASE_RESPONSE_TIMEOUT: Duration = Duration::from_millis(1_600);
 
 /// Timeout for asking the other nodes whether one of them has recently revalidated an object. After the timeout, this
 /// node revalidates with upstream itself. The timeout includes the time that another node needs to revalidate.
-const FRESHNESS_QUERY_TIMEOUT: Duration = Duration::from_millis(5_300);
+const PEER_REVALIDATION_QUERY_TIMEOUT: Duration = Duration::from_millis(5_300);
 
-/// The result of a request for a download lease.
+/// The result of requesting a download lease, the permission to be the only node that downloads an object from
+/// upstream.
 #[derive(Debug)]
-pub enum LeaseOutcome {
+pub enum DownloadLeaseOutcome {
     /// This node downloads the object from upstream.
     Granted(DownloadLease),
     /// This node reads from the given peer, which has the object or is downloading it.
     Follow(NodeId),
-    /// This node holds the download lease, and the `Route` says from which peer or upstream it gets the object.
-    Routed(DownloadLease, Route),
+    /// This node downloads the object on behalf of other nodes. The `Route` specifies whether it downloads from
+    /// upstream or through a peer.
+    Routed(DownloadLease, DownloadRoute),
 }
 
-/// The cluster state machine's response to a download lease request.
+/// The cluster state machine's decision on whether this node downloads an object itself or reads it from a peer.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum LeaseResponse {
+pub(super) enum DownloadLeaseResponse {
     Granted,
     Follow(NodeId),
-    Routed(Route),
+    Routed(DownloadRoute),
 }
 
 /// The result of asking the other nodes whether one of them has recently revalidated an object with upstream.
 #[derive(Debug)]
-pub enum FreshnessOutcome {
+pub enum RevalidationQueryOutcome {
     /// This node must revalidate with upstream.
     Revalidate(RevalidationLease),
     /// The node `by` revalidated the key at most `age` ago, and upstream reported `version`.
-    Known { version: Version, age: Duration, by: NodeId },
+    Known { version: ObjectVersion, age: Duration, by: NodeId },
 }
 
 /// The result of another node's revalidation: the version that upstream reported, an upper bound on the time since the
 /// revalidation, and the node that revalidated.
-pub(super) type RevalidationResult = (Version, Duration, NodeId);
+pub(super) type RevalidationResult = (ObjectVersion, Duration, NodeId);
 
 impl Site {
     /// Requests the permission to download `key` on behalf of all nodes (a download lease). `broken` is a peer that has
     /// just failed as a source. Normally completes in a fraction of a second.
-    pub async fn request_lease(&self, key: &KeyHash, broken: Option<NodeId>, details: LeaseDetails) -> LeaseOutcome {
-        let key = protocol_key(key);
+    pub async fn request_download_lease(
+        &self,
+        key: &KeyHash,
+        broken: Option<NodeId>,
+        details: LeaseRequestDetails,
+    ) -> DownloadLeaseOutcome {
+        let key = to_protocol_key(key);
         let (response, answered) = oneshot::channel();
         self.0.lock_state().lease_requests.entry(key).or_default().push(response);
-        self.0.handle_input(Input::RequestLease { key, broken, details });
+        self.0.feed_state_machine(Input::RequestLease { key, broken, details });
         let is_young = self.0.origin.elapsed() < Duration::from_secs(1);
-        let timeout = if is_young { LEASE_TIMEOUT_AT_STARTUP } else { LEASE_TIMEOUT };
-        // Allow for four slow responses. The lease request can go to the key's coordinator and then to its backup,
-        // first for the zone's lease and again for the site-wide lease.
-        let timeout = timeout + 4 * self.0.lock_state().cluster.longest_response_time();
+        let timeout = if is_young { STARTUP_LEASE_RESPONSE_TIMEOUT } else { LEASE_RESPONSE_TIMEOUT };
+        // Extend the timeout by four responses from the slowest peer. The request goes to the node that grants download
+        // leases for this key and, if that node is silent, to its backup. This can happen twice: once within this
+        // node's zone, and once for the whole site.
+        let timeout = timeout + 4 * self.0.lock_state().cluster.longest_response_timeout();
         let response = tokio::time::timeout(timeout, answered).await;
         let lease = || DownloadLease { site: self.clone(), key, stored: false, reported_at: self.0.now() };
         match response {
-            Ok(Ok(LeaseResponse::Follow(peer))) => LeaseOutcome::Follow(peer),
-            Ok(Ok(LeaseResponse::Routed(route))) => LeaseOutcome::Routed(lease(), route),
-            _ => LeaseOutcome::Granted(lease()),
+            Ok(Ok(DownloadLeaseResponse::Follow(peer))) => DownloadLeaseOutcome::Follow(peer),
+            Ok(Ok(DownloadLeaseResponse::Routed(route))) => DownloadLeaseOutcome::Routed(lease(), route),
+            _ => DownloadLeaseOutcome::Granted(lease()),
         }
     }
 
     /// Checks whether any node has revalidated `key` within `age`, waiting for a revalidation that is in progress.
-    pub async fn query_freshness(&self, key: &KeyHash, age: Duration) -> FreshnessOutcome {
-        let key = protocol_key(key);
+    pub async fn query_peer_revalidation(&self, key: &KeyHash, age: Duration) -> RevalidationQueryOutcome {
+        let key = to_protocol_key(key);
         let ask = || {
-            FreshnessOutcome::Revalidate(RevalidationLease {
+            RevalidationQueryOutcome::Revalidate(RevalidationLease {
                 site: self.clone(),
                 key,
                 version: None,
                 since: self.0.now(),
             })
         };
-        if self.is_alone() {
+        if self.has_no_peers() {
             return ask();
         }
         let (response, answered) = oneshot::channel();
         self.0.lock_state().freshness_queries.entry(key).or_default().push(response);
-        self.0.handle_input(Input::QueryFreshness { key, age });
-        match tokio::time::timeout(FRESHNESS_QUERY_TIMEOUT, answered).await {
-            Ok(Ok(Some((version, age, by)))) => FreshnessOutcome::Known { version, age, by },
+        self.0.feed_state_machine(Input::QueryFreshness { key, age });
+        match tokio::time::timeout(PEER_REVALIDATION_QUERY_TIMEOUT, answered).await {
+            Ok(Ok(Some((version, age, by)))) => RevalidationQueryOutcome::Known { version, age, by },
             _ => ask(),
         }
     }
 }
 
 impl SiteState {
-    pub(super) fn resolve_lease_requests(&mut self, key: Key, response: LeaseResponse) {
+    pub(super) fn respond_to_lease_waiters(&mut self, key: Key, response: DownloadLeaseResponse) {
         for waiter in self.lease_requests.remove(&key).unwrap_or_default() {
             let _ = waiter.send(response);
         }
     }
 
-    pub(super) fn resolve_freshness_queries(&mut self, key: Key, known: Option<RevalidationResult>) {
+    pub(super) fn respond_to_revalidation_waiters(&mut self, key: Key, known: Option<RevalidationResult>) {
         for asked in self.freshness_queries.remove(&key).unwrap_or_default() {
             let _ = asked.send(known);
         }
@@ -118,7 +129,7 @@ pub struct DownloadLease {
     site: Site,
     key: Key,
     stored: bool,
-    /// When progress was last reported.
+    /// When this node last reported to the cluster state machine that the download is making progress.
     reported_at: Instant,
 }
 
@@ -127,24 +138,24 @@ impl DownloadLease {
     /// that other nodes keep waiting for this download.
     const PROGRESS_REPORT_INTERVAL_MIN: Duration = Duration::from_secs(5);
 
-    /// Records that the download has made progress.
+    /// Renews the download lease because more data has arrived, so that other nodes keep waiting for this download.
     pub fn report_progress(&mut self) {
         let now = self.site.0.now();
         if now.since(self.reported_at) >= Self::PROGRESS_REPORT_INTERVAL_MIN {
             self.reported_at = now;
-            self.site.0.handle_input(Input::Progress(self.key));
+            self.site.0.feed_state_machine(Input::Progress(self.key));
         }
     }
 
     /// Releases the download lease and reports that the object is now in the cache.
-    pub fn report_stored(mut self) {
+    pub fn release_as_cached(mut self) {
         self.stored = true;
     }
 }
 
 impl Drop for DownloadLease {
     fn drop(&mut self) {
-        self.site.0.handle_input(Input::Ended { key: self.key, stored: self.stored });
+        self.site.0.feed_state_machine(Input::Ended { key: self.key, stored: self.stored });
     }
 }
 
@@ -154,13 +165,13 @@ impl Drop for DownloadLease {
 pub struct RevalidationLease {
     site: Site,
     key: Key,
-    version: Option<Version>,
+    version: Option<ObjectVersion>,
     since: Instant,
 }
 
 impl RevalidationLease {
     /// Releases the revalidation lease, and tells the other nodes which version of the object upstream returned.
-    pub fn report_version(mut self, version: Version) {
+    pub fn release_with_upstream_version(mut self, version: ObjectVersion) {
         self.version = Some(version);
     }
 }
@@ -168,6 +179,6 @@ impl RevalidationLease {
 impl Drop for RevalidationLease {
     fn drop(&mut self) {
         let ago = self.site.0.now().since(self.since);
-        self.site.0.handle_input(Input::Revalidated { key: self.key, version: self.version, ago });
+        self.site.0.feed_state_machine(Input::Revalidated { key: self.key, version: self.version, ago });
     }
 }

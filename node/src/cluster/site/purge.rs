@@ -6,20 +6,21 @@ use imirror_protocol::message::{PurgeCause, PurgeTarget};
 use imirror_protocol::{Input, Key, NodeId};
 use tokio::sync::oneshot;
 
-use super::{Site, protocol_key, split_into_u64s};
+use super::{Site, split_into_u64s, to_protocol_key};
 use crate::content::KeyHash;
 use crate::os::entropy;
 
 /// Timeout for the other nodes' combined result of a purge. The cluster state machine normally responds to
 /// [`Input::Purge`] within 5 s.
-const PURGE_TIMEOUT: Duration = Duration::from_millis(5_300);
+const PURGE_RESULT_TIMEOUT: Duration = Duration::from_millis(5_300);
 
 /// A purge issued by another node.
 #[derive(Debug, Clone)]
-pub struct PurgeOrder {
+pub struct PeerPurgeRequest {
     pub target: PurgeTarget,
     pub cause: PurgeCause,
-    /// The time since the purge was issued. Objects revalidated since then are kept.
+    /// The time since the purge was issued. An object that was revalidated with upstream after the purge is current, so
+    /// it is kept.
     pub age: Duration,
 }
 
@@ -34,29 +35,30 @@ pub struct PurgeResult {
 }
 
 impl Site {
-    /// Sends a purge that this node has already applied to all other nodes, and waits a few seconds at most for the
-    /// result.
-    pub async fn purge(&self, target: PurgeTarget, cause: PurgeCause) -> PurgeResult {
+    /// Asks all other nodes to purge `target`, and waits a few seconds at most for their results. This node's own cache
+    /// is not changed; the caller has already purged it.
+    pub async fn purge_on_peers(&self, target: PurgeTarget, cause: PurgeCause) -> PurgeResult {
         let (response, answered) = oneshot::channel();
         let [id, _] = split_into_u64s(entropy::random_bytes());
         self.0.lock_state().orders.insert(id, response);
-        self.0.handle_input(Input::Purge { id, target, cause, response: true });
+        self.0.feed_state_machine(Input::Purge { id, target, cause, response: true });
         // The timeout is needed because the cluster state machine produces no output once this node has left the site.
-        let answered = tokio::time::timeout(PURGE_TIMEOUT, answered).await;
+        let answered = tokio::time::timeout(PURGE_RESULT_TIMEOUT, answered).await;
         self.0.lock_state().orders.remove(&id);
         answered.ok().and_then(Result::ok).unwrap_or_default()
     }
 
     /// Tells all other nodes to purge an object that upstream no longer has.
-    pub fn announce_removed_upstream(&self, target: PurgeTarget) {
+    pub fn announce_file_gone_upstream(&self, target: PurgeTarget) {
         let [id, _] = split_into_u64s(entropy::random_bytes());
-        self.0.handle_input(Input::Purge { id, target, cause: PurgeCause::Gone, response: false });
+        self.0.feed_state_machine(Input::Purge { id, target, cause: PurgeCause::Gone, response: false });
     }
 
-    /// Checks whether an object, given by its keys and its URL, has been purged since it was last revalidated `age`
-    /// ago. Returns the cause of that purge.
-    pub fn purge_cause(&self, names: &[KeyHash], url: &str, age: Duration) -> Option<PurgeCause> {
-        let names: Vec<Key> = names.iter().map(protocol_key).collect();
-        self.0.lock_state().cluster.purge_cause(&names, url, age)
+    /// Returns the cause of a site-wide purge that applies to an object, or `None` if there is no such purge. The
+    /// object has the cache keys `names` and the URL `url`, and was last revalidated `age` ago. Only purges issued
+    /// since that revalidation apply.
+    pub fn find_recent_purge_cause(&self, names: &[KeyHash], url: &str, age: Duration) -> Option<PurgeCause> {
+        let names: Vec<Key> = names.iter().map(to_protocol_key).collect();
+        self.0.lock_state().cluster.matching_purge_cause(&names, url, age)
     }
 }

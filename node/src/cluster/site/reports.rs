@@ -1,5 +1,5 @@
 //! Reports that one node requests from another to show to a user. The request is a text query, and the response is text
-//! that runs to the end of the stream. The `SiteHost` interprets the query.
+//! that runs to the end of the stream. The `SiteCallbacks` interprets the query.
 
 use std::io;
 use std::time::Duration;
@@ -8,15 +8,15 @@ use imirror_protocol::NodeId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-use super::{Site, SiteHost};
+use super::{Site, SiteCallbacks};
 use crate::cluster::links::{PeerStream, StreamKind};
 
 /// The maximum size of a peer's request for a text report, in bytes. A longer request gets an empty response. Earlier
 /// imirror versions read only 64 bytes.
-pub(super) const REPORT_QUERY_BYTES_MAX: usize = 1024 * 1024;
+pub(super) const PEER_REPORT_QUERY_BYTES_MAX: usize = 1024 * 1024;
 
 /// The maximum size of a text report from a peer, in bytes. A longer report is discarded.
-const REPORT_BYTES_MAX: u64 = 1024 * 1024;
+const PEER_REPORT_BYTES_MAX: u64 = 1024 * 1024;
 
 /// Timeout for reading a peer's request for a text report, and for writing the report.
 const REPORT_IO_TIMEOUT: Duration = Duration::from_secs(2);
@@ -24,25 +24,28 @@ const REPORT_IO_TIMEOUT: Duration = Duration::from_secs(2);
 impl Site {
     /// Requests a text report, such as the peer's status, from `peer`. Returns `None` if the peer does not respond
     /// within `time_limit` or does not support the query.
-    pub async fn request_report(&self, peer: NodeId, query: &str, time_limit: Duration) -> Option<Vec<u8>> {
+    pub async fn request_report_from_peer(&self, peer: NodeId, query: &str, time_limit: Duration) -> Option<Vec<u8>> {
         let asked = async {
             let mut stream = self.open_stream(peer, StreamKind::Report).await?;
             stream.write_all(query.as_bytes()).await?;
             stream.shutdown().await?;
             let mut response = Vec::new();
-            stream.take(REPORT_BYTES_MAX + 1).read_to_end(&mut response).await?;
+            stream.take(PEER_REPORT_BYTES_MAX + 1).read_to_end(&mut response).await?;
             io::Result::Ok(response)
         };
         let response = timeout(time_limit, asked).await.ok()?.ok()?;
-        (!response.is_empty() && response.len() as u64 <= REPORT_BYTES_MAX).then_some(response)
+        (!response.is_empty() && response.len() as u64 <= PEER_REPORT_BYTES_MAX).then_some(response)
     }
 }
 
 /// Responds to a peer's request for a text report. The response is empty if this node does not recognise the query.
-pub(super) async fn respond_to_report_query(mut stream: PeerStream, host: &dyn SiteHost) {
+pub(super) async fn respond_to_report_query(mut stream: PeerStream, host: &dyn SiteCallbacks) {
     let mut query = Vec::new();
-    let mut reading = (&mut stream).take(REPORT_QUERY_BYTES_MAX as u64 + 1);
-    if !matches!(timeout(REPORT_IO_TIMEOUT, reading.read_to_end(&mut query)).await, Ok(Ok(..=REPORT_QUERY_BYTES_MAX))) {
+    let mut reading = (&mut stream).take(PEER_REPORT_QUERY_BYTES_MAX as u64 + 1);
+    if !matches!(
+        timeout(REPORT_IO_TIMEOUT, reading.read_to_end(&mut query)).await,
+        Ok(Ok(..=PEER_REPORT_QUERY_BYTES_MAX))
+    ) {
         return;
     }
     let text = match String::from_utf8(query) {

@@ -10,33 +10,33 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use imirror_protocol::PeerFault;
-use imirror_protocol::message::{Head, Hello, Message, VERSION};
-use imirror_protocol::wire::{Appended, BoundedVec, ExtendedVec};
+use imirror_protocol::message::{Hello, Message, NodeStatusSummary, VERSION};
+use imirror_protocol::wire::{BoundedVec, OptionalTrailingField, VecWithAppendedFields};
 use quinn::{Connection, ConnectionError, ReadToEndError, RecvStream, SendStream};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::runtime;
 
 use super::*;
-use crate::cluster::identity::SERVER_NAME;
+use crate::cluster::identity::TLS_SERVER_NAME;
 
-/// Timeout for any expected event.
-const TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a test waits for an expected event before it fails.
+const EXPECTED_EVENT_TIMEOUT: Duration = Duration::from_secs(20);
 
-const CONTROL_STREAM: u8 = 1;
-const REQUEST_STREAM: u8 = 2;
+const CONTROL_STREAM_FIRST_BYTE: u8 = 1;
+const REQUEST_STREAM_FIRST_BYTE: u8 = 2;
 
-/// A `SiteHost` that responds to every request with [`RESPONSE`], always reports that it is downloading, and records
-/// how many nodes share the uplink.
+/// A `SiteCallbacks` that responds to every request with [`FIXED_RESPONSE_BODY`], always reports that it is
+/// downloading, and records how many nodes share the upstream bandwidth limit.
 #[derive(Default)]
-struct RespondingHost(Arc<AtomicUsize>);
+struct FixedResponseCallbacks(Arc<AtomicUsize>);
 
-const RESPONSE: &[u8] = b"here";
+const FIXED_RESPONSE_BODY: &[u8] = b"here";
 
-impl SiteHost for RespondingHost {
+impl SiteCallbacks for FixedResponseCallbacks {
     fn serve(&self, _: NodeId, mut stream: PeerStream) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let _ = stream.write_all(RESPONSE).await;
+            let _ = stream.write_all(FIXED_RESPONSE_BODY).await;
             let _ = stream.shutdown().await;
         })
     }
@@ -45,15 +45,15 @@ impl SiteHost for RespondingHost {
         Box::pin(async { false })
     }
 
-    fn purge(&self, _: PurgeOrder) -> BoxFuture<'static, u64> {
+    fn purge(&self, _: PeerPurgeRequest) -> BoxFuture<'static, u64> {
         Box::pin(async { 0 })
     }
 
-    fn load(&self) -> Load {
-        Load::default()
+    fn load(&self) -> LoadAndCacheUsage {
+        LoadAndCacheUsage::default()
     }
 
-    fn share_uplink(&self, nodes: usize) -> bool {
+    fn share_upstream_bandwidth_limit(&self, nodes: usize) -> bool {
         self.0.store(nodes, Ordering::Relaxed);
         true
     }
@@ -63,31 +63,31 @@ impl SiteHost for RespondingHost {
     }
 }
 
-struct Node {
+struct TestNode {
     site: Site,
     address: SocketAddr,
     sharers: Arc<AtomicUsize>,
     _dir: TempDir,
 }
 
-impl Node {
+impl TestNode {
     /// Starts a node that finds peers only through `seeds`.
     fn start(token: &Token, seeds: &[SocketAddr]) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let address = free_address();
-        let profile = NodeProfile { name: "lab".into(), zone: None, listen: address, copies_max: 0 };
-        let site = Site::open(&identity(dir.path(), token), profile, &Clock::system());
+        let address = random_loopback_address();
+        let profile = NodeSettings { name: "lab".into(), zone: None, listen: address, copies_max: 0 };
+        let site = Site::open(&example_identity(dir.path(), token), profile, &Clock::system());
         assert!(site.0.endpoint.is_some());
         let seeds = seeds.iter().map(SocketAddr::to_string).collect();
         let remembered_file = dir.path().join("peers");
-        let host = RespondingHost::default();
+        let host = FixedResponseCallbacks::default();
         let sharers = host.0.clone();
         site.start(Arc::new(host), DiscoveryOptions { mdns: false, seeds, remembered_file });
         Self { site, address, sharers, _dir: dir }
     }
 
     /// Returns the warnings that the node has logged, with their times.
-    fn warnings(&self) -> BTreeMap<PeerWarning, tokio::time::Instant> {
+    fn logged_warnings(&self) -> BTreeMap<PeerWarning, tokio::time::Instant> {
         self.site.0.warnings.lock().clone()
     }
 
@@ -98,9 +98,9 @@ impl Node {
 
     /// Returns whether a request from this node to `other` gets the expected response.
     async fn gets_response_from(&self, other: &Self) -> bool {
-        let Ok(mut stream) = self.site.open_request_stream(other.site.own_node_id()).await else { return false };
+        let Ok(mut stream) = self.site.open_object_request_stream(other.site.own_node_id()).await else { return false };
         let mut response = Vec::new();
-        stream.read_to_end(&mut response).await.is_ok() && response == RESPONSE
+        stream.read_to_end(&mut response).await.is_ok() && response == FIXED_RESPONSE_BODY
     }
 }
 
@@ -117,15 +117,15 @@ struct ScriptedPeer {
 
 impl ScriptedPeer {
     /// Connects to `node` and completes the handshake.
-    async fn connect(token: &Token, node: &Node) -> Self {
+    async fn connect(token: &Token, node: &TestNode) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let identity = identity(dir.path(), token);
-        let endpoint = endpoint::open(&identity, free_address(), &Arc::default()).unwrap();
-        let connection = endpoint.connect(node.address, SERVER_NAME).unwrap().await.unwrap();
+        let identity = example_identity(dir.path(), token);
+        let endpoint = endpoint::open_quic_endpoint(&identity, random_loopback_address(), &Arc::default()).unwrap();
+        let connection = endpoint.connect(node.address, TLS_SERVER_NAME).unwrap().await.unwrap();
         let mut control = connection.open_uni().await.unwrap();
-        control.write_all(&[CONTROL_STREAM]).await.unwrap();
+        control.write_all(&[CONTROL_STREAM_FIRST_BYTE]).await.unwrap();
         let mut theirs = connection.accept_uni().await.unwrap();
-        assert_eq!(theirs.read_u8().await.unwrap(), CONTROL_STREAM);
+        assert_eq!(theirs.read_u8().await.unwrap(), CONTROL_STREAM_FIRST_BYTE);
         Self { node: identity.node, connection, control, _theirs: theirs, _endpoint: endpoint, _dir: dir }
     }
 
@@ -143,30 +143,30 @@ impl ScriptedPeer {
     }
 
     /// Returns whether the node still responds to a request.
-    async fn is_served(&self) -> bool {
+    async fn gets_response_from_node(&self) -> bool {
         let (mut send, mut receive) = with_timeout(self.connection.open_bi()).await.unwrap();
-        send.write_all(&[REQUEST_STREAM]).await.unwrap();
+        send.write_all(&[REQUEST_STREAM_FIRST_BYTE]).await.unwrap();
         send.finish().unwrap();
-        with_timeout(receive.read_to_end(100)).await.unwrap() == RESPONSE
+        with_timeout(receive.read_to_end(100)).await.unwrap() == FIXED_RESPONSE_BODY
     }
 }
 
-fn token(number: u8) -> Token {
+fn example_site_token(number: u8) -> Token {
     Token::from_entropy([number; 20])
 }
 
-fn identity(dir: &Path, token: &Token) -> Identity {
+fn example_identity(dir: &Path, token: &Token) -> Identity {
     Identity::load(dir, token).unwrap()
 }
 
 /// Returns a random loopback address, so that tests do not collide.
-fn free_address() -> SocketAddr {
+fn random_loopback_address() -> SocketAddr {
     let [a, b, c, ..] = entropy::random_bytes();
     UdpSocket::bind((IpAddr::from([127, a, b, c.clamp(1, 254)]), 0)).unwrap().local_addr().unwrap()
 }
 
 async fn with_timeout<T>(work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(TIMEOUT, work).await.expect("the operation timed out")
+    tokio::time::timeout(EXPECTED_EVENT_TIMEOUT, work).await.expect("the operation timed out")
 }
 
 async fn wait_until(mut is_so: impl FnMut() -> bool) {
@@ -179,7 +179,7 @@ async fn wait_until(mut is_so: impl FnMut() -> bool) {
 }
 
 /// Waits until all `nodes` are connected to each other.
-async fn wait_until_joined(nodes: &[&Node]) {
+async fn wait_until_all_connected(nodes: &[&TestNode]) {
     wait_until(|| {
         nodes.iter().all(|one| nodes.iter().all(|other| one.address == other.address || one.has_member(other)))
     })
@@ -188,52 +188,55 @@ async fn wait_until_joined(nodes: &[&Node]) {
 
 #[tokio::test]
 async fn nodes_with_the_same_token_join_and_leave() {
-    let a = Node::start(&token(1), &[]);
-    assert!(a.site.is_alone());
-    let mut changes = a.site.subscribe_to_changes();
-    let b = Node::start(&token(1), &[a.address]);
+    let a = TestNode::start(&example_site_token(1), &[]);
+    assert!(a.site.has_no_peers());
+    let mut changes = a.site.watch_membership_changes();
+    let b = TestNode::start(&example_site_token(1), &[a.address]);
     with_timeout(changes.changed()).await.unwrap();
-    // Node `c` can learn about `a` only through `b`.
-    let c = Node::start(&token(1), &[b.address]);
-    wait_until_joined(&[&a, &b, &c]).await;
-    assert!(!a.site.is_alone());
+    // Node `c` is configured only with the address of node `b`, so it must learn about node `a` from `b`.
+    let c = TestNode::start(&example_site_token(1), &[b.address]);
+    wait_until_all_connected(&[&a, &b, &c]).await;
+    assert!(!a.site.has_no_peers());
     for (from, to) in [(&a, &b), (&b, &a), (&a, &c), (&c, &a)] {
         assert!(with_timeout(from.gets_response_from(to)).await);
     }
     with_timeout(c.site.leave()).await;
     wait_until(|| a.site.status().members.len() == 1 && b.site.status().members.len() == 1).await;
-    wait_until(|| a.site.has_left(c.site.own_node_id()) && !a.site.has_left(b.site.own_node_id())).await;
+    wait_until(|| {
+        a.site.has_announced_shutdown(c.site.own_node_id()) && !a.site.has_announced_shutdown(b.site.own_node_id())
+    })
+    .await;
     assert!(!with_timeout(a.gets_response_from(&c)).await);
     assert!(with_timeout(a.gets_response_from(&b)).await);
-    assert_eq!(a.site.counts().misbehaved + b.site.counts().misbehaved, 0);
+    assert_eq!(a.site.peer_traffic_counters().misbehaved + b.site.peer_traffic_counters().misbehaved, 0);
 }
 
 #[tokio::test]
 async fn node_with_another_token_is_refused() {
-    let a = Node::start(&token(1), &[]);
-    let b = Node::start(&token(1), &[a.address]);
-    wait_until_joined(&[&a, &b]).await;
-    let stranger = Node::start(&token(2), &[a.address]);
-    wait_until(|| a.site.counts().handshakes_refused >= 1 && !a.warnings().is_empty()).await;
-    let first = a.warnings();
+    let a = TestNode::start(&example_site_token(1), &[]);
+    let b = TestNode::start(&example_site_token(1), &[a.address]);
+    wait_until_all_connected(&[&a, &b]).await;
+    let stranger = TestNode::start(&example_site_token(2), &[a.address]);
+    wait_until(|| a.site.peer_traffic_counters().handshakes_refused >= 1 && !a.logged_warnings().is_empty()).await;
+    let first = a.logged_warnings();
     assert!(first.keys().eq(&[PeerWarning::UnknownPeer]));
-    // A second attempt is counted but not logged.
-    wait_until(|| a.site.counts().handshakes_refused >= 2).await;
-    assert_eq!(a.warnings(), first);
-    assert!(stranger.site.is_alone());
-    wait_until(|| stranger.warnings().keys().eq(&[PeerWarning::OtherSite])).await;
+    // A second connection attempt with the wrong token is counted but not logged.
+    wait_until(|| a.site.peer_traffic_counters().handshakes_refused >= 2).await;
+    assert_eq!(a.logged_warnings(), first);
+    assert!(stranger.site.has_no_peers());
+    wait_until(|| stranger.logged_warnings().keys().eq(&[PeerWarning::OtherSite])).await;
     assert!(a.has_member(&b) && b.has_member(&a) && with_timeout(a.gets_response_from(&b)).await);
     assert_eq!(a.site.status().members.len(), 1);
-    assert_eq!(b.site.counts().handshakes_refused, 0);
+    assert_eq!(b.site.peer_traffic_counters().handshakes_refused, 0);
 }
 
 #[tokio::test]
-async fn downloading_nodes_share_the_uplink() {
-    let a = Node::start(&token(1), &[]);
-    let sharers = |node: &Node| node.sharers.load(Ordering::Relaxed);
+async fn downloading_nodes_share_the_upstream_bandwidth_limit() {
+    let a = TestNode::start(&example_site_token(1), &[]);
+    let sharers = |node: &TestNode| node.sharers.load(Ordering::Relaxed);
     wait_until(|| sharers(&a) == 1).await;
-    let b = Node::start(&token(1), &[a.address]);
-    let c = Node::start(&token(1), &[a.address]);
+    let b = TestNode::start(&example_site_token(1), &[a.address]);
+    let c = TestNode::start(&example_site_token(1), &[a.address]);
     wait_until(|| [&a, &b, &c].iter().all(|node| sharers(node) == 3)).await;
     with_timeout(c.site.leave()).await;
     wait_until(|| sharers(&a) == 2 && sharers(&b) == 2).await;
@@ -241,48 +244,52 @@ async fn downloading_nodes_share_the_uplink() {
 
 #[tokio::test]
 async fn peer_responds_only_to_known_report_queries() {
-    let a = Node::start(&token(1), &[]);
-    let b = Node::start(&token(1), &[a.address]);
-    wait_until_joined(&[&a, &b]).await;
-    let ask = |query: &'static str| a.site.request_report(b.site.own_node_id(), query, TIMEOUT);
+    let a = TestNode::start(&example_site_token(1), &[]);
+    let b = TestNode::start(&example_site_token(1), &[a.address]);
+    wait_until_all_connected(&[&a, &b]).await;
+    let ask =
+        |query: &'static str| a.site.request_report_from_peer(b.site.own_node_id(), query, EXPECTED_EVENT_TIMEOUT);
     assert_eq!(ask("how are you").await.as_deref(), Some(&b"well"[..]));
-    let longest = "how are you".to_owned() + &"?".repeat(reports::REPORT_QUERY_BYTES_MAX - "how are you".len());
-    assert_eq!(a.site.request_report(b.site.own_node_id(), &longest, TIMEOUT).await.as_deref(), Some(&b"well"[..]));
+    let longest = "how are you".to_owned() + &"?".repeat(reports::PEER_REPORT_QUERY_BYTES_MAX - "how are you".len());
+    assert_eq!(
+        a.site.request_report_from_peer(b.site.own_node_id(), &longest, EXPECTED_EVENT_TIMEOUT).await.as_deref(),
+        Some(&b"well"[..])
+    );
     let too_long = longest + "?";
-    let too_long = a.site.request_report(b.site.own_node_id(), &too_long, TIMEOUT);
+    let too_long = a.site.request_report_from_peer(b.site.own_node_id(), &too_long, EXPECTED_EVENT_TIMEOUT);
     assert_eq!((ask("who are you").await, ask("").await, too_long.await), (None, None, None));
-    let nobody = a.site.request_report(a.site.own_node_id(), "how are you", TIMEOUT);
+    let nobody = a.site.request_report_from_peer(a.site.own_node_id(), "how are you", EXPECTED_EVENT_TIMEOUT);
     assert_eq!(nobody.await, None);
     assert_eq!(ask("how are you").await.as_deref(), Some(&b"well"[..]));
 }
 
 #[tokio::test]
 async fn invalid_certificate_is_refused_counted_and_logged_once() {
-    let a = Node::start(&token(1), &[]);
-    let b = Node::start(&token(1), &[a.address]);
-    wait_until_joined(&[&a, &b]).await;
+    let a = TestNode::start(&example_site_token(1), &[]);
+    let b = TestNode::start(&example_site_token(1), &[a.address]);
+    wait_until_all_connected(&[&a, &b]).await;
     let mut refused = 0;
     for (issuer, expired) in [(1, true), (2, false)] {
         // The peer accepts the node's certificate, but the node must reject the peer's.
-        let shown = Identity::presenting_certificate(&token(1), &token(issuer), expired);
-        let address = free_address();
-        let endpoint = endpoint::open(&shown, address, &Arc::default()).unwrap();
+        let shown = Identity::with_certificate_issued_by(&example_site_token(1), &example_site_token(issuer), expired);
+        let address = random_loopback_address();
+        let endpoint = endpoint::open_quic_endpoint(&shown, address, &Arc::default()).unwrap();
         let mut warnings = BTreeMap::new();
         for time in 0..3 {
-            if let Ok(connection) = with_timeout(endpoint.connect(a.address, SERVER_NAME).unwrap()).await {
+            if let Ok(connection) = with_timeout(endpoint.connect(a.address, TLS_SERVER_NAME).unwrap()).await {
                 assert!(with_timeout(connection.accept_uni()).await.is_err(), "a rejected node receives no stream");
             }
             refused += 1;
-            let is_complained_of = || a.warnings().contains_key(&PeerWarning::UnknownPeer);
-            wait_until(|| a.site.counts().handshakes_refused >= refused && is_complained_of()).await;
+            let is_complained_of = || a.logged_warnings().contains_key(&PeerWarning::UnknownPeer);
+            wait_until(|| a.site.peer_traffic_counters().handshakes_refused >= refused && is_complained_of()).await;
             if time > 0 {
-                assert_eq!(a.warnings(), warnings, "a repeated rejection is not logged again");
+                assert_eq!(a.logged_warnings(), warnings, "a repeated rejection is not logged again");
             }
-            warnings = a.warnings();
+            warnings = a.logged_warnings();
         }
     }
-    assert_eq!(a.site.counts().handshakes_refused, refused);
-    assert_eq!((a.warnings().len(), a.site.status().members.len()), (1, 1));
+    assert_eq!(a.site.peer_traffic_counters().handshakes_refused, refused);
+    assert_eq!((a.logged_warnings().len(), a.site.status().members.len()), (1, 1));
     assert!(
         a.has_member(&b)
             && with_timeout(a.gets_response_from(&b)).await
@@ -292,11 +299,11 @@ async fn invalid_certificate_is_refused_counted_and_logged_once() {
 
 #[tokio::test]
 async fn random_udp_packets_are_counted_and_do_not_disturb_the_site() {
-    let a = Node::start(&token(1), &[]);
-    let b = Node::start(&token(1), &[a.address]);
-    wait_until_joined(&[&a, &b]).await;
-    let noise = UdpSocket::bind(free_address()).unwrap();
-    assert_eq!(a.site.counts().noise, 0);
+    let a = TestNode::start(&example_site_token(1), &[]);
+    let b = TestNode::start(&example_site_token(1), &[a.address]);
+    wait_until_all_connected(&[&a, &b]).await;
+    let noise = UdpSocket::bind(random_loopback_address()).unwrap();
+    assert_eq!(a.site.peer_traffic_counters().noise, 0);
     let mut packet = [0; 1400];
     for i in 0..2000 {
         blake3::Hasher::new().update(&[i as u8, (i >> 8) as u8]).finalize_xof().fill(&mut packet);
@@ -311,54 +318,58 @@ async fn random_udp_packets_are_counted_and_do_not_disturb_the_site() {
             && with_timeout(a.gets_response_from(&b)).await
             && with_timeout(b.gets_response_from(&a)).await
     );
-    let c = Node::start(&token(1), &[a.address]);
-    wait_until_joined(&[&a, &b, &c]).await;
-    // Packets that look like Initial packets pass the filter and are not counted. The kernel may also have dropped some
-    // packets.
-    wait_until(|| (500..=1100).contains(&a.site.counts().noise)).await;
-    assert_eq!((b.site.counts().noise, c.site.counts().noise), (0, 0));
+    let c = TestNode::start(&example_site_token(1), &[a.address]);
+    wait_until_all_connected(&[&a, &b, &c]).await;
+    // The count of filtered packets is lower than the number sent. Random packets that look like QUIC Initial packets
+    // pass the filter, and the kernel may have dropped some packets.
+    wait_until(|| (500..=1100).contains(&a.site.peer_traffic_counters().noise)).await;
+    assert_eq!((b.site.peer_traffic_counters().noise, c.site.peer_traffic_counters().noise), (0, 0));
 }
 
 #[tokio::test]
 async fn peer_sending_malformed_frames_is_banned() {
-    let a = Node::start(&token(1), &[]);
+    let a = TestNode::start(&example_site_token(1), &[]);
     // Send malformed `Hello` frames.
-    let mut peer = ScriptedPeer::connect(&token(1), &a).await;
+    let mut peer = ScriptedPeer::connect(&example_site_token(1), &a).await;
     for _ in 0..10 {
         let _ = peer.control.write_all(&[1, 1, 0xff]).await;
     }
     assert_eq!(peer.wait_for_close_reason().await, PeerFault::Banned.to_string());
-    assert_eq!(a.site.counts().misbehaved, 4);
-    assert_eq!(a.warnings().len(), 1, "the violations are logged once");
-    let sound = Node::start(&token(1), &[a.address]);
-    wait_until_joined(&[&a, &sound]).await;
+    assert_eq!(a.site.peer_traffic_counters().misbehaved, 4);
+    assert_eq!(a.logged_warnings().len(), 1, "the violations are logged once");
+    let sound = TestNode::start(&example_site_token(1), &[a.address]);
+    wait_until_all_connected(&[&a, &sound]).await;
 }
 
 #[tokio::test]
 async fn a_frame_that_is_too_long_ends_the_connection() {
-    let a = Node::start(&token(1), &[]);
-    let b = Node::start(&token(1), &[a.address]);
-    wait_until_joined(&[&a, &b]).await;
+    let a = TestNode::start(&example_site_token(1), &[]);
+    let b = TestNode::start(&example_site_token(1), &[a.address]);
+    wait_until_all_connected(&[&a, &b]).await;
     // The three frame headers have an invalid length, a length above the limit for all frames, and a length above the
     // 64-byte limit for message kind 5 (`Pull`). The node must close the connection without waiting for the body.
     for header in [[200, 0xff, 0xff, 0xff], [200, 0xff, 0xff, 0x7f], [5, 0xff, 0xff, 3]] {
-        let mut peer = ScriptedPeer::connect(&token(1), &a).await;
+        let mut peer = ScriptedPeer::connect(&example_site_token(1), &a).await;
         peer.send_message(&header).await;
         peer.wait_for_close_reason().await;
     }
-    assert_eq!((a.site.counts().misbehaved, a.warnings().len()), (3, 3), "each node gets its own warning");
+    assert_eq!(
+        (a.site.peer_traffic_counters().misbehaved, a.logged_warnings().len()),
+        (3, 3),
+        "each node gets its own warning"
+    );
     assert!(a.has_member(&b) && with_timeout(a.gets_response_from(&b)).await);
 }
 
 #[tokio::test]
 async fn unknown_frame_kinds_and_streams_are_ignored() {
-    let a = Node::start(&token(1), &[]);
-    let mut peer = ScriptedPeer::connect(&token(1), &a).await;
+    let a = TestNode::start(&example_site_token(1), &[]);
+    let mut peer = ScriptedPeer::connect(&example_site_token(1), &a).await;
     peer.control.write_all(&[200, 3, 1, 2, 3]).await.unwrap();
     peer.connection.send_datagram(Bytes::from_static(&[200, 1, 7])).unwrap();
     // The node refuses additional unidirectional streams, including a second control stream, and streams with an
     // unknown request kind.
-    for first in [CONTROL_STREAM, 77] {
+    for first in [CONTROL_STREAM_FIRST_BYTE, 77] {
         let mut stream = peer.connection.open_uni().await.unwrap();
         stream.write_all(&[first]).await.unwrap();
         assert!(with_timeout(stream.stopped()).await.unwrap().is_some());
@@ -368,32 +379,32 @@ async fn unknown_frame_kinds_and_streams_are_ignored() {
     assert!(with_timeout(send.stopped()).await.unwrap().is_some());
     let nothing = with_timeout(receive.read_to_end(100)).await;
     assert!(matches!(&nothing, Ok(bytes) if bytes.is_empty()) || matches!(nothing, Err(ReadToEndError::Read(_))));
-    assert!(peer.is_served().await);
-    assert_eq!(a.site.counts().misbehaved, 0);
+    assert!(peer.gets_response_from_node().await);
+    assert_eq!(a.site.peer_traffic_counters().misbehaved, 0);
 }
 
 #[tokio::test]
 async fn flooding_peer_is_banned() {
-    let a = Node::start(&token(1), &[]);
-    let peer = ScriptedPeer::connect(&token(1), &a).await;
+    let a = TestNode::start(&example_site_token(1), &[]);
+    let peer = ScriptedPeer::connect(&example_site_token(1), &a).await;
     // Fill a datagram with empty frames of an unknown kind.
     let datagram = Bytes::from([200, 0].repeat(500));
     let flood = async { while peer.connection.send_datagram_wait(datagram.clone()).await.is_ok() {} };
     with_timeout(flood).await;
     assert_eq!(peer.wait_for_close_reason().await, PeerFault::Banned.to_string());
-    let sound = Node::start(&token(1), &[a.address]);
-    wait_until_joined(&[&a, &sound]).await;
+    let sound = TestNode::start(&example_site_token(1), &[a.address]);
+    wait_until_all_connected(&[&a, &sound]).await;
 }
 
 #[tokio::test]
-async fn repeated_messages_are_ignored_without_penalty() {
-    let a = Node::start(&token(1), &[]);
-    let b = Node::start(&token(1), &[a.address]);
-    wait_until_joined(&[&a, &b]).await;
-    let mut peer = ScriptedPeer::connect(&token(1), &a).await;
+async fn replayed_messages_are_ignored_without_banning_the_peer() {
+    let a = TestNode::start(&example_site_token(1), &[]);
+    let b = TestNode::start(&example_site_token(1), &[a.address]);
+    wait_until_all_connected(&[&a, &b]).await;
+    let mut peer = ScriptedPeer::connect(&example_site_token(1), &a).await;
     let node = peer.node;
     let incarnation = Incarnation(7);
-    let head = |beat| Head {
+    let head = |beat| NodeStatusSummary {
         node,
         epoch: incarnation,
         beat,
@@ -404,7 +415,7 @@ async fn repeated_messages_are_ignored_without_penalty() {
         draining: false,
         bytes: 0,
     };
-    let heads = |beat| Message::Heads(ExtendedVec::truncated([head(beat)])).encode();
+    let heads = |beat| Message::Heads(VecWithAppendedFields::truncated([head(beat)])).encode();
     let hello = Message::Hello(Hello {
         version: VERSION,
         oldest: VERSION,
@@ -412,35 +423,37 @@ async fn repeated_messages_are_ignored_without_penalty() {
         addresses: BoundedVec::truncated([]),
         yours: Incarnation(0),
         members: 0,
-        name: Appended::default(),
-        client_port: Appended::default(),
+        name: OptionalTrailingField::default(),
+        client_port: OptionalTrailingField::default(),
     });
     let hello = hello.encode();
     peer.send_message(&hello).await;
     peer.send_message(&heads(3)).await;
     let known = || a.site.status().members.iter().find(|member| member.node == node).map(|member| member.head);
     wait_until(|| known() == Some(Some(head(3)))).await;
-    // Replay the old messages many times, on the stream and as datagrams.
+    // Resend messages that the node has already processed many times, both on the control stream and as datagrams.
     for old in [hello, heads(1), heads(2), heads(3)] {
         for _ in 0..100 {
             peer.send_message(&old).await;
             peer.connection.send_datagram_wait(old.clone().into()).await.unwrap();
         }
     }
-    // This message follows all replays on the stream, so once it takes effect, the replays have been processed.
+    // Send a new message after the replayed ones. The control stream is ordered, so once the new message takes effect,
+    // the node has processed all replayed messages on that stream.
     peer.send_message(&heads(4)).await;
     wait_until(|| known() == Some(Some(head(4)))).await;
-    assert_eq!((a.site.counts().misbehaved, a.warnings().len()), (0, 0));
-    assert!(peer.is_served().await && a.has_member(&b) && with_timeout(a.gets_response_from(&b)).await);
+    assert_eq!((a.site.peer_traffic_counters().misbehaved, a.logged_warnings().len()), (0, 0));
+    assert!(peer.gets_response_from_node().await && a.has_member(&b) && with_timeout(a.gets_response_from(&b)).await);
 }
 
 #[tokio::test]
 async fn replayed_udp_packets_are_ignored() {
-    let a = Node::start(&token(1), &[]);
-    // The relay records all packets from `b` to `a`.
-    let relay = tokio::net::UdpSocket::bind(free_address()).await.unwrap();
+    let a = TestNode::start(&example_site_token(1), &[]);
+    // Put a UDP relay between the nodes. The relay records all packets from node `b` to node `a`, so that the test can
+    // replay them.
+    let relay = tokio::net::UdpSocket::bind(random_loopback_address()).await.unwrap();
     let address = relay.local_addr().unwrap();
-    let b = Node::start(&token(1), &[address]);
+    let b = TestNode::start(&example_site_token(1), &[address]);
     let kept = Mutex::new(Vec::new());
     let forward = async {
         let mut packet = vec![0; 1 << 16];
@@ -456,24 +469,24 @@ async fn replayed_udp_packets_are_ignored() {
         }
     };
     let run = async {
-        wait_until_joined(&[&a, &b]).await;
+        wait_until_all_connected(&[&a, &b]).await;
         assert!(with_timeout(b.gets_response_from(&a)).await);
         // Replay the packets from the relay's address and from a different one.
-        let elsewhere = tokio::net::UdpSocket::bind(free_address()).await.unwrap();
+        let elsewhere = tokio::net::UdpSocket::bind(random_loopback_address()).await.unwrap();
         let packets = kept.lock().clone();
         for packet in packets.iter().cycle().take(packets.len() * 3) {
             relay.send_to(packet, a.address).await.unwrap();
             elsewhere.send_to(packet, a.address).await.unwrap();
         }
-        // These requests arrive after the replayed packets.
+        // Both nodes must still respond to each other after the replayed UDP packets have arrived.
         assert!(with_timeout(b.gets_response_from(&a)).await && with_timeout(a.gets_response_from(&b)).await);
-        let PeerTrafficCounters { handshakes_refused, misbehaved, .. } = a.site.counts();
-        assert_eq!((handshakes_refused, misbehaved, a.warnings().len()), (0, 0, 0));
+        let PeerTrafficCounters { handshakes_refused, misbehaved, .. } = a.site.peer_traffic_counters();
+        assert_eq!((handshakes_refused, misbehaved, a.logged_warnings().len()), (0, 0, 0));
         assert!(a.has_member(&b) && b.has_member(&a) && a.site.status().members.len() == 1);
         // Once the connection is gone, a replayed first packet looks like a new handshake that never completes.
         with_timeout(b.site.leave()).await;
         with_timeout(async {
-            while a.site.counts().handshakes_refused == 0 {
+            while a.site.peer_traffic_counters().handshakes_refused == 0 {
                 elsewhere.send_to(&packets[0], a.address).await.unwrap();
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
@@ -481,42 +494,42 @@ async fn replayed_udp_packets_are_ignored() {
         .await;
         // No warning about a wrong site token is logged, because every restarting node causes such incomplete
         // handshakes.
-        assert!(a.site.is_alone() && a.warnings().is_empty());
+        assert!(a.site.has_no_peers() && a.logged_warnings().is_empty());
     };
     tokio::select! { () = run => {}, () = forward => {} }
 }
 
 #[tokio::test]
 async fn request_streams_without_data_time_out() {
-    let a = Node::start(&token(1), &[]);
-    let peer = ScriptedPeer::connect(&token(1), &a).await;
+    let a = TestNode::start(&example_site_token(1), &[]);
+    let peer = ScriptedPeer::connect(&example_site_token(1), &a).await;
     let mut silent = Vec::new();
     while let Some(stream) = peer.connection.open_bi().now_or_never() {
         silent.push(stream.unwrap());
     }
     assert_eq!(silent.len(), 32);
-    // Using the last stream implicitly opens all earlier ones on the node.
+    // In QUIC, sending data on the last stream implicitly opens all lower-numbered streams at the receiving node.
     let (send, receive) = silent.last_mut().unwrap();
-    send.write_all(&[REQUEST_STREAM]).await.unwrap();
-    assert_eq!(with_timeout(receive.read_to_end(100)).await.unwrap(), RESPONSE);
+    send.write_all(&[REQUEST_STREAM_FIRST_BYTE]).await.unwrap();
+    assert_eq!(with_timeout(receive.read_to_end(100)).await.unwrap(), FIXED_RESPONSE_BODY);
     for (send, _receive) in silent {
         assert!(with_timeout(send.stopped()).await.unwrap().is_some());
     }
     for _ in 0..32 {
-        assert!(peer.is_served().await);
+        assert!(peer.gets_response_from_node().await);
     }
 }
 
-/// A node on its own runtime, which is frozen except during [`Self::run`].
+/// A node with its own Tokio runtime, which runs only during [`Self::run`]. At other times the node appears to hang.
 struct PausableNode {
     runtime: runtime::Runtime,
-    node: Node,
+    node: TestNode,
 }
 
 impl PausableNode {
     fn start(token: &Token, seeds: &[SocketAddr]) -> Self {
         let runtime = runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let node = runtime.block_on(async { Node::start(token, seeds) });
+        let node = runtime.block_on(async { TestNode::start(token, seeds) });
         Self { runtime, node }
     }
 
@@ -526,33 +539,38 @@ impl PausableNode {
 }
 
 #[test]
-fn lease_is_granted_when_the_coordinator_is_frozen() {
+fn download_proceeds_when_the_node_that_grants_leases_is_frozen() {
     let runtime = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let a = runtime.block_on(async { Node::start(&token(1), &[]) });
-    let b = PausableNode::start(&token(1), &[a.address]);
+    let a = runtime.block_on(async { TestNode::start(&example_site_token(1), &[]) });
+    let b = PausableNode::start(&example_site_token(1), &[a.address]);
     let held = KeyHash([1; 16]);
     // While both nodes are running, the second node that requests the download lease is told to read from the first
     // node.
     let _grant = b.run(async {
-        wait_until_joined(&[&a, &b.node]).await;
-        let lease = with_timeout(b.node.site.request_lease(&held, None, Default::default())).await;
-        assert!(matches!(lease, LeaseOutcome::Granted(_)), "{lease:?}");
+        wait_until_all_connected(&[&a, &b.node]).await;
+        let lease = with_timeout(b.node.site.request_download_lease(&held, None, Default::default())).await;
+        assert!(matches!(lease, DownloadLeaseOutcome::Granted(_)), "{lease:?}");
         let site = a.site.clone();
-        let second = runtime.spawn(async move { site.request_lease(&held, None, Default::default()).await });
+        let second = runtime.spawn(async move { site.request_download_lease(&held, None, Default::default()).await });
         let second = with_timeout(second).await.unwrap();
-        assert!(matches!(second, LeaseOutcome::Follow(peer) if peer == b.node.site.own_node_id()), "{second:?}");
+        assert!(
+            matches!(second, DownloadLeaseOutcome::Follow(peer) if peer == b.node.site.own_node_id()),
+            "{second:?}"
+        );
         lease
     });
     // Node `b` is now frozen but still connected, and it is responsible for granting the download leases of about half
     // of the keys.
     runtime.block_on(async {
         for number in 2..34 {
-            let outcome = with_timeout(a.site.request_lease(&KeyHash([number; 16]), None, Default::default())).await;
-            assert!(matches!(outcome, LeaseOutcome::Granted(_)), "{outcome:?}");
+            let outcome =
+                with_timeout(a.site.request_download_lease(&KeyHash([number; 16]), None, Default::default())).await;
+            assert!(matches!(outcome, DownloadLeaseOutcome::Granted(_)), "{outcome:?}");
         }
         let outcome =
-            with_timeout(a.site.request_lease(&held, Some(b.node.site.own_node_id()), Default::default())).await;
-        assert!(matches!(outcome, LeaseOutcome::Granted(_)), "{outcome:?}");
+            with_timeout(a.site.request_download_lease(&held, Some(b.node.site.own_node_id()), Default::default()))
+                .await;
+        assert!(matches!(outcome, DownloadLeaseOutcome::Granted(_)), "{outcome:?}");
         assert!(a.site.0.lock_state().lease_requests.is_empty());
     });
 }

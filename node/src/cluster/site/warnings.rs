@@ -9,7 +9,7 @@ use super::SiteInner;
 
 /// The maximum number of distinct warnings about peers that are rate-limited at the same time. Further warnings are not
 /// logged.
-const TRACKED_WARNINGS_MAX: usize = 256;
+const RATE_LIMITED_WARNINGS_MAX: usize = 256;
 
 /// The minimum interval before the same warning about a peer is logged again.
 const WARNING_REPEAT_INTERVAL: Duration = Duration::from_secs(3600);
@@ -31,11 +31,11 @@ impl SiteInner {
     pub(super) fn warn_rate_limited(&self, warning: PeerWarning, log: impl FnOnce()) {
         let now = tokio::time::Instant::now();
         let mut warnings = self.warnings.lock();
-        if warnings.len() >= TRACKED_WARNINGS_MAX {
+        if warnings.len() >= RATE_LIMITED_WARNINGS_MAX {
             warnings.retain(|_, at| now.duration_since(*at) < WARNING_REPEAT_INTERVAL);
         }
         let is_new = warnings.get(&warning).is_none_or(|at| now.duration_since(*at) >= WARNING_REPEAT_INTERVAL);
-        if is_new && warnings.len() < TRACKED_WARNINGS_MAX {
+        if is_new && warnings.len() < RATE_LIMITED_WARNINGS_MAX {
             warnings.insert(warning, now);
             log();
         }

@@ -1,22 +1,22 @@
 //! Tests of object transfers from correct and from faulty peers.
 
 use futures_util::FutureExt;
-use imirror_protocol::transfer::Description;
+use imirror_protocol::transfer::ObjectDescription;
 use imirror_protocol::wire::BoundedBytes;
 use proptest::prelude::*;
 use tokio::io::{DuplexStream, duplex};
 
 use super::*;
 
-const PEER: NodeId = NodeId([1; 16]);
-const GROUP_LEN: usize = GROUP_BYTES as usize;
+const PEER_ID: NodeId = NodeId([1; 16]);
+const HASH_BLOCK_LEN: usize = VERIFICATION_BLOCK_BYTES as usize;
 
-fn content(len: usize) -> Vec<u8> {
+fn example_content(len: usize) -> Vec<u8> {
     (0..len).map(|i| (i * 37 % 241) as u8 ^ (i >> 16) as u8).collect()
 }
 
-fn description() -> Description {
-    Description {
+fn example_metadata() -> ObjectDescription {
+    ObjectDescription {
         status: 200,
         headers: BoundedVec::truncated([]),
         class: 0,
@@ -25,42 +25,49 @@ fn description() -> Description {
     }
 }
 
-fn finished_object(content: &[u8]) -> FinishedObject {
+fn complete_object_info(content: &[u8]) -> CompleteObjectInfo {
     let object = *blake3::hash(content).as_bytes();
-    FinishedObject { description: description(), object, size: content.len() as u64, stored_age: 1, confirmed_age: 0 }
-}
-
-/// Returns the hashes of the content's 64 KiB blocks (BLAKE3 chaining values), as a correct peer sends them.
-fn group_list_of(content: &[u8]) -> Vec<u8> {
-    use blake3::hazmat::HasherExt;
-    let value = |(index, group): (usize, &[u8])| {
-        let mut hasher = blake3::Hasher::new();
-        hasher.set_input_offset((index * GROUP_LEN) as u64);
-        hasher.update(group).finalize_non_root()
-    };
-    if content.len() <= GROUP_LEN {
-        Vec::new()
-    } else {
-        content.chunks(GROUP_LEN).enumerate().flat_map(value).collect()
+    CompleteObjectInfo {
+        description: example_metadata(),
+        object,
+        size: content.len() as u64,
+        stored_age: 1,
+        confirmed_age: 0,
     }
 }
 
-fn frame(response: &ResponseFrame) -> Vec<u8> {
+/// Returns the hashes of the content's 64 KiB blocks (BLAKE3 chaining values), as a correct peer sends them.
+fn block_hashes_of(content: &[u8]) -> Vec<u8> {
+    use blake3::hazmat::HasherExt;
+    let value = |(index, group): (usize, &[u8])| {
+        let mut hasher = blake3::Hasher::new();
+        hasher.set_input_offset((index * HASH_BLOCK_LEN) as u64);
+        hasher.update(group).finalize_non_root()
+    };
+    if content.len() <= HASH_BLOCK_LEN {
+        Vec::new()
+    } else {
+        content.chunks(HASH_BLOCK_LEN).enumerate().flat_map(value).collect()
+    }
+}
+
+fn encode_frame(response: &ResponseFrame) -> Vec<u8> {
     response.encode().unwrap()
 }
 
 /// Returns the complete response of a correct peer.
 fn valid_response(content: &[u8]) -> Vec<u8> {
-    [frame(&ResponseFrame::Finished(finished_object(content))), group_list_of(content), content.to_vec()].concat()
+    [encode_frame(&ResponseFrame::Finished(complete_object_info(content))), block_hashes_of(content), content.to_vec()]
+        .concat()
 }
 
-fn object_request(known: KnownContent, spans: &[Range<u64>]) -> ObjectRequest {
-    let spans = spans.iter().map(|span| Span { start: span.start, end: span.end }).collect();
+fn object_request(known: KnownContentHashes, spans: &[Range<u64>]) -> ObjectRequest {
+    let spans = spans.iter().map(|span| RequestedByteRange { start: span.start, end: span.end }).collect();
     ObjectRequest { key: Key([2; 16]), known_content: known, want: RequestedPart::Content, spans, delegation: None }
 }
 
 /// Returns both ends of a stream on which the peer has already sent `bytes`.
-async fn peer_that_sent(bytes: &[u8]) -> (DuplexStream, DuplexStream) {
+async fn stream_with_peer_bytes(bytes: &[u8]) -> (DuplexStream, DuplexStream) {
     let (mine, mut theirs) = duplex(bytes.len() + 4096);
     theirs.write_all(bytes).await.unwrap();
     (mine, theirs)
@@ -68,11 +75,11 @@ async fn peer_that_sent(bytes: &[u8]) -> (DuplexStream, DuplexStream) {
 
 /// Runs a transfer in which the peer sends `bytes`. Returns the delivered pieces with their offsets, and the final
 /// result.
-async fn receive(bytes: &[u8], request: &ObjectRequest) -> (Vec<(u64, Bytes)>, Result<(), TransferError>) {
-    let (mine, mut theirs) = peer_that_sent(bytes).await;
+async fn run_transfer(bytes: &[u8], request: &ObjectRequest) -> (Vec<(u64, Bytes)>, Result<(), TransferError>) {
+    let (mine, mut theirs) = stream_with_peer_bytes(bytes).await;
     theirs.shutdown().await.unwrap();
     let mut passed_on = Vec::new();
-    let mut reply = match send_request(PEER, mine, request, TransferTimeouts::default()).await {
+    let mut reply = match send_object_request(PEER_ID, mine, request, TransferTimeouts::default()).await {
         Ok(reply) => reply,
         Err(failure) => return (passed_on, Err(failure)),
     };
@@ -90,37 +97,40 @@ async fn receive(bytes: &[u8], request: &ObjectRequest) -> (Vec<(u64, Bytes)>, R
     }
 }
 
-fn is_invalid_data(end: &Result<(), TransferError>) -> bool {
-    end.as_ref().is_err_and(|failure| failure.peer == PEER && failure.outcome() == RequestOutcome::Wrong)
+fn is_invalid_data_error(end: &Result<(), TransferError>) -> bool {
+    end.as_ref()
+        .is_err_and(|failure| failure.peer == PEER_ID && failure.to_request_outcome() == PeerRequestOutcome::Wrong)
 }
 
-fn concatenate(pieces: &[(u64, Bytes)]) -> Vec<u8> {
+fn concatenate_chunks(pieces: &[(u64, Bytes)]) -> Vec<u8> {
     pieces.iter().flat_map(|(_, bytes)| bytes.to_vec()).collect()
 }
 
 #[tokio::test]
 async fn correct_object_is_delivered_and_trailing_bytes_are_ignored() {
-    for len in [0, 1, GROUP_LEN - 1, GROUP_LEN, GROUP_LEN + 1, 2 * GROUP_LEN, 3 * GROUP_LEN + 5] {
-        let content = content(len);
-        let endless = [valid_response(&content), vec![0; 3 * GROUP_LEN]].concat();
-        let (pieces, end) = receive(&endless, &object_request(KnownContent::Nothing, &[])).await;
-        assert_eq!((concatenate(&pieces) == content, end), (true, Ok(())), "{len}");
+    for len in
+        [0, 1, HASH_BLOCK_LEN - 1, HASH_BLOCK_LEN, HASH_BLOCK_LEN + 1, 2 * HASH_BLOCK_LEN, 3 * HASH_BLOCK_LEN + 5]
+    {
+        let content = example_content(len);
+        let endless = [valid_response(&content), vec![0; 3 * HASH_BLOCK_LEN]].concat();
+        let (pieces, end) = run_transfer(&endless, &object_request(KnownContentHashes::Nothing, &[])).await;
+        assert_eq!((concatenate_chunks(&pieces) == content, end), (true, Ok(())), "{len}");
     }
 }
 
 #[tokio::test]
-async fn corrupt_group_is_detected_before_delivery() {
-    for len in [1, GROUP_LEN, 2 * GROUP_LEN, 3 * GROUP_LEN + 5] {
-        let content = content(len);
+async fn corrupt_block_is_detected_before_delivery() {
+    for len in [1, HASH_BLOCK_LEN, 2 * HASH_BLOCK_LEN, 3 * HASH_BLOCK_LEN + 5] {
+        let content = example_content(len);
         let right = valid_response(&content);
         let begin = right.len() - len;
-        for group in 0..len.div_ceil(GROUP_LEN) {
-            for at in [group * GROUP_LEN, ((group + 1) * GROUP_LEN).min(len) - 1] {
+        for group in 0..len.div_ceil(HASH_BLOCK_LEN) {
+            for at in [group * HASH_BLOCK_LEN, ((group + 1) * HASH_BLOCK_LEN).min(len) - 1] {
                 let mut wrong = right.clone();
                 wrong[begin + at] ^= 1;
-                let (pieces, end) = receive(&wrong, &object_request(KnownContent::Nothing, &[])).await;
-                assert!(is_invalid_data(&end), "{len}, byte {at}: {end:?}");
-                assert_eq!(concatenate(&pieces), content[..group * GROUP_LEN], "{len}, byte {at}");
+                let (pieces, end) = run_transfer(&wrong, &object_request(KnownContentHashes::Nothing, &[])).await;
+                assert!(is_invalid_data_error(&end), "{len}, byte {at}: {end:?}");
+                assert_eq!(concatenate_chunks(&pieces), content[..group * HASH_BLOCK_LEN], "{len}, byte {at}");
             }
         }
     }
@@ -128,78 +138,105 @@ async fn corrupt_group_is_detected_before_delivery() {
 
 #[tokio::test]
 async fn corrupt_hash_list_is_detected_before_any_content() {
-    let content = content(3 * GROUP_LEN + 5);
+    let content = example_content(3 * HASH_BLOCK_LEN + 5);
     let right = valid_response(&content);
     let begin = right.len() - content.len();
     for at in (begin - 4 * 32..begin).step_by(31) {
         let mut wrong = right.clone();
         wrong[at] ^= 1;
-        let (pieces, end) = receive(&wrong, &object_request(KnownContent::Nothing, &[])).await;
-        assert!(is_invalid_data(&end) && pieces.is_empty(), "byte {at}: {end:?}");
+        let (pieces, end) = run_transfer(&wrong, &object_request(KnownContentHashes::Nothing, &[])).await;
+        assert!(is_invalid_data_error(&end) && pieces.is_empty(), "byte {at}: {end:?}");
     }
 }
 
 #[tokio::test]
-async fn wrong_size_never_delivers_a_corrupt_group() {
-    let content = content(3 * GROUP_LEN + 5);
+async fn wrong_announced_size_never_delivers_a_corrupt_block() {
+    let content = example_content(3 * HASH_BLOCK_LEN + 5);
     for (size, groups) in [
-        (3 * GROUP_LEN + 4, 3),
-        (3 * GROUP_LEN + 6, 3),
-        (3 * GROUP_LEN, 0),
-        (4 * GROUP_LEN + 1, 0),
+        (3 * HASH_BLOCK_LEN + 4, 3),
+        (3 * HASH_BLOCK_LEN + 6, 3),
+        (3 * HASH_BLOCK_LEN, 0),
+        (4 * HASH_BLOCK_LEN + 1, 0),
         (0, 0),
         (1, 0),
-        (GROUP_LEN, 0),
+        (HASH_BLOCK_LEN, 0),
     ] {
-        let lie = FinishedObject { size: size as u64, ..finished_object(&content) };
-        let sent = [frame(&ResponseFrame::Finished(lie)), group_list_of(&content), content.clone(), vec![0; GROUP_LEN]]
-            .concat();
-        let (pieces, end) = receive(&sent, &object_request(KnownContent::Nothing, &[])).await;
-        assert!(is_invalid_data(&end), "{size}: {end:?}");
-        assert_eq!(concatenate(&pieces), content[..groups * GROUP_LEN], "{size}");
+        let lie = CompleteObjectInfo { size: size as u64, ..complete_object_info(&content) };
+        let sent = [
+            encode_frame(&ResponseFrame::Finished(lie)),
+            block_hashes_of(&content),
+            content.clone(),
+            vec![0; HASH_BLOCK_LEN],
+        ]
+        .concat();
+        let (pieces, end) = run_transfer(&sent, &object_request(KnownContentHashes::Nothing, &[])).await;
+        assert!(is_invalid_data_error(&end), "{size}: {end:?}");
+        assert_eq!(concatenate_chunks(&pieces), content[..groups * HASH_BLOCK_LEN], "{size}");
     }
 }
 
 #[tokio::test]
-async fn truncated_stream_delivers_only_whole_groups() {
-    let content = content(2 * GROUP_LEN + 5);
+async fn truncated_stream_delivers_only_whole_blocks() {
+    let content = example_content(2 * HASH_BLOCK_LEN + 5);
     let right = valid_response(&content);
     let begin = right.len() - content.len();
-    for cut in
-        [0, 1, 2, begin - 97, begin - 1, begin, begin + 1, begin + GROUP_LEN, begin + GROUP_LEN + 1, right.len() - 1]
-    {
-        let (pieces, end) = receive(&right[..cut], &object_request(KnownContent::Nothing, &[])).await;
+    for cut in [
+        0,
+        1,
+        2,
+        begin - 97,
+        begin - 1,
+        begin,
+        begin + 1,
+        begin + HASH_BLOCK_LEN,
+        begin + HASH_BLOCK_LEN + 1,
+        right.len() - 1,
+    ] {
+        let (pieces, end) = run_transfer(&right[..cut], &object_request(KnownContentHashes::Nothing, &[])).await;
         assert_eq!(end.unwrap_err().kind, TransferErrorKind::Broken, "{cut}");
-        assert_eq!(concatenate(&pieces), content[..cut.saturating_sub(begin) / GROUP_LEN * GROUP_LEN], "{cut}");
+        assert_eq!(
+            concatenate_chunks(&pieces),
+            content[..cut.saturating_sub(begin) / HASH_BLOCK_LEN * HASH_BLOCK_LEN],
+            "{cut}"
+        );
     }
 }
 
 #[tokio::test]
 async fn object_with_an_unexpected_hash_is_refused() {
-    let content = content(GROUP_LEN + 1);
+    let content = example_content(HASH_BLOCK_LEN + 1);
     let (pieces, end) =
-        receive(&valid_response(&content), &object_request(KnownContent::Object(ObjectId([9; 32])), &[])).await;
-    assert!(is_invalid_data(&end) && pieces.is_empty());
+        run_transfer(&valid_response(&content), &object_request(KnownContentHashes::Object(ObjectId([9; 32])), &[]))
+            .await;
+    assert!(is_invalid_data_error(&end) && pieces.is_empty());
 }
 
 #[tokio::test]
-async fn transfer_resumes_at_any_group_with_a_known_hash_list() {
-    let content = content(3 * GROUP_LEN + 5);
-    let (mine, _theirs) = peer_that_sent(&valid_response(&content)).await;
-    let reply = send_request(PEER, mine, &object_request(KnownContent::Nothing, &[]), TransferTimeouts::default())
-        .await
-        .unwrap();
+async fn transfer_resumes_at_any_block_if_block_hashes_are_known() {
+    let content = example_content(3 * HASH_BLOCK_LEN + 5);
+    let (mine, _theirs) = stream_with_peer_bytes(&valid_response(&content)).await;
+    let reply = send_object_request(
+        PEER_ID,
+        mine,
+        &object_request(KnownContentHashes::Nothing, &[]),
+        TransferTimeouts::default(),
+    )
+    .await
+    .unwrap();
     let PeerResponse::Finished(first) = reply else { panic!("{reply:?}") };
     for group in 0..4 {
-        let rest =
-            [&frame(&ResponseFrame::Finished(finished_object(&content))), &content[group * GROUP_LEN..]].concat();
-        let from = (group * GROUP_LEN) as u64 + 1;
+        let rest = [
+            &encode_frame(&ResponseFrame::Finished(complete_object_info(&content))),
+            &content[group * HASH_BLOCK_LEN..],
+        ]
+        .concat();
+        let from = (group * HASH_BLOCK_LEN) as u64 + 1;
         let asked = object_request(
-            KnownContent::GroupList(first.group_list().clone()),
+            KnownContentHashes::GroupList(first.block_hashes().clone()),
             std::slice::from_ref(&(from..u64::MAX)),
         );
-        let (pieces, end) = receive(&rest, &asked).await;
-        assert_eq!((concatenate(&pieces) == content[group * GROUP_LEN..], end), (true, Ok(())), "{group}");
+        let (pieces, end) = run_transfer(&rest, &asked).await;
+        assert_eq!((concatenate_chunks(&pieces) == content[group * HASH_BLOCK_LEN..], end), (true, Ok(())), "{group}");
     }
 }
 
@@ -207,26 +244,33 @@ async fn transfer_resumes_at_any_group_with_a_known_hash_list() {
 async fn missing_object_and_busy_peer_are_distinguished_and_unknown_frames_skipped() {
     let later = [99, 2, 0, 0];
     for (response, busy) in [(ResponseFrame::NotHere, false), (ResponseFrame::Busy, true)] {
-        let (mine, _theirs) = peer_that_sent(&[&later[..], &frame(&response)].concat()).await;
-        let reply = send_request(PEER, mine, &object_request(KnownContent::Nothing, &[]), TransferTimeouts::default())
-            .await
-            .unwrap();
+        let (mine, _theirs) = stream_with_peer_bytes(&[&later[..], &encode_frame(&response)].concat()).await;
+        let reply = send_object_request(
+            PEER_ID,
+            mine,
+            &object_request(KnownContentHashes::Nothing, &[]),
+            TransferTimeouts::default(),
+        )
+        .await
+        .unwrap();
         assert_eq!((matches!(reply, PeerResponse::Busy), matches!(reply, PeerResponse::NotHere)), (busy, !busy));
     }
-    let (_, end) = receive(&frame(&ResponseFrame::Interrupted), &object_request(KnownContent::Nothing, &[])).await;
-    assert!(is_invalid_data(&end), "{end:?}");
+    let (_, end) =
+        run_transfer(&encode_frame(&ResponseFrame::Interrupted), &object_request(KnownContentHashes::Nothing, &[]))
+            .await;
+    assert!(is_invalid_data_error(&end), "{end:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn stall_at_any_point_times_out() {
-    let content = content(2 * GROUP_LEN);
+    let content = example_content(2 * HASH_BLOCK_LEN);
     let right = valid_response(&content);
-    for silent_after in [0, 1, right.len() - content.len() - 1, right.len() - GROUP_LEN - 1, right.len() - 1] {
-        let (mine, _theirs) = peer_that_sent(&right[..silent_after]).await;
+    for silent_after in [0, 1, right.len() - content.len() - 1, right.len() - HASH_BLOCK_LEN - 1, right.len() - 1] {
+        let (mine, _theirs) = stream_with_peer_bytes(&right[..silent_after]).await;
         let timeout = TransferTimeouts { first_byte: Duration::from_secs(5), stall: Duration::from_secs(3) };
         let trouble = async {
             let PeerResponse::Finished(mut incoming) =
-                send_request(PEER, mine, &object_request(KnownContent::Nothing, &[]), timeout).await?
+                send_object_request(PEER_ID, mine, &object_request(KnownContentHashes::Nothing, &[]), timeout).await?
             else {
                 panic!("expected a finished object")
             };
@@ -240,31 +284,40 @@ async fn stall_at_any_point_times_out() {
 
 #[tokio::test]
 async fn cancelled_read_loses_no_data() {
-    let content = content(2 * GROUP_LEN);
+    let content = example_content(2 * HASH_BLOCK_LEN);
     let right = valid_response(&content);
     let (mine, mut theirs) = duplex(right.len());
-    theirs.write_all(&right[..right.len() - GROUP_LEN - 7]).await.unwrap();
-    let reply = send_request(PEER, mine, &object_request(KnownContent::Nothing, &[]), TransferTimeouts::default())
-        .await
-        .unwrap();
+    theirs.write_all(&right[..right.len() - HASH_BLOCK_LEN - 7]).await.unwrap();
+    let reply = send_object_request(
+        PEER_ID,
+        mine,
+        &object_request(KnownContentHashes::Nothing, &[]),
+        TransferTimeouts::default(),
+    )
+    .await
+    .unwrap();
     let PeerResponse::Finished(mut incoming) = reply else { panic!("{reply:?}") };
     assert!(incoming.next_chunk().now_or_never().is_none(), "seven bytes are missing");
-    theirs.write_all(&right[right.len() - GROUP_LEN - 7..]).await.unwrap();
-    assert_eq!(incoming.next_chunk().await.unwrap().unwrap(), (0, content[..GROUP_LEN].to_vec().into()));
-    assert_eq!(incoming.next_chunk().await.unwrap().unwrap(), (GROUP_BYTES, content[GROUP_LEN..].to_vec().into()));
+    theirs.write_all(&right[right.len() - HASH_BLOCK_LEN - 7..]).await.unwrap();
+    assert_eq!(incoming.next_chunk().await.unwrap().unwrap(), (0, content[..HASH_BLOCK_LEN].to_vec().into()));
+    assert_eq!(
+        incoming.next_chunk().await.unwrap().unwrap(),
+        (VERIFICATION_BLOCK_BYTES, content[HASH_BLOCK_LEN..].to_vec().into())
+    );
     assert_eq!(incoming.next_chunk().await, Ok(None));
 }
 
-fn partial_response(total: Option<u64>) -> Vec<u8> {
-    frame(&ResponseFrame::Partial(PartialObjectInfo { description: description(), total }))
+fn response_for_partial_object(total: Option<u64>) -> Vec<u8> {
+    encode_frame(&ResponseFrame::Partial(PartialObjectInfo { description: example_metadata(), total }))
 }
 
 #[tokio::test]
 async fn partial_object_is_streamed_to_its_end() {
     for (total, end) in [(Some(5), Some(([3; 32], 5))), (None, Some(([3; 32], 5))), (Some(5), None)] {
-        let pieces = [&b"ab"[..], b"", b"cde"].map(|piece| frame(&ResponseFrame::Piece(piece.to_vec()))).concat();
-        let sent = [partial_response(total), pieces, frame(&ResponseFrame::Complete(end))].concat();
-        let (pieces, ended) = receive(&sent, &object_request(KnownContent::Nothing, &[])).await;
+        let pieces =
+            [&b"ab"[..], b"", b"cde"].map(|piece| encode_frame(&ResponseFrame::Piece(piece.to_vec()))).concat();
+        let sent = [response_for_partial_object(total), pieces, encode_frame(&ResponseFrame::Complete(end))].concat();
+        let (pieces, ended) = run_transfer(&sent, &object_request(KnownContentHashes::Nothing, &[])).await;
         assert_eq!(pieces, [(0, Bytes::from("ab")), (2, Bytes::from("cde"))]);
         assert_eq!(ended, Ok(()), "{total:?} {end:?}");
     }
@@ -272,80 +325,80 @@ async fn partial_object_is_streamed_to_its_end() {
 
 #[tokio::test]
 async fn interrupted_partial_object_keeps_the_received_bytes() {
-    let piece = frame(&ResponseFrame::Piece(b"ab".to_vec()));
-    for last in [frame(&ResponseFrame::Interrupted), Vec::new(), vec![6]] {
-        let sent = [partial_response(Some(5)), piece.clone(), last].concat();
-        let (pieces, end) = receive(&sent, &object_request(KnownContent::Nothing, &[])).await;
-        assert_eq!((concatenate(&pieces), end.unwrap_err().kind), (b"ab".to_vec(), TransferErrorKind::Broken));
+    let piece = encode_frame(&ResponseFrame::Piece(b"ab".to_vec()));
+    for last in [encode_frame(&ResponseFrame::Interrupted), Vec::new(), vec![6]] {
+        let sent = [response_for_partial_object(Some(5)), piece.clone(), last].concat();
+        let (pieces, end) = run_transfer(&sent, &object_request(KnownContentHashes::Nothing, &[])).await;
+        assert_eq!((concatenate_chunks(&pieces), end.unwrap_err().kind), (b"ab".to_vec(), TransferErrorKind::Broken));
     }
 }
 
 #[tokio::test]
-async fn inconsistent_partial_transfer_is_rejected() {
-    let piece = frame(&ResponseFrame::Piece(b"abcd".to_vec()));
-    let complete = |size| frame(&ResponseFrame::Complete(Some(([3; 32], size))));
+async fn partial_object_with_a_wrong_size_or_unexpected_frame_is_rejected() {
+    let piece = encode_frame(&ResponseFrame::Piece(b"abcd".to_vec()));
+    let complete = |size| encode_frame(&ResponseFrame::Complete(Some(([3; 32], size))));
     let lies = [
         (Some(3), piece.clone()),
         (Some(5), complete(4)),
         (Some(5), complete(5)),
         (None, complete(3)),
         (None, complete(5)),
-        (None, frame(&ResponseFrame::Complete(None))),
-        (None, frame(&ResponseFrame::Busy)),
+        (None, encode_frame(&ResponseFrame::Complete(None))),
+        (None, encode_frame(&ResponseFrame::Busy)),
     ];
     for (total, lie) in lies {
-        let sent = [partial_response(total), piece.clone(), lie.clone()].concat();
-        let (_, end) = receive(&sent, &object_request(KnownContent::Nothing, &[])).await;
-        assert!(is_invalid_data(&end), "{total:?} {lie:?}: {end:?}");
+        let sent = [response_for_partial_object(total), piece.clone(), lie.clone()].concat();
+        let (_, end) = run_transfer(&sent, &object_request(KnownContentHashes::Nothing, &[])).await;
+        assert!(is_invalid_data_error(&end), "{total:?} {lie:?}: {end:?}");
     }
 }
 
 #[test]
 fn transfer_error_names_the_peer() {
     let fault = Fault::from(TransferError {
-        peer: PEER,
+        peer: PEER_ID,
         kind: TransferErrorKind::InvalidData("bytes that are not the object's"),
     });
-    assert_eq!((fault.error_source, fault.retry), (ErrorSource::Peer, Retry::OtherSource));
-    assert!(fault.to_string().contains(&format!("{PEER:?}")), "{fault}");
+    assert_eq!((fault.error_source, fault.retry), (ErrorSource::Peer, RetryPolicy::OtherSource));
+    assert!(fault.to_string().contains(&format!("{PEER_ID:?}")), "{fault}");
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn spans_deliver_the_groups_that_cover_them(
+    fn range_request_delivers_the_blocks_that_cover_the_ranges(
         groups in 0..4usize, more in 0..3usize,
-        spans in prop::collection::vec((0u64..5 * GROUP_BYTES, 0u64..2 * GROUP_BYTES), 1..4),
+        spans in prop::collection::vec((0u64..5 * VERIFICATION_BLOCK_BYTES, 0u64..2 * VERIFICATION_BLOCK_BYTES), 1..4),
     ) {
-        let content = content((groups * GROUP_LEN + more).saturating_sub(1));
+        let content = example_content((groups * HASH_BLOCK_LEN + more).saturating_sub(1));
         let spans: Vec<_> = spans.into_iter().map(|(start, length)| start..start + length).collect();
-        let wire: Vec<_> = spans.iter().map(|span| Span { start: span.start, end: span.end }).collect();
-        let wanted: Vec<_> = groups_covering_spans(&wire, content.len() as u64).into_iter().flatten().collect();
+        let wire: Vec<_> = spans.iter().map(|span| RequestedByteRange { start: span.start, end: span.end }).collect();
+        let wanted: Vec<_> = blocks_covering_ranges(&wire, content.len() as u64).into_iter().flatten().collect();
         let group = |index: &u64| {
-            let start = usize::try_from(index * GROUP_BYTES).unwrap();
-            content[start..(start + GROUP_LEN).min(content.len())].to_vec()
+            let start = usize::try_from(index * VERIFICATION_BLOCK_BYTES).unwrap();
+            content[start..(start + HASH_BLOCK_LEN).min(content.len())].to_vec()
         };
         let bytes: Vec<u8> = wanted.iter().flat_map(group).collect();
-        let sent = [frame(&ResponseFrame::Finished(finished_object(&content))), group_list_of(&content), bytes].concat();
+        let sent = [encode_frame(&ResponseFrame::Finished(complete_object_info(&content))), block_hashes_of(&content), bytes].concat();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
-        let (pieces, end) = runtime.block_on(receive(&sent, &object_request(KnownContent::Nothing, &spans)));
+        let (pieces, end) = runtime.block_on(run_transfer(&sent, &object_request(KnownContentHashes::Nothing, &spans)));
         prop_assert_eq!(end, Ok(()));
-        let expected: Vec<_> = wanted.iter().map(|index| (index * GROUP_BYTES, Bytes::from(group(index)))).collect();
+        let expected: Vec<_> = wanted.iter().map(|index| (index * VERIFICATION_BLOCK_BYTES, Bytes::from(group(index)))).collect();
         prop_assert_eq!(pieces, expected);
     }
 
     #[test]
     fn arbitrary_peer_input_never_panics(bytes: Vec<u8>) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
-        let partial = [partial_response(None), bytes.clone()].concat();
+        let partial = [response_for_partial_object(None), bytes.clone()].concat();
         for sent in [bytes, partial] {
-            let asked = object_request(KnownContent::Nothing, &[]);
+            let asked = object_request(KnownContentHashes::Nothing, &[]);
             let (mine, mut theirs) = duplex(4096);
             runtime.block_on(async {
                 theirs.write_all(&sent).await.unwrap();
                 theirs.shutdown().await.unwrap();
-                if let Ok(PeerResponse::Partial(mut following)) = send_request(PEER, mine, &asked, TransferTimeouts::default()).await {
+                if let Ok(PeerResponse::Partial(mut following)) = send_object_request(PEER_ID, mine, &asked, TransferTimeouts::default()).await {
                     while matches!(following.next_chunk().await, Ok(Some(_))) {}
                 }
             });

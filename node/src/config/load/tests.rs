@@ -1,5 +1,5 @@
 use super::*;
-use crate::config::{AccessLog, CacheSize, ClientNetwork, FreshnessWindow, OtherContent};
+use crate::config::{AccessLog, CacheSize, ClientNetwork, FreshnessWindow, NonRepositoryContentPolicy};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -28,10 +28,10 @@ impl Machine {
 
     fn load(&self, variables: &[(&str, &str)]) -> Result<LoadedConfig, String> {
         load(&CommandLineOverrides::default(), &self.environment(true, variables))
-            .map_err(|e| self.relative(&e.to_string()))
+            .map_err(|e| self.strip_temp_dir_prefix(&e.to_string()))
     }
 
-    fn relative(&self, text: &str) -> String {
+    fn strip_temp_dir_prefix(&self, text: &str) -> String {
         text.replace(&format!("{}/", self.0.path().display()), "")
     }
 }
@@ -42,7 +42,7 @@ fn load_from_text(text: &str) -> Result<LoadedConfig, String> {
     machine.load(&[])
 }
 
-fn origin(loaded: &LoadedConfig, key: &str) -> String {
+fn setting_origin(loaded: &LoadedConfig, key: &str) -> String {
     loaded.settings.iter().find(|shown| shown.key == key).unwrap().origin.clone()
 }
 
@@ -85,9 +85,9 @@ fn empty_configuration_gives_working_defaults() {
     assert_eq!(config.clients.connect_ports, [443, 8443]);
     assert_eq!((config.replication.max_copies, config.replication.rate_limit), (3, Some(50 << 20)));
     assert!(!config.helper.enabled && config.upstream.proxy.is_none() && config.upstream.rate_limit.is_none());
-    assert_eq!(machine.relative(&config.state_dir.display().to_string()), "var/lib/imirror");
-    assert_eq!(machine.relative(&config.cache_dir.display().to_string()), "var/cache/imirror");
-    assert_eq!(machine.relative(&config.socket.display().to_string()), "run/imirror/control.sock");
+    assert_eq!(machine.strip_temp_dir_prefix(&config.state_dir.display().to_string()), "var/lib/imirror");
+    assert_eq!(machine.strip_temp_dir_prefix(&config.cache_dir.display().to_string()), "var/cache/imirror");
+    assert_eq!(machine.strip_temp_dir_prefix(&config.socket.display().to_string()), "run/imirror/control.sock");
     assert!(loaded.warnings.is_empty() && loaded.files.is_empty() && loaded.token_problem.is_none());
 }
 
@@ -156,13 +156,16 @@ access = "json"
         ["https://mirror1.example.org/pub/fedora", "http://mirror2.example.org/fedora"]
     );
     assert_eq!(config.freshness.metadata, FreshnessWindow::For(Duration::from_secs(60)));
-    assert_eq!((config.freshness.package, config.freshness.other), (FreshnessWindow::Immutable, OtherContent::Pass));
+    assert_eq!(
+        (config.freshness.package, config.freshness.other),
+        (FreshnessWindow::Immutable, NonRepositoryContentPolicy::Pass)
+    );
     assert_eq!((config.helper.window, config.icp.listen.unwrap().port()), (Some((60, 360)), 3130));
     assert_eq!(config.log.access, AccessLog::Json);
     assert_eq!(config.site.token.as_ref().unwrap().to_text(), "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72");
     assert!(!format!("{loaded:?}").contains("or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72"), "secrets are not shown");
     for key in keys::all_keys() {
-        assert!(origin(&loaded, key.name).contains("imirror.toml:"), "{} is not in this test", key.name);
+        assert!(setting_origin(&loaded, key.name).contains("imirror.toml:"), "{} is not in this test", key.name);
     }
 }
 
@@ -258,7 +261,8 @@ fn missing_keyring_gives_a_warning_with_file_and_line() {
         format!("[repos.{name}]\nupstreams = [\"https://example.org/x\"]\nkeyring = \"{keyring}\"\n")
     };
     machine.write("etc/imirror/imirror.toml", &(repo("a", &there) + &repo("b", "/nonexistent/lab.asc")));
-    let warnings: Vec<String> = machine.load(&[]).unwrap().warnings.iter().map(|it| machine.relative(it)).collect();
+    let warnings: Vec<String> =
+        machine.load(&[]).unwrap().warnings.iter().map(|it| machine.strip_temp_dir_prefix(it)).collect();
     let expected = "etc/imirror/imirror.toml:6: `repos.b.keyring` = \"/nonexistent/lab.asc\": No such file";
     assert!(matches!(&warnings[..], [one] if one.starts_with(expected)), "{warnings:?}");
 }
@@ -289,15 +293,15 @@ fn flags_override_variables_which_override_files() {
     let config = &loaded.config;
     assert_eq!((config.name.as_str(), config.listen.port(), config.log.access), ("c", 4, AccessLog::Json));
     assert_eq!(config.clients.connect_ports, [443, 80]);
-    assert_eq!(machine.relative(&origin(&loaded, "name")), "etc/imirror/conf.d/20-b.toml:1");
-    assert_eq!(origin(&loaded, "listen"), "flag --listen");
-    assert_eq!(origin(&loaded, "clients.connect_ports"), "environment IMIRROR_CLIENTS_CONNECT_PORTS");
-    assert_eq!(machine.relative(&origin(&loaded, "log.access")), "etc/imirror/imirror.toml:4");
+    assert_eq!(machine.strip_temp_dir_prefix(&setting_origin(&loaded, "name")), "etc/imirror/conf.d/20-b.toml:1");
+    assert_eq!(setting_origin(&loaded, "listen"), "flag --listen");
+    assert_eq!(setting_origin(&loaded, "clients.connect_ports"), "environment IMIRROR_CLIENTS_CONNECT_PORTS");
+    assert_eq!(machine.strip_temp_dir_prefix(&setting_origin(&loaded, "log.access")), "etc/imirror/imirror.toml:4");
     assert_eq!(loaded.warnings, ["ignoring the unknown environment variable IMIRROR_PORT"]);
     let named =
         CommandLineOverrides { file: Some(machine.0.path().join("missing.toml")), ..CommandLineOverrides::default() };
     let error = load(&named, &machine.environment(true, &[])).unwrap_err().to_string();
-    assert!(machine.relative(&error).contains("missing.toml:1: cannot be read: No such file"), "{error}");
+    assert!(machine.strip_temp_dir_prefix(&error).contains("missing.toml:1: cannot be read: No such file"), "{error}");
 }
 
 #[test]
@@ -308,7 +312,7 @@ fn unprivileged_user_gets_xdg_directories() {
         load(&CommandLineOverrides::default(), &machine.environment(false, variables)).unwrap().config
     };
     let config = of_user(&[]);
-    let shown = |path: &Path| machine.relative(&path.display().to_string());
+    let shown = |path: &Path| machine.strip_temp_dir_prefix(&path.display().to_string());
     assert_eq!(config.name, "machine");
     assert_eq!(shown(&config.state_dir), "home/.local/state/imirror");
     assert_eq!(shown(&config.cache_dir), "home/.cache/imirror");
@@ -325,7 +329,7 @@ fn unprivileged_user_gets_xdg_directories() {
 }
 
 #[test]
-fn socket_defaults_to_a_custom_state_directory() {
+fn control_socket_defaults_to_the_configured_state_dir() {
     let machine = Machine::new();
     let socket = |variables: &[(&str, &str)]| machine.load(variables).unwrap().config.socket;
     assert_eq!(socket(&[("IMIRROR_STATE_DIR", "/srv/x")]), Path::new("/srv/x/control.sock"));
@@ -340,7 +344,7 @@ fn environment_proxy_applies_only_if_none_is_configured() {
     let proxy = loaded.config.upstream.proxy.as_ref().unwrap();
     assert_eq!((proxy.host.as_str(), proxy.port), ("proxy.example.org", 3128));
     assert_eq!(loaded.config.upstream.no_proxy, ["localhost", ".example.net"]);
-    assert_eq!(origin(&loaded, "upstream.proxy"), "environment http_proxy");
+    assert_eq!(setting_origin(&loaded, "upstream.proxy"), "environment http_proxy");
 
     let set =
         [env[0], env[1], ("IMIRROR_UPSTREAM_PROXY", "https://u:or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72@squid:3128")];
@@ -364,7 +368,7 @@ fn environment_proxy_applies_only_if_none_is_configured() {
     let proxy = loaded.config.upstream.proxy.as_ref().unwrap();
     assert_eq!((proxy.host.as_str(), proxy.port), ("squid", 1080));
     assert_eq!(loaded.config.upstream.no_proxy, ["a", "b", "c"]);
-    assert_eq!(origin(&loaded, "upstream.proxy"), "environment HTTPS_PROXY");
+    assert_eq!(setting_origin(&loaded, "upstream.proxy"), "environment HTTPS_PROXY");
 }
 
 #[test]
@@ -392,13 +396,14 @@ fn token_is_loaded_from_its_file() {
 }
 
 #[test]
-fn ignored_drop_in_and_ineffective_prepopulate_cause_warnings() {
+fn misnamed_drop_in_and_ineffective_prepopulate_setting_cause_warnings() {
     let machine = Machine::new();
     for name in ["size.conf", "size.toml~", "old.toml.dpkg-old"] {
         machine.write(&format!("etc/imirror/conf.d/{name}"), "cache_size = \"1GiB\"");
     }
     machine.write("etc/imirror/imirror.toml", "[helper]\nprepopulate = [\"vlc, gimp\", \"lib*\"]");
-    let warnings: Vec<String> = machine.load(&[]).unwrap().warnings.iter().map(|it| machine.relative(it)).collect();
+    let warnings: Vec<String> =
+        machine.load(&[]).unwrap().warnings.iter().map(|it| machine.strip_temp_dir_prefix(it)).collect();
     let [ignored, joined, unused] = &warnings[..] else { panic!("{warnings:?}") };
     assert!(
         ignored.starts_with("etc/imirror/conf.d/size.conf is ignored") && ignored.ends_with("size.toml"),
@@ -410,7 +415,7 @@ fn ignored_drop_in_and_ineffective_prepopulate_cause_warnings() {
 }
 
 #[test]
-fn no_break_space_is_named_as_the_cause() {
+fn config_error_points_out_a_no_break_space() {
     for text in ["cache_size\u{a0}= \"1GiB\"", "cache_size =\u{a0}\"1GiB\"", "\u{a0}[log]", "name = \"lab1\u{a0}\""] {
         let error = load_from_text(text).unwrap_err();
         assert!(error.contains("has a no-break space"), "{error}");

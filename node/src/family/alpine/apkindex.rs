@@ -6,7 +6,7 @@
 use std::io::{self, BufRead, Read};
 
 use crate::family::package::{
-    Package, Relations, VALUE_BYTES_MAX, check_value_length, invalid_data, normalise_safe_path,
+    INDEX_VALUE_BYTES_MAX, Package, UnparsedRelations, check_value_length, invalid_data_error, normalise_safe_path,
 };
 use crate::family::tar;
 
@@ -21,9 +21,9 @@ pub(super) fn read_packages(input: impl BufRead, each: &mut dyn FnMut(Package) -
             return Ok(());
         }
         is_index = true;
-        read_index_text(content, each)
+        parse_apkindex_text(content, each)
     })?;
-    if is_index { Ok(()) } else { Err(invalid_data("not a valid APKINDEX file")) }
+    if is_index { Ok(()) } else { Err(invalid_data_error("not a valid APKINDEX file")) }
 }
 
 /// The fields of a package that have been parsed so far.
@@ -33,10 +33,10 @@ struct PartialPackage {
     version: String,
     arch: String,
     size: Option<u64>,
-    relations: Relations,
+    relations: UnparsedRelations,
 }
 
-fn read_index_text(content: &mut dyn BufRead, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
+fn parse_apkindex_text(content: &mut dyn BufRead, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
     let (mut line, mut number) = (Vec::new(), 0u64);
     let mut package = PartialPackage::default();
     loop {
@@ -44,22 +44,23 @@ fn read_index_text(content: &mut dyn BufRead, each: &mut dyn FnMut(Package) -> i
         let read = (&mut *content).take(LINE_BYTES_MAX as u64).read_until(b'\n', &mut line)?;
         number += 1;
         if read == LINE_BYTES_MAX {
-            return Err(invalid_data(format!("line {number} of APKINDEX is too long")));
+            return Err(invalid_data_error(format!("line {number} of APKINDEX is too long")));
         }
         // Replace invalid UTF-8 instead of failing, because package descriptions can be in any encoding.
         let text = String::from_utf8_lossy(line.trim_ascii_end());
         match (&*text, text.split_once(':')) {
             ("", _) => {
-                if let Some(package) =
-                    std::mem::take(&mut package).finish().map_err(|e| invalid_data(format!("line {number}: {e}")))?
+                if let Some(package) = std::mem::take(&mut package)
+                    .finish()
+                    .map_err(|e| invalid_data_error(format!("line {number}: {e}")))?
                 {
                     each(package)?;
                 }
             }
             (_, Some((key, value))) => {
-                package.set_field(key, value).map_err(|e| invalid_data(format!("line {number}: {e}")))?
+                package.set_field(key, value).map_err(|e| invalid_data_error(format!("line {number}: {e}")))?
             }
-            _ => return Err(invalid_data(format!("line {number} of APKINDEX is not a valid field"))),
+            _ => return Err(invalid_data_error(format!("line {number} of APKINDEX is not a valid field"))),
         }
         if read == 0 {
             return Ok(());
@@ -88,7 +89,7 @@ impl PartialPackage {
             return Ok(None);
         }
         let path = normalise_safe_path(&format!("{}-{}.apk", self.name, self.version)).ok();
-        let path = path.filter(|path| !path.contains('/') && path.len() <= VALUE_BYTES_MAX);
+        let path = path.filter(|path| !path.contains('/') && path.len() <= INDEX_VALUE_BYTES_MAX);
         let (Some(path), Some(size)) = (path, self.size) else { return Ok(None) };
         let Self { name, version, arch, relations, .. } = self;
         Ok(Some(Package { path, name, version, arch, size, digest: None, relations }))
@@ -98,12 +99,12 @@ impl PartialPackage {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::family::tar::tests::{archive, entry};
+    use crate::family::tar::tests::{build_tar_archive, build_tar_entry};
 
     fn parse_packages(index: &str) -> io::Result<Vec<Package>> {
         // In a real `APKINDEX.tar.gz`, the tar archive with the signature has no end-of-archive marker.
-        let signature = entry(".SIGN.RSA.example.rsa.pub", b'0', b"signature");
-        let bytes = [signature, archive(&[("DESCRIPTION", "v3.20"), ("APKINDEX", index)])].concat();
+        let signature = build_tar_entry(".SIGN.RSA.example.rsa.pub", b'0', b"signature");
+        let bytes = [signature, build_tar_archive(&[("DESCRIPTION", "v3.20"), ("APKINDEX", index)])].concat();
         let mut packages = Vec::new();
         read_packages(&bytes[..], &mut |package| {
             packages.push(package);
@@ -135,6 +136,6 @@ mod tests {
         assert_eq!(parse_packages(text).unwrap().len(), 1, "invalid entries are skipped");
         assert!(parse_packages("nothing\n").is_err());
         assert!(parse_packages(&format!("P:a\nV:1\nS:1\nD:{}", "x".repeat(LINE_BYTES_MAX))).is_err());
-        assert!(read_packages(&archive(&[("other", "")])[..], &mut |_| Ok(())).is_err());
+        assert!(read_packages(&build_tar_archive(&[("other", "")])[..], &mut |_| Ok(())).is_err());
     }
 }

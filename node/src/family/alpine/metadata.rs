@@ -4,13 +4,13 @@
 use std::cmp::Ordering;
 use std::io::{self, BufRead};
 
-use super::{Alpine, apkindex, version};
-use crate::family::listing::{Listing, RepositoryDirs, find_release_number};
-use crate::family::relation::{Comparison, Dependency, Relation, parse_unspaced_relation};
+use super::{AlpineRules, apkindex, version};
+use crate::family::listing::{MetadataListing, RepositoryDirs, find_release_number};
+use crate::family::relation::{Dependency, Requirement, VersionOperator, parse_unspaced_relation};
 use crate::family::{MetadataFormat, Package, SignatureLocation};
 use crate::os::clock::Timestamp;
 
-impl MetadataFormat for Alpine {
+impl MetadataFormat for AlpineRules {
     fn on_disk_format_byte(&self) -> u8 {
         b'p'
     }
@@ -23,7 +23,7 @@ impl MetadataFormat for Alpine {
         false
     }
 
-    fn top_level_metadata_parser(&self) -> Option<fn(&[u8]) -> io::Result<Listing>> {
+    fn top_level_metadata_parser(&self) -> Option<fn(&[u8]) -> io::Result<MetadataListing>> {
         None
     }
 
@@ -31,7 +31,7 @@ impl MetadataFormat for Alpine {
         SignatureLocation::ByClients
     }
 
-    fn fallback_top_level(&self, _: &str) -> Option<&'static str> {
+    fn fallback_metadata_name(&self, _: &str) -> Option<&'static str> {
         None
     }
 
@@ -47,8 +47,8 @@ impl MetadataFormat for Alpine {
         version::compare(a, b)
     }
 
-    fn satisfies(&self, version: Option<&str>, comparison: Comparison, bound: &str) -> bool {
-        version::satisfies(version, comparison, bound)
+    fn satisfies_constraint(&self, version: Option<&str>, comparison: VersionOperator, bound: &str) -> bool {
+        version::satisfies_constraint(version, comparison, bound)
     }
 
     /// Parses space-separated dependencies such as `a>=1 so:libc.musl-x86_64.so.1 !b`. Conflicts, marked `!`, are
@@ -58,7 +58,7 @@ impl MetadataFormat for Alpine {
         wanted.filter_map(parse_unspaced_relation).map(Dependency::from).collect()
     }
 
-    fn parse_provides<'t>(&self, text: &'t str) -> Vec<Relation<'t>> {
+    fn parse_provides<'t>(&self, text: &'t str) -> Vec<Requirement<'t>> {
         text.split_ascii_whitespace().filter_map(parse_unspaced_relation).collect()
     }
 
@@ -70,30 +70,30 @@ impl MetadataFormat for Alpine {
         false
     }
 
-    fn arch_name(&self, arch: &'static str) -> &'static str {
+    fn distribution_arch_name(&self, arch: &'static str) -> &'static str {
         arch
     }
 
-    fn usual_top_level_paths(&self) -> &'static [&'static [&'static str]] {
+    fn usual_metadata_paths(&self) -> &'static [&'static [&'static str]] {
         &[&["APKINDEX.tar.gz"]]
     }
 
-    fn usual_layouts(&self) -> &'static [&'static [&'static str]] {
+    fn usual_mirror_layouts(&self) -> &'static [&'static [&'static str]] {
         &[
             &["latest-stable/main/ARCH/APKINDEX.tar.gz", "alpine/latest-stable/main/ARCH/APKINDEX.tar.gz"],
             &["latest-stable/community/ARCH/APKINDEX.tar.gz", "alpine/latest-stable/community/ARCH/APKINDEX.tar.gz"],
         ]
     }
 
-    fn is_release(&self, _: &str) -> bool {
+    fn is_release_dir_name(&self, _: &str) -> bool {
         false
     }
 
-    fn likely_releases(&self, _: &str, _: Timestamp) -> Vec<String> {
+    fn guess_current_releases(&self, _: &str, _: Timestamp) -> Vec<String> {
         Vec::new()
     }
 
-    fn is_read_by(&self, _: &str, _: &str) -> bool {
+    fn is_index_used_by_arch(&self, _: &str, _: &str) -> bool {
         true
     }
 
@@ -101,7 +101,7 @@ impl MetadataFormat for Alpine {
         find_release_number(dirs)
     }
 
-    fn name_in_cache(&self, _: &Package) -> Option<String> {
+    fn file_name_in_client_cache(&self, _: &Package) -> Option<String> {
         None
     }
 }

@@ -4,30 +4,31 @@ mod apkindex;
 mod metadata;
 mod version;
 
-use super::classify::{InstallerFile, PathClassification, is_alphanumeric_with, stem_before_suffix};
+use super::classify::{InstallerFile, PathClassification, is_alphanumeric_or_any_of, stem_before_suffix};
 use super::images::is_architecture_name;
 use super::naming::{has_digit, strip_last_hyphenated_parts};
 use super::url_path::UrlPath;
-use super::{Class, ClientTool, Distribution, FamilyRules, MagicNumber};
+use super::{ContentClass, DistributionRules, FamilyRules, MagicNumber, PackageManagerInfo};
 
 #[derive(Debug)]
-pub(super) struct Alpine;
+pub(super) struct AlpineRules;
 
-const PACKAGE_MANAGERS: [ClientTool; 1] = [ClientTool {
+const PACKAGE_MANAGERS: [PackageManagerInfo; 1] = [PackageManagerInfo {
     name: "apk",
     title: "apk: Alpine",
     agents: &["libfetch", "apk-tools"],
     needs_keep_alive: true,
     falls_back: false,
-    manual_setup: "# in the shell that runs apk; it uses a proxy only for lines with http: in /etc/apk/repositories\n\
+    manual_setup: "# Run this in the shell that runs apk.\n\
+              # apk uses the proxy only for the http:// lines in /etc/apk/repositories.\n\
               export http_proxy=http://{node}\n",
 }];
 
-impl FamilyRules for Alpine {
+impl FamilyRules for AlpineRules {
     fn classify(&self, place: &UrlPath<'_>) -> PathClassification {
         match place.name.as_ref() {
-            "APKINDEX.tar.gz" | "Packages.adb" | "packages.adb" => Some((Class::MutableMetadata, None)),
-            name => stem_before_suffix(name, ".apk").map(|_| (Class::Package, None)),
+            "APKINDEX.tar.gz" | "Packages.adb" | "packages.adb" => Some((ContentClass::MutableMetadata, None)),
+            name => stem_before_suffix(name, ".apk").map(|_| (ContentClass::Package, None)),
         }
     }
 
@@ -35,7 +36,7 @@ impl FamilyRules for Alpine {
         true
     }
 
-    fn has_version(&self, file: &str) -> Option<bool> {
+    fn file_name_has_version(&self, file: &str) -> Option<bool> {
         file.ends_with(".apk").then(|| has_digit(file))
     }
 
@@ -44,18 +45,20 @@ impl FamilyRules for Alpine {
         &[(&[".apk"], &[b"\x1f\x8b", b"ADB"]), (&[".adb"], &[b"ADB"])]
     }
 
-    fn distribution(&self) -> Option<&'static dyn Distribution> {
+    fn distribution_rules(&self) -> Option<&'static dyn DistributionRules> {
         Some(&Self)
     }
 }
 
-impl Distribution for Alpine {
+impl DistributionRules for AlpineRules {
     /// Recognises netboot files such as `releases/x86_64/netboot-3.20.3/vmlinuz-lts`, and the `modloop-*` kernel module
     /// images.
-    fn installer(&self, place: &UrlPath<'_>) -> Option<InstallerFile> {
-        let is_tree = |three: &[&str]| three[0] == "releases" && is_architecture_name(three[1]) && is_netboot(three[2]);
+    fn recognise_installer_file(&self, place: &UrlPath<'_>) -> Option<InstallerFile> {
+        let is_tree =
+            |three: &[&str]| three[0] == "releases" && is_architecture_name(three[1]) && is_netboot_dir_name(three[2]);
         let is_netboot = place.dirs().collect::<Vec<_>>().windows(3).any(is_tree);
-        let is_modules = place.name.strip_prefix("modloop-").is_some_and(|flavor| is_alphanumeric_with(flavor, "-"));
+        let is_modules =
+            place.name.strip_prefix("modloop-").is_some_and(|flavor| is_alphanumeric_or_any_of(flavor, "-"));
         (is_netboot || is_modules).then_some(InstallerFile { list: None })
     }
 
@@ -64,19 +67,19 @@ impl Distribution for Alpine {
     }
 
     /// Extracts the name and architecture from `ARCH/NAME-VERSION-rRELEASE.apk`.
-    fn package_name<'f>(&self, dir: &'f str, file: &'f str) -> Option<(&'f str, &'f str)> {
+    fn package_name_and_arch<'f>(&self, dir: &'f str, file: &'f str) -> Option<(&'f str, &'f str)> {
         Some((strip_last_hyphenated_parts(file.strip_suffix(".apk")?, 2)?, dir))
     }
 
-    fn url_patterns(&self) -> &'static [&'static str] {
+    fn squid_url_patterns(&self) -> &'static [&'static str] {
         &[r"^[^?]*[^/?]\.apk(\?|$)", r"^[^?]*/(APKINDEX\.tar\.gz|[Pp]ackages\.adb)(\?|$)"]
     }
 
-    fn clients(&self) -> &'static [ClientTool] {
+    fn package_managers(&self) -> &'static [PackageManagerInfo] {
         &PACKAGE_MANAGERS
     }
 }
 
-fn is_netboot(dir: &str) -> bool {
-    dir == "netboot" || dir.strip_prefix("netboot-").is_some_and(|version| is_alphanumeric_with(version, "._"))
+fn is_netboot_dir_name(dir: &str) -> bool {
+    dir == "netboot" || dir.strip_prefix("netboot-").is_some_and(|version| is_alphanumeric_or_any_of(version, "._"))
 }

@@ -2,8 +2,8 @@
 
 use std::cmp::Ordering;
 
-use crate::family::relation::Comparison;
-use crate::family::version::{Number, take_while};
+use crate::family::relation::VersionOperator;
+use crate::family::version::{VersionNumber, take_prefix_while};
 
 pub(super) fn compare(a: &str, b: &str) -> Ordering {
     tokenise(a.as_bytes()).cmp(tokenise(b.as_bytes()))
@@ -11,15 +11,15 @@ pub(super) fn compare(a: &str, b: &str) -> Ordering {
 
 /// Returns whether `version` satisfies a dependency's version constraint, which consists of `comparison` and `bound`.
 /// Alpine's `~` operator matches versions that start with the components of `bound`.
-pub(super) fn satisfies(version: Option<&str>, comparison: Comparison, bound: &str) -> bool {
+pub(super) fn satisfies_constraint(version: Option<&str>, comparison: VersionOperator, bound: &str) -> bool {
     version.is_some_and(|version| match comparison {
-        Comparison::BeginsWith => {
+        VersionOperator::BeginsWith => {
             let mut version = tokenise(version.as_bytes());
             tokenise(bound.as_bytes())
                 .take_while(|token| *token != VersionToken::End)
                 .all(|t| version.next() == Some(t))
         }
-        _ => comparison.accepts(compare(version, bound)),
+        _ => comparison.accepts_ordering(compare(version, bound)),
     })
 }
 
@@ -30,20 +30,20 @@ enum VersionToken<'v> {
     /// Marks the point at which the version string becomes invalid. The rest of the string is ignored.
     Invalid,
     End,
-    Revision(Number<'v>),
+    Revision(VersionNumber<'v>),
     Commit(&'v [u8]),
-    SuffixNumber(Number<'v>),
+    SuffixNumber(VersionNumber<'v>),
     PostRelease(usize),
     Letter(u8),
-    Digits(Digits<'v>),
-    First(Number<'v>),
+    Digits(DottedNumber<'v>),
+    First(VersionNumber<'v>),
 }
 
 /// A numeric component after a dot. If it has a leading zero, it is compared as a decimal fraction.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Digits<'v> {
+enum DottedNumber<'v> {
     Fraction(&'v [u8]),
-    Number(Number<'v>),
+    Number(VersionNumber<'v>),
 }
 
 const PRE_RELEASE_SUFFIXES: [&[u8]; 4] = [b"alpha", b"beta", b"pre", b"rc"];
@@ -82,35 +82,40 @@ fn next_token<'v>(text: &mut &'v [u8], stage: ParseStage) -> Option<(VersionToke
     let after_digits = stage == ParseStage::Digits;
     let found = match first {
         Some(b'0'..=b'9') if stage == ParseStage::Start || stage == ParseStage::Suffix => {
-            let number = Number::from_digits(take_while(text, u8::is_ascii_digit));
+            let number = VersionNumber::from_digits(take_prefix_while(text, u8::is_ascii_digit));
             return Some(match stage {
                 ParseStage::Start => (VersionToken::First(number), ParseStage::Digits),
                 _ => (VersionToken::SuffixNumber(number), ParseStage::SuffixNumber),
             });
         }
         None if stage > ParseStage::Start => (VersionToken::End, ParseStage::Done),
-        Some(b'.') if after_digits => match take_while(&mut rest, u8::is_ascii_digit) {
+        Some(b'.') if after_digits => match take_prefix_while(&mut rest, u8::is_ascii_digit) {
             [] => return None,
-            digits @ [b'0', ..] => (VersionToken::Digits(Digits::Fraction(digits)), ParseStage::Digits),
-            digits => (VersionToken::Digits(Digits::Number(Number::from_digits(digits))), ParseStage::Digits),
+            digits @ [b'0', ..] => (VersionToken::Digits(DottedNumber::Fraction(digits)), ParseStage::Digits),
+            digits => {
+                (VersionToken::Digits(DottedNumber::Number(VersionNumber::from_digits(digits))), ParseStage::Digits)
+            }
         },
         Some(letter @ b'a'..=b'z') if after_digits => (VersionToken::Letter(letter), ParseStage::Letter),
         Some(b'_') if (ParseStage::Digits..=ParseStage::SuffixNumber).contains(&stage) => {
-            let suffix = take_while(&mut rest, u8::is_ascii_lowercase);
+            let suffix = take_prefix_while(&mut rest, u8::is_ascii_lowercase);
             let at = |known: &[&[u8]]| known.iter().position(|known| *known == suffix);
             let token = at(&PRE_RELEASE_SUFFIXES).map(VersionToken::PreRelease);
             (token.or_else(|| at(&POST_RELEASE_SUFFIXES).map(VersionToken::PostRelease))?, ParseStage::Suffix)
         }
         Some(b'~') if (ParseStage::Digits..ParseStage::Commit).contains(&stage) => {
-            match take_while(&mut rest, u8::is_ascii_hexdigit) {
+            match take_prefix_while(&mut rest, u8::is_ascii_hexdigit) {
                 [] => return None,
                 commit => (VersionToken::Commit(commit), ParseStage::Commit),
             }
         }
         Some(b'-') if (ParseStage::Digits..ParseStage::Revision).contains(&stage) => {
             rest = rest.strip_prefix(b"r")?;
-            let digits = take_while(&mut rest, u8::is_ascii_digit);
-            (VersionToken::Revision((!digits.is_empty()).then(|| Number::from_digits(digits))?), ParseStage::Revision)
+            let digits = take_prefix_while(&mut rest, u8::is_ascii_digit);
+            (
+                VersionToken::Revision((!digits.is_empty()).then(|| VersionNumber::from_digits(digits))?),
+                ParseStage::Revision,
+            )
         }
         _ => return None,
     };
@@ -121,12 +126,12 @@ fn next_token<'v>(text: &mut &'v [u8], stage: ParseStage) -> Option<(VersionToke
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::family::relation::Comparison::*;
-    use crate::family::version::tests::assert_ascending;
+    use crate::family::relation::VersionOperator::*;
+    use crate::family::version::tests::assert_versions_ascending;
 
     #[test]
     fn versions_sort_in_apk_order() {
-        assert_ascending(
+        assert_versions_ascending(
             compare,
             &[
                 &["", "nonsense", "."],
@@ -165,9 +170,9 @@ mod tests {
 
     #[test]
     fn tilde_bound_matches_versions_with_that_prefix() {
-        let begins = |version, prefix| satisfies(Some(version), BeginsWith, prefix);
+        let begins = |version, prefix| satisfies_constraint(Some(version), BeginsWith, prefix);
         assert!(begins("1.2.3-r0", "1.2") && begins("1.2-r1", "1.2-r1") && begins("3.12.1_p1", "3"));
         assert!(!begins("1.20", "1.2") && !begins("1.2", "1.2.0") && !begins("1.2-r11", "1.2-r1"));
-        assert!(satisfies(Some("1.2-r3"), Greater, "1.2"));
+        assert!(satisfies_constraint(Some("1.2-r3"), Greater, "1.2"));
     }
 }

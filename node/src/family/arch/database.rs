@@ -6,7 +6,7 @@
 use std::io::{self, BufRead, Read};
 
 use crate::content::{Algorithm, Digest};
-use crate::family::package::{Package, Relations, check_value_length, invalid_data, normalise_safe_path};
+use crate::family::package::{Package, UnparsedRelations, check_value_length, invalid_data_error, normalise_safe_path};
 use crate::family::tar;
 
 /// Maximum size of one package's `desc` file, in bytes.
@@ -21,10 +21,12 @@ pub(super) fn read_packages(input: impl BufRead, each: &mut dyn FnMut(Package) -
         bytes.clear();
         content.take(DESC_FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
         if bytes.len() as u64 > DESC_FILE_BYTES_MAX {
-            return Err(invalid_data(format!("{path:?} exceeds the size limit for a package description")));
+            return Err(invalid_data_error(format!("{path:?} exceeds the size limit for a package description")));
         }
         // Replace invalid UTF-8 instead of failing, because packager names can be in any encoding.
-        match parse_desc_file(&String::from_utf8_lossy(&bytes)).map_err(|e| invalid_data(format!("{path:?}: {e}")))? {
+        match parse_desc_file(&String::from_utf8_lossy(&bytes))
+            .map_err(|e| invalid_data_error(format!("{path:?}: {e}")))?
+        {
             Some(package) => each(package),
             None => Ok(()),
         }
@@ -53,27 +55,31 @@ fn parse_desc_file(desc: &str) -> io::Result<Option<Package>> {
         arch: value("%ARCH%")?.to_owned(),
         size,
         digest: digest.or(Digest::from_hex(Algorithm::Md5, value("%MD5SUM%")?)),
-        relations: Relations { provides: values("%PROVIDES%"), needs: values("%DEPENDS%"), recommends: String::new() },
+        relations: UnparsedRelations {
+            provides: values("%PROVIDES%"),
+            needs: values("%DEPENDS%"),
+            recommends: String::new(),
+        },
     }))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::family::tar::tests::archive;
+    use crate::family::tar::tests::build_tar_archive;
 
-    const SHA: &str = "ed7002b439e9ac845f22357d822bac1444730fbdb6016d3ec9432297b9ec9f73";
+    const SAMPLE_SHA256_HEX: &str = "ed7002b439e9ac845f22357d822bac1444730fbdb6016d3ec9432297b9ec9f73";
 
     fn parse_packages(files: &[(&str, &str)]) -> io::Result<Vec<Package>> {
         let mut packages = Vec::new();
-        read_packages(&archive(files)[..], &mut |package| {
+        read_packages(&build_tar_archive(files)[..], &mut |package| {
             packages.push(package);
             Ok(())
         })?;
         Ok(packages)
     }
 
-    fn desc_file(more: &str) -> String {
+    fn sample_desc_file(more: &str) -> String {
         format!(
             "%FILENAME%\na-1:1.0-1-x86_64.pkg.tar.zst\n\n%NAME%\na\n\n%BASE%\na\n\n%VERSION%\n1:1.0-1\n\n%CSIZE%\n7\n\n%ARCH%\nx86_64\n\n{more}"
         )
@@ -81,17 +87,17 @@ mod tests {
 
     #[test]
     fn database_entries_are_parsed_into_packages() {
-        let first = desc_file(&format!(
-            "%DESC%\nDoes %NAME% things\n\n%MD5SUM%\n{}\n\n%SHA256SUM%\n{SHA}\n\n%PGPSIG%\nabc\n\n%PACKAGER%\nX\n\n%DEPENDS%\nglibc>=2.38\nsh\n\n\
+        let first = sample_desc_file(&format!(
+            "%DESC%\nDoes %NAME% things\n\n%MD5SUM%\n{}\n\n%SHA256SUM%\n{SAMPLE_SHA256_HEX}\n\n%PGPSIG%\nabc\n\n%PACKAGER%\nX\n\n%DEPENDS%\nglibc>=2.38\nsh\n\n\
              %PROVIDES%\nliba.so=1-64\n\n%OPTDEPENDS%\nb: for c",
             "0".repeat(32)
         ));
-        let second = desc_file(&format!("%MD5SUM%\n{}", "0".repeat(32))).replace('\n', "\r\n");
+        let second = sample_desc_file(&format!("%MD5SUM%\n{}", "0".repeat(32))).replace('\n', "\r\n");
         let files = [
             ("a-1:1.0-1/desc", &*first),
             ("a-1:1.0-1/files", "%FILES%\nusr/"),
             ("b-1/desc", &second),
-            ("c-1/desc", &desc_file("")),
+            ("c-1/desc", &sample_desc_file("")),
             ("d-1/desc", "%NAME%\nd\n"),
         ];
         let packages = parse_packages(&files).unwrap();
@@ -99,7 +105,7 @@ mod tests {
         let first = &packages[0];
         assert_eq!((&*first.name, &*first.version, &*first.arch, first.size), ("a", "1:1.0-1", "x86_64", 7));
         assert_eq!(first.path, "a-1:1.0-1-x86_64.pkg.tar.zst");
-        assert_eq!(first.digest.as_ref().unwrap().hex(), SHA);
+        assert_eq!(first.digest.as_ref().unwrap().hex(), SAMPLE_SHA256_HEX);
         let relations = &first.relations;
         assert_eq!((&*relations.needs, &*relations.provides), ("glibc>=2.38\nsh", "liba.so=1-64"));
         assert_eq!(packages[1].digest.as_ref().unwrap().algorithm(), Algorithm::Md5);
@@ -109,7 +115,7 @@ mod tests {
 
     #[test]
     fn malformed_index_is_rejected() {
-        let right = desc_file("");
+        let right = sample_desc_file("");
         let odd = [("%CSIZE%\n7\n", ""), ("\n7\n", "\n-7\n"), ("a-1:1.0-1-x86_64", "../a")];
         for (part, instead) in odd {
             let files = [("a-1/desc", &*right.replace(part, instead)), ("b-1/desc", &*right)];

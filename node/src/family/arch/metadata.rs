@@ -3,13 +3,13 @@
 use std::cmp::Ordering;
 use std::io::{self, BufRead};
 
-use super::{Arch, database, version};
-use crate::family::listing::{Listing, RepositoryDirs, find_release_number};
-use crate::family::relation::{Comparison, Dependency, Relation, parse_unspaced_relation};
+use super::{ArchRules, database, version};
+use crate::family::listing::{MetadataListing, RepositoryDirs, find_release_number};
+use crate::family::relation::{Dependency, Requirement, VersionOperator, parse_unspaced_relation};
 use crate::family::{MetadataFormat, Package, SignatureLocation};
 use crate::os::clock::Timestamp;
 
-impl MetadataFormat for Arch {
+impl MetadataFormat for ArchRules {
     fn on_disk_format_byte(&self) -> u8 {
         b'a'
     }
@@ -22,7 +22,7 @@ impl MetadataFormat for Arch {
         false
     }
 
-    fn top_level_metadata_parser(&self) -> Option<fn(&[u8]) -> io::Result<Listing>> {
+    fn top_level_metadata_parser(&self) -> Option<fn(&[u8]) -> io::Result<MetadataListing>> {
         None
     }
 
@@ -30,7 +30,7 @@ impl MetadataFormat for Arch {
         SignatureLocation::Detached(".sig")
     }
 
-    fn fallback_top_level(&self, _: &str) -> Option<&'static str> {
+    fn fallback_metadata_name(&self, _: &str) -> Option<&'static str> {
         None
     }
 
@@ -46,8 +46,8 @@ impl MetadataFormat for Arch {
         version::compare(a, b)
     }
 
-    fn satisfies(&self, version: Option<&str>, comparison: Comparison, bound: &str) -> bool {
-        version::satisfies(version, comparison, bound)
+    fn satisfies_constraint(&self, version: Option<&str>, comparison: VersionOperator, bound: &str) -> bool {
+        version::satisfies_constraint(version, comparison, bound)
     }
 
     /// Parses one dependency per line, such as `a>=1`.
@@ -55,7 +55,7 @@ impl MetadataFormat for Arch {
         text.lines().filter_map(parse_unspaced_relation).map(Dependency::from).collect()
     }
 
-    fn parse_provides<'t>(&self, text: &'t str) -> Vec<Relation<'t>> {
+    fn parse_provides<'t>(&self, text: &'t str) -> Vec<Requirement<'t>> {
         text.lines().filter_map(parse_unspaced_relation).collect()
     }
 
@@ -67,30 +67,30 @@ impl MetadataFormat for Arch {
         false
     }
 
-    fn arch_name(&self, arch: &'static str) -> &'static str {
+    fn distribution_arch_name(&self, arch: &'static str) -> &'static str {
         arch
     }
 
-    fn usual_top_level_paths(&self) -> &'static [&'static [&'static str]] {
+    fn usual_metadata_paths(&self) -> &'static [&'static [&'static str]] {
         &[&["core.db", "extra.db"]]
     }
 
-    fn usual_layouts(&self) -> &'static [&'static [&'static str]] {
+    fn usual_mirror_layouts(&self) -> &'static [&'static [&'static str]] {
         &[
             &["core/os/ARCH/core.db", "archlinux/core/os/ARCH/core.db"],
             &["extra/os/ARCH/extra.db", "archlinux/extra/os/ARCH/extra.db"],
         ]
     }
 
-    fn is_release(&self, _: &str) -> bool {
+    fn is_release_dir_name(&self, _: &str) -> bool {
         false
     }
 
-    fn likely_releases(&self, _: &str, _: Timestamp) -> Vec<String> {
+    fn guess_current_releases(&self, _: &str, _: Timestamp) -> Vec<String> {
         Vec::new()
     }
 
-    fn is_read_by(&self, _: &str, _: &str) -> bool {
+    fn is_index_used_by_arch(&self, _: &str, _: &str) -> bool {
         true
     }
 
@@ -98,7 +98,7 @@ impl MetadataFormat for Arch {
         find_release_number(dirs)
     }
 
-    fn name_in_cache(&self, _: &Package) -> Option<String> {
+    fn file_name_in_client_cache(&self, _: &Package) -> Option<String> {
         None
     }
 }

@@ -8,23 +8,23 @@ use super::classify::{InstallerFile, PathClassification, stem_before_suffix};
 use super::images::is_architecture_name;
 use super::naming::{has_digit, strip_last_hyphenated_parts};
 use super::url_path::UrlPath;
-use super::{Class, ClientTool, Distribution, FamilyRules, MagicNumber};
+use super::{ContentClass, DistributionRules, FamilyRules, MagicNumber, PackageManagerInfo};
 
 #[derive(Debug)]
-pub(super) struct Arch;
+pub(super) struct ArchRules;
 
-const PACKAGE_MANAGERS: [ClientTool; 1] = [ClientTool {
+const PACKAGE_MANAGERS: [PackageManagerInfo; 1] = [PackageManagerInfo {
     name: "pacman",
     title: "pacman: Arch",
     agents: &["pacman"],
     needs_keep_alive: false,
     falls_back: true,
-    manual_setup: "# /etc/pacman.conf, in each repository's section, above its Server or Include line;\n\
-              # packages come from here, databases from the Server as well when it is listed like this:\n\
+    manual_setup: "# /etc/pacman.conf, in each repository's section, above its Server or Include line.\n\
+              # CacheServer fetches packages through the node. Server also fetches the databases through the node.\n\
               CacheServer = http://{node}/MIRROR-HOST/PATH/$repo/os/$arch\nServer = http://{node}/MIRROR-HOST/PATH/$repo/os/$arch\n",
 }];
 
-impl FamilyRules for Arch {
+impl FamilyRules for ArchRules {
     fn classify(&self, place: &UrlPath<'_>) -> PathClassification {
         let name = place.name.strip_suffix(".sig").unwrap_or(&place.name);
         // These are the compression suffixes that makepkg can produce (makepkg.conf(5), PKGEXT and DBEXT).
@@ -32,18 +32,18 @@ impl FamilyRules for Arch {
             .iter()
             .find_map(|kind| stem_before_suffix(name, kind)?.strip_suffix(".tar"));
         if stem.and_then(|stem| stem_before_suffix(stem, ".pkg")).is_some() {
-            return Some((Class::Package, None));
+            return Some((ContentClass::Package, None));
         }
         let database = stem.unwrap_or(name);
         (stem_before_suffix(database, ".db").or(stem_before_suffix(database, ".files")).is_some())
-            .then_some((Class::MutableMetadata, None))
+            .then_some((ContentClass::MutableMetadata, None))
     }
 
     fn has_reliable_digests_in_names(&self) -> bool {
         true
     }
 
-    fn has_version(&self, file: &str) -> Option<bool> {
+    fn file_name_has_version(&self, file: &str) -> Option<bool> {
         file.contains(".pkg.tar").then(|| has_digit(file))
     }
 
@@ -51,15 +51,15 @@ impl FamilyRules for Arch {
         &[]
     }
 
-    fn distribution(&self) -> Option<&'static dyn Distribution> {
+    fn distribution_rules(&self) -> Option<&'static dyn DistributionRules> {
         Some(&Self)
     }
 }
 
-impl Distribution for Arch {
+impl DistributionRules for ArchRules {
     /// Recognises the files of an installation medium built by `archiso`, which mirrors offer as individual files as
     /// well as in the ISO image.
-    fn installer(&self, place: &UrlPath<'_>) -> Option<InstallerFile> {
+    fn recognise_installer_file(&self, place: &UrlPath<'_>) -> Option<InstallerFile> {
         let (name, dirs) = (place.name.as_ref(), place.dirs().collect::<Vec<_>>());
         let is_root = || name.starts_with("airootfs.");
         match &*dirs {
@@ -77,20 +77,20 @@ impl Distribution for Arch {
     }
 
     /// Extracts the name and architecture from `NAME-VERSION-RELEASE-ARCH.pkg.tar.zst`.
-    fn package_name<'f>(&self, _: &'f str, file: &'f str) -> Option<(&'f str, &'f str)> {
+    fn package_name_and_arch<'f>(&self, _: &'f str, file: &'f str) -> Option<(&'f str, &'f str)> {
         let (stem, compression) = file.split_once(".pkg.tar")?;
         let (rest, arch) = stem.rsplit_once('-').filter(|_| !compression.ends_with(".sig"))?;
         Some((strip_last_hyphenated_parts(rest, 2)?, arch))
     }
 
-    fn url_patterns(&self) -> &'static [&'static str] {
+    fn squid_url_patterns(&self) -> &'static [&'static str] {
         &[
             r"^[^?]*[^/?]\.pkg\.tar(\.(gz|bz2|xz|zst|lrz|lzo|Z|lz4|lz))?(\.sig)?(\?|$)",
             r"^[^?]*[^/?]\.(db|files)(\.tar(\.(gz|bz2|xz|zst|lrz|lzo|Z|lz4|lz))?)?(\.sig)?(\?|$)",
         ]
     }
 
-    fn clients(&self) -> &'static [ClientTool] {
+    fn package_managers(&self) -> &'static [PackageManagerInfo] {
         &PACKAGE_MANAGERS
     }
 }

@@ -2,16 +2,16 @@
 
 use std::cmp::Ordering;
 
-use crate::family::relation::Comparison;
-use crate::family::version::{EpochVersionRelease, Number, take_while};
+use crate::family::relation::VersionOperator;
+use crate::family::version::{EpochVersionRelease, VersionNumber, take_prefix_while};
 
 pub(super) fn compare(a: &str, b: &str) -> Ordering {
     EpochVersionRelease::parse(a).compare(&EpochVersionRelease::parse(b), compare_version_part)
 }
 
-pub(super) fn satisfies(version: Option<&str>, comparison: Comparison, bound: &str) -> bool {
+pub(super) fn satisfies_constraint(version: Option<&str>, comparison: VersionOperator, bound: &str) -> bool {
     version.is_some_and(|version| {
-        comparison.accepts(
+        comparison.accepts_ordering(
             EpochVersionRelease::parse(version)
                 .compare_ignoring_missing_release(&EpochVersionRelease::parse(bound), compare_version_part),
         )
@@ -38,7 +38,7 @@ enum VersionToken<'v> {
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum AlphanumericRun<'v> {
     Letters(&'v [u8]),
-    Number(Number<'v>),
+    Number(VersionNumber<'v>),
 }
 
 /// Splits a version into components, following `alpm_pkg_vercmp`. Unlike libalpm, this ignores trailing separators,
@@ -46,7 +46,7 @@ enum AlphanumericRun<'v> {
 fn tokenise(mut text: &[u8]) -> impl Iterator<Item = VersionToken<'_>> {
     let mut has_ended = false;
     std::iter::from_fn(move || {
-        let separators = take_while(&mut text, |b| !b.is_ascii_alphanumeric()).len();
+        let separators = take_prefix_while(&mut text, |b| !b.is_ascii_alphanumeric()).len();
         Some(match text {
             [] if has_ended => return None,
             [] => {
@@ -54,11 +54,14 @@ fn tokenise(mut text: &[u8]) -> impl Iterator<Item = VersionToken<'_>> {
                 VersionToken::End
             }
             [b'0'..=b'9', ..] => {
-                let run = AlphanumericRun::Number(Number::from_digits(take_while(&mut text, u8::is_ascii_digit)));
+                let run = AlphanumericRun::Number(VersionNumber::from_digits(take_prefix_while(
+                    &mut text,
+                    u8::is_ascii_digit,
+                )));
                 VersionToken::Part { separators, run }
             }
             _ => {
-                let letters = take_while(&mut text, u8::is_ascii_alphabetic);
+                let letters = take_prefix_while(&mut text, u8::is_ascii_alphabetic);
                 match separators {
                     0 => VersionToken::Letters(letters),
                     _ => VersionToken::Part { separators, run: AlphanumericRun::Letters(letters) },
@@ -71,12 +74,12 @@ fn tokenise(mut text: &[u8]) -> impl Iterator<Item = VersionToken<'_>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::family::relation::Comparison::*;
-    use crate::family::version::tests::assert_ascending;
+    use crate::family::relation::VersionOperator::*;
+    use crate::family::version::tests::assert_versions_ascending;
 
     #[test]
     fn versions_sort_in_pacman_order() {
-        assert_ascending(
+        assert_versions_ascending(
             compare,
             &[
                 &["1.0a"],
@@ -105,6 +108,9 @@ mod tests {
 
     #[test]
     fn release_is_ignored_when_one_side_omits_it() {
-        assert!(satisfies(Some("1:1.2-3"), Equal, "1:1.2") && satisfies(Some("1.3-1"), Greater, "1.2"));
+        assert!(
+            satisfies_constraint(Some("1:1.2-3"), Equal, "1:1.2")
+                && satisfies_constraint(Some("1.3-1"), Greater, "1.2")
+        );
     }
 }

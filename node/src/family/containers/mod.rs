@@ -3,21 +3,21 @@
 
 use super::classify::PathClassification;
 use super::url_path::UrlPath;
-use super::{Class, Distribution, FamilyRules, MagicNumber, RegistryPath, ResourceKind};
+use super::{ContentClass, DistributionRules, FamilyRules, MagicNumber, RegistryPath, ResourceKind};
 
 #[derive(Debug)]
-pub(super) struct Containers;
+pub(super) struct ContainersRules;
 
-impl FamilyRules for Containers {
+impl FamilyRules for ContainersRules {
     /// Classifies the container registry paths that contain a digest. Manifests requested by tag are not cached by URL,
-    /// because the `registries` module resolves the tag on each request.
+    /// because a tag can change: the `registries` module translates the tag into a digest on each request.
     fn classify(&self, place: &UrlPath<'_>) -> PathClassification {
-        place.dirs().next().filter(|first| *first == "v2" && place.parameters().next().is_none())?;
+        place.dirs().next().filter(|first| *first == "v2" && place.query_parameters().next().is_none())?;
         let path = place.path();
         let content = RegistryPath::parse(&path)?;
         let class = match content.kind {
-            ResourceKind::Manifest => Class::ImmutableMetadata,
-            ResourceKind::Blob => Class::Package,
+            ResourceKind::Manifest => ContentClass::ImmutableMetadata,
+            ResourceKind::Blob => ContentClass::Package,
             ResourceKind::List => return None,
         };
         Some((class, Some(content.digest()?)))
@@ -27,7 +27,7 @@ impl FamilyRules for Containers {
         true
     }
 
-    fn has_version(&self, _: &str) -> Option<bool> {
+    fn file_name_has_version(&self, _: &str) -> Option<bool> {
         None
     }
 
@@ -35,7 +35,7 @@ impl FamilyRules for Containers {
         &[]
     }
 
-    fn distribution(&self) -> Option<&'static dyn Distribution> {
+    fn distribution_rules(&self) -> Option<&'static dyn DistributionRules> {
         None
     }
 }
@@ -44,19 +44,19 @@ impl FamilyRules for Containers {
 mod tests {
     use super::*;
     use crate::content::Url;
-    use crate::family::{Family, classify};
+    use crate::family::{Family, classify_url};
 
     #[test]
     fn only_registry_paths_with_a_digest_are_immutable() {
         let sha = "0123456789abcdef".repeat(4);
         let classified = |path: &str| {
             let url = Url::parse(&format!("https://registry.example.org{}", path.replace("SHA", &sha))).unwrap();
-            let classified = classify(&url);
+            let classified = classify_url(&url);
             (classified.class, classified.family, classified.digest.map(|digest| digest.to_string()))
         };
         let named = |class| (class, Some(Family::Containers), Some(format!("sha256:{sha}")));
-        assert_eq!(classified("/v2/a/manifests/sha256:SHA"), named(Class::ImmutableMetadata));
-        assert_eq!(classified("/v2/library/a-b/c__d/blobs/sha256:SHA"), named(Class::Package));
+        assert_eq!(classified("/v2/a/manifests/sha256:SHA"), named(ContentClass::ImmutableMetadata));
+        assert_eq!(classified("/v2/library/a-b/c__d/blobs/sha256:SHA"), named(ContentClass::Package));
         for other in [
             "/v2/",
             "/v2/a/manifests/latest",
@@ -71,7 +71,7 @@ mod tests {
             "/v2/a/blobs/sha256:SHA?x=1",
             "/x/v2/a/blobs/sha256:SHA",
         ] {
-            assert_eq!(classified(other), (Class::Other, None, None), "{other}");
+            assert_eq!(classified(other), (ContentClass::Other, None, None), "{other}");
         }
     }
 }

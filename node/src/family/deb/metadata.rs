@@ -3,13 +3,13 @@
 use std::cmp::Ordering;
 use std::io::{self, BufRead};
 
-use super::{Deb, packages, relation, release, version};
-use crate::family::listing::{Listing, RepositoryDirs, find_release_number, name_before_hyphen};
-use crate::family::relation::{Comparison, Dependency, Relation};
+use super::{DebRules, packages, relation, release, version};
+use crate::family::listing::{MetadataListing, RepositoryDirs, find_release_number, name_before_hyphen};
+use crate::family::relation::{Dependency, Requirement, VersionOperator};
 use crate::family::{MetadataFormat, Package, SignatureLocation};
 use crate::os::clock::Timestamp;
 
-impl MetadataFormat for Deb {
+impl MetadataFormat for DebRules {
     fn on_disk_format_byte(&self) -> u8 {
         b'd'
     }
@@ -33,7 +33,7 @@ impl MetadataFormat for Deb {
         true
     }
 
-    fn top_level_metadata_parser(&self) -> Option<fn(&[u8]) -> io::Result<Listing>> {
+    fn top_level_metadata_parser(&self) -> Option<fn(&[u8]) -> io::Result<MetadataListing>> {
         Some(release::parse_release)
     }
 
@@ -41,9 +41,9 @@ impl MetadataFormat for Deb {
         if top_level == "InRelease" { SignatureLocation::Inline } else { SignatureLocation::Detached(".gpg") }
     }
 
-    /// Returns `Release` for `InRelease` and `Release.gpg`. apt requests `InRelease` first and falls back to `Release`,
-    /// whose signature `Release.gpg` may be missing too.
-    fn fallback_top_level(&self, name: &str) -> Option<&'static str> {
+    /// Returns `Release` as the file to use if `InRelease` or `Release.gpg` is missing. apt requests `InRelease` first
+    /// and falls back to `Release`, whose signature `Release.gpg` may be missing too.
+    fn fallback_metadata_name(&self, name: &str) -> Option<&'static str> {
         matches!(name, "InRelease" | "Release.gpg").then_some("Release")
     }
 
@@ -59,15 +59,15 @@ impl MetadataFormat for Deb {
         version::compare(a, b)
     }
 
-    fn satisfies(&self, version: Option<&str>, comparison: Comparison, bound: &str) -> bool {
-        version.is_some_and(|version| comparison.accepts(version::compare(version, bound)))
+    fn satisfies_constraint(&self, version: Option<&str>, comparison: VersionOperator, bound: &str) -> bool {
+        version.is_some_and(|version| comparison.accepts_ordering(version::compare(version, bound)))
     }
 
     fn parse_dependencies<'t>(&self, text: &'t str) -> Vec<Dependency<'t>> {
         relation::parse_dependencies(text)
     }
 
-    fn parse_provides<'t>(&self, text: &'t str) -> Vec<Relation<'t>> {
+    fn parse_provides<'t>(&self, text: &'t str) -> Vec<Requirement<'t>> {
         relation::parse_provides(text)
     }
 
@@ -79,7 +79,7 @@ impl MetadataFormat for Deb {
         arch == "source"
     }
 
-    fn arch_name(&self, arch: &'static str) -> &'static str {
+    fn distribution_arch_name(&self, arch: &'static str) -> &'static str {
         match arch {
             "x86_64" => "amd64",
             "aarch64" => "arm64",
@@ -88,11 +88,11 @@ impl MetadataFormat for Deb {
         }
     }
 
-    fn usual_top_level_paths(&self) -> &'static [&'static [&'static str]] {
+    fn usual_metadata_paths(&self) -> &'static [&'static [&'static str]] {
         &[&["InRelease", "Release"]]
     }
 
-    fn usual_layouts(&self) -> &'static [&'static [&'static str]] {
+    fn usual_mirror_layouts(&self) -> &'static [&'static [&'static str]] {
         &[
             &[
                 "dists/stable/InRelease",
@@ -107,16 +107,16 @@ impl MetadataFormat for Deb {
 
     /// Returns whether `dir` is a release name such as `noble`. Ubuntu assigns these names in alphabetical order. A
     /// suite such as `noble-updates` is only a part of a release, so its name is not a release name.
-    fn is_release(&self, dir: &str) -> bool {
+    fn is_release_dir_name(&self, dir: &str) -> bool {
         dir.bytes().all(|b| b.is_ascii_lowercase())
             && !matches!(dir, "devel" | "experimental" | "sid" | "testing" | "unstable")
     }
 
-    fn likely_releases(&self, _: &str, _: Timestamp) -> Vec<String> {
+    fn guess_current_releases(&self, _: &str, _: Timestamp) -> Vec<String> {
         Vec::new()
     }
 
-    fn is_read_by(&self, machine: &str, path: &str) -> bool {
+    fn is_index_used_by_arch(&self, machine: &str, path: &str) -> bool {
         let (dir, name) = path.rsplit_once('/').unwrap_or(("", path));
         let is_anothers = dir.rsplit_once("/binary-").is_some_and(|(_, of)| of != machine && of != "all");
         !is_anothers && !name.starts_with("Sources") && !dir.contains("/debian-installer/")
@@ -131,7 +131,7 @@ impl MetadataFormat for Deb {
     }
 
     /// In its own cache, apt includes the epoch in the file name and escapes the colon: `vlc_1%3a3.0.21-1_amd64.deb`.
-    fn name_in_cache(&self, package: &Package) -> Option<String> {
+    fn file_name_in_client_cache(&self, package: &Package) -> Option<String> {
         let (name, _) = package.path.rsplit('/').next()?.split_once('_')?;
         let version = package.version.contains(':').then(|| package.version.replace(':', "%3a"))?;
         Some(format!("{name}_{version}_{}.deb", package.arch))

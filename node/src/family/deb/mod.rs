@@ -6,47 +6,48 @@ mod relation;
 mod release;
 mod version;
 
-use super::classify::{InstallerFile, PathClassification, is_alphanumeric_with, stem_before_suffix};
+use super::classify::{InstallerFile, PathClassification, is_alphanumeric_or_any_of, stem_before_suffix};
 use super::images::is_architecture_name;
 use super::naming::{begins_with_digit, has_digit};
 use super::url_path::UrlPath;
-use super::{Class, ClientTool, Distribution, FamilyRules, MagicNumber};
+use super::{ContentClass, DistributionRules, FamilyRules, MagicNumber, PackageManagerInfo};
 use crate::content::{Algorithm, Digest};
 
 #[derive(Debug)]
-pub(super) struct Deb;
+pub(super) struct DebRules;
 
 /// The file extensions of binary packages.
 const BINARY_PACKAGE_EXTENSIONS: [&str; 3] = [".deb", ".udeb", ".ddeb"];
 
-const PACKAGE_MANAGERS: [ClientTool; 1] = [ClientTool {
+const PACKAGE_MANAGERS: [PackageManagerInfo; 1] = [PackageManagerInfo {
     name: "apt",
     title: "apt: Debian, Ubuntu",
     agents: &["Debian APT-", "apt"],
     needs_keep_alive: false,
     falls_back: true,
     manual_setup: "# /etc/apt/apt.conf.d/30imirror\nAcquire::http::Proxy \"http://{node}\";\n\
-              # Repositories over https: write http://HTTPS///HOST/PATH instead of https://HOST/PATH in the sources.\n",
+              # To cache an HTTPS repository, replace https://HOST/PATH with http://HTTPS///HOST/PATH\n\
+              # in the apt sources.\n",
 }];
 
-impl FamilyRules for Deb {
+impl FamilyRules for DebRules {
     fn classify(&self, place: &UrlPath<'_>) -> PathClassification {
         if place.grandparent == "by-hash" {
             return parse_by_hash_digest(&place.parent, &place.name)
-                .map(|digest| (Class::ImmutableMetadata, Some(digest)));
+                .map(|digest| (ContentClass::ImmutableMetadata, Some(digest)));
         }
         let package = BINARY_PACKAGE_EXTENSIONS.iter().any(|ending| stem_before_suffix(&place.name, ending).is_some());
         if package || is_source_package_file(place) {
-            return Some((Class::Package, None));
+            return Some((ContentClass::Package, None));
         }
-        is_repository_metadata(place).then_some((Class::MutableMetadata, None))
+        is_repository_metadata(place).then_some((ContentClass::MutableMetadata, None))
     }
 
     fn has_reliable_digests_in_names(&self) -> bool {
         true
     }
 
-    fn has_version(&self, file: &str) -> Option<bool> {
+    fn file_name_has_version(&self, file: &str) -> Option<bool> {
         let parts: Vec<&str> = strip_package_extension(file)?.split('_').collect();
         Some(parts.get(1).is_some_and(|part| begins_with_digit(part) || parts.len() > 2 && has_digit(part)))
     }
@@ -55,14 +56,14 @@ impl FamilyRules for Deb {
         &[(&BINARY_PACKAGE_EXTENSIONS, &[b"!<arch>\n"])]
     }
 
-    fn distribution(&self) -> Option<&'static dyn Distribution> {
+    fn distribution_rules(&self) -> Option<&'static dyn DistributionRules> {
         Some(&Self)
     }
 }
 
-impl Distribution for Deb {
+impl DistributionRules for DebRules {
     /// Recognises Debian installer images and netboot trees, and the boot files of Ubuntu and of live systems.
-    fn installer(&self, place: &UrlPath<'_>) -> Option<InstallerFile> {
+    fn recognise_installer_file(&self, place: &UrlPath<'_>) -> Option<InstallerFile> {
         let (name, dirs) = (place.name.as_ref(), place.dirs().collect::<Vec<_>>());
         let is_root = || stem_before_suffix(name, ".squashfs").is_some();
         let is_kernel = || ["vmlinuz", "initrd"].iter().any(|kind| name.starts_with(kind));
@@ -93,12 +94,12 @@ impl Distribution for Deb {
     }
 
     /// Extracts the name and architecture from `NAME_VERSION_ARCH.deb`.
-    fn package_name<'f>(&self, _: &'f str, file: &'f str) -> Option<(&'f str, &'f str)> {
+    fn package_name_and_arch<'f>(&self, _: &'f str, file: &'f str) -> Option<(&'f str, &'f str)> {
         let (name, rest) = strip_package_extension(file)?.split_once('_')?;
         Some((name, rest.split_once('_')?.1))
     }
 
-    fn url_patterns(&self) -> &'static [&'static str] {
+    fn squid_url_patterns(&self) -> &'static [&'static str] {
         &[
             r"^[^?]*[^/?]\.(u?deb|ddeb)(\?|$)",
             r"^[^?]*/[^/?_]+_[0-9][^/?]*\.(dsc|diff\.gz)(\.asc)?(\?|$)",
@@ -115,7 +116,7 @@ impl Distribution for Deb {
         ]
     }
 
-    fn clients(&self) -> &'static [ClientTool] {
+    fn package_managers(&self) -> &'static [PackageManagerInfo] {
         &PACKAGE_MANAGERS
     }
 }
@@ -141,7 +142,7 @@ fn parse_by_hash_digest(algorithm: &str, name: &str) -> Option<Digest> {
 /// unrelated tarballs, so it matches only under a `pool` directory.
 fn is_source_package_file(place: &UrlPath<'_>) -> bool {
     let name = place.name.strip_suffix(".asc").unwrap_or(&place.name);
-    let Some((_, rest)) = name.split_once('_').filter(|(package, _)| is_alphanumeric_with(package, "+-.")) else {
+    let Some((_, rest)) = name.split_once('_').filter(|(package, _)| is_alphanumeric_or_any_of(package, "+-.")) else {
         return false;
     };
     if let Some(version) = stem_before_suffix(rest, ".dsc").or(stem_before_suffix(rest, ".diff.gz")) {
@@ -157,7 +158,7 @@ fn is_source_package_file(place: &UrlPath<'_>) -> bool {
         Some((version, "")) => is_debian_version(version),
         Some((version, component)) => {
             is_debian_version(version)
-                && component.strip_prefix('-').is_some_and(|component| is_alphanumeric_with(component, "-"))
+                && component.strip_prefix('-').is_some_and(|component| is_alphanumeric_or_any_of(component, "-"))
         }
         None => is_debian_version(stem) && place.dirs().any(|dir| dir == "pool"),
     }
@@ -165,7 +166,7 @@ fn is_source_package_file(place: &UrlPath<'_>) -> bool {
 
 /// Returns whether `text` is a version as defined in deb-version(7). File names do not include the epoch.
 fn is_debian_version(text: &str) -> bool {
-    text.starts_with(|c: char| c.is_ascii_digit()) && is_alphanumeric_with(text, ".+-~")
+    text.starts_with(|c: char| c.is_ascii_digit()) && is_alphanumeric_or_any_of(text, ".+-~")
 }
 
 /// Recognises repository metadata. `Release` files and package indexes match in any directory, because flat
@@ -184,7 +185,7 @@ fn is_repository_metadata(place: &UrlPath<'_>) -> bool {
         || match place.parent.as_ref() {
             "i18n" => name == "Index" || is_translation_index(stem),
             "dep11" => is_appstream_file(stem),
-            "cnf" => stem.strip_prefix("Commands-").is_some_and(|arch| is_alphanumeric_with(arch, "-")),
+            "cnf" => stem.strip_prefix("Commands-").is_some_and(|arch| is_alphanumeric_or_any_of(arch, "-")),
             _ => is_contents_index(stem) && place.dirs().any(|dir| dir == "dists"),
         }
 }
@@ -200,11 +201,11 @@ fn is_package_index(stem: &str) -> bool {
 }
 
 fn is_contents_index(stem: &str) -> bool {
-    stem.strip_prefix("Contents-").is_some_and(|arch| is_alphanumeric_with(arch, "-"))
+    stem.strip_prefix("Contents-").is_some_and(|arch| is_alphanumeric_or_any_of(arch, "-"))
 }
 
 fn is_translation_index(stem: &str) -> bool {
-    stem.strip_prefix("Translation-").is_some_and(|language| is_alphanumeric_with(language, "-_@"))
+    stem.strip_prefix("Translation-").is_some_and(|language| is_alphanumeric_or_any_of(language, "-_@"))
 }
 
 /// Recognises AppStream files such as `Components-amd64.yml`, `icons-64x64@2.tar` and `CID-Index-amd64.json`.
@@ -212,13 +213,13 @@ fn is_appstream_file(stem: &str) -> bool {
     let named = |first: &str, last: &str| {
         stem.strip_prefix(first)
             .and_then(|rest| stem_before_suffix(rest, last))
-            .is_some_and(|message| is_alphanumeric_with(message, "-@"))
+            .is_some_and(|message| is_alphanumeric_or_any_of(message, "-@"))
     };
     named("Components-", ".yml") || named("icons-", ".tar") || named("CID-Index-", ".json")
 }
 
 /// Recognises pdiff files such as `Index`, `2024-01-31-2013.12.gz` and `T-2024-01-31-2013.12-F-2024-01-25-0205.10.gz`.
 fn is_pdiff_file(name: &str) -> bool {
-    let dated = |stem: &str| stem.trim_start_matches("T-").starts_with("20") && is_alphanumeric_with(stem, "-.");
+    let dated = |stem: &str| stem.trim_start_matches("T-").starts_with("20") && is_alphanumeric_or_any_of(stem, "-.");
     name == "Index" || stem_before_suffix(name, ".gz").is_some_and(dated)
 }

@@ -4,11 +4,11 @@ use std::io::{self, BufRead, Read};
 
 use crate::content::{Algorithm, Digest};
 use crate::family::package::{
-    Package, Relations, VALUE_BYTES_MAX, check_value_length, invalid_data, normalise_safe_path,
+    INDEX_VALUE_BYTES_MAX, Package, UnparsedRelations, check_value_length, invalid_data_error, normalise_safe_path,
 };
 
 /// Maximum size of a field in a deb822 file such as `Packages`, including its continuation lines, in bytes.
-const FIELD_BYTES_MAX: usize = 4 * 1024 * 1024;
+const DEB822_FIELD_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// The fields that can hold a binary package's digest, in order of preference.
 const PACKAGE_DIGEST_FIELDS: [(&str, Algorithm); 4] = [
@@ -77,7 +77,7 @@ fn read_binary_package(
         arch: check_value_length(value("architecture"))?.to_owned(),
         size,
         digest: Some(digest),
-        relations: Relations {
+        relations: UnparsedRelations {
             provides: value("provides").to_owned(),
             needs: needs.join(", ").trim_matches([',', ' ']).to_owned(),
             recommends: value("recommends").to_owned(),
@@ -99,7 +99,9 @@ fn read_source_package(
             .zip(words.next())
             .and_then(|(digest, size)| Some((Digest::from_hex(*algorithm, digest)?, size.parse().ok()?)));
         let (Some((digest, size)), Some(name)) = (checksum, words.next()) else {
-            return Err(invalid_data(format!("the line {line:?} in Sources is not of the form DIGEST SIZE NAME")));
+            return Err(invalid_data_error(format!(
+                "the line {line:?} in Sources is not of the form DIGEST SIZE NAME"
+            )));
         };
         let Ok(path) = normalise_safe_path(check_value_length(&format!("{dir}/{name}"))?) else { continue };
         each(Package {
@@ -109,7 +111,7 @@ fn read_source_package(
             arch: "source".to_owned(),
             size,
             digest: Some(digest),
-            relations: Relations::default(),
+            relations: UnparsedRelations::default(),
         })?;
     }
     Ok(())
@@ -132,7 +134,7 @@ impl ParagraphFields<'_> {
 ///
 /// # Errors
 /// Fails if a line is neither a field nor a continuation, if a kept value is not UTF-8, or if a field exceeds
-/// `FIELD_BYTES_MAX`.
+/// `DEB822_FIELD_BYTES_MAX`.
 pub(super) fn for_each_paragraph(
     mut input: impl BufRead,
     wanted: &[&'static str],
@@ -144,10 +146,10 @@ pub(super) fn for_each_paragraph(
     let mut is_inside = false;
     loop {
         line.clear();
-        let read = input.by_ref().take(FIELD_BYTES_MAX as u64).read_until(b'\n', &mut line)?;
+        let read = input.by_ref().take(DEB822_FIELD_BYTES_MAX as u64).read_until(b'\n', &mut line)?;
         number += 1;
-        if read == FIELD_BYTES_MAX {
-            return Err(invalid_data(format!("line {number} of the metadata file is too long")));
+        if read == DEB822_FIELD_BYTES_MAX {
+            return Err(invalid_data_error(format!("line {number} of the metadata file is too long")));
         }
         let text = line.trim_ascii_end();
         if text.is_empty() && is_inside {
@@ -165,28 +167,33 @@ pub(super) fn for_each_paragraph(
                     if is_inside {
                         continue;
                     }
-                    return Err(invalid_data(format!(
-                        "line {number} is a continuation line without a preceding field"
+                    return Err(invalid_data_error(format!(
+                        "line {number} of the metadata file is a continuation line without a preceding field"
                     )));
                 };
-                if value.len() + rest.len() >= FIELD_BYTES_MAX {
-                    return Err(invalid_data(format!("the field at line {number} is too long")));
+                if value.len() + rest.len() >= DEB822_FIELD_BYTES_MAX {
+                    return Err(invalid_data_error(format!(
+                        "the field at line {number} of the metadata file is too long"
+                    )));
                 }
                 value.push('\n');
                 value.push_str(
-                    std::str::from_utf8(rest).map_err(|_| invalid_data(format!("line {number} is not UTF-8")))?,
+                    std::str::from_utf8(rest)
+                        .map_err(|_| invalid_data_error(format!("line {number} of the metadata file is not UTF-8")))?,
                 );
             }
             _ => {
-                let colon = text.iter().position(|b| *b == b':').filter(|colon| (1..VALUE_BYTES_MAX).contains(colon));
                 let colon =
-                    colon.ok_or_else(|| invalid_data(format!("line {number} is not of the form `Field: value`")))?;
+                    text.iter().position(|b| *b == b':').filter(|colon| (1..INDEX_VALUE_BYTES_MAX).contains(colon));
+                let colon = colon.ok_or_else(|| {
+                    invalid_data_error(format!("line {number} of the metadata file is not of the form `Field: value`"))
+                })?;
                 let (name, value) = (&text[..colon], text[colon + 1..].trim_ascii());
                 is_inside = true;
                 current = wanted.iter().position(|wanted| name.eq_ignore_ascii_case(wanted.as_bytes()));
                 if let Some(index) = current {
-                    let value =
-                        std::str::from_utf8(value).map_err(|_| invalid_data(format!("line {number} is not UTF-8")))?;
+                    let value = std::str::from_utf8(value)
+                        .map_err(|_| invalid_data_error(format!("line {number} of the metadata file is not UTF-8")))?;
                     fields.values[index] = Some(value.to_owned());
                 }
             }
@@ -207,13 +214,13 @@ mod tests {
         Ok(packages)
     }
 
-    const SHA: &str = "ed7002b439e9ac845f22357d822bac1444730fbdb6016d3ec9432297b9ec9f73";
+    const SAMPLE_SHA256_HEX: &str = "ed7002b439e9ac845f22357d822bac1444730fbdb6016d3ec9432297b9ec9f73";
 
     #[test]
     fn binary_stanzas_are_parsed_into_packages() {
         let text = format!(
             "Package: g++\r\nVersion: 4:12.2.0-3\nArchitecture: amd64\nDescription: a\n long\n .\n text\nDepends: x,\n y\nPre-Depends: dpkg (>= 1.15)\nProvides: c++-compiler\nRecommends: z\n\
-             Filename: pool/main/g/gcc/g++_12.2.0-3_amd64.deb\nSize: 1356\nMD5sum: {}\nSHA256: {SHA}\n\n\n\
+             Filename: pool/main/g/gcc/g++_12.2.0-3_amd64.deb\nSize: 1356\nMD5sum: {}\nSHA256: {SAMPLE_SHA256_HEX}\n\n\n\
              Package: no-digest\nFilename: pool/x.deb\nSize: 1\n\n\
              Package: flat\nVersion: 1\nFilename: ./flat_1.deb\nSize: 2\nSHA1: {}",
             "0".repeat(32),
@@ -224,12 +231,12 @@ mod tests {
         let first = &packages[0];
         assert_eq!((&*first.name, &*first.version, &*first.arch), ("g++", "4:12.2.0-3", "amd64"));
         assert_eq!(first.path, "pool/main/g/gcc/g++_12.2.0-3_amd64.deb");
-        assert_eq!((first.size, first.digest.as_ref().unwrap().hex()), (1356, SHA.to_owned()));
+        assert_eq!((first.size, first.digest.as_ref().unwrap().hex()), (1356, SAMPLE_SHA256_HEX.to_owned()));
         assert_eq!(
             (&*packages[1].path, packages[1].digest.as_ref().unwrap().algorithm()),
             ("flat_1.deb", Algorithm::Sha1)
         );
-        let Relations { provides, needs, recommends } = &first.relations;
+        let UnparsedRelations { provides, needs, recommends } = &first.relations;
         assert_eq!((&**provides, &**needs, &**recommends), ("c++-compiler", "dpkg (>= 1.15), x,\ny", "z"));
     }
 
@@ -237,7 +244,7 @@ mod tests {
     fn source_stanza_lists_each_of_its_files() {
         let text = format!(
             "Package: hello\nBinary: hello\nVersion: 2.10-3\nDirectory: pool/main/h/hello\nFiles:\n {md5} 10 hello_2.10-3.dsc\n\
-             Checksums-Sha256:\n {SHA} 10 hello_2.10-3.dsc\n {SHA} 725 hello_2.10.orig.tar.gz\n",
+             Checksums-Sha256:\n {SAMPLE_SHA256_HEX} 10 hello_2.10-3.dsc\n {SAMPLE_SHA256_HEX} 725 hello_2.10.orig.tar.gz\n",
             md5 = "0".repeat(32)
         );
         let files = parse_packages(&text).unwrap();
@@ -251,9 +258,12 @@ mod tests {
 
     #[test]
     fn invalid_entry_is_skipped_and_other_packages_are_kept() {
-        let without = format!("Filename: x.deb\nSHA256: {SHA}\n\nFilename: y.deb\nSize: -1\nSHA256: {SHA}\n\n");
+        let without = format!(
+            "Filename: x.deb\nSHA256: {SAMPLE_SHA256_HEX}\n\nFilename: y.deb\nSize: -1\nSHA256: {SAMPLE_SHA256_HEX}\n\n"
+        );
         let paths = ["../../etc/passwd", "./a.deb", "pool//b.deb", "c/./d.deb", "a/../../e.deb", "./"];
-        let text: String = paths.iter().map(|path| format!("Filename: {path}\nSize: 1\nSHA256: {SHA}\n\n")).collect();
+        let text: String =
+            paths.iter().map(|path| format!("Filename: {path}\nSize: 1\nSHA256: {SAMPLE_SHA256_HEX}\n\n")).collect();
         let packages = parse_packages(&(without + &text)).unwrap();
         let paths: Vec<_> = packages.iter().map(|package| &*package.path).collect();
         assert_eq!(paths, ["a.deb", "pool/b.deb", "c/d.deb"]);
@@ -265,7 +275,7 @@ mod tests {
             "no field\n".to_owned(),
             " continues nothing\n".to_owned(),
             ": no name\n".to_owned(),
-            format!("Package: {}\nFilename: {}\nSize: 1\nSHA256: {SHA}\n", "a", "b".repeat(5000)),
+            format!("Package: {}\nFilename: {}\nSize: 1\nSHA256: {SAMPLE_SHA256_HEX}\n", "a", "b".repeat(5000)),
         ] {
             assert!(parse_packages(&text).is_err(), "{text:.60}");
         }

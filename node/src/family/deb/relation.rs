@@ -1,19 +1,19 @@
 //! Parses Debian package relationships such as `a (>= 1), b:any | c` (deb-control(5)).
 
-use crate::family::relation::{Comparison, Dependency, Relation};
+use crate::family::relation::{Dependency, Requirement, VersionOperator};
 
 pub(super) fn parse_dependencies(text: &str) -> Vec<Dependency<'_>> {
-    let need = |text| -> Vec<Relation<'_>> { str::split(text, '|').filter_map(parse_relation).collect() };
+    let need = |text| -> Vec<Requirement<'_>> { str::split(text, '|').filter_map(parse_relation).collect() };
     let needs = text.split(',').map(|text| Dependency { any_of: need(text), is_optional: false });
     needs.filter(|need| !need.any_of.is_empty()).collect()
 }
 
-pub(super) fn parse_provides(text: &str) -> Vec<Relation<'_>> {
+pub(super) fn parse_provides(text: &str) -> Vec<Requirement<'_>> {
     text.split(',').filter_map(parse_relation).collect()
 }
 
 /// Parses `NAME`, `NAME:any` or `NAME (OP VERSION)`.
-fn parse_relation(text: &str) -> Option<Relation<'_>> {
+fn parse_relation(text: &str) -> Option<Requirement<'_>> {
     let (name, bound) = match text.split_once('(') {
         Some((name, bound)) => (name, bound.split(')').next()),
         None => (text, None),
@@ -24,11 +24,11 @@ fn parse_relation(text: &str) -> Option<Relation<'_>> {
         let at = bound.find(|c| !matches!(c, '<' | '=' | '>')).unwrap_or(bound.len());
         // `<` and `>` are obsolete spellings of `<=` and `>=` (deb-control(5)).
         let comparison = match &bound[..at] {
-            "<" => Comparison::AtMost,
-            ">" => Comparison::AtLeast,
-            sign => Comparison::parse(sign)?,
+            "<" => VersionOperator::AtMost,
+            ">" => VersionOperator::AtLeast,
+            sign => VersionOperator::parse(sign)?,
         };
         Some((comparison, bound[at..].trim()))
     });
-    (!name.is_empty()).then(|| Relation { name, bounds: bounds.into_iter().collect() })
+    (!name.is_empty()).then(|| Requirement { name, bounds: bounds.into_iter().collect() })
 }

@@ -4,20 +4,20 @@ use std::io;
 
 use super::packages::for_each_paragraph;
 use crate::content::{Algorithm, Digest};
-use crate::family::listing::{Listing, signed_text};
-use crate::family::package::{ExpectedChecksum, invalid_data, normalise_path};
+use crate::family::listing::{MetadataListing, strip_inline_signature};
+use crate::family::package::{ExpectedChecksum, invalid_data_error, normalise_path};
 
-pub(super) fn parse_release(bytes: &[u8]) -> io::Result<Listing> {
+pub(super) fn parse_release(bytes: &[u8]) -> io::Result<MetadataListing> {
     const DIGEST_FIELDS: [(&str, Algorithm); 4] = [
         ("sha256", Algorithm::Sha256),
         ("sha512", Algorithm::Sha512),
         ("sha1", Algorithm::Sha1),
         ("md5sum", Algorithm::Md5),
     ];
-    let mut listing = Listing::default();
+    let mut listing = MetadataListing::default();
     let mut seen = 0;
     for_each_paragraph(
-        signed_text(bytes)?,
+        strip_inline_signature(bytes)?,
         &["date", "acquire-by-hash", "sha256", "sha512", "sha1", "md5sum"],
         |fields| {
             seen += 1;
@@ -32,7 +32,9 @@ pub(super) fn parse_release(bytes: &[u8]) -> io::Result<Listing> {
                     Some(ExpectedChecksum { digest: Digest::from_hex(by, digest)?, size: Some(size.parse().ok()?) })
                 });
                 let (Some(checksum), Some(path)) = (checksum, words.next()) else {
-                    return Err(invalid_data(format!("the line {line:?} in Release is not DIGEST SIZE PATH")));
+                    return Err(invalid_data_error(format!(
+                        "the line {line:?} in Release is not of the form DIGEST SIZE PATH"
+                    )));
                 };
                 // Skip the installer's `SHA256SUMS`, which clients request without reading `Release` first. Also skip
                 // an entry in which `Release` lists itself. `apt-ftparchive release . > Release` creates such an entry,
@@ -44,8 +46,8 @@ pub(super) fn parse_release(bytes: &[u8]) -> io::Result<Listing> {
                 let is_list = is_package_index(&path);
                 listing.add_file(path, checksum, is_list)?;
             }
-            // Clients can request a package index by any of its digests, so also record its digests in the less
-            // preferred algorithms.
+            // Clients can request a package index by any of its digests, so also record the digests that `Release`
+            // lists for the index under the other hash algorithms.
             for (name, by) in DIGEST_FIELDS.iter().filter(|(_, other)| *other != by) {
                 for line in fields.get(name).unwrap_or_default().lines() {
                     let words: Vec<&str> = line.split_ascii_whitespace().collect();
@@ -63,7 +65,7 @@ pub(super) fn parse_release(bytes: &[u8]) -> io::Result<Listing> {
     )?;
     match (seen, listing.files.is_empty()) {
         (1, false) => Ok(listing),
-        _ => Err(invalid_data("not a valid Release file")),
+        _ => Err(invalid_data_error("not a valid Release file")),
     }
 }
 

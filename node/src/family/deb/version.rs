@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use crate::family::version::{EpochVersionRelease, Number, take_while};
+use crate::family::version::{EpochVersionRelease, VersionNumber, take_prefix_while};
 
 /// Compares two versions. A missing revision is treated as `0`.
 pub(super) fn compare(a: &str, b: &str) -> Ordering {
@@ -27,11 +27,11 @@ fn compare_version_part(mut a: &[u8], mut b: &[u8]) -> Ordering {
     }
     while !(a.is_empty() && b.is_empty()) {
         let is_word = |b: &u8| !b.is_ascii_digit();
-        let order =
-            character_sort_keys(take_while(&mut a, is_word)).cmp(character_sort_keys(take_while(&mut b, is_word)));
+        let order = character_sort_keys(take_prefix_while(&mut a, is_word))
+            .cmp(character_sort_keys(take_prefix_while(&mut b, is_word)));
         let order = order.then_with(|| {
-            Number::from_digits(take_while(&mut a, u8::is_ascii_digit))
-                .cmp(&Number::from_digits(take_while(&mut b, u8::is_ascii_digit)))
+            VersionNumber::from_digits(take_prefix_while(&mut a, u8::is_ascii_digit))
+                .cmp(&VersionNumber::from_digits(take_prefix_while(&mut b, u8::is_ascii_digit)))
         });
         if order.is_ne() {
             return order;
@@ -43,11 +43,11 @@ fn compare_version_part(mut a: &[u8], mut b: &[u8]) -> Ordering {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::family::version::tests::assert_ascending;
+    use crate::family::version::tests::assert_versions_ascending;
 
     #[test]
     fn versions_sort_in_dpkg_order() {
-        assert_ascending(
+        assert_versions_ascending(
             compare,
             &[
                 &["0~~"],
@@ -78,6 +78,6 @@ mod tests {
             ],
         );
         // Letters sort before `+` and `.`, unlike in ASCII order.
-        assert_ascending(compare, &[&["1.2~"], &["1.2"], &["1.2Z+"], &["1.2a"], &["1.2+"], &["1.2."]]);
+        assert_versions_ascending(compare, &[&["1.2~"], &["1.2"], &["1.2Z+"], &["1.2a"], &["1.2+"], &["1.2."]]);
     }
 }

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::io;
 
 use crate::content::{Digest, Url};
-use crate::family::package::{invalid_data, normalise_safe_path, parse_algorithm};
-use crate::family::{ExpectedChecksum, classify};
+use crate::family::package::{invalid_data_error, normalise_safe_path, parse_digest_algorithm};
+use crate::family::{ExpectedChecksum, classify_url};
 
 /// Expected checksums, keyed by path relative to the directory of the checksum file.
 type FileDigests = BTreeMap<String, ExpectedChecksum>;
@@ -24,7 +24,7 @@ pub(crate) fn parse_treeinfo(text: &str) -> io::Result<FileDigests> {
         } else if section == Some("checksums") {
             let value = line.split_once('=').and_then(|(path, value)| {
                 let (by, hex) = value.trim().split_once(':')?;
-                Some((path.trim(), Digest::from_hex(parse_algorithm(by)?, hex)?))
+                Some((path.trim(), Digest::from_hex(parse_digest_algorithm(by)?, hex)?))
             });
             let (path, digest) = value.ok_or_else(|| invalid_line_error(line))?;
             add_file_digest(&mut files, path, digest)?;
@@ -61,15 +61,15 @@ fn parse_gnu_line(line: &str) -> Option<(Digest, &str)> {
 fn parse_bsd_line(line: &str) -> Option<(Digest, &str)> {
     let (by, rest) = line.split_once(" (")?;
     let (name, hex) = rest.rsplit_once(") = ")?;
-    Some((Digest::from_hex(parse_algorithm(&by.to_ascii_lowercase())?, hex)?, name))
+    Some((Digest::from_hex(parse_digest_algorithm(&by.to_ascii_lowercase())?, hex)?, name))
 }
 
 fn add_file_digest(files: &mut FileDigests, path: &str, digest: Digest) -> io::Result<()> {
     let path = normalise_safe_path(path)?;
-    let named = Url::parse(&format!("http://list.invalid/{path}")).map(|url| classify(&url));
+    let named = Url::parse(&format!("http://list.invalid/{path}")).map(|url| classify_url(&url));
     let is_anothers = named.is_ok_and(|named| named.class.is_repository_content() && !named.is_installer);
-    // A file can be listed with several digests. Keep the first digest that has a strong algorithm.
-    let is_known = files.get(&path).is_some_and(|known| known.digest.content_key().is_some());
+    // A file can be listed with several digests. Keep the first digest whose algorithm is stronger than MD5 and SHA-1.
+    let is_known = files.get(&path).is_some_and(|known| known.digest.content_cache_key().is_some());
     if !is_anothers && !is_known {
         files.insert(path, ExpectedChecksum { digest, size: None });
     }
@@ -77,54 +77,62 @@ fn add_file_digest(files: &mut FileDigests, path: &str, digest: Digest) -> io::R
 }
 
 fn invalid_line_error(line: &str) -> io::Error {
-    invalid_data(format!("invalid line in the checksum file: {:?}", line.chars().take(80).collect::<String>()))
+    invalid_data_error(format!("invalid line in the checksum file: {:?}", line.chars().take(80).collect::<String>()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const SHA: &str = "ed7002b439e9ac845f22357d822bac1444730fbdb6016d3ec9432297b9ec9f73";
+    const SAMPLE_SHA256_HEX: &str = "ed7002b439e9ac845f22357d822bac1444730fbdb6016d3ec9432297b9ec9f73";
 
     /// Returns each listed path with its digest algorithm, or `None` if parsing failed.
-    fn listed_digests(files: io::Result<FileDigests>) -> Option<Vec<(String, &'static str)>> {
+    fn paths_with_algorithms(files: io::Result<FileDigests>) -> Option<Vec<(String, &'static str)>> {
         let names = files.ok()?.into_iter().map(|(path, checksum)| (path, checksum.digest.algorithm().name()));
         Some(names.collect())
     }
 
     #[test]
     fn gnu_and_bsd_checksum_files_are_parsed() {
-        let (sha512, sha1) = ([SHA, SHA].concat(), &SHA[..40]);
+        let (sha512, sha1) = ([SAMPLE_SHA256_HEX, SAMPLE_SHA256_HEX].concat(), &SAMPLE_SHA256_HEX[..40]);
         for (text, expected) in [
-            (format!("{SHA}  a.iso\n{SHA} *b c.iso\n"), vec![("a.iso", "sha256"), ("b c.iso", "sha256")]),
             (
-                format!("{SHA}  ./netboot/debian-installer/amd64/linux\n"),
+                format!("{SAMPLE_SHA256_HEX}  a.iso\n{SAMPLE_SHA256_HEX} *b c.iso\n"),
+                vec![("a.iso", "sha256"), ("b c.iso", "sha256")],
+            ),
+            (
+                format!("{SAMPLE_SHA256_HEX}  ./netboot/debian-installer/amd64/linux\n"),
                 vec![("netboot/debian-installer/amd64/linux", "sha256")],
             ),
-            (format!("# a.iso: 3662544896 bytes\nSHA256 (a (1).iso) = {SHA}\n"), vec![("a (1).iso", "sha256")]),
-            (format!("SHA512 (a) = {sha512}\n\n{sha512}  b"), vec![("a", "sha512"), ("b", "sha512")]),
-            (format!("{sha1}  a\n{SHA}  a\n{sha512}  a\n"), vec![("a", "sha256")]),
             (
-                format!("{SHA}  Packages.gz\n{SHA}  x/repodata/repomd.xml\n{SHA}  a_1_amd64.deb\n{SHA}  a"),
+                format!("# a.iso: 3662544896 bytes\nSHA256 (a (1).iso) = {SAMPLE_SHA256_HEX}\n"),
+                vec![("a (1).iso", "sha256")],
+            ),
+            (format!("SHA512 (a) = {sha512}\n\n{sha512}  b"), vec![("a", "sha512"), ("b", "sha512")]),
+            (format!("{sha1}  a\n{SAMPLE_SHA256_HEX}  a\n{sha512}  a\n"), vec![("a", "sha256")]),
+            (
+                format!(
+                    "{SAMPLE_SHA256_HEX}  Packages.gz\n{SAMPLE_SHA256_HEX}  x/repodata/repomd.xml\n{SAMPLE_SHA256_HEX}  a_1_amd64.deb\n{SAMPLE_SHA256_HEX}  a"
+                ),
                 vec![("a", "sha256")],
             ),
             (String::new(), vec![]),
         ] {
             let expected = expected.into_iter().map(|(path, by)| (path.to_owned(), by)).collect();
-            assert_eq!(listed_digests(parse_checksum_file(&text)), Some(expected), "{text}");
+            assert_eq!(paths_with_algorithms(parse_checksum_file(&text)), Some(expected), "{text}");
         }
     }
 
     #[test]
     fn treeinfo_provides_checksums_for_installer_files_only() {
         let text = format!(
-            "[checksums]\nimages/boot.iso = sha256:{SHA}\nimages/pxeboot/vmlinuz=sha256:{SHA}\nrepodata/repomd.xml = sha256:{SHA}\n\n\
+            "[checksums]\nimages/boot.iso = sha256:{SAMPLE_SHA256_HEX}\nimages/pxeboot/vmlinuz=sha256:{SAMPLE_SHA256_HEX}\nrepodata/repomd.xml = sha256:{SAMPLE_SHA256_HEX}\n\n\
              [general]\n; WARNING.0 = old\narch = x86_64\n\n[images-xen]\nkernel = images/pxeboot/vmlinuz\n"
         );
         let expected = ["images/boot.iso", "images/pxeboot/vmlinuz"].map(|path| (path.to_owned(), "sha256"));
-        assert_eq!(listed_digests(parse_treeinfo(&text)), Some(expected.to_vec()));
+        assert_eq!(paths_with_algorithms(parse_treeinfo(&text)), Some(expected.to_vec()));
         assert_eq!(
-            listed_digests(parse_treeinfo("[general]\narch = x86_64\n")),
+            paths_with_algorithms(parse_treeinfo("[general]\narch = x86_64\n")),
             Some(vec![]),
             "old .treeinfo files have no checksums"
         );
@@ -132,24 +140,25 @@ mod tests {
 
     #[test]
     fn malformed_checksum_file_is_rejected() {
-        let (gnu, ini) = (format!("{SHA}  a.iso\n"), format!("[checksums]\na.iso = sha256:{SHA}\n"));
+        let (gnu, ini) =
+            (format!("{SAMPLE_SHA256_HEX}  a.iso\n"), format!("[checksums]\na.iso = sha256:{SAMPLE_SHA256_HEX}\n"));
         let broken = |text: &str| {
             [
                 format!("\u{feff}{text}"),
                 text.replace('\n', "\r\n"),
-                text.replace(SHA, &SHA[1..]),
+                text.replace(SAMPLE_SHA256_HEX, &SAMPLE_SHA256_HEX[1..]),
                 text.replace("a.iso", "../a.iso"),
             ]
         };
         for text in broken(&gnu) {
-            assert_eq!(listed_digests(parse_checksum_file(&text)), None, "{text:?}");
+            assert_eq!(paths_with_algorithms(parse_checksum_file(&text)), None, "{text:?}");
         }
         for text in broken(&ini) {
-            assert_eq!(listed_digests(parse_treeinfo(&text)), None, "{text:?}");
+            assert_eq!(paths_with_algorithms(parse_treeinfo(&text)), None, "{text:?}");
         }
-        for text in ["<html>\n", "404 not found", SHA, "\0\0"] {
+        for text in ["<html>\n", "404 not found", SAMPLE_SHA256_HEX, "\0\0"] {
             assert_eq!(
-                (listed_digests(parse_checksum_file(text)), listed_digests(parse_treeinfo(text))),
+                (paths_with_algorithms(parse_checksum_file(text)), paths_with_algorithms(parse_treeinfo(text))),
                 (None, None),
                 "{text:?}"
             );

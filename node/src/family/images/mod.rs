@@ -1,5 +1,5 @@
-//! Recognises images from any distribution, such as installation ISOs, live systems and cloud images, and their
-//! checksum files.
+//! Recognises operating system images from any distribution, such as installation ISOs, live systems and cloud images,
+//! and their checksum files.
 
 pub(crate) mod digests;
 
@@ -56,7 +56,7 @@ pub(super) fn is_checksum_file(place: &UrlPath<'_>) -> bool {
 pub(super) fn is_image_or_checksum_signature(place: &UrlPath<'_>) -> bool {
     let endings = [".asc", ".gpg", ".sig", ".sign"];
     let Some(signed) = endings.iter().find_map(|ending| stem_before_suffix(&place.name, ending)) else { return false };
-    is_distribution_image(signed) || is_checksum_file(&place.sibling(signed))
+    is_distribution_image(signed) || is_checksum_file(&place.with_file_name(signed))
 }
 
 pub(super) fn classify_installer_file(place: &UrlPath<'_>) -> Option<InstallerFile> {

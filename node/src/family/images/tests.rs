@@ -1,8 +1,8 @@
 use crate::content::Url;
-use crate::family::{Class, Family, checksum_file_url, classify, is_checksum_file};
+use crate::family::{ContentClass, Family, checksum_file_url, classify_url, is_checksum_file};
 use Family::*;
 
-fn url(path: &str) -> Url {
+fn url_with_path(path: &str) -> Url {
     Url::parse(&format!("http://example.org{path}")).unwrap()
 }
 
@@ -107,7 +107,7 @@ const CHECKSUM_FILE_PATHS: &[&str] = &[
     "/archlinux/iso/latest/arch/x86_64/airootfs.sha512",
 ];
 
-const OTHER_METADATA_PATHS: &[&str] = &[
+const SIGNATURE_AND_TREE_METADATA_PATHS: &[&str] = &[
     "/os/.treeinfo",
     "/os/treeinfo",
     "/oss/media.1/products",
@@ -120,7 +120,7 @@ const OTHER_METADATA_PATHS: &[&str] = &[
 ];
 
 /// Paths that resemble installer files but must be classified as other content.
-const UNRELATED_PATHS: &[&str] = &[
+const INSTALLER_LOOKALIKE_PATHS: &[&str] = &[
     "/photos/x.img",
     "/images/photo.img",
     "/images/x.iso",
@@ -183,31 +183,41 @@ const UNRELATED_PATHS: &[&str] = &[
 #[test]
 fn installer_files_are_recognised_with_their_checksum_file() {
     for (path, family, list) in INSTALLER_PATHS {
-        let got = classify(&url(path));
+        let got = classify_url(&url_with_path(path));
         assert_eq!(
             (got.class, got.family, got.is_installer, got.digest),
-            (Class::Package, *family, true, None),
+            (ContentClass::Package, *family, true, None),
             "{path}"
         );
-        assert_eq!(checksum_file_url(&url(path)), list.map(url), "{path}");
+        assert_eq!(checksum_file_url(&url_with_path(path)), list.map(url_with_path), "{path}");
     }
 }
 
 #[test]
 fn checksum_files_and_signatures_are_mutable_metadata() {
-    for (path, is_list) in
-        CHECKSUM_FILE_PATHS.iter().map(|path| (path, true)).chain(OTHER_METADATA_PATHS.iter().map(|path| (path, false)))
+    for (path, is_list) in CHECKSUM_FILE_PATHS
+        .iter()
+        .map(|path| (path, true))
+        .chain(SIGNATURE_AND_TREE_METADATA_PATHS.iter().map(|path| (path, false)))
     {
-        let got = classify(&url(path));
-        assert_eq!((got.class, got.is_installer), (Class::MutableMetadata, false), "{path}");
-        assert_eq!((is_checksum_file(&url(path)), checksum_file_url(&url(path))), (is_list, None), "{path}");
+        let got = classify_url(&url_with_path(path));
+        assert_eq!((got.class, got.is_installer), (ContentClass::MutableMetadata, false), "{path}");
+        assert_eq!(
+            (is_checksum_file(&url_with_path(path)), checksum_file_url(&url_with_path(path))),
+            (is_list, None),
+            "{path}"
+        );
     }
 }
 
 #[test]
 fn lookalike_paths_are_not_installer_files() {
-    for path in UNRELATED_PATHS {
-        assert_eq!(classify(&url(path)).class, Class::Other, "{path}");
-        assert_eq!((is_checksum_file(&url(path)), checksum_file_url(&url(path))), (false, None), "{path}");
+    for path in INSTALLER_LOOKALIKE_PATHS {
+        assert_eq!(classify_url(&url_with_path(path)).class, ContentClass::Other, "{path}");
+        assert_eq!(
+            (is_checksum_file(&url_with_path(path)), checksum_file_url(&url_with_path(path))),
+            (false, None),
+            "{path}"
+        );
     }
 }

@@ -6,26 +6,26 @@ use imirror_common::layout::{is_delta_part_number, is_ostree_delta_part, ostree_
 
 use super::classify::PathClassification;
 use super::url_path::UrlPath;
-use super::{Class, Distribution, FamilyRules, MagicNumber};
+use super::{ContentClass, DistributionRules, FamilyRules, MagicNumber};
 use crate::content::Algorithm;
 
 #[derive(Debug)]
-pub(super) struct Ostree;
+pub(super) struct OstreeRules;
 
-impl FamilyRules for Ostree {
+impl FamilyRules for OstreeRules {
     fn classify(&self, place: &UrlPath<'_>) -> PathClassification {
-        if place.parameters().next().is_some() {
+        if place.query_parameters().next().is_some() {
             return None;
         }
         if let Some(digest) = ostree_object_digest(&[&place.grandparent, &place.parent], &place.name) {
             let is_file = digest.algorithm() == Algorithm::OstreeFile;
-            return Some((if is_file { Class::Package } else { Class::ImmutableMetadata }, Some(digest)));
+            return Some((if is_file { ContentClass::Package } else { ContentClass::ImmutableMetadata }, Some(digest)));
         }
         // Check the file name before the directories, because this code runs for every URL and the name check is
         // cheaper.
         let is_part =
             is_delta_part_number(&place.name) && is_ostree_delta_part(&place.dirs().collect::<Vec<_>>(), &place.name);
-        is_part.then_some((Class::Package, None))
+        is_part.then_some((ContentClass::Package, None))
     }
 
     fn has_reliable_digests_in_names(&self) -> bool {
@@ -33,7 +33,7 @@ impl FamilyRules for Ostree {
     }
 
     /// Returns `Some(false)` for a part of a static delta, whose file name is only a number and contains no version.
-    fn has_version(&self, file: &str) -> Option<bool> {
+    fn file_name_has_version(&self, file: &str) -> Option<bool> {
         is_delta_part_number(file).then_some(false)
     }
 
@@ -41,13 +41,13 @@ impl FamilyRules for Ostree {
         &[]
     }
 
-    fn distribution(&self) -> Option<&'static dyn Distribution> {
+    fn distribution_rules(&self) -> Option<&'static dyn DistributionRules> {
         None
     }
 }
 
-/// Returns whether the `User-Agent` value belongs to libostree, which tries its other servers only after a request is
-/// refused.
+/// Returns whether the `User-Agent` value belongs to libostree, which switches to its next mirror only after a request
+/// has been refused, and therefore needs a quick error response when upstream is down.
 pub fn is_libostree(agent: &[u8]) -> bool {
     agent.starts_with(b"libostree/")
 }
@@ -56,23 +56,26 @@ pub fn is_libostree(agent: &[u8]) -> bool {
 mod tests {
     use super::*;
     use crate::content::Url;
-    use crate::family::{Family, classify};
+    use crate::family::{Family, classify_url};
 
     #[test]
     fn only_objects_and_delta_parts_are_cacheable() {
         let rest = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcd";
         let classified = |path: &str| {
             let url = Url::parse(&format!("https://example.org/repo/{}", path.replace("REST", rest))).unwrap();
-            let classified = classify(&url);
+            let classified = classify_url(&url);
             assert_eq!(classified.family, classified.class.is_repository_content().then_some(Family::Ostree), "{path}");
             (classified.class, classified.digest.map(|digest| digest.to_string()))
         };
         let named = |algorithm: &str| Some(format!("{algorithm}:ef{rest}"));
-        assert_eq!(classified("objects/ef/REST.filez"), (Class::Package, named("ostree-file")));
+        assert_eq!(classified("objects/ef/REST.filez"), (ContentClass::Package, named("ostree-file")));
         for kind in ["commit", "dirtree", "dirmeta"] {
-            assert_eq!(classified(&format!("objects/ef/REST.{kind}")), (Class::ImmutableMetadata, named("sha256")));
+            assert_eq!(
+                classified(&format!("objects/ef/REST.{kind}")),
+                (ContentClass::ImmutableMetadata, named("sha256"))
+            );
         }
-        assert_eq!(classified("deltas/Ab/c_d-eF/12"), (Class::Package, None));
+        assert_eq!(classified("deltas/Ab/c_d-eF/12"), (ContentClass::Package, None));
         for other in [
             "summary",
             "summary.idx.sig",
@@ -88,7 +91,7 @@ mod tests {
             "deltas/1/2",
             "delta-indexes/Ab/cd.index",
         ] {
-            assert_eq!(classified(other), (Class::Other, None), "{other}");
+            assert_eq!(classified(other), (ContentClass::Other, None), "{other}");
         }
     }
 }

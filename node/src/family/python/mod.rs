@@ -1,14 +1,14 @@
 //! Python packages. Wheels are recognised by their file names. Source archives are recognised only in PyPI's directory
 //! layout.
 
-use imirror_common::layout::python_file_digest;
+use imirror_common::layout::digest_in_pypi_path;
 
 use super::classify::{PathClassification, stem_before_suffix};
 use super::url_path::UrlPath;
-use super::{Class, Distribution, FamilyRules, MagicNumber};
+use super::{ContentClass, DistributionRules, FamilyRules, MagicNumber};
 
 #[derive(Debug)]
-pub(super) struct Python;
+pub(super) struct PythonRules;
 
 /// The file extensions of Python distribution files.
 const DISTRIBUTION_FILE_EXTENSIONS: [&str; 6] = [".whl", ".tar.gz", ".zip", ".tar.bz2", ".egg", ".tgz"];
@@ -16,22 +16,22 @@ const DISTRIBUTION_FILE_EXTENSIONS: [&str; 6] = [".whl", ".tar.gz", ".zip", ".ta
 /// The suffix of the file next to a wheel from which installers read its dependencies.
 const WHEEL_METADATA_SUFFIX: &str = ".metadata";
 
-impl FamilyRules for Python {
+impl FamilyRules for PythonRules {
     fn classify(&self, place: &UrlPath<'_>) -> PathClassification {
         let name = &*place.name;
         let (file, is_metadata) =
             stem_before_suffix(name, WHEEL_METADATA_SUFFIX).map_or((name, false), |file| (file, true));
         let is_distributed =
             DISTRIBUTION_FILE_EXTENSIONS.iter().any(|ending| stem_before_suffix(file, ending).is_some());
-        if !is_distributed || place.parameters().next().is_some() {
+        if !is_distributed || place.query_parameters().next().is_some() {
             return None;
         }
-        match (python_file_digest(&place.dirs().collect::<Vec<_>>()), is_metadata) {
-            (Some(digest), false) => Some((Class::Package, Some(digest))),
-            (Some(_), true) => Some((Class::ImmutableMetadata, None)),
+        match (digest_in_pypi_path(&place.dirs().collect::<Vec<_>>()), is_metadata) {
+            (Some(digest), false) => Some((ContentClass::Package, Some(digest))),
+            (Some(_), true) => Some((ContentClass::ImmutableMetadata, None)),
             (None, _) if !is_wheel(file) => None,
-            (None, false) => Some((Class::Package, None)),
-            (None, true) => Some((Class::MutableMetadata, None)),
+            (None, false) => Some((ContentClass::Package, None)),
+            (None, true) => Some((ContentClass::MutableMetadata, None)),
         }
     }
 
@@ -39,7 +39,7 @@ impl FamilyRules for Python {
         true
     }
 
-    fn has_version(&self, file: &str) -> Option<bool> {
+    fn file_name_has_version(&self, file: &str) -> Option<bool> {
         is_wheel(file).then_some(true)
     }
 
@@ -47,12 +47,13 @@ impl FamilyRules for Python {
         &[(&[".whl"], &[b"PK"])]
     }
 
-    fn distribution(&self) -> Option<&'static dyn Distribution> {
+    fn distribution_rules(&self) -> Option<&'static dyn DistributionRules> {
         None
     }
 }
 
-/// Returns the project that the decoded `path` of an index page, a wheel or a source archive belongs to.
+/// Returns the name of the Python project that an index page, a wheel or a source archive belongs to. `path` must be
+/// percent-decoded.
 pub(super) fn project_name(path: &str) -> Option<&str> {
     let mut segments = path.strip_suffix(WHEEL_METADATA_SUFFIX).unwrap_or(path).rsplit('/');
     let last_segments: [&str; 5] = std::array::from_fn(|_| segments.next().unwrap_or_default());
@@ -77,27 +78,27 @@ fn is_wheel(file: &str) -> bool {
 mod tests {
     use super::*;
     use crate::content::Url;
-    use crate::family::{Family, classify};
+    use crate::family::{Family, classify_url};
 
     #[test]
     fn wheels_and_digest_addressed_files_are_recognised() {
         let rest = "cda7".repeat(15);
         let classified = |path: &str| {
             let url = Url::parse(&format!("https://example.org/{}", path.replace("REST", &rest))).unwrap();
-            let classified = classify(&url);
+            let classified = classify_url(&url);
             let digest = classified.digest.map(|digest| digest.to_string());
             (classified.class, classified.family == Some(Family::Python), digest)
         };
         let digest = Some(format!("blake2b-256:45c6{rest}"));
         let place = "packages/45/c6/REST";
         for file in ["a-1.0-py3-none-any.whl", "a-1.0.tar.gz", "a-1.0.zip"] {
-            assert_eq!(classified(&format!("{place}/{file}")), (Class::Package, true, digest.clone()), "{file}");
+            assert_eq!(classified(&format!("{place}/{file}")), (ContentClass::Package, true, digest.clone()), "{file}");
         }
         let metadata = "a-1.0-py3-none-any.whl.metadata";
-        assert_eq!(classified(&format!("{place}/{metadata}")), (Class::ImmutableMetadata, true, None));
-        assert_eq!(classified(&format!("whl/{metadata}")), (Class::MutableMetadata, true, None));
+        assert_eq!(classified(&format!("{place}/{metadata}")), (ContentClass::ImmutableMetadata, true, None));
+        assert_eq!(classified(&format!("whl/{metadata}")), (ContentClass::MutableMetadata, true, None));
         let wheel = "whl/cpu/torch-2.9.0%2Bcpu-1-cp312-cp312-manylinux_2_28_x86_64.whl";
-        assert_eq!(classified(wheel), (Class::Package, true, None));
+        assert_eq!(classified(wheel), (ContentClass::Package, true, None));
         for other in [
             "a-1.0.tar.gz",
             "a.whl",
@@ -108,7 +109,7 @@ mod tests {
             &format!("{place}/a-1.0.tar.gz.asc"),
             &format!("{place}/"),
         ] {
-            assert_eq!(classified(other), (Class::Other, false, None), "{other}");
+            assert_eq!(classified(other), (ContentClass::Other, false, None), "{other}");
         }
     }
 }

@@ -3,13 +3,13 @@
 use std::cmp::Ordering;
 use std::io::{self, BufRead};
 
-use super::{Rpm, primary, relation, repomd, version};
-use crate::family::listing::{Listing, RepositoryDirs, find_release_number};
-use crate::family::relation::{Comparison, Dependency, Relation};
+use super::{RpmRules, primary, relation, repomd, version};
+use crate::family::listing::{MetadataListing, RepositoryDirs, find_release_number};
+use crate::family::relation::{Dependency, Requirement, VersionOperator};
 use crate::family::{MetadataFormat, Package, SignatureLocation};
 use crate::os::clock::Timestamp;
 
-impl MetadataFormat for Rpm {
+impl MetadataFormat for RpmRules {
     fn on_disk_format_byte(&self) -> u8 {
         b'r'
     }
@@ -22,7 +22,7 @@ impl MetadataFormat for Rpm {
         false
     }
 
-    fn top_level_metadata_parser(&self) -> Option<fn(&[u8]) -> io::Result<Listing>> {
+    fn top_level_metadata_parser(&self) -> Option<fn(&[u8]) -> io::Result<MetadataListing>> {
         Some(repomd::parse_repomd)
     }
 
@@ -30,7 +30,7 @@ impl MetadataFormat for Rpm {
         SignatureLocation::Detached(".asc")
     }
 
-    fn fallback_top_level(&self, _: &str) -> Option<&'static str> {
+    fn fallback_metadata_name(&self, _: &str) -> Option<&'static str> {
         None
     }
 
@@ -46,15 +46,15 @@ impl MetadataFormat for Rpm {
         version::compare(a, b)
     }
 
-    fn satisfies(&self, version: Option<&str>, comparison: Comparison, bound: &str) -> bool {
-        version::satisfies(version, comparison, bound)
+    fn satisfies_constraint(&self, version: Option<&str>, comparison: VersionOperator, bound: &str) -> bool {
+        version::satisfies_constraint(version, comparison, bound)
     }
 
     fn parse_dependencies<'t>(&self, text: &'t str) -> Vec<Dependency<'t>> {
         relation::parse_dependencies(text)
     }
 
-    fn parse_provides<'t>(&self, text: &'t str) -> Vec<Relation<'t>> {
+    fn parse_provides<'t>(&self, text: &'t str) -> Vec<Requirement<'t>> {
         relation::parse_provides(text)
     }
 
@@ -66,16 +66,16 @@ impl MetadataFormat for Rpm {
         matches!(arch, "src" | "nosrc")
     }
 
-    fn arch_name(&self, arch: &'static str) -> &'static str {
+    fn distribution_arch_name(&self, arch: &'static str) -> &'static str {
         arch
     }
 
-    fn usual_top_level_paths(&self) -> &'static [&'static [&'static str]] {
+    fn usual_metadata_paths(&self) -> &'static [&'static [&'static str]] {
         &[&["repodata/repomd.xml"]]
     }
 
     /// Returns the standard mirror layouts of Fedora, RHEL derivatives and openSUSE.
-    fn usual_layouts(&self) -> &'static [&'static [&'static str]] {
+    fn usual_mirror_layouts(&self) -> &'static [&'static [&'static str]] {
         &[
             &[
                 "releases/*/Everything/ARCH/os/repodata/repomd.xml",
@@ -110,12 +110,12 @@ impl MetadataFormat for Rpm {
         ]
     }
 
-    fn is_release(&self, dir: &str) -> bool {
+    fn is_release_dir_name(&self, dir: &str) -> bool {
         dir.starts_with(|c: char| c.is_ascii_digit())
     }
 
     /// Estimates the current Fedora release numbers from the date. Fedora has a new release every April and October.
-    fn likely_releases(&self, dir: &str, now: Timestamp) -> Vec<String> {
+    fn guess_current_releases(&self, dir: &str, now: Timestamp) -> Vec<String> {
         const RELEASES_IN_USE: u64 = 5;
         const HALF_A_YEAR: u64 = 365 * 24 * 3600 / 2;
         let (known, since) = (42, 1_744_675_200);
@@ -126,7 +126,7 @@ impl MetadataFormat for Rpm {
         }
     }
 
-    fn is_read_by(&self, _: &str, _: &str) -> bool {
+    fn is_index_used_by_arch(&self, _: &str, _: &str) -> bool {
         true
     }
 
@@ -134,7 +134,7 @@ impl MetadataFormat for Rpm {
         find_release_number(dirs)
     }
 
-    fn name_in_cache(&self, _: &Package) -> Option<String> {
+    fn file_name_in_client_cache(&self, _: &Package) -> Option<String> {
         None
     }
 }

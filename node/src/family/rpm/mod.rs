@@ -6,28 +6,30 @@ mod relation;
 mod repomd;
 mod version;
 
-use super::classify::{InstallerFile, PathClassification, is_alphanumeric_with, stem_before_suffix};
+use super::classify::{InstallerFile, PathClassification, is_alphanumeric_or_any_of, stem_before_suffix};
 use super::images::is_architecture_name;
 use super::naming::{begins_with_digit, has_digit, strip_last_hyphenated_parts};
 use super::url_path::UrlPath;
-use super::{Class, ClientTool, Distribution, FamilyRules, MagicNumber};
+use super::{ContentClass, DistributionRules, FamilyRules, MagicNumber, PackageManagerInfo};
 use crate::content::Digest;
 
 #[derive(Debug)]
-pub(super) struct Rpm;
+pub(super) struct RpmRules;
 
-const PACKAGE_MANAGERS: [ClientTool; 2] = [
-    ClientTool {
+const PACKAGE_MANAGERS: [PackageManagerInfo; 2] = [
+    PackageManagerInfo {
         name: "dnf",
         title: "dnf: Fedora, RHEL and derivatives",
         agents: &["libdnf", "dnf", "librepo", "yum", "urlgrabber", "PackageKit"],
         needs_keep_alive: false,
         falls_back: true,
-        manual_setup: "# /etc/dnf/dnf.conf, section [main]\nproxy=http://{node}\n# Behind a proxy it would measure the proxy:\nfastestmirror=0\n\
-                  # It caches plain http only. With this at the end of a metalink dnf finds no other mirrors (openh264 has no such ones):\n# &protocol=http\n\
-                  # Repositories over https are cached when asked for as http://{node}/HTTPS///HOST/PATH in `baseurl`.\n",
+        manual_setup: "# /etc/dnf/dnf.conf, section [main]\nproxy=http://{node}\n\
+                  # With a proxy, fastestmirror would measure the proxy instead of the mirrors:\nfastestmirror=0\n\
+                  # As a proxy, the node caches only plain HTTP. To make dnf use only HTTP mirrors, append\n\
+                  # this to each metalink URL (except for openh264, which has no HTTP mirrors):\n# &protocol=http\n\
+                  # To cache an HTTPS repository, set its `baseurl` to http://{node}/HTTPS///HOST/PATH\n",
     },
-    ClientTool {
+    PackageManagerInfo {
         name: "zypper",
         title: "zypper: openSUSE, SLE",
         agents: &["ZYpp"],
@@ -38,18 +40,18 @@ const PACKAGE_MANAGERS: [ClientTool; 2] = [
     },
 ];
 
-impl FamilyRules for Rpm {
+impl FamilyRules for RpmRules {
     fn classify(&self, place: &UrlPath<'_>) -> PathClassification {
         if place.name.is_empty() {
             return classify_mirror_list(place);
         }
         if stem_before_suffix(&place.name, ".rpm").or(stem_before_suffix(&place.name, ".drpm")).is_some() {
-            return Some((Class::Package, None));
+            return Some((ContentClass::Package, None));
         }
         if place.parent == "repodata" {
             return Some(classify_repodata(&place.name));
         }
-        classify_yast_file(place).or_else(|| classify_mirror_list(place))
+        classify_metadata_outside_repodata(place).or_else(|| classify_mirror_list(place))
     }
 
     /// Returns `false`, because the checksum at the start of a file name in `repodata` does not always match the file's
@@ -58,9 +60,10 @@ impl FamilyRules for Rpm {
         false
     }
 
-    fn has_version(&self, file: &str) -> Option<bool> {
+    fn file_name_has_version(&self, file: &str) -> Option<bool> {
         let stem = file.strip_suffix(".rpm")?;
-        // Once the architecture is removed, the last two components are the version and the release.
+        // Once the architecture is removed, the last two hyphen-separated parts of the file name are the version and
+        // the release.
         let parts: Vec<&str> = stem.rsplit_once('.').map_or(stem, |(stem, _)| stem).split('-').collect();
         Some(match parts[..] {
             [.., _, version, _] => has_digit(version),
@@ -73,14 +76,14 @@ impl FamilyRules for Rpm {
         &[(&[".rpm"], &[b"\xed\xab\xee\xdb"]), (&[".drpm"], &[b"drpm", b"\xed\xab\xee\xdb"])]
     }
 
-    fn distribution(&self) -> Option<&'static dyn Distribution> {
+    fn distribution_rules(&self) -> Option<&'static dyn DistributionRules> {
         Some(&Self)
     }
 }
 
-impl Distribution for Rpm {
+impl DistributionRules for RpmRules {
     /// Recognises files in installation trees described by `.treeinfo`, and in SUSE's trees, which use `CHECKSUMS`.
-    fn installer(&self, place: &UrlPath<'_>) -> Option<InstallerFile> {
+    fn recognise_installer_file(&self, place: &UrlPath<'_>) -> Option<InstallerFile> {
         let (name, dirs) = (place.name.as_ref(), place.dirs().collect::<Vec<_>>());
         let is_kernel = || matches!(name, "vmlinuz" | "initrd.img" | "upgrade.img");
         let depth = match &*dirs {
@@ -105,12 +108,12 @@ impl Distribution for Rpm {
     }
 
     /// Extracts the name and architecture from `NAME-VERSION-RELEASE.ARCH.rpm`.
-    fn package_name<'f>(&self, _: &'f str, file: &'f str) -> Option<(&'f str, &'f str)> {
+    fn package_name_and_arch<'f>(&self, _: &'f str, file: &'f str) -> Option<(&'f str, &'f str)> {
         let (stem, arch) = file.strip_suffix(".rpm")?.rsplit_once('.')?;
         Some((strip_last_hyphenated_parts(stem, 2)?, arch))
     }
 
-    fn url_patterns(&self) -> &'static [&'static str] {
+    fn squid_url_patterns(&self) -> &'static [&'static str] {
         &[
             r"^[^?]*[^/?]\.d?rpm(\?|$)",
             r"^[^?]*/repodata/[^/?]+(\?|$)",
@@ -123,22 +126,22 @@ impl Distribution for Rpm {
         ]
     }
 
-    fn clients(&self) -> &'static [ClientTool] {
+    fn package_managers(&self) -> &'static [PackageManagerInfo] {
         &PACKAGE_MANAGERS
     }
 }
 
 /// Classifies a file in `repodata`. The file is immutable only if its name starts with a checksum
 /// (`0123…-primary.xml.zst`).
-fn classify_repodata(name: &str) -> (Class, Option<Digest>) {
+fn classify_repodata(name: &str) -> (ContentClass, Option<Digest>) {
     match name.split_once('-').and_then(|(checksum, _)| Digest::from_hex_by_length(checksum)) {
-        Some(digest) => (Class::ImmutableMetadata, Some(digest)),
-        None => (Class::MutableMetadata, None),
+        Some(digest) => (ContentClass::ImmutableMetadata, Some(digest)),
+        None => (ContentClass::MutableMetadata, None),
     }
 }
 
 /// Recognises the metadata outside `repodata` that zypper and installers request.
-fn classify_yast_file(place: &UrlPath<'_>) -> PathClassification {
+fn classify_metadata_outside_repodata(place: &UrlPath<'_>) -> PathClassification {
     let name = place.name.as_ref();
     let signed = name.strip_suffix(".asc").or_else(|| name.strip_suffix(".key")).unwrap_or(name);
     let media = place.parent.strip_prefix("media.").is_some_and(|number| number.parse::<u8>().is_ok());
@@ -149,20 +152,21 @@ fn classify_yast_file(place: &UrlPath<'_>) -> PathClassification {
         "content" => matches!(&*place.parent, "suse" | "oss" | "non-oss"),
         _ => place.parent == "descr" && place.grandparent == "setup",
     };
-    found.then_some((Class::MutableMetadata, None))
+    found.then_some((ContentClass::MutableMetadata, None))
 }
 
 /// Recognises the mirror lists that dnf requests: `/metalink?repo=…`, `/mirrorlist/RELEASE/REPO` and
 /// `/?release=…&arch=…&repo=…`.
 fn classify_mirror_list(place: &UrlPath<'_>) -> PathClassification {
     let by_query = match place.name.as_ref() {
-        "metalink" | "mirrorlist" | "metalink.xml" => place.has_parameter("repo"),
-        "" => place.dirs().next().is_none() && ["release", "arch", "repo"].iter().all(|p| place.has_parameter(p)),
+        "metalink" | "mirrorlist" | "metalink.xml" => place.has_query_parameter("repo"),
+        "" => place.dirs().next().is_none() && ["release", "arch", "repo"].iter().all(|p| place.has_query_parameter(p)),
         _ => false,
     };
     let release = place.dirs().skip_while(|dir| *dir != "mirrorlist").nth(1);
     let by_path = release.is_some_and(|release| release.starts_with(|c: char| c.is_ascii_digit()));
-    (by_query || by_path && is_alphanumeric_with(&place.name, "-_")).then_some((Class::MutableMetadata, None))
+    (by_query || by_path && is_alphanumeric_or_any_of(&place.name, "-_"))
+        .then_some((ContentClass::MutableMetadata, None))
 }
 
 /// The files in an installation tree's `images` directory. Only these names are treated as installer files, because

@@ -8,7 +8,7 @@ use quick_xml::events::{BytesStart, Event};
 
 use crate::content::{Algorithm, Digest};
 use crate::family::package::{
-    Package, Relations, check_value_length, invalid_data, normalise_package_path, parse_algorithm,
+    Package, UnparsedRelations, check_value_length, invalid_data_error, normalise_package_path, parse_digest_algorithm,
 };
 use crate::family::xml;
 use crate::family::xml::resolve_entity;
@@ -34,7 +34,7 @@ struct PartialPackage {
     path: Option<String>,
     /// Whether `xml:base` places the package outside the repository.
     is_elsewhere: bool,
-    relations: Relations,
+    relations: UnparsedRelations,
     section: RelationSection,
 }
 
@@ -59,7 +59,7 @@ enum TextElement {
 }
 
 pub(super) fn read_packages(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
-    let mut reader = Reader::from_reader(EventLimitReader { input, remaining: XML_EVENT_BYTES_MAX });
+    let mut reader = Reader::from_reader(XmlEventSizeLimiter { input, remaining: XML_EVENT_BYTES_MAX });
     let mut buffer = Vec::new();
     let mut depth = 0;
     let mut package: Option<PartialPackage> = None;
@@ -70,13 +70,16 @@ pub(super) fn read_packages(input: impl BufRead, each: &mut dyn FnMut(Package) -
         buffer.clear();
         reader.get_mut().remaining = XML_EVENT_BYTES_MAX;
         let at = reader.buffer_position();
-        let event = reader.read_event_into(&mut buffer).map_err(|e| invalid_data(format!("at byte {at}: {e}")))?;
+        let event =
+            reader.read_event_into(&mut buffer).map_err(|e| invalid_data_error(format!("at byte {at}: {e}")))?;
         let is_empty = matches!(event, Event::Empty(_));
         match event {
             Event::Start(element) | Event::Empty(element) => {
                 depth += usize::from(!is_empty);
                 if depth > XML_DEPTH_MAX {
-                    return Err(invalid_data(format!("at byte {at}: elements are nested too deeply")));
+                    return Err(invalid_data_error(format!(
+                        "the elements at byte {at} of primary.xml are nested too deeply"
+                    )));
                 }
                 text = None;
                 match (element.local_name().as_ref(), &mut package) {
@@ -94,7 +97,7 @@ pub(super) fn read_packages(input: impl BufRead, each: &mut dyn FnMut(Package) -
                 check_value_length(&value)?;
             }
             Event::GeneralRef(name) if text.is_some() => {
-                value.push_str(&resolve_entity(&name).map_err(|e| invalid_data(format!("at byte {at}: {e}")))?);
+                value.push_str(&resolve_entity(&name).map_err(|e| invalid_data_error(format!("at byte {at}: {e}")))?);
                 check_value_length(&value)?;
             }
             Event::CData(part) if text.is_some() => {
@@ -102,34 +105,36 @@ pub(super) fn read_packages(input: impl BufRead, each: &mut dyn FnMut(Package) -
                 check_value_length(&value)?;
             }
             Event::End(element) => {
-                depth = depth
-                    .checked_sub(1)
-                    .ok_or_else(|| invalid_data(format!("at byte {at}: closing tag without an opening tag")))?;
+                depth = depth.checked_sub(1).ok_or_else(|| {
+                    invalid_data_error(format!("the closing tag at byte {at} of primary.xml has no opening tag"))
+                })?;
                 if let (Some(package), Some(text)) = (&mut package, text.take()) {
                     package.end_element(text, value.trim());
                 }
                 if element.local_name().as_ref() == "package"
                     && let Some(done) = package.take()
-                    && let Some(done) = done.finish().map_err(|e| invalid_data(format!("at byte {at}: {e}")))?
+                    && let Some(done) = done.finish().map_err(|e| invalid_data_error(format!("at byte {at}: {e}")))?
                 {
                     each(done)?;
                 }
             }
-            Event::Eof if depth > 0 => return Err(invalid_data("primary.xml ends before all its elements are closed")),
-            Event::Eof if !is_primary => return Err(invalid_data("primary.xml has no <metadata> element")),
+            Event::Eof if depth > 0 => {
+                return Err(invalid_data_error("primary.xml ends before all its elements are closed"));
+            }
+            Event::Eof if !is_primary => return Err(invalid_data_error("primary.xml has no <metadata> element")),
             Event::Eof => return Ok(()),
             _ => {}
         }
     }
 }
 
-/// A reader that fails before a single XML event can use too much memory.
-struct EventLimitReader<R> {
+/// A reader that fails before a single XML tag or text node can use too much memory.
+struct XmlEventSizeLimiter<R> {
     input: R,
     remaining: usize,
 }
 
-impl<R: BufRead> Read for EventLimitReader<R> {
+impl<R: BufRead> Read for XmlEventSizeLimiter<R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         let read = self.fill_buf()?.read(buf)?;
         self.consume(read);
@@ -137,10 +142,10 @@ impl<R: BufRead> Read for EventLimitReader<R> {
     }
 }
 
-impl<R: BufRead> BufRead for EventLimitReader<R> {
+impl<R: BufRead> BufRead for XmlEventSizeLimiter<R> {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
         if self.remaining == 0 {
-            return Err(invalid_data("an XML tag or text in primary.xml is too long or is not terminated"));
+            return Err(invalid_data_error("an XML tag or text in primary.xml is too long or is not terminated"));
         }
         self.input.fill_buf()
     }
@@ -163,11 +168,13 @@ impl PartialPackage {
             "name" => return Ok(Some(TextElement::Name)),
             "arch" => return Ok(Some(TextElement::Arch)),
             "checksum" => {
-                return Ok(Some(TextElement::Checksum(attribute("type")?.and_then(|kind| parse_algorithm(&kind)))));
+                return Ok(Some(TextElement::Checksum(
+                    attribute("type")?.and_then(|kind| parse_digest_algorithm(&kind)),
+                )));
             }
             "version" => {
                 let part = |name| Ok::<_, io::Error>(attribute(name)?.unwrap_or_default());
-                self.version = format_evr(&part("epoch")?, &part("ver")?, &part("rel")?);
+                self.version = format_epoch_version_release(&part("epoch")?, &part("ver")?, &part("rel")?);
             }
             "size" => self.size = attribute("package")?.and_then(|size| size.parse().ok()),
             "location" => {
@@ -184,7 +191,10 @@ impl PartialPackage {
                 let mut line = attribute("name")?.unwrap_or_default();
                 if let Some(sign) = attribute("flags")?.and_then(|flags| comparison_operator(&flags)) {
                     let part = |name| Ok::<_, io::Error>(attribute(name)?.unwrap_or_default());
-                    line = format!("{line} {sign} {}", format_evr(&part("epoch")?, &part("ver")?, &part("rel")?));
+                    line = format!(
+                        "{line} {sign} {}",
+                        format_epoch_version_release(&part("epoch")?, &part("ver")?, &part("rel")?)
+                    );
                 }
                 self.add_relation(self.section, &line);
             }
@@ -250,7 +260,7 @@ impl PartialPackage {
 }
 
 /// Formats `EPOCH:VERSION-RELEASE`, omitting an empty or zero epoch and an empty release.
-fn format_evr(epoch: &str, version: &str, release: &str) -> String {
+fn format_epoch_version_release(epoch: &str, version: &str, release: &str) -> String {
     let epoch = if epoch.is_empty() || epoch == "0" { String::new() } else { format!("{epoch}:") };
     let release = if release.is_empty() { String::new() } else { format!("-{release}") };
     format!("{epoch}{version}{release}")
@@ -280,7 +290,7 @@ mod tests {
         Ok(packages)
     }
 
-    fn package_xml(inside: &str) -> String {
+    fn primary_xml_with_package(inside: &str) -> String {
         format!(
             r#"<?xml version="1.0" encoding="UTF-8"?>
 <metadata xmlns="http://linux.duke.edu/metadata/common" xmlns:rpm="http://linux.duke.edu/metadata/rpm" packages="1">
@@ -288,13 +298,13 @@ mod tests {
         )
     }
 
-    const SHA: &str = "ed7002b439e9ac845f22357d822bac1444730fbdb6016d3ec9432297b9ec9f73";
+    const SAMPLE_SHA256_HEX: &str = "ed7002b439e9ac845f22357d822bac1444730fbdb6016d3ec9432297b9ec9f73";
 
     #[test]
     fn package_fields_and_relations_are_parsed() {
-        let text = package_xml(&format!(
+        let text = primary_xml_with_package(&format!(
             r#"<name>a&amp;b</name><arch>x86_64</arch><version epoch="2" ver="1.0~rc1^git" rel="3.fc41"/>
-            <checksum type="sha256" pkgid="YES">{SHA}</checksum><summary>A &lt;b> <![CDATA[c]]></summary>
+            <checksum type="sha256" pkgid="YES">{SAMPLE_SHA256_HEX}</checksum><summary>A &lt;b> <![CDATA[c]]></summary>
             <size package="1234" installed="5" archive="6"/><!-- x --><location href="Packages/a/a%20b.rpm"/>
             <format><rpm:license>X</rpm:license><rpm:provides><rpm:entry name="a" flags="EQ" epoch="0" ver="1"/><rpm:entry name="lib(x)(64bit)"/></rpm:provides>
             <rpm:requires><rpm:entry name="b" flags="GE" epoch="2" ver="1" rel="3" pre="1"/><rpm:entry name="(c if d)"/></rpm:requires>
@@ -305,22 +315,22 @@ mod tests {
         let [package] = &packages[..] else { panic!("{packages:?}") };
         assert_eq!((&*package.name, &*package.arch, &*package.version), ("a&b", "x86_64", "2:1.0~rc1^git-3.fc41"));
         assert_eq!((&*package.path, package.size), ("Packages/a/a%20b.rpm", 1234));
-        assert_eq!(package.digest.as_ref().unwrap().hex(), SHA);
-        let Relations { provides, needs, recommends } = &package.relations;
+        assert_eq!(package.digest.as_ref().unwrap().hex(), SAMPLE_SHA256_HEX);
+        let UnparsedRelations { provides, needs, recommends } = &package.relations;
         assert_eq!(&**provides, "a = 1\nlib(x)(64bit)\n/usr/bin/a&b");
         assert_eq!((&**needs, &**recommends), ("b >= 2:1-3\n(c if d)", "e"));
     }
 
     #[test]
     fn external_or_unverifiable_package_is_skipped() {
-        let checksum = format!(r#"<checksum type="sha256">{SHA}</checksum>"#);
+        let checksum = format!(r#"<checksum type="sha256">{SAMPLE_SHA256_HEX}</checksum>"#);
         for inside in [
             format!(r#"{checksum}<size package="1"/><location xml:base="http://example.org/" href="a.rpm"/>"#),
             format!(r#"{checksum}<location href="a.rpm"/>"#),
             r#"<checksum type="sha256">00</checksum><size package="1"/><location href="a.rpm"/>"#.to_owned(),
             r#"<checksum type="crc">00</checksum><size package="1"/><location href="a.rpm"/>"#.to_owned(),
         ] {
-            assert_eq!(parse_packages(&package_xml(&inside)).unwrap(), [], "{inside}");
+            assert_eq!(parse_packages(&primary_xml_with_package(&inside)).unwrap(), [], "{inside}");
         }
     }
 
@@ -340,13 +350,13 @@ mod tests {
             assert!(endless.1 < 2 * XML_EVENT_BYTES_MAX, "{start}: {}", endless.1);
         }
         let name = format!("<name>{}&#233;</name>", "a".repeat(4095));
-        assert!(parse_packages(&package_xml(&name)).is_err(), "an overlong name is rejected");
+        assert!(parse_packages(&primary_xml_with_package(&name)).is_err(), "an overlong name is rejected");
     }
 
     #[test]
     fn malformed_index_is_rejected() {
-        let right = package_xml(&format!(
-            r#"<checksum type="sha256">{SHA}</checksum><size package="1"/><location href="a.rpm"/>"#
+        let right = primary_xml_with_package(&format!(
+            r#"<checksum type="sha256">{SAMPLE_SHA256_HEX}</checksum><size package="1"/><location href="a.rpm"/>"#
         ));
         assert_eq!(parse_packages(&right).unwrap().len(), 1);
         assert_eq!(parse_packages(&right.replace("a.rpm", "..//../pool/a.rpm")).unwrap()[0].path, "../../pool/a.rpm");

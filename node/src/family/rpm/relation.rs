@@ -1,7 +1,7 @@
 //! Parses RPM dependencies as the `primary.xml` parser stores them, one per line: `NAME`, `NAME >=
 //! EPOCH:VERSION-RELEASE`, or a rich dependency such as `(a if b)`.
 
-use crate::family::relation::{Comparison, Dependency, Relation};
+use crate::family::relation::{Dependency, Requirement, VersionOperator};
 
 /// Maximum nesting depth of an RPM rich dependency such as `(a or (b and c))`.
 const RICH_DEPENDENCY_DEPTH_MAX: usize = 8;
@@ -12,21 +12,24 @@ pub(super) fn parse_dependencies(text: &str) -> Vec<Dependency<'_>> {
     text.lines().flat_map(parse_dependency).collect()
 }
 
-pub(super) fn parse_provides(text: &str) -> Vec<Relation<'_>> {
+pub(super) fn parse_provides(text: &str) -> Vec<Requirement<'_>> {
     text.lines().filter_map(parse_relation).collect()
 }
 
 /// Parses `NAME` or `NAME OP VERSION`. The name can contain spaces if it is a file path.
-fn parse_relation(text: &str) -> Option<Relation<'_>> {
+fn parse_relation(text: &str) -> Option<Requirement<'_>> {
     let text = text.trim();
     let mut words = text.rsplitn(3, ' ');
     let bound = match (words.next(), words.next(), words.next()) {
-        (Some(version), Some(sign), Some(name)) => Comparison::parse(sign).map(|sign| (name.trim(), (sign, version))),
+        (Some(version), Some(sign), Some(name)) => {
+            VersionOperator::parse(sign).map(|sign| (name.trim(), (sign, version)))
+        }
         _ => None,
     };
     let (name, bound) = bound.map_or((text, None), |(name, bound)| (name, Some(bound)));
     // `rpmlib(…)` refers to a feature of rpm itself, which no package provides.
-    (!name.is_empty() && !name.starts_with("rpmlib(")).then(|| Relation { name, bounds: bound.into_iter().collect() })
+    (!name.is_empty() && !name.starts_with("rpmlib("))
+        .then(|| Requirement { name, bounds: bound.into_iter().collect() })
 }
 
 fn parse_dependency(line: &str) -> Vec<Dependency<'_>> {
@@ -74,11 +77,11 @@ fn parse_operand<'t>(text: &mut &'t str, depth: usize) -> Option<Vec<Dependency<
     }
     let name = next_word(text);
     let mut rest = *text;
-    let bound = Comparison::parse(next_word(&mut rest)).map(|comparison| (comparison, next_word(&mut rest)));
+    let bound = VersionOperator::parse(next_word(&mut rest)).map(|comparison| (comparison, next_word(&mut rest)));
     if bound.is_some() {
         *text = rest;
     }
-    let relation = Relation { name, bounds: bound.into_iter().collect() };
+    let relation = Requirement { name, bounds: bound.into_iter().collect() };
     (!name.is_empty()).then(|| vec![relation.into()])
 }
 

@@ -6,8 +6,8 @@ use quick_xml::Reader;
 use quick_xml::events::Event;
 
 use crate::content::Digest;
-use crate::family::listing::Listing;
-use crate::family::package::{ExpectedChecksum, invalid_data, normalise_safe_path, parse_algorithm};
+use crate::family::listing::MetadataListing;
+use crate::family::package::{ExpectedChecksum, invalid_data_error, normalise_safe_path, parse_digest_algorithm};
 use crate::family::xml::attribute_value;
 
 /// A `data` element of `repomd.xml`.
@@ -20,15 +20,15 @@ struct DataElement {
     made: Option<u64>,
 }
 
-pub(super) fn parse_repomd(bytes: &[u8]) -> io::Result<Listing> {
+pub(super) fn parse_repomd(bytes: &[u8]) -> io::Result<MetadataListing> {
     let mut reader = Reader::from_reader(bytes);
-    let mut listing = Listing::default();
+    let mut listing = MetadataListing::default();
     let (mut data, mut text, mut depth, mut is_root): (Option<DataElement>, Option<String>, usize, bool) =
         Default::default();
     let mut digest_by = None;
     loop {
         let at = reader.buffer_position();
-        let event = reader.read_event().map_err(|e| invalid_data(format!("at byte {at}: {e}")))?;
+        let event = reader.read_event().map_err(|e| invalid_data_error(format!("at byte {at}: {e}")))?;
         let is_empty = matches!(event, Event::Empty(_));
         match event {
             Event::Start(element) | Event::Empty(element) => {
@@ -45,7 +45,7 @@ pub(super) fn parse_repomd(bytes: &[u8]) -> io::Result<Listing> {
                         data.path = attribute_value(&element, "href")?.filter(|_| !elsewhere);
                     }
                     ("checksum", Some(_)) => {
-                        digest_by = attribute_value(&element, "type")?.and_then(|t| parse_algorithm(&t))
+                        digest_by = attribute_value(&element, "type")?.and_then(|t| parse_digest_algorithm(&t))
                     }
                     _ => {}
                 }
@@ -56,7 +56,9 @@ pub(super) fn parse_repomd(bytes: &[u8]) -> io::Result<Listing> {
                 }
             }
             Event::End(element) => {
-                depth = depth.checked_sub(1).ok_or_else(|| invalid_data("repomd.xml has an unmatched closing tag"))?;
+                depth = depth
+                    .checked_sub(1)
+                    .ok_or_else(|| invalid_data_error("repomd.xml has an unmatched closing tag"))?;
                 let value = text.take().unwrap_or_default();
                 let value = value.trim();
                 match (element.local_name().as_ref(), &mut data) {
@@ -64,7 +66,8 @@ pub(super) fn parse_repomd(bytes: &[u8]) -> io::Result<Listing> {
                         data.digest = digest_by.take().and_then(|by| Digest::from_hex(by, value));
                     }
                     ("size", Some(data)) => data.size = value.parse().ok(),
-                    // Some repositories include fractional seconds.
+                    // Some repositories write timestamps with fractional seconds, so ignore everything after the
+                    // decimal point.
                     ("timestamp", Some(data)) => {
                         data.made = value.split('.').next().and_then(|seconds| seconds.parse().ok());
                     }
@@ -73,14 +76,14 @@ pub(super) fn parse_repomd(bytes: &[u8]) -> io::Result<Listing> {
                 }
             }
             Event::Eof if depth == 0 && is_root => return Ok(listing),
-            Event::Eof => return Err(invalid_data("repomd.xml is incomplete or invalid")),
+            Event::Eof => return Err(invalid_data_error("repomd.xml is incomplete or invalid")),
             _ => {}
         }
     }
 }
 
 impl DataElement {
-    fn add_to_listing(self, listing: &mut Listing) -> io::Result<()> {
+    fn add_to_listing(self, listing: &mut MetadataListing) -> io::Result<()> {
         listing.published = listing.published.max(self.made);
         // Skip files outside the repository or with an unsupported digest. The size is optional, because old
         // repositories omit it.

@@ -2,8 +2,8 @@
 
 use std::cmp::Ordering;
 
-use crate::family::relation::Comparison;
-use crate::family::version::{EpochVersionRelease, Number, take_while};
+use crate::family::relation::VersionOperator;
+use crate::family::version::{EpochVersionRelease, VersionNumber, take_prefix_while};
 
 pub(super) fn compare(a: &str, b: &str) -> Ordering {
     EpochVersionRelease::parse(a).compare(&EpochVersionRelease::parse(b), compare_version_part)
@@ -11,9 +11,9 @@ pub(super) fn compare(a: &str, b: &str) -> Ordering {
 
 /// Returns whether `version` satisfies a dependency's version constraint. In RPM, a name provided without a version
 /// satisfies every constraint.
-pub(super) fn satisfies(version: Option<&str>, comparison: Comparison, bound: &str) -> bool {
+pub(super) fn satisfies_constraint(version: Option<&str>, comparison: VersionOperator, bound: &str) -> bool {
     version.is_none_or(|version| {
-        comparison.accepts(
+        comparison.accepts_ordering(
             EpochVersionRelease::parse(version)
                 .compare_ignoring_missing_release(&EpochVersionRelease::parse(bound), compare_version_part),
         )
@@ -32,7 +32,7 @@ enum VersionToken<'v> {
     End,
     Caret,
     Letters(&'v [u8]),
-    Number(Number<'v>),
+    Number(VersionNumber<'v>),
 }
 
 /// Splits a version as `rpmvercmp` does, into tildes, carets and runs of letters or digits. All other characters are
@@ -40,14 +40,16 @@ enum VersionToken<'v> {
 fn tokenise(mut text: &[u8]) -> impl Iterator<Item = VersionToken<'_>> {
     let mut has_ended = false;
     std::iter::from_fn(move || {
-        take_while(&mut text, |b| !b.is_ascii_alphanumeric() && !matches!(b, b'~' | b'^'));
+        take_prefix_while(&mut text, |b| !b.is_ascii_alphanumeric() && !matches!(b, b'~' | b'^'));
         let token = match text {
             [] if has_ended => return None,
             [] => VersionToken::End,
             [b'~', ..] => VersionToken::Tilde,
             [b'^', ..] => VersionToken::Caret,
-            [b'0'..=b'9', ..] => VersionToken::Number(Number::from_digits(take_while(&mut text, u8::is_ascii_digit))),
-            _ => VersionToken::Letters(take_while(&mut text, u8::is_ascii_alphabetic)),
+            [b'0'..=b'9', ..] => {
+                VersionToken::Number(VersionNumber::from_digits(take_prefix_while(&mut text, u8::is_ascii_digit)))
+            }
+            _ => VersionToken::Letters(take_prefix_while(&mut text, u8::is_ascii_alphabetic)),
         };
         has_ended = token == VersionToken::End;
         if matches!(token, VersionToken::Tilde | VersionToken::Caret) {
@@ -60,13 +62,13 @@ fn tokenise(mut text: &[u8]) -> impl Iterator<Item = VersionToken<'_>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::family::relation::Comparison::*;
-    use crate::family::version::tests::assert_ascending;
+    use crate::family::relation::VersionOperator::*;
+    use crate::family::version::tests::assert_versions_ascending;
 
     #[test]
     fn versions_sort_in_rpm_order() {
         // These are the difficult cases from rpm's own test suite, arranged in ascending order.
-        assert_ascending(
+        assert_versions_ascending(
             compare,
             &[
                 &["~~", "~~."],
@@ -115,7 +117,11 @@ mod tests {
             ("1:1.2-3", Greater, "1.2", true),
             ("1.2-3", Greater, "1.2", false),
         ] {
-            assert_eq!(satisfies(Some(version), comparison, bound), expected, "{version} {comparison:?} {bound}");
+            assert_eq!(
+                satisfies_constraint(Some(version), comparison, bound),
+                expected,
+                "{version} {comparison:?} {bound}"
+            );
         }
     }
 }

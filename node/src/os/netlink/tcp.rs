@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with};
 
-use super::{ATTRIBUTE_HEADER_LEN, HEADER_LEN, NETLINK_DATAGRAM_BYTES_MAX, split_record};
+use super::{ATTRIBUTE_HEADER_LEN, NETLINK_DATAGRAM_BYTES_MAX, NETLINK_HEADER_LEN, split_first_record};
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 /// The type of the netlink attribute that holds `tcp_info`.
@@ -18,7 +18,7 @@ const DIAG_MESSAGE_LEN: usize = 72;
 
 /// The sending side of one established connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TcpSender {
+pub struct TcpSendStats {
     /// The kernel's socket cookie, which identifies the socket uniquely until the machine restarts.
     pub cookie: u64,
     /// The remote IPv6 address, or the IPv4 address followed by zeros.
@@ -32,21 +32,25 @@ pub struct TcpSender {
 
 /// Returns the established connections on the local `port`. Returns an empty list if the kernel does not support the
 /// query. Blocks for a time that grows with the number of sockets on the machine.
-pub fn tcp_senders(port: u16) -> Vec<TcpSender> {
+pub fn tcp_send_stats_on_port(port: u16) -> Vec<TcpSendStats> {
     [libc::AF_INET, libc::AF_INET6]
         .into_iter()
         .flat_map(|family| dump_sockets(family as u8, port).unwrap_or_default())
         .collect()
 }
 
-fn dump_sockets(family: u8, port: u16) -> io::Result<Vec<TcpSender>> {
-    let mut request = [0; HEADER_LEN + DIAG_REQUEST_LEN];
-    request[..4].copy_from_slice(&((HEADER_LEN + DIAG_REQUEST_LEN) as u32).to_ne_bytes());
+fn dump_sockets(family: u8, port: u16) -> io::Result<Vec<TcpSendStats>> {
+    let mut request = [0; NETLINK_HEADER_LEN + DIAG_REQUEST_LEN];
+    request[..4].copy_from_slice(&((NETLINK_HEADER_LEN + DIAG_REQUEST_LEN) as u32).to_ne_bytes());
     request[4..6].copy_from_slice(&SOCK_DIAG_BY_FAMILY.to_ne_bytes());
     request[6..8].copy_from_slice(&((libc::NLM_F_REQUEST | libc::NLM_F_DUMP) as u16).to_ne_bytes());
-    request[HEADER_LEN..HEADER_LEN + 3].copy_from_slice(&[family, libc::IPPROTO_TCP as u8, 1 << (INET_DIAG_INFO - 1)]);
-    request[HEADER_LEN + 4..HEADER_LEN + 8].copy_from_slice(&(1u32 << TCP_ESTABLISHED).to_ne_bytes());
-    request[HEADER_LEN + 8..HEADER_LEN + 10].copy_from_slice(&port.to_be_bytes());
+    request[NETLINK_HEADER_LEN..NETLINK_HEADER_LEN + 3].copy_from_slice(&[
+        family,
+        libc::IPPROTO_TCP as u8,
+        1 << (INET_DIAG_INFO - 1),
+    ]);
+    request[NETLINK_HEADER_LEN + 4..NETLINK_HEADER_LEN + 8].copy_from_slice(&(1u32 << TCP_ESTABLISHED).to_ne_bytes());
+    request[NETLINK_HEADER_LEN + 8..NETLINK_HEADER_LEN + 10].copy_from_slice(&port.to_be_bytes());
     let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG))?;
     send(&socket, &request, SendFlags::empty())?;
     let (mut response, mut senders) = (vec![0; NETLINK_DATAGRAM_BYTES_MAX], Vec::new());
@@ -54,22 +58,22 @@ fn dump_sockets(family: u8, port: u16) -> io::Result<Vec<TcpSender>> {
         let (length, _) = recv(&socket, &mut response[..], RecvFlags::empty())?;
         let mut messages = &response[..length];
         while let Some((message, rest)) =
-            split_record(messages, HEADER_LEN, |head| bytes_at(head, 0).map_or(0, u32::from_ne_bytes))
+            split_first_record(messages, NETLINK_HEADER_LEN, |head| bytes_at(head, 0).map_or(0, u32::from_ne_bytes))
         {
             if bytes_at(message, 4).map(u16::from_ne_bytes) != Some(SOCK_DIAG_BY_FAMILY) {
                 return Ok(senders);
             }
-            senders.extend(parse_sender(&message[HEADER_LEN..]));
+            senders.extend(parse_send_stats(&message[NETLINK_HEADER_LEN..]));
             messages = rest;
         }
     }
 }
 
 /// Parses an `inet_diag_msg` with its attributes. The offsets are those of `linux/inet_diag.h` and `linux/tcp.h`.
-fn parse_sender(message: &[u8]) -> Option<TcpSender> {
+fn parse_send_stats(message: &[u8]) -> Option<TcpSendStats> {
     let mut attributes = message.get(DIAG_MESSAGE_LEN..)?;
     let info = loop {
-        let (attribute, rest) = split_record(attributes, ATTRIBUTE_HEADER_LEN, |head| {
+        let (attribute, rest) = split_first_record(attributes, ATTRIBUTE_HEADER_LEN, |head| {
             bytes_at(head, 0).map_or(0, u16::from_ne_bytes).into()
         })?;
         if u16::from_ne_bytes(bytes_at(attribute, 2)?) == INET_DIAG_INFO {
@@ -77,7 +81,7 @@ fn parse_sender(message: &[u8]) -> Option<TcpSender> {
         }
         attributes = rest;
     };
-    Some(TcpSender {
+    Some(TcpSendStats {
         cookie: u64::from_ne_bytes(bytes_at(message, 44)?),
         remote: bytes_at(message, 24)?,
         bytes_acknowledged: u64::from_ne_bytes(bytes_at(info, 120)?),
@@ -105,7 +109,7 @@ mod tests {
         let (mut server, _) = listener.accept().unwrap();
         server.set_nonblocking(true).unwrap();
         while server.write(&[0; 64 * 1024]).is_ok() {}
-        let [sender] = tcp_senders(address.port())[..] else { panic!("expected exactly one connection") };
+        let [sender] = tcp_send_stats_on_port(address.port())[..] else { panic!("expected exactly one connection") };
         assert_eq!(sender.remote[..4], [127, 0, 0, 1]);
         assert!(sender.has_unsent_data && sender.bytes_acknowledged > 0, "{sender:?}");
     }

@@ -3,9 +3,9 @@
 
 use quick_cache::sync::Cache;
 
-use super::Generations;
+use super::MetadataGenerations;
 use crate::content::{Digest, KeyHash, Url};
-use crate::family::{ExpectedChecksum, classify};
+use crate::family::{ExpectedChecksum, classify_url};
 
 /// Maximum number of file digests remembered across all Python index pages.
 const REMEMBERED_DIGESTS_MAX: usize = 32 * 1024;
@@ -24,10 +24,10 @@ impl std::fmt::Debug for IndexPageDigests {
     }
 }
 
-impl Generations {
+impl MetadataGenerations {
     /// Records the digests that a Python index page lists for its files.
     pub fn record_python_index_digests(&self, files: Vec<(Url, Digest)>) {
-        for (url, digest) in files.into_iter().filter(|(url, _)| classify(url).digest.is_none()) {
+        for (url, digest) in files.into_iter().filter(|(url, _)| classify_url(url).digest.is_none()) {
             self.pages.0.insert(url.key_hash(), digest);
         }
     }

@@ -1,5 +1,5 @@
-//! Parses newly cached repository metadata in the background. Requests for files in the same repository wait briefly
-//! for the result.
+//! Parses newly cached repository metadata in the background. Requests for files in the same repository wait briefly,
+//! so that their downloads can be verified against the new checksums.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,29 +11,31 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::paths::url_prefixes;
-use super::state::{Generation, index_name};
+use super::paths::directory_prefixes;
+use super::state::{MetadataGeneration, index_name_from_digest};
 use super::storage::MetadataDir;
-use super::{ContentId, Generations, ListedFile};
+use super::{ContentId, ListedFile, MetadataGenerations};
 use crate::content::{Digest, Url};
 use crate::family::Family;
 use crate::os::clock::Timestamp;
-use crate::repository::catalogue::Catalogue;
+use crate::repository::catalogue::PackageCatalogue;
 use crate::repository::root;
-use crate::repository::signature::Signature;
+use crate::repository::signature::MetadataSignature;
 
-/// How long a request waits for package indexes that are being parsed before it continues without them.
-pub(super) const INDEX_PARSE_TIMEOUT: Duration = Duration::from_millis(1500);
+/// How long a request for a package waits for the package index that is being parsed and may list the package's
+/// checksum. After this time, the request continues without that checksum.
+pub(super) const INDEX_PARSE_WAIT_MAX: Duration = Duration::from_millis(1500);
 
-/// How long a request waits for top-level metadata that is being parsed. Parsing is normally quick. The wait matters
-/// because a client with the new metadata must get the package indexes that this metadata lists. The timeout allows for
-/// a busy disk, but stays below the ten seconds of silence after which package managers give up.
-const TOP_LEVEL_PARSE_TIMEOUT: Duration = Duration::from_secs(6);
+/// How long a request waits while its repository's top-level metadata, such as `InRelease`, is being parsed. Parsing is
+/// normally quick. The wait matters because a client with the new metadata must get the package indexes that this
+/// metadata lists. The timeout allows for a busy disk, but stays below the ten seconds of silence after which package
+/// managers give up.
+const TOP_LEVEL_PARSE_WAIT_MAX: Duration = Duration::from_secs(6);
 
 /// A pending job to parse cached metadata. While this value exists, requests for files in the same repository wait
-/// briefly.
-pub struct ParseJob {
-    generations: Arc<Generations>,
+/// briefly for the checksums that the metadata may provide.
+pub struct MetadataParseJob {
+    generations: Arc<MetadataGenerations>,
     base: String,
     kind: MetadataKind,
 }
@@ -44,12 +46,13 @@ enum MetadataKind {
     PackageIndex(Arc<str>, Family),
 }
 
-/// The metadata that is being parsed.
+/// Tracks which repository metadata files are currently being parsed, so that requests can wait for their checksums.
 #[derive(Debug, Default)]
 pub(super) struct ActiveParses {
     /// How many top-level metadata files and package indexes are being parsed, by the base URL of their repository.
     by_base: BTreeMap<String, (usize, usize)>,
-    /// The names of the package indexes that are being parsed. Another mirror's metadata may list the same index.
+    /// The names (`ALGORITHM-DIGEST`) of the package indexes that are being parsed. A request to another mirror also
+    /// waits if that mirror's metadata lists one of these indexes.
     indexes: Vec<Arc<str>>,
 }
 
@@ -63,30 +66,30 @@ impl ActiveParses {
     }
 }
 
-impl Generations {
-    /// Call this when a metadata file has been cached. Returns a parse job if the file needs parsing. Requests for the
-    /// repository wait briefly until the job is dropped.
+impl MetadataGenerations {
+    /// Returns a job that parses a newly cached metadata file, or `None` if the file needs no parsing. Until the job is
+    /// dropped, requests for files in the same repository wait briefly for the checksums that the metadata may provide.
     ///
     /// A package index can come from a mirror whose top-level metadata was never requested. Such an index is recognised
     /// by its digest, and its server is then recorded as a mirror of the repository that lists the index.
-    pub fn on_metadata_cached(
+    pub fn parse_job_for_cached_metadata(
         self: &Arc<Self>,
         url: &Url,
         object: ContentId,
         digest: Option<&Digest>,
-    ) -> Option<ParseJob> {
+    ) -> Option<MetadataParseJob> {
         let (base, kind) = match root::locate_top_level_metadata(url) {
             Some(place) => {
                 let state = self.read_state();
-                let current = state.top_level(url).and_then(|top_level| top_level.generations.first());
-                if current.is_some_and(|current| current.object == object && current.has_all_parsed_catalogues()) {
+                let current = state.top_level_metadata(url).and_then(|top_level| top_level.generations.first());
+                if current.is_some_and(|current| current.object == object && current.are_parsed_indexes_intact()) {
                     return None;
                 }
                 (place.base, MetadataKind::TopLevel(url.clone(), object))
             }
             None => {
                 let (base, (name, family)) = self.recognise_package_index(url, digest)?;
-                if self.read_state().has_catalogue(&name) {
+                if self.read_state().has_parsed_index(&name) {
                     return None;
                 }
                 (base, MetadataKind::PackageIndex(name, family))
@@ -97,15 +100,16 @@ impl Generations {
         if let MetadataKind::PackageIndex(name, _) = &kind {
             in_progress.indexes.push(name.clone());
         }
-        Some(ParseJob { generations: self.clone(), base, kind })
+        Some(MetadataParseJob { generations: self.clone(), base, kind })
     }
 
-    /// Checks whether the file at `url` is a known package index, and if so records its server as a mirror of that
-    /// repository. Returns the repository's base URL with the name and family of the index.
+    /// Checks by its digest whether the file at `url` is a package index that a known repository lists. If the file
+    /// came from a new server, that server is recorded as a mirror of the repository. Returns the repository's base URL
+    /// with the name and package family of the index.
     pub fn recognise_package_index(&self, url: &Url, digest: Option<&Digest>) -> Option<(String, (Arc<str>, Family))> {
         let digest = digest?;
         self.find_index_by_digest(url, digest).or_else(|| {
-            self.record_mirror(url, digest)?;
+            self.record_mirror_by_index_digest(url, digest)?;
             self.find_index_by_digest(url, digest)
         })
     }
@@ -122,31 +126,35 @@ impl Generations {
         })
     }
 
-    /// Records the server directory that `url` belongs to as a new mirror of the repository that lists a package index
-    /// with `digest`.
-    fn record_mirror(&self, url: &Url, digest: &Digest) -> Option<()> {
+    /// Records a new mirror if the file at `url` has the same digest and relative path as a package index of a known
+    /// repository. Returns `None` if no new mirror was found.
+    fn record_mirror_by_index_digest(&self, url: &Url, digest: &Digest) -> Option<()> {
         let (mirror, base) = self.read_state().detect_mirror(url, digest)?;
         tracing::info!(%mirror, %base, "detected a new mirror: it serves the same package index as a known repository");
         self.write_state().add_mirror(mirror, base);
         self.epoch.fetch_add(1, Ordering::Release);
-        let mirrors = self.read_state().mirrors().clone();
+        let mirrors = self.read_state().detected_mirrors().clone();
         if let Some(dir) = &self.dir {
-            dir.save_mirrors(&mirrors);
+            dir.save_detected_mirrors(&mirrors);
         }
         Some(())
     }
 
-    /// Returns a job that parses cached top-level metadata again if its parsed state has been lost, as
-    /// [`Self::on_metadata_cached`] does for a new file. Call this when the cached metadata is served.
-    pub fn reparse_job_if_state_lost(self: &Arc<Self>, top_level: &Url, object: ContentId) -> Option<ParseJob> {
+    /// Returns a job that parses the cached top-level metadata at `top_level` again if its parsed form is missing or
+    /// damaged. The node performs this check when it serves the metadata from the cache.
+    pub fn reparse_job_if_parsed_form_lost(
+        self: &Arc<Self>,
+        top_level: &Url,
+        object: ContentId,
+    ) -> Option<MetadataParseJob> {
         let is_lost = {
             let (state, place) = (self.read_state(), root::locate_top_level_metadata(top_level)?);
-            let current = state.top_level(top_level).and_then(|top_level| top_level.generations.first());
+            let current = state.top_level_metadata(top_level).and_then(|top_level| top_level.generations.first());
             !self.in_progress.read().by_base.contains_key(&place.base)
-                && !state.is_unparsable(&object)
-                && current.is_none_or(|current| current.object == object && !current.has_all_parsed_catalogues())
+                && !state.is_metadata_unparsable(&object)
+                && current.is_none_or(|current| current.object == object && !current.are_parsed_indexes_intact())
         };
-        if is_lost { self.on_metadata_cached(top_level, object, None) } else { None }
+        if is_lost { self.parse_job_for_cached_metadata(top_level, object, None) } else { None }
     }
 
     /// Waits until no metadata is being parsed for the repository that contains `url`, or until the timeout expires.
@@ -164,28 +172,28 @@ impl Generations {
         let (state, in_progress) = (self.read_state(), self.in_progress.read());
         if in_progress.by_base.is_empty()
             || root::locate_top_level_metadata(url).is_some()
-            || Signature::signed_top_level_url(url).is_some()
+            || MetadataSignature::metadata_url_for_signature(url).is_some()
         {
             return None;
         }
-        let of_url =
-            url_prefixes(url).filter_map(|place| in_progress.by_base.get(state.resolve_mirror_to_base_url(place)));
+        let of_url = directory_prefixes(url)
+            .filter_map(|place| in_progress.by_base.get(state.resolve_mirror_to_base_url(place)));
         of_url
-            .map(|(top_levels, _)| if *top_levels > 0 { TOP_LEVEL_PARSE_TIMEOUT } else { INDEX_PARSE_TIMEOUT })
+            .map(|(top_levels, _)| if *top_levels > 0 { TOP_LEVEL_PARSE_WAIT_MAX } else { INDEX_PARSE_WAIT_MAX })
             .max()
             .or_else(|| {
                 let top_levels = state.repositories_containing(url).flat_map(|(_, top_levels)| top_levels.values());
                 let mut current = top_levels.filter_map(|top_level| top_level.generations.first());
-                let is_parsed = |generation: &Generation| {
+                let is_parsed = |generation: &MetadataGeneration| {
                     in_progress.indexes.iter().any(|name| generation.package_indexes.contains(name))
                 };
-                current.any(is_parsed).then_some(INDEX_PARSE_TIMEOUT)
+                current.any(is_parsed).then_some(INDEX_PARSE_WAIT_MAX)
             })
     }
 
     /// Adds a version of top-level metadata and opens those of its package indexes that are already on disk in parsed
     /// form. Returns all package indexes that the metadata lists.
-    pub(super) fn add_top_level_version(
+    pub(super) fn add_metadata_version(
         &self,
         dir: Option<&MetadataDir>,
         url: &Url,
@@ -194,32 +202,35 @@ impl Generations {
         since: Timestamp,
     ) -> io::Result<Vec<ListedFile>> {
         let place = root::locate_top_level_metadata(url).ok_or(io::ErrorKind::InvalidInput)?;
-        let listing = root::parse_top_level(place.kind, bytes)?;
+        let listing = root::parse_top_level_metadata(place.kind, bytes)?;
         let listed = listing.package_indexes.iter().filter_map(|path| {
             let url = Url::parse(&format!("{}{path}", place.dir)).ok()?;
             Some(ListedFile { url, checksum: listing.files.get(path)?.clone() })
         });
         let listed = listed.collect();
-        let own = listing.own_digest.as_ref().map(index_name);
-        let mut generation = Generation {
+        let own = listing.own_digest.as_ref().map(index_name_from_digest);
+        let mut generation = MetadataGeneration {
             object,
             family: place.kind.family(),
             since,
             bytes: bytes.len() as u64,
-            package_indexes: listing.package_index_digests().map(|digest| index_name(digest).into()).collect(),
+            package_indexes: listing
+                .package_index_digests()
+                .map(|digest| index_name_from_digest(digest).into())
+                .collect(),
             listing,
             read: BTreeMap::new(),
             has_lost: false,
         };
-        // If other top-level metadata lists the same package index, the parsed form of that index is already open, if
-        // it exists. Open only the other indexes.
+        // Open only the package indexes that no known metadata lists yet. The parsed form of any other index is either
+        // already open or does not exist.
         let unknown: Vec<Arc<str>> = {
             let state = self.read_state();
-            let is_own = |name: &str| own.as_deref() == Some(name) && !state.has_catalogue(name);
+            let is_own = |name: &str| own.as_deref() == Some(name) && !state.has_parsed_index(name);
             generation
                 .package_indexes
                 .iter()
-                .filter(|name| !state.references_index(name) || is_own(name))
+                .filter(|name| !state.is_package_index_listed(name) || is_own(name))
                 .cloned()
                 .collect()
         };
@@ -234,7 +245,7 @@ impl Generations {
         let mut state = self.write_state();
         state.add_generation(url, place, generation);
         for (name, catalogue) in opened {
-            state.attach_catalogue(&name, &catalogue);
+            state.attach_parsed_index(&name, &catalogue);
         }
         drop(state);
         self.epoch.fetch_add(1, Ordering::Release);
@@ -246,12 +257,12 @@ impl Generations {
     /// catalogue's temporary and final paths.
     fn build_catalogue_from_top_level(&self, url: &Url, bytes: &[u8]) -> io::Result<Option<(PathBuf, PathBuf)>> {
         let place = root::locate_top_level_metadata(url).ok_or(io::ErrorKind::InvalidInput)?;
-        let own = root::parse_top_level(place.kind, bytes)?.own_digest;
+        let own = root::parse_top_level_metadata(place.kind, bytes)?.own_digest;
         let (Some(digest), Some(family), Some(dir)) = (own, place.kind.family(), &self.dir) else {
             return Ok(None);
         };
-        let path = dir.catalogue_path(&index_name(&digest));
-        Ok(Some((Catalogue::write_temporary(family, bytes, &path)?.0, path)))
+        let path = dir.catalogue_path(&index_name_from_digest(&digest));
+        Ok(Some((PackageCatalogue::write_temporary(family, bytes, &path)?.0, path)))
     }
 
     /// Closes and deletes the damaged catalogues (parsed package indexes) that belong to the top-level metadata at
@@ -259,38 +270,39 @@ impl Generations {
     fn drop_damaged_catalogues(&self, url: &Url) {
         let damaged: Vec<Arc<str>> = {
             let state = self.read_state();
-            let generations = state.top_level(url).map(|top_level| &top_level.generations).into_iter().flatten();
+            let generations =
+                state.top_level_metadata(url).map(|top_level| &top_level.generations).into_iter().flatten();
             let read = generations.flat_map(|generation| &generation.read);
             read.filter(|(_, list)| list.is_damaged()).map(|(name, _)| name.clone()).collect()
         };
         for name in &damaged {
-            tracing::warn!(list = %name, "a package index is damaged; reloading it from the cache");
-            self.write_state().detach_catalogue(name);
+            tracing::warn!(list = %name, "a package index is damaged in its parsed form; parsing the cached index again");
+            self.write_state().detach_parsed_index(name);
         }
-        self.delete_unneeded_files();
+        self.delete_unused_metadata_files();
     }
 
-    fn delete_unneeded_files(&self) {
+    fn delete_unused_metadata_files(&self) {
         let unneeded = std::mem::take(&mut self.write_state().unneeded);
         if let Some(dir) = &self.dir {
             dir.delete_files(&unneeded);
         }
     }
 
-    /// Saves the list of retained versions of the top-level metadata at `url` and deletes files that are no longer
-    /// needed.
-    fn save_generation_record(&self, dir: &MetadataDir, url: &Url) {
+    /// Saves to disk which versions of the top-level metadata at `url` the node retains, and deletes the saved metadata
+    /// files that no retained version uses.
+    fn save_retained_versions(&self, dir: &MetadataDir, url: &Url) {
         let (changed, count) = {
             let mut state = self.write_state();
             let has_forgotten = std::mem::take(&mut state.has_forgotten);
-            (state.generation_record_for(url).filter(|_| !has_forgotten), state.top_level_count())
+            (state.retained_versions_record(url).filter(|_| !has_forgotten), state.top_level_metadata_count())
         };
-        dir.save_records(changed, count, || self.read_state().generation_records());
-        self.delete_unneeded_files();
+        dir.save_retained_versions(changed, count, || self.read_state().retained_versions_records());
+        self.delete_unused_metadata_files();
     }
 }
 
-impl ParseJob {
+impl MetadataParseJob {
     /// Parses the metadata. For top-level metadata, returns the package indexes that it lists, some of which may
     /// already be cached. This function blocks, and takes several seconds if an index has tens of thousands of
     /// packages.
@@ -315,7 +327,7 @@ impl ParseJob {
         now: Timestamp,
     ) -> io::Result<Vec<ListedFile>> {
         let generations = &self.generations;
-        let bytes = root::read_top_level_bytes(content)?;
+        let bytes = root::read_top_level_metadata(content)?;
         // Parsing a package index takes seconds, so do it before taking the lock that other repositories need.
         let own = generations.build_catalogue_from_top_level(url, &bytes);
         let _one_at_a_time = generations.writing.lock();
@@ -324,14 +336,14 @@ impl ParseJob {
         // outdated.
         let own = own.and_then(|own| own.map_or(Ok(()), |(new, path)| fs::rename(new, path)));
         let listed =
-            own.and_then(|()| generations.add_top_level_version(generations.dir.as_ref(), url, *object, &bytes, now));
+            own.and_then(|()| generations.add_metadata_version(generations.dir.as_ref(), url, *object, &bytes, now));
         let listed = listed.inspect_err(|_| {
             generations.remove_top_level_metadata(url);
-            generations.write_state().mark_unparsable(*object);
+            generations.write_state().mark_metadata_unparsable(*object);
         })?;
         if let Some(dir) = &generations.dir {
-            dir.save_top_level(object, &bytes)?;
-            generations.save_generation_record(dir, url);
+            dir.save_top_level_metadata(object, &bytes)?;
+            generations.save_retained_versions(dir, url);
         }
         Ok(listed)
     }
@@ -339,9 +351,9 @@ impl ParseJob {
     fn parse_package_index(&self, name: &Arc<str>, family: Family, content: impl Read) -> io::Result<()> {
         let generations = &self.generations;
         let Some(dir) = &generations.dir else { return Ok(()) };
-        Catalogue::write(family, content, &dir.catalogue_path(name))?;
+        PackageCatalogue::write(family, content, &dir.catalogue_path(name))?;
         let catalogue = dir.open_catalogue(name)?;
-        if !generations.write_state().attach_catalogue(name, &catalogue) {
+        if !generations.write_state().attach_parsed_index(name, &catalogue) {
             // All metadata versions that listed this package index were dropped while the index was being parsed.
             dir.delete_files(&[super::storage::catalogue_file_name(name)]);
         }
@@ -350,7 +362,7 @@ impl ParseJob {
     }
 }
 
-impl Drop for ParseJob {
+impl Drop for MetadataParseJob {
     fn drop(&mut self) {
         let mut in_progress = self.generations.in_progress.write();
         *in_progress.active_parse_count_mut(&self.base, &self.kind) -= 1;

@@ -8,11 +8,11 @@ use crate::content::Url;
 use crate::family::package::PARENT_DIR;
 
 /// Returns every prefix of `url` that ends with a slash, from the longest down to the host's root directory.
-pub(super) fn url_prefixes(url: &Url) -> impl Iterator<Item = &str> {
-    parent_dirs(url.as_str())
+pub(super) fn directory_prefixes(url: &Url) -> impl Iterator<Item = &str> {
+    directory_prefixes_of_text(url.as_str())
 }
 
-fn parent_dirs(text: &str) -> impl Iterator<Item = &str> {
+fn directory_prefixes_of_text(text: &str) -> impl Iterator<Item = &str> {
     let host_end = text.find("://").map_or(0, |at| at + 3);
     let mut end = text.len();
     std::iter::from_fn(move || {
@@ -28,16 +28,16 @@ pub(super) fn percent_decode(path: &str) -> Option<String> {
 }
 
 /// Returns the suffix of `url`, still percent-encoded, that decodes to `path`.
-pub(super) fn encoded_suffix<'u>(url: &'u Url, path: &str) -> Option<&'u str> {
-    let endings = url_prefixes(url).map(|prefix| &url.as_str()[prefix.len()..]);
+pub(super) fn percent_encoded_suffix<'u>(url: &'u Url, path: &str) -> Option<&'u str> {
+    let endings = directory_prefixes(url).map(|prefix| &url.as_str()[prefix.len()..]);
     endings.into_iter().find(|ending| percent_decode(ending).as_deref() == Some(path))
 }
 
 /// Joins a repository's base URL with a path from a package index, resolving any leading `../`.
-pub(super) fn join_path(mut base: &str, mut path: &str) -> String {
+pub(super) fn join_base_url_and_path(mut base: &str, mut path: &str) -> String {
     while let Some(rest) = path.strip_prefix(PARENT_DIR) {
         // Package managers also ignore a `../` that would go above the host's root directory.
-        base = parent_dirs(base).nth(1).unwrap_or(base);
+        base = directory_prefixes_of_text(base).nth(1).unwrap_or(base);
         path = rest;
     }
     format!("{base}{path}")
@@ -54,7 +54,7 @@ pub fn package_request_url(base: &str, path: &str) -> Option<Url> {
         }
         out
     });
-    Url::parse(&join_path(base, &path)).ok()
+    Url::parse(&join_base_url_and_path(base, &path)).ok()
 }
 
 #[cfg(test)]

@@ -7,26 +7,28 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::paths::{join_path, percent_decode, url_prefixes};
-use super::storage::{GenerationRecord, catalogue_file_name, top_level_file_name};
+use super::paths::{directory_prefixes, join_base_url_and_path, percent_decode};
+use super::storage::{RetainedVersionsRecord, catalogue_file_name, saved_metadata_file_name};
 use super::{ContentId, checksums_agree};
 use crate::content::{Digest, Url};
 use crate::family::package::PARENT_DIR;
-use crate::family::{Family, Listing, Package};
+use crate::family::{Family, MetadataListing, Package};
 use crate::os::clock::Timestamp;
 use crate::repository::ExpectedChecksum;
-use crate::repository::catalogue::Catalogue;
-use crate::repository::root::{TopLevelLocation, locate_top_level_metadata};
+use crate::repository::catalogue::PackageCatalogue;
+use crate::repository::root::{TopLevelMetadataLocation, locate_top_level_metadata};
 
-/// Maximum number of repositories tracked. Each parsed package index keeps a file open, and most systems allow a few
-/// tens of thousands of open files.
-pub const TOP_LEVEL_FILES_MAX: usize = 4096;
+/// Maximum number of repositories whose parsed metadata the node keeps, counted by top-level metadata files such as
+/// `InRelease`. Each parsed package index keeps a file open, and most systems allow a few tens of thousands of open
+/// files.
+pub const TRACKED_REPOSITORIES_MAX: usize = 4096;
 
 /// How many of the least recently used repositories are dropped at once when too many are tracked. Dropping a batch
 /// avoids an eviction for every new repository.
-const REPOSITORIES_EVICTED_AT_ONCE: usize = TOP_LEVEL_FILES_MAX / 16;
+const REPOSITORIES_EVICTED_AT_ONCE: usize = TRACKED_REPOSITORIES_MAX / 16;
 
-/// Maximum number of versions retained for each top-level metadata URL.
+/// Maximum number of versions that the node retains of each top-level metadata file, such as `InRelease`. Clients may
+/// still be using an older version.
 const RETAINED_GENERATIONS_MAX: usize = 3;
 
 /// Maximum number of remembered mirrors that were detected because they served a known repository's package index.
@@ -38,9 +40,11 @@ pub(super) struct GenerationsState {
     bases: BTreeMap<String, BTreeMap<Url, TopLevelMetadata>>,
     /// The total number of top-level metadata URLs in `bases`.
     count: usize,
-    /// Every package index that some retained version of top-level metadata lists, keyed by `index_name`.
+    /// Every package index that some retained version of top-level metadata lists, keyed by its digest in the form
+    /// `ALGORITHM-DIGEST`.
     package_indexes: HashMap<Arc<str>, PackageIndex>,
-    /// For each version of top-level metadata, the number of generations that use it and its size in bytes.
+    /// Maps the hash of each saved top-level metadata file to its reference count and its size in bytes. Several
+    /// mirrors can have the same file, which is saved only once.
     objects: HashMap<ContentId, (usize, u64)>,
     /// Maps the URL of each detected mirror to the base URL of its repository. These mirrors served a package index of
     /// that repository, but no client requested their top-level metadata.
@@ -55,16 +59,17 @@ pub(super) struct GenerationsState {
     unreadable: BTreeSet<ContentId>,
     /// The names of saved metadata files that are no longer in use, and that the caller should delete.
     pub(super) unneeded: Vec<String>,
-    /// Whether top-level metadata has been removed since the complete state was last written to disk. If so, the next
-    /// save must rewrite the complete state.
+    /// Whether a repository's top-level metadata has been removed since the list of repositories was last written to
+    /// disk in full. If so, the next save must rewrite that list instead of appending to it.
     pub(super) has_forgotten: bool,
 }
 
-/// A package index that at least one retained version of top-level metadata lists.
+/// A package index, such as `Packages.xz`, that is listed in the current or an older retained version of some
+/// repository's top-level metadata.
 #[derive(Debug, Default)]
 struct PackageIndex {
     /// `None` until the package index has been parsed.
-    catalogue: Option<Arc<Catalogue>>,
+    catalogue: Option<Arc<PackageCatalogue>>,
     /// The URLs of the top-level metadata that lists this package index. A URL appears once for each of its retained
     /// versions that lists the index.
     named_by: Vec<Url>,
@@ -74,28 +79,29 @@ struct PackageIndex {
 pub(super) struct TopLevelMetadata {
     /// The URL of the directory that contains the files that this metadata lists, with a trailing slash.
     pub(super) dir: String,
-    /// `dir` as a percent-decoded path relative to the base URL. It is empty or ends with a slash.
+    /// The directory of the files that this metadata lists, as a percent-decoded path relative to the repository's base
+    /// URL. The path is empty or ends with a slash.
     relative_path: String,
     /// The retained versions of this metadata, newest first. Never empty.
-    pub(super) generations: Vec<Generation>,
+    pub(super) generations: Vec<MetadataGeneration>,
     /// When a client last requested this metadata, in milliseconds since the Unix epoch.
     pub(super) requested_at: AtomicU64,
 }
 
-/// One version of a top-level metadata file, with its package indexes.
+/// One version of a top-level metadata file such as `InRelease`, with its package indexes.
 #[derive(Debug)]
-pub(super) struct Generation {
+pub(super) struct MetadataGeneration {
     pub(super) object: ContentId,
-    /// The package family, or `None` if the metadata does not list packages.
+    /// The package family, or `None` for metadata such as `SHA256SUMS`, which does not list packages.
     pub(super) family: Option<Family>,
     pub(super) since: Timestamp,
     /// The size of the top-level metadata file in bytes.
     pub(super) bytes: u64,
-    pub(super) listing: Listing,
+    pub(super) listing: MetadataListing,
     /// The names of all package indexes that this version of the metadata lists. A distribution can have a thousand.
     pub(super) package_indexes: BTreeSet<Arc<str>>,
     /// The package indexes that have been parsed. Package lookups search only these indexes.
-    pub(super) read: BTreeMap<Arc<str>, Arc<Catalogue>>,
+    pub(super) read: BTreeMap<Arc<str>, Arc<PackageCatalogue>>,
     /// Whether one of the parsed package indexes existed on disk but could not be opened.
     pub(super) has_lost: bool,
 }
@@ -105,11 +111,11 @@ impl GenerationsState {
         self.bases.is_empty()
     }
 
-    pub(super) fn top_level_count(&self) -> usize {
+    pub(super) fn top_level_metadata_count(&self) -> usize {
         self.count
     }
 
-    pub(super) fn size_bytes(&self) -> u64 {
+    pub(super) fn disk_usage_bytes(&self) -> u64 {
         self.bytes
     }
 
@@ -118,17 +124,18 @@ impl GenerationsState {
         &'s self,
         url: &'s Url,
     ) -> impl Iterator<Item = (&'s str, &'s BTreeMap<Url, TopLevelMetadata>)> {
-        url_prefixes(url).filter_map(|prefix| Some((prefix, self.bases.get(self.resolve_mirror_to_base_url(prefix))?)))
+        directory_prefixes(url)
+            .filter_map(|prefix| Some((prefix, self.bases.get(self.resolve_mirror_to_base_url(prefix))?)))
     }
 
     /// Returns the repositories that may refer to `url` through a path starting with `../`. Each item has the prefix of
     /// `url` that is the package directory, the relative path from the base URL to that directory, and the repository's
     /// top-level metadata.
-    pub(super) fn repositories_reaching_via_parent_dir<'s>(
+    pub(super) fn repositories_listing_url_above_base<'s>(
         &'s self,
         url: &'s Url,
     ) -> impl Iterator<Item = (&'s str, &'s str, &'s BTreeMap<Url, TopLevelMetadata>)> {
-        let dirs = url_prefixes(url).filter_map(|dir| Some((dir, self.parent_dirs.get(dir)?)));
+        let dirs = directory_prefixes(url).filter_map(|dir| Some((dir, self.parent_dirs.get(dir)?)));
         dirs.flat_map(move |(dir, places)| {
             places.iter().filter_map(move |(place, path)| {
                 Some((dir, &**path, self.bases.get(self.resolve_mirror_to_base_url(place))?))
@@ -145,23 +152,28 @@ impl GenerationsState {
     }
 
     /// Iterates over all top-level metadata, yielding the base URL of its packages, its own URL and its state.
-    pub(super) fn top_levels(&self) -> impl Iterator<Item = (&str, &Url, &TopLevelMetadata)> {
+    pub(super) fn all_top_level_metadata(&self) -> impl Iterator<Item = (&str, &Url, &TopLevelMetadata)> {
         self.bases
             .iter()
             .flat_map(|(base, top_levels)| top_levels.iter().map(|(url, top_level)| (base.as_str(), url, top_level)))
     }
 
-    pub(super) fn top_level(&self, url: &Url) -> Option<&TopLevelMetadata> {
+    pub(super) fn top_level_metadata(&self, url: &Url) -> Option<&TopLevelMetadata> {
         self.bases.get(&locate_top_level_metadata(url)?.base)?.get(url)
     }
 
-    fn top_level_mut(&mut self, url: &Url) -> Option<&mut TopLevelMetadata> {
+    fn top_level_metadata_mut(&mut self, url: &Url) -> Option<&mut TopLevelMetadata> {
         self.bases.get_mut(&locate_top_level_metadata(url)?.base)?.get_mut(url)
     }
 
     /// Makes `generation` the current version of the top-level metadata at `url`. If the same version is already
     /// retained as an older one, it becomes current again.
-    pub(super) fn add_generation(&mut self, url: &Url, at: TopLevelLocation, mut generation: Generation) {
+    pub(super) fn add_generation(
+        &mut self,
+        url: &Url,
+        at: TopLevelMetadataLocation,
+        mut generation: MetadataGeneration,
+    ) {
         for name in &generation.package_indexes {
             let package_index = self.package_indexes.entry(name.clone()).or_default();
             package_index.named_by.push(url.clone());
@@ -173,7 +185,7 @@ impl GenerationsState {
         object.0 += 1;
         if object.0 == 1 {
             self.bytes += generation.bytes;
-            let file = top_level_file_name(&generation.object);
+            let file = saved_metadata_file_name(&generation.object);
             self.unneeded.retain(|unneeded| *unneeded != file);
         }
         let top_levels = self.bases.entry(at.base.clone()).or_default();
@@ -187,18 +199,18 @@ impl GenerationsState {
             }
         });
         let same = top_level.generations.iter().position(|old| old.object == generation.object);
-        let mut gone: Vec<Generation> = same.map(|at| top_level.generations.remove(at)).into_iter().collect();
+        let mut gone: Vec<MetadataGeneration> = same.map(|at| top_level.generations.remove(at)).into_iter().collect();
         top_level.generations.insert(0, generation);
         gone.extend(top_level.generations.drain(RETAINED_GENERATIONS_MAX.min(top_level.generations.len())..));
-        gone.iter().for_each(|generation| self.release_generation(url, generation));
-        self.record_parent_dirs(&at.base, &at.base);
-        if self.count > TOP_LEVEL_FILES_MAX {
-            self.evict_least_recently_used();
+        gone.iter().for_each(|generation| self.release_generation_files(url, generation));
+        self.record_dirs_above_base(&at.base, &at.base);
+        if self.count > TRACKED_REPOSITORIES_MAX {
+            self.evict_least_used_repositories();
         }
     }
 
     /// Removes the top-level metadata at `url` with all its retained versions.
-    pub(super) fn remove(&mut self, url: &Url) {
+    pub(super) fn remove_top_level_metadata(&mut self, url: &Url) {
         let Some(base) = locate_top_level_metadata(url).map(|place| place.base) else { return };
         let Some(top_level) = self.bases.get_mut(&base).and_then(|top_levels| top_levels.remove(url)) else { return };
         self.count -= 1;
@@ -212,19 +224,19 @@ impl GenerationsState {
                 !places.is_empty()
             });
         }
-        top_level.generations.iter().for_each(|generation| self.release_generation(url, generation));
+        top_level.generations.iter().for_each(|generation| self.release_generation_files(url, generation));
     }
 
-    /// Releases the files of a metadata version that is no longer retained. Files that no other version uses are marked
-    /// for deletion.
-    fn release_generation(&mut self, url: &Url, generation: &Generation) {
+    /// Drops the references that a discarded metadata version holds to its saved top-level file and its parsed package
+    /// indexes. Files that no other version uses are marked for deletion.
+    fn release_generation_files(&mut self, url: &Url, generation: &MetadataGeneration) {
         for name in &generation.package_indexes {
             let Some(package_index) = self.package_indexes.get_mut(name) else { continue };
             if let Some(at) = package_index.named_by.iter().position(|by| by == url) {
                 package_index.named_by.swap_remove(at);
             }
             if package_index.named_by.is_empty() {
-                self.detach_catalogue(name);
+                self.detach_parsed_index(name);
                 self.package_indexes.remove(name);
             }
         }
@@ -233,31 +245,31 @@ impl GenerationsState {
             if *users == 0 {
                 self.bytes -= *bytes;
                 self.objects.remove(&generation.object);
-                self.unneeded.push(top_level_file_name(&generation.object));
+                self.unneeded.push(saved_metadata_file_name(&generation.object));
             }
         }
     }
 
-    fn evict_least_recently_used(&mut self) {
+    fn evict_least_used_repositories(&mut self) {
         let mut all: Vec<(u64, Url)> = self
-            .top_levels()
+            .all_top_level_metadata()
             .map(|(_, url, top_level)| (top_level.requested_at.load(Ordering::Relaxed), url.clone()))
             .collect();
         all.sort_unstable();
         tracing::warn!(
-            limit = TOP_LEVEL_FILES_MAX,
+            limit = TRACKED_REPOSITORIES_MAX,
             "too many repositories are in use; discarding the parsed metadata of the least recently used repositories"
         );
-        all.iter().take(REPOSITORIES_EVICTED_AT_ONCE).for_each(|(_, url)| self.remove(url));
+        all.iter().take(REPOSITORIES_EVICTED_AT_ONCE).for_each(|(_, url)| self.remove_top_level_metadata(url));
     }
 
     /// Returns whether any retained metadata version lists the package index named `package_index`.
-    pub(super) fn references_index(&self, package_index: &str) -> bool {
+    pub(super) fn is_package_index_listed(&self, package_index: &str) -> bool {
         self.package_indexes.contains_key(package_index)
     }
 
-    /// Returns whether the package index has been parsed and its catalogue is still readable.
-    pub(super) fn has_catalogue(&self, package_index: &str) -> bool {
+    /// Returns whether the package index has been parsed and its parsed form on disk is undamaged.
+    pub(super) fn has_parsed_index(&self, package_index: &str) -> bool {
         let catalogue =
             self.package_indexes.get(package_index).and_then(|package_index| package_index.catalogue.as_ref());
         catalogue.is_some_and(|catalogue| !catalogue.is_damaged())
@@ -265,7 +277,7 @@ impl GenerationsState {
 
     /// Makes a parsed package index available to every metadata version that lists the index. Returns `false` if no
     /// version lists the index any more.
-    pub(super) fn attach_catalogue(&mut self, name: &Arc<str>, catalogue: &Arc<Catalogue>) -> bool {
+    pub(super) fn attach_parsed_index(&mut self, name: &Arc<str>, catalogue: &Arc<PackageCatalogue>) -> bool {
         let Some(package_index) = self.package_indexes.get_mut(name) else { return false };
         let before = package_index.catalogue.replace(catalogue.clone());
         self.bytes = self.bytes + catalogue.size_bytes() - before.map_or(0, |before| before.size_bytes());
@@ -276,7 +288,7 @@ impl GenerationsState {
             top_levels.iter().filter_map(|url| Some(locate_top_level_metadata(url)?.base)).collect();
         for url in top_levels {
             let generations =
-                self.top_level_mut(&url).map(|top_level| &mut top_level.generations).into_iter().flatten();
+                self.top_level_metadata_mut(&url).map(|top_level| &mut top_level.generations).into_iter().flatten();
             for generation in generations.filter(|generation| generation.package_indexes.contains(name)) {
                 generation.read.insert(name.clone(), catalogue.clone());
             }
@@ -284,24 +296,27 @@ impl GenerationsState {
         for base in bases {
             let mirrors = self.mirrors.iter().filter(|(_, of)| **of == base).map(|(mirror, _)| mirror.clone());
             let places: Vec<String> = mirrors.chain([base.clone()]).collect();
-            places.iter().for_each(|place| self.record_parent_dirs(place, &base));
+            places.iter().for_each(|place| self.record_dirs_above_base(place, &base));
         }
         true
     }
 
     /// Records the package directories that the repository at `base` refers to with paths that start with `../`. The
     /// paths are resolved against `place`, which is `base` or one of its mirrors.
-    fn record_parent_dirs(&mut self, place: &str, base: &str) {
+    fn record_dirs_above_base(&mut self, place: &str, base: &str) {
         let top_levels = self.bases.get(base).into_iter().flat_map(BTreeMap::values);
         let package_indexes =
             top_levels.filter_map(|top_level| top_level.generations.first()).flat_map(|current| current.read.values());
-        for path in package_indexes.flat_map(|package_index| package_index.parent_dirs()) {
-            self.parent_dirs.entry(join_path(place, path)).or_default().insert(place.to_owned(), path.clone());
+        for path in package_indexes.flat_map(|package_index| package_index.package_dirs_above_base()) {
+            self.parent_dirs
+                .entry(join_base_url_and_path(place, path))
+                .or_default()
+                .insert(place.to_owned(), path.clone());
         }
     }
 
-    /// Removes a damaged or unused catalogue and marks its file for deletion.
-    pub(super) fn detach_catalogue(&mut self, name: &str) {
+    /// Closes the parsed form of the package index `name`, which is damaged or unused, and marks its file for deletion.
+    pub(super) fn detach_parsed_index(&mut self, name: &str) {
         if let Some(catalogue) =
             self.package_indexes.get_mut(name).and_then(|package_index| package_index.catalogue.take())
         {
@@ -330,7 +345,7 @@ impl GenerationsState {
     /// Detects a new mirror from a package index downloaded from `url`. A known repository must list the same digest
     /// under the same relative path. Returns the base URLs of the mirror and of that repository.
     pub(super) fn detect_mirror(&self, url: &Url, digest: &Digest) -> Option<(String, String)> {
-        let package_index = self.package_indexes.get(&*index_name(digest))?;
+        let package_index = self.package_indexes.get(&*index_name_from_digest(digest))?;
         package_index.named_by.iter().find_map(|top_level_url| {
             let (base, top_levels) = self.bases.get_key_value(&locate_top_level_metadata(top_level_url)?.base)?;
             let top_level = top_levels.get(top_level_url)?;
@@ -352,49 +367,49 @@ impl GenerationsState {
             self.mirrors.clear();
         }
         if self.bases.contains_key(&base) {
-            self.record_parent_dirs(&mirror, &base);
+            self.record_dirs_above_base(&mirror, &base);
             self.mirrors.insert(mirror, base);
         }
     }
 
-    pub(super) fn mirrors(&self) -> &BTreeMap<String, String> {
+    pub(super) fn detected_mirrors(&self) -> &BTreeMap<String, String> {
         &self.mirrors
     }
 
-    pub(super) fn mark_unparsable(&mut self, top_level: ContentId) {
-        if self.unreadable.len() >= TOP_LEVEL_FILES_MAX {
+    pub(super) fn mark_metadata_unparsable(&mut self, top_level: ContentId) {
+        if self.unreadable.len() >= TRACKED_REPOSITORIES_MAX {
             self.unreadable.clear();
         }
         self.unreadable.insert(top_level);
     }
 
-    pub(super) fn is_unparsable(&self, top_level: &ContentId) -> bool {
+    pub(super) fn is_metadata_unparsable(&self, top_level: &ContentId) -> bool {
         self.unreadable.contains(top_level)
     }
 
     /// Returns the record that is saved on disk to list the retained versions of the top-level metadata at `url`.
-    pub(super) fn generation_record_for(&self, url: &Url) -> Option<GenerationRecord> {
-        Some(self.top_level(url)?.to_record(url))
+    pub(super) fn retained_versions_record(&self, url: &Url) -> Option<RetainedVersionsRecord> {
+        Some(self.top_level_metadata(url)?.to_retained_versions_record(url))
     }
 
-    pub(super) fn generation_records(&self) -> Vec<GenerationRecord> {
-        self.top_levels().map(|(_, url, top_level)| top_level.to_record(url)).collect()
+    pub(super) fn retained_versions_records(&self) -> Vec<RetainedVersionsRecord> {
+        self.all_top_level_metadata().map(|(_, url, top_level)| top_level.to_retained_versions_record(url)).collect()
     }
 
-    /// Returns the names of all files on disk that are still in use.
-    pub(super) fn referenced_files(&self) -> BTreeSet<String> {
+    /// Returns the file names of all saved top-level metadata and parsed package indexes that are still in use.
+    pub(super) fn metadata_files_in_use(&self) -> BTreeSet<String> {
         let package_indexes = self
             .package_indexes
             .iter()
             .filter(|(_, package_index)| package_index.catalogue.is_some())
             .map(|(name, _)| catalogue_file_name(name));
-        self.objects.keys().map(top_level_file_name).chain(package_indexes).collect()
+        self.objects.keys().map(saved_metadata_file_name).chain(package_indexes).collect()
     }
 }
 
 impl TopLevelMetadata {
-    fn to_record(&self, url: &Url) -> GenerationRecord {
-        GenerationRecord {
+    fn to_retained_versions_record(&self, url: &Url) -> RetainedVersionsRecord {
+        RetainedVersionsRecord {
             url: url.to_string(),
             asked_at: Timestamp(self.requested_at.load(Ordering::Relaxed)),
             generations: self.generations.iter().map(|generation| (generation.object, generation.since)).collect(),
@@ -402,14 +417,14 @@ impl TopLevelMetadata {
     }
 
     /// Returns the version of this top-level metadata that has the hash `object`, if that version is still retained.
-    pub(super) fn generation(&self, object: Option<ContentId>) -> Option<&Generation> {
+    pub(super) fn generation_with_hash(&self, object: Option<ContentId>) -> Option<&MetadataGeneration> {
         let object = object?;
         self.generations.iter().find(|generation| generation.object == object)
     }
 
     /// Returns other spellings of the path `rest` that a package index may use. With `deb URL binary/`, a flat
-    /// repository lists the file `a.deb` in that directory as `binary/a.deb`. For a path above a configured repository,
-    /// the number of `../` components is unknown, so several are tried.
+    /// repository lists the file `a.deb` in that directory as `binary/a.deb`. If `rest` starts with `../`, the index
+    /// may use more `../` components than the request does, so longer prefixes are tried too.
     pub(super) fn alternative_package_paths<'r>(&'r self, rest: &'r str) -> impl Iterator<Item = String> + 'r {
         const PARENT_LEVELS_TRIED_MAX: usize = 3;
         let family = self.generations.first().and_then(|current| current.family?.metadata_format());
@@ -425,55 +440,59 @@ impl TopLevelMetadata {
     }
 }
 
-impl Generation {
-    /// Returns the name of the package index if the top-level metadata is itself that index.
+impl MetadataGeneration {
+    /// Returns the internal name (`ALGORITHM-DIGEST`) of the package index if the top-level metadata file is itself
+    /// that index, as pacman's `core.db` is.
     fn index_name_if_top_level_is_index(&self) -> Option<String> {
-        self.listing.own_digest.as_ref().map(index_name)
+        self.listing.own_digest.as_ref().map(index_name_from_digest)
     }
 
     /// Returns whether everything that was parsed for this metadata version is still available and undamaged.
-    pub(super) fn has_all_parsed_catalogues(&self) -> bool {
+    pub(super) fn are_parsed_indexes_intact(&self) -> bool {
         let is_lost = self.has_lost || self.read.values().any(|package_index| package_index.is_damaged());
         !is_lost && self.index_name_if_top_level_is_index().is_none_or(|own| self.read.contains_key(&*own))
     }
 
     /// Returns the name and family of the package index with this digest.
     pub(super) fn package_index_with_digest(&self, digest: &Digest) -> Option<(Arc<str>, Family)> {
-        let name = index_name(self.listing.same.get(digest).unwrap_or(digest));
+        let name = index_name_from_digest(self.listing.same.get(digest).unwrap_or(digest));
         self.package_indexes.get(&*name).cloned().zip(self.family)
     }
 
-    pub(super) fn checksum(&self, top_level: &TopLevelMetadata, rest: &str) -> Option<ExpectedChecksum> {
-        Some(self.checksums(top_level, rest)).filter(|checksums| checksums_agree(checksums))?.into_iter().next()
+    pub(super) fn checksum_for_path(&self, top_level: &TopLevelMetadata, rest: &str) -> Option<ExpectedChecksum> {
+        Some(self.checksums_for_path(top_level, rest))
+            .filter(|checksums| checksums_agree(checksums))?
+            .into_iter()
+            .next()
     }
 
     /// Returns the expected checksums for the path `rest` under the base URL: if the top-level metadata lists the path,
     /// its checksum is the only result. Otherwise, each package index that lists the path contributes a checksum.
-    pub(super) fn checksums(&self, top_level: &TopLevelMetadata, rest: &str) -> Vec<ExpectedChecksum> {
+    pub(super) fn checksums_for_path(&self, top_level: &TopLevelMetadata, rest: &str) -> Vec<ExpectedChecksum> {
         match rest.strip_prefix(&*top_level.relative_path).and_then(|file| self.listing.files.get(file)) {
             Some(checksum) => vec![checksum.clone()],
-            None => self.packages(rest).filter_map(|(_, package)| package.checksum()).collect(),
+            None => self.packages_at_path(rest).filter_map(|(_, package)| package.checksum()).collect(),
         }
     }
 
-    /// Returns whether this metadata version lists the path `rest`. Unlike `checksums`, this also covers packages that
-    /// have no digest.
+    /// Returns whether this metadata version lists the path `rest`. Packages that are listed without a digest count
+    /// too.
     pub(super) fn lists_file(&self, top_level: &TopLevelMetadata, rest: &str) -> bool {
-        !self.checksums(top_level, rest).is_empty() || self.package(rest).is_some()
+        !self.checksums_for_path(top_level, rest).is_empty() || self.package_at_path(rest).is_some()
     }
 
     /// Returns the package at the path `rest` under the base URL, with the name of the index that lists it.
-    pub(super) fn package(&self, rest: &str) -> Option<(&str, Package)> {
-        self.packages(rest).next()
+    pub(super) fn package_at_path(&self, rest: &str) -> Option<(&str, Package)> {
+        self.packages_at_path(rest).next()
     }
 
     /// Returns the package at the path `rest` from every parsed index that lists it, with the name of that index.
-    fn packages(&self, rest: &str) -> impl Iterator<Item = (&str, Package)> {
+    fn packages_at_path(&self, rest: &str) -> impl Iterator<Item = (&str, Package)> {
         self.read.iter().filter_map(move |(name, catalogue)| Some((&**name, catalogue.find_package_by_path(rest)?)))
     }
 }
 
 /// Returns the internal name of a package index, which has the form `ALGORITHM-DIGEST`.
-pub(super) fn index_name(digest: &Digest) -> String {
+pub(super) fn index_name_from_digest(digest: &Digest) -> String {
     format!("{}-{}", digest.algorithm().name(), digest.hex())
 }

@@ -21,11 +21,12 @@ use serde::{Deserialize, Serialize};
 
 use super::ContentId;
 use crate::os::clock::Timestamp;
-use crate::repository::catalogue::Catalogue;
+use crate::repository::catalogue::PackageCatalogue;
 
-/// The saved state of one top-level metadata URL.
+/// The on-disk record of one top-level metadata file, such as `InRelease`: its URL, when a client last requested it,
+/// and which of its versions the node retains.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct GenerationRecord {
+pub(super) struct RetainedVersionsRecord {
     pub(super) url: String,
     pub(super) asked_at: Timestamp,
     pub(super) generations: Vec<(ContentId, Timestamp)>,
@@ -34,54 +35,57 @@ pub(super) struct GenerationRecord {
 #[derive(Debug)]
 pub(super) struct MetadataDir {
     path: PathBuf,
-    /// The number of records in `roots.log`.
+    /// The number of records appended to the change log (`roots.log`) since the full list of repositories was last
+    /// written.
     logged: AtomicUsize,
 }
 
 impl MetadataDir {
     /// Opens or creates the directory and returns the records that a previous run saved there.
-    pub(super) fn open(path: &Path) -> io::Result<(Self, Vec<GenerationRecord>)> {
+    pub(super) fn open(path: &Path) -> io::Result<(Self, Vec<RetainedVersionsRecord>)> {
         fs::create_dir_all(path)?;
         let read = |name: &str| fs::read(path.join(name)).unwrap_or_default();
-        let mut records: Vec<GenerationRecord> = postcard::from_bytes(&read("roots")).unwrap_or_default();
+        let mut records: Vec<RetainedVersionsRecord> = postcard::from_bytes(&read("roots")).unwrap_or_default();
         let log = read("roots.log");
         let mut rest = &log[..];
-        // A crash may have left the last record in `roots.log` incomplete.
-        while let Ok((record, after)) = postcard::take_from_bytes::<GenerationRecord>(rest) {
+        // Stop at the first record that cannot be decoded, because a crash may have left the last record in the change
+        // log incomplete.
+        while let Ok((record, after)) = postcard::take_from_bytes::<RetainedVersionsRecord>(rest) {
             records.push(record);
             rest = after;
         }
         // If a URL has several records, the last one wins.
-        let latest: BTreeMap<String, GenerationRecord> =
+        let latest: BTreeMap<String, RetainedVersionsRecord> =
             records.into_iter().map(|record| (record.url.clone(), record)).collect();
         let dir = Self { path: path.to_owned(), logged: AtomicUsize::default() };
         Ok((dir, latest.into_values().collect()))
     }
 
-    /// Saves which metadata versions are retained. While `roots.log` is short, only `changed` is appended to it.
-    /// Otherwise, all records are rewritten. A failure is only logged, because the metadata can be parsed again.
-    pub(super) fn save_records(
+    /// Saves which metadata versions are retained. While the change log (`roots.log`) is short, only the `changed`
+    /// record is appended to the log. Otherwise, all records are rewritten. A failure is only logged, because the
+    /// metadata can be parsed again.
+    pub(super) fn save_retained_versions(
         &self,
-        changed: Option<GenerationRecord>,
+        changed: Option<RetainedVersionsRecord>,
         count: usize,
-        all: impl FnOnce() -> Vec<GenerationRecord>,
+        all: impl FnOnce() -> Vec<RetainedVersionsRecord>,
     ) {
         let written = match changed.filter(|_| self.logged.load(Ordering::Relaxed) < count / 4 + 16) {
-            Some(record) => self.append_record(&record),
-            None => self.write_records("roots", &all()),
+            Some(record) => self.append_record_to_log(&record),
+            None => self.rewrite_all_records("roots", &all()),
         };
         if let Err(error) = written {
-            tracing::warn!(%error, "cannot save the state of repository metadata; a restart will rebuild it");
+            tracing::warn!(%error, "cannot save the list of known repositories; after a restart, their metadata will be parsed again");
         }
     }
 
-    fn append_record(&self, record: &GenerationRecord) -> io::Result<()> {
+    fn append_record_to_log(&self, record: &RetainedVersionsRecord) -> io::Result<()> {
         let bytes = postcard::to_allocvec(record).map_err(io::Error::other)?;
         self.logged.fetch_add(1, Ordering::Relaxed);
         fs::File::options().create(true).append(true).open(self.path.join("roots.log"))?.write_all(&bytes)
     }
 
-    fn write_records(&self, name: &str, records: &[GenerationRecord]) -> io::Result<()> {
+    fn rewrite_all_records(&self, name: &str, records: &[RetainedVersionsRecord]) -> io::Result<()> {
         self.replace_file(name, &postcard::to_allocvec(records).map_err(io::Error::other)?)?;
         self.logged.store(0, Ordering::Relaxed);
         self.delete_files(&["roots.log".to_owned()]);
@@ -95,12 +99,12 @@ impl MetadataDir {
     }
 
     /// Loads the saved mirrors as pairs of a mirror URL and the base URL of its repository.
-    pub(super) fn load_mirrors(&self) -> Vec<(String, String)> {
+    pub(super) fn load_detected_mirrors(&self) -> Vec<(String, String)> {
         let text = fs::read_to_string(self.path.join("mirrors")).unwrap_or_default();
         text.lines().filter_map(|line| line.split_once(' ')).map(|(a, b)| (a.to_owned(), b.to_owned())).collect()
     }
 
-    pub(super) fn save_mirrors(&self, mirrors: &BTreeMap<String, String>) {
+    pub(super) fn save_detected_mirrors(&self, mirrors: &BTreeMap<String, String>) {
         let text: String = mirrors.iter().map(|(mirror, base)| format!("{mirror} {base}\n")).collect();
         if let Err(error) = self.replace_file("mirrors", text.as_bytes()) {
             tracing::warn!(%error, "cannot save the list of detected mirrors; it will be lost on restart");
@@ -108,13 +112,13 @@ impl MetadataDir {
     }
 
     /// Loads a saved top-level metadata file. Returns `None` if it is missing or does not match its hash.
-    pub(super) fn load_top_level(&self, object: &ContentId) -> Option<Vec<u8>> {
-        let bytes = fs::read(self.path.join(top_level_file_name(object))).ok()?;
+    pub(super) fn load_top_level_metadata(&self, object: &ContentId) -> Option<Vec<u8>> {
+        let bytes = fs::read(self.path.join(saved_metadata_file_name(object))).ok()?;
         (blake3::hash(&bytes).as_bytes() == object).then_some(bytes)
     }
 
-    pub(super) fn save_top_level(&self, object: &ContentId, bytes: &[u8]) -> io::Result<()> {
-        fs::write(self.path.join(top_level_file_name(object)), bytes)
+    pub(super) fn save_top_level_metadata(&self, object: &ContentId, bytes: &[u8]) -> io::Result<()> {
+        fs::write(self.path.join(saved_metadata_file_name(object)), bytes)
     }
 
     /// Returns the path of the file that holds the parsed form of the package index `name`.
@@ -122,14 +126,14 @@ impl MetadataDir {
         self.path.join(catalogue_file_name(name))
     }
 
-    /// Opens the catalogue for the package index `name`. A corrupt file is deleted, so that it causes an error only
+    /// Opens the parsed form of the package index `name`. A corrupt file is deleted, so that it causes an error only
     /// once.
-    pub(super) fn open_catalogue(&self, name: &str) -> io::Result<Arc<Catalogue>> {
+    pub(super) fn open_catalogue(&self, name: &str) -> io::Result<Arc<PackageCatalogue>> {
         let path = self.catalogue_path(name);
-        let opened = Catalogue::open(&path).map(Arc::new);
+        let opened = PackageCatalogue::open(&path).map(Arc::new);
         opened.inspect_err(|error| {
             if error.kind() != io::ErrorKind::NotFound {
-                tracing::warn!(path = %path.display(), %error, "a package index is damaged; reloading it from the cache");
+                tracing::warn!(path = %path.display(), %error, "a package index is damaged in its parsed form; parsing the cached index again");
                 let _ = fs::remove_file(&path);
             }
         })
@@ -157,6 +161,6 @@ pub(super) fn catalogue_file_name(name: &str) -> String {
     format!("{name}.list")
 }
 
-pub(super) fn top_level_file_name(object: &ContentId) -> String {
+pub(super) fn saved_metadata_file_name(object: &ContentId) -> String {
     format!("{}.root", blake3::Hash::from_bytes(*object).to_hex())
 }

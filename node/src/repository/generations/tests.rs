@@ -2,14 +2,14 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::parsing::INDEX_PARSE_TIMEOUT;
+use super::parsing::INDEX_PARSE_WAIT_MAX;
 use super::*;
 use crate::content::{Algorithm, Digest};
-use crate::family::tar::tests::archive;
+use crate::family::tar::tests::build_tar_archive;
 use crate::os::clock::Timestamp;
 use sha2::Digest as _;
 
-fn url(text: &str) -> Url {
+fn parse_url(text: &str) -> Url {
     Url::parse(text).unwrap()
 }
 
@@ -17,14 +17,14 @@ fn sha256(bytes: &[u8]) -> Digest {
     Digest::new(Algorithm::Sha256, &sha2::Sha256::digest(bytes)).unwrap()
 }
 
-fn packages(names: &[(&str, u64)]) -> String {
+fn build_packages_index(names: &[(&str, u64)]) -> String {
     let paragraph = |(name, number): &(&str, u64)| {
         format!("Package: {name}\nVersion: 1\nFilename: pool/{name}_1.deb\nSize: {number}\nSHA256: {number:064x}\n\n")
     };
     names.iter().map(paragraph).collect()
 }
 
-fn release(day: u8, packages: &str) -> String {
+fn build_release_file(day: u8, packages: &str) -> String {
     let digest = sha256(packages.as_bytes()).hex();
     format!(
         "Suite: s\nDate: Sat, {day:02} Nov 2025 10:11:12 UTC\nSHA256:\n {digest} {} main/binary-amd64/Packages\n",
@@ -33,18 +33,20 @@ fn release(day: u8, packages: &str) -> String {
 }
 
 /// Simulates the download and parsing of a `Release` file and its `Packages` index.
-fn cache_metadata(generations: &Arc<Generations>, top_level: &str, release: &str, packages: &str) {
+fn parse_release_and_index(generations: &Arc<MetadataGenerations>, top_level: &str, release: &str, packages: &str) {
     let object = *blake3::hash(release.as_bytes()).as_bytes();
-    let reading = generations.on_metadata_cached(&url(top_level), object, None).unwrap();
+    let reading = generations.parse_job_for_cached_metadata(&parse_url(top_level), object, None).unwrap();
     let listed = reading.run(release.as_bytes(), Timestamp(1)).unwrap();
     let package_index = listed[0].url.clone();
-    if let Some(reading) = generations.on_metadata_cached(&package_index, [0; 32], Some(&sha256(packages.as_bytes()))) {
+    if let Some(reading) =
+        generations.parse_job_for_cached_metadata(&package_index, [0; 32], Some(&sha256(packages.as_bytes())))
+    {
         reading.run(packages.as_bytes(), Timestamp(1)).unwrap();
     }
 }
 
-fn checksum(generations: &Generations, at: &str) -> Option<u64> {
-    futures_util::FutureExt::now_or_never(generations.expected_checksum(&url(at), |_| None))
+fn size_listed_in_metadata(generations: &MetadataGenerations, at: &str) -> Option<u64> {
+    futures_util::FutureExt::now_or_never(generations.expected_checksum(&parse_url(at), |_| None))
         .unwrap()
         .and_then(|checksum| checksum.size)
 }
@@ -54,38 +56,49 @@ const RELEASE_URL: &str = "http://a.example.org/d/dists/s/InRelease";
 #[test]
 fn new_generation_provides_checksums_and_older_ones_are_retained() {
     let dir = tempfile::tempdir().unwrap();
-    let generations = Arc::new(Generations::open(dir.path()).unwrap());
-    let (first, second) = (packages(&[("a+b", 1), ("old", 2)]), packages(&[("a+b", 3)]));
+    let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
+    let (first, second) = (build_packages_index(&[("a+b", 1), ("old", 2)]), build_packages_index(&[("a+b", 3)]));
     let (old, at) = ("http://a.example.org/d/pool/old_1.deb", "http://a.example.org/d/pool/a%2Bb_1.deb");
-    assert_eq!(checksum(&generations, at), None);
-    cache_metadata(&generations, RELEASE_URL, &release(1, &first), &first);
-    assert_eq!((checksum(&generations, at), checksum(&generations, old)), (Some(1), Some(2)));
-    assert_eq!(checksum(&generations, "http://a.example.org/d/pool/a+b_1.deb?x"), None);
-    assert_eq!(checksum(&generations, "http://a.example.org/pool/a+b_1.deb"), None);
+    assert_eq!(size_listed_in_metadata(&generations, at), None);
+    parse_release_and_index(&generations, RELEASE_URL, &build_release_file(1, &first), &first);
+    assert_eq!(
+        (size_listed_in_metadata(&generations, at), size_listed_in_metadata(&generations, old)),
+        (Some(1), Some(2))
+    );
+    assert_eq!(size_listed_in_metadata(&generations, "http://a.example.org/d/pool/a+b_1.deb?x"), None);
+    assert_eq!(size_listed_in_metadata(&generations, "http://a.example.org/pool/a+b_1.deb"), None);
     let package_index = "http://a.example.org/d/dists/s/main/binary-amd64/Packages";
-    assert_eq!(checksum(&generations, package_index), Some(first.len() as u64));
+    assert_eq!(size_listed_in_metadata(&generations, package_index), Some(first.len() as u64));
 
     // The new `InRelease` has arrived but its package index has not, so packages have no expected checksum yet.
-    let (epoch, next) = (generations.checksum_change_count(), release(2, &second));
+    let (epoch, next) = (generations.checksum_change_count(), build_release_file(2, &second));
     let object = *blake3::hash(next.as_bytes()).as_bytes();
-    let reading = generations.on_metadata_cached(&url(RELEASE_URL), object, None).unwrap();
+    let reading = generations.parse_job_for_cached_metadata(&parse_url(RELEASE_URL), object, None).unwrap();
     assert!(
-        generations.wait_limit_for_parsing(&url(at)).is_some()
-            && generations.wait_limit_for_parsing(&url("http://b.example.org/d/x")).is_none()
+        generations.wait_limit_for_parsing(&parse_url(at)).is_some()
+            && generations.wait_limit_for_parsing(&parse_url("http://b.example.org/d/x")).is_none()
     );
     reading.run(next.as_bytes(), Timestamp(2)).unwrap();
-    assert!(generations.wait_limit_for_parsing(&url(at)).is_none() && generations.checksum_change_count() > epoch);
-    assert_eq!((checksum(&generations, at), checksum(&generations, package_index)), (None, Some(second.len() as u64)));
     assert!(
-        generations.on_metadata_cached(&url(RELEASE_URL), object, None).is_none(),
+        generations.wait_limit_for_parsing(&parse_url(at)).is_none() && generations.checksum_change_count() > epoch
+    );
+    assert_eq!(
+        (size_listed_in_metadata(&generations, at), size_listed_in_metadata(&generations, package_index)),
+        (None, Some(second.len() as u64))
+    );
+    assert!(
+        generations.parse_job_for_cached_metadata(&parse_url(RELEASE_URL), object, None).is_none(),
         "this version was already parsed"
     );
-    cache_metadata(&generations, "http://a.example.org/d/dists/s/Release", &next, &second);
-    assert_eq!((checksum(&generations, at), checksum(&generations, old)), (Some(3), None));
-    let served_top_level = *blake3::hash(release(1, &first).as_bytes()).as_bytes();
-    let list_url = url(package_index);
+    parse_release_and_index(&generations, "http://a.example.org/d/dists/s/Release", &next, &second);
+    assert_eq!(
+        (size_listed_in_metadata(&generations, at), size_listed_in_metadata(&generations, old)),
+        (Some(3), None)
+    );
+    let served_top_level = *blake3::hash(build_release_file(1, &first).as_bytes()).as_bytes();
+    let list_url = parse_url(package_index);
     let of_client = generations
-        .expected_checksum(&list_url, |top_level| (*top_level == url(RELEASE_URL)).then_some(served_top_level));
+        .expected_checksum(&list_url, |top_level| (*top_level == parse_url(RELEASE_URL)).then_some(served_top_level));
     let of_client = futures_util::FutureExt::now_or_never(of_client).unwrap();
     assert_eq!(
         of_client.and_then(|checksum| checksum.size),
@@ -93,30 +106,41 @@ fn new_generation_provides_checksums_and_older_ones_are_retained() {
         "a client of the first generation still gets its index"
     );
     assert!(
-        generations.is_listed_in_any_generation(&url(old))
-            && !generations.is_listed_in_any_generation(&url("http://a.example.org/d/pool/x.deb"))
+        generations.is_listed_in_retained_metadata(&parse_url(old))
+            && !generations.is_listed_in_retained_metadata(&parse_url("http://a.example.org/d/pool/x.deb"))
     );
-    assert!(generations.has_conflicting_checksums(&url(at)) && !generations.has_conflicting_checksums(&url(old)));
+    assert!(
+        generations.has_conflicting_checksums(&parse_url(at))
+            && !generations.has_conflicting_checksums(&parse_url(old))
+    );
 
     // The parsed repository metadata survives a restart.
     let on_disk: u64 = fs::read_dir(dir.path()).unwrap().flatten().map(|file| file.metadata().unwrap().len()).sum();
     let index: u64 = ["roots", "roots.log"].iter().map(|name| fs::metadata(dir.path().join(name)).unwrap().len()).sum();
-    assert_eq!(generations.size_bytes() + index, on_disk);
-    let status = generations.status();
-    let again = Generations::open(dir.path()).unwrap();
-    assert_eq!((checksum(&again, at), again.is_listed_in_any_generation(&url(old))), (Some(3), true));
-    assert_eq!(again.status(), status);
+    assert_eq!(generations.disk_usage_bytes() + index, on_disk);
+    let status = generations.repository_statuses();
+    let again = MetadataGenerations::open(dir.path()).unwrap();
+    assert_eq!(
+        (size_listed_in_metadata(&again, at), again.is_listed_in_retained_metadata(&parse_url(old))),
+        (Some(3), true)
+    );
+    assert_eq!(again.repository_statuses(), status);
     assert_eq!((status.len(), status[0].1.packages, status[0].1.earlier), (2, 1, 1));
 }
 
 #[test]
 fn corrupt_state_is_rebuilt_from_cached_metadata() {
     let dir = tempfile::tempdir().unwrap();
-    let package_index = packages(&[("a", 7)]);
-    let text = release(1, &package_index);
-    let (top_level, object) = (url(RELEASE_URL), *blake3::hash(text.as_bytes()).as_bytes());
+    let package_index = build_packages_index(&[("a", 7)]);
+    let text = build_release_file(1, &package_index);
+    let (top_level, object) = (parse_url(RELEASE_URL), *blake3::hash(text.as_bytes()).as_bytes());
     let at = "http://a.example.org/d/pool/a_1.deb";
-    cache_metadata(&Arc::new(Generations::open(dir.path()).unwrap()), RELEASE_URL, &text, &package_index);
+    parse_release_and_index(
+        &Arc::new(MetadataGenerations::open(dir.path()).unwrap()),
+        RELEASE_URL,
+        &text,
+        &package_index,
+    );
     let files = |part: &str| {
         let all = fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap());
         all.filter(|file| file.file_name().to_string_lossy().contains(part)).map(|file| file.path()).collect::<Vec<_>>()
@@ -128,86 +152,117 @@ fn corrupt_state_is_rebuilt_from_cached_metadata() {
             bytes[middle..].fill(0xff);
             fs::write(&path, bytes).unwrap();
         }
-        let generations = Arc::new(Generations::open(dir.path()).unwrap());
-        assert_eq!(checksum(&generations, at), None, "{damaged}");
+        let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
+        assert_eq!(size_listed_in_metadata(&generations, at), None, "{damaged}");
         if damaged == ".list" {
             assert!(
-                generations.reparse_job_if_state_lost(&top_level, [9; 32]).is_none(),
+                generations.reparse_job_if_parsed_form_lost(&top_level, [9; 32]).is_none(),
                 "a different version is current"
             );
         }
-        let reading = generations.reparse_job_if_state_lost(&top_level, object).unwrap();
-        assert!(generations.reparse_job_if_state_lost(&top_level, object).is_none(), "a parse is already running");
+        let reading = generations.reparse_job_if_parsed_form_lost(&top_level, object).unwrap();
+        assert!(
+            generations.reparse_job_if_parsed_form_lost(&top_level, object).is_none(),
+            "a parse is already running"
+        );
         let listed = reading.run(text.as_bytes(), Timestamp(2)).unwrap();
         let digest = Some(&listed[0].checksum.digest);
-        if let Some(reading) = generations.on_metadata_cached(&listed[0].url, [0; 32], digest) {
+        if let Some(reading) = generations.parse_job_for_cached_metadata(&listed[0].url, [0; 32], digest) {
             reading.run(package_index.as_bytes(), Timestamp(2)).unwrap();
         }
-        assert_eq!(checksum(&generations, at), Some(7), "{damaged}");
-        assert!(generations.reparse_job_if_state_lost(&top_level, object).is_none(), "the metadata has been repaired");
+        assert_eq!(size_listed_in_metadata(&generations, at), Some(7), "{damaged}");
+        assert!(
+            generations.reparse_job_if_parsed_form_lost(&top_level, object).is_none(),
+            "the metadata has been repaired"
+        );
     }
     // The parsed package index is damaged while in use, and the original index is not available to parse again. The
     // node must attempt only one rebuild.
-    let generations = Arc::new(Generations::open(dir.path()).unwrap());
+    let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
     fs::File::options().write(true).open(&files(".list")[0]).unwrap().set_len(0).unwrap();
-    assert_eq!(checksum(&generations, at), None);
-    generations.reparse_job_if_state_lost(&top_level, object).unwrap().run(text.as_bytes(), Timestamp(3)).unwrap();
-    assert!(generations.reparse_job_if_state_lost(&top_level, object).is_none() && files(".list").is_empty());
-    let none = url("http://b.example.org/x.db");
+    assert_eq!(size_listed_in_metadata(&generations, at), None);
+    generations
+        .reparse_job_if_parsed_form_lost(&top_level, object)
+        .unwrap()
+        .run(text.as_bytes(), Timestamp(3))
+        .unwrap();
+    assert!(generations.reparse_job_if_parsed_form_lost(&top_level, object).is_none() && files(".list").is_empty());
+    let none = parse_url("http://b.example.org/x.db");
     assert!(
         generations
-            .reparse_job_if_state_lost(&none, [1; 32])
+            .reparse_job_if_parsed_form_lost(&none, [1; 32])
             .unwrap()
             .run(&b"something else"[..], Timestamp(1))
             .is_err()
     );
-    assert!(generations.reparse_job_if_state_lost(&none, [1; 32]).is_none(), "an invalid file is not parsed again");
+    assert!(
+        generations.reparse_job_if_parsed_form_lost(&none, [1; 32]).is_none(),
+        "an invalid file is not parsed again"
+    );
 }
 
 #[test]
 fn arch_and_alpine_metadata_is_parsed_as_package_index() {
     let dir = tempfile::tempdir().unwrap();
-    let generations = Arc::new(Generations::open(dir.path()).unwrap());
+    let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
     let desc = |size: u32| {
         format!("%FILENAME%\na-1.pkg.tar.zst\n\n%NAME%\na\n\n%CSIZE%\n{size}\n\n%SHA256SUM%\n{size:064x}\n")
     };
     let index = "P:b\nV:1\nS:1\n".to_owned();
-    let (database, at) = (url("http://a.example.org/core/os/core.db"), "http://a.example.org/core/os/a-1.pkg.tar.zst");
+    let (database, at) =
+        (parse_url("http://a.example.org/core/os/core.db"), "http://a.example.org/core/os/a-1.pkg.tar.zst");
     let (apkindex, apk) =
-        (url("http://a.example.org/v3/main/APKINDEX.tar.gz"), url("http://a.example.org/v3/main/b-1.apk"));
+        (parse_url("http://a.example.org/v3/main/APKINDEX.tar.gz"), parse_url("http://a.example.org/v3/main/b-1.apk"));
     let object = |archive: &[u8]| *blake3::hash(archive).as_bytes();
     for (top_level, name, text) in
         [(&database, "a-1/desc", desc(7)), (&apkindex, "APKINDEX", index), (&database, "a-1/desc", desc(8))]
     {
-        let archive = archive(&[(name, &text)]);
-        let reading = generations.on_metadata_cached(top_level, object(&archive), None).unwrap();
+        let archive = build_tar_archive(&[(name, &text)]);
+        let reading = generations.parse_job_for_cached_metadata(top_level, object(&archive), None).unwrap();
         assert_eq!(reading.run(&archive[..], Timestamp(1)).unwrap(), []);
         assert!(
-            generations.on_metadata_cached(top_level, object(&archive), None).is_none(),
+            generations.parse_job_for_cached_metadata(top_level, object(&archive), None).is_none(),
             "this version was already parsed"
         );
     }
-    let again = Generations::open(dir.path()).unwrap();
+    let again = MetadataGenerations::open(dir.path()).unwrap();
     for generations in [&*generations, &again] {
-        assert_eq!((checksum(generations, at), checksum(generations, database.as_str())), (Some(8), None));
-        assert_eq!((checksum(generations, apk.as_str()), generations.is_listed_in_any_generation(&apk)), (None, true));
+        assert_eq!(
+            (size_listed_in_metadata(generations, at), size_listed_in_metadata(generations, database.as_str())),
+            (Some(8), None)
+        );
+        assert_eq!(
+            (size_listed_in_metadata(generations, apk.as_str()), generations.is_listed_in_retained_metadata(&apk)),
+            (None, true)
+        );
     }
-    let reading = generations.on_metadata_cached(&url("http://b.example.org/x.db"), [1; 32], None).unwrap();
+    let reading =
+        generations.parse_job_for_cached_metadata(&parse_url("http://b.example.org/x.db"), [1; 32], None).unwrap();
     assert!(reading.run(&b"something else"[..], Timestamp(1)).is_err());
-    assert_eq!(generations.status().len(), 2);
+    assert_eq!(generations.repository_statuses().len(), 2);
 }
 
 #[test]
 fn mirrors_with_the_same_index_are_alternative_sources() {
     let dir = tempfile::tempdir().unwrap();
-    let generations = Arc::new(Generations::open(dir.path()).unwrap());
-    let (same, other) = (packages(&[("p+p", 1)]), packages(&[("p+p", 2)]));
-    cache_metadata(&generations, RELEASE_URL, &release(1, &same), &same);
-    cache_metadata(&generations, "https://b.example.org/x/y/dists/t/InRelease", &release(2, &same), &same);
-    cache_metadata(&generations, "http://c.example.org/dists/s/InRelease", &release(3, &other), &other);
-    let at = url("http://a.example.org/d/pool/p%2Bp_1.deb");
-    assert_eq!(generations.urls_on_other_mirrors(&at), [url("https://b.example.org/x/y/pool/p%2Bp_1.deb")]);
-    assert_eq!(generations.urls_on_other_mirrors(&url("http://a.example.org/d/pool/none.deb")), []);
+    let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
+    let (same, other) = (build_packages_index(&[("p+p", 1)]), build_packages_index(&[("p+p", 2)]));
+    parse_release_and_index(&generations, RELEASE_URL, &build_release_file(1, &same), &same);
+    parse_release_and_index(
+        &generations,
+        "https://b.example.org/x/y/dists/t/InRelease",
+        &build_release_file(2, &same),
+        &same,
+    );
+    parse_release_and_index(
+        &generations,
+        "http://c.example.org/dists/s/InRelease",
+        &build_release_file(3, &other),
+        &other,
+    );
+    let at = parse_url("http://a.example.org/d/pool/p%2Bp_1.deb");
+    assert_eq!(generations.urls_on_other_mirrors(&at), [parse_url("https://b.example.org/x/y/pool/p%2Bp_1.deb")]);
+    assert_eq!(generations.urls_on_other_mirrors(&parse_url("http://a.example.org/d/pool/none.deb")), []);
     let package_indexes =
         fs::read_dir(dir.path()).unwrap().flatten().filter(|f| f.path().extension().is_some_and(|e| e == "list"));
     assert_eq!(package_indexes.count(), 2, "a shared index is stored once");
@@ -216,37 +271,39 @@ fn mirrors_with_the_same_index_are_alternative_sources() {
 #[test]
 fn malformed_metadata_provides_no_checksums() {
     let dir = tempfile::tempdir().unwrap();
-    let generations = Arc::new(Generations::open(dir.path()).unwrap());
-    let reading = generations.on_metadata_cached(&url(RELEASE_URL), [1; 32], None).unwrap();
+    let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
+    let reading = generations.parse_job_for_cached_metadata(&parse_url(RELEASE_URL), [1; 32], None).unwrap();
     assert!(reading.run(&b"<html>"[..], Timestamp(1)).is_err());
-    let package_index = packages(&[("a", 1)]);
-    cache_metadata(&generations, RELEASE_URL, &release(1, &package_index), &package_index);
-    let next = release(2, "torn");
+    let package_index = build_packages_index(&[("a", 1)]);
+    parse_release_and_index(&generations, RELEASE_URL, &build_release_file(1, &package_index), &package_index);
+    let next = build_release_file(2, "torn");
     let object = *blake3::hash(next.as_bytes()).as_bytes();
     let listed = generations
-        .on_metadata_cached(&url(RELEASE_URL), object, None)
+        .parse_job_for_cached_metadata(&parse_url(RELEASE_URL), object, None)
         .unwrap()
         .run(next.as_bytes(), Timestamp(1))
         .unwrap();
-    let reading = generations.on_metadata_cached(&listed[0].url, [0; 32], Some(&sha256(b"torn"))).unwrap();
+    let reading = generations.parse_job_for_cached_metadata(&listed[0].url, [0; 32], Some(&sha256(b"torn"))).unwrap();
     assert!(reading.run(&b"torn"[..], Timestamp(1)).is_err());
-    assert_eq!(checksum(&generations, "http://a.example.org/d/pool/a_1.deb"), None);
-    assert!(generations.wait_limit_for_parsing(&url("http://a.example.org/d/pool/a_1.deb")).is_none());
+    assert_eq!(size_listed_in_metadata(&generations, "http://a.example.org/d/pool/a_1.deb"), None);
+    assert!(generations.wait_limit_for_parsing(&parse_url("http://a.example.org/d/pool/a_1.deb")).is_none());
 }
 
 #[tokio::test]
 async fn top_level_metadata_requests_do_not_wait_for_parsing() {
     let dir = tempfile::tempdir().unwrap();
-    let generations = Arc::new(Generations::open(dir.path()).unwrap());
-    let package_index = packages(&[("a", 1)]);
-    let text = release(1, &package_index);
-    let top_level =
-        generations.on_metadata_cached(&url(RELEASE_URL), *blake3::hash(text.as_bytes()).as_bytes(), None).unwrap();
+    let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
+    let package_index = build_packages_index(&[("a", 1)]);
+    let text = build_release_file(1, &package_index);
+    let top_level = generations
+        .parse_job_for_cached_metadata(&parse_url(RELEASE_URL), *blake3::hash(text.as_bytes()).as_bytes(), None)
+        .unwrap();
     let listed = top_level.run(text.as_bytes(), Timestamp(1)).unwrap();
-    let _reading =
-        generations.on_metadata_cached(&listed[0].url, [0; 32], Some(&sha256(package_index.as_bytes()))).unwrap();
+    let _reading = generations
+        .parse_job_for_cached_metadata(&listed[0].url, [0; 32], Some(&sha256(package_index.as_bytes())))
+        .unwrap();
     let dists = "http://a.example.org/d/dists/s";
-    let now = |at: &str| futures_util::FutureExt::now_or_never(generations.expected_checksum(&url(at), |_| None));
+    let now = |at: &str| futures_util::FutureExt::now_or_never(generations.expected_checksum(&parse_url(at), |_| None));
     for name in ["InRelease", "Release", "Release.gpg"] {
         assert_eq!(now(&format!("{dists}/{name}")), Some(None), "{name}");
     }
@@ -256,10 +313,11 @@ async fn top_level_metadata_requests_do_not_wait_for_parsing() {
 #[test]
 fn parsing_an_index_does_not_block_other_repositories() {
     let dir = tempfile::tempdir().unwrap();
-    let generations = Arc::new(Generations::open(dir.path()).unwrap());
-    let index = archive(&[("APKINDEX", "P:b\nV:1\nS:1\n")]);
-    let top_level = url("http://a.example.org/v3/main/APKINDEX.tar.gz");
-    let reading = generations.on_metadata_cached(&top_level, *blake3::hash(&index).as_bytes(), None).unwrap();
+    let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
+    let index = build_tar_archive(&[("APKINDEX", "P:b\nV:1\nS:1\n")]);
+    let top_level = parse_url("http://a.example.org/v3/main/APKINDEX.tar.gz");
+    let reading =
+        generations.parse_job_for_cached_metadata(&top_level, *blake3::hash(&index).as_bytes(), None).unwrap();
     // Hold the write lock as if another repository were being added. The slow parsing must proceed without that lock.
     let other = generations.writing.lock();
     std::thread::scope(|scope| {
@@ -272,23 +330,25 @@ fn parsing_an_index_does_not_block_other_repositories() {
         assert!(is_done);
         read.join().unwrap().unwrap();
     });
-    assert!(generations.is_listed_in_any_generation(&url("http://a.example.org/v3/main/b-1.apk")));
+    assert!(generations.is_listed_in_retained_metadata(&parse_url("http://a.example.org/v3/main/b-1.apk")));
 }
 
 #[tokio::test(start_paused = true)]
 async fn requests_wait_briefly_for_index_being_parsed() {
     let dir = tempfile::tempdir().unwrap();
-    let generations = Arc::new(Generations::open(dir.path()).unwrap());
-    let package_index = packages(&[("a", 7)]);
-    let first = packages(&[("b", 1)]);
-    cache_metadata(&generations, RELEASE_URL, &release(1, &first), &first);
-    let text = release(2, &package_index);
-    let top_level =
-        generations.on_metadata_cached(&url(RELEASE_URL), *blake3::hash(text.as_bytes()).as_bytes(), None).unwrap();
+    let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
+    let package_index = build_packages_index(&[("a", 7)]);
+    let first = build_packages_index(&[("b", 1)]);
+    parse_release_and_index(&generations, RELEASE_URL, &build_release_file(1, &first), &first);
+    let text = build_release_file(2, &package_index);
+    let top_level = generations
+        .parse_job_for_cached_metadata(&parse_url(RELEASE_URL), *blake3::hash(text.as_bytes()).as_bytes(), None)
+        .unwrap();
     let listed = top_level.run(text.as_bytes(), Timestamp(1)).unwrap();
-    let reading =
-        generations.on_metadata_cached(&listed[0].url, [0; 32], Some(&sha256(package_index.as_bytes()))).unwrap();
-    let at = url("http://a.example.org/d/pool/a_1.deb");
+    let reading = generations
+        .parse_job_for_cached_metadata(&listed[0].url, [0; 32], Some(&sha256(package_index.as_bytes())))
+        .unwrap();
+    let at = parse_url("http://a.example.org/d/pool/a_1.deb");
     assert_eq!(generations.expected_checksum(&at, |_| None).await, None, "waiting for the parse times out");
     let waiting = generations.expected_checksum(&at, |_| None);
     let read = async { reading.run(package_index.as_bytes(), Timestamp(1)).unwrap() };
@@ -299,15 +359,18 @@ async fn requests_wait_briefly_for_index_being_parsed() {
 #[tokio::test(start_paused = true)]
 async fn requests_wait_for_an_index_that_came_from_another_mirror() {
     let dir = tempfile::tempdir().unwrap();
-    let generations = Arc::new(Generations::open(dir.path()).unwrap());
-    let index = packages(&[("a", 7)]);
-    let text = release(1, &index);
+    let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
+    let index = build_packages_index(&[("a", 7)]);
+    let text = build_release_file(1, &index);
     let [listed, _] = [RELEASE_URL, "http://b.example.org/d/dists/s/InRelease"].map(|at| {
-        let job = generations.on_metadata_cached(&url(at), *blake3::hash(text.as_bytes()).as_bytes(), None).unwrap();
+        let job = generations
+            .parse_job_for_cached_metadata(&parse_url(at), *blake3::hash(text.as_bytes()).as_bytes(), None)
+            .unwrap();
         job.run(text.as_bytes(), Timestamp(1)).unwrap()
     });
-    let job = generations.on_metadata_cached(&listed[0].url, [0; 32], Some(&sha256(index.as_bytes()))).unwrap();
-    let at_other_mirror = url("http://b.example.org/d/pool/a_1.deb");
+    let job =
+        generations.parse_job_for_cached_metadata(&listed[0].url, [0; 32], Some(&sha256(index.as_bytes()))).unwrap();
+    let at_other_mirror = parse_url("http://b.example.org/d/pool/a_1.deb");
     let waiting = generations.expected_checksum(&at_other_mirror, |_| None);
     let parse = async { job.run(index.as_bytes(), Timestamp(1)).unwrap() };
     let (checksum, _) = futures_util::future::join(waiting, parse).await;
@@ -317,16 +380,16 @@ async fn requests_wait_for_an_index_that_came_from_another_mirror() {
 #[tokio::test(start_paused = true)]
 async fn requests_wait_longer_for_top_level_metadata_being_parsed() {
     let dir = tempfile::tempdir().unwrap();
-    let generations = Arc::new(Generations::open(dir.path()).unwrap());
-    let (first, second) = (packages(&[("a", 1)]), packages(&[("a", 2), ("b", 3)]));
-    cache_metadata(&generations, RELEASE_URL, &release(1, &first), &first);
-    let text = release(2, &second);
+    let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
+    let (first, second) = (build_packages_index(&[("a", 1)]), build_packages_index(&[("a", 2), ("b", 3)]));
+    parse_release_and_index(&generations, RELEASE_URL, &build_release_file(1, &first), &first);
+    let text = build_release_file(2, &second);
     let object = *blake3::hash(text.as_bytes()).as_bytes();
-    let reading = generations.on_metadata_cached(&url(RELEASE_URL), object, None).unwrap();
-    let package_index = url("http://a.example.org/d/dists/s/main/binary-amd64/Packages");
+    let reading = generations.parse_job_for_cached_metadata(&parse_url(RELEASE_URL), object, None).unwrap();
+    let package_index = parse_url("http://a.example.org/d/dists/s/main/binary-amd64/Packages");
     let of_client = generations.expected_checksum(&package_index, |_| Some(object));
     let read = async {
-        tokio::time::sleep(2 * INDEX_PARSE_TIMEOUT).await;
+        tokio::time::sleep(2 * INDEX_PARSE_WAIT_MAX).await;
         reading.run(text.as_bytes(), Timestamp(2)).unwrap()
     };
     let (checksum, _) = futures_util::future::join(of_client, read).await;
@@ -336,56 +399,58 @@ async fn requests_wait_longer_for_top_level_metadata_being_parsed() {
 #[test]
 fn mirror_is_recognised_by_its_package_index() {
     let dir = tempfile::tempdir().unwrap();
-    let generations = Arc::new(Generations::open(dir.path()).unwrap());
-    let package_index = packages(&[("a", 7)]);
-    cache_metadata(&generations, RELEASE_URL, &release(1, &package_index), &package_index);
+    let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
+    let package_index = build_packages_index(&[("a", 7)]);
+    parse_release_and_index(&generations, RELEASE_URL, &build_release_file(1, &package_index), &package_index);
     let (digest, at) = (sha256(package_index.as_bytes()), "http://b.example.org/x/pool/a_1.deb");
-    let arrived = |from: &str| generations.on_metadata_cached(&url(from), [0; 32], Some(&digest)).is_some();
+    let arrived =
+        |from: &str| generations.parse_job_for_cached_metadata(&parse_url(from), [0; 32], Some(&digest)).is_some();
     // An index at a different path than the one in `InRelease` does not identify a mirror.
-    assert!(!arrived("http://b.example.org/x/Packages") && checksum(&generations, at).is_none());
+    assert!(!arrived("http://b.example.org/x/Packages") && size_listed_in_metadata(&generations, at).is_none());
     assert!(!arrived("http://b.example.org/x/dists/s/main/binary-amd64/Packages"), "the index was already parsed");
     assert_eq!(
-        (checksum(&generations, at), generations.top_level_url_listing_file(&url(at))),
-        (Some(7), Some(url(RELEASE_URL)))
+        (size_listed_in_metadata(&generations, at), generations.url_of_metadata_listing_file(&parse_url(at))),
+        (Some(7), Some(parse_url(RELEASE_URL)))
     );
-    let first = url("http://a.example.org/d/pool/a_1.deb");
+    let first = parse_url("http://a.example.org/d/pool/a_1.deb");
     assert_eq!(
-        (generations.urls_on_other_mirrors(&first), generations.urls_on_other_mirrors(&url(at))),
-        (vec![url(at)], vec![first])
+        (generations.urls_on_other_mirrors(&first), generations.urls_on_other_mirrors(&parse_url(at))),
+        (vec![parse_url(at)], vec![first])
     );
     assert_eq!(
-        checksum(&Generations::open(dir.path()).unwrap(), at),
+        size_listed_in_metadata(&MetadataGenerations::open(dir.path()).unwrap(), at),
         Some(7),
         "the mirror is still known after a restart"
     );
-    generations.remove_top_level_metadata(&url(RELEASE_URL));
-    assert_eq!(checksum(&generations, at), None);
+    generations.remove_top_level_metadata(&parse_url(RELEASE_URL));
+    assert_eq!(size_listed_in_metadata(&generations, at), None);
 }
 
 #[test]
 fn too_many_repositories_evict_the_least_used_and_their_files() {
     let dir = tempfile::tempdir().unwrap();
-    let generations = Arc::new(Generations::open(dir.path()).unwrap());
-    let at = |n: usize| url(&format!("http://example.org/{n}/InRelease"));
+    let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
+    let at = |n: usize| parse_url(&format!("http://example.org/{n}/InRelease"));
     let text = |n: usize| format!("Suite: {n}\nSHA256:\n {n:064x} 5 Packages\n");
-    for n in 0..=TOP_LEVEL_FILES_MAX {
+    for n in 0..=TRACKED_REPOSITORIES_MAX {
         let bytes = text(n);
         let object = *blake3::hash(bytes.as_bytes()).as_bytes();
         generations
-            .on_metadata_cached(&at(n), object, None)
+            .parse_job_for_cached_metadata(&at(n), object, None)
             .unwrap()
             .run(bytes.as_bytes(), Timestamp(n as u64))
             .unwrap();
         // Keep the first repository in use so that it is not evicted.
-        generations.record_top_level_request(&at(0), Timestamp(n as u64));
+        generations.record_metadata_request(&at(0), Timestamp(n as u64));
     }
-    let known = |generations: &Generations| {
-        [0, 1, TOP_LEVEL_FILES_MAX / 2, TOP_LEVEL_FILES_MAX].map(|n| generations.has_top_level_metadata(&at(n)))
+    let known = |generations: &MetadataGenerations| {
+        [0, 1, TRACKED_REPOSITORIES_MAX / 2, TRACKED_REPOSITORIES_MAX]
+            .map(|n| generations.has_top_level_metadata(&at(n)))
     };
     assert_eq!(known(&generations), [true, false, true, true]);
     let top_levels = fs::read_dir(dir.path())
         .unwrap()
         .filter(|file| file.as_ref().unwrap().path().extension().is_some_and(|it| it == "root"));
-    assert_eq!(top_levels.count(), generations.status().len());
-    assert_eq!(known(&Generations::open(dir.path()).unwrap()), [true, false, true, true]);
+    assert_eq!(top_levels.count(), generations.repository_statuses().len());
+    assert_eq!(known(&MetadataGenerations::open(dir.path()).unwrap()), [true, false, true, true]);
 }

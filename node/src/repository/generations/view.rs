@@ -1,20 +1,21 @@
-//! Read-only views of the known repositories for the prefetcher: their package indexes, what has changed, and which
-//! indexes are missing.
+//! Read-only views of the known repositories for the prefetcher, which downloads packages before clients request them.
+//! A view has a repository's current and earlier package indexes, and the indexes that have not been parsed yet.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::state::{Generation, TopLevelMetadata, index_name};
-use super::{ContentId, Generations, ListedFile};
+use super::state::{MetadataGeneration, TopLevelMetadata, index_name_from_digest};
+use super::{ContentId, ListedFile, MetadataGenerations};
 use crate::content::Url;
-use crate::family::package_name;
+use crate::family::package_name_with_arch;
 use crate::os::clock::Timestamp;
 use crate::repository::ExpectedChecksum;
-use crate::repository::catalogue::Catalogue;
-use crate::repository::root::{self, TopLevelKind};
+use crate::repository::catalogue::PackageCatalogue;
+use crate::repository::root::{self, TopLevelMetadataKind};
 
-/// A view of one top-level metadata file and the package indexes of its retained versions.
+/// A read-only snapshot of one repository for the prefetcher: its top-level metadata URL and its current and earlier
+/// package indexes.
 #[derive(Debug, Clone)]
 pub struct RepositoryView {
     pub url: Url,
@@ -23,12 +24,12 @@ pub struct RepositoryView {
     /// When a client last requested the top-level metadata.
     pub requested_at: Timestamp,
     /// The parsed package indexes of the current metadata version.
-    pub catalogues: Vec<Arc<Catalogue>>,
+    pub catalogues: Vec<Arc<PackageCatalogue>>,
     /// The parsed package indexes of an earlier metadata version: the oldest one that has any parsed index. Empty if
     /// there is no such version.
-    pub earlier: Vec<Arc<Catalogue>>,
+    pub earlier: Vec<Arc<PackageCatalogue>>,
     /// Package indexes that the current metadata lists and that have not been parsed yet. An index is included only if
-    /// an earlier version of that index was parsed.
+    /// an earlier version of that index was parsed, which shows that it is in use.
     pub missing: Vec<ListedFile>,
     /// The installer images, if this metadata describes an installation tree.
     pub images: Vec<ListedFile>,
@@ -36,31 +37,32 @@ pub struct RepositoryView {
 
 /// The information that repository metadata has about one file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FileListing {
+pub struct FileInMetadata {
     /// The URL of the top-level metadata that lists the file.
     pub top_level: Url,
     pub is_current: bool,
     pub checksum: Option<ExpectedChecksum>,
 }
 
-impl Generations {
+impl MetadataGenerations {
     /// Returns the information about `url` from the newest version of repository metadata that lists it.
-    pub fn metadata_about_file(&self, url: &Url) -> Option<FileListing> {
+    pub fn metadata_about_file(&self, url: &Url) -> Option<FileInMetadata> {
         self.find_in_repositories(url, |top_level_url, top_level, rest| {
             let mut naming = top_level.generations.iter().enumerate().filter(|(_, it)| it.lists_file(top_level, rest));
             let (age, generation) = naming.next()?;
-            Some(FileListing {
+            Some(FileInMetadata {
                 top_level: top_level_url.clone(),
                 is_current: age == 0,
-                checksum: generation.checksum(top_level, rest),
+                checksum: generation.checksum_for_path(top_level, rest),
             })
         })
     }
 
-    /// Returns a view of every known top-level metadata file.
+    /// Returns a snapshot of every known repository with its parsed package indexes, one for each top-level metadata
+    /// file such as `InRelease`.
     pub fn repository_views(&self) -> Vec<RepositoryView> {
         let state = self.read_state();
-        let views = state.top_levels().filter_map(|(base, url, top_level)| {
+        let views = state.all_top_level_metadata().filter_map(|(base, url, top_level)| {
             let current = top_level.generations.first()?;
             let earlier = top_level.generations[1..].iter().rfind(|generation| !generation.read.is_empty());
             Some(RepositoryView {
@@ -69,9 +71,9 @@ impl Generations {
                 requested_at: Timestamp(top_level.requested_at.load(Ordering::Relaxed)),
                 catalogues: current.read.values().cloned().collect(),
                 earlier: earlier.map(|generation| generation.read.values().cloned().collect()).unwrap_or_default(),
-                missing: top_level.missing_indexes(current),
+                missing: top_level.updated_indexes_not_yet_parsed(current),
                 images: match root::locate_top_level_metadata(url) {
-                    Some(place) if place.kind == TopLevelKind::Tree => {
+                    Some(place) if place.kind == TopLevelMetadataKind::Tree => {
                         top_level.listed_files(current.listing.files.keys())
                     }
                     _ => Vec::new(),
@@ -83,21 +85,21 @@ impl Generations {
 
     /// Returns the package indexes listed in the current version of the metadata at `top_level`, but only if none of
     /// them has been parsed yet.
-    pub fn unparsed_indexes(&self, top_level: &Url) -> Vec<ListedFile> {
+    pub fn indexes_if_none_parsed(&self, top_level: &Url) -> Vec<ListedFile> {
         let state = self.read_state();
-        let Some(top_level) = state.top_level(top_level) else { return Vec::new() };
+        let Some(top_level) = state.top_level_metadata(top_level) else { return Vec::new() };
         let current = top_level.generations.first().filter(|current| current.read.is_empty());
         current.map(|current| top_level.listed_files(current.listing.package_indexes.iter())).unwrap_or_default()
     }
 
     /// Returns the hash of the current version of the top-level metadata at `top_level`.
-    pub fn current_top_level_hash(&self, top_level: &Url) -> Option<ContentId> {
-        Some(self.read_state().top_level(top_level)?.generations.first()?.object)
+    pub fn current_metadata_hash(&self, top_level: &Url) -> Option<ContentId> {
+        Some(self.read_state().top_level_metadata(top_level)?.generations.first()?.object)
     }
 
     /// Records that a client requested the top-level metadata at `top_level`.
-    pub fn record_top_level_request(&self, top_level: &Url, now: Timestamp) {
-        if let Some(top_level) = self.read_state().top_level(top_level) {
+    pub fn record_metadata_request(&self, top_level: &Url, now: Timestamp) {
+        if let Some(top_level) = self.read_state().top_level_metadata(top_level) {
             top_level.requested_at.store(now.0, Ordering::Relaxed);
         }
     }
@@ -106,7 +108,9 @@ impl Generations {
     /// for its architecture. Metadata that this node has never seen may still list the package. That is harmless: no
     /// client of this node uses such metadata, so no client will request the package.
     pub fn is_package_superseded(&self, url: &Url) -> bool {
-        let Some(called) = package_name(url).filter(|_| !self.is_listed_in_any_generation(url)) else { return false };
+        let Some(called) = package_name_with_arch(url).filter(|_| !self.is_listed_in_retained_metadata(url)) else {
+            return false;
+        };
         let arch = called.rsplit_once(':').map_or("", |(_, arch)| arch);
         let is_for = |top_level: &TopLevelMetadata| {
             let current = top_level.generations.first()?;
@@ -131,16 +135,16 @@ impl TopLevelMetadata {
         paths.filter_map(listed).collect()
     }
 
-    fn missing_indexes(&self, current: &Generation) -> Vec<ListedFile> {
+    fn updated_indexes_not_yet_parsed(&self, current: &MetadataGeneration) -> Vec<ListedFile> {
         let mut lacking: BTreeMap<&str, ListedFile> = BTreeMap::new();
         for earlier in &self.generations[1..] {
             for (path, checksum) in &earlier.listing.files {
-                if !earlier.read.contains_key(&*index_name(&checksum.digest)) {
+                if !earlier.read.contains_key(&*index_name_from_digest(&checksum.digest)) {
                     continue;
                 }
-                let Some(next) = current.listing.successor_path(&earlier.listing, path) else { continue };
+                let Some(next) = current.listing.path_of_replacement_file(&earlier.listing, path) else { continue };
                 let Some(checksum) = current.listing.files.get(next) else { continue };
-                let is_read = current.read.contains_key(&*index_name(&checksum.digest));
+                let is_read = current.read.contains_key(&*index_name_from_digest(&checksum.digest));
                 if let (false, Ok(url)) = (is_read, Url::parse(&format!("{}{next}", self.dir))) {
                     lacking.insert(next, ListedFile { url, checksum: checksum.clone() });
                 }

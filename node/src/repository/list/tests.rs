@@ -4,10 +4,10 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::family::Family;
-use crate::family::package::VALUE_BYTES_MAX;
-use crate::family::tar::tests::archive;
+use crate::family::package::INDEX_VALUE_BYTES_MAX;
+use crate::family::tar::tests::build_tar_archive;
 
-const SHA: &str = "ed7002b439e9ac845f22357d822bac1444730fbdb6016d3ec9432297b9ec9f73";
+const SAMPLE_SHA256_HEX: &str = "ed7002b439e9ac845f22357d822bac1444730fbdb6016d3ec9432297b9ec9f73";
 
 /// The supported package index formats.
 #[derive(Debug, Clone, Copy)]
@@ -46,13 +46,13 @@ fn valid_index(form: IndexFormat) -> Vec<u8> {
 <!-- made by hand -->
 <metadata xmlns="http://linux.duke.edu/metadata/common" xmlns:rpm="http://linux.duke.edu/metadata/rpm" packages="3">
 <package type="rpm"><name>a</name><arch>x86_64</arch><version epoch="2" ver="1.0~rc1^git1" rel="3.module_f41+1+abc"/>
-<checksum type="sha256" pkgid="YES">{SHA}</checksum><summary>&#x3c;A&amp;B&gt;</summary><description><![CDATA[<x>&]]>
+<checksum type="sha256" pkgid="YES">{SAMPLE_SHA256_HEX}</checksum><summary>&#x3c;A&amp;B&gt;</summary><description><![CDATA[<x>&]]>
 more</description><packager/><url>http://example.org/?a&amp;b</url><time file="1" build="2"/><size package="1234" installed="5" archive="6"/>
 <location href="Packages/a/a.rpm"/><format><rpm:license>X</rpm:license><rpm:header-range start="4504" end="8"/>
 <rpm:provides><rpm:entry name="a" flags="EQ" epoch="2" ver="1.0~rc1^git1" rel="3"/><rpm:entry name="config(a)"/></rpm:provides>
 <rpm:requires><rpm:entry name="(b or c &gt;= 2)"/><rpm:entry name="d" flags="GE" epoch="0" ver="1" pre="1"/></rpm:requires>
 <file>/usr/bin/a</file><file type="dir">/etc/a</file></format></package>
-<package type="rpm"><name>elsewhere</name><checksum type="sha256">{SHA}</checksum><size package="1"/>
+<package type="rpm"><name>elsewhere</name><checksum type="sha256">{SAMPLE_SHA256_HEX}</checksum><size package="1"/>
 <location xml:base="http://example.org/" href="b.rpm"/></package>
 <package type="rpm"><name>no-size</name><checksum type="sha">x</checksum><location href="c.rpm"/></package></metadata>"#
             )
@@ -60,21 +60,21 @@ more</description><packager/><url>http://example.org/?a&amp;b</url><time file="1
         }
         IndexFormat::Packages => format!(
             "Package: a\r\nVersion: 1:1.0~rc1-1\r\nArchitecture: amd64\r\nDepends: b (>= 1) | c,\r\n d:any\r\nDescription: a\r\n long\r\n .\r\n\
-             Filename: pool/a.deb\r\nSize: 12\r\nSHA256: {SHA}\r\n\r\n# a comment\nPackage: b\nSize: 1\n"
+             Filename: pool/a.deb\r\nSize: 12\r\nSHA256: {SAMPLE_SHA256_HEX}\r\n\r\n# a comment\nPackage: b\nSize: 1\n"
         ),
         IndexFormat::Sources => format!(
-            "Package: a\nDirectory: pool\nVersion: 1\nChecksums-Sha256:\n {SHA} 1 a.dsc\n {SHA}  22 a.tar.xz\nFiles:\n {} 1 a.dsc\n",
+            "Package: a\nDirectory: pool\nVersion: 1\nChecksums-Sha256:\n {SAMPLE_SHA256_HEX} 1 a.dsc\n {SAMPLE_SHA256_HEX}  22 a.tar.xz\nFiles:\n {} 1 a.dsc\n",
             "0".repeat(32)
         ),
         IndexFormat::Database => {
             let desc = format!(
-                "%FILENAME%\na.pkg.tar.zst\n\n%NAME%\na\n\n%VERSION%\n1:1-1\n\n%CSIZE%\n5\n\n%SHA256SUM%\n{SHA}\n\n%DEPENDS%\nb>=1\n"
+                "%FILENAME%\na.pkg.tar.zst\n\n%NAME%\na\n\n%VERSION%\n1:1-1\n\n%CSIZE%\n5\n\n%SHA256SUM%\n{SAMPLE_SHA256_HEX}\n\n%DEPENDS%\nb>=1\n"
             );
-            return archive(&[("a-1/desc", &desc), ("a-1/files", "x"), ("b-1/desc", "%NAME%\nb\n")]);
+            return build_tar_archive(&[("a-1/desc", &desc), ("a-1/files", "x"), ("b-1/desc", "%NAME%\nb\n")]);
         }
         IndexFormat::Apkindex => {
             let index = "C:Q1abc=\nP:a\nV:1.0_rc1-r0\nA:x86_64\nS:5\nD:so:b.so.1 !c\np:cmd:a=1\n\nP:b\nV:1\nS:1\n\n";
-            return archive(&[(".SIGN.RSA.x", "s"), ("DESCRIPTION", "d"), ("APKINDEX", index)]);
+            return build_tar_archive(&[(".SIGN.RSA.x", "s"), ("DESCRIPTION", "d"), ("APKINDEX", index)]);
         }
     };
     text.into_bytes()
@@ -84,7 +84,7 @@ more</description><packager/><url>http://example.org/?a&amp;b</url><time file="1
 fn assert_safe_package_fields(packages: &[Package]) -> Result<(), TestCaseError> {
     for package in packages {
         let Package { path, name, version, arch, .. } = package;
-        prop_assert!([path, name, version, arch].iter().all(|value| value.len() <= VALUE_BYTES_MAX));
+        prop_assert!([path, name, version, arch].iter().all(|value| value.len() <= INDEX_VALUE_BYTES_MAX));
         prop_assert!(!path.starts_with('/') && path.split('/').all(|part| !matches!(part, "" | "." | "..")), "{path}");
     }
     Ok(())
@@ -134,7 +134,7 @@ impl IndexCorruption {
     }
 }
 
-fn damage() -> impl Strategy<Value = IndexCorruption> {
+fn arbitrary_index_corruption() -> impl Strategy<Value = IndexCorruption> {
     let shapes = "(<|>|&|&amp;|&#0;|&x;|]]>|<!--|-->|<!\\[CDATA\\[|<package>|</package>|xml:base=\"x\"|\r|\n|\n\n| |:|%|%NAME%|\\.\\./|/|~|\\^|é|\u{0}|-1|99999999999999999999){1,3}";
     prop_oneof![
         any::<prop::sample::Index>().prop_map(IndexCorruption::Cut),
@@ -149,7 +149,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
 
     #[test]
-    fn corrupt_index_yields_valid_packages_or_error(form in prop::sample::select(&INDEX_FORMATS[..]), how in prop::collection::vec(damage(), 1..4)) {
+    fn corrupt_index_yields_valid_packages_or_error(form in prop::sample::select(&INDEX_FORMATS[..]), how in prop::collection::vec(arbitrary_index_corruption(), 1..4)) {
         let mut bytes = valid_index(form);
         how.iter().for_each(|damage| damage.apply(&mut bytes));
         if let Ok(packages) = parse_packages(form, &bytes) {

@@ -2,7 +2,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::family::Family;
-use crate::family::relation::{Comparison, parse_dependencies, parse_provides};
+use crate::family::relation::{VersionOperator, parse_dependencies, parse_provides};
 
 fn metadata_format_of(family: Family) -> &'static dyn MetadataFormat {
     family.metadata_format().unwrap()
@@ -10,9 +10,9 @@ fn metadata_format_of(family: Family) -> &'static dyn MetadataFormat {
 
 /// A package index in a compact notation for tests. Each row has `NAME VERSION ARCH`, the provided names and the
 /// dependencies.
-struct ShorthandPackages<'l>(&'static dyn MetadataFormat, &'l [(&'l str, &'l str, &'l str)]);
+struct InlinePackageIndex<'l>(&'static dyn MetadataFormat, &'l [(&'l str, &'l str, &'l str)]);
 
-impl PackageSet for ShorthandPackages<'_> {
+impl PackageSet for InlinePackageIndex<'_> {
     fn count(&self) -> usize {
         self.1.len()
     }
@@ -31,10 +31,10 @@ impl PackageSet for ShorthandPackages<'_> {
     }
 }
 
-impl ShorthandPackages<'_> {
+impl InlinePackageIndex<'_> {
     /// Resolves `wanted` and formats the selected packages, followed by a dash and any missing dependencies.
     fn resolve_to_text(&self, wanted: &[&str]) -> String {
-        let resolution = resolve(self, self.0, None, wanted);
+        let resolution = resolve_dependencies(self, self.0, None, wanted);
         assert!(!resolution.is_truncated);
         let ids = resolution.packages.iter().map(|index| self.1[*index].0.to_owned());
         let missing = resolution.missing.iter().map(|missing| match &missing.needed_by {
@@ -48,7 +48,7 @@ impl ShorthandPackages<'_> {
 
 #[test]
 fn rpm_dependencies_are_resolved() {
-    let list = ShorthandPackages(
+    let list = InlinePackageIndex(
         metadata_format_of(Family::Rpm),
         &[
             ("vlc 1:3.0.20-1.fc41 x86_64", "vlc(x86-64) = 1:3.0.20-1.fc41", "libvlc.so.5()(64bit)\n/bin/sh"),
@@ -92,13 +92,13 @@ fn rpm_dependencies_are_resolved() {
         list.resolve_to_text(&["/bin/sh", "none", "no*ne"]),
         "bash 5.2-1 x86_64, glibc 2.40-1 x86_64, - no*ne, none"
     );
-    let other = resolve(&list, metadata_format_of(Family::Rpm), Some("i686"), &["vlc"]);
+    let other = resolve_dependencies(&list, metadata_format_of(Family::Rpm), Some("i686"), &["vlc"]);
     assert_eq!(other.packages, [2, 8]);
 }
 
 #[test]
 fn deb_dependencies_are_resolved() {
-    let list = ShorthandPackages(
+    let list = InlinePackageIndex(
         metadata_format_of(Family::Deb),
         &[
             (
@@ -138,7 +138,7 @@ fn deb_dependencies_are_resolved() {
 
 #[test]
 fn arch_dependencies_are_resolved() {
-    let list = ShorthandPackages(
+    let list = InlinePackageIndex(
         metadata_format_of(Family::Arch),
         &[
             ("pacman 6.1.0-3 x86_64", "libalpm.so=14-64", "bash\nglibc\nlibcurl.so=4-64\nsh"),
@@ -159,7 +159,7 @@ fn arch_dependencies_are_resolved() {
 
 #[test]
 fn alpine_dependencies_are_resolved() {
-    let list = ShorthandPackages(
+    let list = InlinePackageIndex(
         metadata_format_of(Family::Alpine),
         &[
             (
@@ -194,9 +194,9 @@ fn wildcard_patterns_match_package_names() {
         ("?lc", "lc", false),
         ("v?*c", "vc", false),
     ] {
-        assert_eq!(matches_pattern(pattern, name), expected, "{pattern} {name}");
+        assert_eq!(matches_wildcard_pattern(pattern, name), expected, "{pattern} {name}");
     }
-    assert!(!matches_pattern(&"*a".repeat(200), &"a".repeat(199)));
+    assert!(!matches_wildcard_pattern(&"*a".repeat(200), &"a".repeat(199)));
 }
 
 /// A worst-case index: each package requires `x` with a different version bound, and every package provides `x` in a
@@ -210,7 +210,7 @@ impl PackageSet for WorstCaseIndex {
 
     fn package(&self, index: usize) -> Option<Package<'_>> {
         let name = &self.0[index];
-        let relation = Relation { name: "x", bounds: vec![(Comparison::Less, name)] };
+        let relation = Requirement { name: "x", bounds: vec![(VersionOperator::Less, name)] };
         let needs = vec![Dependency { any_of: vec![relation], is_optional: false }];
         let provides = vec![ProvidedName { name: "x", version: Some("9") }];
         Some(Package { name, version: "1", arch: "x86_64", provides, needs })
@@ -220,19 +220,20 @@ impl PackageSet for WorstCaseIndex {
 #[test]
 fn worst_case_index_stops_at_resolver_limits() {
     let list = |count: u32| WorstCaseIndex((0..count).map(|i| format!("0.{i}")).collect());
-    let many = resolve(&list(SELECTED_PACKAGES_MAX as u32 + 9), metadata_format_of(Family::Deb), None, &["*"]);
+    let many =
+        resolve_dependencies(&list(SELECTED_PACKAGES_MAX as u32 + 9), metadata_format_of(Family::Deb), None, &["*"]);
     assert_eq!((many.packages.len(), many.is_truncated), (SELECTED_PACKAGES_MAX, true));
-    let dear = resolve(&list(5_000), metadata_format_of(Family::Deb), None, &["*"]);
+    let dear = resolve_dependencies(&list(5_000), metadata_format_of(Family::Deb), None, &["*"]);
     assert_eq!(
         (dear.packages.len(), dear.missing.len() < REPORTED_MISSING_DEPENDENCIES_MAX, dear.is_truncated),
         (5_000, true, true)
     );
-    let few = resolve(&list(500), metadata_format_of(Family::Deb), None, &["*"]);
+    let few = resolve_dependencies(&list(500), metadata_format_of(Family::Deb), None, &["*"]);
     assert_eq!((few.packages.len(), few.missing.len(), few.is_truncated), (500, 500, false));
 }
 
 /// Converts `NAME`, `NAME=VERSION` or `NAME>=VERSION` to the family's syntax and appends the family's separator.
-fn expand_shorthand(family: Family, word: &str) -> String {
+fn format_relation_for_family(family: Family, word: &str) -> String {
     let at = word.find(['=', '>']).unwrap_or(word.len());
     let (name, bound) = word.split_at(at);
     let version = bound.trim_start_matches(['=', '>']);
@@ -253,16 +254,16 @@ proptest! {
         family in prop_oneof![Just(Family::Rpm), Just(Family::Deb), Just(Family::Arch), Just(Family::Alpine)],
         rows in proptest::collection::vec(("[a-e] [0-2] (x|y|any)", "([a-e](=[0-2])? ?){0,2}", "([a-h](>=[0-3])? ?){0,3}"), 1..12),
     ) {
-        let text = |text: &str| text.split_whitespace().map(|word| expand_shorthand(family, word)).collect::<String>();
+        let text = |text: &str| text.split_whitespace().map(|word| format_relation_for_family(family, word)).collect::<String>();
         let rows: Vec<_> = rows.iter().map(|(id, provides, wants)| (id.clone(), text(provides), text(wants))).collect();
         let short: Vec<_> = rows.iter().map(|(a, b, c)| (&**a, &**b, &**c)).collect();
-        let list = ShorthandPackages(metadata_format_of(family), &short);
-        let resolution = resolve(&list, list.0, None, &["a", "b*"]);
-        prop_assert_eq!(&resolution, &resolve(&list, list.0, None, &["a", "b*"]));
+        let list = InlinePackageIndex(metadata_format_of(family), &short);
+        let resolution = resolve_dependencies(&list, list.0, None, &["a", "b*"]);
+        prop_assert_eq!(&resolution, &resolve_dependencies(&list, list.0, None, &["a", "b*"]));
         let missing: HashSet<&str> = resolution.missing.iter().map(|missing| &*missing.dependency).collect();
         let chosen: Vec<_> = resolution.packages.iter().filter_map(|index| list.package(*index)).collect();
         for need in chosen.iter().flat_map(|package| &package.needs) {
-            let met = chosen.iter().any(|package| need.any_of.iter().any(|relation| package.satisfies(list.0, relation)));
+            let met = chosen.iter().any(|package| need.any_of.iter().any(|relation| package.satisfies_requirement(list.0, relation)));
             prop_assert!(met || missing.contains(&*need.to_string()), "{}", need);
         }
         let all: HashSet<_> = resolution.packages.iter().collect();

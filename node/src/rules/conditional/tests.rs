@@ -4,7 +4,7 @@ const MONDAY: &str = "Mon, 02 Jan 2023 03:04:05 GMT";
 const SUNDAY: &str = "Sun, 01 Jan 2023 03:04:05 GMT";
 const TUESDAY: &str = "Tue, 03 Jan 2023 03:04:05 GMT";
 
-fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
+fn header_map(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
     let mut map = HeaderMap::new();
     for (name, value) in pairs {
         map.append(HeaderName::from_static(name), HeaderValue::from_static(value));
@@ -12,14 +12,14 @@ fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
     map
 }
 
-fn get(request: &[(&'static str, &'static str)], stored: &HeaderMap) -> PreconditionResult {
-    evaluate_preconditions(&Method::GET, &headers(request), StatusCode::OK, stored)
+fn evaluate_get_preconditions(request: &[(&'static str, &'static str)], stored: &HeaderMap) -> PreconditionResult {
+    evaluate_preconditions(&Method::GET, &header_map(request), StatusCode::OK, stored)
 }
 
 #[test]
 fn preconditions_are_evaluated_in_the_order_of_rfc9110_13_2_2() {
     use PreconditionResult::*;
-    let stored = headers(&[("etag", "\"a\""), ("last-modified", MONDAY)]);
+    let stored = header_map(&[("etag", "\"a\""), ("last-modified", MONDAY)]);
     for (request, condition) in [
         (&[][..], Full),
         // These cases cover `If-Match` (RFC 9110 13.1.1).
@@ -46,7 +46,8 @@ fn preconditions_are_evaluated_in_the_order_of_rfc9110_13_2_2() {
         (&[("if-none-match", "")], Full),
         // `If-Modified-Since` applies only without `If-None-Match` (RFC 9110 13.1.3).
         (&[("if-modified-since", MONDAY)], NotModified),
-        // A later date may be the client's download time, which does not identify the version that it has.
+        // A date later than `Last-Modified` gets a full response, because the date may be the client's download time,
+        // which does not identify the version that the client has.
         (&[("if-modified-since", TUESDAY)], Full),
         (&[("if-modified-since", SUNDAY)], Full),
         (&[("if-modified-since", "0")], Full),
@@ -56,41 +57,47 @@ fn preconditions_are_evaluated_in_the_order_of_rfc9110_13_2_2() {
         (&[("if-modified-since", "Monday, 02-Jan-23 03:04:05 GMT")], NotModified),
         (&[("if-modified-since", "Mon Jan  2 03:04:05 2023")], NotModified),
     ] {
-        assert_eq!(get(request, &stored), condition, "{request:?}");
+        assert_eq!(evaluate_get_preconditions(request, &stored), condition, "{request:?}");
     }
 }
 
 #[test]
 fn comma_inside_etag_is_not_a_separator() {
-    let stored = headers(&[("etag", "\"a,b\"")]);
-    assert_eq!(get(&[("if-none-match", "\"x\", \"a,b\"")], &stored), PreconditionResult::NotModified);
-    assert_eq!(get(&[("if-none-match", "\"a\", \"b\"")], &stored), PreconditionResult::Full);
+    let stored = header_map(&[("etag", "\"a,b\"")]);
+    assert_eq!(
+        evaluate_get_preconditions(&[("if-none-match", "\"x\", \"a,b\"")], &stored),
+        PreconditionResult::NotModified
+    );
+    assert_eq!(evaluate_get_preconditions(&[("if-none-match", "\"a\", \"b\"")], &stored), PreconditionResult::Full);
 }
 
 #[test]
 fn backslash_inside_etag_is_not_an_escape() {
-    let stored = headers(&[("etag", "\"a\\\"")]);
-    assert_eq!(get(&[("if-none-match", "\"a\\\"")], &stored), PreconditionResult::NotModified);
-    assert_eq!(get(&[("if-none-match", "\"x\\\", \"a\\\"")], &stored), PreconditionResult::NotModified);
-    assert_eq!(get(&[("if-none-match", "\"a\"")], &stored), PreconditionResult::Full);
+    let stored = header_map(&[("etag", "\"a\\\"")]);
+    assert_eq!(evaluate_get_preconditions(&[("if-none-match", "\"a\\\"")], &stored), PreconditionResult::NotModified);
+    assert_eq!(
+        evaluate_get_preconditions(&[("if-none-match", "\"x\\\", \"a\\\"")], &stored),
+        PreconditionResult::NotModified
+    );
+    assert_eq!(evaluate_get_preconditions(&[("if-none-match", "\"a\"")], &stored), PreconditionResult::Full);
 }
 
 #[test]
 fn response_without_validators_matches_only_wildcard() {
-    let stored = headers(&[]);
-    assert_eq!(get(&[("if-none-match", "\"a\"")], &stored), PreconditionResult::Full);
-    assert_eq!(get(&[("if-none-match", "*")], &stored), PreconditionResult::NotModified);
-    assert_eq!(get(&[("if-modified-since", MONDAY)], &stored), PreconditionResult::Full);
-    assert_eq!(get(&[("if-unmodified-since", SUNDAY)], &stored), PreconditionResult::Full);
-    assert_eq!(get(&[("if-match", "\"a\"")], &stored), PreconditionResult::PreconditionFailed);
-    assert_eq!(get(&[("if-match", "*")], &stored), PreconditionResult::Full);
+    let stored = header_map(&[]);
+    assert_eq!(evaluate_get_preconditions(&[("if-none-match", "\"a\"")], &stored), PreconditionResult::Full);
+    assert_eq!(evaluate_get_preconditions(&[("if-none-match", "*")], &stored), PreconditionResult::NotModified);
+    assert_eq!(evaluate_get_preconditions(&[("if-modified-since", MONDAY)], &stored), PreconditionResult::Full);
+    assert_eq!(evaluate_get_preconditions(&[("if-unmodified-since", SUNDAY)], &stored), PreconditionResult::Full);
+    assert_eq!(evaluate_get_preconditions(&[("if-match", "\"a\"")], &stored), PreconditionResult::PreconditionFailed);
+    assert_eq!(evaluate_get_preconditions(&[("if-match", "*")], &stored), PreconditionResult::Full);
 }
 
 #[test]
 fn not_modified_requires_get_or_head_and_success_status() {
-    let stored = headers(&[("etag", "\"a\""), ("last-modified", MONDAY)]);
-    let none_match = headers(&[("if-none-match", "\"a\"")]);
-    let since = headers(&[("if-modified-since", MONDAY)]);
+    let stored = header_map(&[("etag", "\"a\""), ("last-modified", MONDAY)]);
+    let none_match = header_map(&[("if-none-match", "\"a\"")]);
+    let since = header_map(&[("if-modified-since", MONDAY)]);
     for (method, request, status, condition) in [
         (Method::HEAD, &none_match, StatusCode::OK, PreconditionResult::NotModified),
         (Method::PUT, &none_match, StatusCode::OK, PreconditionResult::PreconditionFailed),
@@ -105,9 +112,9 @@ fn not_modified_requires_get_or_head_and_success_status() {
 
 #[test]
 fn if_range_requires_strong_etag_or_exact_date_rfc9110_13_1_5() {
-    let stored = headers(&[("etag", "\"a\""), ("last-modified", MONDAY)]);
-    let weak = headers(&[("etag", "W/\"a\""), ("last-modified", MONDAY)]);
-    let dated = headers(&[("last-modified", MONDAY)]);
+    let stored = header_map(&[("etag", "\"a\""), ("last-modified", MONDAY)]);
+    let weak = header_map(&[("etag", "W/\"a\""), ("last-modified", MONDAY)]);
+    let dated = header_map(&[("last-modified", MONDAY)]);
     for (condition, head, counts) in [
         ("\"a\"", &stored, true),
         ("\"b\"", &stored, false),
@@ -123,17 +130,21 @@ fn if_range_requires_strong_etag_or_exact_date_rfc9110_13_1_5() {
         ("yesterday", &dated, false),
         ("", &dated, false),
     ] {
-        assert_eq!(if_range_allows_range(&headers(&[("if-range", condition)]), head), counts, "{condition} {head:?}");
+        assert_eq!(
+            if_range_allows_range(&header_map(&[("if-range", condition)]), head),
+            counts,
+            "{condition} {head:?}"
+        );
     }
-    assert!(if_range_allows_range(&headers(&[]), &stored));
-    assert!(!if_range_allows_range(&headers(&[("if-range", "\"a\""), ("if-range", "\"a\"")]), &stored));
-    assert!(!if_range_allows_range(&headers(&[("if-range", MONDAY)]), &headers(&[])));
+    assert!(if_range_allows_range(&header_map(&[]), &stored));
+    assert!(!if_range_allows_range(&header_map(&[("if-range", "\"a\""), ("if-range", "\"a\"")]), &stored));
+    assert!(!if_range_allows_range(&header_map(&[("if-range", MONDAY)]), &header_map(&[])));
 }
 
 proptest::proptest! {
     #[test]
     fn arbitrary_precondition_never_matches_unrelated_etag(text in "[ -~]{0,40}") {
-        let stored = headers(&[("etag", "\"a-tag-that-no-text-hits-by-chance-because-it-is-long\"")]);
+        let stored = header_map(&[("etag", "\"a-tag-that-no-text-hits-by-chance-because-it-is-long\"")]);
         for name in [IF_MATCH, IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_UNMODIFIED_SINCE, IF_RANGE] {
             let mut request = HeaderMap::new();
             if let Ok(value) = HeaderValue::from_str(&text) {

@@ -1,18 +1,18 @@
-use super::super::headers;
+use super::super::header_map;
 use super::*;
 
 const STORED_AT: Timestamp = Timestamp(1_672_660_800_000);
 const FRESH_FOR_A_MINUTE: &[(&str, &str)] = &[("cache-control", "max-age=60")];
 
 /// Returns the decision for a request made `after` seconds after the response was cached.
-fn decide_for(
+fn cache_decision_after(
     request: &[(&'static str, &'static str)],
     stored: &[(&'static str, &'static str)],
     after: u64,
 ) -> CacheDecision {
-    let head = Head { status: StatusCode::OK, headers: headers(stored) };
+    let head = CachedResponseHead { status: StatusCode::OK, headers: header_map(stored) };
     let stored = StoredResponse { head: &head, confirmed_at: STORED_AT };
-    decide_reuse(&headers(request), Some(stored), STORED_AT + Duration::from_secs(after))
+    decide_cached_response_use(&header_map(request), Some(stored), STORED_AT + Duration::from_secs(after))
 }
 
 #[test]
@@ -37,7 +37,7 @@ fn response_is_reused_while_its_directives_allow_rfc9111_5_2_2() {
         (&[("cache-control", "max-age=60, stale-while-revalidate=60")], 120, CacheDecision::Validate),
         (&[("cache-control", "max-age=60, stale-while-revalidate=60, must-revalidate")], 61, CacheDecision::Validate),
     ] {
-        assert_eq!(decide_for(&[], stored, after), expected, "{stored:?} {after}");
+        assert_eq!(cache_decision_after(&[], stored, after), expected, "{stored:?} {after}");
     }
 }
 
@@ -79,7 +79,7 @@ fn request_directives_restrict_or_extend_reuse_rfc9111_5_2_1() {
         ),
         (&[("cache-control", "max-stale")], &[("cache-control", "s-maxage=60")], 61, CacheDecision::Validate),
         (&[("cache-control", "max-stale")], &[("cache-control", "max-age=60, no-cache")], 61, CacheDecision::Validate),
-        // A client with its own freshness directive waits despite `stale-while-revalidate` (RFC 5861 3).
+        // A client that sends `min-fresh` must wait for revalidation despite `stale-while-revalidate` (RFC 5861 3).
         (
             &[("cache-control", "min-fresh=1")],
             &[("cache-control", "max-age=60, stale-while-revalidate=60")],
@@ -96,15 +96,15 @@ fn request_directives_restrict_or_extend_reuse_rfc9111_5_2_1() {
         (&[("cache-control", "max-age=0")], &[("cache-control", "max-age=60, immutable")], 60, CacheDecision::Validate),
         (&[("cache-control", "no-cache")], &[("cache-control", "max-age=60, immutable")], 59, CacheDecision::Validate),
     ] {
-        assert_eq!(decide_for(request, stored, after), expected, "{request:?} {stored:?} {after}");
+        assert_eq!(cache_decision_after(request, stored, after), expected, "{request:?} {stored:?} {after}");
     }
 }
 
 #[test]
 fn cache_miss_fetches_unless_only_if_cached() {
-    assert_eq!(decide_reuse(&headers(&[]), None, STORED_AT), CacheDecision::Fetch);
+    assert_eq!(decide_cached_response_use(&header_map(&[]), None, STORED_AT), CacheDecision::Fetch);
     assert_eq!(
-        decide_reuse(&headers(&[("cache-control", "only-if-cached")]), None, STORED_AT),
+        decide_cached_response_use(&header_map(&[("cache-control", "only-if-cached")]), None, STORED_AT),
         CacheDecision::NotCached
     );
 }
@@ -133,12 +133,12 @@ fn failed_revalidation_serves_stale_only_when_permitted() {
         (&[], "max-age=60, stale-if-error=10", status(404), 61, false),
         (&[], "max-age=60, stale-if-error=10", status(501), 61, false),
     ] {
-        let head = Head { status: StatusCode::OK, headers: headers(&[("cache-control", stored)]) };
+        let head = CachedResponseHead { status: StatusCode::OK, headers: header_map(&[("cache-control", stored)]) };
         let entry = StoredResponse { head: &head, confirmed_at: STORED_AT };
         let now = STORED_AT + Duration::from_secs(after);
         let expected = served.then(|| Duration::from_secs(after));
         assert_eq!(
-            age_if_servable_after_error(&headers(request), entry, failure, now),
+            age_if_servable_after_error(&header_map(request), entry, failure, now),
             expected,
             "{request:?} {stored} {failure:?} {after}"
         );
@@ -157,10 +157,10 @@ proptest::proptest! {
         request.extend(http::HeaderValue::from_str(&options).ok().map(|v| (CACHE_CONTROL, v)));
         let mut head = HeaderMap::new();
         head.extend(http::HeaderValue::from_str(&format!("max-age=60, {forbids}")).ok().map(|v| (CACHE_CONTROL, v)));
-        let head = Head { status: StatusCode::OK, headers: head };
+        let head = CachedResponseHead { status: StatusCode::OK, headers: head };
         let stored = StoredResponse { head: &head, confirmed_at: STORED_AT };
         let now = STORED_AT + Duration::from_secs(after);
-        let served = matches!(decide_reuse(&request, Some(stored), now), CacheDecision::Serve);
+        let served = matches!(decide_cached_response_use(&request, Some(stored), now), CacheDecision::Serve);
         proptest::prop_assert!(!served);
         proptest::prop_assert_eq!(age_if_servable_after_error(&request, stored, RevalidationFailure::Unreachable, now), None);
     }

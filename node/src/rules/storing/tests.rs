@@ -1,58 +1,59 @@
-use super::super::headers;
+use super::super::header_map;
 use super::*;
 use crate::os::clock::Timestamp;
 
-const NOON: &str = "Mon, 02 Jan 2023 12:00:00 GMT";
-const ELEVEN_AM: &str = "Mon, 02 Jan 2023 11:00:00 GMT";
+const NOON_HTTP_DATE: &str = "Mon, 02 Jan 2023 12:00:00 GMT";
+const ELEVEN_AM_HTTP_DATE: &str = "Mon, 02 Jan 2023 11:00:00 GMT";
 const NOON_TIMESTAMP: Timestamp = Timestamp(1_672_660_800_000);
-const INSTANT_EXCHANGE: ExchangeTimes = ExchangeTimes { requested_at: NOON_TIMESTAMP, responded_at: NOON_TIMESTAMP };
+const ZERO_DELAY_RESPONSE_TIMES: RequestResponseTimes =
+    RequestResponseTimes { requested_at: NOON_TIMESTAMP, responded_at: NOON_TIMESTAMP };
 
-fn storable_with(status: u16, pairs: &[(&'static str, &'static str)]) -> Result<(), NotStored> {
-    check_storable(&HeaderMap::new(), StatusCode::from_u16(status).unwrap(), &headers(pairs))
+fn check_response_storable(status: u16, pairs: &[(&'static str, &'static str)]) -> Result<(), NotCachedReason> {
+    check_storable(&HeaderMap::new(), StatusCode::from_u16(status).unwrap(), &header_map(pairs))
 }
 
 #[test]
 fn response_is_cached_only_if_status_and_headers_permit_rfc9111_3() {
-    const FRESH: (&str, &str) = ("cache-control", "max-age=60");
+    const FRESH_FOR_A_MINUTE: (&str, &str) = ("cache-control", "max-age=60");
     for (status, pairs, stored) in [
-        (200, &[FRESH][..], Ok(())),
+        (200, &[FRESH_FOR_A_MINUTE][..], Ok(())),
         (200, &[("etag", "\"a\"")], Ok(())),
-        (200, &[("last-modified", ELEVEN_AM)], Ok(())),
-        (200, &[], Err(NotStored::Useless)),
-        (200, &[("cache-control", "max-age=0")], Err(NotStored::Useless)),
+        (200, &[("last-modified", ELEVEN_AM_HTTP_DATE)], Ok(())),
+        (200, &[], Err(NotCachedReason::Useless)),
+        (200, &[("cache-control", "max-age=0")], Err(NotCachedReason::Useless)),
         (200, &[("cache-control", "max-age=0"), ("etag", "\"a\"")], Ok(())),
-        (200, &[("expires", "0")], Err(NotStored::Useless)),
+        (200, &[("expires", "0")], Err(NotCachedReason::Useless)),
         (200, &[("cache-control", "no-cache"), ("etag", "\"a\"")], Ok(())),
         // These cases cover `no-store` and `private` (RFC 9111 5.2.2.5, 5.2.2.7).
-        (200, &[("cache-control", "no-store, max-age=60")], Err(NotStored::NoStore)),
-        (200, &[("cache-control", "PRIVATE, max-age=60")], Err(NotStored::Private)),
+        (200, &[("cache-control", "no-store, max-age=60")], Err(NotCachedReason::NoStore)),
+        (200, &[("cache-control", "PRIVATE, max-age=60")], Err(NotCachedReason::Private)),
         (200, &[("cache-control", "private=\"x-user\", max-age=60")], Ok(())),
         // These cases cover `must-understand` (RFC 9111 5.2.2.3).
         (200, &[("cache-control", "must-understand, no-store, max-age=60")], Ok(())),
-        (299, &[("cache-control", "must-understand, no-store, max-age=60")], Err(NotStored::Status)),
+        (299, &[("cache-control", "must-understand, no-store, max-age=60")], Err(NotCachedReason::Status)),
         // Only some statuses are cacheable by default (RFC 9110 15.1).
         (301, &[("etag", "\"a\"")], Ok(())),
-        (404, &[FRESH], Ok(())),
-        (404, &[("last-modified", ELEVEN_AM)], Ok(())),
-        (302, &[("etag", "\"a\"")], Err(NotStored::NotPermitted)),
-        (302, &[FRESH], Ok(())),
+        (404, &[FRESH_FOR_A_MINUTE], Ok(())),
+        (404, &[("last-modified", ELEVEN_AM_HTTP_DATE)], Ok(())),
+        (302, &[("etag", "\"a\"")], Err(NotCachedReason::NotPermitted)),
+        (302, &[FRESH_FOR_A_MINUTE], Ok(())),
         (302, &[("cache-control", "public"), ("etag", "\"a\"")], Ok(())),
-        (500, &[("etag", "\"a\"")], Err(NotStored::NotPermitted)),
-        (503, &[FRESH], Ok(())),
-        (299, &[FRESH], Ok(())),
-        (100, &[FRESH], Err(NotStored::Status)),
-        (206, &[FRESH], Err(NotStored::Status)),
-        (304, &[FRESH], Err(NotStored::Status)),
-        (999, &[FRESH], Err(NotStored::Status)),
+        (500, &[("etag", "\"a\"")], Err(NotCachedReason::NotPermitted)),
+        (503, &[FRESH_FOR_A_MINUTE], Ok(())),
+        (299, &[FRESH_FOR_A_MINUTE], Ok(())),
+        (100, &[FRESH_FOR_A_MINUTE], Err(NotCachedReason::Status)),
+        (206, &[FRESH_FOR_A_MINUTE], Err(NotCachedReason::Status)),
+        (304, &[FRESH_FOR_A_MINUTE], Err(NotCachedReason::Status)),
+        (999, &[FRESH_FOR_A_MINUTE], Err(NotCachedReason::Status)),
         // These cases cover `Vary` (RFC 9111 4.1).
-        (200, &[FRESH, ("vary", "*")], Err(NotStored::Varies)),
-        (200, &[FRESH, ("vary", "accept, *")], Err(NotStored::Varies)),
-        (200, &[FRESH, ("vary", "accept")], Ok(())),
+        (200, &[FRESH_FOR_A_MINUTE, ("vary", "*")], Err(NotCachedReason::Varies)),
+        (200, &[FRESH_FOR_A_MINUTE, ("vary", "accept, *")], Err(NotCachedReason::Varies)),
+        (200, &[FRESH_FOR_A_MINUTE, ("vary", "accept")], Ok(())),
         // These cases cover `Set-Cookie` (RFC 9111 7.3).
-        (200, &[FRESH, ("set-cookie", "a=b")], Err(NotStored::Cookie)),
+        (200, &[FRESH_FOR_A_MINUTE, ("set-cookie", "a=b")], Err(NotCachedReason::Cookie)),
         (200, &[("cache-control", "public, max-age=60"), ("set-cookie", "a=b")], Ok(())),
     ] {
-        assert_eq!(storable_with(status, pairs), stored, "{status} {pairs:?}");
+        assert_eq!(check_response_storable(status, pairs), stored, "{status} {pairs:?}");
     }
 }
 
@@ -60,19 +61,19 @@ fn response_is_cached_only_if_status_and_headers_permit_rfc9111_3() {
 fn request_no_store_or_credentials_restrict_caching_rfc9111_3() {
     let fresh = "max-age=60";
     for (request, control, stored) in [
-        (&[("cache-control", "no-store")], fresh, Err(NotStored::RequestNoStore)),
+        (&[("cache-control", "no-store")], fresh, Err(NotCachedReason::RequestNoStore)),
         (&[("cache-control", "no-cache")], fresh, Ok(())),
         // Requests with credentials need a response that explicitly allows sharing (RFC 9111 3.5).
-        (&[("authorization", "Basic eA==")], fresh, Err(NotStored::Authorized)),
+        (&[("authorization", "Basic eA==")], fresh, Err(NotCachedReason::Authorized)),
         (&[("authorization", "Basic eA==")], "max-age=60, public", Ok(())),
         (&[("authorization", "Basic eA==")], "s-maxage=60", Ok(())),
         (&[("authorization", "Basic eA==")], "max-age=60, must-revalidate", Ok(())),
-        (&[("authorization", "Basic eA==")], "max-age=60, proxy-revalidate", Err(NotStored::Authorized)),
-        (&[("cookie", "a=b")], fresh, Err(NotStored::Cookie)),
+        (&[("authorization", "Basic eA==")], "max-age=60, proxy-revalidate", Err(NotCachedReason::Authorized)),
+        (&[("cookie", "a=b")], fresh, Err(NotCachedReason::Cookie)),
         (&[("cookie", "a=b")], "max-age=60, public", Ok(())),
     ] {
-        let headers_of = headers(&[("cache-control", control)]);
-        assert_eq!(check_storable(&headers(request), StatusCode::OK, &headers_of), stored, "{request:?} {control}");
+        let headers_of = header_map(&[("cache-control", control)]);
+        assert_eq!(check_storable(&header_map(request), StatusCode::OK, &headers_of), stored, "{request:?} {control}");
     }
 }
 
@@ -84,12 +85,12 @@ fn request_with_credentials_gets_only_shareable_responses_rfc9111_3_5() {
         (&[("authorization", "Basic eA==")], &[("cache-control", "max-age=60, must-revalidate")], true),
         (&[("authorization", "Basic eA==")], &[("cache-control", "public")], true),
         (&[("cookie", "a=b")], &[("cache-control", "max-age=60")], true),
-        (&[("cookie", "a=b")], &[("last-modified", ELEVEN_AM)], false),
-        (&[("cookie", "a=b")], &[("last-modified", ELEVEN_AM), ("cache-control", "public")], true),
+        (&[("cookie", "a=b")], &[("last-modified", ELEVEN_AM_HTTP_DATE)], false),
+        (&[("cookie", "a=b")], &[("last-modified", ELEVEN_AM_HTTP_DATE), ("cache-control", "public")], true),
         (&[("cookie", "a=b"), ("authorization", "Basic eA==")], &[("cache-control", "max-age=60")], false),
     ] {
         assert_eq!(
-            is_response_shareable_with_request(&headers(request), &headers(stored)),
+            is_response_shareable_with_request(&header_map(request), &header_map(stored)),
             shared,
             "{request:?} {stored:?}"
         );
@@ -98,8 +99,8 @@ fn request_with_credentials_gets_only_shareable_responses_rfc9111_3_5() {
 
 #[test]
 fn client_specific_headers_are_not_cached_rfc9111_3_1() {
-    let kept = stored_headers(
-        &headers(&[
+    let kept = headers_for_caching(
+        &header_map(&[
             ("cache-control", "max-age=60, private=\"x-user\", no-cache=\"x-once\""),
             ("x-user", "1"),
             ("x-once", "1"),
@@ -109,18 +110,18 @@ fn client_specific_headers_are_not_cached_rfc9111_3_1() {
             ("content-type", "x/y"),
             ("set-cookie", "a=b"),
             ("etag", "\"a\""),
-            ("date", NOON),
+            ("date", NOON_HTTP_DATE),
             ("age", "5"),
         ]),
-        INSTANT_EXCHANGE,
+        ZERO_DELAY_RESPONSE_TIMES,
     );
-    let expected = headers(&[
+    let expected = header_map(&[
         ("cache-control", "max-age=60, private=\"x-user\", no-cache=\"x-once\""),
         ("x-all", "1"),
         ("x-all", "2"),
         ("content-type", "x/y"),
         ("etag", "\"a\""),
-        ("date", NOON),
+        ("date", NOON_HTTP_DATE),
         ("age", "5"),
     ]);
     assert_eq!(kept, expected);
@@ -128,48 +129,48 @@ fn client_specific_headers_are_not_cached_rfc9111_3_1() {
 
 #[test]
 fn missing_date_is_set_to_arrival_time_rfc9110_6_6_1() {
-    let expected = headers(&[("date", NOON), ("age", "0")]);
-    assert_eq!(stored_headers(&headers(&[]), INSTANT_EXCHANGE), expected);
-    assert_eq!(stored_headers(&headers(&[("date", "today")]), INSTANT_EXCHANGE), expected);
+    let expected = header_map(&[("date", NOON_HTTP_DATE), ("age", "0")]);
+    assert_eq!(headers_for_caching(&header_map(&[]), ZERO_DELAY_RESPONSE_TIMES), expected);
+    assert_eq!(headers_for_caching(&header_map(&[("date", "today")]), ZERO_DELAY_RESPONSE_TIMES), expected);
 }
 
 #[test]
 fn not_modified_updates_all_but_content_headers_rfc9111_3_2() {
-    let stored = headers(&[
+    let stored = header_map(&[
         ("etag", "\"a\""),
         ("content-encoding", "gzip"),
-        ("expires", ELEVEN_AM),
-        ("date", ELEVEN_AM),
+        ("expires", ELEVEN_AM_HTTP_DATE),
+        ("date", ELEVEN_AM_HTTP_DATE),
         ("age", "9"),
         ("x", "1"),
         ("x", "2"),
     ]);
-    let response = headers(&[
+    let response = header_map(&[
         ("content-encoding", "br"),
         ("content-length", "0"),
         ("cache-control", "max-age=60"),
         ("set-cookie", "a=b"),
-        ("date", NOON),
+        ("date", NOON_HTTP_DATE),
         ("x", "3"),
     ]);
-    let expected = headers(&[
+    let expected = header_map(&[
         ("etag", "\"a\""),
         ("content-encoding", "gzip"),
         ("cache-control", "max-age=60"),
-        ("date", NOON),
+        ("date", NOON_HTTP_DATE),
         ("age", "0"),
         ("x", "3"),
     ]);
-    assert_eq!(headers_after_revalidation(&stored, &response, INSTANT_EXCHANGE), expected);
+    assert_eq!(headers_after_revalidation(&stored, &response, ZERO_DELAY_RESPONSE_TIMES), expected);
 }
 
 proptest::proptest! {
     #[test]
     fn set_cookie_is_never_cached(line in "[a-z=\", -]{0,40}", value in "[a-z0-9]{1,8}") {
-        let mut head = headers(&[("set-cookie", "a=b")]);
+        let mut head = header_map(&[("set-cookie", "a=b")]);
         head.extend(HeaderValue::from_str(&line).ok().map(|v| (CACHE_CONTROL, v)));
         head.extend(HeaderValue::from_str(&value).ok().map(|v| (AGE, v)));
-        let kept = stored_headers(&head, INSTANT_EXCHANGE);
+        let kept = headers_for_caching(&head, ZERO_DELAY_RESPONSE_TIMES);
         proptest::prop_assert!(!kept.contains_key("set-cookie"));
         proptest::prop_assert!(kept.contains_key(DATE) && kept.contains_key(AGE));
     }
@@ -178,14 +179,14 @@ proptest::proptest! {
     fn no_store_or_private_response_is_never_cached(
         line in "(max-age=9|public|s-maxage=9|must-revalidate|x=\"y\")(, ?etag){0,2}, ?(no-store|private)(, ?public)?",
     ) {
-        let mut head = headers(&[("etag", "\"a\"")]);
+        let mut head = header_map(&[("etag", "\"a\"")]);
         head.extend(HeaderValue::from_str(&line).ok().map(|v| (CACHE_CONTROL, v)));
         proptest::prop_assert!(head.contains_key(CACHE_CONTROL));
         proptest::prop_assert!(check_storable(&HeaderMap::new(), StatusCode::OK, &head).is_err());
     }
 }
 
-fn resolve(base: &Url, reference: &str) -> Option<Url> {
+fn resolve_url_reference(base: &Url, reference: &str) -> Option<Url> {
     match reference.starts_with('/') {
         true => base.with_path_and_query(reference).ok(),
         false => Url::parse(reference).ok(),
@@ -194,35 +195,41 @@ fn resolve(base: &Url, reference: &str) -> Option<Url> {
 
 #[test]
 fn successful_unsafe_request_invalidates_same_origin_urls_rfc9111_4_4() {
-    const URL_A: &str = "http://example.org/a";
+    const REQUEST_URL: &str = "http://example.org/a";
     for (method, status, pairs, gone) in [
-        ("POST", 200, &[][..], &[URL_A][..]),
-        ("PUT", 204, &[], &[URL_A]),
-        ("DELETE", 303, &[], &[URL_A]),
-        ("PATCH", 200, &[], &[URL_A]),
-        ("FROBNICATE", 200, &[], &[URL_A]),
+        ("POST", 200, &[][..], &[REQUEST_URL][..]),
+        ("PUT", 204, &[], &[REQUEST_URL]),
+        ("DELETE", 303, &[], &[REQUEST_URL]),
+        ("PATCH", 200, &[], &[REQUEST_URL]),
+        ("FROBNICATE", 200, &[], &[REQUEST_URL]),
         ("GET", 200, &[], &[]),
         ("HEAD", 200, &[], &[]),
         ("OPTIONS", 200, &[], &[]),
         ("POST", 404, &[], &[]),
         ("POST", 500, &[], &[]),
-        ("POST", 201, &[("location", "/b")], &[URL_A, "http://example.org/b"]),
-        ("POST", 201, &[("location", "http://example.org:80/b")], &[URL_A, "http://example.org/b"]),
+        ("POST", 201, &[("location", "/b")], &[REQUEST_URL, "http://example.org/b"]),
+        ("POST", 201, &[("location", "http://example.org:80/b")], &[REQUEST_URL, "http://example.org/b"]),
         (
             "POST",
             200,
             &[("content-location", "/c"), ("location", "/b")],
-            &[URL_A, "http://example.org/b", "http://example.org/c"],
+            &[REQUEST_URL, "http://example.org/b", "http://example.org/c"],
         ),
-        ("POST", 201, &[("location", "http://evil.example.org/b")], &[URL_A]),
-        ("POST", 201, &[("location", "https://example.org/b")], &[URL_A]),
-        ("POST", 201, &[("location", "http://example.org:81/b")], &[URL_A]),
-        ("POST", 201, &[("location", "/a")], &[URL_A]),
-        ("POST", 201, &[("location", "::")], &[URL_A]),
+        ("POST", 201, &[("location", "http://evil.example.org/b")], &[REQUEST_URL]),
+        ("POST", 201, &[("location", "https://example.org/b")], &[REQUEST_URL]),
+        ("POST", 201, &[("location", "http://example.org:81/b")], &[REQUEST_URL]),
+        ("POST", 201, &[("location", "/a")], &[REQUEST_URL]),
+        ("POST", 201, &[("location", "::")], &[REQUEST_URL]),
     ] {
         let method = method.parse().unwrap();
         let status = StatusCode::from_u16(status).unwrap();
-        let got = invalidated_urls(&method, &Url::parse(URL_A).unwrap(), status, &headers(pairs), resolve);
+        let got = invalidated_urls(
+            &method,
+            &Url::parse(REQUEST_URL).unwrap(),
+            status,
+            &header_map(pairs),
+            resolve_url_reference,
+        );
         assert_eq!(got.iter().map(Url::as_str).collect::<Vec<_>>(), gone, "{method} {status} {pairs:?}");
     }
 }

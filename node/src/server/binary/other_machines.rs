@@ -19,7 +19,7 @@ const MAX_BINARY_BYTES: u64 = 512 << 20;
 
 /// Returns the path of each file named `imirror-MACHINE` in `directory`, by architecture. A directory that is missing
 /// or unreadable has none.
-pub fn binaries_in(directory: &Path) -> BTreeMap<String, PathBuf> {
+pub fn binary_paths_by_architecture(directory: &Path) -> BTreeMap<String, PathBuf> {
     let binary = |entry: fs::DirEntry| {
         let machine = entry.file_name().to_str()?.strip_prefix(BINARY_NAME_PREFIX)?.to_owned();
         // Accept only letters, digits and `_`, because the architecture name is inserted into a shell script. This
@@ -38,7 +38,8 @@ pub(super) struct BinaryDirectory {
 }
 
 struct ChecksummedBinary {
-    /// The length and modification time that the file had when it was read.
+    /// The length and modification time of the binary when its checksum was computed. A change in either value shows
+    /// that the file has been replaced.
     version: (u64, SystemTime),
     sha256: String,
     /// The bytes of the binary, which stay in memory only while a client is downloading them. Concurrent downloads
@@ -62,17 +63,17 @@ impl BinaryDirectory {
     /// Returns the URL path, architecture and checksum of each readable binary in the directory.
     pub(super) fn describe_binaries(&self) -> Vec<BinaryInfo> {
         let describe = |(machine, path): (String, PathBuf)| {
-            let sha256 = self.with_checksummed_binary(&path, |file| Ok(file.sha256.clone()));
+            let sha256 = self.with_current_checksum(&path, |file| Ok(file.sha256.clone()));
             let sha256 = sha256.inspect_err(|error| tracing::warn!("cannot read {}: {error}", path.display())).ok()?;
             Some(BinaryInfo::new(&machine, &sha256))
         };
-        binaries_in(&self.path).into_iter().filter_map(describe).collect()
+        binary_paths_by_architecture(&self.path).into_iter().filter_map(describe).collect()
     }
 
     /// Returns the binary for an architecture, or `None` if there is none.
-    pub(super) fn read(&self, machine: &str) -> io::Result<Option<Bytes>> {
-        let Some(path) = binaries_in(&self.path).remove(machine) else { return Ok(None) };
-        self.with_checksummed_binary(&path, |file| {
+    pub(super) fn read_binary(&self, machine: &str) -> io::Result<Option<Bytes>> {
+        let Some(path) = binary_paths_by_architecture(&self.path).remove(machine) else { return Ok(None) };
+        self.with_current_checksum(&path, |file| {
             let content = match file.content.upgrade() {
                 Some(content) => content,
                 None => Arc::new(fs::read(&path)?),
@@ -84,7 +85,7 @@ impl BinaryDirectory {
 
     /// Calls `use_file` with the remembered checksum and content of the binary at `path`. If the file has changed on
     /// disk, its checksum is computed again first.
-    fn with_checksummed_binary<T>(
+    fn with_current_checksum<T>(
         &self,
         path: &Path,
         use_file: impl FnOnce(&mut ChecksummedBinary) -> io::Result<T>,
@@ -112,11 +113,12 @@ mod tests {
         }
         let binaries = BinaryDirectory::new(dir.path().into());
         assert_eq!(binaries.describe_binaries(), [BinaryInfo::new("aarch64", &sha256_hex(b"one"))]);
-        let (first, second) = (binaries.read("aarch64").unwrap().unwrap(), binaries.read("aarch64").unwrap().unwrap());
+        let (first, second) =
+            (binaries.read_binary("aarch64").unwrap().unwrap(), binaries.read_binary("aarch64").unwrap().unwrap());
         assert_eq!(first.as_ptr(), second.as_ptr(), "concurrent downloads share one copy");
         fs::write(dir.path().join("imirror-aarch64"), "another").unwrap();
         assert_eq!(binaries.describe_binaries(), [BinaryInfo::new("aarch64", &sha256_hex(b"another"))]);
-        assert_eq!(binaries.read("aarch64").unwrap().unwrap(), "another");
-        assert_eq!(binaries.read("../README").unwrap(), None);
+        assert_eq!(binaries.read_binary("aarch64").unwrap().unwrap(), "another");
+        assert_eq!(binaries.read_binary("../README").unwrap(), None);
     }
 }

@@ -13,15 +13,15 @@ use tokio::sync::watch;
 use super::*;
 use crate::config::{self, ClientNetwork, FreshnessWindow};
 use crate::content::Url;
-use crate::family::{cache_key, classify};
-use crate::fetch::tests::services_in;
+use crate::family::{cache_key_url, classify_url};
+use crate::fetch::tests::components_caching_in;
 use crate::os::clock::Clock;
 use crate::os::tasks;
 use crate::proxy::{ClientRequest, Proxy};
 use crate::server::client::ClientService;
 use crate::server::pages::tests::FakeNode;
-use crate::server::redirected::ProbedHosts;
-use crate::store::{Head, ObjectPlan, Store};
+use crate::server::redirected::HostIsNodeCache;
+use crate::store::{CachedResponseHead, NewObjectMetadata, Store};
 use crate::telemetry::metrics::{self, PeerTrafficCounters};
 use crate::telemetry::status::{self, Health};
 
@@ -29,33 +29,33 @@ use crate::telemetry::status::{self, Health};
 /// memory-mapped with that check, at the fast path's size limit, and one byte above that limit.
 const OBJECT_SIZES: [u64; 5] = [5000, 20_000, 100_000, FAST_PATH_OBJECT_BYTES_MAX, FAST_PATH_OBJECT_BYTES_MAX + 1];
 
-struct Node {
+struct TestNode {
     service: Arc<ClientService>,
     store: Store,
     clock: Clock,
     _dir: TempDir,
 }
 
-fn content(size: u64) -> Vec<u8> {
+fn object_content(size: u64) -> Vec<u8> {
     (0..size).map(|i| (i * 37 % 241) as u8 ^ (i >> 12) as u8 ^ size as u8).collect()
 }
 
-fn url(size: u64) -> String {
+fn object_url(size: u64) -> String {
     format!("http://example.org/pool/p{size}_1.0_amd64.deb")
 }
 
 /// Returns a plain GET request as apt sends it.
-fn plain_request(size: u64) -> String {
-    format!("GET {} HTTP/1.1\r\nHost: example.org\r\nUser-Agent: Debian APT-HTTP/1.3 (2.6.1)\r\n\r\n", url(size))
+fn apt_get_request(size: u64) -> String {
+    format!("GET {} HTTP/1.1\r\nHost: example.org\r\nUser-Agent: Debian APT-HTTP/1.3 (2.6.1)\r\n\r\n", object_url(size))
 }
 
-impl Node {
+impl TestNode {
     /// Creates a node that has cached one object of each size in `OBJECT_SIZES`, and that can serve each on the fast
     /// path.
     async fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let clock = Clock::manual(Timestamp(1_000_000_000_000));
-        let mut services = services_in(&dir, &clock);
+        let mut services = components_caching_in(&dir, &clock);
         services.options.freshness.package = FreshnessWindow::For(Duration::from_secs(1000));
         let (store, telemetry, repos) =
             (services.store.clone(), services.telemetry.clone(), services.options.repos.clone());
@@ -71,54 +71,62 @@ impl Node {
             operations,
             name: "lab1".into(),
             clock: clock.clone(),
-            hosts: ProbedHosts::default(),
+            hosts: HostIsNodeCache::default(),
             read_ahead: Default::default(),
         });
         let node = Self { service, store, clock, _dir: dir };
         for size in OBJECT_SIZES {
-            node.put(size);
+            node.cache_object(size);
             node.add_to_fast_path(size).await;
         }
         node
     }
 
-    fn put(&self, size: u64) {
-        let url = Url::parse(&url(size)).unwrap();
+    fn cache_object(&self, size: u64) {
+        let url = Url::parse(&object_url(size)).unwrap();
         let mut headers = HeaderMap::new();
         headers.insert("content-type", HeaderValue::from_static("application/vnd.debian.binary-package"));
         headers.insert("x-seen-by", HeaderValue::from_static("nobody"));
         if size == OBJECT_SIZES[1] {
             headers.insert("expires", HeaderValue::from_static("Fri, 01 Jan 2100 00:00:00 GMT"));
         }
-        let head = Head { status: http::StatusCode::OK, headers };
-        let class = classify(&url).class;
-        let plan =
-            ObjectPlan { key: url.key_hash(), url, class, head, total: Some(size), digest: None, confirmed_at: None };
-        let partial = self.store.begin_object(plan).unwrap();
-        partial.write_at(0, &content(size)).unwrap();
-        partial.seal(size).unwrap();
-        partial.publish().unwrap();
+        let head = CachedResponseHead { status: http::StatusCode::OK, headers };
+        let class = classify_url(&url).class;
+        let plan = NewObjectMetadata {
+            key: url.key_hash(),
+            url,
+            class,
+            head,
+            total: Some(size),
+            digest: None,
+            confirmed_at: None,
+        };
+        let partial = self.store.begin_download(plan).unwrap();
+        partial.write_at(0, &object_content(size)).unwrap();
+        partial.finish_and_verify_hashes(size).unwrap();
+        partial.commit_to_cache().unwrap();
     }
 
-    /// Requests an object through the ordinary proxy code, because the first cache hit creates the fast path entry.
+    /// Makes a cached object available on the fast path by requesting it once through the ordinary proxy code. The fast
+    /// path serves only requests that have been a cache hit before.
     async fn add_to_fast_path(&self, size: u64) {
-        let (url, uri) = (Url::parse(&url(size)).unwrap(), url(size).parse::<Uri>().unwrap());
+        let (url, uri) = (Url::parse(&object_url(size)).unwrap(), object_url(size).parse::<Uri>().unwrap());
         let mut headers = HeaderMap::new();
         headers.insert("host", HeaderValue::from_static("example.org"));
         let line =
             RequestLineRef::from_request(&Method::GET, &uri, &headers).map(RequestLineRef::to_owned_request_line);
         assert!(line.is_some());
-        let (key, sources) = (cache_key(&url), vec![url.clone()]);
+        let (key, sources) = (cache_key_url(&url), vec![url.clone()]);
         let asked = ClientRequest { method: Method::GET, key, sources, url, headers, line, client: None };
         assert_eq!(self.service.proxy.handle(asked, None).await.status, 200);
     }
 
     /// Opens a loopback connection. Returns the node's state for the client, the node's end and the client's end.
-    async fn connection(&self) -> (Arc<Client>, SendfileStream, TcpStream) {
+    async fn open_loopback_connection(&self) -> (Arc<ClientConnectionState>, SendfileStream, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let theirs = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let stream = SendfileStream::new(listener.accept().await.unwrap().0);
-        let client = Client::new(
+        let client = ClientConnectionState::new(
             self.service.clone(),
             IpAddr::V4(Ipv4Addr::LOCALHOST),
             None,
@@ -128,8 +136,8 @@ impl Node {
         (client, stream, theirs)
     }
 
-    fn response_count(&self) -> u64 {
-        self.service.telemetry.traffic().hits
+    fn cache_hit_count(&self) -> u64 {
+        self.service.telemetry.traffic_since_start().hits
     }
 }
 
@@ -147,18 +155,18 @@ async fn read_response(stream: &mut (impl AsyncReadExt + Unpin), with_body: bool
 }
 
 #[tokio::test]
-async fn plain_requests_are_served_and_remaining_input_passes_to_hyper_unchanged() {
-    let node = Node::new().await;
-    let before = node.response_count();
-    let (client, mut stream, mut theirs) = node.connection().await;
+async fn simple_requests_are_served_and_remaining_input_passes_to_hyper_unchanged() {
+    let node = TestNode::new().await;
+    let before = node.cache_hit_count();
+    let (client, mut stream, mut theirs) = node.open_loopback_connection().await;
     let rest = format!(
         "GET {} HTTP/1.1\r\nHost: example.org\r\nRange: bytes=0-9\r\n\r\n{}half a",
-        url(5000),
-        plain_request(5000)
+        object_url(5000),
+        apt_get_request(5000)
     );
     let reader = tasks::spawn("test", async move {
         for size in &OBJECT_SIZES[..4] {
-            theirs.write_all(plain_request(*size).as_bytes()).await.unwrap();
+            theirs.write_all(apt_get_request(*size).as_bytes()).await.unwrap();
         }
         theirs.write_all(rest.as_bytes()).await.unwrap();
         for size in &OBJECT_SIZES[..4] {
@@ -168,28 +176,28 @@ async fn plain_requests_are_served_and_remaining_input_passes_to_hyper_unchanged
                 assert_eq!(head.lines().filter(|l| *l == line).count(), 1, "{line}: {head}");
             }
             assert_eq!(head.lines().filter(|l| l.starts_with("Date: ")).count(), 1, "{head}");
-            assert!(body == content(*size), "{size}");
+            assert!(body == object_content(*size), "{size}");
         }
         theirs.shutdown().await.unwrap();
         rest
     });
-    let mut fast = FastPath::new(&client, &mut stream, ConnectionLimiter::new(1));
+    let mut fast = FastPathConnection::new(&client, &mut stream, ConnectionLimiter::new(1));
     assert_eq!(std::future::poll_fn(|cx| fast.poll_connection(cx)).await, FastPathExit::PassedToHyper);
     let mut left = Vec::new();
     stream.read_to_end(&mut left).await.unwrap();
     assert_eq!(String::from_utf8(left).unwrap(), reader.await.unwrap());
-    assert_eq!(node.response_count() - before, 4);
+    assert_eq!(node.cache_hit_count() - before, 4);
 }
 
 #[tokio::test]
 async fn unusual_requests_pass_to_hyper() {
-    let node = Node::new().await;
-    let hot = url(5000);
+    let node = TestNode::new().await;
+    let hot = object_url(5000);
     let get = |line: &str, headers: &str| format!("{line}\r\nHost: example.org\r\n{headers}\r\n");
-    let many: String = (0..HEADERS_MAX).map(|_| "Accept: */*\r\n").collect();
-    let long = format!("Referer: {}\r\n", "r".repeat(READ_BUFFER_BYTES));
+    let many: String = (0..FAST_PATH_HEADER_COUNT_MAX).map(|_| "Accept: */*\r\n").collect();
+    let long = format!("Referer: {}\r\n", "r".repeat(REQUEST_BUFFER_BYTES));
     for request in [
-        plain_request(OBJECT_SIZES[4]),
+        apt_get_request(OBJECT_SIZES[4]),
         get("GET http://example.org/pool/unknown_1.0_amd64.deb HTTP/1.1", ""),
         get(&format!("HEAD {hot} HTTP/1.1"), ""),
         get(&format!("GET {hot} HTTP/1.0"), "Connection: keep-alive\r\n"),
@@ -201,38 +209,39 @@ async fn unusual_requests_pass_to_hyper() {
         get(&format!("GET  {hot} HTTP/1.1"), ""),
         get(&format!("GET {hot} HTTP/1.1"), &many),
         get(&format!("GET {hot} HTTP/1.1"), &long),
-        get(&format!("GET {}#a HTTP/1.1", url(5000)), ""),
+        get(&format!("GET {}#a HTTP/1.1", object_url(5000)), ""),
         get(&format!("GET {} HTTP/1.1", hot.replace("http", "HTTP")), ""),
         format!("GET {hot} HTTP/1.1\r\n\r\n"),
         "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".into(),
         "\u{16}\u{3}\u{1}\0\u{5}hello".into(),
     ] {
-        let before = node.response_count();
-        let (client, mut stream, mut theirs) = node.connection().await;
+        let before = node.cache_hit_count();
+        let (client, mut stream, mut theirs) = node.open_loopback_connection().await;
         theirs.write_all(request.as_bytes()).await.unwrap();
         theirs.shutdown().await.unwrap();
-        let mut fast = FastPath::new(&client, &mut stream, ConnectionLimiter::new(1));
+        let mut fast = FastPathConnection::new(&client, &mut stream, ConnectionLimiter::new(1));
         assert_eq!(std::future::poll_fn(|cx| fast.poll_connection(cx)).await, FastPathExit::PassedToHyper, "{request}");
         let mut left = Vec::new();
         stream.read_to_end(&mut left).await.unwrap();
         assert_eq!(String::from_utf8(left).unwrap(), request);
-        assert_eq!(node.response_count(), before, "{request}");
+        assert_eq!(node.cache_hit_count(), before, "{request}");
     }
 }
 
 #[tokio::test]
 async fn request_that_needs_revalidation_or_disk_access_passes_to_hyper() {
-    let node = Node::new().await;
+    let node = TestNode::new().await;
     let end = async || {
-        let (client, mut stream, mut theirs) = node.connection().await;
-        theirs.write_all(plain_request(20_000).as_bytes()).await.unwrap();
+        let (client, mut stream, mut theirs) = node.open_loopback_connection().await;
+        theirs.write_all(apt_get_request(20_000).as_bytes()).await.unwrap();
         theirs.shutdown().await.unwrap();
-        let mut fast = FastPath::new(&client, &mut stream, ConnectionLimiter::new(1));
+        let mut fast = FastPathConnection::new(&client, &mut stream, ConnectionLimiter::new(1));
         std::future::poll_fn(|cx| fast.poll_connection(cx)).await
     };
     assert_eq!(end().await, FastPathExit::Closed, "the client disconnects after its response");
-    // A new modification time makes the node verify the file again.
-    let object = node.store.lookup_hot(&Url::parse(&url(20_000)).unwrap().key_hash()).unwrap().entry.object;
+    // If a cached file's modification time changes, the node must verify the file again, which the fast path cannot do.
+    let object =
+        node.store.lookup_open_object(&Url::parse(&object_url(20_000)).unwrap().key_hash()).unwrap().entry.object;
     let name = object.to_string();
     let path = node._dir.path().join("objects").join(&name[..2]).join(&name);
     let file = std::fs::File::options().write(true).open(path).unwrap();
@@ -248,12 +257,12 @@ async fn request_that_needs_revalidation_or_disk_access_passes_to_hyper() {
 
 #[tokio::test]
 async fn stalled_client_keeps_its_object_open_and_gets_every_response() {
-    let node = Node::new().await;
-    let (client, mut stream, mut theirs) = node.connection().await;
+    let node = TestNode::new().await;
+    let (client, mut stream, mut theirs) = node.open_loopback_connection().await;
     let size = FAST_PATH_OBJECT_BYTES_MAX;
     let count = 100;
-    theirs.write_all(plain_request(size).repeat(count).as_bytes()).await.unwrap();
-    let mut fast = FastPath::new(&client, &mut stream, ConnectionLimiter::new(1));
+    theirs.write_all(apt_get_request(size).repeat(count).as_bytes()).await.unwrap();
+    let mut fast = FastPathConnection::new(&client, &mut stream, ConnectionLimiter::new(1));
     // The client does not read, so the socket buffer eventually fills up.
     let mut turns = 0;
     while fast.is_between_responses() {
@@ -263,11 +272,11 @@ async fn stalled_client_keeps_its_object_open_and_gets_every_response() {
         assert!(turns < 1000);
         tokio::task::yield_now().await;
     }
-    let hot = node.store.lookup_hot(&Url::parse(&url(size)).unwrap().key_hash()).unwrap();
+    let hot = node.store.lookup_open_object(&Url::parse(&object_url(size)).unwrap().key_hash()).unwrap();
     assert!(Arc::strong_count(&hot.blob) > 1, "the pending response holds the object");
     drop(hot);
     let reader = tasks::spawn("test", async move {
-        let wanted = content(size);
+        let wanted = object_content(size);
         for _ in 0..count {
             assert!(read_response(&mut theirs, true).await.1 == wanted);
         }
@@ -278,10 +287,10 @@ async fn stalled_client_keeps_its_object_open_and_gets_every_response() {
 
 #[tokio::test]
 async fn disconnect_during_a_response_counts_as_an_abort() {
-    let node = Node::new().await;
-    let (client, mut stream, mut theirs) = node.connection().await;
-    theirs.write_all(plain_request(FAST_PATH_OBJECT_BYTES_MAX).repeat(100).as_bytes()).await.unwrap();
-    let mut fast = FastPath::new(&client, &mut stream, ConnectionLimiter::new(1));
+    let node = TestNode::new().await;
+    let (client, mut stream, mut theirs) = node.open_loopback_connection().await;
+    theirs.write_all(apt_get_request(FAST_PATH_OBJECT_BYTES_MAX).repeat(100).as_bytes()).await.unwrap();
+    let mut fast = FastPathConnection::new(&client, &mut stream, ConnectionLimiter::new(1));
     while fast.is_between_responses() {
         assert!(std::future::poll_fn(|cx| Poll::Ready(fast.poll_connection(cx))).await.is_pending());
         tokio::task::yield_now().await;
@@ -317,7 +326,7 @@ async fn idle_timeout_runs_from_the_last_request() {
         }
         let over = timeout.poll_expired(cx, || clock.now());
         if over.is_pending() && next.is_some() {
-            // Wake the timer when the next request arrives.
+            // Poll the idle timer again at the time of the next simulated request.
             let waker = cx.waker().clone();
             let at = next;
             tasks::spawn("test", async move {
@@ -333,18 +342,18 @@ async fn idle_timeout_runs_from_the_last_request() {
 
 #[tokio::test(start_paused = true)]
 async fn at_the_connection_limit_idle_clients_are_closed_and_others_get_503() {
-    let node = Node::new().await;
+    let node = TestNode::new().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let (_stop, stopping) = watch::channel(false);
     let service =
         tasks::spawn("service", node.service.clone().accept_connections(ConnectionLimiter::new(1), listener, stopping));
     let mut first = TcpStream::connect(address).await.unwrap();
-    first.write_all(plain_request(5000).as_bytes()).await.unwrap();
+    first.write_all(apt_get_request(5000).as_bytes()).await.unwrap();
     read_response(&mut first, true).await;
     // The first client is idle, so the node closes its connection and serves the second.
     let mut second = TcpStream::connect(address).await.unwrap();
-    second.write_all(plain_request(5000).as_bytes()).await.unwrap();
+    second.write_all(apt_get_request(5000).as_bytes()).await.unwrap();
     let ticking = tasks::spawn("clock", {
         let clock = node.clock.clone();
         async move {
@@ -357,13 +366,13 @@ async fn at_the_connection_limit_idle_clients_are_closed_and_others_get_503() {
     assert!(read_response(&mut second, true).await.0.starts_with("HTTP/1.1 200 OK"));
     assert_eq!(first.read(&mut [0]).await.unwrap(), 0);
     // The second client does not read its responses, so its connection stays busy.
-    second.write_all(plain_request(FAST_PATH_OBJECT_BYTES_MAX).repeat(100).as_bytes()).await.unwrap();
+    second.write_all(apt_get_request(FAST_PATH_OBJECT_BYTES_MAX).repeat(100).as_bytes()).await.unwrap();
     let mut third = TcpStream::connect(address).await.unwrap();
-    third.write_all(plain_request(5000).as_bytes()).await.unwrap();
+    third.write_all(apt_get_request(5000).as_bytes()).await.unwrap();
     let (head, body) = read_response(&mut third, true).await;
     assert!(head.starts_with("HTTP/1.1 503 "), "{head}");
     assert!(String::from_utf8(body).unwrap().contains("all 1 client connections of this node are in use"));
-    assert!(node.service.telemetry.failures()[0].what.contains("client connections"));
+    assert!(node.service.telemetry.recent_failures()[0].what.contains("client connections"));
     ticking.abort();
     service.abort();
 }
@@ -372,7 +381,7 @@ async fn at_the_connection_limit_idle_clients_are_closed_and_others_get_503() {
 #[test]
 fn pipelined_requests_get_responses_in_order_from_fast_path_and_hyper() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    let node = runtime.block_on(Node::new());
+    let node = runtime.block_on(TestNode::new());
     let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
     let address = listener.local_addr().unwrap();
     let (_stop, stopping) = watch::channel(false);
@@ -381,7 +390,7 @@ fn pipelined_requests_get_responses_in_order_from_fast_path_and_hyper() {
     proptest!(ProptestConfig::with_cases(150), |(row in requests, cut in any::<prop::sample::Index>())| {
         let mut text = String::new();
         for (which, kind) in &row {
-            let request = plain_request(OBJECT_SIZES[*which]);
+            let request = apt_get_request(OBJECT_SIZES[*which]);
             text += &match kind {
                 0 => request.replace("Host:", "Range: bytes=100-4099\r\nHost:"),
                 1 => request.replace("GET", "HEAD"),
@@ -402,7 +411,7 @@ fn pipelined_requests_get_responses_in_order_from_fast_path_and_hyper() {
             });
             let mut reading = tokio::io::BufReader::new(reading);
             for (which, kind) in row {
-                let whole = content(OBJECT_SIZES[which]);
+                let whole = object_content(OBJECT_SIZES[which]);
                 let (status, wanted) = match kind {
                     0 => (206, &whole[100..4100]),
                     1 => (200, &[][..]),
@@ -421,10 +430,10 @@ fn pipelined_requests_get_responses_in_order_from_fast_path_and_hyper() {
 proptest! {
     #[test]
     fn request_is_partial_until_its_headers_end(sizes in prop::collection::vec(0..OBJECT_SIZES.len(), 1..4)) {
-        let text: String = sizes.iter().map(|which| plain_request(OBJECT_SIZES[*which])).collect();
-        let first = plain_request(OBJECT_SIZES[sizes[0]]).len();
+        let text: String = sizes.iter().map(|which| apt_get_request(OBJECT_SIZES[*which])).collect();
+        let first = apt_get_request(OBJECT_SIZES[sizes[0]]).len();
         for end in 0..text.len() {
-            let mut headers = [MaybeUninit::uninit(); HEADERS_MAX];
+            let mut headers = [MaybeUninit::uninit(); FAST_PATH_HEADER_COUNT_MAX];
             match FastPathRequest::parse(&text.as_bytes()[..end], &mut headers) {
                 Some(Status::Partial) => prop_assert!(end < first),
                 Some(Status::Complete((_, len))) => prop_assert!(end >= first && len == first),

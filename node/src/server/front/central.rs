@@ -9,27 +9,29 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::head::Head;
-use crate::config::{self, ClientAddress};
+use super::head::RawMessageHeaders;
+use crate::config::{self, ClientAddressForwarding};
 use crate::fault::{Cause, Fault};
-use crate::upstream::Upstreams;
+use crate::upstream::UpstreamClient;
 
 /// Timeout for connecting to the central proxy, and for responses that the proxy can produce without contacting a
 /// server. The timeout is short, so that a browser can soon show an error page or try another proxy.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The header that lists the client's address, followed by the address of each proxy on the way except the last.
+/// The header that tells the central proxy which client sent a request. Each proxy on the way appends the address from
+/// which it received the request.
 const FORWARDED_FOR_HEADER: &str = "X-Forwarded-For";
 
 pub struct CentralProxyClient {
     address: config::HostPort,
-    client_address: ClientAddress,
-    upstreams: Upstreams,
+    client_address: ClientAddressForwarding,
+    upstreams: UpstreamClient,
 }
 
 impl CentralProxyClient {
-    /// Returns `None` if no central proxy is configured.
-    pub fn new(config: &config::CentralProxy, upstreams: Upstreams) -> Option<Self> {
+    /// Creates a client for the organisation's existing proxy, such as Squid. Returns `None` if `[central_proxy]
+    /// address` is not set.
+    pub fn new(config: &config::CentralProxy, upstreams: UpstreamClient) -> Option<Self> {
         let (address, client_address) = (config.address.clone()?, config.client_address);
         Some(Self { address, client_address, upstreams })
     }
@@ -38,7 +40,7 @@ impl CentralProxyClient {
     ///
     /// # Errors
     /// Fails if the proxy is unreachable or rejects the forwarded client address.
-    pub async fn check(&self) -> Result<(), Fault> {
+    pub async fn check_reachable_and_accepts_node(&self) -> Result<(), Fault> {
         let mut stream = self.connect().await?;
         let here = stream.local_addr().unwrap_or_else(|_| SocketAddr::from(([127, 0, 0, 1], 0)));
         // Request the central proxy's own host name with `only-if-cached`, so that the proxy responds without
@@ -52,7 +54,9 @@ impl CentralProxyClient {
             stream.read(&mut response).await
         };
         match timeout(CONNECT_TIMEOUT, probe).await {
-            Ok(Ok(read)) if read > 0 => match Head::parse(&response[..read]).and_then(|(head, _)| head.status()) {
+            Ok(Ok(read)) if read > 0 => match RawMessageHeaders::parse(&response[..read])
+                .and_then(|(head, _)| head.status())
+            {
                 Some(400) => Err(self.rejected_by_proxy_fault("the proxy rejected the forwarded client address (400)")),
                 _ => Ok(()),
             },
@@ -69,15 +73,15 @@ impl CentralProxyClient {
     /// # Errors
     /// Fails if the proxy is unreachable.
     pub(super) async fn connect(&self) -> Result<TcpStream, Fault> {
-        self.upstreams.connect_to_central_proxy(&self.address, &self.name(), CONNECT_TIMEOUT).await
+        self.upstreams.connect_to_central_proxy(&self.address, &self.name_for_messages(), CONNECT_TIMEOUT).await
     }
 
     /// Returns the PROXY protocol version 1 line that starts a connection, or an empty string if that protocol is not
     /// used.
     pub(super) fn proxy_protocol_line(&self, client: SocketAddr, here: SocketAddr) -> String {
         match self.client_address {
-            ClientAddress::ForwardedFor => String::new(),
-            ClientAddress::ProxyProtocol => {
+            ClientAddressForwarding::ForwardedFor => String::new(),
+            ClientAddressForwarding::ProxyProtocol => {
                 let family = if client.is_ipv4() { "TCP4" } else { "TCP6" };
                 format!("PROXY {family} {} {} {} {}\r\n", client.ip(), here.ip(), client.port(), here.port())
             }
@@ -88,7 +92,7 @@ impl CentralProxyClient {
     /// that mode, the central proxy treats a request without the header as the node's own. The node must therefore
     /// never forward unparsed bytes, in which a client could hide such a request.
     pub(super) fn uses_forwarded_for_header(&self) -> bool {
-        self.client_address == ClientAddress::ForwardedFor
+        self.client_address == ClientAddressForwarding::ForwardedFor
     }
 
     /// Adds the client's address to the headers of `request`, unless the PROXY protocol carries the address.
@@ -96,11 +100,12 @@ impl CentralProxyClient {
         if !self.uses_forwarded_for_header() {
             return request;
         }
-        // Squid reads `X-Forwarded-For` from right to left, and skips every address that belongs to a node. A user on a
-        // node's machine could therefore forge an earlier address. Inserting `unknown` prevents this, because Squid
-        // stops reading there. The earlier addresses stay in the header, so that forwarding loops can be detected.
-        let has_list =
-            Head::parse(&request).is_some_and(|(head, _)| head.header_values(FORWARDED_FOR_HEADER).next().is_some());
+        // Squid reads `X-Forwarded-For` from right to left, skips the addresses of the nodes because it trusts them,
+        // and takes the next address as the client. A user on a node's machine could thus impersonate any client by
+        // sending the header. Inserting `unknown` prevents this, because Squid stops reading there. The addresses that
+        // the client sent stay in the header, so that forwarding loops can be detected.
+        let has_list = RawMessageHeaders::parse(&request)
+            .is_some_and(|(head, _)| head.header_values(FORWARDED_FOR_HEADER).next().is_some());
         let barrier = if has_list { "unknown, " } else { "" };
         let blank_line = if request.ends_with(b"\r\n") { 2 } else { 1 };
         let (headers, end) = request.split_at(request.len() - blank_line);
@@ -109,9 +114,9 @@ impl CentralProxyClient {
 
     /// Returns whether the request comes from a node that uses this node as its central proxy, which would loop
     /// forever.
-    pub(super) fn is_forwarding_loop(&self, request: &Head<'_>, here: IpAddr) -> bool {
+    pub(super) fn is_forwarding_loop(&self, request: &RawMessageHeaders<'_>, here: IpAddr) -> bool {
         let (method, ..) = request.request_line();
-        method == b"PROXY" || request.has_token(FORWARDED_FOR_HEADER, &here.to_string())
+        method == b"PROXY" || request.header_contains_token(FORWARDED_FOR_HEADER, &here.to_string())
     }
 
     /// Creates the fault for a forwarding loop, naming the misconfigured node.
@@ -131,7 +136,7 @@ impl CentralProxyClient {
     /// Creates the fault for a proxy that accepted the connection but did not respond in time.
     pub(super) fn timeout_fault(&self) -> Fault {
         let waited_ms = u64::try_from(CONNECT_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
-        Fault::new(Cause::NoResponse { host: self.name().into(), waited_ms })
+        Fault::new(Cause::NoResponse { host: self.name_for_messages().into(), waited_ms })
     }
 
     fn rejected_by_proxy_fault(&self, message: &str) -> Fault {
@@ -139,10 +144,10 @@ impl CentralProxyClient {
             "{message}. Run `imirror squid-config --kind front` to print the configuration that makes the proxy \
              accept this node"
         );
-        Fault::new(Cause::Truncated { host: self.name().into(), detail: detail.into() })
+        Fault::new(Cause::Truncated { host: self.name_for_messages().into(), detail: detail.into() })
     }
 
-    pub(super) fn name(&self) -> String {
+    pub(super) fn name_for_messages(&self) -> String {
         format!("the central proxy {} (`[central_proxy] address`)", self.address)
     }
 }
@@ -169,21 +174,22 @@ mod tests {
     use crate::os::clock::Clock;
     use crate::upstream::ListenAddress;
 
-    fn central(client_address: ClientAddress) -> CentralProxyClient {
+    fn central_proxy_client(client_address: ClientAddressForwarding) -> CentralProxyClient {
         let own = ListenAddress { port: 3142, addresses: Vec::new() };
         let config = config::Upstream { proxy: None, allow: Vec::new(), rate_limit: None, no_proxy: Vec::new() };
         let address = config::HostPort { host: "squid.example.org".into(), port: 3129 };
-        CentralProxyClient { address, client_address, upstreams: Upstreams::new(&config, own, Clock::system()) }
+        CentralProxyClient { address, client_address, upstreams: UpstreamClient::new(&config, own, Clock::system()) }
     }
 
     #[test]
-    fn loopback_client_is_reported_with_the_outgoing_address() {
+    fn loopback_client_is_reported_to_a_remote_proxy_with_the_node_address() {
         for (client, here, outgoing, expected) in [
             ("127.0.0.1:40000", "127.0.0.1:3128", "192.0.2.1", "TCP4 192.0.2.1 192.0.2.1"),
             ("[::1]:40000", "[::1]:3128", "192.0.2.1", "TCP4 192.0.2.1 192.0.2.1"),
             ("127.0.0.9:40000", "192.0.2.1:3128", "2001:db8::1", "TCP6 2001:db8::1 2001:db8::1"),
             ("192.0.2.7:40000", "192.0.2.1:3128", "2001:db8::1", "TCP4 192.0.2.7 192.0.2.1"),
-            // The proxy runs on the node's machine, so the client really is its localhost.
+            // The central proxy runs on the same machine as the node, so the client's loopback address is passed on
+            // unchanged.
             ("127.0.0.9:40000", "127.0.0.1:3128", "127.0.0.1", "TCP4 127.0.0.9 127.0.0.1"),
         ] {
             let (client, here) = client_addresses_for_central_proxy(
@@ -191,7 +197,7 @@ mod tests {
                 here.parse().unwrap(),
                 outgoing.parse().unwrap(),
             );
-            let line = central(ClientAddress::ProxyProtocol).proxy_protocol_line(client, here);
+            let line = central_proxy_client(ClientAddressForwarding::ProxyProtocol).proxy_protocol_line(client, here);
             assert_eq!(line, format!("PROXY {expected} 40000 3128\r\n"));
         }
     }
@@ -200,13 +206,13 @@ mod tests {
     fn client_address_is_sent_by_proxy_protocol_or_header() {
         let request = Bytes::from_static(b"GET http://a/ HTTP/1.1\r\nX-Forwarded-For: 192.0.2.9\r\n\r\n");
         let (client, here) = ("192.0.2.7:40000".parse().unwrap(), "192.0.2.1:3128".parse().unwrap());
-        let by_protocol = central(ClientAddress::ProxyProtocol);
+        let by_protocol = central_proxy_client(ClientAddressForwarding::ProxyProtocol);
         assert_eq!(by_protocol.proxy_protocol_line(client, here), "PROXY TCP4 192.0.2.7 192.0.2.1 40000 3128\r\n");
         assert_eq!(by_protocol.add_forwarded_for_header(request.clone(), client.ip()), request);
-        let by_field = central(ClientAddress::ForwardedFor);
+        let by_field = central_proxy_client(ClientAddressForwarding::ForwardedFor);
         assert_eq!(by_field.proxy_protocol_line(client, here), "");
         let signed = by_field.add_forwarded_for_header(request, client.ip());
-        let (head, len) = Head::parse(&signed).unwrap();
+        let (head, len) = RawMessageHeaders::parse(&signed).unwrap();
         assert_eq!(
             (head.header_values(FORWARDED_FOR_HEADER).collect::<Vec<_>>(), len),
             (vec![&b"192.0.2.9"[..], b"unknown, 192.0.2.7"], signed.len())

@@ -1,16 +1,17 @@
 //! A pure state machine that finds the end of a relayed request and its response, so that the next request on the
 //! connection can be routed separately.
 //!
-//! If the framing is ambiguous, the exchange becomes *open*: all further bytes are relayed for the central proxy to
-//! interpret. A *strict* exchange is the exception: it forwards unparsed bytes from the client only through a tunnel.
+//! If the end of a message is ambiguous, parsing stops, and all further bytes are relayed for the central proxy to
+//! interpret. The optional strict mode prevents request smuggling: it forwards unparsed bytes from the client only
+//! through an established tunnel.
 
 use std::borrow::Cow;
 
-use super::head::{self, Framing, Head};
+use super::head::{self, BodyFraming, RawMessageHeaders};
 
 #[derive(Debug)]
-pub(super) struct Exchange {
-    request: BodyState,
+pub(super) struct MessageBoundaryTracker {
+    request: BodyParserState,
     response: ResponseState,
     is_head: bool,
     is_connect: bool,
@@ -26,20 +27,20 @@ pub(super) struct Exchange {
 enum ResponseState {
     /// The response headers received so far.
     Head(Vec<u8>),
-    Body(BodyState),
+    Body(BodyParserState),
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum BodyState {
+enum BodyParserState {
     Length(u64),
-    Chunks(ChunkState),
+    Chunks(ChunkedParserState),
     /// The body ends when the connection closes.
     Rest,
 }
 
 /// The parser state within a chunked body (RFC 9112, section 7.1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ChunkState {
+enum ChunkedParserState {
     /// The parser is reading a chunk size. The value is the number formed by the digits read so far.
     Size(Option<u64>),
     /// The parser is skipping the rest of the line after a chunk size. The value is that size.
@@ -48,18 +49,18 @@ enum ChunkState {
     DataEnd,
     /// The parser is reading a trailer line. The flag is true while the line is empty.
     Trailer(bool),
-    /// The parser has read the carriage return of the final empty line.
+    /// The parser has read the carriage return of the empty line that ends a chunked body, and expects the line feed.
     LastReturn,
     Done,
 }
 
-impl Exchange {
-    pub(super) fn for_request(request: &Head<'_>) -> Self {
+impl MessageBoundaryTracker {
+    pub(super) fn for_request(request: &RawMessageHeaders<'_>) -> Self {
         let (method, ..) = request.request_line();
-        let body = BodyState::from_framing(request.framing(), BodyState::Length(0));
+        let body = BodyParserState::from_framing(request.framing(), BodyParserState::Length(0));
         Self {
             is_open: body.is_none(),
-            request: body.unwrap_or(BodyState::Rest),
+            request: body.unwrap_or(BodyParserState::Rest),
             response: ResponseState::Head(Vec::new()),
             is_head: method == b"HEAD",
             is_connect: method == b"CONNECT",
@@ -68,13 +69,14 @@ impl Exchange {
         }
     }
 
-    /// Starts tracking a request and its response in strict mode, which never forwards unparsed bytes and so prevents
-    /// request smuggling. Returns `None` if the length of `request` is ambiguous.
-    pub(super) fn for_unambiguous_request(request: &Head<'_>) -> Option<Self> {
+    /// Starts tracking a request and its response in strict mode. To prevent request smuggling, this mode forwards
+    /// unparsed client bytes only through an established tunnel. Returns `None` if the length of `request` is
+    /// ambiguous.
+    pub(super) fn for_unambiguous_request(request: &RawMessageHeaders<'_>) -> Option<Self> {
         request.is_unambiguous_request().then(|| Self { is_strict: true, ..Self::for_request(request) })
     }
 
-    pub(super) fn is_strict(&self) -> bool {
+    pub(super) fn forbids_unparsed_forwarding(&self) -> bool {
         self.is_strict
     }
 
@@ -86,7 +88,7 @@ impl Exchange {
 
     /// Creates the state for a connection whose bytes are all relayed to the central proxy without being parsed.
     pub(super) fn without_parsing() -> Self {
-        let (request, response) = (BodyState::Rest, ResponseState::Head(Vec::new()));
+        let (request, response) = (BodyParserState::Rest, ResponseState::Head(Vec::new()));
         Self { request, response, is_head: false, is_connect: false, is_open: true, is_strict: false, is_last: true }
     }
 
@@ -100,8 +102,9 @@ impl Exchange {
         !self.is_open && self.request.is_done() && matches!(&self.response, ResponseState::Body(body) if body.is_done())
     }
 
-    /// Consumes bytes from the client and returns how many of them to forward.
-    pub(super) fn on_request_bytes(&mut self, bytes: &[u8]) -> usize {
+    /// Parses the next bytes from the client, and returns how many of them may be forwarded to the central proxy as
+    /// part of the current request.
+    pub(super) fn consume_request_bytes(&mut self, bytes: &[u8]) -> usize {
         match self.request.consume(bytes) {
             Some(taken) if !self.is_open => taken,
             _ => {
@@ -112,7 +115,7 @@ impl Exchange {
     }
 
     /// Parses the next response bytes from the central proxy, to find where the response ends.
-    pub(super) fn on_response_bytes(&mut self, mut bytes: &[u8]) {
+    pub(super) fn consume_response_bytes(&mut self, mut bytes: &[u8]) {
         while !self.is_open && !bytes.is_empty() {
             let taken = match &mut self.response {
                 ResponseState::Body(body) => body.consume(bytes).filter(|taken| *taken > 0),
@@ -120,9 +123,9 @@ impl Exchange {
                     let before = begun.len();
                     let all: Cow<'_, [u8]> =
                         if before == 0 { bytes.into() } else { [begun.as_slice(), bytes].concat().into() };
-                    match Head::parse(&all) {
-                        Some((head, len)) => self.on_response_head(&head).then_some(len - before),
-                        None if all.len() < head::HEAD_BYTES_MAX => {
+                    match RawMessageHeaders::parse(&all) {
+                        Some((head, len)) => self.handle_response_headers(&head).then_some(len - before),
+                        None if all.len() < head::MESSAGE_HEAD_BYTES_MAX => {
                             *begun = all.into_owned();
                             return;
                         }
@@ -138,7 +141,7 @@ impl Exchange {
     }
 
     /// Handles the response headers. Returns false if the following bytes cannot be parsed.
-    fn on_response_head(&mut self, head: &Head<'_>) -> bool {
+    fn handle_response_headers(&mut self, head: &RawMessageHeaders<'_>) -> bool {
         let body = match head.status() {
             None => None,
             Some(status) if status == 101 || self.is_connect && (200..300).contains(&status) => {
@@ -150,53 +153,53 @@ impl Exchange {
                 self.response = ResponseState::Head(Vec::new());
                 return true;
             }
-            Some(204 | 304) => Some(BodyState::Length(0)),
-            Some(_) if self.is_head => Some(BodyState::Length(0)),
-            Some(_) => BodyState::from_framing(head.framing(), BodyState::Rest),
+            Some(204 | 304) => Some(BodyParserState::Length(0)),
+            Some(_) if self.is_head => Some(BodyParserState::Length(0)),
+            Some(_) => BodyParserState::from_framing(head.framing(), BodyParserState::Rest),
         };
         self.is_last |= head.ends_connection();
         let is_clear = body.is_some();
-        self.response = ResponseState::Body(body.unwrap_or(BodyState::Rest));
+        self.response = ResponseState::Body(body.unwrap_or(BodyParserState::Rest));
         is_clear
     }
 }
 
-impl BodyState {
-    fn from_framing(framing: Framing, unsaid: Self) -> Option<Self> {
+impl BodyParserState {
+    fn from_framing(framing: BodyFraming, unsaid: Self) -> Option<Self> {
         match framing {
-            Framing::Unspecified => Some(unsaid),
-            Framing::Length(length) => Some(Self::Length(length)),
-            Framing::Chunked => Some(Self::Chunks(ChunkState::Size(None))),
-            Framing::Ambiguous => None,
+            BodyFraming::Unspecified => Some(unsaid),
+            BodyFraming::Length(length) => Some(Self::Length(length)),
+            BodyFraming::Chunked => Some(Self::Chunks(ChunkedParserState::Size(None))),
+            BodyFraming::Ambiguous => None,
         }
     }
 
     fn is_done(&self) -> bool {
-        matches!(self, Self::Length(0) | Self::Chunks(ChunkState::Done))
+        matches!(self, Self::Length(0) | Self::Chunks(ChunkedParserState::Done))
     }
 
     /// Returns how many of `bytes` belong to the body, or `None` if the encoding is invalid.
     fn consume(&mut self, bytes: &[u8]) -> Option<usize> {
         match self {
             Self::Rest => Some(bytes.len()),
-            Self::Length(left) => Some(consume(left, bytes)),
+            Self::Length(left) => Some(consume_remaining_length(left, bytes)),
             Self::Chunks(chunks) => chunks.consume(bytes),
         }
     }
 }
 
-fn consume(left: &mut u64, bytes: &[u8]) -> usize {
+fn consume_remaining_length(left: &mut u64, bytes: &[u8]) -> usize {
     let taken = usize::try_from(*left).unwrap_or(usize::MAX).min(bytes.len());
     *left -= taken as u64;
     taken
 }
 
-impl ChunkState {
+impl ChunkedParserState {
     fn consume(&mut self, bytes: &[u8]) -> Option<usize> {
         let mut at = 0;
         while at < bytes.len() && *self != Self::Done {
             if let Self::Data(left) = self {
-                at += consume(left, &bytes[at..]);
+                at += consume_remaining_length(left, &bytes[at..]);
                 if *left == 0 {
                     *self = Self::DataEnd;
                 }
@@ -233,15 +236,16 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn exchange_for(request: &str) -> Exchange {
-        Exchange::for_request(&Head::parse(request.as_bytes()).unwrap().0)
+    fn tracker_for_request(request: &str) -> MessageBoundaryTracker {
+        MessageBoundaryTracker::for_request(&RawMessageHeaders::parse(request.as_bytes()).unwrap().0)
     }
 
-    /// Runs an exchange in pieces of `piece` bytes. Returns the number of body bytes forwarded and the final state.
-    fn run_exchange(request: &str, body: &str, response: &str, piece: usize) -> (usize, &'static str) {
-        let mut exchange = exchange_for(request);
-        let taken = body.as_bytes().chunks(piece).map(|bytes| exchange.on_request_bytes(bytes)).sum();
-        response.as_bytes().chunks(piece).for_each(|bytes| exchange.on_response_bytes(bytes));
+    /// Feeds a request body and a response to the parser, `piece` bytes at a time. Returns the number of request body
+    /// bytes that may be forwarded, and a label for the parser's final state.
+    fn feed_request_and_response(request: &str, body: &str, response: &str, piece: usize) -> (usize, &'static str) {
+        let mut exchange = tracker_for_request(request);
+        let taken = body.as_bytes().chunks(piece).map(|bytes| exchange.consume_request_bytes(bytes)).sum();
+        response.as_bytes().chunks(piece).for_each(|bytes| exchange.consume_response_bytes(bytes));
         let state = match (exchange.is_relaying_unparsed(), exchange.is_complete()) {
             (true, _) => "open",
             (_, true) => "complete",
@@ -250,33 +254,38 @@ mod tests {
         (taken, state)
     }
 
-    const GET: &str = "GET http://a/ HTTP/1.1\r\nHost: a\r\n\r\n";
-    const POST: &str = "POST http://a/ HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n";
+    const GET_REQUEST: &str = "GET http://a/ HTTP/1.1\r\nHost: a\r\n\r\n";
+    const CHUNKED_POST_REQUEST: &str = "POST http://a/ HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n";
 
     #[test]
     fn exchange_completes_when_request_and_response_end() {
         let upload = "POST http://a/ HTTP/1.1\r\nContent-Length: 4\r\n\r\n";
         let (head, connect) = ("HEAD http://a/ HTTP/1.1\r\n\r\n", "CONNECT a:443 HTTP/1.1\r\n\r\n");
         for (request, body, response, expected) in [
-            (GET, "", "HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nabc", (0, "complete")),
-            (GET, "", "HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nab", (0, "goes on")),
-            (GET, "", "HTTP/1.1 200 OK\r\n\r\nuntil the end", (0, "goes on")),
-            (GET, "", "HTTP/1.1 304 Not Modified\r\nContent-Length: 3\r\n\r\n", (0, "complete")),
-            (GET, "", "HTTP/1.1 103 Early\r\n\r\nHTTP/1.1 204 No\r\n\r\n", (0, "complete")),
-            (GET, "", "HTTP/1.1 101 Switching Protocols\r\n\r\nanything", (0, "open")),
-            (GET, "", "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\nmore", (0, "open")),
-            (GET, "", "<html>of HTTP/0.9\n\n", (0, "open")),
+            (GET_REQUEST, "", "HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nabc", (0, "complete")),
+            (GET_REQUEST, "", "HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nab", (0, "goes on")),
+            (GET_REQUEST, "", "HTTP/1.1 200 OK\r\n\r\nuntil the end", (0, "goes on")),
+            (GET_REQUEST, "", "HTTP/1.1 304 Not Modified\r\nContent-Length: 3\r\n\r\n", (0, "complete")),
+            (GET_REQUEST, "", "HTTP/1.1 103 Early\r\n\r\nHTTP/1.1 204 No\r\n\r\n", (0, "complete")),
+            (GET_REQUEST, "", "HTTP/1.1 101 Switching Protocols\r\n\r\nanything", (0, "open")),
+            (GET_REQUEST, "", "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\nmore", (0, "open")),
+            (GET_REQUEST, "", "<html>of HTTP/0.9\n\n", (0, "open")),
             (head, "", "HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\n", (0, "complete")),
             (connect, "", "HTTP/1.1 200 Connection established\r\n\r\n", (0, "open")),
             (connect, "", "HTTP/1.1 407 Who\r\nContent-Length: 1\r\n\r\n!", (0, "complete")),
             (upload, "abcdGET", "HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 204 No\r\n\r\n", (4, "complete")),
             (upload, "abc", "HTTP/1.1 413 Large\r\nContent-Length: 0\r\n\r\n", (3, "goes on")),
-            (POST, "3;x=y\r\nabc\r\nA\r\n0123456789\r\n0\r\nT: t\r\n\r\nGET", "", (38, "goes on")),
-            (POST, "0\r\n\r\n", "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\na\n0\n\n", (5, "complete")),
+            (CHUNKED_POST_REQUEST, "3;x=y\r\nabc\r\nA\r\n0123456789\r\n0\r\nT: t\r\n\r\nGET", "", (38, "goes on")),
+            (
+                CHUNKED_POST_REQUEST,
+                "0\r\n\r\n",
+                "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\na\n0\n\n",
+                (5, "complete"),
+            ),
         ] {
             for piece in [1, 2, 7, 1000] {
                 assert_eq!(
-                    run_exchange(request, body, response, piece),
+                    feed_request_and_response(request, body, response, piece),
                     expected,
                     "{request:?} {body:?} {response:?} by {piece}"
                 );
@@ -287,30 +296,36 @@ mod tests {
     #[test]
     fn ambiguous_framing_makes_the_exchange_relay_bytes_unparsed() {
         assert!(
-            exchange_for("POST http://a/ HTTP/1.1\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\n")
+            tracker_for_request("POST http://a/ HTTP/1.1\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\n")
                 .is_relaying_unparsed()
         );
         for body in ["x\r\n", "\r\n", "3\r\nabcd", "-1\r\n", "0\r\n\r\r\n", "fffffffffffffffff\r\n"] {
-            assert_eq!(run_exchange(POST, body, "", 1), (body.len(), "open"), "{body:?}");
+            assert_eq!(feed_request_and_response(CHUNKED_POST_REQUEST, body, "", 1), (body.len(), "open"), "{body:?}");
         }
-        let endless = "x".repeat(head::HEAD_BYTES_MAX);
-        assert_eq!(run_exchange(GET, "", &format!("HTTP/1.1 200 OK\r\nX: {endless}"), 1000).1, "open");
+        let endless = "x".repeat(head::MESSAGE_HEAD_BYTES_MAX);
+        assert_eq!(
+            feed_request_and_response(GET_REQUEST, "", &format!("HTTP/1.1 200 OK\r\nX: {endless}"), 1000).1,
+            "open"
+        );
     }
 
     #[test]
-    fn strict_mode_forwards_unparsed_client_bytes_only_after_a_tunnel_is_established() {
+    fn smuggling_protection_forwards_unparsed_client_bytes_only_through_a_tunnel() {
         let connect = "CONNECT a:443 HTTP/1.1\r\n\r\n";
         for (request, response, passed) in [
-            (POST, "", 0),
-            (GET, "HTTP/1.1 200 OK\r\nX: a\r\n b\r\n\r\n", 0),
+            (CHUNKED_POST_REQUEST, "", 0),
+            (GET_REQUEST, "HTTP/1.1 200 OK\r\nX: a\r\n b\r\n\r\n", 0),
             (connect, "HTTP/1.1 403 No\r\nContent-Length: 0\r\n\r\nmore", 0),
-            (connect, "HTTP/1.1 200 OK\r\n\r\n", GET.len()),
-            (GET, "HTTP/1.1 101 Switching Protocols\r\n\r\n", GET.len()),
+            (connect, "HTTP/1.1 200 OK\r\n\r\n", GET_REQUEST.len()),
+            (GET_REQUEST, "HTTP/1.1 101 Switching Protocols\r\n\r\n", GET_REQUEST.len()),
         ] {
-            let mut exchange = Exchange::for_unambiguous_request(&Head::parse(request.as_bytes()).unwrap().0).unwrap();
-            exchange.on_response_bytes(response.as_bytes());
+            let mut exchange = MessageBoundaryTracker::for_unambiguous_request(
+                &RawMessageHeaders::parse(request.as_bytes()).unwrap().0,
+            )
+            .unwrap();
+            exchange.consume_response_bytes(response.as_bytes());
             assert_eq!(
-                (exchange.on_request_bytes(GET.as_bytes()), exchange.is_relaying_unparsed()),
+                (exchange.consume_request_bytes(GET_REQUEST.as_bytes()), exchange.is_relaying_unparsed()),
                 (passed, true),
                 "{response:?}"
             );
@@ -321,13 +336,13 @@ mod tests {
         /// The end of a chunked body is found at the same byte regardless of how the input is split.
         #[test]
         fn chunked_body_ends_at_the_same_byte_however_the_input_is_split(body in "[0-3ax;\r\n]{0,40}", cut in 1usize..9) {
-            prop_assert_eq!(run_exchange(POST, &body, "", cut), run_exchange(POST, &body, "", 1000));
+            prop_assert_eq!(feed_request_and_response(CHUNKED_POST_REQUEST, &body, "", cut), feed_request_and_response(CHUNKED_POST_REQUEST, &body, "", 1000));
         }
 
         #[test]
         fn arbitrary_response_does_not_panic(response in proptest::collection::vec(any::<u8>(), 0..200)) {
-            let mut exchange = exchange_for(GET);
-            exchange.on_response_bytes(&response);
+            let mut exchange = tracker_for_request(GET_REQUEST);
+            exchange.consume_response_bytes(&response);
         }
     }
 }

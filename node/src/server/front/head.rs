@@ -1,18 +1,18 @@
 //! A pure, minimal parser for HTTP message headers. It extracts only what routing and framing need.
 
 /// Maximum size of a message's headers in bytes, the same limit as in Squid.
-pub(super) const HEAD_BYTES_MAX: usize = 64 * 1024;
+pub(super) const MESSAGE_HEAD_BYTES_MAX: usize = 64 * 1024;
 
 /// The unmodified start line and headers of a message.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Head<'a> {
+pub(super) struct RawMessageHeaders<'a> {
     line: &'a [u8],
     headers: &'a [u8],
 }
 
 /// How the headers of an HTTP message determine where its body ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Framing {
+pub(super) enum BodyFraming {
     /// No framing header is present. A request then has no body, and a response ends when the connection closes.
     Unspecified,
     Length(u64),
@@ -21,7 +21,7 @@ pub(super) enum Framing {
     Ambiguous,
 }
 
-impl<'a> Head<'a> {
+impl<'a> RawMessageHeaders<'a> {
     /// Parses the headers at the start of `bytes` and returns them with their length, including any leading empty
     /// lines. Returns `None` if they are incomplete.
     pub(super) fn parse(bytes: &'a [u8]) -> Option<(Self, usize)> {
@@ -51,7 +51,9 @@ impl<'a> Head<'a> {
 
     /// Returns whether the sender closes the connection after this exchange (RFC 9112, section 9.3).
     pub(super) fn ends_connection(&self) -> bool {
-        let has = |option| self.has_token("connection", option) || self.has_token("proxy-connection", option);
+        let has = |option| {
+            self.header_contains_token("connection", option) || self.header_contains_token("proxy-connection", option)
+        };
         let is_http_1_0 = self.line.starts_with(b"HTTP/1.0 ") || self.line.ends_with(b" HTTP/1.0");
         has("close") || is_http_1_0 && !has("keep-alive")
     }
@@ -61,9 +63,9 @@ impl<'a> Head<'a> {
     pub(super) fn is_unambiguous_request(&self) -> bool {
         let is_http_1_1 = self.line.ends_with(b" HTTP/1.1");
         match self.framing() {
-            Framing::Ambiguous => false,
-            Framing::Chunked => is_http_1_1,
-            Framing::Unspecified | Framing::Length(_) => is_http_1_1 || self.line.ends_with(b" HTTP/1.0"),
+            BodyFraming::Ambiguous => false,
+            BodyFraming::Chunked => is_http_1_1,
+            BodyFraming::Unspecified | BodyFraming::Length(_) => is_http_1_1 || self.line.ends_with(b" HTTP/1.0"),
         }
     }
 
@@ -89,34 +91,35 @@ impl<'a> Head<'a> {
     }
 
     /// Returns whether the comma-separated header `name` contains `word`, ignoring case.
-    pub(super) fn has_token(&self, name: &'a str, word: &str) -> bool {
+    pub(super) fn header_contains_token(&self, name: &'a str, word: &str) -> bool {
         let mut words = self.header_values(name).flat_map(|value| value.split(|byte| *byte == b','));
         words.any(|listed| listed.trim_ascii().eq_ignore_ascii_case(word.as_bytes()))
     }
 
-    pub(super) fn framing(&self) -> Framing {
-        let mut framing = Framing::Unspecified;
+    pub(super) fn framing(&self) -> BodyFraming {
+        let mut framing = BodyFraming::Unspecified;
         for (name, value) in self.headers() {
             let said = match name {
                 // Parsers disagree about folded lines and about whitespace before the colon.
-                name if name.iter().any(u8::is_ascii_whitespace) => Framing::Ambiguous,
+                name if name.iter().any(u8::is_ascii_whitespace) => BodyFraming::Ambiguous,
                 name if name.eq_ignore_ascii_case(b"transfer-encoding") => match value.eq_ignore_ascii_case(b"chunked")
                 {
-                    true => Framing::Chunked,
-                    false => Framing::Ambiguous,
+                    true => BodyFraming::Chunked,
+                    false => BodyFraming::Ambiguous,
                 },
                 name if name.eq_ignore_ascii_case(b"content-length") => parse_content_length(value),
                 _ => continue,
             };
-            framing = if framing == Framing::Unspecified || framing == said { said } else { Framing::Ambiguous };
+            framing =
+                if framing == BodyFraming::Unspecified || framing == said { said } else { BodyFraming::Ambiguous };
         }
         framing
     }
 }
 
-fn parse_content_length(value: &[u8]) -> Framing {
+fn parse_content_length(value: &[u8]) -> BodyFraming {
     let digits = std::str::from_utf8(value).ok().filter(|value| value.bytes().all(|byte| byte.is_ascii_digit()));
-    digits.and_then(|digits| digits.parse().ok()).map_or(Framing::Ambiguous, Framing::Length)
+    digits.and_then(|digits| digits.parse().ok()).map_or(BodyFraming::Ambiguous, BodyFraming::Length)
 }
 
 fn strip_carriage_return(line: &[u8]) -> &[u8] {
@@ -138,7 +141,7 @@ mod tests {
             ("\r\n\r\n", None, ""),
             ("", None, ""),
         ] {
-            let read = Head::parse(bytes.as_bytes());
+            let read = RawMessageHeaders::parse(bytes.as_bytes());
             assert_eq!(read.map(|(_, len)| len), len, "{bytes:?}");
             if let Some((head, _)) = read {
                 assert_eq!(head.request_line().1, target.as_bytes());
@@ -149,17 +152,19 @@ mod tests {
     #[test]
     fn header_lookup_ignores_case() {
         let text = b"GET / HTTP/1.1\r\nConnection: Keep-Alive,  Upgrade\r\nX:\r\nconnection: close\r\n\r\n";
-        let (head, _) = Head::parse(text).unwrap();
-        assert!(head.has_token("connection", "upgrade") && head.has_token("Connection", "close"));
-        assert!(!head.has_token("connection", "keep"));
+        let (head, _) = RawMessageHeaders::parse(text).unwrap();
+        assert!(
+            head.header_contains_token("connection", "upgrade") && head.header_contains_token("Connection", "close")
+        );
+        assert!(!head.header_contains_token("connection", "keep"));
         assert_eq!(head.header_values("x").collect::<Vec<_>>(), [b""]);
-        assert_eq!(Head::parse(b"HTTP/1.1 407 Who\r\n\r\n").unwrap().0.status(), Some(407));
+        assert_eq!(RawMessageHeaders::parse(b"HTTP/1.1 407 Who\r\n\r\n").unwrap().0.status(), Some(407));
         assert_eq!(head.status(), None);
     }
 
     #[test]
     fn conflicting_or_malformed_length_headers_make_the_framing_ambiguous() {
-        use Framing::*;
+        use BodyFraming::*;
         for (headers, framing) in [
             ("", Unspecified),
             ("Content-Length: 5\r\n", Length(5)),
@@ -176,7 +181,7 @@ mod tests {
             ("X: a\r\n Content-Length: 5\r\n", Ambiguous),
         ] {
             let text = format!("POST / HTTP/1.1\r\n{headers}\r\n");
-            assert_eq!(Head::parse(text.as_bytes()).unwrap().0.framing(), framing, "{headers:?}");
+            assert_eq!(RawMessageHeaders::parse(text.as_bytes()).unwrap().0.framing(), framing, "{headers:?}");
         }
     }
 }

@@ -1,5 +1,5 @@
 //! Serves package requests from the cache when they arrive on the port where clients expect their central proxy. After
-//! each response, `ProxyFrontEnd` takes the connection back and routes the next request.
+//! each response, `CentralProxyFrontEnd` takes the connection back and routes the next request.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
@@ -19,32 +19,33 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::head::Head;
-use super::login::AuthCacheKeys;
+use super::head::RawMessageHeaders;
+use super::login::AccessDecisionCacheKeys;
 use super::package::is_public_repository_request;
 use crate::os::sendfile::SendfileStream;
-use crate::server::client::{Client, ClientService, HEAD_BYTES_MAX, NodeErrorMarker};
-use crate::server::pipeline::Pipeline;
+use crate::server::client::{ClientConnectionState, ClientService, NodeGeneratedErrorMarker, REQUEST_HEAD_BYTES_MAX};
+use crate::server::pipeline::RequestPipeline;
 
 /// The maximum number of bytes of pipelined requests that are read while a response is being sent.
-const PIPELINED_BYTES_MAX: usize = 16 * 1024;
+const PIPELINED_REQUEST_BYTES_MAX: usize = 16 * 1024;
 
 /// The maximum number of bytes of pipelined requests that one read from the client's socket returns.
-const SOCKET_READ_BYTES: usize = 4096;
+const SOCKET_READ_BUFFER_BYTES: usize = 4096;
 
 pub(super) struct PackageRequestHandler {
-    client: Arc<Client>,
-    pipeline: Arc<Pipeline>,
+    client: Arc<ClientConnectionState>,
+    pipeline: Arc<RequestPipeline>,
 }
 
 /// The result of trying to serve a package request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ServeOutcome {
+pub(super) enum PackageRequestOutcome {
     /// The connection stays open for the next request.
     KeepAlive,
     /// The connection must be closed.
     Close,
-    /// The client is not permitted, or the node could not get the file. Nothing has been sent.
+    /// The node has sent nothing, because the client's address is not allowed or the node could not get the file. The
+    /// request is then relayed to the central proxy.
     NotServed,
 }
 
@@ -55,14 +56,15 @@ impl PackageRequestHandler {
         here: SocketAddr,
         stream: &SendfileStream,
     ) -> Self {
-        let client = Client::new(service.clone(), address, Some(here), None, stream.files_queued_for_sendfile());
-        Self { pipeline: Pipeline::new(client.clone()), client }
+        let client =
+            ClientConnectionState::new(service.clone(), address, Some(here), None, stream.files_queued_for_sendfile());
+        Self { pipeline: RequestPipeline::new(client.clone()), client }
     }
 
     /// Serves a request that has no body and whose headers have already been read.
-    pub(super) async fn respond(&self, stream: &mut SendfileStream, head: &Bytes) -> ServeOutcome {
+    pub(super) async fn respond(&self, stream: &mut SendfileStream, head: &Bytes) -> PackageRequestOutcome {
         if !self.client.permitted {
-            return ServeOutcome::NotServed;
+            return PackageRequestOutcome::NotServed;
         }
         self.pipeline.clear_queue_unless_first_request_is(head);
         let served = OnceLock::new();
@@ -79,13 +81,15 @@ impl PackageRequestHandler {
             let served = &served;
             self.pipeline.handle(request).map(move |answered| {
                 let Ok(response) = answered;
-                let serve_outcome = match response.extensions().get::<NodeErrorMarker>() {
-                    Some(NodeErrorMarker) => ServeOutcome::NotServed,
-                    None if may_stay && !has_connection_close(response.headers()) => ServeOutcome::KeepAlive,
-                    None => ServeOutcome::Close,
+                let serve_outcome = match response.extensions().get::<NodeGeneratedErrorMarker>() {
+                    Some(NodeGeneratedErrorMarker) => PackageRequestOutcome::NotServed,
+                    None if may_stay && !has_connection_close(response.headers()) => PackageRequestOutcome::KeepAlive,
+                    None => PackageRequestOutcome::Close,
                 };
                 match served.get_or_init(|| serve_outcome) {
-                    ServeOutcome::NotServed => Err(io::Error::other("the node cannot serve the package request")),
+                    PackageRequestOutcome::NotServed => {
+                        Err(io::Error::other("the node cannot serve the package request"))
+                    }
                     _ => Ok(response),
                 }
             })
@@ -94,7 +98,7 @@ impl PackageRequestHandler {
             .title_case_headers(true)
             .half_close(false)
             .header_read_timeout(None)
-            .max_buf_size(HEAD_BYTES_MAX)
+            .max_buf_size(REQUEST_HEAD_BYTES_MAX)
             .serve_connection(TokioIo::new(one), service);
         let mut is_told = false;
         let ended = poll_fn(|cx| {
@@ -109,11 +113,11 @@ impl PackageRequestHandler {
         })
         .await;
         let SingleRequestStream { stream, next, .. } = connection.into_parts().io.into_inner();
-        stream.unread(next);
+        stream.push_back_bytes(next);
         match served.get() {
-            Some(ServeOutcome::NotServed) => ServeOutcome::NotServed,
+            Some(PackageRequestOutcome::NotServed) => PackageRequestOutcome::NotServed,
             Some(served) if ended.is_ok() => *served,
-            _ => ServeOutcome::Close,
+            _ => PackageRequestOutcome::Close,
         }
     }
 }
@@ -128,12 +132,13 @@ fn has_connection_close(headers: &HeaderMap) -> bool {
 /// routes the next request.
 struct SingleRequestStream<'a> {
     stream: &'a mut SendfileStream,
-    pipeline: &'a Pipeline,
+    pipeline: &'a RequestPipeline,
     address: IpAddr,
     head: &'a [u8],
-    /// The number of bytes of `head` that hyper has read.
+    /// How many bytes of the current request's headers hyper has read so far.
     sent: usize,
-    /// The bytes that follow `head`. They begin with the requests that are queued in `pipeline`.
+    /// The bytes that the client has sent after the current request. They begin with the pipelined requests that are
+    /// already queued in `pipeline`.
     next: Vec<u8>,
 }
 
@@ -142,11 +147,12 @@ impl SingleRequestStream<'_> {
     /// it has the same upstream server and proxy login as the current request, because the central proxy has permitted
     /// only that combination.
     fn enqueue_pipelined_requests(&self) {
-        let Some((current, _)) = Head::parse(self.head) else { return };
-        let server = |head: &Head<'_>| AuthCacheKeys::from_request(head, self.address).server;
-        let is_permitted = |head: &Head<'_>| server(head) == server(&current);
+        let Some((current, _)) = RawMessageHeaders::parse(self.head) else { return };
+        let server = |head: &RawMessageHeaders<'_>| AccessDecisionCacheKeys::from_request(head, self.address).server;
+        let is_permitted = |head: &RawMessageHeaders<'_>| server(head) == server(&current);
         let accepts = |head: &[u8]| {
-            Head::parse(head).is_some_and(|(head, _)| is_public_repository_request(&head) && is_permitted(&head))
+            RawMessageHeaders::parse(head)
+                .is_some_and(|(head, _)| is_public_repository_request(&head) && is_permitted(&head))
         };
         self.pipeline.enqueue(self.next.get(self.pipeline.queued_bytes()..).unwrap_or_default(), accepts);
     }
@@ -162,8 +168,8 @@ impl AsyncRead for SingleRequestStream<'_> {
             return Poll::Ready(Ok(()));
         }
         let before = self.next.len();
-        while self.next.len() < PIPELINED_BYTES_MAX {
-            let mut space = [MaybeUninit::uninit(); SOCKET_READ_BYTES];
+        while self.next.len() < PIPELINED_REQUEST_BYTES_MAX {
+            let mut space = [MaybeUninit::uninit(); SOCKET_READ_BUFFER_BYTES];
             let mut next = ReadBuf::uninit(&mut space);
             if Pin::new(&mut *self.stream).poll_read(cx, &mut next)?.is_pending() {
                 break;

@@ -1,5 +1,5 @@
-//! Serves packages only to clients that the central proxy would serve. The node sends the proxy a test request for the
-//! client, and caches whether the proxy permitted or refused that request. This result is called a *verdict*.
+//! Serves packages only to clients that the central proxy would serve. The node sends the proxy a test request on
+//! behalf of the client, called an *access check*, and caches whether the proxy permitted or refused that request.
 
 use std::io;
 use std::net::IpAddr;
@@ -11,40 +11,41 @@ use bytes::Bytes;
 use quick_cache::sync::Cache;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::exchange::Exchange;
-use super::head::Head;
+use super::exchange::MessageBoundaryTracker;
+use super::head::RawMessageHeaders;
 use crate::content::KeyHash;
 use crate::os::clock::{Clock, Timestamp};
 
 /// How long the node remembers that the central proxy has permitted a client's request. A system upgrade requests
 /// hundreds of files in that time. For comparison, Squid caches a password for two hours.
-const CACHED_PERMISSION_TTL: Duration = Duration::from_secs(300);
+const ACCESS_GRANTED_CACHE_TTL: Duration = Duration::from_secs(300);
 
 /// How long the node remembers that the central proxy has refused a client's request. The time is short, so that a
 /// corrected access rule takes effect soon.
-const CACHED_REFUSAL_TTL: Duration = Duration::from_secs(60);
+const ACCESS_DENIED_CACHE_TTL: Duration = Duration::from_secs(60);
 const CACHED_ACCESS_DECISIONS_MAX: usize = 16 * 1024;
 
-/// Maximum size in bytes of the central proxy's response to an access check.
+/// Maximum size in bytes of the central proxy's response to the test request with which the node checks whether a
+/// client is permitted.
 const ACCESS_CHECK_RESPONSE_BYTES_MAX: usize = 64 * 1024;
 
 /// The request headers that can affect whether the central proxy permits a request.
-const ACCESS_CHECK_HEADERS: [&str; 6] =
+const HEADERS_COPIED_TO_ACCESS_CHECK: [&str; 6] =
     ["host", "user-agent", "connection", "proxy-connection", "proxy-authorization", "x-forwarded-for"];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum AuthVerdict {
+pub(super) enum ProxyAccessDecision {
     Permitted,
     /// The central proxy's refusal, which is forwarded to the client.
     Refused(Bytes),
 }
 
-impl AuthVerdict {
+impl ProxyAccessDecision {
     /// Decides from the central proxy's response to [`build_access_check_request`] whether the client is permitted. The
     /// request is `only-if-cached`, so a proxy that permits it either serves the file or responds with 504. Every other
     /// status counts as a refusal, because Squid's `deny_info` can even turn a refusal into a redirect.
     pub(super) fn from_response(response: Bytes) -> Option<Self> {
-        Some(match Head::parse(&response)?.0.status()? {
+        Some(match RawMessageHeaders::parse(&response)?.0.status()? {
             200..=299 | 304 | 416 | 504 => Self::Permitted,
             _ => Self::Refused(response),
         })
@@ -53,22 +54,23 @@ impl AuthVerdict {
 
 /// Returns the bytes of the central proxy's error response to forward to the client, which omit the body for a HEAD
 /// request. Also returns whether the client's connection can be reused afterwards.
-pub(super) fn refusal_response_for<'a>(request: &Head<'_>, refusal: &'a [u8]) -> (&'a [u8], bool) {
-    let response = match Head::parse(refusal) {
+pub(super) fn refusal_response_for<'a>(request: &RawMessageHeaders<'_>, refusal: &'a [u8]) -> (&'a [u8], bool) {
+    let response = match RawMessageHeaders::parse(refusal) {
         Some((_, len)) if request.request_line().0 == b"HEAD" => &refusal[..len],
         _ => refusal,
     };
-    let mut exchange = Exchange::for_request(request);
-    exchange.on_response_bytes(response);
+    let mut exchange = MessageBoundaryTracker::for_request(request);
+    exchange.consume_response_bytes(response);
     (response, exchange.permits_next_request())
 }
 
 /// Builds a request that tests the central proxy's access rules without making the proxy download anything. The method
 /// is GET even if the client sent HEAD, because a cached refusal needs a body for later GET requests.
-pub(super) fn build_access_check_request(request: &Head<'_>) -> Bytes {
+pub(super) fn build_access_check_request(request: &RawMessageHeaders<'_>) -> Bytes {
     let (_, target, version) = request.request_line();
-    let is_relevant_header =
-        |name: &[u8]| ACCESS_CHECK_HEADERS.iter().any(|telling| name.eq_ignore_ascii_case(telling.as_bytes()));
+    let is_relevant_header = |name: &[u8]| {
+        HEADERS_COPIED_TO_ACCESS_CHECK.iter().any(|telling| name.eq_ignore_ascii_case(telling.as_bytes()))
+    };
     let mut text = [b"GET ", target, b" ", version, b"\r\n"].concat();
     for (name, value) in request.headers().filter(|(name, _)| is_relevant_header(name)) {
         text.extend([name, b": ", value, b"\r\n"].concat());
@@ -78,7 +80,7 @@ pub(super) fn build_access_check_request(request: &Head<'_>) -> Bytes {
 }
 
 /// Returns whether `request` starts a login that is valid only for its connection, such as Negotiate or NTLM.
-pub(super) fn has_connection_bound_login(request: &Head<'_>) -> bool {
+pub(super) fn has_connection_bound_login(request: &RawMessageHeaders<'_>) -> bool {
     let is_basic = |login: &[u8]| login.get(..6).is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"basic "));
     !request.header_values("proxy-authorization").all(is_basic)
 }
@@ -86,17 +88,17 @@ pub(super) fn has_connection_bound_login(request: &Head<'_>) -> bool {
 /// The cache keys for the central proxy's decision to permit or refuse a request. Both keys include the client's
 /// address and its Basic credentials, because the proxy's access rules can depend on either.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct AuthCacheKeys {
-    /// The key for all requests to the same scheme, host and port. Permissions and login challenges (407) are cached
-    /// under this key.
+pub(super) struct AccessDecisionCacheKeys {
+    /// The key for all requests to the same scheme, host and port. The central proxy's decision is cached under this
+    /// key if the proxy permitted the request or demanded a login (407).
     pub(super) server: KeyHash,
     /// The key for a single URL. Refusals other than login challenges are cached under this key, because their error
     /// page or redirect can be specific to the URL.
     url: KeyHash,
 }
 
-impl AuthCacheKeys {
-    pub(super) fn from_request(request: &Head<'_>, client: IpAddr) -> Self {
+impl AccessDecisionCacheKeys {
+    pub(super) fn from_request(request: &RawMessageHeaders<'_>, client: IpAddr) -> Self {
         let (_, url, _) = request.request_line();
         let server: Vec<_> = url.split(|byte| *byte == b'/').take(3).collect();
         let login =
@@ -107,29 +109,33 @@ impl AuthCacheKeys {
     }
 }
 
-pub(super) struct AuthVerdictCache {
-    known: Cache<KeyHash, (Timestamp, AuthVerdict)>,
+pub(super) struct AccessDecisionCache {
+    known: Cache<KeyHash, (Timestamp, ProxyAccessDecision)>,
     clock: Clock,
 }
 
-impl AuthVerdictCache {
+impl AccessDecisionCache {
     pub(super) fn new(clock: Clock) -> Self {
         Self { known: Cache::new(CACHED_ACCESS_DECISIONS_MAX), clock }
     }
 
-    pub(super) fn get(&self, scope: &AuthCacheKeys) -> Option<AuthVerdict> {
+    pub(super) fn get(&self, scope: &AccessDecisionCacheKeys) -> Option<ProxyAccessDecision> {
         [scope.url, scope.server].iter().find_map(|key| {
             let (at, verdict) = self.known.get(key)?;
-            let lasts = if verdict == AuthVerdict::Permitted { CACHED_PERMISSION_TTL } else { CACHED_REFUSAL_TTL };
+            let lasts = if verdict == ProxyAccessDecision::Permitted {
+                ACCESS_GRANTED_CACHE_TTL
+            } else {
+                ACCESS_DENIED_CACHE_TTL
+            };
             (self.clock.now().since(at) < lasts).then_some(verdict)
         })
     }
 
-    pub(super) fn insert(&self, scope: &AuthCacheKeys, verdict: AuthVerdict) {
+    pub(super) fn insert(&self, scope: &AccessDecisionCacheKeys, verdict: ProxyAccessDecision) {
         let is_digest = |challenge: &[u8]| challenge.to_ascii_lowercase().starts_with(b"digest");
         let key = match &verdict {
-            AuthVerdict::Permitted => scope.server,
-            AuthVerdict::Refused(response) => match Head::parse(response) {
+            ProxyAccessDecision::Permitted => scope.server,
+            ProxyAccessDecision::Refused(response) => match RawMessageHeaders::parse(response) {
                 // Do not cache a Digest authentication challenge, because its nonce can be used only once.
                 Some((head, _)) if head.header_values("proxy-authenticate").any(is_digest) => return,
                 Some((head, _)) if head.status() == Some(407) => scope.server,
@@ -140,8 +146,8 @@ impl AuthVerdictCache {
     }
 }
 
-/// A stream that collects the central proxy's response to an access check. It takes the place of the client's socket in
-/// a `Relay`.
+/// A stream that collects the central proxy's response when the node tests whether a client is permitted. The code that
+/// relays responses writes to this stream in place of the client's socket.
 #[derive(Default)]
 pub(super) struct ProxyResponseCollector(pub(super) Vec<u8>);
 
@@ -173,13 +179,13 @@ impl AsyncWrite for ProxyResponseCollector {
 mod tests {
     use super::*;
 
-    fn head(text: &'static str) -> Head<'static> {
-        Head::parse(text.as_bytes()).unwrap().0
+    fn parse_headers(text: &'static str) -> RawMessageHeaders<'static> {
+        RawMessageHeaders::parse(text.as_bytes()).unwrap().0
     }
 
     #[test]
     fn access_check_request_keeps_credentials_and_is_only_if_cached() {
-        let request = head(
+        let request = parse_headers(
             "GET http://a/x.deb HTTP/1.1\r\nHost: a\r\nRange: bytes=9-\r\nProxy-Authorization: Basic eDp5\r\nAccept: *\r\n\r\n",
         );
         let expected = "GET http://a/x.deb HTTP/1.1\r\nHost: a\r\nProxy-Authorization: Basic eDp5\r\n\
@@ -187,26 +193,29 @@ mod tests {
         assert_eq!(build_access_check_request(&request), expected.as_bytes());
     }
 
-    fn scope(url: &str, headers: &str, host: u8) -> AuthCacheKeys {
+    fn cache_keys_for(url: &str, headers: &str, host: u8) -> AccessDecisionCacheKeys {
         let text = format!("GET {url} HTTP/1.1\r\n{headers}\r\n");
-        AuthCacheKeys::from_request(&Head::parse(text.as_bytes()).unwrap().0, IpAddr::from([192, 0, 2, host]))
+        AccessDecisionCacheKeys::from_request(
+            &RawMessageHeaders::parse(text.as_bytes()).unwrap().0,
+            IpAddr::from([192, 0, 2, host]),
+        )
     }
 
     #[test]
     fn cached_permission_applies_only_to_the_same_login_client_and_server() {
-        let verdicts = AuthVerdictCache::new(Clock::manual(Timestamp(0)));
+        let verdicts = AccessDecisionCache::new(Clock::manual(Timestamp(0)));
         let login = "Proxy-Authorization: basic eDp5\r\n";
-        verdicts.insert(&scope("http://a/x.deb", login, 1), AuthVerdict::Permitted);
-        assert_eq!(verdicts.get(&scope("http://a/y.deb", login, 1)), Some(AuthVerdict::Permitted));
+        verdicts.insert(&cache_keys_for("http://a/x.deb", login, 1), ProxyAccessDecision::Permitted);
+        assert_eq!(verdicts.get(&cache_keys_for("http://a/y.deb", login, 1)), Some(ProxyAccessDecision::Permitted));
         for other in [
-            scope("http://b/x.deb", login, 1),
-            scope("http://a:81/x.deb", login, 1),
-            scope("http://a/x.deb", login, 2),
-            scope("http://a/x.deb", "", 1),
+            cache_keys_for("http://b/x.deb", login, 1),
+            cache_keys_for("http://a:81/x.deb", login, 1),
+            cache_keys_for("http://a/x.deb", login, 2),
+            cache_keys_for("http://a/x.deb", "", 1),
         ] {
             assert_eq!(verdicts.get(&other), None);
         }
-        assert!(has_connection_bound_login(&head(
+        assert!(has_connection_bound_login(&parse_headers(
             "GET http://a/ HTTP/1.1\r\nProxy-Authorization: Negotiate YII=\r\n\r\n"
         )));
     }
@@ -214,8 +223,8 @@ mod tests {
     #[test]
     fn central_proxy_response_is_cached_per_server_or_per_url_until_it_expires() {
         let clock = Clock::manual(Timestamp(0));
-        let verdicts = AuthVerdictCache::new(clock.clone());
-        let (url, neighbour) = (scope("http://a/x.deb", "", 1), scope("http://a/y.deb", "", 1));
+        let verdicts = AccessDecisionCache::new(clock.clone());
+        let (url, neighbour) = (cache_keys_for("http://a/x.deb", "", 1), cache_keys_for("http://a/y.deb", "", 1));
         for (response, is_permitted, covered) in [
             ("504 Gateway Timeout", true, [true, true]),
             ("206 Partial Content", true, [true, true]),
@@ -224,11 +233,11 @@ mod tests {
             ("403 Forbidden", false, [true, false]),
             ("302 Found\r\nLocation: http://example.org/blocked", false, [true, false]),
         ] {
-            let verdict = AuthVerdict::from_response(format!("HTTP/1.1 {response}\r\n\r\n").into()).unwrap();
-            assert_eq!(verdict == AuthVerdict::Permitted, is_permitted, "{response}");
+            let verdict = ProxyAccessDecision::from_response(format!("HTTP/1.1 {response}\r\n\r\n").into()).unwrap();
+            assert_eq!(verdict == ProxyAccessDecision::Permitted, is_permitted, "{response}");
             verdicts.insert(&url, verdict);
             assert_eq!([url, neighbour].map(|scope| verdicts.get(&scope).is_some()), covered, "{response}");
-            clock.advance(CACHED_PERMISSION_TTL);
+            clock.advance(ACCESS_GRANTED_CACHE_TTL);
             assert_eq!(verdicts.get(&url), None);
         }
     }

@@ -1,10 +1,10 @@
-//! Serves the port on which clients expect their central proxy. The site handles package requests. Everything else is
-//! relayed unchanged to the central proxy, over one connection per client connection, so that logins, tunnels and
-//! access rules work as they do without a node.
+//! Lets a node stand in for the organisation's existing proxy, such as Squid, which is called the *central proxy*. The
+//! node serves package requests from the cache. It relays all other requests unchanged to the central proxy, over one
+//! connection per client connection, so that logins, tunnels and access rules work as they do without a node.
 //!
-//! `head` and `exchange` find message boundaries, `package` selects the requests that the site serves, and
-//! `relay` forwards the others. If configured, `login` checks with the central proxy whether a client is allowed to
-//! download packages.
+//! The `head` and `exchange` modules find message boundaries, `package` selects the requests that the node serves, and
+//! `relay` forwards all other requests. If configured, `login` checks with the central proxy whether a client is
+//! allowed to download packages.
 
 mod central;
 mod exchange;
@@ -32,22 +32,22 @@ use crate::fault::{Cause, Fault};
 use crate::os::sendfile::SendfileStream;
 use crate::os::{net, tasks};
 pub use central::CentralProxyClient;
-use exchange::Exchange;
-use head::Head;
-use local::{PackageRequestHandler, ServeOutcome};
-use login::{AuthCacheKeys, AuthVerdict, AuthVerdictCache, ProxyResponseCollector};
+use exchange::MessageBoundaryTracker;
+use head::RawMessageHeaders;
+use local::{PackageRequestHandler, PackageRequestOutcome};
+use login::{AccessDecisionCache, AccessDecisionCacheKeys, ProxyAccessDecision, ProxyResponseCollector};
 use package::is_public_repository_request;
-use relay::{Relay, RelayOutcome};
+use relay::{CentralProxyRelay, RelayOutcome};
 
-/// Maximum number of concurrent client connections on the central proxy port. Each connection uses two of the node's
-/// 65,536 file descriptors.
-const PROXY_PORT_CONNECTIONS_MAX: usize = 16 * 1024;
+/// Maximum number of concurrent client connections on the port where the node stands in for the central proxy. Each
+/// client needs a second socket to that proxy, and so uses two of the node's 65,536 file descriptors.
+const FRONT_END_CONNECTIONS_MAX: usize = 16 * 1024;
 
 /// Timeout for a client's next request. It matches Squid's timeout for the first request.
 const NEXT_REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A connection is closed if the client or the central proxy reads nothing from it for this long.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(600);
+const SOCKET_WRITE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How long a node that is stopping waits for a client to close its side of a finished connection.
 const CLIENT_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -56,30 +56,31 @@ const CLIENT_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// enough for pipelined requests, but not for a large upload.
 const DISCARDED_BYTES_ON_CLOSE_MAX: u64 = 1024 * 1024;
 
-pub struct ProxyFrontEnd {
+pub struct CentralProxyFrontEnd {
     service: Arc<ClientService>,
     central: CentralProxyClient,
     /// The central proxy's cached decisions to permit or refuse requests. `None` unless packages require a proxy login.
-    verdicts: Option<AuthVerdictCache>,
+    verdicts: Option<AccessDecisionCache>,
     slots: Arc<Semaphore>,
     /// Shutdown waits until all permits of this semaphore are returned. Each client connection holds one permit, unless
     /// the connection has become a tunnel.
     unfinished: Arc<Semaphore>,
 }
 
-impl ProxyFrontEnd {
-    /// Returns `None` if no central proxy is configured.
+impl CentralProxyFrontEnd {
+    /// Creates the server that accepts clients in place of the organisation's existing proxy, such as Squid. Returns
+    /// `None` if `[central_proxy] address` is not set.
     pub fn new(service: Arc<ClientService>, config: &config::CentralProxy) -> Option<Arc<Self>> {
-        let central = CentralProxyClient::new(config, service.proxy.services().upstreams.clone())?;
-        let places = || Arc::new(Semaphore::new(PROXY_PORT_CONNECTIONS_MAX));
-        let verdicts = config.login_for_packages.then(|| AuthVerdictCache::new(service.clock.clone()));
+        let central = CentralProxyClient::new(config, service.proxy.components().upstreams.clone())?;
+        let places = || Arc::new(Semaphore::new(FRONT_END_CONNECTIONS_MAX));
+        let verdicts = config.login_for_packages.then(|| AccessDecisionCache::new(service.clock.clone()));
         Some(Arc::new(Self { service, central, verdicts, slots: places(), unfinished: places() }))
     }
 
     /// Serves connections until `stop` is set and the responses in progress have finished.
     pub async fn serve(self: Arc<Self>, listener: TcpListener, mut stop: watch::Receiver<bool>) {
         if let Ok(address) = listener.local_addr() {
-            tracing::info!("listening at {address} for clients of {}", self.central.name());
+            tracing::info!("listening at {address} for clients of {}", self.central.name_for_messages());
         }
         // At the connection limit, new clients wait in the kernel's accept queue.
         while let Ok(place) = self.slots.clone().acquire_owned().await {
@@ -91,7 +92,7 @@ impl ProxyFrontEnd {
                 Ok((stream, peer)) => {
                     let (front, stop) = (self.clone(), stop.clone());
                     tasks::spawn("client of the central proxy", async move {
-                        if let Some(connection) = ProxyPortConnection::new(&front, stream, peer) {
+                        if let Some(connection) = FrontEndConnection::new(&front, stream, peer) {
                             connection.serve(stop).await;
                         }
                         drop(place);
@@ -101,14 +102,14 @@ impl ProxyFrontEnd {
             }
         }
         drop(listener);
-        let all = u32::try_from(PROXY_PORT_CONNECTIONS_MAX).unwrap_or(u32::MAX);
+        let all = u32::try_from(FRONT_END_CONNECTIONS_MAX).unwrap_or(u32::MAX);
         let _ = self.unfinished.acquire_many(all).await;
     }
 }
 
 /// A client connection and its dedicated connection to the central proxy.
-struct ProxyPortConnection<'a> {
-    front: &'a ProxyFrontEnd,
+struct FrontEndConnection<'a> {
+    front: &'a CentralProxyFrontEnd,
     client: SendfileStream,
     peer: SocketAddr,
     /// The node's address on the client connection.
@@ -117,8 +118,8 @@ struct ProxyPortConnection<'a> {
     guest: Option<PackageRequestHandler>,
     /// Whether the client has used a login that is bound to this connection, such as NTLM.
     has_connection_login: bool,
-    /// Identifies the upstream server that the central proxy last permitted under this connection's login. The value is
-    /// an `AuthCacheKeys::server` key.
+    /// A hash of the upstream server that the central proxy last allowed this client to use. It is set only for logins
+    /// such as NTLM, whose result is valid for one connection and so must not be cached for other connections.
     permitted: Option<KeyHash>,
     unfinished: Option<OwnedSemaphorePermit>,
 }
@@ -130,8 +131,8 @@ enum ClientInput {
     Unclear(Bytes),
 }
 
-impl<'a> ProxyPortConnection<'a> {
-    fn new(front: &'a ProxyFrontEnd, stream: TcpStream, peer: SocketAddr) -> Option<Self> {
+impl<'a> FrontEndConnection<'a> {
+    fn new(front: &'a CentralProxyFrontEnd, stream: TcpStream, peer: SocketAddr) -> Option<Self> {
         let canonical = |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
         let here = canonical(stream.local_addr().ok()?);
         configure_socket(&stream);
@@ -162,7 +163,7 @@ impl<'a> ProxyPortConnection<'a> {
                     self.send_error_page(&ambiguous_request_fault()).await
                 }
                 Ok(Some(ClientInput::Unclear(bytes))) => {
-                    self.relay_to_central_proxy(bytes, Exchange::without_parsing()).await
+                    self.relay_to_central_proxy(bytes, MessageBoundaryTracker::without_parsing()).await
                 }
                 Ok(None) | Err(_) => false,
             };
@@ -211,14 +212,14 @@ impl<'a> ProxyPortConnection<'a> {
                 Some(Ok(1..)) => {}
                 _ => return None,
             }
-            if let Some((_, len)) = Head::parse(&begun) {
+            if let Some((_, len)) = RawMessageHeaders::parse(&begun) {
                 let request = Bytes::from(begun);
-                self.client.unread(request.slice(len..));
+                self.client.push_back_bytes(request.slice(len..));
                 return Some(ClientInput::Request(request.slice(..len)));
             }
             // Every HTTP method begins with a letter, so any other first byte means that the input is not HTTP.
             let is_request = begun.trim_ascii_start().first().is_none_or(u8::is_ascii_alphabetic);
-            if !is_request || begun.len() > head::HEAD_BYTES_MAX {
+            if !is_request || begun.len() > head::MESSAGE_HEAD_BYTES_MAX {
                 return Some(ClientInput::Unclear(begun.into()));
             }
         }
@@ -227,7 +228,7 @@ impl<'a> ProxyPortConnection<'a> {
     /// Serves a request from the cache or relays it to the central proxy. Returns whether the client's connection can
     /// be used for another request.
     async fn handle(&mut self, request: Bytes) -> bool {
-        let Some((head, _)) = Head::parse(&request) else { return false };
+        let Some((head, _)) = RawMessageHeaders::parse(&request) else { return false };
         if self.front.central.is_forwarding_loop(&head, self.here.ip()) {
             return self.send_error_page(&CentralProxyClient::forwarding_loop_fault(self.peer.ip())).await;
         }
@@ -235,21 +236,21 @@ impl<'a> ProxyPortConnection<'a> {
         if is_public_repository_request(&head) {
             // Box these large futures, so that they take no memory in connections that only carry a tunnel.
             if self.front.verdicts.is_some()
-                && let AuthVerdict::Refused(reply) = Box::pin(self.check_access_with_central_proxy(&head)).await
+                && let ProxyAccessDecision::Refused(reply) = Box::pin(self.check_access_with_central_proxy(&head)).await
             {
                 let (response, is_reusable) = login::refusal_response_for(&head, &reply);
                 return self.client.write_all(response).await.is_ok() && is_reusable;
             }
             match Box::pin(self.serve_package(&request)).await {
-                ServeOutcome::KeepAlive => return true,
-                ServeOutcome::Close => return false,
-                ServeOutcome::NotServed => {}
+                PackageRequestOutcome::KeepAlive => return true,
+                PackageRequestOutcome::Close => return false,
+                PackageRequestOutcome::NotServed => {}
             }
         }
         let exchange = if self.front.central.uses_forwarded_for_header() {
-            Exchange::for_unambiguous_request(&head)
+            MessageBoundaryTracker::for_unambiguous_request(&head)
         } else {
-            Some(Exchange::for_request(&head))
+            Some(MessageBoundaryTracker::for_request(&head))
         };
         match exchange {
             Some(exchange) => self.relay_to_central_proxy(request, exchange).await,
@@ -257,7 +258,7 @@ impl<'a> ProxyPortConnection<'a> {
         }
     }
 
-    async fn serve_package(&mut self, request: &Bytes) -> ServeOutcome {
+    async fn serve_package(&mut self, request: &Bytes) -> PackageRequestOutcome {
         let new = || PackageRequestHandler::new(&self.front.service, self.peer.ip(), self.here, &self.client);
         let guest = self.guest.get_or_insert_with(new);
         guest.respond(&mut self.client, request).await
@@ -265,11 +266,11 @@ impl<'a> ProxyPortConnection<'a> {
 
     /// Returns whether the central proxy would permit this request. The proxy is queried only if no earlier decision is
     /// cached.
-    async fn check_access_with_central_proxy(&mut self, request: &Head<'_>) -> AuthVerdict {
-        let Some(verdicts) = &self.front.verdicts else { return AuthVerdict::Permitted };
-        let scope = AuthCacheKeys::from_request(request, self.peer.ip());
+    async fn check_access_with_central_proxy(&mut self, request: &RawMessageHeaders<'_>) -> ProxyAccessDecision {
+        let Some(verdicts) = &self.front.verdicts else { return ProxyAccessDecision::Permitted };
+        let scope = AccessDecisionCacheKeys::from_request(request, self.peer.ip());
         let remembered = match self.has_connection_login {
-            true => (self.permitted == Some(scope.server)).then_some(AuthVerdict::Permitted),
+            true => (self.permitted == Some(scope.server)).then_some(ProxyAccessDecision::Permitted),
             false => verdicts.get(&scope),
         };
         if let Some(verdict) = remembered {
@@ -277,27 +278,31 @@ impl<'a> ProxyPortConnection<'a> {
         }
         let response = self.send_access_check(login::build_access_check_request(request)).await;
         let verdict = match response.and_then(|response| {
-            AuthVerdict::from_response(response).ok_or_else(|| self.front.central.closed_without_response_fault())
+            ProxyAccessDecision::from_response(response)
+                .ok_or_else(|| self.front.central.closed_without_response_fault())
         }) {
             Ok(verdict) => verdict,
-            Err(fault) => return AuthVerdict::Refused(self.error_page(&fault).into()),
+            Err(fault) => return ProxyAccessDecision::Refused(self.record_fault_and_build_response(&fault).into()),
         };
         match self.has_connection_login {
-            true => self.permitted = (verdict == AuthVerdict::Permitted).then_some(scope.server),
+            true => self.permitted = (verdict == ProxyAccessDecision::Permitted).then_some(scope.server),
             false => verdicts.insert(&scope, verdict.clone()),
         }
         verdict
     }
 
-    /// Sends an access check to the central proxy and returns the proxy's response. An overlong response is truncated.
+    /// Sends the central proxy a test request that shows whether the client is permitted, and returns the proxy's
+    /// response. An overlong response is truncated.
     async fn send_access_check(&mut self, request: Bytes) -> Result<Bytes, Fault> {
-        let mut exchange =
-            Head::parse(&request).map_or_else(Exchange::without_parsing, |(head, _)| Exchange::for_request(&head));
+        let mut exchange = RawMessageHeaders::parse(&request)
+            .map_or_else(MessageBoundaryTracker::without_parsing, |(head, _)| {
+                MessageBoundaryTracker::for_request(&head)
+            });
         let first = self.connect_to_central_proxy(request).await?;
         let Some(central) = &mut self.central else { return Ok(Bytes::new()) };
         let mut response = ProxyResponseCollector::default();
-        let mut relay = Relay::new(&mut response, central, first);
-        let result = timeout(central::CONNECT_TIMEOUT, relay.relay_exchange(&mut exchange)).await;
+        let mut relay = CentralProxyRelay::new(&mut response, central, first);
+        let result = timeout(central::CONNECT_TIMEOUT, relay.relay_request_and_response(&mut exchange)).await;
         // Keep the connection to the central proxy only if the client's login is bound to that connection.
         if !self.has_connection_login || !matches!(result, Ok(RelayOutcome::Next(_))) {
             self.central = None;
@@ -306,17 +311,17 @@ impl<'a> ProxyPortConnection<'a> {
     }
 
     /// Relays a request to the central proxy. Returns whether the client's connection can be used for another request.
-    async fn relay_to_central_proxy(&mut self, request: Bytes, mut exchange: Exchange) -> bool {
+    async fn relay_to_central_proxy(&mut self, request: Bytes, mut exchange: MessageBoundaryTracker) -> bool {
         let is_new = self.central.is_none();
         let first = match self.connect_to_central_proxy(request).await {
             Ok(first) => first,
             Err(fault) => return self.send_error_page(&fault).await,
         };
         let Some(central) = &mut self.central else { return false };
-        let mut relay = Relay::new(&mut self.client, central, first);
-        match relay.relay_exchange(&mut exchange).await {
+        let mut relay = CentralProxyRelay::new(&mut self.client, central, first);
+        match relay.relay_request_and_response(&mut exchange).await {
             RelayOutcome::Next(bytes) => {
-                self.client.unread(bytes);
+                self.client.push_back_bytes(bytes);
                 return true;
             }
             RelayOutcome::Open => {
@@ -354,12 +359,12 @@ impl<'a> ProxyPortConnection<'a> {
 
     /// Sends an error page to the client. Always returns false, which tells the caller to close the connection.
     async fn send_error_page(&mut self, fault: &Fault) -> bool {
-        let page = self.error_page(fault);
+        let page = self.record_fault_and_build_response(fault);
         let _ = self.client.write_all(page.as_bytes()).await;
         false
     }
 
-    fn error_page(&self, fault: &Fault) -> String {
+    fn record_fault_and_build_response(&self, fault: &Fault) -> String {
         let service = &self.front.service;
         if !matches!(fault.cause, Cause::BadRequest { .. }) {
             service.telemetry.count_and_record_failure(service.clock.now(), "the central proxy", fault);
@@ -389,7 +394,7 @@ async fn wait_for_central_proxy_close(central: Option<&mut TcpStream>) {
 fn configure_socket(stream: &TcpStream) {
     let _ = stream.set_nodelay(true);
     let socket = SockRef::from(stream);
-    let _ = socket.set_tcp_user_timeout(Some(WRITE_TIMEOUT));
+    let _ = socket.set_tcp_user_timeout(Some(SOCKET_WRITE_TIMEOUT));
     // TCP keepalive also detects a CONNECT tunnel whose other end has disappeared.
-    let _ = socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(WRITE_TIMEOUT));
+    let _ = socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(SOCKET_WRITE_TIMEOUT));
 }

@@ -1,21 +1,22 @@
-//! Selects the requests that the site serves itself: those for public packages and metadata.
+//! Selects the requests that the node serves itself instead of relaying them to the central proxy: requests for public
+//! packages and repository metadata.
 
 use http::HeaderName;
 
-use super::head::{Framing, Head};
+use super::head::{BodyFraming, RawMessageHeaders};
 use crate::content::Url;
-use crate::family::classify;
+use crate::family::classify_url;
 use crate::rules::carries_credentials;
 
 /// Returns whether the node serves this request itself instead of relaying it to the central proxy. The node serves
 /// only requests for public packages and repository metadata. A request from another node is always relayed, because
 /// that node has already searched its peers and may be using this port as its parent proxy.
-pub(super) fn is_public_repository_request(request: &Head<'_>) -> bool {
+pub(super) fn is_public_repository_request(request: &RawMessageHeaders<'_>) -> bool {
     let (method, target, _) = request.request_line();
-    let has_body = !matches!(request.framing(), Framing::Unspecified | Framing::Length(0));
+    let has_body = !matches!(request.framing(), BodyFraming::Unspecified | BodyFraming::Length(0));
     let is_ours = || {
         let url = std::str::from_utf8(target).ok().and_then(|target| Url::parse(target).ok());
-        url.is_some_and(|url| classify(&url).class.is_repository_content())
+        url.is_some_and(|url| classify_url(&url).class.is_repository_content())
     };
     matches!(method, b"GET" | b"HEAD")
         && !has_body
@@ -34,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_public_package_requests_are_served_by_site() {
+    fn only_public_package_requests_are_served_instead_of_relayed() {
         for (request, expected) in [
             (
                 "GET http://example.org/pool/a_1_amd64.deb HTTP/1.1\r\nProxy-Authorization: Basic eDp5\r\nRange: bytes=5-",
@@ -55,7 +56,11 @@ mod tests {
             ("CONNECT example.org:443 HTTP/1.1", false),
         ] {
             let text = format!("{request}\r\n\r\n");
-            assert_eq!(is_public_repository_request(&Head::parse(text.as_bytes()).unwrap().0), expected, "{request}");
+            assert_eq!(
+                is_public_repository_request(&RawMessageHeaders::parse(text.as_bytes()).unwrap().0),
+                expected,
+                "{request}"
+            );
         }
     }
 }

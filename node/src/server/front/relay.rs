@@ -10,13 +10,14 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf, Bytes};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 
-use super::exchange::Exchange;
+use super::exchange::MessageBoundaryTracker;
 
 /// Maximum number of bytes that the relay reads from a socket in one call.
-const CHUNK_BYTES: usize = 32 * 1024;
+const RELAY_BUFFER_BYTES: usize = 32 * 1024;
 
-/// The two streams of a relay, with the bytes that are waiting to be written to each.
-pub(super) struct Relay<'a, C, P> {
+/// Copies bytes in both directions between a client and the central proxy, and holds the bytes that either side has not
+/// accepted yet.
+pub(super) struct CentralProxyRelay<'a, C, P> {
     client: &'a mut C,
     central: &'a mut P,
     to_client: Bytes,
@@ -34,10 +35,11 @@ pub(super) struct Relay<'a, C, P> {
 pub(super) enum RelayOutcome {
     /// The connection is ready for the next request, which starts with these bytes.
     Next(Bytes),
-    /// All further bytes must be relayed without parsing.
+    /// The connection has become a tunnel, or its messages can no longer be delimited. All further bytes must be
+    /// relayed without parsing.
     Open,
-    /// The end of the HTTP message cannot be determined. Relaying stops, because strict mode forbids forwarding
-    /// unparsed bytes.
+    /// The end of the HTTP message cannot be determined. Relaying stops, because the client could otherwise smuggle in
+    /// a request without the `X-Forwarded-For` header that identifies the client to the central proxy.
     Ambiguous,
     /// One side has closed its connection, or has announced that it will.
     Closed,
@@ -55,7 +57,7 @@ enum CopyStopReason {
     Others(Bytes),
 }
 
-impl<'a, C, P> Relay<'a, C, P>
+impl<'a, C, P> CentralProxyRelay<'a, C, P>
 where
     C: AsyncRead + AsyncWrite + Unpin,
     P: AsyncRead + AsyncWrite + Unpin,
@@ -74,11 +76,11 @@ where
     }
 
     /// Relays one request and its response.
-    pub(super) async fn relay_exchange(&mut self, exchange: &mut Exchange) -> RelayOutcome {
+    pub(super) async fn relay_request_and_response(&mut self, exchange: &mut MessageBoundaryTracker) -> RelayOutcome {
         // Holds pipelined input that arrives before the response has ended.
         let mut next = Bytes::new();
         poll_fn(|cx| {
-            if self.poll_copy_to_client(cx, |bytes| exchange.on_response_bytes(bytes)).is_ready() {
+            if self.poll_copy_to_client(cx, |bytes| exchange.consume_response_bytes(bytes)).is_ready() {
                 // The central proxy may have closed its connection as idle while a slow client was still reading the
                 // response. If the response is complete, the client's connection stays usable.
                 let goes_on = exchange.permits_next_request() && self.is_sending && !self.has_left;
@@ -91,18 +93,19 @@ where
             // Keep reading from the client until its next request begins, to detect a disconnect.
             if next.is_empty()
                 && let Poll::Ready(others) =
-                    self.poll_copy_to_central_proxy(cx, |bytes| exchange.on_request_bytes(bytes))
+                    self.poll_copy_to_central_proxy(cx, |bytes| exchange.consume_request_bytes(bytes))
             {
                 next = others;
             }
-            if exchange.is_relaying_unparsed() && exchange.is_strict() {
+            if exchange.is_relaying_unparsed() && exchange.forbids_unparsed_forwarding() {
                 return Poll::Ready(RelayOutcome::Ambiguous);
             }
             if exchange.is_relaying_unparsed() {
                 self.to_central = [&self.to_central[..], &next].concat().into();
                 return Poll::Ready(RelayOutcome::Open);
             }
-            let is_sent = self.to_central.is_empty() || poll_send(cx, &mut self.to_central, self.central).is_ready();
+            let is_sent = self.to_central.is_empty()
+                || poll_write_buffered_bytes(cx, &mut self.to_central, self.central).is_ready();
             match exchange.is_complete() && is_sent && self.to_client.is_empty() {
                 true if self.is_sending && exchange.permits_next_request() => {
                     Poll::Ready(RelayOutcome::Next(std::mem::take(&mut next)))
@@ -177,10 +180,10 @@ fn poll_copy(
     mut count: impl FnMut(&[u8]) -> usize,
 ) -> Poll<CopyStopReason> {
     loop {
-        if ready!(poll_send(cx, held, to)).is_err() {
+        if ready!(poll_write_buffered_bytes(cx, held, to)).is_err() {
             return Poll::Ready(CopyStopReason::Refused);
         }
-        let mut space = [MaybeUninit::uninit(); CHUNK_BYTES];
+        let mut space = [MaybeUninit::uninit(); RELAY_BUFFER_BYTES];
         let mut piece = ReadBuf::uninit(&mut space);
         if ready!(Pin::new(&mut *from).poll_read(cx, &mut piece)).is_err() {
             return Poll::Ready(CopyStopReason::Lost);
@@ -206,7 +209,11 @@ fn poll_copy(
     }
 }
 
-fn poll_send(cx: &mut Context<'_>, held: &mut Bytes, to: &mut (impl AsyncWrite + Unpin)) -> Poll<io::Result<()>> {
+fn poll_write_buffered_bytes(
+    cx: &mut Context<'_>,
+    held: &mut Bytes,
+    to: &mut (impl AsyncWrite + Unpin),
+) -> Poll<io::Result<()>> {
     while !held.is_empty() {
         match ready!(Pin::new(&mut *to).poll_write(cx, held))? {
             0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),

@@ -1,6 +1,7 @@
 //! Serves lists of the nodes that are up, so that clients can fail over: `/-/mirrorlist/PATH`, `/-/metalink/PATH`,
 //! `/-/mirrors/PATH.txt` and `/-/proxy.pac`. PATH is the repository's path on a node: `NAME`, `HOST/PATH` or
-//! `HTTPS///HOST/PATH`. Clients that discover the site's nodes automatically request the signed list at `/-/nodes`.
+//! `HTTPS///HOST/PATH`. Clients that discover the nodes automatically request `/-/nodes`, a list that is signed with
+//! the site's key.
 
 mod render;
 mod signed;
@@ -11,22 +12,23 @@ use bytes::Bytes;
 use http::header::USER_AGENT;
 use http::uri::Uri;
 use http::{HeaderMap, Method, Response, StatusCode};
-use imirror_common::node_list::{self, ListRequest};
+use imirror_common::node_list::{self, NodeListRequest};
 use imirror_protocol::NodeId;
 
-use super::pages::{Operations, method_not_allowed, text_response};
+use super::pages::{WebApiBackend, method_not_allowed, text_response};
 use crate::content::Url;
-use crate::family::classify;
+use crate::family::classify_url;
 use crate::fault::Fault;
 use crate::proxy::target::{ParsedTarget, parse_target, unknown_path_error};
 use crate::repository::KnownRepositories;
 use crate::repository::metalink::{REPOMD_PATH, RepomdVersions};
-use crate::telemetry::ClientSetup;
+use crate::telemetry::NodeDiscoveryMethod;
 
-pub use signed::{SiteNode, SiteNodes};
+pub use signed::{NodeListCandidate, NodeListCandidates};
 
-/// The maximum length of the version string that is recorded for a client.
-const CLIENT_VERSION_BYTES_MAX: usize = 32;
+/// The maximum length of the imirror version that a client reports in its `User-Agent` header. A longer version is not
+/// recorded.
+const CLIENT_VERSION_STRING_BYTES_MAX: usize = 32;
 
 /// The kind of node list that was requested, with the repository path if it has one. The path has no leading or
 /// trailing slashes.
@@ -35,8 +37,8 @@ pub(super) enum NodeListKind<'a> {
     Mirrorlist(&'a str),
     Metalink(&'a str),
     AptMirrors(&'a str),
-    /// A proxy auto-configuration file. If the request includes a URL, the node serves the file only if the node can
-    /// reach that URL's host.
+    /// A proxy auto-configuration file. A client can pass an upstream URL as the query string to test the node: the
+    /// request then fails unless the node can reach that URL's host.
     ProxyPac(Option<&'a str>),
     /// The signed node list, with the query string of the request.
     Signed(&'a str),
@@ -56,7 +58,7 @@ impl<'a> NodeListKind<'a> {
     /// count its users.
     pub(super) fn from_path(path: &'a str) -> Option<Self> {
         let (path, query) = path.split_once('?').map_or((path, None), |(path, query)| (path, Some(query)));
-        if path == node_list::PATH {
+        if path == node_list::NODE_LIST_PATH {
             return Some(Self::Signed(query.unwrap_or_default()));
         }
         let path = path.strip_prefix("/-/")?;
@@ -72,36 +74,38 @@ impl<'a> NodeListKind<'a> {
         }
     }
 
-    /// Returns the node that the client used last, if the request names one.
+    /// Returns the ID of the node from which the client last downloaded. A client can include this ID in its request
+    /// for the signed node list.
     pub(super) fn node_last_used_by_client(self) -> Option<NodeId> {
         let Self::Signed(query) = self else { return None };
-        NodeId::parse(&ListRequest::parse(query)?.last_node?)
+        NodeId::parse(&NodeListRequest::parse(query)?.last_node?)
     }
 
     /// Infers from a node list request how the client finds its nodes. A client that updates its node list
     /// automatically requests the signed node list. A client with fixed node addresses tests each node by requesting
     /// `proxy.pac`.
-    pub(super) fn infer_client_setup(self, headers: &HeaderMap) -> Option<ClientSetup> {
+    pub(super) fn infer_node_discovery_method(self, headers: &HeaderMap) -> Option<NodeDiscoveryMethod> {
         let agent = headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok());
-        let version = agent.and_then(|agent| agent.strip_prefix(node_list::USER_AGENT_PREFIX)).filter(|version| {
-            version.len() <= CLIENT_VERSION_BYTES_MAX
-                && version.bytes().all(|b| b.is_ascii_alphanumeric() || b".-+~".contains(&b))
-        });
+        let version =
+            agent.and_then(|agent| agent.strip_prefix(node_list::CLIENT_USER_AGENT_PREFIX)).filter(|version| {
+                version.len() <= CLIENT_VERSION_STRING_BYTES_MAX
+                    && version.bytes().all(|b| b.is_ascii_alphanumeric() || b".-+~".contains(&b))
+            });
         let follows_site = match self {
             Self::Signed(_) if version.is_some() => true,
             Self::ProxyPac(None) => false,
             _ => return None,
         };
-        Some(ClientSetup { follows_site, version: version.map(str::to_owned) })
+        Some(NodeDiscoveryMethod { follows_site, version: version.map(str::to_owned) })
     }
 }
 
 /// Builds the response with the requested node list for this client.
-pub(super) async fn respond(
+pub(super) async fn serve_node_list(
     list: NodeListKind<'_>,
     method: &Method,
     requester: &NodeListRequester<'_>,
-    operations: &dyn Operations,
+    operations: &dyn WebApiBackend,
     repos: &KnownRepositories,
 ) -> Result<Response<Bytes>, Fault> {
     if method != Method::GET && method != Method::HEAD {
@@ -118,12 +122,14 @@ pub(super) async fn respond(
     let nodes = || {
         render::reachable_nodes(
             &operations.nodes(requester.client_address_hash()),
-            &requester.requested_node_address(),
+            &requester.node_address_used_by_client(),
             requester.address,
         )
     };
     let (kind, body) = match list {
-        NodeListKind::Signed(query) => ("text/plain; charset=utf-8", signed::render(query, requester, operations)?),
+        NodeListKind::Signed(query) => {
+            ("text/plain; charset=utf-8", signed::render_signed_node_list(query, requester, operations)?)
+        }
         NodeListKind::ProxyPac(_) => ("application/x-ns-proxy-autoconfig", render::proxy_pac(&nodes())),
         NodeListKind::Mirrorlist(path) => {
             ResolvedRepositoryPath::parse(path, repos)?;
@@ -140,7 +146,7 @@ pub(super) async fn respond(
             if let Some(repo) = &repo {
                 operations.refresh_mirror_list(repo).await;
             }
-            let repomd = match repo.and_then(|repo| repo.permitted_repomd_versions()) {
+            let repomd = match repo.and_then(|repo| repo.repomd_versions_from_metalink()) {
                 Some(permitted) => Some(permitted),
                 None => operations
                     .metalink_version(&place.key)
@@ -154,10 +160,11 @@ pub(super) async fn respond(
 }
 
 /// Returns up to two node addresses for the setup script to configure on a client. The first is the node on the
-/// client's own machine, or else the node assigned to the client. This node is always included, because the host name
-/// that the user typed probably stays valid longer than the IP addresses of other nodes.
-pub(super) fn nodes_for_setup_script(requester: &NodeListRequester<'_>, operations: &dyn Operations) -> Vec<String> {
-    let own = requester.requested_node_address();
+/// client's own machine, or else a node that is chosen so that clients are spread evenly. The node that serves the
+/// script is always included, because the host name that the user typed probably stays valid longer than the IP
+/// addresses of other nodes.
+pub(super) fn nodes_for_setup_script(requester: &NodeListRequester<'_>, operations: &dyn WebApiBackend) -> Vec<String> {
+    let own = requester.node_address_used_by_client();
     let mut nodes = render::reachable_nodes(
         &operations.nodes_for_new_client(requester.client_address_hash()),
         &own,
@@ -180,7 +187,8 @@ pub(super) fn nodes_for_setup_script(requester: &NodeListRequester<'_>, operatio
 }
 
 impl NodeListRequester<'_> {
-    /// Derives a number from the client's address, so that all nodes identify the client in the same way.
+    /// Hashes the client's IP address, for spreading clients over the nodes. Every node computes the same hash for a
+    /// client.
     fn client_address_hash(&self) -> u64 {
         match self.address {
             IpAddr::V4(ip) => u64::from(ip.to_bits()),
@@ -190,7 +198,7 @@ impl NodeListRequester<'_> {
 
     /// Returns the `HOST:PORT` by which the client reached this node: the already validated `Host` header, or else the
     /// connection's local address.
-    pub(super) fn requested_node_address(&self) -> String {
+    pub(super) fn node_address_used_by_client(&self) -> String {
         let url = self.host.and_then(|host| Url::from_parts(false, host, "/").ok());
         match (url, self.local) {
             (Some(url), _) if url.host().contains(':') => format!("[{}]:{}", url.host(), url.port()),
@@ -201,7 +209,7 @@ impl NodeListRequester<'_> {
     }
 }
 
-/// The cache key and upstream URLs of the repository path in a node list's URL.
+/// The repository that a mirror list or metalink is requested for, resolved to its cache key and its upstream URLs.
 #[derive(Debug)]
 struct ResolvedRepositoryPath {
     /// The upstream URLs, in order of preference.
@@ -220,7 +228,7 @@ impl ResolvedRepositoryPath {
             &Method::GET,
             &uri,
             &HeaderMap::new(),
-            |name| repos.is_configured_name(name),
+            |name| repos.has_configured_repository(name),
             |_| false,
             None,
         )? {
@@ -248,7 +256,7 @@ impl ResolvedRepositoryPath {
 /// Returns the path of the file that a metalink describes: `path` itself if it names a package or metadata, and
 /// otherwise the `repomd.xml` under `path`.
 fn metalink_file_path(path: &str, repos: &KnownRepositories) -> Result<String, Fault> {
-    let is_file = classify(&ResolvedRepositoryPath::parse(path, repos)?.key).class.is_repository_content();
+    let is_file = classify_url(&ResolvedRepositoryPath::parse(path, repos)?.key).class.is_repository_content();
     Ok(if is_file { path.to_owned() } else { format!("{path}{REPOMD_PATH}") })
 }
 

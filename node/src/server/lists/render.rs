@@ -25,8 +25,9 @@ pub(super) fn reachable_nodes(nodes: &[Option<SocketAddr>], own: &str, client: I
     ranked.into_iter().map(|(_, node)| node).take(LISTED_NODES_MAX).collect()
 }
 
-/// Returns whether the peer at `address` belongs at the end of the node list, and its `HOST:PORT`. Returns `None` if
-/// the client cannot reach the address.
+/// Returns a sort flag and the `HOST:PORT` of the peer at `address`. The flag is true for an IPv4 address that is
+/// offered to an IPv6 client, because such addresses are listed last. Returns `None` if the client cannot reach the
+/// address.
 fn list_entry_for_peer(address: SocketAddr, client: IpAddr) -> Option<(bool, String)> {
     let address = reachable_address(address, client)?;
     Some((client.is_ipv6() && address.is_ipv4(), address.to_string()))
@@ -52,8 +53,8 @@ pub(super) fn apt_mirror_list(nodes: &[String], path: &str, upstreams: &[Url]) -
     lines.map(|(i, url)| format!("{url}\tpriority:{}\n", i + 1)).collect()
 }
 
-/// Renders a Metalink 3.0 file for `metalink=` in dnf and zypper. It lists the nodes before the upstream URLs and, if
-/// known, the accepted versions of the file.
+/// Renders a Metalink 3.0 file for `metalink=` in dnf and zypper. It lists the nodes before the upstream URLs. If
+/// `repomd` is given, it also lists the checksums of the versions of the file that the client may accept.
 pub(super) fn metalink(nodes: &[String], path: &str, upstreams: &[Url], repomd: Option<&RepomdVersions>) -> String {
     let name = XmlEscaped(path.rsplit('/').next().unwrap_or_default());
     let mut text = format!(
@@ -62,12 +63,12 @@ pub(super) fn metalink(nodes: &[String], path: &str, upstreams: &[Url], repomd: 
          xmlns:mm0=\"http://fedorahosted.org/mirrormanager\">\n <files>\n  <file name=\"{name}\">\n"
     );
     if let Some(repomd) = repomd {
-        write_metalink_version(&mut text, &repomd.current);
+        write_repomd_version_xml(&mut text, &repomd.current);
         if !repomd.older.is_empty() {
             text.push_str("   <mm0:alternates>\n");
             for older in &repomd.older {
                 text.push_str("   <mm0:alternate>\n");
-                write_metalink_version(&mut text, older);
+                write_repomd_version_xml(&mut text, older);
                 text.push_str("   </mm0:alternate>\n");
             }
             text.push_str("   </mm0:alternates>\n");
@@ -86,7 +87,7 @@ pub(super) fn metalink(nodes: &[String], path: &str, upstreams: &[Url], repomd: 
     text
 }
 
-fn write_metalink_version(text: &mut String, version: &RepomdVersion) {
+fn write_repomd_version_xml(text: &mut String, version: &RepomdVersion) {
     if let Some(timestamp) = version.timestamp {
         let _ = writeln!(text, "   <mm0:timestamp>{timestamp}</mm0:timestamp>");
     }
@@ -129,11 +130,11 @@ impl std::fmt::Display for XmlEscaped<'_> {
 mod tests {
     use super::*;
 
-    fn nodes() -> Vec<String> {
+    fn example_node_addresses() -> Vec<String> {
         ["192.0.2.1:3142", "[2001:db8::2]:3142"].map(String::from).to_vec()
     }
 
-    fn upstreams() -> Vec<Url> {
+    fn example_upstream_urls() -> Vec<Url> {
         let parse = |url| Url::parse(url).unwrap();
         ["https://one.example.org/f/repodata/repomd.xml", "http://two.example.org/a&b"].map(parse).to_vec()
     }
@@ -155,13 +156,13 @@ mod tests {
 
     #[test]
     fn mirror_lists_have_one_line_for_each_server() {
-        let list = mirrorlist(&nodes(), "HTTPS///one.example.org/f");
+        let list = mirrorlist(&example_node_addresses(), "HTTPS///one.example.org/f");
         assert_eq!(
             list,
             "http://192.0.2.1:3142/HTTPS///one.example.org/f\nhttp://[2001:db8::2]:3142/HTTPS///one.example.org/f\n"
         );
         assert_eq!(
-            apt_mirror_list(&nodes(), "debian", &upstreams()[1..]),
+            apt_mirror_list(&example_node_addresses(), "debian", &example_upstream_urls()[1..]),
             "http://192.0.2.1:3142/debian\tpriority:1\nhttp://[2001:db8::2]:3142/debian\tpriority:2\n\
              http://two.example.org/a&b\tpriority:3\n"
         );
@@ -169,7 +170,7 @@ mod tests {
 
     #[test]
     fn proxy_pac_lists_nodes_and_falls_back_to_direct() {
-        insta::assert_snapshot!(proxy_pac(&nodes()), @r#"
+        insta::assert_snapshot!(proxy_pac(&example_node_addresses()), @r#"
         function FindProxyForURL(url, host) {
           if (isPlainHostName(host)) return "DIRECT";
           return "PROXY 192.0.2.1:3142; PROXY [2001:db8::2]:3142; DIRECT";
@@ -179,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn metalink_lists_versions_and_prefers_nodes() {
+    fn metalink_lists_repomd_versions_and_ranks_nodes_above_upstream() {
         let version = |timestamp, digit: &str| RepomdVersion {
             timestamp: Some(timestamp),
             size: Some(7425),
@@ -187,7 +188,7 @@ mod tests {
         };
         let repomd =
             RepomdVersions { current: version(1_730_000_000, "ab"), older: vec![version(1_720_000_000, "cd")] };
-        insta::assert_snapshot!(metalink(&nodes(), "fedora/repodata/repomd.xml", &upstreams(), Some(&repomd)), @r#"
+        insta::assert_snapshot!(metalink(&example_node_addresses(), "fedora/repodata/repomd.xml", &example_upstream_urls(), Some(&repomd)), @r#"
         <?xml version="1.0" encoding="utf-8"?>
         <metalink version="3.0" xmlns="http://www.metalinker.org/" type="dynamic" xmlns:mm0="http://fedorahosted.org/mirrormanager">
          <files>
@@ -223,7 +224,8 @@ mod tests {
         let digest = "a".repeat(64);
         let version = RepomdVersion { timestamp: Some(1), size: Some(2), hashes: vec![("sha256".into(), digest)] };
         let repomd = RepomdVersions { current: version.clone(), older: vec![version] };
-        let text = metalink(&nodes(), "a&b/repodata/repomd.xml", &upstreams(), Some(&repomd));
+        let text =
+            metalink(&example_node_addresses(), "a&b/repodata/repomd.xml", &example_upstream_urls(), Some(&repomd));
         let read = crate::repository::metalink::parse_mirror_list(text.as_bytes()).unwrap();
         assert_eq!(read.repomd, Some(repomd));
         let mirrors: Vec<_> = read.mirrors.iter().map(ToString::to_string).collect();

@@ -4,27 +4,28 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use imirror_common::node_list::{ListRequest, ListedNode, NODES_PER_LIST_MAX, NodeList};
+use imirror_common::node_list::{ListedNode, NODES_PER_LIST_MAX, NodeList, NodeListRequest};
 use ipnet::IpNet;
 
 use super::NodeListRequester;
 use super::render::reachable_address;
 use crate::fault::Fault;
-use crate::server::pages::Operations;
+use crate::server::pages::WebApiBackend;
 
 /// The nodes of the site that clients may use, from which the signed node list is built.
 #[derive(Debug, Default)]
-pub struct SiteNodes {
-    /// The ID of this node, which is missing from `nodes` while it is draining.
+pub struct NodeListCandidates {
+    /// The ID of this node. While this node is being drained before its removal, it is left out of `nodes`, so that
+    /// clients stop using it.
     pub own_id: String,
     /// The nodes, ordered by ID.
-    pub nodes: Vec<SiteNode>,
+    pub nodes: Vec<NodeListCandidate>,
 }
 
 /// A node with all its addresses. It becomes a [`ListedNode`] once the best address for the requesting client is
 /// chosen.
 #[derive(Debug)]
-pub struct SiteNode {
+pub struct NodeListCandidate {
     pub id: String,
     pub name: String,
     /// The addresses at which the node serves clients, best first.
@@ -35,25 +36,25 @@ pub struct SiteNode {
 }
 
 /// Returns the signed node list for a request with this query string.
-pub(super) fn render(
+pub(super) fn render_signed_node_list(
     query: &str,
     requester: &NodeListRequester<'_>,
-    operations: &dyn Operations,
+    operations: &dyn WebApiBackend,
 ) -> Result<String, Fault> {
-    let request = ListRequest::parse(query)
+    let request = NodeListRequest::parse(query)
         .ok_or_else(|| Fault::bad_request("the node list request has a malformed nonce or site key"))?;
     let (site, keys) = (operations.site_nodes(), operations.site_keys());
     let (signer, client) = (site.own_id.clone(), requester.address);
-    let nodes = listed_nodes(site, requester.local, client);
+    let nodes = node_list_entries(site, requester.local, client);
     let list = NodeList { nonce: request.nonce, key: keys.current.public_key(), signer, client, nodes };
-    Ok(list.sign(&keys.current, request.key.and_then(|key| keys.find_former_key(key))))
+    Ok(list.sign(&keys.current, request.key.and_then(|key| keys.find_former_signing_key(key))))
 }
 
 /// Returns the node list entries for a client that has connected to the address `local`. This node is listed at `local`
 /// rather than at the address in the `Host` header, which an attacker who relays the request could choose.
-fn listed_nodes(site: SiteNodes, local: Option<SocketAddr>, client: IpAddr) -> Vec<ListedNode> {
+fn node_list_entries(site: NodeListCandidates, local: Option<SocketAddr>, client: IpAddr) -> Vec<ListedNode> {
     let own_address = local.map(|local| SocketAddr::new(local.ip().to_canonical(), local.port()));
-    let listed = |SiteNode { id, name, addresses, zone, weight, signs }| {
+    let listed = |NodeListCandidate { id, name, addresses, zone, weight, signs }| {
         let address = if id == site.own_id { own_address } else { best_address_for_client(&addresses, client) };
         Some(ListedNode { id, name, address: address?, zone, weight, signs })
     };
@@ -67,9 +68,10 @@ fn best_address_for_client(addresses: &[SocketAddr], client: IpAddr) -> Option<S
     reachable.min_by_key(|address| (!subnet.contains(&address.ip()), address.is_ipv4() != client.is_ipv4()))
 }
 
-/// Shortens the signed node list of a very large site to `NODES_PER_LIST_MAX` entries. The nodes of this node's zone
-/// have priority, because a client chooses its node from a list that it got in its own zone. From every other zone, a
-/// client needs only a few nodes, to measure its distance to that zone.
+/// Shortens the signed node list of a very large site to `NODES_PER_LIST_MAX` entries. A zone is a group of nodes with
+/// a fast network between them. Nodes in this node's zone have priority, because a client chooses its node from a list
+/// that it received from its nearest zone. From every other zone, a client needs only a few nodes, to measure its
+/// distance to that zone.
 fn truncate_node_list(nodes: Vec<ListedNode>, own_id: &str) -> Vec<ListedNode> {
     if nodes.len() <= NODES_PER_LIST_MAX {
         return nodes;
@@ -93,30 +95,38 @@ fn truncate_node_list(nodes: Vec<ListedNode>, own_id: &str) -> Vec<ListedNode> {
 mod tests {
     use super::*;
 
-    fn node(number: usize, addresses: &[&str]) -> SiteNode {
+    fn example_node(number: usize, addresses: &[&str]) -> NodeListCandidate {
         let (id, addresses) = (format!("{number:04}"), addresses.iter().map(|it| it.parse().unwrap()).collect());
-        SiteNode { name: id.clone(), id, addresses, zone: (number % 20).to_string(), weight: 1, signs: true }
+        NodeListCandidate { name: id.clone(), id, addresses, zone: (number % 20).to_string(), weight: 1, signs: true }
     }
 
-    fn listed(own: usize, nodes: Vec<SiteNode>) -> Vec<ListedNode> {
+    fn entries_for_example_client(own: usize, nodes: Vec<NodeListCandidate>) -> Vec<ListedNode> {
         let local = "[::ffff:192.0.2.1]:3142".parse().ok();
-        listed_nodes(SiteNodes { own_id: format!("{own:04}"), nodes }, local, "192.0.2.9".parse().unwrap())
+        node_list_entries(
+            NodeListCandidates { own_id: format!("{own:04}"), nodes },
+            local,
+            "192.0.2.9".parse().unwrap(),
+        )
     }
 
     #[test]
     fn each_node_is_listed_at_an_address_that_suits_the_client() {
         let nodes = vec![
-            node(1, &["198.51.100.1:3142"]),
-            node(2, &["[2001:db8::2]:3142", "198.51.100.2:3142", "192.0.2.2:3142"]),
-            node(3, &["127.0.0.1:3142", "[2001:db8::3]:3142"]),
+            example_node(1, &["198.51.100.1:3142"]),
+            example_node(2, &["[2001:db8::2]:3142", "198.51.100.2:3142", "192.0.2.2:3142"]),
+            example_node(3, &["127.0.0.1:3142", "[2001:db8::3]:3142"]),
         ];
-        let addresses: Vec<String> = listed(1, nodes).iter().map(|node| node.address.to_string()).collect();
+        let addresses: Vec<String> =
+            entries_for_example_client(1, nodes).iter().map(|node| node.address.to_string()).collect();
         assert_eq!(addresses, ["192.0.2.1:3142", "192.0.2.2:3142"]);
     }
 
     #[test]
     fn list_of_a_large_site_has_the_own_zone_in_full_and_some_of_every_other_zone() {
-        let nodes = listed(987, (0..1000).map(|number| node(number, &["192.0.2.2:3142"])).collect());
+        let nodes = entries_for_example_client(
+            987,
+            (0..1000).map(|number| example_node(number, &["192.0.2.2:3142"])).collect(),
+        );
         let count = |zone: usize| nodes.iter().filter(|node| node.zone == zone.to_string()).count();
         assert_eq!((nodes.len(), count(7)), (NODES_PER_LIST_MAX, 50));
         assert!((0..20).all(|zone| count(zone) >= 10));

@@ -3,7 +3,7 @@ use std::collections::BTreeMap;
 use super::*;
 use crate::config::Repo;
 
-fn repos() -> KnownRepositories {
+fn example_repositories() -> KnownRepositories {
     let repo = Repo {
         upstreams: vec!["https://one.example.org/pub/lab".into(), "http://two.example.org".into()],
         metalink: None,
@@ -36,7 +36,7 @@ fn request_path_selects_the_kind_of_node_list() {
 #[test]
 fn repository_path_resolves_to_its_upstreams() {
     let upstreams = |path: &str| -> Result<Vec<String>, String> {
-        let place = ResolvedRepositoryPath::parse(path, &repos()).map_err(|fault| fault.to_string())?;
+        let place = ResolvedRepositoryPath::parse(path, &example_repositories()).map_err(|fault| fault.to_string())?;
         Ok(place.upstreams.iter().map(ToString::to_string).collect())
     };
     assert_eq!(upstreams("lab").unwrap(), ["https://one.example.org/pub/lab", "http://two.example.org/"]);
@@ -58,15 +58,16 @@ fn metalink_for_a_directory_describes_its_repomd() {
         ("lab/repodata/repomd.xml", "lab/repodata/repomd.xml"),
         ("lab/Packages/a-1-1.x86_64.rpm", "lab/Packages/a-1-1.x86_64.rpm"),
     ] {
-        assert_eq!(metalink_file_path(path, &repos()).unwrap(), expected);
+        assert_eq!(metalink_file_path(path, &example_repositories()).unwrap(), expected);
     }
 }
 
 #[test]
 fn requested_node_address_comes_from_a_valid_host_header_or_the_local_address() {
     let local = Some("[::ffff:192.0.2.1]:3142".parse().unwrap());
-    let name =
-        |host, local| NodeListRequester { address: "192.0.2.9".parse().unwrap(), local, host }.requested_node_address();
+    let name = |host, local| {
+        NodeListRequester { address: "192.0.2.9".parse().unwrap(), local, host }.node_address_used_by_client()
+    };
     for (host, expected) in [
         (Some("lab1:3142"), "lab1:3142"),
         (Some("LAB1"), "lab1:80"),

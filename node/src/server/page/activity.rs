@@ -1,16 +1,16 @@
 //! Renders the site's current activity: recent requests, downloads in progress and recent errors. For privacy, these
 //! tables never identify a client.
 
-use super::markup::{HtmlEscaped, Markup, format_bytes, render_note};
+use super::markup::{HtmlEscaped, Markup, format_bytes, render_small_print};
 use super::table::Column::{Minor, Number, Prose, Text};
 use super::table::{Cell, Table};
 use super::{OVERVIEW_TABLE_ROWS_MAX, SiteSnapshot};
 use crate::family::display_name;
 use crate::telemetry::Outcome;
-use crate::telemetry::status::{Download, Failure, RecentRequest};
+use crate::telemetry::status::{DownloadProgress, RecentFailure, RecentRequest};
 
 /// Maximum number of recent requests on the activity page.
-const SHOWN_REQUESTS_MAX: usize = 50;
+const SHOWN_RECENT_REQUESTS_MAX: usize = 50;
 
 pub(super) fn render_recent_requests_preview(view: &SiteSnapshot<'_>) -> Markup {
     let row =
@@ -26,15 +26,18 @@ pub(super) fn render_recent_requests_preview(view: &SiteSnapshot<'_>) -> Markup 
 
 pub(super) fn render_recent_requests(view: &SiteSnapshot<'_>) -> Markup {
     let row = |(node, request): &(&str, &RecentRequest)| {
-        let mut row = request_row(view, request, Cell::file(&request.url));
+        let mut row = request_row(view, request, Cell::file_name_and_directory(&request.url));
         row.push(Cell::text(node));
         row
     };
     let table = Table::new("Recent requests", &[Text("File"), Text("Source"), Number("Size"), Number("When")])
         .with_column_if(view.status.has_peers(), Text("Node"))
-        .with_rows(SHOWN_REQUESTS_MAX, view.status.site_recent_requests().iter().take(SHOWN_REQUESTS_MAX).map(row));
+        .with_rows(
+            SHOWN_RECENT_REQUESTS_MAX,
+            view.status.site_recent_requests().iter().take(SHOWN_RECENT_REQUESTS_MAX).map(row),
+        );
     table.render()
-        + &render_note(
+        + &render_small_print(
             "Requests for packages, images and metadata appear here as they finish. For privacy, the list omits who \
              made them, and everything that bypassed the cache.",
         )
@@ -42,17 +45,17 @@ pub(super) fn render_recent_requests(view: &SiteSnapshot<'_>) -> Markup {
 
 fn request_row(view: &SiteSnapshot<'_>, request: &RecentRequest, file: Cell) -> Vec<Cell> {
     let source = match request.outcome {
-        Outcome::PeerHit => Cell::tag("other node", "good"),
-        Outcome::Collapsed => Cell::tag("shared download", "good"),
-        Outcome::Stale => Cell::tag("cache, stale", "warn"),
-        outcome if outcome.is_hit() => Cell::tag("cache", "good"),
-        _ => Cell::tag("upstream", "warn"),
+        Outcome::PeerHit => Cell::badge("other node", "good"),
+        Outcome::Collapsed => Cell::badge("shared download", "good"),
+        Outcome::Stale => Cell::badge("cache, stale", "warn"),
+        outcome if outcome.is_hit() => Cell::badge("cache", "good"),
+        _ => Cell::badge("upstream", "warn"),
     };
-    vec![file, source, Cell::bytes(request.bytes), Cell::age(view.now.since(request.at))]
+    vec![file, source, Cell::formatted_size(request.bytes), Cell::time_ago(view.now.since(request.at))]
 }
 
 pub(super) fn render_downloads(view: &SiteSnapshot<'_>, limit: usize) -> Markup {
-    let row = |(node, download): &(&str, &Download)| {
+    let row = |(node, download): &(&str, &DownloadProgress)| {
         let progress = match download.total.filter(|total| *total > 0) {
             Some(total) => format!(
                 "<progress max={total} value={} aria-label=Progress></progress>{} of {}",
@@ -64,13 +67,13 @@ pub(super) fn render_downloads(view: &SiteSnapshot<'_>, limit: usize) -> Markup 
         };
         let source = match download.source_host_and_role() {
             (host, "upstream") => Cell::text(host),
-            (host, role) => Cell::markup(format!("{}<small>{role}</small>", HtmlEscaped(host))),
+            (host, role) => Cell::from_html(format!("{}<small>{role}</small>", HtmlEscaped(host))),
         };
         vec![
-            Cell::file(&download.url),
-            Cell::markup(progress).with_sort_value(download.bytes),
-            Cell::markup(format!("{}/s", format_bytes(download.rate))).with_sort_value(download.rate),
-            Cell::count(download.readers),
+            Cell::file_name_and_directory(&download.url),
+            Cell::from_html(progress).with_sort_value(download.bytes),
+            Cell::from_html(format!("{}/s", format_bytes(download.rate))).with_sort_value(download.rate),
+            Cell::formatted_number(download.readers),
             source,
             Cell::text(node),
         ]
@@ -85,10 +88,15 @@ pub(super) fn render_downloads(view: &SiteSnapshot<'_>, limit: usize) -> Markup 
 }
 
 pub(super) fn render_recent_errors(view: &SiteSnapshot<'_>, limit: usize) -> Markup {
-    let row = |(node, failure): &(&str, &Failure)| {
+    let row = |(node, failure): &(&str, &RecentFailure)| {
         let node = view.status.has_peers().then(|| format!("<small>at {}</small>", HtmlEscaped(node)));
-        let reason = Cell::markup(format!("{}{}", HtmlEscaped(&failure.why), node.unwrap_or_default()));
-        vec![Cell::file(&failure.what), reason, Cell::count(failure.times), Cell::age(view.now.since(failure.at))]
+        let reason = Cell::from_html(format!("{}{}", HtmlEscaped(&failure.why), node.unwrap_or_default()));
+        vec![
+            Cell::file_name_and_directory(&failure.what),
+            reason,
+            Cell::formatted_number(failure.times),
+            Cell::time_ago(view.now.since(failure.at)),
+        ]
     };
     let table = Table::new("Recent errors", &[Text("Request"), Prose("Error"), Minor("Times"), Minor("Last")]);
     table.with_rows(limit, view.status.site_errors().iter().map(row)).render()

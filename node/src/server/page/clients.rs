@@ -3,22 +3,22 @@
 
 use std::time::Duration;
 
-use super::markup::{HtmlEscaped, Markup, command_block, render_note};
-use super::savings::{TrafficRow, with_total_rows};
+use super::markup::{HtmlEscaped, Markup, render_copyable_command, render_small_print};
+use super::savings::{TrafficRow, with_remainder_and_total_rows};
 use super::table::Column::{Minor, Number, Text};
 use super::table::{Cell, TABLE_ROWS_MAX, Table};
 use super::{OVERVIEW_TABLE_ROWS_MAX, SiteSnapshot};
 use crate::os::clock::Timestamp;
-use crate::telemetry::status::{Client, RefusedClient};
+use crate::telemetry::status::{ClientStatistics, RefusedClient};
 
 const NO_CLIENTS_MESSAGE: &str = "No clients have used this site yet. <a href=/-/clients>Set up a client</a>.";
 
 pub(super) fn render_top_clients(view: &SiteSnapshot<'_>) -> Markup {
     let mut clients = view.status.site_clients();
     clients.sort_by_key(|(_, client)| std::cmp::Reverse(client.bytes));
-    let row = |(_, client): &(&str, Client)| {
+    let row = |(_, client): &(&str, ClientStatistics)| {
         let name = Cell::text(client.host_name.as_ref().unwrap_or(&client.name));
-        vec![name, Cell::bytes(client.bytes), Cell::bytes(client.bytes_saved)]
+        vec![name, Cell::formatted_size(client.bytes), Cell::formatted_size(client.bytes_saved)]
     };
     let table = Table::new("Top clients", &[Text("Client"), Number("Received"), Minor("Saved")]);
     table.with_rows(OVERVIEW_TABLE_ROWS_MAX, clients.iter().take(OVERVIEW_TABLE_ROWS_MAX).map(row)).render()
@@ -27,20 +27,23 @@ pub(super) fn render_top_clients(view: &SiteSnapshot<'_>) -> Markup {
 pub(super) fn render_client_table(view: &SiteSnapshot<'_>) -> Markup {
     let clients = view.status.site_clients();
     if clients.is_empty() {
-        return render_note(NO_CLIENTS_MESSAGE);
+        return render_small_print(NO_CLIENTS_MESSAGE);
     }
-    let amounts =
-        |client: &Client| TrafficRow { requests: client.requests, sent: client.bytes, saved: client.bytes_saved };
-    let row = |(node, client): &(&str, Client)| {
+    let amounts = |client: &ClientStatistics| TrafficRow {
+        requests: client.requests,
+        sent: client.bytes,
+        saved: client.bytes_saved,
+    };
+    let row = |(node, client): &(&str, ClientStatistics)| {
         let name = match &client.host_name {
-            Some(host) => Cell::markup(format!("{}<small>{}</small>", HtmlEscaped(host), HtmlEscaped(&client.name))),
+            Some(host) => Cell::from_html(format!("{}<small>{}</small>", HtmlEscaped(host), HtmlEscaped(&client.name))),
             None => Cell::text(&client.name),
         };
         let style = if client.follows_site == Some(false) { "warn" } else { "" };
-        let mut row = amounts(client).row(name);
+        let mut row = amounts(client).into_cells(name);
         row.extend([
             last_seen_cell(view, client.last_seen),
-            client.describe_setup().map_or_else(|| Cell::text("–"), |setup| Cell::tag(setup, style)),
+            client.describe_node_discovery().map_or_else(|| Cell::text("–"), |setup| Cell::badge(setup, style)),
             Cell::text(client.client_version.as_deref().unwrap_or("–")),
             Cell::text(node),
         ]);
@@ -60,9 +63,9 @@ pub(super) fn render_client_table(view: &SiteSnapshot<'_>) -> Markup {
     let listed = clients.iter().take(TABLE_ROWS_MAX).map(|(_, client)| amounts(client));
     let remainder = "Other<small>Refused and unfinished requests, and clients that are no longer listed</small>";
     let table = table.with_rows(TABLE_ROWS_MAX, clients.iter().map(row));
-    let mut out = with_total_rows(table, listed, &view.status.site.history.total, remainder).render();
+    let mut out = with_remainder_and_total_rows(table, listed, &view.status.site.history.total, remainder).render();
     if clients.iter().any(|(_, client)| client.follows_site == Some(false)) {
-        out += &render_note(
+        out += &render_small_print(
             "A client with a fixed list of nodes does not find new nodes. Run the <a href=/-/clients>setup command</a> \
              on that client, so that it updates its node list automatically.",
         );
@@ -75,7 +78,7 @@ pub(super) fn render_client_table(view: &SiteSnapshot<'_>) -> Markup {
 fn last_seen_cell(view: &SiteSnapshot<'_>, at: Timestamp) -> Cell {
     match view.now.since(at).as_secs() / 60 {
         0 => Cell::text("just now").with_sort_value(0),
-        minutes => Cell::age(Duration::from_secs(minutes * 60)),
+        minutes => Cell::time_ago(Duration::from_secs(minutes * 60)),
     }
 }
 
@@ -83,7 +86,7 @@ pub(super) fn render_refused_clients(view: &SiteSnapshot<'_>) -> Markup {
     let row = |(node, client): &(&str, &RefusedClient)| {
         vec![
             Cell::text(&client.name),
-            Cell::count(client.times),
+            Cell::formatted_number(client.times),
             last_seen_cell(view, client.last_seen),
             Cell::text(node),
         ]
@@ -95,7 +98,7 @@ pub(super) fn render_refused_clients(view: &SiteSnapshot<'_>) -> Markup {
     if !view.status.permit.is_empty() {
         out +=
             "<p>To allow the clients that this node refused, add these lines to its configuration and restart it:</p>";
-        out += &command_block(&format!("[clients]\n{}", view.status.permit));
+        out += &render_copyable_command(&format!("[clients]\n{}", view.status.permit));
     }
     out
 }

@@ -2,51 +2,55 @@
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
-use super::markup::{HtmlEscaped, Markup, escape, format_bytes, message_to_html_sentence, pluralise, render_note};
+use super::markup::{
+    HtmlEscaped, Markup, escape, format_bytes, format_count_with_noun, message_to_html_sentence, render_small_print,
+};
 use super::render_page;
 use super::table::Column::{Number, Text};
 use super::table::{Cell, Table, render_url_directory};
 use crate::family::display_name;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
-use crate::server::queries::list_query_string;
-use crate::telemetry::status::{CachedFile, ExplainedFile, Explanation, FileListing, ListOrder, ListQuery, Status};
+use crate::server::queries::file_list_query_string;
+use crate::telemetry::status::{
+    CachedFile, FileListQuery, FileListing, FileSortOrder, FileStateAndHistory, Status, WhyCommandResult,
+};
 use crate::telemetry::text::format_rough_duration;
 
-const FILES_PATH: &str = "/-/files";
+const FILE_LIST_URL_PATH: &str = "/-/files";
 
 /// The sort order and the heading of each column in the file list.
-const FILE_LIST_COLUMNS: [(ListOrder, &str); 5] = [
-    (ListOrder::Name, "File"),
-    (ListOrder::Size, "Size"),
-    (ListOrder::Copies, "Copies"),
-    (ListOrder::Hits, "Hits"),
-    (ListOrder::LastUsed, "Last used"),
+const FILE_LIST_COLUMNS: [(FileSortOrder, &str); 5] = [
+    (FileSortOrder::Name, "File"),
+    (FileSortOrder::Size, "Size"),
+    (FileSortOrder::Copies, "Copies"),
+    (FileSortOrder::Hits, "Hits"),
+    (FileSortOrder::LastUsed, "Last used"),
 ];
 
 /// Renders the list of cached files at `/-/files`. The page shows only the first files of the result, so sorting must
 /// happen on the node and not in the browser.
 pub(in crate::server) fn files_page(
     status: &Status,
-    query: &ListQuery,
+    query: &FileListQuery,
     listing: &Result<FileListing, Fault>,
     now: Timestamp,
 ) -> Markup {
     let body = match listing {
         Err(fault) => format!("<p class=bad>{}</p>", message_to_html_sentence(&fault.to_string())),
-        Ok(listing) => file_table(query, listing, now) + &listing_summary(query, listing),
+        Ok(listing) => file_table(query, listing, now) + &render_file_list_summary(query, listing),
     };
     let content = format!(
         "{}<section id=files aria-labelledby=files-heading><h2 id=files-heading class=unseen>Results</h2>{body}</section>",
-        search_form(FILES_PATH, "pattern", &query.pattern)
+        search_form(FILE_LIST_URL_PATH, "pattern", &query.pattern)
     );
-    render_page(status, now, FILES_PATH, "Cached files", &content)
+    render_page(status, now, FILE_LIST_URL_PATH, "Cached files", &content)
 }
 
-fn file_table(query: &ListQuery, listing: &FileListing, now: Timestamp) -> Markup {
+fn file_table(query: &FileListQuery, listing: &FileListing, now: Timestamp) -> Markup {
     let headings = FILE_LIST_COLUMNS.map(|(order, heading)| {
         file_list_link(
-            &ListQuery { order, is_reversed: order == query.order && !query.is_reversed, ..query.clone() },
+            &FileListQuery { order, is_reversed: order == query.order && !query.is_reversed, ..query.clone() },
             heading,
         )
     });
@@ -55,56 +59,68 @@ fn file_table(query: &ListQuery, listing: &FileListing, now: Timestamp) -> Marku
         // If a secret in the URL has been replaced with `***`, the URL cannot be looked up. Link to the file name
         // instead.
         let target = if file.url.contains("***") { &file.name } else { &file.url };
-        let name = Cell::markup(explanation_link(target, &file.name) + &render_url_directory(&file.url));
-        let last_used = Cell::age(now.since(file.last_used));
-        vec![name, Cell::bytes(file.bytes), Cell::count(file.copies), Cell::count(file.hits), last_used]
+        let name = Cell::from_html(link_to_why_page(target, &file.name) + &render_url_directory(&file.url));
+        let last_used = Cell::time_ago(now.since(file.last_used));
+        vec![
+            name,
+            Cell::formatted_size(file.bytes),
+            Cell::formatted_number(file.copies),
+            Cell::formatted_number(file.hits),
+            last_used,
+        ]
     };
     let sorted_column = FILE_LIST_COLUMNS.iter().position(|(order, _)| *order == query.order).unwrap_or(0);
     Table::new("Cached files", &[Text(name), Number(size), Number(copies), Number(hits), Number(last_used)])
-        .sorted_by(sorted_column, (query.order == ListOrder::Name) != query.is_reversed)
-        .with_rows(ListQuery::LIMIT_MAX, listing.files.iter().map(row))
+        .marked_as_sorted_by(sorted_column, (query.order == FileSortOrder::Name) != query.is_reversed)
+        .with_rows(FileListQuery::FILE_LIMIT_MAX, listing.files.iter().map(row))
         .render()
 }
 
-fn listing_summary(query: &ListQuery, listing: &FileListing) -> Markup {
+fn render_file_list_summary(query: &FileListQuery, listing: &FileListing) -> Markup {
     let mut sentences: Vec<Markup> = listing.describe_omitted_files().iter().map(|sentence| escape(sentence)).collect();
     match (listing.files.len(), query.pattern.as_str()) {
         (0, "") => sentences.push("Nothing has been cached yet.".into()),
         (0, pattern) => sentences.push(format!(
             "No cached file matches <strong>{}</strong>. {}.",
             HtmlEscaped(pattern),
-            explanation_link(pattern, "Find out why")
+            link_to_why_page(pattern, "Find out why")
         )),
-        (shown, _) if shown >= query.limit && shown < ListQuery::LIMIT_MAX && !sentences.is_empty() => {
-            sentences.push(file_list_link(&ListQuery { limit: ListQuery::LIMIT_MAX, ..query.clone() }, "Show more"));
+        (shown, _) if shown >= query.limit && shown < FileListQuery::FILE_LIMIT_MAX && !sentences.is_empty() => {
+            sentences.push(file_list_link(
+                &FileListQuery { limit: FileListQuery::FILE_LIMIT_MAX, ..query.clone() },
+                "Show more",
+            ));
         }
-        (shown, _) if sentences.is_empty() => sentences.push(format!("{}.", pluralise(shown as u64, "file"))),
+        (shown, _) if sentences.is_empty() => {
+            sentences.push(format!("{}.", format_count_with_noun(shown as u64, "file")))
+        }
         _ => {}
     }
-    render_note(&sentences.join(" "))
+    render_small_print(&sentences.join(" "))
 }
 
 /// Renders a link to the file list for `query`. The query string is percent-encoded, so `&` is the only character in it
 /// that needs escaping.
-fn file_list_link(query: &ListQuery, text: &str) -> Markup {
-    format!("<a href=\"{FILES_PATH}?{}\">{text}</a>", list_query_string(query).replace('&', "&amp;"))
+fn file_list_link(query: &FileListQuery, text: &str) -> Markup {
+    format!("<a href=\"{FILE_LIST_URL_PATH}?{}\">{text}</a>", file_list_query_string(query).replace('&', "&amp;"))
 }
 
-/// Renders `text` as a link to the explanation of the package, file or URL `name`.
-pub(super) fn explanation_link(name: &str, text: &str) -> Markup {
+/// Renders `text` as a link to the `/-/why` page, which explains how the package, file or URL `name` was served.
+pub(super) fn link_to_why_page(name: &str, text: &str) -> Markup {
     format!("<a href=\"/-/why?name={}\">{}</a>", utf8_percent_encode(name, NON_ALPHANUMERIC), HtmlEscaped(text))
 }
 
 /// Renders `/-/why`, which explains how the files that match `name` were served.
-pub(in crate::server) fn explanation_page(
+pub(in crate::server) fn render_why_page(
     status: &Status,
     name: &str,
-    explanation: &Result<Explanation, Fault>,
+    explanation: &Result<WhyCommandResult, Fault>,
     now: Timestamp,
 ) -> Markup {
     let ago = |at: Timestamp| format!("{} ago", format_rough_duration(now.since(at)));
-    let describe = |(i, file): (usize, &ExplainedFile)| {
-        let lines = std::iter::once(("URL", file.now.url.clone())).chain(file.labelled_lines(ago, format_bytes));
+    let describe = |(i, file): (usize, &FileStateAndHistory)| {
+        let lines =
+            std::iter::once(("URL", file.now.url.clone())).chain(file.describe_as_labelled_lines(ago, format_bytes));
         format!(
             "<section aria-labelledby=found{i}><div class=head><h2 id=found{i}>{}</h2></div>\
              <dl class=facts>{}</dl></section>\n",
@@ -115,18 +131,26 @@ pub(in crate::server) fn explanation_page(
     let result = match explanation {
         Err(fault) => format!("<p class=bad>{}</p>", message_to_html_sentence(&fault.to_string())),
         Ok(_) if name.is_empty() => Markup::new(),
-        Ok(Explanation { found, .. }) if found.is_empty() => format!(
+        Ok(WhyCommandResult { found, .. }) if found.is_empty() => format!(
             "<p>No client has requested <strong>{}</strong>, and no known repository lists it. Check the spelling.</p>",
             HtmlEscaped(name)
         ),
-        Ok(Explanation { found, more, .. }) => {
-            let link =
-                file_list_link(&ListQuery { pattern: name.into(), ..ListQuery::default() }, "List the cached files");
-            let more = (*more > 0).then(|| render_note(&format!("{more} more files match. {link}")));
+        Ok(WhyCommandResult { found, more, .. }) => {
+            let link = file_list_link(
+                &FileListQuery { pattern: name.into(), ..FileListQuery::default() },
+                "List the cached files",
+            );
+            let more = (*more > 0).then(|| render_small_print(&format!("{more} more files match. {link}")));
             found.iter().enumerate().map(describe).chain(more).collect()
         }
     };
-    render_page(status, now, FILES_PATH, "How a file was served", &(search_form("/-/why", "name", name) + &result))
+    render_page(
+        status,
+        now,
+        FILE_LIST_URL_PATH,
+        "How a file was served",
+        &(search_form("/-/why", "name", name) + &result),
+    )
 }
 
 fn search_form(action: &str, parameter: &str, value: &str) -> Markup {

@@ -2,9 +2,10 @@
 
 use std::fmt::{self, Display, Write};
 
-use crate::telemetry::text::printable_char;
+use crate::telemetry::text::replace_control_character;
 
-/// Maximum number of characters of untrusted text. Longer text is truncated.
+/// Maximum number of characters that the web UI shows of an untrusted string, such as a URL or a host name. Longer text
+/// is truncated.
 const UNTRUSTED_TEXT_CHARS_MAX: usize = 300;
 
 /// HTML source. Untrusted text must be inserted only through [`HtmlEscaped`].
@@ -16,7 +17,10 @@ pub(super) struct HtmlEscaped<'a>(pub(super) &'a str);
 impl Display for HtmlEscaped<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut chars = self.0.chars();
-        chars.by_ref().take(UNTRUSTED_TEXT_CHARS_MAX).try_for_each(|c| write_escaped(f, printable_char(c)))?;
+        chars
+            .by_ref()
+            .take(UNTRUSTED_TEXT_CHARS_MAX)
+            .try_for_each(|c| write_escaped(f, replace_control_character(c)))?;
         if chars.next().is_some() { f.write_char('…') } else { Ok(()) }
     }
 }
@@ -48,7 +52,7 @@ pub(super) fn message_to_html_sentence(words: &str) -> Markup {
 
 /// Renders plain text as a command with a copy button, which stays hidden without JavaScript. The text is never
 /// truncated, because part of a command is useless.
-pub(super) fn command_block(command: &str) -> Markup {
+pub(super) fn render_copyable_command(command: &str) -> Markup {
     let mut out = Markup::from("<div class=command><pre><code>");
     // Writing to a `String` cannot fail.
     let _ = command.chars().try_for_each(|c| write_escaped(&mut out, c));
@@ -56,7 +60,7 @@ pub(super) fn command_block(command: &str) -> Markup {
 }
 
 /// Renders an explanation in small print. `markup` must be escaped already.
-pub(super) fn render_note(markup: &str) -> Markup {
+pub(super) fn render_small_print(markup: &str) -> Markup {
     format!("<p class=note>{markup}</p>")
 }
 
@@ -92,7 +96,7 @@ pub(super) fn format_number(number: u64) -> String {
     out
 }
 
-pub(super) fn pluralise(count: u64, one: &str) -> String {
+pub(super) fn format_count_with_noun(count: u64, one: &str) -> String {
     format!("{} {one}{}", format_number(count), if count == 1 { "" } else { "s" })
 }
 
@@ -106,7 +110,7 @@ mod tests {
         assert_eq!(sizes, ["0 B", "1023 B", "1.5 KiB", "1.0 MiB", "150 MiB", "1.0 GiB", "16384 PiB"]);
         assert_eq!([7, 1234, 1_234_567].map(format_number), ["7", "1,234", "1,234,567"]);
         assert_eq!([None, Some(0.876)].map(format_percent), ["–", "88 %"]);
-        assert_eq!([pluralise(1, "node"), pluralise(0, "node")], ["1 node", "0 nodes"]);
+        assert_eq!([format_count_with_noun(1, "node"), format_count_with_noun(0, "node")], ["1 node", "0 nodes"]);
     }
 
     #[test]
@@ -114,6 +118,6 @@ mod tests {
         assert_eq!(escape("<a b='\"'>&\u{202e}"), "&lt;a b=&#39;&quot;&#39;&gt;&amp;\u{fffd}");
         assert_eq!(escape(&"é".repeat(5000)).chars().count(), UNTRUSTED_TEXT_CHARS_MAX + 1);
         assert_eq!(message_to_html_sentence("a <b>: type `c d` there"), "A &lt;b&gt;: type <code>c d</code> there.");
-        assert!(command_block(&"<\n".repeat(5000)).contains(&"&lt;\n".repeat(5000)));
+        assert!(render_copyable_command(&"<\n".repeat(5000)).contains(&"&lt;\n".repeat(5000)));
     }
 }

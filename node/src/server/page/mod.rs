@@ -17,10 +17,10 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use crate::os::clock::Timestamp;
-use crate::telemetry::history::{Series, TrafficTotals};
+use crate::telemetry::history::{TrafficRateSeries, TrafficTotals};
 use crate::telemetry::status::{Health, Status};
 use crate::telemetry::text::format_rough_duration;
-pub(super) use files::{explanation_page, files_page};
+pub(super) use files::{files_page, render_why_page};
 use markup::{HtmlEscaped, Markup};
 pub(super) use setup::setup_page;
 use table::TABLE_ROWS_MAX;
@@ -28,7 +28,7 @@ use table::TABLE_ROWS_MAX;
 /// The maximum number of rows in each shortened table on the Overview page.
 const OVERVIEW_TABLE_ROWS_MAX: usize = 6;
 
-/// The state of the site from which the live pages are rendered.
+/// The status, health and traffic history of all nodes at one moment, from which the web UI's pages are rendered.
 #[derive(Debug, Clone, Copy)]
 pub struct SiteSnapshot<'a> {
     pub status: &'a Status,
@@ -38,8 +38,8 @@ pub struct SiteSnapshot<'a> {
     pub now: Timestamp,
 }
 
-/// A page of the web UI whose sections are updated live.
-pub(super) struct LivePage {
+/// A page of the web UI whose contents the browser updates automatically, without a reload.
+pub(super) struct AutoUpdatingPage {
     path: &'static str,
     title: &'static str,
     sections: &'static [Section],
@@ -61,89 +61,91 @@ enum Heading {
     Linked(&'static str, &'static str, &'static str),
 }
 
-const fn section(id: &'static str, heading: Heading, render: fn(&SiteSnapshot<'_>) -> Markup) -> Section {
+const fn page_section(id: &'static str, heading: Heading, render: fn(&SiteSnapshot<'_>) -> Markup) -> Section {
     Section { id, heading, render }
 }
 
 use Heading::{Linked, Plain, Unseen};
 
-const OVERVIEW_PAGE: LivePage = LivePage {
+const OVERVIEW_PAGE: AutoUpdatingPage = AutoUpdatingPage {
     path: "/-/",
     title: "Overview",
     sections: &[
-        section("state", Unseen("State of the site"), overview::render_site_health),
-        section("start", Plain("Set up the first client"), overview::render_first_client_instructions),
-        section(
+        page_section("state", Unseen("State of the site"), overview::render_site_health),
+        page_section("start", Plain("Set up the first client"), overview::render_initial_setup_instructions),
+        page_section(
             "month",
             Linked("Internet traffic saved", "/-/savings", "Details"),
             savings::render_total_savings_and_chart,
         ),
-        section("map", Linked("Traffic today", "/-/site", "All nodes"), nodes::render_site_diagram_preview),
-        section("figures", Unseen("Key figures"), overview::render_key_figures),
-        section(
+        page_section("map", Linked("Traffic today", "/-/site", "All nodes"), nodes::render_site_diagram_preview),
+        page_section("figures", Unseen("Key figures"), overview::render_summary_statistics),
+        page_section(
             "requests",
             Linked("Recent requests", "/-/activity", "All activity"),
             activity::render_recent_requests_preview,
         ),
-        section("clients", Linked("Top clients", "/-/machines", "All clients"), clients::render_top_clients),
-        section("downloads", Plain("Downloads in progress"), |view| {
+        page_section("clients", Linked("Top clients", "/-/machines", "All clients"), clients::render_top_clients),
+        page_section("downloads", Plain("Downloads in progress"), |view| {
             activity::render_downloads(view, OVERVIEW_TABLE_ROWS_MAX)
         }),
-        section("errors", Linked("Recent errors", "/-/activity", "All errors"), |view| {
+        page_section("errors", Linked("Recent errors", "/-/activity", "All errors"), |view| {
             activity::render_recent_errors(view, 4)
         }),
-        section("popular", Linked("Popular packages", "/-/repositories", "All packages"), |view| {
+        page_section("popular", Linked("Popular packages", "/-/repositories", "All packages"), |view| {
             repositories::render_popular_packages(view, OVERVIEW_TABLE_ROWS_MAX)
         }),
     ],
 };
 
-const ACTIVITY_PAGE: LivePage = LivePage {
+const ACTIVITY_PAGE: AutoUpdatingPage = AutoUpdatingPage {
     path: "/-/activity",
     title: "Activity",
     sections: &[
-        section("downloads", Plain("Downloads in progress"), |view| activity::render_downloads(view, TABLE_ROWS_MAX)),
-        section("requests", Plain("Recent requests"), activity::render_recent_requests),
-        section("errors", Plain("Recent errors"), |view| activity::render_recent_errors(view, 100)),
+        page_section("downloads", Plain("Downloads in progress"), |view| {
+            activity::render_downloads(view, TABLE_ROWS_MAX)
+        }),
+        page_section("requests", Plain("Recent requests"), activity::render_recent_requests),
+        page_section("errors", Plain("Recent errors"), |view| activity::render_recent_errors(view, 100)),
     ],
 };
 
-static LIVE_PAGES: [LivePage; 6] = [
+static AUTO_UPDATING_PAGES: [AutoUpdatingPage; 6] = [
     OVERVIEW_PAGE,
     ACTIVITY_PAGE,
-    LivePage {
+    AutoUpdatingPage {
         path: "/-/machines",
         title: "Clients",
         sections: &[
-            section("refused", Plain("Refused clients"), clients::render_refused_clients),
-            section("clients", Unseen("Clients that were served"), clients::render_client_table),
+            page_section("refused", Plain("Refused clients"), clients::render_refused_clients),
+            page_section("clients", Unseen("Clients that were served"), clients::render_client_table),
         ],
     },
-    LivePage {
+    AutoUpdatingPage {
         path: "/-/site",
         title: "Nodes",
         sections: &[
-            section("nodes", Unseen("All nodes"), nodes::node_table),
-            section("zones", Plain("Zones and link speeds"), nodes::zone_table),
-            section("map", Plain("Traffic today"), nodes::render_full_site_diagram),
+            page_section("nodes", Unseen("All nodes"), nodes::node_table),
+            page_section("zones", Plain("Zones and link speeds"), nodes::zone_table),
+            page_section("map", Plain("Traffic today"), nodes::render_full_site_diagram),
         ],
     },
-    LivePage {
+    AutoUpdatingPage {
         path: "/-/savings",
         title: "Savings",
         sections: &[
-            section("servers", Plain("By upstream server"), savings::render_savings_by_server),
-            section("days", Plain("By day"), savings::render_savings_by_day),
-            section("hours", Plain("Today by hour"), savings::render_savings_by_hour),
+            page_section("servers", Plain("By upstream server"), savings::render_savings_by_server),
+            page_section("days", Plain("By day"), savings::render_savings_by_day),
+            page_section("hours", Plain("Today by hour"), savings::render_savings_by_hour),
         ],
     },
-    LivePage {
+    AutoUpdatingPage {
         path: "/-/repositories",
         title: "Repositories",
         sections: &[
-            section("repositories", Unseen("All repositories"), repositories::repository_table),
-            section("prefetcher", Plain("Prefetcher"), repositories::render_prefetcher_progress),
-            section("popular", Plain("Popular packages"), |view| {
+            page_section("repositories", Unseen("All repositories"), repositories::repository_table),
+            page_section("prefetcher", Plain("Prefetcher"), repositories::render_prefetcher_progress),
+            page_section("popular", Plain("Popular packages"), |view| {
                 repositories::render_popular_packages(view, TABLE_ROWS_MAX)
             }),
         ],
@@ -163,7 +165,7 @@ const NAVIGATION_LINKS: [(&str, &str); 8] = [
 ];
 
 /// The HTML of the live traffic chart, which stays hidden without JavaScript.
-const CHART_HTML: &str = "\
+const TRAFFIC_CHART_HTML: &str = "\
 <link rel=stylesheet href=/-/assets/uplot.css><script src=/-/assets/uplot.js defer></script>\
 <section id=chart aria-labelledby=chart-heading hidden><div class=head><h2 id=chart-heading>Traffic by source</h2>\
 <div class=spans role=group aria-label=\"Time span\">\
@@ -172,16 +174,16 @@ const CHART_HTML: &str = "\
 <button type=button data-span=month aria-pressed=false>Month</button></div></div>\
 <div id=plot></div><p class=unseen>The Savings page shows the traffic as tables.</p></section>\n";
 
-impl LivePage {
-    /// Returns the live page at `path`, which has no query string.
+impl AutoUpdatingPage {
+    /// Returns the automatically updating page at the URL path `path`, which must not have a query string.
     pub(super) fn at_path(path: &str) -> Option<&'static Self> {
-        LIVE_PAGES
+        AUTO_UPDATING_PAGES
             .iter()
             .find(|page| page.path == path || page.path == OVERVIEW_PAGE.path && matches!(path, "/" | "/-"))
     }
 
     pub(super) fn render(&self, view: &SiteSnapshot<'_>) -> Markup {
-        let chart = if self.path == ACTIVITY_PAGE.path { CHART_HTML } else { "" };
+        let chart = if self.path == ACTIVITY_PAGE.path { TRAFFIC_CHART_HTML } else { "" };
         let sections: Markup = self.sections.iter().map(|section| section.render_with_heading(view)).collect();
         let no_script = "<noscript><p class=note>Reload the page to update the numbers.</p></noscript>";
         render_page(view.status, view.now, self.path, self.title, &[chart, &sections, no_script].concat())
@@ -212,12 +214,12 @@ struct LiveUpdateEvent<'a> {
     /// The current HTML of each section, by element ID.
     sections: BTreeMap<&'static str, Markup>,
     up: String,
-    /// The most recent traffic rates in the one-hour series.
-    recent: &'a Series,
+    /// The latest data points for the chart of the last hour's traffic.
+    recent: &'a TrafficRateSeries,
 }
 
-/// Returns a live update for the overview, as JSON.
-pub fn render_live_update_json(view: &SiteSnapshot<'_>, recent: &Series) -> String {
+/// Renders the current contents of the Overview page as the JSON of a server-sent event.
+pub fn render_live_update_json(view: &SiteSnapshot<'_>, recent: &TrafficRateSeries) -> String {
     let sections = OVERVIEW_PAGE.sections.iter().map(|section| (section.id, (section.render)(view))).collect();
     let up = format_rough_duration(view.now.since(view.status.node.started));
     serde_json::to_string(&LiveUpdateEvent { sections, up, recent }).unwrap_or_default()
@@ -230,7 +232,7 @@ fn render_page(status: &Status, now: Timestamp, path: &str, title: &str, content
         format!("<a href={target}{}>{text}</a>", if target == path { " aria-current=page" } else { "" })
     };
     let navigation = NAVIGATION_LINKS.map(link).concat();
-    let live = if LivePage::at_path(path).is_some() { "<span id=live role=status></span>" } else { "" };
+    let live = if AutoUpdatingPage::at_path(path).is_some() { "<span id=live role=status></span>" } else { "" };
     let (main_class, heading_class) =
         if path == OVERVIEW_PAGE.path { (" class=overview", " class=unseen") } else { ("", "") };
     let node = &status.node;

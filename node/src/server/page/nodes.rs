@@ -1,13 +1,16 @@
-//! The nodes of the site, as tables and as a drawing by zone.
+//! Renders the nodes of the site as tables and as a diagram. The diagram groups the nodes by zone, which is a set of
+//! nodes with a fast network between them.
 
 use std::collections::BTreeMap;
 
 use super::SiteSnapshot;
-use super::markup::{HtmlEscaped, Markup, escape, format_bytes, format_number, render_note};
+use super::markup::{HtmlEscaped, Markup, escape, format_bytes, format_number, render_small_print};
 use super::table::Column::{Number, Prose, Text};
 use super::table::{Cell, TABLE_ROWS_MAX, Table};
 use crate::telemetry::history::TrafficTotals;
-use crate::telemetry::status::{Cache, DownNode, DownState, Download, Member, MemberDetails};
+use crate::telemetry::status::{
+    CacheUsage, DownNode, DownloadProgress, NodeDownReason, NodeVersionAndNetwork, SiteMemberStatus,
+};
 use crate::telemetry::text::format_link_speed;
 
 /// Maximum number of nodes in the diagram of the site on the Overview page.
@@ -22,12 +25,12 @@ struct DisplayedNode<'a> {
     address: &'a str,
     /// The CSS class for the node's state, and the text that describes the state.
     state: (&'a str, String),
-    details: &'a MemberDetails,
+    details: &'a NodeVersionAndNetwork,
     /// The node's current status, or `None` if the node is down.
-    member: Option<&'a Member>,
-    cache: Option<&'a Cache>,
+    member: Option<&'a SiteMemberStatus>,
+    cache: Option<&'a CacheUsage>,
     today: TrafficTotals,
-    downloads: &'a [Download],
+    downloads: &'a [DownloadProgress],
 }
 
 impl<'a> DisplayedNode<'a> {
@@ -46,13 +49,14 @@ impl<'a> DisplayedNode<'a> {
                 "suspect" => "not responding",
                 state => state,
             };
-            let Member { name, address, details, .. } = member;
+            let SiteMemberStatus { name, address, details, .. } = member;
             let state = (member.state.as_str(), description.to_owned());
             Self { name, address, state, details, member: Some(member), cache, today, downloads }
         });
         let down = status.site.down.iter().map(|node| {
             let DownNode { name, address, details, today, .. } = node;
-            let state = (if node.state == DownState::Stopped { "stopped" } else { "missing" }, node.describe_state());
+            let state =
+                (if node.state == NodeDownReason::Stopped { "stopped" } else { "missing" }, node.describe_state());
             Self { name, address, state, details, member: None, cache: None, today: *today, downloads: &[] }
         });
         let mut all: Vec<Self> = running.chain(down).collect();
@@ -76,22 +80,23 @@ impl<'a> DisplayedNode<'a> {
 pub(super) fn node_table(view: &SiteSnapshot<'_>) -> Markup {
     let row = |node: &DisplayedNode<'_>| {
         let this = if node.member.is_some_and(|member| member.id == view.status.node.id) { ", this node" } else { "" };
-        let measured =
-            |cell: &dyn Fn(&Member) -> Option<Cell>| node.member.and_then(cell).unwrap_or_else(Cell::unknown);
+        let measured = |cell: &dyn Fn(&SiteMemberStatus) -> Option<Cell>| {
+            node.member.and_then(cell).unwrap_or_else(Cell::unknown_value)
+        };
         let round_trip = |ms: f64| Cell::text(&format!("{ms:.1} ms")).with_sort_value((ms * 1e3) as u64);
         vec![
-            Cell::markup(format!(
+            Cell::from_html(format!(
                 "{}<small>{}{this}</small>",
                 node.name_with_web_ui_link(view),
                 HtmlEscaped(node.address)
             )),
-            Cell::markup(node.with_state_indicator(&escape(&node.state.1))),
+            Cell::from_html(node.with_state_indicator(&escape(&node.state.1))),
             Cell::text(node.details.version_label()),
             Cell::text(&node.details.zone),
-            measured(&|member| member.details.weight.map(|weight| Cell::count(weight.into()))),
-            measured(&|member| member.details.interface_rate.map(speed_cell)),
+            measured(&|member| member.details.weight.map(|weight| Cell::formatted_number(weight.into()))),
+            measured(&|member| member.details.interface_rate.map(link_speed_cell)),
             measured(&|member| Some(cache_usage_cell(member.bytes, node.cache))),
-            measured(&|member| Some(Cell::count(member.objects))),
+            measured(&|member| Some(Cell::formatted_number(member.objects))),
             measured(&|member| Some(Cell::percent(Some(member.load)))),
             measured(&|member| member.round_trip_ms.map(round_trip)),
         ]
@@ -116,21 +121,21 @@ pub(super) fn node_table(view: &SiteSnapshot<'_>) -> Markup {
     Table::new("Nodes of the site", &columns)
         .with_rows(TABLE_ROWS_MAX, DisplayedNode::all(view).iter().map(row))
         .render()
-        + &render_note(&format!(
-            "Clients choose among the nodes of their zone in proportion to the weights. Round trips are measured from \
-             this node.{}",
+        + &render_small_print(&format!(
+            "A node's weight is its estimated capacity in Mbit/s. Clients choose among the nearby nodes in proportion \
+             to these weights. Round-trip times are measured from this node.{}",
             shares.unwrap_or_default()
         ))
 }
 
-fn speed_cell(bytes_per_second: u64) -> Cell {
+fn link_speed_cell(bytes_per_second: u64) -> Cell {
     Cell::text(&format_link_speed(bytes_per_second)).with_sort_value(bytes_per_second)
 }
 
-fn cache_usage_cell(bytes: u64, cache: Option<&Cache>) -> Cell {
-    let Some(limit) = cache.map(|cache| cache.limit_bytes.max(1)) else { return Cell::bytes(bytes) };
+fn cache_usage_cell(bytes: u64, cache: Option<&CacheUsage>) -> Cell {
+    let Some(limit) = cache.map(|cache| cache.limit_bytes.max(1)) else { return Cell::formatted_size(bytes) };
     let meter = format!("<meter max={limit} value={bytes} aria-label=\"Cache usage\"></meter>");
-    Cell::markup(format!("{meter}{}<small>of {}</small>", format_bytes(bytes), format_bytes(limit)))
+    Cell::from_html(format!("{meter}{}<small>of {}</small>", format_bytes(bytes), format_bytes(limit)))
         .with_sort_value(bytes)
 }
 
@@ -142,22 +147,24 @@ fn group_nodes_by_zone<'a, 'n>(nodes: &'a [DisplayedNode<'n>]) -> BTreeMap<&'n s
 
 pub(super) fn zone_table(view: &SiteSnapshot<'_>) -> Markup {
     let row = |(zone, nodes): (&str, Vec<&DisplayedNode<'_>>)| {
-        let best = |rate: fn(&MemberDetails) -> Option<u64>| {
-            nodes.iter().filter_map(|node| rate(node.details)).max().map_or_else(Cell::unknown, speed_cell)
+        let best = |rate: fn(&NodeVersionAndNetwork) -> Option<u64>| {
+            nodes.iter().filter_map(|node| rate(node.details)).max().map_or_else(Cell::unknown_value, link_speed_cell)
         };
         let role = match nodes.iter().any(|node| node.details.is_parent) {
             _ if zone == view.status.site.own_zone() => "This node's zone",
-            true => "Parent zone: this node's zone downloads through it",
+            true => "Parent zone: downloads from upstream on behalf of this node's zone",
             false => "",
         };
-        let count = Cell::count(nodes.len() as u64);
+        let count = Cell::formatted_number(nodes.len() as u64);
         vec![Cell::text(zone), count, best(|it| it.upstream_rate), best(|it| it.link_rate), Cell::text(role)]
     };
     let columns =
         [Text("Zone"), Number("Nodes"), Number("From upstream"), Number("To this node's zone"), Prose("Role")];
     let nodes = DisplayedNode::all(view);
     Table::new("Zones", &columns).with_rows(TABLE_ROWS_MAX, group_nodes_by_zone(&nodes).into_iter().map(row)).render()
-        + &render_note("A zone is a group of nodes that are near each other. Speeds are the highest recently measured.")
+        + &render_small_print(
+            "A zone is a group of nodes that are near each other. Speeds are the highest recently measured.",
+        )
 }
 
 pub(super) fn render_site_diagram_preview(view: &SiteSnapshot<'_>) -> Markup {

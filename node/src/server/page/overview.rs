@@ -1,20 +1,21 @@
-//! The sections that only the overview has: the state of the site, the first steps, and the key figures.
+//! Renders the sections that appear only on the Overview page: the health of the site, the instructions for setting up
+//! the first client, and the summary statistics.
 
 use super::SiteSnapshot;
 use super::markup::{
-    HtmlEscaped, Markup, command_block, format_bytes, format_number, format_percent, message_to_html_sentence,
-    pluralise, render_note,
+    HtmlEscaped, Markup, format_bytes, format_count_with_noun, format_number, format_percent, message_to_html_sentence,
+    render_copyable_command, render_small_print,
 };
 use super::setup::loopback_address_warning;
 use crate::server::setup;
-use crate::telemetry::status::DownState;
+use crate::telemetry::status::NodeDownReason;
 
 /// Maximum number of problems that the Overview page lists. For further problems, the page shows only their number.
 const LISTED_PROBLEMS_MAX: usize = 6;
 
-const CHECK_ICON: &str = "<svg viewBox=\"0 0 24 24\" aria-hidden=true><circle cx=12 cy=12 r=10></circle>\
+const CHECK_MARK_ICON_SVG: &str = "<svg viewBox=\"0 0 24 24\" aria-hidden=true><circle cx=12 cy=12 r=10></circle>\
     <path d=\"M7.5 12.5l3 3 6-7\"></path></svg>";
-const WARNING_ICON: &str = "<svg viewBox=\"0 0 24 24\" aria-hidden=true>\
+const WARNING_ICON_SVG: &str = "<svg viewBox=\"0 0 24 24\" aria-hidden=true>\
     <path d=\"M12 3L2 21h20zM12 10v4M12 17.5v.1\"></path></svg>";
 
 /// Renders "Healthy" or "Needs attention" for the whole site, followed by any problems.
@@ -28,10 +29,10 @@ pub(super) fn render_site_health(view: &SiteSnapshot<'_>) -> Markup {
     };
     let mut items = problem_messages(view);
     let (class, icon, verdict) = match items.is_empty() {
-        true => ("healthy", CHECK_ICON, "Healthy"),
-        false => ("attention", WARNING_ICON, "Needs attention"),
+        true => ("healthy", CHECK_MARK_ICON_SVG, "Healthy"),
+        false => ("attention", WARNING_ICON_SVG, "Needs attention"),
     };
-    items.extend(notice_messages(view));
+    items.extend(informational_messages(view));
     if items.len() > LISTED_PROBLEMS_MAX {
         let more = items.drain(LISTED_PROBLEMS_MAX..).count();
         items.push(format!("And {more} more. Run <code>imirror doctor</code> on a node to see them."));
@@ -41,14 +42,15 @@ pub(super) fn render_site_health(view: &SiteSnapshot<'_>) -> Markup {
     format!("<div class=\"verdict {class}\"><p><strong>{icon}{verdict}</strong><span>{summary}</span></p>{list}</div>")
 }
 
-/// Returns the conditions that need an administrator, each with its remedy.
+/// Returns a message for each problem that an administrator should fix, such as a stopped node or an unreachable
+/// upstream server.
 fn problem_messages(view: &SiteSnapshot<'_>) -> Vec<Markup> {
     let site = &view.status.site;
     let down = site.down.iter().map(|node| {
         let (name, state) = (HtmlEscaped(&node.name), node.describe_state());
         let (verb, advice) = match node.state {
-            DownState::Stopped => ("", "Start it again"),
-            DownState::Missing => ("has been ", "Check that its machine is up and reachable"),
+            NodeDownReason::Stopped => ("", "Start it again"),
+            NodeDownReason::Missing => ("has been ", "Check that the node's machine is up and reachable"),
         };
         format!("<strong>{name} {verb}{state}.</strong> {advice}, or run <code>imirror nodes remove {name}</code>.")
     });
@@ -56,12 +58,13 @@ fn problem_messages(view: &SiteSnapshot<'_>) -> Vec<Markup> {
         let name = HtmlEscaped(&node.name);
         format!("<strong>{name} does not respond.</strong> If it is running, allow UDP on its port in both directions.")
     });
-    let degraded = view.status.site_health(view.health, |health| &health.degraded).into_iter().map(|(node, reason)| {
-        let (node, reason) = (HtmlEscaped(node), message_to_html_sentence(reason));
-        format!("<strong>{node} is degraded.</strong> {reason} Run <code>imirror doctor</code> on that machine.")
-    });
+    let degraded =
+        view.status.site_health_problems(view.health, |health| &health.degraded).into_iter().map(|(node, reason)| {
+            let (node, reason) = (HtmlEscaped(node), message_to_html_sentence(reason));
+            format!("<strong>{node} is degraded.</strong> {reason} Run <code>imirror doctor</code> on that machine.")
+        });
     let unreachable =
-        view.status.site_health(view.health, |health| &health.unreachable).into_iter().map(|(node, entry)| {
+        view.status.site_health_problems(view.health, |health| &health.unreachable).into_iter().map(|(node, entry)| {
             let (server, reason) = entry.split_once(": ").unwrap_or((entry, "no reason is known"));
             format!(
                 "<strong>{} cannot reach {}.</strong> {}.",
@@ -73,9 +76,10 @@ fn problem_messages(view: &SiteSnapshot<'_>) -> Vec<Markup> {
     down.chain(unconnected).chain(degraded).chain(unreachable).collect()
 }
 
-/// Returns the conditions that are worth knowing but do not affect the health of the site.
-fn notice_messages(view: &SiteSnapshot<'_>) -> Vec<Markup> {
-    let mismatches = view.status.site_health(view.health, |health| &health.checksum_mismatches);
+/// Returns messages about events that do not make the site unhealthy, such as a checksum mismatch at a mirror or a
+/// refused client.
+fn informational_messages(view: &SiteSnapshot<'_>) -> Vec<Markup> {
+    let mismatches = view.status.site_health_problems(view.health, |health| &health.checksum_mismatches);
     let mismatches = mismatches.into_iter().map(|(node, entry)| {
         let (server, node) = (HtmlEscaped(entry.split(": ").next().unwrap_or(entry)), HtmlEscaped(node));
         format!(
@@ -94,28 +98,30 @@ fn notice_messages(view: &SiteSnapshot<'_>) -> Vec<Markup> {
     // Separate sites can deliberately share a network. Mention other sites only if this node has no peers, because its
     // administrator may then have meant to join one of those sites.
     if !view.status.has_peers() {
-        notices.extend(view.status.site.other_site_messages().iter().map(|site| message_to_html_sentence(site)));
+        notices.extend(
+            view.status.site.describe_other_discovered_sites().iter().map(|site| message_to_html_sentence(site)),
+        );
     }
     notices
 }
 
 /// Renders setup instructions for a new site. They disappear after the first client request.
-pub(super) fn render_first_client_instructions(view: &SiteSnapshot<'_>) -> Markup {
+pub(super) fn render_initial_setup_instructions(view: &SiteSnapshot<'_>) -> Markup {
     if view.status.site.history.total.requests > 0 {
         return Markup::new();
     }
     let address = &view.status.node.address;
     format!(
         "<p>No clients have used this site yet. Run this command on each client:</p>{}{}{}",
-        command_block(&setup::command(address)),
+        render_copyable_command(&setup::setup_command(address)),
         loopback_address_warning(address),
-        render_note(
+        render_small_print(
             "To add another node, run <code>imirror site show</code> on this machine and follow the instructions."
         ),
     )
 }
 
-pub(super) fn render_key_figures(view: &SiteSnapshot<'_>) -> Markup {
+pub(super) fn render_summary_statistics(view: &SiteSnapshot<'_>) -> Markup {
     let (site, today) = (&view.status.site, &view.status.site.history.today);
     let tile = |name: &str, value: String, note: String| {
         format!("<div><dt>{name}</dt><dd>{value}</dd><dd class=note>{note}</dd></div>")
@@ -130,8 +136,12 @@ pub(super) fn render_key_figures(view: &SiteSnapshot<'_>) -> Markup {
         ratio => format!("{} of cacheable requests were hits", format_percent(ratio)),
     };
     let cached_files = match view.status.has_peers() {
-        true => format!("{} on running nodes", pluralise(objects, "object")),
-        false => format!("{}, limit {}", pluralise(objects, "object"), format_bytes(view.status.cache.limit_bytes)),
+        true => format!("{} on running nodes", format_count_with_noun(objects, "object")),
+        false => format!(
+            "{}, limit {}",
+            format_count_with_noun(objects, "object"),
+            format_bytes(view.status.cache.limit_bytes)
+        ),
     };
     let sent = format!("of {} sent to clients", format_bytes(today.bytes_to_clients));
     let tiles = [

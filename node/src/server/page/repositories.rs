@@ -1,21 +1,25 @@
-//! The repositories that the site knows, its prefetchers, and its most requested packages.
+//! Renders the tables of known repositories and of the most requested packages, and each node's progress in prefetching
+//! packages.
 
 use std::time::Duration;
 
 use super::SiteSnapshot;
-use super::files::explanation_link;
-use super::markup::{HtmlEscaped, Markup, escape, format_bytes, format_number, pluralise, render_note};
+use super::files::link_to_why_page;
+use super::markup::{
+    HtmlEscaped, Markup, escape, format_bytes, format_count_with_noun, format_number, render_small_print,
+};
 use super::table::Column::{Number, Prose, Text};
 use super::table::{Cell, TABLE_ROWS_MAX, Table};
 use crate::family::display_name;
-use crate::telemetry::status::{PopularPackage, Prefetcher, Repo};
+use crate::telemetry::status::{PopularPackage, PrefetcherStatus, RepositoryStatus};
 use crate::telemetry::text::format_rough_duration;
 
-/// Maximum number of packages that the web UI lists as not found in any repository, for each prefetcher.
-const SHOWN_MISSING_PACKAGES_MAX: usize = 10;
+/// Maximum number of packages that the web UI lists for each node as impossible to prefetch, because no known
+/// repository contains them.
+const SHOWN_NOT_FOUND_PACKAGES_MAX: usize = 10;
 
 pub(super) fn repository_table(view: &SiteSnapshot<'_>) -> Markup {
-    let row = |repo: &&Repo| {
+    let row = |repo: &&RepositoryStatus| {
         // A repository without a `[repos.NAME]` section is named by its URL, and the node has no `/NAME/` path for it.
         let name = match repo.name.contains('/') {
             true => escape(&repo.name),
@@ -24,21 +28,28 @@ pub(super) fn repository_table(view: &SiteSnapshot<'_>) -> Markup {
             }
         };
         let upstream = match (&repo.metalink, repo.upstreams.as_slice()) {
-            (Some(metalink), all) => format!("{} listed by {metalink}", pluralise(all.len() as u64, "mirror")),
+            (Some(metalink), all) => {
+                format!("{} listed by {metalink}", format_count_with_noun(all.len() as u64, "mirror"))
+            }
             (None, [first]) => first.clone(),
             (None, [first, rest @ ..]) => format!("{first} and {} more", rest.len()),
             (None, []) => "–".into(),
         };
         vec![
-            Cell::markup(name),
-            repo.newest_publication_time().map_or_else(Cell::unknown, |published| Cell::age(view.now.since(published))),
-            if repo.has_parsed_package_index() { Cell::count(repo.packages()) } else { Cell::unknown() },
+            Cell::from_html(name),
+            repo.newest_publication_time()
+                .map_or_else(Cell::unknown_value, |published| Cell::time_ago(view.now.since(published))),
+            if repo.has_parsed_package_index() {
+                Cell::formatted_number(repo.package_count())
+            } else {
+                Cell::unknown_value()
+            },
             Cell::text(&upstream),
         ]
     };
     let repos = view.status.site_repos();
     if repos.is_empty() {
-        return render_note("A repository appears here when a client first requests its metadata.");
+        return render_small_print("A repository appears here when a client first requests its metadata.");
     }
     let columns = [Text("Repository"), Number("Published"), Number("Packages"), Prose("Upstream")];
     Table::new("Repositories", &columns).with_rows(TABLE_ROWS_MAX, repos.iter().map(row)).render()
@@ -46,23 +57,23 @@ pub(super) fn repository_table(view: &SiteSnapshot<'_>) -> Markup {
 
 pub(super) fn render_popular_packages(view: &SiteSnapshot<'_>, limit: usize) -> Markup {
     let row = |package: &PopularPackage| {
-        let copies = if package.copies == 0 { Cell::unknown() } else { Cell::count(package.copies) };
-        let requests = Cell::count(package.demand.max(1.0).round() as u64);
-        vec![Cell::markup(explanation_link(&package.name, &package.name)), requests, copies]
+        let copies = if package.copies == 0 { Cell::unknown_value() } else { Cell::formatted_number(package.copies) };
+        let requests = Cell::formatted_number(package.demand.max(1.0).round() as u64);
+        vec![Cell::from_html(link_to_why_page(&package.name, &package.name)), requests, copies]
     };
     let table = Table::new("Popular packages", &[Text("Package"), Number("Recent requests"), Number("Copies")]);
     table.with_rows(limit, view.status.popular.iter().take(limit).map(row)).render()
 }
 
 pub(super) fn render_prefetcher_progress(view: &SiteSnapshot<'_>) -> Markup {
-    let describe = |(node, prefetcher): (&str, &Prefetcher)| {
+    let describe = |(node, prefetcher): (&str, &PrefetcherStatus)| {
         let heading = view.status.has_peers().then(|| format!("<p><strong>{}</strong></p>", HtmlEscaped(node)));
         heading.unwrap_or_default() + &describe_prefetcher(prefetcher)
     };
     view.status.site_prefetchers().into_iter().map(describe).collect()
 }
 
-fn describe_prefetcher(prefetcher: &Prefetcher) -> Markup {
+fn describe_prefetcher(prefetcher: &PrefetcherStatus) -> Markup {
     let mut out = format!(
         "<p><progress max={} value={} aria-label=\"Packages present\"></progress>\
          {} of {} selected packages are cached; {}.</p>",
@@ -79,8 +90,11 @@ fn describe_prefetcher(prefetcher: &Prefetcher) -> Markup {
         out += &format!("<p>Downloading {name} at {rate}/s{}.</p>", left.unwrap_or_default());
     }
     if !prefetcher.missing.is_empty() {
-        let items =
-            prefetcher.missing.iter().take(SHOWN_MISSING_PACKAGES_MAX).map(|name| format!("<li>{}</li>", escape(name)));
+        let items = prefetcher
+            .missing
+            .iter()
+            .take(SHOWN_NOT_FOUND_PACKAGES_MAX)
+            .map(|name| format!("<li>{}</li>", escape(name)));
         out += &format!("<p>Not found in any repository that clients use:</p><ul>{}</ul>", items.collect::<Markup>());
     }
     out

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use super::SiteSnapshot;
-use super::markup::{Markup, format_bytes, format_percent, render_note};
+use super::markup::{Markup, format_bytes, format_percent, render_small_print};
 use super::table::Column::{Number, Text};
 use super::table::{Cell, TABLE_ROWS_MAX, Table};
 use crate::os::clock::Timestamp;
@@ -13,13 +13,13 @@ use crate::telemetry::history::TrafficTotals;
 use crate::telemetry::text::format_rough_duration;
 
 /// The number of days in the savings chart. The traffic history covers 31 days, but its oldest day is incomplete.
-const CHART_DAYS: usize = 30;
+const CHART_DAY_COUNT: usize = 30;
 
 /// The width of one day in the savings chart, in SVG units. The browser stretches the chart to the available space.
 const CHART_DAY_WIDTH: usize = 10;
 const CHART_HEIGHT: f64 = 100.0;
 
-/// The traffic in one row of a table.
+/// The number of requests, the bytes sent and the bytes saved for one client, upstream server, day or hour.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct TrafficRow {
     pub(super) requests: u64,
@@ -34,13 +34,20 @@ impl From<&TrafficTotals> for TrafficRow {
 }
 
 impl TrafficRow {
-    /// Returns `subject` followed by the cells for requests, bytes sent, bytes saved and the share that was saved.
-    pub(super) fn row(self, subject: Cell) -> Vec<Cell> {
+    /// Builds a table row. Its cells are the row heading `subject`, the number of requests, the bytes sent, the bytes
+    /// saved, and the percentage saved.
+    pub(super) fn into_cells(self, subject: Cell) -> Vec<Cell> {
         let share = (self.sent > 0).then(|| self.saved as f64 / self.sent as f64);
-        vec![subject, Cell::count(self.requests), Cell::bytes(self.sent), Cell::bytes(self.saved), Cell::percent(share)]
+        vec![
+            subject,
+            Cell::formatted_number(self.requests),
+            Cell::formatted_size(self.sent),
+            Cell::formatted_size(self.saved),
+            Cell::percent(share),
+        ]
     }
 
-    fn without(self, part: Self) -> Self {
+    fn minus(self, part: Self) -> Self {
         Self {
             requests: self.requests.saturating_sub(part.requests),
             sent: self.sent.saturating_sub(part.sent),
@@ -51,17 +58,17 @@ impl TrafficRow {
 
 /// Adds up to two footer rows to `table`. The first row is labelled `remainder`, and shows any part of `total` that
 /// `rows` do not account for. The last row shows `total`.
-pub(super) fn with_total_rows<'a>(
+pub(super) fn with_remainder_and_total_rows<'a>(
     mut table: Table<'a>,
     rows: impl Iterator<Item = TrafficRow>,
     total: &TrafficTotals,
     remainder: &str,
 ) -> Table<'a> {
-    let rest = rows.fold(TrafficRow::from(total), TrafficRow::without);
+    let rest = rows.fold(TrafficRow::from(total), TrafficRow::minus);
     if rest != TrafficRow::default() {
-        table = table.with_footer_row("other", &rest.row(Cell::markup(remainder.into())));
+        table = table.with_footer_row("other", &rest.into_cells(Cell::from_html(remainder.into())));
     }
-    table.with_footer_row("total", &TrafficRow::from(total).row(Cell::text("Total")))
+    table.with_footer_row("total", &TrafficRow::from(total).into_cells(Cell::text("Total")))
 }
 
 fn render_savings_table(
@@ -73,9 +80,15 @@ fn render_savings_table(
 ) -> Markup {
     let columns =
         [Text(subject), Number("Requests"), Number("Sent to clients"), Number("Saved"), Number("Share saved")];
-    let cells = rows.iter().map(|(subject, amounts)| amounts.row(subject.clone()));
+    let cells = rows.iter().map(|(subject, amounts)| amounts.into_cells(subject.clone()));
     let table = Table::new(caption, &columns).with_rows(TABLE_ROWS_MAX, cells);
-    with_total_rows(table, rows.iter().take(TABLE_ROWS_MAX).map(|(_, amounts)| *amounts), total, remainder).render()
+    with_remainder_and_total_rows(
+        table,
+        rows.iter().take(TABLE_ROWS_MAX).map(|(_, amounts)| *amounts),
+        total,
+        remainder,
+    )
+    .render()
 }
 
 pub(super) fn render_savings_by_server(view: &SiteSnapshot<'_>) -> Markup {
@@ -89,14 +102,14 @@ pub(super) fn render_savings_by_server(view: &SiteSnapshot<'_>) -> Markup {
         "Other<small>Tunnels, failed and unfinished requests, and traffic whose server was not recorded</small>";
     let total = &view.status.site.history.total;
     render_savings_table("Savings by server", "Server", &rows.collect::<Vec<_>>(), total, remainder)
-        + &render_note("A byte counts as saved if a client received it without another download from upstream.")
+        + &render_small_print("A byte counts as saved if a client received it without another download from upstream.")
 }
 
 pub(super) fn render_savings_by_day(view: &SiteSnapshot<'_>) -> Markup {
     let row = |(day, totals): &(Timestamp, TrafficTotals)| {
         (Cell::text(&day.format_local("%a %Y-%m-%d")).with_sort_value(day.0), TrafficRow::from(totals))
     };
-    let days = daily_totals(view);
+    let days = daily_traffic_totals(view);
     let rows: Vec<_> = days.iter().filter(|(_, totals)| totals.requests > 0).map(row).collect();
     let remainder = "Earlier<small>More than 30 days ago, or on a node whose history is unavailable</small>";
     render_savings_table("Savings by day", "Day", &rows, &view.status.site.history.total, remainder)
@@ -111,12 +124,13 @@ pub(super) fn render_savings_by_hour(view: &SiteSnapshot<'_>) -> Markup {
     render_savings_table("Savings by hour", "From", &rows, &history.today, remainder)
 }
 
-/// Returns the start and the traffic of each of the last [`CHART_DAYS`] days, today first.
-fn daily_totals(view: &SiteSnapshot<'_>) -> Vec<(Timestamp, TrafficTotals)> {
+/// Returns the start and the traffic of each of the last [`CHART_DAY_COUNT`] days, today first.
+fn daily_traffic_totals(view: &SiteSnapshot<'_>) -> Vec<(Timestamp, TrafficTotals)> {
     let history = &view.status.site.history;
     let (mut days, mut end) = (vec![(history.midnight, history.today)], history.midnight);
-    while days.len() < CHART_DAYS {
-        // Days differ in length when daylight saving time begins or ends.
+    while days.len() < CHART_DAY_COUNT {
+        // Look up the previous midnight instead of subtracting 24 hours, because days differ in length when daylight
+        // saving time begins or ends.
         let start = end.earlier_by(Duration::from_secs(1)).start_of_local_day();
         let hours = view.hours.iter().filter(|(hour, _)| (start..end).contains(hour));
         days.push((start, hours.fold(TrafficTotals::default(), |sum, (_, totals)| sum.plus(totals))));
@@ -127,7 +141,7 @@ fn daily_totals(view: &SiteSnapshot<'_>) -> Vec<(Timestamp, TrafficTotals)> {
 
 pub(super) fn render_total_savings_and_chart(view: &SiteSnapshot<'_>) -> Markup {
     let total = &view.status.site.history.total;
-    let time = total.time_saved().filter(|time| time.as_secs() >= 60);
+    let time = total.download_time_saved().filter(|time| time.as_secs() >= 60);
     let time = time.map(|time| format!(", or about {} of download time", format_rough_duration(time)));
     let explanation = match total.byte_hit_ratio() {
         None => "Savings begin when a second client requests the same file.".into(),
@@ -138,12 +152,12 @@ pub(super) fn render_total_savings_and_chart(view: &SiteSnapshot<'_>) -> Markup 
             time.unwrap_or_default()
         ),
     };
-    let (saved, chart) = (total.bytes_saved, daily_chart(&daily_totals(view)));
+    let (saved, chart) = (total.bytes_saved, render_daily_savings_chart(&daily_traffic_totals(view)));
     format!("<p class=headline data-value={saved}>{}</p><p>{explanation}</p>{chart}", format_bytes(saved))
 }
 
 /// Draws one bar per day, with the bytes from upstream below the bytes saved. `days` starts with today.
-fn daily_chart(days: &[(Timestamp, TrafficTotals)]) -> Markup {
+fn render_daily_savings_chart(days: &[(Timestamp, TrafficTotals)]) -> Markup {
     let highest = days.iter().map(|(_, day)| day.bytes_saved.saturating_add(day.bytes_from_upstream)).max();
     // Powers of two give round labels in binary units. The vertical axis covers at least 4 MiB.
     let highest = highest.unwrap_or(0).clamp(4 << 20, 1 << 60);
@@ -175,13 +189,13 @@ fn daily_chart(days: &[(Timestamp, TrafficTotals)]) -> Markup {
          <svg viewBox=\"0 0 {width} {CHART_HEIGHT}\" preserveAspectRatio=none role=img \
          aria-label=\"Bytes per day. The Savings page has a table.\">{}{}</svg></div>\
          <div class=dates aria-hidden=true><span>{}</span><span>{}</span><span>Today</span></div></figure>\
-         <p class=legend><span>Last {CHART_DAYS} days:</span><span class=saved><b>{}</b> saved</span>\
+         <p class=legend><span>Last {CHART_DAY_COUNT} days:</span><span class=saved><b>{}</b> saved</span>\
          <span class=upstream><b>{}</b> from upstream</span></p>",
         (0..=steps).map(label).collect::<Markup>(),
         (0..=steps).map(line).collect::<Markup>(),
         days.iter().rev().enumerate().map(bar).collect::<Markup>(),
-        date(CHART_DAYS - 1),
-        date(CHART_DAYS / 2),
+        date(CHART_DAY_COUNT - 1),
+        date(CHART_DAY_COUNT / 2),
         format_bytes(month.bytes_saved),
         format_bytes(month.bytes_from_upstream),
     )

@@ -2,15 +2,16 @@
 
 use std::net::SocketAddr;
 
-use super::markup::{Markup, command_block, escape, render_note};
+use super::markup::{Markup, escape, render_copyable_command, render_small_print};
 use super::render_page;
 use crate::family;
 use crate::os::clock::Timestamp;
 use crate::server::setup;
 use crate::telemetry::status::Status;
 
-/// Renders `/-/clients`. `requested_address` is the `HOST:PORT` by which the user reached this node.
-/// `checked_command` returns the setup command that verifies the script, for a given address.
+/// Renders the page with the client setup instructions, `/-/clients`. `requested_address` is the `HOST:PORT` by which
+/// the user reached this node. Given a node address, `checked_command` returns the variant of the setup command that
+/// verifies the script's checksum before running it.
 pub(in crate::server) fn setup_page(
     status: &Status,
     requested_address: &str,
@@ -26,20 +27,20 @@ pub(in crate::server) fn setup_page(
     let mut out = section("automatic", "Setup command", &setup_instructions(address, &checked_command(address)));
     out += "<p>For a manual setup, use the node as a proxy with the settings below. Only plain HTTP is then cached, and \
             clients fail while the node is down.</p>";
-    for client in family::clients() {
+    for client in family::package_managers() {
         out += &section(
             client.name,
             client.title,
-            &command_block(setup::manual_setup_instructions(client, address).trim_end()),
+            &render_copyable_command(setup::manual_setup_instructions(client, address).trim_end()),
         );
     }
     // Skip automatically discovered repositories. Their name is a URL, and the node has no `/NAME/` path for them.
     let configured = status.repos.iter().filter(|repo| !repo.name.contains('/'));
     let urls: String = configured.map(|repo| format!("http://{address}/{}/\n", repo.name)).collect();
     if !urls.is_empty() {
-        out += &section("repos", "Repositories that this node mirrors", &command_block(urls.trim_end()));
+        out += &section("repos", "Repositories that this node mirrors", &render_copyable_command(urls.trim_end()));
     }
-    let lists = command_block(&format!(
+    let lists = render_copyable_command(&format!(
         "# dnf: metalink=\nhttp://{address}/-/metalink/HOST/PATH\n\n# apt: mirror+http: in place of http:\n\
          http://{address}/-/mirrors/HOST/PATH.txt\n\n# browsers and desktops: automatic proxy configuration\n\
          http://{address}/-/proxy.pac"
@@ -60,13 +61,13 @@ fn setup_instructions(address: &str, checked_command: &str) -> Markup {
          that has only apt, run:</p>{}\
          <p>The script comes over plain HTTP and runs as root. If you do not trust the network, use this command, which \
          checks the script first. Copy the command from <code>imirror site show</code> on the node itself:</p>{}",
-        command_block(&setup::command(address)),
+        render_copyable_command(&setup::setup_command(address)),
         loopback_address_warning(address),
         escape(address),
-        command_block(&format!(
+        render_copyable_command(&format!(
             "/usr/lib/apt/apt-helper download-file http://{address}/-/setup /tmp/setup && sudo sh /tmp/setup"
         )),
-        command_block(checked_command),
+        render_copyable_command(checked_command),
     )
 }
 
@@ -75,7 +76,7 @@ fn setup_instructions(address: &str, checked_command: &str) -> Markup {
 pub(super) fn loopback_address_warning(address: &str) -> Markup {
     let warning = "This command works only on the node's own machine, because the node has only a loopback address. To \
                    serve other machines, connect it to a network and check the <code>listen</code> setting.";
-    if is_loopback(address) { render_note(warning) } else { Markup::new() }
+    if is_loopback(address) { render_small_print(warning) } else { Markup::new() }
 }
 
 fn is_loopback(address: &str) -> bool {

@@ -9,11 +9,11 @@ use crate::telemetry::text::format_rough_duration;
 /// Maximum number of rows in a full-size table of the web UI. For further rows, the table shows only their number.
 pub(super) const TABLE_ROWS_MAX: usize = 1000;
 
-/// The heading and style of a column. The first column names the subject of each row.
+/// The heading and style of a table column. The cells of a table's first column are rendered as row headings.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Column<'a> {
     Text(&'a str),
-    /// Text that can wrap over several lines.
+    /// A column whose text can wrap over several lines.
     Prose(&'a str),
     Number(&'a str),
     /// A numeric column that the Overview page hides on narrow screens.
@@ -26,7 +26,8 @@ pub(super) struct Cell {
     value: Option<u64>,
 }
 
-/// A table under construction. Headings and the caption are trusted markup.
+/// A builder for an HTML table. The column headings and the caption are inserted without escaping, so they must not
+/// contain untrusted text.
 pub(super) struct Table<'a> {
     caption: &'a str,
     columns: Vec<Column<'a>>,
@@ -39,12 +40,12 @@ pub(super) struct Table<'a> {
 
 impl Cell {
     /// Creates a cell from markup in which all untrusted text is already escaped.
-    pub(super) fn markup(markup: Markup) -> Self {
+    pub(super) fn from_html(markup: Markup) -> Self {
         Self { markup, value: None }
     }
 
     pub(super) fn text(text: &str) -> Self {
-        Self::markup(escape(text))
+        Self::from_html(escape(text))
     }
 
     /// Sets the value by which the cell is sorted.
@@ -52,34 +53,34 @@ impl Cell {
         Self { value: Some(value), ..self }
     }
 
-    pub(super) fn unknown() -> Self {
+    pub(super) fn unknown_value() -> Self {
         Self::text("–").with_sort_value(0)
     }
 
-    pub(super) fn count(count: u64) -> Self {
-        Self::markup(format_number(count)).with_sort_value(count)
+    pub(super) fn formatted_number(count: u64) -> Self {
+        Self::from_html(format_number(count)).with_sort_value(count)
     }
 
-    pub(super) fn bytes(bytes: u64) -> Self {
-        Self::markup(format_bytes(bytes)).with_sort_value(bytes)
+    pub(super) fn formatted_size(bytes: u64) -> Self {
+        Self::from_html(format_bytes(bytes)).with_sort_value(bytes)
     }
 
     pub(super) fn percent(part: Option<f64>) -> Self {
-        Self::markup(format_percent(part)).with_sort_value((part.unwrap_or(0.0) * 1e4) as u64)
+        Self::from_html(format_percent(part)).with_sort_value((part.unwrap_or(0.0) * 1e4) as u64)
     }
 
-    pub(super) fn age(age: Duration) -> Self {
-        Self::markup(format!("{} ago", format_rough_duration(age))).with_sort_value(age.as_secs())
+    pub(super) fn time_ago(age: Duration) -> Self {
+        Self::from_html(format!("{} ago", format_rough_duration(age))).with_sort_value(age.as_secs())
     }
 
-    /// Shows the name of the content at `url`, followed by its directory in small print.
-    pub(super) fn file(url: &str) -> Self {
-        Self::markup(format!("{}{}", HtmlEscaped(&display_name(url)), render_url_directory(url)))
+    /// Creates a cell with the file name from `url`, followed by the URL's directory in small print.
+    pub(super) fn file_name_and_directory(url: &str) -> Self {
+        Self::from_html(format!("{}{}", HtmlEscaped(&display_name(url)), render_url_directory(url)))
     }
 
-    /// Shows a short label on a background. `style` is `good`, `warn` or empty.
-    pub(super) fn tag(label: &str, style: &str) -> Self {
-        Self::markup(format!("<span class=\"tag {style}\">{}</span>", HtmlEscaped(label)))
+    /// Creates a cell with a short label on a coloured background. `style` is the CSS class: `good`, `warn` or empty.
+    pub(super) fn badge(label: &str, style: &str) -> Self {
+        Self::from_html(format!("<span class=\"tag {style}\">{}</span>", HtmlEscaped(label)))
     }
 }
 
@@ -90,7 +91,7 @@ pub(super) fn render_url_directory(url: &str) -> Markup {
 }
 
 impl<'a> Column<'a> {
-    fn heading_and_class(self) -> (&'a str, &'static str) {
+    fn heading_and_css_class(self) -> (&'a str, &'static str) {
         match self {
             Self::Text(heading) => (heading, ""),
             Self::Prose(heading) => (heading, " class=prose"),
@@ -112,7 +113,7 @@ impl<'a> Table<'a> {
         self
     }
 
-    /// Adds up to `limit` rows.
+    /// Fills the table with the first `limit` of `rows`. If there are more rows, their number is shown below the table.
     pub(super) fn with_rows(mut self, limit: usize, rows: impl ExactSizeIterator<Item = Vec<Cell>>) -> Self {
         self.omitted_rows = rows.len().saturating_sub(limit);
         self.body = rows.take(limit).map(|cells| self.render_row("", &cells)).collect();
@@ -125,7 +126,7 @@ impl<'a> Table<'a> {
         self
     }
 
-    pub(super) fn sorted_by(self, column: usize, is_ascending: bool) -> Self {
+    pub(super) fn marked_as_sorted_by(self, column: usize, is_ascending: bool) -> Self {
         Self { sorted_by: Some((column, if is_ascending { "ascending" } else { "descending" })), ..self }
     }
 
@@ -136,7 +137,7 @@ impl<'a> Table<'a> {
             return Markup::new();
         }
         let heading = |(i, column): (usize, &Column<'_>)| {
-            let (heading, class) = column.heading_and_class();
+            let (heading, class) = column.heading_and_css_class();
             let order = sorted_by.filter(|(sorted, _)| *sorted == i).map(|(_, order)| format!(" aria-sort={order}"));
             format!("<th scope=col{class}{}>{heading}</th>", order.unwrap_or_default())
         };
@@ -158,7 +159,7 @@ impl<'a> Table<'a> {
             let value = value.map(|value| format!(" data-value={value}")).unwrap_or_default();
             match i {
                 0 => format!("<th scope=row{value}>{markup}</th>"),
-                _ => format!("<td{}{value}>{markup}</td>", column.heading_and_class().1),
+                _ => format!("<td{}{value}>{markup}</td>", column.heading_and_css_class().1),
             }
         };
         format!("<tr{attributes}>{}</tr>", self.columns.iter().zip(cells).enumerate().map(cell).collect::<Markup>())

@@ -1,18 +1,19 @@
 use super::*;
 use crate::fault::Fault;
 use crate::telemetry::Outcome;
-use crate::telemetry::history::{History, TimeSpan};
+use crate::telemetry::history::{ChartTimeSpan, TrafficHistory};
 use crate::telemetry::status::{
-    CachedFile, Client, DownNode, DownState, ExplainedFile, Explanation, Failure, FileListing, ListQuery, Lookup,
-    Member, MemberDetails, Neighbour, PopularPackage, Reason, RecentRequest, RefusedClient, Repo, Report, Request,
-    ServerSavings,
+    CachedFile, ClientStatistics, DownNode, FileListQuery, FileListing, FileStateAndHistory, LoggedRequest,
+    NodeDownReason, NodeOfOtherSite, NodeVersionAndNetwork, PeerStatusReport, PopularPackage, RecentFailure,
+    RecentRequest, RefusedClient, RepositoryStatus, SiteMemberStatus, UpstreamServerTraffic, UrlLogEvent,
+    UrlLookupResult, WhyCommandResult,
 };
 
 const NOW: Timestamp = Timestamp(1_793_526_185_007 + 7_200_000);
 
 fn render_live_page(path: &str, status: &Status, health: &Health) -> Markup {
     let hours = [(NOW, TrafficTotals { bytes_saved: 5 << 20, requests: 1234, ..TrafficTotals::default() })];
-    LivePage::at_path(path).unwrap().render(&SiteSnapshot { status, health, hours: &hours, now: NOW })
+    AutoUpdatingPage::at_path(path).unwrap().render(&SiteSnapshot { status, health, hours: &hours, now: NOW })
 }
 
 fn assert_contains(page: &str, parts: &[&str]) {
@@ -22,20 +23,34 @@ fn assert_contains(page: &str, parts: &[&str]) {
 }
 
 fn stopped_node(name: &str) -> DownNode {
-    let details = MemberDetails { zone: name.into(), version: Some(name.into()), ..MemberDetails::default() };
+    let details =
+        NodeVersionAndNetwork { zone: name.into(), version: Some(name.into()), ..NodeVersionAndNetwork::default() };
     let [name, id, address] = [name; 3].map(str::to_owned);
-    DownNode { name, id, address, state: DownState::Stopped, seconds: 250, details, today: TrafficTotals::default() }
+    DownNode {
+        name,
+        id,
+        address,
+        state: NodeDownReason::Stopped,
+        seconds: 250,
+        details,
+        today: TrafficTotals::default(),
+    }
 }
 
 #[test]
-fn overview_needs_attention_if_any_node_has_a_problem() {
+fn overview_shows_a_warning_if_any_node_has_a_problem() {
     let mut status = Status::example();
     let mismatch = Health { checksum_mismatches: vec!["example.org:80: wrong".into()], ..Health::default() };
     let page = render_live_page("/-/", &status, &mismatch);
     assert_contains(&page, &["Healthy", "lab1 is running", "Checksum mismatch at example.org:80", ">60.0 GiB</p>"]);
     let health = Health { unreachable: vec!["example.net:80: refused".into()], ..Health::default() };
-    let report = Some(Report { health, ..Report::default() });
-    status.site.nodes.push(Member { name: "lab2".into(), id: "2".into(), report, ..status.site.nodes[0].clone() });
+    let report = Some(PeerStatusReport { health, ..PeerStatusReport::default() });
+    status.site.nodes.push(SiteMemberStatus {
+        name: "lab2".into(),
+        id: "2".into(),
+        report,
+        ..status.site.nodes[0].clone()
+    });
     status.site.down.push(stopped_node("lab3"));
     let page = render_live_page("/-/", &status, &Health::default());
     let expected =
@@ -47,9 +62,12 @@ fn overview_needs_attention_if_any_node_has_a_problem() {
 #[test]
 fn setup_command_and_advice_to_join_another_site_disappear_after_the_first_request() {
     let mut status = Status::example();
-    status.site.neighbours.push(Neighbour { site: "other".into(), name: "srv9".into() });
+    status.site.neighbours.push(NodeOfOtherSite { site: "other".into(), name: "srv9".into() });
     let page = render_live_page("/-/", &status, &Health::default());
-    assert_contains(&page, &[&markup::command_block(&crate::server::setup::command("192.0.2.1:3142")), "To join it"]);
+    assert_contains(
+        &page,
+        &[&markup::render_copyable_command(&crate::server::setup::setup_command("192.0.2.1:3142")), "To join it"],
+    );
     status.site.history.total.requests = 1;
     let page = render_live_page("/-/", &status, &Health::default());
     assert!(!page.contains("/-/setup") && !page.contains("To join it") && page.contains("To add it"), "{page}");
@@ -59,23 +77,27 @@ fn setup_command_and_advice_to_join_another_site_disappear_after_the_first_reque
 fn savings_table_has_an_extra_row_for_traffic_without_a_known_server() {
     let mut status = Status::example();
     status.site.servers =
-        vec![ServerSavings { name: "example.org".into(), requests: 0, bytes: 1 << 30, bytes_saved: 1 << 30 }];
+        vec![UpstreamServerTraffic { name: "example.org".into(), requests: 0, bytes: 1 << 30, bytes_saved: 1 << 30 }];
     let page = render_live_page("/-/savings", &status, &Health::default());
     assert_contains(&page, &["<tr class=other>", ">59.0 GiB<", ">89.0 GiB<", ">60.0 GiB<"]);
 }
 
 #[test]
-fn client_page_shows_host_names_versions_and_fixed_lists() {
+fn client_page_shows_host_names_versions_and_which_clients_have_a_fixed_node_list() {
     let mut status = Status::example();
     let (host_name, client_version) = (Some("pc7.example.org".into()), Some("0.2.0".into()));
-    status.clients.push(Client {
+    status.clients.push(ClientStatistics {
         name: "192.0.2.7".into(),
         host_name,
         client_version,
         last_seen: NOW,
-        ..Client::default()
+        ..ClientStatistics::default()
     });
-    status.clients.push(Client { name: "192.0.2.8".into(), follows_site: Some(false), ..Client::default() });
+    status.clients.push(ClientStatistics {
+        name: "192.0.2.8".into(),
+        follows_site: Some(false),
+        ..ClientStatistics::default()
+    });
     status.refused.push(RefusedClient { name: "198.51.100.7".into(), times: 2, last_seen: NOW });
     status.permit = "allow = [\"198.51.100.7\"]".into();
     let page = render_live_page("/-/machines", &status, &Health::default());
@@ -87,7 +109,7 @@ fn client_page_shows_host_names_versions_and_fixed_lists() {
 #[test]
 fn setup_page_uses_the_requested_address_unless_it_is_loopback() {
     let mut status = Status::example();
-    status.repos.push(Repo { name: "http://example.org/debian/".into(), ..status.repos[0].clone() });
+    status.repos.push(RepositoryStatus { name: "http://example.org/debian/".into(), ..status.repos[0].clone() });
     let page = setup_page(&status, "lab1.example.org:3142", str::to_owned, NOW);
     assert_contains(&page, &["http://lab1.example.org:3142/-/setup", "http://lab1.example.org:3142/fedora/"]);
     assert!(!page.contains("3142/http:"), "{page}");
@@ -110,44 +132,64 @@ fn pages_escape_untrusted_text_and_load_no_external_resources() {
     (status.node.name, status.node.version, status.node.address, status.permit) = (text(), text(), text(), text());
     (status.downloads[0].url, status.downloads[0].source) = (url(), format!("SIBLING_HIT/{}", text()));
     status.popular.push(PopularPackage { name: text(), demand: 1.0, copies: 1 });
-    status.repos.push(Repo { name: "<script>".into(), upstreams: vec![text()], metalink: None, roots: vec![] });
+    status.repos.push(RepositoryStatus {
+        name: "<script>".into(),
+        upstreams: vec![text()],
+        metalink: None,
+        roots: vec![],
+    });
     (status.repos[0].name, status.repos[0].metalink) = (text(), Some(text()));
-    status.errors.push(Failure { at: NOW, what: url(), why: text(), times: 1 });
+    status.errors.push(RecentFailure { at: NOW, what: url(), why: text(), times: 1 });
     status.recent_requests.push(RecentRequest { at: NOW, url: url(), outcome: Outcome::Hit, bytes: 1 });
-    status.clients.push(Client {
+    status.clients.push(ClientStatistics {
         name: text(),
         host_name: Some(text()),
         client_version: Some(text()),
-        ..Client::default()
+        ..ClientStatistics::default()
     });
     status.refused.push(RefusedClient { name: text(), times: 1, last_seen: NOW });
-    status.site.servers.push(ServerSavings { name: text(), requests: 1, bytes: 1, bytes_saved: 1 });
+    status.site.servers.push(UpstreamServerTraffic { name: text(), requests: 1, bytes: 1, bytes_saved: 1 });
     status.site.down.push(stopped_node(&text()));
     status.cache.shares = [(text(), 1), ("images".into(), 1)].into();
     (status.helper.enabled, status.helper.doing, status.helper.missing) = (true, text(), vec![text()]);
     status.helper.current = Some(status.downloads[0].clone());
     let (details, first) = (status.site.down[0].details.clone(), status.site.nodes[0].clone());
-    status.site.nodes.push(Member { id: text(), name: text(), address: text(), state: text(), details, ..first });
+    status.site.nodes.push(SiteMemberStatus {
+        id: text(),
+        name: text(),
+        address: text(),
+        state: text(),
+        details,
+        ..first
+    });
     let entries = vec![format!("{0}: {0}", text())];
     let health = Health { degraded: entries.clone(), unreachable: entries.clone(), checksum_mismatches: entries };
 
     let (outcome, from, node) = (Some(Outcome::Miss), Some(text()), Some(text()));
-    let requests = vec![Request { at: NOW, client: text(), url: url(), status: 200, bytes: 1, outcome, from, node }];
-    let now = Lookup { url: url(), would: text(), nodes: vec![text()], ..Lookup::default() };
-    let found = vec![ExplainedFile { now, requests, reasons: vec![Reason { at: NOW, url: url(), why: text() }] }];
+    let requests =
+        vec![LoggedRequest { at: NOW, client: text(), url: url(), status: 200, bytes: 1, outcome, from, node }];
+    let now = UrlLookupResult { url: url(), would: text(), nodes: vec![text()], ..UrlLookupResult::default() };
+    let found =
+        vec![FileStateAndHistory { now, requests, reasons: vec![UrlLogEvent { at: NOW, url: url(), why: text() }] }];
     let files = vec![CachedFile { name: text(), url: url(), bytes: 1, copies: 1, hits: 1, last_used: NOW }];
     let listing = FileListing { files, total: 9, is_total_exact: false, unanswered: vec![text()] };
-    let query = ListQuery { pattern: text(), limit: 1, ..ListQuery::default() };
+    let query = FileListQuery { pattern: text(), limit: 1, ..FileListQuery::default() };
     let static_pages = [
         setup_page(&status, &text(), str::to_owned, NOW),
-        explanation_page(&status, &text(), &Ok(Explanation { name: text(), found, more: 1, is_partial: true }), NOW),
-        explanation_page(&status, &text(), &Ok(Explanation::default()), NOW),
-        explanation_page(&status, &text(), &Err(Fault::bad_request(text())), NOW),
+        render_why_page(
+            &status,
+            &text(),
+            &Ok(WhyCommandResult { name: text(), found, more: 1, is_partial: true }),
+            NOW,
+        ),
+        render_why_page(&status, &text(), &Ok(WhyCommandResult::default()), NOW),
+        render_why_page(&status, &text(), &Err(Fault::bad_request(text())), NOW),
         files_page(&status, &query, &Ok(listing), NOW),
         files_page(&status, &query, &Ok(FileListing::default()), NOW),
         files_page(&status, &query, &Err(Fault::bad_request(text())), NOW),
     ];
-    for page in LIVE_PAGES.iter().map(|page| render_live_page(page.path, &status, &health)).chain(static_pages) {
+    for page in AUTO_UPDATING_PAGES.iter().map(|page| render_live_page(page.path, &status, &health)).chain(static_pages)
+    {
         for forbidden in ["<script>", "'&'", "<style", " style=", " onclick", " onload", "javascript:"] {
             assert!(!page.contains(forbidden), "{forbidden} is in\n{page}");
         }
@@ -159,7 +201,7 @@ fn pages_escape_untrusted_text_and_load_no_external_resources() {
 }
 
 #[test]
-fn update_event_is_bounded_and_has_every_section_of_the_overview() {
+fn live_update_has_limited_size_and_every_section_of_the_overview_page() {
     let long = "é&".repeat(1000);
     let mut status = Status::example();
     status.downloads[0].url = format!("http://example.org/{long}/{long}");
@@ -167,9 +209,10 @@ fn update_event_is_bounded_and_has_every_section_of_the_overview() {
     status.downloads = vec![status.downloads[0].clone(); 1000];
     status.site.nodes = vec![status.site.nodes[0].clone(); 1000];
     status.site.down = vec![stopped_node(&long); 100];
-    status.errors = vec![Failure { at: NOW, what: long.clone(), why: long, times: 1 }; 20];
+    status.errors = vec![RecentFailure { at: NOW, what: long.clone(), why: long, times: 1 }; 20];
     let view = SiteSnapshot { status: &status, health: &Health::default(), hours: &[], now: NOW };
-    let json = render_live_update_json(&view, &History::default().latest_two_intervals(TimeSpan::Hour, NOW));
+    let json =
+        render_live_update_json(&view, &TrafficHistory::default().latest_two_intervals(ChartTimeSpan::Hour, NOW));
     assert!(json.len() < 128 * 1024 && !json.contains('\n'), "{}", json.len());
     let (event, page): (serde_json::Value, _) = (serde_json::from_str(&json).unwrap(), OVERVIEW_PAGE.render(&view));
     for (id, body) in event["sections"].as_object().unwrap() {

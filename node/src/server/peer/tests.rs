@@ -14,42 +14,42 @@ use tokio::io::{DuplexStream, duplex};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
-use crate::cluster::description::decode;
+use crate::cluster::description::decode_object_metadata;
 use crate::cluster::transfer::{
-    self, FinishedTransfer, KnownContent, ObjectRequest, PartialTransfer, PeerResponse, TransferError,
-    TransferErrorKind, TransferTimeouts,
+    self, CompleteObjectTransfer, KnownContentHashes, ObjectRequest, PartialObjectTransfer, PeerResponse,
+    TransferError, TransferErrorKind, TransferTimeouts,
 };
 use crate::content::{Algorithm, Digest, Url};
-use crate::family::Class;
-use crate::fetch::tests::services_in;
-use crate::fetch::{Download, DownloadSource, HELD_BACK_BYTES, NewDownload};
+use crate::family::ContentClass;
+use crate::fetch::tests::components_caching_in;
+use crate::fetch::{Download, DownloadParameters, DownloadSource, WITHHELD_TAIL_BYTES};
 use crate::os::clock::Timestamp;
-use crate::store::{Head, ObjectPlan, Store};
-use crate::upstream::{self, Upstreams};
+use crate::store::{CachedResponseHead, NewObjectMetadata, Store};
+use crate::upstream::{self, UpstreamClient};
 
-const PEER: NodeId = NodeId([1; 16]);
-const OTHER: NodeId = NodeId([2; 16]);
-const URL_A: &str = "http://example.org/a.rpm";
-const GROUP_LEN: usize = GROUP_BYTES as usize;
+const REQUESTING_PEER_ID: NodeId = NodeId([1; 16]);
+const OTHER_NODE_ID: NodeId = NodeId([2; 16]);
+const PACKAGE_URL: &str = "http://example.org/a.rpm";
+const HASH_GROUP_BYTES: usize = VERIFICATION_BLOCK_BYTES as usize;
 
 /// A timeout that never expires in a passing test.
 const LONG_TIMEOUT: Duration = Duration::from_secs(600);
 
-fn content(len: usize) -> Vec<u8> {
+fn example_content(len: usize) -> Vec<u8> {
     (0..len).map(|i| (i * 37 % 241) as u8 ^ (i >> 16) as u8).collect()
 }
 
-/// A node without a network.
-struct Node {
+/// A node with a real cache, whose peer requests arrive over in-memory streams instead of the network.
+struct TestNode {
     store: Store,
     fetcher: Fetcher,
-    upstreams: Upstreams,
+    upstreams: UpstreamClient,
     telemetry: Arc<Telemetry>,
     clock: Clock,
-    service: PeerService,
+    service: PeerTransferService,
 }
 
-impl Node {
+impl TestNode {
     fn new(dir: &TempDir) -> Self {
         Self::with_limits(
             dir,
@@ -59,35 +59,35 @@ impl Node {
 
     fn with_limits(dir: &TempDir, limits: TransferLimits) -> Self {
         let clock = Clock::manual(Timestamp(1_000_000_000_000));
-        let services = services_in(dir, &clock);
+        let services = components_caching_in(dir, &clock);
         let (store, upstreams, telemetry) =
             (services.store.clone(), services.upstreams.clone(), services.telemetry.clone());
         let fetcher = Fetcher::new(services);
-        let service = PeerService::new(fetcher.clone(), telemetry.clone(), clock.clone(), limits);
+        let service = PeerTransferService::new(fetcher.clone(), telemetry.clone(), clock.clone(), limits);
         Self { store, fetcher, upstreams, telemetry, clock, service }
     }
 
-    fn put(&self, content: &[u8]) -> Arc<Entry> {
-        let partial = self.store.begin_object(plan(URL_A, Some(content.len()))).unwrap();
+    fn cache_object(&self, content: &[u8]) -> Arc<CacheEntry> {
+        let partial = self.store.begin_download(example_object_plan(PACKAGE_URL, Some(content.len()))).unwrap();
         partial.write_at(0, content).unwrap();
-        partial.hash_received_groups().unwrap();
-        partial.seal(content.len() as u64).unwrap();
-        partial.publish().unwrap()
+        partial.hash_received_blocks().unwrap();
+        partial.finish_and_verify_hashes(content.len() as u64).unwrap();
+        partial.commit_to_cache().unwrap()
     }
 
     /// Starts a download. Also returns the upstream end of its connection, on which the test sends the body.
-    async fn start_download(
+    async fn start_cached_download(
         &self,
-        origin: &Origin,
+        origin: &MockUpstream,
         total: Option<usize>,
         digest: Option<Digest>,
     ) -> (Arc<Download>, TcpStream) {
-        self.begin_download(origin, total, digest, true).await
+        self.start_upstream_download(origin, total, digest, true).await
     }
 
-    async fn begin_download(
+    async fn start_upstream_download(
         &self,
-        origin: &Origin,
+        origin: &MockUpstream,
         total: Option<usize>,
         digest: Option<Digest>,
         keep: bool,
@@ -101,43 +101,46 @@ impl Node {
             body: None,
             timeouts: timeout,
         };
-        let (response, server) = tokio::join!(self.upstreams.fetch(request), origin.upstream_response(total));
-        let plan = ObjectPlan { digest, ..plan(url.as_str(), total) };
+        let (response, server) = tokio::join!(self.upstreams.fetch(request), origin.accept_and_send_headers(total));
+        let plan = NewObjectMetadata { digest, ..example_object_plan(url.as_str(), total) };
         let source = DownloadSource::Upstream(Box::new(response.unwrap()));
-        let mut new_download = NewDownload::new(plan, source, vec![url], HeaderMap::new());
+        let mut new_download = DownloadParameters::new(plan, source, vec![url], HeaderMap::new());
         new_download.options.keep = keep;
         let Ok(download) = self.fetcher.start_download(new_download) else { panic!("the download did not start") };
         (download, server)
     }
 
-    /// Sends a request to the service. Returns the result of `handle_response` and the outcome at the service.
+    /// Sends a peer's request to this node. Returns the result of `handle_response`, and the outcome of the transfer as
+    /// the serving node saw it.
     async fn send_request<T>(
         &self,
         request: ObjectRequest,
         handle_response: impl AsyncFnOnce(Result<PeerResponse<DuplexStream>, TransferError>) -> T,
     ) -> (T, TransferOutcome) {
         let (mine, theirs) = duplex(16 * 1024);
-        let asked =
-            async { handle_response(transfer::send_request(OTHER, mine, &request, long_timeouts()).await).await };
-        tokio::join!(asked, self.service.serve(PEER, theirs))
+        let asked = async {
+            handle_response(transfer::send_object_request(OTHER_NODE_ID, mine, &request, long_timeouts()).await).await
+        };
+        tokio::join!(asked, self.service.serve(REQUESTING_PEER_ID, theirs))
     }
 
-    /// Requests a stored object or a part of it. Returns the received chunks, the client's result and the outcome at
-    /// the service.
-    async fn receive(
+    /// Requests a cached object or a part of it, as a peer would. Returns the received chunks, the result on the
+    /// requesting side, and the outcome on the serving side.
+    async fn download_cached_object(
         &self,
         request: ObjectRequest,
     ) -> (Vec<(u64, Vec<u8>)>, Result<(), TransferError>, TransferOutcome) {
-        let ((pieces, end), ended) =
-            self.send_request(request, async |reply| receive_all(expect_finished(reply)).await).await;
+        let ((pieces, end), ended) = self
+            .send_request(request, async |reply| receive_all_chunks(expect_complete_object_response(reply)).await)
+            .await;
         (pieces, end, ended)
     }
 }
 
 /// A mock upstream server whose responses the test writes itself.
-struct Origin(TcpListener);
+struct MockUpstream(TcpListener);
 
-impl Origin {
+impl MockUpstream {
     async fn start() -> Self {
         Self(TcpListener::bind("127.0.0.1:0").await.unwrap())
     }
@@ -146,7 +149,7 @@ impl Origin {
         Url::parse(&format!("http://{}/a.rpm", self.0.local_addr().unwrap())).unwrap()
     }
 
-    async fn upstream_response(&self, total: Option<usize>) -> TcpStream {
+    async fn accept_and_send_headers(&self, total: Option<usize>) -> TcpStream {
         let (mut stream, _) = self.0.accept().await.unwrap();
         let mut request = Vec::new();
         while !request.ends_with(b"\r\n\r\n") {
@@ -159,24 +162,32 @@ impl Origin {
         stream
     }
 
-    /// Returns whether a connection is waiting that the test has not accepted.
-    fn was_requested(&self) -> bool {
+    /// Returns whether the node has opened a connection to this mock server that the test has not accepted yet.
+    fn has_pending_connection(&self) -> bool {
         self.0.accept().now_or_never().is_some()
     }
 }
 
 /// Sends a part of the body, with chunked encoding if `total` is unknown. An empty part ends a chunked body.
-async fn send(server: &mut TcpStream, part: &[u8], total: Option<usize>) {
+async fn send_body_part(server: &mut TcpStream, part: &[u8], total: Option<usize>) {
     let framed = [format!("{:x}\r\n", part.len()).as_bytes(), part, b"\r\n"].concat();
     server.write_all(if total.is_some() { part } else { &framed }).await.unwrap();
 }
 
-fn plan(url: &str, total: Option<usize>) -> ObjectPlan {
+fn example_object_plan(url: &str, total: Option<usize>) -> NewObjectMetadata {
     let url = Url::parse(url).unwrap();
     let headers = HeaderMap::from_iter([(http::header::ETAG, HeaderValue::from_static("\"1\""))]);
-    let head = Head { status: StatusCode::OK, headers };
+    let head = CachedResponseHead { status: StatusCode::OK, headers };
     let total = total.map(|total| total as u64);
-    ObjectPlan { key: url.key_hash(), url, class: Class::Package, head, total, digest: None, confirmed_at: None }
+    NewObjectMetadata {
+        key: url.key_hash(),
+        url,
+        class: ContentClass::Package,
+        head,
+        total,
+        digest: None,
+        confirmed_at: None,
+    }
 }
 
 fn long_timeouts() -> TransferTimeouts {
@@ -187,18 +198,18 @@ fn object_request(url: &str) -> ObjectRequest {
     let key = Url::parse(url).unwrap().key_hash();
     ObjectRequest {
         key: Key(key.0),
-        known_content: KnownContent::Nothing,
+        known_content: KnownContentHashes::Nothing,
         want: RequestedPart::Content,
         spans: Vec::new(),
         delegation: None,
     }
 }
 
-fn spans(ranges: &[Range<usize>]) -> Vec<Span> {
-    ranges.iter().map(|range| Span { start: range.start as u64, end: range.end as u64 }).collect()
+fn ranges_to_spans(ranges: &[Range<usize>]) -> Vec<RequestedByteRange> {
+    ranges.iter().map(|range| RequestedByteRange { start: range.start as u64, end: range.end as u64 }).collect()
 }
 
-fn expect_finished<S>(reply: Result<PeerResponse<S>, TransferError>) -> FinishedTransfer<S> {
+fn expect_complete_object_response<S>(reply: Result<PeerResponse<S>, TransferError>) -> CompleteObjectTransfer<S> {
     match reply {
         Ok(PeerResponse::Finished(incoming)) => incoming,
         Ok(_) => panic!("expected a finished object"),
@@ -206,7 +217,7 @@ fn expect_finished<S>(reply: Result<PeerResponse<S>, TransferError>) -> Finished
     }
 }
 
-fn expect_partial<S>(reply: Result<PeerResponse<S>, TransferError>) -> PartialTransfer<S> {
+fn expect_running_download_response<S>(reply: Result<PeerResponse<S>, TransferError>) -> PartialObjectTransfer<S> {
     match reply {
         Ok(PeerResponse::Partial(following)) => following,
         Ok(_) => panic!("expected a partial object"),
@@ -214,7 +225,9 @@ fn expect_partial<S>(reply: Result<PeerResponse<S>, TransferError>) -> PartialTr
     }
 }
 
-async fn receive_all(mut incoming: FinishedTransfer<DuplexStream>) -> (Vec<(u64, Vec<u8>)>, Result<(), TransferError>) {
+async fn receive_all_chunks(
+    mut incoming: CompleteObjectTransfer<DuplexStream>,
+) -> (Vec<(u64, Vec<u8>)>, Result<(), TransferError>) {
     let mut pieces = Vec::new();
     loop {
         match incoming.next_chunk().await {
@@ -225,8 +238,12 @@ async fn receive_all(mut incoming: FinishedTransfer<DuplexStream>) -> (Vec<(u64,
     }
 }
 
-/// Reads a partial object until `length` bytes have arrived.
-async fn read_partial_until_length(following: &mut PartialTransfer<DuplexStream>, got: &mut Vec<u8>, length: usize) {
+/// Receives an object that the serving node is still downloading, until `got` holds `length` bytes.
+async fn read_partial_until_length(
+    following: &mut PartialObjectTransfer<DuplexStream>,
+    got: &mut Vec<u8>,
+    length: usize,
+) {
     while got.len() < length {
         let (offset, bytes) = following.next_chunk().await.unwrap().unwrap();
         assert_eq!(offset, got.len() as u64);
@@ -235,58 +252,77 @@ async fn read_partial_until_length(following: &mut PartialTransfer<DuplexStream>
     assert_eq!(got.len(), length);
 }
 
-fn concatenate(pieces: &[(u64, Vec<u8>)]) -> Vec<u8> {
+fn concatenate_chunks(pieces: &[(u64, Vec<u8>)]) -> Vec<u8> {
     pieces.iter().flat_map(|(_, bytes)| bytes.clone()).collect()
 }
 
 #[tokio::test]
 async fn stored_object_is_sent_completely_with_its_metadata() {
-    for len in [0, 1, GROUP_LEN - 1, GROUP_LEN, GROUP_LEN + 1, 3 * GROUP_LEN + 5, 9 * GROUP_LEN] {
+    for len in [
+        0,
+        1,
+        HASH_GROUP_BYTES - 1,
+        HASH_GROUP_BYTES,
+        HASH_GROUP_BYTES + 1,
+        3 * HASH_GROUP_BYTES + 5,
+        9 * HASH_GROUP_BYTES,
+    ] {
         let dir = tempfile::tempdir().unwrap();
-        let (node, content) = (Node::new(&dir), content(len));
-        let entry = node.put(&content);
+        let (node, content) = (TestNode::new(&dir), example_content(len));
+        let entry = node.cache_object(&content);
         node.clock.advance(Duration::from_secs(7));
         let handle_response = async |reply| {
-            let incoming = expect_finished(reply);
-            let metadata = incoming.object().clone();
-            (metadata, receive_all(incoming).await)
+            let incoming = expect_complete_object_response(reply);
+            let metadata = incoming.object_info().clone();
+            (metadata, receive_all_chunks(incoming).await)
         };
-        let ((metadata, (pieces, end)), ended) = node.send_request(object_request(URL_A), handle_response).await;
-        assert_eq!((concatenate(&pieces) == content, end, ended), (true, Ok(()), TransferOutcome::Sent), "{len}");
+        let ((metadata, (pieces, end)), ended) = node.send_request(object_request(PACKAGE_URL), handle_response).await;
+        assert_eq!(
+            (concatenate_chunks(&pieces) == content, end, ended),
+            (true, Ok(()), TransferOutcome::Sent),
+            "{len}"
+        );
         assert_eq!((metadata.object, metadata.size), (entry.object.0, len as u64));
         assert_eq!((metadata.stored_age, metadata.confirmed_age), (7000, 7000));
-        let described = decode(&entry.key, &metadata.description).unwrap();
+        let described = decode_object_metadata(&entry.key, &metadata.description).unwrap();
         assert_eq!(
             (described.url.as_str(), described.head, described.class),
-            (URL_A, entry.head.clone(), Class::Package)
+            (PACKAGE_URL, entry.head.clone(), ContentClass::Package)
         );
-        assert_eq!(node.telemetry.traffic().bytes_to_peers, len as u64);
+        assert_eq!(node.telemetry.traffic_since_start().bytes_to_peers, len as u64);
     }
 }
 
 #[tokio::test]
 async fn requested_ranges_are_extended_to_whole_hash_groups() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, content) = (Node::new(&dir), content(5 * GROUP_LEN + 5));
-    let entry = node.put(&content);
-    let (list, _) =
-        node.send_request(object_request(URL_A), async |reply| expect_finished(reply).group_list().clone()).await;
+    let (node, content) = (TestNode::new(&dir), example_content(5 * HASH_GROUP_BYTES + 5));
+    let entry = node.cache_object(&content);
+    let (list, _) = node
+        .send_request(object_request(PACKAGE_URL), async |reply| {
+            expect_complete_object_response(reply).block_hashes().clone()
+        })
+        .await;
     let cases: [(&[Range<usize>], &[usize]); 5] = [
         (std::slice::from_ref(&(0..1)), &[0]),
-        (&[GROUP_LEN - 1..GROUP_LEN + 1, 5 * GROUP_LEN..usize::MAX], &[0, 1, 5]),
-        (&[4 * GROUP_LEN..4 * GROUP_LEN + 1, 2 * GROUP_LEN..3 * GROUP_LEN], &[2, 4]),
-        (std::slice::from_ref(&(3 * GROUP_LEN..3 * GROUP_LEN)), &[]),
-        (std::slice::from_ref(&(6 * GROUP_LEN..7 * GROUP_LEN)), &[]),
+        (&[HASH_GROUP_BYTES - 1..HASH_GROUP_BYTES + 1, 5 * HASH_GROUP_BYTES..usize::MAX], &[0, 1, 5]),
+        (&[4 * HASH_GROUP_BYTES..4 * HASH_GROUP_BYTES + 1, 2 * HASH_GROUP_BYTES..3 * HASH_GROUP_BYTES], &[2, 4]),
+        (std::slice::from_ref(&(3 * HASH_GROUP_BYTES..3 * HASH_GROUP_BYTES)), &[]),
+        (std::slice::from_ref(&(6 * HASH_GROUP_BYTES..7 * HASH_GROUP_BYTES)), &[]),
     ];
     for (ranges, groups) in cases {
-        for known in [KnownContent::Nothing, KnownContent::Object(entry.object), KnownContent::GroupList(list.clone())]
-        {
-            let request = ObjectRequest { known_content: known, spans: spans(ranges), ..object_request(URL_A) };
-            let (pieces, end, ended) = node.receive(request).await;
+        for known in [
+            KnownContentHashes::Nothing,
+            KnownContentHashes::Object(entry.object),
+            KnownContentHashes::GroupList(list.clone()),
+        ] {
+            let request =
+                ObjectRequest { known_content: known, spans: ranges_to_spans(ranges), ..object_request(PACKAGE_URL) };
+            let (pieces, end, ended) = node.download_cached_object(request).await;
             let group = |index: &usize| {
                 (
-                    (index * GROUP_LEN) as u64,
-                    content[index * GROUP_LEN..((index + 1) * GROUP_LEN).min(content.len())].to_vec(),
+                    (index * HASH_GROUP_BYTES) as u64,
+                    content[index * HASH_GROUP_BYTES..((index + 1) * HASH_GROUP_BYTES).min(content.len())].to_vec(),
                 )
             };
             let wanted: Vec<_> = groups.iter().map(group).collect();
@@ -296,60 +332,72 @@ async fn requested_ranges_are_extended_to_whole_hash_groups() {
 }
 
 #[tokio::test]
-async fn metadata_request_sends_no_content() {
+async fn request_for_object_metadata_gets_no_content() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::new(&dir);
-    let entry = node.put(&content(3 * GROUP_LEN));
-    let head = ObjectRequest { want: RequestedPart::Head, ..object_request(URL_A) };
+    let node = TestNode::new(&dir);
+    let entry = node.cache_object(&example_content(3 * HASH_GROUP_BYTES));
+    let head = ObjectRequest { want: RequestedPart::Head, ..object_request(PACKAGE_URL) };
     let (reply, ended) = node.send_request(head, async |reply| reply).await;
     let Ok(PeerResponse::Head(metadata)) = reply else { panic!("{reply:?}") };
     assert_eq!((metadata.object, metadata.size, ended), (entry.object.0, entry.size, TransferOutcome::Sent));
-    assert_eq!(node.telemetry.traffic().bytes_to_peers, 0);
+    assert_eq!(node.telemetry.traffic_since_start().bytes_to_peers, 0);
 
-    let origin = Origin::start().await;
-    let (_download, _server) = node.start_download(&origin, Some(5), None).await;
+    let origin = MockUpstream::start().await;
+    let (_download, _server) = node.start_cached_download(&origin, Some(5), None).await;
     let head = ObjectRequest { want: RequestedPart::Head, ..object_request(origin.url().as_str()) };
     let (reply, ended) = node.send_request(head, async |reply| reply).await;
     assert!(matches!(reply, Ok(PeerResponse::PartialHead(PartialObjectInfo { total: Some(5), .. }))), "{reply:?}");
     assert_eq!(ended, TransferOutcome::Sent);
-    node.fetcher.services().downloads.suspend_all().await;
+    node.fetcher.components().downloads.suspend_all().await;
 }
 
 #[tokio::test]
-async fn missing_object_is_not_fetched_from_upstream() {
+async fn peer_request_for_an_uncached_object_does_not_contact_upstream() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, origin) = (Node::new(&dir), Origin::start().await);
-    node.put(&content(5));
-    let another = ObjectRequest { known_content: KnownContent::Object(ObjectId([9; 32])), ..object_request(URL_A) };
+    let (node, origin) = (TestNode::new(&dir), MockUpstream::start().await);
+    node.cache_object(&example_content(5));
+    let another =
+        ObjectRequest { known_content: KnownContentHashes::Object(ObjectId([9; 32])), ..object_request(PACKAGE_URL) };
     for request in [object_request(origin.url().as_str()), another] {
         let (reply, ended) = node.send_request(request, async |reply| reply).await;
         assert!(matches!(reply, Ok(PeerResponse::NotHere)), "{reply:?}");
         assert_eq!(ended, TransferOutcome::NotHere);
     }
-    assert!(!origin.was_requested());
+    assert!(!origin.has_pending_connection());
 }
 
 #[tokio::test]
 async fn running_download_is_streamed_as_it_arrives() {
-    for (total, part) in [(Some(2 * GROUP_LEN), None), (None, None), (Some(2 * GROUP_LEN), Some(GROUP_LEN + 7))] {
+    for (total, part) in
+        [(Some(2 * HASH_GROUP_BYTES), None), (None, None), (Some(2 * HASH_GROUP_BYTES), Some(HASH_GROUP_BYTES + 7))]
+    {
         let dir = tempfile::tempdir().unwrap();
-        let (node, origin, content) = (Node::new(&dir), Origin::start().await, content(2 * GROUP_LEN));
-        let (download, mut server) = node.start_download(&origin, total, None).await;
-        let spans = part.map_or_else(Vec::new, |end| spans(std::slice::from_ref(&(0..end))));
+        let (node, origin, content) =
+            (TestNode::new(&dir), MockUpstream::start().await, example_content(2 * HASH_GROUP_BYTES));
+        let (download, mut server) = node.start_cached_download(&origin, total, None).await;
+        let spans = part.map_or_else(Vec::new, |end| ranges_to_spans(std::slice::from_ref(&(0..end))));
         let request = ObjectRequest { spans, ..object_request(origin.url().as_str()) };
-        let wanted = part.unwrap_or(2 * GROUP_LEN);
+        let wanted = part.unwrap_or(2 * HASH_GROUP_BYTES);
         let handle_response = async |reply| {
-            let (mut following, mut got) = (expect_partial(reply), Vec::new());
-            let metadata = following.object().clone();
+            let (mut following, mut got) = (expect_running_download_response(reply), Vec::new());
+            let metadata = following.object_info().clone();
             assert_eq!(metadata.total, total.map(|total| total as u64));
-            assert_eq!(decode(&download.key(), &metadata.description).unwrap().head, download.plan().head);
+            assert_eq!(
+                decode_object_metadata(&download.cache_key(), &metadata.description).unwrap().head,
+                download.object_plan().head
+            );
             // Upstream sends each part only after the peer has received the previous one, which proves that the bytes
             // are streamed.
-            for (from, to) in [(0, 5), (5, GROUP_LEN), (GROUP_LEN, GROUP_LEN + 7), (GROUP_LEN + 7, 2 * GROUP_LEN)] {
-                send(&mut server, &content[from..to], total).await;
+            for (from, to) in [
+                (0, 5),
+                (5, HASH_GROUP_BYTES),
+                (HASH_GROUP_BYTES, HASH_GROUP_BYTES + 7),
+                (HASH_GROUP_BYTES + 7, 2 * HASH_GROUP_BYTES),
+            ] {
+                send_body_part(&mut server, &content[from..to], total).await;
                 read_partial_until_length(&mut following, &mut got, to.min(wanted)).await;
             }
-            send(&mut server, &[], total).await;
+            send_body_part(&mut server, &[], total).await;
             drop(server);
             assert_eq!(following.next_chunk().await, Ok(None));
             assert!(got == content[..wanted]);
@@ -358,68 +406,70 @@ async fn running_download_is_streamed_as_it_arrives() {
         let (completed, ended) = node.send_request(request, handle_response).await;
         assert_eq!(ended, TransferOutcome::Sent);
         download.wait_for_completion().await;
-        let entry = download.entry().unwrap();
+        let entry = download.committed_cache_entry().unwrap();
         // A transfer of a byte range ends without waiting for the rest of the download.
         assert_eq!(completed, part.is_none().then_some((entry.object, entry.size)), "{total:?}");
-        assert!(!origin.was_requested(), "the download itself is the only request");
-        assert_eq!(node.telemetry.traffic().bytes_to_peers, wanted as u64);
+        assert!(!origin.has_pending_connection(), "the download itself is the only request");
+        assert_eq!(node.telemetry.traffic_since_start().bytes_to_peers, wanted as u64);
     }
 }
 
 #[tokio::test]
 async fn last_bytes_are_withheld_if_the_digest_is_wrong() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, origin, content) = (Node::new(&dir), Origin::start().await, content(3 * GROUP_LEN));
+    let (node, origin, content) =
+        (TestNode::new(&dir), MockUpstream::start().await, example_content(3 * HASH_GROUP_BYTES));
     let digest = Digest::new(Algorithm::Sha256, &[7; 32]);
-    let (download, mut server) = node.start_download(&origin, Some(content.len()), digest).await;
+    let (download, mut server) = node.start_cached_download(&origin, Some(content.len()), digest).await;
     let handle_response = async |reply| {
-        let (mut following, mut got) = (expect_partial(reply), Vec::new());
+        let (mut following, mut got) = (expect_running_download_response(reply), Vec::new());
         server.write_all(&content).await.unwrap();
-        read_partial_until_length(&mut following, &mut got, content.len() - HELD_BACK_BYTES as usize).await;
+        read_partial_until_length(&mut following, &mut got, content.len() - WITHHELD_TAIL_BYTES as usize).await;
         (following.next_chunk().await, got)
     };
     let ((end, got), ended) = node.send_request(object_request(origin.url().as_str()), handle_response).await;
-    assert_eq!(end, Err(TransferError { peer: OTHER, kind: TransferErrorKind::Broken }));
+    assert_eq!(end, Err(TransferError { peer: OTHER_NODE_ID, kind: TransferErrorKind::Broken }));
     assert_eq!((got == content[..got.len()], ended), (true, TransferOutcome::Interrupted));
     download.wait_for_completion().await;
-    assert!(download.entry().is_none());
+    assert!(download.committed_cache_entry().is_none());
 }
 
 #[tokio::test]
 async fn interrupted_download_is_reported_to_the_peer() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, origin) = (Node::new(&dir), Origin::start().await);
-    let (_download, mut server) = node.start_download(&origin, Some(100), None).await;
+    let (node, origin) = (TestNode::new(&dir), MockUpstream::start().await);
+    let (_download, mut server) = node.start_cached_download(&origin, Some(100), None).await;
     let handle_response = async |reply| {
-        let mut following = expect_partial(reply);
+        let mut following = expect_running_download_response(reply);
         server.write_all(b"abc").await.unwrap();
         read_partial_until_length(&mut following, &mut Vec::new(), 3).await;
-        node.fetcher.services().downloads.suspend_all().await;
+        node.fetcher.components().downloads.suspend_all().await;
         following.next_chunk().await
     };
     let (end, ended) = node.send_request(object_request(origin.url().as_str()), handle_response).await;
     assert_eq!(
         (end, ended),
-        (Err(TransferError { peer: OTHER, kind: TransferErrorKind::Broken }), TransferOutcome::Interrupted)
+        (Err(TransferError { peer: OTHER_NODE_ID, kind: TransferErrorKind::Broken }), TransferOutcome::Interrupted)
     );
 }
 
 #[tokio::test(start_paused = true)]
 async fn peer_request_waits_for_a_download_that_is_about_to_start() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::new(&dir);
-    let announcement = node.fetcher.services().downloads.announce_pending(Url::parse(URL_A).unwrap().key_hash());
+    let node = TestNode::new(&dir);
+    let announcement =
+        node.fetcher.components().downloads.announce_upcoming_download(Url::parse(PACKAGE_URL).unwrap().key_hash());
     let (mine, theirs) = duplex(1024);
     // Keep-alive frames stop the peer's first-byte timeout from expiring.
     let timeout = TransferTimeouts { first_byte: KEEP_ALIVE_INTERVAL * 3, stall: LONG_TIMEOUT };
-    let wanted = object_request(URL_A);
+    let wanted = object_request(PACKAGE_URL);
     let cancel_announcement = async {
         tokio::time::sleep(KEEP_ALIVE_INTERVAL * 100).await;
         drop(announcement);
     };
     let (reply, ended, ()) = tokio::join!(
-        transfer::send_request(OTHER, mine, &wanted, timeout),
-        node.service.serve(PEER, theirs),
+        transfer::send_object_request(OTHER_NODE_ID, mine, &wanted, timeout),
+        node.service.serve(REQUESTING_PEER_ID, theirs),
         cancel_announcement
     );
     assert!(matches!(reply, Ok(PeerResponse::NotHere)), "{reply:?}");
@@ -427,20 +477,21 @@ async fn peer_request_waits_for_a_download_that_is_about_to_start() {
 }
 
 #[tokio::test]
-async fn transfers_over_the_total_or_per_peer_limit_get_busy() {
+async fn transfers_over_the_total_or_per_peer_limit_get_a_busy_response() {
     let dir = tempfile::tempdir().unwrap();
     let all = TransferLimits { transfers: 1, request: LONG_TIMEOUT, stall: LONG_TIMEOUT, ..TransferLimits::default() };
     let to_one = TransferLimits { transfers: 2, transfers_per_peer: 1, ..all };
     for (limits, busy_for_others) in [(all, true), (to_one, false)] {
-        let node = Node::with_limits(&dir, limits);
-        node.put(&content(9 * GROUP_LEN));
-        // This transfer keeps occupying a transfer slot, because the test does not read the response.
+        let node = TestNode::with_limits(&dir, limits);
+        node.cache_object(&example_content(9 * HASH_GROUP_BYTES));
+        // This transfer keeps counting towards the limit of concurrent transfers, because the test does not read the
+        // response.
         let (mut mine, theirs) = duplex(16 * 1024);
-        let first = node.service.serve(PEER, theirs);
+        let first = node.service.serve(REQUESTING_PEER_ID, theirs);
         let mut first = Box::pin(first);
         assert!(first.as_mut().now_or_never().is_none(), "no request has arrived yet");
         let get = GetRequest {
-            key: object_request(URL_A).key,
+            key: object_request(PACKAGE_URL).key,
             known_object: None,
             want: RequestedPart::Content,
             needs_group_list: true,
@@ -456,19 +507,19 @@ async fn transfers_over_the_total_or_per_peer_limit_get_busy() {
             ended = first.as_mut() => panic!("{ended:?}"),
             () = sends => {}
         }
-        for (peer, busy) in [(PEER, true), (OTHER, busy_for_others)] {
+        for (peer, busy) in [(REQUESTING_PEER_ID, true), (OTHER_NODE_ID, busy_for_others)] {
             let (mine, theirs) = duplex(16 * 1024);
-            let wanted = ObjectRequest { want: RequestedPart::Head, ..object_request(URL_A) };
+            let wanted = ObjectRequest { want: RequestedPart::Head, ..object_request(PACKAGE_URL) };
             let (reply, ended) = tokio::join!(
-                transfer::send_request(OTHER, mine, &wanted, long_timeouts()),
+                transfer::send_object_request(OTHER_NODE_ID, mine, &wanted, long_timeouts()),
                 node.service.serve(peer, theirs)
             );
             assert_eq!(matches!(reply, Ok(PeerResponse::Busy)), busy, "{reply:?}");
             assert_eq!(ended, if busy { TransferOutcome::Busy } else { TransferOutcome::Sent });
         }
-        // Dropping a transfer frees its slot.
+        // Once the first transfer is dropped, it no longer counts towards the limit of concurrent transfers.
         drop(first);
-        let (_, end, ended) = node.receive(object_request(URL_A)).await;
+        let (_, end, ended) = node.download_cached_object(object_request(PACKAGE_URL)).await;
         assert_eq!((end, ended), (Ok(()), TransferOutcome::Sent));
         node.store.close();
     }
@@ -477,10 +528,10 @@ async fn transfers_over_the_total_or_per_peer_limit_get_busy() {
 #[tokio::test(start_paused = true)]
 async fn silent_stalled_or_disconnected_peer_ends_the_transfer() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::with_limits(&dir, TransferLimits::default());
-    node.put(&content(9 * GROUP_LEN));
+    let node = TestNode::with_limits(&dir, TransferLimits::default());
+    node.cache_object(&example_content(9 * HASH_GROUP_BYTES));
     let get = GetRequest {
-        key: object_request(URL_A).key,
+        key: object_request(PACKAGE_URL).key,
         known_object: None,
         want: RequestedPart::Content,
         needs_group_list: true,
@@ -489,25 +540,26 @@ async fn silent_stalled_or_disconnected_peer_ends_the_transfer() {
     };
     let request = get.encode();
     let (silent, theirs) = duplex(1024);
-    assert_eq!(node.service.serve(PEER, theirs).await, TransferOutcome::BadRequest);
+    assert_eq!(node.service.serve(REQUESTING_PEER_ID, theirs).await, TransferOutcome::BadRequest);
     drop(silent);
     let (mut half, theirs) = duplex(1024);
     half.write_all(&request[..request.len() - 1]).await.unwrap();
-    assert_eq!(node.service.serve(PEER, theirs).await, TransferOutcome::BadRequest);
+    assert_eq!(node.service.serve(REQUESTING_PEER_ID, theirs).await, TransferOutcome::BadRequest);
     let (mut does_not_read, theirs) = duplex(1024);
     does_not_read.write_all(&request).await.unwrap();
-    assert_eq!(node.service.serve(PEER, theirs).await, TransferOutcome::PeerLeft);
+    assert_eq!(node.service.serve(REQUESTING_PEER_ID, theirs).await, TransferOutcome::PeerLeft);
     let (mut leaves, theirs) = duplex(1024);
     leaves.write_all(&request).await.unwrap();
     drop(leaves);
-    assert_eq!(node.service.serve(PEER, theirs).await, TransferOutcome::PeerLeft);
+    assert_eq!(node.service.serve(REQUESTING_PEER_ID, theirs).await, TransferOutcome::PeerLeft);
 }
 
 #[tokio::test]
 async fn invalid_request_gets_no_response() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::new(&dir);
-    // The frames are an oversized request, a request with an invalid body, and a length that never ends.
+    let node = TestNode::new(&dir);
+    // The three invalid frames are an oversized request, a request with an invalid body, and a frame whose
+    // variable-length size field never ends.
     let too_long = [&[1, 0xff, 0xff, 0x03][..], &[0; 8 * 1024]].concat();
     let nonsense = [1, 3, 0, 0, 0];
     let endless_length = [1, 0xff, 0xff, 0xff, 0xff, 0xff];
@@ -515,7 +567,12 @@ async fn invalid_request_gets_no_response() {
         let (mut mine, theirs) = duplex(16 * 1024);
         mine.write_all(garbage).await.unwrap();
         // The stream stays open, so the rejection cannot be caused by the end of the input.
-        assert_eq!(node.service.serve(PEER, theirs).await, TransferOutcome::BadRequest, "{:?}", &garbage[..3]);
+        assert_eq!(
+            node.service.serve(REQUESTING_PEER_ID, theirs).await,
+            TransferOutcome::BadRequest,
+            "{:?}",
+            &garbage[..3]
+        );
         let mut response = Vec::new();
         mine.read_to_end(&mut response).await.unwrap();
         assert!(response.is_empty());
@@ -523,20 +580,20 @@ async fn invalid_request_gets_no_response() {
     let (mut mine, theirs) = duplex(1024);
     mine.write_all(&[99, 1, 0]).await.unwrap();
     assert_eq!(
-        node.service.serve(PEER, theirs).await,
+        node.service.serve(REQUESTING_PEER_ID, theirs).await,
         TransferOutcome::NotHere,
         "a request from a later protocol version"
     );
 }
 
 /// Changes a byte of the only stored object of this length, as a failing disk would.
-fn corrupt_byte(dir: &Path, length: u64, at: u64) -> u32 {
+fn corrupt_cached_file(dir: &Path, length: u64, at: u64) -> u32 {
     let mut flipped = 0;
     for entry in dir.read_dir().unwrap() {
         let path = entry.unwrap().path();
         let meta = path.symlink_metadata().unwrap();
         if meta.is_dir() {
-            flipped += corrupt_byte(&path, length, at);
+            flipped += corrupt_cached_file(&path, length, at);
         } else if meta.len() == length {
             let file = File::options().read(true).write(true).open(path).unwrap();
             let mut byte = [0];
@@ -551,17 +608,17 @@ fn corrupt_byte(dir: &Path, length: u64, at: u64) -> u32 {
 #[tokio::test]
 async fn corrupt_object_ends_the_stream_before_a_wrong_byte() {
     let dir = tempfile::tempdir().unwrap();
-    let (content, damaged) = (content(12 * GROUP_LEN + 5), 9);
+    let (content, damaged) = (example_content(12 * HASH_GROUP_BYTES + 5), 9);
     {
-        let node = Node::new(&dir);
-        node.put(&content);
+        let node = TestNode::new(&dir);
+        node.cache_object(&content);
         node.store.close();
     }
-    assert_eq!(corrupt_byte(dir.path(), content.len() as u64, (damaged * GROUP_LEN) as u64), 1);
-    let node = Node::new(&dir);
+    assert_eq!(corrupt_cached_file(dir.path(), content.len() as u64, (damaged * HASH_GROUP_BYTES) as u64), 1);
+    let node = TestNode::new(&dir);
     let (mut mine, theirs) = duplex(16 * 1024);
     let get = GetRequest {
-        key: object_request(URL_A).key,
+        key: object_request(PACKAGE_URL).key,
         known_object: None,
         want: RequestedPart::Content,
         needs_group_list: false,
@@ -574,13 +631,13 @@ async fn corrupt_object_ends_the_stream_before_a_wrong_byte() {
         mine.read_to_end(&mut bytes).await.unwrap();
         bytes
     };
-    let (bytes, ended) = tokio::join!(read, node.service.serve(PEER, theirs));
+    let (bytes, ended) = tokio::join!(read, node.service.serve(REQUESTING_PEER_ID, theirs));
     assert_eq!(ended, TransferOutcome::Interrupted);
     let header = wire::parse_header(&bytes).unwrap().unwrap();
     let sent = &bytes[header.head + header.body..];
-    assert!(sent.len() >= GROUP_LEN && sent.len() <= damaged * GROUP_LEN, "{}", sent.len());
+    assert!(sent.len() >= HASH_GROUP_BYTES && sent.len() <= damaged * HASH_GROUP_BYTES, "{}", sent.len());
     assert!(content.starts_with(sent));
-    let (reply, _) = node.send_request(object_request(URL_A), async |reply| reply).await;
+    let (reply, _) = node.send_request(object_request(PACKAGE_URL), async |reply| reply).await;
     assert!(matches!(reply, Ok(PeerResponse::NotHere)), "the damaged object was dropped: {reply:?}");
 }
 
@@ -592,31 +649,32 @@ proptest! {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let dir = tempfile::tempdir().unwrap();
         runtime.block_on(async {
-            let node = Node::new(&dir);
+            let node = TestNode::new(&dir);
             for (bytes, is_get) in all {
                 let (mut mine, theirs) = duplex(64 * 1024);
                 let sent = if is_get { [&[1, bytes.len() as u8], &bytes[..]].concat() } else { bytes };
                 mine.write_all(&sent).await.unwrap();
                 mine.shutdown().await.unwrap();
-                let ended = node.service.serve(PEER, theirs).await;
+                let ended = node.service.serve(REQUESTING_PEER_ID, theirs).await;
                 assert!(matches!(ended, TransferOutcome::BadRequest | TransferOutcome::NotHere), "{ended:?}");
             }
         });
     }
 }
 
-/// A client that joins a download after its last byte has arrived waits for the download to complete. If the download
-/// in turn waited for a reader, neither could proceed.
+/// A download that will not be cached normally pauses while no client reads it. It must not pause once its last byte
+/// has arrived: a client that joins at that point waits for the download to complete before reading, so the two would
+/// wait for each other.
 #[tokio::test]
-async fn uncached_download_completes_without_a_reader() {
+async fn fully_received_uncacheable_download_completes_although_no_client_reads_it() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, origin) = (Node::new(&dir), Origin::start().await);
-    let bytes = content(1_000);
-    let (download, mut server) = node.begin_download(&origin, Some(bytes.len()), None, false).await;
+    let (node, origin) = (TestNode::new(&dir), MockUpstream::start().await);
+    let bytes = example_content(1_000);
+    let (download, mut server) = node.start_upstream_download(&origin, Some(bytes.len()), None, false).await;
     server.write_all(&bytes).await.unwrap();
-    // This timeout is shorter than the time for which a download without readers waits for one, so the test fails if
-    // the download waits.
+    // A download that will not be cached can pause to wait for a client that reads it. This timeout is shorter than
+    // that pause, so the test fails if the download pauses.
     timeout(Duration::from_secs(20), download.wait_for_completion()).await.expect("the download completes");
-    assert!(download.entry().is_some(), "the download succeeded");
-    assert!(node.store.lookup(download.key()).await.unwrap().is_none(), "the content was not cached");
+    assert!(download.committed_cache_entry().is_some(), "the download succeeded");
+    assert!(node.store.lookup(download.cache_key()).await.unwrap().is_none(), "the content was not cached");
 }

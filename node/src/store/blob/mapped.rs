@@ -12,7 +12,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::super::ranges::RangeSet;
 use crate::os::clock::Timestamp;
-use crate::os::mapping::Mapping;
+use crate::os::mapping::FileMapping;
 
 /// After this interval, an open cached file is checked again before it is served, because the file may have been
 /// truncated or dropped from the page cache.
@@ -25,13 +25,13 @@ pub(super) const HASH_VERIFICATION_TTL: Duration = Duration::from_secs(24 * 60 *
 
 /// For cached files larger than this, every request checks that its byte range is in the page cache. For smaller files,
 /// the result of that check is reused for `FILE_RECHECK_INTERVAL`.
-pub(super) const SMALL_FILE_BYTES_MAX: u64 = 64 * 1024;
+pub(super) const ASSUMED_RESIDENT_FILE_BYTES_MAX: u64 = 64 * 1024;
 
 #[derive(Debug)]
 pub(super) struct MappedFile {
-    pub(super) mapping: Arc<Mapping>,
-    pub(super) stamp: FileStamp,
-    /// The BLAKE3 chaining value of each 64 KiB group of the file.
+    pub(super) mapping: Arc<FileMapping>,
+    pub(super) stamp: SizeAndMtime,
+    /// The hash (BLAKE3 chaining value) of each 64 KiB block of the file.
     pub(super) values: Vec<ChainingValue>,
     pub(super) read: Mutex<VerifiedRanges>,
     /// Whether the whole file has been verified, either while it was written or while it was read.
@@ -50,12 +50,12 @@ pub(super) struct VerifiedRanges {
 
 /// The size and modification time of a file, used to detect changes after verification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct FileStamp {
+pub(super) struct SizeAndMtime {
     pub(super) size: u64,
     modified: (i64, i64),
 }
 
-impl FileStamp {
+impl SizeAndMtime {
     pub(super) fn from_file(file: &File) -> std::io::Result<Self> {
         let meta = file.metadata()?;
         Ok(Self { size: meta.size(), modified: (meta.mtime(), meta.mtime_nsec()) })
@@ -63,7 +63,7 @@ impl FileStamp {
 }
 
 impl MappedFile {
-    pub(super) fn new(mapping: Arc<Mapping>, stamp: FileStamp, values: Vec<ChainingValue>) -> Self {
+    pub(super) fn new(mapping: Arc<FileMapping>, stamp: SizeAndMtime, values: Vec<ChainingValue>) -> Self {
         Self {
             mapping,
             stamp,
@@ -83,10 +83,10 @@ impl MappedFile {
         }
         let checked_at = Timestamp(self.checked_at.load(Ordering::Relaxed));
         let recent = now.since(checked_at) < FILE_RECHECK_INTERVAL;
-        if recent && self.len() <= SMALL_FILE_BYTES_MAX {
+        if recent && self.len() <= ASSUMED_RESIDENT_FILE_BYTES_MAX {
             return Some(checked_at);
         }
-        let same = recent || FileStamp::from_file(self.mapping.file()).is_ok_and(|stamp| stamp == self.stamp);
+        let same = recent || SizeAndMtime::from_file(self.mapping.file()).is_ok_and(|stamp| stamp == self.stamp);
         let ready = same && self.mapping.is_in_page_cache(range.clone());
         if ready {
             self.checked_at.store(now.0, Ordering::Relaxed);
@@ -119,13 +119,13 @@ impl MappedFile {
     }
 
     /// Reloads `range` into the page cache if it was recently read from the unmodified file and verified. Returns
-    /// whether the range was reloaded. Blocks.
+    /// whether the range was reloaded. Blocks the calling thread.
     pub(super) fn reload_if_recently_verified(&self, range: &Range<u64>, now: Timestamp) -> bool {
         if !self.mapping.is_mapped() || self.damaged.load(Ordering::Relaxed) || !self.was_verified_recently(range, now)
         {
             return false;
         }
-        let same = FileStamp::from_file(self.mapping.file()).is_ok_and(|stamp| stamp == self.stamp);
+        let same = SizeAndMtime::from_file(self.mapping.file()).is_ok_and(|stamp| stamp == self.stamp);
         same && self.mapping.load_into_page_cache(range.clone()).is_ok()
     }
 

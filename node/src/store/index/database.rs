@@ -83,7 +83,7 @@ impl Index {
         let _nobody_writes = self.lock_commits();
         let mut db = self.lock_database();
         *db = None;
-        self.filter.mark_incomplete();
+        self.filter.mark_keys_missing();
         self.losses.fetch_add(1, Ordering::Relaxed);
         self.reopen_database(&mut db);
     }
@@ -109,7 +109,10 @@ impl Index {
                 self.objects.store(objects, Ordering::Relaxed);
                 self.bytes.store(bytes, Ordering::Relaxed);
             }
-            Err(error) => tracing::warn!(%error, "the index cannot be reopened yet; cache lookups fail until it is"),
+            Err(error) => tracing::warn!(
+                %error,
+                "cannot reopen the cache index; cache lookups fail until a later attempt succeeds"
+            ),
         }
     }
 
@@ -120,7 +123,7 @@ impl Index {
 
 pub(super) fn database_fault(error: redb::Error) -> Fault {
     match error {
-        redb::Error::Io(error) => Fault::disk("the index", &error),
+        redb::Error::Io(error) => Fault::from_disk_error("the index", &error),
         other => Fault::new(Cause::Disk { detail: format!("the index: {other}").into() }),
     }
 }
@@ -178,8 +181,8 @@ type DatabaseWithTotals = (Arc<OpenDatabase>, u64, u64);
 fn open_database(path: &Path) -> Result<DatabaseWithTotals, redb::Error> {
     catch_panic(|| {
         let db = Database::builder().set_cache_size(REDB_PAGE_CACHE_BYTES).create(path)?;
-        // Do not write to an existing database, so that it can be opened on a full disk.
-        let (objects, bytes) = match read_totals(&db.begin_read()?) {
+        // If the index database already exists, only read from it here, so that it can be opened on a full disk.
+        let (objects, bytes) = match read_object_count_and_bytes(&db.begin_read()?) {
             Ok(totals) => totals,
             Err(redb::Error::TableDoesNotExist(_)) => {
                 let write = db.begin_write()?;
@@ -196,7 +199,7 @@ fn open_database(path: &Path) -> Result<DatabaseWithTotals, redb::Error> {
 }
 
 /// Returns the number of objects and their total size in bytes.
-pub(super) fn read_totals(read: &ReadTransaction) -> Result<(u64, u64), redb::Error> {
+pub(super) fn read_object_count_and_bytes(read: &ReadTransaction) -> Result<(u64, u64), redb::Error> {
     let totals = read.open_table(TOTALS_TABLE)?;
     let total = |name| Ok::<_, redb::Error>(totals.get(name)?.map_or(0, |v| v.value()));
     Ok((total("objects")?, total("bytes")?))

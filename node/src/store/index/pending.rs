@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::super::ObjectId;
-use super::super::object::Entry;
+use super::super::object::CacheEntry;
 use crate::content::KeyHash;
 
 /// The changes that have not been written to the on-disk index yet. Lookups and totals take constant time, because
@@ -13,7 +13,7 @@ use crate::content::KeyHash;
 #[derive(Debug, Default)]
 pub(super) struct PendingChanges {
     /// The unwritten entry for each changed key, or `None` for a key that is being removed.
-    changes: HashMap<KeyHash, Option<Arc<Entry>>>,
+    changes: HashMap<KeyHash, Option<Arc<CacheEntry>>>,
     /// The objects that the unwritten entries refer to.
     objects: HashMap<ObjectId, PendingObject>,
     /// Total size of the objects that are not in the on-disk index.
@@ -31,25 +31,25 @@ struct PendingObject {
 impl PendingChanges {
     /// Adds an entry that is waiting to be written. `is_on_disk` states whether the on-disk index already has the
     /// entry's object, and is ignored if another waiting entry refers to that object.
-    pub(super) fn put(&mut self, entry: Arc<Entry>, is_on_disk: bool) {
+    pub(super) fn put(&mut self, entry: Arc<CacheEntry>, is_on_disk: bool) {
         let waiting = self.objects.entry(entry.object).or_insert_with(|| {
             self.new_bytes += if is_on_disk { 0 } else { entry.size };
             PendingObject { references: 0, size: entry.size, is_on_disk }
         });
         waiting.references += 1;
         let old = self.changes.insert(entry.key, Some(entry));
-        self.release_reference(old.flatten());
+        self.release_object_reference(old.flatten());
     }
 
     pub(super) fn remove(&mut self, key: KeyHash) {
         let old = self.changes.insert(key, None);
-        self.release_reference(old.flatten());
+        self.release_object_reference(old.flatten());
     }
 
     /// Drops the pending change for a key, normally because it has been written.
     pub(super) fn mark_written(&mut self, key: &KeyHash) {
         let old = self.changes.remove(key);
-        self.release_reference(old.flatten());
+        self.release_object_reference(old.flatten());
     }
 
     /// Records that an object was added to or removed from the on-disk index.
@@ -64,7 +64,7 @@ impl PendingChanges {
         }
     }
 
-    fn release_reference(&mut self, entry: Option<Arc<Entry>>) {
+    fn release_object_reference(&mut self, entry: Option<Arc<CacheEntry>>) {
         let Some(entry) = entry else { return };
         let Some(waiting) = self.objects.get_mut(&entry.object) else { return };
         waiting.references -= 1;
@@ -75,7 +75,7 @@ impl PendingChanges {
     }
 
     /// Returns the unwritten change for `key`: `Some(Some(entry))` for a new entry, and `Some(None)` for a removal.
-    pub(super) fn get(&self, key: &KeyHash) -> Option<&Option<Arc<Entry>>> {
+    pub(super) fn get(&self, key: &KeyHash) -> Option<&Option<Arc<CacheEntry>>> {
         self.changes.get(key)
     }
 
@@ -83,7 +83,7 @@ impl PendingChanges {
         self.changes.len()
     }
 
-    pub(super) fn entries(&self) -> impl Iterator<Item = &Arc<Entry>> {
+    pub(super) fn entries(&self) -> impl Iterator<Item = &Arc<CacheEntry>> {
         self.changes.values().flatten()
     }
 

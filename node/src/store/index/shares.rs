@@ -7,11 +7,11 @@ use redb::{ReadableTable, Table};
 use super::Index;
 use super::database::TOTALS_TABLE;
 use crate::content::Url;
-use crate::family::{Family, classify};
+use crate::family::{Family, classify_url};
 
 /// The kind of content under which an object's disk usage is reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum UsageCategory {
+pub enum DiskUsageCategory {
     /// Packages, metadata and installation images of Linux distributions, and all content that is in no other category.
     Distributions,
     Images,
@@ -21,15 +21,16 @@ pub enum UsageCategory {
     ByDigest,
 }
 
-/// The content types that have a stored total, with their keys in the index. The keys must never change.
-const CATEGORIES_WITH_STORED_TOTALS: [(UsageCategory, &str); 4] = [
-    (UsageCategory::Images, "bytes images"),
-    (UsageCategory::Python, "bytes python"),
-    (UsageCategory::Ostree, "bytes ostree"),
-    (UsageCategory::ByDigest, "bytes by digest"),
+/// The content types whose total disk usage is stored in the index, each with the database key of that total. The keys
+/// must never change.
+const CATEGORIES_WITH_STORED_TOTALS: [(DiskUsageCategory, &str); 4] = [
+    (DiskUsageCategory::Images, "bytes images"),
+    (DiskUsageCategory::Python, "bytes python"),
+    (DiskUsageCategory::Ostree, "bytes ostree"),
+    (DiskUsageCategory::ByDigest, "bytes by digest"),
 ];
 
-impl UsageCategory {
+impl DiskUsageCategory {
     /// Returns the name of this category as `imirror status` prints it.
     pub fn label(self) -> &'static str {
         match self {
@@ -43,7 +44,7 @@ impl UsageCategory {
 
     /// Returns the content type of an object stored under this URL.
     pub fn from_url(url: &str) -> Self {
-        match Url::parse(url).ok().and_then(|url| classify(&url).family) {
+        match Url::parse(url).ok().and_then(|url| classify_url(&url).family) {
             Some(Family::Containers) => Self::Images,
             Some(Family::Python) => Self::Python,
             Some(Family::Ostree) => Self::Ostree,
@@ -55,11 +56,11 @@ impl UsageCategory {
 
 /// The number of bytes that a batch of index changes adds to or removes from each disk usage category.
 #[derive(Default)]
-pub(super) struct CategoryDeltas([i64; CATEGORIES_WITH_STORED_TOTALS.len()]);
+pub(super) struct UsageDeltasByCategory([i64; CATEGORIES_WITH_STORED_TOTALS.len()]);
 
-impl CategoryDeltas {
+impl UsageDeltasByCategory {
     pub(super) fn add(&mut self, url: &str, bytes: i64) {
-        let share = UsageCategory::from_url(url);
+        let share = DiskUsageCategory::from_url(url);
         if let Some(place) = CATEGORIES_WITH_STORED_TOTALS.iter().position(|(counted, _)| *counted == share) {
             self.0[place] = self.0[place].saturating_add(bytes);
         }
@@ -67,7 +68,7 @@ impl CategoryDeltas {
 
     /// Adds these byte counts to the per-category totals in the index, and returns the new totals.
     pub(super) fn write(&self, totals: &mut Table<'_, &str, u64>) -> Result<CategoryTotals, redb::Error> {
-        let mut sums = read_category_totals(totals)?;
+        let mut sums = read_bytes_per_category(totals)?;
         for (((_, name), change), sum) in CATEGORIES_WITH_STORED_TOTALS.iter().zip(self.0).zip(&mut sums) {
             *sum = sum.saturating_add_signed(change);
             totals.insert(name, *sum)?;
@@ -79,7 +80,7 @@ impl CategoryDeltas {
 /// The total bytes of each category in `CATEGORIES_WITH_STORED_TOTALS`.
 pub(super) type CategoryTotals = [u64; CATEGORIES_WITH_STORED_TOTALS.len()];
 
-fn read_category_totals(totals: &impl ReadableTable<&'static str, u64>) -> Result<CategoryTotals, redb::Error> {
+fn read_bytes_per_category(totals: &impl ReadableTable<&'static str, u64>) -> Result<CategoryTotals, redb::Error> {
     let mut sums = CategoryTotals::default();
     for ((_, name), sum) in CATEGORIES_WITH_STORED_TOTALS.iter().zip(&mut sums) {
         *sum = totals.get(name)?.map_or(0, |value| value.value());
@@ -90,16 +91,16 @@ fn read_category_totals(totals: &impl ReadableTable<&'static str, u64>) -> Resul
 impl Index {
     /// Loads the disk usage of each content category from the index file.
     pub(super) fn read_usage_by_category(&self) {
-        if let Ok(sums) = self.with_read_transaction(|read| read_category_totals(&read.open_table(TOTALS_TABLE)?)) {
+        if let Ok(sums) = self.with_read_transaction(|read| read_bytes_per_category(&read.open_table(TOTALS_TABLE)?)) {
             *self.shares.lock() = sums;
         }
     }
 
     /// Returns the disk usage of each content type, in bytes.
-    pub(in crate::store) fn usage_by_category(&self) -> Vec<(UsageCategory, u64)> {
+    pub(in crate::store) fn usage_by_category(&self) -> Vec<(DiskUsageCategory, u64)> {
         let sums = *self.shares.lock();
         let rest = self.total_bytes().saturating_sub(sums.iter().sum());
         let counted = CATEGORIES_WITH_STORED_TOTALS.iter().zip(sums).map(|((share, _), bytes)| (*share, bytes));
-        std::iter::once((UsageCategory::Distributions, rest)).chain(counted).collect()
+        std::iter::once((DiskUsageCategory::Distributions, rest)).chain(counted).collect()
     }
 }

@@ -1,16 +1,23 @@
 use super::*;
 use crate::content::Url;
-use crate::family::Class;
+use crate::family::ContentClass;
 use crate::os::clock::Timestamp;
-use crate::store::object::{Head, ObjectPlan};
+use crate::store::object::{CachedResponseHead, NewObjectMetadata};
 
-fn entry(url: &str, object: u8, size: u64) -> Arc<Entry> {
+fn example_entry(url: &str, object: u8, size: u64) -> Arc<CacheEntry> {
     let url = Url::parse(url).unwrap();
-    let head = Head { status: http::StatusCode::OK, headers: http::HeaderMap::new() };
+    let head = CachedResponseHead { status: http::StatusCode::OK, headers: http::HeaderMap::new() };
     let key = url.key_hash();
-    let plan =
-        ObjectPlan { url, key, class: Class::Package, head, total: Some(size), digest: None, confirmed_at: None };
-    Arc::new(Entry::new(&plan, ObjectId([object; 32]), size, Timestamp(1)))
+    let plan = NewObjectMetadata {
+        url,
+        key,
+        class: ContentClass::Package,
+        head,
+        total: Some(size),
+        digest: None,
+        confirmed_at: None,
+    };
+    Arc::new(CacheEntry::new(&plan, ObjectId([object; 32]), size, Timestamp(1)))
 }
 
 #[test]
@@ -18,12 +25,12 @@ fn object_is_counted_once_and_removed_with_its_last_key() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("index.redb");
     let index = Index::open(&path, Clock::manual(Timestamp(0))).unwrap();
-    let (a, b) = (entry("http://example.org/a", 1, 10), entry("http://example.org/b", 1, 10));
+    let (a, b) = (example_entry("http://example.org/a", 1, 10), example_entry("http://example.org/b", 1, 10));
     let batch = [IndexChange::Put(a.clone()), IndexChange::Put(b.clone())];
     assert!(index.commit(&batch).unwrap().objects.is_empty());
     assert_eq!((index.object_count(), index.total_bytes()), (1, 10));
-    // The key of `a` gets a new version, but the key of `b` still refers to the old object.
-    let newer = entry("http://example.org/a", 2, 7);
+    // The URLs `a` and `b` share one object. Store a new version under `a`, while `b` still refers to the old object.
+    let newer = example_entry("http://example.org/a", 2, 7);
     let left = index.commit(&[IndexChange::Put(newer.clone())]).unwrap();
     assert_eq!((left.entries, left.objects.len()), (vec![(a.object, a.key)], 0));
     assert_eq!((index.object_count(), index.total_bytes()), (2, 17));
@@ -39,7 +46,7 @@ fn object_is_counted_once_and_removed_with_its_last_key() {
 }
 
 #[test]
-fn unreadable_index_reports_object_as_referenced() {
+fn object_is_assumed_to_be_in_use_if_the_index_is_unreadable() {
     let dir = tempfile::tempdir().unwrap();
     let index = Index::open(&dir.path().join("index.redb"), Clock::manual(Timestamp(0))).unwrap();
     assert!(!index.references_object(&ObjectId([1; 32])));
@@ -48,7 +55,7 @@ fn unreadable_index_reports_object_as_referenced() {
 }
 
 #[test]
-fn totals_stay_correct_with_multiple_committers() {
+fn object_count_and_size_stay_correct_with_multiple_writers() {
     let dir = tempfile::tempdir().unwrap();
     let index = Index::open(&dir.path().join("index.redb"), Clock::manual(Timestamp(0))).unwrap();
     std::thread::scope(|scope| {
@@ -57,7 +64,7 @@ fn totals_stay_correct_with_multiple_committers() {
             scope.spawn(move || {
                 for round in 0..10u8 {
                     let url = format!("http://example.org/{thread}/{round}");
-                    let entry = entry(&url, thread * 10 + round, 10);
+                    let entry = example_entry(&url, thread * 10 + round, 10);
                     index.commit(&[IndexChange::Put(entry.clone())]).unwrap();
                     if round % 2 == 0 {
                         index.commit(&[IndexChange::Remove(entry.key)]).unwrap();
@@ -70,60 +77,60 @@ fn totals_stay_correct_with_multiple_committers() {
 }
 
 #[test]
-fn lookups_see_announced_changes_before_the_index_is_written() {
+fn lookups_see_pending_changes_before_the_index_is_written() {
     let dir = tempfile::tempdir().unwrap();
     let index = Index::open(&dir.path().join("index.redb"), Clock::manual(Timestamp(0))).unwrap();
     let on_disk = || index.bytes.load(Ordering::Relaxed);
-    let a = entry("http://example.org/a", 1, 10);
+    let a = example_entry("http://example.org/a", 1, 10);
     index.add_pending_change(&IndexChange::Put(a.clone()));
-    let mirror = entry("http://example.net/a", 1, 10);
+    let mirror = example_entry("http://example.net/a", 1, 10);
     index.add_pending_change(&IndexChange::Put(mirror.clone()));
     assert_eq!((on_disk(), index.lock_pending().unindexed_object_bytes()), (0, 10), "one object with two keys");
     index.commit(&[IndexChange::Put(mirror.clone())]).unwrap();
     assert_eq!((on_disk(), index.lock_pending().unindexed_object_bytes()), (10, 0), "the second key adds no bytes");
     index.commit(&[IndexChange::Remove(mirror.key)]).unwrap();
-    index.clear_pending(&[IndexChange::Put(mirror)]);
+    index.clear_pending_changes(&[IndexChange::Put(mirror)]);
     assert_eq!((on_disk(), index.lock_pending().unindexed_object_bytes()), (0, 10));
     assert!(index.look_up(&a.key).unwrap().is_some());
     index.commit(&[IndexChange::Put(a.clone())]).unwrap();
     index.add_pending_change(&IndexChange::Remove(a.key));
-    index.clear_pending(&[IndexChange::Put(a.clone())]);
+    index.clear_pending_changes(&[IndexChange::Put(a.clone())]);
     assert!(index.look_up(&a.key).unwrap().is_none() && !index.has_no_entry_or_pending_change(&a.key));
     index.commit(&[IndexChange::Remove(a.key)]).unwrap();
     assert!(!index.has_no_entry_or_pending_change(&a.key));
-    index.clear_pending(&[IndexChange::Remove(a.key)]);
+    index.clear_pending_changes(&[IndexChange::Remove(a.key)]);
     assert!(index.pending_change_count() == 0 && index.has_no_entry_or_pending_change(&a.key));
     assert_eq!(index.object_count(), 0);
 }
 
 #[test]
-fn pending_objects_are_counted_immediately() {
+fn unwritten_objects_count_towards_cache_size_immediately() {
     let dir = tempfile::tempdir().unwrap();
     let index = Index::open(&dir.path().join("index.redb"), Clock::manual(Timestamp(0))).unwrap();
     let rng: Vec<u8> = (0..40u8).flat_map(|i| *blake3::hash(&[i]).as_bytes()).collect();
     let mut batch = Vec::new();
     for rng in rng.chunks_exact(3) {
-        let entry = entry(&format!("http://example.org/{}", rng[0] % 8), rng[1] % 6, 1 << (rng[1] % 6));
+        let entry = example_entry(&format!("http://example.org/{}", rng[0] % 8), rng[1] % 6, 1 << (rng[1] % 6));
         let change = if rng[2] % 4 == 0 { IndexChange::Remove(entry.key) } else { IndexChange::Put(entry) };
         index.add_pending_change(&change);
         batch.push(change);
         // Occasionally write only the older half of the batch, so that the on-disk index lags behind the newer changes.
         if rng[2] % 16 == 1 {
             index.commit(&batch[..batch.len() / 2]).unwrap();
-            index.clear_pending(&batch[..batch.len() / 2]);
+            index.clear_pending_changes(&batch[..batch.len() / 2]);
             batch.drain(..batch.len() / 2);
         }
         let mut objects: std::collections::BTreeMap<_, _> =
             index.pending_entries().iter().map(|entry| (entry.object, entry.size)).collect();
-        assert!(objects.keys().all(|object| index.has_pending_reference(object)));
+        assert!(objects.keys().all(|object| index.has_pending_entry_for_object(object)));
         objects.retain(|object, _| !index.references_object(object));
         assert_eq!(index.lock_pending().unindexed_object_bytes(), objects.values().sum::<u64>());
     }
     index.commit(&batch).unwrap();
-    index.clear_pending(&batch);
+    index.clear_pending_changes(&batch);
     assert_eq!((index.pending_change_count(), index.lock_pending().unindexed_object_bytes()), (0, 0));
     index.check_consistency(true).unwrap();
-    assert_eq!(index.loss_count(), 0);
+    assert_eq!(index.replacement_count(), 0);
 }
 
 #[test]
@@ -141,7 +148,7 @@ fn flipped_bit_and_lost_entry_are_detected_as_damage() {
         drop(entries);
         write.commit().unwrap();
     };
-    let (a, b) = (entry("http://example.org/a", 1, 10), entry("http://example.org/b", 2, 10));
+    let (a, b) = (example_entry("http://example.org/a", 1, 10), example_entry("http://example.org/b", 2, 10));
     let fill = || {
         let index = Index::open(&path, Clock::manual(Timestamp(0))).unwrap();
         index.commit(&[IndexChange::Put(a.clone()), IndexChange::Put(b.clone())]).unwrap();
@@ -151,7 +158,7 @@ fn flipped_bit_and_lost_entry_are_detected_as_damage() {
     write(&path, &a.key, Some(&postcard::to_allocvec(&EntryOnDisk::from(&*a)).unwrap()));
     let index = Index::open(&path, Clock::manual(Timestamp(0))).unwrap();
     index.check_consistency(true).unwrap();
-    assert_eq!((index.look_up(&a.key).unwrap().unwrap().object, index.loss_count()), (a.object, 0));
+    assert_eq!((index.look_up(&a.key).unwrap().unwrap().object, index.replacement_count()), (a.object, 0));
     drop(index);
     let mut tampered = encode_entry(&a).unwrap();
     tampered[60] ^= 1;
@@ -159,9 +166,13 @@ fn flipped_bit_and_lost_entry_are_detected_as_damage() {
         write(&path, &a.key, value);
         let index = Index::open(&path, Clock::manual(Timestamp(0))).unwrap();
         assert!(index.look_up(&a.key).unwrap().is_none());
-        assert_eq!(index.loss_count() == 1, is_seen_at_a_look);
+        assert_eq!(index.replacement_count() == 1, is_seen_at_a_look);
         index.check_consistency(true).unwrap();
-        assert_eq!((index.loss_count(), index.object_count()), (1, 0), "an empty index has replaced the damaged one");
+        assert_eq!(
+            (index.replacement_count(), index.object_count()),
+            (1, 0),
+            "an empty index has replaced the damaged one"
+        );
         drop(index);
         fill();
     }

@@ -1,4 +1,5 @@
-//! Turns a download into an object: hashes the data as it arrives, verifies the complete content, and publishes it.
+//! Turns a download into an object: hashes the data as it arrives, verifies the complete content, and commits it to the
+//! cache.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,48 +9,48 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 
 use super::super::blob::{self, Blob};
-use super::super::groups::{self, GROUP_BYTES};
+use super::super::groups::{self, HASH_BLOCK_BYTES};
 use super::super::hashing::ContentHasher;
 use super::PartialObject;
 use crate::content::Digest;
 use crate::fault::{Cause, Fault};
-use crate::store::{Entry, ObjectId};
+use crate::store::{CacheEntry, ObjectId};
 
 impl PartialObject {
-    /// Hashes the complete 64 KiB groups that have arrived since the last call. Blocks on the disk.
-    pub fn hash_received_groups(&self) -> Result<(), Fault> {
-        self.hash_groups_up_to(&mut self.lock_hasher(), self.front.load(Ordering::Acquire))
+    /// Hashes the complete 64 KiB blocks that have arrived since the last call. Blocks on the disk.
+    pub fn hash_received_blocks(&self) -> Result<(), Fault> {
+        self.hash_blocks_up_to(&mut self.lock_hasher(), self.front.load(Ordering::Acquire))
     }
 
-    /// Hashes the complete 64 KiB groups that are available after `parts` have been written at `offset`. Hashes `parts`
+    /// Hashes the complete 64 KiB blocks that are available after `parts` have been written at `offset`. Hashes `parts`
     /// directly where possible, to avoid reading the data back from the file. Blocks on the disk.
     pub fn hash_written_buffers(&self, offset: u64, parts: &[Bytes]) -> Result<(), Fault> {
         let mut hashing = self.lock_hasher();
-        self.hash_groups_up_to(&mut hashing, self.front.load(Ordering::Acquire).min(offset))?;
+        self.hash_blocks_up_to(&mut hashing, self.front.load(Ordering::Acquire).min(offset))?;
         if hashing.hashed_len() == offset {
-            hashing.hash_complete_groups(parts);
+            hashing.hash_complete_blocks(parts);
         }
         Ok(())
     }
 
     /// Finishes hashing a complete download, verifies its expected digest and returns the object's hash. The host in a
-    /// `WrongDigest` error is left empty for the caller to fill in. Blocks.
-    pub fn seal(&self, total: u64) -> Result<ObjectId, Fault> {
+    /// `WrongDigest` error is left empty for the caller to fill in. Blocks the calling thread.
+    pub fn finish_and_verify_hashes(&self, total: u64) -> Result<ObjectId, Fault> {
         if self.first_missing_range(0..total).is_some() {
             return Err(Fault::internal("a download was finalised before all of its bytes had arrived"));
         }
         let mut hashing = self.lock_hasher();
-        self.hash_groups_up_to(&mut hashing, total)?;
+        self.hash_blocks_up_to(&mut hashing, total)?;
         let rest = total.saturating_sub(hashing.hashed_len());
         if rest > 0 {
-            self.hash_group(&mut hashing, rest)?;
+            self.hash_next_block(&mut hashing, rest)?;
         }
         debug_assert_eq!(
-            blob::compute_chaining_values(&self.ensure_file()?.file, total).as_ref(),
+            blob::compute_block_hashes(&self.ensure_file()?.file, total).as_ref(),
             Some(&hashing.values),
             "the file must match the hashes computed while writing"
         );
-        let object = match groups::root_hash(&hashing.values) {
+        let object = match groups::object_hash_from_blocks(&hashing.values) {
             Some(object) => object,
             None => ObjectId(*blake3::hash(&self.read_bytes(0..total)?).as_bytes()),
         };
@@ -65,21 +66,21 @@ impl PartialObject {
         Ok(object)
     }
 
-    /// Reads back from the file, and hashes, the complete 64 KiB groups that end at or before `end`.
-    fn hash_groups_up_to(&self, hashing: &mut ContentHasher, end: u64) -> Result<(), Fault> {
-        while hashing.hashed_len() + GROUP_BYTES <= end {
-            self.hash_group(hashing, GROUP_BYTES)?;
+    /// Reads back from the file, and hashes, the complete 64 KiB blocks that end at or before `end`.
+    fn hash_blocks_up_to(&self, hashing: &mut ContentHasher, end: u64) -> Result<(), Fault> {
+        while hashing.hashed_len() + HASH_BLOCK_BYTES <= end {
+            self.hash_next_block(hashing, HASH_BLOCK_BYTES)?;
         }
         Ok(())
     }
 
-    fn hash_group(&self, hashing: &mut ContentHasher, len: u64) -> Result<(), Fault> {
-        let read = hashing.read_and_hash_next_group(&self.ensure_file()?.file, len);
-        read.map_err(|e| Fault::disk("reading a download", &e))
+    fn hash_next_block(&self, hashing: &mut ContentHasher, len: u64) -> Result<(), Fault> {
+        let read = hashing.read_and_hash_next_block(&self.ensure_file()?.file, len);
+        read.map_err(|e| Fault::from_disk_error("reading a download", &e))
     }
 
-    /// Commits a complete download to the cache as an object. [`Self::seal`] must have verified it first. Blocks on the
-    /// disk.
+    /// Commits a complete download to the cache as an object. [`Self::finish_and_verify_hashes`] must have verified it
+    /// first. Blocks on the disk.
     ///
     /// Lookups see the object immediately. The file and its directory are synced in the background, so that a slow disk
     /// delays no client. The entry is written to the index only after that sync. After a crash in between, the object
@@ -87,68 +88,68 @@ impl PartialObject {
     ///
     /// If the download was discarded or replaced by a newer one, its content is still valid, but the returned entry is
     /// not visible to lookups.
-    pub fn publish(self: &Arc<Self>) -> Result<Arc<Entry>, Fault> {
+    pub fn commit_to_cache(self: &Arc<Self>) -> Result<Arc<CacheEntry>, Fault> {
         let (entry, named) =
-            self.publish_without_sync().inspect_err(|fault| self.store.record_write_result(Some(fault)))?;
+            self.commit_without_fsync().inspect_err(|fault| self.store.record_write_result(Some(fault)))?;
         if named {
-            self.store.queue_for_sync_and_indexing(self.clone(), entry.clone());
+            self.store.queue_for_fsync_and_indexing(self.clone(), entry.clone());
         }
         Ok(entry)
     }
 
     /// Commits the download to the cache without syncing it to disk. Returns its index entry, and whether that entry is
     /// visible to lookups.
-    pub(in crate::store) fn publish_without_sync(&self) -> Result<(Arc<Entry>, bool), Fault> {
+    pub(in crate::store) fn commit_without_fsync(&self) -> Result<(Arc<CacheEntry>, bool), Fault> {
         let sealed = *self.sealed.lock();
         let (object, total) =
             sealed.ok_or_else(|| Fault::internal("a download was committed to the cache before it was verified"))?;
         let files = self.store.files();
         let path = files.object_path(&object);
-        let error = |e: std::io::Error| Fault::disk(path.display(), &e);
-        let entry = Entry::new(&self.plan, object, total, self.store.clock().now());
+        let error = |e: std::io::Error| Fault::from_disk_error(path.display(), &e);
+        let entry = CacheEntry::new(&self.plan, object, total, self.store.clock().now());
         entry.confirmed_at.store(self.confirmed_at.0, Ordering::Relaxed);
         let entry = Arc::new(entry);
         let mapping = self.ensure_file()?.mapping.as_ref();
-        if !self.still_owns_partial_path() {
+        if !self.is_own_file_in_place() {
             return Ok((entry, false));
         }
         // Free the hasher's memory now, because the download may wait a long time to be synced to disk.
         let values = std::mem::take(&mut *self.lock_hasher()).values;
         if values.len() > 1 {
-            let write = || files.write_atomically(&files.chaining_values_path(&object), values.as_flattened());
-            self.store.write_with_eviction(write).map_err(error)?;
+            let write = || files.write_atomically(&files.block_hashes_path(&object), values.as_flattened());
+            self.store.write_evicting_if_full(write).map_err(error)?;
         }
-        let copy = self.store.write_with_eviction(|| files.write_temporary_entry_file(&entry)).map_err(error)?;
+        let copy = self.store.write_evicting_if_full(|| files.write_temporary_entry_file(&entry)).map_err(error)?;
         // Prevent the deletion of an object with this hash until the entry is visible to lookups.
         let naming = self.store.lock_object_files();
         let mut partials = self.store.lock_partial_files();
-        if !self.still_owns_partial_path() {
+        if !self.is_own_file_in_place() {
             copy.remove();
             return Ok((entry, false));
         }
-        copy.replace(&files.entry_path(&object, &entry.key)).map_err(error)?;
+        copy.replace(&files.entry_file_path(&object, &entry.key)).map_err(error)?;
         // Replace any existing object with this hash. That file could be corrupt, whereas this data has just been
         // hashed.
-        fs::rename(files.partial_path(&self.plan.key), &path).map_err(error)?;
-        let _ = fs::remove_file(files.journal_path(&self.plan.key));
-        partials.remove(&self.plan.key);
+        fs::rename(files.partial_download_path(&self.plan.key), &path).map_err(error)?;
+        let _ = fs::remove_file(files.download_journal_path(&self.plan.key));
+        partials.record_journal_deleted(&self.plan.key);
         drop(partials);
         self.ended.store(true, Ordering::Relaxed);
         let blob = mapping.and_then(|m| Blob::from_new_object(object, m, values, self.store.clock()));
         // Release the download's reserved disk space before the new object counts towards the cache size. Counting its
         // size twice, even briefly, could cause a needless eviction.
-        self.store.release_reserved_bytes(self.reserved.swap(0, Ordering::Relaxed));
+        self.store.release_download_reservation(self.reserved.swap(0, Ordering::Relaxed));
         self.store.make_entry_visible_to_lookups(&entry, blob);
         drop(naming);
         Ok((entry, true))
     }
 
     /// Returns the directory that contains the object.
-    pub(in crate::store) fn object_dir(&self, entry: &Entry) -> PathBuf {
+    pub(in crate::store) fn object_dir(&self, entry: &CacheEntry) -> PathBuf {
         self.store.files().object_path(&entry.object).parent().map_or_else(PathBuf::new, Path::to_owned)
     }
 
     pub(in crate::store) fn sync_data(&self) -> Result<(), Fault> {
-        self.ensure_file()?.file.sync_data().map_err(|e| Fault::disk("syncing a download", &e))
+        self.ensure_file()?.file.sync_data().map_err(|e| Fault::from_disk_error("syncing a download", &e))
     }
 }

@@ -10,30 +10,32 @@ use std::time::Duration;
 use blake3::hazmat::ChainingValue;
 use serde::{Deserialize, Serialize};
 
-use super::super::blob::compute_chaining_values;
+use super::super::blob::compute_block_hashes;
 use super::super::files::{self, verify_checksum, with_checksum};
-use super::super::groups::GROUP_BYTES;
-use super::super::lazy_file::CreatedFile;
-use super::super::object::{ObjectPlan, decode_status_and_headers, encode_status_and_headers};
+use super::super::groups::HASH_BLOCK_BYTES;
+use super::super::lazy_file::OpenDownloadFile;
+use super::super::object::{NewObjectMetadata, decode_status_and_headers, encode_status_and_headers};
 use super::super::ranges::RangeSet;
 use super::PartialObject;
 use crate::content::{Digest, KeyHash, Url};
-use crate::family::Class;
+use crate::family::ContentClass;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::store::Store;
 
-/// A download's journal is updated only after at least this many new bytes have arrived.
+/// The journal file, which records a download's received ranges for resuming, is updated only after at least this many
+/// new bytes have arrived.
 pub(super) const BYTES_BETWEEN_JOURNAL_UPDATES_MIN: u64 = 8 * 1024 * 1024;
 
-/// Minimum time between two updates of a download's journal. Each update syncs all received data to disk.
+/// Minimum time between two updates of the journal file that records a download's received ranges for resuming. Each
+/// update syncs all received data to disk.
 pub(super) const JOURNAL_UPDATE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 #[derive(Serialize, Deserialize)]
-struct Journal {
+struct ResumeJournal {
     url: String,
     key: KeyHash,
-    class: Class,
+    class: ContentClass,
     status: u16,
     fields: Vec<(String, Vec<u8>)>,
     total: Option<u64>,
@@ -41,26 +43,26 @@ struct Journal {
     present: RangeSet,
 }
 
-/// A checksum of a download's received data, used to detect damage before resuming. It is stored after the [`Journal`]
-/// in the same file, where earlier versions of imirror neither write nor read anything.
+/// A checksum of a download's received data, used to detect damage before resuming. It is stored after the
+/// [`ResumeJournal`] in the same file, where earlier versions of imirror neither write nor read anything.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct JournalChecksum {
-    /// Number of 64 KiB groups at the start of the file that are included in the checksum through their BLAKE3 chaining
-    /// values. The download has already computed those values, so these bytes need not be read again.
+struct ReceivedDataChecksum {
+    /// Number of 64 KiB blocks at the start of the file for which the checksum covers the block's hash instead of its
+    /// bytes. The download has already computed those hashes, so these blocks need not be read again.
     groups: usize,
     hash: [u8; 32],
 }
 
-impl JournalChecksum {
-    /// Computes the checksum of a partial file. It covers `values`, the chaining values of the first 64 KiB groups,
-    /// followed by all received bytes after those groups.
+impl ReceivedDataChecksum {
+    /// Computes the checksum of a partial file. It covers `values`, the chaining values of the first 64 KiB blocks,
+    /// followed by all received bytes after those blocks.
     fn compute(file: &File, values: &[ChainingValue], present: &RangeSet) -> io::Result<Self> {
         let mut hasher = blake3::Hasher::new();
         hasher.update(values.as_flattened());
-        let (mut at, mut buffer) = (values.len() as u64 * GROUP_BYTES, Vec::new());
+        let (mut at, mut buffer) = (values.len() as u64 * HASH_BLOCK_BYTES, Vec::new());
         while let Some(part) = present.next_range(at) {
-            // Read at most 64 KiB (one group) at a time.
-            buffer.resize(usize::try_from((part.end - part.start).min(GROUP_BYTES)).unwrap_or(0), 0);
+            // Read at most 64 KiB at a time.
+            buffer.resize(usize::try_from((part.end - part.start).min(HASH_BLOCK_BYTES)).unwrap_or(0), 0);
             file.read_exact_at(&mut buffer, part.start)?;
             hasher.update(&buffer);
             at = part.start + buffer.len() as u64;
@@ -69,8 +71,8 @@ impl JournalChecksum {
     }
 
     fn matches(&self, file: &File, present: &RangeSet) -> bool {
-        let len = self.groups as u64 * GROUP_BYTES;
-        let values = if len <= present.end_of_range_containing(0) { compute_chaining_values(file, len) } else { None };
+        let len = self.groups as u64 * HASH_BLOCK_BYTES;
+        let values = if len <= present.end_of_range_containing(0) { compute_block_hashes(file, len) } else { None };
         values.is_some_and(|values| Self::compute(file, &values, present).is_ok_and(|found| found == *self))
     }
 }
@@ -79,9 +81,9 @@ impl PartialObject {
     /// Resumes an interrupted download if its data on disk is intact. Blocks while the data is verified.
     pub(in crate::store) fn resume(store: &Store, key: KeyHash) -> Option<Arc<Self>> {
         let key_guard = store.mark_partial_file_in_use(key);
-        let bytes = fs::read(store.files().journal_path(&key)).ok()?;
-        let (journal, check_sum) = postcard::take_from_bytes::<Journal>(verify_checksum(&bytes)?).ok()?;
-        let plan = ObjectPlan {
+        let bytes = fs::read(store.files().download_journal_path(&key)).ok()?;
+        let (journal, check_sum) = postcard::take_from_bytes::<ResumeJournal>(verify_checksum(&bytes)?).ok()?;
+        let plan = NewObjectMetadata {
             url: Url::parse(&journal.url).ok()?,
             key: journal.key,
             class: journal.class,
@@ -90,17 +92,17 @@ impl PartialObject {
             digest: journal.digest,
             confirmed_at: None,
         };
-        let file = files::open_for_writing(&store.files().partial_path(&key)).ok()?;
+        let file = files::open_for_writing(&store.files().partial_download_path(&key)).ok()?;
         let len = file.metadata().ok()?.len();
         let sound = plan.key == key && journal.present.is_valid(len) && plan.total.is_none_or(|total| total == len);
         let is_as_it_came = || {
-            let check_sum = postcard::from_bytes::<JournalChecksum>(check_sum);
+            let check_sum = postcard::from_bytes::<ReceivedDataChecksum>(check_sum);
             check_sum.is_ok_and(|check_sum| check_sum.matches(&file, &journal.present))
         };
         if !sound || !check_sum.is_empty() && !is_as_it_came() {
             return None;
         }
-        let made = CreatedFile::new(file, plan.total).ok()?;
+        let made = OpenDownloadFile::new(file, plan.total).ok()?;
         Some(Self::new(store, plan, made.into(), journal.present, key_guard))
     }
 
@@ -112,18 +114,19 @@ impl PartialObject {
     }
 
     /// Syncs the received data and updates the journal, so that the download can be resumed after a crash. A failed
-    /// journal write is ignored, because it only prevents resuming. Blocks.
+    /// journal write is ignored, because it only prevents resuming. Blocks the calling thread.
     ///
     /// # Errors
     /// Fails if the received data cannot be synced.
     pub fn update_journal(&self) -> Result<(), Fault> {
         self.journalled_at.store(self.store.clock().now().0, Ordering::Relaxed);
-        let synced = self.sync()?;
+        let synced = self.fsync_received_ranges()?;
         let _ = self.write_journal(synced);
         Ok(())
     }
 
-    /// Stops accepting data and writes the journal, so that the download can be resumed later. Blocks.
+    /// Stops accepting data and writes the journal, so that the download can be resumed later. Blocks the calling
+    /// thread.
     pub fn suspend(&self) -> Result<(), Fault> {
         // Reject all further writes through this handle. Only a later download that resumes the partial file may write
         // to it.
@@ -133,14 +136,14 @@ impl PartialObject {
             return Ok(());
         }
         self.ensure_file()?;
-        if !self.still_owns_partial_path() {
+        if !self.is_own_file_in_place() {
             return Ok(());
         }
-        self.write_journal(self.sync()?)
+        self.write_journal(self.fsync_received_ranges()?)
     }
 
     /// Syncs the file and returns the ranges that are now durable, which exclude bytes that arrived during the sync.
-    pub(super) fn sync(&self) -> Result<RangeSet, Fault> {
+    pub(super) fn fsync_received_ranges(&self) -> Result<RangeSet, Fault> {
         let present = self.lock_received_ranges().clone();
         self.sync_data()?;
         Ok(present)
@@ -150,16 +153,17 @@ impl PartialObject {
     /// code that ends the download can call this concurrently. The journal that covers more bytes is then kept.
     pub(super) fn write_journal(&self, present: RangeSet) -> Result<(), Fault> {
         let bytes_present = present.total_bytes();
-        let error = |e: io::Error| Fault::disk("writing the resume journal of a download", &e);
+        let error = |e: io::Error| Fault::from_disk_error("writing the resume journal of a download", &e);
         let check_sum = {
             let hashing = self.lock_hasher();
-            let whole = usize::try_from(present.end_of_range_containing(0) / GROUP_BYTES)
+            let whole = usize::try_from(present.end_of_range_containing(0) / HASH_BLOCK_BYTES)
                 .unwrap_or(0)
                 .min(hashing.values.len());
-            JournalChecksum::compute(&self.ensure_file()?.file, &hashing.values[..whole], &present).map_err(error)?
+            ReceivedDataChecksum::compute(&self.ensure_file()?.file, &hashing.values[..whole], &present)
+                .map_err(error)?
         };
         let (status, headers) = encode_status_and_headers(&self.plan.head);
-        let journal = Journal {
+        let journal = ResumeJournal {
             url: self.plan.url.to_string(),
             key: self.plan.key,
             class: self.plan.class,
@@ -174,13 +178,13 @@ impl PartialObject {
         // Hold the `partials` lock until the journal file is renamed into place, so that no other download of this key
         // can start in between.
         let mut partials = self.store.lock_partial_files();
-        if !self.still_owns_partial_path() || bytes_present < self.journalled.load(Ordering::Relaxed) {
+        if !self.is_own_file_in_place() || bytes_present < self.journalled.load(Ordering::Relaxed) {
             journal.remove();
             return Ok(());
         }
-        journal.replace(&self.store.files().journal_path(&self.plan.key)).map_err(error)?;
+        journal.replace(&self.store.files().download_journal_path(&self.plan.key)).map_err(error)?;
         self.journalled.store(bytes_present, Ordering::Relaxed);
-        partials.insert(self.plan.key);
+        partials.record_journal_written(self.plan.key);
         Ok(())
     }
 }

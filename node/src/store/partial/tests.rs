@@ -2,21 +2,21 @@ use super::*;
 use crate::content::Algorithm;
 use crate::content::{Digest, Url};
 use crate::fault::Cause;
-use crate::store::groups::GROUP_BYTES;
-use crate::store::tests::{plan, store_in};
+use crate::store::groups::HASH_BLOCK_BYTES;
+use crate::store::tests::{example_metadata, open_store_in};
 use journal::{BYTES_BETWEEN_JOURNAL_UPDATES_MIN, JOURNAL_UPDATE_INTERVAL_MIN};
 use proptest::prelude::*;
 use sha2::Digest as _;
 
-const URL: &str = "http://example.org/p";
-const GROUP_LEN: usize = GROUP_BYTES as usize;
+const EXAMPLE_URL: &str = "http://example.org/p";
+const HASH_BLOCK_LEN: usize = HASH_BLOCK_BYTES as usize;
 
-fn content(len: usize) -> Vec<u8> {
+fn example_content(len: usize) -> Vec<u8> {
     (0..len).map(|i| (i * 31 % 251) as u8 ^ (i >> 16) as u8).collect()
 }
 
-fn begin(dir: &tempfile::TempDir, total: Option<u64>, digest: Option<Digest>) -> Arc<PartialObject> {
-    store_in(dir).0.begin_object(ObjectPlan { digest, ..plan(URL, total) }).unwrap()
+fn begin_example_download(dir: &tempfile::TempDir, total: Option<u64>, digest: Option<Digest>) -> Arc<PartialObject> {
+    open_store_in(dir).0.begin_download(NewObjectMetadata { digest, ..example_metadata(EXAMPLE_URL, total) }).unwrap()
 }
 
 fn sha256(bytes: &[u8]) -> Digest {
@@ -29,26 +29,26 @@ proptest! {
     /// they are hashed from memory or from the file, and whether or not the length is known in advance.
     #[test]
     fn object_id_is_blake3_of_content_for_any_write_order(
-        len in prop_oneof![Just(0), Just(1), Just(GROUP_LEN - 1), Just(GROUP_LEN), Just(GROUP_LEN + 1), Just(2 * GROUP_LEN), 1..5 * GROUP_LEN],
+        len in prop_oneof![Just(0), Just(1), Just(HASH_BLOCK_LEN - 1), Just(HASH_BLOCK_LEN), Just(HASH_BLOCK_LEN + 1), Just(2 * HASH_BLOCK_LEN), 1..5 * HASH_BLOCK_LEN],
         known: bool,
         order in any::<u64>(),
         in_order: bool,
-        size in prop_oneof![Just(30_011), Just(GROUP_LEN), Just(2 * GROUP_LEN), 1000..3 * GROUP_LEN],
+        size in prop_oneof![Just(30_011), Just(HASH_BLOCK_LEN), Just(2 * HASH_BLOCK_LEN), 1000..3 * HASH_BLOCK_LEN],
     ) {
         let dir = tempfile::tempdir().unwrap();
-        let content = content(len);
-        let partial = begin(&dir, known.then_some(len as u64), Some(sha256(&content)));
+        let content = example_content(len);
+        let partial = begin_example_download(&dir, known.then_some(len as u64), Some(sha256(&content)));
         let mut pieces: Vec<_> = content.chunks(size).enumerate().collect();
         let rng = |i: &usize| blake3::hash(&(order ^ *i as u64).to_le_bytes()).as_bytes().to_vec();
         pieces.sort_by_key(|(i, _)| if in_order { Vec::new() } else { rng(i) });
         for (i, piece) in pieces {
             match rng(&i)[2] % 2 {
                 0 => partial.write_at((i * size) as u64, piece).unwrap(),
-                _ => partial.write_parts_at((i * size) as u64, &[Bytes::copy_from_slice(piece)]).unwrap(),
+                _ => partial.write_buffers_at((i * size) as u64, &[Bytes::copy_from_slice(piece)]).unwrap(),
             };
             match rng(&i)[0] % 4 {
                 0 => {}
-                1 => partial.hash_received_groups().unwrap(),
+                1 => partial.hash_received_blocks().unwrap(),
                 _ => {
                     let (a, b) = piece.split_at(piece.len() * usize::from(rng(&i)[1]) / 256);
                     let parts = [a, &[], b].map(Bytes::copy_from_slice);
@@ -57,7 +57,7 @@ proptest! {
             }
         }
         prop_assert_eq!(partial.first_missing_range(0..len as u64), None);
-        let object = partial.seal(len as u64).unwrap();
+        let object = partial.finish_and_verify_hashes(len as u64).unwrap();
         prop_assert_eq!(object.0, *blake3::hash(&content).as_bytes());
         prop_assert_eq!(&partial.read_bytes(0..len as u64).unwrap()[..], &content[..]);
     }
@@ -66,56 +66,62 @@ proptest! {
 #[tokio::test]
 async fn first_chunk_of_download_is_readable_without_disk_io() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, _) = store_in(&dir);
-    let (content, partial) = (Bytes::from(content(2 * GROUP_LEN)), dir.path().join("partial"));
+    let (store, _) = open_store_in(&dir);
+    let (content, partial) = (Bytes::from(example_content(2 * HASH_BLOCK_LEN)), dir.path().join("partial"));
     let files = || fs::read_dir(&partial).unwrap().count();
     let begin = || {
-        let partial_object = store.begin_object(plan(URL, Some(2 * GROUP_BYTES))).unwrap();
-        partial_object.write_parts_at(0, &[content.slice(..1000)]).unwrap();
-        assert_eq!((files(), partial_object.ready_bytes(0..1000).unwrap()), (0, content.slice(..1000)));
+        let partial_object = store.begin_download(example_metadata(EXAMPLE_URL, Some(2 * HASH_BLOCK_BYTES))).unwrap();
+        partial_object.write_buffers_at(0, &[content.slice(..1000)]).unwrap();
+        assert_eq!((files(), partial_object.try_read_bytes(0..1000).unwrap()), (0, content.slice(..1000)));
         partial_object
     };
     // The first chunk is written to disk when more data arrives, or when the download is suspended.
     let partial_object = begin();
-    partial_object.write_parts_at(1000, &[content.slice(1000..2000)]).unwrap();
-    assert_eq!((files(), partial_object.ready_bytes(0..2000).unwrap()), (1, content.slice(..2000)));
+    partial_object.write_buffers_at(1000, &[content.slice(1000..2000)]).unwrap();
+    assert_eq!((files(), partial_object.try_read_bytes(0..2000).unwrap()), (1, content.slice(..2000)));
     partial_object.discard();
     let partial_object = begin();
     partial_object.suspend().unwrap();
     assert_eq!(
-        store.resume_partial(partial_object.plan().key).unwrap().read_bytes(0..1000).unwrap(),
+        store.resume_download(partial_object.metadata().key).unwrap().read_bytes(0..1000).unwrap(),
         content.slice(..1000)
     );
     partial_object.discard();
     // A discarded download never creates a file under `partial/`.
     let partial_object = begin();
     partial_object.discard();
-    partial_object.write_parts_at(1000, &[content.slice(1000..)]).unwrap();
-    partial_object.seal(2 * GROUP_BYTES).unwrap();
-    partial_object.publish().unwrap();
-    assert_eq!((files(), partial_object.ready_bytes(0..2 * GROUP_BYTES).unwrap()), (0, content.clone()));
-    assert!(store.lookup(partial_object.plan().key).await.unwrap().is_none());
+    partial_object.write_buffers_at(1000, &[content.slice(1000..)]).unwrap();
+    partial_object.finish_and_verify_hashes(2 * HASH_BLOCK_BYTES).unwrap();
+    partial_object.commit_to_cache().unwrap();
+    assert_eq!((files(), partial_object.try_read_bytes(0..2 * HASH_BLOCK_BYTES).unwrap()), (0, content.clone()));
+    assert!(store.lookup(partial_object.metadata().key).await.unwrap().is_none());
     // After a disk error, new downloads create their file immediately until the disk recovers.
     let partial_object = begin();
     fs::rename(&partial, dir.path().join("away")).unwrap();
-    assert!(partial_object.write_parts_at(1000, &[content.slice(1000..2000)]).is_err());
-    assert_eq!(partial_object.ready_bytes(0..1000).unwrap(), content.slice(..1000));
-    assert!(store.begin_object(plan(URL, Some(2 * GROUP_BYTES))).is_err() && !store.can_begin_without_blocking(1));
+    assert!(partial_object.write_buffers_at(1000, &[content.slice(1000..2000)]).is_err());
+    assert_eq!(partial_object.try_read_bytes(0..1000).unwrap(), content.slice(..1000));
+    assert!(
+        store.begin_download(example_metadata(EXAMPLE_URL, Some(2 * HASH_BLOCK_BYTES))).is_err()
+            && !store.can_begin_download_immediately(1)
+    );
     fs::rename(dir.path().join("away"), &partial).unwrap();
-    assert!(store.begin_object(plan(URL, Some(2 * GROUP_BYTES))).is_ok() && store.can_begin_without_blocking(1));
+    assert!(
+        store.begin_download(example_metadata(EXAMPLE_URL, Some(2 * HASH_BLOCK_BYTES))).is_ok()
+            && store.can_begin_download_immediately(1)
+    );
 }
 
 #[test]
 fn received_bytes_are_never_overwritten() {
     let dir = tempfile::tempdir().unwrap();
-    let partial = begin(&dir, Some(1000), None);
+    let partial = begin_example_download(&dir, Some(1000), None);
     assert!(partial.write_at(300, &[1; 100]).unwrap());
     let parts = [Bytes::from(vec![2; 350]), Bytes::from(vec![2; 650])];
-    assert!(!partial.write_parts_at(0, &parts).unwrap(), "part of the range was already present");
+    assert!(!partial.write_buffers_at(0, &parts).unwrap(), "part of the range was already present");
     let expected = [vec![2; 300], vec![1; 100], vec![2; 600]].concat();
     assert_eq!(partial.read_bytes(0..1000).unwrap(), expected);
     assert!(!partial.write_at(0, &[3; 1000]).unwrap());
-    assert_eq!(partial.seal(1000).unwrap().0, *blake3::hash(&expected).as_bytes());
+    assert_eq!(partial.finish_and_verify_hashes(1000).unwrap().0, *blake3::hash(&expected).as_bytes());
     assert_eq!(partial.read_bytes(0..1000).unwrap(), expected);
     partial.suspend().unwrap();
     assert!(partial.write_at(10, &[1; 10]).is_err(), "a suspended download cannot be written");
@@ -125,7 +131,7 @@ fn received_bytes_are_never_overwritten() {
 fn missing_bytes_are_not_served() {
     for known in [true, false] {
         let dir = tempfile::tempdir().unwrap();
-        let partial = begin(&dir, known.then_some(1000), None);
+        let partial = begin_example_download(&dir, known.then_some(1000), None);
         partial.write_at(100, &[1; 100]).unwrap();
         partial.write_at(300, &[2; 100]).unwrap();
         assert_eq!(
@@ -142,20 +148,20 @@ fn missing_bytes_are_not_served() {
         );
         assert!(partial.read_bytes(0..150).is_err() && partial.read_bytes(150..201).is_err());
         assert_eq!(partial.read_bytes(150..200).unwrap(), vec![1; 50]);
-        assert!(partial.seal(1000).is_err(), "there are gaps");
+        assert!(partial.finish_and_verify_hashes(1000).is_err(), "there are gaps");
         assert_eq!(partial.write_at(950, &[0; 51]).is_err(), known, "the write extends past the end");
     }
 }
 
 #[test]
 fn wrong_digest_is_detected_at_every_length() {
-    for len in [0, 1, GROUP_LEN, GROUP_LEN + 1, 3 * GROUP_LEN] {
+    for len in [0, 1, HASH_BLOCK_LEN, HASH_BLOCK_LEN + 1, 3 * HASH_BLOCK_LEN] {
         let dir = tempfile::tempdir().unwrap();
-        let content = content(len);
-        let partial = begin(&dir, Some(len as u64), Some(sha256(b"something else")));
+        let content = example_content(len);
+        let partial = begin_example_download(&dir, Some(len as u64), Some(sha256(b"something else")));
         partial.write_at(0, &content).unwrap();
-        partial.hash_received_groups().unwrap();
-        let fault = partial.seal(len as u64).unwrap_err();
+        partial.hash_received_blocks().unwrap();
+        let fault = partial.finish_and_verify_hashes(len as u64).unwrap_err();
         let Cause::WrongDigest { expected, got, .. } = fault.cause else { panic!("{fault}") };
         assert_eq!((&*expected, &*got), (&*sha256(b"something else").to_string(), &*sha256(&content).to_string()));
     }
@@ -165,8 +171,8 @@ fn wrong_digest_is_detected_at_every_length() {
 fn vectored_write_stores_parts_in_order() {
     use std::io::{Read, Seek};
     let mut file = tempfile::tempfile().unwrap();
-    let content = content(70_000);
-    // Use more parts than the kernel accepts in one call, including empty ones.
+    let content = example_content(70_000);
+    // Split the content into more buffers than the kernel accepts in one `pwritev` call, and include empty buffers.
     let mut parts: Vec<_> = content.chunks(50).flat_map(|part| [IoSlice::new(part), IoSlice::new(&[])]).collect();
     write_all_at(&file, &mut parts, 3).unwrap();
     write_all_at(&file, &mut [], 3).unwrap();
@@ -177,14 +183,16 @@ fn vectored_write_stores_parts_in_order() {
 }
 
 #[tokio::test]
-async fn unsealed_download_is_not_published_and_leaves_no_files() {
+async fn unverified_download_is_not_cached_and_leaves_no_files() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, _) = store_in(&dir);
-    let partial = store.begin_object(ObjectPlan { digest: Some(sha256(b"")), ..plan(URL, Some(10)) }).unwrap();
+    let (store, _) = open_store_in(&dir);
+    let partial = store
+        .begin_download(NewObjectMetadata { digest: Some(sha256(b"")), ..example_metadata(EXAMPLE_URL, Some(10)) })
+        .unwrap();
     partial.write_at(0, &[0; 10]).unwrap();
-    assert!(partial.seal(10).is_err());
-    assert!(partial.publish().is_err());
-    assert!(store.lookup(partial.plan().key).await.unwrap().is_none());
+    assert!(partial.finish_and_verify_hashes(10).is_err());
+    assert!(partial.commit_to_cache().is_err());
+    assert!(store.lookup(partial.metadata().key).await.unwrap().is_none());
     partial.discard();
     assert_eq!(fs::read_dir(dir.path().join("partial")).unwrap().count(), 0);
     // Existing readers can still read the discarded download.
@@ -195,10 +203,10 @@ async fn unsealed_download_is_not_published_and_leaves_no_files() {
 
 #[test]
 fn a_reader_on_another_thread_sees_only_what_was_written() {
-    let content = content(5 * GROUP_LEN + 17);
+    let content = example_content(5 * HASH_BLOCK_LEN + 17);
     for known in [true, false] {
         let dir = tempfile::tempdir().unwrap();
-        let partial = begin(&dir, known.then_some(content.len() as u64), None);
+        let partial = begin_example_download(&dir, known.then_some(content.len() as u64), None);
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 for (i, piece) in content.chunks(4099).enumerate() {
@@ -218,44 +226,48 @@ fn a_reader_on_another_thread_sees_only_what_was_written() {
 #[test]
 fn suspended_download_resumes_with_its_data() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, _) = store_in(&dir);
-    let content = content(3 * GROUP_LEN);
-    let partial =
-        store.begin_object(ObjectPlan { digest: Some(sha256(&content)), ..plan(URL, Some(3 * GROUP_BYTES)) }).unwrap();
-    partial.write_at(0, &content[..GROUP_LEN + 5]).unwrap();
-    partial.write_at(2 * GROUP_BYTES, &content[2 * GROUP_LEN..]).unwrap();
+    let (store, _) = open_store_in(&dir);
+    let content = example_content(3 * HASH_BLOCK_LEN);
+    let partial = store
+        .begin_download(NewObjectMetadata {
+            digest: Some(sha256(&content)),
+            ..example_metadata(EXAMPLE_URL, Some(3 * HASH_BLOCK_BYTES))
+        })
+        .unwrap();
+    partial.write_at(0, &content[..HASH_BLOCK_LEN + 5]).unwrap();
+    partial.write_at(2 * HASH_BLOCK_BYTES, &content[2 * HASH_BLOCK_LEN..]).unwrap();
     partial.suspend().unwrap();
-    let key = partial.plan().key;
+    let key = partial.metadata().key;
     drop(partial);
-    let partial = store.resume_partial(key).unwrap();
-    assert_eq!(partial.first_missing_range(0..3 * GROUP_BYTES), Some(GROUP_BYTES + 5..2 * GROUP_BYTES));
-    partial.write_at(GROUP_BYTES + 5, &content[GROUP_LEN + 5..2 * GROUP_LEN]).unwrap();
-    assert_eq!(partial.seal(3 * GROUP_BYTES).unwrap().0, *blake3::hash(&content).as_bytes());
+    let partial = store.resume_download(key).unwrap();
+    assert_eq!(partial.first_missing_range(0..3 * HASH_BLOCK_BYTES), Some(HASH_BLOCK_BYTES + 5..2 * HASH_BLOCK_BYTES));
+    partial.write_at(HASH_BLOCK_BYTES + 5, &content[HASH_BLOCK_LEN + 5..2 * HASH_BLOCK_LEN]).unwrap();
+    assert_eq!(partial.finish_and_verify_hashes(3 * HASH_BLOCK_BYTES).unwrap().0, *blake3::hash(&content).as_bytes());
     partial.suspend().unwrap();
     drop(partial);
     // A damaged journal, a different file length or a missing journal prevents resuming.
-    let (journal, file) = (store.files().journal_path(&key), store.files().partial_path(&key));
+    let (journal, file) = (store.files().download_journal_path(&key), store.files().partial_download_path(&key));
     let record = fs::read(&journal).unwrap();
     for end in [0, 1, record.len() / 2, record.len() - 1] {
         fs::write(&journal, &record[..end]).unwrap();
-        assert!(store.resume_partial(key).is_none(), "{end}");
+        assert!(store.resume_download(key).is_none(), "{end}");
     }
     fs::write(&journal, &record).unwrap();
-    assert!(store.resume_partial(key).is_some());
-    File::options().write(true).open(&file).unwrap().set_len(GROUP_BYTES).unwrap();
-    assert!(store.resume_partial(key).is_none());
+    assert!(store.resume_download(key).is_some());
+    File::options().write(true).open(&file).unwrap().set_len(HASH_BLOCK_BYTES).unwrap();
+    assert!(store.resume_download(key).is_none());
     fs::remove_file(&journal).unwrap();
-    assert!(store.resume_partial(key).is_none());
+    assert!(store.resume_download(key).is_none());
 }
 
 #[test]
-fn journal_with_more_bytes_is_kept() {
+fn journal_is_not_replaced_by_one_that_covers_fewer_bytes() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, _) = store_in(&dir);
-    let partial = store.begin_object(plan(URL, Some(4 * GROUP_BYTES))).unwrap();
-    partial.write_at(0, &content(GROUP_LEN)).unwrap();
-    let less = partial.sync().unwrap();
-    partial.write_at(GROUP_BYTES, &content(GROUP_LEN)).unwrap();
+    let (store, _) = open_store_in(&dir);
+    let partial = store.begin_download(example_metadata(EXAMPLE_URL, Some(4 * HASH_BLOCK_BYTES))).unwrap();
+    partial.write_at(0, &example_content(HASH_BLOCK_LEN)).unwrap();
+    let less = partial.fsync_received_ranges().unwrap();
+    partial.write_at(HASH_BLOCK_BYTES, &example_content(HASH_BLOCK_LEN)).unwrap();
     std::thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| (0..200).for_each(|_| partial.write_journal(less.clone()).unwrap()));
@@ -263,8 +275,8 @@ fn journal_with_more_bytes_is_kept() {
         }
     });
     partial.write_journal(less).unwrap();
-    let resumed = store.resume_partial(partial.plan().key).unwrap();
-    assert_eq!(resumed.first_missing_range(0..4 * GROUP_BYTES), Some(2 * GROUP_BYTES..4 * GROUP_BYTES));
+    let resumed = store.resume_download(partial.metadata().key).unwrap();
+    assert_eq!(resumed.first_missing_range(0..4 * HASH_BLOCK_BYTES), Some(2 * HASH_BLOCK_BYTES..4 * HASH_BLOCK_BYTES));
     assert_eq!(
         fs::read_dir(dir.path().join("partial")).unwrap().count(),
         2,
@@ -275,8 +287,9 @@ fn journal_with_more_bytes_is_kept() {
 #[test]
 fn journal_update_is_due_after_enough_bytes_and_time() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, clock) = store_in(&dir);
-    let partial = store.begin_object(plan(URL, Some(3 * BYTES_BETWEEN_JOURNAL_UPDATES_MIN))).unwrap();
+    let (store, clock) = open_store_in(&dir);
+    let partial =
+        store.begin_download(example_metadata(EXAMPLE_URL, Some(3 * BYTES_BETWEEN_JOURNAL_UPDATES_MIN))).unwrap();
     let piece = vec![1; usize::try_from(BYTES_BETWEEN_JOURNAL_UPDATES_MIN).unwrap()];
     partial.write_at(0, &piece).unwrap();
     assert!(!partial.is_journal_update_due(), "the journal interval has not passed yet");
@@ -287,10 +300,10 @@ fn journal_update_is_due_after_enough_bytes_and_time() {
     assert!(!partial.is_journal_update_due(), "no new data has arrived");
     partial.write_at(BYTES_BETWEEN_JOURNAL_UPDATES_MIN, &piece).unwrap();
     assert!(partial.is_journal_update_due());
-    let key = partial.plan().key;
+    let key = partial.metadata().key;
     drop(partial);
     assert_eq!(
-        store.resume_partial(key).unwrap().received_byte_count(),
+        store.resume_download(key).unwrap().received_byte_count(),
         BYTES_BETWEEN_JOURNAL_UPDATES_MIN,
         "only journalled bytes are resumed"
     );
@@ -299,30 +312,30 @@ fn journal_update_is_due_after_enough_bytes_and_time() {
 #[test]
 fn old_journal_is_never_applied_to_newer_download() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, _) = store_in(&dir);
-    let older = store.begin_object(plan(URL, Some(GROUP_BYTES))).unwrap();
-    older.write_at(0, &content(GROUP_LEN)).unwrap();
-    let newer = store.begin_object(plan(URL, Some(GROUP_BYTES))).unwrap();
+    let (store, _) = open_store_in(&dir);
+    let older = store.begin_download(example_metadata(EXAMPLE_URL, Some(HASH_BLOCK_BYTES))).unwrap();
+    older.write_at(0, &example_content(HASH_BLOCK_LEN)).unwrap();
+    let newer = store.begin_download(example_metadata(EXAMPLE_URL, Some(HASH_BLOCK_BYTES))).unwrap();
     newer.write_at(0, &[1]).unwrap();
     older.suspend().unwrap();
-    assert!(store.resume_partial(newer.plan().key).is_none());
+    assert!(store.resume_download(newer.metadata().key).is_none());
 }
 
 #[tokio::test]
 async fn newer_download_of_same_key_replaces_older_download() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, _) = store_in(&dir);
-    let older = store.begin_object(plan(URL, Some(10))).unwrap();
+    let (store, _) = open_store_in(&dir);
+    let older = store.begin_download(example_metadata(EXAMPLE_URL, Some(10))).unwrap();
     older.write_at(0, &[1; 10]).unwrap();
-    older.seal(10).unwrap();
-    let newer = store.begin_object(plan(URL, Some(10))).unwrap();
+    older.finish_and_verify_hashes(10).unwrap();
+    let newer = store.begin_download(example_metadata(EXAMPLE_URL, Some(10))).unwrap();
     newer.write_at(0, &[2; 10]).unwrap();
-    newer.seal(10).unwrap();
-    // The older download is complete for its readers, but lookups never find it, before or after the newer one is
-    // published.
-    older.publish().unwrap();
-    assert!(store.lookup(older.plan().key).await.unwrap().is_none());
-    let entry = newer.publish().unwrap();
+    newer.finish_and_verify_hashes(10).unwrap();
+    // Commit the older of two downloads of the same URL. Its readers get the complete content, but lookups never find
+    // it, either before or after the newer download is committed.
+    older.commit_to_cache().unwrap();
+    assert!(store.lookup(older.metadata().key).await.unwrap().is_none());
+    let entry = newer.commit_to_cache().unwrap();
     assert_eq!(store.lookup(entry.key).await.unwrap().unwrap().object, entry.object);
     assert_eq!(store.open_blob(&entry).await.unwrap().read_bytes(0..10).await.unwrap(), vec![2; 10]);
     assert_eq!(older.read_bytes(0..10).unwrap(), vec![1; 10], "existing readers keep their content");
@@ -331,39 +344,39 @@ async fn newer_download_of_same_key_replaces_older_download() {
 #[test]
 fn corrupted_partial_file_is_not_resumed() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, _) = store_in(&dir);
-    let content = content(4 * GROUP_LEN);
-    let key = Url::parse(URL).unwrap().key_hash();
+    let (store, _) = open_store_in(&dir);
+    let content = example_content(4 * HASH_BLOCK_LEN);
+    let key = Url::parse(EXAMPLE_URL).unwrap().key_hash();
     let suspended = || {
-        let partial = store.begin_object(plan(URL, Some(4 * GROUP_BYTES))).unwrap();
-        partial.write_at(0, &content[..GROUP_LEN + 5]).unwrap();
-        partial.write_at(2 * GROUP_BYTES, &content[2 * GROUP_LEN..3 * GROUP_LEN + 7]).unwrap();
+        let partial = store.begin_download(example_metadata(EXAMPLE_URL, Some(4 * HASH_BLOCK_BYTES))).unwrap();
+        partial.write_at(0, &content[..HASH_BLOCK_LEN + 5]).unwrap();
+        partial.write_at(2 * HASH_BLOCK_BYTES, &content[2 * HASH_BLOCK_LEN..3 * HASH_BLOCK_LEN + 7]).unwrap();
         partial.suspend().unwrap();
     };
     let flip = |at: u64| {
-        let file = File::options().read(true).write(true).open(store.files().partial_path(&key)).unwrap();
+        let file = File::options().read(true).write(true).open(store.files().partial_download_path(&key)).unwrap();
         let mut byte = [0];
         file.read_exact_at(&mut byte, at).unwrap();
         file.write_all_at(&[!byte[0]], at).unwrap();
     };
-    // Damage is detected in a complete 64 KiB group, in the bytes after that group, and in a range that arrived out of
+    // Damage is detected in a complete 64 KiB block, in the bytes after that block, and in a range that arrived out of
     // order. Ranges that were never received are not checked.
     for (at, is_there) in [
         (70, true),
-        (GROUP_BYTES + 4, true),
-        (3 * GROUP_BYTES + 6, true),
-        (GROUP_BYTES + 5, false),
-        (4 * GROUP_BYTES - 1, false),
+        (HASH_BLOCK_BYTES + 4, true),
+        (3 * HASH_BLOCK_BYTES + 6, true),
+        (HASH_BLOCK_BYTES + 5, false),
+        (4 * HASH_BLOCK_BYTES - 1, false),
     ] {
         suspended();
         flip(at);
-        assert_eq!(store.resume_partial(key).is_none(), is_there, "{at}");
+        assert_eq!(store.resume_download(key).is_none(), is_there, "{at}");
     }
     // A journal written by an earlier version of imirror has no checksum of the data, and is still accepted.
     suspended();
-    let record = fs::read(store.files().journal_path(&key)).unwrap();
+    let record = fs::read(store.files().download_journal_path(&key)).unwrap();
     let record = files::verify_checksum(&record).unwrap();
     let older = files::with_checksum(&record[..record.len() - 33]);
-    fs::write(store.files().journal_path(&key), older).unwrap();
-    assert!(store.resume_partial(key).is_some());
+    fs::write(store.files().download_journal_path(&key), older).unwrap();
+    assert!(store.resume_download(key).is_some());
 }

@@ -5,19 +5,21 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{History, Series, TOTALS_FIELD_COUNT, TimeSpan, TrafficTotals};
+use super::{ChartTimeSpan, TOTALS_FIELD_COUNT, TrafficHistory, TrafficRateSeries, TrafficTotals};
 use crate::os::clock::Timestamp;
 
-/// A copy of a node's traffic history. For each [`TimeSpan`], it maps the start of an interval (in seconds since 1970)
-/// to the traffic in that interval. Intervals without traffic are omitted. The totals are stored as arrays, because
-/// with field names a month of history would not fit into one report between nodes.
+/// A copy of a node's traffic history that is kept on another node. For each chart resolution, it maps the start of an
+/// interval (in seconds since 1970) to the traffic in that interval. Intervals without traffic are omitted. The totals
+/// are stored as arrays, because with JSON field names a month of history would exceed the size limit for a message
+/// between nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TrafficArchive([BTreeMap<u64, [u64; TOTALS_FIELD_COUNT]>; 3]);
+pub struct TrafficHistoryReplica([BTreeMap<u64, [u64; TOTALS_FIELD_COUNT]>; 3]);
 
-impl History {
-    /// Returns a copy of the intervals of the traffic history whose totals can have changed since the time `since`.
-    pub fn archive(&self, since: Timestamp) -> TrafficArchive {
-        TrafficArchive(self.rings.each_ref().map(|ring| {
+impl TrafficHistory {
+    /// Returns the part of this node's traffic history that can have changed since the time `since`. Other nodes merge
+    /// the result into their copies of this history.
+    pub fn replica_update_since(&self, since: Timestamp) -> TrafficHistoryReplica {
+        TrafficHistoryReplica(self.rings.each_ref().map(|ring| {
             let first = since.unix_seconds() / ring.step * ring.step;
             let intervals =
                 ring.intervals_starting_within(first..=u64::MAX).filter(|(_, sums)| **sums != TrafficTotals::default());
@@ -26,11 +28,11 @@ impl History {
     }
 }
 
-impl TrafficArchive {
-    /// Merges newer traffic history from the same node into this archive. Intervals that are too old or lie in the
-    /// future at `now` are dropped, so the archive's size is bounded even if that node's clock is wrong.
+impl TrafficHistoryReplica {
+    /// Merges an update from the node whose traffic history this is. Intervals that are too old or lie in the future at
+    /// `now` are dropped, so this copy stays bounded in size even if that node's clock is wrong.
     pub fn merge(&mut self, update: Self, now: Timestamp) {
-        for ((span, intervals), update) in TimeSpan::ALL.into_iter().zip(&mut self.0).zip(update.0) {
+        for ((span, intervals), update) in ChartTimeSpan::ALL.into_iter().zip(&mut self.0).zip(update.0) {
             for (start, numbers) in update {
                 let known = intervals.entry(start).or_default();
                 *known = std::array::from_fn(|i| known[i].max(numbers[i]));
@@ -42,18 +44,18 @@ impl TrafficArchive {
         }
     }
 
-    /// Returns the archived node's transfer rates, for the same intervals as [`History::series`].
-    pub fn series(&self, span: TimeSpan, now: Timestamp) -> Series {
+    /// Returns the transfer rates of the node whose history this is, for the last hour, two days or month.
+    pub fn rate_series(&self, span: ChartTimeSpan, now: Timestamp) -> TrafficRateSeries {
         let (step, len) = span.interval_seconds_and_count();
         let first = (now.unix_seconds() / step).saturating_sub(len as u64 - 1) * step;
         let totals = |i: usize| self.0[span as usize].get(&(first + i as u64 * step)).copied();
         let totals: Vec<_> = (0..len).map(|i| totals(i).map(TrafficTotals::from_field_array)).collect();
-        Series::from_totals(first, step, &totals, now)
+        TrafficRateSeries::from_totals(first, step, &totals, now)
     }
 
     /// Returns the totals of each hour that had traffic.
     pub fn hourly_totals(&self) -> impl Iterator<Item = (Timestamp, TrafficTotals)> {
-        let hours = self.0[TimeSpan::Month as usize].iter();
+        let hours = self.0[ChartTimeSpan::Month as usize].iter();
         hours.map(|(start, numbers)| (Timestamp(start.saturating_mul(1000)), TrafficTotals::from_field_array(*numbers)))
     }
 }
@@ -62,27 +64,31 @@ impl TrafficArchive {
 mod tests {
     use super::*;
 
-    const START: u64 = 1_793_534_400_000;
+    const START_TIME_MILLIS: u64 = 1_793_534_400_000;
 
     #[test]
-    fn incremental_updates_reproduce_the_history_and_expire() {
-        let (mut history, mut archive, mut since) = (History::default(), TrafficArchive::default(), Timestamp(0));
+    fn replica_matches_the_history_after_incremental_updates_and_drops_old_intervals() {
+        let (mut history, mut archive, mut since) =
+            (TrafficHistory::default(), TrafficHistoryReplica::default(), Timestamp(0));
         for i in 1..=500 {
-            let now = Timestamp(START + i * 17_000);
-            history.record(now, TrafficTotals { bytes_from_disk: i * 1_000_000, ..TrafficTotals::default() });
+            let now = Timestamp(START_TIME_MILLIS + i * 17_000);
+            history.record_counter_sample(
+                now,
+                TrafficTotals { bytes_from_disk: i * 1_000_000, ..TrafficTotals::default() },
+            );
             if i % 5 == 0 {
                 // Receiving an update twice must not count it twice.
-                (0..2).for_each(|_| archive.merge(history.archive(since), now));
+                (0..2).for_each(|_| archive.merge(history.replica_update_since(since), now));
                 since = now;
             }
         }
-        for span in TimeSpan::ALL {
-            assert_eq!(archive.series(span, since), history.series(span, since), "{span:?}");
+        for span in ChartTimeSpan::ALL {
+            assert_eq!(archive.rate_series(span, since), history.rate_series(span, since), "{span:?}");
         }
         assert_eq!(archive.hourly_totals().map(|(_, sums)| sums.bytes_from_disk).sum::<u64>(), 500_000_000);
-        archive.merge(TrafficArchive::default(), Timestamp(since.0 + 32 * 86_400_000));
-        assert_eq!(archive, TrafficArchive::default());
-        archive.merge(history.archive(Timestamp(0)), Timestamp(START - 86_400_000));
-        assert_eq!(archive, TrafficArchive::default(), "intervals in the future are dropped");
+        archive.merge(TrafficHistoryReplica::default(), Timestamp(since.0 + 32 * 86_400_000));
+        assert_eq!(archive, TrafficHistoryReplica::default());
+        archive.merge(history.replica_update_since(Timestamp(0)), Timestamp(START_TIME_MILLIS - 86_400_000));
+        assert_eq!(archive, TrafficHistoryReplica::default(), "intervals in the future are dropped");
     }
 }

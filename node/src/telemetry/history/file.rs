@@ -8,8 +8,8 @@ use std::io::{self, Read};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
-use super::ring::Slot;
-use super::{History, TOTALS_FIELD_COUNT, TrafficTotals};
+use super::ring::IntervalSlot;
+use super::{TOTALS_FIELD_COUNT, TrafficHistory, TrafficTotals};
 
 /// The number of records in the history file that hold the all-time totals. The records are written alternately, so a
 /// crash during a write leaves one of them intact.
@@ -49,18 +49,18 @@ pub struct HistoryFile {
 impl HistoryFile {
     /// Opens or creates the file (mode 0640) and loads its intact records.
     ///
-    /// If the file is new, the history is imported from `earlier`, the file of the previous format. That file is left
-    /// unchanged, so that an older version can still use it.
+    /// If the file is new, the history is imported from `earlier`, the file in which older versions of imirror kept it.
+    /// That file is left unchanged, so that it is still usable after a downgrade.
     ///
     /// # Errors
     /// Fails if the file cannot be opened or read.
-    pub fn open(path: &Path, earlier: &Path) -> io::Result<(Self, History)> {
+    pub fn open(path: &Path, earlier: &Path) -> io::Result<(Self, TrafficHistory)> {
         let file = OpenOptions::new().create(true).read(true).write(true).truncate(false).mode(0o640).open(path)?;
         let mut bytes = Vec::new();
-        (&file).take(file_size(&History::default()) as u64).read_to_end(&mut bytes)?;
+        (&file).take(history_file_size(&TrafficHistory::default()) as u64).read_to_end(&mut bytes)?;
         let (turn, history) = match (bytes.is_empty(), std::fs::File::open(earlier)) {
             (true, Ok(earlier)) => {
-                earlier.take(file_size(&History::default()) as u64).read_to_end(&mut bytes)?;
+                earlier.take(history_file_size(&TrafficHistory::default()) as u64).read_to_end(&mut bytes)?;
                 decode_history(&bytes, &PREVIOUS_RECORD_FORMAT)
             }
             _ => decode_history(&bytes, &CURRENT_RECORD_FORMAT),
@@ -85,32 +85,33 @@ impl HistoryFile {
 #[derive(Debug)]
 pub struct HistoryChanges {
     total: TrafficTotals,
-    slots: Vec<(usize, Slot)>,
+    slots: Vec<(usize, IntervalSlot)>,
 }
 
-impl History {
+impl TrafficHistory {
     /// Returns the all-time totals and the intervals that have changed since the previous call, for writing to the
     /// history file.
-    pub fn take_changes(&mut self) -> HistoryChanges {
+    pub fn take_unsaved_changes(&mut self) -> HistoryChanges {
         let mut first = ALL_TIME_TOTALS_RECORD_COUNT;
         let mut slots = Vec::new();
         for ring in &mut self.rings {
             let len = ring.len();
-            slots.extend(ring.take_unwritten_slots().map(|(place, slot)| (first + place, slot)));
+            slots.extend(ring.take_unsaved_slots().map(|(place, slot)| (first + place, slot)));
             first += len;
         }
         HistoryChanges { total: self.total, slots }
     }
 }
 
-fn file_size(history: &History) -> usize {
-    (ALL_TIME_TOTALS_RECORD_COUNT + history.rings.iter().map(super::Ring::len).sum::<usize>()) * RECORD_BYTES
+fn history_file_size(history: &TrafficHistory) -> usize {
+    (ALL_TIME_TOTALS_RECORD_COUNT + history.rings.iter().map(super::TrafficRingBuffer::len).sum::<usize>())
+        * RECORD_BYTES
 }
 
 /// Decodes the intact records of a history file. Returns the sequence number of the most recently written all-time
 /// totals, and the history.
-fn decode_history(bytes: &[u8], layout: &RecordFormat) -> (u64, History) {
-    let mut history = History::default();
+fn decode_history(bytes: &[u8], layout: &RecordFormat) -> (u64, TrafficHistory) {
+    let mut history = TrafficHistory::default();
     let mut records = bytes.chunks(layout.record_bytes()).map(|bytes| decode_record(bytes, layout));
     let totals = records.by_ref().take(ALL_TIME_TOTALS_RECORD_COUNT).flatten();
     let (turn, total) = totals.max_by_key(|(turn, _)| *turn).unwrap_or_default();
@@ -118,7 +119,7 @@ fn decode_history(bytes: &[u8], layout: &RecordFormat) -> (u64, History) {
     for ring in &mut history.rings {
         for place in 0..ring.len() {
             if let Some(Some((start, sums))) = records.next() {
-                ring.restore(place, start, sums, layout.name != CURRENT_RECORD_FORMAT.name);
+                ring.restore_saved_interval(place, start, sums, layout.name != CURRENT_RECORD_FORMAT.name);
             }
         }
     }
@@ -131,14 +132,14 @@ fn encode_record(start: u64, sums: &TrafficTotals) -> [u8; RECORD_BYTES] {
     for (field, number) in record.chunks_mut(8).zip(numbers) {
         field.copy_from_slice(&number.to_le_bytes());
     }
-    let check = checksum(&record[..RECORD_BYTES - 8], &CURRENT_RECORD_FORMAT);
+    let check = record_checksum(&record[..RECORD_BYTES - 8], &CURRENT_RECORD_FORMAT);
     record[RECORD_BYTES - 8..].copy_from_slice(&check);
     record
 }
 
 fn decode_record(bytes: &[u8], layout: &RecordFormat) -> Option<(u64, TrafficTotals)> {
     let (fields, sum) = bytes.split_at_checked(layout.record_bytes() - 8)?;
-    if sum != checksum(fields, layout) {
+    if sum != record_checksum(fields, layout) {
         return None;
     }
     let mut numbers = fields.chunks_exact(8).map(|field| field.try_into().map_or(0, u64::from_le_bytes));
@@ -147,7 +148,7 @@ fn decode_record(bytes: &[u8], layout: &RecordFormat) -> Option<(u64, TrafficTot
     Some((start, if layout.sums == TOTALS_FIELD_COUNT { sums } else { sums.with_estimated_bytes_saved() }))
 }
 
-fn checksum(fields: &[u8], layout: &RecordFormat) -> [u8; 8] {
+fn record_checksum(fields: &[u8], layout: &RecordFormat) -> [u8; 8] {
     let mut hasher = blake3::Hasher::new();
     hasher.update(layout.name.as_bytes()).update(fields);
     let mut sum = [0; 8];
@@ -159,13 +160,13 @@ fn checksum(fields: &[u8], layout: &RecordFormat) -> [u8; 8] {
 mod tests {
     use super::*;
     use crate::os::clock::Timestamp;
-    use crate::telemetry::history::TimeSpan;
+    use crate::telemetry::history::ChartTimeSpan;
 
     fn example_totals(n: u64) -> TrafficTotals {
         TrafficTotals { bytes_from_disk: n, bytes_to_clients: 3 * n, ..TrafficTotals::default() }
     }
 
-    fn open_history(dir: &Path) -> (HistoryFile, History) {
+    fn open_history(dir: &Path) -> (HistoryFile, TrafficHistory) {
         HistoryFile::open(&dir.join("traffic"), &dir.join("history")).unwrap()
     }
 
@@ -175,24 +176,24 @@ mod tests {
         let at = Timestamp(1_793_526_185_007);
         let (mut file, mut history) = open_history(dir.path());
         for round in 1..=3 {
-            history.record(Timestamp(at.0 + round * 2000), example_totals(round * 10));
-            file.write(history.take_changes()).unwrap();
+            history.record_counter_sample(Timestamp(at.0 + round * 2000), example_totals(round * 10));
+            file.write(history.take_unsaved_changes()).unwrap();
         }
-        assert!(history.take_changes().slots.is_empty());
+        assert!(history.take_unsaved_changes().slots.is_empty());
         let (mut file, mut again) = open_history(dir.path());
         assert_eq!(
-            (again.total(), again.series(TimeSpan::Hour, at)),
-            (example_totals(30), history.series(TimeSpan::Hour, at))
+            (again.all_time_totals(), again.rate_series(ChartTimeSpan::Hour, at)),
+            (example_totals(30), history.rate_series(ChartTimeSpan::Hour, at))
         );
         // After a restart, the process's counters start from zero again.
-        again.record(Timestamp(at.0 + 10_000), example_totals(1));
-        file.write(again.take_changes()).unwrap();
-        assert_eq!(open_history(dir.path()).1.total(), example_totals(31));
+        again.record_counter_sample(Timestamp(at.0 + 10_000), example_totals(1));
+        file.write(again.take_unsaved_changes()).unwrap();
+        assert_eq!(open_history(dir.path()).1.all_time_totals(), example_totals(31));
         let len = std::fs::metadata(dir.path().join("traffic")).unwrap().len();
-        assert!(len <= file_size(&history) as u64 && file_size(&history) < 200_000, "{len}");
+        assert!(len <= history_file_size(&history) as u64 && history_file_size(&history) < 200_000, "{len}");
     }
 
-    /// The test builds the file byte by byte, in the format that the first version wrote.
+    /// The test builds the history file byte by byte, in the format that the first version of imirror wrote.
     #[test]
     fn history_in_the_previous_format_is_imported() {
         let dir = tempfile::tempdir().unwrap();
@@ -213,14 +214,15 @@ mod tests {
         }
         std::fs::write(dir.path().join("history"), &file).unwrap();
         let (mut new, mut history) = open_history(dir.path());
-        let check = |history: &History| {
-            assert_eq!((history.total().bytes_saved, history.total().hits), (800, 8));
+        let check = |history: &TrafficHistory| {
+            assert_eq!((history.all_time_totals().bytes_saved, history.all_time_totals().hits), (800, 8));
             assert_eq!(history.hourly_totals(at, 9).iter().map(|(_, sums)| sums.bytes_saved).collect::<Vec<_>>(), [30]);
-            assert_eq!(history.since(Timestamp(at.0 - 600_000), at).bytes_saved, 30);
+            assert_eq!(history.traffic_since(Timestamp(at.0 - 600_000), at).bytes_saved, 30);
         };
         check(&history);
-        // The new file receives the complete history, and the old file stays unchanged for the older version.
-        new.write(history.take_changes()).unwrap();
+        // The imported history is written to the new file in full. The old file stays unchanged, so that a downgrade
+        // can still use it.
+        new.write(history.take_unsaved_changes()).unwrap();
         assert!(std::fs::read(dir.path().join("history")).unwrap() == file);
         std::fs::remove_file(dir.path().join("history")).unwrap();
         check(&open_history(dir.path()).1);
@@ -228,10 +230,10 @@ mod tests {
 
     #[test]
     fn torn_record_is_skipped_and_the_others_are_loaded() {
-        let mut history = History::default();
+        let mut history = TrafficHistory::default();
         let day = Timestamp(1_793_491_200_000);
         for hour in 0..5 {
-            history.record(Timestamp(day.0 + hour * 3_600_000), example_totals(hour * 7));
+            history.record_counter_sample(Timestamp(day.0 + hour * 3_600_000), example_totals(hour * 7));
         }
         let (whole, now) = (history_file_bytes(&mut history), Timestamp(day.0 + 5 * 3_600_000));
         assert_eq!(decode_history(&whole, &CURRENT_RECORD_FORMAT).1.hourly_totals(now, 9).len(), 5);
@@ -241,7 +243,7 @@ mod tests {
             bytes[torn * RECORD_BYTES + 9] ^= 1;
             let (_, read) = decode_history(&bytes, &CURRENT_RECORD_FORMAT);
             seen_without += usize::from(read.hourly_totals(now, 9).len() == 4);
-            seen_older += usize::from(read.total() != history.total());
+            seen_older += usize::from(read.all_time_totals() != history.all_time_totals());
             assert!(read.hourly_totals(now, 9).len() >= 4);
         }
         assert_eq!((seen_without, seen_older), (5, 1), "damage loses one record, or the newer totals");
@@ -252,9 +254,9 @@ mod tests {
     }
 
     /// Returns the contents that the history file would have after its first write.
-    fn history_file_bytes(history: &mut History) -> Vec<u8> {
-        let mut bytes = vec![0; file_size(history)];
-        let changes = history.take_changes();
+    fn history_file_bytes(history: &mut TrafficHistory) -> Vec<u8> {
+        let mut bytes = vec![0; history_file_size(history)];
+        let changes = history.take_unsaved_changes();
         bytes[RECORD_BYTES..2 * RECORD_BYTES].copy_from_slice(&encode_record(1, &changes.total));
         for (place, slot) in changes.slots {
             bytes[place * RECORD_BYTES..][..RECORD_BYTES].copy_from_slice(&encode_record(slot.start, &slot.sums));

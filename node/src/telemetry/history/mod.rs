@@ -12,12 +12,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::status::Traffic;
+use super::status::TrafficSinceStart;
 use crate::os::clock::Timestamp;
-pub use archive::TrafficArchive;
+pub use archive::TrafficHistoryReplica;
 pub use file::{HistoryChanges, HistoryFile};
-use ring::Ring;
-pub use site::{SiteHistory, TotalsByNode};
+use ring::TrafficRingBuffer;
+pub use site::{SiteTrafficTotals, TotalsByNode};
 
 /// Traffic totals for some period, such as one interval or the time since the node started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,22 +34,24 @@ pub struct TrafficTotals {
     pub hits: u64,
     pub misses: u64,
     pub errors: u64,
-    /// Milliseconds during which upstream sent enough data to measure the speed of the uplink.
+    /// The time spent downloading from upstream, in milliseconds, excluding periods with very little traffic. Dividing
+    /// `bytes_from_upstream` by this time estimates the speed of the internet link.
     pub upstream_busy_ms: u64,
     /// Bytes sent to clients that did not need an additional download from upstream.
     pub bytes_saved: u64,
 }
 
-/// The minimum number of bytes that must arrive from upstream between two samples for that time to count towards the
-/// measured uplink speed. Smaller amounts come from small responses, which leave the uplink idle most of the time.
-const UPLINK_BUSY_BYTES_MIN: u64 = 16 << 10;
+/// The node estimates the speed of its internet link by sampling its byte counters every few seconds. The time between
+/// two samples counts as download time only if at least this many bytes arrived from upstream. Smaller amounts come
+/// from small responses, which leave the link idle most of the time.
+const UPLINK_SPEED_SAMPLE_BYTES_MIN: u64 = 16 << 10;
 
 /// The number of fields in [`TrafficTotals`].
 const TOTALS_FIELD_COUNT: usize = 12;
 
-/// The time range and resolution of a series.
+/// The time range and resolution of a traffic chart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TimeSpan {
+pub enum ChartTimeSpan {
     /// One hour in intervals of 10 seconds.
     Hour,
     /// Two days in intervals of 5 minutes.
@@ -60,7 +62,7 @@ pub enum TimeSpan {
 
 /// Transfer rates by source, oldest interval first. A rate is `None` if the node was not running in that interval.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Series {
+pub struct TrafficRateSeries {
     /// The start of the first interval, in seconds since 1970.
     pub start: u64,
     /// The length of each interval, in seconds.
@@ -72,7 +74,7 @@ pub struct Series {
     pub upstream: Vec<Option<u64>>,
 }
 
-impl Series {
+impl TrafficRateSeries {
     /// Converts the totals of consecutive intervals to rates. The last interval contains `now`.
     fn from_totals(start: u64, step: u64, totals: &[Option<TrafficTotals>], now: Timestamp) -> Self {
         // The last interval is still in progress, so divide its bytes by the time elapsed so far. Use at least two
@@ -116,17 +118,17 @@ impl Series {
 
 /// The traffic history of this node, including earlier runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct History {
-    rings: [Ring; 3],
+pub struct TrafficHistory {
+    rings: [TrafficRingBuffer; 3],
     total: TrafficTotals,
     /// The time and the counter values of the previous sample.
     last: Option<(Timestamp, TrafficTotals)>,
 }
 
-impl TimeSpan {
+impl ChartTimeSpan {
     const ALL: [Self; 3] = [Self::Hour, Self::Days, Self::Month];
 
-    /// Parses the name of a span as it appears in a URL.
+    /// Parses `hour`, `days` or `month`, the values of the `span` parameter of `/-/api/history`.
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|span| span.name() == name)
     }
@@ -149,28 +151,29 @@ impl TimeSpan {
     }
 }
 
-impl Default for History {
+impl Default for TrafficHistory {
     fn default() -> Self {
         Self {
-            rings: TimeSpan::ALL.map(|span| Ring::new(span.interval_seconds_and_count())),
+            rings: ChartTimeSpan::ALL.map(|span| TrafficRingBuffer::new(span.interval_seconds_and_count())),
             total: TrafficTotals::default(),
             last: None,
         }
     }
 }
 
-impl History {
-    /// Records a sample of the counters, which start from zero when the node starts.
+impl TrafficHistory {
+    /// Adds the traffic since the previous call to the history. `counters` holds the totals since the node process
+    /// started.
     ///
-    /// Call this at least every 10 seconds, because all traffic since the previous sample is attributed to the interval
-    /// that contains `now`.
-    pub fn record(&mut self, now: Timestamp, counters: TrafficTotals) {
+    /// All traffic since the previous call is attributed to the interval that contains `now`. The shortest interval is
+    /// 10 seconds, so the history is accurate only if this function is called at least that often.
+    pub fn record_counter_sample(&mut self, now: Timestamp, counters: TrafficTotals) {
         let (before, known) = self.last.unwrap_or((now, TrafficTotals::default()));
         // When two callers sample the counters concurrently, the older values can arrive last. Never let a counter
         // decrease.
-        let counters = counters.max(&known);
-        let mut new = counters.since(&known);
-        if new.bytes_from_upstream >= UPLINK_BUSY_BYTES_MIN {
+        let counters = counters.fieldwise_max(&known);
+        let mut new = counters.minus(&known);
+        if new.bytes_from_upstream >= UPLINK_SPEED_SAMPLE_BYTES_MIN {
             new.upstream_busy_ms = u64::try_from(now.since(before).as_millis()).unwrap_or(u64::MAX);
         }
         self.last = Some((now, counters));
@@ -181,34 +184,35 @@ impl History {
     }
 
     /// Returns the totals since the history was first created.
-    pub fn total(&self) -> TrafficTotals {
+    pub fn all_time_totals(&self) -> TrafficTotals {
         self.total
     }
 
     /// Raises each all-time total to at least its value in `total`. Other nodes keep a copy of this node's totals, and
     /// that copy restores the totals if the history file was lost.
     pub fn raise_totals_to(&mut self, total: &TrafficTotals) {
-        self.total = self.total.max(total);
+        self.total = self.total.fieldwise_max(total);
     }
 
     /// Returns the traffic between `since` and `now`, to a precision of 5 minutes. Only the last two days are covered.
-    pub fn since(&self, since: Timestamp, now: Timestamp) -> TrafficTotals {
+    pub fn traffic_since(&self, since: Timestamp, now: Timestamp) -> TrafficTotals {
         let range = since.unix_seconds()..=now.unix_seconds();
-        self.ring(TimeSpan::Days)
+        self.ring_buffer_for(ChartTimeSpan::Days)
             .intervals_starting_within(range)
             .fold(TrafficTotals::default(), |sum, (_, sums)| sum.plus(sums))
     }
 
     /// Returns the rates for the last hour, two days or month, ending with the interval that contains `now`.
-    pub fn series(&self, span: TimeSpan, now: Timestamp) -> Series {
-        let ring = self.ring(span);
+    pub fn rate_series(&self, span: ChartTimeSpan, now: Timestamp) -> TrafficRateSeries {
+        let ring = self.ring_buffer_for(span);
         let (start, sums) = ring.intervals_until(now.unix_seconds());
-        Series::from_totals(start, ring.step, &sums, now)
+        TrafficRateSeries::from_totals(start, ring.step, &sums, now)
     }
 
-    /// Returns only the last two intervals of [`History::series`].
-    pub fn latest_two_intervals(&self, span: TimeSpan, now: Timestamp) -> Series {
-        let mut series = self.series(span, now);
+    /// Returns the transfer rates of the current interval and the one before it, with which the web UI updates its
+    /// chart.
+    pub fn latest_two_intervals(&self, span: ChartTimeSpan, now: Timestamp) -> TrafficRateSeries {
+        let mut series = self.rate_series(span, now);
         let left_out = series.memory.len().saturating_sub(2);
         series.start += series.step * left_out as u64;
         for rates in [&mut series.memory, &mut series.disk, &mut series.peers, &mut series.upstream] {
@@ -223,7 +227,7 @@ impl History {
         let first =
             now.earlier_by(Duration::from_secs(3600) * u32::try_from(hours.saturating_sub(1)).unwrap_or(u32::MAX));
         let from = first.unix_seconds() / 3600 * 3600;
-        let ring = self.ring(TimeSpan::Month);
+        let ring = self.ring_buffer_for(ChartTimeSpan::Month);
         let mut found: Vec<_> = ring
             .intervals_starting_within(from..=now.unix_seconds())
             .map(|(at, s)| (Timestamp(at * 1000), *s))
@@ -232,7 +236,7 @@ impl History {
         found
     }
 
-    fn ring(&self, span: TimeSpan) -> &Ring {
+    fn ring_buffer_for(&self, span: ChartTimeSpan) -> &TrafficRingBuffer {
         &self.rings[span as usize]
     }
 }
@@ -247,7 +251,7 @@ impl TrafficTotals {
 
     /// Estimates how long it would have taken to download [`TrafficTotals::bytes_saved`] at the uplink's measured
     /// speed.
-    pub fn time_saved(&self) -> Option<Duration> {
+    pub fn download_time_saved(&self) -> Option<Duration> {
         let busy = self.upstream_busy_ms as f64 / 1e3;
         (self.bytes_from_upstream > 0 && busy > 0.0)
             .then(|| self.bytes_saved as f64 / self.bytes_from_upstream as f64 * busy)
@@ -267,19 +271,19 @@ impl TrafficTotals {
 
     /// Adds two sets of totals, field by field.
     pub fn plus(&self, other: &Self) -> Self {
-        self.combine(other, u64::saturating_add)
+        self.combine_fieldwise(other, u64::saturating_add)
     }
 
-    fn since(&self, earlier: &Self) -> Self {
-        self.combine(earlier, u64::saturating_sub)
+    fn minus(&self, earlier: &Self) -> Self {
+        self.combine_fieldwise(earlier, u64::saturating_sub)
     }
 
     /// Returns the field-by-field maximum.
-    fn max(&self, other: &Self) -> Self {
-        self.combine(other, u64::max)
+    fn fieldwise_max(&self, other: &Self) -> Self {
+        self.combine_fieldwise(other, u64::max)
     }
 
-    fn combine(&self, other: &Self, each: fn(u64, u64) -> u64) -> Self {
+    fn combine_fieldwise(&self, other: &Self, each: fn(u64, u64) -> u64) -> Self {
         let (a, b) = (self.to_field_array(), other.to_field_array());
         Self::from_field_array(std::array::from_fn(|i| each(a[i], b[i])))
     }
@@ -321,8 +325,8 @@ impl TrafficTotals {
     }
 }
 
-impl From<&Traffic> for TrafficTotals {
-    fn from(traffic: &Traffic) -> Self {
+impl From<&TrafficSinceStart> for TrafficTotals {
+    fn from(traffic: &TrafficSinceStart) -> Self {
         Self {
             bytes_from_memory: traffic.bytes_from_memory,
             bytes_from_disk: traffic.bytes_from_disk,

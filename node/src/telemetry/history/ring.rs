@@ -8,14 +8,14 @@ use super::TrafficTotals;
 
 /// A ring buffer of traffic totals for time intervals of equal length. All times are in seconds since 1970.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Ring {
+pub(super) struct TrafficRingBuffer {
     /// The length of each interval, in seconds.
     pub(super) step: u64,
-    slots: Box<[Slot]>,
+    slots: Box<[IntervalSlot]>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Slot {
+pub(super) struct IntervalSlot {
     /// The start time of the interval, or 0 if the slot has never been used.
     pub(super) start: u64,
     pub(super) sums: TrafficTotals,
@@ -23,9 +23,9 @@ pub(super) struct Slot {
     unwritten: bool,
 }
 
-impl Ring {
+impl TrafficRingBuffer {
     pub(super) fn new((step, len): (u64, usize)) -> Self {
-        Self { step, slots: vec![Slot::default(); len].into() }
+        Self { step, slots: vec![IntervalSlot::default(); len].into() }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -38,7 +38,7 @@ impl Ring {
         let place = self.slot_index(start);
         let slot = &mut self.slots[place];
         if slot.start != start {
-            *slot = Slot { start, ..Slot::default() };
+            *slot = IntervalSlot { start, ..IntervalSlot::default() };
         }
         slot.sums = slot.sums.plus(sums);
         slot.unwritten = true;
@@ -66,17 +66,17 @@ impl Ring {
         (first, sums.collect())
     }
 
-    /// Restores an interval that was read from disk. Set `elsewhere` if the interval came from a history file of the
-    /// previous format, so that it is written to the current file. The interval is ignored if its start time does not
-    /// map to the slot `place`, for example because the number of slots has changed.
-    pub(super) fn restore(&mut self, place: usize, start: u64, sums: TrafficTotals, elsewhere: bool) {
+    /// Restores an interval that was read from disk. `elsewhere` is true if the interval came from a history file of
+    /// the previous format, and so still has to be written to the current file. The interval is ignored if its start
+    /// time does not map to the slot index `place`, for example because the number of slots has changed.
+    pub(super) fn restore_saved_interval(&mut self, place: usize, start: u64, sums: TrafficTotals, elsewhere: bool) {
         if start > 0 && start.is_multiple_of(self.step) && place < self.slots.len() && self.slot_index(start) == place {
-            self.slots[place] = Slot { start, sums, unwritten: elsewhere };
+            self.slots[place] = IntervalSlot { start, sums, unwritten: elsewhere };
         }
     }
 
     /// Returns the slots that have changed since the previous call, with their indexes.
-    pub(super) fn take_unwritten_slots(&mut self) -> impl Iterator<Item = (usize, Slot)> {
+    pub(super) fn take_unsaved_slots(&mut self) -> impl Iterator<Item = (usize, IntervalSlot)> {
         self.slots
             .iter_mut()
             .enumerate()

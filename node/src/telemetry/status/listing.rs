@@ -4,10 +4,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::os::clock::Timestamp;
 
-/// The column by which cached files are sorted. Names are sorted from A, and all other columns from the highest value.
+/// The column by which cached files are sorted. By default, names are sorted in ascending order, and all other columns
+/// in descending order.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
-pub enum ListOrder {
+pub enum FileSortOrder {
     Name,
     Size,
     Copies,
@@ -16,7 +17,7 @@ pub enum ListOrder {
     LastUsed,
 }
 
-impl ListOrder {
+impl FileSortOrder {
     /// Returns the name of the order on the command line and in URLs.
     pub fn name(self) -> &'static str {
         match self {
@@ -29,38 +30,45 @@ impl ListOrder {
     }
 }
 
-/// Selects and sorts the cached files of the site.
+/// The filter, sort order and limit for listing the files that the site has cached.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ListQuery {
+pub struct FileListQuery {
     /// A name or a part of a URL. An empty pattern matches all files.
     pub pattern: String,
-    pub order: ListOrder,
+    pub order: FileSortOrder,
     pub is_reversed: bool,
-    /// The maximum number of files to return, up to [`Self::LIMIT_MAX`].
+    /// The maximum number of files to return, up to [`Self::FILE_LIMIT_MAX`].
     pub limit: usize,
 }
 
-impl ListQuery {
-    pub const DEFAULT_LIMIT: usize = 100;
+impl FileListQuery {
+    pub const DEFAULT_FILE_LIMIT: usize = 100;
 
-    /// The maximum number of files in a listing. This many files fit into one report between nodes.
-    pub const LIMIT_MAX: usize = 1000;
+    /// The maximum number of files in a listing. Each node sends its matching files to the queried node in one message,
+    /// which has room for this many.
+    pub const FILE_LIMIT_MAX: usize = 1000;
 }
 
-impl Default for ListQuery {
+impl Default for FileListQuery {
     fn default() -> Self {
-        Self { pattern: String::new(), order: ListOrder::default(), is_reversed: false, limit: Self::DEFAULT_LIMIT }
+        Self {
+            pattern: String::new(),
+            order: FileSortOrder::default(),
+            is_reversed: false,
+            limit: Self::DEFAULT_FILE_LIMIT,
+        }
     }
 }
 
-/// The cached files that match a [`ListQuery`].
+/// The cached files that match a [`FileListQuery`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileListing {
     pub files: Vec<CachedFile>,
     /// The number of matching files, including those beyond the limit. A file counts once, however many copies it has.
     pub total: u64,
-    /// Whether `total` is exact. It is a lower bound if several nodes have more matching files than they reported.
+    /// Whether `total` is exact. If several nodes have sent only their first matches, files that are cached on more
+    /// than one node cannot all be recognised, and `total` is only a lower bound.
     pub is_total_exact: bool,
     /// The nodes whose files are missing from the result, because they did not respond or run an older version.
     pub unanswered: Vec<String>,

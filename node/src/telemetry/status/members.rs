@@ -7,10 +7,11 @@ use serde::{Deserialize, Serialize};
 use crate::telemetry::history::TrafficTotals;
 use crate::telemetry::text::{format_link_speed, format_rough_duration};
 
-/// A node's version and its place in the network, as the reporting node sees it. Unknown values are omitted.
+/// A node's imirror version, zone and link speeds, as known to the node that produced the status. Unknown values are
+/// omitted from the JSON.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct MemberDetails {
+pub struct NodeVersionAndNetwork {
     /// The node's imirror version, or `None` if the node is too old to announce it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
@@ -23,24 +24,28 @@ pub struct MemberDetails {
     /// The speed of the node's network interface, in bytes per second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub interface_rate: Option<u64>,
-    /// The best measured rate from upstream into the node's zone, in bytes per second.
+    /// The highest measured download rate from upstream to this node's zone (its group of nearby nodes), in bytes per
+    /// second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub upstream_rate: Option<u64>,
-    /// The best measured rate from the node's zone to the zone of the reporting node, in bytes per second.
+    /// The highest measured transfer rate from this node's zone (its group of nearby nodes) to the zone of the node
+    /// that produced the status, in bytes per second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub link_rate: Option<u64>,
-    /// Whether this node is in the parent zone, through which the zone of the reporting node downloads from upstream.
+    /// Whether this node's zone (its group of nearby nodes) downloads from upstream on behalf of the node that produced
+    /// the status.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_parent: bool,
 }
 
-impl MemberDetails {
+impl NodeVersionAndNetwork {
     pub fn version_label(&self) -> &str {
         self.version.as_deref().unwrap_or("older")
     }
 
-    /// Describes the measured speeds of the links of the node's zone. `own_zone` is the zone of the reporting node.
-    pub fn describe_links(&self, own_zone: &str) -> Vec<String> {
+    /// Describes how fast this node's zone (its group of nearby nodes) receives data from upstream, and how fast it
+    /// sends data to `own_zone`, the zone of the node that produced the status.
+    pub fn describe_zone_link_speeds(&self, own_zone: &str) -> Vec<String> {
         let upstream = self.upstream_rate.map(|rate| format!("{} from upstream", format_link_speed(rate)));
         let link = self.link_rate.map(|rate| format!("{} to {own_zone}", format_link_speed(rate)));
         let parent = self.is_parent.then(|| format!("downloads for {own_zone}"));
@@ -51,10 +56,10 @@ impl MemberDetails {
 /// Why a node is down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum DownState {
+pub enum NodeDownReason {
     /// The node announced its shutdown.
     Stopped,
-    /// The node disappeared, and the reporting node has received no shutdown announcement from it.
+    /// The node stopped responding, and no shutdown announcement was received from it.
     Missing,
 }
 
@@ -64,12 +69,12 @@ pub struct DownNode {
     pub name: String,
     pub id: String,
     pub address: String,
-    pub state: DownState,
+    pub state: NodeDownReason,
     /// The number of seconds since the node was last seen.
     pub seconds: u64,
-    /// The last known version and zone.
+    /// The node's imirror version and network location when it was last seen.
     #[serde(flatten)]
-    pub details: MemberDetails,
+    pub details: NodeVersionAndNetwork,
     /// The node's traffic since midnight.
     #[serde(default)]
     pub today: TrafficTotals,
@@ -80,8 +85,8 @@ impl DownNode {
     pub fn describe_state(&self) -> String {
         let age = format_rough_duration(Duration::from_secs(self.seconds));
         match self.state {
-            DownState::Stopped => format!("stopped {age} ago"),
-            DownState::Missing => format!("missing for {age}"),
+            NodeDownReason::Stopped => format!("stopped {age} ago"),
+            NodeDownReason::Missing => format!("missing for {age}"),
         }
     }
 }

@@ -2,12 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Download;
+use super::DownloadProgress;
 use crate::os::clock::Timestamp;
 
 /// The result of `imirror lookup` for one URL.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Lookup {
+pub struct UrlLookupResult {
     /// The requested URL in canonical form.
     pub url: String,
     /// The cache key, if it differs from the URL.
@@ -21,15 +21,15 @@ pub struct Lookup {
     /// The names of the reachable peers that have the file, best source first.
     #[serde(default)]
     pub nodes: Vec<String>,
-    /// The download in progress that a request would join.
-    pub download: Option<Download>,
+    /// The running download of this file, if any. A new request would be served from that download.
+    pub download: Option<DownloadProgress>,
     /// A description of how a request for the URL would be served now, and why.
     pub would: String,
     /// The upstream servers that would be tried, in order.
     pub sources: Vec<String>,
     /// The information about the file in repository metadata, if any repository lists it.
     #[serde(default)]
-    pub said: Option<ListedChecksum>,
+    pub said: Option<ChecksumInRepositoryMetadata>,
     /// The number of requests for this package name across the site. The count decays with a half-life of one month.
     #[serde(default)]
     pub popularity: Option<f64>,
@@ -37,8 +37,9 @@ pub struct Lookup {
 
 /// The expected checksum of a file according to repository metadata, and the version of the metadata that lists it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ListedChecksum {
-    /// The URL of the top-level metadata. It is empty if the metadata no longer lists the file.
+pub struct ChecksumInRepositoryMetadata {
+    /// The URL of the repository's top-level metadata file, such as `InRelease` or `repomd.xml`. It is empty if the
+    /// repository no longer lists the requested file.
     pub root: String,
     /// Which version of the repository's metadata lists the file: `current` or `earlier`. The value `superseded` means
     /// that the repository has replaced the file.
@@ -67,7 +68,7 @@ pub struct StoredObject {
 
 /// The progress of `imirror verify`, and its result once it has finished.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VerifyProgress {
+pub struct CacheVerificationProgress {
     pub objects: u64,
     pub objects_total: u64,
     pub bytes: u64,
@@ -87,7 +88,8 @@ pub struct PurgeSummary {
     pub here: u64,
     /// The number of nodes that had matching objects, including this node.
     pub nodes: u64,
-    /// The names of the nodes that did not respond within five seconds. They receive the purge when they reconnect.
+    /// The names of the nodes that did not confirm the purge within five seconds. These nodes purge the objects when
+    /// they reconnect.
     pub unanswered: Vec<String>,
 }
 
@@ -106,13 +108,14 @@ pub struct DrainProgress {
 
 /// A package that is selected for prefetching.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Prefetch {
+pub struct PrefetchPackageStatus {
     /// The package name with its architecture, such as `vlc:amd64`.
     pub name: String,
     pub version: String,
     pub bytes: u64,
     pub url: String,
-    /// Why the package was selected: `popular`, `listed` or `needed`.
+    /// Why the package is prefetched: `popular` if clients often request it, `listed` if it matches the `prepopulate`
+    /// setting, or `needed` if another prefetched package depends on it.
     pub why: String,
     /// The download state: `present`, `waiting`, `fetching` or `failed`.
     pub state: String,

@@ -5,27 +5,27 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Cache, Client, Download, Failure, Health, PersistentTotals, PopularPackage, Prefetcher, RecentRequest,
-    RefusedClient, Repo, ServerSavings, Site, Status,
+    CacheUsage, ClientStatistics, DailyAndAllTimeTraffic, DownloadProgress, Health, PopularPackage, PrefetcherStatus,
+    RecentFailure, RecentRequest, RefusedClient, RepositoryStatus, SiteStatus, Status, UpstreamServerTraffic,
 };
 
 /// The summary of a node's status that it sends to its peers for display.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Report {
+pub struct PeerStatusReport {
     #[serde(rename = "flights")]
-    pub downloads: Vec<Download>,
-    pub history: PersistentTotals,
+    pub downloads: Vec<DownloadProgress>,
+    pub history: DailyAndAllTimeTraffic,
     /// The cache usage as measured by the node itself. Older versions do not send it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub cache: Option<Cache>,
+    pub cache: Option<CacheUsage>,
     /// Recent failures, newest first.
-    pub errors: Vec<Failure>,
-    pub repos: Vec<Repo>,
-    pub helper: Prefetcher,
+    pub errors: Vec<RecentFailure>,
+    pub repos: Vec<RepositoryStatus>,
+    pub helper: PrefetcherStatus,
     #[serde(flatten)]
     pub health: Health,
-    pub clients: Vec<Client>,
+    pub clients: Vec<ClientStatistics>,
     pub refused: Vec<RefusedClient>,
     pub popular: Vec<PopularPackage>,
     pub recent_requests: Vec<RecentRequest>,
@@ -33,38 +33,40 @@ pub struct Report {
 
 /// The output of `imirror clients`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Clients {
+pub struct ClientsCommandOutput {
     /// The clients of all nodes, most recently seen first.
-    pub clients: Vec<SiteClient>,
+    pub clients: Vec<ClientWithLastNode>,
     /// The clients that the queried node has refused.
     pub refused: Vec<RefusedClient>,
-    /// The configuration line that would allow the refused clients.
+    /// The `allow = [...]` line for the `[clients]` section of the configuration that would admit the refused clients.
     pub permit: String,
 }
 
 /// A client, together with the node that it used most recently.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct SiteClient {
+pub struct ClientWithLastNode {
     #[serde(flatten)]
-    pub client: Client,
+    pub client: ClientStatistics,
     pub node: String,
 }
 
-impl From<Status> for Clients {
+impl From<Status> for ClientsCommandOutput {
     fn from(status: Status) -> Self {
-        let of_site = |(node, client): (&str, Client)| SiteClient { client, node: node.into() };
+        let of_site = |(node, client): (&str, ClientStatistics)| ClientWithLastNode { client, node: node.into() };
         let clients = status.site_clients().into_iter().map(of_site).collect();
         Self { clients, refused: status.refused, permit: status.permit }
     }
 }
 
-/// The maximum number of downloads, repositories or refused clients in each list of a `Report`.
-const REPORT_LIST_ENTRIES_MAX: usize = 100;
+/// The maximum number of downloads, of repositories and of refused clients in the status report that a node sends to
+/// its peers.
+const STATUS_REPORT_LIST_ENTRIES_MAX: usize = 100;
 
-/// The maximum number of upstream servers in a table that covers several runs or nodes.
-const SUMMED_SERVERS_MAX: usize = 200;
+/// The maximum number of upstream servers that are kept when per-server traffic totals are added up across nodes or
+/// across restarts.
+const MERGED_UPSTREAM_SERVERS_MAX: usize = 200;
 
-impl ServerSavings {
+impl UpstreamServerTraffic {
     /// Adds up the entries with the same name, and returns the servers with the most bytes in descending order.
     pub fn sum_by_name<'a>(servers: impl Iterator<Item = &'a Self>) -> Vec<Self> {
         let mut sums: BTreeMap<&str, Self> = BTreeMap::new();
@@ -78,13 +80,13 @@ impl ServerSavings {
         }
         let mut sums: Vec<Self> = sums.into_values().collect();
         sums.sort_by_key(|server| std::cmp::Reverse(server.bytes));
-        sums.truncate(SUMMED_SERVERS_MAX);
+        sums.truncate(MERGED_UPSTREAM_SERVERS_MAX);
         sums
     }
 }
 
-impl Report {
-    /// Builds a node's report from its status and health.
+impl PeerStatusReport {
+    /// Builds the status summary that a node sends to its peers.
     pub fn from_status(status: Status, health: Health) -> Self {
         let Status {
             mut downloads,
@@ -99,9 +101,9 @@ impl Report {
             recent_requests,
             ..
         } = status;
-        downloads.truncate(REPORT_LIST_ENTRIES_MAX);
-        repos.truncate(REPORT_LIST_ENTRIES_MAX);
-        refused.truncate(REPORT_LIST_ENTRIES_MAX);
+        downloads.truncate(STATUS_REPORT_LIST_ENTRIES_MAX);
+        repos.truncate(STATUS_REPORT_LIST_ENTRIES_MAX);
+        refused.truncate(STATUS_REPORT_LIST_ENTRIES_MAX);
         Self {
             downloads,
             history,
@@ -118,21 +120,22 @@ impl Report {
     }
 }
 
-impl Site {
+impl SiteStatus {
     /// Returns the number of nodes that respond, including those that are being drained.
     pub fn running_node_count(&self) -> usize {
         self.nodes.iter().filter(|node| matches!(node.state.as_str(), "alive" | "draining")).count()
     }
 
-    /// Returns the zone of the reporting node, which is listed first.
+    /// Returns the zone (the group of nearby nodes) of the node that produced this status. That node is the first entry
+    /// in `nodes`.
     pub fn own_zone(&self) -> &str {
         self.nodes.first().map_or("", |node| &node.details.zone)
     }
 
-    /// Returns one message for each other site that has been discovered on this network. If this node's site is already
-    /// in use, the message advises adding the other nodes to it. Joining the other site instead would discard this
-    /// site's token and traffic history.
-    pub fn other_site_messages(&self) -> Vec<String> {
+    /// Returns one message for each other site (a separate cluster of nodes) that has been discovered on this network,
+    /// with advice on merging the two. If this node's site is already in use, the advice is to move the other site's
+    /// nodes into it, because a node that joins another site discards its own site's token and traffic history.
+    pub fn describe_other_discovered_sites(&self) -> Vec<String> {
         let mut sites: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for neighbour in &self.neighbours {
             sites.entry(&neighbour.site).or_default().push(&neighbour.name);
@@ -143,7 +146,10 @@ impl Site {
         };
         let is_in_use = self.nodes.len() + self.down.len() > 1 || self.history.total.requests > 0;
         let advice = match is_in_use {
-            true => "To add it, run `imirror site show` here, and its join command there",
+            true => {
+                "To add it, run `imirror site show` here, and then run the join command that is printed on each node \
+                 of the other site"
+            }
             false => "To join it, run `imirror site show` there",
         };
         let site = |mut its: Vec<&str>| {
@@ -162,16 +168,19 @@ impl Status {
     }
 
     /// Returns the downloads in progress, each with the name of its node. This node's downloads come first.
-    pub fn site_downloads(&self) -> Vec<(&str, &Download)> {
+    pub fn site_downloads(&self) -> Vec<(&str, &DownloadProgress)> {
         let own = self.downloads.iter().map(|download| (self.node.name.as_str(), download));
-        own.chain(self.reports().flat_map(|(name, it)| it.downloads.iter().map(move |download| (name, download))))
-            .collect()
+        own.chain(
+            self.peer_status_reports().flat_map(|(name, it)| it.downloads.iter().map(move |download| (name, download))),
+        )
+        .collect()
     }
 
     /// Returns the recent failures of all nodes, each with the name of its node, newest first.
-    pub fn site_errors(&self) -> Vec<(&str, &Failure)> {
+    pub fn site_errors(&self) -> Vec<(&str, &RecentFailure)> {
         let own = self.errors.iter().map(|failure| (self.node.name.as_str(), failure));
-        let others = self.reports().flat_map(|(name, it)| it.errors.iter().map(move |failure| (name, failure)));
+        let others =
+            self.peer_status_reports().flat_map(|(name, it)| it.errors.iter().map(move |failure| (name, failure)));
         let mut all: Vec<_> = own.chain(others).collect();
         all.sort_by_key(|(_, failure)| std::cmp::Reverse(failure.at));
         all
@@ -179,9 +188,9 @@ impl Status {
 
     /// Returns the repositories that any node knows, starting with this node's. If several nodes know a repository, the
     /// entry with the newest metadata is used.
-    pub fn site_repos(&self) -> Vec<&Repo> {
-        let mut all: Vec<&Repo> = self.repos.iter().collect();
-        for repo in self.reports().flat_map(|(_, report)| &report.repos) {
+    pub fn site_repos(&self) -> Vec<&RepositoryStatus> {
+        let mut all: Vec<&RepositoryStatus> = self.repos.iter().collect();
+        for repo in self.peer_status_reports().flat_map(|(_, report)| &report.repos) {
             match all.iter_mut().find(|known| known.name == repo.name) {
                 Some(known) if known.newest_publication_time() < repo.newest_publication_time() => *known = repo,
                 Some(_) => {}
@@ -192,10 +201,11 @@ impl Status {
     }
 
     /// Returns each client with its totals over all nodes and the node that it used last, most recently seen first.
-    pub fn site_clients(&self) -> Vec<(&str, Client)> {
+    pub fn site_clients(&self) -> Vec<(&str, ClientStatistics)> {
         let own = self.clients.iter().map(|client| (self.node.name.as_str(), client));
-        let others = self.reports().flat_map(|(name, it)| it.clients.iter().map(move |client| (name, client)));
-        let mut all: BTreeMap<&str, (&str, Client)> = BTreeMap::new();
+        let others =
+            self.peer_status_reports().flat_map(|(name, it)| it.clients.iter().map(move |client| (name, client)));
+        let mut all: BTreeMap<&str, (&str, ClientStatistics)> = BTreeMap::new();
         let absent = self.site.clients_of_absent_nodes.iter().map(|it| (it.node.as_str(), &it.client));
         for (node, client) in own.chain(others).chain(absent) {
             let Some((last, sum)) = all.get_mut(client.name.as_str()) else {
@@ -220,49 +230,60 @@ impl Status {
     /// Returns the refused clients, each with the name of the node that refused it.
     pub fn site_refused_clients(&self) -> Vec<(&str, &RefusedClient)> {
         let own = self.refused.iter().map(|refused| (self.node.name.as_str(), refused));
-        own.chain(self.reports().flat_map(|(name, it)| it.refused.iter().map(move |refused| (name, refused)))).collect()
+        own.chain(
+            self.peer_status_reports().flat_map(|(name, it)| it.refused.iter().map(move |refused| (name, refused))),
+        )
+        .collect()
     }
 
     /// Returns the prefetchers that are enabled or have packages selected, each with the name of its node.
-    pub fn site_prefetchers(&self) -> Vec<(&str, &Prefetcher)> {
-        let others = self.reports().map(|(name, report)| (name, &report.helper));
+    pub fn site_prefetchers(&self) -> Vec<(&str, &PrefetcherStatus)> {
+        let others = self.peer_status_reports().map(|(name, report)| (name, &report.helper));
         let all = std::iter::once((self.node.name.as_str(), &self.helper)).chain(others);
         all.filter(|(_, prefetcher)| prefetcher.enabled || prefetcher.wanted > 0).collect()
     }
 
     /// Returns the reasons why peers are degraded, each with the name of the peer.
     pub fn degraded_peers(&self) -> Vec<(&str, &str)> {
-        self.reports().flat_map(|(name, it)| it.health.degraded.iter().map(move |why| (name, why.as_str()))).collect()
+        self.peer_status_reports()
+            .flat_map(|(name, it)| it.health.degraded.iter().map(move |why| (name, why.as_str())))
+            .collect()
     }
 
-    /// Returns the entries of one `Health` field, selected by `list`, for all nodes. Each entry has the name of its
-    /// node. `own` is the health of this node.
-    pub fn site_health<'a>(&'a self, own: &'a Health, list: fn(&Health) -> &Vec<String>) -> Vec<(&'a str, &'a str)> {
-        let all =
-            std::iter::once((self.node.name.as_str(), own)).chain(self.reports().map(|(name, it)| (name, &it.health)));
+    /// Collects one kind of problem, such as unreachable upstream hosts, from all nodes, each with the name of its
+    /// node. `list` selects the field of `Health` to collect, and `own` is the health of this node.
+    pub fn site_health_problems<'a>(
+        &'a self,
+        own: &'a Health,
+        list: fn(&Health) -> &Vec<String>,
+    ) -> Vec<(&'a str, &'a str)> {
+        let all = std::iter::once((self.node.name.as_str(), own))
+            .chain(self.peer_status_reports().map(|(name, it)| (name, &it.health)));
         all.flat_map(|(name, health)| list(health).iter().map(move |entry| (name, entry.as_str()))).collect()
     }
 
     /// Returns the latest requests to all nodes, each with the name of its node, newest first.
     pub fn site_recent_requests(&self) -> Vec<(&str, &RecentRequest)> {
         let own = self.recent_requests.iter().map(|request| (self.node.name.as_str(), request));
-        let others =
-            self.reports().flat_map(|(name, it)| it.recent_requests.iter().map(move |request| (name, request)));
+        let others = self
+            .peer_status_reports()
+            .flat_map(|(name, it)| it.recent_requests.iter().map(move |request| (name, request)));
         let mut all: Vec<_> = own.chain(others).collect();
         all.sort_by_key(|(_, request)| std::cmp::Reverse(request.at));
         all
     }
 
     /// Returns mutable references to the client statistics of all nodes. A client appears once for each node it used.
-    pub fn clients_mut(&mut self) -> impl Iterator<Item = &mut Client> {
+    pub fn clients_mut(&mut self) -> impl Iterator<Item = &mut ClientStatistics> {
         let reports = self.site.nodes.iter_mut().filter_map(|node| node.report.as_mut());
         let absent = self.site.clients_of_absent_nodes.iter_mut().map(|it| &mut it.client);
         self.clients.iter_mut().chain(reports.flat_map(|report| &mut report.clients)).chain(absent)
     }
 
-    /// Raises the number of cached copies of each popular package to the highest number that a peer reports. This
-    /// node's own number can be too low, because only a node that has served a package knows which file to count.
-    pub fn merge_copy_counts_from_peers(&mut self) {
+    /// Updates how many nodes have cached each popular package, by taking the highest count that any peer reports. This
+    /// node's own count can be too low, because popularity is tracked by package name, and only a node that has served
+    /// the package knows which file belongs to that name.
+    pub fn merge_popular_package_copy_counts(&mut self) {
         let reports = self.site.nodes.iter().filter_map(|node| node.report.as_ref());
         for reported in reports.flat_map(|report| &report.popular) {
             if let Some(package) = self.popular.iter_mut().find(|package| package.name == reported.name) {
@@ -271,7 +292,7 @@ impl Status {
         }
     }
 
-    fn reports(&self) -> impl Iterator<Item = (&str, &Report)> {
+    fn peer_status_reports(&self) -> impl Iterator<Item = (&str, &PeerStatusReport)> {
         self.site.nodes.iter().filter_map(|node| Some((node.name.as_str(), node.report.as_ref()?)))
     }
 }
@@ -281,8 +302,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn report_of_an_older_node_is_accepted() {
-        let report: Report = serde_json::from_str(r#"{"flights":[],"degraded":["disk full"],"clients":[]}"#).unwrap();
+    fn status_report_from_an_older_version_is_accepted() {
+        let report: PeerStatusReport =
+            serde_json::from_str(r#"{"flights":[],"degraded":["disk full"],"clients":[]}"#).unwrap();
         assert_eq!(report.health, Health { degraded: vec!["disk full".into()], ..Health::default() });
         assert_eq!(serde_json::to_value(report).unwrap()["degraded"][0], "disk full");
     }

@@ -3,19 +3,19 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Lookup, rfc3339};
+use super::{UrlLookupResult, rfc3339};
 use crate::os::clock::Timestamp;
 use crate::telemetry::Outcome;
 
-/// The maximum number of requests to display for a file. The same limit applies to log events.
-const SHOWN_ENTRIES_PER_FILE_MAX: usize = 5;
+/// The maximum number of past requests, and of log messages, that `imirror why` shows for each file.
+const SHOWN_LOG_ENTRIES_PER_FILE_MAX: usize = 5;
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Explanation {
+pub struct WhyCommandResult {
     /// The name that the user searched for.
     pub name: String,
     /// The matching files, most recently requested first.
-    pub found: Vec<ExplainedFile>,
+    pub found: Vec<FileStateAndHistory>,
     /// The number of additional matching files that are not listed.
     pub more: u64,
     /// Whether no file has exactly this name, so that `found` has only partial matches.
@@ -23,20 +23,21 @@ pub struct Explanation {
     pub is_partial: bool,
 }
 
-/// A matching file with its current state and its history.
+/// A file that matches an `imirror why` query, with its current cache state and the past requests and log messages
+/// about it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct ExplainedFile {
+pub struct FileStateAndHistory {
     #[serde(flatten)]
-    pub now: Lookup,
+    pub now: UrlLookupResult,
     /// Past requests for the file, newest first.
-    pub requests: Vec<Request>,
+    pub requests: Vec<LoggedRequest>,
     /// Log events about the file, newest first.
-    pub reasons: Vec<Reason>,
+    pub reasons: Vec<UrlLogEvent>,
 }
 
 /// A past request, as read from the access log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Request {
+pub struct LoggedRequest {
     #[serde(with = "rfc3339")]
     pub at: Timestamp,
     /// The client's address. It is empty if the viewer is not allowed to see it.
@@ -55,26 +56,27 @@ pub struct Request {
 
 /// A log event about a URL.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reason {
+pub struct UrlLogEvent {
     #[serde(with = "rfc3339")]
     pub at: Timestamp,
     pub url: String,
     pub why: String,
 }
 
-impl Explanation {
+impl WhyCommandResult {
     /// Removes the details that only an administrator may see. Client addresses are removed, because the packages that
-    /// a machine installs are private. Partial matches that are neither cached nor listed in metadata are removed,
-    /// because they may be private packages.
+    /// a machine installs are private. If the search matched only parts of file names, files that are neither cached
+    /// nor listed in repository metadata are removed too, so that a search cannot reveal the names of private packages.
     pub fn without_private_details(mut self) -> Self {
-        let is_public = |file: &Lookup| file.stored.is_some() || file.copies_elsewhere > 0 || file.said.is_some();
+        let is_public =
+            |file: &UrlLookupResult| file.stored.is_some() || file.copies_elsewhere > 0 || file.said.is_some();
         self.found.retain(|found| !self.is_partial || is_public(&found.now));
         self.found.iter_mut().flat_map(|found| &mut found.requests).for_each(|request| request.client.clear());
         self
     }
 }
 
-impl Request {
+impl LoggedRequest {
     /// Returns a human-readable description of how the request was served.
     fn description(&self) -> String {
         match (self.outcome, &self.node) {
@@ -91,10 +93,10 @@ impl Request {
     }
 }
 
-impl ExplainedFile {
+impl FileStateAndHistory {
     /// Describes the file as pairs of a label and a line of text. Continuation lines have an empty label. `ago` formats
     /// timestamps and `bytes` formats sizes.
-    pub fn labelled_lines(
+    pub fn describe_as_labelled_lines(
         &self,
         ago: impl Fn(Timestamp) -> String,
         bytes: impl Fn(u64) -> String,
@@ -113,26 +115,26 @@ impl ExplainedFile {
         if !self.now.nodes.is_empty() {
             lines.push(("other nodes", self.now.nodes.join(", ")));
         }
-        let for_client = |request: &Request| match request.client.as_str() {
+        let for_client = |request: &LoggedRequest| match request.client.as_str() {
             "" => String::new(),
             client => format!(" for {client}"),
         };
-        let fetched = |request: &&Request| {
+        let fetched = |request: &&LoggedRequest| {
             request.status < 400 && matches!(request.outcome, Some(Outcome::Miss | Outcome::RefreshModified))
         };
         if let Some(request) = self.requests.iter().find(fetched) {
             let from = request.from.as_deref().unwrap_or("upstream");
             lines.push(("came from", format!("{from} {}{}", ago(request.at), for_client(request))));
         }
-        for (i, request) in self.requests.iter().take(SHOWN_ENTRIES_PER_FILE_MAX).enumerate() {
+        for (i, request) in self.requests.iter().take(SHOWN_LOG_ENTRIES_PER_FILE_MAX).enumerate() {
             let how = request.description();
             let name = if i == 0 { "requested" } else { "" };
             lines.push((name, format!("{}{}: {how}", ago(request.at), for_client(request))));
         }
-        if self.requests.len() > SHOWN_ENTRIES_PER_FILE_MAX {
-            lines.push(("", format!("and {} earlier requests", self.requests.len() - SHOWN_ENTRIES_PER_FILE_MAX)));
+        if self.requests.len() > SHOWN_LOG_ENTRIES_PER_FILE_MAX {
+            lines.push(("", format!("and {} earlier requests", self.requests.len() - SHOWN_LOG_ENTRIES_PER_FILE_MAX)));
         }
-        for (i, reason) in self.reasons.iter().take(SHOWN_ENTRIES_PER_FILE_MAX).enumerate() {
+        for (i, reason) in self.reasons.iter().take(SHOWN_LOG_ENTRIES_PER_FILE_MAX).enumerate() {
             lines.push((if i == 0 { "log" } else { "" }, format!("{}: {}", ago(reason.at), reason.why)));
         }
         lines.push(("next time", self.now.would.clone()));

@@ -3,11 +3,15 @@
 use super::*;
 
 /// Returns a client whose successive DNS lookups yield `responses`, and a counter of those lookups.
-fn client_with_resolver(clock: &Clock, responses: &[&[&str]]) -> (Upstreams, Arc<AtomicUsize>) {
+fn client_with_resolver(clock: &Clock, responses: &[&[&str]]) -> (UpstreamClient, Arc<AtomicUsize>) {
     client_with_resolver_and_tls(clock, responses, TlsClient::default())
 }
 
-fn client_with_resolver_and_tls(clock: &Clock, responses: &[&[&str]], tls: TlsClient) -> (Upstreams, Arc<AtomicUsize>) {
+fn client_with_resolver_and_tls(
+    clock: &Clock,
+    responses: &[&[&str]],
+    tls: TlsClient,
+) -> (UpstreamClient, Arc<AtomicUsize>) {
     let responses: Vec<Vec<IpAddr>> =
         responses.iter().map(|response| response.iter().map(|a| a.parse().unwrap()).collect()).collect();
     let count = Arc::new(AtomicUsize::new(0));
@@ -15,17 +19,23 @@ fn client_with_resolver_and_tls(clock: &Clock, responses: &[&[&str]], tls: TlsCl
     let system = Arc::new(move |_: &str| Ok(responses[asked.fetch_add(1, Ordering::SeqCst)].clone()));
     let allow = ["127.0.0.1/32", "127.0.0.3/32", "::1/128"]
         .map(|net| AllowedDestination { net: net.parse().unwrap(), port: None });
-    let config = config::Upstream { allow: allow.into(), ..config(None) };
+    let config = config::Upstream { allow: allow.into(), ..upstream_config(None) };
     let resolver = HostResolver::with_lookup_function(system, clock.clone());
     (
-        Upstreams::from_parts(&config, ListenAddress { port: 1, addresses: Vec::new() }, resolver, tls, clock.clone()),
+        UpstreamClient::from_parts(
+            &config,
+            ListenAddress { port: 1, addresses: Vec::new() },
+            resolver,
+            tls,
+            clock.clone(),
+        ),
         count,
     )
 }
 
 #[tokio::test(start_paused = true)]
 async fn unresponsive_address_delays_only_first_request() {
-    let origin = Origin::start(vec![vec![Say(OK_RESPONSE)], vec![Say(OK_RESPONSE)]]).await;
+    let origin = ScriptedServer::start(vec![vec![Say(OK_RESPONSE)], vec![Say(OK_RESPONSE)]]).await;
     let port = origin.address.port();
     // This address accepts connections but never responds.
     let _silent = std::net::TcpListener::bind(("127.0.0.3", port)).unwrap();
@@ -33,29 +43,29 @@ async fn unresponsive_address_delays_only_first_request() {
     let url = Url::parse(&format!("http://mirror.example.org:{port}/")).unwrap();
     for seconds in [5, 0] {
         let start = tokio::time::Instant::now();
-        let response = client.fetch(get(url.clone())).await.unwrap();
-        assert_eq!((response.via, start.elapsed().as_secs()), (Hop::Direct(origin.address), seconds));
-        assert!(client.outage_fault(&url).is_none());
+        let response = client.fetch(get_request(url.clone())).await.unwrap();
+        assert_eq!((response.via, start.elapsed().as_secs()), (NextHop::Direct(origin.address), seconds));
+        assert!(client.known_outage_error(&url).is_none());
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn stalled_tls_handshake_falls_back_to_another_address() {
-    let (tls, roots) = identity("mirror.example.org", (2000, 2100));
-    let origin = Origin::start(vec![vec![tls, Say(OK_RESPONSE)]]).await;
+    let (tls, roots) = tls_step_and_ca("mirror.example.org", (2000, 2100));
+    let origin = ScriptedServer::start(vec![vec![tls, Say(OK_RESPONSE)]]).await;
     let port = origin.address.port();
     let _silent = std::net::TcpListener::bind(("127.0.0.3", port)).unwrap();
     let responses: [&[&str]; 1] = [&["127.0.0.3", "127.0.0.1"]];
     let (client, _) =
-        client_with_resolver_and_tls(&Clock::manual(Timestamp(0)), &responses, TlsClient::trusting(roots));
+        client_with_resolver_and_tls(&Clock::manual(Timestamp(0)), &responses, TlsClient::trusting_only(roots));
     let url = Url::parse(&format!("https://mirror.example.org:{port}/")).unwrap();
-    assert_eq!(client.fetch(get(url.clone())).await.unwrap().via, Hop::Direct(origin.address));
-    assert!(client.outage_fault(&url).is_none());
+    assert_eq!(client.fetch(get_request(url.clone())).await.unwrap().via, NextHop::Direct(origin.address));
+    assert!(client.known_outage_error(&url).is_none());
 }
 
 #[tokio::test]
 async fn closed_connection_falls_back_to_another_address() {
-    let origin = Origin::start(vec![vec![Say(OK_RESPONSE)], vec![Say(OK_RESPONSE)]]).await;
+    let origin = ScriptedServer::start(vec![vec![Say(OK_RESPONSE)], vec![Say(OK_RESPONSE)]]).await;
     let port = origin.address.port();
     let broken = TcpListener::bind(("127.0.0.3", port)).await.unwrap();
     let breaking = tasks::spawn("broken", async move {
@@ -69,18 +79,18 @@ async fn closed_connection_falls_back_to_another_address() {
     let (client, _) = client_with_resolver(&Clock::manual(Timestamp(0)), &[&["127.0.0.3", "127.0.0.1"]]);
     let url = Url::parse(&format!("http://mirror.example.org:{port}/")).unwrap();
     for _ in 0..2 {
-        assert_eq!(client.fetch(get(url.clone())).await.unwrap().via, Hop::Direct(origin.address));
+        assert_eq!(client.fetch(get_request(url.clone())).await.unwrap().via, NextHop::Direct(origin.address));
     }
     breaking.abort();
 }
 
 #[tokio::test]
 async fn forbidden_destinations_are_never_dialled() {
-    let origin = Origin::start(vec![]).await;
+    let origin = ScriptedServer::start(vec![]).await;
     let port = origin.address.port();
     let forbid = |allow| {
         let own = ListenAddress { port: 1, addresses: Vec::new() };
-        Upstreams::new(&config::Upstream { allow, ..config(None) }, own, Clock::system())
+        UpstreamClient::new(&config::Upstream { allow, ..upstream_config(None) }, own, Clock::system())
     };
     let other_port = AllowedDestination { net: "127.0.0.1/32".parse().unwrap(), port: Some(port ^ 1) };
     let client = forbid(vec![other_port]);
@@ -88,22 +98,22 @@ async fn forbidden_destinations_are_never_dialled() {
         ["127.0.0.1", "127.1", "2130706433", "0x7f000001", "0177.0.0.1", "localhost", "[::ffff:127.0.0.1]", "0.0.0.0"]
     {
         let url = Url::parse(&format!("http://{host}:{port}/")).unwrap();
-        let fault = client.send(get(url.clone())).await.err().unwrap();
-        assert_eq!((fault.error_source, fault.label()), (ErrorSource::Client, "destination-forbidden"), "{host}");
-        assert!(client.open_tunnel(url.host(), port, &HeaderMap::new(), TIMEOUT.connect).await.is_err());
-        assert!(client.outage_fault(&url).is_none());
+        let fault = client.send(get_request(url.clone())).await.err().unwrap();
+        assert_eq!((fault.error_source, fault.cause_label()), (ErrorSource::Client, "destination-forbidden"), "{host}");
+        assert!(client.open_tunnel(url.host(), port, &HeaderMap::new(), TEST_TIMEOUTS.connect).await.is_err());
+        assert!(client.known_outage_error(&url).is_none());
     }
     // The node's own listening port stays forbidden even if `[upstream] allow` permits its IP address.
     let own = ListenAddress { port, addresses: Vec::new() };
-    let itself = Upstreams::new(&config(None), own, Clock::system());
-    assert_eq!(itself.send(get(origin.url("/"))).await.err().unwrap().label(), "destination-forbidden");
-    assert_eq!(origin.accepted(), 0);
+    let itself = UpstreamClient::new(&upstream_config(None), own, Clock::system());
+    assert_eq!(itself.send(get_request(origin.url("/"))).await.err().unwrap().cause_label(), "destination-forbidden");
+    assert_eq!(origin.accepted_connection_count(), 0);
 }
 
 /// A listener on 127.0.0.2 that must not receive any connection.
-struct UnusedListener(std::net::TcpListener);
+struct ListenerExpectingNoConnection(std::net::TcpListener);
 
-impl UnusedListener {
+impl ListenerExpectingNoConnection {
     fn listen(port: u16) -> Self {
         let listener = std::net::TcpListener::bind(("127.0.0.2", port)).unwrap();
         listener.set_nonblocking(true).unwrap();
@@ -121,34 +131,34 @@ impl UnusedListener {
 
 #[tokio::test]
 async fn only_permitted_addresses_of_a_host_are_dialled() {
-    let origin = Origin::start(vec![vec![Say(OK_RESPONSE)], vec![Say(OK_RESPONSE)]]).await;
+    let origin = ScriptedServer::start(vec![vec![Say(OK_RESPONSE)], vec![Say(OK_RESPONSE)]]).await;
     let port = origin.address.port();
-    let inner = UnusedListener::listen(port);
+    let inner = ListenerExpectingNoConnection::listen(port);
     let url = Url::parse(&format!("http://mirror.example.org:{port}/")).unwrap();
     // In the second case, nothing listens on `::1`, so the next permitted address is tried immediately.
     for response in [&["127.0.0.2", "127.0.0.1"][..], &["::1", "127.0.0.2", "127.0.0.1"]] {
         let (client, asked) = client_with_resolver(&Clock::manual(Timestamp(0)), &[response]);
-        let response = client.send(get(url.clone())).await.unwrap();
-        assert_eq!((response.via, asked.load(Ordering::SeqCst)), (Hop::Direct(origin.address), 1));
+        let response = client.send(get_request(url.clone())).await.unwrap();
+        assert_eq!((response.via, asked.load(Ordering::SeqCst)), (NextHop::Direct(origin.address), 1));
     }
     let (client, _) = client_with_resolver(&Clock::manual(Timestamp(0)), &[&["127.0.0.2", "127.0.0.4"]]);
-    assert_eq!(client.send(get(url)).await.err().unwrap().label(), "destination-forbidden");
+    assert_eq!(client.send(get_request(url)).await.err().unwrap().cause_label(), "destination-forbidden");
     inner.assert_unused();
 }
 
 #[tokio::test]
 async fn dns_rebinding_to_forbidden_address_is_blocked() {
     let last = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\nok";
-    let origin = Origin::start(vec![vec![Say(last)]]).await;
+    let origin = ScriptedServer::start(vec![vec![Say(last)]]).await;
     let port = origin.address.port();
-    let inner = UnusedListener::listen(port);
+    let inner = ListenerExpectingNoConnection::listen(port);
     let url = Url::parse(&format!("http://rebind.example.org:{port}/")).unwrap();
     let clock = Clock::manual(Timestamp(0));
     let (client, asked) = client_with_resolver(&clock, &[&["127.0.0.1"], &["127.0.0.2"]]);
-    assert_eq!(read_body(client.send(get(url.clone())).await.unwrap()).await.unwrap(), "ok");
+    assert_eq!(read_body(client.send(get_request(url.clone())).await.unwrap()).await.unwrap(), "ok");
     clock.advance(Duration::from_secs(60));
-    assert_eq!(client.send(get(url)).await.err().unwrap().label(), "destination-forbidden");
-    assert_eq!((asked.load(Ordering::SeqCst), origin.accepted()), (2, 1));
+    assert_eq!(client.send(get_request(url)).await.err().unwrap().cause_label(), "destination-forbidden");
+    assert_eq!((asked.load(Ordering::SeqCst), origin.accepted_connection_count()), (2, 1));
     inner.assert_unused();
 }
 

@@ -6,9 +6,9 @@ use super::*;
 async fn connection_is_reused_and_hop_by_hop_headers_are_removed() {
     let response = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: X-Hop\r\nX-Hop: 1\r\nX-End: 2\r\n\r\nok";
     let chunked = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nContent-Length: 9\r\n\r\n2\r\nok\r\n0\r\n\r\n";
-    let origin = Origin::start(vec![vec![Say(response), Say(chunked), Say(OK_RESPONSE)]]).await;
+    let origin = ScriptedServer::start(vec![vec![Say(response), Say(chunked), Say(OK_RESPONSE)]]).await;
     let client = client();
-    let mut request = get(origin.url("/a?b"));
+    let mut request = get_request(origin.url("/a?b"));
     request.headers.insert("connection", "close, x-mine".parse().unwrap());
     request.headers.insert("x-mine", "1".parse().unwrap());
     request.headers.insert("host", "elsewhere.example.org".parse().unwrap());
@@ -16,25 +16,25 @@ async fn connection_is_reused_and_hop_by_hop_headers_are_removed() {
     request.headers.insert(USER_AGENT, "test".parse().unwrap());
     let response = client.send(request).await.unwrap();
     assert_eq!(response.body.length(), Some(2));
-    assert_eq!(response.via, Hop::Direct(origin.address));
+    assert_eq!(response.via, NextHop::Direct(origin.address));
     assert!(response.headers.get("x-end").is_some() && response.headers.get("x-hop").is_none());
     assert_eq!(read_body(response).await.unwrap(), "ok");
-    let response = client.send(get(origin.url("/"))).await.unwrap();
+    let response = client.send(get_request(origin.url("/"))).await.unwrap();
     assert!(response.headers.is_empty() && response.body.length().is_none());
     assert_eq!(read_body(response).await.unwrap(), "ok");
-    assert_eq!(read_body(client.send(get(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
-    assert_eq!(origin.accepted(), 1);
+    assert_eq!(read_body(client.send(get_request(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
+    assert_eq!(origin.accepted_connection_count(), 1);
     let expected = format!("GET /a?b HTTP/1.1\r\nHost: {}\r\nUser-Agent: test\r\n\r\n", origin.address);
-    assert_eq!(origin.requests()[0], expected);
+    assert_eq!(origin.received_requests()[0], expected);
 }
 
 #[tokio::test]
 async fn first_read_of_every_response_body_is_small() {
     let response = format!("HTTP/1.1 200 OK\r\nContent-Length: 1000000\r\n\r\n{}", "x".repeat(1_000_000)).leak();
-    let origin = Origin::start(vec![vec![Say(response); 3]]).await;
+    let origin = ScriptedServer::start(vec![vec![Say(response); 3]]).await;
     let client = client();
     for _ in 0..3 {
-        let mut body = client.send(get(origin.url("/"))).await.unwrap().body;
+        let mut body = client.send(get_request(origin.url("/"))).await.unwrap().body;
         let mut pieces = Vec::new();
         while let Some(piece) = body.next_chunk().await.unwrap() {
             pieces.push(piece.len());
@@ -42,39 +42,47 @@ async fn first_read_of_every_response_body_is_small() {
         assert_eq!(pieces.iter().sum::<usize>(), 1_000_000);
         assert!(pieces[0] < 32 * 1024 && *pieces.iter().max().unwrap() > 32 * 1024, "{pieces:?}");
     }
-    assert_eq!(origin.accepted(), 1);
+    assert_eq!(origin.accepted_connection_count(), 1);
 }
 
 #[tokio::test]
 async fn connection_is_pooled_after_last_byte_or_empty_body() {
     let head = "HTTP/1.1 200 OK\r\nContent-Length: 1000\r\n\r\n";
-    let origin =
-        Origin::start(vec![vec![Say(OK_RESPONSE), Say(head), Say("HTTP/1.1 204 No\r\n\r\n"), Say(OK_RESPONSE)]]).await;
+    let origin = ScriptedServer::start(vec![vec![
+        Say(OK_RESPONSE),
+        Say(head),
+        Say("HTTP/1.1 204 No\r\n\r\n"),
+        Say(OK_RESPONSE),
+    ]])
+    .await;
     let client = client();
-    let mut response = client.send(get(origin.url("/"))).await.unwrap();
+    let mut response = client.send(get_request(origin.url("/"))).await.unwrap();
     assert_eq!(response.body.next_chunk().await.unwrap().unwrap(), "ok");
-    let second = client.send(Request { method: Method::HEAD, ..get(origin.url("/")) }).await.unwrap();
+    let second = client.send(Request { method: Method::HEAD, ..get_request(origin.url("/")) }).await.unwrap();
     assert_eq!(second.headers[CONTENT_LENGTH], "1000");
     assert!(second.body.is_end_stream());
-    let third = client.send(get(origin.url("/"))).await.unwrap();
+    let third = client.send(get_request(origin.url("/"))).await.unwrap();
     assert_eq!(third.status, StatusCode::NO_CONTENT);
-    client.send(get(origin.url("/"))).await.unwrap();
-    assert_eq!(origin.accepted(), 1);
+    client.send(get_request(origin.url("/"))).await.unwrap();
+    assert_eq!(origin.accepted_connection_count(), 1);
 }
 
 #[tokio::test]
 async fn dead_idle_connection_is_replaced_transparently() {
-    let mut origin =
-        Origin::start(vec![vec![Say(OK_RESPONSE), CloseNow], vec![Say(OK_RESPONSE), Hang], vec![Say(OK_RESPONSE)]])
-            .await;
+    let mut origin = ScriptedServer::start(vec![
+        vec![Say(OK_RESPONSE), CloseNow],
+        vec![Say(OK_RESPONSE), Hang],
+        vec![Say(OK_RESPONSE)],
+    ])
+    .await;
     let client = client();
     for _ in 0..2 {
-        assert_eq!(read_body(client.send(get(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
-        if origin.accepted() == 1 {
+        assert_eq!(read_body(client.send(get_request(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
+        if origin.accepted_connection_count() == 1 {
             origin.closed.recv().await.unwrap();
         }
     }
-    assert_eq!(origin.accepted(), 2);
+    assert_eq!(origin.accepted_connection_count(), 2);
 }
 
 #[tokio::test]
@@ -82,23 +90,23 @@ async fn only_idempotent_requests_are_resent_after_connection_closes() {
     // The first connection accepts a second request and closes without a response.
     let dies = || vec![Say(OK_RESPONSE), Say("")];
     for (method, accepted, answered) in [(Method::GET, 2, true), (Method::DELETE, 2, true), (Method::POST, 2, true)] {
-        let origin = Origin::start(vec![dies(), vec![Say(OK_RESPONSE)]]).await;
+        let origin = ScriptedServer::start(vec![dies(), vec![Say(OK_RESPONSE)]]).await;
         let client = client();
-        read_body(client.send(get(origin.url("/"))).await.unwrap()).await.unwrap();
-        let request = Request { method: method.clone(), ..get(origin.url("/second")) };
+        read_body(client.send(get_request(origin.url("/"))).await.unwrap()).await.unwrap();
+        let request = Request { method: method.clone(), ..get_request(origin.url("/second")) };
         assert_eq!(client.send(request).await.is_ok(), answered);
-        assert_eq!(origin.accepted(), accepted);
+        assert_eq!(origin.accepted_connection_count(), accepted);
         // A POST is never sent on an idle connection.
-        let seconds = origin.requests().iter().filter(|r| r.contains("/second")).count();
+        let seconds = origin.received_requests().iter().filter(|r| r.contains("/second")).count();
         assert_eq!(seconds, if method == Method::POST { 1 } else { 2 });
     }
     // A request is not retried once part of the response has arrived.
     let half = vec![Say(OK_RESPONSE), Say("HTTP/1.1 200 OK\r\nCont")];
-    let origin = Origin::start(vec![half, vec![Say(OK_RESPONSE)]]).await;
+    let origin = ScriptedServer::start(vec![half, vec![Say(OK_RESPONSE)]]).await;
     let client = client();
-    read_body(client.send(get(origin.url("/"))).await.unwrap()).await.unwrap();
-    assert_eq!(client.send(get(origin.url("/"))).await.err().unwrap().label(), "truncated");
-    assert_eq!(origin.accepted(), 1);
+    read_body(client.send(get_request(origin.url("/"))).await.unwrap()).await.unwrap();
+    assert_eq!(client.send(get_request(origin.url("/"))).await.err().unwrap().cause_label(), "truncated");
+    assert_eq!(origin.accepted_connection_count(), 1);
 }
 
 #[tokio::test]
@@ -145,7 +153,7 @@ async fn truncated_and_malformed_responses_are_classified() {
             [Say(text), ..] => *text,
             _ => "",
         };
-        assert_eq!(outcome(steps).await, expected, "{script:?}");
+        assert_eq!(get_from_scripted_server(steps).await, expected, "{script:?}");
     }
 }
 
@@ -153,49 +161,54 @@ async fn truncated_and_malformed_responses_are_classified() {
 async fn broken_body_keeps_failing_and_connection_is_not_reused() {
     let short = "HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nabc";
     let surplus = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nokHTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nevil";
-    let origin = Origin::start(vec![vec![Say(short)], vec![Say(surplus), Hang], vec![Say(OK_RESPONSE)]]).await;
+    let origin = ScriptedServer::start(vec![vec![Say(short)], vec![Say(surplus), Hang], vec![Say(OK_RESPONSE)]]).await;
     let client = client();
-    let mut response = client.send(get(origin.url("/"))).await.unwrap();
+    let mut response = client.send(get_request(origin.url("/"))).await.unwrap();
     while response.body.next_chunk().await.is_ok() {}
     assert!(response.body.next_chunk().await.is_err());
     // Bytes after the end of a response must not be used as the next response.
-    assert_eq!(read_body(client.send(get(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
-    assert_eq!(read_body(client.send(get(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
-    assert_eq!(origin.accepted(), 3);
+    assert_eq!(read_body(client.send(get_request(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
+    assert_eq!(read_body(client.send(get_request(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
+    assert_eq!(origin.accepted_connection_count(), 3);
 }
 
 #[tokio::test]
 async fn hundreds_of_package_requests_share_a_few_connections() {
-    let origin = Origin::start(vec![vec![Say(OK_RESPONSE); 400]; 100]).await;
+    let origin = ScriptedServer::start(vec![vec![Say(OK_RESPONSE); 400]; 100]).await;
     let (client, origin) = (client(), &origin);
     let fetched = (0..400).map(|i| {
         let client = client.clone();
         async move {
             let url = origin.url(&format!("/pool/p{i}_1_amd64.deb"));
-            assert_eq!(read_body(client.fetch(get(url)).await.unwrap()).await.unwrap(), "ok");
+            assert_eq!(read_body(client.fetch(get_request(url)).await.unwrap()).await.unwrap(), "ok");
         }
     });
     futures_util::future::join_all(fetched.collect::<Vec<_>>()).await;
-    assert_eq!(origin.requests().len(), 400);
-    assert!((1..=host_limit::CONNECTIONS_PER_HOST_MAX).contains(&origin.accepted()), "{}", origin.accepted());
+    assert_eq!(origin.received_requests().len(), 400);
+    assert!(
+        (1..=host_limit::CONNECTIONS_PER_HOST_MAX).contains(&origin.accepted_connection_count()),
+        "{}",
+        origin.accepted_connection_count()
+    );
 }
 
 #[tokio::test]
 async fn oversized_response_headers_are_rejected() {
     let long = format!("HTTP/1.1 200 OK\r\nX: {}\r\n\r\n", "a".repeat(400_000)).leak();
-    assert_eq!(outcome(&[Say(long)]).await.unwrap_err(), "limit");
+    assert_eq!(get_from_scripted_server(&[Say(long)]).await.unwrap_err(), "limit");
     let many = format!("HTTP/1.1 200 OK\r\n{}\r\n", "X: y\r\n".repeat(600)).leak();
-    assert_eq!(outcome(&[Say(many)]).await.unwrap_err(), "limit");
+    assert_eq!(get_from_scripted_server(&[Say(many)]).await.unwrap_err(), "limit");
 }
 
 #[tokio::test(start_paused = true)]
 async fn missing_headers_and_stalled_body_time_out() {
     let origin =
-        Origin::start(vec![vec![Hang], vec![Say("HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nabc"), Hang]]).await;
+        ScriptedServer::start(vec![vec![Hang], vec![Say("HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nabc"), Hang]])
+            .await;
     let client = client();
-    let fault = client.send(get(origin.url("/"))).await.err().unwrap();
+    let fault = client.send(get_request(origin.url("/"))).await.err().unwrap();
     assert_eq!(fault.cause, Cause::NoResponse { host: "127.0.0.1".into(), waited_ms: 20_000 });
-    let mut response = client.send(get(origin.url("/"))).await.unwrap();
+    let mut response = client.send(get_request(origin.url("/"))).await.unwrap();
     assert_eq!(response.body.next_chunk().await.unwrap().unwrap(), "abc");
     let fault = response.body.next_chunk().await.unwrap_err();
     assert_eq!(fault.cause, Cause::Stalled { host: "127.0.0.1".into(), waited_ms: 20_000 });
@@ -205,8 +218,8 @@ async fn missing_headers_and_stalled_body_time_out() {
 #[tokio::test(start_paused = true)]
 async fn trickling_body_does_not_time_out() {
     let head = Say("HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\n");
-    let origin = Origin::start(vec![vec![head, Trickle]]).await;
-    assert_eq!(read_body(client().fetch(get(origin.url("/"))).await.unwrap()).await.unwrap().len(), 100);
+    let origin = ScriptedServer::start(vec![vec![head, Trickle]]).await;
+    assert_eq!(read_body(client().fetch(get_request(origin.url("/"))).await.unwrap()).await.unwrap().len(), 100);
 }
 
 /// A body that a test sends piece by piece.
@@ -221,57 +234,57 @@ fn body_from_channel() -> (mpsc::Sender<Result<&'static str, &'static str>>, Req
 
 #[tokio::test(start_paused = true)]
 async fn progressing_upload_extends_response_timeout() {
-    let origin = Origin::start(vec![vec![Say(OK_RESPONSE)]]).await;
+    let origin = ScriptedServer::start(vec![vec![Say(OK_RESPONSE)]]).await;
     let (pieces, body) = body_from_channel();
-    let request = Request { method: Method::PUT, body: Some(body), ..get(origin.url("/")) };
+    let request = Request { method: Method::PUT, body: Some(body), ..get_request(origin.url("/")) };
     let sending = client();
     let sent = tasks::spawn("send", async move { sending.send(request).await });
     for piece in ["one", "two", "three"] {
         pieces.send(Ok(piece)).await.unwrap();
-        tokio::time::sleep(TIMEOUT.head * 2 / 3).await;
+        tokio::time::sleep(TEST_TIMEOUTS.head * 2 / 3).await;
     }
     drop(pieces);
     assert_eq!(sent.await.unwrap().unwrap().status, StatusCode::OK);
-    let request = &origin.requests()[0];
+    let request = &origin.received_requests()[0];
     assert!(request.contains("Transfer-Encoding: chunked"), "{request}");
     assert!(request.ends_with("3\r\none\r\n3\r\ntwo\r\n5\r\nthree\r\n0\r\n\r\n"), "{request}");
 }
 
 #[tokio::test]
-async fn upload_keeps_length_and_interruption_is_blamed_on_client() {
-    let origin = Origin::start(vec![vec![Say(OK_RESPONSE)], vec![Hang]]).await;
+async fn upload_keeps_content_length_and_interrupted_upload_is_a_client_error() {
+    let origin = ScriptedServer::start(vec![vec![Say(OK_RESPONSE)], vec![Hang]]).await;
     let client = client();
     let (pieces, body) = body_from_channel();
-    let mut request = Request { method: Method::POST, body: Some(body), ..get(origin.url("/")) };
+    let mut request = Request { method: Method::POST, body: Some(body), ..get_request(origin.url("/")) };
     request.headers.insert(CONTENT_LENGTH, "3".parse().unwrap());
     pieces.send(Ok("one")).await.unwrap();
     drop(pieces);
     assert!(client.send(request).await.is_ok());
-    assert!(origin.requests()[0].ends_with("\r\n\r\none"));
+    assert!(origin.received_requests()[0].ends_with("\r\n\r\none"));
     let (pieces, body) = body_from_channel();
     pieces.send(Err("the client left")).await.unwrap();
-    let request = Request { method: Method::POST, body: Some(body), ..get(origin.url("/")) };
+    let request = Request { method: Method::POST, body: Some(body), ..get_request(origin.url("/")) };
     let fault = client.send(request).await.err().unwrap();
-    assert_eq!((fault.error_source, fault.label()), (ErrorSource::Client, "bad-request"));
-    assert!(client.outage_fault(&origin.url("/")).is_none());
+    assert_eq!((fault.error_source, fault.cause_label()), (ErrorSource::Client, "bad-request"));
+    assert!(client.known_outage_error(&origin.url("/")).is_none());
 }
 
 #[tokio::test(start_paused = true)]
 async fn rate_limit_delays_reader_without_stall_timeout() {
     let body = "x".repeat(100_000);
     let response = format!("HTTP/1.1 200 OK\r\nContent-Length: 100000\r\n\r\n{body}").leak();
-    let origin = Origin::start(vec![vec![Say(response)]]).await;
-    let client = client_of(&config::Upstream { rate_limit: Some(1000), ..config(None) });
+    let origin = ScriptedServer::start(vec![vec![Say(response)]]).await;
+    let client = client_with_config(&config::Upstream { rate_limit: Some(1000), ..upstream_config(None) });
     let start = tokio::time::Instant::now();
-    assert_eq!(read_body(client.send(get(origin.url("/"))).await.unwrap()).await.unwrap(), body);
+    assert_eq!(read_body(client.send(get_request(origin.url("/"))).await.unwrap()).await.unwrap(), body);
     let seconds = start.elapsed().as_secs();
     assert!((80..=101).contains(&seconds), "{seconds} virtual seconds");
 }
 
 #[tokio::test]
 async fn response_is_readable_through_body_trait() {
-    let origin = Origin::start(vec![vec![Say(OK_RESPONSE)]]).await;
-    let response = client().send(get(origin.url("/"))).await.unwrap();
+    let origin = ScriptedServer::start(vec![vec![Say(OK_RESPONSE)]]).await;
+    let response = client().send(get_request(origin.url("/"))).await.unwrap();
     assert_eq!(response.body.size_hint().exact(), Some(2));
     assert_eq!(response.body.collect().await.unwrap().to_bytes(), "ok");
 }

@@ -5,27 +5,27 @@ use super::*;
 #[tokio::test(start_paused = true)]
 async fn unresponsive_host_is_down_until_probe_succeeds() {
     let found = Say("HTTP/1.1 404 Not Found\r\n\r\n");
-    let origin = Origin::start(vec![vec![Hang], vec![Hang], vec![Hang], vec![Hang], vec![found]]).await;
+    let origin = ScriptedServer::start(vec![vec![Hang], vec![Hang], vec![Hang], vec![Hang], vec![found]]).await;
     let own = ListenAddress { port: 1, addresses: Vec::new() };
     let clock = Clock::manual(Timestamp(0));
-    let client = Upstreams::new(&config(None), own, clock.clone());
+    let client = UpstreamClient::new(&upstream_config(None), own, clock.clone());
     // Timeouts on a single path do not mark the host as down.
     for (path, is_down) in [("/slow", false), ("/slow", false), ("/dir/file", true)] {
-        let mut request = get(origin.url(path));
+        let mut request = get_request(origin.url(path));
         request.headers.insert(USER_AGENT, "test".parse().unwrap());
         request.headers.insert(AUTHORIZATION, "Basic dTpw".parse().unwrap());
-        assert_eq!(client.fetch(request).await.err().unwrap().label(), "no-answer");
+        assert_eq!(client.fetch(request).await.err().unwrap().cause_label(), "no-answer");
         assert_eq!(
-            client.outage_fault(&origin.url("/other")).map(|fault| fault.label()),
+            client.known_outage_error(&origin.url("/other")).map(|fault| fault.cause_label()),
             is_down.then_some("no-answer")
         );
     }
     assert_eq!(client.failing_hosts().len(), 1);
-    while client.outage_fault(&origin.url("/")).is_some() {
+    while client.known_outage_error(&origin.url("/")).is_some() {
         // The sleep uses virtual time, so the test does not really wait for the probes.
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
-    let requests = origin.requests();
+    let requests = origin.received_requests();
     let expected = |method| format!("{method} / HTTP/1.1\r\nHost: {}\r\nUser-Agent: test\r\n", origin.address);
     assert_eq!(requests[3], expected("HEAD") + "\r\n");
     assert_eq!(requests[4], expected("GET") + "Range: bytes=0-0\r\n\r\n");
@@ -33,13 +33,13 @@ async fn unresponsive_host_is_down_until_probe_succeeds() {
 
 #[tokio::test(start_paused = true)]
 async fn probes_of_down_host_back_off_exponentially() {
-    let origin = Origin::start(vec![vec![Reset]; 8]).await;
+    let origin = ScriptedServer::start(vec![vec![Reset]; 8]).await;
     let unreached = Fault::new(Cause::NoConnection { address: "a".into(), detail: "no way".into() });
     let (client, start) = (client(), tokio::time::Instant::now());
-    client.record_failure(&origin.url("/"), HeaderMap::new(), &unreached);
+    client.record_host_failure(&origin.url("/"), HeaderMap::new(), &unreached);
     // The interval doubles up to 30 seconds, plus up to 25% jitter.
     for (probes, earliest) in [1, 3, 7, 15, 31, 61, 91].into_iter().enumerate() {
-        while origin.accepted() <= probes {
+        while origin.accepted_connection_count() <= probes {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         let passed = start.elapsed().as_secs();
@@ -51,27 +51,28 @@ async fn probes_of_down_host_back_off_exponentially() {
 async fn retry_after_marks_url_busy_until_next_success() {
     let busy = "HTTP/1.1 503 Busy\r\nRetry-After: 9999\r\nContent-Length: 0\r\n\r\n";
     let plain = "HTTP/1.1 503 Busy\r\nContent-Length: 0\r\n\r\n";
-    let origin = Origin::start(vec![vec![Say(plain), Say(busy), Say(OK_RESPONSE)]]).await;
+    let origin = ScriptedServer::start(vec![vec![Say(plain), Say(busy), Say(OK_RESPONSE)]]).await;
     let clock = Clock::manual(Timestamp(0));
-    let client = Upstreams::new(&config(None), ListenAddress { port: 1, addresses: Vec::new() }, clock.clone());
-    client.fetch(get(origin.url("/"))).await.unwrap();
-    assert!(client.outage_fault(&origin.url("/")).is_none());
-    client.fetch(get(origin.url("/"))).await.unwrap();
-    assert_eq!(client.outage_fault(&origin.url("/")).unwrap().label(), "status");
-    assert!(client.outage_fault(&origin.url("/other")).is_none(), "the status applies only to its own path");
-    client.fetch(get(origin.url("/"))).await.unwrap();
-    assert!(client.outage_fault(&origin.url("/")).is_none());
+    let client =
+        UpstreamClient::new(&upstream_config(None), ListenAddress { port: 1, addresses: Vec::new() }, clock.clone());
+    client.fetch(get_request(origin.url("/"))).await.unwrap();
+    assert!(client.known_outage_error(&origin.url("/")).is_none());
+    client.fetch(get_request(origin.url("/"))).await.unwrap();
+    assert_eq!(client.known_outage_error(&origin.url("/")).unwrap().cause_label(), "status");
+    assert!(client.known_outage_error(&origin.url("/other")).is_none(), "the status applies only to its own path");
+    client.fetch(get_request(origin.url("/"))).await.unwrap();
+    assert!(client.known_outage_error(&origin.url("/")).is_none());
 }
 
 #[tokio::test(start_paused = true)]
 async fn slow_or_busy_page_does_not_mark_host_down() {
     let busy = "HTTP/1.1 503 Busy\r\nRetry-After: 9999\r\nContent-Length: 0\r\n\r\n";
-    let origin = Origin::start(vec![vec![Hang], vec![Say(busy)]]).await;
+    let origin = ScriptedServer::start(vec![vec![Hang], vec![Say(busy)]]).await;
     let client = client();
-    assert_eq!(client.send(get(origin.url("/slow"))).await.err().unwrap().label(), "no-answer");
-    assert!(client.outage_fault(&origin.url("/")).is_none());
-    assert_eq!(client.send(get(origin.url("/busy"))).await.unwrap().status, StatusCode::SERVICE_UNAVAILABLE);
-    assert!(client.outage_fault(&origin.url("/")).is_none());
+    assert_eq!(client.send(get_request(origin.url("/slow"))).await.err().unwrap().cause_label(), "no-answer");
+    assert!(client.known_outage_error(&origin.url("/")).is_none());
+    assert_eq!(client.send(get_request(origin.url("/busy"))).await.unwrap().status, StatusCode::SERVICE_UNAVAILABLE);
+    assert!(client.known_outage_error(&origin.url("/")).is_none());
 }
 
 #[tokio::test]
@@ -79,29 +80,30 @@ async fn refused_connection_marks_host_down() {
     let unused = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let url = Url::parse(&format!("http://{unused}/")).unwrap();
     let client = client();
-    assert_eq!(client.send(get(url.clone())).await.err().unwrap().label(), "refused");
-    assert_eq!(client.outage_fault(&url).unwrap().label(), "refused");
+    assert_eq!(client.send(get_request(url.clone())).await.err().unwrap().cause_label(), "refused");
+    assert_eq!(client.known_outage_error(&url).unwrap().cause_label(), "refused");
 }
 
 #[tokio::test]
 async fn reachability_is_rechecked_after_record_expires() {
     let found = Say("HTTP/1.1 404 Not Found\r\n\r\n");
-    let origin = Origin::start(vec![vec![found.clone()], vec![found]]).await;
+    let origin = ScriptedServer::start(vec![vec![found.clone()], vec![found]]).await;
     let clock = Clock::manual(Timestamp(0));
-    let client = Upstreams::new(&config(None), ListenAddress { port: 1, addresses: Vec::new() }, clock.clone());
+    let client =
+        UpstreamClient::new(&upstream_config(None), ListenAddress { port: 1, addresses: Vec::new() }, clock.clone());
     let minutes = |minutes: u64| Duration::from_secs(60 * minutes);
     for (passed, last_tried) in [(0, 0), (9, 0), (1, 10)] {
         clock.advance(minutes(passed));
         assert!(client.is_reachable(&origin.url("/")).await);
         // `is_reachable` can return before the response arrives, so wait until the host's health record has been
         // updated.
-        let host = (FailureScope::Host, origin.address.to_string());
+        let host = (HealthRecordScope::Host, origin.address.to_string());
         while client.0.records.get(&host).is_none_or(|record| record.since != Timestamp(0) + minutes(last_tried)) {
             tokio::task::yield_now().await;
         }
     }
-    assert_eq!(origin.requests().len(), 2);
-    let slow = Origin::start(vec![vec![Hang]]).await;
+    assert_eq!(origin.received_requests().len(), 2);
+    let slow = ScriptedServer::start(vec![vec![Hang]]).await;
     assert!(client.is_reachable(&slow.url("/")).await, "a slow server counts as reachable");
     let unused = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     while client.is_reachable(&Url::parse(&format!("http://{unused}/")).unwrap()).await {}

@@ -28,7 +28,7 @@ use crate::os::tasks;
 
 /// One step of a server's script for a connection. The connection closes after the last step.
 #[derive(Clone)]
-enum Step {
+enum ServerScriptStep {
     /// Reads a request, then writes this response.
     Respond(&'static str),
     /// Reads a request, then waits until the client disconnects.
@@ -43,18 +43,18 @@ enum Step {
     Tls(tokio_rustls::TlsAcceptor),
 }
 
-use Step::{CloseNow, Hang, Reset, Respond as Say, Trickle};
+use ServerScriptStep::{CloseNow, Hang, Reset, Respond as Say, Trickle};
 
 /// A server that runs one script per accepted connection, in order.
-struct Origin {
+struct ScriptedServer {
     address: SocketAddr,
     requests: Arc<Mutex<Vec<String>>>,
     accepted: Arc<AtomicUsize>,
     closed: mpsc::UnboundedReceiver<()>,
 }
 
-impl Origin {
-    async fn start(connections: Vec<Vec<Step>>) -> Self {
+impl ScriptedServer {
+    async fn start(connections: Vec<Vec<ServerScriptStep>>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (requests, accepted) = (Arc::<Mutex<Vec<String>>>::default(), Arc::<AtomicUsize>::default());
@@ -80,15 +80,15 @@ impl Origin {
         Url::parse(&format!("http://{}{path}", self.address)).unwrap()
     }
 
-    fn accepted(&self) -> usize {
+    fn accepted_connection_count(&self) -> usize {
         self.accepted.load(Ordering::SeqCst)
     }
 
-    fn requests(&self) -> Vec<String> {
+    fn received_requests(&self) -> Vec<String> {
         self.requests.lock().clone()
     }
 
-    fn as_parent(&self, credentials: Option<&str>) -> Option<ParentProxy> {
+    fn as_parent_proxy(&self, credentials: Option<&str>) -> Option<ParentProxy> {
         let credentials = credentials.map(|c| Secret(c.into()));
         Some(ParentProxy { host: "127.0.0.1".into(), port: self.address.port(), credentials, is_tls: false })
     }
@@ -96,13 +96,13 @@ impl Origin {
 
 async fn play_script(
     mut stream: TcpStream,
-    script: Vec<Step>,
+    script: Vec<ServerScriptStep>,
     log: Arc<Mutex<Vec<String>>>,
     close: mpsc::UnboundedSender<()>,
 ) {
     for (index, step) in script.iter().enumerate() {
         match step {
-            Step::Tls(acceptor) => {
+            ServerScriptStep::Tls(acceptor) => {
                 // The handshake fails if the client rejects the certificate.
                 let Ok(mut stream) = acceptor.accept(stream).await else { return };
                 for step in &script[index + 1..] {
@@ -166,25 +166,25 @@ async fn read_request(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> Opt
     Some(String::from_utf8(request).unwrap())
 }
 
-fn config(parent: Option<ParentProxy>) -> config::Upstream {
+fn upstream_config(parent: Option<ParentProxy>) -> config::Upstream {
     let allow = vec![AllowedDestination { net: "127.0.0.1/32".parse().unwrap(), port: None }];
     config::Upstream { proxy: parent, no_proxy: Vec::new(), allow, rate_limit: None }
 }
 
-fn client_of(config: &config::Upstream) -> Upstreams {
+fn client_with_config(config: &config::Upstream) -> UpstreamClient {
     let own = ListenAddress { port: 1, addresses: Vec::new() };
-    Upstreams::new(config, own, Clock::manual(Timestamp(1_000_000)))
+    UpstreamClient::new(config, own, Clock::manual(Timestamp(1_000_000)))
 }
 
-fn client() -> Upstreams {
-    client_of(&config(None))
+fn client() -> UpstreamClient {
+    client_with_config(&upstream_config(None))
 }
 
-const TIMEOUT: Timeouts =
+const TEST_TIMEOUTS: Timeouts =
     Timeouts { connect: Duration::from_secs(20), head: Duration::from_secs(20), stall: Duration::from_secs(20) };
 
-fn get(url: Url) -> Request {
-    Request { method: Method::GET, url, headers: HeaderMap::new(), body: None, timeouts: TIMEOUT }
+fn get_request(url: Url) -> Request {
+    Request { method: Method::GET, url, headers: HeaderMap::new(), body: None, timeouts: TEST_TIMEOUTS }
 }
 
 async fn read_body(mut response: UpstreamResponse) -> Result<String, Fault> {
@@ -196,18 +196,18 @@ async fn read_body(mut response: UpstreamResponse) -> Result<String, Fault> {
 }
 
 /// Sends a GET to a scripted server. Returns the status and body, or the label of the fault.
-async fn outcome(steps: &[Step]) -> Result<(u16, String), &'static str> {
-    let origin = Origin::start(vec![steps.to_vec()]).await;
-    let response = client().send(get(origin.url("/"))).await.map_err(|fault| fault.label())?;
+async fn get_from_scripted_server(steps: &[ServerScriptStep]) -> Result<(u16, String), &'static str> {
+    let origin = ScriptedServer::start(vec![steps.to_vec()]).await;
+    let response = client().send(get_request(origin.url("/"))).await.map_err(|fault| fault.cause_label())?;
     let status = response.status.as_u16();
-    Ok((status, read_body(response).await.map_err(|fault| fault.label())?))
+    Ok((status, read_body(response).await.map_err(|fault| fault.cause_label())?))
 }
 
 const OK_RESPONSE: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
 
-/// Returns a TLS step with a CA-issued certificate for `name` that is valid during `years`, and the CA's root
-/// certificate.
-fn identity(name: &str, years: (i32, i32)) -> (Step, Vec<CertificateDer<'static>>) {
+/// Returns a step for a scripted server that starts TLS with a CA-issued certificate for `name` that is valid during
+/// `years`. Also returns the CA's root certificate.
+fn tls_step_and_ca(name: &str, years: (i32, i32)) -> (ServerScriptStep, Vec<CertificateDer<'static>>) {
     let ca_key = rcgen::KeyPair::generate().unwrap();
     let mut ca = rcgen::CertificateParams::new(Vec::new()).unwrap();
     ca.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
@@ -221,11 +221,11 @@ fn identity(name: &str, years: (i32, i32)) -> (Step, Vec<CertificateDer<'static>
     leaf.not_before = rcgen::date_time_ymd(years.0, 1, 1);
     leaf.not_after = rcgen::date_time_ymd(years.1, 1, 1);
     let certificate = leaf.signed_by(&key, &issuer).unwrap();
-    (tls_step(&certificate, &key), vec![root.der().clone()])
+    (tls_step_with_certificate(&certificate, &key), vec![root.der().clone()])
 }
 
-/// Returns a TLS step that presents this certificate.
-fn tls_step(certificate: &rcgen::Certificate, key: &rcgen::KeyPair) -> Step {
+/// Returns a step for a scripted server that starts TLS with this certificate.
+fn tls_step_with_certificate(certificate: &rcgen::Certificate, key: &rcgen::KeyPair) -> ServerScriptStep {
     let server = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_safe_default_protocol_versions()
         .unwrap()
@@ -235,11 +235,17 @@ fn tls_step(certificate: &rcgen::Certificate, key: &rcgen::KeyPair) -> Step {
             rustls::pki_types::PrivateKeyDer::Pkcs8(key.serialize_der().into()),
         )
         .unwrap();
-    Step::Tls(Arc::new(server).into())
+    ServerScriptStep::Tls(Arc::new(server).into())
 }
 
-fn client_trusting(config: &config::Upstream, certificates: Vec<CertificateDer<'static>>) -> Upstreams {
+fn client_trusting(config: &config::Upstream, certificates: Vec<CertificateDer<'static>>) -> UpstreamClient {
     let own = ListenAddress { port: 1, addresses: Vec::new() };
     let clock = Clock::manual(Timestamp(0));
-    Upstreams::from_parts(config, own, HostResolver::new(clock.clone()), TlsClient::trusting(certificates), clock)
+    UpstreamClient::from_parts(
+        config,
+        own,
+        HostResolver::new(clock.clone()),
+        TlsClient::trusting_only(certificates),
+        clock,
+    )
 }

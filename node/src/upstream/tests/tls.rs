@@ -4,22 +4,22 @@ use super::*;
 
 #[tokio::test]
 async fn verified_tls_connection_is_reused() {
-    let (tls, roots) = identity("127.0.0.1", (2000, 2100));
-    let origin = Origin::start(vec![vec![tls, Say(OK_RESPONSE), Say(OK_RESPONSE)]]).await;
-    let client = client_trusting(&config(None), roots);
+    let (tls, roots) = tls_step_and_ca("127.0.0.1", (2000, 2100));
+    let origin = ScriptedServer::start(vec![vec![tls, Say(OK_RESPONSE), Say(OK_RESPONSE)]]).await;
+    let client = client_trusting(&upstream_config(None), roots);
     let url = Url::parse(&format!("https://{}/", origin.address)).unwrap();
     for _ in 0..2 {
-        assert_eq!(read_body(client.send(get(url.clone())).await.unwrap()).await.unwrap(), "ok");
+        assert_eq!(read_body(client.send(get_request(url.clone())).await.unwrap()).await.unwrap(), "ok");
     }
-    assert_eq!(origin.accepted(), 1);
+    assert_eq!(origin.accepted_connection_count(), 1);
 }
 
 #[tokio::test]
 async fn second_connection_resumes_the_tls_session() {
-    let (Step::Tls(acceptor), roots) = identity("127.0.0.1", (2000, 2100)) else { unreachable!() };
+    let (ServerScriptStep::Tls(acceptor), roots) = tls_step_and_ca("127.0.0.1", (2000, 2100)) else { unreachable!() };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = Url::parse(&format!("https://{}/", listener.local_addr().unwrap())).unwrap();
-    let client = client_trusting(&config(None), roots);
+    let client = client_trusting(&upstream_config(None), roots);
     for expected in [rustls::HandshakeKind::Full, rustls::HandshakeKind::Resumed] {
         let serve = async {
             let mut stream = acceptor.accept(listener.accept().await.unwrap().0).await.unwrap();
@@ -28,7 +28,7 @@ async fn second_connection_resumes_the_tls_session() {
             stream.shutdown().await.unwrap();
             stream.get_ref().1.handshake_kind()
         };
-        let (handshake, response) = tokio::join!(serve, client.send(get(url.clone())));
+        let (handshake, response) = tokio::join!(serve, client.send(get_request(url.clone())));
         assert_eq!((response.unwrap().status.as_u16(), handshake), (204, Some(expected)));
     }
 }
@@ -42,28 +42,28 @@ async fn plain_http_port_is_reported_as_not_using_tls() {
         stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await.unwrap();
         let _ = stream.read_to_end(&mut Vec::new()).await;
     });
-    let client = client_trusting(&config(None), identity("127.0.0.1", (2000, 2100)).1);
-    let fault = client.send(get(url)).await.err().unwrap();
-    assert!(fault.label() == "tls" && fault.to_string().contains("does not use TLS"), "{fault}");
+    let client = client_trusting(&upstream_config(None), tls_step_and_ca("127.0.0.1", (2000, 2100)).1);
+    let fault = client.send(get_request(url)).await.err().unwrap();
+    assert!(fault.cause_label() == "tls" && fault.to_string().contains("does not use TLS"), "{fault}");
 }
 
 #[tokio::test]
 async fn any_tls_verification_error_fails_the_request() {
-    let (_, foreign_roots) = identity("127.0.0.1", (2000, 2100));
+    let (_, foreign_roots) = tls_step_and_ca("127.0.0.1", (2000, 2100));
     for (name, years, roots, advice) in [
         ("127.0.0.1", (2000, 2001), None, "renew the certificate"),
         ("127.0.0.1", (2090, 2100), None, "clock"),
         ("other.example.org", (2000, 2100), None, "a host name that the certificate is valid for"),
         ("127.0.0.1", (2000, 2100), Some(foreign_roots), "SSL_CERT_FILE"),
     ] {
-        let (tls, own_roots) = identity(name, years);
-        let origin = Origin::start(vec![vec![tls, Say(OK_RESPONSE)]]).await;
-        let client = client_trusting(&config(None), roots.unwrap_or(own_roots));
+        let (tls, own_roots) = tls_step_and_ca(name, years);
+        let origin = ScriptedServer::start(vec![vec![tls, Say(OK_RESPONSE)]]).await;
+        let client = client_trusting(&upstream_config(None), roots.unwrap_or(own_roots));
         let url = Url::parse(&format!("https://{}/", origin.address)).unwrap();
-        let fault = client.send(get(url.clone())).await.err().unwrap();
-        assert_eq!(fault.label(), "tls", "{name} {years:?}: {fault}");
+        let fault = client.send(get_request(url.clone())).await.err().unwrap();
+        assert_eq!(fault.cause_label(), "tls", "{name} {years:?}: {fault}");
         assert!(fault.to_string().contains(advice), "{fault}");
-        assert!(origin.requests().is_empty() && client.outage_fault(&url).is_some());
+        assert!(origin.received_requests().is_empty() && client.known_outage_error(&url).is_some());
     }
 }
 
@@ -80,9 +80,9 @@ async fn self_signed_certificate_in_trust_store_is_accepted() {
         (params.not_before, params.not_after) =
             (rcgen::date_time_ymd(years.0, 1, 1), rcgen::date_time_ymd(years.1, 1, 1));
         let certificate = params.self_signed(&key).unwrap();
-        (tls_step(&certificate, &key), vec![certificate.der().clone()])
+        (tls_step_with_certificate(&certificate, &key), vec![certificate.der().clone()])
     };
-    let others = identity(HOST, VALID_YEARS).1;
+    let others = tls_step_and_ca(HOST, VALID_YEARS).1;
     for ((tls, certificate), is_trusted, output) in [
         (own(HOST, VALID_YEARS, true), true, ""),
         (own(HOST, VALID_YEARS, false), true, ""),
@@ -90,10 +90,10 @@ async fn self_signed_certificate_in_trust_store_is_accepted() {
         (own(HOST, (2000, 2001), true), true, "renew the certificate"),
         (own(HOST, VALID_YEARS, true), false, "certificate: CaUsedAsEndEntity; the server's administrator"),
     ] {
-        let origin = Origin::start(vec![vec![tls, Say(OK_RESPONSE)]]).await;
-        let client = client_trusting(&config(None), if is_trusted { certificate } else { others.clone() });
+        let origin = ScriptedServer::start(vec![vec![tls, Say(OK_RESPONSE)]]).await;
+        let client = client_trusting(&upstream_config(None), if is_trusted { certificate } else { others.clone() });
         let url = Url::parse(&format!("https://{}/", origin.address)).unwrap();
-        let fault = client.send(get(url)).await.err().map(|fault| fault.to_string()).unwrap_or_default();
+        let fault = client.send(get_request(url)).await.err().map(|fault| fault.to_string()).unwrap_or_default();
         assert!(fault.contains(output) && fault.is_empty() == output.is_empty(), "{output}: {fault}");
     }
 }

@@ -12,16 +12,18 @@ use sha2::{Digest, Sha256};
 
 use crate::layout::gvariant_offset_width;
 
-/// Maximum header size in bytes. This allows for as many extended attributes as a file system accepts.
+/// Maximum size of the header of an OSTree `.filez` object, in bytes. This allows for as many extended attributes as a
+/// file system accepts.
 const HEADER_BYTES_MAX: usize = 256 * 1024;
 
-/// The size in bytes of the header length and the padding after it.
+/// The number of bytes before the header of a `.filez` object: the header's length (4 bytes) and padding (4 bytes).
 const HEADER_PREFIX_BYTES: usize = 8;
 
-/// The size in bytes of the header's content length field, which the checksum excludes.
+/// The size in bytes of the content length field in a `.filez` header. OSTree's checksum excludes this field.
 const SIZE_FIELD_LEN: usize = 8;
 
-/// The position of the file mode in the hashed part of the header, after the owner and group.
+/// The position of the file mode in a `.filez` header, counted from the end of the content length field. The mode comes
+/// after the owner and group.
 const MODE_FIELD_RANGE: std::ops::Range<usize> = 8..12;
 
 /// The size of the decompression buffer, in bytes.
@@ -131,7 +133,7 @@ impl ContentDecoder {
             self.has_ended = status == Status::StreamEnd;
             sha256.update(&piece[..given]);
             bytes = &bytes[taken..];
-            // If the output buffer is full, the decompressor may have more output pending, so the loop continues.
+            // Return unless the output buffer was filled, in which case the decompressor may have more output pending.
             if self.has_ended || given < UNPACK_BUFFER_BYTES {
                 return (self.has_ended || bytes.is_empty() || taken + given > 0).then_some(bytes);
             }
@@ -155,7 +157,7 @@ mod tests {
 
     /// Builds a `.filez` for a world-readable file owned by root, as libostree 2022.7 does, but with the given
     /// compression level.
-    fn hello_object(level: u32) -> Vec<u8> {
+    fn sample_filez_object(level: u32) -> Vec<u8> {
         let header =
             [&4000_u64.to_be_bytes()[..], &[0; 8], &0o100_644_u32.to_be_bytes(), &[0; 4], b"\0", b"\x19"].concat();
         let mut packed = [&u32::try_from(header.len()).unwrap().to_be_bytes()[..], &[0; 4], &header].concat();
@@ -167,18 +169,18 @@ mod tests {
 
     #[test]
     fn checksum_is_independent_of_compression_and_chunking() {
-        let expected = checksum_in_hex(&hello_object(9), usize::MAX);
-        assert_eq!(expected.as_deref(), Some(HELLO_DIGEST));
+        let expected = checksum_in_hex(&sample_filez_object(9), usize::MAX);
+        assert_eq!(expected.as_deref(), Some(SAMPLE_OBJECT_DIGEST));
         for (level, piece) in [(0, 1), (0, 7), (1, 100), (6, 26), (9, 1)] {
-            assert_eq!(checksum_in_hex(&hello_object(level), piece), expected, "{level} {piece}");
+            assert_eq!(checksum_in_hex(&sample_filez_object(level), piece), expected, "{level} {piece}");
         }
     }
 
-    const HELLO_DIGEST: &str = "2a08ab8d9295f53fa3fab5e07b999f16ddf323639bd9398129e900778587827d";
+    const SAMPLE_OBJECT_DIGEST: &str = "2a08ab8d9295f53fa3fab5e07b999f16ddf323639bd9398129e900778587827d";
 
     #[test]
     fn truncated_or_corrupt_object_does_not_verify() {
-        let whole = hello_object(1);
+        let whole = sample_filez_object(1);
         for cut in [0, 3, 8, 20, 34, whole.len() / 2, whole.len() - 1] {
             assert_eq!(checksum_in_hex(&whole[..cut], 10), None, "{cut} bytes");
         }
@@ -188,9 +190,10 @@ mod tests {
         let is_noticed = |at: &usize| {
             let mut damaged = whole.clone();
             damaged[*at] ^= 1;
-            checksum_in_hex(&damaged, 100).as_deref() != Some(HELLO_DIGEST)
+            checksum_in_hex(&damaged, 100).as_deref() != Some(SAMPLE_OBJECT_DIGEST)
         };
-        // Only the first 48 bytes are tested. Changing a later back-reference distance can produce the same content.
+        // Corrupt only the first 48 bytes. Later bytes include deflate back-references, and changing one of those can
+        // still produce the same content.
         let missed: Vec<_> = (0..48).filter(|at| !is_noticed(at)).collect();
         assert!(missed.is_empty(), "{missed:?}");
     }

@@ -15,29 +15,30 @@ use crate::digest::{Algorithm, Digest};
 /// Go's limit on the total size of a module's files. The limit also bounds the CPU time that a ZIP bomb can take.
 const UNPACKED_MODULE_BYTES_MAX: u64 = 500 * 1024 * 1024;
 
-/// The limit on the total length of the file names, which are kept in memory.
+/// The limit on the total length of the file names in a module's ZIP archive, which are kept in memory.
 const TOTAL_FILE_NAME_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 const UNPACK_BUFFER_BYTES: usize = 32 * 1024;
 
-const LOCAL_HEADER: &[u8] = b"PK\x03\x04";
-const DATA_DESCRIPTOR: &[u8] = b"PK\x07\x08";
-const CENTRAL_HEADER: &[u8] = b"PK\x01\x02";
-const END_OF_DIRECTORY: &[u8] = b"PK\x05\x06";
+const ZIP_LOCAL_HEADER_SIGNATURE: &[u8] = b"PK\x03\x04";
+const ZIP_DATA_DESCRIPTOR_SIGNATURE: &[u8] = b"PK\x07\x08";
+const ZIP_CENTRAL_HEADER_SIGNATURE: &[u8] = b"PK\x01\x02";
+const ZIP_DIRECTORY_END_SIGNATURE: &[u8] = b"PK\x05\x06";
 
-const METHOD_STORED: u64 = 0;
-const METHOD_DEFLATED: u64 = 8;
+const ZIP_METHOD_STORED: u64 = 0;
+const ZIP_METHOD_DEFLATED: u64 = 8;
 
-/// The flag that announces a data descriptor, which has the file's checksum and sizes, after its content.
-const DATA_DESCRIPTOR_FLAG: u64 = 8;
+/// The ZIP header flag that indicates that a file's content is followed by a data descriptor with the file's checksum
+/// and sizes.
+const ZIP_DATA_DESCRIPTOR_FLAG: u64 = 8;
 
-/// A streaming hasher for module archives.
+/// Computes Go's `h1` digest of a module's ZIP archive while the archive is being received.
 #[derive(Default)]
 pub(super) struct GoModuleHasher {
-    state: State,
+    state: ZipParserState,
     /// The number of archive bytes consumed.
     position: u64,
-    /// The received part of the current header or descriptor.
+    /// The bytes received so far of the ZIP header or data descriptor that is being read.
     record: Vec<u8>,
     files: Vec<ArchivedFile>,
     name_bytes: usize,
@@ -48,11 +49,11 @@ pub(super) struct GoModuleHasher {
 }
 
 #[derive(Default)]
-enum State {
+enum ZipParserState {
     #[default]
     Record,
     Content(Box<FileDecoder>),
-    /// The last file's data descriptor must come next.
+    /// A file's content has been read, and the ZIP data descriptor with its checksum and sizes must come next.
     Descriptor,
     Complete,
     Broken,
@@ -60,7 +61,7 @@ enum State {
 
 struct ArchivedFile {
     name: Vec<u8>,
-    /// The offset of the local header.
+    /// The offset of this file's local header in the ZIP archive.
     offset: u64,
     method: u64,
     has_descriptor: bool,
@@ -82,9 +83,9 @@ struct FileDecoder {
 
 impl GoModuleHasher {
     pub(super) fn update(&mut self, mut bytes: &[u8]) {
-        while !bytes.is_empty() && self.consume(&mut bytes).is_some() {}
+        while !bytes.is_empty() && self.consume_archive_bytes(&mut bytes).is_some() {}
         if !bytes.is_empty() {
-            self.state = State::Broken;
+            self.state = ZipParserState::Broken;
         }
     }
 
@@ -92,7 +93,7 @@ impl GoModuleHasher {
     pub(super) fn finish(mut self) -> Option<[u8; 32]> {
         self.files.sort_by(|a, b| a.name.cmp(&b.name));
         let has_duplicates = self.files.windows(2).any(|pair| pair[0].name == pair[1].name);
-        if !matches!(self.state, State::Complete) || has_duplicates {
+        if !matches!(self.state, ZipParserState::Complete) || has_duplicates {
             return None;
         }
         let mut listing = Context::new(&SHA256);
@@ -104,12 +105,12 @@ impl GoModuleHasher {
     }
 
     /// Consumes the start of `bytes`. Returns `None`, and leaves the state `Broken`, if the archive is invalid.
-    fn consume(&mut self, bytes: &mut &[u8]) -> Option<()> {
+    fn consume_archive_bytes(&mut self, bytes: &mut &[u8]) -> Option<()> {
         let before = bytes.len();
-        let state = std::mem::replace(&mut self.state, State::Broken);
+        let state = std::mem::replace(&mut self.state, ZipParserState::Broken);
         self.state = match state {
-            State::Content(decoder) => self.read_content(decoder, bytes)?,
-            State::Record | State::Descriptor => {
+            ZipParserState::Content(decoder) => self.hash_file_content(decoder, bytes)?,
+            ZipParserState::Record | ZipParserState::Descriptor => {
                 let missing = zip_record_length(&self.record)? - self.record.len();
                 self.record.extend_from_slice(bytes.split_off(..missing.min(bytes.len()))?);
                 if self.record.len() < zip_record_length(&self.record)? {
@@ -117,33 +118,33 @@ impl GoModuleHasher {
                 } else {
                     let record = std::mem::take(&mut self.record);
                     let offset = self.position + (before - bytes.len()) as u64 - record.len() as u64;
-                    self.parse_zip_record(&record, offset, matches!(state, State::Descriptor))?
+                    self.parse_zip_record(&record, offset, matches!(state, ZipParserState::Descriptor))?
                 }
             }
-            State::Complete | State::Broken => return None,
+            ZipParserState::Complete | ZipParserState::Broken => return None,
         };
         self.position += (before - bytes.len()) as u64;
         Some(())
     }
 
-    fn parse_zip_record(&mut self, record: &[u8], offset: u64, expects_descriptor: bool) -> Option<State> {
+    fn parse_zip_record(&mut self, record: &[u8], offset: u64, expects_descriptor: bool) -> Option<ZipParserState> {
         match (record.get(..4)?, expects_descriptor) {
-            (DATA_DESCRIPTOR, true) => {
-                (self.files.last()?.totals == read_crc_and_sizes(record, 4)?).then_some(State::Record)
+            (ZIP_DATA_DESCRIPTOR_SIGNATURE, true) => {
+                (self.files.last()?.totals == read_crc_and_sizes(record, 4)?).then_some(ZipParserState::Record)
             }
-            (LOCAL_HEADER, false) if self.directory_start.is_none() => self.begin_file(record, offset),
-            (CENTRAL_HEADER, false) => {
+            (ZIP_LOCAL_HEADER_SIGNATURE, false) if self.directory_start.is_none() => self.begin_file(record, offset),
+            (ZIP_CENTRAL_HEADER_SIGNATURE, false) => {
                 self.directory_start.get_or_insert(offset);
                 let file = self.files.get(self.confirmed)?;
                 self.confirmed += 1;
                 let is_same = record.get(46..46 + read_length_field(record, 28)?)? == file.name
-                    && (read_little_endian(record, 8, 2)? & DATA_DESCRIPTOR_FLAG != 0) == file.has_descriptor
+                    && (read_little_endian(record, 8, 2)? & ZIP_DATA_DESCRIPTOR_FLAG != 0) == file.has_descriptor
                     && (read_little_endian(record, 10, 2)?, read_little_endian(record, 42, 4)?)
                         == (file.method, file.offset)
                     && read_crc_and_sizes(record, 16)? == file.totals;
-                is_same.then_some(State::Record)
+                is_same.then_some(ZipParserState::Record)
             }
-            (END_OF_DIRECTORY, false) => {
+            (ZIP_DIRECTORY_END_SIGNATURE, false) => {
                 let start = self.directory_start?;
                 let is_same = self.confirmed == self.files.len()
                     && read_little_endian(record, 4, 4)? == 0
@@ -151,13 +152,13 @@ impl GoModuleHasher {
                     && (read_little_endian(record, 12, 4)?, read_little_endian(record, 16, 4)?)
                         == (offset - start, start)
                     && read_length_field(record, 20)? == 0;
-                is_same.then_some(State::Complete)
+                is_same.then_some(ZipParserState::Complete)
             }
             _ => None,
         }
     }
 
-    fn begin_file(&mut self, header: &[u8], offset: u64) -> Option<State> {
+    fn begin_file(&mut self, header: &[u8], offset: u64) -> Option<ZipParserState> {
         let name = header.get(30..30 + read_length_field(header, 26)?)?.to_vec();
         self.name_bytes += name.len();
         if name.contains(&b'\n')
@@ -167,10 +168,10 @@ impl GoModuleHasher {
             return None;
         }
         let (has_descriptor, method) =
-            (read_little_endian(header, 6, 2)? & DATA_DESCRIPTOR_FLAG != 0, read_little_endian(header, 8, 2)?);
+            (read_little_endian(header, 6, 2)? & ZIP_DATA_DESCRIPTOR_FLAG != 0, read_little_endian(header, 8, 2)?);
         let inflate = match method {
-            METHOD_DEFLATED => Some(Decompress::new(false)),
-            METHOD_STORED => None,
+            ZIP_METHOD_DEFLATED => Some(Decompress::new(false)),
+            ZIP_METHOD_STORED => None,
             _ => return None,
         };
         let file = ArchivedFile {
@@ -183,11 +184,11 @@ impl GoModuleHasher {
         };
         let decoder =
             FileDecoder { file, inflate, compressed_bytes: 0, crc: Crc::new(), sha256: Context::new(&SHA256) };
-        Some(State::Content(Box::new(decoder)))
+        Some(ZipParserState::Content(Box::new(decoder)))
     }
 
     /// Unpacks and hashes one buffer of the current file.
-    fn read_content(&mut self, mut decoder: Box<FileDecoder>, bytes: &mut &[u8]) -> Option<State> {
+    fn hash_file_content(&mut self, mut decoder: Box<FileDecoder>, bytes: &mut &[u8]) -> Option<ZipParserState> {
         let mut buffer = [0; UNPACK_BUFFER_BYTES];
         let (consumed, unpacked, has_ended) = match &mut decoder.inflate {
             Some(inflate) => {
@@ -212,14 +213,17 @@ impl GoModuleHasher {
         decoder.crc.update(unpacked);
         decoder.sha256.update(unpacked);
         *bytes = &bytes[consumed..];
-        if has_ended { self.end_file(*decoder) } else { Some(State::Content(decoder)) }
+        if has_ended { self.end_file(*decoder) } else { Some(ZipParserState::Content(decoder)) }
     }
 
-    fn end_file(&mut self, FileDecoder { file, compressed_bytes, crc, sha256, .. }: FileDecoder) -> Option<State> {
+    fn end_file(
+        &mut self,
+        FileDecoder { file, compressed_bytes, crc, sha256, .. }: FileDecoder,
+    ) -> Option<ZipParserState> {
         let totals = [crc.sum().into(), compressed_bytes, crc.amount().into()];
         let next = match file.has_descriptor {
-            true => State::Descriptor,
-            false => (file.totals == totals).then_some(State::Record)?,
+            true => ZipParserState::Descriptor,
+            false => (file.totals == totals).then_some(ZipParserState::Record)?,
         };
         self.files.push(ArchivedFile { totals, sha256: sha256.finish().as_ref().try_into().ok()?, ..file });
         Some(next)
@@ -231,10 +235,10 @@ impl GoModuleHasher {
 fn zip_record_length(start: &[u8]) -> Option<usize> {
     let (fixed, length_fields): (usize, &[usize]) = match start.get(..4) {
         None => return Some(4),
-        Some(LOCAL_HEADER) => (30, &[26, 28]),
-        Some(DATA_DESCRIPTOR) => (16, &[]),
-        Some(CENTRAL_HEADER) => (46, &[28, 30, 32]),
-        Some(END_OF_DIRECTORY) => (22, &[]),
+        Some(ZIP_LOCAL_HEADER_SIGNATURE) => (30, &[26, 28]),
+        Some(ZIP_DATA_DESCRIPTOR_SIGNATURE) => (16, &[]),
+        Some(ZIP_CENTRAL_HEADER_SIGNATURE) => (46, &[28, 30, 32]),
+        Some(ZIP_DIRECTORY_END_SIGNATURE) => (22, &[]),
         Some(_) => return None,
     };
     Some(fixed + length_fields.iter().filter_map(|at| read_length_field(start, *at)).sum::<usize>())
@@ -268,10 +272,11 @@ mod tests {
     use super::*;
     use crate::hashing::digest_of;
 
-    const FILES: [(&str, &str); 3] = [("m@v1/b.go", "package m\n"), ("m@v1/empty", ""), ("m@v1/a", "aaaaaaaaaaaaaaaa")];
+    const SAMPLE_MODULE_FILES: [(&str, &str); 3] =
+        [("m@v1/b.go", "package m\n"), ("m@v1/empty", ""), ("m@v1/a", "aaaaaaaaaaaaaaaa")];
 
-    fn write_files<W: io::Write + io::Seek>(mut archive: ZipWriter<W>, method: zip::CompressionMethod) -> W {
-        for (name, content) in FILES {
+    fn write_sample_archive<W: io::Write + io::Seek>(mut archive: ZipWriter<W>, method: zip::CompressionMethod) -> W {
+        for (name, content) in SAMPLE_MODULE_FILES {
             archive.start_file(name, SimpleFileOptions::default().compression_method(method)).unwrap();
             io::copy(&mut content.as_bytes(), &mut archive).unwrap();
         }
@@ -285,7 +290,7 @@ mod tests {
     }
 
     /// Computes the digest as Go does: from the files that the central directory lists.
-    fn reference_digest(archive: &[u8]) -> Option<[u8; 32]> {
+    fn digest_as_go_computes_it(archive: &[u8]) -> Option<[u8; 32]> {
         let mut archive = zip::ZipArchive::new(Cursor::new(archive)).ok()?;
         let mut names: Vec<_> = archive.file_names().map(str::to_owned).collect();
         names.sort();
@@ -301,11 +306,11 @@ mod tests {
     #[test]
     fn digest_is_independent_of_compression_descriptors_and_chunking() {
         let archives = [
-            write_files(ZipWriter::new(Cursor::new(Vec::new())), Stored).into_inner(),
-            write_files(ZipWriter::new(Cursor::new(Vec::new())), Deflated).into_inner(),
-            write_files(ZipWriter::new_stream(Vec::new()), Deflated).into_inner(),
+            write_sample_archive(ZipWriter::new(Cursor::new(Vec::new())), Stored).into_inner(),
+            write_sample_archive(ZipWriter::new(Cursor::new(Vec::new())), Deflated).into_inner(),
+            write_sample_archive(ZipWriter::new_stream(Vec::new()), Deflated).into_inner(),
         ];
-        let expected = reference_digest(&archives[0]).unwrap();
+        let expected = digest_as_go_computes_it(&archives[0]).unwrap();
         for archive in &archives {
             for piece in [1, 7, usize::MAX] {
                 assert_eq!(hash_in_pieces(archive, piece), Some(expected), "pieces of {piece} bytes");
@@ -315,14 +320,14 @@ mod tests {
 
     #[test]
     fn damaged_archive_matches_the_digest_only_if_its_files_are_unchanged() {
-        let archive = write_files(ZipWriter::new_stream(Vec::new()), Deflated).into_inner();
-        let expected = reference_digest(&archive);
+        let archive = write_sample_archive(ZipWriter::new_stream(Vec::new()), Deflated).into_inner();
+        let expected = digest_as_go_computes_it(&archive);
         for at in 0..archive.len() {
             assert_eq!(hash_in_pieces(&archive[..at], 50), None, "cut at {at}");
             let mut damaged = archive.clone();
             damaged[at] ^= 2;
             if hash_in_pieces(&damaged, 50) == expected {
-                assert!(reference_digest(&damaged).is_none_or(|other| Some(other) == expected), "byte {at}");
+                assert!(digest_as_go_computes_it(&damaged).is_none_or(|other| Some(other) == expected), "byte {at}");
             }
         }
         assert_eq!(hash_in_pieces(&archive.repeat(2), 50), None, "a second archive follows");
@@ -330,7 +335,7 @@ mod tests {
 
     #[test]
     fn archive_that_unpacks_beyond_the_limit_has_no_digest() {
-        let archive = write_files(ZipWriter::new_stream(Vec::new()), Deflated).into_inner();
+        let archive = write_sample_archive(ZipWriter::new_stream(Vec::new()), Deflated).into_inner();
         let mut hasher = GoModuleHasher { unpacked_bytes: UNPACKED_MODULE_BYTES_MAX - 5, ..GoModuleHasher::default() };
         hasher.update(&archive);
         assert!(hasher.files.is_empty() && hasher.finish().is_none());

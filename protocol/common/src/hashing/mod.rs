@@ -12,9 +12,9 @@ use self::go_module::GoModuleHasher;
 use crate::digest::{Algorithm, Digest};
 
 /// An incremental hasher for any supported digest algorithm.
-pub struct DigestHasher(State);
+pub struct DigestHasher(AlgorithmHasher);
 
-enum State {
+enum AlgorithmHasher {
     /// SHA-2 comes from ring, whose assembly is also fast on processors without SHA instructions.
     Sha2(Box<Context>),
     Other(Box<dyn DynDigest + Send>),
@@ -25,38 +25,40 @@ enum State {
 impl DigestHasher {
     pub fn new(algorithm: Algorithm) -> Self {
         Self(match algorithm {
-            Algorithm::Md5 => State::Other(Box::new(md5::Md5::default())),
-            Algorithm::Sha1 => State::Other(Box::new(sha1::Sha1::default())),
-            Algorithm::Sha256 => State::Sha2(Box::new(Context::new(&SHA256))),
-            Algorithm::Sha512 => State::Sha2(Box::new(Context::new(&SHA512))),
-            Algorithm::Sha384 => State::Sha2(Box::new(Context::new(&SHA384))),
-            Algorithm::Blake2b256 => State::Other(Box::new(blake2::Blake2b::<U32>::default())),
-            Algorithm::OstreeFile => State::Filez(Box::default()),
-            Algorithm::GoModule => State::GoModule(Box::default()),
+            Algorithm::Md5 => AlgorithmHasher::Other(Box::new(md5::Md5::default())),
+            Algorithm::Sha1 => AlgorithmHasher::Other(Box::new(sha1::Sha1::default())),
+            Algorithm::Sha256 => AlgorithmHasher::Sha2(Box::new(Context::new(&SHA256))),
+            Algorithm::Sha512 => AlgorithmHasher::Sha2(Box::new(Context::new(&SHA512))),
+            Algorithm::Sha384 => AlgorithmHasher::Sha2(Box::new(Context::new(&SHA384))),
+            Algorithm::Blake2b256 => AlgorithmHasher::Other(Box::new(blake2::Blake2b::<U32>::default())),
+            Algorithm::OstreeFile => AlgorithmHasher::Filez(Box::default()),
+            Algorithm::GoModule => AlgorithmHasher::GoModule(Box::default()),
         })
     }
 
     pub fn update(&mut self, bytes: &[u8]) {
         match &mut self.0 {
-            State::Sha2(hasher) => hasher.update(bytes),
-            State::Other(hasher) => hasher.update(bytes),
-            State::Filez(hasher) => hasher.update(bytes),
-            State::GoModule(hasher) => hasher.update(bytes),
+            AlgorithmHasher::Sha2(hasher) => hasher.update(bytes),
+            AlgorithmHasher::Other(hasher) => hasher.update(bytes),
+            AlgorithmHasher::Filez(hasher) => hasher.update(bytes),
+            AlgorithmHasher::GoModule(hasher) => hasher.update(bytes),
         }
     }
 
-    /// Returns the digest. The result is empty if the algorithm requires unpacking and the input could not be unpacked.
+    /// Returns the digest. The result is empty if the algorithm hashes unpacked content (OSTree objects and Go modules)
+    /// and the input could not be unpacked.
     pub fn finish(self) -> Box<[u8]> {
         match self.0 {
-            State::Sha2(hasher) => hasher.finish().as_ref().into(),
-            State::Other(hasher) => hasher.finalize(),
-            State::Filez(hasher) => hasher.finish().map_or_else(Box::default, |digest| digest.into()),
-            State::GoModule(hasher) => hasher.finish().map_or_else(Box::default, |digest| digest.into()),
+            AlgorithmHasher::Sha2(hasher) => hasher.finish().as_ref().into(),
+            AlgorithmHasher::Other(hasher) => hasher.finalize(),
+            AlgorithmHasher::Filez(hasher) => hasher.finish().map_or_else(Box::default, |digest| digest.into()),
+            AlgorithmHasher::GoModule(hasher) => hasher.finish().map_or_else(Box::default, |digest| digest.into()),
         }
     }
 }
 
-/// Returns the digest of `bytes`, or `None` if the algorithm requires unpacking and they cannot be unpacked.
+/// Returns the digest of `bytes`, or `None` if the algorithm hashes unpacked content (OSTree objects and Go modules)
+/// and `bytes` cannot be unpacked.
 pub fn digest_of(algorithm: Algorithm, bytes: &[u8]) -> Option<Digest> {
     let mut hasher = DigestHasher::new(algorithm);
     hasher.update(bytes);

@@ -3,13 +3,13 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
-use super::{Link, PageError, sha256_in_fragment};
+use super::{Link, PageRewriteError, sha256_in_fragment};
 
 /// Calls `visit` for the `href` of each `<a>` and `<base>` element, in order.
 pub(super) fn visit_links(
     text: &[u8],
-    mut visit: impl FnMut(Link<'_>) -> Result<(), PageError>,
-) -> Result<(), PageError> {
+    mut visit: impl FnMut(Link<'_>) -> Result<(), PageRewriteError>,
+) -> Result<(), PageRewriteError> {
     let mut at = 0;
     while let Some(tag) = text[at..].iter().position(|byte| *byte == b'<').map(|offset| at + offset + 1) {
         let rest = &text[tag..];

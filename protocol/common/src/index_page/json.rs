@@ -2,25 +2,26 @@
 
 use std::ops::Range;
 
-use super::{FRAGMENT_ALGORITHMS, JSON_DEPTH_MAX, Link, PageError};
+use super::{JSON_DEPTH_MAX, Link, PIP_HASH_ALGORITHMS, PageRewriteError};
 use crate::digest::{Algorithm, Digest};
 
-/// The values read so far from one element of `files`.
+/// The values read so far from one element of the `files` array on a JSON index page (PEP 691).
 #[derive(Default)]
 struct FileEntry {
     url: Option<(Range<usize>, String)>,
-    /// The hexadecimal digest for each of `FRAGMENT_ALGORITHMS`.
-    hashes: [Option<String>; FRAGMENT_ALGORITHMS.len()],
+    /// The file's hexadecimal digest for each hash algorithm that pip checks, in the order of `PIP_HASH_ALGORITHMS`.
+    hashes: [Option<String>; PIP_HASH_ALGORITHMS.len()],
     metadata_digest: Option<Digest>,
 }
 
 impl FileEntry {
-    /// Records the string `value`, which is at `place` in the text and under `keys` in the element.
-    fn record(&mut self, keys: &[String], place: Range<usize>, value: String) {
+    /// Stores the JSON string `value` if it is the file's URL or one of its digests. `keys` is the path of JSON keys
+    /// that leads to the value within the file's entry, and `place` is the value's byte range in the page.
+    fn record_json_string(&mut self, keys: &[String], place: Range<usize>, value: String) {
         match keys {
             [key] if key == "url" => self.url = Some((place, value)),
             [key, algorithm] if key == "hashes" => {
-                if let Some(index) = FRAGMENT_ALGORITHMS.iter().position(|known| known == algorithm) {
+                if let Some(index) = PIP_HASH_ALGORITHMS.iter().position(|known| known == algorithm) {
                     self.hashes[index] = Some(value);
                 }
             }
@@ -33,28 +34,28 @@ impl FileEntry {
 
     fn into_link(self) -> Option<Link<'static>> {
         let (place, target) = self.url?;
-        let mut hashes = FRAGMENT_ALGORITHMS.iter().zip(self.hashes);
+        let mut hashes = PIP_HASH_ALGORITHMS.iter().zip(self.hashes);
         let hash = hashes.find_map(|(algorithm, hex)| Some(format!("{algorithm}={}", hex?)));
         let encode = |link: &str| serde_json::Value::from(link).to_string();
         Some(Link { place, target: target.into(), hash, metadata_digest: self.metadata_digest, is_base: false, encode })
     }
 }
 
-/// Calls `visit` for the `url` of each element of `files`, in order.
+/// Calls `visit` for the `url` of each element of the `files` array on a JSON index page, in order.
 pub(super) fn visit_links(
     text: &[u8],
-    mut visit: impl FnMut(Link<'_>) -> Result<(), PageError>,
-) -> Result<(), PageError> {
+    mut visit: impl FnMut(Link<'_>) -> Result<(), PageRewriteError>,
+) -> Result<(), PageRewriteError> {
     // This stack holds the most recent key of each open object or array.
     let mut keys: Vec<String> = Vec::new();
     let (mut at, mut file) = (0, FileEntry::default());
     while let Some(byte) = text.get(at) {
         at += 1;
         match byte {
-            b'{' | b'[' if keys.len() == JSON_DEPTH_MAX => return Err(PageError::Depth),
+            b'{' | b'[' if keys.len() == JSON_DEPTH_MAX => return Err(PageRewriteError::Depth),
             b'{' | b'[' => keys.push(String::new()),
             b'}' | b']' => {
-                if keys_within_file(&keys).len() == 1 {
+                if key_path_in_file_entry(&keys).len() == 1 {
                     std::mem::take(&mut file).into_link().map_or(Ok(()), &mut visit)?;
                 }
                 keys.pop();
@@ -64,7 +65,7 @@ pub(super) fn visit_links(
                 at = place.end;
                 let Ok(value) = serde_json::from_slice::<String>(&text[place.clone()]) else { continue };
                 if !text[at..].trim_ascii_start().starts_with(b":") {
-                    file.record(keys_within_file(&keys), place, value);
+                    file.record_json_string(key_path_in_file_entry(&keys), place, value);
                 } else if let Some(key) = keys.last_mut() {
                     *key = value;
                 }
@@ -75,8 +76,9 @@ pub(super) fn visit_links(
     Ok(())
 }
 
-/// Returns the keys that are open inside an element of the `files` array, or none outside such an element.
-fn keys_within_file(keys: &[String]) -> &[String] {
+/// Takes the path of JSON keys that leads to the parser's position, and returns the part that lies inside an element of
+/// the `files` array. The result is empty outside such an element.
+fn key_path_in_file_entry(keys: &[String]) -> &[String] {
     match keys {
         [first, _, within @ ..] if first == "files" => within,
         _ => &[],

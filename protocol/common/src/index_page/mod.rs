@@ -14,39 +14,39 @@ use crate::digest::{Algorithm, Digest};
 use crate::redirect::parse_location;
 use crate::url::Url;
 
-/// Maximum page size in bytes, before and after decompression. This is three times the largest page on the public
-/// index.
+/// Maximum size of a Python index page in bytes, before and after decompression. This is three times the size of the
+/// largest page on PyPI.
 pub const INDEX_PAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// Maximum length of a rewritten page, in bytes. The same limit applies to the total length of the URLs that are
-/// processed to resolve its links, which bounds the CPU time.
+/// Maximum length of a Python index page after its links have been rewritten, in bytes. The same limit applies to the
+/// total length of the URLs that are processed to resolve its links, which bounds the CPU time.
 pub const REWRITTEN_PAGE_BYTES_MAX: usize = 128 * 1024 * 1024;
 
-/// Maximum number of links on a page.
+/// Maximum number of links on a Python index page.
 const LINKS_PER_PAGE_MAX: usize = 1_000_000;
 
 /// Maximum nesting of JSON objects and arrays. PEP 691 needs four levels.
 const JSON_DEPTH_MAX: usize = 64;
 
 /// The hash algorithms that pip checks in the fragment of a link, the preferred one first.
-const FRAGMENT_ALGORITHMS: [&str; 6] = ["sha256", "sha512", "sha384", "sha224", "sha1", "md5"];
+const PIP_HASH_ALGORITHMS: [&str; 6] = ["sha256", "sha512", "sha384", "sha224", "sha1", "md5"];
 
-/// The reason why a page cannot be rewritten.
+/// The reason why the links on a Python index page cannot be rewritten.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum PageError {
-    #[error("an index page that cannot be decompressed: {0}")]
+pub enum PageRewriteError {
+    #[error("the Python index page cannot be decompressed: {0}")]
     Compression(String),
-    #[error("the index page exceeds {INDEX_PAGE_BYTES_MAX} bytes after decompression")]
+    #[error("the Python index page exceeds {INDEX_PAGE_BYTES_MAX} bytes after decompression")]
     Size,
-    #[error("the index page and its resolved links exceed {REWRITTEN_PAGE_BYTES_MAX} bytes")]
+    #[error("the Python index page exceeds {REWRITTEN_PAGE_BYTES_MAX} bytes when its links are made absolute")]
     Output,
-    #[error("the index page has more than {LINKS_PER_PAGE_MAX} links")]
+    #[error("the Python index page has more than {LINKS_PER_PAGE_MAX} links")]
     Links,
-    #[error("the index page has more than {JSON_DEPTH_MAX} levels of JSON nesting")]
+    #[error("the Python index page has more than {JSON_DEPTH_MAX} levels of JSON nesting")]
     Depth,
 }
 
-/// A file to which a page links.
+/// A wheel or source archive to which a Python index page links.
 #[derive(Debug)]
 pub struct LinkedFile {
     pub url: Url,
@@ -58,39 +58,41 @@ pub struct LinkedFile {
 
 /// The server at which a rewritten link on an index page points.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LinkRoute {
+pub enum LinkDestination {
     /// The link points at the node or local proxy that serves the index page.
     Cache,
     /// The link points at the file's upstream server, and bypasses the cache.
     Direct,
 }
 
-/// Decompresses a gzip page of at most [`INDEX_PAGE_BYTES_MAX`].
-pub fn decompress_page(compressed: &[u8]) -> Result<Vec<u8>, PageError> {
+/// Decompresses a gzip-compressed index page. Fails if the result is larger than [`INDEX_PAGE_BYTES_MAX`].
+pub fn decompress_page(compressed: &[u8]) -> Result<Vec<u8>, PageRewriteError> {
     let mut text = Vec::new();
     let read = MultiGzDecoder::new(compressed).take(INDEX_PAGE_BYTES_MAX as u64 + 1).read_to_end(&mut text);
-    read.map_err(|error| PageError::Compression(error.to_string()))?;
-    if text.len() > INDEX_PAGE_BYTES_MAX { Err(PageError::Size) } else { Ok(text) }
+    read.map_err(|error| PageRewriteError::Compression(error.to_string()))?;
+    if text.len() > INDEX_PAGE_BYTES_MAX { Err(PageRewriteError::Size) } else { Ok(text) }
 }
 
-/// Rewrites the page at `base`, which is JSON (PEP 691) or else HTML (PEP 503). `route` is called once for each file.
+/// Rewrites the links on the Python index page `text`, whose URL is `base`. The page is JSON (PEP 691) or else HTML
+/// (PEP 503). `route` is called once for each linked file, and decides whether the link points at the cache or at
+/// upstream.
 ///
 /// A digest that a JSON page lists is also put into the link, because pip 22.3 checks only the digest in the link.
 pub fn rewrite_links(
     text: &[u8],
     base: &Url,
-    mut route: impl FnMut(LinkedFile) -> LinkRoute,
-) -> Result<Vec<u8>, PageError> {
+    mut route: impl FnMut(LinkedFile) -> LinkDestination,
+) -> Result<Vec<u8>, PageRewriteError> {
     let (mut output, mut copied, mut base) = (Vec::new(), 0, base.clone());
     let (mut links, mut processed) = (0, 0);
     let mut rewrite = |link: Link<'_>| {
         links += 1;
         processed += base.as_str().len() + link.target.len();
         if links > LINKS_PER_PAGE_MAX {
-            return Err(PageError::Links);
+            return Err(PageRewriteError::Links);
         }
         if processed.max(output.len()) > REWRITTEN_PAGE_BYTES_MAX {
-            return Err(PageError::Output);
+            return Err(PageRewriteError::Output);
         }
         let (address, fragment) = link.target.split_once('#').unwrap_or((&link.target, ""));
         let Some(url) = parse_location(&base, address.as_bytes()) else { return Ok(()) };
@@ -98,12 +100,12 @@ pub fn rewrite_links(
         let link_route = if link.is_base {
             // The `<base>` URL always points at the cache, because the rewritten links are relative to it.
             base = url.clone();
-            LinkRoute::Cache
+            LinkDestination::Cache
         } else {
             let digest = link.hash.as_deref().and_then(sha256_in_fragment).or_else(|| sha256_in_fragment(&fragment));
             route(LinkedFile { url: url.clone(), digest, metadata_digest: link.metadata_digest })
         };
-        let address = if link_route == LinkRoute::Cache { url.path_on_cache() } else { url.to_string() };
+        let address = if link_route == LinkDestination::Cache { url.request_path_on_cache() } else { url.to_string() };
         let separator = if fragment.is_empty() { "" } else { "#" };
         output.extend_from_slice(&text[copied..link.place.start]);
         output.extend_from_slice((link.encode)(&format!("{address}{separator}{fragment}")).as_bytes());
@@ -116,14 +118,14 @@ pub fn rewrite_links(
         html::visit_links(text, &mut rewrite)?;
     }
     output.extend_from_slice(&text[copied..]);
-    if output.len() > REWRITTEN_PAGE_BYTES_MAX { Err(PageError::Output) } else { Ok(output) }
+    if output.len() > REWRITTEN_PAGE_BYTES_MAX { Err(PageRewriteError::Output) } else { Ok(output) }
 }
 
-/// A link on a page, with its position and the function that escapes its replacement.
+/// A link on a Python index page, with its byte range and the function that escapes the rewritten URL for HTML or JSON.
 struct Link<'t> {
     place: Range<usize>,
     target: Cow<'t, str>,
-    /// The hash that the page lists outside the link, as `ALGORITHM=HEX`.
+    /// The file's hash from the `hashes` key of a JSON page, as `ALGORITHM=HEX`.
     hash: Option<String>,
     metadata_digest: Option<Digest>,
     /// Whether this is a `<base>` element, to which all later links are relative.

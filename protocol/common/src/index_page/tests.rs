@@ -1,17 +1,17 @@
 use super::*;
 use crate::redirect::is_same_origin;
 
-const SHA256: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
+const SAMPLE_SHA256_HEX: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 
 fn rewrite_test_page(text: &str) -> (String, Vec<(String, bool)>) {
     let base = Url::parse("https://index.example.org/simple/a/").unwrap();
     let mut digests = Vec::new();
-    let page = rewrite_links(text.replace("SHA", SHA256).as_bytes(), &base, |file| {
-        digests.extend(file.digest.map(|digest| (file.url.to_string(), digest.hex() == SHA256)));
-        digests.extend(file.metadata_digest.map(|digest| ("metadata".to_owned(), digest.hex() == SHA256)));
-        LinkRoute::Cache
+    let page = rewrite_links(text.replace("SHA", SAMPLE_SHA256_HEX).as_bytes(), &base, |file| {
+        digests.extend(file.digest.map(|digest| (file.url.to_string(), digest.hex() == SAMPLE_SHA256_HEX)));
+        digests.extend(file.metadata_digest.map(|digest| ("metadata".to_owned(), digest.hex() == SAMPLE_SHA256_HEX)));
+        LinkDestination::Cache
     });
-    (String::from_utf8(page.unwrap()).unwrap().replace(SHA256, "SHA"), digests)
+    (String::from_utf8(page.unwrap()).unwrap().replace(SAMPLE_SHA256_HEX, "SHA"), digests)
 }
 
 #[test]
@@ -87,13 +87,13 @@ fn page_beyond_a_limit_is_refused() {
     let url = Url::parse("https://index.example.org/simple/a/").unwrap();
     let base = format!("<base href='/{}/'>", "x".repeat(4000));
     for (text, excess) in [
-        (format!("{{{}", "[".repeat(JSON_DEPTH_MAX)), PageError::Depth),
-        ("<a href=>".repeat(LINKS_PER_PAGE_MAX + 1), PageError::Links),
-        // These links add nothing to the output, but the length of the `<base>` URL counts towards the limit once for
-        // each link.
-        (base + &"<a href=#>".repeat(REWRITTEN_PAGE_BYTES_MAX / 4000), PageError::Output),
+        (format!("{{{}", "[".repeat(JSON_DEPTH_MAX)), PageRewriteError::Depth),
+        ("<a href=>".repeat(LINKS_PER_PAGE_MAX + 1), PageRewriteError::Links),
+        // These links add nothing to the output, but the length of the `<base>` URL counts towards the size limit for a
+        // rewritten page once for each link.
+        (base + &"<a href=#>".repeat(REWRITTEN_PAGE_BYTES_MAX / 4000), PageRewriteError::Output),
     ] {
-        assert_eq!(rewrite_links(text.as_bytes(), &url, |_| LinkRoute::Cache).err(), Some(excess));
+        assert_eq!(rewrite_links(text.as_bytes(), &url, |_| LinkDestination::Cache).err(), Some(excess));
     }
 }
 
@@ -113,8 +113,9 @@ fn private_page_routes_only_links_to_its_own_server_through_the_node() {
             "<base href='/HTTPS///b.example.org/'><a href='https://b.example.org/a.whl'>",
         ),
     ] {
-        let route =
-            |file: LinkedFile| if is_same_origin(&index, &file.url) { LinkRoute::Cache } else { LinkRoute::Direct };
+        let route = |file: LinkedFile| {
+            if is_same_origin(&index, &file.url) { LinkDestination::Cache } else { LinkDestination::Direct }
+        };
         assert_eq!(String::from_utf8(rewrite_links(link.as_bytes(), base, route).unwrap()).unwrap(), expected);
     }
 }
@@ -124,7 +125,7 @@ proptest::proptest! {
     fn arbitrary_page_does_not_panic(text in "(<a |<base |href=|[\\[\\]{}<>\"'=#:/,]|url|files|\\PC){0,40}") {
         let base = Url::parse("https://index.example.org/simple/a/").unwrap();
         for text in [text.clone(), format!("{{{text}"), format!("{{\"files\": [{{{text}")] {
-            rewrite_links(text.as_bytes(), &base, |_| LinkRoute::Cache).unwrap();
+            rewrite_links(text.as_bytes(), &base, |_| LinkDestination::Cache).unwrap();
         }
     }
 }

@@ -5,25 +5,26 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 /// The `Accept` header for manifests. A registry can refuse or convert a manifest whose media type is not listed.
-pub const MANIFEST_MEDIA_TYPES: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
+pub const MANIFEST_ACCEPT_HEADER: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
     application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.docker.distribution.manifest.v2+json, */*;q=0.5";
 
 /// The JSON keys that distinguish the manifest formats.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Manifest {
+struct ManifestFormatKeys {
     media_type: Option<String>,
     manifests: Option<IgnoredAny>,
     config: Option<IgnoredAny>,
 }
 
-/// Returns the declared media type of a manifest, or else infers the OCI type, for which the declaration is optional.
+/// Returns the `mediaType` that a container image manifest declares. That key is optional in OCI manifests, so if it is
+/// missing, the OCI media type is inferred from the other keys.
 pub fn manifest_media_type(manifest: &[u8]) -> Option<HeaderValue> {
-    let manifest: Manifest = serde_json::from_slice(manifest).ok()?;
+    let manifest: ManifestFormatKeys = serde_json::from_slice(manifest).ok()?;
     let kind = match manifest {
-        Manifest { media_type: Some(kind), .. } => return HeaderValue::try_from(kind).ok(),
-        Manifest { manifests: Some(_), .. } => "application/vnd.oci.image.index.v1+json",
-        Manifest { config: Some(_), .. } => "application/vnd.oci.image.manifest.v1+json",
+        ManifestFormatKeys { media_type: Some(kind), .. } => return HeaderValue::try_from(kind).ok(),
+        ManifestFormatKeys { manifests: Some(_), .. } => "application/vnd.oci.image.index.v1+json",
+        ManifestFormatKeys { config: Some(_), .. } => "application/vnd.oci.image.manifest.v1+json",
         _ => return None,
     };
     Some(HeaderValue::from_static(kind))

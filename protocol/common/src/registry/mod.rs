@@ -7,10 +7,10 @@ mod token;
 
 use http::HeaderName;
 
-pub use manifest::{MANIFEST_MEDIA_TYPES, manifest_media_type};
+pub use manifest::{MANIFEST_ACCEPT_HEADER, manifest_media_type};
 pub use path::{RegistryPath, ResourceKind};
-pub use request::{RegistryRequest, path_on_node};
-pub use token::{TOKEN_RESPONSE_BYTES_MAX, TOKEN_TIMEOUT, Token, TokenServer};
+pub use request::{RegistryRequest, registry_path_on_node};
+pub use token::{BearerToken, TOKEN_RESPONSE_BYTES_MAX, TOKEN_TIMEOUT, TokenServer};
 
 /// The response header in which a registry states the digest of a manifest or blob.
-pub const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
+pub const CONTENT_DIGEST_HEADER: HeaderName = HeaderName::from_static("docker-content-digest");

@@ -39,7 +39,7 @@ impl<'p> RegistryPath<'p> {
         (is_named(reference) && repository.split('/').all(is_named)).then_some(Self { repository, kind, reference })
     }
 
-    /// Returns whether content of `length` bytes is too long for this path.
+    /// Returns whether this path addresses a manifest and `length` exceeds the size limit for manifests.
     pub fn exceeds_manifest_size_limit(&self, length: u64) -> bool {
         self.kind == ResourceKind::Manifest && length > Self::MANIFEST_BYTES_MAX
     }
@@ -49,8 +49,8 @@ impl<'p> RegistryPath<'p> {
         !self.repository.contains('/')
     }
 
-    /// Returns the digest in the reference, unless the reference is a tag or uses a weak algorithm.
+    /// Returns the digest in the reference, unless the reference is a tag or uses MD5 or SHA-1.
     pub fn digest(&self) -> Option<Digest> {
-        Digest::parse(self.reference).filter(|digest| digest.content_key().is_some())
+        Digest::parse(self.reference).filter(|digest| digest.content_cache_key().is_some())
     }
 }

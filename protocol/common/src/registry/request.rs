@@ -1,4 +1,5 @@
-//! Parses requests to the registry mirror, in each of the forms in which clients name the registry.
+//! Parses the requests that container clients send to a node as their registry mirror, in each of the forms in which
+//! these clients name the upstream registry.
 
 use percent_encoding::percent_decode_str;
 
@@ -34,7 +35,8 @@ impl RegistryRequest {
         let named = named.map(|named| percent_decode_str(named).decode_utf8()).transpose().ok()?;
         let is_host = first.contains(['.', ':']);
         let (registry, rest) = match named.as_deref().map(host_serving_registry) {
-            // containerd adds `ns` even if the path of its mirror already names the registry.
+            // containerd adds the `ns` parameter even if its configured mirror URL already names the registry in the
+            // path. In that case, remove the registry from the path.
             Some(registry) if is_host && registry == host_serving_registry(first) => (registry, below),
             Some(registry) => (registry, rest),
             None if is_host => (host_serving_registry(first), below),
@@ -56,13 +58,13 @@ impl RegistryRequest {
     }
 }
 
-/// Returns the host that serves a registry.
+/// Translates Docker Hub's aliases to the host that serves its content. Any other registry name is returned unchanged.
 fn host_serving_registry(registry: &str) -> &str {
     if DOCKER_HUB_NAMES.contains(&registry) { DOCKER_HUB_SERVER } else { registry }
 }
 
 /// Returns the path and query with which a client requests a registry's URL from a node, or `None` for any other URL.
-pub fn path_on_node(url: &Url) -> Option<String> {
+pub fn registry_path_on_node(url: &Url) -> Option<String> {
     RegistryPath::parse(url.path()).filter(|_| url.is_https())?;
     let separator = if url.query().is_some() { '&' } else { '?' };
     Some(format!("{}{separator}ns={}", url.path_and_query(), url.authority()))
@@ -72,23 +74,23 @@ pub fn path_on_node(url: &Url) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn assert_parses(path: &str, url: &str) {
+    fn assert_parses_to_url(path: &str, url: &str) {
         assert_eq!(RegistryRequest::parse(path), Some(RegistryRequest::Content(Url::parse(url).unwrap())), "{path}");
     }
 
     #[test]
     fn ns_parameter_takes_precedence_over_a_dot_in_the_path() {
         let url = "https://example.org/v2/first.last/a/manifests/1";
-        assert_parses("/v2/first.last/a/manifests/1?ns=example.org", url);
-        assert_parses("/v2/example.org/first.last/a/manifests/1?ns=example.org", url);
+        assert_parses_to_url("/v2/first.last/a/manifests/1?ns=example.org", url);
+        assert_parses_to_url("/v2/example.org/first.last/a/manifests/1?ns=example.org", url);
     }
 
     #[test]
     fn tag_list_request_keeps_its_query_except_for_ns() {
         let url = "https://example.org/v2/a/tags/list?n=2&last=b";
-        assert_parses("/v2/a/tags/list?n=2&ns=example.org&last=b", url);
-        assert_parses("/v2/example.org/a/tags/list?n=2&last=b", url);
-        assert_parses(&path_on_node(&Url::parse(url).unwrap()).unwrap(), url);
+        assert_parses_to_url("/v2/a/tags/list?n=2&ns=example.org&last=b", url);
+        assert_parses_to_url("/v2/example.org/a/tags/list?n=2&last=b", url);
+        assert_parses_to_url(&registry_path_on_node(&Url::parse(url).unwrap()).unwrap(), url);
     }
 
     #[test]
@@ -106,7 +108,7 @@ mod tests {
             ("/v2/lab/a/tags/list?ns=127.0.0.1%3A5000".into(), "https://127.0.0.1:5000/v2/lab/a/tags/list"),
             ("/v2/127.0.0.1:5000/a/tags/list".into(), "https://127.0.0.1:5000/v2/a/tags/list"),
         ] {
-            assert_parses(&path, url);
+            assert_parses_to_url(&path, url);
         }
         assert_eq!(RegistryRequest::parse("/v2/"), Some(RegistryRequest::VersionCheck));
         for none in [

@@ -10,7 +10,8 @@ use serde::Deserialize;
 use crate::redirect;
 use crate::url::Url;
 
-/// Timeout for obtaining a token, including its body. It is shorter than the 30 seconds after which clients give up.
+/// Timeout for obtaining a bearer token from a container registry, including reading the response body. The timeout is
+/// shorter than the 30 seconds after which container clients give up.
 pub const TOKEN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Maximum size of a token response, in bytes.
@@ -36,16 +37,17 @@ struct TokenResponse {
     expires_in: Option<u64>,
 }
 
-/// A token for one repository.
+/// An anonymous bearer token for pulling from one repository of a container registry.
 #[derive(Debug)]
-pub struct Token {
+pub struct BearerToken {
     /// The value for the `Authorization` header.
     pub bearer: HeaderValue,
-    /// How long the token is valid, as stated by its server. This can be arbitrarily long.
+    /// How long the token is valid, as stated by its server. The server can state any duration, because no upper limit
+    /// is applied here.
     pub lifetime: Duration,
 }
 
-impl Token {
+impl BearerToken {
     /// Parses the response of a token server. Returns `None` if it contains no usable token.
     pub fn parse(text: &[u8]) -> Option<Self> {
         let response: TokenResponse = serde_json::from_slice(text).ok()?;
@@ -79,7 +81,7 @@ impl TokenServer {
         Some(Self { realm: server?, service, scope })
     }
 
-    /// Returns the URL of a token for pulling from `repository`.
+    /// Returns the URL at which the token server issues a bearer token for pulling from `repository`.
     pub fn token_url_for_repository(&self, repository: &str) -> Url {
         let scope = self.scope.clone().unwrap_or_else(|| format!("repository:{repository}:pull"));
         let parameters = self.service.iter().map(|service| ("service", service)).chain([("scope", &scope)]);
@@ -148,7 +150,7 @@ mod tests {
     #[test]
     fn token_is_read_from_token_or_access_token() {
         let read = |text: &str| {
-            let token = Token::parse(text.as_bytes())?;
+            let token = BearerToken::parse(text.as_bytes())?;
             Some((token.bearer.to_str().unwrap().to_owned(), token.lifetime.as_secs()))
         };
         assert_eq!(read(r#"{"token": "a", "expires_in": 300}"#), Some(("Bearer a".into(), 300)));

@@ -1,5 +1,6 @@
 //! Selects the files that `imirror list` shows from a stream of cache index entries, and merges the results of several
-//! nodes. An object that is cached under several keys, or on several nodes, is one file. This module does no I/O.
+//! nodes. An object that is cached under several keys, or on several nodes, is listed as one file. This module does no
+//! I/O.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::{HashMap, HashSet};
@@ -10,11 +11,11 @@ use crate::content::KeyHash;
 use crate::family::display_name;
 use crate::os::clock::Timestamp;
 use crate::store::EntrySummary;
-use crate::telemetry::redaction::redact;
-use crate::telemetry::status::{CachedFile, ListOrder, ListQuery};
+use crate::telemetry::redaction::redact_secrets_in_urls;
+use crate::telemetry::status::{CachedFile, FileListQuery, FileSortOrder};
 
-/// The maximum number of cache keys whose hits count towards a file. A file has one key for its digest and one for its
-/// URL on each mirror.
+/// The maximum number of cache keys whose hits `imirror list` adds up for one file. A file has one key for its digest
+/// and one for its URL on each mirror.
 const CACHE_KEYS_PER_FILE_MAX: usize = 8;
 
 /// The first 64 bits of an object's hash, which are enough to tell apart the files that `imirror list` handles.
@@ -42,7 +43,7 @@ pub(super) struct NodeSearchResult {
 
 /// The hit count and last use of one cache key on one node.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(super) struct FileUsage {
+pub(super) struct HitsAndLastUse {
     object: ShortObjectId,
     hits: u64,
     used_at: Timestamp,
@@ -57,8 +58,8 @@ enum SortValue {
 
 /// Collects the files that sort first while the cache index is scanned for `imirror list`. To bound memory use, it
 /// holds at most twice `query.limit` complete files, and only an eight-byte ID for every other matching file.
-pub(super) struct TopFilesCollector {
-    query: ListQuery,
+pub(super) struct TopNFilesCollector {
+    query: FileListQuery,
     files: HashMap<ShortObjectId, MatchedFile>,
     /// The sort value of the last file that currently fits within `query.limit`. Files that sort after it are skipped.
     /// `None` until surplus files have been dropped for the first time.
@@ -66,7 +67,7 @@ pub(super) struct TopFilesCollector {
     matched_objects: HashSet<ShortObjectId>,
 }
 
-impl FileUsage {
+impl HitsAndLastUse {
     pub(super) fn from_entry(entry: &EntrySummary<'_>) -> Self {
         let object = entry.object.0.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
         Self { object, hits: entry.hits, used_at: entry.used_at }
@@ -74,20 +75,20 @@ impl FileUsage {
 }
 
 impl SortValue {
-    fn new(order: ListOrder, url: &str, bytes: u64, copies: u64, usage: FileUsage) -> Self {
+    fn new(order: FileSortOrder, url: &str, bytes: u64, copies: u64, usage: HitsAndLastUse) -> Self {
         Self::Number(Reverse(match order {
-            ListOrder::Name => return Self::Name(display_name(url).to_lowercase()),
-            ListOrder::Size => bytes,
-            ListOrder::Copies => copies,
-            ListOrder::Hits => usage.hits,
-            ListOrder::LastUsed => usage.used_at.0,
+            FileSortOrder::Name => return Self::Name(display_name(url).to_lowercase()),
+            FileSortOrder::Size => bytes,
+            FileSortOrder::Copies => copies,
+            FileSortOrder::Hits => usage.hits,
+            FileSortOrder::LastUsed => usage.used_at.0,
         }))
     }
 }
 
 impl MatchedFile {
-    fn sort_value(&self, order: ListOrder) -> SortValue {
-        let usage = FileUsage { object: self.object, hits: self.hits, used_at: self.used_at };
+    fn sort_value(&self, order: FileSortOrder) -> SortValue {
+        let usage = HitsAndLastUse { object: self.object, hits: self.hits, used_at: self.used_at };
         SortValue::new(order, &self.url, self.bytes, self.copies, usage)
     }
 
@@ -108,14 +109,15 @@ impl MatchedFile {
     }
 }
 
-impl TopFilesCollector {
-    pub(super) fn new(query: &ListQuery) -> Self {
+impl TopNFilesCollector {
+    pub(super) fn new(query: &FileListQuery) -> Self {
         Self { query: query.clone(), files: HashMap::new(), cutoff: None, matched_objects: HashSet::new() }
     }
 
-    /// Adds a cache index entry that matches the pattern. `copies` matters only if the list is sorted by copies.
+    /// Adds a cache index entry that matches the pattern. `copies` is the number of nodes that have the file, and is
+    /// used only if the list is sorted by that column.
     pub(super) fn add(&mut self, entry: &EntrySummary<'_>, copies: u64) {
-        let usage @ FileUsage { object, hits, used_at } = FileUsage::from_entry(entry);
+        let usage @ HitsAndLastUse { object, hits, used_at } = HitsAndLastUse::from_entry(entry);
         self.matched_objects.insert(object);
         let ahead = if self.query.is_reversed { Ordering::Greater } else { Ordering::Less };
         let value = || SortValue::new(self.query.order, entry.url, entry.size, copies, usage);
@@ -123,7 +125,7 @@ impl TopFilesCollector {
         {
             return;
         }
-        let (url, bytes, keys) = (redact(entry.url).into_owned(), entry.size, vec![entry.key]);
+        let (url, bytes, keys) = (redact_secrets_in_urls(entry.url).into_owned(), entry.size, vec![entry.key]);
         insert_or_merge_file(&mut self.files, MatchedFile { object, url, bytes, keys, copies, hits, used_at });
         if self.files.len() > 2 * self.query.limit {
             let leading =
@@ -141,11 +143,11 @@ impl TopFilesCollector {
     }
 }
 
-/// Returns the site's first `query.limit` files in sort order, the number of all matching files, and whether that
-/// number is exact.
+/// Merges the `imirror list` results of all nodes. Returns the first `query.limit` files in sort order, the number of
+/// all matching files, and whether that number is exact.
 pub(super) fn merge_node_search_results(
     nodes: Vec<NodeSearchResult>,
-    query: &ListQuery,
+    query: &FileListQuery,
 ) -> (Vec<MatchedFile>, u64, bool) {
     let is_exact = nodes.iter().filter(|node| node.total > 0).count() <= 1
         || nodes.iter().all(|node| node.total == node.files.len() as u64);
@@ -157,13 +159,14 @@ pub(super) fn merge_node_search_results(
 }
 
 /// Replaces each file's copy count, hit count and last use with the values that the nodes report in `uses`. If
-/// `is_every_node` is false, some nodes did not respond, so the reported copies may be too few. The earlier estimate,
-/// based on the cache keys that peers have announced, then serves as the minimum copy count.
-pub(super) fn with_site_wide_usage(
+/// `is_every_node` is false, some nodes did not respond, so the reported copies may be too few. The copy count is then
+/// kept at least as high as its previous value, which was estimated from the peers' announcements of their cached
+/// files.
+pub(super) fn with_site_wide_hit_counts(
     mut files: Vec<MatchedFile>,
-    uses: &[Vec<FileUsage>],
+    uses: &[Vec<HitsAndLastUse>],
     is_every_node: bool,
-    query: &ListQuery,
+    query: &FileListQuery,
 ) -> Vec<CachedFile> {
     let mut by_object: HashMap<ShortObjectId, (HashSet<usize>, u64, Timestamp)> = HashMap::new();
     for (node, usage) in uses.iter().enumerate().flat_map(|(node, uses)| uses.iter().map(move |usage| (node, usage))) {
@@ -195,7 +198,7 @@ fn insert_or_merge_file(files: &mut HashMap<ShortObjectId, MatchedFile>, file: M
     }
 }
 
-fn first_files_in_sort_order(mut files: Vec<MatchedFile>, query: &ListQuery) -> Vec<MatchedFile> {
+fn first_files_in_sort_order(mut files: Vec<MatchedFile>, query: &FileListQuery) -> Vec<MatchedFile> {
     files.sort_by_cached_key(|file| (file.sort_value(query.order), file.url.clone(), file.object));
     if query.is_reversed {
         files.reverse();
@@ -207,24 +210,33 @@ fn first_files_in_sort_order(mut files: Vec<MatchedFile>, query: &ListQuery) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::family::Class;
+    use crate::family::ContentClass;
     use crate::store::ObjectId;
 
-    /// Calls `each` for the URL key and the digest key of file number `i`, which has `i` bytes.
-    fn for_each_key(i: u64, hits: u64, mut each: impl FnMut(&EntrySummary<'_>)) {
+    /// Makes up two cache index entries for test file number `i`, one keyed by URL and one by digest, and passes both
+    /// to `each`. The file's size is `i` bytes.
+    fn for_each_example_entry(i: u64, hits: u64, mut each: impl FnMut(&EntrySummary<'_>)) {
         let mut object = [0; 32];
         object[..8].copy_from_slice(&i.to_le_bytes());
         let (url, object) = (format!("http://example.org/p{i:06}.deb"), ObjectId(object));
         for (kind, hits) in [(0, hits), (1, 0)] {
             let key = KeyHash((u128::from(i) * 2 + kind).to_le_bytes());
-            each(&EntrySummary { url: &url, key, class: Class::Package, object, size: i, hits, used_at: Timestamp(i) });
+            each(&EntrySummary {
+                url: &url,
+                key,
+                class: ContentClass::Package,
+                object,
+                size: i,
+                hits,
+                used_at: Timestamp(i),
+            });
         }
     }
 
-    fn scan(query: &ListQuery, files: impl Iterator<Item = (u64, u64)>) -> NodeSearchResult {
-        let mut selection = TopFilesCollector::new(query);
+    fn scan_example_files(query: &FileListQuery, files: impl Iterator<Item = (u64, u64)>) -> NodeSearchResult {
+        let mut selection = TopNFilesCollector::new(query);
         for (i, hits) in files {
-            for_each_key(i, hits, |entry| selection.add(entry, 1));
+            for_each_example_entry(i, hits, |entry| selection.add(entry, 1));
             assert!(selection.files.len() <= 2 * query.limit);
         }
         selection.finish(|_| 1)
@@ -233,34 +245,38 @@ mod tests {
     #[test]
     fn scan_keeps_the_first_files_in_sort_order_and_counts_each_object_once() {
         for (order, is_reversed, expected) in [
-            (ListOrder::Size, false, [10_006, 10_005]),
-            (ListOrder::LastUsed, true, [0, 1]),
-            (ListOrder::Name, false, [0, 1]),
-            (ListOrder::Name, true, [10_006, 10_005]),
-            (ListOrder::Hits, false, [0, 1]),
+            (FileSortOrder::Size, false, [10_006, 10_005]),
+            (FileSortOrder::LastUsed, true, [0, 1]),
+            (FileSortOrder::Name, false, [0, 1]),
+            (FileSortOrder::Name, true, [10_006, 10_005]),
+            (FileSortOrder::Hits, false, [0, 1]),
         ] {
-            let query = ListQuery { order, is_reversed, limit: 2, ..ListQuery::default() };
+            let query = FileListQuery { order, is_reversed, limit: 2, ..FileListQuery::default() };
             let shuffled = (0..10_007).map(|i| (i * 7919 + 5) % 10_007);
-            let matches = scan(&query, shuffled.map(|i| (i, 20_000 - i)));
+            let matches = scan_example_files(&query, shuffled.map(|i| (i, 20_000 - i)));
             assert_eq!(matches.files.iter().map(|file| file.bytes).collect::<Vec<_>>(), expected, "{order:?}");
             assert_eq!(matches.total, 10_007);
         }
     }
 
     #[test]
-    fn hits_and_copies_include_nodes_that_sort_the_file_beyond_the_limit() {
-        let query = ListQuery { order: ListOrder::Hits, limit: 1, ..ListQuery::default() };
+    fn hits_and_copies_include_nodes_whose_truncated_results_omit_the_file() {
+        let query = FileListQuery { order: FileSortOrder::Hits, limit: 1, ..FileListQuery::default() };
         let nodes = [[(1, 50), (2, 3)], [(1, 4), (2, 5)]];
         let (files, total, is_exact) =
-            merge_node_search_results(nodes.map(|files| scan(&query, files.into_iter())).into(), &query);
+            merge_node_search_results(nodes.map(|files| scan_example_files(&query, files.into_iter())).into(), &query);
         assert_eq!((total, is_exact), (2, false));
         let uses = nodes.map(|[(i, hits), _]| {
             let mut uses = Vec::new();
-            for_each_key(i, hits, |entry| uses.push(FileUsage::from_entry(entry)));
+            for_each_example_entry(i, hits, |entry| uses.push(HitsAndLastUse::from_entry(entry)));
             uses
         });
-        let listed = with_site_wide_usage(files.clone(), &uses, true, &query);
+        let listed = with_site_wide_hit_counts(files.clone(), &uses, true, &query);
         assert_eq!((listed[0].name.as_str(), listed[0].copies, listed[0].hits), ("p000001.deb", 2, 54));
-        assert_eq!(with_site_wide_usage(files, &[], true, &query), [], "a file that was evicted meanwhile is dropped");
+        assert_eq!(
+            with_site_wide_hit_counts(files, &[], true, &query),
+            [],
+            "a file that was evicted meanwhile is dropped"
+        );
     }
 }
