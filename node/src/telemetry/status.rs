@@ -551,7 +551,7 @@ mod tests {
         assert_eq!(names(&json["node"]), ["address", "id", "name", "started", "version"]);
         assert_eq!(names(&json["site"]), ["history", "id", "nodes"]);
         assert_eq!(names(&json["site"]["nodes"][0]), ["address", "bytes", "id", "load", "name", "objects", "state"]);
-        assert_eq!(names(&json["cache"]), ["bytes", "limit_bytes", "objects"]);
+        assert_eq!(names(&json["cache"]), ["bytes", "evicted_bytes", "evictions", "limit_bytes", "objects"]);
         assert_eq!(
             names(&json["traffic"]),
             [
