@@ -4,11 +4,11 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use imirror_tests::node::{Node, imirror_binary, reserve_loopback_port};
 use imirror_tests::origin::Origin;
 use imirror_tests::sha256_hex;
+use imirror_tests::wait::{DEFAULT_TIMEOUT, poll_until};
 use tempfile::TempDir;
 
 use crate::clients::{create_deb_repository, create_pacman_repository, create_rpm_repository};
@@ -50,10 +50,7 @@ impl Client<'_> {
         let output = self.machine.sh(self.download);
         assert!(output.contains(&sha256_hex(&self.package)), "{why}: {output}");
         // The origin can update its byte count after the client has received the data.
-        let deadline = Instant::now() + Duration::from_secs(30);
-        while self.origin.body_bytes_sent(self.suffix) < all && Instant::now() < deadline {
-            std::thread::yield_now();
-        }
+        let _ = poll_until(DEFAULT_TIMEOUT, || self.origin.body_bytes_sent(self.suffix) >= all);
         assert_eq!(self.origin.body_bytes_sent(self.suffix), all, "{why}: {output}");
     }
 

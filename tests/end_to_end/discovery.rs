@@ -8,6 +8,7 @@ use imirror_protocol::NodeId;
 use imirror_protocol::token::Token;
 use imirror_tests::netns::{Host, Lan};
 use imirror_tests::node::Node;
+use imirror_tests::wait::wait_until;
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc::Receiver;
@@ -322,9 +323,7 @@ fn saved_peer_addresses_are_tried_again_after_a_restart() {
     let first = DiscoveryHarness::start_in(tempfile::tempdir().unwrap(), lan.host(0), 1, 7, false);
     first.discovery.as_ref().unwrap().save_member_addresses(vec![good], vec![]);
     let file = first.dir.path().join("peers");
-    while std::fs::read_to_string(&file).unwrap_or_default() != "10.77.0.9:3142\n" {
-        std::thread::yield_now();
-    }
+    wait_until(|| std::fs::read_to_string(&file).unwrap_or_default() == "10.77.0.9:3142\n");
     let dir = first.leave();
     let mut again = DiscoveryHarness::start_in(dir, lan.host(0), 1, 7, false);
     again.wait_for_candidate("what was good", |c| {

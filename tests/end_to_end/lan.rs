@@ -9,6 +9,7 @@ use imirror_tests::netns::{Host, Lan};
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::pseudo_random_bytes;
+use imirror_tests::wait::wait_until;
 
 /// Starts a TCP echo server on `host` and returns its address.
 fn start_echo_server(host: &Host) -> SocketAddr {
@@ -92,9 +93,7 @@ fn dropping_the_simulated_lan_kills_its_processes() {
     let mut left = lan.command_on_host(0, "sleep").arg("1000").spawn().unwrap();
     // The process is in the host's namespace once the launcher has executed `sleep`.
     let name = format!("/proc/{}/comm", left.id());
-    while std::fs::read_to_string(&name).unwrap().trim() != "sleep" {
-        std::thread::yield_now();
-    }
+    wait_until(|| std::fs::read_to_string(&name).unwrap().trim() == "sleep");
     let test_that_fails = std::panic::catch_unwind(move || {
         let _lan = lan;
         std::panic::resume_unwind(Box::new("on purpose"));

@@ -4,6 +4,7 @@ use imirror_tests::http::Connection;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::pseudo_random_bytes;
+use imirror_tests::wait::poll_until;
 
 /// The limit on the anonymous memory of a node with one client, regardless of what it downloads.
 const ANONYMOUS_MEMORY_MAX_MIB: u64 = 48;
@@ -22,12 +23,11 @@ fn memory_does_not_grow_with_the_size_of_an_object() {
 
     // The client reads nothing until the node has downloaded the whole file.
     let mut client = send_request(&node, &origin.url("/image_1.deb"));
-    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
-    while origin.body_bytes_sent("/image_1.deb") < CHUNK_COUNT * CHUNK_BYTES {
+    let is_downloaded = poll_until(std::time::Duration::from_secs(60), || {
         assert_memory_bounded(&node);
-        assert!(std::time::Instant::now() < deadline, "the download must not wait for the client");
-        std::thread::yield_now();
-    }
+        origin.body_bytes_sent("/image_1.deb") >= CHUNK_COUNT * CHUNK_BYTES
+    });
+    assert!(is_downloaded, "the download must not wait for the client");
     let read = |node: &Node, client: &mut Connection| {
         for i in 0..CHUNK_COUNT {
             assert!(client.read(CHUNK_BYTES) == piece, "piece {i}");

@@ -4,13 +4,13 @@
 use std::cell::Cell;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
 use imirror_tests::namespace::Namespace;
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::sha256_hex;
 use imirror_tests::tls::CertificateAuthority;
+use imirror_tests::wait::{DEFAULT_TIMEOUT, poll_until};
 use tempfile::TempDir;
 
 use crate::clients::{create_deb_repository, run_command};
@@ -142,10 +142,7 @@ fn check_setup_command(files: &[(&'static str, &str)]) {
         let output = machine.sh(APT_DOWNLOAD_SCRIPT);
         assert!(output.contains(&sha256_hex(&bytes)), "{why}: {output}");
         // The origin can update its byte count after the client has received the data.
-        let deadline = Instant::now() + Duration::from_secs(30);
-        while origin.body_bytes_sent(name) < all && Instant::now() < deadline {
-            std::thread::yield_now();
-        }
+        let _ = poll_until(DEFAULT_TIMEOUT, || origin.body_bytes_sent(name) >= all);
         assert_eq!(origin.body_bytes_sent(name), all, "{why}: {output}");
     };
     let (first, second) = (Machine::with_files(&files), Machine::with_files(&files));

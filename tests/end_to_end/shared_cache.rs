@@ -4,6 +4,7 @@ use imirror_tests::http::{Connection, Response, request};
 use imirror_tests::node::{Node, flip_byte};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
+use imirror_tests::wait::wait_until;
 
 const PAGE_PATH: &str = "/site/page.html";
 const FRESH_RESPONSE_HEADER: &str = "Cache-Control: max-age=600";
@@ -37,13 +38,6 @@ fn body_text(response: &Response) -> &str {
 
 fn age(response: &Response) -> u64 {
     response.header("age").unwrap_or_else(|| panic!("{response:?}")).parse().unwrap()
-}
-
-/// Waits until `done` returns true. The test runner's timeout ends an endless wait.
-fn wait_until(done: impl Fn() -> bool) {
-    while !done() {
-        std::thread::yield_now();
-    }
 }
 
 /// Requests `path` `times` times and returns how many requests reached the origin.

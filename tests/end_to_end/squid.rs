@@ -16,6 +16,7 @@ use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
 use imirror_tests::squid::Squid;
+use imirror_tests::wait::wait_until;
 
 use crate::repositories::{fetch_metadata, pool_path, publish_deb_repository};
 use crate::site::start_site_at_addresses;
@@ -247,13 +248,13 @@ fn squid_helpers_respond_at_once_and_leave_urls_unchanged_without_a_node() {
     }
     node.run();
     for helper in [&mut rewrite, &mut store_id] {
-        while helper.respond_to(&url) == "ERR\n" {}
+        wait_until(|| helper.respond_to(&url) != "ERR\n");
     }
 }
 
 /// Waits until the Squid helper notices that its node has stopped. The first request can arrive before it does.
 fn wait_until_helper_notices_stopped_node(helper: &mut SquidHelperProcess, url: &str) {
-    while helper.respond_to(url) != "ERR\n" {}
+    wait_until(|| helper.respond_to(url) == "ERR\n");
 }
 
 #[test]
@@ -400,7 +401,7 @@ fn squid_stores_a_package_once_for_all_mirrors() {
     let mut asking = SquidHelperProcess::start(&node, &["squid-store-id"]);
     for origin in origins {
         node.wait_for(|| node.status()["repos"].as_array().is_some_and(|repos| repos.len() == 3));
-        while asking.respond_to(&origin.url(&pool_path("hello"))) == "ERR\n" {}
+        wait_until(|| asking.respond_to(&origin.url(&pool_path("hello"))) != "ERR\n");
     }
     let mut squid = Squid::new();
     let program = format!("{} squid-store-id --node {}", squid.imirror_binary_for_squid(), node.address());

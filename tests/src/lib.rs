@@ -15,20 +15,22 @@ pub mod registry;
 pub mod squid;
 pub mod terminal;
 pub mod tls;
+pub mod wait;
 
 use sha2::Digest;
 
 /// Returns `len` pseudo-random bytes that depend only on `seed`.
 pub fn pseudo_random_bytes(seed: u64, len: usize) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
-    (0..len)
-        .map(|_| {
-            state ^= state << 13;
-            state ^= state >> 7;
-            state ^= state << 17;
-            (state >> 32) as u8
-        })
-        .collect()
+    let mut bytes = vec![0; len.next_multiple_of(8)];
+    for word in bytes.as_chunks_mut::<8>().0 {
+        state ^= state << 13;
+        state ^= state >> 7;
+        state ^= state << 17;
+        *word = state.to_le_bytes();
+    }
+    bytes.truncate(len);
+    bytes
 }
 
 pub fn sha256_hex(bytes: &[u8]) -> String {

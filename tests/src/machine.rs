@@ -8,11 +8,12 @@
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tempfile::TempDir;
 
 use crate::netns::Host;
+use crate::wait::poll_until;
 
 /// The script that sets up and holds the container. `$1` is the test's directory, `$2` the network namespace, `$3` the
 /// host name and `$4` the root file system. `$5` is empty, or a directory that is mounted at its own path.
@@ -170,11 +171,7 @@ impl Machine {
 
     /// Waits until `done` returns true. Panics after 60 seconds.
     pub fn wait_for(&self, what: &str, done: impl Fn() -> bool) {
-        let deadline = Instant::now() + Duration::from_secs(60);
-        while !done() {
-            assert!(Instant::now() < deadline, "timed out waiting until {what}");
-            std::thread::yield_now();
-        }
+        assert!(poll_until(Duration::from_secs(60), done), "timed out waiting until {what}");
     }
 }
 

@@ -5,7 +5,7 @@ use std::fs::{File, OpenOptions};
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::net::{AddressFamily, SocketType, sockopt};
 use tempfile::TempDir;
@@ -13,6 +13,7 @@ use tempfile::TempDir;
 use crate::http::{Connection, Response, request_on_connection};
 use crate::namespace::Namespace;
 use crate::netns::Host;
+use crate::wait::{DEFAULT_TIMEOUT, poll_for, poll_until};
 
 /// A node process. Dropping it kills the process and removes its directories.
 pub struct Node {
@@ -94,18 +95,15 @@ impl Node {
         let log = OpenOptions::new().create(true).append(true).open(self.dir.path().join("node.log")).unwrap();
         let child = self.command(&["run"]).stdout(Stdio::null()).stderr(log).spawn().expect("imirror is built");
         self.process = Some(child);
-        let deadline = Instant::now() + Duration::from_secs(30);
-        loop {
-            if self.connect().is_ok() {
-                // The kernel accepts connections before the node is ready, so wait for a response. Any status will do,
-                // including 403.
-                self.request("GET", "/-/health", &self.address(), &[]);
-                return;
-            }
-            let ended = self.process.as_mut().and_then(|p| p.try_wait().unwrap());
-            assert!(ended.is_none() && Instant::now() < deadline, "the node did not start: {}", self.log());
-            std::thread::yield_now();
-        }
+        let has_exited = |node: &mut Self| node.process.as_mut().is_some_and(|it| it.try_wait().unwrap().is_some());
+        let is_listening = poll_for(DEFAULT_TIMEOUT, || match self.connect() {
+            Ok(_) => Some(true),
+            Err(_) => has_exited(self).then_some(false),
+        });
+        assert_eq!(is_listening, Some(true), "the node did not start: {}", self.log());
+        // The kernel accepts connections before the node is ready, so wait for a response. Any status will do,
+        // including 403.
+        self.request("GET", "/-/health", &self.address(), &[]);
     }
 
     /// Returns a command that runs an `imirror` subcommand with this node's configuration.
@@ -228,11 +226,7 @@ impl Node {
 
     /// Waits until `done` returns true. Panics after 30 seconds.
     pub fn wait_for(&self, done: impl Fn() -> bool) {
-        let deadline = Instant::now() + Duration::from_secs(30);
-        while !done() {
-            assert!(Instant::now() < deadline, "timed out: {}", self.log());
-            std::thread::yield_now();
-        }
+        assert!(poll_until(DEFAULT_TIMEOUT, done), "timed out: {}", self.log());
     }
 
     /// Sends a signal, such as `-TERM`, to the node without waiting for its effect.

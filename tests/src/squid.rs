@@ -5,12 +5,13 @@ use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tempfile::TempDir;
 
 use crate::http::{Connection, Response, request_on_connection};
 use crate::node::{imirror_binary, reserve_loopback_port};
+use crate::wait::{DEFAULT_TIMEOUT, poll_for, poll_until};
 
 /// Debian installs Squid here, which is not in every user's `PATH`.
 const SQUID_BINARY: &str = "/usr/sbin/squid";
@@ -84,29 +85,19 @@ impl Squid {
 
     /// Starts or restarts Squid, and waits until it accepts connections.
     pub fn run(&mut self) {
-        self.process = Some(self.command(&["-N"]).spawn().expect("squid is installed"));
-        let deadline = Instant::now() + Duration::from_secs(30);
-        while TcpStream::connect(&self.address).is_err() {
-            let ended = self.process.as_mut().unwrap().try_wait().unwrap();
-            assert!(
-                ended.is_none() && Instant::now() < deadline,
-                "Squid did not start: {}",
-                self.read_file("cache.log")
-            );
-            std::thread::yield_now();
-        }
+        let squid = self.command(&["-N"]).spawn().expect("squid is installed");
+        let squid = self.process.insert(squid);
+        let is_listening = poll_for(DEFAULT_TIMEOUT, || match TcpStream::connect(&self.address) {
+            Ok(_) => Some(true),
+            Err(_) => squid.try_wait().unwrap().map(|_| false),
+        });
+        assert_eq!(is_listening, Some(true), "Squid did not start: {}", self.read_file("cache.log"));
     }
 
     /// Connects with retries, because Squid briefly refuses connections while it reloads its configuration.
     fn connect(&self) -> Connection {
-        let deadline = Instant::now() + Duration::from_secs(30);
-        loop {
-            match TcpStream::connect(&self.address) {
-                Ok(stream) => return Connection::from_stream(stream),
-                Err(error) => assert!(Instant::now() < deadline, "{error}"),
-            }
-            std::thread::yield_now();
-        }
+        let stream = poll_for(DEFAULT_TIMEOUT, || TcpStream::connect(&self.address).ok());
+        Connection::from_stream(stream.expect("Squid accepts connections"))
     }
 
     pub fn address(&self) -> &str {
@@ -143,11 +134,7 @@ impl Squid {
     }
 
     pub fn wait_for(&self, what: &str, done: impl Fn() -> bool) {
-        let deadline = Instant::now() + Duration::from_secs(60);
-        while !done() {
-            assert!(Instant::now() < deadline, "timed out waiting for {what}");
-            std::thread::yield_now();
-        }
+        assert!(poll_until(Duration::from_secs(60), done), "timed out waiting for {what}");
     }
 
     /// Returns Squid's CPU time in seconds, excluding its helper processes.

@@ -5,11 +5,12 @@ use std::io::{Read, Write};
 use std::num::NonZero;
 use std::process::{Child, Command};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
 
 use rustix::fs::{Mode, OFlags};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{Termios, Winsize, tcgetattr, tcsetwinsize};
+
+use crate::wait::{DEFAULT_TIMEOUT, poll_for, poll_until};
 
 /// A pseudo-terminal with a program running as its session leader.
 pub struct Terminal {
@@ -92,11 +93,7 @@ impl Terminal {
     }
 
     fn wait(&self, what: &str, done: impl Fn() -> bool) {
-        let deadline = Instant::now() + Duration::from_secs(30);
-        while !done() {
-            assert!(Instant::now() < deadline, "timed out waiting for {what}:\n{}", self.text());
-            std::thread::yield_now();
-        }
+        assert!(poll_until(DEFAULT_TIMEOUT, done), "timed out waiting for {what}:\n{}", self.text());
     }
 
     /// Sends `keys` to the program as keyboard input.
@@ -123,14 +120,8 @@ impl Terminal {
 
     /// Waits for the program to exit, asserts that it restored the terminal, and returns its exit code.
     pub fn wait_for_exit(&mut self) -> Option<i32> {
-        let deadline = Instant::now() + Duration::from_secs(30);
-        let status = loop {
-            match self.program.try_wait().unwrap() {
-                Some(status) => break status,
-                None => assert!(Instant::now() < deadline, "the program did not exit:\n{}", self.text()),
-            }
-            std::thread::yield_now();
-        };
+        let status = poll_for(DEFAULT_TIMEOUT, || self.program.try_wait().unwrap());
+        let status = status.unwrap_or_else(|| panic!("the program did not exit:\n{}", self.text()));
         assert_eq!(terminal_modes(&self.theirs), self.modes_before, "the terminal modes are restored");
         let is_whole = || {
             let shown = self.shown.lock().unwrap();

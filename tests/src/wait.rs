@@ -1,0 +1,34 @@
+//! Waits for conditions that other processes bring about.
+
+use std::time::{Duration, Instant};
+
+/// The pause between two checks of a condition. Without it, a waiting test would use a whole core, and so would the
+/// node that it keeps querying.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How long a test waits for a condition, unless it needs longer.
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Calls `check` until it returns a value. Returns `None` if `timeout` passes first.
+pub fn poll_for<T>(timeout: Duration, mut check: impl FnMut() -> Option<T>) -> Option<T> {
+    let deadline = Instant::now() + timeout;
+    loop {
+        let result = check();
+        if result.is_some() || Instant::now() >= deadline {
+            return result;
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Calls `done` until it returns true. Returns false if `timeout` passes first.
+#[must_use]
+pub fn poll_until(timeout: Duration, mut done: impl FnMut() -> bool) -> bool {
+    poll_for(timeout, || done().then_some(())).is_some()
+}
+
+/// Calls `done` until it returns true. Panics after [`DEFAULT_TIMEOUT`].
+#[track_caller]
+pub fn wait_until(done: impl FnMut() -> bool) {
+    assert!(poll_until(DEFAULT_TIMEOUT, done), "timed out");
+}
