@@ -4,7 +4,7 @@
 //! requested, nothing follows.
 //!
 //! [`ResponseFrame::Finished`] is followed by unframed data: the list of BLAKE3 chaining values, if requested, and then
-//! the whole groups (blocks of 64 KiB) that cover the requested byte ranges, in ascending order. If the stream ends
+//! the whole 64 KiB blocks that cover the requested byte ranges, in ascending order. If the stream ends
 //! early, the transfer was interrupted.
 //!
 //! [`ResponseFrame::Partial`] is followed by [`ResponseFrame::Piece`] frames for the first span as the bytes arrive,
@@ -25,8 +25,8 @@ use crate::wire::{
     split_frame,
 };
 
-/// The size in bytes of the smallest block of an object that can be verified on its own. Such a block is also called a
-/// group, because it consists of 64 BLAKE3 chunks.
+/// The size in bytes of the smallest block of an object that can be verified on its own.
+/// A block consists of 64 BLAKE3 chunks.
 pub const VERIFICATION_BLOCK_BYTES: u64 = 64 * 1024;
 /// The maximum size of an object that nodes transfer to each other, in bytes. The list of block hashes (BLAKE3 chaining
 /// values) for an object of this size takes 32 MiB.
@@ -66,7 +66,7 @@ pub struct GetRequest {
     pub want: RequestedPart,
     /// Whether to send the list of hashes that verify each 64 KiB block (BLAKE3 chaining values) before the content. A
     /// requester that already has the list sets this to false.
-    pub needs_group_list: bool,
+    pub needs_block_hashes: bool,
     /// The requested byte ranges. An empty list requests the whole object.
     pub spans: BoundedVec<RequestedByteRange, RANGES_PER_REQUEST_MAX>,
     /// If set, the peer downloads the object on the requester's behalf unless the object is in the peer's cache. This
@@ -302,12 +302,12 @@ impl HttpHeader {
     }
 }
 
-/// Returns the number of groups (separately verifiable blocks of 64 KiB) in an object of `size` bytes.
+/// Returns the number of separately verifiable 64 KiB blocks in an object of `size` bytes.
 pub const fn verification_block_count(size: u64) -> u64 {
     size.div_ceil(VERIFICATION_BLOCK_BYTES)
 }
 
-/// Returns the indices of the groups (blocks of 64 KiB) that cover the byte ranges `spans` in an object of `size`
+/// Returns the indices of the 64 KiB blocks that cover the byte ranges `spans` in an object of `size`
 /// bytes. The result consists of ascending, disjoint index ranges. An empty `spans` selects the whole object.
 pub fn blocks_covering_ranges(spans: &[RequestedByteRange], size: u64) -> Vec<Range<u64>> {
     if spans.is_empty() {
@@ -319,12 +319,12 @@ pub fn blocks_covering_ranges(spans: &[RequestedByteRange], size: u64) -> Vec<Ra
         .filter(|bytes| !bytes.is_empty())
         .map(|bytes| bytes.start / VERIFICATION_BLOCK_BYTES..verification_block_count(bytes.end))
         .collect();
-    wanted.sort_unstable_by_key(|groups| groups.start);
+    wanted.sort_unstable_by_key(|blocks| blocks.start);
     let mut apart: Vec<Range<u64>> = Vec::with_capacity(wanted.len());
-    for groups in wanted {
+    for blocks in wanted {
         match apart.last_mut() {
-            Some(last) if groups.start <= last.end => last.end = last.end.max(groups.end),
-            _ => apart.push(groups),
+            Some(last) if blocks.start <= last.end => last.end = last.end.max(blocks.end),
+            _ => apart.push(blocks),
         }
     }
     apart

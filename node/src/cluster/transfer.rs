@@ -104,8 +104,8 @@ pub enum TransferErrorKind {
 pub struct CompleteObjectTransfer<S> {
     source: FrameReader<S>,
     finished: CompleteObjectInfo,
-    group_list: Arc<BlockHashes>,
-    groups: VecDeque<Range<u64>>,
+    block_hashes: Arc<BlockHashes>,
+    blocks: VecDeque<Range<u64>>,
 }
 
 /// The transfer of an object that the peer is still downloading.
@@ -141,7 +141,7 @@ where
         key: request.key,
         known_object: known.map(|object| object.0),
         want: request.want,
-        needs_group_list: list.is_none(),
+        needs_block_hashes: list.is_none(),
         spans: BoundedVec::truncated(request.spans.iter().copied()),
         delegation: OptionalTrailingField(request.delegation.clone()),
     };
@@ -165,8 +165,8 @@ where
                 Some(_) => return Err(source.invalid_data_error("an incorrect object size")),
                 None => Arc::new(source.read_block_hashes(&finished).await?),
             };
-            let groups = blocks_covering_ranges(&request.spans, finished.size).into();
-            Ok(PeerResponse::Finished(CompleteObjectTransfer { source, finished, group_list: list, groups }))
+            let blocks = blocks_covering_ranges(&request.spans, finished.size).into();
+            Ok(PeerResponse::Finished(CompleteObjectTransfer { source, finished, block_hashes: list, blocks }))
         }
         ResponseFrame::Partial(partial) if request.want == RequestedPart::Head => {
             Ok(PeerResponse::PartialHead(partial))
@@ -196,27 +196,27 @@ impl<S: AsyncRead + Unpin> CompleteObjectTransfer<S> {
     /// Returns the hashes that verify each 64 KiB block, which can be reused to request the same object from other
     /// peers.
     pub fn block_hashes(&self) -> &Arc<BlockHashes> {
-        &self.group_list
+        &self.block_hashes
     }
 
     /// Returns the offset and the verified bytes of the next 64 KiB block, or `None` after the last requested block.
     /// After an error, do not call this method again; request the missing bytes from another peer.
     pub async fn next_chunk(&mut self) -> Result<Option<(u64, Bytes)>, TransferError> {
-        let Some(index) = self.groups.front().map(|groups| groups.start) else { return Ok(None) };
+        let Some(index) = self.blocks.front().map(|blocks| blocks.start) else { return Ok(None) };
         let start = index * VERIFICATION_BLOCK_BYTES;
         let length = usize::try_from((self.finished.size - start).min(VERIFICATION_BLOCK_BYTES)).unwrap_or(0);
         self.source.fill_buffer(length).await?;
-        if !self.group_list.verify_block(index, &self.source.buffer[..length]) {
+        if !self.block_hashes.verify_block(index, &self.source.buffer[..length]) {
             return Err(self.source.invalid_data_error("data that does not match the object's digest"));
         }
-        let group = self.source.buffer.split_to(length).freeze();
-        if let Some(groups) = self.groups.front_mut() {
-            groups.start += 1;
-            if groups.is_empty() {
-                self.groups.pop_front();
+        let block = self.source.buffer.split_to(length).freeze();
+        if let Some(blocks) = self.blocks.front_mut() {
+            blocks.start += 1;
+            if blocks.is_empty() {
+                self.blocks.pop_front();
             }
         }
-        Ok(Some((start, group)))
+        Ok(Some((start, block)))
     }
 }
 

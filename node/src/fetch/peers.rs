@@ -407,7 +407,7 @@ pub(super) struct DownloadClusterState {
     /// The BLAKE3 hash (object ID) that the content must have, if a peer has reported it.
     object: Option<ObjectId>,
     /// The hashes of the file's 64 KiB blocks, with which ranges from any peer are verified.
-    group_list: Option<Arc<BlockHashes>>,
+    block_hashes: Option<Arc<BlockHashes>>,
     /// The current peer and the peers that have failed. None of these peers is tried again.
     pub(super) peers: BTreeSet<NodeId>,
     last_peer: Option<NodeId>,
@@ -428,7 +428,7 @@ impl DownloadClusterState {
             cluster.peers.insert(peer.peer());
             cluster.last_peer = Some(peer.peer());
             cluster.first = peer_key.map(|key| (peer.peer(), key));
-            cluster.group_list = peer.block_hashes().cloned();
+            cluster.block_hashes = peer.block_hashes().cloned();
         }
         cluster
     }
@@ -436,7 +436,7 @@ impl DownloadClusterState {
     /// Returns the hashes that a peer's response must match: those of the file's 64 KiB blocks if they are known, or
     /// else the hash of the whole file.
     fn expected_hashes(&self) -> KnownContentHashes {
-        match (&self.group_list, self.object) {
+        match (&self.block_hashes, self.object) {
             (Some(list), _) => KnownContentHashes::GroupList(list.clone()),
             (None, Some(object)) => KnownContentHashes::Object(object),
             (None, None) => KnownContentHashes::Nothing,
@@ -538,7 +538,7 @@ impl Download {
         let (source, offer) = self.request_range_from_peer(candidate.peer, gap, candidate.timeout).await?;
         let mut cluster = self.cluster.lock();
         cluster.object = cluster.object.or(offer.object);
-        cluster.group_list = source.block_hashes().cloned().or(cluster.group_list.take());
+        cluster.block_hashes = source.block_hashes().cloned().or(cluster.block_hashes.take());
         Some(source)
     }
 

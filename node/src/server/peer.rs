@@ -195,7 +195,7 @@ impl PeerTransferService {
         if get.want == RequestedPart::Head {
             return Ok(TransferOutcome::Sent);
         }
-        if get.needs_group_list {
+        if get.needs_block_hashes {
             talk.send(blob.block_hash_bytes()).await?;
         }
         for groups in blocks_covering_ranges(&get.spans, entry.size) {

@@ -15,8 +15,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use blake3::hazmat::ChainingValue;
 use bytes::Bytes;
 
+use super::blocks::{self, HASH_BLOCK_BYTES};
 use super::files::{self, CacheFiles};
-use super::groups::{self, HASH_BLOCK_BYTES};
 use super::object::{CacheEntry, ObjectId};
 use crate::fault::{Cause, Fault};
 use crate::os::clock::{Clock, Timestamp};
@@ -246,17 +246,17 @@ impl Blob {
         }
         let (mut buffer, mut read) = (Vec::new(), Vec::new());
         for index in range.start / HASH_BLOCK_BYTES..range.end.div_ceil(HASH_BLOCK_BYTES) {
-            let group = index * HASH_BLOCK_BYTES..((index + 1) * HASH_BLOCK_BYTES).min(self.len);
-            buffer.resize(usize::try_from(group.end - group.start).unwrap_or(0), 0);
-            mapped.mapping.file().read_exact_at(&mut buffer, group.start).map_err(unreadable)?;
+            let block = index * HASH_BLOCK_BYTES..((index + 1) * HASH_BLOCK_BYTES).min(self.len);
+            buffer.resize(usize::try_from(block.end - block.start).unwrap_or(0), 0);
+            mapped.mapping.file().read_exact_at(&mut buffer, block.start).map_err(unreadable)?;
             let value = usize::try_from(index).ok().and_then(|i| mapped.values.get(i));
-            if value != Some(&groups::block_hash(index, &buffer)) {
+            if value != Some(&blocks::block_hash(index, &buffer)) {
                 return Err(corrupt());
             }
             if !mapped.mapping.is_mapped() {
                 read.extend_from_slice(&buffer);
             }
-            mapped.mark_verified(group, self.clock.now());
+            mapped.mark_verified(block, self.clock.now());
         }
         mapped.checked_at.store(self.clock.now().0, Ordering::Relaxed);
         if !mapped.mapping.is_mapped() {

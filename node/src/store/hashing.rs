@@ -9,7 +9,7 @@ use blake3::hazmat::ChainingValue;
 use bytes::Bytes;
 pub(crate) use imirror_common::hashing::DigestHasher;
 
-use super::groups::{self, HASH_BLOCK_BYTES};
+use super::blocks::{self, HASH_BLOCK_BYTES};
 use crate::content::Digest;
 
 #[allow(clippy::cast_possible_truncation)] // It is 64 KiB.
@@ -35,7 +35,7 @@ impl ContentHasher {
 
     /// Hashes the next 64 KiB block of the download, which is split across the buffers in `parts`.
     fn hash_next_block(&mut self, parts: &[&[u8]]) {
-        self.values.push(groups::block_hash_of_buffers(self.values.len() as u64, parts.iter().copied()));
+        self.values.push(blocks::block_hash_of_buffers(self.values.len() as u64, parts.iter().copied()));
         if let Some(digest) = &mut self.digest {
             parts.iter().for_each(|part| digest.update(part));
         }
@@ -43,16 +43,16 @@ impl ContentHasher {
 
     /// Hashes every complete 64 KiB block in `parts`. The first buffer must start at the offset [`Self::hashed_len`].
     pub(super) fn hash_complete_blocks(&mut self, parts: &[Bytes]) {
-        let (mut group, mut missing) = (Vec::new(), HASH_BLOCK_LEN);
+        let (mut block, mut missing) = (Vec::new(), HASH_BLOCK_LEN);
         for mut part in parts.iter().map(|part| &part[..]) {
             while !part.is_empty() {
                 let (next, rest) = part.split_at(missing.min(part.len()));
-                group.push(next);
+                block.push(next);
                 missing -= next.len();
                 part = rest;
                 if missing == 0 {
-                    self.hash_next_block(&group);
-                    group.clear();
+                    self.hash_next_block(&block);
+                    block.clear();
                     missing = HASH_BLOCK_LEN;
                 }
             }

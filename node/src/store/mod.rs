@@ -31,13 +31,13 @@
 
 mod admission;
 mod blob;
+mod blocks;
 mod capacity;
 mod changes;
 mod durable;
 mod eviction;
 mod files;
 mod filter;
-mod groups;
 mod hashing;
 mod hot;
 mod index;
@@ -72,9 +72,9 @@ use rustix::io::Errno;
 use serde::Serialize;
 
 pub use blob::{Blob, VerifiedBytesLocation};
+pub use blocks::BlockHashes;
 pub use changes::StoreObserver;
 pub use eviction::ReplicationStatus;
-pub use groups::BlockHashes;
 pub(crate) use hashing::DigestHasher;
 pub use hot::HotObject;
 pub use index::DiskUsageCategory;

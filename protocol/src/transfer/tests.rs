@@ -18,7 +18,7 @@ fn example_request() -> GetRequest {
         key: Key(*b"key for examples"),
         known_object: Some([7; 32]),
         want: RequestedPart::Content,
-        needs_group_list: true,
+        needs_block_hashes: true,
         spans: BoundedVec::truncated([RequestedByteRange { start: 1, end: 300 }]),
         delegation: OptionalTrailingField(None),
     }
@@ -146,7 +146,7 @@ fn longest_object_request_fits_its_size_limit() {
 }
 
 fn offset_near_block_boundary() -> impl Strategy<Value = u64> {
-    (0u64..5, 0u64..5).prop_map(|(groups, more)| (groups * VERIFICATION_BLOCK_BYTES + more).saturating_sub(2))
+    (0u64..5, 0u64..5).prop_map(|(blocks, more)| (blocks * VERIFICATION_BLOCK_BYTES + more).saturating_sub(2))
 }
 
 proptest! {
@@ -163,19 +163,19 @@ proptest! {
         size in offset_near_block_boundary(),
     ) {
         let spans: Vec<_> = spans.into_iter().map(|(start, end)| RequestedByteRange { start, end }).collect();
-        let groups = blocks_covering_ranges(&spans, size);
-        prop_assert!(groups.windows(2).all(|pair| pair[0].end < pair[1].start));
+        let blocks = blocks_covering_ranges(&spans, size);
+        prop_assert!(blocks.windows(2).all(|pair| pair[0].end < pair[1].start));
         for index in 0..6 {
             let bytes = index * VERIFICATION_BLOCK_BYTES..((index + 1) * VERIFICATION_BLOCK_BYTES).min(size);
             let wanted = spans.iter().any(|span| span.start.max(bytes.start) < span.end.min(bytes.end));
-            prop_assert_eq!(groups.iter().any(|groups| groups.contains(&index)), wanted, "group {}", index);
+            prop_assert_eq!(blocks.iter().any(|blocks| blocks.contains(&index)), wanted, "block {}", index);
         }
     }
 }
 
 #[test]
 fn empty_range_list_selects_all_blocks() {
-    let one = |groups: Range<u64>| -> Vec<_> { core::iter::once(groups).collect() };
+    let one = |blocks: Range<u64>| -> Vec<_> { core::iter::once(blocks).collect() };
     assert_eq!(blocks_covering_ranges(&[], 0), []);
     assert_eq!(blocks_covering_ranges(&[], 1), one(0..1));
     assert_eq!(blocks_covering_ranges(&[], 2 * VERIFICATION_BLOCK_BYTES + 1), one(0..3));

@@ -39,10 +39,10 @@ fn complete_object_info(content: &[u8]) -> CompleteObjectInfo {
 /// Returns the hashes of the content's 64 KiB blocks (BLAKE3 chaining values), as a correct peer sends them.
 fn block_hashes_of(content: &[u8]) -> Vec<u8> {
     use blake3::hazmat::HasherExt;
-    let value = |(index, group): (usize, &[u8])| {
+    let value = |(index, block): (usize, &[u8])| {
         let mut hasher = blake3::Hasher::new();
         hasher.set_input_offset((index * HASH_BLOCK_LEN) as u64);
-        hasher.update(group).finalize_non_root()
+        hasher.update(block).finalize_non_root()
     };
     if content.len() <= HASH_BLOCK_LEN {
         Vec::new()
@@ -124,13 +124,13 @@ async fn corrupt_block_is_detected_before_delivery() {
         let content = example_content(len);
         let right = valid_response(&content);
         let begin = right.len() - len;
-        for group in 0..len.div_ceil(HASH_BLOCK_LEN) {
-            for at in [group * HASH_BLOCK_LEN, ((group + 1) * HASH_BLOCK_LEN).min(len) - 1] {
+        for block in 0..len.div_ceil(HASH_BLOCK_LEN) {
+            for at in [block * HASH_BLOCK_LEN, ((block + 1) * HASH_BLOCK_LEN).min(len) - 1] {
                 let mut wrong = right.clone();
                 wrong[begin + at] ^= 1;
                 let (pieces, end) = run_transfer(&wrong, &object_request(KnownContentHashes::Nothing, &[])).await;
                 assert!(is_invalid_data_error(&end), "{len}, byte {at}: {end:?}");
-                assert_eq!(concatenate_chunks(&pieces), content[..group * HASH_BLOCK_LEN], "{len}, byte {at}");
+                assert_eq!(concatenate_chunks(&pieces), content[..block * HASH_BLOCK_LEN], "{len}, byte {at}");
             }
         }
     }
@@ -152,7 +152,7 @@ async fn corrupt_hash_list_is_detected_before_any_content() {
 #[tokio::test]
 async fn wrong_announced_size_never_delivers_a_corrupt_block() {
     let content = example_content(3 * HASH_BLOCK_LEN + 5);
-    for (size, groups) in [
+    for (size, blocks) in [
         (3 * HASH_BLOCK_LEN + 4, 3),
         (3 * HASH_BLOCK_LEN + 6, 3),
         (3 * HASH_BLOCK_LEN, 0),
@@ -171,7 +171,7 @@ async fn wrong_announced_size_never_delivers_a_corrupt_block() {
         .concat();
         let (pieces, end) = run_transfer(&sent, &object_request(KnownContentHashes::Nothing, &[])).await;
         assert!(is_invalid_data_error(&end), "{size}: {end:?}");
-        assert_eq!(concatenate_chunks(&pieces), content[..groups * HASH_BLOCK_LEN], "{size}");
+        assert_eq!(concatenate_chunks(&pieces), content[..blocks * HASH_BLOCK_LEN], "{size}");
     }
 }
 
@@ -224,19 +224,19 @@ async fn transfer_resumes_at_any_block_if_block_hashes_are_known() {
     .await
     .unwrap();
     let PeerResponse::Finished(first) = reply else { panic!("{reply:?}") };
-    for group in 0..4 {
+    for block in 0..4 {
         let rest = [
             &encode_frame(&ResponseFrame::Finished(complete_object_info(&content))),
-            &content[group * HASH_BLOCK_LEN..],
+            &content[block * HASH_BLOCK_LEN..],
         ]
         .concat();
-        let from = (group * HASH_BLOCK_LEN) as u64 + 1;
+        let from = (block * HASH_BLOCK_LEN) as u64 + 1;
         let asked = object_request(
             KnownContentHashes::GroupList(first.block_hashes().clone()),
             std::slice::from_ref(&(from..u64::MAX)),
         );
         let (pieces, end) = run_transfer(&rest, &asked).await;
-        assert_eq!((concatenate_chunks(&pieces) == content[group * HASH_BLOCK_LEN..], end), (true, Ok(())), "{group}");
+        assert_eq!((concatenate_chunks(&pieces) == content[block * HASH_BLOCK_LEN..], end), (true, Ok(())), "{block}");
     }
 }
 
@@ -368,23 +368,23 @@ proptest! {
 
     #[test]
     fn range_request_delivers_the_blocks_that_cover_the_ranges(
-        groups in 0..4usize, more in 0..3usize,
+        blocks in 0..4usize, more in 0..3usize,
         spans in prop::collection::vec((0u64..5 * VERIFICATION_BLOCK_BYTES, 0u64..2 * VERIFICATION_BLOCK_BYTES), 1..4),
     ) {
-        let content = example_content((groups * HASH_BLOCK_LEN + more).saturating_sub(1));
+        let content = example_content((blocks * HASH_BLOCK_LEN + more).saturating_sub(1));
         let spans: Vec<_> = spans.into_iter().map(|(start, length)| start..start + length).collect();
         let wire: Vec<_> = spans.iter().map(|span| RequestedByteRange { start: span.start, end: span.end }).collect();
         let wanted: Vec<_> = blocks_covering_ranges(&wire, content.len() as u64).into_iter().flatten().collect();
-        let group = |index: &u64| {
+        let block = |index: &u64| {
             let start = usize::try_from(index * VERIFICATION_BLOCK_BYTES).unwrap();
             content[start..(start + HASH_BLOCK_LEN).min(content.len())].to_vec()
         };
-        let bytes: Vec<u8> = wanted.iter().flat_map(group).collect();
+        let bytes: Vec<u8> = wanted.iter().flat_map(block).collect();
         let sent = [encode_frame(&ResponseFrame::Finished(complete_object_info(&content))), block_hashes_of(&content), bytes].concat();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         let (pieces, end) = runtime.block_on(run_transfer(&sent, &object_request(KnownContentHashes::Nothing, &spans)));
         prop_assert_eq!(end, Ok(()));
-        let expected: Vec<_> = wanted.iter().map(|index| (index * VERIFICATION_BLOCK_BYTES, Bytes::from(group(index)))).collect();
+        let expected: Vec<_> = wanted.iter().map(|index| (index * VERIFICATION_BLOCK_BYTES, Bytes::from(block(index)))).collect();
         prop_assert_eq!(pieces, expected);
     }
 

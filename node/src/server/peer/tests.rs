@@ -494,7 +494,7 @@ async fn transfers_over_the_total_or_per_peer_limit_get_a_busy_response() {
             key: object_request(PACKAGE_URL).key,
             known_object: None,
             want: RequestedPart::Content,
-            needs_group_list: true,
+            needs_block_hashes: true,
             spans: wire::BoundedVec::truncated([]),
             delegation: Default::default(),
         };
@@ -534,7 +534,7 @@ async fn silent_stalled_or_disconnected_peer_ends_the_transfer() {
         key: object_request(PACKAGE_URL).key,
         known_object: None,
         want: RequestedPart::Content,
-        needs_group_list: true,
+        needs_block_hashes: true,
         spans: wire::BoundedVec::truncated([]),
         delegation: Default::default(),
     };
@@ -621,7 +621,7 @@ async fn corrupt_object_ends_the_stream_before_a_wrong_byte() {
         key: object_request(PACKAGE_URL).key,
         known_object: None,
         want: RequestedPart::Content,
-        needs_group_list: false,
+        needs_block_hashes: false,
         spans: wire::BoundedVec::truncated([]),
         delegation: Default::default(),
     };

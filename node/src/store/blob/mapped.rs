@@ -107,12 +107,12 @@ impl MappedFile {
         self.read.lock()
     }
 
-    pub(super) fn mark_verified(&self, group: Range<u64>, now: Timestamp) {
+    pub(super) fn mark_verified(&self, block: Range<u64>, now: Timestamp) {
         let mut read = self.lock_verified_ranges();
         if read.ranges.total_bytes() == 0 {
             read.since = now;
         }
-        read.ranges.insert(group);
+        read.ranges.insert(block);
         if read.ranges.first_gap(0..self.len()).is_none() {
             self.all_checked.store(true, Ordering::Release);
         }

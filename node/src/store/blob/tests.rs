@@ -60,7 +60,7 @@ async fn bytes_are_served_only_after_hash_verification() {
     assert_eq!(
         blob.try_read_bytes(HASH_BLOCK_BYTES..2 * HASH_BLOCK_BYTES, blob.clock.now()).unwrap(),
         content[HASH_BLOCK_LEN..2 * HASH_BLOCK_LEN],
-        "the group has been verified"
+        "the block has been verified"
     );
     assert!(
         blob.try_read_bytes(HASH_BLOCK_BYTES - 1..HASH_BLOCK_BYTES, blob.clock.now()).is_none()
@@ -83,9 +83,9 @@ async fn damage_is_detected_only_when_the_affected_block_is_read() {
         let entry = cache_content(&store, EXAMPLE_URL, &content).await;
         corrupt_cached_byte(&store, EXAMPLE_URL, damaged * HASH_BLOCK_BYTES + 50);
         let open = || Blob::open(store.files(), &entry, store.clock()).unwrap();
-        for group in 0..4 {
-            let checked = open().read_and_verify(group * HASH_BLOCK_BYTES..group * HASH_BLOCK_BYTES + 1);
-            assert_eq!(checked.is_err(), group == damaged, "group {group}, damaged {damaged}");
+        for block in 0..4 {
+            let checked = open().read_and_verify(block * HASH_BLOCK_BYTES..block * HASH_BLOCK_BYTES + 1);
+            assert_eq!(checked.is_err(), block == damaged, "block {block}, damaged {damaged}");
         }
         let blob = open();
         assert!(matches!(blob.verify_whole_file().unwrap_err().cause, Cause::Corrupt { .. }));

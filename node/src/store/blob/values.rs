@@ -6,8 +6,8 @@ use std::path::Path;
 
 use blake3::hazmat::ChainingValue;
 
+use super::super::blocks::{self, HASH_BLOCK_BYTES};
 use super::super::files::CacheFiles;
-use super::super::groups::{self, HASH_BLOCK_BYTES};
 use crate::store::CacheEntry;
 
 /// Returns the hashes of the object's 64 KiB blocks. They are read from the object's `.groups` file, and must combine
@@ -18,16 +18,16 @@ pub(super) fn load_or_compute_block_hashes(
     entry: &CacheEntry,
     file: &File,
 ) -> Option<Vec<ChainingValue>> {
-    let count = usize::try_from(groups::block_count(entry.size)).ok()?;
+    let count = usize::try_from(blocks::block_count(entry.size)).ok()?;
     if count == 1 {
         // An object of at most 64 KiB has only one block, and therefore no file of block hashes. Verify its plain
         // BLAKE3 hash, then compute the hash of that block.
         let mut bytes = vec![0; usize::try_from(entry.size).ok()?];
         file.read_exact_at(&mut bytes, 0).ok()?;
-        return (blake3::hash(&bytes).as_bytes() == &entry.object.0).then(|| vec![groups::block_hash(0, &bytes)]);
+        return (blake3::hash(&bytes).as_bytes() == &entry.object.0).then(|| vec![blocks::block_hash(0, &bytes)]);
     }
     let right = |values: &Vec<ChainingValue>| {
-        values.len() == count && groups::object_hash_from_blocks(values) == Some(entry.object)
+        values.len() == count && blocks::object_hash_from_blocks(values) == Some(entry.object)
     };
     read_block_hash_file(&files.block_hashes_path(&entry.object)).filter(right).or_else(|| {
         let values = compute_block_hashes(file, entry.size)?;
@@ -48,11 +48,11 @@ pub(super) fn read_block_hash_file(path: &Path) -> Option<Vec<ChainingValue>> {
 /// disk.
 pub(in crate::store) fn compute_block_hashes(file: &File, len: u64) -> Option<Vec<ChainingValue>> {
     let mut buffer = vec![0; usize::try_from(HASH_BLOCK_BYTES).ok()?];
-    (0..groups::block_count(len))
+    (0..blocks::block_count(len))
         .map(|index| {
             let part = usize::try_from((len - index * HASH_BLOCK_BYTES).min(HASH_BLOCK_BYTES)).ok()?;
             file.read_exact_at(&mut buffer[..part], index * HASH_BLOCK_BYTES).ok()?;
-            Some(groups::block_hash(index, &buffer[..part]))
+            Some(blocks::block_hash(index, &buffer[..part]))
         })
         .collect()
 }

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 
 use super::super::blob::{self, Blob};
-use super::super::groups::{self, HASH_BLOCK_BYTES};
+use super::super::blocks::{self, HASH_BLOCK_BYTES};
 use super::super::hashing::ContentHasher;
 use super::PartialObject;
 use crate::content::Digest;
@@ -50,7 +50,7 @@ impl PartialObject {
             Some(&hashing.values),
             "the file must match the hashes computed while writing"
         );
-        let object = match groups::object_hash_from_blocks(&hashing.values) {
+        let object = match blocks::object_hash_from_blocks(&hashing.values) {
             Some(object) => object,
             None => ObjectId(*blake3::hash(&self.read_bytes(0..total)?).as_bytes()),
         };

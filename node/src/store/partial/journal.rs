@@ -11,8 +11,8 @@ use blake3::hazmat::ChainingValue;
 use serde::{Deserialize, Serialize};
 
 use super::super::blob::compute_block_hashes;
+use super::super::blocks::HASH_BLOCK_BYTES;
 use super::super::files::{self, verify_checksum, with_checksum};
-use super::super::groups::HASH_BLOCK_BYTES;
 use super::super::lazy_file::OpenDownloadFile;
 use super::super::object::{NewObjectMetadata, decode_status_and_headers, encode_status_and_headers};
 use super::super::ranges::RangeSet;

@@ -2,7 +2,7 @@ use super::*;
 use crate::content::Algorithm;
 use crate::content::{Digest, Url};
 use crate::fault::Cause;
-use crate::store::groups::HASH_BLOCK_BYTES;
+use crate::store::blocks::HASH_BLOCK_BYTES;
 use crate::store::tests::{example_metadata, open_store_in};
 use journal::{BYTES_BETWEEN_JOURNAL_UPDATES_MIN, JOURNAL_UPDATE_INTERVAL_MIN};
 use proptest::prelude::*;

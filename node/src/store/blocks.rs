@@ -1,4 +1,4 @@
-//! Objects are hashed in blocks of 64 KiB, which the wire protocol and the cache's file names call groups. The hash of
+//! Objects are hashed in blocks of 64 KiB, which the cache's file names call groups. The hash of
 //! a block is its BLAKE3 chaining value, that is, the hash of its subtree in the object's BLAKE3 hash tree. The block
 //! hashes are stored as a flat list. A flat list is half the size of a hash tree, is the fastest to verify, and lets
 //! each block be verified independently. Blocks can be hashed in any order.
@@ -58,7 +58,7 @@ impl BlockHashes {
         let right = match block_count(size) {
             0 => values.is_empty() && object.0 == *blake3::hash(&[]).as_bytes(),
             1 => values.is_empty(),
-            groups => values.len() as u64 == groups && object_hash_from_blocks(&values) == Some(object),
+            blocks => values.len() as u64 == blocks && object_hash_from_blocks(&values) == Some(object),
         };
         right.then_some(Self { object, size, values })
     }
@@ -121,7 +121,7 @@ mod tests {
             let values: Vec<_> = content
                 .chunks(HASH_BLOCK_BYTES as usize)
                 .enumerate()
-                .map(|(i, group)| block_hash(i as u64, group))
+                .map(|(i, block)| block_hash(i as u64, block))
                 .collect();
             assert_eq!(values.len() as u64, block_count(len as u64));
             assert_eq!(object_hash_from_blocks(&values).unwrap().0, *blake3::hash(&content).as_bytes(), "{len}");
