@@ -111,13 +111,16 @@ fn client_finds_a_node_by_mdns_and_accepts_a_new_site_token_until_the_old_key_is
         let [early, late] = [(); 2].map(|()| SiteBoundClient::bound_to_site_of(&first, lan.host(2)));
         first.stop();
         let mut second = start_node(&lan, 1, SITE_TOKEN, "");
+        // The node announces its IPv6 address on both LANs, and a client uses the address that responds first.
+        let addresses = [second.address(), "[fd77::2]:3142".to_owned()];
+        let uses_second = |client: &SiteBoundClient| client.choose_node(&[]).is_some_and(|it| addresses.contains(&it));
         // Retry, because a new node responds to mDNS queries only after it has checked that its name is unused.
-        second.wait_for(|| early.choose_node(&[]) == Some(second.address()));
+        second.wait_for(|| uses_second(&early));
 
         second.stop();
         let mut second = second.with_env_var("IMIRROR_SITE_TOKEN", other_site_token());
         second.run();
-        assert_eq!(early.choose_node(&[]), Some(second.address()));
+        assert!(uses_second(&early));
         let adopted = std::fs::read_to_string(early.directory.path().join("state.json")).unwrap();
         let shown = second.command(&["site", "show", "--json"]).output().unwrap().stdout;
         assert!(
@@ -130,7 +133,8 @@ fn client_finds_a_node_by_mdns_and_accepts_a_new_site_token_until_the_old_key_is
         let site = late.directory.path().join("site");
         std::fs::write(&site, std::fs::read_to_string(&site).unwrap().replace(&first.address(), &second.address()))
             .unwrap();
-        assert_eq!((early.choose_node(&[]), late.choose_node(&[])), (Some(second.address()), None));
+        assert!(uses_second(&early));
+        assert_eq!(late.choose_node(&[]), None);
     }
 }
 
