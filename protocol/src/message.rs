@@ -86,7 +86,7 @@ pub struct MemberListEntry {
     pub state: MemberState,
     /// Addresses at which the member can be reached, best first.
     pub addresses: BoundedVec<SocketAddr, ADVERTISED_ADDRESSES_MAX>,
-    /// The newest summary of the member's load, free space and cache contents that the sender has.
+    /// A summary of the member's load, free space and cache contents. It is the newest one that the sender has received.
     pub head: Option<NodeStatusSummary>,
     /// The member's display name, as in [`Hello::name`]. Older imirror versions omit this field.
     #[serde(skip)]

@@ -68,7 +68,7 @@ fn metalink_mirrors_fail_over_and_the_metalink_is_refreshed() {
     // An invalid or unavailable metalink leaves the current mirrors in place.
     lists.put(METALINK_PATH, Page::new(b"<html>Log in</html>".to_vec()));
     node.signal("-HUP");
-    node.wait_for_log("the list contains no HTTP or HTTPS repository mirror");
+    node.wait_for_log("the mirror list contains no HTTP or HTTPS repository mirror");
     assert_eq!(mirrors_known_to(&node), [three.as_str()]);
     lists.put(METALINK_PATH, metalink_page(&[two]).with_misbehaviour(Misbehaviour::Status(503)));
     node.stop();

@@ -39,7 +39,8 @@ pub(super) fn prefetch_package_list_warnings(settings: &RawSettings, config: &Co
     let joined = names.iter().filter(|name| name.contains(is_separator)).map(|name| {
         let separate: Vec<&str> = name.split(is_separator).filter(|part| !part.is_empty()).collect();
         format!(
-            "{origin}: `{key}` has {name:?}, which matches no package. Quote each package name separately: {separate:?}"
+            "{origin}: `{key}` has several package names in one string, {name:?}. Quote each package name separately: \
+             {separate:?}"
         )
     });
     let unused = (!names.is_empty() && !config.helper.enabled).then(|| {

@@ -43,7 +43,7 @@ const POPULAR_PACKAGES_MAX: usize = 2000;
 const PEER_PREFETCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How often to check whether another node has downloaded a planned file, or whether a busy link has become idle.
-const PEER_AND_LINK_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const WAITING_PREFETCH_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long to wait after new metadata has been parsed before deciding what to prefetch, because many package indexes
 /// often arrive in quick succession.
@@ -251,7 +251,7 @@ impl Prefetcher {
             let doing = std::mem::replace(&mut self.lock_state().activity, activity);
             tokio::select! {
                 // Check again at least once a minute, in case the system clock is changed.
-                () = tokio::time::sleep(if until_open.is_zero() { PEER_AND_LINK_POLL_INTERVAL } else { until_open.min(Duration::from_secs(60)) }) => {}
+                () = tokio::time::sleep(if until_open.is_zero() { WAITING_PREFETCH_POLL_INTERVAL } else { until_open.min(Duration::from_secs(60)) }) => {}
                 () = self.0.call.notified() => {}
             }
             self.lock_state().activity = doing;
@@ -413,7 +413,7 @@ impl Prefetcher {
             if self.0.clock.now().since(since) >= PEER_PREFETCH_TIMEOUT {
                 return false;
             }
-            tokio::time::sleep(PEER_AND_LINK_POLL_INTERVAL).await;
+            tokio::time::sleep(WAITING_PREFETCH_POLL_INTERVAL).await;
         }
     }
 

@@ -164,8 +164,8 @@ impl RepositorySnapshots {
         // signature verified.
         match unstored.filter(|_| self.components().options.keyring_for(&fetch.url).is_none()) {
             Some(fetched) => {
-                // Discard the parsed old metadata, because its checksums do not apply to clients that get the new
-                // metadata.
+                // Discard the parsed old metadata, because clients now request the files that the new metadata lists.
+                // The old checksums may not match those files.
                 self.components().options.generations.remove_top_level_metadata(&fetch.url);
                 fetched
             }

@@ -474,7 +474,7 @@ mod tests {
     #[test]
     fn every_fault_label_is_exported_from_startup() {
         let source = include_str!("../fault.rs");
-        let (_, labels) = source.split_once("fn label(").unwrap();
+        let (_, labels) = source.split_once("fn cause_label(").unwrap();
         let (labels, _) = labels.split_once("\n    }\n").unwrap();
         let mut labels: Vec<_> = labels.lines().filter_map(|line| line.split('"').nth(1)).collect();
         labels.sort_unstable();

@@ -57,18 +57,18 @@ struct UsageTotals {
 }
 
 /// Ranks table entries for sorting and eviction. Servers are ranked by bytes, and clients by when they were last seen.
-trait RetentionPriority {
-    fn retention_priority(&self) -> u64;
+trait StatisticsTableRank {
+    fn rank_in_statistics_table(&self) -> u64;
 }
 
-impl RetentionPriority for UsageTotals {
-    fn retention_priority(&self) -> u64 {
+impl StatisticsTableRank for UsageTotals {
+    fn rank_in_statistics_table(&self) -> u64 {
         self.bytes
     }
 }
 
-impl<T> RetentionPriority for (T, Timestamp) {
-    fn retention_priority(&self) -> u64 {
+impl<T> StatisticsTableRank for (T, Timestamp) {
+    fn rank_in_statistics_table(&self) -> u64 {
         self.1.0
     }
 }
@@ -197,23 +197,23 @@ impl UsageTotals {
     }
 }
 
-fn shrink_table_if_full<K: Eq + Hash, V: RetentionPriority>(table: &mut HashMap<K, V>) {
+fn shrink_table_if_full<K: Eq + Hash, V: StatisticsTableRank>(table: &mut HashMap<K, V>) {
     if table.len() > USAGE_TABLE_ENTRIES_MAX {
-        let mut weights: Vec<u64> = table.values().map(V::retention_priority).collect();
+        let mut weights: Vec<u64> = table.values().map(V::rank_in_statistics_table).collect();
         let (_, median, _) = weights.select_nth_unstable(USAGE_TABLE_ENTRIES_MAX / 2);
         let median = *median;
         // Entries equal to the median are dropped too, so that the table shrinks even if all weights are equal.
-        table.retain(|_, value| value.retention_priority() > median);
+        table.retain(|_, value| value.rank_in_statistics_table() > median);
     }
 }
 
-fn highest_priority_entries<K, V: RetentionPriority, T>(
+fn highest_priority_entries<K, V: StatisticsTableRank, T>(
     table: &HashMap<K, V>,
     most: usize,
     shown: impl Fn(&K, &V) -> T,
 ) -> Vec<T> {
     let mut all: Vec<(&K, &V)> = table.iter().collect();
-    all.sort_unstable_by_key(|(_, value)| std::cmp::Reverse(value.retention_priority()));
+    all.sort_unstable_by_key(|(_, value)| std::cmp::Reverse(value.rank_in_statistics_table()));
     all.into_iter().take(most).map(|(key, value)| shown(key, value)).collect()
 }
 

@@ -7,7 +7,7 @@ use crate::random::scramble_bits;
 
 const INVENTORY_OWNER: NodeId = NodeId([1; 16]);
 
-struct InventoryAndReplica {
+struct InventoryAndPeerCopy {
     owner: Inventory,
     mirrors: InventoryReplicas,
     now: Instant,
@@ -18,7 +18,7 @@ struct InventoryAndReplica {
     unrest: u64,
 }
 
-impl InventoryAndReplica {
+impl InventoryAndPeerCopy {
     fn new(seed: u64) -> Self {
         let owner = Inventory::new(Incarnation(5));
         Self {
@@ -98,7 +98,7 @@ impl InventoryAndReplica {
 
 #[test]
 fn inventory_replica_is_updated_when_the_original_changes() {
-    let mut pair = InventoryAndReplica::new(1);
+    let mut pair = InventoryAndPeerCopy::new(1);
     pair.add_and_remove_keys(10);
     pair.sync_replica();
     pair.assert_replica_matches_original();
@@ -109,7 +109,7 @@ fn inventory_replica_is_updated_when_the_original_changes() {
 
 #[test]
 fn replica_older_than_the_change_log_is_fetched_again() {
-    let mut pair = InventoryAndReplica::new(2);
+    let mut pair = InventoryAndPeerCopy::new(2);
     pair.add_and_remove_keys(10);
     pair.sync_replica();
     pair.add_and_remove_keys(40_000);
@@ -120,7 +120,7 @@ fn replica_older_than_the_change_log_is_fetched_again() {
 #[test]
 fn changes_between_pages_are_applied_once() {
     for seed in 0..20 {
-        let mut pair = InventoryAndReplica::new(seed);
+        let mut pair = InventoryAndPeerCopy::new(seed);
         pair.add_and_remove_keys(5_000);
         pair.unrest = 400 + seed * 7;
         pair.sync_replica();
@@ -130,7 +130,7 @@ fn changes_between_pages_are_applied_once() {
 
 #[test]
 fn replica_is_fetched_again_after_its_owner_restarts() {
-    let mut pair = InventoryAndReplica::new(3);
+    let mut pair = InventoryAndPeerCopy::new(3);
     pair.add_and_remove_keys(3_000);
     pair.sync_replica();
     pair.owner = Inventory::new(Incarnation(6));
@@ -142,7 +142,7 @@ fn replica_is_fetched_again_after_its_owner_restarts() {
 
 #[test]
 fn checksum_comparison_finds_and_repairs_a_damaged_page() {
-    let mut pair = InventoryAndReplica::new(4);
+    let mut pair = InventoryAndPeerCopy::new(4);
     pair.add_and_remove_keys(5_000);
     pair.sync_replica();
     let mirror = pair.mirrors.replicas.get_mut(&INVENTORY_OWNER).unwrap();
@@ -156,7 +156,7 @@ fn checksum_comparison_finds_and_repairs_a_damaged_page() {
 
 #[test]
 fn inventory_over_the_memory_limit_is_not_replicated() {
-    let mut pair = InventoryAndReplica::new(5);
+    let mut pair = InventoryAndPeerCopy::new(5);
     pair.mirrors.bytes_max = 1000;
     pair.add_and_remove_keys(5_000);
     assert_eq!(pair.sync_replica(), 0);
@@ -166,7 +166,7 @@ fn inventory_over_the_memory_limit_is_not_replicated() {
 
 #[test]
 fn no_inventory_request_is_scheduled_for_an_empty_or_disconnected_peer() {
-    let mut pair = InventoryAndReplica::new(7);
+    let mut pair = InventoryAndPeerCopy::new(7);
     assert_eq!(pair.sync_replica(), 0);
     assert_eq!(pair.mirrors.deadline(), None, "an empty inventory needs no request");
     pair.add_and_remove_keys(10);
@@ -180,7 +180,7 @@ fn no_inventory_request_is_scheduled_for_an_empty_or_disconnected_peer() {
 
 #[test]
 fn unsolicited_responses_are_ignored() {
-    let mut pair = InventoryAndReplica::new(6);
+    let mut pair = InventoryAndPeerCopy::new(6);
     pair.add_and_remove_keys(10);
     pair.sync_replica();
     pair.add_and_remove_keys(5);

@@ -6,7 +6,7 @@ use super::*;
 
 const LEGACY_PROXY_SCRIPT: &str = "/usr/local/lib/imirror/nearest.py";
 const LEGACY_PROXY_UNIT: &str = "/etc/systemd/system/imirror-nearest.service";
-const LEGACY_PROXY_WANTS_LINK: &str = "/etc/systemd/system/multi-user.target.wants/imirror-nearest.service";
+const LEGACY_PROXY_ENABLEMENT_SYMLINK: &str = "/etc/systemd/system/multi-user.target.wants/imirror-nearest.service";
 const OSTREE_REMOTE_PATH: &str = "/etc/ostree/remotes.d/os.conf";
 
 /// The path of each configuration file that the earlier release edited, with its text before and after that edit.
@@ -56,11 +56,14 @@ fn machine_with_legacy_proxy() -> (TestMachine, BTreeMap<PathBuf, String>) {
                 path,
                 if path.contains("ostree") { "https://example.org\n" } else { WRITTEN_BY_IMIRROR_COMMENT },
             );
-            machine.file_list.borrow_mut().push_str(&format!("{tool} {path}\n{tool} {LEGACY_PROXY_WANTS_LINK}\n"));
+            machine
+                .file_list
+                .borrow_mut()
+                .push_str(&format!("{tool} {path}\n{tool} {LEGACY_PROXY_ENABLEMENT_SYMLINK}\n"));
         }
     }
-    fs::create_dir(machine.path(LEGACY_PROXY_WANTS_LINK).parent().unwrap()).unwrap();
-    std::os::unix::fs::symlink(LEGACY_PROXY_UNIT, machine.path(LEGACY_PROXY_WANTS_LINK)).unwrap();
+    fs::create_dir(machine.path(LEGACY_PROXY_ENABLEMENT_SYMLINK).parent().unwrap()).unwrap();
+    std::os::unix::fs::symlink(LEGACY_PROXY_UNIT, machine.path(LEGACY_PROXY_ENABLEMENT_SYMLINK)).unwrap();
     (machine, original)
 }
 
@@ -72,7 +75,9 @@ fn setup_of_one_tool_migrates_all_tools_from_the_python_proxy() {
         assert_eq!(report.line_texts(tool, ReportLineKind::Cached).len(), 1, "{report}");
     }
     assert!(
-        ![LEGACY_PROXY_SCRIPT, LEGACY_PROXY_UNIT, LEGACY_PROXY_WANTS_LINK].iter().any(|path| machine.path_exists(path))
+        ![LEGACY_PROXY_SCRIPT, LEGACY_PROXY_UNIT, LEGACY_PROXY_ENABLEMENT_SYMLINK]
+            .iter()
+            .any(|path| machine.path_exists(path))
     );
     assert_eq!(machine.read("/etc/pip.conf"), LEGACY_EDITED_FILES[2].1);
     let commands = machine.commands.take();

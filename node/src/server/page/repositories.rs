@@ -14,8 +14,8 @@ use crate::family::display_name;
 use crate::telemetry::status::{PopularPackage, PrefetcherStatus, RepositoryStatus};
 use crate::telemetry::text::format_rough_duration;
 
-/// Maximum number of packages that the web UI lists for each node as impossible to prefetch, because no known
-/// repository contains them.
+/// The web UI lists the packages that a node should prefetch but cannot find in any known repository. This is the
+/// maximum length of each node's list.
 const SHOWN_NOT_FOUND_PACKAGES_MAX: usize = 10;
 
 pub(super) fn repository_table(view: &SiteSnapshot<'_>) -> Markup {
