@@ -115,8 +115,9 @@ is_node_proxy() { # PROXY_URL
 # selects the node. The fixed list in $HERE/nodes is used otherwise, and also if the imirror binary is broken. URL is a
 # repository that the package manager reaches without a proxy. If that repository's server is much nearer than any node,
 # no node is used.
-# Reads $HERE, $IMIRROR_CHECK and the proxy variables. Sets $node, which is empty if it fails.
+# Reads $HERE, $IMIRROR_CHECK and the proxy variables. Sets $is_binary_working, and $node, which is empty if it fails.
 find_node() { # [URL]
+  is_binary_working=''
   if [ -e "$HERE/site" ]; then
     case ${IMIRROR_CHECK:-}${http_proxy:-}${https_proxy:-}${HTTPS_PROXY:-}${all_proxy:-}${ALL_PROXY:-}:${1:-} in
       :http://* | :https://*) server_of "$1" && set -- --server "$server" ;;
@@ -126,7 +127,7 @@ find_node() { # [URL]
     node=$(exec timeout 5 "$HERE/imirror" client choose "$@" </dev/null)
     case $?:$node in
       0:*[!]A-Za-z0-9._:[-]*) ;;
-      0:?*:[0-9]*) return 0 ;;
+      0:?*:[0-9]*) is_binary_working=yes && return 0 ;;
       # No node of the site responds, or the upstream server is nearer. Do not fall back to the fixed list, because its
       # addresses may now belong to other machines.
       [34]:) return 1 ;;
@@ -134,6 +135,18 @@ find_node() { # [URL]
   fi
   find_listed_node
 } 2>/dev/null
+
+# Succeeds if the node confirms within two seconds that it can reach the upstream server. The imirror binary sends the
+# request if it can, because it starts faster than curl.
+# Reads $HERE, $node, $is_binary_working.
+node_reaches() { # SCHEME://HOST[:PORT]
+  if [ -n "${is_binary_working:-}" ]; then
+    "$HERE/imirror" client probe "$node" "$1/"
+    # Any other exit status comes from an earlier version of the binary, which lacks this subcommand.
+    case $? in 0) return 0 ;; 3) return 1 ;; esac
+  fi
+  get 2 "http://$node$PROBE?$1/"
+} </dev/null >/dev/null 2>&1
 
 has_chosen_node=''
 # Chooses a node with `find_node` on the first call, and returns the same result on later calls.

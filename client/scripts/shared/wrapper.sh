@@ -78,7 +78,7 @@ node_can_serve() { # URL
     *" +$server "*) return 0 ;;
     *" -$server "*) return 1 ;;
   esac
-  if get 2 "http://$node$PROBE?$server/" >/dev/null || ! is_reachable "$server/"; then
+  if node_reaches "$server" || ! is_reachable "$server/"; then
     checked_servers="$checked_servers +$server "
   else
     checked_servers="$checked_servers -$server "

@@ -1,4 +1,4 @@
-//! The subcommands `imirror client choose` and `imirror client pin`.
+//! The subcommands `imirror client choose`, `imirror client probe` and `imirror client pin`.
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -7,6 +7,7 @@ use std::process::ExitCode;
 use anyhow::anyhow;
 use imirror_common::site_key::SiteKey;
 
+use super::reachability::node_reaches_server;
 use super::sockets::SocketTransport;
 use super::transport::HostPort;
 use super::{DownloadRoute, NodeQuery, NodeSettingsSource, choose_node, new_nonce, search};
@@ -14,8 +15,8 @@ use super::{DownloadRoute, NodeQuery, NodeSettingsSource, choose_node, new_nonce
 const EXIT_NO_NODE: u8 = 3;
 const EXIT_UPSTREAM_IS_NEARER: u8 = 4;
 
-/// The subcommands that choose the node to download through (`choose`), and that record which cluster of nodes this
-/// machine trusts (`pin`).
+/// The subcommands that choose the node to download through (`choose`), test it (`probe`), and record which cluster of
+/// nodes this machine trusts (`pin`).
 #[derive(Debug, clap::Subcommand)]
 pub enum NodeCommand {
     /// Print the node that this machine should use now
@@ -35,6 +36,18 @@ pub enum NodeCommand {
         /// Read the settings files `site` and `nodes` from this directory, and keep state.json there
         #[arg(long, value_name = "DIR")]
         directory: Option<PathBuf>,
+    },
+    /// Test whether a node can reach an upstream server
+    ///
+    /// Exits with status 0 if the node confirms within two seconds that it can reach the server, and otherwise with
+    /// status 3.
+    Probe {
+        /// The node to ask
+        #[arg(value_name = "HOST:PORT")]
+        node: HostPort,
+        /// The upstream server, such as https://mirror.example.org/
+        #[arg(value_name = "URL")]
+        server: String,
     },
     /// Print the settings file that pins a site's key and lists its nodes
     ///
@@ -69,6 +82,12 @@ impl NodeCommand {
                     DownloadRoute::Node(_) => ExitCode::SUCCESS,
                     DownloadRoute::NoNode => EXIT_NO_NODE.into(),
                     DownloadRoute::ServerIsNearer => EXIT_UPSTREAM_IS_NEARER.into(),
+                })
+            }
+            Self::Probe { node, server } => {
+                Ok(match node_reaches_server(&mut SocketTransport::new(), &node, &server) {
+                    true => ExitCode::SUCCESS,
+                    false => EXIT_NO_NODE.into(),
                 })
             }
             Self::Pin { key, nodes } => {

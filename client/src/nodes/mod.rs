@@ -13,6 +13,7 @@ mod mdns;
 mod network;
 mod order;
 mod probes;
+mod reachability;
 mod search;
 mod sockets;
 mod source;

@@ -211,3 +211,23 @@ fn no_shell_function_is_defined_twice() {
     names.sort_unstable();
     assert_eq!(names.windows(2).find(|pair| pair[0] == pair[1]), None);
 }
+
+#[test]
+fn hooks_probe_upstream_with_the_binary_unless_it_lacks_the_subcommand() {
+    let (node, directory) = (start_fake_node(), tempfile::tempdir().unwrap());
+    let binary = directory.path().join("imirror");
+    fs::write(directory.path().join("site"), "").unwrap();
+    let code = format!(
+        "{}HERE={}; find_node; node_reaches https://example.org; echo $?",
+        installable_script_text("client.sh"),
+        directory.path().display()
+    );
+    // The fake node confirms every request, so a failure can only come from the binary.
+    for (probe_status, expected) in [(0, "0"), (3, "1"), (2, "0")] {
+        fs::write(&binary, format!("#!/bin/sh\n[ $2 = choose ] || exit {probe_status}\necho {node}\n")).unwrap();
+        fs::set_permissions(&binary, fs::Permissions::from_mode(0o755)).unwrap();
+        for shell in SHELLS {
+            assert_eq!(run_with_interpreter(shell, &code, Stdio::null()).trim_end(), expected, "{shell:?}");
+        }
+    }
+}

@@ -10,6 +10,8 @@ use imirror_common::node_list::{ListedNode, NodeList, NodeListRequest, SIGNED_LI
 use tempfile::TempDir;
 
 use super::simulation::signing_key_from_seed;
+use crate::nodes::reachability::node_reaches_server;
+use crate::nodes::sockets::SocketTransport;
 use crate::nodes::state::{DiscoveryState, StateDirectories};
 use crate::nodes::{DownloadRoute, NodeQuery, NodeSettingsSource, choose_node};
 
@@ -100,4 +102,25 @@ fn fixed_node_list_is_used_only_if_no_site_is_pinned() {
     assert_eq!(chosen_route(&directory), DownloadRoute::Node(node.to_string()));
     fs::write(directory.path().join("site"), "key = damaged").unwrap();
     assert_eq!(chosen_route(&directory), DownloadRoute::NoNode);
+}
+
+#[test]
+fn upstream_server_counts_as_reachable_only_if_the_node_responds_with_200() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let node = listener.local_addr().unwrap().to_string().parse().unwrap();
+    let server = thread::spawn(move || {
+        for status in [200, 502] {
+            let (mut stream, _) = listener.accept().unwrap();
+            let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+            let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+            assert!(head[0].starts_with("GET /-/proxy.pac?https://example.org/ "), "{head:?}");
+            write!(stream, "HTTP/1.0 {status} Status\r\n\r\n").unwrap();
+        }
+    });
+    let reaches = |url| node_reaches_server(&mut SocketTransport::new(), &node, url);
+    assert!(!reaches("https://example.org/ HTTP/1.0\r\n"), "the request is not sent");
+    assert!(reaches("https://example.org/"));
+    assert!(!reaches("https://example.org/"), "the node responds with 502");
+    server.join().unwrap();
+    assert!(!reaches("https://example.org/"), "the node is down");
 }
