@@ -30,7 +30,7 @@ pub(super) fn render_recent_requests(view: &SiteSnapshot<'_>) -> Markup {
         row.push(Cell::text(node));
         row
     };
-    let table = Table::new("Recent requests", &[Text("File"), Text("Source"), Number("Size"), Number("When")])
+    let table = Table::new("Recent requests", &[Text("File"), Text("Source"), Minor("Size"), Number("When")])
         .with_column_if(view.status.has_peers(), Text("Node"))
         .with_rows(
             SHOWN_RECENT_REQUESTS_MAX,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::SiteSnapshot;
 use super::markup::{Markup, format_bytes, format_percent, render_small_print};
-use super::table::Column::{Number, Text};
+use super::table::Column::{Minor, Number, Text};
 use super::table::{Cell, TABLE_ROWS_MAX, Table};
 use crate::os::clock::Timestamp;
 use crate::telemetry::history::TrafficTotals;
@@ -78,8 +78,7 @@ fn render_savings_table(
     total: &TrafficTotals,
     remainder: &str,
 ) -> Markup {
-    let columns =
-        [Text(subject), Number("Requests"), Number("Sent to clients"), Number("Saved"), Number("Share saved")];
+    let columns = [Text(subject), Minor("Requests"), Number("Sent to clients"), Number("Saved"), Minor("Share saved")];
     let cells = rows.iter().map(|(subject, amounts)| amounts.into_cells(subject.clone()));
     let table = Table::new(caption, &columns).with_rows(TABLE_ROWS_MAX, cells);
     with_remainder_and_total_rows(

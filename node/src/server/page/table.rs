@@ -16,7 +16,7 @@ pub(super) enum Column<'a> {
     /// A column whose text can wrap over several lines.
     Prose(&'a str),
     Number(&'a str),
-    /// A numeric column that the Overview page hides on narrow screens.
+    /// A numeric column that is hidden on narrow screens.
     Minor(&'a str),
 }
 
