@@ -14,7 +14,8 @@ use http::header::{
 };
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use imirror_common::index_page::{
-    INDEX_PAGE_BYTES_MAX, LinkDestination, PageRewriteError, REWRITTEN_PAGE_BYTES_MAX, decompress_page, rewrite_links,
+    INDEX_PAGE_BYTES_MAX, LinkDestination, LinkFragments, PageRewriteError, REWRITTEN_PAGE_BYTES_MAX, decompress_page,
+    rewrite_links,
 };
 
 use crate::content::Url;
@@ -233,7 +234,7 @@ async fn read_page_and_rewrite_links(
     let page = tasks::run_blocking("read a page", move || {
         let text = if is_packed { decompress_page(&text)?.into() } else { text };
         let mut digests = Vec::new();
-        let page = rewrite_links(&text, &url, |file| {
+        let page = rewrite_links(&text, &url, LinkFragments::Unchanged, |file| {
             let bypasses = private_to.as_ref().is_some_and(|index| !is_same_origin(index, &file.url));
             digests.extend(file.digest.map(|digest| (file.url, digest)));
             if bypasses { LinkDestination::Direct } else { LinkDestination::Cache }

@@ -15,7 +15,9 @@ use http::header::{
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use imirror_common::digest::Digest;
-use imirror_common::index_page::{INDEX_PAGE_BYTES_MAX, LinkDestination, LinkedFile, decompress_page, rewrite_links};
+use imirror_common::index_page::{
+    INDEX_PAGE_BYTES_MAX, LinkDestination, LinkFragments, LinkedFile, decompress_page, rewrite_links,
+};
 use imirror_common::layout::digest_in_pypi_path;
 use imirror_common::url::{KeyHash, Url};
 
@@ -93,8 +95,10 @@ async fn serve_index_page(proxy: &Arc<Proxy>, request: &Request, url: &Url) -> R
     let rewrite = move || {
         let _permit = permit;
         let text = if is_gzip { Bytes::from(decompress_page(&body).map_err(invalid_content_failure)?) } else { body };
-        let page = rewrite_links(&text, &base, |file| route_link_and_record_digests(&shared, &file))
-            .map_err(invalid_content_failure)?;
+        let page = rewrite_links(&text, &base, LinkFragments::WithDigest, |file| {
+            route_link_and_record_digests(&shared, &file)
+        })
+        .map_err(invalid_content_failure)?;
         drop(text);
         shared.memory.reserve_for_buffer(page)
     };

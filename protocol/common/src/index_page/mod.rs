@@ -65,6 +65,16 @@ pub enum LinkDestination {
     Direct,
 }
 
+/// What happens to the fragment of each link on a JSON index page, which lists the file's digest beside the link.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LinkFragments {
+    /// The fragment stays as upstream sent it. A node does this: its clients get the page and the file from the same
+    /// place, so a digest in the link would not protect them from the node.
+    Unchanged,
+    /// The digest is also put into the fragment, because pip 22.3 checks no other digest.
+    WithDigest,
+}
+
 /// Decompresses a gzip-compressed index page. Fails if the result is larger than [`INDEX_PAGE_BYTES_MAX`].
 pub fn decompress_page(compressed: &[u8]) -> Result<Vec<u8>, PageRewriteError> {
     let mut text = Vec::new();
@@ -76,11 +86,10 @@ pub fn decompress_page(compressed: &[u8]) -> Result<Vec<u8>, PageRewriteError> {
 /// Rewrites the links on the Python index page `text`, whose URL is `base`. The page is JSON (PEP 691) or else HTML
 /// (PEP 503). `route` is called once for each linked file, and decides whether the link points at the cache or at
 /// upstream.
-///
-/// A digest that a JSON page lists is also put into the link, because pip 22.3 checks only the digest in the link.
 pub fn rewrite_links(
     text: &[u8],
     base: &Url,
+    fragments: LinkFragments,
     mut route: impl FnMut(LinkedFile) -> LinkDestination,
 ) -> Result<Vec<u8>, PageRewriteError> {
     let (mut output, mut copied, mut base) = (Vec::new(), 0, base.clone());
@@ -96,7 +105,8 @@ pub fn rewrite_links(
         }
         let (address, fragment) = link.target.split_once('#').unwrap_or((&link.target, ""));
         let Some(url) = parse_location(&base, address.as_bytes()) else { return Ok(()) };
-        let fragment = fragment_with_hash(fragment, link.hash.as_deref());
+        let fragment =
+            fragment_with_hash(fragment, link.hash.as_deref().filter(|_| fragments == LinkFragments::WithDigest));
         let link_route = if link.is_base {
             // The `<base>` URL always points at the cache, because the rewritten links are relative to it.
             base = url.clone();

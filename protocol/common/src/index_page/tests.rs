@@ -6,11 +6,13 @@ const SAMPLE_SHA256_HEX: &str = "0123456789abcdef0123456789abcdef0123456789abcde
 fn rewrite_test_page(text: &str) -> (String, Vec<(String, bool)>) {
     let base = Url::parse("https://index.example.org/simple/a/").unwrap();
     let mut digests = Vec::new();
-    let page = rewrite_links(text.replace("SHA", SAMPLE_SHA256_HEX).as_bytes(), &base, |file| {
-        digests.extend(file.digest.map(|digest| (file.url.to_string(), digest.hex() == SAMPLE_SHA256_HEX)));
-        digests.extend(file.metadata_digest.map(|digest| ("metadata".to_owned(), digest.hex() == SAMPLE_SHA256_HEX)));
-        LinkDestination::Cache
-    });
+    let page =
+        rewrite_links(text.replace("SHA", SAMPLE_SHA256_HEX).as_bytes(), &base, LinkFragments::WithDigest, |file| {
+            digests.extend(file.digest.map(|digest| (file.url.to_string(), digest.hex() == SAMPLE_SHA256_HEX)));
+            digests
+                .extend(file.metadata_digest.map(|digest| ("metadata".to_owned(), digest.hex() == SAMPLE_SHA256_HEX)));
+            LinkDestination::Cache
+        });
     (String::from_utf8(page.unwrap()).unwrap().replace(SAMPLE_SHA256_HEX, "SHA"), digests)
 }
 
@@ -93,7 +95,10 @@ fn page_beyond_a_limit_is_refused() {
         // rewritten page once for each link.
         (base + &"<a href=#>".repeat(REWRITTEN_PAGE_BYTES_MAX / 4000), PageRewriteError::Output),
     ] {
-        assert_eq!(rewrite_links(text.as_bytes(), &url, |_| LinkDestination::Cache).err(), Some(excess));
+        assert_eq!(
+            rewrite_links(text.as_bytes(), &url, LinkFragments::WithDigest, |_| LinkDestination::Cache).err(),
+            Some(excess)
+        );
     }
 }
 
@@ -116,7 +121,10 @@ fn private_page_routes_only_links_to_its_own_server_through_the_node() {
         let route = |file: LinkedFile| {
             if is_same_origin(&index, &file.url) { LinkDestination::Cache } else { LinkDestination::Direct }
         };
-        assert_eq!(String::from_utf8(rewrite_links(link.as_bytes(), base, route).unwrap()).unwrap(), expected);
+        assert_eq!(
+            String::from_utf8(rewrite_links(link.as_bytes(), base, LinkFragments::WithDigest, route).unwrap()).unwrap(),
+            expected
+        );
     }
 }
 
@@ -125,7 +133,23 @@ proptest::proptest! {
     fn arbitrary_page_does_not_panic(text in "(<a |<base |href=|[\\[\\]{}<>\"'=#:/,]|url|files|\\PC){0,40}") {
         let base = Url::parse("https://index.example.org/simple/a/").unwrap();
         for text in [text.clone(), format!("{{{text}"), format!("{{\"files\": [{{{text}")] {
-            rewrite_links(text.as_bytes(), &base, |_| LinkDestination::Cache).unwrap();
+            rewrite_links(text.as_bytes(), &base, LinkFragments::WithDigest, |_| LinkDestination::Cache).unwrap();
         }
     }
+}
+
+#[test]
+fn json_link_gets_its_digest_only_on_request() {
+    let base = Url::parse("https://example.org/simple/a/").unwrap();
+    let page = format!(r#"{{"files": [{{"url": "a.whl", "hashes": {{"sha256": "{SAMPLE_SHA256_HEX}"}}}}]}}"#);
+    let rewritten = |fragments| {
+        String::from_utf8(rewrite_links(page.as_bytes(), &base, fragments, |_| LinkDestination::Direct).unwrap())
+            .unwrap()
+    };
+    let link = "https://example.org/simple/a/a.whl";
+    assert_eq!(rewritten(LinkFragments::Unchanged), page.replace("a.whl", link));
+    assert_eq!(
+        rewritten(LinkFragments::WithDigest),
+        page.replace("a.whl", &format!("{link}#sha256={SAMPLE_SHA256_HEX}"))
+    );
 }
