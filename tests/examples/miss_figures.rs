@@ -14,14 +14,13 @@ use std::fs::File;
 use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
-use std::process::{Child, Command};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use imirror_tests::nginx::Nginx;
 use imirror_tests::node::{Node, cpu_time, reserve_loopback_port};
 use imirror_tests::pseudo_random_bytes;
 use rustix::net::{RecvFlags, recv};
 use rustix::time::{ClockId, clock_gettime};
-use tempfile::TempDir;
 
 const FILE_BYTES: usize = 256 << 20;
 const CHUNK_BYTES: usize = 1 << 20;
@@ -31,12 +30,9 @@ fn main() {
     let dir = tempfile::tempdir().unwrap();
     let piece = pseudo_random_bytes(1, CHUNK_BYTES);
     write_repeated_chunk(&dir.path().join("package"), &piece, FILE_BYTES);
-    let origin = Nginx::start("", &format!("root {}; rewrite ^ /package break;", dir.path().display()));
-    let upstream = origin.address;
-    let nginx = Nginx::start(
-        &format!("upstream origin {{ server {upstream}; keepalive 8; }}"),
-        "proxy_pass http://origin; proxy_http_version 1.1; proxy_set_header Connection ''; proxy_cache packages; proxy_cache_valid 30d;",
-    );
+    let origin = Nginx::start_origin(&format!("root {}; rewrite ^ /package break;", dir.path().display()));
+    let upstream = origin.address();
+    let nginx = Nginx::start_cache(upstream);
     let mut node = Node::new(reserve_loopback_port(), &[&upstream.to_string()], "[log]\naccess = \"off\"\n");
     node.run();
 
@@ -56,9 +52,9 @@ fn main() {
             download_and_discard(node.address().parse().unwrap(), &url);
         }));
         assert!(node.command(&["purge", &url]).output().unwrap().status.success());
-        theirs.push(cpu_time_of(nginx.process.id(), || {
+        theirs.push(cpu_time_of(nginx.pid(), || {
             use_memory();
-            download_and_discard(nginx.address, &path);
+            download_and_discard(nginx.address(), &path);
         }));
         nginx.clear_cache();
         let before = clock_gettime(ClockId::ThreadCPUTime);
@@ -117,54 +113,4 @@ fn print_measurement(who: &str, mut costs: Vec<Duration>) {
     costs.sort_unstable();
     let at = |place: usize| costs[place].as_secs_f64() / (FILE_BYTES as f64 / 1e9);
     println!("{who:<13} {:.2} s (median), {:.2} to {:.2}", at(costs.len() / 2), at(0), at(costs.len() - 1));
-}
-
-/// A single-process nginx in a temporary directory. It is killed when dropped.
-struct Nginx {
-    dir: TempDir,
-    address: SocketAddr,
-    process: Child,
-}
-
-impl Nginx {
-    fn start(more: &str, location: &str) -> Self {
-        let (dir, address) = (tempfile::tempdir().unwrap(), reserve_loopback_port());
-        let path = dir.path().display();
-        let config = format!(
-            "daemon off; master_process off; pid {path}/pid; error_log {path}/error.log; events {{}}
-             http {{
-                 access_log off; sendfile on; tcp_nopush on; client_body_temp_path {path}/body;
-                 proxy_cache_path {path}/cache keys_zone=packages:8m max_size=4g use_temp_path=off;
-                 proxy_buffer_size 64k; proxy_buffers 16 64k; proxy_busy_buffers_size 512k;
-                 open_file_cache max=8192 inactive=10m;
-                 {more}
-                 server {{ listen {address}; location / {{ {location} }} }}
-             }}"
-        );
-        std::fs::write(dir.path().join("nginx.conf"), config).unwrap();
-        let mut command = Command::new("/usr/sbin/nginx");
-        command.arg("-p").arg(dir.path()).arg("-c").arg(dir.path().join("nginx.conf"));
-        let process = command.spawn().expect("nginx is installed");
-        let nginx = Self { dir, address, process };
-        let deadline = Instant::now() + Duration::from_secs(10);
-        while TcpStream::connect(address).is_err() {
-            assert!(Instant::now() < deadline, "nginx did not start");
-            std::thread::yield_now();
-        }
-        nginx
-    }
-
-    /// Empties nginx's cache.
-    fn clear_cache(&self) {
-        for file in std::fs::read_dir(self.dir.path().join("cache")).unwrap() {
-            std::fs::remove_file(file.unwrap().path()).unwrap();
-        }
-    }
-}
-
-impl Drop for Nginx {
-    fn drop(&mut self) {
-        self.process.kill().unwrap();
-        self.process.wait().unwrap();
-    }
 }

@@ -9,6 +9,7 @@ pub mod local_proxy;
 pub mod machine;
 pub mod namespace;
 pub mod netns;
+pub mod nginx;
 pub mod node;
 pub mod origin;
 pub mod registry;
