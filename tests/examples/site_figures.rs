@@ -159,14 +159,14 @@ fn measure_sending_peer_failure(lan: &Lan, origin: &Origin, site: &mut [Node]) {
     print_measurement("longest client stall after the sending peer is killed", rest.as_secs_f64(), "s");
 }
 
-/// Waits until the status of every node satisfies `so`.
-fn wait_for_status_on_all_nodes(site: &[Node], so: impl Fn(&Value) -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(120);
-    for node in site {
-        while !so(&status(node)) {
-            assert!(Instant::now() < deadline, "timed out: {}", node.log());
+/// Waits until the status of every node satisfies `is_expected`. The nodes are polled concurrently, because a status
+/// request can wait 0.4 seconds for a dead peer or for reverse DNS.
+fn wait_for_status_on_all_nodes(site: &[Node], is_expected: impl Fn(&Value) -> bool + Sync) {
+    std::thread::scope(|scope| {
+        for node in site {
+            scope.spawn(|| node.wait_for(|| is_expected(&status(node))));
         }
-    }
+    });
 }
 
 fn status(node: &Node) -> Value {
