@@ -136,17 +136,20 @@ find_node() { # [URL]
   find_listed_node
 } 2>/dev/null
 
-# Succeeds if the node confirms within two seconds that it can reach the upstream server. The imirror binary sends the
-# request if it can, because it starts faster than curl.
-# Reads $HERE, $node, $is_binary_working.
-node_reaches() { # SCHEME://HOST[:PORT]
-  if [ -n "${is_binary_working:-}" ]; then
-    "$HERE/imirror" client probe "$node" "$1/"
-    # Any other exit status comes from an earlier version of the binary, which lacks this subcommand.
-    case $? in 0) return 0 ;; 3) return 1 ;; esac
-  fi
-  get 2 "http://$node$PROBE?$1/"
+# Requests PATH from the node with the imirror binary, which starts faster than curl. Returns 0 if the node responds
+# with 200, 3 if it does not respond within two seconds, and 5 after any other response. Any other status means that the
+# binary cannot send the request, for example because it is an earlier version.
+# Reads $HERE, $node, $user_agent, $is_binary_working.
+probe_node() { # PATH
+  [ -n "${is_binary_working:-}" ] && "$HERE/imirror" client probe ${user_agent:+--user-agent "$user_agent"} "$node" "$1"
 } </dev/null >/dev/null 2>&1
+
+# Succeeds if the node confirms within two seconds that it can reach the upstream server.
+# Reads the variables of `probe_node`.
+node_reaches() { # SCHEME://HOST[:PORT]
+  probe_node "$PROBE?$1/"
+  case $? in 0) ;; 3 | 5) return 1 ;; *) get 2 "http://$node$PROBE?$1/" >/dev/null ;; esac
+}
 
 has_chosen_node=''
 # Chooses a node with `find_node` on the first call, and returns the same result on later calls.

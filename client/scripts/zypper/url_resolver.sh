@@ -26,18 +26,18 @@ load_result() {
 # Chooses the node once per zypper run. After a probe has failed, the rest of the run uses no node. The chosen node is
 # probed again when libzypp retries after a failed URL, and when the last probe is over a minute old, for example
 # because zypper has waited at a prompt.
-# Reads $work, $again, $url, $list. Sets $node.
+# Reads $work, $again, $url, $list. Sets $node, $is_binary_working.
 load_node() {
   [ ! -e "$work/gone" ] || return
   IFS=. read -r now _ </proc/uptime
-  if read -r node probed_at <"$work/node"; then
+  if read -r node probed_at is_binary_working <"$work/node"; then
     if [ "$again" != 2 ] && { [ -n "$again" ] || [ $((${now:-0} - ${probed_at:-0})) -lt 60 ]; }; then return; fi
     is_node "$node"
   elif [ -e "$work/proxy" ]; then
     find_node
   else
     find_node "$url$list"
-  fi && printf '%s %s\n' "$node" "$now" >"$work/node" && return
+  fi && printf '%s %s %s\n' "$node" "$now" "${is_binary_working:-}" >"$work/node" && return
   true >"$work/gone"
   return 1
 } 2>/dev/null
@@ -48,7 +48,14 @@ node_has_repository() {
   if [ -n "$list" ]; then list_at_node "$list"; else at_node "$url"; fi || return
   index=${at%%\?*}
   index=${index%/}/repodata/repomd.xml${at#"${at%%\?*}"}
-  request 2 "$index" || { [ -z "$code" ] && node_can_serve "$url$list" && request 10 "$index"; }
+  probe_node "${index#http://"$node"}"
+  case $? in
+    0) return 0 ;;
+    3) code='' why="$node does not respond" ;;
+    # After an error response, `request` finds out the reason.
+    *) request 2 "$index" && return ;;
+  esac
+  [ -z "$code" ] && node_can_serve "$url$list" && request 10 "$index"
 }
 
 # Prints the first mirror in the metalink or mirror list.

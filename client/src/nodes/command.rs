@@ -7,13 +7,14 @@ use std::process::ExitCode;
 use anyhow::anyhow;
 use imirror_common::site_key::SiteKey;
 
-use super::reachability::node_reaches_server;
+use super::single_request::request_status;
 use super::sockets::SocketTransport;
 use super::transport::HostPort;
 use super::{DownloadRoute, NodeQuery, NodeSettingsSource, choose_node, new_nonce, search};
 
 const EXIT_NO_NODE: u8 = 3;
 const EXIT_UPSTREAM_IS_NEARER: u8 = 4;
+const EXIT_ERROR_RESPONSE: u8 = 5;
 
 /// The subcommands that choose the node to download through (`choose`), test it (`probe`), and record which cluster of
 /// nodes this machine trusts (`pin`).
@@ -37,17 +38,20 @@ pub enum NodeCommand {
         #[arg(long, value_name = "DIR")]
         directory: Option<PathBuf>,
     },
-    /// Test whether a node can reach an upstream server
+    /// Test whether a node serves a path
     ///
-    /// Exits with status 0 if the node confirms within two seconds that it can reach the server, and otherwise with
-    /// status 3.
+    /// Exits with status 0 if the node responds with 200, with status 3 if it does not respond within two seconds, and
+    /// with status 5 if it sends any other response.
     Probe {
-        /// The node to ask
+        /// Send this User-Agent header, because some upstream servers accept only known package managers
+        #[arg(long, value_name = "TEXT", value_parser = parse_header_value)]
+        user_agent: Option<String>,
+        /// The node to send the request to
         #[arg(value_name = "HOST:PORT")]
         node: HostPort,
-        /// The upstream server, such as https://mirror.example.org/
-        #[arg(value_name = "URL")]
-        server: String,
+        /// The path to request, with any query string
+        #[arg(value_parser = parse_path)]
+        path: String,
     },
     /// Print the settings file that pins a site's key and lists its nodes
     ///
@@ -60,6 +64,16 @@ pub enum NodeCommand {
         #[arg(value_name = "HOST:PORT", required_unless_present = "key")]
         nodes: Vec<HostPort>,
     },
+}
+
+fn parse_header_value(text: &str) -> Result<String, &'static str> {
+    let is_valid = !text.contains(char::is_control);
+    is_valid.then(|| text.to_owned()).ok_or("a header cannot contain control characters")
+}
+
+fn parse_path(text: &str) -> Result<String, &'static str> {
+    let is_valid = text.starts_with('/') && text.bytes().all(|byte| byte.is_ascii_graphic());
+    is_valid.then(|| text.to_owned()).ok_or("a path must start with / and contain only visible ASCII characters")
 }
 
 impl NodeCommand {
@@ -84,10 +98,11 @@ impl NodeCommand {
                     DownloadRoute::ServerIsNearer => EXIT_UPSTREAM_IS_NEARER.into(),
                 })
             }
-            Self::Probe { node, server } => {
-                Ok(match node_reaches_server(&mut SocketTransport::new(), &node, &server) {
-                    true => ExitCode::SUCCESS,
-                    false => EXIT_NO_NODE.into(),
+            Self::Probe { user_agent, node, path } => {
+                Ok(match request_status(&mut SocketTransport::new().with_user_agent(user_agent), &node, &path) {
+                    Some(200) => ExitCode::SUCCESS,
+                    Some(_) => EXIT_ERROR_RESPONSE.into(),
+                    None => EXIT_NO_NODE.into(),
                 })
             }
             Self::Pin { key, nodes } => {
@@ -103,5 +118,17 @@ impl NodeCommand {
                 Ok(ExitCode::SUCCESS)
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn probe_arguments_cannot_add_a_header_or_change_the_request_line() {
+        assert!(parse_path("/-/proxy.pac?https://example.org/").is_ok() && parse_header_value("ZYpp 17").is_ok());
+        assert!(["a", "/a b", "/a\r\nX: y"].into_iter().all(|path| parse_path(path).is_err()));
+        assert!(parse_header_value("a\r\nX: y").is_err());
     }
 }

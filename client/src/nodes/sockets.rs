@@ -22,6 +22,7 @@ const ADDRESSES_PER_HOST_MAX: usize = 4;
 
 pub(super) struct SocketTransport {
     started: Instant,
+    user_agent: String,
     network: Option<LocalNetwork>,
     operations: Vec<PendingSocketIo>,
     /// The failure events of DNS lookups and TCP connections that could not be started. The next `wait` returns them.
@@ -53,7 +54,13 @@ enum PendingSocketIo {
 impl SocketTransport {
     #[expect(clippy::disallowed_methods, reason = "the tests replace the whole transport, including its clock")]
     pub(super) fn new() -> Self {
-        Self { started: Instant::now(), network: None, operations: Vec::new(), events: Vec::new() }
+        let user_agent = format!("{CLIENT_USER_AGENT_PREFIX}{}", env!("CARGO_PKG_VERSION"));
+        Self { started: Instant::now(), user_agent, network: None, operations: Vec::new(), events: Vec::new() }
+    }
+
+    /// Replaces the client program's own `User-Agent`, if `user_agent` is given.
+    pub(super) fn with_user_agent(self, user_agent: Option<String>) -> Self {
+        Self { user_agent: user_agent.unwrap_or(self.user_agent), ..self }
     }
 
     /// Waits for at most `timeout`, and returns for each pending DNS lookup, connection and mDNS query whether its
@@ -86,12 +93,9 @@ impl Transport for SocketTransport {
 
     fn connect(&mut self, address: SocketAddr, target: Option<&str>) {
         // With HTTP/1.0, the response is not chunked and ends with the connection.
-        let version = env!("CARGO_PKG_VERSION");
-        let request = target.map(|target| {
-            format!(
-                "GET {target} HTTP/1.0\r\nHost: {address}\r\nUser-Agent: {CLIENT_USER_AGENT_PREFIX}{version}\r\n\r\n"
-            )
-        });
+        let user_agent = &self.user_agent;
+        let request = target
+            .map(|target| format!("GET {target} HTTP/1.0\r\nHost: {address}\r\nUser-Agent: {user_agent}\r\n\r\n"));
         let started = self.now();
         match start_connection(address) {
             Ok(stream) => self.operations.push(PendingSocketIo::Connecting { address, stream, request, started }),

@@ -10,7 +10,7 @@ use imirror_common::node_list::{ListedNode, NodeList, NodeListRequest, SIGNED_LI
 use tempfile::TempDir;
 
 use super::simulation::signing_key_from_seed;
-use crate::nodes::reachability::node_reaches_server;
+use crate::nodes::single_request::request_status;
 use crate::nodes::sockets::SocketTransport;
 use crate::nodes::state::{DiscoveryState, StateDirectories};
 use crate::nodes::{DownloadRoute, NodeQuery, NodeSettingsSource, choose_node};
@@ -105,7 +105,7 @@ fn fixed_node_list_is_used_only_if_no_site_is_pinned() {
 }
 
 #[test]
-fn upstream_server_counts_as_reachable_only_if_the_node_responds_with_200() {
+fn single_request_sends_the_given_user_agent_and_returns_the_status() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let node = listener.local_addr().unwrap().to_string().parse().unwrap();
     let server = thread::spawn(move || {
@@ -113,14 +113,12 @@ fn upstream_server_counts_as_reachable_only_if_the_node_responds_with_200() {
             let (mut stream, _) = listener.accept().unwrap();
             let lines = BufReader::new(&stream).lines().map_while(Result::ok);
             let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
-            assert!(head[0].starts_with("GET /-/proxy.pac?https://example.org/ "), "{head:?}");
+            assert!(head[0].starts_with("GET /a?b ") && head.contains(&"User-Agent: ZYpp 17".into()), "{head:?}");
             write!(stream, "HTTP/1.0 {status} Status\r\n\r\n").unwrap();
         }
     });
-    let reaches = |url| node_reaches_server(&mut SocketTransport::new(), &node, url);
-    assert!(!reaches("https://example.org/ HTTP/1.0\r\n"), "the request is not sent");
-    assert!(reaches("https://example.org/"));
-    assert!(!reaches("https://example.org/"), "the node responds with 502");
+    let status = || request_status(&mut SocketTransport::new().with_user_agent(Some("ZYpp 17".into())), &node, "/a?b");
+    assert_eq!([status(), status()], [Some(200), Some(502)]);
     server.join().unwrap();
-    assert!(!reaches("https://example.org/"), "the node is down");
+    assert_eq!(status(), None, "the node is down");
 }
