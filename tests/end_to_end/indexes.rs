@@ -156,6 +156,35 @@ fn wheel_is_verified_against_the_digest_on_its_index_page() {
     );
 }
 
+#[test]
+fn wheel_cached_without_its_page_is_verified_once_the_cached_page_is_served() {
+    let (origin, mut node, _dir) = start_origin_and_node();
+    let (bytes, _) = build_wheel("lab");
+    let file = "/whl/lab-1.0-py3-none-any.whl";
+    let link = format!("<a href='{file}#sha256={}'>lab</a>", sha256_hex(&bytes));
+    origin.put("/whl/lab/", Page::new(link.into()).with_header("Content-Type: text/html"));
+    let get = |node: &Node, path: &str| {
+        let target = format!("/HTTPS///{}{path}", origin.address());
+        node.request("GET", &target, &node.address(), &["User-Agent: pip/23.0"])
+    };
+    assert_eq!(get(&node, "/whl/lab/").status, 200);
+    node.wait_for_objects(1);
+    node.stop();
+    node.run();
+
+    // The restarted node knows no digest, so it caches the damaged wheel and adds it to the fast path.
+    let damaged = [&bytes[..bytes.len() - 1], b"x"].concat();
+    origin.put(file, Page::new(damaged.clone()).with_header("Cache-Control: max-age=3600"));
+    assert!(get(&node, file).body == damaged);
+    node.wait_for_objects(2);
+    (0..3).for_each(|_| assert!(get(&node, file).body == damaged));
+
+    origin.put(file, Page::new(bytes.clone()));
+    let page = get(&node, "/whl/lab/");
+    assert!(page.header("cache-status").unwrap().contains("fwd-status=304"), "{page:?}");
+    assert!(get(&node, file).body == bytes);
+}
+
 /// A file that does not match the digest in its path is never stored.
 #[test]
 fn wheel_that_contradicts_the_digest_in_its_path_is_not_cached() {

@@ -21,9 +21,9 @@ use imirror_common::index_page::{
 use crate::content::Url;
 use crate::family::{ContentClass, ExpectedContent, VersionSelector};
 use crate::fault::{Cause, Fault};
-use crate::fetch::{BufferedResponse, FetchOutcome, FetchRequest, copy_into_cache, read_small_response};
+use crate::fetch::{BufferedResponse, Download, FetchOutcome, FetchRequest, copy_into_cache, read_small_response};
 use crate::os::tasks;
-use crate::proxy::{ClientRequest, GeneratedCacheEntryKind, Proxy, ProxyResponse};
+use crate::proxy::{ClientRequest, GeneratedCacheEntryKind, Proxy, ProxyResponse, StoredContent};
 use crate::repository::ResolvedUrl;
 use crate::rules::version::conditional_headers;
 use crate::rules::{hops, packages};
@@ -140,7 +140,6 @@ async fn try_serve_page(proxy: &Proxy, request: &ClientRequest) -> Result<Option
         .boxed()
     });
     let (fetched, has_joined) = tasks::run_work_while_awaiting("fetch", work, waiter.wait_for_outcome()).await;
-    let max = REWRITTEN_PAGE_BYTES_MAX as u64;
     let (entry, outcome) = match fetched {
         FetchOutcome::SmallResponse(response) => return Ok(Some(proxy.forward_buffered_response(request, &response))),
         FetchOutcome::Revalidated => (cached, Outcome::RefreshUnmodified),
@@ -151,21 +150,56 @@ async fn try_serve_page(proxy: &Proxy, request: &ClientRequest) -> Result<Option
         FetchOutcome::Stale(_) => (cached, Outcome::Stale),
         // Another request found the index server down, and is downloading the page from a peer.
         FetchOutcome::Downloading(download) => {
-            return proxy.buffered_response(request, &download, Outcome::Stale, max).await.map(Some);
+            return serve_page_from_peer(proxy, request, &download).await.map(Some);
         }
         FetchOutcome::Failed(fault) => {
             let download = fetcher.fetch_only_from_peers(&fetch).await.ok_or(fault)?;
-            return proxy.buffered_response(request, &download, Outcome::Stale, max).await.map(Some);
+            return serve_page_from_peer(proxy, request, &download).await.map(Some);
         }
         _ => (None, Outcome::Error),
     };
     let Some(entry) = entry else { return Ok(None) };
     let blob = store.open_blob(&entry).await?;
-    let mut reply = proxy.respond_from_cache(request, entry, blob, outcome);
-    // Read the cached page once and discard the result, so that a damaged file is detected before the response begins.
-    // The response is still sent from the cache file, so that slow clients do not each hold a copy in memory.
-    proxy.read_whole_body(&mut reply.content, max).await?;
-    Ok(Some(reply))
+    // Read the cached page once, so that a damaged file is detected before the response begins. The response is still
+    // sent from the cache file, so that slow clients do not each hold a copy in memory.
+    let object = StoredContent { entry: entry.clone(), blob: blob.clone() };
+    let page = proxy.read_cached_object(object, REWRITTEN_PAGE_BYTES_MAX as u64).await?;
+    if matches!(outcome, Outcome::RefreshUnmodified | Outcome::Stale) {
+        let parse = record_digests_of_rewritten_page(proxy, &request.url, page);
+        proxy.components().options.generations.parse_index_page_once(entry.object.0, parse).await?;
+    }
+    Ok(Some(proxy.respond_from_cache(request, entry, blob, outcome)))
+}
+
+/// Serves a page that a peer has cached, while the index server is down.
+async fn serve_page_from_peer(
+    proxy: &Proxy,
+    request: &ClientRequest,
+    download: &Arc<Download>,
+) -> Result<ProxyResponse, Fault> {
+    let max = REWRITTEN_PAGE_BYTES_MAX as u64;
+    let mut reply = proxy.buffered_response(request, download, Outcome::Stale, max).await?;
+    let page = proxy.read_whole_body(&mut reply.content, max).await?;
+    record_digests_of_rewritten_page(proxy, &request.url, page).await?;
+    Ok(reply)
+}
+
+/// Records the digests on a page that was rewritten earlier, by this node or by a peer. Digests are kept only in
+/// memory, so without this step a restarted node would cache the page's files without verifying them.
+async fn record_digests_of_rewritten_page(proxy: &Proxy, url: &Url, page: Vec<Bytes>) -> Result<(), Fault> {
+    let url = url.clone();
+    let digests = tasks::run_blocking("read a cached page", move || {
+        let mut digests = Vec::new();
+        // The page was within the limits when it was cached. If it exceeds them now, keep the digests found so far.
+        let _ = rewrite_links(&page.concat(), &url, LinkFragments::Unchanged, |file| {
+            digests.extend(Url::from_request_path_on_cache(file.url.path_and_query()).zip(file.digest));
+            LinkDestination::Direct
+        });
+        digests
+    });
+    let digests = digests.await.map_err(|panic| Fault::internal(panic.to_string()))?;
+    proxy.components().options.generations.record_python_index_digests(digests);
+    Ok(())
 }
 
 /// Revalidates the cached page with the Python package index, and caches the new page if it has changed.

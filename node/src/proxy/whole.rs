@@ -9,7 +9,7 @@ use http::header::{
     ACCEPT_RANGES, CONTENT_LENGTH, IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, RANGE,
 };
 
-use super::{ClientRequest, Proxy, ProxyResponse, ResponseContent, StoredContent};
+use super::{ClientRequest, Proxy, ProxyResponse, RemainingBodySegments, ResponseContent, StoredContent};
 use crate::fault::{Cause, Fault};
 use crate::fetch::Download;
 use crate::telemetry::Outcome;
@@ -65,6 +65,15 @@ impl Proxy {
         reply.headers.insert(CONTENT_LENGTH, bytes.len().into());
         reply.content = ResponseContent::Text(bytes.clone());
         Ok(bytes)
+    }
+
+    /// Reads a whole cached object.
+    ///
+    /// # Errors
+    /// See `read_whole_body`.
+    pub(crate) async fn read_cached_object(&self, object: StoredContent, max: u64) -> Result<Vec<Bytes>, Fault> {
+        let segments = RemainingBodySegments::whole(Some(object.entry.size));
+        self.read_whole_body(&mut ResponseContent::Stored(object, segments), max).await
     }
 
     /// Returns a response with the whole content of a download in memory. This also works if the disk is full.

@@ -160,6 +160,14 @@ impl Url {
         format!("/{scheme}{}{}", self.authority(), self.path_and_query())
     }
 
+    /// Reverses [`Self::request_path_on_cache`]. Returns `None` if `path` does not contain a valid URL.
+    pub fn from_request_path_on_cache(path: &str) -> Option<Self> {
+        let path = path.strip_prefix('/')?;
+        let text =
+            path.strip_prefix("HTTPS///").map_or_else(|| format!("http://{path}"), |rest| format!("https://{rest}"));
+        Self::parse(&text).ok()
+    }
+
     /// Returns the hash under which this URL is looked up in the cache index.
     pub fn key_hash(&self) -> KeyHash {
         KeyHash::of(self.text.as_bytes())

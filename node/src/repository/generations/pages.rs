@@ -1,26 +1,36 @@
 //! Remembers digests from Python index pages for files whose URLs contain no digest. The digests are kept only in
 //! memory, because a client fetches the page shortly before it requests the file.
 
+use std::sync::atomic::Ordering;
+
 use quick_cache::sync::Cache;
 
-use super::MetadataGenerations;
+use super::{ContentId, MetadataGenerations};
 use crate::content::{Digest, KeyHash, Url};
 use crate::family::{ExpectedChecksum, classify_url};
+use crate::fault::Fault;
 
 /// Maximum number of file digests remembered across all Python index pages.
 const REMEMBERED_DIGESTS_MAX: usize = 32 * 1024;
 
-pub(super) struct IndexPageDigests(Cache<KeyHash, Digest>);
+/// Maximum number of cached pages that are remembered as parsed. It is small, so that a page is parsed again before
+/// newer digests have displaced its own.
+const PARSED_PAGES_MAX: usize = 16;
+
+pub(super) struct IndexPageDigests {
+    by_url: Cache<KeyHash, Digest>,
+    parsed_pages: Cache<ContentId, ()>,
+}
 
 impl Default for IndexPageDigests {
     fn default() -> Self {
-        Self(Cache::new(REMEMBERED_DIGESTS_MAX))
+        Self { by_url: Cache::new(REMEMBERED_DIGESTS_MAX), parsed_pages: Cache::new(PARSED_PAGES_MAX) }
     }
 }
 
 impl std::fmt::Debug for IndexPageDigests {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Pages({})", self.0.len())
+        write!(f, "Pages({})", self.by_url.len())
     }
 }
 
@@ -28,12 +38,30 @@ impl MetadataGenerations {
     /// Records the digests that a Python index page lists for its files.
     pub fn record_python_index_digests(&self, files: Vec<(Url, Digest)>) {
         for (url, digest) in files.into_iter().filter(|(url, _)| classify_url(url).digest.is_none()) {
-            self.pages.0.insert(url.key_hash(), digest);
+            let key = url.key_hash();
+            if self.pages.by_url.peek(&key).as_ref() != Some(&digest) {
+                self.pages.by_url.insert(key, digest);
+                // The file may already be cached without having been verified, so the fast path must not serve it.
+                self.epoch.fetch_add(1, Ordering::Release);
+            }
         }
+    }
+
+    /// Runs `parse` for the cached index page `page`, unless that page was parsed recently. Concurrent requests for a
+    /// page share one run, which bounds the memory and CPU time that a large page costs.
+    ///
+    /// # Errors
+    /// Returns the error of `parse`.
+    pub async fn parse_index_page_once(
+        &self,
+        page: ContentId,
+        parse: impl Future<Output = Result<(), Fault>>,
+    ) -> Result<(), Fault> {
+        self.pages.parsed_pages.get_or_insert_async(&page, parse).await
     }
 
     /// Returns the expected checksum for `url` if a recently served Python index page listed it.
     pub fn checksum_from_python_index_page(&self, url: &Url) -> Option<ExpectedChecksum> {
-        self.pages.0.get(&url.key_hash()).map(|digest| ExpectedChecksum { digest, size: None })
+        self.pages.by_url.get(&url.key_hash()).map(|digest| ExpectedChecksum { digest, size: None })
     }
 }
