@@ -19,8 +19,10 @@ use crate::time::Instant;
 /// Timeout for the first response to a freshness query, in which a node asks a key's coordinator whether another node
 /// has recently revalidated the key.
 const PEER_FRESHNESS_QUERY_TIMEOUT: Duration = Duration::from_millis(50);
-/// How long a node waits for another node's revalidation before it contacts upstream itself.
-const PEER_REVALIDATION_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a node waits for another node's revalidation before it contacts upstream itself. The other node may have
+/// lost its uplink. This timeout must leave time for a revalidation within the five seconds after which the waiting
+/// client is served stale metadata.
+const PEER_REVALIDATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of keys for which a node remembers revalidation results, and also the maximum number of its
 /// pending freshness queries.
 const TRACKED_REVALIDATIONS_MAX: usize = 16 * 1024;
@@ -297,6 +299,24 @@ mod tests {
             responses,
             [Message::Freshness(KEY, FreshnessResponse::Revalidate), Message::Freshness(KEY, FreshnessResponse::Wait)]
         );
+    }
+
+    #[test]
+    fn node_revalidates_itself_two_seconds_after_a_peer_has_stalled() {
+        let (mut requester, mut out) = (SharedRevalidations::default(), Outbox::default());
+        let context = LeaseContext {
+            now: instant_at(0),
+            own: node(2),
+            coordinators: &[node(1)],
+            response_times: ResponseTimeouts::without_slow_peers(),
+        };
+        requester.query_freshness(&context, KEY, Duration::ZERO, &mut out);
+        out.take_messages();
+        requester.handle_freshness_response(instant_at(1), node(1), KEY, FreshnessResponse::Wait, &mut out);
+        requester.handle_query_timeouts(instant_at(2000), &mut out);
+        assert_eq!(out.pop(), None);
+        requester.handle_query_timeouts(instant_at(2001), &mut out);
+        assert_eq!(out.pop(), Some(Output::Revalidate(KEY)));
     }
 
     #[test]
