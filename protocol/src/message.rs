@@ -86,7 +86,8 @@ pub struct MemberListEntry {
     pub state: MemberState,
     /// Addresses at which the member can be reached, best first.
     pub addresses: BoundedVec<SocketAddr, ADVERTISED_ADDRESSES_MAX>,
-    /// A summary of the member's load, free space and cache contents. It is the newest one that the sender has received.
+    /// A summary of the member's load, free space and cache contents. It is the newest one that the sender has
+    /// received.
     pub head: Option<NodeStatusSummary>,
     /// The member's display name, as in [`Hello::name`]. Older imirror versions omit this field.
     #[serde(skip)]

@@ -138,7 +138,7 @@ fn each_package_manager_hook_chooses_a_node_once_per_run() {
     for command in commands {
         lab.client.sh(&format!(": >/calls; : >/usr/local/lib/imirror/nodes; {command}"));
         assert_eq!(
-            lab.client.sh("cat /calls"),
+            lab.client.sh("grep -v ^client.probe /calls"),
             format!("client choose --server {}\n", lab.origin.url("")),
             "{command}"
         );

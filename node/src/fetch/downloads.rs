@@ -108,7 +108,8 @@ impl ActiveDownloads {
         }
     }
 
-    /// Calls [`Self::detach`] for all downloads whose URL starts with `prefix`, so that their content is not cached.
+    /// Calls [`Self::stop_caching_download`] for all downloads whose URL starts with `prefix`, so that their content is
+    /// not cached.
     pub fn stop_caching_url_prefix(&self, prefix: &str) {
         let is_below = |download: &Download| download.object_plan().url.as_str().starts_with(prefix);
         let running =

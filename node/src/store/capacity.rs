@@ -352,8 +352,8 @@ impl Store {
             .map_err(|e| Fault::from_disk_error("evicting objects", &e))
             .and_then(|()| self.0.commit_index_changes(batch))
             .inspect_err(|_| {
-                // The index could not be updated, but the evicted objects' files are already deleted. Queue the removals
-                // for the index writer thread, which retries them.
+                // The index could not be updated, but the evicted objects' files are already deleted. Queue the
+                // removals for the index writer thread, which retries them.
                 let order = self.lock_entry_changes();
                 batch.iter().for_each(|change| self.queue_index_change(&order, change.clone()));
             })

@@ -45,7 +45,7 @@ impl Site {
     }
 
     /// Returns the shortest timeout that is safe for a request to `peer`. The result is zero for a responsive peer on
-    /// the same LAN. See [`imirror_protocol::Cluster::response_time`].
+    /// the same LAN. See [`imirror_protocol::Cluster::response_timeout_for`].
     pub fn min_timeout_for_peer(&self, peer: NodeId) -> Duration {
         self.0.lock_state().cluster.response_timeout_for(peer)
     }
