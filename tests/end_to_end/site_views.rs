@@ -164,6 +164,22 @@ fn site_statistics_add_up_even_while_a_node_is_down() {
 }
 
 #[test]
+fn copy_count_of_a_popular_package_falls_after_a_purge() {
+    let origin = Origin::start();
+    let nodes = start_site(2, &origin);
+    let url = origin.url("/pool/vlc_3.0_amd64.deb");
+    origin.put("/pool/vlc_3.0_amd64.deb", Page::new(pseudo_random_bytes(1, 1000)));
+    nodes.iter().for_each(|node| download_repeatedly(node, &url, 1));
+    let all_nodes_report = |copies: u64| {
+        let reported: Vec<Value> = nodes.iter().map(|node| node.status()["popular"][0]["copies"].clone()).collect();
+        reported == [copies, copies]
+    };
+    nodes[0].wait_for(|| all_nodes_report(2));
+    assert!(nodes[0].command(&["purge", &url]).output().unwrap().status.success());
+    nodes[0].wait_for(|| all_nodes_report(0));
+}
+
+#[test]
 fn web_ui_pages_are_readable_and_tables_stay_sorted_during_live_updates() {
     let origin = Origin::start();
     let mut nodes = start_site(3, &origin);

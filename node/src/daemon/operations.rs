@@ -53,7 +53,6 @@ impl WebApiBackend for Components {
         // Update this node's traffic history first, because the site-wide totals that are read below include this
         // node's traffic.
         let history = self.recorder.sample_and_get_totals(self.clock.wall_time(), &traffic);
-        let popular = self.site.popular_packages(POPULAR_PACKAGES_SHOWN_MAX).into_iter();
         let refused = self.telemetry.refused_clients();
         let strangers: Vec<IpAddr> =
             refused.iter().take(CLIENTS_IN_ALLOW_HINT_MAX).filter_map(|it| it.name.parse().ok()).collect();
@@ -100,9 +99,7 @@ impl WebApiBackend for Components {
             },
             traffic,
             downloads: self.proxy.components().downloads.status(self.clock.now()),
-            popular: popular
-                .map(|it| PopularPackage { name: it.name, demand: it.demand, copies: it.copies as u64 })
-                .collect(),
+            popular: self.own_popular_packages(),
             repos,
             helper: self.prefetcher.status(),
             history,
@@ -113,7 +110,7 @@ impl WebApiBackend for Components {
             permit,
             recent_requests: self.telemetry.recent_requests(),
         };
-        status.merge_popular_package_copy_counts();
+        status.merge_popular_packages_of_peers(POPULAR_PACKAGES_SHOWN_MAX);
         status.clients_mut().for_each(|client| client.host_name = self.host_names.name_of(&client.name));
         status.hidden()
     }
@@ -363,6 +360,12 @@ impl WebApiBackend for Components {
 }
 
 impl Components {
+    /// Returns the site's most requested packages as far as this node knows them without the peers' status reports.
+    pub(super) fn own_popular_packages(&self) -> Vec<PopularPackage> {
+        let packages = self.site.popular_packages(POPULAR_PACKAGES_SHOWN_MAX).into_iter();
+        packages.map(|it| PopularPackage { name: it.name, demand: it.demand, copies: it.copies as u64 }).collect()
+    }
+
     /// Returns whether the upstream server `HOST:PORT` is in use: the node has served content from that server since
     /// startup, or the server hosts a known repository.
     fn is_upstream_in_use(&self, host: &str) -> bool {

@@ -226,6 +226,9 @@ impl Components {
         let report = StatusReportResponse {
             report: PeerStatusReport {
                 history: self.recorder.own_traffic_totals(self.clock.wall_time()),
+                // The list in `status` includes the highest figures that the peers have reported. If those were sent
+                // back to the peers, they would circulate forever and could never decrease.
+                popular: self.own_popular_packages(),
                 ..PeerStatusReport::from_status(status, self.health())
             },
             hours: self.own_hourly_traffic(TRAFFIC_HOURS_PER_STATUS_REPORT),

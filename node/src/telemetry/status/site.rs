@@ -280,16 +280,24 @@ impl Status {
         self.clients.iter_mut().chain(reports.flat_map(|report| &mut report.clients)).chain(absent)
     }
 
-    /// Updates how many nodes have cached each popular package, by taking the highest count that any peer reports. This
-    /// node's own count can be too low, because popularity is tracked by package name, and only a node that has served
-    /// the package knows which file belongs to that name.
-    pub fn merge_popular_package_copy_counts(&mut self) {
+    /// Completes the list of popular packages from the peers' status reports, and keeps the `count_max` most requested
+    /// packages. For each package, the highest request count and the highest number of copies are used.
+    ///
+    /// This node's own figures can be too low for two reasons. Peers gossip their request counts only once a minute,
+    /// and only a node that has served a package knows which cached file belongs to the package's name.
+    pub fn merge_popular_packages_of_peers(&mut self, count_max: usize) {
         let reports = self.site.nodes.iter().filter_map(|node| node.report.as_ref());
-        for reported in reports.flat_map(|report| &report.popular) {
-            if let Some(package) = self.popular.iter_mut().find(|package| package.name == reported.name) {
-                package.copies = package.copies.max(reported.copies);
+        for reported in reports.flat_map(|report| report.popular.iter().take(count_max)) {
+            match self.popular.iter_mut().find(|package| package.name == reported.name) {
+                Some(package) => {
+                    package.demand = package.demand.max(reported.demand);
+                    package.copies = package.copies.max(reported.copies);
+                }
+                None => self.popular.push(reported.clone()),
             }
         }
+        self.popular.sort_by(|first, second| second.demand.total_cmp(&first.demand));
+        self.popular.truncate(count_max);
     }
 
     fn peer_status_reports(&self) -> impl Iterator<Item = (&str, &PeerStatusReport)> {
@@ -307,5 +315,16 @@ mod tests {
             serde_json::from_str(r#"{"flights":[],"degraded":["disk full"],"clients":[]}"#).unwrap();
         assert_eq!(report.health, Health { degraded: vec!["disk full".into()], ..Health::default() });
         assert_eq!(serde_json::to_value(report).unwrap()["degraded"][0], "disk full");
+    }
+
+    #[test]
+    fn popular_packages_include_those_that_only_a_peer_reports() {
+        let package = |name: &str, demand, copies| PopularPackage { name: name.into(), demand, copies };
+        let mut status = Status::example();
+        status.popular = vec![package("vlc", 5.0, 0), package("gimp", 1.0, 1)];
+        let popular = vec![package("curl", 9.0, 1), package("vlc", 4.0, 2)];
+        status.site.nodes[0].report = Some(PeerStatusReport { popular, ..PeerStatusReport::default() });
+        status.merge_popular_packages_of_peers(2);
+        assert_eq!(status.popular, [package("curl", 9.0, 1), package("vlc", 5.0, 2)]);
     }
 }
