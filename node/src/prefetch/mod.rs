@@ -295,27 +295,18 @@ impl Prefetcher {
         self.lock_state().activity = PrefetcherActivity::Checking;
         self.load_configured_repositories().await;
         let (now, age) = (self.0.clock.now(), (self.0.config.interval / 2).min(METADATA_REVALIDATION_AGE_MAX));
-        let (snapshots, fetcher) = (&self.0.snapshots, &self.0.fetcher);
-        for view in fetcher
-            .components()
-            .options
-            .generations
-            .repository_views()
-            .iter()
-            .filter(|view| plan::is_repository_in_use(view, now))
-        {
+        let snapshots = &self.0.snapshots;
+        let repositories_in_use = || {
+            let views = self.0.fetcher.components().options.generations.repository_views();
+            views.into_iter().filter(|view| plan::is_repository_in_use(view, now))
+        };
+        for view in repositories_in_use() {
             if let Err(fault) = snapshots.prefetch_top_level_metadata(&view.url, age, &self.0.throttle).await {
                 tracing::info!(url = %view.url, %fault, "the prefetcher cannot check for new metadata");
             }
         }
-        for view in fetcher
-            .components()
-            .options
-            .generations
-            .repository_views()
-            .iter()
-            .filter(|view| plan::is_repository_in_use(view, now))
-        {
+        // The list is read again, because new top-level metadata changes which package indexes are missing.
+        for view in repositories_in_use() {
             // Clients that already have the package indexes never request them from a new node, so fetch them here.
             self.fetch_initial_indexes(&view.url).await;
             for list in &view.missing {
