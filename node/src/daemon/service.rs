@@ -129,7 +129,9 @@ imirror lab1 is listening on [::]:3142. Clients can reach it at 192.0.2.1:3142
 To set up a client, run this on it: curl -fsS --connect-timeout 5 http://192.0.2.1:3142/-/setup | sudo sh
 Web UI: http://192.0.2.1:3142/-/
 "##);
-        assert!(status_text("2001:db8::1").contains("curl -fsS --connect-timeout 5 http://[2001:db8::1]:3142/-/setup"));
+        assert!(
+            status_text("2001:db8::1").contains("curl -fsS --connect-timeout 5 'http://[2001:db8::1]:3142/-/setup'")
+        );
         insta::assert_snapshot!(status_text("::"), @r##"
 imirror lab1 is listening on [::]:3142. This machine has no network yet
 The client setup command will be logged when the network is up

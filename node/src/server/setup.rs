@@ -20,16 +20,29 @@ pub fn manual_setup_instructions(client: &PackageManagerInfo, node: &str) -> Str
 
 /// Returns the setup command for the node at this `HOST:PORT`.
 pub fn setup_command(node: &str) -> String {
-    format!("curl -fsS --connect-timeout 5 http://{node}/-/setup | sudo sh")
+    format!("curl -fsS --connect-timeout 5 {} | sudo sh", setup_url_for_shell(node))
+}
+
+/// Returns the URL of the setup script on the node at this `HOST:PORT`, as one word of a shell command.
+pub(super) fn setup_url_for_shell(node: &str) -> String {
+    quote_if_ipv6(&format!("http://{node}/-/setup"))
+}
+
+/// Quotes a word that contains an IPv6 address. A shell reads its brackets as a file name pattern, and zsh refuses to
+/// run a command if a pattern matches no file.
+fn quote_if_ipv6(word: &str) -> String {
+    if word.contains('[') { format!("'{word}'") } else { word.to_owned() }
 }
 
 /// Returns a setup command for untrusted networks. It verifies the SHA-256 of the script, which contains the checksums
 /// of the node's `binaries`, and makes the client accept only the site with this key.
 pub fn command_with_checksum_check(node: &str, binaries: Option<&BinaryInfo>, site_key: &str) -> String {
     format!(
-        "curl -fsS --connect-timeout 5 http://{node}/-/setup.sh -o setup.sh && echo '{}  setup.sh' | sha256sum -c && \
-         sudo sh setup.sh --site {node} --site-key {site_key}",
-        binary::sha256_hex(script_with_checksums(binaries).as_bytes())
+        "curl -fsS --connect-timeout 5 {} -o setup.sh && echo '{}  setup.sh' | sha256sum -c && \
+         sudo sh setup.sh --site {} --site-key {site_key}",
+        quote_if_ipv6(&format!("http://{node}/-/setup.sh")),
+        binary::sha256_hex(script_with_checksums(binaries).as_bytes()),
+        quote_if_ipv6(node)
     )
 }
 

@@ -52,20 +52,21 @@ pub(in crate::server) fn setup_page(
 }
 
 fn setup_instructions(address: &str, checked_command: &str) -> Markup {
+    let script_url = setup::setup_url_for_shell(address);
     format!(
         "<p>Run this on a client. Its package managers then use the nodes of this site, and fall back to upstream when \
          no node is available.</p>{}{}\
          <p>The script adds hooks for the package managers and may install a dnf5 plugin. For container tools, Flatpak \
          and OSTree, it edits their settings and adds a local service. It prints what is cached from now on, and how to \
-         undo the setup. Without <code>curl</code>, use <code>wget -qO- http://{}/-/setup</code> instead. On a machine \
+         undo the setup. Without <code>curl</code>, use <code>wget -qO- {}</code> instead. On a machine \
          that has only apt, run:</p>{}\
          <p>The script comes over plain HTTP and runs as root. If you do not trust the network, use this command, which \
          checks the script first. Copy the command from <code>imirror site show</code> on the node itself:</p>{}",
         render_copyable_command(&setup::setup_command(address)),
         loopback_address_warning(address),
-        escape(address),
+        escape(&script_url),
         render_copyable_command(&format!(
-            "/usr/lib/apt/apt-helper download-file http://{address}/-/setup /tmp/setup && sudo sh /tmp/setup"
+            "/usr/lib/apt/apt-helper download-file {script_url} /tmp/setup && sudo sh /tmp/setup"
         )),
         render_copyable_command(checked_command),
     )

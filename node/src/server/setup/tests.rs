@@ -43,3 +43,11 @@ fn manual_instructions_contain_the_node_address_and_the_configuration_file() {
     }
     assert_eq!(package_managers().count(), files.len());
 }
+
+#[test]
+fn setup_commands_quote_an_ipv6_address() {
+    assert!(setup_command("[2001:db8::1]:3142").contains(" 'http://[2001:db8::1]:3142/-/setup' "));
+    let checked = command_with_checksum_check("[2001:db8::1]:3142", None, "key");
+    assert!(checked.contains(" 'http://[2001:db8::1]:3142/-/setup.sh' "), "{checked}");
+    assert!(checked.contains(" --site '[2001:db8::1]:3142' "), "{checked}");
+}
