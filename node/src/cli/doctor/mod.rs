@@ -51,12 +51,25 @@ enum Verdict {
 
 #[derive(Debug, Serialize)]
 pub(super) struct Finding {
+    /// The subject of the check.
+    #[serde(serialize_with = "serialize_subject")]
     what: &'static str,
     verdict: Verdict,
     /// What the check found, and why that matters.
     found: String,
     /// The remedy, or an empty string if the check passed.
     advice: &'static str,
+}
+
+/// Writes the subject of a finding as JSON. Scripts select findings by subject, so the JSON keeps the spelling of the
+/// first release.
+fn serialize_subject<S: serde::Serializer>(subject: &str, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(match subject {
+        "cache directory" => "cache folder",
+        "state directory" => "state folder",
+        "disk space" => "room",
+        other => other,
+    })
 }
 
 impl Finding {
@@ -79,8 +92,8 @@ pub(super) fn run_checks(config: &Config) -> Vec<Finding> {
         of_service.unwrap_or_else(|| check_dir_is_writable(subject, path))
     };
     let mut findings = vec![
-        warn_if_mmap_unsupported(dir("cache folder", &config.cache_dir), &config.cache_dir),
-        dir("state folder", &config.state_dir),
+        warn_if_mmap_unsupported(dir("cache directory", &config.cache_dir), &config.cache_dir),
+        dir("state directory", &config.state_dir),
         check_disk_space(nearest_existing_dir(&config.cache_dir).and_then(|dir| disk::disk_space(dir).ok())),
         check_listen_port(config, is_running),
         check_open_file_limit(rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum),
@@ -220,18 +233,18 @@ fn check_disk_space(space: Option<DiskSpace>) -> Finding {
     let advice = "Free some disk space, or move `cache_dir` to a larger file system. The node always leaves 5% free.";
     match space {
         None => failure_finding(
-            "room",
+            "disk space",
             "cannot determine the free space in the cache directory",
             "Fix the problem reported for the cache directory first.",
         ),
         Some(space) if space.free > 2 * space.bytes_to_keep_free() => {
-            ok_finding("room", format!("{} free", format_bytes(space.free)))
+            ok_finding("disk space", format!("{} free", format_bytes(space.free)))
         }
         Some(space) if space.free > space.bytes_to_keep_free() => {
-            warning_finding("room", format!("only {} free", format_bytes(space.free)), advice)
+            warning_finding("disk space", format!("only {} free", format_bytes(space.free)), advice)
         }
         Some(space) => failure_finding(
-            "room",
+            "disk space",
             format!("{} free: the node cannot cache new files", format_bytes(space.free)),
             advice,
         ),
@@ -547,5 +560,12 @@ ok    clock           the date is plausible
 FAIL  CA certificates none found (cannot be read), so HTTPS downloads will fail
                       Install the ca-certificates package, or set SSL_CERT_FILE.
 "##);
+    }
+
+    #[test]
+    fn json_keeps_the_released_spelling_of_subjects() {
+        let findings = ["cache directory", "state directory", "disk space", "port"].map(|it| ok_finding(it, ""));
+        let subjects = findings.map(|finding| serde_json::to_value(finding).unwrap()["what"].clone());
+        assert_eq!(subjects, ["cache folder", "state folder", "room", "port"]);
     }
 }

@@ -78,7 +78,7 @@ fn busy_node_status() -> (Status, Health) {
         ..PrefetcherStatus::default()
     };
     let health = Health {
-        degraded: vec!["the cache folder is read-only".into()],
+        degraded: vec!["the cache directory is read-only".into()],
         unreachable: vec!["example.net: example.net refused the connection".into(); 3],
         ..Health::default()
     };

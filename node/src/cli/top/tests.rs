@@ -143,9 +143,9 @@ no node is running on this machine
         "{screen}"
     );
     let mut degraded = snapshot();
-    degraded.health.degraded = vec!["the cache folder is read-only".into(); 9];
+    degraded.health.degraded = vec!["the cache directory is read-only".into(); 9];
     model.apply_poll_result(Ok(degraded), NOW);
-    assert_eq!(screen_text(&model, 80, 24).matches("DEGRADED: the cache folder is read-only").count(), 3);
+    assert_eq!(screen_text(&model, 80, 24).matches("DEGRADED: the cache directory is read-only").count(), 3);
 }
 
 #[test]
