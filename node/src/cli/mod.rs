@@ -1,7 +1,7 @@
 //! The command line. `imirror run` starts the node. The other subcommands either talk to a running node over its
-//! control socket or work without one. The help, the manual pages and the shell completions are all generated from the
-//! same clap definitions.
+//! control socket or work without one.
 
+mod arguments;
 mod client_config;
 mod control;
 mod detect;
@@ -21,388 +21,25 @@ mod status;
 mod tables;
 mod top;
 
-use std::ffi::OsString;
 use std::io::{self, IsTerminal, Write};
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
-use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{ArgMatches, CommandFactory, FromArgMatches};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use self::arguments::{Arguments, Command, ConfigCommand, ConfigFlags, OutputFormat, SiteCommand};
 use crate::config::{self, CommandLineOverrides, ConfigError, LoadedConfig, ProcessEnvironment};
 use crate::daemon;
-use crate::family::PackageManagerInfo;
 use crate::os::clock::Clock;
 use crate::server::pages::percent_encode;
 use crate::telemetry::status::{
     CacheVerificationProgress, DrainProgress, Health, PurgeSummary, Status, UrlLookupResult,
 };
 use crate::telemetry::text::{replace_control_character, replace_control_characters};
-
-const HELP_FOOTER: &str = "\
-Exit codes:
-  0  success
-  1  failure
-  2  invalid usage or configuration
-  3  no node is running
-  4  problems were found (doctor, verify, drain, prefetch, client-config --undo)
-
-Files:
-  /etc/imirror, ~/.config/imirror            configuration: imirror.toml, then conf.d/*.toml
-  /var/lib/imirror, ~/.local/state/imirror   node identity, site token and access log
-  /var/cache/imirror, ~/.cache/imirror       cache
-Each configuration key also has an environment variable, such as IMIRROR_CACHE_SIZE.";
-
-/// Cache Linux packages, container images and Python packages for a LAN.
-#[derive(Debug, Parser)]
-#[command(name = "imirror", version, after_help = HELP_FOOTER, arg_required_else_help = true)]
-#[command(help_template = help::help_template())]
-struct Arguments {
-    /// Set the log level: error, warn, info, debug, trace, or a filter such as `imirror::fetch=debug`.
-    #[arg(long, global = true, env = "IMIRROR_LOG", hide_env_values = true, value_name = "FILTER")]
-    log: Option<String>,
-    #[command(flatten)]
-    settings: ConfigFlags,
-    #[command(subcommand)]
-    verb: Command,
-}
-
-/// Flags that override the configuration files and the environment variables.
-#[derive(Debug, Args)]
-#[command(next_help_heading = "Configuration")]
-struct ConfigFlags {
-    /// Read this configuration file instead of the default files.
-    #[arg(long, global = true, env = "IMIRROR_CONFIG", hide_env_values = true, value_name = "FILE")]
-    config: Option<PathBuf>,
-    /// Use the control socket at this path.
-    #[arg(long, global = true, value_name = "PATH")]
-    socket: Option<PathBuf>,
-    /// Listen for clients on this address and port.
-    #[arg(long, global = true, value_name = "ADDRESS:PORT")]
-    listen: Option<String>,
-    /// Store the cache in this directory.
-    #[arg(long, global = true, value_name = "DIR")]
-    cache_dir: Option<String>,
-    /// Store the node identity, site token and access log in this directory.
-    #[arg(long, global = true, value_name = "DIR")]
-    state_dir: Option<String>,
-    /// Limit the cache to a size (`50GiB`) or a share of the file system (`80%`).
-    #[arg(long, global = true, value_name = "SIZE")]
-    cache_size: Option<String>,
-    /// Send all upstream requests through this proxy.
-    #[arg(long, global = true, value_name = "URL")]
-    proxy: Option<String>,
-    /// Set any configuration key, for example `--set clients.connect_ports=443,8443`.
-    #[arg(long = "set", global = true, value_name = "KEY=VALUE")]
-    set: Vec<String>,
-}
-
-#[derive(Debug, Subcommand)]
-enum Command {
-    /// Run a node in the foreground.
-    ///
-    /// The node needs no configuration. It prints its address, the client setup command and the URL of its web UI, and
-    /// runs until you press Ctrl-C. To run it as a service, use `imirror install`.
-    #[command(after_help = "Example:\n  imirror run --cache-size 20GiB")]
-    Run,
-    /// Show cache usage, hit rates and current problems.
-    ///
-    /// Problems are listed first, followed by the size of the cache, the traffic saved, downloads in progress and
-    /// recent errors. For a live view, use `imirror top`.
-    #[command(after_help = "Examples:\n  imirror status\n  imirror status --json")]
-    Status(OutputFormat),
-    /// List the nodes of the site.
-    ///
-    /// A site is a cluster of nodes that share a token. The list shows the address, state, version, zone, weight, cache
-    /// size and load of each node, and the link speeds of each zone. A node that is down stays listed until it is
-    /// uninstalled or removed.
-    #[command(after_help = "Examples:\n  imirror nodes\n  sudo imirror nodes remove lab3")]
-    Nodes {
-        #[command(subcommand)]
-        verb: Option<readers::NodesCommand>,
-        #[command(flatten)]
-        output: OutputFormat,
-    },
-    /// List the files that the site has cached.
-    ///
-    /// Shows the size of each package, image layer or metadata file, how many nodes have it, how often they have served
-    /// it from their caches, and when it was last used.
-    #[command(after_help = "Examples:\n  imirror list vlc\n  imirror list --sort size --limit 20")]
-    List(readers::ListArgs),
-    /// List the clients that were served or refused.
-    ///
-    /// The list shows the host name and version of each client, whether it updates its node list automatically or has a
-    /// fixed list of nodes, when it was last seen and how much it downloaded. If clients were refused, the output
-    /// includes the configuration lines that would allow them.
-    #[command(after_help = "Example:\n  imirror clients")]
-    Clients(OutputFormat),
-    /// Explain how a package, file or URL was served.
-    ///
-    /// Shows which nodes have the file, where it was downloaded from, who requested it, and why it was not cached or a
-    /// stale copy was served. Exits with 1 if nothing matches.
-    #[command(after_help = "Example:\n  imirror why vlc")]
-    Why {
-        /// A package (`vlc`), a Python project (`numpy`), an image (`alpine:3.20`), a file name or a URL. Letter case
-        /// is ignored. If no name matches exactly, names that contain this text are shown.
-        name: String,
-        #[command(flatten)]
-        output: OutputFormat,
-    },
-    /// Monitor the whole site live in the terminal.
-    ///
-    /// Shows traffic, nodes, downloads, popular packages, repositories, errors and clients. Press `?` for a list of
-    /// keys and `q` to quit.
-    #[command(after_help = "Example:\n  imirror top")]
-    Top,
-    /// Create a site or show its token.
-    ///
-    /// A site is a cluster of nodes that share a token and serve each other's cached files. To add a machine, run
-    /// `imirror site show` on an existing node and follow the instructions.
-    #[command(after_help = "Example:\n  imirror site show")]
-    Site {
-        #[command(subcommand)]
-        verb: SiteCommand,
-    },
-    /// Add this machine to an existing site.
-    ///
-    /// Saves the site's token on this machine. To get the token, run `imirror site show` on a node of that site. A node
-    /// that is already running joins the site when it restarts.
-    #[command(after_help = "Example:\n  imirror join - --node 192.0.2.1:3142")]
-    Join {
-        /// The token that `imirror site show` prints, or `-` to read it from standard input.
-        #[arg(value_name = "TOKEN|-")]
-        token: String,
-        /// Contact this node of the site. Use it if multicast discovery does not work on your network.
-        #[arg(long, value_name = "ADDRESS:PORT")]
-        node: Option<SocketAddr>,
-    },
-    /// Install or upgrade imirror as a systemd service.
-    ///
-    /// Installs this binary with the same files as the deb and RPM packages, and starts the service. An upgrade keeps
-    /// the configuration, identity and cache. If the installation fails, its changes are reverted. Requires root.
-    #[command(after_help = "Examples:\n  sudo imirror install\n  sudo imirror install --join -")]
-    Install(install::InstallArgs),
-    /// Remove the service and its data.
-    ///
-    /// Reverts `imirror install`, and deletes the node's configuration, identity and cache unless you add --keep. If
-    /// imirror was installed from a package, use the package manager instead. Requires root.
-    #[command(after_help = "Example:\n  sudo imirror uninstall --keep")]
-    Uninstall {
-        /// Keep the configuration, identity and cache.
-        #[arg(long)]
-        keep: bool,
-    },
-    /// Show the cache state of a URL.
-    ///
-    /// Shows how the URL is classified, which nodes have cached it, whether it matches the repository's checksum, and
-    /// how the next request for it would be handled.
-    #[command(after_help = "Example:\n  imirror lookup http://example.org/debian/dists/stable/InRelease")]
-    Lookup {
-        /// The upstream URL, or the URL that clients request from a node.
-        url: String,
-        #[command(flatten)]
-        output: OutputFormat,
-    },
-    /// Remove a URL from the cache on all nodes.
-    ///
-    /// The file is downloaded again when a client next requests it. Nodes that do not respond receive the purge when
-    /// they reconnect.
-    #[command(after_help = "Example:\n  imirror purge --repo http://example.org/fedora/")]
-    Purge {
-        /// The URL to purge, or a URL prefix with --repo.
-        url: String,
-        /// Purge every URL that starts with this prefix.
-        #[arg(long)]
-        repo: bool,
-        #[command(flatten)]
-        output: OutputFormat,
-    },
-    /// Check the cache and remove damaged files.
-    ///
-    /// Reads every cached file on this node and compares it with its digest. The check continues in the node if you
-    /// interrupt this command. Exits with 4 if damaged files were found.
-    #[command(after_help = "Example:\n  imirror verify")]
-    Verify(OutputFormat),
-    /// Copy files to other nodes before stopping this one.
-    ///
-    /// Copies the files that only this node has cached to other nodes, so that the site does not lose them. The drain
-    /// continues in the node if you interrupt this command. Exits with 4 if some files could not be copied.
-    #[command(after_help = "Examples:\n  imirror drain\n  imirror drain --cancel")]
-    Drain {
-        /// Cancel a drain that is in progress.
-        #[arg(long)]
-        cancel: bool,
-        #[command(flatten)]
-        output: OutputFormat,
-    },
-    /// Download packages before clients request them.
-    ///
-    /// The prefetcher downloads new versions of the packages that clients use, and the packages listed in `[helper]
-    /// prepopulate`. It runs automatically only if `[helper] enabled` is true.
-    #[command(after_help = "Example:\n  imirror prefetch run")]
-    Prefetch {
-        #[command(subcommand)]
-        verb: prefetch::PrefetchCommand,
-    },
-    /// Show or check the configuration.
-    ///
-    /// Without a subcommand, prints the effective value of every key and the file, variable or flag that set it.
-    /// Secrets are hidden.
-    #[command(after_help = "Examples:\n  imirror config\n  imirror config check")]
-    Config {
-        #[command(subcommand)]
-        verb: Option<ConfigCommand>,
-        #[command(flatten)]
-        output: OutputFormat,
-    },
-    /// Configure a package manager to use the cache.
-    ///
-    /// Prints the settings for the package manager. With --apply, configures this machine so that it tries the nodes
-    /// first and falls back to upstream. Use --undo to revert the changes.
-    #[command(
-        after_help = "Examples:\n  imirror client-config apt\n  sudo imirror client-config dnf --apply --node lab1.example.org:3142"
-    )]
-    ClientConfig {
-        /// The package manager to configure.
-        #[arg(value_parser = client_config::package_manager_parser())]
-        family: &'static PackageManagerInfo,
-        #[command(flatten)]
-        options: client_config::ClientConfigArgs,
-    },
-    /// Run the local proxy and the client's helper commands.
-    ///
-    /// The setup script, the package manager hooks and the systemd units on a client run these subcommands.
-    /// `imirror client --help` lists them.
-    #[command(after_help = "Example:\n  imirror client help", disable_help_flag = true)]
-    Client {
-        /// The client subcommand and its arguments.
-        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-        arguments: Vec<OsString>,
-    },
-    /// Find a node for apt's proxy auto-detection.
-    ///
-    /// Prints the URL of a node on this machine or on the local network, or DIRECT if there is none. It is intended for
-    /// apt's Acquire::http::Proxy-Auto-Detect option.
-    #[command(after_help = "Example:\n  imirror apt-proxy-detect --node lab1.example.org:3142")]
-    AptProxyDetect {
-        /// The URI that apt passes to the command. It is ignored.
-        uri: Option<String>,
-        /// Try this node first. Repeat the option to try several nodes in order.
-        #[arg(long, value_name = "HOST:PORT")]
-        node: Vec<String>,
-    },
-    /// Generate Squid configuration for this site.
-    ///
-    /// Prints the lines that make Squid use the nodes of the site. Save them to a file and include that file in
-    /// squid.conf. With --watch, keeps the file up to date as nodes join and leave.
-    #[command(
-        after_help = "Examples:\n  imirror squid-config --kind sibling\n  imirror squid-config --watch /etc/squid/imirror.conf"
-    )]
-    SquidConfig(squid::SquidConfigArgs),
-    /// Run as Squid's URL rewrite helper.
-    ///
-    /// Rewrites package and metadata URLs so that they are fetched from a node. URLs are left unchanged while no node
-    /// is up. Set this command as url_rewrite_program in squid.conf.
-    #[command(after_help = "Example:\n  imirror squid-rewrite --node lab1.example.org:3142")]
-    SquidRewrite(squid::SquidRewriteArgs),
-    /// Run as Squid's store ID helper.
-    ///
-    /// Gives a package the same store ID on every mirror, so that Squid caches it only once. Set this command as
-    /// store_id_program in squid.conf.
-    #[command(after_help = "Example:\n  imirror squid-store-id --node lab1.example.org:3142")]
-    SquidStoreId(squid::SquidStoreIdArgs),
-    /// Diagnose problems and suggest fixes.
-    ///
-    /// Checks directories, disk space, ports, the firewall, DNS, proxies and the connections to other nodes. It also
-    /// works when the node is not running. Exits with 4 if a check fails.
-    #[command(after_help = "Examples:\n  sudo imirror doctor\n  sudo imirror doctor --strict")]
-    Doctor {
-        /// Also exit with 4 on warnings, such as an unreachable upstream server or a node that is down.
-        #[arg(long, alias = "fail-on-warnings")]
-        strict: bool,
-        #[command(flatten)]
-        output: OutputFormat,
-    },
-    /// Print a shell completion script.
-    ///
-    /// Save the script in the directory from which your shell loads completions.
-    #[command(after_help = "Example:\n  imirror completions bash")]
-    Completions {
-        /// The shell to generate the script for.
-        shell: clap_complete::Shell,
-    },
-    /// Generate the manual pages.
-    ///
-    /// Prints the main manual page in roff format. With --dir, writes one page for each subcommand as well.
-    #[command(after_help = "Example:\n  imirror man --dir man1")]
-    Man {
-        /// Write all manual pages to this directory.
-        #[arg(long, value_name = "DIR")]
-        dir: Option<PathBuf>,
-    },
-}
-
-#[derive(Debug, Subcommand)]
-enum ConfigCommand {
-    /// Check the configuration for errors.
-    ///
-    /// Reports each error with its file and line. Exits with 2 if the configuration is invalid.
-    #[command(after_help = "Example:\n  imirror config check /etc/imirror/imirror.toml")]
-    Check {
-        /// Check this file instead of the active configuration.
-        #[arg(conflicts_with = "config")]
-        file: Option<PathBuf>,
-    },
-    /// Print an example configuration file.
-    ///
-    /// The file lists every key with its description and its default value, commented out.
-    #[command(after_help = "Example:\n  imirror config example")]
-    Example,
-}
-
-#[derive(Debug, Subcommand)]
-enum SiteCommand {
-    /// Create a site with a new token.
-    ///
-    /// Generates a token, saves it on this machine and prints it. A node that is already running moves to the new site
-    /// when it restarts.
-    #[command(after_help = "Example:\n  imirror site new")]
-    New {
-        /// Replace the existing token, so that this machine leaves its current site.
-        ///
-        /// Clients adopt the new site key once no node uses the old token any more. If the old token has leaked, see
-        /// `imirror site drop-former-keys`.
-        #[arg(long)]
-        force: bool,
-        #[command(flatten)]
-        output: OutputFormat,
-    },
-    /// Show the site's token and how to add machines.
-    ///
-    /// Prints the token and the commands that add a node or set up a client. Anyone who has the token can join the
-    /// site, so treat it like a password.
-    #[command(after_help = "Example:\n  imirror site show")]
-    Show(OutputFormat),
-    /// Stop signing node lists with the keys of earlier tokens.
-    ///
-    /// Clients verify the site's node list with a key that is derived from the site token. After the token has changed,
-    /// a node also signs the list with the former key, so that clients can adopt the new key. Once the former keys are
-    /// dropped on all nodes, a client that has not adopted the new key bypasses the cache. Such a client still trusts
-    /// the former key, so run the setup command on it again.
-    #[command(after_help = "Example:\n  imirror site drop-former-keys")]
-    DropFormerKeys,
-}
-
-#[derive(Debug, Clone, Copy, Args)]
-struct OutputFormat {
-    /// Print JSON. A failure is printed as an object with an `error` field.
-    #[arg(long, global = true)]
-    json: bool,
-}
 
 /// Parses this process's arguments, runs the subcommand and returns its exit code.
 pub fn main() -> ExitCode {
@@ -474,7 +111,7 @@ struct UsageError(String);
 
 fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
     let mut settings = arguments.settings;
-    if let Command::Config { verb: Some(ConfigCommand::Check { file: Some(file) }), .. } = &arguments.verb {
+    if let Command::Config { command: Some(ConfigCommand::Check { file: Some(file) }), .. } = &arguments.command {
         settings.config = Some(file.clone());
     }
     let load = || load_config(&settings, &ProcessEnvironment::capture());
@@ -487,7 +124,7 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
             || ["IMIRROR_SOCKET", "IMIRROR_STATE_DIR"].iter().any(|name| std::env::var_os(name).is_some());
         readers::socket_for_read_only_command(load().map(|loaded| loaded.config.socket), !names_node)
     };
-    match arguments.verb {
+    match arguments.command {
         Command::Run => {
             log::init_logging(arguments.log.as_deref())?;
             let loaded = load()?;
@@ -505,8 +142,8 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
                 status::format_status(status, &health, Clock::system().now(), terminal_width())
             })?;
         }
-        Command::Nodes { verb: None, output } => readers::show_nodes(&socket_for_read_only_command()?, output)?,
-        Command::Nodes { verb: Some(readers::NodesCommand::Remove { node, .. }), output } => {
+        Command::Nodes { command: None, output } => readers::show_nodes(&socket_for_read_only_command()?, output)?,
+        Command::Nodes { command: Some(readers::NodesCommand::Remove { node, .. }), output } => {
             let removed = readers::remove_node(&load()?.config.socket, node.as_deref())?;
             print_text_or_json(&removed, output, |it| {
                 format!("Removed {} from the list of nodes.\n", replace_control_characters(&it.name))
@@ -518,13 +155,13 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
             return readers::show_why_output(&socket_for_read_only_command()?, &name, output);
         }
         Command::Top => return top::run(&socket_for_read_only_command()?),
-        Command::Site { verb: SiteCommand::New { force, output } } => {
+        Command::Site { command: SiteCommand::New { force, output } } => {
             print_text_or_json(&site::create_site(&load_for_site()?, force)?, output, site::format_site_info)?;
         }
-        Command::Site { verb: SiteCommand::Show(output) } => {
+        Command::Site { command: SiteCommand::Show(output) } => {
             print_text_or_json(&site::show_site(load_for_site()?)?, output, site::format_site_info)?
         }
-        Command::Site { verb: SiteCommand::DropFormerKeys } => {
+        Command::Site { command: SiteCommand::DropFormerKeys } => {
             write_stdout(&site::delete_former_signing_keys(&load_for_site()?)?)?
         }
         Command::Join { token, node } => write_stdout(&site::join_site(&load_for_site()?, &token, node)?)?,
@@ -559,14 +196,14 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
             print_text_or_json(&report, output, screen::format_drain_result)?;
             return Ok(ExitCode::from(if report.left == 0 { 0 } else { 4 }));
         }
-        Command::Prefetch { verb: subcommand } => return prefetch::dispatch(subcommand, &load()?.config.socket),
-        Command::Config { verb: None, output } => {
+        Command::Prefetch { command: subcommand } => return prefetch::dispatch(subcommand, &load()?.config.socket),
+        Command::Config { command: None, output } => {
             let loaded = load()?;
             print_config_warnings(&loaded);
             print_text_or_json(&loaded.settings, output, |shown| screen::format_configuration(shown, &loaded))?;
         }
-        Command::Config { verb: Some(ConfigCommand::Check { .. }), output } => check_config(&load()?, output)?,
-        Command::Config { verb: Some(ConfigCommand::Example), .. } => {
+        Command::Config { command: Some(ConfigCommand::Check { .. }), output } => check_config(&load()?, output)?,
+        Command::Config { command: Some(ConfigCommand::Example), .. } => {
             write_stdout(&config::keys::example_config_file())?
         }
         Command::ClientConfig { family, options } => return client_config::dispatch(family, &options, load),

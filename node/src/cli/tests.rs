@@ -1,3 +1,5 @@
+use clap::Parser;
+
 use super::*;
 use crate::os::clock::Timestamp;
 use crate::server::binary::BinaryInfo;
@@ -188,7 +190,7 @@ fn json_flag_is_detected_and_errors_are_formatted_as_json() {
 fn client_config_validates_the_node_address() {
     let node = |node: &str| {
         let line = ["imirror", "client-config", "apt", "--node", node];
-        match Arguments::try_parse_from(line).unwrap().verb {
+        match Arguments::try_parse_from(line).unwrap().command {
             Command::ClientConfig { options, .. } => options.first_node_argument(),
             subcommand => panic!("{subcommand:?}"),
         }
