@@ -89,16 +89,15 @@ async fn dead_idle_connection_is_replaced_transparently() {
 async fn only_idempotent_requests_are_resent_after_connection_closes() {
     // The first connection accepts a second request and closes without a response.
     let dies = || vec![Say(OK_RESPONSE), Say("")];
-    for (method, accepted, answered) in [(Method::GET, 2, true), (Method::DELETE, 2, true), (Method::POST, 2, true)] {
+    // A POST is never sent on an idle connection, so it arrives only once.
+    for (method, times_sent) in [(Method::GET, 2), (Method::DELETE, 2), (Method::POST, 1)] {
         let origin = ScriptedServer::start(vec![dies(), vec![Say(OK_RESPONSE)]]).await;
         let client = client();
         read_body(client.send(get_request(origin.url("/"))).await.unwrap()).await.unwrap();
-        let request = Request { method: method.clone(), ..get_request(origin.url("/second")) };
-        assert_eq!(client.send(request).await.is_ok(), answered);
-        assert_eq!(origin.accepted_connection_count(), accepted);
-        // A POST is never sent on an idle connection.
-        let seconds = origin.received_requests().iter().filter(|r| r.contains("/second")).count();
-        assert_eq!(seconds, if method == Method::POST { 1 } else { 2 });
+        let request = Request { method, ..get_request(origin.url("/second")) };
+        assert!(client.send(request).await.is_ok());
+        assert_eq!(origin.accepted_connection_count(), 2);
+        assert_eq!(origin.received_requests().iter().filter(|r| r.contains("/second")).count(), times_sent);
     }
     // A request is not retried once part of the response has arrived.
     let half = vec![Say(OK_RESPONSE), Say("HTTP/1.1 200 OK\r\nCont")];
